@@ -41,6 +41,7 @@ use crate::broker::console::Console;
 use crate::broker::error::{BrokerError, BrokerResult};
 pub use crate::broker::gauges::Figures;
 use crate::broker::inspect::Inspection;
+use crate::broker::inspect::fetch::LogReaders;
 use crate::broker::inspect::groups::GroupList;
 use crate::broker::kv::KeyReader;
 use crate::broker::messages::dedup::DedupBudget;
@@ -62,6 +63,7 @@ use crate::broker::timers::fire::TimerFire;
 use crate::broker::transaction::{Bundle, Committed, Refusal, Riders, TransactionPath};
 use crate::ids::{LeaseId, QueueName, TenantId};
 use crate::store::Store;
+pub use crate::store::admin::queues::QueueSwitch;
 
 /// Timers of a deleted queue that go in one transaction.
 const TIMERS_AT_ONCE: i64 = 1000;
@@ -90,6 +92,7 @@ pub struct Broker {
     encryption: Encryption,
     activity: Arc<Activity>,
     inspection: Inspection,
+    log_readers: LogReaders,
     console: Console,
     retention: Retention,
     maintenance: Maintenance,
@@ -222,6 +225,22 @@ impl Broker {
         .await
     }
 
+    /// Turns a switch of a queue: whether there is one. It holds here at once, and on other brokers when they have heard of it.
+    pub async fn switch_queue(&self, name: QueueName<&str>, switch: QueueSwitch) -> BrokerResult<bool> {
+        let (broker, name) = (self.clone(), name.to_owned());
+        to_the_end(async move {
+            let switched = broker.store.switch_queue(name.borrow(), switch).await;
+            // Also if it failed: the answer may have been that of a commit.
+            let known = broker.queues.forget(name.borrow());
+            broker.peers.configured(name.borrow());
+            switched.as_ref().map_or(known, |id| *id).into_iter().for_each(|id| broker.ready.reconsider(id));
+            switched?;
+            // Read again at once: the disk spool must know which queues encrypt.
+            Ok(broker.queues.find(name.borrow()).await?.is_some())
+        })
+        .await
+    }
+
     /// `DELETE /api/v1/resources/queues/:queue`: whether it existed.
     pub async fn delete_queue(&self, name: QueueName<&str>) -> BrokerResult<bool> {
         let (broker, name) = (self.clone(), name.to_owned());
@@ -286,6 +305,11 @@ impl Broker {
     /// The link to other brokers, for its background tasks.
     pub fn peers(&self) -> &Peers {
         &self.peers
+    }
+
+    /// Reads by offset.
+    pub fn log_readers(&self) -> &LogReaders {
+        &self.log_readers
     }
 
     /// The read side of the admin routes.

@@ -20,6 +20,7 @@ use crate::broker::concurrency::memory::Memory;
 use crate::broker::console::Console;
 use crate::broker::error::{BrokerError, BrokerResult};
 use crate::broker::inspect::Inspection;
+use crate::broker::inspect::fetch::LogReaders;
 use crate::broker::inspect::groups::GroupList;
 use crate::broker::kv::KeyReader;
 use crate::broker::messages::append::Writing;
@@ -172,6 +173,12 @@ impl Broker {
             spool: spool.clone(),
             lanes,
         };
+        let log_readers = LogReaders {
+            inspection: inspection.clone(),
+            ready: ready.clone(),
+            parking: parking.clone(),
+            stop: stop.clone(),
+        };
         let discovery = Discovery::new(store.clone(), queues.clone(), groups.clone(), ready.clone());
         let lease_returns = LeaseReturns::over(&store, &ack, waiting_max, &stop);
         let pop = PopPath {
@@ -216,6 +223,7 @@ impl Broker {
             encryption,
             activity,
             inspection,
+            log_readers,
             console,
             retention,
             maintenance,

@@ -13,7 +13,7 @@ pub struct Seek {
     group: String,
     /// The queue
     queue: String,
-    /// Where to: start, end, so long ago (90s, 15m, 1h, 2d) or an ISO-8601 time
+    /// Where to: start, end, an offset (4711), so long ago (90s, 15m, 1h, 2d) or an ISO-8601 time
     #[arg(long, value_name = "PLACE")]
     to: String,
     /// Only this partition
@@ -52,7 +52,10 @@ impl Seek {
         let mut body = match self.to.as_str() {
             "start" => json!({"timestamp": "1970-01-01T00:00:00Z"}),
             "end" => json!({"toEnd": true}),
-            time => json!({"timestamp": instant(time)?}),
+            place => match place.parse::<u64>() {
+                Ok(offset) => json!({ "offset": offset }),
+                Err(_) => json!({"timestamp": instant(place)?}),
+            },
         };
         let mut path = format!("/api/v1/consumer-groups/{}/queues/{}", escaped(&self.group), escaped(&self.queue));
         if let Some(partition) = &self.partition {

@@ -4,7 +4,7 @@ use crate::ids::{Offset, QUEUE_MODE_GROUP};
 use crate::store::inspect::messages::PlaceCursor;
 
 /// See the module. The first that holds, in this order.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[allow(missing_docs)]
 pub enum MessageStatus {
     DeadLetter,

@@ -4,9 +4,14 @@
 //! two at a time, and lists a bounded number of them; its sums stay exact.
 
 pub mod analytics;
+pub mod fetch;
 pub mod groups;
+pub mod log;
+mod message;
 mod message_status;
 pub mod messages;
+pub mod search;
+pub mod tail;
 pub mod traces;
 
 use std::sync::Arc;
@@ -24,6 +29,7 @@ use crate::broker::statistics::snapshots::{Refreshed, Statistics};
 use crate::ids::{IdSpace, QueueId, QueueName, TenantId};
 use crate::store::Store;
 pub use crate::store::inspect::changed_partitions::{ChangedPartition, SafeTime};
+pub use crate::store::inspect::log::OwingPartition;
 pub use crate::store::inspect::queues::{
     Label, LabelSummary, Overview, PartitionDepth, PartitionDetail, QueueFilter, QueueSummary, Spread,
 };
@@ -276,6 +282,13 @@ impl Inspection {
                 return Ok(Some(depth));
             }
         }
+    }
+
+    /// The partitions that owe most, of one queue or of the queues that owe most.
+    pub async fn owing(&self, tenant: TenantId, queue: Option<&str>, limit: i64) -> BrokerResult<Vec<OwingPartition>> {
+        self.statistics.freshen().await?;
+        let _turn = self.turn().await?;
+        Ok(self.store.owing_partitions(tenant, queue, limit).await?)
     }
 
     /// An instant before which nothing can become visible any more; ask before [`Inspection::changed`].

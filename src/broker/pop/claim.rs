@@ -20,6 +20,8 @@ use crate::store::pop::claims::{ClaimOutcome, ClaimOutcomes, Claimed};
 const CANDIDATES_MAX: i64 = 64;
 /// Messages that release a `windowBuffer` partition early (`QUEEN_HOTLIST_WINDOW_BATCH`).
 const WINDOW_MESSAGES: i64 = 100;
+/// A pop that waits on a paused queue looks so often: word of the end of the pause may be lost.
+pub(super) const PAUSED_LOOK_EVERY: Duration = Duration::from_secs(2);
 
 /// What a pop may still take.
 #[derive(Clone, Copy, Debug)]
@@ -180,6 +182,7 @@ impl<'a> Claimer<'a> {
                     budget.spend(&span);
                     claims.spans.push(span);
                 }
+                ClaimOutcome::NotYet(_) if queue.paused_at.is_some() => wait = Some(PAUSED_LOOK_EVERY),
                 ClaimOutcome::NotYet(duration) => wait = Some(duration),
                 ClaimOutcome::Unmet => claims.gone = Some(group),
                 _ => {}
@@ -208,7 +211,8 @@ impl<'a> Claimer<'a> {
             messages_max: budget.messages,
             partitions_max: budget.partitions,
             lease_seconds: self.lease_seconds,
-            delay_seconds: queue.options.delayed_processing,
+            // In a pause nothing is old enough. Groups still meet partitions, so they miss nothing that is pushed meanwhile.
+            delay_seconds: if queue.paused_at.is_some() { i32::MAX } else { queue.options.delayed_processing },
             window_seconds: queue.options.window_buffer,
             window_messages: WINDOW_MESSAGES,
             conflating: self.conflating,

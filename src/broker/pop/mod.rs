@@ -223,7 +223,7 @@ impl PopPath {
     }
 
     /// Wildcard: the ready partitions of one queue.
-    async fn attempt_queue(&self, request: &PopRequest, queue: Queue, deadline: Instant) -> BrokerResult<Attempt> {
+    async fn attempt_queue(&self, request: &PopRequest, mut queue: Queue, deadline: Instant) -> BrokerResult<Attempt> {
         let start = request.subscription.start_on_queue(&queue, &request.group, self.subscription_default);
         let conflation = request.conflation == Some(true);
         let Some(row) = self.groups.register(queue.id, &request.group, start, conflation).await? else {
@@ -234,9 +234,19 @@ impl PopPath {
         policy.add(request.conflation, row.conflation);
         let group = self.ready.group(queue.id, row.id);
         let mut sizes = request.sizes;
+        if queue.paused_at.is_some() {
+            // Not in the group's list: what is ready there would wake it again and again.
+            let (keys, seen) = (vec![WakeKey::Whole(queue.id)], Seen { queue: Some(queue.id), partition: None });
+            let again_after = Some(claim::PAUSED_LOOK_EVERY);
+            return Ok(Attempt::Nothing(Miss { keys, again_after, seen, ..Miss::new(policy) }));
+        }
         if !row.conflation {
             sizes = self.autopilot.sizes(request, &group);
             Box::pin(self.wait_for_more(request, sizes, &queue, &group, deadline)).await?;
+        }
+        if queue.options.min_pop_wait_time > 0 {
+            // It may have been paused while the pop gathered.
+            queue = Box::pin(self.queues.find_by_id(queue.id)).await?.unwrap_or(queue);
         }
         let _permit = self.permit(request).await?;
         let mut auto = Box::pin(self.begin(request)).await?;

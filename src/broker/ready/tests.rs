@@ -42,6 +42,7 @@ async fn hold_during(change: impl FnOnce(&ReadyIndex)) -> (ReadyIndex, Arc<Ready
         name: "q".to_owned(),
         options: QueueOptions::default(),
         created_at: chrono::DateTime::UNIX_EPOCH,
+        paused_at: None,
     });
     let group = index.unwalked(QUEUE, GROUP);
     index.mark(QUEUE, P);

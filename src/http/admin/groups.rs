@@ -180,6 +180,13 @@ async fn destination(state: &AppState, body: &[u8]) -> Result<Option<SeekTo>, Ap
         Some(Value::Bool(to_end)) => *to_end,
         Some(_) => return Err(ApiError::BadRequest("toEnd must be a boolean".to_owned())),
     };
+    if let Some(offset) = body.get("offset").filter(|offset| !offset.is_null()) {
+        let is_alone = !to_end && text_of(&body, "timestamp")?.is_none();
+        let offset = offset.as_i64().filter(|offset| *offset >= 0 && is_alone);
+        let bad =
+            || ApiError::BadRequest("offset must be a whole number from 0, without toEnd or timestamp".to_owned());
+        return Ok(Some(SeekTo::Offset(offset.ok_or_else(bad)?.into())));
+    }
     match text_of(&body, "timestamp")? {
         _ if to_end => Ok(Some(SeekTo::End)),
         None => Ok(None),
@@ -191,6 +198,7 @@ async fn destination(state: &AppState, body: &[u8]) -> Result<Option<SeekTo>, Ap
 fn echo(to: SeekTo) -> (bool, Option<String>) {
     match to {
         SeekTo::End => (true, None),
+        SeekTo::Offset(_) => (false, None),
         SeekTo::Timestamp(at) => (false, Some(instant(at))),
     }
 }
@@ -211,6 +219,7 @@ fn destination_shape() -> Value {
     shapes::object(
         &[],
         json!({"timestamp": text("ISO-8601: the first message not before it is the next"),
+               "offset": shapes::integer("The message at this offset is the next, on each partition that is moved"),
                "toEnd": boolean("Past everything"),
                "dryRun": boolean("Only say what would be read again or skipped; default false")}),
     )

@@ -6,8 +6,9 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use serde_json::{Map, Value, json};
 
+use crate::broker::QueueSwitch;
 use crate::broker::catalog::options::{self, ConfigureError, ConfigureRequest};
-use crate::http::error::{ApiError, told};
+use crate::http::error::{ApiError, envelope, told};
 use crate::http::request::body::CommandBody;
 use crate::http::request::caller::Caller;
 use crate::http::request::extract::check_name;
@@ -21,6 +22,8 @@ pub const ROUTES: &[Route] = &[
         .body(configuration)
         .answers(&[Answer::new("200", "The stored options"), BAD, AWAY]),
     route!(delete "/api/v1/resources/queues/{queue}" Admin Tenant "Delete a queue and everything keyed to it" => delete),
+    route!(post "/api/v1/resources/queues/{queue}/pause" ReadWrite Tenant "Pause a queue: pops wait, pushes go on" => pause),
+    route!(post "/api/v1/resources/queues/{queue}/resume" ReadWrite Tenant "End the pause of a queue" => resume),
 ];
 
 /// Creates a queue or rewrites its options; answers what is stored now.
@@ -63,6 +66,35 @@ pub async fn delete(
     } else {
         json!({"deleted": false, "queue": queue, "existed": false,
                "message": "Queue not found, nothing was deleted"})
+    };
+    Ok(Json(body).into_response())
+}
+
+/// From now on pops get nothing. Leases that are out can be acknowledged.
+pub async fn pause(
+    State(state): State<AppState>,
+    caller: Caller,
+    Path(queue): Path<String>,
+) -> Result<Response, ApiError> {
+    switch(&state, caller, &queue, QueueSwitch::Paused(true)).await
+}
+
+/// Pops that wait are served.
+pub async fn resume(
+    State(state): State<AppState>,
+    caller: Caller,
+    Path(queue): Path<String>,
+) -> Result<Response, ApiError> {
+    switch(&state, caller, &queue, QueueSwitch::Paused(false)).await
+}
+
+async fn switch(state: &AppState, caller: Caller, queue: &str, switch: QueueSwitch) -> Result<Response, ApiError> {
+    check_name("queue", queue)?;
+    if !state.broker()?.switch_queue(caller.queue(queue), switch).await? {
+        return Ok(envelope(StatusCode::NOT_FOUND, "Queue not found"));
+    }
+    let body = match switch {
+        QueueSwitch::Paused(is_paused) => json!({"queue": queue, "paused": is_paused}),
     };
     Ok(Json(body).into_response())
 }

@@ -28,9 +28,9 @@ function localize(from) {
 // State in the address: a reload, Back and a pasted link show the same page.
 function remember(form, changed) {
   if (changed && 'all' in changed.dataset) for (const box of all('[data-count]', form)) box.checked = changed.checked;
-  if (changed?.name === 'at') form.elements.to.value = 'time';
+  if (changed?.dataset.means) form.elements.to.value = changed.dataset.means;
   for (const zone of all('[data-zone]', form)) zone.value = new Date(form.elements.at.value || Date.now()).getTimezoneOffset();
-  const isTime = form.elements.to?.value === 'time';
+  const isTime = form.elements.at?.value && (form.elements.to?.value ?? 'time') === 'time';
   const state = [...new FormData(form)].filter(([name, value]) => value && (isTime || !/^(at|zone)$/.test(name)));
   history.replaceState(null, '', '?' + new URLSearchParams(state));
   mark();

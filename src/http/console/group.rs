@@ -28,12 +28,13 @@ pub const ROUTES: &[Route] = &[
 /// Partitions that are listed.
 const PLACES_MAX: i64 = 50;
 /// Where a group may be moved to: what stands in the address, and in words.
-const GOALS: [(&str, &str); 5] = [
+const GOALS: [(&str, &str); 6] = [
     ("1h", "An hour ago"),
     ("24h", "Yesterday at this time"),
     ("start", "The first message that is kept"),
     ("end", "Past everything"),
     ("time", "A time"),
+    ("offset", "An offset"),
 ];
 
 /// What stands in the address.
@@ -46,6 +47,7 @@ struct Selection {
     goal: String,
     at: String,
     zone: i64,
+    offset: Option<i64>,
 }
 
 impl Selection {
@@ -58,6 +60,7 @@ impl Selection {
             partition: name("partition")?,
             goal: name("to")?,
             at: name("at")?,
+            offset: query.integer("offset").unwrap_or_default().filter(|offset| *offset >= 0),
             zone: query.integer("zone").unwrap_or_default().unwrap_or(0).clamp(-1_440, 1_440),
         };
         if selection.queue.is_empty() || selection.group.is_empty() {
@@ -75,6 +78,7 @@ impl Selection {
             "start" => Some(SeekTo::Timestamp(DateTime::UNIX_EPOCH)),
             "end" => Some(SeekTo::End),
             "time" => local(&self.at, self.zone).map(SeekTo::Timestamp),
+            "offset" => self.offset.map(|offset| SeekTo::Offset(offset.into())),
             _ => None,
         }
     }
@@ -85,7 +89,7 @@ impl Selection {
 }
 
 /// A time as a field of a form has it, by the clock of a reader so many minutes behind UTC.
-fn local(text: &str, zone: i64) -> Option<DateTime<Utc>> {
+pub fn local(text: &str, zone: i64) -> Option<DateTime<Utc>> {
     let shapes = ["%Y-%m-%dT%H:%M", "%Y-%m-%dT%H:%M:%S"];
     let at = shapes.iter().find_map(|shape| NaiveDateTime::parse_from_str(text, shape).ok())?;
     let at = at.and_utc().checked_add_signed(TimeDelta::minutes(zone))?;
@@ -107,7 +111,10 @@ pub async fn seek(State(state): State<AppState>, visitor: Visitor, body: Command
             parse_timestamp(text).ok_or_else(|| ApiError::BadRequest(format!("timestamp is none: {text:?}")))?,
         ),
         None if query.text("toEnd") == Some("true") => SeekTo::End,
-        None => return Err(ApiError::BadRequest("Choose where to move the group.".to_owned()).into()),
+        None => match query.integer("toOffset")? {
+            Some(offset) => SeekTo::Offset(offset.into()),
+            None => return Err(ApiError::BadRequest("Choose where to move the group.".to_owned()).into()),
+        },
     };
     let broker = state.broker()?;
     let queue = visitor.caller.queue(&selection.queue);
@@ -128,6 +135,7 @@ pub async fn seek(State(state): State<AppState>, visitor: Visitor, body: Command
 fn goal(to: SeekTo) -> Markup {
     match to {
         SeekTo::End => html! { "the end" },
+        SeekTo::Offset(offset) => html! { "offset " (count(offset.0)) },
         SeekTo::Timestamp(at) if at == DateTime::UNIX_EPOCH => html! { "the first message that is kept" },
         SeekTo::Timestamp(at) => time(at, "exact"),
     }
@@ -183,8 +191,11 @@ fn mover(selection: &Selection) -> Markup {
                 label {
                     input type="radio" name="to" value=(value) checked[selection.goal == value];
                     " " (shown)
+                    @if value == "offset" {
+                        " " input type="number" name="offset" value=[selection.offset] min="0" data-means="offset" aria-label="Offset";
+                    }
                     @if value == "time" {
-                        " " input type="datetime-local" name="at" value=(selection.at) step="1" aria-label="Time";
+                        " " input type="datetime-local" name="at" value=(selection.at) step="1" data-means="time" aria-label="Time";
                         input type="hidden" name="zone" value=(selection.zone) data-zone;
                     }
                 }
@@ -208,11 +219,11 @@ async fn plan(state: &AppState, visitor: &Visitor, selection: &Selection) -> Res
     let Some(SeekPreview { partitions, again, skipped, leases, is_cut }) = found else {
         return Ok(html! { p { span.state.bad { "There is no such partition." } } });
     };
-    let (field, value) = match to {
-        SeekTo::End => ("toEnd", "true".to_owned()),
-        SeekTo::Timestamp(at) => ("timestamp", instant(at)),
+    let (field, value, body) = match to {
+        SeekTo::End => ("toEnd", "true".to_owned(), json!({"toEnd": true})),
+        SeekTo::Timestamp(at) => ("timestamp", instant(at), json!({"timestamp": instant(at)})),
+        SeekTo::Offset(offset) => ("toOffset", offset.to_string(), json!({"offset": offset.0})),
     };
-    let body = if to == SeekTo::End { json!({"toEnd": true}) } else { json!({"timestamp": value}) };
     let (group, queue) = (escaped(&selection.group), escaped(&selection.queue));
     let path = match selection.partition() {
         Some(partition) => {

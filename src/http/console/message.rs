@@ -99,7 +99,7 @@ pub async fn delete(State(state): State<AppState>, visitor: Visitor, body: Comma
 
 async fn page(state: &AppState, visitor: &Visitor, selection: &Selection, notice: Markup) -> Shown {
     let (broker, tenant) = (state.broker()?, visitor.caller.tenant);
-    let Some(detail) = broker.inspection().message(tenant, &selection.partition, &selection.id).await? else {
+    let Some(detail) = broker.inspection().message(tenant, &selection.partition, &selection.id, None).await? else {
         if !notice.0.is_empty() {
             return Page::new(Tab::Messages, selection.id.clone(), notice).show(state, visitor).await;
         }

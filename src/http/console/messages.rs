@@ -134,7 +134,7 @@ async fn with_id(
     let mut found = Found { messages: Vec::new(), held: Vec::new(), is_cut: is_cut || partitions.len() > FOUND_MAX };
     for partition in partitions.into_iter().take(FOUND_MAX) {
         let partition = broker.ids().partition(partition).to_string();
-        if let Some(detail) = broker.inspection().message(tenant, &partition, id).await? {
+        if let Some(detail) = broker.inspection().message(tenant, &partition, id, None).await? {
             found.messages.push(detail.message);
             found.held.push(detail.held);
         }

@@ -23,7 +23,7 @@ use crate::http::state::AppState;
 pub const ROUTES: &[Route] =
     &[route!(post "/api/v1/partitions/changed" ReadOnly Tenant "Partitions written since an instant" => changed)];
 
-const ENTRIES_MAX: usize = 64;
+const ENTRIES_MAX: usize = 1024;
 const LIMIT_MAX: i64 = 1000;
 
 #[derive(Deserialize)]
@@ -100,7 +100,10 @@ async fn answer(
     };
     let is_full = page.len() as i64 == limit;
     let next = page.last().filter(|_| is_full).map(|last| write_cursor(last, since.is_some()));
-    let row = |p: &ChangedPartition| json!({"name": p.name, "lastOffset": p.last_offset, "logStart": p.log_start, "lastWriteAt": timestamp(p.last_write_at)});
+    let row = |p: &ChangedPartition| {
+        json!({"name": p.name, "id": inspection.ids().partition(p.id), "lastOffset": p.last_offset, "logStart": p.log_start,
+               "lastWriteAt": timestamp(p.last_write_at)})
+    };
     let partitions: Vec<Value> = page.iter().map(row).collect();
     Ok(json!({"queue": entry.queue, "partitions": partitions, "next": next}))
 }
@@ -136,7 +139,8 @@ mod tests {
     #[test]
     fn a_cursor_keeps_its_ordering_and_refuses_nonsense() {
         let at = DateTime::from_timestamp_micros(1_790_000_000_123_456).unwrap_or_default();
-        let last = ChangedPartition { name: "a/\"b".into(), last_offset: 1, log_start: 0, last_write_at: at };
+        let last =
+            ChangedPartition { id: 1.into(), name: "a/\"b".into(), last_offset: 1, log_start: 0, last_write_at: at };
         assert_eq!(read_cursor(&write_cursor(&last, false)), Some(After::Name("a/\"b".into())));
         assert_eq!(read_cursor(&write_cursor(&last, true)), Some(After::Write(at, "a/\"b".into())));
         for text in ["x", "bm9uc2Vuc2U", &URL_SAFE_NO_PAD.encode("[\"z\",0,\"n\"]")] {

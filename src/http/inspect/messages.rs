@@ -42,7 +42,7 @@ pub fn instant_of(query: &Query, key: &str) -> Result<Option<DateTime<Utc>>, Api
 
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
-struct Row<'a> {
+pub(super) struct Row<'a> {
     id: Option<String>,
     transaction_id: Option<&'a str>,
     txn_hash: String,
@@ -100,7 +100,7 @@ struct Page<'a> {
 }
 
 impl<'a> Row<'a> {
-    fn new(message: &'a ListedMessage, ids: IdSpace) -> Row<'a> {
+    pub(super) fn new(message: &'a ListedMessage, ids: IdSpace) -> Row<'a> {
         let (place, frame) = (&message.place, message.frame.as_ref());
         let named = message.cursors.iter().filter(|cursor| cursor.group != QUEUE_MODE_GROUP);
         let data = frame.and_then(|frame| raw_json(frame.payload.as_deref()?));
@@ -135,7 +135,7 @@ impl<'a> Row<'a> {
 }
 
 /// The payload's own text. Pushes take only JSON, so only damage would make it something else.
-fn raw_json(payload: &[u8]) -> Option<Cow<'_, RawValue>> {
+pub(super) fn raw_json(payload: &[u8]) -> Option<Cow<'_, RawValue>> {
     serde_json::from_slice::<&RawValue>(payload).ok().map(Cow::Borrowed)
 }
 
@@ -197,7 +197,7 @@ pub async fn list(
 }
 
 /// An answer that keeps its memory until it is sent.
-fn answer(body: &impl Serialize, held: Option<Held>) -> Result<Response, ApiError> {
+pub(super) fn answer(body: &impl Serialize, held: Option<Held>) -> Result<Response, ApiError> {
     let body = serde_json::to_vec(body).map_err(|error| BrokerError::Failed(error.to_string()))?;
     let body = match held {
         Some(held) => held.keep(body),
@@ -225,7 +225,7 @@ pub async fn detail(
     Path((partition, transaction)): Path<(String, String)>,
 ) -> Result<Response, ApiError> {
     let broker = state.broker()?;
-    let found = match broker.inspection().message(caller.tenant, &partition, &transaction).await {
+    let found = match broker.inspection().message(caller.tenant, &partition, &transaction, None).await {
         Err(BrokerError::Failed(text)) if text == "frame decode failed" => {
             return Ok(told("failed", StatusCode::INTERNAL_SERVER_ERROR, json!({ "error": text })));
         }

@@ -140,7 +140,7 @@ pub async fn queue(
     options.insert("namespace".into(), queue.options.namespace.clone().into());
     options.insert("task".into(), queue.options.task.clone().into());
     let partitions: Vec<Value> = partitions.iter().map(|partition| partition_row(partition, ids)).collect();
-    Ok(Json(json!({
+    let mut body = json!({
         "id": ids.queue(queue.id),
         "name": queue.name,
         "namespace": queue.options.namespace,
@@ -151,8 +151,11 @@ pub async fn queue(
         "totals": counts(totals),
         "retainedBytes": retained_bytes,
         "segments": {"segments": segments, "messages": totals.total},
-    }))
-    .into_response())
+    });
+    if let Some(at) = queue.paused_at {
+        body["pausedAt"] = instant(at).into();
+    }
+    Ok(Json(body).into_response())
 }
 
 fn partition_row(partition: &PartitionDetail, ids: IdSpace) -> Value {

@@ -14,7 +14,8 @@ use serde_json::Value;
 use super::admin::{dead_letters, groups, letter_steps, maintenance, queues, state_switches};
 use super::error::no_such_route;
 use super::inspect::{
-    analytics, changed_partitions, groups as listed_groups, messages, resources, retention, status, traces, workload,
+    analytics, changed_partitions, fetch, groups as listed_groups, messages, partitions, resources, retention, search,
+    status, tail, traces, workload,
 };
 use super::server::{brokers, doctor, health, identity, metrics, system};
 use super::state::AppState;
@@ -39,6 +40,10 @@ const TABLE: &[&[Route]] = &[
     state_switches::ROUTES,
     resources::ROUTES,
     changed_partitions::ROUTES,
+    partitions::ROUTES,
+    fetch::ROUTES,
+    tail::ROUTES,
+    search::ROUTES,
     listed_groups::ROUTES,
     messages::ROUTES,
     traces::ROUTES,

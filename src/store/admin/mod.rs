@@ -1,6 +1,7 @@
 //! What operators change: dead letters, cursors, switches.
 
 pub mod dead_letters;
+pub mod queues;
 pub mod seek_preview;
 pub mod seeks;
 pub mod switches;

@@ -46,10 +46,7 @@ impl Store {
         to: SeekTo,
         partitions_max: i64,
     ) -> StoreResult<Option<SeekPreview>> {
-        let at = match to {
-            SeekTo::End => None,
-            SeekTo::Timestamp(at) => Some(at),
-        };
+        let (at, offset) = to.parameters();
         let mut tx = self.pool.begin().timed("seek").await?;
         let (mut page, mut last) = match partition {
             Some(name) => (partition_named(&mut tx, queue, name).await?, None),
@@ -61,6 +58,7 @@ impl Store {
                 .bind(&page)
                 .bind(group.map(|group| group.0))
                 .bind(at)
+                .bind(offset)
                 .fetch_one(&mut *tx)
                 .timed("seek")
                 .await?;

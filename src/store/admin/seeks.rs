@@ -2,18 +2,31 @@
 
 use chrono::{DateTime, Utc};
 
-use crate::ids::{GroupId, PartitionId, QueueId, QueueName};
+use crate::ids::{GroupId, Offset, PartitionId, QueueId, QueueName};
 use crate::store::error::{StoreResult, Timed};
 use crate::store::pop::auto_ack::consumed;
 use crate::store::{Store, Transaction};
 
 /// Where a seek puts the cursors.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum SeekTo {
     /// Behind the last message.
     End,
     /// Before the first retained segment committed at or after this instant; behind the last message if there is none.
     Timestamp(DateTime<Utc>),
+    /// Before the message at this offset, or as near to it as the partition reaches.
+    Offset(Offset),
+}
+
+impl SeekTo {
+    /// $3 and $4 of `places!`.
+    pub(super) fn parameters(self) -> (Option<DateTime<Utc>>, Option<i64>) {
+        match self {
+            SeekTo::End => (None, None),
+            SeekTo::Timestamp(at) => (Some(at), None),
+            SeekTo::Offset(offset) => (None, Some(offset.0)),
+        }
+    }
 }
 
 /// What a seek moved.
@@ -32,7 +45,7 @@ pub struct Sought {
 /// Partitions of one step: it has their cursors locked, and whoever meets one of them for the first time waits for its commit.
 const STEP_PARTITIONS: i64 = 1_000;
 
-/// Where the group of a seek to $3 (`NULL`: the end) would stand on each of the partitions `lanes`.
+/// Where the group of a seek to the instant $3 or the offset $4 (neither: the end) would stand on each of the partitions `lanes`.
 ///
 /// Commit times are monotone along the offsets (I7), so a place is found by bisection, and most of them without: before
 /// everything retained, or behind the last write.
@@ -40,6 +53,7 @@ macro_rules! places {
     () => {
         "places AS ( \
            SELECT l.id, CASE \
+             WHEN $4::bigint IS NOT NULL THEN least(greatest($4, l.log_start) - 1, l.last_offset) \
              WHEN $3::timestamptz IS NULL OR l.last_write_at < $3 THEN l.last_offset \
              WHEN (SELECT s.created_at FROM queen.log_segments s WHERE s.partition_id = l.id \
                    AND s.base_offset >= l.log_start ORDER BY s.base_offset LIMIT 1) >= $3 THEN l.log_start - 1 \
@@ -102,16 +116,14 @@ impl Store {
         let first = page.first().copied();
         let Some(first) = first else { return Ok(None) };
         let (group, seeks) = lock_or_create_group(&mut tx, queue, group, partition.is_none()).await?;
-        let at = match to {
-            SeekTo::End => None,
-            SeekTo::Timestamp(at) => Some(at),
-        };
+        let (at, offset) = to.parameters();
         let mut partitions = 0;
         loop {
             partitions += sqlx::query_scalar::<_, i64>(SEEK)
                 .bind(&page)
                 .bind(group.0)
                 .bind(at)
+                .bind(offset)
                 .fetch_one(&mut *tx)
                 .timed("seek")
                 .await?;

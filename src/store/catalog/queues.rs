@@ -100,6 +100,8 @@ pub struct QueueRow {
     pub options: QueueOptions,
     /// When the row was made.
     pub created_at: DateTime<Utc>,
+    /// Since when pops get nothing.
+    pub paused_at: Option<DateTime<Utc>>,
 }
 
 impl QueueRow {
@@ -116,7 +118,7 @@ macro_rules! select_queues {
             "dlq_after_max_retries, delayed_processing, window_buffer, min_pop_wait_time, retention_enabled, ",
             "retention_seconds, completed_retention_seconds, max_wait_time_seconds, encryption_enabled, ",
             "dedup_window_seconds, retention_sink_hold, retention_sink_hold_max_seconds, priority, ttl, max_size, ",
-            "created_at FROM ",
+            "created_at, paused_at FROM ",
             $from
         )
     };
@@ -219,7 +221,7 @@ impl Store {
                excluded.dedup_window_seconds, excluded.retention_sink_hold, \
                excluded.retention_sink_hold_max_seconds, excluded.priority, excluded.ttl, excluded.max_size), \
                labelled_by = excluded.labelled_by WHERE $23 \
-             RETURNING id, created_at",
+             RETURNING id, created_at, paused_at",
         )
         .bind(queue.name)
         .bind(&o.namespace)
@@ -255,6 +257,7 @@ impl Store {
             tenant: queue.tenant,
             name: queue.name.to_owned(),
             options: o,
+            paused_at: row.try_get("paused_at").during("configure")?,
             created_at: row.try_get("created_at").during("configure")?,
         })))
     }

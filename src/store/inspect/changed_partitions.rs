@@ -2,13 +2,16 @@
 
 use chrono::{DateTime, Utc};
 
-use crate::ids::QueueId;
+use crate::ids::{PartitionId, QueueId};
 use crate::store::Store;
 use crate::store::error::{StoreResult, Timed};
 
 /// One partition.
 #[derive(Clone, Debug, sqlx::FromRow)]
 pub struct ChangedPartition {
+    /// Key.
+    #[sqlx(try_from = "i64")]
+    pub id: PartitionId,
     /// Name.
     pub name: String,
     /// Last offset, -1 before the first message.
@@ -52,7 +55,7 @@ impl Store {
         limit: i64,
     ) -> StoreResult<Vec<ChangedPartition>> {
         sqlx::query_as(
-            "SELECT name, last_offset, log_start, last_write_at FROM queen.log_partitions \
+            "SELECT id, name, last_offset, log_start, last_write_at FROM queen.log_partitions \
              WHERE queue_id = $1 AND name >= coalesce($2, '') AND name IS DISTINCT FROM $2 ORDER BY name LIMIT $3",
         )
         .bind(queue.0)
@@ -73,7 +76,7 @@ impl Store {
         limit: i64,
     ) -> StoreResult<Vec<ChangedPartition>> {
         sqlx::query_as(
-            "SELECT name, last_offset, log_start, last_write_at FROM queen.log_partitions \
+            "SELECT id, name, last_offset, log_start, last_write_at FROM queen.log_partitions \
              WHERE queue_id = $1 AND last_write_at >= $2 \
                AND ($3::timestamptz IS NULL OR (last_write_at, name) > ($3, $4)) \
              ORDER BY last_write_at, name LIMIT $5",

@@ -180,7 +180,7 @@ impl Store {
     }
 
     /// A read that may visit a million rows, and so may take longer than a client's statement.
-    async fn read_at_length<T: for<'r> FromRow<'r, PgRow> + Send + Unpin>(
+    pub(super) async fn read_at_length<T: for<'r> FromRow<'r, PgRow> + Send + Unpin>(
         &self,
         query: QueryAs<'_, Postgres, T, PgArguments>,
         during: &'static str,

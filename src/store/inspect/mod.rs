@@ -5,6 +5,7 @@ pub mod console;
 pub mod database;
 pub mod doctor;
 pub mod groups;
+pub mod log;
 pub mod messages;
 pub mod queues;
 pub mod traces;

@@ -3,3 +3,4 @@
 mod dead_letters;
 mod groups;
 mod maintenance;
+mod pause;

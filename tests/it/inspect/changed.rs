@@ -25,7 +25,7 @@ async fn partitions_are_enumerated_by_name() {
     assert_eq!(body["safeTimeDegraded"], false);
     let first = &body["entries"][0];
     has_keys(first, &["queue", "partitions", "next"]);
-    has_keys(&first["partitions"][0], &["name", "lastOffset", "logStart", "lastWriteAt"]);
+    has_keys(&first["partitions"][0], &["name", "id", "lastOffset", "logStart", "lastWriteAt"]);
     assert_eq!((&first["partitions"][0]["lastOffset"], &first["partitions"][0]["logStart"]), (&json!(0), &json!(0)));
     assert_eq!(body["entries"][1], json!({ "queue": "none", "error": "UNKNOWN_TOPIC_OR_PARTITION" }));
     let (mut seen, mut next) = (Vec::new(), Value::Null);
@@ -77,6 +77,6 @@ async fn bad_entries_are_refused() {
     refused(json!([{ "queue": "" }]), "queue").await;
     refused(json!([{ "since": "2020-01-01" }]), "queue").await;
     refused(json!([{ "queue": "q", "since": "yesterday-ish" }]), "yesterday-ish").await;
-    refused(json!(vec![json!({ "queue": "q" }); 65]), "64").await;
+    refused(json!(vec![json!({ "queue": "q" }); 1025]), "1024").await;
     broker.post("/api/v1/partitions/changed", "{").await.expect_refusal(&["bad body"]);
 }

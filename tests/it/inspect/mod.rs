@@ -7,6 +7,7 @@ mod internal;
 mod messages;
 mod minutes;
 mod query_parameters;
+mod reads;
 mod resources;
 mod routes;
 mod status;

@@ -10,8 +10,14 @@ use serde_json::{Value, json};
 use crate::harness::TestBroker;
 
 /// Ours beside the protocol's.
-const OWN: [(&str, &str); 5] = [
+const OWN: &[(&str, &str)] = &[
     ("GET", "/openapi.json"),
+    ("GET", "/api/v1/resources/partitions"),
+    ("POST", "/api/v1/resources/queues/{queue}/pause"),
+    ("POST", "/api/v1/resources/queues/{queue}/resume"),
+    ("POST", "/api/v1/fetch/offsets"),
+    ("GET", "/api/v1/tail"),
+    ("GET", "/api/v1/messages/search"),
     ("GET", "/api/v1/dlq/causes"),
     ("POST", "/api/v1/dlq/replay"),
     ("POST", "/api/v1/dlq/delete"),
@@ -109,7 +115,6 @@ async fn the_openapi_document_is_what_the_router_serves() {
 async fn calls_of_clients_to_routes_that_do_not_exist_say_so() {
     let broker = TestBroker::start().await;
     for (method, path) in [
-        ("GET", "/api/v1/resources/partitions"),
         ("DELETE", "/api/v1/queues/q/clear"),
         ("POST", "/api/v1/messages/p/t/dlq"),
         ("GET", "/api/v1/status/queues/q/messages"),

@@ -1,0 +1,199 @@
+//! Finding messages by what they say. Nothing indexes that, so the log is read: partition by partition in name order, for a bounded time.
+//! A search says how far it came, and the next goes on there.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use chrono::{DateTime, Utc};
+use regex::bytes::{Regex, RegexBuilder};
+use uuid::Uuid;
+
+use super::Inspection;
+use super::log::{Placed, Record, Unread, Written};
+use super::messages::{ListedMessage, MESSAGE_BYTES, MessagePlace, MessageStatus, PlaceCursor, SHOWN_COPIES};
+use crate::broker::concurrency::memory::{Held, Purpose};
+use crate::broker::error::{BrokerError, BrokerResult};
+use crate::ids::{Offset, TransactionHash};
+
+/// After so long a search takes no further step.
+pub const TIME_MAX: Duration = Duration::from_secs(3);
+/// Payload bytes of what was found that end a search.
+const FOUND_BYTES_MAX: usize = 4 << 20;
+const PAGE_PARTITIONS: usize = 500;
+/// Rows of hashes that are looked at for a transaction id: some ten million messages where they are pushed in batches.
+const HASH_ROWS: i64 = 200_000;
+
+/// Queue, partition and offset at which a search goes on.
+pub type Resume = (String, String, i64);
+
+/// What is looked for. Everything that is given must fit.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub struct Search {
+    /// Where, and since when.
+    pub written: Written,
+    /// Committed before.
+    pub to: Option<DateTime<Utc>>,
+    /// Exactly this transaction id.
+    pub transaction: Option<String>,
+    /// A part of the transaction id or of the payload, ASCII letters in any case; or the message's id.
+    pub text: Option<String>,
+    /// Whether `text` is kept out of payloads: who may not see them must not guess them.
+    pub skips_payloads: bool,
+    /// Where the search before ended.
+    pub after: Option<Resume>,
+    /// Messages that are enough.
+    pub limit: usize,
+}
+
+/// What a search came to.
+#[derive(Debug, Default)]
+pub struct Searched {
+    /// By queue, partition and offset.
+    pub messages: Vec<ListedMessage>,
+    /// How many were looked at.
+    pub looked_at: i64,
+    /// Where to go on; `None`: everything was looked at.
+    pub next: Option<Resume>,
+    /// The memory of the messages.
+    pub held: Option<Held>,
+}
+
+struct Pattern<'a> {
+    search: &'a Search,
+    text: Option<Regex>,
+    id: Option<Uuid>,
+}
+
+impl Pattern<'_> {
+    fn of(search: &Search) -> BrokerResult<Pattern<'_>> {
+        let text = search.text.as_deref();
+        let build = |text| RegexBuilder::new(&regex::escape(text)).unicode(false).case_insensitive(true).build();
+        Ok(Pattern {
+            search,
+            text: text.map(build).transpose().map_err(|error| BrokerError::Invalid(format!("text: {error}")))?,
+            id: text.and_then(|text| text.parse().ok()),
+        })
+    }
+
+    fn fits(&self, Record { frame, .. }: &Record) -> bool {
+        let payload = frame.payload.as_deref().filter(|_| !self.search.skips_payloads).unwrap_or_default();
+        let holds = |text: &Regex| text.is_match(frame.transaction_id.as_bytes()) || text.is_match(payload);
+        self.search.transaction.as_ref().is_none_or(|id| *id == frame.transaction_id)
+            && (self.id == Some(frame.id) || self.text.as_ref().is_none_or(holds))
+    }
+}
+
+fn resume(place: &MessagePlace, offset: i64) -> Resume {
+    (place.queue_name.clone(), place.partition_name.clone(), offset)
+}
+
+impl Inspection {
+    /// See the module.
+    pub async fn search(&self, search: &Search) -> BrokerResult<Searched> {
+        let mut searched = Searched::default();
+        {
+            let _turn = self.turn().await?;
+            let found = self.scan(search, &mut searched).await?;
+            let bytes = found.iter().map(|(_, record)| SHOWN_COPIES * record.weight() + MESSAGE_BYTES).sum();
+            searched.held = Some(self.memory.take(Purpose::Request, bytes).await?);
+            searched.messages = self.with_status(found).await?;
+        }
+        if searched.messages.is_empty() && searched.next.is_some() && search.after.is_none() {
+            self.look_ahead(search, &mut searched).await?;
+        }
+        Ok(searched)
+    }
+
+    async fn scan(&self, search: &Search, searched: &mut Searched) -> BrokerResult<Placed> {
+        let (pattern, begun) = (Pattern::of(search)?, Instant::now());
+        let (mut found, mut bytes) = (Vec::new(), 0);
+        let (mut unread, mut next_page) = (VecDeque::new(), Some(search.after.clone().unwrap_or_default()));
+        loop {
+            if let Some(from) = next_page.take_if(|_| unread.is_empty()) {
+                (unread, next_page) = self.page_from(search, &from).await?;
+            }
+            let (records, _held) = self.read_on(search.written.tenant, &mut unread).await?;
+            for (place, record) in records {
+                if found.len() >= search.limit || bytes >= FOUND_BYTES_MAX {
+                    searched.next = Some(resume(&place, record.offset.0));
+                    return Ok(found);
+                }
+                searched.looked_at += 1;
+                if pattern.fits(&record) {
+                    bytes += record.weight();
+                    found.push((place, record));
+                }
+            }
+            searched.next = unread.front().map(|front| resume(&front.place, front.first.0)).or(next_page.clone());
+            if searched.next.is_none() || begun.elapsed() >= TIME_MAX {
+                return Ok(found);
+            }
+        }
+    }
+
+    /// What the next partitions hold of the time, and where the page after them begins.
+    async fn page_from(&self, search: &Search, from: &Resume) -> BrokerResult<(VecDeque<Unread>, Option<Resume>)> {
+        let mut page = self.store.written_partitions(&search.written, (&from.0, &from.1), PAGE_PARTITIONS + 1).await?;
+        let next = page.get(PAGE_PARTITIONS).map(|next| resume(&next.place, 0));
+        page.truncate(PAGE_PARTITIONS);
+        let at = |at| page.iter().map(|p| (Some(p.place.partition), at)).collect::<Vec<_>>();
+        let firsts = self.store.first_offsets(&at(search.written.since)).await?;
+        let ends = match search.to {
+            Some(to) => self.store.first_offsets(&at(to)).await?,
+            None => vec![None; page.len()],
+        };
+        let unread = page.into_iter().zip(firsts).zip(ends).filter_map(|((partition, first), end)| {
+            let is_begun = partition.place.queue_name == from.0 && partition.place.partition_name == from.1;
+            let first = first?.0.max(Offset(if is_begun { from.2 } else { 0 }));
+            let last = end.map_or(partition.last_offset, |(end, _)| Offset(end.0 - 1));
+            (first <= last).then(|| Unread { place: Arc::new(partition.place), first, last })
+        });
+        Ok((unread.collect(), next))
+    }
+
+    async fn with_status(&self, found: Placed) -> BrokerResult<Vec<ListedMessage>> {
+        let spans: Vec<_> =
+            found.iter().map(|(place, record)| (place.partition, record.offset, record.offset)).collect();
+        let mut partitions: Vec<_> = spans.iter().map(|span| span.0).collect();
+        partitions.dedup();
+        let (cursors, dead) = (self.store.place_cursors(&partitions).await?, self.store.dead_offsets(&spans).await?);
+        let listed = found.into_iter().map(|(place, Record { offset, base, created_at, frame })| {
+            let cursors: Arc<[PlaceCursor]> =
+                cursors.iter().filter(|c| c.partition == place.partition).cloned().collect();
+            let is_dead = dead.contains(&(place.partition, offset));
+            ListedMessage {
+                place,
+                offset,
+                base,
+                hash: TransactionHash::of(&frame.transaction_id).to_bytes(),
+                created_at,
+                status: MessageStatus::of(offset, is_dead, &cursors, true),
+                queue_status: MessageStatus::of(offset, is_dead, &cursors, false),
+                cursors,
+                frame: Some(frame),
+            }
+        });
+        Ok(listed.collect())
+    }
+
+    /// Where the log is too long for one search, a whole transaction id is still found at once while its hash is kept.
+    async fn look_ahead(&self, search: &Search, searched: &mut Searched) -> BrokerResult<()> {
+        let Some(id) = search.transaction.as_deref().xor(search.text.as_deref()) else { return Ok(()) };
+        let Written { tenant, queue, partition: name, since } = &search.written;
+        let (partitions, _) = {
+            let _turn = self.turn().await?;
+            self.store.partitions_with(*tenant, queue.as_deref(), TransactionHash::of(id), *since, HASH_ROWS).await?
+        };
+        for partition in partitions.into_iter().take(search.limit) {
+            let partition = self.ids().partition(partition).to_string();
+            let Some(detail) = self.message(*tenant, &partition, id, None).await? else { continue };
+            let is_there = name.as_ref().is_none_or(|name| *name == detail.message.place.partition_name);
+            if is_there && search.to.is_none_or(|to| detail.message.created_at < to) {
+                (searched.messages, searched.held) = (vec![detail.message], Some(detail.held));
+                break;
+            }
+        }
+        Ok(())
+    }
+}

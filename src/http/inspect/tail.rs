@@ -1,0 +1,98 @@
+//! `GET /api/v1/tail`: what comes into a queue, a line of JSON each. See `docs/protocol/reads.md`.
+
+use std::time::{Duration, Instant};
+
+use axum::body::Body;
+use axum::extract::{RawQuery, State};
+use axum::response::{IntoResponse, Response};
+use bytes::Bytes;
+use chrono::Utc;
+use futures_util::stream;
+use serde::Serialize;
+use serde_json::json;
+use uuid::Uuid;
+
+use super::fetch::RecordRow;
+use super::messages::instant_of;
+use crate::broker::concurrency::memory::Held;
+use crate::broker::inspect::log::{Placed, Written};
+use crate::http::error::ApiError;
+use crate::http::request::caller::{Caller, Credential};
+use crate::http::request::extract::Query;
+use crate::http::routes::parameters::{Kind, Parameter};
+use crate::http::routes::{AWAY, Answer, BAD, OVERLOADED, Route, route};
+use crate::http::state::AppState;
+use crate::ids::IdSpace;
+
+/// Its routes.
+pub const ROUTES: &[Route] = &[route!(get "/api/v1/tail" ReadOnly Tenant "Follow a queue, without a lease" => tail)
+    .query(&[&[
+        Parameter::new("queue", Kind::Text, "Which queue; required"),
+        Parameter::new("partition", Kind::Text, "Only this partition"),
+        Parameter::new("from", Kind::Instant, "Begin with what was committed at or after; default now"),
+        Parameter::new("followSeconds", Kind::Integer, "How long to go on with what comes; default 0"),
+    ]])
+    .answers(&[
+        Answer::new("200", "A line of JSON per message; a last one with `error` if it ends early"),
+        BAD,
+        OVERLOADED,
+        AWAY,
+    ])];
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct Line<'a> {
+    partition: &'a str,
+    partition_id: Uuid,
+    #[serde(flatten)]
+    record: RecordRow<'a>,
+}
+
+/// Streams. Nothing is read ahead of a client that is slow.
+pub async fn tail(
+    State(state): State<AppState>,
+    caller: Caller,
+    credential: Credential,
+    RawQuery(raw): RawQuery,
+) -> Result<Response, ApiError> {
+    let query = Query::parse(raw.as_deref())?;
+    let queue = query.name("queue")?.ok_or_else(|| ApiError::BadRequest("queue is required".to_owned()))?;
+    let written = Written {
+        tenant: caller.tenant,
+        queue: Some(queue.to_owned()),
+        partition: query.name("partition")?.map(str::to_owned),
+        since: instant_of(&query, "from")?.unwrap_or_else(Utc::now),
+    };
+    let seconds = query.integer("followSeconds")?.unwrap_or(0).clamp(0, i32::MAX.into()).unsigned_abs();
+    let tail = state.broker()?.log_readers().tail(written, Duration::from_secs(seconds)).await?;
+    let (ids, begun, allowed) = (state.broker()?.ids(), Instant::now(), credential.time_left());
+    let chunks = stream::unfold(Some(tail), move |tail| async move {
+        let mut tail = tail?;
+        let why = match tail.next().await.transpose()? {
+            Ok(_) if begun.elapsed() > allowed => "the token has expired".to_owned(),
+            Ok((records, held)) => return Some((lines(&records, held, ids), Some(tail))),
+            Err(error) => error.to_string(),
+        };
+        Some((Ok(format!("{}\n", json!({ "error": why })).into()), None))
+    });
+    let headers =
+        [("content-type", "application/x-ndjson"), ("cache-control", "no-store"), ("x-accel-buffering", "no")];
+    Ok((headers, Body::from_stream(chunks)).into_response())
+}
+
+/// An empty line where there is nothing: proxies see life, and a client that has gone is noticed.
+fn lines(records: &Placed, held: Option<Held>, ids: IdSpace) -> serde_json::Result<Bytes> {
+    let Some(held) = held else { return Ok(Bytes::from_static(b"\n")) };
+    let mut out = Vec::new();
+    for (place, record) in records {
+        let line = Line {
+            partition: &place.partition_name,
+            partition_id: ids.partition(place.partition),
+            record: record.into(),
+        };
+        // A payload is as it was pushed, and may have line breaks between its tokens.
+        out.extend(serde_json::to_vec(&line)?.into_iter().filter(|byte| !b"\r\n".contains(byte)));
+        out.push(b'\n');
+    }
+    Ok(held.keep(out))
+}

@@ -1,0 +1,166 @@
+//! Where partitions begin and end, for readers that take no lease.
+
+use chrono::{DateTime, Utc};
+
+use crate::ids::{NAME_BYTES_MAX, Offset, PartitionId, QueueId, TenantId};
+use crate::store::Store;
+use crate::store::error::{StoreResult, Timed};
+use crate::store::inspect::messages::MessagePlace;
+use crate::store::statistics::backlog::owed_by_partition;
+
+/// The ends of a partition that somebody named; both are 0 if it does not exist.
+#[derive(Clone, Copy, Debug)]
+pub struct LogEnds {
+    /// Its queue, if that exists.
+    pub queue: Option<QueueId>,
+    /// Itself, if it exists.
+    pub partition: Option<PartitionId>,
+    /// Oldest retained offset.
+    pub start: Offset,
+    /// Offset that the next message gets.
+    pub end: Offset,
+}
+
+/// Some partitions of a tenant.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub struct Written {
+    /// Whose.
+    pub tenant: TenantId,
+    /// Of this queue only.
+    pub queue: Option<String>,
+    /// Of this name only.
+    pub partition: Option<String>,
+    /// Written at or after.
+    pub since: DateTime<Utc>,
+}
+
+/// One of them.
+#[derive(Clone, Debug, sqlx::FromRow)]
+pub struct WrittenPartition {
+    /// Which.
+    #[sqlx(flatten)]
+    pub place: MessagePlace,
+    /// Its newest message.
+    #[sqlx(try_from = "i64")]
+    pub last_offset: Offset,
+}
+
+/// A partition with what its slowest group owes.
+#[derive(Clone, Debug, sqlx::FromRow)]
+#[allow(missing_docs)]
+pub struct OwingPartition {
+    #[sqlx(try_from = "i64")]
+    pub id: PartitionId,
+    pub queue: String,
+    pub name: String,
+    pub pending: i64,
+    pub processing: i64,
+    /// Age of the oldest message that is owed.
+    pub lag_seconds: Option<i64>,
+}
+
+/// One name, or all, as a range: a generic plan enters an index by that, and not by `$1 IS NULL OR name = $1`.
+fn range_of(name: Option<&str>) -> (&str, String) {
+    name.map_or_else(|| ("", char::MAX.to_string().repeat(NAME_BYTES_MAX / 4)), |name| (name, name.to_owned()))
+}
+
+impl Store {
+    /// The ends of each (queue, partition), in their order.
+    pub async fn log_ends(&self, tenant: TenantId, names: &[(&str, &str)]) -> StoreResult<Vec<LogEnds>> {
+        let (queues, partitions): (Vec<&str>, Vec<&str>) = names.iter().copied().unzip();
+        let rows: Vec<(Option<i32>, Option<i64>, i64, i64)> = sqlx::query_as(
+            "SELECT q.id, p.id, coalesce(p.log_start, 0), coalesce(p.last_offset + 1, 0) \
+             FROM unnest($2::text[], $3::text[]) WITH ORDINALITY AS u (queue, name, nth) \
+             LEFT JOIN LATERAL (SELECT id FROM queen.queues q WHERE q.tenant = $1 AND q.name = u.queue LIMIT 1) q ON true \
+             LEFT JOIN LATERAL (SELECT * FROM queen.log_partitions p WHERE p.queue_id = q.id AND p.name = u.name LIMIT 1) p ON true \
+             ORDER BY u.nth",
+        )
+        .bind(tenant.0)
+        .bind(queues)
+        .bind(partitions)
+        .fetch_all(&self.pool)
+        .timed("finding a partition")
+        .await?;
+        let ends = rows.into_iter().map(|(queue, partition, start, end)| LogEnds {
+            queue: queue.map(QueueId),
+            partition: partition.map(PartitionId),
+            start: Offset(start),
+            end: Offset(end),
+        });
+        Ok(ends.collect())
+    }
+
+    /// Of each partition the first retained message committed at or after the instant, with its time, if there is one.
+    pub async fn first_offsets(
+        &self,
+        asked: &[(Option<PartitionId>, DateTime<Utc>)],
+    ) -> StoreResult<Vec<Option<(Offset, DateTime<Utc>)>>> {
+        let (ids, instants): (Vec<_>, Vec<_>) = asked.iter().map(|(id, at)| (id.map(|id| id.0), *at)).unzip();
+        let rows: Vec<(Option<i64>, Option<DateTime<Utc>>)> = sqlx::query_as(
+            "SELECT s.base_offset, s.created_at FROM unnest($1::bigint[], $2::timestamptz[]) WITH ORDINALITY AS u (id, at, nth) \
+             LEFT JOIN LATERAL (SELECT queen.last_skipped(p.id, p.log_start, p.last_offset, u.at, NULL) AS skipped \
+               FROM queen.log_partitions p WHERE p.id = u.id AND p.last_write_at >= u.at LIMIT 1) p ON true \
+             LEFT JOIN LATERAL (SELECT s.base_offset, s.created_at FROM queen.log_segments s \
+               WHERE s.partition_id = u.id AND s.base_offset > p.skipped ORDER BY s.base_offset LIMIT 1) s ON true \
+             ORDER BY u.nth",
+        )
+        .bind(ids)
+        .bind(instants)
+        .fetch_all(&self.pool)
+        .timed("finding a message")
+        .await?;
+        Ok(rows.into_iter().map(|(offset, at)| offset.map(Offset).zip(at)).collect())
+    }
+
+    /// One page of them by the names of queue and partition, beginning with `first`. No index knows the last writes: every partition on
+    /// the way is looked at.
+    pub async fn written_partitions(
+        &self,
+        written: &Written,
+        first: (&str, &str),
+        limit: usize,
+    ) -> StoreResult<Vec<WrittenPartition>> {
+        let (queues, partitions) = (range_of(written.queue.as_deref()), range_of(written.partition.as_deref()));
+        sqlx::query_as(
+            "SELECT p.id, p.name, q.name AS queue_name, q.namespace, q.task, q.priority, p.last_write_at, p.last_offset \
+             FROM (SELECT * FROM queen.queues q WHERE q.tenant = $1 AND q.name BETWEEN $2 AND $3 ORDER BY q.name OFFSET 0) q \
+             CROSS JOIN LATERAL (SELECT * FROM queen.log_partitions p WHERE p.queue_id = q.id \
+               AND p.name BETWEEN CASE WHEN q.name = $6 THEN $7 ELSE $4 END AND $5 \
+               AND p.last_write_at >= $8 AND p.last_offset >= p.log_start ORDER BY p.name LIMIT $9) p LIMIT $9",
+        )
+        .bind(written.tenant.0)
+        .bind(queues.0.max(first.0))
+        .bind(&queues.1)
+        .bind(partitions.0)
+        .bind(&partitions.1)
+        .bind(first.0)
+        .bind(partitions.0.max(first.1))
+        .bind(written.since)
+        .bind(limit as i64)
+        .fetch_all(&self.pool)
+        .timed("finding recent partitions")
+        .await
+    }
+
+    /// The partitions that owe most, of one queue or of those `limit` queues that owe most by their snapshots.
+    pub async fn owing_partitions(
+        &self,
+        tenant: TenantId,
+        queue: Option<&str>,
+        limit: i64,
+    ) -> StoreResult<Vec<OwingPartition>> {
+        let queues = range_of(queue);
+        let query = sqlx::query_as(concat!(
+            "SELECT x.*, (SELECT greatest(floor(extract(epoch FROM statement_timestamp() - s.created_at)), 0)::bigint \
+                 FROM queen.log_segments s WHERE x.pending > 0 AND s.partition_id = x.id AND s.base_offset <= x.done + 1 \
+                 ORDER BY s.base_offset DESC LIMIT 1) AS lag_seconds \
+             FROM (SELECT p.id, q.name AS queue, p.name, w.pending, w.done, least(c.leased, w.pending)::bigint AS processing \
+               FROM (SELECT q.id, q.name FROM queen.queues q WHERE q.tenant = $1 AND q.name BETWEEN $2 AND $3 \
+                 ORDER BY (SELECT s.pending FROM queen.stats s WHERE s.queue_id = q.id) DESC NULLS LAST LIMIT $4) q \
+               CROSS JOIN LATERAL (SELECT * FROM queen.log_partitions p WHERE p.queue_id = q.id OFFSET 0) p ",
+            owed_by_partition!("", ""),
+            "ORDER BY w.pending DESC, q.name, p.name LIMIT $4) x ORDER BY x.pending DESC, x.queue, x.name"
+        ));
+        self.read_at_length(query.bind(tenant.0).bind(queues.0).bind(queues.1).bind(limit), "listing partitions").await
+    }
+}
