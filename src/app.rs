@@ -128,7 +128,7 @@ impl App {
         if let Some(tls) = &tls {
             tls.work(&supervisor);
         }
-        let guard = Guard::new(&config.authentication);
+        let guard = Guard::new(&config.authentication, broker.clone());
         if let Some(guard) = &guard {
             guard.work(&supervisor);
         }

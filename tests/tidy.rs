@@ -133,10 +133,11 @@ fn arrows(source: &Source) -> Vec<String> {
 }
 
 /// The rooms of `src/broker`, in their order: each imports from those before it only.
-const ROOMS: [&str; 18] = [
+const ROOMS: [&str; 19] = [
     "concurrency",
     "messages",
     "catalog",
+    "limits",
     "ready",
     "statistics",
     "ack",

@@ -98,6 +98,17 @@ pub struct Common {
     #[arg(long, global = true, env = "REGENT_LOAD_TOKEN", hide_env_values = true)]
     #[serde(skip)]
     pub token: Option<String>,
+    /// Name this tenant in `x-queen-tenant`.
+    #[arg(long, global = true, value_name = "UUID")]
+    pub tenant: Option<uuid::Uuid>,
+}
+
+impl Common {
+    /// The headers that say who asks.
+    pub fn identity(&self) -> Vec<(&'static str, String)> {
+        let token = self.token.iter().map(|token| ("authorization", format!("Bearer {token}")));
+        token.chain(self.tenant.map(|tenant| ("x-queen-tenant", tenant.to_string()))).collect()
+    }
 }
 
 /// What to run.
@@ -286,7 +297,10 @@ pub struct RoundRobinArgs {
     /// Address to listen on; port 0 takes any free one.
     #[arg(long, value_name = "ADDRESS:PORT", default_value = "127.0.0.1:0")]
     pub listen: SocketAddr,
-    /// A broker, as http://HOST:PORT; repeat it for each.
+    /// A broker, as http://HOST:PORT or https://HOST:PORT; repeat it for each.
     #[arg(long, value_name = "URL", required = true)]
     pub to: Vec<String>,
+    /// The authority (PEM) of brokers that speak TLS. The first broker is offered HTTP/2, the second not, and so on.
+    #[arg(long, value_name = "FILE")]
+    pub ca: Option<PathBuf>,
 }

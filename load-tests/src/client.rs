@@ -35,7 +35,7 @@ pub struct Endpoint {
 
 impl Endpoint {
     /// Resolves `http://host[:port]`.
-    pub async fn resolve(url: &str, token: Option<&str>) -> Result<Self> {
+    pub async fn resolve(url: &str, identity: &[(&str, String)]) -> Result<Self> {
         let Some(rest) = url.strip_prefix("http://") else {
             bail!("--url {url}: only http:// is spoken here");
         };
@@ -44,8 +44,8 @@ impl Endpoint {
         let mut addresses = tokio::net::lookup_host(&target).await.with_context(|| format!("look up {target}"))?;
         let address = addresses.next().with_context(|| format!("{target} has no address"))?;
         let mut headers = format!("Host: {host}\r\n");
-        if let Some(token) = token {
-            headers.push_str(&format!("Authorization: Bearer {token}\r\n"));
+        for (name, value) in identity {
+            headers.push_str(&format!("{name}: {value}\r\n"));
         }
         Ok(Self { address, host, headers })
     }

@@ -3,6 +3,8 @@
 //!
 //! Bodies stream both ways, both sides keep connections alive, a long poll waits as long as its broker lets it, and
 //! a client that hangs up takes its request to the broker with it.
+//!
+//! With `--token` or `--tenant` it is a gateway: it says who asks, whatever the client said.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -12,17 +14,21 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use http_body_util::{Either, Full};
 use hyper::body::{Bytes, Incoming};
-use hyper::header::{CONNECTION, HeaderName, HeaderValue};
-use hyper::http::uri::{Authority, PathAndQuery, Scheme};
+use hyper::header::{CONNECTION, HeaderMap, HeaderName, HeaderValue};
+use hyper::http::uri::{PathAndQuery, Scheme};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Request, Response, StatusCode, Uri};
+use hyper_rustls::HttpsConnector;
 use hyper_util::client::legacy::Client;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
+use tokio_rustls::rustls::pki_types::CertificateDer;
+use tokio_rustls::rustls::pki_types::pem::PemObject;
+use tokio_rustls::rustls::{ClientConfig, RootCertStore, crypto};
 
 use crate::args::RoundRobinArgs;
 
@@ -39,8 +45,13 @@ type Body = Either<Incoming, Full<Bytes>>;
 ///
 /// # Errors
 /// A URL that is not `http://HOST:PORT`, an address that cannot be listened on, an output that is gone.
-pub async fn serve(args: &RoundRobinArgs) -> Result<()> {
-    let ring = Ring::of(&args.to, true)?;
+pub async fn serve(args: &RoundRobinArgs, identity: &[(&'static str, String)]) -> Result<()> {
+    let mut roots = RootCertStore::empty();
+    if let Some(file) = &args.ca {
+        roots.add(CertificateDer::from_pem_file(file).with_context(|| format!("--ca {}", file.display()))?)?;
+    }
+    let identity = identity.iter().map(|(name, value)| Ok((HeaderName::from_static(name), value.parse()?)));
+    let ring = Ring::gateway(&args.to, true, roots, identity.collect::<Result<_>>()?)?;
     let listener = TcpListener::bind(args.listen).await.with_context(|| format!("cannot listen on {}", args.listen))?;
     println!("round robin on http://{}", listener.local_addr()?);
     let (mut interrupt, mut terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
@@ -52,17 +63,19 @@ pub async fn serve(args: &RoundRobinArgs) -> Result<()> {
     Ok(())
 }
 
-fn authority(url: &str) -> Result<Authority> {
+fn address(url: &str) -> Result<Uri> {
     let uri: Uri = url.parse().with_context(|| format!("--to {url}"))?;
-    ensure!(uri.scheme() == Some(&Scheme::HTTP) && uri.path() == "/", "--to {url}: not http://HOST:PORT");
-    uri.into_parts().authority.with_context(|| format!("--to {url}: no host"))
+    let is_http = [Some(&Scheme::HTTP), Some(&Scheme::HTTPS)].contains(&uri.scheme());
+    ensure!(is_http && uri.path() == "/", "--to {url}: not http://HOST:PORT");
+    Ok(uri)
 }
 
 /// The brokers, and whose turn it is.
 pub struct Ring {
-    brokers: Vec<Authority>,
+    brokers: Vec<(Uri, Client<HttpsConnector<HttpConnector>, Incoming>)>,
     next: AtomicUsize,
-    client: Client<HttpConnector, Incoming>,
+    /// Set in every request.
+    identity: HeaderMap,
     /// Says on standard error which broker does not answer.
     is_loud: bool,
     cuts: watch::Sender<u64>,
@@ -71,14 +84,27 @@ pub struct Ring {
 impl Ring {
     /// A ring of the brokers at these URLs.
     pub fn of(urls: &[String], is_loud: bool) -> Result<Arc<Self>> {
-        let brokers = urls.iter().map(|url| authority(url)).collect::<Result<Vec<_>>>()?;
+        Self::gateway(urls, is_loud, RootCertStore::empty(), HeaderMap::new())
+    }
+
+    fn gateway(urls: &[String], is_loud: bool, roots: RootCertStore, identity: HeaderMap) -> Result<Arc<Self>> {
         let mut connector = HttpConnector::new();
         connector.set_nodelay(true);
-        let client = Client::builder(TokioExecutor::new())
-            .pool_timer(TokioTimer::new())
-            .pool_idle_timeout(IDLE)
-            .build(connector);
-        Ok(Arc::new(Self { brokers, next: AtomicUsize::new(0), client, is_loud, cuts: watch::Sender::new(0) }))
+        connector.enforce_http(false);
+        let mut tls = ClientConfig::builder_with_provider(crypto::ring::default_provider().into())
+            .with_safe_default_protocol_versions()?
+            .with_root_certificates(roots)
+            .with_no_client_auth();
+        let mut brokers = Vec::new();
+        for (url, protocol) in urls.iter().zip(["h2", "http/1.1"].into_iter().cycle()) {
+            tls.alpn_protocols = vec![protocol.into()];
+            let client = Client::builder(TokioExecutor::new())
+                .pool_timer(TokioTimer::new())
+                .pool_idle_timeout(IDLE)
+                .build(HttpsConnector::from((connector.clone(), tls.clone())));
+            brokers.push((address(url)?, client));
+        }
+        Ok(Arc::new(Self { brokers, next: AtomicUsize::new(0), identity, is_loud, cuts: watch::Sender::new(0) }))
     }
 
     /// Serves every connection that comes.
@@ -105,14 +131,16 @@ impl Ring {
         let turn = self.next.fetch_add(1, Ordering::Relaxed) % self.brokers.len();
         let (mut parts, body) = request.into_parts();
         let mut to = std::mem::take(&mut parts.uri).into_parts();
-        to.scheme = Some(Scheme::HTTP);
-        to.authority = self.brokers.get(turn).cloned();
+        let (broker, client) = &self.brokers[turn];
+        to.scheme = broker.scheme().cloned();
+        to.authority = broker.authority().cloned();
         to.path_and_query.get_or_insert(PathAndQuery::from_static("/"));
         parts.headers.remove(CONNECTION);
+        parts.headers.extend(self.identity.clone());
         let answered = match Uri::from_parts(to) {
             Ok(uri) => {
                 parts.uri = uri;
-                self.client.request(Request::from_parts(parts, body)).await.map_err(|error| error.to_string())
+                client.request(Request::from_parts(parts, body)).await.map_err(|error| error.to_string())
             }
             Err(error) => Err(error.to_string()),
         };

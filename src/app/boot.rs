@@ -121,6 +121,7 @@ impl Boot {
         let broker = Broker::start(store, &self.config, self.spool.clone(), self.memory.clone(), stop);
         // A mode that was on before this start is on from its first request.
         broker.maintenance().refresh().await?;
+        broker.limits().read().await?;
         broker.work(&self.supervisor);
         Ok(broker)
     }

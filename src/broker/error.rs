@@ -20,6 +20,16 @@ pub enum BrokerError {
         /// Seconds after which the client may try again.
         retry_after_seconds: u32,
     },
+    /// The tenant is at one of its limits (429 and `Retry-After`).
+    #[error("the tenant is at its limit of {most} {}", reason.replace('_', " "))]
+    Limited {
+        /// Which limit, as the wire calls it.
+        reason: &'static str,
+        /// What it allows.
+        most: i64,
+        /// Seconds after which the client may try again.
+        retry_after_seconds: u32,
+    },
     /// PostgreSQL cannot be reached, or cannot do it now and may be able to later (503 and `Retry-After`).
     #[error("{}", away(.0))]
     NoDatabase(#[source] Arc<StoreError>),

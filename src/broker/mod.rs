@@ -9,6 +9,7 @@ pub mod error;
 pub mod gauges;
 pub mod inspect;
 pub mod kv;
+pub mod limits;
 pub mod messages;
 pub mod notify;
 pub mod pop;
@@ -29,6 +30,7 @@ use chrono::{DateTime, Utc};
 use uuid::Uuid;
 
 use crate::broker::ack::{AckAnswer, AckItem, AckPipeline};
+use crate::broker::admin::audit::AuditTrail;
 use crate::broker::admin::dead_letters::DeadLetters;
 use crate::broker::admin::groups::GroupAdmin;
 use crate::broker::admin::maintenance::Maintenance;
@@ -44,6 +46,7 @@ use crate::broker::inspect::Inspection;
 use crate::broker::inspect::fetch::LogReaders;
 use crate::broker::inspect::groups::GroupList;
 use crate::broker::kv::KeyReader;
+use crate::broker::limits::{Limited, Limits};
 use crate::broker::messages::dedup::DedupBudget;
 use crate::broker::messages::encryption::Encryption;
 use crate::broker::messages::segment::Frame;
@@ -74,6 +77,8 @@ pub struct Broker {
     store: Store,
     queues: QueueDirectory,
     owners: Owners,
+    limits: Limits,
+    audit: AuditTrail,
     memory: Memory,
     known: GroupMemory,
     group_admin: GroupAdmin,
@@ -114,7 +119,41 @@ pub struct Extension {
 impl Broker {
     /// `POST /api/v1/push`.
     pub async fn push(&self, items: &[PushItem<'_>], producer: Producer<'_>) -> BrokerResult<Vec<PushResult>> {
+        if let Some(limited) = self.limits.of(producer.tenant) {
+            Box::pin(self.admit(&limited, items, &[])).await?;
+        }
         self.push.push(items, producer).await
+    }
+
+    /// Holds what is about to be stored, now or by timers, against the limits of its tenant.
+    async fn admit(
+        &self,
+        limited: &Limited<'_>,
+        items: &[PushItem<'_>],
+        timers: &[timers::Operation],
+    ) -> BrokerResult<()> {
+        let mut queues: Vec<&str> = items.iter().map(|item| item.queue).collect();
+        let mut bytes: usize = items.iter().map(|item| item.payload.len()).sum();
+        for operation in timers {
+            if let timers::Operation::Schedule { name, message, .. } = operation {
+                queues.push(&name.queue);
+                bytes += message.payload.len();
+            }
+        }
+        let count = queues.len();
+        if count == 0 {
+            return Ok(());
+        }
+        // A push that the spool can take does not fail for want of a count.
+        if !(timers.is_empty() && self.drain.spool.takes_everything()) {
+            match limited.make_queues(queues).await {
+                Err(BrokerError::NoDatabase(error)) => {
+                    tracing::debug!(%error, "the queues of a tenant are not counted")
+                }
+                made => made?,
+            }
+        }
+        limited.messages(count, bytes)
     }
 
     /// The three pop routes: answered, or parked until [`PopCall::due`].
@@ -141,6 +180,9 @@ impl Broker {
         bundle: &Bundle<'_>,
         producer: Producer<'_>,
     ) -> BrokerResult<Result<Committed, Refusal>> {
+        if let Some(limited) = self.limits.of(producer.tenant) {
+            Box::pin(self.admit(&limited, &bundle.pushes, &bundle.riders.timers)).await?;
+        }
         self.transactions.transact(bundle, producer).await
     }
 
@@ -183,6 +225,9 @@ impl Broker {
         riders: &Arc<Riders>,
         producer: Producer<'_>,
     ) -> BrokerResult<Result<Vec<timers::Answer>, Refusal>> {
+        if let Some(limited) = self.limits.of(producer.tenant) {
+            Box::pin(self.admit(&limited, &[], &riders.timers)).await?;
+        }
         Ok(self.transactions.change_state(riders, producer).await?.map(|done| done.timers))
     }
 
@@ -212,6 +257,11 @@ impl Broker {
         let broker = self.clone();
         to_the_end(async move {
             let name = QueueName { tenant, name: request.queue.as_str() };
+            let limited = broker.limits.of(tenant);
+            let _turn = match &limited {
+                Some(limited) => limited.room_for_queues(&mut vec![name.name]).await?,
+                None => None,
+            };
             let known = broker.queues.last_id(name);
             // Parsing has applied the request to nothing; applied to what the queue has, a stored value may still refuse it.
             let configured = broker.queues.configure(name, |present| request.apply(present)).await;
@@ -275,6 +325,16 @@ impl Broker {
     /// What the payload of a message of this queue reads as, if that is not how it is stored.
     pub fn open_payload(&self, queue: QueueName<&str>, frame: &Frame<'_>) -> Option<Vec<u8>> {
         self.encryption.open_if(frame.encrypted, queue, frame.payload)
+    }
+
+    /// What tenants are allowed.
+    pub fn limits(&self) -> &Limits {
+        &self.limits
+    }
+
+    /// Who changed what.
+    pub fn audit(&self) -> &AuditTrail {
+        &self.audit
     }
 
     /// The ids of this database on the wire.

@@ -9,6 +9,7 @@ use uuid::Uuid;
 
 use super::Broker;
 use crate::broker::ack::AckPipeline;
+use crate::broker::admin::audit::AuditTrail;
 use crate::broker::admin::dead_letters::DeadLetters;
 use crate::broker::admin::groups::GroupAdmin;
 use crate::broker::admin::maintenance::Maintenance;
@@ -23,6 +24,7 @@ use crate::broker::inspect::Inspection;
 use crate::broker::inspect::fetch::LogReaders;
 use crate::broker::inspect::groups::GroupList;
 use crate::broker::kv::KeyReader;
+use crate::broker::limits::Limits;
 use crate::broker::messages::append::Writing;
 use crate::broker::messages::cache::SegmentCache;
 use crate::broker::messages::dedup::DedupBudget;
@@ -71,6 +73,8 @@ impl Broker {
         let statistics = Arc::new(config.statistics.clone());
         let queues = QueueDirectory::new(store.clone());
         let owners = Owners::new(&store, config.authentication.tenancy_header);
+        let limits = Limits::new(&store, &queues, config);
+        let audit = AuditTrail::new(store.clone(), config);
         let groups = GroupDirectory::new(&store);
         let ready = ReadyIndex::new(store.clone(), queues.clone());
         let encryption = Encryption::new(config.security.key_bytes());
@@ -102,6 +106,7 @@ impl Broker {
             spool.clone(),
             activity.clone(),
             memory.clone(),
+            limits.clone(),
         );
         let push = PushPath::new(queues.clone(), fusion.clone(), encryption.clone(), spool.clone(), activity.clone());
         let timers_paused = Arc::default();
@@ -189,6 +194,7 @@ impl Broker {
             grants: Grants::new(ack.clone()),
             autopilot: Autopilot::new(config.pop.autopilot.clone()),
             discovery,
+            limits: limits.clone(),
             parking,
             claim_fusion: ClaimFusion::over(&store, &lease_returns, config.pop.pop_workers, waiting_max),
             reads: Reads::new(&store, cache, &memory, config.pop.pop_workers, waiting_max),
@@ -208,6 +214,8 @@ impl Broker {
             store,
             queues,
             owners,
+            limits,
+            audit,
             memory,
             known,
             group_admin,
@@ -261,6 +269,7 @@ impl Broker {
             broker.activity.watched().look(&broker.store).await
         });
         supervisor.repeat("sweep", SWEEP_EVERY, self, |broker| async move { broker.sweep().await });
+        self.limits.work(supervisor);
         workers(supervisor, "queue_contacts", self.queues.contacts());
         workers(supervisor, "group_contacts", self.pop.groups.contacts());
         workers(supervisor, "claims", &self.pop.claim_fusion);
@@ -276,7 +285,8 @@ impl Broker {
         self.ready.trim_idle_groups();
         while self.store.purge_leases(ROWS_MAX).await? == ROWS_MAX as u64 {}
         while self.store.purge_keys(ROWS_MAX).await? == ROWS_MAX as u64 {}
-        self.pop.discovery.trim_idle().await
+        self.pop.discovery.trim_idle().await?;
+        Ok(self.audit.catch_up().await?)
     }
 }
 

@@ -12,7 +12,17 @@ pub const ALGORITHMS: [&str; 8] = ["HS256", "HS384", "HS512", "RS256", "RS384", 
 const SECRET_BYTES_MIN: usize = 32;
 
 /// Routes that show or change what belongs to somebody.
-const GUARDED: [&str; 3] = ["/api/", "/internal/", "/streams/"];
+const GUARDED: [&str; 4] = ["/api/", "/console/", "/internal/", "/streams/"];
+
+/// To whom the console shows what applications store.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+#[allow(missing_docs)]
+pub enum PayloadReaders {
+    ReadOnly,
+    ReadWrite,
+    Admin,
+    Nobody,
+}
 
 /// Tokens and tenants.
 #[derive(Debug, Clone, Args)]
@@ -106,6 +116,14 @@ pub struct AuthenticationConfig {
     #[arg(long, env = "QUEEN_KV_TRUSTED_PROXY", value_name = "BOOL", default_value = "false",
           num_args = 0..=1, default_missing_value = "true", action = clap::ArgAction::Set, value_parser = boolean)]
     pub trusted_proxy: bool,
+
+    /// The weakest role to which the console shows payloads and values, where tokens are asked for
+    #[arg(long, env = "REGENT_CONSOLE_PAYLOADS", value_name = "ROLE", default_value = "read-write")]
+    pub console_payloads: PayloadReaders,
+
+    /// Entries of the audit trail that are kept for each tenant, the newest
+    #[arg(long, env = "REGENT_AUDIT_ENTRIES_MAX", value_name = "N", default_value_t = 100_000)]
+    pub audit_entries_max: u32,
 }
 
 impl AuthenticationConfig {

@@ -31,7 +31,7 @@ use std::path::PathBuf;
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Command, CommandFactory, FromArgMatches, Parser};
 
-pub use authentication::{ALGORITHMS, AuthenticationConfig};
+pub use authentication::{ALGORITHMS, AuthenticationConfig, PayloadReaders};
 pub use autopilot::{AutopilotConfig, PopAutopilot};
 pub use environment::Environment;
 pub use fusion::FusionConfig;
@@ -288,6 +288,7 @@ impl Config {
         self.transaction.validate()?;
         self.limits.validate(self.http.body_bytes_max)?;
         self.authentication.validate()?;
+        self.limits.validate_tenants(self.authentication.tenancy_header)?;
         self.retention.validate()?;
         self.statistics.validate()?;
         self.traces.validate()?;

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 
-use super::ConfigError;
+use super::{ConfigError, boolean};
 
 /// With what the listener speaks TLS, if it does.
 #[derive(Debug, Clone, Default, Args)]
@@ -22,6 +22,11 @@ pub struct TlsConfig {
     /// File with authorities (PEM): only clients with a certificate of one of them are served
     #[arg(long = "tls-client-ca", env = "REGENT_TLS_CLIENT_CA", value_name = "FILE")]
     pub client_authorities: Option<PathBuf>,
+
+    /// Do not offer HTTP/2: for clients that would put more than 2,048 waiting pops on one connection
+    #[arg(long = "tls-http1-only", env = "REGENT_TLS_HTTP1_ONLY", value_name = "BOOL", default_value = "false",
+          num_args = 0..=1, default_missing_value = "true", action = clap::ArgAction::Set, value_parser = boolean)]
+    pub http1_only: bool,
 }
 
 impl TlsConfig {

@@ -15,6 +15,7 @@ use super::state::AppState;
 use crate::broker::ack::{AckAnswer, AckError, Acked, meter};
 use crate::broker::concurrency::long_work;
 use crate::broker::concurrency::memory::{Held, Purpose};
+use crate::broker::limits::Charge;
 use crate::http::request::body::AckBody;
 use crate::http::request::caller::Caller;
 
@@ -30,10 +31,12 @@ use serde_json::json;
 pub const ROUTES: &[Route] = &[
     route!(post "/api/v1/ack" ReadWrite Tenant "Acknowledge one message" => single)
         .timed()
+        .charged(Charge::Finishing)
         .body(single_body)
         .answers(ANSWERS),
     route!(post "/api/v1/ack/batch" ReadWrite Tenant "Acknowledge messages" => batch)
         .timed()
+        .charged(Charge::Finishing)
         .body(batch_body)
         .answers(ANSWERS),
 ];

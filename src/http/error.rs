@@ -52,6 +52,10 @@ impl IntoResponse for ApiError {
                 let body = json!({"error": error.to_string(), "code": "rate_limited"});
                 retry_after((StatusCode::TOO_MANY_REQUESTS, Json(body)).into_response(), *retry_after_seconds)
             }
+            BrokerError::Limited { reason, most, retry_after_seconds } => {
+                let body = json!({"error": error.to_string(), "code": "rate_limited", "reason": reason, "limit": most});
+                retry_after((StatusCode::TOO_MANY_REQUESTS, Json(body)).into_response(), *retry_after_seconds)
+            }
             BrokerError::NoDatabase(source) => {
                 tracing::warn!(%source, "the database cannot be reached, or cannot do this now");
                 retry_after(envelope(StatusCode::SERVICE_UNAVAILABLE, &error.to_string()), 1)
@@ -79,6 +83,7 @@ pub(super) fn kind(error: &BrokerError) -> &'static str {
         BrokerError::Invalid(_) => "bad_request",
         BrokerError::Overloaded { .. } => "overloaded",
         BrokerError::NoDatabase(_) | BrokerError::OutcomeUnknown => "no_database",
+        BrokerError::Limited { .. } => "limited",
         BrokerError::NotYet => "not_booted",
         BrokerError::Failed(_) => "failed",
         BrokerError::Stopping => "stopping",

@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 use super::error::ApiError;
 use super::json::timestamp;
 use super::state::AppState;
+use crate::broker::limits::Charge;
 use crate::http::request::body::CommandBody;
 use crate::http::request::caller::Caller;
 use crate::http::routes::shapes::{boolean, integer, object, text};
@@ -16,6 +17,7 @@ use crate::http::routes::{AWAY, Answer, Route, route};
 /// Its routes.
 pub const ROUTES: &[Route] = &[route!(post "/api/v1/lease/{lease}/extend" ReadWrite Tenant "Extend a lease" => extend)
     .timed()
+    .charged(Charge::Finishing)
     .optional_body(extension)
     .answers(&[Answer::new("200", "Whether or not anything was extended; `success` says it").of(extended), AWAY])];
 

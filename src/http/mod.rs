@@ -39,7 +39,7 @@ pub fn router(state: AppState, over_loopback: bool) -> Router {
     let origins = Origins { over_loopback, allowed: state.allowed_hosts.clone() };
     let entry = Entry { body_bytes_max, origins, guard: state.guard.clone() };
     let entry = ServiceBuilder::new().layer(entry).layer(DefaultBodyLimit::max(body_bytes_max));
-    let router = routes::router().fallback(no_such_route).method_not_allowed_fallback(no_such_route).layer(entry);
+    let router = routes::router(&state).fallback(no_such_route).method_not_allowed_fallback(no_such_route).layer(entry);
     let router = match cors(&state.cors_origins) {
         Some(cors) => router.layer(cors),
         None => router,

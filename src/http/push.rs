@@ -15,6 +15,7 @@ use super::json;
 use super::state::AppState;
 use crate::broker::concurrency::long_work;
 use crate::broker::concurrency::memory::Purpose;
+use crate::broker::limits::Charge;
 use crate::broker::push::{Producer, PushItem, PushResult, PushStatus, spill};
 use crate::http::request::body::{MessageBody, RequestBody};
 use crate::http::request::caller::{Caller, Credential};
@@ -24,8 +25,11 @@ use crate::http::routes::{Answer, BAD, OVERLOADED, Route, TOO_LARGE, route};
 use crate::ids::DEFAULT_PARTITION;
 
 /// Its routes.
-pub const ROUTES: &[Route] =
-    &[route!(post "/api/v1/push" WriteOnly Tenant "Append messages" => push).timed().body(push_body).answers(&[
+pub const ROUTES: &[Route] = &[route!(post "/api/v1/push" WriteOnly Tenant "Append messages" => push)
+    .timed()
+    .charged(Charge::Push)
+    .body(push_body)
+    .answers(&[
         Answer::new("201", "One result per item, in request order, whatever their statuses").of(results),
         BAD,
         TOO_LARGE,

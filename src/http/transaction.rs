@@ -117,6 +117,12 @@ fn not_carried_out(error: &BrokerError) -> Response {
         BrokerError::Overloaded { retry_after_seconds, .. } => {
             (StatusCode::TOO_MANY_REQUESTS, Some(*retry_after_seconds))
         }
+        BrokerError::Limited { reason, retry_after_seconds, .. } => {
+            return retry_after(
+                failure(StatusCode::TOO_MANY_REQUESTS, reason, &error.to_string()),
+                *retry_after_seconds,
+            );
+        }
         BrokerError::Invalid(text) => return failure(StatusCode::BAD_REQUEST, "bad_request", text),
         BrokerError::Failed(_) => (StatusCode::OK, None),
         BrokerError::NoDatabase(_) | BrokerError::NotYet | BrokerError::Stopping | BrokerError::OutcomeUnknown => {

@@ -7,8 +7,17 @@ pub const OTHER: &str = "other";
 /// Status classes; the last is a client that was gone before its answer.
 pub const HTTP_STATUS: &[&str] = &["2xx", "3xx", "4xx", "5xx", "hung_up"];
 /// Why a request was refused or failed as a whole.
-pub const ERROR_KINDS: &[&str] =
-    &["bad_request", "unauthorized", "forbidden", "overloaded", "no_database", "not_booted", "failed", "stopping"];
+pub const ERROR_KINDS: &[&str] = &[
+    "bad_request",
+    "unauthorized",
+    "forbidden",
+    "overloaded",
+    "limited",
+    "no_database",
+    "not_booted",
+    "failed",
+    "stopping",
+];
 /// How a statement failed (`store/error.rs`).
 pub const STORE_ERROR_KINDS: &[&str] = &["unavailable", "closed", "outcome_unknown", "refused", "overtaken", "corrupt"];
 /// What became of a pushed message.

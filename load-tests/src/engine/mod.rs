@@ -114,7 +114,7 @@ impl Workers {
 impl Bench {
     /// Looks at the broker and gets ready.
     pub async fn open(common: &Common, duration_default: f64) -> Result<Self> {
-        let endpoint = Arc::new(Endpoint::resolve(&common.url, common.token.as_deref()).await?);
+        let endpoint = Arc::new(Endpoint::resolve(&common.url, &common.identity()).await?);
         let sampler = Sampler::find(common, endpoint.clone(), None, None).await;
         Ok(Self::with(common, endpoint, sampler, duration_default))
     }

@@ -36,7 +36,7 @@ pub async fn execute(cli: Cli) -> Result<bool> {
         Scenario::Relay => ("relay", Value::Null, vec![relay::execute(common).await?]),
         Scenario::Soak(args) => ("soak", serde_json::to_value(args)?, vec![soak::execute(common, args).await?]),
         Scenario::Chaos(args) => ("chaos", serde_json::to_value(args)?, vec![chaos::execute(common, args).await?]),
-        Scenario::RoundRobin(args) => return round_robin::serve(args).await.map(|()| true),
+        Scenario::RoundRobin(args) => return round_robin::serve(args, &common.identity()).await.map(|()| true),
     };
     for report in &reports {
         println!("{}", report.table());

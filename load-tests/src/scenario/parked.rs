@@ -27,7 +27,7 @@ const WAIT_MS: u64 = 60_000;
 pub async fn execute(common: &Common, args: &ParkedArgs) -> Result<Report> {
     let mut bench = Bench::open(common, 30.0).await?;
     if let Some(url) = &args.push_url {
-        bench.push_endpoints = vec![Arc::new(Endpoint::resolve(url, common.token.as_deref()).await?)];
+        bench.push_endpoints = vec![Arc::new(Endpoint::resolve(url, &common.identity()).await?)];
     }
     measure(&mut bench, args).await
 }

@@ -15,6 +15,7 @@ use uuid::Uuid;
 use crate::broker::catalog::queues::{Queue, QueueDirectory};
 use crate::broker::concurrency::memory::{Held, Memory, Purpose};
 use crate::broker::error::{BrokerError, BrokerResult};
+use crate::broker::limits::Limits;
 use crate::broker::messages::encryption::Encryption;
 use crate::broker::messages::packed::Packed;
 use crate::broker::messages::segment::Frame;
@@ -158,10 +159,12 @@ pub struct DeadLetters {
     spool: Spool,
     activity: Arc<Activity>,
     memory: Memory,
+    limits: Limits,
 }
 
 impl DeadLetters {
     /// Over the queues and the push fusion of this broker.
+    #[allow(clippy::too_many_arguments)]
     pub fn new(
         store: Store,
         queues: QueueDirectory,
@@ -170,8 +173,9 @@ impl DeadLetters {
         spool: Spool,
         activity: Arc<Activity>,
         memory: Memory,
+        limits: Limits,
     ) -> DeadLetters {
-        DeadLetters { store, queues, fusion, encryption, spool, activity, memory }
+        DeadLetters { store, queues, fusion, encryption, spool, activity, memory, limits }
     }
 
     /// One page, newest first, with its memory. A page of large payloads ends early.
@@ -269,6 +273,9 @@ impl DeadLetters {
         let called = QueueName { tenant: letter.tenant, name: queue_name };
         let transaction_id = format!("dlq:{}", letter.id);
         let id = Uuid::now_v7();
+        if let Some(limited) = self.limits.of(letter.tenant) {
+            limited.make_queues(vec![queue_name]).await?;
+        }
         self.spool.let_pass(&[(called, partition)]).await?;
         for _ in 0..=QUEUE_GONE_RETRIES {
             let mut found = self.queues.find_or_create(letter.tenant, &[queue_name]).await?;

@@ -1,5 +1,6 @@
 //! What operators change: groups, dead letters, maintenance switches.
 
+pub mod audit;
 pub mod dead_letters;
 pub mod groups;
 pub mod maintenance;

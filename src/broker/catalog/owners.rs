@@ -64,7 +64,7 @@ impl Owners {
             }
         }
         let partitions: Vec<PartitionId> = wanted.keys().copied().collect();
-        let owners = match register.owners(&partitions).await {
+        let owners = match register.owners(tenant, &partitions).await {
             Ok(owners) => owners,
             Err(error) => {
                 tracing::warn!(%error, "whose partitions these are is unknown: refused");
@@ -84,15 +84,16 @@ impl Owners {
     pub async fn holds(&self, tenant: TenantId, lease: LeaseId) -> StoreResult<bool> {
         let Some(register) = &self.register else { return Ok(true) };
         let partitions = register.store.lease_partitions(lease).await?;
-        let owners = register.owners(&partitions).await?;
+        let owners = register.owners(tenant, &partitions).await?;
         Ok(!partitions.is_empty() && partitions.iter().all(|partition| owners.get(partition) == Some(&tenant)))
     }
 }
 
 impl Register {
-    /// The tenants of those that exist.
-    async fn owners(&self, partitions: &[PartitionId]) -> StoreResult<HashMap<PartitionId, TenantId>> {
-        let known = |partition: &PartitionId| Some((*partition, self.known.get(partition)?));
+    /// The tenants of those that exist. Only the asker's own are taken from memory: a foreign one takes as long as a missing one.
+    async fn owners(&self, asker: TenantId, partitions: &[PartitionId]) -> StoreResult<HashMap<PartitionId, TenantId>> {
+        let known =
+            |partition: &PartitionId| Some((*partition, self.known.get(partition).filter(|owner| *owner == asker)?));
         let mut owners: HashMap<PartitionId, TenantId> = partitions.iter().filter_map(known).collect();
         let unknown: Vec<PartitionId> = partitions.iter().copied().filter(|id| !owners.contains_key(id)).collect();
         if !unknown.is_empty() {

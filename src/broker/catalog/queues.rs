@@ -53,6 +53,13 @@ impl QueueDirectory {
         Ok(found.into_iter().next())
     }
 
+    /// Whether there is a queue of each of these names, of which no two are the same.
+    pub async fn all_exist(&self, names: Vec<QueueName<&str>>) -> BrokerResult<bool> {
+        let unknown = names.into_iter().filter(|name| self.cached_named(*name).is_none());
+        let unknown: Vec<QueueName> = unknown.map(|name| name.to_owned()).collect();
+        Ok(unknown.is_empty() || unknown.len() == self.read(unknown, false).await?.len())
+    }
+
     /// A tenant's queues of these names; those that do not exist are made.
     pub async fn find_or_create(&self, tenant: TenantId, names: &[&str]) -> BrokerResult<HashMap<String, Queue>> {
         let mut found = HashMap::with_capacity(names.len());

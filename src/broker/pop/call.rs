@@ -6,6 +6,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::request::{PopRequest, TIMEOUT_MAX};
 use crate::broker::catalog::groups::Policy;
+use crate::broker::limits::ParkingPlace;
 use crate::broker::ready::parking::Parked;
 
 /// A pop under way. Between two looks it is plain data that can be moved to wherever waiting costs least.
@@ -15,6 +16,8 @@ pub struct PopCall {
     pub request: PopRequest,
     /// When it is answered at the latest.
     pub(super) deadline: Instant,
+    /// Among the waiting pops of a tenant with limits.
+    pub(super) place: Option<ParkingPlace>,
     looked_before: bool,
     waiting: Option<Waiting>,
 }
@@ -31,7 +34,7 @@ impl PopCall {
     /// A pop that arrives now.
     pub fn new(request: PopRequest) -> PopCall {
         let deadline = Instant::now() + request.timeout.min(TIMEOUT_MAX);
-        PopCall { request, deadline, looked_before: false, waiting: None }
+        PopCall { request, deadline, place: None, looked_before: false, waiting: None }
     }
 
     /// Resolves when another look is worthwhile: something may be there, the deadline has come, or the broker stops.

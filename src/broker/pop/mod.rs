@@ -22,6 +22,7 @@ use crate::broker::catalog::groups::{GroupDirectory, Policy, Seen};
 use crate::broker::catalog::queues::{self, Queue, QueueDirectory};
 use crate::broker::concurrency::memory::{Memory, Purpose};
 use crate::broker::error::{BrokerError, BrokerResult};
+use crate::broker::limits::Limits;
 use crate::broker::messages::reads::{Reads, Segments};
 use crate::broker::ready::gathering::{self, Wanted};
 use crate::broker::ready::label_feed::Feed;
@@ -62,6 +63,8 @@ pub struct PopPath {
     pub autopilot: Autopilot,
     /// Queues by label.
     pub discovery: Discovery,
+    /// What tenants are allowed.
+    pub limits: Limits,
     /// Bounds of parked and claiming pops.
     pub parking: Parking,
     /// Claims of leasing pops.
@@ -141,6 +144,9 @@ impl PopPath {
         if !call.request.wait || Instant::now() >= call.deadline || self.stop.is_cancelled() {
             return Ok(Some(Popped { policy: miss.policy, ..Popped::default() }));
         }
+        if call.place.is_none() {
+            call.place = self.limits.of(call.request.scope.tenant()).map(|limited| limited.park()).transpose()?;
+        }
         loop {
             call.request.subscription.seen = Some(miss.seen);
             let parked = self.parking.park(miss.groups, &self.ready, miss.keys, miss.feed)?;
@@ -198,6 +204,9 @@ impl PopPath {
                 let queue = match Box::pin(self.queues.find(name.borrow())).await? {
                     Some(queue) => Some(queue),
                     None if create => {
+                        if let Some(limited) = self.limits.of(name.tenant) {
+                            Box::pin(limited.make_queues(vec![&name.name])).await?;
+                        }
                         Box::pin(self.queues.find_or_create(name.tenant, &[&name.name])).await?.remove(&name.name)
                     }
                     None => None,

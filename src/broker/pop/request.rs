@@ -8,7 +8,7 @@ use super::undelivered::Undelivered;
 use crate::broker::catalog::groups::{Policy, Subscription};
 use crate::broker::concurrency::memory::Held;
 use crate::broker::ready::label_feed::Labels;
-use crate::ids::{LeaseId, QueueName};
+use crate::ids::{LeaseId, QueueName, TenantId};
 
 /// Most messages of one answer.
 pub const BATCH_MAX: i64 = 10_000;
@@ -24,6 +24,16 @@ pub enum Scope {
     Partition(QueueName, String),
     /// Any of every queue whose labels match; at least one is given.
     Labels(Labels),
+}
+
+impl Scope {
+    /// Whose queues.
+    pub fn tenant(&self) -> TenantId {
+        match self {
+            Scope::Queue(queue) | Scope::Partition(queue, _) => queue.tenant,
+            Scope::Labels(labels) => labels.tenant,
+        }
+    }
 }
 
 /// One pop.

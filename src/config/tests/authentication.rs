@@ -51,6 +51,9 @@ fn tenants_need_somebody_who_answers_for_the_header() {
     assert!(refusal([], [ON, ("JWT_SECRET", LONG), bound]).contains("QUEEN_TENANCY_HEADER=true"));
     let open = refusal([], [BY_HEADER, ON, ("JWT_SECRET", LONG), bound, ("JWT_SKIP_PATHS", "/health,/api/v1/push")]);
     assert!(open.contains("/api/v1/push") && open.contains("open to everybody"), "{open}");
+    let open = refusal([], [BY_HEADER, ON, ("JWT_SECRET", LONG), bound, ("JWT_SKIP_PATHS", "/console/")]);
+    assert!(open.contains("open to everybody"), "{open}");
+    assert!(refusal([], [("REGENT_TENANT_QUEUES", "5")]).contains("QUEEN_TENANCY_HEADER=true"));
 }
 
 #[test]

@@ -25,8 +25,8 @@ use crate::http::state::AppState;
 
 /// Its routes.
 pub const ROUTES: &[Route] = &[
-    route!(delete "/api/v1/messages/{partition}/{transaction}" ReadWrite Tenant "Delete the dead letters of one message" => delete),
-    route!(post "/api/v1/messages/{partition}/{transaction}/retry" ReadWrite Tenant "Replay the newest dead letter of one message" => retry)
+    route!(delete "/api/v1/messages/{partition}/{transaction}" ReadWrite Tenant "Delete the dead letters of one message" => delete).audited(),
+    route!(post "/api/v1/messages/{partition}/{transaction}/retry" ReadWrite Tenant "Replay the newest dead letter of one message" => retry).audited()
     .optional_body(destination),
     route!(get "/api/v1/dlq" ReadOnly Tenant "Dead letters, newest first" => list)
         .query(&[&[QUEUE, CONSUMER_GROUP], PAGING])
@@ -34,7 +34,7 @@ pub const ROUTES: &[Route] = &[
     route!(delete "/api/v1/dlq" Admin Tenant "Delete the dead letters of a queue" => purge)
         .query(&[&[QUEUE_REQUIRED, CONSUMER_GROUP]])
         .answers(&[Answer::new("200", "How many were deleted"), BAD, AWAY]),
-    route!(post "/api/v1/dlq/{id}/replay" ReadWrite Tenant "Replay one dead letter" => replay)
+    route!(post "/api/v1/dlq/{id}/replay" ReadWrite Tenant "Replay one dead letter" => replay).audited()
         .optional_body(destination),
 ];
 

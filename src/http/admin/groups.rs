@@ -9,6 +9,7 @@ use serde_json::{Map, Value, json};
 use crate::broker::admin::groups::SeekTo;
 use crate::http::error::ApiError;
 use crate::http::json::instant;
+use crate::http::request::audited::nothing_done;
 use crate::http::request::body::CommandBody;
 use crate::http::request::caller::Caller;
 use crate::http::request::extract::{Query, check_name, object};
@@ -23,12 +24,12 @@ pub const ROUTES: &[Route] = &[
         .query(&[&[DELETE_METADATA]]),
     route!(delete "/api/v1/consumer-groups/{group}/queues/{queue}" Admin Tenant "Delete a group of one queue" => delete_of_queue)
     .query(&[&[DELETE_METADATA]]),
-    route!(post "/api/v1/consumer-groups/{group}/subscription" ReadWrite Tenant "Move a group's subscription instant" => subscription)
+    route!(post "/api/v1/consumer-groups/{group}/subscription" ReadWrite Tenant "Move a group's subscription instant" => subscription).audited()
     .body(subscription_body),
-    route!(post "/api/v1/consumer-groups/{group}/queues/{queue}/seek" ReadWrite Tenant "Move a group's cursors on a queue" => seek_queue)
+    route!(post "/api/v1/consumer-groups/{group}/queues/{queue}/seek" ReadWrite Tenant "Move a group's cursors on a queue" => seek_queue).audited()
     .body(destination_shape)
     .answers(&[Answer::new("200", "The cursors moved"), BAD, ABSENT, AWAY]),
-    route!(post "/api/v1/consumer-groups/{group}/queues/{queue}/partitions/{partition}/seek" ReadWrite Tenant "Move a group's cursor on a partition" => seek_partition)
+    route!(post "/api/v1/consumer-groups/{group}/queues/{queue}/partitions/{partition}/seek" ReadWrite Tenant "Move a group's cursor on a partition" => seek_partition).audited()
     .optional_body(destination_shape)
     .answers(&[Answer::new("200", "The cursors moved"), BAD, ABSENT, AWAY]),
 ];
@@ -63,7 +64,7 @@ pub async fn seek_queue(
     let nowhere = || ApiError::BadRequest("Must specify toEnd=true or a timestamp".to_owned());
     let to = destination(&state, &body).await?.ok_or_else(nowhere)?;
     if is_dry(&body)? {
-        return preview(&state, caller, &group, &queue, None, to).await;
+        return preview(&state, caller, &group, &queue, None, to).await.map(nothing_done);
     }
     let Some(partitions) = state.broker()?.group_admin().seek(&group, caller.queue(&queue), None, to).await? else {
         let body = json!({"success": false, "error": "Queue not found or has no partitions", "consumerGroup": group,
@@ -89,7 +90,7 @@ pub async fn seek_partition(
     check_name("partition", &partition)?;
     let to = destination(&state, &body).await?.unwrap_or(SeekTo::End);
     if is_dry(&body)? {
-        return preview(&state, caller, &group, &queue, Some(&partition), to).await;
+        return preview(&state, caller, &group, &queue, Some(&partition), to).await.map(nothing_done);
     }
     let sought = state.broker()?.group_admin().seek(&group, caller.queue(&queue), Some(&partition), to).await?;
     if sought.is_none() {

@@ -31,6 +31,7 @@ pub const ROUTES: &[Route] = &[
         SINCE,
     ]]),
     route!(post "/api/v1/dlq/replay" ReadWrite Tenant "Replay dead letters that share a cause, one step" => replay)
+        .audited()
         .body(choice_shape)
         .answers(&[Answer::new("200", "What became of the step").of(step_shape), BAD, AWAY]),
     route!(post "/api/v1/dlq/delete" Admin Tenant "Delete dead letters that share a cause, one step" => delete)

@@ -1,8 +1,10 @@
 //! Routes that change queues, groups, dead letters and switches.
 
+pub mod audit;
 pub mod dead_letters;
 pub mod groups;
 pub mod letter_steps;
+pub mod limits;
 pub mod maintenance;
 pub mod queues;
 pub mod state_switches;

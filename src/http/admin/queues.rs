@@ -19,6 +19,7 @@ use crate::http::state::AppState;
 /// Its routes.
 pub const ROUTES: &[Route] = &[
     route!(post "/api/v1/configure" ReadWrite Tenant "Create a queue or set its options" => configure)
+        .audited()
         .body(configuration)
         .answers(&[Answer::new("200", "The stored options"), BAD, AWAY]),
     route!(delete "/api/v1/resources/queues/{queue}" Admin Tenant "Delete a queue and everything keyed to it" => delete),

@@ -11,25 +11,30 @@ pub mod keys;
 pub mod published_keys;
 pub mod refusal;
 mod remembered;
+pub mod session;
 pub mod tenants;
 pub mod token;
 pub mod verifier;
 
 use std::collections::HashMap;
 use std::fmt;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use axum::extract::{MatchedPath, Request};
-use axum::http::{HeaderMap, Method, header};
+use axum::http::{HeaderValue, Method, header};
 
-use crate::config::AuthenticationConfig;
+use crate::broker::Broker;
+use crate::broker::concurrency::detached::Persistent;
+use crate::broker::error::BrokerError;
+use crate::broker::limits::Charge;
+use crate::config::{AuthenticationConfig, PayloadReaders};
 use crate::http::request::caller::Asker;
 use crate::http::routes::{self, Access, Scope};
 use crate::supervisor::Supervisor;
 use refusal::Refusal;
 use tenants::Tenants;
-use token::Token;
+use token::{Binding, Roles, Token};
 use verifier::Verifier;
 
 /// What everybody may see although it is no route of the table: pages and their parts.
@@ -44,6 +49,29 @@ struct Demand {
     method: &'static str,
     access: Access,
     scope: Scope,
+    is_page: bool,
+    charge: Charge,
+}
+
+/// What is asked of those who call something that is no route.
+const NO_ROUTE: Demand =
+    Demand { method: "", access: Access::ReadWrite, scope: Scope::Tenant, is_page: false, charge: Charge::Request };
+
+/// Why a request is not served at once.
+#[derive(Debug)]
+pub enum Hindrance {
+    /// Its caller may not ask for this.
+    Refused(Refusal),
+    /// Its tenant is at a limit.
+    Limited(BrokerError),
+    /// The same, and it is served a little later.
+    Slowed,
+}
+
+impl From<Refusal> for Hindrance {
+    fn from(refusal: Refusal) -> Hindrance {
+        Hindrance::Refused(refusal)
+    }
 }
 
 /// Decides about requests. There is none while neither tokens nor tenants are switched on.
@@ -53,6 +81,9 @@ pub struct Guard {
     tenants: Tenants,
     skip_paths: Vec<String>,
     demands: HashMap<&'static str, Vec<Demand>>,
+    payload_readers: PayloadReaders,
+    /// Knows the limits, once the database has been reached.
+    broker: Arc<OnceLock<Broker>>,
 }
 
 impl fmt::Debug for Guard {
@@ -63,7 +94,7 @@ impl fmt::Debug for Guard {
 
 impl Guard {
     /// As configured; `None` if everybody may do everything, and there is one tenant.
-    pub fn new(config: &AuthenticationConfig) -> Option<Arc<Guard>> {
+    pub fn new(config: &AuthenticationConfig, broker: Arc<OnceLock<Broker>>) -> Option<Arc<Guard>> {
         if !config.jwt_enabled && !config.tenancy_header {
             return None;
         }
@@ -80,11 +111,24 @@ impl Guard {
         let mut demands: HashMap<&'static str, Vec<Demand>> = HashMap::new();
         for route in routes::all() {
             let access = if is_for_operators(route.path) { Access::ReadOnly } else { route.access };
-            let demand = Demand { method: route.method.name(), access, scope: route.scope };
+            let demand = Demand {
+                method: route.method.name(),
+                access,
+                scope: route.scope,
+                is_page: route.is_page,
+                charge: route.charge,
+            };
             demands.entry(route.path).or_default().push(demand);
         }
         let verifier = config.jwt_enabled.then(|| Verifier::new(config));
-        Some(Arc::new(Guard { verifier, tenants, skip_paths, demands }))
+        Some(Arc::new(Guard {
+            verifier,
+            tenants,
+            skip_paths,
+            demands,
+            payload_readers: config.console_payloads,
+            broker,
+        }))
     }
 
     /// Keeps the keys of the identity provider fresh, where there is one.
@@ -99,59 +143,96 @@ impl Guard {
         self.verifier.is_some()
     }
 
-    /// Who asks, if they may ask for this; `None` if nothing is known of them, and nothing need be.
+    /// Notes in the request who asks ([`Asker`]), if they may ask for this and it matters who they are.
     ///
     /// # Errors
     /// The refusal. [`Refusal::UnknownKey`] may pass after [`Guard::read_keys`].
-    pub fn admit(&self, request: &Request) -> Result<Option<Asker>, Refusal> {
-        let (access, scope) = self.demand(request);
+    pub fn admit(&self, request: &mut Request) -> Result<(), Hindrance> {
+        let Demand { access, scope, is_page, charge, .. } = self.demand(request);
         if access == Access::Public {
-            return Ok(None);
+            return Ok(());
         }
+        let shown = request.headers().get(header::AUTHORIZATION);
+        let cookie = |name| if is_page { session::cookie(request.headers(), name) } else { None };
         let token = match &self.verifier {
             Some(verifier) if !self.skips(request.uri().path()) => {
-                let token = verifier.verify(request.headers().get(header::AUTHORIZATION))?;
+                let token = match cookie(session::TOKEN).filter(|_| shown.is_none()) {
+                    Some(_) if !session::is_meant(request) => return Err(Refusal::Forbidden.into()),
+                    Some(text) => verifier.verify_text(text)?,
+                    None => verifier.verify(shown)?,
+                };
                 if !token.roles.allow(access) {
-                    return Err(Refusal::Forbidden);
+                    return Err(Refusal::Forbidden.into());
                 }
                 Some(token)
             }
             _ => None,
         };
-        let tenant = self.tenants.resolve(request.headers(), token.as_deref(), scope)?;
-        Ok(Some(Asker { tenant, token }))
+        let mut tenant = self.tenants.resolve(request.headers(), token.as_deref(), scope)?;
+        if token.as_ref().is_some_and(|token| token.binding == Some(Binding::All)) {
+            tenant = cookie(session::TENANT).and_then(tenants::parse).unwrap_or(tenant);
+        }
+        request.extensions_mut().insert(Asker { tenant, token });
+        let limited =
+            self.broker.get().filter(|_| scope == Scope::Tenant).and_then(|broker| broker.limits().of(tenant));
+        match limited.map_or(Ok(()), |limited| limited.request(charge)) {
+            Err(_) if charge == Charge::Finishing => Err(Hindrance::Slowed),
+            counted => counted.map_err(Hindrance::Limited),
+        }
+    }
+
+    /// Whether tokens say whose queues they mean.
+    pub fn binds_tenants(&self) -> bool {
+        self.tenants.are_bound()
+    }
+
+    /// Whether the console shows what applications store to whoever has these roles.
+    pub fn shows_payloads(&self, roles: Roles) -> bool {
+        match self.payload_readers {
+            PayloadReaders::ReadOnly => roles.allow(Access::ReadOnly),
+            PayloadReaders::ReadWrite => roles.allow(Access::ReadWrite),
+            PayloadReaders::Admin => roles.allow(Access::Admin),
+            PayloadReaders::Nobody => false,
+        }
+    }
+
+    /// Whether a person asks for a page, who is better told in one.
+    pub fn is_for_people(&self, request: &Request) -> bool {
+        let accepted = request.headers().get(header::ACCEPT).map(|kinds| kinds.as_bytes()).unwrap_or_default();
+        let is_browser = accepted.starts_with(b"text/html") || request.headers().contains_key("x-parts");
+        is_browser && self.authenticates() && self.demand(request).is_page
     }
 
     /// Reads the keys of the identity provider again, unless that was done a moment ago. `false`: there is none.
     pub async fn read_keys(&self) -> bool {
         let Some(keys) = self.verifier.as_ref().and_then(Verifier::published_keys) else { return false };
-        keys.read_on_demand().await;
-        true
+        // To its end: a reading that is dropped would not count, and whoever hangs up could cause any number of them.
+        let keys = keys.clone();
+        Persistent::new(async move { keys.read_on_demand().await }).await.is_ok()
     }
 
     /// Who asks, whatever they may do; `None` where nobody is asked for a token.
     ///
     /// # Errors
     /// What is wrong with the token.
-    pub async fn identify(&self, headers: &HeaderMap) -> Result<Option<Arc<Token>>, Refusal> {
+    pub async fn identify(&self, shown: Option<&HeaderValue>) -> Result<Option<Arc<Token>>, Refusal> {
         let Some(verifier) = &self.verifier else { return Ok(None) };
-        let shown = headers.get(header::AUTHORIZATION);
         match verifier.verify(shown) {
             Err(Refusal::UnknownKey) if self.read_keys().await => verifier.verify(shown).map(Some),
             told => told.map(Some),
         }
     }
 
-    fn demand(&self, request: &Request) -> (Access, Scope) {
+    fn demand(&self, request: &Request) -> Demand {
         let method = if request.method() == Method::HEAD { "GET" } else { request.method().as_str() };
         let path = request.extensions().get::<MatchedPath>();
         let Some(demands) = path.and_then(|path| self.demands.get(path.as_str())) else {
             let path = request.uri().path();
             let is_open = path == "/" || OPEN_BEGINNINGS.iter().any(|beginning| path.starts_with(beginning));
-            return (if is_open { Access::Public } else { Access::ReadWrite }, Scope::Tenant);
+            return if is_open { Demand { access: Access::Public, ..NO_ROUTE } } else { NO_ROUTE };
         };
         let demand = demands.iter().find(|demand| demand.method == method);
-        demand.map_or((Access::ReadWrite, Scope::Tenant), |demand| (demand.access, demand.scope))
+        demand.copied().unwrap_or(NO_ROUTE)
     }
 
     /// An entry is one path, or everything below it if it ends in a slash; a lone slash is one path.

@@ -50,9 +50,11 @@ impl Tenants {
             return Ok(TenantId::DEFAULT);
         }
         let named = named(headers)?;
-        // Paths that need no token show nothing that belongs to anybody: the configuration sees to that.
-        let (Tenants::ByToken, Some(token)) = (self, token) else { return Ok(named.unwrap_or_default()) };
-        match token.binding {
+        // A path that needs no token is served only if it shows nothing of a tenant.
+        if self == Tenants::ByHeader || token.is_none() && scope == Scope::Cell {
+            return Ok(named.unwrap_or_default());
+        }
+        match token.ok_or(Refusal::Missing)?.binding {
             Some(Binding::All) => Ok(named.unwrap_or_default()),
             Some(Binding::One(own)) if scope == Scope::Tenant && named.is_none_or(|named| named == own) => Ok(own),
             _ => Err(Refusal::Forbidden),
@@ -77,7 +79,7 @@ fn named(headers: &HeaderMap) -> Result<Option<TenantId>, Refusal> {
 }
 
 /// Reads a UUID of 36 characters, in either case.
-pub(super) fn parse(text: &str) -> Option<TenantId> {
+pub fn parse(text: &str) -> Option<TenantId> {
     if text.len() != 36 { None } else { Uuid::try_parse(text).ok().map(TenantId) }
 }
 

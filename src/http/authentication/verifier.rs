@@ -63,6 +63,14 @@ impl Verifier {
             Some((scheme, text)) if scheme.eq_ignore_ascii_case("bearer ") => text.trim(),
             _ => shown.trim(),
         };
+        self.verify_text(text)
+    }
+
+    /// The same of the token alone.
+    ///
+    /// # Errors
+    /// As for [`Verifier::verify`].
+    pub fn verify_text(&self, text: &str) -> Result<Arc<Token>, Refusal> {
         let (now, keys) = (now(), self.keys.age());
         let known = self.remembered.find(text, keys);
         if let Some(token) = known.filter(|token| token.holds.0 <= now && now <= token.holds.1) {

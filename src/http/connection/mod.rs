@@ -1,5 +1,6 @@
 //! Connections of clients: accepted, bounded, served, and put to rest while a pop waits.
 
+mod http2;
 pub mod listener;
 pub mod places;
 pub mod resting;

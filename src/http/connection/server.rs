@@ -21,11 +21,11 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::broker::pop::call::PopCall;
-use crate::http::connection::listener;
 use crate::http::connection::resting::Seat;
 use crate::http::connection::steady_body::SteadyBody;
 use crate::http::connection::tls::Tls;
 use crate::http::connection::wire::Wire;
+use crate::http::connection::{http2, listener};
 use crate::http::pop;
 use crate::http::request::meter::Metered;
 use crate::http::state::AppState;
@@ -87,6 +87,9 @@ async fn connection(stream: TcpStream, router: Router, state: AppState, seat: Se
         None => Either::Left(stream),
         // In a box: a session that is being made is large.
         Some(tls) => match Box::pin(greeted(tls, stream, &state, &seat)).await {
+            Some(session) if session.get_ref().1.alpn_protocol() == Some(http2::ALPN) => {
+                return Box::pin(http2::serve(session, &router, &state)).await;
+            }
             Some(session) => Either::Right(session),
             None => return,
         },

@@ -1,7 +1,4 @@
 //! Certificates of the listener, read again when their files change. Connections that are there keep what they began with.
-//!
-//! HTTP/1.1 only: a pop that rests on a connection gives back all of its memory but the session (`resting.rs`), which it could not on
-//! one that it shares.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -71,7 +68,7 @@ impl Tls {
             return Ok(None);
         }
         let texts = read(files).await?;
-        let config = Arc::new(server_config(&texts)?);
+        let config = Arc::new(server_config(&texts, files.http1_only)?);
         let loaded = ArcSwap::from_pointee(Loaded { texts, config });
         Ok(Some(Arc::new(Tls { files: files.clone(), loaded })))
     }
@@ -95,7 +92,7 @@ impl Tls {
     async fn reload(&self) -> Result<(), TlsError> {
         let texts = read(&self.files).await?;
         if texts != self.loaded.load().texts {
-            let config = Arc::new(server_config(&texts)?);
+            let config = Arc::new(server_config(&texts, self.files.http1_only)?);
             self.loaded.store(Arc::new(Loaded { texts, config }));
             tracing::info!("new connections get the certificate that has just changed");
         }
@@ -104,7 +101,7 @@ impl Tls {
 }
 
 async fn read(files: &TlsConfig) -> Result<Texts, TlsError> {
-    let TlsConfig { certificate, private_key, client_authorities } = files;
+    let TlsConfig { certificate, private_key, client_authorities, .. } = files;
     Ok([
         text(certificate.as_deref()).await?,
         text(private_key.as_deref()).await?,
@@ -118,7 +115,7 @@ async fn text(file: Option<&Path>) -> Result<Option<Vec<u8>>, TlsError> {
     tokio::fs::read(path).await.map(Some).map_err(failed)
 }
 
-fn server_config([certificate, key, authorities]: &Texts) -> Result<ServerConfig, TlsError> {
+fn server_config([certificate, key, authorities]: &Texts, http1_only: bool) -> Result<ServerConfig, TlsError> {
     let provider = Arc::new(ring::default_provider());
     let builder = ServerConfig::builder_with_provider(provider.clone()).with_safe_default_protocol_versions()?;
     let builder = match authorities {
@@ -135,6 +132,9 @@ fn server_config([certificate, key, authorities]: &Texts) -> Result<ServerConfig
     let key = PrivateKeyDer::from_pem_slice(key.as_deref().unwrap_or_default())?;
     let mut config = builder.with_single_cert(certificates(certificate.as_deref().unwrap_or_default())?, key)?;
     config.alpn_protocols = vec![b"http/1.1".to_vec()];
+    if !http1_only {
+        config.alpn_protocols.insert(0, super::http2::ALPN.to_vec());
+    }
     Ok(config)
 }
 

@@ -80,6 +80,7 @@ async function refresh(anew) {
     const headers = { 'X-Parts': parts.map(({ id }) => id).join() };
     const asked = location.href;
     const answer = await fetch(asked, { headers, signal: AbortSignal.timeout(15000) });
+    if (answer.status === 401) return location.reload(); // the token has expired: the page asks for another
     if (!answer.ok) throw answer;
     const page = read(await answer.text());
     if (asked !== location.href) return; // the reader has asked for something else since
@@ -108,6 +109,7 @@ function read(text) {
 let soFar = 0;
 async function submit(event) {
   const { target: form, submitter: by } = event;
+  if ('leaves' in form.dataset) return; // signing in and out: another page altogether
   event.preventDefault();
   if ((by?.getAttribute('formmethod') ?? form.method) !== 'post') return remember(form);
   if (!('goesOn' in form.dataset)) soFar = 0;

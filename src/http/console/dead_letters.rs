@@ -13,6 +13,7 @@ use super::text::{count, counted, curl, escaped, link, moment};
 use crate::broker::admin::dead_letters::Destination;
 use crate::broker::admin::dead_letters::causes::{Cause, LetterChoice, LetterLine, SAMPLE, STEP_MAX, Step};
 use crate::http::error::ApiError;
+use crate::http::request::audited::nothing_done;
 use crate::http::request::body::CommandBody;
 use crate::http::request::extract::{Query, check_name, every};
 use crate::http::routes::{Route, route};
@@ -110,7 +111,7 @@ pub async fn replay(State(state): State<AppState>, visitor: Visitor, body: Comma
     if state.spool.maintenance() {
         let why =
             html! { p.note role="alert" { span.state.bad { "Push maintenance is on: nothing can be replayed now." } } };
-        return page(&state, &visitor, &selection, why).await;
+        return page(&state, &visitor, &selection, why).await.map(nothing_done);
     }
     let to = Destination { queue: Some(selection.to.clone()).filter(|name| !name.is_empty()), partition: None };
     let step = state.broker()?.dead_letters().replay_step(&selection.choice, &to, STEP_MAX).await?;
@@ -131,7 +132,7 @@ pub async fn delete(State(state): State<AppState>, visitor: Visitor, body: Comma
                 div.acts { button.go name="sure" value="1" { "Delete " (count(total)) } a href="dead-letters" { "Keep them" } }
             }
         };
-        return page(&state, &visitor, &selection, question).await;
+        return page(&state, &visitor, &selection, question).await.map(nothing_done);
     }
     let step = state.broker()?.dead_letters().delete_step(&selection.choice, STEP_MAX).await?;
     after(&state, &visitor, &selection, &step, "delete").await
@@ -341,8 +342,8 @@ fn acts(visitor: &Visitor, selection: &Selection, picked: &[&Cause]) -> Markup {
     }
     html! {
         div.acts {
-            button.go formmethod="post" formaction="replay-letters" { "Replay " (count(total)) }
-            button formmethod="post" formaction="delete-letters" { "Delete " (count(total)) "…" }
+            @if visitor.rights.may("replay-letters") { button.go formmethod="post" formaction="replay-letters" { "Replay " (count(total)) } }
+            @if visitor.rights.may("delete-letters") { button formmethod="post" formaction="delete-letters" { "Delete " (count(total)) "…" } }
         }
         (curl("line", &visitor.host, "POST", "api/v1/dlq/replay", Some(&body.to_string())))
         @if total > STEP_MAX { p.dim { "One call moves " (STEP_MAX) " and says how many are left." } }

@@ -11,6 +11,7 @@ use chrono::Utc;
 use maud::{DOCTYPE, Markup, html};
 
 use super::needs::{self, Need};
+use super::rights::Rights;
 use super::text::{State, count, known, mark, time};
 use super::{script_address, style_address};
 use crate::broker::concurrency::memory::Held;
@@ -33,6 +34,7 @@ pub enum Tab {
     Messages,
     DeadLetters,
     Brokers,
+    Audit,
 }
 
 /// Who looks, and from where.
@@ -40,6 +42,8 @@ pub enum Tab {
 pub struct Visitor {
     /// Whose queues he sees.
     pub caller: Caller,
+    /// What he is offered.
+    pub rights: Rights,
     /// What he calls this broker, for command lines that are shown without the script.
     pub host: String,
     /// Whether the page is there already and wants new figures.
@@ -52,7 +56,12 @@ impl FromRequestParts<AppState> for Visitor {
     async fn from_request_parts(parts: &mut Parts, state: &AppState) -> Result<Visitor, Infallible> {
         let caller = Caller::from_request_parts(parts, state).await?;
         let host = parts.headers.get(header::HOST).and_then(|host| host.to_str().ok()).unwrap_or("localhost");
-        Ok(Visitor { caller, host: host.to_owned(), is_refresh: parts.headers.contains_key("x-parts") })
+        Ok(Visitor {
+            caller,
+            rights: Rights::of(parts, state),
+            host: host.to_owned(),
+            is_refresh: parts.headers.contains_key("x-parts"),
+        })
     }
 }
 
@@ -156,12 +165,14 @@ async fn navigation(state: &AppState, visitor: &Visitor, page: &Page) -> Result<
         (entry(Tab::Groups, "groups", "Groups", html! {}))
         (entry(Tab::Messages, "messages", "Messages", html! {}))
         (entry(Tab::DeadLetters, "dead-letters", "Dead letters", number(totals.map(|totals| totals.dead_letters))))
-        (entry(Tab::Brokers, "brokers", "Brokers", html! {}))
+        @if visitor.rights.may("brokers") { (entry(Tab::Brokers, "brokers", "Brokers", html! {})) }
+        @if visitor.rights.may("audit") { (entry(Tab::Audit, "audit", "Audit trail", html! {})) }
+        (visitor.rights.badge())
     })
 }
 
 /// The document. Every address in it is relative to the folder of the pages, so that a proxy may put it below any path.
-fn framed(title: &str, tab: Option<Tab>, navigation: Markup, content: Markup) -> String {
+pub fn framed(title: &str, tab: Option<Tab>, navigation: Markup, content: Markup) -> String {
     let icon = "data:image/svg+xml,%3Csvg xmlns='http://www.w3.org/2000/svg' viewBox='0 0 16 16'%3E%3Cpath \
                 d='M2 4h12M2 8h8M2 12h5' stroke='%230b5c8a' stroke-width='2.4' stroke-linecap='round'/%3E%3C/svg%3E";
     html! {

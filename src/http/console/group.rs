@@ -240,9 +240,11 @@ async fn plan(state: &AppState, visitor: &Visitor, selection: &Selection) -> Res
             @if leases > 0 { li { (counted(leases, "lease")) " end now: acks of what is being worked on are refused." } }
             li { "Other groups notice nothing." }
         }
-        div.acts {
-            button.go formmethod="post" formaction="seek" name=(field) value=(value) {
-                "Move it" @if again > 0 { ", read " (count(again)) " again" } @else if skipped > 0 { ", skip " (count(skipped)) }
+        @if visitor.rights.may("seek") {
+            div.acts {
+                button.go formmethod="post" formaction="seek" name=(field) value=(value) {
+                    "Move it" @if again > 0 { ", read " (count(again)) " again" } @else if skipped > 0 { ", skip " (count(skipped)) }
+                }
             }
         }
         div { (curl("line", &visitor.host, "POST", &path, Some(&body.to_string()))) }

@@ -114,7 +114,8 @@ async fn page(state: &AppState, visitor: &Visitor, selection: &Selection, notice
     let data = frame.and_then(|frame| frame.payload.as_deref());
     let place = &message.place;
     let (health, word) = state_of(message.status);
-    let value: Option<Value> = data.and_then(|data| serde_json::from_slice(data).ok());
+    let value: Option<Value> =
+        data.filter(|_| visitor.rights.sees_payloads).and_then(|data| serde_json::from_slice(data).ok());
     let view = |shape: &str, name: &str, is_now: bool| {
         html! { a href=(selection.address(shape)) aria-current=[is_now.then_some("true")] { (name) } }
     };
@@ -133,10 +134,10 @@ async fn page(state: &AppState, visitor: &Visitor, selection: &Selection, notice
             section {
                 div.bar { h2 { "Who has read it" } }
                 div #story data-live {
-                    @if let Some((retries, reason)) = &dead { (letter(selection, &visitor.host, *retries, reason)) }
+                    @if let Some((retries, reason)) = &dead { (letter(selection, visitor, *retries, reason)) }
                     @for cursor in message.cursors.iter() { (story(cursor, &message)) }
                     @if message.cursors.is_empty() { p.more { "No group reads this queue yet." } }
-                    (told(&traces, message.created_at))
+                    (told(visitor, &traces, message.created_at))
                 }
             }
             section {
@@ -148,7 +149,7 @@ async fn page(state: &AppState, visitor: &Visitor, selection: &Selection, notice
                 @match (&value, data) {
                     (Some(value), _) if selection.is_raw => (payload::raw(value)),
                     (Some(value), _) => (payload::tree(value)),
-                    (None, Some(_)) => p.more { "It is encrypted, and this broker has no key for it." },
+                    (None, Some(_)) => p.more { (visitor.rights.payload(|| html! { "It is encrypted, and this broker has no key for it." })) },
                     (None, None) => p.more { "It is gone, or was empty." },
                 }
                 @if let Some(value) = value.as_ref().filter(|_| data.is_some_and(|data| data.len() < COPIED_BYTES)) {
@@ -179,20 +180,22 @@ fn copy(host: &str, message: &ListedMessage, value: &Value) -> Markup {
     }
 }
 
-fn letter(selection: &Selection, host: &str, retries: i32, reason: &str) -> Markup {
+fn letter(selection: &Selection, visitor: &Visitor, retries: i32, reason: &str) -> Markup {
     let path = format!("api/v1/messages/{}/{}/retry", escaped(&selection.partition), escaped(&selection.id));
     html! {
         article.story {
             header { h3.state.bad { "Given up" } " " span.dim { "after " (counted(i64::from(retries), "failure")) } }
             p { code { @if reason.is_empty() { "no reason given" } @else { (reason) } } }
-            form.acts method="post" action="replay-letter" {
-                input type="hidden" name="partition" value=(selection.partition);
-                input type="hidden" name="id" value=(selection.id);
-                button.go { "Replay it" }
-                button formaction="delete-letter" { "Delete the dead letter" }
-                span.dim { "Replayed, it goes to the end of its partition, and every group gets it." }
+            @if visitor.rights.may("replay-letter") {
+                form.acts method="post" action="replay-letter" {
+                    input type="hidden" name="partition" value=(selection.partition);
+                    input type="hidden" name="id" value=(selection.id);
+                    button.go { "Replay it" }
+                    button formaction="delete-letter" { "Delete the dead letter" }
+                    span.dim { "Replayed, it goes to the end of its partition, and every group gets it." }
+                }
             }
-            details { summary { "The same in a shell" } (curl("retry", host, "POST", &path, None)) }
+            details { summary { "The same in a shell" } (curl("retry", &visitor.host, "POST", &path, None)) }
         }
     }
 }
@@ -222,7 +225,7 @@ fn story(cursor: &PlaceCursor, message: &ListedMessage) -> Markup {
 }
 
 /// What applications have recorded about it.
-fn told(traces: &[TraceRow], pushed_at: DateTime<Utc>) -> Markup {
+fn told(visitor: &Visitor, traces: &[TraceRow], pushed_at: DateTime<Utc>) -> Markup {
     html! {
         @if !traces.is_empty() {
             article.story {
@@ -233,7 +236,7 @@ fn told(traces: &[TraceRow], pushed_at: DateTime<Utc>) -> Markup {
                             time datetime=(crate::http::json::instant(trace.created_at)) data-shape="since" {
                                 (duration((trace.created_at - pushed_at).as_seconds_f64()))
                             }
-                            " " span { b { (trace.event_type) } " " (group_name(&trace.group)) " " code { (payload::start(trace.data.as_bytes(), 300)) } }
+                            " " span { b { (trace.event_type) } " " (group_name(&trace.group)) " " (visitor.rights.payload(|| html! { code { (payload::start(trace.data.as_bytes(), 300)) } })) }
                         }
                     }
                 }

@@ -103,7 +103,7 @@ pub async fn show(State(state): State<AppState>, visitor: Visitor, RawQuery(raw)
         section.table.first {
             table {
                 thead { tr { th { "Pushed" } th.fill { "Message" } th.r2 { "Queue, partition" } th.r3 { "State" } th.n.r3 { "Size" } } }
-                tbody #messages data-live { @for message in &found.messages { (row(message, ids)) } }
+                tbody #messages data-live { @for message in &found.messages { (row(&visitor, message, ids)) } }
             }
         }
         p.more #pages data-live {
@@ -143,7 +143,7 @@ async fn with_id(
     Ok(found)
 }
 
-fn row(message: &ListedMessage, ids: IdSpace) -> Markup {
+fn row(visitor: &Visitor, message: &ListedMessage, ids: IdSpace) -> Markup {
     let (place, partition) = (&message.place, ids.partition(message.place.partition).to_string());
     let (state, word) = state_of(message.status);
     let data = message.frame.as_ref().and_then(|frame| frame.payload.as_deref());
@@ -154,7 +154,7 @@ fn row(message: &ListedMessage, ids: IdSpace) -> Markup {
                 @match &message.frame {
                     Some(frame) => {
                         a.cut title=(frame.transaction_id) href={ "message?partition=" (partition) "&id=" (escaped(&frame.transaction_id)) } { (frame.transaction_id) }
-                        span.cut.dim.mono { @match data { Some(data) => (payload::start(data, 160)), None => "no payload", } }
+                        span.cut.dim.mono { @match data { Some(data) => (visitor.rights.payload(|| html! { (payload::start(data, 160)) })), None => "no payload", } }
                     }
                     None => span.dim { "Deleted " (duration(seconds_since(message.created_at))) " after its push; its id is still known" },
                 }

@@ -1,6 +1,7 @@
 //! The pages for people. Rendered here, whole; the one script refreshes what is on the screen. Every address is relative, and everything
 //! that is selected stands in it.
 
+pub mod audit;
 pub mod brokers;
 pub mod dead_letters;
 mod frame;
@@ -17,6 +18,8 @@ pub mod overview;
 mod payload;
 pub mod queue;
 pub mod queues;
+mod rights;
+pub mod sign_in;
 mod text;
 
 use std::sync::LazyLock;

@@ -81,8 +81,10 @@ pub async fn find(state: &AppState, visitor: &Visitor) -> Result<Vec<Need>, Page
     let history = History::read(state, visitor, &queues).await?;
     let mut needs: Vec<Need> = behind.iter().map(|group| falls_behind(group, &history, causes)).collect();
     needs.extend(growing_letters(causes));
-    needs.extend(database(&history, answered_in));
-    needs.extend(paused(state, broker.maintenance().is_on(Mode::Pop)));
+    if visitor.rights.sees_cell {
+        needs.extend(database(&history, answered_in));
+        needs.extend(paused(state, broker.maintenance().is_on(Mode::Pop)));
+    }
     needs.sort_by_key(|need| need.state);
     Ok(needs)
 }

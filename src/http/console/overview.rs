@@ -17,8 +17,8 @@ use crate::http::state::AppState;
 
 /// Its routes.
 pub const ROUTES: &[Route] = &[
-    route!(get "/" ReadOnly Tenant "To the console" => enter).page(),
-    route!(get "/console" ReadOnly Tenant "To the console" => enter_folder).page(),
+    route!(get "/" Public Cell "To the console" => enter).page(),
+    route!(get "/console" Public Cell "To the console" => enter_folder).page(),
     route!(get "/console/" ReadOnly Tenant "What needs somebody; traffic; brokers" => show).page(),
 ];
 
@@ -53,18 +53,22 @@ pub async fn show(State(state): State<AppState>, visitor: Visitor) -> Shown {
         (needs::list(&needs))
         (others(&groups, totals.map(|totals| totals.queues)))
         @if queues.is_empty() { (first_steps(&visitor.host)) }
-        section.halves {
-            (traffic(&history))
-            (waiting_time(&history))
+        @if visitor.rights.sees_cell {
+            section.halves {
+                (traffic(&history))
+                (waiting_time(&history))
+            }
         }
         div.halves {
             section.table {
                 div.bar { h2 { "Busiest queues" } a.end href="queues" { "All " (known(totals.map(|totals| totals.queues), count)) } }
                 (queue_table(&queues, &groups, &history))
             }
-            section.table {
-                div.bar { h2 { "Brokers" } a.end href="brokers" { "Pools, spool, tables" } }
-                (broker_table(&state, &history).await?)
+            @if visitor.rights.sees_cell {
+                section.table {
+                    div.bar { h2 { "Brokers" } a.end href="brokers" { "Pools, spool, tables" } }
+                    (broker_table(&state, &history).await?)
+                }
             }
         }
     };

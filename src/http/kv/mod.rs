@@ -314,6 +314,10 @@ pub fn not_carried_out(error: &BrokerError, bad: &str, prefix: &str) -> Response
     let detail = error.to_string();
     match error {
         BrokerError::Invalid(_) => told(StatusCode::BAD_REQUEST, bad, bad, &detail),
+        BrokerError::Limited { reason, retry_after_seconds, .. } => retry_after(
+            told(StatusCode::TOO_MANY_REQUESTS, "rate_limited", reason, &error.to_string()),
+            *retry_after_seconds,
+        ),
         BrokerError::Overloaded { retry_after_seconds, .. } => retry_after(
             told(StatusCode::TOO_MANY_REQUESTS, "rate_limited", "rate_limited", &detail),
             *retry_after_seconds,

@@ -15,6 +15,7 @@ use http_body_util::{BodyExt, LengthLimitError};
 
 use crate::broker::concurrency::memory::{Held, Memory, Purpose};
 use crate::http::error::ApiError;
+use crate::http::request::audited::Witness;
 use crate::http::state::AppState;
 
 /// What is paid for at first; most bodies are shorter.
@@ -34,6 +35,8 @@ pub trait Kind: Send {
     const COPIES: usize;
     /// Longest body, if that is less than for all.
     const BYTES_MAX: usize = usize::MAX;
+    /// Whether the audit trail may see it.
+    const IS_COMMAND: bool = false;
 }
 
 /// Messages to be stored: as they came, packed, in a segment, compressed, and twice on their way to PostgreSQL.
@@ -62,6 +65,7 @@ impl Kind for Command {
     const PURPOSE: Purpose = Purpose::Request;
     const COPIES: usize = 80;
     const BYTES_MAX: usize = 1 << 20;
+    const IS_COMMAND: bool = true;
 }
 
 /// A whole body with the memory that it and its request may take.
@@ -93,9 +97,15 @@ impl<K: Kind> FromRequest<AppState> for RequestBody<K> {
     type Rejection = ApiError;
 
     async fn from_request(request: Request, state: &AppState) -> Result<RequestBody<K>, ApiError> {
+        let witness = if K::IS_COMMAND { request.extensions().get::<Witness>().cloned() } else { None };
         let mut stream = request.into_limited_body();
         match read::<K>(&mut stream, &state.memory).await {
-            Ok((bytes, held)) => Ok(RequestBody { bytes, held, kind: PhantomData }),
+            Ok((bytes, held)) => {
+                if let Some(witness) = witness {
+                    witness.saw(&bytes);
+                }
+                Ok(RequestBody { bytes, held, kind: PhantomData })
+            }
             Err(error) => {
                 let_finish(&mut stream).await;
                 Err(error)

@@ -6,9 +6,11 @@
 
 use std::convert::Infallible;
 use std::future::Future;
+use std::ops::Range;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
 use axum::extract::Request;
 use axum::http::header;
@@ -16,13 +18,18 @@ use axum::response::{IntoResponse, Response};
 use pin_project_lite::pin_project;
 use tower::{Layer, Service, ServiceExt};
 
-use crate::http::authentication::Guard;
 use crate::http::authentication::refusal::Refusal;
+use crate::http::authentication::{Guard, Hindrance};
+use crate::http::console::sign_in;
 use crate::http::error::ApiError;
 use crate::http::request::body::let_finish;
 use crate::http::request::extract;
 use crate::http::request::meter::Metered;
 use crate::http::request::origin::Origins;
+
+/// How long a request beyond a limit of its tenant waits for its answer. A client that asks again at once would otherwise take with
+/// refusals the time that the limit keeps for others. Not all the same time, or they would come back together.
+const LIMITED_WAITS: Range<Duration> = Duration::from_millis(100)..Duration::from_millis(500);
 
 /// The layer.
 #[derive(Clone, Debug)]
@@ -53,14 +60,6 @@ impl Entry {
         let announced = announced.and_then(|value| value.to_str().ok()).and_then(|text| text.parse::<u64>().ok());
         announced.is_some_and(|bytes| bytes > self.body_bytes_max as u64).then(|| ApiError::TooLarge.into_response())
     }
-}
-
-/// Notes who asks, if they may.
-fn admit(guard: &Guard, request: &mut Request) -> Result<(), Refusal> {
-    if let Some(asker) = guard.admit(request)? {
-        request.extensions_mut().insert(asker);
-    }
-    Ok(())
 }
 
 /// What no handler would take.
@@ -105,9 +104,9 @@ where
             return Answer::Refused { refusal: Some(refusal) };
         }
         if let Some(guard) = &self.entry.guard
-            && let Err(refusal) = admit(guard, &mut request)
+            && let Err(hindrance) = guard.admit(&mut request)
         {
-            return Answer::Later { answer: Box::pin(turn_away(guard.clone(), refusal, request, self.inner.clone())) };
+            return Answer::Later { answer: Box::pin(hindered(guard.clone(), hindrance, request, self.inner.clone())) };
         }
         match refuse_path(&request) {
             Some(refusal) => Answer::Refused { refusal: Some(refusal) },
@@ -116,30 +115,37 @@ where
     }
 }
 
-/// Answers a request that may not be served, unless its key is one that has just been published.
-async fn turn_away<S>(
+/// Answers a request that cannot be served at once. Its key may be one that has just been published.
+async fn hindered<S>(
     guard: Arc<Guard>,
-    mut refusal: Refusal,
+    hindrance: Hindrance,
     mut request: Request,
     inner: S,
 ) -> Result<Response, Infallible>
 where
     S: Service<Request, Response = Response, Error = Infallible>,
 {
-    if refusal == Refusal::UnknownKey && guard.read_keys().await {
-        match admit(&guard, &mut request) {
-            Ok(()) => {
-                return match refuse_path(&request) {
-                    Some(refusal) => Ok(refusal),
-                    None => inner.oneshot(request).await,
-                };
-            }
-            Err(again) => refusal = again,
-        }
+    let admitted = match hindrance {
+        Hindrance::Refused(Refusal::UnknownKey) if guard.read_keys().await => guard.admit(&mut request),
+        hindrance => Err(hindrance),
+    };
+    if matches!(admitted, Err(Hindrance::Limited(_) | Hindrance::Slowed)) {
+        tokio::time::sleep(rand::random_range(LIMITED_WAITS)).await;
     }
+    let refusal = match admitted {
+        Ok(()) | Err(Hindrance::Slowed) => match refuse_path(&request) {
+            Some(refusal) => refusal,
+            None => return inner.oneshot(request).await,
+        },
+        Err(Hindrance::Limited(error)) => ApiError::from(error).into_response(),
+        Err(Hindrance::Refused(refusal)) if guard.is_for_people(&request) => {
+            sign_in::instead(&guard, refusal, &request)
+        }
+        Err(Hindrance::Refused(refusal)) => refusal.into_response(),
+    };
     // A client that still sends does not read the answer.
     let_finish(request.body_mut()).await;
-    Ok(refusal.into_response())
+    Ok(refusal)
 }
 
 pin_project! {

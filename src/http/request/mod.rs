@@ -1,5 +1,6 @@
 //! What every request passes: origin, body, query, meter, trace.
 
+pub mod audited;
 pub mod body;
 pub mod caller;
 pub mod entry;

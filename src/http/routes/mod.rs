@@ -8,6 +8,7 @@ pub mod parameters;
 pub mod shapes;
 
 use axum::Router;
+use axum::middleware::from_fn_with_state;
 use axum::routing::MethodRouter;
 use serde_json::Value;
 
@@ -17,9 +18,11 @@ use super::inspect::{
     analytics, changed_partitions, fetch, groups as listed_groups, messages, partitions, resources, retention, search,
     status, tail, traces, workload,
 };
+use super::request::audited::audit;
 use super::server::{brokers, doctor, health, identity, metrics, system};
 use super::state::AppState;
 use super::{ack, console, kv, lease, pop, push, timers, transaction};
+use crate::broker::limits::Charge;
 use parameters::Parameter;
 
 /// The routes of each module that has some.
@@ -38,6 +41,8 @@ const TABLE: &[&[Route]] = &[
     letter_steps::ROUTES,
     maintenance::ROUTES,
     state_switches::ROUTES,
+    super::admin::audit::ROUTES,
+    super::admin::limits::ROUTES,
     resources::ROUTES,
     changed_partitions::ROUTES,
     partitions::ROUTES,
@@ -59,6 +64,8 @@ const TABLE: &[&[Route]] = &[
     doctor::ROUTES,
     openapi::ROUTES,
     console::ROUTES,
+    console::sign_in::ROUTES,
+    console::audit::ROUTES,
     console::overview::ROUTES,
     console::queues::ROUTES,
     console::queue::ROUTES,
@@ -171,6 +178,10 @@ pub struct Route {
     pub is_timed: bool,
     /// Whether it answers a page for people: `/openapi.json` leaves it out.
     pub is_page: bool,
+    /// Whether it is in the audit trail although its level does not put it there.
+    pub asks_for_audit: bool,
+    /// How it counts against the limits of a tenant.
+    pub charge: Charge,
     /// Module and name of the handler, for the test that compares what it reads with what is documented.
     pub handled_by: (&'static str, &'static str),
     /// The handler.
@@ -214,6 +225,24 @@ impl Route {
         self
     }
 
+    /// In the audit trail, under its summary.
+    pub const fn audited(mut self) -> Route {
+        self.asks_for_audit = true;
+        self
+    }
+
+    /// As something else than an ordinary request.
+    pub const fn charged(mut self, charge: Charge) -> Route {
+        self.charge = charge;
+        self
+    }
+
+    /// Whether its requests are recorded: whatever only admins may change, every action of the console, and what asks for it.
+    pub fn is_audited(&self) -> bool {
+        let is_action = self.is_page && self.access > Access::ReadOnly;
+        self.asks_for_audit || self.method != Method::Get && (self.access == Access::Admin || is_action)
+    }
+
     /// Whether it is a GET that changes something.
     fn is_pop(&self) -> bool {
         self.method == Method::Get && self.access == Access::ReadWrite
@@ -234,6 +263,8 @@ macro_rules! route {
             answers: &[],
             is_timed: false,
             is_page: false,
+            asks_for_audit: false,
+            charge: $crate::broker::limits::Charge::Request,
             handled_by: (module_path!(), stringify!($handler)),
             handler: || axum::routing::$verb($handler),
         }
@@ -293,9 +324,12 @@ impl Scope {
 }
 
 /// All routes with their handlers.
-pub fn router() -> Router<AppState> {
+pub fn router(state: &AppState) -> Router<AppState> {
     all().fold(Router::new(), |router, route| {
-        let handler = (route.handler)();
+        let mut handler = (route.handler)();
+        if route.is_audited() {
+            handler = handler.route_layer(from_fn_with_state((state.clone(), route), audit));
+        }
         // HEAD must not claim.
         router.route(route.path, if route.is_pop() { handler.head(no_such_route) } else { handler })
     })

@@ -41,6 +41,7 @@ const REFUSED: Answer = Answer::new("4XX", "Refused: `error` says why, and nothi
 fn operation(route: &Route) -> Operation {
     let extensions = ExtensionsBuilder::new()
         .add("x-access", json!(route.access.name()))
+        .add("x-audited", json!(route.is_audited()))
         .add("x-scope", json!(route.scope.name()))
         .build();
     let mut operation = OperationBuilder::new()

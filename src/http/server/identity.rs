@@ -2,7 +2,7 @@
 
 use axum::Json;
 use axum::extract::State;
-use axum::http::HeaderMap;
+use axum::http::{HeaderMap, header};
 use axum::response::{IntoResponse, Response};
 use serde_json::{Value, json};
 
@@ -21,7 +21,7 @@ pub const ROUTES: &[Route] = &[route!(get "/auth/me" Public Cell "Who the token 
 pub async fn me(State(state): State<AppState>, headers: HeaderMap) -> Response {
     let shown = match &state.guard {
         None => Ok(None),
-        Some(guard) => guard.identify(&headers).await,
+        Some(guard) => guard.identify(headers.get(header::AUTHORIZATION)).await,
     };
     match shown {
         Ok(token) => Json(identity(token.as_deref())).into_response(),

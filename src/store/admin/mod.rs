@@ -1,5 +1,6 @@
 //! What operators change: dead letters, cursors, switches.
 
+pub mod audit;
 pub mod dead_letters;
 pub mod queues;
 pub mod seek_preview;

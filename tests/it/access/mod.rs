@@ -1,7 +1,13 @@
 //! Who may do what.
 
+mod audit;
 mod claims;
+mod console;
+mod foreign;
+mod fuzzer;
+mod histories;
 mod levels;
+mod limits;
 mod published_keys;
 mod tenants;
 mod tls;
@@ -10,9 +16,10 @@ mod waiting;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use jsonwebtoken::{Algorithm, EncodingKey, Header};
-use regent::config::AuthenticationConfig;
+use regent::config::{AuthenticationConfig, Config};
 use serde_json::{Value, json};
 use tokio::io::{AsyncRead, AsyncReadExt};
+use uuid::Uuid;
 
 use crate::harness::{Client, Road, TestBroker};
 
@@ -54,6 +61,24 @@ async fn guarded(set: impl FnOnce(&mut AuthenticationConfig)) -> TestBroker {
         set(&mut config.authentication);
     })
     .await
+}
+
+/// Tenants that call the broker themselves, each with tokens of its own.
+fn bind_tenants(config: &mut Config) {
+    config.authentication.jwt_enabled = true;
+    config.authentication.jwt_secret = Some(SECRET.into());
+    config.authentication.tenancy_header = true;
+    config.authentication.jwt_tenant_claim = Some("tenant".into());
+}
+
+/// A token for such a broker; its user is called as the role.
+fn token_in(tenant: impl ToString, role: &str) -> String {
+    signed(Algorithm::HS256, None, &json!({ "sub": role, "role": role, "tenant": tenant.to_string() }))
+}
+
+/// The admin of a tenant that has nothing yet.
+fn newcomer(broker: &Client) -> Client {
+    with_token(broker, &token_in(Uuid::new_v4(), "admin"))
 }
 
 /// Reads one answer, head and body.

@@ -102,3 +102,31 @@ async fn a_provider_that_is_away_or_talks_nonsense_opens_nothing() {
     let told = with_token(&alone, &token).get(LISTING).await.expect(401).json();
     assert_eq!(told, json!({ "error": "Unknown key ID" }));
 }
+
+/// A reading that ended with its client would not count as one, and anybody could have the provider asked without end.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_reading_goes_on_when_its_client_hangs_up() {
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    let provider = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let broker = guarded(|config| {
+        config.jwt_algorithm = "RS256".into();
+        config.jwt_jwks_url = Some(format!("http://{}/keys", provider.local_addr().unwrap()));
+        config.jwt_jwks_timeout_ms = 60_000;
+    })
+    .await;
+    drop(provider.accept().await.unwrap());
+    let token = signed(RS256, Some("rsa"), &json!({ "role": "admin" }));
+    let request = format!("GET {LISTING} HTTP/1.1\r\nHost: regent\r\nAuthorization: {token}\r\n\r\n");
+    let mut client = crate::harness::open(broker.address, request.as_bytes()).await;
+    let (mut reading, _) = provider.accept().await.unwrap();
+    drop(provider);
+    reading.read_u8().await.unwrap();
+    client.shutdown().await.unwrap();
+    assert!(client.read_u8().await.is_err(), "the broker has noticed");
+    let keys = include_str!("keys/published.json");
+    reading
+        .write_all(format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{keys}", keys.len()).as_bytes())
+        .await
+        .unwrap();
+    assert_eq!(status(&broker, RS256, Some("rsa")).await, 200);
+}

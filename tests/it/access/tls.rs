@@ -3,6 +3,10 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use axum::body::Body;
+use axum::http::Request;
+use hyper::client::conn::http2;
+use hyper_util::rt::{TokioExecutor, TokioIo};
 use regent::config::TlsConfig;
 use serde_json::json;
 use tempfile::TempDir;
@@ -33,7 +37,7 @@ async fn broker(directory: &Path, clients: Option<&Authority>) -> TestBroker {
     });
     let (certificate, private_key) = (Some(directory.join("certificate")), Some(directory.join("key")));
     TestBroker::tuned(Road::Fused, |config| {
-        config.tls = TlsConfig { certificate, private_key, client_authorities };
+        config.tls = TlsConfig { certificate, private_key, client_authorities, http1_only: false };
     })
     .await
 }
@@ -44,11 +48,20 @@ async fn connect(
     authority: &Authority,
     own: Option<&Tls>,
 ) -> std::io::Result<TlsStream<TcpStream>> {
+    connect_offering(broker.address, authority, own, &[]).await
+}
+
+async fn connect_offering(
+    address: std::net::SocketAddr,
+    authority: &Authority,
+    own: Option<&Tls>,
+    protocols: &[&str],
+) -> std::io::Result<TlsStream<TcpStream>> {
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_slice(authority.pem.as_bytes()).unwrap()).unwrap();
     let config = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()));
     let config = config.with_safe_default_protocol_versions().unwrap().with_root_certificates(roots);
-    let config = match own {
+    let mut config = match own {
         None => config.with_no_client_auth(),
         Some(own) => {
             let certificate = CertificateDer::from_pem_slice(own.certificate_pem.as_bytes()).unwrap();
@@ -56,7 +69,8 @@ async fn connect(
             config.with_client_auth_cert(vec![certificate], key).unwrap()
         }
     };
-    let stream = TcpStream::connect(broker.address).await?;
+    config.alpn_protocols = protocols.iter().map(|name| name.as_bytes().to_vec()).collect();
+    let stream = TcpStream::connect(address).await?;
     TlsConnector::from(Arc::new(config)).connect(ServerName::try_from("localhost").unwrap(), stream).await
 }
 
@@ -121,4 +135,58 @@ async fn only_clients_with_a_certificate_are_served_where_that_is_asked_for() {
         };
         assert_eq!(asked.await.is_ok(), is_served);
     }
+}
+
+/// A client of HTTP/2 that takes so many bytes of an answer before it is read.
+async fn multiplexed(address: std::net::SocketAddr, authority: &Authority, window: u32) -> http2::SendRequest<Body> {
+    let wire = connect_offering(address, authority, None, &["h2", "http/1.1"]).await.unwrap();
+    assert_eq!(wire.get_ref().1.alpn_protocol(), Some(&b"h2"[..]));
+    let mut builder = http2::Builder::new(TokioExecutor::new());
+    let (client, connection) = builder.initial_stream_window_size(window).handshake(TokioIo::new(wire)).await.unwrap();
+    tokio::spawn(connection);
+    client
+}
+
+fn get(host: &str, target: &str) -> Request<Body> {
+    Request::get(format!("https://{host}{target}")).body(Body::empty()).unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn pops_wait_beside_pushes_on_one_connection_of_http2() {
+    let (directory, authority) = (TempDir::new().unwrap(), Authority::new());
+    certify(directory.path(), &authority);
+    let broker = broker(directory.path(), None).await;
+    let mut client = multiplexed(broker.address, &authority, 65_535).await;
+    let [served, cancelled, last] =
+        ["q", "r", "s"].map(|queue| client.send_request(get("localhost", &Pop::queue(queue).wait_ms(60_000).target())));
+    eventually(PATIENCE, async || broker.parked() == 3).await;
+    let payload = "x".repeat(1_500_000);
+    let items = json!({ "items": [{ "queue": "q", "payload": payload }] }).to_string();
+    let push = Request::post("https://localhost/api/v1/push").body(items.into()).unwrap();
+    assert_eq!(client.send_request(push).await.unwrap().status(), 201);
+    let told = axum::body::to_bytes(Body::new(served.await.unwrap().into_body()), usize::MAX).await.unwrap();
+    assert!(serde_json::from_slice::<serde_json::Value>(&told).unwrap()["messages"][0]["data"] == payload);
+    drop(cancelled);
+    eventually(PATIENCE, async || broker.parked() == 1).await;
+    assert_eq!(client.send_request(get("evil.example", "/api/v1/dlq")).await.unwrap().status(), 403);
+    broker.stop_keeping_the_database().await;
+    assert_eq!(last.await.unwrap().status(), 204, "a stopping broker answers first");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_client_of_http2_that_takes_no_answer_is_cut() {
+    let (directory, authority) = (TempDir::new().unwrap(), Authority::new());
+    certify(directory.path(), &authority);
+    let broker = TestBroker::tuned(Road::Fused, |config| {
+        config.tls.certificate = Some(directory.path().join("certificate"));
+        config.tls.private_key = Some(directory.path().join("key"));
+        config.http.client_timeout_ms = 3_000;
+    })
+    .await;
+    let stalls = async |window| {
+        let mut client = multiplexed(broker.address, &authority, window).await;
+        let _unread = client.send_request(get("localhost", "/status")).await.unwrap();
+        eventually(2 * PATIENCE, async || client.is_closed()).await;
+    };
+    tokio::join!(stalls(0), stalls(1));
 }

@@ -11,6 +11,11 @@ use crate::harness::TestBroker;
 
 /// Ours beside the protocol's.
 const OWN: &[(&str, &str)] = &[
+    ("GET", "/api/v1/audit"),
+    ("GET", "/api/v1/system/audit"),
+    ("GET", "/api/v1/limits"),
+    ("GET", "/api/v1/system/limits"),
+    ("PUT", "/api/v1/system/limits/{tenant}"),
     ("GET", "/openapi.json"),
     ("GET", "/api/v1/resources/partitions"),
     ("POST", "/api/v1/resources/queues/{queue}/pause"),

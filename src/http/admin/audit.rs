@@ -1,0 +1,64 @@
+//! The audit trail, listed. See `docs/security.md`.
+
+use axum::Json;
+use axum::extract::{RawQuery, State};
+use serde_json::{Value, json};
+use uuid::Uuid;
+
+use crate::broker::admin::audit::{AuditEntry, LISTED_MAX, Trail};
+use crate::http::error::ApiError;
+use crate::http::json::instant;
+use crate::http::request::caller::Caller;
+use crate::http::request::extract::Query;
+use crate::http::routes::parameters::{Kind, Parameter};
+use crate::http::routes::{Route, route};
+use crate::http::state::AppState;
+
+/// Its routes.
+pub const ROUTES: &[Route] = &[
+    route!(get "/api/v1/audit" Admin Tenant "Who changed what, newest first" => of_tenant).query(&[LISTING]),
+    route!(get "/api/v1/system/audit" Admin Cell "Who changed what of the whole broker" => of_cell).query(&[LISTING]),
+];
+
+const LISTING: &[Parameter] = &[
+    Parameter::new("text", Kind::Text, "Only entries that hold this, in any case: a user, a queue, a word"),
+    Parameter::new("before", Kind::Text, "Only older ones than this id: `next` of the last answer"),
+    Parameter::new("limit", Kind::Integer, "Most entries; default 100, at most 200"),
+];
+
+/// `GET /api/v1/audit`.
+pub async fn of_tenant(
+    State(state): State<AppState>,
+    caller: Caller,
+    RawQuery(raw): RawQuery,
+) -> Result<Json<Value>, ApiError> {
+    audit_page(&state, Trail::Tenant(caller.tenant), &Query::parse(raw.as_deref())?).await.map(render)
+}
+
+/// `GET /api/v1/system/audit`.
+pub async fn of_cell(State(state): State<AppState>, RawQuery(raw): RawQuery) -> Result<Json<Value>, ApiError> {
+    audit_page(&state, Trail::Cell, &Query::parse(raw.as_deref())?).await.map(render)
+}
+
+/// The entries that a query asks for, and where to go on if there may be more.
+pub async fn audit_page(
+    state: &AppState,
+    trail: Trail,
+    query: &Query,
+) -> Result<(Vec<AuditEntry>, Option<Uuid>), ApiError> {
+    let before = query.text("before").map(Uuid::try_parse).transpose();
+    let before = before.map_err(|_| ApiError::BadRequest("before must be the id of an entry".into()))?;
+    let limit = query.integer("limit")?.unwrap_or(100).clamp(1, LISTED_MAX);
+    let entries = state.broker()?.audit().list(trail, query.name("text")?.unwrap_or_default(), before, limit).await?;
+    let next = entries.last().filter(|_| entries.len() as i64 == limit).map(|entry| entry.id);
+    Ok((entries, next))
+}
+
+fn render((entries, next): (Vec<AuditEntry>, Option<Uuid>)) -> Json<Value> {
+    let entries = entries.into_iter().map(|entry| {
+        let details = serde_json::from_str(&entry.details).unwrap_or(Value::String(entry.details));
+        json!({"id": entry.id, "at": instant(entry.at), "subject": entry.subject, "action": entry.action,
+               "request": entry.request, "details": details, "status": entry.status, "broker": entry.broker})
+    });
+    Json(json!({"entries": entries.collect::<Value>(), "next": next}))
+}

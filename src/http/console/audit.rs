@@ -1,0 +1,79 @@
+//! `GET /console/audit`: who changed what.
+
+use axum::extract::{RawQuery, State};
+use maud::{Markup, html};
+use serde_json::{Map, Value};
+
+use super::frame::{Page, Shown, Tab, Visitor};
+use super::text::{link, time};
+use crate::broker::admin::audit::{AuditEntry, Trail};
+use crate::http::admin::audit::audit_page;
+use crate::http::request::extract::Query;
+use crate::http::routes::{Route, route};
+use crate::http::state::AppState;
+
+/// Its routes.
+pub const ROUTES: &[Route] = &[route!(get "/console/audit" Admin Tenant "Who changed what" => show).page()];
+
+/// `GET /console/audit`.
+pub async fn show(State(state): State<AppState>, visitor: Visitor, RawQuery(raw): RawQuery) -> Shown {
+    let query = Query::parse(raw.as_deref())?;
+    let (mut entries, mut next) = audit_page(&state, Trail::Tenant(visitor.caller.tenant), &query).await?;
+    if visitor.rights.sees_cell {
+        let (of_cell, next_of_cell) = audit_page(&state, Trail::Cell, &query).await?;
+        // As far back as both are known.
+        next = next.max(next_of_cell);
+        entries.extend(of_cell);
+        entries.retain(|entry| Some(entry.id) >= next);
+        entries.sort_by_key(|entry| std::cmp::Reverse(entry.id));
+    }
+    let text = query.text("text").unwrap_or_default();
+    let body = html! {
+        form.filters data-state {
+            span.find {
+                input type="search" name="text" value=(text) placeholder="User, queue or action" aria-label="Filter by user, queue or action";
+                kbd { "/" }
+            }
+            noscript { button { "Show" } }
+        }
+        section.table.first {
+            table.audit {
+                thead { tr { th { "When" } th { "Who" } th.fill { "What" } th.r2 { "Answer" } th.r3 { "Broker" } } }
+                tbody #entries data-live { @for entry in &entries { (row(entry)) } }
+            }
+        }
+        p.more #pages data-live {
+            "Deletions, seeks, replays, options and switches, by the console and by the API. "
+            @if query.text("before").is_some() { a href=(link("audit", &[("text", text)])) { "Newest" } " " }
+            @if let Some(next) = next { a href=(link("audit", &[("text", text), ("before", &next.to_string())])) { "Older" } }
+        }
+    };
+    Page::new(Tab::Audit, "Audit trail", body).show(&state, &visitor).await
+}
+
+fn row(entry: &AuditEntry) -> Markup {
+    let details: Map<String, Value> = serde_json::from_str(&entry.details).unwrap_or_default();
+    html! {
+        tr id={ "a-" (entry.id) } {
+            td { (time(entry.at, "day")) }
+            td {
+                @match &entry.subject {
+                    Some(subject) => a.cut title=(subject) href=(link("audit", &[("text", subject)])) { (subject) },
+                    None => i { "unknown" },
+                }
+            }
+            td.fill {
+                (entry.action)
+                div.dim.mono {
+                    (entry.request)
+                    @for (part, fields) in &details {
+                        @if part == "answer" { " →" }
+                        @for (name, value) in fields.as_object().into_iter().flatten() { " " (name) "=" (value) }
+                    }
+                }
+            }
+            td.r2 { @if entry.status < 500 { span.state.ok { "done" } } @else { span.state.bad { "failed, " (entry.status) } } }
+            td.dim.r3 { (entry.broker) }
+        }
+    }
+}

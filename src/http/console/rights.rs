@@ -1,0 +1,72 @@
+//! What a visitor is offered. Pages ask here before they draw a button, a link or a payload; the guard decides about requests.
+
+use axum::http::request::Parts;
+use maud::{Markup, html};
+
+use crate::http::authentication::session;
+use crate::http::authentication::token::{Binding, Roles};
+use crate::http::request::caller::Asker;
+use crate::http::routes::{self, Scope};
+use crate::http::state::AppState;
+use crate::ids::TenantId;
+
+/// See the module.
+#[derive(Clone, Debug)]
+pub struct Rights {
+    asker: Asker,
+    roles: Roles,
+    has_signed_in: bool,
+    /// Whether what applications store is shown: payloads, values of keys, data of traces.
+    pub sees_payloads: bool,
+    /// Whether figures of the whole broker are shown, which tell of other tenants.
+    pub sees_cell: bool,
+}
+
+impl Rights {
+    /// Of whoever sent this request.
+    pub fn of(parts: &Parts, state: &AppState) -> Rights {
+        let asker = parts.extensions.get::<Asker>().cloned().unwrap_or_default();
+        // Who was let in without a token may do everything.
+        let roles = asker.token.as_ref().map_or(Roles { admin: true, ..Roles::default() }, |token| token.roles);
+        let binding = asker.token.as_ref().and_then(|token| token.binding);
+        Rights {
+            roles,
+            has_signed_in: session::cookie(&parts.headers, session::TOKEN).is_some(),
+            sees_payloads: state
+                .guard
+                .as_ref()
+                .is_none_or(|guard| !guard.authenticates() || guard.shows_payloads(roles)),
+            sees_cell: binding.map_or(asker.tenant == TenantId::DEFAULT, |binding| binding == Binding::All),
+            asker,
+        }
+    }
+
+    /// Whether the page or action at this address in the folder of the console is for the visitor, as its route says.
+    pub fn may(&self, address: &str) -> bool {
+        let page = address.split('?').next();
+        let mut routes = routes::all().filter(|route| route.path.strip_prefix("/console/") == page);
+        routes.any(|route| self.roles.allow(route.access) && (route.scope == Scope::Tenant || self.sees_cell))
+    }
+
+    /// What applications store, or word that it is not shown.
+    pub fn payload(&self, shown: impl FnOnce() -> Markup) -> Markup {
+        if self.sees_payloads {
+            shown()
+        } else {
+            html! { i { "hidden from your role" } }
+        }
+    }
+
+    /// Who the visitor is, and the way out.
+    pub fn badge(&self) -> Markup {
+        let (Some(token), tenant) = (&self.asker.token, self.asker.tenant) else { return html! {} };
+        html! {
+            form.who method="post" action="../auth/logout" data-leaves {
+                b.cut { (token.sub.as_deref().unwrap_or("Signed in")) }
+                span { (token.roles.names().join(", ")) }
+                @if tenant != TenantId::DEFAULT { span.cut title={ "Tenant " (tenant.0) } { (tenant.0) } }
+                @if self.has_signed_in { button.plain { "Sign out" } }
+            }
+        }
+    }
+}

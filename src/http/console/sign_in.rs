@@ -1,0 +1,125 @@
+//! Signing in with a token, and out. The cookies are set in the folder of the console (`authentication/session.rs` says why); the
+//! protocol's addresses lead there.
+
+use axum::extract::{Request, State};
+use axum::http::{HeaderValue, Method, StatusCode, header};
+use axum::response::{AppendHeaders, IntoResponse, Redirect, Response};
+use maud::html;
+
+use super::frame::{Shown, framed, headers};
+use crate::http::authentication::refusal::Refusal;
+use crate::http::authentication::token::Binding;
+use crate::http::authentication::{Guard, session, tenants};
+use crate::http::error::ApiError;
+use crate::http::request::extract::Query;
+use crate::http::routes::{self, Access, Route, route};
+use crate::http::state::AppState;
+
+/// Its routes.
+pub const ROUTES: &[Route] = &[
+    route!(get "/auth/login" Public Cell "To the console's sign-in" => login),
+    route!(post "/auth/logout" Public Cell "Sign out of the console" => logout),
+    route!(get "/console/sign-in" Public Cell "Asks for a token" => show).page(),
+    route!(post "/console/sign-in" Public Cell "Sign in" => sign_in).page(),
+    route!(post "/console/sign-out" Public Cell "Sign out" => sign_out).page(),
+];
+
+/// The only body that is read of somebody unknown.
+const FORM_BYTES_MAX: usize = 16 << 10;
+
+/// `GET /auth/login`.
+pub async fn login() -> Redirect {
+    Redirect::to("../console/sign-in")
+}
+
+/// `POST /auth/logout`.
+pub async fn logout() -> Redirect {
+    Redirect::temporary("../console/sign-out")
+}
+
+/// `GET /console/sign-in`.
+pub async fn show(State(state): State<AppState>) -> Response {
+    match state.guard.as_ref().filter(|guard| guard.authenticates()) {
+        Some(guard) => form(guard, StatusCode::OK, None, ""),
+        None => Redirect::to("./").into_response(),
+    }
+}
+
+/// `POST /console/sign-in`.
+pub async fn sign_in(State(state): State<AppState>, request: Request) -> Shown {
+    let Some(guard) = &state.guard else { return Ok(Redirect::to("./").into_response()) };
+    let (head, body) = request.into_parts();
+    // Not from the memory of requests, which strangers must not be able to use up.
+    let body = tokio::time::timeout(state.patience.busy, axum::body::to_bytes(body, FORM_BYTES_MAX)).await;
+    let body = body.map_err(ApiError::bad_body)?.map_err(ApiError::bad_body)?;
+    let fields = Query::parse(Some(std::str::from_utf8(&body).map_err(ApiError::bad_body)?))?;
+    let [text, tenant, to] = ["token", "tenant", "to"].map(|name| fields.text(name).unwrap_or_default().trim());
+    // People copy the word `Bearer` with it.
+    let text = text.rsplit(' ').next().unwrap_or_default();
+    let again = |status, why: &str| Ok(form(guard, status, Some(why), to));
+    if text.is_empty() || text.len() > session::TOKEN_BYTES_MAX {
+        return again(StatusCode::BAD_REQUEST, "A token is needed, of at most 4,000 characters");
+    }
+    let token = match guard.identify(HeaderValue::from_str(text).ok().as_ref()).await {
+        Ok(Some(token)) => token,
+        Ok(None) => return Ok(Redirect::to("./").into_response()),
+        Err(refusal) => return again(refusal.into_response().status(), &refusal.to_string()),
+    };
+    if !token.roles.allow(Access::ReadOnly) || guard.binds_tenants() && token.binding.is_none() {
+        return again(StatusCode::FORBIDDEN, "This token may not look at queues");
+    }
+    let is_meant = |named| [Some(Binding::All), Some(Binding::One(named))].contains(&token.binding);
+    if !tenant.is_empty() && !tenants::parse(tenant).is_some_and(is_meant) {
+        return again(StatusCode::FORBIDDEN, "This is not the UUID of a tenant that the token may look at");
+    }
+    // TLS may end at a proxy.
+    let is_encrypted = state.tls.is_some()
+        || head.headers.get(header::ORIGIN).is_some_and(|page| page.as_bytes().starts_with(b"https:"));
+    Ok(with_cookies(text, tenant, is_encrypted, if is_page(to) { to } else { "" }))
+}
+
+/// `POST /console/sign-out`.
+pub async fn sign_out() -> Response {
+    with_cookies("", "", false, "sign-in")
+}
+
+/// What a person gets in place of a page that is refused. The address stays, and is where signing in leads.
+pub fn instead(guard: &Guard, refusal: Refusal, request: &Request) -> Response {
+    let asked = request.uri().path_and_query().filter(|_| request.method() == Method::GET);
+    let to = asked.and_then(|asked| asked.as_str().strip_prefix("/console/")).unwrap_or_default();
+    let why = (refusal != Refusal::Missing).then(|| refusal.to_string());
+    // Counted as every refusal is.
+    form(guard, refusal.into_response().status(), why.as_deref(), to)
+}
+
+/// Whether it leads to a page of the console, and nowhere else.
+fn is_page(address: &str) -> bool {
+    let page = address.split('?').next();
+    address.bytes().all(|byte| byte.is_ascii_graphic())
+        && routes::all().any(|route| route.path.strip_prefix("/console/") == page)
+}
+
+fn with_cookies(token: &str, tenant: &str, is_encrypted: bool, to: &str) -> Response {
+    let cookies = [(session::TOKEN, token), (session::TENANT, tenant)];
+    let cookies = cookies.map(|(name, value)| (header::SET_COOKIE, session::set_cookie(name, value, is_encrypted)));
+    (headers(), AppendHeaders(cookies), Redirect::to(&format!("./{to}"))).into_response()
+}
+
+fn form(guard: &Guard, status: StatusCode, why: Option<&str>, to: &str) -> Response {
+    let content = html! {
+        main #main {
+            div.head { h1 { "Sign in" } }
+            form.sign-in method="post" action="sign-in" data-leaves {
+                @if let Some(why) = why { p.state.bad role="alert" { (why) "." } }
+                input type="hidden" name="to" value=(to);
+                label { "Token" input type="password" name="token" required autofocus autocomplete="off"; }
+                @if guard.binds_tenants() {
+                    label { span { "Tenant " span.dim { "if the token is an operator's" } } input type="text" name="tenant" placeholder="UUID"; }
+                }
+                div { button.go { "Sign in" } }
+                p.dim { "The same kind of token (JWT) that programs send to this broker. You stay signed in until it expires or the browser closes." }
+            }
+        }
+    };
+    (status, headers(), framed("Sign in", None, html! {}, content)).into_response()
+}

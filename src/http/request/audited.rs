@@ -1,0 +1,134 @@
+//! Around the handlers of routes that are audited ([`Route::is_audited`]): what was asked and answered becomes an entry of the trail.
+
+use std::sync::{Arc, OnceLock};
+
+use axum::body::Body;
+use axum::extract::{Request, State};
+use axum::http::header;
+use axum::middleware::Next;
+use axum::response::{IntoResponse, Response};
+use chrono::Utc;
+use percent_encoding::percent_decode_str;
+use serde_json::{Map, Value};
+use uuid::Uuid;
+
+use super::caller::Asker;
+use crate::broker::admin::audit::{AuditEntry, Trail};
+use crate::broker::concurrency::detached::to_the_end;
+use crate::broker::error::{BrokerError, BrokerResult};
+use crate::http::error::ApiError;
+use crate::http::routes::{Route, Scope};
+use crate::http::state::AppState;
+
+/// Bytes that are kept of a path, and of the fields of a query, a body or an answer.
+const PART_BYTES_MAX: usize = 4096;
+/// Bytes that are kept of one field.
+const FIELD_BYTES_MAX: usize = 1024;
+/// Fields that say what is touched. They come first, so that nobody hides them behind others.
+const NAMING: [&str; 6] = ["queue", "consumerGroup", "group", "name", "partition", "enabled"];
+/// Fields that hold what applications store.
+const CONTENTS: [&str; 3] = ["payload", "value", "data"];
+
+type Fields = Map<String, Value>;
+
+#[derive(Clone, Copy, Debug)]
+struct NothingDone;
+
+/// Marks an answer that only asks back, or tells what would happen: there is nothing to record.
+pub fn nothing_done(mut response: Response) -> Response {
+    response.extensions_mut().insert(NothingDone);
+    response
+}
+
+/// In the extensions of an audited request: whoever reads the body shows it here.
+#[derive(Clone, Debug, Default)]
+pub struct Witness(Arc<OnceLock<Fields>>);
+
+impl Witness {
+    /// Keeps what is to be recorded of a body: JSON, or a form.
+    pub fn saw(&self, body: &[u8]) {
+        self.0.get_or_init(|| kept(serde_json::from_slice(body).unwrap_or_else(|_| form(body))));
+    }
+}
+
+/// Serves the request and records it, also if its client hangs up.
+pub async fn audit(State((state, route)): State<(AppState, &'static Route)>, request: Request, next: Next) -> Response {
+    to_the_end(serve(state, route, request, next)).await.map_err(ApiError::from).into_response()
+}
+
+async fn serve(state: AppState, route: &Route, mut request: Request, next: Next) -> BrokerResult<Response> {
+    let (witness, uri) = (Witness::default(), request.uri().clone());
+    let asker = request.extensions().get::<Asker>().cloned().unwrap_or_default();
+    request.extensions_mut().insert(witness.clone());
+    let response = next.run(request).await;
+    let is_nothing = response.status().is_client_error() || response.extensions().get::<NothingDone>().is_some();
+    let Some(broker) = state.broker.get().filter(|_| !is_nothing) else { return Ok(response) };
+    let (response, counts) = counts(response).await?;
+    let parts = [
+        ("query", kept(form(uri.query().unwrap_or_default().as_bytes()))),
+        ("body", witness.0.get().cloned().unwrap_or_default()),
+        ("answer", counts),
+    ];
+    let path = percent_decode_str(uri.path()).decode_utf8_lossy().replace('\0', "%00");
+    let entry = AuditEntry {
+        id: Uuid::now_v7(),
+        at: Utc::now(),
+        status: response.status().as_u16().into(),
+        broker: broker.audit().broker().to_owned(),
+        subject: asker.token.and_then(|token| token.sub.as_deref().map(str::to_owned)),
+        action: route.summary.to_owned(),
+        request: format!("{} {}", route.method.name(), cut(&path, PART_BYTES_MAX)),
+        details: parts.into_iter().filter(|(_, fields)| !fields.is_empty()).collect::<Value>().to_string(),
+    };
+    let trail = if route.scope == Scope::Cell { Trail::Cell } else { Trail::Tenant(asker.tenant) };
+    broker.audit().record(trail, entry).await;
+    Ok(response)
+}
+
+/// The numbers and truths at the top of an answer in JSON: how many were deleted, whether there was such a thing.
+async fn counts(response: Response) -> BrokerResult<(Response, Fields)> {
+    if response.headers().get(header::CONTENT_TYPE).is_none_or(|kind| kind != "application/json") {
+        return Ok((response, Fields::new()));
+    }
+    let (head, body) = response.into_parts();
+    // It is in memory already.
+    let body = axum::body::to_bytes(body, usize::MAX).await.map_err(|error| BrokerError::Failed(error.to_string()))?;
+    let mut fields: Fields = serde_json::from_slice(&body).unwrap_or_default();
+    fields.retain(|_, value| value.is_number() || value.is_boolean());
+    Ok((Response::from_parts(head, Body::from(body)), kept(fields)))
+}
+
+/// A repeated key has a list, the last value first: that is the one which counts where one is meant.
+fn form(text: &[u8]) -> Fields {
+    let pairs: Vec<_> = form_urlencoded::parse(text).filter(|(_, value)| !value.is_empty()).collect();
+    let mut fields = Fields::new();
+    for (name, value) in pairs.into_iter().rev() {
+        match fields.entry(name).or_insert(Value::Null) {
+            none @ Value::Null => *none = value.into(),
+            Value::Array(values) => values.push(value.into()),
+            one => *one = Value::Array(vec![one.take(), value.into()]),
+        }
+    }
+    fields
+}
+
+fn kept(fields: Fields) -> Fields {
+    let mut fields: Vec<_> = fields.into_iter().filter(|(name, _)| !CONTENTS.contains(&name.as_str())).collect();
+    fields.sort_by_key(|(name, _)| NAMING.iter().position(|naming| naming == name).unwrap_or(NAMING.len()));
+    let (mut kept, mut bytes) = (Fields::new(), 0);
+    for (name, value) in fields {
+        let text = value.to_string();
+        bytes += name.len() + text.len().min(FIELD_BYTES_MAX);
+        if bytes > PART_BYTES_MAX {
+            kept.insert("…".to_owned(), "more was sent".into());
+            break;
+        }
+        kept.insert(name, if text.len() > FIELD_BYTES_MAX { cut(&text, FIELD_BYTES_MAX).into() } else { value });
+    }
+    kept
+}
+
+fn cut(text: &str, bytes_max: usize) -> String {
+    let (start, rest) = text.split_at(text.floor_char_boundary(bytes_max));
+    if rest.is_empty() { start.to_owned() } else { format!("{start}…") }
+}

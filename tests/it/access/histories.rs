@@ -1,0 +1,151 @@
+//! Two tenants with the same names for everything, at the same time, each step at either of two brokers. Each sees what the same steps
+//! give on a broker and a database of its own, without tenants (I14). One is the default tenant, which sends no header.
+
+use rand::prelude::*;
+use reqwest::Method;
+use serde_json::{Value, json};
+
+use crate::harness::{Client, PATIENCE, Pop, Popped, Road, TestBroker, eventually_some, seeds};
+
+const STEPS: usize = 150;
+/// Fields of answers that depend on nothing but the history.
+const COMPARED: [&str; 19] = [
+    "status",
+    "offset",
+    "success",
+    "error",
+    "reason",
+    "noop",
+    "dlq",
+    "leaseReleased",
+    "data",
+    "deliveryAttempt",
+    "existed",
+    "name",
+    "retryLimit",
+    "found",
+    "value",
+    "errorMessage",
+    "done",
+    "left",
+    "renewed",
+];
+
+fn compared(value: &Value, into: &mut Vec<String>) {
+    match value {
+        Value::Array(items) => items.iter().for_each(|item| compared(item, into)),
+        Value::Object(fields) => {
+            for (name, value) in fields {
+                if COMPARED.contains(&name.as_str()) {
+                    into.push(format!("{name}={value}"))
+                } else {
+                    compared(value, into)
+                }
+            }
+        }
+        _ => {}
+    }
+}
+
+/// One tenant at its brokers.
+struct World {
+    brokers: [Client; 2],
+    leases: Vec<Popped>,
+}
+
+impl World {
+    /// Takes the step that the seed stands for, and says what it saw. `has_messages`: a pop is known to get some, once its broker has heard.
+    async fn step(&mut self, history: u64, seed: u64, has_messages: bool) -> (String, Vec<String>) {
+        let random = &mut StdRng::seed_from_u64(seed);
+        let here = random.random_range(0..2);
+        let (client, other) = (&self.brokers[here], &self.brokers[1 - here]);
+        // A queue of one partition leaves no choice to a pop that names none.
+        let (kind, partition) = *[("one", "p"), ("two", "p"), ("two", "r")].choose(random).unwrap();
+        let (queue, group) = (format!("{kind}-{history}"), *["g", "h"].choose(random).unwrap());
+        let item = json!({ "queue": queue, "partition": partition, "transactionId": format!("t{}", random.random_range(0..25)), "payload": seed });
+        let post = |target: &str, body: Value| (Method::POST, target.to_owned(), Some(body));
+        let draw = random.random_range(0..40);
+        let (method, target, body) = match draw {
+            0 => (Method::DELETE, format!("resources/queues/{queue}"), None),
+            1 => post("configure", json!({ "queue": queue, "options": { "retryLimit": seed % 3 } })),
+            2 => post(
+                &format!("consumer-groups/{group}/queues/{queue}/seek"),
+                json!({ "timestamp": "2020-01-01T00:00:00Z" }),
+            ),
+            3 => post("dlq/replay", json!({ "queue": queue })),
+            4 => post("dlq/delete", json!({ "consumerGroup": group })),
+            5 => (Method::GET, "dlq".to_owned(), None),
+            6 => (Method::GET, "resources/queues".to_owned(), None),
+            7 => (Method::PUT, format!("kv/{queue}/k"), Some(json!({ "value": seed, "ttlSeconds": 7200 }))),
+            8 => (Method::GET, format!("kv/{queue}/k"), None),
+            9..11 => post("transaction", json!({ "operations": [{ "type": "push", "items": [item] }] })),
+            11..21 => post("push", json!({ "items": [item] })),
+            21..30 if !self.leases.is_empty() => {
+                let lease = self.leases.swap_remove(random.random_range(0..self.leases.len()));
+                let items = lease.items(["completed", "completed", "failed", "dlq"].choose(random).unwrap());
+                post("ack/batch", json!({ "consumerGroup": lease.consumer_group, "acknowledgments": items }))
+            }
+            _ => {
+                let pop = if kind == "one" { Pop::queue(&queue) } else { Pop::partition(&queue, partition) };
+                let pop = pop.group(group).all().lease(7200).batch(random.random_range(1..4));
+                let popped = eventually_some(PATIENCE, async || {
+                    Some(client.pop(&pop).await).filter(|popped| !has_messages || !popped.is_empty())
+                })
+                .await;
+                let seen = popped
+                    .messages
+                    .iter()
+                    .map(|message| format!("{} {}", message.data, message.delivery_attempt))
+                    .collect();
+                self.leases.extend((!popped.is_empty()).then_some(popped));
+                return (pop.target(), seen);
+            }
+        };
+        let send = async |client: &Client| {
+            let body = body.as_ref().map(|body| body.to_string().into());
+            client.try_send(method.clone(), &format!("/api/v1/{target}"), body).await.unwrap()
+        };
+        let reply = send(client).await;
+        if draw < 2 {
+            // The other would hear of it in a moment.
+            send(other).await;
+        }
+        if draw == 0 {
+            // A partition that is gone is told to a tenant as another's.
+            self.leases.retain(|lease| lease.queue != queue);
+        }
+        let mut seen = vec![reply.status.to_string()];
+        compared(&reply.json(), &mut seen);
+        (format!("{method} {target}"), seen)
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn each_of_two_tenants_on_two_brokers_sees_what_it_would_see_alone() {
+    let by_header = |config: &mut regent::config::Config| {
+        super::bind_tenants(config);
+        (config.authentication.jwt_enabled, config.authentication.jwt_tenant_claim) = (false, None);
+    };
+    let first = TestBroker::tuned(Road::Fused, by_header).await;
+    let second = first.another_tuned(by_header).await;
+    let own = [TestBroker::start().await, TestBroker::start().await];
+    let tenants = [Client::clone(&first), first.with(&[("x-queen-tenant", "6a1f7c52-5d0c-4a53-8f0e-0c7c0f6f1a01")])];
+    for history in seeds(2) {
+        let live = async |nth: usize| {
+            let mut alone = World { brokers: [own[nth].clone(), own[nth].clone()], leases: Vec::new() };
+            let mut shared =
+                World { brokers: [tenants[nth].clone(), tenants[nth].at(second.address)], leases: Vec::new() };
+            let seeds = StdRng::seed_from_u64(2 * history + nth as u64).random_iter::<u32>();
+            for (step, seed) in seeds.take(STEPS).enumerate() {
+                let expected = alone.step(history, seed.into(), false).await;
+                let seen = shared.step(history, seed.into(), !expected.1.is_empty()).await;
+                assert_eq!(seen, expected, "REGENT_IT_SEED={history}, tenant {nth}, step {step}");
+            }
+            for client in [&*own[nth], &tenants[nth]] {
+                client.delete_queue(&format!("one-{history}")).await;
+                client.delete_queue(&format!("two-{history}")).await;
+            }
+        };
+        tokio::join!(live(0), live(1));
+    }
+}
