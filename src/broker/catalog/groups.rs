@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use chrono::{DateTime, NaiveDate, NaiveDateTime, TimeDelta, Utc};
+use chrono::{DateTime, Datelike, NaiveDate, NaiveDateTime, TimeDelta, Utc};
 use futures_util::future::try_join_all;
 
 use super::lookup::{GroupContacts, Want};
@@ -85,9 +85,17 @@ impl Subscription {
     }
 }
 
-/// ISO-8601 with or without zone (none = UTC), or a date.
+/// ISO-8601 with or without zone (none = UTC), or a date; of a year that [`is_storable`].
 pub fn parse_timestamp(text: &str) -> Option<DateTime<Utc>> {
-    let text = text.trim();
+    parse_any_timestamp(text.trim()).filter(is_storable)
+}
+
+/// Whether its year has four digits: PostgreSQL takes it, and what is reckoned from it does not overflow.
+pub fn is_storable(at: &DateTime<Utc>) -> bool {
+    (0..=9999).contains(&at.year())
+}
+
+fn parse_any_timestamp(text: &str) -> Option<DateTime<Utc>> {
     if let Ok(at) = DateTime::parse_from_rfc3339(text) {
         return Some(at.to_utc());
     }

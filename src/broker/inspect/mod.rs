@@ -322,8 +322,13 @@ impl Inspection {
     }
 
     /// Messages pushed and acknowledged per second over the last five minutes, as far as they are written down.
-    pub async fn recent_rates(&self) -> BrokerResult<(f64, f64)> {
-        let (pushed, acked) = self.store.recent_operations().await?;
+    /// The default tenant, which also stands for a broker without tenants, is told those of all.
+    pub async fn recent_rates(&self, tenant: TenantId) -> BrokerResult<(f64, f64)> {
+        let (pushed, acked) = if tenant == TenantId::DEFAULT {
+            self.store.recent_operations().await?
+        } else {
+            self.store.recent_operations_of(tenant).await?
+        };
         let rate = |count: f64| (count / 300.0 * 100.0).round() / 100.0;
         Ok((rate(pushed), rate(acked)))
     }

@@ -23,8 +23,8 @@ pub const ROUTES: &[Route] = &[
         .body(configuration)
         .answers(&[Answer::new("200", "The stored options"), BAD, AWAY]),
     route!(delete "/api/v1/resources/queues/{queue}" Admin Tenant "Delete a queue and everything keyed to it" => delete),
-    route!(post "/api/v1/resources/queues/{queue}/pause" ReadWrite Tenant "Pause a queue: pops wait, pushes go on" => pause),
-    route!(post "/api/v1/resources/queues/{queue}/resume" ReadWrite Tenant "End the pause of a queue" => resume),
+    route!(post "/api/v1/resources/queues/{queue}/pause" ReadWrite Tenant "Pause a queue: pops wait, pushes go on" => pause).audited(),
+    route!(post "/api/v1/resources/queues/{queue}/resume" ReadWrite Tenant "End the pause of a queue" => resume).audited(),
 ];
 
 /// Creates a queue or rewrites its options; answers what is stored now.

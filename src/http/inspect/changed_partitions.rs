@@ -9,7 +9,7 @@ use chrono::{DateTime, Utc};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use crate::broker::catalog::groups::parse_timestamp;
+use crate::broker::catalog::groups::{is_storable, parse_timestamp};
 use crate::broker::inspect::{After, ChangedPartition, Inspection};
 use crate::http::error::ApiError;
 use crate::http::json::timestamp;
@@ -124,7 +124,7 @@ fn read_cursor(text: &str) -> Option<After> {
     let (order, at, name): Cursor = serde_json::from_slice(&URL_SAFE_NO_PAD.decode(text).ok()?).ok()?;
     match order {
         'n' => Some(After::Name(name)),
-        'w' => Some(After::Write(DateTime::from_timestamp_micros(at)?, name)),
+        'w' => Some(After::Write(DateTime::from_timestamp_micros(at).filter(is_storable)?, name)),
         _ => None,
     }
     .filter(|after| match after {

@@ -41,7 +41,7 @@ const EVERYTHING: i64 = i64::MAX;
 pub async fn overview(State(state): State<AppState>, caller: Caller) -> Result<Response, ApiError> {
     let broker = state.broker()?;
     let overview = broker.inspection().overview(&caller.everything()).await?;
-    let (ingested, processed) = broker.inspection().recent_rates().await?;
+    let (ingested, processed) = broker.inspection().recent_rates(caller.tenant).await?;
     let spread = |s: &Spread| json!({"avg": s.avg, "median": s.median, "min": s.min, "max": s.max});
     Ok(Json(json!({
         "queues": overview.queues,

@@ -437,4 +437,18 @@ impl Store {
         .timed("recent operations")
         .await
     }
+
+    /// The same of one tenant's queues, in the last five minutes that have been written.
+    pub async fn recent_operations_of(&self, tenant: TenantId) -> StoreResult<(f64, f64)> {
+        sqlx::query_as(
+            "SELECT coalesce(sum(m.push_messages), 0)::float8, coalesce(sum(m.ack_success), 0)::float8 \
+             FROM queen.queue_minutes m CROSS JOIN LATERAL (SELECT tenant FROM queen.queues q WHERE q.id = m.queue_id LIMIT 1) q \
+             WHERE m.bucket > statement_timestamp() - make_interval(secs => $1) - interval '6 minutes' AND q.tenant = $2",
+        )
+        .bind(WRITTEN_WITHIN_SECONDS)
+        .bind(tenant.0)
+        .fetch_one(&self.pool)
+        .timed("recent operations")
+        .await
+    }
 }

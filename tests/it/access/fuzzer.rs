@@ -17,7 +17,7 @@ use crate::harness::{PATIENCE, Road, TestBroker, encode, number};
 
 const VICTIM: Uuid = Uuid::from_u128(7);
 /// Separated by blanks.
-const WORDS: &str = " 0 -1 1 2147483648 9223372036854775807 -9223372036854775808 18446744073709551616 1e308 0.5 NaN inf true null [] {} \
+const WORDS: &str = " 0 -1 1 2147483648 9223372036854775807 -9223372036854775808 18446744073709551616 -999999999999999 1e308 0.5 NaN inf true null [] {} \
     \0 a\0b % %00 %ff .. ../.. ';-- \" \\ * _ <script> \u{202e}é😀 \r\n 0000-01-01T00:00:00Z 9999-12-31T23:59:60Z -9999-01-01T00:00:00Z \
     +262142-12-31T23:59:59Z __QUEUE_MODE__ __timer__ 00000000-0000-0000-0000-000000000007 $partition $lease $letter $queue $group";
 const HEADERS: &str = "x-queen-tenant authorization cookie host origin sec-fetch-site content-type content-length transfer-encoding \

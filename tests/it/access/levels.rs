@@ -35,6 +35,8 @@ async fn each_route_lets_in_the_roles_of_its_level_and_nobody_else() {
     let clients = ROLES.map(|role| (role, with_token(&broker, &token_of("somebody", role))));
     for route in routes::all() {
         let (method, path, level) = (route.method.name(), route.path, route.access.name());
+        // They lead to the overview, and the client follows.
+        let level = if ["/", "/console"].contains(&path) { "read-only" } else { level };
         for (role, client) in &clients {
             let (status, body) = status(client, method, path).await;
             if lets_in(level).contains(role) {

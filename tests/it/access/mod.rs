@@ -3,6 +3,7 @@
 mod audit;
 mod claims;
 mod console;
+mod defaults;
 mod foreign;
 mod fuzzer;
 mod histories;
