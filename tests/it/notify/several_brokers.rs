@@ -227,9 +227,19 @@ async fn options_reach_the_other_broker() {
         b.push(item).await[0].status == "queued"
     })
     .await;
-    let asked = Instant::now();
-    b.pop(&Pop::partition("q", "p")).await;
-    assert_left(a.db.cursor("q", "p", "__QUEUE_MODE__").await.lease_left.unwrap(), 33.0, asked);
+    // A push reads the window with the rows that it locks: that says nothing of what the broker has heard.
+    let mut tries = 0;
+    eventually(Duration::from_secs(10), async || {
+        tries += 1;
+        let (group, asked) = (format!("g{tries}"), Instant::now());
+        b.pop(&Pop::partition("q", "p").group(&group).all()).await;
+        let left = a.db.cursor("q", "p", &group).await.lease_left.unwrap();
+        if left <= 33.0 {
+            assert_left(left, 33.0, asked);
+        }
+        left <= 33.0
+    })
+    .await;
 }
 
 /// Losing one broker loses nothing: its leases run out and the other one serves on.
