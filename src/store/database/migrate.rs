@@ -4,16 +4,41 @@
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::pin::pin;
+use std::sync::LazyLock;
 use std::time::Duration;
 
-use sqlx::migrate::MigrateError;
+use sqlx::migrate::{MigrateError, Migrator};
 use sqlx::{ConnectOptions, PgConnection, PgExecutor};
 use thiserror::Error;
 use tokio::time::timeout;
 
 use crate::store::database::pool::Pool;
 
-static MIGRATIONS: sqlx::migrate::Migrator = sqlx::migrate!("./migrations");
+/// Noted in a table of our own: the application that shares the database may migrate with `sqlx` too.
+static MIGRATIONS: LazyLock<Migrator> = LazyLock::new(|| {
+    let mut migrations = sqlx::migrate!("./migrations");
+    migrations.create_schema("queen");
+    migrations.dangerous_set_table_name("queen.migrations");
+    migrations
+});
+
+/// Up to migration 20 they were noted under the library's name.
+const TAKE_OVER: &str = "DO $$ BEGIN \
+    PERFORM pg_advisory_xact_lock(hashtext('queen.migrations')); \
+    IF NOT EXISTS (SELECT FROM pg_tables WHERE schemaname = 'queen' AND tablename = 'migrations') THEN \
+      ALTER TABLE public._sqlx_migrations SET SCHEMA queen; \
+      ALTER TABLE queen._sqlx_migrations RENAME TO migrations; \
+    END IF; END $$";
+/// The first migration that a database with those notes lacks.
+const FIRST_AFTER_TAKE_OVER: i64 = 22;
+
+/// Where a database has noted our migrations.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Noted {
+    Nowhere,
+    AsBefore,
+    InOurSchema,
+}
 
 /// A migration may run for as long as its tables are large, and waits for nobody: neither for another broker that migrates, nor
 /// for a lock behind which everybody else would queue.
@@ -60,11 +85,16 @@ pub async fn apply(pool: &Pool) -> Result<(), SchemaError> {
         .await
         .unwrap_or(Err(sqlx::Error::PoolTimedOut))
         .map_err(unusable)?;
-    timeout(pool.limits().checkout, is_ours(&mut connection))
+    let noted = timeout(pool.limits().checkout, noted(&mut connection))
         .await
         .unwrap_or_else(|_| Err(SchemaError::NotNow(sqlx::Error::Io(ErrorKind::TimedOut.into()))))?;
     // Not `run`: rustc cannot tell that its future can be sent.
-    let mut migrated = pin!(MIGRATIONS.run_direct(None, &mut connection, false));
+    let mut migrated = pin!(async {
+        if noted == Noted::AsBefore {
+            sqlx::query(TAKE_OVER).execute(&mut connection).await?;
+        }
+        MIGRATIONS.run_direct(None, &mut connection, false).await
+    });
     let migrated = loop {
         match timeout(WATCH_EVERY, &mut migrated).await {
             Ok(migrated) => break migrated,
@@ -101,27 +131,38 @@ async fn is_at_work(pool: &Pool, process: i32) -> Result<bool, sqlx::Error> {
 /// Checks that the database has this binary's schema, and changes nothing: reading the table of migrations is all that
 /// the role needs.
 pub async fn verify(pool: &Pool) -> Result<(), SchemaError> {
-    let applied = if is_ours(pool).await? {
-        sqlx::query_as("SELECT version, checksum, success FROM public._sqlx_migrations ORDER BY version")
-            .fetch_all(pool)
-            .await
-            .map_err(unusable)?
-    } else {
-        Vec::new()
+    let applied = match noted(pool).await? {
+        Noted::Nowhere => Vec::new(),
+        Noted::AsBefore => return Err(SchemaError::Behind(FIRST_AFTER_TAKE_OVER)),
+        Noted::InOurSchema => {
+            sqlx::query_as("SELECT version, checksum, success FROM queen.migrations ORDER BY version")
+                .fetch_all(pool)
+                .await
+                .map_err(unusable)?
+        }
     };
     let embedded = MIGRATIONS.iter().filter(|migration| !migration.migration_type.is_down_migration());
     compare(&applied, embedded.map(|migration| (migration.version, migration.checksum.as_ref())).collect())
 }
 
 /// Whether our migrations have been here; an error if somebody else's schema is in their place.
-async fn is_ours(executor: impl PgExecutor<'_>) -> Result<bool, SchemaError> {
-    let (schema, ours): (bool, bool) = sqlx::query_as(
-        "SELECT to_regnamespace('queen') IS NOT NULL, to_regclass('public._sqlx_migrations') IS NOT NULL",
+async fn noted(executor: impl PgExecutor<'_>) -> Result<Noted, SchemaError> {
+    let tables: Vec<String> = sqlx::query_scalar(
+        "SELECT schemaname || '.' || tablename FROM pg_tables WHERE schemaname = 'queen' OR tablename = '_sqlx_migrations'",
     )
-    .fetch_one(executor)
+    .fetch_all(executor)
     .await
     .map_err(unusable)?;
-    if schema && !ours { Err(SchemaError::Foreign) } else { Ok(ours) }
+    let has = |name: &str| tables.iter().any(|table| table == name);
+    if has("queen.migrations") {
+        Ok(Noted::InOurSchema)
+    } else if has("queen.meta") && has("queen.log_txns") && has("public._sqlx_migrations") {
+        Ok(Noted::AsBefore)
+    } else if tables.iter().any(|table| table.starts_with("queen.")) {
+        Err(SchemaError::Foreign)
+    } else {
+        Ok(Noted::Nowhere)
+    }
 }
 
 /// What was applied (version, checksum, success) against what this binary holds.
@@ -146,6 +187,8 @@ fn unusable(error: sqlx::Error) -> SchemaError {
 /// somebody else is in the way. A certificate that does not hold, or no TLS where it is asked for, does not pass by waiting.
 fn passes(error: &sqlx::Error) -> bool {
     match error {
+        // PgBouncer has one code for everything, and says this until somebody changes its settings.
+        sqlx::Error::Database(db) if db.message().starts_with("unsupported startup parameter") => false,
         sqlx::Error::Database(db) => db.code().is_some_and(|code| {
             ["08", "40", "53", "55", "57"].iter().any(|class| code.starts_with(class))
                 || code == "25006"

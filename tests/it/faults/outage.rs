@@ -108,12 +108,12 @@ async fn a_broker_starts_on_a_server_that_only_reads_and_works_when_it_writes() 
 async fn a_broker_that_boots_waits_for_who_is_at_the_schema() {
     let db = Database::migrated().await;
     let mut other = db.pool.begin().await.unwrap();
-    sqlx::query("LOCK TABLE _sqlx_migrations IN ACCESS EXCLUSIVE MODE").execute(&mut *other).await.unwrap();
+    sqlx::query("LOCK TABLE queen.migrations IN ACCESS EXCLUSIVE MODE").execute(&mut *other).await.unwrap();
     let url = db.url.clone();
     let starting = tokio::spawn(async move { Broker::start_impatient(&url, Road::Fused).await });
     // Its first wait for the table ends, and it asks again.
     for is_waiting in [true, false, true] {
-        eventually(PATIENCE, async || (db.lock_waits("%_sqlx_migrations%").await > 0) == is_waiting).await;
+        eventually(PATIENCE, async || (db.lock_waits("%queen.migrations%").await > 0) == is_waiting).await;
     }
     other.rollback().await.unwrap();
     let broker = starting.await.unwrap();
@@ -124,7 +124,7 @@ async fn a_broker_that_boots_waits_for_who_is_at_the_schema() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_wrong_database_that_comes_late_is_a_failure_too() {
     let db = empty_database().await;
-    db.execute("CREATE SCHEMA queen").await;
+    db.execute("CREATE SCHEMA queen CREATE TABLE messages ()").await;
     let proxy = Proxy::to(&db).await;
     proxy.go_down();
     let mut broker = BrokerProcess::begin_on(&proxy.url, &[("REGENT_POOL_CHECKOUT_TIMEOUT_MS", "1000")]);

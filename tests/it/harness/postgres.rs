@@ -25,7 +25,7 @@ DO $$
 DECLARE t record;
 BEGIN
   FOR t IN SELECT tablename, pg_total_relation_size(format('queen.%I', tablename)) > 1000000 AS large
-             FROM pg_tables WHERE schemaname = 'queen' AND tablename <> 'meta'
+             FROM pg_tables WHERE schemaname = 'queen' AND tablename NOT IN ('meta', 'migrations')
   LOOP
     IF t.large THEN
       EXECUTE format('TRUNCATE queen.%I', t.tablename);
