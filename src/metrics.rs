@@ -194,6 +194,8 @@ metrics! {
     QUEUE_PENDING = Gauge "regent_queue_pending_messages" ["queue" WATCHED], "Messages above the slowest cursor.";
     QUEUE_LEASED = Gauge "regent_queue_leased_messages" ["queue" WATCHED], "Pending messages under a live lease.";
     QUEUE_OLDEST_AGE = Gauge "regent_queue_oldest_pending_seconds" ["queue" WATCHED], "Age of the oldest pending message; 0 without one.";
+    GROUP_LAG = Gauge "regent_group_lag_messages" ["queue" WATCHED, "group" WATCHED], "Messages that a group has not finished.";
+    GROUP_LAG_SECONDS = Gauge "regent_group_lag_seconds" ["queue" WATCHED, "group" WATCHED], "Age of the oldest message that a group has not finished; 0 without one.";
     QUEUE_PARKED = Gauge "regent_queue_parked_pops" ["queue" WATCHED], "Pops of this broker that are parked now.";
     QUEUE_SNAPSHOT_AGE = Gauge "regent_queue_snapshot_age_seconds" ["queue" WATCHED], "Age of the snapshot behind the counts of messages.";
     DLQ_DEPTH = Gauge "queen_dlq_depth" ["scope" CLUSTER], "Dead letters of all queues, as of their snapshots.";

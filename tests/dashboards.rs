@@ -124,7 +124,9 @@ fn panels_and_alerts_name_declared_metrics() {
             assert_eq!(undeclared(expression), Vec::<String>::new(), "{}: {expression}", panel.title);
         }
     }
-    for text in [read("grafana/alerts/regent.rules.yml"), read("docs/operations.md"), read("grafana/README.md")] {
+    for text in
+        ["grafana/alerts/regent.rules.yml", "docs/operations.md", "grafana/README.md", "packaging/keda.yaml"].map(read)
+    {
         assert_eq!(undeclared(&text), Vec::<String>::new());
     }
 }

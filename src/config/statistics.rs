@@ -37,8 +37,9 @@ pub struct StatisticsConfig {
     #[arg(long, env = "REGENT_WATCHED_QUEUES", value_name = "NAMES", value_delimiter = ',')]
     pub watched_queues: Vec<String>,
 
-    /// How many of the busiest queues of a minute get metrics of their own from then on, until 100 have; 0 for none
-    #[arg(long, env = "REGENT_WATCHED_QUEUES_BUSIEST", value_name = "N", default_value_t = 0)]
+    /// How many of the busiest queues of a minute get metrics of their own from then on, until 100 have, and how many of those with the
+    /// largest and the oldest backlog, while they have it; 0 for none
+    #[arg(long, env = "REGENT_WATCHED_QUEUES_BUSIEST", value_name = "N", default_value_t = 10)]
     pub watched_queues_busiest: usize,
 
     /// How far safeTime lies back when other sessions of the database cannot be seen, in milliseconds

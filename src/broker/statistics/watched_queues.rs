@@ -1,5 +1,6 @@
 //! Metrics of single queues: of those that the operator names, and of the busiest few. At most [`WATCHED_MAX`] names in the
-//! life of the process, so the label cannot grow without bound; every other queue counts under [`OTHERS`].
+//! life of the process, so the label cannot grow without bound; every other queue counts under [`OTHERS`]. The queues that are furthest
+//! behind have gauges too, for as long as they are.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -10,6 +11,7 @@ use dashmap::DashMap;
 use metrics::{Counter, counter, gauge};
 use metrics_exporter_prometheus::PrometheusBuilder;
 
+use super::group_lags::{GroupLag, GroupLags};
 use crate::broker::error::BrokerResult;
 use crate::ids::{GroupId, QueueId, TenantId};
 use crate::metrics::{self as names, ALL, OTHER_QUEUES as OTHERS};
@@ -48,12 +50,13 @@ struct Looked {
     at: Option<Instant>,
     snapshots: Vec<WatchedSnapshot>,
     minutes: Vec<WatchedMinute>,
+    lags: Vec<GroupLag>,
 }
 
 /// See the module.
 #[derive(Debug)]
 pub struct WatchedQueues {
-    /// How many of the busiest queues of a minute are watched from then on.
+    /// How many of the busiest queues of a minute are watched from then on, and how many of those furthest behind.
     busiest_max: usize,
     /// Those of the names that exist.
     queues: ArcSwap<HashMap<QueueId, Arc<Counters>>>,
@@ -64,6 +67,7 @@ pub struct WatchedQueues {
     /// The busiest queues of the last minute.
     busiest: Mutex<Vec<QueueId>>,
     looked: Mutex<Looked>,
+    lags: tokio::sync::Mutex<GroupLags>,
 }
 
 impl Default for WatchedQueues {
@@ -85,6 +89,7 @@ impl WatchedQueues {
             others: Counters::of(OTHERS),
             busiest: Mutex::default(),
             looked: Mutex::default(),
+            lags: tokio::sync::Mutex::default(),
         }
     }
 
@@ -130,8 +135,15 @@ impl WatchedQueues {
         if !busiest.is_empty() {
             self.adopt(store.queue_names(TenantId::DEFAULT, &busiest).await?);
         }
-        let wanted: Vec<String> = locked(&self.names).keys().cloned().collect();
+        let mut wanted: Vec<String> = locked(&self.names).keys().cloned().collect();
+        let behind = store.queues_furthest_behind(self.busiest_max).await?;
+        if !behind.is_empty() {
+            wanted.extend(store.queue_names(TenantId::DEFAULT, &behind).await?);
+            wanted.sort_unstable();
+            wanted.dedup();
+        }
         if wanted.is_empty() {
+            *locked(&self.looked) = Looked::default();
             return Ok(());
         }
         let snapshots = store.watched_snapshots(TenantId::DEFAULT, &wanted).await?;
@@ -140,18 +152,19 @@ impl WatchedQueues {
             let of = |s: &WatchedSnapshot| Some((QueueId(s.queue_id), names.get(&s.name)?.clone()));
             snapshots.iter().filter_map(of).collect()
         };
-        let ids: Vec<QueueId> = queues.keys().copied().collect();
+        let ids: Vec<QueueId> = snapshots.iter().map(|snapshot| QueueId(snapshot.queue_id)).collect();
         self.queues.store(Arc::new(queues.clone()));
         let minutes = store.watched_minutes(&ids).await?;
-        let groups: HashMap<GroupId, QueueId> =
-            store.watched_groups(&ids).await?.into_iter().take(GROUPS_MAX).collect();
+        let groups = store.watched_groups(&ids).await?;
+        let lags = self.lags.lock().await.look(store, &snapshots, &groups).await?;
+        let groups: HashMap<GroupId, QueueId> = groups.iter().take(GROUPS_MAX).map(|g| (g.id, g.queue)).collect();
         self.groups.retain(|group, _| groups.contains_key(group));
         for (group, queue) in groups {
             if let Some(counters) = queues.get(&queue) {
                 self.groups.insert(group, counters.clone());
             }
         }
-        *locked(&self.looked) = Looked { at: Some(Instant::now()), snapshots, minutes };
+        *locked(&self.looked) = Looked { at: Some(Instant::now()), snapshots, minutes, lags };
         Ok(())
     }
 
@@ -178,6 +191,11 @@ impl WatchedQueues {
             }
             for snapshot in &looked.snapshots {
                 show_snapshot(snapshot, parked.get(&QueueId(snapshot.queue_id)).copied().unwrap_or(0), since);
+            }
+            for lag in &looked.lags {
+                let labels = [("queue", lag.queue.clone()), ("group", lag.group.clone())];
+                gauge!(names::GROUP_LAG, &labels).set(lag.messages as f64);
+                gauge!(names::GROUP_LAG_SECONDS, &labels).set(lag.seconds);
             }
             let named = |minute: &WatchedMinute| looked.snapshots.iter().find(|s| s.queue_id == minute.queue_id);
             for minute in &looked.minutes {

@@ -14,6 +14,7 @@ use crate::store::Store;
 use crate::store::catalog::positions::positions;
 use crate::store::error::{StoreResult, Timed};
 use crate::store::pop::auto_ack::consumed;
+use crate::store::statistics::backlog::owed;
 
 /// Longest read that visits every cursor.
 const LONG_READ_MAX: Duration = Duration::from_secs(120);
@@ -79,16 +80,6 @@ pub struct CursorLag {
     pub lag_seconds: i64,
     /// Commit time of the oldest of them.
     pub oldest_at: Option<DateTime<Utc>>,
-}
-
-/// Position `c` on partition `p`: what it owes (`w.lag`, from `w.first` on) and since when (`s.created_at`).
-macro_rules! owed {
-    () => {
-        " CROSS JOIN LATERAL (SELECT greatest(c.committed, p.log_start - 1) + 1 AS first, \
-            greatest(p.last_offset - greatest(c.committed, p.log_start - 1), 0) AS lag) w \
-          LEFT JOIN LATERAL (SELECT s.created_at FROM queen.log_segments s WHERE w.lag > 0 \
-            AND s.partition_id = c.partition_id AND s.base_offset <= w.first ORDER BY s.base_offset DESC LIMIT 1) s ON true "
-    };
 }
 
 /// The group of a key, with its queue, as `g`: one probe, whatever the statistics say of the tables.

@@ -39,4 +39,14 @@ macro_rules! owed_by_partition {
     };
 }
 
-pub(in crate::store) use {live, owed_by_partition, page_of_partitions};
+/// Position `c` on partition `p`: what it owes (`w.lag`, from `w.first` on) and since when (`s.created_at`).
+macro_rules! owed {
+    () => {
+        " CROSS JOIN LATERAL (SELECT greatest(c.committed, p.log_start - 1) + 1 AS first, \
+            greatest(p.last_offset - greatest(c.committed, p.log_start - 1), 0) AS lag) w \
+          LEFT JOIN LATERAL (SELECT s.created_at FROM queen.log_segments s WHERE w.lag > 0 \
+            AND s.partition_id = c.partition_id AND s.base_offset <= w.first ORDER BY s.base_offset DESC LIMIT 1) s ON true "
+    };
+}
+
+pub(in crate::store) use {live, owed, owed_by_partition, page_of_partitions};

@@ -1,8 +1,12 @@
 //! What the metrics of watched queues are made of: a few index probes per watched queue, whatever else there is.
 
+use chrono::{DateTime, Utc};
+
 use crate::ids::{GroupId, QueueId, TenantId};
 use crate::store::Store;
+use crate::store::catalog::positions::positions;
 use crate::store::error::{StoreResult, Timed};
+use crate::store::statistics::backlog::{owed, page_of_partitions};
 
 /// Minutes after which a bucket is too old to be shown.
 pub const MINUTES_MAX: i32 = 5;
@@ -22,6 +26,31 @@ pub struct WatchedSnapshot {
     pub oldest_pending_age: f64,
     /// `None` before the first snapshot.
     pub age: Option<f64>,
+    pub computed_at: Option<DateTime<Utc>>,
+}
+
+/// A group of a watched queue.
+#[derive(Clone, Debug)]
+#[allow(missing_docs)]
+pub struct WatchedGroup {
+    pub id: GroupId,
+    pub queue: QueueId,
+    pub name: String,
+}
+
+/// What one group owes on one page of partitions.
+#[derive(Clone, Debug, sqlx::FromRow)]
+pub struct PageLag {
+    /// Partitions of the page.
+    pub partitions: i64,
+    /// Name of the last of them.
+    pub last: Option<String>,
+    /// `None` for the partitions on which no group has a position.
+    pub group_id: Option<i32>,
+    /// Messages owed.
+    pub messages: i64,
+    /// Age of the oldest of them; 0 without one.
+    pub seconds: f64,
 }
 
 /// What all brokers did to one queue within the newest minute that is over; within the running one if it has no other.
@@ -53,7 +82,7 @@ impl Store {
                coalesce(s.dead_letters, 0) AS dead_letters, \
                coalesce(greatest(extract(epoch FROM clock_timestamp() - s.oldest_pending_at), 0), 0)::float8 \
                  AS oldest_pending_age, \
-               extract(epoch FROM clock_timestamp() - s.computed_at)::float8 AS age \
+               extract(epoch FROM clock_timestamp() - s.computed_at)::float8 AS age, s.computed_at \
              FROM unnest($1::text[]) AS u (name) \
              CROSS JOIN LATERAL (SELECT q.id FROM queen.queues q \
                WHERE q.tenant = $2 AND q.name = ANY (ARRAY[u.name]) LIMIT 1) q \
@@ -99,10 +128,10 @@ impl Store {
     }
 
     /// The groups of these queues.
-    pub async fn watched_groups(&self, queues: &[QueueId]) -> StoreResult<Vec<(GroupId, QueueId)>> {
-        let rows: Vec<(i32, i32)> = sqlx::query_as(
-            "SELECT g.id, u.queue_id FROM unnest($1::int[]) AS u (queue_id) \
-             CROSS JOIN LATERAL (SELECT g.id FROM queen.consumer_groups g WHERE g.queue_id = ANY (ARRAY[u.queue_id]) \
+    pub async fn watched_groups(&self, queues: &[QueueId]) -> StoreResult<Vec<WatchedGroup>> {
+        let rows: Vec<(i32, i32, String)> = sqlx::query_as(
+            "SELECT g.id, u.queue_id, g.name FROM unnest($1::int[]) AS u (queue_id) \
+             CROSS JOIN LATERAL (SELECT g.id, g.name FROM queen.consumer_groups g WHERE g.queue_id = ANY (ARRAY[u.queue_id]) \
                LIMIT $2) g",
         )
         .bind(queues.iter().map(|queue| queue.0).collect::<Vec<_>>())
@@ -110,7 +139,45 @@ impl Store {
         .fetch_all(&self.pool)
         .timed("watched queues")
         .await?;
-        Ok(rows.into_iter().map(|(group, queue)| (GroupId(group), QueueId(queue))).collect())
+        Ok(rows
+            .into_iter()
+            .map(|(id, queue, name)| WatchedGroup { id: GroupId(id), queue: QueueId(queue), name })
+            .collect())
+    }
+
+    /// What each group owes on one page of a queue's partitions in name order after `after`. Empty past the end.
+    pub async fn group_lags_page(&self, queue: QueueId, after: Option<&str>, limit: i64) -> StoreResult<Vec<PageLag>> {
+        sqlx::query_as(concat!(
+            "WITH page AS MATERIALIZED (SELECT * FROM ",
+            page_of_partitions!(),
+            ") SELECT (SELECT count(*) FROM page) AS partitions, (SELECT max(name) FROM page) AS last, c.group_id, \
+               sum(w.lag)::bigint AS messages, \
+               greatest(extract(epoch FROM statement_timestamp() - min(s.created_at)), 0)::float8 AS seconds \
+             FROM page p LEFT JOIN LATERAL ",
+            positions!(),
+            " c ON true",
+            owed!(),
+            "GROUP BY c.group_id"
+        ))
+        .bind(queue.0)
+        .bind(after)
+        .bind(limit)
+        .fetch_all(&self.pool)
+        .timed("watched queues")
+        .await
+    }
+
+    /// So many queues with the most pending messages, and so many with the oldest, as of their snapshots.
+    pub async fn queues_furthest_behind(&self, limit: usize) -> StoreResult<Vec<QueueId>> {
+        let ids: Vec<i32> = sqlx::query_scalar(
+            "(SELECT queue_id AS furthest_behind FROM queen.stats WHERE pending > 0 ORDER BY pending DESC LIMIT $1) \
+             UNION (SELECT queue_id FROM queen.stats WHERE pending > 0 ORDER BY oldest_pending_at LIMIT $1)",
+        )
+        .bind(limit as i64)
+        .fetch_all(&self.pool)
+        .timed("watched queues")
+        .await?;
+        Ok(ids.into_iter().map(QueueId).collect())
     }
 
     /// The names of these queues.

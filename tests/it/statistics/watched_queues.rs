@@ -29,7 +29,8 @@ async fn shows(client: &Client, wanted: &[(String, Option<f64>)]) {
 
 async fn broker(db: &Database, watched: (&str, &str)) -> Broker {
     let hasty = [("DATABASE_URL", &*db.url), ("STATS_INTERVAL_MS", "200"), ("METRICS_FLUSH_MS", "300"), watched];
-    Broker::from_environment(hasty).await.unwrap()
+    let named_only = (watched.0 == "REGENT_WATCHED_QUEUES").then_some(("REGENT_WATCHED_QUEUES_BUSIEST", "0"));
+    Broker::from_environment(hasty.into_iter().chain(named_only)).await.unwrap()
 }
 
 /// The counters of a process are shared by all tests of this run: their queues have names of their own.
@@ -78,6 +79,7 @@ async fn a_watched_queue_has_series_and_no_other_queue_has() {
             (of("regent_queue_acked_messages_total", ",result=\"failure\""), Some(1.0)),
             (of("regent_queue_retained_messages", ""), Some(6.0)),
             (of("regent_queue_pending_messages", ""), Some(3.0)),
+            (of("regent_group_lag_messages", ",group=\"g\""), Some(3.0)),
             (of("regent_queue_leased_messages", ""), Some(1.0)),
             (of("queen_dlq_depth_by_queue", ""), Some(1.0)),
         ],
@@ -164,6 +166,32 @@ async fn the_busiest_queue_becomes_a_watched_one() {
     shows(&broker, &[(pushed.clone(), Some(0.0))]).await;
     broker.push_ids(&busy, "p", ["m3"]).await;
     shows(&broker, &[(pushed, Some(1.0))]).await;
+}
+
+/// Nobody has named the queue, and it has more partitions than one page.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_groups_of_a_queue_that_is_behind_are_shown_without_any_setting() {
+    let db = Database::migrated().await;
+    let broker = Broker::from_environment([("DATABASE_URL", &*db.url), ("STATS_INTERVAL_MS", "200")]).await.unwrap();
+    let (queue, begun) = (own("behind"), std::time::Instant::now());
+    broker
+        .push((0..1500).map(|n| json!({ "queue": queue, "partition": format!("p{n}"), "payload": n })).collect())
+        .await;
+    broker.pop(&Pop::partition(&queue, "p0").group("holds").all()).await;
+    broker.pop(&Pop::partition(&queue, "p0").group("works").all().auto_ack()).await;
+    broker.pop(&Pop::partition(&queue, "p0").group("new")).await;
+    let messages = |group: &str| format!("regent_group_lag_messages{{queue=\"{queue}\",group=\"{group}\"}}");
+    let owed = [("holds", 1500.0), ("works", 1499.0), ("new", 0.0)];
+    shows(&broker, &owed.map(|(group, count)| (messages(group), Some(count)))).await;
+    let text = scrape(&broker).await;
+    let seconds = |group| figure(&text, &format!("regent_group_lag_seconds{{queue=\"{queue}\",group=\"{group}\"}}"));
+    assert_eq!(seconds("new"), Some(0.0));
+    assert!((f64::MIN_POSITIVE..begun.elapsed().as_secs_f64()).contains(&seconds("works").unwrap()));
+
+    broker.pop(&Pop::partition(&queue, "p999").group("works").auto_ack()).await;
+    shows(&broker, &[(messages("works"), Some(1498.0))]).await;
+    broker.delete_queue(&queue).await;
+    shows(&broker, &[(messages("works"), None)]).await;
 }
 
 /// What a look costs follows the watched queues, and those with dead letters, not the queues that exist.

@@ -16,16 +16,17 @@ const SMALL: [&str; 8] =
     ["brokers", "label_subscriptions", "lifetime", "loop_leases", "meta", "removals", "staged_letters", "system_state"];
 
 /// What is right all the same: a piece of the statement, the fault, why.
-const ALLOWED: [(&str, &str, &str); 5] = [
+const ALLOWED: [(&str, &str, &str); 6] = [
     ("FROM queen.stats WHERE dead_letters > 0", "all of stats_dead_letters", "it has no other entries"),
     (
         "FROM queen.log_partitions p CROSS JOIN LATERAL (SELECT partition_id, group_id",
         "Seq Scan on log_partitions",
         "an operator lists the positions of all groups",
     ),
-    ("FROM _sqlx_migrations", "all of _sqlx_migrations_pkey", "once, at the start"),
+    ("FROM queen.migrations", "all of migrations_pkey", "once, at the start"),
+    ("AS furthest_behind", "all of stats_most_pending", "the first entries are all that is read"),
+    ("AS furthest_behind", "all of stats_oldest_pending", "the first entries are all that is read"),
     ("FROM queen.timers ORDER BY fire_at LIMIT 1", "all of timers_due", "the first entry is all that is read"),
-    ("DELETE FROM queen.leases", "all of leases_pkey", "ids begin with their time: the oldest come first"),
 ];
 
 /// What the load must have made the broker say: by a piece of the text. A statement that nobody sends proves nothing.
