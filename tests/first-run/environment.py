@@ -31,17 +31,27 @@ def call(command, **options):
     subprocess.run([str(word) for word in command], check=True, **options)
 
 
-def client_python():
-    """A virtual environment with the published client in it."""
-    home = cache_dir() / f"venv-{plans.CLIENT.replace('==', '-')}-py{sys.version_info[0]}.{sys.version_info[1]}"
+def home_of(kind, packages):
+    """A folder of the cache for exactly these packages."""
+    home = cache_dir() / f"{kind}-{hashlib.sha256(' '.join(packages).encode()).hexdigest()[:12]}"
+    home.mkdir(exist_ok=True)
+    return home
+
+
+def python_with(*packages):
+    """A virtual environment with these packages in it."""
+    home = home_of(f"python{sys.version_info[0]}.{sys.version_info[1]}", packages)
     python, ready = home / "bin" / "python", home / "ready"
     if not ready.exists():
         call([pathlib.Path(sys.executable), "-m", "venv", home])
-        # The client imports typing_extensions and asks for it on old Pythons only.
-        pip = [python, "-m", "pip", "install", "--quiet", "--disable-pip-version-check"]
-        call([*pip, plans.CLIENT, "typing_extensions"])
+        call([python, "-m", "pip", "install", "--quiet", "--disable-pip-version-check", *packages])
         ready.touch()
     return python
+
+
+def client_python():
+    """One with the published client, which imports typing_extensions and asks for it on old Pythons only."""
+    return python_with(plans.CLIENT, "typing_extensions")
 
 
 def data_file():
