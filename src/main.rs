@@ -106,5 +106,9 @@ async fn serve(config: Config, shutdown: Shutdown) -> anyhow::Result<()> {
     let app = started?;
     let scheme = if app.is_encrypted() { "https" } else { "http" };
     output::stdout().say(format_args!("regent serves on {scheme}://{}", app.local_addr()));
+    // Does nothing unless systemd waits for it.
+    if let Err(error) = sd_notify::notify(false, &[sd_notify::NotifyState::Ready]) {
+        tracing::warn!(%error, "the service manager was not told that the broker serves");
+    }
     Ok(app.run().await?)
 }

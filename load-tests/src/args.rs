@@ -136,6 +136,9 @@ pub enum Scenario {
     Chaos(ChaosArgs),
     /// No load: a proxy that spreads the requests of others over several brokers.
     RoundRobin(RoundRobinArgs),
+    /// The same traffic against Regent, NATS JetStream, RabbitMQ and a plain table.
+    #[cfg(feature = "compare")]
+    Compare(crate::compare::CompareArgs),
 }
 
 /// How `thin` consumes.

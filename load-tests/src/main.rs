@@ -5,6 +5,8 @@
 mod args;
 mod broker_process;
 mod client;
+#[cfg(feature = "compare")]
+mod compare;
 mod database_wire;
 mod engine;
 mod figures;

@@ -37,6 +37,8 @@ pub async fn execute(cli: Cli) -> Result<bool> {
         Scenario::Soak(args) => ("soak", serde_json::to_value(args)?, vec![soak::execute(common, args).await?]),
         Scenario::Chaos(args) => ("chaos", serde_json::to_value(args)?, vec![chaos::execute(common, args).await?]),
         Scenario::RoundRobin(args) => return round_robin::serve(args, &common.identity()).await.map(|()| true),
+        #[cfg(feature = "compare")]
+        Scenario::Compare(args) => return crate::compare::execute(common, args).await.map(|()| true),
     };
     for report in &reports {
         println!("{}", report.table());

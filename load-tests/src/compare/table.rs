@@ -1,0 +1,96 @@
+//! A plain table with a row for each message, as job queues on PostgreSQL have it: one prepared statement each inserts a batch, hides one
+//! (`SKIP LOCKED`) and deletes it. Fast: the table is unlogged, so no commit waits for the disk.
+//!
+//! The server is the one that Regent starts, with the same settings; the idle broker's own CPU time is not counted.
+
+use std::sync::Arc;
+
+use anyhow::{Context, Result};
+use sqlx::PgPool;
+use sqlx::postgres::{PgConnectOptions, PgPoolOptions};
+use tokio::sync::Notify;
+
+use super::Mode;
+use super::drive::{Batch, Consumer, Peer, Producer, Tally};
+use super::regent::Regent;
+use crate::sample::proc;
+
+const CONNECTIONS: u32 = 24;
+const TABLE: &str = "CREATE TABLE jobs (id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY, \
+    visible_at timestamptz NOT NULL DEFAULT '-infinity', payload bytea NOT NULL) WITH (fillfactor = 50)";
+const HIDE: &str = "UPDATE jobs SET visible_at = now() + interval '30 s' WHERE id = ANY (ARRAY( \
+    SELECT id FROM jobs WHERE visible_at <= now() ORDER BY id LIMIT $1 FOR UPDATE SKIP LOCKED)) RETURNING id, payload";
+
+/// The server, and the pool that all clients share.
+pub struct Table {
+    owner: Regent,
+    client: Client,
+}
+
+#[derive(Clone)]
+struct Client {
+    pool: PgPool,
+    /// Wakes consumers at no cost: real ones would poll, or pay for `NOTIFY`.
+    pushed: Arc<Notify>,
+    batch: u32,
+}
+
+impl Table {
+    /// Starts the server, and makes the table.
+    pub async fn start(command: &str, mode: Mode) -> Result<Table> {
+        let owner = Regent::start(command).await?;
+        let socket = owner.postmaster.socket_dir.as_ref().context("the database has no socket")?;
+        let options = PgConnectOptions::new().socket(socket).port(owner.postmaster.port).username("regent");
+        // A plan that was made for the empty table would read all of it ever after.
+        let options = options.options([("enable_seqscan", "off"), ("enable_bitmapscan", "off")]);
+        let pool = PgPoolOptions::new().max_connections(CONNECTIONS).test_before_acquire(false);
+        let pool = pool.connect_with(options).await?;
+        sqlx::query(TABLE).execute(&pool).await?;
+        if mode == Mode::Fast {
+            sqlx::query("ALTER TABLE jobs SET UNLOGGED").execute(&pool).await?;
+        }
+        Ok(Table { owner, client: Client { pool, pushed: Arc::default(), batch: 0 } })
+    }
+}
+
+impl Peer for Table {
+    async fn producer(&self) -> Result<impl Producer + use<>> {
+        Ok(self.client.clone())
+    }
+
+    async fn consumer(&self, batch: u32) -> Result<impl Consumer + use<>> {
+        Ok(Client { batch, ..self.client.clone() })
+    }
+
+    fn cpu_seconds(&self) -> Option<f64> {
+        proc::family_cpu_seconds(self.owner.postmaster.pid)
+    }
+
+    async fn stop(self) -> Result<()> {
+        self.client.pool.close().await;
+        self.owner.stop().await
+    }
+}
+
+impl Producer for Client {
+    async fn push(&mut self, batch: Batch<'_>) -> Result<()> {
+        let payloads: Vec<Vec<u8>> = batch.messages().map(|(_, payload)| payload).collect();
+        sqlx::query("INSERT INTO jobs (payload) SELECT unnest($1::bytea[])").bind(payloads).execute(&self.pool).await?;
+        self.pushed.notify_one();
+        Ok(())
+    }
+}
+
+impl Consumer for Client {
+    async fn take(&mut self, tally: &Tally) -> Result<usize> {
+        let rows: Vec<(i64, Vec<u8>)> = sqlx::query_as(HIDE).bind(i64::from(self.batch)).fetch_all(&self.pool).await?;
+        if rows.is_empty() {
+            self.pushed.notified().await;
+            return Ok(0);
+        }
+        tally.delivered(rows.iter().map(|(_, payload)| &payload[..]))?;
+        let ids: Vec<i64> = rows.iter().map(|(id, _)| *id).collect();
+        sqlx::query("DELETE FROM jobs WHERE id = ANY ($1)").bind(ids).execute(&self.pool).await?;
+        Ok(rows.len())
+    }
+}
