@@ -39,6 +39,7 @@ use crate::broker::pop::autopilot::Autopilot;
 use crate::broker::pop::claim_fusion::ClaimFusion;
 use crate::broker::pop::discovery::Discovery;
 use crate::broker::pop::grants::Grants;
+use crate::broker::pop::lease_lists::LeaseLists;
 use crate::broker::pop::undelivered::LeaseReturns;
 use crate::broker::push::PushPath;
 use crate::broker::push::drain::Drain;
@@ -199,6 +200,7 @@ impl Broker {
             claim_fusion: ClaimFusion::over(&store, &lease_returns, config.pop.pop_workers, waiting_max),
             reads: Reads::new(&store, cache, &memory, config.pop.pop_workers, waiting_max),
             lease_returns,
+            lease_lists: LeaseLists::over(&store, config.pop.pop_workers, waiting_max),
             memory: memory.clone(),
             activity: activity.clone(),
             claims: Arc::new(Semaphore::new(claims_max)),
@@ -273,6 +275,7 @@ impl Broker {
         workers(supervisor, "queue_contacts", self.queues.contacts());
         workers(supervisor, "group_contacts", self.pop.groups.contacts());
         workers(supervisor, "claims", &self.pop.claim_fusion);
+        workers(supervisor, "lease_lists", &self.pop.lease_lists);
         workers(supervisor, "lease_returns", &self.pop.lease_returns);
         workers(supervisor, "segment_reads", self.pop.reads.shared());
         workers(supervisor, "transaction_flush", self.transactions.lanes());

@@ -27,7 +27,7 @@ pub struct PushConfig {
     pub fusion_queue_max: usize,
 
     /// zstd level of stored segments, 1 to 19
-    #[arg(long = "zstd-level", env = "QUEEN_V2_ZSTD_LEVEL", value_name = "N", default_value_t = 3)]
+    #[arg(long = "zstd-level", env = "QUEEN_V2_ZSTD_LEVEL", value_name = "N", default_value_t = 1)]
     pub zstd_level: u8,
 
     /// Keep recent message ids in memory to narrow the deduplication probe; it never decides

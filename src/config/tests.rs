@@ -42,7 +42,7 @@ fn defaults_are_the_documented_ones() {
     assert_eq!(config.pop.subscription_mode_default, SubscriptionMode::New);
     assert!(config.fusion.ack_registry && config.fusion.ack_fusion && !config.fusion.ack_serial);
     assert_eq!(config.fusion.ack_registry_bytes_max(), 64 << 20);
-    assert_eq!(config.push.zstd_level, 3);
+    assert_eq!(config.push.zstd_level, 1);
     assert!(config.postgres.apply_schema && config.security.encryption_key.is_none());
     assert!(config.server_id.starts_with("regent-"));
 }

@@ -21,7 +21,7 @@ const VERSION: u8 = 1;
 const CODEC_PLAIN: u8 = 0;
 const CODEC_ZSTD: u8 = 1;
 /// Below this, a compressed frame costs more CPU than the bytes it saves.
-const COMPRESS_BYTES_MIN: usize = 128;
+const COMPRESS_BYTES_MIN: usize = 512;
 /// No body is larger: a request is at most 64 MiB and a body is cut at [`SEGMENT_BYTES_MAX`] past its first message.
 const BODY_BYTES_MAX: usize = 1 << 30;
 /// A segment is closed once its frames pass this size, so that a small pop never unpacks a large neighbour.
@@ -303,7 +303,7 @@ mod tests {
         fn torn_segments_are_errors_and_never_panics(cut in 0usize..400, noise in prop::collection::vec(any::<u8>(), 0..64)) {
             let whole = packed(&[Frame {
                 id: Uuid::nil(), transaction_id: Some("t"), trace_id: None, producer_sub: None, encrypted: false,
-                payload: &[7; 300],
+                payload: &[7; 600],
             }]);
             let _ = Frames::open(&whole[..cut.min(whole.len())]).map(|f| f.iter().count());
             let _ = Frames::open(&noise).map(|f| f.iter().count());

@@ -8,6 +8,7 @@ pub mod claim_fusion;
 pub mod delivery;
 pub mod discovery;
 pub mod grants;
+pub mod lease_lists;
 pub mod meter;
 pub mod request;
 pub mod undelivered;
@@ -34,7 +35,7 @@ use crate::config::SubscriptionMode;
 use crate::ids::{GroupId, LeaseId, Offset, PartitionId};
 use crate::store::Store;
 use crate::store::catalog::groups::StartAt;
-use crate::store::pop::auto_ack::AutoAckTx;
+use crate::store::pop::auto_ack::{AutoAckTx, LeaseList};
 use autopilot::Autopilot;
 use call::PopCall;
 use claim::{Budget, Claimer, Claims};
@@ -71,6 +72,8 @@ pub struct PopPath {
     pub claim_fusion: ClaimFusion,
     /// Takes back leases whose clients left.
     pub lease_returns: LeaseReturns,
+    /// Writes down leases on several partitions.
+    pub lease_lists: lease_lists::LeaseLists,
     /// Reads of what was claimed.
     pub reads: Reads,
     /// What answers take.
@@ -399,7 +402,7 @@ impl PopPath {
             let partitions: Vec<PartitionId> = delivered.iter().map(|d| d.span.claimed.partition).collect();
             // Queues may differ: it can be extended for as long as one of its partitions is leased.
             let seconds = delivered.iter().map(seconds_of).max().unwrap_or_default();
-            self.store.record_lease(lease, &partitions, seconds).await?;
+            self.lease_lists.record(LeaseList { lease, partitions, seconds }).await?;
         }
         let group: Arc<str> = request.group.as_str().into();
         for part in &delivered {

@@ -32,8 +32,8 @@ use crate::store::{Store, StoreError, StoreResult};
 /// Groups that may queue in front of one shard; their memory is the real bound.
 const SHARD_QUEUE_MAX: usize = 8192;
 
-/// Pauses before each try of a flush whose cause of failure is passing.
-const PAUSES_MS: [u64; 5] = [0, 20, 100, 400, 1000];
+/// Pauses between the tries of a flush whose cause of failure is passing.
+const PAUSES_MS: [u64; 4] = [20, 100, 400, 1000];
 /// How long a database that cannot be reached is tried again before pushes go to the spool.
 const AWAY_PATIENCE: Duration = Duration::from_secs(1);
 /// How long the outcome of a commit is looked up before that.
@@ -186,7 +186,6 @@ impl Shard {
         let mut failing_since = None;
         let mut pauses = PAUSES_MS.into_iter();
         loop {
-            tokio::time::sleep(Duration::from_millis(pauses.next().unwrap_or_default())).await;
             match self.try_flush(memory, partitions, opening).await {
                 Ok(outcomes) => {
                     answer(std::mem::take(partitions), outcomes);
@@ -201,9 +200,8 @@ impl Shard {
                         _ => failing_since.elapsed() < AWAY_PATIENCE,
                     };
                     let is_passing = (error.is_connection() || error.is_transient()) && is_patient;
-                    if !is_passing || pauses.len() == 0 {
-                        return Err(error);
-                    }
+                    let Some(pause) = pauses.next().filter(|_| is_passing) else { return Err(error) };
+                    tokio::time::sleep(Duration::from_millis(pause)).await;
                     opening = opening.after(&error);
                     meter().flush_retries.increment(1);
                 }

@@ -27,8 +27,8 @@ use crate::store::{Store, StoreError, StoreResult};
 /// Flushes in flight where commits are not shared.
 const UNFUSED_LANES: usize = 16;
 
-/// Pauses before each try of a flush whose cause of failure is passing.
-const PAUSES_MS: [u64; 4] = [0, 20, 100, 400];
+/// Pauses between the tries of a flush whose cause of failure is passing.
+const PAUSES_MS: [u64; 3] = [20, 100, 400];
 
 /// The intake of bundles, with its lanes. A cheap clone.
 pub type Lanes = Batcher<Lane>;
@@ -115,7 +115,6 @@ impl Lane {
         let jobs: Vec<&Job> = batch.iter().map(|waiting| &waiting.job).collect();
         let mut pauses = PAUSES_MS.into_iter();
         loop {
-            tokio::time::sleep(Duration::from_millis(pauses.next().unwrap_or_default())).await;
             let started = Instant::now();
             match flush::flush(&self.store, memory, &jobs, (&self.writing, &self.memory), opening).await {
                 Ok(Flushed { verdicts, landed, changes, acked, timers }) => {
@@ -135,9 +134,8 @@ impl Lane {
                         StoreError::OutcomeUnknown { .. } => true,
                         error => error.is_transient() && !error.is_timeout(),
                     };
-                    if !passing || pauses.len() == 0 {
-                        return Err(error);
-                    }
+                    let Some(pause) = pauses.next().filter(|_| passing) else { return Err(error) };
+                    tokio::time::sleep(Duration::from_millis(pause)).await;
                     opening = opening.after(&error);
                     meter().retries.increment(1);
                     tracing::debug!(%error, bundles = jobs.len(), "transaction flush failed; trying it again");

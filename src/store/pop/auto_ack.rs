@@ -65,22 +65,36 @@ const EXTEND: &str = "WITH live AS MATERIALIZED ( \
      SELECT count(*) AS renewed, min(lease_expires_at) AS expires_at, (SELECT count(*) FROM live) > count(*) AS is_locked \
      FROM extended";
 
+/// A lease on several partitions.
+#[derive(Debug)]
+pub struct LeaseList {
+    /// Its id.
+    pub lease: LeaseId,
+    /// What it holds.
+    pub partitions: Vec<PartitionId>,
+    /// For how long.
+    pub seconds: i64,
+}
+
 impl Store {
     /// Opens the transaction of an `autoAck` pop.
     pub async fn begin_auto_ack(&self) -> StoreResult<AutoAckTx> {
         Ok(AutoAckTx { tx: self.pool.begin().timed("begin of pop").await? })
     }
 
-    /// Lists the partitions of a lease that spans several, so that it can be extended from any broker.
-    pub async fn record_lease(&self, worker: LeaseId, partitions: &[PartitionId], seconds: i64) -> StoreResult<()> {
-        let ids: Vec<i64> = partitions.iter().map(|p| p.0).collect();
+    /// Lists the partitions of leases that span several, so that they can be extended from any broker.
+    pub async fn record_leases(&self, lists: &[LeaseList]) -> StoreResult<()> {
+        let array = |list: &LeaseList| {
+            let ids: Vec<String> = list.partitions.iter().map(|partition| partition.0.to_string()).collect();
+            format!("{{{}}}", ids.join(","))
+        };
         sqlx::query(
-            "INSERT INTO queen.leases (id, partition_ids, expires_at) \
-             VALUES ($1, $2, clock_timestamp() + make_interval(secs => $3))",
+            "INSERT INTO queen.leases (id, partition_ids, expires_at) SELECT unnest($1::uuid[]), unnest($2::text[])::bigint[], \
+               clock_timestamp() + make_interval(secs => unnest($3::float8[]))",
         )
-        .bind(worker.0)
-        .bind(ids)
-        .bind(seconds as f64)
+        .bind(lists.iter().map(|list| list.lease.0).collect::<Vec<_>>())
+        .bind(lists.iter().map(array).collect::<Vec<_>>())
+        .bind(lists.iter().map(|list| list.seconds as f64).collect::<Vec<_>>())
         .execute(&self.claims)
         .timed("recording a lease")
         .await?;
@@ -89,12 +103,15 @@ impl Store {
 
     /// Forgets up to `rows_max` lists of leases that ended more than an hour ago. Answers how many went.
     pub async fn purge_leases(&self, rows_max: i64) -> StoreResult<u64> {
+        // Ids begin with their time: the lists of the last hour are not read.
+        let hour_ago_ms = u128::try_from(chrono::Utc::now().timestamp_millis() - 3_600_000).unwrap_or(0);
         let done = sqlx::query(
             "DELETE FROM queen.leases WHERE id IN ( \
-               SELECT id FROM queen.leases WHERE expires_at < clock_timestamp() - interval '1 hour' \
+               SELECT id FROM queen.leases WHERE id < $2 AND expires_at < clock_timestamp() - interval '1 hour' \
                ORDER BY id LIMIT $1 FOR UPDATE SKIP LOCKED)",
         )
         .bind(rows_max)
+        .bind(uuid::Uuid::from_u128(hour_ago_ms << 80))
         .execute(&self.pool)
         .timed("purging leases")
         .await?;

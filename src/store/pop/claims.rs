@@ -77,14 +77,61 @@ pub enum ClaimOutcome {
 /// The outcomes of one request, in the order of its candidates.
 pub type ClaimOutcomes = Vec<(PartitionId, ClaimOutcome)>;
 
+// What `delayedProcessing` and `windowBuffer` hold back.
+// The end of what `delayedProcessing` lets through is found by halving the offsets above the cursor: created_at never
+// falls along a partition, and no index holds it, so that a push pays for none.
+macro_rules! holding_back {
+    (until) => {
+        "CASE WHEN u.delay_seconds > 0 THEN ( \
+           SELECT CASE WHEN s.created_at > clock_timestamp() - make_interval(secs => u.delay_seconds) \
+             THEN s.created_at + make_interval(secs => u.delay_seconds) END FROM queen.log_segments s \
+           WHERE s.partition_id = u.partition_id AND s.base_offset <= v.visible_end + 1 \
+           ORDER BY s.base_offset DESC LIMIT 1) END AS next_visible_at, \
+         CASE WHEN u.window_seconds > 0 \
+              AND greatest(c.committed, p.log_start - 1) >= coalesce(c.attempt_end, -1) \
+              AND v.visible_end - greatest(c.committed, p.log_start - 1) < u.window_messages THEN ( \
+           SELECT s.created_at + make_interval(secs => u.window_seconds) FROM queen.log_segments s \
+           WHERE s.partition_id = u.partition_id AND s.base_offset <= greatest(c.committed, p.log_start - 1) + 1 \
+           ORDER BY s.base_offset DESC LIMIT 1) END AS window_end"
+    };
+    (visible_end) => {
+        "SELECT CASE WHEN u.delay_seconds <= 0 THEN p.last_offset ELSE ( \
+           WITH RECURSIVE old AS ( \
+             SELECT greatest(c.committed, p.log_start - 1) AS upto, p.last_offset AS below, \
+               clock_timestamp() - make_interval(secs => u.delay_seconds) AS cutoff \
+             UNION ALL \
+             SELECT CASE WHEN s.created_at <= old.cutoff \
+                 THEN greatest(s.base_offset + s.message_count - 1, m.middle) ELSE old.upto END, \
+               CASE WHEN s.created_at <= old.cutoff THEN old.below ELSE s.base_offset - 1 END, old.cutoff \
+             FROM old CROSS JOIN LATERAL (SELECT old.upto + (old.below - old.upto + 1) / 2 AS middle) m \
+             CROSS JOIN LATERAL ( \
+               SELECT base_offset, message_count, created_at FROM queen.log_segments \
+               WHERE partition_id = u.partition_id AND base_offset <= m.middle \
+               ORDER BY base_offset DESC LIMIT 1) s \
+             WHERE old.upto < old.below) \
+           SELECT max(upto) FROM old) END OFFSET 0"
+    };
+}
+
+// PostgreSQL sets up every branch of a plan each time, also one that is never taken: queues without those options get none of it.
+macro_rules! holding_nothing {
+    (until) => {
+        "NULL::timestamptz AS next_visible_at, NULL::timestamptz AS window_end"
+    };
+    (visible_end) => {
+        "SELECT p.last_offset"
+    };
+}
+
 // One row per candidate in `seen`; `locked` and `claimed` refer to it by `ord`. The answer is their union, not their
 // join: with hash joins off (docs/adr) a join of three lists would be quadratic in the candidates of a flush.
 // `seen` is read before the lock: it says something of the very row version that it read, and no other is claimed. A cursor
 // that a seek or an ack moved meanwhile counts as locked. A cursor whose group is gone is none.
-// The end of what `delayedProcessing` lets through is found by halving the offsets above the cursor: created_at never
-// falls along a partition, and no index holds it, so that a push pays for none.
 macro_rules! claim_sql {
     ($set:literal) => {
+        ClaimSql { plain: claim_sql!($set, holding_nothing), holding_back: claim_sql!($set, holding_back) }
+    };
+    ($set:literal, $holding:ident) => {
         concat!(
             "WITH u AS ( \
                SELECT * FROM unnest($1::bigint[], $2::uuid[], $3::int[], $4::int[], $5::bigint[], $6::bigint[], \
@@ -93,54 +140,29 @@ macro_rules! claim_sql {
                    lease_seconds, delay_seconds, window_seconds, window_messages, conflating, ord)), \
              seen AS MATERIALIZED ( \
                SELECT u.*, p.id IS NOT NULL AS exists, c.partition_id IS NOT NULL AND g.id IS NOT NULL AS met, \
-                 CASE WHEN g.id IS NOT NULL THEN c.xmin END AS version, c.committed, \
+                 CASE WHEN g.id IS NOT NULL THEN c.xmin END AS version, c.ctid AS place, c.committed, \
                  p.name, p.last_offset, v.visible_end, \
-                 CASE WHEN u.delay_seconds > 0 THEN ( \
-                   SELECT CASE WHEN s.created_at > clock_timestamp() - make_interval(secs => u.delay_seconds) \
-                     THEN s.created_at + make_interval(secs => u.delay_seconds) END FROM queen.log_segments s \
-                   WHERE s.partition_id = u.partition_id AND s.base_offset <= v.visible_end + 1 \
-                   ORDER BY s.base_offset DESC LIMIT 1) END AS next_visible_at, \
                  greatest(c.committed, p.log_start - 1) + 1 AS first, \
                  p.log_start > p.last_offset AND c.committed < p.last_offset AS emptied, \
                  CASE WHEN c.worker_id IS NOT NULL AND c.lease_expires_at > clock_timestamp() \
                    THEN c.lease_expires_at END AS leased_until, \
-                 CASE WHEN c.not_before > clock_timestamp() THEN c.not_before END AS not_before, \
-                 CASE WHEN u.window_seconds > 0 \
-                      AND greatest(c.committed, p.log_start - 1) >= coalesce(c.attempt_end, -1) \
-                      AND v.visible_end - greatest(c.committed, p.log_start - 1) < u.window_messages THEN ( \
-                   SELECT s.created_at + make_interval(secs => u.window_seconds) FROM queen.log_segments s \
-                   WHERE s.partition_id = u.partition_id AND s.base_offset <= greatest(c.committed, p.log_start - 1) + 1 \
-                   ORDER BY s.base_offset DESC LIMIT 1) END AS window_end \
-               FROM u \
+                 CASE WHEN c.not_before > clock_timestamp() THEN c.not_before END AS not_before, ",
+            $holding!(until),
+            " FROM u \
                LEFT JOIN queen.log_partitions p ON p.id = ANY (ARRAY[u.partition_id]) \
                LEFT JOIN queen.consumer_groups g ON g.id = ANY (ARRAY[u.group_id]) \
                LEFT JOIN queen.log_consumers c ON c.partition_id = ANY (ARRAY[u.partition_id]) AND c.group_id = u.group_id \
-               LEFT JOIN LATERAL ( \
-                 SELECT CASE WHEN u.delay_seconds <= 0 THEN p.last_offset ELSE ( \
-                   WITH RECURSIVE old AS ( \
-                     SELECT greatest(c.committed, p.log_start - 1) AS upto, p.last_offset AS below, \
-                       clock_timestamp() - make_interval(secs => u.delay_seconds) AS cutoff \
-                     UNION ALL \
-                     SELECT CASE WHEN s.created_at <= old.cutoff \
-                         THEN greatest(s.base_offset + s.message_count - 1, m.middle) ELSE old.upto END, \
-                       CASE WHEN s.created_at <= old.cutoff THEN old.below ELSE s.base_offset - 1 END, old.cutoff \
-                     FROM old CROSS JOIN LATERAL (SELECT old.upto + (old.below - old.upto + 1) / 2 AS middle) m \
-                     CROSS JOIN LATERAL ( \
-                       SELECT base_offset, message_count, created_at FROM queen.log_segments \
-                       WHERE partition_id = u.partition_id AND base_offset <= m.middle \
-                       ORDER BY base_offset DESC LIMIT 1) s \
-                     WHERE old.upto < old.below) \
-                   SELECT max(upto) FROM old) END AS visible_end \
-               ) v ON true), \
+               CROSS JOIN LATERAL (",
+            $holding!(visible_end),
+            ") v (visible_end)), \
              locked AS MATERIALIZED ( \
-               SELECT s.partition_id, s.group_id, s.committed, s.worker_id, s.ord, s.request, s.messages_max, \
+               SELECT s.place, s.committed, s.worker_id, s.ord, s.request, s.messages_max, \
                  s.partitions_max, s.lease_seconds, s.conflating, s.first, s.visible_end \
-               FROM seen s JOIN queen.log_consumers c \
-                 ON c.partition_id = ANY (ARRAY[s.partition_id]) AND c.group_id = s.group_id \
+               FROM seen s JOIN queen.log_consumers c ON c.ctid = s.place \
                WHERE s.leased_until IS NULL AND s.not_before IS NULL \
                  AND (s.window_end IS NULL OR s.window_end <= clock_timestamp()) \
                  AND s.visible_end >= s.first AND c.xmin = s.version \
-               ORDER BY s.partition_id, s.group_id FOR NO KEY UPDATE OF c SKIP LOCKED), \
+               FOR NO KEY UPDATE OF c SKIP LOCKED), \
              counted AS ( \
                SELECT *, CASE WHEN conflating THEN 1 ELSE visible_end - first + 1 END AS available FROM locked), \
              sized AS ( \
@@ -148,21 +170,21 @@ macro_rules! claim_sql {
                  sum(available) OVER (PARTITION BY request ORDER BY ord) - available AS before \
                FROM counted), \
              taken AS ( \
-               SELECT partition_id, group_id, ord, worker_id, committed, lease_seconds, first, \
+               SELECT place, ord, worker_id, committed, lease_seconds, first, \
                  CASE WHEN conflating THEN visible_end \
                    ELSE first + least(available, messages_max - before)::bigint - 1 END AS last \
                FROM sized WHERE before < messages_max AND rank <= partitions_max), \
              claimed AS ( \
                UPDATE queen.log_consumers c SET ",
             $set,
-            " FROM taken t WHERE c.partition_id = ANY (ARRAY[t.partition_id]) AND c.group_id = t.group_id \
+            " FROM taken t WHERE c.ctid = t.place \
                RETURNING t.ord, t.committed, t.first, t.last, t.worker_id, coalesce(c.attempts, 1) AS attempts, \
                  c.worker_id IS NOT NULL AS leased) \
              SELECT ord, 0 AS stage, name, exists, met, emptied, \
                first IS NOT NULL AND last_offset >= first AS pending, last_offset, \
-               extract(epoch FROM coalesce(leased_until, not_before, \
+               date_part('epoch', coalesce(leased_until, not_before, \
                  CASE WHEN window_end > clock_timestamp() THEN window_end END, next_visible_at) \
-                 - clock_timestamp())::float8 AS wait_seconds, \
+                 - clock_timestamp()) AS wait_seconds, \
                NULL::bigint AS committed, NULL::bigint AS first, NULL::bigint AS last, NULL::uuid AS worker_id, \
                NULL::int AS attempts, NULL::boolean AS leased \
              FROM seen \
@@ -174,12 +196,17 @@ macro_rules! claim_sql {
     };
 }
 
-const CLAIM_LEASED: &str = claim_sql!(
+struct ClaimSql {
+    plain: &'static str,
+    holding_back: &'static str,
+}
+
+const CLAIM_LEASED: ClaimSql = claim_sql!(
     "worker_id = t.worker_id, batch_end = t.last, lease_acquired_at = clock_timestamp(), \
      lease_expires_at = clock_timestamp() + make_interval(secs => t.lease_seconds), not_before = NULL, \
      attempts = CASE WHEN c.attempt_start = t.first THEN c.attempts + 1 ELSE 1 END, attempt_start = t.first, attempt_end = t.last"
 );
-const CLAIM_AUTO_ACK: &str = claim_sql!(
+const CLAIM_AUTO_ACK: ClaimSql = claim_sql!(
     "committed = t.last, total_consumed = c.total_consumed + (t.last - c.committed), batch_retry_count = 0, \
      worker_id = NULL, batch_end = NULL, lease_expires_at = NULL, not_before = NULL, attempts = NULL, \
      lease_acquired_at = clock_timestamp(), attempt_start = NULL, attempt_end = NULL"
@@ -208,11 +235,12 @@ pub(in crate::store) async fn commit_at_once<'e>(
 
 async fn run<'e>(
     executor: impl PgExecutor<'e>,
-    sql: &'static str,
+    sql: ClaimSql,
     requests: &[ClaimRequest<'_>],
 ) -> StoreResult<Vec<ClaimOutcomes>> {
     let each = || requests.iter().zip(0_i32..).flat_map(|(r, nth)| r.candidates.iter().map(move |c| (r, nth, c)));
-    let rows = sqlx::query(sql)
+    let holds_back = requests.iter().any(|request| request.delay_seconds > 0 || request.window_seconds > 0);
+    let rows = sqlx::query(if holds_back { sql.holding_back } else { sql.plain })
         .bind(each().map(|(_, _, (partition, _))| partition.0).collect::<Vec<i64>>())
         .bind(each().map(|(_, _, (_, worker))| worker.0).collect::<Vec<Uuid>>())
         .bind(each().map(|(r, ..)| r.group.0).collect::<Vec<i32>>())
