@@ -284,6 +284,7 @@ mod tests {
         let snapshot = |queue_id, name: &str| WatchedSnapshot { queue_id, name: name.into(), ..Default::default() };
         let minute = |queue_id, age| WatchedMinute { queue_id, age, push_messages: 5, ..Default::default() };
         *locked(&watched.looked) = Looked {
+            lags: Vec::new(),
             at: Some(Instant::now()),
             snapshots: vec![snapshot(1, "new"), snapshot(2, "old\"\\")],
             minutes: vec![minute(1, 70.0), minute(2, 301.0), minute(3, 10.0)],
