@@ -28,9 +28,12 @@ async fn shows(client: &Client, wanted: &[(String, Option<f64>)]) {
 }
 
 async fn broker(db: &Database, watched: (&str, &str)) -> Broker {
-    let hasty = [("DATABASE_URL", &*db.url), ("STATS_INTERVAL_MS", "200"), ("METRICS_FLUSH_MS", "300"), watched];
-    let named_only = (watched.0 == "REGENT_WATCHED_QUEUES").then_some(("REGENT_WATCHED_QUEUES_BUSIEST", "0"));
-    Broker::from_environment(hasty.into_iter().chain(named_only)).await.unwrap()
+    let none_else = match watched.0 {
+        "REGENT_WATCHED_QUEUES" => ("REGENT_WATCHED_QUEUES_BUSIEST", "0"),
+        _ => ("REGENT_WATCHED_QUEUES", ""),
+    };
+    let (stats, minutes) = (("STATS_INTERVAL_MS", "200"), ("METRICS_FLUSH_MS", "300"));
+    Broker::from_environment([("DATABASE_URL", &*db.url), stats, minutes, watched, none_else]).await.unwrap()
 }
 
 /// The counters of a process are shared by all tests of this run: their queues have names of their own.
