@@ -12,10 +12,10 @@ CREATE DOMAIN queen.payload AS text
     CONSTRAINT "a payload has at most 64 MiB" CHECK (octet_length(VALUE) <= 67108864);
 
 -- Messages that were pushed from SQL and are not in the log yet. A row that exists is pending; a broker moves it into the log and deletes
--- it in one commit. Order is (writer, id): transactions as they began to write, and the calls of each.
+-- it in one commit. `id` is the order of the calls, of all sessions: so the sequence must not be cached. `writer` tells what is new.
 CREATE TABLE queen.staged_messages (
     writer         xid8 NOT NULL DEFAULT pg_current_xact_id(),
-    id             bigint GENERATED ALWAYS AS IDENTITY (CACHE 32),
+    id             bigint GENERATED ALWAYS AS IDENTITY,
     staged_at      timestamptz NOT NULL DEFAULT clock_timestamp(),
     tenant         uuid NOT NULL,
     queue          queen.queue_name NOT NULL,
@@ -25,6 +25,7 @@ CREATE TABLE queen.staged_messages (
     PRIMARY KEY (writer, id)
 ) WITH (vacuum_truncate = off, autovacuum_vacuum_scale_factor = 0.02, autovacuum_vacuum_threshold = 2000,
         autovacuum_vacuum_cost_delay = 0, toast.vacuum_truncate = off);
+CREATE INDEX staged_messages_order ON queen.staged_messages (id);
 
 -- What queen.ack did, for the broker: who waits for the partition may look. The cursor has moved already, in the same commit.
 CREATE TABLE queen.staged_acks (

@@ -27,12 +27,12 @@ pub const ROWS_MAX: usize = 1000;
 /// Payload bytes of one look; a larger payload comes alone.
 pub const LOOK_BYTES: usize = 1 << 20;
 
-/// Names a staged row. `Ord` is the order in which messages are stored: by transactions as they began to write, then by calls.
+/// Names a staged row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct StagedKey {
     /// The application's transaction.
     pub writer: u64,
-    /// The call.
+    /// The call. Messages are stored in this order.
     pub id: i64,
 }
 
@@ -134,47 +134,40 @@ pub struct StagedLetter {
     pub retry_count: i32,
 }
 
-/// Rows of `$table` that `$1` (transactions that were under way) and `$2` (the next one) say are new, behind the row (`$3`, `$4`), as
-/// far as the sight `$5` reaches, if there is one; at most `$6` of each transaction and of the rest.
+/// Rows of `$table` that `$1` (transactions that were under way) and `$2` (the next one) say are new.
 macro_rules! new_rows {
     ($table:literal, $columns:literal) => {
         concat!(
-            "SELECT s.* FROM unnest($1::text[]) AS o (writer) CROSS JOIN LATERAL ( \
-               SELECT ",
+            "SELECT s.* FROM unnest($1::text[]) AS o (writer) CROSS JOIN LATERAL (SELECT ",
             $columns,
             " FROM ",
             $table,
-            " m WHERE m.writer = ANY (ARRAY[o.writer::xid8]) AND (m.writer, m.id) > ($3::text::xid8, $4::bigint) \
-                 AND ($5::text IS NULL OR pg_visible_in_snapshot(m.writer, $5::text::pg_snapshot)) \
-               ORDER BY m.writer, m.id LIMIT $6) s \
-             UNION ALL (SELECT ",
+            " m WHERE m.writer = ANY (ARRAY[o.writer::xid8]) OFFSET 0) s UNION ALL (SELECT ",
             $columns,
             " FROM ",
             $table,
-            " m WHERE m.writer >= $2::text::xid8 AND (m.writer, m.id) > ($3::text::xid8, $4::bigint) \
-                 AND ($5::text IS NULL OR pg_visible_in_snapshot(m.writer, $5::text::pg_snapshot)) \
-               ORDER BY m.writer, m.id LIMIT $6)"
+            " m WHERE m.writer >= $2::text::xid8 ORDER BY m.writer OFFSET 0)"
         )
     };
 }
 
+/// In the order of the calls, behind the call `$3` or from the first one that is new, as far as the sight `$4` reaches.
 const LOOK: &str = concat!(
     "WITH found AS MATERIALIZED ( \
-       SELECT *, sum(octet_length(payload)) OVER (ORDER BY writer, id) - octet_length(payload) AS before FROM (",
-    new_rows!(
-        "queen.staged_messages",
-        "m.writer, m.id, m.tenant, m.queue, m.partition, m.transaction_id, m.payload, m.staged_at"
-    ),
-    " ORDER BY writer, id LIMIT $6) n) \
+       SELECT *, sum(octet_length(payload)) OVER (ORDER BY id) - octet_length(payload) AS before FROM ( \
+         SELECT * FROM queen.staged_messages c WHERE c.id > coalesce($3::bigint, (SELECT min(id) - 1 FROM (",
+    new_rows!("queen.staged_messages", "m.id"),
+    ") fresh)) AND ($4::text IS NULL OR pg_visible_in_snapshot(c.writer, $4::text::pg_snapshot)) \
+         ORDER BY c.id LIMIT $5) n) \
      SELECT now.sight::text AS sight, f.writer::text AS writer, f.id, f.tenant, f.queue, f.partition, f.transaction_id, \
-       CASE WHEN octet_length(f.payload) <= $7 THEN f.payload END AS payload, octet_length(f.payload) AS bytes, f.staged_at, extract(epoch FROM clock_timestamp() - f.staged_at)::float8 AS age \
-     FROM (SELECT pg_current_snapshot() AS sight) now LEFT JOIN found f ON f.before < $7::bigint ORDER BY f.writer, f.id"
+       CASE WHEN octet_length(f.payload) <= $6 THEN f.payload END AS payload, octet_length(f.payload) AS bytes, f.staged_at, extract(epoch FROM clock_timestamp() - f.staged_at)::float8 AS age \
+     FROM (SELECT pg_current_snapshot() AS sight) now LEFT JOIN found f ON f.before < $6::bigint ORDER BY f.id"
 );
 
 const TAKE_ACKS: &str = concat!(
     "WITH found AS MATERIALIZED (",
-    new_rows!("queen.staged_acks", "m.ctid AS place, m.writer, m.id"),
-    " LIMIT $6) \
+    new_rows!("queen.staged_acks", "m.ctid AS place"),
+    " LIMIT $3) \
      DELETE FROM queen.staged_acks a USING found f WHERE a.ctid = f.place \
      RETURNING a.partition_id, a.group_id, a.worker_id, a.is_over, a.comes_again, a.completed, \
        extract(epoch FROM a.not_before - clock_timestamp())::float8 AS wait"
@@ -303,19 +296,19 @@ impl Desk {
         in_time(self.answer_max, payload).timed("looking for staged messages").await
     }
 
-    /// The first messages behind `after` that are new since `since`, as far as `within` reaches.
+    /// The first messages behind `after`, or from the first that is new since `since`, as far as `within` reaches.
     pub async fn look(
         &mut self,
         since: Option<&Sight>,
         within: Option<&Sight>,
         after: Option<StagedKey>,
     ) -> StoreResult<Look> {
-        let after = after.unwrap_or(StagedKey { writer: 0, id: 0 });
+        // Where everything is new, there is no need to go through it for the first.
+        let after = after.map(|key| key.id).or(since.is_none().then_some(0));
         let rows = sqlx::query(LOOK)
             .bind(since.map(|since| since.open.clone()).unwrap_or_default())
             .bind(since.map_or("0", |since| since.next.as_str()))
-            .bind(after.writer.to_string())
-            .bind(after.id)
+            .bind(after)
             .bind(within.map(|within| within.text.as_str()))
             .bind(ROWS_MAX as i64)
             .bind(LOOK_BYTES as i64)
@@ -329,9 +322,6 @@ impl Desk {
         let rows = sqlx::query(TAKE_ACKS)
             .bind(since.map(|since| since.open.clone()).unwrap_or_default())
             .bind(since.map_or("0", |since| since.next.as_str()))
-            .bind("0")
-            .bind(0_i64)
-            .bind(None::<&str>)
             .bind(ROWS_MAX as i64)
             .fetch_all(&mut self.wire);
         let rows = in_time(self.answer_max, rows).timed("taking staged acks").await?;

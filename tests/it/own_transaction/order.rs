@@ -1,5 +1,5 @@
 //! I7: of a partition, messages stand as they were called in their transaction, and behind those of every transaction that had been
-//! committed when theirs began.
+//! committed when they were pushed.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -81,4 +81,26 @@ async fn transactions_that_follow_each_other_stay_in_order() {
             assert_eq!(found, expected, "seed {seed}");
         }
     }
+}
+
+/// The usual way to tell of a change: the row is locked, then the message pushed. Who began to write first must not count.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_push_stands_behind_what_was_committed_before_the_call() {
+    let broker = TestBroker::start().await;
+    let hold = async |on: bool| {
+        broker.post_json("/api/v1/system/maintenance", &serde_json::json!({ "enabled": on })).await.expect(200)
+    };
+    hold(true).await;
+    let (mut early, mut other) = (application(&broker.db).await, application(&broker.db).await);
+    let mut tx = early.begin().await.unwrap();
+    push(&mut *tx, "q", "elsewhere", "x").await;
+    // More than one look takes.
+    let many = "SELECT queen.push('q', 'p', '1', n::text) FROM generate_series(1, 1100) n";
+    sqlx::query(many).execute(&mut other).await.unwrap();
+    push(&mut *tx, "q", "p", "1101").await;
+    tx.commit().await.unwrap();
+    hold(false).await;
+    eventually(3 * PATIENCE, async || broker.db.row_counts().await["staged_messages"] == 0).await;
+    let popped = broker.pop(&Pop::partition("q", "p").group("g").all().batch(2000)).await;
+    assert_eq!(popped.ids(), (1..=1101).map(|n| n.to_string()).collect::<Vec<_>>());
 }
