@@ -145,6 +145,7 @@ impl App {
             tracing::warn!(address = %local, "NO AUTHENTICATION: {}", health::OPEN);
         }
         let state = Shared {
+            waiting: Memory::new(memory.bytes_max() / 4),
             broker: broker.clone(),
             spool,
             memory,

@@ -132,12 +132,15 @@ impl Broker {
         items: &[PushItem<'_>],
         timers: &[timers::Operation],
     ) -> BrokerResult<()> {
+        /// Id, flags and lengths of a stored message.
+        const FRAME_BYTES: usize = 20;
         let mut queues: Vec<&str> = items.iter().map(|item| item.queue).collect();
-        let mut bytes: usize = items.iter().map(|item| item.payload.len()).sum();
+        let mut bytes: usize =
+            items.iter().map(|item| FRAME_BYTES + item.payload.len() + item.transaction_id.map_or(0, str::len)).sum();
         for operation in timers {
             if let timers::Operation::Schedule { name, message, .. } = operation {
                 queues.push(&name.queue);
-                bytes += message.payload.len();
+                bytes += FRAME_BYTES + message.payload.len();
             }
         }
         let count = queues.len();

@@ -180,6 +180,7 @@ impl Broker {
             lanes,
         };
         let log_readers = LogReaders {
+            rounds: Arc::default(),
             inspection: inspection.clone(),
             ready: ready.clone(),
             parking: parking.clone(),

@@ -214,6 +214,11 @@ impl Config {
         if matches.value_source("ack_fusion_shards") == Some(ValueSource::DefaultValue) {
             config.fusion.fit_default_shards(config.postgres.pool_size);
         }
+        // Names of queues and groups would be told to whoever has no token.
+        let are_metrics_open = config.authentication.jwt_enabled && config.authentication.jwt_tenant_claim.is_none();
+        if are_metrics_open && matches.value_source("watched_queues_busiest") == Some(ValueSource::DefaultValue) {
+            config.statistics.watched_queues_busiest = 0;
+        }
         config.resolve()?;
         config.validate()?;
         let warnings =

@@ -8,7 +8,7 @@ use metrics_exporter_prometheus::PrometheusHandle;
 use super::error::ApiError;
 use crate::broker::Broker;
 use crate::broker::admin::maintenance::Mode;
-use crate::broker::concurrency::memory::Memory;
+use crate::broker::concurrency::memory::{Held, Memory, Purpose};
 use crate::broker::error::BrokerError;
 use crate::broker::spool::Spool;
 use crate::http::authentication::Guard;
@@ -28,6 +28,9 @@ pub struct Shared {
     pub spool: Spool,
     /// What requests may hold in memory.
     pub memory: Memory,
+    /// What requests hold for as long as their clients like: heads over HTTP/2, the entries of a fetch that waits. Apart from `memory`, so
+    /// that they keep no push from being read.
+    pub waiting: Memory,
     /// Renders the metrics of this process.
     pub metrics: PrometheusHandle,
     /// Connections to the database that may be open.
@@ -83,6 +86,12 @@ impl AppState {
     /// Whether a mode is on in this process.
     pub fn is_on(&self, mode: Mode) -> bool {
         self.broker.get().is_some_and(|broker| broker.maintenance().is_on(mode))
+    }
+
+    /// Takes from [`Shared::waiting`]; 429 if that is used up.
+    pub fn hold_waiting(&self, bytes: usize) -> Result<Held, ApiError> {
+        let held = self.waiting.try_take(Purpose::Request, bytes);
+        held.ok_or_else(|| BrokerError::overloaded("too many requests wait", 1).into())
     }
 
     /// The broker, or the 503 of one that is still waiting for its database.

@@ -1,8 +1,10 @@
 //! Reads of named partitions from an offset on, which may wait for more.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use chrono::{DateTime, Utc};
+use tokio::sync::Mutex;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -32,6 +34,8 @@ pub struct LogReaders {
     pub parking: Parking,
     /// Fires when they are to be answered.
     pub stop: CancellationToken,
+    /// Tails take turns among themselves: all of a queue wake together.
+    pub rounds: Arc<Mutex<()>>,
 }
 
 /// One partition of a fetch.

@@ -84,7 +84,7 @@ impl Tail {
         let (inspection, written) = (&self.readers.inspection, &self.written);
         let name = written.queue.clone().unwrap_or_default();
         let parked = self.readers.park(vec![WakeKey::Queue(QueueName { tenant: written.tenant, name })])?;
-        let _turn = inspection.turn().await?;
+        let _turn = self.readers.rounds.lock().await;
         let begun = Instant::now();
         let safe = inspection.safe_time().await?.at;
         let partitions = inspection.store.written_partitions(written, ("", ""), PARTITIONS_MAX + 1).await?;

@@ -136,7 +136,7 @@ impl WatchedQueues {
             self.adopt(store.queue_names(TenantId::DEFAULT, &busiest).await?);
         }
         let mut wanted: Vec<String> = locked(&self.names).keys().cloned().collect();
-        let behind = store.queues_furthest_behind(self.busiest_max).await?;
+        let behind = store.queues_furthest_behind(TenantId::DEFAULT, self.busiest_max).await?;
         if !behind.is_empty() {
             wanted.extend(store.queue_names(TenantId::DEFAULT, &behind).await?);
             wanted.sort_unstable();

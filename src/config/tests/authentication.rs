@@ -72,3 +72,10 @@ fn the_secret_is_never_printed() {
     let printed = format!("{config:?} {:?}", config.report.sections);
     assert!(printed.contains("jwt_secret=<set:") && !printed.contains(LONG), "{printed}");
 }
+
+#[test]
+fn open_metrics_name_no_queue_unasked_while_tokens_are_on() {
+    let (secret, asked) = (("JWT_SECRET", LONG), ("REGENT_WATCHED_QUEUES_BUSIEST", "3"));
+    let shown = [env([]), env([ON, secret]), env([ON, secret, asked])];
+    assert_eq!(shown.map(|config| config.statistics.watched_queues_busiest), [10, 0, 3]);
+}

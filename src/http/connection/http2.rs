@@ -12,6 +12,7 @@ use std::time::Duration;
 use axum::Router;
 use axum::body::{Body, HttpBody};
 use axum::http::{Request, header};
+use axum::response::IntoResponse;
 use bytes::Bytes;
 use hyper::body::{Frame, Incoming};
 use hyper::server::conn::http2;
@@ -34,6 +35,8 @@ const STREAMS_MAX: u32 = 2048;
 const WINDOW_BYTES: u32 = 256 << 10;
 /// Of all headers of a request.
 const HEAD_BYTES_MAX: u32 = 64 << 10;
+/// What a request takes beside its head.
+const STREAM_BYTES: usize = 8 << 10;
 /// Of one piece of an answer.
 const PIECE_BYTES: usize = 64 << 10;
 /// How long a client that was told to go may take to agree.
@@ -88,9 +91,13 @@ pub async fn serve(session: Box<TlsStream<TcpStream>>, router: &Router, state: &
             request.headers_mut().insert(header::HOST, host);
         }
         let (served, shutdown) = (Mark::new(&traffic, false), state.shutdown.clone());
-        let answer = tower::Service::call(&mut router.clone(), request);
+        let held = state.hold_waiting(STREAM_BYTES + 2 * head_bytes(&request));
+        let answer = held.map(|held| (held, tower::Service::call(&mut router.clone(), request)));
         async move {
-            let answer = answer.await?;
+            let answer = match answer {
+                Ok((_held, answer)) => answer.await?,
+                Err(refusal) => refusal.into_response(),
+            };
             if shutdown.hard().is_cancelled() {
                 // What served the request was dropped, and what it says is not what is stored.
                 std::future::pending::<()>().await;
@@ -132,6 +139,11 @@ pub async fn serve(session: Box<TlsStream<TcpStream>>, router: &Router, state: &
         is_closing = true;
         served.as_mut().graceful_shutdown();
     }
+}
+
+fn head_bytes(request: &Request<Body>) -> usize {
+    let target = request.uri().path_and_query().map_or(0, |target| target.as_str().len());
+    target + request.headers().iter().map(|(name, value)| 32 + name.as_str().len() + value.len()).sum::<usize>()
 }
 
 /// The body of an answer.

@@ -142,9 +142,16 @@ pub async fn fetch(
     State(state): State<AppState>,
     caller: Caller,
     credential: Credential,
-    body: CommandBody,
+    sent: CommandBody,
 ) -> Result<Response, ApiError> {
-    let body = Body::read(&body)?;
+    /// What an entry takes while it waits, beside its names.
+    const WAITING_BYTES: usize = 512;
+    let mut body = Body::read(&sent)?;
+    body.entries.iter_mut().for_each(|entry| entry.timestamp = Value::Null);
+    let names = body.entries.iter().map(Entry::names);
+    let _held =
+        state.hold_waiting(names.map(|(queue, partition)| WAITING_BYTES + queue.len() + 2 * partition.len()).sum())?;
+    drop(sent);
     let entries = body.entries.iter().map(|entry| FetchEntry {
         names: entry.names(),
         offset: Offset(entry.offset),

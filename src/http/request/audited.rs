@@ -41,13 +41,21 @@ pub fn nothing_done(mut response: Response) -> Response {
 }
 
 /// In the extensions of an audited request: whoever reads the body shows it here.
-#[derive(Clone, Debug, Default)]
-pub struct Witness(Arc<OnceLock<Fields>>);
+#[derive(Clone, Debug)]
+pub struct Witness {
+    /// As the handler reads it: one body can be both, and say something else as each.
+    is_form: bool,
+    fields: Arc<OnceLock<Fields>>,
+}
 
 impl Witness {
     /// Keeps what is to be recorded of a body: JSON, or a form.
     pub fn saw(&self, body: &[u8]) {
-        self.0.get_or_init(|| kept(serde_json::from_slice(body).unwrap_or_else(|_| form(body))));
+        let unread = |_| Fields::from_iter([("…".to_owned(), "no JSON object".into())]);
+        let is_form = self.is_form || body.is_empty();
+        self.fields.get_or_init(|| {
+            kept(if is_form { form(body) } else { serde_json::from_slice(body).unwrap_or_else(unread) })
+        });
     }
 }
 
@@ -57,7 +65,7 @@ pub async fn audit(State((state, route)): State<(AppState, &'static Route)>, req
 }
 
 async fn serve(state: AppState, route: &Route, mut request: Request, next: Next) -> BrokerResult<Response> {
-    let (witness, uri) = (Witness::default(), request.uri().clone());
+    let (witness, uri) = (Witness { is_form: route.is_page, fields: Arc::default() }, request.uri().clone());
     let asker = request.extensions().get::<Asker>().cloned().unwrap_or_default();
     request.extensions_mut().insert(witness.clone());
     let response = next.run(request).await;
@@ -66,7 +74,7 @@ async fn serve(state: AppState, route: &Route, mut request: Request, next: Next)
     let (response, counts) = counts(response).await?;
     let parts = [
         ("query", kept(form(uri.query().unwrap_or_default().as_bytes()))),
-        ("body", witness.0.get().cloned().unwrap_or_default()),
+        ("body", witness.fields.get().cloned().unwrap_or_default()),
         ("answer", counts),
     ];
     let path = percent_decode_str(uri.path()).decode_utf8_lossy().replace('\0', "%00");

@@ -168,12 +168,17 @@ impl Store {
     }
 
     /// So many queues with the most pending messages, and so many with the oldest, as of their snapshots.
-    pub async fn queues_furthest_behind(&self, limit: usize) -> StoreResult<Vec<QueueId>> {
+    /// Of one tenant, among the first thousand of all.
+    pub async fn queues_furthest_behind(&self, tenant: TenantId, limit: usize) -> StoreResult<Vec<QueueId>> {
         let ids: Vec<i32> = sqlx::query_scalar(
-            "(SELECT queue_id AS furthest_behind FROM queen.stats WHERE pending > 0 ORDER BY pending DESC LIMIT $1) \
-             UNION (SELECT queue_id FROM queen.stats WHERE pending > 0 ORDER BY oldest_pending_at LIMIT $1)",
+            "(SELECT id AS furthest_behind \
+               FROM (SELECT queue_id AS id FROM queen.stats WHERE pending > 0 ORDER BY pending DESC LIMIT 1000) s \
+               WHERE (SELECT q.tenant FROM queen.queues q WHERE q.id = s.id) = $2 LIMIT $1) \
+             UNION (SELECT id FROM (SELECT queue_id AS id FROM queen.stats WHERE pending > 0 ORDER BY oldest_pending_at LIMIT 1000) s \
+               WHERE (SELECT q.tenant FROM queen.queues q WHERE q.id = s.id) = $2 LIMIT $1)",
         )
         .bind(limit as i64)
+        .bind(tenant.0)
         .fetch_all(&self.pool)
         .timed("watched queues")
         .await?;

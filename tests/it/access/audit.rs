@@ -20,7 +20,7 @@ async fn changes_are_listed_to_their_tenant_and_switches_to_operators() {
     client.ack("g", client.pop(&Pop::queue("q").group("g").all()).await.items("dlq")).await;
     client.post("/api/v1/dlq/replay", r#"{"queue":"q"}"#).await.expect(200);
     client.post("/api/v1/consumer-groups/g/queues/q/seek", "{}").await.expect(400);
-    client.post("/console/seek", "queue=q&name=g&toEnd=true").await.expect(200);
+    client.post("/console/seek", r#"{"name":"decoy","data":"&queue=q&name=g&toEnd=true&"}"#).await.expect(200);
     for target in ["/api/v1/dlq?queue=q", "/api/v1/consumer-groups/g", "/api/v1/resources/queues/q"] {
         client.try_send(Method::DELETE, target, None).await.unwrap().expect(200);
     }

@@ -132,3 +132,15 @@ async fn own_limits_go_before_the_settings_and_reach_other_brokers() {
     })
     .await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn long_ids_count_as_stored_bytes() {
+    let (_broker, client) = limited(json!({ "storedBytes": 10_000 })).await;
+    let id = || (0..25).map(|_| Uuid::new_v4().to_string()).collect::<String>();
+    client.push((0..100).map(|_| json!({ "queue": "q", "transactionId": id(), "payload": 1 })).collect()).await;
+    eventually(3 * PATIENCE, async || {
+        client.get("/api/v1/limits").await.json()["used"]["storedBytes"].as_i64() > Some(10_000)
+    })
+    .await;
+    assert_refused(&push(&client, "q").await, "stored_bytes");
+}

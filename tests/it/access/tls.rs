@@ -190,3 +190,22 @@ async fn a_client_of_http2_that_takes_no_answer_is_cut() {
     };
     tokio::join!(stalls(0), stalls(1));
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_heads_of_requests_over_http2_are_bounded() {
+    let (directory, authority) = (TempDir::new().unwrap(), Authority::new());
+    certify(directory.path(), &authority);
+    let broker = TestBroker::tuned(Road::Fused, |config| {
+        config.tls.certificate = Some(directory.path().join("certificate"));
+        config.tls.private_key = Some(directory.path().join("key"));
+        config.limits.request_mib_max = 8;
+    })
+    .await;
+    let mut client = multiplexed(broker.address, &authority, 65_535).await;
+    let pops = (0..40).map(|_| {
+        let mut pop = get("localhost", &Pop::queue("q").wait_ms(30_000).target());
+        pop.headers_mut().insert("padding", "x".repeat(50_000).parse().unwrap());
+        Box::pin(client.send_request(pop))
+    });
+    assert_eq!(futures_util::future::select_all(pops).await.0.unwrap().status(), 429);
+}

@@ -142,3 +142,37 @@ async fn i14_nothing_of_another_tenant_is_read() {
         assert_eq!(client.post("/api/v1/resources/queues/q/pause", "").await.status == 200, sees);
     }
 }
+
+/// Read as they were sent, eight of these would take more than all memory of requests.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_fetch_that_waits_has_let_go_of_its_body() {
+    let broker = TestBroker::start().await;
+    broker.push_ids("q", "p", ["a"]).await;
+    let asked = json!({ "entries": [{ "queue": "q", "partition": "p", "offset": 1 }], "maxWaitMs": 30_000 });
+    let padded = asked.to_string() + &" ".repeat(1_000_000);
+    let fetches = futures_util::future::join_all((0..8).map(|_| broker.post("/api/v1/fetch", padded.clone())));
+    let (fetched, _) = tokio::join!(fetches, async {
+        eventually(2 * PATIENCE, async || broker.parked() == 8).await;
+        broker.push_ids("q", "p", ["b"]).await
+    });
+    assert!(fetched.iter().all(|reply| reply.json()["entries"][0]["records"][0]["transactionId"] == "b"));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_hundred_tails_that_wake_together_all_go_on() {
+    let broker = TestBroker::start().await;
+    let (client, url) =
+        (reqwest::Client::new(), format!("http://{}/api/v1/tail?queue=q&followSeconds=60", broker.address));
+    let mut tails = Vec::new();
+    for _ in 0..100 {
+        tails.push(client.get(&url).send().await.unwrap());
+    }
+    broker.push_ids("q", "p", ["awaited"]).await;
+    for mut tail in tails {
+        let mut text = String::new();
+        while !text.contains("awaited") {
+            let chunk = tail.chunk().await.unwrap().unwrap_or_else(|| panic!("ended with {text}"));
+            text.push_str(std::str::from_utf8(&chunk).unwrap());
+        }
+    }
+}

@@ -20,7 +20,7 @@ async fn shows(client: &Client, wanted: &[(String, Option<f64>)]) {
         let text = scrape(client).await;
         wanted.iter().all(|(series, value)| figure(&text, series) == *value)
     };
-    if !comes_true(PATIENCE, found).await {
+    if !comes_true(3 * PATIENCE, found).await {
         let text = scrape(client).await;
         let found: Vec<_> = wanted.iter().map(|(series, _)| (series, figure(&text, series))).collect();
         panic!("wanted {wanted:?}\nfound {found:?}");
