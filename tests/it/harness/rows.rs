@@ -129,11 +129,11 @@ impl Database {
     }
 
     /// Rows per table of the schema: equal before and after means that nothing was written. Without what
-    /// brokers write by themselves: heartbeats, statistics, leases of background work.
+    /// brokers write by themselves: heartbeats, statistics, leases of background work, the audit trail.
     pub async fn row_counts(&self) -> BTreeMap<String, i64> {
         let tables: Vec<String> = sqlx::query_scalar(
             "SELECT tablename::text FROM pg_tables WHERE schemaname = 'queen' AND tablename <> ALL
-                ('{brokers,broker_words,stats,turns,queue_minutes,broker_minutes,lifetime,loop_leases,retention_queues,empty_partitions}')",
+                ('{audit_trail,brokers,broker_words,stats,turns,queue_minutes,broker_minutes,lifetime,loop_leases,retention_queues,empty_partitions}')",
         )
         .fetch_all(&self.pool)
         .await
