@@ -295,9 +295,9 @@ impl Broker {
     pub async fn delete_queue(&self, name: QueueName<&str>) -> BrokerResult<bool> {
         let (broker, name) = (self.clone(), name.to_owned());
         to_the_end(async move {
-            let deleted = broker.store.delete_queue(name.borrow()).await;
-            // Also if there is no queue: the answer to an earlier try may have been lost.
+            // Its timers first: one that came due in between would make the queue again.
             while broker.store.delete_timers(name.tenant, &name.name, TIMERS_AT_ONCE).await? == TIMERS_AT_ONCE as u64 {}
+            let deleted = broker.store.delete_queue(name.borrow()).await;
             let known = broker.queues.forget(name.borrow());
             let id = deleted.as_ref().ok().and_then(|deleted| deleted.as_ref().map(|(id, _)| *id));
             // Also if it failed: the answer may have been that of a commit.

@@ -1,7 +1,8 @@
 //! Timers: messages that are to be stored later.
 //!
 //! Who schedules or cancels has the name locked (`kv.rs`), and then the row. Who stores a due one takes the row last and skips what is
-//! locked, so nobody waits for it but for the length of a commit.
+//! locked, so nobody waits for it but for the length of a commit. A timer keeps its row for as long as it is pending: whoever waited for
+//! a row that is deleted and made anew finds none.
 
 use std::collections::{HashMap, HashSet};
 
@@ -73,6 +74,9 @@ pub type TimerChange<'a> = (TenantId, &'a TimerName, Option<(&'a TimerMessage, D
 /// Due timers and whose they are.
 pub type Due = (TenantId, TimerRow);
 
+/// A due timer and, if it comes again, the id and the time of its next message.
+pub type Taking<'a> = (&'a Due, Option<(Uuid, DateTime<Utc>)>);
+
 macro_rules! columns {
     ($payload:literal) => {
         concat!(
@@ -93,7 +97,8 @@ impl AppendTx {
         let rows = sqlx::query(
             "WITH locked AS MATERIALIZED ( \
                SELECT t.tenant, t.queue, t.key, t.txn FROM unnest($1::uuid[], $2::text[], $3::text[]) AS u (tenant, queue, key) \
-               JOIN queen.timers t ON t.tenant = ANY (ARRAY[u.tenant]) AND t.queue = u.queue AND t.key = u.key FOR UPDATE OF t) \
+               JOIN queen.timers t ON t.tenant = ANY (ARRAY[u.tenant]) AND t.queue = u.queue AND t.key = u.key \
+               ORDER BY u.tenant, u.queue COLLATE \"C\", u.key COLLATE \"C\" FOR UPDATE OF t) \
              SELECT statement_timestamp() AS now, l.* FROM (SELECT 1) one LEFT JOIN locked l ON true",
         )
         .bind(names.iter().map(|(tenant, _)| tenant.0).collect::<Vec<_>>())
@@ -160,21 +165,29 @@ impl AppendTx {
         Ok(())
     }
 
-    /// Takes due timers out, as they were read; answers the messages of those that were still there. What somebody has locked is left.
-    pub async fn take_timers(&mut self, due: &[&Due]) -> StoreResult<HashSet<Uuid>> {
+    /// Takes the messages of due timers, as they were read, and answers those that were still there. A timer goes with its message, or
+    /// moves on to its next. What somebody has locked is left.
+    pub async fn take_timers(&mut self, due: &[Taking<'_>]) -> StoreResult<HashSet<Uuid>> {
         let taken: Vec<Uuid> = sqlx::query_scalar(
             "WITH free AS MATERIALIZED ( \
-               SELECT t.tenant, t.queue, t.key FROM unnest($1::uuid[], $2::text[], $3::text[], $4::uuid[]) \
-                 AS u (tenant, queue, key, message_id) \
-               JOIN queen.timers t ON t.tenant = ANY (ARRAY[u.tenant]) AND t.queue = u.queue AND t.key = u.key \
-                 AND t.message_id = u.message_id FOR UPDATE OF t SKIP LOCKED) \
-             DELETE FROM queen.timers t USING free f WHERE t.tenant = ANY (ARRAY[f.tenant]) AND t.queue = f.queue AND t.key = f.key \
-             RETURNING t.message_id",
+               SELECT u.* FROM unnest($1::uuid[], $2::text[], $3::text[], $4::uuid[], $5::uuid[], $6::timestamptz[]) \
+                 AS u (tenant, queue, key, message_id, next_id, next_at) \
+               CROSS JOIN LATERAL (SELECT FROM queen.timers t WHERE t.tenant = u.tenant AND t.queue = u.queue AND t.key = u.key \
+                 AND t.message_id = u.message_id FOR UPDATE SKIP LOCKED) t), \
+             gone AS (DELETE FROM queen.timers t USING free f WHERE f.next_at IS NULL \
+               AND t.tenant = ANY (ARRAY[f.tenant]) AND t.queue = ANY (ARRAY[f.queue]) AND t.key = ANY (ARRAY[f.key])), \
+             moved AS (UPDATE queen.timers t SET message_id = f.next_id, fire_at = f.next_at, deliver_at = f.next_at, attempts = 0, \
+                 last_error = NULL \
+               FROM free f WHERE f.next_at IS NOT NULL \
+               AND t.tenant = ANY (ARRAY[f.tenant]) AND t.queue = ANY (ARRAY[f.queue]) AND t.key = ANY (ARRAY[f.key])) \
+             SELECT message_id FROM free",
         )
-        .bind(due.iter().map(|(tenant, _)| tenant.0).collect::<Vec<_>>())
-        .bind(due.iter().map(|(_, timer)| timer.name.queue.as_str()).collect::<Vec<_>>())
-        .bind(due.iter().map(|(_, timer)| timer.name.key.as_str()).collect::<Vec<_>>())
-        .bind(due.iter().map(|(_, timer)| timer.message.message_id).collect::<Vec<_>>())
+        .bind(due.iter().map(|((tenant, _), _)| tenant.0).collect::<Vec<_>>())
+        .bind(due.iter().map(|((_, timer), _)| timer.name.queue.as_str()).collect::<Vec<_>>())
+        .bind(due.iter().map(|((_, timer), _)| timer.name.key.as_str()).collect::<Vec<_>>())
+        .bind(due.iter().map(|((_, timer), _)| timer.message.message_id).collect::<Vec<_>>())
+        .bind(due.iter().map(|(_, next)| next.map(|(id, _)| id)).collect::<Vec<_>>())
+        .bind(due.iter().map(|(_, next)| next.map(|(_, at)| at)).collect::<Vec<_>>())
         .fetch_all(&mut *self.tx)
         .timed("taking timers")
         .await?;
@@ -217,7 +230,7 @@ impl Store {
         .await
     }
 
-    /// A timer could not fire: it is tried again after `pause`.
+    /// A timer could not fire: it is tried again after `pause`. Brokers that failed at it together count as one attempt.
     pub async fn put_timer_off(
         &self,
         (tenant, timer): &Due,
@@ -227,7 +240,7 @@ impl Store {
         sqlx::query(
             "UPDATE queen.timers SET attempts = attempts + 1, last_error = $5, \
                fire_at = clock_timestamp() + make_interval(secs => $6) \
-             WHERE tenant = $1 AND queue = $2 AND key = $3 AND message_id = $4",
+             WHERE tenant = $1 AND queue = $2 AND key = $3 AND message_id = $4 AND attempts = $7",
         )
         .bind(tenant.0)
         .bind(&timer.name.queue)
@@ -235,6 +248,7 @@ impl Store {
         .bind(timer.message.message_id)
         .bind(error)
         .bind(pause.as_secs_f64())
+        .bind(timer.attempts)
         .execute(&self.pool)
         .timed("writing timers")
         .await

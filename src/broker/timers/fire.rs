@@ -18,7 +18,7 @@ use uuid::Uuid;
 
 use super::alarm::Alarm;
 use super::repeat::Repeat;
-use super::{TimerMessage, TimerRow, payload_of};
+use super::{TimerRow, payload_of};
 use crate::broker::catalog::queues::{Queue, QueueDirectory};
 use crate::broker::error::{BrokerError, BrokerResult};
 use crate::broker::messages::append::{self, Append, Finished, Making, Part, Writing};
@@ -32,8 +32,8 @@ use crate::ids::{Offset, QueueId, QueueName, TenantId};
 use crate::metrics as names;
 use crate::store::admin::dead_letters::NewDeadLetter;
 use crate::store::messages::partitions::PartitionKey;
-use crate::store::messages::segments::{AppendTx, Opening};
-use crate::store::timers::{Due, TimerChange};
+use crate::store::messages::segments::Opening;
+use crate::store::timers::{Due, Taking};
 use crate::store::transaction::FiledLetter;
 use crate::store::{Store, StoreResult};
 use crate::supervisor::count_pass;
@@ -221,9 +221,8 @@ impl TimerFire {
             |part: &Part<'_>| append.partition(part.nth).is_some_and(|partition| partition.takes(part.packed));
         let (open, shut): (Vec<_>, Vec<_>) = parts.iter().zip(batches).partition(|(part, _)| is_open(part));
         let due: Vec<&Due> = open.iter().flat_map(|(_, batch)| batch.due.iter().copied()).collect();
-        let taken = append.tx().take_timers(&due).await?;
+        let taken = append.tx().take_timers(&due.iter().copied().map(with_next).collect::<Vec<_>>()).await?;
         let is_taken = |(_, timer): &&&Due| taken.contains(&timer.message.message_id);
-        set_again(append.tx(), &due.iter().filter(is_taken).copied().collect::<Vec<_>>()).await?;
         let mut stored: Vec<(QueueId, u64)> = Vec::new();
         for (part, batch) in &open {
             let Some(partition) = append.partition_mut(part.nth) else { continue };
@@ -303,11 +302,10 @@ impl TimerFire {
         let begun =
             Append::begin(&self.store, &self.writing, memory, Vec::new(), &[], opening, Making::default()).await;
         let mut append = begun?;
-        if append.tx().take_timers(&[due]).await?.is_empty() {
+        if append.tx().take_timers(&[with_next(due)]).await?.is_empty() {
             return Ok(());
         }
         append.tx().file_letters(&[filed]).await?;
-        set_again(append.tx(), &[due]).await?;
         match append.finish(true).await? {
             Finished::Done(_) => Ok(()),
             Finished::Lost(lost) => Err(BrokerError::from(lost.error)),
@@ -335,19 +333,9 @@ fn is_skipped(timer: &TimerRow) -> bool {
     repeat_of(timer).is_some_and(|repeat| repeat.skips(timer.deliver_at, timer.read_at))
 }
 
-/// Sets those timers again that come again: they were taken out by this transaction.
-async fn set_again(tx: &mut AppendTx, taken: &[&Due]) -> StoreResult<()> {
-    let mut next = Vec::new();
-    for (tenant, timer) in taken.iter().copied() {
-        if let Some(at) = repeat_of(timer).and_then(|repeat| repeat.follow(timer.deliver_at, timer.read_at)) {
-            let message = TimerMessage { message_id: Uuid::now_v7(), ..timer.message.clone() };
-            next.push((*tenant, &timer.name, message, at, timer.read_at));
-        }
-    }
-    let changes: Vec<TimerChange<'_>> =
-        next.iter().map(|(tenant, name, message, at, _)| (*tenant, *name, Some((message, *at)))).collect();
-    match next.first() {
-        Some((.., now)) => tx.write_timers(&changes, *now).await,
-        None => Ok(()),
-    }
+/// A due timer with what follows its message.
+fn with_next(due: &Due) -> Taking<'_> {
+    let timer = &due.1;
+    let next = repeat_of(timer).and_then(|repeat| repeat.follow(timer.deliver_at, timer.read_at));
+    (due, next.map(|at| (Uuid::now_v7(), at)))
 }

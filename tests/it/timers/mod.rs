@@ -1,5 +1,6 @@
 //! Timers (`docs/protocol/timers.md`): each message once, not early, whoever dies.
 
+mod firing;
 mod kills;
 
 use std::time::{Duration, Instant};

@@ -1,0 +1,46 @@
+//! What meets a repeating timer while its message is being stored.
+
+use reqwest::Method;
+use serde_json::{Value, json};
+
+use super::{call, peek, schedule};
+use crate::harness::{PATIENCE, TestBroker, eventually};
+
+/// Holds a broker up between taking the timer `k` and its commit, until the request waits for it. Answers what that is told.
+async fn meet(broker: &TestBroker, method: Method, target: &str, body: Option<Value>) -> Value {
+    let mut timer = schedule("k", 0);
+    timer["repeat"] = json!({ "everySeconds": 3600 });
+    broker.push_ids("q", "Default", ["first"]).await;
+    let mut holder = broker.db.pool.begin().await.unwrap();
+    sqlx::query("LOCK queen.log_segments IN SHARE MODE").execute(&mut *holder).await.unwrap();
+    call(broker, &[timer]).await;
+    eventually(PATIENCE, async || broker.db.lock_waits("%INSERT INTO queen.log_segments%").await == 1).await;
+    let (reply, ()) = tokio::join!(broker.try_send(method, target, body.map(|body| body.to_string().into())), async {
+        eventually(PATIENCE, async || broker.db.lock_waits("%queen.timers%").await == 1).await;
+        holder.rollback().await.unwrap();
+    });
+    reply.unwrap().expect(200).json()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_cancel_ends_it() {
+    let broker = TestBroker::start().await;
+    assert_eq!(meet(&broker, Method::DELETE, "/api/v1/timers/q/k", None).await["status"], "cancelled");
+    assert_eq!(peek(&broker, "k").await["found"], false);
+    assert_eq!(broker.db.last_offset("q", "Default").await, Some(1), "the message that was on its way");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn another_takes_its_place() {
+    let broker = TestBroker::start().await;
+    let told = meet(&broker, Method::POST, "/api/v1/timers", Some(json!([schedule("k", 600_000)]))).await;
+    assert_eq!(told["results"][0]["status"], "rescheduled");
+    assert_eq!(peek(&broker, "k").await["messageId"], told["results"][0]["messageId"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn it_goes_with_its_queue() {
+    let broker = TestBroker::start().await;
+    meet(&broker, Method::DELETE, "/api/v1/resources/queues/q", None).await;
+    assert_eq!(peek(&broker, "k").await["found"], false);
+}
