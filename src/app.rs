@@ -151,6 +151,7 @@ impl App {
             metrics,
             db_connections_max: pools.main.limits().connections + pools.claims.limits().connections,
             body_bytes_max: config.http.body_bytes_max,
+            riders: config.state,
             places: Places::new(connections_max(&config)),
             patience: Patience {
                 busy: Duration::from_millis(config.http.client_timeout_ms),

@@ -169,8 +169,20 @@ metrics! {
     TRANSACTIONS_WAITING = Gauge "regent_transactions_waiting", "Transactions that wait for a flush.";
 
     // Keys and timers.
+    KV_OPERATIONS = Counter "queen_kv_ops_total" ["op" KV_OPS, "outcome" KV_OUTCOMES], "Operations on keys, also in transactions and for locks, by whether they found something or were applied.";
+    KV_BYTES = Counter "queen_kv_bytes_total" ["direction" KV_DIRECTIONS], "Bytes of values that these read and wrote.";
+    KV_DENIED = Counter "queen_kv_read_rejected_total" ["reason" STATE_DENIALS], "Calls about keys and locks, reading or writing, that were not let in.";
+    KV_EXPIRED = Gauge "queen_kv_expired_not_pruned", "Keys that have expired and still have a row, up to 2,000.";
+    KV_EXPIRY_LAG = Gauge "queen_kv_expiry_lag_seconds", "Since when the oldest of them has expired.";
+    KV_PRUNED = Counter "regent_kv_pruned_total", "Rows of expired keys that this broker deleted.";
+    LOCK_REQUESTS = Counter "regent_lock_requests_total" ["outcome" LOCK_OUTCOMES], "Requests about locks by what came of them.";
+    STATE_PAUSED = Gauge "regent_state_paused" ["switch" STATE_SWITCHES], "1 while an operator has paused this.";
+    TIMER_OPERATIONS = Counter "regent_timer_operations_total" ["status" TIMER_STATUS], "Timers set and cancelled, also in transactions.";
+    TIMERS_DENIED = Counter "queen_timers_schedule_rejected_total" ["reason" STATE_DENIALS], "Calls that set timers and were not let in.";
+    TIMERS_DUE = Gauge "queen_timers_due", "Timers that are due and have not fired, up to 2,000.";
+    TIMERS_LATE = Gauge "queen_timers_oldest_late_seconds", "Since when the oldest of them is due.";
     TIMERS = Counter "regent_timers_total" ["result" TIMER_RESULTS], "Due timers: message stored, put off because it could not be, or a dead letter.";
-    TIMERS_LAG = Histogram(AGE_SECONDS) "queen_timers_fire_lag_seconds", "Time from when a timer was due to when its message was on its way.";
+    TIMERS_LAG = Histogram(AGE_SECONDS) "queen_timers_fire_lag_seconds", "Time from when a timer was due to when its message was stored.";
 
     // The disk spool.
     SPOOL_PENDING = Gauge "queen_file_buffer_pending", "Messages on this broker's disk that are not in PostgreSQL yet.";

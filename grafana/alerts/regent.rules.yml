@@ -169,6 +169,45 @@ groups:
         annotations:
           summary: "Retention does not keep up: a queue has been due for minutes. ({{ $labels.instance }})"
           runbook: docs/operations.md#regentretentionbehind
+      - alert: RegentTimersLate
+        expr: queen_timers_oldest_late_seconds > 30
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: "Timers are due and do not fire. ({{ $labels.instance }})"
+          runbook: docs/operations.md#regenttimerslate
+      - alert: RegentTimersDead
+        expr: increase(regent_timers_total{result="dead"}[10m]) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: "Messages of timers could not be stored, and are dead letters. ({{ $labels.instance }})"
+          runbook: docs/operations.md#regenttimersdead
+      - alert: RegentExpiredKeysPileUp
+        expr: queen_kv_expiry_lag_seconds > 600
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Rows of expired keys are not deleted. ({{ $labels.instance }})"
+          runbook: docs/operations.md#regentexpiredkeyspileup
+      - alert: RegentStateQuotaReached
+        expr: rate(queen_kv_read_rejected_total{reason="quota"}[5m]) > 0 or rate(queen_timers_schedule_rejected_total{reason="quota"}[5m]) > 0
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "A tenant is at its quota of keys or timers. ({{ $labels.instance }})"
+          runbook: docs/operations.md#regentstatequotareached
+      - alert: RegentStatePaused
+        expr: regent_state_paused > 0
+        for: 30m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Keys or timers have been paused for half an hour. ({{ $labels.instance }})"
+          runbook: docs/operations.md#regentstatepaused
       - alert: RegentSpoolWaits
         expr: queen_file_buffer_pending > 0
         for: 5m

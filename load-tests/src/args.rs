@@ -134,6 +134,8 @@ pub enum Scenario {
     Soak(SoakArgs),
     /// Produce and consume while brokers and their database are killed, paused and cut off.
     Chaos(ChaosArgs),
+    /// Keys and timers: what they cost, alone, in transactions and at rest; very many timers while a broker is killed.
+    State(StateArgs),
     /// No load: a proxy that spreads the requests of others over several brokers.
     RoundRobin(RoundRobinArgs),
 }
@@ -289,6 +291,40 @@ pub struct ChaosArgs {
     /// Kill only brokers, also when --pg-data-dir is given.
     #[arg(long)]
     pub spare_database: bool,
+}
+
+/// What `state` can run.
+#[derive(ValueEnum, Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum StatePart {
+    /// `put` and `incr`, one a call and 25.
+    Keys,
+    /// Transactions without a rider, with a key, with a timer.
+    Riders,
+    /// Timers on two brokers, of which one is killed half way.
+    Timers,
+    /// An idle broker before and after its tables are filled.
+    Idle,
+}
+
+/// Flags of `state`; --duration is that of each window [default: 4], --producers the clients [default: 64].
+#[derive(Args, Debug, Clone, Serialize)]
+pub struct StateArgs {
+    /// What to run, in this order.
+    #[arg(value_enum, default_values = ["keys", "riders", "timers", "idle"])]
+    pub parts: Vec<StatePart>,
+    /// Start each broker with this command; `{port}` and `{dir}` are filled in. The first runs the database.
+    #[arg(long, value_name = "COMMAND")]
+    pub broker_cmd: String,
+    /// Timers that come due.
+    #[arg(long, default_value_t = 100_000)]
+    pub timers: u32,
+    /// Within so long; 0: all at one instant.
+    #[arg(long, value_name = "SECONDS", default_value_t = 60)]
+    pub within: u32,
+    /// Keys that lie there in `idle`; beside them a fifth as many far timers.
+    #[arg(long, default_value_t = 5_000_000)]
+    pub resting_keys: u32,
 }
 
 /// Flags of `round-robin`.

@@ -60,6 +60,14 @@ impl BrokerProcess {
         proc::find_data_dir(&self.dir, 2)
     }
 
+    /// How others reach the PostgreSQL that it runs.
+    pub fn embedded_url(&self) -> Result<String> {
+        let file = self.pg_data_dir().and_then(|dir| proc::read_postmaster_file(&dir));
+        let port = file.context("the broker runs no database of its own")?.port;
+        let password = std::fs::read_to_string(self.dir.join("postgres.password")).context("read its password")?;
+        Ok(format!("postgres://regent:{}@127.0.0.1:{port}/regent?sslmode=disable", password.trim()))
+    }
+
     /// Starts it without waiting until it serves.
     pub fn spawn(&mut self, environment: &[(&str, &str)]) -> Result<()> {
         let mut words = self.command.split_ascii_whitespace();

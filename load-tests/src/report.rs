@@ -232,7 +232,14 @@ fn plain(value: &Value) -> String {
 }
 
 /// Writes the JSON file.
-pub fn write_json(path: &Path, scenario: &str, common: &Common, settings: Value, reports: &[Report]) -> Result<()> {
+pub fn write_json(
+    path: &Path,
+    scenario: &str,
+    common: &Common,
+    settings: Value,
+    holds: bool,
+    runs: Vec<Value>,
+) -> Result<()> {
     let text = serde_json::to_string_pretty(&json!({
         "tool": "regent-load",
         "version": env!("CARGO_PKG_VERSION"),
@@ -242,8 +249,8 @@ pub fn write_json(path: &Path, scenario: &str, common: &Common, settings: Value,
         "common": common,
         "settings": settings,
         "machine": machine::describe(),
-        "holds": reports.iter().all(|report| report.verdict.holds()),
-        "runs": reports.iter().map(Report::json).collect::<Vec<_>>(),
+        "holds": holds,
+        "runs": runs,
     }))?;
     std::fs::write(path, text + "\n").with_context(|| format!("write {}", path.display()))
 }

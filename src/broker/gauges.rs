@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering;
 use metrics::gauge;
 
 use crate::broker::Broker;
+use crate::broker::admin::maintenance::Mode;
 use crate::broker::concurrency::memory::Memory;
 use crate::broker::push::meter::PUSHED;
 use crate::broker::spool::{Spool, SpoolFigures};
@@ -45,6 +46,8 @@ pub struct Figures {
     pub spool: SpoolFigures,
     /// Whether push maintenance is on.
     pub is_maintenance: bool,
+    /// What is paused of keys and timers, in the order of [`names::STATE_SWITCHES`].
+    pub state_paused: [bool; 3],
     /// Open connections.
     pub connections: u32,
     /// Open connections that nobody uses.
@@ -76,6 +79,7 @@ impl Broker {
             ready_deadlines,
             spool: self.drain.spool.figures(),
             is_maintenance: self.drain.spool.maintenance(),
+            state_paused: [Mode::Keys, Mode::TimersSet, Mode::TimersFire].map(|mode| self.maintenance.is_on(mode)),
             connections,
             connections_idle,
             connections_max: self.store.pool_max(),
@@ -98,6 +102,9 @@ impl Figures {
 
     /// Writes the gauges.
     pub fn show(&self) {
+        for (switch, is_paused) in names::STATE_SWITCHES.iter().zip(self.state_paused) {
+            gauge!(names::STATE_PAUSED, "switch" => *switch).set(u8::from(is_paused));
+        }
         let active = (self.connections as usize).saturating_sub(self.connections_idle);
         for (name, value) in [
             (names::REQUEST_MEMORY_BYTES, self.request_bytes),

@@ -33,7 +33,7 @@ use crate::broker::ack::{AckAnswer, AckItem, AckPipeline};
 use crate::broker::admin::audit::AuditTrail;
 use crate::broker::admin::dead_letters::DeadLetters;
 use crate::broker::admin::groups::GroupAdmin;
-use crate::broker::admin::maintenance::Maintenance;
+use crate::broker::admin::maintenance::{Maintenance, Mode};
 use crate::broker::catalog::options::ConfigureRequest;
 use crate::broker::catalog::owners::Owners;
 use crate::broker::catalog::queues::{Queue, QueueDirectory};
@@ -46,6 +46,8 @@ use crate::broker::inspect::Inspection;
 use crate::broker::inspect::fetch::LogReaders;
 use crate::broker::inspect::groups::GroupList;
 use crate::broker::kv::KeyReader;
+use crate::broker::kv::expiry::Expiry;
+use crate::broker::kv::quotas::{Demand, Denial, Quotas};
 use crate::broker::limits::{Limited, Limits};
 use crate::broker::messages::dedup::DedupBudget;
 use crate::broker::messages::encryption::Encryption;
@@ -91,6 +93,8 @@ pub struct Broker {
     dead_letters: DeadLetters,
     transactions: TransactionPath,
     keys: KeyReader,
+    key_expiry: Expiry,
+    kv_quotas: Quotas,
     timers: TimerList,
     timer_fire: TimerFire,
     dedup: Arc<DedupBudget>,
@@ -186,6 +190,16 @@ impl Broker {
         self.transactions.transact(bundle, producer).await
     }
 
+    /// Whether a tenant may do this with keys and timers now. Nothing stands in the way of cancelling timers.
+    pub async fn admit_state(&self, tenant: TenantId, demand: Demand) -> BrokerResult<Result<(), Denial>> {
+        match (demand.keys, demand.sets_ms) {
+            (false, None) => Ok(Ok(())),
+            (true, _) if self.maintenance.is_on(Mode::Keys) => Ok(Err(Denial::KeysPaused)),
+            (_, Some(_)) if self.maintenance.is_on(Mode::TimersSet) => Ok(Err(Denial::TimersPaused)),
+            _ => self.kv_quotas.admit(tenant, demand).await,
+        }
+    }
+
     /// Operations on keys: what only reads takes no lock. Pages are read when the rest has happened.
     pub async fn change_keys(
         &self,
@@ -193,18 +207,14 @@ impl Broker {
         producer: Producer<'_>,
     ) -> BrokerResult<Result<Vec<kv::Answer>, Refusal>> {
         let (tenant, operations) = (producer.tenant, &riders.kv);
-        if !operations.iter().any(|operation| matches!(operation, kv::Operation::Write(_))) {
+        if riders.only_read() {
             return self.keys.read(tenant, operations).await.map(Ok);
         }
         let mut answers = match self.transactions.change_state(riders, producer).await? {
             Ok(done) => done.kv,
             Err(refusal) => return Ok(Err(refusal)),
         };
-        for (operation, answer) in operations.iter().zip(&mut answers) {
-            if let kv::Operation::GetPrefix(range) = operation {
-                *answer = kv::Answer::Page(self.keys.page(tenant, range, crate::store::kv::READ_BYTES_MAX).await?);
-            }
-        }
+        self.keys.fill_pages(tenant, operations, &mut answers).await?;
         Ok(Ok(answers))
     }
 
@@ -380,6 +390,11 @@ impl Broker {
     /// What reads keys.
     pub fn keys(&self) -> &KeyReader {
         &self.keys
+    }
+
+    /// What tenants may keep of keys and timers.
+    pub fn kv_quotas(&self) -> &Quotas {
+        &self.kv_quotas
     }
 
     /// What looks at timers.

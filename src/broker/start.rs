@@ -24,6 +24,9 @@ use crate::broker::inspect::Inspection;
 use crate::broker::inspect::fetch::LogReaders;
 use crate::broker::inspect::groups::GroupList;
 use crate::broker::kv::KeyReader;
+use crate::broker::kv::expiry::Expiry;
+use crate::broker::kv::quotas::Quotas;
+use crate::broker::kv::share::PoolShare;
 use crate::broker::limits::Limits;
 use crate::broker::messages::append::Writing;
 use crate::broker::messages::cache::SegmentCache;
@@ -149,6 +152,9 @@ impl Broker {
             statistics.safe_floor_ms,
         );
         let alarm = Alarm::default();
+        let share = PoolShare::new(config);
+        let kv_quotas = Quotas::new(store.clone(), share.clone(), config.state.quotas);
+        let read_bytes_max = config.state.keys.read_bytes_max;
         let lane = Lane {
             store: store.clone(),
             announcer: announcer.clone(),
@@ -157,6 +163,8 @@ impl Broker {
             writing: writing.clone(),
             memory: memory.clone(),
             alarm: alarm.clone(),
+            read_bytes_max,
+            quotas: kv_quotas.clone(),
         };
         let timer_fire = TimerFire {
             store: store.clone(),
@@ -167,6 +175,8 @@ impl Broker {
             activity: activity.clone(),
             alarm,
             is_paused: timers_paused.clone(),
+            quotas: kv_quotas.clone(),
+            config: config.state.timers,
         };
         let lanes = lane.intake(config);
         let transactions = TransactionPath {
@@ -208,8 +218,10 @@ impl Broker {
         };
         let console = Console::new(store.clone(), inspection.clone(), group_list.clone(), dead_letters.clone());
         Broker {
-            keys: KeyReader::new(store.clone()),
-            timers: TimerList::new(store.clone()),
+            keys: KeyReader::new(store.clone(), share.clone(), read_bytes_max),
+            timers: TimerList::new(store.clone(), share),
+            key_expiry: Expiry::new(store.clone(), &config.state),
+            kv_quotas,
             timer_fire,
             store,
             queues,
@@ -257,7 +269,15 @@ impl Broker {
         supervisor.run("maintenance", &self.maintenance, |modes, stop| async move { modes.run(&stop).await });
         supervisor.run("spool_drain", &self.drain, |drain, stop| async move { drain.run(&stop).await });
         supervisor.run(staged::LOOP, &self.staged, |staged, stop| async move { staged.run(&stop).await });
-        supervisor.run("timers", &self.timer_fire, |timers, stop| async move { timers.run(&stop).await });
+        if self.timer_fire.config.sweeper {
+            supervisor.run("timers", &self.timer_fire, |timers, stop| async move { timers.run(&stop).await });
+        }
+        supervisor.repeat(
+            "key_expiry",
+            self.key_expiry.pause,
+            &self.key_expiry,
+            |keys| async move { keys.pass().await },
+        );
         supervisor.run("retention", &self.retention, |retention, stop| async move { retention.run(&stop).await });
         supervisor.run("minutes", &self.minutes, |minutes, stop| async move { minutes.run(&stop).await });
         let statistics = self.inspection.statistics();
@@ -284,7 +304,6 @@ impl Broker {
         const ROWS_MAX: i64 = 1000;
         self.ready.trim_idle_groups();
         while self.store.purge_leases(ROWS_MAX).await? == ROWS_MAX as u64 {}
-        while self.store.purge_keys(ROWS_MAX).await? == ROWS_MAX as u64 {}
         self.pop.discovery.trim_idle().await?;
         Ok(self.audit.catch_up().await?)
     }

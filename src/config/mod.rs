@@ -18,6 +18,7 @@ mod retention;
 mod secret;
 mod security;
 mod spool;
+mod state;
 mod statistics;
 #[cfg(test)]
 mod tests;
@@ -46,6 +47,7 @@ pub use retention::RetentionConfig;
 pub use secret::{EncryptionKey, Secret};
 pub use security::SecurityConfig;
 pub use spool::SpoolConfig;
+pub use state::{KeysConfig, QuotasConfig, StateConfig, TimersConfig};
 pub use statistics::StatisticsConfig;
 pub use tls::TlsConfig;
 pub use traces::TracesConfig;
@@ -155,6 +157,9 @@ pub struct Config {
     /// The transaction path.
     #[command(flatten)]
     pub transaction: TransactionConfig,
+    /// Keys, locks and timers.
+    #[command(flatten)]
+    pub state: StateConfig,
     /// The disk spool.
     #[command(flatten)]
     pub spool: SpoolConfig,
@@ -285,6 +290,7 @@ impl Config {
         self.push.validate()?;
         self.pop.autopilot.validate()?;
         self.fusion.validate(self.postgres.pool_size)?;
+        self.state.validate()?;
         self.transaction.validate()?;
         self.limits.validate(self.http.body_bytes_max)?;
         self.authentication.validate()?;

@@ -11,6 +11,7 @@ use crate::broker::admin::maintenance::Mode;
 use crate::broker::concurrency::memory::Memory;
 use crate::broker::error::BrokerError;
 use crate::broker::spool::Spool;
+use crate::config::StateConfig;
 use crate::http::authentication::Guard;
 use crate::http::connection::places::Places;
 use crate::http::connection::tls::Tls;
@@ -34,6 +35,8 @@ pub struct Shared {
     pub db_connections_max: u32,
     /// Largest request body in bytes.
     pub body_bytes_max: usize,
+    /// How large keys and timers may be.
+    pub riders: StateConfig,
     /// Host names that count as the broker's, and whose pages may call it.
     pub allowed_hosts: Arc<[String]>,
     /// Origins of web pages that may read answers.

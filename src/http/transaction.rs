@@ -12,11 +12,11 @@ use uuid::Uuid;
 use super::error::{ApiError, count, kind, retry_after};
 use super::state::AppState;
 use super::{json, kv, timers};
-use crate::broker::admin::maintenance::Mode;
 use crate::broker::concurrency::long_work;
 use crate::broker::concurrency::memory::{Held, Purpose};
 use crate::broker::error::BrokerError;
 use crate::broker::kv::Lost;
+use crate::broker::kv::quotas::Denial;
 use crate::broker::push::Producer;
 use crate::broker::transaction::meter::meter;
 use crate::broker::transaction::{Bundle, Committed, Refusal};
@@ -60,7 +60,7 @@ pub async fn transact(
         Err(ApiError::Broker(error)) => return not_carried_out(&error),
         Err(error) => return error.into_response(),
     };
-    let request = match long_work::on_bytes(bytes.len(), || decode::decode(&bytes)) {
+    let request = match long_work::on_bytes(bytes.len(), || decode::decode(&bytes, &state.riders)) {
         Ok(request) => request,
         Err(text) => {
             // What is too long, or too far ahead, is rolled back; whatever else is wrong never was a transaction.
@@ -71,13 +71,22 @@ pub async fn transact(
             return failure(status, refusal.unwrap_or("bad_request"), &text);
         }
     };
-    if state.is_on(Mode::Keys) && !request.riders.kv.is_empty() {
-        return kv::paused(StatusCode::FORBIDDEN);
+    if let Some(broker) = state.broker.get() {
+        let demand = request.riders.demand();
+        match broker.admit_state(caller.tenant, demand).await {
+            Ok(Ok(())) => {}
+            Ok(Err(denial @ Denial::TooFar(_))) => {
+                let reason = timers::decode::TOO_FAR;
+                return failure(StatusCode::OK, reason, &format!("{reason}: {denial}"));
+            }
+            Ok(Err(denial)) => return kv::denial::denied(denial, demand),
+            Err(error) => return not_carried_out(&error),
+        }
+    } else if !request.slots.is_empty() {
+        return not_carried_out(&BrokerError::NotYet);
     }
-    if state.is_on(Mode::TimersSet) && timers::sets_any(&request.riders.timers) {
-        return timers::paused(StatusCode::FORBIDDEN);
-    }
-    let held = match state.memory.cover(held, Purpose::Request, request.slots.len() * OPERATION_BYTES).await {
+    let working = request.slots.len() * OPERATION_BYTES + kv::working_bytes(&request.riders, &state.riders.keys);
+    let held = match state.memory.cover(held, Purpose::Request, working).await {
         Ok(held) => held,
         Err(error) => return not_carried_out(&error),
     };

@@ -65,6 +65,20 @@ pub const TRANSACTION_OUTCOMES: &[&str] = &[
 ];
 /// Operations of a transaction.
 pub const TRANSACTION_OPERATION_TYPES: &[&str] = &["push", "ack"];
+/// Operations on keys; `putIfAbsent` is a `put`.
+pub const KV_OPS: &[&str] = &["get", "getMany", "getPrefix", "put", "delete", "incr", "check"];
+/// Whether such an operation found something, or was applied.
+pub const KV_OUTCOMES: &[&str] = &["yes", "no"];
+/// Which way values went.
+pub const KV_DIRECTIONS: &[&str] = &["read", "written"];
+/// Why a call about keys or timers was not let in.
+pub const STATE_DENIALS: &[&str] = &["disabled", "feature_gated", "rate_limited", "quota"];
+/// What an operator can pause of keys and timers.
+pub const STATE_SWITCHES: &[&str] = &["kv", "timersSchedule", "timersFire"];
+/// What came of requests about locks.
+pub const LOCK_OUTCOMES: &[&str] = &["acquired", "held", "contended", "renewed", "released", "lost", "looked"];
+/// What came of operations on timers.
+pub const TIMER_STATUS: &[&str] = &["scheduled", "rescheduled", "cancelled", "absent"];
 /// What became of due timers.
 pub const TIMER_RESULTS: &[&str] = &["fired", "put_off", "dead"];
 /// Where the queues count that are not watched (`broker/statistics/watched_queues.rs`).
@@ -135,6 +149,7 @@ pub const STATEMENTS: &[&str] = &[
     "finding dead offsets",
     "finding due timers",
     "finding due work",
+    "finding expired keys",
     "finding groups",
     "finding queues",
     "finding queues by label",
@@ -186,6 +201,7 @@ pub const STATEMENTS: &[&str] = &[
     "purging leases",
     "purging minutes",
     "queue delete",
+    "quota of keys",
     "reading a cursor",
     "reading a message",
     "reading a timestamp",

@@ -28,6 +28,8 @@ pub struct KeyName {
 pub struct KeyRow {
     /// JSON text; `None`: it was not asked for, or there was no room for it.
     pub value: Option<Arc<str>>,
+    /// Length of the value.
+    pub bytes: usize,
     /// Grows with every change of the key.
     pub version: i64,
     /// When it will be absent.
@@ -45,8 +47,8 @@ pub struct KeyRead<'a> {
     pub name: &'a KeyName,
     /// Whether its value is wanted.
     pub value: bool,
-    /// Whether the value may be left out when there are too many bytes.
-    pub capped: bool,
+    /// The value may be left out when the reads of this number, which are those of one call, have too many bytes.
+    pub capped: Option<i32>,
     /// Whether a version is to be drawn for it: its name is locked.
     pub draws: bool,
 }
@@ -93,16 +95,28 @@ pub struct KeyPage {
 /// A key as it is to be; `None`: absent.
 pub type KeyChange<'a> = (TenantId, &'a KeyName, Option<&'a KeyRow>);
 
-/// Most bytes of values of one call, but for the one that crosses the line.
-pub const READ_BYTES_MAX: usize = 4 << 20;
+/// What background work has not come to yet. Counts stop at a bound.
+#[derive(Clone, Copy, Debug, sqlx::FromRow)]
+pub struct Overdue {
+    /// Rows of keys that have expired.
+    pub keys: i64,
+    /// Seconds since the first of them has.
+    pub keys_seconds: f64,
+    /// Timers that are due.
+    pub timers: i64,
+    /// Seconds since the first of them is.
+    pub timers_seconds: f64,
+}
+
 /// Behind every key: none has so many characters.
 const LAST_KEY_CHARS: usize = 1025;
 
 const READ: &str = "SELECT u.ord, statement_timestamp() AS now, k.version, k.expires_at, k.updated_at, \
-       CASE WHEN u.value AND (NOT u.capped OR sum(CASE WHEN u.capped THEN octet_length(k.value) ELSE 0 END) OVER (ORDER BY u.ord) \
+       octet_length(k.value) AS bytes, \
+       CASE WHEN u.value AND (u.capped IS NULL OR sum(octet_length(k.value)) OVER (PARTITION BY u.capped ORDER BY u.ord) \
          - octet_length(k.value) < $7) THEN k.value END AS value, \
        CASE WHEN u.draws THEN nextval('queen.kv_versions') END AS drawn \
-     FROM unnest($1::uuid[], $2::text[], $3::text[], $4::boolean[], $5::boolean[], $6::boolean[]) WITH ORDINALITY \
+     FROM unnest($1::uuid[], $2::text[], $3::text[], $4::boolean[], $5::int[], $6::boolean[]) WITH ORDINALITY \
        AS u (tenant, ns, key, value, capped, draws, ord) \
      LEFT JOIN LATERAL (SELECT * FROM queen.kv WHERE tenant = u.tenant AND ns = u.ns AND key = u.key \
        AND (expires_at IS NULL OR expires_at > statement_timestamp()) OFFSET 0) k ON true";
@@ -129,8 +143,8 @@ impl AppendTx {
     }
 
     /// Reads keys and draws versions.
-    pub async fn read_keys(&mut self, keys: &[KeyRead<'_>]) -> StoreResult<KeysRead> {
-        read_keys(&mut *self.tx, keys).await
+    pub async fn read_keys(&mut self, keys: &[KeyRead<'_>], bytes_max: usize) -> StoreResult<KeysRead> {
+        read_keys(&mut *self.tx, keys, bytes_max).await
     }
 
     /// Writes keys whose names are locked.
@@ -167,8 +181,8 @@ impl AppendTx {
 
 impl Store {
     /// Reads keys at one instant.
-    pub async fn read_keys(&self, keys: &[KeyRead<'_>]) -> StoreResult<KeysRead> {
-        read_keys(&self.pool, keys).await
+    pub async fn read_keys(&self, keys: &[KeyRead<'_>], bytes_max: usize) -> StoreResult<KeysRead> {
+        read_keys(&self.pool, keys, bytes_max).await
     }
 
     /// A page of keys that begin alike, with at most so many bytes of values.
@@ -208,6 +222,21 @@ impl Store {
             .await
     }
 
+    /// Looks at the old ends of two indexes, at so many entries of each at most.
+    pub async fn overdue(&self, rows_max: i64) -> StoreResult<Overdue> {
+        sqlx::query_as(
+            "SELECT * FROM \
+               (SELECT count(*) AS keys, coalesce(extract(epoch FROM statement_timestamp() - min(expires_at)), 0)::float8 AS keys_seconds \
+                FROM (SELECT expires_at FROM queen.kv WHERE expires_at <= statement_timestamp() ORDER BY expires_at LIMIT $1) k) k, \
+               (SELECT count(*) AS timers, coalesce(extract(epoch FROM statement_timestamp() - min(fire_at)), 0)::float8 AS timers_seconds \
+                FROM (SELECT fire_at FROM queen.timers WHERE fire_at <= statement_timestamp() ORDER BY fire_at LIMIT $1) t) t",
+        )
+        .bind(rows_max)
+        .fetch_one(&self.claims)
+        .timed("finding expired keys")
+        .await
+    }
+
     /// Deletes rows that have expired, at most so many; skips what somebody is at.
     pub async fn purge_keys(&self, rows_max: i64) -> StoreResult<u64> {
         let done = sqlx::query(
@@ -224,7 +253,11 @@ impl Store {
     }
 }
 
-async fn read_keys<'e>(executor: impl sqlx::PgExecutor<'e>, keys: &'e [KeyRead<'e>]) -> StoreResult<KeysRead> {
+async fn read_keys<'e>(
+    executor: impl sqlx::PgExecutor<'e>,
+    keys: &'e [KeyRead<'e>],
+    bytes_max: usize,
+) -> StoreResult<KeysRead> {
     let rows = sqlx::query(READ)
         .bind(keys.iter().map(|read| read.tenant.0).collect::<Vec<_>>())
         .bind(keys.iter().map(|read| read.name.ns.as_str()).collect::<Vec<_>>())
@@ -232,7 +265,7 @@ async fn read_keys<'e>(executor: impl sqlx::PgExecutor<'e>, keys: &'e [KeyRead<'
         .bind(keys.iter().map(|read| read.value).collect::<Vec<_>>())
         .bind(keys.iter().map(|read| read.capped).collect::<Vec<_>>())
         .bind(keys.iter().map(|read| read.draws).collect::<Vec<_>>())
-        .bind(READ_BYTES_MAX as i64)
+        .bind(bytes_max as i64)
         .fetch_all(executor)
         .timed("reading keys")
         .await?;
@@ -254,6 +287,7 @@ async fn read_keys<'e>(executor: impl sqlx::PgExecutor<'e>, keys: &'e [KeyRead<'
 fn row_of(row: &PgRow) -> Result<KeyRow, sqlx::Error> {
     Ok(KeyRow {
         value: row.try_get::<Option<String>, _>("value")?.map(Arc::from),
+        bytes: usize::try_from(row.try_get::<i32, _>("bytes")?).unwrap_or_default(),
         version: row.try_get("version")?,
         expires_at: row.try_get("expires_at")?,
         updated_at: row.try_get("updated_at")?,

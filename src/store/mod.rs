@@ -35,6 +35,7 @@ pub mod catalog;
 pub mod database;
 pub mod inspect;
 pub mod kv;
+pub mod kv_quotas;
 pub mod limits;
 pub mod messages;
 pub mod notify;

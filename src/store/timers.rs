@@ -175,11 +175,11 @@ impl AppendTx {
                CROSS JOIN LATERAL (SELECT FROM queen.timers t WHERE t.tenant = u.tenant AND t.queue = u.queue AND t.key = u.key \
                  AND t.message_id = u.message_id FOR UPDATE SKIP LOCKED) t), \
              gone AS (DELETE FROM queen.timers t USING free f WHERE f.next_at IS NULL \
-               AND t.tenant = ANY (ARRAY[f.tenant]) AND t.queue = ANY (ARRAY[f.queue]) AND t.key = ANY (ARRAY[f.key])), \
+               AND t.tenant = ANY (ARRAY[f.tenant]) AND t.queue = f.queue AND t.key = f.key), \
              moved AS (UPDATE queen.timers t SET message_id = f.next_id, fire_at = f.next_at, deliver_at = f.next_at, attempts = 0, \
                  last_error = NULL \
                FROM free f WHERE f.next_at IS NOT NULL \
-               AND t.tenant = ANY (ARRAY[f.tenant]) AND t.queue = ANY (ARRAY[f.queue]) AND t.key = ANY (ARRAY[f.key])) \
+               AND t.tenant = ANY (ARRAY[f.tenant]) AND t.queue = f.queue AND t.key = f.key) \
              SELECT message_id FROM free",
         )
         .bind(due.iter().map(|((tenant, _), _)| tenant.0).collect::<Vec<_>>())

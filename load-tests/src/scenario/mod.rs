@@ -10,6 +10,7 @@ mod ordinary;
 mod parked;
 mod relay;
 mod soak;
+mod state;
 mod thin;
 
 use anyhow::Result;
@@ -37,14 +38,16 @@ pub async fn execute(cli: Cli) -> Result<bool> {
         Scenario::Soak(args) => ("soak", serde_json::to_value(args)?, vec![soak::execute(common, args).await?]),
         Scenario::Chaos(args) => ("chaos", serde_json::to_value(args)?, vec![chaos::execute(common, args).await?]),
         Scenario::RoundRobin(args) => return round_robin::serve(args, &common.identity()).await.map(|()| true),
+        Scenario::State(args) => return state::execute(common, args).await,
     };
     for report in &reports {
         println!("{}", report.table());
     }
+    let holds = reports.iter().all(|report| report.verdict.holds());
     if let Some(path) = &common.json {
-        write_json(path, name, common, settings, &reports)?;
+        write_json(path, name, common, settings, holds, reports.iter().map(Report::json).collect())?;
     }
-    Ok(reports.iter().all(|report| report.verdict.holds()))
+    Ok(holds)
 }
 
 /// What a scenario starts from before flags are applied.

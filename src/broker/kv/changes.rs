@@ -4,6 +4,7 @@ use std::collections::{HashMap, VecDeque};
 
 use chrono::{DateTime, Utc};
 
+use super::quotas::Usage;
 use super::{Answer, Change, Lost, Operation, Written, decide};
 use crate::ids::TenantId;
 use crate::store::StoreResult;
@@ -30,6 +31,8 @@ struct Key {
 pub struct Decided {
     /// Per operation.
     pub answers: Vec<Answer>,
+    /// By how much its tenant keeps more.
+    pub growth: Usage,
     changed: Vec<(KeyName, Option<KeyRow>)>,
 }
 
@@ -41,32 +44,41 @@ pub fn locks(tenant: TenantId, operations: &[Operation]) -> impl Iterator<Item =
     })
 }
 
-/// What an operation reads, key by key.
-pub(super) fn reads(tenant: TenantId, operation: &Operation) -> Vec<KeyRead<'_>> {
-    let read = |name| KeyRead { tenant, name, value: true, capped: false, draws: false };
+/// What an operation reads, key by key. The reads of one `call` share their bytes.
+pub(super) fn reads(tenant: TenantId, operation: &Operation, call: i32) -> Vec<KeyRead<'_>> {
+    let read = |name| KeyRead { tenant, name, value: true, capped: None, draws: false };
     match operation {
         Operation::Get(name) => vec![read(name)],
-        Operation::GetMany(names) => names.iter().map(|name| KeyRead { capped: true, ..read(name) }).collect(),
+        Operation::GetMany(names) => names.iter().map(|name| KeyRead { capped: Some(call), ..read(name) }).collect(),
         Operation::GetPrefix(_) => Vec::new(),
         Operation::Write(write) => {
             // Whoever overwrites a key, whatever it holds, does not care for that.
             let value = !matches!(write.change, Change::Put { expect: None, .. });
-            let draws = !matches!(write.change, Change::Delete { .. } | Change::Check { .. });
-            vec![KeyRead { value, draws, ..read(&write.name) }]
+            vec![KeyRead { value, draws: operation.stores(), ..read(&write.name) }]
         }
     }
 }
 
+fn usage_of(row: Option<&KeyRow>) -> Usage {
+    row.map_or_else(Usage::default, |row| Usage { kv_rows: 1, kv_bytes: row.bytes as i64, ..Usage::default() })
+}
+
 impl Keys {
     /// Reads what the operations need. Their names are locked.
-    pub async fn read(tx: &mut AppendTx, operations: &[(TenantId, &[Operation])]) -> StoreResult<Keys> {
-        let each = operations.iter().flat_map(|(tenant, all)| all.iter().map(|operation| (*tenant, operation)));
-        let reads: Vec<KeyRead<'_>> = each.flat_map(|(tenant, operation)| reads(tenant, operation)).collect();
+    pub async fn read(
+        tx: &mut AppendTx,
+        operations: &[(TenantId, &[Operation])],
+        bytes_max: usize,
+    ) -> StoreResult<Keys> {
+        let calls = operations.iter().zip(0..);
+        let reads: Vec<KeyRead<'_>> = calls
+            .flat_map(|((tenant, all), call)| all.iter().flat_map(move |operation| reads(*tenant, operation, call)))
+            .collect();
         let mut all = Keys { now: DateTime::UNIX_EPOCH, keys: HashMap::new(), versions: VecDeque::new() };
         if reads.is_empty() {
             return Ok(all);
         }
-        let found = tx.read_keys(&reads).await?;
+        let found = tx.read_keys(&reads, bytes_max).await?;
         (all.now, all.versions) = (found.now, found.versions.into());
         for (read, row) in reads.iter().zip(found.rows) {
             let keys = all.keys.entry(read.tenant).or_default();
@@ -93,15 +105,18 @@ impl Keys {
                 // Read by whoever answers.
                 Operation::GetPrefix(_) => Answer::Rows(Vec::new()),
                 Operation::Write(write) => {
-                    let draws = !matches!(write.change, Change::Delete { .. } | Change::Check { .. });
-                    let version = if draws { versions.pop_front().unwrap_or_default() } else { 0 };
-                    let (written, change) = decide(&write.change, row_of(&write.name).as_ref(), *now, version);
+                    let before = row_of(&write.name);
+                    let version = if operation.stores() { versions.pop_front().unwrap_or_default() } else { 0 };
+                    let (written, change) = decide(&write.change, before.as_ref(), *now, version);
                     if let Written { obstacle: Some(obstacle), .. } = written
                         && write.required
                     {
                         return Err(Lost { nth, obstacle, written });
                     }
-                    decided.changed.extend(change.map(|row| (write.name.clone(), row)));
+                    if let Some(row) = change {
+                        decided.growth = decided.growth + usage_of(row.as_ref()) - usage_of(before.as_ref());
+                        decided.changed.push((write.name.clone(), row));
+                    }
                     Answer::Written(written)
                 }
             });

@@ -138,6 +138,21 @@ pub struct Lock<'a, W> {
 impl<W: Writer + Sync> Lock<'_, W> {
     /// Carries out a request.
     pub async fn carry_out(&self, request: &Request) -> BrokerResult<Outcome> {
+        let outcome = self.decide(request).await?;
+        let word = match outcome {
+            Outcome::Acquired(..) => "acquired",
+            Outcome::Held(_) => "held",
+            Outcome::Contended(_) => "contended",
+            Outcome::Renewed(_) => "renewed",
+            Outcome::Released => "released",
+            Outcome::Lost(_) => "lost",
+            Outcome::Holders(_) => "looked",
+        };
+        metrics::counter!(crate::metrics::LOCK_REQUESTS, "outcome" => word).increment(1);
+        Ok(outcome)
+    }
+
+    async fn decide(&self, request: &Request) -> BrokerResult<Outcome> {
         match request {
             Request::Acquire { owner, life, limit } => self.acquire(owner.as_ref(), *life, *limit).await,
             Request::Renew { slot, token, owner, life } => self.renew(*slot, *token, owner.as_ref(), *life).await,
@@ -178,19 +193,19 @@ impl<W: Writer + Sync> Lock<'_, W> {
     }
 
     async fn renew(&self, slot: u32, token: i64, owner: Option<&String>, life: i64) -> BrokerResult<Outcome> {
-        let mut holder = None;
         for _ in 0..TRIES {
-            holder = self.holder(slot).await?;
+            let holder = self.holder(slot).await?;
             // A renewal whose answer was lost has changed the token: its owner is told by name.
             let is_own = |permit: &&Permit| permit.token == token || owner.is_some() && permit.owner.as_ref() == owner;
-            let Some(own) = holder.as_ref().filter(is_own) else { break };
+            let Some(own) = holder.as_ref().filter(is_own) else { return Ok(Outcome::Lost(holder)) };
             let value = Value { owner: own.owner.clone(), since: Some(own.since.timestamp_micros()) }.text()?;
             let written = self.write(slot, Change::Put { value, life: Some(life), expect: Some(own.token) }).await?;
             if written.obstacle.is_none() {
                 return Ok(Outcome::Renewed(granted(slot, own.owner.as_ref(), &written)));
             }
         }
-        Ok(Outcome::Lost(holder))
+        // Its owner has it still, and must not be told otherwise.
+        Err(BrokerError::overloaded("too many renewals of one permit at once", 1))
     }
 
     fn key(&self, slot: u32) -> KeyName {
@@ -218,7 +233,7 @@ impl<W: Writer + Sync> Lock<'_, W> {
             keys_only: false,
             with_expired: false,
         };
-        let page = self.keys.page(self.tenant, &range, usize::MAX).await?;
+        let page = self.keys.page(self.tenant, &range).await?;
         let permit = |(key, row, _): &(String, KeyRow, bool)| {
             let slot = key.strip_prefix(&range.prefix)?.parse().ok()?;
             Some(Permit::of(slot, row))

@@ -4,8 +4,12 @@
 //! decides in memory ([`decide`]) and writes ([`changes`]). Reads take no lock and no lane.
 
 pub mod changes;
+pub mod expiry;
 pub mod locks;
+pub mod meter;
 pub mod number;
+pub mod quotas;
+pub mod share;
 
 use std::sync::Arc;
 
@@ -14,9 +18,10 @@ use chrono::{DateTime, TimeDelta, Utc};
 use crate::broker::error::BrokerResult;
 use crate::ids::TenantId;
 use crate::store::Store;
+use crate::store::kv::KeyRead;
 pub use crate::store::kv::{KeyName, KeyPage, KeyRange, KeyRow};
-use crate::store::kv::{KeyRead, READ_BYTES_MAX};
 use number::Number;
+use share::PoolShare;
 
 /// Longest life of a key that is to expire: a hundred years.
 pub const LIFE_SECONDS_MAX: i64 = 100 * 365 * 86_400;
@@ -32,6 +37,28 @@ pub enum Operation {
     GetPrefix(KeyRange),
     /// Changes a key, or wants it as it is.
     Write(Write),
+}
+
+impl Operation {
+    /// The word of the wire.
+    pub fn word(&self) -> &'static str {
+        match self {
+            Operation::Get(_) => "get",
+            Operation::GetMany(_) => "getMany",
+            Operation::GetPrefix(_) => "getPrefix",
+            Operation::Write(write) => match write.change {
+                Change::Put { .. } => "put",
+                Change::Delete { .. } => "delete",
+                Change::Increment { .. } => "incr",
+                Change::Check { .. } => "check",
+            },
+        }
+    }
+
+    /// Whether it may give its key a value, and with that a version.
+    pub fn stores(&self) -> bool {
+        matches!(self, Operation::Write(Write { change: Change::Put { .. } | Change::Increment { .. }, .. }))
+    }
 }
 
 /// An operation that locks its key.
@@ -115,7 +142,7 @@ pub struct Written {
     pub obstacle: Option<Obstacle>,
     /// JSON text; `None`: absent.
     pub value: Option<Arc<str>>,
-    /// Absent.
+    /// 0: absent.
     pub version: i64,
 }
 
@@ -155,7 +182,7 @@ pub fn decide(
         Written { obstacle, value, version: row.map_or(0, |row| row.version) }
     };
     let becomes = |value: Arc<str>, expires_at| {
-        let row = KeyRow { value: Some(value.clone()), version, expires_at, updated_at: now };
+        let row = KeyRow { value: Some(value.clone()), bytes: value.len(), version, expires_at, updated_at: now };
         (Written { obstacle: None, value: Some(value), version }, Some(Some(row)))
     };
     match change {
@@ -201,49 +228,61 @@ fn obstacle_of(expect: i64, row: Option<&KeyRow>) -> Option<Obstacle> {
 #[derive(Clone, Debug)]
 pub struct KeyReader {
     store: Store,
+    share: PoolShare,
+    bytes_max: usize,
 }
 
 impl KeyReader {
-    /// Over an open store.
-    pub fn new(store: Store) -> KeyReader {
-        KeyReader { store }
+    /// Over an open store. The reads of many keys in one call stop after `bytes_max`.
+    pub fn new(store: Store, share: PoolShare, bytes_max: usize) -> KeyReader {
+        KeyReader { store, share, bytes_max }
     }
 
     /// Carries out operations that only read: single keys at one instant, each page at its own.
     pub async fn read(&self, tenant: TenantId, operations: &[Operation]) -> BrokerResult<Vec<Answer>> {
         let reads: Vec<KeyRead<'_>> =
-            operations.iter().flat_map(|operation| changes::reads(tenant, operation)).collect();
-        let rows = if reads.is_empty() { Vec::new() } else { self.store.read_keys(&reads).await?.rows };
-        let mut rows = rows.into_iter();
-        let mut bytes_left = READ_BYTES_MAX;
-        let mut answers = Vec::with_capacity(operations.len());
-        for operation in operations {
-            answers.push(match operation {
-                Operation::Get(_) | Operation::Write(_) => Answer::Row(rows.next().flatten()),
-                Operation::GetMany(names) => {
-                    let rows: Vec<_> = rows.by_ref().take(names.len()).collect();
-                    let values = rows.iter().flatten().filter_map(|row| row.value.as_ref());
-                    bytes_left = bytes_left.saturating_sub(values.map(|value| value.len()).sum());
-                    Answer::Rows(rows)
-                }
-                Operation::GetPrefix(range) => {
-                    let page = self.page(tenant, range, bytes_left.max(1)).await?;
-                    bytes_left = bytes_left.saturating_sub(page.bytes);
-                    Answer::Page(page)
-                }
-            });
+            operations.iter().flat_map(|operation| changes::reads(tenant, operation, 0)).collect();
+        let mut rows = Vec::new().into_iter();
+        if !reads.is_empty() {
+            rows = self.share.read(self.store.read_keys(&reads, self.bytes_max)).await?.rows.into_iter();
         }
+        let answer = |operation: &Operation| match operation {
+            Operation::Get(_) | Operation::Write(_) => Answer::Row(rows.next().flatten()),
+            Operation::GetMany(names) => Answer::Rows(rows.by_ref().take(names.len()).collect()),
+            Operation::GetPrefix(_) => Answer::Page(KeyPage::default()),
+        };
+        let mut answers: Vec<Answer> = operations.iter().map(answer).collect();
+        meter::all_but_pages(operations, &answers);
+        self.fill_pages(tenant, operations, &mut answers).await?;
         Ok(answers)
     }
 
-    /// A page of keys that begin alike, with at most so many bytes of values.
-    pub async fn page(&self, tenant: TenantId, range: &KeyRange, bytes_max: usize) -> BrokerResult<KeyPage> {
-        Ok(self.store.page_keys(tenant, range, bytes_max).await?)
+    /// Reads the pages of a call with the bytes that its other reads have left. Each gets one key at least, to go on from.
+    pub async fn fill_pages(
+        &self,
+        tenant: TenantId,
+        operations: &[Operation],
+        answers: &mut [Answer],
+    ) -> BrokerResult<()> {
+        let mut bytes_left = self.bytes_max.saturating_sub(answers.iter().map(meter::read_bytes).sum());
+        for (operation, answer) in operations.iter().zip(answers) {
+            let Operation::GetPrefix(range) = operation else { continue };
+            let page = self.share.read(self.store.page_keys(tenant, range, bytes_left.max(1))).await?;
+            bytes_left = bytes_left.saturating_sub(page.bytes);
+            *answer = Answer::Page(page);
+            meter::answered(operation, answer);
+        }
+        Ok(())
+    }
+
+    /// A page of keys that begin alike.
+    pub async fn page(&self, tenant: TenantId, range: &KeyRange) -> BrokerResult<KeyPage> {
+        self.share.read(self.store.page_keys(tenant, range, self.bytes_max)).await
     }
 
     /// Namespaces with how many keys each has, expired ones included.
     pub async fn namespaces(&self, tenant: TenantId) -> BrokerResult<Vec<(String, i64)>> {
-        Ok(self.store.key_namespaces(tenant).await?)
+        self.share.read(self.store.key_namespaces(tenant)).await
     }
 }
 

@@ -4,7 +4,13 @@ use super::*;
 const NOW: DateTime<Utc> = DateTime::UNIX_EPOCH;
 
 fn row(value: &str) -> KeyRow {
-    KeyRow { value: Some(value.into()), version: 7, expires_at: expiry(NOW, Some(60)), updated_at: NOW }
+    KeyRow {
+        value: Some(value.into()),
+        bytes: value.len(),
+        version: 7,
+        expires_at: expiry(NOW, Some(60)),
+        updated_at: NOW,
+    }
 }
 
 fn put(expect: Option<i64>) -> Change {

@@ -8,7 +8,7 @@ use tokio::time::Instant;
 
 use super::alarm::Alarm;
 use super::repeat::Repeat;
-use super::{Answer, Operation, Status, TimerMessage, TimerName};
+use super::{Answer, Operation, Status, TimerMessage, TimerName, id_due_at};
 use crate::ids::TenantId;
 use crate::store::StoreResult;
 use crate::store::kv::lock_of;
@@ -57,10 +57,11 @@ impl Timers {
                     let repeat = || Repeat::parse(message.repeat.as_ref()?)?.next(self.now.0);
                     let deliver_at = delay.map_or_else(repeat, |delay| self.now.0.checked_add_signed(delay));
                     let deliver_at = deliver_at.unwrap_or(self.now.0);
-                    self.changed.insert(at.clone(), Some((message.clone(), deliver_at)));
+                    let message_id = id_due_at(deliver_at);
+                    self.changed.insert(at.clone(), Some((TimerMessage { message_id, ..message.clone() }, deliver_at)));
                     let before = self.pending.insert(at, message.txn.clone());
                     let status = if before.is_some() { Status::Rescheduled } else { Status::Scheduled };
-                    Answer { status, txn: Some(message.txn.clone()), set: Some((message.message_id, deliver_at)) }
+                    Answer { status, txn: Some(message.txn.clone()), set: Some((message_id, deliver_at)) }
                 }
                 Operation::Cancel { txn, .. } => match self.pending.remove(&at) {
                     Some(txn) => {

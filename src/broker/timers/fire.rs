@@ -18,9 +18,10 @@ use uuid::Uuid;
 
 use super::alarm::Alarm;
 use super::repeat::Repeat;
-use super::{TimerRow, payload_of};
+use super::{TimerRow, id_due_at, payload_of};
 use crate::broker::catalog::queues::{Queue, QueueDirectory};
 use crate::broker::error::{BrokerError, BrokerResult};
+use crate::broker::kv::quotas::{Quotas, Usage};
 use crate::broker::messages::append::{self, Append, Finished, Making, Part, Writing};
 use crate::broker::messages::dedup::DedupMemory;
 use crate::broker::messages::encryption::Encryption;
@@ -28,6 +29,7 @@ use crate::broker::messages::packed::Packed;
 use crate::broker::messages::segment::Frame;
 use crate::broker::notify::announcer::Announcer;
 use crate::broker::statistics::counters::Activity;
+use crate::config::TimersConfig;
 use crate::ids::{Offset, QueueId, QueueName, TenantId};
 use crate::metrics as names;
 use crate::store::admin::dead_letters::NewDeadLetter;
@@ -40,18 +42,6 @@ use crate::supervisor::count_pass;
 
 /// Its name in metrics.
 const LOOP: &str = "timers";
-/// Timers of one transaction.
-const ROWS_MAX: i64 = 500;
-/// Payload bytes of one transaction.
-const BYTES_MAX: i64 = 8 << 20;
-/// Longest pause between two looks: others may have set timers and died.
-const PAUSE_MAX: Duration = Duration::from_secs(5);
-/// Pause after a failure that may pass.
-const AFTER_FAILURE: Duration = Duration::from_secs(1);
-/// Times that storing a message may fail because of the message.
-const ATTEMPTS_MAX: i32 = 5;
-/// Pauses between these: the first, and the longest.
-const PAUSES: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
 /// The group that dead letters of timers are filed under.
 const GROUP: &str = "__timer__";
 
@@ -74,6 +64,10 @@ pub struct TimerFire {
     pub alarm: Alarm,
     /// Whether due timers are to wait.
     pub is_paused: Arc<AtomicBool>,
+    /// Told of timers that are gone.
+    pub quotas: Quotas,
+    /// Sizes and pauses.
+    pub config: TimersConfig,
 }
 
 /// Due messages for one partition.
@@ -93,7 +87,7 @@ impl TimerFire {
             count_pass(LOOP, passed.is_ok());
             let pause = passed.unwrap_or_else(|error| {
                 tracing::warn!(%error, "due timers could not be stored; they are tried again");
-                AFTER_FAILURE
+                millis(self.config.transient_backoff_ms)
             });
             self.alarm.ring_at(Instant::now() + pause);
             if stop.run_until_cancelled(self.alarm.rings()).await.is_none() {
@@ -105,30 +99,41 @@ impl TimerFire {
 
     /// Stores what is due. Answers when to look again.
     async fn pass(&self, memory: &mut DedupMemory) -> BrokerResult<Duration> {
+        let TimersConfig { pause_min_ms, pause_max_ms, fire_batch, fire_bytes_max, .. } = self.config;
         if self.is_paused.load(Ordering::Relaxed) {
-            return Ok(AFTER_FAILURE);
+            return Ok(millis(pause_max_ms));
         }
-        let due = self.store.due_timers(ROWS_MAX, BYTES_MAX).await?;
-        if !due.is_empty() {
-            self.fire(memory, &due.iter().collect::<Vec<_>>()).await?;
-            return Ok(Duration::ZERO);
+        let ahead_ms = self.store.next_timer_ms().await?.unwrap_or(f64::MAX);
+        if ahead_ms > 0.0 {
+            // Not for longer: others may set timers and die.
+            return Ok(millis(pause_max_ms.min(ahead_ms.ceil() as u32)));
         }
-        let next = self.store.next_timer_ms().await?;
-        // What is due and was not found is being stored by somebody else.
-        Ok(next.map_or(PAUSE_MAX, |ms| Duration::from_secs_f64(ms.max(5.0) / 1000.0).min(PAUSE_MAX)))
+        let mut due = self.store.due_timers(fire_batch.into(), fire_bytes_max.into()).await?;
+        due.sort_unstable_by_key(|(_, timer)| timer.message.message_id);
+        self.fire(memory, &due.iter().collect::<Vec<_>>()).await?;
+        // Timers that follow each other closely share a commit.
+        Ok(if due.len() < fire_batch as usize { millis(pause_min_ms) } else { Duration::ZERO })
     }
 
     /// Stores these, and puts off those that cannot be.
     async fn fire(&self, memory: &mut DedupMemory, due: &[&Due]) -> BrokerResult<()> {
         let queues = self.queues_of(due).await?;
         let mut batches: BTreeMap<PartitionKey, Batch<'_>> = BTreeMap::new();
+        let mut bytes = 0;
         for timer in due.iter().copied() {
+            // They were chosen by their bytes as stored, which may be compressed. The rest stays due.
+            if bytes >= self.config.fire_bytes_max as usize {
+                break;
+            }
             let Some(queue) = queues.get(&(timer.0.0, timer.1.name.queue.as_str())) else { continue };
             let key = PartitionKey { queue: queue.id, name: timer.1.message.partition.clone() };
             let batch =
                 batches.entry(key.clone()).or_insert_with(|| Batch { key, packed: Packed::default(), due: Vec::new() });
             match self.pack(&mut batch.packed, timer, queue) {
-                Ok(()) => batch.due.push(timer),
+                Ok(packed) => {
+                    bytes += packed;
+                    batch.due.push(timer);
+                }
                 Err(error) => self.put_off(memory, timer, queue, &error).await?,
             }
         }
@@ -150,7 +155,7 @@ impl TimerFire {
             let key = PartitionKey { queue: queue.id, name: timer.1.message.partition.clone() };
             let mut packed = Packed::default();
             let stored = match self.pack(&mut packed, timer, &queue) {
-                Ok(()) => self.store_all(memory, &[Batch { key, packed, due: vec![timer] }]).await,
+                Ok(_) => self.store_all(memory, &[Batch { key, packed, due: vec![timer] }]).await,
                 Err(error) => {
                     self.put_off(memory, timer, &queue, &error).await?;
                     continue;
@@ -181,7 +186,8 @@ impl TimerFire {
         Ok(all)
     }
 
-    fn pack(&self, packed: &mut Packed, (_, timer): &Due, queue: &Queue) -> Result<(), String> {
+    /// Adds its message; answers the bytes of that.
+    fn pack(&self, packed: &mut Packed, (_, timer): &Due, queue: &Queue) -> Result<usize, String> {
         let message = &timer.message;
         let open = payload_of(message)?;
         let seals = queue.options.encryption_enabled && !message.is_encrypted;
@@ -196,7 +202,7 @@ impl TimerFire {
             payload: sealed.as_deref().unwrap_or(&open),
         };
         packed.add(&frame, frame.transaction_hash());
-        Ok(())
+        Ok(frame.payload.len())
     }
 
     async fn store_all(&self, memory: &mut DedupMemory, batches: &[Batch<'_>]) -> StoreResult<()> {
@@ -208,6 +214,7 @@ impl TimerFire {
 
     /// One transaction: whatever is still pending is stored and taken out.
     async fn store_once(&self, memory: &mut DedupMemory, batches: &[Batch<'_>], making: Making) -> StoreResult<()> {
+        let begun = Instant::now();
         let keys = batches.iter().map(|batch| batch.key.clone()).collect();
         let mut append =
             Append::begin(&self.store, &self.writing, memory, keys, &[], Opening::TRANSACTION, making).await?;
@@ -249,11 +256,15 @@ impl TimerFire {
                 return Err(lost.error);
             }
         }
-        stored.into_iter().for_each(|(queue, messages)| self.activity.stored(queue, messages));
-        counter!(names::TIMERS, "result" => "fired").increment(taken.len() as u64);
-        for (_, timer) in due.iter().filter(is_taken) {
+        stored.iter().for_each(|(queue, messages)| self.activity.stored(*queue, *messages));
+        counter!(names::TIMERS, "result" => "fired").increment(stored.iter().map(|(_, messages)| messages).sum());
+        let lag = histogram!(names::TIMERS_LAG);
+        for (tenant, timer) in due.iter().filter(is_taken) {
+            if timer.message.repeat.is_none() {
+                self.quotas.changed(*tenant, Usage { timer_rows: -1, ..Usage::default() });
+            }
             let late = timer.read_at.signed_duration_since(timer.deliver_at).to_std().unwrap_or_default();
-            histogram!(names::TIMERS_LAG).record(late.as_secs_f64());
+            lag.record((late + begun.elapsed()).as_secs_f64());
         }
         Ok(())
     }
@@ -261,13 +272,11 @@ impl TimerFire {
     /// Its message cannot be stored: later perhaps, or it becomes a dead letter.
     async fn put_off(&self, memory: &mut DedupMemory, due: &Due, queue: &Queue, error: &str) -> BrokerResult<()> {
         let timer = &due.1;
-        if timer.attempts + 1 >= ATTEMPTS_MAX {
-            self.bury(memory, due, queue, error).await?;
-            counter!(names::TIMERS, "result" => "dead").increment(1);
-            return Ok(());
+        if timer.attempts + 1 >= i32::from(self.config.attempts_max) {
+            return self.bury(memory, due, queue, error).await;
         }
-        let (first, longest) = PAUSES;
-        let pause = first.saturating_mul(1 << timer.attempts.clamp(0, 10)).min(longest);
+        let (first, longest) = (millis(self.config.backoff_min_ms), millis(self.config.backoff_max_ms));
+        let pause = first.saturating_mul(1 << timer.attempts.clamp(0, 30)).min(longest);
         tracing::warn!(error, queue = queue.name, "the message of a timer could not be stored; it is tried again");
         self.store.put_timer_off(due, error, pause).await?;
         counter!(names::TIMERS, "result" => "put_off").increment(1);
@@ -307,10 +316,17 @@ impl TimerFire {
         }
         append.tx().file_letters(&[filed]).await?;
         match append.finish(true).await? {
-            Finished::Done(_) => Ok(()),
+            Finished::Done(_) => {
+                counter!(names::TIMERS, "result" => "dead").increment(1);
+                Ok(())
+            }
             Finished::Lost(lost) => Err(BrokerError::from(lost.error)),
         }
     }
+}
+
+fn millis(ms: u32) -> Duration {
+    Duration::from_millis(ms.into())
 }
 
 /// The transaction id of the message. Those of a timer that comes again differ by their times.
@@ -337,5 +353,5 @@ fn is_skipped(timer: &TimerRow) -> bool {
 fn with_next(due: &Due) -> Taking<'_> {
     let timer = &due.1;
     let next = repeat_of(timer).and_then(|repeat| repeat.follow(timer.deliver_at, timer.read_at));
-    (due, next.map(|at| (Uuid::now_v7(), at)))
+    (due, next.map(|at| (id_due_at(at), at)))
 }

@@ -8,6 +8,7 @@ pub mod changes;
 pub mod fire;
 pub mod repeat;
 
+use std::collections::HashSet;
 use std::io::Read;
 
 use chrono::{DateTime, TimeDelta, Utc};
@@ -15,14 +16,15 @@ use uuid::Uuid;
 
 use crate::broker::catalog::queues::QueueDirectory;
 use crate::broker::error::{BrokerError, BrokerResult};
+use crate::broker::kv::share::PoolShare;
 use crate::broker::messages::encryption::Encryption;
 use crate::broker::push::Producer;
 use crate::ids::TenantId;
 use crate::store::Store;
 pub use crate::store::timers::{TimerMessage, TimerName, TimerRow};
 
-/// Largest payload of a timer, also unpacked.
-pub const PAYLOAD_BYTES_MAX: usize = 1 << 20;
+/// Most that the compressed payloads of one call unpack to.
+pub const UNPACKED_BYTES_MAX: usize = 16 << 20;
 
 /// One operation.
 #[derive(Clone, Debug)]
@@ -35,6 +37,8 @@ pub enum Operation {
         message: TimerMessage,
         /// When, from now; if it comes again, `None` is at its next time.
         delay: Option<TimeDelta>,
+        /// What its payload unpacks to; 0 if that is not compressed.
+        unpacked_bytes: usize,
     },
     /// Takes one away.
     Cancel {
@@ -46,6 +50,14 @@ pub enum Operation {
 }
 
 impl Operation {
+    /// What its payload unpacks to; 0 if there is none that is compressed.
+    pub fn unpacked_bytes(&self) -> usize {
+        match self {
+            Operation::Schedule { unpacked_bytes, .. } => *unpacked_bytes,
+            Operation::Cancel { .. } => 0,
+        }
+    }
+
     /// The timer that it is about.
     pub fn name(&self) -> &TimerName {
         match self {
@@ -90,7 +102,15 @@ pub struct Answer {
     pub set: Option<(Uuid, DateTime<Utc>)>,
 }
 
-/// Gives the messages their ids, and seals those whose queue encrypts.
+/// The id of a message that is due then: a UUID version 7 of that microsecond. It is promised long before the message is stored, and
+/// timers that fire together are to stand in the order of their times and of their ids alike.
+fn id_due_at(at: DateTime<Utc>) -> Uuid {
+    let micros = u64::try_from(at.timestamp_micros()).unwrap_or(0);
+    let (_, random) = Uuid::new_v4().as_u64_pair();
+    Uuid::from_u64_pair((micros / 1000) << 16 | 7 << 12 | (micros % 1000 * 4096 / 1000), random)
+}
+
+/// Signs the messages, and seals those whose queue encrypts.
 pub async fn prepare(
     queues: &QueueDirectory,
     encryption: &Encryption,
@@ -98,11 +118,19 @@ pub async fn prepare(
     operations: &[Operation],
 ) -> BrokerResult<Vec<Operation>> {
     let mut prepared = operations.to_vec();
+    // That a queue does not exist is remembered nowhere else.
+    let mut plain = HashSet::new();
     for operation in &mut prepared {
         let Operation::Schedule { name, message, .. } = operation else { continue };
-        (message.message_id, message.producer_sub) = (Uuid::now_v7(), producer.sub.map(str::to_owned));
+        message.producer_sub = producer.sub.map(str::to_owned);
+        if plain.contains(&name.queue) {
+            continue;
+        }
         let called = producer.queue(&name.queue);
-        let Some(queue) = queues.find(called).await?.filter(|queue| queue.options.encryption_enabled) else { continue };
+        let Some(queue) = queues.find(called).await?.filter(|queue| queue.options.encryption_enabled) else {
+            plain.insert(name.queue.clone());
+            continue;
+        };
         if message.is_encrypted {
             let text = format!("queue {:?} encrypts what it stores; send the payload as it is", queue.name);
             return Err(BrokerError::Invalid(text));
@@ -123,9 +151,9 @@ pub fn payload_of(message: &TimerMessage) -> Result<Vec<u8>, String> {
 pub fn unpack(packed: &[u8]) -> Result<Vec<u8>, String> {
     let mut open = Vec::new();
     let decoder = zstd::stream::read::Decoder::new(packed).map_err(|error| error.to_string())?;
-    decoder.take(PAYLOAD_BYTES_MAX as u64 + 1).read_to_end(&mut open).map_err(|error| error.to_string())?;
-    if open.len() > PAYLOAD_BYTES_MAX {
-        return Err(format!("it unpacks to more than {PAYLOAD_BYTES_MAX} bytes"));
+    decoder.take(UNPACKED_BYTES_MAX as u64 + 1).read_to_end(&mut open).map_err(|error| error.to_string())?;
+    if open.len() > UNPACKED_BYTES_MAX {
+        return Err(format!("it unpacks to more than {UNPACKED_BYTES_MAX} bytes"));
     }
     Ok(open)
 }
@@ -134,17 +162,18 @@ pub fn unpack(packed: &[u8]) -> Result<Vec<u8>, String> {
 #[derive(Clone, Debug)]
 pub struct TimerList {
     store: Store,
+    share: PoolShare,
 }
 
 impl TimerList {
     /// Over an open store.
-    pub fn new(store: Store) -> TimerList {
-        TimerList { store }
+    pub fn new(store: Store, share: PoolShare) -> TimerList {
+        TimerList { store, share }
     }
 
     /// One timer.
     pub async fn find(&self, tenant: TenantId, name: &TimerName) -> BrokerResult<Option<TimerRow>> {
-        Ok(self.store.find_timer(tenant, name).await?)
+        self.share.read(self.store.find_timer(tenant, name)).await
     }
 
     /// At most so many timers of a queue by key, behind `after`; and whether there are more.
@@ -155,7 +184,7 @@ impl TimerList {
         after: &str,
         limit: usize,
     ) -> BrokerResult<(Vec<TimerRow>, bool)> {
-        let mut rows = self.store.list_timers(tenant, queue, after, limit as i64 + 1).await?;
+        let mut rows = self.share.read(self.store.list_timers(tenant, queue, after, limit as i64 + 1)).await?;
         let has_more = rows.len() > limit;
         rows.truncate(limit);
         Ok((rows, has_more))
@@ -163,6 +192,6 @@ impl TimerList {
 
     /// How many timers of a queue have keys that begin like this.
     pub async fn count(&self, tenant: TenantId, queue: &str, prefix: &str) -> BrokerResult<i64> {
-        Ok(self.store.count_timers(tenant, queue, prefix).await?)
+        self.share.read(self.store.count_timers(tenant, queue, prefix)).await
     }
 }

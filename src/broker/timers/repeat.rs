@@ -2,13 +2,17 @@
 
 use std::str::FromStr;
 
-use chrono::{DateTime, TimeDelta, Utc};
+use chrono::{DateTime, SubsecRound, TimeDelta, Utc};
 use chrono_tz::Tz;
 use croner::Cron;
 use serde::{Deserialize, Serialize};
 
 /// How late a message may be before it counts as missed.
 const LATE_MAX: TimeDelta = TimeDelta::seconds(60);
+/// Longest expression: it is read again for every message.
+const CRON_BYTES_MAX: usize = 512;
+/// More times than lie in the hours by which any clock is set back.
+const NAMED_MAX: usize = 3 * 3600;
 /// Longest pause between two times: a year.
 const SECONDS_MAX: u32 = 366 * 86_400;
 
@@ -55,6 +59,9 @@ impl Repeat {
             (Some(seconds), None) if self.time_zone.is_none() => {
                 (!(1..=SECONDS_MAX).contains(&seconds)).then(|| format!("everySeconds must be 1 to {SECONDS_MAX}"))
             }
+            (None, Some(cron)) if cron.len() > CRON_BYTES_MAX => {
+                Some(format!("cron has at most {CRON_BYTES_MAX} bytes"))
+            }
             (None, Some(cron)) => match (Cron::from_str(cron), self.zone()) {
                 (Err(error), _) => Some(format!("cron: {error}")),
                 (_, None) => Some("timeZone must be a name like Europe/Berlin".to_owned()),
@@ -70,8 +77,18 @@ impl Repeat {
             return at.checked_add_signed(TimeDelta::seconds(i64::from(seconds)));
         }
         let cron = Cron::from_str(self.cron.as_ref()?).ok()?;
-        let next = cron.find_next_occurrence(&at.with_timezone(&self.zone()?), false).ok()?;
-        Some(next.with_timezone(&Utc))
+        let zone = self.zone()?;
+        let from = at.trunc_subsecs(0).with_timezone(&zone);
+        // Of an hour that comes twice, because the clock is set back, croner names the first pass only, even when that is over.
+        let mut named =
+            std::iter::successors(Some(from), |last| cron.find_next_occurrence(last, false).ok()).take(NAMED_MAX);
+        let next = named.find(|next| *next > at)?;
+        // What comes in every hour comes in the second pass, too.
+        let is_hourly = (0..24).all(|hour| matches!(cron.pattern.hour_match(hour), Ok(true)));
+        let steady = is_hourly.then(|| cron.find_next_occurrence(&from.fixed_offset(), false).ok()).flatten();
+        let steady =
+            steady.map(|at| at.with_timezone(&zone)).filter(|at| matches!(cron.is_time_matching(at), Ok(true)));
+        Some(steady.map_or(next, |steady| steady.min(next)).to_utc())
     }
 
     /// The time behind `due`, of which the message is being stored at `now`.
@@ -120,6 +137,19 @@ mod tests {
         assert_eq!(nightly.fault(), None);
         assert_eq!(nightly.next(at("2027-03-27T05:30:00Z")), Some(at("2027-03-28T04:30:00Z")));
         assert_eq!(nightly.next(at("2027-03-28T04:30:00Z")), Some(at("2027-03-29T04:30:00Z")));
+    }
+
+    #[test]
+    fn times_are_whole_and_grow_through_the_hour_that_comes_twice() {
+        for (cron, minutes_max) in [("*/20 * * * *", 20), ("30 2 * * *", 25 * 60)] {
+            let repeat = repeat(&format!(r#"{{"cron":"{cron}","timeZone":"Europe/Berlin"}}"#));
+            for minutes in (0..240).step_by(5) {
+                let from = at("2027-10-30T23:00:00.25Z") + TimeDelta::minutes(minutes);
+                let next = repeat.next(from).unwrap();
+                assert!(next - from <= TimeDelta::minutes(minutes_max), "{cron}: {from}, then {next}");
+                assert!(next > from && next.timestamp_subsec_nanos() == 0, "{cron}: {from}, then {next}");
+            }
+        }
     }
 
     #[test]

@@ -9,6 +9,7 @@ use uuid::Uuid;
 use crate::broker::ack::resolve::resolver::Resolver;
 use crate::broker::ack::{AckItem, LeaseClaim};
 use crate::broker::concurrency::memory::Held;
+use crate::broker::kv::quotas::{Demand, Rate, Usage};
 use crate::broker::messages::packed::Packed;
 use crate::broker::push::PushItem;
 use crate::broker::{kv, timers};
@@ -34,6 +35,32 @@ pub struct Riders {
     pub timers: Vec<timers::Operation>,
 }
 
+impl Riders {
+    /// What they need in a transaction.
+    pub fn demand(&self) -> Demand {
+        let ahead = self.timers.iter().filter_map(|operation| match operation {
+            timers::Operation::Schedule { delay, .. } => Some(delay.map_or(0, |delay| delay.num_milliseconds())),
+            timers::Operation::Cancel { .. } => None,
+        });
+        Demand {
+            keys: !self.kv.is_empty(),
+            stores: self.kv.iter().any(kv::Operation::stores),
+            sets_ms: ahead.max(),
+            rate: None,
+        }
+    }
+
+    /// What they need as a call of their own.
+    pub fn demand_alone(&self) -> Demand {
+        Demand { rate: Some(if self.only_read() { Rate::Reads } else { Rate::Writes }), ..self.demand() }
+    }
+
+    /// Whether they lock nothing.
+    pub fn only_read(&self) -> bool {
+        self.timers.is_empty() && !self.kv.iter().any(|operation| matches!(operation, kv::Operation::Write(_)))
+    }
+}
+
 /// What riders are answered, one by one.
 #[derive(Clone, Debug, Default)]
 pub struct RiderAnswers {
@@ -41,6 +68,8 @@ pub struct RiderAnswers {
     pub kv: Vec<kv::Answer>,
     /// Those on timers.
     pub timers: Vec<timers::Answer>,
+    /// By how much their tenant has more in keys.
+    pub growth: Usage,
 }
 
 /// A decoded request.
@@ -225,7 +254,11 @@ impl Job {
     pub fn bytes(&self) -> usize {
         const RIDER_BYTES: usize = 64 << 10;
         let pushed: usize = self.pushes.iter().map(|part| part.packed.body.len()).sum();
-        pushed + RIDER_BYTES * (self.riders.kv.len() + self.timers.len())
+        let timed = self.timers.iter().map(|operation| match operation {
+            timers::Operation::Schedule { message, .. } => message.payload.len().max(RIDER_BYTES),
+            timers::Operation::Cancel { .. } => RIDER_BYTES,
+        });
+        pushed + RIDER_BYTES * self.riders.kv.len() + timed.sum::<usize>()
     }
 }
 

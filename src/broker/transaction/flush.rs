@@ -55,12 +55,23 @@ pub struct Acked {
     pub failed: u64,
 }
 
+/// What a flush works with.
+#[derive(Clone, Copy, Debug)]
+pub struct Tools<'a> {
+    /// How segments are made.
+    pub writing: &'a Writing,
+    /// What dead letters take.
+    pub room: &'a Memory,
+    /// Where a bundle's reads of many keys stop.
+    pub read_bytes_max: usize,
+}
+
 /// Runs the jobs in one transaction. An error means that nothing was committed.
 pub async fn flush(
     store: &Store,
     memory: &mut DedupMemory,
     jobs: &[&Job],
-    tools: (&Writing, &Memory),
+    tools: Tools<'_>,
     opening: Opening,
 ) -> StoreResult<Flushed> {
     append::until_made!(|making| flush_once(store, memory, jobs, tools, opening, making))
@@ -70,13 +81,13 @@ async fn flush_once(
     store: &Store,
     memory: &mut DedupMemory,
     jobs: &[&Job],
-    tools: (&Writing, &Memory),
+    tools: Tools<'_>,
     opening: Opening,
     making: Making,
 ) -> StoreResult<Flushed> {
     let pushed: BTreeSet<&PartitionKey> = jobs.iter().flat_map(|job| &job.pushes).map(|part| &part.key).collect();
     let partitions = pushed.into_iter().cloned().collect();
-    let (writing, room) = tools;
+    let Tools { writing, room, read_bytes_max } = tools;
     let on_keys: Vec<_> = jobs.iter().map(|job| (job.tenant, job.riders.kv.as_slice())).collect();
     let on_timers: Vec<_> = jobs.iter().map(|job| (job.tenant, job.timers.as_slice())).collect();
     let mut names: BTreeSet<i64> = on_keys.iter().flat_map(|(tenant, all)| keys::locks(*tenant, all)).collect();
@@ -87,7 +98,7 @@ async fn flush_once(
         jobs.iter().flat_map(|job| &job.pushes).filter_map(|part| part_in(&append, part)).collect();
     append.look_up(&parts).await?;
     let mut state = State::new(append);
-    let mut keys = Keys::read(state.tx(), &on_keys).await?;
+    let mut keys = Keys::read(state.tx(), &on_keys, read_bytes_max).await?;
     let mut timers = Timers::read(state.tx(), &on_timers).await?;
     read_cursors(jobs, &mut state).await?;
 
@@ -118,6 +129,7 @@ async fn flush_once(
                     counts = effects.iter().map(counted).collect();
                     meter().signals_below.increment(signals_below(&effects) as u64);
                     let riders = RiderAnswers {
+                        growth: decided.growth,
                         kv: keys.accept(job.tenant, decided),
                         timers: timers.accept(job.tenant, &job.timers),
                     };

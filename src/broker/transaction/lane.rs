@@ -8,16 +8,19 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::bundle::{Job, Refusal, Verdict, Waiting};
-use super::flush::{self, Acked, Flushed};
+use super::flush::{self, Acked, Flushed, Tools};
 use super::meter::meter;
 use crate::broker::ack::AckPipeline;
 use crate::broker::concurrency::batcher::{Batch, Batcher, Bounds, concerns_each};
 use crate::broker::concurrency::memory::Memory;
+use crate::broker::kv;
+use crate::broker::kv::quotas::Quotas;
 use crate::broker::messages::append::Writing;
 use crate::broker::messages::dedup::DedupMemory;
 use crate::broker::notify::announcer::Announcer;
 use crate::broker::statistics::counters::Activity;
 use crate::broker::statistics::minutes::Count;
+use crate::broker::timers::Status;
 use crate::broker::timers::alarm::Alarm;
 use crate::config::Config;
 use crate::ids::{GroupId, QueueId};
@@ -50,6 +53,10 @@ pub struct Lane {
     pub memory: Memory,
     /// Told of timers that were set.
     pub alarm: Alarm,
+    /// Where a bundle's reads of many keys stop.
+    pub read_bytes_max: usize,
+    /// Told what tenants keep more of.
+    pub quotas: Quotas,
 }
 
 impl Lane {
@@ -113,11 +120,12 @@ impl Lane {
         mut opening: Opening,
     ) -> StoreResult<Vec<Verdict>> {
         let jobs: Vec<&Job> = batch.iter().map(|waiting| &waiting.job).collect();
+        let tools = Tools { writing: &self.writing, room: &self.memory, read_bytes_max: self.read_bytes_max };
         let mut pauses = PAUSES_MS.into_iter();
         loop {
             tokio::time::sleep(Duration::from_millis(pauses.next().unwrap_or_default())).await;
             let started = Instant::now();
-            match flush::flush(&self.store, memory, &jobs, (&self.writing, &self.memory), opening).await {
+            match flush::flush(&self.store, memory, &jobs, tools, opening).await {
                 Ok(Flushed { verdicts, landed, changes, acked, timers }) => {
                     meter().flushed(jobs.len(), started.elapsed());
                     self.announcer.landed(landed);
@@ -146,10 +154,33 @@ impl Lane {
         }
     }
 
+    /// For quotas and metrics. Here, because whoever has asked may be gone.
+    fn note_riders(&self, job: &Job, verdict: &Verdict) {
+        match verdict {
+            Verdict::Committed(_, answers) if !answers.kv.is_empty() || !answers.timers.is_empty() => {
+                kv::meter::all_but_pages(&job.riders.kv, &answers.kv);
+                let mut growth = answers.growth;
+                for status in answers.timers.iter().map(|answer| answer.status) {
+                    metrics::counter!(crate::metrics::TIMER_OPERATIONS, "status" => status.word()).increment(1);
+                    growth.timer_rows +=
+                        i64::from(status == Status::Scheduled) - i64::from(status == Status::Cancelled);
+                }
+                self.quotas.changed(job.tenant, growth);
+            }
+            Verdict::Refused(Refusal::Precondition(lost)) => {
+                if let Some(operation) = job.riders.kv.get(lost.nth) {
+                    kv::meter::answered(operation, &kv::Answer::Written(lost.written.clone()));
+                }
+            }
+            _ => {}
+        }
+    }
+
     /// For the minute buckets.
     fn note(&self, jobs: &[&Job], verdicts: &[Verdict], acked: &[Vec<Acked>]) {
         let activity = &self.activity;
         for ((job, verdict), acked) in jobs.iter().zip(verdicts).zip(acked) {
+            self.note_riders(job, verdict);
             let Verdict::Committed(filed, _) = verdict else { continue };
             let (mut queues, mut groups) = (BTreeMap::<QueueId, u64>::new(), BTreeMap::<GroupId, (u64, u64)>::new());
             for part in &job.pushes {

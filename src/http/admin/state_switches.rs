@@ -1,21 +1,27 @@
-//! Switches that pause keys and timers, for all brokers of a database.
+//! Switches that pause keys and timers, and the quotas of tenants, for all brokers of a database.
 
 use axum::Json;
-use axum::extract::State;
+use axum::extract::{Path, State};
 use axum::response::{IntoResponse, Response};
 use serde_json::{Value, json};
 
 use crate::broker::admin::maintenance::Mode;
+use crate::broker::kv::quotas::Quota;
 use crate::http::error::ApiError;
 use crate::http::request::body::CommandBody;
-use crate::http::routes::shapes::{boolean, object};
+use crate::http::routes::shapes::{boolean, integer, object};
 use crate::http::routes::{Route, route};
 use crate::http::state::AppState;
+use crate::ids::TenantId;
 
 /// Its routes.
 pub const ROUTES: &[Route] = &[
     route!(get "/api/v1/system/kv-timers" Admin Cell "Keys and timers: which are paused" => state),
     route!(post "/api/v1/system/kv-timers" Admin Cell "Keys and timers: pause or resume" => switch).body(switches),
+    route!(get "/api/v1/system/kv-timers/quotas/{tenant}" Admin Cell "What a tenant may keep of keys and timers, and does" => quota),
+    route!(put "/api/v1/system/kv-timers/quotas/{tenant}" Admin Cell "Grant keys and timers to a tenant" => grant)
+        .body(quota_shape),
+    route!(delete "/api/v1/system/kv-timers/quotas/{tenant}" Admin Cell "Take the quota of a tenant away" => revoke),
 ];
 
 /// Members of a request and of an answer, and the mode that is on when they are false.
@@ -55,8 +61,54 @@ pub async fn switch(State(state): State<AppState>, body: CommandBody) -> Result<
     Ok(Json(answer).into_response())
 }
 
+/// `GET /api/v1/system/kv-timers/quotas/:tenant`.
+pub async fn quota(State(state): State<AppState>, Path(tenant): Path<String>) -> Result<Response, ApiError> {
+    let (tenant, quotas) = (tenant_of(&tenant)?, state.broker()?.kv_quotas());
+    let (quota, usage) = (quotas.quota(tenant).await?, quotas.usage(tenant).await);
+    Ok(Json(json!({"tenant": tenant.0, "quota": quota, "usage": usage})).into_response())
+}
+
+/// `PUT /api/v1/system/kv-timers/quotas/:tenant`.
+pub async fn grant(state: State<AppState>, tenant: Path<String>, body: CommandBody) -> Result<Response, ApiError> {
+    let new: Quota = serde_json::from_slice(&body).map_err(ApiError::bad_body)?;
+    if [new.max_rows, new.max_bytes, new.max_timers, new.max_horizon_seconds]
+        .into_iter()
+        .flatten()
+        .any(i64::is_negative)
+    {
+        return Err(ApiError::BadRequest("a limit is 0 or more, or null for none".into()));
+    }
+    state.broker()?.kv_quotas().grant(tenant_of(&tenant)?, Some(new)).await?;
+    quota(state, tenant).await
+}
+
+/// `DELETE /api/v1/system/kv-timers/quotas/:tenant`. Its keys stay, and its timers fire.
+pub async fn revoke(state: State<AppState>, tenant: Path<String>) -> Result<Response, ApiError> {
+    state.broker()?.kv_quotas().grant(tenant_of(&tenant)?, None).await?;
+    quota(state, tenant).await
+}
+
+fn tenant_of(text: &str) -> Result<TenantId, ApiError> {
+    match text {
+        "default" => Ok(TenantId::DEFAULT),
+        text => {
+            text.parse().map(TenantId).map_err(|_| ApiError::BadRequest("tenant must be a UUID, or default".into()))
+        }
+    }
+}
+
+fn quota_shape() -> Value {
+    object(
+        &[],
+        json!({"maxRows": integer("Keys; what is left out has no limit"), "maxBytes": integer("Bytes of their values"),
+               "maxTimers": integer("Pending timers"), "maxHorizonSeconds": integer("How far ahead those may be set")}),
+    )
+}
+
 fn told(state: &AppState) -> Value {
-    let mut told = json!({"quotaTenants": 0, "quotaAgeMs": 0, "quotaHot": 0});
+    let quotas = state.broker.get().map(|broker| broker.kv_quotas().summary()).unwrap_or_default();
+    let mut told =
+        json!({"quotaTenants": quotas.tenants, "quotaAgeMs": quotas.age.as_millis() as u64, "quotaHot": quotas.hot});
     for (_, name, mode) in SWITCHES {
         told[name] = json!(!state.is_on(mode));
     }

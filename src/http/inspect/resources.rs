@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 use crate::broker::catalog::options;
 use crate::broker::error::BrokerError;
 use crate::broker::inspect::{Depth, Label, PartitionDetail, QueueDetail, QueueSummary, Spread, Totals};
+use crate::broker::kv::quotas::Usage;
 use crate::http::error::{ApiError, envelope};
 use crate::http::json::instant;
 use crate::http::request::caller::Caller;
@@ -103,6 +104,8 @@ impl QueueRow {
 #[derive(Serialize)]
 struct QueueRows {
     queues: Vec<QueueRow>,
+    #[serde(flatten)]
+    state: Usage,
 }
 
 /// `GET /api/v1/resources/queues`: all of them; of the query only `stats=cached` counts.
@@ -115,10 +118,11 @@ pub async fn queues(
     let inspection = state.broker()?.inspection();
     let (filter, ids) = (caller.everything(), inspection.ids());
     let queues = inspection.queues(&filter, is_cached, EVERYTHING, 0).await?;
+    let state = state.broker()?.kv_quotas().usage(caller.tenant).await;
     // A list of a hundred thousand rows takes its time: not on a thread that serves others.
     let render = move || {
         let queues = queues.into_iter().map(|queue| QueueRow::new(queue, ids)).collect();
-        serde_json::to_vec(&QueueRows { queues })
+        serde_json::to_vec(&QueueRows { queues, state })
     };
     let body = tokio::task::spawn_blocking(render).await.map_err(|error| BrokerError::Failed(error.to_string()))?;
     let body = body.map_err(|error| BrokerError::Failed(error.to_string()))?;

@@ -8,17 +8,13 @@ use serde_json::value::RawValue;
 
 use crate::broker::kv::number::Number;
 use crate::broker::kv::{Change, KeyName, KeyRange, LIFE_SECONDS_MAX, Operation, Write};
+use crate::config::KeysConfig;
 use crate::http::json;
 
-/// Largest value, as it is sent.
-pub const VALUE_BYTES_MAX: usize = 64 << 10;
-/// Longest key.
-const KEY_BYTES_MAX: usize = 512;
 /// Longest namespace.
 const NS_BYTES_MAX: usize = 64;
 /// Keys of one page.
 const PAGE_DEFAULT: i64 = 100;
-const PAGE_MAX: i64 = 1000;
 /// Versions are numbers in JavaScript, too.
 const VERSION_MAX: i64 = 1 << 53;
 
@@ -117,15 +113,18 @@ fn is_true(raw: Option<&RawValue>) -> bool {
 }
 
 /// The operations of a call.
-pub fn operations(elements: &[&RawValue], place: Place) -> Decoded<Vec<Operation>> {
-    let (most, keys_most) = if place == Place::Call { (256, 1024) } else { (64, 256) };
+pub fn operations(elements: &[&RawValue], place: Place, limits: &KeysConfig) -> Decoded<Vec<Operation>> {
+    let (most, keys_most) = match place {
+        Place::Call => (limits.operations_max, limits.keys_max),
+        Place::Transaction => (limits.operations_max.min(64), limits.keys_max.min(256)),
+    };
     if elements.len() > most {
         return refused(BAD, format!("at most {most} operations at once"));
     }
     let mut operations = Vec::with_capacity(elements.len());
     for (nth, element) in elements.iter().enumerate() {
         let operation = match serde_json::from_str::<Fields<'_>>(element.get()) {
-            Ok(fields) if element.get().starts_with('{') => operation(&fields, place),
+            Ok(fields) if element.get().starts_with('{') => operation(&fields, place, limits),
             Ok(_) => refused(BAD, "it must be an object"),
             Err(error) => refused(BAD, error.to_string()),
         };
@@ -155,7 +154,7 @@ fn names(operation: &Operation) -> &[KeyName] {
     }
 }
 
-fn operation(fields: &Fields<'_>, place: Place) -> Decoded<Operation> {
+fn operation(fields: &Fields<'_>, place: Place, limits: &KeysConfig) -> Decoded<Operation> {
     let op = text_in(fields.op).unwrap_or_default();
     let is_known =
         ["get", "getMany", "getPrefix", "put", "putIfAbsent", "delete", "incr", "check"].contains(&op.as_str());
@@ -171,7 +170,7 @@ fn operation(fields: &Fields<'_>, place: Place) -> Decoded<Operation> {
             let Some(keys) = keys.filter(|keys| !keys.0.is_empty()) else {
                 return refused(BAD, "keys must be an array of strings, and not empty");
             };
-            let name = |key| key_name(ns.clone(), key);
+            let name = |key| key_name(ns.clone(), key, limits);
             keys.0.into_iter().map(name).collect::<Decoded<_>>().map(Operation::GetMany)
         }
         "getPrefix" if place == Place::Transaction => {
@@ -181,15 +180,15 @@ fn operation(fields: &Fields<'_>, place: Place) -> Decoded<Operation> {
             let Some(prefix) = text_in(fields.prefix).filter(|prefix| !prefix.is_empty()) else {
                 return refused("kv_prefix_required", "prefix must be a string, and not empty");
             };
-            range(fields, ns, prefix).map(Operation::GetPrefix)
+            range(fields, ns, prefix, limits).map(Operation::GetPrefix)
         }
         op => {
-            let name = key_name(ns, text_in(fields.key).unwrap_or_default())?;
+            let name = key_name(ns, text_in(fields.key).unwrap_or_default(), limits)?;
             match op {
                 "get" => Ok(Operation::Get(name)),
                 op => Ok(Operation::Write(Write {
                     name,
-                    change: change(op, fields)?,
+                    change: change(op, fields, limits)?,
                     required: is_true(fields.required),
                 })),
             }
@@ -204,14 +203,14 @@ fn refuse_tenant(fields: &Fields<'_>) -> Decoded<()> {
     }
 }
 
-fn range(fields: &Fields<'_>, ns: String, prefix: String) -> Decoded<KeyRange> {
+fn range(fields: &Fields<'_>, ns: String, prefix: String, limits: &KeysConfig) -> Decoded<KeyRange> {
     let after = text_in(fields.after).unwrap_or_default();
     if after.contains('\0') || prefix.contains('\0') {
         return refused(BAD, "keys have no NUL");
     }
     let limit =
         fields.limit.and_then(|limit| limit.get().parse::<f64>().ok()).map_or(PAGE_DEFAULT, |limit| limit as i64);
-    let limit = usize::try_from(limit.clamp(1, PAGE_MAX)).unwrap_or(1);
+    let limit = usize::try_from(limit.clamp(1, limits.page_max.into())).unwrap_or(1);
     Ok(KeyRange { ns, prefix, after, limit, keys_only: is_true(fields.keys_only), with_expired: false })
 }
 
@@ -223,18 +222,18 @@ fn namespace(ns: &str) -> Decoded<String> {
     if is_fine { Ok(ns.to_owned()) } else { refused(BAD, "the namespace must match ^[a-z0-9][a-z0-9._-]{0,63}$") }
 }
 
-fn key_name(ns: String, key: String) -> Decoded<KeyName> {
+fn key_name(ns: String, key: String, limits: &KeysConfig) -> Decoded<KeyName> {
     if key.is_empty() || key.contains('\0') {
         return refused(BAD, "key must be a string, not empty and without NUL");
     }
-    if key.len() > KEY_BYTES_MAX {
-        return refused(TOO_LARGE, format!("a key has at most {KEY_BYTES_MAX} bytes"));
+    if key.len() > limits.key_bytes_max {
+        return refused(TOO_LARGE, format!("a key has at most {} bytes", limits.key_bytes_max));
     }
     Ok(KeyName { ns, key })
 }
 
 /// What is to happen to the key: a `put`, `putIfAbsent`, `delete`, `incr` or `check`.
-fn change(op: &str, fields: &Fields<'_>) -> Decoded<Change> {
+fn change(op: &str, fields: &Fields<'_>, limits: &KeysConfig) -> Decoded<Change> {
     let life = if matches!(op, "put" | "putIfAbsent" | "incr") { life(fields)? } else { None };
     if op == "incr" {
         let number = |raw: Option<&RawValue>, name: &str| match raw.filter(|raw| raw.get() != "null") {
@@ -253,8 +252,8 @@ fn change(op: &str, fields: &Fields<'_>) -> Decoded<Change> {
     let value = match fields.value {
         _ if !op.starts_with("put") => "null",
         None => return refused(BAD, "value is missing"),
-        Some(value) if value.get().len() > VALUE_BYTES_MAX => {
-            return refused(TOO_LARGE, format!("a value has at most {VALUE_BYTES_MAX} bytes"));
+        Some(value) if value.get().len() > limits.value_bytes_max => {
+            return refused(TOO_LARGE, format!("a value has at most {} bytes", limits.value_bytes_max));
         }
         Some(value) => value.get(),
     };
@@ -294,7 +293,7 @@ fn life(fields: &Fields<'_>) -> Decoded<Option<i64>> {
 }
 
 /// The operation of a path route: its key is in the path, and whatever else in the body, which may be left out.
-pub fn named(op: &str, ns: &str, key: &str, body: &[u8]) -> Decoded<Operation> {
+pub fn named(op: &str, ns: &str, key: &str, body: &[u8], limits: &KeysConfig) -> Decoded<Operation> {
     let body: &[u8] = if body.iter().all(u8::is_ascii_whitespace) { b"{}" } else { body };
     let fields: Fields<'_> = match serde_json::from_slice(body) {
         Ok(fields) if body.trim_ascii_start().starts_with(b"{") => fields,
@@ -305,19 +304,19 @@ pub fn named(op: &str, ns: &str, key: &str, body: &[u8]) -> Decoded<Operation> {
         return refused(BAD, "op, namespace and key are those of the request line");
     }
     refuse_tenant(&fields)?;
-    let name = key_name(namespace(ns)?, key.to_owned())?;
+    let name = key_name(namespace(ns)?, key.to_owned(), limits)?;
     if op == "get" {
         return Ok(Operation::Get(name));
     }
-    Ok(Operation::Write(Write { name, change: change(op, &fields)?, required: is_true(fields.required) }))
+    Ok(Operation::Write(Write { name, change: change(op, &fields, limits)?, required: is_true(fields.required) }))
 }
 
 /// What the console lists.
-pub fn listed(body: &[u8]) -> Decoded<KeyRange> {
+pub fn listed(body: &[u8], limits: &KeysConfig) -> Decoded<KeyRange> {
     let fields: Fields<'_> =
         serde_json::from_slice(body).map_err(|error| Refused { reason: BAD, detail: error.to_string() })?;
     let ns = namespace(&text_in(fields.namespace).unwrap_or_default())?;
-    let range = range(&fields, ns, text_in(fields.prefix).unwrap_or_default())?;
+    let range = range(&fields, ns, text_in(fields.prefix).unwrap_or_default(), limits)?;
     Ok(KeyRange { with_expired: is_true(fields.include_expired), ..range })
 }
 
@@ -328,7 +327,8 @@ mod tests {
 
     fn reason(operation: &str) -> &'static str {
         let raw: &RawValue = serde_json::from_str(operation).unwrap();
-        operations(&[raw], Place::Call).map_or_else(|refused| refused.reason, |_| "")
+        operations(&[raw], Place::Call, &crate::config::StateConfig::usual().keys)
+            .map_or_else(|refused| refused.reason, |_| "")
     }
 
     #[test]

@@ -9,9 +9,10 @@ use axum::response::{IntoResponse, Response};
 use chrono::{DateTime, SecondsFormat, Utc};
 use serde_json::{Map, Value, json};
 
-use super::{fail, open_to_keys, told, unread};
+use super::{DENIED, admit, fail, told, unread};
 use crate::broker::kv::LIFE_SECONDS_MAX;
 use crate::broker::kv::locks::{NAMESPACE, Outcome, Permit, Request, SLOTS_MAX};
+use crate::broker::kv::quotas::{Demand, Rate};
 use crate::broker::push::Producer;
 use crate::http::error::{ApiError, count};
 use crate::http::request::body::CommandBody;
@@ -24,7 +25,13 @@ use crate::http::state::AppState;
 pub const ROUTES: &[Route] =
     &[route!(post "/api/v1/locks" ReadWrite Tenant "Acquire, renew and release locks" => call)
         .body(call_shape)
-        .answers(&[Answer::new("200", "Carried out; each result says what came of it"), BAD, OVERLOADED, AWAY])];
+        .answers(&[
+            Answer::new("200", "Carried out; each result says what came of it"),
+            BAD,
+            DENIED,
+            OVERLOADED,
+            AWAY,
+        ])];
 
 /// Requests of one call.
 const REQUESTS_MAX: usize = 64;
@@ -56,9 +63,13 @@ pub async fn call(State(state): State<AppState>, caller: Caller, body: Result<Co
             return told(StatusCode::BAD_REQUEST, "locks_bad_request", reason, "nothing has happened");
         }
     };
-    let broker = match open_to_keys(&state) {
+    // A tenant that is full can keep and give back what it has.
+    let stores = asked.iter().any(|asked| matches!(asked.request, Request::Acquire { .. }));
+    let only_looks = asked.iter().all(|asked| matches!(asked.request, Request::Look));
+    let demand = if only_looks { Demand::READ } else { Demand { stores, rate: Some(Rate::Writes), ..Demand::READ } };
+    let broker = match admit(&state, caller, demand).await {
         Ok(broker) => broker,
-        Err(response) => return *response,
+        Err(response) => return response,
     };
     let mut results = Vec::with_capacity(asked.len());
     for (nth, Asked { op, name, request }) in asked.iter().enumerate() {

@@ -1,6 +1,7 @@
 //! Key-value state (`docs/protocol/kv.md`). 200 says that the call was carried out; what was decided is in its body.
 
 pub mod decode;
+pub mod denial;
 pub mod locks;
 pub mod render;
 
@@ -13,12 +14,13 @@ use serde_json::value::RawValue;
 use serde_json::{Value, json};
 
 use crate::broker::Broker;
-use crate::broker::admin::maintenance::Mode;
 use crate::broker::concurrency::memory::{Held, Purpose};
 use crate::broker::error::BrokerError;
+use crate::broker::kv::quotas::Demand;
 use crate::broker::kv::{Answer, Operation};
 use crate::broker::push::Producer;
 use crate::broker::transaction::{Refusal, Riders};
+use crate::config::KeysConfig;
 use crate::http::error::{ApiError, count, kind, retry_after};
 use crate::http::json::Elements;
 use crate::http::request::body::MessageBody;
@@ -26,10 +28,12 @@ use crate::http::request::caller::Caller;
 use crate::http::routes::shapes::{array, boolean, integer, object, text};
 use crate::http::routes::{AWAY, Answer as Told, BAD, OVERLOADED, Route, TOO_LARGE, route};
 use crate::http::state::AppState;
-use decode::{Place, Refused, VALUE_BYTES_MAX};
+use decode::{Place, Refused};
 
 const DONE: Told = Told::new("200", "Carried out; `applied` and `found` say what came of it");
-const ANSWERS: &[Told] = &[DONE, BAD, TOO_LARGE, OVERLOADED, AWAY];
+/// The answer to what a tenant may not.
+pub const DENIED: Told = Told::new("403", "Not granted to this tenant, or beyond its quota");
+const ANSWERS: &[Told] = &[DONE, BAD, DENIED, TOO_LARGE, OVERLOADED, AWAY];
 
 /// Its routes.
 pub const ROUTES: &[Route] = &[
@@ -53,7 +57,7 @@ pub async fn call(State(state): State<AppState>, caller: Caller, body: Result<Me
         Ok(body) => body,
         Err(error) => return unread(error),
     };
-    let operations = match operations(&body) {
+    let operations = match operations(&body, &state.riders.keys) {
         Ok(operations) => operations,
         Err(error) => return refuse(&error),
     };
@@ -76,11 +80,11 @@ pub async fn get(
     Path((ns, key)): Path<(String, String)>,
     RawQuery(query): RawQuery,
 ) -> Response {
-    let held = match state.memory.take(Purpose::Request, VALUE_BYTES_MAX).await {
+    let held = match state.memory.take(Purpose::Request, 1024).await {
         Ok(held) => held,
         Err(error) => return fail(&error),
     };
-    one(&state, caller, decode::named("get", &ns, &key, b""), query, held).await
+    one(&state, caller, decode::named("get", &ns, &key, b"", &state.riders.keys), query, held).await
 }
 
 /// `PUT /api/v1/kv/:ns/*key`.
@@ -92,7 +96,9 @@ pub async fn put(
     body: Result<MessageBody, ApiError>,
 ) -> Response {
     match body {
-        Ok(body) => one(&state, caller, decode::named("put", &ns, &key, &body), query, body.held).await,
+        Ok(body) => {
+            one(&state, caller, decode::named("put", &ns, &key, &body, &state.riders.keys), query, body.held).await
+        }
         Err(error) => unread(error),
     }
 }
@@ -106,7 +112,9 @@ pub async fn delete(
     body: Result<MessageBody, ApiError>,
 ) -> Response {
     match body {
-        Ok(body) => one(&state, caller, decode::named("delete", &ns, &key, &body), query, body.held).await,
+        Ok(body) => {
+            one(&state, caller, decode::named("delete", &ns, &key, &body, &state.riders.keys), query, body.held).await
+        }
         Err(error) => unread(error),
     }
 }
@@ -116,9 +124,9 @@ pub async fn namespaces(State(state): State<AppState>, caller: Caller, RawQuery(
     if let Err(error) = no_query(query) {
         return refuse(&error);
     }
-    let found = match open_to_keys(&state) {
+    let found = match admit(&state, caller, Demand::READ).await {
         Ok(broker) => broker.keys().namespaces(caller.tenant).await,
-        Err(response) => return *response,
+        Err(response) => return response,
     };
     match found {
         Ok(found) => {
@@ -140,17 +148,17 @@ pub async fn list(
         Ok(body) => body,
         Err(error) => return unread(error),
     };
-    let range = match no_query(query).and_then(|()| decode::listed(&body)) {
+    let range = match no_query(query).and_then(|()| decode::listed(&body, &state.riders.keys)) {
         Ok(range) => range,
         Err(error) => return refuse(&error),
     };
-    let held = match state.memory.cover(body.held, Purpose::Request, PAGE_BYTES).await {
+    let held = match state.memory.cover(body.held, Purpose::Request, 2 * state.riders.keys.read_bytes_max).await {
         Ok(held) => held,
         Err(error) => return fail(&error),
     };
-    let page = match open_to_keys(&state) {
-        Ok(broker) => broker.keys().page(caller.tenant, &range, PAGE_BYTES / 2).await,
-        Err(response) => return *response,
+    let page = match admit(&state, caller, Demand::READ).await {
+        Ok(broker) => broker.keys().page(caller.tenant, &range).await,
+        Err(response) => return response,
     };
     match page {
         Ok(page) => {
@@ -165,20 +173,19 @@ pub async fn list(
     }
 }
 
-/// Memory of a page of keys: as it is read, and in the answer.
-const PAGE_BYTES: usize = 8 << 20;
-
-/// What reads and answers take beside their request.
-fn answer_bytes(operations: &[Operation]) -> usize {
+/// What reads and their answers, and payloads that are unpacked, take beside their request.
+pub fn working_bytes(riders: &Riders, limits: &KeysConfig) -> usize {
     let of = |operation: &Operation| match operation {
-        Operation::Get(_) => 2 * VALUE_BYTES_MAX,
+        Operation::Get(_) => limits.value_bytes_max,
         Operation::Write(_) => 0,
-        Operation::GetMany(_) | Operation::GetPrefix(_) => PAGE_BYTES,
+        Operation::GetMany(names) => limits.read_bytes_max.min(names.len() * limits.value_bytes_max),
+        Operation::GetPrefix(_) => limits.read_bytes_max,
     };
-    operations.iter().map(of).sum::<usize>().min(2 * PAGE_BYTES)
+    let read = riders.kv.iter().map(of).sum::<usize>().min(2 * limits.read_bytes_max);
+    2 * (read + riders.timers.iter().map(|operation| operation.unpacked_bytes()).sum::<usize>())
 }
 
-fn operations(body: &[u8]) -> Result<Vec<Operation>, Refused> {
+fn operations(body: &[u8], limits: &KeysConfig) -> Result<Vec<Operation>, Refused> {
     #[derive(serde::Deserialize)]
     struct Call<'a> {
         #[serde(borrow)]
@@ -190,7 +197,7 @@ fn operations(body: &[u8]) -> Result<Vec<Operation>, Refused> {
         serde_json::from_slice::<Call<'_>>(body).map(|call| call.operations)
     };
     let elements = elements.map_err(|error| Refused { reason: decode::BAD, detail: error.to_string() })?;
-    decode::operations(&elements.0, Place::Call)
+    decode::operations(&elements.0, Place::Call, limits)
 }
 
 /// Keys and prefixes must not show in logs of addresses.
@@ -228,17 +235,11 @@ async fn one(
     }
 }
 
-/// The broker, unless keys are paused.
-fn open_to_keys(state: &AppState) -> Result<&Broker, Box<Response>> {
-    if state.is_on(Mode::Keys) {
-        return Err(Box::new(retry_after(paused(StatusCode::SERVICE_UNAVAILABLE), 1)));
-    }
-    state.broker().map_err(|error| Box::new(unread(error)))
-}
-
-/// The answer while keys are paused.
-pub fn paused(status: StatusCode) -> Response {
-    told(status, "kv_disabled", "kv_disabled", "keys are paused by the operator")
+/// The broker, if the caller may do this with keys now.
+async fn admit(state: &AppState, caller: Caller, demand: Demand) -> Result<&Broker, Response> {
+    let broker = state.broker().map_err(unread)?;
+    let admitted = broker.admit_state(caller.tenant, demand).await.map_err(|error| fail(&error))?;
+    admitted.map(|()| broker).map_err(|denial| denial::denied(denial, demand))
 }
 
 async fn carry_out(
@@ -247,10 +248,10 @@ async fn carry_out(
     operations: Vec<Operation>,
     held: Held,
 ) -> Result<(Vec<Operation>, Vec<Answer>, Held), Response> {
-    let broker = open_to_keys(state).map_err(|response| *response)?;
-    let held =
-        state.memory.cover(held, Purpose::Request, answer_bytes(&operations)).await.map_err(|error| fail(&error))?;
     let riders = Arc::new(Riders { kv: operations, timers: Vec::new() });
+    let broker = admit(state, caller, Demand { keys: true, ..riders.demand_alone() }).await?;
+    let bytes = working_bytes(&riders, &state.riders.keys);
+    let held = state.memory.cover(held, Purpose::Request, bytes).await.map_err(|error| fail(&error))?;
     let producer = Producer { tenant: caller.tenant, sub: None, held: &held };
     let done = broker.change_keys(&riders, producer).await;
     let answers = match done {

@@ -9,6 +9,7 @@ use axum::http::request::Parts;
 
 use crate::broker::inspect::QueueFilter;
 use crate::http::authentication::token::Token;
+use crate::http::routes::Access;
 use crate::ids::{QueueName, TenantId};
 
 /// What was found out about who asks, in the extensions of a request; without it nothing need be known.
@@ -55,6 +56,11 @@ impl Credential {
     /// `sub` of the token: who pushes.
     pub fn sub(&self) -> Option<&str> {
         self.0.as_ref()?.sub.as_deref()
+    }
+
+    /// Whether it is enough for this level; where no token is needed, everything is.
+    pub fn has_level(&self, access: Access) -> bool {
+        self.0.as_ref().is_none_or(|token| token.roles.allow(access))
     }
 
     /// How long it still holds; for ever if nothing is said.

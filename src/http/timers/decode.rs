@@ -11,16 +11,13 @@ use serde_json::value::RawValue;
 use uuid::Uuid;
 
 use crate::broker::timers::repeat::Repeat;
-use crate::broker::timers::{Operation, PAYLOAD_BYTES_MAX, TimerMessage, TimerName, unpack};
+use crate::broker::timers::{Operation, TimerMessage, TimerName, UNPACKED_BYTES_MAX, unpack};
+use crate::config::TimersConfig;
 use crate::http::kv::decode::{Refused, TOO_LARGE};
 use crate::ids::{DEFAULT_PARTITION, NAME_BYTES_MAX};
 
-/// Operations of one call.
-const OPERATIONS_MAX: usize = 256;
 /// Longest name of a timer.
 const KEY_BYTES_MAX: usize = 512;
-/// How far ahead timers may be set.
-const HORIZON_MS: f64 = 90.0 * 86_400_000.0;
 
 /// Any error but those below.
 pub const BAD: &str = "timers_bad_request";
@@ -108,14 +105,20 @@ fn bad(detail: String) -> Refused {
 }
 
 /// The operations of a call.
-pub fn operations(elements: &[&RawValue]) -> Result<Vec<Operation>, Refused> {
-    if elements.len() > OPERATIONS_MAX {
-        return Err(bad(format!("at most {OPERATIONS_MAX} operations at once")));
+pub fn operations(elements: &[&RawValue], limits: &TimersConfig) -> Result<Vec<Operation>, Refused> {
+    if elements.len() > limits.operations_max {
+        return Err(bad(format!("at most {} operations at once", limits.operations_max)));
     }
     let mut operations = Vec::with_capacity(elements.len());
+    let mut unpacked = 0;
     for (nth, element) in elements.iter().enumerate() {
         let fields: Result<Fields<'_>, _> = serde_json::from_str(element.get());
-        let operation = fields.map_err(|error| bad(error.to_string())).and_then(|fields| operation(&fields));
+        let operation = fields.map_err(|error| bad(error.to_string())).and_then(|fields| operation(&fields, limits));
+        unpacked += operation.as_ref().map_or(0, Operation::unpacked_bytes);
+        if unpacked > UNPACKED_BYTES_MAX {
+            let detail = format!("the payloads unpack to more than {UNPACKED_BYTES_MAX} bytes");
+            return Err(Refused { reason: TOO_LARGE, detail });
+        }
         operations.push(
             operation
                 .map_err(|refused| Refused { detail: format!("operations[{nth}]: {}", refused.detail), ..refused })?,
@@ -138,7 +141,7 @@ pub fn name(queue: String, key: String) -> Result<TimerName, Refused> {
     Ok(TimerName { queue, key })
 }
 
-fn operation(fields: &Fields<'_>) -> Result<Operation, Refused> {
+fn operation(fields: &Fields<'_>, limits: &TimersConfig) -> Result<Operation, Refused> {
     let op = fields.text("op")?;
     if !["schedule", "reschedule", "cancel"].contains(&op.as_str()) {
         return Err(bad("op must be schedule, reschedule or cancel".into()));
@@ -149,14 +152,19 @@ fn operation(fields: &Fields<'_>) -> Result<Operation, Refused> {
         return Ok(Operation::Cancel { name, txn });
     }
     let repeat = repeat(fields)?;
+    let horizon_ms = f64::from(limits.horizon_seconds) * 1000.0;
     let delay = match fields.get("delayMs").map(|raw| raw.get().parse::<f64>()) {
         None if repeat.is_some() => None,
-        Some(Ok(delay)) if delay > HORIZON_MS => {
-            return Err(Refused { reason: TOO_FAR, detail: "a timer is at most 90 days ahead".into() });
+        Some(Ok(delay)) if delay > horizon_ms => {
+            return Err(Refused {
+                reason: TOO_FAR,
+                detail: format!("a timer is at most {} seconds ahead", limits.horizon_seconds),
+            });
         }
-        Some(Ok(delay)) => Some(TimeDelta::milliseconds(delay.max(-HORIZON_MS) as i64)),
+        Some(Ok(delay)) => Some(TimeDelta::milliseconds(delay.max(-horizon_ms) as i64)),
         _ => return Err(bad("delayMs must be a number".into())),
     };
+    let (payload, unpacked_bytes) = payload(fields, limits.payload_bytes_max)?;
     let message = TimerMessage {
         partition: match fields.get("partition") {
             None => DEFAULT_PARTITION.to_owned(),
@@ -165,12 +173,12 @@ fn operation(fields: &Fields<'_>) -> Result<Operation, Refused> {
         txn: fields.text("txn")?,
         message_id: Uuid::nil(),
         producer_sub: None,
-        payload: payload(fields)?,
+        payload,
         is_zstd: fields.flag("payloadZstd")?,
         is_encrypted: fields.flag("encrypted")?,
         repeat,
     };
-    Ok(Operation::Schedule { name, message, delay })
+    Ok(Operation::Schedule { name, message, delay, unpacked_bytes })
 }
 
 /// When it comes again, in the form in which it is stored.
@@ -183,10 +191,11 @@ fn repeat(fields: &Fields<'_>) -> Result<Option<String>, Refused> {
     }
 }
 
-fn payload(fields: &Fields<'_>) -> Result<Vec<u8>, Refused> {
+/// The payload, and what it unpacks to.
+fn payload(fields: &Fields<'_>, bytes_max: usize) -> Result<(Vec<u8>, usize), Refused> {
     let payload = STANDARD.decode(fields.text("payload")?).map_err(|error| bad(format!("payload: {error}")))?;
-    if payload.len() > PAYLOAD_BYTES_MAX {
-        return Err(Refused { reason: TOO_LARGE, detail: format!("a payload has at most {PAYLOAD_BYTES_MAX} bytes") });
+    if payload.len() > bytes_max {
+        return Err(Refused { reason: TOO_LARGE, detail: format!("a payload has at most {bytes_max} bytes") });
     }
     let open = if fields.flag("payloadZstd")? {
         unpack(&payload).map_err(|error| bad(format!("payload: {error}")))?
@@ -194,10 +203,11 @@ fn payload(fields: &Fields<'_>) -> Result<Vec<u8>, Refused> {
         Vec::new()
     };
     let json = if fields.flag("payloadZstd")? { &open } else { &payload };
-    if !fields.flag("encrypted")? && serde_json::from_slice::<IgnoredAny>(json).is_err() {
+    // An envelope too: one that does not open stands in the answers to pops as it is.
+    if serde_json::from_slice::<&RawValue>(json).is_err() {
         return Err(bad("payload must be JSON".into()));
     }
-    Ok(payload)
+    Ok((payload, open.len()))
 }
 
 #[cfg(test)]
@@ -208,7 +218,7 @@ mod tests {
     fn reason(fields: &str) -> &'static str {
         let whole = format!(r#"{{"op":"schedule","queue":"q","timerKey":"k","txn":"t","payload":"MQ==",{fields}}}"#);
         let raw: &RawValue = serde_json::from_str(&whole).unwrap();
-        operations(&[raw]).map_or_else(|refused| refused.reason, |_| "")
+        operations(&[raw], &crate::config::StateConfig::usual().timers).map_or_else(|refused| refused.reason, |_| "")
     }
 
     #[test]
@@ -225,7 +235,10 @@ mod tests {
             (r#""delayMs":1,"partition":"""#, BAD),
             (r#""delayMs":1,"payload":"e30""#, BAD),
             (r#""delayMs":1,"payload":"YQ==""#, BAD),
-            (r#""delayMs":1,"payload":"YQ==","encrypted":true"#, ""),
+            (r#""delayMs":1,"payload":"YQ==","encrypted":true"#, BAD),
+            (r#""delayMs":1,"payload":"e30=","encrypted":true"#, ""),
+            // A string that is no UTF-8.
+            (r#""delayMs":1,"payload":"Iv8i""#, BAD),
             (r#""delayMs":1,"payloadZstd":true"#, BAD),
         ] {
             assert_eq!(reason(fields), expected, "{fields}");

@@ -13,26 +13,27 @@ use base64::engine::general_purpose::STANDARD;
 use serde_json::value::RawValue;
 use serde_json::{Map, Value, json};
 
-use crate::broker::admin::maintenance::Mode;
 use crate::broker::concurrency::memory::{Held, Purpose};
 use crate::broker::error::BrokerError;
 use crate::broker::push::Producer;
-use crate::broker::timers::{Answer, Operation, PAYLOAD_BYTES_MAX, Status, TimerName, TimerRow};
+use crate::broker::timers::{Answer, Operation, Status, TimerName, TimerRow};
 use crate::broker::transaction::Riders;
-use crate::http::error::{ApiError, count, retry_after};
+use crate::config::TimersConfig;
+use crate::http::error::{ApiError, count, envelope};
 use crate::http::json::{Elements, timestamp};
 use crate::http::kv::decode::{Refused, TOO_LARGE};
-use crate::http::kv::{not_carried_out, told};
+use crate::http::kv::denial::denied;
+use crate::http::kv::{DENIED, not_carried_out, told, working_bytes};
 use crate::http::request::body::MessageBody;
-use crate::http::request::caller::Caller;
+use crate::http::request::caller::{Caller, Credential};
 use crate::http::request::extract::Query;
 use crate::http::routes::parameters::{Kind, Parameter};
 use crate::http::routes::shapes::{array, boolean, integer, object, text};
-use crate::http::routes::{AWAY, Answer as Told, BAD, OVERLOADED, Route, TOO_LARGE as LARGE, route};
+use crate::http::routes::{AWAY, Access, Answer as Told, BAD, OVERLOADED, Route, TOO_LARGE as LARGE, route};
 use crate::http::state::AppState;
 
 const DONE: Told = Told::new("200", "Carried out; `status` or `found` says what came of it");
-const ANSWERS: &[Told] = &[DONE, BAD, LARGE, OVERLOADED, AWAY];
+const ANSWERS: &[Told] = &[DONE, BAD, DENIED, LARGE, OVERLOADED, AWAY];
 const TXN: &[Parameter] = &[Parameter::new("txn", Kind::Text, "Echoed if there is no such timer")];
 const LISTING: &[Parameter] = &[
     Parameter::new("mode", Kind::OneOf(&["list", "count"]), "A page, or how many there are; default `list`"),
@@ -57,34 +58,30 @@ pub const ROUTES: &[Route] = &[
 ];
 
 /// `POST /api/v1/timers`.
-pub async fn call(State(state): State<AppState>, caller: Caller, body: Result<MessageBody, ApiError>) -> Response {
+pub async fn call(
+    State(state): State<AppState>,
+    caller: Caller,
+    credential: Credential,
+    body: Result<MessageBody, ApiError>,
+) -> Response {
     let body = match body {
         Ok(body) => body,
         Err(error) => return unread(error),
     };
-    let operations = match operations(&body) {
+    let operations = match operations(&body, &state.riders.timers) {
         Ok(operations) => operations,
         Err(error) => return refuse(&error),
     };
-    if state.is_on(Mode::TimersSet) && sets_any(&operations) {
-        let response = paused(StatusCode::SERVICE_UNAVAILABLE);
-        let hint = (HeaderName::from_static("x-queen-timers-hint"), "DELETE /api/v1/timers/:queue/*timerKey");
-        return ([hint], retry_after(response, 1)).into_response();
+    // Cancelling alone is what `DELETE` does, and takes its level.
+    let only_cancels = operations.iter().all(|operation| matches!(operation, Operation::Cancel { .. }));
+    if only_cancels && !operations.is_empty() && !credential.has_level(Access::ReadWrite) {
+        count("forbidden");
+        return envelope(StatusCode::FORBIDDEN, "Insufficient permissions");
     }
-    match carry_out(&state, caller, operations, body.held).await {
+    match carry_out(&state, caller, credential.sub(), operations, body.held).await {
         Ok(results) => Json(json!({"results": results})).into_response(),
         Err(response) => response,
     }
-}
-
-/// Whether timers are set, and not only cancelled.
-pub fn sets_any(operations: &[Operation]) -> bool {
-    operations.iter().any(|operation| matches!(operation, Operation::Schedule { .. }))
-}
-
-/// The answer while no timers can be set.
-pub fn paused(status: StatusCode) -> Response {
-    told(status, "timers_disabled", "timers_disabled", "setting timers is paused by the operator")
 }
 
 /// `DELETE /api/v1/timers/:queue/*timerKey`.
@@ -107,7 +104,7 @@ pub async fn cancel(
         Ok(held) => held,
         Err(error) => return fail(&error),
     };
-    match carry_out(&state, caller, vec![Operation::Cancel { name, txn }], held).await {
+    match carry_out(&state, caller, None, vec![Operation::Cancel { name, txn }], held).await {
         Ok(results) => Json(results.into_iter().next()).into_response(),
         Err(response) => response,
     }
@@ -124,7 +121,7 @@ pub async fn peek(
         Err(error) => return refuse(&error),
     };
     // As it is stored, in base64, and in the answer.
-    let _held = match state.memory.take(Purpose::Request, 4 * PAYLOAD_BYTES_MAX).await {
+    let _held = match state.memory.take(Purpose::Request, 4 * state.riders.timers.payload_bytes_max).await {
         Ok(held) => held,
         Err(error) => return fail(&error),
     };
@@ -162,6 +159,10 @@ pub async fn list(
         Err(error) => return unread(error),
     };
     let wrong = |reason, detail: &str| refuse(&Refused { reason, detail: detail.into() });
+    let after = query.text("after").unwrap_or_default();
+    if after.contains('\0') || queue.contains('\0') {
+        return wrong(decode::BAD, "names have no NUL");
+    }
     match query.text("mode") {
         None | Some("list") => {}
         Some("count") => {
@@ -185,10 +186,6 @@ pub async fn list(
         Ok(limit) => usize::try_from(limit.unwrap_or(100).clamp(1, 1000)).unwrap_or(1),
         Err(error) => return unread(error),
     };
-    let after = query.text("after").unwrap_or_default();
-    if after.contains('\0') || queue.contains('\0') {
-        return wrong(decode::BAD, "names have no NUL");
-    }
     match broker.page(caller.tenant, &queue, after, limit).await {
         Ok((rows, truncated)) => {
             let next = rows.last().filter(|_| truncated).map(|timer| timer.name.key.clone());
@@ -224,7 +221,7 @@ fn shown(timer: &TimerRow, payload: Option<Value>) -> Value {
     row
 }
 
-fn operations(body: &[u8]) -> Result<Vec<Operation>, Refused> {
+fn operations(body: &[u8], limits: &TimersConfig) -> Result<Vec<Operation>, Refused> {
     #[derive(serde::Deserialize)]
     struct Call<'a> {
         #[serde(borrow)]
@@ -236,18 +233,26 @@ fn operations(body: &[u8]) -> Result<Vec<Operation>, Refused> {
         serde_json::from_slice::<Call<'_>>(body).map(|call| call.operations)
     };
     let elements = elements.map_err(|error| Refused { reason: decode::BAD, detail: error.to_string() })?;
-    decode::operations(&elements.0)
+    decode::operations(&elements.0, limits)
 }
 
 async fn carry_out(
     state: &AppState,
     caller: Caller,
+    sub: Option<&str>,
     operations: Vec<Operation>,
     held: Held,
 ) -> Result<Vec<Value>, Response> {
     let broker = state.broker().map_err(unread)?;
     let riders = Arc::new(Riders { kv: Vec::new(), timers: operations });
-    let producer = Producer { tenant: caller.tenant, sub: None, held: &held };
+    let demand = riders.demand_alone();
+    if let Err(denial) = broker.admit_state(caller.tenant, demand).await.map_err(|error| fail(&error))? {
+        let hint = (HeaderName::from_static("x-queen-timers-hint"), "DELETE /api/v1/timers/:queue/*timerKey");
+        return Err(([hint], denied(denial, demand)).into_response());
+    }
+    let bytes = working_bytes(&riders, &state.riders.keys);
+    let held = state.memory.cover(held, Purpose::Request, bytes).await.map_err(|error| fail(&error))?;
+    let producer = Producer { tenant: caller.tenant, sub, held: &held };
     let answers = match broker.change_timers(&riders, producer).await {
         Ok(Ok(answers)) => answers,
         Ok(Err(refusal)) => return Err(fail(&BrokerError::Failed(refusal.to_string()))),

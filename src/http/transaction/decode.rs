@@ -15,6 +15,7 @@ use crate::broker::ack::resolve::decision::AckStatus;
 use crate::broker::ack::{AckItem, AckTarget, LeaseClaim};
 use crate::broker::push::PushItem;
 use crate::broker::transaction::{Bundle, BundleAck, Riders};
+use crate::config::StateConfig;
 use crate::http::error::ApiError;
 use crate::http::json;
 use crate::http::kv::decode::{self as kv, Refused};
@@ -152,7 +153,7 @@ impl<'a> Request<'a> {
 ///
 /// # Errors
 /// What to tell the client.
-pub fn decode(body: &[u8]) -> Result<Request<'_>, String> {
+pub fn decode<'a>(body: &'a [u8], limits: &StateConfig) -> Result<Request<'a>, String> {
     let whole: &RawValue = serde_json::from_slice(body).map_err(|error| format!("bad body: {error}"))?;
     let fields = Fields::of(whole).ok_or("bad body: it must be an object with the key operations")?;
     let operations = fields.get(Key::Operations).ok_or("operations is missing")?;
@@ -176,8 +177,8 @@ pub fn decode(body: &[u8]) -> Result<Request<'_>, String> {
         format!("{}: {}", refused.reason, refused.detail.replacen("operations", name, 1))
     };
     let riders = Riders {
-        kv: kv::operations(&keys, kv::Place::Transaction).map_err(|refused| told("kv", refused))?,
-        timers: timers::operations(&timed).map_err(|refused| told("timers", refused))?,
+        kv: kv::operations(&keys, kv::Place::Transaction, &limits.keys).map_err(|refused| told("kv", refused))?,
+        timers: timers::operations(&timed, &limits.timers).map_err(|refused| told("timers", refused))?,
     };
     request.slots.extend((0..riders.kv.len()).map(Slot::Kv).chain((0..riders.timers.len()).map(Slot::Timer)));
     request.riders = Arc::new(riders);

@@ -11,6 +11,7 @@ mod levels;
 mod limits;
 mod published_keys;
 mod tenants;
+mod timers;
 mod tls;
 mod waiting;
 
@@ -69,6 +70,9 @@ fn bind_tenants(config: &mut Config) {
     config.authentication.jwt_enabled = true;
     config.authentication.jwt_secret = Some(SECRET.into());
     config.authentication.tenancy_header = true;
+    // Each has keys and timers, as fast as it likes; `kv::quotas` has the rest.
+    let quotas = &mut config.state.quotas;
+    (quotas.require_grant, quotas.read_rate, quotas.write_rate, quotas.cell_rate) = (false, Some(0), Some(0), Some(0));
     config.authentication.jwt_tenant_claim = Some("tenant".into());
 }
 

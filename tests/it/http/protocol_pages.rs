@@ -63,9 +63,11 @@ fn json_of(body: &str) -> Value {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_broker_answers_what_the_pages_show() {
     let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/protocol");
-    for page in std::fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path()) {
+    let clients = directory.with_file_name("clients.md");
+    for page in std::fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path()).chain([clients]) {
         let text = std::fs::read_to_string(&page).unwrap();
-        let examples = examples(&text);
+        // What stands before that heading is programs.
+        let examples = examples(text.rsplit("## Keys, timers and locks at work").next().unwrap());
         assert!(!examples.is_empty(), "{} has no example", page.display());
         let broker = TestBroker::start().await;
         let mut named = Named::new();

@@ -14,7 +14,7 @@ async fn get(broker: &TestBroker, target: &str) -> Value {
 /// The row of one queue in the whole list.
 async fn listed(broker: &TestBroker, queue: &str) -> Option<Value> {
     let list = get(broker, "/api/v1/resources/queues").await;
-    has_keys(&list, &["queues"]);
+    has_keys(&list, &["queues", "kvRows", "kvBytes", "timerRows", "timerBytes"]);
     list["queues"].as_array().unwrap().iter().find(|row| row["name"] == queue).cloned()
 }
 

@@ -1,6 +1,9 @@
 //! Keys (`docs/protocol/kv.md`): versions, preconditions, expiry, and what commits with them.
 
+mod limits;
+mod linearizable;
 mod locks;
+mod quotas;
 mod riders;
 
 use std::collections::BTreeSet;
@@ -9,7 +12,7 @@ use futures_util::future::join_all;
 use reqwest::Method;
 use serde_json::{Value, json};
 
-use crate::harness::{Client, Reply, TestBroker};
+use crate::harness::{Client, Reply, Road, TestBroker};
 
 async fn call(client: &Client, operations: Value) -> Reply {
     client.post_json("/api/v1/kv", &json!({ "operations": operations })).await
@@ -28,6 +31,11 @@ async fn put(client: &Client, key: &str, value: Value) -> Value {
 
 async fn get(client: &Client, key: &str) -> Value {
     one(client, json!({ "op": "get", "key": key })).await
+}
+
+/// A timer of queue `q`.
+fn timer(key: &str, delay_ms: i64) -> Value {
+    json!({ "op": "schedule", "queue": "q", "timerKey": key, "delayMs": delay_ms, "txn": key, "payload": "MQ==" })
 }
 
 fn version(answer: &Value) -> i64 {
@@ -110,7 +118,7 @@ async fn versions_of_a_key_grow_over_deletion_expiry_and_restart() {
 /// A row that has expired is absent for every operation, though nothing has deleted it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_expired_key_is_absent_before_any_sweep() {
-    let broker = TestBroker::start().await;
+    let broker = TestBroker::tuned(Road::Fused, |config| config.state.timers.sweeper = false).await;
     for key in ["get", "put", "incr", "expect"] {
         let set = one(&broker, json!({ "op": "put", "key": key, "value": { "an": "object" }, "ttlSeconds": 60 })).await;
         assert_eq!(set["applied"], true);

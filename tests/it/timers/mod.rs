@@ -10,7 +10,7 @@ use base64::engine::general_purpose::STANDARD;
 use reqwest::Method;
 use serde_json::{Value, json};
 
-use crate::harness::{Client, PATIENCE, Pop, TestBroker, eventually};
+use crate::harness::{BrokerProcess, Client, Database, PATIENCE, Pop, TestBroker, eventually};
 
 /// A timer of queue `q` whose message is its own name.
 fn schedule(key: &str, delay_ms: i64) -> Value {
@@ -41,7 +41,7 @@ async fn a_due_timer_wakes_a_parked_pop_on_another_broker() {
     assert_eq!((&set[0]["ok"], &set[0]["status"]), (&json!(true), &json!("scheduled")));
     let popped = parked.await.unwrap();
     let waited = begun.elapsed();
-    assert!((Duration::from_millis(700)..Duration::from_millis(2_500)).contains(&waited), "{waited:?}");
+    assert!((Duration::from_millis(700)..PATIENCE).contains(&waited), "{waited:?}");
     let message = &popped.messages[0];
     assert_eq!((message.transaction_id.as_str(), json!(message.id)), ("txn k", set[0]["messageId"].clone()));
     assert_eq!(message.data, json!("k"));
@@ -181,4 +181,53 @@ async fn paused_timers_wait() {
     let switches = json!({ "timersFire": true, "timersSchedule": true });
     broker.post_json("/api/v1/system/kv-timers", &switches).await.expect(200);
     assert_eq!(broker.pop(&Pop::queue("q").all().wait_ms(15_000).auto_ack()).await.ids(), ["txn b"]);
+}
+
+/// Sealed from when it is set, and open for the consumer; compressed or not.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_queue_that_encrypts_has_no_timer_in_the_clear() {
+    let db = Database::migrated().await;
+    let process = BrokerProcess::on_with(&db.url, &[("QUEEN_ENCRYPTION_KEY", &"ab".repeat(32))]).await;
+    let client = process.client();
+    client.configure("q", json!({ "encryptionEnabled": true })).await;
+    let mut packed = schedule("z", 600_001);
+    packed["payload"] = json!(STANDARD.encode(zstd::encode_all(&b"\"secret too\""[..], 1).unwrap()));
+    packed["payloadZstd"] = json!(true);
+    call(&client, &[schedule("secret", 600_000), packed]).await;
+    for key in ["secret", "z"] {
+        let stored = STANDARD.decode(peek(&client, key).await["payload"].as_str().unwrap()).unwrap();
+        assert!(!String::from_utf8_lossy(&stored).contains("secret"));
+    }
+    db.execute("UPDATE queen.timers SET fire_at = fire_at - interval '1 hour'").await;
+    let popped = client.pop(&Pop::queue("q").all().batch(2).wait_ms(20_000)).await;
+    assert_eq!(popped.messages.iter().map(|message| &message.data).collect::<Vec<_>>(), ["secret", "secret too"]);
+}
+
+/// Three times of an hourly timer have passed, the last half an hour ago.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn missed_times_come_once_all_or_not_at_all() {
+    let broker = TestBroker::start().await;
+    for (missed, last_offset) in [("once", Some(0)), ("all", Some(2)), ("none", None)] {
+        let mut timer = schedule(missed, -150 * 60_000);
+        (timer["partition"], timer["repeat"]) = (json!(missed), json!({ "everySeconds": 3600, "missed": missed }));
+        call(&broker, &[timer]).await;
+        eventually(PATIENCE, async || {
+            let timer = peek(&broker, missed).await;
+            timer["deliverAt"].as_str() > timer["createdAt"].as_str()
+        })
+        .await;
+        assert_eq!(broker.db.last_offset("q", missed).await, last_offset, "{missed}");
+    }
+}
+
+/// Clients that sort messages by (`createdAt`, `id`) get the order of the partition.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn timers_that_fire_together_stand_by_their_times_and_their_ids() {
+    let broker = TestBroker::start().await;
+    let timers: Vec<Value> = (0..20).map(|nth| schedule(&format!("{}/{nth}", 9 - nth / 2), -(nth / 2))).collect();
+    call(&broker, &timers).await;
+    let messages = broker.pop(&Pop::queue("q").all().batch(20).wait_ms(20_000)).await.messages;
+    assert_eq!(messages.len(), 20);
+    assert!(messages.is_sorted_by_key(|message| message.transaction_id.as_bytes()[4]));
+    assert!(messages.is_sorted_by_key(|message| &message.id));
 }

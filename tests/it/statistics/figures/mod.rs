@@ -8,6 +8,7 @@ mod refusals;
 mod retention;
 mod scrape;
 mod staged;
+mod state;
 mod tasks;
 mod traffic;
 

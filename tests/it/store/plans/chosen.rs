@@ -29,7 +29,19 @@ const ALLOWED: [(&str, &str, &str); 5] = [
 ];
 
 /// What the load must have made the broker say: by a piece of the text. A statement that nobody sends proves nothing.
-const HOT: [(&str, &str); 29] = [
+const HOT: &[(&str, &str)] = &[
+    ("reading keys", "nextval('queen.kv_versions')"),
+    ("writing keys", "INSERT INTO queen.kv "),
+    ("paging keys", "count(*) OVER () AS found"),
+    ("purging keys", "expired AS MATERIALIZED"),
+    ("counting keys", "max(ARRAY[ns, key])"),
+    ("what is overdue", "AS timers_seconds"),
+    ("locking timers", "LEFT JOIN locked l ON true"),
+    ("writing timers", "INSERT INTO queen.timers"),
+    ("due timers", "ORDER BY fire_at LIMIT $1 FOR UPDATE SKIP LOCKED"),
+    ("taking timers", "SET message_id = f.next_id"),
+    ("listing timers", "AND key > $3"),
+    ("deleting timers", "USING gone g"),
     ("locking partitions", "FOR NO KEY UPDATE OF p"),
     ("making partitions", "INSERT INTO queen.log_partitions (id, queue_id, name, last_offset"),
     ("deduplication", "queen.log_txns t"),
@@ -118,6 +130,10 @@ impl Plans {
         let index = scan["Index Name"].as_str().unwrap();
         let leading = self.leading.get(index).unwrap_or_else(|| panic!("no index {index}"));
         let is_word = condition.split(|c: char| !c.is_alphanumeric() && c != '_').any(|word| word == leading);
+        // A tenant may have all keys and timers there are: its id alone finds none.
+        if ["kv_pkey", "timers_pkey"].contains(&index) {
+            return is_word && (condition.contains("key") || condition.contains("queue = $2"));
+        }
         is_word || leading.starts_with('(') && condition.contains(leading)
     }
 }
@@ -217,6 +233,35 @@ async fn load(broker: &Client, db: &Database, ns: &str) {
     broker.try_send(Method::DELETE, "/api/v1/consumer-groups/h?deleteMetadata=true", None).await.unwrap().expect(200);
 }
 
+/// The same of keys, locks and timers.
+async fn load_state(broker: &Client, db: &Database, ns: &str) {
+    let queue = format!("{ns}.timed");
+    let key = |op: &str, n: i32| json!({ "op": op, "ns": ns, "key": format!("k{n}"), "value": n, "ttlSeconds": 600 });
+    let timer = |op: &str, queue: &str, n: i32| {
+        json!({ "op": op, "queue": queue, "timerKey": format!("k{n}"), "delayMs": n % 3 * 600_000, "txn": "t", "payload": "MQ==",
+            "repeat": (n % 2 == 0).then(|| json!({ "everySeconds": 600 })) })
+    };
+    for (route, body) in [
+        ("kv", (0..30).map(|n| key("put", n)).collect()),
+        ("kv", json!([key("get", 1), { "op": "getPrefix", "ns": ns, "prefix": "k" }])),
+        ("locks", json!([{ "op": "acquire", "name": ns, "ttlSeconds": 600 }])),
+        ("timers", (0..30).map(|n| timer("schedule", &queue, n)).chain([timer("schedule", "gone", 1)]).collect()),
+        ("transaction", json!({ "operations": [], "kv": [key("delete", 1)], "timers": [timer("cancel", &queue, 1)] })),
+    ] {
+        broker.post_json(&format!("/api/v1/{route}"), &body).await.expect(200);
+    }
+    for rest in ["", "/k2", "?mode=count&prefix=k"] {
+        broker.get(&format!("/api/v1/timers/{queue}{rest}")).await.expect(200);
+    }
+    broker.delete_queue("gone").await;
+    let keys = db.row_counts().await["kv"];
+    db.execute("UPDATE queen.kv SET expires_at = now() WHERE key = 'k2'").await;
+    eventually(PATIENCE, async || {
+        db.row_counts().await["kv"] < keys && db.last_offset(&queue, "Default").await == Some(9)
+    })
+    .await;
+}
+
 /// Plans of tables that nobody has analysed, of tables that were empty when somebody did, and of small ones: no kind of
 /// connection may have one that reads a table, or an index, from one end to the other.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -245,10 +290,12 @@ async fn no_statement_of_the_data_path_enters_a_table_but_by_its_key() {
             let broker = Broker::tuned(&db.url, |config| {
                 config.retention.interval_ms = 40;
                 config.statistics.stats_interval_ms = 200;
+                config.state.keys.expire_every_ms = 100;
                 config.pop.segment_cache_mib_max = 0;
             })
             .await;
             load(&broker, &db, ns).await;
+            load_state(&broker, &db, ns).await;
             broker.stop().await;
             db.execute("VACUUM ANALYZE").await;
         }

@@ -1,0 +1,62 @@
+//! Counts what is done with keys. Help texts are in `metrics.rs`.
+
+use std::sync::LazyLock;
+
+use metrics::{Counter, counter};
+
+use super::{Answer, Change, KeyRow, Operation};
+use crate::metrics as names;
+
+struct Meter {
+    /// Per operation: no, yes.
+    operations: Vec<(&'static str, [Counter; 2])>,
+    read: Counter,
+    written: Counter,
+}
+
+static METER: LazyLock<Meter> = LazyLock::new(|| {
+    let of = |op: &'static str| {
+        ["no", "yes"].map(|outcome| counter!(names::KV_OPERATIONS, "op" => op, "outcome" => outcome))
+    };
+    Meter {
+        operations: names::KV_OPS.iter().map(|op| (*op, of(op))).collect(),
+        read: counter!(names::KV_BYTES, "direction" => "read"),
+        written: counter!(names::KV_BYTES, "direction" => "written"),
+    }
+});
+
+/// A call was answered; its pages are read, and counted, afterwards.
+pub fn all_but_pages(operations: &[Operation], answers: &[Answer]) {
+    let read = operations.iter().zip(answers).filter(|(operation, _)| !matches!(operation, Operation::GetPrefix(_)));
+    read.for_each(|(operation, answer)| answered(operation, answer));
+}
+
+/// An operation was answered.
+pub fn answered(operation: &Operation, answer: &Answer) {
+    let is_yes = match answer {
+        Answer::Row(row) => row.is_some(),
+        Answer::Rows(rows) => rows.iter().any(Option::is_some),
+        Answer::Page(page) => !page.rows.is_empty(),
+        Answer::Written(written) => written.obstacle.is_none(),
+    };
+    if let Some((_, [no, yes])) = METER.operations.iter().find(|(op, _)| *op == operation.word()) {
+        if is_yes { yes } else { no }.increment(1);
+    }
+    METER.read.increment(read_bytes(answer) as u64);
+    if let (Operation::Write(write), Answer::Written(written), true) = (operation, answer, is_yes)
+        && !matches!(write.change, Change::Check { .. })
+    {
+        METER.written.increment(written.value.as_ref().map_or(0, |value| value.len() as u64));
+    }
+}
+
+/// Bytes of the values that a read has found.
+pub fn read_bytes(answer: &Answer) -> usize {
+    let of = |row: &KeyRow| row.value.as_ref().map_or(0, |value| value.len());
+    match answer {
+        Answer::Row(row) => row.iter().map(of).sum(),
+        Answer::Rows(rows) => rows.iter().flatten().map(of).sum(),
+        Answer::Page(page) => page.bytes,
+        Answer::Written(_) => 0,
+    }
+}

@@ -1,0 +1,155 @@
+//! Keys and locks are linearizable: random clients at two brokers that are killed and cut off from their database, and `porcupine-rs`
+//! looks for an order of all requests that explains every answer.
+
+mod model;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicI64, Ordering::SeqCst};
+use std::time::Duration;
+
+use model::{Key, Step, operation, version_in};
+use porcupine_rs::{CheckResult, Operation, check_operations_timeout};
+use rand::rngs::StdRng;
+use rand::{Rng, SeedableRng};
+use reqwest::Method;
+use serde_json::{Value, json};
+
+use crate::harness::{BrokerProcess, Client, Cut, Database, Proxy, between_attempts, eventually, seeds};
+
+const CLIENTS: u64 = 6;
+/// After so many ticks everybody turns to another key and lock: each request without an answer doubles the search of its history.
+const TICKS_PER_NAME: i64 = 300;
+const SLOW: Duration = Duration::from_secs(60);
+
+struct Stage {
+    brokers: [Client; 2],
+    /// Ticks when a request is sent, and when it is answered.
+    clock: AtomicI64,
+    is_over: AtomicBool,
+}
+
+/// A request about a key; `seen` is a version that it had.
+fn of_key(random: &mut StdRng, name: &str, seen: i64) -> Value {
+    let value = random.random_range(0..1_000_000);
+    let mut asked = match random.random_range(0..10) {
+        0 | 1 => json!({ "op": "get" }),
+        2 => json!({ "op": "put", "value": value }),
+        3 => json!({ "op": "put", "value": value, "expect": seen }),
+        4 => json!({ "op": "putIfAbsent", "value": value }),
+        5 => json!({ "op": "delete" }),
+        6 => json!({ "op": "delete", "expect": seen }),
+        7 => json!({ "op": "check", "expect": seen }),
+        _ => json!({ "op": "incr", "delta": value % 100, "max": 700_000 }),
+    };
+    (asked["ns"], asked["key"]) = (json!("n"), json!(name));
+    (asked["forever"], asked["required"]) = (json!(true), json!(random.random_bool(0.3)));
+    asked
+}
+
+/// The same about a lock.
+fn of_lock(random: &mut StdRng, name: &str, token: i64, owner: u64) -> Value {
+    match ["acquire", "acquire", "renew", "release", "release", "get", "check"][random.random_range(0..7)] {
+        "check" => {
+            json!({ "op": "check", "ns": "queen-locks", "key": format!("{name}#0"), "expect": token, "required": true })
+        }
+        op => json!({ "op": op, "name": name, "owner": owner.to_string(), "token": token, "ttlSeconds": 3600 }),
+    }
+}
+
+async fn client(stage: Arc<Stage>, seed: u64, me: u64) -> Vec<(String, Operation<Key>)> {
+    let mut random = StdRng::seed_from_u64(seed.wrapping_mul(CLIENTS).wrapping_add(me));
+    let (mut history, mut seen) = (Vec::new(), BTreeMap::<String, i64>::new());
+    while !stage.is_over.load(SeqCst) {
+        let (called, is_lock) = (stage.clock.fetch_add(1, SeqCst), random.random_bool(0.5));
+        let name = format!("{}{}", if is_lock { "lock" } else { "key" }, called / TICKS_PER_NAME);
+        // No key ever has this version.
+        let seen = seen.entry(name.clone()).or_insert(1 << 50);
+        let asked = if is_lock { of_lock(&mut random, &name, *seen, me) } else { of_key(&mut random, &name, *seen) };
+        let (route, body) = match asked.get("name") {
+            Some(_) => ("/api/v1/locks", json!([asked])),
+            None if random.random_bool(0.6) => ("/api/v1/kv", json!([asked])),
+            None => {
+                let push = json!({ "type": "push", "queue": "q", "partition": me.to_string(), "payload": 1 });
+                ("/api/v1/transaction", json!({ "operations": [push], "kv": [asked] }))
+            }
+        };
+        let broker = &stage.brokers[random.random_range(0..2)];
+        let told = match broker.try_send(Method::POST, route, Some(body.to_string().into())).await {
+            Err(error) if error.is_connect() => {
+                between_attempts().await;
+                continue;
+            }
+            Ok(reply) if ![429, 503].contains(&reply.status) => {
+                let whole = reply.expect(200).json();
+                Some(whole["results"].as_array().and_then(|results| results.last()).unwrap_or(&whole).clone())
+            }
+            _ => None,
+        };
+        // These say that nothing has happened, and nothing else.
+        if told.as_ref().is_some_and(|told| told["reason"] == "contended" || told["reason"] == "db_error") {
+            continue;
+        }
+        *seen = told.as_ref().and_then(version_in).filter(|version| *version > 0).unwrap_or(*seen);
+        history.push((name, operation(Step { asked, told }, called, stage.clock.fetch_add(1, SeqCst))));
+    }
+    history
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn one_order_explains_every_answer_under_kills_and_cuts() {
+    for seed in seeds(1) {
+        let db = Database::migrated().await;
+        let wires = [Proxy::to(&db).await, Proxy::to(&db).await];
+        let mut brokers = [BrokerProcess::on(&wires[0].url).await, BrokerProcess::on(&wires[1].url).await];
+        let stage = Arc::new(Stage {
+            brokers: brokers.each_ref().map(BrokerProcess::client),
+            clock: 0.into(),
+            is_over: false.into(),
+        });
+        let clients: Vec<_> = (0..CLIENTS).map(|me| tokio::spawn(client(stage.clone(), seed, me))).collect();
+        let a_while = async || {
+            let until = stage.clock.load(SeqCst) + TICKS_PER_NAME;
+            eventually(SLOW, async || stage.clock.load(SeqCst) > until).await;
+        };
+        for (broker, wire) in brokers.iter_mut().zip(&wires) {
+            for cut in [Cut::After, Cut::Before, Cut::Told, Cut::After] {
+                wire.arm(cut, b"COMMIT");
+                eventually(SLOW, async || !wire.is_armed()).await;
+                a_while().await;
+            }
+            broker.kill();
+            broker.restart().await;
+            a_while().await;
+        }
+        stage.is_over.store(true, SeqCst);
+        let mut histories = BTreeMap::<String, Vec<_>>::new();
+        for client in clients {
+            client.await.unwrap().into_iter().for_each(|(name, one)| histories.entry(name).or_default().push(one));
+        }
+        for (name, history) in &mut histories {
+            history.sort_by_key(|one| one.call_time);
+            let line = |one: &Operation<Key>| {
+                format!("{} to {}: {} {}\n", one.call_time, one.return_time, one.op.asked, json!(one.op.told))
+            };
+            let verdict = tokio::task::block_in_place(|| check_operations_timeout(history, SLOW));
+            assert_eq!(
+                verdict,
+                CheckResult::Ok,
+                "seed {seed}, {name}:\n{}",
+                history.iter().map(line).collect::<String>()
+            );
+        }
+        let all = || histories.values().flatten().map(|one| one.op.told.as_ref());
+        let reasons: BTreeSet<&str> = all().filter_map(|told| told?["reason"].as_str()).collect();
+        assert!(
+            ["exists", "absent", "version", "held", "lost"].iter().all(|reason| reasons.contains(reason)),
+            "{reasons:?}"
+        );
+        println!(
+            "seed {seed}: {} requests, {} without an answer",
+            all().count(),
+            all().filter(Option::is_none).count()
+        );
+    }
+}
