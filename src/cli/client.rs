@@ -82,7 +82,10 @@ impl Broker {
         if status.is_success() {
             return Ok(told);
         }
-        let why = told["error"].as_str().map_or_else(|| String::from_utf8_lossy(&body).into_owned(), str::to_owned);
+        let why = told["detail"]
+            .as_str()
+            .or(told["error"].as_str())
+            .map_or_else(|| String::from_utf8_lossy(&body).into_owned(), str::to_owned);
         Err(Failure::Failed(format!("{why} ({status})")))
     }
 

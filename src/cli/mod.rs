@@ -2,11 +2,13 @@
 
 mod client;
 mod doctor;
+mod keys;
 mod letters;
 mod listings;
 mod messages;
 mod output;
 mod seek;
+mod timers;
 
 use std::ffi::OsString;
 use std::process::ExitCode;
@@ -29,6 +31,8 @@ Examples:
   regent tail orders --follow
   regent lag --max 300 || echo 'somebody falls behind'
   regent seek billing orders --to 1h
+  regent kv put billing rate/eur 19 --ttl 1d
+  regent timers set reports nightly '{}' --cron '30 6 * * *' --zone Europe/Berlin
   regent dlq replay --text timeout";
 
 #[derive(Debug, Parser)]
@@ -75,6 +79,12 @@ enum Task {
     Seek(seek::Seek),
     /// Dead letters by cause: list, replay, delete
     Dlq(letters::Letters),
+    /// Keys: list, get, put, incr, delete. Locks are those of the namespace queen-locks
+    #[command(subcommand)]
+    Kv(keys::Keys),
+    /// Pending timers of a queue: list, show, set, cancel
+    #[command(subcommand)]
+    Timers(timers::Timers),
     /// Look at the database, the clocks, the limits and the other brokers, and say what to do
     Doctor,
     /// Bring the schema of a database up to this version, without serving
@@ -130,6 +140,8 @@ async fn carry_out(line: Line) -> Result<(), Failure> {
         Task::Lag(lag) => lag.run(&broker, &mut out).await,
         Task::Seek(seek) => seek.run(&broker, &mut out).await,
         Task::Dlq(letters) => letters.run(&broker, &mut out).await,
+        Task::Kv(keys) => keys.run(&broker, &mut out).await,
+        Task::Timers(timers) => timers.run(&broker, &mut out).await,
         Task::Doctor => doctor::run(&broker, &mut out).await,
         Task::Migrate(migrate) => migrate.run(&mut out).await,
         Task::Completions { shell } => {

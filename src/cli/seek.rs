@@ -24,21 +24,18 @@ pub struct Seek {
     dry_run: bool,
 }
 
+/// A length of time: `90s`, `15m`, `1h`, `2d`.
+pub fn length(text: &str) -> Result<TimeDelta, &'static str> {
+    let of = |(unit, seconds): (char, i64)| Some(i64::from(text.strip_suffix(unit)?.parse::<u32>().ok()?) * seconds);
+    let seconds = [('s', 1), ('m', 60), ('h', 3_600), ('d', 86_400)].into_iter().find_map(of);
+    seconds.and_then(TimeDelta::try_seconds).ok_or("write 90s, 15m, 1h or 2d")
+}
+
 /// `15m` ago, or an instant.
 pub fn instant(text: &str) -> Result<String, Failure> {
-    let at = match text.split_at_checked(text.len().saturating_sub(1)) {
-        Some((number, unit)) if number.parse::<u32>().is_ok() => {
-            let number = i64::from(number.parse::<u32>().unwrap_or(0));
-            let ago = match unit {
-                "s" => TimeDelta::seconds(number),
-                "m" => TimeDelta::minutes(number),
-                "h" => TimeDelta::hours(number),
-                "d" => TimeDelta::days(number),
-                _ => return Err(unreadable(text)),
-            };
-            Utc::now().checked_sub_signed(ago)
-        }
-        _ => DateTime::parse_from_rfc3339(text).ok().map(|at| at.to_utc()),
+    let at = match length(text) {
+        Ok(ago) => Utc::now().checked_sub_signed(ago),
+        Err(_) => DateTime::parse_from_rfc3339(text).ok().map(|at| at.to_utc()),
     };
     at.map(|at| at.to_rfc3339_opts(SecondsFormat::Millis, true)).ok_or_else(|| unreadable(text))
 }

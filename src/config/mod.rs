@@ -61,7 +61,7 @@ apt-get install postgresql), and starts, watches and stops that server itself.
 Each flag can be given as the environment variable in its brackets instead; the flag wins.
 An empty variable counts as unset. Booleans are true/false, 1/0, yes/no, on/off.
 
-Commands against a running broker: push, tail, queues, queue, groups, lag, seek, dlq, doctor,
+Commands against a running broker: push, tail, queues, queue, groups, lag, seek, dlq, kv, timers, doctor,
 and migrate, completions, man. See regent help.
 
 Without JWT_ENABLED=true whoever reaches the port may do everything: keep it on the loopback

@@ -187,7 +187,7 @@ impl Store {
 
     /// A page of keys that begin alike, with at most so many bytes of values.
     pub async fn page_keys(&self, tenant: TenantId, range: &KeyRange, bytes_max: usize) -> StoreResult<KeyPage> {
-        let until = successor(&range.prefix).unwrap_or_else(|| char::MAX.to_string().repeat(LAST_KEY_CHARS));
+        let until = end_of(&range.prefix);
         let limit = i64::try_from(range.limit).unwrap_or(i64::MAX).saturating_add(1);
         let rows = sqlx::query(
             "SELECT key, version, expires_at, updated_at, found, bytes, coalesce(expires_at <= statement_timestamp(), false) AS expired, \
@@ -307,8 +307,13 @@ fn page_of(rows: &[PgRow], range: &KeyRange) -> Result<KeyPage, sqlx::Error> {
     Ok(page)
 }
 
+/// What the keys that begin like this stand before.
+pub(in crate::store) fn end_of(prefix: &str) -> String {
+    successor(prefix).unwrap_or_else(|| char::MAX.to_string().repeat(LAST_KEY_CHARS))
+}
+
 /// The least text behind all that begin with this one; `None`: there is none. Bytes and characters have the same order.
-pub(in crate::store) fn successor(prefix: &str) -> Option<String> {
+fn successor(prefix: &str) -> Option<String> {
     let kept = prefix.trim_end_matches(char::MAX);
     let last = kept.chars().next_back()?;
     // Surrogates are no characters.

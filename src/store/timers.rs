@@ -14,7 +14,7 @@ use uuid::Uuid;
 use crate::ids::TenantId;
 use crate::store::Store;
 use crate::store::error::{During, StoreResult, Timed};
-use crate::store::kv::successor;
+use crate::store::kv::end_of;
 use crate::store::messages::segments::AppendTx;
 
 /// A timer of a tenant.
@@ -271,23 +271,26 @@ impl Store {
         row.as_ref().map(timer_of).transpose().during("listing timers")
     }
 
-    /// Pending timers of a queue by key, behind `after`, without payloads.
+    /// Pending timers of a queue whose keys begin like this, by key, behind `after`, without payloads.
     pub async fn list_timers(
         &self,
         tenant: TenantId,
         queue: &str,
+        prefix: &str,
         after: &str,
         limit: i64,
     ) -> StoreResult<Vec<TimerRow>> {
         let rows = sqlx::query(concat!(
             "SELECT ",
             columns!("''::bytea"),
-            "FROM queen.timers t WHERE tenant = $1 AND queue = $2 AND key > $3 ORDER BY key LIMIT $4"
+            "FROM queen.timers t WHERE tenant = $1 AND queue = $2 AND key > $3 AND key >= $5 AND key < $6 ORDER BY key LIMIT $4"
         ))
         .bind(tenant.0)
         .bind(queue)
         .bind(after)
         .bind(limit)
+        .bind(prefix)
+        .bind(end_of(prefix))
         .fetch_all(&self.pool)
         .timed("listing timers")
         .await?;
@@ -302,7 +305,7 @@ impl Store {
         .bind(tenant.0)
         .bind(queue)
         .bind(prefix)
-        .bind(successor(prefix).unwrap_or_else(|| char::MAX.to_string().repeat(prefix.len() + 1025)))
+        .bind(end_of(prefix))
         .fetch_one(&self.pool)
         .timed("listing timers")
         .await

@@ -47,6 +47,38 @@ async fn what_is_pushed_is_listed_and_shown() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn keys_and_timers_are_set_listed_and_lost_only_after_a_question() {
+    let broker = TestBroker::start().await;
+    for (code, line, piece) in [
+        (2, "kv put n a/1 7", "--ttl"),
+        (0, "kv put n a/1 7 --ttl 1h", "Written"),
+        (2, "kv put n a/1 8 --forever", "which holds 7"),
+        (1, "kv put n a/1 8 --forever --expect 0", "it has version"),
+        (0, "kv incr n a/1 -2 --forever", "5\n"),
+        (0, "kv put n b {} --forever", "Written"),
+        (0, "kv list", "n             2"),
+        (0, "kv list n -n 1", "--after a/1"),
+        (2, "kv delete n a/1", "--yes"),
+        (0, "kv get n a/1 --json", r#""value":5"#),
+        (0, "kv delete n a/1 --yes", "Deleted"),
+        (1, "kv get n a/1", "no such key"),
+        (1, "kv get N a", "the namespace must match"),
+        (2, "timers set q a/1 [7]", "--in"),
+        (0, "timers set q a/1 [7] --every 1h", "Due at"),
+        (2, "timers set q a/1 [8] --in 1h", "--yes"),
+        (0, "timers set q b 1 --in 1h --cron @daily --zone Asia/Tokyo", "Due at"),
+        (0, "timers list q --prefix b -n 1", "@daily (Asia/Tokyo)"),
+        (2, "timers cancel q a/1", "every 3600 s"),
+        (0, "timers show q a/1", "[7]"),
+        (0, "timers cancel q a/1 --yes", "Cancelled"),
+        (1, "timers cancel q a/1", "No such timer"),
+    ] {
+        let said = says(&broker, code, &line.split(' ').collect::<Vec<_>>()).await;
+        assert!(said.contains(piece), "{line}: {said}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lag_is_told_and_groups_are_moved() {
     let broker = TestBroker::start().await;
     broker.push_ids("q", "p", numbered("m", 0..4)).await;

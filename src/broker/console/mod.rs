@@ -21,6 +21,7 @@ use crate::store::Store;
 pub use crate::store::admin::seek_preview::SeekPreview;
 use crate::store::admin::seeks::SeekTo;
 pub use crate::store::inspect::console::{GroupPlace, QueueAtMinute, QueueOrder, RankedQueue};
+pub use crate::store::inspect::state::{Tallied, Tally};
 
 /// How long a page waits for what takes its time.
 const PATIENCE: Duration = Duration::from_millis(300);
@@ -49,6 +50,7 @@ pub struct Console {
     busiest: Lately<TenantId, Arc<[RankedQueue]>>,
     places: Lately<PlacePage, Arc<[GroupPlace]>>,
     causes: Lately<LetterChoice, Arc<[Cause]>>,
+    tallies: Lately<(Tallied, TenantId, String), Arc<[Tally]>>,
     database: Lately<(), Arc<DatabaseReport>>,
 }
 
@@ -66,6 +68,7 @@ impl Console {
             busiest: Lately::default(),
             places: Lately::default(),
             causes: Lately::default(),
+            tallies: Lately::default(),
             database: Lately::default(),
         }
     }
@@ -75,6 +78,13 @@ impl Console {
         let inspection = self.inspection.clone();
         let filter = QueueFilter { tenant, ..QueueFilter::default() };
         self.overview.ask(&tenant, PATIENCE, async move { inspection.overview(&filter).await }).await
+    }
+
+    /// One page of the namespaces that have keys, or of the queues that have timers, and the first of the next.
+    pub async fn tallies(&self, of: Tallied, tenant: TenantId, from: &str) -> BrokerResult<Option<Arc<[Tally]>>> {
+        let (store, first) = (self.store.clone(), from.to_owned());
+        let find = async move { Ok(store.tallies(of, tenant, &first, QUEUES_MAX as i64 + 1).await?.into()) };
+        self.tallies.ask(&(of, tenant, from.to_owned()), PATIENCE, find).await
     }
 
     /// What every group owes.
@@ -206,5 +216,6 @@ impl Console {
         self.busiest.forget();
         self.places.forget();
         self.causes.forget();
+        self.tallies.forget();
     }
 }

@@ -176,15 +176,16 @@ impl TimerList {
         self.share.read(self.store.find_timer(tenant, name)).await
     }
 
-    /// At most so many timers of a queue by key, behind `after`; and whether there are more.
+    /// At most so many timers of a queue whose keys begin like this, behind `after`; and whether there are more.
     pub async fn page(
         &self,
         tenant: TenantId,
         queue: &str,
+        prefix: &str,
         after: &str,
         limit: usize,
     ) -> BrokerResult<(Vec<TimerRow>, bool)> {
-        let mut rows = self.share.read(self.store.list_timers(tenant, queue, after, limit as i64 + 1)).await?;
+        let mut rows = self.share.read(self.store.list_timers(tenant, queue, prefix, after, limit as i64 + 1)).await?;
         let has_more = rows.len() > limit;
         rows.truncate(limit);
         Ok((rows, has_more))

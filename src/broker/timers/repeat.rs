@@ -47,6 +47,15 @@ pub enum Missed {
     None,
 }
 
+impl std::fmt::Display for Repeat {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match &self.cron {
+            Some(cron) => write!(f, "{cron} ({})", self.time_zone.as_deref().unwrap_or("UTC")),
+            None => write!(f, "every {} s", self.every_seconds.unwrap_or_default()),
+        }
+    }
+}
+
 impl Repeat {
     /// Reads what was stored.
     pub fn parse(text: &str) -> Option<Repeat> {

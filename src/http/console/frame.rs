@@ -33,6 +33,8 @@ pub enum Tab {
     Groups,
     Messages,
     DeadLetters,
+    Keys,
+    Timers,
     Brokers,
     Audit,
 }
@@ -165,6 +167,8 @@ async fn navigation(state: &AppState, visitor: &Visitor, page: &Page) -> Result<
         (entry(Tab::Groups, "groups", "Groups", html! {}))
         (entry(Tab::Messages, "messages", "Messages", html! {}))
         (entry(Tab::DeadLetters, "dead-letters", "Dead letters", number(totals.map(|totals| totals.dead_letters))))
+        (entry(Tab::Keys, "keys", "Keys and locks", html! {}))
+        (entry(Tab::Timers, "timers", "Timers", html! {}))
         @if visitor.rights.may("brokers") { (entry(Tab::Brokers, "brokers", "Brokers", html! {})) }
         @if visitor.rights.may("audit") { (entry(Tab::Audit, "audit", "Audit trail", html! {})) }
         (visitor.rights.badge())

@@ -20,6 +20,7 @@ pub mod queue;
 pub mod queues;
 mod rights;
 pub mod sign_in;
+pub mod state;
 mod text;
 
 use std::sync::LazyLock;

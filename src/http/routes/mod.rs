@@ -68,6 +68,8 @@ const TABLE: &[&[Route]] = &[
     console::audit::ROUTES,
     console::overview::ROUTES,
     console::queues::ROUTES,
+    console::state::keys::ROUTES,
+    console::state::timers::ROUTES,
     console::queue::ROUTES,
     console::groups::ROUTES,
     console::group::ROUTES,

@@ -37,7 +37,7 @@ const ANSWERS: &[Told] = &[DONE, BAD, DENIED, LARGE, OVERLOADED, AWAY];
 const TXN: &[Parameter] = &[Parameter::new("txn", Kind::Text, "Echoed if there is no such timer")];
 const LISTING: &[Parameter] = &[
     Parameter::new("mode", Kind::OneOf(&["list", "count"]), "A page, or how many there are; default `list`"),
-    Parameter::new("prefix", Kind::Text, "Count only keys that begin like this"),
+    Parameter::new("prefix", Kind::Text, "Only keys that begin like this"),
     Parameter::new("after", Kind::Text, "List only keys behind this one"),
     Parameter::new("limit", Kind::Integer, "Most timers of the answer; default 100, at most 1000"),
 ];
@@ -186,7 +186,11 @@ pub async fn list(
         Ok(limit) => usize::try_from(limit.unwrap_or(100).clamp(1, 1000)).unwrap_or(1),
         Err(error) => return unread(error),
     };
-    match broker.page(caller.tenant, &queue, after, limit).await {
+    let prefix = match query.name("prefix") {
+        Ok(prefix) => prefix.unwrap_or_default(),
+        Err(error) => return unread(error),
+    };
+    match broker.page(caller.tenant, &queue, prefix, after, limit).await {
         Ok((rows, truncated)) => {
             let next = rows.last().filter(|_| truncated).map(|timer| timer.name.key.clone());
             let rows: Vec<Value> = rows.iter().map(|timer| shown(timer, None)).collect();

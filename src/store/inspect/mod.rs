@@ -8,4 +8,5 @@ pub mod groups;
 pub mod log;
 pub mod messages;
 pub mod queues;
+pub mod state;
 pub mod traces;

@@ -27,6 +27,13 @@ async fn nothing_that_others_wrote_becomes_a_part_of_a_page() {
     broker.post_json("/api/v1/traces", &trace).await;
     let causes = broker.get("/api/v1/dlq/causes").await.expect(200).json();
     let cause = causes["causes"][0]["key"].as_str().unwrap().to_owned();
+    let key = json!({"op": "put", "ns": "n", "key": FRAME, "value": payload, "forever": true});
+    let timer = json!({"op": "schedule", "queue": SCRIPT, "timerKey": FRAME, "partition": IMAGE, "txn": IMAGE, "delayMs": 600_000,
+                       "payload": base64::Engine::encode(&base64::prelude::BASE64_STANDARD, payload.to_string())});
+    broker
+        .post_json("/api/v1/transaction", &json!({"operations": [], "kv": [key], "timers": [timer]}))
+        .await
+        .expect(200);
     let mut addresses: Vec<String> = PAGES.map(str::to_owned).to_vec();
     addresses.extend([
         format!("queue?name={queue}"),
@@ -41,6 +48,12 @@ async fn nothing_that_others_wrote_becomes_a_part_of_a_page() {
         format!("messages?partition={group}&id={queue}"),
         format!("dead-letters?cause={cause}&to={queue}"),
         format!("dead-letters?text={queue}&queue={queue}&group={group}"),
+        format!("keys?prefix={queue}"),
+        "keys?ns=n".to_owned(),
+        format!("key?ns=n&key={group}"),
+        "timers".to_owned(),
+        format!("timers?queue={queue}"),
+        format!("timer?queue={queue}&key={group}"),
         format!("jump?text={queue}"),
         format!("queue?name={group}"),
     ]);

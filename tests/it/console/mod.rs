@@ -3,6 +3,7 @@
 mod actions;
 mod hostile;
 mod links;
+mod state;
 
 use serde_json::json;
 

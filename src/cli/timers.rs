@@ -1,0 +1,166 @@
+//! `regent timers`: pending timers. One that is not pending ends with code 1.
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use chrono::TimeDelta;
+use clap::{ArgGroup, Args, Subcommand};
+use serde_json::{Value, json};
+
+use super::client::{Broker, escaped, query};
+use super::keys::{Range, json_of, print_page, text_of};
+use super::output::{Failure, Out, count, shown};
+use super::seek::length;
+use crate::broker::timers::repeat::Repeat;
+
+#[derive(Debug, Subcommand)]
+pub enum Timers {
+    /// List those of a queue, by key
+    List {
+        /// The queue
+        queue: String,
+        #[command(flatten)]
+        range: Range,
+    },
+    /// Show one with its payload
+    Show(Name),
+    /// Set one; asks before it replaces another
+    Set(Box<Set>),
+    /// Cancel one
+    Cancel(Name),
+}
+
+#[derive(Debug, Args)]
+pub struct Name {
+    /// The queue that its message goes to
+    queue: String,
+    /// Its key there
+    key: String,
+}
+
+#[derive(Debug, Args)]
+#[command(group(ArgGroup::new("when").required(true).multiple(true).args(["delay", "every", "cron"])))]
+pub struct Set {
+    #[command(flatten)]
+    name: Name,
+    /// The message, in JSON
+    #[arg(value_parser = json_of, allow_negative_numbers = true)]
+    payload: Value,
+    /// It is due after so long (90s, 15m, 1h, 2d)
+    #[arg(long = "in", value_name = "TIME", value_parser = length)]
+    delay: Option<TimeDelta>,
+    /// It comes again after so long
+    #[arg(long, value_name = "TIME", value_parser = length, group = "repeat")]
+    every: Option<TimeDelta>,
+    /// It comes at these times: minute, hour, day, month, weekday
+    #[arg(long, value_name = "EXPRESSION", group = "repeat")]
+    cron: Option<String>,
+    /// Whose clock that is, such as Europe/Berlin [default: UTC]
+    #[arg(long, value_name = "NAME", requires = "cron")]
+    zone: Option<String>,
+    /// What comes of times at which no broker ran
+    #[arg(long, value_parser = ["once", "all", "none"], default_value = "once", requires = "repeat")]
+    missed: String,
+    /// Partition of the message
+    #[arg(long, short, value_name = "NAME", default_value = "Default")]
+    partition: String,
+    /// Transaction id of the message [default: a new one]
+    #[arg(long, value_name = "ID")]
+    id: Option<String>,
+}
+
+impl Name {
+    fn path(&self) -> String {
+        format!("/api/v1/timers/{}/{}", escaped(&self.queue), escaped(&self.key))
+    }
+
+    /// Asks before a pending one is lost.
+    async fn give_up(&self, broker: &Broker, out: &Out, verb: &str) -> Result<(), Failure> {
+        let timer = broker.get(&self.path()).await?;
+        let ask =
+            |due| out.ask(&shown(&format!("{verb} {}, which is due at {due} and comes {}?", self.key, comes(&timer))));
+        timer["deliverAt"].as_str().map_or(Ok(()), ask)
+    }
+}
+
+fn comes(timer: &Value) -> String {
+    Repeat::parse(&timer["repeat"].to_string()).map_or_else(|| "once".to_owned(), |repeat| repeat.to_string())
+}
+
+impl Timers {
+    pub async fn run(self, broker: &Broker, out: &mut Out) -> Result<(), Failure> {
+        let told = match &self {
+            Timers::List { queue, range: Range { prefix, after, limit } } => {
+                let range = query(&[
+                    ("prefix", prefix.as_deref()),
+                    ("after", after.as_deref()),
+                    ("limit", Some(&limit.to_string())),
+                ]);
+                let page = broker.get(&format!("/api/v1/timers/{}{range}", escaped(queue))).await?;
+                return print_page(out, &page, ["key", "due", "comes", "partition", "failures>"], |row| {
+                    [
+                        text_of(&row["timerKey"]),
+                        text_of(&row["deliverAt"]),
+                        comes(row),
+                        text_of(&row["partition"]),
+                        count(&row["attempts"]),
+                    ]
+                });
+            }
+            Timers::Show(name) => broker.get(&name.path()).await?,
+            Timers::Set(set) => {
+                set.name.give_up(broker, out, "Replace").await?;
+                broker.post("/api/v1/timers", &json!([set.operation()])).await?["results"][0].clone()
+            }
+            Timers::Cancel(name) => {
+                name.give_up(broker, out, "Cancel").await?;
+                broker.delete(&name.path()).await?
+            }
+        };
+        if told["found"] != true && told["ok"] != true {
+            out.answer(&told, |_| Ok(()))?;
+            return Err(Failure::Failed(
+                "No such timer is pending: it has fired, was cancelled, or never was.".to_owned(),
+            ));
+        }
+        out.answer(&told, |out| match self {
+            Timers::Set(_) => out.line(format!("Due at {}.", text_of(&told["deliverAt"]))),
+            Timers::Cancel(_) => out.line("Cancelled."),
+            _ => show(out, &told),
+        })
+    }
+}
+
+impl Set {
+    fn operation(&self) -> Value {
+        let id = self.id.clone().unwrap_or_else(|| uuid::Uuid::new_v4().to_string());
+        let mut operation = json!({"op": "schedule", "queue": self.name.queue, "timerKey": self.name.key, "txn": id,
+                                   "partition": self.partition, "payload": STANDARD.encode(self.payload.to_string())});
+        if let Some(delay) = self.delay {
+            operation["delayMs"] = json!(delay.num_milliseconds());
+        }
+        if self.every.is_some() || self.cron.is_some() {
+            let seconds = self.every.map(|every| every.num_seconds());
+            operation["repeat"] =
+                json!({"everySeconds": seconds, "cron": self.cron, "timeZone": self.zone, "missed": self.missed});
+        }
+        operation
+    }
+}
+
+fn show(out: &mut Out, timer: &Value) -> Result<(), Failure> {
+    let payload = match STANDARD.decode(text_of(&timer["payload"])) {
+        Ok(json) if timer["encrypted"] != true && timer["payloadZstd"] != true => {
+            String::from_utf8_lossy(&json).into_owned()
+        }
+        _ => "encrypted or compressed; --json has it as it is stored".to_owned(),
+    };
+    let facts = [
+        ("due", text_of(&timer["deliverAt"])),
+        ("comes", comes(timer)),
+        ("partition", text_of(&timer["partition"])),
+        ("transaction id", text_of(&timer["txn"])),
+        ("last failure", text_of(&timer["lastError"])),
+        ("payload", payload),
+    ];
+    facts.iter().try_for_each(|(what, text)| out.line(format!("{what:<16}{}", shown(text))))
+}

@@ -1,0 +1,185 @@
+//! `GET /console/keys` and `/console/key`: keys by namespace, and with them the permits of locks.
+
+use std::sync::Arc;
+
+use axum::extract::{RawQuery, State};
+use maud::{Markup, html};
+
+use super::{ROWS_MAX, content, filter, outcome, pages, places, posted, required};
+use crate::broker::concurrency::memory::Purpose;
+use crate::broker::console::Tallied;
+use crate::broker::kv::locks::NAMESPACE;
+use crate::broker::kv::quotas::Demand;
+use crate::broker::kv::{Answer, Change, KeyName, KeyRange, KeyRow, Obstacle, Operation, Write};
+use crate::broker::push::Producer;
+use crate::broker::transaction::Riders;
+use crate::http::console::frame::{Page, PageError, Shown, Tab, Visitor, absent};
+use crate::http::console::needs::row_id;
+use crate::http::console::payload;
+use crate::http::console::text::{State as Health, bytes, curl, duration, escaped, link, moment, time};
+use crate::http::error::ApiError;
+use crate::http::request::body::CommandBody;
+use crate::http::request::extract::Query;
+use crate::http::routes::{Route, route};
+use crate::http::state::AppState;
+
+/// Its routes.
+pub const ROUTES: &[Route] = &[
+    route!(get "/console/keys" ReadOnly Tenant "Keys and locks" => list).page(),
+    route!(get "/console/key" ReadOnly Tenant "One key" => show).page(),
+    route!(post "/console/delete-key" ReadWrite Tenant "Delete a key" => delete).page(),
+];
+
+const TITLE: &str = "Keys and locks";
+pub(super) const EXAMPLE: &str = r#"[{"op":"put","ns":"demo","key":"greeting","value":"hello","ttlSeconds":600}]"#;
+
+/// The page that says why this visitor gets at no key now, if that is so.
+async fn closed(state: &AppState, visitor: &Visitor) -> Result<Option<Page>, PageError> {
+    let denial = state.broker()?.admit_state(visitor.caller.tenant, Demand::READ).await?.err();
+    Ok(denial.map(|denial| Page::new(Tab::Keys, TITLE, outcome(Health::Warn, &format!("Not now: {denial}.")))))
+}
+
+fn name_in(query: &Query) -> Result<KeyName, ApiError> {
+    Ok(KeyName { ns: required(query, "ns")?, key: required(query, "key")? })
+}
+
+fn expiry(row: &KeyRow) -> Markup {
+    html! {
+        @match row.expires_at {
+            Some(at) => span title=(at.to_rfc3339()) { "in " (duration((at - chrono::Utc::now()).as_seconds_f64().max(0.0).ceil())) },
+            None => span.dim { "never" },
+        }
+    }
+}
+
+fn value_of(row: &KeyRow) -> &[u8] {
+    row.value.as_deref().unwrap_or_default().as_bytes()
+}
+
+/// `GET /console/keys`.
+pub async fn list(State(state): State<AppState>, visitor: Visitor, RawQuery(raw): RawQuery) -> Shown {
+    let query = Query::parse(raw.as_deref())?;
+    if let Some(page) = closed(&state, &visitor).await? {
+        return page.show(&state, &visitor).await;
+    }
+    let Some(ns) = query.name("ns")? else {
+        let body = places(&state, &visitor, Tallied::Keys, &query).await?;
+        return Page::new(Tab::Keys, TITLE, body).show(&state, &visitor).await;
+    };
+    let (prefix, after) = (query.name("prefix")?.unwrap_or_default(), query.name("after")?.unwrap_or_default());
+    let range = KeyRange {
+        ns: ns.into(),
+        prefix: prefix.into(),
+        after: after.into(),
+        limit: ROWS_MAX,
+        keys_only: false,
+        with_expired: false,
+    };
+    let _held = state.memory.take(Purpose::Request, state.riders.keys.read_bytes_max).await?;
+    let found = state.broker()?.keys().page(visitor.caller.tenant, &range).await?;
+    let next = found.rows.last().filter(|_| found.truncated).map(|(key, ..)| key.as_str());
+    let [key, value, version] =
+        if ns == NAMESPACE { ["Lock and slot", "Holder", "Token"] } else { ["Key", "Value", "Version"] };
+    let body = html! {
+        (filter("Key begins with", prefix, Some(("ns", ns))))
+        section.table.first {
+            table {
+                thead { tr { th { (key) } th.fill.r2 { (value) } th.n.r3 { (version) } th.n.r3 { "Written" } th.n { "Expires" } } }
+                tbody #rows data-live {
+                    @for (key, row, _) in &found.rows {
+                        tr id={ "key-" (row_id(&[key])) } {
+                            td { a.cut.narrow title=(key) href=(link("key", &[("ns", ns), ("key", key)])) { (key) } }
+                            td.fill.r2 { (visitor.rights.payload(|| html! { code.cut { (payload::start(value_of(row), 160)) } })) }
+                            td.n.r3 { (row.version) }
+                            td.n.r3 { (moment(row.updated_at)) }
+                            td.n { (expiry(row)) }
+                        }
+                    }
+                }
+            }
+        }
+        p.more #pages data-live { (pages("keys", [("ns", ns), ("prefix", prefix)], after, next)) }
+    };
+    let head = html! { h1 { a href="keys" { "Keys" } span.dim { " / " } (ns) } };
+    Page::new(Tab::Keys, ns, body).headed(head).show(&state, &visitor).await
+}
+
+/// `GET /console/key`.
+pub async fn show(State(state): State<AppState>, visitor: Visitor, RawQuery(raw): RawQuery) -> Shown {
+    let name = name_in(&Query::parse(raw.as_deref())?)?;
+    match closed(&state, &visitor).await? {
+        Some(page) => page.show(&state, &visitor).await,
+        None => page(&state, &visitor, &name, None).await,
+    }
+}
+
+/// `POST /console/delete-key`: only the version that the visitor has seen.
+pub async fn delete(State(state): State<AppState>, visitor: Visitor, body: CommandBody) -> Shown {
+    let form = posted(&body)?;
+    let (name, expect) = (name_in(&form)?, Some(form.integer("version")?.unwrap_or(0)));
+    if let Some(page) = closed(&state, &visitor).await? {
+        return page.show(&state, &visitor).await;
+    }
+    let write = Write { name: name.clone(), change: Change::Delete { expect }, required: false };
+    let riders = Arc::new(Riders { kv: vec![Operation::Write(write)], timers: Vec::new() });
+    let producer = Producer { tenant: visitor.caller.tenant, sub: None, held: &body.held };
+    let notice = match state.broker()?.change_keys(&riders, producer).await?.as_deref() {
+        Ok([Answer::Written(written)]) if written.obstacle.is_none() => outcome(Health::Ok, "Deleted."),
+        Ok([Answer::Written(written)]) if written.obstacle == Some(Obstacle::Absent) => {
+            outcome(Health::Warn, "It was gone already.")
+        }
+        Ok(_) => outcome(Health::Warn, "Not deleted: it was written since you looked. This is what it holds now."),
+        Err(refusal) => outcome(Health::Bad, &format!("Not deleted: {refusal}")),
+    };
+    state.broker()?.console().forget();
+    page(&state, &visitor, &name, Some(notice)).await
+}
+
+async fn page(state: &AppState, visitor: &Visitor, name: &KeyName, notice: Option<Markup>) -> Shown {
+    let KeyName { ns, key } = name;
+    let held = state.memory.take(Purpose::Request, 16 * state.riders.keys.value_bytes_max).await?;
+    let found = state.broker()?.keys().read(visitor.caller.tenant, &[Operation::Get(name.clone())]).await?;
+    let body = match (found.first(), notice) {
+        (Some(Answer::Row(Some(row))), notice) => html! { (notice.unwrap_or_default()) (details(visitor, name, row)) },
+        (_, Some(notice)) => notice,
+        (_, None) => return absent(state, visitor, Tab::Keys, &format!("There is no key {key} in {ns}")).await,
+    };
+    let head = html! { h1 { a href=(link("keys", &[("ns", ns)])) { (ns) } span.dim { " / " } (key) } };
+    Page { held: Some(held), ..Page::new(Tab::Keys, key, body).headed(head) }.show(state, visitor).await
+}
+
+/// Not refreshed: the button deletes the version that stands here.
+fn details(visitor: &Visitor, KeyName { ns, key }: &KeyName, row: &KeyRow) -> Markup {
+    let is_permit = ns == NAMESPACE;
+    let (path, expect) =
+        (format!("api/v1/kv/{}/{}", escaped(ns), escaped(key)), format!(r#"{{"expect":{}}}"#, row.version));
+    html! {
+        dl.facts {
+            div { dt { @if is_permit { "Token" } @else { "Version" } } dd { (row.version) } }
+            div { dt { "Written" } dd { (time(row.updated_at, "exact")) } }
+            div { dt { "Expires" } dd { @if let Some(at) = row.expires_at { (time(at, "exact")) } @else { "never" } } }
+            div { dt { "Size" } dd { (bytes(row.bytes as i64)) } }
+        }
+        div.split {
+            section.first { div.bar { h2 { "Value" } } (content(visitor, value_of(row))) }
+            @if visitor.rights.may("delete-key") {
+                form.panel method="post" action="delete-key" {
+                    h2 { @if is_permit { "Free this permit" } @else { "Delete this key" } }
+                    ul {
+                        @if is_permit {
+                            li { "Anybody may acquire it at once. Its holder is not told, but transactions with its guard fail." }
+                        } @else {
+                            li { "Its value is lost. If it marks work as done, that work can happen again." }
+                        }
+                        li { "Nothing happens if it was written since version " (row.version) "." }
+                    }
+                    input type="hidden" name="ns" value=(ns);
+                    input type="hidden" name="key" value=(key);
+                    input type="hidden" name="version" value=(row.version);
+                    button.go { @if is_permit { "Free 1 permit" } @else { "Delete 1 key" } }
+                    div { (curl("delete", &visitor.host, "DELETE", &path, Some(&expect))) }
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,109 @@
+//! The pages of keys and of timers. Both lead from where there are some, to those of one place, to one with what can be done to it.
+
+pub mod keys;
+pub mod timers;
+
+use maud::{Markup, html};
+use serde_json::Value;
+
+use super::frame::{PageError, Visitor};
+use super::needs::row_id;
+use super::payload;
+use super::text::{State, bytes, count, link, moment, shell, unknown};
+use crate::broker::console::{QUEUES_MAX, Tallied};
+use crate::broker::kv::locks::NAMESPACE;
+use crate::http::error::ApiError;
+use crate::http::request::extract::Query;
+use crate::http::state::AppState;
+
+/// Keys or timers of one page.
+const ROWS_MAX: usize = 50;
+
+/// A name that must be in the address.
+fn required(query: &Query, key: &str) -> Result<String, ApiError> {
+    query.name(key)?.map(str::to_owned).ok_or_else(|| ApiError::BadRequest(format!("{key} is missing")))
+}
+
+fn posted(body: &[u8]) -> Result<Query, ApiError> {
+    Query::parse(Some(std::str::from_utf8(body).map_err(ApiError::bad_body)?))
+}
+
+/// The broker's answer to an action.
+fn outcome(state: State, text: &str) -> Markup {
+    html! { p.note.outcome #outcome role="status" { span class={ "state " (state.class()) } { (text) } } }
+}
+
+/// The field that narrows a list to what begins alike; `place` is what the address keeps beside it.
+fn filter(label: &str, prefix: &str, place: Option<(&str, &str)>) -> Markup {
+    html! {
+        form.filters data-state {
+            @if let Some((name, value)) = place { input type="hidden" name=(name) value=(value); }
+            span.find { input type="search" name="prefix" value=(prefix) placeholder=(label) aria-label=(label); kbd { "/" } }
+            noscript { button { "Show" } }
+        }
+    }
+}
+
+/// The links below a list that is read by name. `next` is where the following page begins, if there is one.
+fn pages(page: &str, selected: [(&str, &str); 2], after: &str, next: Option<&str>) -> Markup {
+    html! {
+        @if !after.is_empty() { a href=(link(page, &selected)) { "From the start" } " " }
+        @if let Some(next) = next { a href=(link(page, &[selected[0], selected[1], ("after", next)])) { "More" } }
+    }
+}
+
+/// JSON as a tree, and as text below it.
+fn content(visitor: &Visitor, json: &[u8]) -> Markup {
+    visitor.rights.payload(|| match serde_json::from_slice::<Value>(json) {
+        Ok(value) => html! { (payload::tree(&value)) details { summary { "Raw" } (payload::raw(&value)) } },
+        Err(_) => html! { code { (payload::start(json, 2_000)) } },
+    })
+}
+
+/// The namespaces that have keys, or the queues that have timers.
+async fn places(state: &AppState, visitor: &Visitor, of: Tallied, query: &Query) -> Result<Markup, PageError> {
+    let (prefix, from) = (query.name("prefix")?.unwrap_or_default(), query.name("after")?.unwrap_or_default());
+    let found = state.broker()?.console().tallies(of, visitor.caller.tenant, from.max(prefix)).await?;
+    let tallies: Vec<_> =
+        found.iter().flat_map(|all| all.iter()).filter(|tally| tally.name.starts_with(prefix)).collect();
+    let (page, key, [place, things, when], route, example) = match of {
+        Tallied::Keys => ("keys", "ns", ["Namespace", "Keys", "Last written"], "api/v1/kv", keys::EXAMPLE),
+        Tallied::Timers => ("timers", "queue", ["Queue", "Timers", "Next due"], "api/v1/timers", timers::EXAMPLE),
+    };
+    Ok(html! {
+        (filter(&format!("{place} begins with"), prefix, None))
+        section.table.first #tallies data-live {
+            @if !tallies.is_empty() {
+                table {
+                    thead { tr { th.fill { (place) } th.n { (things) } th.n.r3 { "Size" } th.n.r2 { (when) } } }
+                    tbody {
+                        @for tally in tallies.iter().take(QUEUES_MAX) {
+                            tr id={ "place-" (row_id(&[&tally.name])) } {
+                                td.fill { span.cut title=(tally.name) {
+                                    a href=(link(page, &[(key, &tally.name)])) { (tally.name) }
+                                    @if of == Tallied::Keys && tally.name == NAMESPACE { " " span.dim { "locks and semaphores" } }
+                                    @if tally.failing > 0 { " " span.state.bad { (count(tally.failing)) " failing" } }
+                                } }
+                                td.n { (count(tally.rows)) @if tally.is_cut { " or more" } }
+                                td.n.r3 { @if tally.is_cut { (unknown()) } @else { (bytes(tally.bytes)) } }
+                                td.n.r2 {
+                                    @if tally.is_cut { (unknown()) }
+                                    @else if of == Tallied::Timers { (timers::due(tally.at, chrono::Utc::now())) }
+                                    @else { (moment(tally.at)) }
+                                }
+                            }
+                        }
+                    }
+                }
+            } @else if found.is_none() {
+                p.more { "They are being counted." }
+            } @else if prefix.is_empty() {
+                p.more { "There are no " (page) ". Applications make them through the API, alone or in a transaction." }
+                (shell("Make one", "example", &visitor.host, "POST", route, Some(example)))
+            } @else {
+                p.more { "None begins with " b { (prefix) } "." }
+            }
+        }
+        p.more #pages data-live { (pages(page, [(key, ""), ("prefix", prefix)], from, tallies.get(QUEUES_MAX).map(|next| next.name.as_str()))) }
+    })
+}

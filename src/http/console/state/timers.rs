@@ -1,0 +1,183 @@
+//! `GET /console/timers` and `/console/timer`: pending timers by queue.
+
+use std::sync::Arc;
+
+use axum::extract::{RawQuery, State};
+use chrono::{DateTime, Utc};
+use maud::{Markup, html};
+
+use super::{ROWS_MAX, content, filter, outcome, pages, places, posted, required};
+use crate::broker::admin::maintenance::Mode;
+use crate::broker::concurrency::memory::Purpose;
+use crate::broker::console::Tallied;
+use crate::broker::push::Producer;
+use crate::broker::timers::repeat::Repeat;
+use crate::broker::timers::{Operation, Status, TimerName, TimerRow, payload_of};
+use crate::broker::transaction::Riders;
+use crate::http::console::frame::{Page, Shown, Tab, Visitor, absent};
+use crate::http::console::needs::row_id;
+use crate::http::console::text::{State as Health, bytes, counted, curl, duration, escaped, link, time};
+use crate::http::error::ApiError;
+use crate::http::request::body::CommandBody;
+use crate::http::request::extract::Query;
+use crate::http::routes::{Route, route};
+use crate::http::state::AppState;
+
+/// Its routes.
+pub const ROUTES: &[Route] = &[
+    route!(get "/console/timers" ReadOnly Tenant "Pending timers" => list).page(),
+    route!(get "/console/timer" ReadOnly Tenant "One timer" => show).page(),
+    route!(post "/console/cancel-timer" ReadWrite Tenant "Cancel a timer" => cancel).page(),
+];
+
+pub(super) const EXAMPLE: &str =
+    r#"[{"op":"schedule","queue":"demo","timerKey":"tea","delayMs":180000,"txn":"tea","payload":"e30="}]"#;
+/// A timer that has been due for longer is late. What a page says of it may be twenty seconds old.
+const LATE_SECONDS: f64 = 30.0;
+/// Largest payload that is drawn: as a tree it takes many times its bytes.
+const SHOWN_BYTES_MAX: usize = 256 << 10;
+
+/// How long it is until a timer is due, or has been.
+pub(super) fn due(at: DateTime<Utc>, now: DateTime<Utc>) -> Markup {
+    let seconds = (at - now).as_seconds_f64().ceil();
+    html! {
+        span title=(at.to_rfc3339()) {
+            @if seconds > 0.0 { "in " (duration(seconds)) }
+            @else if seconds > -LATE_SECONDS { "now" }
+            @else { span.state.warn { (duration(-seconds)) " late" } }
+        }
+    }
+}
+
+fn name_in(query: &Query) -> Result<TimerName, ApiError> {
+    Ok(TimerName { queue: required(query, "queue")?, key: required(query, "key")? })
+}
+
+fn repeat(timer: &TimerRow) -> String {
+    timer
+        .message
+        .repeat
+        .as_deref()
+        .and_then(Repeat::parse)
+        .map_or_else(|| "once".to_owned(), |repeat| repeat.to_string())
+}
+
+fn pauses(state: &AppState) -> Markup {
+    html! {
+        div #pauses data-live {
+            @if state.is_on(Mode::TimersFire) { p.note { span.state.warn { "Firing is paused by the operator: due timers wait." } } }
+            @if state.is_on(Mode::TimersSet) { p.note { span.state.warn { "Setting timers is paused by the operator." } } }
+        }
+    }
+}
+
+/// `GET /console/timers`.
+pub async fn list(State(state): State<AppState>, visitor: Visitor, RawQuery(raw): RawQuery) -> Shown {
+    let query = Query::parse(raw.as_deref())?;
+    let Some(queue) = query.name("queue")? else {
+        let queues = places(&state, &visitor, Tallied::Timers, &query).await?;
+        return Page::new(Tab::Timers, "Timers", html! { (pauses(&state)) (queues) }).show(&state, &visitor).await;
+    };
+    let (prefix, after) = (query.name("prefix")?.unwrap_or_default(), query.name("after")?.unwrap_or_default());
+    let (timers, has_more) =
+        state.broker()?.timers().page(visitor.caller.tenant, queue, prefix, after, ROWS_MAX).await?;
+    let next = timers.last().filter(|_| has_more).map(|timer| timer.name.key.as_str());
+    let body = html! {
+        (pauses(&state))
+        (filter("Key begins with", prefix, Some(("queue", queue))))
+        section.table.first {
+            table {
+                thead { tr { th.fill { "Timer" } th.r3 { "Partition" } th.r2 { "Comes" } th.n { "Due" } } }
+                tbody #rows data-live {
+                    @for timer in &timers {
+                        @let key = &timer.name.key;
+                        tr id={ "timer-" (row_id(&[key])) } {
+                            td.fill { span.cut title=(key) {
+                                a href=(link("timer", &[("queue", queue), ("key", key)])) { (key) }
+                                @if timer.attempts > 0 { " " span.state.bad { (counted(timer.attempts.into(), "failure")) } }
+                            } }
+                            td.r3 { span.cut.narrow { (timer.message.partition) } }
+                            td.r2 { span.cut.narrow { (repeat(timer)) } }
+                            td.n { (due(timer.deliver_at, timer.read_at)) }
+                        }
+                    }
+                }
+            }
+        }
+        p.more #pages data-live { (pages("timers", [("queue", queue), ("prefix", prefix)], after, next)) }
+    };
+    let head = html! { h1 { a href="timers" { "Timers" } span.dim { " / " } (queue) } };
+    Page::new(Tab::Timers, queue, body).headed(head).show(&state, &visitor).await
+}
+
+/// `GET /console/timer`.
+pub async fn show(State(state): State<AppState>, visitor: Visitor, RawQuery(raw): RawQuery) -> Shown {
+    let name = name_in(&Query::parse(raw.as_deref())?)?;
+    let TimerName { queue, key } = &name;
+    let held =
+        state.memory.take(Purpose::Request, state.riders.timers.payload_bytes_max + 16 * SHOWN_BYTES_MAX).await?;
+    let Some(timer) = state.broker()?.timers().find(visitor.caller.tenant, &name).await? else {
+        if visitor.is_refresh {
+            let gone = html! { dl #facts { div { dt { "Due" } dd { "It has fired, or was cancelled" } } } };
+            return page(&name, gone).show(&state, &visitor).await;
+        }
+        return absent(&state, &visitor, Tab::Timers, &format!("No timer {key} is pending for {queue}")).await;
+    };
+    let message = &timer.message;
+    let body = html! {
+        (pauses(&state))
+        @if let Some(error) = &timer.last_error {
+            p.note { span.state.bad { (counted(timer.attempts.into(), "failure")) " to store its message" } code { (error) } }
+        }
+        dl.facts #facts data-live {
+            div { dt { "Due" } dd { (due(timer.deliver_at, timer.read_at)) } }
+            div { dt { "At" } dd { (time(timer.deliver_at, "exact")) } }
+            @for (what, text) in [("Comes", &repeat(&timer)), ("Partition", &message.partition), ("Transaction id", &message.txn)] {
+                div { dt { (what) } dd.cut.narrow title=(text) { (text) } }
+            }
+            div { dt { "Set" } dd { (time(timer.updated_at, "exact")) } }
+            @if let Some(by) = &message.producer_sub { div { dt { "By" } dd.cut.narrow { (by) } } }
+        }
+        div.split {
+            section.first {
+                div.bar { h2 { "Payload" } }
+                @match payload_of(message) {
+                    Ok(_) if message.is_encrypted => p.more { "It is encrypted, and opened when it is delivered." },
+                    Ok(json) if json.len() > SHOWN_BYTES_MAX => p.more { (bytes(json.len() as i64)) ": too much for a page." },
+                    Ok(json) => (content(&visitor, &json)),
+                    Err(error) => p.more { "It cannot be unpacked: " (error) },
+                }
+            }
+            @if visitor.rights.may("cancel-timer") {
+                form.panel method="post" action="cancel-timer" {
+                    h2 { "Cancel this timer" }
+                    p { @if message.repeat.is_some() { "No further message of it comes." } @else { "Its message never comes." } " The payload is lost." }
+                    input type="hidden" name="queue" value=(queue);
+                    input type="hidden" name="key" value=(key);
+                    button.go { "Cancel 1 timer" }
+                    div { (curl("cancel", &visitor.host, "DELETE", &format!("api/v1/timers/{}/{}", escaped(queue), escaped(key)), None)) }
+                }
+            }
+        }
+    };
+    Page { held: Some(held), ..page(&name, body) }.show(&state, &visitor).await
+}
+
+/// `POST /console/cancel-timer`.
+pub async fn cancel(State(state): State<AppState>, visitor: Visitor, body: CommandBody) -> Shown {
+    let name = name_in(&posted(&body)?)?;
+    let riders = Arc::new(Riders { kv: Vec::new(), timers: vec![Operation::Cancel { name: name.clone(), txn: None }] });
+    let producer = Producer { tenant: visitor.caller.tenant, sub: None, held: &body.held };
+    let notice = match state.broker()?.change_timers(&riders, producer).await?.as_deref() {
+        Ok([answer]) if answer.status == Status::Cancelled => outcome(Health::Ok, "Cancelled."),
+        Ok(_) => outcome(Health::Warn, "It was pending no more: it has fired, or somebody else has cancelled it."),
+        Err(refusal) => outcome(Health::Bad, &format!("Not cancelled: {refusal}")),
+    };
+    state.broker()?.console().forget();
+    page(&name, notice).show(&state, &visitor).await
+}
+
+fn page(TimerName { queue, key }: &TimerName, body: Markup) -> Page {
+    let head = html! { h1 { a href=(link("timers", &[("queue", queue)])) { (queue) } span.dim { " / " } (key) } };
+    Page::new(Tab::Timers, key, body).headed(head)
+}
