@@ -31,6 +31,8 @@ pub struct Tally {
     pub bytes: i64,
     /// When a key was written last, or the next timer is due.
     pub at: DateTime<Utc>,
+    /// The database's clock when they were counted.
+    pub read_at: DateTime<Utc>,
     /// Timers whose messages could not be stored.
     pub failing: i64,
 }
@@ -42,7 +44,7 @@ macro_rules! tallies {
                SELECT (SELECT min(", $name, ") FROM ", $table, " WHERE tenant = $1 AND ", $name, " >= $2), 1 UNION ALL \
                SELECT (SELECT min(", $name, ") FROM ", $table, " WHERE tenant = $1 AND ", $name, " > n.name), nth + 1 \
                FROM names n WHERE n.name IS NOT NULL AND nth < $3) \
-             SELECT n.name, c.* FROM names n CROSS JOIN LATERAL (SELECT count(*) AS rows, count(*) = $4 AS is_cut, ", $figures,
+             SELECT n.name, now() AS read_at, c.* FROM names n CROSS JOIN LATERAL (SELECT count(*) AS rows, count(*) = $4 AS is_cut, ", $figures,
             " FROM (SELECT * FROM ", $table, " WHERE tenant = $1 AND ", $name, " = n.name LIMIT $4) r) c \
              WHERE n.name IS NOT NULL ORDER BY n.nth"
         )

@@ -88,7 +88,7 @@ async fn places(state: &AppState, visitor: &Visitor, of: Tallied, query: &Query)
                                 td.n.r3 { @if tally.is_cut { (unknown()) } @else { (bytes(tally.bytes)) } }
                                 td.n.r2 {
                                     @if tally.is_cut { (unknown()) }
-                                    @else if of == Tallied::Timers { (timers::due(tally.at, chrono::Utc::now())) }
+                                    @else if of == Tallied::Timers { (timers::due(tally.at, tally.read_at)) }
                                     @else { (moment(tally.at)) }
                                 }
                             }

@@ -32,7 +32,7 @@ pub const ROUTES: &[Route] = &[
 
 pub(super) const EXAMPLE: &str =
     r#"[{"op":"schedule","queue":"demo","timerKey":"tea","delayMs":180000,"txn":"tea","payload":"e30="}]"#;
-/// A timer that has been due for longer is late. What a page says of it may be twenty seconds old.
+/// A timer that has been due for longer is late.
 const LATE_SECONDS: f64 = 30.0;
 /// Largest payload that is drawn: as a tree it takes many times its bytes.
 const SHOWN_BYTES_MAX: usize = 256 << 10;
