@@ -207,6 +207,7 @@ fn rendering(c: &mut Criterion, rig: &Rig) {
     let request = PopRequest {
         scope: Scope::Queue(named("rendered")),
         group: "billing".into(),
+        by: None,
         sizes: Sizes { batch: 1000, partitions: Some(10) },
         delegated: Delegated::default(),
         auto_ack: false,

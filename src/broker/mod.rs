@@ -29,10 +29,11 @@ use std::time::Duration;
 use chrono::{DateTime, Utc};
 use uuid::Uuid;
 
-use crate::broker::ack::{AckAnswer, AckItem, AckPipeline};
+use crate::broker::ack::{AckAnswer, AckItem, AckPipeline, Acked};
 use crate::broker::admin::audit::AuditTrail;
 use crate::broker::admin::dead_letters::DeadLetters;
 use crate::broker::admin::groups::GroupAdmin;
+use crate::broker::admin::letter_jobs::LetterJobs;
 use crate::broker::admin::maintenance::{Maintenance, Mode};
 use crate::broker::catalog::options::ConfigureRequest;
 use crate::broker::catalog::owners::Owners;
@@ -45,6 +46,7 @@ pub use crate::broker::gauges::Figures;
 use crate::broker::inspect::Inspection;
 use crate::broker::inspect::fetch::LogReaders;
 use crate::broker::inspect::groups::GroupList;
+use crate::broker::inspect::history::MessageHistory;
 use crate::broker::kv::KeyReader;
 use crate::broker::kv::expiry::Expiry;
 use crate::broker::kv::quotas::{Demand, Denial, Quotas};
@@ -102,6 +104,8 @@ pub struct Broker {
     activity: Arc<Activity>,
     inspection: Inspection,
     log_readers: LogReaders,
+    history: MessageHistory,
+    letter_jobs: LetterJobs,
     console: Console,
     retention: Retention,
     maintenance: Maintenance,
@@ -162,7 +166,11 @@ impl Broker {
 
     /// The three pop routes: answered, or parked until [`PopCall::due`].
     pub async fn pop(&self, call: &mut PopCall) -> BrokerResult<Option<Popped>> {
-        self.pop.pop(call).await
+        let popped = self.pop.pop(call).await?;
+        if let Some(Popped { answer: Some(answer), .. }) = &popped {
+            self.history.delivered(&call.request, answer);
+        }
+        Ok(popped)
     }
 
     /// Resolves when a parked pop should look again, or is to be refused because pops are paused.
@@ -174,8 +182,21 @@ impl Broker {
     }
 
     /// Both ack routes: one answer per item, in order; no failure is the call's. `held` is the memory of the call.
-    pub async fn ack(&self, tenant: TenantId, group: &str, items: Vec<AckItem>, held: Held) -> Vec<AckAnswer> {
-        self.ack.ack_own(&self.owners, tenant, group, items, held).await
+    pub async fn ack(
+        &self,
+        tenant: TenantId,
+        by: Option<&str>,
+        group: &str,
+        items: Vec<AckItem>,
+        held: Held,
+    ) -> Vec<AckAnswer> {
+        let noted = self.history.is_kept(tenant).then(|| (Arc::from(group), items.clone()));
+        let answers = self.ack.ack_own(&self.owners, tenant, group, items, held).await;
+        if let Some((group, items)) = &noted {
+            self.history
+                .acked(by, items.iter().zip(&answers).map(|(item, answer)| (group, item, answer.outcome.clone())));
+        }
+        answers
     }
 
     /// `POST /api/v1/transaction`: everything in the bundle commits, or nothing (I10).
@@ -187,7 +208,12 @@ impl Broker {
         if let Some(limited) = self.limits.of(producer.tenant) {
             Box::pin(self.admit(&limited, &bundle.pushes, &bundle.riders.timers)).await?;
         }
-        self.transactions.transact(bundle, producer).await
+        let verdict = self.transactions.transact(bundle, producer).await?;
+        if let (Ok(committed), true) = (&verdict, self.history.is_kept(producer.tenant)) {
+            let acks = bundle.acks.iter().zip(&committed.dead_lettered);
+            self.history.acked(producer.sub, acks.map(|(ack, &dlq)| (&ack.group, &ack.item, Ok(Acked::Done { dlq }))));
+        }
+        Ok(verdict)
     }
 
     /// Whether a tenant may do this with keys and timers now. Nothing stands in the way of cancelling timers.
@@ -375,6 +401,16 @@ impl Broker {
     /// The link to other brokers, for its background tasks.
     pub fn peers(&self) -> &Peers {
         &self.peers
+    }
+
+    /// Jobs on many dead letters.
+    pub fn letter_jobs(&self) -> &LetterJobs {
+        &self.letter_jobs
+    }
+
+    /// Deliveries and acks of single messages.
+    pub fn history(&self) -> &MessageHistory {
+        &self.history
     }
 
     /// Reads by offset.

@@ -12,6 +12,7 @@ use crate::broker::ack::AckPipeline;
 use crate::broker::admin::audit::AuditTrail;
 use crate::broker::admin::dead_letters::DeadLetters;
 use crate::broker::admin::groups::GroupAdmin;
+use crate::broker::admin::letter_jobs::LetterJobs;
 use crate::broker::admin::maintenance::Maintenance;
 use crate::broker::catalog::groups::GroupDirectory;
 use crate::broker::catalog::owners::Owners;
@@ -23,6 +24,7 @@ use crate::broker::error::{BrokerError, BrokerResult};
 use crate::broker::inspect::Inspection;
 use crate::broker::inspect::fetch::LogReaders;
 use crate::broker::inspect::groups::GroupList;
+use crate::broker::inspect::history::{self, MessageHistory};
 use crate::broker::kv::KeyReader;
 use crate::broker::kv::expiry::Expiry;
 use crate::broker::kv::quotas::Quotas;
@@ -189,6 +191,7 @@ impl Broker {
             lanes,
         };
         let log_readers = LogReaders {
+            limits: limits.clone(),
             inspection: inspection.clone(),
             ready: ready.clone(),
             parking: parking.clone(),
@@ -216,6 +219,8 @@ impl Broker {
             stop,
             subscription_default: config.pop.subscription_mode_default,
         };
+        let history = MessageHistory::new(store.clone(), &config.server_id);
+        let letter_jobs = LetterJobs::new(store.clone(), dead_letters.clone(), spool.clone());
         let console = Console::new(store.clone(), inspection.clone(), group_list.clone(), dead_letters.clone());
         Broker {
             keys: KeyReader::new(store.clone(), share.clone(), read_bytes_max),
@@ -244,6 +249,8 @@ impl Broker {
             activity,
             inspection,
             log_readers,
+            history,
+            letter_jobs,
             console,
             retention,
             maintenance,
@@ -280,6 +287,9 @@ impl Broker {
         );
         supervisor.run("retention", &self.retention, |retention, stop| async move { retention.run(&stop).await });
         supervisor.run("minutes", &self.minutes, |minutes, stop| async move { minutes.run(&stop).await });
+        supervisor.run("letter_jobs", &self.letter_jobs, |jobs, stop| async move { jobs.run(&stop).await });
+        supervisor.run("history", &self.history, |history, stop| async move { history.run(&stop).await });
+        supervisor.repeat("history_keepers", history::LOOK_EVERY, &self.history, |all| async move { all.look().await });
         let statistics = self.inspection.statistics();
         supervisor.repeat("statistics", statistics.interval(), statistics, |all| async move { all.cycle().await });
         supervisor.repeat("segment_sizes", statistics.sizes_interval(), statistics, |all| async move {
@@ -303,6 +313,8 @@ impl Broker {
     async fn sweep(&self) -> BrokerResult<()> {
         const ROWS_MAX: i64 = 1000;
         self.ready.trim_idle_groups();
+        while self.store.purge_events(ROWS_MAX).await? == ROWS_MAX as u64 {}
+        while self.store.purge_letter_jobs(ROWS_MAX).await? == ROWS_MAX as u64 {}
         while self.store.purge_leases(ROWS_MAX).await? == ROWS_MAX as u64 {}
         self.pop.discovery.trim_idle().await?;
         Ok(self.audit.catch_up().await?)

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full};
+use hyper::body::Incoming;
 use hyper::{Method, Request, header};
 use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
 use hyper_util::client::legacy::Client;
@@ -59,7 +60,38 @@ impl Broker {
         self.call(Method::DELETE, path, None).await
     }
 
+    /// Hands over each line of an answer as it comes.
+    pub async fn lines(&self, path: &str, mut each: impl FnMut(Value) -> Result<(), Failure>) -> Result<(), Failure> {
+        let (mut body, mut begun) = (self.send(Method::GET, path, None).await?, Vec::new());
+        while let Some(frame) = self.in_time(async { body.frame().await.transpose() }).await? {
+            for piece in frame.into_data().unwrap_or_default().split_inclusive(|byte| *byte == b'\n') {
+                begun.extend_from_slice(piece);
+                if begun.ends_with(b"\n") {
+                    if begun.len() > 1 {
+                        each(serde_json::from_slice(&begun).map_err(|error| Failure::Failed(error.to_string()))?)?;
+                    }
+                    begun.clear();
+                }
+            }
+        }
+        Ok(())
+    }
+
     async fn call(&self, method: Method, path: &str, body: Option<&Value>) -> Result<Value, Failure> {
+        let body = self.in_time(self.send(method, path, body).await?.collect()).await?.to_bytes();
+        Ok(serde_json::from_slice(&body).unwrap_or_default())
+    }
+
+    async fn in_time<T, E: std::error::Error + 'static>(
+        &self,
+        step: impl Future<Output = Result<T, E>>,
+    ) -> Result<T, Failure> {
+        let late = |_| Failure::Unreachable(format!("{} does not answer", self.url));
+        tokio::time::timeout(PATIENCE, step).await.map_err(late)?.map_err(|error| self.unreachable(&error))
+    }
+
+    /// The body of an answer that is no refusal.
+    async fn send(&self, method: Method, path: &str, body: Option<&Value>) -> Result<Incoming, Failure> {
         let mut request = Request::builder().method(method).uri(format!("{}{path}", self.url));
         if let Some(token) = &self.token {
             request = request.header(header::AUTHORIZATION, format!("Bearer {token}"));
@@ -69,19 +101,13 @@ impl Broker {
         }
         let body = body.map_or(Bytes::new(), |body| body.to_string().into());
         let request = request.body(Full::new(body)).map_err(|error| Failure::Usage(error.to_string()))?;
-        let answer = async {
-            let answer = self.client.request(request).await.map_err(|error| self.unreachable(&error))?;
-            let status = answer.status();
-            let body = answer.into_body().collect().await.map_err(|error| self.unreachable(&error))?.to_bytes();
-            Ok::<_, Failure>((status, body))
-        };
-        let (status, body) = tokio::time::timeout(PATIENCE, answer)
-            .await
-            .map_err(|_| Failure::Unreachable(format!("{} does not answer", self.url)))??;
-        let told: Value = serde_json::from_slice(&body).unwrap_or_default();
+        let answer = self.in_time(self.client.request(request)).await?;
+        let status = answer.status();
         if status.is_success() {
-            return Ok(told);
+            return Ok(answer.into_body());
         }
+        let body = self.in_time(answer.into_body().collect()).await?.to_bytes();
+        let told: Value = serde_json::from_slice(&body).unwrap_or_default();
         let why = told["detail"]
             .as_str()
             .or(told["error"].as_str())

@@ -1,11 +1,18 @@
 //! `regent dlq`: dead letters by cause.
 
+use std::time::Duration;
+
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
-use super::client::{Broker, query};
+use super::client::{Broker, escaped, query};
 use super::output::{Failure, Out, Table, count};
 use super::seek::instant;
+
+/// Pause between two looks at a job.
+const LOOK_EVERY: Duration = Duration::from_millis(200);
+/// Characters of its bar.
+const BAR: usize = 30;
 
 #[derive(Debug, Args)]
 #[command(args_conflicts_with_subcommands = true)]
@@ -30,6 +37,13 @@ enum Act {
     },
     /// Delete them for good
     Delete(Which),
+    /// List replays and deletions: they go on in the brokers when this command is ended
+    Jobs,
+    /// End one of those
+    Cancel {
+        /// Its id
+        job: String,
+    },
 }
 
 #[derive(Clone, Debug, Args)]
@@ -75,8 +89,13 @@ impl Letters {
                 let causes = which.causes(broker).await?;
                 out.answer(&json!({ "causes": causes }), |out| show(&causes, out))
             }
-            Act::Replay { which, into } => step_through(&which, into, "replay", broker, out).await,
-            Act::Delete(which) => step_through(&which, None, "delete", broker, out).await,
+            Act::Replay { which, into } => begin(&which, into, "replay", broker, out).await,
+            Act::Jobs => list_jobs(broker, out).await,
+            Act::Cancel { job } => {
+                let job = broker.post(&format!("/api/v1/dlq/jobs/{}/cancel", escaped(&job)), &json!({})).await?;
+                out.answer(&job, |out| out.line(outcome(&job)))
+            }
+            Act::Delete(which) => begin(&which, None, "delete", broker, out).await,
         }
     }
 }
@@ -98,24 +117,18 @@ fn show(causes: &[Value], out: &mut Out) -> Result<(), Failure> {
     table.print(out, "No dead letters.")
 }
 
-/// One step after another until nothing is left, or nothing more can be done.
-async fn step_through(
-    which: &Which,
-    into: Option<String>,
-    act: &str,
-    broker: &Broker,
-    out: &mut Out,
-) -> Result<(), Failure> {
+/// Files a job and watches it to its end.
+async fn begin(which: &Which, into: Option<String>, act: &str, broker: &Broker, out: &mut Out) -> Result<(), Failure> {
     let causes = which.causes(broker).await?;
     let total = total(&causes);
     if total == 0 {
-        return out.answer(&json!({"done": 0, "left": 0}), |out| out.line("No dead letters match."));
+        return out.answer(&json!({"done": 0, "total": 0}), |out| out.line("No dead letters match."));
     }
     if !out.is_json {
         show(&causes, out)?;
     }
     if act == "delete" {
-        out.ask(&format!("Delete {} dead letters for good?", count(&total.into())))?;
+        out.ask(&format!("Delete {} dead letters, and older ones of these causes, for good?", count(&total.into())))?;
     }
     let keys: Vec<&Value> = causes.iter().map(|cause| &cause["key"]).collect();
     let mut body = json!({ "causes": keys });
@@ -127,24 +140,37 @@ async fn step_through(
             body[name] = value.as_str().into();
         }
     }
-    let mut done = 0;
-    let last = loop {
-        let step = broker.post(&format!("/api/v1/dlq/{act}"), &body).await?;
-        let number = |key: &str| step[key].as_i64().unwrap_or(0);
-        done += number("done");
-        out.progress(&format!("{} of {}", count(&done.into()), count(&total.into())));
-        if number("left") == 0 || number("done") == 0 {
-            break step;
-        }
-    };
+    let mut job = broker.post(&format!("/api/v1/dlq/{act}"), &body).await?;
+    let path = format!("/api/v1/dlq/jobs/{}", job["id"].as_str().unwrap_or_default());
+    while job["endedAt"].is_null() {
+        let number = |key: &str| job[key].as_u64().unwrap_or(0) as usize;
+        let bar = "#".repeat((number("done") * BAR / number("total").max(1)).min(BAR));
+        out.progress(&format!("[{bar:BAR$}] {}", outcome(&job)));
+        tokio::time::sleep(LOOK_EVERY).await;
+        job = broker.get(&path).await?;
+    }
     out.progress("");
-    let left = last["left"].as_i64().unwrap_or(0);
-    out.answer(&json!({"done": done, "left": left, "error": last["error"]}), |out| {
-        let did = if act == "delete" { "deleted" } else { "replayed" };
-        out.line(format!("{} {did}, {} left.", count(&done.into()), count(&left.into())))
-    })?;
-    match last["error"].as_str() {
+    out.answer(&job, |out| out.line(outcome(&job)))?;
+    match job["error"].as_str() {
         Some(error) => Err(Failure::Failed(error.to_owned())),
+        None if job["state"] == "cancelled" => Err(Failure::Failed("The job was cancelled.".to_owned())),
         None => Ok(()),
     }
+}
+
+fn outcome(job: &Value) -> String {
+    let did = if job["action"] == "delete" { "deleted" } else { "replayed" };
+    format!("{} of {} {did}", count(&job["done"]), count(&job["total"]))
+}
+
+async fn list_jobs(broker: &Broker, out: &mut Out) -> Result<(), Failure> {
+    let answer = broker.get("/api/v1/dlq/jobs").await?;
+    out.answer(&answer, |out| {
+        let mut table = Table::new(&["job", "begun", "state", "so far"]);
+        for job in answer["jobs"].as_array().into_iter().flatten() {
+            let text = |key: &str| job[key].as_str().unwrap_or_default().to_owned();
+            table.row([text("id"), text("createdAt"), text("state"), outcome(job)]);
+        }
+        table.print(out, "No jobs within a week.")
+    })
 }

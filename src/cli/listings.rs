@@ -20,8 +20,17 @@ pub struct Queue {
     /// Its name
     name: String,
     /// Delete it with its messages, groups and dead letters
-    #[arg(long)]
+    #[arg(long, group = "act")]
     delete: bool,
+    /// Let pops wait; pushes go on
+    #[arg(long, group = "act")]
+    pause: bool,
+    /// End the pause
+    #[arg(long, group = "act")]
+    resume: bool,
+    /// Remember for so many days who gets and acknowledges its messages; 0: not at all
+    #[arg(long, group = "act", value_name = "DAYS")]
+    history: Option<u8>,
 }
 
 #[derive(Debug, Args)]
@@ -86,6 +95,14 @@ impl Queues {
 impl Queue {
     pub async fn run(self, broker: &Broker, out: &mut Out) -> Result<(), Failure> {
         let path = format!("/api/v1/resources/queues/{}", escaped(&self.name));
+        let switch = match self.history {
+            Some(days) => Some(("history", json!({"seconds": u32::from(days) * 86_400}), "It holds from now on.")),
+            None if self.pause => Some(("pause", json!({}), "Paused: pops wait, pushes go on.")),
+            None => self.resume.then(|| ("resume", json!({}), "Resumed.")),
+        };
+        if let Some((act, body, words)) = switch {
+            return out.answer(&broker.post(&format!("{path}/{act}"), &body).await?, |out| out.line(words));
+        }
         let mut queue = broker.get(&path).await?;
         let totals = queue["totals"].clone();
         let figure = |key: &str| count(&totals[key]);
@@ -99,6 +116,9 @@ impl Queue {
         groups.retain(|group| group["queueName"] == queue["name"]);
         queue["groups"] = groups.clone().into();
         out.answer(&queue, |out| {
+            if let Some(at) = queue["pausedAt"].as_str() {
+                out.line(format!("Paused since {at}.\n"))?;
+            }
             let mut table = Table::new(&["waiting>", "leased>", "stored>", "dead letters>", "segments>"]);
             let segments = count(&queue["segments"]["segments"]);
             table.row([figure("pending"), figure("processing"), figure("total"), figure("deadLetter"), segments]);

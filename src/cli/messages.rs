@@ -1,8 +1,6 @@
 //! `regent push` and `regent tail`.
 
-use std::collections::HashSet;
 use std::io::BufRead;
-use std::time::Duration;
 
 use clap::Args;
 use serde_json::{Value, json};
@@ -13,10 +11,6 @@ use super::seek::instant;
 
 /// Messages of one request.
 const BATCH: usize = 1_000;
-/// Pause between two looks for newer messages.
-const EVERY: Duration = Duration::from_secs(1);
-/// Messages that are remembered as shown.
-const SEEN_MAX: usize = 100_000;
 
 #[derive(Debug, Args)]
 pub struct Push {
@@ -159,37 +153,30 @@ pub struct Tail {
 
 impl Tail {
     pub async fn run(self, broker: &Broker, out: &mut Out) -> Result<(), Failure> {
-        let (mut from, mut limit) = (instant(&self.since)?, self.lines.to_string());
-        let mut seen = HashSet::new();
-        loop {
-            let path = query(&[
-                ("queue", Some(&self.queue)),
-                ("partition", self.partition.as_deref()),
-                ("from", Some(&from)),
-                ("limit", Some(&limit)),
-            ]);
-            let page = broker.get(&format!("/api/v1/messages{path}")).await?;
-            let messages = page["messages"].as_array().cloned().unwrap_or_default();
-            for message in messages.iter().rev() {
-                let place = (message["partitionId"].to_string(), message["segment"].to_string());
-                if seen.insert(place) {
-                    show(message, out)?;
-                }
-            }
-            if !self.follow {
-                return Ok(());
-            }
-            if seen.len() > SEEN_MAX {
-                seen.clear();
-            }
-            // What is committed late may be older than what was seen.
-            from = instant("30s")?;
-            if let Some(newest) = messages.first().and_then(|message| message["createdAt"].as_str()) {
-                from = from.min(newest.to_owned());
-            }
-            limit = "1000".to_owned();
-            tokio::time::sleep(EVERY).await;
+        let place = [("queue", Some(self.queue.as_str())), ("partition", self.partition.as_deref())];
+        let mut from = instant(&self.since)?;
+        // The newest is asked for in any case: following begins behind it.
+        let path = query(&[place[0], place[1], ("from", Some(&from)), ("limit", Some(&self.lines.max(1).to_string()))]);
+        let asked_at = instant("0s")?;
+        let page = broker.get(&format!("/api/v1/messages{path}")).await?;
+        for listed in page["messages"].as_array().into_iter().flatten().rev().filter(|_| self.lines > 0) {
+            let offset: i64 = ["seq", "frameIdx"].iter().filter_map(|key| listed["segment"][key].as_i64()).sum();
+            let line = json!({"partition": listed["partition"], "partitionId": listed["partitionId"], "offset": offset,
+                              "transactionId": listed["transactionId"], "payload": listed["payload"], "ts": listed["createdAt"]});
+            show(&line, out)?;
         }
+        if !self.follow {
+            return Ok(());
+        }
+        let newest = &page["messages"][0]["createdAt"];
+        from = newest.as_str().map_or(asked_at, str::to_owned);
+        let path = query(&[place[0], place[1], ("from", Some(&from)), ("followSeconds", Some(&i32::MAX.to_string()))]);
+        let each = |line: Value| match line["error"].as_str() {
+            Some(error) => Err(Failure::Failed(error.to_owned())),
+            None if line["ts"] == *newest => Ok(()),
+            None => show(&line, out),
+        };
+        broker.lines(&format!("/api/v1/tail{path}"), each).await
     }
 }
 
@@ -199,6 +186,11 @@ fn show(message: &Value, out: &mut Out) -> Result<(), Failure> {
     }
     let text = |key: &str| shown(message[key].as_str().unwrap_or("–"));
     // To the millisecond.
-    let at: String = text("createdAt").chars().take(23).collect();
-    out.line(format!("{at}  {}  {}  {}", text("partition"), text("transactionId"), shown(&message["data"].to_string())))
+    let at: String = text("ts").chars().take(23).collect();
+    out.line(format!(
+        "{at}  {}  {}  {}",
+        text("partition"),
+        text("transactionId"),
+        shown(&message["payload"].to_string())
+    ))
 }

@@ -1,6 +1,7 @@
 //! The commands of `regent` beside serving: against any broker, by way of its API. Tables for people, JSON for programs.
 
 mod client;
+mod contexts;
 mod doctor;
 mod keys;
 mod letters;
@@ -17,7 +18,6 @@ use clap::{Args, Command, CommandFactory, Parser, Subcommand};
 
 use crate::app::open_store;
 use crate::config::{Config, ConfigError, Database, Environment};
-use client::Broker;
 use output::{Failure, Out};
 
 const AFTER_HELP: &str = "\
@@ -47,9 +47,12 @@ struct Line {
 /// What every command takes.
 #[derive(Clone, Debug, Args)]
 struct How {
-    /// Address of the broker
-    #[arg(long, global = true, env = "REGENT_URL", value_name = "URL", default_value = "http://127.0.0.1:6632")]
-    url: String,
+    /// Address of the broker; default that of the context in use, else http://127.0.0.1:6632
+    #[arg(long, global = true, env = "REGENT_URL", value_name = "URL")]
+    url: Option<String>,
+    /// A broker by its name (see regent context), instead of --url
+    #[arg(long, global = true, value_name = "NAME")]
+    context: Option<String>,
     /// Bearer token, where the broker or a proxy wants one
     #[arg(long, global = true, env = "REGENT_TOKEN", value_name = "TOKEN", hide_env_values = true)]
     token: Option<String>,
@@ -69,7 +72,7 @@ enum Task {
     Tail(messages::Tail),
     /// List queues
     Queues(listings::Queues),
-    /// Show one queue with its groups and options, or delete it
+    /// Show one queue with its groups and options; pause, resume or delete it
     Queue(listings::Queue),
     /// List consumer groups
     Groups(listings::Groups),
@@ -89,6 +92,9 @@ enum Task {
     Doctor,
     /// Bring the schema of a database up to this version, without serving
     Migrate(Migrate),
+    /// Keep brokers under names
+    #[command(subcommand)]
+    Context(contexts::Act),
     /// Print what a shell needs to complete commands
     Completions {
         /// Which shell
@@ -130,7 +136,7 @@ pub fn run() -> Option<ExitCode> {
 
 async fn carry_out(line: Line) -> Result<(), Failure> {
     let mut out = Out::new(line.how.json, line.how.yes);
-    let broker = Broker::at(&line.how.url, line.how.token)?;
+    let broker = contexts::broker(&line.how)?;
     match line.command {
         Task::Push(push) => push.run(&broker, &mut out).await,
         Task::Tail(tail) => tail.run(&broker, &mut out).await,
@@ -144,6 +150,7 @@ async fn carry_out(line: Line) -> Result<(), Failure> {
         Task::Timers(timers) => timers.run(&broker, &mut out).await,
         Task::Doctor => doctor::run(&broker, &mut out).await,
         Task::Migrate(migrate) => migrate.run(&mut out).await,
+        Task::Context(act) => act.run(&line.how, &mut out),
         Task::Completions { shell } => {
             let mut script = Vec::new();
             clap_complete::generate(shell, &mut whole(), "regent", &mut script);

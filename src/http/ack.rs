@@ -17,7 +17,7 @@ use crate::broker::concurrency::long_work;
 use crate::broker::concurrency::memory::{Held, Purpose};
 use crate::broker::limits::Charge;
 use crate::http::request::body::AckBody;
-use crate::http::request::caller::Caller;
+use crate::http::request::caller::{Caller, Credential};
 
 pub mod decode;
 
@@ -45,21 +45,32 @@ pub const ROUTES: &[Route] = &[
 const ITEM_BYTES: usize = 512;
 
 /// Handles `POST /api/v1/ack`.
-pub async fn single(State(state): State<AppState>, caller: Caller, body: AckBody) -> Result<Response, ApiError> {
+pub async fn single(
+    State(state): State<AppState>,
+    caller: Caller,
+    credential: Credential,
+    body: AckBody,
+) -> Result<Response, ApiError> {
     let request = long_work::on_bytes(body.bytes.len(), || decode::single(&body.bytes)).map_err(ApiError::bad_body)?;
-    Ok(answer(&state, caller, request, body.held).await)
+    Ok(answer(&state, caller, credential.sub(), request, body.held).await)
 }
 
 /// Handles `POST /api/v1/ack/batch`.
-pub async fn batch(State(state): State<AppState>, caller: Caller, body: AckBody) -> Result<Response, ApiError> {
+pub async fn batch(
+    State(state): State<AppState>,
+    caller: Caller,
+    credential: Credential,
+    body: AckBody,
+) -> Result<Response, ApiError> {
     let request = long_work::on_bytes(body.bytes.len(), || decode::batch(&body.bytes)).map_err(ApiError::bad_body)?;
     let held = state.memory.cover(body.held, Purpose::AckBody, request.items.len() * ITEM_BYTES).await?;
-    Ok(answer(&state, caller, request, held).await)
+    Ok(answer(&state, caller, credential.sub(), request, held).await)
 }
 
 async fn answer(
     state: &AppState,
     caller: Caller,
+    by: Option<&str>,
     AckRequest { group, ids, items }: AckRequest<'_>,
     read: Held,
 ) -> Response {
@@ -68,7 +79,7 @@ async fn answer(
         (Ok(broker), Some(held)) => {
             // The next one can be read.
             drop(read);
-            let answers = broker.ack(caller.tenant, &group, items, held.clone()).await;
+            let answers = broker.ack(caller.tenant, by, &group, items, held.clone()).await;
             (held, answers)
         }
         // Too much is under way, or the database was not reached yet: that, too, is told per item.

@@ -105,6 +105,7 @@ async fn begin(
     let mut request = request_of(state.broker()?, scope, &query)?;
     // Nobody waits for longer than they may ask.
     request.timeout = request.timeout.min(credential.time_left());
+    request.by = credential.sub().map(Into::into);
     // A parked pop keeps only what it needs.
     drop((query, credential));
     serve(state, seat, Box::new(PopCall::new(request))).await
@@ -207,6 +208,7 @@ fn request_of(broker: &Broker, scope: Scope, query: &Query) -> Result<PopRequest
     Ok(PopRequest {
         scope,
         group: group.to_owned(),
+        by: None,
         sizes: Sizes { batch: batch.unwrap_or(BATCH_DEFAULT).min(BATCH_MAX), partitions },
         delegated: Delegated { batch: autopilot && batch.is_none(), partitions: autopilot && partitions.is_none() },
         auto_ack: query.boolean("autoAck")?.unwrap_or(false),

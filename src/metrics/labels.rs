@@ -159,6 +159,8 @@ pub const STATEMENTS: &[&str] = &[
     "group delete",
     "heartbeat",
     "label changes",
+    "letter jobs",
+    "message history",
     "lifetime",
     "listing brokers",
     "listing cursors",

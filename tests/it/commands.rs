@@ -39,6 +39,10 @@ async fn what_is_pushed_is_listed_and_shown() {
     assert!(says(&broker, 0, &["queues", "ORD"]).await.contains("orders"));
     assert!(says(&broker, 0, &["queues", "none"]).await.contains("no such queue"));
     assert_eq!(answers(&broker, &["queue", "orders"]).await["options"]["leaseTime"], 60);
+    for (flag, is_paused) in [("--pause", true), ("--resume", false)] {
+        says(&broker, 0, &["queue", "orders", flag]).await;
+        assert_eq!(says(&broker, 0, &["queue", "orders"]).await.contains("Paused since"), is_paused);
+    }
     assert!(says(&broker, 1, &["queue", "none"]).await.contains("Queue not found"));
     assert!(says(&broker, 2, &["queue", "orders", "--delete"]).await.contains("--yes"));
     assert_eq!(broker.db.queue_names().await, ["orders"]);
@@ -79,6 +83,41 @@ async fn keys_and_timers_are_set_listed_and_lost_only_after_a_question() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_queue_is_followed_on_a_broker_that_has_a_name() {
+    use std::os::unix::fs::PermissionsExt;
+
+    use tokio::io::{AsyncBufReadExt, BufReader};
+
+    let (broker, home) = (TestBroker::start().await, tempfile::tempdir().unwrap());
+    let command = |line: &str| {
+        let mut command = tokio::process::Command::new(env!("CARGO_BIN_EXE_regent"));
+        command.args(line.split(' ')).env("XDG_CONFIG_HOME", home.path()).env_remove("REGENT_URL").kill_on_drop(true);
+        command
+    };
+    for (line, code) in [
+        (&*format!("context set here --url http://{} --token secret", broker.address), 0),
+        ("context set away --url http://127.0.0.1:1", 0),
+        ("context use none", 2),
+        ("context use here", 0),
+        ("push q 1 --id first", 0),
+        ("queues --context away", 3),
+    ] {
+        let output = command(line).output().await.unwrap();
+        assert_eq!(output.status.code(), Some(code), "{line}: {output:?}");
+        assert!(!String::from_utf8_lossy(&output.stdout).contains("secret"));
+    }
+    assert_eq!(home.path().join("regent/contexts.json").metadata().unwrap().permissions().mode() & 0o077, 0);
+    let mut tail = command("tail q --follow").stdout(std::process::Stdio::piped()).spawn().unwrap();
+    let mut lines = BufReader::new(tail.stdout.take().unwrap()).lines();
+    for (shown, next) in [("first", "second"), ("second", "third"), ("third", "last")] {
+        let line =
+            tokio::time::timeout(3 * crate::harness::PATIENCE, lines.next_line()).await.unwrap().unwrap().unwrap();
+        assert!(line.contains(shown), "{line}");
+        broker.push_ids("q", "p", [next]).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lag_is_told_and_groups_are_moved() {
     let broker = TestBroker::start().await;
     broker.push_ids("q", "p", numbered("m", 0..4)).await;
@@ -106,7 +145,8 @@ async fn dead_letters_are_replayed_by_their_words() {
         broker.ack_one("g", item).await;
     }
     assert!(says(&broker, 0, &["dlq"]).await.contains("timeout <n>"));
-    assert!(says(&broker, 0, &["dlq", "replay", "--text", "timeout"]).await.contains("1 replayed, 0 left"));
+    assert!(says(&broker, 0, &["dlq", "replay", "--text", "timeout"]).await.contains("1 of 1 replayed"));
+    assert!(says(&broker, 0, &["dlq", "jobs"]).await.contains("done"));
     says(&broker, 2, &["dlq", "delete"]).await;
     assert_eq!(answers(&broker, &["dlq", "delete", "--yes"]).await["done"], 1);
 }

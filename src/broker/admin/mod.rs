@@ -3,4 +3,5 @@
 pub mod audit;
 pub mod dead_letters;
 pub mod groups;
+pub mod letter_jobs;
 pub mod maintenance;

@@ -9,13 +9,18 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::watch;
 
-use crate::broker::concurrency::detached::to_the_end;
-use crate::broker::error::BrokerResult;
+use crate::broker::concurrency::detached::Persistent;
+use crate::broker::error::{BrokerError, BrokerResult};
 
 /// For how many times the time that it took an answer is kept: asking all the time takes a fiftieth of a connection.
 const KEPT_TIMES: u32 = 50;
 /// Longest time that one is kept.
-const KEPT_MAX: Duration = Duration::from_secs(20);
+const KEPT_MAX: Duration = Duration::from_secs(120);
+/// After that an answer stands in while the next is found out: if somebody asks at least so often, or if it took so long.
+const WATCHED_WITHIN: Duration = Duration::from_secs(8);
+const COSTLY: Duration = Duration::from_secs(2);
+/// For how long at most.
+const STALE_MAX: Duration = Duration::from_secs(120);
 /// Questions that are remembered; those that nobody has asked for longest go first.
 const QUESTIONS_MAX: usize = 256;
 
@@ -25,6 +30,7 @@ pub struct Lately<K, V>(Arc<Mutex<HashMap<K, Question<V>>>>);
 struct Question<V> {
     answer: watch::Sender<Option<Answer<V>>>,
     is_asked: Arc<AtomicBool>,
+    failure: Arc<Mutex<Option<BrokerError>>>,
     last_asked: Instant,
 }
 
@@ -32,6 +38,7 @@ struct Question<V> {
 struct Answer<V> {
     value: V,
     until: Instant,
+    cost: Duration,
 }
 
 /// Says at its end that somebody else may ask.
@@ -62,14 +69,15 @@ impl<K, V> fmt::Debug for Lately<K, V> {
 }
 
 impl<K: Clone + Eq + Hash, V: Clone + Send + Sync + 'static> Lately<K, V> {
-    /// The answer if it is there or comes within `patience`, else the last one, if there was any. Finding out goes on meanwhile.
+    /// The answer if it is there or comes within `patience`, else the last one, if there was any. Finding out goes on meanwhile. Only who
+    /// begins it waits, and not if it took too long the last time. A failure that comes later is told to the next who asks.
     pub async fn ask(
         &self,
         question: &K,
         patience: Duration,
         find_out: impl Future<Output = BrokerResult<V>> + Send + 'static,
     ) -> BrokerResult<Option<V>> {
-        let (answer, mut changes, asking) = {
+        let (answer, failure, asking) = {
             let mut questions = self.0.lock().unwrap_or_else(PoisonError::into_inner);
             if questions.len() >= QUESTIONS_MAX && !questions.contains_key(question) {
                 let oldest = questions.iter().min_by_key(|(_, question)| question.last_asked);
@@ -77,46 +85,61 @@ impl<K: Clone + Eq + Hash, V: Clone + Send + Sync + 'static> Lately<K, V> {
                 oldest.and_then(|oldest| questions.remove(&oldest));
             }
             let now = Instant::now();
+            questions.retain(|_, question| now - question.last_asked < KEPT_MAX + STALE_MAX);
             let known = questions.entry(question.clone()).or_insert_with(|| Question {
                 answer: watch::channel(None).0,
                 is_asked: Arc::default(),
+                failure: Arc::default(),
                 last_asked: now,
             });
-            known.last_asked = now;
+            if now - std::mem::replace(&mut known.last_asked, now) > WATCHED_WITHIN {
+                known.answer.send_modify(|answer| drop(answer.take_if(|old| old.until <= now && old.cost < COSTLY)));
+            }
             if let Some(answer) = known.answer.borrow().as_ref().filter(|answer| answer.until > now) {
                 return Ok(Some(answer.value.clone()));
             }
             let is_first = !known.is_asked.swap(true, Ordering::AcqRel);
             let asking = is_first.then(|| Asking(known.is_asked.clone()));
-            (known.answer.clone(), known.answer.subscribe(), asking)
+            (known.answer.clone(), known.failure.clone(), asking)
         };
-        match asking {
-            Some(asking) => {
-                let told = answer.clone();
-                let work = async move {
-                    let _asking = asking;
-                    let begun = Instant::now();
-                    let value = find_out.await?;
-                    let until = Instant::now() + (begun.elapsed() * KEPT_TIMES).min(KEPT_MAX);
-                    told.send_replace(Some(Answer { value, until }));
-                    Ok(())
-                };
-                if let Ok(done) = tokio::time::timeout(patience, to_the_end(work)).await {
-                    done?;
-                }
+        if let Some(asking) = asking {
+            let is_slow = answer.borrow().as_ref().is_some_and(|answer| answer.cost > patience);
+            let (told, failure) = (answer.clone(), failure.clone());
+            let work = Persistent::new(async move {
+                let (_asking, begun) = (asking, Instant::now());
+                let found = find_out.await.map(|value| {
+                    let cost = begun.elapsed();
+                    told.send_replace(Some(Answer {
+                        value,
+                        cost,
+                        until: Instant::now() + (cost * KEPT_TIMES).min(KEPT_MAX),
+                    }));
+                });
+                *failure.lock().unwrap_or_else(PoisonError::into_inner) = found.err();
+            });
+            // Dropped, it goes on by itself.
+            if !is_slow && let Ok(Err(panicked)) = tokio::time::timeout(patience, work).await {
+                return Err(BrokerError::Failed(panicked.to_string()));
             }
-            None => {
-                // Whoever asks already tells; what it is told after that, the next question finds.
-                let _ = tokio::time::timeout(patience, changes.changed()).await;
-            }
+        }
+        if let Some(error) = failure.lock().unwrap_or_else(PoisonError::into_inner).take() {
+            return Err(error);
         }
         let last = answer.borrow().as_ref().map(|answer| answer.value.clone());
         Ok(last)
     }
 
-    /// Forgets every answer: something was changed that they are about.
+    /// Something was changed that the answers are about. Those that took seconds stand in until the next is there; the others go.
     pub fn forget(&self) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).clear();
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).retain(|_, question| {
+            question.answer.send_if_modified(|answer| {
+                answer
+                    .as_mut()
+                    .filter(|answer| answer.cost >= COSTLY)
+                    .map(|answer| answer.until = Instant::now())
+                    .is_some()
+            })
+        });
     }
 }
 
@@ -126,7 +149,6 @@ mod tests {
     use std::future::pending;
 
     use super::*;
-    use crate::broker::error::BrokerError;
 
     const LONG: Duration = Duration::from_secs(5);
 
@@ -146,6 +168,15 @@ mod tests {
         let lately = Lately::<&str, i32>::default();
         assert!(lately.ask(&"a", LONG, async { Err(BrokerError::Stopping) }).await.is_err());
         assert_eq!(lately.ask(&"a", LONG, async { Ok(1) }).await.unwrap(), Some(1));
+    }
+
+    #[tokio::test]
+    async fn a_failure_that_nobody_waited_for_is_told_to_the_next() {
+        let (lately, (fail, failed)) = (Lately::<&str, i32>::default(), tokio::sync::oneshot::channel());
+        assert_eq!(lately.ask(&"a", Duration::ZERO, async { failed.await.unwrap() }).await.unwrap(), None);
+        fail.send(Err(BrokerError::Stopping)).unwrap();
+        tokio::task::yield_now().await;
+        assert!(lately.ask(&"a", Duration::ZERO, pending()).await.is_err());
     }
 
     #[tokio::test]

@@ -2,39 +2,44 @@
 //! longer than a moment: until it is there its figures are unknown.
 
 pub mod doctor;
+mod groups;
+mod messages;
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use chrono::{DateTime, Utc};
+use chrono::{DateTime, TimeDelta, Utc};
 
 use crate::broker::admin::dead_letters::DeadLetters;
-use crate::broker::admin::dead_letters::causes::{Cause, LetterChoice};
+use crate::broker::admin::dead_letters::causes::{Cause, LetterChoice, LetterLine};
 use crate::broker::catalog::queues::Queue;
 use crate::broker::concurrency::lately::Lately;
-use crate::broker::error::BrokerResult;
+use crate::broker::error::{BrokerError, BrokerResult};
 use crate::broker::inspect::analytics::DatabaseReport;
-use crate::broker::inspect::groups::{GroupList, GroupTotals};
-use crate::broker::inspect::{Inspection, Overview, QueueFilter};
-use crate::ids::{GroupId, PartitionId, QueueId, QueueName, TenantId, TransactionHash};
+use crate::broker::inspect::groups::GroupList;
+use crate::broker::inspect::messages::MessageFilter;
+use crate::broker::inspect::search::Search;
+use crate::broker::inspect::{Inspection, Overview, QueueFilter, QueueSummary};
+use crate::ids::{GroupId, QueueId, QueueName, TenantId};
 use crate::store::Store;
 pub use crate::store::admin::seek_preview::SeekPreview;
 use crate::store::admin::seeks::SeekTo;
 pub use crate::store::inspect::console::{GroupPlace, QueueAtMinute, QueueOrder, RankedQueue};
 pub use crate::store::inspect::state::{Tallied, Tally};
+pub use groups::Groups;
+pub use messages::MessageList;
 
-/// How long a page waits for what takes its time.
-const PATIENCE: Duration = Duration::from_millis(300);
-/// How long it waits for what somebody asked for by pressing a button.
-const PATIENCE_OF_SEARCH: Duration = Duration::from_secs(20);
+/// How long a page waits for what takes its time. It says what is missing, and its script asks again.
+const PATIENCE: Duration = Duration::from_millis(20);
 /// Queues whose minutes are read for one page.
 pub const QUEUES_MAX: usize = 60;
 /// Partitions that the preview of a seek looks at.
 const PREVIEW_PARTITIONS: i64 = 200_000;
-/// Rows of transaction ids that a search looks at: some ten million messages where they are pushed in batches.
-const SEARCH_ROWS: i64 = 200_000;
 
 type QueuePage = (TenantId, String, QueueOrder, i64);
+type Seek = (String, QueueName, Option<String>, SeekTo);
+/// Minutes of some queues, behind the instant at which the last one ends.
+pub type QueueMinutes = (DateTime<Utc>, Arc<[QueueAtMinute]>);
 type PlacePage = (QueueId, String, String, i64);
 
 /// See the module. A cheap clone.
@@ -45,12 +50,18 @@ pub struct Console {
     group_list: GroupList,
     dead_letters: DeadLetters,
     overview: Lately<TenantId, Overview>,
-    groups: Lately<TenantId, Arc<[GroupTotals]>>,
+    groups: Lately<TenantId, Arc<Groups>>,
     queues: Lately<QueuePage, Arc<[RankedQueue]>>,
     busiest: Lately<TenantId, Arc<[RankedQueue]>>,
     places: Lately<PlacePage, Arc<[GroupPlace]>>,
     causes: Lately<LetterChoice, Arc<[Cause]>>,
     tallies: Lately<(Tallied, TenantId, String), Arc<[Tally]>>,
+    messages: Lately<MessageFilter, Arc<MessageList>>,
+    searches: Lately<Search, Arc<MessageList>>,
+    previews: Lately<Seek, Option<SeekPreview>>,
+    summaries: Lately<QueueName, Option<QueueSummary>>,
+    letters: Lately<LetterChoice, Vec<LetterLine>>,
+    minutes: Lately<(TenantId, Vec<String>), QueueMinutes>,
     database: Lately<(), Arc<DatabaseReport>>,
 }
 
@@ -69,6 +80,12 @@ impl Console {
             places: Lately::default(),
             causes: Lately::default(),
             tallies: Lately::default(),
+            messages: Lately::default(),
+            searches: Lately::default(),
+            previews: Lately::default(),
+            summaries: Lately::default(),
+            letters: Lately::default(),
+            minutes: Lately::default(),
             database: Lately::default(),
         }
     }
@@ -88,9 +105,14 @@ impl Console {
     }
 
     /// What every group owes.
-    pub async fn groups(&self, tenant: TenantId) -> BrokerResult<Option<Arc<[GroupTotals]>>> {
+    pub async fn groups(&self, tenant: TenantId) -> BrokerResult<Option<Arc<Groups>>> {
         let list = self.group_list.clone();
-        self.groups.ask(&tenant, PATIENCE, async move { list.totals(tenant).await }).await
+        let find = async move {
+            let totals = list.totals(tenant).await?;
+            let ordered = tokio::task::spawn_blocking(move || Arc::new(Groups::new(totals.to_vec())));
+            ordered.await.map_err(|error| BrokerError::Failed(error.to_string()))
+        };
+        self.groups.ask(&tenant, PATIENCE, find).await
     }
 
     /// One page of the queues whose names hold `text`.
@@ -131,14 +153,19 @@ impl Console {
         &self,
         tenant: TenantId,
         queues: &[String],
-        from: DateTime<Utc>,
-        to: DateTime<Utc>,
-    ) -> BrokerResult<Vec<QueueAtMinute>> {
-        let queues = queues.get(..QUEUES_MAX).unwrap_or(queues);
+        length: TimeDelta,
+        end: DateTime<Utc>,
+    ) -> BrokerResult<Option<QueueMinutes>> {
+        let mut queues = queues.get(..QUEUES_MAX).unwrap_or(queues).to_vec();
         if queues.is_empty() {
-            return Ok(Vec::new());
+            return Ok(Some((end, Arc::default())));
         }
-        Ok(self.store.minutes_of_queues(tenant, queues, from, to).await?)
+        queues.sort_unstable();
+        let (store, asked) = (self.store.clone(), queues.clone());
+        let find = async move {
+            Ok((end, store.minutes_of_queues(tenant, &asked, end - length, end - TimeDelta::seconds(1)).await?.into()))
+        };
+        self.minutes.ask(&(tenant, queues), PATIENCE, find).await
     }
 
     /// A queue as it is stored now.
@@ -190,22 +217,32 @@ impl Console {
         Ok(self.store.preview_seek(queue.id, partition, group, to, PREVIEW_PARTITIONS).await?)
     }
 
-    /// Partitions that hold a message with this transaction id, and whether some rows were left out.
-    pub async fn partitions_with(
+    /// The same for a page, once it is there.
+    pub async fn preview_soon(
         &self,
-        tenant: TenantId,
-        queue: Option<&str>,
-        transaction: &str,
-        since: DateTime<Utc>,
-    ) -> BrokerResult<(Vec<PartitionId>, bool)> {
-        let _turn = self.inspection.turn().await?;
-        let hash = TransactionHash::of(transaction);
-        let search = self.store.partitions_with(tenant, queue, hash, since, SEARCH_ROWS);
-        // The statement itself ends before.
-        match tokio::time::timeout(PATIENCE_OF_SEARCH, search).await {
-            Ok(found) => Ok(found?),
-            Err(_) => Ok((Vec::new(), true)),
-        }
+        group: &str,
+        queue: QueueName<&str>,
+        partition: Option<&str>,
+        to: SeekTo,
+    ) -> BrokerResult<Option<Option<SeekPreview>>> {
+        let seek = (group.to_owned(), queue.to_owned(), partition.map(str::to_owned), to);
+        let (console, (group, queue, partition, to)) = (self.clone(), seek.clone());
+        let find = async move { console.preview_seek(&group, queue.borrow(), partition.as_deref(), to).await };
+        self.previews.ask(&seek, PATIENCE, find).await
+    }
+
+    /// The snapshot of one queue.
+    pub async fn summary(&self, name: QueueName<&str>) -> BrokerResult<Option<QueueSummary>> {
+        let inspection = self.inspection.clone();
+        let filter = QueueFilter { tenant: name.tenant, queue: Some(name.name.to_owned()), ..QueueFilter::default() };
+        let find = async move { Ok(inspection.queues(&filter, false, 1, 0).await?.pop()) };
+        Ok(self.summaries.ask(&name.to_owned(), PATIENCE, find).await?.flatten())
+    }
+
+    /// The last of the chosen dead letters.
+    pub async fn newest_letters(&self, choice: &LetterChoice, limit: i64) -> BrokerResult<Option<Vec<LetterLine>>> {
+        let (letters, asked) = (self.dead_letters.clone(), choice.clone());
+        self.letters.ask(choice, PATIENCE, async move { letters.newest_of(&asked, limit).await }).await
     }
 
     /// Forgets what was found out: somebody has just changed it, and looks.
@@ -215,6 +252,11 @@ impl Console {
         self.queues.forget();
         self.busiest.forget();
         self.places.forget();
+        self.messages.forget();
+        self.searches.forget();
+        self.previews.forget();
+        self.summaries.forget();
+        self.letters.forget();
         self.causes.forget();
         self.tallies.forget();
     }

@@ -10,6 +10,7 @@ use super::Inspection;
 use super::log::{Record, Wanted};
 use crate::broker::concurrency::memory::Held;
 use crate::broker::error::BrokerResult;
+use crate::broker::limits::{Limits, ParkingPlace};
 use crate::broker::ready::parking::{Parked, Parking};
 use crate::broker::ready::{ReadyIndex, WakeKey};
 use crate::ids::{Offset, QueueName, TenantId};
@@ -30,6 +31,8 @@ pub struct LogReaders {
     pub ready: ReadyIndex,
     /// What bounds them.
     pub parking: Parking,
+    /// What bounds those of one tenant.
+    pub limits: Limits,
     /// Fires when they are to be answered.
     pub stop: CancellationToken,
 }
@@ -75,7 +78,7 @@ impl LogReaders {
     /// One answer per entry, and their memory.
     pub async fn fetch(&self, fetch: &Fetch<'_>) -> BrokerResult<(Vec<Fetched>, Option<Held>)> {
         let deadline = Instant::now() + fetch.wait;
-        let mut keys = Vec::new();
+        let (mut keys, mut place) = (Vec::new(), None);
         loop {
             // Listed before it looks, or what lands between the two would wake nobody. The first look finds out in which lists.
             let parked = if keys.is_empty() { None } else { Some(self.park(keys)?) };
@@ -89,10 +92,17 @@ impl LogReaders {
             }
             keys = fetch.entries.iter().zip(fetched).flat_map(|(entry, one)| keys_of(entry, one.ends)).collect();
             drop(held);
+            if place.is_none() {
+                place = self.place(fetch.tenant)?;
+            }
             if let Some(parked) = parked {
                 self.wait(&parked, deadline.min(Instant::now() + LOOK_EVERY)).await;
             }
         }
+    }
+
+    pub(super) fn place(&self, tenant: TenantId) -> BrokerResult<Option<ParkingPlace>> {
+        self.limits.of(tenant).map(|limited| limited.park()).transpose()
     }
 
     pub(super) fn park(&self, keys: Vec<WakeKey>) -> BrokerResult<Parked> {

@@ -6,6 +6,7 @@
 pub mod analytics;
 pub mod fetch;
 pub mod groups;
+pub mod history;
 pub mod log;
 mod message;
 mod message_status;

@@ -14,6 +14,7 @@ use super::log::{Placed, Unread, Written};
 use crate::broker::concurrency::memory::Held;
 use crate::broker::concurrency::memory::Purpose;
 use crate::broker::error::{BrokerError, BrokerResult};
+use crate::broker::limits::ParkingPlace;
 use crate::broker::ready::WakeKey;
 use crate::broker::ready::parking::Parked;
 use crate::ids::{Offset, PartitionId, QueueName};
@@ -30,6 +31,7 @@ const PAUSE_MIN: Duration = Duration::from_millis(100);
 #[derive(Debug)]
 pub struct Tail {
     readers: LogReaders,
+    _place: Option<ParkingPlace>,
     written: Written,
     /// Where the last round ends on each of its partitions.
     reached: HashMap<PartitionId, Offset>,
@@ -45,6 +47,7 @@ impl LogReaders {
     pub async fn tail(&self, written: Written, length: Duration) -> BrokerResult<Tail> {
         let mut tail = Tail {
             readers: self.clone(),
+            _place: self.place(written.tenant)?,
             written,
             reached: HashMap::new(),
             unread: VecDeque::new(),

@@ -1,5 +1,6 @@
 //! What a pop asks for and how it ends.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::autopilot::Chosen;
@@ -43,6 +44,8 @@ pub struct PopRequest {
     pub scope: Scope,
     /// Reading group.
     pub group: String,
+    /// Subject of its token.
+    pub by: Option<Arc<str>>,
     /// How much it takes, as it says or by default.
     pub sizes: Sizes,
     /// What of that it leaves to the broker.

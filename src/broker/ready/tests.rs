@@ -43,6 +43,7 @@ async fn hold_during(change: impl FnOnce(&ReadyIndex)) -> (ReadyIndex, Arc<Ready
         options: QueueOptions::default(),
         created_at: chrono::DateTime::UNIX_EPOCH,
         paused_at: None,
+        history_seconds: None,
     });
     let group = index.unwalked(QUEUE, GROUP);
     index.mark(QUEUE, P);

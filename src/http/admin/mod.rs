@@ -3,7 +3,7 @@
 pub mod audit;
 pub mod dead_letters;
 pub mod groups;
-pub mod letter_steps;
+pub mod letter_jobs;
 pub mod limits;
 pub mod maintenance;
 pub mod queues;

@@ -8,6 +8,7 @@ use serde_json::{Map, Value, json};
 
 use crate::broker::QueueSwitch;
 use crate::broker::catalog::options::{self, ConfigureError, ConfigureRequest};
+use crate::broker::inspect::history::SECONDS_MAX;
 use crate::http::error::{ApiError, envelope, told};
 use crate::http::request::body::CommandBody;
 use crate::http::request::caller::Caller;
@@ -25,6 +26,8 @@ pub const ROUTES: &[Route] = &[
     route!(delete "/api/v1/resources/queues/{queue}" Admin Tenant "Delete a queue and everything keyed to it" => delete),
     route!(post "/api/v1/resources/queues/{queue}/pause" ReadWrite Tenant "Pause a queue: pops wait, pushes go on" => pause).audited(),
     route!(post "/api/v1/resources/queues/{queue}/resume" ReadWrite Tenant "End the pause of a queue" => resume).audited(),
+    route!(post "/api/v1/resources/queues/{queue}/history" ReadWrite Tenant "Remember who gets and acknowledges messages" => history).audited()
+        .body(|| object(&["seconds"], json!({"seconds": integer("For how long; at most 90 days, 0: not at all")}))),
 ];
 
 /// Creates a queue or rewrites its options; answers what is stored now.
@@ -89,6 +92,25 @@ pub async fn resume(
     switch(&state, caller, &queue, QueueSwitch::Paused(false)).await
 }
 
+/// Holds for what happens from now on.
+pub async fn history(
+    State(state): State<AppState>,
+    caller: Caller,
+    Path(queue): Path<String>,
+    body: CommandBody,
+) -> Result<Response, ApiError> {
+    let body: Value = serde_json::from_slice(&body).map_err(ApiError::bad_body)?;
+    switch(&state, caller, &queue, history_for(body["seconds"].as_i64())?).await
+}
+
+/// The switch for a number that a client sent.
+pub fn history_for(seconds: Option<i64>) -> Result<QueueSwitch, ApiError> {
+    let seconds = seconds.and_then(|seconds| i32::try_from(seconds).ok()).filter(|s| (0..=SECONDS_MAX).contains(s));
+    seconds
+        .map(QueueSwitch::History)
+        .ok_or_else(|| ApiError::BadRequest(format!("seconds must be from 0 to {SECONDS_MAX}")))
+}
+
 async fn switch(state: &AppState, caller: Caller, queue: &str, switch: QueueSwitch) -> Result<Response, ApiError> {
     check_name("queue", queue)?;
     if !state.broker()?.switch_queue(caller.queue(queue), switch).await? {
@@ -96,6 +118,7 @@ async fn switch(state: &AppState, caller: Caller, queue: &str, switch: QueueSwit
     }
     let body = match switch {
         QueueSwitch::Paused(is_paused) => json!({"queue": queue, "paused": is_paused}),
+        QueueSwitch::History(seconds) => json!({"queue": queue, "historySeconds": seconds}),
     };
     Ok(Json(body).into_response())
 }

@@ -38,7 +38,7 @@ pub async fn show(State(state): State<AppState>, visitor: Visitor) -> Shown {
             section { (this_broker(&state)) }
             section.table {
                 div.bar { h2 { "PostgreSQL" } }
-                @match report { Some(report) => (database(&report)), None => p.more #database data-live { "It is being asked." } }
+                @match report { Some(report) => (database(&report)), None => div #database data-live { p.more data-soon { "It is being asked." } } }
             }
         }
     };
@@ -48,9 +48,10 @@ pub async fn show(State(state): State<AppState>, visitor: Visitor) -> Shown {
 /// The brokers that were there within the last three hours, with their last minute.
 pub async fn broker_table(state: &AppState, history: &History) -> Result<Markup, PageError> {
     let peers = state.broker()?.peers();
-    let alive = peers.rows().await?.into_iter().filter(|peer| peer.is_alive).map(|peer| peer.name);
-    let alive: Vec<String> = alive.chain([peers.name().to_owned()]).collect();
-    let mut minutes: BTreeMap<&str, Vec<&BrokerPoint>> = alive.iter().map(|name| (name.as_str(), Vec::new())).collect();
+    let alive = peers.rows().await?.into_iter().filter(|peer| peer.is_alive).map(|peer| (peer.name, peer.version));
+    let own = (peers.name().to_owned(), Some(env!("CARGO_PKG_VERSION").to_owned()));
+    let alive: BTreeMap<String, Option<String>> = alive.chain([own]).collect();
+    let mut minutes: BTreeMap<&str, Vec<&BrokerPoint>> = alive.keys().map(|name| (name.as_str(), Vec::new())).collect();
     for point in &history.brokers {
         minutes.entry(&point.broker).or_default().push(point);
     }
@@ -59,11 +60,11 @@ pub async fn broker_table(state: &AppState, history: &History) -> Result<Markup,
     Ok(html! {
         table {
             thead { tr {
-                th.fill { "Broker" } th.r2 { "CPU, 3 hours" } th.n { "CPU" } th.n { "Memory" } th.n.r3 { "Connections" } th.n.r2 { "Up" }
+                th.fill { "Broker" } th.r3 { "Version" } th.r2 { "CPU, 3 hours" } th.n { "CPU" } th.n { "Memory" } th.n.r3 { "Connections" } th.n.r2 { "Up" }
             } }
             tbody #brokers data-live {
                 @for (name, points) in &minutes {
-                    @let is_alive = alive.iter().any(|alive| alive == *name);
+                    @let is_alive = alive.contains_key(*name);
                     @let now = points.last().filter(|_| is_alive);
                     @let (state, word) = if is_alive { (Health::Ok, "there") } else { (Health::Unknown, "gone") };
                     tr id={ "b-" (super::needs::row_id(&[*name])) } {
@@ -74,6 +75,7 @@ pub async fn broker_table(state: &AppState, history: &History) -> Result<Markup,
                                 } }
                             }
                         }
+                        td.r3 { (known(alive.get(*name).and_then(Option::as_deref), str::to_owned)) }
                         td.r2 { (spark(&cpu_line(history, points), None)) }
                         td.n { (known(now.and_then(|now| percent(now)), |percent| format!("{percent:.0} %"))) }
                         td.n { (known(now.and_then(|now| last(&now.rss_bytes)), |memory| bytes(memory as i64))) }
@@ -191,6 +193,7 @@ fn database(report: &DatabaseReport) -> Markup {
         div #database data-live {
             dl.facts {
                 div { dt { "Database" } dd { (report.database) } }
+                div { dt { "Version" } dd { (known(cache["version"].as_str(), str::to_owned)) } }
                 div { dt { "Connections" } dd { (known(number(Some(cache["connections"].clone())), count)) } }
                 div { dt { "Read from memory" } dd { (share(Some(cache["hitRatio"].clone()))) } }
                 div { dt { "Deadlocks" } dd { (known(number(Some(cache["deadlocks"].clone())), count)) } }

@@ -26,13 +26,16 @@ function localize(from) {
 }
 
 // State in the address: a reload, Back and a pasted link show the same page.
+function addressOf(form) {
+  const isTime = form.elements.at?.value && (form.elements.to?.value ?? 'time') === 'time';
+  const state = [...new FormData(form)].filter(([name, value]) => value && (isTime || !/^(at|zone)$/.test(name)));
+  return '?' + new URLSearchParams(state);
+}
 function remember(form, changed) {
   if (changed && 'all' in changed.dataset) for (const box of all('[data-count]', form)) box.checked = changed.checked;
   if (changed?.dataset.means) form.elements.to.value = changed.dataset.means;
   for (const zone of all('[data-zone]', form)) zone.value = new Date(form.elements.at.value || Date.now()).getTimezoneOffset();
-  const isTime = form.elements.at?.value && (form.elements.to?.value ?? 'time') === 'time';
-  const state = [...new FormData(form)].filter(([name, value]) => value && (isTime || !/^(at|zone)$/.test(name)));
-  history.replaceState(null, '', '?' + new URLSearchParams(state));
+  history.replaceState(null, '', addressOf(form));
   mark();
   clearTimeout(form.soon);
   form.soon = setTimeout(refresh, 200, true);
@@ -55,9 +58,14 @@ const eye = new IntersectionObserver((parts) =>
 function renew(old, fresh, anew) {
   const rows = all('tr[id], li[id]', old);
   const news = fresh ? all('tr[id], li[id]', fresh) : [];
-  const isHeld = old.matches(':hover') || old.contains(document.activeElement);
-  if (anew || (!rows.length && !isHeld)) {
+  const focus = document.activeElement;
+  const isHeld = old.matches(':hover') || old.contains(focus) || old.querySelector('details[open]');
+  const isPassing = old.dataset.live === 'always' || (!rows.length && old.querySelector('[data-soon]'));
+  if (anew || isPassing || ((!rows.length || follows()) && !isHeld)) {
+    const chosen = fresh?.value; // options that are moved one by one leave the last of them chosen
     if (old.outerHTML !== fresh?.outerHTML) old.replaceChildren(...fresh?.childNodes ?? []);
+    if (old.matches('select')) old.value = chosen;
+    if (!focus.isConnected) part(focus.id)?.focus();
     return 0;
   }
   for (const row of rows) {
@@ -71,23 +79,48 @@ function renew(old, fresh, anew) {
   const known = new Set(rows.map(({ id }) => id));
   return rows.length ? news.filter(({ id }) => !known.has(id)).length : 0;
 }
+const follows = () => document.querySelector('[name=follow]:checked');
+// What the broker had not found out yet is asked for again at once, then less and less often.
+let next;
+let haste = 0;
+function plan(page) {
+  const wasMissing = haste || page === document; // dashes may be gone at the next look
+  haste = page.querySelector('main [data-soon]') ? Math.min(haste * 2 || 100, 1000) : 0;
+  clearTimeout(next);
+  next = setTimeout(refresh, haste || (follows() || wasMissing ? 1000 : 5000));
+}
+let turn = 0;
+let isAnew = false;
 async function refresh(anew) {
-  if (document.hidden || !visible.size) return;
+  clearTimeout(next);
+  isAnew ||= anew === true;
   const live = part('live');
-  if (!live) return;
+  if (document.hidden || !live) return;
+  const mine = ++turn;
   try {
-    const parts = anew === true ? all('[data-live]') : [...visible];
+    const parts = isAnew || haste ? all('[data-live]') : [...visible];
     const headers = { 'X-Parts': parts.map(({ id }) => id).join() };
     const asked = location.href;
     const answer = await fetch(asked, { headers, signal: AbortSignal.timeout(15000) });
     if (answer.status === 401) return location.reload(); // the token has expired: the page asks for another
     if (!answer.ok) throw answer;
     const page = read(await answer.text());
-    if (asked !== location.href) return; // the reader has asked for something else since
+    if (mine !== turn || asked !== location.href) return; // the reader has asked for something else since
+    const isLoading = haste > 0; // what needs somebody comes from several sources
+    plan(page);
     let waiting = 0;
-    for (const old of parts) waiting += renew(old, page.getElementById(old.id), anew === true);
-    const title = [document, page].map((from) => from.querySelector('main h1'));
-    if (title[1] && title[0].textContent !== title[1].textContent) title[0].replaceWith(title[1]);
+    const isWhole = !page.querySelector('[data-soon]:not(#jobs *)');
+    for (const old of parts) {
+      const fresh = page.getElementById(old.id);
+      // Rows that are not known just now are not gone, nor is what the reader has ticked in them.
+      if (!isWhole && !fresh?.children.length && old.querySelector(isAnew ? 'input:checked' : 'tr')) continue;
+      waiting += renew(old, fresh, isAnew || (isLoading && old.id === 'needs'));
+    }
+    isAnew &&= !isWhole;
+    for (const selector of ['main h1', '.head > .state']) {
+      const [old, fresh] = [document, page].map((from) => from.querySelector(selector));
+      if (old && fresh && old.textContent !== fresh.textContent) old.replaceWith(fresh);
+    }
     live.replaceWith(page.getElementById('live'));
     if (waiting) part('live').before(Object.assign(document.createElement('button'),
       { type: 'button', className: 'plain', id: 'anew', textContent: `Show ${waiting} new` }));
@@ -97,6 +130,7 @@ async function refresh(anew) {
   } catch {
     live.className = 'state bad'; // the figures stay, with the time that they are from
     live.firstChild.data = 'No answer since ';
+    if (mine === turn) next = setTimeout(refresh, 5000);
   }
 }
 function read(text) {
@@ -105,17 +139,15 @@ function read(text) {
   return page;
 }
 
-// Actions: the answer takes the place of the page, and the address stays. What goes on in steps goes on by itself.
-let soFar = 0;
+// Actions: the answer takes the place of the page, and the address says what is selected on it now.
 async function submit(event) {
   const { target: form, submitter: by } = event;
   if ('leaves' in form.dataset) return; // signing in and out: another page altogether
   event.preventDefault();
   if ((by?.getAttribute('formmethod') ?? form.method) !== 'post') return remember(form);
-  if (!('goesOn' in form.dataset)) soFar = 0;
   const address = by?.hasAttribute('formaction') ? by.formAction : form.getAttribute('action');
   const body = new URLSearchParams([...new FormData(form, by)]);
-  for (const button of all('button:not([data-stop])', form)) button.disabled = true;
+  for (const button of all('button', form)) button.disabled = true;
   try {
     const answer = await fetch(address, { method: 'POST', headers: { 'X-Parts': 'main' }, body });
     document.querySelector('main').replaceWith(read(await answer.text()).querySelector('main'));
@@ -126,13 +158,9 @@ async function submit(event) {
     return;
   }
   begin();
-  const outcome = part('outcome');
-  soFar += Number(outcome?.dataset.done ?? 0);
-  for (const spot of all('[data-so-far]')) spot.textContent = soFar.toLocaleString('en-GB');
-  for (const bar of all('progress', outcome ?? document)) {
-    Object.assign(bar, { max: soFar + Number(outcome.dataset.left), value: soFar });
-  }
-  if (!form.isStopped) outcome?.querySelector('[data-goes-on]')?.requestSubmit();
+  scrollTo(0, 0);
+  const state = document.querySelector('[data-state]');
+  if (state) history.replaceState(null, '', addressOf(state));
 }
 
 // Charts: one crosshair over all charts of a page; the path is the data, in its own units.
@@ -161,7 +189,9 @@ async function find(field) {
   const found = answer?.ok ? read(await answer.text()) : null;
   if (!found || field.value.trim() !== wanted) return false;
   part(into).replaceChildren(...found.body.childNodes);
-  return true;
+  if (!part(into).querySelector('[data-soon]')) return true;
+  await new Promise((goOn) => setTimeout(goOn, 200));
+  return field.value.trim() === wanted && find(field);
 }
 
 // Keys and clicks. Everything here is also a link, a button or a form.
@@ -191,7 +221,6 @@ function click({ target }) {
   if (asked.setTheme) theme(asked.setTheme);
   if (asked.open) open(asked.open);
   if (button?.id === 'anew') refresh(true);
-  if ('stop' in asked) button.form.isStopped = true;
   if (asked.copy) {
     getSelection().selectAllChildren(part(asked.copy)); // where a page may not write to the clipboard, Ctrl C does
     navigator.clipboard?.writeText(part(asked.copy).textContent);
@@ -199,6 +228,8 @@ function click({ target }) {
 }
 
 function begin() {
+  turn++;
+  plan(document);
   localize(document);
   mark();
   eye.disconnect();
@@ -210,10 +241,11 @@ addEventListener('DOMContentLoaded', () => {
   theme(localStorage.getItem('theme') ?? 'auto');
   document.querySelector('nav [aria-current]')?.scrollIntoView({ block: 'nearest', inline: 'center' });
   begin();
-  setInterval(refresh, 5000);
   Object.assign(document, { onkeydown: keys, onclick: click, onvisibilitychange: refresh, onsubmit: submit });
+  onhashchange = refresh;
   document.addEventListener('input', ({ target }) => {
-    if (target.dataset.find) find(target);
+    clearTimeout(target.soon);
+    if (target.dataset.find) target.soon = setTimeout(find, 120, target);
     else if (target.form && 'state' in target.form.dataset) remember(target.form, target);
   });
 });

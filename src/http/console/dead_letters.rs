@@ -1,17 +1,20 @@
-//! `/console/dead-letters`: by cause over all queues; replayed or deleted in steps while somebody looks.
+//! `/console/dead-letters`: by cause over all queues; replayed or deleted by jobs.
 
 use axum::extract::{RawQuery, State};
 use chrono::{DurationRound, TimeDelta, Utc};
 use maud::{Markup, html};
 use serde_json::json;
+use uuid::Uuid;
 
 use super::frame::{Page, PageError, Shown, Tab, Visitor};
 use super::graph::bars;
+use super::jobs;
 use super::needs::{group_name, row_id};
 use super::queues::choice;
 use super::text::{count, counted, curl, escaped, link, moment};
-use crate::broker::admin::dead_letters::Destination;
-use crate::broker::admin::dead_letters::causes::{Cause, LetterChoice, LetterLine, SAMPLE, STEP_MAX, Step};
+use crate::broker::admin::dead_letters::causes::{Cause, LetterChoice, LetterLine, SAMPLE};
+use crate::broker::admin::letter_jobs::{JobAction, JobOrder};
+use crate::http::admin::letter_jobs::job_id;
 use crate::http::error::ApiError;
 use crate::http::request::audited::nothing_done;
 use crate::http::request::body::CommandBody;
@@ -23,8 +26,9 @@ use crate::ids::PartitionId;
 /// Its routes.
 pub const ROUTES: &[Route] = &[
     route!(get "/console/dead-letters" ReadOnly Tenant "Dead letters by cause" => show).page(),
-    route!(post "/console/replay-letters" ReadWrite Tenant "Replay the chosen ones, one step" => replay).page(),
-    route!(post "/console/delete-letters" Admin Tenant "Delete the chosen ones, one step" => delete).page(),
+    route!(post "/console/replay-letters" ReadWrite Tenant "Replay the chosen ones" => replay).page(),
+    route!(post "/console/delete-letters" Admin Tenant "Delete the chosen ones" => delete).page(),
+    route!(post "/console/cancel-job" ReadWrite Tenant "End a replay or a deletion" => cancel).page(),
 ];
 
 /// Single dead letters that are listed.
@@ -35,7 +39,10 @@ const PERIODS: [(&str, &str, i64); 4] =
     [("", "Any time", 0), ("1h", "Last hour", 1), ("24h", "Last 24 hours", 24), ("7d", "Last 7 days", 168)];
 
 /// What stands in the address.
+#[derive(Clone)]
 struct Selection {
+    /// Single ones among those of the causes; none: all of them.
+    letters: Vec<Uuid>,
     choice: LetterChoice,
     since: String,
     to: String,
@@ -49,7 +56,9 @@ impl Selection {
         // By the minute, so that what was found out a moment ago is still the answer.
         let now = Utc::now().duration_trunc(TimeDelta::minutes(1)).unwrap_or_default();
         let to = query.name("to")?.unwrap_or_default().trim();
+        let letters = every(raw, "letter")?.iter().map(|id| id.parse()).collect::<Result<_, _>>();
         Ok(Selection {
+            letters: letters.map_err(|_| ApiError::BadRequest("letter must be a UUID".to_owned()))?,
             choice: LetterChoice {
                 tenant: visitor.caller.tenant,
                 queue: query.name("queue")?.map(str::to_owned),
@@ -68,6 +77,34 @@ impl Selection {
         LetterChoice { causes: Vec::new(), ..self.choice.clone() }
     }
 
+    /// How many are meant, of the causes that are selected.
+    fn total<'a>(&self, causes: impl Iterator<Item = &'a Cause>) -> i64 {
+        let all: i64 = causes.map(|cause| cause.letters).sum();
+        if self.letters.is_empty() { all } else { all.min(self.letters.len() as i64) }
+    }
+
+    /// The same for the API.
+    fn body(&self) -> String {
+        let mut body = json!({ "causes": self.choice.causes });
+        for (name, value) in [
+            ("queue", self.choice.queue.as_deref()),
+            ("consumerGroup", self.choice.group.as_deref()),
+            ("text", Some(self.choice.text.as_str()).filter(|text| !text.is_empty())),
+            ("toQueue", Some(self.to.as_str()).filter(|to| !to.is_empty())),
+        ] {
+            if let Some(value) = value {
+                body[name] = value.into();
+            }
+        }
+        if let Some(since) = self.choice.since {
+            body["since"] = crate::http::json::instant(since).into();
+        }
+        if !self.letters.is_empty() {
+            body["ids"] = json!(self.letters);
+        }
+        body.to_string()
+    }
+
     fn has(&self, cause: &Cause) -> bool {
         self.choice.causes.contains(&cause.key)
     }
@@ -77,6 +114,7 @@ impl Selection {
         let of_name = |name: &Option<String>| name.clone().unwrap_or_default();
         html! {
             @for cause in &self.choice.causes { input type="hidden" name="cause" value=(cause); }
+            @for letter in &self.letters { input type="hidden" name="letter" value=(letter); }
             input type="hidden" name="text" value=(self.choice.text);
             input type="hidden" name="since" value=(self.since);
             input type="hidden" name="to" value=(self.to);
@@ -105,7 +143,7 @@ pub async fn show(State(state): State<AppState>, visitor: Visitor, RawQuery(raw)
     page(&state, &visitor, &selection, html! {}).await
 }
 
-/// `POST /console/replay-letters`. Without the script the page asks for the next step; with it, it takes it.
+/// `POST /console/replay-letters`.
 pub async fn replay(State(state): State<AppState>, visitor: Visitor, body: CommandBody) -> Shown {
     let selection = chosen(&body, &visitor)?;
     if state.spool.maintenance() {
@@ -113,9 +151,7 @@ pub async fn replay(State(state): State<AppState>, visitor: Visitor, body: Comma
             html! { p.note role="alert" { span.state.bad { "Push maintenance is on: nothing can be replayed now." } } };
         return page(&state, &visitor, &selection, why).await.map(nothing_done);
     }
-    let to = Destination { queue: Some(selection.to.clone()).filter(|name| !name.is_empty()), partition: None };
-    let step = state.broker()?.dead_letters().replay_step(&selection.choice, &to, STEP_MAX).await?;
-    after(&state, &visitor, &selection, &step, "replay").await
+    begin(&state, &visitor, &selection, JobAction::Replay).await
 }
 
 /// `POST /console/delete-letters`. What is gone cannot be brought back, so it asks first.
@@ -123,19 +159,20 @@ pub async fn delete(State(state): State<AppState>, visitor: Visitor, body: Comma
     let selection = chosen(&body, &visitor)?;
     if !std::str::from_utf8(&body).is_ok_and(|text| text.split('&').any(|pair| pair == "sure=1")) {
         let causes = state.broker()?.dead_letters().causes(&selection.choice).await?;
-        let total: i64 = causes.iter().map(|cause| cause.letters).sum();
+        let total = selection.total(causes.iter());
         let question = html! {
             form.outcome #outcome method="post" action="delete-letters" {
                 h2 { "Delete " (counted(total, "dead letter")) " for good?" }
                 p { "Nothing brings them back: their messages may have left the queue long ago." }
+                @if selection.letters.is_empty() { p.dim { "Counted among the newest " (count(SAMPLE)) ". If there are older ones of these causes, they go too." } }
                 (selection.hidden())
+                div { (curl("deletion", &visitor.host, "POST", "api/v1/dlq/delete", Some(&selection.body()))) }
                 div.acts { button.go name="sure" value="1" { "Delete " (count(total)) } a href="dead-letters" { "Keep them" } }
             }
         };
         return page(&state, &visitor, &selection, question).await.map(nothing_done);
     }
-    let step = state.broker()?.dead_letters().delete_step(&selection.choice, STEP_MAX).await?;
-    after(&state, &visitor, &selection, &step, "delete").await
+    begin(&state, &visitor, &selection, JobAction::Delete).await
 }
 
 fn chosen(body: &[u8], visitor: &Visitor) -> Result<Selection, PageError> {
@@ -148,42 +185,27 @@ fn chosen(body: &[u8], visitor: &Visitor) -> Result<Selection, PageError> {
     Ok(selection)
 }
 
-/// Says what the step did, and goes on while there is something left that can be done.
-async fn after(state: &AppState, visitor: &Visitor, selection: &Selection, step: &Step, act: &str) -> Shown {
-    let broker = state.broker()?;
-    broker.console().forget();
-    let left: i64 = broker.dead_letters().causes(&selection.choice).await?.iter().map(|cause| cause.letters).sum();
-    let (done, ing) = if act == "replay" { ("replayed", "Replaying") } else { ("deleted", "Deleting") };
-    let goes_on = left > 0 && step.done > 0;
-    let notice = html! {
-        div.outcome #outcome role="status" data-done=(step.done) data-left=(left) {
-            @if goes_on {
-                h2 { (ing) ": " span data-so-far { (count(step.done)) } " " (done) ", " (count(left)) " to go" }
-                progress value=(step.done) max=(step.done + left) aria-label="Done" {}
-                p.dim { "It goes on while this page is open. What is " (done) " stays so, also if you leave now." }
-                form method="post" action={ (act) "-letters" } data-goes-on {
-                    (selection.hidden())
-                    input type="hidden" name="sure" value="1";
-                    div.acts { button.go { "Go on" } button type="button" data-stop { "Stop" } }
-                }
-            } @else {
-                p.note {
-                    span class={ "state " (if step.failed > 0 { "bad" } else { "ok" }) } {
-                        span data-so-far { (count(step.done)) } " " (done)
-                        @if step.kept > 0 { ", " (count(step.kept)) " were replayed before and stay" }
-                        @if step.failed > 0 { ", " (count(step.failed)) " could not be moved" }
-                        "."
-                    }
-                    @if let Some(error) = &step.error { " " code { (error) } }
-                }
-            }
-        }
-    };
-    page(state, visitor, selection, notice).await
+async fn begin(state: &AppState, visitor: &Visitor, selection: &Selection, action: JobAction) -> Shown {
+    let to_queue = Some(selection.to.clone()).filter(|name| !name.is_empty() && action == JobAction::Replay);
+    let order = JobOrder { action, choice: selection.choice.clone(), letters: selection.letters.clone(), to_queue };
+    state.broker()?.letter_jobs().begin(&order).await?;
+    let done_with = Selection { choice: selection.all(), letters: Vec::new(), ..selection.clone() };
+    page(state, visitor, &done_with, html! {}).await
+}
+
+/// `POST /console/cancel-job`.
+pub async fn cancel(State(state): State<AppState>, visitor: Visitor, body: CommandBody) -> Shown {
+    let query = Query::parse(Some(std::str::from_utf8(&body).map_err(ApiError::bad_body)?))?;
+    state.broker()?.letter_jobs().cancel(visitor.caller.tenant, job_id(query.text("job").unwrap_or_default())?).await?;
+    page(&state, &visitor, &Selection::read(None, &visitor)?, html! {}).await
 }
 
 async fn page(state: &AppState, visitor: &Visitor, selection: &Selection, notice: Markup) -> Shown {
     let (broker, tenant) = (state.broker()?, visitor.caller.tenant);
+    let jobs = broker.letter_jobs().list(tenant).await?;
+    if jobs.iter().any(|job| job.ended_at.is_some_and(|at| Utc::now() - at < TimeDelta::seconds(2))) {
+        broker.console().forget();
+    }
     let causes = broker.console().causes(&selection.all()).await?;
     let is_there = causes.is_some();
     let causes = causes.unwrap_or_default();
@@ -198,9 +220,9 @@ async fn page(state: &AppState, visitor: &Visitor, selection: &Selection, notice
     queues.dedup();
     let picked: Vec<&Cause> = causes.iter().filter(|cause| selection.has(cause)).collect();
     let lines = if picked.is_empty() {
-        Vec::new()
+        Some(Vec::new())
     } else {
-        broker.dead_letters().newest_of(&selection.choice, LINES_MAX).await?
+        broker.console().newest_letters(&selection.choice, LINES_MAX).await?
     };
     let total = broker.console().overview(tenant).await?.map(|totals| totals.dead_letters);
     let title = total.map_or("Dead letters".to_owned(), |total| counted(total, "dead letter"));
@@ -209,6 +231,7 @@ async fn page(state: &AppState, visitor: &Visitor, selection: &Selection, notice
     options.extend(queues.iter().map(|queue| (queue.as_str(), queue.as_str())));
     let body = html! {
         (notice)
+        (jobs::list(&jobs, visitor.rights.may("cancel-job")))
         form.split data-state method="get" action="dead-letters" {
             div.table {
                 div.filters {
@@ -229,14 +252,15 @@ async fn page(state: &AppState, visitor: &Visitor, selection: &Selection, notice
                     tbody #causes data-live { @for cause in causes.iter() { (row(cause, selection.has(cause))) } }
                 }
                 p.more #seen data-live {
-                    @if !is_there { "They are being counted." }
+                    @if total.is_none() || lines.is_none() || everything.is_none() { span data-soon {} }
+                    @if !is_there { span data-soon { "They are being counted." } }
                     @else if causes.is_empty() { "No dead letters" @if selection.choice != (LetterChoice { tenant, ..LetterChoice::default() }) { " match" } "." }
                     @else {
                         (counted(causes.len() as i64, "cause")) ". Numbers, ids and dates in reasons are folded."
-                        @if seen >= SAMPLE { " The newest " (count(SAMPLE)) " were looked at." }
+                        @if seen >= SAMPLE || total > Some(SAMPLE) { " The newest " (count(SAMPLE)) " were counted; a replay or deletion takes older ones of its causes too." }
                     }
                 }
-                (letters(state, &lines)?)
+                (letters(state, selection, lines.as_deref().unwrap_or_default())?)
             }
             aside.panel #act {
                 div #plan data-live { (plan(state, visitor, selection, &picked).await?) }
@@ -281,11 +305,11 @@ async fn plan(
     selection: &Selection,
     picked: &[&Cause],
 ) -> Result<Markup, PageError> {
-    let total: i64 = picked.iter().map(|cause| cause.letters).sum();
+    let total = selection.total(picked.iter().copied());
     if total == 0 {
         return Ok(html! { p.dim { "Select causes to replay or delete their messages." } });
     }
-    let groups = state.broker()?.console().groups(visitor.caller.tenant).await?.unwrap_or_default();
+    let groups = state.broker()?.console().groups(visitor.caller.tenant).await?;
     let mut queues: Vec<&str> =
         picked.iter().flat_map(|cause| cause.places.keys()).map(|(queue, _)| &**queue).collect();
     queues.sort_unstable();
@@ -298,8 +322,9 @@ async fn plan(
         h2 { "Replay " (count(total)) " that " (if total == 1 { "matches" } else { "match" }) }
         ul {
             li { "They leave the dead letters and go to the end of their partitions, in their old order." }
-            @for queue in into.iter().take(PLACES_MAX + 1) {
-                @let others: Vec<&str> = groups.iter().filter(|group| group.queue == *queue).map(|group| group.group.as_str()).collect();
+            @if groups.is_none() { li data-soon { "Every group of their queues gets them." } }
+            @for (queue, groups) in into.iter().take(PLACES_MAX + 1).zip(groups.iter().cycle()) {
+                @let others: Vec<&str> = groups.of(queue).iter().map(|group| group.group.as_str()).collect();
                 @let handled: Vec<&str> = others.iter().copied().filter(|group| !gave_up(queue, group)).collect();
                 li {
                     @match others.as_slice() {
@@ -322,46 +347,32 @@ async fn plan(
 }
 
 fn acts(visitor: &Visitor, selection: &Selection, picked: &[&Cause]) -> Markup {
-    let total: i64 = picked.iter().map(|cause| cause.letters).sum();
+    let total = selection.total(picked.iter().copied());
     if total == 0 {
         return html! {};
-    }
-    let keys: Vec<&str> = picked.iter().map(|cause| cause.key.as_str()).collect();
-    let mut body = json!({ "causes": keys });
-    for (name, value) in [
-        ("queue", selection.choice.queue.as_deref()),
-        ("consumerGroup", selection.choice.group.as_deref()),
-        ("toQueue", Some(selection.to.as_str()).filter(|to| !to.is_empty())),
-    ] {
-        if let Some(value) = value {
-            body[name] = value.into();
-        }
-    }
-    if let Some(since) = selection.choice.since {
-        body["since"] = crate::http::json::instant(since).into();
     }
     html! {
         div.acts {
             @if visitor.rights.may("replay-letters") { button.go formmethod="post" formaction="replay-letters" { "Replay " (count(total)) } }
             @if visitor.rights.may("delete-letters") { button formmethod="post" formaction="delete-letters" { "Delete " (count(total)) "…" } }
         }
-        (curl("line", &visitor.host, "POST", "api/v1/dlq/replay", Some(&body.to_string())))
-        @if total > STEP_MAX { p.dim { "One call moves " (STEP_MAX) " and says how many are left." } }
+        (curl("line", &visitor.host, "POST", "api/v1/dlq/replay", Some(&selection.body())))
     }
 }
 
-fn letters(state: &AppState, lines: &[LetterLine]) -> Result<Markup, PageError> {
+fn letters(state: &AppState, selection: &Selection, lines: &[LetterLine]) -> Result<Markup, PageError> {
     let ids = state.broker()?.ids();
     Ok(html! {
         section.table #letters data-live {
             @if !lines.is_empty() {
-                div.bar { h2 { "The newest of them" } }
+                div.bar { h2 { "The newest of them" } span.dim { "Tick some to act on those alone." } }
                 table {
-                    thead { tr { th.fill { "Message" } th.r2 { "Partition" } th.r3 { "Group" } th.n.r3 { "Tries" } th.n { "Failed" } } }
+                    thead { tr { th { span.said { "Only" } } th.fill { "Message" } th.r2 { "Partition" } th.r3 { "Group" } th.n.r3 { "Tries" } th.n { "Failed" } } }
                     tbody {
                         @for line in lines {
                             @let partition = ids.partition(PartitionId(line.partition_id)).to_string();
                             tr id={ "l-" (row_id(&[&line.id.to_string()])) } {
+                                td { input type="checkbox" id=(line.id) name="letter" value=(line.id) checked[selection.letters.contains(&line.id)] aria-label={ "Only " (line.transaction_id) }; }
                                 td.fill {
                                     a.cut title=(line.transaction_id) href={ "message?partition=" (partition) "&id=" (escaped(&line.transaction_id)) } {
                                         (line.transaction_id)

@@ -153,7 +153,7 @@ async fn navigation(state: &AppState, visitor: &Visitor, page: &Page) -> Result<
     let totals = console.overview(visitor.caller.tenant).await?;
     let (needs, worst) = match page.needs {
         Some(needs) => needs,
-        None => worst_of(&needs::find(state, visitor).await?),
+        None => worst_of(&needs::find(state, visitor).await?.0),
     };
     let entry = |own: Tab, address: &str, name: &str, beside: Markup| {
         html! { a href=(address) aria-current=[(page.tab == own).then_some("page")] { (name) " " (beside) } }

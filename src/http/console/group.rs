@@ -1,7 +1,7 @@
 //! `/console/group`: one group of one queue; its leases, and moving it to another place, with what that would mean.
 
 use axum::extract::{RawQuery, State};
-use chrono::{DateTime, Datelike, NaiveDateTime, TimeDelta, Utc};
+use chrono::{DateTime, Datelike, DurationRound, NaiveDateTime, TimeDelta, Utc};
 use maud::{Markup, html};
 use serde_json::json;
 
@@ -71,7 +71,9 @@ impl Selection {
 
     /// `None`: nothing was chosen, or no time yet.
     fn to(&self) -> Option<SeekTo> {
-        let ago = |hours: i64| Some(SeekTo::Timestamp(Utc::now() - TimeDelta::hours(hours)));
+        // By the minute, so that what was counted a moment ago is still the answer.
+        let now = Utc::now().duration_trunc(TimeDelta::minutes(1)).ok()?;
+        let ago = |hours: i64| Some(SeekTo::Timestamp(now - TimeDelta::hours(hours)));
         match self.goal.as_str() {
             "1h" => ago(1),
             "24h" => ago(24),
@@ -148,8 +150,9 @@ async fn page(state: &AppState, visitor: &Visitor, selection: &Selection, notice
         return absent(state, visitor, Tab::Groups, &format!("There is no queue {name}")).await;
     };
     let groups = broker.console().groups(caller.tenant).await?;
-    let totals = groups.iter().flat_map(|all| all.iter()).find(|one| one.queue == name && one.group == group);
-    let (health, word) = totals.map_or((Health::Unknown, "has not read yet"), state_of);
+    let totals = groups.iter().flat_map(|all| all.of(name)).find(|one| one.group == group);
+    let (health, word) = totals
+        .map_or((Health::Unknown, if groups.is_some() { "has not read yet" } else { "not counted yet" }), state_of);
     let body = html! {
         (notice)
         dl.facts #facts data-live {
@@ -211,11 +214,15 @@ async fn plan(state: &AppState, visitor: &Visitor, selection: &Selection) -> Res
     let Some(to) = selection.to() else {
         let says_time = selection.goal == "time";
         return Ok(html! {
-            p.dim { @if says_time { "Say when." } @else { "Choose a place to see what would be read again." } }
+            p.dim { @if says_time { "Say when." } @else if selection.goal == "offset" { "Say which." } @else { "Choose a place to see what would be read again." } }
         });
     };
     let queue = visitor.caller.queue(&selection.queue);
-    let found = state.broker()?.console().preview_seek(&selection.group, queue, selection.partition(), to).await?;
+    let Some(found) =
+        state.broker()?.console().preview_soon(&selection.group, queue, selection.partition(), to).await?
+    else {
+        return Ok(html! { p.dim data-soon { "What would be read again is being counted." } });
+    };
     let Some(SeekPreview { partitions, again, skipped, leases, is_cut }) = found else {
         return Ok(html! { p { span.state.bad { "There is no such partition." } } });
     };

@@ -23,11 +23,7 @@ pub async fn show(State(state): State<AppState>, visitor: Visitor, RawQuery(raw)
     let query = Query::parse(raw.as_deref())?;
     let (text, from) = (query.name("text")?.unwrap_or_default(), first_of(&query));
     let all = state.broker()?.console().groups(visitor.caller.tenant).await?;
-    let wanted = text.to_lowercase();
-    let holds = |name: &str| name.to_lowercase().contains(&wanted);
-    let mut groups: Vec<&GroupTotals> =
-        all.iter().flat_map(|all| all.iter()).filter(|group| holds(&group.group) || holds(&group.queue)).collect();
-    groups.sort_by(|a, b| b.lag_seconds.cmp(&a.lag_seconds).then_with(|| a.group.cmp(&b.group)));
+    let groups: Vec<&GroupTotals> = all.iter().flat_map(|all| all.named(text)).collect();
     let from = usize::try_from(from).unwrap_or(0);
     let page: Vec<&GroupTotals> = groups.iter().copied().skip(from).take(GROUPS_MAX).collect();
     let address = |from: usize| link("groups", &[("text", text), ("from", &from.to_string())]);
@@ -64,7 +60,7 @@ pub async fn show(State(state): State<AppState>, visitor: Visitor, RawQuery(raw)
             }
         }
         p.more #pages data-live {
-            @if all.is_none() { "They are being counted." }
+            @if all.is_none() { span data-soon { "They are being counted." } }
             @else if groups.is_empty() { "No group" @if !text.is_empty() { " matches" } "." }
             @else {
                 (count(from as i64 + 1)) " to " (count((from + page.len()) as i64)) " of " (count(groups.len() as i64)) ". "

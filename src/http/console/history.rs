@@ -25,6 +25,8 @@ pub struct History {
     /// What each broker did, by minute and name.
     pub brokers: Vec<BrokerPoint>,
     queues: HashMap<String, BTreeMap<usize, QueueAtMinute>>,
+    /// Whether the minutes of the queues have been read yet.
+    pub has_queues: bool,
     is_known: Vec<bool>,
     /// The last minute that all brokers have written down.
     last: Option<usize>,
@@ -36,10 +38,16 @@ impl History {
         let broker = state.broker()?;
         let now = Utc::now() - WRITTEN_AFTER;
         let this_minute = now.duration_trunc(TimeDelta::minutes(1)).unwrap_or(now);
-        let from = this_minute - TimeDelta::minutes(MINUTES as i64);
+        let length = TimeDelta::minutes(MINUTES as i64);
+        let minutes = broker.console().minutes(visitor.caller.tenant, queues, length, this_minute).await?;
+        let has_queues = minutes.is_some();
+        // They may have been read in the minute before.
+        let (this_minute, minutes) = minutes.unwrap_or((this_minute, [].into()));
+        let from = this_minute - length;
         let to = this_minute - TimeDelta::seconds(1);
         let brokers = broker.inspection().broker_points(&Window { from, to, minutes: 1 }, None).await?;
-        let mut history = History { from, brokers, queues: HashMap::new(), is_known: Vec::new(), last: None };
+        let mut history =
+            History { from, brokers, queues: HashMap::new(), has_queues, is_known: Vec::new(), last: None };
         let mut writers = vec![0; MINUTES];
         for point in &history.brokers {
             if let Some(writers) = place(from, point.bucket).and_then(|nth| writers.get_mut(nth)) {
@@ -51,7 +59,7 @@ impl History {
         history.last = lately.rev().find(|nth| most > 0 && writers.get(*nth) == Some(&most));
         let end = history.last.map_or(MINUTES, |last| last + 1);
         history.is_known = writers.iter().enumerate().map(|(nth, writers)| *writers > 0 && nth < end).collect();
-        for minute in broker.console().minutes(visitor.caller.tenant, queues, from, to).await? {
+        for minute in minutes.iter().cloned() {
             if let Some(nth) = place(from, minute.bucket) {
                 history.queues.entry(minute.queue.clone()).or_default().insert(nth, minute);
             }
@@ -78,7 +86,7 @@ impl History {
 
     /// The same per second of the last minute that is known; unknown if no broker ran.
     pub fn rate(&self, queue: &str, value: impl Fn(&QueueAtMinute) -> i64) -> Option<f64> {
-        let last = self.last?;
+        let last = self.last.filter(|_| self.has_queues)?;
         let minute = self.queues.get(queue).and_then(|own| own.get(&last));
         Some(minute.map_or(0, value) as f64 / 60.0)
     }
@@ -93,7 +101,7 @@ impl History {
     pub fn points(&self, queue: &str, value: impl Fn(Option<&QueueAtMinute>) -> Option<f64>) -> Vec<Option<f64>> {
         let own = self.queues.get(queue);
         let at = |nth: usize| own.and_then(|own| own.get(&nth));
-        let known = |nth: usize| self.is_known.get(nth).copied().unwrap_or_default();
+        let known = |nth: usize| self.has_queues && self.is_known.get(nth).copied().unwrap_or_default();
         let point = |first: usize| {
             let values = (first..first + SPARK_MINUTES).filter(|nth| known(*nth)).filter_map(|nth| value(at(nth)));
             values.fold(None, |most: Option<f64>, value| Some(most.map_or(value, |most| most.max(value))))

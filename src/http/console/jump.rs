@@ -24,11 +24,16 @@ pub async fn jump(
     let text = query.name("text")?.unwrap_or_default();
     let (console, tenant) = (state.broker()?.console(), visitor.caller.tenant);
     let order = if text.is_empty() { QueueOrder::Pending } else { QueueOrder::Name };
-    let queues = console.queues(tenant, text, order, 0).await?.unwrap_or_default();
+    let queues = console.queues(tenant, text, order, 0).await?;
+    let (is_there, queues) = (queues.is_some(), queues.unwrap_or_default());
     let groups = console.groups(tenant).await?.unwrap_or_default();
     let wanted = text.to_lowercase();
-    let groups = groups.iter().filter(|group| !text.is_empty() && group.group.to_lowercase().contains(&wanted));
+    let groups = groups
+        .named(text)
+        .take_while(|_| !text.is_empty())
+        .filter(|group| group.group.to_lowercase().contains(&wanted));
     let list = html! {
+        @if !is_there { li.dim data-soon { "Queues are being looked through." } }
         @for queue in queues.iter().take(NAMES_MAX) {
             li { a href=(link("queue", &[("name", &queue.name)])) { (queue.name) " " span.dim { "queue" } } }
         }
@@ -40,7 +45,7 @@ pub async fn jump(
             }
         }
         @if !text.is_empty() {
-            li { a href=(link("messages", &[("id", text), ("since", "24h")])) { "Messages with this transaction id " span.dim { "24 hours" } } }
+            li { a href=(link("messages", &[("text", text), ("since", "7d")])) { "Messages that hold it " span.dim { "in id or payload, 7 days" } } }
             li { a href=(link("dead-letters", &[("text", text)])) { "Dead letters that name it " span.dim { "by reason" } } }
         }
     };

@@ -11,6 +11,7 @@ use super::needs::group_name;
 use super::payload;
 use super::text::{State as Health, bytes, count, counted, curl, duration, escaped, link, time};
 use crate::broker::admin::dead_letters::{Destination, ReplayError, Wanted};
+use crate::broker::inspect::history::{EventKind, MessageEvent};
 use crate::broker::inspect::messages::{ListedMessage, MessageDetail, PlaceCursor};
 use crate::broker::inspect::traces::TraceRow;
 use crate::http::error::ApiError;
@@ -32,6 +33,7 @@ const COPIED_BYTES: usize = 8 << 10;
 struct Selection {
     partition: String,
     id: String,
+    offset: String,
     is_raw: bool,
 }
 
@@ -40,11 +42,11 @@ impl Selection {
         let query = Query::parse(raw)?;
         let name = |key: &str| Ok::<_, ApiError>(query.name(key)?.unwrap_or_default().to_owned());
         let is_raw = query.text("as") == Some("raw");
-        Ok(Selection { partition: name("partition")?, id: name("id")?, is_raw })
+        Ok(Selection { partition: name("partition")?, id: name("id")?, offset: name("offset")?, is_raw })
     }
 
     fn address(&self, shape: &str) -> String {
-        link("message", &[("partition", &self.partition), ("id", &self.id), ("as", shape)])
+        link("message", &[("partition", &self.partition), ("id", &self.id), ("offset", &self.offset), ("as", shape)])
     }
 }
 
@@ -99,13 +101,15 @@ pub async fn delete(State(state): State<AppState>, visitor: Visitor, body: Comma
 
 async fn page(state: &AppState, visitor: &Visitor, selection: &Selection, notice: Markup) -> Shown {
     let (broker, tenant) = (state.broker()?, visitor.caller.tenant);
-    let Some(detail) = broker.inspection().message(tenant, &selection.partition, &selection.id, None).await? else {
+    let at = selection.offset.parse::<i64>().ok().map(Into::into);
+    let Some(detail) = broker.inspection().message(tenant, &selection.partition, &selection.id, at).await? else {
         if !notice.0.is_empty() {
             return Page::new(Tab::Messages, selection.id.clone(), notice).show(state, visitor).await;
         }
         return absent(state, visitor, Tab::Messages, &format!("There is no message {} here", selection.id)).await;
     };
-    let MessageDetail { message, dead, held, .. } = detail;
+    let MessageDetail { message, dead, held, queue } = detail;
+    let events = broker.history().of(&message).await?;
     let traces = match selection.partition.parse() {
         Ok(partition) => broker.inspection().traces_of(tenant, partition, &selection.id).await?,
         Err(_) => Vec::new(),
@@ -135,8 +139,11 @@ async fn page(state: &AppState, visitor: &Visitor, selection: &Selection, notice
                 div.bar { h2 { "Who has read it" } }
                 div #story data-live {
                     @if let Some((retries, reason)) = &dead { (letter(selection, visitor, *retries, reason)) }
-                    @for cursor in message.cursors.iter() { (story(cursor, &message)) }
+                    @for cursor in message.cursors.iter() { (story(cursor, &message, &events)) }
                     @if message.cursors.is_empty() { p.more { "No group reads this queue yet." } }
+                    @if queue.history_seconds.is_none() && events.is_empty() {
+                        p.more { "When, and by which consumer, is not known: " a href=(link("queue", &[("name", &queue.name)])) { "its queue" } " keeps no history." }
+                    }
                     (told(visitor, &traces, message.created_at))
                 }
             }
@@ -187,21 +194,26 @@ fn letter(selection: &Selection, visitor: &Visitor, retries: i32, reason: &str) 
             header { h3.state.bad { "Given up" } " " span.dim { "after " (counted(i64::from(retries), "failure")) } }
             p { code { @if reason.is_empty() { "no reason given" } @else { (reason) } } }
             @if visitor.rights.may("replay-letter") {
-                form.acts method="post" action="replay-letter" {
+                form.acts #letter method="post" action="replay-letter" {
                     input type="hidden" name="partition" value=(selection.partition);
                     input type="hidden" name="id" value=(selection.id);
                     button.go { "Replay it" }
-                    button formaction="delete-letter" { "Delete the dead letter" }
                     span.dim { "Replayed, it goes to the end of its partition, and every group gets it." }
                 }
+                details { summary { "The same in a shell" } (curl("retry", &visitor.host, "POST", &path, None)) }
+                details #deletion {
+                    summary { "Delete the dead letter" }
+                    p { "Its dead letters of all groups go, and nothing brings them back." }
+                    button form="letter" formaction="delete-letter" { "Delete for good" }
+                    (curl("delete", &visitor.host, "DELETE", path.trim_end_matches("/retry"), None))
+                }
             }
-            details { summary { "The same in a shell" } (curl("retry", &visitor.host, "POST", &path, None)) }
         }
     }
 }
 
-/// What a group has done with the message: a cursor says no more than whether it is past.
-fn story(cursor: &PlaceCursor, message: &ListedMessage) -> Markup {
+/// What a group has done with the message: its cursor says whether it is past, the history how that came.
+fn story(cursor: &PlaceCursor, message: &ListedMessage, events: &[MessageEvent]) -> Markup {
     let before = message.offset.0 - cursor.committed.0 - 1;
     let is_leased = cursor.leased_to.is_some_and(|end| end >= message.offset);
     let (health, what) = match cursor.lease_expires_at {
@@ -219,6 +231,32 @@ fn story(cursor: &PlaceCursor, message: &ListedMessage) -> Markup {
             header {
                 h3 class={ "state " (health.class()) } { a href=(address) { (group_name(&cursor.group)) } } " "
                 span.dim { (what) }
+            }
+            ol { @for event in events.iter().filter(|event| event.group_name == cursor.group) { (happened(event)) } }
+        }
+    }
+}
+
+fn happened(event: &MessageEvent) -> Markup {
+    let (what, whom) = match event.kind {
+        EventKind::Delivered => ("Delivered", " to "),
+        EventKind::AutoAcked => ("Delivered without a lease", " to "),
+        EventKind::Completed => ("Acknowledged", " by "),
+        EventKind::Retry => ("Given back", " by "),
+        EventKind::Failed => ("Failed", " at "),
+        EventKind::DeadLetter => ("Given up", " by "),
+        EventKind::Refused => ("Ack refused", ", sent by "),
+    };
+    html! {
+        li {
+            (time(event.at, "second")) " "
+            span {
+                b { (what) } @if let Some(actor) = &event.actor { (whom) (actor) }
+                @if let Some(reason) = &event.reason { ": " code { (reason) } }
+                span.dim {
+                    " on " (event.broker)
+                    @if let Some(lease) = event.lease { ", lease " code title=(lease) { (lease.to_string().split_off(24)) } }
+                }
             }
         }
     }

@@ -1,16 +1,22 @@
-//! `GET /console/messages`: the newest of a queue, of a partition, of a time; or those with one transaction id.
+//! `GET /console/messages`: the newest of a queue, of a partition, of a time; or those that hold a text.
+
+use std::sync::Arc;
 
 use axum::extract::{RawQuery, State};
-use chrono::{DateTime, TimeDelta, Utc};
+use chrono::{DurationRound, TimeDelta, Utc};
 use maud::{Markup, html};
 
 use super::frame::{Page, PageError, Shown, Tab, Visitor};
+use super::group::local;
 use super::payload;
 use super::queues::{choice, first_of};
-use super::text::{State as Health, bytes, count, duration, escaped, link, seconds_since, time};
-use crate::broker::concurrency::memory::Held;
+use super::text::{State as Health, bytes, count, counted, duration, escaped, link, seconds_since, time};
+use crate::broker::console::MessageList;
+use crate::broker::inspect::log::Written;
 use crate::broker::inspect::messages::{ListedMessage, MessageFilter, MessageStatus, SKIP_MAX};
+use crate::broker::inspect::search::Search;
 use crate::http::error::ApiError;
+use crate::http::inspect::search::{read_resume, write_resume};
 use crate::http::request::extract::Query;
 use crate::http::routes::{Route, route};
 use crate::http::state::AppState;
@@ -21,8 +27,6 @@ pub const ROUTES: &[Route] = &[route!(get "/console/messages" ReadOnly Tenant "F
 
 /// Messages of one page.
 const MESSAGES_MAX: usize = 50;
-/// Partitions whose messages of one id are shown.
-const FOUND_MAX: usize = 20;
 const PERIODS: [(&str, &str, i64); 4] =
     [("", "Last hour", 1), ("24h", "Last 24 hours", 24), ("7d", "Last 7 days", 168), ("all", "Any time", 876_000)];
 const STATES: [(&str, &str); 5] = [
@@ -43,107 +47,111 @@ pub fn state_of(status: MessageStatus) -> (Health, &'static str) {
     }
 }
 
-/// Some messages with their memory, and what to say below them.
-struct Found {
-    messages: Vec<ListedMessage>,
-    held: Vec<Held>,
-    is_cut: bool,
-}
-
 /// `GET /console/messages`.
 pub async fn show(State(state): State<AppState>, visitor: Visitor, RawQuery(raw): RawQuery) -> Shown {
     let query = Query::parse(raw.as_deref())?;
-    let text = |key: &str| Ok::<_, ApiError>(query.name(key)?.unwrap_or_default());
-    let (queue, partition, id) = (text("queue")?, text("partition")?, text("id")?);
-    let (status, period, from) = (text("status")?, text("since")?, first_of(&query));
-    let hours = PERIODS.iter().find(|(name, ..)| *name == period).map_or(1, |(.., hours)| *hours);
-    let since = Utc::now() - TimeDelta::hours(hours);
-    let from = usize::try_from(from).unwrap_or(0).min(SKIP_MAX);
-    let given = |text: &str| Some(text.to_owned()).filter(|text| !text.is_empty());
-    let found = if id.is_empty() {
-        let filter = MessageFilter {
-            tenant: visitor.caller.tenant,
-            queue: given(queue),
-            partition: given(partition),
-            namespace: None,
-            task: None,
-            status: MessageStatus::of_name(status),
-            from: since,
-            // What is newer than this broker's clock, which may be behind the database's.
-            to: Utc::now() + TimeDelta::days(1),
-            limit: MESSAGES_MAX,
-            offset: from,
-        };
-        let page = state.broker()?.inspection().list_messages(&filter).await?;
-        Found { messages: page.messages, held: page.held.into_iter().collect(), is_cut: page.is_cut }
-    } else {
-        with_id(&state, &visitor, given(queue).as_deref(), id, since).await?
+    let field = |key: &str| query.text(key).unwrap_or_default();
+    let (found, is_search) = messages_of(&state, &visitor, &query).await?;
+    let address = |key: &str, value: &str| {
+        let kept = ["text", "id", "queue", "partition", "status", "since", "at", "zone"].map(|key| (key, field(key)));
+        link("messages", &[&kept[..], &[(key, value)]].concat())
     };
-    let ids = state.broker()?.ids();
-    let address = |from: usize| {
-        let from = from.to_string();
-        link(
-            "messages",
-            &[("queue", queue), ("partition", partition), ("status", status), ("since", period), ("from", &from)],
-        )
-    };
-    let shown = found.messages.len();
+    let (ids, from, status) = (state.broker()?.ids(), first_of(&query), MessageStatus::of_name(field("status")));
+    let rows = found.iter().flat_map(|found| &found.messages);
+    let rows: Vec<_> = rows.filter(|(message, _)| status.is_none_or(|status| status == message.status)).collect();
+    let (shown, page) = (rows.len() as i64, MESSAGES_MAX as i64);
     let body = html! {
         form.filters data-state {
             span.find {
-                input type="search" name="id" value=(id) placeholder="Transaction id" aria-label="Transaction id";
+                input type="search" name="text" value=(field("text")) placeholder="Id, or text in the payload" aria-label="Id, or text in the payload";
                 kbd { "/" }
             }
-            input type="text" name="queue" value=(queue) placeholder="Queue" aria-label="Queue";
-            input type="text" name="partition" value=(partition) placeholder="Partition" aria-label="Partition";
-            (choice("status", "State", status, &STATES))
-            (choice("since", "Period", period, &PERIODS.map(|(value, shown, _)| (value, shown))))
+            input type="text" name="queue" value=(field("queue")) placeholder="Queue" aria-label="Queue";
+            input type="text" name="partition" value=(field("partition")) placeholder="Partition" aria-label="Partition";
+            (choice("status", "State", field("status"), &STATES))
+            (choice("since", "Period", field("since"), &PERIODS.map(|(value, shown, _)| (value, shown))))
+            label { "or the hour from " input type="datetime-local" name="at" value=(field("at")); }
+            input type="hidden" name="zone" value=(field("zone")) data-zone;
+            label { input type="checkbox" name="follow" value="1" checked[!field("follow").is_empty()]; " Follow" }
             noscript { button { "Find" } }
         }
         section.table.first {
             table {
                 thead { tr { th { "Pushed" } th.fill { "Message" } th.r2 { "Queue, partition" } th.r3 { "State" } th.n.r3 { "Size" } } }
-                tbody #messages data-live { @for message in &found.messages { (row(&visitor, message, ids)) } }
+                tbody #messages data-live { @for (message, size) in &rows { (row(&visitor, message, *size, ids)) } }
             }
         }
         p.more #pages data-live {
-            @if shown == 0 && found.is_cut { "None was found among those that were looked at; there may be others. Name a queue." }
-            @else if shown == 0 && !id.is_empty() { "No message of this time has the transaction id " b { (id) } ". Names are exact: capitals count." }
-            @else if shown == 0 { "No message of this time matches." }
-            @else if !id.is_empty() { "All that were found." }
-            @else {
-                (count(from as i64 + 1)) " to " (count((from + shown) as i64)) ", the newest first. "
-                @if from > 0 { a href=(address(from.saturating_sub(MESSAGES_MAX))) { "Newer" } " " }
-                @if shown == MESSAGES_MAX { a href=(address(from + MESSAGES_MAX)) { "Older" } }
+            @match &found {
+                None => span data-soon { "They are being looked through." },
+                Some(found) if is_search => {
+                    (count(shown)) " found among " (counted(found.looked_at, "message")) ", by queue, partition and offset. "
+                    @match &found.next {
+                        Some(next) => { a href=(address("after", &write_resume(next))) { "Look further" } ", or name a queue or a shorter time." }
+                        None => "There are no more of this time.",
+                    }
+                }
+                Some(found) => {
+                    (count(from + shown.min(1))) " to " (count(from + shown)) ", the newest first. "
+                    @if found.is_cut { "There may be others: name a queue. " }
+                    @if from > 0 { a href=(address("from", &(from - page).max(0).to_string())) { "Newer" } " " }
+                    @if shown == page { a href=(address("from", &(from + page).to_string())) { "Older" } }
+                }
             }
         }
     };
     Page::new(Tab::Messages, "Messages", body).show(&state, &visitor).await
 }
 
-/// Messages with this transaction id: there may be one per partition, or more where the id was used again.
-async fn with_id(
+/// The page's messages once they are there, and whether a search found them.
+async fn messages_of(
     state: &AppState,
     visitor: &Visitor,
-    queue: Option<&str>,
-    id: &str,
-    since: DateTime<Utc>,
-) -> Result<Found, PageError> {
-    let (broker, tenant) = (state.broker()?, visitor.caller.tenant);
-    let (partitions, is_cut) = broker.console().partitions_with(tenant, queue, id, since).await?;
-    let mut found = Found { messages: Vec::new(), held: Vec::new(), is_cut: is_cut || partitions.len() > FOUND_MAX };
-    for partition in partitions.into_iter().take(FOUND_MAX) {
-        let partition = broker.ids().partition(partition).to_string();
-        if let Some(detail) = broker.inspection().message(tenant, &partition, id, None).await? {
-            found.messages.push(detail.message);
-            found.held.push(detail.held);
+    query: &Query,
+) -> Result<(Option<Arc<MessageList>>, bool), PageError> {
+    let (console, tenant, now) = (state.broker()?.console(), visitor.caller.tenant, Utc::now());
+    let name = |key| Ok::<_, ApiError>(query.name(key)?.map(str::to_owned));
+    let hours = PERIODS.iter().find(|(name, ..)| Some(*name) == query.text("since")).map_or(1, |(.., hours)| *hours);
+    let zone = query.integer("zone").unwrap_or_default().unwrap_or(0).clamp(-1_440, 1_440);
+    let (from, at) = (now - TimeDelta::hours(hours), query.text("at").and_then(|at| local(at, zone)));
+    if ["text", "id", "at", "after"].iter().all(|key| query.text(key).is_none()) {
+        let filter = MessageFilter {
+            tenant,
+            queue: name("queue")?,
+            partition: name("partition")?,
+            namespace: None,
+            task: None,
+            status: query.text("status").and_then(MessageStatus::of_name),
+            from,
+            // What is newer than this broker's clock, which may be behind the database's.
+            to: now + TimeDelta::days(1),
+            limit: MESSAGES_MAX,
+            offset: usize::try_from(first_of(query)).unwrap_or(0).min(SKIP_MAX),
+        };
+        let newest = console.messages(&filter).await?;
+        // A listing knows messages for as long as their hashes are kept; older ones are in the log all the same.
+        if filter.offset > 0
+            || filter.status.is_some()
+            || newest.as_ref().is_none_or(|newest| !newest.messages.is_empty())
+        {
+            return Ok((newest, false));
         }
     }
-    found.messages.sort_by_key(|message| std::cmp::Reverse(message.created_at));
-    Ok(found)
+    // Rounded, so that what was found a moment ago is still the answer.
+    let since = at.unwrap_or(from.duration_trunc(TimeDelta::minutes(10)).unwrap_or(from));
+    let search = Search {
+        written: Written { tenant, queue: name("queue")?, partition: name("partition")?, since },
+        to: at.map(|at| at + TimeDelta::hours(1)),
+        transaction: name("id")?,
+        text: name("text")?,
+        skips_payloads: !visitor.rights.sees_payloads,
+        after: query.text("after").map(read_resume).transpose()?,
+        limit: MESSAGES_MAX,
+    };
+    Ok((console.search(&search).await?, true))
 }
 
-fn row(visitor: &Visitor, message: &ListedMessage, ids: IdSpace) -> Markup {
+fn row(visitor: &Visitor, message: &ListedMessage, size: Option<usize>, ids: IdSpace) -> Markup {
     let (place, partition) = (&message.place, ids.partition(message.place.partition).to_string());
     let (state, word) = state_of(message.status);
     let data = message.frame.as_ref().and_then(|frame| frame.payload.as_deref());
@@ -153,7 +161,7 @@ fn row(visitor: &Visitor, message: &ListedMessage, ids: IdSpace) -> Markup {
             td.fill {
                 @match &message.frame {
                     Some(frame) => {
-                        a.cut title=(frame.transaction_id) href={ "message?partition=" (partition) "&id=" (escaped(&frame.transaction_id)) } { (frame.transaction_id) }
+                        a.cut title=(frame.transaction_id) href={ "message?partition=" (partition) "&id=" (escaped(&frame.transaction_id)) "&offset=" (message.offset.0) } { (frame.transaction_id) }
                         span.cut.dim.mono { @match data { Some(data) => (visitor.rights.payload(|| html! { (payload::start(data, 160)) })), None => "no payload", } }
                     }
                     None => span.dim { "Deleted " (duration(seconds_since(message.created_at))) " after its push; its id is still known" },
@@ -161,7 +169,7 @@ fn row(visitor: &Visitor, message: &ListedMessage, ids: IdSpace) -> Markup {
             }
             td.r2 { a.cut.narrow title=(place.partition_name) href=(link("queue", &[("name", &place.queue_name), ("text", &place.partition_name)])) { (place.queue_name) "/" (place.partition_name) } }
             td.r3 { span class={ "state " (state.class()) } { (word) } }
-            td.n.r3 { @match data { Some(data) => (bytes(data.len() as i64)), None => span.none { "–" }, } }
+            td.n.r3 { @match size { Some(size) => (bytes(size as i64)), None => span.none { "–" }, } }
         }
     }
 }

@@ -9,6 +9,7 @@ mod graph;
 pub mod group;
 pub mod groups;
 mod history;
+mod jobs;
 mod jump;
 pub mod message;
 pub mod messages;
@@ -21,6 +22,7 @@ pub mod queues;
 mod rights;
 pub mod sign_in;
 pub mod state;
+mod switches;
 mod text;
 
 use std::sync::LazyLock;

@@ -12,6 +12,7 @@ use super::history::{History, pushed, waited};
 use super::text::{State, count, counted, duration, link, mark, moment, rate};
 use crate::broker::admin::dead_letters::causes::{Cause, Hours, LetterChoice};
 use crate::broker::admin::maintenance::Mode;
+use crate::broker::console::{Groups, QueueOrder, RankedQueue};
 use crate::broker::inspect::groups::GroupTotals;
 use crate::http::state::AppState;
 use crate::ids::QUEUE_MODE_GROUP;
@@ -62,31 +63,32 @@ pub fn state_of(group: &GroupTotals) -> (State, &'static str) {
     }
 }
 
-/// Everything that needs somebody.
-pub async fn find(state: &AppState, visitor: &Visitor) -> Result<Vec<Need>, PageError> {
+/// Everything that needs somebody, and whether all was counted that might tell of more.
+pub async fn find(state: &AppState, visitor: &Visitor) -> Result<(Vec<Need>, bool), PageError> {
     let (broker, tenant) = (state.broker()?, visitor.caller.tenant);
     let asked = Utc::now();
     broker.ping().await?;
     let answered_in = Utc::now() - asked;
     let groups = broker.console().groups(tenant).await?;
-    let mut behind: Vec<&GroupTotals> =
-        groups.iter().flat_map(|groups| groups.iter()).filter(|g| is_behind(g)).collect();
-    behind.sort_by_key(|group| std::cmp::Reverse(group.lag_seconds));
-    behind.truncate(NAMED_MAX);
+    let behind: Vec<&GroupTotals> =
+        groups.iter().flat_map(|all| all.latest_first()).filter(|g| is_behind(g)).take(NAMED_MAX).collect();
+    let oldest = broker.console().queues(tenant, "", QueueOrder::Stalled, 0).await?;
     let causes = broker.console().causes(&LetterChoice { tenant, ..LetterChoice::default() }).await?;
-    let causes = causes.as_deref().unwrap_or_default();
+    let is_whole = groups.is_some() && oldest.is_some() && causes.is_some();
+    let (causes, oldest) = (causes.as_deref().unwrap_or_default(), oldest.unwrap_or_default());
     let mut queues: Vec<String> = behind.iter().map(|group| group.queue.clone()).collect();
     queues.sort_unstable();
     queues.dedup();
     let history = History::read(state, visitor, &queues).await?;
     let mut needs: Vec<Need> = behind.iter().map(|group| falls_behind(group, &history, causes)).collect();
+    needs.extend(oldest.iter().filter_map(|queue| stalled(queue, groups.as_deref())).take(NAMED_MAX));
     needs.extend(growing_letters(causes));
     if visitor.rights.sees_cell {
         needs.extend(database(&history, answered_in));
         needs.extend(paused(state, broker.maintenance().is_on(Mode::Pop)));
     }
     needs.sort_by_key(|need| need.state);
-    Ok(needs)
+    Ok((needs, is_whole))
 }
 
 fn falls_behind(group: &GroupTotals, history: &History, causes: &[Cause]) -> Need {
@@ -96,7 +98,9 @@ fn falls_behind(group: &GroupTotals, history: &History, causes: &[Cause]) -> Nee
     let asks = sum(|minute| minute.pop_messages + minute.pop_empty + minute.parked_sum);
     let (failed, acked, came) = (sum(|m| m.ack_failed), sum(|m| m.ack_success), sum(|m| m.push_messages));
     let per_second = |messages: i64| rate(messages as f64 / (LATELY * 60) as f64);
-    let why = if asks == 0 {
+    let why = if !history.has_queues {
+        html! { span data-soon { "Its traffic is being counted." } }
+    } else if asks == 0 {
         match history.last(queue, |minute| minute.pop_messages + minute.pop_empty + minute.parked_sum > 0) {
             Some(at) => html! { "Nobody asks for messages of this queue since " (moment(at)) "." },
             None => html! { "Nobody has asked for messages of this queue in the last three hours." },
@@ -126,6 +130,28 @@ fn falls_behind(group: &GroupTotals, history: &History, causes: &[Cause]) -> Nee
         since: Some(since),
         leads_to: (link("queue", &[("name", queue), ("group", &group.group)]), "Worst partitions"),
     }
+}
+
+/// A queue that is paused, or whose messages wait while no group has ever finished one.
+fn stalled(queue: &RankedQueue, groups: Option<&Groups>) -> Option<Need> {
+    let (since, what, why) = match queue.paused_at {
+        Some(at) => (at, "is paused", "Pops wait until somebody resumes it; pushes go on."),
+        None if groups?.of(&queue.name).iter().any(|group| group.has_consumed) => return None,
+        None => {
+            let at = queue.oldest_pending_at.filter(|at| (Utc::now() - *at).num_seconds() >= FAR_BEHIND_SECONDS)?;
+            (at, "has no consumer", "No group has ever finished one of its messages.")
+        }
+    };
+    Some(Need {
+        id: format!("stalled-{}", row_id(&[&queue.name])),
+        state: State::Warn,
+        title: format!("{} {what}", queue.name),
+        why: html! { (why) },
+        line: html! { span.spark {} },
+        size: (count(queue.pending), "waiting".to_owned()),
+        since: Some(since),
+        leads_to: (link("queue", &[("name", &queue.name)]), "The queue"),
+    })
 }
 
 /// Queues that got dead letters within the last hour.

@@ -8,10 +8,10 @@ use super::brokers::broker_table;
 use super::frame::{Page, Shown, Tab, Visitor};
 use super::graph::{Series, chart, spark};
 use super::history::{History, pushed};
-use super::needs::{self, is_behind, row_id};
+use super::needs::{self, row_id};
 use super::text::{State as Health, count, counted, duration, known, link, rate, seconds_since, shell, unknown};
-use crate::broker::console::RankedQueue;
-use crate::broker::inspect::groups::GroupTotals;
+use crate::broker::console::{Groups, RankedQueue};
+use crate::broker::inspect::Overview;
 use crate::http::routes::{Route, route};
 use crate::http::state::AppState;
 
@@ -38,12 +38,13 @@ pub async fn enter_folder() -> Response {
 /// `GET /console/`.
 pub async fn show(State(state): State<AppState>, visitor: Visitor) -> Shown {
     let (console, tenant) = (state.broker()?.console(), visitor.caller.tenant);
-    let needs = needs::find(&state, &visitor).await?;
+    let (needs, is_whole) = needs::find(&state, &visitor).await?;
     let queues = console.busiest(tenant, BUSIEST).await?.unwrap_or_default();
     let names: Vec<String> = queues.iter().map(|queue| queue.name.clone()).collect();
     let history = History::read(&state, &visitor, &names).await?;
-    let groups = console.groups(tenant).await?.unwrap_or_default();
+    let groups = console.groups(tenant).await?;
     let title = match needs.len() {
+        0 if !is_whole => "Still counting".to_owned(),
         0 => "Nothing needs you".to_owned(),
         1 => "1 thing needs you".to_owned(),
         number => format!("{number} things need you"),
@@ -51,8 +52,8 @@ pub async fn show(State(state): State<AppState>, visitor: Visitor) -> Shown {
     let totals = console.overview(tenant).await?;
     let body = html! {
         (needs::list(&needs))
-        (others(&groups, totals.map(|totals| totals.queues)))
-        @if queues.is_empty() { (first_steps(&visitor.host)) }
+        (others(groups.as_deref().filter(|_| is_whole), totals))
+        div #first-steps data-live { @if totals.is_some_and(|totals| totals.queues == 0) { (first_steps(&visitor.host)) } }
         @if visitor.rights.sees_cell {
             section.halves {
                 (traffic(&history))
@@ -62,7 +63,7 @@ pub async fn show(State(state): State<AppState>, visitor: Visitor) -> Shown {
         div.halves {
             section.table {
                 div.bar { h2 { "Busiest queues" } a.end href="queues" { "All " (known(totals.map(|totals| totals.queues), count)) } }
-                (queue_table(&queues, &groups, &history))
+                (queue_table(&queues, groups.as_deref(), &history))
             }
             @if visitor.rights.sees_cell {
                 section.table {
@@ -75,26 +76,17 @@ pub async fn show(State(state): State<AppState>, visitor: Visitor) -> Shown {
     Page::new(Tab::Overview, title, body).with_needs(&needs).show(&state, &visitor).await
 }
 
-/// How the queues fare that nothing was said about.
-fn others(groups: &[GroupTotals], queues: Option<i64>) -> Markup {
-    let mut behind: Vec<&str> = groups.iter().filter(|group| is_behind(group)).map(|group| &*group.queue).collect();
-    behind.sort_unstable();
-    behind.dedup();
-    let fine = queues.map(|queues| queues - behind.len() as i64).filter(|fine| *fine > 0);
-    let unread: Vec<&GroupTotals> = groups.iter().filter(|group| !group.has_consumed && group.lag > 0).collect();
+/// The backlog of all queues.
+fn others(groups: Option<&Groups>, totals: Option<Overview>) -> Markup {
+    let behind = groups.map_or(0, |groups| groups.latest_first().filter(|group| needs::is_behind(group)).count());
     html! {
         p.more #others data-live {
-            @if let Some(fine) = fine {
-                @if behind.is_empty() { (counted(fine, "queue")) " keep up. " } @else { "The other " (counted(fine, "queue")) " keep up. " }
+            @if behind > needs::NAMED_MAX { a href="groups" { (counted(behind as i64, "group")) " are behind" } ". " }
+            @if let Some(totals) = totals.filter(|totals| totals.queues > 0) {
+                "Backlog: " a href="queues" { (counted(totals.pending, "message")) } " in " (counted(totals.queues, "queue")) ", "
+                (count(totals.processing)) " of them leased. "
             }
-            @if !unread.is_empty() {
-                (counted(unread.len() as i64, "group")) " never read: "
-                @for (nth, group) in unread.iter().take(3).enumerate() {
-                    @if nth > 0 { ", " }
-                    a href=(link("group", &[("queue", &group.queue), ("name", &group.group)])) { (needs::group_name(&group.group)) }
-                }
-                @if unread.len() > 3 { " …" }
-            }
+            @if groups.is_none() || totals.is_none() { span data-soon { "More is being counted." } }
         }
     }
 }
@@ -130,13 +122,17 @@ fn waiting_time(history: &History) -> Markup {
 }
 
 /// How a queue fares: as its worst group does.
-pub fn health(queue: &str, groups: &[GroupTotals]) -> (Health, &'static str) {
-    let own = groups.iter().filter(|group| group.queue == queue).map(needs::state_of);
+pub fn health(queue: &str, is_paused: bool, groups: Option<&Groups>) -> (Health, &'static str) {
+    if is_paused {
+        return (Health::Warn, "paused");
+    }
+    let Some(groups) = groups else { return (Health::Unknown, "not counted yet") };
+    let own = groups.of(queue).iter().map(needs::state_of);
     own.min_by_key(|(state, _)| *state).unwrap_or((Health::Unknown, "nobody reads it"))
 }
 
 /// Queues with their traffic.
-pub fn queue_table(queues: &[RankedQueue], groups: &[GroupTotals], history: &History) -> Markup {
+pub fn queue_table(queues: &[RankedQueue], groups: Option<&Groups>, history: &History) -> Markup {
     html! {
         table {
             thead { tr {
@@ -145,7 +141,7 @@ pub fn queue_table(queues: &[RankedQueue], groups: &[GroupTotals], history: &His
             } }
             tbody #queues data-live {
                 @for queue in queues {
-                    @let (state, word) = health(&queue.name, groups);
+                    @let (state, word) = health(&queue.name, queue.paused_at.is_some(), groups);
                     @let is_known = |number: i64| queue.is_known.then_some(number);
                     tr id={ "q-" (row_id(&[&queue.name])) } {
                         td.fill {

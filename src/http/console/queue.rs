@@ -11,35 +11,56 @@ use super::needs::{group_name, row_id, state_of};
 use super::text::{
     State as Health, bytes, count, counted, duration, known, link, moment, rate, seconds_since, unknown,
 };
-use super::{options, overview};
+use super::{options, overview, switches};
+use crate::broker::QueueSwitch;
 use crate::broker::catalog::queues::Queue;
 use crate::broker::console::GroupPlace;
+use crate::broker::inspect::QueueSummary;
 use crate::broker::inspect::groups::GroupTotals;
-use crate::broker::inspect::{QueueFilter, QueueSummary};
+use crate::http::admin::queues::history_for;
 use crate::http::error::ApiError;
+use crate::http::request::body::CommandBody;
 use crate::http::request::extract::Query;
 use crate::http::routes::{Route, route};
 use crate::http::state::AppState;
 
 /// Its routes.
-pub const ROUTES: &[Route] = &[route!(get "/console/queue" ReadOnly Tenant "One queue" => show).page()];
+pub const ROUTES: &[Route] = &[
+    route!(get "/console/queue" ReadOnly Tenant "One queue" => show).page(),
+    route!(post "/console/switch-queue" ReadWrite Tenant "Pause a queue, resume it, keep its history" => switch).page(),
+];
 
 /// Partitions that are listed.
 const PLACES_MAX: i64 = 50;
 
 /// `GET /console/queue`.
 pub async fn show(State(state): State<AppState>, visitor: Visitor, RawQuery(raw): RawQuery) -> Shown {
-    let query = Query::parse(raw.as_deref())?;
+    queue_page(state, visitor, Query::parse(raw.as_deref())?, html! {}).await
+}
+
+/// `POST /console/switch-queue`.
+pub async fn switch(State(state): State<AppState>, visitor: Visitor, body: CommandBody) -> Shown {
+    let query = Query::parse(Some(std::str::from_utf8(&body).map_err(ApiError::bad_body)?))?;
+    let (switch, done) = match query.text("act") {
+        Some("pause") => (QueueSwitch::Paused(true), "Paused: pops wait, pushes go on."),
+        Some("resume") => (QueueSwitch::Paused(false), "Resumed."),
+        _ => (history_for(query.integer("seconds")?)?, "Changed: it holds for what happens from now on."),
+    };
+    state.broker()?.switch_queue(visitor.caller.queue(query.name("name")?.unwrap_or_default()), switch).await?;
+    state.broker()?.console().forget();
+    queue_page(state, visitor, query, html! { p.note.outcome #outcome role="status" { span.state.ok { (done) } } })
+        .await
+}
+
+async fn queue_page(state: AppState, visitor: Visitor, query: Query, notice: Markup) -> Shown {
     let name = query.name("name")?.ok_or_else(|| ApiError::BadRequest("Which queue? Name it: ?name=…".to_owned()))?;
     let (broker, caller) = (state.broker()?, visitor.caller);
     let Some(queue) = broker.console().queue(caller.queue(name)).await? else {
         return absent(&state, &visitor, Tab::Queues, &format!("There is no queue {name}")).await;
     };
-    let filter = QueueFilter { queue: Some(name.to_owned()), ..caller.everything() };
-    let figures = broker.inspection().queues(&filter, false, 1, 0).await?.into_iter().next();
+    let figures = broker.console().summary(caller.queue(name)).await?;
     let all = broker.console().groups(caller.tenant).await?;
-    let mut groups: Vec<&GroupTotals> =
-        all.iter().flat_map(|all| all.iter()).filter(|group| group.queue == name).collect();
+    let mut groups: Vec<&GroupTotals> = all.iter().flat_map(|all| all.of(name)).collect();
     groups.sort_by(|a, b| b.lag.cmp(&a.lag).then_with(|| a.group.cmp(&b.group)));
     let group = query.name("group")?.or(groups.first().map(|group| group.group.as_str())).unwrap_or_default();
     let text = query.name("text")?.unwrap_or_default();
@@ -50,6 +71,7 @@ pub async fn show(State(state): State<AppState>, visitor: Visitor, RawQuery(raw)
         names.push(group);
     }
     let body = html! {
+        (notice)
         (facts(name, figures.as_ref(), &history))
         section.table {
             div.bar { h2 { "Groups" } }
@@ -60,8 +82,8 @@ pub async fn show(State(state): State<AppState>, visitor: Visitor, RawQuery(raw)
                 form.bar data-state method="get" action="queue" {
                     input type="hidden" name="name" value=(name);
                     h2 { @if text.is_empty() { "Partitions, worst first" } @else { "Partitions" } }
-                    @if !names.is_empty() {
-                        select name="group" aria-label="Group" {
+                    @if !names.is_empty() || all.is_none() {
+                        select #choice-group data-live name="group" aria-label="Group" {
                             @for one in &names { option value=(one) selected[*one == group] { (group_name(one)) } }
                         }
                     }
@@ -73,15 +95,15 @@ pub async fn show(State(state): State<AppState>, visitor: Visitor, RawQuery(raw)
                 }
                 (places)
             }
-            section { (options::list(&queue, &visitor.host)) }
+            section { (switches::list(&queue, all.as_ref().map(|_| groups.len()), &visitor)) (options::list(&queue, &visitor.host)) }
         }
     };
-    let (state_now, word) =
-        all.as_deref().map_or((Health::Unknown, "not counted yet"), |all| overview::health(name, all));
+    let (state_now, word) = overview::health(name, queue.paused_at.is_some(), all.as_deref());
     let head = html! {
         h1 { a href="queues" { "Queues" } " " span.dim { "/" } " " (name) }
         span class={ "state " (state_now.class()) } { (word) }
         a href=(link("messages", &[("queue", name), ("since", "24h")])) { "Messages" }
+        a href=(link("messages", &[("queue", name), ("follow", "1")])) { "Follow" }
         a href=(link("dead-letters", &[("queue", name)])) { "Dead letters" }
     };
     Page::new(Tab::Queues, name, body).headed(head).show(&state, &visitor).await
@@ -142,8 +164,8 @@ pub fn group_table(groups: &[&GroupTotals], is_counted: bool) -> Markup {
                 }
             }
         }
-        @if groups.is_empty() {
-            p.more { @if is_counted { "No group has asked for its messages yet." } @else { "They are being counted." } }
+        div #groups-seen data-live {
+            @if groups.is_empty() { p.more { @if is_counted { "No group has asked for its messages yet." } @else { span data-soon { "They are being counted." } } } }
         }
     }
 }
@@ -184,7 +206,7 @@ pub async fn places(state: &AppState, queue: &Queue, group: &str, text: &str, li
             }
         }
         p.more #partitions-seen data-live {
-            @if !is_counted { "They are being counted." }
+            @if !is_counted { span data-soon { "They are being counted." } }
             @else if matches > places.len() as i64 {
                 (count(places.len() as i64)) " of " (count(matches)) @if text.is_empty() { " that lag." } @else { " that match." }
             }

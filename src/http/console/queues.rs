@@ -27,7 +27,7 @@ const ORDERS: [(&str, &str, QueueOrder); 6] = [
 /// A choice of some words, as a list to pick from.
 pub fn choice(name: &str, label: &str, chosen: &str, words: &[(&str, &str)]) -> Markup {
     html! {
-        select name=(name) aria-label=(label) {
+        select id={ "choice-" (name) } data-live name=(name) aria-label=(label) {
             @for (value, shown) in words { option value=(value) selected[*value == chosen] { (shown) } }
         }
     }
@@ -46,7 +46,7 @@ pub async fn show(State(state): State<AppState>, visitor: Visitor, RawQuery(raw)
     let order = ORDERS.iter().find(|(name, ..)| *name == chosen).map(|(.., order)| *order).unwrap_or_default();
     let (console, tenant) = (state.broker()?.console(), visitor.caller.tenant);
     let queues = console.queues(tenant, text, order, from).await?;
-    let groups = console.groups(tenant).await?.unwrap_or_default();
+    let groups = console.groups(tenant).await?;
     let names: Vec<String> = queues.iter().flat_map(|queues| queues.iter()).map(|queue| queue.name.clone()).collect();
     let history = History::read(&state, &visitor, &names).await?;
     let matches = queues.as_ref().map(|queues| queues.first().map_or(0, |queue| queue.matches));
@@ -60,10 +60,10 @@ pub async fn show(State(state): State<AppState>, visitor: Visitor, RawQuery(raw)
             (choice("order", "Order", chosen, &ORDERS.map(|(name, shown, _)| (name, shown))))
             noscript { button { "Show" } }
         }
-        section.table.first { (queue_table(&queues.unwrap_or_default(), &groups, &history)) }
+        section.table.first { (queue_table(&queues.unwrap_or_default(), groups.as_deref(), &history)) }
         p.more #pages data-live {
             @match matches {
-                None => { "They are being counted." }
+                None => { span data-soon { "They are being counted." } }
                 Some(0) if text.is_empty() => { "There is no queue yet: the first message makes one." }
                 Some(0) => { "No name holds " b { (text) } "." }
                 Some(matches) => {

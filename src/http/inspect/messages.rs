@@ -30,6 +30,8 @@ use crate::ids::{IdSpace, QUEUE_MODE_GROUP};
 pub const ROUTES: &[Route] = &[
     route!(get "/api/v1/messages" ReadOnly Tenant "Recent messages" => list).query(&[FILTER, MESSAGES, WINDOW, PAGING]),
     route!(get "/api/v1/messages/{partition}/{transaction}" ReadOnly Tenant "One message" => detail),
+    route!(get "/api/v1/messages/{partition}/{transaction}/history" ReadOnly Tenant "Who pushed, got and acknowledged it" => history)
+        .query(&[&[Parameter::new("offset", Kind::Integer, "Where it is, as a search says: then it is found however old it is")]]),
 ];
 
 const LIMIT_DEFAULT: i64 = 200;
@@ -258,6 +260,28 @@ pub async fn detail(
         mode: mode(message.cursors.iter()),
     };
     answer(&body, Some(held))
+}
+
+/// `GET /api/v1/messages/:partitionId/:transactionId/history`.
+pub async fn history(
+    State(state): State<AppState>,
+    caller: Caller,
+    Path((partition, transaction)): Path<(String, String)>,
+    RawQuery(raw): RawQuery,
+) -> Result<Response, ApiError> {
+    let (broker, at) = (state.broker()?, Query::parse(raw.as_deref())?.integer("offset")?.map(Into::into));
+    let Some(MessageDetail { message, queue, held, .. }) =
+        broker.inspection().message(caller.tenant, &partition, &transaction, at).await?
+    else {
+        return Ok(envelope(StatusCode::NOT_FOUND, "Message not found"));
+    };
+    let by = message.frame.as_ref().and_then(|frame| frame.producer_sub.as_deref());
+    let mut events = vec![json!({"event": "pushed", "at": timestamp(message.created_at), "by": by})];
+    events.extend(broker.history().of(&message).await?.into_iter().map(|event| {
+        json!({"event": event.kind, "at": timestamp(event.at), "by": event.actor, "consumerGroup": event.group_name,
+               "leaseId": event.lease, "broker": event.broker, "reason": event.reason})
+    }));
+    answer(&json!({"historySeconds": queue.history_seconds.unwrap_or(0), "events": events}), Some(held))
 }
 
 const MESSAGES: &[Parameter] = &[

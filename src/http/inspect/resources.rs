@@ -156,6 +156,9 @@ pub async fn queue(
         "retainedBytes": retained_bytes,
         "segments": {"segments": segments, "messages": totals.total},
     });
+    if let Some(seconds) = queue.history_seconds {
+        body["historySeconds"] = seconds.into();
+    }
     if let Some(at) = queue.paused_at {
         body["pausedAt"] = instant(at).into();
     }

@@ -12,7 +12,7 @@ use axum::middleware::from_fn_with_state;
 use axum::routing::MethodRouter;
 use serde_json::Value;
 
-use super::admin::{dead_letters, groups, letter_steps, maintenance, queues, state_switches};
+use super::admin::{dead_letters, groups, letter_jobs, maintenance, queues, state_switches};
 use super::error::no_such_route;
 use super::inspect::{
     analytics, changed_partitions, fetch, groups as listed_groups, messages, partitions, resources, retention, search,
@@ -38,7 +38,7 @@ const TABLE: &[&[Route]] = &[
     queues::ROUTES,
     groups::ROUTES,
     dead_letters::ROUTES,
-    letter_steps::ROUTES,
+    letter_jobs::ROUTES,
     maintenance::ROUTES,
     state_switches::ROUTES,
     super::admin::audit::ROUTES,

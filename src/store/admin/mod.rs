@@ -2,6 +2,7 @@
 
 pub mod audit;
 pub mod dead_letters;
+pub mod letter_jobs;
 pub mod queues;
 pub mod seek_preview;
 pub mod seeks;

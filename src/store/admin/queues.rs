@@ -9,6 +9,8 @@ use crate::store::error::{StoreResult, Timed};
 pub enum QueueSwitch {
     /// Whether pops get nothing.
     Paused(bool),
+    /// For how many seconds deliveries and acks are remembered; 0: not at all.
+    History(i32),
 }
 
 impl Store {
@@ -20,6 +22,10 @@ impl Store {
                  WHERE tenant = $2 AND name = $3 RETURNING id",
             )
             .bind(is_paused),
+            QueueSwitch::History(seconds) => sqlx::query_scalar(
+                "UPDATE queen.queues SET history_seconds = nullif($1, 0) WHERE tenant = $2 AND name = $3 RETURNING id",
+            )
+            .bind(seconds),
         };
         let id = query.bind(queue.tenant.0).bind(queue.name).fetch_optional(&self.pool).timed("configure").await?;
         Ok(id.map(QueueId))

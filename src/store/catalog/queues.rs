@@ -100,6 +100,8 @@ pub struct QueueRow {
     pub options: QueueOptions,
     /// When the row was made.
     pub created_at: DateTime<Utc>,
+    /// For how long deliveries and acks are remembered, if at all.
+    pub history_seconds: Option<i32>,
     /// Since when pops get nothing.
     pub paused_at: Option<DateTime<Utc>>,
 }
@@ -118,7 +120,7 @@ macro_rules! select_queues {
             "dlq_after_max_retries, delayed_processing, window_buffer, min_pop_wait_time, retention_enabled, ",
             "retention_seconds, completed_retention_seconds, max_wait_time_seconds, encryption_enabled, ",
             "dedup_window_seconds, retention_sink_hold, retention_sink_hold_max_seconds, priority, ttl, max_size, ",
-            "created_at, paused_at FROM ",
+            "created_at, paused_at, history_seconds FROM ",
             $from
         )
     };
@@ -221,7 +223,7 @@ impl Store {
                excluded.dedup_window_seconds, excluded.retention_sink_hold, \
                excluded.retention_sink_hold_max_seconds, excluded.priority, excluded.ttl, excluded.max_size), \
                labelled_by = excluded.labelled_by WHERE $23 \
-             RETURNING id, created_at, paused_at",
+             RETURNING id, created_at, history_seconds, paused_at",
         )
         .bind(queue.name)
         .bind(&o.namespace)
@@ -257,6 +259,7 @@ impl Store {
             tenant: queue.tenant,
             name: queue.name.to_owned(),
             options: o,
+            history_seconds: row.try_get("history_seconds").during("configure")?,
             paused_at: row.try_get("paused_at").during("configure")?,
             created_at: row.try_get("created_at").during("configure")?,
         })))

@@ -10,7 +10,7 @@ use crate::store::catalog::positions::positions;
 use crate::store::error::{StoreResult, Timed};
 
 /// Characters of a reason that are compared.
-const REASON_CHARS: i32 = 500;
+pub(in crate::store) const REASON_CHARS: i32 = 500;
 
 /// A queue with its snapshot; without one the figures are not known.
 #[derive(Clone, Debug, sqlx::FromRow)]
@@ -20,6 +20,7 @@ pub struct RankedQueue {
     pub name: String,
     pub namespace: String,
     pub task: String,
+    pub paused_at: Option<DateTime<Utc>>,
     pub is_known: bool,
     pub partitions: i64,
     pub total: i64,
@@ -43,6 +44,8 @@ pub enum QueueOrder {
     DeadLetters,
     Partitions,
     Size,
+    /// The paused ones, then as `Oldest`.
+    Stalled,
 }
 
 /// What happened to one queue within one minute, on all brokers.
@@ -122,7 +125,7 @@ pub struct ReasonFilter {
 /// Queues `q` with their snapshots `s`.
 macro_rules! ranked_columns {
     () => {
-        "q.id, q.name, q.namespace, q.task, s.queue_id IS NOT NULL AS is_known, \
+        "q.id, q.name, q.namespace, q.task, q.paused_at, s.queue_id IS NOT NULL AS is_known, \
          coalesce(s.partitions, 0) AS partitions, coalesce(s.appended - s.evicted, 0) AS total, \
          coalesce(s.pending, 0) AS pending, coalesce(s.processing, 0) AS processing, \
          coalesce(s.dead_letters, 0) AS dead_letters, coalesce(s.retained_bytes, 0) AS retained_bytes, \
@@ -169,6 +172,7 @@ impl Store {
             QueueOrder::Pending => ranked!("pending DESC, q.name"),
             QueueOrder::Name => ranked!("q.name"),
             QueueOrder::Oldest => ranked!("s.oldest_pending_at NULLS LAST, q.name"),
+            QueueOrder::Stalled => ranked!("q.paused_at NULLS LAST, s.oldest_pending_at NULLS LAST, q.name"),
             QueueOrder::DeadLetters => ranked!("dead_letters DESC, q.name"),
             QueueOrder::Partitions => ranked!("partitions DESC, q.name"),
             QueueOrder::Size => ranked!("retained_bytes DESC, q.name"),
@@ -330,31 +334,7 @@ impl Store {
         .await
     }
 
-    /// Dead letters with one of these reasons, as [`Store::letter_reasons`] has them, the first filed first.
-    pub async fn letters_with_reasons(
-        &self,
-        filter: &ReasonFilter,
-        reasons: &[String],
-        limit: i64,
-    ) -> StoreResult<Vec<(Uuid, PartitionId)>> {
-        let rows: Vec<(Uuid, i64)> = sqlx::query_as(letters_like!(
-            "d.id, d.partition_id",
-            "AND left(d.reason, $5) = ANY ($6) ORDER BY d.failed_at, d.id LIMIT $7"
-        ))
-        .bind(filter.tenant.0)
-        .bind(filter.queue.map(|queue| queue.0))
-        .bind(&filter.group)
-        .bind(filter.since)
-        .bind(REASON_CHARS)
-        .bind(reasons)
-        .bind(limit)
-        .fetch_all(&self.pool)
-        .timed("finding a dead letter")
-        .await?;
-        Ok(rows.into_iter().map(|(id, partition)| (id, PartitionId(partition))).collect())
-    }
-
-    /// The same, the last filed first, as a list shows them.
+    /// Dead letters with one of these reasons, as [`Store::letter_reasons`] has them, the last filed first, as a list shows them.
     pub async fn newest_with_reasons(
         &self,
         filter: &ReasonFilter,

@@ -194,7 +194,8 @@ impl Store {
                 "SELECT blks_read AS \"blocksRead\", blks_hit AS \"blocksHit\", \
                    round(blks_hit / nullif(blks_hit + blks_read, 0)::numeric, 4)::float8 AS \"hitRatio\", \
                    xact_commit AS commits, xact_rollback AS rollbacks, deadlocks, temp_bytes AS \"tempBytes\", \
-                   numbackends AS connections FROM pg_stat_database WHERE datname = current_database()"
+                   numbackends AS connections, split_part(current_setting('server_version'), ' ', 1) AS version \
+                 FROM pg_stat_database WHERE datname = current_database()"
             ))
             .await?,
             table_cache: list(rows!(

@@ -5,6 +5,7 @@ pub mod console;
 pub mod database;
 pub mod doctor;
 pub mod groups;
+pub mod history;
 pub mod log;
 pub mod messages;
 pub mod queues;

@@ -21,6 +21,8 @@ pub struct PeerRow {
     pub name: String,
     /// Whether it was seen within ten seconds.
     pub is_alive: bool,
+    /// Its version, if it tells.
+    pub version: Option<String>,
 }
 
 /// Notifications of the other brokers, as they come.
@@ -36,7 +38,7 @@ impl Store {
     pub async fn heartbeat(&self, id: Uuid, name: &str) -> StoreResult<i64> {
         sqlx::query_scalar(
             "WITH me AS ( \
-               INSERT INTO queen.brokers (id, name, last_seen) VALUES ($1, $2, clock_timestamp()) \
+               INSERT INTO queen.brokers (id, name, last_seen, version) VALUES ($1, $2, clock_timestamp(), $3) \
                ON CONFLICT (id) DO UPDATE SET last_seen = excluded.last_seen), \
              gone AS ( \
                DELETE FROM queen.brokers WHERE last_seen < clock_timestamp() - interval '1 hour'), \
@@ -47,6 +49,7 @@ impl Store {
         )
         .bind(id)
         .bind(name)
+        .bind(env!("CARGO_PKG_VERSION"))
         .fetch_one(&self.claims)
         .timed("heartbeat")
         .await
@@ -54,15 +57,15 @@ impl Store {
 
     /// The other brokers, by name.
     pub async fn list_brokers(&self, id: Uuid) -> StoreResult<Vec<PeerRow>> {
-        let rows: Vec<(Uuid, String, bool)> = sqlx::query_as(
-            "SELECT id, name, last_seen > clock_timestamp() - interval '10 seconds' FROM queen.brokers WHERE id <> $1 \
+        let rows: Vec<(Uuid, String, bool, Option<String>)> = sqlx::query_as(
+            "SELECT id, name, last_seen > clock_timestamp() - interval '10 seconds', version FROM queen.brokers WHERE id <> $1 \
              ORDER BY name, id LIMIT 1000",
         )
         .bind(id)
         .fetch_all(&self.pool)
         .timed("listing brokers")
         .await?;
-        Ok(rows.into_iter().map(|(id, name, is_alive)| PeerRow { id, name, is_alive }).collect())
+        Ok(rows.into_iter().map(|(id, name, is_alive, version)| PeerRow { id, name, is_alive, version }).collect())
     }
 
     /// Takes this broker off the list.

@@ -18,7 +18,7 @@ async fn changes_are_listed_to_their_tenant_and_switches_to_operators() {
     client.configure("q", json!({ "retryLimit": 7 })).await;
     client.push_ids("q", "p", ["a"]).await;
     client.ack("g", client.pop(&Pop::queue("q").group("g").all()).await.items("dlq")).await;
-    client.post("/api/v1/dlq/replay", r#"{"queue":"q"}"#).await.expect(200);
+    client.post("/api/v1/dlq/replay", r#"{"text":"timeout"}"#).await.expect(202);
     client.post("/api/v1/consumer-groups/g/queues/q/seek", "{}").await.expect(400);
     client.post("/console/seek", "queue=q&name=g&toEnd=true").await.expect(200);
     for target in ["/api/v1/dlq?queue=q", "/api/v1/consumer-groups/g", "/api/v1/resources/queues/q"] {
@@ -37,9 +37,13 @@ async fn changes_are_listed_to_their_tenant_and_switches_to_operators() {
         "DELETE /api/v1/resources/queues/q",
     ];
     assert_eq!(requests, expected);
-    assert!(all.iter().all(|entry| entry["subject"] == "admin" && entry["status"] == 200), "{all:?}");
+    assert!(
+        all.iter().all(|entry| entry["subject"] == "admin" && matches!(entry["status"].as_i64(), Some(200 | 202))),
+        "{all:?}"
+    );
     assert_eq!(all[0]["details"]["body"], json!({ "queue": "q", "options": { "retryLimit": 7 } }));
-    assert_eq!(all[1]["details"]["answer"]["done"], 1);
+    assert_eq!(all[1]["details"]["body"]["text"], "timeout");
+    assert_eq!(all[3]["details"]["answer"]["deleted"], 1);
     assert_eq!(all[2]["details"]["body"]["name"], "g");
     assert_eq!(all[3]["details"]["query"]["queue"], "q");
     assert_eq!(entries(&client, "/api/v1/audit?text=RETRYLIMIT").await, all[..1]);

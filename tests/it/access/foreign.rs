@@ -68,7 +68,9 @@ impl Things {
             owner.post_json(target, &json!({ "operations": [operation] })).await.expect(200);
         }
         let told = async |target, at| owner.get(target).await.json().pointer(at).unwrap().as_str().unwrap().to_owned();
+        owner.post("/api/v1/dlq/delete", r#"{"text":"matches nothing"}"#).await.expect(202);
         Things(vec![
+            ("$job", told("/api/v1/dlq/jobs", "/jobs/0/id").await),
             ("$letter", told("/api/v1/dlq", "/messages/0/id").await),
             ("$cause", told("/api/v1/dlq/causes", "/causes/0/key").await),
             ("$queue", queue),

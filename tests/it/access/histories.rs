@@ -27,7 +27,7 @@ const COMPARED: [&str; 19] = [
     "value",
     "errorMessage",
     "done",
-    "left",
+    "kept",
     "renewed",
 ];
 
@@ -105,7 +105,12 @@ impl World {
             let body = body.as_ref().map(|body| body.to_string().into());
             client.try_send(method.clone(), &format!("/api/v1/{target}"), body).await.unwrap()
         };
-        let reply = send(client).await;
+        let mut reply = send(client).await;
+        if reply.status == 202 {
+            let job = format!("/api/v1/dlq/jobs/{}", reply.json()["id"].as_str().unwrap());
+            let ended = async || Some(client.get(&job).await).filter(|job| job.json()["state"] == "done");
+            reply = eventually_some(6 * PATIENCE, ended).await;
+        }
         if draw < 2 {
             // The other would hear of it in a moment.
             send(other).await;

@@ -29,29 +29,13 @@ async fn dead_letters_are_replayed_by_cause_and_the_others_stay() {
     for words in ["Replay 3 that match", "has one group, capture", "api/v1/dlq/replay", "timeout after 40 ms"] {
         assert!(plan.contains(words), "{words}: {plan}");
     }
-    let done = post(&broker, "replay-letters", &[("cause", key)]).await.expect(200).text;
-    assert!(done.contains(r#"data-done="3" data-left="0""#), "{done}");
+    post(&broker, "replay-letters", &[("cause", key)]).await.expect(200);
+    let done = page(&broker, "dead-letters").await.text;
+    assert!(done.contains("3 of 3 replayed"), "{done}");
     assert_eq!(causes(&broker).await.len(), 1);
     let again = broker.pop(&Pop::queue("pay").group("capture").all().batch(10)).await;
     let payloads: Vec<&Value> = again.messages.iter().map(|message| &message.data["id"]).collect();
     assert_eq!(payloads, ["a", "c", "d"], "in their old order");
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn bulk_steps_are_bounded_say_what_is_left_and_take_no_empty_choice() {
-    let broker = TestBroker::start().await;
-    let letters: Vec<(String, String)> = (0..5).map(|n| (format!("m{n}"), format!("broken {n}"))).collect();
-    let letters: Vec<(&str, &str)> = letters.iter().map(|(id, reason)| (id.as_str(), reason.as_str())).collect();
-    give_up(&broker, "q", "p", "g", &letters).await;
-    broker.post("/api/v1/dlq/delete", "{}").await.expect_refusal(&["every dead letter"]);
-    broker.post("/api/v1/dlq/replay", r#"{"qeue":"q"}"#).await.expect_refusal(&["qeue"]);
-    let step = broker.post_json("/api/v1/dlq/delete", &json!({"text": "BROKEN", "limit": 2})).await.expect(200).json();
-    assert_eq!(step, json!({"done": 2, "kept": 0, "failed": 0, "error": null, "left": 3}));
-    let moved = json!({"queue": "q", "toQueue": "elsewhere"});
-    let step = broker.post_json("/api/v1/dlq/replay", &moved).await.expect(200).json();
-    assert_eq!((&step["done"], &step["left"]), (&json!(3), &json!(0)));
-    assert_eq!(broker.pop(&Pop::queue("elsewhere").all().batch(10)).await.messages.len(), 3);
-    assert_eq!(broker.post_json("/api/v1/dlq/delete", &json!({"queue": "none"})).await.expect(200).json()["done"], 0);
 }
 
 /// What nothing brings back is asked for twice.
@@ -64,6 +48,7 @@ async fn dead_letters_are_deleted_when_somebody_is_sure() {
     assert!(question.contains("Delete 2 dead letters for good?"), "{question}");
     assert_eq!(causes(&broker).await.len(), 1);
     post(&broker, "delete-letters", &[("cause", &key), ("sure", "1")]).await.expect(200);
+    assert!(page(&broker, "dead-letters").await.text.contains("2 of 2 deleted"));
     assert_eq!(causes(&broker).await.len(), 0);
     post(&broker, "delete-letters", &[("sure", "1")]).await.expect(400);
 }
@@ -94,7 +79,7 @@ async fn one_message_tells_its_story_and_its_dead_letter_goes_again() {
     let broker = TestBroker::start().await;
     give_up(&broker, "q", "p", "g", &[("order-4711", "no card")]).await;
     let found = page(&broker, "messages?id=order-4711").await.expect(200).text;
-    let link = Regex::new(r#"href="(message\?partition=([^&"]+)&amp;id=order-4711)""#).unwrap();
+    let link = Regex::new(r#"href="(message\?partition=([^&"]+)&amp;id=order-4711[^"]*)""#).unwrap();
     let link = link.captures(&found).unwrap_or_else(|| panic!("{found}"));
     let story = page(&broker, &link[1].replace("&amp;", "&")).await.expect(200).text;
     for words in ["Given up", "no card", "has read it", "order-4711"] {

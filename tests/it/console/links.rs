@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use regex::Regex;
 
 use super::{PAGES, give_up, page};
-use crate::harness::{Client, Pop, TestBroker, numbered};
+use crate::harness::{Client, PATIENCE, Pop, TestBroker, eventually, numbered};
 
 /// Follows every link, from the overview on; answers the addresses that were seen.
 async fn walk(client: &Client) -> BTreeSet<String> {
@@ -60,8 +60,11 @@ async fn everything_that_the_pages_of_a_used_broker_name_is_there() {
     }
     let found = page(&broker, "messages?id=o1").await.text;
     assert!(found.contains("message?partition=") && found.contains("orders/customer/42"), "{found}");
-    let causes = page(&broker, "dead-letters?text=TOOK").await.text;
-    assert!(causes.contains("took <i>n</i> ms") && causes.contains("2 dead letters"), "{causes}");
+    eventually(6 * PATIENCE, async || {
+        let causes = page(&broker, "dead-letters?text=TOOK").await.text;
+        causes.contains("took <i>n</i> ms") && causes.contains("2 dead letters")
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -2,18 +2,23 @@
 
 mod actions;
 mod hostile;
+mod jobs;
 mod links;
 mod state;
 
 use serde_json::json;
 
-use crate::harness::{Client, Pop, Reply, encode};
+use crate::harness::{Client, PATIENCE, Pop, Reply, encode, eventually_some};
 
 /// Every page that needs no name.
 const PAGES: [&str; 6] = ["", "queues", "groups", "messages", "dead-letters", "brokers"];
 
+/// As the script has it: asked for again while something is missing or under way.
 async fn page(client: &Client, address: &str) -> Reply {
-    client.get(&format!("/console/{address}")).await
+    let whole = async || {
+        Some(client.get(&format!("/console/{address}")).await).filter(|reply| !reply.text.contains(" data-soon"))
+    };
+    eventually_some(3 * PATIENCE, whole).await
 }
 
 async fn post(client: &Client, address: &str, fields: &[(&str, &str)]) -> Reply {

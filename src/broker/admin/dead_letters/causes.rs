@@ -1,25 +1,21 @@
-//! Dead letters by what they have in common, and what an operator does to all that share a cause.
+//! Dead letters by what they have in common.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::LazyLock;
 
 use chrono::{DateTime, Utc};
-use futures_util::{StreamExt, stream};
 use regex::Regex;
 use uuid::Uuid;
 
-use super::{DeadLetters, Destination, ReplayError, Wanted};
+use super::DeadLetters;
 use crate::broker::error::{BrokerError, BrokerResult};
-use crate::ids::{PartitionId, QueueName, TenantId};
+use crate::ids::{QueueName, TenantId};
+pub use crate::store::admin::letter_jobs::LetterChoice;
 pub use crate::store::inspect::console::LetterLine;
 use crate::store::inspect::console::{LetterReason, ReasonFilter};
 
 /// The newest dead letters, whose reasons are looked at.
 pub const SAMPLE: i64 = 20_000;
-/// Most dead letters of one step.
-pub const STEP_MAX: i64 = 500;
-/// Partitions to which dead letters are moved at the same time.
-const LANES: usize = 16;
 const CAUSE_CHARS: usize = 120;
 
 /// Dead letters by the hour in which they were filed.
@@ -41,36 +37,6 @@ pub struct Cause {
     reasons: BTreeSet<String>,
 }
 
-/// Some dead letters. Everything that is given must fit.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub struct LetterChoice {
-    /// Whose.
-    pub tenant: TenantId,
-    /// Of this queue.
-    pub queue: Option<String>,
-    /// Of this group.
-    pub group: Option<String>,
-    /// Filed at or after.
-    pub since: Option<DateTime<Utc>>,
-    /// With these words in the cause, in any case.
-    pub text: String,
-    /// Keys of causes; none: all of them.
-    pub causes: Vec<String>,
-}
-
-/// What became of one step through chosen dead letters.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Step {
-    /// How many are gone from the dead letters.
-    pub done: i64,
-    /// Replayed before, so that nothing was written: they stay.
-    pub kept: i64,
-    /// Could not be moved: they stay.
-    pub failed: i64,
-    /// Why the first of those could not.
-    pub error: Option<String>,
-}
-
 impl Cause {
     /// How many were filed within each hour, wherever they are.
     pub fn hours(&self) -> Hours {
@@ -82,8 +48,7 @@ impl Cause {
     }
 
     fn fits(&self, choice: &LetterChoice) -> bool {
-        let is_named = self.text.to_lowercase().contains(&choice.text.to_lowercase());
-        is_named && (choice.causes.is_empty() || choice.causes.contains(&self.key))
+        is_chosen(&self.text, choice)
     }
 }
 
@@ -119,58 +84,28 @@ impl DeadLetters {
         Ok(filter.map(|filter| (filter, reasons)))
     }
 
-    /// The first of the chosen ones that were filed.
-    async fn first_of(&self, choice: &LetterChoice, limit: i64) -> BrokerResult<Vec<(Uuid, PartitionId)>> {
-        let Some((filter, reasons)) = self.reasons_of(choice).await? else { return Ok(Vec::new()) };
-        Ok(self.store.letters_with_reasons(&filter, &reasons, limit.clamp(1, STEP_MAX)).await?)
-    }
-
     /// The last of the chosen ones that were filed.
     pub async fn newest_of(&self, choice: &LetterChoice, limit: i64) -> BrokerResult<Vec<LetterLine>> {
         let Some((filter, reasons)) = self.reasons_of(choice).await? else { return Ok(Vec::new()) };
         Ok(self.store.newest_with_reasons(&filter, &reasons, limit).await?)
     }
 
-    /// Moves the first of the chosen ones into a queue, those of each partition in the order in which they were filed.
-    pub async fn replay_step(&self, choice: &LetterChoice, to: &Destination, limit: i64) -> BrokerResult<Step> {
-        let mut lanes: HashMap<PartitionId, Vec<Uuid>> = HashMap::new();
-        for (id, partition) in self.first_of(choice, limit).await? {
-            lanes.entry(partition).or_default().push(id);
-        }
-        let moves = stream::iter(lanes.into_values()).map(|ids| self.replay_in_order(choice.tenant, ids, to));
-        let steps: Vec<Step> = moves.buffer_unordered(LANES).collect().await;
-        Ok(steps.into_iter().fold(Step::default(), |sum, step| Step {
-            done: sum.done + step.done,
-            kept: sum.kept + step.kept,
-            failed: sum.failed + step.failed,
-            error: sum.error.or(step.error),
-        }))
-    }
-
-    async fn replay_in_order(&self, tenant: TenantId, ids: Vec<Uuid>, to: &Destination) -> Step {
-        let mut step = Step::default();
-        for id in ids {
-            match self.replay(tenant, &Wanted::Id(id.to_string()), to).await {
-                Ok(replayed) if replayed.message_id.is_some() => step.done += 1,
-                Ok(_) => step.kept += 1,
-                // Somebody else has moved or deleted it.
-                Err(ReplayError::Gone) => step.done += 1,
-                Err(error) => {
-                    step.failed += 1;
-                    step.error.get_or_insert(error.to_string());
-                }
-            }
-        }
-        step
-    }
-
-    /// Deletes the first of the chosen ones.
-    pub async fn delete_step(&self, choice: &LetterChoice, limit: i64) -> BrokerResult<Step> {
-        let ids: Vec<Uuid> = self.first_of(choice, limit).await?.into_iter().map(|(id, _)| id).collect();
-        let queues = self.store.delete_dead_letters(choice.tenant, &ids).await?;
+    /// Deletes those of these that are still there.
+    pub async fn delete_each(&self, tenant: TenantId, ids: &[Uuid]) -> BrokerResult<()> {
+        let queues = self.store.delete_dead_letters(tenant, ids).await?;
         queues.iter().for_each(|queue| self.activity.touched(*queue));
-        Ok(Step { done: ids.len() as i64, ..Step::default() })
+        Ok(())
     }
+}
+
+fn key_of(cause: &str) -> String {
+    format!("{:016x}", xxhash_rust::xxh3::xxh3_64(cause.as_bytes()))
+}
+
+/// Whether dead letters with this [`signature`] are among the chosen ones.
+pub fn is_chosen(cause: &str, choice: &LetterChoice) -> bool {
+    let is_named = cause.to_lowercase().contains(&choice.text.to_lowercase());
+    is_named && (choice.causes.is_empty() || choice.causes.contains(&key_of(cause)))
 }
 
 fn gathered(rows: Vec<LetterReason>) -> Vec<Cause> {
@@ -178,7 +113,7 @@ fn gathered(rows: Vec<LetterReason>) -> Vec<Cause> {
     for row in rows {
         let text = signature(&row.reason);
         let cause = causes.entry(text).or_insert_with_key(|text| Cause {
-            key: format!("{:016x}", xxhash_rust::xxh3::xxh3_64(text.as_bytes())),
+            key: key_of(text),
             text: text.clone(),
             letters: 0,
             latest: row.latest,

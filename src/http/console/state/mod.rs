@@ -96,7 +96,7 @@ async fn places(state: &AppState, visitor: &Visitor, of: Tallied, query: &Query)
                     }
                 }
             } @else if found.is_none() {
-                p.more { "They are being counted." }
+                p.more { span data-soon { "They are being counted." } }
             } @else if prefix.is_empty() {
                 p.more { "There are no " (page) ". Applications make them through the API, alone or in a transaction." }
                 (shell("Make one", "example", &visitor.host, "POST", route, Some(example)))

@@ -1,17 +1,18 @@
-//! Dead letters in bulk: those that share a cause are replayed or deleted in steps of a bounded size. Whoever wants them all calls until
-//! nothing is left; what is done stays done, whatever becomes of the caller or the broker.
+//! Dead letters in bulk: by cause, and jobs on all that match. See `docs/protocol/dead-letters.md`.
 
 use axum::Json;
-use axum::extract::{RawQuery, State};
+use axum::extract::{Path, RawQuery, State};
+use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use serde::Deserialize;
 use serde_json::{Value, json};
+use uuid::Uuid;
 
-use crate::broker::admin::dead_letters::Destination;
-use crate::broker::admin::dead_letters::causes::{Cause, LetterChoice, SAMPLE, STEP_MAX, Step};
+use crate::broker::admin::dead_letters::causes::{Cause, LetterChoice, SAMPLE};
+use crate::broker::admin::letter_jobs::{JobAction, JobId, JobOrder, LetterJob};
 use crate::broker::catalog::groups::parse_timestamp;
 use crate::http::admin::maintenance;
-use crate::http::error::ApiError;
+use crate::http::error::{ApiError, envelope};
 use crate::http::inspect::messages::instant_of;
 use crate::http::json::instant;
 use crate::http::request::body::CommandBody;
@@ -19,7 +20,7 @@ use crate::http::request::caller::Caller;
 use crate::http::request::extract::{Query, check_name};
 use crate::http::routes::parameters::{CONSUMER_GROUP, Kind, Parameter, QUEUE};
 use crate::http::routes::shapes::{array, integer, object, text};
-use crate::http::routes::{AWAY, Answer, BAD, Route, route};
+use crate::http::routes::{ABSENT, AWAY, Answer, BAD, OVERLOADED, Route, route};
 use crate::http::state::AppState;
 
 /// Its routes.
@@ -30,14 +31,21 @@ pub const ROUTES: &[Route] = &[
         TEXT,
         SINCE,
     ]]),
-    route!(post "/api/v1/dlq/replay" ReadWrite Tenant "Replay dead letters that share a cause, one step" => replay)
+    route!(post "/api/v1/dlq/replay" ReadWrite Tenant "Replay dead letters that match, as a job" => replay)
         .audited()
         .body(choice_shape)
-        .answers(&[Answer::new("200", "What became of the step").of(step_shape), BAD, AWAY]),
-    route!(post "/api/v1/dlq/delete" Admin Tenant "Delete dead letters that share a cause, one step" => delete)
+        .answers(&[Answer::new("202", "The job").of(job_shape), BAD, OVERLOADED, AWAY]),
+    route!(post "/api/v1/dlq/delete" Admin Tenant "Delete dead letters that match, as a job" => delete)
         .body(choice_shape)
-        .answers(&[Answer::new("200", "What became of the step").of(step_shape), BAD, AWAY]),
+        .answers(&[Answer::new("202", "The job").of(job_shape), BAD, OVERLOADED, AWAY]),
+    route!(get "/api/v1/dlq/jobs" ReadOnly Tenant "Jobs on dead letters, those under way first" => list),
+    route!(get "/api/v1/dlq/jobs/{job}" ReadOnly Tenant "How far a job has come" => progress).answers(ANSWERS),
+    route!(post "/api/v1/dlq/jobs/{job}/cancel" ReadWrite Tenant "End a job after its present step" => cancel)
+        .audited()
+        .answers(ANSWERS),
 ];
+
+const ANSWERS: &[Answer] = &[Answer::new("200", "The job").of(job_shape), BAD, ABSENT, AWAY];
 
 const TEXT: Parameter = Parameter::new("text", Kind::Text, "Only causes with these words, in any case");
 const SINCE: Parameter = Parameter::new("since", Kind::Instant, "Only what was filed at or after");
@@ -53,17 +61,19 @@ struct Body {
     #[serde(default)]
     causes: Vec<String>,
     to_queue: Option<String>,
-    limit: Option<i64>,
+    ids: Option<Vec<Uuid>>,
 }
 
 impl Body {
-    fn read(body: &[u8], caller: Caller) -> Result<(LetterChoice, Destination, i64), ApiError> {
+    fn read(body: &[u8], caller: Caller, action: JobAction) -> Result<JobOrder, ApiError> {
         let body: Body = serde_json::from_slice(body).map_err(ApiError::bad_body)?;
         for (field, name) in
             [("queue", &body.queue), ("consumerGroup", &body.consumer_group), ("toQueue", &body.to_queue)]
         {
             name.as_deref().map_or(Ok(()), |name| check_name(field, name))?;
         }
+        check_name("text", &body.text)?;
+        body.causes.iter().try_for_each(|cause| check_name("causes", cause))?;
         let since = match &body.since {
             Some(text) => Some(
                 parse_timestamp(text)
@@ -79,13 +89,15 @@ impl Body {
             text: body.text,
             causes: body.causes,
         };
-        if choice == (LetterChoice { tenant: caller.tenant, ..LetterChoice::default() }) {
-            let all =
-                "name a queue, a consumerGroup, causes, a text or since: an empty choice would be every dead letter";
+        if body.ids.as_ref().is_some_and(Vec::is_empty) {
+            return Err(ApiError::BadRequest("ids must not be empty: leave it out for all that match".to_owned()));
+        }
+        if body.ids.is_none() && choice == (LetterChoice { tenant: caller.tenant, ..LetterChoice::default() }) {
+            let all = "name a queue, a consumerGroup, causes, ids, a text or since: an empty choice would be every dead letter";
             return Err(ApiError::BadRequest(all.to_owned()));
         }
-        let to = Destination { queue: body.to_queue.filter(|name| !name.is_empty()), partition: None };
-        Ok((choice, to, body.limit.unwrap_or(STEP_MAX)))
+        let to_queue = body.to_queue.filter(|name| !name.is_empty());
+        Ok(JobOrder { action, choice, letters: body.ids.unwrap_or_default(), to_queue })
     }
 }
 
@@ -117,27 +129,59 @@ pub async fn causes(
 
 /// `POST /api/v1/dlq/replay`.
 pub async fn replay(State(state): State<AppState>, caller: Caller, body: CommandBody) -> Result<Response, ApiError> {
-    let (choice, to, limit) = Body::read(&body, caller)?;
+    let order = Body::read(&body, caller, JobAction::Replay)?;
     if state.spool.maintenance() {
         return Ok(maintenance::no_replay());
     }
-    let step = state.broker()?.dead_letters().replay_step(&choice, &to, limit).await?;
-    answer(&state, &choice, step).await
+    file_job(&state, &order).await
 }
 
 /// `POST /api/v1/dlq/delete`.
 pub async fn delete(State(state): State<AppState>, caller: Caller, body: CommandBody) -> Result<Response, ApiError> {
-    let (choice, _, limit) = Body::read(&body, caller)?;
-    let step = state.broker()?.dead_letters().delete_step(&choice, limit).await?;
-    answer(&state, &choice, step).await
+    file_job(&state, &Body::read(&body, caller, JobAction::Delete)?).await
 }
 
-async fn answer(state: &AppState, choice: &LetterChoice, step: Step) -> Result<Response, ApiError> {
-    let broker = state.broker()?;
-    broker.console().forget();
-    let left: i64 = broker.dead_letters().causes(choice).await?.iter().map(|cause| cause.letters).sum();
-    let body = json!({"done": step.done, "kept": step.kept, "failed": step.failed, "error": step.error, "left": left});
-    Ok(Json(body).into_response())
+async fn file_job(state: &AppState, order: &JobOrder) -> Result<Response, ApiError> {
+    let job = state.broker()?.letter_jobs().begin(order).await?;
+    Ok((StatusCode::ACCEPTED, Json(job_row(&job))).into_response())
+}
+
+/// `GET /api/v1/dlq/jobs`.
+pub async fn list(State(state): State<AppState>, caller: Caller) -> Result<Response, ApiError> {
+    let jobs = state.broker()?.letter_jobs().list(caller.tenant).await?;
+    Ok(Json(json!({"jobs": jobs.iter().map(job_row).collect::<Vec<_>>()})).into_response())
+}
+
+/// `GET /api/v1/dlq/jobs/:job`.
+pub async fn progress(
+    State(state): State<AppState>,
+    caller: Caller,
+    Path(job): Path<String>,
+) -> Result<Response, ApiError> {
+    Ok(answer(state.broker()?.letter_jobs().find(caller.tenant, job_id(&job)?).await?))
+}
+
+/// `POST /api/v1/dlq/jobs/:job/cancel`.
+pub async fn cancel(
+    State(state): State<AppState>,
+    caller: Caller,
+    Path(job): Path<String>,
+) -> Result<Response, ApiError> {
+    Ok(answer(state.broker()?.letter_jobs().cancel(caller.tenant, job_id(&job)?).await?))
+}
+
+/// As a client wrote it.
+pub fn job_id(text: &str) -> Result<JobId, ApiError> {
+    text.parse().map(JobId).map_err(|_| ApiError::BadRequest("job must be a UUID".to_owned()))
+}
+
+fn answer(job: Option<LetterJob>) -> Response {
+    job.map_or_else(|| envelope(StatusCode::NOT_FOUND, "Job not found"), |job| Json(job_row(&job)).into_response())
+}
+
+fn job_row(job: &LetterJob) -> Value {
+    json!({"id": job.id, "action": job.order.action, "state": job.state, "total": job.total, "done": job.done, "kept": job.kept,
+           "failed": job.failed, "error": job.error, "createdAt": instant(job.created_at), "endedAt": job.ended_at.map(instant)})
 }
 
 fn choice_shape() -> Value {
@@ -146,15 +190,16 @@ fn choice_shape() -> Value {
         json!({"queue": text("Of this queue"), "consumerGroup": text("Of this group"),
                "text": text("With these words in the cause"), "causes": array(text("Key of a cause, as the console shows it")),
                "since": text("ISO-8601: filed at or after"), "toQueue": text("Replay into this queue; default their own"),
-               "limit": integer("Most of one step; at most 500")}),
+               "ids": array(text("Id of a dead letter"))}),
     )
 }
 
-fn step_shape() -> Value {
+fn job_shape() -> Value {
     object(
-        &["done", "left"],
+        &["id", "action", "state", "total", "done"],
         json!({"done": integer("Gone from the dead letters"), "kept": integer("Replayed before: nothing was written, they stay"),
                "failed": integer("Could not be moved: they stay"), "error": text("Why the first of those could not"),
-               "left": integer("That still match, among the newest 20,000 dead letters")}),
+               "id": text("Names the job"), "action": text("`replay` or `delete`"), "total": integer("That matched, as far as counted"),
+               "state": text("`counting`, `running`, `done` or `cancelled`"), "createdAt": text("ISO-8601"), "endedAt": text("ISO-8601")}),
     )
 }

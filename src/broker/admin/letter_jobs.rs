@@ -1,0 +1,159 @@
+//! Replaying or deleting all dead letters that match, as a job in PostgreSQL: whichever broker lives takes its next step.
+//!
+//! A job passes the dead letters twice, to count and to act. A step may be taken twice, also at the same time: a replay moves a dead
+//! letter once however many ask, and only the last taker writes the counts.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::{StreamExt, TryStreamExt, stream};
+use tokio::sync::Notify;
+use tokio_util::sync::CancellationToken;
+use uuid::Uuid;
+
+use super::dead_letters::causes::{is_chosen, signature};
+use super::dead_letters::{DeadLetters, Destination, ReplayError, Wanted};
+use crate::broker::error::{BrokerError, BrokerResult};
+use crate::broker::spool::Spool;
+use crate::ids::TenantId;
+use crate::store::Store;
+pub use crate::store::admin::letter_jobs::{JobAction, JobId, JobOrder, JobState, LetterJob};
+
+/// Dead letters that one step looks at.
+const STEP_LETTERS: i64 = 250;
+/// After so long a step that was not written down is taken again.
+const STEP_TIME: Duration = Duration::from_secs(15);
+/// Pause between two looks for jobs that other brokers have left.
+const LOOK_EVERY: Duration = Duration::from_secs(5);
+/// Partitions to which dead letters are moved at the same time.
+const LANES: usize = 16;
+/// Jobs of one tenant that have not ended, and those that are listed.
+const OPEN_MAX: i64 = 16;
+const LISTED_MAX: i64 = 50;
+
+/// See the module. A cheap clone.
+#[derive(Clone, Debug)]
+pub struct LetterJobs {
+    store: Store,
+    letters: DeadLetters,
+    spool: Spool,
+    filed: Arc<Notify>,
+}
+
+enum Outcome {
+    Done,
+    Kept,
+    Failed(String),
+}
+
+impl LetterJobs {
+    /// Over the dead letters of this broker.
+    pub fn new(store: Store, letters: DeadLetters, spool: Spool) -> LetterJobs {
+        LetterJobs { store, letters, spool, filed: Arc::default() }
+    }
+
+    /// Files a job on the dead letters that there are now.
+    pub async fn begin(&self, order: &JobOrder) -> BrokerResult<LetterJob> {
+        let job = self.store.create_letter_job(order, OPEN_MAX).await?;
+        self.filed.notify_one();
+        job.ok_or_else(|| BrokerError::overloaded("too many jobs on dead letters under way", 5))
+    }
+
+    /// Those that have not ended, then the last that have.
+    pub async fn list(&self, tenant: TenantId) -> BrokerResult<Vec<LetterJob>> {
+        Ok(self.store.letter_jobs(tenant, LISTED_MAX).await?)
+    }
+
+    /// One of them.
+    pub async fn find(&self, tenant: TenantId, id: JobId) -> BrokerResult<Option<LetterJob>> {
+        Ok(self.store.letter_job(tenant, id).await?)
+    }
+
+    /// Ends it after the step that is under way.
+    pub async fn cancel(&self, tenant: TenantId, id: JobId) -> BrokerResult<Option<LetterJob>> {
+        self.store.cancel_letter_job(tenant, id).await?;
+        self.find(tenant, id).await
+    }
+
+    /// Takes steps until `stop` fires.
+    pub async fn run(&self, stop: &CancellationToken) -> BrokerResult<()> {
+        while let Some(stepped) = stop.run_until_cancelled(self.step()).await {
+            let warn =
+                |error: &BrokerError| tracing::warn!(%error, "a step of a job on dead letters is taken again later");
+            if !stepped.inspect_err(warn).unwrap_or(false) {
+                stop.run_until_cancelled(tokio::time::timeout(LOOK_EVERY, self.filed.notified())).await;
+            }
+        }
+        Ok(())
+    }
+
+    /// Acts on what is in hand and looks at the next ones. Answers whether any job was due.
+    async fn step(&self) -> BrokerResult<bool> {
+        let Some(mut job) = self.store.take_letter_job(STEP_TIME).await? else { return Ok(false) };
+        match job.order.action {
+            _ if job.in_hand.is_empty() => {}
+            // Nothing may be stored now: the step comes due again.
+            JobAction::Replay if self.spool.maintenance() => return Ok(true),
+            JobAction::Replay => self.replay(&mut job).await?,
+            JobAction::Delete => {
+                self.letters.delete_each(job.order.choice.tenant, &job.in_hand).await?;
+                job.done += job.in_hand.len() as i64;
+            }
+        }
+        let mut page = self.store.letters_after(&job, STEP_LETTERS).await?;
+        (job.after_at, job.after_id) = page.last().map(|last| (last.failed_at, last.id)).unzip();
+        page.retain(|letter| {
+            letter.reason.as_ref().is_some_and(|reason| is_chosen(&signature(reason), &job.order.choice))
+        });
+        let is_counting = job.state == JobState::Counting;
+        if is_counting {
+            job.total += page.len() as i64;
+        } else {
+            (job.in_hand, job.lanes) = page.iter().map(|letter| (letter.id, letter.partition_id)).unzip();
+        }
+        if job.after_id.is_none() {
+            job.state = if is_counting { JobState::Running } else { JobState::Done };
+        }
+        self.store.save_letter_job(&job).await?;
+        Ok(true)
+    }
+
+    async fn replay(&self, job: &mut LetterJob) -> BrokerResult<()> {
+        let mut lanes: HashMap<i64, Vec<Uuid>> = HashMap::new();
+        for (id, lane) in job.in_hand.iter().zip(&job.lanes) {
+            lanes.entry(*lane).or_default().push(*id);
+        }
+        let moves = stream::iter(lanes.into_values()).map(|ids| self.replay_in_order(&job.order, ids));
+        let outcomes: Vec<Outcome> = moves.buffer_unordered(LANES).try_concat().await?;
+        for outcome in outcomes {
+            match outcome {
+                Outcome::Done => job.done += 1,
+                Outcome::Kept => job.kept += 1,
+                Outcome::Failed(why) => {
+                    job.failed += 1;
+                    job.error.get_or_insert(why);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// What may pass ends the step, so that no later message of the partition overtakes.
+    async fn replay_in_order(&self, order: &JobOrder, ids: Vec<Uuid>) -> BrokerResult<Vec<Outcome>> {
+        let to = Destination { queue: order.to_queue.clone(), partition: None };
+        let mut outcomes = Vec::with_capacity(ids.len());
+        for id in ids {
+            outcomes.push(match self.letters.replay(order.choice.tenant, &Wanted::Id(id.to_string()), &to).await {
+                Ok(replayed) if replayed.message_id.is_none() => Outcome::Kept,
+                Ok(_) | Err(ReplayError::Gone) => Outcome::Done,
+                Err(ReplayError::Unknown(_)) => return Err(BrokerError::OutcomeUnknown),
+                Err(ReplayError::Broker(BrokerError::Invalid(why) | BrokerError::Failed(why))) => Outcome::Failed(why),
+                Err(ReplayError::Broker(error @ BrokerError::Limited { .. })) => Outcome::Failed(error.to_string()),
+                Err(ReplayError::Broker(error)) => return Err(error),
+                Err(error) => Outcome::Failed(error.to_string()),
+            });
+        }
+        Ok(outcomes)
+    }
+}

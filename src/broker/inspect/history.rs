@@ -1,0 +1,155 @@
+//! Who got a message and what they answered, for queues that ask for it.
+//!
+//! No pop or ack waits for this: events gather in memory and are written twice a second. What a broker has gathered when it dies, what
+//! the database does not take and what exceeds the bound is missing from the history, and from nothing else.
+
+use std::collections::HashSet;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use arc_swap::ArcSwap;
+use chrono::Utc;
+use tokio_util::sync::CancellationToken;
+
+use super::messages::ListedMessage;
+use crate::broker::ack::resolve::decision::{AckStatus, Signal};
+use crate::broker::ack::{AckError, AckItem, AckTarget, Acked, LeaseClaim};
+use crate::broker::error::BrokerResult;
+use crate::broker::pop::{PopAnswer, PopRequest};
+use crate::ids::TenantId;
+use crate::store::Store;
+use crate::store::inspect::history::NewEvent;
+pub use crate::store::inspect::history::{EventKind, MessageEvent};
+
+/// Longest time for which a queue keeps its history: 90 days.
+pub const SECONDS_MAX: i32 = 7_776_000;
+/// Pause between two looks for who keeps one.
+pub const LOOK_EVERY: Duration = Duration::from_secs(10);
+const WRITE_EVERY: Duration = Duration::from_millis(500);
+/// Events that wait to be written, and those of one message that are shown.
+const WAITING_MAX: usize = 50_000;
+const SHOWN_MAX: i64 = 500;
+const REASON_CHARS: usize = 200;
+
+/// See the module. A cheap clone.
+#[derive(Clone, Debug)]
+pub struct MessageHistory {
+    store: Store,
+    broker: Arc<str>,
+    /// An ack does not name its queue: all acks of these tenants are noted, and sorted out when they are written.
+    tenants: Arc<ArcSwap<HashSet<TenantId>>>,
+    waiting: Arc<Mutex<Vec<NewEvent>>>,
+}
+
+impl MessageHistory {
+    /// Of the broker with this name.
+    pub fn new(store: Store, broker: &str) -> MessageHistory {
+        MessageHistory { store, broker: broker.into(), tenants: Arc::default(), waiting: Arc::default() }
+    }
+
+    /// Whether acks of this tenant are to be noted.
+    pub fn is_kept(&self, tenant: TenantId) -> bool {
+        self.tenants.load().contains(&tenant)
+    }
+
+    /// Finds out who keeps a history.
+    pub async fn look(&self) -> BrokerResult<()> {
+        let before = self.tenants.load_full();
+        let found: HashSet<TenantId> = self.store.tenants_with_history().await?.into_iter().collect();
+        // What a delivery has taught meanwhile is newer.
+        self.tenants.compare_and_swap(&before, Arc::new(found));
+        Ok(())
+    }
+
+    /// Notes what a pop got.
+    pub fn delivered(&self, request: &PopRequest, answer: &PopAnswer) {
+        for part in answer.delivered.iter().filter(|part| part.span.queue.history_seconds.is_some()) {
+            let tenant = part.span.queue.tenant;
+            if !self.is_kept(tenant) {
+                self.tenants.rcu(|known| known.iter().copied().chain([tenant]).collect::<HashSet<_>>());
+            }
+            let (at, group) = (Utc::now(), Arc::<str>::from(request.group.as_str()));
+            self.note(part.hashes.iter().map(|hash| NewEvent {
+                partition: part.span.claimed.partition,
+                hash: *hash,
+                at,
+                kind: if request.auto_ack { EventKind::AutoAcked } else { EventKind::Delivered },
+                group: group.clone(),
+                lease: answer.lease,
+                by: request.by.clone(),
+                reason: None,
+            }));
+        }
+    }
+
+    /// Notes what became of acks, each with its group.
+    pub fn acked<'a>(
+        &self,
+        by: Option<&str>,
+        acks: impl Iterator<Item = (&'a Arc<str>, &'a AckItem, Result<Acked, AckError>)>,
+    ) {
+        let (at, by) = (Utc::now(), by.map(Arc::<str>::from));
+        self.note(acks.filter_map(|(group, item, outcome)| {
+            let AckTarget::Partition(wire) = item.target else { return None };
+            let kind = match (&outcome, item.status) {
+                (Ok(Acked::Done { dlq: true }), _) => EventKind::DeadLetter,
+                (Ok(Acked::Done { .. }), AckStatus::Completed) => EventKind::Completed,
+                (Ok(Acked::Done { .. }), AckStatus::Signal(Signal::Retry)) => EventKind::Retry,
+                (Ok(Acked::Done { .. }), AckStatus::Signal(_)) => EventKind::Failed,
+                (Err(AckError::InvalidLease | AckError::AlreadyCommitted), _) => EventKind::Refused,
+                // Among them what was aimed at another tenant's partition (I14).
+                (Ok(Acked::Noop) | Err(_), _) => return None,
+            };
+            let told = || item.reason.as_ref().map(|reason| reason.chars().take(REASON_CHARS).collect());
+            Some(NewEvent {
+                partition: self.store.ids().partition_of(wire)?,
+                hash: item.transaction?,
+                at,
+                kind,
+                group: group.clone(),
+                lease: if let LeaseClaim::Id(lease) = item.lease { Some(lease) } else { None },
+                by: by.clone(),
+                reason: outcome.err().map(|error| error.to_string()).or_else(told),
+            })
+        }));
+    }
+
+    fn note(&self, events: impl Iterator<Item = NewEvent>) {
+        let mut waiting = self.waiting();
+        let room = WAITING_MAX - waiting.len();
+        waiting.extend(events.take(room));
+    }
+
+    fn waiting(&self) -> MutexGuard<'_, Vec<NewEvent>> {
+        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Writes what gathers until `stop` fires, and once more then.
+    pub async fn run(&self, stop: &CancellationToken) -> BrokerResult<()> {
+        if let Some(Err(error)) = stop.run_until_cancelled(self.look()).await {
+            tracing::debug!(%error, "who keeps a history is found out by the next look");
+        }
+        loop {
+            let is_last = stop.run_until_cancelled(tokio::time::sleep(WRITE_EVERY)).await.is_none();
+            let events = std::mem::take(&mut *self.waiting());
+            if events.len() == WAITING_MAX {
+                tracing::warn!("more deliveries and acks than the history of messages takes: some are missing from it");
+            }
+            if !events.is_empty()
+                && let Err(error) = self.store.record_events(&self.broker, events).await
+            {
+                tracing::warn!(%error, "some deliveries and acks are missing from the history of messages");
+            }
+            if is_last {
+                return Ok(());
+            }
+        }
+    }
+
+    /// What happened to a message that the caller has found, the oldest first.
+    pub async fn of(&self, message: &ListedMessage) -> BrokerResult<Vec<MessageEvent>> {
+        let mut events = self.store.events_of(message.place.partition, message.hash, SHOWN_MAX).await?;
+        events.reverse();
+        Ok(events)
+    }
+}

@@ -1,0 +1,119 @@
+//! `regent context`: brokers by name, in a file that only its owner reads.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::io::{ErrorKind, Write};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::PathBuf;
+
+use clap::Subcommand;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+use super::How;
+use super::client::Broker;
+use super::output::{Failure, Out, Table};
+
+const LOCAL: &str = "http://127.0.0.1:6632";
+
+#[derive(Debug, Subcommand)]
+pub enum Act {
+    /// List them; tokens are not shown
+    List,
+    /// Keep --url and --token under a name
+    Set { name: String },
+    /// Use this one where a command names no broker
+    Use { name: String },
+    /// Forget one
+    Delete { name: String },
+}
+
+#[derive(Default, Deserialize, Serialize)]
+#[serde(default)]
+struct Contexts {
+    current: Option<String>,
+    contexts: BTreeMap<String, Context>,
+}
+
+#[derive(Deserialize, Serialize)]
+struct Context {
+    url: String,
+    token: Option<String>,
+}
+
+fn file() -> Option<PathBuf> {
+    let folder = |name| std::env::var_os(name).filter(|path| !path.is_empty()).map(PathBuf::from);
+    Some(folder("XDG_CONFIG_HOME").or_else(|| Some(folder("HOME")?.join(".config")))?.join("regent/contexts.json"))
+}
+
+impl Contexts {
+    fn read() -> Result<Contexts, Failure> {
+        let Some(file) = file() else { return Ok(Contexts::default()) };
+        match fs::read(&file).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?)) {
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(Contexts::default()),
+            read => read.map_err(|error| Failure::Failed(format!("{}: {error}", file.display()))),
+        }
+    }
+
+    fn write(&self) -> Result<(), Failure> {
+        let file =
+            file().ok_or_else(|| Failure::Usage("Set HOME or XDG_CONFIG_HOME: contexts are kept there.".to_owned()))?;
+        file.parent().map_or(Ok(()), fs::create_dir_all)?;
+        let fresh = file.with_extension(uuid::Uuid::new_v4().to_string());
+        writeln!(fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(&fresh)?, "{:#}", json!(self))?;
+        Ok(fs::rename(fresh, file)?)
+    }
+
+    fn named(&self, name: &str) -> Result<&Context, Failure> {
+        self.contexts
+            .get(name)
+            .ok_or_else(|| Failure::Usage(format!("There is no context {name:?}: see regent context list.")))
+    }
+}
+
+/// The broker that is meant: `--context`, else an address that is given, else the context in use. A context's token goes to its own
+/// address only.
+pub fn broker(how: &How) -> Result<Broker, Failure> {
+    if let (None, Some(url)) = (&how.context, &how.url) {
+        return Broker::at(url, how.token.clone());
+    }
+    let all = Contexts::read()?;
+    let Some(name) = how.context.as_ref().or(all.current.as_ref()) else { return Broker::at(LOCAL, how.token.clone()) };
+    let context = all.named(name)?;
+    Broker::at(&context.url, how.token.clone().or(context.token.clone()))
+}
+
+impl Act {
+    pub fn run(&self, how: &How, out: &mut Out) -> Result<(), Failure> {
+        let mut all = Contexts::read()?;
+        match self {
+            Act::List => {}
+            Act::Set { name } => {
+                let url = how.url.clone().ok_or_else(|| Failure::Usage("Say where it is, with --url.".to_owned()))?;
+                Broker::at(&url, None)?;
+                all.contexts.insert(name.clone(), Context { url, token: how.token.clone() });
+            }
+            Act::Use { name } => all.current = all.named(name).map(|_| Some(name.clone()))?,
+            Act::Delete { name } => {
+                all.named(name)?;
+                all.contexts.remove(name);
+                all.current.take_if(|current| current == name);
+            }
+        }
+        if !matches!(self, Act::List) {
+            all.write()?;
+        }
+        let urls: BTreeMap<_, _> = all.contexts.iter().map(|(name, context)| (name, &context.url)).collect();
+        out.answer(&json!({"current": all.current, "contexts": urls}), |out| {
+            let mut table = Table::new(&["context", "url", "in use"]);
+            for (name, url) in urls {
+                table.row([
+                    name.clone(),
+                    url.clone(),
+                    if all.current.as_ref() == Some(name) { "yes" } else { "" }.to_owned(),
+                ]);
+            }
+            table.print(out, "There is none: regent context set NAME --url URL")
+        })
+    }
+}

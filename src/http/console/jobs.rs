@@ -1,0 +1,46 @@
+//! Jobs on dead letters, above their page.
+
+use maud::{Markup, html};
+
+use super::text::{count, moment, seconds_since};
+use crate::broker::admin::letter_jobs::{JobAction, JobState, LetterJob};
+
+/// Jobs that have ended are shown for so long, so many of them.
+const ENDED_SECONDS: f64 = 3_600.0;
+const ENDED_MAX: usize = 2;
+
+/// Those under way, then the last that have ended.
+pub fn list(jobs: &[LetterJob], may_stop: bool) -> Markup {
+    let ended = jobs.iter().filter(|job| job.ended_at.is_some_and(|at| seconds_since(at) < ENDED_SECONDS));
+    html! {
+        div #jobs data-live="always" role="status" {
+            @for job in jobs.iter().filter(|job| job.ended_at.is_none()) {
+                form.outcome method="post" action=[may_stop.then_some("cancel-job")] data-soon {
+                    h2 { @if job.state == JobState::Counting { "Counting: " (count(job.total)) " so far" } @else { (so_far(job)) } }
+                    progress value=(job.done + job.kept + job.failed) max=(job.total.max(1)) aria-label="Done" {}
+                    div.acts {
+                        @if may_stop { button id={ "stop-" (job.id.0) } name="job" value=(job.id.0) { "Stop" } }
+                        span.dim { "It goes on if you leave, and after a restart of the broker." }
+                    }
+                }
+            }
+            @for job in ended.take(ENDED_MAX) {
+                p.note {
+                    span class={ "state " (if job.failed > 0 { "bad" } else { "ok" }) } { (so_far(job)) "." }
+                    span.dim { @if job.state == JobState::Cancelled { "Stopped. " } "Begun " (moment(job.created_at)) }
+                    @if let Some(error) = &job.error { code { (error) } }
+                }
+            }
+        }
+    }
+}
+
+fn so_far(job: &LetterJob) -> Markup {
+    html! {
+        (count(job.done)) " of " (count(job.total))
+        @match job.order.action { JobAction::Replay => " replayed", JobAction::Delete => " deleted", }
+        @if let Some(queue) = &job.order.to_queue { " into " (queue) }
+        @if job.kept > 0 { ", " (count(job.kept)) " were replayed before and stay" }
+        @if job.failed > 0 { ", " (count(job.failed)) " could not be moved" }
+    }
+}

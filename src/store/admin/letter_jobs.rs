@@ -1,0 +1,250 @@
+//! Jobs on many dead letters, and how far each has come.
+
+use std::time::Duration;
+
+use chrono::{DateTime, Utc};
+use serde::Serialize;
+use uuid::Uuid;
+
+use crate::ids::TenantId;
+use crate::store::Store;
+use crate::store::error::{StoreResult, Timed};
+use crate::store::inspect::console::REASON_CHARS;
+
+/// Names a job.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, sqlx::Type)]
+#[sqlx(transparent)]
+pub struct JobId(pub Uuid);
+
+/// What is done to the dead letters.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, sqlx::Type)]
+#[serde(rename_all = "lowercase")]
+#[sqlx(type_name = "text", rename_all = "lowercase")]
+#[allow(missing_docs)]
+pub enum JobAction {
+    Replay,
+    Delete,
+}
+
+/// Where a job stands.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, sqlx::Type)]
+#[serde(rename_all = "lowercase")]
+#[sqlx(type_name = "text", rename_all = "lowercase")]
+#[allow(missing_docs)]
+pub enum JobState {
+    Counting,
+    Running,
+    Done,
+    Cancelled,
+}
+
+/// Some dead letters. Everything that is given must fit.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, sqlx::FromRow)]
+pub struct LetterChoice {
+    /// Whose.
+    #[sqlx(try_from = "Uuid")]
+    pub tenant: TenantId,
+    /// Of this queue.
+    pub queue: Option<String>,
+    /// Of this group.
+    #[sqlx(rename = "group_name")]
+    pub group: Option<String>,
+    /// Filed at or after.
+    pub since: Option<DateTime<Utc>>,
+    /// With these words in the cause, in any case.
+    #[sqlx(rename = "words")]
+    pub text: String,
+    /// Keys of causes; none: all of them.
+    pub causes: Vec<String>,
+}
+
+/// What a job is to do.
+#[derive(Clone, Debug, sqlx::FromRow)]
+pub struct JobOrder {
+    /// What.
+    pub action: JobAction,
+    /// To which.
+    #[sqlx(flatten)]
+    pub choice: LetterChoice,
+    /// Of those, only the ones with these ids; none: all of them.
+    pub letters: Vec<Uuid>,
+    /// Replayed into another queue than their own.
+    pub to_queue: Option<String>,
+}
+
+/// A row of `queen.letter_jobs`; its migration explains the columns.
+#[derive(Clone, Debug, sqlx::FromRow)]
+#[allow(missing_docs)]
+pub struct LetterJob {
+    pub id: JobId,
+    #[sqlx(flatten)]
+    pub order: JobOrder,
+    pub state: JobState,
+    pub total: i64,
+    /// Gone from the dead letters.
+    pub done: i64,
+    /// Replayed before, so that nothing was written: they stay.
+    pub kept: i64,
+    /// Could not be moved: they stay.
+    pub failed: i64,
+    /// Why the first of those could not.
+    pub error: Option<String>,
+    pub after_at: Option<DateTime<Utc>>,
+    pub after_id: Option<Uuid>,
+    pub in_hand: Vec<Uuid>,
+    pub lanes: Vec<i64>,
+    pub holder: Option<Uuid>,
+    pub created_at: DateTime<Utc>,
+    pub ended_at: Option<DateTime<Utc>>,
+}
+
+/// A dead letter on the way of a job.
+#[derive(Clone, Debug, sqlx::FromRow)]
+#[allow(missing_docs)]
+pub struct PassedLetter {
+    pub id: Uuid,
+    pub failed_at: DateTime<Utc>,
+    pub partition_id: i64,
+    /// `None`: it is not of the job's queue, group or ids.
+    pub reason: Option<String>,
+}
+
+/// By name: a prepared statement must not change its result when a later version adds a column.
+macro_rules! columns {
+    () => {
+        "id, tenant, action, queue, group_name, since, words, causes, letters, to_queue, state, total, done, kept, failed, error, \
+         after_at, after_id, in_hand, lanes, holder, created_at, ended_at"
+    };
+}
+
+macro_rules! letters_after {
+    ($which:literal) => {
+        concat!(
+            "SELECT d.id, d.failed_at, d.partition_id, CASE WHEN ($3::text IS NULL OR d.group_name = $3) \
+                 AND (cardinality($4::uuid[]) = 0 OR d.id = ANY ($4)) THEN left(d.reason, $5) END AS reason \
+             FROM queen.dead_letters d WHERE ",
+            $which,
+            " AND (d.failed_at, d.id) > ($6, $7) AND d.failed_at <= $8 ORDER BY d.failed_at, d.id LIMIT $9"
+        )
+    };
+}
+
+impl Store {
+    /// Files a job, unless the tenant has so many that have not ended.
+    pub async fn create_letter_job(&self, order: &JobOrder, open_max: i64) -> StoreResult<Option<LetterJob>> {
+        sqlx::query_as(concat!(
+            "INSERT INTO queen.letter_jobs (id, tenant, action, queue, group_name, since, words, causes, letters, to_queue) \
+             SELECT $1, $2, $3, $4, $5, $6, $7, $8, $9, $10 \
+             WHERE (SELECT count(due_at) FROM queen.letter_jobs WHERE tenant = $2) < $11 RETURNING ",
+            columns!()
+        ))
+        .bind(Uuid::now_v7())
+        .bind(order.choice.tenant.0)
+        .bind(order.action)
+        .bind(&order.choice.queue)
+        .bind(&order.choice.group)
+        .bind(order.choice.since)
+        .bind(&order.choice.text)
+        .bind(&order.choice.causes)
+        .bind(&order.letters)
+        .bind(&order.to_queue)
+        .bind(open_max)
+        .fetch_optional(&self.pool)
+        .timed("letter jobs")
+        .await
+    }
+
+    /// A tenant's jobs: those that have not ended, then the last that have.
+    pub async fn letter_jobs(&self, tenant: TenantId, limit: i64) -> StoreResult<Vec<LetterJob>> {
+        let sql = concat!(
+            "SELECT ",
+            columns!(),
+            " FROM queen.letter_jobs WHERE tenant = $1 ORDER BY ended_at DESC, id DESC LIMIT $2"
+        );
+        sqlx::query_as(sql).bind(tenant.0).bind(limit).fetch_all(&self.pool).timed("letter jobs").await
+    }
+
+    /// One of them.
+    pub async fn letter_job(&self, tenant: TenantId, id: JobId) -> StoreResult<Option<LetterJob>> {
+        let sql = concat!("SELECT ", columns!(), " FROM queen.letter_jobs WHERE tenant = $1 AND id = $2");
+        sqlx::query_as(sql).bind(tenant.0).bind(id).fetch_optional(&self.pool).timed("letter jobs").await
+    }
+
+    /// No further step is begun.
+    pub async fn cancel_letter_job(&self, tenant: TenantId, id: JobId) -> StoreResult<()> {
+        let sql = "UPDATE queen.letter_jobs SET state = 'cancelled', due_at = NULL, ended_at = now() \
+                   WHERE tenant = $1 AND id = $2 AND ended_at IS NULL";
+        sqlx::query(sql).bind(tenant.0).bind(id).execute(&self.pool).timed("letter jobs").await.map(drop)
+    }
+
+    /// Takes the job that has waited longest for its next step; others leave it alone for so long.
+    pub async fn take_letter_job(&self, length: Duration) -> StoreResult<Option<LetterJob>> {
+        sqlx::query_as(concat!(
+            "UPDATE queen.letter_jobs SET holder = gen_random_uuid(), due_at = now() + make_interval(secs => $1) \
+             WHERE id = (SELECT id FROM queen.letter_jobs WHERE due_at <= now() ORDER BY due_at LIMIT 1 FOR UPDATE SKIP LOCKED) \
+             RETURNING ",
+            columns!()
+        ))
+        .bind(length.as_secs_f64())
+        .fetch_optional(&self.pool)
+        .timed("letter jobs")
+        .await
+    }
+
+    /// Writes down a step, unless somebody else has taken it over. A job that was cancelled meanwhile stays so.
+    pub async fn save_letter_job(&self, job: &LetterJob) -> StoreResult<()> {
+        sqlx::query(
+            "UPDATE queen.letter_jobs SET state = CASE WHEN ended_at IS NULL THEN $3 ELSE state END, \
+               due_at = CASE WHEN ended_at IS NULL AND $3 <> 'done' THEN now() END, \
+               ended_at = coalesce(ended_at, CASE WHEN $3 = 'done' THEN now() END), holder = NULL, \
+               (total, done, kept, failed, error, after_at, after_id, in_hand, lanes) = ($4, $5, $6, $7, $8, $9, $10, $11, $12) \
+             WHERE id = $1 AND holder = $2",
+        )
+        .bind(job.id)
+        .bind(job.holder)
+        .bind(job.state)
+        .bind(job.total)
+        .bind(job.done)
+        .bind(job.kept)
+        .bind(job.failed)
+        .bind(&job.error)
+        .bind(job.after_at)
+        .bind(job.after_id)
+        .bind(&job.in_hand)
+        .bind(&job.lanes)
+        .execute(&self.pool)
+        .timed("letter jobs")
+        .await
+        .map(drop)
+    }
+
+    /// The next dead letters on the job's way, the first filed first. What was filed after the job is not on it: a message that fails
+    /// again is not replayed for ever.
+    pub async fn letters_after(&self, job: &LetterJob, limit: i64) -> StoreResult<Vec<PassedLetter>> {
+        let choice = &job.order.choice;
+        let sql = match choice.queue {
+            Some(_) => letters_after!("d.queue_id = (SELECT id FROM queen.queues WHERE tenant = $1 AND name = $2)"),
+            None => letters_after!("d.tenant = $1 AND $2::text IS NULL"),
+        };
+        sqlx::query_as(sql)
+            .bind(choice.tenant.0)
+            .bind(&choice.queue)
+            .bind(&choice.group)
+            .bind(&job.order.letters)
+            .bind(REASON_CHARS)
+            .bind(job.after_at.or(choice.since).unwrap_or_default())
+            .bind(job.after_id.unwrap_or_default())
+            .bind(job.created_at)
+            .bind(limit)
+            .fetch_all(&self.pool)
+            .timed("listing dead letters")
+            .await
+    }
+
+    /// Forgets some jobs that ended more than a week ago.
+    pub async fn purge_letter_jobs(&self, rows_max: i64) -> StoreResult<u64> {
+        let sql = "DELETE FROM queen.letter_jobs WHERE id = ANY (ARRAY( \
+                     SELECT id FROM queen.letter_jobs WHERE ended_at < now() - interval '7 days' LIMIT $1 FOR UPDATE SKIP LOCKED))";
+        Ok(sqlx::query(sql).bind(rows_max).execute(&self.pool).timed("letter jobs").await?.rows_affected())
+    }
+}

@@ -1,0 +1,139 @@
+//! Deliveries and acks of single messages, for queues that keep them.
+
+use std::sync::Arc;
+
+use chrono::{DateTime, Utc};
+use serde::Serialize;
+use uuid::Uuid;
+
+use crate::ids::{LeaseId, PartitionId, TenantId, TransactionHash};
+use crate::store::Store;
+use crate::store::error::{StoreResult, Timed};
+
+/// What happened to a message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, sqlx::Type)]
+#[serde(rename_all = "snake_case")]
+#[sqlx(type_name = "text", rename_all = "snake_case")]
+#[allow(missing_docs)]
+pub enum EventKind {
+    Delivered,
+    AutoAcked,
+    Completed,
+    Retry,
+    Failed,
+    DeadLetter,
+    /// An ack that could not act.
+    Refused,
+}
+
+/// An event to be written.
+#[derive(Clone, Debug)]
+#[allow(missing_docs)]
+pub struct NewEvent {
+    pub partition: PartitionId,
+    pub hash: TransactionHash,
+    pub at: DateTime<Utc>,
+    pub kind: EventKind,
+    pub group: Arc<str>,
+    pub lease: Option<LeaseId>,
+    pub by: Option<Arc<str>>,
+    pub reason: Option<String>,
+}
+
+/// One that was.
+#[derive(Clone, Debug, sqlx::FromRow)]
+#[allow(missing_docs)]
+pub struct MessageEvent {
+    pub at: DateTime<Utc>,
+    pub kind: EventKind,
+    pub group_name: String,
+    pub lease: Option<Uuid>,
+    /// Subject of the client's token.
+    pub actor: Option<String>,
+    pub broker: String,
+    pub reason: Option<String>,
+}
+
+impl Store {
+    /// Tenants with a queue that keeps its history.
+    pub async fn tenants_with_history(&self) -> StoreResult<Vec<TenantId>> {
+        let sql = "SELECT DISTINCT tenant FROM (SELECT tenant FROM queen.queues WHERE history_seconds > 0 OFFSET 0) q";
+        let tenants: Vec<Uuid> = sqlx::query_scalar(sql).fetch_all(&self.pool).timed("message history").await?;
+        Ok(tenants.into_iter().map(TenantId).collect())
+    }
+
+    /// Writes those of the events whose queues keep them.
+    pub async fn record_events(&self, broker: &str, mut events: Vec<NewEvent>) -> StoreResult<()> {
+        let mut partitions: Vec<i64> = events.iter().map(|event| event.partition.0).collect();
+        partitions.sort_unstable();
+        partitions.dedup();
+        let kept: Vec<(i64, Option<i32>)> = sqlx::query_as(
+            "SELECT u.id, (SELECT q.history_seconds FROM queen.queues q \
+               WHERE q.id = (SELECT p.queue_id FROM queen.log_partitions p WHERE p.id = u.id)) FROM unnest($1::bigint[]) AS u (id)",
+        )
+        .bind(partitions)
+        .fetch_all(&self.pool)
+        .timed("message history")
+        .await?;
+        let kept: std::collections::HashMap<_, _> = kept.into_iter().collect();
+        let seconds = |event: &NewEvent| kept.get(&event.partition.0).copied().flatten();
+        events.retain(|event| seconds(event).is_some());
+        if events.is_empty() {
+            return Ok(());
+        }
+        sqlx::query(
+            "INSERT INTO queen.message_events (partition_id, hash, at, expires_at, kind, group_name, lease, actor, reason, broker) \
+             SELECT id, hash, at, at + make_interval(secs => seconds), kind, group_name, lease, actor, reason, $10 \
+             FROM unnest($1::bigint[], $2::bytea[], $3::timestamptz[], $4::int[], $5::text[], $6::text[], $7::uuid[], $8::text[], \
+               $9::text[]) AS u (id, hash, at, seconds, kind, group_name, lease, actor, reason)",
+        )
+        .bind(column(&events, |event| event.partition.0))
+        .bind(column(&events, |event| event.hash.to_bytes()))
+        .bind(column(&events, |event| event.at))
+        .bind(column(&events, seconds))
+        .bind(column(&events, |event| event.kind))
+        .bind(column(&events, |event| storable(&event.group)))
+        .bind(column(&events, |event| event.lease.map(|lease| lease.0)))
+        .bind(column(&events, |event| event.by.as_deref().map(storable)))
+        .bind(column(&events, |event| event.reason.as_deref().map(storable)))
+        .bind(broker)
+        .execute(&self.pool)
+        .timed("message history")
+        .await
+        .map(drop)
+    }
+
+    /// The last events of one message, the newest first.
+    pub async fn events_of(
+        &self,
+        partition: PartitionId,
+        hash: [u8; 16],
+        limit: i64,
+    ) -> StoreResult<Vec<MessageEvent>> {
+        let sql = "SELECT at, kind, group_name, lease, actor, broker, reason FROM queen.message_events \
+                   WHERE partition_id = $1 AND hash = $2 ORDER BY at DESC LIMIT $3";
+        sqlx::query_as(sql)
+            .bind(partition.0)
+            .bind(hash)
+            .bind(limit)
+            .fetch_all(&self.pool)
+            .timed("message history")
+            .await
+    }
+
+    /// Deletes some that have had their time.
+    pub async fn purge_events(&self, rows_max: i64) -> StoreResult<u64> {
+        let sql = "DELETE FROM queen.message_events WHERE ctid = ANY (ARRAY( \
+                     SELECT ctid FROM queen.message_events WHERE expires_at < now() LIMIT $1 FOR UPDATE SKIP LOCKED))";
+        Ok(sqlx::query(sql).bind(rows_max).execute(&self.pool).timed("message history").await?.rows_affected())
+    }
+}
+
+fn column<T>(events: &[NewEvent], value: impl Fn(&NewEvent) -> T) -> Vec<T> {
+    events.iter().map(value).collect()
+}
+
+/// One client's text must not cost the events of all others.
+fn storable(text: &str) -> String {
+    text.chars().take(crate::ids::NAME_BYTES_MAX).filter(|c| *c != '\0').collect()
+}
