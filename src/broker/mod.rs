@@ -29,11 +29,12 @@ use std::time::Duration;
 use chrono::{DateTime, Utc};
 use uuid::Uuid;
 
-use crate::broker::ack::{AckAnswer, AckItem, AckPipeline};
+use crate::broker::ack::{AckAnswer, AckItem, AckPipeline, Acked};
 use crate::broker::admin::audit::AuditTrail;
 use crate::broker::admin::dead_letters::DeadLetters;
 use crate::broker::admin::groups::GroupAdmin;
-use crate::broker::admin::maintenance::Maintenance;
+use crate::broker::admin::letter_jobs::LetterJobs;
+use crate::broker::admin::maintenance::{Maintenance, Mode};
 use crate::broker::catalog::options::ConfigureRequest;
 use crate::broker::catalog::owners::Owners;
 use crate::broker::catalog::queues::{Queue, QueueDirectory};
@@ -45,7 +46,10 @@ pub use crate::broker::gauges::Figures;
 use crate::broker::inspect::Inspection;
 use crate::broker::inspect::fetch::LogReaders;
 use crate::broker::inspect::groups::GroupList;
+use crate::broker::inspect::history::MessageHistory;
 use crate::broker::kv::KeyReader;
+use crate::broker::kv::expiry::Expiry;
+use crate::broker::kv::quotas::{Demand, Denial, Quotas};
 use crate::broker::limits::{Limited, Limits};
 use crate::broker::messages::dedup::DedupBudget;
 use crate::broker::messages::encryption::Encryption;
@@ -91,6 +95,8 @@ pub struct Broker {
     dead_letters: DeadLetters,
     transactions: TransactionPath,
     keys: KeyReader,
+    key_expiry: Expiry,
+    kv_quotas: Quotas,
     timers: TimerList,
     timer_fire: TimerFire,
     dedup: Arc<DedupBudget>,
@@ -98,6 +104,8 @@ pub struct Broker {
     activity: Arc<Activity>,
     inspection: Inspection,
     log_readers: LogReaders,
+    history: MessageHistory,
+    letter_jobs: LetterJobs,
     console: Console,
     retention: Retention,
     maintenance: Maintenance,
@@ -161,7 +169,11 @@ impl Broker {
 
     /// The three pop routes: answered, or parked until [`PopCall::due`].
     pub async fn pop(&self, call: &mut PopCall) -> BrokerResult<Option<Popped>> {
-        self.pop.pop(call).await
+        let popped = self.pop.pop(call).await?;
+        if let Some(Popped { answer: Some(answer), .. }) = &popped {
+            self.history.delivered(&call.request, answer);
+        }
+        Ok(popped)
     }
 
     /// Resolves when a parked pop should look again, or is to be refused because pops are paused.
@@ -173,8 +185,21 @@ impl Broker {
     }
 
     /// Both ack routes: one answer per item, in order; no failure is the call's. `held` is the memory of the call.
-    pub async fn ack(&self, tenant: TenantId, group: &str, items: Vec<AckItem>, held: Held) -> Vec<AckAnswer> {
-        self.ack.ack_own(&self.owners, tenant, group, items, held).await
+    pub async fn ack(
+        &self,
+        tenant: TenantId,
+        by: Option<&str>,
+        group: &str,
+        items: Vec<AckItem>,
+        held: Held,
+    ) -> Vec<AckAnswer> {
+        let noted = self.history.is_kept(tenant).then(|| (Arc::from(group), items.clone()));
+        let answers = self.ack.ack_own(&self.owners, tenant, group, items, held).await;
+        if let Some((group, items)) = &noted {
+            self.history
+                .acked(by, items.iter().zip(&answers).map(|(item, answer)| (group, item, answer.outcome.clone())));
+        }
+        answers
     }
 
     /// `POST /api/v1/transaction`: everything in the bundle commits, or nothing (I10).
@@ -186,7 +211,22 @@ impl Broker {
         if let Some(limited) = self.limits.of(producer.tenant) {
             Box::pin(self.admit(&limited, &bundle.pushes, &bundle.riders.timers)).await?;
         }
-        self.transactions.transact(bundle, producer).await
+        let verdict = self.transactions.transact(bundle, producer).await?;
+        if let (Ok(committed), true) = (&verdict, self.history.is_kept(producer.tenant)) {
+            let acks = bundle.acks.iter().zip(&committed.dead_lettered);
+            self.history.acked(producer.sub, acks.map(|(ack, &dlq)| (&ack.group, &ack.item, Ok(Acked::Done { dlq }))));
+        }
+        Ok(verdict)
+    }
+
+    /// Whether a tenant may do this with keys and timers now. Nothing stands in the way of cancelling timers.
+    pub async fn admit_state(&self, tenant: TenantId, demand: Demand) -> BrokerResult<Result<(), Denial>> {
+        match (demand.keys, demand.sets_ms) {
+            (false, None) => Ok(Ok(())),
+            (true, _) if self.maintenance.is_on(Mode::Keys) => Ok(Err(Denial::KeysPaused)),
+            (_, Some(_)) if self.maintenance.is_on(Mode::TimersSet) => Ok(Err(Denial::TimersPaused)),
+            _ => self.kv_quotas.admit(tenant, demand).await,
+        }
     }
 
     /// Operations on keys: what only reads takes no lock. Pages are read when the rest has happened.
@@ -196,18 +236,14 @@ impl Broker {
         producer: Producer<'_>,
     ) -> BrokerResult<Result<Vec<kv::Answer>, Refusal>> {
         let (tenant, operations) = (producer.tenant, &riders.kv);
-        if !operations.iter().any(|operation| matches!(operation, kv::Operation::Write(_))) {
+        if riders.only_read() {
             return self.keys.read(tenant, operations).await.map(Ok);
         }
         let mut answers = match self.transactions.change_state(riders, producer).await? {
             Ok(done) => done.kv,
             Err(refusal) => return Ok(Err(refusal)),
         };
-        for (operation, answer) in operations.iter().zip(&mut answers) {
-            if let kv::Operation::GetPrefix(range) = operation {
-                *answer = kv::Answer::Page(self.keys.page(tenant, range, crate::store::kv::READ_BYTES_MAX).await?);
-            }
-        }
+        self.keys.fill_pages(tenant, operations, &mut answers).await?;
         Ok(Ok(answers))
     }
 
@@ -298,9 +334,9 @@ impl Broker {
     pub async fn delete_queue(&self, name: QueueName<&str>) -> BrokerResult<bool> {
         let (broker, name) = (self.clone(), name.to_owned());
         to_the_end(async move {
-            let deleted = broker.store.delete_queue(name.borrow()).await;
-            // Also if there is no queue: the answer to an earlier try may have been lost.
+            // Its timers first: one that came due in between would make the queue again.
             while broker.store.delete_timers(name.tenant, &name.name, TIMERS_AT_ONCE).await? == TIMERS_AT_ONCE as u64 {}
+            let deleted = broker.store.delete_queue(name.borrow()).await;
             let known = broker.queues.forget(name.borrow());
             let id = deleted.as_ref().ok().and_then(|deleted| deleted.as_ref().map(|(id, _)| *id));
             // Also if it failed: the answer may have been that of a commit.
@@ -370,6 +406,16 @@ impl Broker {
         &self.peers
     }
 
+    /// Jobs on many dead letters.
+    pub fn letter_jobs(&self) -> &LetterJobs {
+        &self.letter_jobs
+    }
+
+    /// Deliveries and acks of single messages.
+    pub fn history(&self) -> &MessageHistory {
+        &self.history
+    }
+
     /// Reads by offset.
     pub fn log_readers(&self) -> &LogReaders {
         &self.log_readers
@@ -383,6 +429,11 @@ impl Broker {
     /// What reads keys.
     pub fn keys(&self) -> &KeyReader {
         &self.keys
+    }
+
+    /// What tenants may keep of keys and timers.
+    pub fn kv_quotas(&self) -> &Quotas {
+        &self.kv_quotas
     }
 
     /// What looks at timers.

@@ -12,6 +12,7 @@ use crate::broker::ack::AckPipeline;
 use crate::broker::admin::audit::AuditTrail;
 use crate::broker::admin::dead_letters::DeadLetters;
 use crate::broker::admin::groups::GroupAdmin;
+use crate::broker::admin::letter_jobs::LetterJobs;
 use crate::broker::admin::maintenance::Maintenance;
 use crate::broker::catalog::groups::GroupDirectory;
 use crate::broker::catalog::owners::Owners;
@@ -23,7 +24,11 @@ use crate::broker::error::{BrokerError, BrokerResult};
 use crate::broker::inspect::Inspection;
 use crate::broker::inspect::fetch::LogReaders;
 use crate::broker::inspect::groups::GroupList;
+use crate::broker::inspect::history::{self, MessageHistory};
 use crate::broker::kv::KeyReader;
+use crate::broker::kv::expiry::Expiry;
+use crate::broker::kv::quotas::Quotas;
+use crate::broker::kv::share::PoolShare;
 use crate::broker::limits::Limits;
 use crate::broker::messages::append::Writing;
 use crate::broker::messages::cache::SegmentCache;
@@ -150,6 +155,9 @@ impl Broker {
             statistics.safe_floor_ms,
         );
         let alarm = Alarm::default();
+        let share = PoolShare::new(config);
+        let kv_quotas = Quotas::new(store.clone(), share.clone(), config.state.quotas);
+        let read_bytes_max = config.state.keys.read_bytes_max;
         let lane = Lane {
             store: store.clone(),
             announcer: announcer.clone(),
@@ -158,6 +166,8 @@ impl Broker {
             writing: writing.clone(),
             memory: memory.clone(),
             alarm: alarm.clone(),
+            read_bytes_max,
+            quotas: kv_quotas.clone(),
         };
         let timer_fire = TimerFire {
             store: store.clone(),
@@ -168,6 +178,8 @@ impl Broker {
             activity: activity.clone(),
             alarm,
             is_paused: timers_paused.clone(),
+            quotas: kv_quotas.clone(),
+            config: config.state.timers,
         };
         let lanes = lane.intake(config);
         let transactions = TransactionPath {
@@ -181,6 +193,7 @@ impl Broker {
         };
         let log_readers = LogReaders {
             rounds: Arc::default(),
+            limits: limits.clone(),
             inspection: inspection.clone(),
             ready: ready.clone(),
             parking: parking.clone(),
@@ -209,10 +222,14 @@ impl Broker {
             stop,
             subscription_default: config.pop.subscription_mode_default,
         };
+        let history = MessageHistory::new(store.clone(), &config.server_id);
+        let letter_jobs = LetterJobs::new(store.clone(), dead_letters.clone(), spool.clone());
         let console = Console::new(store.clone(), inspection.clone(), group_list.clone(), dead_letters.clone());
         Broker {
-            keys: KeyReader::new(store.clone()),
-            timers: TimerList::new(store.clone()),
+            keys: KeyReader::new(store.clone(), share.clone(), read_bytes_max),
+            timers: TimerList::new(store.clone(), share),
+            key_expiry: Expiry::new(store.clone(), &config.state),
+            kv_quotas,
             timer_fire,
             store,
             queues,
@@ -235,6 +252,8 @@ impl Broker {
             activity,
             inspection,
             log_readers,
+            history,
+            letter_jobs,
             console,
             retention,
             maintenance,
@@ -260,9 +279,20 @@ impl Broker {
         supervisor.run("maintenance", &self.maintenance, |modes, stop| async move { modes.run(&stop).await });
         supervisor.run("spool_drain", &self.drain, |drain, stop| async move { drain.run(&stop).await });
         supervisor.run(staged::LOOP, &self.staged, |staged, stop| async move { staged.run(&stop).await });
-        supervisor.run("timers", &self.timer_fire, |timers, stop| async move { timers.run(&stop).await });
+        if self.timer_fire.config.sweeper {
+            supervisor.run("timers", &self.timer_fire, |timers, stop| async move { timers.run(&stop).await });
+        }
+        supervisor.repeat(
+            "key_expiry",
+            self.key_expiry.pause,
+            &self.key_expiry,
+            |keys| async move { keys.pass().await },
+        );
         supervisor.run("retention", &self.retention, |retention, stop| async move { retention.run(&stop).await });
         supervisor.run("minutes", &self.minutes, |minutes, stop| async move { minutes.run(&stop).await });
+        supervisor.run("letter_jobs", &self.letter_jobs, |jobs, stop| async move { jobs.run(&stop).await });
+        supervisor.run("history", &self.history, |history, stop| async move { history.run(&stop).await });
+        supervisor.repeat("history_keepers", history::LOOK_EVERY, &self.history, |all| async move { all.look().await });
         let statistics = self.inspection.statistics();
         supervisor.repeat("statistics", statistics.interval(), statistics, |all| async move { all.cycle().await });
         supervisor.repeat("segment_sizes", statistics.sizes_interval(), statistics, |all| async move {
@@ -287,8 +317,9 @@ impl Broker {
     async fn sweep(&self) -> BrokerResult<()> {
         const ROWS_MAX: i64 = 1000;
         self.ready.trim_idle_groups();
+        while self.store.purge_events(ROWS_MAX).await? == ROWS_MAX as u64 {}
+        while self.store.purge_letter_jobs(ROWS_MAX).await? == ROWS_MAX as u64 {}
         while self.store.purge_leases(ROWS_MAX).await? == ROWS_MAX as u64 {}
-        while self.store.purge_keys(ROWS_MAX).await? == ROWS_MAX as u64 {}
         self.pop.discovery.trim_idle().await?;
         Ok(self.audit.catch_up().await?)
     }

@@ -1,12 +1,15 @@
 //! The commands of `regent` beside serving: against any broker, by way of its API. Tables for people, JSON for programs.
 
 mod client;
+mod contexts;
 mod doctor;
+mod keys;
 mod letters;
 mod listings;
 mod messages;
 mod output;
 mod seek;
+mod timers;
 
 use std::ffi::OsString;
 use std::process::ExitCode;
@@ -15,7 +18,6 @@ use clap::{Args, Command, CommandFactory, Parser, Subcommand};
 
 use crate::app::open_store;
 use crate::config::{Config, ConfigError, Database, Environment};
-use client::Broker;
 use output::{Failure, Out};
 
 const AFTER_HELP: &str = "\
@@ -29,6 +31,8 @@ Examples:
   regent tail orders --follow
   regent lag --max 300 || echo 'somebody falls behind'
   regent seek billing orders --to 1h
+  regent kv put billing rate/eur 19 --ttl 1d
+  regent timers set reports nightly '{}' --cron '30 6 * * *' --zone Europe/Berlin
   regent dlq replay --text timeout";
 
 #[derive(Debug, Parser)]
@@ -43,9 +47,12 @@ struct Line {
 /// What every command takes.
 #[derive(Clone, Debug, Args)]
 struct How {
-    /// Address of the broker
-    #[arg(long, global = true, env = "REGENT_URL", value_name = "URL", default_value = "http://127.0.0.1:6632")]
-    url: String,
+    /// Address of the broker; default that of the context in use, else http://127.0.0.1:6632
+    #[arg(long, global = true, env = "REGENT_URL", value_name = "URL")]
+    url: Option<String>,
+    /// A broker by its name (see regent context), instead of --url
+    #[arg(long, global = true, value_name = "NAME")]
+    context: Option<String>,
     /// Bearer token, where the broker or a proxy wants one
     #[arg(long, global = true, env = "REGENT_TOKEN", value_name = "TOKEN", hide_env_values = true)]
     token: Option<String>,
@@ -65,7 +72,7 @@ enum Task {
     Tail(messages::Tail),
     /// List queues
     Queues(listings::Queues),
-    /// Show one queue with its groups and options, or delete it
+    /// Show one queue with its groups and options; pause, resume or delete it
     Queue(listings::Queue),
     /// List consumer groups
     Groups(listings::Groups),
@@ -75,10 +82,19 @@ enum Task {
     Seek(seek::Seek),
     /// Dead letters by cause: list, replay, delete
     Dlq(letters::Letters),
+    /// Keys: list, get, put, incr, delete. Locks are those of the namespace queen-locks
+    #[command(subcommand)]
+    Kv(keys::Keys),
+    /// Pending timers of a queue: list, show, set, cancel
+    #[command(subcommand)]
+    Timers(timers::Timers),
     /// Look at the database, the clocks, the limits and the other brokers, and say what to do
     Doctor,
     /// Bring the schema of a database up to this version, without serving
     Migrate(Migrate),
+    /// Keep brokers under names
+    #[command(subcommand)]
+    Context(contexts::Act),
     /// Print what a shell needs to complete commands
     Completions {
         /// Which shell
@@ -120,7 +136,7 @@ pub fn run() -> Option<ExitCode> {
 
 async fn carry_out(line: Line) -> Result<(), Failure> {
     let mut out = Out::new(line.how.json, line.how.yes);
-    let broker = Broker::at(&line.how.url, line.how.token)?;
+    let broker = contexts::broker(&line.how)?;
     match line.command {
         Task::Push(push) => push.run(&broker, &mut out).await,
         Task::Tail(tail) => tail.run(&broker, &mut out).await,
@@ -130,8 +146,11 @@ async fn carry_out(line: Line) -> Result<(), Failure> {
         Task::Lag(lag) => lag.run(&broker, &mut out).await,
         Task::Seek(seek) => seek.run(&broker, &mut out).await,
         Task::Dlq(letters) => letters.run(&broker, &mut out).await,
+        Task::Kv(keys) => keys.run(&broker, &mut out).await,
+        Task::Timers(timers) => timers.run(&broker, &mut out).await,
         Task::Doctor => doctor::run(&broker, &mut out).await,
         Task::Migrate(migrate) => migrate.run(&mut out).await,
+        Task::Context(act) => act.run(&line.how, &mut out),
         Task::Completions { shell } => {
             let mut script = Vec::new();
             clap_complete::generate(shell, &mut whole(), "regent", &mut script);

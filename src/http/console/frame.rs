@@ -33,6 +33,8 @@ pub enum Tab {
     Groups,
     Messages,
     DeadLetters,
+    Keys,
+    Timers,
     Brokers,
     Audit,
 }
@@ -151,7 +153,7 @@ async fn navigation(state: &AppState, visitor: &Visitor, page: &Page) -> Result<
     let totals = console.overview(visitor.caller.tenant).await?;
     let (needs, worst) = match page.needs {
         Some(needs) => needs,
-        None => worst_of(&needs::find(state, visitor).await?),
+        None => worst_of(&needs::find(state, visitor).await?.0),
     };
     let entry = |own: Tab, address: &str, name: &str, beside: Markup| {
         html! { a href=(address) aria-current=[(page.tab == own).then_some("page")] { (name) " " (beside) } }
@@ -165,6 +167,8 @@ async fn navigation(state: &AppState, visitor: &Visitor, page: &Page) -> Result<
         (entry(Tab::Groups, "groups", "Groups", html! {}))
         (entry(Tab::Messages, "messages", "Messages", html! {}))
         (entry(Tab::DeadLetters, "dead-letters", "Dead letters", number(totals.map(|totals| totals.dead_letters))))
+        (entry(Tab::Keys, "keys", "Keys and locks", html! {}))
+        (entry(Tab::Timers, "timers", "Timers", html! {}))
         @if visitor.rights.may("brokers") { (entry(Tab::Brokers, "brokers", "Brokers", html! {})) }
         @if visitor.rights.may("audit") { (entry(Tab::Audit, "audit", "Audit trail", html! {})) }
         (visitor.rights.badge())

@@ -9,6 +9,7 @@ mod graph;
 pub mod group;
 pub mod groups;
 mod history;
+mod jobs;
 mod jump;
 pub mod message;
 pub mod messages;
@@ -20,6 +21,8 @@ pub mod queue;
 pub mod queues;
 mod rights;
 pub mod sign_in;
+pub mod state;
+mod switches;
 mod text;
 
 use std::sync::LazyLock;
