@@ -55,11 +55,11 @@ impl Query {
     }
 }
 
-/// Every value of a key that may be repeated, the empty ones left out.
+/// Every value of a key that may be repeated, the empty ones left out; each within the limits of a name.
 pub fn every(raw: Option<&str>, key: &str) -> Result<Vec<String>, ApiError> {
     let pairs = raw.unwrap_or_default().split('&').filter_map(|pair| pair.split_once('='));
     let values = pairs.filter(|(name, value)| *name == key && !value.is_empty());
-    values.map(|(_, value)| decode_form(value)).collect()
+    values.map(|(_, value)| decode_form(value).and_then(|text| check_name(key, &text).map(|()| text))).collect()
 }
 
 fn decode_form(text: &str) -> Result<String, ApiError> {
@@ -118,6 +118,7 @@ mod tests {
         }
         assert!(Query::parse(Some("wait=maybe")).unwrap().boolean("wait").is_err());
         assert_eq!(every(Some("c=1&d=2&c=&c=a%20b"), "c").unwrap(), ["1", "a b"]);
+        assert!(every(Some("c=1&c=a%00b"), "c").is_err());
         for raw in ["a=%", "a=%z1", "a=%1", "a=%ff"] {
             assert!(Query::parse(Some(raw)).is_err(), "{raw}");
         }
