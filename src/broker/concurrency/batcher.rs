@@ -1,7 +1,7 @@
 //! Concurrent requests that share round trips: a bounded intake and workers that fire on idle.
 //!
-//! A worker with nothing in flight starts at once; what arrives meanwhile forms its next batch. No request waits for
-//! company. The workers are run by the supervisor.
+//! A worker with nothing in flight starts at once; what arrives meanwhile forms its next batch. A request that comes alone waits for
+//! no company. The workers are run by the supervisor.
 
 use std::sync::Arc;
 
@@ -23,6 +23,9 @@ pub trait Batch: Send + Sync + 'static {
     const SPAN: &'static str;
     /// Why a job is refused when too many wait.
     const OVERLOADED: &'static str;
+    /// Whether a worker lets the millisecond end after a batch of several jobs, so that the next one is larger. For batches that cost
+    /// much whatever is in them: it takes a fifth off the CPU time of single pushes (docs/benchmarks.md).
+    const GATHERS: bool = false;
     /// The state of a worker that starts.
     fn state(&self) -> Self::State;
     /// Share of a batch's weight that the job takes.
@@ -104,7 +107,12 @@ impl<B: Batch> Batcher<B> {
         let mut state = self.inner.batch.state();
         let mut carried = Vec::new();
         while let Some((jobs, places)) = self.next_batch(carried, stop).await {
+            let is_busy = jobs.len() > 1;
             carried = spans::shared(B::SPAN, places, self.inner.batch.run(&mut state, jobs)).await;
+            if B::GATHERS && is_busy {
+                // Timers are rounded up to the millisecond.
+                tokio::time::sleep(std::time::Duration::ZERO).await;
+            }
         }
     }
 

@@ -138,6 +138,7 @@ impl Batch for Shard {
     type State = DedupMemory;
     const SPAN: &'static str = "flush of pushes";
     const OVERLOADED: &'static str = "too many pushes under way";
+    const GATHERS: bool = true;
 
     fn state(&self) -> DedupMemory {
         DedupMemory::new(&self.writing.dedup)
