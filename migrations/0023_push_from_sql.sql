@@ -22,10 +22,10 @@ CREATE TABLE queen.staged_messages (
     partition      queen.partition_name NOT NULL,
     transaction_id queen.transaction_id,
     payload        queen.payload NOT NULL,
-    PRIMARY KEY (writer, id)
+    PRIMARY KEY (id)
 ) WITH (vacuum_truncate = off, autovacuum_vacuum_scale_factor = 0.02, autovacuum_vacuum_threshold = 2000,
         autovacuum_vacuum_cost_delay = 0, toast.vacuum_truncate = off);
-CREATE INDEX staged_messages_order ON queen.staged_messages (id);
+CREATE INDEX staged_messages_writers ON queen.staged_messages (writer);
 
 -- What queen.ack did, for the broker: who waits for the partition may look. The cursor has moved already, in the same commit.
 CREATE TABLE queen.staged_acks (

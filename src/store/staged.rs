@@ -278,10 +278,9 @@ impl Desk {
 
     /// The first row of all messages.
     pub async fn first(&mut self) -> StoreResult<Option<StagedKey>> {
-        let first = sqlx::query_as(
-            "SELECT writer::text, id FROM queen.staged_messages WHERE writer >= '0'::xid8 ORDER BY writer, id LIMIT 1",
-        )
-        .fetch_optional(&mut self.wire);
+        let first =
+            sqlx::query_as("SELECT writer::text, id FROM queen.staged_messages WHERE id > 0 ORDER BY id LIMIT 1")
+                .fetch_optional(&mut self.wire);
         let first: Option<(String, i64)> = in_time(self.answer_max, first).timed("looking for staged messages").await?;
         first.map(|(writer, id)| key_of(&writer, id)).transpose().during("looking for staged messages")
     }
@@ -289,7 +288,7 @@ impl Desk {
     /// The payload of one message; `None`: another broker has stored it.
     pub async fn payload(&mut self, key: StagedKey) -> StoreResult<Option<String>> {
         let payload =
-            sqlx::query_scalar("SELECT payload FROM queen.staged_messages WHERE writer = $1::text::xid8 AND id = $2")
+            sqlx::query_scalar("SELECT payload FROM queen.staged_messages WHERE writer::text = $1 AND id = $2")
                 .bind(key.writer.to_string())
                 .bind(key.id)
                 .fetch_optional(&mut self.wire);
@@ -340,9 +339,9 @@ impl AppendTx {
     pub async fn take_staged(&mut self, keys: &[StagedKey]) -> StoreResult<Vec<StagedKey>> {
         let rows: Vec<(String, i64)> = sqlx::query_as(
             "DELETE FROM queen.staged_messages s USING ( \
-               SELECT u.writer::xid8 AS writer, u.id FROM unnest($1::text[], $2::bigint[]) WITH ORDINALITY AS u (writer, id, nth) \
+               SELECT u.writer, u.id FROM unnest($1::text[], $2::bigint[]) WITH ORDINALITY AS u (writer, id, nth) \
                ORDER BY u.nth OFFSET 0) u \
-             WHERE s.writer = ANY (ARRAY[u.writer]) AND s.id = u.id RETURNING s.writer::text, s.id",
+             WHERE s.id = ANY (ARRAY[u.id]) AND s.writer::text = u.writer RETURNING s.writer::text, s.id",
         )
         .bind(keys.iter().map(|key| key.writer.to_string()).collect::<Vec<_>>())
         .bind(keys.iter().map(|key| key.id).collect::<Vec<_>>())

@@ -58,9 +58,10 @@ impl GroupLags {
         groups: &[WatchedGroup],
     ) -> BrokerResult<Vec<GroupLag>> {
         let of = |queue: QueueId| groups.iter().filter(move |group| group.queue == queue);
+        let differ = |queue| of(queue).count() > 1 || of(queue).any(|group| !group.is_registered);
         let to_walk: HashMap<QueueId, _> = snapshots
             .iter()
-            .filter(|snapshot| snapshot.pending > 0 && of(QueueId(snapshot.queue_id)).count() > 1)
+            .filter(|snapshot| snapshot.pending > 0 && differ(QueueId(snapshot.queue_id)))
             .map(|snapshot| (QueueId(snapshot.queue_id), snapshot.computed_at))
             .collect();
         self.finished.retain(|queue, _| to_walk.contains_key(queue));

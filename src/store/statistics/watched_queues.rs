@@ -36,6 +36,8 @@ pub struct WatchedGroup {
     pub id: GroupId,
     pub queue: QueueId,
     pub name: String,
+    /// Whether it has a position on every partition, not only on those that it has named.
+    pub is_registered: bool,
 }
 
 /// What one group owes on one page of partitions.
@@ -129,9 +131,9 @@ impl Store {
 
     /// The groups of these queues.
     pub async fn watched_groups(&self, queues: &[QueueId]) -> StoreResult<Vec<WatchedGroup>> {
-        let rows: Vec<(i32, i32, String)> = sqlx::query_as(
-            "SELECT g.id, u.queue_id, g.name FROM unnest($1::int[]) AS u (queue_id) \
-             CROSS JOIN LATERAL (SELECT g.id, g.name FROM queen.consumer_groups g WHERE g.queue_id = ANY (ARRAY[u.queue_id]) \
+        let rows: Vec<(i32, i32, String, bool)> = sqlx::query_as(
+            "SELECT g.id, u.queue_id, g.name, g.mode IS NOT NULL FROM unnest($1::int[]) AS u (queue_id) \
+             CROSS JOIN LATERAL (SELECT * FROM queen.consumer_groups g WHERE g.queue_id = ANY (ARRAY[u.queue_id]) \
                LIMIT $2) g",
         )
         .bind(queues.iter().map(|queue| queue.0).collect::<Vec<_>>())
@@ -141,7 +143,12 @@ impl Store {
         .await?;
         Ok(rows
             .into_iter()
-            .map(|(id, queue, name)| WatchedGroup { id: GroupId(id), queue: QueueId(queue), name })
+            .map(|(id, queue, name, is_registered)| WatchedGroup {
+                id: GroupId(id),
+                queue: QueueId(queue),
+                name,
+                is_registered,
+            })
             .collect())
     }
 

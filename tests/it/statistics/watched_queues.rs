@@ -180,9 +180,9 @@ async fn the_groups_of_a_queue_that_is_behind_are_shown_without_any_setting() {
     broker
         .push((0..1500).map(|n| json!({ "queue": queue, "partition": format!("p{n}"), "payload": n })).collect())
         .await;
-    broker.pop(&Pop::partition(&queue, "p0").group("holds").all()).await;
-    broker.pop(&Pop::partition(&queue, "p0").group("works").all().auto_ack()).await;
-    broker.pop(&Pop::partition(&queue, "p0").group("new")).await;
+    broker.pop(&Pop::queue(&queue).group("holds").all()).await;
+    broker.pop(&Pop::queue(&queue).group("works").all().auto_ack()).await;
+    broker.pop(&Pop::queue(&queue).group("new")).await;
     let messages = |group: &str| format!("regent_group_lag_messages{{queue=\"{queue}\",group=\"{group}\"}}");
     let owed = [("holds", 1500.0), ("works", 1499.0), ("new", 0.0)];
     shows(&broker, &owed.map(|(group, count)| (messages(group), Some(count)))).await;
@@ -191,7 +191,7 @@ async fn the_groups_of_a_queue_that_is_behind_are_shown_without_any_setting() {
     assert_eq!(seconds("new"), Some(0.0));
     assert!((f64::MIN_POSITIVE..begun.elapsed().as_secs_f64()).contains(&seconds("works").unwrap()));
 
-    broker.pop(&Pop::partition(&queue, "p999").group("works").auto_ack()).await;
+    broker.pop(&Pop::queue(&queue).group("works").auto_ack()).await;
     shows(&broker, &[(messages("works"), Some(1498.0))]).await;
     broker.delete_queue(&queue).await;
     shows(&broker, &[(messages("works"), None)]).await;

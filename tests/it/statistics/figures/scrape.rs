@@ -57,7 +57,7 @@ impl Series {
         };
         // Buckets are no labels; routes, background tasks and watched queues bring their series with them.
         let mut labels =
-            self.labels.iter().filter(|(key, _)| !["le", "route", "loop", "queue"].contains(&key.as_str()));
+            self.labels.iter().filter(|(key, _)| !["le", "route", "loop", "queue", "group"].contains(&key.as_str()));
         ALL.iter().find(is_of).is_some_and(|metric| {
             labels.all(|(key, value)| {
                 metric.labels.iter().any(|(k, values)| k == key && values.contains(&value.as_str()))
