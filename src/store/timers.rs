@@ -166,7 +166,7 @@ impl AppendTx {
     }
 
     /// Takes the messages of due timers, as they were read, and answers those that were still there. A timer goes with its message, or
-    /// moves on to its next. What somebody has locked is left.
+    /// moves on to its next: behind all that are due now, if it has times to make up for. What somebody has locked is left.
     pub async fn take_timers(&mut self, due: &[Taking<'_>]) -> StoreResult<HashSet<Uuid>> {
         let taken: Vec<Uuid> = sqlx::query_scalar(
             "WITH free AS MATERIALIZED ( \
@@ -176,8 +176,8 @@ impl AppendTx {
                  AND t.message_id = u.message_id FOR UPDATE SKIP LOCKED) t), \
              gone AS (DELETE FROM queen.timers t USING free f WHERE f.next_at IS NULL \
                AND t.tenant = ANY (ARRAY[f.tenant]) AND t.queue = f.queue AND t.key = f.key), \
-             moved AS (UPDATE queen.timers t SET message_id = f.next_id, fire_at = f.next_at, deliver_at = f.next_at, attempts = 0, \
-                 last_error = NULL \
+             moved AS (UPDATE queen.timers t SET message_id = f.next_id, deliver_at = f.next_at, attempts = 0, \
+                 fire_at = greatest(f.next_at, statement_timestamp()), last_error = NULL \
                FROM free f WHERE f.next_at IS NOT NULL \
                AND t.tenant = ANY (ARRAY[f.tenant]) AND t.queue = f.queue AND t.key = f.key) \
              SELECT message_id FROM free",

@@ -141,6 +141,9 @@ pub enum ReplayError {
     /// The move was refused; nothing happened.
     #[error("dlq move failed: {0}")]
     Refused(String),
+    /// The same, for a reason that may pass.
+    #[error("dlq move failed: {0}")]
+    NotNow(String),
     /// The connection broke in the commit and what became of it could not be found out.
     #[error("dlq move failed: {0}")]
     Unknown(String),
@@ -296,6 +299,9 @@ impl DeadLetters {
                 Ok(Err(JobError::LetterGone)) => return Err(ReplayError::Gone),
                 Ok(Err(error @ JobError::Unknown { .. })) => {
                     return Err(ReplayError::Unknown(error.text().to_string()));
+                }
+                Ok(Err(ref error @ JobError::Failed(ref cause))) if cause.may_pass() => {
+                    return Err(ReplayError::NotNow(error.text().to_string()));
                 }
                 Ok(Err(error)) => return Err(ReplayError::Refused(error.text().to_string())),
                 Ok(Ok(items)) => items.into_iter().next(),

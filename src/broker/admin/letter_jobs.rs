@@ -147,6 +147,7 @@ impl LetterJobs {
             outcomes.push(match self.letters.replay(order.choice.tenant, &Wanted::Id(id.to_string()), &to).await {
                 Ok(replayed) if replayed.message_id.is_none() => Outcome::Kept,
                 Ok(_) | Err(ReplayError::Gone) => Outcome::Done,
+                Err(ReplayError::NotNow(why)) => return Err(BrokerError::Failed(why)),
                 Err(ReplayError::Unknown(_)) => return Err(BrokerError::OutcomeUnknown),
                 Err(ReplayError::Broker(BrokerError::Invalid(why) | BrokerError::Failed(why))) => Outcome::Failed(why),
                 Err(ReplayError::Broker(error @ BrokerError::Limited { .. })) => Outcome::Failed(error.to_string()),

@@ -45,6 +45,9 @@ const LOOP: &str = "timers";
 /// The group that dead letters of timers are filed under.
 const GROUP: &str = "__timer__";
 
+/// How long a pass reckons when repeating timers come next: in the hour that comes twice, each takes milliseconds.
+const RECKONING_MAX: Duration = Duration::from_millis(100);
+
 /// The background task. A cheap clone.
 #[derive(Clone, Debug)]
 pub struct TimerFire {
@@ -74,7 +77,7 @@ pub struct TimerFire {
 struct Batch<'a> {
     key: PartitionKey,
     packed: Packed,
-    due: Vec<&'a Due>,
+    due: Vec<Taking<'a>>,
 }
 
 impl TimerFire {
@@ -108,32 +111,34 @@ impl TimerFire {
             // Not for longer: others may set timers and die.
             return Ok(millis(pause_max_ms.min(ahead_ms.ceil() as u32)));
         }
-        let mut due = self.store.due_timers(fire_batch.into(), fire_bytes_max.into()).await?;
-        due.sort_unstable_by_key(|(_, timer)| timer.message.message_id);
-        self.fire(memory, &due.iter().collect::<Vec<_>>()).await?;
+        let due = self.store.due_timers(fire_batch.into(), fire_bytes_max.into()).await?;
+        let (begun, mut bytes, mut takings) = (Instant::now(), 0, Vec::with_capacity(due.len()));
+        // In their turn, and before anything is locked. The rest stays due.
+        for timer in &due {
+            takings.push(with_next(timer));
+            // They were chosen by their bytes as stored, which may be compressed. What cannot be unpacked is put off below.
+            bytes += payload_of(&timer.1.message).map_or(0, |payload| payload.len());
+            if bytes >= fire_bytes_max as usize || begun.elapsed() >= RECKONING_MAX {
+                break;
+            }
+        }
+        takings.sort_unstable_by_key(|((_, timer), _)| timer.message.message_id);
+        self.fire(memory, &takings).await?;
         // Timers that follow each other closely share a commit.
         Ok(if due.len() < fire_batch as usize { millis(pause_min_ms) } else { Duration::ZERO })
     }
 
     /// Stores these, and puts off those that cannot be.
-    async fn fire(&self, memory: &mut DedupMemory, due: &[&Due]) -> BrokerResult<()> {
+    async fn fire(&self, memory: &mut DedupMemory, due: &[Taking<'_>]) -> BrokerResult<()> {
         let queues = self.queues_of(due).await?;
         let mut batches: BTreeMap<PartitionKey, Batch<'_>> = BTreeMap::new();
-        let mut bytes = 0;
-        for timer in due.iter().copied() {
-            // They were chosen by their bytes as stored, which may be compressed. The rest stays due.
-            if bytes >= self.config.fire_bytes_max as usize {
-                break;
-            }
+        for (timer, next) in due.iter().copied() {
             let Some(queue) = queues.get(&(timer.0.0, timer.1.name.queue.as_str())) else { continue };
             let key = PartitionKey { queue: queue.id, name: timer.1.message.partition.clone() };
             let batch =
                 batches.entry(key.clone()).or_insert_with(|| Batch { key, packed: Packed::default(), due: Vec::new() });
             match self.pack(&mut batch.packed, timer, queue) {
-                Ok(packed) => {
-                    bytes += packed;
-                    batch.due.push(timer);
-                }
+                Ok(()) => batch.due.push((timer, next)),
                 Err(error) => self.put_off(memory, timer, queue, &error).await?,
             }
         }
@@ -149,13 +154,13 @@ impl TimerFire {
     }
 
     async fn fire_alone(&self, memory: &mut DedupMemory, batches: Vec<Batch<'_>>) -> BrokerResult<()> {
-        for timer in batches.into_iter().flat_map(|batch| batch.due) {
-            let queues = self.queues_of(&[timer]).await?;
+        for (timer, next) in batches.into_iter().flat_map(|batch| batch.due) {
+            let queues = self.queues_of(&[(timer, next)]).await?;
             let Some(queue) = queues.into_values().next() else { continue };
             let key = PartitionKey { queue: queue.id, name: timer.1.message.partition.clone() };
             let mut packed = Packed::default();
             let stored = match self.pack(&mut packed, timer, &queue) {
-                Ok(_) => self.store_all(memory, &[Batch { key, packed, due: vec![timer] }]).await,
+                Ok(()) => self.store_all(memory, &[Batch { key, packed, due: vec![(timer, next)] }]).await,
                 Err(error) => {
                     self.put_off(memory, timer, &queue, &error).await?;
                     continue;
@@ -171,9 +176,9 @@ impl TimerFire {
     }
 
     /// The queues of these timers; those that do not exist are made, as by a push.
-    async fn queues_of<'a>(&self, due: &[&'a Due]) -> BrokerResult<BTreeMap<(Uuid, &'a str), Queue>> {
+    async fn queues_of<'a>(&self, due: &[Taking<'a>]) -> BrokerResult<BTreeMap<(Uuid, &'a str), Queue>> {
         let mut named: BTreeMap<Uuid, Vec<&str>> = BTreeMap::new();
-        for (tenant, timer) in due.iter().copied() {
+        for ((tenant, timer), _) in due.iter().copied() {
             named.entry(tenant.0).or_default().push(&timer.name.queue);
         }
         let mut all = BTreeMap::new();
@@ -186,8 +191,8 @@ impl TimerFire {
         Ok(all)
     }
 
-    /// Adds its message; answers the bytes of that.
-    fn pack(&self, packed: &mut Packed, (_, timer): &Due, queue: &Queue) -> Result<usize, String> {
+    /// Adds its message.
+    fn pack(&self, packed: &mut Packed, (_, timer): &Due, queue: &Queue) -> Result<(), String> {
         let message = &timer.message;
         let open = payload_of(message)?;
         let seals = queue.options.encryption_enabled && !message.is_encrypted;
@@ -202,7 +207,7 @@ impl TimerFire {
             payload: sealed.as_deref().unwrap_or(&open),
         };
         packed.add(&frame, frame.transaction_hash());
-        Ok(frame.payload.len())
+        Ok(())
     }
 
     async fn store_all(&self, memory: &mut DedupMemory, batches: &[Batch<'_>]) -> StoreResult<()> {
@@ -227,14 +232,14 @@ impl TimerFire {
         let is_open =
             |part: &Part<'_>| append.partition(part.nth).is_some_and(|partition| partition.takes(part.packed));
         let (open, shut): (Vec<_>, Vec<_>) = parts.iter().zip(batches).partition(|(part, _)| is_open(part));
-        let due: Vec<&Due> = open.iter().flat_map(|(_, batch)| batch.due.iter().copied()).collect();
-        let taken = append.tx().take_timers(&due.iter().copied().map(with_next).collect::<Vec<_>>()).await?;
-        let is_taken = |(_, timer): &&&Due| taken.contains(&timer.message.message_id);
+        let due: Vec<Taking<'_>> = open.iter().flat_map(|(_, batch)| batch.due.iter().copied()).collect();
+        let taken = append.tx().take_timers(&due).await?;
+        let is_taken = |((_, timer), _): &&Taking<'_>| taken.contains(&timer.message.message_id);
         let mut stored: Vec<(QueueId, u64)> = Vec::new();
         for (part, batch) in &open {
             let Some(partition) = append.partition_mut(part.nth) else { continue };
             let mut messages = 0;
-            for (index, (_, timer)) in batch.due.iter().enumerate() {
+            for (index, ((_, timer), _)) in batch.due.iter().enumerate() {
                 if taken.contains(&timer.message.message_id) && !is_skipped(timer) {
                     partition.add(part, index);
                     messages += 1;
@@ -244,7 +249,7 @@ impl TimerFire {
         }
         for (_, batch) in shut {
             // Deleted, or configured otherwise: it is looked up again.
-            batch.due.iter().for_each(|(tenant, timer)| {
+            batch.due.iter().for_each(|((tenant, timer), _)| {
                 self.queues.forget(QueueName { tenant: *tenant, name: &timer.name.queue });
             });
         }
@@ -259,7 +264,7 @@ impl TimerFire {
         stored.iter().for_each(|(queue, messages)| self.activity.stored(*queue, *messages));
         counter!(names::TIMERS, "result" => "fired").increment(stored.iter().map(|(_, messages)| messages).sum());
         let lag = histogram!(names::TIMERS_LAG);
-        for (tenant, timer) in due.iter().filter(is_taken) {
+        for ((tenant, timer), _) in due.iter().filter(is_taken) {
             if timer.message.repeat.is_none() {
                 self.quotas.changed(*tenant, Usage { timer_rows: -1, ..Usage::default() });
             }

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use chrono::Utc;
 use thiserror::Error;
 use tokio::sync::oneshot;
 use uuid::Uuid;
@@ -12,6 +13,7 @@ use crate::broker::concurrency::memory::Held;
 use crate::broker::kv::quotas::{Demand, Rate, Usage};
 use crate::broker::messages::packed::Packed;
 use crate::broker::push::PushItem;
+use crate::broker::timers::repeat::Repeat;
 use crate::broker::{kv, timers};
 use crate::ids::{Offset, PartitionId, TenantId};
 use crate::store::ack::cursors::CursorRow;
@@ -39,7 +41,10 @@ impl Riders {
     /// What they need in a transaction.
     pub fn demand(&self) -> Demand {
         let ahead = self.timers.iter().filter_map(|operation| match operation {
-            timers::Operation::Schedule { delay, .. } => Some(delay.map_or(0, |delay| delay.num_milliseconds())),
+            timers::Operation::Schedule { delay, message, .. } => {
+                let first = || Some(Repeat::parse(message.repeat.as_ref()?)?.next(Utc::now())? - Utc::now());
+                Some(delay.or_else(first).map_or(0, |delay| delay.num_milliseconds()))
+            }
             timers::Operation::Cancel { .. } => None,
         });
         Demand {

@@ -58,8 +58,7 @@ struct Body {
     since: Option<String>,
     #[serde(default)]
     text: String,
-    #[serde(default)]
-    causes: Vec<String>,
+    causes: Option<Vec<String>>,
     to_queue: Option<String>,
     ids: Option<Vec<Uuid>>,
 }
@@ -73,7 +72,10 @@ impl Body {
             name.as_deref().map_or(Ok(()), |name| check_name(field, name))?;
         }
         check_name("text", &body.text)?;
-        body.causes.iter().try_for_each(|cause| check_name("causes", cause))?;
+        if body.causes.as_ref().is_some_and(Vec::is_empty) {
+            return Err(ApiError::BadRequest("causes must not be empty: leave it out for all that match".to_owned()));
+        }
+        body.causes.iter().flatten().try_for_each(|cause| check_name("causes", cause))?;
         let since = match &body.since {
             Some(text) => Some(
                 parse_timestamp(text)
@@ -87,7 +89,7 @@ impl Body {
             group: body.consumer_group,
             since,
             text: body.text,
-            causes: body.causes,
+            causes: body.causes.unwrap_or_default(),
         };
         if body.ids.as_ref().is_some_and(Vec::is_empty) {
             return Err(ApiError::BadRequest("ids must not be empty: leave it out for all that match".to_owned()));

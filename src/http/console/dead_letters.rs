@@ -85,7 +85,7 @@ impl Selection {
 
     /// The same for the API.
     fn body(&self) -> String {
-        let mut body = json!({ "causes": self.choice.causes });
+        let mut body = if self.choice.causes.is_empty() { json!({}) } else { json!({ "causes": self.choice.causes }) };
         for (name, value) in [
             ("queue", self.choice.queue.as_deref()),
             ("consumerGroup", self.choice.group.as_deref()),

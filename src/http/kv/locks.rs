@@ -63,17 +63,28 @@ pub async fn call(State(state): State<AppState>, caller: Caller, body: Result<Co
             return told(StatusCode::BAD_REQUEST, "locks_bad_request", reason, "nothing has happened");
         }
     };
-    // A tenant that is full can keep and give back what it has.
-    let stores = asked.iter().any(|asked| matches!(asked.request, Request::Acquire { .. }));
     let only_looks = asked.iter().all(|asked| matches!(asked.request, Request::Look));
-    let demand = if only_looks { Demand::READ } else { Demand { stores, rate: Some(Rate::Writes), ..Demand::READ } };
+    let demand = if only_looks { Demand::READ } else { Demand { rate: Some(Rate::Writes), ..Demand::READ } };
     let broker = match admit(&state, caller, demand).await {
         Ok(broker) => broker,
         Err(response) => return response,
     };
+    let producer = Producer { tenant: caller.tenant, sub: None, held: &body.held };
+    // A tenant that is full can keep and give back what it has, and ask for it again after an answer that was lost.
+    for Asked { name, request, .. } in &asked {
+        if let Request::Acquire { owner, limit, .. } = request
+            && let Err(refusal) = admit(&state, caller, Demand { stores: true, rate: None, ..Demand::READ }).await
+        {
+            let is_own = |permit: &Permit| owner.is_some() && permit.owner == *owner && permit.slot < *limit;
+            match broker.lock(name, &Request::Look, producer).await {
+                Ok(Outcome::Holders(holders)) if holders.iter().any(is_own) => {}
+                Ok(_) => return refusal,
+                Err(error) => return fail(&error),
+            }
+        }
+    }
     let mut results = Vec::with_capacity(asked.len());
     for (nth, Asked { op, name, request }) in asked.iter().enumerate() {
-        let producer = Producer { tenant: caller.tenant, sub: None, held: &body.held };
         match broker.lock(name, request, producer).await {
             Ok(outcome) => {
                 let mut result = json!({"index": nth, "op": op, "name": name});

@@ -69,8 +69,12 @@ async fn a_job_takes_what_was_chosen_and_is_stopped_by_its_tenant_only() {
     give_up(&broker, "q", "p", "g", &[("a", "other")]).await;
     let id = broker.get("/api/v1/dlq").await.json()["messages"][0]["id"].clone();
     multiply(&broker.db).await;
-    for (body, word) in [("{}", "every dead letter"), (r#"{"qeue":"q"}"#, "qeue"), (r#"{"queue":"q","ids":[]}"#, "ids")]
-    {
+    for (body, word) in [
+        ("{}", "every dead letter"),
+        (r#"{"qeue":"q"}"#, "qeue"),
+        (r#"{"queue":"q","ids":[]}"#, "ids"),
+        (r#"{"queue":"q","causes":[]}"#, "causes"),
+    ] {
         broker.post("/api/v1/dlq/delete", body).await.expect_refusal(&[word]);
     }
     for (client, choice, gone) in [
@@ -119,4 +123,21 @@ async fn a_queue_that_asks_for_it_remembers_every_delivery_and_ack() {
     assert_eq!(broker.db.row_counts().await["message_events"], 5, "none of the other queue");
     let shown = page(&broker, &format!("message?partition={}&id=m", first.partition_id)).await.text;
     assert!(shown.contains("<b>Failed</b>: <code>&lt;b&gt;no card"), "{shown}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_replay_passes_over_no_letter_for_a_failure_that_passes() {
+    let db = empty_database().await;
+    let broker = BrokerProcess::on(&db.url).await;
+    give_up(&broker.client(), "q", "p", "g", &[("a", "x"), ("b", "x")]).await;
+    db.execute(
+        "CREATE SEQUENCE tries;
+         CREATE FUNCTION once() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+           IF nextval('public.tries') = 1 THEN RAISE read_only_sql_transaction; END IF; RETURN NEW; END $$;
+         CREATE TRIGGER once BEFORE INSERT ON queen.log_segments FOR EACH ROW EXECUTE FUNCTION once()",
+    )
+    .await;
+    let job = begin(&broker.client(), "replay", json!({"queue": "q"})).await;
+    assert_eq!(ended(&broker.client(), &job).await, json!([2, 2]));
+    assert!(db.dead_letters().await.is_empty());
 }

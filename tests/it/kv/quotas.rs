@@ -102,6 +102,10 @@ async fn timers_of_a_tenant_are_so_many_and_so_far() {
     quota(&broker, Method::PUT, "default", json!({ "maxTimers": 2, "maxHorizonSeconds": 600 })).await.expect(200);
     let set = async |key, delay_ms| broker.post_json("/api/v1/timers", &json!([timer(key, delay_ms)])).await;
     forbidden(set("a", 600_001).await, "timer_horizon_exceeded");
+    let mut hourly = timer("a", 0);
+    hourly.as_object_mut().unwrap().remove("delayMs");
+    hourly["repeat"] = json!({ "everySeconds": 3600 });
+    forbidden(broker.post_json("/api/v1/timers", &json!([hourly])).await, "timer_horizon_exceeded");
     let rider = json!({ "operations": [], "timers": [timer("a", 600_001)] });
     assert_eq!(
         broker.post_json("/api/v1/transaction", &rider).await.expect(200).json()["reason"],
@@ -147,4 +151,18 @@ async fn keys_are_counted_in_steps_without_those_that_expired() {
         listed["kvRows"] == 20_400 && listed["kvBytes"] == 40_800
     })
     .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_full_tenant_is_told_again_of_the_lock_that_it_has() {
+    let broker = TestBroker::start().await;
+    quota(&broker, Method::PUT, "default", json!({ "maxRows": 1 })).await.expect(200);
+    let acquire = async |name: &str| {
+        broker
+            .post_json("/api/v1/locks", &json!([{ "op": "acquire", "name": name, "owner": "me", "ttlSeconds": 600 }]))
+            .await
+    };
+    let token = acquire("one").await.expect(200).json()["results"][0]["token"].as_i64().unwrap();
+    forbidden(acquire("two").await, "kv_quota_exceeded");
+    assert_eq!(acquire("one").await.expect(200).json()["results"][0]["token"], token);
 }

@@ -44,3 +44,13 @@ async fn it_goes_with_its_queue() {
     meet(&broker, Method::DELETE, "/api/v1/resources/queues/q", None).await;
     assert_eq!(peek(&broker, "k").await["found"], false);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn one_that_makes_up_for_months_lets_others_have_their_turn() {
+    let broker = TestBroker::tuned(crate::harness::Road::Fused, |config| config.state.timers.fire_batch = 1).await;
+    let mut behind = schedule("behind", -7_000_000_000);
+    behind["repeat"] = json!({ "everySeconds": 1, "missed": "all" });
+    call(&broker, &[behind, schedule("plain", 0)]).await;
+    eventually(PATIENCE, async || peek(&broker, "plain").await["found"] == false).await;
+    broker.try_send(Method::DELETE, "/api/v1/timers/q/behind", None).await.unwrap().expect(200);
+}

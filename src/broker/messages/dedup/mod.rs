@@ -3,8 +3,10 @@
 //! A memory says "surely new" or "look at these offsets"; PostgreSQL decides the rest, under the partition lock, in the
 //! same transaction (I9). Per partition it covers a run of offsets without gaps, up to `next`; what others pushed above that
 //! is read before it is used, and taken in only when the read has succeeded. It keeps 64 of the 128 bits of a hash, for one to
-//! two windows; of ids that say when they were made, for a minute (`dedup_recent.rs`). A partition that gets no pushes is dropped after
+//! two windows; of ids that say when they were made, for a minute (`recent.rs`). A partition that gets no pushes is dropped after
 //! that, and past the bound whole partitions are dropped: their next push reads the window again.
+//!
+//! This is memory only. Whether a message is a duplicate is decided by `Partition::stored` in `append/partition.rs`.
 
 mod ids;
 mod recent;
