@@ -146,7 +146,7 @@ impl Maintenance {
                 self.apply(mode, on);
             }
         }
-        if let Err(error) = self.write().await {
+        if let Err(error) = self.write(false).await {
             tracing::warn!(%error, "a maintenance mode is on record in this process only, for now");
             return false;
         }
@@ -160,7 +160,7 @@ impl Maintenance {
 
     /// Reads what is on record, unless something was switched here meanwhile.
     pub async fn refresh(&self) -> StoreResult<()> {
-        self.write().await?;
+        self.write(true).await?;
         let (before, begun) = {
             let mut unwritten = self.unwritten();
             unwritten.reads += 1;
@@ -193,10 +193,10 @@ impl Maintenance {
         Ok(())
     }
 
-    async fn write(&self) -> StoreResult<()> {
+    async fn write(&self, is_late: bool) -> StoreResult<()> {
         for (mode, key, when_on) in MODES {
             let Some((on, at)) = self.unwritten().values[mode as usize] else { continue };
-            self.inner.store.set_switch(key, on == when_on, at).await?;
+            self.inner.store.set_switch(key, on == when_on, at, is_late).await?;
             let mut unwritten = self.unwritten();
             if unwritten.values[mode as usize] == Some((on, at)) {
                 unwritten.values[mode as usize] = None;

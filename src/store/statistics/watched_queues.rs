@@ -134,7 +134,7 @@ impl Store {
         let rows: Vec<(i32, i32, String, bool)> = sqlx::query_as(
             "SELECT g.id, u.queue_id, g.name, g.mode IS NOT NULL FROM unnest($1::int[]) AS u (queue_id) \
              CROSS JOIN LATERAL (SELECT * FROM queen.consumer_groups g WHERE g.queue_id = ANY (ARRAY[u.queue_id]) \
-               LIMIT $2) g",
+               ORDER BY g.queue_id, g.name LIMIT $2) g",
         )
         .bind(queues.iter().map(|queue| queue.0).collect::<Vec<_>>())
         .bind(GROUPS_MAX)
