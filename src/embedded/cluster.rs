@@ -103,6 +103,8 @@ fn create(path: &Path, password: &str, programs: &Programs, account: &Account) -
     let mut initdb = account.command(programs.initdb());
     initdb.arg("-D").arg(&aside).args(["--username", ROLE, "--encoding", "UTF8", "--locale", "C"]);
     initdb.args(["--auth-local", "peer", "--auth-host", "reject", "--no-instructions"]);
+    // Every commit waits while a new file of the write-ahead log is filled with zeros: 40 ms and more for the usual 16 MiB.
+    initdb.args(["--wal-segsize", "2"]);
     run(initdb, "initdb", None)?;
 
     let hba = "\
