@@ -26,9 +26,14 @@ impl Groups {
         self.by_queue.get(first..end).unwrap_or_default()
     }
 
-    /// All, the one with the oldest unread message first.
-    pub fn latest_first(&self) -> impl Iterator<Item = &GroupTotals> {
-        self.named("")
+    /// All, by queue.
+    pub fn all(&self) -> &[GroupTotals] {
+        &self.by_queue
+    }
+
+    /// Those whose oldest unread message is at least so old, the one with the oldest first.
+    pub fn late_by(&self, seconds: i64) -> impl Iterator<Item = &GroupTotals> {
+        self.named("").take_while(move |group| group.lag_seconds >= seconds)
     }
 
     /// In that order, those whose own or whose queue's name holds the text, in any case.

@@ -15,7 +15,7 @@ use crate::broker::admin::dead_letters::causes::{Cause, LetterChoice, LetterLine
 use crate::broker::catalog::queues::Queue;
 use crate::broker::concurrency::lately::Lately;
 use crate::broker::error::{BrokerError, BrokerResult};
-use crate::broker::inspect::analytics::DatabaseReport;
+use crate::broker::inspect::analytics::{BrokerPoint, DatabaseReport, Window};
 use crate::broker::inspect::groups::GroupList;
 use crate::broker::inspect::messages::MessageFilter;
 use crate::broker::inspect::search::Search;
@@ -62,6 +62,7 @@ pub struct Console {
     summaries: Lately<QueueName, Option<QueueSummary>>,
     letters: Lately<LetterChoice, Vec<LetterLine>>,
     minutes: Lately<(TenantId, Vec<String>), QueueMinutes>,
+    broker_minutes: Lately<(DateTime<Utc>, TimeDelta), Vec<BrokerPoint>>,
     database: Lately<(), Arc<DatabaseReport>>,
 }
 
@@ -86,6 +87,7 @@ impl Console {
             summaries: Lately::default(),
             letters: Lately::default(),
             minutes: Lately::default(),
+            broker_minutes: Lately::default(),
             database: Lately::default(),
         }
     }
@@ -166,6 +168,19 @@ impl Console {
             Ok((end, store.minutes_of_queues(tenant, &asked, end - length, end - TimeDelta::seconds(1)).await?.into()))
         };
         self.minutes.ask(&(tenant, queues), PATIENCE, find).await
+    }
+
+    /// What each broker did, by minute. It is waited for: no page does without, and most ask twice.
+    pub async fn broker_minutes(&self, length: TimeDelta, end: DateTime<Utc>) -> BrokerResult<Vec<BrokerPoint>> {
+        let read = |inspection: Inspection| async move {
+            let window = Window { from: end - length, to: end - TimeDelta::seconds(1), minutes: 1 };
+            inspection.broker_points(&window, None).await
+        };
+        let patience = self.store.statement_max();
+        match self.broker_minutes.ask(&(end, length), patience, read(self.inspection.clone())).await? {
+            Some(minutes) => Ok(minutes),
+            None => read(self.inspection.clone()).await,
+        }
     }
 
     /// A queue as it is stored now.

@@ -6,7 +6,7 @@ use chrono::{DateTime, DurationRound, TimeDelta, Utc};
 
 use super::frame::{PageError, Visitor};
 use crate::broker::console::QueueAtMinute;
-use crate::broker::inspect::analytics::{BrokerPoint, Window};
+use crate::broker::inspect::analytics::BrokerPoint;
 use crate::http::state::AppState;
 
 /// Minutes that are shown.
@@ -44,8 +44,7 @@ impl History {
         // They may have been read in the minute before.
         let (this_minute, minutes) = minutes.unwrap_or((this_minute, [].into()));
         let from = this_minute - length;
-        let to = this_minute - TimeDelta::seconds(1);
-        let brokers = broker.inspection().broker_points(&Window { from, to, minutes: 1 }, None).await?;
+        let brokers = broker.console().broker_minutes(length, this_minute).await?;
         let mut history =
             History { from, brokers, queues: HashMap::new(), has_queues, is_known: Vec::new(), last: None };
         let mut writers = vec![0; MINUTES];

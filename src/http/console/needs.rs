@@ -71,7 +71,7 @@ pub async fn find(state: &AppState, visitor: &Visitor) -> Result<(Vec<Need>, boo
     let answered_in = Utc::now() - asked;
     let groups = broker.console().groups(tenant).await?;
     let behind: Vec<&GroupTotals> =
-        groups.iter().flat_map(|all| all.latest_first()).filter(|g| is_behind(g)).take(NAMED_MAX).collect();
+        groups.iter().flat_map(|all| all.late_by(BEHIND_SECONDS)).filter(|g| is_behind(g)).take(NAMED_MAX).collect();
     let oldest = broker.console().queues(tenant, "", QueueOrder::Stalled, 0).await?;
     let causes = broker.console().causes(&LetterChoice { tenant, ..LetterChoice::default() }).await?;
     let is_whole = groups.is_some() && oldest.is_some() && causes.is_some();

@@ -78,7 +78,7 @@ pub async fn show(State(state): State<AppState>, visitor: Visitor) -> Shown {
 
 /// The backlog of all queues.
 fn others(groups: Option<&Groups>, totals: Option<Overview>) -> Markup {
-    let behind = groups.map_or(0, |groups| groups.latest_first().filter(|group| needs::is_behind(group)).count());
+    let behind = groups.map_or(0, |groups| groups.all().iter().filter(|group| needs::is_behind(group)).count());
     html! {
         p.more #others data-live {
             @if behind > needs::NAMED_MAX { a href="groups" { (counted(behind as i64, "group")) " are behind" } ". " }
