@@ -1,6 +1,7 @@
 //! What a transaction flush does beside storing messages: locks cursors, reads what their acks are judged by, moves
 //! them, files dead letters, and finds out afterwards whether a commit landed.
 
+use std::collections::HashSet;
 use std::time::Duration;
 
 use sqlx::Row;
@@ -30,6 +31,8 @@ pub enum CursorRead {
     NoPartition,
     /// The group has no cursor there.
     NoConsumer,
+    /// Somebody else has the row locked, or has made it a moment ago.
+    Busy,
     /// The row, with the first page of its ackable span.
     Found(Box<SpanRead>),
 }
@@ -83,9 +86,9 @@ const LOCK_CURSORS: &str = "WITH k AS MATERIALIZED ( \
       SELECT u.partition_id, g.id AS group_id FROM unnest($1::bigint[], $2::text[]) AS u (partition_id, name) \
       JOIN queen.log_partitions p ON p.id = ANY (ARRAY[u.partition_id]) \
       CROSS JOIN LATERAL (SELECT id FROM queen.consumer_groups WHERE queue_id = p.queue_id AND name = u.name OFFSET 0) g) \
-    SELECT c.partition_id FROM k \
+    SELECT c.partition_id, c.group_id FROM k \
     JOIN queen.log_consumers c ON c.partition_id = ANY (ARRAY[k.partition_id]) AND c.group_id = k.group_id \
-    ORDER BY k.partition_id, k.group_id FOR NO KEY UPDATE OF c";
+    ORDER BY k.partition_id, k.group_id FOR NO KEY UPDATE OF c SKIP LOCKED";
 
 /// `statement_timestamp()` is one instant for all rows, after the locks were granted.
 const READ_CURSORS: &str = concat!(
@@ -101,21 +104,12 @@ const READ_CURSORS: &str = concat!(
 );
 
 impl AppendTx {
-    /// Locks the cursors that exist, by (partition, group): after every partition lock of this transaction.
-    pub async fn lock_cursors(&mut self, names: &[CursorName<'_>]) -> StoreResult<()> {
+    /// Locks cursors and reads them, each with the first page of its ackable span; one result per name, in order. Waits for none:
+    /// an application holds the cursor of its `queen.ack` for as long as it likes, and this transaction has partitions locked.
+    pub async fn lock_cursors(&mut self, names: &[CursorName<'_>]) -> StoreResult<Vec<CursorRead>> {
         let (partitions, groups): (Vec<i64>, Vec<&str>) = names.iter().map(|n| (n.partition.0, n.group)).unzip();
-        sqlx::query(LOCK_CURSORS)
-            .bind(partitions)
-            .bind(groups)
-            .execute(&mut *self.tx)
-            .timed("locking cursors")
-            .await
-            .map(|_| ())
-    }
-
-    /// Reads locked cursors, each with the first page of its ackable span; one result per name, in order.
-    pub async fn read_cursors(&mut self, names: &[CursorName<'_>]) -> StoreResult<Vec<CursorRead>> {
-        let (partitions, groups): (Vec<i64>, Vec<&str>) = names.iter().map(|n| (n.partition.0, n.group)).unzip();
+        let locking = sqlx::query_as::<_, (i64, i32)>(LOCK_CURSORS).bind(&partitions).bind(&groups);
+        let locked: HashSet<_> = locking.fetch_all(&mut *self.tx).timed("locking cursors").await?.into_iter().collect();
         let rows = sqlx::query(READ_CURSORS)
             .bind(partitions)
             .bind(groups)
@@ -126,13 +120,16 @@ impl AppendTx {
             return Err(corrupt("log_consumers", format!("{} rows for {} cursors", rows.len(), names.len())));
         }
         rows.iter()
-            .map(|row| {
+            .zip(names)
+            .map(|(row, name)| {
                 Ok(if !row.try_get("has_partition")? {
                     CursorRead::NoPartition
                 } else if !row.try_get("has_consumer")? {
                     CursorRead::NoConsumer
                 } else {
-                    CursorRead::Found(Box::new(span_of(row)?))
+                    let span = Box::new(span_of(row)?);
+                    let is_ours = locked.contains(&(name.partition.0, span.row.group.0));
+                    if is_ours { CursorRead::Found(span) } else { CursorRead::Busy }
                 })
             })
             .collect::<Result<_, _>>()

@@ -278,6 +278,8 @@ pub enum Verdict {
     Search(Vec<usize>),
     /// Rolled back: a queue was deleted while the bundle was on its way, or encrypts since; resolve it again.
     QueueGone,
+    /// Rolled back: somebody else has one of its cursors locked; come again in a moment.
+    Busy,
     /// Not committed: no connection.
     NoDatabase,
     /// The answer to the commit was lost, and its outcome could not be found out.

@@ -31,6 +31,7 @@ pub struct State<'a> {
 enum Cursor {
     NoPartition,
     NoConsumer,
+    Busy,
     Found(Box<Found>),
 }
 
@@ -88,6 +89,7 @@ impl<'a> State<'a> {
         let cursor = match read {
             CursorRead::NoPartition => Cursor::NoPartition,
             CursorRead::NoConsumer => Cursor::NoConsumer,
+            CursorRead::Busy => Cursor::Busy,
             CursorRead::Found(span) => {
                 Cursor::Found(Box::new(Found { row: span.row.clone(), span: *span, write: None, change: None }))
             }
@@ -118,25 +120,27 @@ impl<'a> State<'a> {
             match self.judge_acks(job, part)? {
                 Ok(Some(effect)) => effects.push(effect),
                 Ok(None) => search.push(nth),
-                Err(refusal) => return Ok(Judged::Not(Verdict::Refused(refusal))),
+                Err(verdict) => return Ok(Judged::Not(verdict)),
             }
         }
         Ok(if search.is_empty() { Judged::Fit(effects) } else { Judged::Not(Verdict::Search(search)) })
     }
 
     /// `None`: some of its ids are not in what the flush has read.
-    fn judge_acks(&self, job: &Job, part: &AckPart) -> StoreResult<Result<Option<PartEffect>, Refusal>> {
+    fn judge_acks(&self, job: &Job, part: &AckPart) -> StoreResult<Result<Option<PartEffect>, Verdict>> {
+        let refused = |refusal| Ok(Err(Verdict::Refused(refusal)));
         let found = match self.cursors.get(&part.partition).and_then(|groups| groups.get(&part.group)) {
             Some(Cursor::Found(found)) => found,
-            Some(Cursor::NoConsumer) => return Ok(Err(Refusal::ConsumerNotFound)),
-            Some(Cursor::NoPartition) | None => return Ok(Err(Refusal::UnknownPartition)),
+            Some(Cursor::Busy) => return Ok(Err(Verdict::Busy)),
+            Some(Cursor::NoConsumer) => return refused(Refusal::ConsumerNotFound),
+            Some(Cursor::NoPartition) | None => return refused(Refusal::UnknownPartition),
         };
         if !part.fence.admits(&found.row) {
-            return Ok(Err(Refusal::InvalidLease));
+            return refused(Refusal::InvalidLease);
         }
         let Some(items) = self.resolve(job, part, found)? else { return Ok(Ok(None)) };
         if items.iter().any(|item| item.place == Place::Unresolvable) {
-            return Ok(Err(Refusal::UnknownTransaction));
+            return refused(Refusal::UnknownTransaction);
         }
         let effect = decision::decide(position_of(&found.row), policy_of(&found.row), items.iter().copied());
         let CursorRow { group, queue, retry_count, .. } = found.row;

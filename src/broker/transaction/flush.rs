@@ -179,8 +179,7 @@ async fn read_cursors(jobs: &[&Job], state: &mut State<'_>) -> StoreResult<()> {
     }
     let names: Vec<CursorName<'_>> =
         acked.iter().map(|(partition, group)| CursorName { partition: *partition, group }).collect();
-    state.tx().lock_cursors(&names).await?;
-    let reads = state.tx().read_cursors(&names).await?;
+    let reads = state.tx().lock_cursors(&names).await?;
     for ((partition, group), read) in acked.into_iter().zip(reads) {
         state.add_cursor(partition, group, read);
     }

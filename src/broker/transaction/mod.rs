@@ -18,6 +18,7 @@ pub mod meter;
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use tokio::sync::oneshot;
 use uuid::Uuid;
@@ -44,6 +45,8 @@ use meter::meter;
 const QUEUE_GONE_RETRIES: usize = 3;
 /// Times that a bundle searches again because its cursor moved meanwhile.
 const SEARCHES_MAX: usize = 32;
+/// Longest pause before a bundle asks again for a cursor that was locked.
+const BUSY_PAUSE_MAX: Duration = Duration::from_millis(250);
 
 /// The transaction path of one broker.
 #[derive(Clone, Debug)]
@@ -133,6 +136,10 @@ impl TransactionPath {
                     Verdict::Refused(refusal) => return Ok(Err(refusal)),
                     Verdict::NoDatabase => return Err(StoreError::no_answer("transaction").into()),
                     Verdict::Unknown => return Err(BrokerError::OutcomeUnknown),
+                    Verdict::Busy => {
+                        let text = "QTXN somebody else keeps a cursor locked; transaction rolled back";
+                        return Ok(Err(Refusal::Database(text.into())));
+                    }
                     Verdict::QueueGone => break,
                     Verdict::Search(parts) => {
                         meter().searches.increment(1);
@@ -241,11 +248,20 @@ impl TransactionPath {
         (parts.into_values().map(fenced).collect(), doomed)
     }
 
-    async fn submit(&self, job: Job) -> BrokerResult<(Job, Verdict)> {
-        let (reply, verdict) = oneshot::channel();
-        self.lanes.submit(Waiting { job, reply })?;
-        // The lane went down with the bundle in hand, perhaps while it committed.
-        verdict.await.map_err(|_| BrokerError::OutcomeUnknown)
+    /// A cursor that is locked is waited for here, holding nothing, for as long as a statement would.
+    async fn submit(&self, mut job: Job) -> BrokerResult<(Job, Verdict)> {
+        let begun = Instant::now();
+        loop {
+            let (reply, answer) = oneshot::channel();
+            self.lanes.submit(Waiting { job, reply })?;
+            // The lane went down with the bundle in hand, perhaps while it committed.
+            job = match answer.await.map_err(|_| BrokerError::OutcomeUnknown)? {
+                (job, Verdict::Busy) if begun.elapsed() < self.store.statement_max() => job,
+                answered => return Ok(answered),
+            };
+            // At random: two bundles that each got some of the same cursors must not meet again.
+            tokio::time::sleep(begun.elapsed().min(BUSY_PAUSE_MAX).mul_f64(rand::random())).await;
+        }
     }
 
     /// Looks for the ids of a part wherever they may be, without a lock. What is found holds as long as the cursor

@@ -83,6 +83,39 @@ async fn a_lease_that_is_not_ours_any_more_fails_the_transaction() {
     assert_eq!(as_uuid, 1);
 }
 
+/// Whoever needs the cursor of an open `queen.ack` waits for it, and holds nothing meanwhile that others need.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn who_waits_for_an_open_ack_holds_up_nobody() {
+    let broker = TestBroker::start().await;
+    stored(&broker, "q", "other", &["o0", "o1"]).await;
+    stored(&broker, "q", "p", &["a"]).await;
+    stored(&broker, "out", "p", &["first"]).await;
+    let other = broker.pop(&Pop::partition("q", "other").group("g").all().batch(1).lease(600)).await;
+    let popped = broker.pop(&Pop::partition("q", "p").group("g").all().lease(600)).await;
+    let mut app = application(&broker.db).await;
+    let mut tx = app.begin().await.unwrap();
+    assert_eq!(ack(&mut *tx, &popped.lease_id).await, Ok(1));
+
+    let relay = async |popped: &Popped| {
+        let mut ack = popped.messages[0].item("completed");
+        (ack["type"], ack["consumerGroup"]) = (json!("ack"), json!("g"));
+        let push = json!({ "type": "push", "items": [{ "queue": "out", "partition": "p", "payload": 1 }] });
+        broker.post_json("/api/v1/transaction", &json!({ "operations": [ack, push] })).await.json()["success"] == true
+    };
+    let to_end = json!({ "toEnd": true });
+    let seek = broker.post_json("/api/v1/consumer-groups/g/queues/q/seek", &to_end);
+    let ((is_relayed, sought), ()) = join(join(relay(&popped), seek), async {
+        eventually(PATIENCE, async || broker.db.lock_waits("WITH RECURSIVE lanes%").await == 1).await;
+        let others = join(relay(&other), stored(&broker, "out", "p", &["second"]));
+        assert!(tokio::time::timeout(PATIENCE, others).await.expect("nobody is held up").0);
+        tx.commit().await.unwrap();
+    })
+    .await;
+    assert!(!is_relayed, "the application was first");
+    sought.expect(200);
+    assert!(broker.pop(&of("g")).await.is_empty());
+}
+
 /// A pop of several partitions is one lease.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_batch_of_several_partitions_is_acknowledged_whole_or_by_partition() {
