@@ -18,7 +18,7 @@ use regent::broker::catalog::groups::{Policy, Subscription};
 use regent::broker::concurrency::memory::{Held, Memory, Purpose};
 use regent::broker::messages::append::Writing;
 use regent::broker::messages::cache::SegmentCache;
-use regent::broker::messages::dedup::{DedupBudget, DedupMemory};
+use regent::broker::messages::hash_cache::{DedupBudget, DedupMemory};
 use regent::broker::messages::packed::Packed;
 use regent::broker::messages::segment::{Frame, Frames, seal};
 use regent::broker::pop::call::PopCall;

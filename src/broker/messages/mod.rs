@@ -2,8 +2,8 @@
 
 pub mod append;
 pub mod cache;
-pub mod dedup;
 pub mod encryption;
+pub mod hash_cache;
 pub mod landed;
 pub mod meter;
 pub mod packed;

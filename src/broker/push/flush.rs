@@ -7,7 +7,7 @@ use uuid::Uuid;
 use super::shards::{Origin, PushJob};
 use crate::broker::concurrency::long_work;
 use crate::broker::messages::append::{self, Append, Finished, Making, Part, Partition, Stored, Writing};
-use crate::broker::messages::dedup::DedupMemory;
+use crate::broker::messages::hash_cache::DedupMemory;
 use crate::broker::messages::landed::Landed;
 use crate::broker::push::{JobError, JobOutcome, StoredItem};
 use crate::ids::Offset;

@@ -17,7 +17,7 @@ use crate::broker::concurrency::batcher::{Batch, Batcher, Bounds, concerns_each}
 use crate::broker::concurrency::memory::Held;
 use crate::broker::error::{BrokerError, BrokerResult};
 use crate::broker::messages::append::Writing;
-use crate::broker::messages::dedup::DedupMemory;
+use crate::broker::messages::hash_cache::DedupMemory;
 use crate::broker::messages::meter::meter;
 use crate::broker::messages::packed::Packed;
 use crate::broker::notify::announcer::Announcer;

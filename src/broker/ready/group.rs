@@ -14,7 +14,7 @@ use std::sync::{Arc, LazyLock, Weak};
 use std::time::{Duration, Instant};
 
 use super::gathering::Gathering;
-use super::waiter::Waiter;
+use super::waking::Waiter;
 use super::width::Sight;
 use crate::ids::{LeaseMark, PartitionId, QueueId};
 

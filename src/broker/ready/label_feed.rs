@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use super::ReadyGroup;
 use super::group::Listener;
-use super::waiter::Waiter;
+use super::waking::Waiter;
 use crate::broker::catalog::groups::Policy;
 use crate::ids::{QueueId, TenantId};
 use crate::store::catalog::labels::{LabelChange, LabelSubscriber};

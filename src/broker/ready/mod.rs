@@ -13,8 +13,7 @@ pub mod parking;
 mod popped;
 #[cfg(test)]
 mod tests;
-pub mod waiter;
-mod waiting;
+pub mod waking;
 pub mod walk;
 pub mod width;
 
@@ -33,8 +32,8 @@ use crate::store::Store;
 use births::Births;
 use group::{Deadline, GroupState, Release, Verdict};
 use popped::PoppedGroups;
-use waiter::WaitLists;
-pub use waiting::WakeKey;
+use waking::WaitLists;
+pub use waking::WakeKey;
 use width::{GroupWidth, Sight};
 
 /// Partitions per page of the walk that seeds a group.

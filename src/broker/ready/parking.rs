@@ -7,7 +7,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::broker::error::{BrokerError, BrokerResult};
 use crate::broker::ready::label_feed::Feed;
-use crate::broker::ready::waiter::Waiter;
+use crate::broker::ready::waking::Waiter;
 use crate::broker::ready::{ReadyGroup, ReadyIndex, WakeKey};
 
 /// Counters shared by all pops of a broker. A cheap clone.

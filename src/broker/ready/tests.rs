@@ -1,6 +1,6 @@
 #![allow(clippy::unwrap_used)]
 
-use super::waiter::Waiter;
+use super::waking::Waiter;
 use crate::broker::ready::*;
 use crate::ids::{QueueName, TenantId};
 use crate::store::catalog::queues::{QueueOptions, QueueRow};

@@ -15,7 +15,7 @@ use crate::broker::ack::resolve::decision::{self, AckStatus, Effect, Verdict as 
 use crate::broker::concurrency::memory::{Held, Memory, Purpose};
 use crate::broker::kv::changes::{self as keys, Keys};
 use crate::broker::messages::append::{self, Append, Finished, LostCommit, Making, Part, Writing};
-use crate::broker::messages::dedup::DedupMemory;
+use crate::broker::messages::hash_cache::DedupMemory;
 use crate::broker::messages::landed::Landed;
 use crate::broker::timers::changes::{self as timers, Timers};
 use crate::ids::{GroupId, PartitionId, QueueId};

@@ -16,7 +16,7 @@ use crate::broker::concurrency::memory::Memory;
 use crate::broker::kv;
 use crate::broker::kv::quotas::Quotas;
 use crate::broker::messages::append::Writing;
-use crate::broker::messages::dedup::DedupMemory;
+use crate::broker::messages::hash_cache::DedupMemory;
 use crate::broker::notify::announcer::Announcer;
 use crate::broker::statistics::counters::Activity;
 use crate::broker::statistics::minutes::Count;

@@ -3,13 +3,13 @@
 //!
 //! ```text
 //! begin    lock names of keys and timers, then the partitions in id order
-//! look up  what of the messages is stored already (`partition.rs` has the rule)
+//! look up  what of the messages is stored already (`duplicates.rs` has the rule)
 //! add      give the others offsets
 //! finish   store them, COMMIT; then say where they landed
 //! ```
 //! Whatever else is to commit with the messages (cursors, dead letters, marks of the spool) goes through [`Append::tx`].
 
-mod partition;
+mod duplicates;
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
@@ -19,7 +19,7 @@ use chrono::{DateTime, Utc};
 use uuid::Uuid;
 
 use super::cache::{OpenSegment, SegmentCache};
-use super::dedup::{DedupBudget, DedupMemory, Gap};
+use super::hash_cache::{DedupBudget, DedupMemory, Gap};
 use super::segment::{FrameError, Frames};
 use crate::broker::concurrency::long_work;
 use crate::broker::messages::landed::Landed;
@@ -30,7 +30,7 @@ use crate::store::messages::hashes::StoredHashes;
 use crate::store::messages::partitions::{LockedPartition, PartitionKey};
 use crate::store::messages::segments::{AppendTx, NewSegment, Opening, SegmentKey, SegmentRow, Span};
 use crate::store::{Store, StoreError, StoreResult};
-pub use partition::{Original, Part, Partition, Stored};
+pub use duplicates::{Original, Part, Partition, Stored};
 
 /// Longer ago than anything is kept: for a place that is known, whenever it was written.
 const EVER: Duration = Duration::from_secs(10 * 365 * 86_400);

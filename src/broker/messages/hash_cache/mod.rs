@@ -6,7 +6,7 @@
 //! two windows; of ids that say when they were made, for a minute (`recent.rs`). A partition that gets no pushes is dropped after
 //! that, and past the bound whole partitions are dropped: their next push reads the window again.
 //!
-//! This is memory only. Whether a message is a duplicate is decided by `Partition::stored` in `append/partition.rs`.
+//! This is memory only. Whether a message is a duplicate is decided by `Partition::stored` in `append/duplicates.rs`.
 
 mod ids;
 mod recent;

@@ -1,7 +1,7 @@
 #![allow(clippy::unwrap_used)]
 use proptest::prelude::*;
 
-use crate::broker::messages::dedup::*;
+use crate::broker::messages::hash_cache::*;
 use crate::ids::QueueId;
 use crate::store::messages::partitions::PartitionKey;
 
