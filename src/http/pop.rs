@@ -81,9 +81,8 @@ pub async fn pop_labels(
     caller: Caller,
     credential: Credential,
     seat: Option<Extension<Seat>>,
-    RawQuery(query): RawQuery,
+    query: Query,
 ) -> Result<Response, ApiError> {
-    let query = Query::parse(query.as_deref())?;
     let (namespace, task) = (query.name("namespace")?.map(str::to_owned), query.name("task")?.map(str::to_owned));
     if namespace.is_none() && task.is_none() {
         let body = serde_json::json!({"success": false, "error": "namespace or task is required", "messages": []});

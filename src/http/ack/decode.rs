@@ -86,10 +86,10 @@ impl<'a> Fields<'a> {
     /// Reads the value of `key`; `at` names the item in errors.
     fn take<A: MapAccess<'a>>(&mut self, key: &str, map: &mut A, at: &dyn fmt::Display) -> Result<(), A::Error> {
         match key {
-            "transactionId" => self.transaction_id = value(map, Text, "transactionId", at)?,
-            "partitionId" => self.partition_id = value(map, Text, "partitionId", at)?,
-            "leaseId" => self.lease_id = value(map, Text, "leaseId", at)?,
-            "status" => self.status = value(map, Status, "status", at)?,
+            "transactionId" => self.transaction_id = value(map, Any(Text), "transactionId", at)?,
+            "partitionId" => self.partition_id = value(map, Any(Text), "partitionId", at)?,
+            "leaseId" => self.lease_id = value(map, Any(Text), "leaseId", at)?,
+            "status" => self.status = value(map, Any(Status), "status", at)?,
             "error" => self.error = value(map, Reason, "error", at)?,
             _ => {
                 map.next_value::<IgnoredAny>()?;
@@ -108,6 +108,17 @@ fn value<'a, A: MapAccess<'a>, S: DeserializeSeed<'a>>(
     map.next_value_seed(seed).map_err(|error| A::Error::custom(format_args!("{at}{field}: {error}")))
 }
 
+/// Shows a visitor whatever value comes.
+struct Any<V>(V);
+
+impl<'a, V: Visitor<'a>> DeserializeSeed<'a> for Any<V> {
+    type Value = V::Value;
+
+    fn deserialize<D: Deserializer<'a>>(self, json: D) -> Result<V::Value, D::Error> {
+        json.deserialize_any(self.0)
+    }
+}
+
 struct Single;
 
 impl<'a> Visitor<'a> for Single {
@@ -120,9 +131,9 @@ impl<'a> Visitor<'a> for Single {
     fn visit_map<A: MapAccess<'a>>(self, mut map: A) -> Result<AckRequest<'a>, A::Error> {
         let mut request = AckRequest::new();
         let mut fields = Fields::default();
-        while let Some(key) = map.next_key_seed(Key)? {
+        while let Some(key) = map.next_key_seed(Any(Text))?.flatten() {
             match &*key {
-                "consumerGroup" => request.set_group(value(&mut map, Text, "consumerGroup", &"")?),
+                "consumerGroup" => request.set_group(value(&mut map, Any(Text), "consumerGroup", &"")?),
                 key => fields.take(key, &mut map, &"")?,
             }
         }
@@ -143,15 +154,15 @@ impl<'a> Visitor<'a> for Batch {
     fn visit_map<A: MapAccess<'a>>(self, mut map: A) -> Result<AckRequest<'a>, A::Error> {
         let mut request = AckRequest::new();
         let mut found = false;
-        while let Some(key) = map.next_key_seed(Key)? {
+        while let Some(key) = map.next_key_seed(Any(Text))?.flatten() {
             match &*key {
-                "consumerGroup" => request.set_group(value(&mut map, Text, "consumerGroup", &"")?),
+                "consumerGroup" => request.set_group(value(&mut map, Any(Text), "consumerGroup", &"")?),
                 "acknowledgments" => {
                     request.ids.clear();
                     request.items.clear();
                     request.ids.reserve(ITEMS_USUAL);
                     request.items.reserve(ITEMS_USUAL);
-                    map.next_value_seed(Items(&mut request))?;
+                    map.next_value_seed(Any(Items(&mut request)))?;
                     found = true;
                 }
                 _ => {
@@ -165,14 +176,6 @@ impl<'a> Visitor<'a> for Batch {
 
 struct Items<'r, 'a>(&'r mut AckRequest<'a>);
 
-impl<'a> DeserializeSeed<'a> for Items<'_, 'a> {
-    type Value = ();
-
-    fn deserialize<D: Deserializer<'a>>(self, json: D) -> Result<(), D::Error> {
-        json.deserialize_any(self)
-    }
-}
-
 impl<'a> Visitor<'a> for Items<'_, 'a> {
     type Value = ();
 
@@ -181,7 +184,7 @@ impl<'a> Visitor<'a> for Items<'_, 'a> {
     }
 
     fn visit_seq<A: SeqAccess<'a>>(self, mut seq: A) -> Result<(), A::Error> {
-        while let Some(fields) = seq.next_element_seed(Item(self.0.items.len()))? {
+        while let Some(fields) = seq.next_element_seed(Any(Item(self.0.items.len())))? {
             if self.0.items.len() == json::ELEMENTS_MAX {
                 return Err(json::too_many());
             }
@@ -200,14 +203,6 @@ impl fmt::Display for Item {
     }
 }
 
-impl<'a> DeserializeSeed<'a> for Item {
-    type Value = Fields<'a>;
-
-    fn deserialize<D: Deserializer<'a>>(self, json: D) -> Result<Fields<'a>, D::Error> {
-        json.deserialize_any(self)
-    }
-}
-
 impl<'a> Visitor<'a> for Item {
     type Value = Fields<'a>;
 
@@ -217,7 +212,7 @@ impl<'a> Visitor<'a> for Item {
 
     fn visit_map<A: MapAccess<'a>>(self, mut map: A) -> Result<Fields<'a>, A::Error> {
         let mut fields = Fields::default();
-        while let Some(key) = map.next_key_seed(Key)? {
+        while let Some(key) = map.next_key_seed(Any(Text))?.flatten() {
             fields.take(&key, &mut map, &self)?;
         }
         Ok(fields)
@@ -226,14 +221,6 @@ impl<'a> Visitor<'a> for Item {
 
 /// A string, or `null` for absent.
 struct Text;
-
-impl<'a> DeserializeSeed<'a> for Text {
-    type Value = Option<Cow<'a, str>>;
-
-    fn deserialize<D: Deserializer<'a>>(self, json: D) -> Result<Self::Value, D::Error> {
-        json.deserialize_any(self)
-    }
-}
 
 impl<'a> Visitor<'a> for Text {
     type Value = Option<Cow<'a, str>>;
@@ -269,27 +256,8 @@ impl<'a> DeserializeSeed<'a> for Reason {
     }
 }
 
-/// A key of an object.
-struct Key;
-
-impl<'a> DeserializeSeed<'a> for Key {
-    type Value = Cow<'a, str>;
-
-    fn deserialize<D: Deserializer<'a>>(self, json: D) -> Result<Self::Value, D::Error> {
-        Text.deserialize(json).map(Option::unwrap_or_default)
-    }
-}
-
 /// A status word, a boolean, or `null` for absent.
 struct Status;
-
-impl<'a> DeserializeSeed<'a> for Status {
-    type Value = Option<AckStatus>;
-
-    fn deserialize<D: Deserializer<'a>>(self, json: D) -> Result<Self::Value, D::Error> {
-        json.deserialize_any(self)
-    }
-}
 
 impl Visitor<'_> for Status {
     type Value = Option<AckStatus>;

@@ -1,7 +1,7 @@
 //! The audit trail, listed. See `docs/security.md`.
 
 use axum::Json;
-use axum::extract::{RawQuery, State};
+use axum::extract::State;
 use serde_json::{Value, json};
 use uuid::Uuid;
 
@@ -27,17 +27,13 @@ const LISTING: &[Parameter] = &[
 ];
 
 /// `GET /api/v1/audit`.
-pub async fn of_tenant(
-    State(state): State<AppState>,
-    caller: Caller,
-    RawQuery(raw): RawQuery,
-) -> Result<Json<Value>, ApiError> {
-    audit_page(&state, Trail::Tenant(caller.tenant), &Query::parse(raw.as_deref())?).await.map(render)
+pub async fn of_tenant(State(state): State<AppState>, caller: Caller, query: Query) -> Result<Json<Value>, ApiError> {
+    audit_page(&state, Trail::Tenant(caller.tenant), &query).await.map(render)
 }
 
 /// `GET /api/v1/system/audit`.
-pub async fn of_cell(State(state): State<AppState>, RawQuery(raw): RawQuery) -> Result<Json<Value>, ApiError> {
-    audit_page(&state, Trail::Cell, &Query::parse(raw.as_deref())?).await.map(render)
+pub async fn of_cell(State(state): State<AppState>, query: Query) -> Result<Json<Value>, ApiError> {
+    audit_page(&state, Trail::Cell, &query).await.map(render)
 }
 
 /// The entries that a query asks for, and where to go on if there may be more.

@@ -1,7 +1,7 @@
 //! Dead letters: list, delete, replay, purge. See `docs/protocol/dead-letters.md`.
 
 use axum::Json;
-use axum::extract::{Path, RawQuery, State};
+use axum::extract::{Path, State};
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use serde_json::{Map, Value, json};
@@ -42,12 +42,7 @@ const LIST_ROWS_DEFAULT: i64 = 100;
 const ONLY_DEAD_LETTERS: &str = "no dead letter at this address; only dead letters can be deleted or replayed";
 
 /// `GET /api/v1/dlq`.
-pub async fn list(
-    State(state): State<AppState>,
-    caller: Caller,
-    RawQuery(query): RawQuery,
-) -> Result<Response, ApiError> {
-    let query = Query::parse(query.as_deref())?;
+pub async fn list(State(state): State<AppState>, caller: Caller, query: Query) -> Result<Response, ApiError> {
     let (limit, offset) = paging(&query, LIST_ROWS_DEFAULT, LIST_ROWS_MAX)?;
     let request = ListRequest {
         tenant: caller.tenant,
@@ -102,12 +97,7 @@ fn render_row(out: &mut Vec<u8>, broker: &Broker, row: &ListedLetter) {
 }
 
 /// `DELETE /api/v1/dlq`.
-pub async fn purge(
-    State(state): State<AppState>,
-    caller: Caller,
-    RawQuery(query): RawQuery,
-) -> Result<Response, ApiError> {
-    let query = Query::parse(query.as_deref())?;
+pub async fn purge(State(state): State<AppState>, caller: Caller, query: Query) -> Result<Response, ApiError> {
     let queue = query.name("queue")?.ok_or_else(|| ApiError::BadRequest("queue is required".to_owned()))?;
     let group = query.name("consumerGroup")?;
     let deleted = state.broker()?.dead_letters().purge(caller.queue(queue), group).await?;

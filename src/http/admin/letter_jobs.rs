@@ -1,7 +1,7 @@
 //! Dead letters in bulk: by cause, and jobs on all that match. See `docs/protocol/dead-letters.md`.
 
 use axum::Json;
-use axum::extract::{Path, RawQuery, State};
+use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use serde::Deserialize;
@@ -104,12 +104,7 @@ impl Body {
 }
 
 /// `GET /api/v1/dlq/causes`: the commonest first.
-pub async fn causes(
-    State(state): State<AppState>,
-    caller: Caller,
-    RawQuery(raw): RawQuery,
-) -> Result<Response, ApiError> {
-    let query = Query::parse(raw.as_deref())?;
+pub async fn causes(State(state): State<AppState>, caller: Caller, query: Query) -> Result<Response, ApiError> {
     let choice = LetterChoice {
         tenant: caller.tenant,
         queue: query.name("queue")?.map(str::to_owned),

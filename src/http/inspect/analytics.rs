@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use axum::Json;
-use axum::extract::{RawQuery, State};
+use axum::extract::State;
 use axum::response::{IntoResponse, Response};
 use serde_json::{Value, json};
 
@@ -42,12 +42,7 @@ fn queue_filter(caller: Caller, query: &Query) -> Result<QueueFilter, ApiError> 
 }
 
 /// `GET /api/v1/analytics/queue-lag`: a bare array, newest bucket first, then by name.
-pub async fn queue_lag(
-    State(state): State<AppState>,
-    caller: Caller,
-    RawQuery(raw): RawQuery,
-) -> Result<Response, ApiError> {
-    let query = Query::parse(raw.as_deref())?;
+pub async fn queue_lag(State(state): State<AppState>, caller: Caller, query: Query) -> Result<Response, ApiError> {
     let window = window(&query)?;
     let mut points = state.broker()?.inspection().queue_points(&window, &queue_filter(caller, &query)?).await?;
     points.sort_by(|a, b| b.bucket.cmp(&a.bucket).then_with(|| a.queue_name.cmp(&b.queue_name)));
@@ -65,12 +60,7 @@ pub async fn queue_lag(
 }
 
 /// `GET /api/v1/analytics/queue-ops`.
-pub async fn queue_ops(
-    State(state): State<AppState>,
-    caller: Caller,
-    RawQuery(raw): RawQuery,
-) -> Result<Response, ApiError> {
-    let query = Query::parse(raw.as_deref())?;
+pub async fn queue_ops(State(state): State<AppState>, caller: Caller, query: Query) -> Result<Response, ApiError> {
     let window = window(&query)?;
     let inspection = state.broker()?.inspection();
     let points = inspection.queue_points(&window, &queue_filter(caller, &query)?).await?;
@@ -124,9 +114,8 @@ fn operations(p: &QueuePoint, window: &Window) -> Value {
 pub async fn parked_replicas(
     State(state): State<AppState>,
     caller: Caller,
-    RawQuery(raw): RawQuery,
+    query: Query,
 ) -> Result<Response, ApiError> {
-    let query = Query::parse(raw.as_deref())?;
     let window = window(&query)?;
     let points = state.broker()?.inspection().parked_points(caller.tenant, &window, query.name("queue")?).await?;
     let replicas: BTreeSet<&str> = points.iter().map(|p| p.broker.as_str()).collect();
@@ -150,12 +139,7 @@ pub async fn parked_replicas(
 }
 
 /// `GET /api/v1/analytics/dlq-signatures`.
-pub async fn dlq_signatures(
-    State(state): State<AppState>,
-    caller: Caller,
-    RawQuery(raw): RawQuery,
-) -> Result<Response, ApiError> {
-    let query = Query::parse(raw.as_deref())?;
+pub async fn dlq_signatures(State(state): State<AppState>, caller: Caller, query: Query) -> Result<Response, ApiError> {
     let (limit, _) = paging(&query, 200, 1_000)?;
     let Some(queue) = query.name("queue")? else { return Err(ApiError::BadRequest("queue required".into())) };
     let found = state.broker()?.inspection().letter_samples(caller.queue(queue), limit).await?;
@@ -194,9 +178,8 @@ pub async fn dlq_signatures(
 pub async fn partition_liveness(
     State(state): State<AppState>,
     caller: Caller,
-    RawQuery(raw): RawQuery,
+    query: Query,
 ) -> Result<Response, ApiError> {
-    let query = Query::parse(raw.as_deref())?;
     let (limit, _) = paging(&query, 20, 200)?;
     let label =
         |key: &str| Ok::<_, ApiError>(query.name(key)?.map(str::to_owned).or(query.given(key).then(String::new)));

@@ -1,7 +1,7 @@
 //! Listings of consumer groups.
 
 use axum::Json;
-use axum::extract::{Path, RawQuery, State};
+use axum::extract::{Path, State};
 use axum::response::{IntoResponse, Response};
 use serde_json::{Map, Value, json};
 
@@ -58,12 +58,7 @@ fn row_of(totals: &GroupTotals) -> Value {
 }
 
 /// `GET /api/v1/consumer-groups/lagging`.
-pub async fn lagging(
-    State(state): State<AppState>,
-    caller: Caller,
-    RawQuery(query): RawQuery,
-) -> Result<Response, ApiError> {
-    let query = Query::parse(query.as_deref())?;
+pub async fn lagging(State(state): State<AppState>, caller: Caller, query: Query) -> Result<Response, ApiError> {
     let seconds = match query.text("minLagSeconds") {
         None => LAG_SECONDS_DEFAULT,
         Some(text) => text

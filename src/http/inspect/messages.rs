@@ -160,12 +160,7 @@ fn mode<'a>(cursors: impl Iterator<Item = &'a PlaceCursor>) -> Mode {
 }
 
 /// `GET /api/v1/messages`.
-pub async fn list(
-    State(state): State<AppState>,
-    caller: Caller,
-    RawQuery(raw): RawQuery,
-) -> Result<Response, ApiError> {
-    let query = Query::parse(raw.as_deref())?;
+pub async fn list(State(state): State<AppState>, caller: Caller, query: Query) -> Result<Response, ApiError> {
     let (limit, offset) = paging(&query, LIMIT_DEFAULT, PAGE_MAX as i64)?;
     let name = |key| Ok::<_, ApiError>(query.name(key)?.map(str::to_owned));
     let now = Utc::now();

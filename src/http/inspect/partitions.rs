@@ -1,7 +1,7 @@
 //! `GET /api/v1/resources/partitions`.
 
 use axum::Json;
-use axum::extract::{RawQuery, State};
+use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use serde_json::json;
@@ -22,12 +22,7 @@ const LIMIT: Parameter =
     Parameter::new("limit", Kind::Integer, "Most rows; default 610, at most 10000; required without `queue`");
 
 /// The most pending first.
-pub async fn owing(
-    State(state): State<AppState>,
-    caller: Caller,
-    RawQuery(raw): RawQuery,
-) -> Result<Response, ApiError> {
-    let query = Query::parse(raw.as_deref())?;
+pub async fn owing(State(state): State<AppState>, caller: Caller, query: Query) -> Result<Response, ApiError> {
     let (queue, limit) = (query.name("queue")?, query.integer("limit")?);
     if queue.is_none() && limit.is_none() {
         // The 1.x protocol has no such route, and its published client holds a broker to that with the bare call.

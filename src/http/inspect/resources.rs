@@ -109,12 +109,8 @@ struct QueueRows {
 }
 
 /// `GET /api/v1/resources/queues`: all of them; of the query only `stats=cached` counts.
-pub async fn queues(
-    State(state): State<AppState>,
-    caller: Caller,
-    RawQuery(raw): RawQuery,
-) -> Result<Response, ApiError> {
-    let is_cached = Query::parse(raw.as_deref())?.text("stats") == Some("cached");
+pub async fn queues(State(state): State<AppState>, caller: Caller, query: Query) -> Result<Response, ApiError> {
+    let is_cached = query.text("stats") == Some("cached");
     let inspection = state.broker()?.inspection();
     let (filter, ids) = (caller.everything(), inspection.ids());
     let queues = inspection.queues(&filter, is_cached, EVERYTHING, 0).await?;

@@ -1,7 +1,7 @@
 //! `GET /api/v1/analytics/retention`.
 
 use axum::Json;
-use axum::extract::{RawQuery, State};
+use axum::extract::State;
 use axum::response::{IntoResponse, Response};
 use serde_json::{Value, json};
 
@@ -20,12 +20,7 @@ pub const ROUTES: &[Route] =
         .query(&[&[QUEUE, GROUP_BY], WINDOW])];
 
 /// What was deleted by which rule, in buckets of time and by label.
-pub async fn report(
-    State(state): State<AppState>,
-    caller: Caller,
-    RawQuery(raw): RawQuery,
-) -> Result<Response, ApiError> {
-    let query = Query::parse(raw.as_deref())?;
+pub async fn report(State(state): State<AppState>, caller: Caller, query: Query) -> Result<Response, ApiError> {
     let key = match query.text("groupBy") {
         None => HistoryKey::All,
         Some("queue") => HistoryKey::Queue,

@@ -1,6 +1,6 @@
 //! `GET /api/v1/messages/search`. See `docs/protocol/reads.md`.
 
-use axum::extract::{RawQuery, State};
+use axum::extract::State;
 use axum::response::Response;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -60,12 +60,7 @@ pub fn read_resume(text: &str) -> Result<Resume, ApiError> {
 }
 
 /// One bounded search.
-pub async fn search(
-    State(state): State<AppState>,
-    caller: Caller,
-    RawQuery(raw): RawQuery,
-) -> Result<Response, ApiError> {
-    let query = Query::parse(raw.as_deref())?;
+pub async fn search(State(state): State<AppState>, caller: Caller, query: Query) -> Result<Response, ApiError> {
     let name = |key| Ok::<_, ApiError>(query.name(key)?.map(str::to_owned));
     let since = instant_of(&query, "from")?.unwrap_or_default();
     let search = Search {

@@ -1,9 +1,8 @@
 //! `/api/v1/status/…` and `POST /api/v1/stats/refresh`.
 
 use axum::Json;
-use axum::extract::{Path, RawQuery, State};
+use axum::extract::{Path, State};
 use axum::response::{IntoResponse, Response};
-use serde::Serialize;
 use serde_json::{Value, json};
 
 use crate::broker::inspect::{PartitionDetail, QueueDetail, QueueFilter, QueueSummary, Totals};
@@ -54,61 +53,32 @@ pub fn paging(query: &Query, default: i64, max: i64) -> Result<(i64, i64), ApiEr
     Ok((number("limit", default, max)?, number("offset", 0, i64::MAX)?))
 }
 
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-struct QueueRow {
-    id: String,
-    name: String,
-    namespace: String,
-    task: String,
-    created_at: String,
-    partitions: i64,
-    messages: Counts,
-}
-
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-struct Counts {
-    total: i64,
-    pending: i64,
-    processing: i64,
-    completed: i64,
-    dead_letter: i64,
-}
-
-impl QueueRow {
-    fn new(queue: QueueSummary, ids: IdSpace) -> QueueRow {
-        let totals = Totals::from(&queue);
-        QueueRow {
-            id: ids.queue(queue.id).to_string(),
-            name: queue.name,
-            namespace: queue.namespace,
-            task: queue.task,
-            created_at: instant(queue.created_at),
-            partitions: queue.partitions,
-            messages: Counts {
-                total: totals.total,
-                pending: totals.pending,
-                processing: totals.processing,
-                completed: totals.completed,
-                dead_letter: totals.dead_letters,
-            },
-        }
-    }
+fn queue_row(queue: &QueueSummary, ids: IdSpace) -> Value {
+    let totals = Totals::from(queue);
+    json!({
+        "id": ids.queue(queue.id),
+        "name": queue.name,
+        "namespace": queue.namespace,
+        "task": queue.task,
+        "createdAt": instant(queue.created_at),
+        "partitions": queue.partitions,
+        "messages": {
+            "total": totals.total,
+            "pending": totals.pending,
+            "processing": totals.processing,
+            "completed": totals.completed,
+            "deadLetter": totals.dead_letters,
+        },
+    })
 }
 
 /// `GET /api/v1/status/queues`.
-pub async fn queues(
-    State(state): State<AppState>,
-    caller: Caller,
-    RawQuery(raw): RawQuery,
-) -> Result<Response, ApiError> {
-    let query = Query::parse(raw.as_deref())?;
+pub async fn queues(State(state): State<AppState>, caller: Caller, query: Query) -> Result<Response, ApiError> {
     let (limit, offset) = paging(&query, LIMIT_DEFAULT, LIMIT_MAX)?;
     let inspection = state.broker()?.inspection();
     let queues = inspection.queues(&filter(caller, &query)?, false, limit, offset).await?;
     let ids = inspection.ids();
-    let queues: Vec<QueueRow> = queues.into_iter().map(|queue| QueueRow::new(queue, ids)).collect();
+    let queues: Vec<Value> = queues.iter().map(|queue| queue_row(queue, ids)).collect();
     Ok(Json(json!({"queues": queues, "pagination": {"limit": limit, "offset": offset}})).into_response())
 }
 
@@ -183,12 +153,7 @@ pub async fn refresh(State(state): State<AppState>) -> Result<Response, ApiError
 }
 
 /// `GET /api/v1/status/analytics`.
-pub async fn analytics(
-    State(state): State<AppState>,
-    caller: Caller,
-    RawQuery(raw): RawQuery,
-) -> Result<Response, ApiError> {
-    let query = Query::parse(raw.as_deref())?;
+pub async fn analytics(State(state): State<AppState>, caller: Caller, query: Query) -> Result<Response, ApiError> {
     let (from, to) = range(&query, chrono::Duration::hours(24))?;
     let asked = query.text("interval");
     let interval = ["minute", "day"].into_iter().find(|known| asked == Some(known)).unwrap_or("hour");

@@ -196,12 +196,8 @@ pub async fn by_name(
 }
 
 /// `GET /api/v1/traces/names`.
-pub async fn names(
-    State(state): State<AppState>,
-    caller: Caller,
-    RawQuery(raw): RawQuery,
-) -> Result<Response, ApiError> {
-    let (limit, offset) = paging(&Query::parse(raw.as_deref())?, NAMES_LIMIT_DEFAULT, LIMIT_MAX)?;
+pub async fn names(State(state): State<AppState>, caller: Caller, query: Query) -> Result<Response, ApiError> {
+    let (limit, offset) = paging(&query, NAMES_LIMIT_DEFAULT, LIMIT_MAX)?;
     let (names, total) = state.broker()?.inspection().trace_names(caller.tenant, limit, offset).await?;
     let rows: Vec<Value> = names
         .into_iter()

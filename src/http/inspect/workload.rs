@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, HashMap};
 
 use axum::Json;
-use axum::extract::{RawQuery, State};
+use axum::extract::State;
 use axum::response::{IntoResponse, Response};
 use chrono::{DateTime, Utc};
 use serde_json::{Value, json};
@@ -53,12 +53,7 @@ struct Block<'a> {
 }
 
 /// `GET /api/v1/analytics/workload`.
-pub async fn workload(
-    State(state): State<AppState>,
-    caller: Caller,
-    RawQuery(raw): RawQuery,
-) -> Result<Response, ApiError> {
-    let query = Query::parse(raw.as_deref())?;
+pub async fn workload(State(state): State<AppState>, caller: Caller, query: Query) -> Result<Response, ApiError> {
     let window = window(&query)?;
     let (by, by_name) = match query.text("groupBy") {
         None | Some("namespace") => (GroupBy::Namespace, "namespace"),

@@ -2,6 +2,8 @@
 
 use std::collections::HashMap;
 
+use axum::extract::FromRequestParts;
+use axum::http::request::Parts;
 use serde_json::{Map, Value};
 
 use crate::http::error::ApiError;
@@ -52,6 +54,14 @@ impl Query {
             "false" | "0" | "no" | "off" => Ok(Some(false)),
             _ => Err(ApiError::BadRequest(format!("{key} must be a boolean, got {text:?}"))),
         }
+    }
+}
+
+impl<S: Sync> FromRequestParts<S> for Query {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Query, ApiError> {
+        Query::parse(parts.uri.query())
     }
 }
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use axum::Json;
-use axum::extract::{RawQuery, State};
+use axum::extract::State;
 use axum::response::{IntoResponse, Response};
 use chrono::{DateTime, Utc};
 use serde_json::{Map, Value, json};
@@ -86,12 +86,7 @@ fn workers(points: &[BrokerPoint]) -> Vec<Value> {
 }
 
 /// `GET /api/v1/status`.
-pub async fn status(
-    State(state): State<AppState>,
-    caller: Caller,
-    RawQuery(raw): RawQuery,
-) -> Result<Response, ApiError> {
-    let query = Query::parse(raw.as_deref())?;
+pub async fn status(State(state): State<AppState>, caller: Caller, query: Query) -> Result<Response, ApiError> {
     let (window, filter) = (window(&query)?, filter(caller, &query)?);
     let inspection = state.broker()?.inspection();
     let overview = inspection.overview(&filter).await?;
@@ -188,8 +183,7 @@ fn throughput(window: &Window, brokers: &[BrokerPoint], queues: Option<&[QueuePo
 }
 
 /// `GET /api/v1/analytics/system-metrics`.
-pub async fn system_metrics(State(state): State<AppState>, RawQuery(raw): RawQuery) -> Result<Response, ApiError> {
-    let query = Query::parse(raw.as_deref())?;
+pub async fn system_metrics(State(state): State<AppState>, query: Query) -> Result<Response, ApiError> {
     let window = window(&query)?;
     let points = points_of(&state, &query, &window).await?;
     let mut replicas: BTreeMap<&str, Vec<Value>> = BTreeMap::new();
@@ -237,12 +231,7 @@ async fn points_of(state: &AppState, query: &Query, window: &Window) -> Result<V
 }
 
 /// `GET /api/v1/analytics/worker-metrics`.
-pub async fn worker_metrics(
-    State(state): State<AppState>,
-    caller: Caller,
-    RawQuery(raw): RawQuery,
-) -> Result<Response, ApiError> {
-    let query = Query::parse(raw.as_deref())?;
+pub async fn worker_metrics(State(state): State<AppState>, caller: Caller, query: Query) -> Result<Response, ApiError> {
     let window = window(&query)?;
     let points = points_of(&state, &query, &window).await?;
     let inspection = state.broker()?.inspection();

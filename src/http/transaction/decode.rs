@@ -7,7 +7,8 @@ use std::borrow::Cow;
 use std::fmt;
 use std::sync::Arc;
 
-use serde::de::{Deserialize, Deserializer, IgnoredAny, MapAccess, Visitor};
+use serde::Deserialize;
+use serde::de::{Deserializer, IgnoredAny, MapAccess, Visitor};
 use serde_json::value::RawValue;
 use uuid::Uuid;
 
@@ -211,7 +212,8 @@ fn text_of(error: ApiError) -> String {
 }
 
 /// The keys that mean something anywhere in a bundle.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
+#[serde(field_identifier, rename_all = "camelCase")]
 enum Key {
     Type,
     Items,
@@ -230,33 +232,12 @@ enum Key {
     RequiredLeases,
     Kv,
     Timers,
+    #[serde(other)]
+    Unknown,
 }
 
 impl Key {
-    const COUNT: usize = Key::Timers as usize + 1;
-
-    fn of(name: &str) -> Option<Key> {
-        Some(match name {
-            "type" => Key::Type,
-            "items" => Key::Items,
-            "queue" => Key::Queue,
-            "partition" => Key::Partition,
-            "payload" => Key::Payload,
-            "data" => Key::Data,
-            "transactionId" => Key::TransactionId,
-            "traceId" => Key::TraceId,
-            "partitionId" => Key::PartitionId,
-            "consumerGroup" => Key::ConsumerGroup,
-            "status" => Key::Status,
-            "leaseId" => Key::LeaseId,
-            "error" => Key::Error,
-            "operations" => Key::Operations,
-            "requiredLeases" => Key::RequiredLeases,
-            "kv" => Key::Kv,
-            "timers" => Key::Timers,
-            _ => return None,
-        })
-    }
+    const COUNT: usize = Key::Unknown as usize;
 
     fn name(self) -> &'static str {
         match self {
@@ -323,25 +304,6 @@ impl<'a> Fields<'a> {
     }
 }
 
-/// The name of a member, if it is a known one.
-struct Name(Option<Key>);
-
-impl<'de> Deserialize<'de> for Name {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct NameVisitor;
-        impl Visitor<'_> for NameVisitor {
-            type Value = Name;
-            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str("a key")
-            }
-            fn visit_str<E: serde::de::Error>(self, name: &str) -> Result<Name, E> {
-                Ok(Name(Key::of(name)))
-            }
-        }
-        deserializer.deserialize_str(NameVisitor)
-    }
-}
-
 impl<'de: 'a, 'a> Deserialize<'de> for Fields<'a> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         struct Members;
@@ -352,8 +314,8 @@ impl<'de: 'a, 'a> Deserialize<'de> for Fields<'a> {
             }
             fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Fields<'de>, A::Error> {
                 let mut fields = Fields::default();
-                while let Some(name) = map.next_key::<Name>()? {
-                    match name.0.and_then(|key| fields.0.get_mut(key as usize)) {
+                while let Some(key) = map.next_key::<Key>()? {
+                    match fields.0.get_mut(key as usize) {
                         Some(field) => *field = Some(map.next_value()?),
                         None => map.next_value::<IgnoredAny>().map(|_| ())?,
                     }
