@@ -38,6 +38,7 @@ pub enum Road {
 }
 
 /// See the fields; help texts are in `metrics.rs`.
+#[derive(Debug)]
 pub struct AckMeter {
     /// Fast-path hits.
     pub hits: Counter,
@@ -65,12 +66,6 @@ pub struct AckMeter {
     pub items_done: Counter,
     /// Items answered with an error.
     pub items_failed: Counter,
-}
-
-impl std::fmt::Debug for AckMeter {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("AckMeter").finish_non_exhaustive()
-    }
 }
 
 impl AckMeter {

@@ -88,23 +88,6 @@ impl<K: Eq + Hash + Debug, V: Clone + Debug> Remembered<K, V> {
         }
     }
 
-    /// What is remembered of the key, else what `read` says. A read that fails, or finds nothing, is not remembered.
-    pub async fn get_or_read<E>(
-        &self,
-        key: K,
-        read: impl Future<Output = Result<Option<V>, E>>,
-    ) -> Result<Option<V>, E> {
-        if let Some(value) = self.get(&key) {
-            return Ok(Some(value));
-        }
-        let ticket = self.begin(key);
-        let value = read.await?;
-        if let Some(value) = &value {
-            self.keep(ticket, value.clone());
-        }
-        Ok(value)
-    }
-
     /// The key may have changed in the database: what is known is forgotten, and what is being read now will not be
     /// remembered. Answers what was known.
     pub fn forget<Q: Hash + Eq + ?Sized>(&self, key: &Q) -> Option<V>

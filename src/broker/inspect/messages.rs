@@ -17,7 +17,7 @@ use crate::broker::concurrency::memory::{Held, Purpose};
 use crate::broker::error::{BrokerError, BrokerResult};
 use crate::broker::messages::segment::Frames;
 use crate::ids::{Offset, PartitionId, QueueName, TenantId};
-use crate::store::inspect::messages::{HashRun, OffsetSpan, PlaceFilter, RunWindow};
+use crate::store::inspect::messages::{HashRun, PlaceFilter, RunWindow};
 pub use crate::store::inspect::messages::{MessagePlace, PlaceCursor};
 use crate::store::messages::segments::{Reading, Span};
 
@@ -204,7 +204,7 @@ impl Inspection {
             for id in &ids {
                 let status = filter.status.filter(|_| !only_dead);
                 let wanted = status.map_or_else(everything, |status| status.spans(cursors_of(id)));
-                spans.extend(wanted.into_iter().map(|(first, last)| OffsetSpan { partition: *id, first, last }));
+                spans.extend(wanted.into_iter().map(|(first, last)| Span { partition: *id, first, last }));
             }
             let letters_max = if filter.status.is_some() { LETTERS_MAX } else { 0 };
             let window = RunWindow { from: filter.from, to: filter.to, wanted: wanted as i64, letters_max };

@@ -1,8 +1,8 @@
 //! First contact of a group with many queues at once (discovery).
 
-use sqlx::Row;
+use sqlx::{FromRow, Row};
 
-use crate::ids::{GroupId, PartitionId, QueueId};
+use crate::ids::{GroupId, QueueId};
 use crate::store::Store;
 use crate::store::catalog::groups::{GroupRow, StartAt};
 use crate::store::error::{During, StoreResult, Timed};
@@ -107,14 +107,7 @@ impl Store {
         .timed("paging partitions")
         .await?;
         rows.iter()
-            .map(|row| {
-                let candidate = PartitionCandidate {
-                    id: PartitionId(row.try_get("id")?),
-                    name: row.try_get("name")?,
-                    pending: row.try_get("pending")?,
-                };
-                Ok((GroupId(row.try_get("group_id")?), candidate))
-            })
+            .map(|row| Ok((GroupId(row.try_get("group_id")?), PartitionCandidate::from_row(row)?)))
             .collect::<Result<_, _>>()
             .during("paging partitions")
     }
@@ -125,10 +118,5 @@ fn ids(queues: &[QueueId]) -> Vec<i32> {
 }
 
 fn contact_of(row: &sqlx::postgres::PgRow) -> Result<(QueueId, GroupRow), sqlx::Error> {
-    let group = GroupRow {
-        id: GroupId(row.try_get("id")?),
-        registered: row.try_get("registered")?,
-        conflation: row.try_get("conflation")?,
-    };
-    Ok((QueueId(row.try_get("queue_id")?), group))
+    Ok((QueueId(row.try_get("queue_id")?), GroupRow::from_row(row)?))
 }

@@ -1,12 +1,11 @@
 //! Consumer groups of a queue and where they start.
 
 use chrono::{DateTime, Utc};
-use sqlx::Row;
 
 use crate::ids::{GroupId, PartitionId, QueueId, TenantId};
 use crate::store::ack::cursors::attempt_behind;
 use crate::store::catalog::positions::start_of;
-use crate::store::error::{During, StoreResult, Timed};
+use crate::store::error::{StoreResult, Timed};
 use crate::store::messages::partitions::made_at;
 use crate::store::pop::auto_ack::consumed;
 use crate::store::{Store, StoreError};
@@ -43,9 +42,10 @@ pub enum SeedWait {
 }
 
 /// A group row.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, sqlx::FromRow)]
 pub struct GroupRow {
     /// Key.
+    #[sqlx(try_from = "i32")]
     pub id: GroupId,
     /// Whether a wildcard or discovery pop has fixed where it starts.
     pub registered: bool,
@@ -67,7 +67,7 @@ impl StartAt {
 impl Store {
     /// The group, if it exists.
     pub async fn find_group(&self, queue: QueueId, name: &str) -> StoreResult<Option<GroupRow>> {
-        let row = sqlx::query(
+        sqlx::query_as(
             "SELECT id, mode IS NOT NULL AS registered, conflation FROM queen.consumer_groups \
              WHERE queue_id = $1 AND name = $2",
         )
@@ -75,13 +75,7 @@ impl Store {
         .bind(name)
         .fetch_optional(&self.pool)
         .timed("finding a group")
-        .await?;
-        row.map(|row| {
-            let conflation = row.try_get("conflation")?;
-            Ok(GroupRow { id: GroupId(row.try_get("id")?), registered: row.try_get("registered")?, conflation })
-        })
-        .transpose()
-        .during("finding a group")
+        .await
     }
 
     /// Makes the cursors that groups lack on partitions, each placed by the group's registration or, for a group that

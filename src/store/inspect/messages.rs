@@ -2,13 +2,14 @@
 //! has an index of its own: every read is a bounded walk of a primary key.
 
 use chrono::{DateTime, Utc};
-use sqlx::postgres::PgRow;
 use sqlx::{FromRow, Row};
 
 use crate::ids::{Offset, PartitionId, TenantId, TransactionHash};
 use crate::store::Store;
 use crate::store::catalog::positions::positions;
 use crate::store::error::{During, StoreResult, Timed};
+use crate::store::messages::hashes::first_since;
+use crate::store::messages::segments::Span;
 
 /// A partition that may hold recent messages, with what its messages show.
 #[derive(Clone, Debug, sqlx::FromRow)]
@@ -31,17 +32,6 @@ pub struct MessagePlace {
     pub last_write_at: DateTime<Utc>,
 }
 
-/// Some consecutive offsets of one partition.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct OffsetSpan {
-    /// The partition.
-    pub partition: PartitionId,
-    /// The first offset.
-    pub first: Offset,
-    /// The last offset.
-    pub last: Offset,
-}
-
 /// Which messages of a partition a listing looks at.
 #[derive(Clone, Copy, Debug)]
 pub struct RunWindow {
@@ -56,13 +46,16 @@ pub struct RunWindow {
 }
 
 /// One stored row of hashes, without them.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, sqlx::FromRow)]
 pub struct HashRun {
     /// The partition.
+    #[sqlx(rename = "partition_id", try_from = "i64")]
     pub partition: PartitionId,
     /// Offset of the first message.
+    #[sqlx(rename = "base_offset", try_from = "i64")]
     pub base: Offset,
     /// Messages.
+    #[sqlx(try_from = "i32")]
     pub count: i64,
     /// Commit time.
     pub created_at: DateTime<Utc>,
@@ -146,18 +139,9 @@ macro_rules! select_runs {
             "SELECT t.partition_id, t.base_offset, t.created_at, t.count \
              FROM unnest($1::bigint[], $2::bigint[], $3::bigint[]) AS u (id, first_offset, last_offset) \
              CROSS JOIN LATERAL (SELECT * FROM queen.log_partitions p WHERE p.id = u.id LIMIT 1) p \
-             CROSS JOIN LATERAL (SELECT CASE WHEN p.last_write_at < $5 THEN p.last_offset + 1 ELSE ( \
-               WITH RECURSIVE search (low, high) AS ( \
-                 SELECT coalesce((SELECT t.base_offset FROM queen.log_txns t WHERE t.partition_id = u.id \
-                   ORDER BY t.base_offset LIMIT 1), p.last_offset + 1), p.last_offset + 1 \
-                 UNION ALL \
-                 SELECT CASE WHEN t.created_at >= $5 THEN low ELSE t.base_offset + octet_length(t.hashes) / 16 END, \
-                   CASE WHEN t.created_at >= $5 THEN greatest(t.base_offset, low) ELSE high END \
-                 FROM search CROSS JOIN LATERAL ( \
-                   SELECT * FROM queen.log_txns t WHERE t.partition_id = u.id AND t.base_offset <= (low + high) / 2 \
-                   ORDER BY t.base_offset DESC LIMIT 1) t \
-                 WHERE low < high) \
-               SELECT min(high) FROM search) END AS until) w \
+             CROSS JOIN LATERAL (SELECT CASE WHEN p.last_write_at < $5 THEN p.last_offset + 1 ELSE (SELECT ",
+            first_since!("$5"),
+            " FROM (SELECT u.id AS partition_id, 0 AS from_offset, p.last_offset) u) END AS until) w \
              CROSS JOIN LATERAL (",
             $rows,
             ") t WHERE t.created_at >= $4"
@@ -231,7 +215,7 @@ impl Store {
     }
 
     /// The newest hash rows of each span inside a window, as many as hold the wanted messages.
-    pub async fn newest_runs(&self, spans: &[OffsetSpan], window: &RunWindow) -> StoreResult<Vec<HashRun>> {
+    pub async fn newest_runs(&self, spans: &[Span], window: &RunWindow) -> StoreResult<Vec<HashRun>> {
         let sql = select_runs!(
             "SELECT t.partition_id, t.base_offset, t.created_at, octet_length(t.hashes) / 16 AS count \
              FROM queen.log_txns t WHERE t.partition_id = u.id AND t.base_offset < w.until AND t.base_offset <= u.last_offset \
@@ -244,7 +228,7 @@ impl Store {
     }
 
     /// The hash rows that hold the newest dead letters of each span inside a window, as many as are wanted.
-    pub async fn newest_dead_runs(&self, spans: &[OffsetSpan], window: &RunWindow) -> StoreResult<Vec<HashRun>> {
+    pub async fn newest_dead_runs(&self, spans: &[Span], window: &RunWindow) -> StoreResult<Vec<HashRun>> {
         let sql = select_runs!(
             "SELECT t.partition_id, t.base_offset, t.created_at, octet_length(t.hashes) / 16 AS count \
              FROM (SELECT DISTINCT d.log_offset FROM queen.dead_letters d WHERE d.partition_id = u.id \
@@ -257,8 +241,8 @@ impl Store {
     }
 
     /// Each row once, newest first within its partition: several spans or dead letters may lie in the same one.
-    async fn runs(&self, sql: &'static str, spans: &[OffsetSpan], window: &RunWindow) -> StoreResult<Vec<HashRun>> {
-        let rows = sqlx::query(sql)
+    async fn runs(&self, sql: &'static str, spans: &[Span], window: &RunWindow) -> StoreResult<Vec<HashRun>> {
+        let mut runs: Vec<HashRun> = sqlx::query_as(sql)
             .bind(spans.iter().map(|span| span.partition.0).collect::<Vec<_>>())
             .bind(spans.iter().map(|span| span.first.0).collect::<Vec<_>>())
             .bind(spans.iter().map(|span| span.last.0).collect::<Vec<_>>())
@@ -269,15 +253,6 @@ impl Store {
             .fetch_all(&self.pool)
             .timed("listing messages")
             .await?;
-        let read = |row: &PgRow| {
-            Ok(HashRun {
-                partition: PartitionId(row.try_get("partition_id")?),
-                base: Offset(row.try_get("base_offset")?),
-                created_at: row.try_get("created_at")?,
-                count: i64::from(row.try_get::<i32, _>("count")?),
-            })
-        };
-        let mut runs = rows.iter().map(read).collect::<Result<Vec<_>, sqlx::Error>>().during("listing messages")?;
         runs.sort_unstable_by_key(|run| (run.partition, std::cmp::Reverse(run.base)));
         runs.dedup_by_key(|run| (run.partition, run.base));
         Ok(runs)

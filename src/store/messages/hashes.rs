@@ -60,6 +60,7 @@ macro_rules! first_since {
         )
     };
 }
+pub(in crate::store) use first_since;
 
 impl AppendTx {
     /// The hashes stored in these spans, by offset. They may be kept for far longer than anybody deduplicates by them.

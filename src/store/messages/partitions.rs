@@ -60,9 +60,10 @@ pub(in crate::store) struct LockedRow {
 }
 
 /// One partition as the ready index sees it.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, sqlx::FromRow)]
 pub struct PartitionCandidate {
     /// Key of the row.
+    #[sqlx(try_from = "i64")]
     pub id: PartitionId,
     /// Name, the page's ordering.
     pub name: String,

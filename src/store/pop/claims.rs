@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use sqlx::postgres::PgRow;
-use sqlx::{PgExecutor, Row};
+use sqlx::{FromRow, PgExecutor, Row};
 use uuid::Uuid;
 
 use crate::ids::{GroupId, LeaseId, Offset, PartitionId};
@@ -281,21 +281,23 @@ struct Candidate {
     claimed: Option<Span>,
 }
 
+#[derive(FromRow)]
 struct Seen {
     name: Option<String>,
     last_offset: Option<i64>,
     exists: bool,
     met: bool,
-    emptied: bool,
+    emptied: Option<bool>,
     pending: bool,
     wait_seconds: Option<f64>,
 }
 
+#[derive(FromRow)]
 struct Span {
     committed: i64,
     first: i64,
     last: i64,
-    worker: Uuid,
+    worker_id: Uuid,
     attempts: i32,
     leased: bool,
 }
@@ -306,28 +308,9 @@ fn place(row: &PgRow, candidates: &mut [Candidate]) -> Result<(), sqlx::Error> {
         return Err(sqlx::Error::Protocol(format!("candidate {ord} was not asked for")));
     };
     match row.try_get::<i32, _>("stage")? {
-        0 => {
-            candidate.seen = Some(Seen {
-                name: row.try_get("name")?,
-                last_offset: row.try_get("last_offset")?,
-                exists: row.try_get("exists")?,
-                met: row.try_get("met")?,
-                emptied: row.try_get::<Option<bool>, _>("emptied")?.unwrap_or(false),
-                pending: row.try_get("pending")?,
-                wait_seconds: row.try_get("wait_seconds")?,
-            });
-        }
+        0 => candidate.seen = Some(Seen::from_row(row)?),
         1 => candidate.locked = true,
-        _ => {
-            candidate.claimed = Some(Span {
-                committed: row.try_get("committed")?,
-                first: row.try_get("first")?,
-                last: row.try_get("last")?,
-                worker: row.try_get("worker_id")?,
-                attempts: row.try_get("attempts")?,
-                leased: row.try_get("leased")?,
-            });
-        }
+        _ => candidate.claimed = Some(Span::from_row(row)?),
     }
     Ok(())
 }
@@ -343,7 +326,7 @@ impl Candidate {
                 committed: Offset(span.committed),
                 first: Offset(span.first),
                 last: Offset(span.last),
-                worker: LeaseId(span.worker),
+                worker: LeaseId(span.worker_id),
                 attempt: span.attempts,
                 is_leased: span.leased,
             };
@@ -354,7 +337,7 @@ impl Candidate {
         } else if !seen.met {
             ClaimOutcome::Unmet
         } else if !seen.pending {
-            if seen.emptied { ClaimOutcome::Emptied } else { ClaimOutcome::Empty }
+            if seen.emptied == Some(true) { ClaimOutcome::Emptied } else { ClaimOutcome::Empty }
         } else if self.locked {
             ClaimOutcome::LeftOver
         } else {

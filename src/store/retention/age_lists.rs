@@ -6,11 +6,9 @@
 //! `SKIP LOCKED`, so they have no place in the lock order.
 
 use chrono::{DateTime, Utc};
-use sqlx::Row;
-use sqlx::postgres::PgRow;
 
 use crate::ids::QueueId;
-use crate::store::error::{During, StoreResult, Timed};
+use crate::store::error::{StoreResult, Timed};
 use crate::store::retention::steps::{Aged, DueQueue};
 use crate::store::retention::windows::window_seconds;
 use crate::store::{Connection, Store};
@@ -20,28 +18,18 @@ use crate::store::{Connection, Store};
 pub const LIST_MAX: usize = 128;
 
 /// One list.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, sqlx::FromRow)]
 pub struct AgeList {
     /// The queue of its partitions.
+    #[sqlx(rename = "queue_id", try_from = "i32")]
     pub queue: QueueId,
     /// Not younger than the oldest thing in any of them.
     pub oldest_at: DateTime<Utc>,
     /// Unique.
     pub id: i64,
     /// Partitions in it when it was read.
+    #[sqlx(try_from = "i32")]
     pub partitions: usize,
-}
-
-impl AgeList {
-    pub(in crate::store) fn of(row: &PgRow) -> Result<AgeList, sqlx::Error> {
-        let partitions: i32 = row.try_get("partitions")?;
-        Ok(AgeList {
-            queue: QueueId(row.try_get("queue_id")?),
-            oldest_at: row.try_get("oldest_at")?,
-            id: row.try_get("id")?,
-            partitions: usize::try_from(partitions).unwrap_or(0),
-        })
-    }
 }
 
 /// The keys of lists, by column.
@@ -65,9 +53,11 @@ impl<'a> FromIterator<&'a AgeList> for Keys {
 }
 
 /// A list whose row this transaction holds locked.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, sqlx::FromRow)]
 pub(in crate::store) struct TakenList {
+    #[sqlx(flatten)]
     pub list: AgeList,
+    #[sqlx(rename = "partition_ids")]
     pub partitions: Vec<i64>,
 }
 
@@ -99,7 +89,7 @@ impl Store {
         let ids: Vec<i32> = queues.iter().map(|due| due.queue.0).collect();
         // Every queue gets a share, so that one cannot starve the others.
         let share = (partitions_max / ids.len().max(1)).max(64);
-        let rows = sqlx::query(DUE_LISTS)
+        let rows: Vec<AgeList> = sqlx::query_as(DUE_LISTS)
             .bind(what.kind())
             .bind(ids)
             .bind(share as i64)
@@ -109,8 +99,7 @@ impl Store {
             .await?;
         let mut left = partitions_max;
         let mut lists = Vec::with_capacity(rows.len());
-        for row in &rows {
-            let list = AgeList::of(row).during("finding due work")?;
+        for list in rows {
             if left == 0 {
                 break;
             }
@@ -124,7 +113,7 @@ impl Store {
 /// Locks the lists that exist and that nobody else has, oldest first.
 pub(in crate::store) async fn take(tx: &mut Connection, what: Aged, lists: &[AgeList]) -> StoreResult<Vec<TakenList>> {
     let keys: Keys = lists.iter().collect();
-    let rows = sqlx::query(
+    sqlx::query_as(
         "SELECT l.queue_id, l.oldest_at, l.id, l.partition_ids, cardinality(l.partition_ids) AS partitions \
          FROM (SELECT *, $1::smallint AS kind FROM unnest($2::int[], $3::timestamptz[], $4::bigint[]) \
            AS u (queue_id, oldest_at, id) OFFSET 0) u \
@@ -137,9 +126,7 @@ pub(in crate::store) async fn take(tx: &mut Connection, what: Aged, lists: &[Age
     .bind(keys.ids)
     .fetch_all(tx)
     .timed("taking lists")
-    .await?;
-    let taken = |row: &PgRow| Ok(TakenList { list: AgeList::of(row)?, partitions: row.try_get("partition_ids")? });
-    rows.iter().map(taken).collect::<Result<_, _>>().during("taking lists")
+    .await
 }
 
 /// Takes the partitions of `gone` off lists that are locked and keep others.

@@ -2,8 +2,8 @@
 //! partitions, which lists what is missing. Every step is one page.
 
 use chrono::{DateTime, Utc};
-use sqlx::Row;
 use sqlx::postgres::PgRow;
+use sqlx::{FromRow, Row};
 
 use crate::ids::PartitionId;
 use crate::store::Store;
@@ -217,7 +217,7 @@ fn walked_list(row: &PgRow) -> Result<WalkedList, sqlx::Error> {
     let kind: i16 = row.try_get("kind")?;
     Ok(WalkedList {
         what: if kind == Aged::Segments.kind() { Aged::Segments } else { Aged::Hashes },
-        list: AgeList::of(row)?,
+        list: AgeList::from_row(row)?,
         live: live.into_iter().map(PartitionId).collect(),
         stale,
         left: row.try_get("left")?,
