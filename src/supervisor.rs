@@ -4,10 +4,11 @@ use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::future::Future;
 use std::panic::AssertUnwindSafe;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt;
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -72,7 +73,7 @@ impl Supervisor {
                 () = this.dropping.cancelled() => tracing::debug!(task = name, "background task dropped"),
             }
             metrics::gauge!(LOOP_RUNNING, "loop" => name).decrement(1.0);
-            let mut running = this.running.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut running = this.running.lock();
             if let Some(count) = running.get_mut(name) {
                 *count = count.saturating_sub(1);
             }
@@ -164,12 +165,12 @@ impl Supervisor {
 
     /// How often each task was started again since boot. Every task appears, at zero if it never crashed.
     pub fn restarts(&self) -> BTreeMap<&'static str, u64> {
-        self.restarts.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.restarts.lock().clone()
     }
 
     /// The names of the tasks that have not ended.
     pub fn running(&self) -> Vec<&'static str> {
-        let running = self.running.lock().unwrap_or_else(PoisonError::into_inner);
+        let running = self.running.lock();
         running.iter().filter(|(_, count)| **count > 0).map(|(name, _)| *name).collect()
     }
 
@@ -195,7 +196,7 @@ pub fn count_pass(name: &'static str, done: bool) {
 }
 
 fn bump(counts: &Mutex<BTreeMap<&'static str, u64>>, name: &'static str, by: u64) -> u64 {
-    let mut counts = counts.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut counts = counts.lock();
     let count = counts.entry(name).or_insert(0);
     *count += by;
     *count

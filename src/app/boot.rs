@@ -2,9 +2,10 @@
 //! migrates) keeps nobody from serving: requests are answered 503, pushes are spooled, and it is tried again. Anything else ends
 //! the process.
 
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
@@ -41,11 +42,11 @@ pub(super) struct Failure(Arc<Mutex<Option<StartError>>>);
 
 impl Failure {
     pub(super) fn take(&self) -> Option<StartError> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).take()
+        self.0.lock().take()
     }
 
     fn set(&self, error: StartError) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(error);
+        *self.0.lock() = Some(error);
     }
 }
 

@@ -20,7 +20,7 @@ async fn a_panicking_task_is_started_again_and_counted() {
                 1 => panic!("first"),
                 2 => Err("second".to_owned()),
                 _ => {
-                    let _ = third.lock().unwrap().take().unwrap().send(());
+                    let _ = third.lock().take().unwrap().send(());
                     stop.cancelled().await;
                     Ok(())
                 }

@@ -1,9 +1,10 @@
 //! Who changed what: a line in the log, then a row. Each tenant has a trail of its own, so that none pushes another's entries out.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::timeout;
 use uuid::Uuid;
 
@@ -56,7 +57,7 @@ impl AuditTrail {
                 Err(_) => tracing::warn!(%id, "the database is slow: an entry of the audit trail is written later"),
             }
         }
-        let mut unwritten = self.unwritten();
+        let mut unwritten = self.unwritten.lock();
         if unwritten.len() < UNWRITTEN_MAX {
             unwritten.push_back((trail, entry));
         } else {
@@ -67,9 +68,9 @@ impl AuditTrail {
     /// Writes what could not be written at its time.
     pub async fn catch_up(&self) -> StoreResult<()> {
         loop {
-            let Some((trail, entry)) = self.unwritten().front().cloned() else { return Ok(()) };
+            let Some((trail, entry)) = self.unwritten.lock().front().cloned() else { return Ok(()) };
             self.write(trail, &entry).await?;
-            self.unwritten().retain(|(_, waiting)| waiting.id != entry.id);
+            self.unwritten.lock().retain(|(_, waiting)| waiting.id != entry.id);
         }
     }
 
@@ -95,9 +96,5 @@ impl AuditTrail {
             self.store.trim_audit_trail(trail, self.entries_max.into(), 10 * i64::from(every)).await?;
         }
         Ok(())
-    }
-
-    fn unwritten(&self) -> MutexGuard<'_, VecDeque<(Trail, AuditEntry)>> {
-        self.unwritten.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

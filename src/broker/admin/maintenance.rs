@@ -4,10 +4,11 @@
 //! answered when every live broker has read it: his next request may meet any of them. Besides, each broker reads twice
 //! a second. A switch that could not be written is written as soon as it can be, unless it was turned elsewhere since.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -139,7 +140,7 @@ impl Maintenance {
     /// The same for several at once. Whether the table knows.
     pub async fn switch_all(&self, modes: &[(Mode, bool)]) -> bool {
         {
-            let mut unwritten = self.unwritten();
+            let mut unwritten = self.inner.unwritten.lock();
             unwritten.changes += 1;
             for (mode, on) in modes.iter().copied() {
                 unwritten.values[mode as usize] = Some((on, Instant::now()));
@@ -162,12 +163,12 @@ impl Maintenance {
     pub async fn refresh(&self) -> StoreResult<()> {
         self.write(true).await?;
         let (before, begun) = {
-            let mut unwritten = self.unwritten();
+            let mut unwritten = self.inner.unwritten.lock();
             unwritten.reads += 1;
             (unwritten.changes, unwritten.reads)
         };
         let values = self.inner.store.switches(&MODES.map(|(_, key, _)| key)).await?;
-        let mut unwritten = self.unwritten();
+        let mut unwritten = self.inner.unwritten.lock();
         // A read that was overtaken by a later one may hold what was true before.
         if unwritten.changes == before && unwritten.applied < begun {
             unwritten.applied = begun;
@@ -195,9 +196,9 @@ impl Maintenance {
 
     async fn write(&self, is_late: bool) -> StoreResult<()> {
         for (mode, key, when_on) in MODES {
-            let Some((on, at)) = self.unwritten().values[mode as usize] else { continue };
+            let Some((on, at)) = self.inner.unwritten.lock().values[mode as usize] else { continue };
             self.inner.store.set_switch(key, on == when_on, at, is_late).await?;
-            let mut unwritten = self.unwritten();
+            let mut unwritten = self.inner.unwritten.lock();
             if unwritten.values[mode as usize] == Some((on, at)) {
                 unwritten.values[mode as usize] = None;
             }
@@ -216,10 +217,6 @@ impl Maintenance {
             Mode::TimersSet => self.inner.timers_set.store(on, Ordering::Relaxed),
             Mode::TimersFire => self.inner.timers_fire.store(on, Ordering::Relaxed),
         }
-    }
-
-    fn unwritten(&self) -> std::sync::MutexGuard<'_, Unwritten> {
-        self.inner.unwritten.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -3,10 +3,11 @@
 use std::collections::HashMap;
 use std::fmt;
 use std::hash::Hash;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use crate::broker::concurrency::detached::Persistent;
@@ -78,7 +79,7 @@ impl<K: Clone + Eq + Hash, V: Clone + Send + Sync + 'static> Lately<K, V> {
         find_out: impl Future<Output = BrokerResult<V>> + Send + 'static,
     ) -> BrokerResult<Option<V>> {
         let (answer, failure, asking) = {
-            let mut questions = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut questions = self.0.lock();
             if questions.len() >= QUESTIONS_MAX && !questions.contains_key(question) {
                 let oldest = questions.iter().min_by_key(|(_, question)| question.last_asked);
                 let oldest = oldest.map(|(question, _)| question.clone());
@@ -115,14 +116,14 @@ impl<K: Clone + Eq + Hash, V: Clone + Send + Sync + 'static> Lately<K, V> {
                         until: Instant::now() + (cost * KEPT_TIMES).min(KEPT_MAX),
                     }));
                 });
-                *failure.lock().unwrap_or_else(PoisonError::into_inner) = found.err();
+                *failure.lock() = found.err();
             });
             // Dropped, it goes on by itself.
             if !is_slow && let Ok(Err(panicked)) = tokio::time::timeout(patience, work).await {
                 return Err(BrokerError::Failed(panicked.to_string()));
             }
         }
-        if let Some(error) = failure.lock().unwrap_or_else(PoisonError::into_inner).take() {
+        if let Some(error) = failure.lock().take() {
             return Err(error);
         }
         let last = answer.borrow().as_ref().map(|answer| answer.value.clone());
@@ -131,7 +132,7 @@ impl<K: Clone + Eq + Hash, V: Clone + Send + Sync + 'static> Lately<K, V> {
 
     /// Something was changed that the answers are about. Those that took seconds stand in until the next is there; the others go.
     pub fn forget(&self) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).retain(|_, question| {
+        self.0.lock().retain(|_, question| {
             question.answer.send_if_modified(|answer| {
                 answer
                     .as_mut()
@@ -185,6 +186,6 @@ mod tests {
         for n in 0..2 * QUESTIONS_MAX {
             assert_eq!(lately.ask(&n, LONG, async move { Ok(n) }).await.unwrap(), Some(n));
         }
-        assert_eq!(lately.0.lock().unwrap().len(), QUESTIONS_MAX);
+        assert_eq!(lately.0.lock().len(), QUESTIONS_MAX);
     }
 }

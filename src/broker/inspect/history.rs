@@ -4,11 +4,12 @@
 //! the database does not take and what exceeds the bound is missing from the history, and from nothing else.
 
 use std::collections::HashSet;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use chrono::Utc;
+use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
 use super::messages::ListedMessage;
@@ -115,13 +116,9 @@ impl MessageHistory {
     }
 
     fn note(&self, events: impl Iterator<Item = NewEvent>) {
-        let mut waiting = self.waiting();
+        let mut waiting = self.waiting.lock();
         let room = WAITING_MAX - waiting.len();
         waiting.extend(events.take(room));
-    }
-
-    fn waiting(&self) -> MutexGuard<'_, Vec<NewEvent>> {
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Writes what gathers until `stop` fires, and once more then.
@@ -131,7 +128,7 @@ impl MessageHistory {
         }
         loop {
             let is_last = stop.run_until_cancelled(tokio::time::sleep(WRITE_EVERY)).await.is_none();
-            let events = std::mem::take(&mut *self.waiting());
+            let events = std::mem::take(&mut *self.waiting.lock());
             if events.len() == WAITING_MAX {
                 tracing::warn!("more deliveries and acks than the history of messages takes: some are missing from it");
             }

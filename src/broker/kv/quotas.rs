@@ -3,10 +3,11 @@
 //! Room is judged by a count of the tenant's rows and by what this broker has changed since, so no row is written for it, and a tenant
 //! may get somewhat more than its quota. Everything happens when a tenant asks: one that does not costs nothing.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use dashmap::DashMap;
+use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
 use super::share::PoolShare;
@@ -175,10 +176,6 @@ impl Account {
     }
 }
 
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl Quotas {
     /// Over an open store.
     pub fn new(store: Store, share: PoolShare, config: QuotasConfig) -> Quotas {
@@ -195,7 +192,7 @@ impl Quotas {
         };
         let account = self.account(tenant);
         {
-            let mut account = locked(&account);
+            let mut account = account.lock();
             if std::mem::replace(&mut account.quota, quota) != quota {
                 (account.is_full, account.count) = ([false; 3], None);
             }
@@ -211,7 +208,7 @@ impl Quotas {
         if has_limits(quota) && (demand.stores || demand.sets_ms.is_some()) {
             self.count_if_old(tenant, &account).await;
         }
-        let mut account = locked(&account);
+        let mut account = account.lock();
         let (was_full, verdict) = (account.is_full.contains(&true), account.judge(demand, &self.0.config));
         if !was_full && account.is_full.contains(&true) {
             tracing::info!(tenant = %tenant.0, usage = ?account.usage(), "a tenant is at its quota of keys or timers");
@@ -222,7 +219,7 @@ impl Quotas {
     /// Something of the tenant was committed here.
     pub fn changed(&self, tenant: TenantId, by: Usage) {
         if let Some(account) = self.0.accounts.get(&tenant) {
-            let mut account = locked(&account);
+            let mut account = account.lock();
             account.added = account.added + by;
         }
     }
@@ -231,7 +228,7 @@ impl Quotas {
     pub async fn usage(&self, tenant: TenantId) -> Usage {
         let account = self.account(tenant);
         self.count_if_old(tenant, &account).await;
-        locked(&account).usage()
+        account.lock().usage()
     }
 
     /// The tenant's quota, as it is stored now.
@@ -253,7 +250,7 @@ impl Quotas {
     pub fn summary(&self) -> Summary {
         let mut summary = Summary::default();
         for account in &self.0.accounts {
-            let account = locked(&account);
+            let account = account.lock();
             let Some((at, _)) = account.count.filter(|_| has_limits(account.quota)) else { continue };
             summary.tenants += 1;
             summary.hot += usize::from(account.is_hot(&self.0.config));
@@ -298,19 +295,19 @@ impl Quotas {
             Rate::Writes => account.writes.take(or(config.write_rate, 100), config.write_burst, now),
         };
         let of_all = or(config.cell_rate, 2000);
-        has_own && (of_all == 0 || locked(&self.0.cell).take(of_all, of_all, now))
+        has_own && (of_all == 0 || self.0.cell.lock().take(of_all, of_all, now))
     }
 
     async fn count_if_old(&self, tenant: TenantId, account: &Arc<Mutex<Account>>) {
-        if !locked(account).begin_count(&self.0.config) {
+        if !account.lock().begin_count(&self.0.config) {
             return;
         }
         let (inner, account) = (self.0.clone(), account.clone());
         let count = Persistent::new(async move {
             let _turn = inner.counting.acquire().await;
-            let (begun, before) = (Instant::now(), locked(&account).added);
+            let (begun, before) = (Instant::now(), account.lock().added);
             let counted = inner.store.kv_usage(tenant).await;
-            let mut account = locked(&account);
+            let mut account = account.lock();
             account.is_counting = false;
             match counted {
                 Ok(counted) => {

@@ -1,7 +1,9 @@
 //! One tenant against its limits.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
 
 use super::account::{Rate, Storage};
 use super::{Allowance, Books, Charge};
@@ -37,18 +39,14 @@ struct Used {
 impl Account {
     /// Whether it may be forgotten.
     pub(super) fn is_idle(&self) -> bool {
-        let (used, now) = (self.used(), Instant::now());
+        let (used, now) = (self.used.lock(), Instant::now());
         used.asked.is_none_or(|at| now - at > IDLE_MAX) && used.messages.is_rested(now)
     }
 
     /// What was overdrawn at another rate is not owed.
     pub(super) fn forgive(&self) {
-        let mut used = self.used();
+        let mut used = self.used.lock();
         (used.requests, used.finishing, used.messages) = Default::default();
-    }
-
-    fn used(&self) -> MutexGuard<'_, Used> {
-        self.used.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -58,7 +56,7 @@ pub struct ParkingPlace(Arc<Account>);
 
 impl Drop for ParkingPlace {
     fn drop(&mut self) {
-        self.0.used().parked -= 1;
+        self.0.used.lock().parked -= 1;
     }
 }
 
@@ -76,19 +74,19 @@ impl Limited<'_> {
     /// Counts a request that has not been read yet.
     pub fn request(&self, charge: Charge) -> BrokerResult<()> {
         let now = Instant::now();
-        self.account.used().asked = Some(now);
+        self.account.used.lock().asked = Some(now);
         if charge == Charge::Push {
             self.messages(0, 0)?;
         }
         let Some(most) = self.allowance.requests_per_second else { return Ok(()) };
-        let mut used = self.account.used();
+        let mut used = self.account.used.lock();
         let rate = if charge == Charge::Finishing { &mut used.finishing } else { &mut used.requests };
         rate.take(1, most, now).map_err(|wait| refusal("requests_per_second", most, wait))
     }
 
     /// Counts messages that are about to be stored.
     pub fn messages(&self, count: usize, bytes: usize) -> BrokerResult<()> {
-        let mut used = self.account.used();
+        let mut used = self.account.used.lock();
         if let Some(most) = self.allowance.stored_bytes.filter(|most| !used.storage.has_room(*most)) {
             return Err(refusal("stored_bytes", most, SOME_TIME));
         }
@@ -105,7 +103,7 @@ impl Limited<'_> {
 
     /// A place for a pop that waits.
     pub fn park(&self) -> BrokerResult<ParkingPlace> {
-        let mut used = self.account.used();
+        let mut used = self.account.used.lock();
         if let Some(most) = self.allowance.parked_pops.filter(|most| used.parked >= *most) {
             return Err(refusal("parked_pops", most, SOME_TIME));
         }
@@ -143,16 +141,16 @@ impl Limited<'_> {
     /// Its queues, its waiting pops here, and its bytes if they have been measured.
     pub async fn usage(&self) -> BrokerResult<(i64, i64, Option<i64>)> {
         let (queues, _) = self.books.store.count_queues_of(self.tenant, &[]).await?;
-        let used = self.account.used();
+        let used = self.account.used.lock();
         Ok((queues, used.parked, used.storage.bytes()))
     }
 
     pub(super) async fn measure_if_due(&self) -> StoreResult<()> {
         let (store, began) = (&self.books.store, Instant::now());
-        if !self.allowance.stored_bytes.is_some_and(|most| self.account.used().storage.is_due(most, began)) {
+        if !self.allowance.stored_bytes.is_some_and(|most| self.account.used.lock().storage.is_due(most, began)) {
             return Ok(());
         }
-        let pushed = self.account.used().storage.pushed;
+        let pushed = self.account.used.lock().storage.pushed;
         let mut bytes = 0;
         for queue in store.queue_ids_of(self.tenant).await? {
             let mut after: Option<String> = None;
@@ -161,7 +159,7 @@ impl Limited<'_> {
                 after = Some(last);
             }
         }
-        self.account.used().storage.measured(bytes, pushed, began, Instant::now());
+        self.account.used.lock().storage.measured(bytes, pushed, began, Instant::now());
         Ok(())
     }
 }

@@ -6,9 +6,10 @@
 //! everything. Bounded in bytes, oldest out first.
 
 use std::collections::{HashMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use chrono::{DateTime, Utc};
+use parking_lot::{Mutex, MutexGuard};
 
 use super::segment::Frames;
 use crate::ids::{Offset, PartitionId};
@@ -108,14 +109,14 @@ impl SegmentCache {
 
     /// What it holds, in bytes.
     pub fn bytes(&self) -> usize {
-        self.shards.iter().map(|shard| shard.lock().unwrap_or_else(PoisonError::into_inner).bytes).sum()
+        self.shards.iter().map(|shard| shard.lock().bytes).sum()
     }
 
     fn shard(&self, partition: PartitionId) -> MutexGuard<'_, Shard> {
         let nth = partition.0.rem_euclid(SHARDS as i64) as usize;
         // `rem_euclid` keeps it inside.
         #[allow(clippy::indexing_slicing)]
-        let mut shard = self.shards[nth].lock().unwrap_or_else(PoisonError::into_inner);
+        let mut shard = self.shards[nth].lock();
         let generation = self.generation.now();
         if shard.generation != generation {
             *shard = Shard { generation, ..Shard::default() };

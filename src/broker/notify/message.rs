@@ -3,8 +3,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 use uuid::Uuid;
@@ -155,13 +155,13 @@ impl Outbox {
 
     /// Takes a word in.
     pub fn say(&self, word: Word) {
-        self.pending().words.push(word);
+        self.pending.lock().words.push(word);
         self.filled.notify_one();
     }
 
     /// Messages were committed here; past a bound the queue is named, not its partitions.
     pub fn landed(&self, appended: &[Appended]) {
-        let mut pending = self.pending();
+        let mut pending = self.pending.lock();
         for append in appended {
             if pending.partitions >= PENDING_PARTITIONS_MAX {
                 pending.landed.insert(append.queue, None);
@@ -177,7 +177,7 @@ impl Outbox {
 
     /// A lease ended here with everything done. Past a bound it is left out, and the next word shows a gap.
     pub fn released(&self, group: GroupId, partition: PartitionId, lease: Option<LeaseMark>) {
-        let mut pending = self.pending();
+        let mut pending = self.pending.lock();
         if pending.partitions >= PENDING_PARTITIONS_MAX {
             self.keep_to_itself();
         } else if pending.released.entry(group).or_default().insert((partition, lease)) {
@@ -199,7 +199,7 @@ impl Outbox {
 
     /// Everything that waits, numbered and ready to be sent.
     pub fn take(&self) -> Vec<(u64, String)> {
-        let Pending { landed, released, words, .. } = std::mem::take(&mut *self.pending());
+        let Pending { landed, released, words, .. } = std::mem::take(&mut *self.pending.lock());
         let mut all: Vec<(Word, Vec<Option<u32>>)> = words.into_iter().map(unleased).collect();
         for (group, set) in released {
             let ended: Vec<_> = set.into_iter().map(|(partition, lease)| (partition.0, lease.map(|l| l.0))).collect();
@@ -231,10 +231,6 @@ impl Outbox {
             serde_json::to_string(&Envelope { from, number, word, leases }).ok().map(|payload| (number, payload))
         });
         payloads.filter(|(_, payload)| payload.len() <= PAYLOAD_BYTES_MAX).collect()
-    }
-
-    fn pending(&self) -> MutexGuard<'_, Pending> {
-        self.pending.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

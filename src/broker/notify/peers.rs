@@ -5,9 +5,10 @@
 //! whatever may have been missed is walked for at once ([`crate::broker::ready::walk`]). What is said, and how it travels, is in [`super::message`].
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
@@ -194,7 +195,7 @@ impl Peers {
         }
         match self.inner.store.notify(self.inner.id, &payloads).await {
             Ok(()) => {
-                self.hearing().said(Instant::now());
+                self.inner.hearing.lock().said(Instant::now());
                 metrics::counter!(crate::metrics::PEER_NOTIFICATIONS_SENT).increment(payloads.len() as u64);
             }
             Err(error) => {
@@ -234,7 +235,7 @@ impl Peers {
     }
 
     fn note_deafness(&self) {
-        self.inner.walks.set_deaf(self.inner.memory.ready.has_peers() && self.hearing().is_deaf());
+        self.inner.walks.set_deaf(self.inner.memory.ready.has_peers() && self.inner.hearing.lock().is_deaf());
     }
 
     /// Listens to the others, for ever.
@@ -244,11 +245,15 @@ impl Peers {
             loop {
                 match self.inner.store.listen().await {
                     Ok(mut notifications) => {
-                        self.hearing().listens();
+                        self.inner.hearing.lock().listens();
                         self.say(Word::Hello);
                         self.catch_up();
                         let end = self.listen(&mut notifications).await;
-                        pause = if self.hearing().is_deaf() { (pause * 2).min(LISTEN_RETRY_MAX) } else { LISTEN_RETRY };
+                        pause = if self.inner.hearing.lock().is_deaf() {
+                            (pause * 2).min(LISTEN_RETRY_MAX)
+                        } else {
+                            LISTEN_RETRY
+                        };
                         tracing::info!(?end, "lost the notification connection; listening again");
                         if end == End::Deaf {
                             metrics::counter!(crate::metrics::PEER_SILENCES).increment(1);
@@ -259,7 +264,7 @@ impl Peers {
                     }
                     Err(error) => tracing::debug!(%error, "cannot listen for notifications"),
                 }
-                self.hearing().lost();
+                self.inner.hearing.lock().lost();
                 self.note_deafness();
                 tokio::time::sleep(pause).await;
             }
@@ -277,7 +282,7 @@ impl Peers {
                     heard = &mut next => break heard,
                     _ = look.tick() => {
                         let (silent, is_unechoed) = {
-                            let (mut hearing, now) = (self.hearing(), Instant::now());
+                            let (mut hearing, now) = (self.inner.hearing.lock(), Instant::now());
                             (hearing.fallen_silent(now), hearing.is_unechoed(now))
                         };
                         if silent > 0 {
@@ -333,11 +338,11 @@ impl Peers {
 
     /// Answers how many words had not been heard.
     async fn read(&self, age: Duration) -> BrokerResult<u64> {
-        let heard = self.hearing().positions();
+        let heard = self.inner.hearing.lock().positions();
         let (mut missed, mut lost) = (0, 0);
         for payload in self.inner.store.words_since(self.inner.id, &heard, age).await? {
             let Some(Envelope { from, number, word, leases }) = Envelope::read(&payload) else { continue };
-            let Some(before) = self.hearing().read(from, number, Instant::now()) else { continue };
+            let Some(before) = self.inner.hearing.lock().read(from, number, Instant::now()) else { continue };
             missed += 1;
             lost += before;
             self.take_in(from, word, &leases);
@@ -355,7 +360,7 @@ impl Peers {
             return self.inner.staged.notify_one();
         }
         let Some(Envelope { from, number, word, leases }) = Envelope::read(payload) else { return };
-        let heard = self.hearing().heard(from, number, Instant::now());
+        let heard = self.inner.hearing.lock().heard(from, number, Instant::now());
         if from == self.inner.id {
             self.note_deafness();
             return;
@@ -431,9 +436,5 @@ impl Peers {
             }
             Word::SwitchesRead(..) => {}
         }
-    }
-
-    fn hearing(&self) -> std::sync::MutexGuard<'_, Hearing> {
-        self.inner.hearing.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -1,9 +1,9 @@
 //! Rounds between brokers: who turns a switch waits until the others have read it, so that the answer holds for all.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 use uuid::Uuid;
 
@@ -35,7 +35,7 @@ pub struct Round<'a> {
 impl SwitchRounds {
     /// Opens a round. Its number goes into the question.
     pub fn open(&self) -> Round<'_> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.last_round += 1;
         let number = state.last_round;
         state.confirmed.insert(number, BTreeSet::new());
@@ -44,7 +44,7 @@ impl SwitchRounds {
 
     /// Another broker asks to read the switches.
     pub fn ask(&self, from: Uuid, round: u64) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if state.questions.len() >= QUESTIONS_MAX {
             state.questions.remove(0);
         }
@@ -60,19 +60,15 @@ impl SwitchRounds {
 
     /// The questions so far: askers and their rounds. To be taken before the switches are read.
     pub fn take_questions(&self) -> Vec<(Uuid, u64)> {
-        std::mem::take(&mut self.state().questions)
+        std::mem::take(&mut self.state.lock().questions)
     }
 
     /// Another broker has read the switches.
     pub fn confirm(&self, from: Uuid, round: u64) {
-        if let Some(confirmed) = self.state().confirmed.get_mut(&round) {
+        if let Some(confirmed) = self.state.lock().confirmed.get_mut(&round) {
             confirmed.insert(from);
         }
         self.heard.notify_waiters();
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -90,7 +86,7 @@ impl Round<'_> {
                 tokio::pin!(heard);
                 // Registered before the look: a confirmation between the two is not missed.
                 heard.as_mut().enable();
-                if self.rounds.state().confirmed.get(&self.number).is_some_and(|c| brokers.is_subset(c)) {
+                if self.rounds.state.lock().confirmed.get(&self.number).is_some_and(|c| brokers.is_subset(c)) {
                     return;
                 }
                 heard.await;
@@ -102,7 +98,7 @@ impl Round<'_> {
 
 impl Drop for Round<'_> {
     fn drop(&mut self) {
-        self.rounds.state().confirmed.remove(&self.number);
+        self.rounds.state.lock().confirmed.remove(&self.number);
     }
 }
 
@@ -128,7 +124,7 @@ mod tests {
         });
         assert!(ended);
         drop((first, second));
-        assert!(rounds.state().confirmed.is_empty());
+        assert!(rounds.state.lock().confirmed.is_empty());
     }
 
     #[tokio::test]

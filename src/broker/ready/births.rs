@@ -2,7 +2,6 @@
 //! that is looked up once, and wakes those who wait for it and nobody else.
 
 use std::collections::HashSet;
-use std::sync::{MutexGuard, PoisonError};
 
 use crate::broker::ready::{ReadyIndex, WakeKey};
 use crate::ids::{PartitionId, QueueId};
@@ -22,7 +21,7 @@ pub struct Births {
 impl ReadyIndex {
     /// Something is in this partition, and pops wait by name in its queue.
     pub(super) fn spoken_of(&self, queue: QueueId, partition: PartitionId) {
-        let mut births = self.births();
+        let mut births = self.inner.births.lock();
         if births.known.len() >= PARTITIONS_MAX {
             births.known.clear();
         }
@@ -43,7 +42,7 @@ impl ReadyIndex {
     async fn wake_by_name(self) {
         loop {
             let unnamed = {
-                let mut births = self.births();
+                let mut births = self.inner.births.lock();
                 births.is_asking = !births.unnamed.is_empty();
                 std::mem::take(&mut births.unnamed)
             };
@@ -64,11 +63,6 @@ impl ReadyIndex {
 
     /// The database is another one, and may give out the same keys again.
     pub(super) fn forget_births(&self) {
-        self.births().known.clear();
-    }
-
-    fn births(&self) -> MutexGuard<'_, Births> {
-        // Every method leaves it whole.
-        self.inner.births.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inner.births.lock().known.clear();
     }
 }

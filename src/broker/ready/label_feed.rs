@@ -4,8 +4,10 @@
 //! while it holds its lock. Queues that have something take turns: whoever is visited stands last.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use parking_lot::Mutex;
 
 use super::ReadyGroup;
 use super::group::Listener;
@@ -88,7 +90,7 @@ impl Feed {
 
     /// A queue has these labels now.
     pub fn labelled(&self, change: &LabelChange) {
-        let (queue, mut state) = (change.queue, self.state());
+        let (queue, mut state) = (change.queue, self.state.lock());
         if !self.labels.matches(change) {
             state.remove(queue);
         } else if !state.met.contains_key(&queue) && state.fresh.insert(queue) {
@@ -98,18 +100,18 @@ impl Feed {
 
     /// Queues to meet next, at most so many.
     pub fn fresh(&self, count: usize) -> Vec<QueueId> {
-        self.state().fresh.iter().take(count).copied().collect()
+        self.state.lock().fresh.iter().take(count).copied().collect()
     }
 
     /// Whether there are queues to meet.
     pub fn has_fresh(&self) -> bool {
-        !self.state().fresh.is_empty()
+        !self.state.lock().fresh.is_empty()
     }
 
     /// The group has met this queue; if it still carries the label, what is ready there is offered from now on.
     pub fn meet(self: &Arc<Feed>, queue: QueueId, group: Arc<ReadyGroup>, conflating: bool) {
         {
-            let mut state = self.state();
+            let mut state = self.state.lock();
             if !state.fresh.remove(&queue) {
                 return;
             }
@@ -122,17 +124,17 @@ impl Feed {
 
     /// There is no such queue.
     pub fn remove(&self, queue: QueueId) {
-        self.state().remove(queue);
+        self.state.lock().remove(queue);
     }
 
     /// Queues that may have something now.
     pub fn ready(&self) -> usize {
-        self.state().ready.len()
+        self.state.lock().ready.len()
     }
 
     /// The queue whose turn it is, and whether its group conflates. It keeps being listed, behind all others.
     pub fn next_ready(&self) -> Option<(Arc<ReadyGroup>, bool)> {
-        let state = &mut *self.state();
+        let state = &mut *self.state.lock();
         let (_, queue) = state.ready.pop_first()?;
         let met = state.met.get_mut(&queue)?;
         state.turns += 1;
@@ -143,7 +145,7 @@ impl Feed {
 
     /// Nothing is ready in this queue. Only its group says so, under its own lock.
     pub fn unlist(&self, queue: QueueId) {
-        let state = &mut *self.state();
+        let state = &mut *self.state.lock();
         if let Some(turn) = state.met.get_mut(&queue).and_then(|met| met.turn.take()) {
             state.ready.remove(&turn);
         }
@@ -151,7 +153,7 @@ impl Feed {
 
     /// What an answer says about conflation; `declared`: what the request says.
     pub fn policy(&self, declared: Option<bool>) -> Policy {
-        let state = self.state();
+        let state = self.state.lock();
         let mut policy = Policy::default();
         if state.conflating > 0 {
             policy.add(declared, true);
@@ -167,7 +169,7 @@ impl Feed {
 
     /// Parks a pop; it is woken at once if something is to be looked at.
     pub fn park(&self, waiter: &Arc<Waiter>) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.waiters.insert(waiter.ticket(), waiter.clone());
         if !state.is_idle() {
             state.wake_one();
@@ -176,12 +178,12 @@ impl Feed {
 
     /// Removes a parked pop, woken or not.
     pub fn unpark(&self, waiter: &Waiter) {
-        self.state().waiters.remove(&waiter.ticket());
+        self.state.lock().waiters.remove(&waiter.ticket());
     }
 
     /// Wakes the next parked pop if something is to be looked at: the one that was woken for it never got to look, or nobody was.
     pub fn pass_on(&self) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if !state.is_idle() {
             state.wake_one();
         }
@@ -191,16 +193,11 @@ impl Feed {
     pub fn used(&self, second: u64) {
         self.used_seconds.store(second, Ordering::Relaxed);
     }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        // Every method leaves the state whole.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 impl Listener for Feed {
     fn became_ready(&self, queue: QueueId) {
-        let state = &mut *self.state();
+        let state = &mut *self.state.lock();
         let Some(met) = state.met.get_mut(&queue) else { return };
         if met.turn.is_none() {
             state.turns += 1;
@@ -211,7 +208,7 @@ impl Listener for Feed {
     }
 
     fn went_away(&self, queue: QueueId) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if state.remove(queue) {
             state.fresh.insert(queue);
             state.wake_one();

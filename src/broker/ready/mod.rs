@@ -18,10 +18,11 @@ pub mod walk;
 pub mod width;
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 use crate::broker::catalog::queues::{Queue, QueueDirectory};
@@ -286,7 +287,7 @@ impl ReadyIndex {
     pub fn reconsider(&self, queue: QueueId) {
         for group in self.inner.groups.of_queue(queue) {
             let dropped = group.state().reconsider();
-            let mut deadlines = self.deadlines();
+            let mut deadlines = self.inner.deadlines.lock();
             for (partition, until) in dropped {
                 deadlines.remove(&(until, group.id, partition));
             }
@@ -311,7 +312,7 @@ impl ReadyIndex {
         let held: Vec<_> = state.deadlines().collect();
         state.close();
         drop(state);
-        let mut deadlines = self.deadlines();
+        let mut deadlines = self.inner.deadlines.lock();
         for (partition, until) in held {
             deadlines.remove(&(until, group.id, partition));
         }
@@ -325,7 +326,7 @@ impl ReadyIndex {
     /// Tracked partitions, groups and deadlines.
     pub fn size(&self) -> (usize, usize, usize) {
         let groups = self.groups();
-        (groups.iter().map(|group| group.state().size().0).sum(), groups.len(), self.deadlines().len())
+        (groups.iter().map(|group| group.state().size().0).sum(), groups.len(), self.inner.deadlines.lock().len())
     }
 
     /// Wakes whatever has come due, and now and then who waits beside something ready, for ever. One task per broker.
@@ -333,7 +334,7 @@ impl ReadyIndex {
         let mut look = tokio::time::interval(LOOK_EVERY);
         look.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
-            let next = self.deadlines().first().map(|(at, ..)| *at);
+            let next = self.inner.deadlines.lock().first().map(|(at, ..)| *at);
             if next.is_some_and(|at| at <= Instant::now()) {
                 self.fire_due();
                 continue;
@@ -351,7 +352,7 @@ impl ReadyIndex {
         let now = Instant::now();
         let mut due = Vec::new();
         {
-            let mut deadlines = self.deadlines();
+            let mut deadlines = self.inner.deadlines.lock();
             while due.len() < PER_ROUND && deadlines.first().is_some_and(|(at, ..)| *at <= now) {
                 due.extend(deadlines.pop_first());
             }
@@ -383,10 +384,10 @@ impl ReadyIndex {
         match change {
             None => {}
             Some(Deadline::Clear(at)) => {
-                self.deadlines().remove(&(at, group.id, partition));
+                self.inner.deadlines.lock().remove(&(at, group.id, partition));
             }
             Some(Deadline::Set(at)) => {
-                let mut deadlines = self.deadlines();
+                let mut deadlines = self.inner.deadlines.lock();
                 deadlines.insert((at, group.id, partition));
                 if deadlines.first().is_some_and(|(_, g, p)| (*g, *p) == (group.id, partition)) {
                     self.inner.earlier_deadline.notify_one();
@@ -397,12 +398,8 @@ impl ReadyIndex {
 
     /// For how long a held partition is left alone while other brokers may end its lease.
     fn hold_max(&self) -> Duration {
-        let held = u32::try_from(self.deadlines().len()).unwrap_or(u32::MAX);
+        let held = u32::try_from(self.inner.deadlines.lock().len()).unwrap_or(u32::MAX);
         HOLD_MAX.max(HOLD_MAX.saturating_mul(held) / HELD_LOOKS_MAX)
-    }
-
-    fn deadlines(&self) -> MutexGuard<'_, BTreeSet<(Instant, GroupId, PartitionId)>> {
-        self.inner.deadlines.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -433,12 +430,12 @@ impl ReadyGroup {
 
     /// How wide its pops are, if that is left to the broker.
     pub fn width(&self) -> MutexGuard<'_, Option<Box<GroupWidth>>> {
-        self.width.lock().unwrap_or_else(PoisonError::into_inner)
+        self.width.lock()
     }
 
     fn state(&self) -> MutexGuard<'_, GroupState> {
         // Every method leaves the state whole; a panic between two of them cannot tear it.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 }
 

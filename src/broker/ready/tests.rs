@@ -58,7 +58,7 @@ async fn hold_during(change: impl FnOnce(&ReadyIndex)) -> (ReadyIndex, Arc<Ready
 async fn a_hold_is_believed_if_nothing_changed_meanwhile() {
     let (index, group) = hold_during(|_| ()).await;
     assert!(!group.state().has_ready());
-    assert!(index.deadlines().first().is_some_and(|(at, ..)| *at > Instant::now() + HOUR / 2));
+    assert!(index.inner.deadlines.lock().first().is_some_and(|(at, ..)| *at > Instant::now() + HOUR / 2));
 }
 
 #[tokio::test]
@@ -68,14 +68,14 @@ async fn a_hold_by_options_that_hold_no_more_is_not_believed() {
         index.reconsider(QUEUE);
     };
     let (index, group) = hold_during(configure).await;
-    assert!(group.state().has_ready() && index.deadlines().is_empty());
+    assert!(group.state().has_ready() && index.inner.deadlines.lock().is_empty());
 }
 
 #[tokio::test]
 async fn a_hold_is_short_if_another_broker_came_meanwhile() {
     let (index, group) = hold_during(|index| index.set_peers(true)).await;
     assert!(!group.state().has_ready());
-    assert!(index.deadlines().first().is_some_and(|(at, ..)| *at <= Instant::now() + HOLD_MAX));
+    assert!(index.inner.deadlines.lock().first().is_some_and(|(at, ..)| *at <= Instant::now() + HOLD_MAX));
 }
 
 #[tokio::test]
@@ -83,10 +83,11 @@ async fn looks_at_held_partitions_are_bounded_however_many_there_are() {
     let (index, _) = hold_during(|index| {
         index.set_peers(true);
         let far = Instant::now() + HOUR;
-        index.deadlines().extend((0..30_000).map(|n| (far, GROUP, PartitionId(100 + n))));
+        index.inner.deadlines.lock().extend((0..30_000).map(|n| (far, GROUP, PartitionId(100 + n))));
     })
     .await;
-    let first = index.deadlines().first().map(|(at, ..)| at.saturating_duration_since(Instant::now()).as_secs());
+    let first =
+        index.inner.deadlines.lock().first().map(|(at, ..)| at.saturating_duration_since(Instant::now()).as_secs());
     assert!(first.is_some_and(|seconds| (25..=30).contains(&seconds)), "{first:?}");
 }
 

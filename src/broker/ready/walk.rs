@@ -6,11 +6,12 @@
 //! known holds, and every group begins anew.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::{StreamExt, stream};
 use metrics::counter;
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
@@ -62,19 +63,19 @@ impl ReadyWalks {
 
     /// Asks for a walk through everything.
     pub fn everything(&self) {
-        self.wanted().everything = true;
+        self.inner.wanted.lock().everything = true;
         self.inner.asked.notify_one();
     }
 
     /// Asks for a walk through one queue.
     pub fn queue(&self, queue: QueueId) {
-        self.wanted().queues.insert(queue);
+        self.inner.wanted.lock().queues.insert(queue);
         self.inner.asked.notify_one();
     }
 
     /// Whether other brokers work on this database and cannot be heard.
     pub fn set_deaf(&self, deaf: bool) {
-        let news = std::mem::replace(&mut self.wanted().deaf, deaf) != deaf;
+        let news = std::mem::replace(&mut self.inner.wanted.lock().deaf, deaf) != deaf;
         if news && deaf {
             self.everything();
         }
@@ -105,7 +106,7 @@ impl ReadyWalks {
                 }
             };
             let wanted = {
-                let mut wanted = self.wanted();
+                let mut wanted = self.inner.wanted.lock();
                 let deaf = wanted.deaf;
                 std::mem::replace(&mut *wanted, Wanted { deaf, ..Wanted::default() })
             };
@@ -123,11 +124,11 @@ impl ReadyWalks {
             let Some(walked) = walked else { continue };
             count_pass("ready_reconcile", walked.is_ok());
             pause = match walked {
-                Ok(()) if self.wanted().deaf => DEAF_PAUSE_MIN.max(started.elapsed() * DEAF_PAUSE_FACTOR),
+                Ok(()) if self.inner.wanted.lock().deaf => DEAF_PAUSE_MIN.max(started.elapsed() * DEAF_PAUSE_FACTOR),
                 Ok(()) => WALK_EVERY,
                 Err(error) => {
                     tracing::debug!(%error, "a walk through the partitions failed; it is made again");
-                    let mut again = self.wanted();
+                    let mut again = self.inner.wanted.lock();
                     again.everything |= everything;
                     again.queues.extend(wanted.queues);
                     AFTER_FAILURE
@@ -149,10 +150,6 @@ impl ReadyWalks {
             walked?;
         }
         Ok(())
-    }
-
-    fn wanted(&self) -> MutexGuard<'_, Wanted> {
-        self.inner.wanted.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -178,7 +175,7 @@ mod tests {
             let (walks, stop) = (walks.clone(), stop.clone());
             async move { walks.run(&stop).await }
         });
-        while walks.wanted().everything {
+        while walks.inner.wanted.lock().everything {
             tokio::task::yield_now().await;
         }
         generation.advance();

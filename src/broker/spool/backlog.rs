@@ -1,8 +1,10 @@
 //! What waits in the spool, as far as memory tells: whoever pushes to a partition of it goes behind.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
 
 use super::record::Record;
 use crate::ids::QueueName;
@@ -71,7 +73,7 @@ impl Admitted {
 impl Drop for Admitted {
     fn drop(&mut self) {
         self.backlog.remove(&self.name, self.records, self.bytes);
-        self.backlog.state().on_their_way -= 1;
+        self.backlog.state.lock().on_their_way -= 1;
     }
 }
 
@@ -92,7 +94,7 @@ impl Backlog {
 
     /// Counts records that are to be written; `None`: then more than `bytes_max` would wait.
     pub fn admit(&self, name: PartitionName, records: u64, bytes: u64, bytes_max: u64) -> Option<Admitted> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if state.bytes.saturating_add(bytes) > bytes_max {
             return None;
         }
@@ -105,7 +107,7 @@ impl Backlog {
 
     /// These wait no more.
     pub fn remove(&self, name: &PartitionName, records: u64, bytes: u64) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.records = state.records.saturating_sub(records);
         state.bytes = state.bytes.saturating_sub(bytes);
         if let Some(count) = state.by_partition.get_mut(name) {
@@ -118,7 +120,7 @@ impl Backlog {
 
     /// No file holds a record. What is still counted, unless it is on its way there, was lost with the disk, and nothing waits for it.
     pub fn nothing_is_left(&self) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if state.records > 0 && state.on_their_way == 0 {
             tracing::error!(records = state.records, "records of the spool have vanished from its disk");
             (state.records, state.bytes) = (0, 0);
@@ -129,27 +131,27 @@ impl Backlog {
 
     /// Whether records of this partition wait.
     pub fn holds(&self, queue: QueueName<&str>, partition: &str) -> bool {
-        let state = self.state();
+        let state = self.state.lock();
         let name = || PartitionName { queue: queue.to_owned(), partition: partition.to_owned() };
         state.records > 0 && state.by_partition.contains_key(&name())
     }
 
     /// Whether the drain is about to store the last records of this partition.
     pub fn is_passing(&self, queue: QueueName<&str>, partition: &str) -> bool {
-        let state = self.state();
+        let state = self.state.lock();
         let name = PartitionName { queue: queue.to_owned(), partition: partition.to_owned() };
         state.by_partition.get(&name).is_some_and(|records| *records <= LAST_RECORDS) && !state.held.contains_key(&name)
     }
 
     /// Records that wait.
     pub fn records(&self) -> u64 {
-        self.state().records
+        self.state.lock().records
     }
 
     /// Begins a round if one is due, and answers its number. What is held up is tried once in each; the more rounds in a row
     /// leave something, the rarer they are.
     pub fn round(&self) -> u64 {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if state.held.is_empty() {
             state.next_round = None;
         } else {
@@ -166,7 +168,7 @@ impl Backlog {
     /// Something else than the database holds up what comes next of this partition. Answers how often it was refused for what is
     /// in it.
     pub fn hold(&self, name: &PartitionName, reason: String, is_refused: bool) -> u32 {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let round = state.round;
         if state.held.len() < HELD_LOGGED && !state.held.contains_key(name) {
             tracing::warn!(
@@ -185,29 +187,25 @@ impl Backlog {
 
     /// Something of the partition could be stored, or was put aside.
     pub fn release(&self, name: &PartitionName) {
-        self.state().held.remove(name);
+        self.state.lock().held.remove(name);
     }
 
     /// Whether the partition was found to be held up in this round.
     pub fn is_held(&self, name: &PartitionName) -> bool {
-        let state = self.state();
+        let state = self.state.lock();
         state.held.get(name).is_some_and(|held| held.round == state.round)
     }
 
     /// Whether PostgreSQL has refused the first record of the partition for what is in it.
     pub fn is_refused(&self, name: &PartitionName) -> bool {
-        self.state().held.get(name).is_some_and(|held| held.refusals > 0)
+        self.state.lock().held.get(name).is_some_and(|held| held.refusals > 0)
     }
 
     /// Partitions that something else than the database holds up, and why one of them is.
     pub fn held(&self) -> (u64, Option<String>) {
-        let state = self.state();
+        let state = self.state.lock();
         let reason = state.held.iter().next();
         let reason = reason.map(|(name, held)| format!("{}/{}: {}", name.queue.name, name.partition, held.reason));
         (state.held.len() as u64, reason)
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -14,8 +14,8 @@ pub mod record;
 mod writer;
 
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
 
 use indexmap::IndexMap;
@@ -288,7 +288,7 @@ impl Spool {
 
     /// Takes the files that this broker has made since.
     pub fn take_made(&self, files: &mut Files) {
-        let mut made = self.inner.made.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut made = self.inner.made.lock();
         files.waiting.extend(made.drain(..).map(Draining::new));
         for draining in &files.waiting {
             if let Err(error) = draining.file.cut_rest() {

@@ -1,8 +1,9 @@
 //! The thread that writes the spool's files: what has gathered is written at once and forced to disk once.
 
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use uuid::Uuid;
 
@@ -164,7 +165,7 @@ impl Writer {
     }
 
     fn made(&self, file: Arc<SpoolFile>) {
-        self.made.lock().unwrap_or_else(PoisonError::into_inner).push(file);
+        self.made.lock().push(file);
     }
 
     fn close_if(&mut self, file: Uuid, bytes: u64) {

@@ -4,10 +4,10 @@
 use std::collections::{BTreeSet, HashSet};
 use std::hash::Hash;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
 
 use dashmap::DashMap;
 use dashmap::mapref::one::Ref;
+use parking_lot::Mutex;
 
 use super::minutes::{Count, Totals};
 use super::watched_queues::WatchedQueues;
@@ -104,7 +104,7 @@ impl Activity {
 
     /// Messages were committed on another broker, which counts them.
     pub fn appended_elsewhere(&self, appended: &[Appended]) {
-        let mut recent = self.recent.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut recent = self.recent.lock();
         for append in appended {
             recent.note((append.queue, append.partition));
         }
@@ -238,7 +238,7 @@ impl Activity {
 
     /// Partitions written lately, of one queue or of all.
     pub fn recent(&self, queue: Option<QueueId>) -> Vec<PartitionId> {
-        let recent = self.recent.lock().unwrap_or_else(PoisonError::into_inner);
+        let recent = self.recent.lock();
         let all = recent.young.union(&recent.old);
         all.filter(|(of, _)| queue.is_none_or(|queue| *of == queue)).map(|(_, partition)| *partition).collect()
     }
@@ -246,7 +246,7 @@ impl Activity {
     /// Forgets a deleted queue.
     pub fn forget_queue(&self, queue: QueueId) {
         self.queues.remove(&queue);
-        let mut recent = self.recent.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut recent = self.recent.lock();
         recent.young.retain(|(of, _)| *of != queue);
         recent.old.retain(|(of, _)| *of != queue);
     }

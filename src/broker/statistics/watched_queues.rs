@@ -3,13 +3,14 @@
 //! behind have gauges too, for as long as they are.
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Instant;
 
 use arc_swap::ArcSwap;
 use dashmap::DashMap;
 use metrics::{Counter, counter, gauge};
 use metrics_exporter_prometheus::PrometheusBuilder;
+use parking_lot::Mutex;
 
 use super::group_lags::{GroupLag, GroupLags};
 use crate::broker::error::BrokerResult;
@@ -125,17 +126,17 @@ impl WatchedQueues {
         let mut queues: Vec<_> = queues.filter(|(queue, busy)| queue.0 != 0 && *busy > 0).collect();
         queues.sort_unstable_by_key(|(queue, busy)| (std::cmp::Reverse(*busy), *queue));
         queues.truncate(self.busiest_max);
-        *locked(&self.busiest) = queues.into_iter().map(|(queue, _)| queue).collect();
+        *self.busiest.lock() = queues.into_iter().map(|(queue, _)| queue).collect();
     }
 
     /// Asks PostgreSQL about the watched queues, and how many dead letters there are in all.
     pub async fn look(&self, store: &Store) -> BrokerResult<()> {
         gauge!(names::DLQ_DEPTH, "scope" => "cluster").set(store.dead_letter_depth().await? as f64);
-        let busiest = std::mem::take(&mut *locked(&self.busiest));
+        let busiest = std::mem::take(&mut *self.busiest.lock());
         if !busiest.is_empty() {
             self.adopt(store.queue_names(TenantId::DEFAULT, &busiest).await?);
         }
-        let mut wanted: Vec<String> = locked(&self.names).keys().cloned().collect();
+        let mut wanted: Vec<String> = self.names.lock().keys().cloned().collect();
         let behind = store.queues_furthest_behind(TenantId::DEFAULT, self.busiest_max).await?;
         if !behind.is_empty() {
             wanted.extend(store.queue_names(TenantId::DEFAULT, &behind).await?);
@@ -143,12 +144,12 @@ impl WatchedQueues {
             wanted.dedup();
         }
         if wanted.is_empty() {
-            *locked(&self.looked) = Looked::default();
+            *self.looked.lock() = Looked::default();
             return Ok(());
         }
         let snapshots = store.watched_snapshots(TenantId::DEFAULT, &wanted).await?;
         let queues: HashMap<QueueId, Arc<Counters>> = {
-            let names = locked(&self.names);
+            let names = self.names.lock();
             let of = |s: &WatchedSnapshot| Some((QueueId(s.queue_id), names.get(&s.name)?.clone()));
             snapshots.iter().filter_map(of).collect()
         };
@@ -164,13 +165,13 @@ impl WatchedQueues {
                 self.groups.insert(group, counters.clone());
             }
         }
-        *locked(&self.looked) = Looked { at: Some(Instant::now()), snapshots, minutes, lags };
+        *self.looked.lock() = Looked { at: Some(Instant::now()), snapshots, minutes, lags };
         Ok(())
     }
 
     /// Watches these as well, as long as there is room.
     fn adopt(&self, found: Vec<String>) {
-        let mut names = locked(&self.names);
+        let mut names = self.names.lock();
         for name in found {
             if names.len() < WATCHED_MAX && !names.contains_key(&name) {
                 let counters = Counters::of(&name);
@@ -182,7 +183,7 @@ impl WatchedQueues {
     /// The gauges of the watched queues as Prometheus exposition. Series of queues that are gone, and of minutes that are
     /// too old, are not among them: a recorder of its own is made for each scrape. Nothing before the first look.
     pub fn render(&self, parked: &HashMap<QueueId, usize>) -> String {
-        let looked = locked(&self.looked).clone();
+        let looked = self.looked.lock().clone();
         let Some(since) = looked.at.map(|at| at.elapsed().as_secs_f64()) else { return String::new() };
         let recorder = PrometheusBuilder::new().build_recorder();
         metrics::with_local_recorder(&recorder, || {
@@ -242,10 +243,6 @@ fn show_minute(queue: &str, minute: &WatchedMinute, since: f64) {
     labelled(names::QUEUE_POP_LAG, "stat", "max", minute.lag_ms_max as f64);
 }
 
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -260,10 +257,10 @@ mod tests {
         for round in 0..50 {
             watched.adopt((0..50).map(|n| format!("queue {round}-{n}")).collect());
         }
-        assert_eq!(locked(&watched.names).len(), WATCHED_MAX);
-        assert!(locked(&watched.names).contains_key("a"), "what the operator named stays");
+        assert_eq!(watched.names.lock().len(), WATCHED_MAX);
+        assert!(watched.names.lock().contains_key("a"), "what the operator named stays");
         let many: Vec<String> = (0..500).map(|n| n.to_string()).collect();
-        assert_eq!(locked(&WatchedQueues::new(&many, 0).names).len(), WATCHED_MAX);
+        assert_eq!(WatchedQueues::new(&many, 0).names.lock().len(), WATCHED_MAX);
     }
 
     #[test]
@@ -271,10 +268,10 @@ mod tests {
         let minute = || (0..10).map(|n| (QueueId(n), i64::from(n % 7)));
         let watched = watching(3);
         watched.note_minute(minute());
-        assert_eq!(*locked(&watched.busiest), [QueueId(6), QueueId(5), QueueId(4)]);
+        assert_eq!(*watched.busiest.lock(), [QueueId(6), QueueId(5), QueueId(4)]);
         let off = watching(0);
         off.note_minute(minute());
-        assert!(locked(&off.busiest).is_empty());
+        assert!(off.busiest.lock().is_empty());
     }
 
     #[test]
@@ -283,7 +280,7 @@ mod tests {
         assert_eq!(watched.render(&HashMap::new()), "");
         let snapshot = |queue_id, name: &str| WatchedSnapshot { queue_id, name: name.into(), ..Default::default() };
         let minute = |queue_id, age| WatchedMinute { queue_id, age, push_messages: 5, ..Default::default() };
-        *locked(&watched.looked) = Looked {
+        *watched.looked.lock() = Looked {
             lags: Vec::new(),
             at: Some(Instant::now()),
             snapshots: vec![snapshot(1, "new"), snapshot(2, "old\"\\")],

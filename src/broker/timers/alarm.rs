@@ -1,7 +1,8 @@
 //! When to look for due timers next.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
 
@@ -19,7 +20,7 @@ struct Clock {
 impl Alarm {
     /// It rings at `at`, if not before.
     pub fn ring_at(&self, at: Instant) {
-        let mut rings_at = self.rings_at();
+        let mut rings_at = self.0.rings_at.lock();
         if rings_at.is_none_or(|set| at < set) {
             *rings_at = Some(at);
             drop(rings_at);
@@ -29,13 +30,13 @@ impl Alarm {
 
     /// Whoever answers it begins to look: what is set from now on is for the next time.
     pub fn answer(&self) {
-        *self.rings_at() = None;
+        *self.0.rings_at.lock() = None;
     }
 
     /// Waits until it rings.
     pub async fn rings(&self) {
         loop {
-            let at = *self.rings_at();
+            let at = *self.0.rings_at.lock();
             let earlier = self.0.set_earlier.notified();
             match at {
                 Some(at) => {
@@ -46,10 +47,6 @@ impl Alarm {
                 None => earlier.await,
             }
         }
-    }
-
-    fn rings_at(&self) -> MutexGuard<'_, Option<Instant>> {
-        self.0.rings_at.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -1,8 +1,9 @@
 //! Tokens that were checked by their key a moment ago. Most clients show the same one with every request.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use hashlink::LruCache;
+use parking_lot::Mutex;
 
 use super::token::Token;
 
@@ -33,12 +34,12 @@ impl RememberedTokens {
 
     /// What this text said, if it was checked with these keys.
     pub fn find(&self, text: &str, keys: u64) -> Option<Arc<Token>> {
-        self.tokens().by_text.get(text).filter(|known| known.keys == keys).map(|known| known.token.clone())
+        self.0.lock().by_text.get(text).filter(|known| known.keys == keys).map(|known| known.token.clone())
     }
 
     /// Remembers one that holds.
     pub fn add(&self, text: &str, keys: u64, token: Arc<Token>) {
-        let mut tokens = self.tokens();
+        let mut tokens = self.0.lock();
         if tokens.by_text.insert(text.into(), Remembered { token, keys }).is_none() {
             tokens.bytes += cost(text);
         }
@@ -47,11 +48,6 @@ impl RememberedTokens {
         {
             tokens.bytes -= cost(&text);
         }
-    }
-
-    fn tokens(&self) -> MutexGuard<'_, Tokens> {
-        // Every method leaves them whole.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -5,12 +5,13 @@
 //! connection's [`Seat`], and the connection (`http/connection/server.rs`) drops everything but the socket, goes on with the pop itself, and
 //! writes the answer. The request was read and admitted when it came; whatever it may see is said in the call.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use axum::body::HttpBody;
 use axum::http::{Method, Request, Version, header};
 use bytes::Bytes;
+use parking_lot::Mutex;
 
 use crate::broker::concurrency::memory::Held;
 use crate::broker::pop::call::PopCall;
@@ -86,34 +87,34 @@ impl Seat {
                 .get_all(header::CONNECTION)
                 .iter()
                 .flat_map(|value| value.as_bytes().split(|b| *b == b','));
-            self.state().is_last = words.any(|word| word.trim_ascii().eq_ignore_ascii_case(b"close"));
+            self.inner.state.lock().is_last = words.any(|word| word.trim_ascii().eq_ignore_ascii_case(b"close"));
             request.extensions_mut().insert(self.clone());
         }
     }
 
     /// Lets the meter of the request stay here while it is served: a pop that leaves is still under way.
     pub fn keep_meter(&self, under_way: UnderWay) {
-        self.state().under_way = Some(under_way);
+        self.inner.state.lock().under_way = Some(under_way);
     }
 
     /// The meter of the request.
     pub fn take_meter(&self) -> Option<UnderWay> {
-        self.state().under_way.take()
+        self.inner.state.lock().under_way.take()
     }
 
     /// Lets the span of the request stay here, too.
     pub fn keep_span(&self, span: RequestSpan) {
-        self.state().span = Some(span);
+        self.inner.state.lock().span = Some(span);
     }
 
     /// The span of the request.
     pub fn take_span(&self) -> Option<RequestSpan> {
-        self.state().span.take()
+        self.inner.state.lock().span.take()
     }
 
     /// Whether the client wants the connection closed behind the answer.
     pub fn is_last(&self) -> bool {
-        self.state().is_last
+        self.inner.state.lock().is_last
     }
 
     /// Leaves: never resolves, and the connection drops the caller. Gives the pop back at once if that is impossible now.
@@ -121,13 +122,13 @@ impl Seat {
         if self.inner.blocked.load(Ordering::Relaxed) {
             return call;
         }
-        self.state().leaving = Some(call);
+        self.inner.state.lock().leaving = Some(call);
         std::future::pending().await
     }
 
     /// The pop that wants to leave.
     pub fn take_leaving(&self) -> Option<Box<PopCall>> {
-        self.state().leaving.take()
+        self.inner.state.lock().leaving.take()
     }
 
     /// The body of an answer with its leases, which are given back if the client goes away before it was sent.
@@ -148,10 +149,5 @@ impl Seat {
     /// Notes whether the socket takes no more bytes.
     pub fn set_blocked(&self, blocked: bool) {
         self.inner.blocked.store(blocked, Ordering::Relaxed);
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        // Every method leaves the state whole.
-        self.inner.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -1,10 +1,11 @@
 //! Which incarnation of the database the connections lead to. A restart, a crash and a failover may each take back what was
 //! read or committed before; a pool that grows takes nothing back.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use sqlx::PgConnection;
 use tokio::sync::Notify;
 
@@ -85,7 +86,7 @@ impl Generation {
     }
 
     fn met(&self, incarnation: Incarnation) {
-        let mut latest = self.0.latest.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut latest = self.0.latest.lock();
         if latest.as_ref() != Some(&incarnation) {
             *latest = Some(incarnation);
             self.0.met_at.store(self.0.epoch.elapsed().as_micros() as u64, Ordering::Release);

@@ -11,9 +11,10 @@
 use std::collections::VecDeque;
 use std::fmt;
 use std::io::ErrorKind;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use sqlx::postgres::PgConnectOptions;
 use sqlx::{ConnectOptions, Connection as _, Error, PgConnection};
 use tokio::sync::Semaphore;
@@ -114,7 +115,7 @@ impl Pool {
 
     /// Connections now: (open, resting).
     pub fn size(&self) -> (u32, usize) {
-        let resting = self.resting().len();
+        let resting = self.0.resting.lock().len();
         let used = (self.0.limits.connections as usize).saturating_sub(self.0.room.available_permits());
         (u32::try_from(resting + used).unwrap_or(u32::MAX), resting)
     }
@@ -136,14 +137,14 @@ impl Pool {
             tracing::warn!("connections to PostgreSQL are still in use; each is closed when it comes back");
         }
         self.0.room.close();
-        let closed = std::mem::take(&mut *self.resting());
+        let closed = std::mem::take(&mut *self.0.resting.lock());
         drop(closed);
     }
 
     async fn find(&self) -> Result<Connection, Error> {
         let permit = self.0.room.clone().acquire_owned().await.map_err(|_| Error::PoolClosed)?;
         loop {
-            let rested = self.resting().pop_back();
+            let rested = self.0.resting.lock().pop_back();
             let Some(mut rested) = rested else { break };
             if self.is_alive(&mut rested).await {
                 return Ok(Connection::new(rested.wire, rested.opened, self.clone(), permit));
@@ -193,7 +194,7 @@ impl Pool {
             return;
         }
         let since = Instant::now();
-        let mut resting = self.resting();
+        let mut resting = self.0.resting.lock();
         resting.push_back(Resting { wire, opened, since });
         let unneeded = resting.pop_front_if(|oldest| since.duration_since(oldest.since) > REST_MAX);
         drop(resting);
@@ -209,10 +210,6 @@ impl Pool {
     /// A connection that was opened then is of no use any more.
     pub(in crate::store) fn broke(&self, opened: Instant) {
         self.0.generation.distrust(opened.elapsed());
-    }
-
-    fn resting(&self) -> MutexGuard<'_, VecDeque<Resting>> {
-        self.0.resting.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -16,12 +16,13 @@ pub mod batch;
 #[cfg(test)]
 mod tests;
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use actix::{Actor, Addr, ArbiterHandle, AsyncContext, Context, Handler, Message, Supervised, Supervisor};
 use crossbeam_channel::{Receiver, Sender, TrySendError};
+use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
@@ -123,7 +124,7 @@ impl Shard {
             arbiter: arbiter.clone(),
             tools,
         });
-        *shard.actor() = Some(shard.start_actor());
+        *shard.actor.lock() = Some(shard.start_actor());
         shard
     }
 
@@ -154,7 +155,7 @@ impl Shard {
         if self.awake.swap(true, Ordering::AcqRel) {
             return;
         }
-        let mut actor = self.actor();
+        let mut actor = self.actor.lock();
         let told = actor.as_ref().is_some_and(|actor| actor.try_send(Wake).is_ok());
         if !told {
             // Its supervisor restarts an actor that stops; one that panicked is gone for good and is replaced here.
@@ -169,10 +170,6 @@ impl Shard {
         Supervisor::start_in_arbiter(&self.arbiter, move |_| FusionActor { shard, in_flight: false })
     }
 
-    fn actor(&self) -> MutexGuard<'_, Option<Addr<FusionActor>>> {
-        self.actor.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Waits until everything taken in is answered; nothing more gets in afterwards.
     pub async fn drain(&self) {
         let all = u32::try_from(self.rows_max).unwrap_or(u32::MAX);
@@ -180,7 +177,7 @@ impl Shard {
             permits.forget();
         }
         self.room.close();
-        *self.actor() = None;
+        *self.actor.lock() = None;
     }
 }
 
@@ -244,7 +241,7 @@ impl Drop for FusionActor {
     /// If a panic took it, a fresh one takes what waits: nobody else would be told.
     fn drop(&mut self) {
         // Its mailbox may outlive it by a moment: nobody must be content with a message to that.
-        *self.shard.actor() = None;
+        *self.shard.actor.lock() = None;
         self.shard.awake.store(false, Ordering::Release);
         if !self.shard.outlet.is_empty() {
             self.shard.wake();

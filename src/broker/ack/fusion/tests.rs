@@ -99,7 +99,7 @@ async fn a_shard_whose_actor_died_answers_what_waits_and_what_comes() {
     let stand = stand();
     let before = stand.push(1, 5).await;
     // It dies with a flush in flight, so what comes meanwhile is nobody's.
-    stand.shard.actor().as_ref().unwrap().do_send(Break);
+    stand.shard.actor.lock().as_ref().unwrap().do_send(Break);
     let waiting = stand.push(2, 5).await;
     assert_eq!(outcome(before).await, Flushed::NoConnection);
     assert_eq!(outcome(waiting).await, Flushed::NoConnection);

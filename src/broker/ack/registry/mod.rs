@@ -9,14 +9,15 @@ pub mod partition;
 mod tests;
 pub mod threads;
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
 use actix::dev::SendError;
 use actix::{Actor, Addr, Handler, Message};
 use dashmap::DashMap;
 use dashmap::mapref::entry::Entry;
+use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use super::fusion::{Covered, Pending, Room, Shard};
@@ -75,7 +76,7 @@ impl Home {
             self.meter.unregistered.increment(1);
             return;
         };
-        reserved.ticket = Some(self.order().enter(partition));
+        reserved.ticket = Some(self.order.lock().enter(partition));
         let granted = Granted { grant, reserved };
         match self.actors.entry(partition) {
             Entry::Vacant(place) => {
@@ -103,15 +104,11 @@ impl Home {
         if wanted <= self.bytes_max - self.bytes_max / HEADROOM {
             return;
         }
-        let oldest = self.order().oldest();
+        let oldest = self.order.lock().oldest();
         if let Some((ticket, partition)) = oldest {
             self.meter.evicted.increment(1);
             self.tell(partition, Evicted(ticket));
         }
-    }
-
-    fn order(&self) -> MutexGuard<'_, LeaseOrder> {
-        self.order.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn start(self: &Arc<Home>, partition: PartitionId, first: Granted) -> Option<Addr<PartitionActor>> {
@@ -256,12 +253,12 @@ impl Home {
 
     /// A registered lease was extended.
     pub(super) fn used(&self, ticket: LeaseTicket) {
-        self.order().used(ticket);
+        self.order.lock().used(ticket);
     }
 
     pub(super) fn give_back(&self, bytes: usize, ticket: Option<LeaseTicket>) {
         if let Some(ticket) = ticket {
-            self.order().leave(ticket);
+            self.order.lock().leave(ticket);
         }
         self.bytes.fetch_sub(bytes, Ordering::Relaxed);
         self.meter.registry_bytes.decrement(bytes as f64);

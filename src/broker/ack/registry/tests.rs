@@ -150,7 +150,7 @@ async fn near_the_memory_bound_the_least_recently_used_leases_make_room() {
     assert_eq!(ask(&home, 99, 1).await, Ok(Offset(1)));
     home.forget_group(GroupId(1));
     until(|| home.actors() == 0 && home.bytes.load(Ordering::Relaxed) == 0).await;
-    assert_eq!(home.order().oldest(), None, "the order forgets with the registry");
+    assert_eq!(home.order.lock().oldest(), None, "the order forgets with the registry");
 }
 
 #[tokio::test]
