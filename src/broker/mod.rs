@@ -26,7 +26,6 @@ pub mod transaction;
 use std::sync::Arc;
 use std::time::Duration;
 
-use chrono::{DateTime, Utc};
 use uuid::Uuid;
 
 use crate::broker::ack::{AckAnswer, AckItem, AckPipeline, Acked};
@@ -71,6 +70,7 @@ use crate::broker::transaction::{Bundle, Committed, Refusal, Riders, Transaction
 use crate::ids::{LeaseId, QueueName, TenantId};
 use crate::store::Store;
 pub use crate::store::admin::queues::QueueSwitch;
+use crate::store::pop::auto_ack::{Extended, LEASE_SECONDS_MAX};
 
 /// Timers of a deleted queue that go in one transaction.
 const TIMERS_AT_ONCE: i64 = 1000;
@@ -113,15 +113,6 @@ pub struct Broker {
     staged: StagedWork,
     minutes: Minutes,
     pop_timeout_default: Duration,
-}
-
-/// Outcome of a lease extension.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Extension {
-    /// Rows extended.
-    pub renewed: i64,
-    /// The earliest expiry among them.
-    pub expires_at: Option<DateTime<Utc>>,
 }
 
 impl Broker {
@@ -276,19 +267,18 @@ impl Broker {
     }
 
     /// `POST /api/v1/lease/:leaseId/extend`. `lease` is whatever text the client sent.
-    pub async fn extend_lease(&self, tenant: TenantId, lease: &str, seconds: i64) -> BrokerResult<Extension> {
-        let nothing = Extension { renewed: 0, expires_at: None };
-        let Some(lease) = LeaseId::parse(lease) else { return Ok(nothing) };
+    pub async fn extend_lease(&self, tenant: TenantId, lease: &str, seconds: i64) -> BrokerResult<Extended> {
+        let Some(lease) = LeaseId::parse(lease) else { return Ok(Extended::default()) };
         if !self.owners.holds(tenant, lease).await? {
-            return Ok(nothing);
+            return Ok(Extended::default());
         }
-        let seconds = seconds.clamp(1, crate::store::pop::auto_ack::LEASE_SECONDS_MAX);
+        let seconds = seconds.clamp(1, LEASE_SECONDS_MAX);
         let extended = self.store.extend_lease(lease, seconds).await?;
         if extended.renewed > 0 {
             let expires = std::time::Instant::now() + std::time::Duration::from_secs(seconds.unsigned_abs());
             self.ack.extended(lease, &extended.partitions, expires);
         }
-        Ok(Extension { renewed: extended.renewed, expires_at: extended.expires_at })
+        Ok(extended)
     }
 
     /// `POST /api/v1/configure`.

@@ -65,16 +65,10 @@ struct Inner {
 }
 
 /// A switch that a hundred thousand parked pops wait for.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Pause {
     on: AtomicBool,
     changes: watch::Sender<bool>,
-}
-
-impl Default for Pause {
-    fn default() -> Pause {
-        Pause { on: AtomicBool::new(false), changes: watch::channel(false).0 }
-    }
 }
 
 impl Pause {

@@ -26,7 +26,7 @@ pub struct Chosen {
 }
 
 /// Chooses. A cheap clone.
-#[derive(Clone)]
+#[derive(Clone, Debug)]
 pub struct Autopilot {
     config: AutopilotConfig,
     pace: Pace,
@@ -34,12 +34,6 @@ pub struct Autopilot {
     wider: Counter,
     narrower: Counter,
     widths: Histogram,
-}
-
-impl std::fmt::Debug for Autopilot {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Autopilot").field("config", &self.config).finish_non_exhaustive()
-    }
 }
 
 impl Autopilot {

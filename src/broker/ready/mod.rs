@@ -61,7 +61,7 @@ struct Inner {
     groups: PoppedGroups,
     /// Whether other brokers work on this database: they may end leases.
     has_peers: AtomicBool,
-    keyed: WaitLists<WakeKey>,
+    keyed: WaitLists,
     births: Mutex<Births>,
     deadlines: Mutex<BTreeSet<(Instant, GroupId, PartitionId)>>,
     earlier_deadline: Notify,

@@ -4,7 +4,6 @@
 //! (`parking.rs`). Under both lies [`ReadyIndex::wake_beside_ready`].
 
 use std::collections::{BTreeMap, HashMap};
-use std::hash::Hash;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -64,35 +63,29 @@ impl Waiter {
 }
 
 /// Waiters by what they wait for; a key exists only while somebody waits.
-#[derive(Debug)]
-pub struct WaitLists<K: Eq + Hash> {
-    lists: DashMap<K, BTreeMap<u64, Arc<Waiter>>>,
+#[derive(Debug, Default)]
+pub struct WaitLists {
+    lists: DashMap<WakeKey, BTreeMap<u64, Arc<Waiter>>>,
 }
 
-impl<K: Eq + Hash> Default for WaitLists<K> {
-    fn default() -> WaitLists<K> {
-        WaitLists { lists: DashMap::default() }
-    }
-}
-
-impl<K: Eq + Hash> WaitLists<K> {
+impl WaitLists {
     /// Whether nobody waits for anything: the common case, checked before a key is built.
     pub fn is_empty(&self) -> bool {
         self.lists.is_empty()
     }
 
     /// Whether somebody waits for `key`.
-    pub fn has(&self, key: &K) -> bool {
+    pub fn has(&self, key: &WakeKey) -> bool {
         self.lists.contains_key(key)
     }
 
     /// Adds a waiter.
-    pub fn park(&self, key: K, waiter: &Arc<Waiter>) {
+    pub fn park(&self, key: WakeKey, waiter: &Arc<Waiter>) {
         self.lists.entry(key).or_default().insert(waiter.ticket(), waiter.clone());
     }
 
     /// Removes a waiter, woken or not.
-    pub fn unpark(&self, key: &K, waiter: &Waiter) {
+    pub fn unpark(&self, key: &WakeKey, waiter: &Waiter) {
         if let Some(mut list) = self.lists.get_mut(key) {
             list.remove(&waiter.ticket());
         }
@@ -100,7 +93,7 @@ impl<K: Eq + Hash> WaitLists<K> {
     }
 
     /// Wakes everybody who waits for `key`.
-    pub fn wake_all(&self, key: &K) {
+    pub fn wake_all(&self, key: &WakeKey) {
         if let Some((_, list)) = self.lists.remove(key) {
             list.into_values().for_each(|waiter| {
                 waiter.wake();
@@ -114,7 +107,7 @@ impl<K: Eq + Hash> WaitLists<K> {
     }
 
     /// Wakes everybody who waits for something that is meant.
-    pub fn wake_where(&self, is_meant: impl Fn(&K) -> bool) {
+    pub fn wake_where(&self, is_meant: impl Fn(&WakeKey) -> bool) {
         self.lists.retain(|key, list| {
             let stays = !is_meant(key);
             if !stays {
@@ -178,7 +171,7 @@ impl ReadyIndex {
     }
 
     /// The lists of pops that wait by name.
-    pub fn keyed(&self) -> &WaitLists<WakeKey> {
+    pub fn keyed(&self) -> &WaitLists {
         &self.inner.keyed
     }
 

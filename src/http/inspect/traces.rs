@@ -135,12 +135,11 @@ impl<'a> Row<'a> {
 
     /// With the address: a listing by name crosses messages.
     fn addressed(trace: &'a TraceRow) -> Row<'a> {
-        let place = trace.place.as_ref();
         Row {
             transaction_id: Some(&trace.transaction_id),
             partition_id: Some(trace.partition),
-            queue_name: place.map(|(queue, _)| queue.as_str()),
-            partition_name: place.map(|(_, partition)| partition.as_str()),
+            queue_name: trace.queue_name.as_deref(),
+            partition_name: trace.partition_name.as_deref(),
             message_payload: Some(()),
             ..Row::new(trace)
         }

@@ -3,12 +3,12 @@
 use chrono::{DateTime, Utc};
 use sqlx::postgres::PgArguments;
 use sqlx::query::Query;
-use sqlx::{PgExecutor, Postgres, Row};
+use sqlx::{PgExecutor, Postgres};
 use uuid::Uuid;
 
 use crate::ids::{Offset, PartitionId, QueueId, TenantId};
 use crate::store::Store;
-use crate::store::error::{During, StoreResult, Timed};
+use crate::store::error::{StoreResult, Timed};
 use crate::store::messages::segments::AppendTx;
 
 /// A filed dead letter. It never changes; it only goes.
@@ -77,19 +77,23 @@ pub struct LetterPage {
 }
 
 /// The segment that holds a message, with the names that a dead letter keeps.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, sqlx::FromRow)]
 pub struct LetterSource {
     /// Offset of the segment's first message.
+    #[sqlx(rename = "base_offset", try_from = "i64")]
     pub base: Offset,
     /// Those of the segment, as in [`crate::store::messages::segments::SegmentRow`].
+    #[sqlx(try_from = "i32")]
     pub payload_bytes: usize,
     /// The stored frames; empty if they were left out.
     pub frames: Vec<u8>,
     /// When the segment was committed.
     pub created_at: DateTime<Utc>,
     /// Tenant of the queue.
+    #[sqlx(try_from = "Uuid")]
     pub tenant: TenantId,
     /// The queue.
+    #[sqlx(rename = "queue_id", try_from = "i32")]
     pub queue: QueueId,
     /// Its name.
     pub queue_name: String,
@@ -385,9 +389,9 @@ pub(in crate::store) async fn letter_source(
     offset: Offset,
     bytes_max: usize,
 ) -> StoreResult<Option<LetterSource>> {
-    let row = sqlx::query(
+    sqlx::query_as(
             "SELECT s.base_offset, s.created_at, s.payload_bytes, \
-               CASE WHEN s.payload_bytes <= $3 THEN s.frames END AS frames, q.tenant, q.id AS queue_id, \
+               CASE WHEN s.payload_bytes <= $3 THEN s.frames ELSE ''::bytea END AS frames, q.tenant, q.id AS queue_id, \
                q.name AS queue_name, p.name AS partition_name \
              FROM queen.log_partitions p JOIN queen.queues q ON q.id = p.queue_id \
              CROSS JOIN LATERAL (SELECT * FROM queen.log_segments s WHERE s.partition_id = p.id AND s.base_offset <= $2 \
@@ -399,19 +403,5 @@ pub(in crate::store) async fn letter_source(
         .bind(i64::try_from(bytes_max).unwrap_or(i64::MAX))
         .fetch_optional(executor)
         .timed("reading a message")
-        .await?;
-    let Some(row) = row else { return Ok(None) };
-    let read = || {
-        Ok(LetterSource {
-            base: Offset(row.try_get("base_offset")?),
-            payload_bytes: usize::try_from(row.try_get::<i32, _>("payload_bytes")?).unwrap_or(0),
-            frames: row.try_get::<Option<_>, _>("frames")?.unwrap_or_default(),
-            created_at: row.try_get("created_at")?,
-            tenant: TenantId(row.try_get("tenant")?),
-            queue: QueueId(row.try_get("queue_id")?),
-            queue_name: row.try_get("queue_name")?,
-            partition_name: row.try_get("partition_name")?,
-        })
-    };
-    read().during("reading a message").map(Some)
+        .await
 }

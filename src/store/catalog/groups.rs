@@ -30,6 +30,15 @@ impl StartAt {
             StartAt::Timestamp(at) => ("timestamp", Some(at)),
         }
     }
+
+    /// As the statements that place a cursor take it.
+    pub(in crate::store) fn fallback(&self) -> (&'static str, Option<DateTime<Utc>>) {
+        match self {
+            StartAt::Beginning => ("all", None),
+            StartAt::End => ("end", None),
+            StartAt::Timestamp(at) => ("timestamp", Some(*at)),
+        }
+    }
 }
 
 /// How long the seeding of cursors may wait for rows that others have locked.
@@ -51,17 +60,6 @@ pub struct GroupRow {
     pub registered: bool,
     /// Whether it reads only the newest message of each partition.
     pub conflation: bool,
-}
-
-impl StartAt {
-    /// As the statements that place a cursor take it.
-    pub(in crate::store) fn fallback(&self) -> (&'static str, Option<DateTime<Utc>>) {
-        match self {
-            StartAt::Beginning => ("all", None),
-            StartAt::End => ("end", None),
-            StartAt::Timestamp(at) => ("timestamp", Some(*at)),
-        }
-    }
 }
 
 impl Store {

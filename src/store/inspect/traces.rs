@@ -1,13 +1,11 @@
 //! Events that applications record on message addresses.
 
 use chrono::{DateTime, Utc};
-use sqlx::Row;
-use sqlx::postgres::PgRow;
 use uuid::Uuid;
 
 use crate::ids::{PartitionId, TenantId};
 use crate::store::Store;
-use crate::store::error::{During, StoreResult, Timed};
+use crate::store::error::{StoreResult, Timed};
 
 /// A trace to be recorded.
 #[derive(Clone, Debug)]
@@ -35,7 +33,7 @@ pub struct NewTrace {
 }
 
 /// A recorded trace.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, sqlx::FromRow)]
 pub struct TraceRow {
     /// Its id.
     pub id: Uuid,
@@ -44,10 +42,12 @@ pub struct TraceRow {
     /// Transaction id of the message.
     pub transaction_id: String,
     /// Consumer group.
+    #[sqlx(rename = "group_name")]
     pub group: String,
     /// Free text.
     pub event_type: String,
     /// Who recorded it.
+    #[sqlx(rename = "worker_id")]
     pub worker: String,
     /// JSON text.
     pub data: String,
@@ -55,8 +55,10 @@ pub struct TraceRow {
     pub created_at: DateTime<Utc>,
     /// Names that it is found by.
     pub names: Vec<String>,
-    /// Queue and partition, where they still exist and were asked for.
-    pub place: Option<(String, String)>,
+    /// Its queue, where that still exists and was asked for.
+    pub queue_name: Option<String>,
+    /// Its partition, likewise.
+    pub partition_name: Option<String>,
 }
 
 /// A name with its traces.
@@ -116,7 +118,7 @@ impl Store {
         transaction: &str,
         limit: i64,
     ) -> StoreResult<Vec<TraceRow>> {
-        let rows = sqlx::query(
+        sqlx::query_as(
             "SELECT id, partition, transaction_id, group_name, event_type, worker_id, data::text AS data, created_at, names, \
                NULL AS queue_name, NULL AS partition_name FROM queen.traces \
              WHERE partition = $1 AND transaction_id = $2 AND tenant = $4 \
@@ -128,8 +130,7 @@ impl Store {
         .bind(tenant.0)
         .fetch_all(&self.pool)
         .timed("listing traces")
-        .await?;
-        rows.iter().map(trace_of).collect::<Result<_, _>>().during("listing traces")
+        .await
     }
 
     /// The traces of one name whose partitions still exist, oldest first, and how many there are.
@@ -140,7 +141,7 @@ impl Store {
         limit: i64,
         offset: i64,
     ) -> StoreResult<(Vec<TraceRow>, i64)> {
-        let rows = sqlx::query(
+        let rows = sqlx::query_as(
             "SELECT t.id, t.partition, t.transaction_id, t.group_name, t.event_type, t.worker_id, t.data::text AS data, \
                t.created_at, t.names, q.name AS queue_name, p.name AS partition_name \
              FROM queen.trace_names n JOIN queen.traces t ON t.id = n.trace_id \
@@ -164,7 +165,6 @@ impl Store {
         .fetch_one(&self.pool)
         .timed("counting traces")
         .await?;
-        let rows = rows.iter().map(trace_of).collect::<Result<_, _>>().during("listing traces")?;
         Ok((rows, total))
     }
 
@@ -188,21 +188,4 @@ impl Store {
         let name = |(name, traces, messages, last_seen)| TraceName { name, traces, messages, last_seen };
         Ok((rows.into_iter().map(name).collect(), total))
     }
-}
-
-fn trace_of(row: &PgRow) -> Result<TraceRow, sqlx::Error> {
-    let queue: Option<String> = row.try_get("queue_name")?;
-    let partition: Option<String> = row.try_get("partition_name")?;
-    Ok(TraceRow {
-        id: row.try_get("id")?,
-        partition: row.try_get("partition")?,
-        transaction_id: row.try_get("transaction_id")?,
-        group: row.try_get("group_name")?,
-        event_type: row.try_get("event_type")?,
-        worker: row.try_get("worker_id")?,
-        data: row.try_get("data")?,
-        created_at: row.try_get("created_at")?,
-        names: row.try_get("names")?,
-        place: queue.zip(partition),
-    })
 }

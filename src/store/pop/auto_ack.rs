@@ -33,7 +33,7 @@ pub struct AutoAckTx {
 }
 
 /// Expiries after an extension.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Extended {
     /// Partitions of the lease, whether or not they were still held.
     pub partitions: Vec<PartitionId>,

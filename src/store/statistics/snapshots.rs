@@ -66,11 +66,13 @@ pub struct Page {
 }
 
 /// What a finished walk writes down.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, sqlx::FromRow)]
 pub struct NewStats {
     /// The queue.
+    #[sqlx(rename = "queue_id", try_from = "i32")]
     pub queue: QueueId,
     /// Its sums.
+    #[sqlx(flatten)]
     pub sums: Sums,
     /// Dead letters of it.
     pub dead_letters: i64,
@@ -128,7 +130,7 @@ impl Store {
     /// The sums of several queues, of at most `partitions_max` partitions each.
     pub async fn sum_queues(&self, queues: &[QueueId], partitions_max: i64) -> StoreResult<Vec<QueueSums>> {
         let ids: Vec<i32> = queues.iter().map(|queue| queue.0).collect();
-        let rows = sqlx::query(sums_over!(
+        let rows: Vec<NewStats> = sqlx::query_as(sums_over!(
             "SELECT u.queue_id, statement_timestamp() AS at, \
                (SELECT count(*) FROM queen.dead_letters d WHERE d.queue_id = u.queue_id) AS dead_letters, ",
             "FROM unnest($1::int[]) AS u (queue_id) \
@@ -141,18 +143,8 @@ impl Store {
         .fetch_all(&self.pool)
         .timed("summing queues")
         .await?;
-        rows.iter()
-            .map(|row| {
-                let sums = Sums::from_row(row)?;
-                let is_large = sums.partitions > partitions_max;
-                let (queue, at) = (QueueId(row.try_get("queue_id")?), row.try_get("at")?);
-                Ok(QueueSums {
-                    stats: NewStats { queue, sums, dead_letters: row.try_get("dead_letters")?, at },
-                    is_large,
-                })
-            })
-            .collect::<Result<_, _>>()
-            .during("summing queues")
+        let judged = |stats: NewStats| QueueSums { is_large: stats.sums.partitions > partitions_max, stats };
+        Ok(rows.into_iter().map(judged).collect())
     }
 
     /// The sums of one page of a queue's partitions in name order after `after`.
