@@ -5,44 +5,20 @@ use uuid::Uuid;
 use super::Inspection;
 use crate::broker::error::BrokerResult;
 use crate::ids::TenantId;
-use crate::store::inspect::traces::NewTrace;
-pub use crate::store::inspect::traces::{TraceName, TraceRow};
+pub use crate::store::inspect::traces::{TraceEvent, TraceName, TraceRow};
 
 /// Traces of one message that are shown.
 const TRACES_PER_MESSAGE_MAX: i64 = 10_000;
 /// What stands for the worker: it is never read from a request.
 const WORKER: &str = "regent";
 
-/// An event to be recorded.
-#[derive(Clone, Debug)]
-pub struct TraceEvent {
-    /// Who records it.
-    pub tenant: TenantId,
-    /// Partition id as the client has it.
-    pub partition: Uuid,
-    /// Transaction id of the message.
-    pub transaction_id: String,
-    /// Consumer group.
-    pub group: String,
-    /// Free text.
-    pub event_type: String,
-    /// JSON text.
-    pub data: String,
-    /// Names that it is to be found by.
-    pub names: Vec<String>,
-}
-
 impl Inspection {
     /// Records an event; answers its id.
-    pub async fn record_trace(&self, event: TraceEvent) -> BrokerResult<Uuid> {
-        let TraceEvent { tenant, partition, transaction_id, group, event_type, data, mut names } = event;
-        names.sort_unstable();
-        names.dedup();
-        let (id, partition_id) = (Uuid::now_v7(), self.ids().partition_of(partition));
-        let worker = WORKER;
-        let trace =
-            NewTrace { id, tenant, partition, partition_id, transaction_id, group, event_type, worker, data, names };
-        self.store.record_trace(&trace).await?;
+    pub async fn record_trace(&self, mut event: TraceEvent) -> BrokerResult<Uuid> {
+        event.names.sort_unstable();
+        event.names.dedup();
+        let id = Uuid::now_v7();
+        self.store.record_trace(id, WORKER, &event).await?;
         Ok(id)
     }
 

@@ -149,9 +149,9 @@ impl Statistics {
         self.sum_changed(&mut work, CYCLE_PARTITIONS_MAX).await?;
         let interval_ms = millis(self.config.interval());
         // A little less than the interval: the brokers' clocks must not skip every other turn.
-        if let Some(turn) = self.store.take_turn("statistics", interval_ms.saturating_mul(9) / 10).await? {
+        if let Some(from) = self.store.take_turn("statistics", interval_ms.saturating_mul(9) / 10).await? {
             if work.sweep_walks.is_empty() {
-                let reached = self.sweep(&mut work, turn.reached, SWEEP_PARTITIONS_MAX).await?;
+                let reached = self.sweep(&mut work, from, SWEEP_PARTITIONS_MAX).await?;
                 self.store.end_turn("statistics", reached).await?;
             }
             self.walk(&mut work.sweep_walks, SWEEP_PARTITIONS_MAX).await?;

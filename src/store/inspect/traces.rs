@@ -3,32 +3,26 @@
 use chrono::{DateTime, Utc};
 use uuid::Uuid;
 
-use crate::ids::{PartitionId, TenantId};
+use crate::ids::TenantId;
 use crate::store::Store;
 use crate::store::error::{StoreResult, Timed};
 
-/// A trace to be recorded.
+/// An event to be recorded.
 #[derive(Clone, Debug)]
-pub struct NewTrace {
-    /// Its id, fresh.
-    pub id: Uuid,
-    /// Who recorded it.
+pub struct TraceEvent {
+    /// Who records it.
     pub tenant: TenantId,
-    /// The partition as the client names it.
+    /// Partition id as the client has it.
     pub partition: Uuid,
-    /// The partition, if this database ever minted that id.
-    pub partition_id: Option<PartitionId>,
     /// Transaction id of the message.
     pub transaction_id: String,
     /// Consumer group.
     pub group: String,
     /// Free text.
     pub event_type: String,
-    /// Who recorded it.
-    pub worker: &'static str,
     /// JSON text.
     pub data: String,
-    /// Names that it is found by, without repetitions, sorted.
+    /// Names that it is to be found by.
     pub names: Vec<String>,
 }
 
@@ -75,8 +69,9 @@ pub struct TraceName {
 }
 
 impl Store {
-    /// Records a trace. The counts per name are kept here, so that no listing counts all traces.
-    pub async fn record_trace(&self, trace: &NewTrace) -> StoreResult<()> {
+    /// Records a trace, whose names come sorted and without repetitions.
+    /// The counts per name are kept here, so that no listing counts all traces.
+    pub async fn record_trace(&self, id: Uuid, worker: &str, trace: &TraceEvent) -> StoreResult<()> {
         sqlx::query(
             "WITH trace AS ( \
                INSERT INTO queen.traces (id, partition, partition_id, transaction_id, group_name, event_type, worker_id, \
@@ -94,13 +89,13 @@ impl Store {
              INSERT INTO queen.trace_names (tenant, name, created_at, trace_id, transaction_id) \
              SELECT trace.tenant, u.name, trace.created_at, trace.id, trace.transaction_id FROM trace, unnest($9) AS u (name)",
         )
-        .bind(trace.id)
+        .bind(id)
         .bind(trace.partition)
-        .bind(trace.partition_id.map(|id| id.0))
+        .bind(self.ids().partition_of(trace.partition).map(|id| id.0))
         .bind(&trace.transaction_id)
         .bind(&trace.group)
         .bind(&trace.event_type)
-        .bind(trace.worker)
+        .bind(worker)
         .bind(&trace.data)
         .bind(&trace.names)
         .bind(trace.tenant.0)

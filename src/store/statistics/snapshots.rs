@@ -89,13 +89,6 @@ pub struct QueueSums {
     pub is_large: bool,
 }
 
-/// One turn of background work.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Turn {
-    /// Where the last turn stopped.
-    pub reached: i32,
-}
-
 /// Per partition: what it holds, what it owes, who has it leased. Two index probes; a third where something is pending.
 /// The placeholder names the partitions.
 macro_rules! sums_over {
@@ -212,9 +205,9 @@ impl Store {
     }
 
     /// Takes the next turn of a background job, if no broker took one within `every_ms`. One that was taken at a time which is yet to
-    /// come was taken before the clock was set back.
-    pub async fn take_turn(&self, name: &str, every_ms: i64) -> StoreResult<Option<Turn>> {
-        let reached: Option<i32> = sqlx::query_scalar(
+    /// come was taken before the clock was set back. Answers where the last turn stopped.
+    pub async fn take_turn(&self, name: &str, every_ms: i64) -> StoreResult<Option<i32>> {
+        sqlx::query_scalar(
             "INSERT INTO queen.turns AS t (name, taken_at) VALUES ($1, clock_timestamp()) \
              ON CONFLICT (name) DO UPDATE SET taken_at = excluded.taken_at \
              WHERE t.taken_at <= excluded.taken_at - make_interval(secs => $2 / 1000.0) \
@@ -224,8 +217,7 @@ impl Store {
         .bind(every_ms as f64)
         .fetch_optional(&self.pool)
         .timed("taking a turn")
-        .await?;
-        Ok(reached.map(|reached| Turn { reached }))
+        .await
     }
 
     /// Notes where a turn stopped.

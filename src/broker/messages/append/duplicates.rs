@@ -1,4 +1,4 @@
-//! One partition in a flush: what is stored in it already, and what is added.
+//! Where a duplicate is decided ([`Partition::stored`]). One partition in a flush: what is stored in it already, and what is added.
 
 use std::collections::HashMap;
 use std::time::Duration;
