@@ -3,7 +3,7 @@
 //! The broker itself and some clients make such an id (UUID version 7) right before a push. Whoever pushes one that was just made need
 //! only look here: what was stored long ago cannot have it. So these ids are remembered for a minute and not for a window, and the rate
 //! that deduplication bears does not depend on the length of the window. [`MadeAt::is_when`](crate::ids::MadeAt::is_when) tells which ids
-//! of what is stored these are; all others are in [`crate::broker::messages::dedup`].
+//! of what is stored these are; all others are in [`crate::broker::messages::hash_cache`].
 
 use std::time::{Duration, Instant};
 
