@@ -135,12 +135,11 @@ impl<'a> Row<'a> {
 
     /// With the address: a listing by name crosses messages.
     fn addressed(trace: &'a TraceRow) -> Row<'a> {
-        let place = trace.place.as_ref();
         Row {
             transaction_id: Some(&trace.transaction_id),
             partition_id: Some(trace.partition),
-            queue_name: place.map(|(queue, _)| queue.as_str()),
-            partition_name: place.map(|(_, partition)| partition.as_str()),
+            queue_name: trace.queue_name.as_deref(),
+            partition_name: trace.partition_name.as_deref(),
             message_payload: Some(()),
             ..Row::new(trace)
         }
@@ -196,12 +195,8 @@ pub async fn by_name(
 }
 
 /// `GET /api/v1/traces/names`.
-pub async fn names(
-    State(state): State<AppState>,
-    caller: Caller,
-    RawQuery(raw): RawQuery,
-) -> Result<Response, ApiError> {
-    let (limit, offset) = paging(&Query::parse(raw.as_deref())?, NAMES_LIMIT_DEFAULT, LIMIT_MAX)?;
+pub async fn names(State(state): State<AppState>, caller: Caller, query: Query) -> Result<Response, ApiError> {
+    let (limit, offset) = paging(&query, NAMES_LIMIT_DEFAULT, LIMIT_MAX)?;
     let (names, total) = state.broker()?.inspection().trace_names(caller.tenant, limit, offset).await?;
     let rows: Vec<Value> = names
         .into_iter()

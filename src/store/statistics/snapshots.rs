@@ -66,11 +66,13 @@ pub struct Page {
 }
 
 /// What a finished walk writes down.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, sqlx::FromRow)]
 pub struct NewStats {
     /// The queue.
+    #[sqlx(rename = "queue_id", try_from = "i32")]
     pub queue: QueueId,
     /// Its sums.
+    #[sqlx(flatten)]
     pub sums: Sums,
     /// Dead letters of it.
     pub dead_letters: i64,
@@ -85,13 +87,6 @@ pub struct QueueSums {
     pub stats: NewStats,
     /// Whether it has more partitions than were looked at.
     pub is_large: bool,
-}
-
-/// One turn of background work.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Turn {
-    /// Where the last turn stopped.
-    pub reached: i32,
 }
 
 /// Per partition: what it holds, what it owes, who has it leased. Two index probes; a third where something is pending.
@@ -128,7 +123,7 @@ impl Store {
     /// The sums of several queues, of at most `partitions_max` partitions each.
     pub async fn sum_queues(&self, queues: &[QueueId], partitions_max: i64) -> StoreResult<Vec<QueueSums>> {
         let ids: Vec<i32> = queues.iter().map(|queue| queue.0).collect();
-        let rows = sqlx::query(sums_over!(
+        let rows: Vec<NewStats> = sqlx::query_as(sums_over!(
             "SELECT u.queue_id, statement_timestamp() AS at, \
                (SELECT count(*) FROM queen.dead_letters d WHERE d.queue_id = u.queue_id) AS dead_letters, ",
             "FROM unnest($1::int[]) AS u (queue_id) \
@@ -141,18 +136,8 @@ impl Store {
         .fetch_all(&self.pool)
         .timed("summing queues")
         .await?;
-        rows.iter()
-            .map(|row| {
-                let sums = Sums::from_row(row)?;
-                let is_large = sums.partitions > partitions_max;
-                let (queue, at) = (QueueId(row.try_get("queue_id")?), row.try_get("at")?);
-                Ok(QueueSums {
-                    stats: NewStats { queue, sums, dead_letters: row.try_get("dead_letters")?, at },
-                    is_large,
-                })
-            })
-            .collect::<Result<_, _>>()
-            .during("summing queues")
+        let judged = |stats: NewStats| QueueSums { is_large: stats.sums.partitions > partitions_max, stats };
+        Ok(rows.into_iter().map(judged).collect())
     }
 
     /// The sums of one page of a queue's partitions in name order after `after`.
@@ -220,9 +205,9 @@ impl Store {
     }
 
     /// Takes the next turn of a background job, if no broker took one within `every_ms`. One that was taken at a time which is yet to
-    /// come was taken before the clock was set back.
-    pub async fn take_turn(&self, name: &str, every_ms: i64) -> StoreResult<Option<Turn>> {
-        let reached: Option<i32> = sqlx::query_scalar(
+    /// come was taken before the clock was set back. Answers where the last turn stopped.
+    pub async fn take_turn(&self, name: &str, every_ms: i64) -> StoreResult<Option<i32>> {
+        sqlx::query_scalar(
             "INSERT INTO queen.turns AS t (name, taken_at) VALUES ($1, clock_timestamp()) \
              ON CONFLICT (name) DO UPDATE SET taken_at = excluded.taken_at \
              WHERE t.taken_at <= excluded.taken_at - make_interval(secs => $2 / 1000.0) \
@@ -232,8 +217,7 @@ impl Store {
         .bind(every_ms as f64)
         .fetch_optional(&self.pool)
         .timed("taking a turn")
-        .await?;
-        Ok(reached.map(|reached| Turn { reached }))
+        .await
     }
 
     /// Notes where a turn stopped.
