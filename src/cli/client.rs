@@ -11,7 +11,9 @@ use hyper_util::client::legacy::Client;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioExecutor;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+use serde::de::DeserializeOwned;
 use serde_json::Value;
+use serde_json::value::RawValue;
 
 use super::output::Failure;
 
@@ -38,6 +40,16 @@ pub fn query(pairs: &[(&str, Option<&str>)]) -> String {
     if given.is_empty() { String::new() } else { format!("?{}", given.join("&")) }
 }
 
+/// An object that has fields, with one more as it was written: a `Value` would round long numbers.
+pub fn with_raw(object: &Value, name: &str, raw: &RawValue) -> String {
+    let text = object.to_string();
+    format!(r#"{},"{name}":{raw}}}"#, text.strip_suffix('}').unwrap_or(&text))
+}
+
+fn decoded<T: DeserializeOwned>(answer: &[u8]) -> Result<T, Failure> {
+    serde_json::from_slice(answer).map_err(|error| Failure::Failed(format!("the answer cannot be read: {error}")))
+}
+
 impl Broker {
     pub fn at(url: &str, token: Option<String>) -> Result<Broker, Failure> {
         if !["http://", "https://"].iter().any(|scheme| url.starts_with(scheme)) {
@@ -53,7 +65,7 @@ impl Broker {
     }
 
     pub async fn post(&self, path: &str, body: &Value) -> Result<Value, Failure> {
-        self.call(Method::POST, path, Some(body)).await
+        self.call(Method::POST, path, Some(body.to_string())).await
     }
 
     pub async fn delete(&self, path: &str) -> Result<Value, Failure> {
@@ -61,14 +73,18 @@ impl Broker {
     }
 
     /// Hands over each line of an answer as it comes.
-    pub async fn lines(&self, path: &str, mut each: impl FnMut(Value) -> Result<(), Failure>) -> Result<(), Failure> {
+    pub async fn lines<T: DeserializeOwned>(
+        &self,
+        path: &str,
+        mut each: impl FnMut(T) -> Result<(), Failure>,
+    ) -> Result<(), Failure> {
         let (mut body, mut begun) = (self.send(Method::GET, path, None).await?, Vec::new());
         while let Some(frame) = self.in_time(async { body.frame().await.transpose() }).await? {
             for piece in frame.into_data().unwrap_or_default().split_inclusive(|byte| *byte == b'\n') {
                 begun.extend_from_slice(piece);
                 if begun.ends_with(b"\n") {
                     if begun.len() > 1 {
-                        each(serde_json::from_slice(&begun).map_err(|error| Failure::Failed(error.to_string()))?)?;
+                        each(decoded(&begun)?)?;
                     }
                     begun.clear();
                 }
@@ -77,9 +93,14 @@ impl Broker {
         Ok(())
     }
 
-    async fn call(&self, method: Method, path: &str, body: Option<&Value>) -> Result<Value, Failure> {
+    pub async fn call<T: DeserializeOwned>(
+        &self,
+        method: Method,
+        path: &str,
+        body: Option<String>,
+    ) -> Result<T, Failure> {
         let body = self.in_time(self.send(method, path, body).await?.collect()).await?.to_bytes();
-        Ok(serde_json::from_slice(&body).unwrap_or_default())
+        decoded(&body)
     }
 
     async fn in_time<T, E: std::error::Error + 'static>(
@@ -91,7 +112,7 @@ impl Broker {
     }
 
     /// The body of an answer that is no refusal.
-    async fn send(&self, method: Method, path: &str, body: Option<&Value>) -> Result<Incoming, Failure> {
+    async fn send(&self, method: Method, path: &str, body: Option<String>) -> Result<Incoming, Failure> {
         let mut request = Request::builder().method(method).uri(format!("{}{path}", self.url));
         if let Some(token) = &self.token {
             request = request.header(header::AUTHORIZATION, format!("Bearer {token}"));
@@ -99,7 +120,7 @@ impl Broker {
         if body.is_some() {
             request = request.header(header::CONTENT_TYPE, "application/json");
         }
-        let body = body.map_or(Bytes::new(), |body| body.to_string().into());
+        let body = body.map_or(Bytes::new(), Bytes::from);
         let request = request.body(Full::new(body)).map_err(|error| Failure::Usage(error.to_string()))?;
         let answer = self.in_time(self.client.request(request)).await?;
         let status = answer.status();

@@ -80,7 +80,9 @@ pub fn broker(how: &How) -> Result<Broker, Failure> {
     let all = Contexts::read()?;
     let Some(name) = how.context.as_ref().or(all.current.as_ref()) else { return Broker::at(LOCAL, how.token.clone()) };
     let context = all.named(name)?;
-    Broker::at(&context.url, how.token.clone().or(context.token.clone()))
+    // The token of the environment belongs to the address that is passed over.
+    let is_of_another = how.url.is_some() && how.token == std::env::var("REGENT_TOKEN").ok();
+    Broker::at(&context.url, how.token.clone().filter(|_| !is_of_another).or(context.token.clone()))
 }
 
 impl Act {

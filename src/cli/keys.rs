@@ -2,9 +2,11 @@
 
 use chrono::TimeDelta;
 use clap::{Args, Subcommand};
+use hyper::Method;
+use serde_json::value::RawValue;
 use serde_json::{Number, Value, json};
 
-use super::client::Broker;
+use super::client::{Broker, with_raw};
 use super::output::{Failure, Out, Table, count, shown};
 use super::seek::length;
 
@@ -28,7 +30,7 @@ pub enum Keys {
         name: Name,
         /// The value, in JSON
         #[arg(value_parser = json_of, allow_negative_numbers = true)]
-        value: Value,
+        value: Box<RawValue>,
         #[command(flatten)]
         life: Life,
         /// Only if it has this version, without asking; 0: only if it is not there
@@ -83,7 +85,7 @@ pub struct Life {
 }
 
 /// An argument in JSON.
-pub fn json_of(text: &str) -> Result<Value, String> {
+pub fn json_of(text: &str) -> Result<Box<RawValue>, String> {
     serde_json::from_str(text).map_err(|error| format!("no JSON ({error}); a text needs its quotes: '\"text\"'"))
 }
 
@@ -156,7 +158,9 @@ impl Keys {
                     Some(expect) => *expect,
                     None => name.give_up(broker, out, "Replace").await?,
                 };
-                name.call(broker, life.of(json!({"op": "put", "value": value, "expect": expect}))).await?
+                let put = life.of(json!({"op": "put", "ns": name.namespace, "key": name.key, "expect": expect}));
+                let body = format!("[{}]", with_raw(&put, "value", value));
+                broker.call::<Value>(Method::POST, "/api/v1/kv", Some(body)).await?["results"][0].clone()
             }
             Keys::Incr { name, delta, life } => {
                 name.call(broker, life.of(json!({"op": "incr", "delta": delta}))).await?

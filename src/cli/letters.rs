@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 use super::client::{Broker, escaped, query};
 use super::output::{Failure, Out, Table, count};
 use super::seek::instant;
+use crate::broker::admin::letter_jobs::NAMED_MAX;
 
 /// Pause between two looks at a job.
 const LOOK_EVERY: Duration = Duration::from_millis(200);
@@ -68,6 +69,10 @@ struct Which {
 impl Which {
     /// Their causes.
     async fn causes(&self, broker: &Broker) -> Result<Vec<Value>, Failure> {
+        // A variable of a script that is not set must not mean everything.
+        if [&self.queue, &self.group, &self.text].into_iter().flatten().any(String::is_empty) {
+            return Err(Failure::Usage("--queue, --group and --text must not be empty".to_owned()));
+        }
         let since = self.since.as_deref().map(instant).transpose()?;
         let path = query(&[
             ("queue", self.queue.as_deref()),
@@ -119,6 +124,8 @@ fn show(causes: &[Value], out: &mut Out) -> Result<(), Failure> {
 
 /// Files a job and watches it to its end.
 async fn begin(which: &Which, into: Option<String>, act: &str, broker: &Broker, out: &mut Out) -> Result<(), Failure> {
+    // Before the question, however long the answer takes.
+    let since = which.since.as_deref().map(instant).transpose()?;
     let causes = which.causes(broker).await?;
     let total = total(&causes);
     if total == 0 {
@@ -128,11 +135,19 @@ async fn begin(which: &Which, into: Option<String>, act: &str, broker: &Broker, 
         show(&causes, out)?;
     }
     if act == "delete" {
-        out.ask(&format!("Delete {} dead letters, and older ones of these causes, for good?", count(&total.into())))?;
+        out.ask(&format!("Delete {} dead letters, and older ones that match, for good?", count(&total.into())))?;
+    } else if which.cause.is_empty()
+        && [&which.queue, &which.group, &which.text, &since].into_iter().all(Option::is_none)
+    {
+        out.ask("Replay every dead letter of every queue?")?;
     }
     let keys: Vec<&Value> = causes.iter().map(|cause| &cause["key"]).collect();
-    let mut body = json!({ "causes": keys });
-    let since = which.since.as_deref().map(instant).transpose()?;
+    let mut body = if keys.len() <= NAMED_MAX || !which.cause.is_empty() {
+        json!({ "causes": keys })
+    } else {
+        // Too many to name: chosen as they were found.
+        json!({"text": which.text.as_deref().unwrap_or_default(), "since": "1970-01-01T00:00:00Z"})
+    };
     for (name, value) in
         [("queue", &which.queue), ("consumerGroup", &which.group), ("since", &since), ("toQueue", &into)]
     {
@@ -160,7 +175,9 @@ async fn begin(which: &Which, into: Option<String>, act: &str, broker: &Broker, 
 
 fn outcome(job: &Value) -> String {
     let did = if job["action"] == "delete" { "deleted" } else { "replayed" };
-    format!("{} of {} {did}", count(&job["done"]), count(&job["total"]))
+    let stay: i64 = ["kept", "failed"].iter().filter_map(|key| job[key].as_i64()).sum();
+    let rest = if stay > 0 { format!(", {stay} stay") } else { String::new() };
+    format!("{} of {} {did}{rest}", count(&job["done"]), count(&job["total"]))
 }
 
 async fn list_jobs(broker: &Broker, out: &mut Out) -> Result<(), Failure> {

@@ -152,6 +152,10 @@ fn show_groups(groups: &[Value], out: &mut Out) -> Result<(), Failure> {
 async fn groups_of(broker: &Broker, queue: Option<&str>) -> Result<Vec<Value>, Failure> {
     let mut groups = items(&broker.get("/api/v1/consumer-groups").await?);
     groups.retain(|group| queue.is_none_or(|queue| group["queueName"] == queue));
+    if let Some(queue) = queue.filter(|_| groups.is_empty()) {
+        // A name that is mistyped must not pass for a queue without lag.
+        broker.get(&format!("/api/v1/resources/queues/{}", escaped(queue))).await?;
+    }
     Ok(groups)
 }
 

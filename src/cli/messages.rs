@@ -1,22 +1,29 @@
 //! `regent push` and `regent tail`.
 
-use std::io::BufRead;
+use std::collections::HashMap;
+use std::io::{BufRead, BufReader};
 
 use clap::Args;
+use hyper::Method;
+use serde::Deserialize;
+use serde_json::value::{RawValue, to_raw_value};
 use serde_json::{Value, json};
 
-use super::client::{Broker, query};
+use super::client::{Broker, query, with_raw};
 use super::output::{Failure, Out, count, shown};
 use super::seek::instant;
 
 /// Messages of one request.
 const BATCH: usize = 1_000;
+/// What is read of standard input at once, and so about the most of one request.
+const INPUT_BYTES: usize = 1 << 20;
 
 #[derive(Debug, Args)]
 pub struct Push {
     /// The queue; it is made if there is none
     queue: String,
     /// Payloads in JSON; without one, each line of standard input is one
+    #[arg(allow_negative_numbers = true)]
     payloads: Vec<String>,
     /// Lane in which they stay in order
     #[arg(long, short, value_name = "NAME")]
@@ -35,23 +42,14 @@ impl Push {
             return Err(Failure::Usage("--id is for exactly one payload on the command line".to_owned()));
         }
         let (mut sums, mut results) = (Sums::default(), Vec::new());
+        let mut ended = Ok(());
         if self.payloads.is_empty() {
-            let mut batch = Vec::new();
-            for (nth, line) in std::io::stdin().lock().lines().enumerate() {
-                let line = line?;
-                if !line.trim().is_empty() {
-                    batch.push(self.item(&line, nth + 1)?);
-                }
-                if batch.len() == BATCH {
-                    self.send(broker, std::mem::take(&mut batch), &mut sums, &mut results).await?;
-                    out.progress(&format!("{} pushed", sums.queued));
-                }
-            }
-            self.send(broker, batch, &mut sums, &mut results).await?;
+            // What was stored before a failure is told all the same.
+            ended = self.send_input(broker, out, &mut sums, &mut results).await;
             out.progress("");
         } else {
             let items = self.payloads.iter().enumerate().map(|(nth, payload)| self.item(payload, nth + 1));
-            let items = items.collect::<Result<Vec<Value>, Failure>>()?;
+            let items = items.collect::<Result<Vec<String>, Failure>>()?;
             for batch in items.chunks(BATCH) {
                 self.send(broker, batch.to_vec(), &mut sums, &mut results).await?;
             }
@@ -75,38 +73,60 @@ impl Push {
         )?;
         match sums.error {
             Some(error) => Err(Failure::Failed(error)),
-            None => Ok(()),
+            None => ended,
         }
     }
 
-    fn item(&self, payload: &str, nth: usize) -> Result<Value, Failure> {
-        let payload = if self.text {
-            payload.into()
-        } else {
-            serde_json::from_str::<Value>(payload).map_err(|error| {
-                Failure::Usage(format!("payload {nth} is no JSON ({error}); with --text it is taken as text"))
-            })?
-        };
-        let mut item = json!({"queue": self.queue, "payload": payload});
+    async fn send_input(
+        &self,
+        broker: &Broker,
+        out: &Out,
+        sums: &mut Sums,
+        results: &mut Vec<Value>,
+    ) -> Result<(), Failure> {
+        let mut input = BufReader::with_capacity(INPUT_BYTES, std::io::stdin());
+        let (mut batch, mut line, mut nth) = (Vec::new(), String::new(), 0);
+        while input.read_line(&mut line)? > 0 {
+            nth += 1;
+            if !line.trim().is_empty() {
+                batch.push(self.item(line.trim_end_matches(['\r', '\n']), nth)?);
+            }
+            line.clear();
+            // The next line may be long in coming, or never come.
+            if batch.len() == BATCH || !input.buffer().contains(&b'\n') {
+                self.send(broker, std::mem::take(&mut batch), sums, results).await?;
+                out.progress(&format!("{} pushed", sums.queued));
+            }
+        }
+        Ok(())
+    }
+
+    fn item(&self, payload: &str, nth: usize) -> Result<String, Failure> {
+        let payload = if self.text { to_raw_value(payload) } else { serde_json::from_str(payload) };
+        let payload = payload.map_err(|error| {
+            Failure::Usage(format!("payload {nth} is no JSON ({error}); with --text it is taken as text"))
+        })?;
+        let mut item = json!({"queue": self.queue});
         for (key, value) in [("partition", &self.partition), ("transactionId", &self.id)] {
             if let Some(value) = value {
                 item[key] = value.as_str().into();
             }
         }
-        Ok(item)
+        Ok(with_raw(&item, "payload", &payload))
     }
 
     async fn send(
         &self,
         broker: &Broker,
-        items: Vec<Value>,
+        items: Vec<String>,
         sums: &mut Sums,
         results: &mut Vec<Value>,
     ) -> Result<(), Failure> {
         if items.is_empty() {
             return Ok(());
         }
-        let answer = broker.post("/api/v1/push", &json!({ "items": items })).await?;
+        let body = format!(r#"{{"items":[{}]}}"#, items.join(","));
+        let answer: Value = broker.call(Method::POST, "/api/v1/push", Some(body)).await?;
         for result in answer.as_array().into_iter().flatten() {
             match result["status"].as_str() {
                 Some("queued") => sums.queued += 1,
@@ -151,6 +171,18 @@ pub struct Tail {
     follow: bool,
 }
 
+/// A message whose fields are not parsed yet: not every payload fits into a `Value`.
+type Fields = HashMap<String, Box<RawValue>>;
+
+#[derive(Deserialize)]
+struct Page {
+    messages: Vec<Fields>,
+}
+
+fn field(message: &Fields, name: &str) -> Value {
+    message.get(name).and_then(|raw| serde_json::from_str(raw.get()).ok()).unwrap_or_default()
+}
+
 impl Tail {
     pub async fn run(self, broker: &Broker, out: &mut Out) -> Result<(), Failure> {
         let place = [("queue", Some(self.queue.as_str())), ("partition", self.partition.as_deref())];
@@ -158,39 +190,39 @@ impl Tail {
         // The newest is asked for in any case: following begins behind it.
         let path = query(&[place[0], place[1], ("from", Some(&from)), ("limit", Some(&self.lines.max(1).to_string()))]);
         let asked_at = instant("0s")?;
-        let page = broker.get(&format!("/api/v1/messages{path}")).await?;
-        for listed in page["messages"].as_array().into_iter().flatten().rev().filter(|_| self.lines > 0) {
-            let offset: i64 = ["seq", "frameIdx"].iter().filter_map(|key| listed["segment"][key].as_i64()).sum();
-            let line = json!({"partition": listed["partition"], "partitionId": listed["partitionId"], "offset": offset,
-                              "transactionId": listed["transactionId"], "payload": listed["payload"], "ts": listed["createdAt"]});
-            show(&line, out)?;
+        let page: Page = broker.call(Method::GET, &format!("/api/v1/messages{path}"), None).await?;
+        for listed in page.messages.iter().rev().filter(|_| self.lines > 0) {
+            let offset: i64 = ["seq", "frameIdx"].iter().filter_map(|key| field(listed, "segment")[key].as_i64()).sum();
+            show(listed, &json!(offset), &field(listed, "createdAt"), out)?;
         }
         if !self.follow {
             return Ok(());
         }
-        let newest = &page["messages"][0]["createdAt"];
+        let newest = page.messages.first().map(|newest| field(newest, "createdAt")).unwrap_or_default();
         from = newest.as_str().map_or(asked_at, str::to_owned);
         let path = query(&[place[0], place[1], ("from", Some(&from)), ("followSeconds", Some(&i32::MAX.to_string()))]);
-        let each = |line: Value| match line["error"].as_str() {
+        let each = |line: Fields| match field(&line, "error").as_str() {
             Some(error) => Err(Failure::Failed(error.to_owned())),
-            None if line["ts"] == *newest => Ok(()),
-            None => show(&line, out),
+            None if field(&line, "ts") == newest => Ok(()),
+            None => show(&line, &field(&line, "offset"), &field(&line, "ts"), out),
         };
         broker.lines(&format!("/api/v1/tail{path}"), each).await
     }
 }
 
-fn show(message: &Value, out: &mut Out) -> Result<(), Failure> {
-    if out.is_json {
-        return out.line(message.to_string());
-    }
-    let text = |key: &str| shown(message[key].as_str().unwrap_or("–"));
-    // To the millisecond.
-    let at: String = text("ts").chars().take(23).collect();
-    out.line(format!(
-        "{at}  {}  {}  {}",
-        text("partition"),
-        text("transactionId"),
-        shown(&message["payload"].to_string())
-    ))
+fn show(fields: &Fields, offset: &Value, at: &Value, out: &mut Out) -> Result<(), Failure> {
+    let message = json!({"partition": field(fields, "partition"), "partitionId": field(fields, "partitionId"), "offset": offset,
+                         "transactionId": field(fields, "transactionId"), "ts": at});
+    let payload: &RawValue = fields.get("payload").map_or(RawValue::NULL, |raw| &**raw);
+    let text = |key: &str| message[key].as_str().unwrap_or("–").to_owned();
+    // In JSON a line break is only white space.
+    let line = if out.is_json {
+        with_raw(&message, "payload", payload).replace(['\r', '\n'], " ")
+    } else {
+        let payload = payload.get().replace(['\r', '\n', '\t'], " ");
+        // To the millisecond.
+        shown(&format!("{:.23}  {}  {}  {payload}", text("ts"), text("partition"), text("transactionId")))
+    };
+    out.line(line)?;
+    if out.is_closed { Err(Failure::Closed) } else { Ok(()) }
 }

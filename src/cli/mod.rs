@@ -114,7 +114,7 @@ struct Migrate {
 /// Carries out the command of this process; `None`: it has none, and serves.
 pub fn run() -> Option<ExitCode> {
     let first = std::env::args_os().nth(1)?;
-    let is_command = first == "help" || Line::command().find_subcommand(&first).is_some();
+    let is_command = first == "help" || Line::command().find_subcommand(&first).is_some() || Line::try_parse().is_ok();
     is_command.then(|| {
         let line = match Line::try_parse() {
             Ok(line) => line,

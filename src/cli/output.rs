@@ -30,15 +30,16 @@ pub fn tell(failure: &Failure) -> ExitCode {
         Failure::NotWell => ("", 4),
         Failure::Closed => ("", 0),
     };
-    if !text.is_empty() {
-        let _ = writeln!(io::stderr(), "regent: {}", text.trim_end());
+    // A refusal may quote what others wrote.
+    for line in text.trim_end().lines() {
+        let _ = writeln!(io::stderr(), "regent: {}", shown(line));
     }
     ExitCode::from(code)
 }
 
 impl From<io::Error> for Failure {
     fn from(error: io::Error) -> Failure {
-        if error.kind() == ErrorKind::BrokenPipe { Failure::Closed } else { Failure::Failed(error.to_string()) }
+        Failure::Failed(error.to_string())
     }
 }
 
@@ -47,19 +48,24 @@ impl From<io::Error> for Failure {
 pub struct Out {
     /// Whether a program reads.
     pub is_json: bool,
+    /// Whether the reader has left. The work goes on, and its exit code holds.
+    pub is_closed: bool,
     is_sure: bool,
 }
 
 impl Out {
     pub fn new(is_json: bool, is_sure: bool) -> Out {
-        Out { is_json, is_sure }
+        Out { is_json, is_closed: false, is_sure }
     }
 
     /// Prints a text as it is.
     pub fn text(&mut self, text: &str) -> Result<(), Failure> {
         let mut stdout = io::stdout().lock();
-        stdout.write_all(text.as_bytes())?;
-        Ok(stdout.flush()?)
+        match stdout.write_all(text.as_bytes()).and_then(|()| stdout.flush()) {
+            Err(error) if error.kind() == ErrorKind::BrokenPipe => self.is_closed = true,
+            written => written?,
+        }
+        Ok(())
     }
 
     /// Prints a line.
@@ -88,6 +94,7 @@ impl Out {
         if self.is_sure {
             return Ok(());
         }
+        let question = shown(question);
         if !io::stdin().is_terminal() {
             return Err(Failure::Usage(format!("{question} Nobody is there to say so: add --yes.")));
         }

@@ -69,6 +69,8 @@ impl Seek {
             told("skipped"),
             told("leasesEnded"),
         );
+        let text =
+            if plan["truncated"] == true { format!("{text} More partitions move than were counted.") } else { text };
         if self.dry_run {
             return out.answer(&plan, |out| out.line(text));
         }

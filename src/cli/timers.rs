@@ -4,6 +4,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use chrono::TimeDelta;
 use clap::{ArgGroup, Args, Subcommand};
+use serde_json::value::RawValue;
 use serde_json::{Value, json};
 
 use super::client::{Broker, escaped, query};
@@ -44,7 +45,7 @@ pub struct Set {
     name: Name,
     /// The message, in JSON
     #[arg(value_parser = json_of, allow_negative_numbers = true)]
-    payload: Value,
+    payload: Box<RawValue>,
     /// It is due after so long (90s, 15m, 1h, 2d)
     #[arg(long = "in", value_name = "TIME", value_parser = length)]
     delay: Option<TimeDelta>,
@@ -134,7 +135,7 @@ impl Set {
     fn operation(&self) -> Value {
         let id = self.id.clone().unwrap_or_else(|| uuid::Uuid::new_v4().to_string());
         let mut operation = json!({"op": "schedule", "queue": self.name.queue, "timerKey": self.name.key, "txn": id,
-                                   "partition": self.partition, "payload": STANDARD.encode(self.payload.to_string())});
+                                   "partition": self.partition, "payload": STANDARD.encode(self.payload.get())});
         if let Some(delay) = self.delay {
             operation["delayMs"] = json!(delay.num_milliseconds());
         }

@@ -126,6 +126,9 @@ async fn lag_is_told_and_groups_are_moved() {
     broker.db.age(1_000).await;
     assert!(says(&broker, 0, &["lag", "--max", "5000"]).await.contains("16 min"));
     says(&broker, 4, &["lag", "--max", "300"]).await;
+    says(&broker, 1, &["--json", "lag", "--queue", "mistyped"]).await;
+    // A page in place of an answer, as from a proxy.
+    says(&broker, 1, &["lag", "--url", &format!("http://{}/console/style.css?", broker.address)]).await;
     let plan = says(&broker, 0, &["seek", "g", "q", "--to", "start", "--dry-run"]).await;
     assert!(plan.contains("3 messages will be read again"), "{plan}");
     says(&broker, 2, &["seek", "g", "q", "--to", "end"]).await;
@@ -148,6 +151,8 @@ async fn dead_letters_are_replayed_by_their_words() {
     assert!(says(&broker, 0, &["dlq", "replay", "--text", "timeout"]).await.contains("1 of 1 replayed"));
     assert!(says(&broker, 0, &["dlq", "jobs"]).await.contains("done"));
     says(&broker, 2, &["dlq", "delete"]).await;
+    says(&broker, 2, &["dlq", "replay"]).await;
+    says(&broker, 2, &["dlq", "delete", "--text", "", "--yes"]).await;
     assert_eq!(answers(&broker, &["dlq", "delete", "--yes"]).await["done"], 1);
 }
 
@@ -163,4 +168,17 @@ async fn a_set_up_is_examined_and_its_schema_brought_up_to_date() {
     assert!(says(&broker, 0, &["man"]).await.contains("regent"));
     let nowhere = says(&broker, 3, &["queues", "--url", "http://127.0.0.1:1"]).await;
     assert!(nowhere.contains("no broker answers"), "{nowhere}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_line_is_pushed_when_it_comes_and_as_it_was_written() {
+    use tokio::io::AsyncWriteExt;
+
+    let (broker, payload) = (TestBroker::start().await, "[123456789012345678901234567890,1e999]\n");
+    let mut command = tokio::process::Command::new(env!("CARGO_BIN_EXE_regent"));
+    command.args(["push", "q", "--url", &format!("http://{}", broker.address)]);
+    let mut push = command.stdin(std::process::Stdio::piped()).kill_on_drop(true).spawn().unwrap();
+    push.stdin.as_mut().unwrap().write_all(payload.as_bytes()).await.unwrap();
+    let is_shown = async || says(&broker, 0, &["tail", "q"]).await.contains(payload);
+    crate::harness::eventually(3 * crate::harness::PATIENCE, is_shown).await;
 }

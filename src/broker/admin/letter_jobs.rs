@@ -31,6 +31,9 @@ const LANES: usize = 16;
 /// Jobs of one tenant that have not ended, and those that are listed.
 const OPEN_MAX: i64 = 16;
 const LISTED_MAX: i64 = 50;
+/// Causes, and single letters, that a job may name: every step and every listing reads them.
+pub const NAMED_MAX: usize = 1_000;
+const KEY_BYTES_MAX: usize = 64;
 
 /// See the module. A cheap clone.
 #[derive(Clone, Debug)]
@@ -55,6 +58,14 @@ impl LetterJobs {
 
     /// Files a job on the dead letters that there are now.
     pub async fn begin(&self, order: &JobOrder) -> BrokerResult<LetterJob> {
+        let causes = &order.choice.causes;
+        if causes.len().max(order.letters.len()) > NAMED_MAX {
+            let why = format!("at most {NAMED_MAX} causes and as many ids: choose more by queue, text or time");
+            return Err(BrokerError::Invalid(why));
+        }
+        if causes.iter().any(|key| key.len() > KEY_BYTES_MAX) {
+            return Err(BrokerError::Invalid("causes are named by their keys".to_owned()));
+        }
         let job = self.store.create_letter_job(order, OPEN_MAX).await?;
         self.filed.notify_one();
         job.ok_or_else(|| BrokerError::overloaded("too many jobs on dead letters under way", 5))

@@ -26,6 +26,8 @@ const PARTITION_BYTES: usize = 256;
 /// A round looks at every partition of the queue: the pause after it is so many times as long as that took, and at least so long.
 const PAUSE_TIMES: u32 = 10;
 const PAUSE_MIN: Duration = Duration::from_millis(100);
+/// Longest wait for the rounds of other tails.
+const TURN_WAIT: Duration = Duration::from_secs(30);
 
 /// See the module.
 #[derive(Debug)]
@@ -87,7 +89,8 @@ impl Tail {
         let (inspection, written) = (&self.readers.inspection, &self.written);
         let name = written.queue.clone().unwrap_or_default();
         let parked = self.readers.park(vec![WakeKey::Queue(QueueName { tenant: written.tenant, name })])?;
-        let _turn = self.readers.rounds.lock().await;
+        let turn = tokio::time::timeout(TURN_WAIT, self.readers.rounds.lock()).await;
+        let _turn = turn.map_err(|_| BrokerError::overloaded("too many queues are followed at once", 5))?;
         let begun = Instant::now();
         let safe = inspection.safe_time().await?.at;
         let partitions = inspection.store.written_partitions(written, ("", ""), PARTITIONS_MAX + 1).await?;

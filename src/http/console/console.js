@@ -37,6 +37,7 @@ function remember(form, changed) {
   for (const zone of all('[data-zone]', form)) zone.value = new Date(form.elements.at.value || Date.now()).getTimezoneOffset();
   history.replaceState(null, '', addressOf(form));
   mark();
+  for (const button of all('button[form=planned]')) button.disabled = true; // until the plan is that of this choice
   clearTimeout(form.soon);
   form.soon = setTimeout(refresh, 200, true);
 }
@@ -147,12 +148,13 @@ async function submit(event) {
   if ((by?.getAttribute('formmethod') ?? form.method) !== 'post') return remember(form);
   const address = by?.hasAttribute('formaction') ? by.formAction : form.getAttribute('action');
   const body = new URLSearchParams([...new FormData(form, by)]);
-  for (const button of all('button', form)) button.disabled = true;
+  const buttons = all('button').filter((button) => button.form === form);
+  for (const button of buttons) button.disabled = true;
   try {
     const answer = await fetch(address, { method: 'POST', headers: { 'X-Parts': 'main' }, body });
     document.querySelector('main').replaceWith(read(await answer.text()).querySelector('main'));
   } catch {
-    for (const button of all('button', form)) button.disabled = false;
+    for (const button of buttons) button.disabled = false;
     part('live').className = 'state bad';
     part('live').firstChild.data = 'No answer: it may have happened or not. Asked ';
     return;

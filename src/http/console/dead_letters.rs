@@ -110,16 +110,16 @@ impl Selection {
     }
 
     /// For a form that is about the same ones.
-    fn hidden(&self) -> Markup {
+    fn hidden(&self, form: &str) -> Markup {
         let of_name = |name: &Option<String>| name.clone().unwrap_or_default();
         html! {
-            @for cause in &self.choice.causes { input type="hidden" name="cause" value=(cause); }
-            @for letter in &self.letters { input type="hidden" name="letter" value=(letter); }
-            input type="hidden" name="text" value=(self.choice.text);
-            input type="hidden" name="since" value=(self.since);
-            input type="hidden" name="to" value=(self.to);
-            input type="hidden" name="queue" value=(of_name(&self.choice.queue));
-            input type="hidden" name="group" value=(of_name(&self.choice.group));
+            @for cause in &self.choice.causes { input type="hidden" name="cause" value=(cause) form=(form); }
+            @for letter in &self.letters { input type="hidden" name="letter" value=(letter) form=(form); }
+            input type="hidden" name="text" value=(self.choice.text) form=(form);
+            input type="hidden" name="since" value=(self.since) form=(form);
+            input type="hidden" name="to" value=(self.to) form=(form);
+            input type="hidden" name="queue" value=(of_name(&self.choice.queue)) form=(form);
+            input type="hidden" name="group" value=(of_name(&self.choice.group)) form=(form);
         }
     }
 }
@@ -165,7 +165,7 @@ pub async fn delete(State(state): State<AppState>, visitor: Visitor, body: Comma
                 h2 { "Delete " (counted(total, "dead letter")) " for good?" }
                 p { "Nothing brings them back: their messages may have left the queue long ago." }
                 @if selection.letters.is_empty() { p.dim { "Counted among the newest " (count(SAMPLE)) ". If there are older ones of these causes, they go too." } }
-                (selection.hidden())
+                (selection.hidden("outcome"))
                 div { (curl("deletion", &visitor.host, "POST", "api/v1/dlq/delete", Some(&selection.body()))) }
                 div.acts { button.go name="sure" value="1" { "Delete " (count(total)) } a href="dead-letters" { "Keep them" } }
             }
@@ -268,6 +268,8 @@ async fn page(state: &AppState, visitor: &Visitor, selection: &Selection, notice
                 div #acts data-live { (acts(visitor, selection, &picked)) }
             }
         }
+        // The buttons have a form of their own: they send what they say, and Enter in a filter presses none.
+        form #planned hidden {}
     };
     Page::new(Tab::DeadLetters, title, body).show(state, visitor).await
 }
@@ -353,8 +355,9 @@ fn acts(visitor: &Visitor, selection: &Selection, picked: &[&Cause]) -> Markup {
     }
     html! {
         div.acts {
-            @if visitor.rights.may("replay-letters") { button.go formmethod="post" formaction="replay-letters" { "Replay " (count(total)) } }
-            @if visitor.rights.may("delete-letters") { button formmethod="post" formaction="delete-letters" { "Delete " (count(total)) "…" } }
+            (selection.hidden("planned"))
+            @if visitor.rights.may("replay-letters") { button.go form="planned" formmethod="post" formaction="replay-letters" { "Replay " (count(total)) } }
+            @if visitor.rights.may("delete-letters") { button form="planned" formmethod="post" formaction="delete-letters" { "Delete " (count(total)) "…" } }
         }
         (curl("line", &visitor.host, "POST", "api/v1/dlq/replay", Some(&selection.body())))
     }

@@ -176,6 +176,8 @@ async fn page(state: &AppState, visitor: &Visitor, selection: &Selection, notice
             }
             aside.panel #act { (mover(selection)) div #plan data-live { (plan(state, visitor, selection).await?) } }
         }
+        // The button has a form of its own: it sends what it says, and Enter in a filter does not press it.
+        form #planned hidden {}
     };
     let head = html! {
         h1 { a href="groups" { "Groups" } " " span.dim { "/" } " " (group_name(group)) }
@@ -249,7 +251,10 @@ async fn plan(state: &AppState, visitor: &Visitor, selection: &Selection) -> Res
         }
         @if visitor.rights.may("seek") {
             div.acts {
-                button.go formmethod="post" formaction="seek" name=(field) value=(value) {
+                @for (key, text) in [("queue", &selection.queue), ("name", &selection.group), ("partition", &selection.partition), ("text", &selection.text)] {
+                    input type="hidden" name=(key) value=(text) form="planned";
+                }
+                button.go form="planned" formmethod="post" formaction="seek" name=(field) value=(value) {
                     "Move it" @if again > 0 { ", read " (count(again)) " again" } @else if skipped > 0 { ", skip " (count(skipped)) }
                 }
             }

@@ -3,7 +3,8 @@
 use axum::extract::{RawQuery, State};
 use chrono::{DateTime, Utc};
 use maud::{Markup, html};
-use serde_json::{Value, json};
+use serde_json::json;
+use serde_json::value::RawValue;
 
 use super::frame::{Page, Shown, Tab, Visitor, absent};
 use super::messages::state_of;
@@ -118,7 +119,7 @@ async fn page(state: &AppState, visitor: &Visitor, selection: &Selection, notice
     let data = frame.and_then(|frame| frame.payload.as_deref());
     let place = &message.place;
     let (health, word) = state_of(message.status);
-    let value: Option<Value> =
+    let value: Option<&RawValue> =
         data.filter(|_| visitor.rights.sees_payloads).and_then(|data| serde_json::from_slice(data).ok());
     let view = |shape: &str, name: &str, is_now: bool| {
         html! { a href=(selection.address(shape)) aria-current=[is_now.then_some("true")] { (name) } }
@@ -154,12 +155,12 @@ async fn page(state: &AppState, visitor: &Visitor, selection: &Selection, notice
                     @if selection.is_raw { button.plain.end type="button" data-copy="raw" { "Copy" } }
                 }
                 @match (&value, data) {
-                    (Some(value), _) if selection.is_raw => (payload::raw(value)),
-                    (Some(value), _) => (payload::tree(value)),
+                    (Some(_), Some(data)) if selection.is_raw => (payload::raw(data)),
+                    (Some(_), Some(data)) => (payload::folded(data).unwrap_or_else(|| payload::raw(data))),
                     (None, Some(_)) => p.more { (visitor.rights.payload(|| html! { "It is encrypted, and this broker has no key for it." })) },
-                    (None, None) => p.more { "It is gone, or was empty." },
+                    (_, None) => p.more { "It is gone, or was empty." },
                 }
-                @if let Some(value) = value.as_ref().filter(|_| data.is_some_and(|data| data.len() < COPIED_BYTES)) {
+                @if let Some(value) = value.filter(|_| data.is_some_and(|data| data.len() < COPIED_BYTES)) {
                     (copy(&visitor.host, &message, value))
                 }
             }
@@ -174,15 +175,14 @@ async fn page(state: &AppState, visitor: &Visitor, selection: &Selection, notice
     page.show(state, visitor).await
 }
 
-fn copy(host: &str, message: &ListedMessage, value: &Value) -> Markup {
-    let item = json!({"items": [{
-        "queue": message.place.queue_name, "partition": message.place.partition_name, "payload": value,
-    }]});
+fn copy(host: &str, message: &ListedMessage, value: &RawValue) -> Markup {
+    let (queue, partition) = (json!(message.place.queue_name), json!(message.place.partition_name));
+    let item = format!(r#"{{"items":[{{"queue":{queue},"partition":{partition},"payload":{value}}}]}}"#);
     html! {
         details {
             summary { "Push a copy" }
             p.dim { "It goes to the end of its partition, with a new transaction id. Every group gets it." }
-            (curl("copy", host, "POST", "api/v1/push", Some(&item.to_string())))
+            (curl("copy", host, "POST", "api/v1/push", Some(&item)))
         }
     }
 }

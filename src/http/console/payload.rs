@@ -12,8 +12,19 @@ const LEVELS_MAX: usize = 60;
 /// Characters that are shown as they came.
 const RAW_CHARS: usize = 200_000;
 
+/// Largest payload that is parsed: that takes many times its bytes.
+const PARSED_BYTES_MAX: usize = 256 << 10;
+
+/// Its tree, unless it is too large or too deep for one.
+pub fn folded(json: &[u8]) -> Option<Markup> {
+    if json.len() > PARSED_BYTES_MAX {
+        return None;
+    }
+    serde_json::from_slice::<Value>(json).ok().as_ref().map(tree)
+}
+
 /// Fields and items that can be folded.
-pub fn tree(value: &Value) -> Markup {
+fn tree(value: &Value) -> Markup {
     let mut left = VALUES_MAX;
     html! {
         div.tree { (node(None, value, 0, &mut left)) }
@@ -52,13 +63,12 @@ fn node(name: Option<&str>, value: &Value, level: usize, left: &mut usize) -> Ma
     }
 }
 
-/// With line breaks, as far as it fits on a page.
-pub fn raw(value: &Value) -> Markup {
-    let text = serde_json::to_string_pretty(value).unwrap_or_default();
-    let start: String = text.chars().take(RAW_CHARS).collect();
+/// As it was sent, as far as it fits on a page.
+pub fn raw(json: &[u8]) -> Markup {
+    let start = start(json, RAW_CHARS);
     html! {
         pre.curl #raw { (start) }
-        @if start.len() < text.len() { p.more { "The first " (RAW_CHARS) " characters." } }
+        @if start.len() < json.len() { p.more { "The first " (RAW_CHARS) " characters." } }
     }
 }
 

@@ -152,11 +152,13 @@ pub fn curl(id: &str, host: &str, method: &str, path: &str, body: Option<&str>) 
 /// The same below other words.
 pub fn shell(words: &str, id: &str, host: &str, method: &str, path: &str, body: Option<&str>) -> Markup {
     let method = if method == "GET" { String::new() } else { format!("-X {method} ") };
+    // A name may be `..`, which curl would take for a step back: from one partition to its whole queue.
+    let as_is = if path.split('/').any(|part| matches!(part, "." | "..")) { "--path-as-is " } else { "" };
     // The one character that ends a single-quoted text.
     let body = body.map(|body| format!(" -d '{}'", body.replace('\'', r"'\''")));
     html! {
         div.bar { span.dim { (words) } button.plain.end type="button" data-copy=(id) { "Copy" } }
-        pre.curl id=(id) { "curl " (method) "'" span data-origin { "http://" (host) "/" } (path) "'" (body.unwrap_or_default()) }
+        pre.curl id=(id) { "curl " (as_is) (method) "'" span data-origin { "http://" (host) "/" } (path) "'" (body.unwrap_or_default()) }
     }
 }
 
@@ -177,6 +179,7 @@ mod tests {
     #[test]
     fn no_name_leaves_its_place_in_an_address_or_a_shell() {
         assert_eq!(link("queue", &[("name", "a&b='c\"/<i>"), ("text", "")]), "queue?name=a%26b%3D%27c%22%2F%3Ci%3E");
+        assert!(curl("line", "h", "POST", "partitions/../seek", None).into_string().contains("--path-as-is"));
         let line = curl("line", "h", "POST", &escaped("it's"), Some("{\"a\":\"it's; rm <x>\"}")).into_string();
         assert!(line.contains("</span>it%27s'"), "{line}");
         assert!(line.contains(r"-d '{&quot;a&quot;:&quot;it'\''s; rm &lt;x&gt;&quot;}'"), "{line}");

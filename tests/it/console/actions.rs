@@ -90,3 +90,19 @@ async fn one_message_tells_its_story_and_its_dead_letter_goes_again() {
     assert!(done.contains("Replayed into q/p as"), "{done}");
     assert!(post(&broker, "delete-letter", &fields).await.expect(200).text.contains("There was no dead letter"));
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_button_sends_what_it_says_also_when_the_ticked_letter_has_left_the_list() {
+    let broker = TestBroker::start().await;
+    give_up(&broker, "q", "p", "g", &[("a", "x"), ("b", "x")]).await;
+    let (key, letter) = (causes(&broker).await[0].0.clone(), "6a1f7c52-5d0c-4a53-8f0e-0c7c0f6f1a01");
+    for (address, sent) in [
+        (format!("dead-letters?cause={key}&letter={letter}"), letter),
+        ("group?queue=q&name=g&to=start&partition=p".to_owned(), "p"),
+    ] {
+        let text = page(&broker, &address).await.text;
+        assert!(text.contains(&format!(r#"value="{sent}" form="planned""#)), "{text}");
+        // Enter in a filter would press one that belongs to the filter's form.
+        assert_eq!(text.matches("formmethod").count(), text.matches(r#"form="planned" formmethod"#).count());
+    }
+}

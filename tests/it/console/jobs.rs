@@ -74,6 +74,8 @@ async fn a_job_takes_what_was_chosen_and_is_stopped_by_its_tenant_only() {
         (r#"{"qeue":"q"}"#, "qeue"),
         (r#"{"queue":"q","ids":[]}"#, "ids"),
         (r#"{"queue":"q","causes":[]}"#, "causes"),
+        (json!({"causes": vec!["a"; 1_001]}).to_string().as_str(), "at most 1000"),
+        (json!({"causes": ["a".repeat(65)]}).to_string().as_str(), "keys"),
     ] {
         broker.post("/api/v1/dlq/delete", body).await.expect_refusal(&[word]);
     }

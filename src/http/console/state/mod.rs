@@ -4,7 +4,6 @@ pub mod keys;
 pub mod timers;
 
 use maud::{Markup, html};
-use serde_json::Value;
 
 use super::frame::{PageError, Visitor};
 use super::needs::row_id;
@@ -54,9 +53,9 @@ fn pages(page: &str, selected: [(&str, &str); 2], after: &str, next: Option<&str
 
 /// JSON as a tree, and as text below it.
 fn content(visitor: &Visitor, json: &[u8]) -> Markup {
-    visitor.rights.payload(|| match serde_json::from_slice::<Value>(json) {
-        Ok(value) => html! { (payload::tree(&value)) details { summary { "Raw" } (payload::raw(&value)) } },
-        Err(_) => html! { code { (payload::start(json, 2_000)) } },
+    visitor.rights.payload(|| match payload::folded(json) {
+        Some(tree) => html! { (tree) details { summary { "Raw" } (payload::raw(json)) } },
+        None => payload::raw(json),
     })
 }
 
