@@ -39,7 +39,7 @@ class LocalSite:
     """Processes below one temporary directory."""
 
     def __init__(self, prefix, programs):
-        packages = {"patroni": "patroni", "etcd": "etcd-server", "haproxy": "haproxy"}
+        packages = {"patroni": "patroni", "etcd": "etcd-server", "haproxy": "haproxy", "valgrind": "valgrind"}
         for program in programs:
             if not shutil.which(program):
                 raise RuntimeError(f"{program} is missing: apt-get install {' '.join(packages[each] for each in programs)}")

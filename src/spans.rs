@@ -6,11 +6,13 @@
 //!
 //! A flush is shared: its span is a child of the first request that it carries and linked to the others.
 
-use std::future::{Future, poll_fn};
-use std::pin::{Pin, pin};
+use std::future::Future;
+use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use futures_util::future::Either;
+use opentelemetry::context::FutureExt as _;
 use opentelemetry::propagation::{Extractor, TextMapPropagator};
 use opentelemetry::trace::{
     Link, Span as _, SpanContext, SpanKind, Status, TraceContextExt, Tracer as _, TracerProvider as _,
@@ -142,8 +144,8 @@ pub fn here() -> Place {
 }
 
 /// Runs `work` in a span of its own, below the first of these places and linked to the others; without one, without.
-pub async fn shared<F: Future>(name: &'static str, places: impl IntoIterator<Item = Place>, work: F) -> F::Output {
-    within(shared_span(name, places), work).await
+pub fn shared<F: Future>(name: &'static str, places: Vec<Place>, work: F) -> impl Future<Output = F::Output> {
+    within(shared_span(name, places), work)
 }
 
 fn shared_span(name: &'static str, places: impl IntoIterator<Item = Place>) -> Option<Context> {
@@ -165,13 +167,12 @@ pub fn carried<F: Future>(work: F) -> impl Future<Output = F::Output> {
     within(context, work)
 }
 
-async fn within<F: Future>(context: Option<Context>, work: F) -> F::Output {
-    let mut work = pin!(work);
-    poll_fn(|task| {
-        let _attached = context.clone().map(Context::attach);
-        work.as_mut().poll(task)
-    })
-    .await
+/// No `async fn`: that holds its work twice, and copies it.
+fn within<F: Future>(context: Option<Context>, work: F) -> impl Future<Output = F::Output> {
+    match context {
+        Some(context) => Either::Left(work.with_context(context)),
+        None => Either::Right(work),
+    }
 }
 
 /// The span of one statement; ends with [`Statement::done`], or when it is dropped.

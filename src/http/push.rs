@@ -57,7 +57,9 @@ impl<'a> Body<'a> {
     /// # Errors
     /// 400 that names the item and the field.
     pub fn parse(text: &'a [u8]) -> Result<Body<'a>, ApiError> {
-        serde_json::from_slice(text).map_err(|error| ApiError::bad_body(diagnose(text, &error)))
+        // Checked once as a whole, and not string by string.
+        let parsed = str::from_utf8(text).map_or_else(|_| serde_json::from_slice(text), serde_json::from_str);
+        parsed.map_err(|error| ApiError::bad_body(diagnose(text, &error)))
     }
 
     /// The items in request order, with the defaults of what was left out.
@@ -161,7 +163,7 @@ fn item_of<'a>((index, item): (usize, &'a Item<'a>)) -> Result<PushItem<'a>, Api
     for (field, text) in
         [("queue", Some(item.queue.0.as_ref())), ("partition", partition), ("transactionId", transaction_id)]
     {
-        check_name(&format!("items[{index}].{field}"), text.unwrap_or_default()).map_err(|error| match error {
+        check_name(format_args!("items[{index}].{field}"), text.unwrap_or_default()).map_err(|error| match error {
             ApiError::BadRequest(text) => ApiError::bad_body(text),
             other => other,
         })?;

@@ -136,6 +136,11 @@ impl StoreError {
         self.is_connection() || self.is_transient() || has_state(&["25006", "55P03"])
     }
 
+    /// Whether it is data that no column takes, or a name that no index takes. What clashes with other rows need not do so for ever.
+    pub fn is_bad_data(&self) -> bool {
+        matches!(self, StoreError::Refused { sqlstate, .. } if sqlstate.starts_with("22") || sqlstate == "54000")
+    }
+
     /// Whether it was cancelled by the server's statement or lock timeout.
     pub fn is_timeout(&self) -> bool {
         matches!(self, StoreError::Refused { sqlstate, .. } if matches!(sqlstate.as_str(), "57014" | "55P03"))

@@ -95,10 +95,7 @@ enum Refusal {
 impl Refusal {
     fn of(error: &StoreError) -> Refusal {
         match error {
-            // Data that no column takes, and names that no index takes. What clashes with other rows need not do so for ever.
-            StoreError::Refused { sqlstate, .. } if sqlstate.starts_with("22") || sqlstate == "54000" => {
-                Refusal::Permanent(error.to_string())
-            }
+            error if error.is_bad_data() => Refusal::Permanent(error.to_string()),
             error if error.is_connection() => Refusal::Away(error.to_string()),
             _ => Refusal::Passing(error.to_string()),
         }

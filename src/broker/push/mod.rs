@@ -140,6 +140,8 @@ impl JobError {
 
 /// Times that a push follows a queue that is deleted and made again under it.
 const QUEUE_GONE_RETRIES: usize = 3;
+/// What a frame takes beside its payload, with a UUID as transaction id.
+const FRAME_BYTES_USUAL: usize = 60;
 
 /// The push path of one broker.
 #[derive(Clone, Debug)]
@@ -337,7 +339,8 @@ pub fn pack_group(
     producer_sub: Option<&str>,
 ) -> Result<Packed, Arc<str>> {
     let encrypt = queue.options.encryption_enabled;
-    let mut packed = Packed::default();
+    let body = Vec::with_capacity(group.bytes(items) + group.items.len() * FRAME_BYTES_USUAL);
+    let mut packed = Packed { body, ..Packed::default() };
     let mut trace = Uuid::encode_buffer();
     for index in &group.items {
         let item = &items[*index];
@@ -360,25 +363,17 @@ pub fn pack_group(
 pub(super) fn group_items<'a>(items: &[PushItem<'a>]) -> (Vec<Group<'a>>, Vec<(usize, usize)>) {
     let mut groups: Vec<Group<'a>> = Vec::new();
     let mut by_key: HashMap<(&str, &str), usize> = HashMap::new();
-    let mut leaders: HashMap<(usize, &str), usize> = HashMap::new();
+    let mut leaders: HashMap<(usize, &str), usize> = HashMap::with_capacity(items.len());
     let mut followers = Vec::new();
     for (index, item) in items.iter().enumerate() {
         let at = *by_key.entry((item.queue, item.partition)).or_insert_with(|| {
             groups.push(Group { queue: item.queue, partition: item.partition, items: Vec::new() });
             groups.len() - 1
         });
-        if let Some(transaction) = item.transaction_id {
-            match leaders.entry((at, transaction)) {
-                std::collections::hash_map::Entry::Occupied(leader) => {
-                    followers.push((index, *leader.get()));
-                    continue;
-                }
-                std::collections::hash_map::Entry::Vacant(slot) => {
-                    slot.insert(index);
-                }
-            }
+        match item.transaction_id.map(|transaction| *leaders.entry((at, transaction)).or_insert(index)) {
+            Some(leader) if leader != index => followers.push((index, leader)),
+            _ => groups[at].items.push(index),
         }
-        groups[at].items.push(index);
     }
     (groups, followers)
 }

@@ -67,10 +67,12 @@ pub fn batch(body: &[u8]) -> serde_json::Result<AckRequest<'_>> {
 }
 
 fn whole<'a, V: Visitor<'a>>(body: &'a [u8], visitor: V) -> serde_json::Result<V::Value> {
+    // Checked once as a whole, and not string by string.
+    if let Ok(mut json) = str::from_utf8(body).map(serde_json::Deserializer::from_str) {
+        return json.deserialize_any(visitor).and_then(|value| json.end().map(|()| value));
+    }
     let mut json = serde_json::Deserializer::from_slice(body);
-    let value = json.deserialize_any(visitor)?;
-    json.end()?;
-    Ok(value)
+    json.deserialize_any(visitor).and_then(|value| json.end().map(|()| value))
 }
 
 #[derive(Default)]

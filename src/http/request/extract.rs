@@ -100,7 +100,7 @@ pub fn object(body: &[u8]) -> Result<Map<String, Value>, ApiError> {
 }
 
 /// Refuses names that PostgreSQL cannot hold or that are too long.
-pub fn check_name(field: &str, text: &str) -> Result<(), ApiError> {
+pub fn check_name(field: impl std::fmt::Display, text: &str) -> Result<(), ApiError> {
     if text.contains('\0') {
         return Err(ApiError::BadRequest(format!("{field} must not contain NUL")));
     }

@@ -150,7 +150,8 @@ impl Pool {
                 return Ok(Connection::new(rested.wire, rested.opened, self.clone(), permit));
             }
         }
-        let wire = self.connect().await?;
+        // In a box: it is rare, and would make the future of every statement larger.
+        let wire = Box::pin(self.connect()).await?;
         Ok(Connection::new(wire, Instant::now(), self.clone(), permit))
     }
 
