@@ -1,5 +1,6 @@
 //! Producers, consumers and an operator, who write down what they asked and were answered.
 
+use std::cell::Cell;
 use std::time::Duration;
 
 use chrono::Utc;
@@ -12,7 +13,7 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 use uuid::Uuid;
 
-use super::plan::{GROUPS, Operation, Plan};
+use super::plan::{BY_LABEL, GROUPS, Operation, Plan};
 use super::story::{Acked, Event, Got, Pushed, Story, Target, Told, What};
 use crate::harness::{AckResult, Client, Message, Pop, Popped, PushResult, Reply, between_attempts, comes_true, rest};
 
@@ -22,15 +23,34 @@ const ANSWERED_WITHIN: Duration = Duration::from_secs(50);
 /// Nobody waits so long beside a message that is there for him. Far more than it may take, for the sake of slow machines.
 pub const LEFT_WAITING: Duration = Duration::from_secs(25);
 
+/// A wait that outlasts [`LEFT_WAITING`]: the look at its end hides no lost wake-up.
+pub const A_LONG_WAIT_MS: i64 = 40_000;
+
 /// Those who take part in one history.
 pub struct Clients<'a> {
     pub plan: &'a Plan,
     pub story: &'a Story,
     /// One of each broker.
     pub brokers: Vec<Client>,
+    /// Whether a change of options has failed.
+    pub doubts_options: Cell<bool>,
 }
 
 impl Clients<'_> {
+    /// Makes the queues, and the groups that are there before any message.
+    pub async fn begin(&self) {
+        self.configure(true).await;
+        self.pop(0, BY_LABEL, Pop::discover().set("namespace", self.plan.label()), None, 1, true, None).await;
+        let Some(group) = self.plan.absent() else { return };
+        let is_known = comes_true(ANSWERED_WITHIN, async || {
+            self.register(0, group).await;
+            self.story.events().iter().rev().take(self.plan.queues).all(|event| event.is_answered)
+        });
+        if !is_known.await {
+            self.story.is_wrong("a group cannot register any more".to_owned());
+        }
+    }
+
     /// Makes the queues, or gives them the options of the plan again.
     pub async fn configure(&self, is_beginning: bool) {
         for nth in 0..self.plan.queues {
@@ -51,7 +71,9 @@ impl Clients<'_> {
         let body = json!({ "queue": self.plan.queue(queue), "namespace": self.plan.label(), "options": options });
         let reply = self.ask(broker, Method::POST, "/api/v1/configure", Some(body), None).await;
         self.story.fault(broker, format!("configure {queue} {options}: {:?}", reply.as_ref().map(|r| r.status)));
-        reply.is_some_and(|reply| reply.status == 200)
+        let is_certain = reply.is_some_and(|reply| reply.status == 200);
+        self.doubts_options.set(self.doubts_options.get() || !is_certain);
+        is_certain
     }
 
     /// Everybody does what the plan says.
@@ -155,6 +177,9 @@ impl Clients<'_> {
     }
 
     async fn consume(&self, mut rng: StdRng, group: &'static str) {
+        if self.plan.absent() == Some(group) {
+            return;
+        }
         if group == "late" {
             rest(Duration::from_millis(rng.random_range(0..400))).await;
         }
@@ -284,6 +309,7 @@ impl Clients<'_> {
         self.story.tell(Event { broker, sent, ended, is_answered, what });
     }
 
+    /// Answers whether every item was carried out.
     pub async fn ack(
         &self,
         broker: usize,
@@ -292,7 +318,7 @@ impl Clients<'_> {
         statuses: &[&'static str],
         has_lease: bool,
         gives_up: Option<Duration>,
-    ) {
+    ) -> bool {
         let item = |(message, status): (&Message, &&str)| match has_lease {
             true => message.item(status),
             false => message.leaseless(status),
@@ -314,6 +340,7 @@ impl Clients<'_> {
         });
         let what = What::Ack { group, items: items.collect() };
         self.story.tell(Event { broker, sent, ended, is_answered, what });
+        results.is_some_and(|results| results.iter().all(|result| result.success))
     }
 
     /// Waits all the time, in a way of its own, until it has got something that was pushed after `last_push` came true: then
@@ -324,13 +351,14 @@ impl Clients<'_> {
         let (group, pop, registers) = match way {
             0 => ("waits for a queue", Pop::queue(&queue), Some(0)),
             1 => ("waits for a partition", Pop::partition(&queue, "p0"), None),
-            _ => ("new, waits by label", Pop::discover().set("namespace", self.plan.label()), None),
+            _ => (BY_LABEL, Pop::discover().set("namespace", self.plan.label()), None),
         };
         let mut pushed = last_push.subscribe();
         let served = async {
             loop {
                 let is_last = *last_push.borrow();
-                let messages = self.pop(broker, group, pop.clone().wait_ms(20_000), registers, 100, true, None).await;
+                let messages =
+                    self.pop(broker, group, pop.clone().wait_ms(A_LONG_WAIT_MS), registers, 100, true, None).await;
                 match messages.is_empty() {
                     true => between_attempts().await,
                     false if is_last || *last_push.borrow() => return,
@@ -349,6 +377,7 @@ impl Clients<'_> {
     }
 
     async fn operate(&self, mut rng: StdRng) {
+        let mut encrypts = vec![false; self.plan.queues];
         for _ in 0..self.plan.operations.len() * 2 {
             rest(Duration::from_millis(rng.random_range(0..300))).await;
             let broker = rng.random_range(0..self.brokers.len());
@@ -367,7 +396,9 @@ impl Clients<'_> {
                 }
                 Operation::Maintenance => {
                     self.maintenance(broker, true).await;
-                    rest(Duration::from_millis(rng.random_range(0..400))).await;
+                    // Longer than a short window: keys repeat in the spool outside it.
+                    let least: u64 = if self.plan.window == 1 { 2000 } else { 0 };
+                    rest(Duration::from_millis(rng.random_range(least..least + 400))).await;
                     self.maintenance(broker, false).await;
                 }
                 Operation::Delay => {
@@ -375,7 +406,14 @@ impl Clients<'_> {
                     rest(Duration::from_millis(rng.random_range(0..400))).await;
                     self.set(broker, queue, json!({})).await;
                 }
+                // Time for retention to delete what it must not.
+                Operation::Absence => rest(Duration::from_millis(1500)).await,
                 Operation::Encrypt => {
+                    // Word of this makes the broker read the options while they are changed again.
+                    let options = json!({ "encryptionEnabled": std::mem::replace(&mut encrypts[queue], true) });
+                    if !self.set((broker + 1) % self.brokers.len(), queue, options).await {
+                        return; // it may yet happen, and undo what follows
+                    }
                     let sent = self.story.now();
                     let is_answered = self.set(broker, queue, json!({ "encryptionEnabled": true })).await;
                     let (ended, what) = (self.story.now(), What::Encrypt { queue });
@@ -402,6 +440,20 @@ impl Clients<'_> {
         let ended = self.story.now();
         if let Some(pending) = reply.filter(|r| r.status == 200).and_then(|reply| reply.json()["pending"].as_i64()) {
             let what = What::Depth { group, queue, pending };
+            self.story.tell(Event { broker, sent, ended, is_answered: true, what });
+        }
+    }
+
+    /// The same, of the listing of the group.
+    pub async fn lag(&self, broker: usize, group: &'static str) {
+        let sent = self.story.now();
+        let reply = self.ask(broker, Method::GET, &format!("/api/v1/consumer-groups/{group}"), None, None).await;
+        let ended = self.story.now();
+        let Some(reply) = reply.filter(|r| r.status == 200 && !r.text.contains(r#""truncated":true"#)) else { return };
+        let listed = reply.json();
+        for queue in 0..self.plan.queues {
+            let rows = listed[self.plan.queue(queue)]["partitions"].as_array().into_iter().flatten();
+            let what = What::Depth { group, queue, pending: rows.filter_map(|row| row["offsetLag"].as_i64()).sum() };
             self.story.tell(Event { broker, sent, ended, is_answered: true, what });
         }
     }

@@ -1,15 +1,15 @@
 //! The end of a history: everything is mended, and every group gets what is left, through one broker and then through the other.
 
 use std::cell::Cell;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use futures_util::future::{join, join_all};
 use tokio::sync::watch;
 
-use super::clients::{Clients, LEFT_WAITING};
-use super::plan::{A_LONG_LEASE, GROUPS};
-use super::story::{Moment, Pushed, Target, Told};
-use crate::harness::{Database, Pop, between_attempts, comes_true};
+use super::clients::{A_LONG_WAIT_MS, Clients, LEFT_WAITING};
+use super::plan::{A_LONG_LEASE, GROUPS, Operation};
+use super::story::{Moment, Pushed, Target, Told, What};
+use crate::harness::{Database, Pop, between_attempts, comes_true, rest};
 
 /// A partition that a group has not finished.
 #[derive(Debug, sqlx::FromRow)]
@@ -26,7 +26,14 @@ struct Unfinished {
 impl Clients<'_> {
     /// Brings the history to its end; answers when everything was mended. `last_push` comes true before the last messages.
     pub async fn end(&self, db: &Database, last_push: &watch::Sender<bool>) -> Moment {
-        self.configure(false).await;
+        // Only if need be: it makes brokers look again at whatever they hold back, rightly or not.
+        let were_deleted = self.plan.operations.contains(&Operation::DeleteQueue);
+        if self.plan.retains_unfinished || were_deleted || self.doubts_options.get() {
+            self.configure(false).await;
+        }
+        if self.plan.window > 1 {
+            self.repeat_keys().await;
+        }
         let is_off = comes_true(LEFT_WAITING * 2, async || self.maintenance(0, false).await).await;
         if !is_off {
             self.story.is_wrong("push maintenance cannot be ended".to_owned());
@@ -43,17 +50,22 @@ impl Clients<'_> {
         let healed = self.story.now();
         let holds_long = self.plan.lease_seconds == A_LONG_LEASE;
         for broker in 0..self.brokers.len() {
-            join_all(GROUPS[..self.plan.groups].iter().map(|group| self.register(broker, group))).await;
+            let present = GROUPS[..self.plan.groups].iter().filter(|group| self.plan.absent() != Some(**group));
+            join_all(present.map(|group| self.register(broker, group))).await;
             if broker + 1 == self.brokers.len() {
                 last_push.send_replace(true);
             }
             self.push_everywhere(self.brokers.len() - 1 - broker).await;
+            if let Some(group) = self.plan.absent() {
+                self.lag(broker, group).await;
+            }
             for group in &GROUPS[..self.plan.groups] {
                 join_all((0..self.plan.queues).map(|queue| self.depth(broker, group, queue))).await;
             }
             join_all(GROUPS[..self.plan.groups].iter().map(|group| self.finish(broker, group, db, !holds_long))).await;
         }
         if holds_long {
+            self.hand_over().await;
             // What somebody still holds comes when the group begins anew.
             for group in &GROUPS[..self.plan.groups] {
                 join_all((0..self.plan.queues).map(|queue| self.seek(0, group, queue, Target::Beginning))).await;
@@ -61,6 +73,44 @@ impl Clients<'_> {
             join_all(GROUPS[..self.plan.groups].iter().map(|group| self.finish(0, group, db, true))).await;
         }
         healed
+    }
+
+    /// Every key that was stored comes again, through each broker: whichever has forgotten one stores it twice.
+    async fn repeat_keys(&self) {
+        let pushed = self.story.events().into_iter().flat_map(|event| match event.what {
+            What::Push(items) => items,
+            _ => Vec::new(),
+        });
+        let stored: Vec<Pushed> = pushed.filter(|item| matches!(item.told, Told::Queued(_))).collect();
+        for broker in 0..self.brokers.len() {
+            for items in stored.chunks(100) {
+                let again =
+                    |item: &Pushed| Pushed { n: self.story.next_message(), told: Told::Nothing, ..item.clone() };
+                self.push(broker, items.iter().map(again).collect(), None).await;
+            }
+        }
+    }
+
+    /// Who waits for a partition gets it when its lease ends at the other broker, with no push to wake him.
+    async fn hand_over(&self) {
+        // Each broker has just pushed a message there.
+        if self.brokers.len() < 2 {
+            return;
+        }
+        let (group, pop) = ("takes turns", Pop::partition(&self.plan.queue(0), "p0"));
+        let held = self.pop(0, group, pop.clone(), None, 1, false, None).await;
+        let is_left_waiting = async {
+            rest(Duration::from_millis(300)).await;
+            let is_free = !held.is_empty() && self.ack(0, group, &held, &["completed"], true, None).await;
+            if is_free {
+                rest(LEFT_WAITING).await;
+                self.story.is_wrong("a consumer that waits for a lease does not hear of its end".to_owned());
+            }
+        };
+        tokio::select! {
+            _ = self.pop(1, group, pop.wait_ms(A_LONG_WAIT_MS), None, 1, false, None) => {}
+            () = is_left_waiting => {}
+        }
     }
 
     /// A message for everybody, in each partition.
@@ -80,7 +130,7 @@ impl Clients<'_> {
     }
 
     /// The group is known in each queue afterwards.
-    async fn register(&self, broker: usize, group: &'static str) {
+    pub async fn register(&self, broker: usize, group: &'static str) {
         for queue in 0..self.plan.queues {
             let pop = || Pop::queue(&self.plan.queue(queue)).partitions(0);
             let messages = self.pop(broker, group, pop(), Some(queue), 1000, false, None).await;

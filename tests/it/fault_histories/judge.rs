@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::log::Lane;
-use super::plan::{A_LONG_LEASE, Fault, GROUPS, Plan};
+use super::plan::{A_LONG_LEASE, BY_LABEL, Fault, GROUPS, Plan};
 use super::story::{Event, Moment, Pushed, Target, Told, What, short};
 
 /// What clocks, locks and scheduling may take between a verdict and the commit that it stands for.
@@ -43,6 +43,7 @@ impl Judge<'_> {
         let mut wrong = Vec::new();
         self.pushes(&mut wrong);
         self.order(&mut wrong);
+        self.births(&mut wrong);
         for group in &GROUPS[..self.plan.groups] {
             let mut missing = Vec::new();
             for lane in self.lanes {
@@ -168,7 +169,12 @@ impl Judge<'_> {
         let stored = self.lanes.iter().filter(here).flat_map(|lane| &lane.messages);
         stored.filter(|stored| stored.key == item.key && stored.n != item.n).any(|stored| {
             let Some(other) = by_number.get(&stored.n) else { return false };
-            let apart = (event.sent - stored.committed).max(other.sent - event.ended);
+            // What was spooled is judged by when the original was accepted, however late that was stored.
+            let since = match item.told == Told::Buffered && other.is_answered {
+                true => stored.committed.min(other.ended),
+                false => stored.committed,
+            };
+            let apart = (event.sent - since).max(other.sent - event.ended);
             // Of one request the first is the leader of the others, whatever the window.
             other.sent == event.sent || window > 0 && apart < window + SLACK
         })
@@ -206,6 +212,20 @@ impl Judge<'_> {
                 if let Some((before, _)) = overtaken {
                     wrong.push(format!("I7: #{before} was answered before #{later} was sent, and stands behind it"));
                 }
+            }
+        }
+    }
+
+    /// Who asked for a label before a queue was made again begins with its first messages.
+    fn births(&self, wrong: &mut Vec<String>) {
+        let is_lost = |event: &Event| !event.is_answered && matches!(event.what, What::Pop { group: BY_LABEL, .. });
+        if self.plan.retains_unfinished || self.events.iter().any(is_lost) {
+            return;
+        }
+        for lane in self.lanes.iter().filter(|lane| self.deleted_until(lane.queue) > 0) {
+            let first = self.deliveries(BY_LABEL, lane, wrong).first().map(|delivery| delivery.offsets[0]);
+            if let Some(first) = first.filter(|first| *first > 0) {
+                wrong.push(format!("birth: who waited by label began at {first} of {}", short(&lane.id)));
             }
         }
     }

@@ -3,7 +3,7 @@
 //! story is judged by what is stored (I1 to I13).
 //!
 //! `REGENT_IT_SEED=<seed>` tells one history again, as far as the machine repeats itself; `REGENT_IT_SECONDS=<n>` goes on for so
-//! long; `REGENT_IT_EVENTS=<names>` leaves out every other operation and fault; `REGENT_IT_BROKER=<path>` tries another build.
+//! long; `REGENT_IT_EVENTS=<names>` chooses operations, faults and settings; `REGENT_IT_BROKER=<path>` tries another build.
 
 mod clients;
 mod ending;
@@ -14,6 +14,7 @@ mod planted;
 mod stage;
 mod story;
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
@@ -40,8 +41,8 @@ struct Broken {
 async fn tell(stage: &mut Stage, seed: u64) -> Result<(), Broken> {
     stage.set_clocks().await;
     let (plan, story) = (Plan::drawn(seed), Story::begin());
-    let clients = Clients { plan: &plan, story: &story, brokers: stage.clients() };
-    clients.configure(true).await;
+    let clients = Clients { plan: &plan, story: &story, brokers: stage.clients(), doubts_options: Cell::new(false) };
+    clients.begin().await;
     let last_push = watch::Sender::new(false);
     let waiting = join_all((0..3).map(|way| clients.wait(way, &last_push)));
     let working = async {

@@ -17,6 +17,8 @@ pub enum Operation {
     Delay,
     /// From now on messages are encrypted.
     Encrypt,
+    /// A group registers before the first message and comes back at the end.
+    Absence,
 }
 
 /// What befalls a broker or its way to PostgreSQL.
@@ -46,11 +48,15 @@ pub enum Fault {
     ClockBack,
     /// Notifications are lost.
     Deafness,
+    /// Some answers of PostgreSQL come late.
+    Lag,
+    /// One table after the other is locked, and the sessions that wait for it are ended.
+    FailAtTables,
     /// A server process is killed: PostgreSQL ends all others and recovers.
     CrashServer,
 }
 
-const OPERATIONS: [Operation; 7] = [
+const OPERATIONS: [Operation; 8] = [
     Operation::SeekBack,
     Operation::SeekToEnd,
     Operation::DeleteGroup,
@@ -58,9 +64,10 @@ const OPERATIONS: [Operation; 7] = [
     Operation::Maintenance,
     Operation::Delay,
     Operation::Encrypt,
+    Operation::Absence,
 ];
 
-const FAULTS: [Fault; 12] = [
+const FAULTS: [Fault; 14] = [
     Fault::CutBefore,
     Fault::CutAfter,
     Fault::Outage,
@@ -73,6 +80,8 @@ const FAULTS: [Fault; 12] = [
     Fault::RestartBroker,
     Fault::ClockBack,
     Fault::Deafness,
+    Fault::Lag,
+    Fault::FailAtTables,
 ];
 
 /// Seconds of a lease that does not end within a history: whoever waits for its end waits for too long.
@@ -80,6 +89,9 @@ pub const A_LONG_LEASE: i64 = 90;
 
 /// Readers that share their position: the name says where they begin.
 pub const GROUPS: [&str; 3] = ["all", "late", "new"];
+
+/// The group that waits for the label all the time.
+pub const BY_LABEL: &str = "new, waits by label";
 
 /// Where a history takes place.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -132,9 +144,18 @@ impl Plan {
         if Place::of(seed) == Place::Crashing && rng.random_bool(0.7) {
             faults.push(Fault::CrashServer);
         }
-        faults.retain(is_wanted);
-        let mut operations: Vec<Operation> =
-            OPERATIONS.choose_multiple(&mut rng, operations).copied().filter(is_wanted).collect();
+        let mut operations: Vec<Operation> = OPERATIONS.choose_multiple(&mut rng, operations).copied().collect();
+        if let Ok(wanted) = std::env::var("REGENT_IT_EVENTS") {
+            let is_wanted = |name: String| wanted.split(',').any(|word| word == name);
+            let crash = (Place::of(seed) == Place::Crashing).then_some(Fault::CrashServer);
+            faults = FAULTS.into_iter().chain(crash).filter(|fault| is_wanted(format!("{fault:?}"))).collect();
+            operations = OPERATIONS.into_iter().filter(|operation| is_wanted(format!("{operation:?}"))).collect();
+        }
+        let has_absence = operations.contains(&Operation::Absence);
+        if has_absence {
+            // These take its registration away.
+            operations.retain(|other| !matches!(other, Operation::DeleteGroup | Operation::DeleteQueue));
+        }
         if operations.contains(&Operation::Encrypt) {
             // These give the queue other options.
             operations.retain(|other| !matches!(other, Operation::Delay | Operation::DeleteQueue));
@@ -142,21 +163,26 @@ impl Plan {
         // A queue that a push makes again has the usual window.
         let window = match operations.contains(&Operation::DeleteQueue) {
             true => 3600,
-            false => [0, 1, 3600, 3600][rng.random_range(0..4)],
+            false => given("window", [0, 1, 3600, 3600][rng.random_range(0..4)]),
         };
         Plan {
             seed,
-            queues: rng.random_range(1..3),
-            partitions: rng.random_range(1..5),
+            queues: given("queues", rng.random_range(1..3)),
+            partitions: given("partitions", rng.random_range(1..5)),
             window,
-            groups: rng.random_range(1..=GROUPS.len()),
-            lease_seconds: [1, 2, 2, A_LONG_LEASE][rng.random_range(0..4)],
-            retains_unfinished: rng.random_ratio(1, 4),
-            steps: rng.random_range(6..16),
-            hang_ups: [0, 0, 10][rng.random_range(0..3)],
+            groups: given::<usize>("groups", rng.random_range(1..=GROUPS.len())).max(1 + usize::from(has_absence)),
+            lease_seconds: given("lease_seconds", [1, 2, 2, A_LONG_LEASE][rng.random_range(0..4)]),
+            retains_unfinished: given("retains_unfinished", rng.random_ratio(1, 4)),
+            steps: given("steps", rng.random_range(6..16)),
+            hang_ups: given("hang_ups", [0, 0, 10][rng.random_range(0..3)]),
             operations,
             faults,
         }
+    }
+
+    /// The group that is away until the end.
+    pub fn absent(&self) -> Option<&'static str> {
+        self.operations.contains(&Operation::Absence).then_some("late")
     }
 
     /// The name of a queue. All of them have one label in common.
@@ -178,8 +204,9 @@ impl Plan {
     }
 }
 
-/// `REGENT_IT_EVENTS=SeekBack,CutAfter` leaves out every other operation and fault.
-fn is_wanted(event: &impl std::fmt::Debug) -> bool {
-    let name = format!("{event:?}");
-    std::env::var("REGENT_IT_EVENTS").map_or(true, |only| only.split(',').any(|word| word == name))
+/// A setting of the plan: as drawn, unless `REGENT_IT_EVENTS` has a word like `window=0`.
+fn given<T: std::str::FromStr>(name: &str, drawn: T) -> T {
+    let wanted = std::env::var("REGENT_IT_EVENTS").unwrap_or_default();
+    let value = wanted.split(',').find_map(|word| word.strip_prefix(name)?.strip_prefix('='));
+    value.map_or(drawn, |value| value.parse::<T>().unwrap_or_else(|_| panic!("{name} cannot be {value}")))
 }

@@ -110,8 +110,13 @@ impl Stage {
             Fault::CutBefore | Fault::CutAfter => {
                 let cut = if fault == Fault::CutBefore { Cut::Before } else { Cut::After };
                 let bytes: &[u8] = if rng.random_bool(0.5) { b"COMMIT" } else { b"" };
-                wire.arm_after(cut, bytes, rng.random_range(0..12));
-                rest(a_while).await;
+                // Several times: few statements are such that a cut matters.
+                for _ in 0..8 {
+                    if !wire.is_armed() {
+                        wire.arm_after(cut, bytes, rng.random_range(0..if bytes.is_empty() { 12 } else { 3 }));
+                    }
+                    rest(a_while / 4).await;
+                }
                 wire.disarm();
             }
             Fault::Outage => {
@@ -158,12 +163,34 @@ impl Stage {
                 let is_back = || async { sqlx::query("SELECT 1").execute(&self.db.pool).await.is_ok() };
                 comes_true(PATIENCE, is_back).await;
             }
+            Fault::Lag => {
+                wire.lag(true);
+                rest(a_while * 4).await;
+                wire.lag(false);
+            }
+            Fault::FailAtTables => {
+                for table in ["log_txns", "log_segments", "log_consumers"] {
+                    // The lock may not be had, or the server not be there.
+                    let _ = self.fail_at(table, a_while / 2).await;
+                }
+            }
             Fault::Deafness => {
                 wire.swallow(60);
                 rest(a_while * 2).await;
                 wire.swallow(0);
             }
         }
+    }
+
+    async fn fail_at(&self, table: &str, a_while: Duration) -> sqlx::Result<()> {
+        let mut lock = self.db.pool.begin().await?;
+        sqlx::query("SET LOCAL lock_timeout = '500ms'").execute(&mut *lock).await?;
+        sqlx::query(sqlx::AssertSqlSafe(format!("LOCK TABLE queen.{table}"))).execute(&mut *lock).await?;
+        rest(a_while).await;
+        let end = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity
+                    WHERE pg_backend_pid() = ANY (pg_blocking_pids(pid))";
+        sqlx::query(end).execute(&mut *lock).await?;
+        lock.rollback().await
     }
 
     async fn at_sessions(&self, what: &str) {

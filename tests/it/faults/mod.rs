@@ -7,4 +7,5 @@ mod deduplication;
 mod outage;
 mod overtaken;
 mod pops;
+mod processes;
 mod pushes;

@@ -1,8 +1,9 @@
 //! A wire between a broker and PostgreSQL that can be cut at a chosen moment.
 
 use std::net::{Ipv4Addr, SocketAddr};
-use std::sync::atomic::{AtomicU8, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream, UnixStream};
@@ -58,6 +59,7 @@ struct Shared {
     /// Of a hundred notifications, how many are lost on the way; the connections live on.
     swallowed_percent: AtomicU8,
     swallowed: AtomicUsize,
+    lags: AtomicBool,
 }
 
 impl Proxy {
@@ -68,7 +70,8 @@ impl Proxy {
         let (swallowed_percent, swallowed) = (AtomicU8::new(0), AtomicUsize::new(0));
         let down = watch::Sender::new(false);
         let still = watch::Sender::new(false);
-        let shared = Arc::new(Shared { armed: Mutex::new(None), down, still, swallowed_percent, swallowed });
+        let lags = AtomicBool::new(false);
+        let shared = Arc::new(Shared { armed: Mutex::new(None), down, still, swallowed_percent, swallowed, lags });
         let upstream = database.upstream();
         let of_listener = Arc::clone(&shared);
         tokio::spawn(async move {
@@ -124,6 +127,11 @@ impl Proxy {
     /// Loses so many of a hundred notifications from now on.
     pub fn swallow(&self, percent: u8) {
         self.shared.swallowed_percent.store(percent, Ordering::SeqCst);
+    }
+
+    /// Lets some answers come late, so that those of other connections overtake them; or none any more.
+    pub fn lag(&self, lags: bool) {
+        self.shared.lags.store(lags, Ordering::SeqCst);
     }
 
     /// Notifications lost so far.
@@ -196,6 +204,9 @@ async fn carry(client: TcpStream, server: impl AsyncRead + AsyncWrite, shared: A
             },
             read = from_server.read(&mut answer) => match read {
                 Ok(count) if count > 0 => {
+                    if shared.lags.load(Ordering::SeqCst) && rand::random_range(0..6) == 0 {
+                        super::rest(Duration::from_millis(200)).await;
+                    }
                     if to_client.write_all(&sieve.pass(&answer[..count], &shared)).await.is_err() {
                         return;
                     }
