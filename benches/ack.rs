@@ -7,9 +7,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use criterion::{BatchSize, Criterion, criterion_group, criterion_main};
-use regent::broker::ack::fusion::batch::{Batch, Caps};
+use regent::broker::ack::fusion::batch::{AdvanceBatch, Caps};
 use regent::broker::ack::meter::AckMeter;
-use regent::broker::ack::registry::Home;
+use regent::broker::ack::registry::ActorDirectory;
 use regent::broker::ack::registry::threads::Arbiters;
 use regent::broker::ack::resolve::decision::{AckStatus, Place, Position, ResolvedItem, RetryPolicy, decide};
 use regent::broker::ack::resolve::resolver::{Resolver, Window};
@@ -97,7 +97,7 @@ fn pure(c: &mut Criterion) {
         b.iter_batched(
             || advances.clone(),
             |advances| {
-                let mut batch = Batch::new(caps);
+                let mut batch = AdvanceBatch::new(caps);
                 advances.into_iter().enumerate().for_each(|(nth, advance)| batch.add(advance, nth));
                 batch.into_rows()
             },
@@ -112,7 +112,8 @@ fn actors(c: &mut Criterion) {
     for batch in [10, 10_000] {
         println!("memory per live lease, batch {batch}: {} bytes", lease_bytes(batch, &name));
     }
-    let home = Home::new(Arbiters::start(1).expect("threads"), Vec::new(), usize::MAX, Arc::new(AckMeter::new()));
+    let home =
+        ActorDirectory::new(Arbiters::start(1).expect("threads"), Vec::new(), usize::MAX, Arc::new(AckMeter::new()));
     let print = Fingerprint::of(hashes(10));
     c.bench_function("grant, then ask the actor and be told a hit", |b| {
         b.to_async(&runtime).iter(|| async {
@@ -128,7 +129,8 @@ fn actors(c: &mut Criterion) {
 /// first ones, so that neither threads nor what fingerprints leave behind count.
 fn lease_bytes(batch: usize, name: &Arc<str>) -> usize {
     const LEASES: i64 = 20_000;
-    let home = Home::new(Arbiters::start(1).expect("threads"), Vec::new(), usize::MAX, Arc::new(AckMeter::new()));
+    let home =
+        ActorDirectory::new(Arbiters::start(1).expect("threads"), Vec::new(), usize::MAX, Arc::new(AckMeter::new()));
     let hashes = hashes(batch);
     let resident_with = |leases: std::ops::Range<i64>| {
         let last = PartitionId(leases.end - 1);

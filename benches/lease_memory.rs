@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use regent::broker::ack::meter::AckMeter;
-use regent::broker::ack::registry::Home;
+use regent::broker::ack::registry::ActorDirectory;
 use regent::broker::ack::registry::threads::Arbiters;
 use regent::broker::ack::{Fingerprint, LeaseGrant};
 use regent::ids::{GroupId, LeaseId, Offset, PartitionId, QueueId, TransactionHash};
@@ -49,7 +49,7 @@ fn bytes_per_lease(batch: usize) -> i64 {
         .map(|nth| Fingerprint::of((0..batch).map(|n| TransactionHash::of(&format!("order-{nth}-{n}")))))
         .collect();
     let name: Arc<str> = "group".into();
-    let home = Home::new(Arbiters::start(1).unwrap(), Vec::new(), REGISTRY_BYTES, Arc::new(AckMeter::new()));
+    let home = ActorDirectory::new(Arbiters::start(1).unwrap(), Vec::new(), REGISTRY_BYTES, Arc::new(AckMeter::new()));
     let grant = |partition: i64| LeaseGrant {
         partition: PartitionId(partition),
         queue: QueueId(1),

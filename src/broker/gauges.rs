@@ -13,7 +13,7 @@ use crate::metrics as names;
 
 /// How full everything is now.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Figures {
+pub struct Gauges {
     /// Messages in push requests since the start of the process.
     pub pushed: u64,
     /// Memory of requests, in bytes.
@@ -58,11 +58,11 @@ pub struct Figures {
 
 impl Broker {
     /// Looks how full everything is.
-    pub fn figures(&self) -> Figures {
+    pub fn figures(&self) -> Gauges {
         let (connections, connections_idle) = self.store.pool_size();
         let (ready_entries, ready_groups, ready_deadlines) = self.ready.size();
         let parking = &self.pop.parking;
-        Figures {
+        Gauges {
             pushed: PUSHED.load(Ordering::Relaxed),
             request_bytes: self.memory.used(),
             request_bytes_max: self.memory.bytes_max(),
@@ -87,16 +87,16 @@ impl Broker {
     }
 }
 
-impl Figures {
+impl Gauges {
     /// Of a broker that has not reached its database yet, and may open so many connections to it. It takes pushes all the same.
-    pub fn before_boot(spool: &Spool, memory: &Memory, connections_max: u32) -> Figures {
-        Figures {
+    pub fn before_boot(spool: &Spool, memory: &Memory, connections_max: u32) -> Gauges {
+        Gauges {
             pushed: PUSHED.load(Ordering::Relaxed),
             request_bytes: memory.used(),
             request_bytes_max: memory.bytes_max(),
             spool: SpoolFigures { db_healthy: false, ..spool.figures() },
             connections_max,
-            ..Figures::default()
+            ..Gauges::default()
         }
     }
 

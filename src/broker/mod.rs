@@ -41,7 +41,7 @@ use crate::broker::concurrency::detached::to_the_end;
 use crate::broker::concurrency::memory::{Held, Memory};
 use crate::broker::console::Console;
 use crate::broker::error::{BrokerError, BrokerResult};
-pub use crate::broker::gauges::Figures;
+pub use crate::broker::gauges::Gauges;
 use crate::broker::inspect::Inspection;
 use crate::broker::inspect::fetch::LogReaders;
 use crate::broker::inspect::groups::GroupList;

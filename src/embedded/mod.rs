@@ -47,7 +47,7 @@ use error::Attempt;
 pub use error::EmbeddedError;
 pub use key::encryption_key;
 pub use lock::DataDirLock;
-use postmaster::{Plan, Postmaster, Spawner};
+use postmaster::{Launch, Postmaster, Spawner};
 use programs::Programs;
 use socket::SocketDir;
 
@@ -117,7 +117,7 @@ impl EmbeddedPostgres {
             opened.await.map_err(std::io::Error::other).attempt("open the cluster in", lock.dir())??
         };
         let socket_dir = SocketDir::prepare(&data_dir, &account)?;
-        let mut plan = Plan {
+        let mut plan = Launch {
             spawner: Spawner::new(&account).attempt("start a thread for", &cluster.path)?,
             account,
             programs,
@@ -202,7 +202,7 @@ impl Drop for EmbeddedPostgres {
 /// Owns the server from its first start to its end. Fields drop in this order: the lock goes last.
 struct Keeper {
     postmaster: Option<Postmaster>,
-    plan: Plan,
+    plan: Launch,
     shared: Arc<Shared>,
     stop: CancellationToken,
     _socket_dir: SocketDir,
@@ -287,7 +287,7 @@ impl Keeper {
     }
 }
 
-async fn first_start(plan: &mut Plan) -> Result<Postmaster, EmbeddedError> {
+async fn first_start(plan: &mut Launch) -> Result<Postmaster, EmbeddedError> {
     let mut attempt = 1;
     loop {
         plan.port = postmaster::free_port().attempt("find a free port for", &plan.cluster)?;

@@ -34,7 +34,7 @@ const TAIL_BYTES_MAX: u64 = 2_000;
 
 /// Everything it takes to start the server, again and again.
 #[derive(Debug)]
-pub(super) struct Plan {
+pub(super) struct Launch {
     pub(super) account: Account,
     pub(super) programs: Programs,
     pub(super) cluster: PathBuf,
@@ -50,7 +50,7 @@ pub(super) struct Postmaster {
     child: Child,
 }
 
-impl Plan {
+impl Launch {
     /// Starts the server and waits until it accepts connections.
     pub(super) async fn start(&self) -> Result<Postmaster, EmbeddedError> {
         let log = open_log(&self.log)?;

@@ -25,7 +25,7 @@ use std::time::{Duration, Instant};
 use futures_util::{StreamExt, stream};
 use tokio::sync::{Mutex, Semaphore};
 
-use crate::broker::concurrency::detached::Persistent;
+use crate::broker::concurrency::detached::Detached;
 use crate::broker::concurrency::memory::{Held, Memory};
 use crate::broker::statistics::counters::Activity;
 use crate::config::{Config, FusionConfig};
@@ -34,12 +34,12 @@ use crate::spans;
 use crate::store::Store;
 use crate::store::ack::advances::OnLocked;
 use fusion::batch::Caps;
-use fusion::{Covered, Flushed, Flusher, Shard, ShardTools};
+use fusion::{AckShard, Covered, Flushed, Flusher, ShardTools};
 pub use item::{AckAnswer, AckError, AckItem, AckTarget, Acked, LeaseClaim, Release, ReleaseListener};
 use meter::{AckMeter, Road};
 use outcome::Change;
 use plan::{Call, Group};
-use registry::Home;
+use registry::ActorDirectory;
 pub use registry::lease::{Fingerprint, LeaseGrant};
 use registry::lease::{Hit, Miss};
 use registry::threads::Arbiters;
@@ -69,7 +69,7 @@ struct Inner {
     search: Search,
     flusher: Arc<Flusher>,
     /// The lease registry, unless it is switched off.
-    home: Option<Arc<Home>>,
+    home: Option<Arc<ActorDirectory>>,
     closing: AtomicBool,
     /// Held by the one group that is under way, in serial mode.
     serial: Option<Mutex<()>>,
@@ -133,7 +133,7 @@ impl AckPipeline {
         meter::asked(count);
         let call = Call { group_name: group_name.into(), items };
         let inner = self.inner.clone();
-        let work = Persistent::new(spans::carried(async move {
+        let work = Detached::new(spans::carried(async move {
             let _held = held;
             inner.run(call).await
         }));
@@ -217,7 +217,7 @@ fn start_home(
     flusher: &Arc<Flusher>,
     listener: &Arc<dyn ReleaseListener>,
     meter: &Arc<AckMeter>,
-) -> Option<Arc<Home>> {
+) -> Option<Arc<ActorDirectory>> {
     let threads = std::thread::available_parallelism().map_or(1, |cores| cores.get().div_ceil(4));
     let started = Arbiters::start(threads)
         .and_then(|arbiters| Ok((arbiters, tokio::runtime::Handle::try_current().map_err(std::io::Error::other)?)));
@@ -237,8 +237,8 @@ fn start_home(
     };
     let count = if config.ack_fusion { config.ack_fusion_shards.max(1) } else { 0 };
     let shards =
-        (0..count).map(|nth| Shard::start(arbiters.of(nth), config.ack_fusion_queue_max, tools.clone())).collect();
-    Some(Home::new(arbiters, shards, config.ack_registry_bytes_max(), meter.clone()))
+        (0..count).map(|nth| AckShard::start(arbiters.of(nth), config.ack_fusion_queue_max, tools.clone())).collect();
+    Some(ActorDirectory::new(arbiters, shards, config.ack_registry_bytes_max(), meter.clone()))
 }
 
 impl Inner {
@@ -355,7 +355,7 @@ impl Inner {
     }
 
     /// What can be said without the actor.
-    fn eligible(&self, call: &Call, group: &Group) -> Result<(&Arc<Home>, LeaseId), Miss> {
+    fn eligible(&self, call: &Call, group: &Group) -> Result<(&Arc<ActorDirectory>, LeaseId), Miss> {
         let home = self.home.as_ref().filter(|_| !self.closing.load(Ordering::Acquire)).ok_or(Miss::Off)?;
         let worker = match group.lease {
             LeaseClaim::Id(worker) => worker,

@@ -15,7 +15,7 @@ use crate::broker::error::{BrokerError, BrokerResult};
 pub async fn to_the_end<T: Send + 'static>(
     work: impl Future<Output = BrokerResult<T>> + Send + 'static,
 ) -> BrokerResult<T> {
-    Persistent::new(work).await.unwrap_or_else(|error| Err(BrokerError::Failed(error.to_string())))
+    Detached::new(work).await.unwrap_or_else(|error| Err(BrokerError::Failed(error.to_string())))
 }
 
 /// The work panicked; it was caught and told to the panic hook.
@@ -27,24 +27,24 @@ pub struct Panicked;
 ///
 /// A task per call from the beginning would cost two more wake-ups, nearly always for nothing.
 #[must_use = "it runs when it is awaited or dropped"]
-pub struct Persistent<F>
+pub struct Detached<F>
 where
     F: Future<Output: Send> + Send + 'static,
 {
     work: Option<Pin<Box<CatchUnwind<std::panic::AssertUnwindSafe<F>>>>>,
 }
 
-impl<F> Persistent<F>
+impl<F> Detached<F>
 where
     F: Future<Output: Send> + Send + 'static,
 {
     /// Wraps work that has not begun. What it shares must bear that a panic leaves it half done.
-    pub fn new(work: F) -> Persistent<F> {
-        Persistent { work: Some(Box::pin(std::panic::AssertUnwindSafe(work).catch_unwind())) }
+    pub fn new(work: F) -> Detached<F> {
+        Detached { work: Some(Box::pin(std::panic::AssertUnwindSafe(work).catch_unwind())) }
     }
 }
 
-impl<F> Future for Persistent<F>
+impl<F> Future for Detached<F>
 where
     F: Future<Output: Send> + Send + 'static,
 {
@@ -59,7 +59,7 @@ where
     }
 }
 
-impl<F> Drop for Persistent<F>
+impl<F> Drop for Detached<F>
 where
     F: Future<Output: Send> + Send + 'static,
 {
@@ -84,7 +84,7 @@ mod tests {
     async fn it_goes_on_when_nobody_waits() {
         let (begin, begun) = oneshot::channel::<()>();
         let (ended, end) = oneshot::channel();
-        let mut work = Box::pin(Persistent::new(async move {
+        let mut work = Box::pin(Detached::new(async move {
             let _ = begun.await;
             let _ = ended.send(1);
         }));
@@ -97,14 +97,14 @@ mod tests {
     #[tokio::test]
     async fn work_that_nobody_ever_awaited_is_done() {
         let (ended, end) = oneshot::channel();
-        drop(Persistent::new(async move { ended.send(2) }));
+        drop(Detached::new(async move { ended.send(2) }));
         assert_eq!(tokio::time::timeout(Duration::from_secs(10), end).await, Ok(Ok(2)));
     }
 
     #[tokio::test]
     async fn it_answers_and_a_panic_is_told() {
-        assert_eq!(Persistent::new(async { 3 }).await.ok(), Some(3));
-        let broken = Persistent::new(async { assert_eq!(1, 2, "as planned") }).await;
+        assert_eq!(Detached::new(async { 3 }).await.ok(), Some(3));
+        let broken = Detached::new(async { assert_eq!(1, 2, "as planned") }).await;
         assert!(broken.is_err());
     }
 }

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use crate::broker::concurrency::detached::Persistent;
+use crate::broker::concurrency::detached::Detached;
 use crate::broker::error::{BrokerError, BrokerResult};
 
 /// For how many times the time that it took an answer is kept: asking all the time takes a fiftieth of a connection.
@@ -106,7 +106,7 @@ impl<K: Clone + Eq + Hash, V: Clone + Send + Sync + 'static> Lately<K, V> {
         if let Some(asking) = asking {
             let is_slow = answer.borrow().as_ref().is_some_and(|answer| answer.cost > patience);
             let (told, failure) = (answer.clone(), failure.clone());
-            let work = Persistent::new(async move {
+            let work = Detached::new(async move {
                 let (_asking, begun) = (asking, Instant::now());
                 let found = find_out.await.map(|value| {
                     let cost = begun.elapsed();

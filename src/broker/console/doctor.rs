@@ -20,7 +20,7 @@ const ROUND_TRIP_MAX: Duration = Duration::from_millis(5);
 
 /// How good something is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Verdict {
+pub enum Severity {
     /// As it should be.
     Good,
     /// It works, but not as well as it could.
@@ -29,13 +29,13 @@ pub enum Verdict {
     Bad,
 }
 
-impl Verdict {
+impl Severity {
     /// As it is written.
     pub fn name(self) -> &'static str {
         match self {
-            Verdict::Good => "good",
-            Verdict::Doubtful => "doubtful",
-            Verdict::Bad => "bad",
+            Severity::Good => "good",
+            Severity::Doubtful => "doubtful",
+            Severity::Bad => "bad",
         }
     }
 }
@@ -46,7 +46,7 @@ pub struct Finding {
     /// What.
     pub what: &'static str,
     /// How good it is.
-    pub verdict: Verdict,
+    pub verdict: Severity,
     /// What was found.
     pub found: String,
     /// What to do; nothing if it is good.
@@ -96,9 +96,9 @@ impl Console {
 }
 
 fn judge(server: &ServerSettings, around: &Around) -> Vec<Finding> {
-    use Verdict::{Bad, Doubtful, Good};
+    use Severity::{Bad, Doubtful, Good};
     let on = |is_on: bool| if is_on { "on" } else { "off" }.to_owned();
-    let unless = |is_good: bool, otherwise: Verdict| if is_good { Good } else { otherwise };
+    let unless = |is_good: bool, otherwise: Severity| if is_good { Good } else { otherwise };
     let brokers = around.peers_alive as i64 + 1;
     let wanted = i64::from(around.connections_max) * brokers;
     let room = i64::from(server.max_connections) - wanted;
@@ -227,8 +227,8 @@ mod tests {
         };
         let bad = |server: &ServerSettings, around: &Around| {
             let all = judge(server, around);
-            assert!(all.iter().all(|one| (one.verdict == Verdict::Good) == one.advice.is_empty()));
-            all.into_iter().filter(|one| one.verdict != Verdict::Good).map(|one| one.what).collect::<Vec<_>>()
+            assert!(all.iter().all(|one| (one.verdict == Severity::Good) == one.advice.is_empty()));
+            all.into_iter().filter(|one| one.verdict != Severity::Good).map(|one| one.what).collect::<Vec<_>>()
         };
         assert_eq!(bad(&good, &around), Vec::<&str>::new());
         around.peers_alive = 3;

@@ -12,7 +12,7 @@ use tokio::sync::Semaphore;
 
 use super::share::PoolShare;
 use crate::broker::catalog::remembered::Remembered;
-use crate::broker::concurrency::detached::Persistent;
+use crate::broker::concurrency::detached::Detached;
 use crate::broker::error::BrokerResult;
 use crate::config::QuotasConfig;
 use crate::ids::TenantId;
@@ -303,7 +303,7 @@ impl Quotas {
             return;
         }
         let (inner, account) = (self.0.clone(), account.clone());
-        let count = Persistent::new(async move {
+        let count = Detached::new(async move {
             let _turn = inner.counting.acquire().await;
             let (begun, before) = (Instant::now(), account.lock().added);
             let counted = inner.store.kv_usage(tenant).await;

@@ -14,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
 use super::message::{Envelope, GROUPS_PER_MESSAGE, Outbox, Word};
-use super::presence::{BEAT_EVERY, Heard, Hearing};
+use super::presence::{BEAT_EVERY, Heard, Presence};
 use super::switch_rounds::SwitchRounds;
 use crate::broker::catalog::queues::QueueDirectory;
 use crate::broker::error::BrokerResult;
@@ -68,7 +68,7 @@ pub(super) struct Inner {
     walks: ReadyWalks,
     pub(super) outbox: Arc<Outbox>,
     switch_rounds: SwitchRounds,
-    hearing: Mutex<Hearing>,
+    hearing: Mutex<Presence>,
     /// A word came before its turn: others are missing.
     gap: Notify,
     /// An application has staged something.
@@ -95,7 +95,7 @@ impl Peers {
             walks,
             outbox,
             switch_rounds: SwitchRounds::default(),
-            hearing: Mutex::new(Hearing::new(id)),
+            hearing: Mutex::new(Presence::new(id)),
             gap: Notify::new(),
             staged: Notify::new(),
         };

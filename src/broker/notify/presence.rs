@@ -34,7 +34,7 @@ struct Voice {
 
 /// What one broker has heard. Bounded by the brokers that spoke within [`SILENT_AFTER`].
 #[derive(Debug)]
-pub struct Hearing {
+pub struct Presence {
     me: Uuid,
     voices: HashMap<Uuid, Voice>,
     /// Since when something that was said here has not come back.
@@ -42,10 +42,10 @@ pub struct Hearing {
     cannot_listen: bool,
 }
 
-impl Hearing {
+impl Presence {
     /// Of the broker `me`, before it listens.
-    pub fn new(me: Uuid) -> Hearing {
-        Hearing { me, voices: HashMap::new(), unechoed_since: None, cannot_listen: true }
+    pub fn new(me: Uuid) -> Presence {
+        Presence { me, voices: HashMap::new(), unechoed_since: None, cannot_listen: true }
     }
 
     /// It listens from now on.
@@ -123,7 +123,7 @@ mod tests {
     #[test]
     fn a_word_that_did_not_come_is_read_and_those_behind_it_count_then() {
         let now = Instant::now();
-        let mut hearing = Hearing::new(ME);
+        let mut hearing = Presence::new(ME);
         assert_eq!(hearing.heard(OTHER, 1, now), Heard::Next);
         assert_eq!(hearing.heard(OTHER, 3, now), Heard::Early);
         assert_eq!(hearing.positions(), [(OTHER, 1)]);
@@ -136,7 +136,7 @@ mod tests {
     #[test]
     fn what_is_not_kept_any_more_is_lost_and_so_is_all_before_the_first_meeting() {
         let now = Instant::now();
-        let mut hearing = Hearing::new(ME);
+        let mut hearing = Presence::new(ME);
         assert_eq!(hearing.heard(OTHER, 40, now), Heard::Early);
         assert_eq!(hearing.read(OTHER, 38, now), Some(37));
         assert_eq!(hearing.read(OTHER, 39, now), Some(0));
@@ -145,7 +145,7 @@ mod tests {
     #[test]
     fn silence_is_told_once() {
         let now = Instant::now();
-        let mut hearing = Hearing::new(ME);
+        let mut hearing = Presence::new(ME);
         hearing.heard(OTHER, 1, now);
         assert_eq!(hearing.fallen_silent(now + BEAT_EVERY * 2), 0);
         assert_eq!(hearing.fallen_silent(now + SILENT_AFTER), 1);
@@ -156,7 +156,7 @@ mod tests {
     #[test]
     fn what_does_not_come_back_makes_deaf() {
         let now = Instant::now();
-        let mut hearing = Hearing::new(ME);
+        let mut hearing = Presence::new(ME);
         hearing.listens();
         assert!(hearing.is_deaf(), "nothing heard yet");
         hearing.said(now);

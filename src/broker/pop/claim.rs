@@ -8,7 +8,7 @@ use super::meter::meter;
 use super::undelivered::Undelivered;
 use crate::broker::catalog::queues::Queue;
 use crate::broker::error::BrokerResult;
-use crate::broker::ready::group::Verdict;
+use crate::broker::ready::group::Readiness;
 use crate::broker::ready::{ReadyGroup, ReadyIndex, Taken};
 use crate::ids::{GroupId, LeaseId, Offset, PartitionId};
 use crate::store::Store;
@@ -74,7 +74,7 @@ pub struct Claims<'a> {
     /// The leases of these spans.
     pub leases: Undelivered,
     /// Of an `autoAck` pop: candidates that stay taken until the commit, with what to think of them then.
-    held: Vec<(Taken<'a>, Vec<(PartitionId, Verdict)>)>,
+    held: Vec<(Taken<'a>, Vec<(PartitionId, Readiness)>)>,
 }
 
 impl Claims<'_> {
@@ -243,19 +243,19 @@ impl<'a> Claimer<'a> {
     }
 
     /// What the ready index should think of a partition after this outcome; `None` leaves it ready.
-    fn verdict(&self, queue: &Queue, outcome: &ClaimOutcome) -> Option<Verdict> {
+    fn verdict(&self, queue: &Queue, outcome: &ClaimOutcome) -> Option<Readiness> {
         match outcome {
             ClaimOutcome::Claimed(claimed, more) if claimed.is_leased => {
                 let until = Instant::now() + Duration::from_secs(self.lease_seconds as u64);
-                Some(Verdict::Hold { until, more: *more, eager: false, lease: Some(claimed.worker.mark()) })
+                Some(Readiness::Hold { until, more: *more, eager: false, lease: Some(claimed.worker.mark()) })
             }
-            ClaimOutcome::Claimed(_, true) => Some(Verdict::Again),
+            ClaimOutcome::Claimed(_, true) => Some(Readiness::Again),
             ClaimOutcome::Claimed(_, false) | ClaimOutcome::Empty | ClaimOutcome::Emptied | ClaimOutcome::Gone => {
-                Some(Verdict::Empty)
+                Some(Readiness::Empty)
             }
             ClaimOutcome::NotYet(wait) => {
                 let (until, eager) = (Instant::now() + *wait, queue.options.window_buffer > 0);
-                Some(Verdict::Hold { until, more: true, eager, lease: None })
+                Some(Readiness::Hold { until, more: true, eager, lease: None })
             }
             ClaimOutcome::LeftOver | ClaimOutcome::Unmet => None,
         }

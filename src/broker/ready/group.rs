@@ -53,7 +53,7 @@ impl Stamp {
 
 /// What a claim learned about a partition that it took.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Verdict {
+pub enum Readiness {
     /// Nothing to deliver.
     Empty,
     /// Still worth a claim.
@@ -152,27 +152,27 @@ impl GroupState {
     }
 
     /// Puts a taken partition where the claim's verdict says.
-    pub fn settle(&mut self, partition: PartitionId, verdict: Verdict) -> Option<Deadline> {
+    pub fn settle(&mut self, partition: PartitionId, verdict: Readiness) -> Option<Deadline> {
         let Some(Entry::Taken { marked, released }) = self.entries.get(&partition).copied() else { return None };
         match verdict {
             // The lease that the claim took or met may be the one that has ended since.
-            Verdict::Hold { .. } if released => {
+            Readiness::Hold { .. } if released => {
                 self.enqueue(partition);
                 None
             }
-            Verdict::Empty if !marked => {
+            Readiness::Empty if !marked => {
                 self.entries.remove(&partition);
                 None
             }
-            Verdict::Hold { eager: true, .. } if marked => {
+            Readiness::Hold { eager: true, .. } if marked => {
                 self.enqueue(partition);
                 None
             }
-            Verdict::Empty | Verdict::Again => {
+            Readiness::Empty | Readiness::Again => {
                 self.enqueue(partition);
                 None
             }
-            Verdict::Hold { until, more, eager, lease } => {
+            Readiness::Hold { until, more, eager, lease } => {
                 self.entries.insert(partition, Entry::Waiting { until, marked: marked || more, eager, lease });
                 Some(Deadline::Set(until))
             }
@@ -350,8 +350,8 @@ mod tests {
     const P: PartitionId = PartitionId(7);
     const LEASE: Option<LeaseMark> = Some(LeaseMark(1));
 
-    fn hold(until: Instant, more: bool) -> Verdict {
-        Verdict::Hold { until, more, eager: false, lease: LEASE }
+    fn hold(until: Instant, more: bool) -> Readiness {
+        Readiness::Hold { until, more, eager: false, lease: LEASE }
     }
 
     fn taken() -> GroupState {
@@ -377,9 +377,9 @@ mod tests {
     fn a_mark_during_a_claim_outlives_the_empty_verdict() {
         let mut group = taken();
         group.mark(P);
-        group.settle(P, Verdict::Empty);
+        group.settle(P, Readiness::Empty);
         assert_eq!(group.take(1), [P]);
-        group.settle(P, Verdict::Empty);
+        group.settle(P, Readiness::Empty);
         assert_eq!(group.size(), (0, 0));
     }
 

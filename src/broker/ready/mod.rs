@@ -31,7 +31,7 @@ use crate::broker::messages::landed::Appended;
 use crate::ids::{GroupId, PartitionId, QueueId};
 use crate::store::Store;
 use births::Births;
-use group::{Deadline, GroupState, Release, Verdict};
+use group::{Deadline, GroupState, Readiness, Release};
 use popped::PoppedGroups;
 use waking::WaitLists;
 pub use waking::WakeKey;
@@ -446,14 +446,14 @@ impl Taken<'_> {
     }
 
     /// What the claim learned about one of them.
-    pub fn settle(&mut self, partition: PartitionId, verdict: Verdict) {
+    pub fn settle(&mut self, partition: PartitionId, verdict: Readiness) {
         self.partitions.retain(|p| *p != partition);
         let mut state = self.group.state();
         // Under its lock: who changes options, or joins, says so first and looks at everything held then.
         let verdict = match verdict {
-            Verdict::Hold { .. } if !self.index.inner.queues.is_current(&self.queue) => Verdict::Again,
-            Verdict::Hold { until, more, eager, lease } if self.index.has_peers() => {
-                Verdict::Hold { until: until.min(Instant::now() + self.index.hold_max()), more, eager, lease }
+            Readiness::Hold { .. } if !self.index.inner.queues.is_current(&self.queue) => Readiness::Again,
+            Readiness::Hold { until, more, eager, lease } if self.index.has_peers() => {
+                Readiness::Hold { until: until.min(Instant::now() + self.index.hold_max()), more, eager, lease }
             }
             verdict => verdict,
         };
@@ -466,7 +466,7 @@ impl Taken<'_> {
 impl Drop for Taken<'_> {
     fn drop(&mut self) {
         for partition in std::mem::take(&mut self.partitions) {
-            let change = self.group.state().settle(partition, Verdict::Again);
+            let change = self.group.state().settle(partition, Readiness::Again);
             self.index.apply(&self.group, partition, change);
         }
     }

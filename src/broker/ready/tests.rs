@@ -49,7 +49,7 @@ async fn hold_during(change: impl FnOnce(&ReadyIndex)) -> (ReadyIndex, Arc<Ready
     index.mark(QUEUE, P);
     let mut taken = index.take(&queue, &group, 1).await.unwrap();
     change(&index);
-    taken.settle(P, Verdict::Hold { until: Instant::now() + HOUR, more: true, eager: false, lease: None });
+    taken.settle(P, Readiness::Hold { until: Instant::now() + HOUR, more: true, eager: false, lease: None });
     drop(taken);
     (index, group)
 }

@@ -19,7 +19,7 @@ use crate::store::transaction::{CursorMove, CursorRead};
 
 /// Everything that the bundles of one flush are decided against.
 #[derive(Debug)]
-pub struct State<'a> {
+pub struct Decider<'a> {
     /// The partitions pushed to, accepted bundles included.
     append: Append<'a>,
     cursors: HashMap<PartitionId, HashMap<Arc<str>, Cursor>>,
@@ -68,10 +68,10 @@ pub enum Judged {
     Fit(Vec<PartEffect>),
 }
 
-impl<'a> State<'a> {
+impl<'a> Decider<'a> {
     /// The locked partitions, in which everything to be pushed has been looked up.
-    pub fn new(append: Append<'a>) -> State<'a> {
-        State { append, cursors: HashMap::new(), runs: HashMap::new() }
+    pub fn new(append: Append<'a>) -> Decider<'a> {
+        Decider { append, cursors: HashMap::new(), runs: HashMap::new() }
     }
 
     /// The transaction.

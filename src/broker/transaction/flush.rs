@@ -8,10 +8,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::bundle::{Job, PushPart, Refusal, RiderAnswers, Verdict};
-use super::decide::{Judged, PartEffect, State, signals_below};
+use super::decide::{Decider, Judged, PartEffect, signals_below};
 use super::meter::meter;
 use crate::broker::ack::outcome::{Change, LETTER_COPIES, SOURCE_BYTES, letter_of};
-use crate::broker::ack::resolve::decision::{self, AckStatus, Effect, Verdict as AckVerdict, dead_letter_reason};
+use crate::broker::ack::resolve::decision::{self, AckStatus, AckVerdict, Effect, dead_letter_reason};
 use crate::broker::concurrency::memory::{Held, Memory, Purpose};
 use crate::broker::kv::changes::{self as keys, Keys};
 use crate::broker::messages::append::{self, Append, Finished, LostCommit, Making, Part, Writing};
@@ -97,7 +97,7 @@ async fn flush_once(
     let parts: Vec<Part<'_>> =
         jobs.iter().flat_map(|job| &job.pushes).filter_map(|part| part_in(&append, part)).collect();
     append.look_up(&parts).await?;
-    let mut state = State::new(append);
+    let mut state = Decider::new(append);
     let mut keys = Keys::read(state.tx(), &on_keys, read_bytes_max).await?;
     let mut timers = Timers::read(state.tx(), &on_timers).await?;
     read_cursors(jobs, &mut state).await?;
@@ -171,7 +171,7 @@ pub(super) fn part_in<'p>(append: &Append<'_>, part: &'p PushPart) -> Option<Par
     Some(Part { nth, packed: &part.packed, tried: &[], was_spooled: false })
 }
 
-async fn read_cursors(jobs: &[&Job], state: &mut State<'_>) -> StoreResult<()> {
+async fn read_cursors(jobs: &[&Job], state: &mut Decider<'_>) -> StoreResult<()> {
     let parts = jobs.iter().flat_map(|job| &job.acks);
     let acked: BTreeSet<(PartitionId, &Arc<str>)> = parts.map(|part| (part.partition, &part.group)).collect();
     if acked.is_empty() {

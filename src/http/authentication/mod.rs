@@ -25,7 +25,7 @@ use axum::extract::{MatchedPath, Request};
 use axum::http::{HeaderValue, Method, header};
 
 use crate::broker::Broker;
-use crate::broker::concurrency::detached::Persistent;
+use crate::broker::concurrency::detached::Detached;
 use crate::broker::error::BrokerError;
 use crate::broker::limits::Charge;
 use crate::config::{AuthenticationConfig, PayloadReaders};
@@ -208,7 +208,7 @@ impl Guard {
         let Some(keys) = self.verifier.as_ref().and_then(Verifier::published_keys) else { return false };
         // To its end: a reading that is dropped would not count, and whoever hangs up could cause any number of them.
         let keys = keys.clone();
-        Persistent::new(async move { keys.read_on_demand().await }).await.is_ok()
+        Detached::new(async move { keys.read_on_demand().await }).await.is_ok()
     }
 
     /// Who asks, whatever they may do; `None` where nobody is asked for a token.

@@ -8,7 +8,7 @@ use axum::http::header;
 use axum::response::{IntoResponse, Response};
 use serde_json::{Value, json};
 
-use crate::broker::{Broker, Figures};
+use crate::broker::{Broker, Gauges};
 use crate::http::request::meter;
 use crate::http::routes::{Route, route};
 use crate::http::state::AppState;
@@ -26,15 +26,15 @@ pub async fn json(State(state): State<AppState>) -> Response {
     Json(summary(process::uptime(), meter::requests().0, &figures(&state), &process::usage())).into_response()
 }
 
-fn figures(state: &AppState) -> Figures {
+fn figures(state: &AppState) -> Gauges {
     match state.broker.get() {
         Some(broker) => broker.figures(),
-        None => Figures::before_boot(&state.spool, &state.memory, state.db_connections_max),
+        None => Gauges::before_boot(&state.spool, &state.memory, state.db_connections_max),
     }
 }
 
 /// The keys are the documented ones; those that only Node.js could fill stay 0. Rates are means since the start.
-fn summary(uptime: Duration, requests: u64, figures: &Figures, usage: &Usage) -> Value {
+fn summary(uptime: Duration, requests: u64, figures: &Gauges, usage: &Usage) -> Value {
     let seconds = uptime.as_secs_f64().max(0.001);
     let rate = |total: u64| (total as f64 / seconds * 100.0).round() / 100.0;
     let micros = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
@@ -72,7 +72,7 @@ mod tests {
 
     #[test]
     fn the_documented_keys_are_there() {
-        let figures = Figures { pushed: 50, connections: 3, connections_idle: 2, ..Figures::default() };
+        let figures = Gauges { pushed: 50, connections: 3, connections_idle: 2, ..Gauges::default() };
         let usage = Usage { cpu_user: Duration::from_millis(7), resident_bytes: 4096, ..Usage::default() };
         let told = summary(Duration::from_secs(20), 10, &figures, &usage);
         assert_eq!(

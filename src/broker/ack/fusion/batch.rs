@@ -32,17 +32,17 @@ pub struct Fused<W> {
 
 /// The rows of one flush.
 #[derive(Debug)]
-pub struct Batch<W> {
+pub struct AdvanceBatch<W> {
     caps: Caps,
     rows: Vec<Fused<W>>,
     at: HashMap<(PartitionId, GroupId, LeaseId), usize>,
     waiters: usize,
 }
 
-impl<W> Batch<W> {
+impl<W> AdvanceBatch<W> {
     /// An empty batch.
-    pub fn new(caps: Caps) -> Batch<W> {
-        Batch { caps, rows: Vec::new(), at: HashMap::new(), waiters: 0 }
+    pub fn new(caps: Caps) -> AdvanceBatch<W> {
+        AdvanceBatch { caps, rows: Vec::new(), at: HashMap::new(), waiters: 0 }
     }
 
     /// Whether one more advance fits, whatever it is. Waiters count too: folding must not make a batch unbounded.

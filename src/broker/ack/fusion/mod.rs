@@ -2,9 +2,9 @@
 //! as fully covered batches and commits many of them in one statement.
 //!
 //! **Fire on idle.** A shard with nothing in flight flushes at once, so a lone ack waits for nobody; while a flush is in
-//! flight, arrivals gather and form the next one. Batch size follows load, and there is no timer.
+//! flight, arrivals gather and form the next one. AdvanceBatch size follows load, and there is no timer.
 //!
-//! **Bounds.** An advance holds a place ([`Room`]) from before it is asked for until it is answered; there are as many
+//! **Bounds.** An advance holds a place ([`FlushPermit`]) from before it is asked for until it is answered; there are as many
 //! places as the shard's channel is long, so the channel never overflows and a full shard makes callers wait, holding
 //! nothing. The flush itself runs on the runtime of the database connections and answers every waiter after COMMIT.
 //!
@@ -32,7 +32,7 @@ use super::registry::lease::{Hit, Miss};
 use crate::spans::{self, Place};
 use crate::store::ack::advances::{OnLocked, PositionalAdvance};
 use crate::store::{Store, StoreError};
-use batch::{Batch, Caps, Fused};
+use batch::{AdvanceBatch, Caps, Fused};
 
 /// Pause before a flush whose answer was lost is sent again; it doubles.
 const FIRST_PAUSE: Duration = Duration::from_millis(20);
@@ -50,7 +50,7 @@ pub enum Covered {
 
 /// A place in a shard; given back on drop.
 #[derive(Debug)]
-pub struct Room {
+pub struct FlushPermit {
     _permit: OwnedSemaphorePermit,
     /// Where in a trace it was taken.
     asked: Place,
@@ -58,16 +58,16 @@ pub struct Room {
 
 /// An advance on its way into a flush.
 #[derive(Debug)]
-pub struct Pending {
+pub struct WaitingAdvance {
     /// The advance.
     pub hit: Hit,
     /// Who waits.
     pub reply: oneshot::Sender<Covered>,
     /// Its place, given back with the answer.
-    pub room: Room,
+    pub room: FlushPermit,
 }
 
-impl Pending {
+impl WaitingAdvance {
     fn answer(self, flushed: Flushed) {
         // A caller that stopped waiting needs no answer.
         let _ = self.reply.send(Covered::Flushed(self.hit, flushed));
@@ -91,9 +91,9 @@ pub struct ShardTools {
 }
 
 /// The handle of one shard.
-pub struct Shard {
-    intake: Sender<Pending>,
-    outlet: Receiver<Pending>,
+pub struct AckShard {
+    intake: Sender<WaitingAdvance>,
+    outlet: Receiver<WaitingAdvance>,
     room: Arc<Semaphore>,
     rows_max: usize,
     /// Whether the actor knows, or will find out, that there is work.
@@ -103,18 +103,18 @@ pub struct Shard {
     tools: ShardTools,
 }
 
-impl std::fmt::Debug for Shard {
+impl std::fmt::Debug for AckShard {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Shard").field("waiting", &self.outlet.len()).finish_non_exhaustive()
+        f.debug_struct("AckShard").field("waiting", &self.outlet.len()).finish_non_exhaustive()
     }
 }
 
-impl Shard {
+impl AckShard {
     /// A shard with `rows_max` places on this thread.
-    pub fn start(arbiter: &ArbiterHandle, rows_max: usize, tools: ShardTools) -> Arc<Shard> {
+    pub fn start(arbiter: &ArbiterHandle, rows_max: usize, tools: ShardTools) -> Arc<AckShard> {
         let rows_max = rows_max.max(1);
         let (intake, outlet) = crossbeam_channel::bounded(rows_max);
-        let shard = Arc::new(Shard {
+        let shard = Arc::new(AckShard {
             intake,
             outlet,
             room: Arc::new(Semaphore::new(rows_max)),
@@ -129,19 +129,19 @@ impl Shard {
     }
 
     /// Waits for a place, at most that long. `None`: the shard is full.
-    pub async fn room(&self, wait_max: Duration) -> Option<Room> {
+    pub async fn room(&self, wait_max: Duration) -> Option<FlushPermit> {
         if let Ok(_permit) = self.room.clone().try_acquire_owned() {
-            return Some(Room { _permit, asked: spans::here() });
+            return Some(FlushPermit { _permit, asked: spans::here() });
         }
         tokio::time::timeout(wait_max, self.room.clone().acquire_owned())
             .await
             .ok()?
             .ok()
-            .map(|_permit| Room { _permit, asked: spans::here() })
+            .map(|_permit| FlushPermit { _permit, asked: spans::here() })
     }
 
     /// Takes an advance in. Never waits.
-    pub(super) fn push(self: &Arc<Shard>, pending: Pending) {
+    pub(super) fn push(self: &Arc<AckShard>, pending: WaitingAdvance) {
         self.tools.meter.queue_depth.increment(1.0);
         if let Err(TrySendError::Full(pending) | TrySendError::Disconnected(pending)) = self.intake.try_send(pending) {
             // Cannot be: there is a place for each. Resolution answers it.
@@ -151,7 +151,7 @@ impl Shard {
         self.wake();
     }
 
-    fn wake(self: &Arc<Shard>) {
+    fn wake(self: &Arc<AckShard>) {
         if self.awake.swap(true, Ordering::AcqRel) {
             return;
         }
@@ -165,7 +165,7 @@ impl Shard {
         }
     }
 
-    fn start_actor(self: &Arc<Shard>) -> Addr<FusionActor> {
+    fn start_actor(self: &Arc<AckShard>) -> Addr<FusionActor> {
         let shard = self.clone();
         Supervisor::start_in_arbiter(&self.arbiter, move |_| FusionActor { shard, in_flight: false })
     }
@@ -184,7 +184,7 @@ impl Shard {
 /// Owner of one shard's flushes: at most one in flight.
 #[derive(Debug)]
 pub struct FusionActor {
-    shard: Arc<Shard>,
+    shard: Arc<AckShard>,
     in_flight: bool,
 }
 
@@ -226,8 +226,8 @@ impl FusionActor {
         }
     }
 
-    fn gather(&self) -> Batch<Pending> {
-        let mut batch = Batch::new(self.shard.tools.caps);
+    fn gather(&self) -> AdvanceBatch<WaitingAdvance> {
+        let mut batch = AdvanceBatch::new(self.shard.tools.caps);
         while batch.has_room() {
             let Ok(pending) = self.shard.outlet.try_recv() else { break };
             self.shard.tools.meter.queue_depth.decrement(1.0);
@@ -276,7 +276,7 @@ impl Handler<Done> for FusionActor {
     }
 }
 
-async fn flush_batch(tools: ShardTools, batch: Batch<Pending>, done: SayDone) {
+async fn flush_batch(tools: ShardTools, batch: AdvanceBatch<WaitingAdvance>, done: SayDone) {
     let rows = batch.into_rows();
     let advances: Vec<_> = rows.iter().map(|row| row.advance).collect();
     let started = Instant::now();

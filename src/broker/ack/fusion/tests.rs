@@ -32,7 +32,7 @@ impl ReleaseListener for Nobody {
 }
 
 struct Stand {
-    shard: Arc<Shard>,
+    shard: Arc<AckShard>,
     arbiters: Arbiters,
     /// Takes connections and never speaks, so that a flush stays in flight until the checkout timeout.
     _silent: TcpListener,
@@ -51,7 +51,7 @@ fn stand() -> Stand {
         caps: Caps { rows_max: 10, bytes_max: 1 << 20 },
     };
     let arbiters = Arbiters::start(1).unwrap();
-    Stand { shard: Shard::start(arbiters.of(0), 10, tools), arbiters, _silent: silent }
+    Stand { shard: AckShard::start(arbiters.of(0), 10, tools), arbiters, _silent: silent }
 }
 
 impl Stand {
@@ -65,7 +65,7 @@ impl Stand {
             batch_end: Offset(batch_end),
         };
         let room = self.shard.room(Duration::ZERO).await.unwrap();
-        self.shard.push(Pending { hit: Hit { advance, conflated: None }, reply, room });
+        self.shard.push(WaitingAdvance { hit: Hit { advance, conflated: None }, reply, room });
         answer
     }
 }

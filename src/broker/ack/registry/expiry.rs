@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-use super::Home;
+use super::ActorDirectory;
 use crate::ids::PartitionId;
 
 const LOOK_EVERY: Duration = Duration::from_secs(1);
@@ -46,7 +46,7 @@ fn take_due(now: Instant) -> Vec<PartitionId> {
 }
 
 /// Watches this thread's list until the directory is gone. To be spawned on every actor thread.
-pub(super) async fn watch(home: Weak<Home>) {
+pub(super) async fn watch(home: Weak<ActorDirectory>) {
     let mut ticks = actix_rt::time::interval(LOOK_EVERY);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
@@ -63,7 +63,7 @@ pub(super) async fn watch(home: Weak<Home>) {
 }
 
 /// Starts the watch on every thread.
-pub(super) fn start(home: &Arc<Home>, threads: &[actix::ArbiterHandle]) {
+pub(super) fn start(home: &Arc<ActorDirectory>, threads: &[actix::ArbiterHandle]) {
     for thread in threads {
         thread.spawn(watch(Arc::downgrade(home)));
     }

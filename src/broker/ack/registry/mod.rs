@@ -20,7 +20,7 @@ use dashmap::mapref::entry::Entry;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use super::fusion::{Covered, Pending, Room, Shard};
+use super::fusion::{AckShard, Covered, FlushPermit, WaitingAdvance};
 use super::meter::AckMeter;
 use crate::ids::{GroupId, LeaseId, PartitionId, QueueId};
 use lease::{Fingerprint, LeaseGrant, Miss};
@@ -39,10 +39,10 @@ const HEADROOM: usize = 16;
 
 /// Where partition actors live. Shared by the pipeline and by every actor.
 #[derive(Debug)]
-pub struct Home {
+pub struct ActorDirectory {
     actors: DashMap<PartitionId, Addr<PartitionActor>>,
     arbiters: Arbiters,
-    shards: Vec<Arc<Shard>>,
+    shards: Vec<Arc<AckShard>>,
     bytes: AtomicUsize,
     bytes_max: usize,
     /// Never held while an entry of `actors` is being asked for.
@@ -50,10 +50,15 @@ pub struct Home {
     meter: Arc<AckMeter>,
 }
 
-impl Home {
+impl ActorDirectory {
     /// A directory without actors. `shards` may be empty: then nothing is fused.
-    pub fn new(arbiters: Arbiters, shards: Vec<Arc<Shard>>, bytes_max: usize, meter: Arc<AckMeter>) -> Arc<Home> {
-        let home = Arc::new(Home {
+    pub fn new(
+        arbiters: Arbiters,
+        shards: Vec<Arc<AckShard>>,
+        bytes_max: usize,
+        meter: Arc<AckMeter>,
+    ) -> Arc<ActorDirectory> {
+        let home = Arc::new(ActorDirectory {
             actors: DashMap::new(),
             arbiters,
             shards,
@@ -68,7 +73,7 @@ impl Home {
 
     /// Registers a lease. Near the memory bound the least recently used one makes room. When actors do not keep up with
     /// that, or the mailbox is full, the lease stays unknown, which only costs it the fast path.
-    pub fn granted(self: &Arc<Home>, grant: LeaseGrant) {
+    pub fn granted(self: &Arc<ActorDirectory>, grant: LeaseGrant) {
         let partition = grant.partition;
         let bytes = LEASE_BYTES + grant.group_name.len();
         self.make_room(bytes + ACTOR_BYTES);
@@ -111,7 +116,7 @@ impl Home {
         }
     }
 
-    fn start(self: &Arc<Home>, partition: PartitionId, first: Granted) -> Option<Addr<PartitionActor>> {
+    fn start(self: &Arc<ActorDirectory>, partition: PartitionId, first: Granted) -> Option<Addr<PartitionActor>> {
         let Some(reserved) = self.reserve(ACTOR_BYTES) else {
             self.meter.unregistered.increment(1);
             return None;
@@ -135,7 +140,7 @@ impl Home {
         group_name: Arc<str>,
         worker: LeaseId,
         fingerprint: Fingerprint,
-        room: Option<Room>,
+        room: Option<FlushPermit>,
     ) -> Result<oneshot::Receiver<Covered>, Miss> {
         let (reply, answer) = oneshot::channel();
         let actor = self.actors.get(&partition).ok_or(Miss::Unknown)?;
@@ -211,19 +216,19 @@ impl Home {
     }
 
     /// Hands a hit to the shard of its partition.
-    pub(super) fn fuse(&self, partition: PartitionId, pending: Pending) {
+    pub(super) fn fuse(&self, partition: PartitionId, pending: WaitingAdvance) {
         if let Some(shard) = self.shards.get(self.slot(partition)) {
             shard.push(pending);
         }
     }
 
     /// A place in the shard of this partition, if there are shards.
-    pub fn shard(&self, partition: PartitionId) -> Option<&Arc<Shard>> {
+    pub fn shard(&self, partition: PartitionId) -> Option<&Arc<AckShard>> {
         self.shards.get(self.slot(partition))
     }
 
     /// All shards.
-    pub fn shards(&self) -> &[Arc<Shard>] {
+    pub fn shards(&self) -> &[Arc<AckShard>] {
         &self.shards
     }
 
@@ -244,7 +249,7 @@ impl Home {
         (mixed as usize) % self.shards.len().max(1)
     }
 
-    fn reserve(self: &Arc<Home>, bytes: usize) -> Option<Reserved> {
+    fn reserve(self: &Arc<ActorDirectory>, bytes: usize) -> Option<Reserved> {
         let fits = |used: usize| used.checked_add(bytes).filter(|used| *used <= self.bytes_max);
         self.bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, fits).ok()?;
         self.meter.registry_bytes.increment(bytes as f64);

@@ -5,7 +5,7 @@
 //!
 //! **Leaving.** Senders reach the actor only through the directory and only while they hold its entry locked. So once the
 //! actor has taken itself out of the directory nothing new can come, and what came before is in the mailbox: it puts
-//! [`Vacate`] behind that and stops when it gets there. A lease granted in between makes it list itself again.
+//! [`Retire`] behind that and stops when it gets there. A lease granted in between makes it list itself again.
 
 #[cfg(test)]
 mod tests;
@@ -18,8 +18,8 @@ use tokio::sync::oneshot;
 
 use super::lease::{Fingerprint, LeaseGrant, Registry};
 use super::lease_order::LeaseTicket;
-use super::{Home, expiry};
-use crate::broker::ack::fusion::{Covered, Pending, Room};
+use super::{ActorDirectory, expiry};
+use crate::broker::ack::fusion::{Covered, FlushPermit, WaitingAdvance};
 use crate::ids::{GroupId, LeaseId, PartitionId, QueueId};
 
 /// Messages that wait for one partition; past it grants are dropped and acks take resolution.
@@ -29,7 +29,7 @@ pub const MAILBOX_MAX: usize = 256;
 #[derive(Debug)]
 pub struct PartitionActor {
     partition: PartitionId,
-    home: Arc<Home>,
+    home: Arc<ActorDirectory>,
     registry: Registry<Reserved>,
     /// When the entry that expires first has to go, as told to [`expiry`].
     due: Option<Instant>,
@@ -57,7 +57,7 @@ pub struct Cover {
     /// Of the acked ids.
     pub fingerprint: Fingerprint,
     /// A place in the fusion shard, or `None` to be told the hit instead of having it fused.
-    pub room: Option<Room>,
+    pub room: Option<FlushPermit>,
     /// Where the answer goes, from here or from the shard after COMMIT.
     pub reply: oneshot::Sender<Covered>,
 }
@@ -100,12 +100,12 @@ pub struct Expired;
 /// The last message of a delisted actor.
 #[derive(Debug, Message)]
 #[rtype(result = "()")]
-struct Vacate;
+struct Retire;
 
 /// Registry memory that is given back on drop.
 #[derive(Debug)]
 pub struct Reserved {
-    pub(super) home: Arc<Home>,
+    pub(super) home: Arc<ActorDirectory>,
     pub(super) bytes: usize,
     /// Of a lease; an actor's own memory has none.
     pub(super) ticket: Option<LeaseTicket>,
@@ -119,7 +119,12 @@ impl Drop for Reserved {
 
 impl PartitionActor {
     /// An actor with its first lease. Must be made on the thread that it will live on.
-    pub(super) fn new(partition: PartitionId, home: Arc<Home>, reserved: Reserved, first: Granted) -> PartitionActor {
+    pub(super) fn new(
+        partition: PartitionId,
+        home: Arc<ActorDirectory>,
+        reserved: Reserved,
+        first: Granted,
+    ) -> PartitionActor {
         let mut registry = Registry::default();
         registry.grant(first.grant, first.reserved);
         let mut actor = PartitionActor { partition, home, registry, due: None, _reserved: reserved };
@@ -147,7 +152,7 @@ impl PartitionActor {
     fn leave(&mut self, ctx: &mut Context<Self>) {
         if self.home.delist(self.partition, &ctx.address()) {
             // Unbounded, but sent once per listing.
-            ctx.address().do_send(Vacate);
+            ctx.address().do_send(Retire);
         }
     }
 }
@@ -188,7 +193,7 @@ impl Handler<Cover> for PartitionActor {
         // Before the answer: who hears it may lease the partition again, and must not find an actor that is leaving.
         self.settle(ctx);
         let told = match (covered, room) {
-            (Ok(hit), Some(room)) => return self.home.fuse(self.partition, Pending { hit, reply, room }),
+            (Ok(hit), Some(room)) => return self.home.fuse(self.partition, WaitingAdvance { hit, reply, room }),
             (Ok(hit), None) => Covered::Hit(hit),
             (Err(miss), _) => Covered::Miss(miss),
         };
@@ -244,10 +249,10 @@ impl Handler<QueueGone> for PartitionActor {
     }
 }
 
-impl Handler<Vacate> for PartitionActor {
+impl Handler<Retire> for PartitionActor {
     type Result = ();
 
-    fn handle(&mut self, _: Vacate, ctx: &mut Context<Self>) {
+    fn handle(&mut self, _: Retire, ctx: &mut Context<Self>) {
         if self.registry.is_empty() || !self.home.relist(self.partition, ctx.address()) {
             // Leases that came in between are lost if another actor has taken the place: they take resolution.
             ctx.stop();

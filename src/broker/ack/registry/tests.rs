@@ -8,8 +8,8 @@ use super::lease::EXPIRY_MARGIN;
 use crate::broker::ack::registry::*;
 use crate::ids::{Offset, TransactionHash};
 
-fn home(bytes_max: usize) -> Arc<Home> {
-    Home::new(Arbiters::start(1).unwrap(), Vec::new(), bytes_max, Arc::new(AckMeter::new()))
+fn home(bytes_max: usize) -> Arc<ActorDirectory> {
+    ActorDirectory::new(Arbiters::start(1).unwrap(), Vec::new(), bytes_max, Arc::new(AckMeter::new()))
 }
 
 fn ids(count: u128) -> Fingerprint {
@@ -39,7 +39,7 @@ fn later() -> Instant {
     Instant::now() + Duration::from_secs(60)
 }
 
-async fn ask(home: &Home, partition: i64, worker: u128) -> Result<Offset, Miss> {
+async fn ask(home: &ActorDirectory, partition: i64, worker: u128) -> Result<Offset, Miss> {
     match home.cover(PartitionId(partition), "g".into(), holder(worker), ids(2), None)?.await.unwrap() {
         Covered::Miss(miss) => Err(miss),
         Covered::Hit(hit) => Ok(hit.advance.batch_end),

@@ -183,7 +183,7 @@ impl Effect {
 
 /// What one item is told.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Verdict {
+pub enum AckVerdict {
     /// Carried out; `dlq` if this item's message was filed.
     Done {
         /// A dead-letter row was filed for the message of this item.
@@ -235,16 +235,16 @@ pub fn decide(position: Position, policy: RetryPolicy, items: impl Iterator<Item
 }
 
 /// What an item of that group is told (I5).
-pub fn verdict(effect: &Effect, item: ResolvedItem) -> Verdict {
+pub fn verdict(effect: &Effect, item: ResolvedItem) -> AckVerdict {
     match (item.place, item.status) {
-        (Place::Unresolvable, _) => Verdict::Unresolvable,
-        (Place::BelowCursor, AckStatus::Completed) => Verdict::Noop,
-        (Place::BelowCursor, AckStatus::Signal(_)) => Verdict::AlreadyCommitted,
-        (Place::Span { .. }, AckStatus::Completed) => Verdict::Done { dlq: false },
+        (Place::Unresolvable, _) => AckVerdict::Unresolvable,
+        (Place::BelowCursor, AckStatus::Completed) => AckVerdict::Noop,
+        (Place::BelowCursor, AckStatus::Signal(_)) => AckVerdict::AlreadyCommitted,
+        (Place::Span { .. }, AckStatus::Completed) => AckVerdict::Done { dlq: false },
         (Place::Span { first, .. }, AckStatus::Signal(_)) => match effect {
-            Effect::GiveUp { at, filed, .. } if first == *at => Verdict::Done { dlq: *filed },
-            Effect::Unfileable { at, .. } if first == *at => Verdict::DlqRejected,
-            _ => Verdict::Done { dlq: false },
+            Effect::GiveUp { at, filed, .. } if first == *at => AckVerdict::Done { dlq: *filed },
+            Effect::Unfileable { at, .. } if first == *at => AckVerdict::DlqRejected,
+            _ => AckVerdict::Done { dlq: false },
         },
     }
 }

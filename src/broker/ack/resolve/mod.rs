@@ -24,7 +24,7 @@ use crate::ids::{GroupId, PartitionId};
 use crate::store::ack::cursors::{CursorRow, CursorWrite, Guard, SpanRead};
 use crate::store::admin::dead_letters::NewDeadLetter;
 use crate::store::{Store, StoreError, StoreResult};
-use decision::{AckStatus, Effect, Place, ResolvedItem, Verdict, dead_letter_reason, decide, verdict};
+use decision::{AckStatus, AckVerdict, Effect, Place, ResolvedItem, dead_letter_reason, decide, verdict};
 use resolver::Resolver;
 use search::Search;
 
@@ -265,12 +265,12 @@ fn answers_of(
     };
     let answer = |item: &ResolvedItem| {
         let outcome = match verdict(effect, *item) {
-            Verdict::Done { .. } | Verdict::DlqRejected if !landed => Err(AckError::FlushFailed),
-            Verdict::Done { dlq } => Ok(Acked::Done { dlq }),
-            Verdict::Noop => Ok(Acked::Noop),
-            Verdict::AlreadyCommitted => Err(AckError::AlreadyCommitted),
-            Verdict::DlqRejected => Err(AckError::DlqRejected),
-            Verdict::Unresolvable => Err(below_failed.clone().unwrap_or(AckError::Unresolvable)),
+            AckVerdict::Done { .. } | AckVerdict::DlqRejected if !landed => Err(AckError::FlushFailed),
+            AckVerdict::Done { dlq } => Ok(Acked::Done { dlq }),
+            AckVerdict::Noop => Ok(Acked::Noop),
+            AckVerdict::AlreadyCommitted => Err(AckError::AlreadyCommitted),
+            AckVerdict::DlqRejected => Err(AckError::DlqRejected),
+            AckVerdict::Unresolvable => Err(below_failed.clone().unwrap_or(AckError::Unresolvable)),
         };
         let closes = matches!((item.status, item.place), (AckStatus::Completed, Place::Span { last, .. })
             if conflated.is_some_and(|(to, _)| last == to));

@@ -20,7 +20,7 @@ const WIDE: Caps = Caps { rows_max: 100, bytes_max: 1 << 20 };
 
 #[test]
 fn the_same_worker_folds_and_another_one_does_not() {
-    let mut batch = Batch::new(WIDE);
+    let mut batch = AdvanceBatch::new(WIDE);
     batch.add(advance(2, 1, 1), "first");
     batch.add(advance(1, 1, 1), "other partition");
     batch.add(advance(2, 1, 1), "again");
@@ -33,7 +33,7 @@ fn the_same_worker_folds_and_another_one_does_not() {
 /// The first to come leads, whatever the others name: which of two ends is right only the row can tell (I6).
 #[test]
 fn another_end_of_the_same_lease_follows_and_moves_nothing() {
-    let mut batch = Batch::new(WIDE);
+    let mut batch = AdvanceBatch::new(WIDE);
     batch.add(advance(1, 1, 1), "leads");
     batch.add(PositionalAdvance { batch_end: Offset(9), ..advance(1, 1, 1) }, "further");
     batch.add(PositionalAdvance { batch_end: Offset(2), ..advance(1, 1, 1) }, "nearer");
@@ -46,7 +46,7 @@ fn another_end_of_the_same_lease_follows_and_moves_nothing() {
 #[test]
 fn a_batch_always_takes_one_and_then_keeps_its_caps() {
     for caps in [Caps { rows_max: 0, bytes_max: 0 }, Caps { rows_max: 9, bytes_max: FusionConfig::ACK_ROW_BYTES }] {
-        let mut batch = Batch::new(caps);
+        let mut batch = AdvanceBatch::new(caps);
         assert!(batch.has_room() && batch.is_empty());
         batch.add(advance(1, 1, 1), ());
         assert!(!batch.has_room());
@@ -58,7 +58,7 @@ proptest! {
     fn every_waiter_is_in_exactly_one_row_and_rows_are_in_lock_order(
         adds in prop::collection::vec((0i64..4, 0i32..3, 0u128..3), 0..40), rows_max in 1usize..30,
     ) {
-        let mut batch = Batch::new(Caps { rows_max, ..WIDE });
+        let mut batch = AdvanceBatch::new(Caps { rows_max, ..WIDE });
         let mut added = 0;
         for (nth, (partition, group, worker)) in adds.iter().enumerate() {
             if !batch.has_room() {

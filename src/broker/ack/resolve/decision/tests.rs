@@ -44,7 +44,7 @@ fn silence_completes_and_the_end_of_the_batch_releases() {
     assert_eq!(effect(&[]), Effect::Nothing);
     let below = ResolvedItem { status: DLQ, place: Place::BelowCursor };
     assert_eq!(effect(&[below]), Effect::Nothing);
-    assert_eq!(verdict(&Effect::Nothing, below), Verdict::AlreadyCommitted);
+    assert_eq!(verdict(&Effect::Nothing, below), AckVerdict::AlreadyCommitted);
 }
 
 #[test]
@@ -52,13 +52,13 @@ fn the_lowest_signal_clamps_and_the_strongest_one_decides() {
     // The example of seed 000.
     let seed = [at(10, COMPLETED), at(11, FAILED), at(12, COMPLETED), at(13, COMPLETED)];
     assert_eq!(effect(&seed), Effect::Redeliver { to: Offset(10), at: Offset(11), charged: true });
-    assert!(seed.iter().all(|item| verdict(&effect(&seed), *item) == Verdict::Done { dlq: false }));
+    assert!(seed.iter().all(|item| verdict(&effect(&seed), *item) == AckVerdict::Done { dlq: false }));
 
     let tie = [at(11, RETRY), at(11, DLQ), at(11, FAILED), at(11, COMPLETED), at(13, DLQ)];
     let gives_up = Effect::GiveUp { at: Offset(11), prefix: Offset(9), filed: true };
     assert_eq!(effect(&tie), gives_up);
     let told: Vec<_> = tie.iter().map(|item| verdict(&gives_up, *item)).collect();
-    assert_eq!(told, [true, true, true, false, false].map(|dlq| Verdict::Done { dlq }));
+    assert_eq!(told, [true, true, true, false, false].map(|dlq| AckVerdict::Done { dlq }));
     assert_eq!(effect(&[at(12, RETRY), at(14, FAILED)]), effect(&[at(12, RETRY)]));
 }
 
@@ -89,8 +89,8 @@ fn a_dead_letter_without_message_keeps_the_completed_prefix() {
     let gone = effect(&items).without_message();
     assert_eq!(gone, Effect::Unfileable { at: Offset(13), to: Offset(12) });
     assert!(gone.releases() && gone.retry_count(2) == 0);
-    assert_eq!(verdict(&gone, items[1]), Verdict::DlqRejected);
-    assert_eq!(verdict(&gone, items[2]), Verdict::Done { dlq: false });
+    assert_eq!(verdict(&gone, items[1]), AckVerdict::DlqRejected);
+    assert_eq!(verdict(&gone, items[2]), AckVerdict::Done { dlq: false });
 }
 
 #[test]
@@ -220,12 +220,12 @@ proptest! {
         for item in &items {
             let told = verdict(&effect, *item);
             match item.place {
-                Place::Unresolvable => prop_assert_eq!(told, Verdict::Unresolvable),
-                Place::BelowCursor if item.status == COMPLETED => prop_assert_eq!(told, Verdict::Noop),
-                Place::BelowCursor => prop_assert_eq!(told, Verdict::AlreadyCommitted),
+                Place::Unresolvable => prop_assert_eq!(told, AckVerdict::Unresolvable),
+                Place::BelowCursor if item.status == COMPLETED => prop_assert_eq!(told, AckVerdict::Noop),
+                Place::BelowCursor => prop_assert_eq!(told, AckVerdict::AlreadyCommitted),
                 Place::Span { first, .. } => {
                     let filed = want.fates[first.0 as usize] == Fate::Filed && item.status != COMPLETED;
-                    prop_assert_eq!(told, Verdict::Done { dlq: filed });
+                    prop_assert_eq!(told, AckVerdict::Done { dlq: filed });
                     // I4: a completed item at or above a signal never takes the signal with it.
                     if let AckStatus::Signal(_) = item.status {
                         let fate = want.fates[first.0 as usize];
