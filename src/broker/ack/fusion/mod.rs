@@ -2,7 +2,7 @@
 //! as fully covered batches and commits many of them in one statement.
 //!
 //! **Fire on idle.** A shard with nothing in flight flushes at once, so a lone ack waits for nobody; while a flush is in
-//! flight, arrivals gather and form the next one. AdvanceBatch size follows load, and there is no timer.
+//! flight, arrivals gather and form the next one. Batch size follows load, and there is no timer.
 //!
 //! **Bounds.** An advance holds a place ([`FlushPermit`]) from before it is asked for until it is answered; there are as many
 //! places as the shard's channel is long, so the channel never overflows and a full shard makes callers wait, holding
