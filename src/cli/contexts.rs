@@ -81,7 +81,8 @@ pub fn broker(how: &How) -> Result<Broker, Failure> {
     let Some(name) = how.context.as_ref().or(all.current.as_ref()) else { return Broker::at(LOCAL, how.token.clone()) };
     let context = all.named(name)?;
     // The token of the environment belongs to the address that is passed over.
-    let is_of_another = how.url.is_some() && how.token == std::env::var("REGENT_TOKEN").ok();
+    let is_of_another =
+        how.url.is_some() && !std::env::args_os().any(|word| word.as_encoded_bytes().starts_with(b"--token"));
     Broker::at(&context.url, how.token.clone().filter(|_| !is_of_another).or(context.token.clone()))
 }
 

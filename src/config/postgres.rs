@@ -104,9 +104,9 @@ impl PostgresConfig {
         }
     }
 
-    /// Connections that one broker may hold at once: its pools, and the one that listens for notifications.
+    /// Connections that one broker may hold at once: its pools, one that listens for notifications, one that looks for staged messages.
     pub fn connections_max(&self) -> u32 {
-        self.pool_size.saturating_add(self.claim_pool_size).saturating_add(1)
+        self.pool_size.saturating_add(self.claim_pool_size).saturating_add(2)
     }
 
     /// The certificate authority as PEM text with real line breaks.

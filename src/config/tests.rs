@@ -35,7 +35,7 @@ fn defaults_are_the_documented_ones() {
     assert_eq!(config.http.body_bytes_max, 67_108_864);
     assert_eq!(config.data_dir, PathBuf::from("./data"));
     assert_eq!(config.postgres.database(), Database::Embedded);
-    assert_eq!((config.postgres.pool_size, config.postgres.connections_max()), (24, 31));
+    assert_eq!((config.postgres.pool_size, config.postgres.connections_max()), (24, 32));
     assert_eq!(config.postgres.statement_timeout_ms, 30_000);
     assert_eq!(config.postgres.pool_checkout_timeout_ms, 5_000);
     assert_eq!(config.pop.timeout_ms_default, 30_000);

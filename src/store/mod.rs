@@ -9,7 +9,8 @@
 //!   groups waits for no partition, whoever deletes partitions waits for nothing.
 //! - A flush that makes partitions comes to their queues last, by `SKIP LOCKED`.
 //! - Claims, retention, clean-up and removals skip what is locked: they wait for no row while they have one.
-//! - An application may hold a cursor for long (`queen.ack`). So shared flushes skip locked cursors, and a seek lets go and begins its step again.
+//! - An application may hold a cursor for long (`queen.ack`). So shared flushes skip locked cursors, but for the repetition of one whose
+//!   answer was lost, and a seek halves its step until it waits for that one alone.
 //! - Whoever has a row locked waits a moment at most for another connection that locks rows (`groups::SeedWait`): PostgreSQL sees no
 //!   circle over two of them.
 //! - Locks last milliseconds, for pushes of many queues share a transaction. What takes long goes in steps, each a transaction of its

@@ -11,7 +11,6 @@ pub mod fusion;
 pub mod item;
 pub mod meter;
 pub mod outcome;
-mod owned;
 pub mod plan;
 pub mod registry;
 pub mod resolve;
@@ -25,11 +24,12 @@ use std::time::{Duration, Instant};
 use futures_util::{StreamExt, stream};
 use tokio::sync::{Mutex, Semaphore};
 
+use crate::broker::catalog::owners::Owners;
 use crate::broker::concurrency::detached::Detached;
 use crate::broker::concurrency::memory::{Held, Memory};
 use crate::broker::statistics::counters::Activity;
 use crate::config::{Config, FusionConfig};
-use crate::ids::{GroupId, LeaseId, PartitionId, QueueId};
+use crate::ids::{GroupId, LeaseId, PartitionId, QueueId, TenantId};
 use crate::spans;
 use crate::store::Store;
 use crate::store::ack::advances::OnLocked;
@@ -141,6 +141,40 @@ impl AckPipeline {
             tracing::error!(%error, "an ack call was aborted");
             vec![AckAnswer::refused(AckError::FlushFailed); count]
         })
+    }
+
+    /// [`AckPipeline::ack`] for what belongs to the tenant; the rest is refused, item by item.
+    pub async fn ack_own(
+        &self,
+        owners: &Owners,
+        tenant: TenantId,
+        group_name: &str,
+        items: Vec<AckItem>,
+        held: Held,
+    ) -> Vec<AckAnswer> {
+        if !owners.are_separate() {
+            return self.ack(group_name, items, held).await;
+        }
+        let named = items.iter().filter_map(|item| match item.target {
+            AckTarget::Partition(wire) => Some(wire),
+            AckTarget::NotUuid(_) => None,
+        });
+        let foreign = owners.refused(tenant, named).await;
+        let is_foreign = |item: &AckItem| match &item.target {
+            AckTarget::Partition(wire) => foreign.contains(wire),
+            AckTarget::NotUuid(_) => tenant != TenantId::DEFAULT,
+        };
+        let refused: Vec<bool> = items.iter().map(is_foreign).collect();
+        if !refused.contains(&true) {
+            return self.ack(group_name, items, held).await;
+        }
+        let own = items.into_iter().zip(&refused).filter(|(_, refused)| !**refused).map(|(item, _)| item).collect();
+        let mut answers = self.ack(group_name, own, held).await.into_iter();
+        let answer = |refused: &bool| {
+            let carried_out = if *refused { None } else { answers.next() };
+            carried_out.unwrap_or_else(|| AckAnswer::refused(AckError::NotOwned))
+        };
+        refused.iter().map(answer).collect()
     }
 
     /// Whether granted leases are wanted here: without, their fingerprints need not be made.

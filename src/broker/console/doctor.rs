@@ -86,7 +86,8 @@ impl Console {
         let around = Around {
             round_trip,
             clocks_differ,
-            connections_max: self.store.pool_max(),
+            // Beside the pools one listens, and one looks for staged messages.
+            connections_max: self.store.pool_max() + 2,
             files_max: process::open_files_max(),
             peers_alive: alive.len(),
             peers_silent: silent.into_iter().map(|peer| peer.name).collect(),

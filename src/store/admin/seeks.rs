@@ -1,8 +1,9 @@
 //! Cursors moved by an operator: the only writes that may take a cursor back (I1).
 
-use std::time::{Duration, Instant};
+use std::collections::VecDeque;
 
 use chrono::{DateTime, Utc};
+use sqlx::Executor;
 
 use crate::ids::{GroupId, Offset, PartitionId, QueueId, QueueName};
 use crate::store::error::{StoreResult, Timed};
@@ -46,20 +47,6 @@ pub struct Sought {
 
 /// Partitions of one step: it has their cursors locked, and whoever meets one of them for the first time waits for its commit.
 const STEP_PARTITIONS: i64 = 1_000;
-/// A step waits so long for a cursor. Then it lets go of the others and begins again after a pause: an application may hold that one
-/// until its own transaction ends (`queen.ack`).
-const LOCK_PATIENCE: &str = "SET LOCAL lock_timeout = '100ms'";
-const LOCKED_PAUSE: Duration = Duration::from_millis(400);
-
-/// How far a seek has come.
-#[derive(Clone)]
-struct Progress {
-    sought: Sought,
-    /// Its number among the seeks of its group.
-    seeks: i32,
-    /// The name after which it goes on; `None`: it has ended.
-    after: Option<String>,
-}
 
 /// Where the group of a seek to the instant $3 or the offset $4 (neither: the end) would stand on each of the partitions `lanes`.
 ///
@@ -123,55 +110,59 @@ impl Store {
         group: &str,
         to: SeekTo,
     ) -> StoreResult<Option<Sought>> {
-        let (mut progress, mut moved_at) = (None, Instant::now());
-        loop {
-            match self.seek_step(queue, partition, group, to, progress.clone()).await {
-                Ok(Some(step)) if step.after.is_some() => (progress, moved_at) = (Some(step), Instant::now()),
-                Ok(last) => {
-                    return Ok(last.or(progress).map(|done| done.sought).filter(|sought| sought.partitions > 0));
-                }
-                Err(error) if error.is_timeout() && moved_at.elapsed() < self.statement_max() => {
-                    tokio::time::sleep(LOCKED_PAUSE).await;
-                }
-                Err(error) => return Err(error),
+        let mut tx = self.pool.begin().timed("seek").await?;
+        let Some(queue) = lock_queue(&mut tx, queue).await? else { return Ok(None) };
+        let (page, mut last) = match partition {
+            Some(name) => (partition_named(&mut tx, queue, name).await?, None),
+            None => page_after(&mut tx, queue, None).await?,
+        };
+        let first = page.first().copied();
+        let Some(first) = first else { return Ok(None) };
+        let (group, seeks) = lock_or_create_group(&mut tx, queue, group, partition.is_none()).await?;
+        let (mut partitions, mut steps) = (0, VecDeque::from([page]));
+        while let Some(step) = steps.pop_front() {
+            match move_cursors(&mut tx, group, &step, to).await? {
+                Some(moved) => partitions += moved,
+                None => steps.extend(step.chunks(step.len().div_ceil(2)).map(<[i64]>::to_vec)),
+            }
+            tx.commit().timed("commit of seek").await?;
+            if steps.is_empty() && last.is_none() {
+                break;
+            }
+            tx = self.pool.begin().timed("seek").await?;
+            if steps.is_empty() {
+                let (page, after) = page_after(&mut tx, queue, last.as_deref()).await?;
+                steps.push_back(page);
+                last = after;
+            }
+            if !is_latest(&mut tx, group, seeks).await? {
+                return Ok(Some(Sought { queue, group, partitions, partition: None }));
             }
         }
+        let partition = partition.map(|_| PartitionId(first));
+        Ok((partitions > 0).then_some(Sought { queue, group, partitions, partition }))
     }
+}
 
-    /// One transaction of a seek; `None`: there is nothing for it to move.
-    async fn seek_step(
-        &self,
-        queue: QueueName<&str>,
-        partition: Option<&str>,
-        group: &str,
-        to: SeekTo,
-        before: Option<Progress>,
-    ) -> StoreResult<Option<Progress>> {
-        let mut tx = self.pool.begin().timed("seek").await?;
-        let queue = match &before {
-            Some(before) => Some(before.sought.queue),
-            None => lock_queue(&mut tx, queue).await?,
-        };
-        let Some(queue) = queue else { return Ok(None) };
-        let (page, after) = match partition {
-            Some(name) => (partition_named(&mut tx, queue, name).await?, None),
-            None => page_after(&mut tx, queue, before.as_ref().and_then(|before| before.after.as_deref())).await?,
-        };
-        let Some(first) = page.first() else { return Ok(None) };
-        let (mut sought, seeks) = match before {
-            Some(before) if !is_latest(&mut tx, before.sought.group, before.seeks).await? => return Ok(None),
-            Some(before) => (before.sought, before.seeks),
-            None => {
-                let (group, seeks) = lock_or_create_group(&mut tx, queue, group, partition.is_none()).await?;
-                (Sought { queue, group, partitions: 0, partition: partition.map(|_| PartitionId(*first)) }, seeks)
-            }
-        };
-        sqlx::query(LOCK_PATIENCE).execute(&mut *tx).timed("seek").await?;
-        let (at, offset) = to.parameters();
-        let moving = sqlx::query_scalar::<_, i64>(SEEK).bind(&page).bind(sought.group.0).bind(at).bind(offset);
-        sought.partitions += moving.fetch_one(&mut *tx).timed("seek").await?;
-        tx.commit().timed("commit of seek").await?;
-        Ok(Some(Progress { sought, seeks, after }))
+/// Answers on how many partitions; `None`, and nothing is held: somebody keeps one of several cursors locked. An application may do so until
+/// its own transaction ends (`queen.ack`), so only a step of one partition waits for long.
+async fn move_cursors(
+    tx: &mut Transaction,
+    group: GroupId,
+    partitions: &[i64],
+    to: SeekTo,
+) -> StoreResult<Option<i64>> {
+    let are_several = partitions.len() > 1;
+    if are_several {
+        (&mut **tx).execute("SAVEPOINT step; SET LOCAL lock_timeout = '100ms'").timed("seek").await?;
+    }
+    let (at, offset) = to.parameters();
+    let moving = sqlx::query_scalar::<_, i64>(SEEK).bind(partitions).bind(group.0).bind(at).bind(offset);
+    match moving.fetch_one(&mut **tx).timed("seek").await {
+        Err(error) if are_several && error.is_timeout() => {
+            (&mut **tx).execute("ROLLBACK TO step").timed("seek").await.map(|_| None)
+        }
+        moved => moved.map(Some),
     }
 }
 

@@ -241,6 +241,8 @@ const SEED_OLDER: &str = concat!(
     " FROM older p JOIN queen.consumer_groups g ON g.id = ANY (ARRAY[p.group_id]) \
        WHERE g.id = ANY (ARRAY(SELECT id FROM kept)) AND g.mode <> 'all' AND ",
     made_at!(),
-    " <= g.registered_at ORDER BY p.id ON CONFLICT (partition_id, group_id) DO NOTHING) \
+    // A conflict would wait for whoever is moving the cursor that is there.
+    " <= g.registered_at AND (SELECT 1 FROM queen.log_consumers c WHERE c.partition_id = p.id AND c.group_id = g.id) IS NULL \
+       ORDER BY p.id ON CONFLICT (partition_id, group_id) DO NOTHING) \
      SELECT max(name) FROM page"
 );

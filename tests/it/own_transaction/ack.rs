@@ -1,13 +1,13 @@
 //! `queen.ack`: the cursor moves with the application's effect.
 
-use futures_util::future::join;
+use futures_util::future::{join, join_all};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use serde_json::json;
 use sqlx::Connection;
 
 use super::{ack, ack_one, application, stored};
-use crate::harness::{Cursor, PATIENCE, Pop, Popped, TestBroker, eventually, seeds};
+use crate::harness::{Cursor, PATIENCE, Pop, Popped, Road, TestBroker, eventually, seeds};
 
 fn of(group: &str) -> Pop {
     Pop::queue("q").group(group).all()
@@ -104,16 +104,49 @@ async fn who_waits_for_an_open_ack_holds_up_nobody() {
     };
     let to_end = json!({ "toEnd": true });
     let seek = broker.post_json("/api/v1/consumer-groups/g/queues/q/seek", &to_end);
-    let ((is_relayed, sought), ()) = join(join(relay(&popped), seek), async {
-        eventually(PATIENCE, async || broker.db.lock_waits("WITH RECURSIVE lanes%").await == 1).await;
-        let others = join(relay(&other), stored(&broker, "out", "p", &["second"]));
-        assert!(tokio::time::timeout(PATIENCE, others).await.expect("nobody is held up").0);
-        tx.commit().await.unwrap();
-    })
-    .await;
+    let others = async {
+        stored(&broker, "out", "p", &["second"]).await;
+        assert!(relay(&other).await);
+        let meanwhile = async {
+            // The seek moves the cursor that is free, and lets go of it.
+            let sql = "SELECT EXISTS (SELECT FROM queen.log_consumers WHERE committed = 1)";
+            eventually(PATIENCE, async || sqlx::query_scalar(sql).fetch_one(&broker.db.pool).await.unwrap()).await;
+            tx.commit().await.unwrap();
+        };
+        join(seek, meanwhile).await.0
+    };
+    let all = tokio::time::timeout(2 * PATIENCE, join(relay(&popped), others));
+    let (is_relayed, sought) = all.await.expect("nobody is held up");
     assert!(!is_relayed, "the application was first");
     sought.expect(200);
     assert!(broker.pop(&of("g")).await.is_empty());
+}
+
+/// Acks over HTTP of what applications are acknowledging wait, but not with every connection; a subscription is moved without waiting.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn open_acks_of_many_groups_leave_connections_to_others() {
+    let broker = TestBroker::tuned(Road::Fused, |config| config.postgres.pool_size = 4).await;
+    stored(&broker, "q", "p", &["old"]).await;
+    let groups = ["g", "h", "i", "j"];
+    for group in groups {
+        assert!(broker.pop(&Pop::queue("q").group(group)).await.is_empty());
+    }
+    stored(&broker, "q", "p", &["a"]).await;
+    let mut app = application(&broker.db).await;
+    let (mut tx, mut nacks) = (app.begin().await.unwrap(), Vec::new());
+    for group in groups {
+        let popped = broker.pop(&Pop::queue("q").group(group).lease(600).wait_ms(10_000)).await;
+        assert_eq!(ack(&mut *tx, &popped.lease_id).await, Ok(1));
+        nacks.push(broker.ack(group, popped.items("failed")));
+    }
+    join(join_all(nacks), async {
+        eventually(PATIENCE, async || broker.db.lock_waits("%").await >= 3).await;
+        assert_eq!(broker.push_ids("q", "p", ["b"]).await[0].status, "queued");
+        let moved = json!({ "subscriptionTimestamp": "2020-01-01T00:00:00Z" });
+        broker.post_json("/api/v1/consumer-groups/g/subscription", &moved).await.expect(200);
+        tx.commit().await.unwrap();
+    })
+    .await;
 }
 
 /// A pop of several partitions is one lease.

@@ -11,6 +11,7 @@ pub mod search;
 
 use std::time::Duration;
 
+use tokio::sync::Semaphore;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::item::{AckAnswer, AckError, Acked};
@@ -42,6 +43,8 @@ pub struct Settler {
     /// One group's writes hold half of the connections at most: while an operator moves all of its cursors, each of them waits for
     /// a row.
     rooms: Gates<GroupId>,
+    /// Those of all groups leave a quarter to pushes and fused acks: applications may hold the cursors of several.
+    writes: Semaphore,
     search: Search,
     memory: Memory,
     checkout_timeout: Duration,
@@ -103,7 +106,8 @@ impl Settler {
         lookup_timeout: Duration,
     ) -> Settler {
         let (turns, rooms) = (Gates::new(1), Gates::new(store.durable_max() as usize / 2));
-        Settler { store, turns, rooms, search, memory, checkout_timeout, lookup_timeout }
+        let writes = Semaphore::new((store.durable_max() as usize * 3).div_ceil(4));
+        Settler { store, turns, rooms, writes, search, memory, checkout_timeout, lookup_timeout }
     }
 
     /// Settles one group. `in_doubt`: an advance of this very lease may have been committed unseen, so that a lease that
@@ -187,7 +191,8 @@ impl Settler {
         let written = match effect {
             Effect::Nothing => Written::Landed,
             _ => {
-                let Ok(_room) = tokio::time::timeout(self.checkout_timeout, self.rooms.pass(row.group)).await else {
+                let room = async { (self.rooms.pass(row.group).await, self.writes.acquire().await) };
+                let Ok(_room) = tokio::time::timeout(self.checkout_timeout, room).await else {
                     return Ok(Attempt::Refused(Some(row.group), AckError::Pool));
                 };
                 self.write(&row.guard(group.partition), &write_of(&effect, row), letter.as_ref()).await?
