@@ -77,7 +77,7 @@ async fn a_job_takes_what_was_chosen_and_is_stopped_by_its_tenant_only() {
         (json!({"causes": vec!["a"; 1_001]}).to_string().as_str(), "at most 1000"),
         (json!({"causes": ["a".repeat(65)]}).to_string().as_str(), "keys"),
     ] {
-        broker.post("/api/v1/dlq/delete", body).await.expect_refusal(&[word]);
+        broker.post("/api/v1/dlq/delete", body.to_owned()).await.expect_refusal(&[word]);
     }
     for (client, choice, gone) in [
         (&stranger, json!({"ids": [id]}), 0),
