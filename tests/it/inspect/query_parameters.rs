@@ -48,9 +48,9 @@ fn keys(name: &str, functions: &BTreeMap<String, String>, seen: &mut BTreeSet<St
     // A function, not a method.
     for found in Regex::new(r"(?:^|[^.\w]|\.\.)([a-z_]+)\(").unwrap().captures_iter(body) {
         let is_named = |other: &&String| other.ends_with(&format!("::{}", &found[1]));
-        let callees: Vec<&String> = functions.keys().filter(is_named).filter(takes_query).collect();
+        let callees: Vec<&String> = functions.keys().filter(is_named).collect();
         let own = callees.iter().copied().find(|callee| callee.starts_with(&format!("{module}::")));
-        for callee in own.map_or(callees, |own| vec![own]) {
+        for callee in own.map_or(callees, |own| vec![own]).into_iter().filter(takes_query) {
             keys.extend(self::keys(callee, functions, seen));
         }
     }
