@@ -1,5 +1,6 @@
 //! Claims: candidates of the ready index against the cursors of PostgreSQL, until the budget of a pop is used up.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -78,6 +79,17 @@ pub struct Claims<'a> {
 }
 
 impl Claims<'_> {
+    /// Keeps the last lease on each partition. One that expires, or that a crash of the database undoes, while its pop goes on claiming
+    /// can be had again by the same pop.
+    pub fn drop_overtaken(&mut self) {
+        if self.spans.len() > 1 {
+            let mut later = HashSet::with_capacity(self.spans.len());
+            self.spans.reverse();
+            self.spans.retain(|span| !span.claimed.is_leased || later.insert(span.claimed.partition));
+            self.spans.reverse();
+        }
+    }
+
     /// The transaction of an `autoAck` pop has committed, or moved nothing. Dropped without this, its candidates are ready
     /// again.
     pub fn settle(&mut self) {

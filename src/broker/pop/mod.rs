@@ -369,6 +369,7 @@ impl PopPath {
             claims.settle();
             return Ok(None);
         }
+        claims.drop_overtaken();
         let spans = delivery::spans(&claims.spans);
         let Segments { by_span, held, bytes } = self.reads.read(&spans, auto.as_mut()).await?;
         let mut delivered = delivery::deliver(std::mem::take(&mut claims.spans), by_span, self.reads.bytes_max())?;

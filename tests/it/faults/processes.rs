@@ -106,3 +106,26 @@ async fn a_group_that_is_sought_while_it_is_popped_hears_of_new_messages() {
         ((), ()) = join(popping(), popping()) => {}
     }
 }
+
+/// I11: a pop claims in several statements, and the lease of its first ends before its last.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_pop_that_claims_a_partition_again_delivers_it_once() {
+    let db = empty_database().await;
+    let process = BrokerProcess::on(&db.url).await;
+    let client = process.client();
+    for partition in ["p0", "p1"] {
+        client.push_ids("q", partition, ["first"]).await;
+        assert_eq!(client.pop(&Pop::queue("q").group("g").all().auto_ack()).await.ids(), ["first"]);
+    }
+    db.execute("CREATE FUNCTION queen.slow() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN PERFORM pg_sleep(2); RETURN NEW; END $$").await;
+    db.execute("CREATE TRIGGER slow BEFORE UPDATE ON queen.log_consumers FOR EACH ROW WHEN (OLD.worker_id IS NULL) EXECUTE FUNCTION queen.slow()").await;
+    client.push_ids("q", "p0", ["a"]).await;
+    let meanwhile = async {
+        let sql =
+            "SELECT count(*) > 0 FROM pg_stat_activity WHERE datname = current_database() AND wait_event = 'PgSleep'";
+        eventually(PATIENCE, async || sqlx::query_scalar(sql).fetch_one(&db.pool).await.unwrap()).await;
+        client.push_ids("q", "p1", ["b"]).await;
+    };
+    let (popped, ()) = join(client.pop(&Pop::queue("q").group("g").batch(9).partitions(3).lease(1)), meanwhile).await;
+    assert_eq!(popped.ids().iter().filter(|id| **id == "a").count(), 1, "{:?}", popped.ids());
+}
