@@ -115,7 +115,7 @@ impl<'a> Request<'a> {
         let named =
             [("queue", Some(&queue)), ("partition", Some(&partition)), ("transactionId", transaction_id.as_ref())];
         for (field, text) in named.into_iter().filter_map(|(field, text)| Some((field, text?))) {
-            check_name(&format!("{at}.{field}"), text).map_err(text_of)?;
+            check_name(format_args!("{at}.{field}"), text).map_err(text_of)?;
         }
         let payload = fields.get(Key::Payload).or_else(|| fields.get(Key::Data)).map_or("{}", RawValue::get);
         let trace_id = fields.get(Key::TraceId).and_then(text_in).and_then(|text| Uuid::try_parse(&text).ok());
