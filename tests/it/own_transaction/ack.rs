@@ -267,3 +267,20 @@ async fn acks_that_make_no_sense_are_refused() {
     }
     assert_eq!(ack_one(&mut app, &popped, 0, "completed").await, Ok(true));
 }
+
+/// Neither the first ack of an id nor its repetition reaches a later message of that id.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_id_that_a_batch_has_twice_skips_nothing() {
+    let broker = TestBroker::start().await;
+    broker.configure("q", json!({ "dedupWindowSeconds": 0 })).await;
+    for id in ["a", "b", "a"] {
+        stored(&broker, "q", "p", &[id]).await;
+    }
+    let popped = broker.pop(&of("g").batch(3).lease(600)).await;
+    assert_eq!(popped.ids(), ["a", "b", "a"]);
+    let mut app = application(&broker.db).await;
+    assert_eq!(ack_one(&mut app, &popped, 0, "completed").await, Ok(false));
+    assert_eq!(ack_one(&mut app, &popped, 0, "completed").await, Err("QL002".to_owned()));
+    assert_eq!(ack_one(&mut app, &popped, 1, "completed").await, Ok(false));
+    assert_eq!(ack_one(&mut app, &popped, 2, "completed").await, Ok(true));
+}
