@@ -105,8 +105,10 @@ impl Store {
              INSERT INTO queen.log_consumers (partition_id, group_id, committed) \
              SELECT p.id, g.id, ",
             start_of!("coalesce(g.mode, p.mode)", "coalesce(g.subscribed_at, p.instant)"),
+            // A conflict would wait for whoever is moving the cursor that is there.
             " FROM p CROSS JOIN LATERAL (SELECT * FROM queen.consumer_groups WHERE id = p.group_id OFFSET 0) g \
              WHERE g.id = ANY (ARRAY (SELECT id FROM kept)) \
+               AND (SELECT 1 FROM queen.log_consumers c WHERE c.partition_id = p.id AND c.group_id = p.group_id) IS NULL \
              ORDER BY p.id, g.id ON CONFLICT (partition_id, group_id) DO NOTHING"
         ))
         .bind(groups)

@@ -284,3 +284,20 @@ async fn an_id_that_a_batch_has_twice_skips_nothing() {
     assert_eq!(ack_one(&mut app, &popped, 1, "completed").await, Ok(false));
     assert_eq!(ack_one(&mut app, &popped, 2, "completed").await, Ok(true));
 }
+
+/// A broker that meets a group makes the cursors that it lacks, and leaves the others alone.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_first_pop_by_label_does_not_wait_for_an_open_ack() {
+    let broker = TestBroker::start().await;
+    stored(&broker, "ns.q", "p", &["a"]).await;
+    let popped = broker.pop(&Pop::queue("ns.q").group("g").all().lease(600)).await;
+    stored(&broker, "ns.q", "free", &["b"]).await;
+    let mut app = application(&broker.db).await;
+    let mut tx = app.begin().await.unwrap();
+    assert_eq!(ack(&mut *tx, &popped.lease_id).await, Ok(1));
+    let fresh = broker.another().await;
+    let by_label = Pop::discover().set("namespace", "ns").group("g").wait_ms(10_000);
+    let next = tokio::time::timeout(PATIENCE, fresh.pop(&by_label)).await;
+    tx.commit().await.unwrap();
+    assert_eq!(next.expect("it does not wait").ids(), ["b"]);
+}
