@@ -125,7 +125,12 @@ async fn who_waits_for_an_open_ack_holds_up_nobody() {
 /// Acks over HTTP of what applications are acknowledging wait, but not with every connection; a subscription is moved without waiting.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn open_acks_of_many_groups_leave_connections_to_others() {
-    let broker = TestBroker::tuned(Road::Fused, |config| config.postgres.pool_size = 4).await;
+    one_connection_is_left_of(4).await;
+    one_connection_is_left_of(3).await;
+}
+
+async fn one_connection_is_left_of(pool_size: u32) {
+    let broker = TestBroker::tuned(Road::Fused, |config| config.postgres.pool_size = pool_size).await;
     stored(&broker, "q", "p", &["old"]).await;
     let groups = ["g", "h", "i", "j"];
     for group in groups {
@@ -140,7 +145,7 @@ async fn open_acks_of_many_groups_leave_connections_to_others() {
         nacks.push(broker.ack(group, popped.items("failed")));
     }
     join(join_all(nacks), async {
-        eventually(PATIENCE, async || broker.db.lock_waits("%").await >= 3).await;
+        eventually(PATIENCE, async || broker.db.lock_waits("%").await >= i64::from(pool_size) - 1).await;
         assert_eq!(broker.push_ids("q", "p", ["b"]).await[0].status, "queued");
         let moved = json!({ "subscriptionTimestamp": "2020-01-01T00:00:00Z" });
         broker.post_json("/api/v1/consumer-groups/g/subscription", &moved).await.expect(200);

@@ -106,7 +106,7 @@ impl Settler {
         lookup_timeout: Duration,
     ) -> Settler {
         let (turns, rooms) = (Gates::new(1), Gates::new(store.durable_max() as usize / 2));
-        let writes = Semaphore::new((store.durable_max() as usize * 3).div_ceil(4));
+        let writes = Semaphore::new((store.durable_max() as usize * 3 / 4).max(1));
         Settler { store, turns, rooms, writes, search, memory, checkout_timeout, lookup_timeout }
     }
 
