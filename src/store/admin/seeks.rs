@@ -1,6 +1,7 @@
 //! Cursors moved by an operator: the only writes that may take a cursor back (I1).
 
 use std::collections::VecDeque;
+use std::time::Instant;
 
 use chrono::{DateTime, Utc};
 use sqlx::Executor;
@@ -8,7 +9,7 @@ use sqlx::Executor;
 use crate::ids::{GroupId, Offset, PartitionId, QueueId, QueueName};
 use crate::store::error::{StoreResult, Timed};
 use crate::store::pop::auto_ack::consumed;
-use crate::store::{Store, Transaction};
+use crate::store::{Store, StoreError, Transaction};
 
 /// Where a seek puts the cursors.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -120,22 +121,34 @@ impl Store {
         let Some(first) = first else { return Ok(None) };
         let (group, seeks) = lock_or_create_group(&mut tx, queue, group, partition.is_none()).await?;
         let (mut partitions, mut steps) = (0, VecDeque::from([page]));
-        while let Some(step) = steps.pop_front() {
+        // Cursors that somebody holds come last, again and again, for as long as a statement may take.
+        let (mut held, mut held_since) = (VecDeque::<Vec<i64>>::new(), None::<Instant>);
+        while let Some(step) = steps.pop_front().or_else(|| held.pop_front()) {
             match move_cursors(&mut tx, group, &step, to).await? {
-                Some(moved) => partitions += moved,
-                None => steps.extend(step.chunks(step.len().div_ceil(2)).map(<[i64]>::to_vec)),
+                Step::Moved(moved) => partitions += moved,
+                Step::Locked(_) if step.len() > 1 => {
+                    steps.extend(step.chunks(step.len().div_ceil(2)).map(<[i64]>::to_vec))
+                }
+                Step::Locked(error) => {
+                    if held_since.get_or_insert_with(Instant::now).elapsed() >= self.pool.limits().statement {
+                        return Err(error);
+                    }
+                    held.push_back(step);
+                }
             }
             tx.commit().timed("commit of seek").await?;
-            if steps.is_empty() && last.is_none() {
+            if steps.is_empty() && held.is_empty() && last.is_none() {
                 break;
             }
             tx = self.pool.begin().timed("seek").await?;
-            if steps.is_empty() {
+            if steps.is_empty() && last.is_some() {
                 let (page, after) = page_after(&mut tx, queue, last.as_deref()).await?;
                 steps.push_back(page);
                 last = after;
             }
             if !is_latest(&mut tx, group, seeks).await? {
+                // What it waited for counts as moved, and moved again by whoever came later.
+                partitions += held.len() as i64;
                 return Ok(Some(Sought { queue, group, partitions, partition: None }));
             }
         }
@@ -144,25 +157,24 @@ impl Store {
     }
 }
 
-/// Answers on how many partitions; `None`, and nothing is held: somebody keeps one of several cursors locked. An application may do so until
-/// its own transaction ends (`queen.ack`), so only a step of one partition waits for long.
-async fn move_cursors(
-    tx: &mut Transaction,
-    group: GroupId,
-    partitions: &[i64],
-    to: SeekTo,
-) -> StoreResult<Option<i64>> {
-    let are_several = partitions.len() > 1;
-    if are_several {
-        (&mut **tx).execute("SAVEPOINT step; SET LOCAL lock_timeout = '100ms'").timed("seek").await?;
-    }
+/// How a step of a seek ended.
+enum Step {
+    /// On so many partitions.
+    Moved(i64),
+    /// Somebody keeps one of the cursors locked. None is moved or held.
+    Locked(StoreError),
+}
+
+/// Waits for a moment only, because the group's row is held: an application may keep a cursor until its own transaction ends (`queen.ack`).
+async fn move_cursors(tx: &mut Transaction, group: GroupId, partitions: &[i64], to: SeekTo) -> StoreResult<Step> {
+    (&mut **tx).execute("SAVEPOINT step; SET LOCAL lock_timeout = '100ms'").timed("seek").await?;
     let (at, offset) = to.parameters();
     let moving = sqlx::query_scalar::<_, i64>(SEEK).bind(partitions).bind(group.0).bind(at).bind(offset);
     match moving.fetch_one(&mut **tx).timed("seek").await {
-        Err(error) if are_several && error.is_timeout() => {
-            (&mut **tx).execute("ROLLBACK TO step").timed("seek").await.map(|_| None)
+        Err(error) if matches!(&error, StoreError::Refused { sqlstate, .. } if sqlstate == "55P03") => {
+            (&mut **tx).execute("ROLLBACK TO step").timed("seek").await.map(|_| Step::Locked(error))
         }
-        moved => moved.map(Some),
+        moved => moved.map(Step::Moved),
     }
 }
 

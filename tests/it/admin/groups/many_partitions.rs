@@ -96,3 +96,24 @@ async fn listings_are_bounded_and_their_totals_are_true() {
     })
     .await;
 }
+
+/// The pages behind it move, and who needs the row of the group gets it.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_seek_goes_past_a_cursor_that_is_held_and_comes_back() {
+    let broker = TestBroker::start().await;
+    broker.push_ids("q", "a", ["m0", "m1"]).await;
+    assert_eq!(seek(&broker, GROUP, "q", beginning()).await, 1);
+    let more = "INSERT INTO queen.log_partitions (queue_id, name, last_offset, last_write_at) \
+                SELECT queue_id, 'p' || n, -1, last_write_at FROM queen.log_partitions, generate_series(1, 1000) n";
+    broker.db.execute(more).await;
+    let mut held = broker.db.pool.begin().await.unwrap();
+    held.execute("SELECT FROM queen.log_consumers FOR UPDATE").await.unwrap();
+    let client = (*broker).clone();
+    let moving = tokio::spawn(async move { seek(&client, GROUP, "q", end()).await });
+    eventually(PATIENCE, async || broker.db.find_cursor("q", "p999", GROUP).await.is_some()).await;
+    let group = broker.db.execute("SELECT FROM queen.consumer_groups FOR UPDATE");
+    tokio::time::timeout(PATIENCE, group).await.expect("the seek lets go of the group");
+    held.rollback().await.unwrap();
+    assert_eq!(moving.await.unwrap(), 1001);
+    assert_eq!(broker.db.cursor("q", "a", GROUP).await.committed, 1);
+}
