@@ -276,13 +276,15 @@ impl Desk {
         in_time(self.answer_max, open).timed("looking for staged messages").await
     }
 
-    /// The first row of all messages.
-    pub async fn first(&mut self) -> StoreResult<Option<StagedKey>> {
-        let first =
-            sqlx::query_as("SELECT writer::text, id FROM queen.staged_messages WHERE id > 0 ORDER BY id LIMIT 1")
-                .fetch_optional(&mut self.wire);
-        let first: Option<(String, i64)> = in_time(self.answer_max, first).timed("looking for staged messages").await?;
-        first.map(|(writer, id)| key_of(&writer, id)).transpose().during("looking for staged messages")
+    /// Names of the first message, the first acknowledgement and the first dead letter, as far as there are any.
+    pub async fn firsts(&mut self) -> StoreResult<Vec<String>> {
+        let firsts = sqlx::query_scalar::<_, String>(
+            "(SELECT 'message ' || id FROM queen.staged_messages WHERE id > 0 ORDER BY id LIMIT 1) UNION ALL \
+             (SELECT 'ack ' || id FROM queen.staged_acks WHERE writer > '0'::xid8 ORDER BY writer, id LIMIT 1) UNION ALL \
+             (SELECT 'letter ' || id FROM queen.staged_letters ORDER BY id LIMIT 1)",
+        )
+        .fetch_all(&mut self.wire);
+        in_time(self.answer_max, firsts).timed("looking for staged messages").await
     }
 
     /// The payload of one message; `None`: another broker has stored it.

@@ -24,7 +24,7 @@ use crate::broker::spool::Spool;
 use crate::broker::spool::backlog::PartitionName;
 use crate::broker::statistics::counters::Activity;
 use crate::store::Store;
-use crate::store::staged::{Desk, Sight, StagedKey};
+use crate::store::staged::{Desk, Sight};
 use crate::supervisor::count_pass;
 
 /// Name of the background task.
@@ -72,8 +72,8 @@ struct Known {
     held: HashSet<PartitionName>,
     /// When everything was looked at.
     whole: Option<Instant>,
-    /// The first row that lay there when another broker was awake, and since when.
-    left: Option<(StagedKey, Instant)>,
+    /// The first rows that lay there when another broker was awake, and since when.
+    left: Option<(Vec<String>, Instant)>,
 }
 
 impl StagedWork {
@@ -153,18 +153,15 @@ impl StagedWork {
 
     /// Another broker is awake. What lies there for longer than a second is carried on all the same.
     async fn look_after(&self, desk: &mut Desk, known: &mut Known) -> BrokerResult<()> {
-        let Some(first) = desk.first().await? else {
-            known.left = None;
-            return Ok(());
-        };
+        let firsts = desk.firsts().await?;
         match known.left {
-            Some((left, since)) if left == first => {
+            Some((ref left, since)) if left.iter().any(|row| firsts.contains(row)) => {
                 if since.elapsed() >= LOOK_EVERY {
                     *known = Known::default();
                     self.sweep(desk, known).await?;
                 }
             }
-            _ => known.left = Some((first, Instant::now())),
+            _ => known.left = Some((firsts, Instant::now())),
         }
         Ok(())
     }

@@ -4,6 +4,7 @@
 mod ack;
 mod examples;
 mod hash;
+mod held_up;
 mod histories;
 mod order;
 mod push;
