@@ -151,13 +151,15 @@ macro_rules! new_rows {
     };
 }
 
-/// In the order of the calls, behind the call `$3` or from the first one that is new, as far as the sight `$4` reaches.
+/// In the order of the calls, behind the call `$3` or from the first one that is new, as far as the sight `$4` reaches, without the
+/// partitions `$7` to `$9`.
 const LOOK: &str = concat!(
     "WITH found AS MATERIALIZED ( \
        SELECT *, sum(octet_length(payload)) OVER (ORDER BY id) - octet_length(payload) AS before FROM ( \
          SELECT * FROM queen.staged_messages c WHERE c.id > coalesce($3::bigint, (SELECT min(id) - 1 FROM (",
     new_rows!("queen.staged_messages", "m.id"),
     ") fresh)) AND ($4::text IS NULL OR pg_visible_in_snapshot(c.writer, $4::text::pg_snapshot)) \
+           AND (c.tenant, c.queue, c.partition) NOT IN (SELECT * FROM unnest($7::uuid[], $8::text[], $9::text[])) \
          ORDER BY c.id LIMIT $5) n) \
      SELECT now.sight::text AS sight, f.writer::text AS writer, f.id, f.tenant, f.queue, f.partition, f.transaction_id, \
        CASE WHEN octet_length(f.payload) <= $6 THEN f.payload END AS payload, octet_length(f.payload) AS bytes, f.staged_at, extract(epoch FROM clock_timestamp() - f.staged_at)::float8 AS age \
@@ -297,12 +299,14 @@ impl Desk {
         in_time(self.answer_max, payload).timed("looking for staged messages").await
     }
 
-    /// The first messages behind `after`, or from the first that is new since `since`, as far as `within` reaches.
+    /// The first messages behind `after`, or from the first that is new since `since`, as far as `within` reaches, of all partitions
+    /// `but` these.
     pub async fn look(
         &mut self,
         since: Option<&Sight>,
         within: Option<&Sight>,
         after: Option<StagedKey>,
+        but: &[(QueueName, String)],
     ) -> StoreResult<Look> {
         // Where everything is new, there is no need to go through it for the first.
         let after = after.map(|key| key.id).or(since.is_none().then_some(0));
@@ -313,6 +317,9 @@ impl Desk {
             .bind(within.map(|within| within.text.as_str()))
             .bind(ROWS_MAX as i64)
             .bind(LOOK_BYTES as i64)
+            .bind(but.iter().map(|(queue, _)| queue.tenant.0).collect::<Vec<Uuid>>())
+            .bind(but.iter().map(|(queue, _)| queue.name.clone()).collect::<Vec<String>>())
+            .bind(but.iter().map(|(_, partition)| partition.clone()).collect::<Vec<String>>())
             .fetch_all(&mut self.wire);
         let rows = in_time(self.answer_max, rows).timed("looking for staged messages").await?;
         look_of(&rows).during("looking for staged messages")

@@ -89,7 +89,7 @@ impl StagedWork {
             if !is_full {
                 return Ok(any);
             }
-            look = desk.look(known.since.as_ref(), Some(&within), last).await?;
+            look = desk.look(known.since.as_ref(), Some(&within), last, &known.held_names()).await?;
         }
     }
 

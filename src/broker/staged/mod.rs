@@ -23,6 +23,7 @@ use crate::broker::push::shards::PushFusion;
 use crate::broker::spool::Spool;
 use crate::broker::spool::backlog::PartitionName;
 use crate::broker::statistics::counters::Activity;
+use crate::ids::QueueName;
 use crate::store::Store;
 use crate::store::staged::{Desk, Sight};
 use crate::supervisor::count_pass;
@@ -74,6 +75,13 @@ struct Known {
     whole: Option<Instant>,
     /// The first rows that lay there when another broker was awake, and since when.
     left: Option<(Vec<String>, Instant)>,
+}
+
+impl Known {
+    /// What a look leaves out: the backlog of a partition that is held up may be of any size.
+    fn held_names(&self) -> Vec<(QueueName, String)> {
+        self.held.iter().map(|name| (name.queue.clone(), name.partition.clone())).collect()
+    }
 }
 
 impl StagedWork {
@@ -174,19 +182,19 @@ impl StagedWork {
             return self.announce_acks(desk, None, false).await;
         }
         let is_whole = known.whole.is_none_or(|at| at.elapsed() >= LOOK_EVERY);
-        if is_whole {
-            known.whole = Some(Instant::now());
-            if !known.held.is_empty() {
-                known.since = None;
-            }
+        if is_whole && !known.held.is_empty() {
+            known.since = None;
         }
+        let but = if is_whole { Vec::new() } else { known.held_names() };
         // Before the acks: its snapshot is what both were complete for.
-        let look = desk.look(known.since.as_ref(), None, None).await?;
+        let look = desk.look(known.since.as_ref(), None, None, &but).await?;
         let acks = self.announce_acks(desk, known.since.as_ref(), is_whole).await?;
         let sight = look.sight.clone();
         let messages = self.store_messages(desk, look, known, is_whole).await?;
         known.since = Some(sight);
         if is_whole {
+            // From its end: after one that took long, the next is not due at once.
+            known.whole = Some(Instant::now());
             metrics::gauge!(crate::metrics::STAGED_PARTITIONS_HELD).set(known.held.len() as f64);
         }
         Ok(acks || messages)
