@@ -2,10 +2,12 @@
 
 use std::time::Instant;
 
+use uuid::Uuid;
+
 use super::StagedWork;
 use crate::broker::ack::outcome::{Change, LETTER_COPIES, letter_of};
 use crate::broker::concurrency::memory::Purpose;
-use crate::broker::error::BrokerResult;
+use crate::broker::error::{BrokerError, BrokerResult};
 use crate::broker::ready::group::Release;
 use crate::broker::statistics::minutes::Count;
 use crate::metrics as names;
@@ -48,22 +50,32 @@ impl StagedWork {
         self.activity.acked(ack.group, completed, failed);
     }
 
-    /// Files what was given up. One that cannot be read stays, and is tried again.
+    /// Files what was given up. One that cannot be filed stays, and is tried again: messages are stored all the same.
     async fn file_letters(&self) -> BrokerResult<()> {
         for (id, bytes) in self.store.staged_letters().await? {
-            let _held = self.memory.take(Purpose::Ack, LETTER_COPIES * bytes).await?;
-            let Some(staged) = self.store.staged_letter(id).await? else { continue };
-            let at = (staged.partition, staged.retry_count);
-            let letter = letter_of(staged.source, staged.partition, staged.offset, &staged.group_name, &staged.reason);
-            match letter {
-                Ok(letter) => {
-                    if self.store.file_staged_letter(id, at, &letter).await? {
-                        self.activity.count(Count::DeadLetters, 1);
-                        self.activity.touched(letter.queue);
-                    }
-                }
-                Err(error) => tracing::error!(%error, %id, "a message that an application gave up cannot be read"),
+            let Err(error) = self.file_letter(id, bytes).await else { continue };
+            tracing::warn!(%error, %id, "a message that an application gave up cannot be filed now");
+            // Each of the others would wait as long for memory, or for the database.
+            if !matches!(error, BrokerError::Failed(_)) {
+                break;
             }
+        }
+        Ok(())
+    }
+
+    async fn file_letter(&self, id: Uuid, bytes: usize) -> BrokerResult<()> {
+        let _held = self.memory.take(Purpose::Ack, LETTER_COPIES * bytes).await?;
+        let Some(staged) = self.store.staged_letter(id).await? else { return Ok(()) };
+        let at = (staged.partition, staged.retry_count);
+        let letter = letter_of(staged.source, staged.partition, staged.offset, &staged.group_name, &staged.reason);
+        match letter {
+            Ok(letter) => {
+                if self.store.file_staged_letter(id, at, &letter).await? {
+                    self.activity.count(Count::DeadLetters, 1);
+                    self.activity.touched(letter.queue);
+                }
+            }
+            Err(error) => tracing::error!(%error, %id, "a message that an application gave up cannot be read"),
         }
         Ok(())
     }

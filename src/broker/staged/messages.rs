@@ -54,7 +54,7 @@ impl StagedWork {
         loop {
             let (is_full, last) = (look.is_full(), look.messages.last().map(|message| message.key));
             if !look.messages.is_empty() {
-                let memory = &self.memory.take(Purpose::Request, COPIES * look.bytes()).await?;
+                let memory = &self.memory_for(&mut look, known).await?;
                 for message in look.messages.iter_mut().filter(|message| message.payload.is_none()) {
                     message.payload = desk.payload(message.key).await?;
                 }
@@ -91,6 +91,23 @@ impl StagedWork {
             }
             look = desk.look(known.since.as_ref(), Some(&within), last, &known.held_names()).await?;
         }
+    }
+
+    /// Memory for what a look found. A large payload, which is its last, holds up only its own partition if there is none for it.
+    async fn memory_for(&self, look: &mut Look, known: &mut Known) -> BrokerResult<Held> {
+        let error = match self.memory.take(Purpose::Request, COPIES * look.bytes()).await {
+            Ok(held) => return Ok(held),
+            Err(error) => error,
+        };
+        let Some(large) = look.messages.pop_if(|message| message.payload.is_none()) else { return Err(error) };
+        let name = PartitionName { queue: large.queue, partition: large.partition };
+        tracing::warn!(
+            queue = name.queue.name,
+            partition = name.partition,
+            "a large message that an application has committed waits for memory"
+        );
+        known.held.insert(name);
+        self.memory.take(Purpose::Request, COPIES * look.bytes()).await
     }
 
     /// Stores messages of one partition, in their order, all or none.

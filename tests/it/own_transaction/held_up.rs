@@ -41,3 +41,18 @@ async fn the_backlog_of_a_partition_that_is_held_up_is_not_fetched() {
     broker.configure("q", json!({})).await;
     eventually(PATIENCE, async || broker.db.last_offset("q", "p").await == Some(1000)).await;
 }
+
+/// And it is filed as soon as it can be.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_dead_letter_that_cannot_be_filed_holds_up_no_push() {
+    let broker = TestBroker::start().await;
+    stored(&broker, "q", "p", &["a"]).await;
+    let popped = broker.pop(&Pop::queue("q").group("g").all().lease(600)).await;
+    broker.db.execute("ALTER TABLE queen.dead_letters ADD CONSTRAINT refused CHECK (false)").await;
+    let mut app = application(&broker.db).await;
+    assert_eq!(ack_one(&mut app, &popped, 0, "dlq").await, Ok(true));
+    push(&mut app, "free", "p", "x").await;
+    eventually(PATIENCE, async || broker.db.last_offset("free", "p").await == Some(0)).await;
+    broker.db.execute("ALTER TABLE queen.dead_letters DROP CONSTRAINT refused").await;
+    eventually(PATIENCE, async || broker.db.dead_letters().await.len() == 1).await;
+}
