@@ -27,6 +27,7 @@ use tokio::sync::{Mutex, Semaphore};
 use crate::broker::catalog::owners::Owners;
 use crate::broker::concurrency::detached::Detached;
 use crate::broker::concurrency::memory::{Held, Memory};
+use crate::broker::concurrency::turns::in_turn;
 use crate::broker::statistics::counters::Activity;
 use crate::config::{Config, FusionConfig};
 use crate::ids::{GroupId, LeaseId, PartitionId, QueueId, TenantId};
@@ -336,7 +337,10 @@ impl Inner {
 
     async fn resolve(&self, call: &Call, group: &Group, in_doubt: bool) -> Settled {
         let _alone = match &self.serial {
-            Some(serial) => Some(serial.lock().await),
+            Some(serial) => match in_turn(serial.lock()).await {
+                Ok(alone) => Some(alone),
+                Err(_) => return Settled::refused(group, None, AckError::Pool),
+            },
             None => None,
         };
         let announce = |change| self.announce(group.partition, change);

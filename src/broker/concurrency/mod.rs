@@ -6,3 +6,4 @@ pub mod gates;
 pub mod lately;
 pub mod long_work;
 pub mod memory;
+pub mod turns;

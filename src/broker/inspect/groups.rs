@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::Mutex;
 
+use crate::broker::concurrency::turns::in_turn;
 use crate::broker::error::BrokerResult;
 use crate::ids::TenantId;
 use crate::store::Store;
@@ -47,7 +48,7 @@ impl GroupList {
     /// long ago.
     pub async fn totals(&self, tenant: TenantId) -> BrokerResult<Arc<[GroupTotals]>> {
         let came = Instant::now();
-        let mut kept = self.totals.lock().await;
+        let mut kept = in_turn(self.totals.lock()).await?;
         if let Some(kept) = kept.get(&tenant).filter(|kept| kept.asked >= came || kept.until > came) {
             return Ok(kept.totals.clone());
         }
@@ -63,13 +64,13 @@ impl GroupList {
 
     /// Cursors that owe something since at least that many seconds, the furthest behind first, at most [`CURSORS_MAX`].
     pub async fn lagging(&self, tenant: TenantId, seconds_min: f64) -> BrokerResult<Vec<CursorLag>> {
-        let _turn = self.turn.lock().await;
+        let _turn = in_turn(self.turn.lock()).await?;
         Ok(self.store.lagging_cursors(tenant, seconds_min, CURSORS_MAX).await?)
     }
 
     /// The cursors of one group by queue and partition name, at most [`CURSORS_MAX`], and whether there are more.
     pub async fn cursors(&self, tenant: TenantId, group: &str) -> BrokerResult<(Vec<CursorLag>, bool)> {
-        let _turn = self.turn.lock().await;
+        let _turn = in_turn(self.turn.lock()).await?;
         let mut cursors = self.store.cursors_of_group(tenant, group, CURSORS_MAX + 1).await?;
         let more = cursors.len() as i64 > CURSORS_MAX;
         cursors.truncate(CURSORS_MAX as usize);

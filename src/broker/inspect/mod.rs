@@ -23,6 +23,7 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 
 use crate::broker::catalog::queues::Queue;
 use crate::broker::concurrency::memory::Memory;
+use crate::broker::concurrency::turns::in_turn;
 use crate::broker::error::{BrokerError, BrokerResult};
 use crate::broker::messages::encryption::Encryption;
 use crate::broker::statistics::counters::Activity;
@@ -351,7 +352,7 @@ impl Inspection {
             return Ok(permit);
         }
         let _waiting = Waiting::enter(&self.waiting)?;
-        self.walks.acquire().await.map_err(|_| BrokerError::Stopping)
+        in_turn(self.walks.acquire()).await?.map_err(|_| BrokerError::Stopping)
     }
 }
 

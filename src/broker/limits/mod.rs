@@ -13,6 +13,7 @@ use dashmap::DashMap;
 use futures_util::{StreamExt, stream};
 
 use crate::broker::catalog::queues::QueueDirectory;
+use crate::broker::concurrency::turns::in_turn;
 use crate::broker::error::{BrokerError, BrokerResult};
 use crate::config::Config;
 use crate::ids::TenantId;
@@ -124,7 +125,7 @@ impl Limits {
     /// Reads which tenants have limits of their own.
     pub async fn read(&self) -> StoreResult<()> {
         let Some(books) = &self.0 else { return Ok(()) };
-        let _alone = books.reading.lock().await;
+        let _alone = in_turn(books.reading.lock()).await?;
         let now: Arc<HashMap<_, _>> = Arc::new(books.store.allowances().await?.into_iter().collect());
         let before = books.own.swap(now.clone());
         books.accounts.retain(|tenant, account| {

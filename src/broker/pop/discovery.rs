@@ -18,6 +18,7 @@ use tokio_util::sync::CancellationToken;
 use super::meter::meter;
 use crate::broker::catalog::groups::GroupDirectory;
 use crate::broker::catalog::queues::QueueDirectory;
+use crate::broker::concurrency::turns::in_turn;
 use crate::broker::error::{BrokerError, BrokerResult};
 use crate::broker::ready::ReadyIndex;
 use crate::broker::ready::label_feed::{Feed, Labels};
@@ -83,7 +84,7 @@ impl Discovery {
             }
             return Ok(feed);
         }
-        let mut position = inner.position.lock().await;
+        let mut position = in_turn(inner.position.lock()).await?;
         if let Some(feed) = inner.feeds.get(&key) {
             return Ok(feed.clone());
         }
@@ -117,7 +118,7 @@ impl Discovery {
         if !feed.has_fresh() {
             return Ok(false);
         }
-        let _meeting = feed.meeting.lock().await;
+        let _meeting = in_turn(feed.meeting.lock()).await?;
         let inner = &self.inner;
         let page = feed.fresh(MEET_PAGE);
         if page.is_empty() {
@@ -153,7 +154,7 @@ impl Discovery {
     /// Reads what was made or configured and tells every feed. `unread`: only if something was heard that nobody has read.
     async fn read_changes(&self, unread: bool) -> BrokerResult<()> {
         let inner = &self.inner;
-        let mut position = inner.position.lock().await;
+        let mut position = in_turn(inner.position.lock()).await?;
         if unread && !inner.queues.label_news().is_unread() {
             return Ok(());
         }

@@ -6,6 +6,7 @@ use std::sync::{Arc, Weak};
 
 use super::group::Listener;
 use super::label_feed::Feed;
+use crate::broker::concurrency::turns::in_turn;
 use crate::broker::ready::{ReadyGroup, ReadyIndex};
 use crate::ids::{GroupId, QueueId};
 use crate::store::messages::partitions::PartitionCandidate;
@@ -31,7 +32,8 @@ impl ReadyIndex {
         }
         for group in groups {
             let seen = by_group.remove(&group.id).unwrap_or_default();
-            let mut after = group.seed_after.lock().await;
+            // Groups that are left out are walked by their pops.
+            let Ok(mut after) = in_turn(group.seed_after.lock()).await else { return };
             if after.is_some() || group.is_walked() {
                 continue;
             }

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::{Mutex, Notify};
 use tokio_util::sync::CancellationToken;
 
+use crate::broker::concurrency::turns::in_turn;
 use crate::broker::error::BrokerResult;
 use crate::broker::ready::{ReadyGroup, ReadyIndex};
 use crate::ids::PartitionId;
@@ -67,7 +68,7 @@ impl Gathering {
         partitions: &[PartitionId],
         wanted: &Wanted,
     ) -> BrokerResult<(i64, Option<Instant>)> {
-        let mut counted = self.counted.lock().await;
+        let mut counted = in_turn(self.counted.lock()).await?;
         // Before the count: what arrives while it is made is counted again.
         let arrivals = self.arrivals.load(Ordering::Acquire);
         let holds = |known: &&Counted| {

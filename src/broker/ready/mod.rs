@@ -26,6 +26,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 use crate::broker::catalog::queues::{Queue, QueueDirectory};
+use crate::broker::concurrency::turns::in_turn;
 use crate::broker::error::BrokerResult;
 use crate::broker::messages::landed::Appended;
 use crate::ids::{GroupId, PartitionId, QueueId};
@@ -169,7 +170,7 @@ impl ReadyIndex {
 
     /// One page of the seeding walk; `true` when it is complete.
     async fn seed_page(&self, group: &Arc<ReadyGroup>) -> BrokerResult<bool> {
-        let mut after = group.seed_after.lock().await;
+        let mut after = in_turn(group.seed_after.lock()).await?;
         if group.seeded.load(Ordering::Acquire) {
             return Ok(true);
         }

@@ -12,6 +12,7 @@ use chrono::{DateTime, Utc};
 use tokio::sync::Mutex;
 
 use super::counters::Activity;
+use crate::broker::concurrency::turns::in_turn;
 use crate::broker::error::{BrokerError, BrokerResult};
 use crate::config::StatisticsConfig;
 use crate::ids::{GroupId, QueueId};
@@ -162,8 +163,8 @@ impl Statistics {
 
     /// For readers: brings the snapshots of what this broker saw change up to date, within a small bound of work.
     pub async fn freshen(&self) -> BrokerResult<()> {
-        // Whoever is at it knows of changes that no snapshot shows yet.
-        let mut work = self.work.lock().await;
+        // Whoever is at it knows of changes that no snapshot shows yet. If that takes long, the snapshots do as they are.
+        let Ok(mut work) = in_turn(self.work.lock()).await else { return Ok(()) };
         let is_behind = self.activity.is_stale() || !work.changed.is_empty() || !work.groups.is_empty();
         if !is_behind || work.freshened.is_some_and(|at| at.elapsed() < FRESHEN_EVERY) {
             return Ok(());
@@ -178,7 +179,7 @@ impl Statistics {
     /// next one.
     pub async fn refresh(&self) -> BrokerResult<Refreshed> {
         let asked = Instant::now();
-        let mut work = self.work.lock().await;
+        let mut work = in_turn(self.work.lock()).await?;
         if let Some((started, done)) = work.refreshed.filter(|(started, _)| *started >= asked) {
             tracing::debug!(?started, "a refresh that began after this one was asked for");
             return Ok(done);

@@ -9,6 +9,7 @@ use tokio::sync::Semaphore;
 
 use super::resolver::{Resolver, TornRow, Window};
 use crate::broker::concurrency::memory::{Memory, Purpose};
+use crate::broker::concurrency::turns::in_turn;
 use crate::broker::messages::segment::Frames;
 use crate::ids::{Offset, PartitionId, TransactionHash};
 use crate::store::ack::cursors::{CursorRow, HashRow, OPEN_PAGE_OFFSETS, PAGE_OFFSETS_MAX, SpanRead, torn_hashes};
@@ -68,7 +69,7 @@ impl Search {
         let mut permit = None;
         while !resolver.complete() && next <= row.last_offset.0 {
             if permit.is_none() && size > OPEN_PAGE_OFFSETS {
-                permit = self.deep.acquire().await.ok();
+                permit = in_turn(self.deep.acquire()).await?.ok();
             }
             next = self.page(resolver, partition, (next, next + size - 1), Window::Open).await?;
             size = (size * 4).min(PAGE_OFFSETS_MAX);
@@ -137,7 +138,7 @@ impl Search {
         let mut permit = None;
         while !resolver.complete() && to >= floor {
             if permit.is_none() && size > OPEN_PAGE_OFFSETS {
-                permit = self.deep.acquire().await.ok();
+                permit = in_turn(self.deep.acquire()).await?.ok();
             }
             let from = (to - size + 1).max(floor);
             let rows = self.store.read_hashes(partition, Offset(from), Offset(to)).await?;
