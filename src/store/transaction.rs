@@ -7,13 +7,13 @@ use std::time::Duration;
 use sqlx::Row;
 
 use crate::ids::{GroupId, Offset, PartitionId, TenantId};
-use crate::store::Store;
 use crate::store::ack::cursors::{CursorWrite, NotBefore, SpanRead, attempt_behind, span_columns, span_of, span_pages};
 use crate::store::admin::dead_letters::{LetterSource, NewDeadLetter, letter_source};
 use crate::store::catalog::queues::corrupt;
 use crate::store::error::{During, StoreResult, Timed};
 use crate::store::kv::KeyName;
 use crate::store::messages::segments::AppendTx;
+use crate::store::{Store, newest};
 
 /// A cursor by the names of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -82,23 +82,30 @@ pub enum Witness<'a> {
     Key(TenantId, &'a KeyName, i64),
 }
 
-const LOCK_CURSORS: &str = "WITH k AS MATERIALIZED ( \
-      SELECT u.partition_id, g.id AS group_id FROM unnest($1::bigint[], $2::text[]) AS u (partition_id, name) \
-      JOIN queen.log_partitions p ON p.id = ANY (ARRAY[u.partition_id]) \
-      CROSS JOIN LATERAL (SELECT id FROM queen.consumer_groups WHERE queue_id = p.queue_id AND name = u.name OFFSET 0) g) \
-    SELECT c.partition_id, c.group_id FROM k \
-    JOIN queen.log_consumers c ON c.partition_id = ANY (ARRAY[k.partition_id]) AND c.group_id = k.group_id \
-    ORDER BY k.partition_id, k.group_id FOR NO KEY UPDATE OF c SKIP LOCKED";
+const LOCK_CURSORS: &str = concat!(
+    "SELECT u.partition_id, c.group_id FROM unnest($1::bigint[], $2::text[]) AS u (partition_id, name), \
+       LATERAL (SELECT queue_id FROM queen.log_partitions WHERE",
+    newest!("id", "u.partition_id"),
+    ") p, \
+       LATERAL (SELECT id FROM queen.consumer_groups WHERE queue_id = p.queue_id AND name = u.name OFFSET 0) g, \
+       LATERAL (SELECT group_id FROM queen.log_consumers WHERE partition_id = u.partition_id AND",
+    newest!("group_id", "g.id"),
+    "FOR NO KEY UPDATE SKIP LOCKED) c"
+);
 
 /// `statement_timestamp()` is one instant for all rows, after the locks were granted.
 const READ_CURSORS: &str = concat!(
     "SELECT u.ord, q.id IS NOT NULL AS has_partition, c.partition_id IS NOT NULL AS has_consumer, ",
     span_columns!("statement_timestamp()"),
     "FROM unnest($1::bigint[], $2::text[]) WITH ORDINALITY AS u (partition_id, name, ord) \
-     LEFT JOIN queen.log_partitions p ON p.id = ANY (ARRAY[u.partition_id]) \
+     LEFT JOIN LATERAL (SELECT * FROM queen.log_partitions WHERE",
+    newest!("id", "u.partition_id"),
+    ") p ON true \
      LEFT JOIN queen.queues q ON q.id = ANY (ARRAY[p.queue_id]) \
      LEFT JOIN LATERAL (SELECT * FROM queen.consumer_groups WHERE queue_id = p.queue_id AND name = u.name OFFSET 0) g ON true \
-     LEFT JOIN LATERAL (SELECT * FROM queen.log_consumers WHERE partition_id = p.id AND group_id = g.id OFFSET 0) c ON true ",
+     LEFT JOIN LATERAL (SELECT * FROM queen.log_consumers WHERE partition_id = p.id AND",
+    newest!("group_id", "g.id"),
+    ") c ON true ",
     span_pages!("statement_timestamp()", "c.partition_id IS NOT NULL "),
     "ORDER BY u.ord"
 );
@@ -166,8 +173,11 @@ impl AppendTx {
                  not_before = CASE WHEN n.held IS NULL THEN c.not_before \
                    WHEN n.held > 0 THEN statement_timestamp() + make_interval(secs => n.held) END \
                FROM unnest($1::bigint[], $2::int[], $3::bigint[], $4::int[], $5::boolean[], $6::float8[]) \
-                 AS n (partition_id, group_id, committed, retries, release, held) \
-               WHERE c.partition_id = ANY (ARRAY[n.partition_id]) AND c.group_id = n.group_id RETURNING 1) \
+                 AS n (partition_id, group_id, committed, retries, release, held), \
+                 LATERAL (SELECT ctid AS place FROM queen.log_consumers WHERE partition_id = n.partition_id AND",
+            newest!("group_id", "n.group_id"),
+            ") l \
+               WHERE c.ctid = l.place RETURNING 1) \
              SELECT count(*), pg_current_xact_id()::text FROM moved",
         ))
         .bind(moves.iter().map(|m| m.partition.0).collect::<Vec<_>>())

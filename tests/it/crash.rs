@@ -87,8 +87,7 @@ async fn killing_postgres_under_a_flush_loses_no_ack_that_was_answered() {
     let mut lock = database.begin().await.unwrap();
     sqlx::query("LOCK TABLE queen.log_consumers IN EXCLUSIVE MODE").execute(&mut *lock).await.unwrap();
     let in_flight = ack(4..5);
-    let waits =
-        "SELECT count(*) FROM pg_stat_activity WHERE wait_event_type = 'Lock' AND query LIKE 'WITH locked AS %'";
+    let waits = "SELECT count(*) FROM pg_stat_activity WHERE wait_event_type = 'Lock' AND query LIKE '% SET committed = c.batch_end%'";
     eventually(PATIENCE, async || sqlx::query_scalar::<_, i64>(waits).fetch_one(&database).await.unwrap() == 1).await;
     let gathered = ack(5..PARTITIONS);
     let waiting = (PARTITIONS - 5) as f64;

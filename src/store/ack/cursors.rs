@@ -14,9 +14,9 @@ use sqlx::{PgExecutor, Row};
 use uuid::Uuid;
 
 use crate::ids::{GroupId, LeaseId, Offset, PartitionId, QueueId, TransactionHash};
-use crate::store::Store;
 use crate::store::admin::dead_letters::NewDeadLetter;
 use crate::store::error::{During, StoreError, StoreResult, Timed};
+use crate::store::{Store, newest};
 
 /// One row of the hash index: the hashes of consecutive messages, packed in offset order.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -208,12 +208,15 @@ pub(in crate::store) use {span_columns, span_pages};
 const READ_SPAN: &str = concat!(
     "SELECT ",
     span_columns!("now.at"),
-    "FROM (SELECT clock_timestamp() AS at) now CROSS JOIN queen.log_partitions p \
+    "FROM (SELECT clock_timestamp() AS at) now CROSS JOIN (SELECT * FROM queen.log_partitions WHERE",
+    newest!("id", "$1"),
+    ") p \
      JOIN queen.queues q ON q.id = ANY (ARRAY[p.queue_id]) \
      CROSS JOIN LATERAL (SELECT * FROM queen.consumer_groups WHERE queue_id = p.queue_id AND name = $2 OFFSET 0) g \
-     CROSS JOIN LATERAL (SELECT * FROM queen.log_consumers WHERE partition_id = p.id AND group_id = g.id OFFSET 0) c ",
+     CROSS JOIN LATERAL (SELECT * FROM queen.log_consumers WHERE partition_id = p.id AND",
+    newest!("group_id", "g.id"),
+    ") c ",
     span_pages!("now.at", "$3::uuid IS NULL OR (c.worker_id = $3 AND c.lease_expires_at > now.at) "),
-    "WHERE p.id = $1"
 );
 
 const READ_PAGE: &str = "SELECT t.base_offset, t.hashes FROM queen.log_txns t \
@@ -251,7 +254,10 @@ macro_rules! settle_sql {
            lease_acquired_at = CASE WHEN $10 THEN NULL ELSE c.lease_acquired_at END, \
            not_before = CASE WHEN $11::float8 IS NULL THEN c.not_before \
              WHEN $11 > 0 THEN clock_timestamp() + make_interval(secs => $11) END \
-         WHERE c.partition_id = $1 AND c.group_id = $2 AND c.committed = $3 AND c.batch_retry_count = $4 \
+         WHERE c.ctid = (SELECT ctid FROM queen.log_consumers WHERE partition_id = $1 AND",
+            newest!("group_id", "$2"),
+            ") \
+           AND c.committed = $3 AND c.batch_retry_count = $4 \
            AND c.batch_end IS NOT DISTINCT FROM $5 AND c.worker_id IS NOT DISTINCT FROM $6 \
            AND coalesce(c.lease_expires_at > clock_timestamp(), false) = $7"
         )
@@ -284,7 +290,8 @@ impl Store {
         read_hashes(&self.pool, partition, from, to).await
     }
 
-    /// Writes a decision, with its dead letter, durably, if `guard` still holds. `false`: it does not, nothing happened.
+    /// Writes a decision, with its dead letter, durably, if `guard` still holds. `false`: it does not, or the row was
+    /// changed meanwhile; nothing happened.
     pub async fn settle(
         &self,
         guard: &Guard,

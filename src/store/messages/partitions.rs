@@ -9,7 +9,7 @@ use sqlx::Row;
 use crate::ids::{GroupId, Offset, PartitionId, QueueId};
 use crate::store::error::{During, StoreError, StoreResult, Timed};
 use crate::store::retention::age_lists::LIST_MAX;
-use crate::store::{Connection, Store};
+use crate::store::{Connection, Store, newest};
 
 /// Names one partition before its key is known.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -114,13 +114,9 @@ impl Store {
 
     /// The partition of this name, if it exists.
     pub async fn find_partition(&self, queue: QueueId, name: &str) -> StoreResult<Option<PartitionId>> {
-        let id: Option<i64> =
-            sqlx::query_scalar("SELECT id FROM queen.log_partitions WHERE queue_id = $1 AND name = $2")
-                .bind(queue.0)
-                .bind(name)
-                .fetch_optional(&self.pool)
-                .timed("finding a partition")
-                .await?;
+        let sql = concat!("SELECT id FROM queen.log_partitions WHERE queue_id = $1 AND", newest!("name", "$2"));
+        let query = sqlx::query_scalar(sql).bind(queue.0).bind(name);
+        let id = query.fetch_optional(&self.pool).timed("finding a partition").await?;
         Ok(id.map(PartitionId))
     }
 
@@ -171,15 +167,15 @@ pub(in crate::store) async fn lock(
     keys: &[PartitionKey],
 ) -> StoreResult<Vec<(LockedPartition, LockedRow)>> {
     let (queues, names): (Vec<i32>, Vec<&str>) = keys.iter().map(|k| (k.queue.0, k.name.as_str())).unzip();
-    let rows = sqlx::query(
-        "SELECT p.id, p.queue_id, p.name, p.last_offset, p.last_offset >= greatest(p.log_start, p.txns_start) AS is_listed, \
-           p.ctid::text AS place, p.last_write_at, statement_timestamp() AS asked_at, q.dedup_window_seconds, \
-           q.encryption_enabled \
-         FROM unnest($1::int[], $2::text[]) AS u (queue_id, name) \
-         JOIN queen.log_partitions p ON p.queue_id = ANY (ARRAY[u.queue_id]) AND p.name = u.name \
-         JOIN queen.queues q ON q.id = ANY (ARRAY[p.queue_id]) \
-         ORDER BY p.id + 0 FOR NO KEY UPDATE OF p",
-    )
+    let rows = sqlx::query(concat!(
+        "SELECT k.*, p.*, statement_timestamp() AS asked_at FROM ( \
+           SELECT * FROM (SELECT unnest($1::int[]) AS queue_id, unnest($2::text[]) AS name) u, \
+             LATERAL (SELECT dedup_window_seconds, encryption_enabled FROM queen.queues WHERE id = u.queue_id OFFSET 0) q, \
+             LATERAL (SELECT id FROM queen.log_partitions WHERE queue_id = u.queue_id AND", newest!("name", "u.name"), ") n \
+           ORDER BY n.id) k, \
+         LATERAL (SELECT ctid::text AS place, last_offset, last_offset >= greatest(log_start, txns_start) AS is_listed, last_write_at \
+           FROM queen.log_partitions p WHERE", newest!("id", "k.id"), "FOR NO KEY UPDATE OF p) p",
+    ))
     .bind(queues)
     .bind(names)
     .fetch_all(tx)
@@ -282,18 +278,18 @@ macro_rules! make {
              listed AS ( \
                INSERT INTO queen.log_age_lists (kind, queue_id, oldest_at, partition_ids) ",
             $listed,
-            ") SELECT id, last_write_at, pg_current_xact_id()::text FROM made"
+            ") SELECT id, last_write_at FROM made"
         )
     };
 }
 
 /// Makes the rows as they are to stay: no update follows. Retention learns of them in the same statement. `rows` come sorted
 /// by key: whoever waits for another maker waits for a name behind all that it has made itself. Answers the time at which each
-/// was last written, and the transaction.
+/// was last written.
 pub(in crate::store) async fn make(
     tx: &mut Connection,
     rows: &[NewPartition],
-) -> StoreResult<Vec<(i64, DateTime<Utc>, String)>> {
+) -> StoreResult<Vec<(i64, DateTime<Utc>)>> {
     // Grouping costs a lone partition more than the rows that it saves. Several were allotted one after the other: by their
     // ids they fall into full lists.
     let sql = if rows.len() == 1 {
@@ -307,7 +303,7 @@ pub(in crate::store) async fn make(
            FROM made m CROSS JOIN (VALUES (0), (1)) AS k (kind) GROUP BY k.kind, m.queue_id, m.id / $5"
         )
     };
-    let made: Vec<(i64, DateTime<Utc>, String)> = sqlx::query_as(sql)
+    let made: Vec<(i64, DateTime<Utc>)> = sqlx::query_as(sql)
         .bind(rows.iter().map(|row| row.id).collect::<Vec<_>>())
         .bind(rows.iter().map(|row| row.key.queue.0).collect::<Vec<_>>())
         .bind(rows.iter().map(|row| row.key.name.as_str()).collect::<Vec<_>>())

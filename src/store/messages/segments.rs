@@ -196,8 +196,7 @@ impl AppendTx {
             .filter_map(|(key, id)| Some(NewPartition { id: id.0, key, last_offset: *ends.get(&id)? }))
             .collect();
         let made = partitions::make(&mut self.tx, &rows).await?;
-        self.xid = made.first().and_then(|(.., xid)| xid.parse().ok());
-        Ok(made.into_iter().map(|(id, at, _)| (PartitionId(id), at)).collect())
+        Ok(made.into_iter().map(|(id, at)| (PartitionId(id), at)).collect())
     }
 
     /// The segments that cover these places, in their order; `None` where one is gone. As many as come in one read, one at least.
@@ -240,31 +239,26 @@ impl AppendTx {
             .map(|s| stamps.get(&s.partition).copied().or(self.rows.get(&s.partition).map(|row| row.last_write_at)))
             .collect();
         let ends = last_offsets(segments.iter().filter(|s| !stamps.contains_key(&s.partition)));
-        let place = |id: &PartitionId| self.rows.get(id).map(|row| row.place.as_str());
+        let rows = || ends.keys().map(|id| self.rows.get(id));
         // Whole rows are found by their place: the lock statement has read them, and nobody can have moved them since.
-        let moved: Vec<(i64, DateTime<Utc>, String)> = sqlx::query_as(concat!(
+        let (moved, now, xid): (i64, DateTime<Utc>, String) = sqlx::query_as(concat!(
             "WITH segments AS ( \
-               INSERT INTO queen.log_segments (partition_id, base_offset, created_at, message_count, payload_bytes, \
-                 frames) \
-               SELECT n.partition_id, n.base_offset, \
-                 CASE WHEN n.made THEN n.floor ELSE greatest(statement_timestamp(), n.floor) END, \
-                 n.message_count, n.payload_bytes, n.frames \
-               FROM unnest($1::bigint[], $2::bigint[], $3::int[], $4::int[], $6::bytea[], $7::boolean[], $8::timestamptz[]) \
-                 AS n (partition_id, base_offset, message_count, payload_bytes, frames, made, floor)), \
+               INSERT INTO queen.log_segments (partition_id, base_offset, created_at, message_count, payload_bytes, frames) \
+               SELECT id, base, CASE WHEN made THEN floor ELSE greatest(statement_timestamp(), floor) END, count, bytes, frames \
+               FROM (SELECT unnest($1::bigint[]), unnest($2::bigint[]), unnest($3::int[]), unnest($4::int[]), unnest($6::bytea[]), \
+                 unnest($7::boolean[]), unnest($8::timestamptz[])) AS n (id, base, count, bytes, frames, made, floor)), \
              txns AS ( \
                INSERT INTO queen.log_txns (partition_id, base_offset, created_at, hashes, dated) \
-               SELECT n.partition_id, n.base_offset, n.created_at, n.hashes, \
-                 n.dated_from IS NOT NULL AND n.created_at BETWEEN n.dated_from AND n.dated_until \
-               FROM (SELECT *, CASE WHEN n.made THEN n.floor ELSE greatest(statement_timestamp(), n.floor) END AS created_at \
-                 FROM unnest($1::bigint[], $2::bigint[], $5::bytea[], $7::boolean[], $8::timestamptz[], $12::timestamptz[], \
-                   $13::timestamptz[]) AS n (partition_id, base_offset, hashes, made, floor, dated_from, dated_until)) n), \
+               SELECT id, base, at, hashes, dated_from IS NOT NULL AND at BETWEEN dated_from AND dated_until \
+               FROM (SELECT unnest($1), unnest($2), unnest($5::bytea[]), unnest($7), unnest($8), unnest($11::timestamptz[]), \
+                   unnest($12::timestamptz[])) AS n (id, base, hashes, made, floor, dated_from, dated_until), \
+                 LATERAL (SELECT CASE WHEN made THEN floor ELSE greatest(statement_timestamp(), floor) END) AS t (at)), \
              moved AS ( \
                UPDATE queen.log_partitions p SET last_offset = n.last_offset, \
                  last_write_at = greatest(statement_timestamp(), p.last_write_at), created_at = ", made_at!(), " \
-               FROM unnest($9::text[], $10::bigint[], $11::bigint[]) AS n (place, id, last_offset) \
-               WHERE p.ctid = n.place::tid AND p.id = ANY (ARRAY[n.id]) AND p.last_offset < n.last_offset \
-               RETURNING p.id, p.last_write_at) \
-             SELECT id, last_write_at, pg_current_xact_id()::text FROM moved",
+               FROM (SELECT unnest($9::text[])::tid, unnest($10::bigint[])) AS n (place, last_offset) \
+               WHERE p.ctid = n.place AND p.last_offset < n.last_offset RETURNING 1) \
+             SELECT count(*), statement_timestamp(), pg_current_xact_id()::text FROM moved",
         ))
         .bind(&ids)
         .bind(bases)
@@ -274,23 +268,18 @@ impl AppendTx {
         .bind(frames)
         .bind(made)
         .bind(floors)
-        .bind(ends.keys().map(place).collect::<Vec<_>>())
-        .bind(ends.keys().map(|id| id.0).collect::<Vec<_>>())
+        .bind(rows().map(|row| Some(row?.place.as_str())).collect::<Vec<_>>())
         .bind(ends.values().copied().collect::<Vec<_>>())
         .bind(dated.iter().map(|span| span.map(|(from, _)| from)).collect::<Vec<_>>())
         .bind(dated.iter().map(|span| span.map(|(_, until)| until)).collect::<Vec<_>>())
-        .fetch_all(&mut *self.tx)
+        .fetch_one(&mut *self.tx)
         .timed("storing segments")
         .await?;
-        self.xid = moved.first().and_then(|(.., xid)| xid.parse().ok()).or(self.xid);
-        let mut partitions = ids;
-        partitions.sort_unstable();
-        partitions.dedup();
-        stamps.extend(moved.into_iter().map(|(id, at, _)| (PartitionId(id), at)));
-        if stamps.len() != partitions.len() {
-            let counts = format!("{} of {} allocators moved", stamps.len(), partitions.len());
-            return Err(corrupt("log_partitions", counts));
+        self.xid = xid.parse().ok();
+        if moved != ends.len() as i64 {
+            return Err(corrupt("log_partitions", format!("{moved} of {} allocators moved", ends.len())));
         }
+        stamps.extend(ends.keys().zip(rows()).filter_map(|(id, row)| Some((*id, now.max(row?.last_write_at)))));
         Ok(stamps)
     }
 

@@ -2,13 +2,12 @@
 
 use std::time::Duration;
 
-use sqlx::postgres::PgRow;
-use sqlx::{FromRow, PgExecutor, Row};
+use sqlx::{FromRow, PgExecutor};
 use uuid::Uuid;
 
 use crate::ids::{GroupId, LeaseId, Offset, PartitionId};
-use crate::store::Store;
-use crate::store::error::{During, StoreError, StoreResult, Timed};
+use crate::store::error::{StoreError, StoreResult, Timed};
+use crate::store::{Store, newest};
 
 /// What one pop asks for.
 #[derive(Clone, Copy, Debug)]
@@ -81,6 +80,9 @@ pub type ClaimOutcomes = Vec<(PartitionId, ClaimOutcome)>;
 // The end of what `delayedProcessing` lets through is found by halving the offsets above the cursor: created_at never
 // falls along a partition, and no index holds it, so that a push pays for none.
 macro_rules! holding_back {
+    (options) => {
+        ", unnest($9::float8[]) AS delay_seconds, unnest($10::float8[]) AS window_seconds, unnest($11::bigint[]) AS window_messages"
+    };
     (until) => {
         "CASE WHEN u.delay_seconds > 0 THEN ( \
            SELECT CASE WHEN s.created_at > clock_timestamp() - make_interval(secs => u.delay_seconds) \
@@ -92,7 +94,7 @@ macro_rules! holding_back {
               AND v.visible_end - greatest(c.committed, p.log_start - 1) < u.window_messages THEN ( \
            SELECT s.created_at + make_interval(secs => u.window_seconds) FROM queen.log_segments s \
            WHERE s.partition_id = u.partition_id AND s.base_offset <= greatest(c.committed, p.log_start - 1) + 1 \
-           ORDER BY s.base_offset DESC LIMIT 1) END AS window_end"
+           ORDER BY s.base_offset DESC LIMIT 1) END AS window_end OFFSET 0"
     };
     (visible_end) => {
         "SELECT CASE WHEN u.delay_seconds <= 0 THEN p.last_offset ELSE ( \
@@ -115,6 +117,9 @@ macro_rules! holding_back {
 
 // PostgreSQL sets up every branch of a plan each time, also one that is never taken: queues without those options get none of it.
 macro_rules! holding_nothing {
+    (options) => {
+        ""
+    };
     (until) => {
         "NULL::timestamptz AS next_visible_at, NULL::timestamptz AS window_end"
     };
@@ -123,90 +128,63 @@ macro_rules! holding_nothing {
     };
 }
 
-// One row per candidate in `seen`; `locked` and `claimed` refer to it by `ord`. The answer is their union, not their
-// join: with hash joins off (docs/adr) a join of three lists would be quadratic in the candidates of a flush.
-// `seen` is read before the lock: it says something of the very row version that it read, and no other is claimed. A cursor
-// that a seek or an ack moved meanwhile counts as locked. A cursor whose group is gone is none.
+// One row per candidate. A cursor is read before it is locked, and only the very row version that was read is claimed: one that a seek
+// or an ack moved meanwhile counts as locked. A cursor whose group is gone is none.
 macro_rules! claim_sql {
-    ($set:literal) => {
-        ClaimSql { plain: claim_sql!($set, holding_nothing), holding_back: claim_sql!($set, holding_back) }
+    (leases: $leases:literal, $set:literal) => {
+        ClaimSql { leases: $leases, plain: claim_sql!($set, holding_nothing), holding_back: claim_sql!($set, holding_back) }
     };
     ($set:literal, $holding:ident) => {
         concat!(
-            "WITH u AS ( \
-               SELECT * FROM unnest($1::bigint[], $2::uuid[], $3::int[], $4::int[], $5::bigint[], $6::bigint[], \
-                 $7::float8[], $8::float8[], $9::float8[], $10::bigint[], $11::boolean[]) WITH ORDINALITY \
-                 AS u (partition_id, worker_id, group_id, request, messages_max, partitions_max, \
-                   lease_seconds, delay_seconds, window_seconds, window_messages, conflating, ord)), \
-             seen AS MATERIALIZED ( \
-               SELECT u.*, p.id IS NOT NULL AS exists, c.partition_id IS NOT NULL AND g.id IS NOT NULL AS met, \
-                 CASE WHEN g.id IS NOT NULL THEN c.xmin END AS version, c.ctid AS place, c.committed, \
-                 p.name, p.last_offset, v.visible_end, \
-                 greatest(c.committed, p.log_start - 1) + 1 AS first, \
-                 p.log_start > p.last_offset AND c.committed < p.last_offset AS emptied, \
-                 CASE WHEN c.worker_id IS NOT NULL AND c.lease_expires_at > clock_timestamp() \
-                   THEN c.lease_expires_at END AS leased_until, \
-                 CASE WHEN c.not_before > clock_timestamp() THEN c.not_before END AS not_before, ",
-            $holding!(until),
-            " FROM u \
-               LEFT JOIN queen.log_partitions p ON p.id = ANY (ARRAY[u.partition_id]) \
-               LEFT JOIN queen.consumer_groups g ON g.id = ANY (ARRAY[u.group_id]) \
-               LEFT JOIN queen.log_consumers c ON c.partition_id = ANY (ARRAY[u.partition_id]) AND c.group_id = u.group_id \
-               CROSS JOIN LATERAL (",
-            $holding!(visible_end),
-            ") v (visible_end)), \
-             locked AS MATERIALIZED ( \
-               SELECT s.place, s.committed, s.worker_id, s.ord, s.request, s.messages_max, \
-                 s.partitions_max, s.lease_seconds, s.conflating, s.first, s.visible_end \
-               FROM seen s JOIN queen.log_consumers c ON c.ctid = s.place \
-               WHERE s.leased_until IS NULL AND s.not_before IS NULL \
-                 AND (s.window_end IS NULL OR s.window_end <= clock_timestamp()) \
-                 AND s.visible_end >= s.first AND c.xmin = s.version \
-               FOR NO KEY UPDATE OF c SKIP LOCKED), \
-             counted AS ( \
-               SELECT *, CASE WHEN conflating THEN 1 ELSE visible_end - first + 1 END AS available FROM locked), \
-             sized AS ( \
-               SELECT *, row_number() OVER (PARTITION BY request ORDER BY ord) AS rank, \
-                 sum(available) OVER (PARTITION BY request ORDER BY ord) - available AS before \
-               FROM counted), \
-             taken AS ( \
-               SELECT place, ord, worker_id, committed, lease_seconds, first, \
-                 CASE WHEN conflating THEN visible_end \
-                   ELSE first + least(available, messages_max - before)::bigint - 1 END AS last \
-               FROM sized WHERE before < messages_max AND rank <= partitions_max), \
-             claimed AS ( \
-               UPDATE queen.log_consumers c SET ",
-            $set,
-            " FROM taken t WHERE c.ctid = t.place \
-               RETURNING t.ord, t.committed, t.first, t.last, t.worker_id, coalesce(c.attempts, 1) AS attempts, \
-                 c.worker_id IS NOT NULL AS leased) \
-             SELECT ord, 0 AS stage, name, exists, met, emptied, \
-               first IS NOT NULL AND last_offset >= first AS pending, last_offset, \
-               date_part('epoch', coalesce(leased_until, not_before, \
-                 CASE WHEN window_end > clock_timestamp() THEN window_end END, next_visible_at) \
-                 - clock_timestamp()) AS wait_seconds, \
-               NULL::bigint AS committed, NULL::bigint AS first, NULL::bigint AS last, NULL::uuid AS worker_id, \
-               NULL::int AS attempts, NULL::boolean AS leased \
-             FROM seen \
-             UNION ALL SELECT ord, 1, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL \
-             FROM locked \
-             UNION ALL SELECT ord, 2, NULL, NULL, NULL, NULL, NULL, NULL, NULL, \
-               committed, first, last, worker_id, attempts, leased FROM claimed"
+            "WITH candidates AS MATERIALIZED ( \
+               SELECT u.ord, u.worker_id, u.lease_seconds, p.name, p.last_offset, c.committed, f.first, l.place, \
+                 CASE WHEN c.attempt_start = f.first THEN c.attempts + 1 ELSE 1 END AS attempt, \
+                 coalesce(f.held_until, h.next_visible_at) AS again_at, \
+                 CASE WHEN l.place IS NULL OR count(l.place) OVER before >= u.partitions_max \
+                     OR coalesce(sum(l.available) OVER before, 0) >= u.messages_max THEN NULL \
+                   WHEN u.conflating THEN v.visible_end \
+                   ELSE least(v.visible_end, f.first - 1 + u.messages_max - coalesce(sum(l.available) OVER before, 0)) END AS last \
+               FROM (SELECT unnest($1::bigint[]) AS partition_id, unnest($2::uuid[]) AS worker_id, unnest($3::int[]) AS group_id, \
+                   unnest($4::int[]) AS request, unnest($5::bigint[]) AS messages_max, unnest($6::bigint[]) AS partitions_max, \
+                   unnest($7::float8[]) AS lease_seconds, unnest($8::boolean[]) AS conflating, \
+                   generate_series(1, cardinality($1)) AS ord", $holding!(options), " ORDER BY request, ord) u \
+               LEFT JOIN LATERAL (SELECT name, last_offset, log_start FROM queen.log_partitions \
+                 WHERE", newest!("id", "u.partition_id"), ") p ON true \
+               LEFT JOIN LATERAL (SELECT id FROM queen.consumer_groups WHERE id = u.group_id OFFSET 0) g ON true \
+               LEFT JOIN LATERAL (SELECT ctid, xmin, committed, attempts, attempt_start, attempt_end, \
+                   CASE WHEN worker_id IS NOT NULL AND lease_expires_at > statement_timestamp() THEN lease_expires_at \
+                     WHEN not_before > statement_timestamp() THEN not_before END AS held_until \
+                 FROM queen.log_consumers WHERE partition_id = u.partition_id AND", newest!("group_id", "g.id"), ") c ON true \
+               CROSS JOIN LATERAL (", $holding!(visible_end), ") v (visible_end) \
+               CROSS JOIN LATERAL (SELECT ", $holding!(until), ") h \
+               CROSS JOIN LATERAL (SELECT greatest(c.committed + 1, p.log_start) AS first, \
+                 coalesce(c.held_until, CASE WHEN h.window_end > statement_timestamp() THEN h.window_end END) AS held_until) f \
+               LEFT JOIN LATERAL (SELECT ctid AS place, \
+                   CASE WHEN u.conflating THEN 1 ELSE least(v.visible_end - f.first + 1, u.messages_max)::int END AS available \
+                 FROM queen.log_consumers WHERE ctid = c.ctid AND xmin = c.xmin AND f.held_until IS NULL AND v.visible_end >= f.first \
+                 FOR NO KEY UPDATE SKIP LOCKED) l ON true \
+               WINDOW before AS (PARTITION BY u.request ORDER BY u.ord ROWS BETWEEN UNBOUNDED PRECEDING AND 1 PRECEDING)), \
+             claimed AS (UPDATE queen.log_consumers c SET ", $set, " FROM candidates t WHERE c.ctid = t.place AND t.last IS NOT NULL) \
+             SELECT ord, name, last_offset, committed, first, last, attempt, place IS NOT NULL AS locked, \
+               date_part('epoch', again_at - clock_timestamp()) AS wait_seconds FROM candidates"
         )
     };
 }
 
 struct ClaimSql {
+    leases: bool,
     plain: &'static str,
     holding_back: &'static str,
 }
 
 const CLAIM_LEASED: ClaimSql = claim_sql!(
+    leases: true,
     "worker_id = t.worker_id, batch_end = t.last, lease_acquired_at = clock_timestamp(), \
      lease_expires_at = clock_timestamp() + make_interval(secs => t.lease_seconds), not_before = NULL, \
-     attempts = CASE WHEN c.attempt_start = t.first THEN c.attempts + 1 ELSE 1 END, attempt_start = t.first, attempt_end = t.last"
+     attempts = t.attempt, attempt_start = t.first, attempt_end = t.last"
 );
 const CLAIM_AUTO_ACK: ClaimSql = claim_sql!(
+    leases: false,
     "committed = t.last, total_consumed = c.total_consumed + (t.last - c.committed), batch_retry_count = 0, \
      worker_id = NULL, batch_end = NULL, lease_expires_at = NULL, not_before = NULL, attempts = NULL, \
      lease_acquired_at = clock_timestamp(), attempt_start = NULL, attempt_end = NULL"
@@ -240,7 +218,7 @@ async fn run<'e>(
 ) -> StoreResult<Vec<ClaimOutcomes>> {
     let each = || requests.iter().zip(0_i32..).flat_map(|(r, nth)| r.candidates.iter().map(move |c| (r, nth, c)));
     let holds_back = requests.iter().any(|request| request.delay_seconds > 0 || request.window_seconds > 0);
-    let rows = sqlx::query(if holds_back { sql.holding_back } else { sql.plain })
+    let mut query = sqlx::query_as(if holds_back { sql.holding_back } else { sql.plain })
         .bind(each().map(|(_, _, (partition, _))| partition.0).collect::<Vec<i64>>())
         .bind(each().map(|(_, _, (_, worker))| worker.0).collect::<Vec<Uuid>>())
         .bind(each().map(|(r, ..)| r.group.0).collect::<Vec<i32>>())
@@ -248,100 +226,57 @@ async fn run<'e>(
         .bind(each().map(|(r, ..)| r.messages_max).collect::<Vec<i64>>())
         .bind(each().map(|(r, ..)| r.partitions_max).collect::<Vec<i64>>())
         .bind(each().map(|(r, ..)| r.lease_seconds as f64).collect::<Vec<f64>>())
-        .bind(each().map(|(r, ..)| f64::from(r.delay_seconds)).collect::<Vec<f64>>())
-        .bind(each().map(|(r, ..)| f64::from(r.window_seconds)).collect::<Vec<f64>>())
-        .bind(each().map(|(r, ..)| r.window_messages).collect::<Vec<i64>>())
-        .bind(each().map(|(r, ..)| r.conflating).collect::<Vec<bool>>())
-        .fetch_all(executor)
-        .timed("claiming")
-        .await?;
-    let mut candidates = Vec::new();
-    candidates.resize_with(each().count(), Candidate::default);
-    for row in &rows {
-        place(row, &mut candidates).during("claiming")?;
+        .bind(each().map(|(r, ..)| r.conflating).collect::<Vec<bool>>());
+    if holds_back {
+        query = query
+            .bind(each().map(|(r, ..)| f64::from(r.delay_seconds)).collect::<Vec<f64>>())
+            .bind(each().map(|(r, ..)| f64::from(r.window_seconds)).collect::<Vec<f64>>())
+            .bind(each().map(|(r, ..)| r.window_messages).collect::<Vec<i64>>());
     }
-    let mut candidates = candidates.into_iter();
-    Ok(requests
-        .iter()
-        .map(|request| {
-            let partitions = request.candidates.iter().map(|(partition, _)| *partition);
-            partitions.zip(candidates.by_ref()).map(|(partition, c)| (partition, c.outcome(partition))).collect()
-        })
-        .collect())
+    let mut rows: Vec<Candidate> = query.fetch_all(executor).timed("claiming").await?;
+    rows.sort_unstable_by_key(|row| row.ord);
+    let mut rows = rows.into_iter();
+    let outcomes = |request: &ClaimRequest<'_>| {
+        let asked = request.candidates.iter().zip(rows.by_ref());
+        asked.map(|(&(partition, worker), row)| (partition, row.outcome(partition, worker, sql.leases))).collect()
+    };
+    Ok(requests.iter().map(outcomes).collect())
 }
 
 /// How long to leave a row alone that another claim holds locked: the length of a claim.
 const LOCKED_RETRY: Duration = Duration::from_millis(20);
 
-/// What the three stages of the statement say of one candidate.
-#[derive(Default)]
-struct Candidate {
-    seen: Option<Seen>,
-    locked: bool,
-    claimed: Option<Span>,
-}
-
+/// What the statement says of one candidate.
 #[derive(FromRow)]
-struct Seen {
+struct Candidate {
+    ord: i32,
     name: Option<String>,
     last_offset: Option<i64>,
-    exists: bool,
-    met: bool,
-    emptied: Option<bool>,
-    pending: bool,
+    committed: Option<i64>,
+    first: Option<i64>,
+    /// End of what was claimed.
+    last: Option<i64>,
+    attempt: Option<i32>,
+    locked: bool,
     wait_seconds: Option<f64>,
 }
 
-#[derive(FromRow)]
-struct Span {
-    committed: i64,
-    first: i64,
-    last: i64,
-    worker_id: Uuid,
-    attempts: i32,
-    leased: bool,
-}
-
-fn place(row: &PgRow, candidates: &mut [Candidate]) -> Result<(), sqlx::Error> {
-    let ord: i64 = row.try_get("ord")?;
-    let Some(candidate) = usize::try_from(ord - 1).ok().and_then(|nth| candidates.get_mut(nth)) else {
-        return Err(sqlx::Error::Protocol(format!("candidate {ord} was not asked for")));
-    };
-    match row.try_get::<i32, _>("stage")? {
-        0 => candidate.seen = Some(Seen::from_row(row)?),
-        1 => candidate.locked = true,
-        _ => candidate.claimed = Some(Span::from_row(row)?),
-    }
-    Ok(())
-}
-
 impl Candidate {
-    fn outcome(self, partition: PartitionId) -> ClaimOutcome {
-        let Some(seen) = self.seen else { return ClaimOutcome::Gone };
-        if let Some(span) = self.claimed {
-            let more = seen.last_offset.is_some_and(|end| end > span.last);
-            let claimed = Claimed {
-                partition,
-                name: seen.name.unwrap_or_default(),
-                committed: Offset(span.committed),
-                first: Offset(span.first),
-                last: Offset(span.last),
-                worker: LeaseId(span.worker_id),
-                attempt: span.attempts,
-                is_leased: span.leased,
-            };
-            return ClaimOutcome::Claimed(claimed, more);
-        }
-        if !seen.exists {
-            ClaimOutcome::Gone
-        } else if !seen.met {
-            ClaimOutcome::Unmet
-        } else if !seen.pending {
-            if seen.emptied == Some(true) { ClaimOutcome::Emptied } else { ClaimOutcome::Empty }
+    fn outcome(self, partition: PartitionId, worker: LeaseId, is_leased: bool) -> ClaimOutcome {
+        let (Some(name), Some(end)) = (self.name, self.last_offset.map(Offset)) else { return ClaimOutcome::Gone };
+        let (Some(committed), Some(first)) = (self.committed.map(Offset), self.first.map(Offset)) else {
+            return ClaimOutcome::Unmet;
+        };
+        if let Some(last) = self.last.map(Offset) {
+            let attempt = self.attempt.filter(|_| is_leased).unwrap_or(1);
+            let claimed = Claimed { partition, name, committed, first, last, worker, attempt, is_leased };
+            ClaimOutcome::Claimed(claimed, end > last)
+        } else if end < first {
+            if committed < end { ClaimOutcome::Emptied } else { ClaimOutcome::Empty }
         } else if self.locked {
             ClaimOutcome::LeftOver
         } else {
-            let wait = seen.wait_seconds.filter(|s| *s > 0.0).and_then(|s| Duration::try_from_secs_f64(s).ok());
+            let wait = self.wait_seconds.filter(|s| *s > 0.0).and_then(|s| Duration::try_from_secs_f64(s).ok());
             ClaimOutcome::NotYet(wait.unwrap_or(LOCKED_RETRY))
         }
     }

@@ -72,7 +72,7 @@ impl Stand {
 
     /// Waits until a flush waits for the lock.
     async fn in_flight(&self) {
-        eventually(PATIENCE, async || self.db.lock_waits("WITH locked AS %").await == 1).await;
+        eventually(PATIENCE, async || self.db.lock_waits("% SET committed = c.batch_end%").await == 1).await;
     }
 
     /// Sends a whole ack request and leaves the answer unread.

@@ -38,7 +38,7 @@ async fn what_an_answer_has_no_room_for_is_free_on_every_broker() {
         let (client, pop) = ((*a).clone(), Pop::queue("q").group("g").all().partitions(2).lease(300));
         async move { client.pop(&pop).await }
     });
-    eventually(PATIENCE, async || a.db.lock_waits("WITH u AS%").await == 1).await;
+    eventually(PATIENCE, async || a.db.lock_waits("WITH candidates AS%").await == 1).await;
     let waiting = tokio::spawn({
         let (client, pop) = ((*b).clone(), Pop::partition("q", "p1").group("g").lease(300).wait_ms(20_000));
         async move { client.pop(&pop).await }
@@ -69,7 +69,7 @@ async fn a_claim_that_outlives_its_connection_keeps_no_message() {
         let (client, pop) = ((*broker).clone(), pop.clone());
         async move { client.pop_reply(&pop).await.status }
     });
-    eventually(PATIENCE, async || db.lock_waits("WITH u AS%").await == 1).await;
+    eventually(PATIENCE, async || db.lock_waits("WITH candidates AS%").await == 1).await;
     proxy.go_down();
     assert_eq!(claiming.await.unwrap(), 503);
     proxy.come_back();

@@ -37,7 +37,7 @@ async fn who_hangs_up_before_its_turn_passes_its_wake_up_on() {
                 tokio::spawn(async move { client.pop(&pop.auto_ack().batch(1)).await })
             })
             .collect();
-        eventually(PATIENCE, async || broker.db.lock_waits("WITH u AS%").await >= i64::from(TURNS)).await;
+        eventually(PATIENCE, async || broker.db.lock_waits("WITH candidates AS%").await >= i64::from(TURNS)).await;
         broker.push_ids(&queue, "p", ["new"]).await;
         eventually(PATIENCE, async || broker.parked() < 3).await;
         let mut left = parked.remove(stays);

@@ -56,7 +56,7 @@ const HOT: &[(&str, &str)] = &[
     ("registering groups", "unregistered AS MATERIALIZED"),
     ("labels", "namespace = $2"),
     ("changed labels", "labelled_by"),
-    ("acks by position", "locked AS MATERIALIZED ( SELECT c.ctid AS place"),
+    ("acks by position", "SET committed = c.batch_end"),
     ("acks by hash", "low.lo, span.hi"),
     ("transactions", "CASE WHEN c.partition_id IS NOT NULL"),
     ("extending a lease", "extended AS"),
