@@ -135,3 +135,38 @@ async fn a_window_is_read_without_the_hashes_before_it() {
             .unwrap();
     assert!(read > 0 && read < OLD / 2, "{read} index entries read for a window of three");
 }
+
+/// An open transaction keeps every version of the rows of a partition and its cursor.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn old_versions_of_hot_rows_are_not_walked() {
+    const ROUNDS: i64 = 60;
+    let broker = quiet(|_| {}).await;
+    let round = async |n: i64| {
+        broker.push_ids("q", "p", [n.to_string()]).await;
+        let popped = broker.pop(&Pop::partition("q", "p").group("g").all()).await;
+        let items =
+            if n % 2 == 0 { popped.items("completed") } else { vec![popped.messages[0].leaseless("completed")] };
+        assert!(broker.ack("g", items).await[0].success);
+    };
+    round(0).await;
+    let mut open = broker.db.pool.begin().await.unwrap();
+    sqlx::query("SELECT pg_current_xact_id()").execute(&mut *open).await.unwrap();
+    // Some hundred pages of each, and an index entry for each page. Free pages of earlier tests are used up, too.
+    let churn = "DO $$ DECLARE p tid := (SELECT ctid FROM queen.log_partitions); c tid := (SELECT ctid FROM queen.log_consumers);
+        BEGIN SET LOCAL enable_seqscan = off; FOR n IN 1..20000 LOOP
+          UPDATE queen.log_partitions SET last_offset = last_offset WHERE ctid = p RETURNING ctid INTO p;
+          UPDATE queen.log_consumers SET committed = committed WHERE ctid = c RETURNING ctid INTO c;
+        END LOOP; END $$";
+    broker.db.execute(churn).await;
+    broker.db.execute("SELECT pg_stat_reset()").await;
+    for n in 1..=ROUNDS {
+        round(n).await;
+    }
+    open.rollback().await.unwrap();
+    let db = broker.stop_keeping_the_database().await;
+    db.disconnect_all().await;
+    let sql = "SELECT sum(idx_tup_read)::bigint FROM pg_stat_user_indexes WHERE relname IN ('log_partitions', 'log_consumers')";
+    let read: i64 = sqlx::query_scalar(sql).fetch_one(&db.pool).await.unwrap();
+    // By `=` it is more than a thousand a round.
+    assert!(read > ROUNDS && read < 100 * ROUNDS, "{read} index entries read");
+}
