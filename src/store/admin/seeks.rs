@@ -130,10 +130,13 @@ impl Store {
                     steps.extend(step.chunks(step.len().div_ceil(2)).map(<[i64]>::to_vec))
                 }
                 Step::Locked(error) => {
-                    if held_since.get_or_insert_with(Instant::now).elapsed() >= self.pool.limits().statement {
+                    let is_rest = steps.is_empty() && last.is_none();
+if is_rest && held_since.get_or_insert_with(Instant::now).elapsed() >= self.pool.limits().statement {
                         return Err(error);
                     }
                     held.push_back(step);
+// Only the row of the group keeps two seeks of one partition in order.
+if partition.is_some() { continue; }
                 }
             }
             tx.commit().timed("commit of seek").await?;
@@ -172,7 +175,7 @@ async fn move_cursors(tx: &mut Transaction, group: GroupId, partitions: &[i64], 
     let moving = sqlx::query_scalar::<_, i64>(SEEK).bind(partitions).bind(group.0).bind(at).bind(offset);
     match moving.fetch_one(&mut **tx).timed("seek").await {
         Err(error) if matches!(&error, StoreError::Refused { sqlstate, .. } if sqlstate == "55P03") => {
-            (&mut **tx).execute("ROLLBACK TO step").timed("seek").await.map(|_| Step::Locked(error))
+            (&mut **tx).execute("ROLLBACK TO step; RELEASE step").timed("seek").await.map(|_| Step::Locked(error))
         }
         moved => moved.map(Step::Moved),
     }

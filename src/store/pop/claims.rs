@@ -1,5 +1,6 @@
 //! Claims on the cursors of (partition, group): the candidates of many pops in one statement.
 
+use std::collections::HashSet;
 use std::time::Duration;
 
 use sqlx::{FromRow, PgExecutor};
@@ -217,6 +218,7 @@ async fn run<'e>(
     requests: &[ClaimRequest<'_>],
 ) -> StoreResult<Vec<ClaimOutcomes>> {
     let each = || requests.iter().zip(0_i32..).flat_map(|(r, nth)| r.candidates.iter().map(move |c| (r, nth, c)));
+    debug_assert_eq!(each().map(|(r, _, c)| (r.group, c.0)).collect::<HashSet<_>>().len(), each().count(), "I2");
     let holds_back = requests.iter().any(|request| request.delay_seconds > 0 || request.window_seconds > 0);
     let mut query = sqlx::query_as(if holds_back { sql.holding_back } else { sql.plain })
         .bind(each().map(|(_, _, (partition, _))| partition.0).collect::<Vec<i64>>())
