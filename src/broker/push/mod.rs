@@ -296,7 +296,6 @@ impl PushPath {
         producer: Producer<'_>,
     ) -> Vec<JobOutcome> {
         let mut waiting = Vec::with_capacity(groups.len());
-        let bytes = items.iter().map(|item| item.payload.len()).sum();
         for group in groups {
             let job = match queues.get(group.queue) {
                 None => Err(JobError::QueueGone),
@@ -312,8 +311,8 @@ impl PushPath {
                     let (reply, outcome) = oneshot::channel();
                     let held = producer.held.clone();
                     let job = PushJob { key, packed, origin: Origin::Push, tried: Vec::new(), reply, held };
-                    let taken = self.fusion.submit_pushed(job, bytes).await;
-                    taken.map(|bulk| (outcome, bulk)).map_err(|error| JobError::Refused(error.to_string().into()))
+                    let taken = self.fusion.submit(job).await;
+                    taken.map(|()| outcome).map_err(|error| JobError::Refused(error.to_string().into()))
                 }
             });
         }
@@ -321,7 +320,7 @@ impl PushPath {
         for outcome in waiting {
             outcomes.push(match outcome {
                 Err(error) => Err(error),
-                Ok((outcome, _bulk)) => {
+                Ok(outcome) => {
                     outcome.await.unwrap_or_else(|_| Err(JobError::Refused("the push flush stopped".into())))
                 }
             });

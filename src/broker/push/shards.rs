@@ -3,16 +3,11 @@
 //! Fire on idle: a shard with nothing in flight flushes at once; what arrives meanwhile forms the next flush. A
 //! partition always belongs to one shard, so at most one flush per partition is in flight and commit order is arrival
 //! order. A flush that fails is tried again partition by partition, so that a poison group fails alone.
-//!
-//! Each shard has a second one for bulk: while megabytes are compressed and sent, only pushes to the same partition wait. A bulky
-//! push may pass a smaller one that is not answered yet, as one through another broker may.
 
-use std::collections::HashMap;
 use std::hash::{Hash, Hasher};
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use uuid::Uuid;
 
@@ -36,8 +31,6 @@ use crate::store::{Store, StoreError, StoreResult};
 
 /// Groups that may queue in front of one shard; their memory is the real bound.
 const SHARD_QUEUE_MAX: usize = 8192;
-/// A request with so many payload bytes is bulk.
-const BULK_BYTES: usize = 256 << 10;
 
 /// Pauses between the tries of a flush whose cause of failure is passing.
 const PAUSES_MS: [u64; 4] = [20, 100, 400, 1000];
@@ -96,14 +89,8 @@ pub struct PushJob {
 /// Handle to the shards. A cheap clone.
 #[derive(Clone, Debug)]
 pub struct PushFusion {
-    /// In pairs; the second is for bulk.
     shards: Arc<[PushShard]>,
-    /// Partitions with a push in a shard for bulk, by the hash of their key.
-    in_bulk: Arc<Mutex<HashMap<u64, Weak<()>>>>,
 }
-
-/// While it is kept, pushes to a partition follow its bulk: in the other shard they would wait for its row, and everybody with them.
-pub type InBulk = Option<Arc<()>>;
 
 /// The intake of one shard, with its one worker.
 pub type PushShard = Batcher<Shard>;
@@ -118,8 +105,7 @@ impl PushFusion {
             weight_max: config.fusion_bytes_max,
         };
         let shard = Shard { store: store.clone(), announcer: announcer.clone(), writing: writing.clone() };
-        let shards = (0..2 * config.fusion_shards.max(1)).map(|_| Batcher::new(shard.clone(), bounds)).collect();
-        PushFusion { shards, in_bulk: Arc::default() }
+        PushFusion { shards: (0..config.fusion_shards.max(1)).map(|_| Batcher::new(shard.clone(), bounds)).collect() }
     }
 
     /// What is to be run in the background.
@@ -129,45 +115,14 @@ impl PushFusion {
 
     /// Hands a group to its shard, waiting while the shard's queue is full.
     pub async fn submit(&self, job: PushJob) -> BrokerResult<()> {
-        self.submit_to(hash_of(&job.key), false, job).await
-    }
-
-    /// The same for a group of a request with so many payload bytes in all.
-    pub async fn submit_pushed(&self, job: PushJob, request_bytes: usize) -> BrokerResult<InBulk> {
-        let hash = hash_of(&job.key);
-        let bulk = self.join_bulk(hash, request_bytes >= BULK_BYTES);
-        self.submit_to(hash, bulk.is_some(), job).await.map(|()| bulk)
-    }
-
-    fn join_bulk(&self, hash: u64, is_bulk: bool) -> InBulk {
-        let mut in_bulk = self.in_bulk.lock();
-        let joined = in_bulk.get(&hash).and_then(Weak::upgrade);
-        if joined.is_some() || !is_bulk {
-            return joined;
-        }
-        if in_bulk.len() == in_bulk.capacity() {
-            in_bulk.retain(|_, pushes| pushes.strong_count() > 0);
-            let kept = in_bulk.len();
-            in_bulk.reserve(kept);
-        }
-        let first = Arc::new(());
-        in_bulk.insert(hash, Arc::downgrade(&first));
-        Some(first)
-    }
-
-    async fn submit_to(&self, hash: u64, is_bulk: bool, job: PushJob) -> BrokerResult<()> {
-        let shard = 2 * (hash % (self.shards.len() / 2) as u64) as usize + usize::from(is_bulk);
+        let mut hasher = xxhash_rust::xxh3::Xxh3Default::new();
+        job.key.hash(&mut hasher);
+        let shard = (hasher.finish() % self.shards.len() as u64) as usize;
         match self.shards.get(shard) {
             Some(shard) => shard.submit_when_free(job).await,
             None => Err(BrokerError::Stopping),
         }
     }
-}
-
-fn hash_of(key: &PartitionKey) -> u64 {
-    let mut hasher = xxhash_rust::xxh3::Xxh3Default::new();
-    key.hash(&mut hasher);
-    hasher.finish()
 }
 
 /// What the worker of a shard does.

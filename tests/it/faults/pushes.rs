@@ -192,30 +192,3 @@ async fn an_answer_does_not_come_before_the_commit_is_on_disk() {
         assert!(goes_on_behind(before).await, "ack {n}");
     }
 }
-
-/// A locked row stands for the time that megabytes take.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_bulky_push_holds_up_its_own_partition_only() {
-    let broker = TestBroker::tuned(Road::Fused, |config| config.push.fusion_shards = 1).await;
-    broker.push_ids("q", "p", ["before"]).await;
-    let mut lock = broker.db.pool.begin().await.unwrap();
-    sqlx::query("SELECT 1 FROM queen.log_partitions FOR UPDATE").execute(&mut *lock).await.unwrap();
-    let mut bulky = item("bulky");
-    bulky[0]["payload"] = "x".repeat(1 << 20).into();
-    let waits =
-        async || eventually(PATIENCE, async || broker.db.lock_waits("%FOR NO KEY UPDATE OF p%").await > 0).await;
-    let behind = async {
-        waits().await;
-        broker.push(item("behind")).await
-    };
-    let others = async {
-        waits().await;
-        for n in 0..20 {
-            tokio::time::timeout(PATIENCE / 2, broker.push_ids("q", "other", [n.to_string()])).await.unwrap();
-        }
-        lock.rollback().await.unwrap();
-    };
-    let (bulky, behind, ()) = tokio::join!(broker.push(bulky), behind, others);
-    assert_eq!((bulky[0].offset, behind[0].offset), (Some(1), Some(2)));
-    assert_eq!(broker.push(item("bulky")).await[0].status, "duplicate", "in the other shard, too");
-}
