@@ -23,9 +23,9 @@ pub trait Batch: Send + Sync + 'static {
     const SPAN: &'static str;
     /// Why a job is refused when too many wait.
     const OVERLOADED: &'static str;
-    /// Whether a worker lets the millisecond end after a batch of several jobs, so that the next one is larger. For batches that cost
+    /// After a batch of so many jobs a worker lets the millisecond end, so that the next one is larger. For batches that cost
     /// much whatever is in them: it takes a fifth off the CPU time of single pushes (docs/benchmarks.md).
-    const GATHERS: bool = false;
+    const GATHERS_FROM: usize = usize::MAX;
     /// The state of a worker that starts.
     fn state(&self) -> Self::State;
     /// Share of a batch's weight that the job takes.
@@ -107,9 +107,9 @@ impl<B: Batch> Batcher<B> {
         let mut state = self.inner.batch.state();
         let mut carried = Vec::new();
         while let Some((jobs, places)) = self.next_batch(carried, stop).await {
-            let is_busy = jobs.len() > 1;
+            let is_busy = jobs.len() >= B::GATHERS_FROM;
             carried = spans::shared(B::SPAN, places, self.inner.batch.run(&mut state, jobs)).await;
-            if B::GATHERS && is_busy {
+            if is_busy {
                 // Timers are rounded up to the millisecond.
                 tokio::time::sleep(std::time::Duration::ZERO).await;
             }

@@ -138,7 +138,7 @@ impl Batch for Shard {
     type State = DedupMemory;
     const SPAN: &'static str = "flush of pushes";
     const OVERLOADED: &'static str = "too many pushes under way";
-    const GATHERS: bool = true;
+    const GATHERS_FROM: usize = 8;
 
     fn state(&self) -> DedupMemory {
         DedupMemory::new(&self.writing.dedup)

@@ -78,7 +78,7 @@ impl Batch for Lane {
     type State = DedupMemory;
     const SPAN: &'static str = "flush of transactions";
     const OVERLOADED: &'static str = "too many transactions under way";
-    const GATHERS: bool = true;
+    const GATHERS_FROM: usize = 2;
 
     fn state(&self) -> DedupMemory {
         DedupMemory::new(&self.writing.dedup)

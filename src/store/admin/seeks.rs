@@ -103,7 +103,8 @@ impl Store {
     /// forgiven (I13). `None`, and nothing written, if there is no such partition.
     ///
     /// Many partitions go in steps of one transaction each. If one fails, those before it have moved, and the same seek may be sent
-    /// again. Of two at the same time the later one stands everywhere: the earlier ends with the step that it is at.
+    /// again. Of two at the same time the later one stands everywhere: the earlier ends with the step that it is at. But one of a
+    /// partition does not end one of its queue, which may come there afterwards.
     pub async fn seek(
         &self,
         queue: QueueName<&str>,
@@ -131,12 +132,15 @@ impl Store {
                 }
                 Step::Locked(error) => {
                     let is_rest = steps.is_empty() && last.is_none();
-if is_rest && held_since.get_or_insert_with(Instant::now).elapsed() >= self.pool.limits().statement {
+                    if is_rest && held_since.get_or_insert_with(Instant::now).elapsed() >= self.pool.limits().statement
+                    {
                         return Err(error);
                     }
                     held.push_back(step);
-// Only the row of the group keeps two seeks of one partition in order.
-if partition.is_some() { continue; }
+                    // Only the row of the group keeps two seeks of one partition in order.
+                    if partition.is_some() {
+                        continue;
+                    }
                 }
             }
             tx.commit().timed("commit of seek").await?;

@@ -117,3 +117,28 @@ async fn a_seek_goes_past_a_cursor_that_is_held_and_comes_back() {
     assert_eq!(moving.await.unwrap(), 1001);
     assert_eq!(broker.db.cursor("q", "a", GROUP).await.committed, 1);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn of_two_seeks_of_a_partition_whose_cursor_is_held_the_later_one_stands() {
+    let broker = TestBroker::start().await;
+    broker.push_ids("q", "a", ["m0", "m1"]).await;
+    assert_eq!(seek(&broker, GROUP, "q", beginning()).await, 1);
+    let target = format!("/api/v1/consumer-groups/{GROUP}/queues/q/partitions/a/seek");
+    let waiting = async |seeks| eventually(PATIENCE, async || broker.db.lock_waits("%").await >= seeks).await;
+    // Were they to take turns, who comes last would depend on the moment.
+    for held_ms in [50, 100, 150, 200] {
+        let mut held = broker.db.pool.begin().await.unwrap();
+        held.execute("SELECT FROM queen.log_consumers FOR UPDATE").await.unwrap();
+        let behind = async |seeks, to| {
+            waiting(seeks).await;
+            broker.post_json(&target, &to).await.expect(200);
+        };
+        let release = async {
+            waiting(2).await;
+            tokio::time::sleep(std::time::Duration::from_millis(held_ms)).await;
+            held.rollback().await.unwrap();
+        };
+        tokio::join!(behind(0, end()), behind(1, beginning()), release);
+        assert_eq!(broker.db.cursor("q", "a", GROUP).await.committed, -1);
+    }
+}
