@@ -193,9 +193,10 @@ impl Peers {
         if payloads.is_empty() {
             return;
         }
+        let began = Instant::now();
         match self.inner.store.notify(self.inner.id, &payloads).await {
             Ok(()) => {
-                self.inner.hearing.lock().said(Instant::now());
+                self.inner.hearing.lock().said(began, Instant::now());
                 metrics::counter!(crate::metrics::PEER_NOTIFICATIONS_SENT).increment(payloads.len() as u64);
             }
             Err(error) => {

@@ -39,13 +39,14 @@ pub struct Presence {
     voices: HashMap<Uuid, Voice>,
     /// Since when something that was said here has not come back.
     unechoed_since: Option<Instant>,
+    echoed: Option<Instant>,
     cannot_listen: bool,
 }
 
 impl Presence {
     /// Of the broker `me`, before it listens.
     pub fn new(me: Uuid) -> Presence {
-        Presence { me, voices: HashMap::new(), unechoed_since: None, cannot_listen: true }
+        Presence { me, voices: HashMap::new(), unechoed_since: None, echoed: None, cannot_listen: true }
     }
 
     /// It listens from now on.
@@ -58,15 +59,18 @@ impl Presence {
         self.cannot_listen = true;
     }
 
-    /// It has said something.
-    pub fn said(&mut self, now: Instant) {
-        self.unechoed_since.get_or_insert(now);
+    /// It has said something, from `began` until `now`. The echo may have come sooner than the answer to its statement.
+    pub fn said(&mut self, began: Instant, now: Instant) {
+        if self.echoed.is_none_or(|echoed| echoed < began) {
+            self.unechoed_since.get_or_insert(now);
+        }
     }
 
     /// It heard word `number` of a broker. Its own tell it nothing new.
     pub fn heard(&mut self, from: Uuid, number: u64, now: Instant) -> Heard {
         if from == self.me {
             self.unechoed_since = None;
+            self.echoed = Some(now);
             self.cannot_listen = false;
             return Heard::Known;
         }
@@ -159,11 +163,13 @@ mod tests {
         let mut hearing = Presence::new(ME);
         hearing.listens();
         assert!(hearing.is_deaf(), "nothing heard yet");
-        hearing.said(now);
-        hearing.said(now + SILENT_AFTER);
+        hearing.said(now, now);
+        hearing.said(now, now + SILENT_AFTER);
         assert!(hearing.is_unechoed(now + SILENT_AFTER));
         assert_eq!(hearing.heard(ME, 4, now + SILENT_AFTER), Heard::Known);
         assert!(!hearing.is_unechoed(now + SILENT_AFTER * 9));
+        hearing.said(now, now + SILENT_AFTER * 2);
+        assert!(!hearing.is_unechoed(now + SILENT_AFTER * 9), "its echo came first");
         assert!(!hearing.is_deaf());
         hearing.lost();
         assert!(hearing.is_deaf());
