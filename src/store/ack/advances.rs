@@ -4,7 +4,7 @@
 
 use crate::ids::{GroupId, LeaseId, Offset, PartitionId};
 use crate::store::ack::cursors::attempt_behind;
-use crate::store::error::{StoreError, StoreResult, Timed};
+use crate::store::error::{During, StoreError, StoreResult, Timed};
 use crate::store::{Store, newest};
 
 /// One fully covered batch: the cursor goes to the end of the leased span, if the lease is what it was.
@@ -65,7 +65,7 @@ impl Store {
             OnLocked::Wait => advance!(""),
             OnLocked::Skip => advance!("SKIP LOCKED"),
         };
-        let mut connection = self.pool.checkout().timed("ack flush").await?;
+        let mut connection = self.pool.checkout().await.during("ack flush")?;
         let ordinals: Result<Vec<i32>, _> = sqlx::query_scalar(sql)
             .bind(rows.iter().map(|r| r.partition.0).collect::<Vec<_>>())
             .bind(rows.iter().map(|r| r.group.0).collect::<Vec<_>>())

@@ -257,8 +257,7 @@ async fn a_flush_that_times_out_twice_is_given_up_at_once() {
         assert!(results.iter().all(|result| result.error.as_deref() == Some(FLUSH_FAILED)), "{results:?}");
     }
     assert_eq!(stand.metric("regent_ack_flush_failures_total").await, 2.0);
-    // Of a shared flush the checkout is timed, too.
-    assert_eq!(stand.metric(STATEMENTS).await, 2.0 + 2.0 * 2.0, "two flushes, each sent twice");
+    assert_eq!(stand.metric(STATEMENTS).await, 4.0, "two flushes, each sent twice");
     lock.rollback().await.unwrap();
     assert!(all_done(&stand.ack(&others).await.unwrap()), "their leases stand");
 }

@@ -38,7 +38,7 @@ async fn what_an_answer_has_no_room_for_is_free_on_every_broker() {
         let (client, pop) = ((*a).clone(), Pop::queue("q").group("g").all().partitions(2).lease(300));
         async move { client.pop(&pop).await }
     });
-    eventually(PATIENCE, async || a.db.lock_waits("WITH candidates AS%").await == 1).await;
+    eventually(PATIENCE, async || a.db.lock_waits("WITH u AS%").await == 1).await;
     let waiting = tokio::spawn({
         let (client, pop) = ((*b).clone(), Pop::partition("q", "p1").group("g").lease(300).wait_ms(20_000));
         async move { client.pop(&pop).await }
