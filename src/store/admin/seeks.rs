@@ -78,23 +78,25 @@ macro_rules! places {
 pub(super) use places;
 
 /// Partitions are key-share locked in id order, which keeps them from being cleaned up; then the cursors are written in the same
-/// order (the global lock order). Nothing of a push is in its way. A cursor that is already there, with nothing leased or charged, is
-/// left alone.
+/// order (the global lock order). Nothing of a push is in its way. $5 is the number of the last seek of the whole queue.
+/// A seek of one partition ($6) always notes it in the cursor. That seek of the queue leaves such a cursor alone, like one that is
+/// already there with nothing leased or charged.
 const SEEK: &str = concat!(
     "WITH RECURSIVE lanes AS MATERIALIZED ( \
        SELECT p.id, p.log_start, p.last_offset, p.last_write_at FROM queen.log_partitions p \
        WHERE p.id = ANY ($1) ORDER BY p.id FOR KEY SHARE), ",
     places!(),
     ", moved AS ( \
-       INSERT INTO queen.log_consumers AS c (partition_id, group_id, committed) \
-       SELECT id, $2, committed FROM places ORDER BY id \
-       ON CONFLICT (partition_id, group_id) DO UPDATE SET committed = excluded.committed, \
+       INSERT INTO queen.log_consumers AS c (partition_id, group_id, committed, sought_after) \
+       SELECT id, $2, committed, CASE WHEN $6::boolean THEN $5::int END FROM places ORDER BY id \
+       ON CONFLICT (partition_id, group_id) DO UPDATE SET committed = excluded.committed, sought_after = excluded.sought_after, \
          total_consumed = ",
     consumed!(),
     ", batch_retry_count = 0, attempts = NULL, attempt_start = NULL, attempt_end = NULL, batch_end = NULL, \
          worker_id = NULL, lease_expires_at = NULL, lease_acquired_at = NULL, not_before = NULL \
-       WHERE (c.committed, c.batch_retry_count) IS DISTINCT FROM (excluded.committed, 0) \
-         OR num_nonnulls(c.batch_end, c.worker_id, c.not_before, c.attempts, c.attempt_start, c.attempt_end) > 0) \
+       WHERE $6 OR (c.sought_after IS DISTINCT FROM $5 AND ( \
+         (c.committed, c.batch_retry_count) IS DISTINCT FROM (excluded.committed, 0) \
+         OR num_nonnulls(c.batch_end, c.worker_id, c.not_before, c.attempts, c.attempt_start, c.attempt_end) > 0))) \
      SELECT count(*) FROM lanes"
 );
 
@@ -103,8 +105,8 @@ impl Store {
     /// forgiven (I13). `None`, and nothing written, if there is no such partition.
     ///
     /// Many partitions go in steps of one transaction each. If one fails, those before it have moved, and the same seek may be sent
-    /// again. Of two at the same time the later one stands everywhere: the earlier ends with the step that it is at. But one of a
-    /// partition does not end one of its queue, which may come there afterwards.
+    /// again. Of two at the same time the later one stands everywhere: the earlier ends with the step that it is at. One of a
+    /// partition does not end one of its queue, which passes that partition by.
     pub async fn seek(
         &self,
         queue: QueueName<&str>,
@@ -125,7 +127,7 @@ impl Store {
         // Cursors that somebody holds come last, again and again, for as long as a statement may take.
         let (mut held, mut held_since) = (VecDeque::<Vec<i64>>::new(), None::<Instant>);
         while let Some(step) = steps.pop_front().or_else(|| held.pop_front()) {
-            match move_cursors(&mut tx, group, &step, to).await? {
+            match move_cursors(&mut tx, group, &step, to, seeks, partition.is_some()).await? {
                 Step::Moved(moved) => partitions += moved,
                 Step::Locked(_) if step.len() > 1 => {
                     steps.extend(step.chunks(step.len().div_ceil(2)).map(<[i64]>::to_vec))
@@ -173,11 +175,18 @@ enum Step {
 }
 
 /// Waits for a moment only, because the group's row is held: an application may keep a cursor until its own transaction ends (`queen.ack`).
-async fn move_cursors(tx: &mut Transaction, group: GroupId, partitions: &[i64], to: SeekTo) -> StoreResult<Step> {
+async fn move_cursors(
+    tx: &mut Transaction,
+    group: GroupId,
+    partitions: &[i64],
+    to: SeekTo,
+    seeks: i32,
+    is_alone: bool,
+) -> StoreResult<Step> {
     (&mut **tx).execute("SAVEPOINT step; SET LOCAL lock_timeout = '100ms'").timed("seek").await?;
     let (at, offset) = to.parameters();
     let moving = sqlx::query_scalar::<_, i64>(SEEK).bind(partitions).bind(group.0).bind(at).bind(offset);
-    match moving.fetch_one(&mut **tx).timed("seek").await {
+    match moving.bind(seeks).bind(is_alone).fetch_one(&mut **tx).timed("seek").await {
         Err(error) if matches!(&error, StoreError::Refused { sqlstate, .. } if sqlstate == "55P03") => {
             (&mut **tx).execute("ROLLBACK TO step; RELEASE step").timed("seek").await.map(|_| Step::Locked(error))
         }

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 use sqlx::Executor;
 
-use super::{GROUP, beginning, delete_group, end, group_path, seek, seek_reply};
+use super::{GROUP, beginning, delete_group, end, group_path, seek, seek_partition, seek_reply};
 use crate::harness::{PATIENCE, Pop, Road, TestBroker, between_attempts, eventually};
 
 const PARTITIONS: i64 = 12_000;
@@ -143,4 +143,30 @@ async fn of_two_seeks_of_a_partition_whose_cursor_is_held_the_later_one_stands()
         tokio::join!(behind(0, end()), behind(1, beginning()), release);
         assert_eq!(broker.db.cursor("q", "a", GROUP).await.committed, -1);
     }
+}
+
+/// Also when the later one finds the cursor where it wants it.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_seek_of_a_queue_does_not_undo_a_later_one_of_a_partition() {
+    let broker = TestBroker::start().await;
+    broker.push_ids("q", "a", ["m0", "m1"]).await;
+    broker.push_ids("q", "b", ["m0", "m1"]).await;
+    assert_eq!(seek(&broker, GROUP, "q", beginning()).await, 2);
+    let mut held = broker.db.pool.begin().await.unwrap();
+    held.execute("SELECT FROM queen.log_consumers FOR UPDATE").await.unwrap();
+    let later = async {
+        eventually(PATIENCE, async || broker.db.lock_waits("WITH RECURSIVE lanes%").await >= 1).await;
+        seek_partition(&broker, GROUP, "q", "a", beginning()).await;
+    };
+    let release = async {
+        // The seek of the queue waits for the row of the group: the later one has it.
+        eventually(PATIENCE, async || broker.db.lock_waits("%AND seeks = $2%").await >= 1).await;
+        held.rollback().await.unwrap();
+    };
+    let (named, (), ()) = tokio::join!(seek(&broker, GROUP, "q", end()), later, release);
+    assert_eq!(named, 2);
+    assert_eq!(broker.db.cursor("q", "a", GROUP).await.committed, -1);
+    assert_eq!(broker.db.cursor("q", "b", GROUP).await.committed, 1);
+    assert_eq!(seek(&broker, GROUP, "q", end()).await, 2);
+    assert_eq!(broker.db.cursor("q", "a", GROUP).await.committed, 1, "the next one moves it");
 }
