@@ -1,6 +1,5 @@
 //! Claims on the cursors of (partition, group): the candidates of many pops in one statement.
 
-use std::collections::HashSet;
 use std::time::Duration;
 
 use sqlx::{FromRow, PgExecutor};
@@ -193,8 +192,8 @@ const CLAIM_AUTO_ACK: ClaimSql = claim_sql!(
 
 impl Store {
     /// Claims what can be claimed among the candidates of every request and leases it, in one statement that commits
-    /// asynchronously. Never waits for another claim: a locked row is skipped. No (partition, group) may occur twice.
-    /// Answers per request.
+    /// asynchronously. Never waits for another claim: a locked row is skipped. Refused if a (partition, group) occurs
+    /// twice. Answers per request.
     pub async fn claim(&self, requests: &[ClaimRequest<'_>]) -> StoreResult<Vec<ClaimOutcomes>> {
         match run(&self.claims, CLAIM_LEASED, requests).await {
             // Nobody looked whether the connection still lived.
@@ -218,7 +217,7 @@ async fn run<'e>(
     requests: &[ClaimRequest<'_>],
 ) -> StoreResult<Vec<ClaimOutcomes>> {
     let each = || requests.iter().zip(0_i32..).flat_map(|(r, nth)| r.candidates.iter().map(move |c| (r, nth, c)));
-    debug_assert_eq!(each().map(|(r, _, c)| (r.group, c.0)).collect::<HashSet<_>>().len(), each().count(), "I2");
+    refuse_repeats(each().map(|(r, _, (partition, _))| (*partition, r.group)).collect())?;
     let holds_back = requests.iter().any(|request| request.delay_seconds > 0 || request.window_seconds > 0);
     let mut query = sqlx::query_as(if holds_back { sql.holding_back } else { sql.plain })
         .bind(each().map(|(_, _, (partition, _))| partition.0).collect::<Vec<i64>>())
@@ -243,6 +242,17 @@ async fn run<'e>(
         asked.map(|(&(partition, worker), row)| (partition, row.outcome(partition, worker, sql.leases))).collect()
     };
     Ok(requests.iter().map(outcomes).collect())
+}
+
+/// I2: a statement does not skip its own locks, so it would hand out a cursor as often as it is named.
+fn refuse_repeats(mut cursors: Vec<(PartitionId, GroupId)>) -> StoreResult<()> {
+    cursors.sort_unstable();
+    if cursors.is_sorted_by(|a, b| a < b) {
+        return Ok(());
+    }
+    let source = sqlx::Error::InvalidArgument("a claim names a cursor twice".to_owned());
+    // `cardinality_violation`, as PostgreSQL says where it notices such a thing itself.
+    Err(StoreError::Refused { sqlstate: "21000".to_owned(), source }.counted())
 }
 
 /// How long to leave a row alone that another claim holds locked: the length of a claim.

@@ -1,5 +1,6 @@
 //! Statements, locks and the schema, seen from outside.
 
+mod claims;
 mod locks;
 mod plans;
 mod schema;
