@@ -140,9 +140,10 @@ pub fn postmaster_of(broker: i32) -> Option<i32> {
         return Some(child);
     }
     let mine = inodes_of(broker);
-    let ports: HashSet<u16> =
-        sockets().into_iter().filter(|s| mine.contains(&s.inode) && !s.listening).map(|s| s.remote_port).collect();
-    ports.into_iter().filter_map(listener_on).find(is_postgres)
+    let (listening, connected): (Vec<Socket>, Vec<Socket>) = sockets().into_iter().partition(|socket| socket.listening);
+    let ports: HashSet<u16> = connected.iter().filter(|s| mine.contains(&s.inode)).map(|s| s.remote_port).collect();
+    // Most are those of its clients, and to look for a listener is slow.
+    listening.iter().map(|s| s.local_port).filter(|port| ports.contains(port)).filter_map(listener_on).find(is_postgres)
 }
 
 /// The data directory of a PostgreSQL below a broker's own directory, as far as its command line tells that one.
