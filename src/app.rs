@@ -21,6 +21,7 @@ use crate::http::connection::places::Places;
 use crate::http::connection::tls::{Tls, TlsError};
 use crate::http::server::health;
 use crate::http::state::{Patience, Shared};
+use crate::http::throttle::clients::Clients;
 use crate::metrics::Kind;
 use crate::shutdown::Shutdown;
 use crate::store::database::migrate::{self, SchemaError};
@@ -154,6 +155,7 @@ impl App {
             body_bytes_max: config.http.body_bytes_max,
             riders: config.state,
             places: Places::new(connections_max(&config)),
+            clients: Clients::new(config.http.bad_requests_max),
             patience: Patience {
                 busy: Duration::from_millis(config.http.client_timeout_ms),
                 idle: Duration::from_millis(config.http.idle_timeout_ms),

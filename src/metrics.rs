@@ -87,6 +87,7 @@ metrics! {
     HTTP_INFLIGHT = Gauge "regent_http_requests_inflight", "Requests under way, long polls included.";
     HTTP_CONNECTIONS = Gauge "regent_http_connections", "Open connections of clients.";
     HTTP_CONNECTIONS_MAX = Gauge "regent_http_connections_max", "Connections of clients that may be open.";
+    HTTP_THROTTLED = Counter "regent_http_throttled_total", "Requests that were slowed because their client has sent many bad ones.";
     ERRORS = Counter "regent_errors_total" ["kind" ERROR_KINDS], "Requests refused or failed as a whole.";
 
     // Push.

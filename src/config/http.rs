@@ -35,6 +35,10 @@ pub struct HttpConfig {
     #[arg(long, env = "REGENT_CONNECTIONS_MAX", value_name = "N", default_value_t = 0)]
     pub connections_max: usize,
 
+    /// A client that sends more bad requests in ten seconds is throttled; 0 throttles nobody
+    #[arg(long, env = "REGENT_BAD_REQUESTS_MAX", value_name = "N", default_value_t = 100)]
+    pub bad_requests_max: u32,
+
     /// How long a client may keep the broker waiting for the rest of a request, or take nothing of an answer, in milliseconds
     #[arg(long = "client-timeout-ms", env = "REGENT_CLIENT_TIMEOUT_MS", value_name = "MS", default_value_t = 20_000)]
     pub client_timeout_ms: u64,

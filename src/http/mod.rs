@@ -16,6 +16,7 @@ pub mod request;
 pub mod routes;
 pub mod server;
 pub mod state;
+pub mod throttle;
 pub mod timers;
 pub mod transaction;
 
@@ -31,6 +32,7 @@ use crate::http::request::origin::Origins;
 use crate::spans;
 use error::no_such_route;
 use state::AppState;
+use throttle::Throttle;
 
 /// All [`routes`] behind what every request passes; for connections from this machine (`over_loopback`) or from
 /// elsewhere.
@@ -38,7 +40,8 @@ pub fn router(state: AppState, over_loopback: bool) -> Router {
     let body_bytes_max = state.body_bytes_max;
     let origins = Origins { over_loopback, allowed: state.allowed_hosts.clone() };
     let entry = Entry { body_bytes_max, origins, guard: state.guard.clone() };
-    let entry = ServiceBuilder::new().layer(entry).layer(DefaultBodyLimit::max(body_bytes_max));
+    let entry =
+        ServiceBuilder::new().layer(entry).layer(Throttle(state.clone())).layer(DefaultBodyLimit::max(body_bytes_max));
     let router = routes::router(&state).fallback(no_such_route).method_not_allowed_fallback(no_such_route).layer(entry);
     let router = match cors(&state.cors_origins) {
         Some(cors) => router.layer(cors),

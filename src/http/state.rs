@@ -15,6 +15,7 @@ use crate::config::StateConfig;
 use crate::http::authentication::Guard;
 use crate::http::connection::places::Places;
 use crate::http::connection::tls::Tls;
+use crate::http::throttle::clients::Clients;
 use crate::shutdown::Shutdown;
 
 /// Shared by all requests. A cheap clone: axum makes several for each request.
@@ -50,6 +51,8 @@ pub struct Shared {
     pub is_open: bool,
     /// Bounds the connections.
     pub places: Places,
+    /// Who is throttled.
+    pub clients: Clients,
     /// How long clients may keep a connection busy or idle.
     pub patience: Patience,
     /// Decides who may ask for what; `None`: everybody for everything.

@@ -30,6 +30,8 @@ async fn small_broker(db: &Database) -> BrokerProcess {
         ("QUEEN_DEDUP_CACHE_MB", &cache),
         ("REGENT_SEGMENT_CACHE_MB", &cache),
         ("QUEEN_ACK_REGISTRY_MB", &cache),
+        // The bound must hold for a crowd that nobody slows.
+        ("REGENT_BAD_REQUESTS_MAX", "0"),
     ];
     BrokerProcess::on_with(&db.url, &variables).await
 }

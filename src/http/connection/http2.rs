@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::pin::{Pin, pin};
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -25,6 +26,7 @@ use tokio_rustls::server::TlsStream;
 
 use super::steady_body::SteadyBody;
 use crate::http::state::AppState;
+use crate::http::throttle::clients::Remote;
 
 /// Its name in the handshake.
 pub const ALPN: &[u8] = b"h2";
@@ -82,10 +84,11 @@ impl Drop for Mark {
 }
 
 /// Serves until the client leaves, is silent for too long, must make room, or the broker stops.
-pub async fn serve(session: Box<TlsStream<TcpStream>>, router: &Router, state: &AppState) {
+pub async fn serve(session: Box<TlsStream<TcpStream>>, remote: &Arc<Remote>, router: &Router, state: &AppState) {
     let (traffic, mut seen) = watch::channel(Traffic::default());
     let service = service_fn(|request: Request<Incoming>| {
         let mut request = request.map(|body| Body::new(SteadyBody::new(body, state.patience.busy)));
+        request.extensions_mut().insert(remote.clone());
         // Where everybody looks for it.
         if let Some(host) = request.uri().authority().and_then(|host| host.as_str().parse().ok()) {
             request.headers_mut().insert(header::HOST, host);

@@ -2,6 +2,7 @@
 
 use std::future::Future;
 use std::pin::{Pin, pin};
+use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
@@ -29,6 +30,7 @@ use crate::http::connection::{http2, listener};
 use crate::http::pop;
 use crate::http::request::meter::Metered;
 use crate::http::state::AppState;
+use crate::http::throttle::clients::Remote;
 use crate::shutdown::Shutdown;
 
 /// How long a stopping broker waits for the next request of a client that it has served before.
@@ -83,12 +85,13 @@ fn notice_the_dead(listener: &TcpListener, patience: Duration) -> std::io::Resul
 
 /// One connection: served by hyper while there are requests, and with the bare socket while its client is silent or a pop rests.
 async fn connection(stream: TcpStream, router: Router, state: AppState, seat: Seat) {
+    let remote = Remote::new(stream.peer_addr().ok().map(|address| address.ip()));
     let socket = match &state.tls {
         None => Either::Left(stream),
         // In a box: a session that is being made is large.
         Some(tls) => match Box::pin(greeted(tls, stream, &state, &seat)).await {
             Some(session) if session.get_ref().1.alpn_protocol() == Some(http2::ALPN) => {
-                return Box::pin(http2::serve(session, &router, &state)).await;
+                return Box::pin(http2::serve(session, &remote, &router, &state)).await;
             }
             Some(session) => Either::Right(session),
             None => return,
@@ -98,7 +101,7 @@ async fn connection(stream: TcpStream, router: Router, state: AppState, seat: Se
     let mut is_slow = false;
     while wire.has_unread() || speaks(&wire, &state, &seat).await {
         // What hyper needs lives in a box of its own, gone while there is nothing for it to do.
-        let Some((back, pop)) = Box::pin(serve_requests(wire, &router, &seat, &state)).await else { return };
+        let Some((back, pop)) = Box::pin(serve_requests(wire, &remote, &router, &seat, &state)).await else { return };
         wire = back;
         match pop {
             Some(pop) => {
@@ -108,6 +111,9 @@ async fn connection(stream: TcpStream, router: Router, state: AppState, seat: Se
                     // Before the answer goes, and its leases with it.
                     seat.set_ended();
                     return;
+                }
+                if answer.status().is_success() {
+                    remote.count_good();
                 }
                 let is_last = seat.is_last() || state.shutdown.is_leaving();
                 if wire.answer(answer, is_last).await.is_err() || is_last {
@@ -154,6 +160,7 @@ async fn stops_waiting(shutdown: &Shutdown, seat: &Seat) {
 /// Serves requests until the connection ends (`None`), its client is silent, or its pop wants to rest.
 async fn serve_requests(
     wire: Wire,
+    remote: &Arc<Remote>,
     router: &Router,
     seat: &Seat,
     state: &AppState,
@@ -161,6 +168,7 @@ async fn serve_requests(
     let shutdown = &state.shutdown;
     let service = service_fn(|request: Request<Incoming>| {
         let mut request = request.map(|body| Body::new(SteadyBody::new(body, state.patience.busy)));
+        request.extensions_mut().insert(remote.clone());
         seat.offer(&mut request);
         let answer = tower::Service::call(&mut router.clone(), request);
         async move {

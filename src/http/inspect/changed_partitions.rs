@@ -21,7 +21,8 @@ use crate::http::state::AppState;
 
 /// Its routes.
 pub const ROUTES: &[Route] =
-    &[route!(post "/api/v1/partitions/changed" ReadOnly Tenant "Partitions written since an instant" => changed)];
+    &[route!(post "/api/v1/partitions/changed" ReadOnly Tenant "Partitions written since an instant" => changed)
+        .routine()];
 
 const ENTRIES_MAX: usize = 1024;
 const LIMIT_MAX: i64 = 1000;

@@ -28,8 +28,10 @@ use crate::ids::{DEFAULT_PARTITION, Offset};
 /// Its routes.
 pub const ROUTES: &[Route] = &[
     route!(post "/api/v1/fetch" ReadOnly Tenant "Read partitions from an offset on, without a lease" => fetch)
+        .routine()
         .body(fetch_shape),
     route!(post "/api/v1/fetch/offsets" ReadOnly Tenant "The first offsets at or after an instant" => offsets)
+        .routine()
         .body(offsets_shape),
 ];
 

@@ -29,7 +29,7 @@ pub const ROUTES: &[Route] = &[
         "The stored counts, not brought up to date for this call",
     )]]),
     route!(get "/api/v1/resources/queues/{queue}" ReadOnly Tenant "One queue with its partitions and options" => queue),
-    route!(get "/api/v1/resources/queues/{queue}/depth" ReadOnly Tenant "What a queue, or a group of it, still owes" => depth)
+    route!(get "/api/v1/resources/queues/{queue}/depth" ReadOnly Tenant "What a queue, or a group of it, still owes" => depth).routine()
     .query(&[&[Parameter::new("group", Kind::Text, "What this group owes; default the whole queue")]]),
     route!(get "/api/v1/resources/namespaces" ReadOnly Tenant "All namespaces" => namespaces),
     route!(get "/api/v1/resources/tasks" ReadOnly Tenant "All tasks" => tasks),

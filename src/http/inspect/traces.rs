@@ -23,7 +23,7 @@ use crate::ids::QUEUE_MODE_GROUP;
 
 /// Its routes.
 pub const ROUTES: &[Route] = &[
-    route!(post "/api/v1/traces" ReadWrite Tenant "Record an event on a message" => record),
+    route!(post "/api/v1/traces" ReadWrite Tenant "Record an event on a message" => record).routine(),
     route!(get "/api/v1/traces/names" ReadOnly Tenant "Names that traces carry" => names).query(&[PAGING]),
     route!(get "/api/v1/traces/by-name/{name}" ReadOnly Tenant "Traces of one name" => by_name).query(&[PAGING]),
     route!(get "/api/v1/traces/{partition}/{transaction}" ReadOnly Tenant "Traces of one message" => of_message),

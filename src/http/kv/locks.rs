@@ -24,6 +24,7 @@ use crate::http::state::AppState;
 /// Its routes.
 pub const ROUTES: &[Route] =
     &[route!(post "/api/v1/locks" ReadWrite Tenant "Acquire, renew and release locks" => call)
+        .routine()
         .body(call_shape)
         .answers(&[
             Answer::new("200", "Carried out; each result says what came of it"),

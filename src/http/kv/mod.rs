@@ -41,9 +41,13 @@ pub const ROUTES: &[Route] = &[
         .timed()
         .body(call_shape)
         .answers(ANSWERS),
-    route!(get "/api/v1/kv/{ns}/{*key}" ReadOnly Tenant "Read a key" => get).answers(ANSWERS),
-    route!(put "/api/v1/kv/{ns}/{*key}" ReadWrite Tenant "Write a key" => put).body(write_shape).answers(ANSWERS),
+    route!(get "/api/v1/kv/{ns}/{*key}" ReadOnly Tenant "Read a key" => get).routine().answers(ANSWERS),
+    route!(put "/api/v1/kv/{ns}/{*key}" ReadWrite Tenant "Write a key" => put)
+        .routine()
+        .body(write_shape)
+        .answers(ANSWERS),
     route!(delete "/api/v1/kv/{ns}/{*key}" ReadWrite Tenant "Delete a key" => delete)
+        .routine()
         .optional_body(write_shape)
         .answers(ANSWERS),
     route!(get "/api/v1/resources/kv/namespaces" ReadOnly Tenant "Namespaces of keys" => namespaces),

@@ -178,6 +178,8 @@ pub struct Route {
     pub answers: &'static [Answer],
     /// Whether its latency is a histogram of its own and its requests are traced.
     pub is_timed: bool,
+    /// Whether programs call it all the time. Any other is administration, for which a throttled client waits.
+    pub is_routine: bool,
     /// Whether it answers a page for people: `/openapi.json` leaves it out.
     pub is_page: bool,
     /// Whether it is in the audit trail although its level does not put it there.
@@ -221,10 +223,16 @@ impl Route {
         self
     }
 
-    /// With a latency of its own.
+    /// Called by programs all the time.
+    pub const fn routine(mut self) -> Route {
+        self.is_routine = true;
+        self
+    }
+
+    /// Routine, and with a latency of its own.
     pub const fn timed(mut self) -> Route {
         self.is_timed = true;
-        self
+        self.routine()
     }
 
     /// In the audit trail, under its summary.
@@ -264,6 +272,7 @@ macro_rules! route {
             body: None,
             answers: &[],
             is_timed: false,
+            is_routine: false,
             is_page: false,
             asks_for_audit: false,
             charge: $crate::broker::limits::Charge::Request,

@@ -13,7 +13,7 @@ use crate::http::state::AppState;
 /// Its routes.
 pub const ROUTES: &[Route] = &[
     route!(get "/health" Public Cell "Readiness: a database round trip" => health),
-    route!(get "/status" ReadOnly Cell "Liveness" => status),
+    route!(get "/status" ReadOnly Cell "Liveness" => status).routine(),
 ];
 
 /// Said by a broker that other machines can reach and that asks nobody who they are.

@@ -49,10 +49,14 @@ pub const ROUTES: &[Route] = &[
         .body(call_shape)
         .answers(ANSWERS),
     route!(get "/api/v1/timers/{queue}" ReadOnly Tenant "Pending timers of a queue" => list)
+        .routine()
         .query(&[LISTING])
         .answers(ANSWERS),
-    route!(get "/api/v1/timers/{queue}/{*timer}" ReadOnly Tenant "One pending timer" => peek).answers(ANSWERS),
+    route!(get "/api/v1/timers/{queue}/{*timer}" ReadOnly Tenant "One pending timer" => peek)
+        .routine()
+        .answers(ANSWERS),
     route!(delete "/api/v1/timers/{queue}/{*timer}" ReadWrite Tenant "Cancel a timer" => cancel)
+        .routine()
         .query(&[TXN])
         .answers(ANSWERS),
 ];

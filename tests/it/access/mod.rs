@@ -11,6 +11,7 @@ mod levels;
 mod limits;
 mod published_keys;
 mod tenants;
+mod throttle;
 mod timers;
 mod tls;
 mod waiting;

@@ -209,3 +209,25 @@ async fn the_heads_of_requests_over_http2_are_bounded() {
     });
     assert_eq!(futures_util::future::select_all(pops).await.0.unwrap().status(), 429);
 }
+
+/// A body that waited unread would take the window of the connection from the acks beside it.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_long_body_of_a_throttled_client_does_not_wait_over_http2() {
+    let (directory, authority) = (TempDir::new().unwrap(), Authority::new());
+    certify(directory.path(), &authority);
+    let broker = TestBroker::tuned(Road::Fused, |config| {
+        config.tls.certificate = Some(directory.path().join("certificate"));
+        config.tls.private_key = Some(directory.path().join("key"));
+        config.http.bad_requests_max = 1;
+    })
+    .await;
+    let mut client = multiplexed(broker.address, &authority, 65_535).await;
+    let push = |body: &str| Request::post("https://localhost/api/v1/push").body(body.to_owned().into()).unwrap();
+    for _ in 0..2 {
+        assert_eq!(client.send_request(push("{")).await.unwrap().status(), 400);
+    }
+    let items = json!({ "items": [{ "queue": "q", "payload": "x".repeat(270_000) }] }).to_string();
+    let answers = futures_util::future::join_all([(); 6].map(|()| client.send_request(push(&items)))).await;
+    let statuses: Vec<u16> = answers.into_iter().map(|answer| answer.unwrap().status().as_u16()).collect();
+    assert!(statuses.contains(&201) && statuses.contains(&429), "{statuses:?}");
+}

@@ -119,6 +119,8 @@ fn config(url: &str, road: Road, data_dir: &Path) -> regent::config::Config {
     config.fusion.ack_serial = road == Road::Serial;
     // Every parked pop leaves its connection at once, as only a longer wait does in life.
     config.pop.rest_after_ms = 0;
+    // Fuzzers and tables of bad input would wait a second for each answer.
+    config.http.bad_requests_max = 0;
     config
 }
 
