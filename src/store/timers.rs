@@ -41,8 +41,10 @@ pub struct TimerMessage {
     pub payload: Vec<u8>,
     /// Whether the payload is compressed.
     pub is_zstd: bool,
-    /// Whether it is an encryption envelope.
+    /// Whether a broker has sealed it, and will open it.
     pub is_encrypted: bool,
+    /// Whether its client has called it encrypted. That opens nothing: anybody can say it of an envelope that he has found.
+    pub came_encrypted: bool,
     /// When it comes again, as JSON.
     pub repeat: Option<String>,
 }
@@ -81,7 +83,7 @@ macro_rules! columns {
     ($payload:literal) => {
         concat!(
             "t.tenant, t.queue, t.key, t.partition, t.txn, t.message_id, t.producer_sub, t.is_zstd, t.is_encrypted, t.deliver_at, \
-             t.attempts, t.last_error, t.created_at, t.updated_at, t.repeat, statement_timestamp() AS read_at, ",
+             t.attempts, t.last_error, t.created_at, t.updated_at, t.repeat, t.came_encrypted, statement_timestamp() AS read_at, ",
             $payload,
             " AS payload "
         )
@@ -130,15 +132,15 @@ impl AppendTx {
             "WITH gone AS (DELETE FROM queen.timers t USING unnest($1::uuid[], $2::text[], $3::text[]) AS d (tenant, queue, key) \
                WHERE t.tenant = ANY (ARRAY[d.tenant]) AND t.queue = d.queue AND t.key = d.key), \
              put AS (INSERT INTO queen.timers (tenant, queue, key, partition, fire_at, deliver_at, created_at, updated_at, \
-                 message_id, is_zstd, is_encrypted, txn, producer_sub, payload, repeat) \
+                 message_id, is_zstd, is_encrypted, txn, producer_sub, payload, repeat, came_encrypted) \
                SELECT n.tenant, n.queue, n.key, n.partition, n.deliver_at, n.deliver_at, $15, $15, n.message_id, n.is_zstd, \
-                 n.is_encrypted, n.txn, n.producer_sub, n.payload, n.repeat \
+                 n.is_encrypted, n.txn, n.producer_sub, n.payload, n.repeat, n.came_encrypted \
                FROM unnest($4::uuid[], $5::text[], $6::text[], $7::text[], $8::timestamptz[], $9::uuid[], $10::boolean[], \
-                 $11::boolean[], $12::text[], $13::text[], $14::bytea[], $16::text[]) \
-                 AS n (tenant, queue, key, partition, deliver_at, message_id, is_zstd, is_encrypted, txn, producer_sub, payload, repeat) \
+                 $11::boolean[], $12::text[], $13::text[], $14::bytea[], $16::text[], $17::boolean[]) \
+                 AS n (tenant, queue, key, partition, deliver_at, message_id, is_zstd, is_encrypted, txn, producer_sub, payload, repeat, came_encrypted) \
                ON CONFLICT (tenant, queue, key) DO UPDATE SET partition = excluded.partition, fire_at = excluded.fire_at, \
                  deliver_at = excluded.deliver_at, updated_at = excluded.updated_at, message_id = excluded.message_id, attempts = 0, \
-                 is_zstd = excluded.is_zstd, is_encrypted = excluded.is_encrypted, txn = excluded.txn, \
+                 is_zstd = excluded.is_zstd, is_encrypted = excluded.is_encrypted, came_encrypted = excluded.came_encrypted, txn = excluded.txn, \
                  producer_sub = excluded.producer_sub, last_error = NULL, payload = excluded.payload, repeat = excluded.repeat) \
              SELECT pg_current_xact_id()::text",
         )
@@ -158,6 +160,7 @@ impl AppendTx {
         .bind(set.iter().map(|(.., (message, _))| message.payload.as_slice()).collect::<Vec<_>>())
         .bind(now)
         .bind(set.iter().map(|(.., (message, _))| message.repeat.as_deref()).collect::<Vec<_>>())
+        .bind(set.iter().map(|(.., (message, _))| message.came_encrypted).collect::<Vec<_>>())
         .fetch_one(&mut *self.tx)
         .timed("writing timers")
         .await?;
@@ -339,6 +342,7 @@ fn timer_of(row: &PgRow) -> Result<TimerRow, sqlx::Error> {
             payload: row.try_get("payload")?,
             is_zstd: row.try_get("is_zstd")?,
             is_encrypted: row.try_get("is_encrypted")?,
+            came_encrypted: row.try_get("came_encrypted")?,
             repeat: row.try_get("repeat")?,
         },
         deliver_at: row.try_get("deliver_at")?,

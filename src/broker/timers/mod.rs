@@ -131,7 +131,7 @@ pub async fn prepare(
             plain.insert(name.queue.clone());
             continue;
         };
-        if message.is_encrypted {
+        if message.came_encrypted {
             let text = format!("queue {:?} encrypts what it stores; send the payload as it is", queue.name);
             return Err(BrokerError::Invalid(text));
         }

@@ -175,7 +175,8 @@ fn operation(fields: &Fields<'_>, limits: &TimersConfig) -> Result<Operation, Re
         producer_sub: None,
         payload,
         is_zstd: fields.flag("payloadZstd")?,
-        is_encrypted: fields.flag("encrypted")?,
+        is_encrypted: false,
+        came_encrypted: fields.flag("encrypted")?,
         repeat,
     };
     Ok(Operation::Schedule { name, message, delay, unpacked_bytes })
@@ -203,7 +204,7 @@ fn payload(fields: &Fields<'_>, bytes_max: usize) -> Result<(Vec<u8>, usize), Re
         Vec::new()
     };
     let json = if fields.flag("payloadZstd")? { &open } else { &payload };
-    // An envelope too: one that does not open stands in the answers to pops as it is.
+    // An envelope too: it stands in the answers to pops as it is.
     if serde_json::from_slice::<&RawValue>(json).is_err() {
         return Err(bad("payload must be JSON".into()));
     }

@@ -216,7 +216,7 @@ fn shown(timer: &TimerRow, payload: Option<Value>) -> Value {
     let mut row = json!({
         "queue": name.queue, "timerKey": name.key, "partition": message.partition,
         "deliverAt": timestamp(timer.deliver_at), "txn": message.txn, "messageId": message.message_id,
-        "payloadZstd": message.is_zstd, "encrypted": message.is_encrypted, "producerSub": message.producer_sub,
+        "payloadZstd": message.is_zstd, "encrypted": message.is_encrypted || message.came_encrypted, "producerSub": message.producer_sub,
         "attempts": timer.attempts, "lastError": timer.last_error, "claimed": false,
         "createdAt": timestamp(timer.created_at), "updatedAt": timestamp(timer.updated_at),
     });

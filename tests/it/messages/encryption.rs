@@ -4,10 +4,12 @@ use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use crate::harness::{Broker, PATIENCE, Pop, empty_database, eventually};
+use crate::harness::{Broker, BrokerProcess, Database, PATIENCE, Pop, empty_database, eventually};
 
 fn mode(path: &Path) -> u32 {
     std::fs::metadata(path).unwrap().permissions().mode() & 0o777
@@ -48,6 +50,29 @@ async fn an_envelope_that_was_pushed_is_a_payload_like_any_other() {
         assert_eq!(replayed.messages[0].data, envelope, "replayed");
         broker.ack_one("g", replayed.messages[0].item("completed")).await;
     }
+}
+
+/// Nor by calling it encrypted in a timer.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_envelope_in_a_timer_is_a_payload_like_any_other() {
+    let db = Database::migrated().await;
+    let process = BrokerProcess::on_with(&db.url, &[("QUEEN_ENCRYPTION_KEY", &"ab".repeat(32))]).await;
+    let client = process.client();
+    let schedule = async |payload: &Value, encrypted: bool| {
+        let timer = json!({ "op": "schedule", "queue": "q", "timerKey": "k", "txn": "t", "delayMs": 600_000,
+                            "payload": payload, "encrypted": encrypted });
+        client.post_json("/api/v1/timers", &json!([timer])).await.expect(200);
+        let pending = client.get("/api/v1/timers/q/k").await.expect(200).json();
+        assert_eq!(pending["encrypted"], true);
+        pending["payload"].clone()
+    };
+    client.configure("q", json!({ "encryptionEnabled": true })).await;
+    let stolen = schedule(&json!(STANDARD.encode("4111")), false).await;
+    client.configure("q", json!({})).await;
+    schedule(&stolen, true).await;
+    db.execute("UPDATE queen.timers SET fire_at = fire_at - interval '1 hour'").await;
+    let envelope: Value = serde_json::from_slice(&STANDARD.decode(stolen.as_str().unwrap()).unwrap()).unwrap();
+    assert_eq!(client.pop(&Pop::queue("q").all().wait_ms(20_000)).await.messages[0].data, envelope);
 }
 
 /// What waits in the spool is for the user of the broker, also what an earlier version left there for everybody.
