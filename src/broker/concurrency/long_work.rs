@@ -8,15 +8,16 @@ use tokio::runtime::{Handle, RuntimeFlavor};
 /// Work on so many bytes takes longer than handing over what else the thread has to do.
 const LONG_BYTES: usize = 1 << 20;
 
-/// Does work on so many bytes. If that is much, another thread takes over the rest of this one's tasks.
+/// Does work on so many bytes, as [`run`] does if that is much.
 pub fn on_bytes<T>(bytes: usize, work: impl FnOnce() -> T) -> T {
+    if bytes >= LONG_BYTES { run(work) } else { work() }
+}
+
+/// Does work while another thread takes over the rest of this one's tasks.
+pub fn run<T>(work: impl FnOnce() -> T) -> T {
     // A runtime of one thread has nobody to take over.
     let has_others = |runtime: Handle| runtime.runtime_flavor() == RuntimeFlavor::MultiThread;
-    if bytes >= LONG_BYTES && Handle::try_current().is_ok_and(has_others) {
-        tokio::task::block_in_place(work)
-    } else {
-        work()
-    }
+    if Handle::try_current().is_ok_and(has_others) { tokio::task::block_in_place(work) } else { work() }
 }
 
 #[cfg(test)]

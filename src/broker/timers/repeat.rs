@@ -7,6 +7,8 @@ use chrono_tz::Tz;
 use croner::Cron;
 use serde::{Deserialize, Serialize};
 
+use crate::broker::concurrency::long_work;
+
 /// How late a message may be before it counts as missed.
 const LATE_MAX: TimeDelta = TimeDelta::seconds(60);
 /// Longest expression: it is read again for every message.
@@ -85,6 +87,11 @@ impl Repeat {
         if let Some(seconds) = self.every_seconds {
             return at.checked_add_signed(TimeDelta::seconds(i64::from(seconds)));
         }
+        // A rare day takes milliseconds to find, and a call has hundreds of timers.
+        long_work::run(|| self.next_named(at))
+    }
+
+    fn next_named(&self, at: DateTime<Utc>) -> Option<DateTime<Utc>> {
         let cron = Cron::from_str(self.cron.as_ref()?).ok()?;
         let zone = self.zone()?;
         let from = at.trunc_subsecs(0).with_timezone(&zone);
