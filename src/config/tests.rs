@@ -125,7 +125,13 @@ fn no_background_loop_goes_without_a_pause() {
         ("RETAINED_BYTES_INTERVAL_MS", "0"),
         ("RETENTION_INTERVAL", "0"),
         ("STATS_INTERVAL_MS", "0"),
+        ("QUEEN_KV_EXPIRE_EVERY_MS", "0"),
+        ("QUEEN_KV_QUOTA_REFRESH_MS", "0"),
+        ("QUEEN_KV_USAGE_EVERY_MS", "0"),
+        ("QUEEN_SWEEPER_MAX_SLEEP_MS", "0"),
     ]);
+    let StateConfig { keys, timers, quotas } = &zeros.state;
+    assert_eq!([keys.expire_every_ms, quotas.refresh_ms, quotas.usage_every_ms, timers.pause_max_ms.into()], [100; 4]);
     let statistics = &zeros.statistics;
     let pauses = [statistics.metrics_flush_ms, statistics.retained_bytes_interval_ms, statistics.stats_interval_ms];
     assert_eq!((pauses, zeros.retention.interval_ms, zeros.retention.safety_walk_ms), ([100; 3], 100, 100));

@@ -140,3 +140,20 @@ async fn comes_back(broker: &mut BrokerProcess, before: nix::unistd::Pid) -> boo
     }
     healed
 }
+
+/// With all that they may open, and an operator beside them.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn two_brokers_with_default_settings_fit_on_one_embedded_database() {
+    let first = BrokerProcess::start().await;
+    let url = first.embedded_url();
+    let second = BrokerProcess::start_with(&[("DATABASE_URL", &url)]).await;
+    let mut wanted = 1.0;
+    for broker in [&first, &second] {
+        // One listens, one looks for what applications push.
+        wanted += broker.client().metric("regent_db_pool_max").await + 2.0;
+    }
+    let room =
+        "SELECT current_setting('max_connections')::float8 - current_setting('superuser_reserved_connections')::float8";
+    let room: f64 = sqlx::query_scalar(room).fetch_one(&PgPool::connect(&url).await.unwrap()).await.unwrap();
+    assert!(wanted > 60.0 && wanted <= room, "{wanted} of {room}");
+}
