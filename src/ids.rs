@@ -16,6 +16,8 @@ pub const QUEUE_MODE_GROUP: &str = "__QUEUE_MODE__";
 pub const DEFAULT_PARTITION: &str = "Default";
 /// Longest queue, partition, group or transaction id in bytes.
 pub const NAME_BYTES_MAX: usize = 1024;
+/// Bytes that one byte of a name may take in JSON: `\u0001`.
+pub const ESCAPED_MAX: usize = 6;
 
 macro_rules! integer_id {
     ($(#[$doc:meta])* $name:ident($repr:ty)) => {

@@ -30,7 +30,7 @@ pub struct Shared {
     pub spool: Spool,
     /// What requests may hold in memory.
     pub memory: Memory,
-    /// What requests hold for as long as their clients like: heads over HTTP/2, the entries of a fetch that waits. Apart from `memory`, so
+    /// What requests hold for as long as their clients like: heads over HTTP/2, the entries of a fetch that waits, listings that found no other. Apart from `memory`, so
     /// that they keep no push from being read.
     pub waiting: Memory,
     /// Renders the metrics of this process.

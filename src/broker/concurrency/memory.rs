@@ -7,7 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
+use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::broker::error::{BrokerError, BrokerResult};
 
@@ -17,6 +18,12 @@ const UNIT_BYTES: usize = 1024;
 const SMALL_BYTES_MAX: usize = 1 << 20;
 /// Longest wait for memory.
 const PATIENCE: Duration = Duration::from_secs(5);
+/// How often a small request that waits says so to slow clients. A shortage that passes sooner cuts nobody.
+const SHORTAGE_EVERY: Duration = Duration::from_millis(500);
+/// A client that sends or reads at this pace keeps its memory, whoever waits for it: what it is sent may exist nowhere else.
+const CLIENT_BYTES_PER_SECOND: f64 = (64 << 10) as f64;
+/// By how much it may fall behind that.
+const CLIENT_GRACE: Duration = Duration::from_secs(2);
 
 /// What memory is taken for. Requests that take much leave room for small ones, and both for acks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,6 +48,8 @@ struct Shares {
     small: Share,
     acks: Share,
     ack_bodies: Share,
+    /// Not even a small request gets any.
+    shortage: Notify,
 }
 
 #[derive(Debug)]
@@ -102,6 +111,7 @@ impl Memory {
             small: Share::new(2 * sixteenth),
             acks: Share::new(sixteenth),
             ack_bodies: Share::new(sixteenth),
+            shortage: Notify::new(),
         };
         Memory { shares: Arc::new(shares) }
     }
@@ -111,17 +121,25 @@ impl Memory {
     /// # Errors
     /// `Overloaded`: there was none in time.
     pub async fn take(&self, purpose: Purpose, bytes: usize) -> BrokerResult<Held> {
-        self.begin(purpose, bytes, bytes).await
+        self.grow(None, purpose, bytes, bytes).await
     }
 
-    /// Takes the first of what will be `whole` bytes. Whoever will want much takes nothing of what is kept for small requests: he would
-    /// hold it while he waits for the rest.
+    /// Takes what is missing to the first `bytes` of what will be `whole`. Whoever will want much takes nothing of what is kept for
+    /// small requests: he would hold it while he waits for the rest.
     ///
     /// # Errors
     /// `Overloaded`, as for [`Memory::take`].
-    pub async fn begin(&self, purpose: Purpose, bytes: usize, whole: usize) -> BrokerResult<Held> {
-        let permit = self.acquire(purpose, bytes, whole, None).await?;
-        Ok(Held(Arc::new(Part { bytes, permit, before: None })))
+    pub async fn grow(&self, held: Option<Held>, purpose: Purpose, bytes: usize, whole: usize) -> BrokerResult<Held> {
+        let before = match held {
+            Some(held) if bytes <= held.bytes() => return Ok(held),
+            before => before,
+        };
+        let permit = match self.try_acquire(purpose, bytes, whole, before.as_ref()) {
+            Some(permit) => permit,
+            // In a box: it is rare, and would make every request larger.
+            None => Box::pin(self.wait(purpose, bytes, whole, before.as_ref())).await?,
+        };
+        Ok(Held(Arc::new(Part { bytes, permit, before })))
     }
 
     /// Takes memory if there is some at once.
@@ -135,11 +153,13 @@ impl Memory {
     /// # Errors
     /// `Overloaded`, as for [`Memory::take`].
     pub async fn cover(&self, held: Held, purpose: Purpose, bytes: usize) -> BrokerResult<Held> {
-        if bytes <= held.bytes() {
-            return Ok(held);
-        }
-        let permit = self.acquire(purpose, bytes, bytes, Some(&held)).await?;
-        Ok(Held(Arc::new(Part { bytes, permit, before: Some(held) })))
+        self.grow(Some(held), purpose, bytes, bytes).await
+    }
+
+    /// Resolves when a client must give way that holds memory and has moved only so many bytes since then.
+    pub async fn needed(&self, since: Instant, bytes: usize) {
+        sleep_until(since + CLIENT_GRACE + Duration::from_secs_f64(bytes as f64 / CLIENT_BYTES_PER_SECOND)).await;
+        self.shares.shortage.notified().await;
     }
 
     /// Payload bytes of one answer, if it may have so many: with what was read for it, it must fit.
@@ -157,23 +177,31 @@ impl Memory {
         self.shares.all().iter().map(|share| share.units).sum::<usize>() * UNIT_BYTES
     }
 
-    async fn acquire(
+    async fn wait(
         &self,
         purpose: Purpose,
         bytes: usize,
         whole: usize,
         held: Option<&Held>,
     ) -> BrokerResult<OwnedSemaphorePermit> {
-        if let Some(permit) = self.try_acquire(purpose, bytes, whole, held) {
-            return Ok(permit);
-        }
-        let overloaded = || BrokerError::overloaded("the memory for requests is in use", 1);
         // In what is kept for its kind: nobody who wants little stands behind somebody who wants much.
         let units = units_of(bytes, held);
         let share = self.shares.open_to(purpose, whole, units).into_iter().flatten().last().ok_or_else(overloaded)?;
         let permit = share.free.clone().acquire_many_owned(share.permits(units, held));
-        let permit = tokio::time::timeout(PATIENCE, permit).await.map_err(|_| overloaded())?;
-        permit.map_err(|_| BrokerError::Stopping)
+        let patience = async {
+            let until = Instant::now() + PATIENCE;
+            while Instant::now() < until {
+                sleep(SHORTAGE_EVERY).await;
+                if whole <= SMALL_BYTES_MAX {
+                    self.shares.shortage.notify_waiters();
+                }
+            }
+        };
+        tokio::select! {
+            biased;
+            permit = permit => permit.map_err(|_| BrokerError::Stopping),
+            () = patience => Err(overloaded()),
+        }
     }
 
     fn try_acquire(
@@ -189,6 +217,11 @@ impl Memory {
     }
 }
 
+/// What is told to whoever gets no memory.
+pub fn overloaded() -> BrokerError {
+    BrokerError::overloaded("the memory for requests is in use", 1)
+}
+
 /// What is missing to so many bytes.
 fn units_of(bytes: usize, held: Option<&Held>) -> usize {
     bytes.saturating_sub(held.map_or(0, Held::bytes)).div_ceil(UNIT_BYTES).max(1)
@@ -199,12 +232,13 @@ impl Shares {
         [&self.common, &self.small, &self.acks, &self.ack_bodies]
     }
 
-    /// From which shares somebody may take so many units who will hold so many bytes; what is open to all comes first.
+    /// From which shares somebody may take so many units who will hold so many bytes; he waits at the last.
     fn open_to(&self, purpose: Purpose, bytes: usize, units: usize) -> [Option<&Share>; 3] {
         let with_room = |share: &&Share| units <= share.units;
         let small = Some(&self.small).filter(|_| bytes <= SMALL_BYTES_MAX).filter(with_room);
         match purpose {
-            Purpose::AckBody => [Some(&self.ack_bodies), None, None],
+            // A long body that waits for its share has all that is left of it.
+            Purpose::AckBody => [Some(&self.ack_bodies), small, Some(&self.ack_bodies)],
             Purpose::Ack => [Some(&self.common), small, Some(&self.acks).filter(with_room)],
             Purpose::Request => [Some(&self.common), small, None],
         }

@@ -145,7 +145,7 @@ impl LogReaders {
                 bytes_max: entry.bytes_max,
             });
         }
-        let (reads, held) = self.inspection.read_log(&wanted, fetch.bytes_max).await?;
+        let (reads, held) = self.inspection.read_log(&wanted, fetch.bytes_max, 0).await?;
         behind.into_iter().zip(reads).for_each(|((.., one), read)| one.records = read.records);
         Ok((fetched, Some(held)))
     }

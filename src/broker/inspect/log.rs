@@ -11,7 +11,7 @@ use crate::broker::concurrency::long_work;
 use crate::broker::concurrency::memory::{Held, Purpose};
 use crate::broker::error::{BrokerError, BrokerResult};
 use crate::broker::messages::segment::{FrameError, Frames};
-use crate::ids::{Offset, QueueName, TenantId};
+use crate::ids::{ESCAPED_MAX, Offset, QueueName, TenantId};
 pub use crate::store::inspect::log::Written;
 use crate::store::messages::segments::{Reading, SegmentKey, SegmentRow, Span};
 
@@ -70,7 +70,13 @@ pub type Placed = Vec<(Arc<MessagePlace>, Record)>;
 
 impl Inspection {
     /// Reads spans in their order until `bytes_max` payload bytes are used up. The first record of a span comes whatever it weighs.
-    pub(super) async fn read_log(&self, wanted: &[Wanted<'_>], bytes_max: usize) -> BrokerResult<(Vec<Read>, Held)> {
+    /// `name_bytes`: what will be shown with every record.
+    pub(super) async fn read_log(
+        &self,
+        wanted: &[Wanted<'_>],
+        bytes_max: usize,
+        name_bytes: usize,
+    ) -> BrokerResult<(Vec<Read>, Held)> {
         let spans: Vec<Span> = wanted.iter().map(|wanted| wanted.span).collect();
         let mut segments = self.store.read_segments(&[Reading { spans: &spans, bytes_max: 0 }]).await?;
         let room = self.memory.answer_bytes_max(READ_BYTES_MAX);
@@ -79,7 +85,8 @@ impl Inspection {
         let bytes: usize = chosen().map(|segment| segment.payload_bytes).sum();
         let asked: i64 = spans.iter().map(|span| span.last.0 - span.first.0 + 1).sum();
         let records = chosen().map(|segment| segment.message_count).sum::<usize>().min(asked as usize);
-        let held = self.memory.take(Purpose::Request, SHOWN_COPIES * bytes + RECORD_BYTES * (records + 1)).await?;
+        let each = RECORD_BYTES + ESCAPED_MAX * name_bytes;
+        let held = self.memory.take(Purpose::Request, SHOWN_COPIES * bytes + each * (records + 1)).await?;
         let keys: Vec<SegmentKey> = chosen().map(|segment| (segment.partition, segment.base_offset)).collect();
         let stored = self.store.read_frames(&keys).await?;
         let unpack = || -> Result<(), FrameError> {
@@ -139,7 +146,8 @@ impl Inspection {
                 break;
             }
         }
-        let (reads, held) = self.read_log(&wanted, STEP_BYTES).await?;
+        let names = unread.iter().take(wanted.len()).map(|unread| unread.place.partition_name.len());
+        let (reads, held) = self.read_log(&wanted, STEP_BYTES, names.max().unwrap_or(0)).await?;
         let ends: Vec<Offset> = wanted.iter().map(|wanted| wanted.span.last).collect();
         let mut placed = Vec::new();
         for (read, end) in reads.into_iter().zip(ends) {

@@ -17,8 +17,15 @@ use crate::ids::TenantId;
 pub const NAMESPACE: &str = "queen-locks";
 /// Permits of one lock.
 pub const SLOTS_MAX: u32 = 1024;
+/// Longest name of a lock or an owner.
+const TEXT_BYTES_MAX: usize = 256;
 /// Times that somebody tries for a permit which others take, too.
 const TRIES: usize = 5;
+
+/// Whether a lock or an owner may be called so.
+pub fn is_name(text: &str) -> bool {
+    (1..=TEXT_BYTES_MAX).contains(&text.len()) && !text.contains(char::is_control)
+}
 
 /// Carries out one write, alone.
 pub trait Writer {
@@ -118,7 +125,14 @@ impl Permit {
         let value: Value = row.value.as_deref().and_then(|value| serde_json::from_str(value).ok()).unwrap_or_default();
         let since = value.since.and_then(DateTime::from_timestamp_micros).unwrap_or(row.updated_at);
         let (renewed_at, expires_at) = (row.updated_at, row.expires_at);
-        Permit { slot, owner: value.owner, token: row.version, since, renewed_at, expires_at }
+        Permit {
+            slot,
+            owner: value.owner.filter(|owner| is_name(owner)),
+            token: row.version,
+            since,
+            renewed_at,
+            expires_at,
+        }
     }
 }
 

@@ -2,7 +2,7 @@
 
 use axum::Json;
 use axum::extract::{Path, State};
-use axum::http::{StatusCode, header};
+use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use serde_json::{Map, Value, json};
 use uuid::Uuid;
@@ -15,6 +15,7 @@ use crate::http::admin::maintenance;
 use crate::http::error::{ApiError, told};
 use crate::http::inspect::status::paging;
 use crate::http::json;
+use crate::http::request::answer::kept_json;
 use crate::http::request::body::CommandBody;
 use crate::http::request::caller::Caller;
 use crate::http::request::extract::{Query, check_name, object};
@@ -68,7 +69,7 @@ pub async fn list(State(state): State<AppState>, caller: Caller, query: Query) -
     out.extend_from_slice(b"},\"total\":");
     json::integer(&mut out, rows.len() as i64);
     out.push(b'}');
-    Ok(([(header::CONTENT_TYPE, "application/json")], held.keep(out)).into_response())
+    Ok(kept_json(out, held))
 }
 
 fn render_row(out: &mut Vec<u8>, broker: &Broker, row: &ListedLetter) {

@@ -20,11 +20,15 @@ use hyper::server::conn::http2;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use tokio::net::TcpStream;
-use tokio::sync::watch;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_rustls::server::TlsStream;
 
+use super::HEAD_BYTES_MAX;
 use super::steady_body::SteadyBody;
+use crate::broker::concurrency::memory::Held;
+use crate::broker::error::BrokerError;
+use crate::http::error::ApiError;
 use crate::http::state::AppState;
 use crate::http::throttle::clients::Remote;
 
@@ -35,10 +39,14 @@ pub const ALPN: &[u8] = b"h2";
 const STREAMS_MAX: u32 = 2048;
 /// What a request may send before it is read: a quarter of what its connection may, so that one that waits holds up no other.
 const WINDOW_BYTES: u32 = 256 << 10;
-/// Of all headers of a request.
-const HEAD_BYTES_MAX: u32 = 64 << 10;
 /// What a request takes beside its head.
 const STREAM_BYTES: usize = 8 << 10;
+/// The first piece of a body, which comes before anything is taken for that.
+const FRAME_BYTES: u64 = 16 << 10;
+/// What the requests of a connection may take without asking, as over HTTP/1: others cannot shut it out.
+const OWN_BYTES: usize = 64 << 10;
+/// What they may take in all: compressed, very long heads cost a client next to nothing.
+const CONNECTION_BYTES_MAX: usize = STREAMS_MAX as usize * 2 * STREAM_BYTES;
 /// Of one piece of an answer.
 const PIECE_BYTES: usize = 64 << 10;
 /// How long a client that was told to go may take to agree.
@@ -53,12 +61,16 @@ struct Traffic {
     marks: usize,
     /// Of these, the ones that wait for the client, with since when.
     unsent: BTreeMap<u64, Instant>,
+    /// Since when there have always been some, and the bytes that the client has taken meanwhile.
+    sending: Option<(Instant, usize)>,
 }
 
 /// Something that goes on until this is dropped.
 struct Mark {
     traffic: watch::Sender<Traffic>,
     number: u64,
+    /// Sent when it goes.
+    bytes: usize,
 }
 
 impl Mark {
@@ -68,9 +80,13 @@ impl Mark {
             traffic.made += 1;
             traffic.marks += 1;
             number = traffic.made;
-            traffic.unsent.extend(waits_for_client.then(|| (number, Instant::now())));
+            if waits_for_client {
+                let now = Instant::now();
+                traffic.unsent.insert(number, now);
+                traffic.sending.get_or_insert((now, 0));
+            }
         });
-        Mark { traffic: traffic.clone(), number }
+        Mark { traffic: traffic.clone(), number, bytes: 0 }
     }
 }
 
@@ -79,6 +95,8 @@ impl Drop for Mark {
         self.traffic.send_modify(|traffic| {
             traffic.marks -= 1;
             traffic.unsent.remove(&self.number);
+            let sending = traffic.sending.filter(|_| !traffic.unsent.is_empty());
+            traffic.sending = sending.map(|(since, bytes)| (since, bytes.saturating_add(self.bytes)));
         });
     }
 }
@@ -86,6 +104,7 @@ impl Drop for Mark {
 /// Serves until the client leaves, is silent for too long, must make room, or the broker stops.
 pub async fn serve(session: Box<TlsStream<TcpStream>>, remote: &Arc<Remote>, router: &Router, state: &AppState) {
     let (traffic, mut seen) = watch::channel(Traffic::default());
+    let room = Arc::new(Semaphore::new(CONNECTION_BYTES_MAX));
     let service = service_fn(|request: Request<Incoming>| {
         let mut request = request.map(|body| Body::new(SteadyBody::new(body, state.patience.busy)));
         request.extensions_mut().insert(remote.clone());
@@ -94,7 +113,7 @@ pub async fn serve(session: Box<TlsStream<TcpStream>>, remote: &Arc<Remote>, rou
             request.headers_mut().insert(header::HOST, host);
         }
         let (served, shutdown) = (Mark::new(&traffic, false), state.shutdown.clone());
-        let held = state.hold_waiting(STREAM_BYTES + 2 * head_bytes(&request));
+        let held = hold(&request, &room, state);
         let answer = held.map(|held| (held, tower::Service::call(&mut router.clone(), request)));
         async move {
             let answer = match answer {
@@ -111,18 +130,19 @@ pub async fn serve(session: Box<TlsStream<TcpStream>>, remote: &Arc<Remote>, rou
     });
     let served = http2::Builder::new(TokioExecutor::new())
         .max_concurrent_streams(STREAMS_MAX)
-        .max_header_list_size(HEAD_BYTES_MAX)
+        .max_header_list_size(HEAD_BYTES_MAX as u32)
         .max_send_buf_size(PIECE_BYTES)
         .initial_stream_window_size(WINDOW_BYTES)
         .initial_connection_window_size(4 * WINDOW_BYTES)
         .serve_connection(TokioIo::new(session), service);
     let (mut served, mut is_closing) = (pin!(served), false);
     loop {
-        let (has_asked, is_idle, unsent) = {
+        let (has_asked, is_idle, unsent, sending) = {
             let traffic = seen.borrow_and_update();
-            (traffic.made > 0, traffic.marks == 0, traffic.unsent.values().next().copied())
+            (traffic.made > 0, traffic.marks == 0, traffic.unsent.values().next().copied(), traffic.sending)
         };
         let silence_max = if has_asked { state.patience.idle } else { state.patience.busy };
+        let (since, bytes) = sending.unwrap_or_else(|| (Instant::now(), 0));
         tokio::select! {
             biased;
             ended = &mut served => {
@@ -132,7 +152,8 @@ pub async fn serve(session: Box<TlsStream<TcpStream>>, remote: &Arc<Remote>, rou
                 return;
             }
             () = state.shutdown.soft().cancelled(), if !is_closing => {}
-            () = sleep_until(unsent.unwrap_or_else(Instant::now) + state.patience.busy), if unsent.is_some() => return,
+            () = sleep_until(unsent.unwrap_or(since) + state.patience.busy), if unsent.is_some() => return,
+            () = state.memory.needed(since, bytes), if sending.is_some() => return,
             _ = seen.changed() => continue,
             () = sleep(FAREWELL_MAX), if is_idle && is_closing => return,
             () = sleep(silence_max), if is_idle && !is_closing => {}
@@ -142,6 +163,20 @@ pub async fn serve(session: Box<TlsStream<TcpStream>>, remote: &Arc<Remote>, rou
         is_closing = true;
         served.as_mut().graceful_shutdown();
     }
+}
+
+/// Takes what a request holds until it is answered: from the `room` of its connection, and beyond what is its own from that of all.
+fn hold(
+    request: &Request<Body>,
+    room: &Arc<Semaphore>,
+    state: &AppState,
+) -> Result<(OwnedSemaphorePermit, Option<Held>), ApiError> {
+    let piece = request.body().size_hint().upper().unwrap_or(FRAME_BYTES).min(FRAME_BYTES) as usize;
+    let bytes = STREAM_BYTES + 2 * head_bytes(request) + piece;
+    let taken = room.clone().try_acquire_many_owned(u32::try_from(bytes).unwrap_or(u32::MAX));
+    let taken = taken.map_err(|_| BrokerError::overloaded("too many requests on this connection", 1))?;
+    let is_own = CONNECTION_BYTES_MAX - room.available_permits() <= OWN_BYTES;
+    Ok((taken, if is_own { None } else { Some(state.hold_waiting(bytes)?) }))
 }
 
 fn head_bytes(request: &Request<Body>) -> usize {
@@ -174,7 +209,8 @@ impl HttpBody for Pieces {
     type Error = axum::Error;
 
     fn poll_frame(mut self: Pin<&mut Self>, task: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
-        self.unsent = None;
+        // Until the next one is there: one answer is one stretch of sending.
+        let _before = self.unsent.take();
         if self.rest.is_empty() {
             match ready!(Pin::new(&mut self.body).poll_frame(task)?).map(Frame::into_data) {
                 Some(Ok(data)) => self.rest = data,
@@ -183,7 +219,9 @@ impl HttpBody for Pieces {
             }
         }
         let length = self.rest.len().min(PIECE_BYTES);
-        let piece = Piece { bytes: self.rest.split_to(length), _unsent: Mark::new(&self.served.traffic, true) };
+        let mut unsent = Mark::new(&self.served.traffic, true);
+        unsent.bytes = length;
+        let piece = Piece { bytes: self.rest.split_to(length), _unsent: unsent };
         self.unsent = Some(Mark::new(&self.served.traffic, true));
         Poll::Ready(Some(Ok(Frame::data(Bytes::from_owner(piece)))))
     }

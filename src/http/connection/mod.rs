@@ -8,3 +8,6 @@ pub mod server;
 pub mod steady_body;
 pub mod tls;
 pub mod wire;
+
+/// Of all headers of a request. No budget has paid for them yet.
+const HEAD_BYTES_MAX: usize = 64 << 10;

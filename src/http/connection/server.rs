@@ -26,7 +26,7 @@ use crate::http::connection::resting::Seat;
 use crate::http::connection::steady_body::SteadyBody;
 use crate::http::connection::tls::Tls;
 use crate::http::connection::wire::Wire;
-use crate::http::connection::{http2, listener};
+use crate::http::connection::{HEAD_BYTES_MAX, http2, listener};
 use crate::http::pop;
 use crate::http::request::meter::Metered;
 use crate::http::state::AppState;
@@ -97,7 +97,7 @@ async fn connection(stream: TcpStream, router: Router, state: AppState, seat: Se
             None => return,
         },
     };
-    let mut wire = Wire::new(socket, seat.clone());
+    let mut wire = Wire::new(socket, seat.clone(), state.memory.clone());
     let mut is_slow = false;
     while wire.has_unread() || speaks(&wire, &state, &seat).await {
         // What hyper needs lives in a box of its own, gone while there is nothing for it to do.
@@ -189,6 +189,7 @@ async fn serve_requests(
         .timer(TokioTimer::new())
         // Counts from the end of the last answer.
         .header_read_timeout(state.patience.busy)
+        .max_buf_size(HEAD_BYTES_MAX)
         .serve_connection(TokioIo::new(wire), service);
     let pop = tokio::select! {
         biased;

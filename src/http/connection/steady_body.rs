@@ -10,24 +10,30 @@ use axum::body::HttpBody;
 use bytes::Bytes;
 use hyper::body::{Frame, Incoming, SizeHint};
 use pin_project_lite::pin_project;
-use tokio::time::{Sleep, sleep};
+use tokio::time::{Instant, Sleep, sleep};
+
+/// What must come in time, unless the body ends before: a byte now and then keeps nobody waiting for ever.
+const STEP_BYTES: usize = 64 << 10;
 
 pin_project! {
-    /// Fails when nothing has come for too long.
+    /// Fails when too little has come for too long.
     #[derive(Debug)]
     pub struct SteadyBody {
         #[pin]
         body: Incoming,
         patience: Duration,
+        // Of this step. Time counts only while the broker waits for the client.
+        bytes: usize,
+        time_left: Duration,
         #[pin]
-        silence: Option<Sleep>,
+        deadline: Option<Sleep>,
     }
 }
 
 impl SteadyBody {
-    /// `patience`: longest wait for the next piece.
+    /// `patience`: longest wait for the next 64 KiB.
     pub fn new(body: Incoming, patience: Duration) -> SteadyBody {
-        SteadyBody { body, patience, silence: None }
+        SteadyBody { body, patience, bytes: 0, time_left: patience, deadline: None }
     }
 }
 
@@ -38,14 +44,20 @@ impl HttpBody for SteadyBody {
     fn poll_frame(self: Pin<&mut Self>, task: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
         let mut this = self.project();
         if let Poll::Ready(frame) = this.body.poll_frame(task) {
-            this.silence.set(None);
+            *this.bytes += frame.iter().flatten().filter_map(Frame::data_ref).map(Bytes::len).sum::<usize>();
+            if *this.bytes >= STEP_BYTES {
+                (*this.bytes, *this.time_left) = (0, *this.patience);
+            } else if let Some(deadline) = this.deadline.as_ref().as_pin_ref() {
+                *this.time_left = deadline.deadline().saturating_duration_since(Instant::now());
+            }
+            this.deadline.set(None);
             return Poll::Ready(frame.map(|frame| frame.map_err(BoxError::from)));
         }
-        if this.silence.is_none() {
-            this.silence.set(Some(sleep(*this.patience)));
+        if this.deadline.is_none() {
+            this.deadline.set(Some(sleep(*this.time_left)));
         }
-        let Some(silence) = this.silence.as_mut().as_pin_mut() else { return Poll::Pending };
-        silence.poll(task).map(|()| Some(Err("the rest of the body did not come".into())))
+        let Some(deadline) = this.deadline.as_mut().as_pin_mut() else { return Poll::Pending };
+        deadline.poll(task).map(|()| Some(Err("the rest of the body did not come".into())))
     }
 
     fn is_end_stream(&self) -> bool {

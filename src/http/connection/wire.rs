@@ -2,7 +2,7 @@
 
 use std::io::{self, Write};
 use std::pin::Pin;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::{Duration, SystemTime};
 
 use axum::http::StatusCode;
@@ -14,28 +14,41 @@ use httpdate::HttpDate;
 use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, Interest, ReadBuf};
 use tokio::net::TcpStream;
+use tokio::time::Instant;
 use tokio_rustls::server::TlsStream;
 use tokio_util::either::Either;
 
+use crate::broker::concurrency::memory::Memory;
 use crate::http::connection::resting::Seat;
 
 /// A socket, with or without encryption. The session is in a box, so that plain connections stay small.
 pub type Socket = Either<TcpStream, Box<TlsStream<TcpStream>>>;
 
 /// See the module.
-#[derive(Debug)]
 pub struct Wire {
     stream: Socket,
     /// Read from the socket, and not used yet.
     unread: Bytes,
     /// Told what becomes of answers.
     seat: Seat,
+    memory: Memory,
+    sending: Sending,
+}
+
+/// How far the answer has come that is being written.
+#[derive(Default)]
+struct Sending {
+    bytes: usize,
+    /// When it first had to wait for the client.
+    since: Option<Instant>,
+    /// While it waits: resolves if others need its memory.
+    needed: Option<Pin<Box<dyn Future<Output = ()> + Send + Sync>>>,
 }
 
 impl Wire {
     /// The wire to a client that has just connected.
-    pub fn new(stream: Socket, seat: Seat) -> Wire {
-        Wire { stream, unread: Bytes::new(), seat }
+    pub fn new(stream: Socket, seat: Seat, memory: Memory) -> Wire {
+        Wire { stream, unread: Bytes::new(), seat, memory, sending: Sending::default() }
     }
 
     /// Puts back what was read too much.
@@ -108,12 +121,26 @@ impl Wire {
         }
     }
 
-    fn wrote(&self, result: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
+    fn wrote(&mut self, context: &mut Context<'_>, result: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
         self.seat.set_blocked(result.is_pending());
-        if matches!(result, Poll::Ready(Err(_))) {
-            self.seat.set_ended();
+        let Sending { bytes, since, needed } = &mut self.sending;
+        let result = match result {
+            Poll::Ready(result) => result,
+            Poll::Pending => {
+                let needed = needed.get_or_insert_with(|| {
+                    let (memory, since, bytes) = (self.memory.clone(), *since.get_or_insert_with(Instant::now), *bytes);
+                    Box::pin(async move { memory.needed(since, bytes).await })
+                });
+                ready!(needed.as_mut().poll(context));
+                Err(io::Error::new(io::ErrorKind::TimedOut, "others need the memory of an answer that is read slowly"))
+            }
+        };
+        *needed = None;
+        match &result {
+            Ok(written) => *bytes = bytes.saturating_add(*written),
+            Err(_) => self.seat.set_ended(),
         }
-        result
+        Poll::Ready(result)
     }
 }
 
@@ -143,7 +170,7 @@ impl AsyncRead for Wire {
 impl AsyncWrite for Wire {
     fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         let result = Pin::new(&mut self.stream).poll_write(context, bytes);
-        self.wrote(result)
+        self.wrote(context, result)
     }
 
     fn poll_write_vectored(
@@ -152,7 +179,7 @@ impl AsyncWrite for Wire {
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let result = Pin::new(&mut self.stream).poll_write_vectored(context, slices);
-        self.wrote(result)
+        self.wrote(context, result)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -164,6 +191,9 @@ impl AsyncWrite for Wire {
         if let Either::Right(_) = &self.stream {
             // A session takes more bytes than the socket.
             self.seat.set_blocked(result.is_pending());
+        }
+        if result.is_ready() {
+            self.sending = Sending::default();
         }
         result
     }

@@ -17,6 +17,7 @@ use super::{script_address, style_address};
 use crate::broker::concurrency::memory::Held;
 use crate::broker::error::BrokerError;
 use crate::http::error::ApiError;
+use crate::http::request::answer::kept;
 use crate::http::request::caller::Caller;
 use crate::http::state::AppState;
 
@@ -122,8 +123,8 @@ impl Page {
             framed(&self.title, Some(self.tab), navigation(state, visitor, &self).await?, content)
         };
         let body = match self.held {
-            Some(held) => Body::from(held.keep(text.into_bytes())),
-            None => Body::from(text),
+            Some(held) => kept(text.into_bytes(), held),
+            None => Body::from(text).into_response(),
         };
         Ok((headers(), body).into_response())
     }

@@ -19,6 +19,7 @@ use crate::broker::inspect::messages::{
 use crate::http::error::{ApiError, envelope, told};
 use crate::http::inspect::status::paging;
 use crate::http::json::{instant, timestamp};
+use crate::http::request::answer::kept_json;
 use crate::http::request::caller::Caller;
 use crate::http::request::extract::Query;
 use crate::http::routes::parameters::{FILTER, Kind, PAGING, Parameter, WINDOW};
@@ -196,11 +197,10 @@ pub async fn list(State(state): State<AppState>, caller: Caller, query: Query) -
 /// An answer that keeps its memory until it is sent.
 pub(super) fn answer(body: &impl Serialize, held: Option<Held>) -> Result<Response, ApiError> {
     let body = serde_json::to_vec(body).map_err(|error| BrokerError::Failed(error.to_string()))?;
-    let body = match held {
-        Some(held) => held.keep(body),
-        None => body.into(),
-    };
-    Ok(([(header::CONTENT_TYPE, "application/json")], body).into_response())
+    Ok(match held {
+        Some(held) => kept_json(body, held),
+        None => ([(header::CONTENT_TYPE, "application/json")], body).into_response(),
+    })
 }
 
 #[derive(Serialize)]

@@ -2,19 +2,20 @@
 
 use std::collections::HashSet;
 
-use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
-use axum::response::{IntoResponse, Response};
+use axum::response::Response;
 use chrono::{DateTime, SecondsFormat, Utc};
 use serde_json::{Map, Value, json};
 
 use super::{DENIED, admit, fail, told, unread};
+use crate::broker::concurrency::memory::Purpose;
 use crate::broker::kv::LIFE_SECONDS_MAX;
-use crate::broker::kv::locks::{NAMESPACE, Outcome, Permit, Request, SLOTS_MAX};
+use crate::broker::kv::locks::{NAMESPACE, Outcome, Permit, Request, SLOTS_MAX, is_name};
 use crate::broker::kv::quotas::{Demand, Rate};
 use crate::broker::push::Producer;
 use crate::http::error::{ApiError, count};
+use crate::http::request::answer::kept_json;
 use crate::http::request::body::CommandBody;
 use crate::http::request::caller::Caller;
 use crate::http::routes::shapes::{array, integer, object, text};
@@ -40,7 +41,8 @@ const REQUESTS_MAX: usize = 64;
 const SLOTS_PER_CALL: u32 = 4096;
 /// What looking at all permits of a lock counts as.
 const LOOK_SLOTS: u32 = 1000;
-const TEXT_BYTES_MAX: usize = 256;
+/// Memory that a permit takes in an answer.
+const PERMIT_BYTES: usize = 1000;
 
 struct Asked {
     op: &'static str,
@@ -70,7 +72,11 @@ pub async fn call(State(state): State<AppState>, caller: Caller, body: Result<Co
         Ok(broker) => broker,
         Err(response) => return response,
     };
-    let producer = Producer { tenant: caller.tenant, sub: None, held: &body.held };
+    let held = match state.memory.cover(body.held, Purpose::Request, slots(&asked) as usize * PERMIT_BYTES).await {
+        Ok(held) => held,
+        Err(error) => return fail(&error),
+    };
+    let producer = Producer { tenant: caller.tenant, sub: None, held: &held };
     // A tenant that is full can keep and give back what it has, and ask for it again after an answer that was lost.
     for Asked { name, request, .. } in &asked {
         if let Request::Acquire { owner, limit, .. } = request
@@ -92,12 +98,22 @@ pub async fn call(State(state): State<AppState>, caller: Caller, body: Result<Co
                 if let Some(members) = result.as_object_mut() {
                     members.extend(shown(name, request, outcome));
                 }
-                results.push(result);
+                results.push(result.to_string());
             }
             Err(error) => return fail(&error),
         }
     }
-    Json(json!({"results": results})).into_response()
+    kept_json(format!(r#"{{"results":[{}]}}"#, results.join(",")).into_bytes(), held)
+}
+
+/// Permits that these requests may look at.
+fn slots(asked: &[Asked]) -> u32 {
+    let of = |asked: &Asked| match asked.request {
+        Request::Acquire { limit, .. } => limit,
+        Request::Look => LOOK_SLOTS,
+        _ => 1,
+    };
+    asked.iter().map(of).sum()
 }
 
 fn decode(body: &[u8]) -> Result<Vec<Asked>, Reason> {
@@ -110,12 +126,7 @@ fn decode(body: &[u8]) -> Result<Vec<Asked>, Reason> {
         return Err("locks_too_many_ops");
     }
     let asked: Vec<Asked> = operations.iter().map(one).collect::<Result<_, _>>()?;
-    let slots = asked.iter().map(|asked| match asked.request {
-        Request::Acquire { limit, .. } => limit,
-        Request::Look => LOOK_SLOTS,
-        _ => 1,
-    });
-    if slots.sum::<u32>() > SLOTS_PER_CALL {
+    if slots(&asked) > SLOTS_PER_CALL {
         return Err("locks_too_many_keys");
     }
     let names: HashSet<&str> = asked.iter().map(|asked| asked.name.as_str()).collect();
@@ -136,10 +147,7 @@ fn one(operation: &Value) -> Result<Asked, Reason> {
     }
     let text = |name: &str| match fields.get(name) {
         None => Ok(None),
-        Some(value) => {
-            let is_fine = |text: &&str| (1..=TEXT_BYTES_MAX).contains(&text.len()) && !text.contains(char::is_control);
-            value.as_str().filter(is_fine).map(|text| Some(text.to_owned())).ok_or(())
-        }
+        Some(value) => value.as_str().filter(|text| is_name(text)).map(|text| Some(text.to_owned())).ok_or(()),
     };
     let number = |name: &str, least: i64, most: i64, reason: Reason| match fields.get(name) {
         None => Ok(None),

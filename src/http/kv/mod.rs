@@ -17,17 +17,19 @@ use crate::broker::Broker;
 use crate::broker::concurrency::memory::{Held, Purpose};
 use crate::broker::error::BrokerError;
 use crate::broker::kv::quotas::Demand;
-use crate::broker::kv::{Answer, Operation};
+use crate::broker::kv::{Answer, Change, Operation, Write};
 use crate::broker::push::Producer;
 use crate::broker::transaction::{Refusal, Riders};
 use crate::config::KeysConfig;
 use crate::http::error::{ApiError, count, kind, retry_after};
 use crate::http::json::Elements;
+use crate::http::request::answer::kept_json;
 use crate::http::request::body::MessageBody;
 use crate::http::request::caller::Caller;
 use crate::http::routes::shapes::{array, boolean, integer, object, text};
 use crate::http::routes::{AWAY, Answer as Told, BAD, OVERLOADED, Route, TOO_LARGE, route};
 use crate::http::state::AppState;
+use crate::ids::{ESCAPED_MAX, NAME_BYTES_MAX};
 use decode::{Place, Refused};
 
 const DONE: Told = Told::new("200", "Carried out; `applied` and `found` say what came of it");
@@ -71,7 +73,7 @@ pub async fn call(State(state): State<AppState>, caller: Caller, body: Result<Me
             let answers = operations.iter().zip(&answers).enumerate();
             render::list(&mut out, answers, |out, (nth, (operation, answer))| element(out, nth, operation, answer));
             out.push(b'}');
-            answer(held.keep(out))
+            kept_json(out, held)
         }
         Err(response) => response,
     }
@@ -171,7 +173,7 @@ pub async fn list(
             out.extend_from_slice(b",\"bytes\":");
             crate::http::json::integer(&mut out, page.bytes as i64);
             out.push(b'}');
-            answer(held.keep(out))
+            kept_json(out, held)
         }
         Err(error) => fail(&error),
     }
@@ -180,13 +182,17 @@ pub async fn list(
 /// What reads and their answers, and payloads that are unpacked, take beside their request.
 pub fn working_bytes(riders: &Riders, limits: &KeysConfig) -> usize {
     let of = |operation: &Operation| match operation {
-        Operation::Get(_) => limits.value_bytes_max,
-        Operation::Write(_) => 0,
+        Operation::Write(Write { change: Change::Put { expect: None, .. }, .. }) => 0,
+        // What is not written answers with the value that is there.
+        Operation::Get(_) | Operation::Write(_) => limits.value_bytes_max,
         Operation::GetMany(names) => limits.read_bytes_max.min(names.len() * limits.value_bytes_max),
         Operation::GetPrefix(_) => limits.read_bytes_max,
     };
-    let read = riders.kv.iter().map(of).sum::<usize>().min(2 * limits.read_bytes_max);
-    2 * (read + riders.timers.iter().map(|operation| operation.unpacked_bytes()).sum::<usize>())
+    let read = riders.kv.iter().map(of).sum::<usize>();
+    let read = read.min(2 * limits.read_bytes_max + riders.kv.len() * limits.value_bytes_max);
+    // A timer that is cancelled answers with its transaction id.
+    let timers = riders.timers.iter().map(|operation| operation.unpacked_bytes() + ESCAPED_MAX * NAME_BYTES_MAX);
+    2 * (read + timers.sum::<usize>())
 }
 
 fn operations(body: &[u8], limits: &KeysConfig) -> Result<Vec<Operation>, Refused> {
@@ -229,7 +235,7 @@ async fn one(
                 return fail(&BrokerError::Failed("there is no answer".into()));
             };
             element(&mut out, 0, operation, answered);
-            let response = answer(held.keep(out));
+            let response = kept_json(out, held);
             match answered {
                 Answer::Row(Some(row)) => ([(header::ETAG, format!("\"{}\"", row.version))], response).into_response(),
                 _ => response,
@@ -264,7 +270,7 @@ async fn carry_out(
             let mut out = b"{\"ok\":false,\"reason\":\"kv_precondition\",".to_vec();
             render::lost(&mut out, &lost, lost.nth);
             out.push(b'}');
-            return Err(answer(held.keep(out)));
+            return Err(kept_json(out, held));
         }
         Ok(Err(refusal)) => return Err(fail(&BrokerError::Failed(refusal.to_string()))),
         Err(error) => return Err(fail(&error)),
@@ -280,10 +286,6 @@ fn element(out: &mut Vec<u8>, nth: usize, operation: &Operation, answer: &Answer
     out.push(b',');
     render::members(out, operation, answer);
     out.push(b'}');
-}
-
-fn answer(body: impl IntoResponse) -> Response {
-    (StatusCode::OK, [(header::CONTENT_TYPE, "application/json")], body).into_response()
 }
 
 fn refuse(error: &Refused) -> Response {

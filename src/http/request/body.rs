@@ -1,7 +1,7 @@
-//! Bodies of requests. Memory is taken before they are read: for what they are, and for what is made of them.
+//! Bodies of requests. Memory is taken before a piece is kept: for what they are, and for what is made of them.
 //!
-//! A client that announces much and sends little holds little: all of a long body is paid for when some of it has come. Not in many
-//! steps: whoever waited for the next with much in hand might wait for others that do the same.
+//! A client holds as much as it has sent, whatever it announces. Only a body that comes quickly is paid for ahead, in one step: whoever
+//! waited for the next with much in hand might wait for others that do the same.
 
 use std::marker::PhantomData;
 use std::ops::Deref;
@@ -12,18 +12,20 @@ use axum::body::{Body, HttpBody};
 use axum::extract::{FromRequest, Request};
 use bytes::Bytes;
 use http_body_util::{BodyExt, LengthLimitError};
+use tokio::time::{Instant, sleep_until};
 
-use crate::broker::concurrency::memory::{Held, Memory, Purpose};
+use crate::broker::concurrency::memory::{Held, Memory, Purpose, overloaded};
 use crate::http::error::ApiError;
 use crate::http::request::audited::Witness;
 use crate::http::state::AppState;
 
-/// What is paid for at first; most bodies are shorter.
-const FIRST_BYTES: usize = 64 << 10;
-/// Whoever has sent so much will send all that was announced.
+/// A body is paid for ahead when so much of it has come, or this part.
 const SOME_BYTES: usize = 256 << 10;
-/// By how much each step is larger than the one before, while nobody knows how many will come.
-const STEP_FACTOR: usize = 4;
+const SOME_DIVISOR: usize = 8;
+/// It comes quickly while, at its pace, all of it takes no longer than others wait for memory.
+const QUICK: Duration = Duration::from_secs(5);
+/// By how much it may fall behind that.
+const SLACK: Duration = Duration::from_millis(250);
 /// How long a client may take to send the rest of a body that was refused: one that still sends does not read the answer.
 const REST_PATIENCE: Duration = Duration::from_secs(5);
 
@@ -37,6 +39,11 @@ pub trait Kind: Send {
     const BYTES_MAX: usize = usize::MAX;
     /// Whether the audit trail may see it.
     const IS_COMMAND: bool = false;
+
+    /// Memory that a body of so many bytes costs.
+    fn cost(bytes: usize) -> usize {
+        bytes.saturating_mul(Self::COPIES)
+    }
 }
 
 /// Messages to be stored: as they came, packed, in a segment, compressed, and twice on their way to PostgreSQL.
@@ -99,7 +106,7 @@ impl<K: Kind> FromRequest<AppState> for RequestBody<K> {
     async fn from_request(request: Request, state: &AppState) -> Result<RequestBody<K>, ApiError> {
         let witness = if K::IS_COMMAND { request.extensions().get::<Witness>().cloned() } else { None };
         let mut stream = request.into_limited_body();
-        match read::<K>(&mut stream, &state.memory).await {
+        match read::<K>(&mut stream, &state.memory, SLACK).await {
             Ok((bytes, held)) => {
                 if let Some(witness) = witness {
                     witness.saw(&bytes);
@@ -120,39 +127,71 @@ pub async fn let_finish(stream: &mut Body) {
     let _ = tokio::time::timeout(REST_PATIENCE, rest).await;
 }
 
-async fn read<K: Kind>(stream: &mut Body, memory: &Memory) -> Result<(Bytes, Held), ApiError> {
+async fn read<K: Kind>(stream: &mut Body, memory: &Memory, slack: Duration) -> Result<(Bytes, Held), ApiError> {
     let announced = stream.size_hint().exact().and_then(|bytes| usize::try_from(bytes).ok());
-    let longest = announced.unwrap_or(usize::MAX);
     if announced.is_some_and(|bytes| bytes > K::BYTES_MAX) {
         return Err(ApiError::TooLarge);
     }
-    let cost = |bytes: usize| bytes.saturating_mul(K::COPIES);
-    let mut paid = longest.min(FIRST_BYTES);
-    let mut held = memory.begin(K::PURPOSE, cost(paid), cost(announced.unwrap_or(paid))).await?;
-    let (mut first, mut whole, mut length) = (Bytes::new(), Vec::new(), 0);
-    while let Some(frame) = stream.frame().await {
-        let Ok(data) = frame.map_err(|error| unreadable(&error))?.into_data() else { continue };
-        length += data.len();
+    let first = next_piece(stream).await?.unwrap_or_default();
+    if announced != Some(first.len()) {
+        // In a box: it would make every other request larger.
+        return Box::pin(gather::<K>(first, announced, stream, memory, slack)).await;
+    }
+    // Most bodies come in one piece, and stay where they are.
+    while next_piece(stream).await?.is_some() {}
+    let held = memory.take(K::PURPOSE, K::cost(first.len())).await?;
+    Ok((first, held))
+}
+
+/// Reads a body of several pieces, of which the first has come.
+async fn gather<K: Kind>(
+    mut piece: Bytes,
+    announced: Option<usize>,
+    stream: &mut Body,
+    memory: &Memory,
+    slack: Duration,
+) -> Result<(Bytes, Held), ApiError> {
+    let (mut whole, mut before, mut began) = (Vec::new(), None, Instant::now());
+    loop {
+        let (length, now) = (whole.len() + piece.len(), Instant::now());
         if length > K::BYTES_MAX {
             return Err(ApiError::TooLarge);
         }
-        if length >= paid && paid < longest {
-            let step = paid.saturating_mul(STEP_FACTOR).max(length).min(longest);
-            paid = announced.filter(|_| length >= SOME_BYTES).unwrap_or(step);
-            held = memory.cover(held, K::PURPOSE, cost(paid)).await?;
+        let all = announced.unwrap_or(length).max(length);
+        let quick_for = slack + QUICK.mul_f64(length as f64 / all.max(1) as f64);
+        let is_ahead = announced.is_some() && length >= SOME_BYTES.min(all / SOME_DIVISOR) && now < began + quick_for;
+        let room = if is_ahead { all } else { length.next_power_of_two().min(announced.map_or(usize::MAX, |_| all)) };
+        let due = if is_ahead { K::cost(all) } else { room };
+        let mut held = memory.grow(before, K::PURPOSE, due, K::cost(all)).await?;
+        // That was not the client's time.
+        began += now.elapsed();
+        if held.bytes() > due {
+            whole.shrink_to(room);
+            held.shrink(due);
         }
-        if length == data.len() {
-            // Most bodies come in one piece, and stay where they are.
-            first = data;
-            continue;
+        whole.reserve_exact(room - whole.len());
+        whole.extend_from_slice(&std::mem::take(&mut piece));
+        tokio::select! {
+            biased;
+            next = next_piece(stream) => match next? {
+                Some(next) => piece = next,
+                None => return Ok((whole.into(), memory.cover(held, K::PURPOSE, K::cost(length)).await?)),
+            },
+            () = sleep_until(began + quick_for), if is_ahead => {}
+            () = memory.needed(began, length) => return Err(overloaded().into()),
         }
-        if whole.capacity() < length {
-            whole.reserve_exact(paid.max(length) - whole.len());
-        }
-        whole.extend_from_slice(&std::mem::take(&mut first));
-        whole.extend_from_slice(&data);
+        before = Some(held);
     }
-    Ok((if whole.is_empty() { first } else { whole.into() }, held))
+}
+
+/// `None` at the end of the body.
+async fn next_piece(stream: &mut Body) -> Result<Option<Bytes>, ApiError> {
+    while let Some(frame) = stream.frame().await {
+        if let Ok(piece) = frame.map_err(|error| unreadable(&error))?.into_data() {
+            return Ok(Some(piece));
+        }
+    }
+    Ok(None)
 }
 
 fn unreadable(error: &axum::Error) -> ApiError {
@@ -180,6 +219,7 @@ mod tests {
     use super::*;
 
     const MIB: usize = 1 << 20;
+    const HOUR: Duration = Duration::from_secs(3600);
 
     /// A body of four mebibytes that comes piece by piece.
     struct Upload(UnboundedReceiver<Bytes>);
@@ -209,8 +249,8 @@ mod tests {
     async fn two_long_bodies_do_not_wait_for_each_other() {
         let memory = Memory::new(32 * MIB);
         let ((client, mut body), (other_client, mut other_body)) = (upload(), upload());
-        let mut first = pin!(read::<Messages>(&mut body, &memory));
-        let mut second = pin!(read::<Messages>(&mut other_body, &memory));
+        let mut first = pin!(read::<Messages>(&mut body, &memory, HOUR));
+        let mut second = pin!(read::<Messages>(&mut other_body, &memory, HOUR));
         let piece = Bytes::from(vec![b' '; MIB]);
         for _ in 0..4 {
             client.send(piece.clone()).unwrap();
@@ -225,12 +265,42 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn a_body_that_stops_holds_what_has_come() {
+        let memory = Memory::new(32 * MIB);
+        let (client, mut body) = upload();
+        let mut read = pin!(read::<Messages>(&mut body, &memory, SLACK));
+        assert!(poll!(read.as_mut()).is_pending());
+        assert_eq!(memory.used(), 0);
+        client.send(Bytes::from(vec![b' '; SOME_BYTES])).unwrap();
+        // Has to wait for what was paid ahead.
+        let large = tokio::select! {
+            biased;
+            _ = read => None,
+            large = memory.take(Purpose::Request, 22 * MIB) => Some((large.unwrap(), memory.used())),
+        };
+        assert_eq!(large.unwrap().1, 22 * MIB + SOME_BYTES);
+    }
+
+    #[tokio::test]
+    async fn a_body_that_stops_gives_way_to_a_small_request() {
+        let memory = Memory::new(32 * MIB);
+        let (client, mut body) = upload();
+        client.send(Bytes::from(vec![b' '; 1024])).unwrap();
+        let small = async {
+            let _all: Vec<_> = std::iter::from_fn(|| memory.try_take(Purpose::Request, 1024)).collect();
+            memory.take(Purpose::Request, 2048).await
+        };
+        let (read, _) = tokio::join!(biased; read::<Messages>(&mut body, &memory, SLACK), small);
+        assert!(read.is_err());
+    }
+
+    #[tokio::test]
     async fn a_long_body_that_waits_for_memory_holds_none_of_what_is_kept_for_small_requests() {
         let memory = Memory::new(32 * MIB);
         let _others = [12, 12].map(|mib| memory.try_take(Purpose::Request, mib * MIB).unwrap());
         let (client, mut body) = upload();
         client.send(Bytes::from(vec![b' '; MIB])).unwrap();
-        let mut read = pin!(read::<Messages>(&mut body, &memory));
+        let mut read = pin!(read::<Messages>(&mut body, &memory, HOUR));
         assert!(poll!(read.as_mut()).is_pending());
         assert!([(); 4].map(|()| memory.try_take(Purpose::Request, MIB)).iter().all(Option::is_some));
     }

@@ -1,5 +1,6 @@
-//! What every request passes: origin, body, query, meter, trace.
+//! What every request passes: origin, body, query, meter, trace, answer.
 
+pub mod answer;
 pub mod audited;
 pub mod body;
 pub mod caller;

@@ -8,7 +8,7 @@ pub mod parameters;
 pub mod shapes;
 
 use axum::Router;
-use axum::middleware::from_fn_with_state;
+use axum::middleware::{from_fn_with_state, map_response_with_state};
 use axum::routing::MethodRouter;
 use serde_json::Value;
 
@@ -18,6 +18,7 @@ use super::inspect::{
     analytics, changed_partitions, fetch, groups as listed_groups, messages, partitions, resources, retention, search,
     status, tail, traces, workload,
 };
+use super::request::answer::charge;
 use super::request::audited::audit;
 use super::server::{brokers, doctor, health, identity, metrics, system};
 use super::state::AppState;
@@ -253,6 +254,11 @@ impl Route {
         self.asks_for_audit || self.method != Method::Get && (self.access == Access::Admin || is_action)
     }
 
+    /// Whether it shows what clients have stored and changes nothing, so that it can still be refused when its answer is made.
+    fn only_looks(&self) -> bool {
+        self.access == Access::ReadOnly || self.access == Access::Admin && self.method == Method::Get
+    }
+
     /// Whether it is a GET that changes something.
     fn is_pop(&self) -> bool {
         self.method == Method::Get && self.access == Access::ReadWrite
@@ -338,6 +344,9 @@ impl Scope {
 pub fn router(state: &AppState) -> Router<AppState> {
     all().fold(Router::new(), |router, route| {
         let mut handler = (route.handler)();
+        if route.only_looks() {
+            handler = handler.route_layer(map_response_with_state(state.clone(), charge));
+        }
         if route.is_audited() {
             handler = handler.route_layer(from_fn_with_state((state.clone(), route), audit));
         }

@@ -24,6 +24,7 @@ use crate::http::json::{Elements, timestamp};
 use crate::http::kv::decode::{Refused, TOO_LARGE};
 use crate::http::kv::denial::denied;
 use crate::http::kv::{DENIED, not_carried_out, told, working_bytes};
+use crate::http::request::answer::kept_json;
 use crate::http::request::body::MessageBody;
 use crate::http::request::caller::{Caller, Credential};
 use crate::http::request::extract::Query;
@@ -83,7 +84,7 @@ pub async fn call(
         return envelope(StatusCode::FORBIDDEN, "Insufficient permissions");
     }
     match carry_out(&state, caller, credential.sub(), operations, body.held).await {
-        Ok(results) => Json(json!({"results": results})).into_response(),
+        Ok((results, held)) => kept_json(json!({"results": results}).to_string().into_bytes(), held),
         Err(response) => response,
     }
 }
@@ -109,7 +110,7 @@ pub async fn cancel(
         Err(error) => return fail(&error),
     };
     match carry_out(&state, caller, None, vec![Operation::Cancel { name, txn }], held).await {
-        Ok(results) => Json(results.into_iter().next()).into_response(),
+        Ok((results, _)) => Json(results.into_iter().next()).into_response(),
         Err(response) => response,
     }
 }
@@ -125,7 +126,7 @@ pub async fn peek(
         Err(error) => return refuse(&error),
     };
     // As it is stored, in base64, and in the answer.
-    let _held = match state.memory.take(Purpose::Request, 4 * state.riders.timers.payload_bytes_max).await {
+    let held = match state.memory.take(Purpose::Request, 4 * state.riders.timers.payload_bytes_max).await {
         Ok(held) => held,
         Err(error) => return fail(&error),
     };
@@ -140,7 +141,7 @@ pub async fn peek(
             if let (Some(row), Value::Object(more)) = (row.as_object_mut(), shown(&timer, Some(payload))) {
                 row.extend(more);
             }
-            Json(row).into_response()
+            kept_json(row.to_string().into_bytes(), held)
         }
         Ok(None) => Json(json!({"found": false, "queue": name.queue, "timerKey": name.key})).into_response(),
         Err(error) => fail(&error),
@@ -250,7 +251,7 @@ async fn carry_out(
     sub: Option<&str>,
     operations: Vec<Operation>,
     held: Held,
-) -> Result<Vec<Value>, Response> {
+) -> Result<(Vec<Value>, Held), Response> {
     let broker = state.broker().map_err(unread)?;
     let riders = Arc::new(Riders { kv: Vec::new(), timers: operations });
     let demand = riders.demand_alone();
@@ -266,12 +267,8 @@ async fn carry_out(
         Ok(Err(refusal)) => return Err(fail(&BrokerError::Failed(refusal.to_string()))),
         Err(error) => return Err(fail(&error)),
     };
-    Ok(riders
-        .timers
-        .iter()
-        .zip(&answers)
-        .map(|(operation, answer)| Value::Object(element(operation, answer)))
-        .collect())
+    let results = riders.timers.iter().zip(&answers);
+    Ok((results.map(|(operation, answer)| Value::Object(element(operation, answer))).collect(), held))
 }
 
 /// The answer to one operation.

@@ -207,7 +207,17 @@ async fn the_heads_of_requests_over_http2_are_bounded() {
         pop.headers_mut().insert("padding", "x".repeat(50_000).parse().unwrap());
         Box::pin(client.send_request(pop))
     });
-    assert_eq!(futures_util::future::select_all(pops).await.0.unwrap().status(), 429);
+    let (refused, _, mut waiting) = futures_util::future::select_all(pops).await;
+    assert_eq!(refused.unwrap().status(), 429);
+
+    // Whoever takes all that is left shuts out no other connection.
+    let pops = (0..200).map(|_| client.send_request(get("localhost", &Pop::queue("q").wait_ms(30_000).target())));
+    let (refused, _, more) = futures_util::future::select_all(pops.map(Box::pin)).await;
+    assert_eq!(refused.unwrap().status(), 429);
+    waiting.extend(more);
+    let mut other = multiplexed(broker.address, &authority, 65_535).await;
+    let padded = format!("/health?{}", "x".repeat(1000));
+    assert_eq!(other.send_request(get("localhost", &padded)).await.unwrap().status(), 200);
 }
 
 /// A body that waited unread would take the window of the connection from the acks beside it.

@@ -34,6 +34,9 @@ impl Drop for DataDir {
 }
 
 impl BrokerProcess {
+    /// Among the variables: how many files it may have open.
+    pub const OPEN_FILES: &str = "REGENT_IT_OPEN_FILES";
+
     /// Starts it on a fresh data directory and waits until it is healthy.
     pub async fn start() -> BrokerProcess {
         BrokerProcess::launch(None, &[], None).await
@@ -219,7 +222,11 @@ fn spawn(
     let file = std::fs::OpenOptions::new().create(true).append(true).open(dir.join("broker.log")).unwrap();
     // Another build than this one: what do these tests find there?
     let binary = std::env::var_os("REGENT_IT_BROKER").unwrap_or_else(|| env!("CARGO_BIN_EXE_regent").into());
-    let mut command = Command::new(binary);
+    let mut command = Command::new(&binary);
+    if let Some((_, files)) = variables.iter().find(|(name, _)| *name == BrokerProcess::OPEN_FILES) {
+        command = Command::new("sh");
+        command.args(["-c", &format!(r#"ulimit -n {files} && exec "$0" "$@""#)]).arg(binary);
+    }
     if let Some(url) = database {
         command.args(["--database-url", url, "--pool-size", "6", "--claim-pool-size", "3"]);
     }

@@ -1,11 +1,11 @@
-//! Clients that hang: no wait for them is without end, and none keeps others out (`src/http/server.rs`).
+//! Clients that hang: no wait for them is without end, and none keeps others out (`src/http/connection`).
 
 use futures_util::future::join_all;
 use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use crate::harness::{PATIENCE, Pop, Road, TestBroker, eventually, eventually_some, open};
+use crate::harness::{BrokerProcess, Database, PATIENCE, Pop, Road, TestBroker, eventually, eventually_some, open};
 
 /// Longer than a busy machine lets the test itself wait.
 const SOON: u64 = 2_000;
@@ -37,6 +37,48 @@ async fn silent_connections_end() {
     for ((sent, begins), answer) in cases.iter().zip(join_all(ended).await) {
         assert!(answer.starts_with(begins) && answer.is_empty() == begins.is_empty(), "{sent:?}: {answer:?}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_byte_now_and_then_keeps_no_body_alive() {
+    let db = Database::migrated().await;
+    let process = BrokerProcess::on_with(&db.url, &[("REGENT_CLIENT_TIMEOUT_MS", &SOON.to_string())]).await;
+    let head = b"POST /api/v1/push HTTP/1.1\r\nHost: r\r\nContent-Length: 60000\r\n\r\n";
+    let mut stream = open(process.address, head).await;
+    eventually(2 * PATIENCE, async || stream.write_all(b" ").await.is_err()).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_head_ends_at_64_kib() {
+    let db = Database::migrated().await;
+    let process = BrokerProcess::on(&db.url).await;
+    for (bytes, begins) in [(60_000, b"HTTP/1.1 200"), (140_000, b"HTTP/1.1 431")] {
+        let mut stream = open(process.address, b"GET /status HTTP/1.1\r\nHost: r\r\n").await;
+        // The broker need not wait for the end.
+        let _ = stream.write_all(format!("Padding: {}\r\n\r\n", "x".repeat(bytes)).as_bytes()).await;
+        let mut start = [0; 12];
+        stream.read_exact(&mut start).await.unwrap();
+        assert_eq!(&start, begins);
+    }
+}
+
+/// With more clients than files, a newcomer is served and the spool can make its file.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn clients_leave_files_to_the_database_and_the_spool() {
+    let db = Database::migrated().await;
+    let variables = [(BrokerProcess::OPEN_FILES, "200"), ("REGENT_CLIENT_TIMEOUT_MS", "600000")];
+    let process = BrokerProcess::on_with(&db.url, &variables).await;
+    let mut silent = Vec::new();
+    for _ in 0..220 {
+        silent.push(open(process.address, b"").await);
+    }
+    let client = process.client();
+    let served = async {
+        client.push_ids("q", "p", ["stored"]).await;
+        client.post_json("/api/v1/system/maintenance", &json!({ "enabled": true })).await.expect(200);
+        assert_eq!(client.push(json!([{ "queue": "q", "payload": 1 }])).await[0].status, "buffered");
+    };
+    tokio::time::timeout(2 * PATIENCE, served).await.expect("a newcomer gets a place");
 }
 
 /// The client of a pop that waits owes nothing: it may be silent for as long as it asked for.
