@@ -148,10 +148,12 @@ async fn old_versions_of_hot_rows_are_not_walked() {
             if n % 2 == 0 { popped.items("completed") } else { vec![popped.messages[0].leaseless("completed")] };
         assert!(broker.ack("g", items).await[0].success);
     };
+    // On a free page that an earlier test has left, the newest version does not lie last.
+    broker.db.execute("TRUNCATE queen.log_partitions, queen.log_consumers").await;
     round(0).await;
     let mut open = broker.db.pool.begin().await.unwrap();
     sqlx::query("SELECT pg_current_xact_id()").execute(&mut *open).await.unwrap();
-    // Some hundred pages of each, and an index entry for each page. Free pages of earlier tests are used up, too.
+    // Some hundred pages of each, and an index entry for each page.
     let churn = "DO $$ DECLARE p tid := (SELECT ctid FROM queen.log_partitions); c tid := (SELECT ctid FROM queen.log_consumers);
         BEGIN SET LOCAL enable_seqscan = off; FOR n IN 1..20000 LOOP
           UPDATE queen.log_partitions SET last_offset = last_offset WHERE ctid = p RETURNING ctid INTO p;
