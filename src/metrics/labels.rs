@@ -42,7 +42,7 @@ pub const CLAIM_OUTCOMES: &[&str] = &["claimed", "empty", "not_yet", "left_over"
 pub const AUTOPILOT_DIRECTIONS: &[&str] = &["wider", "narrower"];
 /// Whether a delivery is the first of its message to its group.
 pub const ATTEMPTS: &[&str] = &["first", "again"];
-/// Why an ack took full hash resolution (`broker::lease::Miss`).
+/// Why an ack took full hash resolution (`Miss` in `broker/ack/registry/lease.rs`).
 pub const ACK_MISS_REASONS: &[&str] =
     &["off", "signal", "no_lease", "unknown", "other_worker", "expired", "partial", "busy"];
 /// Roads of an ack (`broker::ack::meter::Road`).
