@@ -124,10 +124,9 @@ fn panels_and_alerts_name_declared_metrics() {
             assert_eq!(undeclared(expression), Vec::<String>::new(), "{}: {expression}", panel.title);
         }
     }
-    for text in
-        ["grafana/alerts/regent.rules.yml", "docs/operations.md", "grafana/README.md", "packaging/keda.yaml"].map(read)
-    {
-        assert_eq!(undeclared(&text), Vec::<String>::new());
+    let pages = ["docs/operations.md", "docs/runbooks.md", "docs/security.md", "grafana/README.md"];
+    for path in pages.into_iter().chain(["grafana/alerts/regent.rules.yml", "packaging/keda.yaml"]) {
+        assert_eq!(undeclared(&read(path)), Vec::<String>::new(), "{path}");
     }
 }
 
@@ -195,16 +194,16 @@ fn every_panel_is_explained() {
 
 #[test]
 fn every_alert_has_a_runbook() {
-    let (rules, runbooks) = (read("grafana/alerts/regent.rules.yml"), read("docs/operations.md"));
+    let (rules, runbooks) = (read("grafana/alerts/regent.rules.yml"), read("docs/runbooks.md"));
     let alerts: Vec<&str> = rules.lines().filter_map(|line| line.trim().strip_prefix("- alert: ")).collect();
     assert!(!alerts.is_empty());
     for (count, alert) in alerts.iter().enumerate() {
-        assert!(runbooks.contains(&format!("\n### {alert}\n")), "docs/operations.md: no runbook for {alert}");
-        assert!(rules.contains(&format!("runbook: docs/operations.md#{}\n", alert.to_lowercase())), "{alert}");
+        assert!(runbooks.contains(&format!("\n## {alert}\n")), "docs/runbooks.md: no runbook for {alert}");
+        assert!(rules.contains(&format!("runbook: docs/runbooks.md#{}\n", alert.to_lowercase())), "{alert}");
         assert_eq!(rules.matches("summary: ").count(), alerts.len(), "each of {} has a summary", count + 1);
     }
-    for title in runbooks.lines().filter_map(|line| line.strip_prefix("### ")) {
-        assert!(alerts.contains(&title), "docs/operations.md: a runbook for no alert: {title}");
+    for title in runbooks.lines().filter_map(|line| line.strip_prefix("## ")) {
+        assert!(alerts.contains(&title), "docs/runbooks.md: a runbook for no alert: {title}");
     }
 }
 
