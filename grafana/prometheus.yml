@@ -1,4 +1,4 @@
-# Scrapes one broker on this machine. Add a target per broker: every figure is of one process.
+# Scrapes one broker on this machine. Add one target per broker, because each broker reports only its own metrics.
 global:
   scrape_interval: 10s
   evaluation_interval: 15s

@@ -7,5 +7,5 @@ datasources:
     url: ${PROMETHEUS_URL}
     isDefault: true
     jsonData:
-      # The scrape interval of ../../prometheus.yml: $__rate_interval is four of them.
+      # Must match scrape_interval in ../../prometheus.yml. Grafana derives $__rate_interval from it.
       timeInterval: 10s
