@@ -1,4 +1,4 @@
-# The broker and its database. Images: see Containerfile.
+# Runs the broker and PostgreSQL. Build the regent image first; see Containerfile.
 #   POSTGRES_PASSWORD=... docker compose -f packaging/compose.yaml up -d
 name: regent
 services:
@@ -7,11 +7,11 @@ services:
     environment:
       PG_HOST: postgres
       PG_USER: regent
-      PG_PASSWORD: ${POSTGRES_PASSWORD:?choose one}
+      PG_PASSWORD: ${POSTGRES_PASSWORD:?set a password for the database}
       PG_DATABASE: regent
-    # On this machine only: whoever reaches the port may do everything.
+    # Published on localhost only, because authentication is off.
     ports: ["127.0.0.1:6632:6632"]
-    # What is pushed while the database is away waits here.
+    # Holds the disk spool, which buffers pushes while the database is unavailable.
     volumes: ["spool:/var/lib/regent"]
     depends_on:
       postgres: { condition: service_healthy }
@@ -28,11 +28,11 @@ services:
 
   postgres:
     image: postgres:17
-    # Room for two brokers, and a look for vacuum work every four seconds.
+    # Allows enough connections for two brokers, and runs autovacuum often enough for frequently updated rows.
     command: [postgres, -c, max_connections=100, -c, autovacuum_naptime=4s, -c, max_wal_size=4GB]
     environment:
       POSTGRES_USER: regent
-      POSTGRES_PASSWORD: ${POSTGRES_PASSWORD:?choose one}
+      POSTGRES_PASSWORD: ${POSTGRES_PASSWORD:?set a password for the database}
       POSTGRES_DB: regent
     volumes: ["database:/var/lib/postgresql/data"]
     restart: unless-stopped

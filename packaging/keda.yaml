@@ -1,6 +1,6 @@
-# Scales the workers of one group by what it owes: one for every 1,000 messages, and more when the oldest has waited for 30 s.
-# Name the queue in REGENT_WATCHED_QUEUES, so that it has figures also while it is neither busy nor behind.
-# A partition has one worker at a time: more workers than partitions with messages do not help.
+# Scales the consumers of one group by its lag: one replica per 1,000 pending messages, and more if the oldest is over 30 s old.
+# List the queue in REGENT_WATCHED_QUEUES, so that it has metrics even when it is idle.
+# Each partition is leased to one consumer at a time, so replicas beyond the number of active partitions stay idle.
 apiVersion: keda.sh/v1alpha1
 kind: ScaledObject
 metadata:
@@ -10,7 +10,7 @@ spec:
   minReplicaCount: 1
   maxReplicaCount: 20
   triggers:
-    # Every broker tells the same figure, hence max.
+    # Every broker reports the same value, so the queries use max instead of sum.
     - type: prometheus
       metadata:
         serverAddress: http://prometheus:9090

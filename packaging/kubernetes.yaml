@@ -1,6 +1,6 @@
-# Two brokers on a PostgreSQL that somebody else runs. Make the secret first:
+# Runs two brokers against an existing PostgreSQL. Create the secret first:
 #   kubectl create secret generic regent --from-literal=database-url='postgres://regent:PASSWORD@db/regent?sslmode=verify-full'
-# Pods are replaced one at a time, each when the one before is ready again.
+# An update replaces one pod at a time and waits until it is ready.
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -17,7 +17,7 @@ spec:
       labels: { app.kubernetes.io/name: regent }
       annotations: { prometheus.io/scrape: "true", prometheus.io/port: "6632", prometheus.io/path: /metrics/prometheus }
     spec:
-      # REGENT_STOP_DELAY_MS, REGENT_DRAIN_MS_MAX and ten seconds, and some for a node that is busy.
+      # REGENT_STOP_DELAY_MS + REGENT_DRAIN_MS_MAX + 10 s, plus a margin for a busy node.
       terminationGracePeriodSeconds: 60
       automountServiceAccountToken: false
       enableServiceLinks: false
@@ -39,12 +39,13 @@ spec:
           env:
             - name: DATABASE_URL
               valueFrom: { secretKeyRef: { name: regent, key: database-url } }
-            # Longer than the readiness probe and the proxies need to notice.
+            # Keep serving after SIGTERM until the readiness probe has failed and traffic has moved away.
             - { name: REGENT_STOP_DELAY_MS, value: "8000" }
             - { name: QUEEN_LOG_JSON, value: "true" }
           ports:
             - { name: http, containerPort: 6632 }
-          # /health asks the database, /status only the process: a restart does not bring a database back.
+          # /health checks the database. Liveness uses /status instead, so that a database outage does not restart the pods.
+          # With JWT_ENABLED, add /status to JWT_SKIP_PATHS (see docs/security.md).
           readinessProbe:
             httpGet: { path: /health, port: http }
             periodSeconds: 2
@@ -64,7 +65,7 @@ spec:
             capabilities: { drop: [ALL] }
           volumeMounts:
             - { name: spool, mountPath: /var/lib/regent }
-  # What is pushed while the database is away waits on it: it must outlive the pod.
+  # The disk spool buffers pushes while the database is unavailable, so its volume must outlive the pod.
   volumeClaimTemplates:
     - metadata: { name: spool }
       spec:
@@ -80,7 +81,7 @@ spec:
   selector: { app.kubernetes.io/name: regent }
   ports:
     - { name: http, port: 6632, targetPort: http }
-  # An ack that comes to the broker that delivered costs the database less.
+  # An ack costs the database less when it reaches the broker that delivered the message.
   sessionAffinity: ClientIP
 ---
 apiVersion: v1
@@ -104,7 +105,7 @@ spec:
   selector:
     matchLabels: { app.kubernetes.io/name: regent }
 ---
-# Whoever reaches the port may do everything: only pods with this label do.
+# Authentication is off, so only pods with the label regent-client may connect.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
