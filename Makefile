@@ -1,0 +1,36 @@
+# The everyday commands. The scripts in .ci do the work, and also run on their own.
+
+.PHONY: help run test lint fmt docs check check-long sql release package
+
+help: ## List these commands
+	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-11s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
+
+run: ## Build and run the broker with an embedded PostgreSQL. Flags: ARGS="--port 7000"
+	@.ci/start $(ARGS)
+
+test: ## Run the tests. Only some: ARGS="--test it -- push::"
+	@.ci/test $(ARGS)
+
+lint: ## Check formatting, and run clippy, ruff and mypy
+	@.ci/lint
+
+fmt: ## Format the Rust code
+	cargo fmt --all -- --config-path .ci/rustfmt.toml
+
+docs: ## Regenerate docs/configuration.md and docs/cli.md from the code
+	REGENT_UPDATE_DOCS=1 cargo test --locked --workspace --lib -- reference
+
+check: ## Run the CI gate (up to 30 minutes)
+	@.ci/run
+
+check-long: ## Run the CI gate and the long checks (several hours)
+	@.ci/run --long
+
+sql: ## Open psql on the database of `make run`
+	@.ci/sql $(ARGS)
+
+release: ## Build target/release/regent, fully optimised
+	cargo build --locked --release --package regent
+
+package: ## Build the archive and the Debian package in target/packages
+	@packaging/release
