@@ -33,7 +33,7 @@ use regent::http::push::Body;
 use regent::ids::{GroupId, LeaseId, Offset, PartitionId, QueueId, QueueName, TenantId, TransactionHash};
 use regent::store::Store;
 use regent::store::ack::advances::{OnLocked, PositionalAdvance};
-use regent::store::catalog::groups::{SeedWait, StartAt};
+use regent::store::catalog::groups::{Registration, SeedWait, StartAt};
 use regent::store::messages::partitions::PartitionKey;
 use regent::store::messages::segments::Opening;
 use sqlx::{Connection, PgConnection};
@@ -252,8 +252,9 @@ const WORKER: Uuid = Uuid::from_u128(7);
 fn ack_flushes(c: &mut Criterion, rig: &Rig) {
     let (queue, partitions) = rig.queue("acked", *ROWS.iter().max().unwrap());
     let (group, mut leasing) = rig.runtime.block_on(async {
-        let group = rig.store.create_groups(&[queue], "billing").await.unwrap()[0].1.id;
-        let unmet: Vec<_> = partitions.iter().map(|id| (group, *id, StartAt::Beginning)).collect();
+        let wanted = Registration { start: StartAt::Beginning, conflation: Some(false) };
+        let group = rig.store.register_groups(&[queue], "billing", wanted).await.unwrap()[0].1.id;
+        let unmet: Vec<_> = partitions.iter().map(|id| (group, *id)).collect();
         rig.store.seed_cursors(&unmet, SeedWait::Long).await.unwrap();
         (group, PgConnection::connect(rig.postgres.url()).await.unwrap())
     });

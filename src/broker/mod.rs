@@ -335,6 +335,7 @@ impl Broker {
                 broker.peers.deleted(name.borrow(), id);
             }
             let Some((_, removal)) = deleted? else { return Ok(false) };
+            broker.peers.wait_until_heard().await;
             crate::broker::catalog::removal::finish(&broker.store, &[removal]).await;
             Ok(true)
         })

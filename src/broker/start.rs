@@ -320,7 +320,7 @@ impl Broker {
         while self.store.purge_events(ROWS_MAX).await? == ROWS_MAX as u64 {}
         while self.store.purge_letter_jobs(ROWS_MAX).await? == ROWS_MAX as u64 {}
         while self.store.purge_leases(ROWS_MAX).await? == ROWS_MAX as u64 {}
-        self.pop.discovery.trim_idle().await?;
+        self.pop.discovery.trim_idle();
         Ok(self.audit.catch_up().await?)
     }
 }

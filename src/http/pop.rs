@@ -220,7 +220,6 @@ fn request_of(broker: &Broker, scope: Scope, query: &Query) -> Result<PopRequest
         subscription: Subscription {
             mode: query.text("subscriptionMode").map(str::to_owned),
             from: query.text("subscriptionFrom").map(str::to_owned),
-            seen: None,
         },
         conflation,
     })

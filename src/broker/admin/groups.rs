@@ -106,13 +106,17 @@ impl GroupAdmin {
         queue: Option<&str>,
         registration: bool,
     ) -> BrokerResult<i64> {
-        if registration && queue.is_none() {
-            // First: a queue that is made meanwhile must not begin with the group.
-            self.store.unsubscribe_from_labels(tenant, group).await?;
-        }
-        match self.store.delete_group(tenant, group, queue, registration).await {
+        let deletion = async {
+            if registration {
+                // First: a queue that is made meanwhile must not begin with the group.
+                self.store.unsubscribe(tenant, group, queue).await?;
+            }
+            self.store.delete_group(tenant, group, queue, registration).await
+        };
+        match deletion.await {
             Ok(deleted) => {
                 self.forget(&deleted.groups.iter().map(|(id, _)| *id).collect::<Vec<_>>());
+                self.peers.wait_until_heard().await;
                 removal::finish(&self.store, &deleted.removals).await;
                 deleted.groups.iter().for_each(|(_, queue)| self.memory.activity.touched(*queue));
                 Ok(deleted.cursors)

@@ -1,21 +1,27 @@
 //! Consumer groups: their keys, and where a new one starts.
 
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
-use chrono::{DateTime, Datelike, NaiveDate, NaiveDateTime, TimeDelta, Utc};
+use chrono::{DateTime, Datelike, NaiveDate, NaiveDateTime, Utc};
 use futures_util::future::try_join_all;
+use tokio::sync::Notify;
 
-use super::lookup::{GroupContacts, Want};
-use super::queues::Queue;
+use super::lookup::GroupContacts;
 use super::remembered::Remembered;
 use crate::broker::error::{BrokerError, BrokerResult};
 use crate::config::SubscriptionMode;
-use crate::ids::{GroupId, PartitionId, QUEUE_MODE_GROUP, QueueId};
+use crate::ids::{GroupId, QUEUE_MODE_GROUP, QueueId};
 use crate::store::Store;
-use crate::store::catalog::groups::{GroupRow, StartAt};
+use crate::store::catalog::groups::{GroupRow, Registration, StartAt};
+use crate::store::catalog::labels::Labels;
 
 /// Cached groups before the cache is cleared as a whole.
 const CACHED_GROUPS_MAX: usize = 500_000;
+/// The same for label subscriptions.
+const CACHED_SUBSCRIPTIONS_MAX: usize = 50_000;
+/// How often a group that pops by label renews its subscription.
+const RENEW_EVERY: Duration = Duration::from_secs(60);
 
 /// What a pop says about where its group starts; it counts at first contact only.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -24,41 +30,9 @@ pub struct Subscription {
     pub mode: Option<String>,
     /// `subscriptionFrom`, if any was sent.
     pub from: Option<String>,
-    /// What the last look of a waiting pop saw; what is there now and was not then was made while it waited.
-    pub seen: Option<Seen>,
 }
-
-/// What there was of the queue and the partition that a pop names.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Seen {
-    /// The queue.
-    pub queue: Option<QueueId>,
-    /// The partition.
-    pub partition: Option<PartitionId>,
-}
-
-/// How much earlier than a queue its first message may seem to be: clocks are set back by a little.
-const CLOCK_STEP: TimeDelta = TimeDelta::minutes(1);
 
 impl Subscription {
-    /// The intent on a queue: who waited before the queue was made begins at its birth.
-    pub fn start_on_queue(&self, queue: &Queue, group: &str, default: SubscriptionMode) -> StartAt {
-        match self.start(group, default) {
-            StartAt::End if self.seen.is_some_and(|seen| seen.queue != Some(queue.id)) => {
-                StartAt::Timestamp(queue.created_at - CLOCK_STEP)
-            }
-            start => start,
-        }
-    }
-
-    /// The intent on one partition, of a group that never registered.
-    pub fn start_on_partition(&self, partition: PartitionId, group: &str, default: SubscriptionMode) -> StartAt {
-        match self.start(group, default) {
-            StartAt::End if self.seen.is_some_and(|seen| seen.partition != Some(partition)) => StartAt::Beginning,
-            start => start,
-        }
-    }
-
     /// The intent. Queue mode always begins at the oldest retained message.
     pub fn start(&self, group: &str, default: SubscriptionMode) -> StartAt {
         if group == QUEUE_MODE_GROUP {
@@ -112,33 +86,45 @@ fn parse_any_timestamp(text: &str) -> Option<DateTime<Utc>> {
     NaiveDate::parse_from_str(text, "%Y-%m-%d").ok().and_then(|d| d.and_hms_opt(0, 0, 0)).map(|at| at.and_utc())
 }
 
-/// Group keys by queue and name.
+/// A stored label subscription, and when this broker last renewed it.
+type Renewed = (Registration, Instant);
+
+/// Cached group rows, by queue and name, and cached label subscriptions.
 #[derive(Clone, Debug)]
 pub struct GroupDirectory {
+    store: Store,
     contacts: GroupContacts,
     rows: Arc<Remembered<(QueueId, String), GroupRow>>,
+    subscriptions: Arc<Remembered<(Labels, String), Renewed>>,
+    subscriptions_forgotten: Arc<Notify>,
 }
 
 impl GroupDirectory {
     /// An empty cache over the store.
     pub fn new(store: &Store) -> GroupDirectory {
-        let rows = Arc::new(Remembered::new(store.generation().clone(), CACHED_GROUPS_MAX));
-        GroupDirectory { contacts: GroupContacts::over(store), rows }
+        GroupDirectory {
+            store: store.clone(),
+            contacts: GroupContacts::over(store),
+            rows: Arc::new(Remembered::new(store.generation().clone(), CACHED_GROUPS_MAX)),
+            subscriptions: Arc::new(Remembered::new(store.generation().clone(), CACHED_SUBSCRIPTIONS_MAX)),
+            subscriptions_forgotten: Arc::default(),
+        }
     }
 
-    /// First contact of a wildcard or discovery pop: the registered group. `None` if the queue is gone.
-    pub async fn register(
-        &self,
-        queue: QueueId,
-        name: &str,
-        start: StartAt,
-        conflation: bool,
-    ) -> BrokerResult<Option<GroupRow>> {
+    /// The group's row, after `wanted` has filled in what no earlier pop decided. `None` if the queue is gone.
+    pub async fn register(&self, queue: QueueId, name: &str, wanted: Registration) -> BrokerResult<Option<GroupRow>> {
         let key = (queue, name.to_owned());
-        if let Some(row) = self.rows.get(&key).filter(|row| row.registered) {
+        if let Some(row) = self.rows.get(&key).filter(|row| row.is_settled_for(wanted)) {
             return Ok(Some(row));
         }
-        self.meet(key, Want::Registered(start, conflation)).await
+        let ticket = self.rows.begin(key.clone());
+        let Some(met) = Box::pin(self.contacts.meet(queue, name, wanted)).await? else { return Ok(None) };
+        if met.is_written {
+            self.rows.forget(&key);
+        } else {
+            self.rows.keep(ticket, met.row);
+        }
+        Ok(Some(met.row))
     }
 
     /// As [`GroupDirectory::register`] for many queues at once. Queues that are gone have no answer.
@@ -146,34 +132,45 @@ impl GroupDirectory {
         &self,
         queues: &[QueueId],
         name: &str,
-        start: StartAt,
-        conflation: bool,
+        wanted: Registration,
     ) -> BrokerResult<Vec<(QueueId, GroupRow)>> {
         let meetings = queues.iter().map(async |queue| {
-            let row = self.register(*queue, name, start, conflation).await?;
+            let row = self.register(*queue, name, wanted).await?;
             Ok::<_, BrokerError>(row.map(|row| (*queue, row)))
         });
         Ok(try_join_all(meetings).await?.into_iter().flatten().collect())
     }
 
-    /// The group of a targeted pop, registered or not. `None` if the queue is gone.
-    pub async fn find_or_create(&self, queue: &Queue, name: &str) -> BrokerResult<Option<GroupRow>> {
-        let key = (queue.id, name.to_owned());
-        match self.rows.get(&key) {
-            Some(row) => Ok(Some(row)),
-            None => self.meet(key, Want::Row).await,
-        }
+    /// The group's stored subscription to these labels, if it is cached and not due for renewal.
+    pub fn subscribed_to_label(&self, labels: &Labels, group: &str) -> Option<Registration> {
+        let (stored, renewed) = self.subscriptions.get(&(labels.clone(), group.to_owned()))?;
+        (renewed.elapsed() < RENEW_EVERY).then_some(stored)
     }
 
-    async fn meet(&self, key: (QueueId, String), want: Want) -> BrokerResult<Option<GroupRow>> {
-        let ticket = self.rows.begin(key.clone());
-        let Some(met) = Box::pin(self.contacts.meet(key.0, &key.1, want)).await? else { return Ok(None) };
-        if met.is_written {
-            self.rows.forget(&key);
-        } else {
-            self.rows.keep(ticket, met.row);
+    /// The group's stored subscription to these labels. If there is none, `wanted` is stored.
+    pub async fn subscribe_to_label(
+        &self,
+        labels: &Labels,
+        group: &str,
+        wanted: Registration,
+    ) -> BrokerResult<Registration> {
+        if let Some(stored) = self.subscribed_to_label(labels, group) {
+            return Ok(stored);
         }
-        Ok(Some(met.row))
+        let ticket = self.subscriptions.begin((labels.clone(), group.to_owned()));
+        let stored = self.store.subscribe_to_label(labels, group, wanted).await?;
+        self.subscriptions.keep(ticket, (stored, Instant::now()));
+        Ok(stored)
+    }
+
+    /// Resolves once the cached label subscriptions have been dropped.
+    pub async fn subscriptions_forgotten(&self) {
+        self.subscriptions_forgotten.notified().await;
+    }
+
+    fn forget_subscriptions(&self) {
+        self.subscriptions.forget_all();
+        self.subscriptions_forgotten.notify_one();
     }
 
     /// Look-ups that wait, for the background tasks that run them.
@@ -186,14 +183,16 @@ impl GroupDirectory {
         self.rows.forget_where(|(of, _), _| *of == queue);
     }
 
-    /// Forgets these groups.
+    /// Forgets these groups, and all label subscriptions, because an id does not tell which of them a deleted group had.
     pub fn forget_groups(&self, ids: &[GroupId]) {
         self.rows.forget_where(|_, row| ids.contains(&row.id));
+        self.forget_subscriptions();
     }
 
     /// Forgets everything: what other brokers deleted may have been missed.
     pub fn forget_all(&self) {
         self.rows.forget_all();
+        self.forget_subscriptions();
     }
 
     /// The queues on which a group of this name is known here, with its keys.
@@ -225,12 +224,12 @@ mod tests {
     use super::*;
 
     fn start(group: &str, mode: Option<&str>, from: Option<&str>) -> StartAt {
-        let subscription = Subscription { mode: mode.map(Into::into), from: from.map(Into::into), seen: None };
+        let subscription = Subscription { mode: mode.map(Into::into), from: from.map(Into::into) };
         subscription.start(group, SubscriptionMode::New)
     }
 
     #[test]
-    fn the_intent_follows_the_table_of_section_7_10() {
+    fn the_start_follows_from_mode_and_timestamp() {
         assert_eq!(start("g", None, None), StartAt::End);
         assert_eq!(start("g", Some("new"), None), StartAt::End);
         assert_eq!(start("g", Some("new-only"), None), StartAt::End);

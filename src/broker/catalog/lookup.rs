@@ -12,7 +12,8 @@ use super::queues::Queue;
 use crate::broker::concurrency::batcher::{Batch, Batcher, Bounds, answer_failed};
 use crate::broker::error::{BrokerError, BrokerResult};
 use crate::ids::{QueueId, QueueName};
-use crate::store::catalog::groups::{GroupRow, StartAt};
+use crate::store::catalog::groups::{GroupRow, Registration};
+use crate::store::catalog::subscriptions::QueueSubscription;
 use crate::store::{Store, StoreError, StoreResult};
 
 /// Requests that may wait for an answer.
@@ -39,11 +40,22 @@ async fn answer_of<T>(answer: oneshot::Receiver<Result<T, Arc<StoreError>>>) -> 
 /// Looks queues up, and makes those that do not exist if asked to.
 pub type QueueContacts = Batcher<FindQueues>;
 
+/// What a look-up does about a queue that does not exist.
+#[derive(Debug)]
+pub enum IfMissing {
+    /// Nothing.
+    Skip,
+    /// Creates it.
+    Create,
+    /// Stores this subscription to it.
+    Subscribe(QueueSubscription),
+}
+
 /// Some queues that somebody wants.
 #[derive(Debug)]
 pub struct QueueJob {
     names: Vec<QueueName>,
-    create: bool,
+    if_missing: IfMissing,
     reply: Reply<Vec<Queue>>,
 }
 
@@ -60,10 +72,10 @@ impl QueueContacts {
         Batcher::new(FindQueues { store: store.clone(), label_news: label_news.clone() }, bounds())
     }
 
-    /// The queues of these names that exist, or with `create` all of them.
-    pub async fn find(&self, names: Vec<QueueName>, create: bool) -> BrokerResult<Vec<Queue>> {
+    /// The queues of these names that exist or were created.
+    pub async fn find(&self, names: Vec<QueueName>, if_missing: IfMissing) -> BrokerResult<Vec<Queue>> {
         let (reply, answer) = oneshot::channel();
-        self.submit(QueueJob { names, create, reply })?;
+        self.submit(QueueJob { names, if_missing, reply })?;
         answer_of(answer).await
     }
 }
@@ -115,7 +127,8 @@ impl FindQueues {
             for row in self.store.find_queues(&names).await? {
                 found.insert(row.called().to_owned(), Arc::new(row));
             }
-            names = jobs.iter().filter(|job| job.create).flat_map(|job| job.names.iter().cloned()).collect();
+            let creating = jobs.iter().filter(|job| matches!(job.if_missing, IfMissing::Create));
+            names = creating.flat_map(|job| job.names.iter().cloned()).collect();
             names.retain(|name| !found.contains_key(name));
             names.sort_unstable();
             names.dedup();
@@ -127,21 +140,23 @@ impl FindQueues {
                 self.label_news.changed();
             }
         }
+        let subscriptions = jobs.iter().filter_map(|job| match &job.if_missing {
+            IfMissing::Subscribe(subscription) if !found.contains_key(&subscription.queue) => Some(subscription),
+            _ => None,
+        });
+        let subscriptions: Vec<&QueueSubscription> = subscriptions.collect();
+        if !subscriptions.is_empty() && self.store.subscribe_to_queues(&subscriptions).await? {
+            names = subscriptions.iter().map(|subscription| subscription.queue.clone()).collect();
+            for row in self.store.find_queues(&names).await? {
+                found.insert(row.called().to_owned(), Arc::new(row));
+            }
+        }
         Ok(found)
     }
 }
 
-/// Looks groups up, and registers or makes those that are not there.
+/// Looks groups up, and registers those that are not registered.
 pub type GroupContacts = Batcher<MeetGroups>;
-
-/// What a group must be when it is met.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Want {
-    /// Registered; if it is not yet, with this start and conflation.
-    Registered(StartAt, bool),
-    /// There.
-    Row,
-}
 
 /// A group that was met.
 #[derive(Clone, Copy, Debug)]
@@ -157,7 +172,7 @@ pub struct Met {
 pub struct GroupJob {
     queue: QueueId,
     name: String,
-    want: Want,
+    want: Registration,
     reply: Reply<Option<Met>>,
 }
 
@@ -174,7 +189,7 @@ impl GroupContacts {
     }
 
     /// The group; `None` if its queue is gone.
-    pub async fn meet(&self, queue: QueueId, name: &str, want: Want) -> BrokerResult<Option<Met>> {
+    pub async fn meet(&self, queue: QueueId, name: &str, want: Registration) -> BrokerResult<Option<Met>> {
         let (reply, answer) = oneshot::channel();
         self.submit(GroupJob { queue, name: name.to_owned(), want, reply })?;
         answer_of(answer).await
@@ -241,20 +256,15 @@ impl MeetGroups {
         queues.sort_unstable();
         queues.dedup();
         let found = self.store.find_groups(&queues, name).await?.into_iter();
-        let mut met: HashMap<QueueId, Met> =
-            found.map(|(queue, row)| (queue, Met { row, is_written: false })).collect();
-        queues.retain(|queue| !met.get(queue).is_some_and(|met| *want == Want::Row || met.row.registered));
+        let mut met: HashMap<QueueId, Met> = found
+            .filter(|(_, row)| row.is_settled_for(*want))
+            .map(|(queue, row)| (queue, Met { row, is_written: false }))
+            .collect();
+        queues.retain(|queue| !met.contains_key(queue));
         if queues.is_empty() {
             return Ok(met);
         }
-        let written = match *want {
-            Want::Registered(start, conflation) => {
-                // A queue that is gone has no answer, whatever was read before.
-                met.retain(|_, met| met.row.registered);
-                self.store.register_groups(&queues, name, start, conflation).await?
-            }
-            Want::Row => self.store.create_groups(&queues, name).await?,
-        };
+        let written = self.store.register_groups(&queues, name, *want).await?;
         met.extend(written.into_iter().map(|(queue, row)| (queue, Met { row, is_written: true })));
         Ok(met)
     }

@@ -6,12 +6,14 @@ use std::sync::Arc;
 use dashmap::{DashMap, DashSet};
 
 use super::label_changes::LabelNews;
-use super::lookup::QueueContacts;
+use super::lookup::{IfMissing, QueueContacts};
 use super::remembered::Remembered;
 use crate::broker::error::BrokerResult;
 use crate::ids::{QueueId, QueueName, TenantId};
 use crate::store::Store;
+use crate::store::catalog::groups::Registration;
 use crate::store::catalog::queues::{QueueOptions, QueueRow};
+use crate::store::catalog::subscriptions::QueueSubscription;
 
 /// Cached queues before the cache is cleared as a whole.
 const CACHED_QUEUES_MAX: usize = 200_000;
@@ -49,15 +51,29 @@ impl QueueDirectory {
         if let Some(queue) = self.cached_named(name) {
             return Ok(Some(queue));
         }
-        let found = self.read(vec![name.to_owned()], false).await?;
+        let found = self.read(vec![name.to_owned()], IfMissing::Skip).await?;
         Ok(found.into_iter().next())
+    }
+
+    /// The queue, if it exists. If not, the group is subscribed to its name, and will be registered when the queue is created.
+    pub async fn find_or_subscribe(
+        &self,
+        name: &QueueName,
+        group: &str,
+        wanted: Registration,
+    ) -> BrokerResult<Option<Queue>> {
+        if let Some(queue) = self.rows.get(name) {
+            return Ok(Some(queue));
+        }
+        let subscription = QueueSubscription { queue: name.clone(), group: group.to_owned(), wanted };
+        Ok(self.read(vec![name.clone()], IfMissing::Subscribe(subscription)).await?.pop())
     }
 
     /// Whether there is a queue of each of these names, of which no two are the same.
     pub async fn all_exist(&self, names: Vec<QueueName<&str>>) -> BrokerResult<bool> {
         let unknown = names.into_iter().filter(|name| self.cached_named(*name).is_none());
         let unknown: Vec<QueueName> = unknown.map(|name| name.to_owned()).collect();
-        Ok(unknown.is_empty() || unknown.len() == self.read(unknown, false).await?.len())
+        Ok(unknown.is_empty() || unknown.len() == self.read(unknown, IfMissing::Skip).await?.len())
     }
 
     /// A tenant's queues of these names; those that do not exist are made.
@@ -74,7 +90,7 @@ impl QueueDirectory {
             }
         }
         if !missing.is_empty() {
-            let read = self.read(missing, true).await?;
+            let read = self.read(missing, IfMissing::Create).await?;
             found.extend(read.into_iter().map(|queue| (queue.name.clone(), queue)));
         }
         Ok(found)
@@ -161,7 +177,7 @@ impl QueueDirectory {
             Err(error) => return Ok(Err(error)),
         };
         // For those who cannot ask: the disk spool must know which queues encrypt.
-        if let Err(error) = self.read(vec![name.to_owned()], false).await {
+        if let Err(error) = self.read(vec![name.to_owned()], IfMissing::Skip).await {
             tracing::debug!(%error, queue = name.name, "new options are read by whoever needs them next");
         }
         Ok(Ok(row))
@@ -191,10 +207,10 @@ impl QueueDirectory {
         queue
     }
 
-    async fn read(&self, names: Vec<QueueName>, create: bool) -> BrokerResult<Vec<Queue>> {
+    async fn read(&self, names: Vec<QueueName>, if_missing: IfMissing) -> BrokerResult<Vec<Queue>> {
         let mut tickets: HashMap<QueueName, _> =
             names.iter().map(|name| (name.clone(), self.rows.begin(name.clone()))).collect();
-        let queues = Box::pin(self.contacts.find(names, create)).await?;
+        let queues = Box::pin(self.contacts.find(names, if_missing)).await?;
         for queue in &queues {
             self.saw(queue);
             if let Some(ticket) = tickets.remove(&queue.called().to_owned()) {

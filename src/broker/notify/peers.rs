@@ -132,8 +132,11 @@ impl Peers {
         self.say(Word::Deleted(queue.into(), id.0));
     }
 
-    /// Cursors or registrations of these groups were moved or deleted here.
+    /// Cursors or registrations of these groups were moved or deleted here. Without ids, only subscriptions were.
     pub fn groups_changed(&self, ids: &[GroupId]) {
+        if ids.is_empty() {
+            self.say(Word::GroupsChanged(Vec::new()));
+        }
         for ids in ids.chunks(GROUPS_PER_MESSAGE) {
             self.say(Word::GroupsChanged(ids.iter().map(|id| id.0).collect()));
         }
@@ -155,6 +158,17 @@ impl Peers {
         let round = self.inner.switch_rounds.open();
         self.say(Word::SwitchTurned(round.number()));
         Ok(round.confirmed_by(&others, patience).await)
+    }
+
+    /// Waits until the other brokers have received what this one has announced so far, for a second at most. After a deletion,
+    /// a broker that still had the group cached would respond to a first pop without registering it. Notifications arrive in
+    /// order, so the confirmation of a switch serves here too, and older versions send it.
+    pub async fn wait_until_heard(&self) {
+        if self.inner.memory.ready.has_peers()
+            && let Err(error) = self.switch_turned(Duration::from_secs(1)).await
+        {
+            tracing::debug!(%error, "could not wait for the other brokers to confirm a deletion");
+        }
     }
 
     /// Questions of other brokers whether this one has read the switches.

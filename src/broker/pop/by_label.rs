@@ -6,17 +6,18 @@ use super::claim::{Budget, Claims};
 use super::meter::meter;
 use crate::broker::error::BrokerResult;
 use crate::broker::pop::{Attempt, Miss, PopPath, PopRequest, Popped};
-use crate::broker::ready::label_feed::{Feed, Labels};
-use crate::store::catalog::groups::StartAt;
+use crate::broker::ready::label_feed::Feed;
+use crate::store::catalog::groups::{Registration, StartAt};
+use crate::store::catalog::labels::Labels;
 
 impl PopPath {
     /// The queues that have something, in turn, until the budget is used up.
     pub(super) async fn attempt_labels(&self, request: &PopRequest, labels: &Labels) -> BrokerResult<Attempt> {
-        let start = request.subscription.start(&request.group, self.subscription_default);
-        let conflation = request.conflation == Some(true);
-        let feed = Box::pin(self.discovery.feed(labels, &request.group, start, conflation)).await?;
-        Box::pin(self.meet_queues(request, &feed, start)).await?;
-        let policy = feed.policy(request.conflation);
+        let wanted = self.wanted(request);
+        let (feed, stored) = Box::pin(self.discovery.subscribe(labels, &request.group, wanted)).await?;
+        // In mode `new`, the first pop and the trigger have registered the group everywhere. Where it is missing, it was deleted.
+        Box::pin(self.meet_queues(&feed, if stored.start == StartAt::End { wanted } else { stored })).await?;
+        let policy = feed.policy(request.conflation, stored.conflation == Some(true));
         let sizes = request.sizes;
         let widest = sizes.width(policy.conflation).max(sizes.width(false));
         let worker = (widest > 1).then(|| self.store.ids().lease_on_many());
@@ -40,7 +41,7 @@ impl PopPath {
                 auto = Box::pin(self.begin(request)).await?;
             }
             let mut budget = Budget { messages, partitions: sizes.width(conflating) - taken };
-            let claimer = self.claimer(request, &queue, worker, start, conflating);
+            let claimer = self.claimer(request, &queue, worker, conflating);
             let claimed = claimer.claim_ready(&queue, &group, &mut budget, &mut auto, &mut claims).await;
             group.settle_listing(&feed);
             claimed?;
@@ -64,10 +65,9 @@ impl PopPath {
 
     /// First contact, page by page. A group that begins with what is pushed from now on meets every queue before it is
     /// given anything: its boundary is this pop. Any other is served from what it has met.
-    async fn meet_queues(&self, request: &PopRequest, feed: &Arc<Feed>, start: StartAt) -> BrokerResult<()> {
-        let conflation = request.conflation == Some(true);
-        while self.discovery.meet(feed, start, conflation).await? {
-            if start != StartAt::End && feed.ready() > 0 {
+    async fn meet_queues(&self, feed: &Arc<Feed>, wanted: Registration) -> BrokerResult<()> {
+        while self.discovery.meet(feed, wanted).await? {
+            if wanted.start != StartAt::End && feed.ready() > 0 {
                 break;
             }
         }

@@ -8,6 +8,7 @@ use super::request::{PopRequest, TIMEOUT_MAX};
 use crate::broker::catalog::groups::Policy;
 use crate::broker::limits::ParkingPlace;
 use crate::broker::ready::parking::Parked;
+use crate::ids::QueueId;
 
 /// A pop under way. Between two looks it is plain data that can be moved to wherever waiting costs least.
 #[derive(Debug)]
@@ -18,6 +19,8 @@ pub struct PopCall {
     pub(super) deadline: Instant,
     /// Among the waiting pops of a tenant with limits.
     pub(super) place: Option<ParkingPlace>,
+    /// The queue on which it last found its group registered.
+    pub(super) registered_on: Option<QueueId>,
     looked_before: bool,
     waiting: Option<Waiting>,
 }
@@ -34,7 +37,7 @@ impl PopCall {
     /// A pop that arrives now.
     pub fn new(request: PopRequest) -> PopCall {
         let deadline = Instant::now() + request.timeout.min(TIMEOUT_MAX);
-        PopCall { request, deadline, place: None, looked_before: false, waiting: None }
+        PopCall { request, deadline, place: None, registered_on: None, looked_before: false, waiting: None }
     }
 
     /// Resolves when another look is worthwhile: something may be there, the deadline has come, or the broker stops.

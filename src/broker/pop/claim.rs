@@ -4,7 +4,7 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::claim_fusion::{self, Claim, ClaimFusion};
+use super::claim_fusion::{Claim, ClaimFusion};
 use super::meter::meter;
 use super::undelivered::Undelivered;
 use crate::broker::catalog::queues::Queue;
@@ -13,7 +13,7 @@ use crate::broker::ready::group::Readiness;
 use crate::broker::ready::{ReadyGroup, ReadyIndex, Taken};
 use crate::ids::{GroupId, LeaseId, Offset, PartitionId};
 use crate::store::Store;
-use crate::store::catalog::groups::{SeedWait, StartAt};
+use crate::store::catalog::groups::SeedWait;
 use crate::store::pop::auto_ack::AutoAckTx;
 use crate::store::pop::claims::{ClaimOutcome, ClaimOutcomes, Claimed};
 
@@ -70,7 +70,7 @@ impl ClaimedSpan {
 pub struct Claims<'a> {
     /// The spans, in claim order.
     pub spans: Vec<ClaimedSpan>,
-    /// A group that has been deleted: no cursor can be made for it.
+    /// A group that must be read again: it has been deleted, or another broker has decided its conflation.
     pub gone: Option<GroupId>,
     /// The leases of these spans.
     pub leases: Undelivered,
@@ -112,8 +112,6 @@ pub struct Claimer<'a> {
     pub ready: &'a ReadyIndex,
     /// One id for all partitions, or `None` for an id per partition: the pop takes one at most.
     pub shared_worker: Option<LeaseId>,
-    /// Where an unregistered group starts on a partition that it meets now.
-    pub start: StartAt,
     /// Lease length in seconds.
     pub lease_seconds: i64,
     /// Whether the group reads only the newest message of each partition.
@@ -223,12 +221,11 @@ impl<'a> Claimer<'a> {
             messages_max: budget.messages,
             partitions_max: budget.partitions,
             lease_seconds: self.lease_seconds,
-            // In a pause nothing is old enough. Groups still meet partitions, so they miss nothing that is pushed meanwhile.
+            // In a pause nothing is old enough.
             delay_seconds: if queue.paused_at.is_some() { i32::MAX } else { queue.options.delayed_processing },
             window_seconds: queue.options.window_buffer,
             window_messages: WINDOW_MESSAGES,
             conflating: self.conflating,
-            start: self.start,
         };
         let Some(tx) = auto else { return self.fusion.claim(claim).await };
         let started = Instant::now();
@@ -236,7 +233,7 @@ impl<'a> Claimer<'a> {
         if let Some(again) = claim.unmet(&mut outcomes) {
             let has_claimed = outcomes.iter().any(|(_, outcome)| matches!(outcome, ClaimOutcome::Claimed(..)));
             if has_claimed || !claims.spans.is_empty() {
-                claim_fusion::seed(self.store, std::iter::once(&again), SeedWait::Short).await?;
+                self.store.seed_cursors(&again.cursors(), SeedWait::Short).await?;
                 for (partition, outcome) in tx.claim(&again.request()).await? {
                     let is_unmet = outcome == ClaimOutcome::Unmet;
                     outcomes.push((partition, if is_unmet { ClaimOutcome::LeftOver } else { outcome }));
@@ -244,7 +241,7 @@ impl<'a> Claimer<'a> {
             } else if let Some(idle) = auto.take() {
                 // Seeding may wait for rows, so this transaction lets go of all that it has.
                 idle.give_up().await?;
-                claim_fusion::seed(self.store, std::iter::once(&again), SeedWait::Long).await?;
+                self.store.seed_cursors(&again.cursors(), SeedWait::Long).await?;
                 let tx = auto.insert(self.store.begin_auto_ack().await?);
                 outcomes.extend(tx.claim(&again.request()).await?);
             }

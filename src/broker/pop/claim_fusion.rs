@@ -14,9 +14,7 @@ use super::undelivered::{Lease, LeaseReturns, Undelivered};
 use crate::broker::concurrency::batcher::{Batch, Batcher, Bounds, answer_failed};
 use crate::broker::error::{BrokerError, BrokerResult};
 use crate::ids::{GroupId, LeaseId, PartitionId};
-use crate::store::catalog::groups::{SeedWait, StartAt};
 use crate::store::pop::claims::{ClaimOutcome, ClaimOutcomes, ClaimRequest};
-use crate::store::pop::first_claims::FirstClaim;
 use crate::store::{Store, StoreError, StoreResult};
 
 /// Candidates of one statement.
@@ -43,8 +41,6 @@ pub struct Claim {
     pub window_messages: i64,
     /// Whether the group reads only the newest message of each partition.
     pub conflating: bool,
-    /// Where an unregistered group starts on a partition that it meets now.
-    pub start: StartAt,
 }
 
 impl Claim {
@@ -61,6 +57,11 @@ impl Claim {
             window_messages: self.window_messages,
             conflating: self.conflating,
         }
+    }
+
+    /// The cursors that it would claim.
+    pub fn cursors(&self) -> Vec<(GroupId, PartitionId)> {
+        self.candidates.iter().map(|(partition, _)| (self.group, *partition)).collect()
     }
 
     /// The candidates that the group had not met, to be tried again now that it has cursors there; `None` if there are
@@ -235,8 +236,7 @@ impl Flush {
             .filter_map(|(nth, (claim, outcomes))| claim.unmet(outcomes).map(|again| (nth, again)))
             .collect();
         if !again.is_empty() {
-            let firsts: Vec<_> =
-                again.iter().map(|(_, c)| FirstClaim { request: c.request(), start: c.start }).collect();
+            let firsts: Vec<_> = again.iter().map(|(_, c)| c.request()).collect();
             let leased = self.store.claim_unmet(&firsts).await?;
             for ((nth, claim), leased) in again.iter_mut().zip(leased) {
                 if let Some(outcomes) = outcomes.get_mut(*nth) {
@@ -262,13 +262,6 @@ fn leases_of(claims: &[&Claim]) -> Vec<Lease> {
     claims.iter().flat_map(|c| c.candidates.iter().map(|(partition, worker)| (*partition, c.group, *worker))).collect()
 }
 
-/// Gives the groups of these claims cursors on their candidates, in a transaction of its own.
-pub async fn seed<'a>(store: &Store, claims: impl Iterator<Item = &'a Claim>, wait: SeedWait) -> StoreResult<()> {
-    let mut unmet: Vec<_> = claims.flat_map(|c| c.candidates.iter().map(|(p, _)| (c.group, *p, c.start))).collect();
-    unmet.sort_unstable_by_key(|(group, partition, _)| (*partition, *group));
-    store.seed_cursors(&unmet, wait).await
-}
-
 async fn seal_emptied(store: &Store, claims: &[&Claim], outcomes: &[ClaimOutcomes]) -> StoreResult<()> {
     let emptied: Vec<_> = claims
         .iter()
@@ -283,10 +276,9 @@ async fn seal_emptied(store: &Store, claims: &[&Claim], outcomes: &[ClaimOutcome
 /// What can go now, and what must wait for the next statement because it wants a cursor that this one claims already.
 /// Claims that nobody waits for any more are dropped.
 fn split(jobs: Vec<ClaimJob>) -> (Vec<ClaimJob>, Vec<ClaimJob>) {
-    let mut wanted: HashSet<(PartitionId, GroupId)> = HashSet::new();
-    let keys = |job: &ClaimJob| job.claim.candidates.iter().map(|(p, _)| (*p, job.claim.group)).collect::<Vec<_>>();
+    let mut wanted: HashSet<(GroupId, PartitionId)> = HashSet::new();
     jobs.into_iter().filter(|job| !job.reply.is_closed()).partition(|job| {
-        let keys = keys(job);
+        let keys = job.claim.cursors();
         let free = !keys.iter().any(|key| wanted.contains(key));
         if free {
             wanted.extend(keys);
@@ -356,7 +348,6 @@ mod tests {
             window_seconds: 0,
             window_messages: 0,
             conflating: false,
-            start: StartAt::Beginning,
         }
     }
 

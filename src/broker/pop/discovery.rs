@@ -21,11 +21,11 @@ use crate::broker::catalog::queues::QueueDirectory;
 use crate::broker::concurrency::turns::in_turn;
 use crate::broker::error::{BrokerError, BrokerResult};
 use crate::broker::ready::ReadyIndex;
-use crate::broker::ready::label_feed::{Feed, Labels};
+use crate::broker::ready::label_feed::Feed;
 use crate::ids::{GroupId, QueueId};
 use crate::store::Store;
-use crate::store::catalog::groups::{SeedWait, StartAt};
-use crate::store::catalog::labels::LabelPosition;
+use crate::store::catalog::groups::{Registration, SeedWait, StartAt};
+use crate::store::catalog::labels::{LabelPosition, Labels};
 
 /// Queues that are met at a time.
 const MEET_PAGE: usize = 256;
@@ -64,24 +64,39 @@ impl Discovery {
         Discovery { inner: Arc::new(Inner { store, queues, groups, ready, feeds, position, epoch }) }
     }
 
-    /// The feed of a group, up to date with everything that this broker has heard of. The first pop subscribes the group to
-    /// the label, with where it starts and its conflation.
-    pub async fn feed(
+    /// The group's feed, up to date with everything that this broker has heard of, and the group's stored subscription. If there
+    /// is none, `wanted` is stored.
+    pub async fn subscribe(
         &self,
         labels: &Labels,
         group: &str,
-        start: StartAt,
-        conflation: bool,
-    ) -> BrokerResult<Arc<Feed>> {
+        wanted: Registration,
+    ) -> BrokerResult<(Arc<Feed>, Registration)> {
+        let Inner { groups, queues, .. } = &*self.inner;
+        let feed = self.feed(labels, group).await?;
+        let stored = match groups.subscribed_to_label(labels, group) {
+            Some(stored) => stored,
+            None => {
+                let _only_writer = in_turn(feed.meeting.lock()).await?;
+                let stored = Box::pin(groups.subscribe_to_label(labels, group, wanted)).await?;
+                // A queue that was created just before the subscription is in neither the feed nor the trigger's reach.
+                queues.label_news().changed();
+                stored
+            }
+        };
+        if queues.label_news().is_unread() {
+            Box::pin(self.read_changes(true)).await?;
+        }
+        Ok((feed, stored))
+    }
+
+    async fn feed(&self, labels: &Labels, group: &str) -> BrokerResult<Arc<Feed>> {
         let inner = &self.inner;
         let key = (labels.clone(), group.to_owned());
         let now = inner.epoch.elapsed().as_secs();
         let found = inner.feeds.get(&key).map(|feed| feed.clone());
         if let Some(feed) = found {
             feed.used(now);
-            if inner.queues.label_news().is_unread() {
-                Box::pin(self.read_changes(true)).await?;
-            }
             return Ok(feed);
         }
         let mut position = in_turn(inner.position.lock()).await?;
@@ -94,8 +109,6 @@ impl Discovery {
                 return Err(BrokerError::overloaded("too many labels are popped", 5));
             }
         }
-        // Before the queues are read: what is made meanwhile begins with the group or is among them.
-        inner.store.subscribe_to_label(labels.subscriber(group), start, conflation).await?;
         let heard = inner.queues.label_news().heard();
         if position.is_none() || inner.feeds.is_empty() {
             let generation = inner.store.generation().now();
@@ -114,7 +127,7 @@ impl Discovery {
     }
 
     /// Lets the group meet the next queues of its label; `false` if it has met all.
-    pub async fn meet(&self, feed: &Arc<Feed>, start: StartAt, conflation: bool) -> BrokerResult<bool> {
+    pub async fn meet(&self, feed: &Arc<Feed>, wanted: Registration) -> BrokerResult<bool> {
         if !feed.has_fresh() {
             return Ok(false);
         }
@@ -124,17 +137,15 @@ impl Discovery {
         if page.is_empty() {
             return Ok(false);
         }
-        // Again: the group may have been deleted, and with it what it had subscribed to.
-        inner.store.subscribe_to_label(feed.labels.subscriber(&feed.group), start, conflation).await?;
-        let rows = inner.groups.register_all(&page, &feed.group, start, conflation).await?;
+        let rows = inner.groups.register_all(&page, &feed.group, wanted).await?;
         let met: Vec<_> =
             rows.iter().map(|(queue, row)| (inner.ready.unwalked(*queue, row.id), row.conflation)).collect();
         let unwalked: Vec<_> = met.iter().map(|(group, _)| group.clone()).filter(|group| !group.is_walked()).collect();
         if !unwalked.is_empty() {
             let keys: Vec<(QueueId, GroupId)> = unwalked.iter().map(|group| (group.queue, group.id)).collect();
             let mut candidates = inner.store.first_partitions(&keys, PARTITIONS_EACH).await?;
-            let unsure: Vec<_> = candidates.iter().filter(|(_, c)| c.pending).map(|(g, c)| (*g, c.id, start)).collect();
-            if start == StartAt::End && !unsure.is_empty() {
+            let unsure: Vec<_> = candidates.iter().filter(|(_, c)| c.pending).map(|(g, c)| (*g, c.id)).collect();
+            if wanted.start == StartAt::End && !unsure.is_empty() {
                 // What was written lately looks as if it were there for a group that begins now. Its cursors say.
                 inner.store.seed_cursors(&unsure, SeedWait::Long).await?;
                 candidates = inner.store.first_partitions(&keys, PARTITIONS_EACH).await?;
@@ -179,14 +190,24 @@ impl Discovery {
     pub async fn run(&self, stop: &CancellationToken) -> BrokerResult<()> {
         let news = self.inner.queues.label_news();
         let pause = async || {
-            let _ = tokio::time::timeout(LOOK_EVERY, news.arrives()).await;
+            tokio::select! {
+                () = tokio::time::sleep(LOOK_EVERY) => {}
+                () = news.arrives() => {}
+                () = self.inner.groups.subscriptions_forgotten() => {}
+            }
         };
         while stop.run_until_cancelled(pause()).await.is_some() {
             if self.inner.feeds.is_empty() {
                 continue;
             }
-            // Whoever waits beside something: its wake-up was lost.
-            self.inner.feeds.iter().for_each(|feed| feed.pass_on());
+            for feed in &self.inner.feeds {
+                match self.inner.groups.subscribed_to_label(&feed.labels, &feed.group) {
+                    // Whoever waits beside something: its wake-up was lost.
+                    Some(_) => feed.pass_on(),
+                    // A waiting pop writes the subscription again: it is due for renewal, or may have been deleted.
+                    None => feed.wake_one(),
+                }
+            }
             let read = self.read_changes(false).await;
             crate::supervisor::count_pass("discovery", read.is_ok());
             if let Err(error) = read {
@@ -197,16 +218,9 @@ impl Discovery {
         Ok(())
     }
 
-    /// Forgets feeds that nobody has used for a while; the groups of the others still ask for their labels.
-    pub async fn trim_idle(&self) -> BrokerResult<()> {
+    /// Forgets feeds that nobody has used for a while.
+    pub fn trim_idle(&self) {
         self.trim(FEED_IDLE);
-        let feeds: Vec<Arc<Feed>> = self.inner.feeds.iter().map(|feed| feed.clone()).collect();
-        if feeds.is_empty() {
-            return Ok(());
-        }
-        let mut asking: Vec<_> = feeds.iter().map(|feed| feed.labels.subscriber(&feed.group)).collect();
-        asking.sort_unstable();
-        Ok(self.inner.store.renew_label_subscriptions(&asking).await?)
     }
 
     fn trim(&self, idle: Duration) {

@@ -16,10 +16,11 @@ pub mod undelivered;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use chrono::TimeDelta;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
 
-use crate::broker::catalog::groups::{GroupDirectory, Policy, Seen};
+use crate::broker::catalog::groups::{GroupDirectory, Policy};
 use crate::broker::catalog::queues::{self, Queue, QueueDirectory};
 use crate::broker::concurrency::memory::{Memory, Purpose};
 use crate::broker::error::{BrokerError, BrokerResult};
@@ -27,14 +28,14 @@ use crate::broker::limits::Limits;
 use crate::broker::messages::reads::{Reads, Segments};
 use crate::broker::ready::gathering::{self, Wanted};
 use crate::broker::ready::label_feed::Feed;
-pub use crate::broker::ready::label_feed::Labels;
 use crate::broker::ready::parking::Parking;
 use crate::broker::ready::{ReadyGroup, ReadyIndex, WakeKey};
 use crate::broker::statistics::counters::Activity;
 use crate::config::SubscriptionMode;
-use crate::ids::{GroupId, LeaseId, Offset, PartitionId};
+use crate::ids::{GroupId, LeaseId, Offset, PartitionId, QueueName};
 use crate::store::Store;
-use crate::store::catalog::groups::StartAt;
+use crate::store::catalog::groups::{GroupRow, Registration, StartAt};
+pub use crate::store::catalog::labels::Labels;
 use crate::store::pop::auto_ack::{AutoAckTx, LeaseList};
 use autopilot::Autopilot;
 use call::PopCall;
@@ -97,19 +98,20 @@ pub(super) struct Miss {
     keys: Vec<WakeKey>,
     feed: Option<Arc<Feed>>,
     again_after: Option<Duration>,
-    seen: Seen,
 }
 
 /// What one look came to.
 pub(super) enum Attempt {
     Served(Popped),
     Nothing(Miss),
-    /// The group was deleted under the pop: its next look is a first contact.
+    /// The cached queue or group was out of date: the next attempt reads it again, and registers the group if need be.
     FirstContact,
 }
 
 /// Looks of one pop that may find its group deleted, one after the other.
 const GONE_MAX: usize = 8;
+/// How much older than its queue a message may seem, because the clock was set back.
+const CLOCK_STEP: TimeDelta = TimeDelta::minutes(1);
 
 impl PopPath {
     /// [`PopPath::advance`], counted once it is answered.
@@ -133,9 +135,7 @@ impl PopPath {
             return Ok(Some(Popped { policy, ..Popped::default() }));
         }
         let (is_first, woken) = call.begin_look();
-        // The last look makes the queue, as the first does: from now on its messages are kept for the next pop of the group.
-        let create = is_first || Instant::now() >= call.deadline;
-        let looked = self.look(&call.request, create, call.deadline).await;
+        let looked = self.look(call, is_first).await;
         // Also after a failure: the next one would fail likewise. `ReadyIndex` comes back to it in a moment.
         if let Some(woken) = woken {
             woken.looked();
@@ -151,17 +151,17 @@ impl PopPath {
             call.place = self.limits.of(call.request.scope.tenant()).map(|limited| limited.park()).transpose()?;
         }
         loop {
-            call.request.subscription.seen = Some(miss.seen);
             let parked = self.parking.park(miss.groups, &self.ready, miss.keys, miss.feed)?;
             let mut again_after = miss.again_after;
             // A pop that waits by name was not listed while it looked: look once more now that it is.
             if parked.is_keyed() {
-                let look = self.look(&call.request, false, call.deadline);
+                let auto_ack = call.request.auto_ack;
+                let look = self.look(call, false);
                 let looked = tokio::select! {
                     biased;
                     looked = look => looked?,
                     // What it may have leased is given back; what it acknowledges must reach its client.
-                    () = self.stop.cancelled(), if !call.request.auto_ack => {
+                    () = self.stop.cancelled(), if !auto_ack => {
                         return Ok(Some(Popped { policy: miss.policy, ..Popped::default() }));
                     }
                 };
@@ -172,10 +172,7 @@ impl PopPath {
                         miss = again;
                         continue;
                     }
-                    Err(again) => {
-                        call.request.subscription.seen = Some(again.seen);
-                        again_after = again.again_after;
-                    }
+                    Err(again) => again_after = again.again_after,
                 }
             }
             call.park(parked, miss.policy, again_after, self.stop.clone());
@@ -184,15 +181,18 @@ impl PopPath {
     }
 
     /// One look, repeated if the group turns out to have been deleted.
-    async fn look(&self, request: &PopRequest, create: bool, deadline: Instant) -> BrokerResult<Result<Popped, Miss>> {
+    async fn look(&self, call: &mut PopCall, is_first: bool) -> BrokerResult<Result<Popped, Miss>> {
         for _ in 0..GONE_MAX {
-            match Box::pin(self.attempt(request, create, deadline)).await? {
+            match Box::pin(self.attempt(call, is_first)).await? {
                 Attempt::Served(popped) => return Ok(Ok(popped)),
                 Attempt::Nothing(miss) => return Ok(Err(miss)),
                 Attempt::FirstContact => {}
             }
         }
-        Err(BrokerError::Failed(format!("connection kept: group {:?} is deleted again and again", request.group)))
+        let group = &call.request.group;
+        Err(BrokerError::Failed(format!(
+            "connection kept: group {group:?} or its queue was deleted repeatedly during the pop"
+        )))
     }
 
     pub(super) fn forget_group(&self, group: GroupId) -> Attempt {
@@ -201,56 +201,73 @@ impl PopPath {
         Attempt::FirstContact
     }
 
-    async fn attempt(&self, request: &PopRequest, create: bool, deadline: Instant) -> BrokerResult<Attempt> {
-        match &request.scope {
-            Scope::Queue(name) => {
-                let queue = match Box::pin(self.queues.find(name.borrow())).await? {
-                    Some(queue) => Some(queue),
-                    None if create => {
-                        if let Some(limited) = self.limits.of(name.tenant) {
-                            Box::pin(limited.make_queues(vec![&name.name])).await?;
-                        }
-                        Box::pin(self.queues.find_or_create(name.tenant, &[&name.name])).await?.remove(&name.name)
-                    }
-                    None => None,
-                };
-                let Some(queue) = queue else {
-                    return Ok(Attempt::nothing_but(request, vec![WakeKey::Queue(name.clone())], Seen::default()));
-                };
-                self.attempt_queue(request, queue, deadline).await
-            }
-            Scope::Labels(labels) => self.attempt_labels(request, labels).await,
-            Scope::Partition(name, partition) => {
-                let unknown = |queue, keys| Attempt::nothing_but(request, keys, Seen { queue, partition: None });
-                let Some(queue) = Box::pin(self.queues.find(name.borrow())).await? else {
-                    return Ok(unknown(None, vec![WakeKey::Queue(name.clone())]));
-                };
-                let Some(partition) = self.store.find_partition(queue.id, partition).await? else {
-                    let keys = vec![WakeKey::Partition(queue.id, partition.clone()), WakeKey::Whole(queue.id)];
-                    return Ok(unknown(Some(queue.id), keys));
-                };
-                self.attempt_partition(request, queue, partition).await
-            }
+    /// What this pop stores if it is its group's first. A pop of one partition decides conflation only if it declares it.
+    pub(super) fn wanted(&self, request: &PopRequest) -> Registration {
+        let undeclared = if matches!(request.scope, Scope::Partition(..)) { None } else { Some(false) };
+        let start = request.subscription.start(&request.group, self.subscription_default);
+        Registration { start, conflation: request.conflation.or(undeclared) }
+    }
+
+    async fn attempt(&self, call: &mut PopCall, is_first: bool) -> BrokerResult<Attempt> {
+        let request = &call.request;
+        let (name, partition) = match &request.scope {
+            Scope::Labels(labels) => return self.attempt_labels(request, labels).await,
+            Scope::Queue(name) => (name, None),
+            Scope::Partition(name, partition) => (name, Some(partition)),
+        };
+        let mut wanted = self.wanted(request);
+        // A pop that was already waiting when its queue was deleted does not bring the queue back.
+        let queue = if is_first && partition.is_none() {
+            Box::pin(self.find_or_create(name)).await?
+        } else {
+            Box::pin(self.queues.find_or_subscribe(name, &request.group, wanted)).await?
+        };
+        let Some(queue) = queue else {
+            let policy = Policy { conflation: request.conflation == Some(true), conflict: false };
+            return Ok(Attempt::Nothing(Miss { keys: vec![WakeKey::Queue(name.clone())], ..Miss::new(policy) }));
+        };
+        // The queue was deleted and created again before this waiting pop could subscribe to its name.
+        if wanted.start == StartAt::End && call.registered_on.is_some_and(|earlier| earlier != queue.id) {
+            wanted.start = StartAt::Timestamp(queue.created_at - CLOCK_STEP);
+        }
+        let Some(row) = self.groups.register(queue.id, &request.group, wanted).await? else {
+            self.queues.forget(queue.called());
+            return Ok(Attempt::FirstContact);
+        };
+        call.registered_on = Some(queue.id);
+        match partition {
+            Some(partition) => self.attempt_partition(request, queue, row, partition).await,
+            None => self.attempt_queue(request, queue, row, call.deadline).await,
         }
     }
 
+    async fn find_or_create(&self, name: &QueueName) -> BrokerResult<Option<Queue>> {
+        if let Some(queue) = self.queues.find(name.borrow()).await? {
+            return Ok(Some(queue));
+        }
+        if let Some(limited) = self.limits.of(name.tenant) {
+            Box::pin(limited.make_queues(vec![&name.name])).await?;
+        }
+        Ok(Box::pin(self.queues.find_or_create(name.tenant, &[&name.name])).await?.remove(&name.name))
+    }
+
     /// Wildcard: the ready partitions of one queue.
-    async fn attempt_queue(&self, request: &PopRequest, mut queue: Queue, deadline: Instant) -> BrokerResult<Attempt> {
-        let start = request.subscription.start_on_queue(&queue, &request.group, self.subscription_default);
-        let conflation = request.conflation == Some(true);
-        let Some(row) = self.groups.register(queue.id, &request.group, start, conflation).await? else {
-            self.queues.forget(queue.called());
-            return Ok(Attempt::nothing_but(request, vec![WakeKey::Queue(queue.called().to_owned())], Seen::default()));
-        };
+    async fn attempt_queue(
+        &self,
+        request: &PopRequest,
+        mut queue: Queue,
+        row: GroupRow,
+        deadline: Instant,
+    ) -> BrokerResult<Attempt> {
         let mut policy = Policy::default();
         policy.add(request.conflation, row.conflation);
         let group = self.ready.group(queue.id, row.id);
         let mut sizes = request.sizes;
         if queue.paused_at.is_some() {
             // Not in the group's list: what is ready there would wake it again and again.
-            let (keys, seen) = (vec![WakeKey::Whole(queue.id)], Seen { queue: Some(queue.id), partition: None });
+            let keys = vec![WakeKey::Whole(queue.id)];
             let again_after = Some(claim::PAUSED_LOOK_EVERY);
-            return Ok(Attempt::Nothing(Miss { keys, again_after, seen, ..Miss::new(policy) }));
+            return Ok(Attempt::Nothing(Miss { keys, again_after, ..Miss::new(policy) }));
         }
         if !row.conflation {
             sizes = self.autopilot.sizes(request, &group);
@@ -266,7 +283,7 @@ impl PopPath {
         let worker = (widest > 1).then(|| self.store.ids().lease_on_many());
         let mut claims = Claims::default();
         let mut budget = Budget { messages: sizes.batch, partitions: widest };
-        let claimer = self.claimer(request, &queue, worker, start, row.conflation);
+        let claimer = self.claimer(request, &queue, worker, row.conflation);
         claimer.claim_ready(&queue, &group, &mut budget, &mut auto, &mut claims).await?;
         let gone = claims.gone;
         match Box::pin(self.serve(request, claims, auto, worker)).await? {
@@ -276,10 +293,7 @@ impl PopPath {
             }
             None => Ok(match gone {
                 Some(group) => self.forget_group(group),
-                None => {
-                    let seen = Seen { queue: Some(queue.id), partition: None };
-                    Attempt::Nothing(Miss { groups: vec![group], seen, ..Miss::new(policy) })
-                }
+                None => Attempt::Nothing(Miss { groups: vec![group], ..Miss::new(policy) }),
             }),
         }
     }
@@ -288,27 +302,18 @@ impl PopPath {
         &self,
         request: &PopRequest,
         queue: Queue,
-        partition: PartitionId,
+        row: GroupRow,
+        name: &str,
     ) -> BrokerResult<Attempt> {
-        let (subscription, default) = (&request.subscription, self.subscription_default);
-        // Only a declared policy registers a group here.
-        let found = match request.conflation {
-            None => self.groups.find_or_create(&queue, &request.group).await?,
-            Some(declared) => {
-                let start = subscription.start_on_queue(&queue, &request.group, default);
-                self.groups.register(queue.id, &request.group, start, declared).await?
-            }
-        };
-        let start = subscription.start_on_partition(partition, &request.group, default);
-        let Some(row) = found else {
-            self.queues.forget(queue.called());
-            return Ok(Attempt::nothing_but(request, vec![WakeKey::Known(partition)], Seen::default()));
-        };
         let mut policy = Policy::default();
         policy.add(request.conflation, row.conflation);
+        let Some(partition) = self.store.find_partition(queue.id, name).await? else {
+            let keys = vec![WakeKey::Partition(queue.id, name.to_owned()), WakeKey::Whole(queue.id)];
+            return Ok(Attempt::Nothing(Miss { keys, ..Miss::new(policy) }));
+        };
         let group = row.id;
         let _permit = self.permit(request).await?;
-        let claimer = self.claimer(request, &queue, None, start, row.conflation);
+        let claimer = self.claimer(request, &queue, None, row.conflation);
         let mut budget = Budget { messages: request.sizes.batch, partitions: 1 };
         let mut auto = Box::pin(self.begin(request)).await?;
         let mut claims = Claims::default();
@@ -322,8 +327,7 @@ impl PopPath {
                     return Ok(self.forget_group(group));
                 }
                 let keys = vec![WakeKey::Known(partition), WakeKey::Whole(queue.id)];
-                let seen = Seen { queue: Some(queue.id), partition: Some(partition) };
-                Ok(Attempt::Nothing(Miss { keys, again_after, seen, ..Miss::new(policy) }))
+                Ok(Attempt::Nothing(Miss { keys, again_after, ..Miss::new(policy) }))
             }
         }
     }
@@ -342,7 +346,6 @@ impl PopPath {
         request: &PopRequest,
         queue: &Queue,
         worker: Option<LeaseId>,
-        start: StartAt,
         conflating: bool,
     ) -> Claimer<'_> {
         Claimer {
@@ -350,7 +353,6 @@ impl PopPath {
             fusion: &self.claim_fusion,
             ready: &self.ready,
             shared_worker: worker,
-            start,
             lease_seconds: queues::lease_seconds(request.lease_seconds, &queue.options),
             conflating,
         }
@@ -472,17 +474,9 @@ fn ends_by_group(delivered: &[Delivered]) -> Vec<(GroupId, Vec<(PartitionId, Off
     groups
 }
 
-impl Attempt {
-    /// Nothing, of a group that is not known yet: it would be what the request declares.
-    fn nothing_but(request: &PopRequest, keys: Vec<WakeKey>, seen: Seen) -> Attempt {
-        let policy = Policy { conflation: request.conflation == Some(true), conflict: false };
-        Attempt::Nothing(Miss { keys, seen, ..Miss::new(policy) })
-    }
-}
-
 impl Miss {
     fn new(policy: Policy) -> Miss {
-        Miss { policy, groups: Vec::new(), keys: Vec::new(), feed: None, again_after: None, seen: Seen::default() }
+        Miss { policy, groups: Vec::new(), keys: Vec::new(), feed: None, again_after: None }
     }
 
     /// Nothing in the queues of a label.

@@ -8,8 +8,8 @@ use super::delivery::Delivered;
 use super::undelivered::Undelivered;
 use crate::broker::catalog::groups::{Policy, Subscription};
 use crate::broker::concurrency::memory::Held;
-use crate::broker::ready::label_feed::Labels;
 use crate::ids::{LeaseId, QueueName, TenantId};
+use crate::store::catalog::labels::Labels;
 
 /// Most messages of one answer.
 pub const BATCH_MAX: i64 = 10_000;

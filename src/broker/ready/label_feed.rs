@@ -13,34 +13,8 @@ use super::ReadyGroup;
 use super::group::Listener;
 use super::waking::Waiter;
 use crate::broker::catalog::groups::Policy;
-use crate::ids::{QueueId, TenantId};
-use crate::store::catalog::labels::{LabelChange, LabelSubscriber};
-
-/// What a discovery pop names; at least one is given.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct Labels {
-    /// Whose queues.
-    pub tenant: TenantId,
-    /// Exact namespace.
-    pub namespace: Option<String>,
-    /// Exact task.
-    pub task: Option<String>,
-}
-
-impl Labels {
-    /// A group that asks for these labels.
-    pub fn subscriber<'a>(&'a self, group: &'a str) -> LabelSubscriber<'a> {
-        LabelSubscriber { tenant: self.tenant, namespace: self.namespace.as_deref(), task: self.task.as_deref(), group }
-    }
-
-    /// Whether a queue with these labels is meant.
-    fn matches(&self, labelled: &LabelChange) -> bool {
-        let LabelChange { tenant, namespace, task, .. } = labelled;
-        self.tenant == *tenant
-            && self.namespace.as_ref().is_none_or(|wanted| wanted == namespace)
-            && self.task.as_ref().is_none_or(|wanted| wanted == task)
-    }
-}
+use crate::ids::QueueId;
+use crate::store::catalog::labels::{LabelChange, Labels};
 
 /// A label as one group sees it.
 #[derive(Debug)]
@@ -50,7 +24,7 @@ pub struct Feed {
     /// The group.
     pub group: String,
     state: Mutex<State>,
-    /// Held by whoever meets the next queues.
+    /// Held by the pop that writes the subscription or meets the next queues.
     pub meeting: tokio::sync::Mutex<()>,
     /// When a pop last used it, in seconds of its owner's clock.
     pub used_seconds: AtomicU64,
@@ -151,8 +125,8 @@ impl Feed {
         }
     }
 
-    /// What an answer says about conflation; `declared`: what the request says.
-    pub fn policy(&self, declared: Option<bool>) -> Policy {
+    /// What an answer says about conflation; `declared`: what the request says; `subscribed`: what new queues would get.
+    pub fn policy(&self, declared: Option<bool>, subscribed: bool) -> Policy {
         let state = self.state.lock();
         let mut policy = Policy::default();
         if state.conflating > 0 {
@@ -162,7 +136,7 @@ impl Feed {
             policy.add(declared, false);
         }
         if state.met.is_empty() {
-            policy.conflation = declared == Some(true);
+            policy.add(declared, subscribed);
         }
         policy
     }
@@ -187,6 +161,11 @@ impl Feed {
         if !state.is_idle() {
             state.wake_one();
         }
+    }
+
+    /// Wakes the pop that has waited longest, if one waits.
+    pub fn wake_one(&self) {
+        self.state.lock().wake_one();
     }
 
     /// Notes that it is in use.
@@ -245,7 +224,7 @@ impl State {
 mod tests {
     use super::*;
     use crate::broker::ready::ReadyGroup;
-    use crate::ids::{GroupId, PartitionId};
+    use crate::ids::{GroupId, PartitionId, TenantId};
 
     fn feed(queues: i32) -> Arc<Feed> {
         let labels = Labels { tenant: TenantId::DEFAULT, namespace: Some("ns".into()), task: None };

@@ -1,8 +1,42 @@
-//! The ready index: which partitions may have something for which group, and which pops wait for it.
+//! The ready index: which partitions may have messages for which consumer group, and which pops are waiting for them.
 //!
-//! Fed by the commits of this broker, by what other brokers announce, by ends of leases and deadlines, and by a paged
-//! walk when a group is first popped here. It holds only what is ready or held; nothing for groups that nobody pops
-//! here.
+//! A queue can have a million partitions, so a pop cannot ask PostgreSQL which of them have work. It takes candidates from this
+//! in-memory index and tries to claim them. The index is only a hint, and the claim decides. A partition that is listed in error
+//! costs one empty claim. A partition that is missing delays its messages, so in doubt a partition is listed.
+//!
+//! # States of a partition
+//!
+//! Each group that is popped on this broker has a [`ReadyGroup`]. In it, a partition has one of these states ([`group`]):
+//!
+//! | State | Meaning | Ends when |
+//! |---|---|---|
+//! | not listed | The group has no backlog there. | a push commits ([`ReadyIndex::mark`]) |
+//! | `Queued` | It may have messages. The oldest entry is served first. | a pop takes it ([`ReadyIndex::take`]) |
+//! | `Taken` | A claim is in flight. | the pop reports the result ([`Taken::settle`]) or is dropped |
+//! | `Waiting` | It is leased or delayed. | the lease ends ([`ReadyIndex::released`]) or a deadline passes |
+//!
+//! A push to a `Taken` or `Waiting` partition sets a flag. The partition is then queued again even if the claim, which ran before
+//! the push committed, found it empty.
+//!
+//! # How the index is filled
+//!
+//! A group's first pop on this broker starts a paged scan of the queue's partitions, and pops are served while it runs. After
+//! that, commits on this broker and notifications from other brokers keep the index current. The scan is repeated when a
+//! notification may have been lost, and every five minutes in any case ([`walk`]). A group that is not popped for two minutes is
+//! dropped, and so is every group after a database restart or failover.
+//!
+//! # Long polls
+//!
+//! A pop that finds nothing is *parked* ([`parking`]): it waits in a list and holds no database connection.
+//!
+//! - A wildcard pop waits in its group's list. Each partition that becomes ready wakes one pop.
+//! - A pop by label waits in a [`label_feed::Feed`], which listens to the group on every matching queue.
+//! - A pop of one partition, or of a missing queue, waits under a [`WakeKey`]. It claims directly and takes no candidates.
+//!
+//! A pop that is woken and then cancelled passes the wake-up on. As a fallback, pops that wait while partitions are ready are
+//! woken twice a second ([`waking`]).
+//!
+//! [`gathering`] implements `minPopWaitTime`, and [`width`] chooses how many partitions an `autopilot` pop takes.
 
 mod births;
 mod feeds;

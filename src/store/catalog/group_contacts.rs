@@ -4,7 +4,7 @@ use sqlx::{FromRow, Row};
 
 use crate::ids::{GroupId, QueueId};
 use crate::store::Store;
-use crate::store::catalog::groups::{GroupRow, StartAt};
+use crate::store::catalog::groups::{GroupRow, Registration};
 use crate::store::error::{During, StoreResult, Timed};
 use crate::store::messages::partitions::PartitionCandidate;
 
@@ -14,7 +14,8 @@ impl Store {
     /// The groups of this name on those of the queues that have one.
     pub async fn find_groups(&self, queues: &[QueueId], name: &str) -> StoreResult<Vec<(QueueId, GroupRow)>> {
         let rows = sqlx::query(
-            "SELECT g.queue_id, g.id, g.mode IS NOT NULL AS registered, g.conflation FROM unnest($1::int[]) AS u (id) \
+            "SELECT g.queue_id, g.id, g.mode IS NOT NULL AS registered, g.conflation, g.conflation_open \
+             FROM unnest($1::int[]) AS u (id) \
              JOIN queen.consumer_groups g ON (g.queue_id, g.name) >= (u.id, $2) AND (g.queue_id, g.name) <= (u.id, $2)",
         )
         .bind(ids(queues))
@@ -26,18 +27,17 @@ impl Store {
     }
 
     /// Fixes where the groups of this name on many queues start, once: the first caller's word stands. The boundary of
-    /// [`StartAt::End`] is exact and lazy: the row keeps the registering snapshot, and a partition met later skips exactly
-    /// what that snapshot could see. An instant in the future means from now on. `conflation`
-    /// is fixed with it. Queues that are gone have no answer. `queues` come sorted: whoever registers several locks them
+    /// mode `new` is exact and lazy: the row keeps the registering snapshot, and a partition met later skips exactly
+    /// what that snapshot could see. An instant in the future means from now on. Conflation
+    /// is fixed by the first caller that gives it. Queues that are gone have no answer. `queues` come sorted: whoever registers several locks them
     /// in the same order, and groups that are there already after them, by id, as their deletion does.
     pub async fn register_groups(
         &self,
         queues: &[QueueId],
         name: &str,
-        start: StartAt,
-        conflation: bool,
+        wanted: Registration,
     ) -> StoreResult<Vec<(QueueId, GroupRow)>> {
-        let (mode, at) = start.registration();
+        let (mode, at) = wanted.start.columns();
         let rows = sqlx::query(
             "WITH kept AS MATERIALIZED ( \
                SELECT id, $2::text AS name FROM queen.queues WHERE id = ANY($1) ORDER BY id FOR KEY SHARE), \
@@ -46,40 +46,27 @@ impl Store {
                  ON g.queue_id = ANY (ARRAY[k.id]) AND g.name = ANY (ARRAY[k.name]) \
                ORDER BY g.id + 0 FOR NO KEY UPDATE OF g) \
              INSERT INTO queen.consumer_groups AS g \
-               (queue_id, name, mode, subscribed_at, snapshot, registered_at, conflation) \
-             SELECT id, $2, $3, least($4, clock_timestamp()), pg_current_snapshot(), clock_timestamp(), $5 \
+               (queue_id, name, mode, subscribed_at, snapshot, registered_at, conflation, conflation_open) \
+             SELECT id, $2, $3, least($4, clock_timestamp()), pg_current_snapshot(), clock_timestamp(), \
+               coalesce($5::boolean, false), $5 IS NULL \
              FROM kept WHERE (SELECT count(*) FROM unregistered) >= 0 ORDER BY id \
              ON CONFLICT (queue_id, name) DO UPDATE SET mode = coalesce(g.mode, excluded.mode), \
                subscribed_at = CASE WHEN g.mode IS NULL THEN excluded.subscribed_at ELSE g.subscribed_at END, \
                snapshot = CASE WHEN g.mode IS NULL THEN excluded.snapshot ELSE g.snapshot END, \
                registered_at = CASE WHEN g.mode IS NULL THEN excluded.registered_at ELSE g.registered_at END, \
-               conflation = CASE WHEN g.mode IS NULL THEN excluded.conflation ELSE g.conflation END \
-             RETURNING queue_id, id, true AS registered, conflation",
+               conflation = CASE WHEN g.mode IS NULL OR g.conflation_open THEN excluded.conflation ELSE g.conflation END, \
+               conflation_open = (g.mode IS NULL OR g.conflation_open) AND excluded.conflation_open \
+             RETURNING queue_id, id, true AS registered, conflation, conflation_open",
         )
         .bind(ids(queues))
         .bind(name)
         .bind(mode)
         .bind(at)
-        .bind(conflation)
+        .bind(wanted.conflation)
         .fetch_all(&self.pool)
         .timed("registering groups")
         .await?;
         rows.iter().map(contact_of).collect::<Result<_, _>>().during("registering groups")
-    }
-
-    /// Gives unregistered groups of this name rows to hang cursors on (targeted pops). Queues that are gone have no answer.
-    pub async fn create_groups(&self, queues: &[QueueId], name: &str) -> StoreResult<Vec<(QueueId, GroupRow)>> {
-        sqlx::query(
-            "INSERT INTO queen.consumer_groups (queue_id, name) \
-             SELECT q.id, $2 FROM (SELECT id FROM queen.queues WHERE id = ANY($1) ORDER BY id FOR KEY SHARE) q \
-             ORDER BY q.id ON CONFLICT (queue_id, name) DO NOTHING",
-        )
-        .bind(ids(queues))
-        .bind(name)
-        .execute(&self.pool)
-        .timed("creating groups")
-        .await?;
-        self.find_groups(queues, name).await
     }
 
     /// The first `each` partitions of many queues, in name order, each with whether the group may find something in it,

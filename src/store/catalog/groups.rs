@@ -23,22 +23,22 @@ pub enum StartAt {
 
 impl StartAt {
     /// Mode and instant of a registration.
-    pub(in crate::store) fn registration(self) -> (&'static str, Option<DateTime<Utc>>) {
+    pub(in crate::store) fn columns(self) -> (&'static str, Option<DateTime<Utc>>) {
         match self {
             StartAt::Beginning => ("all", None),
             StartAt::End => ("new", None),
             StartAt::Timestamp(at) => ("timestamp", Some(at)),
         }
     }
+}
 
-    /// As the statements that place a cursor take it.
-    pub(in crate::store) fn fallback(&self) -> (&'static str, Option<DateTime<Utc>>) {
-        match self {
-            StartAt::Beginning => ("all", None),
-            StartAt::End => ("end", None),
-            StartAt::Timestamp(at) => ("timestamp", Some(*at)),
-        }
-    }
+/// What a group's first pop stores.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Registration {
+    /// Where the group starts.
+    pub start: StartAt,
+    /// Whether it reads only the newest message of each partition. `None` leaves that to a later pop.
+    pub conflation: Option<bool>,
 }
 
 /// How long the seeding of cursors may wait for rows that others have locked.
@@ -56,17 +56,26 @@ pub struct GroupRow {
     /// Key.
     #[sqlx(try_from = "i32")]
     pub id: GroupId,
-    /// Whether a wildcard or discovery pop has fixed where it starts.
+    /// Whether a pop has fixed where it starts. A seek can create the row earlier.
     pub registered: bool,
     /// Whether it reads only the newest message of each partition.
     pub conflation: bool,
+    /// Whether no pop has decided its conflation yet.
+    pub conflation_open: bool,
+}
+
+impl GroupRow {
+    /// Whether a pop that asks for this would change nothing in the row.
+    pub fn is_settled_for(&self, wanted: Registration) -> bool {
+        self.registered && !(self.conflation_open && wanted.conflation.is_some())
+    }
 }
 
 impl Store {
     /// The group, if it exists.
     pub async fn find_group(&self, queue: QueueId, name: &str) -> StoreResult<Option<GroupRow>> {
         sqlx::query_as(
-            "SELECT id, mode IS NOT NULL AS registered, conflation FROM queen.consumer_groups \
+            "SELECT id, mode IS NOT NULL AS registered, conflation, conflation_open FROM queen.consumer_groups \
              WHERE queue_id = $1 AND name = $2",
         )
         .bind(queue.0)
@@ -76,11 +85,11 @@ impl Store {
         .await
     }
 
-    /// Makes the cursors that groups lack on partitions, each placed by the group's registration or, for a group that
-    /// has none, by the given fallback. Existing cursors stay. Commits asynchronously: a push answered later flushes it
+    /// Makes the cursors that groups lack on partitions, each placed by the group's registration.
+    /// Existing cursors stay. Commits asynchronously: a push answered later flushes it
     /// too, so a cursor lost in a crash had nothing above it. A group that has been deleted gets none: its row is locked,
     /// after the partitions, so that no cursor outlives it.
-    pub async fn seed_cursors(&self, unmet: &[(GroupId, PartitionId, StartAt)], wait: SeedWait) -> StoreResult<()> {
+    pub async fn seed_cursors(&self, unmet: &[(GroupId, PartitionId)], wait: SeedWait) -> StoreResult<()> {
         let mut tx = self.claims.begin().timed("seeding cursors").await?;
         if wait == SeedWait::Short {
             sqlx::query("SELECT set_config('lock_timeout', '50ms', true)")
@@ -88,15 +97,11 @@ impl Store {
                 .timed("seeding cursors")
                 .await?;
         }
-        let groups: Vec<i32> = unmet.iter().map(|(group, ..)| group.0).collect();
-        let partitions: Vec<i64> = unmet.iter().map(|(_, partition, _)| partition.0).collect();
-        let (modes, instants): (Vec<&str>, Vec<Option<DateTime<Utc>>>) =
-            unmet.iter().map(|(.., start)| start.fallback()).unzip();
+        let (groups, partitions): (Vec<i32>, Vec<i64>) = unmet.iter().map(|(g, p)| (g.0, p.0)).unzip();
         let seeded = sqlx::query(concat!(
             "WITH p AS MATERIALIZED ( \
-               SELECT u.group_id, u.mode, u.instant, p.id, p.log_start, p.last_offset, p.last_write_at \
-               FROM unnest($1::int[], $2::bigint[], $3::text[], $4::timestamptz[]) \
-                 AS u (group_id, partition_id, mode, instant) \
+               SELECT u.group_id, p.id, p.log_start, p.last_offset, p.last_write_at \
+               FROM unnest($1::int[], $2::bigint[]) AS u (group_id, partition_id) \
                JOIN queen.log_partitions p ON p.id = ANY (ARRAY[u.partition_id]) \
                ORDER BY u.partition_id FOR KEY SHARE OF p), \
              kept AS MATERIALIZED ( \
@@ -104,7 +109,7 @@ impl Store {
                WHERE id = ANY (ARRAY (SELECT DISTINCT group_id FROM p)) ORDER BY id FOR KEY SHARE) \
              INSERT INTO queen.log_consumers (partition_id, group_id, committed) \
              SELECT p.id, g.id, ",
-            start_of!("coalesce(g.mode, p.mode)", "coalesce(g.subscribed_at, p.instant)"),
+            start_of!(),
             // A conflict would wait for whoever is moving the cursor that is there.
             " FROM p CROSS JOIN LATERAL (SELECT * FROM queen.consumer_groups WHERE id = p.group_id OFFSET 0) g \
              WHERE g.id = ANY (ARRAY (SELECT id FROM kept)) \
@@ -113,8 +118,6 @@ impl Store {
         ))
         .bind(groups)
         .bind(partitions)
-        .bind(modes)
-        .bind(instants)
         .execute(&mut *tx)
         .timed("seeding cursors")
         .await;
@@ -125,8 +128,8 @@ impl Store {
         }
     }
 
-    /// Moves cursors of partitions that retention has emptied to their ends, so that they stop looking pending
-    ///. A live lease keeps its cursor.
+    /// Moves cursors of partitions that retention has emptied to their ends, so that they stop looking pending.
+    /// A live lease keeps its cursor.
     pub async fn seal_cursors(&self, emptied: &[(GroupId, PartitionId)]) -> StoreResult<()> {
         let (groups, partitions): (Vec<i32>, Vec<i64>) = emptied.iter().map(|(g, p)| (g.0, p.0)).unzip();
         sqlx::query(concat!(
@@ -239,7 +242,7 @@ const SEED_OLDER: &str = concat!(
      made AS ( \
        INSERT INTO queen.log_consumers (partition_id, group_id, committed) \
        SELECT p.id, g.id, ",
-    start_of!("g.mode", "g.subscribed_at"),
+    start_of!(),
     " FROM older p JOIN queen.consumer_groups g ON g.id = ANY (ARRAY[p.group_id]) \
        WHERE g.id = ANY (ARRAY(SELECT id FROM kept)) AND g.mode <> 'all' AND ",
     made_at!(),

@@ -4,7 +4,6 @@ use sqlx::Row;
 
 use crate::ids::{QueueId, TenantId};
 use crate::store::Store;
-use crate::store::catalog::groups::StartAt;
 use crate::store::error::{During, StoreResult, Timed};
 
 /// A point in the history of labels: everything that committed before it has been read.
@@ -31,85 +30,28 @@ impl LabelPosition {
     }
 }
 
-/// A group, and the labels whose queues it asks for; `None`: any.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct LabelSubscriber<'a> {
-    /// Whose group it is.
+/// What a discovery pop names; at least one label is given.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct Labels {
+    /// Whose queues.
     pub tenant: TenantId,
-    /// Namespace.
-    pub namespace: Option<&'a str>,
-    /// Task.
-    pub task: Option<&'a str>,
-    /// Name of the group.
-    pub group: &'a str,
+    /// Exact namespace.
+    pub namespace: Option<String>,
+    /// Exact task.
+    pub task: Option<String>,
+}
+
+impl Labels {
+    /// Whether a queue with these labels is meant.
+    pub fn matches(&self, labelled: &LabelChange) -> bool {
+        let LabelChange { tenant, namespace, task, .. } = labelled;
+        self.tenant == *tenant
+            && self.namespace.as_ref().is_none_or(|wanted| wanted == namespace)
+            && self.task.as_ref().is_none_or(|wanted| wanted == task)
+    }
 }
 
 impl Store {
-    /// From now on, queues that are made with these labels, or get them, begin with this group registered (the trigger
-    /// `queen.register_label_groups`): as long as [`Store::renew_label_subscriptions`] is told of it every few minutes.
-    pub async fn subscribe_to_label(
-        &self,
-        subscriber: LabelSubscriber<'_>,
-        start: StartAt,
-        conflation: bool,
-    ) -> StoreResult<()> {
-        let (mode, at) = start.registration();
-        sqlx::query(
-            "INSERT INTO queen.label_subscriptions AS s \
-               (tenant, namespace, task, group_name, mode, subscribed_at, conflation, seen_at) \
-             VALUES ($7, coalesce($1, ''), coalesce($2, ''), $3, $4, least($5, clock_timestamp()), $6, \
-               clock_timestamp()) \
-             ON CONFLICT (tenant, namespace, task, group_name) DO UPDATE \
-             SET (mode, subscribed_at, conflation, seen_at) = \
-               ROW (excluded.mode, excluded.subscribed_at, excluded.conflation, excluded.seen_at)",
-        )
-        .bind(subscriber.namespace)
-        .bind(subscriber.task)
-        .bind(subscriber.group)
-        .bind(mode)
-        .bind(at)
-        .bind(conflation)
-        .bind(subscriber.tenant.0)
-        .execute(&self.pool)
-        .timed("subscribing to a label")
-        .await?;
-        Ok(())
-    }
-
-    /// These groups still ask for their labels; they come sorted, so that brokers that renew the same ones never wait in a
-    /// circle. Who has not asked for a day is forgotten.
-    pub async fn renew_label_subscriptions(&self, subscribers: &[LabelSubscriber<'_>]) -> StoreResult<()> {
-        sqlx::query(
-            "UPDATE queen.label_subscriptions s SET seen_at = clock_timestamp() \
-             FROM unnest($1::uuid[], $2::text[], $3::text[], $4::text[]) AS u (tenant, namespace, task, group_name) \
-             WHERE s.tenant = ANY (ARRAY[u.tenant]) AND s.namespace = ANY (ARRAY[u.namespace]) \
-               AND s.task = ANY (ARRAY[u.task]) AND s.group_name = ANY (ARRAY[u.group_name])",
-        )
-        .bind(subscribers.iter().map(|s| s.tenant.0).collect::<Vec<_>>())
-        .bind(subscribers.iter().map(|s| s.namespace.unwrap_or_default()).collect::<Vec<_>>())
-        .bind(subscribers.iter().map(|s| s.task.unwrap_or_default()).collect::<Vec<_>>())
-        .bind(subscribers.iter().map(|s| s.group).collect::<Vec<_>>())
-        .execute(&self.pool)
-        .timed("subscribing to a label")
-        .await?;
-        sqlx::query("DELETE FROM queen.label_subscriptions WHERE seen_at < clock_timestamp() - interval '1 day'")
-            .execute(&self.pool)
-            .timed("subscribing to a label")
-            .await?;
-        Ok(())
-    }
-
-    /// The group asks for no label any more.
-    pub async fn unsubscribe_from_labels(&self, tenant: TenantId, group: &str) -> StoreResult<()> {
-        sqlx::query("DELETE FROM queen.label_subscriptions WHERE tenant = $1 AND group_name = $2")
-            .bind(tenant.0)
-            .bind(group)
-            .execute(&self.pool)
-            .timed("subscribing to a label")
-            .await?;
-        Ok(())
-    }
-
     /// Where the history of labels stands.
     pub async fn label_position(&self) -> StoreResult<LabelPosition> {
         let position = sqlx::query_scalar("SELECT pg_snapshot_xmin(pg_current_snapshot())::text")

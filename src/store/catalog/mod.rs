@@ -7,3 +7,4 @@ pub mod owners;
 pub mod positions;
 pub mod queues;
 pub mod removals;
+pub mod subscriptions;

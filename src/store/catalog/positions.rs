@@ -4,25 +4,16 @@
 //! then the registration says where it will begin, and everything that asks what a group owes asks here: claims, retention,
 //! listings, depths.
 
-/// Where group `g` begins on partition `p`, given its mode and its instant: the offset before the first message that it gets. What
-/// was written well before the instant, or only since, is told apart without a search.
+/// Where the registered group `g` starts on partition `p`: the offset before the first message that it gets. A partition that was
+/// last written well before the group's start, or only since, needs no search.
 macro_rules! start_of {
-    ($mode:literal, $at:literal) => {
-        concat!(
-            "CASE ",
-            $mode,
-            " WHEN 'all' THEN p.log_start - 1 WHEN 'end' THEN p.last_offset ELSE CASE \
-               WHEN p.last_write_at < ",
-            $at,
-            " - interval '1 minute' THEN p.last_offset \
-               WHEN (SELECT s.created_at FROM queen.log_segments s WHERE s.partition_id = p.id AND s.base_offset >= p.log_start \
-                 ORDER BY s.base_offset LIMIT 1) >= ",
-            $at,
-            " THEN p.log_start - 1 \
-               ELSE queen.last_skipped(p.id, p.log_start, p.last_offset, ",
-            $at,
-            ", CASE g.mode WHEN 'new' THEN g.snapshot END) END END"
-        )
+    () => {
+        "CASE WHEN g.mode = 'all' THEN p.log_start - 1 \
+           WHEN p.last_write_at < g.subscribed_at - interval '1 minute' THEN p.last_offset \
+           WHEN (SELECT s.created_at FROM queen.log_segments s WHERE s.partition_id = p.id AND s.base_offset >= p.log_start \
+             ORDER BY s.base_offset LIMIT 1) >= g.subscribed_at THEN p.log_start - 1 \
+           ELSE queen.last_skipped(p.id, p.log_start, p.last_offset, g.subscribed_at, \
+             CASE g.mode WHEN 'new' THEN g.snapshot END) END"
     };
 }
 
@@ -36,7 +27,7 @@ macro_rules! positions {
                AND (SELECT 1 FROM queen.consumer_groups g WHERE g.id = group_id) IS NOT NULL \
              UNION ALL \
              SELECT p.id, g.id, ",
-            $crate::store::catalog::positions::start_of!("g.mode", "g.subscribed_at"),
+            $crate::store::catalog::positions::start_of!(),
             ", 0, NULL, NULL, NULL, NULL \
              FROM queen.consumer_groups g WHERE g.queue_id + 0 = p.queue_id AND g.mode IS NOT NULL \
                AND (SELECT 1 FROM queen.log_consumers c WHERE c.partition_id = p.id AND c.group_id = g.id) IS NULL)"

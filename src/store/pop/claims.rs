@@ -129,7 +129,8 @@ macro_rules! holding_nothing {
 }
 
 // One row per candidate. A cursor is read before it is locked, and only the very row version that was read is claimed: one that a seek
-// or an ack moved meanwhile counts as locked. A cursor whose group is gone is none.
+// or an ack moved meanwhile counts as locked. A cursor whose group is gone is none, and neither is one whose group has another
+// conflation than the request assumes: the broker then reads the group again.
 macro_rules! claim_sql {
     (leases: $leases:literal, $set:literal) => {
         ClaimSql { leases: $leases, plain: claim_sql!($set, holding_nothing), holding_back: claim_sql!($set, holding_back) }
@@ -150,7 +151,8 @@ macro_rules! claim_sql {
                    generate_series(1, cardinality($1)) AS ord", $holding!(options), " ORDER BY request, ord) u \
                LEFT JOIN LATERAL (SELECT name, last_offset, log_start FROM queen.log_partitions \
                  WHERE", newest!("id", "u.partition_id"), ") p ON true \
-               LEFT JOIN LATERAL (SELECT id FROM queen.consumer_groups WHERE id = u.group_id OFFSET 0) g ON true \
+               LEFT JOIN LATERAL (SELECT id FROM queen.consumer_groups \
+                 WHERE id = u.group_id AND conflation = u.conflating OFFSET 0) g ON true \
                LEFT JOIN LATERAL (SELECT ctid, xmin, committed, attempts, attempt_start, attempt_end, \
                    CASE WHEN worker_id IS NOT NULL AND lease_expires_at > statement_timestamp() THEN lease_expires_at \
                      WHEN not_before > statement_timestamp() THEN not_before END AS held_until \

@@ -2,30 +2,19 @@
 
 use std::collections::HashMap;
 
-use chrono::{DateTime, Utc};
 use sqlx::Row;
 use uuid::Uuid;
 
 use crate::ids::{GroupId, LeaseId, Offset, PartitionId};
 use crate::store::Store;
-use crate::store::catalog::groups::StartAt;
 use crate::store::catalog::positions::start_of;
 use crate::store::error::{During, StoreResult, Timed};
 use crate::store::pop::claims::{ClaimOutcome, ClaimOutcomes, ClaimRequest, Claimed};
 
-/// What one pop asks for on partitions where its group has no cursor.
-#[derive(Clone, Copy, Debug)]
-pub struct FirstClaim<'a> {
-    /// As for a claim.
-    pub request: ClaimRequest<'a>,
-    /// Where an unregistered group starts.
-    pub start: StartAt,
-}
-
-impl FirstClaim<'_> {
+impl ClaimRequest<'_> {
     /// Whether the lease may come with the cursor: nothing can hold the messages back, and each counts as one.
     fn is_leasing(&self) -> bool {
-        self.request.delay_seconds <= 0 && self.request.window_seconds <= 0 && !self.request.conflating
+        self.delay_seconds <= 0 && self.window_seconds <= 0 && !self.conflating
     }
 }
 
@@ -34,17 +23,17 @@ impl FirstClaim<'_> {
 const CLAIM_UNMET: &str = concat!(
     "WITH p AS MATERIALIZED ( \
        SELECT u.*, p.name, p.log_start, p.last_offset, p.last_write_at \
-       FROM unnest($1::int[], $2::bigint[], $3::text[], $4::timestamptz[], $5::uuid[], $6::int[], $7::int[], $8::bigint[], \
-           $9::bigint[], $10::float8[], $11::boolean[]) \
-         AS u (group_id, id, mode, instant, worker_id, request, nth, messages_max, partitions_max, lease_seconds, leasing) \
+       FROM unnest($1::int[], $2::bigint[], $3::uuid[], $4::int[], $5::int[], $6::bigint[], $7::bigint[], $8::float8[], \
+           $9::boolean[]) \
+         AS u (group_id, id, worker_id, request, nth, messages_max, partitions_max, lease_seconds, leasing) \
        JOIN queen.log_partitions p ON p.id = ANY (ARRAY[u.id]) \
        ORDER BY u.id FOR KEY SHARE OF p), \
      kept AS MATERIALIZED ( \
        SELECT id FROM queen.consumer_groups \
        WHERE id = ANY (ARRAY (SELECT DISTINCT group_id FROM p)) ORDER BY id FOR KEY SHARE), \
      placed AS MATERIALIZED ( \
-       SELECT p.*, ",
-    start_of!("coalesce(g.mode, p.mode)", "coalesce(g.subscribed_at, p.instant)"),
+       SELECT p.*, g.conflation, ",
+    start_of!(),
     " AS committed FROM p CROSS JOIN LATERAL (SELECT * FROM queen.consumer_groups WHERE id = p.group_id OFFSET 0) g \
        WHERE g.id = ANY (ARRAY (SELECT id FROM kept))), \
      sized AS ( \
@@ -53,7 +42,8 @@ const CLAIM_UNMET: &str = concat!(
                greatest(last_offset - greatest(committed, log_start - 1), 0) AS available FROM placed) counted \
        WINDOW w AS (PARTITION BY request ORDER BY nth)), \
      taken AS MATERIALIZED ( \
-       SELECT *, CASE WHEN leasing AND available > 0 AND before < messages_max AND rank <= partitions_max \
+       SELECT *, CASE WHEN leasing AND NOT conflation AND available > 0 \
+           AND before < messages_max AND rank <= partitions_max \
          THEN first + least(available, messages_max - before)::bigint - 1 END AS last FROM sized), \
      made AS ( \
        INSERT INTO queen.log_consumers (partition_id, group_id, committed, total_consumed, attempts, attempt_start, attempt_end, \
@@ -72,31 +62,24 @@ impl Store {
     /// Makes the cursors of [`Store::seed_cursors`], and leases at once what the budget of each request reaches, unless
     /// something may hold its messages back. Answers per request what was leased, with what a claim would say; the other
     /// candidates are to be claimed. No (partition, group) may occur twice.
-    pub async fn claim_unmet(&self, firsts: &[FirstClaim<'_>]) -> StoreResult<Vec<ClaimOutcomes>> {
+    pub async fn claim_unmet(&self, firsts: &[ClaimRequest<'_>]) -> StoreResult<Vec<ClaimOutcomes>> {
         let mut each: Vec<_> = firsts
             .iter()
             .zip(0_i32..)
             .flat_map(|(first, request)| {
-                first
-                    .request
-                    .candidates
-                    .iter()
-                    .zip(0_i32..)
-                    .map(move |(candidate, nth)| (first, request, nth, candidate))
+                first.candidates.iter().zip(0_i32..).map(move |(candidate, nth)| (first, request, nth, candidate))
             })
             .collect();
-        each.sort_unstable_by_key(|(first, _, _, (partition, _))| (*partition, first.request.group));
+        each.sort_unstable_by_key(|(first, _, _, (partition, _))| (*partition, first.group));
         let rows = sqlx::query(CLAIM_UNMET)
-            .bind(each.iter().map(|(first, ..)| first.request.group.0).collect::<Vec<i32>>())
+            .bind(each.iter().map(|(first, ..)| first.group.0).collect::<Vec<i32>>())
             .bind(each.iter().map(|(_, _, _, (partition, _))| partition.0).collect::<Vec<i64>>())
-            .bind(each.iter().map(|(first, ..)| first.start.fallback().0).collect::<Vec<&str>>())
-            .bind(each.iter().map(|(first, ..)| first.start.fallback().1).collect::<Vec<Option<DateTime<Utc>>>>())
             .bind(each.iter().map(|(_, _, _, (_, worker))| worker.0).collect::<Vec<Uuid>>())
             .bind(each.iter().map(|(_, request, ..)| *request).collect::<Vec<i32>>())
             .bind(each.iter().map(|(_, _, nth, _)| *nth).collect::<Vec<i32>>())
-            .bind(each.iter().map(|(first, ..)| first.request.messages_max).collect::<Vec<i64>>())
-            .bind(each.iter().map(|(first, ..)| first.request.partitions_max).collect::<Vec<i64>>())
-            .bind(each.iter().map(|(first, ..)| first.request.lease_seconds as f64).collect::<Vec<f64>>())
+            .bind(each.iter().map(|(first, ..)| first.messages_max).collect::<Vec<i64>>())
+            .bind(each.iter().map(|(first, ..)| first.partitions_max).collect::<Vec<i64>>())
+            .bind(each.iter().map(|(first, ..)| first.lease_seconds as f64).collect::<Vec<f64>>())
             .bind(each.iter().map(|(first, ..)| first.is_leasing()).collect::<Vec<bool>>())
             .fetch_all(&self.claims)
             .timed("seeding cursors")

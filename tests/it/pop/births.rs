@@ -58,9 +58,10 @@ async fn a_partition_begins_with_whoever_waited_for_it() {
         other.push_ids(queue, partition, ["first"]).await;
         assert_eq!(parked.await.unwrap().ids(), ["first"], "{queue}/{partition}");
     }
-    // Who did not wait begins behind what is there.
-    broker.push_ids("unknown", "third", ["old"]).await;
-    assert!(broker.pop(&new(Pop::partition("unknown", "third"))).await.is_empty());
+    // The group's start holds for the whole queue. Another group begins behind what is there.
+    broker.push_ids("unknown", "third", ["later"]).await;
+    assert_eq!(broker.pop(&new(Pop::partition("unknown", "third"))).await.ids(), ["later"]);
+    assert!(broker.pop(&Pop::partition("unknown", "third").group("h")).await.is_empty());
 }
 
 /// On every broker, whether or not a pop is waiting at that moment.

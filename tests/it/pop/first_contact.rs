@@ -6,16 +6,16 @@ use futures_util::future::{join, join_all};
 
 use crate::harness::{PATIENCE, Pop, TestBroker, eventually};
 
-/// A targeted pop seeds only its partition and registers nothing; the later wildcard pop decides the rest.
+/// A targeted pop registers its group on the whole queue; the mode of a later wildcard pop is ignored.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_targeted_first_pop_decides_for_its_partition_only() {
+async fn a_targeted_first_pop_decides_for_the_whole_queue() {
     let broker = TestBroker::start().await;
     for partition in ["p1", "p2"] {
         broker.push_ids("q", partition, [format!("{partition}-old")]).await;
     }
     assert!(broker.pop(&Pop::partition("q", "p1").group("g").set("subscriptionMode", "new")).await.is_empty());
     let popped = broker.pop(&Pop::queue("q").group("g").all().partitions(0)).await;
-    assert_eq!(popped.ids(), ["p2-old"]);
+    assert!(popped.is_empty(), "{:?}", popped.ids());
     broker.push_ids("q", "p1", ["p1-new"]).await;
     assert_eq!(broker.pop(&Pop::queue("q").group("g").partitions(0)).await.ids(), ["p1-new"]);
 }
@@ -41,11 +41,12 @@ async fn a_registration_moves_no_existing_cursor() {
     assert_eq!(broker.pop(&Pop::queue("q").group("g").set("subscriptionMode", "new")).await.ids(), ["b", "c"]);
 }
 
-/// A wildcard pop makes an unknown queue with defaults; a targeted or discovery pop makes nothing.
+/// A wildcard pop makes an unknown queue with defaults; a targeted or discovery pop stores only its subscription.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_the_wildcard_route_makes_a_queue() {
     let broker = TestBroker::start().await;
-    let before = broker.db.row_counts().await;
+    let mut before = broker.db.row_counts().await;
+    before.insert("queue_subscriptions".to_owned(), 1);
     assert!(broker.pop(&Pop::partition("t.x", "p").group("g").all()).await.is_empty());
     assert_eq!(broker.db.row_counts().await, before);
     assert!(broker.pop(&Pop::discover().set("namespace", "t").group("g")).await.is_empty());

@@ -21,5 +21,6 @@ mod response;
 mod resting;
 mod shared_claims;
 mod subscription;
+mod subscription_records;
 mod visibility;
 mod wake_ups;

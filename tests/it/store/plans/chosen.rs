@@ -54,6 +54,7 @@ const HOT: &[(&str, &str)] = &[
     ("paging partitions", "array_agg(p.id ORDER BY p.name) FILTER"),
     ("first partitions of many queues", "ORDER BY name LIMIT $3) p JOIN queen.consumer_groups"),
     ("registering groups", "unregistered AS MATERIALIZED"),
+    ("subscribing to a missing queue", "INSERT INTO queen.queue_subscriptions"),
     ("labels", "namespace = $2"),
     ("changed labels", "labelled_by"),
     ("acks by position", "SET committed = c.batch_end"),
@@ -206,6 +207,7 @@ async fn load(broker: &Client, db: &Database, ns: &str) {
         }
         let by_label = || Pop::discover().set("namespace", ns).group(&format!("label {group}"));
         assert!(!broker.pop(&by_label().all().partitions(0).batch(20)).await.is_empty());
+        broker.pop(&Pop::partition(&format!("{ns}.late {group}"), "p").group(group)).await;
         broker.configure(&format!("{ns}.late {group}"), json!({ "namespace": ns })).await;
         broker.pop(&by_label().all().auto_ack().batch(20)).await;
         broker.pop(&Pop::discover().set("task", "").set("namespace", ns).group("new").batch(5)).await;
