@@ -19,7 +19,11 @@ pub const ROUTES: &[Route] = &[route!(post "/api/v1/lease/{lease}/extend" ReadWr
     .timed()
     .charged(Charge::Finishing)
     .optional_body(extension)
-    .answers(&[Answer::new("200", "Whether or not anything was extended; `success` says it").of(extended), AWAY])];
+    .answers(&[
+        Answer::new("200", "The result. Check `success`: the status is 200 even if the lease has already ended")
+            .of(extended),
+        AWAY,
+    ])];
 
 const SECONDS_DEFAULT: i64 = 60;
 
@@ -48,14 +52,14 @@ pub async fn extend(
 }
 
 fn extension() -> Value {
-    object(&[], json!({"seconds": integer("From now; default 60, at least 1")}))
+    object(&[], json!({"seconds": integer("Seconds from now until the lease expires; default 60, at least 1")}))
 }
 
 fn extended() -> Value {
     object(
         &["leaseId", "success", "renewed"],
-        json!({"leaseId": text("As asked"), "success": boolean("Whether anything was extended"),
-               "renewed": integer("Partitions extended"),
-               "newExpiresAt": {"type": ["string", "null"], "description": "Earliest expiry; also `expiresAt`"}}),
+        json!({"leaseId": text("The lease id from the request"), "success": boolean("Whether the lease was extended on at least one partition"),
+               "renewed": integer("Number of partitions on which the lease was extended"),
+               "newExpiresAt": {"type": ["string", "null"], "description": "Earliest expiry among the lease's partitions; also returned as `expiresAt`"}}),
     )
 }

@@ -344,8 +344,8 @@ fn render_message(out: &mut Vec<u8>, broker: &Broker, queue: QueueName<&str>, fr
 }
 
 const ANSWERS: &[Answer] = &[
-    Answer::new("200", "Messages, or the empty answer of a group that conflates").of(popped),
-    Answer::new("204", "Nothing to deliver; no body"),
+    Answer::new("200", "Messages. The list can be empty if the group or the request uses conflation").of(popped),
+    Answer::new("204", "No messages are available; the response has no body"),
     BAD,
     OVERLOADED,
     AWAY,
@@ -355,50 +355,66 @@ const POP_OPTIONS: &[Parameter] = &[
     Parameter::new(
         "batch",
         Kind::Integer,
-        "Most messages of the answer, over all partitions; default 200, at most 10000",
+        "Maximum number of messages to return, across all partitions; default 200, at most 10000",
     ),
     Parameter::new(
         "partitions",
         Kind::Integer,
-        "Most partitions to claim; default 1, 0 and less: no cap. Ignored for one partition",
+        "Maximum number of partitions to lease; default 1, and 0 or less means no limit. Ignored if the path names a partition",
     ),
-    Parameter::new("autoAck", Kind::Boolean, "Commit on delivery, without a lease; default false"),
-    Parameter::new("wait", Kind::Boolean, "Park until something comes; default false"),
-    Parameter::new("timeout", Kind::Integer, "Longest wait in milliseconds; default 30000"),
-    Parameter::new("leaseSeconds", Kind::Integer, "Lease of this call; default the queue's `leaseTime`, else 60"),
-    Parameter::new("consumerGroup", Kind::Text, "Reading group, created by use; default queue mode"),
+    Parameter::new("autoAck", Kind::Boolean, "Acknowledge messages on delivery, without a lease; default false"),
+    Parameter::new("wait", Kind::Boolean, "Long-poll until a message is available or `timeout` passes; default false"),
+    Parameter::new("timeout", Kind::Integer, "Long-poll timeout in milliseconds; default 30000"),
+    Parameter::new(
+        "leaseSeconds",
+        Kind::Integer,
+        "Lease duration in seconds; defaults to the queue's `leaseTime`, or 60",
+    ),
+    Parameter::new(
+        "consumerGroup",
+        Kind::Text,
+        "Consumer group, created by its first pop. Pops without one share a default group",
+    ),
     Parameter::new(
         "subscriptionMode",
         Kind::Text,
-        "Where a new group starts: `new` (from now on, the default) or `all`",
+        "Where a new group starts: `new` (the default) skips stored messages, and `all` delivers them",
     ),
-    Parameter::new("subscriptionFrom", Kind::Text, "The same as an instant, `now` or ISO-8601; wins over the mode"),
+    Parameter::new(
+        "subscriptionFrom",
+        Kind::Text,
+        "Start time of a new group, `now` or ISO-8601; overrides `subscriptionMode`",
+    ),
     Parameter::new(
         "conflation",
         Kind::Boolean,
-        "Only the newest message of each partition; needs a group, not with `autoAck`",
+        "Deliver only the newest message of each partition; requires `consumerGroup` and cannot be combined with `autoAck`",
     ),
-    Parameter::new("autopilot", Kind::Boolean, "Let the broker choose the sizes that are not given; default false"),
+    Parameter::new(
+        "autopilot",
+        Kind::Boolean,
+        "Let the broker choose `batch` and `partitions` if they are omitted; default false",
+    ),
 ];
 
 fn popped() -> Value {
     let message = object(
         &["id", "transactionId", "data", "createdAt", "partitionId", "partition", "leaseId"],
-        json!({"id": text("Id of the message"), "transactionId": text("Acks name it"),
+        json!({"id": text("Id of the message"), "transactionId": text("Identifies the message in an ack"),
                "traceId": {"type": ["string", "null"]}, "data": {"description": "The payload"},
-               "producerSub": {"type": ["string", "null"]}, "createdAt": text("When it was committed"),
-               "partitionId": text("Acks name it"), "partition": text("Name of the partition"),
-               "leaseId": text("Acks name it; empty with `autoAck`"), "consumerGroup": text("The reading group"),
-               "deliveryAttempt": integer("From 1")}),
+               "producerSub": {"type": ["string", "null"]}, "createdAt": text("When the message was stored"),
+               "partitionId": text("Identifies the partition in an ack"), "partition": text("Name of the partition"),
+               "leaseId": text("Identifies the lease in an ack; empty with `autoAck`"), "consumerGroup": text("The consumer group"),
+               "deliveryAttempt": integer("Number of this delivery attempt, starting at 1")}),
     );
     object(
         &["success", "messages", "partitionsClaimed"],
-        json!({"success": boolean("true"), "queue": text("As asked"), "partition": text("Of the first message"),
-               "partitionId": text("Of the first message"), "leaseId": text("One for the whole answer"),
-               "consumerGroup": text("The reading group"), "messages": array(message),
-               "partitionsClaimed": integer("Partitions that the lease covers"),
-               "conflation": boolean("The group conflates"),
-               "autopilot": object(&[], json!({"partitions": integer("Chosen"), "batch": integer("Chosen"),
-                                               "waitMs": integer("Pause before the next pop")}))}),
+        json!({"success": boolean("Always true"), "queue": text("The queue from the path; empty for a pop by label"), "partition": text("Partition name of the first message"),
+               "partitionId": text("Partition id of the first message"), "leaseId": text("The lease that covers all messages in the response"),
+               "consumerGroup": text("The consumer group"), "messages": array(message),
+               "partitionsClaimed": integer("Number of partitions that the lease covers"),
+               "conflation": boolean("Present if the group receives only the newest message of each partition"),
+               "autopilot": object(&[], json!({"partitions": integer("The partition limit that was used"), "batch": integer("The batch size that was used"),
+                                               "waitMs": integer("Suggested delay before the next pop, in milliseconds")}))}),
     )
 }

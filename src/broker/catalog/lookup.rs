@@ -33,7 +33,9 @@ fn bounds() -> Bounds {
 }
 
 async fn answer_of<T>(answer: oneshot::Receiver<Result<T, Arc<StoreError>>>) -> BrokerResult<T> {
-    let dropped = |_| BrokerError::Failed("the look-up was dropped, connection kept".into());
+    let dropped = |_| {
+        BrokerError::Failed("the queue or group lookup ended without a result; the connection is still usable".into())
+    };
     Ok(answer.await.map_err(dropped)??)
 }
 

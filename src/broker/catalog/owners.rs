@@ -67,7 +67,7 @@ impl Owners {
         let owners = match register.owners(tenant, &partitions).await {
             Ok(owners) => owners,
             Err(error) => {
-                tracing::warn!(%error, "whose partitions these are is unknown: refused");
+                tracing::warn!(%error, "could not check which tenant owns the partitions; refusing the request");
                 refused.extend(wanted.into_values());
                 return refused;
             }

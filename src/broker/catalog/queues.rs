@@ -148,7 +148,7 @@ impl QueueDirectory {
             let queues = self.clone();
             tokio::spawn(async move {
                 if let Err(error) = queues.find_by_id(id).await {
-                    tracing::debug!(%error, queue = id.0, "the name of a queue is looked up when it is spoken of again");
+                    tracing::debug!(%error, queue = id.0, "could not read the name of a queue; will retry on its next notification");
                 }
                 queues.learning.remove(&id);
             });
@@ -178,7 +178,7 @@ impl QueueDirectory {
         };
         // For those who cannot ask: the disk spool must know which queues encrypt.
         if let Err(error) = self.read(vec![name.to_owned()], IfMissing::Skip).await {
-            tracing::debug!(%error, queue = name.name, "new options are read by whoever needs them next");
+            tracing::debug!(%error, queue = name.name, "could not cache the new queue options; the next request will read them");
         }
         Ok(Ok(row))
     }

@@ -50,7 +50,7 @@ pub async fn finish(store: &Store, removals: &[RemovalId]) {
                 Ok(Removed::Busy) => tokio::time::sleep(BUSY_PAUSE).await,
                 Ok(Removed::Everything) => break,
                 Err(error) => {
-                    tracing::warn!(%error, "rows of what was deleted are left to the background");
+                    tracing::warn!(%error, "could not remove all rows of a deleted queue or group; a background task will finish");
                     return;
                 }
             }

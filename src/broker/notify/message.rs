@@ -109,7 +109,7 @@ impl Envelope {
         }
         let known: Option<Envelope> = serde_json::from_str(payload).ok();
         known.or_else(|| {
-            tracing::debug!(payload, "a notification that this version does not understand");
+            tracing::debug!(payload, "received a notification that this version does not understand");
             let Outside { from, number } = serde_json::from_str(payload).ok()?;
             Some(Envelope { from, number, word: Word::Unknown, leases: Vec::new() })
         })

@@ -215,7 +215,7 @@ impl Peers {
             }
             Err(error) => {
                 metrics::counter!(crate::metrics::PEER_NOTIFICATIONS_LOST).increment(payloads.len() as u64);
-                tracing::debug!(%error, "notifications lost; other brokers find out by their own walks");
+                tracing::debug!(%error, "could not send notifications; the other brokers will find the changes by scanning");
             }
         }
     }
@@ -273,7 +273,7 @@ impl Peers {
                         if end == End::Deaf {
                             metrics::counter!(crate::metrics::PEER_SILENCES).increment(1);
                             if let Err(error) = self.inner.store.hang_up(notifications).await {
-                                tracing::debug!(%error, "the dead notification connection ends by itself");
+                                tracing::debug!(%error, "could not close the dead notification connection; it will time out");
                             }
                         }
                     }
@@ -302,7 +302,7 @@ impl Peers {
                         };
                         if silent > 0 {
                             metrics::counter!(crate::metrics::PEER_SILENCES).increment(silent as u64);
-                            tracing::info!(silent, "other brokers fell silent: what they may not have said is looked up");
+                            tracing::info!(silent, "other brokers stopped sending notifications; reloading caches and scanning partitions");
                             self.catch_up();
                         }
                         if is_unechoed {
@@ -344,7 +344,7 @@ impl Peers {
                 Ok(0) if gap.is_ok() => tokio::time::sleep(FRUITLESS_PAUSE).await,
                 Ok(_) => {}
                 Err(error) => {
-                    tracing::debug!(%error, "what other brokers said could not be read; next time as planned");
+                    tracing::debug!(%error, "could not read the stored notifications of other brokers; will retry");
                     tokio::time::sleep(READ_EVERY).await;
                 }
             }
@@ -364,7 +364,10 @@ impl Peers {
         }
         metrics::counter!(crate::metrics::PEER_NOTIFICATIONS_MISSED).increment(missed + lost);
         if lost > 0 {
-            tracing::debug!(lost, "notifications never came and are not kept: what they said is looked up");
+            tracing::debug!(
+                lost,
+                "notifications from other brokers were lost; reloading caches and scanning partitions"
+            );
             self.catch_up();
         }
         Ok(missed)

@@ -1,5 +1,5 @@
 //! Pop autopilot: the sizes that a pop leaves to the broker. The decision is in
-//! `sweep_width.rs`; what it decides from is in the ready index, and each group's controller lives and goes with its entry
+//! `ready/width.rs`; what it decides from is in the ready index, and each group's controller lives and goes with its entry
 //! there.
 
 use std::sync::Arc;

@@ -132,8 +132,9 @@ impl ClaimFusion {
         let asked = Instant::now();
         let (reply, answer) = oneshot::channel();
         self.submit(ClaimJob { claim, reply })?;
-        let answered =
-            answer.await.map_err(|_| BrokerError::Failed("the claim was dropped, connection kept".into()))??;
+        let answered = answer.await.map_err(|_| {
+            BrokerError::Failed("the claim ended without a result; the connection is still usable".into())
+        })??;
         meter().claim_seconds.record(asked.elapsed().as_secs_f64());
         Ok(answered)
     }
@@ -150,7 +151,7 @@ impl Batch for Flush {
     type Job = ClaimJob;
     type State = ();
     const SPAN: &'static str = "flush of claims";
-    const OVERLOADED: &'static str = "too many pops under way";
+    const OVERLOADED: &'static str = "too many pops in progress";
 
     fn state(&self) {}
 

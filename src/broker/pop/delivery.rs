@@ -104,7 +104,9 @@ fn read_run(
     let claimed = &delivered.span.claimed;
     let damaged = |error: String| {
         let at = format!("partition {} offset {}", segment.partition, segment.base_offset);
-        BrokerError::Failed(format!("stored segment does not decode, connection kept: {error} at {at}"))
+        BrokerError::Failed(format!(
+            "cannot decode the stored segment at {at}: {error}; the connection is still usable"
+        ))
     };
     let frames = segment.frames;
     let skip = usize::try_from(delivered.span.deliver_from().0 - segment.base_offset.0).unwrap_or(0);

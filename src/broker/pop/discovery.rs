@@ -106,7 +106,7 @@ impl Discovery {
         if inner.feeds.len() >= FEEDS_MAX {
             self.trim(Duration::ZERO);
             if inner.feeds.len() >= FEEDS_MAX {
-                return Err(BrokerError::overloaded("too many labels are popped", 5));
+                return Err(BrokerError::overloaded("too many combinations of label and consumer group are in use", 5));
             }
         }
         let heard = inner.queues.label_news().heard();
@@ -211,7 +211,7 @@ impl Discovery {
             let read = self.read_changes(false).await;
             crate::supervisor::count_pass("discovery", read.is_ok());
             if let Err(error) = read {
-                tracing::debug!(%error, "labels could not be read; next look as planned");
+                tracing::debug!(%error, "could not read queue labels; will retry");
                 tokio::time::sleep(LOOK_EVERY).await;
             }
         }

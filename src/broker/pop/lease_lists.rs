@@ -26,7 +26,9 @@ impl LeaseLists {
     pub async fn record(&self, list: LeaseList) -> BrokerResult<()> {
         let (reply, answer) = oneshot::channel();
         self.submit((list, reply))?;
-        Ok(answer.await.map_err(|_| BrokerError::Failed("the lease was dropped, connection kept".into()))??)
+        Ok(answer.await.map_err(|_| {
+            BrokerError::Failed("storing the lease ended without a result; the connection is still usable".into())
+        })??)
     }
 }
 
@@ -38,7 +40,7 @@ impl Batch for Listing {
     type Job = (LeaseList, oneshot::Sender<Result<(), Arc<StoreError>>>);
     type State = ();
     const SPAN: &'static str = "flush of lease lists";
-    const OVERLOADED: &'static str = "too many pops under way";
+    const OVERLOADED: &'static str = "too many pops in progress";
 
     fn state(&self) {}
 

@@ -191,7 +191,7 @@ impl PopPath {
         }
         let group = &call.request.group;
         Err(BrokerError::Failed(format!(
-            "connection kept: group {group:?} or its queue was deleted repeatedly during the pop"
+            "group {group:?} or its queue was deleted repeatedly; the connection is still usable"
         )))
     }
 

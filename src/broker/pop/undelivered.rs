@@ -60,7 +60,7 @@ impl Drop for Undelivered {
         if let Some(returns) = &self.returns
             && let Err(error) = returns.submit(std::mem::take(&mut self.leases))
         {
-            tracing::debug!(%error, "leases of a client that left end when their time is up");
+            tracing::debug!(%error, "could not release the leases of a disconnected client; they will expire");
         }
     }
 }
@@ -123,7 +123,7 @@ impl Batch for Returning {
     type Job = Vec<Lease>;
     type State = ();
     const SPAN: &'static str = "flush of returned leases";
-    const OVERLOADED: &'static str = "too many leases are given back";
+    const OVERLOADED: &'static str = "too many leases are waiting to be released";
 
     fn state(&self) {}
 
@@ -141,12 +141,12 @@ impl Batch for Returning {
             }
             // An outage ends many pops, and their leases would outlast it by minutes.
             Err(error) if error.may_pass() && !self.stop.is_cancelled() => {
-                tracing::debug!(%error, leases = leases.len(), "leases could not be given back; trying again");
+                tracing::debug!(%error, leases = leases.len(), "could not release leases; will retry");
                 let _ = tokio::time::timeout(AGAIN_AFTER, self.stop.cancelled()).await;
                 jobs
             }
             Err(error) => {
-                tracing::debug!(%error, leases = leases.len(), "leases could not be given back; they expire");
+                tracing::debug!(%error, leases = leases.len(), "could not release leases; they will expire");
                 Vec::new()
             }
         }

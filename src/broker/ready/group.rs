@@ -82,7 +82,7 @@ pub enum Release {
     RedeliverAt(Instant),
 }
 
-/// Who hears of a group, under its lock (`feed.rs`).
+/// Who hears of a group, under its lock (`label_feed.rs`).
 pub trait Listener: Send + Sync + std::fmt::Debug {
     /// A partition of this queue became ready.
     fn became_ready(&self, queue: QueueId);

@@ -66,7 +66,7 @@ impl Parking {
         }
         if self.waiting.fetch_add(1, Ordering::AcqRel) >= self.waiting_max {
             self.waiting.fetch_sub(1, Ordering::AcqRel);
-            return Err(BrokerError::overloaded("too many pops under way", 1));
+            return Err(BrokerError::overloaded("too many pops in progress", 1));
         }
         let _counted = Counted(self.waiting.clone());
         let started = std::time::Instant::now();
@@ -86,7 +86,7 @@ impl Parking {
         let before = self.parked.fetch_add(1, Ordering::AcqRel);
         let listed = Some(Counted(self.parked.clone()));
         if before >= self.parked_max {
-            return Err(BrokerError::overloaded("too many parked pops", 5));
+            return Err(BrokerError::overloaded("too many long polls are waiting", 5));
         }
         let waiter = Waiter::new();
         for group in &groups {

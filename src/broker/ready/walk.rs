@@ -99,7 +99,7 @@ impl ReadyWalks {
                 Some(Err(now)) => {
                     known = now;
                     tracing::info!(
-                        "PostgreSQL was started again or is another server: what was known of leases is forgotten"
+                        "PostgreSQL restarted or failed over; discarding the cached lease and partition state"
                     );
                     self.inner.ready.start_over();
                     continue;
@@ -127,7 +127,7 @@ impl ReadyWalks {
                 Ok(()) if self.inner.wanted.lock().deaf => DEAF_PAUSE_MIN.max(started.elapsed() * DEAF_PAUSE_FACTOR),
                 Ok(()) => WALK_EVERY,
                 Err(error) => {
-                    tracing::debug!(%error, "a walk through the partitions failed; it is made again");
+                    tracing::debug!(%error, "the scan for ready partitions failed; will retry");
                     let mut again = self.inner.wanted.lock();
                     again.everything |= everything;
                     again.queues.extend(wanted.queues);

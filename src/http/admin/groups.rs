@@ -20,18 +20,18 @@ use crate::http::state::AppState;
 
 /// Its routes.
 pub const ROUTES: &[Route] = &[
-    route!(delete "/api/v1/consumer-groups/{group}" Admin Tenant "Delete a group everywhere" => delete)
+    route!(delete "/api/v1/consumer-groups/{group}" Admin Tenant "Delete a consumer group from all queues" => delete)
         .query(&[&[DELETE_METADATA]]),
-    route!(delete "/api/v1/consumer-groups/{group}/queues/{queue}" Admin Tenant "Delete a group of one queue" => delete_of_queue)
+    route!(delete "/api/v1/consumer-groups/{group}/queues/{queue}" Admin Tenant "Delete a consumer group from one queue" => delete_of_queue)
     .query(&[&[DELETE_METADATA]]),
-    route!(post "/api/v1/consumer-groups/{group}/subscription" ReadWrite Tenant "Move a group's subscription instant" => subscription).audited()
+    route!(post "/api/v1/consumer-groups/{group}/subscription" ReadWrite Tenant "Change a group's subscription timestamp" => subscription).audited()
     .body(subscription_body),
     route!(post "/api/v1/consumer-groups/{group}/queues/{queue}/seek" ReadWrite Tenant "Move a group's cursors on a queue" => seek_queue).audited()
     .body(destination_shape)
-    .answers(&[Answer::new("200", "The cursors moved"), BAD, ABSENT, AWAY]),
+    .answers(&[Answer::new("200", "The result of the seek"), BAD, ABSENT, AWAY]),
     route!(post "/api/v1/consumer-groups/{group}/queues/{queue}/partitions/{partition}/seek" ReadWrite Tenant "Move a group's cursor on a partition" => seek_partition).audited()
     .optional_body(destination_shape)
-    .answers(&[Answer::new("200", "The cursors moved"), BAD, ABSENT, AWAY]),
+    .answers(&[Answer::new("200", "The result of the seek"), BAD, ABSENT, AWAY]),
 ];
 
 /// `POST /api/v1/consumer-groups/:group/subscription`.
@@ -214,18 +214,21 @@ fn text_of<'a>(body: &'a Map<String, Value>, key: &str) -> Result<Option<&'a str
 }
 
 const DELETE_METADATA: Parameter =
-    Parameter::new("deleteMetadata", Kind::Boolean, "Forget where the group starts, too; default true");
+    Parameter::new("deleteMetadata", Kind::Boolean, "Also delete the group's stored start position; default true");
 
 fn destination_shape() -> Value {
     shapes::object(
         &[],
-        json!({"timestamp": text("ISO-8601: the first message not before it is the next"),
-               "offset": shapes::integer("The message at this offset is the next, on each partition that is moved"),
-               "toEnd": boolean("Past everything"),
-               "dryRun": boolean("Only say what would be read again or skipped; default false")}),
+        json!({"timestamp": text("Continue with the first message stored at or after this ISO-8601 time"),
+               "offset": shapes::integer("Continue with the message at this offset, on each partition that the seek covers"),
+               "toEnd": boolean("Skip all stored messages"),
+               "dryRun": boolean("Report how many messages would be redelivered or skipped, and change nothing; default false")}),
     )
 }
 
 fn subscription_body() -> Value {
-    shapes::object(&["subscriptionTimestamp"], json!({"subscriptionTimestamp": text("ISO-8601")}))
+    shapes::object(
+        &["subscriptionTimestamp"],
+        json!({"subscriptionTimestamp": text("The new start time, in ISO-8601 format")}),
+    )
 }

@@ -23,11 +23,11 @@ pub const ROUTES: &[Route] = &[
         .audited()
         .body(configuration)
         .answers(&[Answer::new("200", "The stored options"), BAD, AWAY]),
-    route!(delete "/api/v1/resources/queues/{queue}" Admin Tenant "Delete a queue and everything keyed to it" => delete),
-    route!(post "/api/v1/resources/queues/{queue}/pause" ReadWrite Tenant "Pause a queue: pops wait, pushes go on" => pause).audited(),
-    route!(post "/api/v1/resources/queues/{queue}/resume" ReadWrite Tenant "End the pause of a queue" => resume).audited(),
-    route!(post "/api/v1/resources/queues/{queue}/history" ReadWrite Tenant "Remember who gets and acknowledges messages" => history).audited()
-        .body(|| object(&["seconds"], json!({"seconds": integer("For how long; at most 90 days, 0: not at all")}))),
+    route!(delete "/api/v1/resources/queues/{queue}" Admin Tenant "Delete a queue with its messages, groups, dead letters and timers" => delete),
+    route!(post "/api/v1/resources/queues/{queue}/pause" ReadWrite Tenant "Pause delivery from a queue; pushes are still accepted" => pause).audited(),
+    route!(post "/api/v1/resources/queues/{queue}/resume" ReadWrite Tenant "Resume delivery from a paused queue" => resume).audited(),
+    route!(post "/api/v1/resources/queues/{queue}/history" ReadWrite Tenant "Record the deliveries and acknowledgements of a queue's messages" => history).audited()
+        .body(|| object(&["seconds"], json!({"seconds": integer("Seconds to keep the records, up to 90 days; 0 turns recording off")}))),
 ];
 
 /// Creates a queue or rewrites its options; answers what is stored now.
@@ -126,29 +126,29 @@ async fn switch(state: &AppState, caller: Caller, queue: &str, switch: QueueSwit
 fn configuration() -> Value {
     let options = object(
         &[],
-        json!({"namespace": text("Label"), "task": text("Label"), "leaseTime": integer("Seconds; default 300"),
-               "retryLimit": integer("Failed acks before the message is given up; default 3"),
-               "retryDelay": integer("Milliseconds before a failed message comes again; default 0"),
-               "deadLetterQueue": boolean("Keep what is given up; default true"),
-               "dlqAfterMaxRetries": boolean("The same, another spelling; default true"),
+        json!({"namespace": text("Namespace label, for pops across queues"), "task": text("Task label, for pops across queues"), "leaseTime": integer("Lease duration in seconds; default 300"),
+               "retryLimit": integer("How many times a failed message is retried; default 3"),
+               "retryDelay": integer("Milliseconds before a failed message is redelivered; default 0"),
+               "deadLetterQueue": boolean("Keep messages that have used up their retries as dead letters; default true"),
+               "dlqAfterMaxRetries": boolean("Like `deadLetterQueue`; dead letters are kept unless both are false; default true"),
                "delayedProcessing": integer("Seconds before a message is delivered; default 0"),
-               "windowBuffer": integer("Seconds that a partition gathers; default 0"),
-               "minPopWaitTime": integer("Milliseconds that an under-full pop gathers; at most 60000, default 0"),
-               "retentionEnabled": boolean("Switch of the next two; default false"),
-               "retentionSeconds": integer("Delete what is older, read or not; default 0: never"),
-               "completedRetentionSeconds": integer("Delete what is older and read by all groups; default 0: never"),
-               "maxWaitTimeSeconds": integer("Delete what is older, whatever the switch says; default 0: never"),
+               "windowBuffer": integer("Seconds that a partition collects messages before delivering them; default 0"),
+               "minPopWaitTime": integer("Milliseconds that a long poll waits for a full batch; at most 60000, default 0"),
+               "retentionEnabled": boolean("Enables `retentionSeconds` and `completedRetentionSeconds`; default false"),
+               "retentionSeconds": integer("Delete messages older than this, consumed or not; default 0 (never)"),
+               "completedRetentionSeconds": integer("Delete messages older than this that all groups have consumed; default 0 (never)"),
+               "maxWaitTimeSeconds": integer("Delete messages older than this, even without `retentionEnabled`; default 0 (never)"),
                "encryptionEnabled": boolean("Encrypt payloads at rest; default false"),
-               "dedupWindowSeconds": integer("How long a transaction id is remembered; default 3600, 0: not at all"),
-               "retentionSinkHold": text("Sink that retention waits for"),
-               "retentionSinkHoldMaxSeconds": integer("Longest such wait; default 604800"),
-               "priority": integer("Kept, without effect"), "ttl": integer("Kept, without effect"),
-               "maxSize": integer("Kept, without effect")}),
+               "dedupWindowSeconds": integer("Seconds in which a repeated transaction id is a duplicate; default 3600, 0 is off"),
+               "retentionSinkHold": text("If not empty, retention keeps messages for at least `retentionSinkHoldMaxSeconds`"),
+               "retentionSinkHoldMaxSeconds": integer("Minimum retention in seconds while `retentionSinkHold` is set; default 604800"),
+               "priority": integer("Stored for compatibility; has no effect"), "ttl": integer("Stored for compatibility; has no effect"),
+               "maxSize": integer("Stored for compatibility; has no effect")}),
     );
     object(
         &["queue"],
-        json!({"queue": text("Name"), "namespace": text("Label"), "task": text("Label"), "options": options,
+        json!({"queue": text("Name of the queue"), "namespace": text("Namespace label, for pops across queues"), "task": text("Task label, for pops across queues"), "options": options,
                "mode": {"type": "string", "enum": ["replace", "merge"],
-                        "description": "What becomes of options that are not named; default `replace`: their defaults"}}),
+                        "description": "`replace` (the default) resets omitted options to their defaults; `merge` keeps them"}}),
     )
 }
