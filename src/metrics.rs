@@ -97,6 +97,10 @@ metrics! {
     PUSH_PAYLOAD_BYTES = Counter "regent_push_payload_bytes_total", "Payload bytes received in push requests.";
     REQUEST_MEMORY_BYTES = Gauge "regent_request_memory_bytes", "Memory reserved by requests in progress.";
     REQUEST_MEMORY_BYTES_MAX = Gauge "regent_request_memory_bytes_max", "Memory budget for requests. When it is used up, new requests wait briefly and are then rejected.";
+    PUSH_INFLIGHT_BYTES = Gauge "regent_push_inflight_bytes", "Request memory held by pushes and by all other requests except acks.";
+    PUSH_INFLIGHT_BYTES_MAX = Gauge "regent_push_inflight_bytes_max", "Request memory available to pushes; beyond it they wait, then get 429.";
+    ACK_INFLIGHT_BYTES = Gauge "regent_ack_inflight_bytes", "Request memory held by ack requests.";
+    ACK_INFLIGHT_BYTES_MAX = Gauge "regent_ack_inflight_bytes_max", "Request memory available to acks; beyond it their items fail with the error pool.";
     PUSH_FLUSH_SECONDS = Histogram(SECONDS) "regent_push_flush_seconds", "Duration of a push flush (group commit), from its first statement to its commit.";
     PUSH_FLUSH_GROUPS = Histogram(COUNTS) "regent_push_flush_groups", "Batches per push flush. A batch holds the messages of one request for one partition.";
     PUSH_FLUSH_MESSAGES = Histogram(COUNTS) "regent_push_flush_messages", "Messages per push flush.";

@@ -6,7 +6,7 @@ use metrics::gauge;
 
 use crate::broker::Broker;
 use crate::broker::admin::maintenance::Mode;
-use crate::broker::concurrency::memory::Memory;
+use crate::broker::concurrency::memory::{InFlight, Memory};
 use crate::broker::push::meter::PUSHED;
 use crate::broker::spool::{Spool, SpoolFigures};
 use crate::metrics as names;
@@ -20,6 +20,10 @@ pub struct Gauges {
     pub request_bytes: usize,
     /// How much it may be.
     pub request_bytes_max: usize,
+    /// The part of that memory that pushes compete for.
+    pub push_memory: InFlight,
+    /// The part of that memory that acks hold.
+    pub ack_memory: InFlight,
     /// Memory of recent transaction ids, in bytes.
     pub dedup_bytes: usize,
     /// Transactions that wait for a lane.
@@ -66,6 +70,8 @@ impl Broker {
             pushed: PUSHED.load(Ordering::Relaxed),
             request_bytes: self.memory.used(),
             request_bytes_max: self.memory.bytes_max(),
+            push_memory: self.memory.pushes(),
+            ack_memory: self.memory.acks(),
             dedup_bytes: self.dedup.used(),
             transactions_waiting: self.transactions.lanes().waiting(),
             pops_parked: parking.parked(),
@@ -94,6 +100,8 @@ impl Gauges {
             pushed: PUSHED.load(Ordering::Relaxed),
             request_bytes: memory.used(),
             request_bytes_max: memory.bytes_max(),
+            push_memory: memory.pushes(),
+            ack_memory: memory.acks(),
             spool: SpoolFigures { db_healthy: false, ..spool.figures() },
             connections_max,
             ..Gauges::default()
@@ -109,6 +117,10 @@ impl Gauges {
         for (name, value) in [
             (names::REQUEST_MEMORY_BYTES, self.request_bytes),
             (names::REQUEST_MEMORY_BYTES_MAX, self.request_bytes_max),
+            (names::PUSH_INFLIGHT_BYTES, self.push_memory.bytes),
+            (names::PUSH_INFLIGHT_BYTES_MAX, self.push_memory.bytes_max),
+            (names::ACK_INFLIGHT_BYTES, self.ack_memory.bytes),
+            (names::ACK_INFLIGHT_BYTES_MAX, self.ack_memory.bytes_max),
             (names::DEDUP_MEMORY_BYTES, self.dedup_bytes),
             (names::TRANSACTIONS_WAITING, self.transactions_waiting),
             (names::PARKED_LONG_POLLS, self.pops_parked),

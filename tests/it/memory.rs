@@ -169,6 +169,23 @@ async fn a_body_that_does_not_come_holds_no_more_than_has_come() {
     client.push_body(push_of(0, BODY_MIB - 1)).await.expect(201);
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_inflight_metrics_tell_pushes_from_acks() {
+    let db = Database::migrated().await;
+    let process = small_broker(&db, &[PATIENT]).await;
+    let client = process.client();
+    let kib = async |name: &str| client.metric(&format!("regent_{name}")).await as usize >> 10;
+    let held = async || (kib("push_inflight_bytes").await, kib("ack_inflight_bytes").await);
+    assert_eq!(kib("push_inflight_bytes_max").await, (REQUESTS_MIB << 10) * 7 / 8);
+    assert_eq!(kib("ack_inflight_bytes_max").await, REQUESTS_MIB << 10);
+    let push = stops_sending(&process, "/api/v1/push", 100_000, 60_000).await;
+    eventually(PATIENCE, async || held().await == (64, 0)).await;
+    let ack = stops_sending(&process, "/api/v1/ack/batch", 100_000, 30_000).await;
+    eventually(PATIENCE, async || held().await == (64, 32)).await;
+    drop((push, ack));
+    eventually(PATIENCE, async || held().await == (0, 0)).await;
+}
+
 /// When not even a small request gets memory, whoever has taken next to nothing of an answer is cut; who has taken much is not.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_a_slow_reader_gives_way_when_memory_is_used_up() {

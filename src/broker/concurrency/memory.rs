@@ -4,6 +4,7 @@
 //! back when the last clone of its [`Held`] is dropped: by the work, which goes on when its client hangs up.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -50,6 +51,8 @@ struct Shares {
     ack_bodies: Share,
     /// Not even a small request gets any.
     shortage: Notify,
+    /// Units that acks hold, in whichever share.
+    ack_units: Arc<AtomicUsize>,
 }
 
 #[derive(Debug)]
@@ -69,6 +72,36 @@ struct Part {
     permit: OwnedSemaphorePermit,
     /// What was taken for the same before.
     before: Option<Held>,
+    /// The total of all acks, if this part belongs to one.
+    ack_units: Option<Arc<AtomicUsize>>,
+}
+
+impl Part {
+    /// Gives back all but `units`.
+    fn release_above(&mut self, units: usize) {
+        let released = self.permit.num_permits().saturating_sub(units);
+        if let Some(ack_units) = &self.ack_units {
+            ack_units.fetch_sub(released, Ordering::Relaxed);
+        }
+        drop(self.permit.split(released));
+    }
+}
+
+impl Drop for Part {
+    fn drop(&mut self) {
+        if let Some(ack_units) = &self.ack_units {
+            ack_units.fetch_sub(self.permit.num_permits(), Ordering::Relaxed);
+        }
+    }
+}
+
+/// How much of the budget one class of requests holds, and how much it may hold.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct InFlight {
+    /// Bytes held now.
+    pub bytes: usize,
+    /// Bytes in the shares that are open to the class.
+    pub bytes_max: usize,
 }
 
 /// The bytes of an answer, until they are sent.
@@ -112,6 +145,7 @@ impl Memory {
             acks: Share::new(sixteenth),
             ack_bodies: Share::new(sixteenth),
             shortage: Notify::new(),
+            ack_units: Arc::default(),
         };
         Memory { shares: Arc::new(shares) }
     }
@@ -139,13 +173,13 @@ impl Memory {
             // In a box: it is rare, and would make every request larger.
             None => Box::pin(self.wait(purpose, bytes, whole, before.as_ref())).await?,
         };
-        Ok(Held(Arc::new(Part { bytes, permit, before })))
+        Ok(self.held(purpose, bytes, permit, before))
     }
 
     /// Takes memory if there is some at once.
     pub fn try_take(&self, purpose: Purpose, bytes: usize) -> Option<Held> {
         let permit = self.try_acquire(purpose, bytes, bytes, None)?;
-        Some(Held(Arc::new(Part { bytes, permit, before: None })))
+        Some(self.held(purpose, bytes, permit, None))
     }
 
     /// Takes what is missing to this many bytes, if anything is.
@@ -175,6 +209,25 @@ impl Memory {
     /// Bytes that may be held.
     pub fn bytes_max(&self) -> usize {
         self.shares.all().iter().map(|share| share.units).sum::<usize>() * UNIT_BYTES
+    }
+
+    /// What acks hold. Every share is open to them.
+    pub fn acks(&self) -> InFlight {
+        InFlight { bytes: self.shares.ack_units.load(Ordering::Relaxed) * UNIT_BYTES, bytes_max: self.bytes_max() }
+    }
+
+    /// What pushes hold, together with the other requests that compete with them for the same shares.
+    pub fn pushes(&self) -> InFlight {
+        let bytes_max = (self.shares.common.units + self.shares.small.units) * UNIT_BYTES;
+        InFlight { bytes: self.used().saturating_sub(self.acks().bytes).min(bytes_max), bytes_max }
+    }
+
+    fn held(&self, purpose: Purpose, bytes: usize, permit: OwnedSemaphorePermit, before: Option<Held>) -> Held {
+        let ack_units = (purpose != Purpose::Request).then(|| self.shares.ack_units.clone());
+        if let Some(ack_units) = &ack_units {
+            ack_units.fetch_add(permit.num_permits(), Ordering::Relaxed);
+        }
+        Held(Arc::new(Part { bytes, permit, before, ack_units }))
     }
 
     async fn wait(
@@ -264,7 +317,7 @@ impl Held {
             Some(before) if own < units => before.shrink(bytes - own * UNIT_BYTES),
             before => {
                 *before = None;
-                drop(part.permit.split(own.saturating_sub(units)));
+                part.release_above(units);
             }
         }
         part.bytes = part.bytes.min(bytes);
