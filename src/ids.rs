@@ -19,6 +19,16 @@ pub const NAME_BYTES_MAX: usize = 1024;
 /// Bytes that one byte of a name may take in JSON: `\u0001`.
 pub const ESCAPED_MAX: usize = 6;
 
+/// The length of a text inside a JSON string.
+pub fn escaped_len(text: impl AsRef<[u8]>) -> usize {
+    let escaped = |byte: &u8| match byte {
+        b'"' | b'\\' | b'\n' | b'\r' | b'\t' | 0x08 | 0x0c => 2,
+        ..0x20 => ESCAPED_MAX,
+        _ => 1,
+    };
+    text.as_ref().iter().map(escaped).sum()
+}
+
 macro_rules! integer_id {
     ($(#[$doc:meta])* $name:ident($repr:ty)) => {
         $(#[$doc])*

@@ -20,6 +20,10 @@ pub enum BrokerError {
         /// Seconds after which the client may try again.
         retry_after_seconds: u32,
     },
+    /// The request body stalled or broke off (429 and `Retry-After`: clients give up on any other 4xx, and take a broker out of
+    /// rotation for a 5xx).
+    #[error("the request body did not arrive completely; send the request again")]
+    BodyIncomplete,
     /// The tenant is at one of its limits (429 and `Retry-After`).
     #[error("the tenant is at its limit of {most} {}", reason.replace('_', " "))]
     Limited {

@@ -16,7 +16,7 @@ use crate::broker::ack::{AckAnswer, AckError, Acked, meter};
 use crate::broker::concurrency::long_work;
 use crate::broker::concurrency::memory::{Held, Purpose};
 use crate::broker::limits::Charge;
-use crate::http::request::body::AckBody;
+use crate::http::request::body::{AckBody, decode_within};
 use crate::http::request::caller::{Caller, Credential};
 
 pub mod decode;
@@ -62,8 +62,9 @@ pub async fn batch(
     credential: Credential,
     body: AckBody,
 ) -> Result<Response, ApiError> {
-    let request = long_work::on_bytes(body.bytes.len(), || decode::batch(&body.bytes)).map_err(ApiError::bad_body)?;
-    let held = state.memory.cover(body.held, Purpose::AckBody, request.items.len() * ITEM_BYTES).await?;
+    let cost = |request: &AckRequest<'_>| request.items.len() * ITEM_BYTES;
+    let decoded = decode_within(&state.memory, (Purpose::AckBody, body.held), &body.bytes, decode::batch, cost).await?;
+    let (request, held) = decoded.map_err(ApiError::bad_body)?;
     Ok(answer(&state, caller, credential.sub(), request, held).await)
 }
 

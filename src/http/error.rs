@@ -1,5 +1,7 @@
 //! Broker errors on the wire: status, envelope `{"error": …}`, `Retry-After`. See `docs/protocol/errors.md`.
 
+use std::borrow::Cow;
+
 use axum::Json;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
@@ -52,6 +54,10 @@ impl IntoResponse for ApiError {
                 let body = json!({"error": error.to_string(), "code": "rate_limited"});
                 retry_after((StatusCode::TOO_MANY_REQUESTS, Json(body)).into_response(), *retry_after_seconds)
             }
+            BrokerError::BodyIncomplete => {
+                let body = json!({"error": error.to_string(), "code": "rate_limited"});
+                retry_after((StatusCode::TOO_MANY_REQUESTS, Json(body)).into_response(), 1)
+            }
             BrokerError::Limited { reason, most, retry_after_seconds } => {
                 let body = json!({"error": error.to_string(), "code": "rate_limited", "reason": reason, "limit": most});
                 retry_after((StatusCode::TOO_MANY_REQUESTS, Json(body)).into_response(), *retry_after_seconds)
@@ -80,7 +86,7 @@ pub(super) fn count(kind: &'static str) {
 /// How it is counted.
 pub(super) fn kind(error: &BrokerError) -> &'static str {
     match error {
-        BrokerError::Invalid(_) => "bad_request",
+        BrokerError::Invalid(_) | BrokerError::BodyIncomplete => "bad_request",
         BrokerError::Overloaded { .. } => "overloaded",
         BrokerError::NoDatabase(_) | BrokerError::OutcomeUnknown => "no_database",
         BrokerError::Limited { .. } => "limited",
@@ -98,7 +104,14 @@ pub(super) fn told(kind: &'static str, status: StatusCode, body: Value) -> Respo
 
 /// `{"error": text}` with a status.
 pub fn envelope(status: StatusCode, text: &str) -> Response {
-    (status, Json(json!({ "error": text }))).into_response()
+    (status, Json(json!({ "error": shortened(text) }))).into_response()
+}
+
+/// Shortens an error message, which may quote input of any length.
+pub(super) fn shortened(text: &str) -> Cow<'_, str> {
+    const MESSAGE_BYTES_MAX: usize = 8 << 10;
+    let (start, rest) = text.split_at(text.floor_char_boundary(MESSAGE_BYTES_MAX));
+    if rest.is_empty() { start.into() } else { format!("{start}…").into() }
 }
 
 /// The answer for a path or method that does not exist.

@@ -5,7 +5,8 @@ use std::fmt;
 use std::marker::PhantomData;
 
 use chrono::{DateTime, Utc};
-use serde::de::{Deserialize, Deserializer, Error, SeqAccess, Visitor};
+use serde::de::{Deserialize, Deserializer, Error, Expected, SeqAccess, Unexpected, Visitor};
+use serde_json::Value;
 use serde_json::value::RawValue;
 use uuid::Uuid;
 
@@ -24,6 +25,9 @@ impl<'de, T: Deserialize<'de>> Deserialize<'de> for Elements<T> {
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 f.write_str("an array")
             }
+            fn visit_str<E: Error>(self, _: &str) -> Result<Elements<T>, E> {
+                Err(unexpected_string(&self))
+            }
             fn visit_seq<A: SeqAccess<'de>>(self, mut array: A) -> Result<Elements<T>, A::Error> {
                 let mut elements = Vec::new();
                 while let Some(element) = array.next_element()? {
@@ -35,13 +39,77 @@ impl<'de, T: Deserialize<'de>> Deserialize<'de> for Elements<T> {
                 Ok(Elements(elements))
             }
         }
-        deserializer.deserialize_seq(ElementsVisitor(PhantomData))
+        deserializer.deserialize_any(ElementsVisitor(PhantomData))
     }
 }
 
 /// Says that an array has more than [`ELEMENTS_MAX`] elements.
 pub fn too_many<E: Error>() -> E {
     E::custom(format_args!("one request takes at most {ELEMENTS_MAX} elements"))
+}
+
+/// Rejects a string where something else is expected. Serde's own error would quote all of it, at up to six times its length.
+pub fn unexpected_string<E: Error>(expected: &dyn Expected) -> E {
+    E::invalid_type(Unexpected::Other("string"), expected)
+}
+
+/// The elements of a body that is an array, or an object with that array under `operations`.
+///
+/// # Errors
+/// The body is neither, or has too many elements.
+pub fn operations(body: &[u8]) -> serde_json::Result<Vec<&RawValue>> {
+    #[derive(serde::Deserialize)]
+    struct Call<'a> {
+        #[serde(borrow)]
+        operations: Elements<&'a RawValue>,
+    }
+    if body.trim_ascii_start().starts_with(b"{") {
+        serde_json::from_slice::<Call<'_>>(body).map(|call| call.operations.0)
+    } else {
+        serde_json::from_slice::<Elements<&RawValue>>(body).map(|elements| elements.0)
+    }
+}
+
+/// An array, written row by row. A tree of all rows would take ten times the memory of their text.
+pub fn rows(rows: impl IntoIterator<Item = Value>) -> Vec<u8> {
+    let mut out = Vec::new();
+    write_rows(&mut out, rows);
+    out
+}
+
+/// The object `envelope` with [`rows`] in place of its member `key`.
+pub fn listing(envelope: &Value, key: &str, rows: impl IntoIterator<Item = Value>) -> Vec<u8> {
+    let (mut out, mut rows) = (vec![b'{'], Some(rows));
+    for (nth, (name, member)) in envelope.as_object().into_iter().flatten().enumerate() {
+        if nth > 0 {
+            out.push(b',');
+        }
+        string(&mut out, name);
+        out.push(b':');
+        match rows.take_if(|_| name == key) {
+            Some(rows) => write_rows(&mut out, rows),
+            None => value(&mut out, member),
+        }
+    }
+    out.push(b'}');
+    out
+}
+
+fn write_rows(out: &mut Vec<u8>, rows: impl IntoIterator<Item = Value>) {
+    out.push(b'[');
+    for (nth, row) in rows.into_iter().enumerate() {
+        if nth > 0 {
+            out.push(b',');
+        }
+        value(out, &row);
+    }
+    out.push(b']');
+}
+
+/// Any value.
+pub fn value(out: &mut Vec<u8>, value: &Value) {
+    // Writing to a vector cannot fail, and a `Value` always serialises.
+    let _ = serde_json::to_writer(out, value);
 }
 
 /// A string with quotes and escapes.

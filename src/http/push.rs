@@ -14,11 +14,10 @@ use serde_json::{Value, json};
 use super::error::ApiError;
 use super::json;
 use super::state::AppState;
-use crate::broker::concurrency::long_work;
 use crate::broker::concurrency::memory::Purpose;
 use crate::broker::limits::Charge;
 use crate::broker::push::{Producer, PushItem, PushResult, PushStatus, spill};
-use crate::http::request::body::{MessageBody, RequestBody};
+use crate::http::request::body::{MessageBody, RequestBody, decode_within};
 use crate::http::request::caller::{Caller, Credential};
 use crate::http::request::extract::check_name;
 use crate::http::routes::shapes::{array, integer, object, text};
@@ -86,6 +85,9 @@ impl<'de: 'a, 'a> Deserialize<'de> for Body<'a> {
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 f.write_str("an object with the key items")
             }
+            fn visit_str<E: de::Error>(self, _: &str) -> Result<Self::Value, E> {
+                Err(json::unexpected_string(&self))
+            }
             fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Body<'de>, A::Error> {
                 let mut items = None;
                 while let Some(Text(key)) = map.next_key()? {
@@ -97,7 +99,7 @@ impl<'de: 'a, 'a> Deserialize<'de> for Body<'a> {
                 Ok(Body { items: items.ok_or_else(|| de::Error::missing_field("items"))? })
             }
         }
-        deserializer.deserialize_map(BodyVisitor)
+        deserializer.deserialize_any(BodyVisitor)
     }
 }
 
@@ -108,6 +110,9 @@ impl<'de: 'a, 'a> Deserialize<'de> for Item<'a> {
             type Value = Item<'de>;
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 f.write_str("an object with queue and payload")
+            }
+            fn visit_str<E: de::Error>(self, _: &str) -> Result<Self::Value, E> {
+                Err(json::unexpected_string(&self))
             }
             fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Item<'de>, A::Error> {
                 let (mut queue, mut partition, mut transaction_id, mut payload) = (None, None, None, None);
@@ -128,7 +133,7 @@ impl<'de: 'a, 'a> Deserialize<'de> for Item<'a> {
                 })
             }
         }
-        deserializer.deserialize_map(ItemVisitor)
+        deserializer.deserialize_any(ItemVisitor)
     }
 }
 
@@ -139,8 +144,8 @@ pub async fn push(
     credential: Credential,
     RequestBody { bytes, held, .. }: MessageBody,
 ) -> Result<Response, ApiError> {
-    let parsed = long_work::on_bytes(bytes.len(), || Body::parse(&bytes))?;
-    let held = state.memory.cover(held, Purpose::Request, parsed.items.len() * ITEM_BYTES).await?;
+    let cost = |parsed: &Body<'_>| parsed.items.len() * ITEM_BYTES;
+    let (parsed, held) = decode_within(&state.memory, (Purpose::Request, held), &bytes, Body::parse, cost).await??;
     let items = parsed.items()?;
     let producer = Producer { tenant: caller.tenant, sub: credential.sub(), held: &held };
     let results = match state.broker.get() {
@@ -237,6 +242,10 @@ fn members<'a, const N: usize>(object: &'a RawValue, names: [&str; N]) -> Option
         fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
             f.write_str("an object")
         }
+        fn visit_str<E: de::Error>(self, _: &str) -> Result<Self::Value, E> {
+            Err(json::unexpected_string(&self))
+        }
+
         fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Self::Value, A::Error> {
             let mut values = [None; N];
             while let Some(Text(key)) = map.next_key()? {
@@ -248,7 +257,7 @@ fn members<'a, const N: usize>(object: &'a RawValue, names: [&str; N]) -> Option
             Ok(values)
         }
     }
-    serde_json::Deserializer::from_str(object.get()).deserialize_map(Members(names)).ok()
+    serde_json::Deserializer::from_str(object.get()).deserialize_any(Members(names)).ok()
 }
 
 fn render(items: &[PushItem<'_>], results: &[PushResult]) -> Vec<u8> {

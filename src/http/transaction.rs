@@ -9,10 +9,9 @@ use axum::response::{IntoResponse, Response};
 use serde_json::json;
 use uuid::Uuid;
 
-use super::error::{ApiError, count, kind, retry_after};
+use super::error::{ApiError, count, kind, retry_after, shortened};
 use super::state::AppState;
 use super::{json, kv, timers};
-use crate::broker::concurrency::long_work;
 use crate::broker::concurrency::memory::{Held, Purpose};
 use crate::broker::error::BrokerError;
 use crate::broker::kv::Lost;
@@ -20,7 +19,7 @@ use crate::broker::kv::quotas::Denial;
 use crate::broker::push::Producer;
 use crate::broker::transaction::meter::meter;
 use crate::broker::transaction::{Bundle, Committed, Refusal};
-use crate::http::request::body::{MessageBody, RequestBody};
+use crate::http::request::body::{MessageBody, RequestBody, decode_within};
 use crate::http::request::caller::{Caller, Credential};
 
 pub mod decode;
@@ -60,9 +59,14 @@ pub async fn transact(
         Err(ApiError::Broker(error)) => return not_carried_out(&error),
         Err(error) => return error.into_response(),
     };
-    let request = match long_work::on_bytes(bytes.len(), || decode::decode(&bytes, &state.riders)) {
-        Ok(request) => request,
-        Err(text) => {
+    let cost = |request: &Request<'_>| {
+        request.slots.len() * OPERATION_BYTES + kv::working_bytes(&request.riders, &state.riders.keys)
+    };
+    let decode = |body| decode::decode(body, &state.riders);
+    let (request, held) = match decode_within(&state.memory, (Purpose::Request, held), &bytes, decode, cost).await {
+        Ok(Ok(decoded)) => decoded,
+        Err(error) => return not_carried_out(&error),
+        Ok(Err(text)) => {
             // What is too long, or too far ahead, is rolled back; whatever else is wrong never was a transaction.
             let refusal = ROLLED_BACK.into_iter().find(|reason| text.starts_with(reason));
             let status = if refusal.is_some() { StatusCode::OK } else { StatusCode::BAD_REQUEST };
@@ -85,11 +89,6 @@ pub async fn transact(
     } else if !request.slots.is_empty() {
         return not_carried_out(&BrokerError::NotYet);
     }
-    let working = request.slots.len() * OPERATION_BYTES + kv::working_bytes(&request.riders, &state.riders.keys);
-    let held = match state.memory.cover(held, Purpose::Request, working).await {
-        Ok(held) => held,
-        Err(error) => return not_carried_out(&error),
-    };
     let bundle = request.bundle();
     if request.slots.is_empty() {
         return success(&request, &bundle, &Committed::default(), held);
@@ -132,6 +131,7 @@ fn not_carried_out(error: &BrokerError) -> Response {
                 *retry_after_seconds,
             );
         }
+        BrokerError::BodyIncomplete => (StatusCode::TOO_MANY_REQUESTS, Some(1)),
         BrokerError::Invalid(text) => return failure(StatusCode::BAD_REQUEST, "bad_request", text),
         BrokerError::Failed(_) => (StatusCode::OK, None),
         BrokerError::NoDatabase(_) | BrokerError::NotYet | BrokerError::Stopping | BrokerError::OutcomeUnknown => {
@@ -148,7 +148,8 @@ fn not_carried_out(error: &BrokerError) -> Response {
 
 fn failure(status: StatusCode, reason: &str, error: &str) -> Response {
     let id = Uuid::now_v7();
-    let body = json!({"transactionId": id, "success": false, "reason": reason, "error": error, "results": []});
+    let body =
+        json!({"transactionId": id, "success": false, "reason": reason, "error": shortened(error), "results": []});
     (status, axum::Json(body)).into_response()
 }
 

@@ -1,6 +1,11 @@
 //! Memory is bounded whoever connects: a broker of its own, a crowd that wants much of it, and the bound that
 //! `docs/operations.md` names.
 
+mod every_route;
+mod listings;
+mod stored;
+mod uploads;
+
 use std::time::Duration;
 
 use serde_json::json;

@@ -23,16 +23,17 @@ use crate::broker::push::JobError;
 use crate::broker::push::shards::{Origin, PushFusion, PushJob};
 use crate::broker::spool::Spool;
 use crate::broker::statistics::counters::Activity;
-use crate::ids::{IdSpace, Offset, PartitionId, QueueId, QueueName, TenantId};
+use crate::ids::{IdSpace, Offset, PartitionId, QueueId, QueueName, TenantId, escaped_len};
 use crate::store::Store;
 use crate::store::admin::dead_letters::{DeadLetter, LetterAddress, LetterFilter, LetterPage};
+use crate::store::inspect::row_meter;
 use crate::store::messages::partitions::PartitionKey;
 
 /// Group of dead letters that a timer left; they cannot be replayed.
 const TIMER_GROUP: &str = "__timer__";
 /// Most rows of one listing.
 pub const LIST_ROWS_MAX: i64 = 10_000;
-/// Payload bytes after which a listing stops; one row is always answered.
+/// Bytes of payloads, reasons and names after which a listing stops; one row is always answered.
 const LIST_BYTES_MAX: usize = 64 << 20;
 /// Rows per transaction of a purge.
 const PURGE_ROWS: i64 = 1_000;
@@ -85,6 +86,25 @@ pub struct ListedLetter {
     pub was_encrypted: bool,
     /// When it was filed.
     pub failed_at: DateTime<Utc>,
+}
+
+impl ListedLetter {
+    /// The length of its payload, reason and names in a JSON response.
+    pub fn shown_bytes(&self) -> usize {
+        let texts = [&self.reason, &self.transaction_id, &self.queue_name, &self.partition_name, &self.group_name];
+        self.data.len() + texts.into_iter().map(escaped_len).sum::<usize>()
+    }
+}
+
+/// One page of dead letters.
+#[derive(Debug)]
+pub struct LetterListing {
+    /// Newest first.
+    pub letters: Vec<ListedLetter>,
+    /// Whether the page ended at the byte limit, before it had all requested rows.
+    pub is_truncated: bool,
+    /// Memory for the letters and their response.
+    pub held: Held,
 }
 
 /// Which dead letter to replay.
@@ -181,24 +201,37 @@ impl DeadLetters {
         DeadLetters { store, queues, fusion, encryption, spool, activity, memory, limits }
     }
 
-    /// One page, newest first, with its memory. A page of large payloads ends early.
-    pub async fn list(&self, request: &ListRequest) -> BrokerResult<(Vec<ListedLetter>, Held)> {
+    /// One page, newest first, with its memory. A page of large letters ends early.
+    pub async fn list(&self, request: &ListRequest) -> BrokerResult<LetterListing> {
         let mut filter = LetterFilter { tenant: request.tenant, queue: None, group: request.group.clone() };
         if let Some(name) = &request.queue {
             let Some(queue) = self.find_queue(QueueName { tenant: request.tenant, name }).await? else {
-                return Ok((Vec::new(), self.memory.take(Purpose::Request, LETTER_BYTES).await?));
+                let held = self.memory.take(Purpose::Request, LETTER_BYTES).await?;
+                return Ok(LetterListing { letters: Vec::new(), is_truncated: false, held });
             };
             filter.queue = Some(queue);
         }
+        let bytes_max = self.memory.answer_bytes_max(LIST_BYTES_MAX);
         let page = LetterPage {
             limit: request.limit.clamp(0, LIST_ROWS_MAX),
             offset: request.offset.max(0),
-            bytes_max: self.memory.answer_bytes_max(LIST_BYTES_MAX) as i64,
+            bytes_max: bytes_max as i64,
         };
         let (rows, bytes) = self.store.measure_dead_letters(&filter, &page).await?;
         let held = self.memory.take(Purpose::Request, LISTED_COPIES * bytes + LETTER_BYTES * rows.max(1)).await?;
-        let rows = self.store.list_dead_letters(&filter, &page).await?;
-        Ok((rows.into_iter().map(|row| self.listed(row)).collect(), held))
+        let stored = row_meter::unmetered(self.store.list_dead_letters(&filter, &page)).await?;
+        // Escapes can make a text six times as long as it was measured.
+        let (mut letters, mut shown) = (Vec::with_capacity(stored.len()), 0);
+        for letter in stored.into_iter().map(|row| self.listed(row)) {
+            if shown > bytes_max {
+                break;
+            }
+            shown += letter.shown_bytes();
+            letters.push(letter);
+        }
+        let held = self.memory.cover(held, Purpose::Request, bytes + shown + LETTER_BYTES * letters.len()).await?;
+        let is_truncated = letters.len() < rows && shown > bytes_max;
+        Ok(LetterListing { letters, is_truncated, held })
     }
 
     /// Past the cache: what another broker has just made again must be found.

@@ -3,11 +3,14 @@
 //! Whoever is about to hold more takes it here first, waits for a moment when there is none, and is refused after that. It is given
 //! back when the last clone of its [`Held`] is dropped: by the work, which goes on when its client hangs up.
 
+pub mod upload;
+
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -59,6 +62,8 @@ struct Shares {
 struct Share {
     free: Arc<Semaphore>,
     units: usize,
+    /// Units held by large uploads that still need more.
+    uploading: Mutex<usize>,
 }
 
 /// Memory that was taken. The last clone gives it back.
@@ -119,7 +124,7 @@ impl AsRef<[u8]> for Kept {
 impl Share {
     fn new(units: usize) -> Share {
         let units = units.max(1);
-        Share { free: Arc::new(Semaphore::new(units)), units }
+        Share { free: Arc::new(Semaphore::new(units)), units, uploading: Mutex::new(0) }
     }
 
     /// What to take for so many units more: whoever wants all or more gets nearly all. The rest is for what the same request holds
@@ -180,6 +185,17 @@ impl Memory {
     pub fn try_take(&self, purpose: Purpose, bytes: usize) -> Option<Held> {
         let permit = self.try_acquire(purpose, bytes, bytes, None)?;
         Some(self.held(purpose, bytes, permit, None))
+    }
+
+    /// Like [`Memory::cover`], but only if the memory is free now. Otherwise returns `held` unchanged as the error.
+    pub fn try_cover(&self, held: Held, purpose: Purpose, bytes: usize) -> Result<Held, Held> {
+        if bytes <= held.bytes() {
+            return Ok(held);
+        }
+        match self.try_acquire(purpose, bytes, bytes, Some(&held)) {
+            Some(permit) => Ok(self.held(purpose, bytes, permit, Some(held))),
+            None => Err(held),
+        }
     }
 
     /// Takes what is missing to this many bytes, if anything is.
@@ -266,7 +282,9 @@ impl Memory {
     ) -> Option<OwnedSemaphorePermit> {
         let units = units_of(bytes, held);
         let mut shares = self.shares.open_to(purpose, whole, units).into_iter().flatten();
-        shares.find_map(|share| share.free.clone().try_acquire_many_owned(share.permits(units, held)).ok())
+        let permit =
+            shares.find_map(|share| share.free.clone().try_acquire_many_owned(share.permits(units, held)).ok());
+        permit.or_else(|| self.shares.borrow_small(whole, units))
     }
 }
 
@@ -283,6 +301,15 @@ fn units_of(bytes: usize, held: Option<&Held>) -> usize {
 impl Shares {
     fn all(&self) -> [&Share; 4] {
         [&self.common, &self.small, &self.acks, &self.ack_bodies]
+    }
+
+    /// Lends up to half of the share for small requests to medium ones, so that they need not queue behind a very large request.
+    fn borrow_small(&self, whole: usize, units: usize) -> Option<OwnedSemaphorePermit> {
+        let half = self.small.units / 2;
+        if whole / UNIT_BYTES > half || self.small.used() + units > half {
+            return None;
+        }
+        self.small.free.clone().try_acquire_many_owned(u32::try_from(units).ok()?).ok()
     }
 
     /// From which shares somebody may take so many units who will hold so many bytes; he waits at the last.
@@ -347,6 +374,17 @@ mod tests {
         let _acks = [(); 2].map(|()| memory.try_take(Purpose::Ack, MIB / 2).unwrap());
         assert!(memory.try_take(Purpose::Ack, 1).is_none());
         assert!(memory.try_take(Purpose::AckBody, 1).is_some(), "it can still be told so");
+    }
+
+    #[tokio::test]
+    async fn a_medium_request_does_not_queue_behind_a_large_one() {
+        let memory = Memory::new(64 * MIB);
+        let _running = memory.try_take(Purpose::Request, 40 * MIB).unwrap();
+        let mut waiting = Box::pin(memory.take(Purpose::Request, 40 * MIB));
+        assert!(futures_util::poll!(waiting.as_mut()).is_pending());
+        let _medium = [(); 2].map(|()| memory.try_take(Purpose::Request, 2 * MIB).unwrap());
+        assert!(memory.try_take(Purpose::Request, 2 * MIB).is_none());
+        assert!([(); 4].map(|()| memory.try_take(Purpose::Request, MIB)).iter().all(Option::is_some));
     }
 
     #[tokio::test]

@@ -4,6 +4,7 @@ pub mod batcher;
 pub mod detached;
 pub mod gates;
 pub mod lately;
+pub mod listing;
 pub mod long_work;
 pub mod memory;
 pub mod turns;

@@ -6,6 +6,7 @@ use crate::broker::error::BrokerResult;
 use crate::broker::inspect::{Inspection, QueueFilter};
 use crate::ids::{QueueName, TenantId};
 pub use crate::store::inspect::database::{DatabaseReport, LetterSample, QueueGroups, QueueLiveness};
+use crate::store::inspect::row_meter;
 pub use crate::store::statistics::minutes::{BrokerPoint, Operations, ParkedPoint, QueuePoint, Window};
 
 /// Dead letters that the top reasons of `status` are taken from.
@@ -16,7 +17,10 @@ impl Inspection {
     /// Operations per bucket and queue.
     pub async fn queue_points(&self, window: &Window, filter: &QueueFilter) -> BrokerResult<Vec<QueuePoint>> {
         let _turn = self.turn().await?;
-        Ok(self.store.queue_points(window, filter).await?)
+        let points = self.store.queue_points(window, filter).await?;
+        // The queues are read next.
+        row_meter::keep();
+        Ok(points)
     }
 
     /// Parked pops per bucket, queue and broker.

@@ -16,7 +16,8 @@ use crate::broker::limits::{Limits, ParkingPlace};
 use crate::broker::ready::parking::{Parked, Parking};
 use crate::broker::ready::{ReadyIndex, WakeKey};
 use crate::ids::{Offset, QueueName, TenantId};
-pub use crate::store::inspect::log::LogEnds;
+use crate::store::inspect::log::LogEnds;
+pub use crate::store::inspect::row_meter;
 use crate::store::messages::segments::Span;
 
 /// Records of one call, shared evenly among the entries that have some.
@@ -86,7 +87,7 @@ impl LogReaders {
         loop {
             // Listed before it looks, or what lands between the two would wake nobody. The first look finds out in which lists.
             let parked = if keys.is_empty() { None } else { Some(self.park(keys)?) };
-            let (fetched, held) = self.look(fetch).await?;
+            let (fetched, held) = row_meter::unmetered(self.look(fetch)).await?;
             let bytes: usize = fetched.iter().flat_map(|one| &one.records).map(Record::weight).sum();
             let is_full = |one: &Fetched| one.records.last().is_some_and(|last| last.offset.0 + 1 < one.ends.end.0);
             let is_final = fetched.iter().any(|one| one.ends.queue.is_none() || !one.is_in_range || is_full(one));

@@ -16,7 +16,7 @@ use crate::broker::catalog::queues::Queue;
 use crate::broker::concurrency::memory::{Held, Purpose};
 use crate::broker::error::{BrokerError, BrokerResult};
 use crate::broker::messages::segment::Frames;
-use crate::ids::{Offset, PartitionId, QueueName, TenantId};
+use crate::ids::{Offset, PartitionId, QueueName, TenantId, escaped_len};
 use crate::store::inspect::messages::{HashRun, PlaceFilter, RunWindow};
 pub use crate::store::inspect::messages::{MessagePlace, PlaceCursor};
 use crate::store::messages::segments::{Reading, Span};
@@ -257,7 +257,8 @@ impl Inspection {
         let sizes = self.sizes_of(&runs).await?;
         let (whole, largest) = (sizes.iter().sum::<usize>(), sizes.iter().max().copied().unwrap_or(0));
         let page_bytes = self.memory.answer_bytes_max(PAGE_BYTES_MAX);
-        let shown = SHOWN_COPIES * whole.min(page_bytes) + MESSAGE_BYTES * page.len();
+        let rows = page.iter().filter_map(|found| places.get(found.place)).map(row_bytes);
+        let shown = SHOWN_COPIES * whole.min(page_bytes) + rows.sum::<usize>();
         let held = self.memory.take(Purpose::Request, shown + READ_COPIES * largest).await?;
         let hashes = self.store.hashes_of_runs(&runs).await?;
         let hashes: HashMap<_, _> = hashes.into_iter().map(|(id, base, hashes)| ((id, base), hashes)).collect();
@@ -364,6 +365,12 @@ impl Inspection {
             payload,
         }
     }
+}
+
+/// Memory for a listed message beside its payload. A row shows its queue and partition twice, in a buffer that grows by doubling.
+pub(super) fn row_bytes(place: &MessagePlace) -> usize {
+    let twice = escaped_len(&place.queue_name) + escaped_len(&place.partition_name);
+    MESSAGE_BYTES + 2 * (2 * twice + escaped_len(&place.namespace) + escaped_len(&place.task))
 }
 
 fn spans_of(runs: &[HashRun]) -> Vec<(PartitionId, Offset, Offset)> {

@@ -35,6 +35,7 @@ pub use crate::store::inspect::log::OwingPartition;
 pub use crate::store::inspect::queues::{
     Label, LabelSummary, Overview, PartitionDepth, PartitionDetail, QueueFilter, QueueSummary, Spread,
 };
+use crate::store::inspect::row_meter;
 
 /// Partitions that one answer lists.
 pub const PARTITIONS_LISTED_MAX: usize = 10_000;
@@ -234,6 +235,7 @@ impl Inspection {
                 totals.completed += own.completed;
             }
             partitions.extend(page);
+            row_meter::keep();
         }
         if !is_whole {
             totals = self.walk_totals(queue.id).await?;
@@ -280,6 +282,9 @@ impl Inspection {
             let is_last = (page.len() as i64) < PAGE;
             after = page.last().map(|partition| partition.name.clone());
             page.into_iter().for_each(|partition| depth.add(partition, &mut listed));
+            if listed == Listed::All {
+                row_meter::keep();
+            }
             if is_last {
                 return Ok(Some(depth));
             }
@@ -320,6 +325,8 @@ impl Inspection {
             (None, Some(After::Name(name))) => self.store.partitions_by_name(queue.id, Some(name), limit).await?,
             (None, _) => self.store.partitions_by_name(queue.id, None, limit).await?,
         };
+        // One request asks for many pages.
+        row_meter::keep();
         Ok(Some(page))
     }
 

@@ -1,7 +1,7 @@
 //! Finding messages by what they say. Nothing indexes that, so the log is read: partition by partition in name order, for a bounded time.
 //! A search says how far it came, and the next goes on there.
 
-use std::collections::VecDeque;
+use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -11,7 +11,7 @@ use uuid::Uuid;
 
 use super::Inspection;
 use super::log::{Placed, Record, Unread, Written};
-use super::messages::{ListedMessage, MESSAGE_BYTES, MessagePlace, MessageStatus, PlaceCursor, SHOWN_COPIES};
+use super::messages::{ListedMessage, MessagePlace, MessageStatus, PlaceCursor, SHOWN_COPIES, row_bytes};
 use crate::broker::concurrency::memory::{Held, Purpose};
 use crate::broker::error::{BrokerError, BrokerResult};
 use crate::ids::{Offset, TransactionHash};
@@ -95,7 +95,7 @@ impl Inspection {
         {
             let _turn = self.turn().await?;
             let found = self.scan(search, &mut searched).await?;
-            let bytes = found.iter().map(|(_, record)| SHOWN_COPIES * record.weight() + MESSAGE_BYTES).sum();
+            let bytes = found.iter().map(|(place, record)| SHOWN_COPIES * record.weight() + row_bytes(place)).sum();
             searched.held = Some(self.memory.take(Purpose::Request, bytes).await?);
             searched.messages = self.with_status(found).await?;
         }
@@ -158,9 +158,12 @@ impl Inspection {
         let mut partitions: Vec<_> = spans.iter().map(|span| span.0).collect();
         partitions.dedup();
         let (cursors, dead) = (self.store.place_cursors(&partitions).await?, self.store.dead_offsets(&spans).await?);
+        let cursors: HashMap<_, Arc<[PlaceCursor]>> = cursors
+            .chunk_by(|a, b| a.partition == b.partition)
+            .filter_map(|cursors| Some((cursors.first()?.partition, cursors.into())))
+            .collect();
         let listed = found.into_iter().map(|(place, Record { offset, base, created_at, frame })| {
-            let cursors: Arc<[PlaceCursor]> =
-                cursors.iter().filter(|c| c.partition == place.partition).cloned().collect();
+            let cursors = cursors.get(&place.partition).cloned().unwrap_or_default();
             let is_dead = dead.contains(&(place.partition, offset));
             ListedMessage {
                 place,

@@ -9,6 +9,8 @@ pub use crate::store::inspect::traces::{TraceEvent, TraceName, TraceRow};
 
 /// Traces of one message that are shown.
 const TRACES_PER_MESSAGE_MAX: i64 = 10_000;
+/// Bytes after which a listing of traces ends.
+const LIST_BYTES_MAX: usize = 64 << 20;
 /// What stands for the worker: it is never read from a request.
 const WORKER: &str = "regent";
 
@@ -24,7 +26,7 @@ impl Inspection {
 
     /// The events of one message, oldest first.
     pub async fn traces_of(&self, tenant: TenantId, partition: Uuid, transaction: &str) -> BrokerResult<Vec<TraceRow>> {
-        Ok(self.store.traces_of(tenant, partition, transaction, TRACES_PER_MESSAGE_MAX).await?)
+        Ok(self.store.traces_of(tenant, partition, transaction, TRACES_PER_MESSAGE_MAX, self.trace_bytes_max()).await?)
     }
 
     /// The events of one name, oldest first, and how many there are.
@@ -36,7 +38,11 @@ impl Inspection {
         offset: i64,
     ) -> BrokerResult<(Vec<TraceRow>, i64)> {
         let _turn = self.turn().await?;
-        Ok(self.store.traces_named(tenant, name, limit, offset).await?)
+        Ok(self.store.traces_named(tenant, name, limit, offset, self.trace_bytes_max()).await?)
+    }
+
+    fn trace_bytes_max(&self) -> i64 {
+        self.memory.answer_bytes_max(LIST_BYTES_MAX) as i64
     }
 
     /// Names of events, the last used first, and how many there are.

@@ -23,6 +23,11 @@ pub use crate::store::kv::{KeyName, KeyPage, KeyRange, KeyRow};
 use number::Number;
 use share::PoolShare;
 
+/// Memory for one row of a page, beside its key and value.
+pub const PAGE_ROW_BYTES: usize = 128;
+/// The rows and keys of all pages of one call may take this many times the limit for values.
+pub const PAGE_KEYS_FACTOR: usize = 4;
+
 /// Longest life of a key that is to expire: a hundred years.
 pub const LIFE_SECONDS_MAX: i64 = 100 * 365 * 86_400;
 
@@ -265,9 +270,13 @@ impl KeyReader {
         answers: &mut [Answer],
     ) -> BrokerResult<()> {
         let mut bytes_left = self.bytes_max.saturating_sub(answers.iter().map(meter::read_bytes).sum());
+        let mut key_bytes = 0;
         for (operation, answer) in operations.iter().zip(answers) {
             let Operation::GetPrefix(range) = operation else { continue };
-            let page = self.share.read(self.store.page_keys(tenant, range, bytes_left.max(1))).await?;
+            let limit = if key_bytes < PAGE_KEYS_FACTOR * self.bytes_max { range.limit } else { 1 };
+            let range = KeyRange { limit, ..range.clone() };
+            let page = self.share.read(self.store.page_keys(tenant, &range, bytes_left.max(1))).await?;
+            key_bytes += page.rows.iter().map(|(key, ..)| PAGE_ROW_BYTES + crate::ids::escaped_len(key)).sum::<usize>();
             bytes_left = bytes_left.saturating_sub(page.bytes);
             *answer = Answer::Page(page);
             meter::answered(operation, answer);

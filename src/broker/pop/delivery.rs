@@ -6,7 +6,7 @@ use super::claim::ClaimedSpan;
 use crate::broker::error::{BrokerError, BrokerResult};
 use crate::broker::messages::cache::OpenSegment;
 use crate::broker::messages::segment::{Frame, Frames};
-use crate::ids::{LeaseId, Offset, PartitionId, TransactionHash};
+use crate::ids::{LeaseId, Offset, PartitionId, TransactionHash, escaped_len};
 use crate::store::messages::segments::Span;
 
 /// What a message takes in an answer beside its payload and the names that it repeats.
@@ -59,7 +59,7 @@ impl Delivered {
 
 /// Bytes of an answer to this group, about.
 pub fn answer_bytes(delivered: &[Delivered], group: &str) -> usize {
-    let names = |part: &Delivered| part.span.claimed.name.len() + group.len();
+    let names = |part: &Delivered| escaped_len(&part.span.claimed.name) + escaped_len(group);
     delivered.iter().map(|part| part.bytes + part.hashes.len() * (MESSAGE_BYTES + names(part))).sum()
 }
 
@@ -75,6 +75,7 @@ pub fn spans(claims: &[ClaimedSpan]) -> Vec<Span> {
 pub fn deliver(
     claims: Vec<ClaimedSpan>,
     segments: Vec<Vec<OpenSegment>>,
+    group: &str,
     bytes_max: usize,
 ) -> BrokerResult<Vec<Delivered>> {
     let mut bytes_left = Some(bytes_max);
@@ -84,8 +85,9 @@ pub fn deliver(
         .zip(segments)
         .map(|(span, segments)| {
             let mut delivered = Delivered { span, runs: Vec::new(), hashes: Vec::new(), end: None, bytes: 0 };
+            let names = escaped_len(&delivered.span.claimed.name) + escaped_len(group);
             for segment in segments {
-                if bytes_left.is_none() || !read_run(&mut delivered, segment, &mut bytes_left, &mut first)? {
+                if bytes_left.is_none() || !read_run(&mut delivered, segment, names, &mut bytes_left, &mut first)? {
                     break;
                 }
             }
@@ -98,6 +100,7 @@ pub fn deliver(
 fn read_run(
     delivered: &mut Delivered,
     segment: OpenSegment,
+    names: usize,
     bytes_left: &mut Option<usize>,
     first: &mut bool,
 ) -> BrokerResult<bool> {
@@ -115,15 +118,17 @@ fn read_run(
     for frame in frames.iter().skip(skip).take(wanted) {
         let frame = frame.map_err(|e| damaged(e.to_string()))?;
         let left = bytes_left.unwrap_or(0);
-        if frame.payload.len() > left && !*first {
+        let texts = [frame.transaction_id, frame.producer_sub].into_iter().flatten();
+        let bytes = frame.payload.len() + texts.map(escaped_len).sum::<usize>();
+        if bytes + names > left && !*first {
             cut = true;
             *bytes_left = None;
             break;
         }
         *first = false;
-        *bytes_left = Some(left.saturating_sub(frame.payload.len()));
+        *bytes_left = Some(left.saturating_sub(bytes + names));
         delivered.hashes.push(frame.transaction_hash());
-        delivered.bytes += frame.payload.len() + frame.transaction_id.map_or(0, str::len);
+        delivered.bytes += bytes;
         take += 1;
     }
     if take > 0 {

@@ -374,7 +374,8 @@ impl PopPath {
         claims.drop_overtaken();
         let spans = delivery::spans(&claims.spans);
         let Segments { by_span, held, bytes } = self.reads.read(&spans, auto.as_mut()).await?;
-        let mut delivered = delivery::deliver(std::mem::take(&mut claims.spans), by_span, self.reads.bytes_max())?;
+        let mut delivered =
+            delivery::deliver(std::mem::take(&mut claims.spans), by_span, &request.group, self.reads.bytes_max())?;
         // Before anything is committed that would be lost with the answer.
         let bytes = bytes + delivery::answer_bytes(&delivered, &request.group);
         let held = match held {

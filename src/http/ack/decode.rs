@@ -130,6 +130,10 @@ impl<'a> Visitor<'a> for Single {
         f.write_str("an object")
     }
 
+    fn visit_str<E: Error>(self, _: &str) -> Result<Self::Value, E> {
+        Err(json::unexpected_string(&self))
+    }
+
     fn visit_map<A: MapAccess<'a>>(self, mut map: A) -> Result<AckRequest<'a>, A::Error> {
         let mut request = AckRequest::new();
         let mut fields = Fields::default();
@@ -151,6 +155,10 @@ impl<'a> Visitor<'a> for Batch {
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("an object")
+    }
+
+    fn visit_str<E: Error>(self, _: &str) -> Result<Self::Value, E> {
+        Err(json::unexpected_string(&self))
     }
 
     fn visit_map<A: MapAccess<'a>>(self, mut map: A) -> Result<AckRequest<'a>, A::Error> {
@@ -185,6 +193,10 @@ impl<'a> Visitor<'a> for Items<'_, 'a> {
         f.write_str("acknowledgments to be an array")
     }
 
+    fn visit_str<E: Error>(self, _: &str) -> Result<Self::Value, E> {
+        Err(json::unexpected_string(&self))
+    }
+
     fn visit_seq<A: SeqAccess<'a>>(self, mut seq: A) -> Result<(), A::Error> {
         while let Some(fields) = seq.next_element_seed(Any(Item(self.0.items.len())))? {
             if self.0.items.len() == json::ELEMENTS_MAX {
@@ -210,6 +222,10 @@ impl<'a> Visitor<'a> for Item {
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "acknowledgments[{}] to be an object", self.0)
+    }
+
+    fn visit_str<E: Error>(self, _: &str) -> Result<Self::Value, E> {
+        Err(json::unexpected_string(&self))
     }
 
     fn visit_map<A: MapAccess<'a>>(self, mut map: A) -> Result<Fields<'a>, A::Error> {

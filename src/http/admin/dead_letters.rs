@@ -9,7 +9,7 @@ use uuid::Uuid;
 
 use crate::broker::Broker;
 use crate::broker::admin::dead_letters::{
-    Destination, LIST_ROWS_MAX, ListRequest, ListedLetter, ReplayError, Replayed, Wanted,
+    Destination, LIST_ROWS_MAX, LetterListing, ListRequest, ListedLetter, ReplayError, Replayed, Wanted,
 };
 use crate::http::admin::maintenance;
 use crate::http::error::{ApiError, told};
@@ -53,8 +53,8 @@ pub async fn list(State(state): State<AppState>, caller: Caller, query: Query) -
         offset,
     };
     let broker = state.broker()?;
-    let (rows, held) = broker.dead_letters().list(&request).await?;
-    let mut out = Vec::with_capacity(256 + rows.iter().map(|row| row.data.len() + 512).sum::<usize>());
+    let LetterListing { letters: rows, is_truncated, held } = broker.dead_letters().list(&request).await?;
+    let mut out = Vec::with_capacity(256 + rows.iter().map(|row| row.shown_bytes() + 512).sum::<usize>());
     out.extend_from_slice(b"{\"messages\":[");
     for (nth, row) in rows.iter().enumerate() {
         if nth > 0 {
@@ -68,6 +68,9 @@ pub async fn list(State(state): State<AppState>, caller: Caller, query: Query) -
     json::integer(&mut out, request.offset);
     out.extend_from_slice(b"},\"total\":");
     json::integer(&mut out, rows.len() as i64);
+    if is_truncated {
+        out.extend_from_slice(b",\"truncated\":true");
+    }
     out.push(b'}');
     Ok(kept_json(out, held))
 }

@@ -1,6 +1,7 @@
 //! The body of a request, as long as its client goes on sending. (`tower_http`'s `TimeoutBody` hides how long it is.)
 
 use std::future::Future;
+use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -57,7 +58,7 @@ impl HttpBody for SteadyBody {
             this.deadline.set(Some(sleep(*this.time_left)));
         }
         let Some(deadline) = this.deadline.as_mut().as_pin_mut() else { return Poll::Pending };
-        deadline.poll(task).map(|()| Some(Err("the rest of the body did not come".into())))
+        deadline.poll(task).map(|()| Some(Err(io::Error::from(io::ErrorKind::TimedOut).into())))
     }
 
     fn is_end_stream(&self) -> bool {

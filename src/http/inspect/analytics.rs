@@ -14,7 +14,8 @@ use crate::http::error::ApiError;
 use crate::http::inspect::resources::queue_not_found;
 use crate::http::inspect::status::paging;
 use crate::http::inspect::window::{label, mean, per_second, round2, time_range, window};
-use crate::http::json::instant;
+use crate::http::json::{self, instant};
+use crate::http::request::answer::json_bytes;
 use crate::http::request::caller::Caller;
 use crate::http::request::extract::Query;
 use crate::http::routes::parameters::{FILTER, PAGING, QUEUE, QUEUE_REQUIRED, WINDOW};
@@ -56,7 +57,7 @@ pub async fn queue_lag(State(state): State<AppState>, caller: Caller, query: Que
             "bucketTime": label(p.bucket),
         })
     };
-    Ok(Json(points.iter().map(row).collect::<Vec<Value>>()).into_response())
+    Ok(json_bytes(json::rows(points.iter().map(row))))
 }
 
 /// `GET /api/v1/analytics/queue-ops`.
@@ -71,18 +72,14 @@ pub async fn queue_ops(State(state): State<AppState>, caller: Caller, query: Que
         queues.into_iter().map(|queue| (queue.name, queue.partitions)).collect()
     };
     let names: BTreeSet<&str> = points.iter().map(|p| p.queue_name.as_str()).collect();
-    let series: Vec<Value> = points
-        .iter()
-        .map(|p| {
-            let mut point = operations(p, &window);
-            point["partitionCount"] = counts.get(&p.queue_name).copied().into();
-            point
-        })
-        .collect();
-    Ok(Json(json!({
-        "timeRange": time_range(&window), "bucketMinutes": window.minutes, "series": series, "queues": names,
-    }))
-    .into_response())
+    let series = points.iter().map(|p| {
+        let mut point = operations(p, &window);
+        point["partitionCount"] = counts.get(&p.queue_name).copied().into();
+        point
+    });
+    let envelope =
+        json!({"timeRange": time_range(&window), "bucketMinutes": window.minutes, "series": [], "queues": names});
+    Ok(json_bytes(json::listing(&envelope, "series", series)))
 }
 
 fn operations(p: &QueuePoint, window: &Window) -> Value {
@@ -120,22 +117,18 @@ pub async fn parked_replicas(
     let points = state.broker()?.inspection().parked_points(caller.tenant, &window, query.name("queue")?).await?;
     let replicas: BTreeSet<&str> = points.iter().map(|p| p.broker.as_str()).collect();
     let replicas: Vec<Value> = replicas.into_iter().map(|name| json!({"hostname": name, "workerId": 0})).collect();
-    let series: Vec<Value> = points
-        .iter()
-        .map(|p| {
-            json!({
-                "bucket": label(p.bucket),
-                "queueName": p.queue_name,
-                "hostname": p.broker,
-                "workerId": 0,
-                "parkedCount": round2(p.parked),
-            })
+    let series = points.iter().map(|p| {
+        json!({
+            "bucket": label(p.bucket),
+            "queueName": p.queue_name,
+            "hostname": p.broker,
+            "workerId": 0,
+            "parkedCount": round2(p.parked),
         })
-        .collect();
-    Ok(Json(json!({
-        "timeRange": time_range(&window), "bucketMinutes": window.minutes, "series": series, "replicas": replicas,
-    }))
-    .into_response())
+    });
+    let envelope =
+        json!({"timeRange": time_range(&window), "bucketMinutes": window.minutes, "series": [], "replicas": replicas});
+    Ok(json_bytes(json::listing(&envelope, "series", series)))
 }
 
 /// `GET /api/v1/analytics/dlq-signatures`.

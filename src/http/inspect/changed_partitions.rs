@@ -1,8 +1,7 @@
 //! `POST /api/v1/partitions/changed`.
 
-use axum::Json;
 use axum::extract::State;
-use axum::response::{IntoResponse, Response};
+use axum::response::Response;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use chrono::{DateTime, Utc};
@@ -12,7 +11,8 @@ use serde_json::{Value, json};
 use crate::broker::catalog::groups::{is_storable, parse_timestamp};
 use crate::broker::inspect::{After, ChangedPartition, Inspection};
 use crate::http::error::ApiError;
-use crate::http::json::timestamp;
+use crate::http::json::{self, timestamp};
+use crate::http::request::answer::json_bytes;
 use crate::http::request::body::CommandBody;
 use crate::http::request::caller::Caller;
 use crate::http::request::extract::check_name;
@@ -26,6 +26,8 @@ pub const ROUTES: &[Route] =
 
 const ENTRIES_MAX: usize = 1024;
 const LIMIT_MAX: i64 = 1000;
+/// Beyond this, each further entry gets one partition and the cursor to continue from.
+const RESPONSE_BYTES_MAX: usize = 64 << 20;
 
 #[derive(Deserialize)]
 struct Body {
@@ -69,16 +71,22 @@ pub async fn changed(State(state): State<AppState>, caller: Caller, body: Comman
     }
     let inspection = state.broker()?.inspection();
     let safe = inspection.safe_time().await?;
-    let mut answers = Vec::with_capacity(asked.len());
-    for (entry, since) in asked {
-        answers.push(answer(inspection, caller, entry, since).await?);
+    let bytes_max = state.memory.answer_bytes_max(RESPONSE_BYTES_MAX);
+    let mut out = b"{\"safeTime\":".to_vec();
+    json::string(&mut out, &timestamp(safe.at));
+    out.extend_from_slice(format!(",\"safeTimeDegraded\":{},\"entries\":[", safe.is_degraded).as_bytes());
+    for (nth, (mut entry, since)) in asked.into_iter().enumerate() {
+        if nth > 0 {
+            out.push(b',');
+        }
+        if out.len() > bytes_max {
+            entry.limit = Some(1);
+        }
+        let answer = answer(inspection, caller, entry, since).await?;
+        json::value(&mut out, &answer);
     }
-    Ok(Json(json!({
-        "safeTime": timestamp(safe.at),
-        "safeTimeDegraded": safe.is_degraded,
-        "entries": answers,
-    }))
-    .into_response())
+    out.extend_from_slice(b"]}");
+    Ok(json_bytes(out))
 }
 
 async fn answer(

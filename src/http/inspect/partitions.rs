@@ -7,6 +7,8 @@ use axum::response::{IntoResponse, Response};
 use serde_json::json;
 
 use crate::http::error::ApiError;
+use crate::http::json;
+use crate::http::request::answer::json_bytes;
 use crate::http::request::caller::Caller;
 use crate::http::request::extract::Query;
 use crate::http::routes::parameters::{Kind, Parameter, QUEUE};
@@ -35,5 +37,5 @@ pub async fn owing(State(state): State<AppState>, caller: Caller, query: Query) 
         json!({"queue": p.queue, "partition": p.name, "id": inspection.ids().partition(p.id), "pending": p.pending,
                "processing": p.processing, "lagSeconds": p.lag_seconds})
     });
-    Ok(Json(json!({"partitions": rows.collect::<Vec<_>>()})).into_response())
+    Ok(json_bytes(json::listing(&json!({"partitions": []}), "partitions", rows)))
 }

@@ -2,7 +2,7 @@
 
 use axum::Json;
 use axum::extract::{Path, RawQuery, State};
-use axum::http::{StatusCode, header};
+use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -12,7 +12,8 @@ use crate::broker::error::BrokerError;
 use crate::broker::inspect::{Depth, Label, PartitionDetail, QueueDetail, QueueSummary, Spread, Totals};
 use crate::broker::kv::quotas::Usage;
 use crate::http::error::{ApiError, envelope};
-use crate::http::json::instant;
+use crate::http::json::{self, instant};
+use crate::http::request::answer::json_bytes;
 use crate::http::request::caller::Caller;
 use crate::http::request::extract::{Query, check_name};
 use crate::http::routes::parameters::{Kind, Parameter};
@@ -122,7 +123,7 @@ pub async fn queues(State(state): State<AppState>, caller: Caller, query: Query)
     };
     let body = tokio::task::spawn_blocking(render).await.map_err(|error| BrokerError::Failed(error.to_string()))?;
     let body = body.map_err(|error| BrokerError::Failed(error.to_string()))?;
-    Ok(([(header::CONTENT_TYPE, "application/json")], body).into_response())
+    Ok(json_bytes(body))
 }
 
 /// `GET /api/v1/resources/queues/:queue`.
@@ -139,7 +140,7 @@ pub async fn queue(
     let mut options = options::echo(&queue);
     options.insert("namespace".into(), queue.options.namespace.clone().into());
     options.insert("task".into(), queue.options.task.clone().into());
-    let partitions: Vec<Value> = partitions.iter().map(|partition| partition_row(partition, ids)).collect();
+    let partitions = partitions.iter().map(|partition| partition_row(partition, ids));
     let mut body = json!({
         "id": ids.queue(queue.id),
         "name": queue.name,
@@ -147,7 +148,7 @@ pub async fn queue(
         "task": queue.options.task,
         "createdAt": instant(queue.created_at),
         "options": options,
-        "partitions": partitions,
+        "partitions": [],
         "totals": counts(totals),
         "retainedBytes": retained_bytes,
         "segments": {"segments": segments, "messages": totals.total},
@@ -158,7 +159,7 @@ pub async fn queue(
     if let Some(at) = queue.paused_at {
         body["pausedAt"] = instant(at).into();
     }
-    Ok(Json(body).into_response())
+    Ok(json_bytes(json::listing(&body, "partitions", partitions)))
 }
 
 fn partition_row(partition: &PartitionDetail, ids: IdSpace) -> Value {
@@ -271,6 +272,5 @@ async fn labels(state: &AppState, caller: Caller, label: Label, list: &str, key:
             "messages": {"total": row.total, "pending": row.pending},
         })
     };
-    let rows: Vec<Value> = rows.into_iter().map(row).collect();
-    Ok(Json(json!({ list: rows })).into_response())
+    Ok(json_bytes(json::listing(&json!({ list: [] }), list, rows.into_iter().map(row))))
 }

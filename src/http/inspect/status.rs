@@ -9,7 +9,8 @@ use crate::broker::inspect::{PartitionDetail, QueueDetail, QueueFilter, QueueSum
 use crate::http::error::ApiError;
 use crate::http::inspect::resources::{counts, queue_not_found};
 use crate::http::inspect::window::{label, range};
-use crate::http::json::instant;
+use crate::http::json::{self, instant};
+use crate::http::request::answer::json_bytes;
 use crate::http::request::caller::Caller;
 use crate::http::request::extract::{Query, check_name};
 use crate::http::routes::parameters::{FILTER, Kind, PAGING, Parameter, WINDOW};
@@ -78,8 +79,8 @@ pub async fn queues(State(state): State<AppState>, caller: Caller, query: Query)
     let inspection = state.broker()?.inspection();
     let queues = inspection.queues(&filter(caller, &query)?, false, limit, offset).await?;
     let ids = inspection.ids();
-    let queues: Vec<Value> = queues.iter().map(|queue| queue_row(queue, ids)).collect();
-    Ok(Json(json!({"queues": queues, "pagination": {"limit": limit, "offset": offset}})).into_response())
+    let envelope = json!({"queues": [], "pagination": {"limit": limit, "offset": offset}});
+    Ok(json_bytes(json::listing(&envelope, "queues", queues.iter().map(|queue| queue_row(queue, ids)))))
 }
 
 /// `GET /api/v1/status/queues/:queue`.
@@ -94,8 +95,8 @@ pub async fn queue(
     let QueueDetail { queue, partitions, totals, .. } = detail;
     let ids = inspection.ids();
     let options = &queue.options;
-    let partitions: Vec<Value> = partitions.iter().map(|partition| partition_row(partition, ids)).collect();
-    Ok(Json(json!({
+    let partitions = partitions.iter().map(|partition| partition_row(partition, ids));
+    let envelope = json!({
         "queue": {
             "id": ids.queue(queue.id),
             "name": queue.name,
@@ -113,10 +114,10 @@ pub async fn queue(
                 "maxQueueSize": options.max_size,
             },
         },
-        "partitions": partitions,
+        "partitions": [],
         "totals": counts(totals),
-    }))
-    .into_response())
+    });
+    Ok(json_bytes(json::listing(&envelope, "partitions", partitions)))
 }
 
 fn partition_row(partition: &PartitionDetail, ids: IdSpace) -> Value {
@@ -158,10 +159,9 @@ pub async fn analytics(State(state): State<AppState>, caller: Caller, query: Que
     let asked = query.text("interval");
     let interval = ["minute", "day"].into_iter().find(|known| asked == Some(known)).unwrap_or("hour");
     let points = state.broker()?.inspection().messages_by_age(&filter(caller, &query)?, (from, to), interval).await?;
-    let points: Vec<Value> =
-        points.into_iter().map(|(at, messages)| json!({"timestamp": label(at), "messages": messages})).collect();
-    Ok(Json(json!({"dataPoints": points, "interval": interval, "from": instant(from), "to": instant(to)}))
-        .into_response())
+    let points = points.into_iter().map(|(at, messages)| json!({"timestamp": label(at), "messages": messages}));
+    let envelope = json!({"dataPoints": [], "interval": interval, "from": instant(from), "to": instant(to)});
+    Ok(json_bytes(json::listing(&envelope, "dataPoints", points)))
 }
 
 const INTERVAL: Parameter =

@@ -159,12 +159,19 @@ pub async fn of_message(
         _ => Vec::new(),
     };
     let rows: Vec<Row<'_>> = traces.iter().map(Row::new).collect();
-    Ok(Json(Traces { traces: rows }).into_response())
+    Ok(Json(Traces { traces: rows, truncated: is_truncated(&traces) }).into_response())
+}
+
+/// Whether a listing ended at the byte limit.
+fn is_truncated(traces: &[TraceRow]) -> bool {
+    traces.last().is_some_and(|last| last.has_next)
 }
 
 #[derive(Serialize)]
 struct Traces<'a> {
     traces: Vec<Row<'a>>,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    truncated: bool,
 }
 
 #[derive(Serialize)]
@@ -172,6 +179,8 @@ struct TracePage<'a> {
     traces: Vec<Row<'a>>,
     total: i64,
     pagination: Pagination,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    truncated: bool,
 }
 
 #[derive(Serialize)]
@@ -191,7 +200,13 @@ pub async fn by_name(
     let (limit, offset) = paging(&Query::parse(raw.as_deref())?, LIMIT_DEFAULT, LIMIT_MAX)?;
     let (traces, total) = state.broker()?.inspection().traces_named(caller.tenant, &name, limit, offset).await?;
     let rows = traces.iter().map(Row::addressed).collect();
-    Ok(Json(TracePage { traces: rows, total, pagination: Pagination { limit, offset } }).into_response())
+    Ok(Json(TracePage {
+        traces: rows,
+        total,
+        pagination: Pagination { limit, offset },
+        truncated: is_truncated(&traces),
+    })
+    .into_response())
 }
 
 /// `GET /api/v1/traces/names`.

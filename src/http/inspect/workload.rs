@@ -2,17 +2,20 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use axum::Json;
 use axum::extract::State;
-use axum::response::{IntoResponse, Response};
+use axum::response::Response;
 use chrono::{DateTime, Utc};
 use serde_json::{Value, json};
 
+use crate::broker::concurrency::long_work;
+use crate::broker::concurrency::memory::Purpose;
 use crate::broker::inspect::QueueSummary;
 use crate::broker::inspect::analytics::{QueuePoint, Window};
 use crate::http::error::ApiError;
 use crate::http::inspect::status::filter;
 use crate::http::inspect::window::{buckets, label, mean, round2, time_range, window};
+use crate::http::json;
+use crate::http::request::answer::kept_json;
 use crate::http::request::caller::Caller;
 use crate::http::request::extract::Query;
 use crate::http::routes::parameters::{FILTER, GROUP_BY, WINDOW};
@@ -27,6 +30,8 @@ pub const ROUTES: &[Route] = &[route!(get "/api/v1/analytics/workload" ReadOnly 
 const BUCKETS_MAX: usize = 2_000;
 /// Rows of one answer, those with the most traffic.
 const ROWS_MAX: usize = 1_000;
+/// Memory for one bucket of one row: seven times `null,` in a buffer that grows by doubling.
+const BUCKET_BYTES: usize = 70;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum GroupBy {
@@ -88,28 +93,27 @@ pub async fn workload(State(state): State<AppState>, caller: Caller, query: Quer
     blocks.truncate(ROWS_MAX);
 
     let labels = buckets(&window, BUCKETS_MAX);
-    let rows: Vec<Value> = blocks
-        .iter()
-        .map(|(key, block)| {
-            let mut row = render(block, &window, &labels, &groups);
-            row["key"] = (*key).into();
-            if let (GroupBy::Queue, Some(queue)) = (by, block.queues.first()) {
-                row["namespace"] = queue.namespace.as_str().into();
-                row["task"] = queue.task.as_str().into();
-            }
-            row
-        })
-        .collect();
+    // The series have a value for every bucket, also where nothing was read from the database.
+    let held = state.memory.take(Purpose::Request, (blocks.len() + 1) * labels.len() * BUCKET_BYTES).await?;
+    let rows = blocks.iter().map(|(key, block)| {
+        let mut row = render(block, &window, &labels, &groups);
+        row["key"] = (*key).into();
+        if let (GroupBy::Queue, Some(queue)) = (by, block.queues.first()) {
+            row["namespace"] = queue.namespace.as_str().into();
+            row["task"] = queue.task.as_str().into();
+        }
+        row
+    });
     let all = Block { queues: queues.iter().collect(), points: points.iter().collect() };
-    Ok(Json(json!({
+    let envelope = json!({
         "timeRange": time_range(&window),
         "bucketMinutes": window.minutes,
         "groupBy": by_name,
         "buckets": labels.iter().map(|at| label(*at)).collect::<Vec<_>>(),
-        "rows": rows,
+        "rows": [],
         "tenant": render(&all, &window, &labels, &groups),
-    }))
-    .into_response())
+    });
+    Ok(kept_json(long_work::run(|| json::listing(&envelope, "rows", rows)), held))
 }
 
 fn render(block: &Block<'_>, window: &Window, labels: &[DateTime<Utc>], groups: &HashMap<i32, i64>) -> Value {

@@ -47,6 +47,20 @@ pub enum Place {
     Transaction,
 }
 
+impl Place {
+    /// The most operations and keys of one request.
+    fn limits(self, limits: &KeysConfig) -> (usize, usize) {
+        match self {
+            Place::Call => (limits.operations_max, limits.keys_max),
+            Place::Transaction => (limits.operations_max.min(64), limits.keys_max.min(256)),
+        }
+    }
+}
+
+fn too_many_keys(place: Place, limits: &KeysConfig) -> Refused {
+    Refused { reason: BAD, detail: format!("a request may name at most {} keys", place.limits(limits).1) }
+}
+
 /// The members that mean something. One that is `null` is present.
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
@@ -95,6 +109,15 @@ pub struct Fields<'a> {
     own_tenant: Option<&'a RawValue>,
 }
 
+impl<'a> Fields<'a> {
+    fn parse(text: &'a [u8], subject: &str) -> Decoded<Fields<'a>> {
+        if !text.trim_ascii_start().starts_with(b"{") {
+            return refused(BAD, format!("{subject} must be a JSON object"));
+        }
+        serde_json::from_slice(text).map_err(|error| Refused { reason: BAD, detail: error.to_string() })
+    }
+}
+
 fn present<'de: 'a, 'a, D: Deserializer<'de>>(deserializer: D) -> Result<Option<&'a RawValue>, D::Error> {
     <&RawValue>::deserialize(deserializer).map(Some)
 }
@@ -114,20 +137,18 @@ fn is_true(raw: Option<&RawValue>) -> bool {
 
 /// The operations of a call.
 pub fn operations(elements: &[&RawValue], place: Place, limits: &KeysConfig) -> Decoded<Vec<Operation>> {
-    let (most, keys_most) = match place {
-        Place::Call => (limits.operations_max, limits.keys_max),
-        Place::Transaction => (limits.operations_max.min(64), limits.keys_max.min(256)),
-    };
+    let (most, keys_most) = place.limits(limits);
     if elements.len() > most {
         return refused(BAD, format!("at most {most} operations at once"));
     }
     let mut operations = Vec::with_capacity(elements.len());
+    let mut keys_left = keys_most;
     for (nth, element) in elements.iter().enumerate() {
-        let operation = match serde_json::from_str::<Fields<'_>>(element.get()) {
-            Ok(fields) if element.get().starts_with('{') => operation(&fields, place, limits),
-            Ok(_) => refused(BAD, "it must be an object"),
-            Err(error) => refused(BAD, error.to_string()),
-        };
+        let operation = Fields::parse(element.get().as_bytes(), "an operation").and_then(|fields| {
+            let operation = operation(&fields, place, keys_left, limits)?;
+            keys_left = keys_left.checked_sub(names(&operation).len()).ok_or_else(|| too_many_keys(place, limits))?;
+            Ok(operation)
+        });
         operations.push(
             operation
                 .map_err(|refused| Refused { detail: format!("operations[{nth}]: {}", refused.detail), ..refused })?,
@@ -138,9 +159,6 @@ pub fn operations(elements: &[&RawValue], place: Place, limits: &KeysConfig) -> 
         if !named.insert(name) {
             return refused(BAD, format!("key {:?} is named twice", name.key));
         }
-    }
-    if named.len() > keys_most {
-        return refused(BAD, format!("at most {keys_most} keys at once"));
     }
     Ok(operations)
 }
@@ -154,7 +172,7 @@ fn names(operation: &Operation) -> &[KeyName] {
     }
 }
 
-fn operation(fields: &Fields<'_>, place: Place, limits: &KeysConfig) -> Decoded<Operation> {
+fn operation(fields: &Fields<'_>, place: Place, keys_left: usize, limits: &KeysConfig) -> Decoded<Operation> {
     let op = text_in(fields.op).unwrap_or_default();
     let is_known =
         ["get", "getMany", "getPrefix", "put", "putIfAbsent", "delete", "incr", "check"].contains(&op.as_str());
@@ -165,12 +183,15 @@ fn operation(fields: &Fields<'_>, place: Place, limits: &KeysConfig) -> Decoded<
     let ns = namespace(&text_in(fields.ns).unwrap_or_default())?;
     match op.as_str() {
         "getMany" => {
-            let keys: Option<json::Elements<String>> =
-                fields.keys.and_then(|keys| serde_json::from_str(keys.get()).ok());
-            let Some(keys) = keys.filter(|keys| !keys.0.is_empty()) else {
-                return refused(BAD, "keys must be an array of strings, and not empty");
-            };
-            let name = |key| key_name(ns.clone(), key, limits);
+            let not_strings = || Refused { reason: BAD, detail: "keys must be a non-empty array of strings".into() };
+            let keys = fields.keys.map(RawValue::get).filter(|keys| keys.starts_with('[')).ok_or_else(not_strings)?;
+            // The keys are counted before any is copied. The array is valid JSON, so only its length can fail here.
+            let keys = serde_json::from_str::<json::Elements<&RawValue>>(keys).ok();
+            let keys = keys.filter(|keys| keys.0.len() <= keys_left).ok_or_else(|| too_many_keys(place, limits))?;
+            if keys.0.is_empty() {
+                return Err(not_strings());
+            }
+            let name = |key| key_name(ns.clone(), text_in(Some(key)).ok_or_else(not_strings)?, limits);
             keys.0.into_iter().map(name).collect::<Decoded<_>>().map(Operation::GetMany)
         }
         "getPrefix" if place == Place::Transaction => {
@@ -295,11 +316,7 @@ fn life(fields: &Fields<'_>) -> Decoded<Option<i64>> {
 /// The operation of a path route: its key is in the path, and whatever else in the body, which may be left out.
 pub fn named(op: &str, ns: &str, key: &str, body: &[u8], limits: &KeysConfig) -> Decoded<Operation> {
     let body: &[u8] = if body.iter().all(u8::is_ascii_whitespace) { b"{}" } else { body };
-    let fields: Fields<'_> = match serde_json::from_slice(body) {
-        Ok(fields) if body.trim_ascii_start().starts_with(b"{") => fields,
-        Ok(_) => return refused(BAD, "the body must be an object"),
-        Err(error) => return refused(BAD, error.to_string()),
-    };
+    let fields = Fields::parse(body, "the body")?;
     if fields.op.or(fields.ns).or(fields.namespace).or(fields.key).is_some() {
         return refused(BAD, "op, namespace and key are those of the request line");
     }
@@ -313,8 +330,7 @@ pub fn named(op: &str, ns: &str, key: &str, body: &[u8], limits: &KeysConfig) ->
 
 /// What the console lists.
 pub fn listed(body: &[u8], limits: &KeysConfig) -> Decoded<KeyRange> {
-    let fields: Fields<'_> =
-        serde_json::from_slice(body).map_err(|error| Refused { reason: BAD, detail: error.to_string() })?;
+    let fields = Fields::parse(body, "the body")?;
     let ns = namespace(&text_in(fields.namespace).unwrap_or_default())?;
     let range = range(&fields, ns, text_in(fields.prefix).unwrap_or_default(), limits)?;
     Ok(KeyRange { with_expired: is_true(fields.include_expired), ..range })

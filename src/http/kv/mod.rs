@@ -10,19 +10,17 @@ use std::sync::Arc;
 use axum::extract::{Path, RawQuery, State};
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use serde_json::value::RawValue;
 use serde_json::{Value, json};
 
 use crate::broker::Broker;
 use crate::broker::concurrency::memory::{Held, Purpose};
 use crate::broker::error::BrokerError;
 use crate::broker::kv::quotas::Demand;
-use crate::broker::kv::{Answer, Change, Operation, Write};
+use crate::broker::kv::{Answer, Change, Operation, PAGE_KEYS_FACTOR, PAGE_ROW_BYTES, Write};
 use crate::broker::push::Producer;
 use crate::broker::transaction::{Refusal, Riders};
 use crate::config::KeysConfig;
-use crate::http::error::{ApiError, count, kind, retry_after};
-use crate::http::json::Elements;
+use crate::http::error::{ApiError, count, kind, retry_after, shortened};
 use crate::http::request::answer::kept_json;
 use crate::http::request::body::MessageBody;
 use crate::http::request::caller::Caller;
@@ -192,22 +190,21 @@ pub fn working_bytes(riders: &Riders, limits: &KeysConfig) -> usize {
     let read = read.min(2 * limits.read_bytes_max + riders.kv.len() * limits.value_bytes_max);
     // A timer that is cancelled answers with its transaction id.
     let timers = riders.timers.iter().map(|operation| operation.unpacked_bytes() + ESCAPED_MAX * NAME_BYTES_MAX);
-    2 * (read + timers.sum::<usize>())
+    let row_bytes = PAGE_ROW_BYTES + ESCAPED_MAX * limits.key_bytes_max;
+    let pages = riders.kv.iter().map(|operation| match operation {
+        Operation::GetPrefix(range) => range.limit * row_bytes,
+        _ => 0,
+    });
+    // Pages shrink to one row each once their keys have passed the limit.
+    let keys_max = PAGE_KEYS_FACTOR * limits.read_bytes_max + pages.clone().max().unwrap_or(0);
+    let keys = pages.sum::<usize>().min(keys_max + riders.kv.len() * row_bytes);
+    2 * (read + keys + timers.sum::<usize>())
 }
 
 fn operations(body: &[u8], limits: &KeysConfig) -> Result<Vec<Operation>, Refused> {
-    #[derive(serde::Deserialize)]
-    struct Call<'a> {
-        #[serde(borrow)]
-        operations: Elements<&'a RawValue>,
-    }
-    let elements = if body.trim_ascii_start().starts_with(b"[") {
-        serde_json::from_slice::<Elements<&RawValue>>(body)
-    } else {
-        serde_json::from_slice::<Call<'_>>(body).map(|call| call.operations)
-    };
+    let elements = crate::http::json::operations(body);
     let elements = elements.map_err(|error| Refused { reason: decode::BAD, detail: error.to_string() })?;
-    decode::operations(&elements.0, Place::Call, limits)
+    decode::operations(&elements, Place::Call, limits)
 }
 
 /// Keys and prefixes must not show in logs of addresses.
@@ -300,7 +297,7 @@ fn refuse(error: &Refused) -> Response {
 
 /// An error in the three words of these routes.
 pub fn told(status: StatusCode, error: &str, reason: &str, detail: &str) -> Response {
-    (status, axum::Json(json!({"error": error, "reason": reason, "detail": detail}))).into_response()
+    (status, axum::Json(json!({"error": error, "reason": reason, "detail": shortened(detail)}))).into_response()
 }
 
 fn unread(error: ApiError) -> Response {
@@ -329,6 +326,9 @@ pub fn not_carried_out(error: &BrokerError, bad: &str, prefix: &str) -> Response
             told(StatusCode::TOO_MANY_REQUESTS, "rate_limited", "rate_limited", &detail),
             *retry_after_seconds,
         ),
+        BrokerError::BodyIncomplete => {
+            retry_after(told(StatusCode::TOO_MANY_REQUESTS, "rate_limited", "rate_limited", &detail), 1)
+        }
         BrokerError::Failed(_) => {
             tracing::error!(error = detail, "a request about keys or timers failed");
             let code = format!("{prefix}_error");

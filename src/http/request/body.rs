@@ -1,8 +1,9 @@
 //! Bodies of requests. Memory is taken before a piece is kept: for what they are, and for what is made of them.
 //!
-//! A client holds as much as it has sent, whatever it announces. Only a body that comes quickly is paid for ahead, in one step: whoever
-//! waited for the next with much in hand might wait for others that do the same.
+//! A client holds as much as it has sent, whatever it announces. Only a fast upload reserves its full cost in advance. [`Upload`]
+//! keeps slower ones from waiting for each other's memory.
 
+use std::io::ErrorKind;
 use std::marker::PhantomData;
 use std::ops::Deref;
 use std::time::Duration;
@@ -10,11 +11,15 @@ use std::time::Duration;
 use axum::RequestExt;
 use axum::body::{Body, HttpBody};
 use axum::extract::{FromRequest, Request};
+use axum::http::Version;
 use bytes::Bytes;
 use http_body_util::{BodyExt, LengthLimitError};
 use tokio::time::{Instant, sleep_until};
 
+use crate::broker::concurrency::long_work;
+use crate::broker::concurrency::memory::upload::{Size, Upload};
 use crate::broker::concurrency::memory::{Held, Memory, Purpose, overloaded};
+use crate::broker::error::{BrokerError, BrokerResult};
 use crate::http::error::ApiError;
 use crate::http::request::audited::Witness;
 use crate::http::state::AppState;
@@ -28,6 +33,10 @@ const QUICK: Duration = Duration::from_secs(5);
 const SLACK: Duration = Duration::from_millis(250);
 /// How long a client may take to send the rest of a body that was refused: one that still sends does not read the answer.
 const REST_PATIENCE: Duration = Duration::from_secs(5);
+/// The longest that a large upload waits for memory.
+const WAIT_MAX: Duration = Duration::from_secs(60);
+/// The same over HTTP/2, where unread bodies use up the flow-control window of the other requests on their connection.
+const MULTIPLEXED_WAIT_MAX: Duration = Duration::from_secs(15);
 
 /// What a route does with bodies.
 pub trait Kind: Send {
@@ -105,8 +114,9 @@ impl<K: Kind> FromRequest<AppState> for RequestBody<K> {
 
     async fn from_request(request: Request, state: &AppState) -> Result<RequestBody<K>, ApiError> {
         let witness = if K::IS_COMMAND { request.extensions().get::<Witness>().cloned() } else { None };
+        let wait_max = if request.version() == Version::HTTP_2 { MULTIPLEXED_WAIT_MAX } else { WAIT_MAX };
         let mut stream = request.into_limited_body();
-        match read::<K>(&mut stream, &state.memory, SLACK).await {
+        match read::<K>(&mut stream, &state.memory, SLACK, wait_max).await {
             Ok((bytes, held)) => {
                 if let Some(witness) = witness {
                     witness.saw(&bytes);
@@ -121,13 +131,44 @@ impl<K: Kind> FromRequest<AppState> for RequestBody<K> {
     }
 }
 
+/// Decodes a body whose items may cost more than its bytes, and grows `held` to that `cost`.
+///
+/// If the memory is not free, the items are dropped and decoded again later, so that a waiting request holds nothing outside the
+/// budget.
+///
+/// # Errors
+/// The outer error says that there was no memory in time. The inner one is that of `decode`.
+pub async fn decode_within<'a, T, E>(
+    memory: &Memory,
+    (purpose, held): (Purpose, Held),
+    body: &'a [u8],
+    decode: impl Fn(&'a [u8]) -> Result<T, E>,
+    cost: impl Fn(&T) -> usize,
+) -> BrokerResult<Result<(T, Held), E>> {
+    let decode = || long_work::on_bytes(body.len(), || decode(body));
+    let (held, bytes) = match decode() {
+        Ok(decoded) => match memory.try_cover(held, purpose, cost(&decoded)) {
+            Ok(held) => return Ok(Ok((decoded, held))),
+            Err(held) => (held, cost(&decoded)),
+        },
+        Err(error) => return Ok(Err(error)),
+    };
+    let held = memory.cover(held, purpose, bytes).await?;
+    Ok(decode().map(|decoded| (decoded, held)))
+}
+
 /// Takes the rest of a body that nobody wants. Whoever takes longer sees the connection end.
 pub async fn let_finish(stream: &mut Body) {
     let rest = async { while let Some(Ok(_)) = stream.frame().await {} };
     let _ = tokio::time::timeout(REST_PATIENCE, rest).await;
 }
 
-async fn read<K: Kind>(stream: &mut Body, memory: &Memory, slack: Duration) -> Result<(Bytes, Held), ApiError> {
+async fn read<K: Kind>(
+    stream: &mut Body,
+    memory: &Memory,
+    slack: Duration,
+    wait_max: Duration,
+) -> Result<(Bytes, Held), ApiError> {
     let announced = stream.size_hint().exact().and_then(|bytes| usize::try_from(bytes).ok());
     if announced.is_some_and(|bytes| bytes > K::BYTES_MAX) {
         return Err(ApiError::TooLarge);
@@ -135,7 +176,7 @@ async fn read<K: Kind>(stream: &mut Body, memory: &Memory, slack: Duration) -> R
     let first = next_piece(stream).await?.unwrap_or_default();
     if announced != Some(first.len()) {
         // In a box: it would make every other request larger.
-        return Box::pin(gather::<K>(first, announced, stream, memory, slack)).await;
+        return Box::pin(gather::<K>(first, announced, stream, memory, slack, wait_max)).await;
     }
     // Most bodies come in one piece, and stay where they are.
     while next_piece(stream).await?.is_some() {}
@@ -150,8 +191,10 @@ async fn gather<K: Kind>(
     stream: &mut Body,
     memory: &Memory,
     slack: Duration,
+    wait_max: Duration,
 ) -> Result<(Bytes, Held), ApiError> {
     let (mut whole, mut before, mut began) = (Vec::new(), None, Instant::now());
+    let mut upload = Upload::new(memory, K::PURPOSE, wait_max);
     loop {
         let (length, now) = (whole.len() + piece.len(), Instant::now());
         if length > K::BYTES_MAX {
@@ -162,7 +205,8 @@ async fn gather<K: Kind>(
         let is_ahead = announced.is_some() && length >= SOME_BYTES.min(all / SOME_DIVISOR) && now < began + quick_for;
         let room = if is_ahead { all } else { length.next_power_of_two().min(announced.map_or(usize::MAX, |_| all)) };
         let due = if is_ahead { K::cost(all) } else { room };
-        let mut held = memory.grow(before, K::PURPOSE, due, K::cost(all)).await?;
+        let size = Size { length: all, cost: K::cost(all), is_final: announced.is_some() };
+        let mut held = upload.grow(before, due, size).await?;
         // That was not the client's time.
         began += now.elapsed();
         if held.bytes() > due {
@@ -175,7 +219,10 @@ async fn gather<K: Kind>(
             biased;
             next = next_piece(stream) => match next? {
                 Some(next) => piece = next,
-                None => return Ok((whole.into(), memory.cover(held, K::PURPOSE, K::cost(length)).await?)),
+                None => {
+                    let size = Size { length, cost: K::cost(length), is_final: true };
+                    return Ok((whole.into(), upload.grow(Some(held), size.cost, size).await?));
+                }
             },
             () = sleep_until(began + quick_for), if is_ahead => {}
             () = memory.needed(began, length) => return Err(overloaded().into()),
@@ -200,6 +247,10 @@ fn unreadable(error: &axum::Error) -> ApiError {
         if error.is::<LengthLimitError>() {
             return ApiError::TooLarge;
         }
+        let is_interrupted = |io: &std::io::Error| matches!(io.kind(), ErrorKind::TimedOut | ErrorKind::UnexpectedEof);
+        if error.downcast_ref().is_some_and(is_interrupted) {
+            return BrokerError::BodyIncomplete.into();
+        }
         cause = error.source();
     }
     ApiError::bad_body(error)
@@ -222,9 +273,9 @@ mod tests {
     const HOUR: Duration = Duration::from_secs(3600);
 
     /// A body of four mebibytes that comes piece by piece.
-    struct Upload(UnboundedReceiver<Bytes>);
+    struct Pieces(UnboundedReceiver<Bytes>);
 
-    impl HttpBody for Upload {
+    impl HttpBody for Pieces {
         type Data = Bytes;
         type Error = Infallible;
 
@@ -242,15 +293,15 @@ mod tests {
 
     fn upload() -> (UnboundedSender<Bytes>, Body) {
         let (client, pieces) = unbounded_channel();
-        (client, Body::new(Upload(pieces)))
+        (client, Body::new(Pieces(pieces)))
     }
 
     #[tokio::test]
     async fn two_long_bodies_do_not_wait_for_each_other() {
         let memory = Memory::new(32 * MIB);
         let ((client, mut body), (other_client, mut other_body)) = (upload(), upload());
-        let mut first = pin!(read::<Messages>(&mut body, &memory, HOUR));
-        let mut second = pin!(read::<Messages>(&mut other_body, &memory, HOUR));
+        let mut first = pin!(read::<Messages>(&mut body, &memory, HOUR, WAIT_MAX));
+        let mut second = pin!(read::<Messages>(&mut other_body, &memory, HOUR, WAIT_MAX));
         let piece = Bytes::from(vec![b' '; MIB]);
         for _ in 0..4 {
             client.send(piece.clone()).unwrap();
@@ -268,7 +319,7 @@ mod tests {
     async fn a_body_that_stops_holds_what_has_come() {
         let memory = Memory::new(32 * MIB);
         let (client, mut body) = upload();
-        let mut read = pin!(read::<Messages>(&mut body, &memory, SLACK));
+        let mut read = pin!(read::<Messages>(&mut body, &memory, SLACK, WAIT_MAX));
         assert!(poll!(read.as_mut()).is_pending());
         assert_eq!(memory.used(), 0);
         client.send(Bytes::from(vec![b' '; SOME_BYTES])).unwrap();
@@ -290,7 +341,7 @@ mod tests {
             let _all: Vec<_> = std::iter::from_fn(|| memory.try_take(Purpose::Request, 1024)).collect();
             memory.take(Purpose::Request, 2048).await
         };
-        let (read, _) = tokio::join!(biased; read::<Messages>(&mut body, &memory, SLACK), small);
+        let (read, _) = tokio::join!(biased; read::<Messages>(&mut body, &memory, SLACK, WAIT_MAX), small);
         assert!(read.is_err());
     }
 
@@ -300,7 +351,7 @@ mod tests {
         let _others = [12, 12].map(|mib| memory.try_take(Purpose::Request, mib * MIB).unwrap());
         let (client, mut body) = upload();
         client.send(Bytes::from(vec![b' '; MIB])).unwrap();
-        let mut read = pin!(read::<Messages>(&mut body, &memory, HOUR));
+        let mut read = pin!(read::<Messages>(&mut body, &memory, HOUR, WAIT_MAX));
         assert!(poll!(read.as_mut()).is_pending());
         assert!([(); 4].map(|()| memory.try_take(Purpose::Request, MIB)).iter().all(Option::is_some));
     }

@@ -8,7 +8,7 @@ pub mod parameters;
 pub mod shapes;
 
 use axum::Router;
-use axum::middleware::{from_fn_with_state, map_response_with_state};
+use axum::middleware::from_fn_with_state;
 use axum::routing::MethodRouter;
 use serde_json::Value;
 
@@ -345,7 +345,7 @@ pub fn router(state: &AppState) -> Router<AppState> {
     all().fold(Router::new(), |router, route| {
         let mut handler = (route.handler)();
         if route.only_looks() {
-            handler = handler.route_layer(map_response_with_state(state.clone(), charge));
+            handler = handler.route_layer(from_fn_with_state(state.clone(), charge));
         }
         if route.is_audited() {
             handler = handler.route_layer(from_fn_with_state((state.clone(), route), audit));

@@ -13,12 +13,15 @@ use uuid::Uuid;
 use crate::broker::timers::repeat::Repeat;
 use crate::broker::timers::{Operation, TimerMessage, TimerName, UNPACKED_BYTES_MAX, unpack};
 use crate::config::TimersConfig;
+use crate::http::json;
 use crate::http::kv::decode::{Refused, TOO_LARGE};
 use crate::ids::{DEFAULT_PARTITION, NAME_BYTES_MAX};
 
 /// Longest name of a timer.
 const KEY_BYTES_MAX: usize = 512;
 
+/// Longest `repeat` object, far above any real schedule. Errors quote parts of it.
+const REPEAT_BYTES_MAX: usize = 16 << 10;
 /// Any error but those below.
 pub const BAD: &str = "timers_bad_request";
 /// A timer that is too far ahead.
@@ -58,6 +61,9 @@ impl<'de: 'a, 'a> Deserialize<'de> for Fields<'a> {
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 f.write_str("an object")
             }
+            fn visit_str<E: serde::de::Error>(self, _: &str) -> Result<Self::Value, E> {
+                Err(json::unexpected_string(&self))
+            }
             fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Fields<'de>, A::Error> {
                 let mut fields = Fields::default();
                 while let Some(name) = map.next_key::<String>()? {
@@ -72,7 +78,7 @@ impl<'de: 'a, 'a> Deserialize<'de> for Fields<'a> {
                 Ok(fields)
             }
         }
-        deserializer.deserialize_map(Members)
+        deserializer.deserialize_any(Members)
     }
 }
 
@@ -185,6 +191,9 @@ fn operation(fields: &Fields<'_>, limits: &TimersConfig) -> Result<Operation, Re
 /// When it comes again, in the form in which it is stored.
 fn repeat(fields: &Fields<'_>) -> Result<Option<String>, Refused> {
     let Some(raw) = fields.get("repeat").filter(|raw| raw.get() != "null") else { return Ok(None) };
+    if raw.get().len() > REPEAT_BYTES_MAX {
+        return Err(bad(format!("repeat is longer than {REPEAT_BYTES_MAX} bytes")));
+    }
     let repeat: Repeat = serde_json::from_str(raw.get()).map_err(|error| bad(format!("repeat: {error}")))?;
     match repeat.fault() {
         Some(fault) => Err(bad(fault)),

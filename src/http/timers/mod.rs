@@ -10,7 +10,6 @@ use axum::http::{HeaderName, StatusCode};
 use axum::response::{IntoResponse, Response};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use serde_json::value::RawValue;
 use serde_json::{Map, Value, json};
 
 use crate::broker::concurrency::memory::{Held, Purpose};
@@ -20,7 +19,7 @@ use crate::broker::timers::{Answer, Operation, Status, TimerName, TimerRow};
 use crate::broker::transaction::Riders;
 use crate::config::TimersConfig;
 use crate::http::error::{ApiError, count, envelope};
-use crate::http::json::{Elements, timestamp};
+use crate::http::json::timestamp;
 use crate::http::kv::decode::{Refused, TOO_LARGE};
 use crate::http::kv::denial::denied;
 use crate::http::kv::{DENIED, not_carried_out, told, working_bytes};
@@ -231,18 +230,9 @@ fn shown(timer: &TimerRow, payload: Option<Value>) -> Value {
 }
 
 fn operations(body: &[u8], limits: &TimersConfig) -> Result<Vec<Operation>, Refused> {
-    #[derive(serde::Deserialize)]
-    struct Call<'a> {
-        #[serde(borrow)]
-        operations: Elements<&'a RawValue>,
-    }
-    let elements = if body.trim_ascii_start().starts_with(b"[") {
-        serde_json::from_slice::<Elements<&RawValue>>(body)
-    } else {
-        serde_json::from_slice::<Call<'_>>(body).map(|call| call.operations)
-    };
+    let elements = crate::http::json::operations(body);
     let elements = elements.map_err(|error| Refused { reason: decode::BAD, detail: error.to_string() })?;
-    decode::operations(&elements.0, limits)
+    decode::operations(&elements, limits)
 }
 
 async fn carry_out(

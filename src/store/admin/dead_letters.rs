@@ -72,7 +72,7 @@ pub struct LetterPage {
     pub limit: i64,
     /// Rows to skip.
     pub offset: i64,
-    /// Payload bytes after which it stops; the first row is always there.
+    /// Bytes of payloads, reasons and names after which it stops; the first row is always there.
     pub bytes_max: i64,
 }
 
@@ -142,13 +142,15 @@ macro_rules! select_letters {
     };
 }
 
-/// The ids of a page, with the sizes of their payloads, which are measured before one is fetched from its TOAST table. Letters of a
+/// The ids of a page, with the sizes of their payloads, reasons and names, which are measured before one is fetched from its TOAST table. Letters of a
 /// deleted queue are there until they are removed, and not listed.
 macro_rules! page_of_letters {
     ($which:literal) => {
         concat!(
             "SELECT l.id, l.failed_at, l.bytes, sum(l.bytes) OVER (ORDER BY l.failed_at DESC, l.id DESC) - l.bytes AS before \
-             FROM (SELECT d.id, d.failed_at, octet_length(d.payload)::bigint AS bytes FROM queen.dead_letters d WHERE ",
+             FROM (SELECT d.id, d.failed_at, octet_length(d.payload)::bigint + octet_length(d.reason) + octet_length(d.transaction_id) \
+               + octet_length(d.queue_name) + octet_length(d.partition_name) + octet_length(d.group_name) AS bytes \
+             FROM queen.dead_letters d WHERE ",
             $which,
             " AND (SELECT 1 FROM queen.queues q WHERE q.id = d.queue_id) IS NOT NULL \
               ORDER BY d.failed_at DESC, d.id DESC LIMIT $3 OFFSET $4) l"
@@ -168,9 +170,9 @@ macro_rules! list_letters {
                 ") d WHERE page.before <= $5 ORDER BY page.failed_at DESC, page.id DESC"
             ),
             concat!(
-                "SELECT count(*), coalesce(sum(page.bytes), 0)::bigint FROM (",
+                "SELECT count(*), coalesce(sum(page.bytes) FILTER (WHERE page.before <= $5), 0)::bigint FROM (",
                 page_of_letters!($which),
-                ") page WHERE page.before <= $5"
+                ") page"
             ),
         )
     };
@@ -245,7 +247,7 @@ impl Store {
         letter_source(&self.pool, partition, offset, bytes_max).await
     }
 
-    /// Rows and payload bytes of a page of dead letters.
+    /// The rows that a page of dead letters would have without its byte limit, and the bytes of those within the limit.
     pub async fn measure_dead_letters(&self, filter: &LetterFilter, page: &LetterPage) -> StoreResult<(usize, usize)> {
         let (rows, bytes): (i64, i64) = sqlx::query_as(listing_of(filter).1)
             .bind(filter.queue.map(|queue| queue.0))

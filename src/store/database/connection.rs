@@ -16,6 +16,7 @@ use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Sleep, sleep, timeout};
 
 use crate::store::database::pool::Pool;
+use crate::store::inspect::row_meter::RowMeter;
 
 /// How much longer than the server lets a statement run its answer is waited for.
 const ON_THE_WAY_MAX: Duration = Duration::from_secs(5);
@@ -189,6 +190,7 @@ pin_project! {
         #[pin]
         time: Sleep,
         state: &'e mut State,
+        meter: RowMeter,
     }
 }
 
@@ -196,6 +198,7 @@ impl Stream for Answer<'_> {
     type Item = Result<Step, Error>;
 
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        ready!(RowMeter::poll_reserved(cx));
         let this = self.project();
         let step = match this.steps.as_mut().poll_next(cx) {
             Poll::Ready(step) => step,
@@ -205,7 +208,8 @@ impl Stream for Answer<'_> {
             }
         };
         match &step {
-            Some(Ok(_)) => {}
+            Some(Ok(Either::Right(row))) => this.meter.add(row),
+            Some(Ok(Either::Left(_))) => {}
             Some(Err(error)) => **this.state = State::after(error),
             None => **this.state = State::Answered,
         }
@@ -227,7 +231,8 @@ impl<'c> Executor<'c> for &'c mut Connection {
             _ => return stream::iter([Err(Error::Io(ErrorKind::NotConnected.into()))]).boxed(),
         };
         self.state = State::Asked;
-        Answer { steps: wire.fetch_many(query), time: sleep(self.answer_max), state: &mut self.state }.boxed()
+        let meter = RowMeter::default();
+        Answer { steps: wire.fetch_many(query), time: sleep(self.answer_max), state: &mut self.state, meter }.boxed()
     }
 
     fn fetch_optional<'e, 'q: 'e, E>(self, query: E) -> BoxFuture<'e, Result<Option<PgRow>, Error>>

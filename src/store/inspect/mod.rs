@@ -9,5 +9,6 @@ pub mod history;
 pub mod log;
 pub mod messages;
 pub mod queues;
+pub mod row_meter;
 pub mod state;
 pub mod traces;

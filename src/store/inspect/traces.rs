@@ -53,6 +53,8 @@ pub struct TraceRow {
     pub queue_name: Option<String>,
     /// Its partition, likewise.
     pub partition_name: Option<String>,
+    /// Whether the requested page has another row after this one.
+    pub has_next: bool,
 }
 
 /// A name with its traces.
@@ -66,6 +68,20 @@ pub struct TraceName {
     pub messages: i64,
     /// The newest of them.
     pub last_seen: DateTime<Utc>,
+}
+
+/// The rows of a query, oldest first, until they have passed `$5` bytes of JSON. The first row is always returned.
+macro_rules! within_bytes {
+    ($rows:literal) => {
+        concat!(
+            "SELECT * FROM (SELECT l.*, lead(true, 1, false) OVER by_age AS has_next, \
+               coalesce(sum(octet_length(to_json(l)::text)) \
+                 OVER (by_age ROWS BETWEEN UNBOUNDED PRECEDING AND 1 PRECEDING), 0) AS before \
+             FROM (",
+            $rows,
+            ") l WINDOW by_age AS (ORDER BY l.created_at, l.id)) page WHERE page.before <= $5 ORDER BY page.created_at, page.id"
+        )
+    };
 }
 
 impl Store {
@@ -112,17 +128,19 @@ impl Store {
         partition: Uuid,
         transaction: &str,
         limit: i64,
+        bytes_max: i64,
     ) -> StoreResult<Vec<TraceRow>> {
-        sqlx::query_as(
+        sqlx::query_as(within_bytes!(
             "SELECT id, partition, transaction_id, group_name, event_type, worker_id, data::text AS data, created_at, names, \
-               NULL AS queue_name, NULL AS partition_name FROM queen.traces \
+               NULL::text AS queue_name, NULL::text AS partition_name FROM queen.traces \
              WHERE partition = $1 AND transaction_id = $2 AND tenant = $4 \
-             ORDER BY created_at, id LIMIT $3",
-        )
+             ORDER BY created_at, id LIMIT $3"
+        ))
         .bind(partition)
         .bind(transaction)
         .bind(limit)
         .bind(tenant.0)
+        .bind(bytes_max)
         .fetch_all(&self.pool)
         .timed("listing traces")
         .await
@@ -135,18 +153,20 @@ impl Store {
         name: &str,
         limit: i64,
         offset: i64,
+        bytes_max: i64,
     ) -> StoreResult<(Vec<TraceRow>, i64)> {
-        let rows = sqlx::query_as(
+        let rows = sqlx::query_as(within_bytes!(
             "SELECT t.id, t.partition, t.transaction_id, t.group_name, t.event_type, t.worker_id, t.data::text AS data, \
                t.created_at, t.names, q.name AS queue_name, p.name AS partition_name \
              FROM queen.trace_names n JOIN queen.traces t ON t.id = n.trace_id \
              JOIN queen.log_partitions p ON p.id = t.partition_id JOIN queen.queues q ON q.id = p.queue_id \
-             WHERE n.tenant = $4 AND n.name = $1 ORDER BY n.created_at, n.trace_id LIMIT $2 OFFSET $3",
-        )
+             WHERE n.tenant = $4 AND n.name = $1 ORDER BY n.created_at, n.trace_id LIMIT $2 OFFSET $3"
+        ))
         .bind(name)
         .bind(limit)
         .bind(offset)
         .bind(tenant.0)
+        .bind(bytes_max)
         .fetch_all(&self.pool)
         .timed("listing traces")
         .await?;

@@ -22,19 +22,24 @@ pub(super) struct Row {
     pub body: &'static str,
 }
 
+/// The route that serves a request.
+pub(crate) fn route_of(method: &str, target: &str) -> &'static Route {
+    let path: Vec<&str> = target.split('?').next().unwrap().split('/').collect();
+    let fits = |route: &&Route| {
+        let parts = || route.path.split('/');
+        route.method.name() == method
+            && parts().count() == path.len()
+            && parts().zip(&path).all(|(part, given)| part == *given || part.starts_with('{'))
+    };
+    let route = routes::all().filter(fits).min_by_key(|route| route.path.matches('{').count());
+    route.unwrap_or_else(|| panic!("no route for {method} {target}"))
+}
+
 pub(super) fn rows() -> Vec<Row> {
     let row = |line: &'static str| {
         let mut words = line.splitn(3, ' ');
         let [method, target, body] = [(); 3].map(|()| words.next().unwrap_or_default());
-        let path: Vec<&str> = target.split('?').next().unwrap().split('/').collect();
-        let fits = |route: &&Route| {
-            let parts = || route.path.split('/');
-            route.method.name() == method
-                && parts().count() == path.len()
-                && parts().zip(&path).all(|(part, given)| part == *given || part.starts_with('{'))
-        };
-        let route = routes::all().filter(fits).min_by_key(|route| route.path.matches('{').count());
-        Row { route: route.unwrap_or_else(|| panic!("no route for {line}")), target, body }
+        Row { route: route_of(method, target), target, body }
     };
     include_str!("requests.txt").lines().skip(1).map(row).collect()
 }

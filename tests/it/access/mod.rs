@@ -4,7 +4,7 @@ mod audit;
 mod claims;
 mod console;
 mod defaults;
-mod foreign;
+pub(crate) mod foreign;
 mod fuzzer;
 mod histories;
 mod levels;

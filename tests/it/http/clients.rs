@@ -30,7 +30,7 @@ async fn silent_connections_end() {
     let cases = [
         ("", ""),
         ("GET /status HTTP/1.1\r\nHo", ""),
-        ("POST /api/v1/push HTTP/1.1\r\nHost: r\r\nContent-Length: 100\r\n\r\n{\"items\"", "HTTP/1.1 400"),
+        ("POST /api/v1/push HTTP/1.1\r\nHost: r\r\nContent-Length: 100\r\n\r\n{\"items\"", "HTTP/1.1 429"),
         ("GET /status HTTP/1.1\r\nHost: r\r\n\r\n", "HTTP/1.1 200"),
     ];
     let ended = cases.map(|(sent, _)| async move { until_closed(&mut open(address, sent.as_bytes()).await).await });

@@ -1,0 +1,137 @@
+//! Memory for a request body that arrives in several pieces.
+//!
+//! An upload holds the bytes that have arrived, and needs several times as much once it is complete. Two large uploads could
+//! therefore deadlock, each waiting for memory that the other holds. To prevent that, an upload may grow only if its full cost fits
+//! beside what all other unfinished uploads hold (the banker's algorithm). One of them can then always finish. The others are not
+//! read meanwhile, so TCP slows their clients down.
+
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep, timeout};
+
+use super::{Held, Memory, PATIENCE, Purpose, SMALL_BYTES_MAX, Share, UNIT_BYTES, overloaded};
+use crate::broker::error::BrokerResult;
+
+/// How often an upload that must let others finish checks again.
+const RETRY_INTERVAL: Duration = Duration::from_millis(50);
+/// How long an upload stays in the queue for memory before it goes to the back, so that it does not time out those behind it.
+const QUEUED_MAX: Duration = Duration::from_secs(2);
+/// A refused body must be sent again, so an upload waits one second longer for each of these.
+const BYTES_PER_SECOND_OF_WAIT: usize = 1 << 20;
+/// A body of unknown length that has filled this fraction of its share is assumed to need the whole share.
+const UNKNOWN_LENGTH_DIVISOR: usize = 64;
+
+/// What is known about the size of an upload.
+#[derive(Clone, Copy, Debug)]
+pub struct Size {
+    /// The announced length, or else the bytes that have arrived.
+    pub length: usize,
+    /// The memory that a complete body of that length needs.
+    pub cost: usize,
+    /// Whether the body ends at that length.
+    pub is_final: bool,
+}
+
+/// One unfinished upload.
+#[derive(Debug)]
+pub struct Upload<'a> {
+    memory: &'a Memory,
+    purpose: Purpose,
+    wait_max: Duration,
+    /// What this upload has added to [`Share::uploading`].
+    units: usize,
+}
+
+impl<'a> Upload<'a> {
+    /// An upload that never waits longer than `wait_max` for one step.
+    pub fn new(memory: &'a Memory, purpose: Purpose, wait_max: Duration) -> Upload<'a> {
+        Upload { memory, purpose, wait_max, units: 0 }
+    }
+
+    /// Grows `held` to `bytes`, which is either the size of the buffer or the full cost.
+    ///
+    /// # Errors
+    /// `Overloaded` if the memory did not become available in time.
+    pub async fn grow(&mut self, held: Option<Held>, bytes: usize, size: Size) -> BrokerResult<Held> {
+        let (memory, purpose) = (self.memory, self.purpose);
+        if size.cost <= SMALL_BYTES_MAX {
+            return memory.grow(held, purpose, bytes, size.cost).await;
+        }
+        // An upload that holds its full cost will not wait again.
+        let unfinished = if bytes < size.cost { bytes.div_ceil(UNIT_BYTES) } else { 0 };
+        let held = match held {
+            Some(held) if bytes <= held.bytes() => {
+                self.register(unfinished, 0);
+                return Ok(held);
+            }
+            held => held,
+        };
+        let is_open_ended = !size.is_final && unfinished > self.share().units / UNKNOWN_LENGTH_DIVISOR;
+        let needed = if is_open_ended { usize::MAX } else { size.cost.div_ceil(UNIT_BYTES) };
+        let needed = self.share().permits(needed, None) as usize;
+        let wait = PATIENCE + Duration::from_secs((size.length / BYTES_PER_SECOND_OF_WAIT) as u64);
+        let (deadline, before) = (Instant::now() + wait.min(self.wait_max), self.units);
+        while Instant::now() < deadline {
+            if !self.register(unfinished.max(before), needed) {
+                sleep(RETRY_INTERVAL).await;
+            } else if let Ok(held) = timeout(QUEUED_MAX, memory.grow(held.clone(), purpose, bytes, size.cost)).await {
+                self.register(unfinished, 0);
+                return held;
+            } else {
+                self.register(before, 0);
+            }
+        }
+        Err(overloaded())
+    }
+
+    fn share(&self) -> &'a Share {
+        let shares = &self.memory.shares;
+        if self.purpose == Purpose::AckBody { &shares.ack_bodies } else { &shares.common }
+    }
+
+    /// Records that this upload holds `units`, unless the other uploads leave less than `needed` units of the share.
+    fn register(&mut self, units: usize, needed: usize) -> bool {
+        let share = self.share();
+        let mut uploading = share.uploading.lock();
+        let others = *uploading - self.units;
+        let fits = needed <= share.units.saturating_sub(others);
+        if fits {
+            (*uploading, self.units) = (others + units, units);
+        }
+        fits
+    }
+}
+
+impl Drop for Upload<'_> {
+    fn drop(&mut self) {
+        if self.units > 0 {
+            self.register(0, 0);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    const MIB: usize = 1 << 20;
+
+    #[tokio::test]
+    async fn uploads_that_each_need_the_whole_share_finish_one_after_the_other() {
+        let memory = Memory::new(32 * MIB);
+        for is_final in [true, false] {
+            let upload = async |_| {
+                let (mut upload, mut held) = (Upload::new(&memory, Purpose::Request, PATIENCE), None);
+                for bytes in [MIB / 4, MIB / 2, MIB, 2 * MIB, 4 * MIB] {
+                    let length = if is_final { 4 * MIB } else { bytes };
+                    held = Some(upload.grow(held, bytes, Size { length, cost: 6 * length, is_final }).await?);
+                    tokio::task::yield_now().await;
+                }
+                upload.grow(held, 24 * MIB, Size { length: 4 * MIB, cost: 24 * MIB, is_final: true }).await.map(drop)
+            };
+            assert!(futures_util::future::join_all((0..4).map(upload)).await.iter().all(Result::is_ok));
+            assert_eq!((memory.used(), *memory.shares.common.uploading.lock()), (0, 0));
+        }
+    }
+}

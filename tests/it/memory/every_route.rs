@@ -1,0 +1,117 @@
+//! Every route gets its largest requests and its largest stored data, and must stay under a memory cap.
+//!
+//! `requests.txt` holds the requests. A route of the route table that has no line there fails the test.
+
+use std::sync::LazyLock;
+
+use regent::http::routes::{self, Route};
+use regex::{Captures, Regex};
+
+use super::stored::{Names, store};
+use super::{BODY_MIB, MIB, REQUESTS_MIB, small_broker};
+use crate::access::foreign::route_of;
+use crate::harness::{BrokerProcess, Client, Database, Reply};
+
+/// What one request may add to the process: the budget, and a quarter for the allocator.
+const GROWTH_MAX: usize = REQUESTS_MIB * MIB * 5 / 4;
+/// The largest body of the routes that do not carry messages.
+const COMMAND_BYTES_MAX: usize = MIB;
+/// The scale of the counts in `requests.txt`.
+const LARGEST: usize = 10;
+
+struct Case {
+    status: u16,
+    route: &'static Route,
+    target: &'static str,
+    body: &'static str,
+}
+
+fn cases() -> Vec<Case> {
+    let case = |line: &'static str| {
+        let mut words = line.splitn(4, ' ');
+        let [status, method, target, body] = [(); 4].map(|()| words.next().unwrap_or_default());
+        Case { status: status.parse().unwrap(), route: route_of(method, target), target, body }
+    };
+    include_str!("requests.txt").lines().filter(|line| !line.is_empty() && !line.starts_with('#')).map(case).collect()
+}
+
+impl Case {
+    fn body(&self, names: &Names, scale: usize) -> String {
+        static REPETITION: LazyLock<Regex> = LazyLock::new(|| Regex::new("«(\\w+)\\|(.*?)»").unwrap());
+        if self.route.is_page {
+            return names.in_url(&REPETITION.replace(self.body, |found: &Captures<'_>| repeated(found, scale, 0)));
+        }
+        let template = names.in_json(self.body);
+        let room = (BODY_MIB * MIB).saturating_sub(template.len());
+        REPETITION.replace(&template, |found: &Captures<'_>| repeated(found, scale, room)).into_owned()
+    }
+
+    async fn send(&self, client: &Client, names: &Names, body: String) -> Reply {
+        let (method, body) = (self.route.method.name().parse().unwrap(), (!body.is_empty()).then(|| body.into()));
+        let reply = client.try_send(method, &names.in_url(self.target), body).await;
+        reply.unwrap_or_else(|error| panic!("{}: {}", self.target, error.without_url()))
+    }
+}
+
+fn repeated(found: &Captures<'_>, scale: usize, room: usize) -> String {
+    let (count, text) = (found[1].parse().unwrap_or(room / found[2].len()) * scale / LARGEST, &found[2]);
+    let all: String = match text.contains('#') {
+        true => (0..count).map(|nth| text.replace('#', &nth.to_string())).collect(),
+        false => text.repeat(count),
+    };
+    all.trim_end_matches(',').to_owned()
+}
+
+/// The reply, and by how much the resident memory of the broker grew at its peak.
+async fn measured(process: &BrokerProcess, request: impl Future<Output = Reply>) -> (Reply, usize) {
+    // Resets the peak.
+    std::fs::write(process.told_in("clear_refs"), "5").unwrap();
+    let before = process.memory_now();
+    let reply = request.await;
+    (reply, process.memory_peak().saturating_sub(before))
+}
+
+async fn stays_under_the_cap(scale: usize) {
+    let db = Database::migrated().await;
+    // Freed memory that the allocator kept would hide the growth of the next request.
+    let process = small_broker(&db, &[("MIMALLOC_PURGE_DELAY", "0"), ("METRICS_FLUSH_MS", "1000")]).await;
+    let client = process.client();
+    let names = store(&client, &db, scale).await;
+    let mut failures = Vec::new();
+    for case in cases() {
+        let label = format!("{} {} {:.60}", case.route.method.name(), case.target, case.body);
+        let (reply, growth) = measured(&process, case.send(&client, &names, case.body(&names, scale))).await;
+        if reply.status != case.status || growth > GROWTH_MAX {
+            failures.push(format!("{label}: {} MiB, status {}: {:.200}", growth / MIB, reply.status, reply.text));
+        }
+        if case.body.is_empty() {
+            continue;
+        }
+        // A body that is one long string, which an error message would quote at six times its length.
+        let bytes = if case.route.is_timed { BODY_MIB * MIB } else { COMMAND_BYTES_MAX } * scale / LARGEST;
+        let string = format!("\"{}\"", "\u{7f}".repeat(bytes - 2));
+        let (reply, growth) = measured(&process, case.send(&client, &names, string)).await;
+        if reply.status >= 500 || growth > GROWTH_MAX {
+            failures.push(format!("{label}, as a string: {} MiB, status {}", growth / MIB, reply.status));
+        }
+    }
+    assert!(failures.is_empty(), "the cap is {} MiB: {failures:#?}", GROWTH_MAX / MIB);
+}
+
+#[test]
+fn every_route_has_a_case() {
+    let covered: Vec<_> = cases().iter().map(|case| (case.route.method, case.route.path)).collect();
+    let all = routes::all().map(|route| (route.method, route.path));
+    let missing: Vec<_> = all.filter(|route| !covered.contains(route)).collect();
+    assert!(missing.is_empty(), "tests/it/memory/requests.txt needs a line for {missing:?}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn every_route_stays_under_the_cap_at_a_usual_size() {
+    stays_under_the_cap(1).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn every_route_stays_under_the_cap_at_ten_times_that_size() {
+    stays_under_the_cap(LARGEST).await;
+}
