@@ -25,7 +25,7 @@ pub enum BrokerError {
     #[error("the request body did not arrive completely; send the request again")]
     BodyIncomplete,
     /// The tenant is at one of its limits (429 and `Retry-After`).
-    #[error("the tenant is at its limit of {most} {}", reason.replace('_', " "))]
+    #[error("the tenant has reached its limit of {most} {}", reason.replace('_', " "))]
     Limited {
         /// Which limit, as the wire calls it.
         reason: &'static str,

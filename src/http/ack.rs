@@ -34,7 +34,7 @@ pub const ROUTES: &[Route] = &[
         .charged(Charge::Finishing)
         .body(single_body)
         .answers(ANSWERS),
-    route!(post "/api/v1/ack/batch" ReadWrite Tenant "Acknowledge messages" => batch)
+    route!(post "/api/v1/ack/batch" ReadWrite Tenant "Acknowledge a batch of messages" => batch)
         .timed()
         .charged(Charge::Finishing)
         .body(batch_body)
@@ -134,41 +134,45 @@ fn flag(out: &mut Vec<u8>, key: &str, value: bool) {
     out.extend_from_slice(if value { b"true" } else { b"false" });
 }
 
-const ANSWERS: &[Answer] =
-    &[Answer::new("200", "One result per item, in request order, also when all failed").of(results), BAD, TOO_LARGE];
+const ANSWERS: &[Answer] = &[
+    Answer::new("200", "One result per item, in request order. The status is 200 even if every item failed")
+        .of(results),
+    BAD,
+    TOO_LARGE,
+];
 
 /// One ack, alone or in a transaction.
 pub fn item_shape() -> Value {
     object(
         &["transactionId", "partitionId"],
-        json!({"transactionId": text("Of the message"), "partitionId": text("As the pop said"),
-               "leaseId": text("As the pop said; without it no lease is checked"),
-               "status": {"description": "`completed` (also absent, `success`, `acked`, `ok`, true), `retry`, `dlq`; \
-                                          anything else has failed", "type": ["string", "boolean", "null"]},
-               "error": {"type": ["string", "null"], "description": "Why it failed; kept with the dead letter"}}),
+        json!({"transactionId": text("Transaction id of the message, from the pop response"), "partitionId": text("Partition id from the pop response"),
+               "leaseId": text("Lease id from the pop response. If omitted, the lease is not checked"),
+               "status": {"description": "`completed` (the default; also `success`, `acked`, `ok` or true), `retry` or `dlq`. \
+                                          Any other value counts as `failed`", "type": ["string", "boolean", "null"]},
+               "error": {"type": ["string", "null"], "description": "Reason for the failure, stored with the dead letter"}}),
     )
 }
 
 fn single_body() -> Value {
     let mut one = item_shape();
-    one["properties"]["consumerGroup"] = text("Reading group; default queue mode");
+    one["properties"]["consumerGroup"] = text("Consumer group. Omit it for messages that were popped without a group");
     one
 }
 
 fn batch_body() -> Value {
-    let group = text("Reading group; default queue mode");
+    let group = text("Consumer group. Omit it for messages that were popped without a group");
     object(&["acknowledgments"], json!({"consumerGroup": group, "acknowledgments": array(item_shape())}))
 }
 
 fn results() -> Value {
     array(object(
         &["index", "transactionId", "success", "error", "leaseReleased", "dlq", "noop"],
-        json!({"index": integer("Of the item"), "transactionId": text("As asked"),
-               "success": boolean("Whether the instruction was carried out"),
-               "error": {"type": ["string", "null"], "description": "Why not"},
-               "leaseReleased": boolean("This call ended the lease"), "dlq": boolean("This call filed a dead letter"),
-               "noop": boolean("Completed before"),
-               "conflated": integer("Older messages that this ack finished, where the group conflates")}),
+        json!({"index": integer("Position of the item in the request, starting at 0"), "transactionId": text("Transaction id from the request"),
+               "success": boolean("Whether the acknowledgment was applied"),
+               "error": {"type": ["string", "null"], "description": "Why the acknowledgment was not applied; null on success"},
+               "leaseReleased": boolean("Whether this request released the lease"), "dlq": boolean("Whether this request moved the message to the dead-letter queue"),
+               "noop": boolean("Whether the message had already been completed"),
+               "conflated": integer("For a group with conflation, the number of older messages that this ack also completed")}),
     ))
 }
 

@@ -63,7 +63,7 @@ impl IntoResponse for ApiError {
                 retry_after((StatusCode::TOO_MANY_REQUESTS, Json(body)).into_response(), *retry_after_seconds)
             }
             BrokerError::NoDatabase(source) => {
-                tracing::warn!(%source, "the database cannot be reached, or cannot do this now");
+                tracing::warn!(%source, "request failed because the database is unreachable or temporarily unavailable");
                 retry_after(envelope(StatusCode::SERVICE_UNAVAILABLE, &error.to_string()), 1)
             }
             BrokerError::NotYet | BrokerError::Stopping | BrokerError::OutcomeUnknown => {

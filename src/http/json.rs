@@ -45,7 +45,7 @@ impl<'de, T: Deserialize<'de>> Deserialize<'de> for Elements<T> {
 
 /// Says that an array has more than [`ELEMENTS_MAX`] elements.
 pub fn too_many<E: Error>() -> E {
-    E::custom(format_args!("one request takes at most {ELEMENTS_MAX} elements"))
+    E::custom(format_args!("a request may have at most {ELEMENTS_MAX} elements"))
 }
 
 /// Rejects a string where something else is expected. Serde's own error would quote all of it, at up to six times its length.

@@ -25,16 +25,23 @@ use crate::http::routes::{Answer, BAD, OVERLOADED, Route, TOO_LARGE, route};
 use crate::ids::DEFAULT_PARTITION;
 
 /// Its routes.
-pub const ROUTES: &[Route] = &[route!(post "/api/v1/push" WriteOnly Tenant "Append messages" => push)
+pub const ROUTES: &[Route] = &[route!(post "/api/v1/push" WriteOnly Tenant "Push messages" => push)
     .timed()
     .charged(Charge::Push)
     .body(push_body)
     .answers(&[
-        Answer::new("201", "One result per item, in request order, whatever their statuses").of(results),
+        Answer::new(
+            "201",
+            "One result per item, in request order. 201 does not mean stored: check each item's `status`",
+        )
+        .of(results),
         BAD,
         TOO_LARGE,
         OVERLOADED,
-        Answer::new("500", "Push maintenance is on and the spool could not be written; the body is that of 201"),
+        Answer::new(
+            "500",
+            "Push maintenance is on and writing to the disk spool failed. The body has the same format as for 201",
+        ),
     ])];
 
 /// Memory that an item costs, if its part of the body is worth less.
@@ -309,9 +316,9 @@ fn render(items: &[PushItem<'_>], results: &[PushResult]) -> Vec<u8> {
 pub fn item_shape() -> Value {
     object(
         &["queue", "payload"],
-        json!({"queue": text("Made if it does not exist"), "partition": text("Ordered lane; default `Default`"),
-               "transactionId": text("Key of deduplication within the partition; default the message's id"),
-               "traceId": text("Kept with the message"), "payload": {"description": "Any JSON, kept as it was sent"}}),
+        json!({"queue": text("Queue name. The queue is created if it does not exist"), "partition": text("Partition name; default `Default`. Messages are ordered within a partition"),
+               "transactionId": text("Deduplication key within the partition; defaults to the message id"),
+               "traceId": text("Trace id to store with the message; used only in transactions"), "payload": {"description": "Any JSON value, stored exactly as sent"}}),
     )
 }
 
@@ -322,10 +329,10 @@ fn push_body() -> Value {
 fn results() -> Value {
     array(object(
         &["index", "message_id", "transaction_id", "queueName", "status"],
-        json!({"index": integer("Of the item"), "message_id": text("Id of the message, or of the original"),
-               "transaction_id": text("As stored"), "queueName": text("As asked"),
+        json!({"index": integer("Position of the item in the request, starting at 0"), "message_id": text("Id of the message; for a duplicate, the id of the original"),
+               "transaction_id": text("Transaction id under which the message is stored"), "queueName": text("Queue name from the request"),
                "status": {"type": "string", "enum": ["queued", "duplicate", "buffered", "failed"]},
-               "offset": {"type": ["integer", "null"], "description": "In its partition, where it is known"},
-               "error": text("Why it failed")}),
+               "offset": {"type": ["integer", "null"], "description": "Offset of the message in its partition, if known"},
+               "error": text("Error message, if the status is `failed`")}),
     ))
 }

@@ -57,7 +57,7 @@ pub struct Shared {
     pub patience: Patience,
     /// Decides who may ask for what; `None`: everybody for everything.
     pub guard: Option<Arc<Guard>>,
-    /// How long a parked pop keeps its connection's buffers ([`super::resting`]).
+    /// How long a parked pop keeps its connection's buffers ([`super::connection::resting`]).
     pub rest_after: Duration,
     /// How long a stopping broker waits for its clients.
     pub drain_max: Duration,
@@ -97,7 +97,7 @@ impl AppState {
     /// Takes from [`Shared::waiting`]; 429 if that is used up.
     pub fn hold_waiting(&self, bytes: usize) -> Result<Held, ApiError> {
         let held = self.waiting.try_take(Purpose::Request, bytes);
-        held.ok_or_else(|| BrokerError::overloaded("too many requests wait", 1).into())
+        held.ok_or_else(|| BrokerError::overloaded("too many requests are waiting", 1).into())
     }
 
     /// The broker, or the 503 of one that is still waiting for its database.

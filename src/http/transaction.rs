@@ -30,11 +30,11 @@ use decode::{Request, Slot};
 use serde_json::Value;
 
 /// Its routes.
-pub const ROUTES: &[Route] = &[route!(post "/api/v1/transaction" ReadWrite Tenant "Push, acknowledge and write state together or not at all" => transact)
+pub const ROUTES: &[Route] = &[route!(post "/api/v1/transaction" ReadWrite Tenant "Push, acknowledge, write keys and schedule timers atomically" => transact)
 .timed()
 .body(bundle)
 .answers(&[
-    Answer::new("200", "Committed, or rolled back; `success` says it").of(verdict),
+    Answer::new("200", "The transaction was committed or rolled back. Check `success`").of(verdict),
     BAD,
     TOO_LARGE,
     OVERLOADED,
@@ -138,7 +138,7 @@ fn not_carried_out(error: &BrokerError) -> Response {
             (StatusCode::SERVICE_UNAVAILABLE, Some(1))
         }
     };
-    tracing::warn!(%error, "a transaction was not carried out");
+    tracing::warn!(%error, "could not run a transaction");
     let response = failure(status, "db_error", &error.to_string());
     match seconds {
         Some(seconds) => retry_after(response, seconds),
@@ -236,13 +236,13 @@ fn bundle() -> Value {
     let mut ack = super::ack::item_shape();
     ack["required"] = json!(["type", "transactionId", "partitionId"]);
     ack["properties"]["type"] = json!({"const": "ack"});
-    ack["properties"]["consumerGroup"] = text("Reading group; default queue mode");
+    ack["properties"]["consumerGroup"] = text("Consumer group. Omit it for messages that were popped without a group");
     let push =
         object(&["type", "items"], json!({"type": {"const": "push"}, "items": array(super::push::item_shape())}));
     object(
         &["operations"],
         json!({"operations": array(json!({"oneOf": [push, ack]})),
-               "requiredLeases": array(text("A lease that must still be held")),
+               "requiredLeases": array(text("Id of a lease that must still be valid for the transaction to commit")),
                "kv": array(kv::operation_shape()), "timers": array(timers::operation_shape())}),
     )
 }
@@ -250,7 +250,7 @@ fn bundle() -> Value {
 fn verdict() -> Value {
     object(
         &["success"],
-        json!({"success": boolean("Whether all of it was committed"),
-               "reason": text("Why not, as a word"), "error": text("Why not, in words")}),
+        json!({"success": boolean("Whether the transaction was committed"),
+               "reason": text("Machine-readable reason for the rollback"), "error": text("Human-readable reason for the rollback")}),
     )
 }

@@ -324,7 +324,11 @@ impl DeadLetters {
             self.fusion.submit(PushJob { key, packed, origin, tried: Vec::new(), reply, held }).await?;
             let stored = match outcome.await {
                 // A shard that was torn down with the job in hand.
-                Err(_) => return Err(ReplayError::Unknown("the push flush stopped".to_owned())),
+                Err(_) => {
+                    return Err(ReplayError::Unknown(
+                        "the batch that was storing the message was interrupted".to_owned(),
+                    ));
+                }
                 Ok(Err(JobError::QueueGone)) => {
                     self.queues.forget(called);
                     continue;
@@ -341,7 +345,7 @@ impl DeadLetters {
             };
             self.activity.touched(letter.queue);
             self.activity.stored(queue.id, stored.iter().filter(|item| item.original.is_none()).count() as u64);
-            let stored = stored.ok_or_else(|| ReplayError::Refused("no outcome".to_owned()))?;
+            let stored = stored.ok_or_else(|| ReplayError::Refused("the write returned no result".to_owned()))?;
             return Ok(Replayed {
                 letter: letter.id,
                 group_name: letter.group_name.clone(),

@@ -24,7 +24,7 @@ pub trait Batch: Send + Sync + 'static {
     /// Why a job is refused when too many wait.
     const OVERLOADED: &'static str;
     /// After a batch of so many jobs a worker lets the millisecond end, so that the next one is larger. For batches that cost
-    /// much whatever is in them: it takes a fifth off the CPU time of single pushes (docs/benchmarks.md).
+    /// much whatever is in them: it takes a fifth off the CPU time of single pushes.
     const GATHERS_FROM: usize = usize::MAX;
     /// The state of a worker that starts.
     fn state(&self) -> Self::State;
@@ -171,7 +171,7 @@ pub async fn answer_failed<J, T, Alone: Future<Output = (J, StoreResult<T>)>>(
         jobs.into_iter().for_each(|job| tell(job, Err(error.clone())));
         return;
     }
-    tracing::warn!(%error, jobs = jobs.len(), "a shared statement failed; trying each of its jobs alone");
+    tracing::warn!(%error, jobs = jobs.len(), "a batched statement failed; retrying each of its jobs separately");
     for job in jobs {
         let (job, outcome) = alone(job).await;
         tell(job, outcome.map_err(Arc::new));

@@ -20,7 +20,7 @@ pub async fn to_the_end<T: Send + 'static>(
 
 /// The work panicked; it was caught and told to the panic hook.
 #[derive(Clone, Copy, Debug, thiserror::Error)]
-#[error("the work panicked")]
+#[error("an internal task panicked")]
 pub struct Panicked;
 
 /// Work that runs in its caller's task for as long as that waits, and in one of its own from when it is dropped.

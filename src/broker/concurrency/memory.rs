@@ -290,7 +290,7 @@ impl Memory {
 
 /// What is told to whoever gets no memory.
 pub fn overloaded() -> BrokerError {
-    BrokerError::overloaded("the memory for requests is in use", 1)
+    BrokerError::overloaded("the request memory budget is exhausted", 1)
 }
 
 /// What is missing to so many bytes.

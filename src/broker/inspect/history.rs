@@ -124,18 +124,18 @@ impl MessageHistory {
     /// Writes what gathers until `stop` fires, and once more then.
     pub async fn run(&self, stop: &CancellationToken) -> BrokerResult<()> {
         if let Some(Err(error)) = stop.run_until_cancelled(self.look()).await {
-            tracing::debug!(%error, "who keeps a history is found out by the next look");
+            tracing::debug!(%error, "could not load the tenants that record message history; retrying later");
         }
         loop {
             let is_last = stop.run_until_cancelled(tokio::time::sleep(WRITE_EVERY)).await.is_none();
             let events = std::mem::take(&mut *self.waiting.lock());
             if events.len() == WAITING_MAX {
-                tracing::warn!("more deliveries and acks than the history of messages takes: some are missing from it");
+                tracing::warn!("the message history buffer is full; some deliveries and acks were not recorded");
             }
             if !events.is_empty()
                 && let Err(error) = self.store.record_events(&self.broker, events).await
             {
-                tracing::warn!(%error, "some deliveries and acks are missing from the history of messages");
+                tracing::warn!(%error, "could not write the message history; some deliveries and acks were not recorded");
             }
             if is_last {
                 return Ok(());

@@ -2,7 +2,7 @@
 //!
 //! No index orders messages by age across partitions: every push would pay for it. A page is merged from the partitions
 //! that were written last. The newest `n` messages lie in the `n` partitions with the newest last write, so a page needs
-//! few of them; which partitions those are is known for what was written lately (`activity.rs`) and looked up for the
+//! few of them; which partitions those are is known for what was written lately (`statistics/counters.rs`) and looked up for the
 //! rest, up to a bound.
 
 use std::collections::{HashMap, HashSet};
@@ -280,7 +280,7 @@ impl Inspection {
             let frames = match self.frames_at(queue, run.0, &wanted, &mut bytes_left).await {
                 // One damaged segment must not hide a page of others.
                 Err(BrokerError::Failed(error)) => {
-                    tracing::error!(error, partition = %run.0, base_offset = %run.1, "a listed segment cannot be read");
+                    tracing::error!(error, partition = %run.0, base_offset = %run.1, "could not read a segment; its messages are listed without payloads");
                     HashMap::new()
                 }
                 read => read?,

@@ -369,7 +369,7 @@ impl<'a> Waiting<'a> {
     fn enter(count: &'a AtomicUsize) -> BrokerResult<Waiting<'a>> {
         if count.fetch_add(1, Ordering::AcqRel) >= WALKS_WAITING_MAX {
             count.fetch_sub(1, Ordering::AcqRel);
-            return Err(BrokerError::overloaded("too many inspections under way", 2));
+            return Err(BrokerError::overloaded("too many listing requests are in progress", 2));
         }
         Ok(Waiting(count))
     }

@@ -90,12 +90,14 @@ impl Tail {
         let name = written.queue.clone().unwrap_or_default();
         let parked = self.readers.park(vec![WakeKey::Queue(QueueName { tenant: written.tenant, name })])?;
         let turn = tokio::time::timeout(TURN_WAIT, self.readers.rounds.lock()).await;
-        let _turn = turn.map_err(|_| BrokerError::overloaded("too many queues are followed at once", 5))?;
+        let _turn = turn.map_err(|_| BrokerError::overloaded("too many tail requests are in progress", 5))?;
         let begun = Instant::now();
         let safe = inspection.safe_time().await?.at;
         let partitions = inspection.store.written_partitions(written, ("", ""), PARTITIONS_MAX + 1).await?;
         if partitions.len() > PARTITIONS_MAX {
-            let why = format!("more than {PARTITIONS_MAX} partitions were written: name one, or a later time");
+            let why = format!(
+                "more than {PARTITIONS_MAX} partitions have messages in this time range: specify a partition or a later start time"
+            );
             return Err(BrokerError::Invalid(why));
         }
         let names =

@@ -108,7 +108,9 @@ impl Limits {
     /// Gives a tenant limits of its own, in place of those that it had.
     pub async fn set(&self, tenant: TenantId, allowance: Allowance) -> BrokerResult<()> {
         let Some(books) = &self.0 else {
-            return Err(BrokerError::Invalid("there are no tenants: QUEEN_TENANCY_HEADER is off".into()));
+            return Err(BrokerError::Invalid(
+                "tenant limits require multi-tenancy; set QUEEN_TENANCY_HEADER=true".into(),
+            ));
         };
         let Allowance { requests_per_second, messages_per_second, stored_bytes, queues, parked_pops } = allowance;
         if [requests_per_second, messages_per_second, stored_bytes, queues, parked_pops]
@@ -116,7 +118,7 @@ impl Limits {
             .flatten()
             .any(|most| *most < 1)
         {
-            return Err(BrokerError::Invalid("a limit is at least 1, or null".into()));
+            return Err(BrokerError::Invalid("a limit must be at least 1, or null".into()));
         }
         books.store.set_allowance(tenant, allowance).await?;
         Ok(self.read().await?)

@@ -132,7 +132,7 @@ impl Limited<'_> {
             return Ok(None);
         }
         let turn = tokio::time::timeout(SOME_TIME, self.account.making.lock()).await;
-        let turn = turn.map_err(|_| BrokerError::overloaded("too many new queues at once", 1))?;
+        let turn = turn.map_err(|_| BrokerError::overloaded("too many queues are being created concurrently", 1))?;
         let (all, named) = self.books.store.count_queues_of(tenant, names).await?;
         let new = names.len() as i64 - named;
         if new > 0 && all + new > most { Err(refusal("queues", most, SOME_TIME)) } else { Ok(Some(turn)) }

@@ -16,14 +16,23 @@ use crate::http::state::AppState;
 
 /// Its routes.
 pub const ROUTES: &[Route] = &[
-    route!(get "/api/v1/audit" Admin Tenant "Who changed what, newest first" => of_tenant).query(&[LISTING]),
-    route!(get "/api/v1/system/audit" Admin Cell "Who changed what of the whole broker" => of_cell).query(&[LISTING]),
+    route!(get "/api/v1/audit" Admin Tenant "List the tenant's audit log, newest first" => of_tenant).query(&[LISTING]),
+    route!(get "/api/v1/system/audit" Admin Cell "List the audit log of broker-wide changes" => of_cell)
+        .query(&[LISTING]),
 ];
 
 const LISTING: &[Parameter] = &[
-    Parameter::new("text", Kind::Text, "Only entries that hold this, in any case: a user, a queue, a word"),
-    Parameter::new("before", Kind::Text, "Only older ones than this id: `next` of the last answer"),
-    Parameter::new("limit", Kind::Integer, "Most entries; default 100, at most 200"),
+    Parameter::new(
+        "text",
+        Kind::Text,
+        "Return only entries that contain this text, such as a user or queue name (case-insensitive)",
+    ),
+    Parameter::new(
+        "before",
+        Kind::Text,
+        "Return only entries older than this id. Pass `next` from the previous response",
+    ),
+    Parameter::new("limit", Kind::Integer, "Maximum number of entries; default 100, at most 200"),
 ];
 
 /// `GET /api/v1/audit`.
@@ -43,7 +52,7 @@ pub async fn audit_page(
     query: &Query,
 ) -> Result<(Vec<AuditEntry>, Option<Uuid>), ApiError> {
     let before = query.text("before").map(Uuid::try_parse).transpose();
-    let before = before.map_err(|_| ApiError::BadRequest("before must be the id of an entry".into()))?;
+    let before = before.map_err(|_| ApiError::BadRequest("before must be the id of an audit log entry".into()))?;
     let limit = query.integer("limit")?.unwrap_or(100).clamp(1, LISTED_MAX);
     let entries = state.broker()?.audit().list(trail, query.name("text")?.unwrap_or_default(), before, limit).await?;
     let next = entries.last().filter(|_| entries.len() as i64 == limit).map(|entry| entry.id);

@@ -29,12 +29,12 @@ pub const ROUTES: &[Route] = &[
     route!(delete "/api/v1/messages/{partition}/{transaction}" ReadWrite Tenant "Delete the dead letters of one message" => delete).audited(),
     route!(post "/api/v1/messages/{partition}/{transaction}/retry" ReadWrite Tenant "Replay the newest dead letter of one message" => retry).audited()
     .optional_body(destination),
-    route!(get "/api/v1/dlq" ReadOnly Tenant "Dead letters, newest first" => list)
+    route!(get "/api/v1/dlq" ReadOnly Tenant "List dead letters, newest first" => list)
         .query(&[&[QUEUE, CONSUMER_GROUP], PAGING])
-        .answers(&[Answer::new("200", "Dead letters, newest first"), BAD, AWAY]),
+        .answers(&[Answer::new("200", "Dead letters, newest first. `truncated` is true if the page ended at the size limit"), BAD, AWAY]),
     route!(delete "/api/v1/dlq" Admin Tenant "Delete the dead letters of a queue" => purge)
         .query(&[&[QUEUE_REQUIRED, CONSUMER_GROUP]])
-        .answers(&[Answer::new("200", "How many were deleted"), BAD, AWAY]),
+        .answers(&[Answer::new("200", "The number of deleted dead letters"), BAD, AWAY]),
     route!(post "/api/v1/dlq/{id}/replay" ReadWrite Tenant "Replay one dead letter" => replay).audited()
         .optional_body(destination),
 ];
@@ -224,7 +224,7 @@ fn refusal(error: &ReplayError) -> Response {
         }
         _ => ("failed", StatusCode::INTERNAL_SERVER_ERROR),
     };
-    tracing::warn!(%error, "a dead letter was not replayed");
+    tracing::warn!(%error, "could not replay a dead letter");
     told(kind, status, body)
 }
 
@@ -235,6 +235,6 @@ fn not_at_address(partition: &str, transaction: &str) -> Response {
 }
 
 fn destination() -> Value {
-    let same = "Where to; default where it came from";
+    let same = "Replay destination; defaults to the message's original queue or partition";
     shapes::object(&[], json!({"queue": text(same), "partition": text(same)}))
 }

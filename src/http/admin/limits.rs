@@ -17,8 +17,8 @@ use crate::http::state::AppState;
 
 /// Its routes.
 pub const ROUTES: &[Route] = &[
-    route!(get "/api/v1/limits" ReadOnly Tenant "The limits of the tenant, and what it has used" => own),
-    route!(get "/api/v1/system/limits" Admin Cell "The limits of all tenants" => all),
+    route!(get "/api/v1/limits" ReadOnly Tenant "Get the tenant's limits and current usage" => own),
+    route!(get "/api/v1/system/limits" Admin Cell "List the limits of all tenants" => all),
     route!(put "/api/v1/system/limits/{tenant}" Admin Cell "Set the limits of a tenant" => set).body(allowance),
 ];
 
@@ -55,9 +55,9 @@ pub async fn set(
 fn allowance() -> Value {
     object(
         &[],
-        json!({"requestsPerSecond": integer("At each broker. For what is left out, here and below, the settings hold"),
-               "messagesPerSecond": integer("Pushed or set as timers, at each broker"),
-               "storedBytes": integer("Of messages, as they are stored"), "queues": integer("That exist"),
-               "parkedPops": integer("Pops that wait, at each broker")}),
+        json!({"requestsPerSecond": integer("Maximum requests per second, per broker. Any omitted limit uses the broker's configured default"),
+               "messagesPerSecond": integer("Maximum messages pushed or scheduled as timers per second, per broker"),
+               "storedBytes": integer("Maximum total size of the tenant's stored messages, in bytes"), "queues": integer("Maximum number of queues"),
+               "parkedPops": integer("Maximum number of concurrent long-polling pops, per broker")}),
     )
 }

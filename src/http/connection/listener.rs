@@ -32,7 +32,7 @@ pub async fn accept_until(
         take_in(stream, place);
     }
     if let Err(error) = refuse_newcomers(&listener) {
-        tracing::debug!(%error, "who connects at this moment may be cut");
+        tracing::debug!(%error, "could not close the listener gracefully; clients that are connecting now may be reset");
     }
     let mut closing = std::pin::pin!(sleep(HANDSHAKE_MAX));
     loop {

@@ -44,12 +44,12 @@ pub async fn serve(listener: TcpListener, state: AppState) {
     let [from_elsewhere, from_here] =
         [false, true].map(|local| crate::http::router(state.clone(), local).with_state(()));
     if let Err(error) = notice_the_dead(&listener, state.patience.busy) {
-        tracing::warn!(%error, "clients whose machine is gone may keep their connections");
+        tracing::warn!(%error, "could not enable TCP keepalive; connections of unreachable clients may stay open");
     }
     let (connections, cut) = (TaskTracker::new(), CancellationToken::new());
     listener::accept_until(listener, &state.places, state.shutdown.soft(), |stream, place| {
         if let Err(error) = stream.set_nodelay(true) {
-            tracing::debug!(%error, "TCP_NODELAY refused");
+            tracing::debug!(%error, "could not set TCP_NODELAY");
         }
         let is_local = stream.local_addr().is_ok_and(|address| address.ip().to_canonical().is_loopback());
         let router = if is_local { &from_here } else { &from_elsewhere };
@@ -67,7 +67,7 @@ pub async fn serve(listener: TcpListener, state: AppState) {
     .await;
     connections.close();
     if tokio::time::timeout(state.drain_max, connections.wait()).await.is_err() {
-        tracing::warn!(clients = connections.len(), "draining took too long, not waiting any longer");
+        tracing::warn!(clients = connections.len(), "timed out waiting for open connections to finish; closing them");
         cut.cancel();
         connections.wait().await;
     }
@@ -135,7 +135,7 @@ async fn greeted(tls: &Tls, stream: TcpStream, state: &AppState, seat: &Seat) ->
         () = state.places.needed(false) => return None,
         () = stops_waiting(&state.shutdown, seat) => return None,
     };
-    greeted.map(Box::new).inspect_err(|error| tracing::debug!(%error, "no TLS with a client")).ok()
+    greeted.map(Box::new).inspect_err(|error| tracing::debug!(%error, "TLS handshake with a client failed")).ok()
 }
 
 /// Waits for a client to say something; `false` if it was silent for too long, or must make room.

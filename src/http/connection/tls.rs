@@ -26,13 +26,13 @@ pub enum TlsError {
     #[error("{0}: {1}")]
     File(String, #[source] std::io::Error),
     /// A file is not what it should be.
-    #[error("not the PEM that it should be: {0}")]
+    #[error("not a valid PEM file: {0}")]
     Pem(#[from] pem::Error),
     /// Certificate and key cannot be used, or not together.
     #[error("{0}")]
     Unusable(#[from] rustls::Error),
     /// No client could have a certificate of these authorities.
-    #[error("authorities of clients: {0}")]
+    #[error("invalid client CA certificates: {0}")]
     Authorities(#[from] VerifierBuilderError),
 }
 
@@ -94,7 +94,7 @@ impl Tls {
         if texts != self.loaded.load().texts {
             let config = Arc::new(server_config(&texts, self.files.http1_only)?);
             self.loaded.store(Arc::new(Loaded { texts, config }));
-            tracing::info!("new connections get the certificate that has just changed");
+            tracing::info!("reloaded the TLS certificate; new connections will use it");
         }
         Ok(())
     }

@@ -117,7 +117,7 @@ impl Wire {
     /// arrives there. `None` while nothing is sent and the connection must survive a lost packet.
     pub fn set_patience(&self, patience: Option<Duration>) {
         if let Err(error) = SockRef::from(self.tcp()).set_tcp_user_timeout(patience) {
-            tracing::debug!(%error, "TCP_USER_TIMEOUT refused");
+            tracing::debug!(%error, "could not set TCP_USER_TIMEOUT");
         }
     }
 
@@ -132,7 +132,10 @@ impl Wire {
                     Box::pin(async move { memory.needed(since, bytes).await })
                 });
                 ready!(needed.as_mut().poll(context));
-                Err(io::Error::new(io::ErrorKind::TimedOut, "others need the memory of an answer that is read slowly"))
+                Err(io::Error::new(
+                    io::ErrorKind::TimedOut,
+                    "the client reads its response too slowly while other requests wait for memory",
+                ))
             }
         };
         *needed = None;

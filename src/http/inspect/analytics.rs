@@ -24,15 +24,15 @@ use crate::http::state::AppState;
 
 /// Its routes.
 pub const ROUTES: &[Route] = &[
-    route!(get "/api/v1/analytics/queue-lag" ReadOnly Tenant "Delivery lag by queue and bucket" => queue_lag)
+    route!(get "/api/v1/analytics/queue-lag" ReadOnly Tenant "Get delivery lag per queue over time" => queue_lag)
         .query(&[&[QUEUE], WINDOW]),
-    route!(get "/api/v1/analytics/queue-ops" ReadOnly Tenant "Operations by queue and bucket" => queue_ops)
+    route!(get "/api/v1/analytics/queue-ops" ReadOnly Tenant "Get push, pop and ack counts per queue over time" => queue_ops)
         .query(&[&[QUEUE], WINDOW]),
-    route!(get "/api/v1/analytics/queue-parked-replicas" ReadOnly Tenant "Parked pops by queue, broker and bucket" => parked_replicas)
+    route!(get "/api/v1/analytics/queue-parked-replicas" ReadOnly Tenant "Get the number of long-polling pops per queue and broker over time" => parked_replicas)
     .query(&[&[QUEUE], WINDOW]),
-    route!(get "/api/v1/analytics/dlq-signatures" ReadOnly Tenant "Reasons of the newest dead letters, folded" => dlq_signatures)
+    route!(get "/api/v1/analytics/dlq-signatures" ReadOnly Tenant "Summarize the newest dead letters by error pattern" => dlq_signatures)
     .query(&[&[QUEUE_REQUIRED], PAGING]),
-    route!(get "/api/v1/analytics/partition-liveness" ReadOnly Tenant "How many partitions of each queue are in use" => partition_liveness)
+    route!(get "/api/v1/analytics/partition-liveness" ReadOnly Tenant "Count the recently written partitions of each queue" => partition_liveness)
     .query(&[FILTER, PAGING]),
 ];
 

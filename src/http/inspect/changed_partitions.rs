@@ -20,9 +20,10 @@ use crate::http::routes::{Route, route};
 use crate::http::state::AppState;
 
 /// Its routes.
-pub const ROUTES: &[Route] =
-    &[route!(post "/api/v1/partitions/changed" ReadOnly Tenant "Partitions written since an instant" => changed)
-        .routine()];
+pub const ROUTES: &[Route] = &[
+    route!(post "/api/v1/partitions/changed" ReadOnly Tenant "List partitions written since a given time" => changed)
+        .routine(),
+];
 
 const ENTRIES_MAX: usize = 1024;
 const LIMIT_MAX: i64 = 1000;
@@ -52,7 +53,10 @@ pub async fn changed(State(state): State<AppState>, caller: Caller, body: Comman
     let body: Body = serde_json::from_slice(&body).map_err(ApiError::bad_body)?;
     let entries = body.entries.unwrap_or_default();
     if entries.len() > ENTRIES_MAX {
-        return Err(ApiError::BadRequest(format!("entries: at most {ENTRIES_MAX}, got {}", entries.len())));
+        return Err(ApiError::BadRequest(format!(
+            "entries may have at most {ENTRIES_MAX} elements, got {}",
+            entries.len()
+        )));
     }
     let mut asked = Vec::with_capacity(entries.len());
     for entry in entries {
@@ -63,7 +67,7 @@ pub async fn changed(State(state): State<AppState>, caller: Caller, body: Comman
         let since = match entry.since.as_deref().filter(|text| !text.is_empty()) {
             Some(text) => Some(
                 parse_timestamp(text)
-                    .ok_or_else(|| ApiError::BadRequest(format!("since is no timestamp: {text:?}")))?,
+                    .ok_or_else(|| ApiError::BadRequest(format!("since is not a valid timestamp: {text:?}")))?,
             ),
             None => None,
         };

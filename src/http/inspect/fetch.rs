@@ -30,7 +30,7 @@ pub const ROUTES: &[Route] = &[
     route!(post "/api/v1/fetch" ReadOnly Tenant "Read partitions from an offset on, without a lease" => fetch)
         .routine()
         .body(fetch_shape),
-    route!(post "/api/v1/fetch/offsets" ReadOnly Tenant "The first offsets at or after an instant" => offsets)
+    route!(post "/api/v1/fetch/offsets" ReadOnly Tenant "Find each partition's first offset at or after a given time" => offsets)
         .routine()
         .body(offsets_shape),
 ];
@@ -68,7 +68,7 @@ impl Body {
         let mut body: Body = serde_json::from_slice(body).map_err(ApiError::bad_body)?;
         let bad = |why: &str| Err(ApiError::BadRequest(why.to_owned()));
         if body.entries.len() > ENTRIES_MAX {
-            return bad(&format!("entries: at most {ENTRIES_MAX}, got {}", body.entries.len()));
+            return bad(&format!("entries may have at most {ENTRIES_MAX} elements, got {}", body.entries.len()));
         }
         for entry in &mut body.entries {
             match &entry.partition {
@@ -201,17 +201,17 @@ pub async fn offsets(State(state): State<AppState>, caller: Caller, body: Comman
 }
 
 fn fetch_shape() -> Value {
-    let entry = json!({"queue": text("Name"), "partition": text("Name; default `Default`"), "offset": integer("The first that is wanted"),
-                       "maxBytes": integer("Payload bytes; default 1 MiB, at most 8")});
+    let entry = json!({"queue": text("Queue name"), "partition": text("Partition name; default `Default`"), "offset": integer("Offset of the first message to return"),
+                       "maxBytes": integer("Maximum payload bytes for this entry; default 1 MiB, at most 8 MiB")});
     object(
         &["entries"],
-        json!({"entries": array(object(&["queue"], entry)), "maxWaitMs": integer("Longest wait; default 0, at most 30000"),
-               "minBytes": integer("Payload bytes that end the wait; default 1"), "maxBytes": integer("Payload bytes of all entries")}),
+        json!({"entries": array(object(&["queue"], entry)), "maxWaitMs": integer("Maximum time to wait for messages, in milliseconds; default 0, at most 30000"),
+               "minBytes": integer("Stop waiting once this many payload bytes are available; default 1"), "maxBytes": integer("Maximum payload bytes for all entries together")}),
     )
 }
 
 fn offsets_shape() -> Value {
-    let entry = json!({"queue": text("Name"), "partition": text("Name; default `Default`"),
-                       "timestamp": text("ISO-8601, or milliseconds since 1970 as a number")});
+    let entry = json!({"queue": text("Queue name"), "partition": text("Partition name; default `Default`"),
+                       "timestamp": text("An ISO 8601 timestamp, or a number of milliseconds since the Unix epoch")});
     object(&["entries"], json!({"entries": array(object(&["queue", "timestamp"], entry))}))
 }

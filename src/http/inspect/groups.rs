@@ -17,10 +17,10 @@ use crate::ids::IdSpace;
 
 /// Its routes.
 pub const ROUTES: &[Route] = &[
-    route!(get "/api/v1/consumer-groups" ReadOnly Tenant "All groups, by queue" => all),
-    route!(get "/api/v1/consumer-groups/lagging" ReadOnly Tenant "Cursors that lag" => lagging)
-        .query(&[&[Parameter::new("minLagSeconds", Kind::Number, "Least lag in seconds; default 3600")]]),
-    route!(get "/api/v1/consumer-groups/{group}" ReadOnly Tenant "The cursors of one group" => one),
+    route!(get "/api/v1/consumer-groups" ReadOnly Tenant "List consumer groups, one row per group and queue" => all),
+    route!(get "/api/v1/consumer-groups/lagging" ReadOnly Tenant "List the partitions on which a consumer group lags" => lagging)
+        .query(&[&[Parameter::new("minLagSeconds", Kind::Number, "Minimum lag in seconds; default 3600")]]),
+    route!(get "/api/v1/consumer-groups/{group}" ReadOnly Tenant "Get a consumer group's position and lag on each partition" => one),
 ];
 
 const LAG_SECONDS_DEFAULT: f64 = 3600.0;

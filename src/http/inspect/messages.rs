@@ -29,17 +29,17 @@ use crate::ids::{IdSpace, QUEUE_MODE_GROUP};
 
 /// Its routes.
 pub const ROUTES: &[Route] = &[
-    route!(get "/api/v1/messages" ReadOnly Tenant "Recent messages" => list).query(&[FILTER, MESSAGES, WINDOW, PAGING]),
-    route!(get "/api/v1/messages/{partition}/{transaction}" ReadOnly Tenant "One message" => detail),
-    route!(get "/api/v1/messages/{partition}/{transaction}/history" ReadOnly Tenant "Who pushed, got and acknowledged it" => history)
-        .query(&[&[Parameter::new("offset", Kind::Integer, "Where it is, as a search says: then it is found however old it is")]]),
+    route!(get "/api/v1/messages" ReadOnly Tenant "List recent messages" => list).query(&[FILTER, MESSAGES, WINDOW, PAGING]),
+    route!(get "/api/v1/messages/{partition}/{transaction}" ReadOnly Tenant "Get one message" => detail),
+    route!(get "/api/v1/messages/{partition}/{transaction}/history" ReadOnly Tenant "Get the push, delivery and ack history of a message" => history)
+        .query(&[&[Parameter::new("offset", Kind::Integer, "Offset of the message, as returned by a search. Needed to find very old messages")]]),
 ];
 
 const LIMIT_DEFAULT: i64 = 200;
 
 /// A timestamp of the query; a bad one is a 400 that names it.
 pub fn instant_of(query: &Query, key: &str) -> Result<Option<DateTime<Utc>>, ApiError> {
-    let bad = |text: &str| ApiError::BadRequest(format!("{key} is no timestamp: {text:?}"));
+    let bad = |text: &str| ApiError::BadRequest(format!("{key} is not a valid timestamp: {text:?}"));
     query.text(key).map(|text| parse_timestamp(text).ok_or_else(|| bad(text))).transpose()
 }
 
@@ -280,7 +280,7 @@ pub async fn history(
 }
 
 const MESSAGES: &[Parameter] = &[
-    Parameter::new("ns", Kind::Text, "Another spelling of `namespace`"),
-    Parameter::new("partition", Kind::Text, "Only partitions of this name"),
-    Parameter::new("status", Kind::Text, "Only messages in this state"),
+    Parameter::new("ns", Kind::Text, "Alias for `namespace`"),
+    Parameter::new("partition", Kind::Text, "Filter by partition name"),
+    Parameter::new("status", Kind::Text, "Filter by status: `pending`, `processing`, `completed` or `dead_letter`"),
 ];

@@ -16,12 +16,16 @@ use crate::http::routes::{Route, route};
 use crate::http::state::AppState;
 
 /// Its routes.
-pub const ROUTES: &[Route] =
-    &[route!(get "/api/v1/resources/partitions" ReadOnly Tenant "The partitions that owe most" => owing)
-        .query(&[&[QUEUE, LIMIT]])];
+pub const ROUTES: &[Route] = &[
+    route!(get "/api/v1/resources/partitions" ReadOnly Tenant "List the partitions with the largest backlog" => owing)
+        .query(&[&[QUEUE, LIMIT]]),
+];
 
-const LIMIT: Parameter =
-    Parameter::new("limit", Kind::Integer, "Most rows; default 610, at most 10000; required without `queue`");
+const LIMIT: Parameter = Parameter::new(
+    "limit",
+    Kind::Integer,
+    "Maximum number of rows; default 610, at most 10000. Required if `queue` is omitted",
+);
 
 /// The most pending first.
 pub async fn owing(State(state): State<AppState>, caller: Caller, query: Query) -> Result<Response, ApiError> {

@@ -23,17 +23,17 @@ use crate::ids::IdSpace;
 
 /// Its routes.
 pub const ROUTES: &[Route] = &[
-    route!(get "/api/v1/resources/overview" ReadOnly Tenant "Totals over all queues" => overview),
-    route!(get "/api/v1/resources/queues" ReadOnly Tenant "All queues" => queues).query(&[&[Parameter::new(
+    route!(get "/api/v1/resources/overview" ReadOnly Tenant "Get totals across all queues" => overview),
+    route!(get "/api/v1/resources/queues" ReadOnly Tenant "List all queues" => queues).query(&[&[Parameter::new(
         "stats",
         Kind::OneOf(&["cached"]),
-        "The stored counts, not brought up to date for this call",
+        "Return cached counts without refreshing them first",
     )]]),
-    route!(get "/api/v1/resources/queues/{queue}" ReadOnly Tenant "One queue with its partitions and options" => queue),
-    route!(get "/api/v1/resources/queues/{queue}/depth" ReadOnly Tenant "What a queue, or a group of it, still owes" => depth).routine()
-    .query(&[&[Parameter::new("group", Kind::Text, "What this group owes; default the whole queue")]]),
-    route!(get "/api/v1/resources/namespaces" ReadOnly Tenant "All namespaces" => namespaces),
-    route!(get "/api/v1/resources/tasks" ReadOnly Tenant "All tasks" => tasks),
+    route!(get "/api/v1/resources/queues/{queue}" ReadOnly Tenant "Get a queue with its partitions and options" => queue),
+    route!(get "/api/v1/resources/queues/{queue}/depth" ReadOnly Tenant "Get the backlog of a queue or of one consumer group" => depth).routine()
+    .query(&[&[Parameter::new("group", Kind::Text, "Return this consumer group's backlog instead of the whole queue's")]]),
+    route!(get "/api/v1/resources/namespaces" ReadOnly Tenant "List all namespaces" => namespaces),
+    route!(get "/api/v1/resources/tasks" ReadOnly Tenant "List all task labels" => tasks),
 ];
 
 /// More than any installation has: these listings are whole by rule.

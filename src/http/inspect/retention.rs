@@ -16,7 +16,7 @@ use crate::http::state::AppState;
 
 /// Its routes.
 pub const ROUTES: &[Route] =
-    &[route!(get "/api/v1/analytics/retention" ReadOnly Tenant "Messages that retention deleted, by bucket" => report)
+    &[route!(get "/api/v1/analytics/retention" ReadOnly Tenant "Get the number of messages deleted by retention over time" => report)
         .query(&[&[QUEUE, GROUP_BY], WINDOW])];
 
 /// What was deleted by which rule, in buckets of time and by label.

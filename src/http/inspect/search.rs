@@ -23,12 +23,16 @@ pub const ROUTES: &[Route] =
         .query(&[WANTED, WINDOW])];
 
 const WANTED: &[Parameter] = &[
-    Parameter::new("transactionId", Kind::Text, "Exactly this transaction id"),
-    Parameter::new("text", Kind::Text, "A part of the transaction id or payload, ASCII in any case; or a message id"),
+    Parameter::new("transactionId", Kind::Text, "Match exactly this transaction id"),
+    Parameter::new(
+        "text",
+        Kind::Text,
+        "Match a substring of the transaction id or payload (ignoring ASCII case), or a whole message id",
+    ),
     QUEUE,
-    Parameter::new("partition", Kind::Text, "Only partitions of this name"),
-    Parameter::new("limit", Kind::Integer, "Messages that are enough; default 50, at most 1000"),
-    Parameter::new("after", Kind::Text, "`next` of the answer before: go on there"),
+    Parameter::new("partition", Kind::Text, "Filter by partition name"),
+    Parameter::new("limit", Kind::Integer, "Maximum number of messages; default 50, at most 1000"),
+    Parameter::new("after", Kind::Text, "Continue a search. Pass `next` from the previous response"),
 ];
 
 #[derive(Serialize)]
@@ -56,7 +60,8 @@ pub fn write_resume(resume: &Resume) -> String {
 pub fn read_resume(text: &str) -> Result<Resume, ApiError> {
     let resume = URL_SAFE_NO_PAD.decode(text).ok().and_then(|bytes| serde_json::from_slice::<Resume>(&bytes).ok());
     let resume = resume.filter(|(queue, partition, _)| !queue.contains('\0') && !partition.contains('\0'));
-    resume.ok_or_else(|| ApiError::BadRequest("after is not the `next` of a search".to_owned()))
+    resume
+        .ok_or_else(|| ApiError::BadRequest("after must be the `next` value of a previous search response".to_owned()))
 }
 
 /// One bounded search.

@@ -20,15 +20,15 @@ use crate::ids::IdSpace;
 
 /// Its routes.
 pub const ROUTES: &[Route] = &[
-    route!(get "/api/v1/status/queues" ReadOnly Tenant "Queues with their counts, paged" => queues)
+    route!(get "/api/v1/status/queues" ReadOnly Tenant "List queues with their message counts, one page at a time" => queues)
         .query(&[FILTER, PAGING]),
-    route!(get "/api/v1/status/queues/{queue}" ReadOnly Tenant "One queue with its partitions and cursors" => queue),
-    route!(get "/api/v1/status/analytics" ReadOnly Tenant "Retained messages by time of commit" => analytics).query(&[
+    route!(get "/api/v1/status/queues/{queue}" ReadOnly Tenant "Get a queue with its partitions and cursors" => queue),
+    route!(get "/api/v1/status/analytics" ReadOnly Tenant "Count stored messages by the time they were committed" => analytics).query(&[
         FILTER,
         WINDOW,
         &[INTERVAL],
     ]),
-    route!(post "/api/v1/stats/refresh" Admin Cell "Bring the stored statistics up to date now" => refresh),
+    route!(post "/api/v1/stats/refresh" Admin Cell "Refresh the cached queue statistics" => refresh),
 ];
 
 const LIMIT_DEFAULT: i64 = 100;
@@ -165,4 +165,4 @@ pub async fn analytics(State(state): State<AppState>, caller: Caller, query: Que
 }
 
 const INTERVAL: Parameter =
-    Parameter::new("interval", Kind::OneOf(&["minute", "hour", "day"]), "Length of a bucket; default `hour`");
+    Parameter::new("interval", Kind::OneOf(&["minute", "hour", "day"]), "Length of each time bucket; default `hour`");

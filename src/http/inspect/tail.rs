@@ -25,19 +25,27 @@ use crate::http::state::AppState;
 use crate::ids::IdSpace;
 
 /// Its routes.
-pub const ROUTES: &[Route] = &[route!(get "/api/v1/tail" ReadOnly Tenant "Follow a queue, without a lease" => tail)
-    .query(&[&[
-        Parameter::new("queue", Kind::Text, "Which queue; required"),
-        Parameter::new("partition", Kind::Text, "Only this partition"),
-        Parameter::new("from", Kind::Instant, "Begin with what was committed at or after; default now"),
-        Parameter::new("followSeconds", Kind::Integer, "How long to go on with what comes; default 0"),
-    ]])
-    .answers(&[
-        Answer::new("200", "A line of JSON per message; a last one with `error` if it ends early"),
-        BAD,
-        OVERLOADED,
-        AWAY,
-    ])];
+pub const ROUTES: &[Route] =
+    &[route!(get "/api/v1/tail" ReadOnly Tenant "Stream a queue's messages without consuming them" => tail)
+        .query(&[&[
+            Parameter::new("queue", Kind::Text, "Queue name (required)"),
+            Parameter::new("partition", Kind::Text, "Filter by partition name"),
+            Parameter::new("from", Kind::Instant, "Start with messages committed at or after this time; default now"),
+            Parameter::new(
+                "followSeconds",
+                Kind::Integer,
+                "How many seconds to keep streaming new messages; default 0",
+            ),
+        ]])
+        .answers(&[
+            Answer::new(
+                "200",
+                "One line of JSON per message. If the stream ends early, its last line has an `error` field",
+            ),
+            BAD,
+            OVERLOADED,
+            AWAY,
+        ])];
 
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]

@@ -23,10 +23,11 @@ use crate::ids::QUEUE_MODE_GROUP;
 
 /// Its routes.
 pub const ROUTES: &[Route] = &[
-    route!(post "/api/v1/traces" ReadWrite Tenant "Record an event on a message" => record).routine(),
-    route!(get "/api/v1/traces/names" ReadOnly Tenant "Names that traces carry" => names).query(&[PAGING]),
-    route!(get "/api/v1/traces/by-name/{name}" ReadOnly Tenant "Traces of one name" => by_name).query(&[PAGING]),
-    route!(get "/api/v1/traces/{partition}/{transaction}" ReadOnly Tenant "Traces of one message" => of_message),
+    route!(post "/api/v1/traces" ReadWrite Tenant "Record a trace event for a message" => record).routine(),
+    route!(get "/api/v1/traces/names" ReadOnly Tenant "List trace names" => names).query(&[PAGING]),
+    route!(get "/api/v1/traces/by-name/{name}" ReadOnly Tenant "List the trace events with a given name" => by_name)
+        .query(&[PAGING]),
+    route!(get "/api/v1/traces/{partition}/{transaction}" ReadOnly Tenant "List the trace events of a message" => of_message),
 ];
 
 const LIMIT_DEFAULT: i64 = 100;
@@ -61,8 +62,9 @@ pub async fn record(State(state): State<AppState>, caller: Caller, body: Command
         return Err(refuse("transactionId and partitionId are required"));
     };
     let data = body.data.ok_or_else(|| refuse("data is required"))?;
-    let partition: Uuid =
-        partition.parse().map_err(|_| ApiError::BadRequest(format!("partitionId is no UUID: {partition:?}")))?;
+    let partition: Uuid = partition
+        .parse()
+        .map_err(|_| ApiError::BadRequest(format!("partitionId is not a valid UUID: {partition:?}")))?;
     check_name("transactionId", &transaction_id)?;
     let group = body.consumer_group.unwrap_or_else(|| QUEUE_MODE_GROUP.to_owned());
     let event_type = body.event_type.unwrap_or_else(|| "info".to_owned());
@@ -74,7 +76,10 @@ pub async fn record(State(state): State<AppState>, caller: Caller, body: Command
         _ => Vec::new(),
     };
     if names.len() > NAMES_MAX {
-        return Err(ApiError::BadRequest(format!("traceNames: at most {NAMES_MAX}, got {}", names.len())));
+        return Err(ApiError::BadRequest(format!(
+            "traceNames may have at most {NAMES_MAX} elements, got {}",
+            names.len()
+        )));
     }
     names.iter().try_for_each(|name| check_name("traceNames", name))?;
     if !state.broker()?.owns(caller.tenant, partition).await {

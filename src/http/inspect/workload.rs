@@ -23,7 +23,7 @@ use crate::http::routes::{Route, route};
 use crate::http::state::AppState;
 
 /// Its routes.
-pub const ROUTES: &[Route] = &[route!(get "/api/v1/analytics/workload" ReadOnly Tenant "Traffic and backlog by namespace, task or queue" => workload)
+pub const ROUTES: &[Route] = &[route!(get "/api/v1/analytics/workload" ReadOnly Tenant "Get traffic and backlog by namespace, task or queue" => workload)
 .query(&[FILTER, &[GROUP_BY], WINDOW])];
 
 /// Buckets of one answer: fifteen days of six hours and far more than any shorter window has.

@@ -139,7 +139,7 @@ fn is_true(raw: Option<&RawValue>) -> bool {
 pub fn operations(elements: &[&RawValue], place: Place, limits: &KeysConfig) -> Decoded<Vec<Operation>> {
     let (most, keys_most) = place.limits(limits);
     if elements.len() > most {
-        return refused(BAD, format!("at most {most} operations at once"));
+        return refused(BAD, format!("a request may have at most {most} operations"));
     }
     let mut operations = Vec::with_capacity(elements.len());
     let mut keys_left = keys_most;
@@ -157,7 +157,7 @@ pub fn operations(elements: &[&RawValue], place: Place, limits: &KeysConfig) -> 
     let mut named = HashSet::new();
     for name in operations.iter().flat_map(names) {
         if !named.insert(name) {
-            return refused(BAD, format!("key {:?} is named twice", name.key));
+            return refused(BAD, format!("key {:?} appears more than once in the request", name.key));
         }
     }
     Ok(operations)
@@ -195,11 +195,11 @@ fn operation(fields: &Fields<'_>, place: Place, keys_left: usize, limits: &KeysC
             keys.0.into_iter().map(name).collect::<Decoded<_>>().map(Operation::GetMany)
         }
         "getPrefix" if place == Place::Transaction => {
-            refused("kv_get_prefix_not_allowed_in_transaction", "a transaction does not read by prefix")
+            refused("kv_get_prefix_not_allowed_in_transaction", "getPrefix is not allowed in a transaction")
         }
         "getPrefix" => {
             let Some(prefix) = text_in(fields.prefix).filter(|prefix| !prefix.is_empty()) else {
-                return refused("kv_prefix_required", "prefix must be a string, and not empty");
+                return refused("kv_prefix_required", "prefix must be a non-empty string");
             };
             range(fields, ns, prefix, limits).map(Operation::GetPrefix)
         }
@@ -219,7 +219,9 @@ fn operation(fields: &Fields<'_>, place: Place, keys_left: usize, limits: &KeysC
 
 fn refuse_tenant(fields: &Fields<'_>) -> Decoded<()> {
     match fields.tenant.or(fields.tenant_id).or(fields.own_tenant) {
-        Some(_) => refused("kv_tenant_not_an_input", "the tenant is that of the caller"),
+        Some(_) => {
+            refused("kv_tenant_not_an_input", "the tenant cannot be set in the body; it is always the caller's tenant")
+        }
         None => Ok(()),
     }
 }
@@ -227,7 +229,7 @@ fn refuse_tenant(fields: &Fields<'_>) -> Decoded<()> {
 fn range(fields: &Fields<'_>, ns: String, prefix: String, limits: &KeysConfig) -> Decoded<KeyRange> {
     let after = text_in(fields.after).unwrap_or_default();
     if after.contains('\0') || prefix.contains('\0') {
-        return refused(BAD, "keys have no NUL");
+        return refused(BAD, "prefix and after must not contain NUL");
     }
     let limit =
         fields.limit.and_then(|limit| limit.get().parse::<f64>().ok()).map_or(PAGE_DEFAULT, |limit| limit as i64);
@@ -245,10 +247,10 @@ fn namespace(ns: &str) -> Decoded<String> {
 
 fn key_name(ns: String, key: String, limits: &KeysConfig) -> Decoded<KeyName> {
     if key.is_empty() || key.contains('\0') {
-        return refused(BAD, "key must be a string, not empty and without NUL");
+        return refused(BAD, "key must be a non-empty string without NUL");
     }
     if key.len() > limits.key_bytes_max {
-        return refused(TOO_LARGE, format!("a key has at most {} bytes", limits.key_bytes_max));
+        return refused(TOO_LARGE, format!("a key may be at most {} bytes long", limits.key_bytes_max));
     }
     Ok(KeyName { ns, key })
 }
@@ -265,7 +267,7 @@ fn change(op: &str, fields: &Fields<'_>, limits: &KeysConfig) -> Decoded<Change>
             },
         };
         if fields.expect.is_some() {
-            return refused(BAD, "incr takes no expect");
+            return refused(BAD, "incr does not accept expect");
         }
         let Some(by) = number(fields.delta, "delta")? else { return refused(BAD, "delta must be a number") };
         return Ok(Change::Increment { by, min: number(fields.min, "min")?, max: number(fields.max, "max")?, life });
@@ -274,12 +276,17 @@ fn change(op: &str, fields: &Fields<'_>, limits: &KeysConfig) -> Decoded<Change>
         _ if !op.starts_with("put") => "null",
         None => return refused(BAD, "value is missing"),
         Some(value) if value.get().len() > limits.value_bytes_max => {
-            return refused(TOO_LARGE, format!("a value has at most {} bytes", limits.value_bytes_max));
+            return refused(TOO_LARGE, format!("a value may be at most {} bytes long", limits.value_bytes_max));
         }
         Some(value) => value.get(),
     };
     let expect = match fields.expect.map(|expect| integer_in(expect).filter(|n| (0..VERSION_MAX).contains(n))) {
-        Some(None) => return refused("kv_bad_expect", "expect must be a version, or 0 for a key that is absent"),
+        Some(None) => {
+            return refused(
+                "kv_bad_expect",
+                "expect must be a version number, or 0 to require that the key does not exist",
+            );
+        }
         Some(expect) => expect,
         None => None,
     };
@@ -287,10 +294,10 @@ fn change(op: &str, fields: &Fields<'_>, limits: &KeysConfig) -> Decoded<Change>
         "delete" => Ok(Change::Delete { expect }),
         "check" => match expect {
             Some(expect) => Ok(Change::Check { expect }),
-            None => refused("kv_bad_expect", "check needs expect"),
+            None => refused("kv_bad_expect", "check requires expect"),
         },
         "putIfAbsent" if expect.is_some_and(|expect| expect != 0) => {
-            refused("kv_bad_expect", "putIfAbsent expects 0 and nothing else")
+            refused("kv_bad_expect", "with putIfAbsent, expect must be 0 or omitted")
         }
         "putIfAbsent" => Ok(Change::Put { value: Arc::from(value), life, expect: Some(0) }),
         _ => Ok(Change::Put { value: Arc::from(value), life, expect }),
@@ -302,13 +309,13 @@ fn life(fields: &Fields<'_>) -> Decoded<Option<i64>> {
     let seconds =
         match fields.ttl_seconds.map(|seconds| integer_in(seconds).filter(|n| (1..=LIFE_SECONDS_MAX).contains(n))) {
             Some(None) => {
-                return refused("kv_bad_ttl", "ttlSeconds must be a whole number above 0, at most a hundred years");
+                return refused("kv_bad_ttl", "ttlSeconds must be a positive integer of at most 100 years");
             }
             Some(seconds) => seconds,
             None => None,
         };
     if seconds.is_some() == is_true(fields.forever) {
-        return refused("kv_expiry_not_specified", "say either ttlSeconds or forever: true");
+        return refused("kv_expiry_not_specified", "specify either ttlSeconds or forever: true, but not both");
     }
     Ok(seconds)
 }
@@ -318,7 +325,7 @@ pub fn named(op: &str, ns: &str, key: &str, body: &[u8], limits: &KeysConfig) ->
     let body: &[u8] = if body.iter().all(u8::is_ascii_whitespace) { b"{}" } else { body };
     let fields = Fields::parse(body, "the body")?;
     if fields.op.or(fields.ns).or(fields.namespace).or(fields.key).is_some() {
-        return refused(BAD, "op, namespace and key are those of the request line");
+        return refused(BAD, "op, namespace and key come from the method and URL, and must not be in the body");
     }
     refuse_tenant(&fields)?;
     let name = key_name(namespace(ns)?, key.to_owned(), limits)?;

@@ -30,14 +30,15 @@ use crate::http::state::AppState;
 use crate::ids::{ESCAPED_MAX, NAME_BYTES_MAX};
 use decode::{Place, Refused};
 
-const DONE: Told = Told::new("200", "Carried out; `applied` and `found` say what came of it");
+const DONE: Told = Told::new("200", "The request was processed. Check `applied` or `found` in each result");
 /// The answer to what a tenant may not.
-pub const DENIED: Told = Told::new("403", "Not granted to this tenant, or beyond its quota");
+pub const DENIED: Told =
+    Told::new("403", "The feature is not enabled for this tenant, or the tenant has exceeded its quota");
 const ANSWERS: &[Told] = &[DONE, BAD, DENIED, TOO_LARGE, OVERLOADED, AWAY];
 
 /// Its routes.
 pub const ROUTES: &[Route] = &[
-    route!(post "/api/v1/kv" ReadWrite Tenant "Read and write keys, all or nothing" => call)
+    route!(post "/api/v1/kv" ReadWrite Tenant "Read and write several keys atomically" => call)
         .timed()
         .body(call_shape)
         .answers(ANSWERS),
@@ -50,8 +51,8 @@ pub const ROUTES: &[Route] = &[
         .routine()
         .optional_body(write_shape)
         .answers(ANSWERS),
-    route!(get "/api/v1/resources/kv/namespaces" ReadOnly Tenant "Namespaces of keys" => namespaces),
-    route!(post "/api/v1/resources/kv/list" ReadOnly Tenant "Keys of a namespace, expired ones too" => list)
+    route!(get "/api/v1/resources/kv/namespaces" ReadOnly Tenant "List key-value namespaces" => namespaces),
+    route!(post "/api/v1/resources/kv/list" ReadOnly Tenant "List the keys of a namespace, optionally including expired keys" => list)
         .body(list_shape),
 ];
 
@@ -209,7 +210,7 @@ fn operations(body: &[u8], limits: &KeysConfig) -> Result<Vec<Operation>, Refuse
 
 /// Keys and prefixes must not show in logs of addresses.
 fn no_query(query: Option<String>) -> Result<(), Refused> {
-    let detail = "this route takes no query string".to_owned();
+    let detail = "this route does not accept a query string".to_owned();
     if query.is_some() { Err(Refused { reason: "kv_no_query_string", detail }) } else { Ok(()) }
 }
 
@@ -229,7 +230,7 @@ async fn one(
         Ok((operations, answers, held)) => {
             let mut out = Vec::new();
             let (Some(operation), Some(answered)) = (operations.first(), answers.first()) else {
-                return fail(&BrokerError::Failed("there is no answer".into()));
+                return fail(&BrokerError::Failed("the operation returned no result".into()));
             };
             element(&mut out, 0, operation, answered);
             let response = kept_json(out, held);
@@ -330,7 +331,7 @@ pub fn not_carried_out(error: &BrokerError, bad: &str, prefix: &str) -> Response
             retry_after(told(StatusCode::TOO_MANY_REQUESTS, "rate_limited", "rate_limited", &detail), 1)
         }
         BrokerError::Failed(_) => {
-            tracing::error!(error = detail, "a request about keys or timers failed");
+            tracing::error!(error = detail, "a key-value or timer request failed");
             let code = format!("{prefix}_error");
             told(StatusCode::INTERNAL_SERVER_ERROR, &code, &code, &detail)
         }
@@ -349,8 +350,8 @@ pub fn operation_shape() -> Value {
         shape["properties"].as_object_mut(),
         json!({"op": {"enum": ["get", "getMany", "getPrefix", "put", "putIfAbsent", "delete", "incr", "check"]},
                "ns": text("Namespace"), "key": text("Key"), "keys": array(text("Key")),
-               "prefix": text("What keys begin with"), "after": text("Only keys behind this one"),
-               "limit": integer("Most keys; default 100, at most 1000"), "keysOnly": boolean("Without values"),
+               "prefix": text("Return only keys with this prefix"), "after": text("Return only keys that sort after this one"),
+               "limit": integer("Maximum number of keys; default 100, at most 1000"), "keysOnly": boolean("Return keys without their values"),
                "delta": {"type": "number"}, "min": {"type": "number"}, "max": {"type": "number"}}),
     ) {
         fields.extend(more);
@@ -365,18 +366,18 @@ fn call_shape() -> Value {
 fn write_shape() -> Value {
     object(
         &[],
-        json!({"value": {"type": ["object", "array", "string", "number", "boolean", "null"], "description": "Any JSON"},
-               "ttlSeconds": integer("Seconds that the key lives"),
-               "forever": boolean("Instead of `ttlSeconds`"), "expect": integer("Version that the key must have; 0: absent"),
-               "required": boolean("Nothing of the call happens if this does not")}),
+        json!({"value": {"type": ["object", "array", "string", "number", "boolean", "null"], "description": "Any JSON value"},
+               "ttlSeconds": integer("Seconds until the key expires"),
+               "forever": boolean("Store the key without an expiry, instead of giving `ttlSeconds`"), "expect": integer("Apply the write only if the key has this version; 0 means that the key must not exist"),
+               "required": boolean("If this write is not applied, roll back the whole request")}),
     )
 }
 
 fn list_shape() -> Value {
     object(
         &["namespace"],
-        json!({"namespace": text("Whose keys"), "prefix": text("What they begin with"), "after": text("Only keys behind this one"),
-               "limit": integer("Most keys; default 100, at most 1000"), "keysOnly": boolean("Without values"),
-               "includeExpired": boolean("Those that have expired, too")}),
+        json!({"namespace": text("Namespace to list"), "prefix": text("Return only keys with this prefix"), "after": text("Return only keys that sort after this one"),
+               "limit": integer("Maximum number of keys; default 100, at most 1000"), "keysOnly": boolean("Return keys without their values"),
+               "includeExpired": boolean("Include expired keys")}),
     )
 }

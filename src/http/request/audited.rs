@@ -51,7 +51,7 @@ pub struct Witness {
 impl Witness {
     /// Keeps what is to be recorded of a body: JSON, or a form.
     pub fn saw(&self, body: &[u8]) {
-        let unread = |_| Fields::from_iter([("…".to_owned(), "no JSON object".into())]);
+        let unread = |_| Fields::from_iter([("…".to_owned(), "not a JSON object".into())]);
         let is_form = self.is_form || body.is_empty();
         self.fields.get_or_init(|| {
             kept(if is_form { form(body) } else { serde_json::from_slice(body).unwrap_or_else(unread) })
@@ -128,7 +128,7 @@ fn kept(fields: Fields) -> Fields {
         let text = value.to_string();
         bytes += name.len() + text.len().min(FIELD_BYTES_MAX);
         if bytes > PART_BYTES_MAX {
-            kept.insert("…".to_owned(), "more was sent".into());
+            kept.insert("…".to_owned(), "further fields omitted".into());
             break;
         }
         kept.insert(name, if text.len() > FIELD_BYTES_MAX { cut(&text, FIELD_BYTES_MAX).into() } else { value });

@@ -65,7 +65,7 @@ impl Entry {
 /// What no handler would take.
 fn refuse_path(request: &Request) -> Option<Response> {
     let is_whole = extract::escapes_are_whole(request.uri().path());
-    (!is_whole).then(|| ApiError::BadRequest("broken percent escape in the path".into()).into_response())
+    (!is_whole).then(|| ApiError::BadRequest("invalid percent escape in the path".into()).into_response())
 }
 
 /// The service.

@@ -78,7 +78,7 @@ fn decode_form(text: &str) -> Result<String, ApiError> {
 
 fn decode(text: &str) -> Result<String, ApiError> {
     if !escapes_are_whole(text) {
-        return Err(ApiError::BadRequest(format!("broken percent escape in {text:?}")));
+        return Err(ApiError::BadRequest(format!("invalid percent escape in {text:?}")));
     }
     let decoded = percent_encoding::percent_decode_str(text).decode_utf8();
     decoded.map(Into::into).map_err(|_| ApiError::BadRequest(format!("{text:?} is not UTF-8")))
@@ -116,7 +116,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_query_is_read_as_section_1_1_says() {
+    fn query_parameters_are_decoded_and_validated() {
         let query = Query::parse(Some("batch=7&wait=YES&consumerGroup=&q=a%20b+c%2Fd&batch=8&flag")).unwrap();
         assert_eq!(query.integer("batch").unwrap(), Some(8));
         assert_eq!(query.boolean("wait").unwrap(), Some(true));

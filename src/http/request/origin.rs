@@ -33,7 +33,7 @@ impl Origins {
         let host = text(request, "host").unwrap_or_default();
         if self.over_loopback && !self.knows(name_of(&host)) && !is_probe(request) {
             return Some(forbidden(&format!(
-                "unknown host {host:?}: name it in --allowed-hosts (REGENT_ALLOWED_HOSTS)"
+                "unknown host {host:?}: add it to --allowed-hosts (REGENT_ALLOWED_HOSTS)"
             )));
         }
         let origin = text(request, "origin");
@@ -47,7 +47,9 @@ impl Origins {
         if is_own || page.is_some_and(|page| self.allows(name_of(page))) {
             return None;
         }
-        Some(forbidden("a page of another site asks: name its host in --allowed-hosts (REGENT_ALLOWED_HOSTS)"))
+        Some(forbidden(
+            "cross-site request refused: add the calling page's host to --allowed-hosts (REGENT_ALLOWED_HOSTS)",
+        ))
     }
 
     fn allows(&self, name: &str) -> bool {

@@ -147,16 +147,18 @@ impl Answer {
 }
 
 /// A request that no handler would take.
-pub const BAD: Answer = Answer::new("400", "Not what the route takes: `error` says what, and nothing changed");
+pub const BAD: Answer = Answer::new("400", "The request is invalid and nothing was changed. `error` gives the reason");
 /// A body past the limit.
 pub const TOO_LARGE: Answer = Answer::new("413", "The body is larger than `QUEEN_MAX_BODY_BYTES`");
 /// A broker that has more to do than it may hold.
-pub const OVERLOADED: Answer =
-    Answer::new("429", "Too much at once; nothing was done, try again after `Retry-After` seconds");
+pub const OVERLOADED: Answer = Answer::new(
+    "429",
+    "The broker is overloaded, a rate limit was reached, or the body did not arrive in time. Nothing was changed; retry after `Retry-After` seconds",
+);
 /// An unknown name or id.
-pub const ABSENT: Answer = Answer::new("404", "There is no such thing: `error` says what");
+pub const ABSENT: Answer = Answer::new("404", "Not found. `error` names the missing resource");
 /// No database.
-pub const AWAY: Answer = Answer::new("503", "No database connection; try again after `Retry-After` seconds");
+pub const AWAY: Answer = Answer::new("503", "The database is unavailable; retry after `Retry-After` seconds");
 
 /// One method of one path.
 #[derive(Clone, Copy, Debug)]

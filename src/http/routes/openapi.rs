@@ -16,7 +16,7 @@ use utoipa::openapi::{Info, OpenApi, OpenApiBuilder, PathItem, PathsBuilder, Ref
 use crate::http::routes::{self, AWAY, Access, Answer, Method, Route, route};
 
 /// Its routes.
-pub const ROUTES: &[Route] = &[route!(get "/openapi.json" Public Cell "This document" => document)];
+pub const ROUTES: &[Route] = &[route!(get "/openapi.json" Public Cell "Get this OpenAPI document" => document)];
 
 static DOCUMENT: LazyLock<OpenApi> = LazyLock::new(describe);
 
@@ -35,8 +35,9 @@ pub fn describe() -> OpenApi {
     OpenApiBuilder::new().info(info).paths(paths).build()
 }
 
-const DONE: Answer = Answer::new("2XX", "Done");
-const REFUSED: Answer = Answer::new("4XX", "Refused: `error` says why, and nothing changed");
+const DONE: Answer = Answer::new("2XX", "Success");
+const REFUSED: Answer =
+    Answer::new("4XX", "The request was rejected and nothing was changed. `error` gives the reason");
 
 fn operation(route: &Route) -> Operation {
     let extensions = ExtensionsBuilder::new()

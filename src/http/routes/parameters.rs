@@ -55,22 +55,23 @@ impl Parameter {
 }
 
 /// Filter by queue.
-pub const QUEUE: Parameter = Parameter::new("queue", Kind::Text, "Only this queue");
+pub const QUEUE: Parameter = Parameter::new("queue", Kind::Text, "Filter by queue name");
 /// The queue that a route is about.
-pub const QUEUE_REQUIRED: Parameter = Parameter::new("queue", Kind::Text, "Whose dead letters; required");
+pub const QUEUE_REQUIRED: Parameter =
+    Parameter::new("queue", Kind::Text, "Queue that the dead letters belong to (required)");
 /// Filter by consumer group.
-pub const CONSUMER_GROUP: Parameter = Parameter::new("consumerGroup", Kind::Text, "Only this group");
+pub const CONSUMER_GROUP: Parameter = Parameter::new("consumerGroup", Kind::Text, "Filter by consumer group");
 /// What the rows of a report stand for.
 pub const GROUP_BY: Parameter =
-    Parameter::new("groupBy", Kind::OneOf(&["namespace", "task", "queue"]), "What a row is");
+    Parameter::new("groupBy", Kind::OneOf(&["namespace", "task", "queue"]), "Field to group the rows by");
 /// Labels of queues.
 pub const LABELS: &[Parameter] = &[NAMESPACE, TASK];
 /// Queues by name or label.
 pub const FILTER: &[Parameter] = &[QUEUE, NAMESPACE, TASK];
 /// A page of a listing.
 pub const PAGING: &[Parameter] = &[
-    Parameter::new("limit", Kind::Integer, "Most rows of the answer"),
-    Parameter::new("offset", Kind::Integer, "Rows to skip; default 0"),
+    Parameter::new("limit", Kind::Integer, "Maximum number of rows to return"),
+    Parameter::new("offset", Kind::Integer, "Number of rows to skip; default 0"),
 ];
 /// A time range.
 pub const WINDOW: &[Parameter] = &[

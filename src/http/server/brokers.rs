@@ -16,10 +16,10 @@ use crate::http::state::AppState;
 
 /// Its routes.
 pub const ROUTES: &[Route] = &[
-    route!(get "/api/v1/system/shared-state" Admin Cell "State shared among brokers" => shared_state),
-    route!(post "/internal/api/notify" Admin Tenant "Wake the parked pops of a queue" => notify),
-    route!(get "/internal/api/shared-state/stats" Admin Cell "The link to other brokers" => peers),
-    route!(get "/internal/api/inter-instance/stats" Admin Cell "The link to other brokers (same as shared-state)" => peers),
+    route!(get "/api/v1/system/shared-state" Admin Cell "Get the state that is shared between brokers" => shared_state),
+    route!(post "/internal/api/notify" Admin Tenant "Wake the long-polling pops of a queue" => notify),
+    route!(get "/internal/api/shared-state/stats" Admin Cell "Get statistics on notifications between brokers" => peers),
+    route!(get "/internal/api/inter-instance/stats" Admin Cell "Get statistics on notifications between brokers (alias of shared-state/stats)" => peers),
 ];
 
 #[derive(Deserialize)]

@@ -10,8 +10,9 @@ use crate::http::routes::{Route, route};
 use crate::http::state::AppState;
 
 /// Its routes.
-pub const ROUTES: &[Route] =
-    &[route!(get "/api/v1/system/doctor" Admin Cell "Whether the set-up is safe and quick" => doctor)];
+pub const ROUTES: &[Route] = &[
+    route!(get "/api/v1/system/doctor" Admin Cell "Check the configuration for safety and performance problems" => doctor),
+];
 
 /// Looks at the database, the other brokers and this process.
 pub async fn doctor(State(state): State<AppState>) -> Result<Response, ApiError> {

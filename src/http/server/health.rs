@@ -12,12 +12,13 @@ use crate::http::state::AppState;
 
 /// Its routes.
 pub const ROUTES: &[Route] = &[
-    route!(get "/health" Public Cell "Readiness: a database round trip" => health),
-    route!(get "/status" ReadOnly Cell "Liveness" => status).routine(),
+    route!(get "/health" Public Cell "Readiness check, which includes a database round trip" => health),
+    route!(get "/status" ReadOnly Cell "Liveness check" => status).routine(),
 ];
 
 /// Said by a broker that other machines can reach and that asks nobody who they are.
-pub const OPEN: &str = "whoever reaches this port may read, change and delete everything: JWT_ENABLED is off";
+pub const OPEN: &str =
+    "anyone who can reach this port can read, change and delete all data, because JWT_ENABLED is off";
 
 /// What clients of this protocol know the engine as.
 const ENGINE: &str = "segments-rust";

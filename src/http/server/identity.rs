@@ -12,9 +12,12 @@ use crate::http::routes::{Answer, Route, route};
 use crate::http::state::AppState;
 
 /// Its routes.
-pub const ROUTES: &[Route] = &[route!(get "/auth/me" Public Cell "Who the token speaks for" => me).answers(&[
-    Answer::new("200", "Roles, the strongest first, and the tenant; without authentication everybody is `admin`"),
-    Answer::new("401", "No token, or one that does not hold: `error` says why"),
+pub const ROUTES: &[Route] = &[route!(get "/auth/me" Public Cell "Get the identity of the caller" => me).answers(&[
+    Answer::new(
+        "200",
+        "The caller's tenant and roles, most privileged first. Without authentication every caller is `admin`",
+    ),
+    Answer::new("401", "The token is missing or invalid. `error` gives the reason"),
 ])];
 
 /// `GET /auth/me`.

@@ -23,13 +23,13 @@ use crate::http::state::AppState;
 
 /// Its routes.
 pub const ROUTES: &[Route] = &[
-    route!(get "/api/v1/status" ReadOnly Cell "Throughput, health and totals of a time range" => status)
+    route!(get "/api/v1/status" ReadOnly Cell "Get throughput, health and totals for a time range" => status)
         .query(&[FILTER, WINDOW]),
-    route!(get "/api/v1/analytics/system-metrics" ReadOnly Cell "CPU, memory and pools by broker and bucket" => system_metrics)
+    route!(get "/api/v1/analytics/system-metrics" ReadOnly Cell "Get CPU, memory and connection pool usage per broker over time" => system_metrics)
     .query(&[BROKER, WINDOW]),
-    route!(get "/api/v1/analytics/worker-metrics" ReadOnly Cell "Operations of all brokers by bucket" => worker_metrics)
+    route!(get "/api/v1/analytics/worker-metrics" ReadOnly Cell "Get operation counts of all brokers over time" => worker_metrics)
     .query(&[BROKER, &[QUEUE], WINDOW]),
-    route!(get "/api/v1/analytics/postgres-stats" ReadOnly Cell "What PostgreSQL says about itself" => postgres_stats),
+    route!(get "/api/v1/analytics/postgres-stats" ReadOnly Cell "Get PostgreSQL statistics" => postgres_stats),
 ];
 
 /// Queues that `status` lists, those with the most pending messages.
@@ -344,6 +344,6 @@ pub async fn postgres_stats(State(state): State<AppState>) -> Result<Response, A
 }
 
 const BROKER: &[Parameter] = &[
-    Parameter::new("hostname", Kind::Text, "Only the broker of this name"),
-    Parameter::new("workerId", Kind::Integer, "Only this worker; a broker has one, number 0"),
+    Parameter::new("hostname", Kind::Text, "Filter by broker name"),
+    Parameter::new("workerId", Kind::Integer, "Filter by worker id. Each broker has a single worker with id 0"),
 ];

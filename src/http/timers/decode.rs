@@ -68,7 +68,9 @@ impl<'de: 'a, 'a> Deserialize<'de> for Fields<'a> {
                 let mut fields = Fields::default();
                 while let Some(name) = map.next_key::<String>()? {
                     if name.starts_with('_') || NOT_INPUTS.contains(&name.as_str()) {
-                        return Err(serde::de::Error::custom(format_args!("{name} is not an input")));
+                        return Err(serde::de::Error::custom(format_args!(
+                            "{name} is set by the broker and must not be in the request"
+                        )));
                     }
                     match INPUTS.iter().position(|input| *input == name).and_then(|nth| fields.0.get_mut(nth)) {
                         Some(field) => *field = Some(map.next_value()?),
@@ -93,7 +95,7 @@ impl<'a> Fields<'a> {
         match text.filter(|text| !text.is_empty() && !text.contains('\0')) {
             Some(text) if text.len() <= NAME_BYTES_MAX || name == "payload" => Ok(text),
             Some(_) => Err(bad(format!("{name} is longer than {NAME_BYTES_MAX} bytes"))),
-            None => Err(bad(format!("{name} must be a string, and not empty"))),
+            None => Err(bad(format!("{name} must be a non-empty string"))),
         }
     }
 
@@ -113,7 +115,7 @@ fn bad(detail: String) -> Refused {
 /// The operations of a call.
 pub fn operations(elements: &[&RawValue], limits: &TimersConfig) -> Result<Vec<Operation>, Refused> {
     if elements.len() > limits.operations_max {
-        return Err(bad(format!("at most {} operations at once", limits.operations_max)));
+        return Err(bad(format!("a request may have at most {} operations", limits.operations_max)));
     }
     let mut operations = Vec::with_capacity(elements.len());
     let mut unpacked = 0;
@@ -122,7 +124,7 @@ pub fn operations(elements: &[&RawValue], limits: &TimersConfig) -> Result<Vec<O
         let operation = fields.map_err(|error| bad(error.to_string())).and_then(|fields| operation(&fields, limits));
         unpacked += operation.as_ref().map_or(0, Operation::unpacked_bytes);
         if unpacked > UNPACKED_BYTES_MAX {
-            let detail = format!("the payloads unpack to more than {UNPACKED_BYTES_MAX} bytes");
+            let detail = format!("the payloads decompress to more than {UNPACKED_BYTES_MAX} bytes");
             return Err(Refused { reason: TOO_LARGE, detail });
         }
         operations.push(
@@ -133,7 +135,10 @@ pub fn operations(elements: &[&RawValue], limits: &TimersConfig) -> Result<Vec<O
     let mut named = HashSet::new();
     for name in operations.iter().map(Operation::name) {
         if !named.insert(name) {
-            return Err(bad(format!("timer {:?} of queue {:?} is named twice", name.key, name.queue)));
+            return Err(bad(format!(
+                "timer {:?} of queue {:?} appears more than once in the request",
+                name.key, name.queue
+            )));
         }
     }
     Ok(operations)
@@ -164,7 +169,7 @@ fn operation(fields: &Fields<'_>, limits: &TimersConfig) -> Result<Operation, Re
         Some(Ok(delay)) if delay > horizon_ms => {
             return Err(Refused {
                 reason: TOO_FAR,
-                detail: format!("a timer is at most {} seconds ahead", limits.horizon_seconds),
+                detail: format!("a timer may be scheduled at most {} seconds ahead", limits.horizon_seconds),
             });
         }
         Some(Ok(delay)) => Some(TimeDelta::milliseconds(delay.max(-horizon_ms) as i64)),
@@ -205,7 +210,7 @@ fn repeat(fields: &Fields<'_>) -> Result<Option<String>, Refused> {
 fn payload(fields: &Fields<'_>, bytes_max: usize) -> Result<(Vec<u8>, usize), Refused> {
     let payload = STANDARD.decode(fields.text("payload")?).map_err(|error| bad(format!("payload: {error}")))?;
     if payload.len() > bytes_max {
-        return Err(Refused { reason: TOO_LARGE, detail: format!("a payload has at most {bytes_max} bytes") });
+        return Err(Refused { reason: TOO_LARGE, detail: format!("a payload may be at most {bytes_max} bytes long") });
     }
     let open = if fields.flag("payloadZstd")? {
         unpack(&payload).map_err(|error| bad(format!("payload: {error}")))?

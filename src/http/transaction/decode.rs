@@ -1,5 +1,5 @@
 //! Decoding of transaction bodies: strict about the shape of the bundle, lenient in the fields of a pushed item where
-//! the specification is. Strings and payloads are borrowed from the body.
+//! the protocol is. Strings and payloads are borrowed from the body.
 //!
 //! Errors are the texts of a `400`; nothing has happened then. Of a repeated key the last counts.
 
@@ -206,7 +206,7 @@ fn text_in(raw: &RawValue) -> Option<Cow<'_, str>> {
 fn text_of(error: ApiError) -> String {
     match error {
         ApiError::BadRequest(text) => text,
-        ApiError::TooLarge => "it is too long".to_owned(),
+        ApiError::TooLarge => "the request body is too large".to_owned(),
         ApiError::Broker(error) => error.to_string(),
     }
 }
