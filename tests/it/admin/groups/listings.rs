@@ -188,15 +188,18 @@ async fn a_groups_detail_is_keyed_by_queue() {
     let popped = broker.pop(&Pop::partition("q2", "p").group(GROUP).all().batch(2)).await;
     broker.ack(GROUP, vec![popped.messages[0].item("completed")]).await;
     let mut body = detail(&broker, GROUP).await;
-    let lag = body["q2"]["partitions"][0]["timeLagSeconds"].take();
-    assert!(lag.is_i64());
+    for nth in 0..2 {
+        assert!(body["q2"]["partitions"][nth]["timeLagSeconds"].take().is_i64());
+    }
     assert_eq!(
         body,
         json!({
             "q1": {"conflation": false, "partitions": [{"partition": "p", "workerId": null, "lastConsumedAt": null,
                 "totalConsumed": 3, "offsetLag": 0, "timeLagSeconds": 0, "leaseActive": false}]},
             "q2": {"conflation": false, "partitions": [{"partition": "p", "workerId": popped.lease_id,
-                "lastConsumedAt": null, "totalConsumed": 1, "offsetLag": 2, "timeLagSeconds": null, "leaseActive": true}]},
+                "lastConsumedAt": null, "totalConsumed": 1, "offsetLag": 2, "timeLagSeconds": null, "leaseActive": true},
+                {"partition": "unmet", "workerId": null, "lastConsumedAt": null, "totalConsumed": 0, "offsetLag": 1,
+                "timeLagSeconds": null, "leaseActive": false}]},
         })
     );
     broker.db.expire_leases().await;
