@@ -23,6 +23,7 @@ use tokio_util::task::TaskTracker;
 
 use crate::broker::pop::call::PopCall;
 use crate::http::connection::resting::Seat;
+use crate::http::connection::send_timeout::set_send_timeout;
 use crate::http::connection::steady_body::SteadyBody;
 use crate::http::connection::tls::Tls;
 use crate::http::connection::wire::Wire;
@@ -80,7 +81,7 @@ fn notice_the_dead(listener: &TcpListener, patience: Duration) -> std::io::Resul
     let keepalive = TcpKeepalive::new().with_time(Duration::from_secs(60)).with_interval(often).with_retries(4);
     let socket = SockRef::from(listener);
     socket.set_tcp_keepalive(&keepalive)?;
-    socket.set_tcp_user_timeout(Some(patience))
+    set_send_timeout(&socket, Some(patience))
 }
 
 /// One connection: served by hyper while there are requests, and with the bare socket while its client is silent or a pop rests.

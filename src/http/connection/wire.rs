@@ -20,6 +20,7 @@ use tokio_util::either::Either;
 
 use crate::broker::concurrency::memory::Memory;
 use crate::http::connection::resting::Seat;
+use crate::http::connection::send_timeout::set_send_timeout;
 
 /// A socket, with or without encryption. The session is in a box, so that plain connections stay small.
 pub type Socket = Either<TcpStream, Box<TlsStream<TcpStream>>>;
@@ -116,7 +117,7 @@ impl Wire {
     /// How long the client may take nothing of what it is sent before the connection ends. The system counts: only it sees what
     /// arrives there. `None` while nothing is sent and the connection must survive a lost packet.
     pub fn set_patience(&self, patience: Option<Duration>) {
-        if let Err(error) = SockRef::from(self.tcp()).set_tcp_user_timeout(patience) {
+        if let Err(error) = set_send_timeout(&SockRef::from(self.tcp()), patience) {
             tracing::debug!(%error, "could not set TCP_USER_TIMEOUT");
         }
     }
