@@ -7,7 +7,8 @@ use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
+use futures_util::{FutureExt, TryFutureExt};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -22,6 +23,9 @@ const RESTART_BACKOFF_MIN: Duration = Duration::from_millis(100);
 const RESTART_BACKOFF_MAX: Duration = Duration::from_secs(30);
 /// A task that ran this long before it crashed starts again with the shortest pause.
 const HEALTHY_AFTER: Duration = Duration::from_secs(60);
+
+/// Starts a task. Its type is erased so that the supervising code is compiled once, not once per task.
+type StartTask = Box<dyn FnMut(CancellationToken) -> BoxFuture<'static, Result<(), String>> + Send>;
 
 /// Runs background tasks and starts them again when they crash.
 #[derive(Debug, Clone)]
@@ -52,12 +56,16 @@ impl Supervisor {
     /// The task is expected to run until `stop` is cancelled. Returning `Ok` ends it for good. Returning an error, or
     /// panicking, is logged and counted, and the task is started afresh after a pause of 0.1 s that doubles to 30 s and
     /// falls back once the task has run for a minute.
-    pub fn spawn<F, Fut, E>(&self, name: &'static str, start: F)
+    pub fn spawn<F, Fut, E>(&self, name: &'static str, mut start: F)
     where
         F: FnMut(CancellationToken) -> Fut + Send + 'static,
         Fut: Future<Output = Result<(), E>> + Send + 'static,
         E: Display + Send + 'static,
     {
+        self.supervise(name, Box::new(move |stop| start(stop).map_err(|error| error.to_string()).boxed()));
+    }
+
+    fn supervise(&self, name: &'static str, start: StartTask) {
         bump(&self.restarts, name, 0);
         bump(&self.running, name, 1);
         metrics::gauge!(LOOP_RUNNING, "loop" => name).increment(1.0);
@@ -117,12 +125,7 @@ impl Supervisor {
         });
     }
 
-    async fn keep_running<F, Fut, E>(&self, name: &'static str, mut start: F)
-    where
-        F: FnMut(CancellationToken) -> Fut + Send + 'static,
-        Fut: Future<Output = Result<(), E>> + Send + 'static,
-        E: Display + Send + 'static,
-    {
+    async fn keep_running(&self, name: &'static str, mut start: StartTask) {
         let mut backoff = RESTART_BACKOFF_MIN;
         loop {
             let started = Instant::now();
@@ -135,7 +138,7 @@ impl Supervisor {
             };
             let failure = match caught {
                 Ok(Ok(())) => return,
-                Ok(Err(error)) => error.to_string(),
+                Ok(Err(error)) => error,
                 Err(panic) => format!("panic: {}", panic_text(panic.as_ref())),
             };
             if self.stopping.is_cancelled() {

@@ -5,7 +5,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 
 use futures_util::FutureExt;
-use futures_util::future::CatchUnwind;
+use futures_util::future::BoxFuture;
 use tokio::runtime::Handle;
 
 use crate::broker::error::{BrokerError, BrokerResult};
@@ -27,28 +27,20 @@ pub struct Panicked;
 ///
 /// A task per call from the beginning would cost two more wake-ups, nearly always for nothing.
 #[must_use = "it runs when it is awaited or dropped"]
-pub struct Detached<F>
-where
-    F: Future<Output: Send> + Send + 'static,
-{
-    work: Option<Pin<Box<CatchUnwind<std::panic::AssertUnwindSafe<F>>>>>,
+pub struct Detached<T: Send + 'static> {
+    /// Type-erased, or the compiler proves `Send` for the whole future again at every use of it.
+    work: Option<BoxFuture<'static, std::thread::Result<T>>>,
 }
 
-impl<F> Detached<F>
-where
-    F: Future<Output: Send> + Send + 'static,
-{
+impl<T: Send + 'static> Detached<T> {
     /// Wraps work that has not begun. What it shares must bear that a panic leaves it half done.
-    pub fn new(work: F) -> Detached<F> {
+    pub fn new(work: impl Future<Output = T> + Send + 'static) -> Detached<T> {
         Detached { work: Some(Box::pin(std::panic::AssertUnwindSafe(work).catch_unwind())) }
     }
 }
 
-impl<F> Future for Detached<F>
-where
-    F: Future<Output: Send> + Send + 'static,
-{
-    type Output = Result<F::Output, Panicked>;
+impl<T: Send + 'static> Future for Detached<T> {
+    type Output = Result<T, Panicked>;
 
     fn poll(mut self: Pin<&mut Self>, task: &mut Context<'_>) -> Poll<Self::Output> {
         // Polled again after its end it says what it would say of work that broke off.
@@ -59,15 +51,13 @@ where
     }
 }
 
-impl<F> Drop for Detached<F>
-where
-    F: Future<Output: Send> + Send + 'static,
-{
+impl<T: Send + 'static> Drop for Detached<T> {
     fn drop(&mut self) {
         let Some(work) = self.work.take() else { return };
         // Without a runtime the process ends, and the work with it.
         if let Ok(runtime) = Handle::try_current() {
-            runtime.spawn(work);
+            // One type for all work, so that tokio's task code is compiled once.
+            runtime.spawn(work.map(drop).boxed());
         }
     }
 }

@@ -8,8 +8,11 @@ pub mod parameters;
 pub mod shapes;
 
 use axum::Router;
+use axum::extract::Request;
 use axum::middleware::from_fn_with_state;
-use axum::routing::MethodRouter;
+use axum::response::Response;
+use axum::routing::{MethodFilter, on};
+use futures_util::future::BoxFuture;
 use serde_json::Value;
 
 use super::admin::{dead_letters, groups, letter_jobs, maintenance, queues, state_switches};
@@ -192,7 +195,20 @@ pub struct Route {
     /// Module and name of the handler, for the test that compares what it reads with what is documented.
     pub handled_by: (&'static str, &'static str),
     /// The handler.
-    pub handler: fn() -> MethodRouter<AppState>,
+    pub handler: Handler,
+}
+
+/// A handler with its extractors, behind a function pointer. All routes share this one type, so axum's routing code is compiled once
+/// instead of once per route.
+#[derive(Clone, Copy, Debug)]
+pub struct Handler(pub fn(Request, AppState) -> BoxFuture<'static, Response>);
+
+impl axum::handler::Handler<(), AppState> for Handler {
+    type Future = BoxFuture<'static, Response>;
+
+    fn call(self, request: Request, state: AppState) -> Self::Future {
+        self.0(request, state)
+    }
 }
 
 impl Route {
@@ -285,7 +301,9 @@ macro_rules! route {
             asks_for_audit: false,
             charge: $crate::broker::limits::Charge::Request,
             handled_by: (module_path!(), stringify!($handler)),
-            handler: || axum::routing::$verb($handler),
+            handler: $crate::http::routes::Handler(|request, state| {
+                axum::handler::Handler::call($handler, request, state)
+            }),
         }
     };
 }
@@ -317,6 +335,15 @@ impl Method {
             Method::Delete => "DELETE",
         }
     }
+
+    fn filter(self) -> MethodFilter {
+        match self {
+            Method::Get => MethodFilter::GET,
+            Method::Post => MethodFilter::POST,
+            Method::Put => MethodFilter::PUT,
+            Method::Delete => MethodFilter::DELETE,
+        }
+    }
 }
 
 impl Access {
@@ -345,7 +372,7 @@ impl Scope {
 /// All routes with their handlers.
 pub fn router(state: &AppState) -> Router<AppState> {
     all().fold(Router::new(), |router, route| {
-        let mut handler = (route.handler)();
+        let mut handler = on(route.method.filter(), route.handler);
         if route.only_looks() {
             handler = handler.route_layer(from_fn_with_state(state.clone(), charge));
         }
