@@ -90,7 +90,7 @@ impl Minutes {
             if stopped {
                 let last = tokio::time::timeout(LAST_WRITE_MAX, self.write_minute(&mut gathered)).await;
                 if let Ok(Err(error)) = last {
-                    tracing::debug!(%error, "the last minute was not written");
+                    tracing::debug!(%error, "could not write the final per-minute statistics at shutdown");
                 }
                 return Ok(());
             }
@@ -106,10 +106,10 @@ impl Minutes {
             let done = self.write_minute(&mut gathered).await;
             crate::supervisor::count_pass("minutes", done.is_ok());
             if let Err(error) = done {
-                tracing::warn!(%error, "minute buckets were not written; they go with the next ones");
+                tracing::warn!(%error, "could not write per-minute statistics; they will be included in the next write");
             }
             if let Err(error) = self.purge_minutes(self.config.keep()).await {
-                tracing::debug!(%error, "old minute buckets were not purged");
+                tracing::debug!(%error, "could not delete expired per-minute statistics");
             }
             next = Instant::now() + until_next(self.config.flush_interval(), Utc::now());
         }

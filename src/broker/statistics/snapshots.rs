@@ -181,7 +181,7 @@ impl Statistics {
         let asked = Instant::now();
         let mut work = in_turn(self.work.lock()).await?;
         if let Some((started, done)) = work.refreshed.filter(|(started, _)| *started >= asked) {
-            tracing::debug!(?started, "a refresh that began after this one was asked for");
+            tracing::debug!(?started, "skipped a statistics refresh because a newer one has already run");
             return Ok(done);
         }
         let started = Instant::now();

@@ -24,6 +24,12 @@ pub const WATCHED_MAX: usize = 100;
 /// Groups whose queue is remembered.
 const GROUPS_MAX: usize = 20_000;
 
+/// Prepares a queue or group name for use as a label value. The exporter takes a backslash before a backslash or a quote for an
+/// escape that is already there, which would give different names the same series. With every backslash doubled, none is misread.
+fn label_value(name: &str) -> String {
+    name.replace('\\', r"\\")
+}
+
 /// Counters of one queue on this broker.
 #[derive(Clone, Debug)]
 struct Counters {
@@ -35,10 +41,10 @@ struct Counters {
 
 impl Counters {
     fn of(queue: &str) -> Arc<Counters> {
-        let acked = |result| counter!(names::QUEUE_ACKED, "queue" => queue.to_owned(), "result" => result);
+        let acked = |result| counter!(names::QUEUE_ACKED, "queue" => label_value(queue), "result" => result);
         Arc::new(Counters {
-            pushed: counter!(names::QUEUE_PUSHED, "queue" => queue.to_owned()),
-            popped: counter!(names::QUEUE_POPPED, "queue" => queue.to_owned()),
+            pushed: counter!(names::QUEUE_PUSHED, "queue" => label_value(queue)),
+            popped: counter!(names::QUEUE_POPPED, "queue" => label_value(queue)),
             acked: acked("success"),
             refused: acked("failure"),
         })
@@ -194,7 +200,7 @@ impl WatchedQueues {
                 show_snapshot(snapshot, parked.get(&QueueId(snapshot.queue_id)).copied().unwrap_or(0), since);
             }
             for lag in &looked.lags {
-                let labels = [("queue", lag.queue.clone()), ("group", lag.group.clone())];
+                let labels = [("queue", label_value(&lag.queue)), ("group", label_value(&lag.group))];
                 gauge!(names::GROUP_LAG, &labels).set(lag.messages as f64);
                 gauge!(names::GROUP_LAG_SECONDS, &labels).set(lag.seconds);
             }
@@ -211,7 +217,7 @@ impl WatchedQueues {
 }
 
 fn show_snapshot(snapshot: &WatchedSnapshot, parked: usize, since: f64) {
-    let show = |name: &'static str, value: f64| gauge!(name, "queue" => snapshot.name.clone()).set(value);
+    let show = |name: &'static str, value: f64| gauge!(name, "queue" => label_value(&snapshot.name)).set(value);
     show(names::QUEUE_RETAINED, snapshot.retained as f64);
     show(names::QUEUE_PENDING, snapshot.pending as f64);
     show(names::QUEUE_LEASED, snapshot.leased as f64);
@@ -225,7 +231,7 @@ fn show_snapshot(snapshot: &WatchedSnapshot, parked: usize, since: f64) {
 }
 
 fn show_minute(queue: &str, minute: &WatchedMinute, since: f64) {
-    let show = |name: &'static str, value: f64| gauge!(name, "queue" => queue.to_owned()).set(value);
+    let show = |name: &'static str, value: f64| gauge!(name, "queue" => label_value(queue)).set(value);
     show(names::QUEUE_PUSH_MESSAGES_PER_MINUTE, minute.push_messages as f64);
     show(names::QUEUE_PUSH_REQUESTS_PER_MINUTE, minute.push_requests as f64);
     show(names::QUEUE_POP_MESSAGES_PER_MINUTE, minute.pop_messages as f64);
@@ -235,7 +241,7 @@ fn show_minute(queue: &str, minute: &WatchedMinute, since: f64) {
     show(names::QUEUE_PARKED_CONSUMERS, minute.parked);
     show(names::QUEUE_METRICS_AGE, minute.age + since);
     let labelled = |name: &'static str, key: &'static str, text: &'static str, value: f64| {
-        gauge!(name, "queue" => queue.to_owned(), key => text).set(value);
+        gauge!(name, "queue" => label_value(queue), key => text).set(value);
     };
     labelled(names::QUEUE_ACK_PER_MINUTE, "result", "success", minute.ack_success as f64);
     labelled(names::QUEUE_ACK_PER_MINUTE, "result", "failed", minute.ack_failed as f64);

@@ -17,8 +17,8 @@ use crate::process::{self, Usage};
 
 /// Its routes.
 pub const ROUTES: &[Route] = &[
-    route!(get "/metrics" Public Cell "Figures of this process as JSON" => json),
-    route!(get "/metrics/prometheus" Public Cell "Figures of this process for Prometheus" => prometheus),
+    route!(get "/metrics" Public Cell "Get basic statistics of this broker process as JSON" => json),
+    route!(get "/metrics/prometheus" Public Cell "Get this broker's metrics in the Prometheus text format" => prometheus),
 ];
 
 /// `GET /metrics`.

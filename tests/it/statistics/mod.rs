@@ -1,4 +1,5 @@
 //! What is shown is what happened.
 
 mod figures;
+mod label_values;
 mod watched_queues;
