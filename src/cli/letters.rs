@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use super::client::{Broker, escaped, query};
 use super::output::{Failure, Out, Table, count};
 use super::seek::instant;
-use crate::broker::admin::letter_jobs::NAMED_MAX;
+use crate::broker::admin::dead_letters::causes::SAMPLE;
 
 /// Pause between two looks at a job.
 const LOOK_EVERY: Duration = Duration::from_millis(200);
@@ -26,52 +26,54 @@ pub struct Letters {
 
 #[derive(Debug, Subcommand)]
 enum Act {
-    /// List causes, the commonest first
+    /// List dead letters grouped by cause (similar error message), most frequent first
     List(Which),
-    /// Move them to the end of their partitions, in their old order; every group of the queue gets them
+    /// Push matching dead letters back to the end of their partitions, in their original order. Every consumer group of the queue receives them
     Replay {
         #[command(flatten)]
         which: Which,
-        /// Into another queue
+        /// Replay into this queue instead of the original one
         #[arg(long, value_name = "QUEUE")]
         into: Option<String>,
     },
-    /// Delete them for good
+    /// Permanently delete matching dead letters
     Delete(Which),
-    /// List replays and deletions: they go on in the brokers when this command is ended
+    /// List replay and delete jobs. Jobs run on the brokers, and continue if you interrupt the command that started them
     Jobs,
-    /// End one of those
+    /// Cancel a running replay or delete job
     Cancel {
-        /// Its id
+        /// The job id, as shown by `regent dlq jobs`
         job: String,
     },
 }
 
 #[derive(Clone, Debug, Args)]
 struct Which {
-    /// Of this queue
+    /// Only dead letters of this queue
     #[arg(long, short, value_name = "NAME")]
     queue: Option<String>,
-    /// That this group gave up
+    /// Only dead letters of this consumer group
     #[arg(long, short, value_name = "NAME")]
     group: Option<String>,
-    /// With these words in the reason
-    #[arg(long, short, value_name = "WORDS")]
+    /// Only dead letters whose error message contains this text, ignoring case
+    #[arg(long, short, value_name = "TEXT")]
     text: Option<String>,
-    /// With this cause, by its key; may be repeated
+    /// Only dead letters with this cause, given as a key from `regent dlq list`; can be repeated
     #[arg(long, value_name = "KEY")]
     cause: Vec<String>,
-    /// Given up since so long (1h, 2d) or an ISO-8601 time
+    /// Only dead letters created within this period (such as 1h or 2d), or since this ISO-8601 time
     #[arg(long, value_name = "TIME")]
     since: Option<String>,
 }
 
 impl Which {
-    /// Their causes.
+    /// The matching causes among the newest [`SAMPLE`] dead letters.
     async fn causes(&self, broker: &Broker) -> Result<Vec<Value>, Failure> {
         // A variable of a script that is not set must not mean everything.
-        if [&self.queue, &self.group, &self.text].into_iter().flatten().any(String::is_empty) {
-            return Err(Failure::Usage("--queue, --group and --text must not be empty".to_owned()));
+        if [&self.queue, &self.group].into_iter().flatten().any(String::is_empty)
+            || self.text.iter().chain(&self.cause).any(|text| text.trim().is_empty())
+        {
+            return Err(Failure::Usage("--queue, --group, --text and --cause must not be empty".to_owned()));
         }
         let since = self.since.as_deref().map(instant).transpose()?;
         let path = query(&[
@@ -84,6 +86,12 @@ impl Which {
         let mut causes = answer["causes"].as_array().cloned().unwrap_or_default();
         causes.retain(|cause| self.cause.is_empty() || self.cause.iter().any(|key| cause["key"].as_str() == Some(key)));
         Ok(causes)
+    }
+
+    /// Whether older dead letters may match that [`Which::causes`] does not count.
+    async fn exceeds_sample(&self, broker: &Broker) -> Result<bool, Failure> {
+        let sampled = Which { text: None, cause: Vec::new(), ..self.clone() }.causes(broker).await?;
+        Ok(total(&sampled) >= SAMPLE)
     }
 }
 
@@ -128,29 +136,35 @@ async fn begin(which: &Which, into: Option<String>, act: &str, broker: &Broker, 
     let since = which.since.as_deref().map(instant).transpose()?;
     let causes = which.causes(broker).await?;
     let total = total(&causes);
-    if total == 0 {
+    let exceeds_sample = which.exceeds_sample(broker).await?;
+    if total == 0 && !exceeds_sample {
         return out.answer(&json!({"done": 0, "total": 0}), |out| out.line("No dead letters match."));
     }
-    if !out.is_json {
+    if !out.is_json && total > 0 {
         show(&causes, out)?;
     }
+    let filters = [("queue", &which.queue), ("consumerGroup", &which.group), ("text", &which.text), ("since", &since)];
+    let is_unfiltered = which.cause.is_empty() && filters.iter().all(|(_, value)| value.is_none());
     if act == "delete" {
-        out.ask(&format!("Delete {} dead letters, and older ones that match, for good?", count(&total.into())))?;
-    } else if which.cause.is_empty()
-        && [&which.queue, &which.group, &which.text, &since].into_iter().all(Option::is_none)
-    {
+        let (total, sample) = (count(&total.into()), count(&SAMPLE.into()));
+        out.ask(&if exceeds_sample {
+            format!("Permanently delete {total} of the newest {sample} dead letters, and all older ones that match?")
+        } else {
+            format!("Permanently delete all matching dead letters ({total})?")
+        })?;
+    } else if is_unfiltered {
         out.ask("Replay every dead letter of every queue?")?;
     }
-    let keys: Vec<&Value> = causes.iter().map(|cause| &cause["key"]).collect();
-    let mut body = if keys.len() <= NAMED_MAX || !which.cause.is_empty() {
-        json!({ "causes": keys })
-    } else {
-        // Too many to name: chosen as they were found.
-        json!({"text": which.text.as_deref().unwrap_or_default(), "since": "1970-01-01T00:00:00Z"})
-    };
-    for (name, value) in
-        [("queue", &which.queue), ("consumerGroup", &which.group), ("since", &since), ("toQueue", &into)]
-    {
+    // The job gets the filters as they were given. The causes above are only a preview: they come from a sample, and one cause may
+    // cover reasons with and without the text.
+    let mut body = json!({});
+    if is_unfiltered {
+        // The broker refuses a job without any filter.
+        body["since"] = "1970-01-01T00:00:00Z".into();
+    } else if !which.cause.is_empty() {
+        body["causes"] = json!(which.cause);
+    }
+    for (name, value) in filters.into_iter().chain([("toQueue", &into)]) {
         if let Some(value) = value {
             body[name] = value.as_str().into();
         }
@@ -176,18 +190,18 @@ async fn begin(which: &Which, into: Option<String>, act: &str, broker: &Broker, 
 fn outcome(job: &Value) -> String {
     let did = if job["action"] == "delete" { "deleted" } else { "replayed" };
     let stay: i64 = ["kept", "failed"].iter().filter_map(|key| job[key].as_i64()).sum();
-    let rest = if stay > 0 { format!(", {stay} stay") } else { String::new() };
+    let rest = if stay > 0 { format!(", {stay} left in the dead-letter queue") } else { String::new() };
     format!("{} of {} {did}{rest}", count(&job["done"]), count(&job["total"]))
 }
 
 async fn list_jobs(broker: &Broker, out: &mut Out) -> Result<(), Failure> {
     let answer = broker.get("/api/v1/dlq/jobs").await?;
     out.answer(&answer, |out| {
-        let mut table = Table::new(&["job", "begun", "state", "so far"]);
+        let mut table = Table::new(&["job", "started", "state", "progress"]);
         for job in answer["jobs"].as_array().into_iter().flatten() {
             let text = |key: &str| job[key].as_str().unwrap_or_default().to_owned();
             table.row([text("id"), text("createdAt"), text("state"), outcome(job)]);
         }
-        table.print(out, "No jobs within a week.")
+        table.print(out, "No replay or delete jobs in the last 7 days.")
     })
 }

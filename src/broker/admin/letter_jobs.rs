@@ -32,7 +32,7 @@ const LANES: usize = 16;
 const OPEN_MAX: i64 = 16;
 const LISTED_MAX: i64 = 50;
 /// Causes, and single letters, that a job may name: every step and every listing reads them.
-pub const NAMED_MAX: usize = 1_000;
+const NAMED_MAX: usize = 1_000;
 const KEY_BYTES_MAX: usize = 64;
 
 /// See the module. A cheap clone.
@@ -60,15 +60,19 @@ impl LetterJobs {
     pub async fn begin(&self, order: &JobOrder) -> BrokerResult<LetterJob> {
         let causes = &order.choice.causes;
         if causes.len().max(order.letters.len()) > NAMED_MAX {
-            let why = format!("at most {NAMED_MAX} causes and as many ids: choose more by queue, text or time");
+            let why = format!(
+                "a job accepts at most {NAMED_MAX} causes and {NAMED_MAX} ids; filter by queue, text or time instead"
+            );
             return Err(BrokerError::Invalid(why));
         }
         if causes.iter().any(|key| key.len() > KEY_BYTES_MAX) {
-            return Err(BrokerError::Invalid("causes are named by their keys".to_owned()));
+            return Err(BrokerError::Invalid(
+                "causes must contain cause keys, as returned by GET /api/v1/dlq/causes".to_owned(),
+            ));
         }
         let job = self.store.create_letter_job(order, OPEN_MAX).await?;
         self.filed.notify_one();
-        job.ok_or_else(|| BrokerError::overloaded("too many jobs on dead letters under way", 5))
+        job.ok_or_else(|| BrokerError::overloaded("too many dead-letter jobs are running", 5))
     }
 
     /// Those that have not ended, then the last that have.
@@ -91,7 +95,7 @@ impl LetterJobs {
     pub async fn run(&self, stop: &CancellationToken) -> BrokerResult<()> {
         while let Some(stepped) = stop.run_until_cancelled(self.step()).await {
             let warn =
-                |error: &BrokerError| tracing::warn!(%error, "a step of a job on dead letters is taken again later");
+                |error: &BrokerError| tracing::warn!(%error, "a step of a dead-letter job failed and will be retried");
             if !stepped.inspect_err(warn).unwrap_or(false) {
                 stop.run_until_cancelled(tokio::time::timeout(LOOK_EVERY, self.filed.notified())).await;
             }
@@ -115,7 +119,7 @@ impl LetterJobs {
         let mut page = self.store.letters_after(&job, STEP_LETTERS).await?;
         (job.after_at, job.after_id) = page.last().map(|last| (last.failed_at, last.id)).unzip();
         page.retain(|letter| {
-            letter.reason.as_ref().is_some_and(|reason| is_chosen(&signature(reason), &job.order.choice))
+            letter.reason.as_ref().is_some_and(|reason| is_chosen(&signature(reason), &job.order.choice.causes))
         });
         let is_counting = job.state == JobState::Counting;
         if is_counting {

@@ -25,30 +25,31 @@ use crate::http::state::AppState;
 
 /// Its routes.
 pub const ROUTES: &[Route] = &[
-    route!(get "/api/v1/dlq/causes" ReadOnly Tenant "What dead letters have in common" => causes).query(&[&[
+    route!(get "/api/v1/dlq/causes" ReadOnly Tenant "Count the newest dead letters, grouped by similar error message" => causes).query(&[&[
         QUEUE,
         CONSUMER_GROUP,
         TEXT,
         SINCE,
     ]]),
-    route!(post "/api/v1/dlq/replay" ReadWrite Tenant "Replay dead letters that match, as a job" => replay)
+    route!(post "/api/v1/dlq/replay" ReadWrite Tenant "Start a background job that replays all matching dead letters" => replay)
         .audited()
         .body(choice_shape)
-        .answers(&[Answer::new("202", "The job").of(job_shape), BAD, OVERLOADED, AWAY]),
-    route!(post "/api/v1/dlq/delete" Admin Tenant "Delete dead letters that match, as a job" => delete)
+        .answers(&[Answer::new("202", "The job was created").of(job_shape), BAD, OVERLOADED, AWAY]),
+    route!(post "/api/v1/dlq/delete" Admin Tenant "Start a background job that deletes all matching dead letters" => delete)
         .body(choice_shape)
-        .answers(&[Answer::new("202", "The job").of(job_shape), BAD, OVERLOADED, AWAY]),
-    route!(get "/api/v1/dlq/jobs" ReadOnly Tenant "Jobs on dead letters, those under way first" => list),
-    route!(get "/api/v1/dlq/jobs/{job}" ReadOnly Tenant "How far a job has come" => progress).answers(ANSWERS),
-    route!(post "/api/v1/dlq/jobs/{job}/cancel" ReadWrite Tenant "End a job after its present step" => cancel)
+        .answers(&[Answer::new("202", "The job was created").of(job_shape), BAD, OVERLOADED, AWAY]),
+    route!(get "/api/v1/dlq/jobs" ReadOnly Tenant "List dead-letter replay and delete jobs, running jobs first" => list),
+    route!(get "/api/v1/dlq/jobs/{job}" ReadOnly Tenant "Get the progress of a dead-letter job" => progress).answers(ANSWERS),
+    route!(post "/api/v1/dlq/jobs/{job}/cancel" ReadWrite Tenant "Cancel a dead-letter job after its current batch" => cancel)
         .audited()
         .answers(ANSWERS),
 ];
 
-const ANSWERS: &[Answer] = &[Answer::new("200", "The job").of(job_shape), BAD, ABSENT, AWAY];
+const ANSWERS: &[Answer] = &[Answer::new("200", "The job and its progress").of(job_shape), BAD, ABSENT, AWAY];
 
-const TEXT: Parameter = Parameter::new("text", Kind::Text, "Only causes with these words, in any case");
-const SINCE: Parameter = Parameter::new("since", Kind::Instant, "Only what was filed at or after");
+const TEXT: Parameter =
+    Parameter::new("text", Kind::Text, "Only dead letters whose error message contains this text, ignoring case");
+const SINCE: Parameter = Parameter::new("since", Kind::Instant, "Only dead letters created at or after this time");
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
@@ -56,8 +57,7 @@ struct Body {
     queue: Option<String>,
     consumer_group: Option<String>,
     since: Option<String>,
-    #[serde(default)]
-    text: String,
+    text: Option<String>,
     causes: Option<Vec<String>>,
     to_queue: Option<String>,
     ids: Option<Vec<Uuid>>,
@@ -71,36 +71,52 @@ impl Body {
         {
             name.as_deref().map_or(Ok(()), |name| check_name(field, name))?;
         }
-        check_name("text", &body.text)?;
-        if body.causes.as_ref().is_some_and(Vec::is_empty) {
-            return Err(ApiError::BadRequest("causes must not be empty: leave it out for all that match".to_owned()));
+        // An unset variable in a script must not widen the job, or turn it into one that silently matches nothing.
+        for (field, name) in [("queue", &body.queue), ("consumerGroup", &body.consumer_group)] {
+            if name.as_deref() == Some("") {
+                return Err(empty_filter(field));
+            }
+        }
+        if let Some(text) = &body.text {
+            check_name("text", text)?;
+            if text.trim().is_empty() {
+                return Err(empty_filter("text"));
+            }
+        }
+        if body.causes.as_ref().is_some_and(|keys| keys.is_empty() || keys.iter().any(|key| key.trim().is_empty())) {
+            return Err(empty_filter("causes"));
         }
         body.causes.iter().flatten().try_for_each(|cause| check_name("causes", cause))?;
-        let since = match &body.since {
-            Some(text) => Some(
-                parse_timestamp(text)
-                    .ok_or_else(|| ApiError::BadRequest(format!("since is no timestamp: {text:?}")))?,
-            ),
-            None => None,
-        };
+        let since =
+            match &body.since {
+                Some(text) => Some(parse_timestamp(text).ok_or_else(|| {
+                    ApiError::BadRequest(format!("since must be an ISO-8601 timestamp, got {text:?}"))
+                })?),
+                None => None,
+            };
         let choice = LetterChoice {
             tenant: caller.tenant,
             queue: body.queue,
             group: body.consumer_group,
             since,
-            text: body.text,
+            text: body.text.unwrap_or_default(),
             causes: body.causes.unwrap_or_default(),
         };
         if body.ids.as_ref().is_some_and(Vec::is_empty) {
-            return Err(ApiError::BadRequest("ids must not be empty: leave it out for all that match".to_owned()));
+            return Err(empty_filter("ids"));
         }
         if body.ids.is_none() && choice == (LetterChoice { tenant: caller.tenant, ..LetterChoice::default() }) {
-            let all = "name a queue, a consumerGroup, causes, ids, a text or since: an empty choice would be every dead letter";
+            let all = "set queue, consumerGroup, causes, ids, text or since: a job without a filter would match every dead letter";
             return Err(ApiError::BadRequest(all.to_owned()));
         }
         let to_queue = body.to_queue.filter(|name| !name.is_empty());
         Ok(JobOrder { action, choice, letters: body.ids.unwrap_or_default(), to_queue })
     }
+}
+
+/// The error for a filter of a job that was given but is empty or blank.
+pub fn empty_filter(field: &str) -> ApiError {
+    ApiError::BadRequest(format!("{field} must not be empty or blank; omit it if you do not want this filter"))
 }
 
 /// `GET /api/v1/dlq/causes`: the commonest first.
@@ -184,19 +200,27 @@ fn job_row(job: &LetterJob) -> Value {
 fn choice_shape() -> Value {
     object(
         &[],
-        json!({"queue": text("Of this queue"), "consumerGroup": text("Of this group"),
-               "text": text("With these words in the cause"), "causes": array(text("Key of a cause, as the console shows it")),
-               "since": text("ISO-8601: filed at or after"), "toQueue": text("Replay into this queue; default their own"),
-               "ids": array(text("Id of a dead letter"))}),
+        json!({"queue": text("Only dead letters of this queue"),
+               "consumerGroup": text("Only dead letters of this consumer group"),
+               "text": text("Only dead letters whose error message contains this text, ignoring case"),
+               "causes": array(text("The key of a cause, as returned by `GET /api/v1/dlq/causes`")),
+               "since": text("Only dead letters created at or after this time (ISO-8601)"),
+               "toQueue": text("The queue to replay into; by default, each message's original queue"),
+               "ids": array(text("The id of a dead letter"))}),
     )
 }
 
 fn job_shape() -> Value {
     object(
         &["id", "action", "state", "total", "done"],
-        json!({"done": integer("Gone from the dead letters"), "kept": integer("Replayed before: nothing was written, they stay"),
-               "failed": integer("Could not be moved: they stay"), "error": text("Why the first of those could not"),
-               "id": text("Names the job"), "action": text("`replay` or `delete`"), "total": integer("That matched, as far as counted"),
-               "state": text("`counting`, `running`, `done` or `cancelled`"), "createdAt": text("ISO-8601"), "endedAt": text("ISO-8601")}),
+        json!({"done": integer("Number of dead letters replayed or deleted so far"),
+               "kept": integer("Number of dead letters that were skipped and kept because they had already been replayed"),
+               "failed": integer("Number of dead letters that could not be replayed and were kept"),
+               "error": text("The error of the first replay that failed"),
+               "id": text("The id of the job"), "action": text("`replay` or `delete`"),
+               "total": integer("Number of matching dead letters counted so far"),
+               "state": text("`counting`, `running`, `done` or `cancelled`"),
+               "createdAt": text("When the job was created (ISO-8601)"),
+               "endedAt": text("When the job finished or was cancelled (ISO-8601)")}),
     )
 }

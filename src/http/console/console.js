@@ -22,7 +22,9 @@ function localize(from) {
     spot.title = at;
     if (shape) spot.textContent = new Date(at).toLocaleString('en-GB', shape);
   }
-  for (const spot of all('[data-origin]', from)) spot.textContent = new URL('../', location);
+  // The address goes between single quotes in a shell line, and a URL may contain quotes.
+  const origin = new URL('../', location).href.replace(/['!$`;&|()]/g, (special) => '%' + special.charCodeAt(0).toString(16));
+  for (const spot of all('[data-origin]', from)) spot.textContent = origin;
 }
 
 // State in the address: a reload, Back and a pasted link show the same page.

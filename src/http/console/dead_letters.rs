@@ -14,7 +14,7 @@ use super::queues::choice;
 use super::text::{count, counted, curl, escaped, link, moment};
 use crate::broker::admin::dead_letters::causes::{Cause, LetterChoice, LetterLine, SAMPLE};
 use crate::broker::admin::letter_jobs::{JobAction, JobOrder};
-use crate::http::admin::letter_jobs::job_id;
+use crate::http::admin::letter_jobs::{empty_filter, job_id};
 use crate::http::error::ApiError;
 use crate::http::request::audited::nothing_done;
 use crate::http::request::body::CommandBody;
@@ -52,7 +52,10 @@ impl Selection {
     fn read(raw: Option<&str>, visitor: &Visitor) -> Result<Selection, ApiError> {
         let query = Query::parse(raw)?;
         let since = query.text("since").unwrap_or_default();
-        let hours = PERIODS.iter().find(|(name, ..)| *name == since).map_or(0, |(.., hours)| *hours);
+        // An unknown period must not be taken for "any time": that would widen a deletion.
+        let Some(&(.., hours)) = PERIODS.iter().find(|(name, ..)| *name == since) else {
+            return Err(ApiError::BadRequest(format!("since must be 1h, 24h or 7d, got {since:?}")));
+        };
         // By the minute, so that what was found out a moment ago is still the answer.
         let now = Utc::now().duration_trunc(TimeDelta::minutes(1)).unwrap_or_default();
         let to = query.name("to")?.unwrap_or_default().trim();
@@ -180,6 +183,13 @@ fn chosen(body: &[u8], visitor: &Visitor) -> Result<Selection, PageError> {
     let selection = Selection::read(Some(text), visitor)?;
     if selection.choice.causes.is_empty() {
         return Err(ApiError::BadRequest("Select causes first.".to_owned()).into());
+    }
+    // A form sends a filter that is not in use as the empty string.
+    if !selection.choice.text.is_empty() && selection.choice.text.trim().is_empty() {
+        return Err(empty_filter("text").into());
+    }
+    if text.split('&').any(|pair| matches!(pair, "letter" | "letter=")) {
+        return Err(empty_filter("letter").into());
     }
     check_name("to", &selection.to)?;
     Ok(selection)

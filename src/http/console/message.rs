@@ -188,7 +188,7 @@ fn copy(host: &str, message: &ListedMessage, value: &RawValue) -> Markup {
 }
 
 fn letter(selection: &Selection, visitor: &Visitor, retries: i32, reason: &str) -> Markup {
-    let path = format!("api/v1/messages/{}/{}/retry", escaped(&selection.partition), escaped(&selection.id));
+    let path = format!("api/v1/messages/{}/{}", escaped(&selection.partition), escaped(&selection.id));
     html! {
         article.story {
             header { h3.state.bad { "Given up" } " " span.dim { "after " (counted(i64::from(retries), "failure")) } }
@@ -200,12 +200,12 @@ fn letter(selection: &Selection, visitor: &Visitor, retries: i32, reason: &str) 
                     button.go { "Replay it" }
                     span.dim { "Replayed, it goes to the end of its partition, and every group gets it." }
                 }
-                details { summary { "The same in a shell" } (curl("retry", &visitor.host, "POST", &path, None)) }
+                details { summary { "The same in a shell" } (curl("retry", &visitor.host, "POST", &format!("{path}/retry"), None)) }
                 details #deletion {
                     summary { "Delete the dead letter" }
                     p { "Its dead letters of all groups go, and nothing brings them back." }
                     button form="letter" formaction="delete-letter" { "Delete for good" }
-                    (curl("delete", &visitor.host, "DELETE", path.trim_end_matches("/retry"), None))
+                    (curl("delete", &visitor.host, "DELETE", &path, None))
                 }
             }
         }

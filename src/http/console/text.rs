@@ -9,6 +9,12 @@ use crate::http::json::instant;
 /// What stands as it is in an address, also between single quotes in a shell.
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
 
+/// Characters that end a quoted shell word or start a command. No stored text puts one into a shell line, so the line stays harmless
+/// even if a terminal truncates it and the quotes no longer pair up.
+const SHELL_SPECIAL: &str = "'!$`;&|<>()";
+/// Characters that are percent-encoded in the host of a shell line, which comes from the request.
+const ESCAPED_IN_HOST: &AsciiSet = &ESCAPED.remove(b':').remove(b'[').remove(b']');
+
 /// A state: always a shape, a colour and a word.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[allow(missing_docs)]
@@ -149,17 +155,32 @@ pub fn curl(id: &str, host: &str, method: &str, path: &str, body: Option<&str>) 
     shell("The same in a shell", id, host, method, path, body)
 }
 
-/// The same below other words.
+/// Like [`curl`], under the caption `words`. Names in `path` must be [`escaped`], and `body` must be JSON.
 pub fn shell(words: &str, id: &str, host: &str, method: &str, path: &str, body: Option<&str>) -> Markup {
     let method = if method == "GET" { String::new() } else { format!("-X {method} ") };
     // A name may be `..`, which curl would take for a step back: from one partition to its whole queue.
     let as_is = if path.split('/').any(|part| matches!(part, "." | "..")) { "--path-as-is " } else { "" };
-    // The one character that ends a single-quoted text.
-    let body = body.map(|body| format!(" -d '{}'", body.replace('\'', r"'\''")));
+    let host = utf8_percent_encode(host, ESCAPED_IN_HOST).to_string();
+    let body = body.map(|body| format!(" -d '{}'", json_for_shell(body)));
     html! {
         div.bar { span.dim { (words) } button.plain.end type="button" data-copy=(id) { "Copy" } }
         pre.curl id=(id) { "curl " (as_is) (method) "'" span data-origin { "http://" (host) "/" } (path) "'" (body.unwrap_or_default()) }
     }
+}
+
+/// The same JSON value in printable ASCII, without [`SHELL_SPECIAL`] characters. A terminal acts on control characters before the shell
+/// sees any quote, and line editors may read bytes above ASCII as editing keys.
+fn json_for_shell(json: &str) -> String {
+    let mut text = String::with_capacity(json.len());
+    for character in json.chars() {
+        match character {
+            // JSON allows these only as white space between tokens. Everything that is escaped below occurs only inside strings.
+            '\t' | '\n' | '\r' => text.push(' '),
+            ' '..='~' if !SHELL_SPECIAL.contains(character) => text.push(character),
+            _ => text.extend(character.encode_utf16(&mut [0; 2]).iter().map(|unit| format!("\\u{unit:04x}"))),
+        }
+    }
+    text
 }
 
 #[cfg(test)]
@@ -182,6 +203,6 @@ mod tests {
         assert!(curl("line", "h", "POST", "partitions/../seek", None).into_string().contains("--path-as-is"));
         let line = curl("line", "h", "POST", &escaped("it's"), Some("{\"a\":\"it's; rm <x>\"}")).into_string();
         assert!(line.contains("</span>it%27s'"), "{line}");
-        assert!(line.contains(r"-d '{&quot;a&quot;:&quot;it'\''s; rm &lt;x&gt;&quot;}'"), "{line}");
+        assert!(line.contains(r"-d '{&quot;a&quot;:&quot;it\u0027s\u003b rm \u003cx\u003e&quot;}'"), "{line}");
     }
 }

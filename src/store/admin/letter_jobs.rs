@@ -9,7 +9,7 @@ use uuid::Uuid;
 use crate::ids::TenantId;
 use crate::store::Store;
 use crate::store::error::{StoreResult, Timed};
-use crate::store::inspect::console::REASON_CHARS;
+use crate::store::inspect::console::{REASON_CHARS, text_pattern};
 
 /// Names a job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, sqlx::Type)]
@@ -51,7 +51,7 @@ pub struct LetterChoice {
     pub group: Option<String>,
     /// Filed at or after.
     pub since: Option<DateTime<Utc>>,
-    /// With these words in the cause, in any case.
+    /// Text that the full reason must contain, ignoring case; empty: any reason.
     #[sqlx(rename = "words")]
     pub text: String,
     /// Keys of causes; none: all of them.
@@ -105,7 +105,7 @@ pub struct PassedLetter {
     pub id: Uuid,
     pub failed_at: DateTime<Utc>,
     pub partition_id: i64,
-    /// `None`: it is not of the job's queue, group or ids.
+    /// `None`: it does not match the job's group, ids or text.
     pub reason: Option<String>,
 }
 
@@ -121,7 +121,8 @@ macro_rules! letters_after {
     ($which:literal) => {
         concat!(
             "SELECT d.id, d.failed_at, d.partition_id, CASE WHEN ($3::text IS NULL OR d.group_name = $3) \
-                 AND (cardinality($4::uuid[]) = 0 OR d.id = ANY ($4)) THEN left(d.reason, $5) END AS reason \
+                 AND (cardinality($4::uuid[]) = 0 OR d.id = ANY ($4)) AND ($10::text IS NULL OR d.reason ~ $10) \
+                 THEN left(d.reason, $5) END AS reason \
              FROM queen.dead_letters d WHERE ",
             $which,
             " AND (d.failed_at, d.id) > ($6, $7) AND d.failed_at <= $8 ORDER BY d.failed_at, d.id LIMIT $9"
@@ -236,6 +237,7 @@ impl Store {
             .bind(job.after_id.unwrap_or_default())
             .bind(job.created_at)
             .bind(limit)
+            .bind(text_pattern(&choice.text))
             .fetch_all(&self.pool)
             .timed("listing dead letters")
             .await

@@ -9,8 +9,24 @@ use crate::store::Store;
 use crate::store::catalog::positions::positions;
 use crate::store::error::{StoreResult, Timed};
 
-/// Characters of a reason that are compared.
+/// Characters of a reason that are read to derive its cause.
 pub(in crate::store) const REASON_CHARS: i32 = 500;
+
+/// A PostgreSQL regular expression that finds `text` literally, ignoring case; `None` for the empty text. Both cases are spelled
+/// out, because `lower()` and `ILIKE` know only ASCII letters in a database with the C locale.
+pub(in crate::store) fn text_pattern(text: &str) -> Option<String> {
+    let pattern_of = |character: char| {
+        let cases = [character.to_lowercase().to_string(), character.to_uppercase().to_string()];
+        // The upper case of `ß` is `SS`, which is different text.
+        let other = cases.into_iter().find(|case| case.chars().count() == 1 && !case.starts_with(character));
+        match other {
+            Some(other) => format!("(?:{character}|{other})"),
+            None if character.is_ascii_punctuation() => format!("\\{character}"),
+            None => character.to_string(),
+        }
+    };
+    (!text.is_empty()).then(|| text.chars().map(pattern_of).collect())
+}
 
 /// A queue with its snapshot; without one the figures are not known.
 #[derive(Clone, Debug, sqlx::FromRow)]
@@ -120,6 +136,8 @@ pub struct ReasonFilter {
     pub group: Option<String>,
     /// Filed at or after.
     pub since: Option<DateTime<Utc>>,
+    /// Text that the full reason must contain, ignoring case; empty: any reason.
+    pub text: String,
 }
 
 /// Queues `q` with their snapshots `s`.
@@ -312,16 +330,17 @@ impl Store {
         Ok((ids.into_iter().map(PartitionId).collect(), rows >= rows_max))
     }
 
-    /// The reasons of the newest dead letters, counted by queue, group and hour.
+    /// The reasons of the newest dead letters, counted by queue, group and hour. The text filter applies within the sample, so that a
+    /// rare text does not cause a scan of all dead letters.
     pub async fn letter_reasons(&self, filter: &ReasonFilter, sample: i64) -> StoreResult<Vec<LetterReason>> {
         sqlx::query_as(concat!(
             "SELECT d.queue_name, d.group_name, d.reason, date_trunc('hour', d.failed_at, 'UTC') AS hour, \
                count(*) AS letters, max(d.failed_at) AS latest FROM (",
             letters_like!(
-                "d.queue_name, d.group_name, left(d.reason, $5) AS reason, d.failed_at",
+                "d.queue_name, d.group_name, left(d.reason, $5) AS reason, d.reason AS full_reason, d.failed_at",
                 "ORDER BY d.failed_at DESC, d.id DESC LIMIT $6"
             ),
-            ") d GROUP BY 1, 2, 3, 4 ORDER BY 6 DESC"
+            ") d WHERE $7::text IS NULL OR d.full_reason ~ $7 GROUP BY 1, 2, 3, 4 ORDER BY 6 DESC"
         ))
         .bind(filter.tenant.0)
         .bind(filter.queue.map(|queue| queue.0))
@@ -329,6 +348,7 @@ impl Store {
         .bind(filter.since)
         .bind(REASON_CHARS)
         .bind(sample)
+        .bind(text_pattern(&filter.text))
         .fetch_all(&self.pool)
         .timed("sampling dead letters")
         .await
@@ -344,7 +364,8 @@ impl Store {
         sqlx::query_as(letters_like!(
             "d.id, d.partition_id, d.queue_name, d.partition_name, d.group_name, d.transaction_id, \
              left(d.reason, $5) AS reason, d.retry_count, d.failed_at",
-            "AND left(d.reason, $5) = ANY ($6) ORDER BY d.failed_at DESC, d.id DESC LIMIT $7"
+            "AND left(d.reason, $5) = ANY ($6) AND ($8::text IS NULL OR d.reason ~ $8) \
+             ORDER BY d.failed_at DESC, d.id DESC LIMIT $7"
         ))
         .bind(filter.tenant.0)
         .bind(filter.queue.map(|queue| queue.0))
@@ -353,6 +374,7 @@ impl Store {
         .bind(REASON_CHARS)
         .bind(reasons)
         .bind(limit)
+        .bind(text_pattern(&filter.text))
         .fetch_all(&self.pool)
         .timed("listing dead letters")
         .await

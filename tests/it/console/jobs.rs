@@ -8,13 +8,13 @@ use crate::harness::{
 };
 
 /// Files a job; answers its path.
-async fn begin(client: &Client, action: &str, choice: Value) -> String {
+pub(super) async fn begin(client: &Client, action: &str, choice: Value) -> String {
     let job = client.post_json(&format!("/api/v1/dlq/{action}"), &choice).await.expect(202).json();
     format!("/api/v1/dlq/jobs/{}", job["id"].as_str().unwrap())
 }
 
 /// Its total and what is done, once it has ended.
-async fn ended(client: &Client, job: &str) -> Value {
+pub(super) async fn ended(client: &Client, job: &str) -> Value {
     let job =
         eventually_some(6 * PATIENCE, async || Some(client.get(job).await.json()).filter(|job| job["state"] == "done"))
             .await;

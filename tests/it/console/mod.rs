@@ -1,9 +1,11 @@
 //! The pages for people, as a browser without a script has them. `.ci/console` walks them in a real one.
 
 mod actions;
+mod filters;
 mod hostile;
 mod jobs;
 mod links;
+mod shell_lines;
 mod state;
 
 use serde_json::json;

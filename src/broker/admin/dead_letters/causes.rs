@@ -46,10 +46,6 @@ impl Cause {
         }
         sums
     }
-
-    fn fits(&self, choice: &LetterChoice) -> bool {
-        is_chosen(&self.text, choice)
-    }
 }
 
 impl DeadLetters {
@@ -60,14 +56,19 @@ impl DeadLetters {
         // Thousands of different reasons take their time: not on a thread that serves others.
         let causes = tokio::task::spawn_blocking(move || gathered(rows)).await;
         let mut causes = causes.map_err(|error| BrokerError::Failed(error.to_string()))?;
-        causes.retain(|cause| cause.fits(choice));
+        causes.retain(|cause| is_chosen(&cause.text, &choice.causes));
         Ok(causes)
     }
 
     /// `None`: there is no such queue.
     async fn filter_of(&self, choice: &LetterChoice) -> BrokerResult<Option<ReasonFilter>> {
-        let mut filter =
-            ReasonFilter { tenant: choice.tenant, queue: None, group: choice.group.clone(), since: choice.since };
+        let mut filter = ReasonFilter {
+            tenant: choice.tenant,
+            queue: None,
+            group: choice.group.clone(),
+            since: choice.since,
+            text: choice.text.clone(),
+        };
         if let Some(name) = &choice.queue {
             let Some(queue) = self.find_queue(QueueName { tenant: choice.tenant, name }).await? else {
                 return Ok(None);
@@ -102,10 +103,9 @@ fn key_of(cause: &str) -> String {
     format!("{:016x}", xxhash_rust::xxh3::xxh3_64(cause.as_bytes()))
 }
 
-/// Whether dead letters with this [`signature`] are among the chosen ones.
-pub fn is_chosen(cause: &str, choice: &LetterChoice) -> bool {
-    let is_named = cause.to_lowercase().contains(&choice.text.to_lowercase());
-    is_named && (choice.causes.is_empty() || choice.causes.contains(&key_of(cause)))
+/// Whether the cause with this [`signature`] has one of these keys. An empty list selects every cause.
+pub fn is_chosen(cause: &str, keys: &[String]) -> bool {
+    keys.is_empty() || keys.contains(&key_of(cause))
 }
 
 fn gathered(rows: Vec<LetterReason>) -> Vec<Cause> {
@@ -184,14 +184,9 @@ mod tests {
             causes.iter().map(|cause| (&*cause.text, cause.letters)).collect::<Vec<_>>(),
             [("took <n> ms", 5), ("no card", 4)]
         );
-        let choose = |text: &str, causes: &[&str]| LetterChoice {
-            text: text.into(),
-            causes: causes.iter().map(|key| (*key).to_owned()).collect(),
-            ..LetterChoice::default()
-        };
         let Some([took, card]) = causes.first_chunk() else { return };
         assert_eq!((took.places.len(), took.hours().len(), took.latest), (2, 2, hour(2)));
-        assert!(took.fits(&choose("TOOK", &[])) && took.fits(&choose("ms", &[&took.key])));
-        assert!(!card.fits(&choose("took", &[])) && !card.fits(&choose("", &[&took.key])));
+        let keys = [took.key.clone()];
+        assert!(is_chosen(&took.text, &keys) && !is_chosen(&card.text, &keys) && is_chosen(&card.text, &[]));
     }
 }
