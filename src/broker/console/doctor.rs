@@ -117,62 +117,62 @@ fn judge(server: &ServerSettings, around: &Around) -> Vec<Finding> {
                 "{}.{}{}",
                 server.version / 10_000,
                 server.version % 10_000,
-                if server.is_standby { ", a standby" } else { "" }
+                if server.is_standby { " (standby server)" } else { "" }
             ),
-            "The broker needs version 15 or newer, and a primary: name that one in DATABASE_URL.",
+            "Regent needs PostgreSQL 15 or newer and cannot run on a standby. Point DATABASE_URL at a primary server of a supported version.",
         ),
         finding(
-            "round trip to it",
+            "database latency",
             unless(around.round_trip <= ROUND_TRIP_MAX, Doubtful),
-            format!("{:.1} ms", around.round_trip.as_secs_f64() * 1_000.0),
-            "Every commit waits for it: put the broker nearer to its database, or look at what loads that.",
+            format!("{:.1} ms per round trip", around.round_trip.as_secs_f64() * 1_000.0),
+            "Every commit waits for a round trip to PostgreSQL. Run the broker closer to the database, or check whether the database is overloaded.",
         ),
         finding(
             "clocks",
             unless(around.clocks_differ <= CLOCKS_MAX, Doubtful),
-            format!("{:.1} s apart", around.clocks_differ.as_seconds_f64()),
-            "Keep the hosts of broker and database in time (chrony, systemd-timesyncd): times that clients send are taken as the database's.",
+            format!("broker and database clocks differ by {:.1} s", around.clocks_differ.as_seconds_f64()),
+            "Synchronize the clocks of the broker and database hosts, for example with chrony or systemd-timesyncd. Timestamps sent by clients are compared with the database clock.",
         ),
         finding(
             "fsync",
             unless(server.fsync, Bad),
             on(server.fsync),
-            "Set fsync = on: without it a crash of the server loses or breaks messages that were answered as stored.",
+            "Set fsync = on in PostgreSQL. Without it, a crash of the database host can lose or corrupt messages that were confirmed as stored.",
         ),
         finding(
             "full_page_writes",
             unless(server.full_page_writes, Bad),
             on(server.full_page_writes),
-            "Set full_page_writes = on, unless the file system never writes half a page.",
+            "Set full_page_writes = on in PostgreSQL, unless your file system prevents partial page writes. Without it, a crash can corrupt data.",
         ),
         finding(
             "autovacuum",
             unless(server.autovacuum, Bad),
             on(server.autovacuum),
-            "Set autovacuum = on: every ack leaves a dead row, and tables grow without end.",
+            "Set autovacuum = on in PostgreSQL. Every ack leaves a dead row, so tables grow without limit unless they are vacuumed.",
         ),
         finding(
             "connections",
             unless(room >= 3, Bad),
             format!(
-                "{brokers} broker{} may open {wanted} of {}; {} are open",
+                "{brokers} broker{} may open up to {wanted} connections; max_connections is {}, and {} are open now",
                 if brokers == 1 { "" } else { "s" },
                 server.max_connections,
                 server.connections
             ),
-            "Raise max_connections, or lower DB_POOL_SIZE of the brokers: whoever gets none waits, then fails.",
+            "Raise max_connections in PostgreSQL, or lower DB_POOL_SIZE on the brokers. Requests that cannot get a connection wait and then fail.",
         ),
         finding(
             "shared_buffers",
             unless(server.shared_buffers >= 128 * MIB, Doubtful),
             format!("{} MiB", server.shared_buffers / MIB),
-            "Set it to a quarter of the server's memory.",
+            "Set shared_buffers to about a quarter of the database server's memory.",
         ),
         finding(
             "max_wal_size",
             unless(server.max_wal_size >= 1_024 * MIB, Doubtful),
             format!("{} MiB", server.max_wal_size / MIB),
-            "Raise it to 4GB or more: under load the server writes a checkpoint each time that it is full.",
+            "Raise max_wal_size to 4GB or more. PostgreSQL starts a checkpoint whenever the WAL nears this size, so a low value slows writes under load.",
         ),
         finding(
             "indexes",
@@ -180,24 +180,24 @@ fn judge(server: &ServerSettings, around: &Around) -> Vec<Finding> {
             if server.invalid_indexes.is_empty() {
                 "all valid".to_owned()
             } else {
-                format!("not valid: {}", server.invalid_indexes.join(", "))
+                format!("invalid indexes: {}", server.invalid_indexes.join(", "))
             },
-            "REINDEX INDEX CONCURRENTLY queen.<name>: its making was broken off.",
+            "An index build was interrupted. Rebuild each invalid index with REINDEX INDEX CONCURRENTLY queen.<name>.",
         ),
         finding(
             "open files",
             unless(around.files_max >= FILES_MIN, Doubtful),
-            format!("at most {}", around.files_max),
-            "Raise the hard limit (LimitNOFILE, ulimit -Hn): every waiting consumer is one.",
+            format!("the limit is {}", around.files_max),
+            "Raise the hard limit on open files (LimitNOFILE in systemd, or ulimit -Hn). Each long-polling consumer uses one file descriptor.",
         ),
         finding(
             "other brokers",
             unless(around.peers_silent.is_empty(), Doubtful),
             match around.peers_silent.as_slice() {
-                [] => format!("{} there", around.peers_alive),
-                silent => format!("{} there, silent: {}", around.peers_alive, silent.join(", ")),
+                [] => format!("{} online", around.peers_alive),
+                silent => format!("{} online; no heartbeat from {}", around.peers_alive, silent.join(", ")),
             },
-            "If they were not stopped: see whether they run and reach the database. Their leases end by themselves.",
+            "Unless you stopped these brokers on purpose, check that they are running and can reach the database. Leases granted by them expire automatically.",
         ),
     ]
 }

@@ -13,7 +13,7 @@ use crate::http::routes::{Route, route};
 use crate::http::state::AppState;
 
 /// Its routes.
-pub const ROUTES: &[Route] = &[route!(get "/console/audit" Admin Tenant "Who changed what" => show).page()];
+pub const ROUTES: &[Route] = &[route!(get "/console/audit" Admin Tenant "Show the audit trail" => show).page()];
 
 /// `GET /console/audit`.
 pub async fn show(State(state): State<AppState>, visitor: Visitor, RawQuery(raw): RawQuery) -> Shown {
@@ -31,21 +31,21 @@ pub async fn show(State(state): State<AppState>, visitor: Visitor, RawQuery(raw)
     let body = html! {
         form.filters data-state {
             span.find {
-                input type="search" name="text" value=(text) placeholder="User, queue or action" aria-label="Filter by user, queue or action";
+                input type="search" name="text" value=(text) placeholder="Filter by user, queue or action" aria-label="Filter by user, queue or action";
                 kbd { "/" }
             }
-            noscript { button { "Show" } }
+            noscript { button { "Apply filter" } }
         }
         section.table.first {
             table.audit {
-                thead { tr { th { "When" } th { "Who" } th.fill { "What" } th.r2 { "Answer" } th.r3 { "Broker" } } }
+                thead { tr { th { "Time" } th { "User" } th.fill { "Action" } th.r2 { "Result" } th.r3 { "Broker" } } }
                 tbody #entries data-live { @for entry in &entries { (row(entry)) } }
             }
         }
         p.more #pages data-live {
-            "Deletions, seeks, replays, options and switches, by the console and by the API. "
-            @if query.text("before").is_some() { a href=(link("audit", &[("text", text)])) { "Newest" } " " }
-            @if let Some(next) = next { a href=(link("audit", &[("text", text), ("before", &next.to_string())])) { "Older" } }
+            "The audit trail records deletions, seeks, replays and configuration changes made through the console or the API. "
+            @if query.text("before").is_some() { a href=(link("audit", &[("text", text)])) { "Newest entries" } " " }
+            @if let Some(next) = next { a href=(link("audit", &[("text", text), ("before", &next.to_string())])) { "Older entries" } }
         }
     };
     Page::new(Tab::Audit, "Audit trail", body).show(&state, &visitor).await
@@ -59,7 +59,7 @@ fn row(entry: &AuditEntry) -> Markup {
             td {
                 @match &entry.subject {
                     Some(subject) => a.cut title=(subject) href=(link("audit", &[("text", subject)])) { (subject) },
-                    None => i { "unknown" },
+                    None => i { "unknown user" },
                 }
             }
             td.fill {
@@ -72,7 +72,7 @@ fn row(entry: &AuditEntry) -> Markup {
                     }
                 }
             }
-            td.r2 { @if entry.status < 500 { span.state.ok { "done" } } @else { span.state.bad { "failed, " (entry.status) } } }
+            td.r2 { @if entry.status < 500 { span.state.ok { "succeeded" } } @else { span.state.bad { "failed with HTTP " (entry.status) } } }
             td.dim.r3 { (entry.broker) }
         }
     }

@@ -18,7 +18,7 @@ use crate::http::state::AppState;
 
 /// Its routes.
 pub const ROUTES: &[Route] =
-    &[route!(get "/console/brokers" ReadOnly Cell "Brokers and their database" => show).page()];
+    &[route!(get "/console/brokers" ReadOnly Cell "Show broker and database status" => show).page()];
 
 /// Tables and statements that are listed.
 const ROWS_MAX: usize = 12;
@@ -38,7 +38,7 @@ pub async fn show(State(state): State<AppState>, visitor: Visitor) -> Shown {
             section { (this_broker(&state)) }
             section.table {
                 div.bar { h2 { "PostgreSQL" } }
-                @match report { Some(report) => (database(&report)), None => div #database data-live { p.more data-soon { "It is being asked." } } }
+                @match report { Some(report) => (database(&report)), None => div #database data-live { p.more data-soon { "Loading database statistics…" } } }
             }
         }
     };
@@ -60,18 +60,18 @@ pub async fn broker_table(state: &AppState, history: &History) -> Result<Markup,
     Ok(html! {
         table {
             thead { tr {
-                th.fill { "Broker" } th.r3 { "Version" } th.r2 { "CPU, 3 hours" } th.n { "CPU" } th.n { "Memory" } th.n.r3 { "Connections" } th.n.r2 { "Up" }
+                th.fill { "Broker" } th.r3 { "Version" } th.r2 { "CPU, last 3 h" } th.n { "CPU" } th.n { "Memory" } th.n.r3 { "DB connections" } th.n.r2 { "Uptime" }
             } }
             tbody #brokers data-live {
                 @for (name, points) in &minutes {
                     @let is_alive = alive.contains_key(*name);
                     @let now = points.last().filter(|_| is_alive);
-                    @let (state, word) = if is_alive { (Health::Ok, "there") } else { (Health::Unknown, "gone") };
+                    @let (state, word) = if is_alive { (Health::Ok, "online") } else { (Health::Unknown, "offline") };
                     tr id={ "b-" (super::needs::row_id(&[*name])) } {
                         td.fill {
                             span class={ "cut state " (state.class()) } title=(name) {
                                 (name) @if is_alive { span.said { ", " (word) } } @else { span.dim {
-                                    " gone" @if let Some(point) = points.last() { " since " (moment(point.last_seen)) }
+                                    " offline" @if let Some(point) = points.last() { " since " (moment(point.last_seen)) }
                                 } }
                             }
                         }
@@ -102,7 +102,7 @@ fn cpu_line(history: &History, points: &[&BrokerPoint]) -> Vec<Option<f64>> {
 fn cpu(history: &History) -> Markup {
     let sum = |values: &[f64]| values.first().copied().unwrap_or(0.0) / 100.0;
     let values = history.total(|point| sum(&point.cpu_user) + sum(&point.cpu_system));
-    chart("cpu", "CPU", "% of one core, all brokers", history.from, &[Series { name: "used", values }])
+    chart("cpu", "CPU usage", "% of one core, all brokers", history.from, &[Series { name: "used", values }])
 }
 
 fn connections(history: &History) -> Markup {
@@ -120,45 +120,52 @@ fn this_broker(state: &AppState) -> Markup {
     let whole = |number: usize| count(i64::try_from(number).unwrap_or(i64::MAX));
     let rows: [(&str, String, &str); 7] = [
         (
-            "Waiting pops",
+            "Long-polling consumers",
             whole(figures.pops_parked),
-            "Consumers that wait for a message. They cost neither a thread nor a query.",
+            "Pop requests that are waiting for a message. They do not hold a thread or a database connection.",
         ),
         (
-            "Connections",
+            "Database connections",
             format!("{} of {}", figures.connections, figures.connections_max),
-            "To PostgreSQL, open now. When all are in use, requests wait.",
+            "Open connections to PostgreSQL, and the pool limit. Requests wait when all connections are busy.",
         ),
         (
-            "Memory of requests",
+            "Request memory",
             format!("{} of {}", bytes(figures.request_bytes as i64), bytes(figures.request_bytes_max as i64)),
-            "Past the limit requests wait, then are refused with 429.",
+            "Memory used by requests in progress. At the limit, new requests wait and are then rejected with HTTP 429.",
         ),
         (
-            "Newest messages",
+            "Message cache",
             bytes(figures.segment_cache_bytes as i64),
-            "Kept in memory, so that most pops read nothing.",
+            "Recent messages are cached in memory, so most pops do not have to read them from PostgreSQL.",
         ),
-        ("Transaction ids", bytes(figures.dedup_bytes as i64), "Kept in memory, so that most pushes look up nothing."),
         (
-            "On disk",
+            "Deduplication cache",
+            bytes(figures.dedup_bytes as i64),
+            "Recent transaction ids are cached in memory, so most pushes need no query to detect duplicates.",
+        ),
+        (
+            "Buffered on disk",
             counted_messages(spool.pending),
-            "Pushed while PostgreSQL was away or under maintenance, and not stored yet.",
+            "Messages pushed during a database outage or maintenance that have not been written to PostgreSQL yet.",
         ),
         (
-            "Refused for good",
+            "Failed pushes",
             counted_messages(spool.failed),
-            "Neither PostgreSQL nor the disk took them; their clients were told.",
+            "Messages that could not be written to PostgreSQL or to the local disk. Their producers received an error.",
         ),
     ];
     let modes = [
-        (broker.maintenance().is_on(Mode::Push), "Pushes go to disk"),
-        (broker.maintenance().is_on(Mode::Pop), "Pops get nothing"),
+        (
+            broker.maintenance().is_on(Mode::Push),
+            "Push maintenance is on: pushed messages are buffered on the broker's disk.",
+        ),
+        (broker.maintenance().is_on(Mode::Pop), "Pop maintenance is on: consumers receive no messages."),
     ];
     html! {
         div.bar { h2 { "This broker" } span.dim.end { (broker.peers().name()) } }
         @for (_, what) in modes.iter().filter(|(is_on, _)| *is_on) {
-            p.note { span.state.warn { (what) ": maintenance mode is on." } }
+            p.note { span.state.warn { (what) } }
         }
         dl.options #this-broker data-live {
             @for (what, value, about) in rows {
@@ -195,11 +202,11 @@ fn database(report: &DatabaseReport) -> Markup {
                 div { dt { "Database" } dd { (report.database) } }
                 div { dt { "Version" } dd { (known(cache["version"].as_str(), str::to_owned)) } }
                 div { dt { "Connections" } dd { (known(number(Some(cache["connections"].clone())), count)) } }
-                div { dt { "Read from memory" } dd { (share(Some(cache["hitRatio"].clone()))) } }
+                div { dt { "Cache hit ratio" } dd { (share(Some(cache["hitRatio"].clone()))) } }
                 div { dt { "Deadlocks" } dd { (known(number(Some(cache["deadlocks"].clone())), count)) } }
             }
             table {
-                thead { tr { th.fill { "Table" } th.n { "Size" } th.n.r2 { "Rows, about" } th.n { "Dead rows" } th.n.r3 { "Vacuumed" } } }
+                thead { tr { th.fill { "Table" } th.n { "Size" } th.n.r2 { "Estimated rows" } th.n { "Dead rows" } th.n.r3 { "Last vacuum" } } }
                 tbody {
                     @for row in rows(&report.table_sizes) {
                         @let table = &row["table"];
@@ -213,12 +220,12 @@ fn database(report: &DatabaseReport) -> Markup {
                     }
                 }
             }
-            h3 { "Statements that run for longer than a second" }
-            @if rows(&report.active_queries).next().is_none() { p.more { "None." } }
+            h3 { "Queries running for more than 1 second" }
+            @if rows(&report.active_queries).next().is_none() { p.more { "No slow queries are running." } }
             @for row in rows(&report.active_queries) {
                 p.more {
                     (known(row["durationSeconds"].as_f64(), duration)) " "
-                    @if let Some(event) = row["waitEvent"].as_str() { "waits for " (event) " " }
+                    @if let Some(event) = row["waitEvent"].as_str() { "waiting for " (event) " " }
                     code.cut title=(row["query"].as_str().unwrap_or_default()) { (row["query"].as_str().unwrap_or_default()) }
                 }
             }

@@ -126,13 +126,13 @@ async function refresh(anew) {
     }
     live.replaceWith(page.getElementById('live'));
     if (waiting) part('live').before(Object.assign(document.createElement('button'),
-      { type: 'button', className: 'plain', id: 'anew', textContent: `Show ${waiting} new` }));
+      { type: 'button', className: 'plain', id: 'anew', textContent: `Show ${waiting} new ${waiting === 1 ? 'row' : 'rows'}` }));
     if (waiting) all('#anew').slice(0, -1).forEach((button) => button.remove());
     else part('anew')?.remove();
     mark();
   } catch {
     live.className = 'state bad'; // the figures stay, with the time that they are from
-    live.firstChild.data = 'No answer since ';
+    live.firstChild.data = 'Refresh failed. Last updated at ';
     if (mine === turn) next = setTimeout(refresh, 5000);
   }
 }
@@ -158,7 +158,7 @@ async function submit(event) {
   } catch {
     for (const button of buttons) button.disabled = false;
     part('live').className = 'state bad';
-    part('live').firstChild.data = 'No answer: it may have happened or not. Asked ';
+    part('live').firstChild.data = 'No response: reload to check whether the action succeeded. Last updated at ';
     return;
   }
   begin();

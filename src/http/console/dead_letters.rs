@@ -25,10 +25,10 @@ use crate::ids::PartitionId;
 
 /// Its routes.
 pub const ROUTES: &[Route] = &[
-    route!(get "/console/dead-letters" ReadOnly Tenant "Dead letters by cause" => show).page(),
-    route!(post "/console/replay-letters" ReadWrite Tenant "Replay the chosen ones" => replay).page(),
-    route!(post "/console/delete-letters" Admin Tenant "Delete the chosen ones" => delete).page(),
-    route!(post "/console/cancel-job" ReadWrite Tenant "End a replay or a deletion" => cancel).page(),
+    route!(get "/console/dead-letters" ReadOnly Tenant "Show dead letters grouped by cause" => show).page(),
+    route!(post "/console/replay-letters" ReadWrite Tenant "Replay the selected dead letters" => replay).page(),
+    route!(post "/console/delete-letters" Admin Tenant "Delete the selected dead letters" => delete).page(),
+    route!(post "/console/cancel-job" ReadWrite Tenant "Cancel a dead-letter job" => cancel).page(),
 ];
 
 /// Single dead letters that are listed.
@@ -135,7 +135,7 @@ pub fn cause_text(text: &str) -> Markup {
         (plain, word.trim_matches(['<', '>']))
     });
     html! {
-        @if text.is_empty() { i { "no reason given" } }
+        @if text.is_empty() { i { "no error message" } }
         @for (plain, word) in pieces { (plain) @if !word.is_empty() { i { (word) } } }
     }
 }
@@ -150,8 +150,7 @@ pub async fn show(State(state): State<AppState>, visitor: Visitor, RawQuery(raw)
 pub async fn replay(State(state): State<AppState>, visitor: Visitor, body: CommandBody) -> Shown {
     let selection = chosen(&body, &visitor)?;
     if state.spool.maintenance() {
-        let why =
-            html! { p.note role="alert" { span.state.bad { "Push maintenance is on: nothing can be replayed now." } } };
+        let why = html! { p.note role="alert" { span.state.bad { "Dead letters cannot be replayed while push maintenance is on." } } };
         return page(&state, &visitor, &selection, why).await.map(nothing_done);
     }
     begin(&state, &visitor, &selection, JobAction::Replay).await
@@ -165,12 +164,12 @@ pub async fn delete(State(state): State<AppState>, visitor: Visitor, body: Comma
         let total = selection.total(causes.iter());
         let question = html! {
             form.outcome #outcome method="post" action="delete-letters" {
-                h2 { "Delete " (counted(total, "dead letter")) " for good?" }
-                p { "Nothing brings them back: their messages may have left the queue long ago." }
-                @if selection.letters.is_empty() { p.dim { "Counted among the newest " (count(SAMPLE)) ". If there are older ones of these causes, they go too." } }
+                h2 { "Permanently delete " (counted(total, "dead letter")) "?" }
+                p { "Deleting dead letters cannot be undone. Retention may already have removed the original messages from the queue." }
+                @if selection.letters.is_empty() { p.dim { "This count covers only the newest " (count(SAMPLE)) " dead letters. Older dead letters that match your selection are also deleted." } }
                 (selection.hidden("outcome"))
                 div { (curl("deletion", &visitor.host, "POST", "api/v1/dlq/delete", Some(&selection.body()))) }
-                div.acts { button.go name="sure" value="1" { "Delete " (count(total)) } a href="dead-letters" { "Keep them" } }
+                div.acts { button.go name="sure" value="1" { "Delete " (counted(total, "dead letter")) } a href="dead-letters" { "Cancel" } }
             }
         };
         return page(&state, &visitor, &selection, question).await.map(nothing_done);
@@ -182,7 +181,7 @@ fn chosen(body: &[u8], visitor: &Visitor) -> Result<Selection, PageError> {
     let text = std::str::from_utf8(body).map_err(ApiError::bad_body)?;
     let selection = Selection::read(Some(text), visitor)?;
     if selection.choice.causes.is_empty() {
-        return Err(ApiError::BadRequest("Select causes first.".to_owned()).into());
+        return Err(ApiError::BadRequest("Select at least one cause in the list of dead letters.".to_owned()).into());
     }
     // A form sends a filter that is not in use as the empty string.
     if !selection.choice.text.is_empty() && selection.choice.text.trim().is_empty() {
@@ -246,35 +245,35 @@ async fn page(state: &AppState, visitor: &Visitor, selection: &Selection, notice
             div.table {
                 div.filters {
                     span.find {
-                        input type="search" name="text" value=(selection.choice.text) placeholder="Filter by reason" aria-label="Filter by reason";
+                        input type="search" name="text" value=(selection.choice.text) placeholder="Filter by error message" aria-label="Filter by error message";
                         kbd { "/" }
                     }
                     (choice("queue", "Queue", selection.choice.queue.as_deref().unwrap_or_default(), &options))
-                    (choice("since", "Period", &selection.since, &PERIODS.map(|(value, shown, _)| (value, shown))))
+                    (choice("since", "Time range", &selection.since, &PERIODS.map(|(value, shown, _)| (value, shown))))
                     @if let Some(group) = &selection.choice.group { input type="hidden" name="group" value=(group); }
-                    noscript { button { "Show" } }
+                    noscript { button { "Apply filters" } }
                 }
                 table {
                     thead { tr {
-                        th { input type="checkbox" data-all aria-label="Select all that match"; }
-                        th.fill { "Cause" } th.r2 { "24 hours" } th.n.r2 { "Latest" } th.n { "Messages" }
+                        th { input type="checkbox" data-all aria-label="Select all listed causes"; }
+                        th.fill { "Cause" } th.r2 { "Last 24 h" } th.n.r2 { "Last failure" } th.n { "Messages" }
                     } }
                     tbody #causes data-live { @for cause in causes.iter() { (row(cause, selection.has(cause))) } }
                 }
                 p.more #seen data-live {
                     @if total.is_none() || lines.is_none() || everything.is_none() { span data-soon {} }
-                    @if !is_there { span data-soon { "They are being counted." } }
-                    @else if causes.is_empty() { "No dead letters" @if selection.choice != (LetterChoice { tenant, ..LetterChoice::default() }) { " match" } "." }
+                    @if !is_there { span data-soon { "Counting dead letters…" } }
+                    @else if causes.is_empty() { "No dead letters" @if selection.choice != (LetterChoice { tenant, ..LetterChoice::default() }) { " match these filters" } "." }
                     @else {
-                        (counted(causes.len() as i64, "cause")) ". Numbers, ids and dates in reasons are folded."
-                        @if seen >= SAMPLE || total > Some(SAMPLE) { " The newest " (count(SAMPLE)) " were counted; a replay or deletion takes older ones of its causes too." }
+                        (counted(causes.len() as i64, "cause")) ". Error messages that differ only in numbers, ids or dates are grouped as one cause."
+                        @if seen >= SAMPLE || total > Some(SAMPLE) { " The counts cover only the newest " (count(SAMPLE)) " dead letters, but replaying or deleting also affects older ones that match." }
                     }
                 }
                 (letters(state, selection, lines.as_deref().unwrap_or_default())?)
             }
             aside.panel #act {
                 div #plan data-live { (plan(state, visitor, selection, &picked).await?) }
-                label { "Into " input type="text" name="to" value=(selection.to) placeholder="their own queue" aria-label="Another queue"; }
+                label { "Replay into queue " input type="text" name="to" value=(selection.to) placeholder="Original queue" aria-label="Replay into queue"; }
                 div #acts data-live { (acts(visitor, selection, &picked)) }
             }
         }
@@ -319,7 +318,7 @@ async fn plan(
 ) -> Result<Markup, PageError> {
     let total = selection.total(picked.iter().copied());
     if total == 0 {
-        return Ok(html! { p.dim { "Select causes to replay or delete their messages." } });
+        return Ok(html! { p.dim { "Select one or more causes in the list to replay or delete their dead letters." } });
     }
     let groups = state.broker()?.console().groups(visitor.caller.tenant).await?;
     let mut queues: Vec<&str> =
@@ -331,29 +330,29 @@ async fn plan(
         picked.iter().any(|cause| cause.places.contains_key(&(queue.to_owned(), group.to_owned())))
     };
     Ok(html! {
-        h2 { "Replay " (count(total)) " that " (if total == 1 { "matches" } else { "match" }) }
+        h2 { "Replay " (counted(total, "dead letter")) }
         ul {
-            li { "They leave the dead letters and go to the end of their partitions, in their old order." }
-            @if groups.is_none() { li data-soon { "Every group of their queues gets them." } }
+            li { "Replayed messages are removed from the dead-letter queue and appended to their partitions in their original order." }
+            @if groups.is_none() { li data-soon { "Every consumer group of the target queue will receive the replayed messages." } }
             @for (queue, groups) in into.iter().take(PLACES_MAX + 1).zip(groups.iter().cycle()) {
                 @let others: Vec<&str> = groups.of(queue).iter().map(|group| group.group.as_str()).collect();
                 @let handled: Vec<&str> = others.iter().copied().filter(|group| !gave_up(queue, group)).collect();
                 li {
                     @match others.as_slice() {
-                        [] => { "No group reads " b { (queue) } " yet." }
-                        [one] => { b { (queue) } " has one group, " (group_name(one)) ": it gets them." }
+                        [] => { "Queue " b { (queue) } " has no consumer groups yet." }
+                        [one] => { "The only consumer group of " b { (queue) } ", " (group_name(one)) ", will receive the replayed messages." }
                         all => {
-                            b { @if all.len() == 2 { "Both" } @else { "All " (all.len()) } " groups of " (queue) " get them." }
+                            b { @if all.len() == 2 { "Both" } @else { "All " (all.len()) } " consumer groups of " (queue) " will receive the replayed messages." }
                             @if !handled.is_empty() {
                                 " " @for (nth, group) in handled.iter().take(3).enumerate() { @if nth > 0 { ", " } (group_name(group)) }
                                 @if handled.len() > 3 { " and " (handled.len() - 3) " more" }
-                                " may have handled them before."
+                                " may already have processed the original messages."
                             }
                         }
                     }
                 }
             }
-            li { "Each gets a new transaction id, " code { "dlq:…" } }
+            li { "Each replayed message gets a new transaction id that starts with " code { "dlq:" } "." }
         }
     })
 }
@@ -378,14 +377,14 @@ fn letters(state: &AppState, selection: &Selection, lines: &[LetterLine]) -> Res
     Ok(html! {
         section.table #letters data-live {
             @if !lines.is_empty() {
-                div.bar { h2 { "The newest of them" } span.dim { "Tick some to act on those alone." } }
+                div.bar { h2 { "Newest selected dead letters" } span.dim { "Select rows to replay or delete only those messages." } }
                 table {
-                    thead { tr { th { span.said { "Only" } } th.fill { "Message" } th.r2 { "Partition" } th.r3 { "Group" } th.n.r3 { "Tries" } th.n { "Failed" } } }
+                    thead { tr { th { span.said { "Select" } } th.fill { "Message" } th.r2 { "Partition" } th.r3 { "Group" } th.n.r3 { "Retries" } th.n { "Failed at" } } }
                     tbody {
                         @for line in lines {
                             @let partition = ids.partition(PartitionId(line.partition_id)).to_string();
                             tr id={ "l-" (row_id(&[&line.id.to_string()])) } {
-                                td { input type="checkbox" id=(line.id) name="letter" value=(line.id) checked[selection.letters.contains(&line.id)] aria-label={ "Only " (line.transaction_id) }; }
+                                td { input type="checkbox" id=(line.id) name="letter" value=(line.id) checked[selection.letters.contains(&line.id)] aria-label={ "Select " (line.transaction_id) }; }
                                 td.fill {
                                     a.cut title=(line.transaction_id) href={ "message?partition=" (partition) "&id=" (escaped(&line.transaction_id)) } {
                                         (line.transaction_id)
@@ -417,6 +416,6 @@ mod tests {
             "took <i>n</i> ms: &lt;script&gt;alert(1)&lt;/script&gt;"
         );
         assert_eq!(shown("<id>"), "<i>id</i>");
-        assert_eq!(shown(""), "<i>no reason given</i>");
+        assert_eq!(shown(""), "<i>no error message</i>");
     }
 }

@@ -112,7 +112,7 @@ impl Page {
             main #main {
                 div.head {
                     (self.head)
-                    div.end { span #live .state.ok role="status" { "Live, " (time(Utc::now(), "second")) } }
+                    div.end { span #live .state.ok role="status" { "Updated at " (time(Utc::now(), "second")) } }
                 }
                 (self.body)
             }
@@ -165,7 +165,7 @@ async fn navigation(state: &AppState, visitor: &Visitor, page: &Page) -> Result<
             @if let Some(state) = worst { span class={ "state bare " (state.class()) } { (needs) } }
         }))
         (entry(Tab::Queues, "queues", "Queues", number(totals.map(|totals| totals.queues))))
-        (entry(Tab::Groups, "groups", "Groups", html! {}))
+        (entry(Tab::Groups, "groups", "Consumer groups", html! {}))
         (entry(Tab::Messages, "messages", "Messages", html! {}))
         (entry(Tab::DeadLetters, "dead-letters", "Dead letters", number(totals.map(|totals| totals.dead_letters))))
         (entry(Tab::Keys, "keys", "Keys and locks", html! {}))
@@ -192,7 +192,7 @@ pub fn framed(title: &str, tab: Option<Tab>, navigation: Markup, content: Markup
                 script src=(script_address()) {}
             }
             body {
-                a.skip href="#main" { "Skip to the page" }
+                a.skip href="#main" { "Skip to main content" }
                 header.rail {
                     a.brand href="./" { "Regent " span { (env!("CARGO_PKG_VERSION")) } }
                     @if tab.is_some() {
@@ -210,16 +210,16 @@ pub fn framed(title: &str, tab: Option<Tab>, navigation: Markup, content: Markup
                 (content)
                 dialog #jump closedby="any" aria-label="Jump to" {
                     input type="search" data-find="jump" data-into="places" autofocus
-                        placeholder="Queue, group or transaction id" aria-label="Queue, group or transaction id";
+                        placeholder="Search for a queue, group or transaction id" aria-label="Search for a queue, group or transaction id";
                     ul #places {}
                 }
-                dialog #keys closedby="any" aria-label="Keys" {
+                dialog #keys closedby="any" aria-label="Keyboard shortcuts" {
                     ul {
                         @for (what, key) in [
                             ("Filter this page", "/"),
                             ("Jump to a queue, group or message", "Ctrl K"),
-                            ("Show these keys", "?"),
-                            ("Close", "Esc"),
+                            ("Show keyboard shortcuts", "?"),
+                            ("Close this dialog", "Esc"),
                         ] {
                             li { span { (what) " " } kbd { (key) } }
                         }
@@ -250,20 +250,20 @@ impl IntoResponse for PageError {
         };
         let title = match &self.0 {
             ApiError::Broker(BrokerError::NoDatabase(_) | BrokerError::NotYet) => "The database cannot be reached",
-            ApiError::Broker(BrokerError::Overloaded { .. }) => "Too many people look at once",
-            ApiError::Broker(BrokerError::Failed(_)) => "This did not work",
-            ApiError::Broker(_) => "The broker cannot answer now",
-            _ => "This address says nothing",
+            ApiError::Broker(BrokerError::Overloaded { .. }) => "The broker is handling too many requests",
+            ApiError::Broker(BrokerError::Failed(_)) => "The request failed",
+            ApiError::Broker(_) => "The broker is temporarily unavailable",
+            _ => "Invalid request",
         };
         // Its status, its count and its `Retry-After`.
         let told = self.0.into_response();
         let is_passing = told.headers().contains_key(header::RETRY_AFTER);
         let content = html! {
             main #main {
-                div.head { h1 { (mark(State::Bad, "Bad")) " " (title) } }
+                div.head { h1 { (mark(State::Bad, "Error")) " " (title) } }
                 p { (why) }
-                @if is_passing { p.more { "Pushes are taken all the same, as long as there is room on the disk. This page tries again by itself." } }
-                p.more { a href="./" { "Overview" } }
+                @if is_passing { p.more { "This page reloads automatically. If the database is unavailable, the broker still accepts pushes and buffers them on disk while there is space." } }
+                p.more { a href="./" { "Back to the overview" } }
             }
         };
         let mut response = (told.status(), headers(), framed(title, None, html! {}, content)).into_response();
@@ -277,7 +277,7 @@ impl IntoResponse for PageError {
 
 /// The page of something that is not there.
 pub async fn absent(state: &AppState, visitor: &Visitor, tab: Tab, what: &str) -> Shown {
-    let body = html! { p { "It was deleted, or never made. Names are exact: capitals count." } };
+    let body = html! { p { "The item you requested was deleted or never existed. Names are case-sensitive, so check the spelling." } };
     let mut response = Page::new(tab, what, body).show(state, visitor).await?;
     *response.status_mut() = StatusCode::NOT_FOUND;
     Ok(response)

@@ -62,7 +62,7 @@ pub fn lane(leased: i64, lag: i64, most: i64) -> Markup {
     let share = |part: i64| format!("{:.1}%", part as f64 / most.max(1) as f64 * 100.0);
     let waiting = (lag - leased).max(0);
     html! {
-        svg.lane role="img" aria-label={ (count(leased)) " leased, " (count(waiting)) " waiting" } {
+        svg.lane role="img" aria-label={ (count(leased)) " leased, " (count(waiting)) " pending" } {
             rect.waiting x=(share(leased)) width=(share(waiting)) {}
             rect width=(share(leased)) {}
         }
@@ -97,7 +97,7 @@ pub fn chart(id: &str, title: &str, unit: &str, from: DateTime<Utc>, series: &[S
                     " " span class=(key(nth)) { (one.name) " " output { (last(one).map_or("–".to_owned(), |value| figure(value, top))) } }
                 }
             }
-            svg.chart data-top=(top) data-steps=(steps) role="img" aria-label={ (title) " now: " (said.join(", ")) "." } {
+            svg.chart data-top=(top) data-steps=(steps) role="img" aria-label={ (title) ", latest values: " (said.join(", ")) "." } {
                 @for value in lines {
                     @let y = format!("{:.2}%", 100.0 - value / top * 100.0);
                     line x2="100%" y1=(y) y2=(y) {}

@@ -21,20 +21,20 @@ use crate::http::state::AppState;
 
 /// Its routes.
 pub const ROUTES: &[Route] = &[
-    route!(get "/console/group" ReadOnly Tenant "One group of one queue" => show).page(),
-    route!(post "/console/seek" ReadWrite Tenant "Move a group" => seek).page(),
+    route!(get "/console/group" ReadOnly Tenant "Show a consumer group" => show).page(),
+    route!(post "/console/seek" ReadWrite Tenant "Seek a consumer group" => seek).page(),
 ];
 
 /// Partitions that are listed.
 const PLACES_MAX: i64 = 50;
 /// Where a group may be moved to: what stands in the address, and in words.
 const GOALS: [(&str, &str); 6] = [
-    ("1h", "An hour ago"),
-    ("24h", "Yesterday at this time"),
-    ("start", "The first message that is kept"),
-    ("end", "Past everything"),
-    ("time", "A time"),
-    ("offset", "An offset"),
+    ("1h", "1 hour ago"),
+    ("24h", "24 hours ago"),
+    ("start", "The oldest retained message"),
+    ("end", "The end (skip all pending messages)"),
+    ("time", "A specific time"),
+    ("offset", "A specific offset"),
 ];
 
 /// What stands in the address.
@@ -64,7 +64,9 @@ impl Selection {
             zone: query.integer("zone").unwrap_or_default().unwrap_or(0).clamp(-1_440, 1_440),
         };
         if selection.queue.is_empty() || selection.group.is_empty() {
-            return Err(ApiError::BadRequest("Which group? Name it and its queue: ?queue=…&name=…".to_owned()));
+            return Err(ApiError::BadRequest(
+                "The URL must name a queue and a consumer group: ?queue=…&name=…".to_owned(),
+            ));
         }
         Ok(selection)
     }
@@ -110,12 +112,18 @@ pub async fn seek(State(state): State<AppState>, visitor: Visitor, body: Command
     let selection = Selection::read(&query)?;
     let to = match query.text("timestamp") {
         Some(text) => SeekTo::Timestamp(
-            parse_timestamp(text).ok_or_else(|| ApiError::BadRequest(format!("timestamp is none: {text:?}")))?,
+            parse_timestamp(text)
+                .ok_or_else(|| ApiError::BadRequest(format!("timestamp must be an ISO-8601 time, got {text:?}")))?,
         ),
         None if query.text("toEnd") == Some("true") => SeekTo::End,
         None => match query.integer("toOffset")? {
             Some(offset) => SeekTo::Offset(offset.into()),
-            None => return Err(ApiError::BadRequest("Choose where to move the group.".to_owned()).into()),
+            None => {
+                return Err(ApiError::BadRequest(
+                    "Choose the position that the consumer group should seek to.".to_owned(),
+                )
+                .into());
+            }
         },
     };
     let broker = state.broker()?;
@@ -125,8 +133,8 @@ pub async fn seek(State(state): State<AppState>, visitor: Visitor, body: Command
     let notice = html! {
         p.note.outcome #outcome role="status" {
             @match moved {
-                Some(partitions) => span.state.ok { "Moved on " (counted(partitions, "partition")) " to " (goal(to)) "." },
-                None => span.state.bad { "Nothing moved: there is no such partition." },
+                Some(partitions) => span.state.ok { "Moved the consumer group to " (goal(to)) " on " (counted(partitions, "partition")) "." },
+                None => span.state.bad { "The consumer group was not moved, because the partition does not exist." },
             }
         }
     };
@@ -138,7 +146,7 @@ fn goal(to: SeekTo) -> Markup {
     match to {
         SeekTo::End => html! { "the end" },
         SeekTo::Offset(offset) => html! { "offset " (count(offset.0)) },
-        SeekTo::Timestamp(at) if at == DateTime::UNIX_EPOCH => html! { "the first message that is kept" },
+        SeekTo::Timestamp(at) if at == DateTime::UNIX_EPOCH => html! { "the oldest retained message" },
         SeekTo::Timestamp(at) => time(at, "exact"),
     }
 }
@@ -147,18 +155,18 @@ async fn page(state: &AppState, visitor: &Visitor, selection: &Selection, notice
     let (broker, caller) = (state.broker()?, visitor.caller);
     let (name, group) = (selection.queue.as_str(), selection.group.as_str());
     let Some(queue) = broker.console().queue(caller.queue(name)).await? else {
-        return absent(state, visitor, Tab::Groups, &format!("There is no queue {name}")).await;
+        return absent(state, visitor, Tab::Groups, &format!("Queue {name} not found")).await;
     };
     let groups = broker.console().groups(caller.tenant).await?;
     let totals = groups.iter().flat_map(|all| all.of(name)).find(|one| one.group == group);
     let (health, word) = totals
-        .map_or((Health::Unknown, if groups.is_some() { "has not read yet" } else { "not counted yet" }), state_of);
+        .map_or((Health::Unknown, if groups.is_some() { "has not consumed yet" } else { "loading status" }), state_of);
     let body = html! {
         (notice)
         dl.facts #facts data-live {
             div { dt { "Lag" } dd { (known(totals.map(|group| group.lag), count)) } }
-            div { dt { "Oldest unread" } dd { (known(totals.map(|group| group.lag_seconds as f64), duration)) } }
-            div { dt { "Partitions behind" } dd { (known(totals, |group| format!("{} of {}", count(group.lagging), count(group.cursors)))) } }
+            div { dt { "Oldest pending message" } dd { (known(totals.map(|group| group.lag_seconds as f64), duration)) } }
+            div { dt { "Lagging partitions" } dd { (known(totals, |group| format!("{} of {}", count(group.lagging), count(group.cursors)))) } }
             div { dt { "Registered" } dd { @match totals.and_then(|group| group.registered_at) { Some(at) => (moment(at)), None => span.none { "–" }, } } }
         }
         form.split data-state method="get" action="group" {
@@ -180,18 +188,21 @@ async fn page(state: &AppState, visitor: &Visitor, selection: &Selection, notice
         form #planned hidden {}
     };
     let head = html! {
-        h1 { a href="groups" { "Groups" } " " span.dim { "/" } " " (group_name(group)) }
+        h1 { a href="groups" { "Consumer groups" } " " span.dim { "/" } " " (group_name(group)) }
         span class={ "state " (health.class()) } { (word) }
-        span { "on " a href=(link("queue", &[("name", name), ("group", group)])) { (name) } }
+        span { "on queue " a href=(link("queue", &[("name", name), ("group", group)])) { (name) } }
     };
-    Page::new(Tab::Groups, format!("{} on {name}", group_name(group)), body).headed(head).show(state, visitor).await
+    Page::new(Tab::Groups, format!("{} on queue {name}", group_name(group)), body)
+        .headed(head)
+        .show(state, visitor)
+        .await
 }
 
 fn mover(selection: &Selection) -> Markup {
     html! {
-        h2 { "Move this group to" }
+        h2 { "Seek: move this consumer group to" }
         fieldset {
-            legend.said { "Where to" }
+            legend.said { "New position" }
             @for (value, shown) in GOALS {
                 label {
                     input type="radio" name="to" value=(value) checked[selection.goal == value];
@@ -205,9 +216,9 @@ fn mover(selection: &Selection) -> Markup {
                     }
                 }
             }
-            label { "Only partition " input type="text" name="partition" value=(selection.partition) placeholder="all of them" aria-label="Only this partition"; }
+            label { "Limit to partition " input type="text" name="partition" value=(selection.partition) placeholder="All partitions" aria-label="Limit to partition"; }
         }
-        noscript { button { "Show what would happen" } }
+        noscript { button { "Preview the seek" } }
     }
 }
 
@@ -216,17 +227,17 @@ async fn plan(state: &AppState, visitor: &Visitor, selection: &Selection) -> Res
     let Some(to) = selection.to() else {
         let says_time = selection.goal == "time";
         return Ok(html! {
-            p.dim { @if says_time { "Say when." } @else if selection.goal == "offset" { "Say which." } @else { "Choose a place to see what would be read again." } }
+            p.dim { @if says_time { "Enter the time to seek to." } @else if selection.goal == "offset" { "Enter the offset to seek to." } @else { "Choose a position to preview how many messages would be redelivered or skipped." } }
         });
     };
     let queue = visitor.caller.queue(&selection.queue);
     let Some(found) =
         state.broker()?.console().preview_soon(&selection.group, queue, selection.partition(), to).await?
     else {
-        return Ok(html! { p.dim data-soon { "What would be read again is being counted." } });
+        return Ok(html! { p.dim data-soon { "Counting the messages that this seek affects…" } });
     };
     let Some(SeekPreview { partitions, again, skipped, leases, is_cut }) = found else {
-        return Ok(html! { p { span.state.bad { "There is no such partition." } } });
+        return Ok(html! { p { span.state.bad { "This queue has no partition with that name." } } });
     };
     let (field, value, body) = match to {
         SeekTo::End => ("toEnd", "true".to_owned(), json!({"toEnd": true})),
@@ -242,12 +253,12 @@ async fn plan(state: &AppState, visitor: &Visitor, selection: &Selection) -> Res
     };
     Ok(html! {
         ul {
-            li { "To " (goal(to)) ", on " @if is_cut { "more than " } (counted(partitions, "partition")) "." }
-            @if again > 0 { li { b { (counted(again, "message")) } " will be read again." } }
-            @if skipped > 0 { li { b { (counted(skipped, "message")) } " that it has not finished will be skipped." } }
-            @if again == 0 && skipped == 0 { li { "It stands there already: nothing is read again, nothing is skipped." } }
-            @if leases > 0 { li { (counted(leases, "lease")) " end now: acks of what is being worked on are refused." } }
-            li { "Other groups notice nothing." }
+            li { "The consumer group will move to " (goal(to)) " on " @if is_cut { "more than " } (counted(partitions, "partition")) "." }
+            @if again > 0 { li { b { (counted(again, "message")) } " will be delivered again." } }
+            @if skipped > 0 { li { b { (counted(skipped, "message")) } " that the group has not acknowledged will be skipped." } }
+            @if again == 0 && skipped == 0 { li { "The group is already at this position, so no messages will be redelivered or skipped." } }
+            @if leases > 0 { li { (counted(leases, "active lease")) " will be released. Acks for messages that are still being processed will be rejected." } }
+            li { "Other consumer groups are not affected." }
         }
         @if visitor.rights.may("seek") {
             div.acts {
@@ -255,7 +266,7 @@ async fn plan(state: &AppState, visitor: &Visitor, selection: &Selection) -> Res
                     input type="hidden" name=(key) value=(text) form="planned";
                 }
                 button.go form="planned" formmethod="post" formaction="seek" name=(field) value=(value) {
-                    "Move it" @if again > 0 { ", read " (count(again)) " again" } @else if skipped > 0 { ", skip " (count(skipped)) }
+                    "Seek" @if again > 0 { " and redeliver " (counted(again, "message")) } @else if skipped > 0 { " and skip " (counted(skipped, "message")) }
                 }
             }
         }

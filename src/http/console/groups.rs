@@ -13,7 +13,7 @@ use crate::http::routes::{Route, route};
 use crate::http::state::AppState;
 
 /// Its routes.
-pub const ROUTES: &[Route] = &[route!(get "/console/groups" ReadOnly Tenant "All groups" => show).page()];
+pub const ROUTES: &[Route] = &[route!(get "/console/groups" ReadOnly Tenant "List consumer groups" => show).page()];
 
 /// Groups of one page.
 const GROUPS_MAX: usize = 100;
@@ -30,15 +30,15 @@ pub async fn show(State(state): State<AppState>, visitor: Visitor, RawQuery(raw)
     let body = html! {
         form.filters data-state {
             span.find {
-                input type="search" name="text" value=(text) placeholder="Filter groups and queues" aria-label="Filter groups and queues";
+                input type="search" name="text" value=(text) placeholder="Filter by group or queue name" aria-label="Filter by group or queue name";
                 kbd { "/" }
             }
-            noscript { button { "Show" } }
+            noscript { button { "Apply filter" } }
         }
         section.table.first {
             table {
                 thead { tr {
-                    th.fill { "Group" } th { "Queue" } th.r3 {} th.n { "Lag" } th.n.r2 { "Oldest" } th.n.r3 { "Partitions behind" }
+                    th.fill { "Consumer group" } th { "Queue" } th.r3 {} th.n { "Lag" } th.n.r2 { "Oldest pending" } th.n.r3 { "Lagging partitions" }
                 } }
                 tbody #groups data-live {
                     @for group in &page {
@@ -60,14 +60,14 @@ pub async fn show(State(state): State<AppState>, visitor: Visitor, RawQuery(raw)
             }
         }
         p.more #pages data-live {
-            @if all.is_none() { span data-soon { "They are being counted." } }
-            @else if groups.is_empty() { "No group" @if !text.is_empty() { " matches" } "." }
+            @if all.is_none() { span data-soon { "Loading consumer groups…" } }
+            @else if groups.is_empty() { "No consumer groups" @if !text.is_empty() { " match this filter" } "." }
             @else {
-                (count(from as i64 + 1)) " to " (count((from + page.len()) as i64)) " of " (count(groups.len() as i64)) ". "
-                @if from > 0 { a href=(address(from.saturating_sub(GROUPS_MAX))) { "Back" } " " }
-                @if from + page.len() < groups.len() { a href=(address(from + GROUPS_MAX)) { "More" } }
+                "Showing groups " (count(from as i64 + 1)) " to " (count((from + page.len()) as i64)) " of " (count(groups.len() as i64)) ". "
+                @if from > 0 { a href=(address(from.saturating_sub(GROUPS_MAX))) { "Previous page" } " " }
+                @if from + page.len() < groups.len() { a href=(address(from + GROUPS_MAX)) { "Next page" } }
             }
         }
     };
-    Page::new(Tab::Groups, "Groups", body).show(&state, &visitor).await
+    Page::new(Tab::Groups, "Consumer groups", body).show(&state, &visitor).await
 }

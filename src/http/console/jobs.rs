@@ -16,18 +16,18 @@ pub fn list(jobs: &[LetterJob], may_stop: bool) -> Markup {
         div #jobs data-live="always" role="status" {
             @for job in jobs.iter().filter(|job| job.ended_at.is_none()) {
                 form.outcome method="post" action=[may_stop.then_some("cancel-job")] data-soon {
-                    h2 { @if job.state == JobState::Counting { "Counting: " (count(job.total)) " so far" } @else { (so_far(job)) } }
-                    progress value=(job.done + job.kept + job.failed) max=(job.total.max(1)) aria-label="Done" {}
+                    h2 { @if job.state == JobState::Counting { "Counting matching dead letters: " (count(job.total)) " so far" } @else { (so_far(job)) } }
+                    progress value=(job.done + job.kept + job.failed) max=(job.total.max(1)) aria-label="Job progress" {}
                     div.acts {
-                        @if may_stop { button id={ "stop-" (job.id.0) } name="job" value=(job.id.0) { "Stop" } }
-                        span.dim { "It goes on if you leave, and after a restart of the broker." }
+                        @if may_stop { button id={ "stop-" (job.id.0) } name="job" value=(job.id.0) { "Cancel job" } }
+                        span.dim { "The job keeps running if you close this page or the broker restarts." }
                     }
                 }
             }
             @for job in ended.take(ENDED_MAX) {
                 p.note {
                     span class={ "state " (if job.failed > 0 { "bad" } else { "ok" }) } { (so_far(job)) "." }
-                    span.dim { @if job.state == JobState::Cancelled { "Stopped. " } "Begun " (moment(job.created_at)) }
+                    span.dim { @if job.state == JobState::Cancelled { "The job was cancelled. " } "Started at " (moment(job.created_at)) }
                     @if let Some(error) = &job.error { code { (error) } }
                 }
             }
@@ -38,9 +38,9 @@ pub fn list(jobs: &[LetterJob], may_stop: bool) -> Markup {
 fn so_far(job: &LetterJob) -> Markup {
     html! {
         (count(job.done)) " of " (count(job.total))
-        @match job.order.action { JobAction::Replay => " replayed", JobAction::Delete => " deleted", }
+        @match job.order.action { JobAction::Replay => " dead letters replayed", JobAction::Delete => " dead letters deleted", }
         @if let Some(queue) = &job.order.to_queue { " into " (queue) }
-        @if job.kept > 0 { ", " (count(job.kept)) " were replayed before and stay" }
-        @if job.failed > 0 { ", " (count(job.failed)) " could not be moved" }
+        @if job.kept > 0 { ", " (count(job.kept)) " skipped because they had already been replayed" }
+        @if job.failed > 0 { ", " (count(job.failed)) " could not be replayed" }
     }
 }

@@ -33,20 +33,20 @@ pub async fn jump(
         .take_while(|_| !text.is_empty())
         .filter(|group| group.group.to_lowercase().contains(&wanted));
     let list = html! {
-        @if !is_there { li.dim data-soon { "Queues are being looked through." } }
+        @if !is_there { li.dim data-soon { "Searching queues…" } }
         @for queue in queues.iter().take(NAMES_MAX) {
             li { a href=(link("queue", &[("name", &queue.name)])) { (queue.name) " " span.dim { "queue" } } }
         }
         @for group in groups.take(NAMES_MAX) {
             li {
                 a href=(link("group", &[("queue", &group.queue), ("name", &group.group)])) {
-                    (group_name(&group.group)) " " span.dim { "group of " (group.queue) }
+                    (group_name(&group.group)) " " span.dim { "consumer group of " (group.queue) }
                 }
             }
         }
         @if !text.is_empty() {
-            li { a href=(link("messages", &[("text", text), ("since", "7d")])) { "Messages that hold it " span.dim { "in id or payload, 7 days" } } }
-            li { a href=(link("dead-letters", &[("text", text)])) { "Dead letters that name it " span.dim { "by reason" } } }
+            li { a href=(link("messages", &[("text", text), ("since", "7d")])) { "Search messages " span.dim { "by id or payload, last 7 days" } } }
+            li { a href=(link("dead-letters", &[("text", text)])) { "Search dead letters " span.dim { "by error message" } } }
         }
     };
     Ok((headers(), list.into_string()).into_response())

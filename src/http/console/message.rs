@@ -23,7 +23,7 @@ use crate::http::state::AppState;
 
 /// Its routes.
 pub const ROUTES: &[Route] = &[
-    route!(get "/console/message" ReadOnly Tenant "One message" => show).page(),
+    route!(get "/console/message" ReadOnly Tenant "Show a message" => show).page(),
     route!(post "/console/replay-letter" ReadWrite Tenant "Replay the dead letter of a message" => replay).page(),
     route!(post "/console/delete-letter" ReadWrite Tenant "Delete the dead letters of a message" => delete).page(),
 ];
@@ -65,7 +65,7 @@ pub async fn replay(State(state): State<AppState>, visitor: Visitor, body: Comma
     let selection = chosen(&body)?;
     let said = |health: Health, text: Markup| html! { p.note.outcome #outcome role="status" { span class={ "state " (health.class()) } { (text) } } };
     if state.spool.maintenance() {
-        let why = said(Health::Bad, html! { "Push maintenance is on: nothing can be replayed now." });
+        let why = said(Health::Bad, html! { "Dead letters cannot be replayed while push maintenance is on." });
         return page(&state, &visitor, &selection, why).await;
     }
     let wanted = Wanted::Message(selection.partition.clone(), selection.id.clone());
@@ -74,12 +74,14 @@ pub async fn replay(State(state): State<AppState>, visitor: Visitor, body: Comma
         Ok(replayed) if replayed.message_id.is_some() => said(
             Health::Ok,
             html! {
-                "Replayed into " (replayed.queue) "/" (replayed.partition) " as " code { (replayed.transaction_id) } "."
+                "The message was replayed into " (replayed.queue) "/" (replayed.partition) " with transaction id " code { (replayed.transaction_id) } "."
             },
         ),
-        Ok(_) => said(Health::Warn, html! { "It was replayed before: nothing was written." }),
+        Ok(_) => {
+            said(Health::Warn, html! { "This dead letter had already been replayed, so no new message was pushed." })
+        }
         Err(ReplayError::Broker(error)) => return Err(error.into()),
-        Err(error) => said(Health::Bad, html! { "Not replayed: " (error.to_string()) }),
+        Err(error) => said(Health::Bad, html! { "The dead letter could not be replayed: " (error.to_string()) }),
     };
     state.broker()?.console().forget();
     page(&state, &visitor, &selection, notice).await
@@ -93,8 +95,8 @@ pub async fn delete(State(state): State<AppState>, visitor: Visitor, body: Comma
     state.broker()?.console().forget();
     let notice = html! {
         p.note.outcome #outcome role="status" {
-            @if was_there { span.state.ok { "Its dead letter is deleted. The message itself stays until its queue deletes it." } }
-            @else { span.state.warn { "There was no dead letter of it." } }
+            @if was_there { span.state.ok { "The dead letter was deleted. The original message stays in the queue until retention removes it." } }
+            @else { span.state.warn { "Nothing was deleted, because this message has no dead letter." } }
         }
     };
     page(&state, &visitor, &selection, notice).await
@@ -107,7 +109,7 @@ async fn page(state: &AppState, visitor: &Visitor, selection: &Selection, notice
         if !notice.0.is_empty() {
             return Page::new(Tab::Messages, selection.id.clone(), notice).show(state, visitor).await;
         }
-        return absent(state, visitor, Tab::Messages, &format!("There is no message {} here", selection.id)).await;
+        return absent(state, visitor, Tab::Messages, &format!("Message {} not found", selection.id)).await;
     };
     let MessageDetail { message, dead, held, queue } = detail;
     let events = broker.history().of(&message).await?;
@@ -130,20 +132,20 @@ async fn page(state: &AppState, visitor: &Visitor, selection: &Selection, notice
             div { dt { "Queue" } dd { a href=(link("queue", &[("name", &place.queue_name)])) { (place.queue_name) } } }
             div { dt { "Partition" } dd { a.cut.narrow title=(place.partition_name) href=(link("messages", &[("queue", &place.queue_name), ("partition", &place.partition_name), ("since", "7d")])) { (place.partition_name) } } }
             div { dt { "Offset" } dd { (count(message.offset.0)) } }
-            div { dt { "Pushed" } dd { (time(message.created_at, "exact")) } }
-            @if let Some(by) = frame.and_then(|frame| frame.producer_sub.as_deref()) { div { dt { "By" } dd { (by) } } }
+            div { dt { "Pushed at" } dd { (time(message.created_at, "exact")) } }
+            @if let Some(by) = frame.and_then(|frame| frame.producer_sub.as_deref()) { div { dt { "Producer" } dd { (by) } } }
             @if let Some(data) = data { div { dt { "Size" } dd { (bytes(data.len() as i64)) } } }
-            @if frame.is_some_and(|frame| frame.is_encrypted) { div { dt { "Stored" } dd { "encrypted" } } }
+            @if frame.is_some_and(|frame| frame.is_encrypted) { div { dt { "Encryption" } dd { "encrypted at rest" } } }
         }
         div.halves {
             section {
-                div.bar { h2 { "Who has read it" } }
+                div.bar { h2 { "Delivery status by consumer group" } }
                 div #story data-live {
                     @if let Some((retries, reason)) = &dead { (letter(selection, visitor, *retries, reason)) }
                     @for cursor in message.cursors.iter() { (story(cursor, &message, &events)) }
-                    @if message.cursors.is_empty() { p.more { "No group reads this queue yet." } }
+                    @if message.cursors.is_empty() { p.more { "This queue has no consumer groups yet." } }
                     @if queue.history_seconds.is_none() && events.is_empty() {
-                        p.more { "When, and by which consumer, is not known: " a href=(link("queue", &[("name", &queue.name)])) { "its queue" } " keeps no history." }
+                        p.more { "Delivery times and consumers are not recorded, because message history is turned off for " a href=(link("queue", &[("name", &queue.name)])) { "this queue" } "." }
                     }
                     (told(visitor, &traces, message.created_at))
                 }
@@ -151,14 +153,14 @@ async fn page(state: &AppState, visitor: &Visitor, selection: &Selection, notice
             section {
                 div.bar {
                     h2 { "Payload" }
-                    nav.views aria-label="Payload as" { (view("", "Tree", !selection.is_raw)) (view("raw", "Raw", selection.is_raw)) }
+                    nav.views aria-label="Payload view" { (view("", "Tree", !selection.is_raw)) (view("raw", "Raw", selection.is_raw)) }
                     @if selection.is_raw { button.plain.end type="button" data-copy="raw" { "Copy" } }
                 }
                 @match (&value, data) {
                     (Some(_), Some(data)) if selection.is_raw => (payload::raw(data)),
                     (Some(_), Some(data)) => (payload::folded(data).unwrap_or_else(|| payload::raw(data))),
-                    (None, Some(_)) => p.more { (visitor.rights.payload(|| html! { "It is encrypted, and this broker has no key for it." })) },
-                    (_, None) => p.more { "It is gone, or was empty." },
+                    (None, Some(_)) => p.more { (visitor.rights.payload(|| html! { "The payload is encrypted, and this broker does not have the key to decrypt it." })) },
+                    (_, None) => p.more { "The payload is empty or has been deleted." },
                 }
                 @if let Some(value) = value.filter(|_| data.is_some_and(|data| data.len() < COPIED_BYTES)) {
                     (copy(&visitor.host, &message, value))
@@ -180,8 +182,8 @@ fn copy(host: &str, message: &ListedMessage, value: &RawValue) -> Markup {
     let item = format!(r#"{{"items":[{{"queue":{queue},"partition":{partition},"payload":{value}}}]}}"#);
     html! {
         details {
-            summary { "Push a copy" }
-            p.dim { "It goes to the end of its partition, with a new transaction id. Every group gets it." }
+            summary { "Push a copy of this message" }
+            p.dim { "The copy is appended to the same partition with a new transaction id. Every consumer group receives it." }
             (curl("copy", host, "POST", "api/v1/push", Some(&item)))
         }
     }
@@ -191,20 +193,20 @@ fn letter(selection: &Selection, visitor: &Visitor, retries: i32, reason: &str) 
     let path = format!("api/v1/messages/{}/{}", escaped(&selection.partition), escaped(&selection.id));
     html! {
         article.story {
-            header { h3.state.bad { "Given up" } " " span.dim { "after " (counted(i64::from(retries), "failure")) } }
-            p { code { @if reason.is_empty() { "no reason given" } @else { (reason) } } }
+            header { h3.state.bad { "Dead-lettered" } " " span.dim { "after " (counted(i64::from(retries), "failure")) } }
+            p { code { @if reason.is_empty() { "no error message" } @else { (reason) } } }
             @if visitor.rights.may("replay-letter") {
                 form.acts #letter method="post" action="replay-letter" {
                     input type="hidden" name="partition" value=(selection.partition);
                     input type="hidden" name="id" value=(selection.id);
-                    button.go { "Replay it" }
-                    span.dim { "Replayed, it goes to the end of its partition, and every group gets it." }
+                    button.go { "Replay message" }
+                    span.dim { "Replaying appends the message to its partition again. Every consumer group receives it." }
                 }
-                details { summary { "The same in a shell" } (curl("retry", &visitor.host, "POST", &format!("{path}/retry"), None)) }
+                details { summary { "Replay from the command line" } (curl("retry", &visitor.host, "POST", &format!("{path}/retry"), None)) }
                 details #deletion {
                     summary { "Delete the dead letter" }
-                    p { "Its dead letters of all groups go, and nothing brings them back." }
-                    button form="letter" formaction="delete-letter" { "Delete for good" }
+                    p { "This deletes the message's dead letters for all consumer groups, and cannot be undone." }
+                    button form="letter" formaction="delete-letter" { "Delete permanently" }
                     (curl("delete", &visitor.host, "DELETE", &path, None))
                 }
             }
@@ -217,13 +219,13 @@ fn story(cursor: &PlaceCursor, message: &ListedMessage, events: &[MessageEvent])
     let before = message.offset.0 - cursor.committed.0 - 1;
     let is_leased = cursor.leased_to.is_some_and(|end| end >= message.offset);
     let (health, what) = match cursor.lease_expires_at {
-        _ if before < 0 => (Health::Ok, html! { "has read it" }),
+        _ if before < 0 => (Health::Ok, html! { "has consumed this message" }),
         Some(until) if is_leased => {
             let left = (until - Utc::now()).as_seconds_f64().max(0.0).ceil();
-            (Health::Warn, html! { "is working on it, for " (duration(left)) " more at most" })
+            (Health::Warn, html! { "is processing this message; the lease expires in " (duration(left)) })
         }
-        _ if before == 0 => (Health::Unknown, html! { "gets it next" }),
-        _ => (Health::Unknown, html! { "has " (counted(before, "message")) " before it" }),
+        _ if before == 0 => (Health::Unknown, html! { "will receive this message next" }),
+        _ => (Health::Unknown, html! { "has " (counted(before, "message")) " to consume before this one" }),
     };
     let address = link("group", &[("queue", &message.place.queue_name), ("name", &cursor.group)]);
     html! {
@@ -240,12 +242,12 @@ fn story(cursor: &PlaceCursor, message: &ListedMessage, events: &[MessageEvent])
 fn happened(event: &MessageEvent) -> Markup {
     let (what, whom) = match event.kind {
         EventKind::Delivered => ("Delivered", " to "),
-        EventKind::AutoAcked => ("Delivered without a lease", " to "),
+        EventKind::AutoAcked => ("Delivered with auto-ack", " to "),
         EventKind::Completed => ("Acknowledged", " by "),
-        EventKind::Retry => ("Given back", " by "),
-        EventKind::Failed => ("Failed", " at "),
-        EventKind::DeadLetter => ("Given up", " by "),
-        EventKind::Refused => ("Ack refused", ", sent by "),
+        EventKind::Retry => ("Released for retry", " by "),
+        EventKind::Failed => ("Failed", ", reported by "),
+        EventKind::DeadLetter => ("Dead-lettered", " by "),
+        EventKind::Refused => ("Ack rejected", ", sent by "),
     };
     html! {
         li {
@@ -254,7 +256,7 @@ fn happened(event: &MessageEvent) -> Markup {
                 b { (what) } @if let Some(actor) = &event.actor { (whom) (actor) }
                 @if let Some(reason) = &event.reason { ": " code { (reason) } }
                 span.dim {
-                    " on " (event.broker)
+                    " via broker " (event.broker)
                     @if let Some(lease) = event.lease { ", lease " code title=(lease) { (lease.to_string().split_off(24)) } }
                 }
             }
@@ -267,7 +269,7 @@ fn told(visitor: &Visitor, traces: &[TraceRow], pushed_at: DateTime<Utc>) -> Mar
     html! {
         @if !traces.is_empty() {
             article.story {
-                header { h3 { "What applications say" } " " span.dim { "Times count from the push." } }
+                header { h3 { "Application trace events" } " " span.dim { "Times are relative to when the message was pushed." } }
                 ol {
                     @for trace in traces.iter().take(200) {
                         li {

@@ -30,20 +30,20 @@ const MESSAGES_MAX: usize = 50;
 const PERIODS: [(&str, &str, i64); 4] =
     [("", "Last hour", 1), ("24h", "Last 24 hours", 24), ("7d", "Last 7 days", 168), ("all", "Any time", 876_000)];
 const STATES: [(&str, &str); 5] = [
-    ("", "In any state"),
-    ("pending", "Waiting"),
-    ("processing", "Being worked on"),
-    ("completed", "Read by all"),
-    ("dead_letter", "Dead letters"),
+    ("", "Any status"),
+    ("pending", "Pending"),
+    ("processing", "Processing"),
+    ("completed", "Consumed by all groups"),
+    ("dead_letter", "Dead-lettered"),
 ];
 
 /// How a message fares, with a word.
 pub fn state_of(status: MessageStatus) -> (Health, &'static str) {
     match status {
         MessageStatus::DeadLetter => (Health::Bad, "dead letter"),
-        MessageStatus::Completed => (Health::Ok, "read"),
-        MessageStatus::Processing => (Health::Warn, "being worked on"),
-        MessageStatus::Pending => (Health::Unknown, "waiting"),
+        MessageStatus::Completed => (Health::Ok, "consumed"),
+        MessageStatus::Processing => (Health::Warn, "processing"),
+        MessageStatus::Pending => (Health::Unknown, "pending"),
     }
 }
 
@@ -63,39 +63,39 @@ pub async fn show(State(state): State<AppState>, visitor: Visitor, RawQuery(raw)
     let body = html! {
         form.filters data-state {
             span.find {
-                input type="search" name="text" value=(field("text")) placeholder="Id, or text in the payload" aria-label="Id, or text in the payload";
+                input type="search" name="text" value=(field("text")) placeholder="Search by id or payload text" aria-label="Search by id or payload text";
                 kbd { "/" }
             }
             input type="text" name="queue" value=(field("queue")) placeholder="Queue" aria-label="Queue";
             input type="text" name="partition" value=(field("partition")) placeholder="Partition" aria-label="Partition";
-            (choice("status", "State", field("status"), &STATES))
-            (choice("since", "Period", field("since"), &PERIODS.map(|(value, shown, _)| (value, shown))))
-            label { "or the hour from " input type="datetime-local" name="at" value=(field("at")); }
+            (choice("status", "Status", field("status"), &STATES))
+            (choice("since", "Time range", field("since"), &PERIODS.map(|(value, shown, _)| (value, shown))))
+            label { "or one hour starting at " input type="datetime-local" name="at" value=(field("at")); }
             input type="hidden" name="zone" value=(field("zone")) data-zone;
-            label { input type="checkbox" name="follow" value="1" checked[!field("follow").is_empty()]; " Follow" }
-            noscript { button { "Find" } }
+            label { input type="checkbox" name="follow" value="1" checked[!field("follow").is_empty()]; " Follow new messages" }
+            noscript { button { "Search" } }
         }
         section.table.first {
             table {
-                thead { tr { th { "Pushed" } th.fill { "Message" } th.r2 { "Queue, partition" } th.r3 { "State" } th.n.r3 { "Size" } } }
+                thead { tr { th { "Pushed at" } th.fill { "Message" } th.r2 { "Queue/partition" } th.r3 { "Status" } th.n.r3 { "Size" } } }
                 tbody #messages data-live { @for (message, size) in &rows { (row(&visitor, message, *size, ids)) } }
             }
         }
         p.more #pages data-live {
             @match &found {
-                None => span data-soon { "They are being looked through." },
+                None => span data-soon { "Searching messages…" },
                 Some(found) if is_search => {
-                    (count(shown)) " found among " (counted(found.looked_at, "message")) ", by queue, partition and offset. "
+                    "Found " (count(shown)) " of " (counted(found.looked_at, "message")) " searched. Results are sorted by queue, partition and offset. "
                     @match &found.next {
-                        Some(next) => { a href=(address("after", &write_resume(next))) { "Look further" } ", or name a queue or a shorter time." }
-                        None => "There are no more of this time.",
+                        Some(next) => { a href=(address("after", &write_resume(next))) { "Continue searching" } ", or narrow the search to one queue or a shorter time range." }
+                        None => "No more results in this time range.",
                     }
                 }
                 Some(found) => {
-                    (count(from + shown.min(1))) " to " (count(from + shown)) ", the newest first. "
-                    @if found.is_cut { "There may be others: name a queue. " }
-                    @if from > 0 { a href=(address("from", &(from - page).max(0).to_string())) { "Newer" } " " }
-                    @if shown == page { a href=(address("from", &(from + page).to_string())) { "Older" } }
+                    "Showing messages " (count(from + shown.min(1))) " to " (count(from + shown)) ", newest first. "
+                    @if found.is_cut { "This list may be incomplete. Filter by queue to see more. " }
+                    @if from > 0 { a href=(address("from", &(from - page).max(0).to_string())) { "Newer messages" } " " }
+                    @if shown == page { a href=(address("from", &(from + page).to_string())) { "Older messages" } }
                 }
             }
         }
@@ -164,7 +164,7 @@ fn row(visitor: &Visitor, message: &ListedMessage, size: Option<usize>, ids: IdS
                         a.cut title=(frame.transaction_id) href={ "message?partition=" (partition) "&id=" (escaped(&frame.transaction_id)) "&offset=" (message.offset.0) } { (frame.transaction_id) }
                         span.cut.dim.mono { @match data { Some(data) => (visitor.rights.payload(|| html! { (payload::start(data, 160)) })), None => "no payload", } }
                     }
-                    None => span.dim { "Deleted " (duration(seconds_since(message.created_at))) " after its push; its id is still known" },
+                    None => span.dim { "This message was pushed " (duration(seconds_since(message.created_at))) " ago and has since been deleted" },
                 }
             }
             td.r2 { a.cut.narrow title=(place.partition_name) href=(link("queue", &[("name", &place.queue_name), ("text", &place.partition_name)])) { (place.queue_name) "/" (place.partition_name) } }

@@ -35,9 +35,9 @@ use jump::jump;
 
 /// What all pages use.
 pub const ROUTES: &[Route] = &[
-    route!(get "/console/style.css" Public Cell "How the pages look" => style).page(),
-    route!(get "/console/console.js" Public Cell "What refreshes them" => script).page(),
-    route!(get "/console/jump" ReadOnly Tenant "Where a few letters may lead" => jump).page(),
+    route!(get "/console/style.css" Public Cell "The console's style sheet" => style).page(),
+    route!(get "/console/console.js" Public Cell "The console's script" => script).page(),
+    route!(get "/console/jump" ReadOnly Tenant "Search suggestions for the jump dialog" => jump).page(),
 ];
 
 const STYLE: &str = include_str!("style.css");

@@ -45,7 +45,7 @@ pub struct Need {
 
 /// A group as people call it.
 pub fn group_name(group: &str) -> &str {
-    if group == QUEUE_MODE_GROUP { "readers without a group" } else { group }
+    if group == QUEUE_MODE_GROUP { "(default group)" } else { group }
 }
 
 /// Whether a group owes messages for longer than it takes to read them.
@@ -56,10 +56,10 @@ pub fn is_behind(group: &GroupTotals) -> bool {
 /// How a group fares, with a word.
 pub fn state_of(group: &GroupTotals) -> (State, &'static str) {
     match group {
-        GroupTotals { has_consumed: false, lag, .. } if *lag > 0 => (State::Unknown, "has never read"),
-        group if !is_behind(group) => (State::Ok, "keeps up"),
-        GroupTotals { lag_seconds, .. } if *lag_seconds >= FAR_BEHIND_SECONDS => (State::Bad, "falls behind"),
-        _ => (State::Warn, "is late"),
+        GroupTotals { has_consumed: false, lag, .. } if *lag > 0 => (State::Unknown, "has never consumed"),
+        group if !is_behind(group) => (State::Ok, "keeping up"),
+        GroupTotals { lag_seconds, .. } if *lag_seconds >= FAR_BEHIND_SECONDS => (State::Bad, "far behind"),
+        _ => (State::Warn, "lagging"),
     }
 }
 
@@ -99,58 +99,60 @@ fn falls_behind(group: &GroupTotals, history: &History, causes: &[Cause]) -> Nee
     let (failed, acked, came) = (sum(|m| m.ack_failed), sum(|m| m.ack_success), sum(|m| m.push_messages));
     let per_second = |messages: i64| rate(messages as f64 / (LATELY * 60) as f64);
     let why = if !history.has_queues {
-        html! { span data-soon { "Its traffic is being counted." } }
+        html! { span data-soon { "Loading the queue's traffic statistics…" } }
     } else if asks == 0 {
         match history.last(queue, |minute| minute.pop_messages + minute.pop_empty + minute.parked_sum > 0) {
-            Some(at) => html! { "Nobody asks for messages of this queue since " (moment(at)) "." },
-            None => html! { "Nobody has asked for messages of this queue in the last three hours." },
+            Some(at) => html! { "No consumer has polled this queue since " (moment(at)) "." },
+            None => html! { "No consumer has polled this queue in the last three hours." },
         }
     } else if failed * 10 >= failed + acked && failed > 0 {
         let place = (group.queue.clone(), group.group.clone());
         let cause = causes.iter().filter(|cause| cause.places.contains_key(&place)).max_by_key(|cause| cause.latest);
         let tenths = ((failed * 10) as f64 / (failed + acked) as f64).round().max(1.0);
-        html! { (tenths) " of 10 acks fail" @if let Some(cause) = cause { ": " code { (cause_text(&cause.text)) } } }
+        html! { "About " (tenths) " in 10 acks report a failure" @if let Some(cause) = cause { ": " code { (cause_text(&cause.text)) } } }
     } else if acked > came {
-        html! { "It catches up: " (per_second(acked)) " a second are acknowledged, " (per_second(came)) " are pushed." }
+        html! { "Consumers are catching up: they acknowledge " (per_second(acked)) " messages/s while producers push " (per_second(came)) " messages/s." }
     } else {
-        html! { (per_second(came)) " a second are pushed, " (per_second(acked)) " are acknowledged." }
+        html! { "Producers push " (per_second(came)) " messages/s, and consumers acknowledge " (per_second(acked)) " messages/s." }
     };
     let values = if asks == 0 { history.points(queue, pushed) } else { history.points(queue, waited) };
     Need {
         id: format!("behind-{}", row_id(&[&group.queue, &group.group])),
         state,
         title: format!(
-            "{} {} on {queue}",
+            "Consumer group {} {} on queue {queue}",
             group_name(&group.group),
-            if state == State::Bad { "falls behind" } else { "is late" }
+            if state == State::Bad { "is far behind" } else { "is lagging" }
         ),
         why,
         line: spark(&values, Some((history.point_of(since), state))),
-        size: (count(group.lag), "waiting".to_owned()),
+        size: (count(group.lag), "messages pending".to_owned()),
         since: Some(since),
-        leads_to: (link("queue", &[("name", queue), ("group", &group.group)]), "Worst partitions"),
+        leads_to: (link("queue", &[("name", queue), ("group", &group.group)]), "View partitions"),
     }
 }
 
 /// A queue that is paused, or whose messages wait while no group has ever finished one.
 fn stalled(queue: &RankedQueue, groups: Option<&Groups>) -> Option<Need> {
     let (since, what, why) = match queue.paused_at {
-        Some(at) => (at, "is paused", "Pops wait until somebody resumes it; pushes go on."),
+        Some(at) => {
+            (at, "is paused", "Consumers receive no messages until the queue is resumed. Pushes are still accepted.")
+        }
         None if groups?.of(&queue.name).iter().any(|group| group.has_consumed) => return None,
         None => {
             let at = queue.oldest_pending_at.filter(|at| (Utc::now() - *at).num_seconds() >= FAR_BEHIND_SECONDS)?;
-            (at, "has no consumer", "No group has ever finished one of its messages.")
+            (at, "has no consumers", "No consumer group has ever acknowledged a message from this queue.")
         }
     };
     Some(Need {
         id: format!("stalled-{}", row_id(&[&queue.name])),
         state: State::Warn,
-        title: format!("{} {what}", queue.name),
+        title: format!("Queue {} {what}", queue.name),
         why: html! { (why) },
         line: html! { span.spark {} },
-        size: (count(queue.pending), "waiting".to_owned()),
+        size: (count(queue.pending), "messages pending".to_owned()),
         since: Some(since),
-        leads_to: (link("queue", &[("name", &queue.name)]), "The queue"),
+        leads_to: (link("queue", &[("name", &queue.name)]), "View queue"),
     })
 }
 
@@ -182,13 +184,13 @@ fn growing_letters(causes: &[Cause]) -> Vec<Need> {
         let need = Need {
             id: format!("letters-{}", row_id(&[queue])),
             state,
-            title: format!("Dead letters grow on {queue}"),
+            title: format!("Queue {queue} has new dead letters"),
             why: html! {
-                @if causes.len() > 1 { (counted(causes.len() as i64, "cause")) ", mostly " }
+                @if causes.len() > 1 { "Most frequent of " (counted(causes.len() as i64, "error")) ": " } @else { "Error: " }
                 code { (cause_text(commonest)) }
             },
             line: spark(&line, Some((begun, state))),
-            size: (count(lately), "in two hours".to_owned()),
+            size: (count(lately), "in the last 2 hours".to_owned()),
             since: Some(this_hour - hour * (23 - i32::try_from(begun).unwrap_or(0))),
             leads_to: (link("dead-letters", &[("queue", queue)]), "Replay or delete"),
         };
@@ -208,24 +210,24 @@ fn database(history: &History, answered_in: TimeDelta) -> Vec<Need> {
         needs.push(Need {
             id: "database-errors".to_owned(),
             state: State::Warn,
-            title: "Statements fail in PostgreSQL".to_owned(),
-            why: html! { "The log of the brokers says which. Clients were told, or the statement was sent again." },
+            title: "Database queries are failing".to_owned(),
+            why: html! { "See the broker logs for details. Each failed query was either retried or reported to the client as an error." },
             line: spark(&points, Some((points.len().saturating_sub(2), State::Warn))),
-            size: (count(lately as i64), "in 10 minutes".to_owned()),
+            size: (count(lately as i64), "errors in 10 min".to_owned()),
             since: None,
-            leads_to: ("brokers".to_owned(), "PostgreSQL"),
+            leads_to: ("brokers".to_owned(), "View database"),
         });
     }
     if answered_in > SLOW {
         needs.push(Need {
             id: "database-slow".to_owned(),
             state: State::Warn,
-            title: "PostgreSQL answers slowly".to_owned(),
-            why: html! { "The simplest statement took so long, the wait for a connection included." },
+            title: "PostgreSQL is responding slowly".to_owned(),
+            why: html! { "A trivial test query was slow. The time shown includes waiting for a database connection." },
             line: html! { span.spark {} },
-            size: (duration(answered_in.as_seconds_f64()), "for one answer".to_owned()),
+            size: (duration(answered_in.as_seconds_f64()), "response time".to_owned()),
             since: None,
-            leads_to: ("brokers".to_owned(), "PostgreSQL"),
+            leads_to: ("brokers".to_owned(), "View database"),
         });
     }
     needs
@@ -241,21 +243,21 @@ fn paused(state: &AppState, pops_are: bool) -> Vec<Need> {
         line: html! { span.spark {} },
         size,
         since: None,
-        leads_to: ("brokers".to_owned(), "Brokers"),
+        leads_to: ("brokers".to_owned(), "View brokers"),
     };
     let mut needs = Vec::new();
     if pops_are {
-        let why = "Maintenance mode is on: every pop is answered with nothing.";
-        needs.push(need("pops-paused", "Nobody gets messages", why, ("–".to_owned(), String::new())));
+        let why = "Pop maintenance is on, so consumers receive no messages from any queue.";
+        needs.push(need("pops-paused", "Message delivery is paused", why, ("–".to_owned(), String::new())));
     }
     if state.spool.maintenance() || spool.pending > 0 {
         let why = if state.spool.maintenance() {
-            "Maintenance mode is on: they are stored when it ends."
+            "Push maintenance is on. The buffered messages will be written to PostgreSQL when it is turned off."
         } else {
-            "They are stored one after another, in their order."
+            "The broker is writing the buffered messages to PostgreSQL in their original order."
         };
         let size = (count(i64::try_from(spool.pending).unwrap_or(i64::MAX)), "on this broker".to_owned());
-        needs.push(need("spooled", "Pushed messages wait on disk", why, size));
+        needs.push(need("spooled", "Pushed messages are buffered on disk", why, size));
     }
     needs
 }
@@ -271,7 +273,7 @@ pub fn list(needs: &[Need]) -> Markup {
         ol.needs #needs data-live {
             @for need in needs {
                 li id=(need.id) {
-                    (mark(need.state, if need.state == State::Bad { "Bad" } else { "Warning" }))
+                    (mark(need.state, if need.state == State::Bad { "Critical" } else { "Warning" }))
                     div { h3 { (need.title) } p { (need.why) } }
                     (need.line)
                     div.n { b { (need.size.0) } " " small { (need.size.1) } }

@@ -2,7 +2,7 @@
 
 use maud::{Markup, html};
 
-use super::text::{count, curl, duration};
+use super::text::{count, counted, duration, shell};
 use crate::broker::catalog::queues::Queue;
 
 /// One option: its name for people, its key, its value, what it does, whether it is what a new queue has.
@@ -24,7 +24,7 @@ fn switch(is_on: bool) -> String {
 
 fn lines(queue: &Queue) -> Vec<Line> {
     let o = &queue.options;
-    let keeps = |value: i32| if o.retention_enabled { seconds(value, "for ever") } else { "for ever".to_owned() };
+    let keeps = |value: i32| if o.retention_enabled { seconds(value, "forever") } else { "forever".to_owned() };
     let retries = match o.retry_delay {
         delay if delay > 0 => format!("{}, {} apart", o.retry_limit, duration(f64::from(delay) / 1_000.0)),
         _ => o.retry_limit.to_string(),
@@ -35,77 +35,81 @@ fn lines(queue: &Queue) -> Vec<Line> {
             "Lease time",
             "leaseTime",
             seconds(o.lease_time, "60 s"),
-            "Time to acknowledge a batch, before others get it.",
+            "How long a consumer has to acknowledge a batch before it is delivered again.",
             o.lease_time == 300,
         ),
         line(
-            "Retries",
+            "Retry limit",
             "retryLimit",
             retries,
-            "Failures of one message before it becomes a dead letter.",
+            "How many times a failed message is redelivered before it becomes a dead letter.",
             o.retry_limit == 3 && o.retry_delay == 0,
         ),
         line(
-            "Keep messages",
+            "Retention",
             "retentionSeconds",
             keeps(o.retention_seconds),
-            "Older ones are deleted, read or not.",
+            "Messages older than this are deleted, whether or not they have been consumed.",
             !o.retention_enabled || o.retention_seconds == 0,
         ),
         line(
-            "Keep read messages",
+            "Retention of consumed messages",
             "completedRetentionSeconds",
             keeps(o.completed_retention_seconds),
-            "Counted from the push, once every group has read them.",
+            "Messages older than this are deleted once every consumer group has consumed them.",
             !o.retention_enabled || o.completed_retention_seconds == 0,
         ),
         line(
-            "Ignore repeats",
+            "Deduplication window",
             "dedupWindowSeconds",
             seconds(o.dedup_window_seconds, "off"),
-            "A transaction id pushed again within this time writes nothing.",
+            "A push that repeats a transaction id in the same partition within this time is ignored as a duplicate.",
             o.dedup_window_seconds == 3_600,
         ),
         line(
-            "Dead letters",
+            "Dead-letter queue",
             "deadLetterQueue",
             switch(o.dead_letter_queue || o.dlq_after_max_retries),
-            "Off: a message out of retries is dropped.",
+            "When on, a message that has used up its retries is kept as a dead letter. When off, it is dropped.",
             o.dead_letter_queue || o.dlq_after_max_retries,
         ),
         line(
-            "Delay",
+            "Delivery delay",
             "delayedProcessing",
             seconds(o.delayed_processing, "none"),
-            "Messages become visible this long after the push.",
+            "How long a message must wait after it is pushed before consumers can receive it.",
             o.delayed_processing <= 0,
         ),
         line(
-            "Hold for quiet",
+            "Batching window",
             "windowBuffer",
             seconds(o.window_buffer, "none"),
-            "A partition gathers for this long before it delivers.",
+            "How long a partition collects messages before delivering them, so that consumers get larger batches.",
             o.window_buffer <= 0,
         ),
         line(
-            "Wait for more",
+            "Minimum pop wait",
             "minPopWaitTime",
-            if o.min_pop_wait_time > 0 { format!("{} ms", count(o.min_pop_wait_time.into())) } else { "no".to_owned() },
-            "A waiting pop that could not be filled waits this long for more.",
+            if o.min_pop_wait_time > 0 {
+                format!("{} ms", count(o.min_pop_wait_time.into()))
+            } else {
+                "none".to_owned()
+            },
+            "How long a long-polling pop waits for more messages when its batch is not yet full.",
             o.min_pop_wait_time == 0,
         ),
         line(
-            "Delete unread after",
+            "Maximum message age",
             "maxWaitTimeSeconds",
-            seconds(o.max_wait_time_seconds, "never"),
-            "Deletes even what is leased, without a dead letter.",
+            seconds(o.max_wait_time_seconds, "unlimited"),
+            "Messages older than this are deleted, even while a consumer is processing them. No dead letter is created.",
             o.max_wait_time_seconds <= 0,
         ),
         line(
             "Encryption",
             "encryptionEnabled",
             switch(o.encryption_enabled),
-            "Payloads are stored encrypted.",
+            "When on, message payloads are encrypted before they are stored.",
             !o.encryption_enabled,
         ),
     ]
@@ -116,15 +120,15 @@ pub fn list(queue: &Queue, host: &str) -> Markup {
     let (usual, set): (Vec<Line>, Vec<Line>) = lines(queue).into_iter().partition(|line| line.is_default);
     let body = serde_json::json!({"queue": queue.name, "mode": "merge", "options": {"leaseTime": 60}});
     html! {
-        div.bar { h2 { "Options" } }
-        @if set.is_empty() { p.more { "All at their default." } } @else { (rows(&set)) }
+        div.bar { h2 { "Queue options" } }
+        @if set.is_empty() { p.more { "All options have their default values." } } @else { (rows(&set)) }
         details {
-            summary { (usual.len()) @if set.is_empty() { " options" } @else { " more, at their default" } }
+            summary { "Show " (counted(usual.len() as i64, "option")) " with default values" }
             (rows(&usual))
         }
         details {
-            summary { "Change one" }
-            (curl("configure", host, "POST", "api/v1/configure", Some(&body.to_string())))
+            summary { "Change an option" }
+            (shell("Example: set the lease time to 60 seconds", "configure", host, "POST", "api/v1/configure", Some(&body.to_string())))
         }
     }
 }

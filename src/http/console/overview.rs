@@ -17,9 +17,9 @@ use crate::http::state::AppState;
 
 /// Its routes.
 pub const ROUTES: &[Route] = &[
-    route!(get "/" Public Cell "To the console" => enter).page(),
-    route!(get "/console" Public Cell "To the console" => enter_folder).page(),
-    route!(get "/console/" ReadOnly Tenant "What needs somebody; traffic; brokers" => show).page(),
+    route!(get "/" Public Cell "Redirect to the web console" => enter).page(),
+    route!(get "/console" Public Cell "Redirect to the web console" => enter_folder).page(),
+    route!(get "/console/" ReadOnly Tenant "Show current problems, traffic and brokers" => show).page(),
 ];
 
 /// Queues that are named.
@@ -44,10 +44,10 @@ pub async fn show(State(state): State<AppState>, visitor: Visitor) -> Shown {
     let history = History::read(&state, &visitor, &names).await?;
     let groups = console.groups(tenant).await?;
     let title = match needs.len() {
-        0 if !is_whole => "Still counting".to_owned(),
-        0 => "Nothing needs you".to_owned(),
-        1 => "1 thing needs you".to_owned(),
-        number => format!("{number} things need you"),
+        0 if !is_whole => "Checking for problems…".to_owned(),
+        0 => "No problems detected".to_owned(),
+        1 => "1 problem needs attention".to_owned(),
+        number => format!("{number} problems need attention"),
     };
     let totals = console.overview(tenant).await?;
     let body = html! {
@@ -62,12 +62,12 @@ pub async fn show(State(state): State<AppState>, visitor: Visitor) -> Shown {
         }
         div.halves {
             section.table {
-                div.bar { h2 { "Busiest queues" } a.end href="queues" { "All " (known(totals.map(|totals| totals.queues), count)) } }
+                div.bar { h2 { "Busiest queues" } a.end href="queues" { "View all " (known(totals.map(|totals| totals.queues), count)) } }
                 (queue_table(&queues, groups.as_deref(), &history))
             }
             @if visitor.rights.sees_cell {
                 section.table {
-                    div.bar { h2 { "Brokers" } a.end href="brokers" { "Pools, spool, tables" } }
+                    div.bar { h2 { "Brokers" } a.end href="brokers" { "View broker details" } }
                     (broker_table(&state, &history).await?)
                 }
             }
@@ -81,12 +81,12 @@ fn others(groups: Option<&Groups>, totals: Option<Overview>) -> Markup {
     let behind = groups.map_or(0, |groups| groups.all().iter().filter(|group| needs::is_behind(group)).count());
     html! {
         p.more #others data-live {
-            @if behind > needs::NAMED_MAX { a href="groups" { (counted(behind as i64, "group")) " are behind" } ". " }
+            @if behind > needs::NAMED_MAX { a href="groups" { (counted(behind as i64, "consumer group")) " are lagging" } ". " }
             @if let Some(totals) = totals.filter(|totals| totals.queues > 0) {
-                "Backlog: " a href="queues" { (counted(totals.pending, "message")) } " in " (counted(totals.queues, "queue")) ", "
-                (count(totals.processing)) " of them leased. "
+                "Backlog: " a href="queues" { (counted(totals.pending, "message")) } " in " (counted(totals.queues, "queue")) ", of which "
+                (count(totals.processing)) " are being processed. "
             }
-            @if groups.is_none() || totals.is_none() { span data-soon { "More is being counted." } }
+            @if groups.is_none() || totals.is_none() { span data-soon { "Loading more statistics…" } }
         }
     }
 }
@@ -95,9 +95,9 @@ fn first_steps(host: &str) -> Markup {
     let item = r#"{"items":[{"queue":"orders","partition":"customer-42","payload":{"total":19.99}}]}"#;
     html! {
         section {
-            h2 { "There is no queue yet" }
-            (shell("The first message makes one:", "first-push", host, "POST", "api/v1/push", Some(item)))
-            (shell("Then read it, as a group of your own:", "first-pop", host, "GET", "api/v1/pop/queue/orders?consumerGroup=billing&subscriptionMode=all", None))
+            h2 { "No queues yet" }
+            (shell("Push a message to create your first queue:", "first-push", host, "POST", "api/v1/push", Some(item)))
+            (shell("Then receive the message with a new consumer group:", "first-pop", host, "GET", "api/v1/pop/queue/orders?consumerGroup=billing&subscriptionMode=all", None))
         }
     }
 }
@@ -118,7 +118,13 @@ fn waiting_time(history: &History) -> Markup {
         count.filter(|count| *count > 0.0).and_then(|count| Some((sum? / count).round()))
     };
     let values = sums.into_iter().zip(counts).map(mean).collect();
-    chart("waiting-time", "From push to delivery", "ms, mean", history.from, &[Series { name: "all queues", values }])
+    chart(
+        "waiting-time",
+        "Time from push to delivery",
+        "average, ms",
+        history.from,
+        &[Series { name: "all queues", values }],
+    )
 }
 
 /// How a queue fares: as its worst group does.
@@ -126,9 +132,9 @@ pub fn health(queue: &str, is_paused: bool, groups: Option<&Groups>) -> (Health,
     if is_paused {
         return (Health::Warn, "paused");
     }
-    let Some(groups) = groups else { return (Health::Unknown, "not counted yet") };
+    let Some(groups) = groups else { return (Health::Unknown, "loading status") };
     let own = groups.of(queue).iter().map(needs::state_of);
-    own.min_by_key(|(state, _)| *state).unwrap_or((Health::Unknown, "nobody reads it"))
+    own.min_by_key(|(state, _)| *state).unwrap_or((Health::Unknown, "no consumer groups"))
 }
 
 /// Queues with their traffic.
@@ -136,8 +142,8 @@ pub fn queue_table(queues: &[RankedQueue], groups: Option<&Groups>, history: &Hi
     html! {
         table {
             thead { tr {
-                th.fill { "Queue" } th.r2 { "3 hours" } th.n { "Pushed/s" } th.n.r2 { "Acked/s" } th.n { "Waiting" }
-                th.n.r2 { "Oldest" } th.n.r3 { "Dead letters" } th.n.r3 { "Partitions" }
+                th.fill { "Queue" } th.r2 { "Pushes, 3 h" } th.n { "Pushed/s" } th.n.r2 { "Acked/s" } th.n { "Pending" }
+                th.n.r2 { "Oldest pending" } th.n.r3 { "Dead letters" } th.n.r3 { "Partitions" }
             } }
             tbody #queues data-live {
                 @for queue in queues {

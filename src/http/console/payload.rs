@@ -28,7 +28,7 @@ fn tree(value: &Value) -> Markup {
     let mut left = VALUES_MAX;
     html! {
         div.tree { (node(None, value, 0, &mut left)) }
-        @if left == 0 { p.more { "The first " (VALUES_MAX) " values. All of it is in the raw text." } }
+        @if left == 0 { p.more { "The tree shows only the first " (VALUES_MAX) " values. Open the raw view to see more." } }
     }
 }
 
@@ -68,7 +68,7 @@ pub fn raw(json: &[u8]) -> Markup {
     let start = start(json, RAW_CHARS);
     html! {
         pre.curl #raw { (start) }
-        @if start.len() < json.len() { p.more { "The first " (RAW_CHARS) " characters." } }
+        @if start.len() < json.len() { p.more { "Only the first " (RAW_CHARS) " characters are shown." } }
     }
 }
 

@@ -26,8 +26,8 @@ use crate::http::state::AppState;
 
 /// Its routes.
 pub const ROUTES: &[Route] = &[
-    route!(get "/console/queue" ReadOnly Tenant "One queue" => show).page(),
-    route!(post "/console/switch-queue" ReadWrite Tenant "Pause a queue, resume it, keep its history" => switch).page(),
+    route!(get "/console/queue" ReadOnly Tenant "Show a queue" => show).page(),
+    route!(post "/console/switch-queue" ReadWrite Tenant "Pause or resume a queue, or change its history setting" => switch).page(),
 ];
 
 /// Partitions that are listed.
@@ -42,9 +42,15 @@ pub async fn show(State(state): State<AppState>, visitor: Visitor, RawQuery(raw)
 pub async fn switch(State(state): State<AppState>, visitor: Visitor, body: CommandBody) -> Shown {
     let query = Query::parse(Some(std::str::from_utf8(&body).map_err(ApiError::bad_body)?))?;
     let (switch, done) = match query.text("act") {
-        Some("pause") => (QueueSwitch::Paused(true), "Paused: pops wait, pushes go on."),
-        Some("resume") => (QueueSwitch::Paused(false), "Resumed."),
-        _ => (history_for(query.integer("seconds")?)?, "Changed: it holds for what happens from now on."),
+        Some("pause") => (
+            QueueSwitch::Paused(true),
+            "The queue is paused. Consumers receive no messages, but pushes are still accepted.",
+        ),
+        Some("resume") => (QueueSwitch::Paused(false), "The queue was resumed."),
+        _ => (
+            history_for(query.integer("seconds")?)?,
+            "The message history setting was changed. It applies to deliveries and acks from now on.",
+        ),
     };
     state.broker()?.switch_queue(visitor.caller.queue(query.name("name")?.unwrap_or_default()), switch).await?;
     state.broker()?.console().forget();
@@ -53,10 +59,11 @@ pub async fn switch(State(state): State<AppState>, visitor: Visitor, body: Comma
 }
 
 async fn queue_page(state: AppState, visitor: Visitor, query: Query, notice: Markup) -> Shown {
-    let name = query.name("name")?.ok_or_else(|| ApiError::BadRequest("Which queue? Name it: ?name=…".to_owned()))?;
+    let name =
+        query.name("name")?.ok_or_else(|| ApiError::BadRequest("The URL must name a queue: ?name=…".to_owned()))?;
     let (broker, caller) = (state.broker()?, visitor.caller);
     let Some(queue) = broker.console().queue(caller.queue(name)).await? else {
-        return absent(&state, &visitor, Tab::Queues, &format!("There is no queue {name}")).await;
+        return absent(&state, &visitor, Tab::Queues, &format!("Queue {name} not found")).await;
     };
     let figures = broker.console().summary(caller.queue(name)).await?;
     let all = broker.console().groups(caller.tenant).await?;
@@ -74,16 +81,16 @@ async fn queue_page(state: AppState, visitor: Visitor, query: Query, notice: Mar
         (notice)
         (facts(name, figures.as_ref(), &history))
         section.table {
-            div.bar { h2 { "Groups" } }
+            div.bar { h2 { "Consumer groups" } }
             (group_table(&groups, all.is_some()))
         }
         div.split {
             section.table {
                 form.bar data-state method="get" action="queue" {
                     input type="hidden" name="name" value=(name);
-                    h2 { @if text.is_empty() { "Partitions, worst first" } @else { "Partitions" } }
+                    h2 { @if text.is_empty() { "Partitions with the most lag" } @else { "Partitions" } }
                     @if !names.is_empty() || all.is_none() {
-                        select #choice-group data-live name="group" aria-label="Group" {
+                        select #choice-group data-live name="group" aria-label="Consumer group" {
                             @for one in &names { option value=(one) selected[*one == group] { (group_name(one)) } }
                         }
                     }
@@ -91,7 +98,7 @@ async fn queue_page(state: AppState, visitor: Visitor, query: Query, notice: Mar
                         input type="search" name="text" value=(text) placeholder="Filter partitions" aria-label="Filter partitions";
                         kbd { "/" }
                     }
-                    noscript { button { "Show" } }
+                    noscript { button { "Apply filter" } }
                 }
                 (places)
             }
@@ -103,7 +110,7 @@ async fn queue_page(state: AppState, visitor: Visitor, query: Query, notice: Mar
         h1 { a href="queues" { "Queues" } " " span.dim { "/" } " " (name) }
         span class={ "state " (state_now.class()) } { (word) }
         a href=(link("messages", &[("queue", name), ("since", "24h")])) { "Messages" }
-        a href=(link("messages", &[("queue", name), ("follow", "1")])) { "Follow" }
+        a href=(link("messages", &[("queue", name), ("follow", "1")])) { "Follow new messages" }
         a href=(link("dead-letters", &[("queue", name)])) { "Dead letters" }
     };
     Page::new(Tab::Queues, name, body).headed(head).show(&state, &visitor).await
@@ -116,11 +123,11 @@ fn facts(name: &str, figures: Option<&QueueSummary>, history: &History) -> Marku
         dl.facts #facts data-live {
             div { dt { "Pushed" } dd { (known(history.rate(name, |minute| minute.push_messages), per_second)) } }
             div { dt { "Acknowledged" } dd { (known(history.rate(name, |minute| minute.ack_success), per_second)) } }
-            div { dt { "Waiting" } dd { (figure(|queue| queue.pending, count)) } }
-            div { dt { "Leased" } dd { (figure(|queue| queue.processing, count)) } }
+            div { dt { "Pending" } dd { (figure(|queue| queue.pending, count)) } }
+            div { dt { "Processing" } dd { (figure(|queue| queue.processing, count)) } }
             div { dt { "Dead letters" } dd { (figure(|queue| queue.dead_letters, count)) } }
             div { dt { "Partitions" } dd { (figure(|queue| queue.partitions, count)) } }
-            div { dt { "Stored" } dd { (figure(|queue| queue.total, count)) } }
+            div { dt { "Stored messages" } dd { (figure(|queue| queue.total, count)) } }
             // It is found out more rarely than the other figures.
             div { dt { "Size" } dd { (known(figures.map(|queue| queue.retained_bytes).filter(|size| *size > 0), bytes)) } }
         }
@@ -130,9 +137,9 @@ fn facts(name: &str, figures: Option<&QueueSummary>, history: &History) -> Marku
 /// Where a group begins on what it has not met.
 fn begins(group: &GroupTotals) -> Markup {
     match (group.mode.as_deref(), group.subscribed_at) {
-        (Some("all"), _) => html! { "the first message" },
+        (Some("all"), _) => html! { "the oldest message" },
         (Some(_), Some(at)) => html! { (moment(at)) },
-        (Some("new"), None) => html! { "what is new" },
+        (Some("new"), None) => html! { "new messages only" },
         _ => unknown(),
     }
 }
@@ -142,7 +149,7 @@ pub fn group_table(groups: &[&GroupTotals], is_counted: bool) -> Markup {
     html! {
         table {
             thead { tr {
-                th.fill { "Group" } th.r3 {} th.n { "Lag" } th.n { "Oldest" } th.n.r2 { "Partitions behind" } th.r3 { "Began with" } th.r2 {}
+                th.fill { "Group" } th.r3 {} th.n { "Lag" } th.n { "Oldest pending" } th.n.r2 { "Lagging partitions" } th.r3 { "Started from" } th.r2 {}
             } }
             tbody #groups data-live {
                 @for group in groups {
@@ -165,7 +172,7 @@ pub fn group_table(groups: &[&GroupTotals], is_counted: bool) -> Markup {
             }
         }
         div #groups-seen data-live {
-            @if groups.is_empty() { p.more { @if is_counted { "No group has asked for its messages yet." } @else { span data-soon { "They are being counted." } } } }
+            @if groups.is_empty() { p.more { @if is_counted { "No consumer group has polled this queue yet." } @else { span data-soon { "Loading consumer groups…" } } } }
         }
     }
 }
@@ -188,8 +195,8 @@ pub async fn places(state: &AppState, queue: &Queue, group: &str, text: &str, li
     Ok(html! {
         table {
             thead { tr {
-                th.fill { "Partition" } th.r2 { "Leased, waiting" } th.n { "Lag" } th.n { "Oldest" } th.r2 { "Held by" } th.n.r3 { "Failures" }
-                th.n.r3 { "Read up to" }
+                th.fill { "Partition" } th.r2 { "Leased / pending" } th.n { "Lag" } th.n { "Oldest pending" } th.r2 { "Active lease" } th.n.r3 { "Failures" }
+                th.n.r3 { "Committed offset" }
             } }
             tbody #partitions data-live {
                 @for place in places.iter() {
@@ -200,17 +207,17 @@ pub async fn places(state: &AppState, queue: &Queue, group: &str, text: &str, li
                         td.n { @match place.oldest_at { Some(at) => (duration(seconds_since(at))), None => "0 s", } }
                         td.r2 { (holder(place)) }
                         td.n.r3 { (place.retries) }
-                        td.n.r3 { @if place.committed < 0 { "nothing" } @else { (count(place.committed)) } }
+                        td.n.r3 { @if place.committed < 0 { "none" } @else { (count(place.committed)) } }
                     }
                 }
             }
         }
         p.more #partitions-seen data-live {
-            @if !is_counted { span data-soon { "They are being counted." } }
+            @if !is_counted { span data-soon { "Loading partitions…" } }
             @else if matches > places.len() as i64 {
-                (count(places.len() as i64)) " of " (count(matches)) @if text.is_empty() { " that lag." } @else { " that match." }
+                "Showing " (count(places.len() as i64)) " of " (count(matches)) @if text.is_empty() { " lagging partitions." } @else { " matching partitions." }
             }
-            @else if places.is_empty() && text.is_empty() { "Nothing waits on any partition." }
+            @else if places.is_empty() && text.is_empty() { "No partition has pending messages." }
             @else { (counted(matches, "partition")) "." }
         }
     })
@@ -223,6 +230,6 @@ fn holder(place: &GroupPlace) -> Markup {
             // The end of a lease tells it from others; its beginning is a time.
             code title=(worker.to_string()) { (worker.to_string().split_off(24)) } " " span.dim { (duration(left(until).ceil())) " left" }
         },
-        _ => html! { span.dim { "nobody" } },
+        _ => html! { span.dim { "none" } },
     }
 }

@@ -13,15 +13,15 @@ use crate::http::routes::{Route, route};
 use crate::http::state::AppState;
 
 /// Its routes.
-pub const ROUTES: &[Route] = &[route!(get "/console/queues" ReadOnly Tenant "All queues" => show).page()];
+pub const ROUTES: &[Route] = &[route!(get "/console/queues" ReadOnly Tenant "List queues" => show).page()];
 
 const ORDERS: [(&str, &str, QueueOrder); 6] = [
-    ("", "Most waiting", QueueOrder::Pending),
-    ("oldest", "Waiting longest", QueueOrder::Oldest),
+    ("", "Most pending messages", QueueOrder::Pending),
+    ("oldest", "Oldest pending message", QueueOrder::Oldest),
     ("letters", "Most dead letters", QueueOrder::DeadLetters),
-    ("size", "Largest", QueueOrder::Size),
+    ("size", "Largest size", QueueOrder::Size),
     ("partitions", "Most partitions", QueueOrder::Partitions),
-    ("name", "By name", QueueOrder::Name),
+    ("name", "Name, A to Z", QueueOrder::Name),
 ];
 
 /// A choice of some words, as a list to pick from.
@@ -57,19 +57,19 @@ pub async fn show(State(state): State<AppState>, visitor: Visitor, RawQuery(raw)
                 input type="search" name="text" value=(text) placeholder="Filter queues" aria-label="Filter queues";
                 kbd { "/" }
             }
-            (choice("order", "Order", chosen, &ORDERS.map(|(name, shown, _)| (name, shown))))
-            noscript { button { "Show" } }
+            (choice("order", "Sort by", chosen, &ORDERS.map(|(name, shown, _)| (name, shown))))
+            noscript { button { "Apply filter" } }
         }
         section.table.first { (queue_table(&queues.unwrap_or_default(), groups.as_deref(), &history)) }
         p.more #pages data-live {
             @match matches {
-                None => { span data-soon { "They are being counted." } }
-                Some(0) if text.is_empty() => { "There is no queue yet: the first message makes one." }
-                Some(0) => { "No name holds " b { (text) } "." }
+                None => { span data-soon { "Loading queues…" } }
+                Some(0) if text.is_empty() => { "No queues yet. A queue is created when you push its first message." }
+                Some(0) => { "No queue name contains " b { (text) } "." }
                 Some(matches) => {
-                    (count(from + 1)) " to " (count(from + names.len() as i64)) " of " (count(matches)) ". "
-                    @if from > 0 { a href=(page((from - QUEUES_MAX as i64).max(0))) { "Back" } " " }
-                    @if from + (names.len() as i64) < matches { a href=(page(from + QUEUES_MAX as i64)) { "More" } }
+                    "Showing queues " (count(from + 1)) " to " (count(from + names.len() as i64)) " of " (count(matches)) ". "
+                    @if from > 0 { a href=(page((from - QUEUES_MAX as i64).max(0))) { "Previous page" } " " }
+                    @if from + (names.len() as i64) < matches { a href=(page(from + QUEUES_MAX as i64)) { "Next page" } }
                 }
             }
         }

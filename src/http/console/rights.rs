@@ -53,7 +53,7 @@ impl Rights {
         if self.sees_payloads {
             shown()
         } else {
-            html! { i { "hidden from your role" } }
+            html! { i { "your role cannot view this content" } }
         }
     }
 

@@ -17,9 +17,9 @@ use crate::http::state::AppState;
 
 /// Its routes.
 pub const ROUTES: &[Route] = &[
-    route!(get "/auth/login" Public Cell "To the console's sign-in" => login),
+    route!(get "/auth/login" Public Cell "Redirect to the console's sign-in page" => login),
     route!(post "/auth/logout" Public Cell "Sign out of the console" => logout),
-    route!(get "/console/sign-in" Public Cell "Asks for a token" => show).page(),
+    route!(get "/console/sign-in" Public Cell "Show the sign-in form" => show).page(),
     route!(post "/console/sign-in" Public Cell "Sign in" => sign_in).page(),
     route!(post "/console/sign-out" Public Cell "Sign out" => sign_out).page(),
 ];
@@ -58,7 +58,7 @@ pub async fn sign_in(State(state): State<AppState>, request: Request) -> Shown {
     let text = text.rsplit(' ').next().unwrap_or_default();
     let again = |status, why: &str| Ok(form(guard, status, Some(why), to));
     if text.is_empty() || text.len() > session::TOKEN_BYTES_MAX {
-        return again(StatusCode::BAD_REQUEST, "A token is needed, of at most 4,000 characters");
+        return again(StatusCode::BAD_REQUEST, "Enter a token of at most 4,000 characters");
     }
     let token = match guard.identify(HeaderValue::from_str(text).ok().as_ref()).await {
         Ok(Some(token)) => token,
@@ -66,11 +66,11 @@ pub async fn sign_in(State(state): State<AppState>, request: Request) -> Shown {
         Err(refusal) => return again(refusal.into_response().status(), &refusal.to_string()),
     };
     if !token.roles.allow(Access::ReadOnly) || guard.binds_tenants() && token.binding.is_none() {
-        return again(StatusCode::FORBIDDEN, "This token may not look at queues");
+        return again(StatusCode::FORBIDDEN, "This token does not have permission to view queues");
     }
     let is_meant = |named| [Some(Binding::All), Some(Binding::One(named))].contains(&token.binding);
     if !tenant.is_empty() && !tenants::parse(tenant).is_some_and(is_meant) {
-        return again(StatusCode::FORBIDDEN, "This is not the UUID of a tenant that the token may look at");
+        return again(StatusCode::FORBIDDEN, "The tenant must be the UUID of a tenant that this token can access");
     }
     // TLS may end at a proxy.
     let is_encrypted = state.tls.is_some()
@@ -114,10 +114,10 @@ fn form(guard: &Guard, status: StatusCode, why: Option<&str>, to: &str) -> Respo
                 input type="hidden" name="to" value=(to);
                 label { "Token" input type="password" name="token" required autofocus autocomplete="off"; }
                 @if guard.binds_tenants() {
-                    label { span { "Tenant " span.dim { "if the token is an operator's" } } input type="text" name="tenant" placeholder="UUID"; }
+                    label { span { "Tenant " span.dim { "(only for operator tokens, which can access all tenants)" } } input type="text" name="tenant" placeholder="UUID"; }
                 }
                 div { button.go { "Sign in" } }
-                p.dim { "The same kind of token (JWT) that programs send to this broker. You stay signed in until it expires or the browser closes." }
+                p.dim { "Use the same kind of token (JWT) that your applications send to this broker. You stay signed in until the token expires or you close the browser." }
             }
         }
     };

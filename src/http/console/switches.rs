@@ -14,7 +14,7 @@ pub fn list(queue: &Queue, groups: Option<usize>, visitor: &Visitor) -> Markup {
     if !visitor.rights.may("switch-queue") {
         return html! {};
     }
-    let who = groups.map_or("its groups".to_owned(), |groups| counted(groups as i64, "group"));
+    let who = groups.map_or("consumer groups".to_owned(), |groups| counted(groups as i64, "consumer group"));
     let form = |act: &str, seconds: Option<i32>, button: &str| {
         let path = format!("api/v1/resources/queues/{}/{act}", escaped(&queue.name));
         let body = seconds.map(|seconds| format!(r#"{{"seconds":{seconds}}}"#));
@@ -32,23 +32,23 @@ pub fn list(queue: &Queue, groups: Option<usize>, visitor: &Visitor) -> Markup {
             details #pause open[queue.paused_at.is_some()] {
                 @if let Some(at) = queue.paused_at {
                     summary { "Paused since " (moment(at)) }
-                    p { "When it is resumed, all that waits goes to " (who) "." }
-                    (form("resume", None, "Resume"))
+                    p { "When you resume the queue, pending messages are delivered to its " (who) " again." }
+                    (form("resume", None, "Resume queue"))
                 } @else {
                     summary { "Pause this queue" }
-                    p { "Pops of " (who) " wait. Pushes and retention go on, and what is leased can be acknowledged." }
-                    (form("pause", None, "Pause"))
+                    p { "Pausing the queue stops delivery to its " (who) ". Pushes and retention continue, and messages that were already delivered can still be acknowledged." }
+                    (form("pause", None, "Pause queue"))
                 }
             }
             details #history {
                 @if let Some(seconds) = queue.history_seconds {
-                    summary { "The history of messages is kept for " (duration(seconds.into())) }
-                    p { "If you stop, what is written stays until its time is over." }
-                    (form("history", Some(0), "Stop keeping it"))
+                    summary { "Message history is kept for " (duration(seconds.into())) }
+                    p { "If you stop recording message history, existing entries are kept until they expire." }
+                    (form("history", Some(0), "Stop recording history"))
                 } @else {
-                    summary { "Keep the history of messages" }
-                    p { "Each delivery to " (who) " and each ack becomes a row in PostgreSQL: when, by whom, with what result. That costs more than the message itself." }
-                    (form("history", Some(HISTORY_SECONDS), "Keep it for a week"))
+                    summary { "Record message history" }
+                    p { "Message history records the time, consumer and result of every delivery and ack for this queue's " (who) ". Each event adds a row in PostgreSQL, which costs more than storing the message itself." }
+                    (form("history", Some(HISTORY_SECONDS), "Record history and keep it for 7 days"))
                 }
             }
         }

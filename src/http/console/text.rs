@@ -106,7 +106,7 @@ pub fn rate(per_second: f64) -> String {
 
 /// What is not known.
 pub fn unknown() -> Markup {
-    html! { span.none title="Not known" { "–" } }
+    html! { span.none title="No data available" { "–" } }
 }
 
 /// What is there, or the dash.
@@ -152,7 +152,7 @@ pub fn mark(state: State, word: &str) -> Markup {
 
 /// A call of the API for a shell. `path` begins without a slash; the script puts in where the reader found this page.
 pub fn curl(id: &str, host: &str, method: &str, path: &str, body: Option<&str>) -> Markup {
-    shell("The same in a shell", id, host, method, path, body)
+    shell("Equivalent curl command", id, host, method, path, body)
 }
 
 /// Like [`curl`], under the caption `words`. Names in `path` must be [`escaped`], and `body` must be JSON.

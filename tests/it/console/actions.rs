@@ -26,12 +26,17 @@ async fn dead_letters_are_replayed_by_cause_and_the_others_stay() {
 
     let key = &before[0].0;
     let plan = page(&broker, &format!("dead-letters?cause={key}")).await.expect(200).text;
-    for words in ["Replay 3 that match", "has one group, capture", "api/v1/dlq/replay", "timeout after 40 ms"] {
+    for words in [
+        "Replay 3 dead letters",
+        "The only consumer group of <b>pay</b>, capture",
+        "api/v1/dlq/replay",
+        "timeout after 40 ms",
+    ] {
         assert!(plan.contains(words), "{words}: {plan}");
     }
     post(&broker, "replay-letters", &[("cause", key)]).await.expect(200);
     let done = page(&broker, "dead-letters").await.text;
-    assert!(done.contains("3 of 3 replayed"), "{done}");
+    assert!(done.contains("3 of 3 dead letters replayed"), "{done}");
     assert_eq!(causes(&broker).await.len(), 1);
     let again = broker.pop(&Pop::queue("pay").group("capture").all().batch(10)).await;
     let payloads: Vec<&Value> = again.messages.iter().map(|message| &message.data["id"]).collect();
@@ -45,10 +50,10 @@ async fn dead_letters_are_deleted_when_somebody_is_sure() {
     give_up(&broker, "q", "p", "g", &[("a", "x"), ("b", "x")]).await;
     let key = causes(&broker).await[0].0.clone();
     let question = post(&broker, "delete-letters", &[("cause", &key)]).await.expect(200).text;
-    assert!(question.contains("Delete 2 dead letters for good?"), "{question}");
+    assert!(question.contains("Permanently delete 2 dead letters?"), "{question}");
     assert_eq!(causes(&broker).await.len(), 1);
     post(&broker, "delete-letters", &[("cause", &key), ("sure", "1")]).await.expect(200);
-    assert!(page(&broker, "dead-letters").await.text.contains("2 of 2 deleted"));
+    assert!(page(&broker, "dead-letters").await.text.contains("2 of 2 dead letters deleted"));
     assert_eq!(causes(&broker).await.len(), 0);
     post(&broker, "delete-letters", &[("sure", "1")]).await.expect(400);
 }
@@ -60,9 +65,9 @@ async fn a_group_is_moved_after_it_was_said_what_that_means() {
     let popped = broker.pop(&Pop::queue("q").group("g").all().batch(3)).await;
     broker.ack("g", popped.items("completed")).await;
     let plan = page(&broker, "group?queue=q&name=g&to=start").await.expect(200).text;
-    assert!(plan.contains("<b>3 messages</b> will be read again"), "{plan}");
+    assert!(plan.contains("<b>3 messages</b> will be delivered again"), "{plan}");
     let plan = page(&broker, "group?queue=q&name=g&to=end").await.expect(200).text;
-    assert!(plan.contains("<b>2 messages</b> that it has not finished will be skipped"), "{plan}");
+    assert!(plan.contains("<b>2 messages</b> that the group has not acknowledged will be skipped"), "{plan}");
     let dry = json!({"toEnd": true, "dryRun": true});
     let told = broker.post_json("/api/v1/consumer-groups/g/queues/q/seek", &dry).await.expect(200).json();
     assert_eq!((&told["skipped"], &told["readAgain"], &told["partitions"]), (&json!(2), &json!(0), &json!(1)));
@@ -70,7 +75,7 @@ async fn a_group_is_moved_after_it_was_said_what_that_means() {
     assert_eq!(broker.db.cursor("q", "p", "g").await.committed, 2, "nothing has moved yet");
     let fields = [("queue", "q"), ("name", "g"), ("timestamp", "1970-01-01T00:00:00Z")];
     let done = post(&broker, "seek", &fields).await.expect(200).text;
-    assert!(done.contains("Moved on 1 partition"), "{done}");
+    assert!(done.contains("to the oldest retained message on 1 partition"), "{done}");
     assert_eq!(broker.db.cursor("q", "p", "g").await.committed, -1);
 }
 
@@ -82,13 +87,13 @@ async fn one_message_tells_its_story_and_its_dead_letter_goes_again() {
     let link = Regex::new(r#"href="(message\?partition=([^&"]+)&amp;id=order-4711[^"]*)""#).unwrap();
     let link = link.captures(&found).unwrap_or_else(|| panic!("{found}"));
     let story = page(&broker, &link[1].replace("&amp;", "&")).await.expect(200).text;
-    for words in ["Given up", "no card", "has read it", "order-4711"] {
+    for words in ["Dead-lettered", "no card", "has consumed this message", "order-4711"] {
         assert!(story.contains(words), "{words}: {story}");
     }
     let fields = [("partition", &link[2]), ("id", "order-4711")];
     let done = post(&broker, "replay-letter", &fields).await.expect(200).text;
-    assert!(done.contains("Replayed into q/p as"), "{done}");
-    assert!(post(&broker, "delete-letter", &fields).await.expect(200).text.contains("There was no dead letter"));
+    assert!(done.contains("replayed into q/p with"), "{done}");
+    assert!(post(&broker, "delete-letter", &fields).await.expect(200).text.contains("has no dead letter"));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -41,7 +41,7 @@ async fn an_empty_broker_has_all_pages_and_says_how_to_begin() {
         assert!(seen.contains(address), "{address:?} is linked: {seen:?}");
     }
     let overview = page(&broker, "").await.text;
-    assert!(overview.contains("Nothing needs you") && overview.contains("api/v1/push"), "{overview}");
+    assert!(overview.contains("No problems detected") && overview.contains("api/v1/push"), "{overview}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

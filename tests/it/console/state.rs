@@ -29,11 +29,11 @@ async fn a_key_is_found_and_deleted_only_as_it_was_seen() {
     let newer = broker.post_json("/api/v1/kv", &json!([put("a", 7)])).await.json()["results"][0]["version"].to_string();
     let delete =
         async |version| post(&broker, "delete-key", &[("ns", "a"), ("key", "k07"), ("version", version)]).await.text;
-    assert!(delete(&seen).await.contains("written since you looked"));
-    assert!(delete(&newer).await.contains("Deleted."));
+    assert!(delete(&seen).await.contains("changed after you loaded"));
+    assert!(delete(&newer).await.contains("The key was deleted."));
     page(&broker, "key?ns=a&key=k07").await.expect(404);
     broker.post_json("/api/v1/system/kv-timers", &json!({ "kv": false })).await.expect(200);
-    shows(&broker, "key?ns=a&key=k08", &["paused by the operator"]).await;
+    shows(&broker, "key?ns=a&key=k08", &["key-value store is unavailable", "paused"]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -42,10 +42,10 @@ async fn a_late_timer_says_why_and_is_cancelled() {
     broker.post_json("/api/v1/system/kv-timers", &json!({ "timersFire": false })).await.expect(200);
     let timer = |key| json!({ "op": "schedule", "queue": "q", "timerKey": key, "delayMs": -600_000, "txn": "t", "payload": "InRlYSI=" });
     broker.post_json("/api/v1/timers", &json!([timer("a/1"), timer("b")])).await.expect(200);
-    shows(&broker, "timers", &["timers?queue=q", " late<", "Firing is paused"]).await;
+    shows(&broker, "timers", &["timers?queue=q", " overdue<", "paused timer delivery"]).await;
     assert_eq!(page(&broker, "timers?queue=q&prefix=a").await.text.matches("href=\"timer?").count(), 1);
     shows(&broker, "timer?queue=q&key=a%2F1", &["&quot;tea&quot;", "api/v1/timers/q/a%2F1"]).await;
-    for told in ["Cancelled.", "pending no more"] {
+    for told in ["The timer was cancelled.", "already fired or been cancelled"] {
         assert!(post(&broker, "cancel-timer", &[("queue", "q"), ("key", "a/1")]).await.text.contains(told));
     }
     assert_eq!(broker.db.row_counts().await["timers"], 1);

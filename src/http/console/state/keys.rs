@@ -25,8 +25,8 @@ use crate::http::state::AppState;
 
 /// Its routes.
 pub const ROUTES: &[Route] = &[
-    route!(get "/console/keys" ReadOnly Tenant "Keys and locks" => list).page(),
-    route!(get "/console/key" ReadOnly Tenant "One key" => show).page(),
+    route!(get "/console/keys" ReadOnly Tenant "List keys and locks" => list).page(),
+    route!(get "/console/key" ReadOnly Tenant "Show a key" => show).page(),
     route!(post "/console/delete-key" ReadWrite Tenant "Delete a key" => delete).page(),
 ];
 
@@ -36,7 +36,9 @@ pub(super) const EXAMPLE: &str = r#"[{"op":"put","ns":"demo","key":"greeting","v
 /// The page that says why this visitor gets at no key now, if that is so.
 async fn closed(state: &AppState, visitor: &Visitor) -> Result<Option<Page>, PageError> {
     let denial = state.broker()?.admit_state(visitor.caller.tenant, Demand::READ).await?.err();
-    Ok(denial.map(|denial| Page::new(Tab::Keys, TITLE, outcome(Health::Warn, &format!("Not now: {denial}.")))))
+    Ok(denial.map(|denial| {
+        Page::new(Tab::Keys, TITLE, outcome(Health::Warn, &format!("The key-value store is unavailable: {denial}.")))
+    }))
 }
 
 fn name_in(query: &Query) -> Result<KeyName, ApiError> {
@@ -79,12 +81,12 @@ pub async fn list(State(state): State<AppState>, visitor: Visitor, RawQuery(raw)
     let found = state.broker()?.keys().page(visitor.caller.tenant, &range).await?;
     let next = found.rows.last().filter(|_| found.truncated).map(|(key, ..)| key.as_str());
     let [key, value, version] =
-        if ns == NAMESPACE { ["Lock and slot", "Holder", "Token"] } else { ["Key", "Value", "Version"] };
+        if ns == NAMESPACE { ["Lock and slot", "Holder", "Fencing token"] } else { ["Key", "Value", "Version"] };
     let body = html! {
-        (filter("Key begins with", prefix, Some(("ns", ns))))
+        (filter("Filter by key prefix", prefix, Some(("ns", ns))))
         section.table.first {
             table {
-                thead { tr { th { (key) } th.fill.r2 { (value) } th.n.r3 { (version) } th.n.r3 { "Written" } th.n { "Expires" } } }
+                thead { tr { th { (key) } th.fill.r2 { (value) } th.n.r3 { (version) } th.n.r3 { "Last updated" } th.n { "Expires" } } }
                 tbody #rows data-live {
                     @for (key, row, _) in &found.rows {
                         tr id={ "key-" (row_id(&[key])) } {
@@ -124,12 +126,15 @@ pub async fn delete(State(state): State<AppState>, visitor: Visitor, body: Comma
     let riders = Arc::new(Riders { kv: vec![Operation::Write(write)], timers: Vec::new() });
     let producer = Producer { tenant: visitor.caller.tenant, sub: None, held: &body.held };
     let notice = match state.broker()?.change_keys(&riders, producer).await?.as_deref() {
-        Ok([Answer::Written(written)]) if written.obstacle.is_none() => outcome(Health::Ok, "Deleted."),
+        Ok([Answer::Written(written)]) if written.obstacle.is_none() => outcome(Health::Ok, "The key was deleted."),
         Ok([Answer::Written(written)]) if written.obstacle == Some(Obstacle::Absent) => {
-            outcome(Health::Warn, "It was gone already.")
+            outcome(Health::Warn, "The key had already been deleted or had expired.")
         }
-        Ok(_) => outcome(Health::Warn, "Not deleted: it was written since you looked. This is what it holds now."),
-        Err(refusal) => outcome(Health::Bad, &format!("Not deleted: {refusal}")),
+        Ok(_) => outcome(
+            Health::Warn,
+            "The key was not deleted, because it changed after you loaded the page. Its current value is shown below.",
+        ),
+        Err(refusal) => outcome(Health::Bad, &format!("The key could not be deleted: {refusal}")),
     };
     state.broker()?.console().forget();
     page(&state, &visitor, &name, Some(notice)).await
@@ -142,7 +147,7 @@ async fn page(state: &AppState, visitor: &Visitor, name: &KeyName, notice: Optio
     let body = match (found.first(), notice) {
         (Some(Answer::Row(Some(row))), notice) => html! { (notice.unwrap_or_default()) (details(visitor, name, row)) },
         (_, Some(notice)) => notice,
-        (_, None) => return absent(state, visitor, Tab::Keys, &format!("There is no key {key} in {ns}")).await,
+        (_, None) => return absent(state, visitor, Tab::Keys, &format!("Key {key} not found in namespace {ns}")).await,
     };
     let head = html! { h1 { a href=(link("keys", &[("ns", ns)])) { (ns) } span.dim { " / " } (key) } };
     Page { held: Some(held), ..Page::new(Tab::Keys, key, body).headed(head) }.show(state, visitor).await
@@ -155,8 +160,8 @@ fn details(visitor: &Visitor, KeyName { ns, key }: &KeyName, row: &KeyRow) -> Ma
         (format!("api/v1/kv/{}/{}", escaped(ns), escaped(key)), format!(r#"{{"expect":{}}}"#, row.version));
     html! {
         dl.facts {
-            div { dt { @if is_permit { "Token" } @else { "Version" } } dd { (row.version) } }
-            div { dt { "Written" } dd { (time(row.updated_at, "exact")) } }
+            div { dt { @if is_permit { "Fencing token" } @else { "Version" } } dd { (row.version) } }
+            div { dt { "Last updated" } dd { (time(row.updated_at, "exact")) } }
             div { dt { "Expires" } dd { @if let Some(at) = row.expires_at { (time(at, "exact")) } @else { "never" } } }
             div { dt { "Size" } dd { (bytes(row.bytes as i64)) } }
         }
@@ -164,19 +169,19 @@ fn details(visitor: &Visitor, KeyName { ns, key }: &KeyName, row: &KeyRow) -> Ma
             section.first { div.bar { h2 { "Value" } } (content(visitor, value_of(row))) }
             @if visitor.rights.may("delete-key") {
                 form.panel method="post" action="delete-key" {
-                    h2 { @if is_permit { "Free this permit" } @else { "Delete this key" } }
+                    h2 { @if is_permit { "Force-release this lock" } @else { "Delete this key" } }
                     ul {
                         @if is_permit {
-                            li { "Anybody may acquire it at once. Its holder is not told, but transactions with its guard fail." }
+                            li { "Another client can acquire the lock immediately. The current holder is not notified, but its transactions that require the lock will fail." }
                         } @else {
-                            li { "Its value is lost. If it marks work as done, that work can happen again." }
+                            li { "The value is deleted permanently. If an application uses this key to mark work as done, it may repeat that work." }
                         }
-                        li { "Nothing happens if it was written since version " (row.version) "." }
+                        li { "Nothing is changed if the key has been updated since you loaded this page (version " (row.version) ")." }
                     }
                     input type="hidden" name="ns" value=(ns);
                     input type="hidden" name="key" value=(key);
                     input type="hidden" name="version" value=(row.version);
-                    button.go { @if is_permit { "Free 1 permit" } @else { "Delete 1 key" } }
+                    button.go { @if is_permit { "Release lock" } @else { "Delete key" } }
                     div { (curl("delete", &visitor.host, "DELETE", &path, Some(&expect))) }
                 }
             }

@@ -20,7 +20,7 @@ const ROWS_MAX: usize = 50;
 
 /// A name that must be in the address.
 fn required(query: &Query, key: &str) -> Result<String, ApiError> {
-    query.name(key)?.map(str::to_owned).ok_or_else(|| ApiError::BadRequest(format!("{key} is missing")))
+    query.name(key)?.map(str::to_owned).ok_or_else(|| ApiError::BadRequest(format!("The parameter {key} is required.")))
 }
 
 fn posted(body: &[u8]) -> Result<Query, ApiError> {
@@ -38,7 +38,7 @@ fn filter(label: &str, prefix: &str, place: Option<(&str, &str)>) -> Markup {
         form.filters data-state {
             @if let Some((name, value)) = place { input type="hidden" name=(name) value=(value); }
             span.find { input type="search" name="prefix" value=(prefix) placeholder=(label) aria-label=(label); kbd { "/" } }
-            noscript { button { "Show" } }
+            noscript { button { "Apply filter" } }
         }
     }
 }
@@ -46,15 +46,15 @@ fn filter(label: &str, prefix: &str, place: Option<(&str, &str)>) -> Markup {
 /// The links below a list that is read by name. `next` is where the following page begins, if there is one.
 fn pages(page: &str, selected: [(&str, &str); 2], after: &str, next: Option<&str>) -> Markup {
     html! {
-        @if !after.is_empty() { a href=(link(page, &selected)) { "From the start" } " " }
-        @if let Some(next) = next { a href=(link(page, &[selected[0], selected[1], ("after", next)])) { "More" } }
+        @if !after.is_empty() { a href=(link(page, &selected)) { "First page" } " " }
+        @if let Some(next) = next { a href=(link(page, &[selected[0], selected[1], ("after", next)])) { "Next page" } }
     }
 }
 
 /// JSON as a tree, and as text below it.
 fn content(visitor: &Visitor, json: &[u8]) -> Markup {
     visitor.rights.payload(|| match payload::folded(json) {
-        Some(tree) => html! { (tree) details { summary { "Raw" } (payload::raw(json)) } },
+        Some(tree) => html! { (tree) details { summary { "Raw JSON" } (payload::raw(json)) } },
         None => payload::raw(json),
     })
 }
@@ -66,11 +66,11 @@ async fn places(state: &AppState, visitor: &Visitor, of: Tallied, query: &Query)
     let tallies: Vec<_> =
         found.iter().flat_map(|all| all.iter()).filter(|tally| tally.name.starts_with(prefix)).collect();
     let (page, key, [place, things, when], route, example) = match of {
-        Tallied::Keys => ("keys", "ns", ["Namespace", "Keys", "Last written"], "api/v1/kv", keys::EXAMPLE),
+        Tallied::Keys => ("keys", "ns", ["Namespace", "Keys", "Last updated"], "api/v1/kv", keys::EXAMPLE),
         Tallied::Timers => ("timers", "queue", ["Queue", "Timers", "Next due"], "api/v1/timers", timers::EXAMPLE),
     };
     Ok(html! {
-        (filter(&format!("{place} begins with"), prefix, None))
+        (filter(&format!("Filter by {} prefix", place.to_lowercase()), prefix, None))
         section.table.first #tallies data-live {
             @if !tallies.is_empty() {
                 table {
@@ -95,12 +95,12 @@ async fn places(state: &AppState, visitor: &Visitor, of: Tallied, query: &Query)
                     }
                 }
             } @else if found.is_none() {
-                p.more { span data-soon { "They are being counted." } }
+                p.more { span data-soon { "Loading " (page) "…" } }
             } @else if prefix.is_empty() {
-                p.more { "There are no " (page) ". Applications make them through the API, alone or in a transaction." }
-                (shell("Make one", "example", &visitor.host, "POST", route, Some(example)))
+                p.more { "There are no " (page) " yet. Applications create " (page) " through the HTTP API, either directly or as part of a transaction." }
+                (shell("Create an example with curl", "example", &visitor.host, "POST", route, Some(example)))
             } @else {
-                p.more { "None begins with " b { (prefix) } "." }
+                p.more { "No " (place.to_lowercase()) " name starts with " b { (prefix) } "." }
             }
         }
         p.more #pages data-live { (pages(page, [(key, ""), ("prefix", prefix)], from, tallies.get(QUEUES_MAX).map(|next| next.name.as_str()))) }

@@ -25,8 +25,8 @@ use crate::http::state::AppState;
 
 /// Its routes.
 pub const ROUTES: &[Route] = &[
-    route!(get "/console/timers" ReadOnly Tenant "Pending timers" => list).page(),
-    route!(get "/console/timer" ReadOnly Tenant "One timer" => show).page(),
+    route!(get "/console/timers" ReadOnly Tenant "List pending timers" => list).page(),
+    route!(get "/console/timer" ReadOnly Tenant "Show a timer" => show).page(),
     route!(post "/console/cancel-timer" ReadWrite Tenant "Cancel a timer" => cancel).page(),
 ];
 
@@ -44,7 +44,7 @@ pub(super) fn due(at: DateTime<Utc>, now: DateTime<Utc>) -> Markup {
         span title=(at.to_rfc3339()) {
             @if seconds > 0.0 { "in " (duration(seconds)) }
             @else if seconds > -LATE_SECONDS { "now" }
-            @else { span.state.warn { (duration(-seconds)) " late" } }
+            @else { span.state.warn { (duration(-seconds)) " overdue" } }
         }
     }
 }
@@ -65,8 +65,8 @@ fn repeat(timer: &TimerRow) -> String {
 fn pauses(state: &AppState) -> Markup {
     html! {
         div #pauses data-live {
-            @if state.is_on(Mode::TimersFire) { p.note { span.state.warn { "Firing is paused by the operator: due timers wait." } } }
-            @if state.is_on(Mode::TimersSet) { p.note { span.state.warn { "Setting timers is paused by the operator." } } }
+            @if state.is_on(Mode::TimersFire) { p.note { span.state.warn { "An operator has paused timer delivery. Timers that are due will fire when it is resumed." } } }
+            @if state.is_on(Mode::TimersSet) { p.note { span.state.warn { "An operator has paused timer scheduling, so new timers are rejected." } } }
         }
     }
 }
@@ -84,10 +84,10 @@ pub async fn list(State(state): State<AppState>, visitor: Visitor, RawQuery(raw)
     let next = timers.last().filter(|_| has_more).map(|timer| timer.name.key.as_str());
     let body = html! {
         (pauses(&state))
-        (filter("Key begins with", prefix, Some(("queue", queue))))
+        (filter("Filter by timer key prefix", prefix, Some(("queue", queue))))
         section.table.first {
             table {
-                thead { tr { th.fill { "Timer" } th.r3 { "Partition" } th.r2 { "Comes" } th.n { "Due" } } }
+                thead { tr { th.fill { "Timer" } th.r3 { "Partition" } th.r2 { "Schedule" } th.n { "Due" } } }
                 tbody #rows data-live {
                     @for timer in &timers {
                         @let key = &timer.name.key;
@@ -118,43 +118,43 @@ pub async fn show(State(state): State<AppState>, visitor: Visitor, RawQuery(raw)
         state.memory.take(Purpose::Request, state.riders.timers.payload_bytes_max + 16 * SHOWN_BYTES_MAX).await?;
     let Some(timer) = state.broker()?.timers().find(visitor.caller.tenant, &name).await? else {
         if visitor.is_refresh {
-            let gone = html! { dl #facts { div { dt { "Due" } dd { "It has fired, or was cancelled" } } } };
+            let gone = html! { dl #facts { div { dt { "Due" } dd { "This timer has fired or was cancelled" } } } };
             return page(&name, gone).show(&state, &visitor).await;
         }
-        return absent(&state, &visitor, Tab::Timers, &format!("No timer {key} is pending for {queue}")).await;
+        return absent(&state, &visitor, Tab::Timers, &format!("No pending timer {key} in queue {queue}")).await;
     };
     let message = &timer.message;
     let body = html! {
         (pauses(&state))
         @if let Some(error) = &timer.last_error {
-            p.note { span.state.bad { (counted(timer.attempts.into(), "failure")) " to store its message" } code { (error) } }
+            p.note { span.state.bad { "The timer's message could not be stored after " (counted(timer.attempts.into(), "attempt")) ":" } code { (error) } }
         }
         dl.facts #facts data-live {
             div { dt { "Due" } dd { (due(timer.deliver_at, timer.read_at)) } }
-            div { dt { "At" } dd { (time(timer.deliver_at, "exact")) } }
-            @for (what, text) in [("Comes", &repeat(&timer)), ("Partition", &message.partition), ("Transaction id", &message.txn)] {
+            div { dt { "Fires at" } dd { (time(timer.deliver_at, "exact")) } }
+            @for (what, text) in [("Schedule", &repeat(&timer)), ("Partition", &message.partition), ("Transaction id", &message.txn)] {
                 div { dt { (what) } dd.cut.narrow title=(text) { (text) } }
             }
-            div { dt { "Set" } dd { (time(timer.updated_at, "exact")) } }
-            @if let Some(by) = &message.producer_sub { div { dt { "By" } dd.cut.narrow { (by) } } }
+            div { dt { "Last updated" } dd { (time(timer.updated_at, "exact")) } }
+            @if let Some(by) = &message.producer_sub { div { dt { "Scheduled by" } dd.cut.narrow { (by) } } }
         }
         div.split {
             section.first {
                 div.bar { h2 { "Payload" } }
                 @match payload_of(message) {
-                    Ok(_) if message.is_encrypted => p.more { "It is encrypted, and opened when it is delivered." },
-                    Ok(json) if json.len() > SHOWN_BYTES_MAX => p.more { (bytes(json.len() as i64)) ": too much for a page." },
+                    Ok(_) if message.is_encrypted => p.more { "The payload is encrypted. It is decrypted when the message is delivered." },
+                    Ok(json) if json.len() > SHOWN_BYTES_MAX => p.more { "The payload is too large to display (" (bytes(json.len() as i64)) ")." },
                     Ok(json) => (content(&visitor, &json)),
-                    Err(error) => p.more { "It cannot be unpacked: " (error) },
+                    Err(error) => p.more { "The payload could not be decoded: " (error) },
                 }
             }
             @if visitor.rights.may("cancel-timer") {
                 form.panel method="post" action="cancel-timer" {
                     h2 { "Cancel this timer" }
-                    p { @if message.repeat.is_some() { "No further message of it comes." } @else { "Its message never comes." } " The payload is lost." }
+                    p { @if message.repeat.is_some() { "The timer will stop repeating and send no more messages." } @else { "The timer's message will never be delivered." } " The stored payload is deleted permanently." }
                     input type="hidden" name="queue" value=(queue);
                     input type="hidden" name="key" value=(key);
-                    button.go { "Cancel 1 timer" }
+                    button.go { "Cancel timer" }
                     div { (curl("cancel", &visitor.host, "DELETE", &format!("api/v1/timers/{}/{}", escaped(queue), escaped(key)), None)) }
                 }
             }
@@ -169,9 +169,9 @@ pub async fn cancel(State(state): State<AppState>, visitor: Visitor, body: Comma
     let riders = Arc::new(Riders { kv: Vec::new(), timers: vec![Operation::Cancel { name: name.clone(), txn: None }] });
     let producer = Producer { tenant: visitor.caller.tenant, sub: None, held: &body.held };
     let notice = match state.broker()?.change_timers(&riders, producer).await?.as_deref() {
-        Ok([answer]) if answer.status == Status::Cancelled => outcome(Health::Ok, "Cancelled."),
-        Ok(_) => outcome(Health::Warn, "It was pending no more: it has fired, or somebody else has cancelled it."),
-        Err(refusal) => outcome(Health::Bad, &format!("Not cancelled: {refusal}")),
+        Ok([answer]) if answer.status == Status::Cancelled => outcome(Health::Ok, "The timer was cancelled."),
+        Ok(_) => outcome(Health::Warn, "The timer had already fired or been cancelled."),
+        Err(refusal) => outcome(Health::Bad, &format!("The timer could not be cancelled: {refusal}")),
     };
     state.broker()?.console().forget();
     page(&name, notice).show(&state, &visitor).await
