@@ -5,6 +5,7 @@
 
 pub mod alarm;
 pub mod changes;
+pub mod cron;
 pub mod fire;
 pub mod repeat;
 

@@ -1,20 +1,15 @@
 //! Timers that come again.
 
-use std::str::FromStr;
-
-use chrono::{DateTime, SubsecRound, TimeDelta, Utc};
-use chrono_tz::Tz;
-use croner::Cron;
+use chrono::{DateTime, TimeDelta, Utc};
 use serde::{Deserialize, Serialize};
 
+use super::cron::ZonedCron;
 use crate::broker::concurrency::long_work;
 
 /// How late a message may be before it counts as missed.
 const LATE_MAX: TimeDelta = TimeDelta::seconds(60);
 /// Longest expression: it is read again for every message.
 const CRON_BYTES_MAX: usize = 512;
-/// More times than lie in the hours by which any clock is set back.
-const NAMED_MAX: usize = 3 * 3600;
 /// Longest pause between two times: a year.
 const SECONDS_MAX: u32 = 366 * 86_400;
 
@@ -52,7 +47,7 @@ pub enum Missed {
 impl std::fmt::Display for Repeat {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match &self.cron {
-            Some(cron) => write!(f, "{cron} ({})", self.time_zone.as_deref().unwrap_or("UTC")),
+            Some(cron) => write!(f, "{cron} ({})", self.zone()),
             None => write!(f, "every {} s", self.every_seconds.unwrap_or_default()),
         }
     }
@@ -68,17 +63,18 @@ impl Repeat {
     pub fn fault(&self) -> Option<String> {
         match (self.every_seconds, &self.cron) {
             (Some(seconds), None) if self.time_zone.is_none() => {
-                (!(1..=SECONDS_MAX).contains(&seconds)).then(|| format!("everySeconds must be 1 to {SECONDS_MAX}"))
+                (!(1..=SECONDS_MAX).contains(&seconds)).then(|| format!("everySeconds must be between 1 and {SECONDS_MAX}"))
             }
             (None, Some(cron)) if cron.len() > CRON_BYTES_MAX => {
-                Some(format!("cron has at most {CRON_BYTES_MAX} bytes"))
+                Some(format!("cron must not be longer than {CRON_BYTES_MAX} bytes"))
             }
-            (None, Some(cron)) => match (Cron::from_str(cron), self.zone()) {
-                (Err(error), _) => Some(format!("cron: {error}")),
-                (_, None) => Some("timeZone must be a name like Europe/Berlin".to_owned()),
-                _ => self.next(Utc::now()).is_none().then(|| "cron: it never comes".to_owned()),
+            (None, Some(cron)) => match ZonedCron::parse(cron, self.zone()) {
+                Err(error) => Some(error.to_string()),
+                Ok(cron) => long_work::run(|| cron.next(Utc::now()))
+                    .is_none()
+                    .then(|| "cron: the expression matches no future time".to_owned()),
             },
-            _ => Some("repeat has either everySeconds, or cron and perhaps timeZone".to_owned()),
+            _ => Some("repeat needs either everySeconds, or cron with an optional timeZone".to_owned()),
         }
     }
 
@@ -88,23 +84,7 @@ impl Repeat {
             return at.checked_add_signed(TimeDelta::seconds(i64::from(seconds)));
         }
         // A rare day takes milliseconds to find, and a call has hundreds of timers.
-        long_work::run(|| self.next_named(at))
-    }
-
-    fn next_named(&self, at: DateTime<Utc>) -> Option<DateTime<Utc>> {
-        let cron = Cron::from_str(self.cron.as_ref()?).ok()?;
-        let zone = self.zone()?;
-        let from = at.trunc_subsecs(0).with_timezone(&zone);
-        // Of an hour that comes twice, because the clock is set back, croner names the first pass only, even when that is over.
-        let mut named =
-            std::iter::successors(Some(from), |last| cron.find_next_occurrence(last, false).ok()).take(NAMED_MAX);
-        let next = named.find(|next| *next > at)?;
-        // What comes in every hour comes in the second pass, too.
-        let is_hourly = (0..24).all(|hour| matches!(cron.pattern.hour_match(hour), Ok(true)));
-        let steady = is_hourly.then(|| cron.find_next_occurrence(&from.fixed_offset(), false).ok()).flatten();
-        let steady =
-            steady.map(|at| at.with_timezone(&zone)).filter(|at| matches!(cron.is_time_matching(at), Ok(true)));
-        Some(steady.map_or(next, |steady| steady.min(next)).to_utc())
+        long_work::run(|| ZonedCron::parse(self.cron.as_ref()?, self.zone()).ok()?.next(at))
     }
 
     /// The time behind `due`, of which the message is being stored at `now`.
@@ -129,8 +109,19 @@ impl Repeat {
         self.missed == Missed::None && now.signed_duration_since(due) > LATE_MAX
     }
 
-    fn zone(&self) -> Option<Tz> {
-        self.time_zone.as_ref().map_or(Some(Tz::UTC), |name| name.parse().ok())
+    /// Whether both fire at the same times. What they do with missed times may differ.
+    pub(super) fn has_schedule_of(&self, other: &Repeat) -> bool {
+        self.every_seconds == other.every_seconds
+            && self.zone() == other.zone()
+            && self.cron_fields().eq(other.cron_fields())
+    }
+
+    fn cron_fields(&self) -> impl Iterator<Item = &str> {
+        self.cron.as_deref().unwrap_or_default().split_whitespace()
+    }
+
+    fn zone(&self) -> &str {
+        self.time_zone.as_deref().unwrap_or("UTC")
     }
 }
 
