@@ -81,6 +81,19 @@ pub struct KeyRange {
     pub with_expired: bool,
 }
 
+/// A search for keys by the beginnings of their names and values.
+#[derive(Clone, Copy, Debug)]
+pub struct KeySearch<'a> {
+    /// The tenant of the keys.
+    pub tenant: TenantId,
+    /// Their namespace.
+    pub ns: &'a str,
+    /// What their names begin with.
+    pub key_prefix: &'a str,
+    /// What the text of their values begins with.
+    pub value_prefix: &'a str,
+}
+
 /// A page of keys.
 #[derive(Clone, Debug, Default)]
 pub struct KeyPage {
@@ -145,6 +158,26 @@ impl AppendTx {
     /// Reads keys and draws versions.
     pub async fn read_keys(&mut self, keys: &[KeyRead<'_>], bytes_max: usize) -> StoreResult<KeysRead> {
         read_keys(&mut *self.tx, keys, bytes_max).await
+    }
+
+    /// For each search, the live keys that it finds, as the index of the search and the key. No values are transferred.
+    pub async fn search_keys(&mut self, searches: &[KeySearch<'_>]) -> StoreResult<Vec<(usize, String)>> {
+        let found: Vec<(i64, String)> = sqlx::query_as(
+            "SELECT u.ord - 1, k.key FROM unnest($1::uuid[], $2::text[], $3::text[], $4::text[], $5::text[]) WITH ORDINALITY \
+               AS u (tenant, ns, first_key, end_key, value_prefix, ord) \
+             CROSS JOIN LATERAL (SELECT key FROM queen.kv WHERE tenant = u.tenant AND ns = u.ns \
+               AND key >= u.first_key AND key < u.end_key AND starts_with(value, u.value_prefix) \
+               AND (expires_at IS NULL OR expires_at > statement_timestamp()) OFFSET 0) k",
+        )
+        .bind(searches.iter().map(|search| search.tenant.0).collect::<Vec<_>>())
+        .bind(searches.iter().map(|search| search.ns).collect::<Vec<_>>())
+        .bind(searches.iter().map(|search| search.key_prefix).collect::<Vec<_>>())
+        .bind(searches.iter().map(|search| end_of(search.key_prefix)).collect::<Vec<_>>())
+        .bind(searches.iter().map(|search| search.value_prefix).collect::<Vec<_>>())
+        .fetch_all(&mut *self.tx)
+        .timed("reading keys")
+        .await?;
+        Ok(found.into_iter().filter_map(|(nth, key)| Some((usize::try_from(nth).ok()?, key))).collect())
     }
 
     /// Writes keys whose names are locked.

@@ -4,8 +4,9 @@ use std::collections::{HashMap, VecDeque};
 
 use chrono::{DateTime, Utc};
 
+use super::locks::{Claim, ClaimId};
 use super::quotas::Usage;
-use super::{Answer, Change, Lost, Operation, Written, decide};
+use super::{Answer, Change, Lost, Obstacle, Operation, Write, Written, decide};
 use crate::ids::TenantId;
 use crate::store::StoreResult;
 use crate::store::kv::{KeyChange, KeyName, KeyRead, KeyRow, lock_of};
@@ -18,6 +19,8 @@ pub struct Keys {
     now: DateTime<Utc>,
     keys: HashMap<TenantId, HashMap<KeyName, Key>>,
     versions: VecDeque<i64>,
+    /// For each claim in this flush, the keys of the permits that its owner holds.
+    permits: HashMap<ClaimId, Vec<String>>,
 }
 
 #[derive(Clone, Debug)]
@@ -34,14 +37,45 @@ pub struct Decided {
     /// By how much its tenant keeps more.
     pub growth: Usage,
     changed: Vec<(KeyName, Option<KeyRow>)>,
+    acquired: Vec<(ClaimId, String)>,
 }
 
 /// The locks that operations need.
 pub fn locks(tenant: TenantId, operations: &[Operation]) -> impl Iterator<Item = i64> {
-    operations.iter().filter_map(move |operation| match operation {
+    let keys = operations.iter().filter_map(move |operation| match operation {
         Operation::Write(write) => Some(lock_of("key", tenant, [&write.name.ns, &write.name.key])),
         _ => None,
-    })
+    });
+    keys.chain(operations.iter().filter_map(claim_of).map(move |claim| claim.lock(tenant)))
+}
+
+fn claim_of(operation: &Operation) -> Option<&Claim> {
+    match operation {
+        Operation::Write(Write { change: Change::Acquire { claim, .. }, .. }) => Some(claim),
+        _ => None,
+    }
+}
+
+/// The keys of the permits that the claimants hold. Their claims are locked, so they acquire no other before the commit.
+async fn read_permits(
+    tx: &mut AppendTx,
+    operations: &[(TenantId, &[Operation])],
+) -> StoreResult<HashMap<ClaimId, Vec<String>>> {
+    let mut claims: Vec<(TenantId, &Claim)> = Vec::new();
+    for (tenant, all) in operations {
+        claims.extend(all.iter().filter_map(claim_of).map(|claim| (*tenant, claim)));
+    }
+    let mut permits: HashMap<ClaimId, Vec<String>> = HashMap::new();
+    if claims.is_empty() {
+        return Ok(permits);
+    }
+    let searches: Vec<_> = claims.iter().map(|(tenant, claim)| claim.search(*tenant)).collect();
+    for (nth, key) in tx.search_keys(&searches).await? {
+        if let Some((tenant, claim)) = claims.get(nth) {
+            permits.entry(claim.id(*tenant)).or_default().push(key);
+        }
+    }
+    Ok(permits)
 }
 
 /// What an operation reads, key by key. The reads of one `call` share their bytes.
@@ -74,7 +108,8 @@ impl Keys {
         let reads: Vec<KeyRead<'_>> = calls
             .flat_map(|((tenant, all), call)| all.iter().flat_map(move |operation| reads(*tenant, operation, call)))
             .collect();
-        let mut all = Keys { now: DateTime::UNIX_EPOCH, keys: HashMap::new(), versions: VecDeque::new() };
+        let permits = read_permits(tx, operations).await?;
+        let mut all = Keys { now: DateTime::UNIX_EPOCH, keys: HashMap::new(), versions: VecDeque::new(), permits };
         if reads.is_empty() {
             return Ok(all);
         }
@@ -95,9 +130,10 @@ impl Keys {
     /// Decides the operations of a bundle; each names keys that no other does. Changes nothing.
     pub fn judge(&mut self, tenant: TenantId, operations: &[Operation]) -> Result<Decided, Lost> {
         let mut decided = Decided::default();
-        let Keys { now, keys, versions } = self;
+        let Keys { now, keys, versions, permits } = self;
         let keys = keys.get(&tenant);
         let row_of = |name: &KeyName| keys.and_then(|keys| keys.get(name)).and_then(|key| key.row.clone());
+        let is_met = |claim: &Claim| permits.get(&claim.id(tenant)).into_iter().flatten().any(|key| claim.is_met_by(key));
         for (nth, operation) in operations.iter().enumerate() {
             decided.answers.push(match operation {
                 Operation::Get(name) => Answer::Row(row_of(name)),
@@ -107,7 +143,12 @@ impl Keys {
                 Operation::Write(write) => {
                     let before = row_of(&write.name);
                     let version = if operation.stores() { versions.pop_front().unwrap_or_default() } else { 0 };
-                    let (written, change) = decide(&write.change, before.as_ref(), *now, version);
+                    let claim = claim_of(operation);
+                    let (written, change) = if claim.is_some_and(is_met) {
+                        (Written { obstacle: Some(Obstacle::Exists), value: None, version: 0, expires_at: None }, None)
+                    } else {
+                        decide(&write.change, before.as_ref(), *now, version)
+                    };
                     if let Written { obstacle: Some(obstacle), .. } = written
                         && write.required
                     {
@@ -116,6 +157,7 @@ impl Keys {
                     if let Some(row) = change {
                         decided.growth = decided.growth + usage_of(row.as_ref()) - usage_of(before.as_ref());
                         decided.changed.push((write.name.clone(), row));
+                        decided.acquired.extend(claim.map(|claim| (claim.id(tenant), write.name.key.clone())));
                     }
                     Answer::Written(written)
                 }
@@ -129,6 +171,9 @@ impl Keys {
         let keys = self.keys.entry(tenant).or_default();
         for (name, row) in decided.changed {
             keys.insert(name, Key { row, is_changed: true });
+        }
+        for (claim, key) in decided.acquired {
+            self.permits.entry(claim).or_default().push(key);
         }
         decided.answers
     }

@@ -2,6 +2,9 @@
 //!
 //! A permit is one key, `<name>#<slot>` in a namespace of its own; its version is the fencing token, its expiry the end of the permit.
 //! Nothing else is kept anywhere, so a stuck permit is freed by deleting its key.
+//!
+//! An acquire reads the holders without a lock and then writes a free slot. Two overlapping requests of one owner may choose
+//! different slots of a semaphore, so their writes carry a [`Claim`], which lets only one of them through.
 
 use std::sync::Arc;
 
@@ -12,6 +15,7 @@ use serde::{Deserialize, Serialize};
 use super::{Answer, Change, KeyName, KeyRange, KeyReader, KeyRow, Operation, Write, Written};
 use crate::broker::error::{BrokerError, BrokerResult};
 use crate::ids::TenantId;
+use crate::store::kv::{KeySearch, lock_of};
 
 /// The namespace of permits.
 pub const NAMESPACE: &str = "queen-locks";
@@ -120,6 +124,43 @@ impl Value {
     }
 }
 
+/// An owner's claim to one permit of a semaphore. The flush that writes the permit locks the claim, and refuses the write if the owner
+/// already holds a slot below the limit.
+#[derive(Clone, Debug)]
+pub struct Claim {
+    /// What the keys of the semaphore's permits begin with.
+    key_prefix: String,
+    /// What the values of the owner's permits begin with: [`Value`] is always written with `owner` first.
+    value_prefix: String,
+    limit: u32,
+}
+
+/// See [`Claim::id`].
+pub(super) type ClaimId = (TenantId, String, String);
+
+impl Claim {
+    /// The same for all claims of one owner to one semaphore.
+    pub(super) fn id(&self, tenant: TenantId) -> ClaimId {
+        (tenant, self.key_prefix.clone(), self.value_prefix.clone())
+    }
+
+    /// The advisory lock that the claims of one owner to one semaphore share.
+    pub(super) fn lock(&self, tenant: TenantId) -> i64 {
+        lock_of("claim", tenant, [&self.key_prefix, &self.value_prefix])
+    }
+
+    /// Finds the keys of the owner's permits.
+    pub(super) fn search(&self, tenant: TenantId) -> KeySearch<'_> {
+        KeySearch { tenant, ns: NAMESPACE, key_prefix: &self.key_prefix, value_prefix: &self.value_prefix }
+    }
+
+    /// Whether the owner's permit with this key satisfies the claim.
+    pub(super) fn is_met_by(&self, key: &str) -> bool {
+        let slot = key.strip_prefix(&self.key_prefix).and_then(|slot| slot.parse::<u32>().ok());
+        slot.is_some_and(|slot| slot < self.limit)
+    }
+}
+
 impl Permit {
     fn of(slot: u32, row: &KeyRow) -> Permit {
         let value: Value = row.value.as_deref().and_then(|value| serde_json::from_str(value).ok()).unwrap_or_default();
@@ -185,7 +226,7 @@ impl<W: Writer + Sync> Lock<'_, W> {
 
     async fn acquire(&self, owner: Option<&String>, life: i64, limit: u32) -> BrokerResult<Outcome> {
         let mut holders = Vec::new();
-        for nth in 0..TRIES {
+        for nth in 0..=TRIES {
             holders = self.holders().await?;
             holders.retain(|permit| permit.slot < limit);
             if let Some(owner) = owner
@@ -197,8 +238,18 @@ impl<W: Writer + Sync> Lock<'_, W> {
             // The first is the one that everybody tries first.
             let slot = if nth == 0 { free.first() } else { free.choose(&mut rand::rng()) };
             let Some(slot) = slot.copied() else { return Ok(Outcome::Held(holders)) };
+            if nth == TRIES {
+                // The last round only reads: the last write may have lost to another request of the same owner.
+                break;
+            }
             let value = Value { owner: owner.cloned(), since: None }.text()?;
-            let written = self.write(slot, Change::Put { value, life: Some(life), expect: Some(0) }).await?;
+            let change = if owner.is_some() && limit > 1 {
+                let value_prefix = value.trim_end_matches('}').to_owned();
+                Change::Acquire { value, life, claim: Claim { key_prefix: self.key_prefix(), value_prefix, limit } }
+            } else {
+                Change::Put { value, life: Some(life), expect: Some(0) }
+            };
+            let written = self.write(slot, change).await?;
             if written.obstacle.is_none() {
                 return Ok(Outcome::Acquired(granted(slot, owner, &written), false));
             }
@@ -219,7 +270,11 @@ impl<W: Writer + Sync> Lock<'_, W> {
             }
         }
         // Its owner has it still, and must not be told otherwise.
-        Err(BrokerError::overloaded("too many renewals of one permit at once", 1))
+        Err(BrokerError::overloaded("too many concurrent renewals of one permit", 1))
+    }
+
+    fn key_prefix(&self) -> String {
+        format!("{}#", self.name)
     }
 
     fn key(&self, slot: u32) -> KeyName {
@@ -241,7 +296,7 @@ impl<W: Writer + Sync> Lock<'_, W> {
     async fn holders(&self) -> BrokerResult<Vec<Permit>> {
         let range = KeyRange {
             ns: NAMESPACE.to_owned(),
-            prefix: format!("{}#", self.name),
+            prefix: self.key_prefix(),
             after: String::new(),
             limit: SLOTS_MAX as usize,
             keys_only: false,
@@ -261,5 +316,5 @@ impl<W: Writer + Sync> Lock<'_, W> {
 /// A permit as far as its holder is told of it.
 fn granted(slot: u32, owner: Option<&String>, written: &Written) -> Permit {
     let (since, renewed_at) = (DateTime::UNIX_EPOCH, DateTime::UNIX_EPOCH);
-    Permit { slot, owner: owner.cloned(), token: written.version, since, renewed_at, expires_at: None }
+    Permit { slot, owner: owner.cloned(), token: written.version, since, renewed_at, expires_at: written.expires_at }
 }

@@ -52,7 +52,7 @@ impl Operation {
             Operation::GetMany(_) => "getMany",
             Operation::GetPrefix(_) => "getPrefix",
             Operation::Write(write) => match write.change {
-                Change::Put { .. } => "put",
+                Change::Put { .. } | Change::Acquire { .. } => "put",
                 Change::Delete { .. } => "delete",
                 Change::Increment { .. } => "incr",
                 Change::Check { .. } => "check",
@@ -62,7 +62,8 @@ impl Operation {
 
     /// Whether it may give its key a value, and with that a version.
     pub fn stores(&self) -> bool {
-        matches!(self, Operation::Write(Write { change: Change::Put { .. } | Change::Increment { .. }, .. }))
+        let Operation::Write(Write { change, .. }) = self else { return false };
+        matches!(change, Change::Put { .. } | Change::Acquire { .. } | Change::Increment { .. })
     }
 }
 
@@ -88,6 +89,15 @@ pub enum Change {
         life: Option<i64>,
         /// The version that it must have; 0: absent.
         expect: Option<i64>,
+    },
+    /// The key becomes a permit of a semaphore, if it is absent and the claimant holds no other permit of that semaphore.
+    Acquire {
+        /// JSON text.
+        value: Arc<str>,
+        /// Lifetime in seconds.
+        life: i64,
+        /// Who acquires which semaphore.
+        claim: locks::Claim,
     },
     /// It goes.
     Delete {
@@ -149,6 +159,8 @@ pub struct Written {
     pub value: Option<Arc<str>>,
     /// 0: absent.
     pub version: i64,
+    /// When the key expires. `None` if it is absent or never expires.
+    pub expires_at: Option<DateTime<Utc>>,
 }
 
 /// A write that had to be carried out and was not.
@@ -184,21 +196,26 @@ pub fn decide(
 ) -> (Written, Option<Option<KeyRow>>) {
     let present = |obstacle| {
         let value = row.and_then(|row| row.value.clone());
-        Written { obstacle, value, version: row.map_or(0, |row| row.version) }
+        let (version, expires_at) = row.map_or((0, None), |row| (row.version, row.expires_at));
+        Written { obstacle, value, version, expires_at }
     };
     let becomes = |value: Arc<str>, expires_at| {
         let row = KeyRow { value: Some(value.clone()), bytes: value.len(), version, expires_at, updated_at: now };
-        (Written { obstacle: None, value: Some(value), version }, Some(Some(row)))
+        (Written { obstacle: None, value: Some(value), version, expires_at }, Some(Some(row)))
     };
     match change {
         Change::Put { value, life, expect } => match expect.and_then(|expect| obstacle_of(expect, row)) {
             Some(obstacle) => (present(Some(obstacle)), None),
             None => becomes(value.clone(), expiry(now, *life)),
         },
+        Change::Acquire { value, life, .. } => match obstacle_of(0, row) {
+            Some(obstacle) => (present(Some(obstacle)), None),
+            None => becomes(value.clone(), expiry(now, Some(*life))),
+        },
         Change::Delete { expect } => match (expect.and_then(|expect| obstacle_of(expect, row)), row) {
             (Some(obstacle), _) => (present(Some(obstacle)), None),
             (None, None) => (present(Some(Obstacle::Absent)), None),
-            (None, Some(_)) => (Written { obstacle: None, value: None, version: 0 }, Some(None)),
+            (None, Some(_)) => (Written { obstacle: None, value: None, version: 0, expires_at: None }, Some(None)),
         },
         Change::Check { expect } => (present(obstacle_of(*expect, row)), None),
         Change::Increment { by, min, max, life } => {

@@ -178,9 +178,13 @@ fn one(operation: &Value) -> Result<Asked, Reason> {
 }
 
 fn shown(name: &str, request: &Request, outcome: Outcome) -> Map<String, Value> {
-    let granted = |word: &str, permit: &Permit| json!({word: true, "slot": permit.slot, "token": permit.token, "owner": permit.owner, "guard": guard(name, permit)});
+    let granted = |word: &str, permit: &Permit| {
+        json!({word: true, "slot": permit.slot, "token": permit.token, "owner": permit.owner,
+               "expiresAt": permit.expires_at.map(instant), "guard": guard(name, permit)})
+    };
     let briefly = |holders: &[Permit]| -> Vec<Value> {
-        holders.iter().map(|permit| json!({"slot": permit.slot, "owner": permit.owner})).collect()
+        let brief = |permit: &Permit| json!({"slot": permit.slot, "owner": permit.owner, "expiresAt": permit.expires_at.map(instant)});
+        holders.iter().map(brief).collect()
     };
     let not_acquired =
         |reason: &str, holders: &[Permit]| json!({"acquired": false, "reason": reason, "holders": briefly(holders)});

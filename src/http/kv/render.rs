@@ -74,7 +74,7 @@ fn stored(out: &mut Vec<u8>, key: &str, row: &KeyRow) {
 
 fn written(out: &mut Vec<u8>, name: &KeyName, change: &Change, written: &Written) {
     let (op, shows_value) = match change {
-        Change::Put { .. } => ("put", true),
+        Change::Put { .. } | Change::Acquire { .. } => ("put", true),
         Change::Delete { .. } => ("delete", true),
         Change::Increment { .. } => ("incr", true),
         Change::Check { .. } => ("check", written.obstacle.is_some()),
