@@ -5,6 +5,7 @@
 //! a row that is deleted and made anew finds none.
 
 use std::collections::{HashMap, HashSet};
+use std::time::Duration;
 
 use chrono::{DateTime, Utc};
 use sqlx::Row;
@@ -233,29 +234,30 @@ impl Store {
         .await
     }
 
-    /// A timer could not fire: it is tried again after `pause`. Brokers that failed at it together count as one attempt.
-    pub async fn put_timer_off(
-        &self,
-        (tenant, timer): &Due,
-        error: &str,
-        pause: std::time::Duration,
-    ) -> StoreResult<()> {
-        sqlx::query(
-            "UPDATE queen.timers SET attempts = attempts + 1, last_error = $5, \
-               fire_at = clock_timestamp() + make_interval(secs => $6) \
-             WHERE tenant = $1 AND queue = $2 AND key = $3 AND message_id = $4 AND attempts = $7",
+    /// Records for each timer why it could not fire, and retries it after its backoff. Brokers that failed at a timer together count
+    /// as one attempt, and a timer that somebody has locked is left alone. Returns how many were postponed.
+    pub async fn postpone_timers(&self, failed: &[(&Due, &str, Duration)]) -> StoreResult<u64> {
+        let done = sqlx::query(
+            "WITH free AS MATERIALIZED ( \
+               SELECT u.* FROM unnest($1::uuid[], $2::text[], $3::text[], $4::uuid[], $5::int[], $6::text[], $7::float8[]) \
+                 AS u (tenant, queue, key, message_id, attempts, error, backoff) \
+               CROSS JOIN LATERAL (SELECT FROM queen.timers t WHERE t.tenant = u.tenant AND t.queue = u.queue AND t.key = u.key \
+                 AND t.message_id = u.message_id AND t.attempts = u.attempts FOR UPDATE SKIP LOCKED) t) \
+             UPDATE queen.timers t SET attempts = t.attempts + 1, last_error = f.error, \
+               fire_at = statement_timestamp() + make_interval(secs => f.backoff) \
+             FROM free f WHERE t.tenant = ANY (ARRAY[f.tenant]) AND t.queue = f.queue AND t.key = f.key",
         )
-        .bind(tenant.0)
-        .bind(&timer.name.queue)
-        .bind(&timer.name.key)
-        .bind(timer.message.message_id)
-        .bind(error)
-        .bind(pause.as_secs_f64())
-        .bind(timer.attempts)
+        .bind(failed.iter().map(|((tenant, _), ..)| tenant.0).collect::<Vec<_>>())
+        .bind(failed.iter().map(|((_, timer), ..)| timer.name.queue.as_str()).collect::<Vec<_>>())
+        .bind(failed.iter().map(|((_, timer), ..)| timer.name.key.as_str()).collect::<Vec<_>>())
+        .bind(failed.iter().map(|((_, timer), ..)| timer.message.message_id).collect::<Vec<_>>())
+        .bind(failed.iter().map(|((_, timer), ..)| timer.attempts).collect::<Vec<_>>())
+        .bind(failed.iter().map(|(_, error, _)| *error).collect::<Vec<_>>())
+        .bind(failed.iter().map(|(.., backoff)| backoff.as_secs_f64()).collect::<Vec<_>>())
         .execute(&self.pool)
         .timed("writing timers")
-        .await
-        .map(drop)
+        .await?;
+        Ok(done.rows_affected())
     }
 
     /// One pending timer.

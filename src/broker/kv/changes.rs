@@ -133,7 +133,8 @@ impl Keys {
         let Keys { now, keys, versions, permits } = self;
         let keys = keys.get(&tenant);
         let row_of = |name: &KeyName| keys.and_then(|keys| keys.get(name)).and_then(|key| key.row.clone());
-        let is_met = |claim: &Claim| permits.get(&claim.id(tenant)).into_iter().flatten().any(|key| claim.is_met_by(key));
+        let is_met =
+            |claim: &Claim| permits.get(&claim.id(tenant)).into_iter().flatten().any(|key| claim.is_met_by(key));
         for (nth, operation) in operations.iter().enumerate() {
             decided.answers.push(match operation {
                 Operation::Get(name) => Answer::Row(row_of(name)),

@@ -6,7 +6,9 @@
 pub mod alarm;
 pub mod changes;
 pub mod cron;
+mod failures;
 pub mod fire;
+mod plan;
 pub mod repeat;
 
 use std::collections::HashSet;

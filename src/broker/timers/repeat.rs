@@ -62,9 +62,8 @@ impl Repeat {
     /// What is wrong with it.
     pub fn fault(&self) -> Option<String> {
         match (self.every_seconds, &self.cron) {
-            (Some(seconds), None) if self.time_zone.is_none() => {
-                (!(1..=SECONDS_MAX).contains(&seconds)).then(|| format!("everySeconds must be between 1 and {SECONDS_MAX}"))
-            }
+            (Some(seconds), None) if self.time_zone.is_none() => (!(1..=SECONDS_MAX).contains(&seconds))
+                .then(|| format!("everySeconds must be between 1 and {SECONDS_MAX}")),
             (None, Some(cron)) if cron.len() > CRON_BYTES_MAX => {
                 Some(format!("cron must not be longer than {CRON_BYTES_MAX} bytes"))
             }

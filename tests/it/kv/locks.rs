@@ -82,7 +82,8 @@ async fn every_response_that_shows_a_permit_has_its_stored_expiry() {
         longer["ttlSeconds"] = json!(3600);
         let again = ask(&broker, longer).await;
         assert_eq!((&again["already"], &again["expiresAt"]), (&json!(true), &first["expiresAt"]));
-        let renewed = ask(&broker, json!({ "op": "renew", "name": "l", "ttlSeconds": 600, "token": first["token"] })).await;
+        let renewed =
+            ask(&broker, json!({ "op": "renew", "name": "l", "ttlSeconds": 600, "token": first["token"] })).await;
         assert_eq!(renewed["expiresAt"], stored().await);
         for refused in [
             acquire("b", 1),

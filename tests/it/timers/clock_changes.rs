@@ -10,8 +10,7 @@ use regent::broker::timers::cron::ZonedCron;
 use serde_json::json;
 
 use super::{call, schedule};
-use crate::harness::repeatable::number;
-use crate::harness::{Database, PATIENCE, Pop, TestBroker, eventually};
+use crate::harness::{Database, PATIENCE, Pop, TestBroker, eventually, number};
 
 const DAY: i64 = 24 * 60;
 /// Minutes before and after a clock change from which the next firing is searched.

@@ -1,5 +1,6 @@
 //! Timers (`docs/protocol/timers.md`): each message once, not early, whoever dies.
 
+mod batches;
 mod clock_changes;
 mod firing;
 mod kills;

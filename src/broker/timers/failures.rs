@@ -1,0 +1,123 @@
+//! Due timers whose messages cannot be stored: they are retried with a backoff, and become dead letters after the last attempt.
+//!
+//! All failures of a pass are written together, so that a queue full of failing timers does not delay the timers of other queues.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use metrics::counter;
+use uuid::Uuid;
+
+use super::fire::{Target, TimerFire};
+use crate::broker::messages::append::{Append, Finished, Making};
+use crate::broker::messages::hash_cache::DedupMemory;
+use crate::ids::Offset;
+use crate::metrics as names;
+use crate::store::StoreResult;
+use crate::store::admin::dead_letters::NewDeadLetter;
+use crate::store::messages::partitions::PartitionKey;
+use crate::store::messages::segments::Opening;
+use crate::store::transaction::FiledLetter;
+
+/// The consumer group that the dead letters of timers are filed under.
+const GROUP: &str = "__timer__";
+
+/// A timer whose message could not be stored.
+#[derive(Debug)]
+pub(super) struct Failure<'a> {
+    pub(super) target: &'a Target<'a>,
+    pub(super) error: String,
+}
+
+impl TimerFire {
+    /// Charges each of these timers one attempt.
+    pub(super) async fn record_failures(&self, failures: Vec<Failure<'_>>) -> StoreResult<()> {
+        let is_last =
+            |failure: &Failure<'_>| failure.target.timer().attempts + 1 >= i32::from(self.config.attempts_max);
+        let (exhausted, mut retried): (Vec<_>, Vec<_>) = failures.into_iter().partition(is_last);
+        match self.dead_letter(&exhausted).await {
+            Ok(()) => {}
+            Err(error) if error.may_pass() => return Err(error),
+            Err(error) => {
+                // Left due, they would be the first timers of every pass.
+                tracing::error!(%error, timers = exhausted.len(), "failed to dead-letter timers; they stay pending");
+                retried.extend(exhausted);
+            }
+        }
+        self.postpone(&retried).await
+    }
+
+    async fn postpone(&self, failures: &[Failure<'_>]) -> StoreResult<()> {
+        let Some(Failure { target, error }) = failures.first() else { return Ok(()) };
+        let (queue, timers) = (&target.queue.name, failures.len());
+        tracing::warn!(error, queue, timers, "failed to store timer messages; retrying later (the first is shown)");
+        let backoff = |attempts: i32| {
+            let ms = u64::from(self.config.backoff_min_ms) << attempts.clamp(0, 30);
+            Duration::from_millis(ms.min(self.config.backoff_max_ms.into()))
+        };
+        let postponed: Vec<_> = failures
+            .iter()
+            .map(|Failure { target, error }| (target.firing.due, error.as_str(), backoff(target.timer().attempts)))
+            .collect();
+        let count = self.store.postpone_timers(&postponed).await?;
+        counter!(names::TIMERS, "result" => "put_off").increment(count);
+        Ok(())
+    }
+
+    /// Files the dead letters and takes their timers in one transaction.
+    async fn dead_letter(&self, failures: &[Failure<'_>]) -> StoreResult<()> {
+        if failures.is_empty() {
+            return Ok(());
+        }
+        let keys: BTreeSet<&PartitionKey> = failures.iter().map(|failure| &failure.target.key).collect();
+        let keys: Vec<PartitionKey> = keys.into_iter().cloned().collect();
+        self.store.create_partitions(&keys).await?;
+        let (mut memory, opening) = (DedupMemory::new(&self.writing.dedup), Opening::TRANSACTION);
+        let mut append =
+            Append::begin(&self.store, &self.writing, &mut memory, keys, &[], opening, Making::default()).await?;
+        let (mut takings, mut letters) = (Vec::new(), Vec::new());
+        for failure in failures {
+            let Target { firing, queue, key } = failure.target;
+            let partition = append.place_of(key).and_then(|nth| append.partition(nth));
+            let Some(partition) = partition.filter(|partition| !partition.locked().is_new) else {
+                // The queue was deleted meanwhile.
+                self.queues.forget(queue.called());
+                continue;
+            };
+            takings.push(firing.taking_first());
+            let retry_count = failure.target.timer().attempts + 1;
+            letters.push(FiledLetter { partition: partition.id(), retry_count, letter: failure.letter() });
+        }
+        let taken = append.tx().take_timers(&takings).await?;
+        letters.retain(|filed| taken.contains(&filed.letter.message_id));
+        append.tx().file_letters(&letters).await?;
+        if let Finished::Lost(lost) = append.finish(!taken.is_empty()).await? {
+            return Err(lost.error);
+        }
+        counter!(names::TIMERS, "result" => "dead").increment(letters.len() as u64);
+        self.release_quota(&takings, &taken);
+        Ok(())
+    }
+}
+
+impl Failure<'_> {
+    fn letter(&self) -> NewDeadLetter {
+        let Target { firing, queue, key } = self.target;
+        let (tenant, timer) = firing.due;
+        NewDeadLetter {
+            id: Uuid::now_v7(),
+            tenant: *tenant,
+            queue: queue.id,
+            queue_name: queue.name.clone(),
+            partition_name: key.name.clone(),
+            group_name: GROUP.to_owned(),
+            offset: Offset::NONE,
+            message_id: timer.message.message_id,
+            transaction_id: firing.txn_at(timer.deliver_at).into_owned(),
+            payload: firing.payload.as_ref().unwrap_or(&timer.message.payload).clone(),
+            is_encrypted: timer.message.is_encrypted,
+            reason: self.error.clone(),
+            message_created_at: timer.deliver_at,
+        }
+    }
+}

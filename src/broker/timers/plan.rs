@@ -1,0 +1,94 @@
+//! Decides which messages the due timers of one pass stand for, and when repeating timers fire next. Nothing is locked yet.
+
+use std::borrow::Cow;
+use std::collections::HashMap;
+use std::time::{Duration, Instant};
+
+use chrono::{DateTime, SecondsFormat, Utc};
+use uuid::Uuid;
+
+use super::repeat::Repeat;
+use super::{id_due_at, payload_of};
+use crate::config::TimersConfig;
+use crate::store::timers::{Due, Taking};
+
+/// How long one pass may spend on planning. A cron expression that matches rarely takes milliseconds to search.
+const PLANNING_MAX: Duration = Duration::from_millis(100);
+
+/// One message of a timer: its id, and the time that it stands for.
+pub(super) type Occurrence = (Uuid, DateTime<Utc>);
+
+/// What one pass does with a due timer.
+#[derive(Debug)]
+pub(super) struct Firing<'a> {
+    pub(super) due: &'a Due,
+    /// The decompressed payload, or why it cannot be decompressed.
+    pub(super) payload: Result<Vec<u8>, String>,
+    /// Usually one. There is none if a missed time is skipped, and there are several if the timer catches up.
+    pub(super) messages: Vec<Occurrence>,
+    /// What a repeating timer is set to after these messages.
+    pub(super) next: Option<Occurrence>,
+}
+
+impl<'a> Firing<'a> {
+    /// Moves the timer past all its messages.
+    pub(super) fn taking_all(&self) -> Taking<'a> {
+        (self.due, self.next)
+    }
+
+    /// Moves the timer past its first message only.
+    pub(super) fn taking_first(&self) -> Taking<'a> {
+        (self.due, self.messages.get(1).copied().or(self.next))
+    }
+
+    /// The transaction id of its message for the time `at`. Those of a repeating timer differ by their times.
+    pub(super) fn txn_at(&self, at: DateTime<Utc>) -> Cow<'a, str> {
+        let message = &self.due.1.message;
+        match message.repeat {
+            None => Cow::Borrowed(&message.txn),
+            Some(_) => Cow::Owned(format!("{}@{}", message.txn, at.to_rfc3339_opts(SecondsFormat::AutoSi, true))),
+        }
+    }
+}
+
+/// Plans timers in the order given, until the pass is full. The rest stays due.
+pub(super) fn plan<'a>(due: &'a [Due], config: &TimersConfig) -> Vec<Firing<'a>> {
+    let begun = Instant::now();
+    let is_full = |bytes: usize| bytes >= config.fire_bytes_max as usize || begun.elapsed() >= PLANNING_MAX;
+    // Timers that catch up share the batch equally.
+    let messages_max = (config.fire_batch as usize).checked_div(due.len()).unwrap_or(1);
+    // Timers that are due together often have one schedule. All rows were read at one instant.
+    let mut following: HashMap<(&str, DateTime<Utc>), Option<DateTime<Utc>>> = HashMap::new();
+    let (mut firings, mut bytes) = (Vec::with_capacity(due.len()), 0);
+    for row in due {
+        let timer = &row.1;
+        let payload = payload_of(&timer.message);
+        let payload_bytes = payload.as_ref().map_or(0, Vec::len);
+        bytes += payload_bytes;
+        let mut firing =
+            Firing { due: row, payload, messages: vec![(timer.message.message_id, timer.deliver_at)], next: None };
+        if let Some(text) = timer.message.repeat.as_deref()
+            && let Some(repeat) = Repeat::parse(text)
+        {
+            let mut follow = |at: DateTime<Utc>| {
+                let next = following.entry((text, at)).or_insert_with(|| repeat.follow(at, timer.read_at));
+                next.map(|next| (id_due_at(next), next))
+            };
+            firing.next = follow(timer.deliver_at);
+            while let Some(missed) = firing.next.filter(|(_, at)| *at <= timer.read_at)
+                && firing.messages.len() < messages_max
+                && !is_full(bytes)
+            {
+                firing.messages.push(missed);
+                firing.next = follow(missed.1);
+                bytes += payload_bytes;
+            }
+            firing.messages.retain(|(_, at)| !repeat.skips(*at, timer.read_at));
+        }
+        firings.push(firing);
+        if is_full(bytes) {
+            break;
+        }
+    }
+    firings
+}

@@ -1,0 +1,91 @@
+//! Many due timers are handled in batches, whatever they share and whether or not they fail.
+
+use serde_json::{Value, json};
+
+use super::{call, peek, schedule};
+use crate::harness::{BrokerProcess, Database, PATIENCE, Pop, TestBroker, eventually};
+
+const MAKE_DUE: &str = "UPDATE queen.timers SET fire_at = now()";
+
+async fn count(db: &Database, query: &'static str) -> i64 {
+    sqlx::query_scalar(query).fetch_one(&db.pool).await.unwrap()
+}
+
+async fn all_fired(db: &Database) {
+    eventually(PATIENCE, async || count(db, "SELECT count(*) FROM queen.timers").await == 0).await;
+}
+
+fn timers(count: usize) -> Vec<Value> {
+    (0..count).map(|nth| schedule(&format!("k{nth:03}"), 600_000)).collect()
+}
+
+/// A look-up would find every earlier copy for every new one. The broker is a process, so that its metrics are its own.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn timers_that_share_a_txn_fire_without_looking_for_duplicates() {
+    let db = Database::migrated().await;
+    let process = BrokerProcess::on_with(&db.url, &[]).await;
+    let client = process.client();
+    let mut shared = timers(100);
+    shared.iter_mut().for_each(|timer| timer["txn"] = json!("reminder"));
+    for _ in 0..3 {
+        call(&client, &shared).await;
+        db.execute(MAKE_DUE).await;
+        all_fired(&db).await;
+    }
+    assert_eq!(db.last_offset("q", "Default").await, Some(299));
+    assert_eq!(client.metric("regent_dedup_candidates_total").await, 0.0);
+    assert_eq!(client.push_ids("q", "Default", ["reminder"]).await[0].status, "duplicate");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn failing_timers_are_postponed_and_dead_lettered_together() {
+    let broker = TestBroker::start().await;
+    let mut failing = timers(60);
+    failing.iter_mut().enumerate().for_each(|(nth, timer)| timer["partition"] = json!(format!("p{}", nth % 7)));
+    call(&broker, &failing).await;
+    // This broker has no key.
+    broker.configure("q", json!({ "encryptionEnabled": true })).await;
+    let db = &broker.db;
+    db.execute("UPDATE queen.timers SET attempts = 3, fire_at = now()").await;
+    eventually(PATIENCE, async || count(db, "SELECT count(*) FROM queen.timers WHERE attempts = 4").await == 60).await;
+    assert_eq!(count(db, "SELECT count(DISTINCT xmin::text) FROM queen.timers").await, 1, "transactions");
+    db.execute(MAKE_DUE).await;
+    all_fired(db).await;
+    let in_their_partitions = "SELECT count(*) FROM queen.dead_letters d \
+                               JOIN queen.log_partitions p ON p.id = d.partition_id AND p.name = d.partition_name";
+    assert_eq!(count(db, in_their_partitions).await, 60);
+    assert_eq!(count(db, "SELECT count(DISTINCT xmin::text) FROM queen.dead_letters").await, 1, "transactions");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn one_timer_that_the_database_refuses_does_not_make_the_others_fire_one_by_one() {
+    let broker = TestBroker::start().await;
+    call(&broker, &timers(64)).await;
+    let db = &broker.db;
+    db.execute("CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN RAISE 'refused'; END $$").await;
+    db.execute("CREATE TRIGGER refuse BEFORE DELETE ON queen.timers FOR EACH ROW WHEN (OLD.key = 'k020') EXECUTE FUNCTION refuse()")
+        .await;
+    db.execute(MAKE_DUE).await;
+    eventually(PATIENCE, async || peek(&broker, "k020").await["attempts"].as_i64() >= Some(1)).await;
+    assert_eq!(db.last_offset("q", "Default").await, Some(62));
+    assert_eq!(count(db, "SELECT count(*) FROM queen.log_segments").await, 6, "one for each halving");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn missed_times_are_caught_up_many_at_a_time_and_in_order() {
+    let broker = TestBroker::start().await;
+    let missing = |key, seconds: i64| {
+        let mut timer = schedule(key, 1_000_000 - 150 * seconds * 1000);
+        timer["repeat"] = json!({ "everySeconds": seconds, "missed": "all" });
+        timer
+    };
+    call(&broker, &[missing("a", 3600), missing("b", 5000)]).await;
+    eventually(PATIENCE, async || broker.db.last_offset("q", "Default").await == Some(299)).await;
+    assert!(count(&broker.db, "SELECT count(*) FROM queen.log_segments").await < 20);
+    let messages = broker.pop(&Pop::queue("q").all().batch(400).wait_ms(20_000)).await.messages;
+    assert_eq!(messages.len(), 300);
+    for key in ["txn a@", "txn b@"] {
+        let times: Vec<&str> = messages.iter().filter_map(|message| message.transaction_id.strip_prefix(key)).collect();
+        assert!(times.len() == 150 && times.is_sorted_by(|a, b| a < b), "{times:?}");
+    }
+}
