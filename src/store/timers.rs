@@ -4,7 +4,7 @@
 //! locked, so nobody waits for it but for the length of a commit. A timer keeps its row for as long as it is pending: whoever waited for
 //! a row that is deleted and made anew finds none.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashSet;
 use std::time::Duration;
 
 use chrono::{DateTime, Utc};
@@ -92,32 +92,36 @@ macro_rules! columns {
 }
 
 impl AppendTx {
-    /// Locks the rows of timers whose names are locked. Answers the database's clock, and the transaction ids of those that are there.
+    /// Locks the rows of timers whose names are locked. Returns the database's clock and the timers that exist.
+    ///
+    /// A payload is read only if it has the length given with the name, and is empty otherwise. So a caller can compare it with a
+    /// payload that it holds, and never reads more than it holds.
     pub async fn lock_timers(
         &mut self,
-        names: &[(TenantId, &TimerName)],
-    ) -> StoreResult<(DateTime<Utc>, HashMap<(TenantId, TimerName), String>)> {
-        let rows = sqlx::query(
-            "WITH locked AS MATERIALIZED ( \
-               SELECT t.tenant, t.queue, t.key, t.txn FROM unnest($1::uuid[], $2::text[], $3::text[]) AS u (tenant, queue, key) \
+        names: &[(TenantId, &TimerName, usize)],
+    ) -> StoreResult<(DateTime<Utc>, Vec<(TenantId, TimerRow)>)> {
+        let rows = sqlx::query(concat!(
+            "WITH locked AS MATERIALIZED (SELECT ",
+            columns!("CASE WHEN octet_length(t.payload) = u.bytes THEN t.payload ELSE ''::bytea END"),
+            "FROM unnest($1::uuid[], $2::text[], $3::text[], $4::bigint[]) AS u (tenant, queue, key, bytes) \
                JOIN queen.timers t ON t.tenant = ANY (ARRAY[u.tenant]) AND t.queue = u.queue AND t.key = u.key \
                ORDER BY u.tenant, u.queue COLLATE \"C\", u.key COLLATE \"C\" FOR UPDATE OF t) \
              SELECT statement_timestamp() AS now, l.* FROM (SELECT 1) one LEFT JOIN locked l ON true",
-        )
-        .bind(names.iter().map(|(tenant, _)| tenant.0).collect::<Vec<_>>())
-        .bind(names.iter().map(|(_, name)| name.queue.as_str()).collect::<Vec<_>>())
-        .bind(names.iter().map(|(_, name)| name.key.as_str()).collect::<Vec<_>>())
+        ))
+        .bind(names.iter().map(|(tenant, ..)| tenant.0).collect::<Vec<_>>())
+        .bind(names.iter().map(|(_, name, _)| name.queue.as_str()).collect::<Vec<_>>())
+        .bind(names.iter().map(|(_, name, _)| name.key.as_str()).collect::<Vec<_>>())
+        .bind(names.iter().map(|(.., bytes)| *bytes as i64).collect::<Vec<_>>())
         .fetch_all(&mut *self.tx)
         .timed("locking timers")
         .await?;
         let read = || {
-            let mut found = HashMap::new();
+            let mut found = Vec::new();
             let mut now = DateTime::UNIX_EPOCH;
             for row in &rows {
                 now = row.try_get("now")?;
                 if let Some(tenant) = row.try_get::<Option<Uuid>, _>("tenant")? {
-                    let name = TimerName { queue: row.try_get("queue")?, key: row.try_get("key")? };
-                    found.insert((TenantId(tenant), name), row.try_get("txn")?);
+                    found.push((TenantId(tenant), timer_of(row)?));
                 }
             }
             Ok::<_, sqlx::Error>((now, found))

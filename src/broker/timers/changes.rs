@@ -1,14 +1,14 @@
 //! The timers of one transaction flush: decided in memory in the order of the bundles, written once.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
-use chrono::{DateTime, Utc};
+use chrono::{DateTime, TimeDelta, Utc};
 use tokio::time::Instant;
 
 use super::alarm::Alarm;
 use super::repeat::Repeat;
-use super::{Answer, Operation, Status, TimerMessage, TimerName, id_due_at};
+use super::{Answer, Operation, Replaces, Status, TimerMessage, TimerName, TimerRow, id_due_at};
 use crate::ids::TenantId;
 use crate::store::StoreResult;
 use crate::store::kv::lock_of;
@@ -20,13 +20,35 @@ use crate::store::timers::TimerChange;
 pub struct Timers {
     /// The database's clock, and ours at that time.
     now: (DateTime<Utc>, Instant),
-    /// Transaction ids of what is pending.
-    pending: HashMap<(TenantId, TimerName), String>,
-    changed: HashMap<(TenantId, TimerName), Option<Set>>,
+    pending: HashMap<(TenantId, TimerName), Pending>,
+    /// The names whose rows must be written or deleted.
+    changed: HashSet<(TenantId, TimerName)>,
 }
 
-/// A timer that was set, and when it is due.
-type Set = (TimerMessage, DateTime<Utc>);
+/// A timer that exists.
+#[derive(Debug)]
+struct Pending {
+    /// If the timer was read from its row, the payload is empty unless a declaration in this flush may equal it.
+    message: TimerMessage,
+    deliver_at: DateTime<Utc>,
+    has_failed: bool,
+}
+
+impl Pending {
+    /// Whether the message declares the schedule that this timer repeats on.
+    fn repeats_like(&self, message: &TimerMessage) -> bool {
+        repeat_of(&self.message).zip(repeat_of(message)).is_some_and(|(old, new)| old.has_schedule_of(&new))
+    }
+
+    /// Whether writing the message would change nothing but the id.
+    fn is_declared_by(&self, message: &TimerMessage) -> bool {
+        !self.has_failed && self.message == TimerMessage { message_id: self.message.message_id, ..message.clone() }
+    }
+}
+
+fn repeat_of(message: &TimerMessage) -> Option<Repeat> {
+    Repeat::parse(message.repeat.as_ref()?)
+}
 
 /// The locks that operations need.
 pub fn locks(tenant: TenantId, operations: &[Operation]) -> impl Iterator<Item = i64> {
@@ -39,12 +61,33 @@ pub fn locks(tenant: TenantId, operations: &[Operation]) -> impl Iterator<Item =
 impl Timers {
     /// Reads what the operations need. Their names are locked.
     pub async fn read(tx: &mut AppendTx, operations: &[(TenantId, &[Operation])]) -> StoreResult<Timers> {
-        let each = operations.iter().flat_map(|(tenant, all)| all.iter().map(|operation| (*tenant, operation.name())));
-        let names: Vec<(TenantId, &TimerName)> = each.collect();
+        let mut names = Vec::new();
+        for (tenant, all) in operations {
+            names.extend(all.iter().map(|operation| match operation {
+                Operation::Schedule { name, message, delay: None, .. } => (*tenant, name, message.payload.len()),
+                _ => (*tenant, operation.name(), 0),
+            }));
+        }
         let begun = Instant::now();
-        let (now, pending) =
-            if names.is_empty() { (DateTime::UNIX_EPOCH, HashMap::new()) } else { tx.lock_timers(&names).await? };
-        Ok(Timers { now: (now, begun), pending, changed: HashMap::new() })
+        let (now, mut rows) =
+            if names.is_empty() { (DateTime::UNIX_EPOCH, Vec::new()) } else { tx.lock_timers(&names).await? };
+        // A timer that several bundles name is read once for each. A copy with its payload wins.
+        rows.sort_by_key(|(_, row)| row.message.payload.len());
+        let pending = rows.into_iter().map(|(tenant, TimerRow { name, message, deliver_at, attempts, .. })| {
+            ((tenant, name), Pending { message, deliver_at, has_failed: attempts > 0 })
+        });
+        Ok(Timers { now: (now, begun), pending: pending.collect(), changed: HashSet::new() })
+    }
+
+    /// Whether a bundle would replace another producer's timer without the right to do so.
+    pub fn forbids(&self, tenant: TenantId, operations: &[Operation]) -> bool {
+        operations.iter().any(|operation| match operation {
+            Operation::Schedule { name, message, replaces: Replaces::Own, .. } => {
+                let pending = self.pending.get(&(tenant, name.clone()));
+                pending.is_some_and(|pending| pending.message.producer_sub != message.producer_sub)
+            }
+            _ => false,
+        })
     }
 
     /// Carries out the operations of an accepted bundle. None of them can fail.
@@ -53,20 +96,11 @@ impl Timers {
         for operation in operations {
             let at = (tenant, operation.name().clone());
             answers.push(match operation {
-                Operation::Schedule { message, delay, .. } => {
-                    let repeat = || Repeat::parse(message.repeat.as_ref()?)?.next(self.now.0);
-                    let deliver_at = delay.map_or_else(repeat, |delay| self.now.0.checked_add_signed(delay));
-                    let deliver_at = deliver_at.unwrap_or(self.now.0);
-                    let message_id = id_due_at(deliver_at);
-                    self.changed.insert(at.clone(), Some((TimerMessage { message_id, ..message.clone() }, deliver_at)));
-                    let before = self.pending.insert(at, message.txn.clone());
-                    let status = if before.is_some() { Status::Rescheduled } else { Status::Scheduled };
-                    Answer { status, txn: Some(message.txn.clone()), set: Some((message_id, deliver_at)) }
-                }
+                Operation::Schedule { message, delay, .. } => self.schedule(at, message, *delay),
                 Operation::Cancel { txn, .. } => match self.pending.remove(&at) {
-                    Some(txn) => {
-                        self.changed.insert(at, None);
-                        Answer { status: Status::Cancelled, txn: Some(txn), set: None }
+                    Some(pending) => {
+                        self.changed.insert(at);
+                        Answer { status: Status::Cancelled, txn: Some(pending.message.txn), set: None }
                     }
                     None => Answer { status: Status::Absent, txn: txn.clone(), set: None },
                 },
@@ -75,12 +109,35 @@ impl Timers {
         answers
     }
 
+    /// A repeating timer that is declared again with the same schedule and without a delay keeps its due time, even an overdue one.
+    fn schedule(&mut self, name: (TenantId, TimerName), message: &TimerMessage, delay: Option<TimeDelta>) -> Answer {
+        let (now, before) = (self.now.0, self.pending.get(&name));
+        let status = if before.is_some() { Status::Rescheduled } else { Status::Scheduled };
+        let answer = |id, at| Answer { status, txn: Some(message.txn.clone()), set: Some((id, at)) };
+        let deliver_at = match (delay, before.filter(|before| delay.is_none() && before.repeats_like(message))) {
+            (Some(delay), _) => now.checked_add_signed(delay),
+            // A new id would make a broker that is firing the timer right now start over.
+            (None, Some(kept)) if kept.is_declared_by(message) => {
+                return answer(kept.message.message_id, kept.deliver_at);
+            }
+            (None, Some(kept)) => Some(kept.deliver_at),
+            (None, None) => repeat_of(message).and_then(|repeat| repeat.next(now)),
+        };
+        let deliver_at = deliver_at.unwrap_or(now);
+        let message_id = id_due_at(deliver_at);
+        let pending =
+            Pending { message: TimerMessage { message_id, ..message.clone() }, deliver_at, has_failed: false };
+        self.pending.insert(name.clone(), pending);
+        self.changed.insert(name);
+        answer(message_id, deliver_at)
+    }
+
     /// Writes what has changed. Answers whether anything has.
     pub async fn write(&self, tx: &mut AppendTx) -> StoreResult<bool> {
         let changes: Vec<TimerChange<'_>> = self
             .changed
             .iter()
-            .map(|((tenant, name), set)| (*tenant, name, set.as_ref().map(|(message, at)| (message, *at))))
+            .map(|name| (name.0, &name.1, self.pending.get(name).map(|set| (&set.message, set.deliver_at))))
             .collect();
         if changes.is_empty() {
             return Ok(false);
@@ -90,7 +147,7 @@ impl Timers {
 
     /// After the commit: whoever stores due messages must not sleep past these.
     pub fn set_alarm(&self, alarm: &Alarm) {
-        let earliest = self.changed.values().flatten().map(|(_, at)| *at).min();
+        let earliest = self.changed.iter().filter_map(|name| self.pending.get(name)).map(|set| set.deliver_at).min();
         if let Some(at) = earliest {
             alarm.ring_at(self.now.1 + at.signed_duration_since(self.now.0).to_std().unwrap_or(Duration::ZERO));
         }

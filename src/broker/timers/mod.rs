@@ -38,10 +38,12 @@ pub enum Operation {
         name: TimerName,
         /// What is to be stored.
         message: TimerMessage,
-        /// When, from now; if it comes again, `None` is at its next time.
+        /// When, from now; if it comes again, `None` is at its next time, or when it is due already on the same schedule.
         delay: Option<TimeDelta>,
         /// What its payload unpacks to; 0 if that is not compressed.
         unpacked_bytes: usize,
+        /// Which pending timers it may replace.
+        replaces: Replaces,
     },
     /// Takes one away.
     Cancel {
@@ -50,6 +52,15 @@ pub enum Operation {
         /// Echoed if there is none.
         txn: Option<String>,
     },
+}
+
+/// Which pending timers a caller may replace. Replacing a timer cancels its message, so this depends on the access level.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Replaces {
+    /// Every timer of the tenant.
+    Any,
+    /// Only timers that were set with the caller's `sub`, so that a producer can still retry and reschedule.
+    Own,
 }
 
 impl Operation {

@@ -144,6 +144,9 @@ pub enum Refusal {
     /// Retention deleted the message that was to be filed.
     #[error("QTXN dlq rejected: the message was deleted by retention; transaction rolled back")]
     DlqRejected,
+    /// It would replace another producer's timer. Only the timers route admits callers with this restriction.
+    #[error("a timer of another producer cannot be replaced")]
+    ForeignTimer,
     /// Anything else.
     #[error("{0}")]
     Database(Arc<str>),

@@ -118,6 +118,7 @@ async fn flush_once(
             }
         };
         verdicts.push(match state.judge(job)? {
+            _ if timers.forbids(job.tenant, &job.timers) => Verdict::Refused(Refusal::ForeignTimer),
             Judged::Not(verdict) => verdict,
             Judged::Fit(effects) => match letters_of(state.tx(), room, job, &effects).await? {
                 Err(refusal) => Verdict::Refused(refusal),

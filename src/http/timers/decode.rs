@@ -11,7 +11,7 @@ use serde_json::value::RawValue;
 use uuid::Uuid;
 
 use crate::broker::timers::repeat::Repeat;
-use crate::broker::timers::{Operation, TimerMessage, TimerName, UNPACKED_BYTES_MAX, unpack};
+use crate::broker::timers::{Operation, Replaces, TimerMessage, TimerName, UNPACKED_BYTES_MAX, unpack};
 use crate::config::TimersConfig;
 use crate::http::json;
 use crate::http::kv::decode::{Refused, TOO_LARGE};
@@ -190,7 +190,7 @@ fn operation(fields: &Fields<'_>, limits: &TimersConfig) -> Result<Operation, Re
         came_encrypted: fields.flag("encrypted")?,
         repeat,
     };
-    Ok(Operation::Schedule { name, message, delay, unpacked_bytes })
+    Ok(Operation::Schedule { name, message, delay, unpacked_bytes, replaces: Replaces::Any })
 }
 
 /// When it comes again, in the form in which it is stored.

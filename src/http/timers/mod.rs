@@ -15,10 +15,11 @@ use serde_json::{Map, Value, json};
 use crate::broker::concurrency::memory::{Held, Purpose};
 use crate::broker::error::BrokerError;
 use crate::broker::push::Producer;
-use crate::broker::timers::{Answer, Operation, Status, TimerName, TimerRow};
-use crate::broker::transaction::Riders;
+use crate::broker::timers::{Answer, Operation, Replaces, Status, TimerName, TimerRow};
+use crate::broker::transaction::{self, Riders};
 use crate::config::TimersConfig;
-use crate::http::error::{ApiError, count, envelope};
+use crate::http::authentication::refusal::Refusal;
+use crate::http::error::{ApiError, count};
 use crate::http::json::timestamp;
 use crate::http::kv::decode::{Refused, TOO_LARGE};
 use crate::http::kv::denial::denied;
@@ -72,15 +73,18 @@ pub async fn call(
         Ok(body) => body,
         Err(error) => return unread(error),
     };
-    let operations = match operations(&body, &state.riders.timers) {
+    let mut operations = match operations(&body, &state.riders.timers) {
         Ok(operations) => operations,
         Err(error) => return refuse(&error),
     };
-    // Cancelling alone is what `DELETE` does, and takes its level.
-    let only_cancels = operations.iter().all(|operation| matches!(operation, Operation::Cancel { .. }));
-    if only_cancels && !operations.is_empty() && !credential.has_level(Access::ReadWrite) {
-        count("forbidden");
-        return envelope(StatusCode::FORBIDDEN, "Insufficient permissions");
+    // Cancelling needs the level of `DELETE`, whatever else the call holds. So does replacing the timer of another producer.
+    if !credential.has_level(Access::ReadWrite) {
+        for operation in &mut operations {
+            match operation {
+                Operation::Cancel { .. } => return Refusal::Forbidden.into_response(),
+                Operation::Schedule { replaces, .. } => *replaces = Replaces::Own,
+            }
+        }
     }
     match carry_out(&state, caller, credential.sub(), operations, body.held).await {
         Ok((results, held)) => kept_json(json!({"results": results}).to_string().into_bytes(), held),
@@ -254,6 +258,7 @@ async fn carry_out(
     let producer = Producer { tenant: caller.tenant, sub, held: &held };
     let answers = match broker.change_timers(&riders, producer).await {
         Ok(Ok(answers)) => answers,
+        Ok(Err(transaction::Refusal::ForeignTimer)) => return Err(Refusal::Forbidden.into_response()),
         Ok(Err(refusal)) => return Err(fail(&BrokerError::Failed(refusal.to_string()))),
         Err(error) => return Err(fail(&error)),
     };

@@ -2,6 +2,7 @@
 
 mod batches;
 mod clock_changes;
+mod declaring;
 mod firing;
 mod kills;
 
