@@ -57,21 +57,21 @@ pub enum Rate {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[allow(missing_docs)]
 pub enum Denial {
-    #[error("keys are paused by the operator")]
+    #[error("the key-value store is paused by the operator")]
     KeysPaused,
-    #[error("setting timers is paused by the operator")]
+    #[error("scheduling timers is paused by the operator")]
     TimersPaused,
     #[error(
-        "this tenant has no quota of keys and timers; an operator grants one, or sets QUEEN_KV_REQUIRE_GRANT=false"
+        "this tenant has no quota for keys and timers; an operator must grant one or set QUEEN_KV_REQUIRE_GRANT=false"
     )]
     NotGranted,
-    #[error("too many calls about keys and timers")]
+    #[error("the rate limit for key, lock and timer requests is exceeded")]
     TooFast,
-    #[error("this tenant has as many keys, or bytes in them, as it may")]
+    #[error("this tenant has reached its quota for the number or total size of keys")]
     KeysFull,
-    #[error("this tenant has as many pending timers as it may")]
+    #[error("this tenant has reached its quota of pending timers")]
     TimersFull,
-    #[error("a timer of this tenant is at most {0} seconds ahead")]
+    #[error("this tenant may schedule timers at most {0} seconds ahead")]
     TooFar(i64),
 }
 
@@ -211,7 +211,7 @@ impl Quotas {
         let mut account = account.lock();
         let (was_full, verdict) = (account.is_full.contains(&true), account.judge(demand, &self.0.config));
         if !was_full && account.is_full.contains(&true) {
-            tracing::info!(tenant = %tenant.0, usage = ?account.usage(), "a tenant is at its quota of keys or timers");
+            tracing::info!(tenant = %tenant.0, usage = ?account.usage(), "a tenant has reached its quota of keys or timers");
         }
         Ok(verdict)
     }
@@ -314,11 +314,11 @@ impl Quotas {
                     (account.counted, account.added) = (counted, account.added - before);
                     account.count = Some((Instant::now(), begun.elapsed()));
                 }
-                Err(error) => tracing::warn!(%error, "keys and timers of a tenant could not be counted"),
+                Err(error) => tracing::warn!(%error, "failed to count the keys and timers of a tenant"),
             }
         });
         if tokio::time::timeout(COUNT_PATIENCE, count).await.is_err() {
-            tracing::debug!("counting keys and timers of a tenant takes longer; the count before is used");
+            tracing::debug!("counting the keys and timers of a tenant is slow; using the previous count");
         }
     }
 }

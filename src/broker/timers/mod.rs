@@ -146,7 +146,10 @@ pub async fn prepare(
             continue;
         };
         if message.came_encrypted {
-            let text = format!("queue {:?} encrypts what it stores; send the payload as it is", queue.name);
+            let text = format!(
+                "queue {:?} has encryption enabled; send the plain payload, without the encrypted flag",
+                queue.name
+            );
             return Err(BrokerError::Invalid(text));
         }
         let open = payload_of(message).map_err(BrokerError::Invalid)?;
@@ -167,7 +170,7 @@ pub fn unpack(packed: &[u8]) -> Result<Vec<u8>, String> {
     let decoder = zstd::stream::read::Decoder::new(packed).map_err(|error| error.to_string())?;
     decoder.take(UNPACKED_BYTES_MAX as u64 + 1).read_to_end(&mut open).map_err(|error| error.to_string())?;
     if open.len() > UNPACKED_BYTES_MAX {
-        return Err(format!("it unpacks to more than {UNPACKED_BYTES_MAX} bytes"));
+        return Err(format!("the decompressed size exceeds {UNPACKED_BYTES_MAX} bytes"));
     }
     Ok(open)
 }

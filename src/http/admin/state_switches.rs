@@ -16,12 +16,12 @@ use crate::ids::TenantId;
 
 /// Its routes.
 pub const ROUTES: &[Route] = &[
-    route!(get "/api/v1/system/kv-timers" Admin Cell "Keys and timers: which are paused" => state),
-    route!(post "/api/v1/system/kv-timers" Admin Cell "Keys and timers: pause or resume" => switch).body(switches),
-    route!(get "/api/v1/system/kv-timers/quotas/{tenant}" Admin Cell "What a tenant may keep of keys and timers, and does" => quota),
-    route!(put "/api/v1/system/kv-timers/quotas/{tenant}" Admin Cell "Grant keys and timers to a tenant" => grant)
+    route!(get "/api/v1/system/kv-timers" Admin Cell "Show whether the key-value store and timers are paused" => state),
+    route!(post "/api/v1/system/kv-timers" Admin Cell "Pause or resume the key-value store and timers" => switch).body(switches),
+    route!(get "/api/v1/system/kv-timers/quotas/{tenant}" Admin Cell "Get a tenant's quota and usage of keys and timers" => quota),
+    route!(put "/api/v1/system/kv-timers/quotas/{tenant}" Admin Cell "Set a tenant's quota for keys and timers" => grant)
         .body(quota_shape),
-    route!(delete "/api/v1/system/kv-timers/quotas/{tenant}" Admin Cell "Take the quota of a tenant away" => revoke),
+    route!(delete "/api/v1/system/kv-timers/quotas/{tenant}" Admin Cell "Remove a tenant's quota for keys and timers" => revoke),
 ];
 
 /// Members of a request and of an answer, and the mode that is on when they are false.
@@ -36,7 +36,7 @@ pub async fn state(State(state): State<AppState>) -> Response {
     if let Some(broker) = state.broker.get()
         && let Err(error) = broker.maintenance().refresh().await
     {
-        tracing::debug!(%error, "switches could not be read");
+        tracing::debug!(%error, "failed to read the pause settings of keys and timers");
     }
     Json(told(&state)).into_response()
 }
@@ -76,7 +76,7 @@ pub async fn grant(state: State<AppState>, tenant: Path<String>, body: CommandBo
         .flatten()
         .any(i64::is_negative)
     {
-        return Err(ApiError::BadRequest("a limit is 0 or more, or null for none".into()));
+        return Err(ApiError::BadRequest("each limit must be 0 or greater, or null for no limit".into()));
     }
     state.broker()?.kv_quotas().grant(tenant_of(&tenant)?, Some(new)).await?;
     quota(state, tenant).await
@@ -100,8 +100,8 @@ fn tenant_of(text: &str) -> Result<TenantId, ApiError> {
 fn quota_shape() -> Value {
     object(
         &[],
-        json!({"maxRows": integer("Keys; what is left out has no limit"), "maxBytes": integer("Bytes of their values"),
-               "maxTimers": integer("Pending timers"), "maxHorizonSeconds": integer("How far ahead those may be set")}),
+        json!({"maxRows": integer("Maximum number of keys; omit for no limit"), "maxBytes": integer("Maximum total size of the keys' values in bytes; omit for no limit"),
+               "maxTimers": integer("Maximum number of pending timers; omit for no limit"), "maxHorizonSeconds": integer("How many seconds ahead a timer may be scheduled; omit for no tenant limit")}),
     )
 }
 
@@ -118,7 +118,7 @@ fn told(state: &AppState) -> Value {
 fn switches() -> Value {
     object(
         &[],
-        json!({"kv": boolean("Keys can be read and written"), "timersSchedule": boolean("Timers can be set"),
-               "timersFire": boolean("Due timers are delivered")}),
+        json!({"kv": boolean("Whether keys and locks can be read and written"), "timersSchedule": boolean("Whether timers can be scheduled"),
+               "timersFire": boolean("Whether due timers fire")}),
     )
 }

@@ -54,7 +54,7 @@ impl Keys {
             let keys = [DecodingKey::from_rsa_pem(pem.as_bytes()).ok(), DecodingKey::from_ed_pem(pem.as_bytes()).ok()];
             if keys.iter().all(Option::is_none) {
                 tracing::error!(
-                    "JWT_PUBLIC_KEY is neither an RSA nor an Ed25519 public key in PEM: no token can be checked"
+                    "JWT_PUBLIC_KEY is not an RSA or Ed25519 public key in PEM format, so it cannot verify any token"
                 );
             }
             keys

@@ -62,29 +62,30 @@ struct Document {
 #[derive(Debug, Error)]
 pub enum ReadError {
     /// In time.
-    #[error("no answer in time")]
+    #[error("the request timed out")]
     Late,
     /// It could not be asked.
     #[error("{0}")]
     Unreachable(#[from] hyper_util::client::legacy::Error),
     /// It does not have them. Redirects are not followed.
-    #[error("answered {0}")]
+    #[error("the server returned {0}")]
     Status(StatusCode),
     /// The answer broke off, or is too long.
     #[error("{0}")]
     Body(Box<dyn std::error::Error + Send + Sync>),
     /// It is no such document.
-    #[error("no JWKS: {0}")]
+    #[error("the response is not a JWKS document: {0}")]
     Json(#[from] serde_json::Error),
     /// Those that are there cannot be used here.
-    #[error("no RSA or Ed25519 key for signatures in it")]
+    #[error("the JWKS contains no RSA or Ed25519 signing key")]
     Useless,
 }
 
 impl PublishedKeys {
     /// At this address; `None` if it is none.
     pub fn new(url: &str, config: &AuthenticationConfig) -> Option<PublishedKeys> {
-        let url = url.parse::<Uri>().inspect_err(|error| tracing::error!(%error, "JWT_JWKS_URL is no URL")).ok()?;
+        let url =
+            url.parse::<Uri>().inspect_err(|error| tracing::error!(%error, "JWT_JWKS_URL is not a valid URL")).ok()?;
         let connector = HttpsConnectorBuilder::new().with_webpki_roots().https_or_http().enable_http1().build();
         Some(PublishedKeys {
             url,

@@ -28,7 +28,7 @@ pub const ROUTES: &[Route] =
         .routine()
         .body(call_shape)
         .answers(&[
-            Answer::new("200", "Carried out; each result says what came of it"),
+            Answer::new("200", "The operations ran. Check each result for its outcome."),
             BAD,
             DENIED,
             OVERLOADED,
@@ -63,7 +63,12 @@ pub async fn call(State(state): State<AppState>, caller: Caller, body: Result<Co
         Ok(asked) => asked,
         Err(reason) => {
             count("bad_request");
-            return told(StatusCode::BAD_REQUEST, "locks_bad_request", reason, "nothing has happened");
+            return told(
+                StatusCode::BAD_REQUEST,
+                "locks_bad_request",
+                reason,
+                "the request is invalid, and no operation was applied",
+            );
         }
     };
     let only_looks = asked.iter().all(|asked| matches!(asked.request, Request::Look));
@@ -235,9 +240,9 @@ fn call_shape() -> Value {
     let operation = object(
         &["op", "name"],
         json!({"op": {"enum": ["acquire", "renew", "release", "get"]}, "name": text("Name of the lock"),
-               "ttlSeconds": integer("Seconds that the permit lasts"), "token": integer("Fencing token of the permit"),
-               "slot": integer("Number of the permit; default 0"), "owner": text("Who asks"),
-               "limit": integer("How many permits there are; default 1")}),
+               "ttlSeconds": integer("Lifetime of the permit in seconds; required for `acquire` and `renew`"), "token": integer("Fencing token from the last `acquire` or `renew`; required for `renew` and `release`"),
+               "slot": integer("Slot of the permit to renew or release, as returned by `acquire`; default 0"), "owner": text("Name of the caller. Repeating an `acquire` with the same owner returns the same permit and does not extend it."),
+               "limit": integer("Number of permits that may be held concurrently; default 1")}),
     );
     object(&["operations"], json!({"operations": array(operation)}))
 }

@@ -33,27 +33,32 @@ use crate::http::routes::shapes::{array, boolean, integer, object, text};
 use crate::http::routes::{AWAY, Access, Answer as Told, BAD, OVERLOADED, Route, TOO_LARGE as LARGE, route};
 use crate::http::state::AppState;
 
-const DONE: Told = Told::new("200", "Carried out; `status` or `found` says what came of it");
+const DONE: Told = Told::new("200", "The request ran. Check `status` or `found` for the outcome.");
 const ANSWERS: &[Told] = &[DONE, BAD, DENIED, LARGE, OVERLOADED, AWAY];
-const TXN: &[Parameter] = &[Parameter::new("txn", Kind::Text, "Echoed if there is no such timer")];
+const TXN: &[Parameter] =
+    &[Parameter::new("txn", Kind::Text, "Transaction id to echo in the response if the timer does not exist")];
 const LISTING: &[Parameter] = &[
-    Parameter::new("mode", Kind::OneOf(&["list", "count"]), "A page, or how many there are; default `list`"),
-    Parameter::new("prefix", Kind::Text, "Only keys that begin like this"),
-    Parameter::new("after", Kind::Text, "List only keys behind this one"),
-    Parameter::new("limit", Kind::Integer, "Most timers of the answer; default 100, at most 1000"),
+    Parameter::new(
+        "mode",
+        Kind::OneOf(&["list", "count"]),
+        "`list` (default) returns a page of timers; `count` returns their number",
+    ),
+    Parameter::new("prefix", Kind::Text, "Include only timers whose key starts with this prefix"),
+    Parameter::new("after", Kind::Text, "Start after this key; pass `nextAfter` from the previous page"),
+    Parameter::new("limit", Kind::Integer, "Maximum number of timers to return; default 100, at most 1000"),
 ];
 
 /// Its routes.
 pub const ROUTES: &[Route] = &[
-    route!(post "/api/v1/timers" WriteOnly Tenant "Set and cancel timers, all or nothing" => call)
+    route!(post "/api/v1/timers" WriteOnly Tenant "Schedule and cancel timers atomically" => call)
         .timed()
         .body(call_shape)
         .answers(ANSWERS),
-    route!(get "/api/v1/timers/{queue}" ReadOnly Tenant "Pending timers of a queue" => list)
+    route!(get "/api/v1/timers/{queue}" ReadOnly Tenant "List or count the pending timers of a queue" => list)
         .routine()
         .query(&[LISTING])
         .answers(ANSWERS),
-    route!(get "/api/v1/timers/{queue}/{*timer}" ReadOnly Tenant "One pending timer" => peek)
+    route!(get "/api/v1/timers/{queue}/{*timer}" ReadOnly Tenant "Get a pending timer" => peek)
         .routine()
         .answers(ANSWERS),
     route!(delete "/api/v1/timers/{queue}/{*timer}" ReadWrite Tenant "Cancel a timer" => cancel)
@@ -169,26 +174,27 @@ pub async fn list(
     let wrong = |reason, detail: &str| refuse(&Refused { reason, detail: detail.into() });
     let after = query.text("after").unwrap_or_default();
     if after.contains('\0') || queue.contains('\0') {
-        return wrong(decode::BAD, "names have no NUL");
+        return wrong(decode::BAD, "names must not contain NUL characters");
     }
     match query.text("mode") {
         None | Some("list") => {}
         Some("count") => {
             if query.given("after") || query.given("limit") {
-                return wrong("timers_count_no_paging", "a count has no pages");
+                return wrong("timers_count_no_paging", "after and limit cannot be used with mode=count");
             }
             return match query.text("prefix") {
-                None => wrong("timers_count_prefix_required", "prefix is required, and not empty"),
-                Some(prefix) if prefix.len() > 128 || prefix.contains('\0') => {
-                    wrong("timers_count_prefix_invalid", "prefix has at most 128 bytes, and no NUL")
-                }
+                None => wrong("timers_count_prefix_required", "mode=count requires a non-empty prefix"),
+                Some(prefix) if prefix.len() > 128 || prefix.contains('\0') => wrong(
+                    "timers_count_prefix_invalid",
+                    "prefix must be at most 128 bytes long and must not contain NUL characters",
+                ),
                 Some(prefix) => match broker.count(caller.tenant, &queue, prefix).await {
                     Ok(count) => Json(json!({"count": count})).into_response(),
                     Err(error) => fail(&error),
                 },
             };
         }
-        Some(_) => return wrong("timers_read_mode_unknown", "mode is list or count"),
+        Some(_) => return wrong("timers_read_mode_unknown", "mode must be list or count"),
     }
     let limit = match query.integer("limit") {
         Ok(limit) => usize::try_from(limit.unwrap_or(100).clamp(1, 1000)).unwrap_or(1),
@@ -210,7 +216,7 @@ pub async fn list(
 
 fn name(queue: String, key: String) -> Result<TimerName, Refused> {
     if queue.contains('\0') || key.contains('\0') {
-        return Err(Refused { reason: decode::BAD, detail: "names have no NUL".into() });
+        return Err(Refused { reason: decode::BAD, detail: "names must not contain NUL characters".into() });
     }
     decode::name(queue, key)
 }
@@ -310,13 +316,13 @@ fn fail(error: &BrokerError) -> Response {
 pub fn operation_shape() -> Value {
     object(
         &["op", "queue", "timerKey"],
-        json!({"op": {"enum": ["schedule", "reschedule", "cancel"]}, "queue": text("Where the message goes"),
+        json!({"op": {"enum": ["schedule", "reschedule", "cancel"]}, "queue": text("Queue that receives the message"),
                "timerKey": text("Name of the timer, unique per queue"), "delayMs": {"type": "number"},
-               "txn": text("Transaction id of the message"), "payload": text("The message in base64"),
-               "partition": text("Its partition; default `Default`"), "payloadZstd": boolean("The payload is compressed"),
-               "encrypted": boolean("The payload is an encryption envelope"),
-               "repeat": object(&[], json!({"everySeconds": integer("Seconds between two messages"),
-                   "cron": text("Minute, hour, day, month, weekday"), "timeZone": text("Of `cron`; default UTC"),
+               "txn": text("Transaction id of the message"), "payload": text("JSON payload of the message, encoded in base64"),
+               "partition": text("Partition that receives the message; default `Default`"), "payloadZstd": boolean("Whether the payload is compressed with zstd"),
+               "encrypted": boolean("Whether the client has encrypted the payload; the broker delivers it unchanged"),
+               "repeat": object(&[], json!({"everySeconds": integer("Interval between messages, in seconds"),
+                   "cron": text("Cron expression with five fields (minute, hour, day, month, weekday), or six with seconds first"), "timeZone": text("IANA time zone in which `cron` is evaluated; default UTC"),
                    "missed": {"enum": ["once", "all", "none"]}}))}),
     )
 }

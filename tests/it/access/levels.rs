@@ -8,7 +8,7 @@ use crate::harness::{Client, Pop};
 
 const ROLES: [&str; 5] = ["admin", "read-write", "read-only", "write-only", "stranger"];
 
-/// Whom a level lets in, as the specification lists them.
+/// The roles that each access level admits.
 fn lets_in(level: &str) -> &'static [&'static str] {
     match level {
         "public" => &ROLES,
