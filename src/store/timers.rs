@@ -12,7 +12,7 @@ use sqlx::Row;
 use sqlx::postgres::PgRow;
 use uuid::Uuid;
 
-use crate::ids::TenantId;
+use crate::ids::{QueueName, TenantId};
 use crate::store::Store;
 use crate::store::error::{During, StoreResult, Timed};
 use crate::store::kv::end_of;
@@ -262,6 +262,20 @@ impl Store {
         .timed("writing timers")
         .await?;
         Ok(done.rows_affected())
+    }
+
+    /// Those of the queues that have no pending timer.
+    pub async fn queues_without_timers(&self, queues: &[QueueName<&str>]) -> StoreResult<Vec<(TenantId, String)>> {
+        let found: Vec<(Uuid, String)> = sqlx::query_as(
+            "SELECT u.tenant, u.queue FROM unnest($1::uuid[], $2::text[]) AS u (tenant, queue) \
+             WHERE (SELECT t.key FROM queen.timers t WHERE t.tenant = u.tenant AND t.queue = u.queue ORDER BY t.key DESC LIMIT 1) IS NULL",
+        )
+        .bind(queues.iter().map(|queue| queue.tenant.0).collect::<Vec<_>>())
+        .bind(queues.iter().map(|queue| queue.name).collect::<Vec<_>>())
+        .fetch_all(&self.claims)
+        .timed("finding due timers")
+        .await?;
+        Ok(found.into_iter().map(|(tenant, queue)| (TenantId(tenant), queue)).collect())
     }
 
     /// One pending timer.

@@ -34,7 +34,7 @@ use crate::broker::messages::segment::Frame;
 use crate::broker::notify::announcer::Announcer;
 use crate::broker::statistics::counters::Activity;
 use crate::config::TimersConfig;
-use crate::ids::{QueueId, TenantId};
+use crate::ids::{QueueId, QueueName, TenantId};
 use crate::metrics as names;
 use crate::store::messages::partitions::PartitionKey;
 use crate::store::messages::segments::Opening;
@@ -198,6 +198,7 @@ impl TimerFire {
         for Firing { due: (tenant, timer), .. } in firings {
             named.entry(*tenant).or_default().insert(&timer.name.queue);
         }
+        self.drop_deleted(&mut named).await?;
         let mut lookups = Vec::with_capacity(named.len());
         for (tenant, queues) in named {
             lookups.push(async move {
@@ -215,6 +216,25 @@ impl TimerFire {
         }
         targets.sort_unstable_by(|a, b| (&a.key, a.timer().deliver_at).cmp(&(&b.key, b.timer().deliver_at)));
         Ok(targets)
+    }
+
+    /// Leaves out the queues that were deleted after their timers were read, so that they are not created again. A deletion removes
+    /// the timers before the queue, so a missing queue that still has a timer is one that the timer is meant to create.
+    async fn drop_deleted(&self, named: &mut HashMap<TenantId, BTreeSet<&str>>) -> StoreResult<()> {
+        let mut uncached = Vec::new();
+        for (tenant, queues) in named.iter() {
+            let called = queues.iter().map(|name| QueueName { tenant: *tenant, name: *name });
+            uncached.extend(called.filter(|called| self.queues.cached_named(*called).is_none()));
+        }
+        if uncached.is_empty() {
+            return Ok(());
+        }
+        for (tenant, name) in self.store.queues_without_timers(&uncached).await? {
+            if let Some(queues) = named.get_mut(&tenant) {
+                queues.remove(name.as_str());
+            }
+        }
+        Ok(())
     }
 
     /// Encrypts the payload if the queue has begun to encrypt since the timer was set.
