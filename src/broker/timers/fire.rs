@@ -107,7 +107,7 @@ impl<'a> Batch<'a> {
         for ready in timers {
             messages.extend(ready.target.firing.messages.iter().map(|(id, at)| (*id, *at, ready)));
         }
-        messages.sort_unstable_by_key(|(id, ..)| *id);
+        messages.sort_unstable_by_key(|(id, at, _)| (*at, *id));
         let mut batch =
             Batch { timers, key: &timers.first()?.target.key, packed: Packed::default(), origins: Vec::new() };
         for (id, at, ready) in messages {

@@ -34,7 +34,8 @@ async fn timers_that_share_a_txn_fire_without_looking_for_duplicates() {
     }
     assert_eq!(db.last_offset("q", "Default").await, Some(299));
     assert_eq!(client.metric("regent_dedup_candidates_total").await, 0.0);
-    assert_eq!(client.push_ids("q", "Default", ["reminder"]).await[0].status, "duplicate");
+    let pushed = client.push(json!([{ "queue": "q", "transactionId": "reminder", "payload": 1 }])).await;
+    assert_eq!(pushed[0].status, "duplicate");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
