@@ -21,6 +21,7 @@ use regent::broker::messages::cache::SegmentCache;
 use regent::broker::messages::hash_cache::{DedupBudget, DedupMemory};
 use regent::broker::messages::packed::Packed;
 use regent::broker::messages::segment::{Frame, Frames, seal};
+use regent::broker::messages::unknown_commits::UnknownCommits;
 use regent::broker::pop::call::PopCall;
 use regent::broker::pop::{Delegated, PopAnswer, PopRequest, Scope, Sizes};
 use regent::broker::push::flush::{by_partition, flush};
@@ -310,7 +311,7 @@ fn push_flushes(c: &mut Criterion, rig: &Rig) {
     let dedup = DedupBudget::new(0);
     let mut memory = DedupMemory::new(&dedup);
     let cache = SegmentCache::new(0, rig.store.generation().clone());
-    let writing = Writing { zstd_level: ZSTD_LEVEL, cache, dedup };
+    let writing = Writing { zstd_level: ZSTD_LEVEL, cache, dedup, unknown_commits: UnknownCommits::default() };
     for partitions in ROWS {
         c.bench_function(&format!("push flush of {partitions} partitions, 10 messages each"), |b| {
             b.iter_custom(|times| {

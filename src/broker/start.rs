@@ -35,6 +35,7 @@ use crate::broker::messages::cache::SegmentCache;
 use crate::broker::messages::encryption::Encryption;
 use crate::broker::messages::hash_cache::DedupBudget;
 use crate::broker::messages::reads::Reads;
+use crate::broker::messages::unknown_commits::UnknownCommits;
 use crate::broker::notify::announcer::Announcer;
 use crate::broker::notify::group_memory::GroupMemory;
 use crate::broker::notify::message::Outbox;
@@ -47,6 +48,7 @@ use crate::broker::pop::grants::Grants;
 use crate::broker::pop::lease_lists::LeaseLists;
 use crate::broker::pop::undelivered::LeaseReturns;
 use crate::broker::push::PushPath;
+use crate::broker::push::destinations::Destinations;
 use crate::broker::push::drain::Drain;
 use crate::broker::push::shards::PushFusion;
 use crate::broker::ready::ReadyIndex;
@@ -101,8 +103,13 @@ impl Broker {
         let group_list = GroupList::new(store.clone());
         let group_admin = GroupAdmin::new(store.clone(), known.clone(), peers.clone());
         let dedup = DedupBudget::new(config.push.dedup_bytes_max());
-        let writing =
-            Writing { zstd_level: i32::from(config.push.zstd_level), cache: cache.clone(), dedup: dedup.clone() };
+        let writing = Writing {
+            zstd_level: i32::from(config.push.zstd_level),
+            cache: cache.clone(),
+            dedup: dedup.clone(),
+            unknown_commits: UnknownCommits::default(),
+        };
+        let destinations = Destinations::new(&store, &queues);
         let fusion = PushFusion::new(&store, &announcer, &writing, &config.push);
         let dead_letters = DeadLetters::new(
             store.clone(),
@@ -120,7 +127,7 @@ impl Broker {
         let drain = Drain {
             spool: spool.clone(),
             store: store.clone(),
-            queues: queues.clone(),
+            destinations: destinations.clone(),
             fusion: fusion.clone(),
             activity: activity.clone(),
             encryption: encryption.clone(),
@@ -128,7 +135,7 @@ impl Broker {
         };
         let staged = StagedWork {
             store: store.clone(),
-            queues: queues.clone(),
+            destinations,
             fusion: fusion.clone(),
             ack: ack.clone(),
             peers: peers.clone(),
@@ -277,6 +284,7 @@ impl Broker {
         supervisor.run("peer_listener", &self.peers, |peers, stop| async move { peers.run_listener(&stop).await });
         supervisor.run("peer_reader", &self.peers, |peers, stop| async move { peers.run_reader(&stop).await });
         supervisor.run("maintenance", &self.maintenance, |modes, stop| async move { modes.run(&stop).await });
+        supervisor.run("unknown_commits", &self.push, |push, stop| async move { push.watch_commits(&stop).await });
         supervisor.run("spool_drain", &self.drain, |drain, stop| async move { drain.run(&stop).await });
         supervisor.run(staged::LOOP, &self.staged, |staged, stop| async move { staged.run(&stop).await });
         if self.timer_fire.config.sweeper {

@@ -2,12 +2,14 @@
 
 use std::collections::{BTreeMap, HashMap};
 
+use chrono::{DateTime, Utc};
 use uuid::Uuid;
 
 use crate::ids::{PartitionId, QueueName};
 use crate::store::Store;
 use crate::store::error::{StoreResult, Timed};
 use crate::store::messages::segments::AppendTx;
+use crate::store::staged::Sight;
 
 /// A partition as a file of a spool names it: its queue may have been deleted since, and made again.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -18,6 +20,15 @@ pub struct SpoolMark {
     pub queue: QueueName,
     /// Partition name.
     pub partition: String,
+}
+
+/// The latest deletion of a queue name (`queen.deleted_queues`).
+#[derive(Clone, Debug)]
+pub struct QueueDeletion {
+    /// When it happened, by the database's clock.
+    pub at: DateTime<Utc>,
+    /// The transactions that had committed by then.
+    pub committed: Option<Sight>,
 }
 
 impl AppendTx {
@@ -65,6 +76,41 @@ impl AppendTx {
 }
 
 impl Store {
+    /// The database's clock.
+    pub async fn clock(&self) -> StoreResult<DateTime<Utc>> {
+        sqlx::query_scalar("SELECT clock_timestamp()").fetch_one(&self.pool).timed("ping").await
+    }
+
+    /// The latest deletion of a queue of this name, if there was one.
+    pub async fn queue_deletion(&self, queue: QueueName<&str>) -> StoreResult<Option<QueueDeletion>> {
+        let row: Option<(DateTime<Utc>, String)> = sqlx::query_as(
+            "SELECT deleted_at, snapshot::text FROM queen.deleted_queues WHERE tenant = $1 AND name = $2",
+        )
+        .bind(queue.tenant.0)
+        .bind(queue.name)
+        .fetch_optional(&self.pool)
+        .timed("finding queues")
+        .await?;
+        Ok(row.map(|(at, snapshot)| QueueDeletion { at, committed: Sight::parse(snapshot) }))
+    }
+
+    /// The last stored position of each mark, read without a lock: for partitions whose queue was deleted.
+    pub async fn spool_positions(&self, marks: &[SpoolMark]) -> StoreResult<Vec<Option<i64>>> {
+        sqlx::query_scalar(
+            "SELECT (SELECT p.position FROM queen.spool_positions p WHERE p.spool = u.spool \
+                 AND p.tenant = u.tenant AND p.queue = u.queue AND p.partition = u.partition) \
+             FROM unnest($1::uuid[], $2::uuid[], $3::text[], $4::text[]) WITH ORDINALITY AS u (spool, tenant, queue, partition, nth) \
+             ORDER BY u.nth",
+        )
+        .bind(marks.iter().map(|mark| mark.spool).collect::<Vec<_>>())
+        .bind(marks.iter().map(|mark| mark.queue.tenant.0).collect::<Vec<_>>())
+        .bind(marks.iter().map(|mark| mark.queue.name.as_str()).collect::<Vec<_>>())
+        .bind(marks.iter().map(|mark| mark.partition.as_str()).collect::<Vec<_>>())
+        .fetch_all(&self.pool)
+        .timed("spool mark")
+        .await
+    }
+
     /// Forgets the marks of a spool that has run empty: its positions never come again.
     pub async fn forget_spool(&self, spool: Uuid) -> StoreResult<()> {
         sqlx::query(

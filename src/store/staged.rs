@@ -69,11 +69,16 @@ pub struct Sight {
 
 impl Sight {
     /// Reads `xmin:xmax:xip,…`.
-    fn parse(text: String) -> Option<Sight> {
+    pub(in crate::store) fn parse(text: String) -> Option<Sight> {
         let mut parts = text.splitn(3, ':').skip(1);
         let next = parts.next()?.to_owned();
         let open = parts.next()?.split(',').filter(|xid| !xid.is_empty()).map(str::to_owned).collect();
         Some(Sight { text, next, open })
+    }
+
+    /// Whether this transaction had ended when the snapshot was taken.
+    pub fn includes(&self, xid: u64) -> bool {
+        self.next.parse().is_ok_and(|next: u64| xid < next) && !self.open.iter().any(|open| open.parse() == Ok(xid))
     }
 }
 
@@ -370,13 +375,13 @@ async fn in_time<T>(longest: Duration, answer: impl Future<Output = Result<T, Er
 }
 
 fn key_of(writer: &str, id: i64) -> Result<StagedKey, Error> {
-    let writer = writer.parse().map_err(|_| Error::Protocol(format!("{writer:?} is no transaction id")))?;
+    let writer = writer.parse().map_err(|_| Error::Protocol(format!("{writer:?} is not a transaction id")))?;
     Ok(StagedKey { writer, id })
 }
 
 fn look_of(rows: &[PgRow]) -> Result<Look, Error> {
     let sight = rows.first().map(|row| row.try_get("sight")).transpose()?.and_then(Sight::parse);
-    let sight = sight.ok_or_else(|| Error::Protocol("a look without a snapshot".into()))?;
+    let sight = sight.ok_or_else(|| Error::Protocol("the query for staged messages returned no snapshot".into()))?;
     let mut messages = Vec::with_capacity(rows.len());
     for row in rows {
         // Without any, there is one row that says so.

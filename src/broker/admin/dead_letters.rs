@@ -309,13 +309,18 @@ impl DeadLetters {
         let called = QueueName { tenant: letter.tenant, name: queue_name };
         let transaction_id = format!("dlq:{}", letter.id);
         let id = Uuid::now_v7();
-        if let Some(limited) = self.limits.of(letter.tenant) {
+        let is_own_queue = queue_name == letter.queue_name;
+        if let Some(limited) = self.limits.of(letter.tenant).filter(|_| !is_own_queue) {
             limited.make_queues(vec![queue_name]).await?;
         }
         self.spool.let_pass(&[(called, partition)]).await?;
         for _ in 0..=QUEUE_GONE_RETRIES {
-            let mut found = self.queues.find_or_create(letter.tenant, &[queue_name]).await?;
-            let Some(queue) = found.remove(queue_name) else { continue };
+            let found = match is_own_queue {
+                // A dead letter is deleted with its queue, and must not create a new queue of that name.
+                true => Some(self.queues.find_by_id(letter.queue).await?.ok_or(ReplayError::Gone)?),
+                false => self.queues.find_or_create(letter.tenant, &[queue_name]).await?.remove(queue_name),
+            };
+            let Some(queue) = found else { continue };
             let packed = self.pack(letter, id, &transaction_id, &queue)?;
             let (reply, outcome) = oneshot::channel();
             let key = PartitionKey { queue: queue.id, name: partition.to_owned() };
@@ -353,7 +358,7 @@ impl DeadLetters {
                 queue: queue_name.to_owned(),
                 partition: partition.to_owned(),
                 transaction_id,
-                message_id: stored.original.is_none().then_some(id),
+                message_id: stored.original.is_none().then_some(stored.id),
                 offset: stored.offset,
             });
         }
@@ -375,7 +380,7 @@ impl DeadLetters {
             encrypted: encrypt,
             payload: sealed.as_deref().unwrap_or(&plain),
         };
-        let mut packed = Packed::default();
+        let mut packed = Packed { has_provisional_ids: true, ..Packed::default() };
         packed.add(&frame, frame.transaction_hash());
         Ok(packed)
     }

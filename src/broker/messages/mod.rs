@@ -9,3 +9,4 @@ pub mod meter;
 pub mod packed;
 pub mod reads;
 pub mod segment;
+pub mod unknown_commits;

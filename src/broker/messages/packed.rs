@@ -3,7 +3,7 @@
 use chrono::{DateTime, Utc};
 use uuid::Uuid;
 
-use super::segment::Frame;
+use super::segment::{self, Frame};
 use crate::ids::TransactionHash;
 
 /// The messages of one request for one partition, packed; the unit of commit.
@@ -21,6 +21,8 @@ pub struct Packed {
     pub body: Vec<u8>,
     /// Whether any of the payloads is as it was sent.
     pub is_open: bool,
+    /// Whether the ids may still be replaced, because no client has seen them.
+    pub has_provisional_ids: bool,
 }
 
 impl Packed {
@@ -44,6 +46,18 @@ impl Packed {
     /// Whether it holds none.
     pub fn is_empty(&self) -> bool {
         self.ids.is_empty()
+    }
+
+    /// Gives one message another id.
+    pub fn replace_id(&mut self, index: usize, id: Uuid) {
+        let start = self.body.len() - self.rest(index);
+        let Some(own) = self.ids.get_mut(index).filter(|own| **own != id) else { return };
+        *own = id;
+        if let Some(key) = self.body.get_mut(start..).and_then(|frame| segment::replace_id(frame, id))
+            && let (Some(hash), Some(made)) = (self.hashes.get_mut(index), self.made.get_mut(index))
+        {
+            (*hash, *made) = key;
+        }
     }
 
     /// Appends a message.

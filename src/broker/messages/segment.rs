@@ -41,7 +41,7 @@ pub enum FrameError {
     #[error("unknown segment format {0}")]
     Version(u8),
     /// Ends inside a frame, or a text is not UTF-8.
-    #[error("torn frame at byte {0}")]
+    #[error("truncated or invalid frame at byte {0}")]
     Torn(usize),
     /// zstd refused it.
     #[error("decompression failed: {0}")]
@@ -110,6 +110,15 @@ impl Frame<'_> {
         }
         put_bytes(body, self.payload);
     }
+}
+
+/// Overwrites the message id of a packed frame. If the frame uses its id as its transaction id, returns the new hash and creation time
+/// of the transaction id.
+pub(super) fn replace_id(frame: &mut [u8], id: Uuid) -> Option<(TransactionHash, Option<DateTime<Utc>>)> {
+    let (flags, rest) = frame.split_first_mut()?;
+    *rest.first_chunk_mut()? = id.into_bytes();
+    let bare = Frame { id, transaction_id: None, trace_id: None, producer_sub: None, encrypted: false, payload: &[] };
+    (*flags & MINTED_TRANSACTION != 0).then(|| (bare.transaction_hash(), bare.transaction_made()))
 }
 
 /// Closes a body into its stored form, compressing it when that saves space.

@@ -2,6 +2,10 @@
 //!
 //! The transaction that stores records also writes how far the spool has been stored in that partition. A broker that
 //! dies before it has cut its file finds there what it need not store again, with or without deduplication.
+//!
+//! Records that were accepted before their queue was deleted are quarantined instead (`drain/routing.rs`).
+
+mod routing;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -12,11 +16,12 @@ use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
+use super::destinations::Destinations;
 use super::shards::{Origin, PushFusion, PushJob};
 use super::{JobError, StoredItem};
-use crate::broker::catalog::queues::{Queue, QueueDirectory};
+use crate::broker::catalog::queues::Queue;
 use crate::broker::concurrency::memory::{Held, Memory, Purpose};
-use crate::broker::error::{BrokerError, BrokerResult};
+use crate::broker::error::BrokerResult;
 use crate::broker::messages::encryption::Encryption;
 use crate::broker::messages::packed::Packed;
 use crate::broker::messages::segment::Frame;
@@ -33,6 +38,7 @@ use crate::store::messages::partitions::PartitionKey;
 use crate::store::spool::SpoolMark;
 use crate::store::{Store, StoreError};
 use crate::supervisor::count_pass;
+use routing::Route;
 
 /// Pause between two looks at the spool.
 const EVERY: Duration = Duration::from_millis(100);
@@ -62,7 +68,7 @@ pub struct Drain {
     /// The database.
     pub store: Store,
     /// Queues by name.
-    pub queues: QueueDirectory,
+    pub destinations: Destinations,
     /// Where messages are stored.
     pub fusion: PushFusion,
     /// Hears of what was stored.
@@ -83,6 +89,7 @@ struct Stored {
 }
 
 /// Why records were not stored.
+#[derive(Clone)]
 enum Refusal {
     /// The database cannot be reached.
     Away(String),
@@ -117,11 +124,14 @@ impl Drain {
                 taken_over = Some(Instant::now());
             }
             self.spool.take_made(&mut files);
-            let found = match self.spool.is_away() {
+            let mut found = match self.spool.is_away() {
                 true => self.store.ping().await.map(|()| self.spool.set_away(false)),
                 false => Ok(()),
             };
             if found.is_ok() {
+                let measured = stop.run_until_cancelled(self.spool.clock().measure_if_due(&self.store)).await;
+                let Some(measured) = measured else { break };
+                found = measured;
                 kept.renew(&self.store, self.spool.backlog().records() > 0).await;
             }
             if self.spool.maintenance() || files.are_gone() {
@@ -135,7 +145,7 @@ impl Drain {
             match pass {
                 Ok(()) => failures = 0,
                 Err(error) => {
-                    tracing::warn!(error, "the spool waits");
+                    tracing::warn!(error, "could not drain the disk spool; will retry");
                     failures += 1;
                     if failures >= FAILURES_MAX {
                         (failures, pause) = (0, AFTER_FAILURES);
@@ -159,11 +169,13 @@ impl Drain {
                 nth += 1;
             } else if let Err(error) = file.finish(draining.is_damaged) {
                 // Its marks stay as long as it does.
-                ended = Err(format!("a drained spool file stays: {error}"));
+                ended = Err(format!("could not empty a drained spool file: {error}"));
                 nth += 1;
             } else {
                 if draining.is_damaged {
-                    tracing::error!("the disk has damaged records of the spool; the file lies in its failed directory");
+                    tracing::error!(
+                        "quarantined a spool file with damaged records; it is in the spool's failed directory"
+                    );
                     metrics::counter!(SPOOL_RECORDS, "result" => "quarantined").increment(1);
                 }
                 files.done.push(files.waiting.remove(nth).file);
@@ -203,18 +215,19 @@ impl Drain {
             let memory = |bytes: u64| usize::try_from(bytes).unwrap_or(usize::MAX).saturating_mul(COPIES);
             let expected = memory((bytes - from).min(PIECE_BYTES as u64));
             let held = self.memory.take(Purpose::Request, expected).await.map_err(|error| error.to_string())?;
-            let piece = draining.read(from).await.map_err(|error| format!("a spool file cannot be read: {error}"))?;
+            let piece = draining.read(from).await.map_err(|error| format!("could not read a spool file: {error}"))?;
             let whole = memory(piece.next - piece.from);
             let held = &self.memory.cover(held, Purpose::Request, whole).await.map_err(|error| error.to_string())?;
             let parts = draining.progress.take(piece, |name| backlog.is_held(name));
             let (file, is_away, is_over) = (&*draining.file, &AtomicBool::new(false), &is_over);
+            let routes = self.route(file, &parts).await;
             let mut jobs = Vec::with_capacity(parts.len());
-            for (name, records) in &parts {
+            for ((name, records), route) in parts.iter().zip(&routes) {
                 jobs.push(async move {
                     // What is under way comes to its end, nothing else begins.
                     let stored = match is_away.load(Ordering::Relaxed) || is_over() {
-                        true => Stored::default(),
-                        false => self.partition(file, name, records, held).await,
+                        true => Stored { records: route.obsolete, away: None },
+                        false => self.partition(file, name, route, records, held).await,
                     };
                     is_away.fetch_or(stored.away.is_some(), Ordering::Relaxed);
                     (name, records, stored)
@@ -234,14 +247,25 @@ impl Drain {
     }
 
     /// Stores records of a partition, in order, as far as that goes.
-    async fn partition(&self, file: &SpoolFile, name: &PartitionName, records: &[Record], held: &Held) -> Stored {
+    async fn partition(
+        &self,
+        file: &SpoolFile,
+        name: &PartitionName,
+        route: &Route,
+        records: &[Record],
+        held: &Held,
+    ) -> Stored {
         let backlog = self.spool.backlog();
-        let mut stored = Stored::default();
+        let mut stored = Stored { records: route.obsolete, away: None };
         // What was refused for what is in it comes first, and alone.
         let mut most = if backlog.is_refused(name) { 1 } else { BATCH };
         while let Some(rest) = records.get(stored.records..).filter(|rest| !rest.is_empty()) {
             let batch = rest.get(..first_batch(rest, most)).unwrap_or(rest);
-            match self.group(file.id, name, batch, held).await {
+            let outcome = match &route.queue {
+                Ok(queue) => self.group(file.id, name, queue, batch, held).await,
+                Err(refusal) => Err(refusal.clone()),
+            };
+            match outcome {
                 // A push that met a broken connection meanwhile has sent all others to the spool.
                 Ok(()) => self.spool.set_away(false),
                 // One of them is at fault: the others are not to share its fate.
@@ -255,9 +279,14 @@ impl Drain {
                     if attempt < ATTEMPTS_MAX {
                         return stored;
                     }
-                    if let Err(error) = put_aside(file, batch) {
-                        tracing::error!(%error, "a refused record cannot be put aside");
-                        return stored;
+                    match self.spool.quarantine(file.id, batch.to_vec()).await {
+                        Ok(path) => {
+                            tracing::error!(records = batch.len(), file = %path.display(), "quarantined poison spool file")
+                        }
+                        Err(error) => {
+                            tracing::error!(%error, "could not quarantine a rejected spool record");
+                            return stored;
+                        }
                     }
                     most = BATCH;
                 }
@@ -279,23 +308,22 @@ impl Drain {
     }
 
     /// Stores records of one partition: what is stored already is judged where pushes are.
-    async fn group(&self, file: Uuid, name: &PartitionName, records: &[Record], held: &Held) -> Result<(), Refusal> {
-        let PartitionName { queue, partition } = name;
-        let found = self.queues.find_or_create(queue.tenant, &[&queue.name]).await.map_err(|error| match error {
-            BrokerError::NoDatabase(error) => Refusal::Away(error.to_string()),
-            error => Refusal::Passing(error.to_string()),
-        })?;
-        let Some(options) = found.get(&queue.name) else {
-            return Err(Refusal::Passing("the queue is being deleted".into()));
-        };
-        let packed = self.pack(options, records).map_err(Refusal::Passing)?;
+    async fn group(
+        &self,
+        file: Uuid,
+        name: &PartitionName,
+        queue: &Queue,
+        records: &[Record],
+        held: &Held,
+    ) -> Result<(), Refusal> {
+        let packed = self.pack(queue, records).map_err(Refusal::Passing)?;
         let tried: Vec<Option<Offset>> = records.iter().map(|record| record.header.tried.map(Offset)).collect();
         let (reply, outcome) = oneshot::channel();
         let job = PushJob {
-            key: PartitionKey { queue: options.id, name: partition.clone() },
+            key: PartitionKey { queue: queue.id, name: name.partition.clone() },
             packed,
             origin: Origin::Spool {
-                mark: SpoolMark { spool: file, queue: queue.clone(), partition: partition.clone() },
+                mark: mark_of(file, name),
                 positions: records.iter().map(|record| record.header.position).collect(),
             },
             tried: if tried.iter().any(Option::is_some) { tried } else { Vec::new() },
@@ -307,7 +335,7 @@ impl Drain {
         let items = outcome.await.map_err(stopped)?.map_err(|error| match error {
             JobError::Failed(error) | JobError::Unknown { error, .. } => Refusal::of(&error),
             error => {
-                self.queues.forget(queue.borrow());
+                self.destinations.forget(name.queue.borrow());
                 Refusal::Passing(error.text().to_string())
             }
         })?;
@@ -316,7 +344,13 @@ impl Drain {
         let stored = items.iter().filter(is_new).count() as u64;
         metrics::counter!(SPOOL_RECORDS, "result" => "stored").increment(stored);
         metrics::counter!(SPOOL_RECORDS, "result" => "duplicate").increment(items.len() as u64 - stored);
-        self.activity.stored(options.id, stored);
+        self.activity.stored(queue.id, stored);
+        // Each id that is out of order moves the partition's commit time one millisecond ahead. Let the clock catch up.
+        let out_of_order =
+            records.iter().zip(records.iter().skip(1)).filter(|(one, next)| next.header.id <= one.header.id).count();
+        if out_of_order > 0 {
+            tokio::time::sleep(Duration::from_millis(out_of_order as u64)).await;
+        }
         Ok(())
     }
 
@@ -331,7 +365,7 @@ impl Drain {
                 Sealing::Local => self.spool.open_local(header.called(), &record.payload),
             };
             if opened.is_none() && header.sealing != Sealing::Plain {
-                return Err("no key of this broker opens the spooled payload".into());
+                return Err("the spooled payload cannot be decrypted with this broker's keys".into());
             }
             let payload = opened.as_deref().unwrap_or(&record.payload);
             let sealed = self.encryption.seal_if(encrypt, queue.called(), payload)?;
@@ -349,12 +383,8 @@ impl Drain {
     }
 }
 
-/// Puts records aside that PostgreSQL will never take. They are never read again, and never deleted.
-fn put_aside(file: &SpoolFile, records: &[Record]) -> Result<(), String> {
-    let aside = file.put_aside(records)?;
-    tracing::error!(records = records.len(), file = %aside.display(), "quarantined poison spool file");
-    metrics::counter!(SPOOL_RECORDS, "result" => "quarantined").increment(records.len() as u64);
-    Ok(())
+fn mark_of(file: Uuid, name: &PartitionName) -> SpoolMark {
+    SpoolMark { spool: file, queue: name.queue.clone(), partition: name.partition.clone() }
 }
 
 /// How many of the records go into the next transaction, at least one.

@@ -92,6 +92,10 @@ async fn flush_once(
             for (job, outcome) in batches.iter_mut().flat_map(|batch| &mut batch.jobs).zip(outcomes.iter().flatten()) {
                 let places = outcome.iter().flatten().map(|item| item.original.is_none().then_some(item.offset));
                 job.tried = places.collect();
+                // The next attempt recognises the stored messages by their ids.
+                for (index, item) in outcome.iter().flatten().enumerate() {
+                    job.packed.replace_id(index, item.id);
+                }
             }
             Err(lost.error)
         }
@@ -115,23 +119,26 @@ fn store_job(
         return Err(JobError::QueueGone);
     }
     let mut items = Vec::with_capacity(job.packed.len());
-    for index in 0..job.packed.len() {
+    for (index, &id) in job.packed.ids.iter().enumerate() {
         items.push(match partition.stored(part, index) {
             _ if marks.is_behind(&job.origin, index) || staged.is_gone(&job.origin, index) => {
                 partition.tell_again();
                 // By an earlier try of this flush, or by another flush.
                 let tried = job.tried.get(index).copied().flatten();
-                StoredItem { offset: tried.unwrap_or(Offset::NONE), original: None }
+                StoredItem { offset: tried.unwrap_or(Offset::NONE), id, original: None }
             }
-            Some(Stored::Itself(offset)) => StoredItem { offset, original: None },
+            Some(Stored::Itself(offset)) => StoredItem { offset, id, original: None },
             // Somebody else has moved it.
             _ if !letters.stay(&job.origin) => return Err(JobError::LetterGone),
-            Some(Stored::Duplicate(original)) => StoredItem { offset: original.offset, original: Some(original.id) },
+            Some(Stored::Duplicate(original)) => {
+                StoredItem { offset: original.offset, id, original: Some(original.id) }
+            }
             // What a lost commit has stored stays as it is. A job is sealed as a whole, so nothing of it was added.
             None if !partition.takes(&job.packed) => return Err(JobError::QueueGone),
             None => {
                 letters.take(&job.origin);
-                StoredItem { offset: partition.add(part, index), original: None }
+                let (offset, id) = partition.add(part, index);
+                StoredItem { offset, id, original: None }
             }
         });
     }

@@ -1,5 +1,6 @@
 //! The push path: items into groups of one partition each, groups into the flush of their shard, outcomes back.
 
+pub mod destinations;
 pub mod drain;
 pub mod flush;
 pub mod meter;
@@ -10,6 +11,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use tokio::sync::oneshot;
+use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
 use crate::broker::catalog::queues::{Queue, QueueDirectory};
@@ -102,6 +104,8 @@ pub type JobOutcome = Result<Vec<StoredItem>, JobError>;
 pub struct StoredItem {
     /// Where it, or its original, is; [`Offset::NONE`] for a spooled record that an earlier flush has dealt with.
     pub offset: Offset,
+    /// Its own id. The flush may have replaced the one that it was packed with.
+    pub id: Uuid,
     /// `Some` for a duplicate: the original's id.
     pub original: Option<Uuid>,
 }
@@ -123,6 +127,8 @@ pub enum JobError {
         error: Arc<StoreError>,
         /// Per message, where it is stored if the commit happened.
         tried: Vec<Option<Offset>>,
+        /// Per message, the id under which it is stored if the commit happened.
+        ids: Vec<Uuid>,
     },
 }
 
@@ -131,7 +137,7 @@ impl JobError {
     pub fn text(&self) -> Arc<str> {
         match self {
             JobError::QueueGone => "the queue is being deleted".into(),
-            JobError::LetterGone => "the dead letter is gone".into(),
+            JobError::LetterGone => "the dead letter no longer exists".into(),
             JobError::Refused(text) => text.clone(),
             JobError::Failed(error) | JobError::Unknown { error, .. } => error.to_string().into(),
         }
@@ -188,6 +194,12 @@ impl PushPath {
         self.fusion.shards()
     }
 
+    /// Announces the messages of commits whose response was lost, for all writers of this broker. Runs until `stop`.
+    pub async fn watch_commits(&self, stop: &CancellationToken) -> BrokerResult<()> {
+        stop.run_until_cancelled(self.fusion.watch_commits()).await;
+        Ok(())
+    }
+
     /// Stores the items; answers one result each, in order, once every group has resolved.
     pub async fn push(&self, items: &[PushItem<'_>], producer: Producer<'_>) -> BrokerResult<Vec<PushResult>> {
         meter().asked(items);
@@ -205,7 +217,7 @@ impl PushPath {
         if self.spool.takes_everything() {
             return Ok(spool_all(&self.spool, &encrypts, items, producer).await);
         }
-        let minted: Vec<Uuid> = items.iter().map(|_| Uuid::now_v7()).collect();
+        let mut minted: Vec<Uuid> = items.iter().map(|_| Uuid::now_v7()).collect();
         let (groups, followers) = group_items(items);
         let mut results: Vec<Option<PushResult>> = vec![None; items.len()];
         // Behind what this broker has spooled of their partitions.
@@ -227,7 +239,7 @@ impl PushPath {
             let queues = match self.queues.find_or_create(producer.tenant, &names).await {
                 Ok(queues) => queues,
                 Err(BrokerError::NoDatabase(error)) => {
-                    tracing::debug!(%error, "queues cannot be looked up or made; their pushes are spooled");
+                    tracing::debug!(%error, "could not look up or create queues; spooling their pushes");
                     if error.is_connection() {
                         self.spool.set_away(true);
                     }
@@ -256,8 +268,9 @@ impl PushPath {
                         }
                         to_spool.extend(group.items.iter().map(|index| (*index, None)));
                     }
-                    Err(JobError::Unknown { tried, .. }) => {
+                    Err(JobError::Unknown { tried, ids, .. }) => {
                         self.spool.set_away(true);
+                        group.items.iter().zip(ids).for_each(|(index, id)| minted[*index] = id);
                         to_spool.extend(group.items.iter().copied().zip(tried));
                     }
                     outcome => record(&mut results, &group, &minted, outcome),
@@ -340,7 +353,7 @@ pub fn pack_group(
 ) -> Result<Packed, Arc<str>> {
     let encrypt = queue.options.encryption_enabled;
     let body = Vec::with_capacity(group.bytes(items) + group.items.len() * FRAME_BYTES_USUAL);
-    let mut packed = Packed { body, ..Packed::default() };
+    let mut packed = Packed { body, has_provisional_ids: true, ..Packed::default() };
     let mut trace = Uuid::encode_buffer();
     for index in &group.items {
         let item = &items[*index];
@@ -390,7 +403,7 @@ fn record(results: &mut [Option<PushResult>], group: &Group<'_>, minted: &[Uuid]
     match outcome {
         Ok(stored) => {
             for (index, item) in group.items.iter().zip(stored) {
-                let own = minted[*index];
+                let own = item.id;
                 let (message_id, status) = match item.original {
                     None => (own, PushStatus::Queued { offset: item.offset }),
                     Some(original) => (original, PushStatus::Duplicate { offset: item.offset }),

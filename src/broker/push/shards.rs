@@ -90,6 +90,7 @@ pub struct PushJob {
 #[derive(Clone, Debug)]
 pub struct PushFusion {
     shards: Arc<[PushShard]>,
+    shared: Arc<Shard>,
 }
 
 /// The intake of one shard, with its one worker.
@@ -105,12 +106,21 @@ impl PushFusion {
             weight_max: config.fusion_bytes_max,
         };
         let shard = Shard { store: store.clone(), announcer: announcer.clone(), writing: writing.clone() };
-        PushFusion { shards: (0..config.fusion_shards.max(1)).map(|_| Batcher::new(shard.clone(), bounds)).collect() }
+        let shards = (0..config.fusion_shards.max(1)).map(|_| Batcher::new(shard.clone(), bounds)).collect();
+        PushFusion { shards, shared: Arc::new(shard) }
     }
 
     /// What is to be run in the background.
     pub fn shards(&self) -> &[PushShard] {
         &self.shards
+    }
+
+    /// Announces the partitions of each commit with an unknown outcome when its transaction has ended. Never returns.
+    pub(super) async fn watch_commits(&self) {
+        let Shard { store, announcer, writing } = &*self.shared;
+        loop {
+            announcer.landed(writing.unknown_commits.next_ended(store).await);
+        }
     }
 
     /// Hands a group to its shard, waiting while the shard's queue is full.
@@ -137,7 +147,7 @@ impl Batch for Shard {
     type Job = PushJob;
     type State = DedupMemory;
     const SPAN: &'static str = "flush of pushes";
-    const OVERLOADED: &'static str = "too many pushes under way";
+    const OVERLOADED: &'static str = "too many pushes in progress";
     const GATHERS_FROM: usize = 8;
 
     fn state(&self) -> DedupMemory {
@@ -165,7 +175,7 @@ impl Shard {
         if concerns_each(&error, partitions.len()) {
             return fail(partitions, error);
         }
-        tracing::warn!(%error, partitions = partitions.len(), "push flush failed; trying each partition alone");
+        tracing::warn!(%error, partitions = partitions.len(), "push flush failed; retrying each partition separately");
         let opening = opening.after(&error);
         for partition in partitions {
             let mut alone = vec![partition];
@@ -252,7 +262,7 @@ fn fail(partitions: Vec<PartitionBatch>, error: StoreError) {
         let told = if job.tried.is_empty() {
             JobError::Failed(error.clone())
         } else {
-            JobError::Unknown { error: error.clone(), tried: job.tried }
+            JobError::Unknown { error: error.clone(), tried: job.tried, ids: job.packed.ids }
         };
         let _ = job.reply.send(Err(told));
     }

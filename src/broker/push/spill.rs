@@ -69,10 +69,9 @@ pub async fn spool_some(
         .collect();
     let outcomes = spool.store(&messages, producer.sub, producer.held).await;
     for ((index, _), outcome) in indexes.iter().zip(outcomes) {
-        let id = minted[*index];
         results[*index] = Some(match outcome {
-            Ok(()) => PushResult { message_id: id, minted_id: id, status: PushStatus::Buffered },
-            Err(error) => failed(id, error),
+            Ok(id) => PushResult { message_id: id, minted_id: id, status: PushStatus::Buffered },
+            Err(error) => failed(minted[*index], error),
         });
     }
 }

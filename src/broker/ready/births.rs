@@ -49,7 +49,12 @@ impl ReadyIndex {
             if unnamed.is_empty() {
                 return;
             }
-            match self.inner.store.partition_names(&unnamed).await {
+            let named = self.inner.store.partition_names(&unnamed).await;
+            if named.as_ref().is_ok_and(|named| named.len() < unnamed.len()) {
+                // The commit that creates a partition may still be in progress. It is announced again when it ends.
+                self.forget_births();
+            }
+            match named {
                 Ok(named) => named
                     .into_iter()
                     .for_each(|(queue, name)| self.inner.keyed.wake_all(&WakeKey::Partition(queue, name))),

@@ -124,8 +124,12 @@ impl ReadyWalks {
             let Some(walked) = walked else { continue };
             count_pass("ready_reconcile", walked.is_ok());
             pause = match walked {
-                Ok(()) if self.inner.wanted.lock().deaf => DEAF_PAUSE_MIN.max(started.elapsed() * DEAF_PAUSE_FACTOR),
-                Ok(()) => WALK_EVERY,
+                Ok(true) => {
+                    self.inner.wanted.lock().everything = true;
+                    DEAF_PAUSE_MIN.max(started.elapsed() * DEAF_PAUSE_FACTOR)
+                }
+                Ok(_) if self.inner.wanted.lock().deaf => DEAF_PAUSE_MIN.max(started.elapsed() * DEAF_PAUSE_FACTOR),
+                Ok(_) => WALK_EVERY,
                 Err(error) => {
                     tracing::debug!(%error, "the scan for ready partitions failed; will retry");
                     let mut again = self.inner.wanted.lock();
@@ -137,8 +141,10 @@ impl ReadyWalks {
         }
     }
 
-    async fn walk(&self, everything: bool, queues: &BTreeSet<QueueId>) -> BrokerResult<()> {
+    /// Returns whether the scan must be repeated because a commit was hanging: if its broker has died, nobody announces it.
+    async fn walk(&self, everything: bool, queues: &BTreeSet<QueueId>) -> BrokerResult<bool> {
         let ready = &self.inner.ready;
+        let has_hanging_commit = everything && ready.inner.store.has_hanging_commit().await?;
         counter!(names::READY_WALKS).increment(1);
         // Pops that wait by name or label are in no group's list.
         ready.keyed().wake_everybody();
@@ -149,7 +155,7 @@ impl ReadyWalks {
         while let Some(walked) = walks.next().await {
             walked?;
         }
-        Ok(())
+        Ok(has_hanging_commit)
     }
 }
 

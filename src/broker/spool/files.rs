@@ -136,7 +136,7 @@ impl SpoolFile {
             Err(_) => {
                 self.has_rest.store(true, Ordering::Relaxed);
                 if let Err(error) = self.cut_rest() {
-                    tracing::error!(%error, path = %self.path.display(), "a refused write may come back after a restart");
+                    tracing::error!(%error, path = %self.path.display(), "could not truncate a failed spool write; its messages may be stored after a restart");
                 }
             }
         }
@@ -185,7 +185,7 @@ impl SpoolFile {
         let (mut positions, mut at) = (None, 0);
         while at < self.bytes() {
             let piece = self.read(at, false).or_else(|error| {
-                tracing::error!(%error, path = %self.path.display(), "a file of the spool cannot be read");
+                tracing::error!(%error, path = %self.path.display(), "could not read a spool file");
                 self.read(at, true)
             });
             // In part it always can.
@@ -200,29 +200,13 @@ impl SpoolFile {
         positions
     }
 
-    /// Writes records of it where they are never read again; answers where. The same records come to the same place.
-    pub fn put_aside(&self, records: &[Record]) -> Result<PathBuf, String> {
-        let first = records.first().map_or(0, |record| record.header.position);
-        let mut bytes = Vec::new();
-        for record in records {
-            record.encode(&mut bytes)?;
-        }
-        let write = || {
-            let path = self.failed_dir()?.join(file_name(first, self.id));
-            let mut file = private().write(true).create(true).truncate(true).open(&path)?;
-            io::Write::write_all(&mut file, &bytes)?;
-            file.sync_all()?;
-            sync_dir(path.parent().unwrap_or(&path)).map(|()| path)
-        };
-        write().map_err(|error: io::Error| error.to_string())
-    }
-
     /// All of it is stored, and it is emptied. With `keep`, it is put aside for somebody to look at, and an empty one stands in its
     /// place until its marks are gone.
     pub fn finish(&self, keep: bool) -> io::Result<()> {
         if keep {
             let name = self.path.with_extension("damaged.buf");
-            let aside = self.failed_dir()?.join(name.file_name().unwrap_or_default());
+            let aside =
+                failed_dir(self.path.parent().unwrap_or(&self.path))?.join(name.file_name().unwrap_or_default());
             if self.path.exists() && !aside.exists() {
                 std::fs::rename(&self.path, &aside)?;
             }
@@ -238,20 +222,41 @@ impl SpoolFile {
     /// Removes it, empty as it is: if that fails, the next run does it.
     pub fn remove(&self) {
         if let Err(error) = std::fs::remove_file(&self.path) {
-            tracing::debug!(%error, path = %self.path.display(), "an empty spool file stays");
+            tracing::debug!(%error, path = %self.path.display(), "could not remove an empty spool file");
         }
     }
 
     fn sync_name(&self) -> io::Result<()> {
         self.path.parent().map_or(Ok(()), sync_dir)
     }
+}
 
-    /// Where records lie that are never read again.
-    fn failed_dir(&self) -> io::Result<PathBuf> {
-        let failed = self.path.with_file_name(FAILED);
-        make_dir(&failed)?;
-        Ok(failed)
+/// Writes records to the `failed` directory inside `dir`, where they are never read again or deleted. Returns the path. Writing the same
+/// records again replaces the file.
+pub(super) fn quarantine(dir: &Path, source: Uuid, records: &[Record]) -> Result<PathBuf, String> {
+    let first = records.first().map_or(0, |record| record.header.position);
+    let mut bytes = Vec::new();
+    for record in records {
+        record.encode(&mut bytes)?;
     }
+    let write = || {
+        let failed = failed_dir(dir)?;
+        // The checksum keeps a different selection of records from replacing an earlier one.
+        let checksum = xxhash_rust::xxh3::xxh3_64(&bytes);
+        let path = failed.join(file_name(first, source)).with_extension(format!("{checksum:016x}.buf"));
+        let mut file = private().write(true).create(true).truncate(true).open(&path)?;
+        io::Write::write_all(&mut file, &bytes)?;
+        file.sync_all()?;
+        sync_dir(&failed).map(|()| path)
+    };
+    write().map_err(|error: io::Error| error.to_string())
+}
+
+/// The directory for quarantined records, created if it is missing.
+fn failed_dir(dir: &Path) -> io::Result<PathBuf> {
+    let failed = dir.join(FAILED);
+    make_dir(&failed)?;
+    Ok(failed)
 }
 
 /// Files with records. Those of an earlier build are named after the clock, and the newest ends in `tmp`.

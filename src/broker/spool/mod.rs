@@ -4,6 +4,7 @@
 //! partition, later pushes to it go behind them; `drain.rs` stores them in order, each once.
 
 pub mod backlog;
+pub mod clock;
 mod directory;
 pub mod draining;
 pub mod files;
@@ -28,6 +29,7 @@ use crate::broker::messages::encryption::{Encryption, NO_KEY};
 use crate::config::SpoolConfig;
 use crate::ids::{Offset, QueueName};
 use backlog::{Admitted, Backlog, PartitionName};
+use clock::DatabaseClock;
 use directory::{Directory, Places};
 use draining::{Draining, Files};
 use files::SpoolFile;
@@ -54,7 +56,7 @@ pub struct Spooled<'a> {
     pub partition: &'a str,
     /// What the producer gave.
     pub transaction_id: Option<&'a str>,
-    /// Id that is answered.
+    /// Its id so far. It is kept only if a lost commit may have stored the message.
     pub id: Uuid,
     /// JSON text as it was sent.
     pub payload: &'a [u8],
@@ -76,6 +78,9 @@ struct Inner {
     directory: Directory,
     bytes_max: u64,
     orders: crossbeam_channel::Sender<Order>,
+    /// Held while records get their ids and are sent to the writer, so that ids increase along the files.
+    sequence: parking_lot::Mutex<()>,
+    clock: DatabaseClock,
     /// Files that hold records and that nobody drains yet.
     made: Made,
     /// Whoever drains holds this.
@@ -99,7 +104,7 @@ pub struct SpoolFigures {
     pub failed: u64,
     /// Whether PostgreSQL took the last thing it was asked for.
     pub db_healthy: bool,
-    /// Files of records that PostgreSQL refused for good.
+    /// Files of quarantined records: damaged, rejected by PostgreSQL, or pushed to a queue that was then deleted.
     pub failed_files: u64,
     /// Their size.
     pub failed_bytes: u64,
@@ -114,7 +119,7 @@ impl Spool {
         let (backlog, mut files, made) = (Backlog::default(), Files::default(), Made::default());
         let next = files.load(files::buffers(&directory.path), None, &mut |record| backlog.found(record));
         if backlog.records() > 0 {
-            tracing::info!(records = backlog.records(), dir = %directory.path.display(), "spool: records of an earlier run wait");
+            tracing::info!(records = backlog.records(), dir = %directory.path.display(), "found spooled messages from an earlier run");
         }
         let local = match encryption_key {
             Some(_) => None,
@@ -128,6 +133,8 @@ impl Spool {
             directory,
             bytes_max: config.mib_max.saturating_mul(1 << 20),
             orders,
+            sequence: parking_lot::Mutex::default(),
+            clock: DatabaseClock::default(),
             made,
             files: files.into(),
             key: Encryption::new(encryption_key),
@@ -143,6 +150,20 @@ impl Spool {
     /// What waits in it, by partition.
     pub fn backlog(&self) -> &Backlog {
         &self.inner.backlog
+    }
+
+    /// The database's clock, as far as this broker has measured it.
+    pub fn clock(&self) -> &DatabaseClock {
+        &self.inner.clock
+    }
+
+    /// Writes records to the `failed` directory, where the status routes count them. `source` makes the file name unique.
+    pub async fn quarantine(&self, source: Uuid, records: Vec<Record>) -> Result<PathBuf, String> {
+        let (dir, count) = (self.inner.directory.path.clone(), records.len() as u64);
+        let written = tokio::task::spawn_blocking(move || files::quarantine(&dir, source, &records)).await;
+        let path = written.map_err(|error| error.to_string())??;
+        metrics::counter!(crate::metrics::SPOOL_RECORDS, "result" => "quarantined").increment(count);
+        Ok(path)
     }
 
     /// The files, for whoever drains them: one at a time.
@@ -194,7 +215,10 @@ impl Spool {
         let started = Instant::now();
         while partitions.iter().any(|(queue, partition)| self.holds(*queue, partition)) {
             if self.maintenance() || started.elapsed() > DRAIN_PATIENCE {
-                return Err(BrokerError::overloaded("earlier messages of the partition wait in the disk spool", 1));
+                return Err(BrokerError::overloaded(
+                    "earlier messages of this partition are still in the disk spool",
+                    1,
+                ));
             }
             tokio::time::sleep(DRAIN_LOOK_EVERY).await;
         }
@@ -212,29 +236,46 @@ impl Spool {
         }
     }
 
-    /// Writes the messages, in order, and forces them to disk. Answers each in its place; those of one partition share their fate.
+    /// Writes the messages, in order, and forces them to disk. Returns the final id of each; those of one partition share their fate.
     /// An error: the message is not there. `held`: the memory of the request.
-    pub async fn store(&self, messages: &[Spooled<'_>], sub: Option<&str>, held: &Held) -> Vec<Result<(), Arc<str>>> {
+    pub async fn store(&self, messages: &[Spooled<'_>], sub: Option<&str>, held: &Held) -> Vec<Result<Uuid, Arc<str>>> {
         let mut partitions: IndexMap<(QueueName<&str>, &str), Vec<usize>> = IndexMap::new();
         for (index, message) in messages.iter().enumerate() {
             partitions.entry((message.queue, message.partition)).or_default().push(index);
         }
-        let mut outcomes = vec![Ok(()); messages.len()];
+        let mut outcomes = vec![Ok(Uuid::nil()); messages.len()];
+        let mut admitted_indexes = Vec::with_capacity(messages.len());
         let mut groups = Vec::with_capacity(partitions.len());
         let mut waiting = Vec::with_capacity(partitions.len());
         for indexes in partitions.into_values() {
             let (reply, written) = oneshot::channel();
             let of_partition = indexes.iter().filter_map(|index| messages.get(*index));
             match self.admit(of_partition, sub) {
-                Ok((records, admitted)) => groups.push(Group { records, admitted, reply, _held: held.clone() }),
+                Ok((records, admitted)) => {
+                    admitted_indexes.extend_from_slice(&indexes);
+                    groups.push(Group { records, admitted, reply, _held: held.clone() });
+                }
                 Err(error) => drop(reply.send(Err(error))),
             }
             waiting.push((indexes, written));
         }
-        let is_taken = self.inner.orders.try_send(Order::Write(groups)).is_ok();
+        let is_taken = {
+            let _sequence = self.inner.sequence.lock();
+            let now = chrono::Utc::now();
+            for (record, index) in groups.iter_mut().flat_map(|group| &mut group.records).zip(admitted_indexes) {
+                let header = &mut record.header;
+                if header.tried.is_none() {
+                    header.id = Uuid::now_v7();
+                }
+                header.accepted_ms = now.timestamp_millis();
+                header.accepted_database_us = self.inner.clock.convert(now.timestamp_micros());
+                outcomes[index] = Ok(header.id);
+            }
+            self.inner.orders.try_send(Order::Write(groups)).is_ok()
+        };
         for (indexes, written) in waiting {
             let outcome = written.await.unwrap_or_else(|_| {
-                Err(if is_taken { "the spool's writer has ended" } else { "too many writes wait for the spool" }.into())
+                Err(if is_taken { "the spool writer has stopped" } else { "too many spool writes are pending" }.into())
             });
             let count = indexes.len() as u64;
             match &outcome {
@@ -242,10 +283,10 @@ impl Spool {
                 Err(error) => {
                     tracing::error!(%error, "a push could not be spooled");
                     self.inner.refused.fetch_add(count, Ordering::Relaxed);
+                    for index in indexes {
+                        outcomes[index] = Err(error.clone());
+                    }
                 }
-            }
-            for index in indexes {
-                outcomes[index] = outcome.clone();
             }
         }
         outcomes
@@ -282,7 +323,7 @@ impl Spool {
         };
         match tokio::task::spawn_blocking(look).await {
             Ok(left) => files.take(left),
-            Err(error) => tracing::error!(%error, "spool: looking for what other brokers have left"),
+            Err(error) => tracing::error!(%error, "could not search for the spool files of stopped brokers"),
         }
     }
 
@@ -292,7 +333,7 @@ impl Spool {
         files.waiting.extend(made.drain(..).map(Draining::new));
         for draining in &files.waiting {
             if let Err(error) = draining.file.cut_rest() {
-                tracing::debug!(%error, "refused records are still in a file of the spool");
+                tracing::debug!(%error, "could not truncate a failed write from a spool file; will retry");
             }
         }
         // While the writer cannot tell of a new one.
@@ -319,7 +360,8 @@ impl Spool {
             Some(true) => return Err(NO_KEY.into()),
             None => (Sealing::Local, self.inner.local.seal(message.queue, message.payload)),
         };
-        let payload = payload.ok_or("the payload of an unknown queue cannot be sealed")?;
+        let payload = payload
+            .ok_or("the queue's encryption setting is unknown, and the spool has no key to encrypt the payload")?;
         let header = Header {
             position: 0,
             tenant: message.queue.tenant,
@@ -329,7 +371,8 @@ impl Spool {
             id: message.id,
             producer_sub: producer_sub.map(str::to_owned),
             sealing,
-            accepted_ms: chrono::Utc::now().timestamp_millis(),
+            accepted_ms: 0,
+            accepted_database_us: None,
             tried: message.tried.map(|offset| offset.0),
         };
         Ok(Record { header, payload })
@@ -372,7 +415,7 @@ fn local_key(dir: &Path) -> Option<[u8; 32]> {
     match written {
         Ok(()) => Some(key),
         Err(error) => {
-            tracing::warn!(%error, "spool: no key can be kept; pushes to unknown queues cannot be spooled");
+            tracing::warn!(%error, "could not save the spool key; pushes to queues that this broker has not used yet cannot be spooled");
             None
         }
     }

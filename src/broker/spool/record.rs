@@ -55,6 +55,10 @@ pub struct Header {
     /// When it was accepted, milliseconds since the epoch.
     #[serde(rename = "at")]
     pub accepted_ms: i64,
+    /// The same by the database's clock, in microseconds. Missing in files of older versions, and if the broker had not reached the
+    /// database yet.
+    #[serde(rename = "db", skip_serializing_if = "Option::is_none", default)]
+    pub accepted_database_us: Option<i64>,
     /// The offset at which a lost commit may have stored it.
     #[serde(rename = "tried", skip_serializing_if = "Option::is_none", default)]
     pub tried: Option<i64>,
@@ -168,6 +172,7 @@ pub mod tests {
             producer_sub: None,
             sealing: Sealing::Plain,
             accepted_ms: 1,
+            accepted_database_us: None,
             tried: None,
         };
         Record { header, payload: payload.to_vec() }

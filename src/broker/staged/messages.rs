@@ -3,6 +3,8 @@
 //! Of a partition, rows are read in order, and those of one look are one job, whose commit takes the rows with it. The next look begins
 //! when that is known. So whoever reads a row of a transaction that began after another's COMMIT has read that one's before, or it
 //! is stored. A later look may find rows with lower keys, of transactions that were open: nobody has seen them, so they may come later.
+//!
+//! Rows that were committed before their queue was deleted are moved to the spool's quarantine instead (`push/destinations.rs`).
 
 use std::collections::{HashMap, HashSet};
 
@@ -18,12 +20,15 @@ use crate::broker::error::{BrokerError, BrokerResult};
 use crate::broker::messages::packed::Packed;
 use crate::broker::messages::segment::Frame;
 use crate::broker::push::shards::{Origin, PushJob};
-use crate::broker::push::{JobError, StoredItem};
+use crate::broker::push::{JobError, JobOutcome, StoredItem};
 use crate::broker::spool::backlog::PartitionName;
+use crate::broker::spool::record::{Header, Record, Sealing};
 use crate::ids::Offset;
 use crate::metrics as names;
 use crate::store::messages::partitions::PartitionKey;
-use crate::store::staged::{Desk, Look, StagedMessage};
+use crate::store::messages::segments::Opening;
+use crate::store::spool::QueueDeletion;
+use crate::store::staged::{Desk, Look, StagedKey, StagedMessage};
 
 /// Memory that a byte of a payload takes: as it was read, and like a push.
 const COPIES: usize = 4;
@@ -36,6 +41,15 @@ enum Refusal {
     Away(BrokerError),
     /// It can, and still these have to wait: for a key, a lock, somebody who mends something.
     Held(String),
+}
+
+impl From<BrokerError> for Refusal {
+    fn from(error: BrokerError) -> Refusal {
+        match error {
+            BrokerError::NoDatabase(_) => Refusal::Away(error),
+            error => Refusal::Held(error.to_string()),
+        }
+    }
 }
 
 impl StagedWork {
@@ -64,11 +78,11 @@ impl StagedWork {
                 let mut jobs = Vec::with_capacity(lanes.len());
                 for (name, messages) in lanes {
                     jobs.push(async move {
-                        let stored = self.store_lane(&name, &messages, memory).await;
-                        (name, stored)
+                        let obsolete = self.store_lane(&name, messages, memory).await;
+                        (name, obsolete)
                     });
                 }
-                for (name, stored) in join_all(jobs).await {
+                for (name, stored) in self.quarantine_obsolete(join_all(jobs).await).await {
                     match stored {
                         Ok(()) => any = true,
                         Err(Refusal::Away(error)) => return Err(error),
@@ -78,7 +92,7 @@ impl StagedWork {
                                     queue = name.queue.name,
                                     partition = name.partition,
                                     error,
-                                    "messages that an application has committed cannot be stored now; they wait, in order"
+                                    "messages from queen.push cannot be stored yet; will retry them in order"
                                 );
                             }
                             known.held.insert(name);
@@ -104,23 +118,41 @@ impl StagedWork {
         tracing::warn!(
             queue = name.queue.name,
             partition = name.partition,
-            "a large message that an application has committed waits for memory"
+            "a large message from queen.push is waiting for memory"
         );
         known.held.insert(name);
         self.memory.take(Purpose::Request, COPIES * look.bytes()).await
     }
 
-    /// Stores messages of one partition, in their order, all or none.
-    async fn store_lane(&self, name: &PartitionName, messages: &[StagedMessage], held: &Held) -> Result<(), Refusal> {
-        let mut attempt = 0;
+    /// Stores messages of one partition, in their order, all or none. Returns those that are obsolete: they were committed before
+    /// their queue was deleted, and are not stored.
+    async fn store_lane(
+        &self,
+        name: &PartitionName,
+        mut messages: Vec<StagedMessage>,
+        held: &Held,
+    ) -> Result<Vec<StagedMessage>, Refusal> {
+        let (mut attempt, mut obsolete) = (0, Vec::new());
         loop {
-            match self.try_lane(name, messages, held).await? {
-                Ok((queue, items)) => {
-                    self.count_stored(&queue, messages, &items);
-                    return Ok(());
+            let all_precede = |deletion: &QueueDeletion| messages.iter().all(|message| precedes(message, deletion));
+            let destination = self.destinations.resolve(name.queue.borrow(), all_precede).await?;
+            if let Some(deletion) = &destination.deletion {
+                obsolete.extend(messages.extract_if(.., |message| precedes(message, deletion)));
+            }
+            if messages.is_empty() {
+                return Ok(obsolete);
+            }
+            let outcome = match &destination.queue {
+                Some(queue) => {
+                    let stored = self.try_lane(queue, &name.partition, &messages, held).await?;
+                    stored.map(|items| self.count_stored(queue, &messages, &items))
                 }
+                None => Err(JobError::QueueGone),
+            };
+            match outcome {
+                Ok(()) => return Ok(obsolete),
                 Err(JobError::QueueGone) if attempt < QUEUE_GONE_RETRIES => {
-                    self.queues.forget(name.queue.borrow());
+                    self.destinations.forget(name.queue.borrow())
                 }
                 Err(JobError::Failed(error) | JobError::Unknown { error, .. }) if error.is_connection() => {
                     return Err(Refusal::Away(BrokerError::NoDatabase(error)));
@@ -131,23 +163,55 @@ impl StagedWork {
         }
     }
 
+    /// Quarantines the obsolete messages of all partitions together. If that fails, their partitions are held and retried.
+    async fn quarantine_obsolete(
+        &self,
+        lanes: Vec<(PartitionName, Result<Vec<StagedMessage>, Refusal>)>,
+    ) -> Vec<(PartitionName, Result<(), Refusal>)> {
+        let obsolete: Vec<&StagedMessage> = lanes.iter().flat_map(|(_, lane)| lane.iter().flatten()).collect();
+        let error = if obsolete.is_empty() { None } else { self.quarantine(obsolete).await.err() };
+        let outcome = |obsolete: Vec<StagedMessage>| match &error {
+            Some(error) if !obsolete.is_empty() => Err(Refusal::Held(error.to_string())),
+            _ => Ok(()),
+        };
+        lanes.into_iter().map(|(name, lane)| (name, lane.and_then(outcome))).collect()
+    }
+
+    /// Moves rows into a quarantine file. Their deletion commits only after the file is on disk.
+    async fn quarantine(&self, mut messages: Vec<&StagedMessage>) -> BrokerResult<()> {
+        messages.sort_unstable_by_key(|message| message.key);
+        let keys: Vec<StagedKey> = messages.iter().map(|message| message.key).collect();
+        let mut tx = self.store.begin_append(Opening::PUSH.slow()).await?;
+        // Another broker has dealt with the rows that are missing.
+        let taken: HashSet<StagedKey> = tx.take_staged(&keys).await?.into_iter().collect();
+        messages.retain(|message| taken.contains(&message.key));
+        messages.sort_unstable_by_key(|message| message.key.id);
+        if let Some(first) = messages.first() {
+            let source = Uuid::from_u64_pair(0, first.key.writer);
+            let records = messages.iter().map(|message| record_of(message)).collect();
+            let path = self.spool.quarantine(source, records).await.map_err(BrokerError::Failed)?;
+            tracing::error!(
+                records = messages.len(),
+                queue = first.queue.name,
+                file = %path.display(),
+                "quarantined messages from queen.push because their queue was deleted"
+            );
+        }
+        Ok(tx.commit().await?)
+    }
+
     async fn try_lane(
         &self,
-        name: &PartitionName,
+        queue: &Queue,
+        partition: &str,
         messages: &[StagedMessage],
         held: &Held,
-    ) -> Result<Result<(Queue, Vec<StoredItem>), JobError>, Refusal> {
-        let PartitionName { queue: called, partition } = name;
-        let found = self.queues.find_or_create(called.tenant, &[&called.name]).await.map_err(|error| match error {
-            BrokerError::NoDatabase(_) => Refusal::Away(error),
-            error => Refusal::Held(error.to_string()),
-        })?;
-        let Some(queue) = found.get(&called.name) else { return Ok(Err(JobError::QueueGone)) };
+    ) -> Result<JobOutcome, Refusal> {
         let bytes = messages.iter().map(|message| message.bytes).sum();
         let packed = long_work::on_bytes(bytes, || self.pack_staged(queue, messages)).map_err(Refusal::Held)?;
         let (reply, outcome) = oneshot::channel();
         let job = PushJob {
-            key: PartitionKey { queue: queue.id, name: partition.clone() },
+            key: PartitionKey { queue: queue.id, name: partition.to_owned() },
             packed,
             origin: Origin::Staged(messages.iter().map(|message| message.key).collect()),
             tried: Vec::new(),
@@ -155,8 +219,7 @@ impl StagedWork {
             held: held.clone(),
         };
         self.fusion.submit(job).await.map_err(|error| Refusal::Held(error.to_string()))?;
-        let outcome = outcome.await.map_err(|_| Refusal::Held("the push flush stopped".into()))?;
-        Ok(outcome.map(|items| (queue.clone(), items)))
+        outcome.await.map_err(|_| Refusal::Held("the push flush stopped".into()))
     }
 
     fn pack_staged(&self, queue: &Queue, messages: &[StagedMessage]) -> Result<Packed, String> {
@@ -191,6 +254,31 @@ impl StagedWork {
             metrics::histogram!(names::STAGED_AGE).record(oldest.as_secs_f64());
         }
     }
+}
+
+/// Whether a message was committed before this deletion of its queue. The time is compared too, because transaction ids of a restored
+/// dump belong to another server.
+fn precedes(message: &StagedMessage, deletion: &QueueDeletion) -> bool {
+    message.staged_at < deletion.at
+        && deletion.committed.as_ref().is_some_and(|sight| sight.includes(message.key.writer))
+}
+
+/// A staged message in the format of the spool.
+fn record_of(message: &StagedMessage) -> Record {
+    let header = Header {
+        position: message.key.id,
+        tenant: message.queue.tenant,
+        queue: message.queue.name.clone(),
+        partition: message.partition.clone(),
+        transaction_id: message.transaction_id.clone(),
+        id: Uuid::nil(),
+        producer_sub: None,
+        sealing: Sealing::Plain,
+        accepted_ms: message.staged_at.timestamp_millis(),
+        accepted_database_us: Some(message.staged_at.timestamp_micros()),
+        tried: None,
+    };
+    Record { header, payload: message.payload.clone().unwrap_or_default().into_bytes() }
 }
 
 /// Messages by partition, those of each in order, without partitions that are held up.
@@ -229,7 +317,6 @@ mod tests {
 
     use super::*;
     use crate::ids::{QueueName, TenantId, made_ms};
-    use crate::store::staged::StagedKey;
 
     fn message(id: i64, partition: &str, staged_ms: i64) -> StagedMessage {
         StagedMessage {

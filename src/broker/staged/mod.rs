@@ -14,11 +14,11 @@ use std::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
 
 use crate::broker::ack::AckPipeline;
-use crate::broker::catalog::queues::QueueDirectory;
 use crate::broker::concurrency::memory::Memory;
 use crate::broker::error::BrokerResult;
 use crate::broker::messages::encryption::Encryption;
 use crate::broker::notify::peers::Peers;
+use crate::broker::push::destinations::Destinations;
 use crate::broker::push::shards::PushFusion;
 use crate::broker::spool::Spool;
 use crate::broker::spool::backlog::PartitionName;
@@ -47,7 +47,7 @@ pub struct StagedWork {
     /// The database.
     pub store: Store,
     /// Queues by name.
-    pub queues: QueueDirectory,
+    pub destinations: Destinations,
     /// Where messages are stored.
     pub fusion: PushFusion,
     /// Hears of cursors that moved.
@@ -98,7 +98,7 @@ impl StagedWork {
             };
             let Err(error) = worked else { return Ok(()) };
             count_pass(LOOP, false);
-            tracing::debug!(%error, "what applications have staged waits for the database");
+            tracing::debug!(%error, "could not process the results of queen.push and queen.ack; will retry");
             if stop.run_until_cancelled(tokio::time::sleep(RETRY)).await.is_none() {
                 return Ok(());
             }

@@ -220,13 +220,14 @@ impl TimerFire {
 
     /// Leaves out the queues that were deleted after their timers were read, so that they are not created again. A deletion removes
     /// the timers before the queue, so a missing queue that still has a timer is one that the timer is meant to create.
-    async fn drop_deleted(&self, named: &mut HashMap<TenantId, BTreeSet<&str>>) -> StoreResult<()> {
+    async fn drop_deleted(&self, named: &mut HashMap<TenantId, BTreeSet<&str>>) -> BrokerResult<()> {
         let mut uncached = Vec::new();
         for (tenant, queues) in named.iter() {
             let called = queues.iter().map(|name| QueueName { tenant: *tenant, name: *name });
             uncached.extend(called.filter(|called| self.queues.cached_named(*called).is_none()));
         }
-        if uncached.is_empty() {
+        // The queues are read first. A timer that exists after its queue was found missing cannot belong to a deleted queue.
+        if self.queues.all_exist(uncached.clone()).await? {
             return Ok(());
         }
         for (tenant, name) in self.store.queues_without_timers(&uncached).await? {

@@ -273,8 +273,8 @@ impl Job {
 /// What became of a job.
 #[derive(Debug)]
 pub enum Verdict {
-    /// Durable. Per ack part, per item: whether it filed a dead letter; and what keys and timers answer.
-    Committed(Vec<Vec<bool>>, RiderAnswers),
+    /// Durable. Per ack part, per item: whether it filed a dead letter; what keys and timers answer; and the ids of the stored messages.
+    Committed(Vec<Vec<bool>>, RiderAnswers, Vec<Uuid>),
     /// Rolled back; it left nothing.
     Refused(Refusal),
     /// Rolled back: ids of these parts are not in the pages that a flush reads; search for them and come again.

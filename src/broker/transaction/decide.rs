@@ -203,8 +203,9 @@ impl<'a> Decider<'a> {
         Ok(())
     }
 
-    /// Accepts a bundle that was judged fit.
-    pub fn accept(&mut self, job: &Job, effects: &[PartEffect]) {
+    /// Accepts a bundle that was judged fit. Returns the ids of its stored messages, part by part.
+    pub fn accept(&mut self, job: &Job, effects: &[PartEffect]) -> Vec<uuid::Uuid> {
+        let mut ids = Vec::new();
         for part in &job.pushes {
             let Some(sought) = part_in(&self.append, part) else { continue };
             let Some(partition) = self.append.partition_mut(sought.nth) else { continue };
@@ -213,7 +214,7 @@ impl<'a> Decider<'a> {
                 self.runs.entry(partition.id()).or_default().push(row);
             }
             for index in 0..part.packed.len() {
-                partition.add(&sought, index);
+                ids.push(partition.add(&sought, index).1);
             }
         }
         for (part, effect) in job.acks.iter().zip(effects) {
@@ -222,6 +223,7 @@ impl<'a> Decider<'a> {
                 found.take(&effect.effect);
             }
         }
+        ids
     }
 
     /// How the cursors move, and what that changes for others.

@@ -125,7 +125,7 @@ async fn flush_once(
                 Ok((filed, held)) => {
                     letters.extend(filed);
                     letters_held.extend(held);
-                    state.accept(job, &effects);
+                    let ids = state.accept(job, &effects);
                     firm = firm.min(nth);
                     counts = effects.iter().map(counted).collect();
                     meter().signals_below.increment(signals_below(&effects) as u64);
@@ -134,7 +134,7 @@ async fn flush_once(
                         kv: keys.accept(job.tenant, decided),
                         timers: timers.accept(job.tenant, &job.timers),
                     };
-                    Verdict::Committed(effects.iter().map(dead_lettered).collect(), riders)
+                    Verdict::Committed(effects.iter().map(dead_lettered).collect(), riders, ids)
                 }
             },
         });

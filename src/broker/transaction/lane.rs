@@ -156,7 +156,7 @@ impl Lane {
     /// For quotas and metrics. Here, because whoever has asked may be gone.
     fn note_riders(&self, job: &Job, verdict: &Verdict) {
         match verdict {
-            Verdict::Committed(_, answers) if !answers.kv.is_empty() || !answers.timers.is_empty() => {
+            Verdict::Committed(_, answers, _) if !answers.kv.is_empty() || !answers.timers.is_empty() => {
                 kv::meter::all_but_pages(&job.riders.kv, &answers.kv);
                 let mut growth = answers.growth;
                 for status in answers.timers.iter().map(|answer| answer.status) {
@@ -180,7 +180,7 @@ impl Lane {
         let activity = &self.activity;
         for ((job, verdict), acked) in jobs.iter().zip(verdicts).zip(acked) {
             self.note_riders(job, verdict);
-            let Verdict::Committed(filed, _) = verdict else { continue };
+            let Verdict::Committed(filed, ..) = verdict else { continue };
             let (mut queues, mut groups) = (BTreeMap::<QueueId, u64>::new(), BTreeMap::<GroupId, (u64, u64)>::new());
             for part in &job.pushes {
                 *queues.entry(part.key.queue).or_default() += part.packed.len() as u64;

@@ -130,8 +130,8 @@ impl TransactionPath {
                 let (back, verdict) = self.submit(job).await?;
                 job = back;
                 match verdict {
-                    Verdict::Committed(parts, riders) => {
-                        return Ok(Ok(Committed { riders, ..committed(bundle, &minted, &job, parts) }));
+                    Verdict::Committed(parts, riders, ids) => {
+                        return Ok(Ok(Committed { riders, ..committed(bundle, minted, ids, &job, parts) }));
                     }
                     Verdict::Refused(refusal) => return Ok(Err(refusal)),
                     Verdict::NoDatabase => return Err(StoreError::no_answer("transaction").into()),
@@ -326,8 +326,16 @@ fn distinct(claims: impl Iterator<Item = LeaseClaim>) -> Vec<LeaseClaim> {
     claims.filter(|claim| seen.insert(*claim)).collect()
 }
 
-fn committed(bundle: &Bundle<'_>, minted: &[Uuid], job: &Job, parts: Vec<Vec<bool>>) -> Committed {
-    let (_, followers) = group_items(&bundle.pushes);
+fn committed(
+    bundle: &Bundle<'_>,
+    mut minted: Vec<Uuid>,
+    stored: Vec<Uuid>,
+    job: &Job,
+    parts: Vec<Vec<bool>>,
+) -> Committed {
+    let (groups, followers) = group_items(&bundle.pushes);
+    // The flush replaces ids that would be out of order in their partition.
+    groups.iter().flat_map(|group| &group.items).zip(stored).for_each(|(nth, id)| minted[*nth] = id);
     let leaders: HashMap<usize, usize> = followers.into_iter().collect();
     let pushed = |(nth, own): (usize, &Uuid)| {
         let leader = leaders.get(&nth).and_then(|leader| minted.get(*leader));

@@ -250,6 +250,12 @@ fn paused(state: &AppState, pops_are: bool) -> Vec<Need> {
         let why = "Pop maintenance is on, so consumers receive no messages from any queue.";
         needs.push(need("pops-paused", "Message delivery is paused", why, ("–".to_owned(), String::new())));
     }
+    if spool.failed_files > 0 {
+        let why = "They were not stored: their queue was deleted, PostgreSQL rejected them, or the disk damaged them. \
+                   They are in the failed/ directory of the spool.";
+        let size = (count(i64::try_from(spool.failed_files).unwrap_or(i64::MAX)), "files on this broker".to_owned());
+        needs.push(need("quarantined", "Messages are quarantined", why, size));
+    }
     if state.spool.maintenance() || spool.pending > 0 {
         let why = if state.spool.maintenance() {
             "Push maintenance is on. The buffered messages will be written to PostgreSQL when it is turned off."

@@ -1,5 +1,6 @@
 //! Segments, the hashes of their transaction ids, and the partitions that they lie in.
 
+pub mod commits;
 pub mod hashes;
 pub mod partitions;
 pub mod segments;

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use chrono::{DateTime, TimeDelta, Utc};
 use sqlx::Row;
+use uuid::Uuid;
 
 use crate::ids::{GroupId, Offset, PartitionId, QueueId};
 use crate::store::error::{During, StoreError, StoreResult, Timed};
@@ -39,6 +40,8 @@ pub struct LockedPartition {
     pub encrypts: bool,
     /// Commit time of its last messages.
     pub last_write_at: DateTime<Utc>,
+    /// Id of its last message, if the row has it.
+    pub last_id: Option<Uuid>,
     /// The database's clock when it was asked for.
     pub asked_at: DateTime<Utc>,
 }
@@ -173,7 +176,7 @@ pub(in crate::store) async fn lock(
              LATERAL (SELECT dedup_window_seconds, encryption_enabled FROM queen.queues WHERE id = u.queue_id OFFSET 0) q, \
              LATERAL (SELECT id FROM queen.log_partitions WHERE queue_id = u.queue_id AND", newest!("name", "u.name"), ") n \
            ORDER BY n.id) k, \
-         LATERAL (SELECT ctid::text AS place, last_offset, last_offset >= greatest(log_start, txns_start) AS is_listed, last_write_at \
+         LATERAL (SELECT ctid::text AS place, last_offset, last_offset >= greatest(log_start, txns_start) AS is_listed, last_write_at, last_id \
            FROM queen.log_partitions p WHERE", newest!("id", "k.id"), "FOR NO KEY UPDATE OF p) p",
     ))
     .bind(queues)
@@ -192,6 +195,7 @@ pub(in crate::store) async fn lock(
                 window_seconds: row.try_get("dedup_window_seconds")?,
                 encrypts: row.try_get("encryption_enabled")?,
                 last_write_at: row.try_get("last_write_at")?,
+                last_id: row.try_get("last_id")?,
                 asked_at: row.try_get("asked_at")?,
             };
             let last_write_at = partition.last_write_at;
@@ -241,6 +245,7 @@ pub(in crate::store) async fn allot(
             window_seconds,
             encrypts,
             last_write_at: DateTime::<Utc>::MIN_UTC,
+            last_id: None,
             asked_at: DateTime::<Utc>::MIN_UTC,
         }
     };
@@ -254,6 +259,8 @@ pub(in crate::store) struct NewPartition {
     pub key: PartitionKey,
     /// Offset of the last message that this transaction stores in it.
     pub last_offset: i64,
+    /// Milliseconds between the commit times of its first and its last segment.
+    pub lead_ms: i32,
 }
 
 /// When partition `p` was made: when it was last written, unless the row says.
@@ -271,21 +278,22 @@ macro_rules! make {
             "WITH made AS ( \
                INSERT INTO queen.log_partitions (id, queue_id, name, last_offset, last_write_at, created_at) \
                  OVERRIDING SYSTEM VALUE \
-               SELECT n.id, n.queue_id, n.name, n.last_offset, statement_timestamp(), NULL \
-               FROM unnest($1::bigint[], $2::int[], $3::text[], $4::bigint[]) WITH ORDINALITY \
-                 AS n (id, queue_id, name, last_offset, ord) ORDER BY n.ord \
-               ON CONFLICT (queue_id, name) DO NOTHING RETURNING id, queue_id, last_write_at), \
+               SELECT n.id, n.queue_id, n.name, n.last_offset, statement_timestamp() + n.lead_ms * interval '1 millisecond', \
+                 CASE WHEN n.lead_ms > 0 THEN statement_timestamp() END \
+               FROM unnest($1::bigint[], $2::int[], $3::text[], $4::bigint[], $6::int[]) WITH ORDINALITY \
+                 AS n (id, queue_id, name, last_offset, lead_ms, ord) ORDER BY n.ord \
+               ON CONFLICT (queue_id, name) DO NOTHING RETURNING id, queue_id, statement_timestamp() AS first_write_at), \
              listed AS ( \
                INSERT INTO queen.log_age_lists (kind, queue_id, oldest_at, partition_ids) ",
             $listed,
-            ") SELECT id, last_write_at FROM made"
+            ") SELECT id, first_write_at FROM made"
         )
     };
 }
 
 /// Makes the rows as they are to stay: no update follows. Retention learns of them in the same statement. `rows` come sorted
-/// by key: whoever waits for another maker waits for a name behind all that it has made itself. Answers the time at which each
-/// was last written.
+/// by key: whoever waits for another maker waits for a name behind all that it has made itself. Returns the commit time of the
+/// first segment of each.
 pub(in crate::store) async fn make(
     tx: &mut Connection,
     rows: &[NewPartition],
@@ -294,12 +302,12 @@ pub(in crate::store) async fn make(
     // ids they fall into full lists.
     let sql = if rows.len() == 1 {
         make!(
-            "SELECT k.kind, m.queue_id, m.last_write_at, ARRAY[m.id] FROM made m CROSS JOIN (VALUES (0), (1)) AS k (kind) \
+            "SELECT k.kind, m.queue_id, m.first_write_at, ARRAY[m.id] FROM made m CROSS JOIN (VALUES (0), (1)) AS k (kind) \
            WHERE $5::bigint > 0"
         )
     } else {
         make!(
-            "SELECT k.kind, m.queue_id, min(m.last_write_at), array_agg(m.id) \
+            "SELECT k.kind, m.queue_id, min(m.first_write_at), array_agg(m.id) \
            FROM made m CROSS JOIN (VALUES (0), (1)) AS k (kind) GROUP BY k.kind, m.queue_id, m.id / $5"
         )
     };
@@ -309,6 +317,7 @@ pub(in crate::store) async fn make(
         .bind(rows.iter().map(|row| row.key.name.as_str()).collect::<Vec<_>>())
         .bind(rows.iter().map(|row| row.last_offset).collect::<Vec<_>>())
         .bind(LIST_MAX as i64)
+        .bind(rows.iter().map(|row| row.lead_ms).collect::<Vec<_>>())
         .fetch_all(tx)
         .timed("creating partitions")
         .await?;

@@ -3,9 +3,10 @@
 use std::collections::{BTreeMap, HashMap};
 
 use bytes::Bytes;
-use chrono::{DateTime, Utc};
+use chrono::{DateTime, SubsecRound, TimeDelta, Utc};
 use sqlx::Row;
 use sqlx::postgres::PgRow;
+use uuid::Uuid;
 
 use crate::ids::{MadeAt, Offset, PartitionId, TransactionHash};
 use crate::store::catalog::queues::corrupt;
@@ -25,6 +26,10 @@ pub struct NewSegment {
     pub hashes: Vec<TransactionHash>,
     /// When their transaction ids say that they were made.
     pub made: MadeAt,
+    /// Id of its last message.
+    pub last_id: Uuid,
+    /// Whether its commit time must be in a later millisecond than that of the message before it.
+    pub needs_later_millisecond: bool,
     /// The frames before sealing, for whoever keeps the newest segments in memory.
     pub body: Bytes,
     /// The sealed frames.
@@ -120,12 +125,17 @@ impl Opening {
         Opening { lock_timeout: Some("1s"), ..self }
     }
 
+    /// For a transaction in which the broker may work for several seconds between two statements.
+    pub fn slow(self) -> Opening {
+        Opening { idle_timeout: Some("30s"), ..self }
+    }
+
     /// How to begin again after `error`. A session that the server has ended for its silence may belong to a broker that was
     /// paused, or to one that had so much to compress: that one would never come to an end. If somebody held a row for a whole
     /// statement timeout, whoever needs it must not keep the others as long again.
     pub fn after(self, error: &StoreError) -> Opening {
         match error {
-            StoreError::Closed { .. } => Opening { idle_timeout: Some("30s"), ..self },
+            StoreError::Closed { .. } => self.slow(),
             error if error.is_timeout() => self.impatient(),
             _ => self,
         }
@@ -160,6 +170,13 @@ impl Store {
     }
 }
 
+/// The commit time of a segment `n`.
+macro_rules! commit_time {
+    () => {
+        "CASE WHEN n.made THEN n.floor ELSE greatest(statement_timestamp(), n.floor) END + n.lead_ms * interval '1 millisecond'"
+    };
+}
+
 impl AppendTx {
     /// For what other modules of the store do in the same flush.
     pub(in crate::store) fn connection(&mut self) -> &mut Transaction {
@@ -185,15 +202,23 @@ impl AppendTx {
         Ok(new)
     }
 
-    /// Makes the new partitions that get segments. Answers when each was written.
-    async fn make_partitions(&mut self, segments: &[NewSegment]) -> StoreResult<HashMap<PartitionId, DateTime<Utc>>> {
+    /// Makes the new partitions that get segments. Returns the commit time of the first segment of each.
+    async fn make_partitions(
+        &mut self,
+        segments: &[NewSegment],
+        leads: &[i32],
+    ) -> StoreResult<HashMap<PartitionId, DateTime<Utc>>> {
         if self.new.is_empty() {
             return Ok(HashMap::new());
         }
-        let ends = last_offsets(segments.iter());
+        // Later segments of a partition replace earlier ones.
+        let end = |(s, lead): (&NewSegment, &i32)| (s.partition, (s.base_offset.0 + s.hashes.len() as i64 - 1, *lead));
+        let ends: HashMap<PartitionId, (i64, i32)> = segments.iter().zip(leads).map(end).collect();
         let rows: Vec<NewPartition> = std::mem::take(&mut self.new)
             .into_iter()
-            .filter_map(|(key, id)| Some(NewPartition { id: id.0, key, last_offset: *ends.get(&id)? }))
+            .filter_map(|(key, id)| {
+                ends.get(&id).map(|&(last_offset, lead_ms)| NewPartition { id: id.0, key, last_offset, lead_ms })
+            })
             .collect();
         let made = partitions::make(&mut self.tx, &rows).await?;
         Ok(made.into_iter().map(|(id, at)| (PartitionId(id), at)).collect())
@@ -214,17 +239,20 @@ impl AppendTx {
         Ok(read.into_iter().map(|mut segments| segments.pop()).collect())
     }
 
-    /// Stores the segments and their hashes and moves the allocators. All segments of one partition carry one commit
-    /// time, stamped here, under the lock, and never before the partition's last one (I7): `statement_timestamp()` is one
-    /// instant for the whole statement, which starts after the locks were granted. A partition that was empty is entered
-    /// where retention looks for its work. A new one is made first, with its allocator where it is to be, and its segments
-    /// carry its time. Answers the commit time per partition. [`StoreError::Overtaken`]: somebody else made one.
-    pub async fn insert_segments(
-        &mut self,
-        segments: &[NewSegment],
-    ) -> StoreResult<HashMap<PartitionId, DateTime<Utc>>> {
+    /// Stores the segments and their hashes, and advances the partition rows. The segments of one partition must be adjacent and in
+    /// offset order. Returns the commit time of each segment.
+    ///
+    /// The commit time is taken under the partition lock and is never before that of the partition's previous segment (I7):
+    /// `statement_timestamp()` is one instant for the whole statement, which starts after the locks were granted. All segments of a
+    /// partition get the same time, except where one needs a later millisecond.
+    ///
+    /// New partitions are created first, and partitions that were empty are registered for retention.
+    /// [`StoreError::Overtaken`] means that another transaction created one of the new partitions.
+    pub async fn insert_segments(&mut self, segments: &[NewSegment]) -> StoreResult<Vec<DateTime<Utc>>> {
         let ids: Vec<i64> = segments.iter().map(|s| s.partition.0).collect();
-        let mut stamps = self.make_partitions(segments).await?;
+        let by_partition = || segments.chunk_by(|one, next| one.partition == next.partition);
+        let leads: Vec<i32> = by_partition().flat_map(leads_ms).collect();
+        let created = self.make_partitions(segments, &leads).await?;
         self.list_for_retention(&ids).await?;
         let bases: Vec<i64> = segments.iter().map(|s| s.base_offset.0).collect();
         let counts: Vec<i32> = segments.iter().map(|s| s.hashes.len() as i32).collect();
@@ -232,31 +260,42 @@ impl AppendTx {
         let hashes: Vec<Vec<u8>> = segments.iter().map(|s| pack_hashes(&s.hashes)).collect();
         let dated: Vec<_> = segments.iter().map(|s| s.made.span()).collect();
         let frames: Vec<&[u8]> = segments.iter().map(|s| s.frames.as_slice()).collect();
-        // Of a new partition its one commit time, of another the time that this one must not precede.
-        let made: Vec<bool> = segments.iter().map(|s| stamps.contains_key(&s.partition)).collect();
-        let floors: Vec<Option<DateTime<Utc>>> = segments
-            .iter()
-            .map(|s| stamps.get(&s.partition).copied().or(self.rows.get(&s.partition).map(|row| row.last_write_at)))
-            .collect();
-        let ends = last_offsets(segments.iter().filter(|s| !stamps.contains_key(&s.partition)));
-        let rows = || ends.keys().map(|id| self.rows.get(id));
+        let made: Vec<bool> = segments.iter().map(|s| created.contains_key(&s.partition)).collect();
+        // A floor is the exact commit time of a new partition, and the earliest allowed commit time of an existing one.
+        let (mut floors, mut places) = (Vec::with_capacity(segments.len()), Vec::with_capacity(segments.len()));
+        for of_partition in by_partition() {
+            let Some((first, rest)) = of_partition.split_first() else { continue };
+            let row = self.rows.get(&first.partition);
+            let floor = match (created.get(&first.partition), row) {
+                (Some(at), _) => *at,
+                (None, Some(row)) if first.needs_later_millisecond => next_millisecond(row.last_write_at),
+                (None, Some(row)) => row.last_write_at,
+                (None, None) => return Err(corrupt("log_partitions", format!("{} is not locked", first.partition))),
+            };
+            floors.extend(of_partition.iter().map(|_| floor));
+            // Only the last segment of a partition updates its row.
+            places.extend(rest.iter().map(|_| None).chain([row.map(|row| row.place.as_str())]));
+        }
+        let existing = places.iter().flatten().count();
         // Whole rows are found by their place: the lock statement has read them, and nobody can have moved them since.
         let (moved, now, xid): (i64, DateTime<Utc>, String) = sqlx::query_as(concat!(
             "WITH segments AS ( \
                INSERT INTO queen.log_segments (partition_id, base_offset, created_at, message_count, payload_bytes, frames) \
-               SELECT id, base, CASE WHEN made THEN floor ELSE greatest(statement_timestamp(), floor) END, count, bytes, frames \
+               SELECT id, base, ", commit_time!(), ", count, bytes, frames \
                FROM (SELECT unnest($1::bigint[]), unnest($2::bigint[]), unnest($3::int[]), unnest($4::int[]), unnest($6::bytea[]), \
-                 unnest($7::boolean[]), unnest($8::timestamptz[])) AS n (id, base, count, bytes, frames, made, floor)), \
+                 unnest($7::boolean[]), unnest($8::timestamptz[]), unnest($13::int[])) \
+                 AS n (id, base, count, bytes, frames, made, floor, lead_ms)), \
              txns AS ( \
                INSERT INTO queen.log_txns (partition_id, base_offset, created_at, hashes, dated) \
                SELECT id, base, at, hashes, dated_from IS NOT NULL AND at BETWEEN dated_from AND dated_until \
-               FROM (SELECT unnest($1), unnest($2), unnest($5::bytea[]), unnest($7), unnest($8), unnest($11::timestamptz[]), \
-                   unnest($12::timestamptz[])) AS n (id, base, hashes, made, floor, dated_from, dated_until), \
-                 LATERAL (SELECT CASE WHEN made THEN floor ELSE greatest(statement_timestamp(), floor) END) AS t (at)), \
+               FROM (SELECT unnest($1), unnest($2), unnest($5::bytea[]), unnest($7), unnest($8), unnest($13), unnest($11::timestamptz[]), \
+                   unnest($12::timestamptz[])) AS n (id, base, hashes, made, floor, lead_ms, dated_from, dated_until), \
+                 LATERAL (SELECT ", commit_time!(), ") AS t (at)), \
              moved AS ( \
-               UPDATE queen.log_partitions p SET last_offset = n.last_offset, \
-                 last_write_at = greatest(statement_timestamp(), p.last_write_at), created_at = ", made_at!(), " \
-               FROM (SELECT unnest($9::text[])::tid, unnest($10::bigint[])) AS n (place, last_offset) \
+               UPDATE queen.log_partitions p SET last_offset = n.last_offset, last_id = n.last_id, \
+                 last_write_at = ", commit_time!(), ", created_at = ", made_at!(), " \
+               FROM (SELECT unnest($9::text[])::tid, unnest($2) + unnest($3) - 1, unnest($10::uuid[]), false, unnest($8), unnest($13)) \
+                 AS n (place, last_offset, last_id, made, floor, lead_ms) \
                WHERE p.ctid = n.place AND p.last_offset < n.last_offset RETURNING 1) \
              SELECT count(*), statement_timestamp(), pg_current_xact_id()::text FROM moved",
         ))
@@ -266,21 +305,22 @@ impl AppendTx {
         .bind(bytes)
         .bind(hashes)
         .bind(frames)
-        .bind(made)
-        .bind(floors)
-        .bind(rows().map(|row| Some(row?.place.as_str())).collect::<Vec<_>>())
-        .bind(ends.values().copied().collect::<Vec<_>>())
+        .bind(&made)
+        .bind(&floors)
+        .bind(places)
+        .bind(segments.iter().map(|s| s.last_id).collect::<Vec<_>>())
         .bind(dated.iter().map(|span| span.map(|(from, _)| from)).collect::<Vec<_>>())
         .bind(dated.iter().map(|span| span.map(|(_, until)| until)).collect::<Vec<_>>())
+        .bind(&leads)
         .fetch_one(&mut *self.tx)
         .timed("storing segments")
         .await?;
         self.xid = xid.parse().ok();
-        if moved != ends.len() as i64 {
-            return Err(corrupt("log_partitions", format!("{moved} of {} allocators moved", ends.len())));
+        if moved != existing as i64 {
+            return Err(corrupt("log_partitions", format!("{moved} of {existing} partition rows were updated")));
         }
-        stamps.extend(ends.keys().zip(rows()).filter_map(|(id, row)| Some((*id, now.max(row?.last_write_at)))));
-        Ok(stamps)
+        let firsts = floors.into_iter().zip(made).map(|(floor, is_new)| if is_new { floor } else { floor.max(now) });
+        Ok(firsts.zip(leads).map(|(first, lead)| first + TimeDelta::milliseconds(lead.into())).collect())
     }
 
     /// Enters the partitions that were empty where retention looks for its work. A statement of its own: most flushes
@@ -304,14 +344,17 @@ impl AppendTx {
     }
 }
 
-/// The last offset that segments take, by partition.
-fn last_offsets<'a>(segments: impl Iterator<Item = &'a NewSegment>) -> BTreeMap<PartitionId, i64> {
-    let mut ends: BTreeMap<PartitionId, i64> = BTreeMap::new();
-    for segment in segments {
-        let end = ends.entry(segment.partition).or_default();
-        *end = (*end).max(segment.base_offset.0 + segment.hashes.len() as i64 - 1);
-    }
-    ends
+/// For each segment of one partition, how many milliseconds its commit time is after that of the first.
+fn leads_ms(segments: &[NewSegment]) -> impl Iterator<Item = i32> {
+    segments.iter().enumerate().scan(0, |lead, (nth, segment)| {
+        *lead += i32::from(nth > 0 && segment.needs_later_millisecond);
+        Some(*lead)
+    })
+}
+
+/// The start of the millisecond that follows `at`.
+pub fn next_millisecond(at: DateTime<Utc>) -> DateTime<Utc> {
+    at.trunc_subsecs(3) + TimeDelta::milliseconds(1)
 }
 
 fn pack_hashes(hashes: &[TransactionHash]) -> Vec<u8> {

@@ -4,6 +4,7 @@
 
 mod acks;
 mod deduplication;
+pub mod hanging_commits;
 mod outage;
 mod overtaken;
 mod pops;

@@ -33,6 +33,7 @@ BEGIN
       EXECUTE format('DELETE FROM queen.%I', t.tablename);
     END IF;
   END LOOP;
+  DELETE FROM queen.deleted_queues;
   PERFORM setval('queen.kv_versions', 1, false);
 END $$";
 

@@ -1,3 +1,4 @@
-//! Payloads at rest.
+//! Stored messages: their encryption, ids and times.
 
 mod encryption;
+mod order;

@@ -1,15 +1,40 @@
-//! Where a duplicate is decided ([`Partition::stored`]). One partition in a flush: what is stored in it already, and what is added.
+//! Deduplication: decides whether a message is already stored in its partition.
+//!
+//! # The rule
+//!
+//! The deduplication key of a message is its transaction id. Every write stores the 128-bit hashes of its keys in `queen.log_txns`, in
+//! offset order. [`Partition::stored`] gives one of three results for a message:
+//!
+//! - [`Stored::Itself`]: a stored message has the same key and the same message id. This happens when a write is retried after a
+//!   COMMIT whose response was lost. It applies even if the queue does not deduplicate.
+//! - [`Stored::Duplicate`]: another message with the same key is stored within the queue's `dedupWindowSeconds`.
+//! - `None`: the message is new.
+//!
+//! For an ordinary push, the window counts from the commit of the original. A message from the disk spool or from `queen.push` may have
+//! waited longer than the window, so the rule compares the times at which the two messages were accepted. Their UUIDv7 ids hold those
+//! times.
+//!
+//! # How a flush applies it
+//!
+//! 1. `Append::begin` locks the partition rows and reads the window with them. No other broker can write to these partitions until the
+//!    flush ends, which makes the result exact with any number of brokers.
+//! 2. `Append::look_up` asks the hash cache (`hash_cache/mod.rs`) at which offsets each key may be stored. For most keys there is no
+//!    such offset. For the others it reads the stored hashes and message ids, and records each match as an [`Original`].
+//! 3. The writer calls [`Partition::stored`] for each message and [`Partition::add`] for the new ones. Added messages count as
+//!    originals for the rest of the flush.
+//!
+//! A partition in which a message was found is announced to consumers as if it had been written. The producer is probably retrying a
+//! write whose outcome it never learned, and that write may never have been announced.
 
 use std::collections::HashMap;
 use std::time::Duration;
 
-use bytes::Bytes;
 use uuid::Uuid;
 
+use super::order::OrderedSegments;
 use crate::broker::messages::landed::Appended;
 use crate::broker::messages::packed::Packed;
-use crate::broker::messages::segment::{self, SEGMENT_BYTES_MAX, SEGMENT_MESSAGES_MAX};
-use crate::ids::{MadeAt, Offset, PartitionId, TransactionHash, made_ms};
+use crate::ids::{Offset, PartitionId, TransactionHash, made_ms};
 use crate::store::messages::partitions::LockedPartition;
 use crate::store::messages::segments::NewSegment;
 
@@ -63,14 +88,16 @@ pub struct Partition {
     here: HashMap<TransactionHash, Original>,
     /// The first offset at which a lost commit has stored something.
     recovered: Option<Offset>,
-    segments: Segments,
+    /// Whether consumers are notified even if this flush stores nothing here.
+    is_announced: bool,
+    segments: OrderedSegments,
 }
 
 impl Partition {
     pub(super) fn new(locked: LockedPartition, zstd_level: i32) -> Partition {
         Partition {
             last_offset: locked.last_offset,
-            segments: Segments::new(locked.id, zstd_level),
+            segments: OrderedSegments::new(&locked, zstd_level),
             locked,
             now_ms: 0,
             waited: Duration::ZERO,
@@ -79,6 +106,7 @@ impl Partition {
             originals: HashMap::new(),
             here: HashMap::new(),
             recovered: None,
+            is_announced: false,
         }
     }
 
@@ -172,31 +200,32 @@ impl Partition {
             }
         };
         let inside = originals.filter(|original| apart(original) <= window);
-        inside.min_by_key(|original| original.offset).copied().map(Stored::Duplicate)
+        let original = inside.min_by_key(|original| original.offset).copied();
+        self.is_announced |= original.is_some();
+        original.map(Stored::Duplicate)
     }
 
-    /// Adds a message that is not stored, at the next offset.
-    pub fn add(&mut self, part: &Part<'_>, index: usize) -> Offset {
+    /// Adds a message that is not stored, at the next offset. Returns that offset and the id under which it is stored.
+    pub fn add(&mut self, part: &Part<'_>, index: usize) -> (Offset, Uuid) {
         let offset = self.last_offset.next();
         self.last_offset = offset;
-        self.segments.add(offset, part.packed, index);
-        if self.keys_may_repeat
-            && let (Some(hash), Some(id)) = (part.packed.hashes.get(index), part.packed.ids.get(index))
-        {
-            self.here.insert(*hash, Original { offset, id: *id, age: Duration::ZERO });
+        let (id, hash) = self.segments.add(offset, part.packed, index);
+        if self.keys_may_repeat {
+            self.here.insert(hash, Original { offset, id, age: Duration::ZERO });
         }
-        offset
+        (offset, id)
     }
 
     /// An earlier commit may have stored something here of which nobody was told.
     pub fn tell_again(&mut self) {
-        self.recovered.get_or_insert(Offset::NONE);
+        self.is_announced = true;
     }
 
     /// What others are to be told.
     pub(super) fn landed(&self) -> Option<Appended> {
         let first = match self.recovered {
-            None if self.last_offset == self.locked.last_offset => return None,
+            None if self.last_offset == self.locked.last_offset && !self.is_announced => return None,
+            None if self.last_offset == self.locked.last_offset => Offset::NONE,
             None => self.locked.last_offset.next(),
             Some(recovered) => recovered,
         };
@@ -205,63 +234,11 @@ impl Partition {
 
     /// Bytes that are still to be compressed.
     pub(super) fn open_bytes(&self) -> usize {
-        self.segments.body.len()
+        self.segments.open_bytes()
     }
 
     pub(super) fn take_segments(&mut self) -> Vec<NewSegment> {
         self.segments.finish()
-    }
-}
-
-/// Packs messages of one partition, at consecutive offsets, into segments of bounded size.
-#[derive(Debug)]
-struct Segments {
-    partition: PartitionId,
-    zstd_level: i32,
-    done: Vec<NewSegment>,
-    open: Option<NewSegment>,
-    body: Vec<u8>,
-}
-
-impl Segments {
-    fn new(partition: PartitionId, zstd_level: i32) -> Segments {
-        Segments { partition, zstd_level, done: Vec::new(), open: None, body: Vec::new() }
-    }
-
-    /// Appends the message `index` of `packed` at `offset`.
-    fn add(&mut self, offset: Offset, packed: &Packed, index: usize) {
-        let segment = self.open.get_or_insert_with(|| NewSegment {
-            partition: self.partition,
-            base_offset: offset,
-            hashes: Vec::new(),
-            made: MadeAt::default(),
-            body: Bytes::new(),
-            frames: Vec::new(),
-        });
-        let frame = packed.frame(index);
-        if self.body.is_empty() {
-            // What is kept in memory has no room to grow.
-            self.body.reserve_exact(packed.rest(index).min(SEGMENT_BYTES_MAX + frame.len()));
-        }
-        self.body.extend_from_slice(frame);
-        segment.hashes.extend(packed.hashes.get(index));
-        segment.made = segment.made.and(packed.made.get(index).copied().flatten());
-        if self.body.len() >= SEGMENT_BYTES_MAX || segment.hashes.len() >= SEGMENT_MESSAGES_MAX {
-            self.close();
-        }
-    }
-
-    fn finish(&mut self) -> Vec<NewSegment> {
-        self.close();
-        std::mem::take(&mut self.done)
-    }
-
-    fn close(&mut self) {
-        if let Some(mut segment) = self.open.take() {
-            segment.frames = segment::seal(&self.body, self.zstd_level);
-            segment.body = std::mem::take(&mut self.body).into();
-            self.done.push(segment);
-        }
     }
 }
 
@@ -289,6 +266,7 @@ mod tests {
             window_seconds,
             encrypts: false,
             last_write_at: DateTime::UNIX_EPOCH,
+            last_id: None,
             asked_at: DateTime::UNIX_EPOCH,
         };
         Partition::new(locked, 1)

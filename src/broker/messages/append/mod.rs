@@ -4,12 +4,13 @@
 //! ```text
 //! begin    lock names of keys and timers, then the partitions in id order
 //! look up  what of the messages is stored already (`duplicates.rs` has the rule)
-//! add      give the others offsets
+//! add      give the others offsets (`order.rs` keeps ids and times in offset order)
 //! finish   store them, COMMIT; then say where they landed
 //! ```
 //! Whatever else is to commit with the messages (cursors, dead letters, marks of the spool) goes through [`Append::tx`].
 
 mod duplicates;
+mod order;
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
@@ -21,6 +22,7 @@ use uuid::Uuid;
 use super::cache::{OpenSegment, SegmentCache};
 use super::hash_cache::{DedupBudget, DedupMemory, Gap};
 use super::segment::{FrameError, Frames};
+use super::unknown_commits::UnknownCommits;
 use crate::broker::concurrency::long_work;
 use crate::broker::messages::landed::Landed;
 use crate::broker::messages::meter::meter;
@@ -46,6 +48,8 @@ pub struct Writing {
     pub cache: SegmentCache,
     /// What memories of transaction ids may take.
     pub dedup: Arc<DedupBudget>,
+    /// Receives the commits whose response was lost.
+    pub unknown_commits: UnknownCommits,
 }
 
 /// Where partitions that do not exist are made. At first with their first messages, in one transaction. That fails as
@@ -283,11 +287,14 @@ impl<'a> Append<'a> {
             self.memory.trim(Instant::now());
             return Ok(Finished::Done(landed));
         }
-        let stamps = if segments.is_empty() { HashMap::new() } else { self.tx.insert_segments(&segments).await? };
+        let stamps = if segments.is_empty() { Vec::new() } else { self.tx.insert_segments(&segments).await? };
         let xid = self.tx.xid();
         match self.tx.commit().await {
             Ok(()) => {}
             Err(error @ StoreError::OutcomeUnknown { .. }) => {
+                if let Some(xid) = xid {
+                    self.writing.unknown_commits.add(xid, self.generation, &landed);
+                }
                 let segment = segments.first().map(|segment| (segment.partition, segment.base_offset));
                 return Ok(Finished::Lost(LostCommit { error, xid, segment, landed }));
             }
@@ -394,7 +401,7 @@ fn remember(
     cache: &SegmentCache,
     partitions: &[Option<Partition>],
     segments: &[NewSegment],
-    stamps: &HashMap<PartitionId, DateTime<Utc>>,
+    stamps: &[DateTime<Utc>],
     generation: u64,
 ) {
     let now = Instant::now();
@@ -403,25 +410,23 @@ fn remember(
     for partition in partitions.iter().flatten() {
         if partition.window().is_zero() {
             unprobed.insert(partition.id());
-        } else if partition.locked().is_new && stamps.contains_key(&partition.id()) {
+        } else if partition.locked().is_new && partition.last_offset() > Offset::NONE {
             memory.start(partition.id(), partition.window(), now);
         }
     }
-    for segment in segments {
-        if let Some(created_at) = stamps.get(&segment.partition) {
-            if !unprobed.contains(&segment.partition) {
-                let key = (segment.partition, segment.base_offset);
-                memory.add(key, &segment.hashes, segment.made, *created_at, now);
-            }
-            let segment = OpenSegment {
-                partition: segment.partition,
-                base_offset: segment.base_offset,
-                message_count: segment.hashes.len(),
-                created_at: *created_at,
-                frames: Frames::of_body(segment.body.clone()),
-            };
-            cache.add(segment, generation);
+    for (segment, created_at) in segments.iter().zip(stamps) {
+        if !unprobed.contains(&segment.partition) {
+            let key = (segment.partition, segment.base_offset);
+            memory.add(key, &segment.hashes, segment.made, *created_at, now);
         }
+        let segment = OpenSegment {
+            partition: segment.partition,
+            base_offset: segment.base_offset,
+            message_count: segment.hashes.len(),
+            created_at: *created_at,
+            frames: Frames::of_body(segment.body.clone()),
+        };
+        cache.add(segment, generation);
     }
     memory.trim(now);
 }

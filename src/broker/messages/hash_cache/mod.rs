@@ -1,12 +1,32 @@
-//! What one push shard or transaction lane remembers of recent transaction ids, so that most pushes need not ask PostgreSQL.
+//! The hash cache: remembers the keys of recent messages, so that most pushes need no deduplication query.
 //!
-//! A memory says "surely new" or "look at these offsets"; PostgreSQL decides the rest, under the partition lock, in the
-//! same transaction (I9). Per partition it covers a run of offsets without gaps, up to `next`; what others pushed above that
-//! is read before it is used, and taken in only when the read has succeeded. It keeps 64 of the 128 bits of a hash, for one to
-//! two windows; of ids that say when they were made, for a minute (`recent.rs`). A partition that gets no pushes is dropped after
-//! that, and past the bound whole partitions are dropped: their next push reads the window again.
+//! The cache never decides that a message is a duplicate. For a key, [`DedupMemory::candidates`] returns the offsets at which it may be
+//! stored. No offset means that the key is new. Otherwise the flush reads those rows from PostgreSQL and applies the rule in
+//! `append/duplicates.rs`. A false candidate therefore costs one query, which is why 64 of the 128 bits of a hash are enough. A missing
+//! candidate would let a duplicate through, and the rest of this module exists to prevent that.
 //!
-//! This is memory only. Whether a message is a duplicate is decided by `Partition::stored` in `append/duplicates.rs`.
+//! # Staying complete
+//!
+//! Each push shard, transaction lane and timer task has its own [`DedupMemory`], and uses it only while it holds the partition lock.
+//! For each partition, the cache knows the offset up to which it is complete. If the locked row shows a higher offset, another writer has
+//! added messages. [`DedupMemory::gap`] then names the missing range, the flush reads it, and [`DedupMemory::fill`] adds it. For a
+//! partition that is not cached, the gap is the whole deduplication window.
+//!
+//! A flush adds its own keys ([`DedupMemory::add`]) only after its COMMIT has succeeded. A commit with an unknown outcome simply shows
+//! up as a gap in the next flush.
+//!
+//! After a restart or failover of PostgreSQL, the same offsets may hold other messages. [`DedupMemory::follow`] clears the cache in that
+//! case, and also when the database clock was set back.
+//!
+//! # Staying small
+//!
+//! - The keys of a partition are kept in two generations. The older one is dropped when the newer one covers the window, so a key stays
+//!   for one to two windows. A partition without pushes is dropped after two windows.
+//! - A key that is a UUIDv7 created about when it was stored is called *dated*. Its timestamp tells where in the log to search, so
+//!   dated keys are cached for at most a minute (`recent.rs`). An older one is looked up in PostgreSQL by its timestamp
+//!   ([`DedupMemory::dated_since`]).
+//! - All caches of a broker share one [`DedupBudget`]. Above it, randomly chosen partitions are evicted, and the next push to each of
+//!   them reads its window again.
 
 mod ids;
 mod recent;

@@ -35,6 +35,7 @@ fn locked(last: i64, written: i64) -> LockedPartition {
         window_seconds: 60,
         encrypts: false,
         last_write_at: at(written),
+        last_id: None,
         asked_at: at(written),
     }
 }

@@ -57,6 +57,7 @@ async fn a_queue_deleted_while_its_broker_is_down_does_not_come_back() {
     drained(&broker).await;
     assert_eq!(broker.pop(&Pop::queue("large")).await.messages.len(), 1);
     assert!(ids(&broker, "p").await.is_empty());
+    assert_eq!(modes(&broker).await["bufferStats"]["failedFiles"]["count"], 0, "stored messages are not quarantined");
 }
 
 /// Each file takes a descriptor, and a look in every round.

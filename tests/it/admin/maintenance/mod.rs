@@ -1,6 +1,7 @@
 //! Maintenance modes and the disk spool (I8).
 
 mod crash;
+mod deleted_queues;
 mod faults;
 mod histories;
 mod left_behind;

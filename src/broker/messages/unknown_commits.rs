@@ -1,0 +1,82 @@
+//! Commits of messages whose response was lost or timed out.
+//!
+//! Such a commit may take effect minutes later, for example when a synchronous standby returns. Announcing its partitions immediately is
+//! not enough: a consumer would find them empty, and the ready index would drop them again. So the transaction is polled until it has
+//! ended, and its partitions are announced then. Whether it committed does not matter, because a needless announcement only costs one
+//! empty claim.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+use super::landed::{Appended, Landed};
+use crate::store::Store;
+
+/// Interval between two polls while there is such a commit.
+const POLL_EVERY: Duration = Duration::from_millis(200);
+/// Each commit in progress occupies a server connection, so beyond this number the oldest has almost certainly ended. It is left to the
+/// periodic scan of the ready index.
+const COMMITS_MAX: usize = 4096;
+
+/// The commits with an unknown outcome of one broker. A cheap clone.
+#[derive(Clone, Debug, Default)]
+pub struct UnknownCommits {
+    commits: Arc<Mutex<VecDeque<Commit>>>,
+    added: Arc<Notify>,
+}
+
+#[derive(Debug)]
+struct Commit {
+    xid: u64,
+    /// The store's generation when the transaction began. A restart or failover of the database ends the transaction.
+    generation: u64,
+    partitions: Vec<Appended>,
+}
+
+impl UnknownCommits {
+    /// Starts watching a transaction that may have stored messages in these partitions.
+    pub(super) fn add(&self, xid: u64, generation: u64, landed: &Landed) {
+        if landed.partitions().is_empty() {
+            return;
+        }
+        // The writer counts new partitions when it learns the outcome.
+        let partitions = landed.partitions().iter().map(|partition| Appended { is_new: false, ..*partition }).collect();
+        let mut commits = self.commits.lock();
+        if commits.len() >= COMMITS_MAX {
+            commits.pop_front();
+        }
+        commits.push_back(Commit { xid, generation, partitions });
+        self.added.notify_one();
+    }
+
+    /// Waits until at least one of the transactions has ended, and returns the partitions to announce.
+    pub async fn next_ended(&self, store: &Store) -> Landed {
+        loop {
+            let xids: Vec<u64> = self.commits.lock().iter().map(|commit| commit.xid).collect();
+            if xids.is_empty() {
+                self.added.notified().await;
+                continue;
+            }
+            match store.ended_transactions(&xids).await {
+                Ok(ended) => {
+                    let (generation, mut partitions) = (store.generation().now(), Vec::new());
+                    self.commits.lock().retain_mut(|commit| {
+                        let has_ended = commit.generation != generation || ended.contains(&commit.xid);
+                        if has_ended {
+                            partitions.append(&mut commit.partitions);
+                        }
+                        !has_ended
+                    });
+                    if !partitions.is_empty() {
+                        return Landed::new(partitions);
+                    }
+                }
+                Err(error) => tracing::debug!(%error, "could not check commits with an unknown outcome; retrying"),
+            }
+            tokio::time::sleep(POLL_EVERY).await;
+        }
+    }
+}

@@ -1,0 +1,106 @@
+//! Decides where the records of one piece of a spool file go: to their queue, or to quarantine if it was deleted after they were accepted.
+
+use std::collections::HashMap;
+
+use futures_util::{StreamExt, stream};
+use indexmap::IndexMap;
+
+use super::{Drain, PARTITIONS_AT_ONCE, Refusal, mark_of};
+use crate::broker::catalog::queues::Queue;
+use crate::broker::error::BrokerError;
+use crate::broker::push::JobError;
+use crate::broker::push::destinations::Destination;
+use crate::broker::spool::backlog::PartitionName;
+use crate::broker::spool::files::SpoolFile;
+use crate::broker::spool::record::Record;
+use crate::ids::QueueName;
+use crate::store::spool::{QueueDeletion, SpoolMark};
+
+/// The records of one piece, by partition.
+type Parts = IndexMap<PartitionName, Vec<Record>>;
+
+/// Where the records of one partition go.
+pub(super) struct Route {
+    /// This many records, the first ones, were meant for a deleted queue and are dealt with.
+    pub obsolete: usize,
+    /// The queue for the others, or why they have to wait.
+    pub queue: Result<Queue, Refusal>,
+}
+
+impl Drain {
+    /// Finds or creates the queues, and quarantines all obsolete records in one file. Returns a route for each partition, in order.
+    pub(super) async fn route(&self, file: &SpoolFile, parts: &Parts) -> Vec<Route> {
+        let destinations = self.destinations_of(parts).await;
+        let gone = || Refusal::Passing(JobError::QueueGone.text().to_string());
+        let (mut routes, mut obsolete) = (Vec::with_capacity(parts.len()), Vec::new());
+        for (name, records) in parts {
+            routes.push(match destinations.get(&name.queue).cloned().unwrap_or_else(|| Err(gone())) {
+                Err(refusal) => Route { obsolete: 0, queue: Err(refusal) },
+                Ok(Destination { queue, deletion }) => {
+                    let precedes = |record: &&Record| deletion.as_ref().is_some_and(|at| self.precedes(record, at));
+                    let count = records.iter().take_while(precedes).count();
+                    obsolete.extend(records.get(..count).filter(|first| !first.is_empty()).map(|first| (name, first)));
+                    Route { obsolete: count, queue: queue.ok_or_else(gone) }
+                }
+            });
+        }
+        if !obsolete.is_empty()
+            && let Err(refusal) = self.quarantine(file, &obsolete).await
+        {
+            for route in routes.iter_mut().filter(|route| route.obsolete > 0) {
+                *route = Route { obsolete: 0, queue: Err(refusal.clone()) };
+            }
+        }
+        routes
+    }
+
+    /// Whether a record was accepted before this deletion of its queue.
+    fn precedes(&self, record: &Record, deletion: &QueueDeletion) -> bool {
+        let own_us = record.header.accepted_ms.saturating_mul(1000);
+        let accepted_us = record.header.accepted_database_us.or_else(|| self.spool.clock().convert(own_us));
+        accepted_us.unwrap_or(own_us) < deletion.at.timestamp_micros()
+    }
+
+    async fn destinations_of<'a>(&self, parts: &'a Parts) -> HashMap<&'a QueueName, Result<Destination, Refusal>> {
+        let mut by_queue: HashMap<&QueueName, Vec<&Record>> = HashMap::new();
+        for (name, records) in parts {
+            by_queue.entry(&name.queue).or_default().extend(records);
+        }
+        let mut lookups = Vec::with_capacity(by_queue.len());
+        for (queue, records) in by_queue {
+            lookups.push(async move {
+                let all_precede = |at: &QueueDeletion| records.iter().all(|record| self.precedes(record, at));
+                (queue, self.destinations.resolve(queue.borrow(), all_precede).await.map_err(refusal_of))
+            });
+        }
+        stream::iter(lookups).buffer_unordered(PARTITIONS_AT_ONCE).collect().await
+    }
+
+    /// Takes the records out of the backlog. Those that an earlier run of the broker had already stored were deleted with their queue,
+    /// and are not quarantined.
+    async fn quarantine(&self, file: &SpoolFile, parts: &[(&PartitionName, &[Record])]) -> Result<(), Refusal> {
+        let marks: Vec<SpoolMark> = parts.iter().map(|(name, _)| mark_of(file.id, name)).collect();
+        let positions = self.store.spool_positions(&marks).await.map_err(|error| refusal_of(error.into()))?;
+        let mut unstored = Vec::new();
+        for ((_, records), stored) in parts.iter().zip(positions) {
+            unstored.extend(records.iter().filter(|record| Some(record.header.position) > stored).cloned());
+        }
+        if let Some(queue) = unstored.first().map(|record| record.header.queue.clone()) {
+            let records = unstored.len();
+            let path = self.spool.quarantine(file.id, unstored).await.map_err(Refusal::Passing)?;
+            tracing::error!(records, queue, file = %path.display(), "quarantined spooled messages because their queue was deleted");
+        }
+        for (name, records) in parts {
+            self.spool.backlog().remove(name, records.len() as u64, records.iter().map(Record::size).sum());
+            self.spool.backlog().release(name);
+        }
+        Ok(())
+    }
+}
+
+fn refusal_of(error: BrokerError) -> Refusal {
+    match error {
+        BrokerError::NoDatabase(error) => Refusal::Away(error.to_string()),
+        error => Refusal::Passing(error.to_string()),
+    }
+}

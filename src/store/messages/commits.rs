@@ -1,0 +1,33 @@
+//! Commits that are still in progress, for example because they wait for a synchronous standby.
+
+use crate::store::Store;
+use crate::store::error::{StoreResult, Timed};
+
+impl Store {
+    /// Returns those of the transactions that have ended, so that every later statement sees what they committed.
+    ///
+    /// `pg_xact_status` is not enough: on some versions it reports a commit that still waits for a standby and is not yet visible.
+    pub async fn ended_transactions(&self, xids: &[u64]) -> StoreResult<Vec<u64>> {
+        let ended: Vec<String> = sqlx::query_scalar(
+            "SELECT xid FROM unnest($1::text[]) AS u (xid) WHERE pg_visible_in_snapshot(xid::xid8, pg_current_snapshot())",
+        )
+        .bind(xids.iter().map(u64::to_string).collect::<Vec<_>>())
+        .fetch_all(&self.claims)
+        .timed("looking up a commit")
+        .await?;
+        Ok(ended.iter().filter_map(|xid| xid.parse().ok()).collect())
+    }
+
+    /// Whether a COMMIT of any broker has been running for more than 200 ms. That broker may have died, and then nobody announces
+    /// the messages when the commit ends.
+    pub async fn has_hanging_commit(&self) -> StoreResult<bool> {
+        sqlx::query_scalar(
+            "SELECT EXISTS (SELECT 1 FROM pg_stat_get_activity(NULL) a WHERE a.application_name = current_setting('application_name') \
+               AND a.datid = (SELECT datid FROM pg_stat_get_activity(pg_backend_pid())) \
+               AND a.state = 'active' AND a.query = 'COMMIT' AND a.query_start < statement_timestamp() - interval '200 milliseconds')",
+        )
+        .fetch_one(&self.claims)
+        .timed("looking up a commit")
+        .await
+    }
+}
