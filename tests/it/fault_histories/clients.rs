@@ -14,7 +14,7 @@ use tokio::time::timeout;
 use uuid::Uuid;
 
 use super::plan::{BY_LABEL, GROUPS, Operation, Plan};
-use super::story::{Acked, Event, Got, Pushed, Story, Target, Told, What};
+use super::story::{Acked, Event, Got, Pushed, Story, Told, What};
 use crate::harness::{AckResult, Client, Message, Pop, Popped, PushResult, Reply, between_attempts, comes_true, rest};
 
 /// Nobody may wait longer for any answer, whatever befalls one broker.
@@ -41,6 +41,11 @@ impl Clients<'_> {
     pub async fn begin(&self) {
         self.configure(true).await;
         self.pop(0, BY_LABEL, Pop::discover().set("namespace", self.plan.label()), None, 1, true, None).await;
+        if self.plan.polls_by_name {
+            // No partition exists yet. Only this pop keeps the group from missing the first messages.
+            self.pop(self.brokers.len() - 1, "new", Pop::partition(&self.plan.queue(0), "p0"), Some(0), 1, false, None)
+                .await;
+        }
         let Some(group) = self.plan.absent() else { return };
         let is_known = comes_true(ANSWERED_WITHIN, async || {
             self.register(0, group).await;
@@ -66,7 +71,7 @@ impl Clients<'_> {
     }
 
     /// Sets these options of a queue, and the usual ones. Answers whether that is certain.
-    async fn set(&self, broker: usize, queue: usize, mut options: Value) -> bool {
+    pub async fn set(&self, broker: usize, queue: usize, mut options: Value) -> bool {
         options["dedupWindowSeconds"] = json!(self.plan.window);
         let body = json!({ "queue": self.plan.queue(queue), "namespace": self.plan.label(), "options": options });
         let reply = self.ask(broker, Method::POST, "/api/v1/configure", Some(body), None).await;
@@ -87,7 +92,7 @@ impl Clients<'_> {
     }
 
     /// One request. No reply: nobody knows what became of it.
-    async fn ask(
+    pub async fn ask(
         &self,
         broker: usize,
         method: Method,
@@ -126,7 +131,7 @@ impl Clients<'_> {
     }
 
     /// A few messages; some keys repeat.
-    fn new_items(&self, rng: &mut StdRng) -> Vec<Pushed> {
+    pub fn new_items(&self, rng: &mut StdRng) -> Vec<Pushed> {
         let count = rng.random_range(1..4);
         let item = |_| {
             let n = self.story.next_message();
@@ -136,8 +141,11 @@ impl Clients<'_> {
                 4..7 => Uuid::now_v7().to_string(),
                 _ => format!("u{n}"),
             };
-            let (queue, partition) = (rng.random_range(0..self.plan.queues), rng.random_range(0..self.plan.partitions));
-            Pushed { queue, partition, key, n, told: Told::Nothing }
+            // Partitions are created one after the other, so that pops by name keep finding some missing.
+            let created = if self.plan.polls_by_name { 1 + n as usize / 8 } else { usize::MAX };
+            let partition = rng.random_range(0..self.plan.partitions.min(created));
+            let queue = rng.random_range(0..self.plan.queues);
+            Pushed { queue, partition, key, n, id: None, told: Told::Nothing }
         };
         (0..count).map(item).collect()
     }
@@ -160,6 +168,7 @@ impl Clients<'_> {
                 self.story.fault(broker, format!("a push is refused whole: {} {}", reply.status, reply.text));
             }
             for (nth, item) in items.iter_mut().enumerate() {
+                item.id = results.as_ref().map(|results| results[nth].message_id.clone());
                 item.told = match results.as_ref().map(|results| &results[nth]) {
                     None => Told::Refused,
                     Some(result) => match result.status.as_str() {
@@ -188,10 +197,11 @@ impl Clients<'_> {
             let batch = rng.random_range(1..12);
             let nth = rng.random_range(0..self.plan.queues);
             let queue = self.plan.queue(nth);
-            let (pop, registers) = match rng.random_range(0..10) {
+            let kinds = if self.plan.polls_by_name && group == "new" { 2 } else { 10 };
+            let (pop, registers) = match rng.random_range(0..kinds) {
                 0..2 => {
                     let partition = format!("p{}", rng.random_range(0..self.plan.partitions));
-                    (Pop::partition(&queue, &partition), None)
+                    (Pop::partition(&queue, &partition), Some(nth))
                 }
                 2 => (Pop::discover().set("namespace", self.plan.label()).partitions(3), None),
                 _ => (Pop::queue(&queue).partitions(rng.random_range(0..4)), Some(nth)),
@@ -285,6 +295,7 @@ impl Clients<'_> {
         let success = answer.as_ref().map(|answer| answer["success"] == true);
         // What a database error leaves open, a client finds out by trying again.
         let is_answered = answer.as_ref().is_some_and(|answer| answer["reason"] != "db_error");
+        items[0].id = answer.as_ref().and_then(|answer| Some(answer["results"][0]["messageId"].as_str()?.to_owned()));
         let is_duplicate = items.len() == 1 && answer.is_some_and(|answer| answer["reason"] == "duplicate");
         for (nth, item) in items.iter_mut().enumerate() {
             item.told = match success {
@@ -374,108 +385,6 @@ impl Clients<'_> {
             () = served => {}
             () = too_late => self.story.is_wrong(format!("a consumer that {group} at broker {broker} gets nothing")),
         }
-    }
-
-    async fn operate(&self, mut rng: StdRng) {
-        let mut encrypts = vec![false; self.plan.queues];
-        for _ in 0..self.plan.operations.len() * 2 {
-            rest(Duration::from_millis(rng.random_range(0..300))).await;
-            let broker = rng.random_range(0..self.brokers.len());
-            let (nth, queue) = (rng.random_range(0..self.plan.queues), rng.random_range(0..self.plan.groups));
-            let (queue, group) = (nth, GROUPS[queue]);
-            match self.plan.operations[rng.random_range(0..self.plan.operations.len())] {
-                Operation::SeekBack => self.seek(broker, group, queue, Target::Beginning).await,
-                Operation::SeekToEnd => self.seek(broker, group, queue, Target::End).await,
-                Operation::DeleteGroup => {
-                    let target = format!("/api/v1/consumer-groups/{group}/queues/{}", self.plan.queue(queue));
-                    self.change(broker, Method::DELETE, &target, None, What::DeleteGroup { group, queue }).await;
-                }
-                Operation::DeleteQueue => {
-                    let target = format!("/api/v1/resources/queues/{}", self.plan.queue(queue));
-                    self.change(broker, Method::DELETE, &target, None, What::DeleteQueue { queue }).await;
-                }
-                Operation::Maintenance => {
-                    self.maintenance(broker, true).await;
-                    // Longer than a short window: keys repeat in the spool outside it.
-                    let least: u64 = if self.plan.window == 1 { 2000 } else { 0 };
-                    rest(Duration::from_millis(rng.random_range(least..least + 400))).await;
-                    self.maintenance(broker, false).await;
-                }
-                Operation::Delay => {
-                    self.set(broker, queue, json!({ "delayedProcessing": 600 })).await;
-                    rest(Duration::from_millis(rng.random_range(0..400))).await;
-                    self.set(broker, queue, json!({})).await;
-                }
-                // Time for retention to delete what it must not.
-                Operation::Absence => rest(Duration::from_millis(1500)).await,
-                Operation::Encrypt => {
-                    // Word of this makes the broker read the options while they are changed again.
-                    let options = json!({ "encryptionEnabled": std::mem::replace(&mut encrypts[queue], true) });
-                    if !self.set((broker + 1) % self.brokers.len(), queue, options).await {
-                        return; // it may yet happen, and undo what follows
-                    }
-                    let sent = self.story.now();
-                    let is_answered = self.set(broker, queue, json!({ "encryptionEnabled": true })).await;
-                    let (ended, what) = (self.story.now(), What::Encrypt { queue });
-                    self.story.tell(Event { broker, sent, ended, is_answered, what });
-                }
-            }
-        }
-    }
-
-    pub async fn seek(&self, broker: usize, group: &'static str, queue: usize, to: Target) {
-        let target = format!("/api/v1/consumer-groups/{group}/queues/{}/seek", self.plan.queue(queue));
-        let body = match to {
-            Target::Beginning => json!({ "timestamp": "1970-01-01T00:00:00Z" }),
-            Target::End => json!({ "toEnd": true }),
-        };
-        self.change(broker, Method::POST, &target, Some(body), What::Seek { group, queue, to }).await;
-    }
-
-    /// Asks how much a group owes.
-    pub async fn depth(&self, broker: usize, group: &'static str, queue: usize) {
-        let target = format!("/api/v1/resources/queues/{}/depth?group={group}", self.plan.queue(queue));
-        let sent = self.story.now();
-        let reply = self.ask(broker, Method::GET, &target, None, None).await;
-        let ended = self.story.now();
-        if let Some(pending) = reply.filter(|r| r.status == 200).and_then(|reply| reply.json()["pending"].as_i64()) {
-            let what = What::Depth { group, queue, pending };
-            self.story.tell(Event { broker, sent, ended, is_answered: true, what });
-        }
-    }
-
-    /// The same, of the listing of the group.
-    pub async fn lag(&self, broker: usize, group: &'static str) {
-        let sent = self.story.now();
-        let reply = self.ask(broker, Method::GET, &format!("/api/v1/consumer-groups/{group}"), None, None).await;
-        let ended = self.story.now();
-        let Some(reply) = reply.filter(|r| r.status == 200 && !r.text.contains(r#""truncated":true"#)) else { return };
-        let listed = reply.json();
-        for queue in 0..self.plan.queues {
-            let rows = listed[self.plan.queue(queue)]["partitions"].as_array().into_iter().flatten();
-            let what = What::Depth { group, queue, pending: rows.filter_map(|row| row["offsetLag"].as_i64()).sum() };
-            self.story.tell(Event { broker, sent, ended, is_answered: true, what });
-        }
-    }
-
-    async fn change(&self, broker: usize, method: Method, target: &str, body: Option<Value>, what: What) {
-        let sent = self.story.now();
-        let reply = self.ask(broker, method, target, body, None).await;
-        let ended = self.story.now();
-        // 404: there was nothing to change.
-        if reply.as_ref().is_some_and(|reply| (400..500).contains(&reply.status)) {
-            return;
-        }
-        let is_answered = reply.is_some_and(|reply| reply.status == 200);
-        self.story.tell(Event { broker, sent, ended, is_answered, what });
-    }
-
-    /// Turns push maintenance on or off; answers whether that is certain.
-    pub async fn maintenance(&self, broker: usize, on: bool) -> bool {
-        let body = json!({ "enabled": on });
-        let reply = self.ask(broker, Method::POST, "/api/v1/system/maintenance", Some(body), None).await;
-        self.story.fault(broker, format!("maintenance {on}: {:?}", reply.as_ref().map(|reply| reply.status)));
-        reply.is_some_and(|reply| reply.status == 200)
     }
 }
 

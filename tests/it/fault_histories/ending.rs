@@ -7,7 +7,7 @@ use futures_util::future::{join, join_all};
 use tokio::sync::watch;
 
 use super::clients::{A_LONG_WAIT_MS, Clients, LEFT_WAITING};
-use super::plan::{A_LONG_LEASE, GROUPS, Operation};
+use super::plan::{A_LONG_LEASE, Fault, GROUPS, Operation};
 use super::story::{Moment, Pushed, Target, Told, What};
 use crate::harness::{Database, Pop, between_attempts, comes_true, rest};
 
@@ -27,9 +27,13 @@ impl Clients<'_> {
     /// Brings the history to its end; answers when everything was mended. `last_push` comes true before the last messages.
     pub async fn end(&self, db: &Database, last_push: &watch::Sender<bool>) -> Moment {
         // Only if need be: it makes brokers look again at whatever they hold back, rightly or not.
-        let were_deleted = self.plan.operations.contains(&Operation::DeleteQueue);
+        let were_deleted = self.plan.operations.iter().any(Operation::deletes_queue);
         if self.plan.retains_unfinished || were_deleted || self.doubts_options.get() {
             self.configure(false).await;
+        }
+        if self.plan.faults.contains(&Fault::HangCommits) {
+            // Before any further push, which would reveal messages that the late commits left hidden.
+            self.finish(self.plan.seed as usize / 6 % self.brokers.len(), "all", db, false).await;
         }
         if self.plan.window > 1 {
             self.repeat_keys().await;
@@ -84,8 +88,12 @@ impl Clients<'_> {
         let stored: Vec<Pushed> = pushed.filter(|item| matches!(item.told, Told::Queued(_))).collect();
         for broker in 0..self.brokers.len() {
             for items in stored.chunks(100) {
-                let again =
-                    |item: &Pushed| Pushed { n: self.story.next_message(), told: Told::Nothing, ..item.clone() };
+                let again = |item: &Pushed| Pushed {
+                    n: self.story.next_message(),
+                    id: None,
+                    told: Told::Nothing,
+                    ..item.clone()
+                };
                 self.push(broker, items.iter().map(again).collect(), None).await;
             }
         }
@@ -119,7 +127,7 @@ impl Clients<'_> {
             for partition in 0..self.plan.partitions {
                 let is_stored = comes_true(LEFT_WAITING * 2, async || {
                     let n = self.story.next_message();
-                    let item = Pushed { queue, partition, key: format!("u{n}"), n, told: Told::Nothing };
+                    let item = Pushed { queue, partition, key: format!("u{n}"), n, id: None, told: Told::Nothing };
                     matches!(self.push(broker, vec![item], None).await[0], Told::Queued(_))
                 });
                 if !is_stored.await {
@@ -147,7 +155,7 @@ impl Clients<'_> {
             0 => vec![(Pop::discover().set("namespace", self.plan.label()).partitions(0), None)],
             1 => (0..self.plan.queues * self.plan.partitions)
                 .map(|nth| (nth % self.plan.queues, format!("p{}", nth / self.plan.queues)))
-                .map(|(queue, partition)| (Pop::partition(&self.plan.queue(queue), &partition), None))
+                .map(|(queue, partition)| (Pop::partition(&self.plan.queue(queue), &partition), Some(queue)))
                 .collect(),
             _ => {
                 (0..self.plan.queues).map(|nth| (Pop::queue(&self.plan.queue(nth)).partitions(0), Some(nth))).collect()
@@ -195,7 +203,7 @@ impl Clients<'_> {
                FROM queen.log_partitions p JOIN queen.queues q ON q.id = p.queue_id
                LEFT JOIN queen.consumer_groups g ON g.queue_id = q.id AND g.name = $2
                LEFT JOIN queen.log_consumers c ON c.partition_id = p.id AND c.group_id = g.id
-              WHERE q.name = ANY ($1) AND coalesce(c.committed, -1) < p.last_offset",
+              WHERE q.name = ANY ($1) AND coalesce(c.committed, -1) < p.last_offset AND p.log_start <= p.last_offset",
         )
         .bind(self.plan.all_queues())
         .bind(group)

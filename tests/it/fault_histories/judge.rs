@@ -43,6 +43,8 @@ impl Judge<'_> {
         let mut wrong = Vec::new();
         self.pushes(&mut wrong);
         self.order(&mut wrong);
+        self.ids(&mut wrong);
+        self.deletions(&mut wrong);
         self.births(&mut wrong);
         for group in &GROUPS[..self.plan.groups] {
             let mut missing = Vec::new();
@@ -74,7 +76,7 @@ impl Judge<'_> {
         if self.plan.retains_unfinished { self.healed } else { self.deleted_until(queue) }
     }
 
-    fn pushed(&self) -> impl Iterator<Item = (&Event, &Pushed)> {
+    pub fn pushed(&self) -> impl Iterator<Item = (&Event, &Pushed)> {
         self.events.iter().flat_map(|event| match &event.what {
             What::Push(items) => items.iter().map(|item| (event, item)).collect::<Vec<_>>(),
             _ => Vec::new(),

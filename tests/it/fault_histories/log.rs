@@ -20,7 +20,10 @@ pub struct Lane {
 /// One message of the log.
 pub struct Stored {
     pub n: u64,
+    pub id: String,
     pub key: String,
+    /// `createdAt` as it was delivered.
+    pub created_at: String,
     pub committed: Moment,
     /// Whether its payload lies there for everybody to read.
     pub is_plain: bool,
@@ -107,7 +110,9 @@ pub async fn read(plan: &Plan, db: &Database, client: &Client, wrong: &mut Vec<S
         let with_time = popped.messages.into_iter().zip(committed);
         let stored = |(message, committed): (Message, Moment)| Stored {
             n: message.data.as_u64().unwrap(),
+            id: message.id.clone(),
             key: message.transaction_id,
+            created_at: message.created_at,
             committed,
             is_plain: sealed.as_ref().is_none_or(|sealed| sealed.get(&message.id) == Some(&false)),
         };

@@ -7,8 +7,10 @@
 
 mod clients;
 mod ending;
+mod identities;
 mod judge;
 mod log;
+mod operator;
 mod plan;
 mod planted;
 mod stage;

@@ -11,6 +11,8 @@ pub enum Operation {
     SeekToEnd,
     DeleteGroup,
     DeleteQueue,
+    /// A queue is deleted while the spools hold messages for it.
+    DeleteSpooledQueue,
     /// Pushes go to the spools for a while.
     Maintenance,
     /// Messages are held back for a while, by `delayedProcessing`.
@@ -52,22 +54,31 @@ pub enum Fault {
     Lag,
     /// One table after the other is locked, and the sessions that wait for it are ended.
     FailAtTables,
+    /// Commits of messages hang, the broker loses their connections, and they take effect later.
+    HangCommits,
     /// A server process is killed: PostgreSQL ends all others and recovers.
     CrashServer,
 }
 
-const OPERATIONS: [Operation; 8] = [
+impl Operation {
+    pub fn deletes_queue(&self) -> bool {
+        matches!(self, Operation::DeleteQueue | Operation::DeleteSpooledQueue)
+    }
+}
+
+const OPERATIONS: [Operation; 9] = [
     Operation::SeekBack,
     Operation::SeekToEnd,
     Operation::DeleteGroup,
     Operation::DeleteQueue,
+    Operation::DeleteSpooledQueue,
     Operation::Maintenance,
     Operation::Delay,
     Operation::Encrypt,
     Operation::Absence,
 ];
 
-const FAULTS: [Fault; 14] = [
+const FAULTS: [Fault; 15] = [
     Fault::CutBefore,
     Fault::CutAfter,
     Fault::Outage,
@@ -82,6 +93,7 @@ const FAULTS: [Fault; 14] = [
     Fault::Deafness,
     Fault::Lag,
     Fault::FailAtTables,
+    Fault::HangCommits,
 ];
 
 /// Seconds of a lease that does not end within a history: whoever waits for its end waits for too long.
@@ -132,6 +144,8 @@ pub struct Plan {
     pub steps: usize,
     /// Of a hundred requests, how many are given up by their clients.
     pub hang_ups: u32,
+    /// Whether the group "new" pops only by partition name, and begins before the partitions exist.
+    pub polls_by_name: bool,
     pub operations: Vec<Operation>,
     pub faults: Vec<Fault>,
 }
@@ -154,27 +168,30 @@ impl Plan {
         let has_absence = operations.contains(&Operation::Absence);
         if has_absence {
             // These take its registration away.
-            operations.retain(|other| !matches!(other, Operation::DeleteGroup | Operation::DeleteQueue));
+            operations.retain(|other| *other != Operation::DeleteGroup && !other.deletes_queue());
         }
         if operations.contains(&Operation::Encrypt) {
             // These give the queue other options.
-            operations.retain(|other| !matches!(other, Operation::Delay | Operation::DeleteQueue));
+            operations.retain(|other| *other != Operation::Delay && !other.deletes_queue());
         }
         // A queue that a push makes again has the usual window.
-        let window = match operations.contains(&Operation::DeleteQueue) {
+        let window = match operations.iter().any(Operation::deletes_queue) {
             true => 3600,
             false => given("window", [0, 1, 3600, 3600][rng.random_range(0..4)]),
         };
+        let polls_by_name = given("polls_by_name", rng.random_ratio(1, 3));
+        let groups_min = if polls_by_name { GROUPS.len() } else { 1 + usize::from(has_absence) };
         Plan {
             seed,
             queues: given("queues", rng.random_range(1..3)),
             partitions: given("partitions", rng.random_range(1..5)),
             window,
-            groups: given::<usize>("groups", rng.random_range(1..=GROUPS.len())).max(1 + usize::from(has_absence)),
+            groups: given::<usize>("groups", rng.random_range(1..=GROUPS.len())).max(groups_min),
             lease_seconds: given("lease_seconds", [1, 2, 2, A_LONG_LEASE][rng.random_range(0..4)]),
             retains_unfinished: given("retains_unfinished", rng.random_ratio(1, 4)),
             steps: given("steps", rng.random_range(6..16)),
             hang_ups: given("hang_ups", [0, 0, 10][rng.random_range(0..3)]),
+            polls_by_name,
             operations,
             faults,
         }

@@ -19,7 +19,7 @@ fn at(second: Moment, what: What) -> Event {
 }
 
 fn push(second: Moment, n: u64, key: &str, told: Told) -> Event {
-    at(second, What::Push(vec![Pushed { queue: 0, partition: 0, key: key.to_owned(), n, told }]))
+    at(second, What::Push(vec![Pushed { queue: 0, partition: 0, key: key.to_owned(), n, id: None, told }]))
 }
 
 fn pop(second: Moment, numbers: &[u64], auto_ack: bool) -> Event {
@@ -46,7 +46,9 @@ impl Tale {
         (plan.retains_unfinished, plan.operations, plan.faults) = (false, Vec::new(), Vec::new());
         let stored = |n: u64| Stored {
             n,
+            id: format!("id{n}"),
             key: format!("u{n}"),
+            created_at: format!("2000-01-01T00:00:00.000{n:03}Z"),
             committed: (n as Moment + 1) * SECOND + SECOND / 20,
             is_plain: true,
         };
@@ -112,6 +114,36 @@ fn messages_out_of_order_are_noticed() {
     assert!(overtaken.contains("#0 was answered before #1 was sent, and stands behind it"), "{overtaken}");
     let skipped = Tale::with(|told| told.events[3] = pop(10, &[0, 2], false));
     assert!(skipped.contains("all got [0, 2]"), "{skipped}");
+}
+
+#[test]
+fn ids_out_of_order_or_changed_are_noticed() {
+    let unsorted = Tale::with(|told| told.lane.messages[2].id = "id0a".to_owned());
+    assert!(unsorted.contains("sorts before its predecessor"), "{unsorted}");
+    let later = Tale::with(|told| {
+        told.lane.messages[2].id = "id0a".to_owned();
+        told.lane.messages[2].created_at = "2000-01-01T00:00:00.001000Z".to_owned();
+    });
+    assert_eq!(later, "");
+    let changed = Tale::with(|told| {
+        let What::Push(items) = &mut told.events[0].what else { panic!("not a push") };
+        items[0].id = Some("another".to_owned());
+    });
+    assert!(changed.contains("#0 was accepted as another and is stored as id0"), "{changed}");
+}
+
+#[test]
+fn a_spooled_message_that_outlives_its_queue_or_is_lost_after_the_deletion_is_noticed() {
+    let deletion = |second| at(second, What::DeleteQueue { queue: 0 });
+    let outlived = Tale::with(|told| {
+        told.events[0] = push(-1, 0, "u0", Told::Buffered);
+        told.events.push(deletion(0));
+    });
+    assert!(outlived.contains("#0 has outlived the deletion"), "{outlived}");
+    let quarantined = Tale::with(|told| told.events.extend([push(-1, 3, "u3", Told::Buffered), deletion(0)]));
+    assert_eq!(quarantined, "");
+    let lost = Tale::with(|told| told.events.extend([deletion(0), push(4, 3, "u3", Told::Buffered)]));
+    assert!(lost.contains("#3 (u3) in 0/0 was told Buffered, is not stored"), "{lost}");
 }
 
 #[test]

@@ -9,6 +9,7 @@ use rand::rngs::StdRng;
 
 use super::plan::{Fault, Place, Plan};
 use super::story::Story;
+use crate::faults::hanging_commits::{hold_commits, prepare_to_hold_commits};
 use crate::harness::{BrokerProcess, Client, Cut, Database, PATIENCE, Proxy, Server, comes_true, rest};
 
 /// Brokers that give up on a database before a test would, and whose background work is always about.
@@ -73,6 +74,7 @@ impl Stage {
             let wire = Proxy::to(&db).await;
             seats.push(Seat { process: BrokerProcess::on_with(&wire.url, SETTINGS).await, wire, is_behind: false });
         }
+        prepare_to_hold_commits(&db).await;
         Stage { db, _server: server, seats }
     }
 
@@ -173,6 +175,17 @@ impl Stage {
                     // The lock may not be had, or the server not be there.
                     let _ = self.fail_at(table, a_while / 2).await;
                 }
+            }
+            Fault::HangCommits => {
+                // The server may be recovering from a crash.
+                let Ok(holder) = hold_commits(&self.db).await else { return };
+                rest(a_while).await;
+                wire.go_down();
+                rest(a_while * 4).await;
+                wire.come_back();
+                // Sometimes longer than a broker tries to learn the outcome.
+                rest(if rng.random_ratio(1, 3) { Duration::from_secs(6) } else { a_while }).await;
+                let _ = holder.rollback().await;
             }
             Fault::Deafness => {
                 wire.swallow(60);

@@ -31,6 +31,8 @@ pub struct Pushed {
     pub key: String,
     /// Its payload: unique.
     pub n: u64,
+    /// The message id that its producer was given.
+    pub id: Option<String>,
     pub told: Told,
 }
 
@@ -72,7 +74,7 @@ pub enum What {
         batch: usize,
         auto_ack: bool,
         lease_seconds: i64,
-        /// The queue whose every partition it asks for: there it registers its group.
+        /// The queue that it names, with or without a partition: there it registers its group.
         registers: Option<usize>,
         got: Vec<Got>,
     },
