@@ -47,7 +47,7 @@ pub enum StoreError {
         source: sqlx::Error,
     },
     /// Somebody else made a partition that this transaction was about to make with its messages. It was rolled back.
-    #[error("a partition was made by somebody else meanwhile")]
+    #[error("another transaction created the partition concurrently")]
     Overtaken,
     /// A stored row breaks an invariant (a torn hash column, a frame that does not decode).
     #[error("corrupt row in {table}: {what}")]

@@ -142,13 +142,15 @@ impl Maintenance {
             }
         }
         if let Err(error) = self.write(false).await {
-            tracing::warn!(%error, "a maintenance mode is on record in this process only, for now");
+            tracing::warn!(%error, "could not save the maintenance mode; for now it applies only to this broker");
             return false;
         }
         match self.inner.peers.switch_turned(OTHERS_PATIENCE).await {
             Ok(true) => {}
-            Ok(false) => tracing::warn!(?modes, "not every broker has confirmed a maintenance mode"),
-            Err(error) => tracing::warn!(%error, "the other brokers are not known; they read a maintenance mode later"),
+            Ok(false) => tracing::warn!(?modes, "not every broker has confirmed the maintenance mode change"),
+            Err(error) => {
+                tracing::warn!(%error, "could not list the other brokers; they will read the maintenance mode later")
+            }
         }
         true
     }

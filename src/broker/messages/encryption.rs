@@ -19,7 +19,7 @@ const TAG_BYTES: usize = 16;
 pub const NO_KEY: &str = "the queue encrypts payloads and this broker has no QUEEN_ENCRYPTION_KEY";
 
 /// Why a sealed payload stays where it is.
-const NOT_OURS: &str = "no key of this broker opens the payload";
+const NOT_OURS: &str = "the payload cannot be decrypted with this broker's encryption key";
 
 /// The stored form of an encrypted payload.
 #[derive(Serialize, Deserialize)]

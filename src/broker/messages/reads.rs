@@ -190,7 +190,7 @@ impl Batch for SharedRead {
     type Job = ReadJob;
     type State = ();
     const SPAN: &'static str = "flush of reads";
-    const OVERLOADED: &'static str = "too many reads under way";
+    const OVERLOADED: &'static str = "too many reads in progress";
 
     fn state(&self) {}
 

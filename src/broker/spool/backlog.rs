@@ -122,7 +122,7 @@ impl Backlog {
     pub fn nothing_is_left(&self) {
         let mut state = self.state.lock();
         if state.records > 0 && state.on_their_way == 0 {
-            tracing::error!(records = state.records, "records of the spool have vanished from its disk");
+            tracing::error!(records = state.records, "spooled records are missing from the disk");
             (state.records, state.bytes) = (0, 0);
             state.by_partition.clear();
             state.held.clear();
@@ -175,7 +175,7 @@ impl Backlog {
                 reason,
                 queue = name.queue.name,
                 partition = name.partition,
-                "spooled messages of a partition wait"
+                "the spooled messages of a partition cannot be stored yet; will retry"
             );
         }
         let held = state.held.entry(name.clone()).or_insert(Held { reason: String::new(), round, refusals: 0 });

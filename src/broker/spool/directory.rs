@@ -48,7 +48,7 @@ impl Places {
             Ok(()) if is_ours(&self.stand_in) => self.stand_in.clone(),
             _ => std::env::temp_dir().join(format!("regent-spool-{}", Uuid::new_v4())),
         };
-        tracing::warn!(%error, dir = %self.asked.display(), stand_in = %stand_in.display(), "spool: the directory cannot be used");
+        tracing::warn!(%error, dir = %self.asked.display(), stand_in = %stand_in.display(), "the spool directory is not usable; using a temporary directory instead");
         lock_first(&stand_in)
     }
 
@@ -71,7 +71,7 @@ impl Directory {
         lock.try_lock()?;
         for file in entries(&path).chain(entries(&path.join(FAILED))) {
             if let Err(error) = close_to_others(&file) {
-                tracing::warn!(%error, path = %file.display(), "spool: others may be able to read it");
+                tracing::warn!(%error, path = %file.display(), "could not restrict the permissions of a spool path; other users may be able to read it");
             }
         }
         Ok(Directory { path, _lock: lock })
@@ -85,7 +85,7 @@ fn lock_first(root: &Path) -> io::Result<Directory> {
         match Directory::lock(path) {
             Ok(directory) => {
                 if directory.path != root {
-                    tracing::warn!(dir = %directory.path.display(), "spool: the directory is another broker's; using one inside it");
+                    tracing::warn!(dir = %directory.path.display(), "the spool directory is locked by another broker; using a subdirectory");
                 }
                 return Ok(directory);
             }

@@ -78,7 +78,7 @@ impl Files {
                 Ok(file) => file,
                 Err(error) => {
                     if self.unopened.insert(path.clone()) {
-                        tracing::error!(%error, path = %path.display(), "a file of the spool cannot be opened");
+                        tracing::error!(%error, path = %path.display(), "could not open a spool file");
                     }
                     continue;
                 }
@@ -100,7 +100,7 @@ impl Files {
         left.load(again, None, found);
         for path in places.all().filter(|path| path != own && !buffers(path).is_empty()) {
             let Ok(directory) = Directory::lock(path) else { continue };
-            tracing::info!(dir = %directory.path.display(), "spool: taking over from another broker");
+            tracing::info!(dir = %directory.path.display(), "taking over the spool files of a stopped broker");
             left.load(buffers(&directory.path), Some(&directory.into()), found);
         }
         left

@@ -30,7 +30,9 @@ impl KeptHashes {
         }
         match store.keep_hashes(KEEP_FOR).await {
             Ok(()) => *said = Some(Instant::now()),
-            Err(error) => tracing::debug!(%error, "the hashes that spooled messages are judged by may be purged"),
+            Err(error) => {
+                tracing::debug!(%error, "could not extend the retention of the deduplication hashes that spooled messages need")
+            }
         }
     }
 }

@@ -54,7 +54,7 @@ impl StagedWork {
     async fn file_letters(&self) -> BrokerResult<()> {
         for (id, bytes) in self.store.staged_letters().await? {
             let Err(error) = self.file_letter(id, bytes).await else { continue };
-            tracing::warn!(%error, %id, "a message that an application gave up cannot be filed now");
+            tracing::warn!(%error, %id, "could not store a dead letter from queen.ack; will retry");
             // Each of the others would wait as long for memory, or for the database.
             if !matches!(error, BrokerError::Failed(_)) {
                 break;
@@ -75,7 +75,9 @@ impl StagedWork {
                     self.activity.touched(letter.queue);
                 }
             }
-            Err(error) => tracing::error!(%error, %id, "a message that an application gave up cannot be read"),
+            Err(error) => {
+                tracing::error!(%error, %id, "could not decode a message that queen.ack sent to the dead-letter queue")
+            }
         }
         Ok(())
     }

@@ -14,11 +14,12 @@ use crate::http::state::AppState;
 
 /// Its routes.
 pub const ROUTES: &[Route] = &[
-    route!(get "/api/v1/status/buffers" ReadOnly Cell "The disk spool of this broker" => buffers),
-    route!(get "/api/v1/system/maintenance" Admin Cell "Push maintenance: state" => state),
-    route!(post "/api/v1/system/maintenance" Admin Cell "Push maintenance: switch" => switch).body(switch_body),
-    route!(get "/api/v1/system/maintenance/pop" Admin Cell "Pop maintenance: state" => pop_state),
-    route!(post "/api/v1/system/maintenance/pop" Admin Cell "Pop maintenance: switch" => switch_pop).body(switch_body),
+    route!(get "/api/v1/status/buffers" ReadOnly Cell "Show the state of this broker's disk spool" => buffers),
+    route!(get "/api/v1/system/maintenance" Admin Cell "Show whether push maintenance is on" => state),
+    route!(post "/api/v1/system/maintenance" Admin Cell "Turn push maintenance on or off" => switch).body(switch_body),
+    route!(get "/api/v1/system/maintenance/pop" Admin Cell "Show whether pop maintenance is on" => pop_state),
+    route!(post "/api/v1/system/maintenance/pop" Admin Cell "Turn pop maintenance on or off" => switch_pop)
+        .body(switch_body),
 ];
 
 /// `GET /api/v1/system/maintenance`: never an error; without a database the flags of this process.
@@ -128,5 +129,5 @@ fn enabled(body: &[u8]) -> Result<bool, ApiError> {
 }
 
 fn switch_body() -> Value {
-    object(&["enabled"], json!({"enabled": boolean("On or off")}))
+    object(&["enabled"], json!({"enabled": boolean("Whether maintenance mode is on")}))
 }

@@ -115,7 +115,7 @@ impl Drop for Connection {
                     };
                     match timeout(answer_max, end).await {
                         Ok(Ok(())) => pool.rest(wire, opened),
-                        Ok(Err(error)) => tracing::debug!(%error, "a connection that was left in use is closed"),
+                        Ok(Err(error)) => tracing::debug!(%error, "closing a connection that could not be reset after an abandoned statement"),
                         Err(_) => pool.fell_silent(opened),
                     }
                     drop(permit);

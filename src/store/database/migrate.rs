@@ -51,13 +51,13 @@ const WATCH_EVERY: Duration = Duration::from_secs(10);
 #[derive(Debug, Error)]
 pub enum SchemaError {
     /// Another broker migrates it, or somebody holds a lock that a migration needs.
-    #[error("somebody else is at the schema: {0}")]
+    #[error("the schema is locked by another migration or session: {0}")]
     Locked(#[source] sqlx::Error),
     /// It does not answer, or only reads: booting goes on when that has passed.
-    #[error("the database cannot be used now: {0}")]
+    #[error("the database is unavailable: {0}")]
     NotNow(#[source] sqlx::Error),
     /// It answered and turned us away: no such database, wrong credentials. Or we it: its certificate does not hold.
-    #[error("the database refuses this broker, or the other way round: {0}")]
+    #[error("the database rejected the connection, or its TLS certificate was rejected: {0}")]
     Refused(#[source] sqlx::Error),
     /// A schema `queen` that our migrations did not make.
     #[error("the database holds a schema \"queen\" that this broker did not create; give it a database of its own")]

@@ -134,7 +134,7 @@ impl Pool {
     pub async fn close(&self) {
         let all = timeout(CLOSE_PATIENCE, self.0.room.acquire_many(self.0.limits.connections)).await;
         if all.is_err() {
-            tracing::warn!("connections to PostgreSQL are still in use; each is closed when it comes back");
+            tracing::warn!("some PostgreSQL connections are still in use; each will be closed when it is released");
         }
         self.0.room.close();
         let closed = std::mem::take(&mut *self.0.resting.lock());
@@ -204,7 +204,7 @@ impl Pool {
 
     /// A connection that was opened then gives no answer.
     pub(in crate::store) fn fell_silent(&self, opened: Instant) {
-        tracing::warn!("PostgreSQL gives no answer on a connection; it is closed, and so are those that are as old");
+        tracing::warn!("a PostgreSQL connection is not responding; replacing it and all connections opened before now");
         self.broke(opened);
     }
 

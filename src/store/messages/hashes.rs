@@ -166,7 +166,7 @@ impl AppendTx {
 fn stored_hashes_of(row: &PgRow) -> StoreResult<StoredHashes> {
     let packed: &[u8] = row.try_get("hashes").during("deduplication probe")?;
     let hashes = TransactionHash::unpack(packed)
-        .ok_or_else(|| corrupt("log_txns", "hash column is no multiple of 16 bytes"))?
+        .ok_or_else(|| corrupt("log_txns", "the length of the hash column is not a multiple of 16 bytes"))?
         .collect();
     let age: f64 = row.try_get("age").during("deduplication probe")?;
     Ok(StoredHashes {
