@@ -1,0 +1,79 @@
+"""A PostgreSQL server and a broker process in a temporary directory."""
+
+import os
+import pathlib
+import subprocess
+import sys
+
+HERE = pathlib.Path(__file__).resolve().parent
+RELEASES = HERE / "releases"
+sys.path.insert(0, str(HERE.parents[1] / "load-tests"))
+
+from local_site import LocalSite, free_port, request, wait_for  # noqa: E402
+
+SETTINGS = {
+    # The recorded databases and spools hold payloads that were encrypted with this key.
+    "QUEEN_ENCRYPTION_KEY": "5e" * 32,
+    # The first release has metrics only for queues that are named, and all releases only after these intervals.
+    "REGENT_WATCHED_QUEUES": "orders",
+    "METRICS_FLUSH_MS": "200",
+    "STATS_INTERVAL_MS": "200",
+}
+
+
+class Stand:
+    def __init__(self, binary):
+        self.binary = binary
+        self.site = LocalSite("regent-compatibility-", [])
+        self.spool = self.site.dir / "spool"
+        self.port = free_port()
+
+    def __enter__(self):
+        self.postgres, self.database = self.site.start_postgres()
+        # A dump holds the grants to this role, but not the role itself.
+        self.sql("CREATE ROLE shop")
+        return self
+
+    def __exit__(self, failure, *_):
+        self.site.terminate(self.site.children)
+        self.site.reap()
+        self.site.clean_up(keep_logs=failure is not None)
+
+    def start_broker(self):
+        given = {"DATABASE_URL": self.database, "PORT": str(self.port), "FILE_BUFFER_DIR": str(self.spool)}
+        variables = {"PATH": os.environ["PATH"], **SETTINGS, **given}
+        self.broker = self.site.spawn("broker", [self.binary], env=variables, cwd=self.site.dir)
+        wait_for("a healthy broker", self.is_healthy, 60)
+
+    def is_healthy(self):
+        if self.broker.poll() is not None:
+            raise SystemExit(f"the broker exited:\n{(self.site.dir / 'broker.log').read_text()}")
+        return request(self.port, "GET", "/health")[0] == 200
+
+    def api(self, method, path, body=None):
+        status, response = request(self.port, method, f"/api/v1/{path}", body, timeout=60)
+        assert 200 <= status < 300, f"{method} {path}: {status} {response}"
+        return response
+
+    def pop(self, queue, group, query=""):
+        response = self.api("GET", f"pop/queue/{queue}?consumerGroup={group}&subscriptionMode=all{query}")
+        return response["messages"] if response else []
+
+    def read(self, queue, group, count):
+        """The next `count` messages of the group, acknowledged, sorted by partition and in order within each."""
+        messages = []
+
+        def has_all():
+            messages.extend(self.pop(queue, group, "&batch=100&autoAck=true&wait=true&timeout=500"))
+            return len(messages) >= count
+
+        wait_for(f"{count} messages of {queue} for {group}", has_all, 60, every=0)
+        return sorted(messages, key=lambda message: message["partition"])
+
+    def client(self, program, *arguments):
+        """Runs a PostgreSQL client program on the database and returns its output."""
+        command = [f"{self.site.bin_dir}/{program}", "--dbname", self.database, *arguments]
+        return subprocess.run(command, check=True, stdout=subprocess.PIPE, text=True).stdout
+
+    def sql(self, statement):
+        return self.client("psql", "-XqAt", "-v", "ON_ERROR_STOP=1", "-c", statement).splitlines()

@@ -1,0 +1,106 @@
+"""Fills a database and a spool through one broker, and checks their contents through a later one.
+
+Nothing that is written here may expire, because it is read years later.
+"""
+
+import signal
+
+from stand import request
+
+QUEUES = {
+    "orders": {"dedupWindowSeconds": 2_000_000_000, "leaseTime": 123, "retryLimit": 7},
+    "secrets": {"encryptionEnabled": True},
+}
+PAYLOADS = [{"n": 1}, "Müller ✓", 2**70, {"compressed": "long " * 400}, None, [1.5, {"nested": True}]]
+MESSAGE_FIELDS = ("id", "transactionId", "partition", "partitionId", "createdAt", "data")
+LETTER_FIELDS = ("transactionId", "queue", "partition", "consumerGroup", "errorMessage", "data")
+
+
+def fields(rows, names):
+    return [{name: row[name] for name in names} for row in rows]
+
+
+def push(stand, queue, partition, prefix, expected_status):
+    items = [
+        {"queue": queue, "partition": partition, "transactionId": f"{prefix}-{partition}-{n}", "payload": payload}
+        for n, payload in enumerate(PAYLOADS)
+    ]
+    results = stand.api("POST", "push", {"items": items})
+    assert [result["status"] for result in results] == [expected_status] * len(items), results
+    return [
+        {"id": result["message_id"], "transactionId": item["transactionId"], "partition": partition, "data": item["payload"]}
+        for item, result in zip(items, results, strict=True)
+    ]
+
+
+def settle(stand, queue, status):
+    """Lets the group `billing` settle the next message of the partition `a`."""
+    (message,) = stand.pop(f"{queue}/partition/a", "billing", "&batch=1&wait=true&timeout=5000")
+    ack = {name: message[name] for name in ("transactionId", "partitionId", "leaseId")}
+    (result,) = stand.api("POST", "ack", {**ack, "consumerGroup": "billing", "status": status, "error": "card declined"})
+    assert result["success"], result
+
+
+def dead_letters(stand):
+    return sorted(fields(stand.api("GET", "dlq")["messages"], LETTER_FIELDS), key=lambda letter: letter["queue"])
+
+
+def fill_database(stand):
+    """Returns what a later broker must find."""
+    contents = {"stored": {}}
+    for queue, options in QUEUES.items():
+        stand.api("POST", "configure", {"queue": queue, "options": options})
+        count = sum(len(push(stand, queue, partition, "stored", "queued")) for partition in "ab")
+        contents["stored"][queue] = fields(stand.read(queue, "recorder", count), MESSAGE_FIELDS)
+        settle(stand, queue, "completed")
+        settle(stand, queue, "dlq")
+    contents["deadLetters"] = dead_letters(stand)
+    # The first release has no keys, no timers and no SQL functions.
+    if request(stand.port, "PUT", "/api/v1/kv/billing/rate", {"value": 19, "forever": True})[0] != 404:
+        contents["key"] = fields([stand.api("GET", "kv/billing/rate")], ("value", "version"))
+        timer = {"op": "schedule", "queue": "reports", "timerKey": "yearly", "txn": "yearly", "payload": "MQ=="}
+        stand.api("POST", "timers", {"operations": [{**timer, "repeat": {"cron": "0 0 1 1 *"}}]})
+        stand.sql("CALL queen.grant_push('shop')")
+    return contents
+
+
+def fill_spool(stand, contents, dump):
+    """Spools pushes in maintenance mode and during an outage, dumps the database in between, and kills the broker."""
+    stand.api("POST", "system/maintenance", {"enabled": True})
+    spooled = {queue: push(stand, queue, "a", "maintenance", "buffered") for queue in QUEUES}
+    stand.client("pg_dump", "--format=custom", "--file", dump)
+    stand.postgres.send_signal(signal.SIGINT)
+    stand.postgres.wait()
+    for queue in (*QUEUES, "created-by-the-spool"):
+        spooled.setdefault(queue, []).extend(push(stand, queue, "a", "outage", "buffered"))
+    stand.broker.kill()
+    stand.broker.wait()
+    contents["spooled"] = spooled
+
+
+def same(found, expected, what):
+    assert found == expected, f"{what}:\n   found {found}\nexpected {expected}"
+
+
+def check(stand, contents):
+    for queue, messages in contents["stored"].items():
+        options = stand.api("GET", f"resources/queues/{queue}")["options"]
+        same({name: options[name] for name in QUEUES[queue]}, QUEUES[queue], f"the options of {queue}")
+        same(fields(stand.read(queue, "later", len(messages)), MESSAGE_FIELDS), messages, f"the messages of {queue}")
+        unread = messages[2:]
+        same(fields(stand.read(queue, "billing", len(unread)), MESSAGE_FIELDS), unread, f"what billing has left in {queue}")
+        same(stand.pop(queue, "recorder"), [], f"what a group that had finished {queue} gets")
+    same(dead_letters(stand), contents["deadLetters"], "the dead letters")
+
+    stand.api("POST", "system/maintenance", {"enabled": False})
+    for queue, messages in contents["spooled"].items():
+        same(fields(stand.read(queue, "later", len(messages)), messages[0]), messages, f"the spooled messages of {queue}")
+    repeated = push(stand, "orders", "b", "stored", "duplicate")
+    originals = [message for message in contents["stored"]["orders"] if message["partition"] == "b"]
+    same(fields(repeated, ["id"]), fields(originals, ["id"]), "the ids that duplicates return")
+
+    if "key" in contents:
+        same(fields([stand.api("GET", "kv/billing/rate")], ("value", "version")), contents["key"], "the key")
+        same(stand.api("GET", "timers/reports/yearly")["repeat"]["cron"], "0 0 1 1 *", "the timer")
+        stand.sql("SET SESSION AUTHORIZATION shop; SELECT queen.push('orders', 'a', '4', transaction_id => 'sql')")
+        same(fields(stand.read("orders", "later", 1), ["transactionId"]), [{"transactionId": "sql"}], "a push by a granted role")
