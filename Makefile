@@ -18,7 +18,7 @@ fmt: ## Format the Rust code
 	cargo fmt --all -- --config-path .ci/rustfmt.toml
 
 docs: ## Regenerate docs/configuration.md and docs/cli.md from the code
-	REGENT_UPDATE_DOCS=1 cargo test --locked --workspace --lib -- reference
+	REGENT_UPDATE_DOCS=1 cargo test --locked --workspace --lib reference
 
 check: ## Run the CI gate (up to 30 minutes)
 	@.ci/run
