@@ -36,7 +36,7 @@ pub struct HttpConfig {
     pub connections_max: usize,
 
     /// A client that sends more bad requests in ten seconds is throttled; 0 throttles nobody
-    #[arg(long, env = "REGENT_BAD_REQUESTS_MAX", value_name = "N", default_value_t = 100)]
+    #[arg(long, env = "REGENT_BAD_REQUESTS_MAX", value_name = "N", default_value_t = 0)]
     pub bad_requests_max: u32,
 
     /// How long a client may keep the broker waiting for the rest of a request, or take nothing of an answer, in milliseconds

@@ -103,6 +103,9 @@ impl Clients {
 
     /// Where the requests of a client wait, if it is throttled. Most are unknown here, and need no clock.
     pub(super) fn throttled(&self, client: ClientId, now: impl FnOnce() -> Instant) -> Option<Arc<Pacers>> {
+        if self.bad_max == 0 {
+            return None;
+        }
         let (until, pacers) = &*self.throttled.get(&client)?;
         (now() < *until).then(|| pacers.clone())
     }
@@ -123,7 +126,7 @@ impl Clients {
         let pacers = match self.throttled(client, || now) {
             Some(pacers) if before >= self.bad_max / STAYS_DIVISOR => pacers,
             None if before >= self.bad_max => {
-                tracing::warn!(address = %client.address, tenant = %client.tenant.0, "a client sends many bad requests and is throttled");
+                tracing::warn!(address = %client.address, tenant = %client.tenant.0, "client is throttled because it sent too many bad requests");
                 Arc::new(Pacers {
                     large: Pacer::new(LARGE_PAUSE),
                     administration: Pacer::new(ADMINISTRATION_PAUSE),

@@ -42,6 +42,19 @@ async fn takes_at_least<T>(ms: u64, requests: impl Future<Output = T>) -> T {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_client_is_throttled_by_default() {
+    let db = Database::migrated().await;
+    let process = BrokerProcess::on_with(&db.url, &[]).await;
+    let client = process.client();
+    for _ in 0..50 {
+        misbehave(&client).await;
+    }
+    process.client().push_body(push_of(MIB)).await.expect(201);
+    client.get(LISTING).await.expect(200);
+    assert_eq!(client.metric(THROTTLED).await, 0.0);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn refusals_administration_and_large_requests_wait() {
     let db = Database::migrated().await;
     let process = BrokerProcess::on_with(&db.url, &[STRICT]).await;
