@@ -44,10 +44,10 @@ const FILES_BESIDE: usize = 64;
 #[derive(Debug, Error)]
 pub enum StartError {
     /// No database is configured.
-    #[error("no database: give --database-url, or let the binary run its own PostgreSQL")]
+    #[error("no database is configured: set --database-url")]
     NoDatabase,
     /// The URL does not parse.
-    #[error("DATABASE_URL is not usable: {0}")]
+    #[error("DATABASE_URL is invalid: {0}")]
     DatabaseUrl(#[source] sqlx::Error),
     /// A wrong or broken database.
     #[error(transparent)]
@@ -68,7 +68,7 @@ pub enum StartError {
         source: std::io::Error,
     },
     /// Certificate or key cannot be used.
-    #[error("cannot speak TLS: {0}")]
+    #[error("cannot set up TLS: {0}")]
     Tls(#[from] TlsError),
     /// The metrics recorder of this process is somebody else's.
     #[error("cannot install the metrics recorder: {0}")]
@@ -205,7 +205,7 @@ impl App {
     /// Whatever serves requests ends after the last of them.
     async fn drain(self) {
         if let Err(error) = self.server.await {
-            tracing::error!(%error, "the HTTP server ended early");
+            tracing::error!(%error, "the HTTP server stopped unexpectedly");
         }
         if let Some(broker) = self.broker.get() {
             broker.shutdown().await;
@@ -220,7 +220,7 @@ async fn migrated(pools: &Pools) -> Result<Store, StartError> {
         migrate::apply(&pools.main).await?;
     } else {
         migrate::verify(&pools.main).await?;
-        tracing::info!("schema: apply skipped, it is the one of this version");
+        tracing::info!("schema: apply skipped (--apply-schema is off); the schema is up to date");
     }
     Ok(Store::open(pools.main.clone(), pools.claims.clone(), pools.generation.clone()).await?)
 }
@@ -271,15 +271,15 @@ fn with_tls(options: PgConnectOptions, postgres: &PostgresConfig) -> PgConnectOp
     };
     let inert = postgres.pg_ssl_root_cert.is_some() && !postgres.pg_ssl_reject_unauthorized;
     let (options, ssl_trust) = settings.apply(options);
-    tracing::info!(ssl_trust, "PostgreSQL");
+    tracing::info!(ssl_trust, "TLS mode for PostgreSQL connections");
     if ssl_trust == "accept-any" {
-        tracing::warn!("any certificate of PostgreSQL is accepted: the link is not verified");
+        tracing::warn!("the PostgreSQL server's TLS certificate is not verified: any certificate is accepted");
     }
     if ssl_trust == "plaintext" && (postgres.pg_use_ssl || postgres.pg_ssl_root_cert.is_some()) {
-        tracing::warn!("PG_USE_SSL or PG_SSL_ROOT_CERT is set, and the link to PostgreSQL is plaintext all the same");
+        tracing::warn!("PG_USE_SSL or PG_SSL_ROOT_CERT is set, but the connection to PostgreSQL is still unencrypted");
     }
     if inert {
-        tracing::warn!("PG_SSL_REJECT_UNAUTHORIZED=false has no effect beside PG_SSL_ROOT_CERT");
+        tracing::warn!("PG_SSL_REJECT_UNAUTHORIZED=false is ignored because PG_SSL_ROOT_CERT is set");
     }
     options
 }

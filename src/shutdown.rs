@@ -81,7 +81,7 @@ impl Shutdown {
             };
             tokio::select! {
                 name = next_signal(&mut term, &mut int) => {
-                    tracing::warn!(signal = name, "second signal, not waiting any longer");
+                    tracing::warn!(signal = name, "second signal received, exiting immediately");
                 }
                 () = drained => {}
             }

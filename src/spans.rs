@@ -67,7 +67,7 @@ pub fn start(config: &TracesConfig, instance: &str) -> Result<Option<Exporter>, 
         .with_resource(resource.build())
         .build();
     let _ = TRACER.set(provider.tracer("regent"));
-    tracing::info!(ratio = config.traces_ratio, "traces are sent");
+    tracing::info!(ratio = config.traces_ratio, "trace export is enabled");
     Ok(Some(Exporter(provider)))
 }
 
@@ -76,7 +76,7 @@ impl Exporter {
     pub async fn stop(self) {
         let stopped = tokio::task::spawn_blocking(move || self.0.shutdown_with_timeout(STOP_MAX)).await;
         if !matches!(stopped, Ok(Ok(()))) {
-            tracing::warn!("the last traces were not sent");
+            tracing::warn!("could not export the remaining traces before shutdown");
         }
     }
 }

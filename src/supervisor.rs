@@ -117,7 +117,7 @@ impl Supervisor {
                     let Some(done) = stop.run_until_cancelled(pass(handle.clone())).await else { break };
                     count_pass(name, done.is_ok());
                     if let Err(error) = done {
-                        tracing::warn!(task = name, %error, "a pass failed; the next one comes as planned");
+                        tracing::warn!(task = name, %error, "background task failed; it will run again at its next interval");
                     }
                 }
                 Ok::<(), E>(())

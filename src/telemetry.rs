@@ -35,7 +35,7 @@ pub fn init(config: &LogConfig) -> Result<(), TelemetryError> {
         tracing::error!(backtrace, "{panic}");
     }));
     if let Some(error) = complaint {
-        tracing::warn!(level = config.level, error, "log filter not understood, using info");
+        tracing::warn!(level = config.level, error, "invalid log filter, using level info");
     }
     Ok(())
 }

@@ -93,15 +93,15 @@ impl Boot {
         match self.open().await {
             Ok(broker) => {
                 let _ = self.broker.set(broker);
-                tracing::info!("the database is ready; booted");
+                tracing::info!("the database is ready and the broker has booted");
                 End::Known
             }
             Err(error @ StartError::Schema(SchemaError::Locked(_))) => {
-                tracing::info!(%error, "waiting for the schema");
+                tracing::info!(%error, "waiting for the schema migration to finish");
                 End::Locked
             }
             Err(error) if passes(&error) => {
-                tracing::warn!(%error, "serving 503 until the database can be used");
+                tracing::warn!(%error, "serving 503 until the database is available");
                 End::Passing
             }
             Err(error) => {

@@ -45,7 +45,7 @@ pub(super) fn place(data_dir: &Path, account: &Account) -> Result<PathBuf, Embed
     symlink(&elsewhere, &direct).attempt("create", &direct)?;
     tracing::warn!(
         data_dir = %data_dir.display(), cluster = %elsewhere.display(), account = account.name,
-        "the user who runs PostgreSQL cannot enter the data directory; the database files go elsewhere"
+        "the OS user that runs PostgreSQL cannot access the data directory; storing the database files in another directory"
     );
     elsewhere.canonicalize().attempt("resolve", &elsewhere)
 }

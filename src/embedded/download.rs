@@ -29,7 +29,7 @@ pub(super) async fn fetch(data_dir: &Path, cluster: Option<u32>, account: &Accou
         version: VersionReq::parse(&format!("={major}")).map_err(|error| failed(&error))?,
         ..Settings::default()
     };
-    tracing::info!(dir = %dir.display(), major, "no PostgreSQL on this machine, fetching it");
+    tracing::info!(dir = %dir.display(), major, "PostgreSQL is not installed, downloading it");
     let setup = PostgreSQL::new(settings).setup().await;
     let _ = std::fs::remove_dir_all(&unwanted);
     let releases = std::fs::read_dir(&dir).attempt("read", &dir)?.flatten();
@@ -39,6 +39,6 @@ pub(super) async fn fetch(data_dir: &Path, cluster: Option<u32>, account: &Accou
     match (found, setup) {
         (Some(programs), _) => Ok(programs),
         (None, Err(error)) => Err(failed(&error)),
-        (None, Ok(())) => Err(failed(&"nothing usable in it")),
+        (None, Ok(())) => Err(failed(&"the download contains no usable PostgreSQL programs")),
     }
 }

@@ -17,8 +17,8 @@ pub enum EmbeddedError {
     /// No usable PostgreSQL programs on this machine.
     #[error(
         "no PostgreSQL {wanted} found{looked}. Install it (Debian, Ubuntu: apt-get install postgresql; Fedora, RHEL: \
-         dnf install postgresql-server; macOS: brew install postgresql), name its directory with --pg-bin-dir, or use \
-         a database that runs elsewhere with --database-url"
+         dnf install postgresql-server; macOS: brew install postgresql), point --pg-bin-dir at it, or use \
+         an external database with --database-url"
     )]
     NoPrograms {
         /// The versions that would do.
@@ -39,7 +39,7 @@ pub enum EmbeddedError {
     },
     /// The account that runs PostgreSQL cannot get at the cluster.
     #[error(
-        "OS user '{account}', who runs PostgreSQL, cannot enter {path}; check the permissions of it and its parents"
+        "OS user '{account}', which runs PostgreSQL, cannot access {path}; check the permissions of this directory and its parents"
     )]
     Unreachable {
         /// The account.
@@ -62,7 +62,7 @@ pub enum EmbeddedError {
         output: String,
     },
     /// The server ended while it was starting.
-    #[error("PostgreSQL did not start ({status}); the end of {log}:\n{tail}")]
+    #[error("PostgreSQL did not start ({status}); last lines of {log}:\n{tail}")]
     DidNotStart {
         /// How it ended.
         status: String,
@@ -80,7 +80,7 @@ pub enum EmbeddedError {
         log: PathBuf,
     },
     /// Processes of a previous run would not end.
-    #[error("PostgreSQL processes of a previous run do not end: {pids:?} on {path}")]
+    #[error("cannot stop the PostgreSQL processes {pids:?} that a previous run left on {path}")]
     StillRunning {
         /// Their ids.
         pids: Vec<i32>,
@@ -88,7 +88,7 @@ pub enum EmbeddedError {
         path: PathBuf,
     },
     /// The server had to be killed.
-    #[error("PostgreSQL did not stop in time and was killed; it recovers at its next start")]
+    #[error("PostgreSQL did not stop in time and was killed; it will run crash recovery at its next start")]
     Killed,
     /// A file operation failed.
     #[error("cannot {what} {path}: {source}")]

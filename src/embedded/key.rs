@@ -18,7 +18,7 @@ pub fn encryption_key(data_dir: &Path) -> Result<EncryptionKey, EmbeddedError> {
     let path = data_dir.join("encryption.key");
     let (text, _) = read_or_create(&path, 32)?;
     EncryptionKey::parse(&text)
-        .map_err(|_| std::io::Error::new(std::io::ErrorKind::InvalidData, "it must hold 64 hex characters"))
+        .map_err(|_| std::io::Error::new(std::io::ErrorKind::InvalidData, "the file must contain 64 hex characters"))
         .attempt("use", &path)
 }
 

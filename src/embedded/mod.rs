@@ -236,7 +236,7 @@ impl Keeper {
                         tracing::info!(restarts, pid = postmaster.pid(), "embedded PostgreSQL is ready again");
                         self.postmaster = Some(postmaster);
                     }
-                    Err(error) => tracing::error!(%error, "embedded PostgreSQL does not start, trying again"),
+                    Err(error) => tracing::error!(%error, "embedded PostgreSQL failed to start, retrying"),
                 },
                 // A half-started server was told to stop when the future was dropped; see that it is gone.
                 () = stop.cancelled() => {
@@ -262,7 +262,7 @@ impl Keeper {
                     }
                     let status = ended.map_or_else(|error| error.to_string(), |status| status.to_string());
                     let log = self.plan.log.display();
-                    tracing::error!(status, %log, "embedded PostgreSQL ended by itself, starting it again");
+                    tracing::error!(status, %log, "embedded PostgreSQL exited unexpectedly, restarting it");
                     return None;
                 }
                 () = self.stop.cancelled() => {
@@ -273,7 +273,7 @@ impl Keeper {
                 }
                 _ = log_check.tick() => {
                     if let Err(error) = postmaster::bound_log(&self.plan.log) {
-                        tracing::warn!(%error, "cannot shorten the log of the embedded PostgreSQL");
+                        tracing::warn!(%error, "cannot rotate the log of the embedded PostgreSQL");
                     }
                 }
             }

@@ -86,7 +86,10 @@ impl Launch {
         // else has taken the port since the first start, do without rather than not at all.
         let listen = if port_is_free(self.port) { "127.0.0.1" } else { "" };
         if listen.is_empty() {
-            tracing::warn!(port = self.port, "port taken, the embedded PostgreSQL listens on its socket only");
+            tracing::warn!(
+                port = self.port,
+                "the TCP port is in use; the embedded PostgreSQL listens only on its Unix socket"
+            );
         }
         command.arg("-D").arg(&self.cluster).args(["-p", &self.port.to_string()]);
         command.args(["-c", &format!("listen_addresses={listen}"), "-c", "unix_socket_permissions=0700"]);
@@ -172,7 +175,7 @@ impl Spawner {
 
     async fn spawn(&self, command: Command) -> std::io::Result<Child> {
         let (reply, child) = oneshot::channel();
-        let gone = || std::io::Error::other("the thread that starts processes is gone");
+        let gone = || std::io::Error::other("the thread that starts PostgreSQL has exited");
         self.requests.send((command, reply)).map_err(|_| gone())?;
         child.await.map_err(|_| gone())?
     }
@@ -201,7 +204,7 @@ pub(super) fn bound_log(path: &Path) -> Result<(), EmbeddedError> {
     let mut old = path.as_os_str().to_owned();
     old.push(".1");
     fs::copy(path, &old).attempt("copy", path)?;
-    OpenOptions::new().write(true).open(path).and_then(|file| file.set_len(0)).attempt("cut", path)
+    OpenOptions::new().write(true).open(path).and_then(|file| file.set_len(0)).attempt("truncate", path)
 }
 
 /// What was written to the log since `start`, or the end of that.

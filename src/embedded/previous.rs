@@ -27,7 +27,7 @@ pub(super) async fn settle(cluster: &Path) -> Result<(), EmbeddedError> {
     let postmaster = first_line_pid(&pid_file);
     let running = servers(cluster);
     if !running.is_empty() {
-        tracing::warn!(pids = ?running, "stopping the PostgreSQL that a previous run left behind");
+        tracing::warn!(pids = ?running, "stopping PostgreSQL processes left over from a previous run");
         // Without its postmaster a backend ends by itself once it notices; only then is it pushed.
         signal_servers(cluster, Signal::SIGINT, |pid| Some(pid) == postmaster);
         if !gone(cluster, FAST_STOP).await {
@@ -42,7 +42,7 @@ pub(super) async fn settle(cluster: &Path) -> Result<(), EmbeddedError> {
     if let Some(pid) = first_line_pid(&pid_file)
         && kill(Pid::from_raw(pid), None) != Err(Errno::ESRCH)
     {
-        tracing::warn!(pid, "postmaster.pid names a process that is no PostgreSQL of ours; removing the file");
+        tracing::warn!(pid, "removing a stale postmaster.pid: its process is not this cluster's PostgreSQL server");
         fs::remove_file(&pid_file).attempt("remove", &pid_file)?;
     }
     Ok(())
@@ -59,7 +59,7 @@ pub(super) async fn abandon(unfinished: &Path) -> Result<(), EmbeddedError> {
         if Instant::now() >= deadline {
             return Err(EmbeddedError::StillRunning { pids: makers, path: unfinished.to_owned() });
         }
-        tracing::warn!(pids = ?makers, "ending what a previous run left at work on a new cluster");
+        tracing::warn!(pids = ?makers, "stopping an unfinished cluster initialization left over from a previous run");
         for pid in makers {
             // `initdb` leads a group, with the servers that it runs.
             let _ = killpg(Pid::from_raw(pid), Signal::SIGKILL);

@@ -47,7 +47,7 @@ impl Programs {
             }
         }
         let wanted = match cluster {
-            Some(major) => format!("{major} (the version that made the existing cluster)"),
+            Some(major) => format!("{major} (the version that created the existing cluster)"),
             None => format!("{MAJOR_MIN} or newer"),
         };
         let looked = if others.is_empty() { String::new() } else { format!(" ({})", others.join(", ")) };

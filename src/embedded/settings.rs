@@ -29,7 +29,7 @@ work_mem = 8MB
 maintenance_work_mem = {maintenance_mib}MB
 password_encryption = scram-sha-256
 
-# Sessions find this library loaded. After an upgrade of the PostgreSQL package, a server of before it could not load the new one.
+# Preloaded because a running server cannot load the new version of this library after a PostgreSQL package upgrade.
 shared_preload_libraries = 'plpgsql'
 timezone = 'UTC'
 log_timezone = 'UTC'
@@ -47,8 +47,8 @@ max_parallel_workers_per_gather = 0
 random_page_cost = 1.1
 effective_io_concurrency = 64
 
-# Tables with hot rows are vacuumed by threshold (set per table); the launcher must look often enough.
-# What a million first claims leave behind is room for the next thousand only once a vacuum has said so.
+# Tables with hot rows are vacuumed by threshold (set per table); the launcher must check often enough.
+# The space of dead cursor rows can be reused only after a vacuum.
 autovacuum = on
 autovacuum_naptime = 4s
 autovacuum_vacuum_cost_limit = 2000

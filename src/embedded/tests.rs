@@ -310,7 +310,7 @@ async fn what_cannot_work_is_said_clearly() {
     assert!(matches!(refused, EmbeddedError::NotACluster { .. }), "{refused}");
     fs::write(cluster.join("PG_VERSION"), "9\n").unwrap();
     let refused = start(&data).await.unwrap_err().to_string();
-    assert!(refused.contains("the version that made the existing cluster"), "{refused}");
+    assert!(refused.contains("the version that created the existing cluster"), "{refused}");
     assert_eq!(fs::read_to_string(cluster.join("letters.txt")).unwrap(), "mine");
 }
 
