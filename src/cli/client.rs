@@ -46,8 +46,10 @@ pub fn with_raw(object: &Value, name: &str, raw: &RawValue) -> String {
     format!(r#"{},"{name}":{raw}}}"#, text.strip_suffix('}').unwrap_or(&text))
 }
 
-fn decoded<T: DeserializeOwned>(answer: &[u8]) -> Result<T, Failure> {
-    serde_json::from_slice(answer).map_err(|error| Failure::Failed(format!("the answer cannot be read: {error}")))
+/// Parses a response, or a part of one.
+pub fn decoded<T: DeserializeOwned>(answer: &[u8]) -> Result<T, Failure> {
+    serde_json::from_slice(answer)
+        .map_err(|error| Failure::Failed(format!("cannot parse the broker's response: {error}")))
 }
 
 impl Broker {
@@ -107,7 +109,7 @@ impl Broker {
         &self,
         step: impl Future<Output = Result<T, E>>,
     ) -> Result<T, Failure> {
-        let late = |_| Failure::Unreachable(format!("{} does not answer", self.url));
+        let late = |_| Failure::Unreachable(format!("the broker at {} did not respond in time", self.url));
         tokio::time::timeout(PATIENCE, step).await.map_err(late)?.map_err(|error| self.unreachable(&error))
     }
 
@@ -142,7 +144,7 @@ impl Broker {
             cause = deeper;
         }
         Failure::Unreachable(format!(
-            "no broker answers at {}: {cause}. Name another with --url or REGENT_URL.",
+            "cannot reach a broker at {}: {cause}. Start one with regent serve, or set --url or REGENT_URL.",
             self.url
         ))
     }

@@ -1,13 +1,17 @@
 //! `regent kv`: keys. A key that is not there, and a write that is not applied, end with code 1.
+//!
+//! Values and increments stay JSON text in both directions. A `serde_json::Value` would round numbers and reject deep nesting.
 
 use chrono::TimeDelta;
 use clap::{Args, Subcommand};
 use hyper::Method;
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
 use serde_json::value::RawValue;
-use serde_json::{Number, Value, json};
+use serde_json::{Value, json};
 
-use super::client::{Broker, with_raw};
-use super::output::{Failure, Out, Table, count, shown};
+use super::client::{Broker, decoded, with_raw};
+use super::output::{Failure, Out, Table, count, json_line, shell_word};
 use super::seek::length;
 
 /// Characters of a value in a table.
@@ -15,78 +19,85 @@ const VALUE_CHARS: usize = 60;
 
 #[derive(Debug, Subcommand)]
 pub enum Keys {
-    /// List the namespaces, or the keys of one
+    /// List the keys in a namespace, or list all namespaces
     List {
-        /// The namespace
+        /// Namespace whose keys to list. Omit it to list the namespaces
         namespace: Option<String>,
         #[command(flatten)]
         range: Range,
     },
-    /// Print the value of a key
+    /// Print the JSON value of a key, exactly as it is stored
     Get(Name),
-    /// Write a key; asks before it replaces one
+    /// Set the value of a key. Asks for confirmation if the key already exists
     Put {
         #[command(flatten)]
         name: Name,
-        /// The value, in JSON
+        /// Value to store, as JSON. A string needs double quotes, as in '"text"'
         #[arg(value_parser = json_of, allow_negative_numbers = true)]
         value: Box<RawValue>,
         #[command(flatten)]
         life: Life,
-        /// Only if it has this version, without asking; 0: only if it is not there
+        /// Write only if the key currently has this version, and do not ask for confirmation; 0 writes only if the key
+        /// does not exist
         #[arg(long, value_name = "VERSION")]
         expect: Option<u64>,
     },
-    /// Add to a number, and print the sum
+    /// Add to the numeric value of a key, and print the result. A missing key counts as 0, and an existing key keeps its expiry
     Incr {
         #[command(flatten)]
         name: Name,
-        /// What is added
-        #[arg(default_value = "1", allow_negative_numbers = true)]
-        delta: Number,
+        /// Number to add; a negative number subtracts
+        #[arg(default_value = "1", value_parser = number_of, allow_negative_numbers = true)]
+        delta: Box<RawValue>,
         #[command(flatten)]
         life: Life,
     },
-    /// Delete a key
+    /// Delete a key, after asking for confirmation
     Delete(Name),
 }
 
 /// Which part of a list by key.
 #[derive(Debug, Args)]
 pub struct Range {
-    /// Only keys that begin like this
+    /// List only keys that start with this text
     #[arg(long, value_name = "TEXT")]
     pub prefix: Option<String>,
-    /// Only keys behind this one
+    /// List only keys that sort after this key. Use it to get the next page
     #[arg(long, value_name = "KEY")]
     pub after: Option<String>,
-    /// At most so many, up to 1000
+    /// Maximum number of entries to list, up to 1000
     #[arg(long, short = 'n', value_name = "N", default_value_t = 100)]
     pub limit: u16,
 }
 
 #[derive(Debug, Args)]
 pub struct Name {
-    /// The namespace
+    /// Namespace that contains the key
     namespace: String,
-    /// The key
+    /// Name of the key
     key: String,
 }
 
 #[derive(Debug, Args)]
 #[group(required = true, multiple = false)]
 pub struct Life {
-    /// It expires after so long (90s, 15m, 1h, 2d)
+    /// Let the key expire after this duration, such as 90s, 15m, 1h or 2d
     #[arg(long, value_name = "TIME", value_parser = length)]
     ttl: Option<TimeDelta>,
-    /// It never expires
+    /// Keep the key until it is deleted, with no expiry
     #[arg(long)]
     forever: bool,
 }
 
 /// An argument in JSON.
 pub fn json_of(text: &str) -> Result<Box<RawValue>, String> {
-    serde_json::from_str(text).map_err(|error| format!("no JSON ({error}); a text needs its quotes: '\"text\"'"))
+    serde_json::from_str(text)
+        .map_err(|error| format!("not valid JSON ({error}); a string needs double quotes, as in '\"text\"'"))
+}
+
+fn number_of(text: &str) -> Result<Box<RawValue>, &'static str> {
+    let is_number = text.starts_with(|c: char| c == '-' || c.is_ascii_digit());
+    serde_json::from_str(text).ok().filter(|_| is_number).ok_or("expected a number such as 1, -5 or 0.25")
 }
 
 /// A string of an answer; a dash where there is none.
@@ -94,18 +105,58 @@ pub fn text_of(value: &Value) -> String {
     value.as_str().unwrap_or("–").to_owned()
 }
 
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Page<Row> {
+    rows: Vec<Row>,
+    next_after: Option<String>,
+}
+
+/// A row of a listing, or the result of one operation.
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct Entry {
+    key: String,
+    value: Option<Box<RawValue>>,
+    /// 0 if the key does not exist.
+    version: u64,
+    expires_at: Option<String>,
+    found: bool,
+    applied: bool,
+    reason: Option<String>,
+}
+
+#[derive(Deserialize)]
+struct Results {
+    results: [Box<RawValue>; 1],
+}
+
+impl Entry {
+    fn value(&self) -> String {
+        json_line(self.value.as_deref().unwrap_or(RawValue::NULL).get())
+    }
+
+    /// The value, shortened for a table or a question.
+    fn brief(&self) -> String {
+        let text = self.value();
+        text.char_indices().nth(VALUE_CHARS).map_or_else(|| text.clone(), |(end, _)| format!("{}…", &text[..end]))
+    }
+}
+
 /// Prints the rows of a page, and how to go on.
-pub fn print_page<const N: usize>(
+pub fn print_page<Row: DeserializeOwned, const N: usize>(
     out: &mut Out,
-    page: &Value,
+    page: &RawValue,
     heads: [&'static str; N],
-    cells: fn(&Value) -> [String; N],
+    cells: fn(&Row) -> [String; N],
 ) -> Result<(), Failure> {
-    out.answer(page, |out| {
+    out.raw_answer(page, |out| {
+        let page: Page<Row> = decoded(page.get().as_bytes())?;
         let mut table = Table::new(&heads);
-        page["rows"].as_array().into_iter().flatten().for_each(|row| table.row(cells(row)));
-        table.print(out, "There are none.")?;
-        page["nextAfter"].as_str().map_or(Ok(()), |last| out.line(format!("There are more: --after {}", shown(last))))
+        page.rows.iter().for_each(|row| table.row(cells(row)));
+        table.print(out, "No entries found.")?;
+        page.next_after
+            .map_or(Ok(()), |last| out.line(format!("For the next page, add: --after {}", shell_word(&last))))
     })
 }
 
@@ -120,68 +171,79 @@ impl Life {
 }
 
 impl Name {
-    async fn call(&self, broker: &Broker, mut operation: Value) -> Result<Value, Failure> {
+    /// Sends one operation on this key, with an optional field whose JSON text is sent unchanged.
+    async fn call(
+        &self,
+        broker: &Broker,
+        mut operation: Value,
+        raw_field: Option<(&str, &RawValue)>,
+    ) -> Result<Box<RawValue>, Failure> {
         (operation["ns"], operation["key"]) = (json!(self.namespace), json!(self.key));
-        Ok(broker.post("/api/v1/kv", &json!([operation])).await?["results"][0].clone())
+        let operation = raw_field.map_or_else(|| operation.to_string(), |(name, raw)| with_raw(&operation, name, raw));
+        let Results { results: [result] } =
+            broker.call(Method::POST, "/api/v1/kv", Some(format!("[{operation}]"))).await?;
+        Ok(result)
     }
 
     /// Asks before its value is lost. Answers the version that was asked about: one that is written meanwhile stays.
     async fn give_up(&self, broker: &Broker, out: &Out, verb: &str) -> Result<u64, Failure> {
-        let held = self.call(broker, json!({"op": "get"})).await?;
-        let Some(version) = held["version"].as_u64() else { return Ok(0) };
-        out.ask(&shown(&format!("{verb} {}, which holds {}?", self.key, brief(&held["value"]))))?;
-        Ok(version)
+        let held: Entry = decoded(self.call(broker, json!({"op": "get"}), None).await?.get().as_bytes())?;
+        if held.found {
+            out.ask(&format!("{verb} key {}, which holds {}?", self.key, held.brief()))?;
+        }
+        Ok(held.version)
     }
-}
-
-fn brief(value: &Value) -> String {
-    let text = value.to_string();
-    text.char_indices().nth(VALUE_CHARS).map_or_else(|| text.clone(), |(end, _)| format!("{}…", &text[..end]))
 }
 
 impl Keys {
     pub async fn run(self, broker: &Broker, out: &mut Out) -> Result<(), Failure> {
-        let told = match &self {
+        let result = match &self {
             Keys::List { namespace: None, .. } => return namespaces(broker, out).await,
             Keys::List { namespace, range } => {
                 let asked =
                     json!({"namespace": namespace, "prefix": range.prefix, "after": range.after, "limit": range.limit});
-                let page = broker.post("/api/v1/resources/kv/list", &asked).await?;
-                return print_page(out, &page, ["key", "version>", "expires", "value"], |row| {
-                    let expires = row["expiresAt"].as_str().unwrap_or("never").to_owned();
-                    [text_of(&row["key"]), row["version"].to_string(), expires, brief(&row["value"])]
+                let page: Box<RawValue> =
+                    broker.call(Method::POST, "/api/v1/resources/kv/list", Some(asked.to_string())).await?;
+                return print_page(out, &page, ["key", "version>", "expires", "value"], |row: &Entry| {
+                    let expires = row.expires_at.as_deref().unwrap_or("never").to_owned();
+                    [row.key.clone(), row.version.to_string(), expires, row.brief()]
                 });
             }
-            Keys::Get(name) => name.call(broker, json!({"op": "get"})).await?,
+            Keys::Get(name) => name.call(broker, json!({"op": "get"}), None).await?,
             Keys::Put { name, value, life, expect } => {
                 let expect = match expect {
                     Some(expect) => *expect,
                     None => name.give_up(broker, out, "Replace").await?,
                 };
-                let put = life.of(json!({"op": "put", "ns": name.namespace, "key": name.key, "expect": expect}));
-                let body = format!("[{}]", with_raw(&put, "value", value));
-                broker.call::<Value>(Method::POST, "/api/v1/kv", Some(body)).await?["results"][0].clone()
+                name.call(broker, life.of(json!({"op": "put", "expect": expect})), Some(("value", &**value))).await?
             }
             Keys::Incr { name, delta, life } => {
-                name.call(broker, life.of(json!({"op": "incr", "delta": delta}))).await?
+                name.call(broker, life.of(json!({"op": "incr"})), Some(("delta", &**delta))).await?
             }
             Keys::Delete(name) => {
                 let expect = name.give_up(broker, out, "Delete").await?;
-                name.call(broker, json!({"op": "delete", "expect": expect})).await?
+                name.call(broker, json!({"op": "delete", "expect": expect}), None).await?
             }
         };
-        if told["found"] != true && told["applied"] != true {
-            out.answer(&told, |_| Ok(()))?;
-            return Err(Failure::Failed(match told["reason"].as_str() {
+        let entry: Entry = decoded(result.get().as_bytes())?;
+        if !entry.found && !entry.applied {
+            out.raw_answer(&result, |_| Ok(()))?;
+            return Err(Failure::Failed(match entry.reason.as_deref() {
                 None | Some("absent") => "There is no such key.".to_owned(),
-                Some("type") => "Nothing was changed: it holds no number.".to_owned(),
-                Some(_) => format!("Nothing was changed: it has version {}.", told["version"]),
+                Some("type") => "Nothing was changed: the key's value is not a number.".to_owned(),
+                Some(reason) if matches!(self, Keys::Incr { .. }) => {
+                    format!("Nothing was changed: the broker rejected the increment ({reason}).")
+                }
+                Some(_) => format!(
+                    "Nothing was changed: the key has version {}, which is not the expected one.",
+                    entry.version
+                ),
             }));
         }
-        out.answer(&told, |out| match self {
-            Keys::Put { .. } => out.line(format!("Written, version {}.", told["version"])),
+        out.raw_answer(&result, |out| match self {
+            Keys::Put { .. } => out.line(format!("Written, version {}.", entry.version)),
             Keys::Delete(_) => out.line("Deleted."),
-            _ => out.line(shown(&told["value"].to_string())),
+            _ => out.line(entry.value()),
         })
     }
 }

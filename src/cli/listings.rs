@@ -11,41 +11,43 @@ const PAGE: usize = 10_000;
 
 #[derive(Debug, Args)]
 pub struct Queues {
-    /// Only those whose names hold this text, in any case
+    /// List only queues whose name contains this text, ignoring case
     text: Option<String>,
 }
 
 #[derive(Debug, Args)]
 pub struct Queue {
-    /// Its name
+    /// Name of the queue. Without options, the command shows the queue's message counts, consumer groups and
+    /// configuration
     name: String,
-    /// Delete it with its messages, groups and dead letters
+    /// Permanently delete the queue with its messages, consumer groups and dead letters
     #[arg(long, group = "act")]
     delete: bool,
-    /// Let pops wait; pushes go on
+    /// Stop delivering the queue's messages to consumers. Pushes are still accepted
     #[arg(long, group = "act")]
     pause: bool,
-    /// End the pause
+    /// Resume delivering messages from a paused queue
     #[arg(long, group = "act")]
     resume: bool,
-    /// Remember for so many days who gets and acknowledges its messages; 0: not at all
+    /// Record which consumers receive and acknowledge each message, and keep the records for this many days (at most
+    /// 90); 0 turns recording off
     #[arg(long, group = "act", value_name = "DAYS")]
     history: Option<u8>,
 }
 
 #[derive(Debug, Args)]
 pub struct Groups {
-    /// Only those of this queue
+    /// Show only the consumer groups of this queue
     #[arg(long, short, value_name = "NAME")]
     queue: Option<String>,
 }
 
 #[derive(Debug, Args)]
 pub struct Lag {
-    /// Only those of this queue
+    /// Show only the consumer groups of this queue
     #[arg(long, short, value_name = "NAME")]
     queue: Option<String>,
-    /// End with code 4 if a group has not read a message that is older than so many seconds
+    /// Exit with code 4 if any consumer group's oldest unconsumed message is older than this many seconds
     #[arg(long, value_name = "SECONDS")]
     max: Option<i64>,
 }
@@ -87,7 +89,7 @@ impl Queues {
                     count(&queue["partitions"]),
                 ]);
             }
-            table.print(out, "There is no such queue.")
+            table.print(out, "No queues found.")
         })
     }
 }
@@ -96,8 +98,12 @@ impl Queue {
     pub async fn run(self, broker: &Broker, out: &mut Out) -> Result<(), Failure> {
         let path = format!("/api/v1/resources/queues/{}", escaped(&self.name));
         let switch = match self.history {
-            Some(days) => Some(("history", json!({"seconds": u32::from(days) * 86_400}), "It holds from now on.")),
-            None if self.pause => Some(("pause", json!({}), "Paused: pops wait, pushes go on.")),
+            Some(days) => {
+                Some(("history", json!({"seconds": u32::from(days) * 86_400}), "Delivery history setting updated."))
+            }
+            None if self.pause => {
+                Some(("pause", json!({}), "Paused. No messages are delivered, but pushes are still accepted."))
+            }
             None => self.resume.then(|| ("resume", json!({}), "Resumed.")),
         };
         if let Some((act, body, words)) = switch {
@@ -108,7 +114,10 @@ impl Queue {
         let figure = |key: &str| count(&totals[key]);
         if self.delete {
             let (stored, letters) = (figure("total"), figure("deadLetter"));
-            out.ask(&format!("Delete {} with {stored} messages and {letters} dead letters for good?", self.name))?;
+            out.ask(&format!(
+                "Permanently delete queue {} with {stored} messages and {letters} dead letters?",
+                self.name
+            ))?;
             let answer = broker.delete(&path).await?;
             return out.answer(&answer, |out| out.line("Deleted."));
         }
@@ -117,7 +126,8 @@ impl Queue {
         queue["groups"] = groups.clone().into();
         out.answer(&queue, |out| {
             if let Some(at) = queue["pausedAt"].as_str() {
-                out.line(format!("Paused since {at}.\n"))?;
+                out.line(format!("Paused since {at}."))?;
+                out.line("")?;
             }
             let mut table = Table::new(&["waiting>", "leased>", "stored>", "dead letters>", "segments>"]);
             let segments = count(&queue["segments"]["segments"]);
@@ -136,7 +146,7 @@ impl Queue {
 }
 
 fn show_groups(groups: &[Value], out: &mut Out) -> Result<(), Failure> {
-    let mut table = Table::new(&["group", "queue", "lag>", "oldest>", "partitions behind>"]);
+    let mut table = Table::new(&["group", "queue", "lag>", "time lag>", "partitions behind>"]);
     for group in groups {
         table.row([
             text(&group["name"]),
@@ -146,7 +156,7 @@ fn show_groups(groups: &[Value], out: &mut Out) -> Result<(), Failure> {
             format!("{} of {}", count(&group["partitionsWithLag"]), count(&group["partitionCursors"])),
         ]);
     }
-    table.print(out, "No group.")
+    table.print(out, "No consumer groups found.")
 }
 
 async fn groups_of(broker: &Broker, queue: Option<&str>) -> Result<Vec<Value>, Failure> {
@@ -173,7 +183,7 @@ impl Lag {
         groups.retain(|group| group["totalLag"].as_i64().is_some_and(|lag| lag > 0));
         groups.sort_by_key(|group| std::cmp::Reverse(seconds(group)));
         out.answer(&json!({ "groups": groups }), |out| {
-            if groups.is_empty() { out.line("Every group has read everything.") } else { show_groups(&groups, out) }
+            if groups.is_empty() { out.line("No consumer group is lagging.") } else { show_groups(&groups, out) }
         })?;
         let is_over = self.max.is_some_and(|max| groups.iter().any(|group| seconds(group) > max));
         if is_over { Err(Failure::NotWell) } else { Ok(()) }

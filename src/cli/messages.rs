@@ -10,7 +10,7 @@ use serde_json::value::{RawValue, to_raw_value};
 use serde_json::{Value, json};
 
 use super::client::{Broker, query, with_raw};
-use super::output::{Failure, Out, count, shown};
+use super::output::{Failure, Out, count, json_line};
 use super::seek::instant;
 
 /// Messages of one request.
@@ -20,18 +20,20 @@ const INPUT_BYTES: usize = 1 << 20;
 
 #[derive(Debug, Args)]
 pub struct Push {
-    /// The queue; it is made if there is none
+    /// Queue to push to. It is created if it does not exist
     queue: String,
-    /// Payloads in JSON; without one, each line of standard input is one
+    /// Message payloads as JSON, one per argument. If none is given, each non-empty line of standard input is pushed as
+    /// one message
     #[arg(allow_negative_numbers = true)]
     payloads: Vec<String>,
-    /// Lane in which they stay in order
+    /// Partition to push to. Messages in one partition are delivered in order [default: Default]
     #[arg(long, short, value_name = "NAME")]
     partition: Option<String>,
-    /// Transaction id of a single message: pushed again with it, nothing is written
+    /// Transaction id for deduplication: a repeated push with the same id to the same partition is not stored again.
+    /// Requires exactly one payload argument
     #[arg(long, value_name = "ID")]
     id: Option<String>,
-    /// Take payloads as text, not as JSON
+    /// Treat each payload as plain text, and store it as a JSON string
     #[arg(long)]
     text: bool,
 }
@@ -39,7 +41,7 @@ pub struct Push {
 impl Push {
     pub async fn run(self, broker: &Broker, out: &mut Out) -> Result<(), Failure> {
         if self.id.is_some() && self.payloads.len() != 1 {
-            return Err(Failure::Usage("--id is for exactly one payload on the command line".to_owned()));
+            return Err(Failure::Usage("--id requires exactly one payload on the command line".to_owned()));
         }
         let (mut sums, mut results) = (Sums::default(), Vec::new());
         let mut ended = Ok(());
@@ -60,8 +62,8 @@ impl Push {
             |out| {
                 let mut text = format!("{} stored", count(&sums.queued.into()));
                 for (number, what) in [
-                    (sums.duplicate, "known already, nothing written"),
-                    (sums.buffered, "on the broker's disk until its database is back"),
+                    (sums.duplicate, "skipped as duplicates"),
+                    (sums.buffered, "buffered on the broker's disk, to be stored in the database later"),
                     (sums.failed, "failed"),
                 ] {
                     if number > 0 {
@@ -86,10 +88,15 @@ impl Push {
     ) -> Result<(), Failure> {
         let mut input = BufReader::with_capacity(INPUT_BYTES, std::io::stdin());
         let (mut batch, mut line, mut nth) = (Vec::new(), String::new(), 0);
-        while input.read_line(&mut line)? > 0 {
+        let unreadable =
+            |nth: usize, error| Failure::Failed(format!("cannot read line {nth} of standard input: {error}"));
+        while input.read_line(&mut line).map_err(|error| unreadable(nth + 1, error))? > 0 {
             nth += 1;
-            if !line.trim().is_empty() {
-                batch.push(self.item(line.trim_end_matches(['\r', '\n']), nth)?);
+            let payload = line.strip_suffix("\r\n").or(line.strip_suffix('\n')).unwrap_or(&line);
+            // As text, a line of spaces is a payload.
+            let is_empty = if self.text { payload.is_empty() } else { payload.trim().is_empty() };
+            if !is_empty {
+                batch.push(self.item(payload, nth)?);
             }
             line.clear();
             // The next line may be long in coming, or never come.
@@ -104,7 +111,7 @@ impl Push {
     fn item(&self, payload: &str, nth: usize) -> Result<String, Failure> {
         let payload = if self.text { to_raw_value(payload) } else { serde_json::from_str(payload) };
         let payload = payload.map_err(|error| {
-            Failure::Usage(format!("payload {nth} is no JSON ({error}); with --text it is taken as text"))
+            Failure::Usage(format!("payload {nth} is not valid JSON ({error}); use --text to push plain text"))
         })?;
         let mut item = json!({"queue": self.queue});
         for (key, value) in [("partition", &self.partition), ("transactionId", &self.id)] {
@@ -155,18 +162,18 @@ struct Sums {
 
 #[derive(Debug, Args)]
 pub struct Tail {
-    /// The queue
+    /// Queue to show messages from
     queue: String,
-    /// Only this partition
+    /// Show only messages in this partition
     #[arg(long, short, value_name = "NAME")]
     partition: Option<String>,
-    /// How many of the newest to begin with
+    /// Number of recent messages to show, from 0 to 1000
     #[arg(long, short = 'n', value_name = "N", default_value_t = 10, value_parser = clap::value_parser!(u32).range(0..=1000))]
     lines: u32,
-    /// Not older than so long (15m, 2d) or an ISO-8601 time
+    /// Show only messages newer than this: an age such as 15m or 2d, or a timestamp such as 2030-01-31T14:00:00Z
     #[arg(long, value_name = "TIME", default_value = "1d")]
     since: String,
-    /// Go on with what comes
+    /// Keep running, and print new messages as they arrive
     #[arg(long, short)]
     follow: bool,
 }
@@ -215,13 +222,12 @@ fn show(fields: &Fields, offset: &Value, at: &Value, out: &mut Out) -> Result<()
                          "transactionId": field(fields, "transactionId"), "ts": at});
     let payload: &RawValue = fields.get("payload").map_or(RawValue::NULL, |raw| &**raw);
     let text = |key: &str| message[key].as_str().unwrap_or("–").to_owned();
-    // In JSON a line break is only white space.
     let line = if out.is_json {
-        with_raw(&message, "payload", payload).replace(['\r', '\n'], " ")
+        json_line(&with_raw(&message, "payload", payload))
     } else {
-        let payload = payload.get().replace(['\r', '\n', '\t'], " ");
+        let payload = json_line(payload.get());
         // To the millisecond.
-        shown(&format!("{:.23}  {}  {}  {payload}", text("ts"), text("partition"), text("transactionId")))
+        format!("{:.23}  {}  {}  {payload}", text("ts"), text("partition"), text("transactionId"))
     };
     out.line(line)?;
     if out.is_closed { Err(Failure::Closed) } else { Ok(()) }

@@ -5,6 +5,7 @@ use std::io::{self, BufRead, ErrorKind, IsTerminal, Write};
 use std::process::ExitCode;
 
 use serde_json::Value;
+use serde_json::value::RawValue;
 
 /// Why a command did not do its work.
 #[derive(Debug)]
@@ -20,6 +21,21 @@ pub enum Failure {
     /// Whoever read the output has enough.
     Closed,
 }
+
+/// The exit codes and their meanings, for the manual.
+pub const EXIT_CODES: [(u8, &str); 5] = [
+    (0, "The command succeeded, or the broker shut down normally."),
+    (
+        1,
+        "The command failed: for example, the broker rejected the request, or the key or timer does not exist. regent serve uses this code for every error, including invalid settings.",
+    ),
+    (2, "The command line is invalid, or the command needs confirmation and --yes is missing."),
+    (3, "The broker could not be reached, or did not respond within two minutes."),
+    (
+        4,
+        "A check found a problem: regent lag found more lag than --max allows, or regent doctor reported a result as BAD.",
+    ),
+];
 
 /// Says why, and answers the exit code.
 pub fn tell(failure: &Failure) -> ExitCode {
@@ -68,9 +84,9 @@ impl Out {
         Ok(())
     }
 
-    /// Prints a line.
+    /// Prints a line, with control characters escaped.
     pub fn line(&mut self, text: impl AsRef<str>) -> Result<(), Failure> {
-        self.text(&format!("{}\n", text.as_ref()))
+        self.text(&format!("{}\n", shown(text.as_ref())))
     }
 
     /// Prints the answer for a program, or lets `show` print it for people.
@@ -79,13 +95,23 @@ impl Out {
         answer: &Value,
         show: impl FnOnce(&mut Out) -> Result<(), Failure>,
     ) -> Result<(), Failure> {
-        if self.is_json { self.line(answer.to_string()) } else { show(self) }
+        if self.is_json { self.line(json_line(&answer.to_string())) } else { show(self) }
+    }
+
+    /// Like [`Out::answer`], for a response that contains stored values: these must not pass through a [`Value`], which rounds
+    /// numbers and rejects deep nesting.
+    pub fn raw_answer(
+        &mut self,
+        answer: &RawValue,
+        show: impl FnOnce(&mut Out) -> Result<(), Failure>,
+    ) -> Result<(), Failure> {
+        if self.is_json { self.line(json_line(answer.get())) } else { show(self) }
     }
 
     /// Says how far long work is, where somebody looks.
     pub fn progress(&self, text: &str) {
         if io::stderr().is_terminal() {
-            let _ = write!(io::stderr(), "\r\x1b[K{text}");
+            let _ = write!(io::stderr(), "\r\x1b[K{}", shown(text));
         }
     }
 
@@ -96,7 +122,7 @@ impl Out {
         }
         let question = shown(question);
         if !io::stdin().is_terminal() {
-            return Err(Failure::Usage(format!("{question} Nobody is there to say so: add --yes.")));
+            return Err(Failure::Usage(format!("{question} Standard input is not a terminal; pass --yes to confirm.")));
         }
         write!(io::stderr(), "{question} [y/N] ")?;
         let mut answer = String::new();
@@ -112,14 +138,44 @@ impl Out {
 pub fn shown(text: &str) -> String {
     let mut shown = String::with_capacity(text.len());
     for c in text.chars() {
-        // Also what turns the direction of writing.
-        if c.is_control() || matches!(c, '\u{200e}' | '\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}') {
+        if is_control(c) {
             let _ = write!(shown, "{}", c.escape_default());
         } else {
             shown.push(c);
         }
     }
     shown
+}
+
+/// Whether a character can control a terminal, break a line or change the direction of writing.
+fn is_control(c: char) -> bool {
+    c.is_control()
+        || matches!(c, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
+}
+
+/// Valid JSON as one line that is safe for a terminal and still has the same value.
+pub fn json_line(json: &str) -> String {
+    let mut line = String::with_capacity(json.len());
+    for c in json.chars() {
+        match c {
+            // In valid JSON these three occur only between tokens, and the other control characters only inside strings.
+            '\t' | '\n' | '\r' => line.push(' '),
+            c if is_control(c) => {
+                let _ = write!(line, "\\u{:04x}", u32::from(c));
+            }
+            c => line.push(c),
+        }
+    }
+    line
+}
+
+/// Quotes text so that it is one argument when it is pasted into a shell.
+pub fn shell_word(text: &str) -> String {
+    if text.contains(is_control) {
+        return format!("$'{}'", text.bytes().map(|byte| format!("\\x{byte:02x}")).collect::<Vec<_>>().concat());
+    }
+    let is_plain = text.chars().all(|c| c.is_alphanumeric() || "_-./:@+,".contains(c));
+    if is_plain { text.to_owned() } else { format!("'{}'", text.replace('\'', r"'\''")) }
 }
 
 /// `146,880`.
@@ -197,6 +253,20 @@ mod tests {
     #[test]
     fn nothing_that_others_wrote_steers_a_terminal() {
         assert_eq!(shown("a\x1b[31mb\n\u{202e}c ü"), r"a\u{1b}[31mb\n\u{202e}c ü");
+    }
+
+    #[test]
+    fn json_keeps_its_value_without_control_characters() {
+        let json = "[\n\t\"a\u{7f}\u{9b}\u{202e}\\\\\u{85}ü\\n\", 1.10\r]";
+        let line = json_line(json);
+        assert_eq!(line, "[  \"a\\u007f\\u009b\\u202e\\\\\\u0085ü\\n\", 1.10 ]");
+        assert_eq!(serde_json::from_str::<Value>(&line).ok(), serde_json::from_str(json).ok());
+    }
+
+    #[test]
+    fn a_key_is_quoted_for_the_shell() {
+        let quoted = ["a/1", "a b;c", "it's", "a\n"].map(shell_word);
+        assert_eq!(quoted, ["a/1", "'a b;c'", r"'it'\''s'", r"$'\x61\x0a'"]);
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! `regent seek`, and instants on a command line.
 
-use chrono::{DateTime, SecondsFormat, TimeDelta, Utc};
+use chrono::{DateTime, SecondsFormat, SubsecRound, TimeDelta, Utc};
 use clap::Args;
 use serde_json::{Value, json};
 
@@ -9,17 +9,18 @@ use super::output::{Failure, Out, count};
 
 #[derive(Debug, Args)]
 pub struct Seek {
-    /// The group
+    /// Consumer group to move
     group: String,
-    /// The queue
+    /// Queue in which to move the consumer group
     queue: String,
-    /// Where to: start, end, an offset (4711), so long ago (90s, 15m, 1h, 2d) or an ISO-8601 time
-    #[arg(long, value_name = "PLACE")]
+    /// New position: "start", "end", the offset of the next message to deliver, an age such as 15m or 2d, or a
+    /// timestamp such as 2030-01-31T14:00:00Z
+    #[arg(long, value_name = "POSITION")]
     to: String,
-    /// Only this partition
+    /// Move the position in this partition only, instead of in all partitions
     #[arg(long, value_name = "NAME")]
     partition: Option<String>,
-    /// Only say what would happen
+    /// Show how many messages would be replayed or skipped, without changing anything
     #[arg(long)]
     dry_run: bool,
 }
@@ -28,20 +29,25 @@ pub struct Seek {
 pub fn length(text: &str) -> Result<TimeDelta, &'static str> {
     let of = |(unit, seconds): (char, i64)| Some(i64::from(text.strip_suffix(unit)?.parse::<u32>().ok()?) * seconds);
     let seconds = [('s', 1), ('m', 60), ('h', 3_600), ('d', 86_400)].into_iter().find_map(of);
-    seconds.and_then(TimeDelta::try_seconds).ok_or("write 90s, 15m, 1h or 2d")
+    seconds.and_then(TimeDelta::try_seconds).ok_or("expected a duration such as 90s, 15m, 1h or 2d")
 }
 
 /// `15m` ago, or an instant.
 pub fn instant(text: &str) -> Result<String, Failure> {
     let at = match length(text) {
-        Ok(ago) => Utc::now().checked_sub_signed(ago),
+        Ok(ago) => Utc::now().trunc_subsecs(3).checked_sub_signed(ago),
         Err(_) => DateTime::parse_from_rfc3339(text).ok().map(|at| at.to_utc()),
     };
-    at.map(|at| at.to_rfc3339_opts(SecondsFormat::Millis, true)).ok_or_else(|| unreadable(text))
+    let at = at.ok_or_else(|| unreadable(text))?;
+    // A timestamp that was typed with more than milliseconds keeps its digits.
+    let digits = if at == at.trunc_subsecs(3) { SecondsFormat::Millis } else { SecondsFormat::AutoSi };
+    Ok(at.to_rfc3339_opts(digits, true))
 }
 
 fn unreadable(text: &str) -> Failure {
-    Failure::Usage(format!("{text:?} is no time: write 15m, 1h, 2d or 2026-12-17T14:32:00Z"))
+    Failure::Usage(format!(
+        "{text:?} is not a valid time; use an age such as 15m or 2d, or a timestamp such as 2030-01-31T14:00:00Z"
+    ))
 }
 
 impl Seek {
@@ -63,18 +69,21 @@ impl Seek {
         let plan = broker.post(&path, &body).await?;
         let told = |key: &str| count(&plan[key]);
         let text = format!(
-            "On {} partitions {} messages will be read again, {} unread ones skipped, {} leases ended.",
+            "Partitions affected: {}. Messages to redeliver: {}. Unread messages to skip: {}. Leases to release: {}.",
             told("partitions"),
             told("readAgain"),
             told("skipped"),
             told("leasesEnded"),
         );
-        let text =
-            if plan["truncated"] == true { format!("{text} More partitions move than were counted.") } else { text };
+        let text = if plan["truncated"] == true {
+            format!("{text} The real numbers are higher, because not all partitions were counted.")
+        } else {
+            text
+        };
         if self.dry_run {
             return out.answer(&plan, |out| out.line(text));
         }
-        out.ask(&format!("{text} Move {} on {}?", self.group, self.queue))?;
+        out.ask(&format!("{text} Move consumer group {} in queue {}?", self.group, self.queue))?;
         body["dryRun"] = Value::Null;
         let answer = broker.post(&path, &body).await?;
         out.answer(&answer, |out| out.line(format!("{text} Done.")))
@@ -88,6 +97,7 @@ mod tests {
     #[test]
     fn instants_are_read_as_people_write_them() {
         assert!(instant("2026-12-17T14:32:00+01:00").is_ok_and(|at| at == "2026-12-17T13:32:00.000Z"));
+        assert!(instant("2026-12-17T14:32:00.123456Z").is_ok_and(|at| at == "2026-12-17T14:32:00.123456Z"));
         for good in ["90s", "15m", "1h", "2d"] {
             assert!(instant(good).is_ok(), "{good}");
         }

@@ -4,37 +4,39 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use chrono::TimeDelta;
 use clap::{ArgGroup, Args, Subcommand};
+use hyper::Method;
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
 
 use super::client::{Broker, escaped, query};
 use super::keys::{Range, json_of, print_page, text_of};
-use super::output::{Failure, Out, count, shown};
+use super::output::{Failure, Out, count, json_line};
 use super::seek::length;
 use crate::broker::timers::repeat::Repeat;
 
 #[derive(Debug, Subcommand)]
 pub enum Timers {
-    /// List those of a queue, by key
+    /// List the pending timers of a queue, sorted by key
     List {
-        /// The queue
+        /// Queue whose timers to list
         queue: String,
         #[command(flatten)]
         range: Range,
     },
-    /// Show one with its payload
+    /// Show a pending timer with its payload
     Show(Name),
-    /// Set one; asks before it replaces another
+    /// Schedule a message for later delivery, once or repeatedly. Asks for confirmation if a timer with the same key
+    /// exists
     Set(Box<Set>),
-    /// Cancel one
+    /// Cancel a pending timer, after asking for confirmation
     Cancel(Name),
 }
 
 #[derive(Debug, Args)]
 pub struct Name {
-    /// The queue that its message goes to
+    /// Queue that receives the timer's message
     queue: String,
-    /// Its key there
+    /// Key that identifies the timer within the queue
     key: String,
 }
 
@@ -43,28 +45,29 @@ pub struct Name {
 pub struct Set {
     #[command(flatten)]
     name: Name,
-    /// The message, in JSON
+    /// Payload of the message, as JSON
     #[arg(value_parser = json_of, allow_negative_numbers = true)]
     payload: Box<RawValue>,
-    /// It is due after so long (90s, 15m, 1h, 2d)
+    /// Fire after this delay, such as 90s, 15m, 1h or 2d. For a repeating timer, this sets the first firing
     #[arg(long = "in", value_name = "TIME", value_parser = length)]
     delay: Option<TimeDelta>,
-    /// It comes again after so long
+    /// Repeat at this interval, such as 90s, 15m, 1h or 2d
     #[arg(long, value_name = "TIME", value_parser = length, group = "repeat")]
     every: Option<TimeDelta>,
-    /// It comes at these times: minute, hour, day, month, weekday
+    /// Repeat on a cron schedule with five fields: minute, hour, day of month, month and day of week
     #[arg(long, value_name = "EXPRESSION", group = "repeat")]
     cron: Option<String>,
-    /// Whose clock that is, such as Europe/Berlin [default: UTC]
+    /// Time zone of the --cron schedule, such as Europe/Berlin [default: UTC]
     #[arg(long, value_name = "NAME", requires = "cron")]
     zone: Option<String>,
-    /// What comes of times at which no broker ran
+    /// How to handle firings that were missed while no broker was running: "once" sends one message for all of them,
+    /// "all" sends one for each, and "none" skips those more than a minute late
     #[arg(long, value_parser = ["once", "all", "none"], default_value = "once", requires = "repeat")]
     missed: String,
-    /// Partition of the message
+    /// Partition that receives the message
     #[arg(long, short, value_name = "NAME", default_value = "Default")]
     partition: String,
-    /// Transaction id of the message [default: a new one]
+    /// Transaction id of the message [default: a random UUID]
     #[arg(long, value_name = "ID")]
     id: Option<String>,
 }
@@ -77,13 +80,14 @@ impl Name {
     /// Asks before a pending one is lost.
     async fn give_up(&self, broker: &Broker, out: &Out, verb: &str) -> Result<(), Failure> {
         let timer = broker.get(&self.path()).await?;
-        let ask =
-            |due| out.ask(&shown(&format!("{verb} {}, which is due at {due} and comes {}?", self.key, comes(&timer))));
+        let ask = |due| {
+            out.ask(&format!("{verb} timer {}, which is due at {due} (schedule: {})?", self.key, schedule(&timer)))
+        };
         timer["deliverAt"].as_str().map_or(Ok(()), ask)
     }
 }
 
-fn comes(timer: &Value) -> String {
+fn schedule(timer: &Value) -> String {
     Repeat::parse(&timer["repeat"].to_string()).map_or_else(|| "once".to_owned(), |repeat| repeat.to_string())
 }
 
@@ -96,12 +100,13 @@ impl Timers {
                     ("after", after.as_deref()),
                     ("limit", Some(&limit.to_string())),
                 ]);
-                let page = broker.get(&format!("/api/v1/timers/{}{range}", escaped(queue))).await?;
-                return print_page(out, &page, ["key", "due", "comes", "partition", "failures>"], |row| {
+                let path = format!("/api/v1/timers/{}{range}", escaped(queue));
+                let page: Box<RawValue> = broker.call(Method::GET, &path, None).await?;
+                return print_page(out, &page, ["key", "due", "schedule", "partition", "failures>"], |row: &Value| {
                     [
                         text_of(&row["timerKey"]),
                         text_of(&row["deliverAt"]),
-                        comes(row),
+                        schedule(row),
                         text_of(&row["partition"]),
                         count(&row["attempts"]),
                     ]
@@ -120,7 +125,7 @@ impl Timers {
         if told["found"] != true && told["ok"] != true {
             out.answer(&told, |_| Ok(()))?;
             return Err(Failure::Failed(
-                "No such timer is pending: it has fired, was cancelled, or never was.".to_owned(),
+                "No such timer is pending. It may have fired or been cancelled already.".to_owned(),
             ));
         }
         out.answer(&told, |out| match self {
@@ -150,18 +155,21 @@ impl Set {
 
 fn show(out: &mut Out, timer: &Value) -> Result<(), Failure> {
     let payload = match STANDARD.decode(text_of(&timer["payload"])) {
-        Ok(json) if timer["encrypted"] != true && timer["payloadZstd"] != true => {
-            String::from_utf8_lossy(&json).into_owned()
-        }
-        _ => "encrypted or compressed; --json has it as it is stored".to_owned(),
+        Ok(bytes) if timer["encrypted"] != true && timer["payloadZstd"] != true => String::from_utf8(bytes).ok(),
+        _ => None,
+    };
+    let payload = match payload {
+        Some(json) if serde_json::from_str::<&RawValue>(&json).is_ok() => json_line(&json),
+        Some(text) => text,
+        None => "(encrypted, compressed or binary; use --json to get the stored bytes in base64)".to_owned(),
     };
     let facts = [
         ("due", text_of(&timer["deliverAt"])),
-        ("comes", comes(timer)),
+        ("schedule", schedule(timer)),
         ("partition", text_of(&timer["partition"])),
         ("transaction id", text_of(&timer["txn"])),
         ("last failure", text_of(&timer["lastError"])),
         ("payload", payload),
     ];
-    facts.iter().try_for_each(|(what, text)| out.line(format!("{what:<16}{}", shown(text))))
+    facts.iter().try_for_each(|(what, text)| out.line(format!("{what:<16}{text}")))
 }
