@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use anyhow::Context;
 use regent::app::App;
-use regent::config::{Config, ConfigError, Database};
+use regent::cli::{self, Outcome};
+use regent::config::{Config, ConfigError, Database, Environment};
 use regent::embedded::{EmbeddedPostgres, encryption_key};
 use regent::shutdown::Shutdown;
 use regent::{output, spans, telemetry};
@@ -20,11 +21,12 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 const RUNTIME_PATIENCE: Duration = Duration::from_secs(1);
 
 fn main() -> ExitCode {
-    if let Some(code) = regent::cli::run() {
-        return code;
-    }
+    let args = match cli::run() {
+        Outcome::Serve(args) => args,
+        Outcome::Exit(code) => return code,
+    };
     regent::process::started();
-    let config = match Config::from_process() {
+    let config = match Config::from_parts(args, &Environment::of_process()) {
         Ok(config) => config,
         Err(ConfigError::CommandLine(answer)) => {
             let _ = answer.print();
@@ -41,7 +43,7 @@ fn main() -> ExitCode {
         tracing::warn!(
             open_files_max,
             long_polls_max = config.pop.long_polls_max,
-            "fewer files may be open than pops may wait: raise the hard limit (LimitNOFILE, ulimit -Hn) to park that many"
+            "the open-file limit is below --long-polls-max; raise the hard limit (LimitNOFILE, ulimit -Hn) to allow that many long polls"
         );
     }
     let runtime = match tokio::runtime::Builder::new_multi_thread().enable_all().build() {
@@ -76,7 +78,7 @@ fn fatal(error: &dyn Display) -> ExitCode {
 }
 
 async fn run(mut config: Config, shutdown: Shutdown) -> anyhow::Result<()> {
-    let traces = spans::start(&config.traces, &config.server_id).context("cannot send traces")?;
+    let traces = spans::start(&config.traces, &config.server_id).context("cannot set up the trace exporter")?;
     let embedded = match config.postgres.database() {
         Database::Outside(_) => None,
         Database::Embedded => {
@@ -95,7 +97,7 @@ async fn run(mut config: Config, shutdown: Shutdown) -> anyhow::Result<()> {
     if let Some(postgres) = embedded
         && let Err(error) = postgres.stop().await
     {
-        tracing::error!(%error, "embedded PostgreSQL");
+        tracing::error!(%error, "the embedded PostgreSQL did not shut down cleanly");
     }
     served
 }
@@ -108,7 +110,7 @@ async fn serve(config: Config, shutdown: Shutdown) -> anyhow::Result<()> {
     output::stdout().say(format_args!("regent serves on {scheme}://{}", app.local_addr()));
     // Does nothing unless systemd waits for it.
     if let Err(error) = sd_notify::notify(false, &[sd_notify::NotifyState::Ready]) {
-        tracing::warn!(%error, "the service manager was not told that the broker serves");
+        tracing::warn!(%error, "could not notify systemd that the broker is ready");
     }
     Ok(app.run().await?)
 }

@@ -1,6 +1,7 @@
 //! `regent context`: brokers by name, in a file that only its owner reads.
 
 use std::collections::BTreeMap;
+use std::ffi::OsString;
 use std::fs;
 use std::io::{ErrorKind, Write};
 use std::os::unix::fs::OpenOptionsExt;
@@ -18,14 +19,23 @@ const LOCAL: &str = "http://127.0.0.1:6632";
 
 #[derive(Debug, Subcommand)]
 pub enum Act {
-    /// List them; tokens are not shown
+    /// List saved connections, without their tokens
     List,
-    /// Keep --url and --token under a name
-    Set { name: String },
-    /// Use this one where a command names no broker
-    Use { name: String },
-    /// Forget one
-    Delete { name: String },
+    /// Save the values of --url and --token as a named connection
+    Set {
+        /// Name of the saved connection
+        name: String,
+    },
+    /// Make a saved connection the default for commands that are run without --url or --context
+    Use {
+        /// Name of the saved connection
+        name: String,
+    },
+    /// Delete a saved connection
+    Delete {
+        /// Name of the saved connection
+        name: String,
+    },
 }
 
 #[derive(Default, Deserialize, Serialize)]
@@ -42,8 +52,12 @@ struct Context {
 }
 
 fn file() -> Option<PathBuf> {
-    let folder = |name| std::env::var_os(name).filter(|path| !path.is_empty()).map(PathBuf::from);
-    Some(folder("XDG_CONFIG_HOME").or_else(|| Some(folder("HOME")?.join(".config")))?.join("regent/contexts.json"))
+    let folder = |path: Option<OsString>| path.filter(|path| !path.is_empty()).map(PathBuf::from);
+    Some(
+        folder(std::env::var_os("XDG_CONFIG_HOME"))
+            .or_else(|| Some(folder(std::env::var_os("HOME"))?.join(".config")))?
+            .join("regent/contexts.json"),
+    )
 }
 
 impl Contexts {
@@ -56,8 +70,8 @@ impl Contexts {
     }
 
     fn write(&self) -> Result<(), Failure> {
-        let file =
-            file().ok_or_else(|| Failure::Usage("Set HOME or XDG_CONFIG_HOME: contexts are kept there.".to_owned()))?;
+        let file = file()
+            .ok_or_else(|| Failure::Usage("Cannot save the connection: set HOME or XDG_CONFIG_HOME.".to_owned()))?;
         file.parent().map_or(Ok(()), fs::create_dir_all)?;
         let fresh = file.with_extension(uuid::Uuid::new_v4().to_string());
         writeln!(fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(&fresh)?, "{:#}", json!(self))?;
@@ -65,9 +79,11 @@ impl Contexts {
     }
 
     fn named(&self, name: &str) -> Result<&Context, Failure> {
-        self.contexts
-            .get(name)
-            .ok_or_else(|| Failure::Usage(format!("There is no context {name:?}: see regent context list.")))
+        self.contexts.get(name).ok_or_else(|| {
+            Failure::Usage(format!(
+                "There is no saved connection named {name:?}. To list them, run: regent context list"
+            ))
+        })
     }
 }
 
@@ -92,7 +108,10 @@ impl Act {
         match self {
             Act::List => {}
             Act::Set { name } => {
-                let url = how.url.clone().ok_or_else(|| Failure::Usage("Say where it is, with --url.".to_owned()))?;
+                let url = how
+                    .url
+                    .clone()
+                    .ok_or_else(|| Failure::Usage("Specify the broker's address with --url.".to_owned()))?;
                 Broker::at(&url, None)?;
                 all.contexts.insert(name.clone(), Context { url, token: how.token.clone() });
             }
@@ -108,7 +127,7 @@ impl Act {
         }
         let urls: BTreeMap<_, _> = all.contexts.iter().map(|(name, context)| (name, &context.url)).collect();
         out.answer(&json!({"current": all.current, "contexts": urls}), |out| {
-            let mut table = Table::new(&["context", "url", "in use"]);
+            let mut table = Table::new(&["context", "url", "current"]);
             for (name, url) in urls {
                 table.row([
                     name.clone(),
@@ -116,7 +135,7 @@ impl Act {
                     if all.current.as_ref() == Some(name) { "yes" } else { "" }.to_owned(),
                 ]);
             }
-            table.print(out, "There is none: regent context set NAME --url URL")
+            table.print(out, "No saved connections. To add one, run: regent context set NAME --url URL")
         })
     }
 }

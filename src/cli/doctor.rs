@@ -16,9 +16,10 @@ pub async fn run(broker: &Broker, out: &mut Out) -> Result<(), Failure> {
     if let (Some(there), Value::Array(findings)) = (there, &mut report["findings"]) {
         let apart = (there - asked).as_seconds_f64().abs();
         let is_good = apart < CLOCKS_SECONDS;
-        let advice = if is_good { "" } else { "Keep this machine and the broker's in time." };
+        let advice =
+            if is_good { "" } else { "Synchronize the clocks of this machine and the broker, for example with NTP." };
         let verdict = if is_good { "good" } else { "doubtful" };
-        findings.push(json!({"what": "clock here", "verdict": verdict, "found": format!("{apart:.1} s from the broker's"), "advice": advice}));
+        findings.push(json!({"what": "local clock", "verdict": verdict, "found": format!("differs from the broker's clock by {apart:.1} s"), "advice": advice}));
     }
     let findings = report["findings"].as_array().cloned().unwrap_or_default();
     out.answer(&report, |out| {
@@ -27,7 +28,7 @@ pub async fn run(broker: &Broker, out: &mut Out) -> Result<(), Failure> {
             let mark = match finding["verdict"].as_str() {
                 Some("good") => "ok  ",
                 Some("bad") => "BAD ",
-                _ => "hm  ",
+                _ => "WARN",
             };
             out.line(format!("{mark} {:<18} {}", text("what"), text("found")))?;
             if !text("advice").is_empty() {

@@ -1,4 +1,4 @@
-//! The commands of `regent` beside serving: against any broker, by way of its API. Tables for people, JSON for programs.
+//! The command line: decides between serving and the other commands, most of which call a broker's HTTP API.
 
 mod client;
 mod contexts;
@@ -6,9 +6,12 @@ mod doctor;
 mod keys;
 mod letters;
 mod listings;
+mod manual;
 mod messages;
 mod output;
 mod seek;
+#[cfg(test)]
+mod tests;
 mod timers;
 
 use std::ffi::OsString;
@@ -17,26 +20,21 @@ use std::process::ExitCode;
 use clap::{Args, Command, CommandFactory, Parser, Subcommand};
 
 use crate::app::open_store;
-use crate::config::{Config, ConfigError, Database, Environment};
+use crate::config::{Config, ConfigError, Database, Environment, serve_command};
 use output::{Failure, Out};
 
 const AFTER_HELP: &str = "\
-Without a command, regent serves: see regent --help for its settings.
-
-Exit codes: 0 done, 1 refused or failed, 2 wrong usage, 3 the broker cannot be reached,
-4 something is not as it should be (lag --max, doctor).
-
-Examples:
-  regent push orders '{\"total\": 19.99}' --partition customer-42
-  regent tail orders --follow
-  regent lag --max 300 || echo 'somebody falls behind'
-  regent seek billing orders --to 1h
-  regent kv put billing rate/eur 19 --ttl 1d
-  regent timers set reports nightly '{}' --cron '30 6 * * *' --zone Europe/Berlin
-  regent dlq replay --text timeout";
+Run regent COMMAND --help for details, or regent --help-all for all broker settings.";
 
 #[derive(Debug, Parser)]
-#[command(name = "regent", version, about = "A message broker on PostgreSQL", after_help = AFTER_HELP, max_term_width = 120)]
+#[command(
+    name = "regent",
+    version,
+    about = "A message broker on PostgreSQL that speaks the Queen MQ 1.x HTTP protocol",
+    override_usage = "regent [COMMAND] [OPTIONS]",
+    after_help = AFTER_HELP,
+    max_term_width = 120
+)]
 struct Line {
     #[command(subcommand)]
     command: Task,
@@ -44,100 +42,148 @@ struct Line {
     how: How,
 }
 
-/// What every command takes.
+// The options of all client commands. They are listed after a command's own options.
 #[derive(Clone, Debug, Args)]
+#[command(next_help_heading = "Client options")]
 struct How {
-    /// Address of the broker; default that of the context in use, else http://127.0.0.1:6632
-    #[arg(long, global = true, env = "REGENT_URL", value_name = "URL")]
+    /// Broker URL [default: the current context, or http://127.0.0.1:6632]
+    #[arg(long, global = true, env = "REGENT_URL", hide_env_values = true, value_name = "URL")]
     url: Option<String>,
-    /// A broker by its name (see regent context), instead of --url
+    /// Use this saved connection instead of --url (see regent context)
     #[arg(long, global = true, value_name = "NAME")]
     context: Option<String>,
-    /// Bearer token, where the broker or a proxy wants one
+    /// Bearer token to send to the broker
     #[arg(long, global = true, env = "REGENT_TOKEN", value_name = "TOKEN", hide_env_values = true)]
     token: Option<String>,
-    /// Answer in JSON
+    /// Print the result as JSON
     #[arg(long, global = true)]
     json: bool,
-    /// Do it without asking
+    /// Do not ask for confirmation
     #[arg(long, short, global = true)]
     yes: bool,
 }
 
 #[derive(Debug, Subcommand)]
 enum Task {
-    /// Push messages: payloads in JSON from the command line, or one a line from standard input
+    /// Run the broker (the default if no command is given)
+    Serve,
+    /// Push messages to a queue, from arguments or standard input
+    #[command(
+        after_help = "Examples:\n  regent push orders '{\"total\": 19.99}' --partition customer-42\n  regent push orders < orders.jsonl"
+    )]
     Push(messages::Push),
-    /// Show the newest messages of a queue, without taking any from its consumers
+    /// Show the newest messages in a queue without consuming them
+    #[command(after_help = "Examples:\n  regent tail orders --follow")]
     Tail(messages::Tail),
-    /// List queues
+    /// List queues with their message counts
     Queues(listings::Queues),
-    /// Show one queue with its groups and options; pause, resume or delete it
+    /// Show, pause, resume or delete a queue
     Queue(listings::Queue),
-    /// List consumer groups
+    /// List consumer groups with their lag
     Groups(listings::Groups),
-    /// List groups that owe messages, the latest first
+    /// Show consumer lag, worst first
+    #[command(
+        after_help = "Examples:\n  regent lag --max 300 || echo 'a consumer group is more than 5 minutes behind'"
+    )]
     Lag(listings::Lag),
-    /// Move a group to another place in a queue; says first what will be read again
+    /// Move a consumer group's position to replay or skip messages
+    #[command(after_help = "Examples:\n  regent seek billing orders --to 1h --dry-run")]
     Seek(seek::Seek),
-    /// Dead letters by cause: list, replay, delete
+    /// List, replay or delete dead letters
+    #[command(after_help = "Examples:\n  regent dlq replay --queue orders --text timeout")]
     Dlq(letters::Letters),
-    /// Keys: list, get, put, incr, delete. Locks are those of the namespace queen-locks
-    #[command(subcommand)]
+    /// Read and write keys in the key-value store
+    #[command(
+        subcommand,
+        after_help = "Examples:\n  regent kv put billing rate/eur 19 --ttl 1d\n  # Locks are keys in the namespace queen-locks\n  regent kv list queen-locks"
+    )]
     Kv(keys::Keys),
-    /// Pending timers of a queue: list, show, set, cancel
-    #[command(subcommand)]
+    /// List, schedule or cancel timers (scheduled messages)
+    #[command(
+        subcommand,
+        after_help = "Examples:\n  regent timers set reports nightly '{}' --cron '30 6 * * *' --zone Europe/Berlin"
+    )]
     Timers(timers::Timers),
-    /// Look at the database, the clocks, the limits and the other brokers, and say what to do
+    /// Check a broker's database, clocks and limits, and suggest fixes
     Doctor,
-    /// Bring the schema of a database up to this version, without serving
+    /// Update the database schema without starting a broker
     Migrate(Migrate),
-    /// Keep brokers under names
-    #[command(subcommand)]
+    /// Manage saved broker connections
+    #[command(
+        subcommand,
+        after_help = "Examples:\n  regent context set production --url https://queue.example.com --token \"$TOKEN\"\n  regent context use production"
+    )]
     Context(contexts::Act),
-    /// Print what a shell needs to complete commands
+    /// Print a shell completion script
+    #[command(after_help = "Examples:\n  source <(regent completions bash)")]
     Completions {
-        /// Which shell
+        /// Shell to generate the script for
         shell: clap_complete::Shell,
     },
-    /// Print the manual page
+    /// Print the manual page in roff format
+    #[command(after_help = "Examples:\n  regent man > regent.1 && man ./regent.1")]
     Man,
 }
 
 #[derive(Debug, Args)]
 struct Migrate {
-    /// Settings as for serving, such as --database-url
+    /// Database settings, such as --database-url. The flags and variables are the same as for regent serve
     #[arg(trailing_var_arg = true, allow_hyphen_values = true, value_name = "SETTINGS")]
     settings: Vec<OsString>,
 }
 
-/// Carries out the command of this process; `None`: it has none, and serves.
-pub fn run() -> Option<ExitCode> {
-    let first = std::env::args_os().nth(1)?;
-    let is_command = first == "help" || Line::command().find_subcommand(&first).is_some() || Line::try_parse().is_ok();
-    is_command.then(|| {
-        let line = match Line::try_parse() {
-            Ok(line) => line,
-            Err(answer) => {
-                let _ = answer.print();
-                return ExitCode::from(u8::try_from(answer.exit_code()).unwrap_or(2));
-            }
-        };
-        let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
-            Ok(runtime) => runtime,
-            Err(error) => return output::tell(&Failure::Failed(error.to_string())),
-        };
-        match runtime.block_on(carry_out(line)) {
-            Ok(()) => ExitCode::SUCCESS,
-            Err(failure) => output::tell(&failure),
+/// What the process does after its command line has been examined.
+#[derive(Debug)]
+pub enum Outcome {
+    /// Run the broker with these arguments: the program name, then the settings.
+    Serve(Vec<OsString>),
+    /// A command has run. Exit with this code.
+    Exit(ExitCode),
+}
+
+/// Runs the command of this process, unless that command is to serve.
+pub fn run() -> Outcome {
+    let args: Vec<OsString> = std::env::args_os().collect();
+    if let Some(settings) = serve_settings(args.get(1..).unwrap_or_default()) {
+        return Outcome::Serve(std::iter::once("regent".into()).chain(settings).collect());
+    }
+    let line = match Line::try_parse_from(args) {
+        Ok(line) => line,
+        Err(error) => {
+            let _ = error.print();
+            return Outcome::Exit(ExitCode::from(u8::try_from(error.exit_code()).unwrap_or(2)));
         }
-    })
+    };
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let result = runtime.map_err(Failure::from).and_then(|runtime| runtime.block_on(carry_out(line)));
+    Outcome::Exit(result.map_or_else(|failure| output::tell(&failure), |()| ExitCode::SUCCESS))
+}
+
+/// The broker's settings, if `args` ask to serve: with `serve`, with no arguments, or with a flag that is no client option.
+fn serve_settings(args: &[OsString]) -> Option<Vec<OsString>> {
+    match args {
+        [] => Some(Vec::new()),
+        [first, settings @ ..] if first == "serve" => Some(settings.to_vec()),
+        [first, second] if first == "help" && second == "serve" => Some(vec!["--help".into()]),
+        [first, ..] => {
+            let first = first.to_string_lossy();
+            let flag = first.strip_prefix("--")?.split('=').next();
+            let mut client = Line::command();
+            // Adds --help and --version.
+            client.build();
+            let is_client_option = client.get_arguments().any(|arg| arg.get_long() == flag);
+            (!is_client_option).then(|| args.to_vec())
+        }
+    }
 }
 
 async fn carry_out(line: Line) -> Result<(), Failure> {
     let mut out = Out::new(line.how.json, line.how.yes);
     let broker = contexts::broker(&line.how)?;
     match line.command {
+        Task::Serve => {
+            Err(Failure::Usage("serve must be the first argument, and it takes no client options.".to_owned()))
+        }
         Task::Push(push) => push.run(&broker, &mut out).await,
         Task::Tail(tail) => tail.run(&broker, &mut out).await,
         Task::Queues(queues) => queues.run(&broker, &mut out).await,
@@ -153,24 +199,27 @@ async fn carry_out(line: Line) -> Result<(), Failure> {
         Task::Context(act) => act.run(&line.how, &mut out),
         Task::Completions { shell } => {
             let mut script = Vec::new();
-            clap_complete::generate(shell, &mut whole(), "regent", &mut script);
+            clap_complete::generate(shell, &mut completable(), "regent", &mut script);
             out.text(&String::from_utf8_lossy(&script))
         }
-        Task::Man => {
-            let mut page = Vec::new();
-            clap_mangen::Man::new(whole()).render(&mut page).map_err(|error| Failure::Failed(error.to_string()))?;
-            out.text(&String::from_utf8_lossy(&page))
-        }
+        Task::Man => out.text(&manual::page()),
     }
 }
 
-/// Serving with its settings, and every command.
-fn whole() -> Command {
-    let mut commands = Line::command();
-    // Gives each command what all of them take.
-    commands.build();
-    let commands = commands.get_subcommands().filter(|command| command.get_name() != "help").cloned();
-    Config::command().subcommands(commands)
+/// Every command with all of its options, including the settings of `serve`.
+fn all_commands() -> Command {
+    let mut root = Line::command().disable_help_subcommand(true);
+    // Gives each command the client options. `serve` is replaced afterwards, because it does not take them.
+    root.build();
+    root.mut_subcommands(|command| match command.get_name() {
+        "serve" => serve_command().name("serve"),
+        _ => command,
+    })
+}
+
+/// What a shell can complete: the commands, and the settings without `serve` in front.
+fn completable() -> Command {
+    serve_command().subcommands(all_commands().get_subcommands().cloned())
 }
 
 impl Migrate {
@@ -181,24 +230,12 @@ impl Migrate {
             error => Failure::Usage(error.to_string()),
         })?;
         if config.postgres.database() == Database::Embedded {
-            let why = "Name the database: --database-url or DATABASE_URL. One that the broker runs itself is migrated when it starts.";
+            let why = "Specify the database with --database-url or DATABASE_URL. An embedded database is migrated when its broker starts.";
             return Err(Failure::Usage(why.to_owned()));
         }
         let store = open_store(&config).await.map_err(|error| Failure::Failed(error.to_string()))?;
         store.close().await;
         let done = serde_json::json!({"migrated": true, "version": env!("CARGO_PKG_VERSION")});
-        out.answer(&done, |out| out.line("The schema is that of this version."))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_commands_are_sound_alone_and_beside_serving() {
-        Line::command().debug_assert();
-        whole().debug_assert();
-        assert!(whole().find_subcommand("dlq").is_some_and(|dlq| dlq.find_subcommand("replay").is_some()));
+        out.answer(&done, |out| out.line("The schema is up to date."))
     }
 }

@@ -28,72 +28,78 @@ pub enum PayloadReaders {
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Authentication")]
 pub struct AuthenticationConfig {
-    /// Serve only requests with a valid token (JWT), each route for the roles that may call it
+    /// Require a valid JSON Web Token (JWT) on requests, and check its role. Without authentication, anyone who can
+    /// reach the port has full access
     #[arg(long, env = "JWT_ENABLED", value_name = "BOOL", default_value = "false",
           num_args = 0..=1, default_missing_value = "true", action = clap::ArgAction::Set, value_parser = boolean)]
     pub jwt_enabled: bool,
 
-    /// How tokens may be signed: HS256, HS384, HS512, RS256 (all three RS), RS384, RS512, EdDSA, or auto for any of them
+    /// Signature algorithm that tokens must use: HS256, HS384, HS512, RS256, RS384, RS512, EdDSA, or "auto" for any of
+    /// them. RS256 also accepts RS384 and RS512
     #[arg(long, env = "JWT_ALGORITHM", value_name = "NAME", default_value = "HS256")]
     pub jwt_algorithm: String,
 
-    /// Secret of HS tokens, taken as it is written
+    /// Shared secret that verifies HS256, HS384 and HS512 tokens. Use at least 32 bytes. The text is used as written,
+    /// without base64 decoding
     #[arg(long, env = "JWT_SECRET", value_name = "TEXT")]
     pub jwt_secret: Option<Secret>,
 
-    /// Public key of RS or EdDSA tokens: PEM text, not a path ("\n" may stand for a line break)
+    /// Public key that verifies RSA or EdDSA tokens. Give the PEM text itself, not a path; "\n" is read as a line break
     #[arg(long, env = "JWT_PUBLIC_KEY", value_name = "PEM")]
     pub jwt_public_key: Option<String>,
 
-    /// Where an identity provider publishes its keys (JWKS); used for RS and EdDSA tokens without --jwt-public-key
+    /// URL of an identity provider's public keys (JWKS). They verify RSA and EdDSA tokens if --jwt-public-key is not
+    /// set
     #[arg(long, env = "JWT_JWKS_URL", value_name = "URL")]
     pub jwt_jwks_url: Option<String>,
 
-    /// How often those keys are read again, in seconds; for a new one at once
+    /// Interval between downloads of the keys at --jwt-jwks-url, in seconds. A token with an unknown key id triggers an
+    /// earlier download
     #[arg(long, env = "JWT_JWKS_REFRESH_INTERVAL", value_name = "S", default_value_t = 3_600)]
     pub jwt_jwks_refresh_interval: u64,
 
-    /// How long reading them may take, in milliseconds
+    /// Timeout for downloading the keys at --jwt-jwks-url, in milliseconds
     #[arg(long, env = "JWT_JWKS_TIMEOUT_MS", value_name = "MS", default_value_t = 5_000)]
     pub jwt_jwks_timeout_ms: u64,
 
-    /// Issuer (iss) that tokens must name; without it any
+    /// Accept only tokens whose issuer (the iss claim) has this value [default: any issuer]
     #[arg(long, env = "JWT_ISSUER", value_name = "TEXT")]
     pub jwt_issuer: Option<String>,
 
-    /// Audience (aud) that tokens must name; without it any
+    /// Accept only tokens whose audience (the aud claim) includes this value [default: any audience]
     #[arg(long, env = "JWT_AUDIENCE", value_name = "TEXT")]
     pub jwt_audience: Option<String>,
 
-    /// How far the clocks of the issuer and of this machine may differ, in seconds
+    /// Clock difference to tolerate when checking whether a token has expired or is not yet valid, in seconds
     #[arg(long, env = "JWT_CLOCK_SKEW", value_name = "S", default_value_t = 30)]
     pub jwt_clock_skew: u64,
 
-    /// Claim that holds one role
+    /// Name of the token claim that holds a single role
     #[arg(long, env = "JWT_ROLES_CLAIM", value_name = "CLAIM", default_value = "role")]
     pub jwt_roles_claim: String,
 
-    /// Claim that holds a list of roles
+    /// Name of the token claim that holds an array of roles
     #[arg(long, env = "JWT_ROLES_ARRAY_CLAIM", value_name = "CLAIM", default_value = "roles")]
     pub jwt_roles_array_claim: String,
 
-    /// Role that may do everything
+    /// Role name in tokens that grants full access, including deleting queues and consumer groups
     #[arg(long, env = "JWT_ROLE_ADMIN", value_name = "ROLE", default_value = "admin")]
     pub jwt_role_admin: String,
 
-    /// Role that may push, pop, acknowledge, configure and look
+    /// Role name in tokens that allows pushing, popping, acknowledging, configuring queues and viewing data
     #[arg(long, env = "JWT_ROLE_READ_WRITE", value_name = "ROLE", default_value = "read-write")]
     pub jwt_role_read_write: String,
 
-    /// Role that may only look; it cannot pop
+    /// Role name in tokens that allows viewing data, but not pushing or popping
     #[arg(long, env = "JWT_ROLE_READ_ONLY", value_name = "ROLE", default_value = "read-only")]
     pub jwt_role_read_only: String,
 
-    /// Role that may only push
+    /// Role name in tokens for producers: it allows pushing, but not popping or viewing data
     #[arg(long, env = "JWT_ROLE_WRITE_ONLY", value_name = "ROLE", default_value = "write-only")]
     pub jwt_role_write_only: String,
 
-    /// Paths served without a token, separated by commas; one that ends in / stands for all below it
+    /// URL paths that need no token, separated by commas. A path that ends in / covers everything below it, except that
+    /// / alone covers only the root page
     #[arg(
         long,
         env = "JWT_SKIP_PATHS",
@@ -102,26 +108,29 @@ pub struct AuthenticationConfig {
     )]
     pub jwt_skip_paths: String,
 
-    /// Claim that binds a token to its tenant (a UUID, or * for all tenants and the broker itself): separates tenants without a
-    /// gateway in front. Needs --jwt-enabled and --tenancy-header
+    /// Name of the token claim that says which tenant the token belongs to. The claim holds a tenant UUID, or * for
+    /// access to all tenants and to broker administration. Requires --jwt-enabled and --tenancy-header
     #[arg(long, env = "REGENT_JWT_TENANT_CLAIM", value_name = "CLAIM")]
     pub jwt_tenant_claim: Option<String>,
 
-    /// Separate tenants: the header x-queen-tenant says whose queues a request means
+    /// Enable multi-tenancy: the x-queen-tenant header selects the tenant of each request. Requires either
+    /// --trusted-proxy or --jwt-tenant-claim, so that clients cannot choose another tenant
     #[arg(long, env = "QUEEN_TENANCY_HEADER", value_name = "BOOL", default_value = "false",
           num_args = 0..=1, default_missing_value = "true", action = clap::ArgAction::Set, value_parser = boolean)]
     pub tenancy_header: bool,
 
-    /// Confirm that a gateway in front sets x-queen-tenant and lets no client do so
+    /// Confirm that a gateway in front of the broker sets the x-queen-tenant header and prevents clients from setting
+    /// it. The broker then trusts that header
     #[arg(long, env = "QUEEN_KV_TRUSTED_PROXY", value_name = "BOOL", default_value = "false",
           num_args = 0..=1, default_missing_value = "true", action = clap::ArgAction::Set, value_parser = boolean)]
     pub trusted_proxy: bool,
 
-    /// The weakest role to which the console shows payloads and values, where tokens are asked for
+    /// Lowest role that can see message payloads and key values in the web console when authentication is on. This does
+    /// not restrict the HTTP API
     #[arg(long, env = "REGENT_CONSOLE_PAYLOADS", value_name = "ROLE", default_value = "read-write")]
     pub console_payloads: PayloadReaders,
 
-    /// Entries of the audit trail that are kept for each tenant, the newest
+    /// Number of audit log entries to keep for each tenant. Older entries are deleted
     #[arg(long, env = "REGENT_AUDIT_ENTRIES_MAX", value_name = "N", default_value_t = 100_000)]
     pub audit_entries_max: u32,
 }
@@ -144,18 +153,18 @@ impl AuthenticationConfig {
         let has_keys = self.jwt_secret.is_some() || self.jwt_public_key.is_some() || self.jwt_jwks_url.is_some();
         if !self.jwt_enabled {
             if has_keys {
-                warn("keys for tokens are set, but JWT_ENABLED is not: whoever reaches the port may do everything");
+                warn("a JWT key is configured, but JWT_ENABLED is off: anyone who can reach the port has full access");
             }
             return warnings;
         }
         if self.jwt_secret.as_ref().is_some_and(|secret| secret.expose().len() < SECRET_BYTES_MIN) {
-            warn("JWT_SECRET has fewer than 32 bytes: it can be guessed from one token");
+            warn("JWT_SECRET is shorter than 32 bytes: it can be guessed by brute force from a single token");
         }
         if self.jwt_jwks_url.as_ref().is_some_and(|url| url.starts_with("http://")) {
-            warn("JWT_JWKS_URL is plain http: who is on the way can forge keys, and with them tokens");
+            warn("JWT_JWKS_URL uses plain HTTP: an attacker on the network could replace the keys and forge tokens");
         }
         for path in self.skip_paths().filter(|path| is_guarded(path)) {
-            warn(&format!("JWT_SKIP_PATHS lets everybody call {path}"));
+            warn(&format!("JWT_SKIP_PATHS allows requests to {path} without a token"));
         }
         warnings
     }
@@ -168,20 +177,20 @@ impl AuthenticationConfig {
         }
         let Some(claim) = &self.jwt_tenant_claim else {
             if self.tenancy_header && !self.trusted_proxy {
-                let why = "needs QUEEN_KV_TRUSTED_PROXY=true, which says that a gateway sets x-queen-tenant and lets no client do \
-                           so, or REGENT_JWT_TENANT_CLAIM: otherwise every client could name any tenant";
+                let why = "requires either REGENT_JWT_TENANT_CLAIM, or QUEEN_KV_TRUSTED_PROXY=true to confirm that a gateway \
+                           sets x-queen-tenant. Otherwise any client could choose any tenant";
                 return refuse("tenancy-header", "true", why);
             }
             return Ok(());
         };
         if !self.jwt_enabled || !self.tenancy_header {
-            return refuse("jwt-tenant-claim", claim, "needs JWT_ENABLED=true and QUEEN_TENANCY_HEADER=true");
+            return refuse("jwt-tenant-claim", claim, "requires JWT_ENABLED=true and QUEEN_TENANCY_HEADER=true");
         }
         if let Some(path) = self.skip_paths().find(|path| is_guarded(path)) {
             return refuse(
                 "jwt-skip-paths",
                 path,
-                "would be open to everybody, while --jwt-tenant-claim separates tenants",
+                "this path would be open to everybody, which breaks the tenant isolation of --jwt-tenant-claim",
             );
         }
         Ok(())
@@ -197,7 +206,7 @@ impl AuthenticationConfig {
             return refuse(
                 "jwt-secret",
                 "...",
-                "holds a PEM key; with a public one as secret everybody could sign tokens",
+                "contains a PEM key. With a public key as the secret, everybody could sign tokens; use --jwt-public-key",
             );
         }
         if let Some(url) = &self.jwt_jwks_url {
@@ -209,10 +218,10 @@ impl AuthenticationConfig {
         let has_public = self.jwt_public_key.is_some() || self.jwt_jwks_url.is_some();
         let is_symmetric = name.starts_with("HS") || name == "auto";
         if is_symmetric && !has_public && self.jwt_secret.is_none() {
-            return refuse("jwt-algorithm", name, "JWT_ENABLED needs JWT_SECRET, JWT_PUBLIC_KEY or JWT_JWKS_URL");
+            return refuse("jwt-algorithm", name, "JWT_ENABLED requires JWT_SECRET, JWT_PUBLIC_KEY or JWT_JWKS_URL");
         }
         if !is_symmetric && !has_public {
-            return refuse("jwt-algorithm", name, "JWT_ENABLED needs JWT_PUBLIC_KEY or JWT_JWKS_URL with it");
+            return refuse("jwt-algorithm", name, "this algorithm requires JWT_PUBLIC_KEY or JWT_JWKS_URL");
         }
         Ok(())
     }

@@ -24,7 +24,8 @@ pub enum PopAutopilot {
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Pop autopilot")]
 pub struct AutopilotConfig {
-    /// Whether the broker sizes pops that ask for it: on, shadow (decide and count only) or off
+    /// Whether the broker chooses the batch size and number of partitions for pops that send autopilot=true: "on"
+    /// chooses them, "shadow" only reports its choice in metrics, and "off" uses the normal pop defaults
     #[arg(
         long = "pop-autopilot",
         env = "QUEEN_POP_AUTOPILOT",
@@ -36,7 +37,7 @@ pub struct AutopilotConfig {
     )]
     pub mode: PopAutopilot,
 
-    /// Messages of a pop that leaves their number to the broker
+    /// Maximum number of messages returned by a pop that sends autopilot=true and no batch size, from 1 to 10000
     #[arg(
         id = "pop_autopilot_batch",
         long = "pop-autopilot-batch",
@@ -46,7 +47,8 @@ pub struct AutopilotConfig {
     )]
     pub batch: u32,
 
-    /// How long a partition may be ready before a pop that could take no more partitions counts as late, in milliseconds
+    /// Target for how long a partition with messages waits to be popped, in milliseconds. If partitions wait longer,
+    /// the autopilot gives each pop more partitions
     #[arg(
         long = "pop-autopilot-target-age-ms",
         env = "QUEEN_POP_AUTOPILOT_TARGET_AGE_MS",
@@ -55,7 +57,7 @@ pub struct AutopilotConfig {
     )]
     pub target_age_ms: f64,
 
-    /// Least time between two changes of a width, in milliseconds
+    /// Minimum time before the autopilot changes a consumer group's number of partitions per pop again, in milliseconds
     #[arg(
         long = "pop-autopilot-dwell-ms",
         env = "QUEEN_POP_AUTOPILOT_DWELL_MS",
@@ -64,7 +66,7 @@ pub struct AutopilotConfig {
     )]
     pub dwell_ms: u64,
 
-    /// Least number of pops between two changes of a width
+    /// Minimum number of pops before the autopilot changes a consumer group's number of partitions per pop again
     #[arg(
         long = "pop-autopilot-dwell-pops",
         env = "QUEEN_POP_AUTOPILOT_DWELL_POPS",
@@ -73,7 +75,8 @@ pub struct AutopilotConfig {
     )]
     pub dwell_pops: u32,
 
-    /// Consumer groups of queues with a width of their own; those beyond take one partition
+    /// Maximum number of consumer groups, counted once per queue, that the autopilot tunes. Further groups get one
+    /// partition per pop
     #[arg(
         long = "pop-autopilot-lanes-max",
         env = "QUEEN_POP_AUTOPILOT_MAX_LANES",

@@ -82,10 +82,9 @@ const TIMES: &[&str] = &[
 const TIME_MIN_MS: i128 = 100;
 
 /// Documented variables that this broker accepts and does not need, by prefix or whole name.
-const WITHOUT_EFFECT: &[&str] = &[
+pub(super) const WITHOUT_EFFECT: &[&str] = &[
     "FILE_BUFFER_FLUSH_MS",
     "FILE_BUFFER_MAX_BATCH",
-    "METRICS_FLUSH_MS",
     "POP_WAIT_BACKOFF_",
     "POP_WAIT_INITIAL_INTERVAL_MS",
     "POP_WAIT_MAX_INTERVAL_MS",
@@ -116,15 +115,13 @@ const WITHOUT_EFFECT: &[&str] = &[
     "QUEEN_V2_FUSION_",
     "REGENT_TOKEN",
     "REGENT_URL",
-    "RETAINED_BYTES_INTERVAL_MS",
-    "STATS_INTERVAL_MS",
 ];
 
 /// Variables of older brokers that are gone.
-const REMOVED: &[&str] = &["QUEEN_SEG_", "QUEEN_VEGAS_"];
+pub(super) const REMOVED: &[&str] = &["QUEEN_SEG_", "QUEEN_VEGAS_"];
 
 /// Any other variable that begins like this is taken for a misspelt one.
-const OURS: &[&str] = &["JWT_", "QUEEN_", "REGENT_"];
+pub(super) const OURS: &[&str] = &["JWT_", "QUEEN_", "REGENT_"];
 
 /// What the environment says.
 pub(super) struct Read {
@@ -158,7 +155,9 @@ pub(super) fn read(documented: &Command, env: &Environment) -> Result<Read, Conf
                 read.warnings.extend(is_raised.then(|| format!("{name}=\"{value}\" is too small, using {accepted}")));
                 read.arguments.push(format!("--{flag}={accepted}").into());
             }
-            None => read.warnings.push(format!("{name}=\"{value}\" is not a number that fits, using the default")),
+            None => read
+                .warnings
+                .push(format!("{name}=\"{value}\" is not a number in the allowed range, using the default")),
         }
     }
     read.warnings.extend(strangers(documented, env));
@@ -239,7 +238,8 @@ pub(super) fn variable_of(flag: &str) -> String {
     arg.and_then(variable).unwrap_or_default().to_owned()
 }
 
-fn names(main: &str) -> impl Iterator<Item = &str> {
+/// A variable and its aliases, in order of precedence.
+pub(super) fn names(main: &str) -> impl Iterator<Item = &str> {
     let further = ALIASES.iter().find(|(name, _)| *name == main).map_or(&[][..], |(_, further)| *further);
     std::iter::once(main).chain(further.iter().copied())
 }
@@ -267,9 +267,9 @@ fn strangers(documented: &Command, env: &Environment) -> Vec<String> {
         }
     }
     [
-        (removed, "of older brokers, without effect"),
-        (inert, "accepted without effect in this version"),
-        (unknown, "unknown, without effect"),
+        (removed, "ignoring obsolete variables"),
+        (inert, "ignoring variables that this broker does not need"),
+        (unknown, "ignoring unknown variables"),
     ]
     .into_iter()
     .filter(|(names, _)| !names.is_empty())

@@ -8,40 +8,46 @@ use super::{ConfigError, boolean};
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Ack")]
 pub struct FusionConfig {
-    /// Remember the leases granted, so that an ack of a whole batch needs no lookup. Answers are the same without
+    /// Keep active leases in memory, so that acknowledging a whole batch needs no database lookup. This affects only
+    /// speed, not results
     #[arg(long, env = "QUEEN_ACK_REGISTRY", value_name = "BOOL", default_value = "true",
           num_args = 0..=1, default_missing_value = "true", action = clap::ArgAction::Set, value_parser = boolean)]
     pub ack_registry: bool,
 
-    /// Memory for that, in MiB
+    /// Memory limit for the active leases kept by --ack-registry, in MiB. At the limit, the least recently used leases
+    /// are evicted, and their acks need a database lookup
     #[arg(long = "ack-registry-mb", env = "QUEEN_ACK_REGISTRY_MB", value_name = "MIB", default_value_t = 64)]
     pub ack_registry_mib_max: usize,
 
-    /// Commit the acks of many requests together. Answers are the same without
+    /// Combine the acks of concurrent requests into one database commit (group commit). This affects only speed, not
+    /// results
     #[arg(long, env = "QUEEN_ACK_FUSION", value_name = "BOOL", default_value = "true",
           num_args = 0..=1, default_missing_value = "true", action = clap::ArgAction::Set, value_parser = boolean)]
     pub ack_fusion: bool,
 
-    /// Settle one partition of one group at a time, without registry and fusion: a baseline to compare with. Answers are the
-    /// same without
+    /// Process acks one at a time, ignoring --ack-registry and --ack-fusion. This is slow and is meant only as a
+    /// baseline for benchmarks
     #[arg(long, env = "REGENT_ACK_SERIAL", value_name = "BOOL", default_value = "false",
           num_args = 0..=1, default_missing_value = "true", action = clap::ArgAction::Set, value_parser = boolean)]
     pub ack_serial: bool,
 
-    /// Ack fusion shards; each has at most one commit in flight. One per two cores by default, at most 8 and --pool-size:
-    /// more only make the commits smaller. QUEEN_V2_FUSION_SHARDS counts where this is unset
-    #[arg(long, env = "QUEEN_ACK_FUSION_SHARDS", value_name = "N", default_value_t = super::per_two_cores())]
+    /// Number of ack group commits that can run concurrently. It must not exceed 256 or --pool-size [default: half the
+    /// CPU cores, at most 8]
+    #[arg(long, env = "QUEEN_ACK_FUSION_SHARDS", value_name = "N", default_value_t = super::per_two_cores(),
+          hide_default_value = true)]
     pub ack_fusion_shards: usize,
 
-    /// Most cursor rows in one fused ack commit
+    /// Maximum number of cursor updates in one ack group commit. A cursor is the position of one consumer group in one
+    /// partition
     #[arg(long, env = "REGENT_ACK_FUSION_ROWS_MAX", value_name = "N", default_value_t = 1_000)]
     pub ack_fusion_rows_max: usize,
 
-    /// Most bytes of parameters in one fused ack commit
+    /// Maximum size of the SQL parameters of one ack group commit, in bytes. Each acknowledged batch takes 44 bytes
     #[arg(long, env = "REGENT_ACK_FUSION_BYTES_MAX", value_name = "BYTES", default_value_t = 1024 * 1024)]
     pub ack_fusion_bytes_max: usize,
 
-    /// Advances that wait for one ack fusion shard before it pushes back
+    /// Maximum number of acknowledged batches that can wait for a group commit, per shard (see --ack-fusion-shards). It
+    /// must be at least --ack-fusion-rows-max
     #[arg(long, env = "REGENT_ACK_FUSION_QUEUE_MAX", value_name = "N", default_value_t = 8_192)]
     pub ack_fusion_queue_max: usize,
 }
@@ -65,11 +71,15 @@ impl FusionConfig {
         if self.ack_serial {
             let idle = [("--ack-registry", self.ack_registry), ("--ack-fusion", self.ack_fusion)];
             let idle: Vec<&str> = idle.into_iter().filter_map(|(flag, on)| on.then_some(flag)).collect();
-            let and = if idle.is_empty() { String::new() } else { format!("; without effect: {}", idle.join(", ")) };
-            return vec![format!("--ack-serial settles one ack at a time, which is slow{and}")];
+            let and = if idle.is_empty() {
+                String::new()
+            } else {
+                format!("; these settings are ignored: {}", idle.join(", "))
+            };
+            return vec![format!("--ack-serial processes one ack at a time, which is slow{and}")];
         }
         if self.ack_fusion && !self.ack_registry {
-            return vec!["--ack-fusion is without effect while --ack-registry is off".to_owned()];
+            return vec!["--ack-fusion has no effect while --ack-registry is off".to_owned()];
         }
         Vec::new()
     }
@@ -83,18 +93,18 @@ impl FusionConfig {
             return Err(ConfigError::invalid(
                 "ack-fusion-shards",
                 self.ack_fusion_shards,
-                "must not be above --pool-size, or not every shard could have a commit in flight",
+                "must not exceed --pool-size, because each shard needs a connection for its commit",
             ));
         }
         if self.ack_fusion_bytes_max < Self::ACK_ROW_BYTES {
-            let why = format!("must be at least {}, or no row would fit", Self::ACK_ROW_BYTES);
+            let why = format!("must be at least {}, the size of one cursor update", Self::ACK_ROW_BYTES);
             return Err(ConfigError::invalid("ack-fusion-bytes-max", self.ack_fusion_bytes_max, why));
         }
         if self.ack_fusion_queue_max < self.ack_fusion_rows_max {
             return Err(ConfigError::invalid(
                 "ack-fusion-queue-max",
                 self.ack_fusion_queue_max,
-                "must be at least --ack-fusion-rows-max, or no commit could ever be full",
+                "must be at least --ack-fusion-rows-max, so that a full commit can be queued",
             ));
         }
         Ok(())

@@ -8,32 +8,38 @@ use super::ConfigError;
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Limits")]
 pub struct LimitsConfig {
-    /// Requests that may wait their turn; the next is answered with 429 (an ack: with an error per item)
+    /// Maximum number of pops, and separately of transactions, that can queue for database access. Further requests are
+    /// rejected with HTTP 429
     #[arg(long, env = "REGENT_REQUESTS_WAITING_MAX", value_name = "N", default_value_t = 8_192)]
     pub requests_waiting_max: usize,
 
-    /// Memory of requests under way, in MiB: bodies, what is made of them, answers; beyond it they wait for a moment and are answered
-    /// with 429 (an ack: with an error per item)
+    /// Memory budget for all requests in progress, including their bodies and responses, in MiB. When it is used up, a
+    /// request waits briefly and is then rejected with HTTP 429 (an ack gets an error for each item)
     #[arg(long = "request-memory-mb", env = "REGENT_REQUEST_MEMORY_MB", value_name = "MIB", default_value_t = 512)]
     pub request_mib_max: usize,
 
-    /// Requests a second of one tenant at this broker, unless it has a limit of its own [default: any number]
+    /// Requests per second that this broker allows each tenant that has no individual limit. Requires --tenancy-header
+    /// [default: unlimited]
     #[arg(long, env = "REGENT_TENANT_REQUESTS_PER_SECOND", value_name = "N")]
     pub tenant_requests_per_second: Option<u64>,
 
-    /// Messages a second that one tenant may push to this broker, unless it has a limit of its own [default: any number]
+    /// Messages per second that a tenant with no individual limit can push to this broker. Requires --tenancy-header
+    /// [default: unlimited]
     #[arg(long, env = "REGENT_TENANT_MESSAGES_PER_SECOND", value_name = "N")]
     pub tenant_messages_per_second: Option<u64>,
 
-    /// Bytes of messages that one tenant may have stored, unless it has a limit of its own [default: any number]
+    /// Maximum size of the stored (compressed) messages of each tenant that has no individual limit, in bytes. Requires
+    /// --tenancy-header [default: unlimited]
     #[arg(long, env = "REGENT_TENANT_STORED_BYTES", value_name = "N")]
     pub tenant_stored_bytes: Option<u64>,
 
-    /// Queues of one tenant, unless it has a limit of its own [default: any number]
+    /// Maximum number of queues for each tenant that has no individual limit. Requires --tenancy-header [default:
+    /// unlimited]
     #[arg(long, env = "REGENT_TENANT_QUEUES", value_name = "N")]
     pub tenant_queues: Option<u64>,
 
-    /// Pops of one tenant that may wait at this broker, unless it has a limit of its own [default: any number]
+    /// Maximum number of concurrent long polls on this broker for each tenant that has no individual limit. Requires
+    /// --tenancy-header [default: unlimited]
     #[arg(long, env = "REGENT_TENANT_PARKED_POPS", value_name = "N")]
     pub tenant_parked_pops: Option<u64>,
 }
@@ -55,7 +61,7 @@ impl LimitsConfig {
         ];
         match limits.into_iter().find_map(|(flag, limit)| Some((flag, limit?))) {
             Some((flag, limit)) if !are_separate => {
-                Err(ConfigError::invalid(flag, limit, "needs QUEEN_TENANCY_HEADER=true"))
+                Err(ConfigError::invalid(flag, limit, "requires QUEEN_TENANCY_HEADER=true"))
             }
             _ => Ok(()),
         }
@@ -66,7 +72,7 @@ impl LimitsConfig {
             return Err(ConfigError::invalid(
                 "request-memory-mb",
                 self.request_mib_max,
-                "must have room for one body of --body-bytes-max",
+                "must be large enough for one request body of --body-bytes-max",
             ));
         }
         Ok(())

@@ -7,6 +7,7 @@ mod authentication;
 mod autopilot;
 mod environment;
 mod fusion;
+mod help;
 mod http;
 mod limits;
 mod log;
@@ -21,7 +22,7 @@ mod spool;
 mod state;
 mod statistics;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 mod tls;
 mod traces;
 mod transaction;
@@ -29,6 +30,7 @@ mod transaction;
 use std::ffi::OsString;
 use std::path::PathBuf;
 
+use clap::error::ErrorKind;
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Command, CommandFactory, FromArgMatches, Parser};
 
@@ -36,6 +38,7 @@ pub use authentication::{ALGORITHMS, AuthenticationConfig, PayloadReaders};
 pub use autopilot::{AutopilotConfig, PopAutopilot};
 pub use environment::Environment;
 pub use fusion::FusionConfig;
+pub(crate) use help::serve_command;
 pub use http::HttpConfig;
 pub use limits::LimitsConfig;
 pub use log::LogConfig;
@@ -52,32 +55,6 @@ pub use statistics::StatisticsConfig;
 pub use tls::TlsConfig;
 pub use traces::TracesConfig;
 pub use transaction::TransactionConfig;
-
-const AFTER_HELP: &str = "\
-Without --database-url (or a --pg-... connection flag) the broker runs a PostgreSQL of its
-own under --data-dir. It needs the server programs of PostgreSQL 15 or newer (on Debian:
-apt-get install postgresql), and starts, watches and stops that server itself.
-
-Each flag can be given as the environment variable in its brackets instead; the flag wins.
-An empty variable counts as unset. Booleans are true/false, 1/0, yes/no, on/off.
-
-Commands against a running broker: push, tail, queues, queue, groups, lag, seek, dlq, kv, timers, doctor,
-and migrate, completions, man. See regent help.
-
-Without JWT_ENABLED=true whoever reaches the port may do everything: keep it on the loopback
-address, or behind something that knows its users (docs/security.md).
-
-Examples:
-  Try it: own database under ./data, listening on http://127.0.0.1:6632
-    regent
-  Serve other machines, and keep the data elsewhere
-    regent --host 0.0.0.0 --data-dir /srv/regent
-  Use a database that somebody else runs
-    regent --database-url postgres://regent:secret@db:5432/regent
-  The same with the variables of an existing deployment
-    PG_HOST=db PG_USER=queen PG_PASSWORD=secret DB_POOL_SIZE=60 regent
-  Log more
-    RUST_LOG=info,regent::http=debug regent";
 
 /// Why the configuration was refused.
 #[derive(Debug, thiserror::Error)]
@@ -119,20 +96,14 @@ impl ConfigError {
 
 /// The whole configuration, defaults filled in and checked.
 #[derive(Debug, Clone, Parser)]
-#[command(
-    name = "regent",
-    version,
-    about = "A message broker on PostgreSQL that speaks the Queen MQ 1.x HTTP protocol",
-    after_help = AFTER_HELP,
-    max_term_width = 120,
-    args_override_self = true
-)]
+#[command(name = "regent", version, about = "Run the broker", max_term_width = 120, args_override_self = true)]
 pub struct Config {
-    /// Directory for what this broker keeps on disk: its own database, generated keys. Never shared
+    /// Directory for this broker's local files: the embedded PostgreSQL database, generated keys and the disk spool.
+    /// Give each broker its own directory
     #[arg(long, env = "REGENT_DATA_DIR", value_name = "DIR", default_value = "./data")]
     pub data_dir: PathBuf,
 
-    /// Name of this broker among others, in logs and to its peers [default: a random one]
+    /// Name that identifies this broker in logs and to other brokers on the same database [default: a random name]
     #[arg(long, env = "QUEEN_SERVER_ID", value_name = "NAME", default_value = "", hide_default_value = true)]
     pub server_id: String,
 
@@ -191,14 +162,6 @@ pub struct Config {
 }
 
 impl Config {
-    /// Reads the command line and the environment of this process.
-    ///
-    /// # Errors
-    /// See [`ConfigError`]; asking for help or the version is one.
-    pub fn from_process() -> Result<Self, ConfigError> {
-        Self::from_parts(std::env::args_os(), &Environment::of_process())
-    }
-
     /// Reads `args` (the program name first) and `env`, and nothing else.
     ///
     /// # Errors
@@ -208,9 +171,16 @@ impl Config {
         A: Into<OsString>,
     {
         let documented = Self::command();
-        let mut command = environment::command(&documented);
+        let mut command = serve_command();
+        let args: Vec<OsString> = args.into_iter().map(Into::into).collect();
+        // An invalid variable must not hide the help that explains it.
+        if let Err(help) = command.try_get_matches_from_mut(&args)
+            && help.kind() == ErrorKind::DisplayHelp
+        {
+            return Err(help.into());
+        }
         let read = environment::read(&documented, env)?;
-        let mut args = args.into_iter().map(Into::into);
+        let mut args = args.into_iter();
         let program = args.next().unwrap_or_else(|| "regent".into());
         let line = std::iter::once(program).chain(read.arguments).chain(args);
         let matches = command.try_get_matches_from_mut(line)?;
@@ -307,7 +277,7 @@ impl Config {
             return Err(ConfigError::invalid(
                 "push-fusion-bytes-max",
                 self.push.fusion_bytes_max,
-                "must not be above --request-memory-mb, or no commit could ever be full",
+                "must not exceed --request-memory-mb",
             ));
         }
         Ok(())

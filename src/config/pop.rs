@@ -19,7 +19,8 @@ pub enum SubscriptionMode {
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Pop")]
 pub struct PopConfig {
-    /// Where a consumer group starts when neither the request nor the queue says: new or all
+    /// Where a new consumer group starts reading if neither the pop nor the queue specifies it: "new" skips existing
+    /// messages, and "all" starts at the oldest stored message
     #[arg(
         long = "default-subscription-mode",
         env = "DEFAULT_SUBSCRIPTION_MODE",
@@ -31,25 +32,28 @@ pub struct PopConfig {
     )]
     pub subscription_mode_default: SubscriptionMode,
 
-    /// How long a waiting pop without a timeout waits, in milliseconds
+    /// How long a long poll (a pop with wait=true) waits for messages if the request gives no timeout, in milliseconds
     #[arg(long = "pop-timeout-ms", env = "DEFAULT_TIMEOUT", value_name = "MS", default_value_t = 30_000)]
     pub timeout_ms_default: u64,
 
-    /// Most pops that wait at once; the next is answered with 429
+    /// Maximum number of pops that can wait for messages at the same time. Further long polls are rejected with HTTP
+    /// 429
     #[arg(long, env = "REGENT_LONG_POLLS_MAX", value_name = "N", default_value_t = 200_000)]
     pub long_polls_max: usize,
 
-    /// How long a waiting pop keeps the buffers of its connection, in milliseconds: then it waits with the bare socket, in
-    /// a tenth of the memory
+    /// How long a long poll waits before the broker frees the HTTP buffers of its connection to save memory, in
+    /// milliseconds. The connection stays open and the poll continues
     #[arg(long = "pop-rest-after-ms", env = "REGENT_POP_REST_AFTER_MS", value_name = "MS", default_value_t = 100)]
     pub rest_after_ms: u64,
 
-    /// Claim statements, and segment reads, in flight at once; each serves every pop that waits. One per two cores by
-    /// default, at most 8: more only make the statements smaller
-    #[arg(long, env = "REGENT_POP_WORKERS", value_name = "N", default_value_t = super::per_two_cores())]
+    /// Number of concurrent database queries for each step of a pop (acquiring leases, reading messages). Each query
+    /// serves all pops that are waiting for that step [default: half the CPU cores, at most 8]
+    #[arg(long, env = "REGENT_POP_WORKERS", value_name = "N", default_value_t = super::per_two_cores(),
+          hide_default_value = true)]
     pub pop_workers: usize,
 
-    /// Memory for the newest segments, in MiB: a consumer that keeps up reads nothing from the database
+    /// Memory limit of the cache of recently pushed messages, in MiB; 0 turns the cache off. Consumers that keep up get
+    /// their messages from this cache instead of PostgreSQL
     #[arg(long = "segment-cache-mb", env = "REGENT_SEGMENT_CACHE_MB", value_name = "MIB", default_value_t = 64)]
     pub segment_cache_mib_max: usize,
 

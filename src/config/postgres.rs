@@ -22,70 +22,78 @@ pub enum Database {
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "PostgreSQL")]
 pub struct PostgresConfig {
-    /// Connection URL, such as postgres://user:password@host:5432/database. Wins over all --pg-... flags.
-    /// Without it and without them the broker runs its own PostgreSQL under --data-dir
+    /// PostgreSQL connection URL, for example postgres://user:password@host:5432/database. It overrides --pg-host,
+    /// --pg-port, --pg-user, --pg-password and --pg-database. If none of these is set, the broker runs an embedded
+    /// PostgreSQL server in --data-dir
     #[arg(long, env = "DATABASE_URL", value_name = "URL")]
     pub database_url: Option<Secret>,
 
-    /// Server name or address [default: localhost, if any other --pg-... connection flag is given]
+    /// Host name, IP address or socket directory of an external PostgreSQL server. Ignored if --database-url is set
+    /// [default: localhost]
     #[arg(long, env = "PG_HOST", value_name = "HOST")]
     pub pg_host: Option<String>,
 
-    /// Server port [default: 5432]
+    /// Port of an external PostgreSQL server. Ignored if --database-url is set [default: 5432]
     #[arg(long, env = "PG_PORT", value_name = "PORT")]
     pub pg_port: Option<u16>,
 
-    /// Role to connect as [default: postgres]
+    /// User name for an external PostgreSQL server. Ignored if --database-url is set [default: postgres]
     #[arg(long, env = "PG_USER", value_name = "NAME")]
     pub pg_user: Option<String>,
 
-    /// Its password [default: postgres]
+    /// Password for an external PostgreSQL server. Ignored if --database-url is set [default: postgres]
     #[arg(long, env = "PG_PASSWORD", value_name = "TEXT")]
     pub pg_password: Option<Secret>,
 
-    /// Database name [default: postgres]
+    /// Database name on an external PostgreSQL server. Ignored if --database-url is set [default: postgres]
     #[arg(long, env = "PG_DATABASE", value_name = "NAME")]
     pub pg_database: Option<String>,
 
-    /// Use TLS to reach the server, and nothing else. An sslmode of disable, require, verify-ca or verify-full in
-    /// --database-url wins
+    /// Require TLS for connections to PostgreSQL. If --database-url has an sslmode of disable, require, verify-ca or
+    /// verify-full, that mode is used instead
     #[arg(long, env = "PG_USE_SSL", value_name = "BOOL", default_value = "false",
           num_args = 0..=1, default_missing_value = "true", action = clap::ArgAction::Set, value_parser = boolean)]
     pub pg_use_ssl: bool,
 
-    /// A certificate authority to trust beside the public ones: PEM text, not a path ("\n" may stand for a line
-    /// break). The --pg-... flags need --pg-use-ssl with it; --database-url does not
+    /// Certificate authority to trust for PostgreSQL connections, in addition to the public ones. Give the PEM text
+    /// itself, not a path; "\n" is read as a line break. If you connect with --pg-host instead of --database-url, also
+    /// set --pg-use-ssl
     #[arg(long, env = "PG_SSL_ROOT_CERT", value_name = "PEM")]
     pub pg_ssl_root_cert: Option<String>,
 
-    /// With TLS and no certificate authority given: false accepts any certificate, which stops no attacker
+    /// Verify the TLS certificate of the PostgreSQL server. With false, any certificate is accepted, so an attacker
+    /// could impersonate the server. Ignored if --pg-ssl-root-cert is set
     #[arg(long, env = "PG_SSL_REJECT_UNAUTHORIZED", value_name = "BOOL", default_value = "true",
           num_args = 0..=1, default_missing_value = "true", action = clap::ArgAction::Set, value_parser = boolean)]
     pub pg_ssl_reject_unauthorized: bool,
 
-    /// Directory with initdb and postgres (15 or newer) for the broker's own database [default: searched for]
+    /// Directory with the initdb and postgres programs (version 15 or newer) for the embedded database [default: found
+    /// automatically]
     #[arg(long, env = "PG_BIN_DIR", value_name = "DIR")]
     pub pg_bin_dir: Option<PathBuf>,
 
-    /// Apply the schema migrations at boot; false leaves that to an operator with more rights, and refuses a schema
-    /// that is not the one of this version
+    /// Apply schema migrations at startup. With false, the broker only checks the schema and refuses to start if it
+    /// does not match this version; run regent migrate separately to update it
     #[arg(long, env = "QUEEN_APPLY_SCHEMA", value_name = "BOOL", default_value = "true",
           num_args = 0..=1, default_missing_value = "true", action = clap::ArgAction::Set, value_parser = boolean)]
     pub apply_schema: bool,
 
-    /// Connections for everything that must be durable when it is answered
+    /// Number of connections in the main PostgreSQL pool, which serves pushes, acks, transactions and most other
+    /// queries
     #[arg(long, env = "DB_POOL_SIZE", value_name = "N", default_value_t = 24)]
     pub pool_size: u32,
 
-    /// Connections for lease claims, which commit asynchronously (a claim lost in a crash only redelivers)
+    /// Number of additional PostgreSQL connections that pops use to acquire leases. They commit asynchronously, because
+    /// a lease that is lost in a database crash only causes a redelivery
     #[arg(long, env = "REGENT_CLAIM_POOL_SIZE", value_name = "N", default_value_t = 6)]
     pub claim_pool_size: u32,
 
-    /// How long a request waits for a connection before it is answered with 503, in milliseconds
+    /// How long a request waits for a free PostgreSQL connection before the database counts as unavailable, in
+    /// milliseconds. Most requests then fail with HTTP 503; pushes go to the disk spool
     #[arg(long, env = "REGENT_POOL_CHECKOUT_TIMEOUT_MS", value_name = "MS", default_value_t = 5_000)]
     pub pool_checkout_timeout_ms: u64,
 
-    /// How long one statement may take before the call is abandoned and cancelled, in milliseconds
+    /// How long one SQL statement may run before it is cancelled, in milliseconds
     #[arg(long, env = "QUEEN_STMT_TIMEOUT_MS", value_name = "MS", default_value_t = 30_000)]
     pub statement_timeout_ms: u64,
 }
@@ -176,12 +184,12 @@ fn check_pem(pem: &str) -> Result<(), &'static str> {
     let mut count = 0;
     for block in blocks {
         let Some((body, _)) = block.split_once(END) else {
-            return Err("holds a certificate block without its END line");
+            return Err("contains a certificate block without its END line");
         };
         let body: String = body.chars().filter(|c| !c.is_ascii_whitespace()).collect();
         match base64::engine::general_purpose::STANDARD.decode(body) {
             Ok(der) if !der.is_empty() => count += 1,
-            _ => return Err("holds a certificate block that is not base64"),
+            _ => return Err("contains a certificate block that is not base64"),
         }
     }
     if count == 0 { Err("must be PEM text with a BEGIN CERTIFICATE line, not a path") } else { Ok(()) }

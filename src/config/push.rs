@@ -8,16 +8,18 @@ use super::{ConfigError, boolean};
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Push")]
 pub struct PushConfig {
-    /// Push fusion shards; each has at most one commit in flight. One per two cores by default, at most 8: more only make the
-    /// commits smaller
-    #[arg(long = "push-fusion-shards", env = "QUEEN_V2_FUSION_SHARDS", value_name = "N", default_value_t = super::per_two_cores())]
+    /// Number of push commits that can run concurrently, at most 256. Partitions are divided among this many shards,
+    /// and each shard combines its waiting pushes into one commit [default: half the CPU cores, at most 8]
+    #[arg(long = "push-fusion-shards", env = "QUEEN_V2_FUSION_SHARDS", value_name = "N", default_value_t = super::per_two_cores(),
+          hide_default_value = true)]
     pub fusion_shards: usize,
 
-    /// Most payload bytes in one fused push commit (a larger single request still goes alone)
+    /// Payload size, in bytes, at which the broker stops adding pushes or transactions to a group commit. A single
+    /// larger request is still accepted
     #[arg(long = "push-fusion-bytes-max", env = "REGENT_PUSH_FUSION_BYTES_MAX", value_name = "BYTES", default_value_t = 16 * 1024 * 1024)]
     pub fusion_bytes_max: usize,
 
-    /// Requests that wait for one push fusion shard before it pushes back
+    /// Maximum number of waiting pushes that are combined into one group commit
     #[arg(
         long = "push-fusion-queue-max",
         env = "REGENT_PUSH_FUSION_QUEUE_MAX",
@@ -26,16 +28,18 @@ pub struct PushConfig {
     )]
     pub fusion_queue_max: usize,
 
-    /// zstd level of stored segments, 1 to 19
+    /// zstd compression level for stored messages, from 1 (fastest) to 19 (smallest)
     #[arg(long = "zstd-level", env = "QUEEN_V2_ZSTD_LEVEL", value_name = "N", default_value_t = 1)]
     pub zstd_level: u8,
 
-    /// Keep recent message ids in memory to narrow the deduplication probe; it never decides
+    /// Cache recent transaction ids in memory, so that most pushes need no database read to check for duplicates.
+    /// Deduplication is exact with or without the cache
     #[arg(long, env = "QUEEN_DEDUP_CACHE", value_name = "BOOL", default_value = "true",
           num_args = 0..=1, default_missing_value = "true", action = clap::ArgAction::Set, value_parser = boolean)]
     pub dedup_cache: bool,
 
-    /// Memory for that, in MiB
+    /// Memory limit of the deduplication cache, in MiB. If recent transaction ids do not fit, pushes check for
+    /// duplicates in PostgreSQL, which is slower
     #[arg(long = "dedup-cache-mb", env = "QUEEN_DEDUP_CACHE_MB", value_name = "MIB", default_value_t = 512)]
     pub dedup_cache_mib_max: usize,
 }

@@ -45,7 +45,7 @@ impl BootReport {
     /// What differs from the defaults at `info`, everything at `debug`.
     pub(super) fn log(&self) {
         for section in &self.sections {
-            tracing::debug!("config: all of {}", section.line(|_| true).unwrap_or_default());
+            tracing::debug!("config: {}", section.line(|_| true).unwrap_or_default());
         }
         for line in self.changes() {
             tracing::info!("config: {line}");

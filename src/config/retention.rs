@@ -10,19 +10,21 @@ use super::{ConfigError, boolean};
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Retention")]
 pub struct RetentionConfig {
-    /// Pause between two looks at a queue in milliseconds; queues with maxWaitTimeSeconds: at most 2000
+    /// Interval between checks of a queue for messages that retention should delete, in milliseconds. Queues with
+    /// maxWaitTimeSeconds are checked at least every 2 seconds
     #[arg(long = "retention-interval-ms", env = "RETENTION_INTERVAL", value_name = "MS", default_value_t = 5_000)]
     pub interval_ms: u64,
 
-    /// Most segments that one transaction deletes
+    /// Maximum number of segments (stored batches of messages) that retention deletes in one database transaction
     #[arg(long = "retention-batch-size", env = "RETENTION_BATCH_SIZE", value_name = "N", default_value_t = 1_000)]
     pub batch_size: u32,
 
-    /// Deleting transactions at the same time, at most 16
+    /// Number of database transactions that retention runs concurrently, at most 16
     #[arg(long = "retention-parallelism", env = "RETENTION_PARALLELISM", value_name = "N", default_value_t = 1)]
     pub parallelism: u8,
 
-    /// Partitions that one cycle deletes from, oldest first [default: 0 = batch x parallelism x 5]
+    /// Maximum number of partitions that one retention cycle deletes from, oldest first; 0 means 5 times
+    /// --retention-batch-size times --retention-parallelism [default: 0]
     #[arg(
         long = "retention-due-max",
         env = "QUEEN_RETENTION_DUE_CAP",
@@ -32,7 +34,8 @@ pub struct RetentionConfig {
     )]
     pub due_max: u32,
 
-    /// Pause between two walks that look for partitions missing from the work list, in milliseconds; 0 = only the first
+    /// Interval between full scans for partitions that are missing from retention's work list, for example after a
+    /// restore, in milliseconds; 0 runs only the initial scan
     #[arg(
         long = "retention-safety-walk-ms",
         env = "QUEEN_RETENTION_SAFETY_WALK_MS",
@@ -41,11 +44,11 @@ pub struct RetentionConfig {
     )]
     pub safety_walk_ms: u64,
 
-    /// Days after which a partition that is empty, unused and unwritten is removed
+    /// Number of days after which an empty partition that nobody has written to or consumed from is deleted
     #[arg(long, env = "PARTITION_CLEANUP_DAYS", value_name = "DAYS", default_value_t = 30)]
     pub partition_cleanup_days: u32,
 
-    /// Remove such partitions
+    /// Delete empty partitions that have been unused for --partition-cleanup-days
     #[arg(long = "partition-cleanup", env = "QUEEN_PARTITION_CLEANUP_ENABLED", value_name = "BOOL", default_value = "true",
           num_args = 0..=1, default_missing_value = "true", action = clap::ArgAction::Set, value_parser = boolean)]
     pub partition_cleanup: bool,

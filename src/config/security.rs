@@ -9,8 +9,8 @@ use super::secret::{EncryptionKey, Secret};
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Encryption")]
 pub struct SecurityConfig {
-    /// AES-256 key for queues with encryptionEnabled, as 64 hex characters.
-    /// With the broker's own database one is made at first start and kept in --data-dir
+    /// AES-256 key, as 64 hexadecimal characters, that encrypts payloads in queues with the encryptionEnabled option.
+    /// With the embedded database, a key is generated in --data-dir if you give none
     #[arg(long = "encryption-key", env = "QUEEN_ENCRYPTION_KEY", value_name = "HEX")]
     pub encryption_key_hex: Option<Secret>,
 

@@ -8,15 +8,17 @@ use clap::Args;
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Disk spool")]
 pub struct SpoolConfig {
-    /// Directory of the spool, of this broker alone [default: spool in the data directory]
+    /// Directory of the disk spool, which holds pushed messages while PostgreSQL is unavailable. Use persistent
+    /// storage, and give each broker its own directory [default: the spool directory in --data-dir]
     #[arg(long, env = "FILE_BUFFER_DIR", value_name = "DIR")]
     pub file_buffer_dir: Option<PathBuf>,
 
-    /// Payloads that the spool holds at most, in MiB; beyond it pushes answer failed
+    /// Maximum total size of the payloads in the disk spool, in MiB. When the spool is full, pushes that need it get
+    /// the status "failed"
     #[arg(long = "file-buffer-mb", env = "REGENT_FILE_BUFFER_MB", value_name = "MIB", default_value_t = 4_096)]
     pub mib_max: u64,
 
-    /// Records of one spool file
+    /// Number of records written to one disk spool file before the broker starts a new file
     #[arg(
         long = "file-buffer-events-per-file",
         env = "FILE_BUFFER_EVENTS_PER_FILE",

@@ -20,13 +20,13 @@ pub struct StateConfig {
 
 /// Keys and locks.
 #[derive(Debug, Clone, Copy, Args)]
-#[command(next_help_heading = "Keys and locks")]
+#[command(next_help_heading = "Key-value store and locks")]
 pub struct KeysConfig {
-    /// Largest value of a key
+    /// Maximum size of a value in the key-value store, in bytes; at most 1048576 (1 MiB)
     #[arg(long = "kv-value-bytes-max", id = "kv_value_bytes_max", env = "QUEEN_KV_MAX_VALUE_BYTES", value_name = "BYTES", default_value_t = 64 << 10)]
     pub value_bytes_max: usize,
 
-    /// Longest key
+    /// Maximum length of a key in the key-value store, in bytes; at most 1024
     #[arg(
         long = "kv-key-bytes-max",
         id = "kv_key_bytes_max",
@@ -36,7 +36,8 @@ pub struct KeysConfig {
     )]
     pub key_bytes_max: usize,
 
-    /// Operations of one call; a transaction has at most 64
+    /// Maximum number of operations in one key-value request; at most 1024. A transaction request can never contain
+    /// more than 64
     #[arg(
         long = "kv-operations-max",
         id = "kv_operations_max",
@@ -46,7 +47,7 @@ pub struct KeysConfig {
     )]
     pub operations_max: usize,
 
-    /// Keys that one call names; a transaction at most 256
+    /// Maximum number of keys that one key-value request can name. A transaction request can never name more than 256
     #[arg(
         long = "kv-keys-max",
         id = "kv_keys_max",
@@ -56,7 +57,7 @@ pub struct KeysConfig {
     )]
     pub keys_max: usize,
 
-    /// Keys of one page
+    /// Maximum number of keys returned in one page of a key listing (getPrefix)
     #[arg(
         long = "kv-page-max",
         id = "kv_page_max",
@@ -66,15 +67,18 @@ pub struct KeysConfig {
     )]
     pub page_max: u32,
 
-    /// Bytes of values after which the reads of many keys in one call stop
+    /// Maximum total size of the values that getMany and getPrefix return in one request, in bytes; at most 16777216
+    /// (16 MiB). Results that exceed it are cut short and marked as truncated
     #[arg(long = "kv-read-bytes-max", id = "kv_read_bytes_max", env = "QUEEN_KV_MAX_READ_BYTES", value_name = "BYTES", default_value_t = 4 << 20)]
     pub read_bytes_max: usize,
 
-    /// Connections of the pool that reads of keys and timers may have at once [default: a tenth, 4 to 32]
+    /// Maximum number of connections of the main PostgreSQL pool that reads of keys and timers can use concurrently
+    /// [default: a tenth of --pool-size, between 4 and 32]
     #[arg(long = "kv-pool-size", id = "kv_pool_size", env = "QUEEN_KV_POOL_SIZE", value_name = "N")]
     pub pool_size: Option<u32>,
 
-    /// Pause between two looks for keys that have expired; they are absent before
+    /// Interval between background deletions of expired keys, in milliseconds. An expired key is treated as absent even
+    /// before it is deleted
     #[arg(
         long = "kv-expire-every-ms",
         id = "kv_expire_every_ms",
@@ -84,7 +88,7 @@ pub struct KeysConfig {
     )]
     pub expire_every_ms: u64,
 
-    /// Expired keys that one statement deletes
+    /// Maximum number of expired keys that one SQL statement deletes
     #[arg(
         long = "kv-expire-batch",
         id = "kv_expire_batch",
@@ -99,15 +103,15 @@ pub struct KeysConfig {
 #[derive(Debug, Clone, Copy, Args)]
 #[command(next_help_heading = "Timers")]
 pub struct TimersConfig {
-    /// How far ahead a timer may be set
+    /// How far in the future a timer can be scheduled, in seconds
     #[arg(long = "timers-horizon-seconds", id = "timers_horizon_seconds", env = "QUEEN_TIMERS_MAX_HORIZON_S", value_name = "SECONDS", default_value_t = 90 * 86_400)]
     pub horizon_seconds: u32,
 
-    /// Largest payload of a timer
+    /// Maximum size of a timer's payload, in bytes; at most 16777216 (16 MiB)
     #[arg(long = "timers-payload-bytes-max", id = "timers_payload_bytes_max", env = "QUEEN_TIMERS_MAX_PAYLOAD_BYTES", value_name = "BYTES", default_value_t = 1 << 20)]
     pub payload_bytes_max: usize,
 
-    /// Operations on timers in one call or transaction
+    /// Maximum number of timers that one request or transaction can schedule or cancel; at most 1024
     #[arg(
         long = "timers-operations-max",
         id = "timers_operations_max",
@@ -117,12 +121,14 @@ pub struct TimersConfig {
     )]
     pub operations_max: usize,
 
-    /// Whether this broker fires timers and deletes expired keys. Nothing is lost while none does
+    /// Let this broker fire due timers and delete expired keys. If this is off on every broker, timers stay pending
+    /// until it is turned on again
     #[arg(long, env = "QUEEN_SWEEPER", value_name = "BOOL", default_value = "true",
           num_args = 0..=1, default_missing_value = "true", action = clap::ArgAction::Set, value_parser = boolean)]
     pub sweeper: bool,
 
-    /// Shortest pause between two commits of due timers that are not full
+    /// How long the broker waits after firing a partial batch of timers, in milliseconds. The wait lets timers that are
+    /// due close together share one commit
     #[arg(
         long = "timers-pause-min-ms",
         id = "timers_pause_min_ms",
@@ -132,7 +138,8 @@ pub struct TimersConfig {
     )]
     pub pause_min_ms: u32,
 
-    /// Longest pause between two looks: so late may a timer be whose broker has died
+    /// Maximum interval between checks for due timers, in milliseconds. A timer can fire this much late if the broker
+    /// that scheduled it has stopped
     #[arg(
         long = "timers-pause-max-ms",
         id = "timers_pause_max_ms",
@@ -142,7 +149,7 @@ pub struct TimersConfig {
     )]
     pub pause_max_ms: u32,
 
-    /// Due timers of one commit
+    /// Maximum number of due timers that are fired in one database commit
     #[arg(
         long = "timers-fire-batch",
         id = "timers_fire_batch",
@@ -152,11 +159,11 @@ pub struct TimersConfig {
     )]
     pub fire_batch: u32,
 
-    /// Payload bytes at which such a commit is full
+    /// Payload size, in bytes, at which the broker stops adding due timers to one database commit
     #[arg(long = "timers-fire-bytes-max", id = "timers_fire_bytes_max", env = "QUEEN_SWEEPER_MAX_FIRE_BYTES", value_name = "BYTES", default_value_t = 8 << 20)]
     pub fire_bytes_max: u32,
 
-    /// Times that a timer's message may fail to be stored before it is a dead letter
+    /// Number of failed attempts to store a due timer's message after which the message becomes a dead letter
     #[arg(
         long = "timers-attempts-max",
         id = "timers_attempts_max",
@@ -166,7 +173,8 @@ pub struct TimersConfig {
     )]
     pub attempts_max: u16,
 
-    /// Pause after the first of these; it doubles
+    /// Delay before the first retry of a timer whose message could not be stored, in milliseconds. The delay doubles
+    /// with each further failure
     #[arg(
         long = "timers-backoff-min-ms",
         id = "timers_backoff_min_ms",
@@ -176,7 +184,7 @@ pub struct TimersConfig {
     )]
     pub backoff_min_ms: u32,
 
-    /// Longest of these pauses
+    /// Maximum delay between retries of a timer whose message could not be stored, in milliseconds
     #[arg(
         long = "timers-backoff-max-ms",
         id = "timers_backoff_max_ms",
@@ -186,7 +194,8 @@ pub struct TimersConfig {
     )]
     pub backoff_max_ms: u32,
 
-    /// Pause after a failure of the database, which counts as no attempt
+    /// Delay before timers are retried after a temporary database error, in milliseconds. Such errors do not count
+    /// towards --timers-attempts-max
     #[arg(
         long = "timers-transient-backoff-ms",
         id = "timers_transient_backoff_ms",
@@ -199,18 +208,20 @@ pub struct TimersConfig {
 
 /// What tenants may do with keys and timers.
 #[derive(Debug, Clone, Copy, Args)]
-#[command(next_help_heading = "Quotas of keys and timers")]
+#[command(next_help_heading = "Quotas for keys and timers")]
 pub struct QuotasConfig {
-    /// Tenants other than the default one have keys, locks and timers only with a quota
+    /// Allow a tenant to use keys, locks and timers only after an administrator has given it a quota. The default
+    /// tenant never needs a quota
     #[arg(long = "kv-require-grant", env = "QUEEN_KV_REQUIRE_GRANT", value_name = "BOOL", default_value = "true",
           num_args = 0..=1, default_missing_value = "true", action = clap::ArgAction::Set, value_parser = boolean)]
     pub require_grant: bool,
 
-    /// Reading calls a second of one tenant; 0: any [default: 200, any for the default tenant]
+    /// Key-value and timer read requests per second that this broker allows each tenant; 0 means unlimited [default:
+    /// 200, but unlimited for the default tenant]
     #[arg(long = "kv-read-rate", id = "kv_read_rate", env = "QUEEN_KV_READ_RATE", value_name = "N")]
     pub read_rate: Option<u32>,
 
-    /// So many of them at once
+    /// Number of key-value and timer read requests that a tenant can send in a burst before --kv-read-rate applies
     #[arg(
         long = "kv-read-burst",
         id = "kv_read_burst",
@@ -220,11 +231,12 @@ pub struct QuotasConfig {
     )]
     pub read_burst: u32,
 
-    /// Writing calls a second of one tenant; 0: any [default: 100, any for the default tenant]
+    /// Key-value and timer write requests per second that this broker allows each tenant; 0 means unlimited [default:
+    /// 100, but unlimited for the default tenant]
     #[arg(long = "kv-write-rate", id = "kv_write_rate", env = "QUEEN_KV_WRITE_RATE", value_name = "N")]
     pub write_rate: Option<u32>,
 
-    /// So many of them at once
+    /// Number of key-value and timer write requests that a tenant can send in a burst before --kv-write-rate applies
     #[arg(
         long = "kv-write-burst",
         id = "kv_write_burst",
@@ -234,11 +246,12 @@ pub struct QuotasConfig {
     )]
     pub write_burst: u32,
 
-    /// Calls a second of all tenants together; 0: any [default: 2000, without the default tenant]
+    /// Key-value and timer requests per second that this broker allows all tenants combined; 0 means unlimited
+    /// [default: 2000, not counting the default tenant]
     #[arg(long = "kv-cell-rate", id = "kv_cell_rate", env = "QUEEN_KV_CELL_RATE", value_name = "N")]
     pub cell_rate: Option<u32>,
 
-    /// Tenants whose rates and usage are remembered
+    /// Maximum number of tenants whose key-value quota, usage and request rate this broker keeps in memory
     #[arg(
         long = "kv-tenants-max",
         id = "kv_tenants_max",
@@ -248,7 +261,8 @@ pub struct QuotasConfig {
     )]
     pub tenants_max: usize,
 
-    /// How long a quota holds here after it was changed elsewhere
+    /// How long this broker caches a tenant's quota for keys and timers, in milliseconds. A quota changed through
+    /// another broker takes effect here within this time
     #[arg(
         long = "kv-quota-refresh-ms",
         id = "kv_quota_refresh_ms",
@@ -258,7 +272,8 @@ pub struct QuotasConfig {
     )]
     pub refresh_ms: u64,
 
-    /// How long a count of what a tenant has is used, far from its quota
+    /// Interval between recounts of the keys and timers that a tenant stores, in milliseconds. Tenants close to their
+    /// quota are recounted more often (see --kv-quota-hot-percent)
     #[arg(
         long = "kv-usage-every-ms",
         id = "kv_usage_every_ms",
@@ -268,7 +283,8 @@ pub struct QuotasConfig {
     )]
     pub usage_every_ms: u64,
 
-    /// Share of its quota from which a tenant is counted often
+    /// When a tenant has used this percentage of its quota for keys and timers, the broker recounts its usage about
+    /// once a second
     #[arg(
         long = "kv-quota-hot-percent",
         id = "kv_quota_hot_percent",
@@ -278,7 +294,8 @@ pub struct QuotasConfig {
     )]
     pub hot_percent: u8,
 
-    /// Share of its quota at which a tenant that was full may write again
+    /// A tenant that has reached its quota for keys or timers can write again when its usage falls to this percentage
+    /// of the quota
     #[arg(
         long = "kv-quota-release-percent",
         id = "kv_quota_release_percent",

@@ -13,36 +13,40 @@ const WATCHED_MAX: usize = 100;
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Statistics")]
 pub struct StatisticsConfig {
-    /// Pause between two cycles that bring the counts per queue up to date, in milliseconds
+    /// Interval between updates of the per-queue message counts shown in listings and the web console, in milliseconds
     #[arg(long, env = "STATS_INTERVAL_MS", value_name = "MS", default_value_t = 10_000)]
     pub stats_interval_ms: u64,
 
-    /// Pause between two passes over the sizes of retained segments, in milliseconds
+    /// Interval between measurements of how many bytes each queue stores, in milliseconds
     #[arg(long, env = "RETAINED_BYTES_INTERVAL_MS", value_name = "MS", default_value_t = 600_000)]
     pub retained_bytes_interval_ms: u64,
 
-    /// Pause between two writes of the minute buckets, in milliseconds
+    /// Interval between writes of the per-minute traffic statistics to PostgreSQL, in milliseconds
     #[arg(long, env = "METRICS_FLUSH_MS", value_name = "MS", default_value_t = 60_000)]
     pub metrics_flush_ms: u64,
 
-    /// Days that minute buckets and the history of deletions are kept
+    /// Number of days to keep per-minute traffic statistics and the history of retention deletions
     #[arg(long, env = "METRICS_RETENTION_DAYS", value_name = "DAYS", default_value_t = 90)]
     pub metrics_retention_days: u32,
 
-    /// Queues with minute buckets of their own per write, the busiest first; the others share one
+    /// Maximum number of queues that get their own per-minute traffic statistics. The busiest queues are chosen, and
+    /// the rest are added up in one row
     #[arg(long, env = "REGENT_METRICS_QUEUES_MAX", value_name = "N", default_value_t = 1_000)]
     pub metrics_queues_max: usize,
 
-    /// Queues with metrics of their own, by name, separated by commas; at most 100
+    /// Names of queues that always get their own Prometheus metrics, separated by commas; at most 100
     #[arg(long, env = "REGENT_WATCHED_QUEUES", value_name = "NAMES", value_delimiter = ',')]
     pub watched_queues: Vec<String>,
 
-    /// How many of the busiest queues of a minute get metrics of their own from then on, until 100 have, and how many of those with the
-    /// largest and the oldest backlog, while they have it; 0 for none
+    /// Automatically export Prometheus metrics for this many of the busiest queues, and for as many with the largest
+    /// and oldest backlogs; 0 turns this off, and the maximum is 100. With --jwt-enabled and no --jwt-tenant-claim it
+    /// is off unless you set it, because metrics are public and would reveal queue names
     #[arg(long, env = "REGENT_WATCHED_QUEUES_BUSIEST", value_name = "N", default_value_t = 10)]
     pub watched_queues_busiest: usize,
 
-    /// How far safeTime lies back when other sessions of the database cannot be seen, in milliseconds
+    /// How far safeTime lags behind the current time when the broker's database user cannot see other sessions, in
+    /// milliseconds. The API returns safeTime to clients that poll for changed partitions, as the time before which no
+    /// more writes can appear
     #[arg(long, env = "QUEEN_FETCH_SAFE_FLOOR_MS", value_name = "MS", default_value_t = 30_000)]
     pub safe_floor_ms: u64,
 }
@@ -86,7 +90,7 @@ impl StatisticsConfig {
                 return Err(ConfigError::invalid(
                     flag,
                     count,
-                    "must not be more than 100: each is a set of time series",
+                    "must be at most 100 queues, because each queue adds its own time series",
                 ));
             }
         }

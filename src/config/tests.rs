@@ -1,6 +1,7 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
 mod authentication;
+pub(crate) mod reference;
 
 use super::*;
 
@@ -19,7 +20,7 @@ fn refusal<const A: usize, const E: usize>(args: [&str; A], env: [(&str, &str); 
 #[test]
 fn the_command_line_definition_is_sound_and_every_flag_has_a_variable() {
     let command = Config::command();
-    environment::command(&command).debug_assert();
+    serve_command().debug_assert();
     let mut seen = std::collections::BTreeSet::new();
     for arg in command.get_arguments() {
         let variable = environment::variable(arg).unwrap_or_else(|| panic!("{} has no variable", arg.get_id()));
@@ -32,7 +33,7 @@ fn the_command_line_definition_is_sound_and_every_flag_has_a_variable() {
 fn defaults_are_the_documented_ones() {
     let config = env([]);
     assert_eq!((config.http.host.as_str(), config.http.port), ("127.0.0.1", 6632));
-    assert_eq!(config.http.body_bytes_max, 67_108_864);
+    assert_eq!((config.http.body_bytes_max, config.http.bad_requests_max), (67_108_864, 0));
     assert_eq!(config.data_dir, PathBuf::from("./data"));
     assert_eq!(config.postgres.database(), Database::Embedded);
     assert_eq!((config.postgres.pool_size, config.postgres.connections_max()), (24, 32));
@@ -219,7 +220,7 @@ fn limits_that_do_not_fit_together_are_refused_by_name_and_value() {
     assert_eq!(
         refusal(["--ack-fusion-queue-max", "10"], []),
         "--ack-fusion-queue-max (REGENT_ACK_FUSION_QUEUE_MAX) is 10: must be at least --ack-fusion-rows-max, \
-         or no commit could ever be full"
+         so that a full commit can be queued"
     );
     assert!(refusal(["--body-bytes-max", "1000000000"], []).starts_with("--request-memory-mb"));
     assert!(refusal(["--zstd-level", "20"], []).contains("must be 1 to 19"));
@@ -230,15 +231,15 @@ fn limits_that_do_not_fit_together_are_refused_by_name_and_value() {
 fn no_more_ack_commits_than_connections_and_none_below_one_row() {
     assert_eq!(
         refusal(["--ack-fusion-shards", "25"], []),
-        "--ack-fusion-shards (QUEEN_ACK_FUSION_SHARDS) is 25: must not be above --pool-size, \
-         or not every shard could have a commit in flight"
+        "--ack-fusion-shards (QUEEN_ACK_FUSION_SHARDS) is 25: must not exceed --pool-size, \
+         because each shard needs a connection for its commit"
     );
     assert_eq!(load(["--ack-fusion-shards", "24"], []).unwrap().fusion.ack_fusion_shards, 24);
-    assert!(refusal(["--ack-fusion-shards", "2", "--pool-size", "1"], []).contains("must not be above --pool-size"));
+    assert!(refusal(["--ack-fusion-shards", "2", "--pool-size", "1"], []).contains("must not exceed --pool-size"));
     assert_eq!(env([("DB_POOL_SIZE", "1")]).fusion.ack_fusion_shards, 1, "the default gives way");
     assert_eq!(
         refusal([], [("REGENT_ACK_FUSION_BYTES_MAX", "43")]),
-        "--ack-fusion-bytes-max (REGENT_ACK_FUSION_BYTES_MAX) is 43: must be at least 44, or no row would fit"
+        "--ack-fusion-bytes-max (REGENT_ACK_FUSION_BYTES_MAX) is 43: must be at least 44, the size of one cursor update"
     );
     assert_eq!(env([("REGENT_ACK_FUSION_BYTES_MAX", "44")]).fusion.ack_fusion_bytes_max, 44);
 }
@@ -249,12 +250,18 @@ fn ack_switches_without_effect_are_named() {
         let args = std::iter::once("regent").chain(args.iter().copied());
         Config::from_parts(args, &Environment::default()).unwrap().report.warnings
     };
-    assert_eq!(warnings(&["--ack-registry=off"]), ["--ack-fusion is without effect while --ack-registry is off"]);
+    assert_eq!(warnings(&["--ack-registry=off"]), ["--ack-fusion has no effect while --ack-registry is off"]);
     assert!(warnings(&["--ack-registry=off", "--ack-fusion=off"]).is_empty());
     assert!(warnings(&["--ack-fusion=off"]).is_empty());
-    let slow = "--ack-serial settles one ack at a time, which is slow";
-    assert_eq!(warnings(&["--ack-serial"]), [format!("{slow}; without effect: --ack-registry, --ack-fusion")]);
-    assert_eq!(warnings(&["--ack-serial", "--ack-registry=off"]), [format!("{slow}; without effect: --ack-fusion")]);
+    let slow = "--ack-serial processes one ack at a time, which is slow";
+    assert_eq!(
+        warnings(&["--ack-serial"]),
+        [format!("{slow}; these settings are ignored: --ack-registry, --ack-fusion")]
+    );
+    assert_eq!(
+        warnings(&["--ack-serial", "--ack-registry=off"]),
+        [format!("{slow}; these settings are ignored: --ack-fusion")]
+    );
     assert_eq!(warnings(&["--ack-serial", "--ack-registry=off", "--ack-fusion=off"]), [slow]);
     assert!(env([("REGENT_ACK_SERIAL", "1")]).fusion.ack_serial);
     assert_eq!(env([("REGENT_ACK_SERIAL", "on")]).report.changes(), ["Ack: ack_serial=true"]);
@@ -286,9 +293,9 @@ fn strange_variables_are_named_once_and_others_left_alone() {
     assert_eq!(
         config.report.warnings,
         [
-            "of older brokers, without effect: QUEEN_VEGAS_ALPHA",
-            "accepted without effect in this version: FILE_BUFFER_MAX_BATCH, QUEEN_ACK_FUSION_HOLD_MS, QUEEN_MESH_PORT",
-            "unknown, without effect: JWT_ENABLE, QUEEN_ACK_FUSON, REGENT_POOL_SIZE"
+            "ignoring obsolete variables: QUEEN_VEGAS_ALPHA",
+            "ignoring variables that this broker does not need: FILE_BUFFER_MAX_BATCH, QUEEN_ACK_FUSION_HOLD_MS, QUEEN_MESH_PORT",
+            "ignoring unknown variables: JWT_ENABLE, QUEEN_ACK_FUSON, REGENT_POOL_SIZE"
         ]
     );
 }
@@ -337,7 +344,7 @@ fn constructors_for_tests_take_any_port() {
 
 #[test]
 fn the_help_shows_variables_and_the_way_without_a_database() {
-    let help = refusal(["--help"], []);
+    let help = refusal(["--help"], [("QUEEN_LOG_JSON", "not a boolean")]);
     assert!(help.lines().all(|line| line.len() <= 120), "{help}");
     let help = help.split_whitespace().collect::<Vec<_>>().join(" ");
     for text in ["[env: DATABASE_URL]", "[env: QUEEN_BIND_ADDR, HOST]", "PostgreSQL:", "[default: 6632]", "Examples:"] {

@@ -9,16 +9,17 @@ use super::{ConfigError, boolean};
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Traces")]
 pub struct TracesConfig {
-    /// Whether spans are sent to an OpenTelemetry collector (OTLP over HTTP)
+    /// Send traces of pushes, pops, acks and transactions to an OpenTelemetry collector, using OTLP over HTTP
     #[arg(long, env = "REGENT_TRACES", value_name = "BOOL", default_value = "false",
           num_args = 0..=1, default_missing_value = "true", action = clap::ArgAction::Set, value_parser = boolean)]
     pub traces: bool,
 
-    /// Share of the requests without a traceparent of their own that are traced, 0 to 1
+    /// Fraction of requests to trace, from 0 to 1. A request with a traceparent header follows the sampling decision in
+    /// that header instead
     #[arg(long, env = "REGENT_TRACES_RATIO", value_name = "SHARE", default_value_t = 0.01)]
     pub traces_ratio: f64,
 
-    /// Where spans are sent, the whole URL [default: OTEL_EXPORTER_OTLP_ENDPOINT and /v1/traces]
+    /// Full URL that traces are sent to [default: the value of OTEL_EXPORTER_OTLP_ENDPOINT followed by /v1/traces]
     #[arg(long, env = "OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", value_name = "URL")]
     pub traces_endpoint: Option<String>,
 }

@@ -8,16 +8,19 @@ use super::{ConfigError, boolean};
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Transactions")]
 pub struct TransactionConfig {
-    /// Commit independent transactions together. Answers are the same without
+    /// Combine concurrent transaction requests into one database commit (group commit). This affects only speed, not
+    /// results
     #[arg(long = "transaction-fusion", env = "REGENT_TRANSACTION_FUSION", value_name = "BOOL", default_value = "true",
           num_args = 0..=1, default_missing_value = "true", action = clap::ArgAction::Set, value_parser = boolean)]
     pub fusion: bool,
 
-    /// Shared commits of transactions in flight at once
-    #[arg(long = "transaction-lanes", env = "REGENT_TRANSACTION_LANES", value_name = "N", default_value_t = lanes_default())]
+    /// Number of group commits of transaction requests that can run concurrently, at most 64 [default: half the CPU
+    /// cores, at most 4]
+    #[arg(long = "transaction-lanes", env = "REGENT_TRANSACTION_LANES", value_name = "N", default_value_t = lanes_default(),
+          hide_default_value = true)]
     pub lanes: usize,
 
-    /// Most transactions in one shared commit
+    /// Maximum number of transaction requests that are combined into one group commit
     #[arg(
         long = "transaction-bundles-max",
         env = "REGENT_TRANSACTION_BUNDLES_MAX",

@@ -1,6 +1,6 @@
 //! The commands of the binary against a broker.
 
-use std::process::{Command, Output};
+use std::process::{Command, Output, Stdio};
 
 use serde_json::{Value, json};
 
@@ -9,7 +9,7 @@ use crate::harness::{Pop, TestBroker, numbered};
 /// Runs one; nobody is there to answer questions.
 async fn regent(broker: &TestBroker, line: &[&str]) -> Output {
     let mut command = Command::new(env!("CARGO_BIN_EXE_regent"));
-    command.args(line).env("REGENT_URL", format!("http://{}", broker.address)).stdin(std::process::Stdio::null());
+    command.args(line).env("REGENT_URL", format!("http://{}", broker.address)).stdin(Stdio::null());
     tokio::task::spawn_blocking(move || command.output().unwrap()).await.unwrap()
 }
 
@@ -31,13 +31,13 @@ async fn what_is_pushed_is_listed_and_shown() {
     let broker = TestBroker::start().await;
     let push = ["push", "orders", r#"{"total":1}"#, "--partition", "c/1", "--id", "o1"];
     assert_eq!(says(&broker, 0, &push).await, "1 stored\n");
-    assert!(says(&broker, 0, &push).await.contains("known already"));
+    assert!(says(&broker, 0, &push).await.contains("1 skipped as duplicates"));
     assert!(says(&broker, 2, &["push", "orders", "no json"]).await.contains("--text"));
     assert_eq!(answers(&broker, &["push", "orders", "no json", "--text"]).await["queued"], 1);
     let tail = says(&broker, 0, &["tail", "orders"]).await;
     assert!(tail.contains(r#"c/1  o1  {"total":1}"#) && tail.contains(r#""no json""#), "{tail}");
     assert!(says(&broker, 0, &["queues", "ORD"]).await.contains("orders"));
-    assert!(says(&broker, 0, &["queues", "none"]).await.contains("no such queue"));
+    assert!(says(&broker, 0, &["queues", "none"]).await.contains("No queues found"));
     assert_eq!(answers(&broker, &["queue", "orders"]).await["options"]["leaseTime"], 60);
     for (flag, is_paused) in [("--pause", true), ("--resume", false)] {
         says(&broker, 0, &["queue", "orders", flag]).await;
@@ -57,7 +57,7 @@ async fn keys_and_timers_are_set_listed_and_lost_only_after_a_question() {
         (2, "kv put n a/1 7", "--ttl"),
         (0, "kv put n a/1 7 --ttl 1h", "Written"),
         (2, "kv put n a/1 8 --forever", "which holds 7"),
-        (1, "kv put n a/1 8 --forever --expect 0", "it has version"),
+        (1, "kv put n a/1 8 --forever --expect 0", "the key has version"),
         (0, "kv incr n a/1 -2 --forever", "5\n"),
         (0, "kv put n b {} --forever", "Written"),
         (0, "kv list", "n             2"),
@@ -107,7 +107,7 @@ async fn a_queue_is_followed_on_a_broker_that_has_a_name() {
         assert!(!String::from_utf8_lossy(&output.stdout).contains("secret"));
     }
     assert_eq!(home.path().join("regent/contexts.json").metadata().unwrap().permissions().mode() & 0o077, 0);
-    let mut tail = command("tail q --follow").stdout(std::process::Stdio::piped()).spawn().unwrap();
+    let mut tail = command("tail q --follow").stdout(Stdio::piped()).spawn().unwrap();
     let mut lines = BufReader::new(tail.stdout.take().unwrap()).lines();
     for (shown, next) in [("first", "second"), ("second", "third"), ("third", "last")] {
         let line =
@@ -130,7 +130,7 @@ async fn lag_is_told_and_groups_are_moved() {
     // A page in place of an answer, as from a proxy.
     says(&broker, 1, &["lag", "--url", &format!("http://{}/console/style.css?", broker.address)]).await;
     let plan = says(&broker, 0, &["seek", "g", "q", "--to", "start", "--dry-run"]).await;
-    assert!(plan.contains("3 messages will be read again"), "{plan}");
+    assert!(plan.contains("Messages to redeliver: 3."), "{plan}");
     says(&broker, 2, &["seek", "g", "q", "--to", "end"]).await;
     assert_eq!(broker.db.cursor("q", "p", "g").await.committed, 2);
     says(&broker, 0, &["seek", "g", "q", "--to", "end", "--yes"]).await;
@@ -162,12 +162,10 @@ async fn a_set_up_is_examined_and_its_schema_brought_up_to_date() {
     // The tests' server does without what saves messages from a crash.
     let told = says(&broker, 4, &["doctor"]).await;
     assert!(told.contains("BAD  fsync") && told.contains("Set fsync = on"), "{told}");
-    assert!(says(&broker, 0, &["migrate", "--database-url", &broker.db.url]).await.contains("of this version"));
+    assert!(says(&broker, 0, &["migrate", "--database-url", &broker.db.url]).await.contains("up to date"));
     says(&broker, 2, &["migrate"]).await;
-    assert!(says(&broker, 0, &["completions", "bash"]).await.contains("regent"));
-    assert!(says(&broker, 0, &["man"]).await.contains("regent"));
     let nowhere = says(&broker, 3, &["queues", "--url", "http://127.0.0.1:1"]).await;
-    assert!(nowhere.contains("no broker answers"), "{nowhere}");
+    assert!(nowhere.contains("cannot reach a broker"), "{nowhere}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -177,8 +175,117 @@ async fn a_line_is_pushed_when_it_comes_and_as_it_was_written() {
     let (broker, payload) = (TestBroker::start().await, "[123456789012345678901234567890,1e999]\n");
     let mut command = tokio::process::Command::new(env!("CARGO_BIN_EXE_regent"));
     command.args(["push", "q", "--url", &format!("http://{}", broker.address)]);
-    let mut push = command.stdin(std::process::Stdio::piped()).kill_on_drop(true).spawn().unwrap();
+    let mut push = command.stdin(Stdio::piped()).kill_on_drop(true).spawn().unwrap();
     push.stdin.as_mut().unwrap().write_all(payload.as_bytes()).await.unwrap();
     let is_shown = async || says(&broker, 0, &["tail", "q"]).await.contains(payload);
     crate::harness::eventually(3 * crate::harness::PATIENCE, is_shown).await;
+}
+
+#[test]
+fn help_lists_commands_first_and_common_settings_apart_from_the_rest() {
+    let help = |line: &str| {
+        let output = Command::new(env!("CARGO_BIN_EXE_regent")).args(line.split(' ')).env_clear().output().unwrap();
+        assert!(output.status.success(), "{line}: {output:?}");
+        String::from_utf8(output.stdout).unwrap()
+    };
+    let overview = help("--help");
+    assert!(overview.lines().count() <= 40, "{overview}");
+    assert!(overview.find("  serve ").unwrap() < overview.find("--url").unwrap(), "{overview}");
+    assert_eq!([help("-h"), help("help")], [overview.as_str(); 2]);
+
+    let settings = |help: &str| help.matches("[env:").count();
+    let (common, all) = (help("serve --help"), help("serve --help-all"));
+    assert_eq!(settings(&common), 20, "{common}");
+    assert!(settings(&all) > 100 && all.contains("--zstd-level") && !common.contains("--zstd-level"), "{all}");
+    assert_eq!([help("help serve"), help("--port 1 -h")], [common.as_str(); 2]);
+    assert_eq!(help("--help-all"), all);
+    for line in ["man", "completions bash", "completions zsh", "completions fish"] {
+        let text = help(line).replace("\\-", "-");
+        assert!(["serve", "zstd-level", "dry-run"].iter().all(|word| text.contains(word)), "{line}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn serve_runs_a_broker() {
+    use tokio::io::{AsyncBufReadExt, BufReader};
+
+    let (db, data) = (crate::harness::Database::migrated().await, tempfile::tempdir().unwrap());
+    let mut command = tokio::process::Command::new(env!("CARGO_BIN_EXE_regent"));
+    command.args(["serve", "--port", "0", "--database-url", &db.url, "--data-dir"]).arg(data.path());
+    let mut broker =
+        command.env_clear().stdout(Stdio::piped()).stderr(Stdio::null()).kill_on_drop(true).spawn().unwrap();
+    let mut lines = BufReader::new(broker.stdout.take().unwrap()).lines();
+    let first = tokio::time::timeout(3 * crate::harness::PATIENCE, lines.next_line()).await.unwrap().unwrap().unwrap();
+    let url = first.strip_prefix("regent serves on ").unwrap();
+    assert_eq!(reqwest::get(format!("{url}/status")).await.unwrap().status(), 200);
+    broker.kill().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn values_are_stored_and_printed_exactly_as_written() {
+    let broker = TestBroker::start().await;
+    let numbers = r#"{"b":1234567890123456.78,"a":[1.10,-0,1e999,100000000000000000001],"a":"\ud800"}"#;
+    let deep = format!("{}{}", "[".repeat(500), "]".repeat(500));
+    for (key, value) in [("numbers", numbers), ("deep", &deep), ("null", "null")] {
+        says(&broker, 0, &["kv", "put", "n", key, value, "--forever"]).await;
+        assert_eq!(says(&broker, 0, &["kv", "get", "n", key]).await, format!("{value}\n"));
+        says(&broker, 0, &["push", key, value]).await;
+        says(&broker, 0, &["timers", "set", key, "t", value, "--in", "1h"]).await;
+        let start = &value[..value.len().min(50)];
+        for (code, line, piece) in [
+            (0, format!("kv get n {key} --json"), value),
+            (0, "kv list n --json".to_owned(), value),
+            (0, "kv list n".to_owned(), start),
+            (1, format!("kv put n {key} 1 --forever --expect 0 --json"), value),
+            (2, format!("kv delete n {key}"), start),
+            (0, format!("kv delete n {key} --yes"), "Deleted."),
+            (0, format!("tail {key}"), value),
+            (0, format!("tail {key} --json"), value),
+            (0, format!("timers show {key} t"), value),
+        ] {
+            let said = says(&broker, code, &line.split(' ').collect::<Vec<_>>()).await;
+            assert!(said.contains(piece), "{line}: {said}");
+        }
+    }
+    for (delta, sum) in [("100000000000000000001", "100000000000000000001\n"), ("-0.01", "100000000000000000000.99\n")]
+    {
+        assert_eq!(says(&broker, 0, &["kv", "incr", "n", "sum", delta, "--forever"]).await, sum);
+    }
+    assert!(says(&broker, 2, &["kv", "incr", "n", "sum", "[1]", "--forever"]).await.contains("expected a number"));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn control_characters_are_escaped_without_changing_the_value() {
+    let broker = TestBroker::start().await;
+    let (name, text) = ("a\u{202e}b", "\u{1b}[2J\u{7f}\u{9b}2J\u{202e}");
+    let value = format!("[\n\t{}\r\n]", json!(text));
+    says(&broker, 0, &["kv", "put", "n", name, &value, "--forever"]).await;
+    says(&broker, 0, &["push", name, &value, "--partition", name, "--id", name]).await;
+    says(&broker, 0, &["timers", "set", name, name, &value, "--in", "1h", "--id", name]).await;
+    for line in ["kv get n @", "kv list n", "tail @", "queues", "queue @", "timers list @", "timers show @ @"] {
+        for line in [line.to_owned(), format!("{line} --json")] {
+            let said = says(&broker, 0, &line.replace('@', name).split(' ').collect::<Vec<_>>()).await;
+            assert!(!said.contains(|c: char| c == '\u{202e}' || c.is_control() && c != '\n'), "{line}: {said:?}");
+        }
+    }
+    let printed = says(&broker, 0, &["kv", "get", "n", name]).await;
+    assert_eq!(serde_json::from_str::<Value>(&printed).unwrap(), json!([text]));
+    let message = answers(&broker, &["tail", name]).await;
+    assert_eq!((&message["payload"], &message["partition"]), (&json!([text]), &json!(name)));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn lines_of_text_keep_their_white_space() {
+    use tokio::io::AsyncWriteExt;
+
+    let broker = TestBroker::start().await;
+    let mut command = tokio::process::Command::new(env!("CARGO_BIN_EXE_regent"));
+    command.args(["push", "q", "--text", "--url", &format!("http://{}", broker.address)]);
+    let mut push = command.stdin(Stdio::piped()).stdout(Stdio::null()).kill_on_drop(true).spawn().unwrap();
+    push.stdin.take().unwrap().write_all(b" a \r\n\n \t\nb\r\r\nc").await.unwrap();
+    assert!(push.wait().await.unwrap().success());
+    let tail = says(&broker, 0, &["tail", "q", "--json"]).await;
+    let payloads: Vec<Value> =
+        tail.lines().map(|line| serde_json::from_str::<Value>(line).unwrap()["payload"].take()).collect();
+    assert_eq!(payloads, [" a ", " \t", "b\r", "c"]);
 }

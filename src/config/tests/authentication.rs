@@ -59,7 +59,7 @@ fn tenants_need_somebody_who_answers_for_the_header() {
 #[test]
 fn what_looks_like_a_mistake_is_said() {
     let warnings = |config: Config| config.report.warnings.join("\n");
-    assert!(warnings(env([("JWT_SECRET", LONG)])).contains("whoever reaches the port may do everything"));
+    assert!(warnings(env([("JWT_SECRET", LONG)])).contains("anyone who can reach the port has full access"));
     assert!(warnings(env([ON, ("JWT_SECRET", "short")])).contains("can be guessed"));
     assert!(warnings(env([ON, ("JWT_JWKS_URL", "http://keys.example/")])).contains("forge"));
     assert!(warnings(env([ON, ("JWT_SECRET", LONG), ("JWT_SKIP_PATHS", "/api/")])).contains("/api/"));

@@ -1,0 +1,103 @@
+#![allow(clippy::unwrap_used)]
+
+use clap::Arg;
+
+use super::manual::{about, descendants, description, own_arguments, syntax, usage};
+use super::output::EXIT_CODES;
+use super::*;
+use crate::config::tests::reference::{assert_current, markdown};
+
+const INTRODUCTION: &str = "\
+`regent` is a single program. `regent serve`, or `regent` with no command, runs the broker. Most other commands are clients
+that call the HTTP API of a running broker, on this machine or another one.
+
+`regent --help` lists the commands, and `regent COMMAND --help` describes one of them. `regent --version` prints the version.
+";
+
+const CLIENT_NOTES: &str = "
+A client command connects to the first of these that is set: `--context`, `--url`, `REGENT_URL`, or the connection selected
+with `regent context use`. If none is set, it connects to `http://127.0.0.1:6632`.
+
+`regent context` saves connections and their tokens in `$XDG_CONFIG_HOME/regent/contexts.json`, which is
+`~/.config/regent/contexts.json` by default. Only your user can read the file.
+
+Commands that delete or overwrite data ask for confirmation. In a script, pass `--yes` to confirm, and use `--json` to get
+output that a program can parse.
+
+Payloads and values are sent and printed without rounding numbers or reordering fields. Control characters in stored data
+are printed as escape sequences, so they cannot affect your terminal.
+";
+
+fn table<'a>(arguments: impl Iterator<Item = &'a Arg>) -> String {
+    let row = |arg| format!("| `{}` | {} |\n", syntax(arg), markdown(&description(arg)));
+    let rows = arguments.map(row).collect::<Vec<_>>().concat();
+    if rows.is_empty() { rows } else { format!("\n| Argument | Description |\n|---|---|\n{rows}") }
+}
+
+#[test]
+fn the_command_reference_is_current() {
+    let root = all_commands();
+    let mut page = format!("{INTRODUCTION}\n| Command | Purpose |\n|---|---|\n");
+    for command in root.get_subcommands() {
+        let (name, summary) = (command.get_name(), markdown(&command.get_about().unwrap().to_string()));
+        page.push_str(&format!("| [`{name}`](#regent-{name}) | {summary} |\n"));
+    }
+    let options = table(root.get_arguments().filter(|arg| arg.is_global_set()));
+    page.push_str(&format!("\n## Options of all client commands\n{options}{CLIENT_NOTES}"));
+    page.push_str("\n## Exit codes\n\n| Code | Meaning |\n|---|---|\n");
+    page.extend(EXIT_CODES.map(|(code, meaning)| format!("| {code} | {} |\n", markdown(meaning))));
+    for (name, command) in descendants("regent", &root) {
+        let level = "#".repeat(name.split(' ').count());
+        let purpose = about(command).trim_end_matches('.').lines().map(markdown).collect::<Vec<_>>().join("\n");
+        page.push_str(&format!("\n{level} {name}\n\n{purpose}.\n\n```text\n{}\n```\n", usage(command)));
+        if name == "regent serve" {
+            page.push_str("\nThe [configuration reference](configuration.md) lists every option of `regent serve`.\n");
+            continue;
+        }
+        page.push_str(&table(own_arguments(command)));
+        if let Some(examples) = command.get_after_help() {
+            page.push_str(&format!("\n```text\n{examples}\n```\n"));
+        }
+    }
+    assert_current("docs/cli.md", "Command reference", &page);
+}
+
+#[test]
+fn the_commands_are_sound_and_every_argument_has_help() {
+    Line::command().debug_assert();
+    completable().debug_assert();
+    for (name, command) in descendants("regent", &all_commands()) {
+        assert!(command.get_about().is_some(), "{name}");
+        command.get_arguments().for_each(|arg| assert!(arg.get_help().is_some(), "{name}: {}", arg.get_id()));
+    }
+}
+
+#[test]
+fn the_manual_page_and_completions_cover_every_command_and_flag() {
+    let mut script = Vec::new();
+    clap_complete::generate(clap_complete::Shell::Bash, &mut completable(), "regent", &mut script);
+    let (script, page) = (String::from_utf8(script).unwrap(), manual::page().replace("\\-", "-"));
+    let root = all_commands();
+    assert!(own_arguments(root.find_subcommand("serve").unwrap()).count() > 100);
+    for (name, command) in descendants("regent", &root) {
+        assert!(page.contains(&format!(".SS {name}\n")) && script.contains(command.get_name()), "{name}");
+        for flag in command.get_arguments().filter_map(Arg::get_long).map(|long| format!("--{long}")) {
+            assert!(page.contains(&flag) && script.contains(&flag), "{name} {flag}");
+        }
+    }
+}
+
+#[test]
+fn the_broker_runs_with_or_without_serve() {
+    let settings = |line: &str| {
+        let args: Vec<OsString> = line.split_whitespace().map(OsString::from).collect();
+        serve_settings(&args).map(|settings| settings.join(" ".as_ref()).into_string().unwrap())
+    };
+    for line in ["", "--port 1", "--port=1", "--log-json", "--data-dir push", "--server-id serve", "--help-all", "--"] {
+        assert_eq!(settings(line).as_deref(), Some(line));
+        assert_eq!(settings(&format!("serve {line}")).as_deref(), Some(line));
+    }
+    for line in ["push serve 1", "--json lag", "--url=http://h queues", "-y dlq", "--help", "-h", "help", "mistyped"] {
+        assert_eq!(settings(line), None, "{line}");
+    }
+}

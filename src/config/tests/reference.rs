@@ -1,0 +1,193 @@
+//! Generates `docs/configuration.md` from the settings, and checks that the committed page is current.
+
+use std::path::Path;
+
+use clap::{Arg, CommandFactory};
+
+use crate::config::{Config, environment, help};
+
+/// The command that rewrites both generated pages.
+const UPDATE: &str = "REGENT_UPDATE_DOCS=1 cargo test --workspace --lib reference";
+
+const INTRODUCTION: &str = "\
+This page lists every setting of the broker (`regent serve`). `regent serve --help` shows the most common ones, which are
+in bold here, and `regent serve --help-all` shows all of them. The other commands are in the [command reference](cli.md).
+
+## How settings are read
+
+Each setting is both a command-line flag and an environment variable. The flag overrides the variable, and the variable
+overrides the default. If a setting has two variables and both are set, the one listed first is used.
+
+An empty variable counts as unset. The exception is `JWT_SKIP_PATHS`, where an empty value means an empty list.
+
+A boolean is `true`/`false`, `1`/`0`, `yes`/`no` or `on`/`off`. Any other value stops the broker at startup. A boolean flag
+without a value means `true`.
+
+An integer must be at least 1, unless its description gives another minimum or a meaning for 0. An invalid number in a
+flag stops the broker at startup. In a variable it causes a warning instead: a number that is too small is raised to the
+minimum, and a value that cannot be parsed is replaced by the default.
+
+Pass secrets as environment variables, because other users of the machine can read command lines. At startup the broker
+logs every setting that differs from its default, with secrets hidden.
+";
+
+/// Variables that have no flag. Most of them are read by a library.
+const OTHER_VARIABLES: &[(&[&str], &str)] = &[
+    (
+        &["OTEL_EXPORTER_OTLP_ENDPOINT"],
+        "Base URL of the OpenTelemetry collector that receives traces. The default is `http://localhost:4318`.",
+    ),
+    (
+        &["OTEL_EXPORTER_OTLP_HEADERS"],
+        "Extra HTTP headers to send to the OpenTelemetry collector, as `name=value` pairs separated by commas.",
+    ),
+    (&["OTEL_SERVICE_NAME"], "Service name in exported traces. The default is `regent`."),
+    (&["OTEL_RESOURCE_ATTRIBUTES"], "Extra attributes for exported traces, as `name=value` pairs separated by commas."),
+    (
+        &["OTEL_BSP_MAX_QUEUE_SIZE"],
+        "Maximum number of spans that wait for export. Further spans are dropped. The default is 2048.",
+    ),
+    (
+        &["OTEL_BSP_MAX_EXPORT_BATCH_SIZE"],
+        "Maximum number of spans in one request to the collector. The default is 512.",
+    ),
+    (&["OTEL_BSP_SCHEDULE_DELAY"], "Interval between exports of spans, in milliseconds. The default is 5000."),
+    (
+        &["PGHOST", "PGHOSTADDR", "PGPORT", "PGUSER", "PGPASSWORD", "PGPASSFILE", "PGDATABASE", "PGOPTIONS"],
+        "The PostgreSQL driver uses these standard variables for anything that `--database-url` leaves out. On their own, they do not select an external database.",
+    ),
+    (
+        &["PGSSLMODE", "PGSSLROOTCERT", "PGSSLCERT", "PGSSLKEY"],
+        "The PostgreSQL driver uses these standard variables for TLS options that `--database-url` leaves out.",
+    ),
+    (
+        &["PATH"],
+        "Searched for the PostgreSQL programs of the embedded database, after the usual installation directories.",
+    ),
+    (
+        &["LD_LIBRARY_PATH", "DYLD_LIBRARY_PATH"],
+        "Passed on to the embedded PostgreSQL server, as are `PATH` and `TMPDIR`. It inherits no other variables.",
+    ),
+    (&["TMPDIR"], "The broker puts its disk spool under this directory if it cannot use `--file-buffer-dir`."),
+    (&["NOTIFY_SOCKET"], "Set by systemd. The broker reports on this socket that it has started."),
+    (&["TOKIO_WORKER_THREADS"], "Number of threads that handle requests. The default is one per CPU core."),
+    (&["RUST_BACKTRACE"], "Set this to `1` to include a stack trace when the broker logs a panic."),
+    (
+        &["REGENT_URL", "REGENT_TOKEN", "XDG_CONFIG_HOME", "HOME"],
+        "Used only by the [client commands](cli.md), to find the broker, the token and the saved connections.",
+    ),
+];
+
+/// Compares a generated page with the committed one. With `REGENT_UPDATE_DOCS=1`, writes the page instead.
+pub(crate) fn assert_current(path: &str, title: &str, body: &str) {
+    let page = format!("<!-- Generated from the source code. Do not edit; run `make docs`. -->\n\n# {title}\n\n{body}");
+    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join(path);
+    if std::env::var_os("REGENT_UPDATE_DOCS").is_some_and(|value| value == "1") {
+        std::fs::write(&file, &page).unwrap();
+    }
+    let committed = std::fs::read_to_string(&file).unwrap_or_default();
+    let difference = page.lines().zip(committed.lines()).find(|(generated, committed)| generated != committed);
+    assert!(
+        page == committed,
+        "{path} does not match the code. Regenerate it with `make docs`, or:\n    {UPDATE}\n\
+         First difference (generated, committed): {difference:#?}"
+    );
+}
+
+/// A help text as Markdown: flags become code, and characters that would be markup are escaped.
+pub(crate) fn markdown(help: &str) -> String {
+    let word = |word: &str| {
+        let flag = word.trim_start_matches('(').trim_end_matches([',', '.', ';', ':', ')']);
+        if flag.starts_with("--") {
+            return word.replacen(flag, &format!("`{flag}`"), 1);
+        }
+        ['\\', '|', '*', '<'].iter().fold(word.to_owned(), |word, markup| word.replace(*markup, &format!("\\{markup}")))
+    };
+    help.split(' ').map(word).collect::<Vec<_>>().join(" ")
+}
+
+fn code_list<'a>(names: impl IntoIterator<Item = &'a str>) -> String {
+    names.into_iter().map(|name| format!("`{name}`")).collect::<Vec<_>>().join(", ")
+}
+
+fn row(arg: &Arg) -> String {
+    let (flag, help) = (arg.get_long().unwrap(), arg.get_help().unwrap().to_string());
+    // A default that depends on the machine or on other settings is described at the end of the help text.
+    let (help, default) = match (help.split_once(" [default: "), arg.get_default_values()) {
+        (Some((help, described)), _) => (help, markdown(described.trim_end_matches(']'))),
+        (None, [value]) => (help.as_str(), format!("`{}`", value.to_string_lossy())),
+        (None, _) => (help.as_str(), "not set".to_owned()),
+    };
+    let mut description = format!("{}.", markdown(help.trim_end_matches('.')));
+    let values = arg.get_possible_values();
+    if !values.is_empty() {
+        let names = code_list(values.iter().map(|value| value.get_name()));
+        description.push_str(&format!(" Values: {names}."));
+    }
+    for value in values.iter().filter(|value| value.get_name_and_aliases().count() > 1) {
+        let aliases = code_list(value.get_name_and_aliases().skip(1));
+        description.push_str(&format!(" Aliases of `{}`: {aliases}.", value.get_name()));
+    }
+    if environment::is_integer(arg) && environment::raised(arg, 1) > 1 {
+        let otherwise = if environment::raised(arg, 0) == 0 { "Otherwise the" } else { "The" };
+        description.push_str(&format!(" {otherwise} minimum is {}.", environment::raised(arg, 1)));
+    }
+    let bold = if help::COMMON.contains(&flag) { "**" } else { "" };
+    let variables = code_list(environment::names(environment::variable(arg).unwrap()));
+    format!("| {bold}`--{flag}`{bold}<br>{variables} | {default} | {description} |\n")
+}
+
+#[test]
+fn the_configuration_reference_is_current() {
+    let (mut page, mut section) = (INTRODUCTION.to_owned(), "");
+    for arg in Config::command().get_arguments() {
+        let heading = arg.get_help_heading().unwrap_or("General");
+        if heading != section {
+            page.push_str(&format!("\n## {heading}\n\n| Flag and variable | Default | Description |\n|---|---|---|\n"));
+            section = heading;
+        }
+        page.push_str(&row(arg));
+    }
+    page.push_str("\n## Variables without a flag\n\n| Variable | Description |\n|---|---|\n");
+    for (names, description) in OTHER_VARIABLES {
+        page.push_str(&format!("| {} | {description} |\n", code_list(names.iter().copied())));
+    }
+    let ignored = environment::WITHOUT_EFFECT.iter().chain(environment::REMOVED);
+    page.push_str(&format!(
+        "\n## Ignored variables\n\n\
+         So that an existing Queen MQ deployment starts unchanged, Regent accepts the Queen MQ variables that it does not need.\n\
+         It logs a warning and ignores any variable that is not listed above and starts with one of these prefixes:\n\n{}.\n\n\
+         To help you find typing mistakes, the broker also warns about unknown variables with these prefixes: {}.\n",
+        code_list(ignored.copied().filter(|prefix| !prefix.starts_with("REGENT_"))),
+        code_list(environment::OURS.iter().copied()),
+    ));
+    assert_current("docs/configuration.md", "Configuration reference", &page);
+}
+
+#[test]
+fn variables_that_the_code_reads_directly_are_documented() {
+    let (mut paths, mut read) = (vec![Path::new(env!("CARGO_MANIFEST_DIR")).join("src")], Vec::new());
+    while let Some(path) = paths.pop() {
+        if path.file_stem().is_some_and(|name| name == "tests") {
+            continue;
+        }
+        if path.is_dir() {
+            paths.extend(std::fs::read_dir(&path).unwrap().map(|entry| entry.unwrap().path()));
+        } else if path.extension().is_some_and(|extension| extension == "rs") {
+            let source = std::fs::read_to_string(&path).unwrap();
+            let calls = ["env::var(\"", "env::var_os(\""].into_iter().flat_map(|call| source.split(call).skip(1));
+            read.extend(calls.map(|rest| rest.split('"').next().unwrap().to_owned()));
+        }
+    }
+    assert!(read.iter().any(|name| name == "OTEL_SERVICE_NAME"), "the search finds nothing: {read:?}");
+    read.retain(|name| !OTHER_VARIABLES.iter().any(|(names, _)| names.contains(&name.as_str())));
+    assert!(read.is_empty(), "add these to OTHER_VARIABLES: {read:?}");
+}
+
+#[test]
+fn every_common_setting_exists() {
+    let command = Config::command();
+    for flag in help::COMMON {
+        assert!(command.get_arguments().any(|arg| arg.get_long() == Some(flag)), "--{flag}");
+    }
+}
