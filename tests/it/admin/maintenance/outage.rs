@@ -50,8 +50,8 @@ async fn a_broker_that_starts_without_its_database_spools() {
 }
 
 /// From now on, for the sessions of brokers, which all begin anew.
-const ONLY_READS: &str = "DO $$ BEGIN \
-      EXECUTE format('ALTER DATABASE %I SET default_transaction_read_only = on', current_database()); END $$; \
+const ONLY_READS: &str = "BEGIN; DO $$ BEGIN \
+      EXECUTE format('ALTER DATABASE %I SET default_transaction_read_only = on', current_database()); END $$; COMMIT; \
     SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname = current_database() AND application_name = 'regent'";
 const WRITES_AGAIN: &str = "BEGIN READ WRITE; DO $$ BEGIN \
       EXECUTE format('ALTER DATABASE %I RESET default_transaction_read_only', current_database()); END $$; COMMIT; \
