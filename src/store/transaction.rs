@@ -280,7 +280,7 @@ impl Store {
                     Ok(fate) => return fate,
                     Err(error) if error.is_connection() || error.is_transient() => {}
                     Err(error) => {
-                        tracing::warn!(%error, xid, "the outcome of a commit cannot be looked up");
+                        tracing::warn!(%error, xid, "could not determine whether a transaction committed");
                         return None;
                     }
                 }

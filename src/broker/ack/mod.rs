@@ -139,7 +139,7 @@ impl AckPipeline {
             inner.run(call).await
         }));
         work.await.unwrap_or_else(|error| {
-            tracing::error!(%error, "an ack call was aborted");
+            tracing::error!(%error, "an ack request was aborted");
             vec![AckAnswer::refused(AckError::FlushFailed); count]
         })
     }
@@ -239,7 +239,9 @@ impl AckPipeline {
                 }
             };
             if tokio::time::timeout(DRAIN_MAX, drained).await.is_err() {
-                tracing::warn!("ack flushes were still under way at shutdown; their leases will expire and redeliver");
+                tracing::warn!(
+                    "ack flushes were still in progress at shutdown; their messages will be redelivered when the leases expire"
+                );
             }
             home.stop();
         }
@@ -259,7 +261,7 @@ fn start_home(
     let (arbiters, runtime) = match started {
         Ok(started) => started,
         Err(error) => {
-            tracing::error!(%error, "no thread for the lease registry; acks take full resolution");
+            tracing::error!(%error, "could not start the lease registry threads; acks will not use the fast path");
             return None;
         }
     };

@@ -202,7 +202,7 @@ async fn letters_of(
             return Ok(Err(Refusal::DlqRejected));
         };
         let Some(held) = room.try_take(Purpose::Ack, LETTER_COPIES * source.payload_bytes) else {
-            let text = "QTXN no memory for the message to be filed; transaction rolled back";
+            let text = "QTXN not enough memory to dead-letter the message; transaction rolled back";
             return Ok(Err(Refusal::Database(text.into())));
         };
         helds.push(held);
@@ -247,7 +247,7 @@ async fn find_out(
         (Some(xid), Some(witness)) => store.await_fate_of(xid, witness, LOOK_UP_MAX).await,
         _ => None,
     };
-    tracing::warn!(%error, ?fate, "the answer to the commit of a transaction flush was lost");
+    tracing::warn!(%error, ?fate, "no response to the COMMIT of a transaction flush");
     match fate {
         Some(Fate::Aborted) => Err(error),
         fate => Ok((landed, fate == Some(Fate::Committed))),

@@ -77,7 +77,7 @@ impl Batch for Lane {
     type Job = Waiting;
     type State = DedupMemory;
     const SPAN: &'static str = "flush of transactions";
-    const OVERLOADED: &'static str = "too many transactions under way";
+    const OVERLOADED: &'static str = "too many transactions in progress";
     const GATHERS_FROM: usize = 2;
 
     fn state(&self) -> DedupMemory {
@@ -100,7 +100,7 @@ impl Lane {
             Ok(verdicts) => answer(batch, verdicts),
             Err(error) if concerns_each(&error, batch.len()) => fail(batch, &error),
             Err(error) => {
-                tracing::warn!(%error, bundles = batch.len(), "transaction flush failed; trying each bundle alone");
+                tracing::warn!(%error, bundles = batch.len(), "transaction flush failed; retrying each transaction separately");
                 let opening = Opening::TRANSACTION.after(&error);
                 for waiting in batch {
                     let alone = vec![waiting];
@@ -147,7 +147,7 @@ impl Lane {
                     tokio::time::sleep(Duration::from_millis(pause)).await;
                     opening = opening.after(&error);
                     meter().retries.increment(1);
-                    tracing::debug!(%error, bundles = jobs.len(), "transaction flush failed; trying it again");
+                    tracing::debug!(%error, bundles = jobs.len(), "transaction flush failed; retrying");
                 }
             }
         }

@@ -33,7 +33,7 @@ impl Arbiters {
             if ready.send(handles.map(|handles| Arbiters { handles, system: System::current() })).is_ok()
                 && let Err(error) = runner.run()
             {
-                tracing::error!(%error, "the actor system ended");
+                tracing::error!(%error, "the lease registry's actor system stopped with an error");
             }
         })?;
         started.recv().unwrap_or_else(|_| Err(std::io::Error::other("the actor system did not start")))

@@ -1,6 +1,6 @@
 #![allow(clippy::unwrap_used)]
 
-//! The actor's life is tested through the directory (`directory/tests.rs`), without which it has none.
+//! The actor's life is tested through the directory (`registry/tests.rs`), without which it has none.
 
 use crate::broker::ack::registry::partition::*;
 
