@@ -2,6 +2,7 @@
 //! (`docs/own-transaction.md`).
 
 mod ack;
+mod batches;
 mod examples;
 mod hash;
 mod held_up;
