@@ -1,12 +1,11 @@
 //! The safety walk of retention, in pages of one cycle each. What it knows of the lists is a bit per partition and kind,
 //! and lasts as long as the walk; a broker that goes on with another's walk reads the lists anew.
 
-use std::time::Duration;
-
 use chrono::{DateTime, TimeDelta, Utc};
 use roaring::RoaringTreemap;
 
 use crate::broker::error::BrokerResult;
+use crate::config::RetentionConfig;
 use crate::ids::PartitionId;
 use crate::store::Store;
 use crate::store::retention::age_lists::{AgeList, LIST_MAX};
@@ -41,8 +40,9 @@ struct Lists {
 
 impl AgeWalk {
     /// One page of the walk `name`, if one is due. Answers the partitions looked at.
-    pub async fn page(&mut self, store: &Store, name: &str, every: Option<Duration>) -> BrokerResult<u64> {
-        let Some((after, now)) = store.next_of_walk(name, every.map(|every| every.as_secs_f64())).await? else {
+    pub async fn page(&mut self, store: &Store, name: &str, config: &RetentionConfig) -> BrokerResult<u64> {
+        let every = config.safety_walk().map(|every| every.as_secs_f64());
+        let Some((after, now)) = store.next_of_walk(name, every).await? else {
             return Ok(0);
         };
         let lists = self.lists.get_or_insert_with(|| Lists::new(now));
@@ -54,12 +54,12 @@ impl AgeWalk {
                 return Ok(0);
             }
         }
-        let page = store.page_of_walk(after, PAGE).await?;
+        let page = store.page_of_walk(after, PAGE, config.partition_age()).await?;
         let missing = lists.missing(&page);
         if !missing.is_empty() {
             let listed = store.list_missing(&missing, lists.begun_at).await?;
             if listed > 0 {
-                tracing::info!(listed, "partitions were missing from the lists of retention");
+                tracing::info!(listed, "added partitions that were missing from the retention index");
             }
         }
         let next = page.last().map(|last| last.id).filter(|_| page.len() as i64 == PAGE);

@@ -48,6 +48,10 @@ const QUEUES_MAX: i64 = 256;
 const CLEANUP_EVERY: Duration = Duration::from_secs(60);
 /// Empty partitions of one transaction.
 const CLEANUP_PARTITIONS: i64 = 100;
+/// Partitions whose ages one statement rechecks after a change of options.
+const RECHECK_PARTITIONS: i64 = 1000;
+/// Time that one cycle spends on rechecks.
+const RECHECK_TIME_MAX: Duration = Duration::from_millis(500);
 /// Rows of one deletion of old history.
 const HISTORY_ROWS: i64 = 1000;
 
@@ -97,7 +101,7 @@ impl Retention {
                     STANDBY
                 }
                 Err(error) => {
-                    tracing::warn!(%error, "retention cycle failed; next one as planned");
+                    tracing::warn!(%error, "retention cycle failed; retrying in the next cycle");
                     count_pass(LOOP, false);
                     (progress.held_until, progress.hashes_at) = (None, None);
                     progress.walk.read_again();
@@ -121,23 +125,40 @@ impl Retention {
             return Ok(false);
         }
         let hashes_at = *progress.hashes_at.get_or_insert_with(|| Instant::now() + self.config.interval() * 2);
+        // Packing moves lists, so it could hide a postponed partition from a recheck that is half done.
+        let may_pack = self.recheck_ages().await?;
         for what in [Aged::Segments, Aged::Hashes] {
             if what == Aged::Hashes && (Instant::now() < hashes_at || self.store.are_hashes_kept().await?) {
                 continue;
             }
             self.sweep(what, progress, stop).await?;
-            progress.walk.pack_behind(&self.store).await?;
+            if may_pack {
+                progress.walk.pack_behind(&self.store).await?;
+            }
         }
         if let Err(error) = removal::work(&self.store, CYCLE_MAX).await {
-            tracing::warn!(%error, "rows of what was deleted are left to the next cycle");
+            tracing::warn!(%error, "could not remove the rows of a deleted queue or group; retrying in the next cycle");
         }
-        let walked = progress.walk.page(&self.store, LEASE, self.config.safety_walk()).await?;
-        counter!(names::RETENTION_WALKED).increment(walked);
+        if may_pack {
+            let walked = progress.walk.page(&self.store, LEASE, &self.config).await?;
+            counter!(names::RETENTION_WALKED).increment(walked);
+        }
         if progress.cleanup_at.is_none_or(|at| at <= Instant::now()) {
             progress.cleanup_at = Some(Instant::now() + CLEANUP_EVERY.min(self.config.interval() * 12));
             self.clean_up(&mut progress.held_until, stop).await?;
         }
         count_pass(LOOP, true);
+        Ok(true)
+    }
+
+    /// Restores the ages of queues whose options have changed, for a bounded time. Returns whether all of them are done.
+    async fn recheck_ages(&self) -> BrokerResult<bool> {
+        let started = Instant::now();
+        while self.store.recheck_ages(RECHECK_PARTITIONS).await? {
+            if started.elapsed() >= RECHECK_TIME_MAX {
+                return Ok(false);
+            }
+        }
         Ok(true)
     }
 

@@ -2,7 +2,7 @@
 //! same age (`docs/adr/2026-11-30-retention.md`).
 //!
 //! A partition that holds something is in at least one list; pushes and retention see to that under its lock. After its
-//! insertion a list only loses members. Nobody waits for the row of a list while holding one: lists are taken by
+//! insertion a list never gains members. Nobody waits for the row of a list while holding one: lists are taken by
 //! `SKIP LOCKED`, so they have no place in the lock order.
 
 use chrono::{DateTime, Utc};

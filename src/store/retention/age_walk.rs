@@ -1,6 +1,8 @@
 //! The safety walk of retention: first over the lists, which packs short ones and says what is listed, then over the
 //! partitions, which lists what is missing. Every step is one page.
 
+use std::time::Duration;
+
 use chrono::{DateTime, Utc};
 use sqlx::postgres::PgRow;
 use sqlx::{FromRow, Row};
@@ -154,20 +156,33 @@ impl Store {
         Ok(())
     }
 
-    /// The partitions after one, by id. Those without a segment are entered as candidates for removal.
-    pub async fn page_of_walk(&self, after: PartitionId, partitions_max: i64) -> StoreResult<Vec<WalkedPartition>> {
-        let rows: Vec<(i64, bool, bool)> = sqlx::query_as(
+    /// The partitions after one, by id. Those without a segment are entered as candidates for removal. A candidate that was
+    /// scheduled under a longer deduplication window or a longer `removal_age` is brought forward.
+    pub async fn page_of_walk(
+        &self,
+        after: PartitionId,
+        partitions_max: i64,
+        removal_age: Option<Duration>,
+    ) -> StoreResult<Vec<WalkedPartition>> {
+        let rows: Vec<(i64, bool, bool)> = sqlx::query_as(concat!(
             "WITH page AS MATERIALIZED ( \
-               SELECT p.id, p.log_start, p.txns_start, p.last_offset, p.last_write_at \
+               SELECT p.id, p.queue_id, p.log_start, p.txns_start, p.last_offset, p.last_write_at \
                FROM queen.log_partitions p WHERE p.id > $1 ORDER BY p.id LIMIT $2), \
              empty AS (INSERT INTO queen.empty_partitions (partition_id, look_at) \
                SELECT p.id, p.last_write_at + interval '1 day' FROM page p WHERE p.last_offset < p.log_start \
                  AND NOT EXISTS (SELECT 1 FROM queen.empty_partitions e WHERE e.partition_id = ANY (ARRAY[p.id])) \
-               ORDER BY p.id ON CONFLICT DO NOTHING) \
+               ORDER BY p.id ON CONFLICT DO NOTHING), \
+             latest AS MATERIALIZED ( \
+               SELECT p.id, greatest(statement_timestamp(), p.last_write_at + make_interval(secs => greatest($3, ",
+            window_seconds!("1"),
+            "))) AS at FROM page p JOIN queen.queues q ON q.id = ANY (ARRAY[p.queue_id]) WHERE p.last_offset < p.log_start), \
+             sooner AS (UPDATE queen.empty_partitions e SET look_at = l.at FROM latest l \
+               WHERE e.partition_id = ANY (ARRAY[l.id]) AND e.look_at - interval '1 day' > l.at) \
              SELECT id, last_offset >= log_start, last_offset >= txns_start FROM page ORDER BY id",
-        )
+        ))
         .bind(after.0)
         .bind(partitions_max)
+        .bind(removal_age.map(|age| age.as_secs_f64()))
         .fetch_all(&self.claims)
         .timed("walking partitions")
         .await?;

@@ -4,5 +4,6 @@ pub mod age_lists;
 pub mod age_walk;
 pub mod empty_partitions;
 pub mod history;
+pub mod recheck;
 pub mod steps;
 pub mod windows;
