@@ -70,7 +70,8 @@ pub fn write_of(effect: &Effect, row: &CursorRow) -> CursorWrite {
     };
     CursorWrite {
         committed: effect.cursor(row.committed),
-        retry_count: effect.retry_count(row.retry_count),
+        retry_count: effect.retry_count(position_of(row)),
+        letter_retry_count: effect.letter_retry_count(position_of(row)),
         release: effect.releases(),
         not_before,
     }

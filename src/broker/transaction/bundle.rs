@@ -223,6 +223,8 @@ pub struct Searched {
     pub committed: Offset,
     /// Its span at the time.
     pub batch_end: Option<Offset>,
+    /// End of the latest delivery at the time.
+    pub delivered_to: Offset,
     /// Whether the span was leased.
     pub leased: bool,
     /// The finds; what is missing is nowhere.
@@ -234,7 +236,8 @@ pub struct Searched {
 impl Searched {
     /// Whether it still says the truth about this row.
     pub fn holds(&self, row: &CursorRow) -> bool {
-        (self.committed, self.batch_end, self.leased) == (row.committed, row.batch_end, row.leased())
+        (self.committed, self.batch_end, self.delivered_to, self.leased)
+            == (row.committed, row.batch_end, row.delivered_to, row.leased())
     }
 }
 

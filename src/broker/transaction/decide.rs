@@ -55,7 +55,7 @@ pub struct PartEffect {
     pub effect: Effect,
     /// Its items, resolved.
     pub items: Vec<ResolvedItem>,
-    /// Failed acks charged before.
+    /// The retry count of its dead letter, if it files one.
     pub retry_count: i32,
 }
 
@@ -143,7 +143,8 @@ impl<'a> Decider<'a> {
             return refused(Refusal::UnknownTransaction);
         }
         let effect = decision::decide(position_of(&found.row), policy_of(&found.row), items.iter().copied());
-        let CursorRow { group, queue, retry_count, .. } = found.row;
+        let CursorRow { group, queue, .. } = found.row;
+        let retry_count = effect.letter_retry_count(position_of(&found.row));
         Ok(Ok(Some(PartEffect { group, queue, effect, items, retry_count })))
     }
 
@@ -152,7 +153,7 @@ impl<'a> Decider<'a> {
         if let Some(searched) = part.searched.as_ref().filter(|searched| searched.holds(row)) {
             let mut resolver = searched.resolver.clone();
             if !row.leased() {
-                self.scan_run(&mut resolver, job, part.partition, row.committed)?;
+                self.scan_run(&mut resolver, job, part.partition, row)?;
             }
             return Ok(Some(resolved(part.items.iter(), &searched.slots, &resolver)));
         }
@@ -165,7 +166,7 @@ impl<'a> Decider<'a> {
         let (window, end) = match row.batch_end.map(|end| end.0).filter(|end| *end >= from) {
             Some(end) => (Window::Leased, end),
             None if row.leased() => (Window::Leased, from - 1),
-            None => (Window::Open, read_to),
+            None => (Window::Open { delivered_to: row.delivered_to }, read_to),
         };
         if end > read_to {
             return Ok(None);
@@ -174,17 +175,18 @@ impl<'a> Decider<'a> {
         search::scan(&mut resolver, part.partition, page, (from, end), window)?;
         if !resolver.complete() && (row.leased() || read_to >= row.last_offset.0) {
             if !row.leased() {
-                self.scan_run(&mut resolver, job, part.partition, row.committed)?;
+                self.scan_run(&mut resolver, job, part.partition, row)?;
             }
             // What bundles of this flush have passed.
             let passed = (found.span.from.0, row.committed.0);
             search::scan(&mut resolver, part.partition, page, passed, Window::Below)?;
         }
-        Ok(resolver.complete().then(|| resolved(part.items.iter(), &slots, &resolver)))
+        // An id that matched only an undelivered message may also be stored below the cursor, which a flush does not read.
+        Ok((!resolver.needs_below()).then(|| resolved(part.items.iter(), &slots, &resolver)))
     }
 
     /// What this flush stores above everything that is committed: of the bundles before, and of this one.
-    fn scan_run(&self, resolver: &mut Resolver, job: &Job, id: PartitionId, cursor: Offset) -> StoreResult<()> {
+    fn scan_run(&self, resolver: &mut Resolver, job: &Job, id: PartitionId, cursor: &CursorRow) -> StoreResult<()> {
         let Some((_, partition)) = self.append.partitions().find(|(_, partition)| partition.id() == id) else {
             return Ok(());
         };
@@ -195,7 +197,8 @@ impl<'a> Decider<'a> {
             row
         });
         let own: Vec<HashRow> = own.collect();
-        for (range, window) in [((cursor.0 + 1, i64::MAX), Window::Open), ((0, cursor.0), Window::Below)] {
+        let (committed, open) = (cursor.committed.0, Window::Open { delivered_to: cursor.delivered_to });
+        for (range, window) in [((committed + 1, i64::MAX), open), ((0, committed), Window::Below)] {
             for row in self.runs.get(&id).into_iter().flatten().chain(&own) {
                 search::scan(resolver, id, std::slice::from_ref(row), range, window)?;
             }
@@ -261,6 +264,7 @@ impl Found {
             },
         });
         self.row.committed = write.committed;
+        self.row.delivered_to = self.row.delivered_to.max(write.committed);
         self.row.retry_count = write.retry_count;
         if effect.releases() {
             self.row.lease = None;

@@ -34,6 +34,7 @@ use crate::broker::push::{Producer, distinct_queues, group_items, pack_group};
 use crate::broker::spool::Spool;
 use crate::broker::{kv, timers};
 use crate::ids::{NAME_BYTES_MAX, PartitionId, TenantId};
+use crate::store::ack::cursors::CursorRow;
 use crate::store::messages::partitions::PartitionKey;
 use crate::store::{Store, StoreError};
 use bundle::{AckPart, Fence, Job, PushPart, Searched, Verdict, Waiting};
@@ -137,7 +138,7 @@ impl TransactionPath {
                     Verdict::NoDatabase => return Err(StoreError::no_answer("transaction").into()),
                     Verdict::Unknown => return Err(BrokerError::OutcomeUnknown),
                     Verdict::Busy => {
-                        let text = "QTXN somebody else keeps a cursor locked; transaction rolled back";
+                        let text = "QTXN timed out waiting for a cursor that another transaction has locked; transaction rolled back";
                         return Ok(Err(Refusal::Database(text.into())));
                     }
                     Verdict::QueueGone => break,
@@ -157,7 +158,9 @@ impl TransactionPath {
                 self.queues.forget(producer.queue(&part.queue));
             }
         }
-        Ok(Err(Refusal::Database("QTXN too much else happens to the same rows; transaction rolled back".into())))
+        Ok(Err(Refusal::Database(
+            "QTXN too many concurrent changes to the same queues or cursors; transaction rolled back".into(),
+        )))
     }
 
     /// Whether it acknowledges something on a partition that is not the tenant's.
@@ -272,10 +275,10 @@ impl TransactionPath {
             return Ok(());
         };
         let (mut resolver, slots) = Resolver::new(part.items.iter().map(|item| item.transaction));
-        self.search.search_span(&mut resolver, part.partition, &read).await?;
-        self.search.search_below(&mut resolver, part.partition, &read.row).await?;
-        let (committed, batch_end, leased) = (read.row.committed, read.row.batch_end, read.row.leased());
-        part.searched = Some(Searched { committed, batch_end, leased, resolver, slots });
+        self.search.search_everywhere(&mut resolver, part.partition, &read).await?;
+        let CursorRow { committed, batch_end, delivered_to, .. } = read.row;
+        part.searched =
+            Some(Searched { committed, batch_end, delivered_to, leased: read.row.leased(), resolver, slots });
         Ok(())
     }
 }
@@ -293,7 +296,7 @@ impl kv::locks::Writer for KeyWriter<'_> {
         match self.transactions.change_state(&riders, self.producer).await? {
             Ok(done) => match done.kv.into_iter().next() {
                 Some(kv::Answer::Written(written)) => Ok(written),
-                _ => Err(BrokerError::Failed("a key was written without an answer".into())),
+                _ => Err(BrokerError::Failed("the key write returned no result".into())),
             },
             Err(refusal) => Err(BrokerError::Failed(refusal.to_string())),
         }

@@ -69,6 +69,10 @@ pub struct CursorRow {
     pub lease: Option<RowLease>,
     /// Failed acks charged.
     pub retry_count: i32,
+    /// End of the latest delivery, or the cursor if that is higher. No message above it is known to have been delivered.
+    pub delivered_to: Offset,
+    /// Messages below this offset were deleted.
+    pub log_start: Offset,
     /// Hashes below this offset were purged.
     pub txns_start: Offset,
     /// Last offset of the partition.
@@ -159,6 +163,8 @@ pub struct CursorWrite {
     pub committed: Offset,
     /// Failed acks charged.
     pub retry_count: i32,
+    /// The retry count for a dead letter that is filed with this write.
+    pub letter_retry_count: i32,
     /// Whether the lease columns are cleared.
     pub release: bool,
     /// `retryDelay`.
@@ -176,7 +182,8 @@ macro_rules! span_columns {
         concat!(
             "c.group_id, p.queue_id, c.committed, c.batch_end, c.worker_id, coalesce(c.lease_expires_at > ",
             $now,
-            ", false) AS live, c.batch_retry_count, p.txns_start, p.last_offset, q.retry_limit, q.retry_delay, \
+            ", false) AS live, c.batch_retry_count, p.log_start, p.txns_start, p.last_offset, q.retry_limit, q.retry_delay, \
+             greatest(c.committed, coalesce(c.batch_end, c.attempt_end)) AS delivered_to, \
              q.dead_letter_queue OR q.dlq_after_max_retries AS dead_letters, g.conflation, low.lo, span.hi, \
              pages.bases, pages.hashes "
         )
@@ -270,7 +277,7 @@ const SETTLE_AND_FILE: &str = concat!(
     settle_sql!(),
     " RETURNING 1) INSERT INTO queen.dead_letters (id, tenant, queue_id, partition_id, log_offset, group_name, queue_name, \
         partition_name, message_id, transaction_id, payload, reason, retry_count, message_created_at, is_encrypted) \
-      SELECT $12, $13, $14, $1, $15, $16, $17, $18, $19, $20, $21, $22, $4, $23, $24 FROM settled"
+      SELECT $12, $13, $14, $1, $15, $16, $17, $18, $19, $20, $21, $22, $25, $23, $24 FROM settled"
 );
 
 impl Store {
@@ -338,6 +345,8 @@ pub(in crate::store) fn span_of(row: &PgRow) -> Result<SpanRead, sqlx::Error> {
             batch_end: row.try_get::<Option<i64>, _>("batch_end")?.map(Offset),
             lease: worker.map(|worker| RowLease { worker: LeaseId(worker), live }),
             retry_count: row.try_get("batch_retry_count")?,
+            delivered_to: Offset(row.try_get("delivered_to")?),
+            log_start: Offset(row.try_get("log_start")?),
             txns_start: Offset(row.try_get("txns_start")?),
             last_offset: Offset(row.try_get("last_offset")?),
             retry_limit: row.try_get("retry_limit")?,
@@ -398,7 +407,7 @@ pub async fn settle(
         .bind(write.release)
         .bind(not_before);
     let query = match dead_letter {
-        Some(letter) => letter.bind(query),
+        Some(letter) => letter.bind(query).bind(write.letter_retry_count),
         None => query,
     };
     let written = query.execute(executor).timed("ack").await?.rows_affected() == 1;

@@ -141,7 +141,7 @@ impl Store {
                WHERE p.log_start > p.last_offset AND c.committed < p.last_offset \
                  AND (c.worker_id IS NULL OR c.lease_expires_at <= clock_timestamp()) \
                ORDER BY u.partition_id, u.group_id FOR NO KEY UPDATE OF c SKIP LOCKED) \
-             UPDATE queen.log_consumers c SET committed = e.last_offset, \
+             UPDATE queen.log_consumers c SET committed = e.last_offset, batch_retry_count = 0, \
                total_consumed = ",
             consumed!(),
             ", worker_id = NULL, batch_end = NULL, \

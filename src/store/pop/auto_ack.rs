@@ -164,7 +164,8 @@ impl Store {
         end: Offset,
     ) -> StoreResult<()> {
         sqlx::query(
-            "UPDATE queen.log_consumers SET batch_end = $4 WHERE partition_id = $1 AND group_id = $2 AND worker_id = $3",
+            "UPDATE queen.log_consumers SET batch_end = $4, attempt_end = $4 \
+             WHERE partition_id = $1 AND group_id = $2 AND worker_id = $3",
         )
         .bind(partition.0)
         .bind(group.0)
@@ -177,7 +178,8 @@ impl Store {
     }
 
     /// Frees leases whose messages nobody got, if they are still held: the claim does not count as an attempt. Waits for nobody:
-    /// answers those whose cursor somebody else has locked.
+    /// answers those whose cursor somebody else has locked. Acks read `attempt_end` as the end of what was delivered, and of an
+    /// earlier attempt only the first message is known.
     pub async fn return_leases(
         &self,
         leases: &[(PartitionId, GroupId, LeaseId)],
@@ -193,7 +195,7 @@ impl Store {
                UPDATE queen.log_consumers c SET worker_id = NULL, batch_end = NULL, lease_expires_at = NULL, \
                  attempts = CASE WHEN c.attempts > 1 THEN c.attempts - 1 END, \
                  attempt_start = CASE WHEN c.attempts > 1 THEN c.attempt_start END, \
-                 attempt_end = CASE WHEN c.attempts > 1 THEN c.attempt_end END \
+                 attempt_end = CASE WHEN c.attempts > 1 THEN c.attempt_start END \
                FROM held h WHERE c.partition_id = ANY (ARRAY[h.partition_id]) AND c.group_id = h.group_id \
                  AND c.worker_id = h.worker_id) \
              SELECT u.* FROM u JOIN queen.log_consumers c \

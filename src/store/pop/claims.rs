@@ -179,10 +179,13 @@ struct ClaimSql {
     holding_back: &'static str,
 }
 
+// The retry budget belongs to the first message of the previous claim, or to the one after the cursor if that is later. A claim
+// that starts above both has stepped over a message that retention deleted.
 const CLAIM_LEASED: ClaimSql = claim_sql!(
     leases: true,
     "worker_id = t.worker_id, batch_end = t.last, lease_acquired_at = clock_timestamp(), \
      lease_expires_at = clock_timestamp() + make_interval(secs => t.lease_seconds), not_before = NULL, \
+     batch_retry_count = CASE WHEN t.first > greatest(c.committed + 1, c.attempt_start) THEN 0 ELSE c.batch_retry_count END, \
      attempts = t.attempt, attempt_start = t.first, attempt_end = t.last"
 );
 const CLAIM_AUTO_ACK: ClaimSql = claim_sql!(

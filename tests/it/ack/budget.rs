@@ -13,7 +13,8 @@ on_every_road!(
     either_flag_keeps_dead_lettering_on,
     one_call_charges_once,
     a_finished_batch_refills_the_budget,
-    a_partial_ack_keeps_the_count,
+    a_partial_ack_refills_the_budget,
+    a_completed_prefix_refills_the_budget_before_the_failure_behind_it,
     dead_lettering_refills_the_budget,
     the_budget_belongs_to_one_group_and_partition,
     a_changed_limit_judges_existing_counts,
@@ -118,15 +119,29 @@ async fn a_finished_batch_refills_the_budget(broker: &TestBroker) {
     assert!(fail_head(broker).await);
 }
 
-/// Reset when a batch completes, not when part of it does.
-async fn a_partial_ack_keeps_the_count(broker: &TestBroker) {
+/// The budget belongs to the message at the cursor.
+async fn a_partial_ack_refills_the_budget(broker: &TestBroker) {
     broker.push_ids("q", "p", ["m0", "m1", "m2"]).await;
     assert!(!fail_head(broker).await);
     let popped = pop(broker).await;
     assert!(done(&broker.ack_one(GROUP, popped.messages[0].item("completed")).await, false));
-    assert_eq!(cursor(broker).await.batch_retry_count, 1);
+    assert_eq!(cursor(broker).await.batch_retry_count, 0);
     assert!(done(&broker.ack_one(GROUP, popped.messages[1].item("failed")).await, true));
-    assert_eq!(cursor(broker).await.batch_retry_count, 2);
+    assert_eq!(cursor(broker).await.batch_retry_count, 1);
+}
+
+async fn a_completed_prefix_refills_the_budget_before_the_failure_behind_it(broker: &TestBroker) {
+    broker.configure("q", json!({ "retryLimit": 1 })).await;
+    broker.push_ids("q", "p", ["m0", "m1", "m2", "m3"]).await;
+    assert!(!fail_head(broker).await);
+    for (status, is_dead_letter) in [("failed", false), ("dlq", true)] {
+        let popped = pop(broker).await;
+        let items = vec![popped.messages[0].item("completed"), popped.messages[1].item(status)];
+        assert_eq!(broker.ack(GROUP, items).await[1].dlq, is_dead_letter, "{status}");
+        assert_eq!(cursor(broker).await.batch_retry_count, i32::from(!is_dead_letter), "{status}");
+    }
+    let letter = broker.db.dead_letters().await.remove(0);
+    assert_eq!((letter.transaction_id.as_str(), letter.retry_count), ("m2", 0));
 }
 
 async fn dead_lettering_refills_the_budget(broker: &TestBroker) {

@@ -27,16 +27,46 @@ const KEPT_SECONDS: i32 = 3000;
 
 #[derive(Clone, Debug)]
 enum Op {
-    Push { partition: usize, ids: Vec<u8> },
-    Pop { partition: usize, group: usize, batch: usize },
-    Ack { group: usize, leases: Vec<LeaseRef>, picks: Vec<Pick> },
-    Extend { nth_last: usize },
+    Push {
+        partition: usize,
+        ids: Vec<u8>,
+    },
+    Pop {
+        partition: usize,
+        group: usize,
+        batch: usize,
+    },
+    Ack {
+        group: usize,
+        leases: Vec<LeaseRef>,
+        picks: Vec<Pick>,
+    },
+    /// An earlier ack call, counted from the latest, is sent again without its leases.
+    Resend {
+        nth_last: usize,
+    },
+    Extend {
+        nth_last: usize,
+    },
     Expire,
     ReleaseHeld,
-    Seek { group: usize, partition: Option<usize>, to: Destination },
-    DeleteGroup { group: usize, keep_registration: bool },
-    Purge { partition: usize, to: usize },
-    Retain { partition: usize, to: usize },
+    Seek {
+        group: usize,
+        partition: Option<usize>,
+        to: Destination,
+    },
+    DeleteGroup {
+        group: usize,
+        keep_registration: bool,
+    },
+    Purge {
+        partition: usize,
+        to: usize,
+    },
+    Retain {
+        partition: usize,
+        to: usize,
+    },
 }
 
 /// Where a seek goes.
@@ -66,19 +96,25 @@ enum Pick {
     Id(u8, u8),
 }
 
+/// Half of the ids come from a small set, so that most partitions store some id several times.
+fn id() -> impl Strategy<Value = u8> {
+    prop_oneof![0u8..3, 0u8..40]
+}
+
 fn op() -> impl Strategy<Value = Op> {
     let partition = 0..PARTITIONS;
     let group = 0..GROUPS.len();
     let nth_last = prop_oneof![6 => Just(0usize), 2 => Just(1), 1 => 2usize..5];
-    let lease = (nth_last, 0u8..14).prop_map(|(nth_last, naming)| LeaseRef { nth_last, naming });
+    let lease = (nth_last.clone(), prop_oneof![1 => Just(0u8), 6 => 0u8..14])
+        .prop_map(|(nth_last, naming)| LeaseRef { nth_last, naming });
     let leases = prop_oneof![4 => prop::collection::vec(lease.clone(), 1), 1 => prop::collection::vec(lease, 2)];
     let pick = prop_oneof![
         1 => Just(Pick::Whole),
         6 => (0usize..8, any::<u8>()).prop_map(|(nth, kind)| Pick::One(nth, kind)),
-        1 => (0u8..40, any::<u8>()).prop_map(|(id, kind)| Pick::Id(id, kind)),
+        1 => (id(), any::<u8>()).prop_map(|(id, kind)| Pick::Id(id, kind)),
     ];
     let picks = prop_oneof![2 => Just(vec![Pick::Whole]), 3 => prop::collection::vec(pick, 1..4)];
-    let ids = prop::collection::vec(0u8..40, 1..6);
+    let ids = prop::collection::vec(id(), 1..6);
     let to = prop_oneof![
         2 => Just(Destination::Beginning),
         1 => Just(Destination::End),
@@ -88,6 +124,7 @@ fn op() -> impl Strategy<Value = Op> {
         4 => (partition.clone(), ids).prop_map(|(partition, ids)| Op::Push { partition, ids }),
         8 => (partition.clone(), group.clone(), 1usize..7).prop_map(|(partition, group, batch)| Op::Pop { partition, group, batch }),
         12 => (group.clone(), leases, picks).prop_map(|(group, leases, picks)| Op::Ack { group, leases, picks }),
+        5 => nth_last.prop_map(|nth_last| Op::Resend { nth_last }),
         1 => (0usize..3).prop_map(|nth_last| Op::Extend { nth_last }),
         1 => Just(Op::Expire),
         1 => Just(Op::ReleaseHeld),
@@ -103,6 +140,8 @@ struct Run<'a> {
     watched: Watched<'a>,
     /// Every push in its order: partition, and the offset there.
     pushed: Vec<(usize, usize)>,
+    /// Every ack call in its order: the group and the items.
+    acks: Vec<(usize, Vec<Said>)>,
 }
 
 impl<'a> Deref for Run<'a> {
@@ -133,6 +172,12 @@ impl Run<'_> {
             }
             Op::Pop { partition, group, batch } => self.pop(*partition, *group, *batch).await?,
             Op::Ack { group, leases, picks } => self.ack(*group, leases, picks).await?,
+            Op::Resend { nth_last } => {
+                if let Some((group, mut said)) = self.acks.iter().rev().nth(*nth_last).cloned() {
+                    said.iter_mut().for_each(|item| item.claim = Claim::None);
+                    self.send_ack(group, &said).await?;
+                }
+            }
             Op::Extend { nth_last } => {
                 if let Some((.., popped)) = self.pops.iter().rev().nth(*nth_last) {
                     self.broker.extend(&popped.lease_id, 7200).await;
@@ -246,6 +291,11 @@ impl Run<'_> {
         if said.is_empty() {
             return Ok(());
         }
+        self.acks.push((group, said.clone()));
+        self.send_ack(group, &said).await
+    }
+
+    async fn send_ack(&mut self, group: usize, said: &[Said]) -> Result<(), TestCaseError> {
         let partition_id =
             |partition: usize| self.pops.iter().find(|(_, p, _)| *p == partition).unwrap().2.partition_id.clone();
         let items = said.iter().map(|item| {
@@ -268,7 +318,7 @@ impl Run<'_> {
                 (outcome, r.lease_released, r.dlq, r.noop)
             })
             .collect();
-        let expected = self.model.ack(group, GROUPS[group], &said);
+        let expected = self.model.ack(group, GROUPS[group], said);
         prop_assert_eq!(told, expected, "answers to {:?}", said);
         Ok(())
     }
@@ -338,7 +388,8 @@ async fn tell_on(
     ops: &[Op],
 ) -> Result<(), TestCaseError> {
     let model = Model::new(Options { retry_limit, holds, dead_letters }, PARTITIONS);
-    let mut run = Run { watched: Watched::new(broker, format!("q{number}"), model), pushed: Vec::new() };
+    let watched = Watched::new(broker, format!("q{number}"), model);
+    let mut run = Run { watched, pushed: Vec::new(), acks: Vec::new() };
     let delay = if holds { 3_600_000 } else { 0 };
     let options = json!({ "retryLimit": retry_limit, "retryDelay": delay, "dedupWindowSeconds": 0,
                           "deadLetterQueue": dead_letters, "dlqAfterMaxRetries": false,

@@ -8,6 +8,7 @@ mod fusion;
 pub mod history;
 mod leases;
 mod patterns;
+mod repeated;
 mod requests;
 mod resolution;
 mod retry_delay;

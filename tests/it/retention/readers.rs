@@ -122,3 +122,23 @@ async fn an_evicted_partition_does_not_spin_and_wakes_for_the_next_push() {
     broker.push_ids("q", "p", ["d"]).await;
     assert_eq!(parked.await.unwrap().ids(), ["d"]);
 }
+
+/// The failures of a deleted message are not charged to the next one, whether or not a pop saw the partition empty.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn deleting_a_message_resets_its_retry_budget() {
+    for is_polled_while_empty in [false, true] {
+        let broker = TestBroker::sweeping(Road::Fused).await;
+        broker.configure("q", json!({ "maxWaitTimeSeconds": 50, "retryLimit": 2 })).await;
+        let pop = Pop::partition("q", "p").group("g").all();
+        let fail = async || broker.ack("g", broker.pop(&pop).await.items("failed")).await[0].dlq;
+        broker.push_ids("q", "p", ["old"]).await;
+        assert_eq!([fail().await, fail().await], [false, false]);
+        pass(&broker, 60).await;
+        starts_at(&broker.db, "p", 1).await;
+        if is_polled_while_empty {
+            assert!(broker.pop(&pop).await.is_empty());
+        }
+        broker.push_ids("q", "p", ["new"]).await;
+        assert_eq!([fail().await, fail().await, fail().await], [false, false, true]);
+    }
+}

@@ -1,5 +1,5 @@
 //! Random bundles against a small model (I10): what each is answered, and every row after it. The model of acks is the one
-//! of `ack_history`; a bundle that any part of it refuses must leave the model, and the rows, as they were.
+//! in `ack/history/model.rs`; a bundle that any part of it refuses must leave the model, and the rows, as they were.
 //!
 //! A failure prints its seed and the shortest history that proptest finds. `REGENT_IT_SEED=<seed>` tells the same
 //! histories again, `REGENT_IT_SECONDS=<n>` goes on for so long.
@@ -16,6 +16,8 @@ use crate::ack::history::watched::{GROUPS, PARTITIONS, Watched, name};
 use crate::harness::{Road, TestBroker, tell};
 
 const HISTORIES: u32 = 150;
+/// Distinct ids on a queue without deduplication.
+const REPEATED_IDS: u8 = 5;
 
 #[derive(Clone, Debug)]
 enum Op {
@@ -57,6 +59,8 @@ struct Run<'a> {
     watched: Watched<'a>,
     /// Stored ids per partition, in order.
     stored: Vec<Vec<String>>,
+    /// Without deduplication, ids repeat and half of the bundles are followed by their acks again, without leases.
+    deduplicates: bool,
 }
 
 /// How a bundle names its leases.
@@ -87,7 +91,17 @@ impl DerefMut for Run<'_> {
 impl Run<'_> {
     async fn step(&mut self, op: &Op) -> Result<(), TestCaseError> {
         match op {
-            Op::Bundle { pushes, acks, fencing, order } => self.bundle(pushes, acks, *fencing, *order).await?,
+            Op::Bundle { pushes, acks, fencing, order } if self.deduplicates => {
+                self.bundle(pushes, acks, *fencing, *order).await?;
+            }
+            Op::Bundle { pushes, acks, fencing, order } => {
+                let pushes: Vec<_> = pushes.iter().map(|(partition, id)| (*partition, id % REPEATED_IDS)).collect();
+                let acks: Vec<_> = acks.iter().map(|ack| Ack { any_id: ack.any_id % REPEATED_IDS, ..*ack }).collect();
+                self.bundle(&pushes, &acks, *fencing, *order).await?;
+                if fencing % 2 == 0 {
+                    self.bundle(&pushes, &acks, 0, *order).await?;
+                }
+            }
             // A refused bundle may have made the partition, empty: the model knows no such thing.
             Op::Pop { partition, .. } if self.stored[*partition].is_empty() => {}
             Op::Pop { partition, group, batch } => self.pop(*partition, *group, *batch).await?,
@@ -189,7 +203,7 @@ impl Run<'_> {
             if pushes[..nth].contains(&pushes[nth]) {
                 continue;
             }
-            if self.stored[*partition].contains(&id) {
+            if self.deduplicates && self.stored[*partition].contains(&id) {
                 return "duplicate";
             }
             model.push(*partition, std::slice::from_ref(&id));
@@ -224,11 +238,11 @@ impl Run<'_> {
 #[test]
 fn a_bundle_happens_whole_or_not_at_all() {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
-    let options = (0i32..3, prop::bool::weighted(0.7));
+    let options = (0i32..3, prop::bool::weighted(0.7), prop::bool::weighted(0.6));
     // A fresh database from time to time: the whole of it is compared after every refused bundle.
     let broker = std::cell::RefCell::new(runtime.block_on(TestBroker::on(Road::Fused)));
     tell(HISTORIES, &(options, prop::collection::vec(op(), 1..30)), |nth, (options, ops)| {
-        let (retry_limit, dead_letters) = options;
+        let (retry_limit, dead_letters, deduplicates) = options;
         if nth % 25 == 24 {
             let fresh = runtime.block_on(TestBroker::on(Road::Fused));
             let old = broker.replace(fresh);
@@ -237,10 +251,10 @@ fn a_bundle_happens_whole_or_not_at_all() {
         let broker = broker.borrow();
         let model = Model::new(Options { retry_limit, holds: false, dead_letters }, PARTITIONS);
         let stored = vec![Vec::new(); PARTITIONS];
-        let mut run = Run { watched: Watched::new(&broker, format!("q{nth}"), model), stored };
+        let mut run = Run { watched: Watched::new(&broker, format!("q{nth}"), model), stored, deduplicates };
         runtime.block_on(async {
-            let options =
-                json!({ "retryLimit": retry_limit, "deadLetterQueue": dead_letters, "dlqAfterMaxRetries": false });
+            let options = json!({ "retryLimit": retry_limit, "deadLetterQueue": dead_letters, "dlqAfterMaxRetries": false,
+                                  "dedupWindowSeconds": if deduplicates { 3600 } else { 0 } });
             run.broker.configure(&run.queue, options).await;
             for op in &ops {
                 run.step(op).await?;

@@ -84,6 +84,14 @@ pub struct Position {
     pub retry_count: i32,
 }
 
+impl Position {
+    /// Failed acks that still count once the cursor is at `cursor`. The retry budget belongs to the message at the cursor, so
+    /// any move resets it.
+    pub fn retry_count_at(&self, cursor: Offset) -> i32 {
+        if cursor > self.committed { 0 } else { self.retry_count }
+    }
+}
+
 /// The queue options that matter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RetryPolicy {
@@ -156,11 +164,19 @@ impl Effect {
     }
 
     /// The retry count after it.
-    pub fn retry_count(&self, before: i32) -> i32 {
-        match self {
-            Effect::Nothing | Effect::Advance { .. } | Effect::Redeliver { charged: false, .. } => before,
-            Effect::Redeliver { charged: true, .. } => before.saturating_add(1),
-            Effect::Finish { .. } | Effect::GiveUp { .. } | Effect::Unfileable { .. } => 0,
+    pub fn retry_count(&self, before: Position) -> i32 {
+        match *self {
+            Effect::Nothing => before.retry_count,
+            Effect::Redeliver { to, charged, .. } => before.retry_count_at(to).saturating_add(i32::from(charged)),
+            Effect::Advance { .. } | Effect::Finish { .. } | Effect::GiveUp { .. } | Effect::Unfileable { .. } => 0,
+        }
+    }
+
+    /// The retry count that its dead letter records. Failures of messages that the same call completes are not included.
+    pub fn letter_retry_count(&self, before: Position) -> i32 {
+        match *self {
+            Effect::GiveUp { prefix, .. } => before.retry_count_at(prefix),
+            _ => 0,
         }
     }
 
@@ -223,7 +239,7 @@ pub fn decide(position: Position, policy: RetryPolicy, items: impl Iterator<Item
     let to = completed.unwrap_or(committed);
     match signal {
         Some((at, Signal::Retry)) => Effect::Redeliver { to, at, charged: false },
-        Some((at, Signal::Failed)) if position.retry_count < policy.retry_limit => {
+        Some((at, Signal::Failed)) if position.retry_count_at(to) < policy.retry_limit => {
             Effect::Redeliver { to, at, charged: true }
         }
         Some((at, Signal::Failed)) => Effect::GiveUp { at, prefix: to, filed: policy.dead_letters },

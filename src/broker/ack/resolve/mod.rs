@@ -2,7 +2,7 @@
 //! definition of what the fast path must answer (I6).
 //!
 //! Nothing is locked between reading and writing; the write is guarded by everything the decision rested on, and a write
-//! that loses starts over (`store::acks`). Ids that are not in the ackable span move nothing, so they are looked for
+//! that loses starts over (`store::ack::cursors`). Ids that are not in the ackable span move nothing, so they are looked for
 //! below the cursor *after* the write, newest first, when its effect has been announced and nothing is held any more.
 
 pub mod decision;
@@ -138,7 +138,11 @@ impl Settler {
             let answers = self.answers(call, group, *decided).await;
             return Settled { answers, group: Some(id) };
         }
-        Settled::refused(group, None, AckError::Database("too many concurrent acks of one partition".into()))
+        Settled::refused(
+            group,
+            None,
+            AckError::Database("too many concurrent acks on one partition; send the ack again".into()),
+        )
     }
 
     /// One round of read, decide, write.
@@ -207,7 +211,12 @@ impl Settler {
     /// Looks for what is still missing, and answers.
     async fn answers(&self, call: &Call, group: &Group, decided: Decided) -> Vec<AckAnswer> {
         let Decided { row, mut resolver, slots, effect, written } = decided;
-        let below = self.search.search_below(&mut resolver, group.partition, &row).await;
+        // If an undelivered id remains, the search before the write has already covered everything below the cursor.
+        let below = if resolver.has_undelivered() {
+            Ok(())
+        } else {
+            self.search.search_below(&mut resolver, group.partition, &row).await
+        };
         let items = resolved(group.items(call), &slots, &resolver);
         answers_of(&row, &effect, &items, written, below.err().map(error_of))
     }

@@ -24,6 +24,13 @@ const MESSAGES_BYTES_MAX: usize = 4 << 20;
 /// Memory that a payload takes meanwhile: as it is stored, and unpacked.
 const COPIES: usize = 2;
 
+/// How many reads a scan of stored messages may take.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Reads {
+    One,
+    All,
+}
+
 /// Searches the stored hashes. A cheap clone; all clones share the bound on deep searches.
 #[derive(Clone, Debug)]
 pub struct Search {
@@ -38,22 +45,57 @@ impl Search {
         Search { store, memory, deep: Arc::new(Semaphore::new(DEEP_SEARCHES_MAX)) }
     }
 
-    /// Looks through the ackable span: the leased one, and above it only if the lease is not live.
+    /// Finds every id that can move the cursor. The offsets below the cursor are searched only if an id would otherwise mean a
+    /// message that was never delivered.
     pub async fn search_span(
         &self,
         resolver: &mut Resolver,
         partition: PartitionId,
         read: &SpanRead,
     ) -> StoreResult<()> {
+        self.search_above(resolver, partition, read).await?;
+        if resolver.has_undelivered() {
+            self.search_below(resolver, partition, &read.row).await?;
+        }
+        if resolver.has_undelivered() {
+            self.search_purged_below(resolver, partition, &read.row).await?;
+        }
+        Ok(())
+    }
+
+    /// Searches on both sides of the cursor, for a transaction: an id that is still missing may turn out to be one of the
+    /// transaction's own pushes, which are undelivered.
+    pub async fn search_everywhere(
+        &self,
+        resolver: &mut Resolver,
+        partition: PartitionId,
+        read: &SpanRead,
+    ) -> StoreResult<()> {
+        self.search_above(resolver, partition, read).await?;
+        self.search_below(resolver, partition, &read.row).await?;
+        if resolver.needs_below() && !read.row.leased() {
+            self.search_purged_below(resolver, partition, &read.row).await?;
+        }
+        Ok(())
+    }
+
+    /// Looks through the ackable span: the leased one, and above it only if the lease is not live.
+    async fn search_above(&self, resolver: &mut Resolver, partition: PartitionId, read: &SpanRead) -> StoreResult<()> {
         let (row, from) = (&read.row, read.from.0);
+        let open = Window::Open { delivered_to: row.delivered_to };
         let span_end = row.batch_end.map(|end| end.0).filter(|end| *end >= from);
         let (window, first_end) = match span_end {
             Some(end) => (Window::Leased, end.min(read.read_to.0)),
             None if row.leased() => return Ok(()),
-            None => (Window::Open, read.read_to.0),
+            None => (open, read.read_to.0),
         };
-        let purged_to = span_end.unwrap_or(first_end).min(row.txns_start.0 - 1);
-        self.scan_messages(resolver, partition, (from, purged_to), window).await?;
+        let (delivered_to, purged_to) = (row.delivered_to.0, row.txns_start.0 - 1);
+        self.scan_messages(resolver, partition, (from, delivered_to.min(purged_to)), window, Reads::All).await?;
+        if !row.leased() && !resolver.complete() {
+            let first = from.max(delivered_to + 1);
+            let undelivered = (first, purged_to.min(first + OPEN_PAGE_OFFSETS - 1));
+            self.scan_messages(resolver, partition, undelivered, open, Reads::One).await?;
+        }
         scan(resolver, partition, &read.hashes, (from, first_end), window)?;
         let mut next = first_end + 1;
         if let Some(end) = span_end {
@@ -71,10 +113,27 @@ impl Search {
             if permit.is_none() && size > OPEN_PAGE_OFFSETS {
                 permit = in_turn(self.deep.acquire()).await?.ok();
             }
-            next = self.page(resolver, partition, (next, next + size - 1), Window::Open).await?;
+            next = self.page(resolver, partition, (next, next + size - 1), open).await?;
             size = (size * 4).min(PAGE_OFFSETS_MAX);
         }
         Ok(())
+    }
+
+    /// Scans the stored messages at and below the cursor whose hashes were purged. A log can be kept forever, so this goes back
+    /// at most [`PAGE_OFFSETS_MAX`] offsets from the cursor.
+    async fn search_purged_below(
+        &self,
+        resolver: &mut Resolver,
+        partition: PartitionId,
+        row: &CursorRow,
+    ) -> StoreResult<()> {
+        let from = row.log_start.0.max(row.committed.0 - PAGE_OFFSETS_MAX + 1);
+        let to = row.committed.0.min(row.txns_start.0 - 1);
+        if from > to {
+            return Ok(());
+        }
+        let _permit = in_turn(self.deep.acquire()).await?.ok();
+        self.scan_messages(resolver, partition, (from, to), Window::PurgedBelow, Reads::All).await
     }
 
     /// Reads and scans one page upwards; answers where the next one starts.
@@ -90,13 +149,14 @@ impl Search {
         Ok(to + 1)
     }
 
-    /// Scans stored messages themselves. Where no lease bounds the span, one read has to do.
+    /// Scans stored messages themselves.
     async fn scan_messages(
         &self,
         resolver: &mut Resolver,
         partition: PartitionId,
         (from, to): (i64, i64),
         window: Window,
+        reads: Reads,
     ) -> StoreResult<()> {
         if from > to {
             return Ok(());
@@ -119,14 +179,14 @@ impl Search {
             let rows: Vec<HashRow> = whole.map(hashes_of).collect::<StoreResult<_>>()?;
             scan(resolver, partition, &rows, (next, to), window)?;
             match rows.last() {
-                Some(row) if window != Window::Open => next = row.last().0 + 1,
+                Some(row) if reads == Reads::All => next = row.last().0 + 1,
                 _ => break,
             }
         }
         Ok(())
     }
 
-    /// Looks for what is still missing at and below the cursor, newest first, down to what was purged.
+    /// Looks for missing and undelivered ids at and below the cursor, newest first, down to what was purged.
     pub async fn search_below(
         &self,
         resolver: &mut Resolver,
@@ -136,7 +196,7 @@ impl Search {
         let floor = row.txns_start.0.max(0);
         let (mut to, mut size) = (row.committed.0, OPEN_PAGE_OFFSETS);
         let mut permit = None;
-        while !resolver.complete() && to >= floor {
+        while resolver.needs_below() && to >= floor {
             if permit.is_none() && size > OPEN_PAGE_OFFSETS {
                 permit = in_turn(self.deep.acquire()).await?.ok();
             }

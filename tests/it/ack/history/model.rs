@@ -2,6 +2,7 @@
 //! the rules of the protocol (`docs/protocol/ack.md`) and not from the code.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 /// What a client says about a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -95,6 +96,8 @@ struct Lease {
 struct Lane {
     fates: Vec<Fate>,
     lease: Option<Lease>,
+    /// The offsets of the latest delivery. They outlive its lease, but not a seek.
+    delivered: Range<usize>,
     budget_used: i32,
     held: bool,
 }
@@ -121,7 +124,9 @@ impl Lane {
         self.fates.iter().position(|fate| *fate == Fate::Pending).unwrap_or(self.fates.len())
     }
 
+    /// Moves the cursor to `end`. The retry budget belongs to the message at the cursor, so it starts over.
     fn finish_to(&mut self, end: usize) {
+        self.budget_used = 0;
         for fate in self.fates.iter_mut().take(end).filter(|fate| **fate == Fate::Pending) {
             *fate = Fate::Finished;
         }
@@ -181,7 +186,12 @@ impl Model {
         if lane.held {
             return Vec::new();
         }
+        if first > lane.next().max(lane.delivered.start) {
+            // Retention deleted the message that the failures were charged to.
+            lane.budget_used = 0;
+        }
         lane.lease = Some(Lease { pop, end, live: true });
+        lane.delivered = first..end;
         log.ids[first..end].to_vec()
     }
 
@@ -205,7 +215,7 @@ impl Model {
         let next = next.max(log.stored_from);
         let lane = self.lanes.entry((partition, group)).or_default();
         lane.fates = (0..log.ids.len()).map(|at| if at < next { Fate::Finished } else { Fate::Pending }).collect();
-        (lane.lease, lane.budget_used, lane.held) = (None, 0, false);
+        (lane.lease, lane.delivered, lane.budget_used, lane.held) = (None, 0..0, 0, false);
     }
 
     /// The group is gone. Answers how many cursors it had.
@@ -257,18 +267,26 @@ impl Model {
         }
         let next = lane.next();
         let leased_end = lane.lease.map_or(0, |lease| lease.end);
+        let delivered_end = lane.delivered.end;
+        // A message is known by its hash, or because it is stored.
+        let known_from = log.hashes_from.min(log.stored_from);
         // Every offset that an id may mean: in the leased span all of them, past a lease that is not live the first.
-        let meant = |id: &str| -> Vec<usize> {
-            // A message is known by its hash, or because it is stored.
-            let from = next.max(log.hashes_from.min(log.stored_from));
-            let hits = |range: std::ops::Range<usize>| range.filter(|o| log.ids[*o] == id).collect::<Vec<_>>();
+        let candidates = |id: &str| -> Vec<usize> {
+            let from = next.max(known_from);
+            let hits = |range: Range<usize>| range.filter(|o| log.ids[*o] == id).collect::<Vec<_>>();
             let spanned = hits(from.min(leased_end)..leased_end);
             if !spanned.is_empty() || live.is_some() {
                 return spanned;
             }
             hits(from.max(leased_end).min(log.ids.len())..log.ids.len()).into_iter().take(1).collect()
         };
-        let behind = |id: &str| (log.hashes_from..next).any(|offset| log.ids[offset] == id);
+        // An ack of a finished message must not reach a later message with the same id that nobody has received.
+        let is_repeated = |id: &str| {
+            candidates(id).first().is_some_and(|offset| *offset >= delivered_end)
+                && (known_from..next).any(|offset| log.ids[offset] == id)
+        };
+        let meant = |id: &str| if is_repeated(id) { Vec::new() } else { candidates(id) };
+        let behind = |id: &str| is_repeated(id) || (log.hashes_from..next).any(|offset| log.ids[offset] == id);
 
         let mut completed = vec![false; log.ids.len()];
         let mut signals: Vec<Option<Status>> = vec![None; log.ids.len()];
@@ -297,7 +315,7 @@ impl Model {
                 lane.budget_used += 1;
                 lane.held |= options.holds;
             } else if signal != Status::Retry {
-                let keep = signal == Status::Dlq || options.dead_letters;
+                let (keep, retries) = (signal == Status::Dlq || options.dead_letters, lane.budget_used);
                 if keep && at < log.stored_from {
                     rejected = Some(at);
                 } else {
@@ -309,7 +327,7 @@ impl Model {
                     let nacks = || said.iter().filter(|i| i.status != Status::Completed && i.reason.is_some());
                     let own = nacks().find(|i| meant(&i.id).first() == Some(&at)).or_else(|| nacks().next());
                     let reason = own.and_then(|i| i.reason.clone()).unwrap_or_else(|| "Retries exhausted".to_owned());
-                    let letter = (at as i64, log.ids[at].clone(), reason, lane.budget_used);
+                    let letter = (at as i64, log.ids[at].clone(), reason, retries);
                     self.letters.entry((partition, group.0)).or_default().push(letter);
                 }
                 (lane.budget_used, lane.held) = (0, false);

@@ -49,10 +49,9 @@ fn silence_completes_and_the_end_of_the_batch_releases() {
 
 #[test]
 fn the_lowest_signal_clamps_and_the_strongest_one_decides() {
-    // The example of seed 000.
-    let seed = [at(10, COMPLETED), at(11, FAILED), at(12, COMPLETED), at(13, COMPLETED)];
-    assert_eq!(effect(&seed), Effect::Redeliver { to: Offset(10), at: Offset(11), charged: true });
-    assert!(seed.iter().all(|item| verdict(&effect(&seed), *item) == AckVerdict::Done { dlq: false }));
+    let mixed = [at(10, COMPLETED), at(11, FAILED), at(12, COMPLETED), at(13, COMPLETED)];
+    assert_eq!(effect(&mixed), Effect::Redeliver { to: Offset(10), at: Offset(11), charged: true });
+    assert!(mixed.iter().all(|item| verdict(&effect(&mixed), *item) == AckVerdict::Done { dlq: false }));
 
     let tie = [at(11, RETRY), at(11, DLQ), at(11, FAILED), at(11, COMPLETED), at(13, DLQ)];
     let gives_up = Effect::GiveUp { at: Offset(11), prefix: Offset(9), filed: true };
@@ -67,7 +66,7 @@ fn the_budget_is_retry_limit_redeliveries() {
     for (count, limit, charged) in [(0, 3, true), (2, 3, true), (3, 3, false), (0, 0, false), (0, -1, false)] {
         let got = decide(row(count), policy(limit, true), [at(10, FAILED)].into_iter());
         assert_eq!(matches!(got, Effect::Redeliver { charged: true, .. }), charged, "{count} of {limit}");
-        assert_eq!(got.retry_count(count), if charged { count + 1 } else { 0 });
+        assert_eq!(got.retry_count(row(count)), if charged { count + 1 } else { 0 });
     }
     let dropped = decide(row(3), policy(3, false), [at(10, FAILED)].into_iter());
     assert_eq!(dropped, Effect::GiveUp { at: Offset(10), prefix: Offset(9), filed: false });
@@ -88,7 +87,7 @@ fn a_dead_letter_without_message_keeps_the_completed_prefix() {
     let items = [at(12, COMPLETED), at(13, DLQ), at(14, FAILED)];
     let gone = effect(&items).without_message();
     assert_eq!(gone, Effect::Unfileable { at: Offset(13), to: Offset(12) });
-    assert!(gone.releases() && gone.retry_count(2) == 0);
+    assert!(gone.releases() && gone.retry_count(row(2)) == 0);
     assert_eq!(verdict(&gone, items[1]), AckVerdict::DlqRejected);
     assert_eq!(verdict(&gone, items[2]), AckVerdict::Done { dlq: false });
 }
@@ -143,7 +142,7 @@ fn model(
     for offset in start..len {
         if let Some(signal) = signals[offset] {
             out.released = true;
-            let give_up = signal == Signal::Dlq || (signal == Signal::Failed && retry_count >= policy.retry_limit);
+            let give_up = signal == Signal::Dlq || (signal == Signal::Failed && out.retry_count >= policy.retry_limit);
             if give_up {
                 // Passing the poison passes the silent gap below it too.
                 silent.drain(..).for_each(|o: usize| fates[o] = Fate::Finished);
@@ -159,6 +158,7 @@ fn model(
         silent.push(offset);
         if completed[offset] {
             silent.drain(..).for_each(|o| fates[o] = Fate::Finished);
+            out.retry_count = 0;
         }
     }
     let cursor = fates.iter().rposition(|f| *f != Fate::Pending);
@@ -214,7 +214,7 @@ proptest! {
             prop_assert_eq!(*fate != Fate::Pending, offset as i64 <= cursor.0, "offset {}", offset);
             prop_assert_eq!(*fate == Fate::Filed, effect.dead_letter() == Some(Offset(offset as i64)));
         }
-        prop_assert_eq!(effect.retry_count(retry_count), want.retry_count);
+        prop_assert_eq!(effect.retry_count(position), want.retry_count);
         prop_assert_eq!(effect.releases(), want.released);
 
         for item in &items {

@@ -41,10 +41,27 @@ fn the_window_bounds_what_counts() {
 #[test]
 fn without_a_lease_the_lowest_occurrence_counts() {
     let (mut resolver, slots) = Resolver::new([Some(hash(7))].into_iter());
-    resolver.scan(&row(10, &[1, 7]), 10..=i64::MAX, Window::Open).unwrap();
-    resolver.scan(&row(12, &[7]), 10..=i64::MAX, Window::Open).unwrap();
+    let open = Window::Open { delivered_to: Offset(9) };
+    resolver.scan(&row(10, &[1, 7]), 10..=i64::MAX, open).unwrap();
+    resolver.scan(&row(12, &[7]), 10..=i64::MAX, open).unwrap();
     assert_eq!(resolver.place(slots[0]), span(11, 11));
     assert!(resolver.complete());
+}
+
+#[test]
+fn a_copy_below_the_cursor_takes_precedence_over_an_undelivered_one_only() {
+    let above = (row(10, &[7, 8, 9]), Window::Open { delivered_to: Offset(10) });
+    for below in [Window::Below, Window::PurgedBelow] {
+        let below = (row(0, &[7, 8, 6]), below);
+        let (mut resolver, slots) = Resolver::new([7, 8, 9, 6].map(|n| Some(hash(n))).into_iter());
+        for (row, window) in [&above, &below] {
+            resolver.scan(row, 0..=i64::MAX, *window).unwrap();
+        }
+        let places: Vec<_> = slots.iter().map(|slot| resolver.place(*slot)).collect();
+        let only_below = if below.1 == Window::Below { Place::BelowCursor } else { Place::Unresolvable };
+        assert_eq!(places, [span(10, 10), Place::BelowCursor, span(12, 12), only_below]);
+        assert!(resolver.has_undelivered());
+    }
 }
 
 #[test]
