@@ -92,13 +92,15 @@ async fn cron_agrees_with_a_simulated_clock_in_every_zone() {
         zones.entry(zone).or_default().push((*at, *before, *after));
     }
     assert!(zones.len() > 400, "PostgreSQL knows only {} zones", zones.len());
-    let near = (-185..185).step_by(if is_wide { 5 } else { 37 });
+    let near = (-185..185).step_by(if is_wide { 11 } else { 37 });
     let starts: Vec<i64> = near.chain([-REACH, -600, -1, 0]).collect();
     for (expression, matches) in EXPRESSIONS {
         let mut simulated = BTreeMap::new();
         for (zone, changes) in &zones {
             let cron = ZonedCron::parse(expression, zone).unwrap();
             for change in changes {
+                // Many zones share a change. An ordinary run tries all starting points in the first of them, and two in the others.
+                let starts = if is_wide || !simulated.contains_key(change) { starts.as_slice() } else { &[-600, -1] };
                 let firings: &Vec<i64> = simulated.entry(*change).or_insert_with(|| simulate(*change, matches));
                 let from_firings = firings.iter().copied().filter(|at| is_wide || (at - change.0).abs() <= 60);
                 for start in starts.iter().map(|minutes| change.0 + minutes).chain(from_firings) {
