@@ -57,8 +57,8 @@ impl<'a> Upload<'a> {
         if size.cost <= SMALL_BYTES_MAX {
             return memory.grow(held, purpose, bytes, size.cost).await;
         }
-        // An upload that holds its full cost will not wait again.
-        let unfinished = if bytes < size.cost { bytes.div_ceil(UNIT_BYTES) } else { 0 };
+        // An upload that reserves its full cost in advance may slow down and fall back to its buffer, so that still counts.
+        let unfinished = if bytes < size.cost { bytes } else { size.length }.div_ceil(UNIT_BYTES);
         let held = match held {
             Some(held) if bytes <= held.bytes() => {
                 self.register(unfinished, 0);
@@ -116,6 +116,22 @@ mod tests {
     use super::*;
 
     const MIB: usize = 1 << 20;
+
+    #[tokio::test]
+    async fn an_upload_that_gives_back_its_advance_can_still_finish() {
+        let memory = Memory::new(32 * MIB);
+        let size = Size { length: 4 * MIB, cost: 24 * MIB, is_final: true };
+        let [mut first, mut second] = [(); 2].map(|()| Upload::new(&memory, Purpose::Request, PATIENCE));
+        let advance = first.grow(None, size.cost, size).await.unwrap();
+        let mut waiting = Box::pin(second.grow(None, 2 * MIB, size));
+        assert!(futures_util::poll!(waiting.as_mut()).is_pending());
+        let mut buffer = first.grow(Some(advance), 2 * MIB, size).await.unwrap();
+        buffer.shrink(2 * MIB);
+        assert!(futures_util::poll!(waiting.as_mut()).is_pending());
+        drop(first.grow(Some(buffer), size.cost, size).await.unwrap());
+        drop(first);
+        assert_eq!(waiting.await.unwrap().bytes(), 2 * MIB);
+    }
 
     #[tokio::test]
     async fn uploads_that_each_need_the_whole_share_finish_one_after_the_other() {
