@@ -19,6 +19,7 @@ use crate::broker::messages::segment::Frames;
 use crate::ids::{Offset, PartitionId, QueueName, TenantId, escaped_len};
 use crate::store::inspect::messages::{HashRun, PlaceFilter, RunWindow};
 pub use crate::store::inspect::messages::{MessagePlace, PlaceCursor};
+use crate::store::inspect::row_meter;
 use crate::store::messages::segments::{Reading, Span};
 
 /// Most messages of one page.
@@ -157,21 +158,20 @@ impl Inspection {
             },
             None => None,
         };
-        let (places, more_places) = self
-            .store
-            .message_places(&PlaceFilter {
-                tenant: filter.tenant,
-                queue: filter.queue.clone(),
-                namespace: filter.namespace.clone(),
-                task: filter.task.clone(),
-                partition: filter.partition.clone(),
-                recent: if filter.partition.is_some() { Vec::new() } else { self.activity.recent(queue) },
-                from: filter.from,
-                queues_max: QUEUES_MAX,
-                candidates_max: CANDIDATES_MAX,
-                places_max: PLACES_MAX as i64,
-            })
-            .await?;
+        let wanted = PlaceFilter {
+            tenant: filter.tenant,
+            queue: filter.queue.clone(),
+            namespace: filter.namespace.clone(),
+            task: filter.task.clone(),
+            partition: filter.partition.clone(),
+            recent: if filter.partition.is_some() { Vec::new() } else { self.activity.recent(queue) },
+            from: filter.from,
+            queues_max: QUEUES_MAX,
+            candidates_max: CANDIDATES_MAX,
+            places_max: PLACES_MAX as i64,
+        };
+        // `load` reserves for the names. Holding a second reservation would make a large page wait for itself.
+        let (places, more_places) = row_meter::unmetered(self.store.message_places(&wanted)).await?;
         let (found, cursors, more_letters) = self.merge(filter, &places, limit + skip).await?;
         let is_cut = found.len() < limit + skip && (more_places || more_letters || places.len() >= PLACES_MAX);
         let page: Vec<Found> = found.into_iter().skip(skip).take(limit).collect();

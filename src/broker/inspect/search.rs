@@ -15,6 +15,7 @@ use super::messages::{ListedMessage, MessagePlace, MessageStatus, PlaceCursor, S
 use crate::broker::concurrency::memory::{Held, Purpose};
 use crate::broker::error::{BrokerError, BrokerResult};
 use crate::ids::{Offset, TransactionHash};
+use crate::store::inspect::row_meter;
 
 /// After so long a search takes no further step.
 pub const TIME_MAX: Duration = Duration::from_secs(3);
@@ -111,7 +112,7 @@ impl Inspection {
         let (mut unread, mut next_page) = (VecDeque::new(), Some(search.after.clone().unwrap_or_default()));
         loop {
             if let Some(from) = next_page.take_if(|_| unread.is_empty()) {
-                (unread, next_page) = self.page_from(search, &from).await?;
+                (unread, next_page) = row_meter::unmetered(self.page_from(search, &from)).await?;
             }
             let (records, _held) = self.read_on(search.written.tenant, &mut unread).await?;
             for (place, record) in records {

@@ -43,13 +43,12 @@ impl Case {
         }
         let template = names.in_json(self.body);
         let room = (BODY_MIB * MIB).saturating_sub(template.len());
-        REPETITION.replace(&template, |found: &Captures<'_>| repeated(found, scale, room)).into_owned()
+        REPETITION.replace_all(&template, |found: &Captures<'_>| repeated(found, scale, room)).into_owned()
     }
 
-    async fn send(&self, client: &Client, names: &Names, body: String) -> Reply {
+    async fn send(&self, client: &Client, names: &Names, body: String) -> reqwest::Result<Reply> {
         let (method, body) = (self.route.method.name().parse().unwrap(), (!body.is_empty()).then(|| body.into()));
-        let reply = client.try_send(method, &names.in_url(self.target), body).await;
-        reply.unwrap_or_else(|error| panic!("{}: {}", self.target, error.without_url()))
+        client.try_send(method, &names.in_url(self.target), body).await
     }
 }
 
@@ -63,7 +62,7 @@ fn repeated(found: &Captures<'_>, scale: usize, room: usize) -> String {
 }
 
 /// The reply, and by how much the resident memory of the broker grew at its peak.
-async fn measured(process: &BrokerProcess, request: impl Future<Output = Reply>) -> (Reply, usize) {
+async fn measured<T>(process: &BrokerProcess, request: impl Future<Output = T>) -> (T, usize) {
     // Resets the peak.
     std::fs::write(process.told_in("clear_refs"), "5").unwrap();
     let before = process.memory_now();
@@ -81,6 +80,7 @@ async fn stays_under_the_cap(scale: usize) {
     for case in cases() {
         let label = format!("{} {} {:.60}", case.route.method.name(), case.target, case.body);
         let (reply, growth) = measured(&process, case.send(&client, &names, case.body(&names, scale))).await;
+        let reply = reply.unwrap_or_else(|error| panic!("{label}: {}", error.without_url()));
         if reply.status != case.status || growth > GROWTH_MAX {
             failures.push(format!("{label}: {} MiB, status {}: {:.200}", growth / MIB, reply.status, reply.text));
         }
@@ -91,8 +91,10 @@ async fn stays_under_the_cap(scale: usize) {
         let bytes = if case.route.is_timed { BODY_MIB * MIB } else { COMMAND_BYTES_MAX } * scale / LARGEST;
         let string = format!("\"{}\"", "\u{7f}".repeat(bytes - 2));
         let (reply, growth) = measured(&process, case.send(&client, &names, string)).await;
-        if reply.status >= 500 || growth > GROWTH_MAX {
-            failures.push(format!("{label}, as a string: {} MiB, status {}", growth / MIB, reply.status));
+        // A route that responds without reading the body may close the connection while the client is still sending.
+        let status = reply.ok().map(|reply| reply.status);
+        if status >= Some(500) || growth > GROWTH_MAX {
+            failures.push(format!("{label}, as a string: {} MiB, status {status:?}", growth / MIB));
         }
     }
     assert!(failures.is_empty(), "the cap is {} MiB: {failures:#?}", GROWTH_MAX / MIB);
