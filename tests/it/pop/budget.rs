@@ -173,12 +173,17 @@ async fn a_batch_stops_at_what_the_ids_take() {
         broker.push((0..1_000).map(item).collect()).await;
     }
     let pop = Pop::queue("q").group("g").all().batch(10_000).partitions(8).wait_ms(30_000);
-    let mut claimed = Vec::new();
-    while claimed.iter().sum::<i64>() < 8 {
+    let mut delivered = 0;
+    while delivered < 8_000 {
         let popped = broker.pop(&pop).await;
-        assert!(!popped.is_empty(), "{claimed:?}");
-        assert_eq!(popped.messages.len() as i64, 1_000 * popped.partitions_claimed);
-        claimed.push(popped.partitions_claimed);
+        // A response takes an eighth of the budget.
+        assert!(
+            (1..=(4 << 20) / 1_000).contains(&popped.messages.len()),
+            "{} after {delivered}",
+            popped.messages.len()
+        );
+        assert!(broker.ack("g", popped.items("completed")).await.iter().all(|result| result.success));
+        delivered += popped.messages.len();
     }
-    assert!(claimed.len() > 1, "{claimed:?}");
+    assert_eq!(delivered, 8_000);
 }
