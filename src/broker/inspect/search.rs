@@ -98,7 +98,7 @@ impl Inspection {
             let found = self.scan(search, &mut searched).await?;
             let bytes = found.iter().map(|(place, record)| SHOWN_COPIES * record.weight() + row_bytes(place)).sum();
             searched.held = Some(self.memory.take(Purpose::Request, bytes).await?);
-            searched.messages = self.with_status(found).await?;
+            searched.messages = row_meter::unmetered(self.with_status(found)).await?;
         }
         if searched.messages.is_empty() && searched.next.is_some() && search.after.is_none() {
             self.look_ahead(search, &mut searched).await?;

@@ -49,8 +49,12 @@ struct Entry {
 }
 
 /// Enumerates partitions by name, or those written since an instant.
-pub async fn changed(State(state): State<AppState>, caller: Caller, body: CommandBody) -> Result<Response, ApiError> {
-    let body: Body = serde_json::from_slice(&body).map_err(ApiError::bad_body)?;
+pub async fn changed(
+    State(state): State<AppState>,
+    caller: Caller,
+    mut sent: CommandBody,
+) -> Result<Response, ApiError> {
+    let body: Body = serde_json::from_slice(&sent).map_err(ApiError::bad_body)?;
     let entries = body.entries.unwrap_or_default();
     if entries.len() > ENTRIES_MAX {
         return Err(ApiError::BadRequest(format!(
@@ -73,6 +77,8 @@ pub async fn changed(State(state): State<AppState>, caller: Caller, body: Comman
         };
         asked.push((entry, since));
     }
+    // Only the entries are left, and the rows need the memory.
+    sent.held.shrink(2 * sent.bytes.len());
     let inspection = state.broker()?.inspection();
     let safe = inspection.safe_time().await?;
     let bytes_max = state.memory.answer_bytes_max(RESPONSE_BYTES_MAX);

@@ -8,7 +8,7 @@ use regent::http::routes::{self, Route};
 use regex::{Captures, Regex};
 
 use super::stored::{Names, store};
-use super::{BODY_MIB, MIB, REQUESTS_MIB, small_broker};
+use super::{BODY_MIB, MIB, REQUESTS_MIB, documented, small_broker};
 use crate::access::foreign::route_of;
 use crate::harness::{BrokerProcess, Client, Database, Reply};
 
@@ -20,7 +20,8 @@ const COMMAND_BYTES_MAX: usize = MIB;
 const LARGEST: usize = 10;
 
 struct Case {
-    status: u16,
+    /// The expected status at the usual size, and at the largest.
+    statuses: [u16; 2],
     route: &'static Route,
     target: &'static str,
     body: &'static str,
@@ -30,7 +31,8 @@ fn cases() -> Vec<Case> {
     let case = |line: &'static str| {
         let mut words = line.splitn(4, ' ');
         let [status, method, target, body] = [(); 4].map(|()| words.next().unwrap_or_default());
-        Case { status: status.parse().unwrap(), route: route_of(method, target), target, body }
+        let statuses: [&str; 2] = status.split_once('/').unwrap_or((status, status)).into();
+        Case { statuses: statuses.map(|status| status.parse().unwrap()), route: route_of(method, target), target, body }
     };
     include_str!("requests.txt").lines().filter(|line| !line.is_empty() && !line.starts_with('#')).map(case).collect()
 }
@@ -61,13 +63,15 @@ fn repeated(found: &Captures<'_>, scale: usize, room: usize) -> String {
     all.trim_end_matches(',').to_owned()
 }
 
-/// The reply, and by how much the resident memory of the broker grew at its peak.
+/// The reply, and by how much the resident memory of the broker grew at its peak: all of it, if that is more than is documented.
 async fn measured<T>(process: &BrokerProcess, request: impl Future<Output = T>) -> (T, usize) {
     // Resets the peak.
     std::fs::write(process.told_in("clear_refs"), "5").unwrap();
     let before = process.memory_now();
     let reply = request.await;
-    (reply, process.memory_peak().saturating_sub(before))
+    let peak = process.memory_peak();
+    // Memory that the allocator has kept can hide growth, so the whole process is held to the documented bound as well.
+    (reply, if peak < documented() { peak.saturating_sub(before) } else { peak })
 }
 
 async fn stays_under_the_cap(scale: usize) {
@@ -81,7 +85,7 @@ async fn stays_under_the_cap(scale: usize) {
         let label = format!("{} {} {:.60}", case.route.method.name(), case.target, case.body);
         let (reply, growth) = measured(&process, case.send(&client, &names, case.body(&names, scale))).await;
         let reply = reply.unwrap_or_else(|error| panic!("{label}: {}", error.without_url()));
-        if reply.status != case.status || growth > GROWTH_MAX {
+        if reply.status != case.statuses[usize::from(scale == LARGEST)] || growth > GROWTH_MAX {
             failures.push(format!("{label}: {} MiB, status {}: {:.200}", growth / MIB, reply.status, reply.text));
         }
         if case.body.is_empty() {
