@@ -19,7 +19,7 @@ use crate::store::inspect::row_meter;
 
 /// After so long a search takes no further step.
 pub const TIME_MAX: Duration = Duration::from_secs(3);
-/// Payload bytes of what was found that end a search.
+/// Bytes of payloads and names found that end a search.
 const FOUND_BYTES_MAX: usize = 4 << 20;
 const PAGE_PARTITIONS: usize = 500;
 /// Rows of hashes that are looked at for a transaction id: some ten million messages where they are pushed in batches.
@@ -122,7 +122,7 @@ impl Inspection {
                 }
                 searched.looked_at += 1;
                 if pattern.fits(&record) {
-                    bytes += record.weight();
+                    bytes += record.weight() + row_bytes(&place) / SHOWN_COPIES;
                     found.push((place, record));
                 }
             }

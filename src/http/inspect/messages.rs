@@ -36,6 +36,8 @@ pub const ROUTES: &[Route] = &[
 ];
 
 const LIMIT_DEFAULT: i64 = 200;
+/// A response that holds more memory than this is measured before it is written, because a growing buffer briefly exists twice.
+const MEASURED_FROM_BYTES: usize = 32 << 20;
 
 /// A timestamp of the query; a bad one is a 400 that names it.
 pub fn instant_of(query: &Query, key: &str) -> Result<Option<DateTime<Utc>>, ApiError> {
@@ -196,11 +198,31 @@ pub async fn list(State(state): State<AppState>, caller: Caller, query: Query) -
 
 /// An answer that keeps its memory until it is sent.
 pub(super) fn answer(body: &impl Serialize, held: Option<Held>) -> Result<Response, ApiError> {
-    let body = serde_json::to_vec(body).map_err(|error| BrokerError::Failed(error.to_string()))?;
+    let failed = |error: serde_json::Error| BrokerError::Failed(error.to_string());
+    let mut length = ByteCount(0);
+    if held.as_ref().is_some_and(|held| held.bytes() > MEASURED_FROM_BYTES) {
+        serde_json::to_writer(&mut length, body).map_err(failed)?;
+    }
+    let mut out = Vec::with_capacity(length.0);
+    serde_json::to_writer(&mut out, body).map_err(failed)?;
     Ok(match held {
-        Some(held) => kept_json(body, held),
-        None => ([(header::CONTENT_TYPE, "application/json")], body).into_response(),
+        Some(held) => kept_json(out, held),
+        None => ([(header::CONTENT_TYPE, "application/json")], out).into_response(),
     })
+}
+
+/// Counts what is written to it.
+struct ByteCount(usize);
+
+impl std::io::Write for ByteCount {
+    fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
+        self.0 += bytes.len();
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> std::io::Result<()> {
+        Ok(())
+    }
 }
 
 #[derive(Serialize)]
