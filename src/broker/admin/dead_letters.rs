@@ -230,7 +230,8 @@ impl DeadLetters {
             letters.push(letter);
         }
         let held = self.memory.cover(held, Purpose::Request, bytes + shown + LETTER_BYTES * letters.len()).await?;
-        let is_truncated = letters.len() < rows && shown > bytes_max;
+        // An encrypted payload is longer as stored than as shown, so either measure may have ended the page.
+        let is_truncated = letters.len() < rows && shown.max(bytes) > bytes_max;
         Ok(LetterListing { letters, is_truncated, held })
     }
 

@@ -18,7 +18,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 const QUEUED_MAX: Duration = Duration::from_secs(2);
 /// A refused body must be sent again, so an upload waits one second longer for each of these.
 const BYTES_PER_SECOND_OF_WAIT: usize = 1 << 20;
-/// A body of unknown length that has filled this fraction of its share is assumed to need the whole share.
+/// A body of unknown length that has filled this fraction of its share is assumed to need the whole share, for half of its wait.
 const UNKNOWN_LENGTH_DIVISOR: usize = 64;
 
 /// What is known about the size of an upload.
@@ -57,8 +57,10 @@ impl<'a> Upload<'a> {
         if size.cost <= SMALL_BYTES_MAX {
             return memory.grow(held, purpose, bytes, size.cost).await;
         }
-        // An upload that reserves its full cost in advance may slow down and fall back to its buffer, so that still counts.
-        let unfinished = if bytes < size.cost { bytes } else { size.length }.div_ceil(UNIT_BYTES);
+        // A large upload that reserves its full cost in advance may slow down and fall back to its buffer, so that still counts.
+        // Smaller ones do not count: a steady stream of them would keep a large upload out of the queue for memory.
+        let advance = if size.cost / UNIT_BYTES > self.share().units / 2 { size.length } else { 0 };
+        let unfinished = if bytes < size.cost { bytes } else { advance }.div_ceil(UNIT_BYTES);
         let held = match held {
             Some(held) if bytes <= held.bytes() => {
                 self.register(unfinished, 0);
@@ -67,11 +69,13 @@ impl<'a> Upload<'a> {
             held => held,
         };
         let is_open_ended = !size.is_final && unfinished > self.share().units / UNKNOWN_LENGTH_DIVISOR;
-        let needed = if is_open_ended { usize::MAX } else { size.cost.div_ceil(UNIT_BYTES) };
-        let needed = self.share().permits(needed, None) as usize;
         let wait = PATIENCE + Duration::from_secs((size.length / BYTES_PER_SECOND_OF_WAIT) as u64);
-        let (deadline, before) = (Instant::now() + wait.min(self.wait_max), self.units);
-        while Instant::now() < deadline {
+        let (begun, wait, before) = (Instant::now(), wait.min(self.wait_max), self.units);
+        while begun.elapsed() < wait {
+            // The whole share is only a guess, so it may delay an upload but must not get it refused.
+            let needs_whole_share = is_open_ended && begun.elapsed() < wait / 2;
+            let needed = if needs_whole_share { usize::MAX } else { size.cost.div_ceil(UNIT_BYTES) };
+            let needed = self.share().permits(needed, None) as usize;
             if !self.register(unfinished.max(before), needed) {
                 sleep(RETRY_INTERVAL).await;
             } else if let Ok(held) = timeout(QUEUED_MAX, memory.grow(held.clone(), purpose, bytes, size.cost)).await {
