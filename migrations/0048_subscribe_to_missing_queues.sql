@@ -16,7 +16,9 @@ CREATE INDEX queue_subscriptions_seen ON queen.queue_subscriptions (seen_at);
 -- A transaction that adds a subscription, by queue name or by label, takes the same advisory lock exclusively. So either this
 -- transaction sees the subscription, or the subscriber sees the queue. The start lies a minute before the queue's creation,
 -- because the clock may be set back a little before the first push.
-CREATE FUNCTION queen.register_waiting_groups() RETURNS trigger LANGUAGE plpgsql AS $$
+-- It runs as its owner, because the role of an older broker may have no privileges on the new table.
+CREATE FUNCTION queen.register_waiting_groups() RETURNS trigger
+LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
 BEGIN
     PERFORM pg_advisory_xact_lock_shared(hashtext('queen.subscriptions'));
     WITH s AS (DELETE FROM queen.queue_subscriptions WHERE tenant = NEW.tenant AND queue_name = NEW.name RETURNING *)
@@ -27,6 +29,7 @@ BEGIN
     FROM s ON CONFLICT (queue_id, name) DO NOTHING;
     RETURN NULL;
 END $$;
+REVOKE ALL ON FUNCTION queen.register_waiting_groups FROM PUBLIC;
 -- Triggers fire in name order: this one takes the lock before the queues_labelled_* triggers read their subscriptions.
 CREATE TRIGGER queues_awaited AFTER INSERT OR UPDATE OF namespace, task ON queen.queues
     FOR EACH ROW EXECUTE FUNCTION queen.register_waiting_groups();

@@ -12,8 +12,9 @@ CREATE TABLE queen.settled_partitions (
     PRIMARY KEY (lease_id, partition_id)
 ) WITH (vacuum_truncate = off);
 
+-- It runs as its owner, because the role of an older broker may have no privileges on the new table.
 CREATE FUNCTION queen.purge_settled_partitions() RETURNS trigger
-LANGUAGE plpgsql AS $$
+LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
 BEGIN
     DELETE FROM queen.settled_partitions s WHERE s.lease_id = ANY (ARRAY(SELECT l.id FROM purged l));
     RETURN NULL;

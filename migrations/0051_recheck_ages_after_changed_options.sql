@@ -12,7 +12,9 @@ CREATE TABLE queen.retention_rechecks (
 CREATE INDEX retention_rechecks_next ON queen.retention_rechecks (queued_at);
 
 -- Locks retention_rechecks before retention_queues, as the retention loop does.
-CREATE OR REPLACE FUNCTION queen.note_queue_windows() RETURNS trigger LANGUAGE plpgsql AS $$
+-- It runs as its owner, because the role of an older broker may have no privileges on the new table.
+CREATE OR REPLACE FUNCTION queen.note_queue_windows() RETURNS trigger
+LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
 BEGIN
     IF TG_OP = 'UPDATE' AND (OLD.retention_enabled, OLD.retention_seconds, OLD.completed_retention_seconds,
             OLD.max_wait_time_seconds, OLD.retention_sink_hold, OLD.retention_sink_hold_max_seconds)
@@ -27,6 +29,7 @@ BEGIN
     ON CONFLICT (queue_id, kind) DO UPDATE SET check_at = excluded.check_at;
     RETURN NULL;
 END $$;
+REVOKE ALL ON FUNCTION queen.note_queue_windows FROM PUBLIC;
 
 -- Options may have changed before this migration.
 INSERT INTO queen.retention_rechecks (queue_id)
