@@ -39,6 +39,7 @@
 //! [`gathering`] implements `minPopWaitTime`, and [`width`] chooses how many partitions an `autopilot` pop takes.
 
 mod births;
+mod deadlines;
 mod feeds;
 pub mod gathering;
 pub mod group;
@@ -76,8 +77,6 @@ use width::{GroupWidth, Sight};
 const SEED_PAGE: i64 = 1000;
 /// A group that nobody popped here for this long is forgotten; its next pop seeds it again.
 const GROUP_IDLE: Duration = Duration::from_secs(120);
-/// Pause between two looks at pops that are parked beside something ready.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
 /// While other brokers may end leases, a held partition is looked at again after this long: their word may be lost.
 const HOLD_MAX: Duration = Duration::from_secs(1);
 /// Held partitions that are looked at in that time; where there are more, each waits longer for its turn.
@@ -362,42 +361,6 @@ impl ReadyIndex {
     pub fn size(&self) -> (usize, usize, usize) {
         let groups = self.groups();
         (groups.iter().map(|group| group.state().size().0).sum(), groups.len(), self.inner.deadlines.lock().len())
-    }
-
-    /// Wakes whatever has come due, and now and then who waits beside something ready, for ever. One task per broker.
-    pub async fn run_deadlines(self) {
-        let mut look = tokio::time::interval(LOOK_EVERY);
-        look.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        loop {
-            let next = self.inner.deadlines.lock().first().map(|(at, ..)| *at);
-            if next.is_some_and(|at| at <= Instant::now()) {
-                self.fire_due();
-                continue;
-            }
-            tokio::select! {
-                () = tokio::time::sleep_until(next.unwrap_or_else(|| Instant::now() + LOOK_EVERY).into()) => {}
-                () = self.inner.earlier_deadline.notified() => {}
-                _ = look.tick() => self.wake_beside_ready(),
-            }
-        }
-    }
-
-    fn fire_due(&self) {
-        const PER_ROUND: usize = 1024;
-        let now = Instant::now();
-        let mut due = Vec::new();
-        {
-            let mut deadlines = self.inner.deadlines.lock();
-            while due.len() < PER_ROUND && deadlines.first().is_some_and(|(at, ..)| *at <= now) {
-                due.extend(deadlines.pop_first());
-            }
-        }
-        for (_, group, partition) in due {
-            if let Some(group) = self.inner.groups.get(group) {
-                group.state().due(partition, now);
-                self.wake_waiting(group.queue, partition);
-            }
-        }
     }
 
     /// Forgets groups that nobody has popped here for a while. One pass; the caller repeats it.
