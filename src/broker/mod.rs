@@ -85,6 +85,7 @@ pub struct Broker {
     audit: AuditTrail,
     memory: Memory,
     known: GroupMemory,
+    late_changes: catalog::late_changes::LateChanges,
     group_admin: GroupAdmin,
     group_list: GroupList,
     ready: ReadyIndex,
@@ -294,8 +295,10 @@ impl Broker {
             let known = broker.queues.last_id(name);
             // Parsing has applied the request to nothing; applied to what the queue has, a stored value may still refuse it.
             let configured = broker.queues.configure(name, |present| request.apply(present)).await;
-            // Also if it failed: the answer may have been that of a commit.
-            broker.peers.configured(name);
+            match &configured {
+                Ok(_) => broker.peers.configured(name),
+                Err(_) => broker.forget_options(name.to_owned(), known, true),
+            }
             let made = configured.as_ref().ok().and_then(|configured| configured.as_ref().ok()).map(|queue| queue.id);
             made.or(known).into_iter().for_each(|id| broker.ready.reconsider(id));
             broker.ready.wake_named(name);
@@ -309,15 +312,23 @@ impl Broker {
         let (broker, name) = (self.clone(), name.to_owned());
         to_the_end(async move {
             let switched = broker.store.switch_queue(name.borrow(), switch).await;
-            // Also if it failed: the answer may have been that of a commit.
-            let known = broker.queues.forget(name.borrow());
-            broker.peers.configured(name.borrow());
-            switched.as_ref().map_or(known, |id| *id).into_iter().for_each(|id| broker.ready.reconsider(id));
+            broker.forget_options(name.clone(), switched.as_ref().ok().copied().flatten(), switched.is_err());
             switched?;
             // Read again at once: the disk spool must know which queues encrypt.
             Ok(broker.queues.find(name.borrow()).await?.is_some())
         })
         .await
+    }
+
+    /// Makes every broker read the queue's options again. A change that has failed may have been committed, or may commit later.
+    fn forget_options(&self, name: QueueName, id: Option<crate::ids::QueueId>, has_failed: bool) {
+        let (queues, peers, ready) = (self.queues.clone(), self.peers.clone(), self.ready.clone());
+        self.late_changes.invalidate(has_failed, move || {
+            let known = queues.forget(name.borrow());
+            peers.configured(name.borrow());
+            id.or(known).into_iter().for_each(|id| ready.reconsider(id));
+            ready.wake_named(name.borrow());
+        });
     }
 
     /// `DELETE /api/v1/resources/queues/:queue`: whether it existed.
@@ -327,13 +338,14 @@ impl Broker {
             // Its timers first: one that came due in between would make the queue again.
             while broker.store.delete_timers(name.tenant, &name.name, TIMERS_AT_ONCE).await? == TIMERS_AT_ONCE as u64 {}
             let deleted = broker.store.delete_queue(name.borrow()).await;
-            let known = broker.queues.forget(name.borrow());
             let id = deleted.as_ref().ok().and_then(|deleted| deleted.as_ref().map(|(id, _)| *id));
-            // Also if it failed: the answer may have been that of a commit.
-            for id in [known, id].into_iter().flatten() {
-                broker.known.forget_queue(id);
-                broker.peers.deleted(name.borrow(), id);
-            }
+            let (queues, groups, peers) = (broker.queues.clone(), broker.known.clone(), broker.peers.clone());
+            broker.late_changes.invalidate(deleted.is_err(), move || {
+                for id in [queues.forget(name.borrow()), id].into_iter().flatten() {
+                    groups.forget_queue(id);
+                    peers.deleted(name.borrow(), id);
+                }
+            });
             let Some((_, removal)) = deleted? else { return Ok(false) };
             broker.peers.wait_until_heard().await;
             crate::broker::catalog::removal::finish(&broker.store, &[removal]).await;

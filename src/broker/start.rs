@@ -15,6 +15,7 @@ use crate::broker::admin::groups::GroupAdmin;
 use crate::broker::admin::letter_jobs::LetterJobs;
 use crate::broker::admin::maintenance::Maintenance;
 use crate::broker::catalog::groups::GroupDirectory;
+use crate::broker::catalog::late_changes::LateChanges;
 use crate::broker::catalog::owners::Owners;
 use crate::broker::catalog::queues::QueueDirectory;
 use crate::broker::concurrency::batcher::{Batch, Batcher};
@@ -101,7 +102,8 @@ impl Broker {
         let walks = ReadyWalks::new(ready.clone(), store.generation().clone());
         let peers = Peers::new(name, store.clone(), queues.clone(), known.clone(), walks, outbox);
         let group_list = GroupList::new(store.clone());
-        let group_admin = GroupAdmin::new(store.clone(), known.clone(), peers.clone());
+        let late_changes = LateChanges::default();
+        let group_admin = GroupAdmin::new(store.clone(), known.clone(), peers.clone(), late_changes.clone());
         let dedup = DedupBudget::new(config.push.dedup_bytes_max());
         let writing = Writing {
             zstd_level: i32::from(config.push.zstd_level),
@@ -245,6 +247,7 @@ impl Broker {
             audit,
             memory,
             known,
+            late_changes,
             group_admin,
             group_list,
             ready,
@@ -285,6 +288,10 @@ impl Broker {
         supervisor.run("peer_reader", &self.peers, |peers, stop| async move { peers.run_reader(&stop).await });
         supervisor.run("maintenance", &self.maintenance, |modes, stop| async move { modes.run(&stop).await });
         supervisor.run("unknown_commits", &self.push, |push, stop| async move { push.watch_commits(&stop).await });
+        supervisor.run("late_changes", self, |broker, stop| async move {
+            stop.run_until_cancelled(broker.late_changes.run(&broker.store)).await;
+            Ok::<(), BrokerError>(())
+        });
         supervisor.run("spool_drain", &self.drain, |drain, stop| async move { drain.run(&stop).await });
         supervisor.run(staged::LOOP, &self.staged, |staged, stop| async move { staged.run(&stop).await });
         if self.timer_fire.config.sweeper {

@@ -6,6 +6,7 @@
 
 use chrono::{DateTime, Utc};
 
+use crate::broker::catalog::late_changes::LateChanges;
 use crate::broker::catalog::removal;
 use crate::broker::concurrency::detached::to_the_end;
 use crate::broker::error::{BrokerError, BrokerResult};
@@ -25,12 +26,13 @@ pub struct GroupAdmin {
     store: Store,
     memory: GroupMemory,
     peers: Peers,
+    late_changes: LateChanges,
 }
 
 impl GroupAdmin {
     /// Over what this broker remembers and whom it tells.
-    pub fn new(store: Store, memory: GroupMemory, peers: Peers) -> GroupAdmin {
-        GroupAdmin { store, memory, peers }
+    pub fn new(store: Store, memory: GroupMemory, peers: Peers, late_changes: LateChanges) -> GroupAdmin {
+        GroupAdmin { store, memory, peers, late_changes }
     }
 
     /// Reads a timestamp as PostgreSQL does; refuses what is none, naming the field.
@@ -166,6 +168,7 @@ impl GroupAdmin {
             }
         }
         let ids: Vec<GroupId> = known.into_iter().map(|(_, id)| id).collect();
-        self.forget(&ids);
+        let admin = self.clone();
+        self.late_changes.invalidate(true, move || admin.forget(&ids));
     }
 }

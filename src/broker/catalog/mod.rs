@@ -36,6 +36,7 @@
 
 pub mod groups;
 pub mod label_changes;
+pub mod late_changes;
 pub mod lookup;
 pub mod options;
 pub mod owners;

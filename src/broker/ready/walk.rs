@@ -144,7 +144,8 @@ impl ReadyWalks {
     /// Returns whether the scan must be repeated because a commit was hanging: if its broker has died, nobody announces it.
     async fn walk(&self, everything: bool, queues: &BTreeSet<QueueId>) -> BrokerResult<bool> {
         let ready = &self.inner.ready;
-        let has_hanging_commit = everything && ready.inner.store.has_hanging_commit().await?;
+        // The scan must also work where the database hides the activity of its sessions.
+        let has_hanging_commit = everything && ready.inner.store.has_hanging_commit().await.unwrap_or(false);
         counter!(names::READY_WALKS).increment(1);
         // Pops that wait by name or label are in no group's list.
         ready.keyed().wake_everybody();

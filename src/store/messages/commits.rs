@@ -24,7 +24,8 @@ impl Store {
         sqlx::query_scalar(
             "SELECT EXISTS (SELECT 1 FROM pg_stat_get_activity(NULL) a WHERE a.application_name = current_setting('application_name') \
                AND a.datid = (SELECT datid FROM pg_stat_get_activity(pg_backend_pid())) \
-               AND a.state = 'active' AND a.query = 'COMMIT' AND a.query_start < statement_timestamp() - interval '200 milliseconds')",
+               AND a.state = 'active' AND (a.query = 'COMMIT' OR a.wait_event = 'SyncRep') \
+               AND a.query_start < statement_timestamp() - interval '200 milliseconds')",
         )
         .fetch_one(&self.claims)
         .timed("looking up a commit")

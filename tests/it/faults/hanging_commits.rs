@@ -130,3 +130,31 @@ async fn a_duplicate_makes_its_partition_ready_on_every_broker() {
         }
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn options_of_a_late_commit_replace_those_cached_meanwhile() {
+    let db = Database::migrated().await;
+    let proxy = Proxy::to(&db).await;
+    let broker = Broker::tuned(&proxy.url, |config| config.postgres.statement_timeout_ms = 500).await;
+    broker.configure("q", json!({ "delayedProcessing": 3600 })).await;
+    broker.push_ids("q", "p", ["delayed"]).await;
+    assert!(take(&broker, "q", "g").await.is_empty());
+    prepare_to_hold_commits(&db).await;
+    db.execute(
+        "CREATE CONSTRAINT TRIGGER hang AFTER UPDATE ON queen.queues DEFERRABLE INITIALLY DEFERRED
+           FOR EACH ROW EXECUTE FUNCTION hang()",
+    )
+    .await;
+
+    let holder = hold_commits(&db).await.unwrap();
+    let configured = send(&broker, "/api/v1/configure", json!({ "queue": "q", "options": { "delayedProcessing": 0 } }));
+    eventually(PATIENCE, async || db.lock_waits("COMMIT").await == 1).await;
+    proxy.go_down();
+    assert_ne!(configured.await.unwrap(), Some(200), "the outcome is unknown");
+    proxy.come_back();
+    eventually(PATIENCE, async || broker.is_healthy().await).await;
+    assert!(take(&broker, "q", "g").await.is_empty());
+
+    holder.rollback().await.unwrap();
+    eventually(PATIENCE, async || take(&broker, "q", "g").await == ["delayed"]).await;
+}

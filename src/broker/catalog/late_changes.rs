@@ -1,0 +1,68 @@
+//! Changes of queues and groups whose commit may still take effect after their request has failed.
+//!
+//! The failed request invalidates the caches, but while the commit hangs (for example behind a synchronous standby) the next pop
+//! caches the old state again. So the invalidation is repeated once no commit hangs any more.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+use crate::store::Store;
+
+/// Longer than a commit must run before the store reports it as hanging.
+const POLL_EVERY: Duration = Duration::from_millis(500);
+/// A hanging commit occupies a server connection, so beyond this number the oldest request has almost certainly ended.
+const PENDING_MAX: usize = 4096;
+
+type Invalidation = Box<dyn FnOnce() + Send>;
+
+/// The invalidations that one broker has yet to repeat. A cheap clone.
+#[derive(Clone, Default)]
+pub struct LateChanges {
+    pending: Arc<Mutex<VecDeque<Invalidation>>>,
+    added: Arc<Notify>,
+}
+
+impl LateChanges {
+    /// Runs `invalidate` now, and again later if the change has failed.
+    pub fn invalidate(&self, has_failed: bool, invalidate: impl Fn() + Send + 'static) {
+        invalidate();
+        if has_failed {
+            let mut pending = self.pending.lock();
+            if pending.len() >= PENDING_MAX {
+                pending.pop_front();
+            }
+            pending.push_back(Box::new(invalidate));
+            self.added.notify_one();
+        }
+    }
+
+    /// Repeats the invalidations as their commits end. Never returns.
+    pub async fn run(&self, store: &Store) {
+        loop {
+            let count = self.pending.lock().len();
+            if count == 0 {
+                self.added.notified().await;
+                continue;
+            }
+            tokio::time::sleep(POLL_EVERY).await;
+            match store.has_hanging_commit().await {
+                Ok(true) => {}
+                Ok(false) => {
+                    let ended: Vec<Invalidation> = self.pending.lock().drain(..count).collect();
+                    ended.into_iter().for_each(|invalidate| invalidate());
+                }
+                Err(error) => tracing::debug!(%error, "could not check for hanging commits; retrying"),
+            }
+        }
+    }
+}
+
+impl std::fmt::Debug for LateChanges {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.debug_struct("LateChanges").field("pending", &self.pending.lock().len()).finish()
+    }
+}
