@@ -48,3 +48,20 @@ async fn a_page_of_long_reasons_or_traces_ends_early_and_the_next_page_continues
         assert_eq!((listed + rest[key].as_array().unwrap().len(), rest.get("truncated")), (30, None), "{target}");
     }
 }
+
+/// An encrypted payload is longer as stored than as shown.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_page_of_encrypted_dead_letters_that_ends_early_says_so() {
+    let db = Database::migrated().await;
+    let process = small_broker(&db, &[("QUEEN_ENCRYPTION_KEY", &"5e".repeat(32))]).await;
+    let client = process.client();
+    client.configure("q", json!({ "encryptionEnabled": true })).await;
+    for nth in 0..14 {
+        client.push(json!([{ "queue": "q", "partition": format!("p{nth}"), "payload": "a".repeat(1_000_000) }])).await;
+        let popped = client.pop(&Pop::partition("q", &format!("p{nth}")).group("g").all()).await;
+        assert!(client.ack_one("g", popped.messages[0].item("dlq")).await.dlq);
+    }
+    let page = client.get("/api/v1/dlq").await.expect(200).json();
+    assert!((1..14).contains(&page["messages"].as_array().unwrap().len()));
+    assert_eq!(page["truncated"], true);
+}
