@@ -1,4 +1,4 @@
-//! Micro-benchmarks of the ack path, without a database. `cargo bench --bench ack`; figures in `docs/benchmarks.md`.
+//! Micro-benchmarks of the ack path, without a database. `cargo bench --bench ack`.
 
 #![allow(missing_docs, clippy::unwrap_used, clippy::expect_used)]
 

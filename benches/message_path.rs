@@ -1,5 +1,5 @@
 //! Micro-benchmarks of the message path; the last groups run against a PostgreSQL of their own, with its defaults.
-//! `cargo bench --bench message_path`; figures in `docs/benchmarks.md`.
+//! `cargo bench --bench message_path`.
 
 #![allow(missing_docs, clippy::unwrap_used, clippy::expect_used)]
 

@@ -13,7 +13,7 @@ use regent::shutdown::Shutdown;
 use regent::{output, spans, telemetry};
 
 /// Requests allocate and free small pieces on different threads all the time; glibc's allocator took a fifth of the
-/// broker's CPU time at high rates (docs/benchmarks.md).
+/// broker's CPU time at high rates.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

@@ -60,7 +60,7 @@ pub use error::{StoreError, StoreResult};
 
 /// Ends the look-up of one row by a key whose last column is this, for rows that change all the time: partitions and cursors. While
 /// any transaction of the database is open their old versions stay, and `=` passes them all. Backwards, the index begins with the one
-/// that lies last in the table, which as a rule is the newest (docs/adr/2026-12-22-own-transaction.md).
+/// that lies last in the table, which as a rule is the newest (docs/adr/own-transaction.md).
 macro_rules! newest {
     ($column:literal, $value:literal) => {
         concat!(" ", $column, " BETWEEN ", $value, " AND ", $value, " ORDER BY ", $column, " DESC LIMIT 1 ")

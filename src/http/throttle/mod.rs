@@ -2,7 +2,7 @@
 //! It is off unless `--bad-requests-max` is set, because it also slows correct programs that share an address with a faulty one.
 //!
 //! Behind a gateway good and bad programs may look like one client. So even of a throttled one, what applications usually do goes on
-//! at full speed; only large requests of new connections and administration take turns. Why: `docs/adr/2026-12-25-throttle.md`.
+//! at full speed; only large requests of new connections and administration take turns. Why: `docs/adr/throttle.md`.
 
 pub mod clients;
 mod pacer;

@@ -1,5 +1,5 @@
 //! The lists by which retention finds its work: partitions of a queue whose oldest segments (or hashes) are of about the
-//! same age (`docs/adr/2026-11-30-retention.md`).
+//! same age (`docs/adr/retention.md`).
 //!
 //! A partition that holds something is in at least one list; pushes and retention see to that under its lock. After its
 //! insertion a list never gains members. Nobody waits for the row of a list while holding one: lists are taken by

@@ -1,7 +1,7 @@
 //! Retention: which partitions are due, and the bounded steps that delete from them.
 //!
 //! Work is found in lists of partitions by the age of their oldest segments (or hashes), per queue, and queues are looked at
-//! only when something in them can have become due (`docs/adr/2026-11-30-retention.md`). A step holds the locks of its
+//! only when something in them can have become due (`docs/adr/retention.md`). A step holds the locks of its
 //! partitions for one statement and an asynchronous commit: a deletion lost in a crash of the database is done again.
 
 use std::collections::HashSet;
