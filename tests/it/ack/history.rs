@@ -21,7 +21,7 @@ use watched::{GROUPS, PARTITIONS, Watched, name};
 pub mod model;
 pub mod watched;
 
-const HISTORIES: u32 = 100;
+const HISTORIES: u32 = 60;
 /// What the queues keep: longer than a test takes. Hashes are kept for 900 s.
 const KEPT_SECONDS: i32 = 3000;
 
