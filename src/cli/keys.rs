@@ -37,8 +37,8 @@ pub enum Keys {
         value: Box<RawValue>,
         #[command(flatten)]
         life: Life,
-        /// Write only if the key currently has this version, and do not ask for confirmation; 0 writes only if the key
-        /// does not exist
+        /// Write only if the key's current version number is this one, without asking for confirmation. Pass 0 to write
+        /// only if the key does not exist yet
         #[arg(long, value_name = "VERSION")]
         expect: Option<u64>,
     },

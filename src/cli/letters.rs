@@ -26,21 +26,23 @@ pub struct Letters {
 
 #[derive(Debug, Subcommand)]
 enum Act {
-    /// List dead letters grouped by cause (similar error message), most frequent first
+    /// Count dead letters, grouped by similar error message, with the most frequent error first
     List(Which),
-    /// Push matching dead letters back to the end of their partitions, in their original order. Every consumer group of the queue receives them
+    /// Push the selected dead letters back to the end of their partitions, in their original order. Every consumer
+    /// group of the queue receives them
     Replay {
         #[command(flatten)]
         which: Which,
-        /// Replay into this queue instead of the original one
+        /// Push the dead letters to this queue instead of the queue that they came from
         #[arg(long, value_name = "QUEUE")]
         into: Option<String>,
     },
     /// Permanently delete matching dead letters
     Delete(Which),
-    /// List replay and delete jobs. Jobs run on the brokers, and continue if you interrupt the command that started them
+    /// List the background jobs that replay or delete dead letters. A job runs on the brokers, and continues if you
+    /// interrupt the command that started it
     Jobs,
-    /// Cancel a running replay or delete job
+    /// Cancel a background job that is replaying or deleting dead letters
     Cancel {
         /// The job id, as shown by `regent dlq jobs`
         job: String,
@@ -58,7 +60,8 @@ struct Which {
     /// Only dead letters whose error message contains this text, ignoring case
     #[arg(long, short, value_name = "TEXT")]
     text: Option<String>,
-    /// Only dead letters with this cause, given as a key from `regent dlq list`; can be repeated
+    /// Only dead letters with this kind of error. `regent dlq list` groups similar error messages and shows an id for
+    /// each group in its key column. Pass that id here; repeat the flag to select several groups
     #[arg(long, value_name = "KEY")]
     cause: Vec<String>,
     /// Only dead letters created within this period (such as 1h or 2d), or since this ISO-8601 time

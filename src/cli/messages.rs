@@ -29,8 +29,8 @@ pub struct Push {
     /// Partition to push to. Messages in one partition are delivered in order [default: Default]
     #[arg(long, short, value_name = "NAME")]
     partition: Option<String>,
-    /// Transaction id for deduplication: a repeated push with the same id to the same partition is not stored again.
-    /// Requires exactly one payload argument
+    /// Deduplication id of the message (its transactionId). A repeated push with the same id to the same partition is
+    /// not stored again. Requires exactly one payload argument
     #[arg(long, value_name = "ID")]
     id: Option<String>,
     /// Treat each payload as plain text, and store it as a JSON string

@@ -13,11 +13,11 @@ pub struct Seek {
     group: String,
     /// Queue in which to move the consumer group
     queue: String,
-    /// New position: "start", "end", the offset of the next message to deliver, an age such as 15m or 2d, or a
-    /// timestamp such as 2030-01-31T14:00:00Z
+    /// Where the consumer group should continue reading: "start", "end", the offset of the next message to deliver, an
+    /// age such as 15m or 2d, or a timestamp such as 2030-01-31T14:00:00Z
     #[arg(long, value_name = "POSITION")]
     to: String,
-    /// Move the position in this partition only, instead of in all partitions
+    /// Move the consumer group's position in this partition only, instead of in all partitions
     #[arg(long, value_name = "NAME")]
     partition: Option<String>,
     /// Show how many messages would be replayed or skipped, without changing anything

@@ -15,8 +15,8 @@ that call the HTTP API of a running broker, on this machine or another one.
 ";
 
 const CLIENT_NOTES: &str = "
-A client command connects to the first of these that is set: `--context`, `--url`, `REGENT_URL`, or the connection selected
-with `regent context use`. If none is set, it connects to `http://127.0.0.1:6632`.
+A client command takes the broker's address from the first of these that is set: `--context`, `--url`, `REGENT_URL`, or
+the saved connection selected with `regent context use`. If none is set, it connects to `http://127.0.0.1:6632`.
 
 `regent context` saves connections and their tokens in `$XDG_CONFIG_HOME/regent/contexts.json`, which is
 `~/.config/regent/contexts.json` by default. Only your user can read the file.
@@ -24,8 +24,8 @@ with `regent context use`. If none is set, it connects to `http://127.0.0.1:6632
 Commands that delete or overwrite data ask for confirmation. In a script, pass `--yes` to confirm, and use `--json` to get
 output that a program can parse.
 
-Payloads and values are sent and printed without rounding numbers or reordering fields. Control characters in stored data
-are printed as escape sequences, so they cannot affect your terminal.
+The commands send and print JSON data without rounding its numbers or reordering its fields. They print control
+characters as escape sequences, so that stored data cannot affect your terminal.
 ";
 
 fn table<'a>(arguments: impl Iterator<Item = &'a Arg>) -> String {

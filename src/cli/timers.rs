@@ -48,7 +48,8 @@ pub struct Set {
     /// Payload of the message, as JSON
     #[arg(value_parser = json_of, allow_negative_numbers = true)]
     payload: Box<RawValue>,
-    /// Fire after this delay, such as 90s, 15m, 1h or 2d. For a repeating timer, this sets the first firing
+    /// Send the message after this delay, such as 90s, 15m, 1h or 2d. For a repeating timer, this is the delay before
+    /// the first message
     #[arg(long = "in", value_name = "TIME", value_parser = length)]
     delay: Option<TimeDelta>,
     /// Repeat at this interval, such as 90s, 15m, 1h or 2d
@@ -60,14 +61,15 @@ pub struct Set {
     /// Time zone of the --cron schedule, such as Europe/Berlin [default: UTC]
     #[arg(long, value_name = "NAME", requires = "cron")]
     zone: Option<String>,
-    /// How to handle firings that were missed while no broker was running: "once" sends one message for all of them,
-    /// "all" sends one for each, and "none" skips those more than a minute late
+    /// What a repeating timer does if it missed scheduled times while no broker was running. "once" sends one message
+    /// for all missed times, and "all" sends one message for each. "none" skips every time that is more than a minute
+    /// in the past
     #[arg(long, value_parser = ["once", "all", "none"], default_value = "once", requires = "repeat")]
     missed: String,
     /// Partition that receives the message
     #[arg(long, short, value_name = "NAME", default_value = "Default")]
     partition: String,
-    /// Transaction id of the message [default: a random UUID]
+    /// Id that identifies the timer's message for deduplication (its transactionId) [default: a random UUID]
     #[arg(long, value_name = "ID")]
     id: Option<String>,
 }

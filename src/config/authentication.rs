@@ -98,8 +98,8 @@ pub struct AuthenticationConfig {
     #[arg(long, env = "JWT_ROLE_WRITE_ONLY", value_name = "ROLE", default_value = "write-only")]
     pub jwt_role_write_only: String,
 
-    /// URL paths that need no token, separated by commas. A path that ends in / covers everything below it, except that
-    /// / alone covers only the root page
+    /// URL paths that need no token, separated by commas. A path that ends in a slash also covers every path below it.
+    /// The exception is "/", which covers only the root page
     #[arg(
         long,
         env = "JWT_SKIP_PATHS",

@@ -24,8 +24,9 @@ pub enum PopAutopilot {
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Pop autopilot")]
 pub struct AutopilotConfig {
-    /// Whether the broker chooses the batch size and number of partitions for pops that send autopilot=true: "on"
-    /// chooses them, "shadow" only reports its choice in metrics, and "off" uses the normal pop defaults
+    /// A pop that sends autopilot=true asks the broker to choose how many messages and partitions it reads. With "on",
+    /// the broker chooses. With "off", the pop gets the normal defaults. With "shadow", the pop gets the normal
+    /// defaults, and metrics show what the broker would have chosen
     #[arg(
         long = "pop-autopilot",
         env = "QUEEN_POP_AUTOPILOT",
@@ -37,7 +38,8 @@ pub struct AutopilotConfig {
     )]
     pub mode: PopAutopilot,
 
-    /// Maximum number of messages returned by a pop that sends autopilot=true and no batch size, from 1 to 10000
+    /// Batch size for pops that leave the choice to the broker (they send autopilot=true and no batch size). Such a pop
+    /// returns at most this many messages. The range is 1 to 10000
     #[arg(
         id = "pop_autopilot_batch",
         long = "pop-autopilot-batch",
@@ -47,8 +49,8 @@ pub struct AutopilotConfig {
     )]
     pub batch: u32,
 
-    /// Target for how long a partition with messages waits to be popped, in milliseconds. If partitions wait longer,
-    /// the autopilot gives each pop more partitions
+    /// How long a partition with messages should have to wait for a consumer, in milliseconds. If partitions wait
+    /// longer, the broker lets each pop read from more partitions. This applies only to pops that send autopilot=true
     #[arg(
         long = "pop-autopilot-target-age-ms",
         env = "QUEEN_POP_AUTOPILOT_TARGET_AGE_MS",
@@ -57,7 +59,8 @@ pub struct AutopilotConfig {
     )]
     pub target_age_ms: f64,
 
-    /// Minimum time before the autopilot changes a consumer group's number of partitions per pop again, in milliseconds
+    /// Pops that send autopilot=true let the broker adjust how many partitions each pop reads. This is the minimum time
+    /// between two adjustments for a consumer group, in milliseconds
     #[arg(
         long = "pop-autopilot-dwell-ms",
         env = "QUEEN_POP_AUTOPILOT_DWELL_MS",
@@ -66,7 +69,8 @@ pub struct AutopilotConfig {
     )]
     pub dwell_ms: u64,
 
-    /// Minimum number of pops before the autopilot changes a consumer group's number of partitions per pop again
+    /// Pops that send autopilot=true let the broker adjust how many partitions each pop reads. This is the minimum
+    /// number of pops between two adjustments for a consumer group
     #[arg(
         long = "pop-autopilot-dwell-pops",
         env = "QUEEN_POP_AUTOPILOT_DWELL_POPS",
@@ -75,8 +79,8 @@ pub struct AutopilotConfig {
     )]
     pub dwell_pops: u32,
 
-    /// Maximum number of consumer groups, counted once per queue, that the autopilot tunes. Further groups get one
-    /// partition per pop
+    /// Pops that send autopilot=true let the broker adjust how many partitions each pop reads. The broker does this for
+    /// at most this many pairs of consumer group and queue. Any further pair gets one partition per pop
     #[arg(
         long = "pop-autopilot-lanes-max",
         env = "QUEEN_POP_AUTOPILOT_MAX_LANES",

@@ -8,14 +8,14 @@ use super::{ConfigError, boolean};
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Ack")]
 pub struct FusionConfig {
-    /// Keep active leases in memory, so that acknowledging a whole batch needs no database lookup. This affects only
-    /// speed, not results
+    /// Keep active leases in memory, so that the broker need not look up the lease in PostgreSQL when a consumer
+    /// acknowledges a whole batch. This affects only speed, not results
     #[arg(long, env = "QUEEN_ACK_REGISTRY", value_name = "BOOL", default_value = "true",
           num_args = 0..=1, default_missing_value = "true", action = clap::ArgAction::Set, value_parser = boolean)]
     pub ack_registry: bool,
 
-    /// Memory limit for the active leases kept by --ack-registry, in MiB. At the limit, the least recently used leases
-    /// are evicted, and their acks need a database lookup
+    /// Memory limit of the cache of active leases (--ack-registry), in MiB. When the cache is full, the least recently
+    /// used leases are evicted. Acks for those leases still work, but need a database lookup
     #[arg(long = "ack-registry-mb", env = "QUEEN_ACK_REGISTRY_MB", value_name = "MIB", default_value_t = 64)]
     pub ack_registry_mib_max: usize,
 
@@ -25,29 +25,31 @@ pub struct FusionConfig {
           num_args = 0..=1, default_missing_value = "true", action = clap::ArgAction::Set, value_parser = boolean)]
     pub ack_fusion: bool,
 
-    /// Process acks one at a time, ignoring --ack-registry and --ack-fusion. This is slow and is meant only as a
-    /// baseline for benchmarks
+    /// Process acks one at a time, without the lease cache (--ack-registry) or group commit (--ack-fusion). This is
+    /// slow and is meant only as a baseline for benchmarks
     #[arg(long, env = "REGENT_ACK_SERIAL", value_name = "BOOL", default_value = "false",
           num_args = 0..=1, default_missing_value = "true", action = clap::ArgAction::Set, value_parser = boolean)]
     pub ack_serial: bool,
 
-    /// Number of ack group commits that can run concurrently. It must not exceed 256 or --pool-size [default: half the
-    /// CPU cores, at most 8]
+    /// The broker combines concurrent acks into one database commit. This is the number of such commits that can run in
+    /// parallel. It must not exceed 256 or the size of the connection pool (--pool-size) [default: half the CPU cores,
+    /// at most 8]
     #[arg(long, env = "QUEEN_ACK_FUSION_SHARDS", value_name = "N", default_value_t = super::per_two_cores(),
           hide_default_value = true)]
     pub ack_fusion_shards: usize,
 
-    /// Maximum number of cursor updates in one ack group commit. A cursor is the position of one consumer group in one
-    /// partition
+    /// The broker combines concurrent acks into one database commit. This is the maximum number of consumer group
+    /// offsets that one such commit updates
     #[arg(long, env = "REGENT_ACK_FUSION_ROWS_MAX", value_name = "N", default_value_t = 1_000)]
     pub ack_fusion_rows_max: usize,
 
-    /// Maximum size of the SQL parameters of one ack group commit, in bytes. Each acknowledged batch takes 44 bytes
+    /// The broker combines concurrent acks into one database commit. This is the maximum size of the SQL parameters for
+    /// one such commit, in bytes. Each acknowledged batch of messages takes 44 bytes
     #[arg(long, env = "REGENT_ACK_FUSION_BYTES_MAX", value_name = "BYTES", default_value_t = 1024 * 1024)]
     pub ack_fusion_bytes_max: usize,
 
-    /// Maximum number of acknowledged batches that can wait for a group commit, per shard (see --ack-fusion-shards). It
-    /// must be at least --ack-fusion-rows-max
+    /// Maximum number of acknowledged message batches that can wait to be written to the database. The limit applies to
+    /// each of the parallel writers (--ack-fusion-shards). It must be at least as large as --ack-fusion-rows-max
     #[arg(long, env = "REGENT_ACK_FUSION_QUEUE_MAX", value_name = "N", default_value_t = 8_192)]
     pub ack_fusion_queue_max: usize,
 }

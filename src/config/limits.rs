@@ -8,38 +8,39 @@ use super::ConfigError;
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Limits")]
 pub struct LimitsConfig {
-    /// Maximum number of pops, and separately of transactions, that can queue for database access. Further requests are
-    /// rejected with HTTP 429
+    /// Maximum number of pop requests that can wait for their turn to use the database. Transaction requests have a
+    /// separate limit of the same size. A request that exceeds its limit is rejected with HTTP 429
     #[arg(long, env = "REGENT_REQUESTS_WAITING_MAX", value_name = "N", default_value_t = 8_192)]
     pub requests_waiting_max: usize,
 
-    /// Memory budget for all requests in progress, including their bodies and responses, in MiB. When it is used up, a
-    /// request waits briefly and is then rejected with HTTP 429 (an ack gets an error for each item)
+    /// Memory limit for all requests in progress, including their bodies and responses, in MiB. At the limit, a new
+    /// request waits briefly for memory and is then rejected with HTTP 429. An ack request reports the rejection as an
+    /// error for each message instead
     #[arg(long = "request-memory-mb", env = "REGENT_REQUEST_MEMORY_MB", value_name = "MIB", default_value_t = 512)]
     pub request_mib_max: usize,
 
-    /// Requests per second that this broker allows each tenant that has no individual limit. Requires --tenancy-header
-    /// [default: unlimited]
+    /// Default limit on the requests per second that one tenant can send to this broker. A limit set for an individual
+    /// tenant overrides it. Requires --tenancy-header [default: unlimited]
     #[arg(long, env = "REGENT_TENANT_REQUESTS_PER_SECOND", value_name = "N")]
     pub tenant_requests_per_second: Option<u64>,
 
-    /// Messages per second that a tenant with no individual limit can push to this broker. Requires --tenancy-header
-    /// [default: unlimited]
+    /// Default limit on the messages per second that one tenant can push to this broker. A limit set for an individual
+    /// tenant overrides it. Requires --tenancy-header [default: unlimited]
     #[arg(long, env = "REGENT_TENANT_MESSAGES_PER_SECOND", value_name = "N")]
     pub tenant_messages_per_second: Option<u64>,
 
-    /// Maximum size of the stored (compressed) messages of each tenant that has no individual limit, in bytes. Requires
-    /// --tenancy-header [default: unlimited]
+    /// Default limit on the total size of one tenant's stored messages, in bytes after compression. A limit set for an
+    /// individual tenant overrides it. Requires --tenancy-header [default: unlimited]
     #[arg(long, env = "REGENT_TENANT_STORED_BYTES", value_name = "N")]
     pub tenant_stored_bytes: Option<u64>,
 
-    /// Maximum number of queues for each tenant that has no individual limit. Requires --tenancy-header [default:
-    /// unlimited]
+    /// Default limit on the number of queues that one tenant can have. A limit set for an individual tenant overrides
+    /// it. Requires --tenancy-header [default: unlimited]
     #[arg(long, env = "REGENT_TENANT_QUEUES", value_name = "N")]
     pub tenant_queues: Option<u64>,
 
-    /// Maximum number of concurrent long polls on this broker for each tenant that has no individual limit. Requires
-    /// --tenancy-header [default: unlimited]
+    /// Default limit on the long polls that one tenant can have open on this broker. A limit set for an individual
+    /// tenant overrides it. Requires --tenancy-header [default: unlimited]
     #[arg(long, env = "REGENT_TENANT_PARKED_POPS", value_name = "N")]
     pub tenant_parked_pops: Option<u64>,
 }

@@ -98,8 +98,8 @@ impl ConfigError {
 #[derive(Debug, Clone, Parser)]
 #[command(name = "regent", version, about = "Run the broker", max_term_width = 120, args_override_self = true)]
 pub struct Config {
-    /// Directory for this broker's local files: the embedded PostgreSQL database, generated keys and the disk spool.
-    /// Give each broker its own directory
+    /// Directory for this broker's local files: the embedded PostgreSQL database, generated keys, and pushes that are
+    /// saved while the database is unavailable. Give each broker its own directory
     #[arg(long, env = "REGENT_DATA_DIR", value_name = "DIR", default_value = "./data")]
     pub data_dir: PathBuf,
 

@@ -41,13 +41,13 @@ pub struct PopConfig {
     #[arg(long, env = "REGENT_LONG_POLLS_MAX", value_name = "N", default_value_t = 200_000)]
     pub long_polls_max: usize,
 
-    /// How long a long poll waits before the broker frees the HTTP buffers of its connection to save memory, in
-    /// milliseconds. The connection stays open and the poll continues
+    /// When a long poll has waited this many milliseconds, the broker frees the HTTP buffers of its connection to save
+    /// memory. The connection stays open and the poll continues
     #[arg(long = "pop-rest-after-ms", env = "REGENT_POP_REST_AFTER_MS", value_name = "MS", default_value_t = 100)]
     pub rest_after_ms: u64,
 
-    /// Number of concurrent database queries for each step of a pop (acquiring leases, reading messages). Each query
-    /// serves all pops that are waiting for that step [default: half the CPU cores, at most 8]
+    /// Number of database queries that can acquire leases for pops in parallel. The same number can read the leased
+    /// messages. One query serves many waiting pops at once [default: half the CPU cores, at most 8]
     #[arg(long, env = "REGENT_POP_WORKERS", value_name = "N", default_value_t = super::per_two_cores(),
           hide_default_value = true)]
     pub pop_workers: usize,

@@ -83,13 +83,14 @@ pub struct PostgresConfig {
     #[arg(long, env = "DB_POOL_SIZE", value_name = "N", default_value_t = 24)]
     pub pool_size: u32,
 
-    /// Number of additional PostgreSQL connections that pops use to acquire leases. They commit asynchronously, because
-    /// a lease that is lost in a database crash only causes a redelivery
+    /// Number of PostgreSQL connections that pops use to acquire leases, in addition to the main pool. These
+    /// connections use asynchronous commit. A database crash can therefore lose a lease, which only causes its messages
+    /// to be delivered again
     #[arg(long, env = "REGENT_CLAIM_POOL_SIZE", value_name = "N", default_value_t = 6)]
     pub claim_pool_size: u32,
 
-    /// How long a request waits for a free PostgreSQL connection before the database counts as unavailable, in
-    /// milliseconds. Most requests then fail with HTTP 503; pushes go to the disk spool
+    /// How long a request waits for a free PostgreSQL connection, in milliseconds. After this time, most requests fail
+    /// with HTTP 503. A push is instead saved on local disk and written to the database later
     #[arg(long, env = "REGENT_POOL_CHECKOUT_TIMEOUT_MS", value_name = "MS", default_value_t = 5_000)]
     pub pool_checkout_timeout_ms: u64,
 

@@ -8,18 +8,19 @@ use super::{ConfigError, boolean};
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Push")]
 pub struct PushConfig {
-    /// Number of push commits that can run concurrently, at most 256. Partitions are divided among this many shards,
-    /// and each shard combines its waiting pushes into one commit [default: half the CPU cores, at most 8]
+    /// Number of workers that write pushed messages to the database in parallel, at most 256. Each worker handles a
+    /// share of the partitions and combines their waiting pushes into one commit [default: half the CPU cores, at most
+    /// 8]
     #[arg(long = "push-fusion-shards", env = "QUEEN_V2_FUSION_SHARDS", value_name = "N", default_value_t = super::per_two_cores(),
           hide_default_value = true)]
     pub fusion_shards: usize,
 
-    /// Payload size, in bytes, at which the broker stops adding pushes or transactions to a group commit. A single
-    /// larger request is still accepted
+    /// The broker combines concurrent push or transaction requests into one database commit. It stops adding requests
+    /// to a commit when their payloads total this many bytes. A single larger request is still accepted
     #[arg(long = "push-fusion-bytes-max", env = "REGENT_PUSH_FUSION_BYTES_MAX", value_name = "BYTES", default_value_t = 16 * 1024 * 1024)]
     pub fusion_bytes_max: usize,
 
-    /// Maximum number of waiting pushes that are combined into one group commit
+    /// Maximum number of concurrent pushes that the broker combines into one database commit
     #[arg(
         long = "push-fusion-queue-max",
         env = "REGENT_PUSH_FUSION_QUEUE_MAX",
@@ -32,14 +33,14 @@ pub struct PushConfig {
     #[arg(long = "zstd-level", env = "QUEEN_V2_ZSTD_LEVEL", value_name = "N", default_value_t = 1)]
     pub zstd_level: u8,
 
-    /// Cache recent transaction ids in memory, so that most pushes need no database read to check for duplicates.
-    /// Deduplication is exact with or without the cache
+    /// Cache the deduplication ids (transactionId) of recent messages in memory, so that most pushes need no database
+    /// read to check for duplicates. Deduplication is exact with or without the cache
     #[arg(long, env = "QUEEN_DEDUP_CACHE", value_name = "BOOL", default_value = "true",
           num_args = 0..=1, default_missing_value = "true", action = clap::ArgAction::Set, value_parser = boolean)]
     pub dedup_cache: bool,
 
-    /// Memory limit of the deduplication cache, in MiB. If recent transaction ids do not fit, pushes check for
-    /// duplicates in PostgreSQL, which is slower
+    /// Memory limit of the cache that detects duplicate pushes, in MiB. If the ids of recent messages do not fit, the
+    /// broker checks for duplicates in PostgreSQL, which is slower
     #[arg(long = "dedup-cache-mb", env = "QUEEN_DEDUP_CACHE_MB", value_name = "MIB", default_value_t = 512)]
     pub dedup_cache_mib_max: usize,
 }

@@ -10,21 +10,22 @@ use super::{ConfigError, boolean};
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Retention")]
 pub struct RetentionConfig {
-    /// Interval between checks of a queue for messages that retention should delete, in milliseconds. Queues with
-    /// maxWaitTimeSeconds are checked at least every 2 seconds
+    /// How often the broker checks each queue for messages that are past their retention time, in milliseconds. A queue
+    /// that limits how long messages may wait (maxWaitTimeSeconds) is checked at least every 2 seconds
     #[arg(long = "retention-interval-ms", env = "RETENTION_INTERVAL", value_name = "MS", default_value_t = 5_000)]
     pub interval_ms: u64,
 
-    /// Maximum number of segments (stored batches of messages) that retention deletes in one database transaction
+    /// Maximum number of stored message batches (segments) that the broker deletes in one database transaction when it
+    /// removes old messages
     #[arg(long = "retention-batch-size", env = "RETENTION_BATCH_SIZE", value_name = "N", default_value_t = 1_000)]
     pub batch_size: u32,
 
-    /// Number of database transactions that retention runs concurrently, at most 16
+    /// Number of database transactions that can delete old messages in parallel, at most 16
     #[arg(long = "retention-parallelism", env = "RETENTION_PARALLELISM", value_name = "N", default_value_t = 1)]
     pub parallelism: u8,
 
-    /// Maximum number of partitions that one retention cycle deletes from, oldest first; 0 means 5 times
-    /// --retention-batch-size times --retention-parallelism [default: 0]
+    /// Maximum number of partitions from which the broker deletes old messages in one cleanup run, oldest first. With
+    /// 0, the limit is 5 times the product of --retention-batch-size and --retention-parallelism [default: 0]
     #[arg(
         long = "retention-due-max",
         env = "QUEEN_RETENTION_DUE_CAP",
@@ -34,8 +35,9 @@ pub struct RetentionConfig {
     )]
     pub due_max: u32,
 
-    /// Interval between full scans for partitions that are missing from retention's work list, for example after a
-    /// restore, in milliseconds; 0 runs only the initial scan
+    /// The broker keeps a list of the partitions to check for old messages. This is the interval, in milliseconds,
+    /// between full scans that add any missing partitions to the list, for example after a restore. With 0, the broker
+    /// runs only the first scan
     #[arg(
         long = "retention-safety-walk-ms",
         env = "QUEEN_RETENTION_SAFETY_WALK_MS",
@@ -48,7 +50,8 @@ pub struct RetentionConfig {
     #[arg(long, env = "PARTITION_CLEANUP_DAYS", value_name = "DAYS", default_value_t = 30)]
     pub partition_cleanup_days: u32,
 
-    /// Delete empty partitions that have been unused for --partition-cleanup-days
+    /// Automatically delete empty partitions that have not been used for a number of days (set by
+    /// --partition-cleanup-days)
     #[arg(long = "partition-cleanup", env = "QUEEN_PARTITION_CLEANUP_ENABLED", value_name = "BOOL", default_value = "true",
           num_args = 0..=1, default_missing_value = "true", action = clap::ArgAction::Set, value_parser = boolean)]
     pub partition_cleanup: bool,

@@ -13,12 +13,13 @@ pub struct SpoolConfig {
     #[arg(long, env = "FILE_BUFFER_DIR", value_name = "DIR")]
     pub file_buffer_dir: Option<PathBuf>,
 
-    /// Maximum total size of the payloads in the disk spool, in MiB. When the spool is full, pushes that need it get
-    /// the status "failed"
+    /// Maximum total size of the message payloads that the broker holds on local disk while PostgreSQL is unavailable,
+    /// in MiB. When this space is full, further pushed messages get the status "failed"
     #[arg(long = "file-buffer-mb", env = "REGENT_FILE_BUFFER_MB", value_name = "MIB", default_value_t = 4_096)]
     pub mib_max: u64,
 
-    /// Number of records written to one disk spool file before the broker starts a new file
+    /// While PostgreSQL is unavailable, the broker saves pushes in files on local disk. It starts a new file after this
+    /// many records
     #[arg(
         long = "file-buffer-events-per-file",
         env = "FILE_BUFFER_EVENTS_PER_FILE",

@@ -36,8 +36,8 @@ pub struct KeysConfig {
     )]
     pub key_bytes_max: usize,
 
-    /// Maximum number of operations in one key-value request; at most 1024. A transaction request can never contain
-    /// more than 64
+    /// Maximum number of operations (such as get or put) in one request to the key-value API. The highest allowed
+    /// setting is 1024. Requests to the transaction API also have a fixed limit of 64 key-value operations
     #[arg(
         long = "kv-operations-max",
         id = "kv_operations_max",
@@ -47,7 +47,8 @@ pub struct KeysConfig {
     )]
     pub operations_max: usize,
 
-    /// Maximum number of keys that one key-value request can name. A transaction request can never name more than 256
+    /// Maximum number of keys that one request to the key-value API can refer to. Requests to the transaction API also
+    /// have a fixed limit of 256 keys
     #[arg(
         long = "kv-keys-max",
         id = "kv_keys_max",
@@ -67,13 +68,13 @@ pub struct KeysConfig {
     )]
     pub page_max: u32,
 
-    /// Maximum total size of the values that getMany and getPrefix return in one request, in bytes; at most 16777216
-    /// (16 MiB). Results that exceed it are cut short and marked as truncated
+    /// Maximum total size of the values that one request can read with the multi-key operations getMany and getPrefix,
+    /// in bytes. A larger result is cut short and marked as truncated. The highest allowed setting is 16777216 (16 MiB)
     #[arg(long = "kv-read-bytes-max", id = "kv_read_bytes_max", env = "QUEEN_KV_MAX_READ_BYTES", value_name = "BYTES", default_value_t = 4 << 20)]
     pub read_bytes_max: usize,
 
-    /// Maximum number of connections of the main PostgreSQL pool that reads of keys and timers can use concurrently
-    /// [default: a tenth of --pool-size, between 4 and 32]
+    /// Maximum number of PostgreSQL connections that can be busy reading the key-value store or timers at the same
+    /// time. These connections come from the main pool [default: a tenth of --pool-size, between 4 and 32]
     #[arg(long = "kv-pool-size", id = "kv_pool_size", env = "QUEEN_KV_POOL_SIZE", value_name = "N")]
     pub pool_size: Option<u32>,
 
@@ -111,7 +112,7 @@ pub struct TimersConfig {
     #[arg(long = "timers-payload-bytes-max", id = "timers_payload_bytes_max", env = "QUEEN_TIMERS_MAX_PAYLOAD_BYTES", value_name = "BYTES", default_value_t = 1 << 20)]
     pub payload_bytes_max: usize,
 
-    /// Maximum number of timers that one request or transaction can schedule or cancel; at most 1024
+    /// Maximum number of timers that one request can schedule or cancel. The highest allowed setting is 1024
     #[arg(
         long = "timers-operations-max",
         id = "timers_operations_max",
@@ -127,8 +128,8 @@ pub struct TimersConfig {
           num_args = 0..=1, default_missing_value = "true", action = clap::ArgAction::Set, value_parser = boolean)]
     pub sweeper: bool,
 
-    /// How long the broker waits after firing a partial batch of timers, in milliseconds. The wait lets timers that are
-    /// due close together share one commit
+    /// How long the broker pauses after it has fired all timers that were due, in milliseconds. Timers that become due
+    /// during the pause are then fired together, in one database commit
     #[arg(
         long = "timers-pause-min-ms",
         id = "timers_pause_min_ms",
@@ -138,8 +139,8 @@ pub struct TimersConfig {
     )]
     pub pause_min_ms: u32,
 
-    /// Maximum interval between checks for due timers, in milliseconds. A timer can fire this much late if the broker
-    /// that scheduled it has stopped
+    /// Maximum interval between checks of the database for due timers, in milliseconds. If the broker that scheduled a
+    /// timer has stopped, another broker finds the timer with this check, so it can fire late by up to this interval
     #[arg(
         long = "timers-pause-max-ms",
         id = "timers_pause_max_ms",
@@ -159,11 +160,13 @@ pub struct TimersConfig {
     )]
     pub fire_batch: u32,
 
-    /// Payload size, in bytes, at which the broker stops adding due timers to one database commit
+    /// The broker fires several due timers in one database commit. It stops adding timers to a commit when their
+    /// payloads total this many bytes
     #[arg(long = "timers-fire-bytes-max", id = "timers_fire_bytes_max", env = "QUEEN_SWEEPER_MAX_FIRE_BYTES", value_name = "BYTES", default_value_t = 8 << 20)]
     pub fire_bytes_max: u32,
 
-    /// Number of failed attempts to store a due timer's message after which the message becomes a dead letter
+    /// How many times the broker tries to push a timer's message to its queue when the timer fires. If every attempt
+    /// fails, the message goes to the dead-letter queue
     #[arg(
         long = "timers-attempts-max",
         id = "timers_attempts_max",
@@ -173,8 +176,8 @@ pub struct TimersConfig {
     )]
     pub attempts_max: u16,
 
-    /// Delay before the first retry of a timer whose message could not be stored, in milliseconds. The delay doubles
-    /// with each further failure
+    /// If a timer fires but its message cannot be pushed to the queue, the broker retries after this many milliseconds.
+    /// The delay doubles with each further failure
     #[arg(
         long = "timers-backoff-min-ms",
         id = "timers_backoff_min_ms",
@@ -184,7 +187,8 @@ pub struct TimersConfig {
     )]
     pub backoff_min_ms: u32,
 
-    /// Maximum delay between retries of a timer whose message could not be stored, in milliseconds
+    /// Maximum delay between attempts to push a timer's message to its queue when the push keeps failing, in
+    /// milliseconds
     #[arg(
         long = "timers-backoff-max-ms",
         id = "timers_backoff_max_ms",
@@ -194,8 +198,8 @@ pub struct TimersConfig {
     )]
     pub backoff_max_ms: u32,
 
-    /// Delay before timers are retried after a temporary database error, in milliseconds. Such errors do not count
-    /// towards --timers-attempts-max
+    /// If a temporary database error prevents timers from firing, the broker retries after this many milliseconds.
+    /// These retries do not count towards the limit on attempts (--timers-attempts-max)
     #[arg(
         long = "timers-transient-backoff-ms",
         id = "timers_transient_backoff_ms",
@@ -210,18 +214,19 @@ pub struct TimersConfig {
 #[derive(Debug, Clone, Copy, Args)]
 #[command(next_help_heading = "Quotas for keys and timers")]
 pub struct QuotasConfig {
-    /// Allow a tenant to use keys, locks and timers only after an administrator has given it a quota. The default
-    /// tenant never needs a quota
+    /// Allow a tenant to use the key-value store, locks and timers only after an administrator has given it a quota.
+    /// The default tenant, which serves requests that name no tenant, never needs a quota
     #[arg(long = "kv-require-grant", env = "QUEEN_KV_REQUIRE_GRANT", value_name = "BOOL", default_value = "true",
           num_args = 0..=1, default_missing_value = "true", action = clap::ArgAction::Set, value_parser = boolean)]
     pub require_grant: bool,
 
-    /// Key-value and timer read requests per second that this broker allows each tenant; 0 means unlimited [default:
-    /// 200, but unlimited for the default tenant]
+    /// Maximum number of requests per second that one tenant can send to this broker to read keys or timers; 0 means
+    /// unlimited [default: 200, but unlimited for the default tenant]
     #[arg(long = "kv-read-rate", id = "kv_read_rate", env = "QUEEN_KV_READ_RATE", value_name = "N")]
     pub read_rate: Option<u32>,
 
-    /// Number of key-value and timer read requests that a tenant can send in a burst before --kv-read-rate applies
+    /// Number of requests to read keys or timers that a tenant can send in one burst before the rate limit
+    /// (--kv-read-rate) applies
     #[arg(
         long = "kv-read-burst",
         id = "kv_read_burst",
@@ -231,12 +236,13 @@ pub struct QuotasConfig {
     )]
     pub read_burst: u32,
 
-    /// Key-value and timer write requests per second that this broker allows each tenant; 0 means unlimited [default:
-    /// 100, but unlimited for the default tenant]
+    /// Maximum number of requests per second that one tenant can send to this broker to write keys or timers; 0 means
+    /// unlimited [default: 100, but unlimited for the default tenant]
     #[arg(long = "kv-write-rate", id = "kv_write_rate", env = "QUEEN_KV_WRITE_RATE", value_name = "N")]
     pub write_rate: Option<u32>,
 
-    /// Number of key-value and timer write requests that a tenant can send in a burst before --kv-write-rate applies
+    /// Number of requests to write keys or timers that a tenant can send in one burst before the rate limit
+    /// (--kv-write-rate) applies
     #[arg(
         long = "kv-write-burst",
         id = "kv_write_burst",
@@ -246,12 +252,13 @@ pub struct QuotasConfig {
     )]
     pub write_burst: u32,
 
-    /// Key-value and timer requests per second that this broker allows all tenants combined; 0 means unlimited
-    /// [default: 2000, not counting the default tenant]
+    /// Maximum number of requests per second that all tenants together can send to this broker to read or write keys
+    /// and timers; 0 means unlimited [default: 2000, not counting the default tenant]
     #[arg(long = "kv-cell-rate", id = "kv_cell_rate", env = "QUEEN_KV_CELL_RATE", value_name = "N")]
     pub cell_rate: Option<u32>,
 
-    /// Maximum number of tenants whose key-value quota, usage and request rate this broker keeps in memory
+    /// To enforce key-value quotas and rate limits, the broker keeps a record for each tenant in memory. This is the
+    /// maximum number of such records
     #[arg(
         long = "kv-tenants-max",
         id = "kv_tenants_max",
@@ -272,8 +279,8 @@ pub struct QuotasConfig {
     )]
     pub refresh_ms: u64,
 
-    /// Interval between recounts of the keys and timers that a tenant stores, in milliseconds. Tenants close to their
-    /// quota are recounted more often (see --kv-quota-hot-percent)
+    /// How often the broker counts a tenant's stored keys and timers to check them against its quota, in milliseconds.
+    /// Tenants close to their quota are counted more often (see --kv-quota-hot-percent)
     #[arg(
         long = "kv-usage-every-ms",
         id = "kv_usage_every_ms",
@@ -283,8 +290,8 @@ pub struct QuotasConfig {
     )]
     pub usage_every_ms: u64,
 
-    /// When a tenant has used this percentage of its quota for keys and timers, the broker recounts its usage about
-    /// once a second
+    /// The broker periodically counts a tenant's stored keys and timers to enforce its quota. Once the tenant has used
+    /// this percentage of the quota, the broker counts more often, about once a second
     #[arg(
         long = "kv-quota-hot-percent",
         id = "kv_quota_hot_percent",

@@ -38,15 +38,15 @@ pub struct StatisticsConfig {
     #[arg(long, env = "REGENT_WATCHED_QUEUES", value_name = "NAMES", value_delimiter = ',')]
     pub watched_queues: Vec<String>,
 
-    /// Automatically export Prometheus metrics for this many of the busiest queues, and for as many with the largest
-    /// and oldest backlogs; 0 turns this off, and the maximum is 100. With --jwt-enabled and no --jwt-tenant-claim it
-    /// is off unless you set it, because metrics are public and would reveal queue names
+    /// Number of queues that automatically get their own Prometheus metrics, from 0 (none) to 100. The broker picks
+    /// this many of the busiest queues, and as many with the largest and oldest backlogs. Public metrics reveal queue
+    /// names, so the default becomes 0 if --jwt-enabled is set without --jwt-tenant-claim
     #[arg(long, env = "REGENT_WATCHED_QUEUES_BUSIEST", value_name = "N", default_value_t = 10)]
     pub watched_queues_busiest: usize,
 
-    /// How far safeTime lags behind the current time when the broker's database user cannot see other sessions, in
-    /// milliseconds. The API returns safeTime to clients that poll for changed partitions, as the time before which no
-    /// more writes can appear
+    /// Clients that poll for changed partitions receive safeTime, a time before which no more messages can appear. The
+    /// broker normally derives it from the open transactions in PostgreSQL. If its database user cannot see other
+    /// sessions, it uses the current time minus this many milliseconds
     #[arg(long, env = "QUEEN_FETCH_SAFE_FLOOR_MS", value_name = "MS", default_value_t = 30_000)]
     pub safe_floor_ms: u64,
 }

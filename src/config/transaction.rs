@@ -14,13 +14,13 @@ pub struct TransactionConfig {
           num_args = 0..=1, default_missing_value = "true", action = clap::ArgAction::Set, value_parser = boolean)]
     pub fusion: bool,
 
-    /// Number of group commits of transaction requests that can run concurrently, at most 64 [default: half the CPU
-    /// cores, at most 4]
+    /// The broker combines concurrent transaction requests into one database commit. This is the number of such commits
+    /// that can run in parallel, at most 64 [default: half the CPU cores, at most 4]
     #[arg(long = "transaction-lanes", env = "REGENT_TRANSACTION_LANES", value_name = "N", default_value_t = lanes_default(),
           hide_default_value = true)]
     pub lanes: usize,
 
-    /// Maximum number of transaction requests that are combined into one group commit
+    /// Maximum number of concurrent transaction requests that the broker combines into one database commit
     #[arg(
         long = "transaction-bundles-max",
         env = "REGENT_TRANSACTION_BUNDLES_MAX",

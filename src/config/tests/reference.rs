@@ -18,14 +18,18 @@ in bold here, and `regent serve --help-all` shows all of them. The other command
 Each setting is both a command-line flag and an environment variable. The flag overrides the variable, and the variable
 overrides the default. If a setting has two variables and both are set, the one listed first is used.
 
-An empty variable counts as unset. The exception is `JWT_SKIP_PATHS`, where an empty value means an empty list.
+The broker treats an empty environment variable as unset. The exception is `JWT_SKIP_PATHS`, the list of URL paths that
+need no token: an empty value there means an empty list.
 
-A boolean is `true`/`false`, `1`/`0`, `yes`/`no` or `on`/`off`. Any other value stops the broker at startup. A boolean flag
-without a value means `true`.
+A boolean setting accepts `true`/`false`, `1`/`0`, `yes`/`no` or `on`/`off`. With any other value, the broker refuses to
+start. A boolean flag without a value means `true`.
 
-An integer must be at least 1, unless its description gives another minimum or a meaning for 0. An invalid number in a
-flag stops the broker at startup. In a variable it causes a warning instead: a number that is too small is raised to the
-minimum, and a value that cannot be parsed is replaced by the default.
+An integer setting must be at least 1, unless its description gives another minimum or a meaning for 0. The intervals of
+background tasks and the database timeouts must be at least 100 ms. The description of each such setting says so.
+
+If a command-line flag has an invalid number, the broker refuses to start. The broker is more lenient with environment
+variables. It raises a number that is too small to the minimum, and replaces a value that it cannot parse with the
+default. In both cases it logs a warning.
 
 Pass secrets as environment variables, because other users of the machine can read command lines. At startup the broker
 logs every setting that differs from its default, with secrets hidden.
@@ -62,13 +66,13 @@ const OTHER_VARIABLES: &[(&[&str], &str)] = &[
     ),
     (
         &["PATH"],
-        "Searched for the PostgreSQL programs of the embedded database, after the usual installation directories.",
+        "The broker searches these directories for the PostgreSQL programs if they are not in a usual location.",
     ),
     (
         &["LD_LIBRARY_PATH", "DYLD_LIBRARY_PATH"],
-        "Passed on to the embedded PostgreSQL server, as are `PATH` and `TMPDIR`. It inherits no other variables.",
+        "The embedded PostgreSQL server inherits only these variables, `PATH` and `TMPDIR` from the broker.",
     ),
-    (&["TMPDIR"], "The broker puts its disk spool under this directory if it cannot use `--file-buffer-dir`."),
+    (&["TMPDIR"], "Fallback directory for pushes saved during a database outage, if `--file-buffer-dir` is unusable."),
     (&["NOTIFY_SOCKET"], "Set by systemd. The broker reports on this socket that it has started."),
     (&["TOKIO_WORKER_THREADS"], "Number of threads that handle requests. The default is one per CPU core."),
     (&["RUST_BACKTRACE"], "Set this to `1` to include a stack trace when the broker logs a panic."),
