@@ -132,7 +132,7 @@ BEGIN
         -- If this transaction ended the lease on no partition, it repeats one that has already committed.
         ended := ARRAY(SELECT a.partition_id FROM queen.staged_acks a
                        WHERE a.writer = (SELECT pg_current_xact_id()) AND a.worker_id = lease_id::uuid AND a.is_over);
-        IF cardinality(ended) = 0 OR EXISTS (
+        IF cardinality(ended) = 0 OR strpos(current_setting('queen.leases_with_gaps', true), lease_id::uuid::text) > 0 OR EXISTS (
             SELECT unnest(partitions) EXCEPT SELECT unnest(ended)
             EXCEPT SELECT s.partition_id FROM queen.settled_partitions s WHERE s.lease_id = ack.lease_id::uuid)
         THEN
@@ -156,6 +156,7 @@ DECLARE
     policy record;
     target bigint;
     is_over boolean := true;
+    has_gap boolean := false;
 BEGIN
     IF transaction_id IS NULL OR transaction_id = '' OR octet_length(transaction_id) > 1024 THEN
         RAISE EXCEPTION 'transaction_id must be 1 to 1024 bytes long; to acknowledge the whole batch, call queen.ack(lease_id)'
@@ -206,6 +207,12 @@ BEGIN
         is_over := target >= held.batch_end;
         PERFORM queen.move_cursor(partition_key, held.group_id, target, 0, is_over, false, CASE WHEN NOT is_over THEN held.not_before END);
     ELSIF status = 'retry' OR status = 'failed' AND held.batch_retry_count < policy.retry_limit THEN
+        -- Earlier messages that are not acknowledged will be delivered again. The caller may have applied their effects and may count
+        -- on queen.ack(lease_id) to complete them, so that call must fail and roll the transaction back.
+        has_gap := target > held.committed + 1 AND NOT policy.conflation;
+        IF has_gap THEN
+            PERFORM set_config('queen.leases_with_gaps', concat(current_setting('queen.leases_with_gaps', true), lease_id::uuid), true);
+        END IF;
         PERFORM queen.move_cursor(partition_key, held.group_id, held.committed,
             held.batch_retry_count + CASE WHEN status = 'failed' THEN 1 ELSE 0 END, true, true,
             CASE WHEN status = 'failed' AND policy.retry_delay > 0
@@ -227,7 +234,7 @@ BEGIN
         END IF;
         PERFORM queen.move_cursor(partition_key, held.group_id, target, 0, true, true, NULL);
     END IF;
-    IF is_over AND cardinality(partitions) > 1 THEN
+    IF is_over AND NOT has_gap AND cardinality(partitions) > 1 THEN
         INSERT INTO queen.settled_partitions VALUES (ack.lease_id::uuid, partition_key) ON CONFLICT DO NOTHING;
     END IF;
     PERFORM queen.ring();

@@ -54,6 +54,25 @@ async fn the_rest_may_be_empty_in_the_transaction_that_ended_the_lease() {
     assert_eq!(ack(&mut app, &popped.lease_id).await, Err("QL001".to_owned()));
 }
 
+/// The first message is delivered again, so a transaction that has applied its effects must not commit.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_rest_is_refused_if_a_failure_left_earlier_messages_unacknowledged() {
+    let broker = TestBroker::start().await;
+    stored(&broker, "q", "p", &["m1", "m2", "m3"]).await;
+    let mut app = application(&broker.db).await;
+    let popped = broker.pop(&Pop::queue("q").group("g").all().batch(3).lease(600)).await;
+    for is_first_completed in [false, true] {
+        let mut tx = app.begin().await.unwrap();
+        if is_first_completed {
+            assert_eq!(ack_one(&mut *tx, &popped, 0, "completed").await, Ok(false));
+        }
+        assert_eq!(ack_one(&mut *tx, &popped, 1, "failed").await, Ok(true));
+        let expected = if is_first_completed { Ok(0) } else { Err("QL001".to_owned()) };
+        assert_eq!(ack(&mut *tx, &popped.lease_id).await, expected);
+        tx.rollback().await.unwrap();
+    }
+}
+
 /// I2: a partition that expired is not a settled one, even after another consumer has completed it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_partition_that_was_lost_still_fails_the_transaction() {
