@@ -61,7 +61,9 @@ impl Selection {
         let to = query.name("to")?.unwrap_or_default().trim();
         let letters = every(raw, "letter")?.iter().map(|id| id.parse()).collect::<Result<_, _>>();
         Ok(Selection {
-            letters: letters.map_err(|_| ApiError::BadRequest("letter must be a UUID".to_owned()))?,
+            letters: letters.map_err(|_| {
+                ApiError::BadRequest("the letter parameter must be the id of a dead letter (a UUID)".to_owned())
+            })?,
             choice: LetterChoice {
                 tenant: visitor.caller.tenant,
                 queue: query.name("queue")?.map(str::to_owned),

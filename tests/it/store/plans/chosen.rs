@@ -135,7 +135,7 @@ impl Plans {
         let is_word = condition.split(|c: char| !c.is_alphanumeric() && c != '_').any(|word| word == leading);
         // A tenant may have all keys and timers there are: its id alone finds none.
         if ["kv_pkey", "timers_pkey"].contains(&index) {
-            return is_word && (condition.contains("key") || condition.contains("queue = $2"));
+            return is_word && (condition.contains("key") || condition.contains("queue = "));
         }
         is_word || leading.starts_with('(') && condition.contains(leading)
     }
