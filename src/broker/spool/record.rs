@@ -86,6 +86,7 @@ pub struct Record {
 
 /// What lies at some place of a file.
 #[derive(Debug, PartialEq, Eq)]
+#[allow(clippy::large_enum_variant, reason = "it is matched immediately; a box would cost an allocation per record")]
 pub enum Found {
     /// A record, and its length in bytes.
     Record(Record, usize),
