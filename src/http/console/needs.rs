@@ -258,7 +258,7 @@ fn paused(state: &AppState, pops_are: bool) -> Vec<Need> {
     }
     if state.spool.maintenance() || spool.pending > 0 {
         let why = if state.spool.maintenance() {
-            "Push maintenance is on. The buffered messages will be written to PostgreSQL when it is turned off."
+            "The broker buffers new messages on disk until you turn push maintenance off."
         } else {
             "The broker is writing the buffered messages to PostgreSQL in their original order."
         };
