@@ -59,7 +59,7 @@ async fn a_new_queue_of_the_same_name_gets_only_what_was_pushed_after_the_deleti
         }
         push_mode(&broker, false).await;
         drained(&broker).await;
-        assert_eq!(keys(&broker, "p").await, [new.clone()]);
+        assert_eq!(keys(&broker, "p").await, std::slice::from_ref(&new));
         assert!(is_quarantined(dir.path(), &old) && !is_quarantined(dir.path(), &new));
     }
 }
