@@ -327,7 +327,8 @@ impl Judge<'_> {
             Some(last) if is_clear && last.is_back => (0, last.sent),
             Some(_) => (resets.iter().map(|reset| reset.until).max().unwrap_or(0), 0),
         };
-        let is_back = last.is_some_and(|last| is_clear && last.is_back);
+        // A seek does not outlive its queue: the queue's deletion also deletes the group.
+        let is_back = last.is_some_and(|last| is_clear && last.is_back && last.sent >= self.deleted_until(lane.queue));
         if group == "new" && !is_back {
             let registered = self.events.iter().filter(|event| {
                 let born = self.deleted_until(lane.queue).max(from);

@@ -189,3 +189,14 @@ fn two_holders_of_one_partition_are_noticed() {
     });
     assert_eq!(expired, "");
 }
+
+#[test]
+fn a_seek_before_the_deletion_of_its_queue_entitles_a_new_group_to_nothing() {
+    let reports_a_loss = |tale: &Tale| tale.verdict().iter().any(|wrong| wrong.starts_with("I11: new never got"));
+    let mut tale = Tale::new();
+    tale.plan.groups = 3;
+    tale.events.insert(0, at(0, What::Seek { group: "new", queue: 0, to: Target::Beginning }));
+    assert!(reports_a_loss(&tale));
+    tale.events.insert(1, at(0, What::DeleteQueue { queue: 0 }));
+    assert!(!reports_a_loss(&tale));
+}
