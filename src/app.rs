@@ -251,7 +251,7 @@ fn open_pools(config: &Config) -> Result<Pools, StartError> {
     let url = config.postgres.database_url.as_ref().ok_or(StartError::NoDatabase)?;
     let options: PgConnectOptions = url.expose().parse().map_err(StartError::DatabaseUrl)?;
     let statement = Duration::from_millis(config.postgres.statement_timeout_ms);
-    let options = pool::session(with_tls(options, &config.postgres), statement);
+    let options = pool::session(with_tls(options, &config.postgres));
     let checkout = Duration::from_millis(config.postgres.pool_checkout_timeout_ms);
     let generation = Generation::default();
     let open = |connections: u32, options: PgConnectOptions| {

@@ -196,6 +196,7 @@ impl Store {
         let limits = self.claims.limits();
         let opening = async {
             let mut wire = self.claims.options().clone().connect().await?;
+            crate::store::database::session::configure(&mut wire, limits.statement).await?;
             let prepared: String =
                 sqlx::query_scalar("SELECT current_setting('max_prepared_transactions')").fetch_one(&mut wire).await?;
             Ok::<_, Error>((wire, prepared != "0"))

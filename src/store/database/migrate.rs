@@ -8,11 +8,12 @@ use std::sync::LazyLock;
 use std::time::Duration;
 
 use sqlx::migrate::{MigrateError, Migrator};
-use sqlx::{ConnectOptions, PgConnection, PgExecutor};
+use sqlx::{ConnectOptions, Executor, PgConnection, PgExecutor};
 use thiserror::Error;
 use tokio::time::timeout;
 
 use crate::store::database::pool::Pool;
+use crate::store::database::session;
 
 /// Noted in a table of our own: the application that shares the database may migrate with `sqlx` too.
 static MIGRATIONS: LazyLock<Migrator> = LazyLock::new(|| {
@@ -42,8 +43,7 @@ enum Noted {
 
 /// A migration may run for as long as its tables are large, and waits for nobody: neither for another broker that migrates, nor
 /// for a lock behind which everybody else would queue.
-const SESSION: [(&str, &str); 3] =
-    [("statement_timeout", "0"), ("lock_timeout", "3s"), ("idle_in_transaction_session_timeout", "60s")];
+const SESSION: &str = "SET lock_timeout = '3s'; SET idle_in_transaction_session_timeout = '60s'";
 /// How often the server is asked whether it is still at a migration.
 const WATCH_EVERY: Duration = Duration::from_secs(10);
 
@@ -80,7 +80,7 @@ pub enum SchemaError {
 /// some seconds and are told [`SchemaError::Locked`].
 pub async fn apply(pool: &Pool) -> Result<(), SchemaError> {
     // Not one of the pool's: a session that may only read when it begins would stay there.
-    let options = pool.options().clone().options(SESSION);
+    let options = pool.options().clone();
     let (mut connection, process) = timeout(pool.limits().checkout, connect(&options))
         .await
         .unwrap_or(Err(sqlx::Error::PoolTimedOut))
@@ -113,6 +113,8 @@ pub async fn apply(pool: &Pool) -> Result<(), SchemaError> {
 
 async fn connect(options: &sqlx::postgres::PgConnectOptions) -> Result<(PgConnection, i32), sqlx::Error> {
     let mut connection = options.connect().await?;
+    session::configure(&mut connection, Duration::ZERO).await?;
+    connection.execute(SESSION).await?;
     let process = sqlx::query_scalar("SELECT pg_backend_pid()").fetch_one(&mut connection).await?;
     Ok((connection, process))
 }

@@ -4,4 +4,5 @@ pub mod connection;
 pub mod generation;
 pub mod migrate;
 pub mod pool;
+pub mod session;
 pub mod tls;

@@ -22,6 +22,7 @@ use tokio::time::timeout;
 
 use crate::store::database::connection::{Connection, Transaction};
 use crate::store::database::generation::Generation;
+use crate::store::database::session;
 
 /// A connection that rested longer is asked whether it still lives before it is used.
 const PING_AFTER_REST: Duration = Duration::from_secs(1);
@@ -31,9 +32,6 @@ const REST_MAX: Duration = Duration::from_secs(600);
 const CONNECT_PAUSES: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(500));
 /// How long [`Pool::close`] waits for connections that are in use.
 const CLOSE_PATIENCE: Duration = Duration::from_secs(2);
-/// The server ends a session that holds a transaction open and says nothing for so long: others wait for its locks, and its broker may
-/// be paused, or gone.
-const IDLE_IN_TRANSACTION_MAX: Duration = Duration::from_secs(2);
 
 /// How many connections, and how long anybody waits for them.
 #[derive(Clone, Copy, Debug)]
@@ -46,28 +44,10 @@ pub struct Limits {
     pub statement: Duration,
 }
 
-/// What every session is told. Index nested loops are right for every hot statement, at any table size: a plan made while a
-/// table was small must not become a scan when it has grown.
-pub fn session(options: PgConnectOptions, statement_timeout: Duration) -> PgConnectOptions {
-    let milliseconds = |duration: Duration| duration.as_millis().to_string();
-    options.application_name("regent").options([
-        ("TimeZone", "UTC"),
-        // Whatever the server does by default: what is answered is on its disk. Claims need not be, and say so.
-        ("synchronous_commit", "on"),
-        ("statement_timeout", &*milliseconds(statement_timeout)),
-        ("idle_in_transaction_session_timeout", &*milliseconds(IDLE_IN_TRANSACTION_MAX)),
-        // So that the server, too, notices a broker whose host is gone.
-        ("tcp_keepalives_idle", "10"),
-        ("tcp_keepalives_interval", "5"),
-        ("tcp_keepalives_count", "4"),
-        ("tcp_user_timeout", "30000"),
-        ("jit", "off"),
-        ("plan_cache_mode", "force_generic_plan"),
-        ("enable_seqscan", "off"),
-        ("enable_hashjoin", "off"),
-        ("enable_mergejoin", "off"),
-        ("enable_bitmapscan", "off"),
-    ])
+/// The startup parameters. All other settings are applied after connecting, by [`session::configure`].
+pub fn session(options: PgConnectOptions) -> PgConnectOptions {
+    // Whatever the server does by default: what is answered is on its disk. Claims need not be, and say so.
+    options.application_name("regent").options([("synchronous_commit", "on")])
 }
 
 /// Connections with the same session settings. A cheap clone.
@@ -178,6 +158,7 @@ impl Pool {
         loop {
             match self.0.options.connect().await {
                 Ok(mut wire) => {
+                    session::configure(&mut wire, self.0.limits.statement).await?;
                     self.0.generation.opened(&mut wire).await?;
                     metrics::counter!(crate::metrics::CONNECTIONS_OPENED).increment(1);
                     return Ok(wire);

@@ -6,6 +6,7 @@ use sqlx::postgres::{PgListener, PgPoolOptions};
 use uuid::Uuid;
 
 use crate::store::Store;
+use crate::store::database::session;
 use crate::store::error::{During, StoreError, StoreResult, Timed};
 
 const CHANNEL: &str = "regent";
@@ -130,6 +131,8 @@ impl Store {
 
     async fn begin_to_listen(&self) -> StoreResult<Notifications> {
         let options = PgPoolOptions::new().max_connections(1).acquire_timeout(LISTEN_PATIENCE).max_lifetime(None);
+        let statement = self.pool.limits().statement;
+        let options = options.after_connect(move |wire, _| Box::pin(session::configure(wire, statement)));
         let pool = options.idle_timeout(None).connect_lazy_with(self.pool.options().clone());
         let mut listener = PgListener::connect_with(&pool).await.during("listen")?;
         listener.eager_reconnect(false);

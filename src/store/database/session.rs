@@ -1,0 +1,95 @@
+//! The session settings that the broker's SQL depends on. The server, the database and the role may each have other defaults.
+//!
+//! They are applied with `SET` on every new connection. Startup parameters would not do: PgBouncer discards them, and one that
+//! an older server does not know makes the connection fail.
+//!
+//! `default_transaction_read_only` is left alone on purpose. Operators and providers use it to stop writes, for example on a full
+//! disk. `requirements.rs` checks it at boot, together with the settings that a session cannot change.
+
+use std::time::Duration;
+
+use sqlx::{AssertSqlSafe, Executor, PgConnection};
+
+/// Names with their values in SQL syntax.
+const SETTINGS: &[(&str, &str)] = &[
+    // Every statement must see what was committed before it took its locks (see the top of `store/mod.rs`).
+    ("default_transaction_isolation", "'read committed'"),
+    ("default_transaction_deferrable", "off"),
+    // How statements are parsed and names are resolved.
+    ("search_path", "pg_catalog, pg_temp"),
+    ("standard_conforming_strings", "on"),
+    ("backslash_quote", "safe_encoding"),
+    ("array_nulls", "on"),
+    ("transform_null_equals", "off"),
+    ("row_security", "on"),
+    ("check_function_bodies", "on"),
+    ("plpgsql.extra_errors", "'none'"),
+    // Tables are addressed by `ctid` and tuned for heap-only updates.
+    ("default_table_access_method", "heap"),
+    // How values are converted to and from text.
+    ("client_encoding", "'UTF8'"),
+    ("DateStyle", "'ISO, MDY'"),
+    ("IntervalStyle", "postgres"),
+    ("TimeZone", "'UTC'"),
+    ("bytea_output", "hex"),
+    ("extra_float_digits", "2"),
+    ("quote_all_identifiers", "off"),
+    ("client_min_messages", "notice"),
+    // Some errors, such as a lock timeout inside a savepoint, are expected and handled on the same connection.
+    ("exit_on_error", "off"),
+    // Statements that must not wait for a lock set their own limit.
+    ("lock_timeout", "0"),
+    // Other brokers wait for the locks of a broker that is paused or gone in the middle of a transaction.
+    ("idle_in_transaction_session_timeout", "'2s'"),
+    // These let the server notice a broker whose host is gone.
+    ("tcp_keepalives_idle", "10"),
+    ("tcp_keepalives_interval", "5"),
+    ("tcp_keepalives_count", "4"),
+    ("tcp_user_timeout", "30000"),
+    // Index nested loops are right for every hot statement at any table size. A plan that was made while a table was small must not
+    // become a scan when the table has grown.
+    ("jit", "off"),
+    ("plan_cache_mode", "force_generic_plan"),
+    ("enable_seqscan", "off"),
+    ("enable_hashjoin", "off"),
+    ("enable_mergejoin", "off"),
+    ("enable_bitmapscan", "off"),
+    ("enable_indexscan", "on"),
+    ("enable_indexonlyscan", "on"),
+    ("enable_tidscan", "on"),
+    ("enable_nestloop", "on"),
+    ("enable_sort", "on"),
+    ("enable_incremental_sort", "on"),
+    ("enable_hashagg", "on"),
+    ("enable_material", "on"),
+    ("enable_memoize", "on"),
+    ("from_collapse_limit", "8"),
+    ("join_collapse_limit", "8"),
+    // The connection that listens for notifications is idle for as long as no other broker sends one.
+    ("idle_session_timeout", "0"),
+];
+
+/// The first version that has `transaction_timeout`.
+const TRANSACTION_TIMEOUT_SINCE: u32 = 170_000;
+
+/// `synchronous_commit` is a startup parameter, which is `off` for lease claims. Where a pooler has discarded it, all connections
+/// commit synchronously: a pooler may hand a server connection to another client, which must never inherit `off`.
+///
+/// `session_replication_role = replica` disables the schema's triggers. Changing it needs a privilege, so it is set only when it is
+/// wrong. Without the privilege, the connection fails with an error that names the setting.
+const CONDITIONAL: &str = "SELECT set_config(name, CASE name WHEN 'synchronous_commit' THEN 'on' ELSE 'origin' END, false) \
+     FROM pg_settings WHERE (name = 'synchronous_commit' AND source <> 'client') \
+       OR (name = 'session_replication_role' AND setting = 'replica')";
+
+/// Applies the settings in one round trip. Call it before any other statement on a new connection.
+pub async fn configure(wire: &mut PgConnection, statement_timeout: Duration) -> Result<(), sqlx::Error> {
+    // These statements form one transaction. It began at the default isolation level, which a standby may not support.
+    let mut sql =
+        format!("SET statement_timeout = {}; SET transaction_isolation = 'read committed';", statement_timeout.as_millis());
+    if wire.server_version_num().is_some_and(|version| version >= TRANSACTION_TIMEOUT_SINCE) {
+        sql.push_str("SET transaction_timeout = 0;");
+    }
+    sql.extend(SETTINGS.iter().flat_map(|(name, value)| ["SET ", name, " = ", value, ";"]));
+    sql.push_str(CONDITIONAL);
+    wire.execute(AssertSqlSafe(sql)).await.map(drop)
+}
