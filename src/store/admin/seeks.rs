@@ -244,8 +244,11 @@ async fn lock_or_create_group(
     name: &str,
     is_whole: bool,
 ) -> StoreResult<(GroupId, i32)> {
+    // An existing group proposes its own id, because the column's default would use one up.
     let (id, seeks): (i32, i32) = sqlx::query_as(
-        "INSERT INTO queen.consumer_groups AS g (queue_id, name, seeks) VALUES ($1, $2, $3) \
+        "INSERT INTO queen.consumer_groups AS g (id, queue_id, name, seeks) OVERRIDING SYSTEM VALUE \
+         VALUES (coalesce((SELECT id FROM queen.consumer_groups WHERE queue_id = $1 AND name = $2 FOR NO KEY UPDATE), \
+                          nextval('queen.consumer_groups_id_seq')), $1, $2, $3) \
          ON CONFLICT (queue_id, name) DO UPDATE SET seeks = coalesce(g.seeks, 0) + excluded.seeks RETURNING id, seeks",
     )
     .bind(queue.0)

@@ -38,18 +38,22 @@ impl Store {
         wanted: Registration,
     ) -> StoreResult<Vec<(QueueId, GroupRow)>> {
         let (mode, at) = wanted.start.columns();
+        // An existing group proposes its own id, because the column's default would use one up.
         let rows = sqlx::query(
             "WITH kept AS MATERIALIZED ( \
                SELECT id, $2::text AS name FROM queen.queues WHERE id = ANY($1) ORDER BY id FOR KEY SHARE), \
              unregistered AS MATERIALIZED ( \
-               SELECT g.id FROM kept k JOIN queen.consumer_groups g \
+               SELECT g.queue_id, g.id FROM kept k JOIN queen.consumer_groups g \
                  ON g.queue_id = ANY (ARRAY[k.id]) AND g.name = ANY (ARRAY[k.name]) \
                ORDER BY g.id + 0 FOR NO KEY UPDATE OF g) \
              INSERT INTO queen.consumer_groups AS g \
-               (queue_id, name, mode, subscribed_at, snapshot, registered_at, conflation, conflation_open) \
-             SELECT id, $2, $3, least($4, clock_timestamp()), pg_current_snapshot(), clock_timestamp(), \
+               (id, queue_id, name, mode, subscribed_at, snapshot, registered_at, conflation, conflation_open) \
+             OVERRIDING SYSTEM VALUE \
+             SELECT coalesce(max(id), nextval('queen.consumer_groups_id_seq')), queue_id, $2, $3, \
+               least($4, clock_timestamp()), pg_current_snapshot(), clock_timestamp(), \
                coalesce($5::boolean, false), $5 IS NULL \
-             FROM kept WHERE (SELECT count(*) FROM unregistered) >= 0 ORDER BY id \
+             FROM (SELECT id, NULL::int FROM kept UNION ALL SELECT queue_id, id FROM unregistered) AS u (queue_id, id) \
+             GROUP BY queue_id ORDER BY queue_id \
              ON CONFLICT (queue_id, name) DO UPDATE SET mode = coalesce(g.mode, excluded.mode), \
                subscribed_at = CASE WHEN g.mode IS NULL THEN excluded.subscribed_at ELSE g.subscribed_at END, \
                snapshot = CASE WHEN g.mode IS NULL THEN excluded.snapshot ELSE g.snapshot END, \

@@ -158,6 +158,7 @@ impl Store {
             "INSERT INTO queen.queues (tenant, name, namespace, task) \
              SELECT tenant, name, split_part(name, '.', 1), split_part(name, '.', 2) \
              FROM unnest($1::uuid[], $2::text[]) AS u (tenant, name) \
+             WHERE (SELECT 1 FROM queen.queues q WHERE q.tenant = u.tenant AND q.name = u.name) IS NULL \
              ON CONFLICT (tenant, name) DO NOTHING",
         )
         .bind(tenants)
@@ -203,13 +204,17 @@ impl Store {
             Ok(options) => options,
             Err(refused) => return Ok(Some(Err(refused))),
         };
+        // An existing queue proposes its own id, because the column's default would use one up.
         let row = sqlx::query(
-            "INSERT INTO queen.queues (name, namespace, task, lease_time, retry_limit, retry_delay, \
+            "INSERT INTO queen.queues (id, name, namespace, task, lease_time, retry_limit, retry_delay, \
                dead_letter_queue, dlq_after_max_retries, delayed_processing, window_buffer, min_pop_wait_time, \
                retention_enabled, retention_seconds, completed_retention_seconds, max_wait_time_seconds, \
                encryption_enabled, dedup_window_seconds, retention_sink_hold, retention_sink_hold_max_seconds, \
                priority, ttl, max_size, tenant) \
-             VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, $15, $16, $17, $18, $19, $20, \
+             OVERRIDING SYSTEM VALUE \
+             VALUES (coalesce((SELECT id FROM queen.queues WHERE $23 AND tenant = $24 AND name = $1), \
+                              nextval('queen.queues_id_seq')), \
+               $1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, $15, $16, $17, $18, $19, $20, \
                $21, $22, $24) \
              ON CONFLICT (tenant, name) DO UPDATE SET (namespace, task, lease_time, retry_limit, retry_delay, \
                dead_letter_queue, dlq_after_max_retries, delayed_processing, window_buffer, min_pop_wait_time, \

@@ -64,6 +64,7 @@ const SUBSCRIBE_TO_LABEL: &str = "WITH caught_up AS ( \
          SELECT id, created_at FROM queen.queues WHERE tenant = s.tenant AND s.namespace IN ('', namespace) \
            AND s.task IN ('', task) AND created_at > s.seen_at ORDER BY id + 0 FOR KEY SHARE) q \
        WHERE s.tenant = $1 AND s.namespace = $2 AND s.task = $3 AND s.group_name = $4 \
+         AND (SELECT 1 FROM queen.consumer_groups g WHERE g.queue_id = q.id AND g.name = s.group_name) IS NULL \
        ON CONFLICT (queue_id, name) DO NOTHING) \
      INSERT INTO queen.label_subscriptions (tenant, namespace, task, group_name, mode, subscribed_at, conflation, seen_at) \
      VALUES ($1, $2, $3, $4, $5, least($6, clock_timestamp()), $7, clock_timestamp()) \

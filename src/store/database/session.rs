@@ -84,8 +84,10 @@ const CONDITIONAL: &str = "SELECT set_config(name, CASE name WHEN 'synchronous_c
 /// Applies the settings in one round trip. Call it before any other statement on a new connection.
 pub async fn configure(wire: &mut PgConnection, statement_timeout: Duration) -> Result<(), sqlx::Error> {
     // These statements form one transaction. It began at the default isolation level, which a standby may not support.
-    let mut sql =
-        format!("SET statement_timeout = {}; SET transaction_isolation = 'read committed';", statement_timeout.as_millis());
+    let mut sql = format!(
+        "SET statement_timeout = {}; SET transaction_isolation = 'read committed';",
+        statement_timeout.as_millis()
+    );
     if wire.server_version_num().is_some_and(|version| version >= TRANSACTION_TIMEOUT_SINCE) {
         sql.push_str("SET transaction_timeout = 0;");
     }
