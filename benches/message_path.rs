@@ -81,6 +81,7 @@ fn frame(message: &Message) -> Frame<'_> {
         producer_sub: None,
         encrypted: false,
         payload: message.payload.as_bytes(),
+        headers: None,
     }
 }
 
@@ -237,6 +238,7 @@ async fn popped(broker: &Broker, request: &PopRequest) -> PopAnswer {
             transaction_id: Some(&message.transaction),
             trace_id: None,
             payload: message.payload.as_bytes(),
+            headers: None,
         })
         .collect();
     broker.push(&items, Producer { tenant: TenantId::DEFAULT, sub: None, held: &held() }).await.expect("pushed");

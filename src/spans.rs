@@ -6,6 +6,8 @@
 //!
 //! A flush is shared: its span is a child of the first request that it carries and linked to the others.
 
+use std::borrow::Cow;
+use std::collections::{HashMap, HashSet};
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
@@ -34,8 +36,10 @@ static TRACER: OnceLock<SdkTracer> = OnceLock::new();
 const EXPORT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Longest wait for the last spans at the end of the process.
 const STOP_MAX: Duration = Duration::from_secs(3);
-/// Requests that one flush is linked to.
+/// Most links of one span: to the requests of a flush, or to the traces of messages.
 const LINKS_MAX: usize = 100;
+/// The message header that names the trace in which a message was produced (W3C Trace Context).
+pub const TRACEPARENT: &str = "traceparent";
 
 /// Sends spans until it is stopped.
 #[derive(Debug)]
@@ -119,6 +123,42 @@ impl RequestSpan {
             span.set_status(Status::error(""));
         }
     }
+}
+
+/// Links the span of the current push request to the `traceparent` headers of its messages.
+pub fn link_pushed<'a>(traceparents: impl Iterator<Item = Cow<'a, str>>) {
+    if here().0.is_some() {
+        let request = Context::current();
+        producers(traceparents).for_each(|producer| request.span().add_link(producer, Vec::new()));
+    }
+}
+
+/// Links the span of the current pop request to the `traceparent` headers of its messages. Each sampled producer trace also gets a span
+/// for the delivery, because the pop itself may not be sampled.
+pub fn link_delivered<'a>(traceparents: impl Iterator<Item = Cow<'a, str>>, group: &str) {
+    let Some(tracer) = TRACER.get() else { return };
+    let (request, pop) = (Context::current(), here().0);
+    for producer in producers(traceparents) {
+        request.span().add_link(producer.clone(), Vec::new());
+        tracer
+            .span_builder("deliver")
+            .with_kind(SpanKind::Consumer)
+            .with_attributes([KeyValue::new("messaging.consumer.group.name", group.to_owned())])
+            .with_links(pop.iter().map(|pop| Link::with_context(SpanContext::clone(pop))).collect())
+            .start_with_context(tracer, &Context::new().with_remote_span_context(producer))
+            .end();
+    }
+}
+
+/// The distinct valid spans that these `traceparent` values name, up to [`LINKS_MAX`].
+fn producers<'a>(traceparents: impl Iterator<Item = Cow<'a, str>>) -> impl Iterator<Item = SpanContext> {
+    let mut seen = HashSet::new();
+    let distinct = traceparents.filter(move |text| seen.insert(text.clone()));
+    let parsed = distinct.map(|text| {
+        let carrier = HashMap::from([(TRACEPARENT.to_owned(), text.into_owned())]);
+        TraceContextPropagator::new().extract_with_context(&Context::new(), &carrier).span().span_context().clone()
+    });
+    parsed.filter(SpanContext::is_valid).take(LINKS_MAX)
 }
 
 /// The place in a trace of work that others will do: travels with it to another task.

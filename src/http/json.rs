@@ -128,6 +128,14 @@ pub fn optional_string(out: &mut Vec<u8>, text: Option<&str>) {
     }
 }
 
+/// The member `headers` with a comma before it, if the message has headers.
+pub fn headers(out: &mut Vec<u8>, headers: Option<&str>) {
+    if let Some(headers) = headers {
+        out.extend_from_slice(b",\"headers\":");
+        out.extend_from_slice(headers.as_bytes());
+    }
+}
+
 /// An integer token.
 pub fn integer(out: &mut Vec<u8>, value: i64) {
     out.extend_from_slice(itoa::Buffer::new().format(value).as_bytes());

@@ -15,6 +15,7 @@ use crate::broker::Broker;
 use crate::broker::admin::maintenance::Mode;
 use crate::broker::catalog::groups::{Policy, Subscription};
 use crate::broker::concurrency::long_work;
+use crate::broker::messages::headers;
 use crate::broker::messages::segment::Frame;
 use crate::broker::pop::autopilot::Chosen;
 use crate::broker::pop::call::PopCall;
@@ -27,6 +28,7 @@ use crate::http::routes::parameters::{Kind, LABELS, Parameter};
 use crate::http::routes::shapes::{array, boolean, integer, object, text};
 use crate::http::routes::{AWAY, Answer, BAD, OVERLOADED, Route, route};
 use crate::ids::{QUEUE_MODE_GROUP, QueueName};
+use crate::spans;
 
 /// Its routes.
 pub const ROUTES: &[Route] = &[
@@ -152,6 +154,11 @@ fn answered(broker: &Broker, request: &PopRequest, popped: Popped, seat: Option<
         return Ok(StatusCode::NO_CONTENT.into_response());
     }
     let bytes = answer.as_ref().map_or(0, |answer| answer_bytes(&answer.delivered, &request.group));
+    if let Some(answer) = answer.as_ref().filter(|_| spans::is_on()) {
+        let messages = answer.delivered.iter().flat_map(|part| &part.runs).flat_map(Run::messages);
+        let parents = messages.filter_map(|frame| headers::value(frame.headers?, spans::TRACEPARENT));
+        long_work::on_bytes(bytes, || spans::link_delivered(parents, &request.group));
+    }
     let body = long_work::on_bytes(bytes, || render(broker, request, answer.as_ref(), policy, chosen));
     let body = match answer {
         None => body.into(),
@@ -336,6 +343,7 @@ fn render_message(out: &mut Vec<u8>, broker: &Broker, queue: QueueName<&str>, fr
         None if frame.payload.is_empty() => out.extend_from_slice(b"null"),
         None => out.extend_from_slice(frame.payload),
     }
+    json::headers(out, frame.headers);
     out.extend_from_slice(b",\"producerSub\":");
     json::optional_string(out, frame.producer_sub);
     out.extend_from_slice(b",\"createdAt\":\"");
@@ -401,7 +409,7 @@ fn popped() -> Value {
     let message = object(
         &["id", "transactionId", "data", "createdAt", "partitionId", "partition", "leaseId"],
         json!({"id": text("Id of the message"), "transactionId": text("Identifies the message in an ack"),
-               "traceId": {"type": ["string", "null"]}, "data": {"description": "The payload"},
+               "traceId": {"type": ["string", "null"]}, "data": {"description": "The payload"}, "headers": super::push::headers_shape(),
                "producerSub": {"type": ["string", "null"]}, "createdAt": text("When the message was stored"),
                "partitionId": text("Identifies the partition in an ack"), "partition": text("Name of the partition"),
                "leaseId": text("Identifies the lease in an ack; empty with `autoAck`"), "consumerGroup": text("The consumer group"),

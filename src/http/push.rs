@@ -16,6 +16,7 @@ use super::json;
 use super::state::AppState;
 use crate::broker::concurrency::memory::Purpose;
 use crate::broker::limits::Charge;
+use crate::broker::messages::headers::{self, Headers};
 use crate::broker::push::{Producer, PushItem, PushResult, PushStatus, spill};
 use crate::http::request::body::{MessageBody, RequestBody, decode_within};
 use crate::http::request::caller::{Caller, Credential};
@@ -23,6 +24,7 @@ use crate::http::request::extract::check_name;
 use crate::http::routes::shapes::{array, integer, object, text};
 use crate::http::routes::{Answer, BAD, OVERLOADED, Route, TOO_LARGE, route};
 use crate::ids::DEFAULT_PARTITION;
+use crate::spans;
 
 /// Its routes.
 pub const ROUTES: &[Route] = &[route!(post "/api/v1/push" WriteOnly Tenant "Push messages" => push)
@@ -82,6 +84,7 @@ struct Item<'a> {
     partition: Option<Text<'a>>,
     transaction_id: Option<Text<'a>>,
     payload: &'a RawValue,
+    headers: Option<Headers>,
 }
 
 impl<'de: 'a, 'a> Deserialize<'de> for Body<'a> {
@@ -123,12 +126,16 @@ impl<'de: 'a, 'a> Deserialize<'de> for Item<'a> {
             }
             fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Item<'de>, A::Error> {
                 let (mut queue, mut partition, mut transaction_id, mut payload) = (None, None, None, None);
+                let mut headers = None;
                 while let Some(Text(key)) = map.next_key()? {
                     match key.as_ref() {
                         "queue" => queue = Some(map.next_value()?),
                         "partition" => partition = map.next_value()?,
                         "transactionId" => transaction_id = map.next_value()?,
                         "payload" => payload = Some(map.next_value()?),
+                        "headers" => {
+                            headers = Headers::parse(map.next_value::<&RawValue>()?.get()).map_err(de::Error::custom)?
+                        }
                         _ => map.next_value::<IgnoredAny>().map(|_| ())?,
                     }
                 }
@@ -137,6 +144,7 @@ impl<'de: 'a, 'a> Deserialize<'de> for Item<'a> {
                     partition,
                     transaction_id,
                     payload: payload.ok_or_else(|| de::Error::missing_field("payload"))?,
+                    headers,
                 })
             }
         }
@@ -154,6 +162,7 @@ pub async fn push(
     let cost = |parsed: &Body<'_>| parsed.items.len() * ITEM_BYTES;
     let (parsed, held) = decode_within(&state.memory, (Purpose::Request, held), &bytes, Body::parse, cost).await??;
     let items = parsed.items()?;
+    spans::link_pushed(items.iter().filter_map(|item| headers::value(item.headers?, spans::TRACEPARENT)));
     let producer = Producer { tenant: caller.tenant, sub: credential.sub(), held: &held };
     let results = match state.broker.get() {
         _ if items.is_empty() => Vec::new(),
@@ -186,6 +195,7 @@ fn item_of<'a>((index, item): (usize, &'a Item<'a>)) -> Result<PushItem<'a>, Api
         transaction_id,
         trace_id: None,
         payload: item.payload.get().as_bytes(),
+        headers: item.headers.as_ref().map(Headers::as_str),
     })
 }
 
@@ -226,7 +236,9 @@ impl<'de> Visitor<'de> for FirstFault<'_> {
 
 fn fault_of(index: usize, item: &RawValue) -> Option<String> {
     const TEXTS: [&str; 3] = ["queue", "partition", "transactionId"];
-    let Some([payload]) = members(item, ["payload"]) else { return Some(format!("items[{index}] must be an object")) };
+    let Some([payload, headers]) = members(item, ["payload", "headers"]) else {
+        return Some(format!("items[{index}] must be an object"));
+    };
     let [queue, optional @ ..] = members(item, TEXTS)?;
     let is_text = |value: &RawValue| value.get().starts_with('"');
     match queue {
@@ -237,6 +249,9 @@ fn fault_of(index: usize, item: &RawValue) -> Option<String> {
     let wrong = |value: &Option<&RawValue>| value.is_some_and(|value| !is_text(value) && value.get() != "null");
     if let Some((_, field)) = optional.iter().zip(&TEXTS[1..]).find(|(value, _)| wrong(value)) {
         return Some(format!("items[{index}].{field} must be a string"));
+    }
+    if let Some(Err(error)) = headers.map(|headers| Headers::parse(headers.get())) {
+        return Some(format!("items[{index}].{error}"));
     }
     payload.is_none().then(|| format!("items[{index}].payload is missing"))
 }
@@ -318,8 +333,15 @@ pub fn item_shape() -> Value {
         &["queue", "payload"],
         json!({"queue": text("Queue name. The queue is created if it does not exist"), "partition": text("Partition name; default `Default`. Messages are ordered within a partition"),
                "transactionId": text("Deduplication key within the partition; defaults to the message id"),
-               "traceId": text("Trace id to store with the message; used only in transactions"), "payload": {"description": "Any JSON value, stored exactly as sent"}}),
+               "traceId": text("Trace id to store with the message; used only in transactions"), "payload": {"description": "Any JSON value, stored exactly as sent"},
+               "headers": headers_shape()}),
     )
+}
+
+/// The `headers` field of a message.
+pub fn headers_shape() -> Value {
+    json!({"type": "object", "additionalProperties": {"type": "string"},
+           "description": "Message headers: at most 64, and 8 KiB of names and values. A name is 1 to 64 characters from a-z, 0-9, `.`, `_` and `-`. Only the broker sets names that start with `queen-`"})
 }
 
 fn push_body() -> Value {

@@ -235,8 +235,8 @@ impl Store {
         let query = sqlx::query(
             "WITH gone AS (DELETE FROM queen.staged_letters WHERE id = $1 RETURNING 1) \
              INSERT INTO queen.dead_letters (id, tenant, queue_id, partition_id, log_offset, group_name, queue_name, \
-               partition_name, message_id, transaction_id, payload, reason, retry_count, message_created_at, is_encrypted) \
-             SELECT $4, $5, $6, $2, $7, $8, $9, $10, $11, $12, $13, $14, $3, $15, $16 FROM gone",
+               partition_name, message_id, transaction_id, payload, reason, retry_count, message_created_at, is_encrypted, headers) \
+             SELECT $4, $5, $6, $2, $7, $8, $9, $10, $11, $12, $13, $14, $3, $15, $16, $17 FROM gone",
         );
         let (partition, retry_count) = staged;
         let query = letter.bind(query.bind(id).bind(partition.0).bind(retry_count));

@@ -200,9 +200,9 @@ impl AppendTx {
     pub async fn file_letters(&mut self, letters: &[FiledLetter]) -> StoreResult<()> {
         sqlx::query(
             "INSERT INTO queen.dead_letters (id, tenant, queue_id, partition_id, log_offset, group_name, queue_name, \
-               partition_name, message_id, transaction_id, payload, reason, retry_count, message_created_at, is_encrypted) \
+               partition_name, message_id, transaction_id, payload, reason, retry_count, message_created_at, is_encrypted, headers) \
              SELECT * FROM unnest($1::uuid[], $2::uuid[], $3::int[], $4::bigint[], $5::bigint[], $6::text[], $7::text[], \
-               $8::text[], $9::uuid[], $10::text[], $11::bytea[], $12::text[], $13::int[], $14::timestamptz[], $15::bool[])",
+               $8::text[], $9::uuid[], $10::text[], $11::bytea[], $12::text[], $13::int[], $14::timestamptz[], $15::bool[], $16::text[])",
         )
         .bind(letters.iter().map(|l| l.letter.id).collect::<Vec<_>>())
         .bind(letters.iter().map(|l| l.letter.tenant.0).collect::<Vec<_>>())
@@ -219,6 +219,7 @@ impl AppendTx {
         .bind(letters.iter().map(|l| l.retry_count).collect::<Vec<_>>())
         .bind(letters.iter().map(|l| l.letter.message_created_at).collect::<Vec<_>>())
         .bind(letters.iter().map(|l| l.letter.is_encrypted).collect::<Vec<_>>())
+        .bind(letters.iter().map(|l| l.letter.headers.as_deref()).collect::<Vec<_>>())
         .execute(&mut *self.tx)
         .timed("filing dead letters")
         .await

@@ -120,6 +120,7 @@ pub fn letter_of(
         is_encrypted: frame.encrypted,
         reason: storable(reason),
         message_created_at: source.created_at,
+        headers: frame.headers.map(str::to_owned),
     })
 }
 

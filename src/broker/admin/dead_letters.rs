@@ -17,6 +17,7 @@ use crate::broker::concurrency::memory::{Held, Memory, Purpose};
 use crate::broker::error::{BrokerError, BrokerResult};
 use crate::broker::limits::Limits;
 use crate::broker::messages::encryption::Encryption;
+use crate::broker::messages::headers::Headers;
 use crate::broker::messages::packed::Packed;
 use crate::broker::messages::segment::Frame;
 use crate::broker::push::JobError;
@@ -82,6 +83,8 @@ pub struct ListedLetter {
     pub retry_count: i32,
     /// JSON text: opened if it was encrypted and the key fits, else as stored.
     pub data: Vec<u8>,
+    /// Headers of the message, as JSON text.
+    pub headers: Option<String>,
     /// Whether it was opened for this answer.
     pub was_encrypted: bool,
     /// When it was filed.
@@ -89,10 +92,12 @@ pub struct ListedLetter {
 }
 
 impl ListedLetter {
-    /// The length of its payload, reason and names in a JSON response.
+    /// The length of its payload, headers, reason and names in a JSON response.
     pub fn shown_bytes(&self) -> usize {
         let texts = [&self.reason, &self.transaction_id, &self.queue_name, &self.partition_name, &self.group_name];
-        self.data.len() + texts.into_iter().map(escaped_len).sum::<usize>()
+        self.data.len()
+            + self.headers.as_ref().map_or(0, String::len)
+            + texts.into_iter().map(escaped_len).sum::<usize>()
     }
 }
 
@@ -254,6 +259,7 @@ impl DeadLetters {
             retry_count: row.retry_count,
             was_encrypted: opened.is_some(),
             data: opened.unwrap_or(row.payload),
+            headers: row.headers,
             failed_at: row.failed_at,
         }
     }
@@ -373,6 +379,7 @@ impl DeadLetters {
         let plain = self.encryption.plain(letter.is_encrypted, from, &letter.payload).map_err(refused)?;
         let encrypt = to.options.encryption_enabled;
         let sealed = self.encryption.seal_if(encrypt, to.called(), &plain).map_err(refused)?;
+        let headers = Headers::of_replay(letter.headers.as_deref(), &letter.transaction_id, None);
         let frame = Frame {
             id,
             transaction_id: Some(transaction_id),
@@ -380,6 +387,7 @@ impl DeadLetters {
             producer_sub: None,
             encrypted: encrypt,
             payload: sealed.as_deref().unwrap_or(&plain),
+            headers: Some(headers.as_str()),
         };
         let mut packed = Packed { has_provisional_ids: true, ..Packed::default() };
         packed.add(&frame, frame.transaction_hash());

@@ -25,6 +25,7 @@ pub struct MessageList {
 
 fn shortened(mut message: ListedMessage) -> (ListedMessage, Option<usize>) {
     message.cursors = Arc::default();
+    message.frame.iter_mut().for_each(|frame| frame.headers = None);
     let size = message.frame.as_mut().and_then(|frame| frame.payload.as_mut()).map(|payload| {
         let start = payload.iter().take(START_BYTES).copied().collect();
         std::mem::replace(payload, start).len()

@@ -39,7 +39,7 @@ pub struct Record {
 impl Record {
     /// What it counts against a budget.
     pub fn weight(&self) -> usize {
-        self.frame.payload.as_ref().map_or(1, Vec::len)
+        self.frame.payload.as_ref().map_or(1, Vec::len) + self.frame.headers.as_ref().map_or(0, String::len)
     }
 }
 

@@ -78,6 +78,7 @@ impl Inspection {
             producer_sub: None,
             is_encrypted: opened.is_some(),
             payload: Some(opened.unwrap_or(letter.payload)).filter(|payload| !payload.is_empty()),
+            headers: letter.headers,
         };
         let offset = Offset(letter.log_offset);
         let message = detail(offset, offset, letter.message_created_at, true, Some(frame));

@@ -60,6 +60,8 @@ pub struct MessageFrame {
     pub is_encrypted: bool,
     /// The payload, opened if there is a key; `None` if it is empty or was left out for size.
     pub payload: Option<Vec<u8>>,
+    /// The headers, as JSON text; `None` if there are none, or if they were left out with the payload.
+    pub headers: Option<String>,
 }
 
 /// One listed message.
@@ -338,8 +340,9 @@ impl Inspection {
                 let frame = frame.map_err(|_| BrokerError::Failed("frame decode failed".into()))?;
                 let offset = Offset(segment.base_offset.0 + nth as i64);
                 if offsets.contains(&offset) {
-                    let fits = frame.payload.len() <= *bytes_left;
-                    *bytes_left = bytes_left.saturating_sub(frame.payload.len());
+                    let bytes = frame.payload.len() + frame.headers.map_or(0, str::len);
+                    let fits = bytes <= *bytes_left;
+                    *bytes_left = bytes_left.saturating_sub(bytes);
                     frames.insert(offset, self.message_frame(queue, &frame, fits));
                 }
             }
@@ -363,6 +366,7 @@ impl Inspection {
             producer_sub: frame.producer_sub.map(str::to_owned),
             is_encrypted: frame.encrypted,
             payload,
+            headers: frame.headers.filter(|_| with_payload).map(str::to_owned),
         }
     }
 }

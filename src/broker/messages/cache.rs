@@ -164,6 +164,7 @@ mod tests {
                 producer_sub: None,
                 encrypted: false,
                 payload: &payload,
+                headers: None,
             };
             frame.pack(&mut body);
         }

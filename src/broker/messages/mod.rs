@@ -4,6 +4,7 @@ pub mod append;
 pub mod cache;
 pub mod encryption;
 pub mod hash_cache;
+pub mod headers;
 pub mod landed;
 pub mod meter;
 pub mod packed;

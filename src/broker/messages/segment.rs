@@ -1,12 +1,21 @@
 //! Packing of messages into the frames of a segment, and back.
 //!
 //! ```text
-//! stored   = version 0x01 · codec (0 plain, 1 zstd) · body
+//! stored   = version (1 or 2) · codec (0 plain, 1 zstd) · body
 //! body     = frame*
-//! frame    = flags · message id (16) · [transaction id] · [trace id] · [producer sub] · payload
+//! frame    = flags · message id (16) · [transaction id] · [trace id] · [producer sub] · payload · [headers]
 //! [text]   = varint length · UTF-8
 //! ```
 //! A transaction id that is the message id's own text is not stored: most producers let the broker mint it.
+//!
+//! Older brokers know neither headers nor version 2, and they share the database during a rolling upgrade. Version 1 therefore stores
+//! the frames without their headers, always with zstd, and appends the headers as a zstd skippable frame, which an older broker ignores:
+//!
+//! ```text
+//! stored   = 0x01 · 0x01 · zstd(body without headers) · skippable frame(0x01 · codec · [headers]*)
+//! ```
+//! Version 2 leaves the headers in their frames. It is for segments with a message that only one consumer group may receive. An older
+//! broker would deliver that message to every group, so it must not be able to read the segment.
 
 use std::cell::RefCell;
 
@@ -15,9 +24,13 @@ use chrono::{DateTime, Utc};
 use thiserror::Error;
 use uuid::Uuid;
 
+use super::headers;
 use crate::ids::{TransactionHash, made_ms};
 
 const VERSION: u8 = 1;
+const VERSION_INLINE_HEADERS: u8 = 2;
+/// The magic number of a zstd skippable frame. Its length follows, in four bytes.
+const SKIPPABLE: [u8; 4] = 0x184d_2a50_u32.to_le_bytes();
 const CODEC_PLAIN: u8 = 0;
 const CODEC_ZSTD: u8 = 1;
 /// Below this, a compressed frame costs more CPU than the bytes it saves.
@@ -33,6 +46,7 @@ const MINTED_TRANSACTION: u8 = 1;
 const HAS_TRACE: u8 = 2;
 const HAS_PRODUCER: u8 = 4;
 const ENCRYPTED: u8 = 8;
+const HAS_HEADERS: u8 = 16;
 
 /// A stored segment does not decode.
 #[derive(Debug, Error, PartialEq, Eq)]
@@ -63,9 +77,16 @@ pub struct Frame<'a> {
     pub encrypted: bool,
     /// The payload's bytes, verbatim.
     pub payload: &'a [u8],
+    /// The text of a JSON object, see [`headers::Headers`]. Never encrypted.
+    pub headers: Option<&'a str>,
 }
 
 impl Frame<'_> {
+    /// Whether this consumer group may receive the message. `false` if it was replayed for another group only.
+    pub fn is_for(&self, group: &str) -> bool {
+        self.headers.and_then(headers::only_group).is_none_or(|only| only == group)
+    }
+
     /// The key that was pushed, as text.
     pub fn transaction_text(&self) -> std::borrow::Cow<'_, str> {
         match self.transaction_id {
@@ -103,13 +124,24 @@ impl Frame<'_> {
         if self.encrypted {
             flags |= ENCRYPTED;
         }
+        if self.headers.is_some() {
+            flags |= HAS_HEADERS;
+        }
         body.push(flags);
         body.extend_from_slice(self.id.as_bytes());
         for text in [self.transaction_id, self.trace_id, self.producer_sub].into_iter().flatten() {
             put_bytes(body, text.as_bytes());
         }
         put_bytes(body, self.payload);
+        if let Some(headers) = self.headers {
+            put_bytes(body, headers.as_bytes());
+        }
     }
+}
+
+/// Whether a packed frame has headers.
+pub(super) fn has_headers(frame: &[u8]) -> bool {
+    frame.first().is_some_and(|flags| flags & HAS_HEADERS != 0)
 }
 
 /// Overwrites the message id of a packed frame. If the frame uses its id as its transaction id, returns the new hash and creation time
@@ -117,25 +149,101 @@ impl Frame<'_> {
 pub(super) fn replace_id(frame: &mut [u8], id: Uuid) -> Option<(TransactionHash, Option<DateTime<Utc>>)> {
     let (flags, rest) = frame.split_first_mut()?;
     *rest.first_chunk_mut()? = id.into_bytes();
-    let bare = Frame { id, transaction_id: None, trace_id: None, producer_sub: None, encrypted: false, payload: &[] };
+    let bare = Frame {
+        id,
+        transaction_id: None,
+        trace_id: None,
+        producer_sub: None,
+        encrypted: false,
+        payload: &[],
+        headers: None,
+    };
     (*flags & MINTED_TRANSACTION != 0).then(|| (bare.transaction_hash(), bare.transaction_made()))
 }
 
-/// Closes a body into its stored form, compressing it when that saves space.
+/// Closes a body without headers into its stored form, compressing it when that saves space.
 pub fn seal(body: &[u8], zstd_level: i32) -> Vec<u8> {
-    if body.len() >= COMPRESS_BYTES_MIN {
-        let mut stored = vec![0; 2 + zstd::zstd_safe::compress_bound(body.len())];
-        if let Some(written) = compress_into(body, &mut stored[2..], zstd_level).filter(|n| *n < body.len()) {
-            stored[0] = VERSION;
-            stored[1] = CODEC_ZSTD;
-            stored.truncate(2 + written);
-            return stored;
+    seal_as(VERSION, body, zstd_level)
+}
+
+/// Closes a body in which some frames have headers.
+pub(super) fn seal_with_headers(body: &[u8], zstd_level: i32) -> Vec<u8> {
+    seal_for_older_brokers(body, zstd_level).unwrap_or_else(|| seal_as(VERSION_INLINE_HEADERS, body, zstd_level))
+}
+
+/// Version 1 with the headers in a skippable frame. `None` if a message is for one consumer group only.
+fn seal_for_older_brokers(body: &[u8], zstd_level: i32) -> Option<Vec<u8>> {
+    let (mut bare, mut detached) = (Vec::with_capacity(body.len()), Vec::new());
+    let mut frames = FrameIter { body, at: 0 };
+    while frames.at < body.len() {
+        let frame = frames.bare_frame()?;
+        bare.extend_from_slice(frame);
+        if has_headers(frame) {
+            let headers = frames.text().filter(|headers| headers::only_group(headers).is_none())?;
+            put_bytes(&mut detached, headers.as_bytes());
         }
     }
+    let (mut stored, detached) = (compressed(VERSION, &bare, zstd_level)?, seal(&detached, zstd_level));
+    stored.extend_from_slice(&SKIPPABLE);
+    stored.extend_from_slice(&u32::try_from(detached.len()).ok()?.to_le_bytes());
+    stored.extend_from_slice(&detached);
+    Some(stored)
+}
+
+/// Puts the headers of a skippable frame back into the frames that they belong to.
+fn attach_headers(bare: &[u8], detached: &[u8]) -> Result<Vec<u8>, FrameError> {
+    let mut body = Vec::with_capacity(bare.len() + detached.len());
+    let (mut frames, mut headers) = (FrameIter { body: bare, at: 0 }, FrameIter { body: detached, at: 0 });
+    while frames.at < bare.len() {
+        let start = frames.at;
+        let frame = frames.bare_frame().ok_or(FrameError::Torn(start))?;
+        body.extend_from_slice(frame);
+        if has_headers(frame) {
+            put_bytes(&mut body, headers.bytes().ok_or(FrameError::Torn(start))?);
+        }
+    }
+    Ok(body)
+}
+
+fn seal_as(version: u8, body: &[u8], zstd_level: i32) -> Vec<u8> {
+    if body.len() >= COMPRESS_BYTES_MIN
+        && let Some(stored) = compressed(version, body, zstd_level).filter(|stored| stored.len() < 2 + body.len())
+    {
+        return stored;
+    }
     let mut stored = Vec::with_capacity(2 + body.len());
-    stored.extend_from_slice(&[VERSION, CODEC_PLAIN]);
+    stored.extend_from_slice(&[version, CODEC_PLAIN]);
     stored.extend_from_slice(body);
     stored
+}
+
+fn compressed(version: u8, body: &[u8], zstd_level: i32) -> Option<Vec<u8>> {
+    let mut stored = vec![0; 2 + zstd::zstd_safe::compress_bound(body.len())];
+    let written = compress_into(body, &mut stored[2..], zstd_level)?;
+    stored[..2].copy_from_slice(&[version, CODEC_ZSTD]);
+    stored.truncate(2 + written);
+    Some(stored)
+}
+
+/// The body of a stored form, and the bytes that follow it.
+fn unseal(stored: &[u8]) -> Result<(Vec<u8>, &[u8]), FrameError> {
+    let [version, codec, body @ ..] = stored else { return Err(FrameError::Torn(0)) };
+    match (*version, *codec) {
+        (VERSION | VERSION_INLINE_HEADERS, CODEC_PLAIN) => Ok((body.to_vec(), &[])),
+        (VERSION | VERSION_INLINE_HEADERS, CODEC_ZSTD) => {
+            let size = zstd::zstd_safe::get_frame_content_size(body)
+                .ok()
+                .flatten()
+                .and_then(|n| usize::try_from(n).ok())
+                .filter(|n| *n <= BODY_BYTES_MAX)
+                .ok_or_else(|| FrameError::Decompress("no content size".into()))?;
+            let end = zstd::zstd_safe::find_frame_compressed_size(body).ok();
+            let (body, rest) = end.and_then(|end| body.split_at_checked(end)).unwrap_or((body, &[]));
+            let body = zstd::bulk::decompress(body, size).map_err(|error| FrameError::Decompress(error.to_string()))?;
+            Ok((body, rest))
+        }
+        (version, _) => Err(FrameError::Version(version)),
+    }
 }
 
 thread_local! {
@@ -161,22 +269,13 @@ pub struct Frames {
 impl Frames {
     /// Unpacks a stored segment.
     pub fn open(stored: &[u8]) -> Result<Frames, FrameError> {
-        let [version, codec, body @ ..] = stored else { return Err(FrameError::Torn(0)) };
-        match (*version, *codec) {
-            (VERSION, CODEC_PLAIN) => Ok(Frames { body: Bytes::copy_from_slice(body) }),
-            (VERSION, CODEC_ZSTD) => {
-                let size = zstd::zstd_safe::get_frame_content_size(body)
-                    .ok()
-                    .flatten()
-                    .and_then(|n| usize::try_from(n).ok())
-                    .filter(|n| *n <= BODY_BYTES_MAX)
-                    .ok_or_else(|| FrameError::Decompress("no content size".into()))?;
-                let body =
-                    zstd::bulk::decompress(body, size).map_err(|error| FrameError::Decompress(error.to_string()))?;
-                Ok(Frames { body: body.into() })
-            }
-            (version, _) => Err(FrameError::Version(version)),
+        let (body, rest) = unseal(stored)?;
+        if rest.is_empty() {
+            return Ok(Frames { body: body.into() });
         }
+        let detached = rest.strip_prefix(&SKIPPABLE).and_then(|rest| rest.get(size_of::<u32>()..));
+        let (detached, _) = unseal(detached.ok_or(FrameError::Torn(body.len()))?)?;
+        Ok(Frames { body: attach_headers(&body, &detached)?.into() })
     }
 
     /// The frames of a body that has just been packed.
@@ -226,7 +325,19 @@ impl<'a> FrameIter<'a> {
         let trace_id = if flags & HAS_TRACE != 0 { Some(self.text()?) } else { None };
         let producer_sub = if flags & HAS_PRODUCER != 0 { Some(self.text()?) } else { None };
         let payload = self.bytes()?;
-        Some(Frame { id, transaction_id, trace_id, producer_sub, encrypted: flags & ENCRYPTED != 0, payload })
+        let headers = if flags & HAS_HEADERS != 0 { Some(self.text()?) } else { None };
+        Some(Frame { id, transaction_id, trace_id, producer_sub, encrypted: flags & ENCRYPTED != 0, payload, headers })
+    }
+
+    /// The bytes of the next frame up to the end of its payload.
+    fn bare_frame(&mut self) -> Option<&'a [u8]> {
+        let start = self.at;
+        let flags = *self.take(1 + 16)?.first()?;
+        let texts = ((flags ^ MINTED_TRANSACTION) & (MINTED_TRANSACTION | HAS_TRACE | HAS_PRODUCER)).count_ones();
+        for _ in 0..=texts {
+            self.bytes()?;
+        }
+        self.body.get(start..self.at)
     }
 
     fn take(&mut self, n: usize) -> Option<&'a [u8]> {
@@ -276,7 +387,7 @@ mod tests {
     fn packed(messages: &[Frame<'_>]) -> Vec<u8> {
         let mut body = Vec::new();
         messages.iter().for_each(|m| m.pack(&mut body));
-        seal(&body, 1)
+        if messages.iter().any(|m| m.headers.is_some()) { seal_with_headers(&body, 1) } else { seal(&body, 1) }
     }
 
     proptest! {
@@ -284,19 +395,21 @@ mod tests {
         fn what_was_packed_comes_back_verbatim(
             rows in prop::collection::vec(
                 (any::<u128>(), prop::option::of(".{0,40}"), prop::option::of("[a-z]{1,9}"), any::<bool>(),
-                 prop::collection::vec(any::<u8>(), 0..600)),
+                 prop::collection::vec(any::<u8>(), 0..600),
+                 prop::option::of(r#"\{"(a|b|queen-only-group)":"[a-z]{0,200}"\}"#)),
                 1..20,
             )
         ) {
             let messages: Vec<Frame<'_>> = rows
                 .iter()
-                .map(|(id, txn, sub, encrypted, payload)| Frame {
+                .map(|(id, txn, sub, encrypted, payload, headers)| Frame {
                     id: Uuid::from_u128(*id),
                     transaction_id: txn.as_deref(),
                     trace_id: None,
                     producer_sub: sub.as_deref(),
                     encrypted: *encrypted,
                     payload,
+                    headers: headers.as_deref(),
                 })
                 .collect();
             let frames = Frames::open(&packed(&messages)).unwrap();
@@ -312,7 +425,7 @@ mod tests {
         fn torn_segments_are_errors_and_never_panics(cut in 0usize..400, noise in prop::collection::vec(any::<u8>(), 0..64)) {
             let whole = packed(&[Frame {
                 id: Uuid::nil(), transaction_id: Some("t"), trace_id: None, producer_sub: None, encrypted: false,
-                payload: &[7; 600],
+                payload: &[7; 600], headers: Some(r#"{"a":"b"}"#),
             }]);
             let _ = Frames::open(&whole[..cut.min(whole.len())]).map(|f| f.iter().count());
             let _ = Frames::open(&noise).map(|f| f.iter().count());

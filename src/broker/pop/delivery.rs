@@ -41,7 +41,7 @@ pub struct Delivered {
     pub hashes: Vec<TransactionHash>,
     /// Last offset delivered; `None` if nothing was.
     pub end: Option<Offset>,
-    /// Their payloads and ids, in bytes.
+    /// Their payloads, headers and ids, in bytes.
     pub bytes: usize,
 }
 
@@ -119,7 +119,7 @@ fn read_run(
         let frame = frame.map_err(|e| damaged(e.to_string()))?;
         let left = bytes_left.unwrap_or(0);
         let texts = [frame.transaction_id, frame.producer_sub].into_iter().flatten();
-        let bytes = frame.payload.len() + texts.map(escaped_len).sum::<usize>();
+        let bytes = frame.payload.len() + frame.headers.map_or(0, str::len) + texts.map(escaped_len).sum::<usize>();
         if bytes + names > left && !*first {
             cut = true;
             *bytes_left = None;

@@ -376,6 +376,7 @@ impl Drain {
                 producer_sub: header.producer_sub.as_deref(),
                 encrypted: encrypt,
                 payload: sealed.as_deref().unwrap_or(payload),
+                headers: header.headers.as_deref(),
             };
             packed.add(&frame, frame.transaction_hash());
         }

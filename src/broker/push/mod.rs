@@ -43,6 +43,8 @@ pub struct PushItem<'a> {
     pub trace_id: Option<Uuid>,
     /// JSON text, kept verbatim.
     pub payload: &'a [u8],
+    /// The text of validated [`Headers`](crate::broker::messages::headers::Headers).
+    pub headers: Option<&'a str>,
 }
 
 /// Who pushes.
@@ -171,9 +173,13 @@ pub struct Group<'a> {
 }
 
 impl Group<'_> {
-    /// Payload bytes.
+    /// Bytes of the payloads and headers.
     fn bytes(&self, items: &[PushItem<'_>]) -> usize {
-        self.items.iter().map(|index| items[*index].payload.len()).sum()
+        self.items
+            .iter()
+            .map(|index| &items[*index])
+            .map(|item| item.payload.len() + item.headers.map_or(0, str::len))
+            .sum()
     }
 }
 
@@ -365,6 +371,7 @@ pub fn pack_group(
             producer_sub,
             encrypted: encrypt,
             payload: sealed.as_deref().unwrap_or(item.payload),
+            headers: item.headers,
         };
         packed.add(&frame, frame.transaction_hash());
     }
@@ -427,7 +434,7 @@ mod tests {
     use super::*;
 
     fn item<'a>(queue: &'a str, partition: &'a str, transaction_id: Option<&'a str>) -> PushItem<'a> {
-        PushItem { queue, partition, transaction_id, trace_id: None, payload: b"1" }
+        PushItem { queue, partition, transaction_id, trace_id: None, payload: b"1", headers: None }
     }
 
     #[test]

@@ -64,6 +64,7 @@ pub async fn spool_some(
                 payload: item.payload,
                 encrypts: encrypts(item.queue),
                 tried: *tried,
+                headers: item.headers,
             }
         })
         .collect();

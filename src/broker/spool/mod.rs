@@ -60,6 +60,8 @@ pub struct Spooled<'a> {
     pub id: Uuid,
     /// JSON text as it was sent.
     pub payload: &'a [u8],
+    /// The message's headers, as JSON text.
+    pub headers: Option<&'a str>,
     /// Whether the queue encrypts; `None` = not known here.
     pub encrypts: Option<bool>,
     /// Where a lost commit may have stored it.
@@ -374,6 +376,7 @@ impl Spool {
             accepted_ms: 0,
             accepted_database_us: None,
             tried: message.tried.map(|offset| offset.0),
+            headers: message.headers.map(str::to_owned),
         };
         Ok(Record { header, payload })
     }
@@ -436,7 +439,16 @@ mod tests {
 
     fn message<'a>(partition: &'a str) -> Spooled<'a> {
         let (id, payload) = (Uuid::new_v4(), b"1".as_slice());
-        Spooled { queue: Q, partition, transaction_id: None, id, payload, encrypts: Some(false), tried: None }
+        Spooled {
+            queue: Q,
+            partition,
+            transaction_id: None,
+            id,
+            payload,
+            encrypts: Some(false),
+            tried: None,
+            headers: None,
+        }
     }
 
     fn open(dir: &Path) -> Spool {

@@ -62,6 +62,9 @@ pub struct Header {
     /// The offset at which a lost commit may have stored it.
     #[serde(rename = "tried", skip_serializing_if = "Option::is_none", default)]
     pub tried: Option<i64>,
+    /// The message's headers, as JSON text. Never encrypted.
+    #[serde(rename = "h", skip_serializing_if = "Option::is_none", default)]
+    pub headers: Option<String>,
 }
 
 fn is_default(tenant: &TenantId) -> bool {
@@ -152,7 +155,7 @@ impl Record {
     pub fn size(&self) -> u64 {
         let header = &self.header;
         let names = header.queue.len() + header.partition.len() + header.transaction_id.as_ref().map_or(0, String::len);
-        (HEADER_BYTES + names + self.payload.len()) as u64
+        (HEADER_BYTES + names + header.headers.as_ref().map_or(0, String::len) + self.payload.len()) as u64
     }
 }
 
@@ -175,6 +178,7 @@ pub mod tests {
             accepted_ms: 1,
             accepted_database_us: None,
             tried: None,
+            headers: None,
         };
         Record { header, payload: payload.to_vec() }
     }

@@ -237,6 +237,7 @@ impl StagedWork {
                 producer_sub: None,
                 encrypted: encrypt,
                 payload: sealed.as_deref().unwrap_or(payload),
+                headers: None,
             };
             packed.add(&frame, frame.transaction_hash());
         }
@@ -277,6 +278,7 @@ fn record_of(message: &StagedMessage) -> Record {
         accepted_ms: message.staged_at.timestamp_millis(),
         accepted_database_us: Some(message.staged_at.timestamp_micros()),
         tried: None,
+        headers: None,
     };
     Record { header, payload: message.payload.clone().unwrap_or_default().into_bytes() }
 }

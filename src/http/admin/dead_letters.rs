@@ -94,6 +94,7 @@ fn render_row(out: &mut Vec<u8>, broker: &Broker, row: &ListedLetter) {
     json::integer(out, i64::from(row.retry_count));
     out.extend_from_slice(b",\"producerSub\":null,\"data\":");
     out.extend_from_slice(if row.data.is_empty() { b"null" } else { &row.data });
+    json::headers(out, row.headers.as_deref());
     if row.was_encrypted {
         out.extend_from_slice(b",\"isEncrypted\":true");
     }

@@ -108,6 +108,8 @@ pub(super) struct RecordRow<'a> {
     offset: i64,
     transaction_id: &'a str,
     payload: Option<Cow<'a, RawValue>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    headers: Option<Cow<'a, RawValue>>,
     ts: String,
 }
 
@@ -117,6 +119,7 @@ impl<'a> From<&'a Record> for RecordRow<'a> {
             offset: record.offset.0,
             transaction_id: &record.frame.transaction_id,
             payload: record.frame.payload.as_deref().and_then(raw_json),
+            headers: record.frame.headers.as_ref().and_then(|headers| raw_json(headers.as_bytes())),
             ts: timestamp(record.created_at),
         }
     }

@@ -68,6 +68,8 @@ pub(super) struct Row<'a> {
     lease_expires_at: Option<String>,
     data: Option<Cow<'a, RawValue>>,
     payload: Option<Cow<'a, RawValue>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    headers: Option<Cow<'a, RawValue>>,
     is_encrypted: bool,
     queue_priority: i32,
 }
@@ -133,6 +135,7 @@ impl<'a> Row<'a> {
             lease_expires_at: queue_lease(message),
             data: data.clone(),
             payload: data,
+            headers: frame.and_then(|frame| raw_json(frame.headers.as_ref()?.as_bytes())),
             is_encrypted: frame.is_some_and(|frame| frame.is_encrypted),
             queue_priority: place.priority,
         }

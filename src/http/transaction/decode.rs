@@ -14,6 +14,7 @@ use uuid::Uuid;
 
 use crate::broker::ack::resolve::decision::AckStatus;
 use crate::broker::ack::{AckItem, AckTarget, LeaseClaim};
+use crate::broker::messages::headers::Headers;
 use crate::broker::push::PushItem;
 use crate::broker::transaction::{Bundle, BundleAck, Riders};
 use crate::config::StateConfig;
@@ -51,6 +52,7 @@ pub struct Pushed<'a> {
     transaction_id: Option<Cow<'a, str>>,
     trace_id: Option<Uuid>,
     payload: &'a str,
+    headers: Option<Headers>,
 }
 
 /// A decoded request.
@@ -77,6 +79,7 @@ impl<'a> Request<'a> {
                 transaction_id: pushed.transaction_id.as_deref(),
                 trace_id: pushed.trace_id,
                 payload: pushed.payload.as_bytes(),
+                headers: pushed.headers.as_ref().map(Headers::as_str),
             }
         }
         Bundle {
@@ -119,8 +122,10 @@ impl<'a> Request<'a> {
         }
         let payload = fields.get(Key::Payload).or_else(|| fields.get(Key::Data)).map_or("{}", RawValue::get);
         let trace_id = fields.get(Key::TraceId).and_then(text_in).and_then(|text| Uuid::try_parse(&text).ok());
+        let headers = fields.get(Key::Headers).map_or(Ok(None), |raw| Headers::parse(raw.get()));
+        let headers = headers.map_err(|error| format!("{at}.{error}"))?;
         self.slots.push(Slot::Push(self.pushes.len()));
-        self.pushes.push(Pushed { queue, partition, transaction_id, trace_id, payload });
+        self.pushes.push(Pushed { queue, partition, transaction_id, trace_id, payload, headers });
         Ok(())
     }
 
@@ -223,6 +228,7 @@ enum Key {
     Data,
     TransactionId,
     TraceId,
+    Headers,
     PartitionId,
     ConsumerGroup,
     Status,

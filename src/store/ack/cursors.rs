@@ -276,8 +276,8 @@ const SETTLE_AND_FILE: &str = concat!(
     "WITH settled AS (",
     settle_sql!(),
     " RETURNING 1) INSERT INTO queen.dead_letters (id, tenant, queue_id, partition_id, log_offset, group_name, queue_name, \
-        partition_name, message_id, transaction_id, payload, reason, retry_count, message_created_at, is_encrypted) \
-      SELECT $12, $13, $14, $1, $15, $16, $17, $18, $19, $20, $21, $22, $25, $23, $24 FROM settled"
+        partition_name, message_id, transaction_id, payload, reason, retry_count, message_created_at, is_encrypted, headers) \
+      SELECT $12, $13, $14, $1, $15, $16, $17, $18, $19, $20, $21, $22, $26, $23, $24, $25 FROM settled"
 );
 
 impl Store {

@@ -35,6 +35,8 @@ pub struct DeadLetter {
     pub transaction_id: String,
     /// Payload as stored.
     pub payload: Vec<u8>,
+    /// Headers of the message, as JSON text.
+    pub headers: Option<String>,
     /// Whether it is an encryption envelope, as far as is known.
     pub is_encrypted: bool,
     /// Why.
@@ -130,13 +132,15 @@ pub struct NewDeadLetter {
     pub reason: String,
     /// Commit time of the message.
     pub message_created_at: DateTime<Utc>,
+    /// Headers of the message, as JSON text.
+    pub headers: Option<String>,
 }
 
 macro_rules! select_letters {
     ($rest:literal) => {
         concat!(
             "SELECT d.id, d.tenant, d.partition_id, d.queue_id, d.queue_name, d.partition_name, d.group_name, d.transaction_id, d.payload, \
-               coalesce(d.is_encrypted, true) AS is_encrypted, d.reason, d.retry_count, d.failed_at FROM queen.dead_letters d ",
+               coalesce(d.is_encrypted, true) AS is_encrypted, d.headers, d.reason, d.retry_count, d.failed_at FROM queen.dead_letters d ",
             $rest
         )
     };
@@ -149,7 +153,8 @@ macro_rules! page_of_letters {
         concat!(
             "SELECT l.id, l.failed_at, l.bytes, sum(l.bytes) OVER (ORDER BY l.failed_at DESC, l.id DESC) - l.bytes AS before \
              FROM (SELECT d.id, d.failed_at, octet_length(d.payload)::bigint + octet_length(d.reason) + octet_length(d.transaction_id) \
-               + octet_length(d.queue_name) + octet_length(d.partition_name) + octet_length(d.group_name) AS bytes \
+               + octet_length(d.queue_name) + octet_length(d.partition_name) + octet_length(d.group_name) \
+               + coalesce(octet_length(d.headers), 0) AS bytes \
              FROM queen.dead_letters d WHERE ",
             $which,
             " AND (SELECT 1 FROM queen.queues q WHERE q.id = d.queue_id) IS NOT NULL \
@@ -232,6 +237,7 @@ impl NewDeadLetter {
             .bind(self.reason.clone())
             .bind(self.message_created_at)
             .bind(self.is_encrypted)
+            .bind(self.headers.clone())
     }
 }
 
@@ -276,16 +282,16 @@ impl Store {
             .await
     }
 
-    /// Payload bytes of a dead letter, if it is there.
+    /// Payload and header bytes of a dead letter, if it is there.
     pub async fn measure_dead_letter(&self, tenant: TenantId, address: &LetterAddress) -> StoreResult<Option<usize>> {
         let query = match address {
             LetterAddress::Id(id) => {
-                sqlx::query_scalar("SELECT octet_length(payload) FROM queen.dead_letters WHERE tenant = $1 AND id = $2")
+                sqlx::query_scalar("SELECT octet_length(payload) + coalesce(octet_length(headers), 0) FROM queen.dead_letters WHERE tenant = $1 AND id = $2")
                     .bind(tenant.0)
                     .bind(*id)
             }
             LetterAddress::Message(partition, transaction) => sqlx::query_scalar(
-                "SELECT octet_length(payload) FROM queen.dead_letters \
+                "SELECT octet_length(payload) + coalesce(octet_length(headers), 0) FROM queen.dead_letters \
                  WHERE tenant = $1 AND partition_id = $2 AND transaction_id = $3 ORDER BY failed_at DESC, id DESC LIMIT 1",
             )
             .bind(tenant.0)

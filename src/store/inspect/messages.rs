@@ -123,6 +123,8 @@ pub struct LetterSnapshot {
     pub message_created_at: DateTime<Utc>,
     /// Its payload, as stored.
     pub payload: Vec<u8>,
+    /// Its headers, as JSON text.
+    pub headers: Option<String>,
     /// Whether that is an encryption envelope, as far as is known.
     pub is_encrypted: bool,
     /// Why it was given up.
@@ -159,7 +161,7 @@ impl Store {
     ) -> StoreResult<Option<LetterSnapshot>> {
         sqlx::query_as(
             "SELECT log_offset, message_id, message_created_at, payload, coalesce(is_encrypted, true) AS is_encrypted, reason, \
-               retry_count FROM queen.dead_letters \
+               retry_count, headers FROM queen.dead_letters \
              WHERE tenant = $1 AND partition_id = $2 AND transaction_id = $3 \
              ORDER BY failed_at DESC, id DESC LIMIT 1",
         )

@@ -288,6 +288,7 @@ mod tests {
                 producer_sub: None,
                 encrypted: false,
                 payload: b"1",
+                headers: None,
             };
             packed.add(&frame, frame.transaction_hash());
         }

@@ -26,6 +26,8 @@ pub(super) struct OrderedSegments {
     done: Vec<NewSegment>,
     open: Option<NewSegment>,
     body: Vec<u8>,
+    /// Whether a frame in `body` has headers.
+    has_headers: bool,
 }
 
 /// The message before the next one.
@@ -46,7 +48,15 @@ impl OrderedSegments {
             Some(id) if locked.asked_at < next_millisecond(locked.last_write_at) => Previous::Id(id),
             _ => Previous::Earlier,
         };
-        OrderedSegments { partition: locked.id, zstd_level, previous, done: Vec::new(), open: None, body: Vec::new() }
+        OrderedSegments {
+            partition: locked.id,
+            zstd_level,
+            previous,
+            done: Vec::new(),
+            open: None,
+            body: Vec::new(),
+            has_headers: false,
+        }
     }
 
     /// Appends the message `index` of `packed` at `offset`. Returns the id and the key hash under which it is stored.
@@ -80,6 +90,7 @@ impl OrderedSegments {
             self.body.reserve_exact(packed.rest(index).min(SEGMENT_BYTES_MAX + frame.len()));
         }
         self.body.extend_from_slice(frame);
+        self.has_headers |= segment::has_headers(frame);
         let copy = self.body.get_mut(start..).filter(|_| id != own);
         let (hash, made) = copy.and_then(|frame| segment::replace_id(frame, id)).unwrap_or_else(|| {
             (packed.hashes.get(index).copied().unwrap_or(TransactionHash(0)), packed.made.get(index).copied().flatten())
@@ -109,7 +120,8 @@ impl OrderedSegments {
             if self.body.capacity() > 2 * self.body.len() {
                 self.body.shrink_to_fit();
             }
-            segment.frames = segment::seal(&self.body, self.zstd_level);
+            let seal = if std::mem::take(&mut self.has_headers) { segment::seal_with_headers } else { segment::seal };
+            segment.frames = seal(&self.body, self.zstd_level);
             segment.body = std::mem::take(&mut self.body).into();
             self.done.push(segment);
         }
@@ -164,7 +176,7 @@ mod tests {
             for (offset, (ms, counter, has_provisional_ids, has_key)) in (1..).zip(messages) {
                 let (own, transaction_id) = (id(ms, counter), has_key.then_some("key"));
                 let frame =
-                    Frame { id: own, transaction_id, trace_id: None, producer_sub: None, encrypted: false, payload: b"1" };
+                    Frame { id: own, transaction_id, trace_id: None, producer_sub: None, encrypted: false, payload: b"1", headers: None };
                 let mut packed = Packed { has_provisional_ids, ..Packed::default() };
                 packed.add(&frame, frame.transaction_hash());
                 let (stored, hash) = segments.add(Offset(offset), &packed, 0);

@@ -1,0 +1,167 @@
+//! Message headers: names and string values that travel beside the payload.
+//!
+//! Headers are validated once, where they enter the broker. From there on they are the text of a JSON object, which is stored and
+//! copied into responses without being parsed again.
+
+use std::borrow::Cow;
+use std::fmt;
+
+use serde::de::{Deserializer, MapAccess, Visitor};
+use serde_json::value::RawValue;
+use serde_json::{Map, Value};
+use thiserror::Error;
+
+/// Most headers that a producer can give one message.
+const COUNT_MAX: usize = 64;
+/// Longest name, in bytes.
+const NAME_BYTES_MAX: usize = 64;
+/// Most bytes of all names and values that a producer can give one message.
+const BYTES_MAX: usize = 8 << 10;
+/// Only the broker sets headers with this prefix. They do not count against the limits.
+const RESERVED_PREFIX: &str = "queen-";
+/// On a replayed dead letter: the transaction id under which the message was first pushed.
+const ORIGINAL_TRANSACTION_ID: &str = "queen-original-transaction-id";
+/// On a dead letter that was replayed for one consumer group: the name of that group. Always the first header, so that a pop can tell
+/// whether a message has it without parsing the others.
+const ONLY_GROUP: &str = "queen-only-group";
+
+/// The headers of one message, as a compact JSON object with at least one member.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Headers(String);
+
+/// Why headers were rejected. Every text begins with the name of the field, so a caller can put the field's path in front of it.
+#[derive(Debug, Error, PartialEq, Eq)]
+pub enum HeadersError {
+    /// The field is an array, a string or another scalar.
+    #[error("headers must be an object whose values are strings")]
+    NotAnObject,
+    /// Holds the start of the name.
+    #[error(
+        "headers has the invalid name {0:?}: a name is 1 to {NAME_BYTES_MAX} characters from a-z, 0-9, '.', '_' and '-'"
+    )]
+    Name(String),
+    /// Holds the name.
+    #[error("headers.{0} cannot be set: names that start with {RESERVED_PREFIX} are reserved for the broker")]
+    Reserved(String),
+    /// Holds the name.
+    #[error("headers.{0} is given more than once")]
+    Repeated(String),
+    /// Holds the name.
+    #[error("headers.{0} must be a string of valid Unicode")]
+    Value(String),
+    /// Too many members.
+    #[error("headers must not have more than {COUNT_MAX} entries")]
+    TooMany,
+    /// Too many bytes.
+    #[error("headers must not exceed {BYTES_MAX} bytes, counting all names and values")]
+    TooLarge,
+}
+
+impl Headers {
+    /// Validates the JSON text of a `headers` field. `null` and `{}` mean that the message has no headers.
+    pub fn parse(json: &str) -> Result<Option<Headers>, HeadersError> {
+        if json == "null" {
+            return Ok(None);
+        }
+        // Serde's error for a string would quote all of it.
+        if !json.starts_with('{') {
+            return Err(HeadersError::NotAnObject);
+        }
+        let members = members_of(json).ok_or(HeadersError::NotAnObject)?;
+        if members.len() > COUNT_MAX {
+            return Err(HeadersError::TooMany);
+        }
+        let mut checked = Map::with_capacity(members.len());
+        let mut bytes = 0;
+        for (name, value) in members {
+            let name = checked_name(name)?;
+            let Some(value) = text_of(value) else { return Err(HeadersError::Value(name)) };
+            bytes += name.len() + value.len();
+            if bytes > BYTES_MAX {
+                return Err(HeadersError::TooLarge);
+            }
+            if checked.contains_key(&name) {
+                return Err(HeadersError::Repeated(name));
+            }
+            checked.insert(name, value.into());
+        }
+        Ok((!checked.is_empty()).then(|| Headers(Value::Object(checked).to_string())))
+    }
+
+    /// The headers of a replayed dead letter, from those that it was stored with. A message that is replayed a second time keeps the
+    /// transaction id of its first push.
+    pub fn of_replay(stored: Option<&str>, transaction_id: &str, only_group: Option<&str>) -> Headers {
+        let mut headers = Map::new();
+        headers.extend(only_group.map(|group| (ONLY_GROUP.to_owned(), group.into())));
+        headers.insert(ORIGINAL_TRANSACTION_ID.to_owned(), transaction_id.into());
+        let kept = stored.into_iter().flat_map(entries).filter(|(name, _)| name != ONLY_GROUP);
+        headers.extend(kept.map(|(name, value)| (name.into_owned(), value.into())));
+        Headers(Value::Object(headers).to_string())
+    }
+
+    /// The JSON text.
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
+
+    /// The JSON text.
+    pub fn into_string(self) -> String {
+        self.0
+    }
+}
+
+/// The names and values of stored headers, in their order.
+pub fn entries(stored: &str) -> impl Iterator<Item = (Cow<'_, str>, Cow<'_, str>)> {
+    let members = members_of(stored).unwrap_or_default();
+    members.into_iter().filter_map(|(name, value)| Some((text_of(name)?, text_of(value)?)))
+}
+
+/// The value of one stored header.
+pub fn value<'a>(stored: &'a str, name: &str) -> Option<Cow<'a, str>> {
+    entries(stored).find(|(own, _)| own == name).map(|(_, value)| value)
+}
+
+/// The only consumer group that may receive a message with these stored headers. `None` means every group.
+pub fn only_group(stored: &str) -> Option<Cow<'_, str>> {
+    stored.strip_prefix("{\"").filter(|rest| rest.starts_with(ONLY_GROUP))?;
+    value(stored, ONLY_GROUP)
+}
+
+fn checked_name(raw: &RawValue) -> Result<String, HeadersError> {
+    let name = text_of(raw).unwrap_or_else(|| raw.get().trim_matches('"').into());
+    let is_allowed = |byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'.' | b'_' | b'-');
+    if !(1..=NAME_BYTES_MAX).contains(&name.len()) || !name.bytes().all(is_allowed) {
+        return Err(HeadersError::Name(name.chars().take(NAME_BYTES_MAX + 1).collect()));
+    }
+    if name.starts_with(RESERVED_PREFIX) {
+        return Err(HeadersError::Reserved(name.into_owned()));
+    }
+    Ok(name.into_owned())
+}
+
+/// The text of a JSON string. `None` for any other value, and for a string with half a surrogate pair.
+fn text_of(raw: &RawValue) -> Option<Cow<'_, str>> {
+    let inner = raw.get().strip_prefix('"')?.strip_suffix('"')?;
+    if inner.contains('\\') { serde_json::from_str(raw.get()).ok().map(Cow::Owned) } else { Some(inner.into()) }
+}
+
+/// The members of a JSON object, undecoded. A request can hold millions, so only enough are kept to tell that there are too many.
+fn members_of(json: &str) -> Option<Vec<(&RawValue, &RawValue)>> {
+    struct Members;
+    impl<'de> Visitor<'de> for Members {
+        type Value = Vec<(&'de RawValue, &'de RawValue)>;
+        fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+            f.write_str("an object")
+        }
+        fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Self::Value, A::Error> {
+            let mut members = Vec::new();
+            while let Some(member) = map.next_entry()? {
+                if members.len() < 2 * COUNT_MAX {
+                    members.push(member);
+                }
+            }
+            Ok(members)
+        }
+    }
+    serde_json::Deserializer::from_str(json).deserialize_map(Members).ok()
+}
