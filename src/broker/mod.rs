@@ -136,7 +136,7 @@ impl Broker {
         const FRAME_BYTES: usize = 20;
         let mut queues: Vec<&str> = items.iter().map(|item| item.queue).collect();
         let mut bytes: usize =
-            items.iter().map(|item| FRAME_BYTES + item.payload.len() + item.transaction_id.map_or(0, str::len)).sum();
+            items.iter().map(|item| FRAME_BYTES + item.bytes() + item.transaction_id.map_or(0, str::len)).sum();
         for operation in timers {
             if let timers::Operation::Schedule { name, message, .. } = operation {
                 queues.push(&name.queue);

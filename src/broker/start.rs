@@ -47,6 +47,7 @@ use crate::broker::pop::claim_fusion::ClaimFusion;
 use crate::broker::pop::discovery::Discovery;
 use crate::broker::pop::grants::Grants;
 use crate::broker::pop::lease_lists::LeaseLists;
+use crate::broker::pop::skipping::Skipping;
 use crate::broker::pop::undelivered::LeaseReturns;
 use crate::broker::push::PushPath;
 use crate::broker::push::destinations::Destinations;
@@ -113,6 +114,7 @@ impl Broker {
         };
         let destinations = Destinations::new(&store, &queues);
         let fusion = PushFusion::new(&store, &announcer, &writing, &config.push);
+        let skipping = Skipping::new(&store, &ready, &activity);
         let dead_letters = DeadLetters::new(
             store.clone(),
             queues.clone(),
@@ -122,6 +124,7 @@ impl Broker {
             activity.clone(),
             memory.clone(),
             limits.clone(),
+            skipping.clone(),
         );
         let push = PushPath::new(queues.clone(), fusion.clone(), encryption.clone(), spool.clone(), activity.clone());
         let timers_paused = Arc::default();
@@ -223,6 +226,7 @@ impl Broker {
             claim_fusion: ClaimFusion::over(&store, &lease_returns, config.pop.pop_workers, waiting_max),
             reads: Reads::new(&store, cache, &memory, config.pop.pop_workers, waiting_max),
             lease_returns,
+            skipping,
             lease_lists: LeaseLists::over(&store, config.pop.pop_workers, waiting_max),
             memory: memory.clone(),
             activity: activity.clone(),
@@ -305,6 +309,7 @@ impl Broker {
         );
         supervisor.run("retention", &self.retention, |retention, stop| async move { retention.run(&stop).await });
         supervisor.run("minutes", &self.minutes, |minutes, stop| async move { minutes.run(&stop).await });
+        supervisor.run("group_replays", &self.pop.skipping, |skipping, stop| async move { skipping.run(&stop).await });
         supervisor.run("letter_jobs", &self.letter_jobs, |jobs, stop| async move { jobs.run(&stop).await });
         supervisor.run("history", &self.history, |history, stop| async move { history.run(&stop).await });
         supervisor.repeat("history_keepers", history::LOOK_EVERY, &self.history, |all| async move { all.look().await });

@@ -1,5 +1,6 @@
 //! `regent dlq`: dead letters by cause.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
@@ -9,6 +10,7 @@ use super::client::{Broker, escaped, query};
 use super::output::{Failure, Out, Table, count};
 use super::seek::instant;
 use crate::broker::admin::dead_letters::causes::SAMPLE;
+use crate::ids::QUEUE_MODE_GROUP;
 
 /// Pause between two looks at a job.
 const LOOK_EVERY: Duration = Duration::from_millis(200);
@@ -29,13 +31,16 @@ enum Act {
     /// Count dead letters, grouped by similar error message, with the most frequent error first
     List(Which),
     /// Push the selected dead letters back to the end of their partitions, in their original order. Every consumer
-    /// group of the queue receives them
+    /// group of the queue receives them, unless you pass --only-failed-group
     Replay {
         #[command(flatten)]
         which: Which,
         /// Push the dead letters to this queue instead of the queue that they came from
         #[arg(long, value_name = "QUEUE")]
         into: Option<String>,
+        /// Deliver each message only to the consumer group that failed to process it. Other groups skip it
+        #[arg(long)]
+        only_failed_group: bool,
     },
     /// Permanently delete matching dead letters
     Delete(Which),
@@ -98,6 +103,45 @@ impl Which {
     }
 }
 
+/// Where a replay goes.
+#[derive(Default)]
+struct Target {
+    into: Option<String>,
+    only_failed_group: bool,
+}
+
+impl Target {
+    /// Prints, for each queue that the dead letters of these causes go to, the consumer groups that will receive them.
+    async fn show_receivers(&self, causes: &[Value], broker: &Broker, out: &mut Out) -> Result<(), Failure> {
+        let places = || causes.iter().flat_map(|cause| cause["places"].as_array()).flatten();
+        let queue_of = |place: &Value| self.into.as_deref().or(place["queue"].as_str()).unwrap_or_default().to_owned();
+        let groups = if self.only_failed_group { Value::Null } else { broker.get("/api/v1/consumer-groups").await? };
+        for queue in places().map(queue_of).collect::<BTreeSet<_>>() {
+            let names: BTreeSet<&str> = if self.only_failed_group {
+                places()
+                    .filter(|place| queue_of(place) == queue)
+                    .filter_map(|place| place["consumerGroup"].as_str())
+                    .collect()
+            } else {
+                let of_queue =
+                    groups.as_array().into_iter().flatten().filter(|group| group["queueName"] == queue.as_str());
+                of_queue.filter_map(|group| group["name"].as_str()).collect()
+            };
+            let shown =
+                names.iter().map(|name| if *name == QUEUE_MODE_GROUP { "consumers without a group" } else { name });
+            let names = shown.collect::<Vec<_>>().join(", ");
+            out.line(if self.only_failed_group {
+                format!("In queue {queue}, each message will go only to the consumer group that failed to process it: {names}")
+            } else if names.is_empty() {
+                format!("Queue {queue} has no consumer groups yet.")
+            } else {
+                format!("Every consumer group of queue {queue} will receive the messages: {names}")
+            })?;
+        }
+        Ok(())
+    }
+}
+
 impl Letters {
     pub async fn run(self, broker: &Broker, out: &mut Out) -> Result<(), Failure> {
         match self.act.unwrap_or(Act::List(self.which)) {
@@ -105,13 +149,15 @@ impl Letters {
                 let causes = which.causes(broker).await?;
                 out.answer(&json!({ "causes": causes }), |out| show(&causes, out))
             }
-            Act::Replay { which, into } => begin(&which, into, "replay", broker, out).await,
+            Act::Replay { which, into, only_failed_group } => {
+                begin(&which, Target { into, only_failed_group }, "replay", broker, out).await
+            }
             Act::Jobs => list_jobs(broker, out).await,
             Act::Cancel { job } => {
                 let job = broker.post(&format!("/api/v1/dlq/jobs/{}/cancel", escaped(&job)), &json!({})).await?;
                 out.answer(&job, |out| out.line(outcome(&job)))
             }
-            Act::Delete(which) => begin(&which, None, "delete", broker, out).await,
+            Act::Delete(which) => begin(&which, Target::default(), "delete", broker, out).await,
         }
     }
 }
@@ -134,7 +180,7 @@ fn show(causes: &[Value], out: &mut Out) -> Result<(), Failure> {
 }
 
 /// Files a job and watches it to its end.
-async fn begin(which: &Which, into: Option<String>, act: &str, broker: &Broker, out: &mut Out) -> Result<(), Failure> {
+async fn begin(which: &Which, target: Target, act: &str, broker: &Broker, out: &mut Out) -> Result<(), Failure> {
     // Before the question, however long the answer takes.
     let since = which.since.as_deref().map(instant).transpose()?;
     let causes = which.causes(broker).await?;
@@ -145,6 +191,9 @@ async fn begin(which: &Which, into: Option<String>, act: &str, broker: &Broker, 
     }
     if !out.is_json && total > 0 {
         show(&causes, out)?;
+        if act == "replay" {
+            target.show_receivers(&causes, broker, out).await?;
+        }
     }
     let filters = [("queue", &which.queue), ("consumerGroup", &which.group), ("text", &which.text), ("since", &since)];
     let is_unfiltered = which.cause.is_empty() && filters.iter().all(|(_, value)| value.is_none());
@@ -167,10 +216,13 @@ async fn begin(which: &Which, into: Option<String>, act: &str, broker: &Broker, 
     } else if !which.cause.is_empty() {
         body["causes"] = json!(which.cause);
     }
-    for (name, value) in filters.into_iter().chain([("toQueue", &into)]) {
+    for (name, value) in filters.into_iter().chain([("toQueue", &target.into)]) {
         if let Some(value) = value {
             body[name] = value.as_str().into();
         }
+    }
+    if target.only_failed_group {
+        body["onlyFailedGroup"] = true.into();
     }
     let mut job = broker.post(&format!("/api/v1/dlq/{act}"), &body).await?;
     let path = format!("/api/v1/dlq/jobs/{}", job["id"].as_str().unwrap_or_default());

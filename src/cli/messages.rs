@@ -1,6 +1,6 @@
 //! `regent push` and `regent tail`.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::io::{BufRead, BufReader};
 
 use clap::Args;
@@ -33,15 +33,27 @@ pub struct Push {
     /// not stored again. Requires exactly one payload argument
     #[arg(long, value_name = "ID")]
     id: Option<String>,
+    /// Header to send with every message, such as type=order.paid. Repeat the flag to send several headers
+    #[arg(long = "header", short = 'H', value_name = "NAME=VALUE", value_parser = header)]
+    headers: Vec<(String, String)>,
     /// Treat each payload as plain text, and store it as a JSON string
     #[arg(long)]
     text: bool,
+}
+
+fn header(text: &str) -> Result<(String, String), &'static str> {
+    let (name, value) = text.split_once('=').ok_or("expected NAME=VALUE")?;
+    Ok((name.to_owned(), value.to_owned()))
 }
 
 impl Push {
     pub async fn run(self, broker: &Broker, out: &mut Out) -> Result<(), Failure> {
         if self.id.is_some() && self.payloads.len() != 1 {
             return Err(Failure::Usage("--id requires exactly one payload on the command line".to_owned()));
+        }
+        let mut names = HashSet::new();
+        if let Some((name, _)) = self.headers.iter().find(|(name, _)| !names.insert(name)) {
+            return Err(Failure::Usage(format!("--header {name} is given more than once")));
         }
         let (mut sums, mut results) = (Sums::default(), Vec::new());
         let mut ended = Ok(());
@@ -118,6 +130,9 @@ impl Push {
             if let Some(value) = value {
                 item[key] = value.as_str().into();
             }
+        }
+        if !self.headers.is_empty() {
+            item["headers"] = self.headers.iter().cloned().collect();
         }
         Ok(with_raw(&item, "payload", &payload))
     }
@@ -218,14 +233,19 @@ impl Tail {
 }
 
 fn show(fields: &Fields, offset: &Value, at: &Value, out: &mut Out) -> Result<(), Failure> {
-    let message = json!({"partition": field(fields, "partition"), "partitionId": field(fields, "partitionId"), "offset": offset,
+    let mut message = json!({"partition": field(fields, "partition"), "partitionId": field(fields, "partitionId"), "offset": offset,
                          "transactionId": field(fields, "transactionId"), "ts": at});
+    let headers = Some(field(fields, "headers")).filter(Value::is_object);
+    let shown_headers = headers.as_ref().map(|headers| format!("  headers: {}", json_line(&headers.to_string())));
+    if let Some(headers) = headers {
+        message["headers"] = headers;
+    }
     let payload: &RawValue = fields.get("payload").map_or(RawValue::NULL, |raw| &**raw);
     let text = |key: &str| message[key].as_str().unwrap_or("–").to_owned();
     let line = if out.is_json {
         json_line(&with_raw(&message, "payload", payload))
     } else {
-        let payload = json_line(payload.get());
+        let payload = json_line(payload.get()) + &shown_headers.unwrap_or_default();
         // To the millisecond.
         format!("{:.23}  {}  {}  {payload}", text("ts"), text("partition"), text("transactionId"))
     };

@@ -123,6 +123,7 @@ pub const STATEMENTS: &[&str] = &[
     "commit of transaction",
     "commit of retention",
     "configure",
+    "group replays",
     "counting dead letters",
     "counting deliverable messages",
     "counting groups",

@@ -27,6 +27,29 @@ async fn answers(broker: &TestBroker, line: &[&str]) -> Value {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn headers_are_sent_and_shown_and_a_replay_names_its_groups() {
+    let broker = TestBroker::start().await;
+    says(&broker, 0, &["push", "q", "1", "--header", "type=a=b", "-H", "n="]).await;
+    assert!(says(&broker, 2, &["push", "q", "1", "-H", "n=1", "-H", "n=2"]).await.contains("more than once"));
+    assert!(says(&broker, 1, &["push", "q", "1", "-H", "N=1"]).await.contains("invalid name"));
+    assert_eq!(answers(&broker, &["tail", "q"]).await["headers"], json!({"type": "a=b", "n": ""}));
+    assert!(says(&broker, 0, &["tail", "q"]).await.contains(r#"1  headers: {"type":"a=b","n":""}"#));
+    broker.pop(&Pop::queue("q").group("billing").all().auto_ack()).await;
+    let mail = Pop::queue("q").group("mail").all().wait_ms(30_000);
+    let mut popped = broker.pop(&mail).await;
+    for (flags, words, only) in [
+        (&["--only-failed-group"][..], "failed to process it: mail", Some("mail")),
+        (&[], "will receive the messages: billing, mail", None),
+    ] {
+        broker.ack("mail", popped.items("dlq")).await;
+        let printed = says(&broker, 0, &[&["dlq", "replay", "--queue", "q"][..], flags].concat()).await;
+        assert!(printed.contains(words), "{printed}");
+        popped = broker.pop(&mail).await;
+        assert_eq!(popped.messages[0].headers.as_ref().unwrap()["queen-only-group"].as_str(), only);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_is_pushed_is_listed_and_shown() {
     let broker = TestBroker::start().await;
     let push = ["push", "orders", r#"{"total":1}"#, "--partition", "c/1", "--id", "o1"];

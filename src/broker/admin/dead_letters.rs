@@ -20,6 +20,7 @@ use crate::broker::messages::encryption::Encryption;
 use crate::broker::messages::headers::Headers;
 use crate::broker::messages::packed::Packed;
 use crate::broker::messages::segment::Frame;
+use crate::broker::pop::skipping::Skipping;
 use crate::broker::push::JobError;
 use crate::broker::push::shards::{Origin, PushFusion, PushJob};
 use crate::broker::spool::Spool;
@@ -128,6 +129,8 @@ pub struct Destination {
     pub queue: Option<String>,
     /// Partition name.
     pub partition: Option<String>,
+    /// Whether only the consumer group that failed to process the message receives it.
+    pub only_failed_group: bool,
 }
 
 /// A replay that was carried out.
@@ -160,6 +163,12 @@ pub enum ReplayError {
     /// It is a timer's.
     #[error("timer dead letters cannot be replayed")]
     Timer,
+    /// It is for one consumer group, and a running broker could not read it.
+    #[error(
+        "onlyFailedGroup cannot be used while a broker of an older version is running; \
+         upgrade or stop that broker, or replay to all consumer groups"
+    )]
+    OlderBroker,
     /// It could not be looked up; nothing happened.
     #[error("dlq lookup failed: {0}")]
     Lookup(String),
@@ -188,6 +197,7 @@ pub struct DeadLetters {
     activity: Arc<Activity>,
     memory: Memory,
     limits: Limits,
+    skipping: Skipping,
 }
 
 impl DeadLetters {
@@ -202,8 +212,9 @@ impl DeadLetters {
         activity: Arc<Activity>,
         memory: Memory,
         limits: Limits,
+        skipping: Skipping,
     ) -> DeadLetters {
-        DeadLetters { store, queues, fusion, encryption, spool, activity, memory, limits }
+        DeadLetters { store, queues, fusion, encryption, spool, activity, memory, limits, skipping }
     }
 
     /// One page, newest first, with its memory. A page of large letters ends early.
@@ -305,9 +316,18 @@ impl DeadLetters {
         if letter.group_name == TIMER_GROUP {
             return Err(ReplayError::Timer);
         }
+        if to.only_failed_group {
+            self.check_brokers().await?;
+        }
         let replayed = self.move_to(&letter, to, &held).await;
         count(&replayed);
         replayed
+    }
+
+    /// Fails unless every running broker can handle a replay for one consumer group.
+    pub async fn check_brokers(&self) -> Result<(), ReplayError> {
+        let has_older = self.store.has_broker_without_group_replays().await.map_err(BrokerError::from)?;
+        if has_older { Err(ReplayError::OlderBroker) } else { Ok(()) }
     }
 
     async fn move_to(&self, letter: &DeadLetter, to: &Destination, held: &Held) -> Result<Replayed, ReplayError> {
@@ -316,6 +336,7 @@ impl DeadLetters {
         let called = QueueName { tenant: letter.tenant, name: queue_name };
         let transaction_id = format!("dlq:{}", letter.id);
         let id = Uuid::now_v7();
+        let only_group = to.only_failed_group.then_some(letter.group_name.as_str());
         let is_own_queue = queue_name == letter.queue_name;
         if let Some(limited) = self.limits.of(letter.tenant).filter(|_| !is_own_queue) {
             limited.make_queues(vec![queue_name]).await?;
@@ -328,10 +349,10 @@ impl DeadLetters {
                 false => self.queues.find_or_create(letter.tenant, &[queue_name]).await?.remove(queue_name),
             };
             let Some(queue) = found else { continue };
-            let packed = self.pack(letter, id, &transaction_id, &queue)?;
+            let packed = self.pack(letter, id, &transaction_id, &queue, only_group)?;
             let (reply, outcome) = oneshot::channel();
             let key = PartitionKey { queue: queue.id, name: partition.to_owned() };
-            let origin = Origin::DeadLetter(letter.id);
+            let origin = Origin::DeadLetter { id: letter.id, only_group: only_group.map(str::to_owned) };
             let held = held.clone();
             self.fusion.submit(PushJob { key, packed, origin, tried: Vec::new(), reply, held }).await?;
             let stored = match outcome.await {
@@ -355,6 +376,9 @@ impl DeadLetters {
                 Ok(Err(error)) => return Err(ReplayError::Refused(error.text().to_string())),
                 Ok(Ok(items)) => items.into_iter().next(),
             };
+            if only_group.is_some() {
+                self.skipping.wake();
+            }
             self.activity.touched(letter.queue);
             self.activity.stored(queue.id, stored.iter().filter(|item| item.original.is_none()).count() as u64);
             let stored = stored.ok_or_else(|| ReplayError::Refused("the write returned no result".to_owned()))?;
@@ -373,13 +397,20 @@ impl DeadLetters {
     }
 
     /// The snapshot as a message: opened, and sealed again only if the destination asks for it.
-    fn pack(&self, letter: &DeadLetter, id: Uuid, transaction_id: &str, to: &Queue) -> Result<Packed, ReplayError> {
+    fn pack(
+        &self,
+        letter: &DeadLetter,
+        id: Uuid,
+        transaction_id: &str,
+        to: &Queue,
+        only_group: Option<&str>,
+    ) -> Result<Packed, ReplayError> {
         let refused = |why: &str| ReplayError::Refused(why.to_owned());
         let from = QueueName { tenant: letter.tenant, name: letter.queue_name.as_str() };
         let plain = self.encryption.plain(letter.is_encrypted, from, &letter.payload).map_err(refused)?;
         let encrypt = to.options.encryption_enabled;
         let sealed = self.encryption.seal_if(encrypt, to.called(), &plain).map_err(refused)?;
-        let headers = Headers::of_replay(letter.headers.as_deref(), &letter.transaction_id, None);
+        let headers = Headers::of_replay(letter.headers.as_deref(), &letter.transaction_id, only_group);
         let frame = Frame {
             id,
             transaction_id: Some(transaction_id),

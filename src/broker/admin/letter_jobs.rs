@@ -156,13 +156,15 @@ impl LetterJobs {
 
     /// What may pass ends the step, so that no later message of the partition overtakes.
     async fn replay_in_order(&self, order: &JobOrder, ids: Vec<Uuid>) -> BrokerResult<Vec<Outcome>> {
-        let to = Destination { queue: order.to_queue.clone(), partition: None };
+        let to =
+            Destination { queue: order.to_queue.clone(), partition: None, only_failed_group: order.only_failed_group };
         let mut outcomes = Vec::with_capacity(ids.len());
         for id in ids {
             outcomes.push(match self.letters.replay(order.choice.tenant, &Wanted::Id(id.to_string()), &to).await {
                 Ok(replayed) if replayed.message_id.is_none() => Outcome::Kept,
                 Ok(_) | Err(ReplayError::Gone) => Outcome::Done,
                 Err(ReplayError::NotNow(why)) => return Err(BrokerError::Failed(why)),
+                Err(error @ ReplayError::OlderBroker) => return Err(BrokerError::Failed(error.to_string())),
                 Err(ReplayError::Unknown(_)) => return Err(BrokerError::OutcomeUnknown),
                 Err(ReplayError::Broker(BrokerError::Invalid(why) | BrokerError::Failed(why))) => Outcome::Failed(why),
                 Err(ReplayError::Broker(error @ BrokerError::Limited { .. })) => Outcome::Failed(error.to_string()),

@@ -42,6 +42,11 @@ impl std::fmt::Debug for Encryption {
     }
 }
 
+/// Whether a payload has the form of an encryption envelope.
+pub fn is_envelope(payload: &[u8]) -> bool {
+    serde_json::from_slice::<Envelope>(payload).is_ok()
+}
+
 impl Encryption {
     /// With this key, or without one.
     pub fn new(key: Option<[u8; 32]>) -> Encryption {
@@ -108,7 +113,7 @@ impl Encryption {
     ) -> Result<Cow<'a, [u8]>, &'static str> {
         match self.open_if(is_sealed, queue, stored) {
             Some(opened) => Ok(opened.into()),
-            None if is_sealed && serde_json::from_slice::<Envelope>(stored).is_ok() => Err(NOT_OURS),
+            None if is_sealed && is_envelope(stored) => Err(NOT_OURS),
             None => Ok(stored.into()),
         }
     }

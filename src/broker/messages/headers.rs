@@ -127,13 +127,18 @@ pub fn only_group(stored: &str) -> Option<Cow<'_, str>> {
     value(stored, ONLY_GROUP)
 }
 
+/// Whether only the broker may set a header of this name.
+pub fn is_reserved(name: &str) -> bool {
+    name.starts_with(RESERVED_PREFIX)
+}
+
 fn checked_name(raw: &RawValue) -> Result<String, HeadersError> {
     let name = text_of(raw).unwrap_or_else(|| raw.get().trim_matches('"').into());
     let is_allowed = |byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'.' | b'_' | b'-');
     if !(1..=NAME_BYTES_MAX).contains(&name.len()) || !name.bytes().all(is_allowed) {
         return Err(HeadersError::Name(name.chars().take(NAME_BYTES_MAX + 1).collect()));
     }
-    if name.starts_with(RESERVED_PREFIX) {
+    if is_reserved(&name) {
         return Err(HeadersError::Reserved(name.into_owned()));
     }
     Ok(name.into_owned())

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use super::claim::{Budget, Claims};
 use super::meter::meter;
 use crate::broker::error::BrokerResult;
-use crate::broker::pop::{Attempt, Miss, PopPath, PopRequest, Popped};
+use crate::broker::pop::{Attempt, Miss, PopPath, PopRequest, Popped, Served};
 use crate::broker::ready::label_feed::Feed;
 use crate::store::catalog::groups::{Registration, StartAt};
 use crate::store::catalog::labels::Labels;
@@ -57,9 +57,10 @@ impl PopPath {
             first_contact = Some(self.forget_group(group));
         }
         match (answer, first_contact) {
-            (Some(answer), _) => Ok(Attempt::Served(Popped { answer: Some(answer), policy, chosen: None })),
-            (None, Some(first_contact)) => Ok(first_contact),
-            (None, None) => Ok(Attempt::Nothing(Miss::on_feed(policy, feed))),
+            (Served::Answer(answer), _) => Ok(Attempt::Served(Popped { answer: Some(answer), policy, chosen: None })),
+            (_, Some(first_contact)) => Ok(first_contact),
+            (Served::Skipped, None) => Ok(Attempt::Skipped(policy)),
+            (Served::Nothing, None) => Ok(Attempt::Nothing(Miss::on_feed(policy, feed))),
         }
     }
 

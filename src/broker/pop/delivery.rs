@@ -43,6 +43,8 @@ pub struct Delivered {
     pub end: Option<Offset>,
     /// Their payloads, headers and ids, in bytes.
     pub bytes: usize,
+    /// The offset in front of which the delivery ends because that message was replayed for another group.
+    pub skipped: Option<Offset>,
 }
 
 impl Delivered {
@@ -71,7 +73,8 @@ pub fn spans(claims: &[ClaimedSpan]) -> Vec<Span> {
         .collect()
 }
 
-/// Cuts the segments of each claim to its span. Stops at the size limit; what lies behind it is not delivered.
+/// Cuts the segments of each claim to its span. Stops at the size limit, and at a message for another group; what lies
+/// behind those is not delivered.
 pub fn deliver(
     claims: Vec<ClaimedSpan>,
     segments: Vec<Vec<OpenSegment>>,
@@ -84,10 +87,13 @@ pub fn deliver(
         .into_iter()
         .zip(segments)
         .map(|(span, segments)| {
-            let mut delivered = Delivered { span, runs: Vec::new(), hashes: Vec::new(), end: None, bytes: 0 };
+            let mut delivered =
+                Delivered { span, runs: Vec::new(), hashes: Vec::new(), end: None, bytes: 0, skipped: None };
             let names = escaped_len(&delivered.span.claimed.name) + escaped_len(group);
             for segment in segments {
-                if bytes_left.is_none() || !read_run(&mut delivered, segment, names, &mut bytes_left, &mut first)? {
+                if bytes_left.is_none()
+                    || !read_run(&mut delivered, segment, group, names, &mut bytes_left, &mut first)?
+                {
                     break;
                 }
             }
@@ -96,10 +102,11 @@ pub fn deliver(
         .collect()
 }
 
-/// Adds the wanted messages of one segment; `false` when the limit cut it.
+/// Adds the wanted messages of one segment; `false` if the delivery ends in it.
 fn read_run(
     delivered: &mut Delivered,
     segment: OpenSegment,
+    group: &str,
     names: usize,
     bytes_left: &mut Option<usize>,
     first: &mut bool,
@@ -117,6 +124,11 @@ fn read_run(
     let (mut take, mut cut) = (0, false);
     for frame in frames.iter().skip(skip).take(wanted) {
         let frame = frame.map_err(|e| damaged(e.to_string()))?;
+        if !frame.is_for(group) {
+            delivered.skipped = Some(Offset(segment.base_offset.0 + (skip + take) as i64));
+            cut = true;
+            break;
+        }
         let left = bytes_left.unwrap_or(0);
         let texts = [frame.transaction_id, frame.producer_sub].into_iter().flatten();
         let bytes = frame.payload.len() + frame.headers.map_or(0, str::len) + texts.map(escaped_len).sum::<usize>();

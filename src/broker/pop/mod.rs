@@ -11,6 +11,8 @@ pub mod grants;
 pub mod lease_lists;
 pub mod meter;
 pub mod request;
+mod shrinking;
+pub mod skipping;
 pub mod undelivered;
 
 use std::sync::Arc;
@@ -32,7 +34,7 @@ use crate::broker::ready::parking::Parking;
 use crate::broker::ready::{ReadyGroup, ReadyIndex, WakeKey};
 use crate::broker::statistics::counters::Activity;
 use crate::config::SubscriptionMode;
-use crate::ids::{GroupId, LeaseId, Offset, PartitionId, QueueName};
+use crate::ids::{GroupId, LeaseId, PartitionId, QueueName};
 use crate::store::Store;
 use crate::store::catalog::groups::{GroupRow, Registration, StartAt};
 pub use crate::store::catalog::labels::Labels;
@@ -46,7 +48,9 @@ use discovery::Discovery;
 use grants::Grants;
 use meter::{count_by_queue, meter};
 pub use request::{BATCH_MAX, Delegated, PopAnswer, PopRequest, Popped, Scope, Sizes, TIMEOUT_MAX};
-use undelivered::{Lease, LeaseReturns, Undelivered};
+use shrinking::ends_by_group;
+use skipping::Skipping;
+use undelivered::{LeaseReturns, Undelivered};
 
 /// The pop path of one broker.
 #[derive(Clone, Debug)]
@@ -73,6 +77,8 @@ pub struct PopPath {
     pub claim_fusion: ClaimFusion,
     /// Takes back leases whose clients left.
     pub lease_returns: LeaseReturns,
+    /// Moves groups past messages that were replayed for another group.
+    pub skipping: Skipping,
     /// Writes down leases on several partitions.
     pub lease_lists: lease_lists::LeaseLists,
     /// Reads of what was claimed.
@@ -106,10 +112,22 @@ pub(super) enum Attempt {
     Nothing(Miss),
     /// The cached queue or group was out of date: the next attempt reads it again, and registers the group if need be.
     FirstContact,
+    /// It found only messages for other groups, and moved past them. Messages for this group may follow.
+    Skipped(Policy),
+}
+
+/// What came of the claims of one look.
+pub(super) enum Served {
+    Answer(PopAnswer),
+    Nothing,
+    /// See [`Attempt::Skipped`].
+    Skipped,
 }
 
 /// Looks of one pop that may find its group deleted, one after the other.
 const GONE_MAX: usize = 8;
+/// How long one look goes on skipping messages for other groups.
+const SKIPPING_MAX: Duration = Duration::from_secs(5);
 /// How much older than its queue a message may seem, because the clock was set back.
 const CLOCK_STEP: TimeDelta = TimeDelta::minutes(1);
 
@@ -180,13 +198,19 @@ impl PopPath {
         }
     }
 
-    /// One look, repeated if the group turns out to have been deleted.
+    /// One look, repeated if the group turns out to have been deleted, or has only skipped messages.
     async fn look(&self, call: &mut PopCall, is_first: bool) -> BrokerResult<Result<Popped, Miss>> {
-        for _ in 0..GONE_MAX {
+        let (mut gone, mut skipping_since) = (0, None);
+        while gone < GONE_MAX {
             match Box::pin(self.attempt(call, is_first)).await? {
                 Attempt::Served(popped) => return Ok(Ok(popped)),
                 Attempt::Nothing(miss) => return Ok(Err(miss)),
-                Attempt::FirstContact => {}
+                Attempt::FirstContact => gone += 1,
+                Attempt::Skipped(policy) => {
+                    if skipping_since.get_or_insert_with(Instant::now).elapsed() > SKIPPING_MAX {
+                        return Ok(Err(Miss { again_after: Some(Duration::ZERO), ..Miss::new(policy) }));
+                    }
+                }
             }
         }
         let group = &call.request.group;
@@ -287,11 +311,12 @@ impl PopPath {
         claimer.claim_ready(&queue, &group, &mut budget, &mut auto, &mut claims).await?;
         let gone = claims.gone;
         match Box::pin(self.serve(request, claims, auto, worker)).await? {
-            Some(answer) => {
+            Served::Skipped => Ok(Attempt::Skipped(policy)),
+            Served::Answer(answer) => {
                 let chosen = if row.conflation { None } else { self.autopilot.chosen(request, sizes, &group) };
                 Ok(Attempt::Served(Popped { answer: Some(answer), policy, chosen }))
             }
-            None => Ok(match gone {
+            Served::Nothing => Ok(match gone {
                 Some(group) => self.forget_group(group),
                 None => Attempt::Nothing(Miss { groups: vec![group], ..Miss::new(policy) }),
             }),
@@ -321,8 +346,9 @@ impl PopPath {
             claimer.claim_partition(&queue, group, partition, &mut budget, &mut auto, &mut claims).await?;
         let gone = claims.gone;
         match Box::pin(self.serve(request, claims, auto, None)).await? {
-            Some(answer) => Ok(Attempt::Served(Popped { answer: Some(answer), policy, chosen: None })),
-            None => {
+            Served::Skipped => Ok(Attempt::Skipped(policy)),
+            Served::Answer(answer) => Ok(Attempt::Served(Popped { answer: Some(answer), policy, chosen: None })),
+            Served::Nothing => {
                 if let Some(group) = gone {
                     return Ok(self.forget_group(group));
                 }
@@ -358,24 +384,30 @@ impl PopPath {
         }
     }
 
-    /// Reads what was claimed and makes the answer; `None` if nothing was, or if retention took it meanwhile.
+    /// Reads what was claimed and makes the answer. There is none if nothing was, or if retention took it meanwhile.
     pub(super) async fn serve(
         &self,
         request: &PopRequest,
         mut claims: Claims<'_>,
         mut auto: Option<AutoAckTx>,
         shared_worker: Option<LeaseId>,
-    ) -> BrokerResult<Option<PopAnswer>> {
+    ) -> BrokerResult<Served> {
         if claims.spans.is_empty() {
             // Nothing depends on the commit: what was learned holds, or an `autoAck` pop would look again for ever.
             claims.settle();
-            return Ok(None);
+            return Ok(Served::Nothing);
         }
         claims.drop_overtaken();
         let spans = delivery::spans(&claims.spans);
         let Segments { by_span, held, bytes } = self.reads.read(&spans, auto.as_mut()).await?;
         let mut delivered =
             delivery::deliver(std::mem::take(&mut claims.spans), by_span, &request.group, self.reads.bytes_max())?;
+        let has_skipped = delivered.iter().any(|part| part.skipped.is_some());
+        if has_skipped && self.skipping.shorten_conflating(&mut delivered, &request.group).await? {
+            claims.spans = delivered.into_iter().map(|part| part.span).collect();
+            drop(held);
+            return Box::pin(self.serve(request, claims, auto, shared_worker)).await;
+        }
         // Before anything is committed that would be lost with the answer.
         let bytes = bytes + delivery::answer_bytes(&delivered, &request.group);
         let held = match held {
@@ -383,12 +415,19 @@ impl PopPath {
             None => self.memory.take(Purpose::Request, bytes).await?,
         };
         match auto {
-            None => self.shrink_leases(&delivered).await?,
+            None => {
+                self.skipping.skip(&delivered).await?;
+                self.shrink_leases(&delivered).await?;
+            }
             Some(mut tx) => {
                 for (group, ends) in ends_by_group(&delivered) {
                     tx.shrink(group, &ends).await?;
                 }
                 tx.commit().await?;
+                // The messages are acknowledged, so the pop must not fail any more.
+                if let Err(error) = self.skipping.skip(&delivered).await {
+                    tracing::warn!(%error, "could not skip a message that was replayed for another group; will retry");
+                }
                 claims.settle();
                 for part in delivered.iter().filter(|d| d.shrunk().is_some()) {
                     self.ready.mark(part.span.queue.id, part.span.claimed.partition);
@@ -396,9 +435,11 @@ impl PopPath {
             }
         }
         delivered.retain(|part| part.end.is_some());
-        let Some(first) = delivered.first() else { return Ok(None) };
+        let Some(first) = delivered.first() else {
+            return Ok(if has_skipped { Served::Skipped } else { Served::Nothing });
+        };
         if request.auto_ack {
-            return Ok(Some(PopAnswer { lease: None, delivered, leases: Undelivered::default(), held }));
+            return Ok(Served::Answer(PopAnswer { lease: None, delivered, leases: Undelivered::default(), held }));
         }
         let lease = shared_worker.unwrap_or(first.span.claimed.worker);
         let seconds_of = |part: &Delivered| queues::lease_seconds(request.lease_seconds, &part.span.queue.options);
@@ -413,26 +454,7 @@ impl PopPath {
             self.grants.granted(&group, part, Duration::from_secs(seconds_of(part) as u64));
         }
         let leases = std::mem::take(&mut claims.leases);
-        Ok(Some(PopAnswer { lease: Some(lease), delivered, leases, held }))
-    }
-
-    /// A lease ends where its messages do. What the answer had no room for at all is free again before it goes.
-    async fn shrink_leases(&self, delivered: &[Delivered]) -> BrokerResult<()> {
-        let unread = delivered.iter().filter(|part| part.end.is_none());
-        let unread: Vec<Lease> =
-            unread.map(|part| (part.span.claimed.partition, part.span.group, part.span.claimed.worker)).collect();
-        if !unread.is_empty() {
-            self.lease_returns.give_back(&unread).await?;
-        }
-        for part in delivered {
-            if let Some(Some(end)) = part.shrunk() {
-                let (partition, worker) = part.lease();
-                self.store.shrink_lease(part.span.group, partition, worker, end).await?;
-                // What was cut off is there as soon as the lease ends.
-                self.ready.mark(part.span.queue.id, partition);
-            }
-        }
-        Ok(())
+        Ok(Served::Answer(PopAnswer { lease: Some(lease), delivered, leases, held }))
     }
 
     /// `minPopWaitTime` applies to waiting pops of several messages.
@@ -458,21 +480,6 @@ impl PopPath {
         waited.into_iter().for_each(|waited| meter().fill_waited(waited));
         Ok(())
     }
-}
-
-/// Where the delivery of each span really ended that was cut short, by group.
-fn ends_by_group(delivered: &[Delivered]) -> Vec<(GroupId, Vec<(PartitionId, Offset)>)> {
-    let mut groups: Vec<(GroupId, Vec<(PartitionId, Offset)>)> = Vec::new();
-    for part in delivered {
-        let Some(end) = part.shrunk() else { continue };
-        let claimed = &part.span.claimed;
-        let row = (claimed.partition, end.unwrap_or(claimed.committed));
-        match groups.iter_mut().find(|(id, _)| *id == part.span.group) {
-            Some((_, rows)) => rows.push(row),
-            None => groups.push((part.span.group, vec![row])),
-        }
-    }
-    groups
 }
 
 impl Miss {

@@ -10,7 +10,8 @@ use crate::broker::messages::append::{self, Append, Finished, Making, Part, Part
 use crate::broker::messages::hash_cache::DedupMemory;
 use crate::broker::messages::landed::Landed;
 use crate::broker::push::{JobError, JobOutcome, StoredItem};
-use crate::ids::Offset;
+use crate::ids::{Offset, PartitionId};
+use crate::store::messages::group_replays::GroupReplay;
 use crate::store::messages::partitions::PartitionKey;
 use crate::store::messages::segments::{AppendTx, Opening};
 use crate::store::spool::SpoolMark;
@@ -84,7 +85,7 @@ async fn flush_once(
             outcomes.push(jobs.collect());
         }
     });
-    letters.delete_replaced(append.tx()).await?;
+    letters.write(append.tx()).await?;
     marks.write(append.tx()).await?;
     match append.finish(!marks.moved.is_empty() || !staged.taken.is_empty()).await? {
         Finished::Done(landed) => Ok(Flushed { outcomes, landed }),
@@ -136,8 +137,8 @@ fn store_job(
             // What a lost commit has stored stays as it is. A job is sealed as a whole, so nothing of it was added.
             None if !partition.takes(&job.packed) => return Err(JobError::QueueGone),
             None => {
-                letters.take(&job.origin);
                 let (offset, id) = partition.add(part, index);
+                letters.take(&job.origin, partition.id(), offset);
                 StoredItem { offset, id, original: None }
             }
         });
@@ -190,6 +191,8 @@ struct Letters {
     present: HashSet<Uuid>,
     /// Their messages are stored by this flush.
     replaced: Vec<Uuid>,
+    /// Those of their messages that are for one consumer group only.
+    group_replays: Vec<GroupReplay>,
 }
 
 impl Letters {
@@ -201,7 +204,7 @@ impl Letters {
             return Ok(Letters::default());
         }
         let present = tx.lock_dead_letters(&named).await?.into_iter().collect();
-        Ok(Letters { present, replaced: Vec::new() })
+        Ok(Letters { present, ..Letters::default() })
     }
 
     /// Whether the one that is to be replaced is there still, or there is none.
@@ -210,12 +213,18 @@ impl Letters {
     }
 
     /// The message that replaces it is stored.
-    fn take(&mut self, origin: &Origin) {
+    fn take(&mut self, origin: &Origin, partition: PartitionId, offset: Offset) {
         let taken = origin.dead_letter().filter(|id| self.present.remove(id));
         self.replaced.extend(taken);
+        if let Origin::DeadLetter { only_group: Some(group), .. } = origin {
+            self.group_replays.push(GroupReplay { partition, offset, group_name: group.clone() });
+        }
     }
 
-    async fn delete_replaced(&self, tx: &mut AppendTx) -> StoreResult<()> {
+    async fn write(&self, tx: &mut AppendTx) -> StoreResult<()> {
+        if !self.group_replays.is_empty() {
+            tx.record_group_replays(&self.group_replays).await?;
+        }
         if self.replaced.is_empty() { Ok(()) } else { tx.delete_dead_letters(&self.replaced).await }
     }
 }

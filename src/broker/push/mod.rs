@@ -47,6 +47,13 @@ pub struct PushItem<'a> {
     pub headers: Option<&'a str>,
 }
 
+impl PushItem<'_> {
+    /// Bytes of its payload and headers.
+    pub fn bytes(&self) -> usize {
+        self.payload.len() + self.headers.map_or(0, str::len)
+    }
+}
+
 /// Who pushes.
 #[derive(Clone, Copy, Debug)]
 pub struct Producer<'a> {
@@ -175,11 +182,7 @@ pub struct Group<'a> {
 impl Group<'_> {
     /// Bytes of the payloads and headers.
     fn bytes(&self, items: &[PushItem<'_>]) -> usize {
-        self.items
-            .iter()
-            .map(|index| &items[*index])
-            .map(|item| item.payload.len() + item.headers.map_or(0, str::len))
-            .sum()
+        self.items.iter().map(|index| items[*index].bytes()).sum()
     }
 }
 

@@ -45,7 +45,12 @@ pub enum Origin {
     /// A request.
     Push,
     /// A dead letter, which the job's one message replaces: it is stored if that still exists, which goes with the commit.
-    DeadLetter(Uuid),
+    DeadLetter {
+        /// Its id.
+        id: Uuid,
+        /// The only consumer group that receives the message, if not all do.
+        only_group: Option<String>,
+    },
     /// The disk spool of this broker: the commit says how far a file of it is stored.
     Spool {
         /// The file, and the partition as it names it.
@@ -60,7 +65,7 @@ pub enum Origin {
 impl Origin {
     /// The dead letter.
     pub fn dead_letter(&self) -> Option<Uuid> {
-        if let Origin::DeadLetter(id) = self { Some(*id) } else { None }
+        if let Origin::DeadLetter { id, .. } = self { Some(*id) } else { None }
     }
 
     /// Whether its messages were accepted some time ago, and stay where they are until they are stored.

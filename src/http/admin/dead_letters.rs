@@ -28,7 +28,7 @@ use crate::http::state::AppState;
 pub const ROUTES: &[Route] = &[
     route!(delete "/api/v1/messages/{partition}/{transaction}" ReadWrite Tenant "Delete the dead letters of one message" => delete).audited(),
     route!(post "/api/v1/messages/{partition}/{transaction}/retry" ReadWrite Tenant "Replay the newest dead letter of one message" => retry).audited()
-    .optional_body(destination),
+    .optional_body(retry_shape),
     route!(get "/api/v1/dlq" ReadOnly Tenant "List dead letters, newest first" => list)
         .query(&[&[QUEUE, CONSUMER_GROUP], PAGING])
         .answers(&[Answer::new("200", "Dead letters, newest first. `truncated` is true if the page ended at the size limit"), BAD, AWAY]),
@@ -40,6 +40,7 @@ pub const ROUTES: &[Route] = &[
 ];
 
 const LIST_ROWS_DEFAULT: i64 = 100;
+const ONLY_FAILED_GROUP: &str = "onlyFailedGroup";
 const ONLY_DEAD_LETTERS: &str = "no dead letter at this address; only dead letters can be deleted or replayed";
 
 /// `GET /api/v1/dlq`.
@@ -123,22 +124,27 @@ pub async fn delete(
     Ok(Json(body).into_response())
 }
 
-/// `POST /api/v1/messages/:partitionId/:transactionId/retry`. The body counts for nothing.
+/// `POST /api/v1/messages/:partitionId/:transactionId/retry`. Only `onlyFailedGroup` is read from the body.
 pub async fn retry(
     State(state): State<AppState>,
     caller: Caller,
     Path((partition, transaction)): Path<(String, String)>,
+    body: CommandBody,
 ) -> Result<Response, ApiError> {
+    // Clients may send any body. One that mentions the field must be valid, or a typing error would replay to all groups.
+    let has_field = body.windows(ONLY_FAILED_GROUP.len()).any(|window| window == ONLY_FAILED_GROUP.as_bytes());
+    let only_failed_group = has_field && only_failed_group(object(&body)?.get(ONLY_FAILED_GROUP))?;
+    let to = Destination { only_failed_group, ..Destination::default() };
     if state.spool.maintenance() {
         return Ok(maintenance::no_replay());
     }
     let wanted = Wanted::Message(partition.clone(), transaction.clone());
-    match state.broker()?.dead_letters().replay(caller.tenant, &wanted, &Destination::default()).await {
+    match state.broker()?.dead_letters().replay(caller.tenant, &wanted, &to).await {
         Err(ReplayError::Gone) => Ok(not_at_address(&partition, &transaction)),
         Err(error @ ReplayError::Lookup(_)) => {
             Ok(told("failed", StatusCode::INTERNAL_SERVER_ERROR, json!({"error": error.to_string()})))
         }
-        other => answer(other),
+        other => answer(other, &to),
     }
 }
 
@@ -159,14 +165,27 @@ pub async fn replay(
                               "message": "no dead letter with this id; it may have been replayed or deleted"});
             return Ok((StatusCode::NOT_FOUND, Json(body)).into_response());
         }
-        other => answer(other)?,
+        other => answer(other, &to)?,
     };
     Ok(answered)
 }
 
 fn destination_of(body: &[u8]) -> Result<Destination, ApiError> {
     let body = object(body)?;
-    Ok(Destination { queue: name_of(&body, "queue")?, partition: name_of(&body, "partition")? })
+    Ok(Destination {
+        queue: name_of(&body, "queue")?,
+        partition: name_of(&body, "partition")?,
+        only_failed_group: only_failed_group(body.get(ONLY_FAILED_GROUP))?,
+    })
+}
+
+/// The value of the field `onlyFailedGroup`.
+pub(super) fn only_failed_group(value: Option<&Value>) -> Result<bool, ApiError> {
+    match value {
+        None | Some(Value::Null) => Ok(false),
+        Some(Value::Bool(flag)) => Ok(*flag),
+        Some(_) => Err(ApiError::BadRequest(format!("{ONLY_FAILED_GROUP} must be true or false"))),
+    }
 }
 
 fn name_of(body: &Map<String, Value>, key: &str) -> Result<Option<String>, ApiError> {
@@ -182,7 +201,7 @@ fn name_of(body: &Map<String, Value>, key: &str) -> Result<Option<String>, ApiEr
     Ok(Some(name.to_owned()))
 }
 
-fn answer(replayed: Result<Replayed, ReplayError>) -> Result<Response, ApiError> {
+fn answer(replayed: Result<Replayed, ReplayError>, to: &Destination) -> Result<Response, ApiError> {
     let replayed = match replayed {
         Ok(replayed) => replayed,
         Err(ReplayError::Broker(error)) => return Err(error.into()),
@@ -190,7 +209,7 @@ fn answer(replayed: Result<Replayed, ReplayError>) -> Result<Response, ApiError>
     };
     let moved = replayed.message_id.is_some();
     let status = if moved { "queued" } else { "duplicate" };
-    Ok(Json(json!({
+    let mut body = json!({
         "success": true,
         "result": if moved { "moved" } else { "duplicate" },
         "queue": replayed.queue,
@@ -207,18 +226,22 @@ fn answer(replayed: Result<Replayed, ReplayError>) -> Result<Response, ApiError>
             "offset": replayed.offset.0,
         },
         "dlqRowRemoved": moved,
-    }))
-    .into_response())
+    });
+    if to.only_failed_group {
+        body[ONLY_FAILED_GROUP] = true.into();
+    }
+    Ok(Json(body).into_response())
 }
 
 /// `dlqRowRemoved` is null when nobody knows: clients warn on exactly that.
-fn refusal(error: &ReplayError) -> Response {
+pub(super) fn refusal(error: &ReplayError) -> Response {
     let mut body = json!({"success": false, "dlqRowRemoved": false, "error": error.to_string()});
     let (kind, status) = match error {
         ReplayError::Timer => {
             body["result"] = "timer".into();
             ("bad_request", StatusCode::CONFLICT)
         }
+        ReplayError::OlderBroker => ("bad_request", StatusCode::CONFLICT),
         ReplayError::Unknown(_) => {
             body["dlqRowRemoved"] = Value::Null;
             ("failed", StatusCode::INTERNAL_SERVER_ERROR)
@@ -237,5 +260,16 @@ fn not_at_address(partition: &str, transaction: &str) -> Response {
 
 fn destination() -> Value {
     let same = "Replay destination; defaults to the message's original queue or partition";
-    shapes::object(&[], json!({"queue": text(same), "partition": text(same)}))
+    shapes::object(
+        &[],
+        json!({"queue": text(same), "partition": text(same), ONLY_FAILED_GROUP: only_failed_group_shape()}),
+    )
+}
+
+fn retry_shape() -> Value {
+    shapes::object(&[], json!({ONLY_FAILED_GROUP: only_failed_group_shape()}))
+}
+
+pub(super) fn only_failed_group_shape() -> Value {
+    shapes::boolean("Deliver a replayed message only to the consumer group that failed to process it; default false")
 }

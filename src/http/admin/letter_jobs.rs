@@ -8,9 +8,11 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use uuid::Uuid;
 
+use crate::broker::admin::dead_letters::ReplayError;
 use crate::broker::admin::dead_letters::causes::{Cause, LetterChoice, SAMPLE};
 use crate::broker::admin::letter_jobs::{JobAction, JobId, JobOrder, LetterJob};
 use crate::broker::catalog::groups::parse_timestamp;
+use crate::http::admin::dead_letters::{only_failed_group, only_failed_group_shape, refusal};
 use crate::http::admin::maintenance;
 use crate::http::error::{ApiError, envelope};
 use crate::http::inspect::messages::instant_of;
@@ -61,6 +63,7 @@ struct Body {
     causes: Option<Vec<String>>,
     to_queue: Option<String>,
     ids: Option<Vec<Uuid>>,
+    only_failed_group: Option<Value>,
 }
 
 impl Body {
@@ -110,7 +113,13 @@ impl Body {
             return Err(ApiError::BadRequest(all.to_owned()));
         }
         let to_queue = body.to_queue.filter(|name| !name.is_empty());
-        Ok(JobOrder { action, choice, letters: body.ids.unwrap_or_default(), to_queue })
+        let only_failed_group = only_failed_group(body.only_failed_group.as_ref())?;
+        if only_failed_group && action == JobAction::Delete {
+            let why =
+                "onlyFailedGroup applies only to replays; to delete the dead letters of one group, set consumerGroup";
+            return Err(ApiError::BadRequest(why.to_owned()));
+        }
+        Ok(JobOrder { action, choice, letters: body.ids.unwrap_or_default(), to_queue, only_failed_group })
     }
 }
 
@@ -145,6 +154,13 @@ pub async fn replay(State(state): State<AppState>, caller: Caller, body: Command
     let order = Body::read(&body, caller, JobAction::Replay)?;
     if state.spool.maintenance() {
         return Ok(maintenance::no_replay());
+    }
+    if order.only_failed_group {
+        match state.broker()?.dead_letters().check_brokers().await {
+            Ok(()) => {}
+            Err(ReplayError::Broker(error)) => return Err(error.into()),
+            Err(error) => return Ok(refusal(&error)),
+        }
     }
     file_job(&state, &order).await
 }
@@ -193,8 +209,12 @@ fn answer(job: Option<LetterJob>) -> Response {
 }
 
 fn job_row(job: &LetterJob) -> Value {
-    json!({"id": job.id, "action": job.order.action, "state": job.state, "total": job.total, "done": job.done, "kept": job.kept,
-           "failed": job.failed, "error": job.error, "createdAt": instant(job.created_at), "endedAt": job.ended_at.map(instant)})
+    let mut row = json!({"id": job.id, "action": job.order.action, "state": job.state, "total": job.total, "done": job.done, "kept": job.kept,
+           "failed": job.failed, "error": job.error, "createdAt": instant(job.created_at), "endedAt": job.ended_at.map(instant)});
+    if job.order.only_failed_group {
+        row["onlyFailedGroup"] = true.into();
+    }
+    row
 }
 
 fn choice_shape() -> Value {
@@ -206,6 +226,7 @@ fn choice_shape() -> Value {
                "causes": array(text("The key of a cause, as returned by `GET /api/v1/dlq/causes`")),
                "since": text("Only dead letters created at or after this time (ISO-8601)"),
                "toQueue": text("The queue to replay into; by default, each message's original queue"),
+               "onlyFailedGroup": only_failed_group_shape(),
                "ids": array(text("The id of a dead letter"))}),
     )
 }
@@ -219,6 +240,7 @@ fn job_shape() -> Value {
                "error": text("The error of the first replay that failed"),
                "id": text("The id of the job"), "action": text("`replay` or `delete`"),
                "total": integer("Number of matching dead letters counted so far"),
+               "onlyFailedGroup": only_failed_group_shape(),
                "state": text("`counting`, `running`, `done` or `cancelled`"),
                "createdAt": text("When the job was created (ISO-8601)"),
                "endedAt": text("When the job finished or was cancelled (ISO-8601)")}),

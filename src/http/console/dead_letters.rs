@@ -1,5 +1,7 @@
 //! `/console/dead-letters`: by cause over all queues; replayed or deleted by jobs.
 
+pub(super) mod preview;
+
 use axum::extract::{RawQuery, State};
 use chrono::{DurationRound, TimeDelta, Utc};
 use maud::{Markup, html};
@@ -12,6 +14,7 @@ use super::jobs;
 use super::needs::{group_name, row_id};
 use super::queues::choice;
 use super::text::{count, counted, curl, escaped, link, moment};
+use crate::broker::admin::dead_letters::ReplayError;
 use crate::broker::admin::dead_letters::causes::{Cause, LetterChoice, LetterLine, SAMPLE};
 use crate::broker::admin::letter_jobs::{JobAction, JobOrder};
 use crate::http::admin::letter_jobs::{empty_filter, job_id};
@@ -35,6 +38,9 @@ pub const ROUTES: &[Route] = &[
 const LINES_MAX: i64 = 20;
 /// Queues that are named below a cause.
 const PLACES_MAX: usize = 2;
+/// Why a replay for one consumer group was refused.
+pub(super) const OLDER_BROKER: &str = "Nothing was replayed. A broker of an older version is running, and it does not support replays for \
+    one consumer group. Upgrade or stop that broker, or replay to all consumer groups.";
 const PERIODS: [(&str, &str, i64); 4] =
     [("", "Any time", 0), ("1h", "Last hour", 1), ("24h", "Last 24 hours", 24), ("7d", "Last 7 days", 168)];
 
@@ -46,6 +52,7 @@ struct Selection {
     choice: LetterChoice,
     since: String,
     to: String,
+    only_failed_group: bool,
 }
 
 impl Selection {
@@ -74,6 +81,7 @@ impl Selection {
             },
             since: since.to_owned(),
             to: to.to_owned(),
+            only_failed_group: query.boolean("onlyFailedGroup")?.unwrap_or(true),
         })
     }
 
@@ -89,7 +97,7 @@ impl Selection {
     }
 
     /// The same for the API.
-    fn body(&self) -> String {
+    fn body(&self, action: JobAction) -> String {
         let mut body = if self.choice.causes.is_empty() { json!({}) } else { json!({ "causes": self.choice.causes }) };
         for (name, value) in [
             ("queue", self.choice.queue.as_deref()),
@@ -107,6 +115,9 @@ impl Selection {
         if !self.letters.is_empty() {
             body["ids"] = json!(self.letters);
         }
+        if self.only_failed_group && action == JobAction::Replay {
+            body["onlyFailedGroup"] = true.into();
+        }
         body.to_string()
     }
 
@@ -123,6 +134,7 @@ impl Selection {
             input type="hidden" name="text" value=(self.choice.text) form=(form);
             input type="hidden" name="since" value=(self.since) form=(form);
             input type="hidden" name="to" value=(self.to) form=(form);
+            input type="hidden" name="onlyFailedGroup" value=(self.only_failed_group) form=(form);
             input type="hidden" name="queue" value=(of_name(&self.choice.queue)) form=(form);
             input type="hidden" name="group" value=(of_name(&self.choice.group)) form=(form);
         }
@@ -155,6 +167,16 @@ pub async fn replay(State(state): State<AppState>, visitor: Visitor, body: Comma
         let why = html! { p.note role="alert" { span.state.bad { "Dead letters cannot be replayed while push maintenance is on." } } };
         return page(&state, &visitor, &selection, why).await.map(nothing_done);
     }
+    if selection.only_failed_group {
+        match state.broker()?.dead_letters().check_brokers().await {
+            Ok(()) => {}
+            Err(ReplayError::Broker(error)) => return Err(error.into()),
+            Err(_) => {
+                let why = html! { p.note role="alert" { span.state.bad { (OLDER_BROKER) } } };
+                return page(&state, &visitor, &selection, why).await.map(nothing_done);
+            }
+        }
+    }
     begin(&state, &visitor, &selection, JobAction::Replay).await
 }
 
@@ -170,7 +192,7 @@ pub async fn delete(State(state): State<AppState>, visitor: Visitor, body: Comma
                 p { "Deleting dead letters cannot be undone. Retention may already have removed the original messages from the queue." }
                 @if selection.letters.is_empty() { p.dim { "This count covers only the newest " (count(SAMPLE)) " dead letters. Older dead letters that match your selection are also deleted." } }
                 (selection.hidden("outcome"))
-                div { (curl("deletion", &visitor.host, "POST", "api/v1/dlq/delete", Some(&selection.body()))) }
+                div { (curl("deletion", &visitor.host, "POST", "api/v1/dlq/delete", Some(&selection.body(JobAction::Delete)))) }
                 div.acts { button.go name="sure" value="1" { "Delete " (counted(total, "dead letter")) } a href="dead-letters" { "Cancel" } }
             }
         };
@@ -198,9 +220,17 @@ fn chosen(body: &[u8], visitor: &Visitor) -> Result<Selection, PageError> {
 
 async fn begin(state: &AppState, visitor: &Visitor, selection: &Selection, action: JobAction) -> Shown {
     let to_queue = Some(selection.to.clone()).filter(|name| !name.is_empty() && action == JobAction::Replay);
-    let order = JobOrder { action, choice: selection.choice.clone(), letters: selection.letters.clone(), to_queue };
+    let only_failed_group = selection.only_failed_group && action == JobAction::Replay;
+    let order = JobOrder {
+        action,
+        choice: selection.choice.clone(),
+        letters: selection.letters.clone(),
+        to_queue,
+        only_failed_group,
+    };
     state.broker()?.letter_jobs().begin(&order).await?;
-    let done_with = Selection { choice: selection.all(), letters: Vec::new(), ..selection.clone() };
+    let done_with =
+        Selection { choice: selection.all(), letters: Vec::new(), only_failed_group: true, ..selection.clone() };
     page(state, visitor, &done_with, html! {}).await
 }
 
@@ -274,7 +304,9 @@ async fn page(state: &AppState, visitor: &Visitor, selection: &Selection, notice
                 (letters(state, selection, lines.as_deref().unwrap_or_default())?)
             }
             aside.panel #act {
-                div #plan data-live { (plan(state, visitor, selection, &picked).await?) }
+                div #plan data-live { (preview::plan(state, visitor, selection, &picked).await?) }
+                label { input type="radio" name="onlyFailedGroup" value="true" checked[selection.only_failed_group]; "Only for the consumer group that failed" }
+                label { input type="radio" name="onlyFailedGroup" value="false" checked[!selection.only_failed_group]; "For all consumer groups" }
                 label { "Replay into queue " input type="text" name="to" value=(selection.to) placeholder="Original queue" aria-label="Replay into queue"; }
                 div #acts data-live { (acts(visitor, selection, &picked)) }
             }
@@ -311,54 +343,6 @@ fn row(cause: &Cause, is_picked: bool) -> Markup {
     }
 }
 
-/// What would happen to the selected ones, and the buttons that make it happen.
-async fn plan(
-    state: &AppState,
-    visitor: &Visitor,
-    selection: &Selection,
-    picked: &[&Cause],
-) -> Result<Markup, PageError> {
-    let total = selection.total(picked.iter().copied());
-    if total == 0 {
-        return Ok(html! { p.dim { "Select one or more causes in the list to replay or delete their dead letters." } });
-    }
-    let groups = state.broker()?.console().groups(visitor.caller.tenant).await?;
-    let mut queues: Vec<&str> =
-        picked.iter().flat_map(|cause| cause.places.keys()).map(|(queue, _)| &**queue).collect();
-    queues.sort_unstable();
-    queues.dedup();
-    let into: Vec<&str> = if selection.to.is_empty() { queues.clone() } else { vec![selection.to.as_str()] };
-    let gave_up = |queue: &str, group: &str| {
-        picked.iter().any(|cause| cause.places.contains_key(&(queue.to_owned(), group.to_owned())))
-    };
-    Ok(html! {
-        h2 { "Replay " (counted(total, "dead letter")) }
-        ul {
-            li { "Replayed messages are removed from the dead-letter queue and appended to their partitions in their original order." }
-            @if groups.is_none() { li data-soon { "Every consumer group of the target queue will receive the replayed messages." } }
-            @for (queue, groups) in into.iter().take(PLACES_MAX + 1).zip(groups.iter().cycle()) {
-                @let others: Vec<&str> = groups.of(queue).iter().map(|group| group.group.as_str()).collect();
-                @let handled: Vec<&str> = others.iter().copied().filter(|group| !gave_up(queue, group)).collect();
-                li {
-                    @match others.as_slice() {
-                        [] => { "Queue " b { (queue) } " has no consumer groups yet." }
-                        [one] => { "The only consumer group of " b { (queue) } ", " (group_name(one)) ", will receive the replayed messages." }
-                        all => {
-                            b { @if all.len() == 2 { "Both" } @else { "All " (all.len()) } " consumer groups of " (queue) " will receive the replayed messages." }
-                            @if !handled.is_empty() {
-                                " " @for (nth, group) in handled.iter().take(3).enumerate() { @if nth > 0 { ", " } (group_name(group)) }
-                                @if handled.len() > 3 { " and " (handled.len() - 3) " more" }
-                                " may already have processed the original messages."
-                            }
-                        }
-                    }
-                }
-            }
-            li { "Each replayed message gets a new transaction id that starts with " code { "dlq:" } "." }
-        }
-    })
-}
-
 fn acts(visitor: &Visitor, selection: &Selection, picked: &[&Cause]) -> Markup {
     let total = selection.total(picked.iter().copied());
     if total == 0 {
@@ -370,7 +354,7 @@ fn acts(visitor: &Visitor, selection: &Selection, picked: &[&Cause]) -> Markup {
             @if visitor.rights.may("replay-letters") { button.go form="planned" formmethod="post" formaction="replay-letters" { "Replay " (count(total)) } }
             @if visitor.rights.may("delete-letters") { button form="planned" formmethod="post" formaction="delete-letters" { "Delete " (count(total)) "…" } }
         }
-        (curl("line", &visitor.host, "POST", "api/v1/dlq/replay", Some(&selection.body())))
+        (curl("line", &visitor.host, "POST", "api/v1/dlq/replay", Some(&selection.body(JobAction::Replay))))
     }
 }
 

@@ -40,6 +40,7 @@ fn so_far(job: &LetterJob) -> Markup {
         (count(job.done)) " of " (count(job.total))
         @match job.order.action { JobAction::Replay => " dead letters replayed", JobAction::Delete => " dead letters deleted", }
         @if let Some(queue) = &job.order.to_queue { " into " (queue) }
+        @if job.order.only_failed_group { ", each for its failed group only" }
         @if job.kept > 0 { ", " (count(job.kept)) " skipped because they had already been replayed" }
         @if job.failed > 0 { ", " (count(job.failed)) " could not be replayed" }
     }

@@ -1,11 +1,14 @@
 //! `/console/message`: one message; what was in it, and what every group has done with it.
 
+mod copy;
+
 use axum::extract::{RawQuery, State};
 use chrono::{DateTime, Utc};
 use maud::{Markup, html};
-use serde_json::json;
 use serde_json::value::RawValue;
 
+use super::dead_letters::OLDER_BROKER;
+use super::dead_letters::preview::group_names;
 use super::frame::{Page, Shown, Tab, Visitor, absent};
 use super::messages::state_of;
 use super::needs::group_name;
@@ -15,27 +18,29 @@ use crate::broker::admin::dead_letters::{Destination, ReplayError, Wanted};
 use crate::broker::inspect::history::{EventKind, MessageEvent};
 use crate::broker::inspect::messages::{ListedMessage, MessageDetail, PlaceCursor};
 use crate::broker::inspect::traces::TraceRow;
+use crate::broker::messages::headers;
 use crate::http::error::ApiError;
 use crate::http::request::body::CommandBody;
 use crate::http::request::extract::Query;
 use crate::http::routes::{Route, route};
 use crate::http::state::AppState;
+use crate::ids::Offset;
+use copy::push_copy;
 
 /// Its routes.
 pub const ROUTES: &[Route] = &[
     route!(get "/console/message" ReadOnly Tenant "Show a message" => show).page(),
     route!(post "/console/replay-letter" ReadWrite Tenant "Replay the dead letter of a message" => replay).page(),
     route!(post "/console/delete-letter" ReadWrite Tenant "Delete the dead letters of a message" => delete).page(),
+    route!(post "/console/push-copy" ReadWrite Tenant "Push a copy of a message" => push_copy).page(),
 ];
-
-/// Longest payload that a command line carries.
-const COPIED_BYTES: usize = 8 << 10;
 
 struct Selection {
     partition: String,
     id: String,
     offset: String,
     is_raw: bool,
+    only_failed_group: bool,
 }
 
 impl Selection {
@@ -43,7 +48,18 @@ impl Selection {
         let query = Query::parse(raw)?;
         let name = |key: &str| Ok::<_, ApiError>(query.name(key)?.unwrap_or_default().to_owned());
         let is_raw = query.text("as") == Some("raw");
-        Ok(Selection { partition: name("partition")?, id: name("id")?, offset: name("offset")?, is_raw })
+        let only_failed_group = query.boolean("onlyFailedGroup")?.unwrap_or(true);
+        Ok(Selection {
+            partition: name("partition")?,
+            id: name("id")?,
+            offset: name("offset")?,
+            is_raw,
+            only_failed_group,
+        })
+    }
+
+    fn at(&self) -> Option<Offset> {
+        self.offset.parse().ok().map(Offset)
     }
 
     fn address(&self, shape: &str) -> String {
@@ -60,27 +76,34 @@ fn chosen(body: &[u8]) -> Result<Selection, ApiError> {
     Selection::read(Some(std::str::from_utf8(body).map_err(ApiError::bad_body)?))
 }
 
+fn outcome(health: Health, text: &Markup) -> Markup {
+    html! { p.note.outcome #outcome role="status" { span class={ "state " (health.class()) } { (text) } } }
+}
+
 /// `POST /console/replay-letter`.
 pub async fn replay(State(state): State<AppState>, visitor: Visitor, body: CommandBody) -> Shown {
     let selection = chosen(&body)?;
-    let said = |health: Health, text: Markup| html! { p.note.outcome #outcome role="status" { span class={ "state " (health.class()) } { (text) } } };
+    let said = |health: Health, text: Markup| outcome(health, &text);
     if state.spool.maintenance() {
         let why = said(Health::Bad, html! { "Dead letters cannot be replayed while push maintenance is on." });
         return page(&state, &visitor, &selection, why).await;
     }
     let wanted = Wanted::Message(selection.partition.clone(), selection.id.clone());
     let letters = state.broker()?.dead_letters();
-    let notice = match letters.replay(visitor.caller.tenant, &wanted, &Destination::default()).await {
+    let to = Destination { only_failed_group: selection.only_failed_group, ..Destination::default() };
+    let notice = match letters.replay(visitor.caller.tenant, &wanted, &to).await {
         Ok(replayed) if replayed.message_id.is_some() => said(
             Health::Ok,
             html! {
                 "The message was replayed into " (replayed.queue) "/" (replayed.partition) " with transaction id " code { (replayed.transaction_id) } "."
+                @if to.only_failed_group { " It will be delivered only to " (group_name(&replayed.group_name)) "." }
             },
         ),
         Ok(_) => {
             said(Health::Warn, html! { "This dead letter had already been replayed, so no new message was pushed." })
         }
         Err(ReplayError::Broker(error)) => return Err(error.into()),
+        Err(ReplayError::OlderBroker) => said(Health::Bad, html! { (OLDER_BROKER) }),
         Err(error) => said(Health::Bad, html! { "The dead letter could not be replayed: " (error.to_string()) }),
     };
     state.broker()?.console().forget();
@@ -104,7 +127,7 @@ pub async fn delete(State(state): State<AppState>, visitor: Visitor, body: Comma
 
 async fn page(state: &AppState, visitor: &Visitor, selection: &Selection, notice: Markup) -> Shown {
     let (broker, tenant) = (state.broker()?, visitor.caller.tenant);
-    let at = selection.offset.parse::<i64>().ok().map(Into::into);
+    let at = selection.at();
     let Some(detail) = broker.inspection().message(tenant, &selection.partition, &selection.id, at).await? else {
         if !notice.0.is_empty() {
             return Page::new(Tab::Messages, selection.id.clone(), notice).show(state, visitor).await;
@@ -119,6 +142,8 @@ async fn page(state: &AppState, visitor: &Visitor, selection: &Selection, notice
     };
     let frame = message.frame.as_ref();
     let data = frame.and_then(|frame| frame.payload.as_deref());
+    let stored_headers = frame.and_then(|frame| frame.headers.as_deref());
+    let only_group = stored_headers.and_then(headers::only_group);
     let place = &message.place;
     let (health, word) = state_of(message.status);
     let value: Option<&RawValue> =
@@ -141,8 +166,8 @@ async fn page(state: &AppState, visitor: &Visitor, selection: &Selection, notice
             section {
                 div.bar { h2 { "Delivery status by consumer group" } }
                 div #story data-live {
-                    @if let Some((retries, reason)) = &dead { (letter(selection, visitor, *retries, reason)) }
-                    @for cursor in message.cursors.iter() { (story(cursor, &message, &events)) }
+                    @if let Some((retries, reason)) = &dead { (letter(selection, visitor, *retries, reason, &message.cursors)) }
+                    @for cursor in message.cursors.iter() { (story(cursor, &message, only_group.as_deref(), &events)) }
                     @if message.cursors.is_empty() { p.more { "This queue has no consumer groups yet." } }
                     @if queue.history_seconds.is_none() && events.is_empty() {
                         p.more { "Delivery times and consumers are not recorded, because message history is turned off for " a href=(link("queue", &[("name", &queue.name)])) { "this queue" } "." }
@@ -162,9 +187,11 @@ async fn page(state: &AppState, visitor: &Visitor, selection: &Selection, notice
                     (None, Some(_)) => p.more { (visitor.rights.payload(|| html! { "The payload is encrypted, and this broker does not have the key to decrypt it." })) },
                     (_, None) => p.more { "The payload is empty or has been deleted." },
                 }
-                @if let Some(value) = value.filter(|_| data.is_some_and(|data| data.len() < COPIED_BYTES)) {
-                    (copy(&visitor.host, &message, value))
+                @if let Some(stored) = stored_headers {
+                    div.bar { h2 { "Headers" } }
+                    div.tree #headers { (visitor.rights.payload(|| html! { @for (name, value) in headers::entries(stored) { div { (name) i { ":" } " " (value) } } })) }
                 }
+                @if let Some(value) = value { (copy::form(visitor, selection, &message, value)) }
             }
         }
     };
@@ -177,19 +204,7 @@ async fn page(state: &AppState, visitor: &Visitor, selection: &Selection, notice
     page.show(state, visitor).await
 }
 
-fn copy(host: &str, message: &ListedMessage, value: &RawValue) -> Markup {
-    let (queue, partition) = (json!(message.place.queue_name), json!(message.place.partition_name));
-    let item = format!(r#"{{"items":[{{"queue":{queue},"partition":{partition},"payload":{value}}}]}}"#);
-    html! {
-        details {
-            summary { "Push a copy of this message" }
-            p.dim { "The copy is appended to the same partition with a new transaction id. Every consumer group receives it." }
-            (curl("copy", host, "POST", "api/v1/push", Some(&item)))
-        }
-    }
-}
-
-fn letter(selection: &Selection, visitor: &Visitor, retries: i32, reason: &str) -> Markup {
+fn letter(selection: &Selection, visitor: &Visitor, retries: i32, reason: &str, cursors: &[PlaceCursor]) -> Markup {
     let path = format!("api/v1/messages/{}/{}", escaped(&selection.partition), escaped(&selection.id));
     html! {
         article.story {
@@ -200,9 +215,14 @@ fn letter(selection: &Selection, visitor: &Visitor, retries: i32, reason: &str) 
                     input type="hidden" name="partition" value=(selection.partition);
                     input type="hidden" name="id" value=(selection.id);
                     button.go { "Replay message" }
-                    span.dim { "Replaying appends the message to its partition again. Every consumer group receives it." }
+                    span.dim { "Replaying appends the message to its partition again. Only the consumer group that failed to process it receives it." }
                 }
-                details { summary { "Replay from the command line" } (curl("retry", &visitor.host, "POST", &format!("{path}/retry"), None)) }
+                details {
+                    summary { "Replay for all consumer groups" }
+                    p { "These groups will receive the message, even if they have already processed it: " (group_names(cursors.iter().map(|cursor| cursor.group.as_str()))) "." }
+                    button form="letter" name="onlyFailedGroup" value="false" { "Replay for all groups" }
+                }
+                details { summary { "Replay from the command line" } (curl("retry", &visitor.host, "POST", &format!("{path}/retry"), Some(r#"{"onlyFailedGroup":true}"#))) }
                 details #deletion {
                     summary { "Delete the dead letter" }
                     p { "This deletes the message's dead letters for all consumer groups, and cannot be undone." }
@@ -215,10 +235,13 @@ fn letter(selection: &Selection, visitor: &Visitor, retries: i32, reason: &str) 
 }
 
 /// What a group has done with the message: its cursor says whether it is past, the history how that came.
-fn story(cursor: &PlaceCursor, message: &ListedMessage, events: &[MessageEvent]) -> Markup {
+fn story(cursor: &PlaceCursor, message: &ListedMessage, only_group: Option<&str>, events: &[MessageEvent]) -> Markup {
     let before = message.offset.0 - cursor.committed.0 - 1;
     let is_leased = cursor.leased_to.is_some_and(|end| end >= message.offset);
     let (health, what) = match cursor.lease_expires_at {
+        _ if only_group.is_some_and(|only| only != cursor.group) => {
+            (Health::Ok, html! { "skips this message, because it was replayed for another group" })
+        }
         _ if before < 0 => (Health::Ok, html! { "has consumed this message" }),
         Some(until) if is_leased => {
             let left = (until - Utc::now()).as_seconds_f64().max(0.0).ceil();

@@ -70,6 +70,8 @@ pub struct JobOrder {
     pub letters: Vec<Uuid>,
     /// Replayed into another queue than their own.
     pub to_queue: Option<String>,
+    /// Whether each is replayed only for the consumer group that failed to process it.
+    pub only_failed_group: bool,
 }
 
 /// A row of `queen.letter_jobs`; its migration explains the columns.
@@ -113,7 +115,7 @@ pub struct PassedLetter {
 macro_rules! columns {
     () => {
         "id, tenant, action, queue, group_name, since, words, causes, letters, to_queue, state, total, done, kept, failed, error, \
-         after_at, after_id, in_hand, lanes, holder, created_at, ended_at"
+         after_at, after_id, in_hand, lanes, holder, created_at, ended_at, only_failed_group"
     };
 }
 
@@ -134,8 +136,9 @@ impl Store {
     /// Files a job, unless the tenant has so many that have not ended.
     pub async fn create_letter_job(&self, order: &JobOrder, open_max: i64) -> StoreResult<Option<LetterJob>> {
         sqlx::query_as(concat!(
-            "INSERT INTO queen.letter_jobs (id, tenant, action, queue, group_name, since, words, causes, letters, to_queue) \
-             SELECT $1, $2, $3, $4, $5, $6, $7, $8, $9, $10 \
+            "INSERT INTO queen.letter_jobs (id, tenant, action, queue, group_name, since, words, causes, letters, to_queue, \
+               only_failed_group) \
+             SELECT $1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $12 \
              WHERE (SELECT count(due_at) FROM queen.letter_jobs WHERE tenant = $2) < $11 RETURNING ",
             columns!()
         ))
@@ -150,6 +153,7 @@ impl Store {
         .bind(&order.letters)
         .bind(&order.to_queue)
         .bind(open_max)
+        .bind(order.only_failed_group)
         .fetch_optional(&self.pool)
         .timed("letter jobs")
         .await
@@ -181,12 +185,13 @@ impl Store {
     /// Takes the job that has waited longest for its next step; others leave it alone for so long.
     pub async fn take_letter_job(&self, length: Duration) -> StoreResult<Option<LetterJob>> {
         sqlx::query_as(concat!(
-            "UPDATE queen.letter_jobs SET holder = gen_random_uuid(), due_at = now() + make_interval(secs => $1) \
+            "UPDATE queen.letter_jobs SET holder = $2, upgraded_holder = $2, due_at = now() + make_interval(secs => $1) \
              WHERE id = (SELECT id FROM queen.letter_jobs WHERE due_at <= now() ORDER BY due_at LIMIT 1 FOR UPDATE SKIP LOCKED) \
              RETURNING ",
             columns!()
         ))
         .bind(length.as_secs_f64())
+        .bind(Uuid::new_v4())
         .fetch_optional(&self.pool)
         .timed("letter jobs")
         .await

@@ -1,6 +1,7 @@
 //! Segments, the hashes of their transaction ids, and the partitions that they lie in.
 
 pub mod commits;
+pub mod group_replays;
 pub mod hashes;
 pub mod partitions;
 pub mod segments;

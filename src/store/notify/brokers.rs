@@ -39,7 +39,8 @@ impl Store {
     pub async fn heartbeat(&self, id: Uuid, name: &str) -> StoreResult<i64> {
         sqlx::query_scalar(
             "WITH me AS ( \
-               INSERT INTO queen.brokers (id, name, last_seen, version) VALUES ($1, $2, clock_timestamp(), $3) \
+               INSERT INTO queen.brokers (id, name, last_seen, version, knows_group_replays) \
+               VALUES ($1, $2, clock_timestamp(), $3, true) \
                ON CONFLICT (id) DO UPDATE SET last_seen = excluded.last_seen), \
              gone AS ( \
                DELETE FROM queen.brokers WHERE last_seen < clock_timestamp() - interval '1 hour'), \
@@ -67,6 +68,17 @@ impl Store {
         .timed("listing brokers")
         .await?;
         Ok(rows.into_iter().map(|(id, name, is_alive, version)| PeerRow { id, name, is_alive, version }).collect())
+    }
+
+    /// Whether a broker is alive that cannot read a message which was replayed for one consumer group.
+    pub async fn has_broker_without_group_replays(&self) -> StoreResult<bool> {
+        sqlx::query_scalar(
+            "SELECT EXISTS (SELECT FROM queen.brokers \
+             WHERE NOT knows_group_replays AND last_seen > clock_timestamp() - interval '10 seconds')",
+        )
+        .fetch_one(&self.pool)
+        .timed("listing brokers")
+        .await
     }
 
     /// Takes this broker off the list.

@@ -28,7 +28,7 @@ async fn dead_letters_are_replayed_by_cause_and_the_others_stay() {
     let plan = page(&broker, &format!("dead-letters?cause={key}")).await.expect(200).text;
     for words in [
         "Replay 3 dead letters",
-        "The only consumer group of <b>pay</b>, capture",
+        "only to the consumer group that failed to process it: capture",
         "api/v1/dlq/replay",
         "timeout after 40 ms",
     ] {

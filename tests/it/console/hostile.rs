@@ -84,7 +84,7 @@ async fn pages_of_others_press_no_button() {
     let broker = TestBroker::start().await;
     broker.push_ids("q", "p", ["m"]).await;
     let http = reqwest::Client::builder().no_proxy().build().unwrap();
-    for address in ["seek", "replay-letters", "delete-letters", "replay-letter", "delete-letter"] {
+    for address in ["seek", "replay-letters", "delete-letters", "replay-letter", "delete-letter", "push-copy"] {
         let request = http.post(format!("http://{}/console/{address}", broker.address));
         let request = request.header("sec-fetch-site", "cross-site").header("origin", "https://evil.example");
         let answer = request.body("queue=q&name=g&toEnd=true&cause=x&sure=1").send().await.unwrap();

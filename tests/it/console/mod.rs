@@ -5,6 +5,7 @@ mod filters;
 mod hostile;
 mod jobs;
 mod links;
+mod replays;
 mod shell_lines;
 mod state;
 

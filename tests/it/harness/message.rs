@@ -11,6 +11,8 @@ pub struct Message {
     pub transaction_id: String,
     pub trace_id: Option<String>,
     pub data: Value,
+    #[serde(default)]
+    pub headers: Option<Value>,
     pub producer_sub: Option<String>,
     pub created_at: String,
     pub partition_id: String,

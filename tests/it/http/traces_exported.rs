@@ -118,6 +118,17 @@ async fn requests_are_traced_down_to_their_statements() {
     collector.has_below(&joined, &["flush of pushes", "commit of push"]).await;
     assert!(collector.services.lock().unwrap().iter().all(|name| name == "regent"));
 
+    // The `traceparent` header of a message links its push and its delivery to the producer's trace.
+    let headers = json!({"traceparent": format!("00-{}-{}-01", "1".repeat(32), "2".repeat(16))});
+    client.push(json!([{"queue": "linked", "payload": 1, "headers": headers}])).await;
+    client.pop(&Pop::queue("linked")).await;
+    let delivery = collector.request("deliver").await;
+    assert_eq!((&delivery.trace_id[..], &delivery.parent_span_id[..]), (&[0x11; 16][..], &[0x22; 8][..]));
+    for name in ["POST /api/v1/push", "GET /api/v1/pop/queue/{queue}"] {
+        let is_linked = |span: &Span| span.name == name && span.links.iter().any(|link| link.span_id == [0x22; 8]);
+        eventually(PATIENCE, async || collector.spans().iter().any(is_linked)).await;
+    }
+
     // Concurrent pushes share flushes: every one of them is in its flush's trace, or linked to it.
     let before = collector.spans().len();
     let pushes: Vec<_> = (0..40)

@@ -3,6 +3,7 @@
 mod crash;
 mod deleting;
 mod listing;
+mod one_group;
 mod replay;
 mod replay_faults;
 mod replay_requests;

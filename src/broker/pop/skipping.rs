@@ -1,0 +1,130 @@
+//! Moves consumer groups past messages that were replayed for another group.
+//!
+//! A delivery ends in front of such a message, so it is never the next message of a lease, and no ack path has to know about it. A cursor
+//! moves past it in one of three places:
+//!
+//! - The flush that stores the message moves the groups that have finished the partition.
+//! - A pop that finds it as the first message of its claim moves its own group, and then claims again.
+//! - A background task moves groups that reach it later, so that it leaves their lag even if they do not pop again.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::Notify;
+use tokio_util::sync::CancellationToken;
+
+use super::delivery::Delivered;
+use crate::broker::error::BrokerResult;
+use crate::broker::ready::ReadyIndex;
+use crate::broker::statistics::counters::Activity;
+use crate::ids::Offset;
+use crate::store::Store;
+use crate::store::catalog::groups::SeedWait;
+use crate::store::messages::group_replays::Skip;
+
+/// Messages that one statement of the background task checks.
+const CHECKED_MAX: i64 = 500;
+/// The shortest interval between two rounds of the background task, so that a bulk replay is checked in batches.
+const INTERVAL_MIN: Duration = Duration::from_millis(100);
+/// The longest interval. It bounds how long checks wait after the broker that scheduled them has stopped.
+const INTERVAL_MAX: Duration = Duration::from_secs(30);
+
+/// See the module. A cheap clone.
+#[derive(Clone, Debug)]
+pub struct Skipping {
+    store: Store,
+    ready: ReadyIndex,
+    activity: Arc<Activity>,
+    due: Arc<Notify>,
+}
+
+impl Skipping {
+    /// For one broker.
+    pub fn new(store: &Store, ready: &ReadyIndex, activity: &Arc<Activity>) -> Skipping {
+        Skipping { store: store.clone(), ready: ready.clone(), activity: activity.clone(), due: Arc::default() }
+    }
+
+    /// Tells the background task that a check is due.
+    pub fn wake(&self) {
+        self.due.notify_one();
+    }
+
+    /// A conflating group receives only the last message of its claim. Where that is for another group, this makes the claim end at the
+    /// newest message that the group may receive. Returns whether a claim changed, and must be read again.
+    pub(super) async fn shorten_conflating(&self, delivered: &mut [Delivered], group: &str) -> BrokerResult<bool> {
+        let mut has_changed = false;
+        for part in delivered.iter_mut().filter(|part| part.span.conflating && part.skipped.is_some()) {
+            let claimed = &mut part.span.claimed;
+            let start =
+                self.store.start_of_group_replays(claimed.partition, group, (claimed.first, claimed.last)).await?;
+            part.skipped = Some(start);
+            if start > claimed.first {
+                claimed.last = Offset(start.0 - 1);
+                has_changed = true;
+                if claimed.is_leased {
+                    self.store.shrink_lease(part.span.group, claimed.partition, claimed.worker, claimed.last).await?;
+                    self.ready.mark(part.span.queue.id, claimed.partition);
+                    self.store.expect_group_replays(&[(claimed.partition, start)]).await?;
+                    self.wake();
+                }
+            }
+        }
+        Ok(has_changed)
+    }
+
+    /// Handles the deliveries that ended in front of a message for another group. If nothing was leased before that message, the cursor
+    /// moves past it now. Otherwise the background task moves it after the ack.
+    pub(super) async fn skip(&self, delivered: &[Delivered]) -> BrokerResult<()> {
+        let (mut now, mut later) = (Vec::new(), Vec::new());
+        for part in delivered {
+            let Some(offset) = part.skipped else { continue };
+            let (partition, lease) = part.lease();
+            if part.end.is_some() && part.span.claimed.is_leased {
+                later.push((partition, offset));
+            } else {
+                now.push(Skip { partition, group: part.span.group, offset, lease: Some(lease) });
+            }
+        }
+        if !later.is_empty() {
+            self.store.expect_group_replays(&later).await?;
+            self.wake();
+        }
+        self.move_cursors(&now).await
+    }
+
+    /// The background task. Runs until `stop` fires.
+    pub async fn run(&self, stop: &CancellationToken) -> BrokerResult<()> {
+        let rounds = async {
+            loop {
+                let wait = self.check().await.unwrap_or_else(|error| {
+                    tracing::debug!(%error, "could not check the messages that were replayed for one group; will retry");
+                    INTERVAL_MAX
+                });
+                tokio::time::sleep(INTERVAL_MIN).await;
+                let _ = tokio::time::timeout(wait.saturating_sub(INTERVAL_MIN), self.due.notified()).await;
+            }
+        };
+        stop.run_until_cancelled(rounds).await.unwrap_or(Ok(()))
+    }
+
+    /// One round of the background task. Returns the time until the next.
+    async fn check(&self) -> BrokerResult<Duration> {
+        let wait = self.store.next_group_replay_check().await?.unwrap_or(INTERVAL_MAX);
+        if wait.is_zero() {
+            let skips = self.store.check_group_replays(CHECKED_MAX).await?;
+            if !skips.is_empty() {
+                let cursors: Vec<_> = skips.iter().map(|skip| (skip.group, skip.partition)).collect();
+                self.store.seed_cursors(&cursors, SeedWait::Short).await?;
+                self.move_cursors(&skips).await?;
+            }
+        }
+        Ok(wait.min(INTERVAL_MAX))
+    }
+
+    async fn move_cursors(&self, skips: &[Skip]) -> BrokerResult<()> {
+        if !skips.is_empty() {
+            self.store.skip_group_replays(skips).await?.into_iter().for_each(|queue| self.activity.touched(queue));
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,198 @@
+//! Messages that were replayed for one consumer group, and the statements that move the cursors of other groups past them.
+//!
+//! These statements skip locked rows, so they cannot deadlock. A cursor that is skipped is moved by a later check or by its next pop.
+
+use std::time::Duration;
+
+use sqlx::FromRow;
+
+use crate::ids::{GroupId, LeaseId, Offset, PartitionId, QueueId};
+use crate::store::catalog::positions::positions;
+use crate::store::error::{StoreResult, Timed};
+use crate::store::messages::segments::AppendTx;
+use crate::store::{Store, newest};
+
+const STATEMENT: &str = "group replays";
+
+/// A stored message that only one group may receive.
+#[derive(Clone, Debug)]
+pub struct GroupReplay {
+    /// Its partition.
+    pub partition: PartitionId,
+    /// Its offset.
+    pub offset: Offset,
+    /// The group that receives it.
+    pub group_name: String,
+}
+
+/// A cursor whose next message is for another group.
+#[derive(Clone, Copy, Debug, FromRow)]
+pub struct Skip {
+    /// The cursor's partition.
+    #[sqlx(rename = "partition_id", try_from = "i64")]
+    pub partition: PartitionId,
+    /// The cursor's group.
+    #[sqlx(rename = "group_id", try_from = "i32")]
+    pub group: GroupId,
+    /// The offset of that message.
+    #[sqlx(rename = "log_offset", try_from = "i64")]
+    pub offset: Offset,
+    /// The caller's own lease on the cursor, which is released. A cursor with any other live lease is not moved.
+    #[sqlx(skip)]
+    pub lease: Option<LeaseId>,
+}
+
+/// Moves each cursor in `$cursors` (partition, group, offset, lease) past the message at that offset, if that is still its next one, and
+/// past up to 10,000 directly following messages that are also for other groups. Returns the queues of the moved cursors.
+macro_rules! skip_sql {
+    ($cursors:literal) => {
+        concat!(
+            "WITH u (partition_id, group_id, first, worker_id) AS MATERIALIZED (", $cursors, "), \
+             held AS MATERIALIZED ( \
+               SELECT l.place, r.last, g.queue_id FROM u \
+               CROSS JOIN LATERAL (SELECT name, queue_id FROM queen.consumer_groups WHERE id = u.group_id OFFSET 0) g \
+               CROSS JOIN LATERAL (SELECT log_start FROM queen.log_partitions WHERE", newest!("id", "u.partition_id"), ") p \
+               CROSS JOIN LATERAL (SELECT ctid AS place FROM queen.log_consumers \
+                 WHERE greatest(committed + 1, p.log_start) = u.first \
+                   AND (worker_id IS NULL OR worker_id = u.worker_id OR lease_expires_at <= clock_timestamp()) \
+                   AND partition_id = u.partition_id AND", newest!("group_id", "u.group_id"), "FOR NO KEY UPDATE SKIP LOCKED) l \
+               CROSS JOIN LATERAL ( \
+                 WITH RECURSIVE run (last) AS ( \
+                   SELECT u.first UNION ALL \
+                   SELECT run.last + 1 FROM run WHERE run.last < u.first + 10000 AND g.name <> ( \
+                     SELECT group_name FROM queen.group_replays WHERE partition_id = u.partition_id AND log_offset = run.last + 1)) \
+                 SELECT max(last) AS last FROM run WHERE l.place IS NOT NULL) r) \
+             UPDATE queen.log_consumers c SET committed = h.last, total_consumed = c.total_consumed + (h.last - c.committed), \
+               batch_retry_count = 0, batch_end = NULL, worker_id = NULL, lease_expires_at = NULL, lease_acquired_at = NULL, \
+               not_before = NULL, attempts = NULL, attempt_start = NULL, attempt_end = NULL \
+             FROM held h WHERE c.ctid = ANY (ARRAY[h.place]) RETURNING h.queue_id"
+        )
+    };
+}
+
+// A message is checked again, at growing intervals and for ten minutes, while another group has yet to reach it. Of consecutive messages
+// for one group that applies only to the first, because a cursor passes all of them in one move. After that, a daily check only finds out
+// whether the message is still stored.
+const CHECK: &str = concat!(
+    "WITH due AS MATERIALIZED ( \
+       SELECT ctid AS place, partition_id, log_offset, group_name, noted_at FROM queen.group_replays \
+       WHERE check_at <= statement_timestamp() ORDER BY check_at LIMIT $1 FOR UPDATE SKIP LOCKED), \
+     stored AS MATERIALIZED ( \
+       SELECT d.*, p.id, p.queue_id, p.log_start, p.last_offset, p.last_write_at, \
+         d.noted_at > statement_timestamp() - interval '10 minutes' AS is_recent \
+       FROM due d CROSS JOIN LATERAL (SELECT * FROM queen.log_partitions WHERE",
+    newest!("id", "d.partition_id"),
+    ") p WHERE p.log_start <= d.log_offset), \
+     behind AS MATERIALIZED ( \
+       SELECT p.place, p.partition_id, p.log_offset, p.group_name, c.group_id, \
+         greatest(c.committed + 1, p.log_start) = p.log_offset AS has_arrived \
+       FROM stored p CROSS JOIN LATERAL ",
+    positions!(),
+    " c WHERE p.is_recent AND c.committed < p.log_offset \
+         AND (SELECT name FROM queen.consumer_groups WHERE id = c.group_id) <> p.group_name), \
+     awaited AS MATERIALIZED ( \
+       SELECT place FROM behind b WHERE has_arrived OR group_name IS DISTINCT FROM ( \
+         SELECT group_name FROM queen.group_replays WHERE partition_id = b.partition_id AND log_offset = b.log_offset - 1)), \
+     postponed AS ( \
+       UPDATE queen.group_replays r SET check_at = statement_timestamp() + CASE WHEN r.ctid IN (SELECT place FROM awaited) \
+         THEN greatest((statement_timestamp() - r.noted_at) / 2, interval '200 milliseconds') ELSE interval '1 day' END \
+       WHERE r.ctid = ANY (ARRAY(SELECT place FROM stored))), \
+     deleted AS ( \
+       DELETE FROM queen.group_replays WHERE ctid = ANY (ARRAY(SELECT place FROM due EXCEPT SELECT place FROM stored))) \
+     SELECT partition_id, group_id, log_offset FROM behind WHERE has_arrived"
+);
+
+impl AppendTx {
+    /// Records messages that this flush stores for one group each. Other groups that have finished the partition move past them in the
+    /// same commit.
+    pub async fn record_group_replays(&mut self, replays: &[GroupReplay]) -> StoreResult<()> {
+        let insert = "INSERT INTO queen.group_replays (partition_id, log_offset, group_name) \
+                      SELECT * FROM unnest($1::bigint[], $2::bigint[], $3::text[])";
+        let skip = skip_sql!(
+            "SELECT r.partition_id, c.group_id, r.log_offset, NULL::uuid \
+             FROM unnest($1::bigint[], $2::bigint[], $3::text[]) AS r (partition_id, log_offset, group_name) \
+             CROSS JOIN LATERAL (SELECT group_id FROM queen.log_consumers WHERE partition_id = r.partition_id OFFSET 0) c \
+             WHERE (SELECT name FROM queen.consumer_groups WHERE id = c.group_id) <> r.group_name"
+        );
+        for sql in [insert, skip] {
+            sqlx::query(sql)
+                .bind(replays.iter().map(|replay| replay.partition.0).collect::<Vec<_>>())
+                .bind(replays.iter().map(|replay| replay.offset.0).collect::<Vec<_>>())
+                .bind(replays.iter().map(|replay| replay.group_name.as_str()).collect::<Vec<_>>())
+                .execute(&mut **self.connection())
+                .timed(STATEMENT)
+                .await?;
+        }
+        Ok(())
+    }
+}
+
+impl Store {
+    /// Moves cursors past messages for other groups. Returns the queue of each cursor that moved.
+    pub async fn skip_group_replays(&self, skips: &[Skip]) -> StoreResult<Vec<QueueId>> {
+        let queues: Vec<i32> =
+            sqlx::query_scalar(skip_sql!("SELECT * FROM unnest($1::bigint[], $2::int[], $3::bigint[], $4::uuid[])"))
+                .bind(skips.iter().map(|skip| skip.partition.0).collect::<Vec<_>>())
+                .bind(skips.iter().map(|skip| skip.group.0).collect::<Vec<_>>())
+                .bind(skips.iter().map(|skip| skip.offset.0).collect::<Vec<_>>())
+                .bind(skips.iter().map(|skip| skip.lease.map(|lease| lease.0)).collect::<Vec<_>>())
+                .fetch_all(&self.pool)
+                .timed(STATEMENT)
+                .await?;
+        Ok(queues.into_iter().map(QueueId).collect())
+    }
+
+    /// Where the consecutive messages for groups other than `group_name` begin that end at `last`. Goes back at most 10,000 messages,
+    /// and not below `first`. It locks nothing and uses the pool of the claims, so an `autoAck` pop can ask during its transaction.
+    pub async fn start_of_group_replays(
+        &self,
+        partition: PartitionId,
+        group_name: &str,
+        (first, last): (Offset, Offset),
+    ) -> StoreResult<Offset> {
+        sqlx::query_scalar(
+            "WITH RECURSIVE run (start) AS ( \
+               SELECT $4::bigint UNION ALL \
+               SELECT run.start - 1 FROM run WHERE run.start > greatest($3, $4 - 10000) AND $2 <> ( \
+                 SELECT group_name FROM queen.group_replays WHERE partition_id = $1 AND log_offset = run.start - 1)) \
+             SELECT min(start) FROM run",
+        )
+        .bind(partition.0)
+        .bind(group_name)
+        .bind(first.0)
+        .bind(last.0)
+        .fetch_one(&self.claims)
+        .timed(STATEMENT)
+        .await
+        .map(Offset)
+    }
+
+    /// Starts the checks of these messages again, because a group is about to reach them.
+    pub async fn expect_group_replays(&self, places: &[(PartitionId, Offset)]) -> StoreResult<()> {
+        sqlx::query(
+            "UPDATE queen.group_replays SET noted_at = now(), check_at = now() WHERE ctid = ANY (ARRAY( \
+               SELECT l.place FROM unnest($1::bigint[], $2::bigint[]) AS u (partition_id, log_offset) \
+               CROSS JOIN LATERAL (SELECT ctid AS place FROM queen.group_replays \
+                 WHERE partition_id = u.partition_id AND log_offset = u.log_offset FOR UPDATE SKIP LOCKED) l))",
+        )
+        .bind(places.iter().map(|(partition, _)| partition.0).collect::<Vec<_>>())
+        .bind(places.iter().map(|(_, offset)| offset.0).collect::<Vec<_>>())
+        .execute(&self.claims)
+        .timed(STATEMENT)
+        .await
+        .map(drop)
+    }
+
+    /// Checks up to `rows_max` messages that are due, schedules their next check, and forgets those that are no longer stored. Returns
+    /// the other groups that have reached one of them, whether or not they have a cursor yet.
+    pub async fn check_group_replays(&self, rows_max: i64) -> StoreResult<Vec<Skip>> {
+        sqlx::query_as(CHECK).bind(rows_max).fetch_all(&self.claims).timed(STATEMENT).await
+    }
+
+    /// The time until the next check is due. `None` if no such message is stored.
+    pub async fn next_group_replay_check(&self) -> StoreResult<Option<Duration>> {
+        let sql = "SELECT date_part('epoch', check_at - clock_timestamp()) FROM queen.group_replays ORDER BY check_at LIMIT 1";
+        let seconds: Option<f64> = sqlx::query_scalar(sql).fetch_optional(&self.pool).timed(STATEMENT).await?;
+        Ok(seconds.map(|seconds| Duration::try_from_secs_f64(seconds).unwrap_or_default()))
+    }
+}
