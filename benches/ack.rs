@@ -59,11 +59,12 @@ fn pure(c: &mut Criterion) {
     });
 
     let position = Position { committed: Offset(-1), batch_end: Some(Offset(999)), retry_count: 0 };
-    let policy = RetryPolicy { retry_limit: 3, dead_letters: true, retry_delay: None };
+    let policy = RetryPolicy { retry_limit: 3, dead_letters: true };
     let items: Vec<ResolvedItem> = (0..1000)
         .map(|n| ResolvedItem {
             status: AckStatus::Completed,
             place: Place::Span { first: Offset(n), last: Offset(n) },
+            delay: None,
         })
         .collect();
     c.bench_function("decision on 1000 items", |b| {

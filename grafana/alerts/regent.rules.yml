@@ -95,6 +95,13 @@ groups:
         annotations:
           summary: "More than 10% of deliveries are redeliveries ({{ $labels.instance }})"
           runbook: docs/runbooks.md#regentredeliveries
+      - alert: RegentPartitionStuck
+        expr: increase(regent_pop_stuck_deliveries_total[15m]) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: "A message is redelivered again and again and blocks its partition ({{ $labels.instance }})"
+          runbook: docs/runbooks.md#regentpartitionstuck
       - alert: RegentDeadLetters
         expr: increase(regent_dead_letters_total[10m]) > 0
         labels:

@@ -149,6 +149,7 @@ pub fn item_shape() -> Value {
                "leaseId": text("Lease id from the pop response. If omitted, the lease is not checked"),
                "status": {"description": "`completed` (the default; also `success`, `acked`, `ok` or true), `retry` or `dlq`. \
                                           Any other value counts as `failed`", "type": ["string", "boolean", "null"]},
+               "delayMs": integer("With `failed` or `retry`: milliseconds until the message is redelivered, at most 30 days. Replaces the queue's retry delay"),
                "error": {"type": ["string", "null"], "description": "Reason for the failure, stored with the dead letter"}}),
     )
 }

@@ -341,6 +341,7 @@ async fn run(brokers: &[TestBroker], seed: u64) {
     let window = if rng.random_bool(0.5) { 0 } else { 3600 };
     let options = json!({ "retryLimit": rng.random_range(0..4), "dedupWindowSeconds": window, "deadLetterQueue": rng.random_bool(0.8),
         "dlqAfterMaxRetries": false, "retryDelay": if rng.random_bool(0.3) { 3_600_000 } else { 0 },
+        "retryBackoff": rng.random_range(1..3), "maxDeliveries": rng.random_range(0..3),
         "retentionEnabled": rng.random_bool(0.5),
         "retentionSeconds": if rng.random_bool(0.3) { 1500 } else { 0 },
         "completedRetentionSeconds": if rng.random_bool(0.5) { 1000 } else { 0 },

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use thiserror::Error;
 use uuid::Uuid;
 
-use super::resolve::decision::AckStatus;
+use super::resolve::decision::{AckDelay, AckStatus};
 pub use crate::broker::ready::group::Release;
 use crate::ids::{GroupId, LeaseId, PartitionId, TransactionHash};
 pub use crate::store::ack::cursors::LeaseClaim;
@@ -49,6 +49,8 @@ pub struct AckItem {
     pub status: AckStatus,
     /// Why not, for the dead-letter row. Not empty.
     pub reason: Option<Box<str>>,
+    /// Its `delayMs`.
+    pub delay: Option<AckDelay>,
 }
 
 /// Why an item was not carried out. The texts are the wire's.

@@ -7,6 +7,7 @@
 //! ```
 //! The fast path and fusion can be switched off; the answers stay the same (I6).
 
+mod backoff;
 pub mod fusion;
 pub mod item;
 pub mod meter;
@@ -29,11 +30,13 @@ use crate::broker::concurrency::detached::Detached;
 use crate::broker::concurrency::memory::{Held, Memory};
 use crate::broker::concurrency::turns::in_turn;
 use crate::broker::statistics::counters::Activity;
+use crate::broker::statistics::minutes::Count;
 use crate::config::{Config, FusionConfig};
 use crate::ids::{GroupId, LeaseId, PartitionId, QueueId, TenantId};
 use crate::spans;
 use crate::store::Store;
 use crate::store::ack::advances::OnLocked;
+use crate::store::pop::claims::Exhausted;
 use fusion::batch::Caps;
 use fusion::{AckShard, Covered, Flushed, Flusher, ShardTools};
 pub use item::{AckAnswer, AckError, AckItem, AckTarget, Acked, LeaseClaim, Release, ReleaseListener};
@@ -195,6 +198,28 @@ impl AckPipeline {
     pub fn extended(&self, worker: LeaseId, partitions: &[PartitionId], expires: Instant) {
         if let Some(home) = &self.inner.home {
             home.extended(worker, partitions, expires);
+        }
+    }
+
+    /// Gives up messages that a claim found to have reached `maxDeliveries`. After a failure, the next claim finds them again.
+    pub async fn give_up(self, group_name: String, messages: Vec<(PartitionId, Exhausted)>) {
+        let inner = &self.inner;
+        for (partition, exhausted) in messages {
+            let announce = |change| inner.announce(partition, change);
+            match inner.settler.give_up(partition, &group_name, exhausted, announce).await {
+                Ok(None) => {}
+                Ok(Some(queue)) => {
+                    inner.activity.count(Count::DeadLetters, 1);
+                    inner.activity.touched(queue);
+                }
+                Err(error) => {
+                    tracing::warn!(%error, %partition, "could not give up a message that reached maxDeliveries; will retry");
+                    // The other messages would wait just as long for memory or a connection.
+                    if error == AckError::Pool {
+                        return;
+                    }
+                }
+            }
         }
     }
 

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use uuid::Uuid;
 
+use super::backoff;
 use super::item::{AckItem, Release};
 use super::resolve::decision::{Effect, Position, ResolvedItem, RetryPolicy};
 use super::resolve::resolver::Resolver;
@@ -47,7 +48,10 @@ pub fn resolved<'a>(
     slots: &[Option<usize>],
     resolver: &Resolver,
 ) -> Vec<ResolvedItem> {
-    items.zip(slots).map(|(item, slot)| ResolvedItem { status: item.status, place: resolver.place(*slot) }).collect()
+    items
+        .zip(slots)
+        .map(|(item, slot)| ResolvedItem { status: item.status, place: resolver.place(*slot), delay: item.delay })
+        .collect()
 }
 
 /// What a row is decided by.
@@ -57,15 +61,27 @@ pub fn position_of(row: &CursorRow) -> Position {
 
 /// The queue options of a row.
 pub fn policy_of(row: &CursorRow) -> RetryPolicy {
-    let delay = u64::try_from(row.retry_delay_ms).ok().filter(|ms| *ms > 0).map(Duration::from_millis);
-    RetryPolicy { retry_limit: row.retry_limit, dead_letters: row.dead_letters, retry_delay: delay }
+    RetryPolicy { retry_limit: row.retry_limit, dead_letters: row.dead_letters }
+}
+
+/// How long the partition waits before a redelivery. `None` if neither the ack nor the queue asks for a wait.
+fn wait_of(effect: &Effect, row: &CursorRow) -> Option<Duration> {
+    match *effect {
+        Effect::Redeliver { delay: Some(delay), .. } => Some(delay.duration()),
+        Effect::Redeliver { to, charged: true, .. } => backoff::wait(row, position_of(row).retry_count_at(to)),
+        _ => None,
+    }
 }
 
 /// The new values of the row.
 pub fn write_of(effect: &Effect, row: &CursorRow) -> CursorWrite {
     let not_before = match effect {
-        Effect::Nothing | Effect::Advance { .. } | Effect::Redeliver { charged: false, .. } => NotBefore::Keep,
-        Effect::Redeliver { charged: true, .. } => policy_of(row).retry_delay.map_or(NotBefore::Keep, NotBefore::After),
+        Effect::Nothing | Effect::Advance { .. } => NotBefore::Keep,
+        Effect::Redeliver { .. } => match wait_of(effect, row) {
+            None => NotBefore::Keep,
+            Some(Duration::ZERO) => NotBefore::Clear,
+            Some(wait) => NotBefore::After(wait),
+        },
         Effect::Finish { .. } | Effect::GiveUp { .. } | Effect::Unfileable { .. } => NotBefore::Clear,
     };
     CursorWrite {
@@ -82,10 +98,10 @@ pub fn change_of(row: &CursorRow, effect: &Effect) -> Change {
     let release = match effect {
         Effect::Nothing | Effect::Advance { .. } => None,
         Effect::Finish { .. } => Some(Release::Finished(row.lease.map(|lease| lease.worker.mark()))),
-        Effect::Redeliver { charged: true, .. } => Some(
-            policy_of(row).retry_delay.map_or(Release::Redeliver, |delay| Release::RedeliverAt(Instant::now() + delay)),
-        ),
-        Effect::Redeliver { .. } | Effect::GiveUp { .. } | Effect::Unfileable { .. } => Some(Release::Redeliver),
+        Effect::Redeliver { .. } | Effect::GiveUp { .. } | Effect::Unfileable { .. } => {
+            let wait = wait_of(effect, row).filter(|wait| !wait.is_zero());
+            Some(wait.map_or(Release::Redeliver, |wait| Release::RedeliverAt(Instant::now() + wait)))
+        }
     };
     Change { group: row.group, holder: row.lease.map(|lease| lease.worker), release }
 }

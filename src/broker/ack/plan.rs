@@ -129,7 +129,7 @@ mod tests {
     use crate::ids::LeaseId;
 
     fn item(target: AckTarget, lease: LeaseClaim) -> AckItem {
-        AckItem { target, lease, transaction: None, status: AckStatus::Completed, reason: None }
+        AckItem { target, lease, transaction: None, status: AckStatus::Completed, reason: None, delay: None }
     }
 
     #[test]

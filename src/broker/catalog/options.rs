@@ -4,7 +4,12 @@ use serde_json::{Map, Value};
 use thiserror::Error;
 
 use super::queues::Queue;
-use crate::store::catalog::queues::QueueOptions;
+use crate::store::catalog::queues::{Backoff, QueueOptions};
+
+/// Largest `maxDeliveries`. A cursor stores one offset for each expired lease, up to this many.
+const DELIVERIES_MAX: i32 = 1000;
+/// Largest `retryBackoff`.
+const BACKOFF_MAX: f64 = 100.0;
 
 /// A refused request. The texts are the wire's.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
@@ -91,6 +96,9 @@ impl ConfigureRequest {
         self.integer("leaseTime", defaults.lease_time, &mut o.lease_time)?;
         self.integer("retryLimit", defaults.retry_limit, &mut o.retry_limit)?;
         self.integer("retryDelay", defaults.retry_delay, &mut o.retry_delay)?;
+        self.backoff(defaults.retry_backoff, &mut o.retry_backoff)?;
+        self.integer("retryDelayMax", defaults.retry_delay_max, &mut o.retry_delay_max)?;
+        self.integer("maxDeliveries", defaults.max_deliveries, &mut o.max_deliveries)?;
         self.boolean("deadLetterQueue", defaults.dead_letter_queue, &mut o.dead_letter_queue)?;
         self.boolean("dlqAfterMaxRetries", defaults.dlq_after_max_retries, &mut o.dlq_after_max_retries)?;
         self.integer("delayedProcessing", defaults.delayed_processing, &mut o.delayed_processing)?;
@@ -124,6 +132,13 @@ impl ConfigureRequest {
         if !(60..=31_536_000).contains(&o.retention_sink_hold_max_seconds) {
             return Err(invalid("retentionSinkHoldMaxSeconds", "must be 60 to 31536000"));
         }
+        if o.retry_delay_max < 0 {
+            return Err(invalid("retryDelayMax", &format!("must not be negative, got {}", o.retry_delay_max)));
+        }
+        if !(0..=DELIVERIES_MAX).contains(&o.max_deliveries) {
+            let why = format!("must be from 0 to {DELIVERIES_MAX}, got {}", o.max_deliveries);
+            return Err(invalid("maxDeliveries", &why));
+        }
         Ok(o)
     }
 
@@ -150,6 +165,15 @@ impl ConfigureRequest {
             _ => None,
         };
         put(self.setting(name, read, "a 32-bit integer")?, default, slot);
+        Ok(())
+    }
+
+    fn backoff(&self, default: Backoff, slot: &mut Backoff) -> Result<(), ConfigureError> {
+        let read = |value: &Value| {
+            let factor = value.as_f64().or_else(|| value.as_str()?.trim().parse().ok())?;
+            (1.0..=BACKOFF_MAX).contains(&factor).then_some(Backoff(factor))
+        };
+        put(self.setting("retryBackoff", read, &format!("a number from 1 to {BACKOFF_MAX}"))?, default, slot);
         Ok(())
     }
 
@@ -191,7 +215,7 @@ fn invalid(name: &'static str, why: &str) -> ConfigureError {
     ConfigureError::Option { name, why: why.to_owned() }
 }
 
-/// The stored options as the answer echoes them: 19 keys, without the labels.
+/// The stored options as the answer echoes them: the protocol's 19 keys without the labels, and the extensions that are set.
 pub fn echo(queue: &Queue) -> Map<String, Value> {
     let o = &queue.options;
     let mut map = Map::new();
@@ -217,6 +241,16 @@ pub fn echo(queue: &Queue) -> Map<String, Value> {
     put("ttl", o.ttl.into());
     put("maxSize", o.max_size.into());
     put("retryDelay", o.retry_delay.into());
+    let Backoff(factor) = o.retry_backoff;
+    if factor > 1.0 {
+        put("retryBackoff", if factor.fract() == 0.0 { (factor as i64).into() } else { factor.into() });
+    }
+    if o.retry_delay_max > 0 {
+        put("retryDelayMax", o.retry_delay_max.into());
+    }
+    if o.max_deliveries > 0 {
+        put("maxDeliveries", o.max_deliveries.into());
+    }
     map
 }
 

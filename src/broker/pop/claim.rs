@@ -5,10 +5,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::claim_fusion::{Claim, ClaimFusion};
+use super::grants::Grants;
 use super::meter::meter;
-use super::undelivered::Undelivered;
+use super::undelivered::{Lease, Undelivered};
 use crate::broker::catalog::queues::Queue;
-use crate::broker::error::BrokerResult;
+use crate::broker::error::{BrokerError, BrokerResult};
 use crate::broker::ready::group::Readiness;
 use crate::broker::ready::{ReadyGroup, ReadyIndex, Taken};
 use crate::ids::{GroupId, LeaseId, Offset, PartitionId};
@@ -23,6 +24,8 @@ const CANDIDATES_MAX: i64 = 64;
 const WINDOW_MESSAGES: i64 = 100;
 /// A pop that waits on a paused queue looks so often: word of the end of the pause may be lost.
 pub(super) const PAUSED_LOOK_EVERY: Duration = Duration::from_secs(2);
+/// Pause before a message that has reached `maxDeliveries` is claimed again, in case it could not be given up.
+const EXHAUSTED_RETRY: Duration = Duration::from_secs(1);
 
 /// What a pop may still take.
 #[derive(Clone, Copy, Debug)]
@@ -42,6 +45,9 @@ impl Budget {
     fn spend(&mut self, span: &ClaimedSpan) {
         self.messages -= span.claimed.last.0 - span.deliver_from().0 + 1;
         self.partitions -= 1;
+        if span.claimed.is_suspect {
+            self.messages = 0;
+        }
     }
 }
 
@@ -90,6 +96,16 @@ impl Claims<'_> {
         }
     }
 
+    /// If a span is close to `maxDeliveries`, keeps only that span and returns the leases of the others, which must be given back.
+    /// A consumer that dies of this pop then says nothing about any other message.
+    ///
+    /// The suspect wins over spans that were claimed before it, because it might never be the first candidate of a wide pop.
+    pub fn isolate_suspect(&mut self) -> Vec<Lease> {
+        let Some(nth) = self.spans.iter().position(|span| span.claimed.is_suspect) else { return Vec::new() };
+        self.spans.swap(0, nth);
+        self.spans.drain(1..).map(|span| (span.claimed.partition, span.group, span.claimed.worker)).collect()
+    }
+
     /// The transaction of an `autoAck` pop has committed, or moved nothing. Dropped without this, its candidates are ready
     /// again.
     pub fn settle(&mut self) {
@@ -110,6 +126,10 @@ pub struct Claimer<'a> {
     pub fusion: &'a ClaimFusion,
     /// The ready index.
     pub ready: &'a ReadyIndex,
+    /// Gives up messages that have reached `maxDeliveries`.
+    pub grants: &'a Grants,
+    /// The name of the consumer group.
+    pub group_name: &'a str,
     /// One id for all partitions, or `None` for an id per partition: the pop takes one at most.
     pub shared_worker: Option<LeaseId>,
     /// Lease length in seconds.
@@ -194,6 +214,7 @@ impl<'a> Claimer<'a> {
                 }
                 ClaimOutcome::NotYet(_) if queue.paused_at.is_some() => wait = Some(PAUSED_LOOK_EVERY),
                 ClaimOutcome::NotYet(duration) => wait = Some(duration),
+                ClaimOutcome::Exhausted(_) => wait = Some(EXHAUSTED_RETRY),
                 ClaimOutcome::Unmet => claims.gone = Some(group),
                 _ => {}
             }
@@ -201,8 +222,40 @@ impl<'a> Claimer<'a> {
         Ok(wait)
     }
 
-    /// Tries the partitions, giving the group cursors where it has none yet. What is unmet even then has no group to meet.
+    /// Tries the partitions, and gives up the messages that have reached `maxDeliveries`. If that leaves the pop with nothing, it
+    /// tries again for the messages after them.
     async fn claim(
+        &self,
+        queue: &Queue,
+        group: GroupId,
+        partitions: &[PartitionId],
+        budget: Budget,
+        auto: &mut Option<AutoAckTx>,
+        claims: &Claims<'a>,
+    ) -> BrokerResult<(ClaimOutcomes, Undelivered)> {
+        let (outcomes, leases) = self.claim_once(queue, group, partitions, budget, auto, claims).await?;
+        let exhausted = outcomes.iter().filter_map(|(partition, outcome)| match outcome {
+            ClaimOutcome::Exhausted(exhausted) => Some((*partition, *exhausted)),
+            _ => None,
+        });
+        let exhausted: Vec<_> = exhausted.collect();
+        if exhausted.is_empty() {
+            return Ok((outcomes, leases));
+        }
+        let has_claimed = has_claimed(&outcomes) || !claims.spans.is_empty();
+        let giving_up = self.grants.give_up(self.group_name, exhausted);
+        // An `autoAck` pop that holds row locks must not wait for another connection's locks.
+        if auto.is_none() || !has_claimed {
+            giving_up.await.map_err(|error| BrokerError::Failed(error.to_string()))?;
+        }
+        if has_claimed {
+            return Ok((outcomes, leases));
+        }
+        Box::pin(self.claim_once(queue, group, partitions, budget, auto, claims)).await
+    }
+
+    /// Tries the partitions, giving the group cursors where it has none yet. What is unmet even then has no group to meet.
+    async fn claim_once(
         &self,
         queue: &Queue,
         group: GroupId,
@@ -226,13 +279,13 @@ impl<'a> Claimer<'a> {
             window_seconds: queue.options.window_buffer,
             window_messages: WINDOW_MESSAGES,
             conflating: self.conflating,
+            deliveries_max: queue.options.max_deliveries,
         };
         let Some(tx) = auto else { return self.fusion.claim(claim).await };
         let started = Instant::now();
         let mut outcomes = tx.claim(&claim.request()).await?;
         if let Some(again) = claim.unmet(&mut outcomes) {
-            let has_claimed = outcomes.iter().any(|(_, outcome)| matches!(outcome, ClaimOutcome::Claimed(..)));
-            if has_claimed || !claims.spans.is_empty() {
+            if has_claimed(&outcomes) || !claims.spans.is_empty() {
                 self.store.seed_cursors(&again.cursors(), SeedWait::Short).await?;
                 for (partition, outcome) in tx.claim(&again.request()).await? {
                     let is_unmet = outcome == ClaimOutcome::Unmet;
@@ -266,7 +319,14 @@ impl<'a> Claimer<'a> {
                 let (until, eager) = (Instant::now() + *wait, queue.options.window_buffer > 0);
                 Some(Readiness::Hold { until, more: true, eager, lease: None })
             }
+            ClaimOutcome::Exhausted(_) => {
+                Some(Readiness::Hold { until: Instant::now() + EXHAUSTED_RETRY, more: true, eager: false, lease: None })
+            }
             ClaimOutcome::LeftOver | ClaimOutcome::Unmet => None,
         }
     }
+}
+
+fn has_claimed(outcomes: &ClaimOutcomes) -> bool {
+    outcomes.iter().any(|(_, outcome)| matches!(outcome, ClaimOutcome::Claimed(..)))
 }

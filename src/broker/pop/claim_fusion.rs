@@ -41,6 +41,8 @@ pub struct Claim {
     pub window_messages: i64,
     /// Whether the group reads only the newest message of each partition.
     pub conflating: bool,
+    /// `maxDeliveries`, `<= 0` off.
+    pub deliveries_max: i32,
 }
 
 impl Claim {
@@ -56,6 +58,7 @@ impl Claim {
             window_seconds: self.window_seconds,
             window_messages: self.window_messages,
             conflating: self.conflating,
+            deliveries_max: self.deliveries_max,
         }
     }
 
@@ -349,6 +352,7 @@ mod tests {
             window_seconds: 0,
             window_messages: 0,
             conflating: false,
+            deliveries_max: 0,
         }
     }
 
@@ -371,6 +375,8 @@ mod tests {
             worker: LeaseId(uuid::Uuid::nil()),
             attempt: 1,
             is_leased: true,
+            uncharged_attempts: 1,
+            is_suspect: false,
         };
         let outcomes = vec![vec![(PartitionId(7), ClaimOutcome::Claimed(claimed, false))]];
         let claims: Vec<&Claim> = now.iter().map(|job| &job.claim).collect();

@@ -5,6 +5,9 @@ use std::time::{Duration, Instant};
 
 use super::delivery::Delivered;
 use crate::broker::ack::{AckPipeline, Fingerprint, LeaseGrant};
+use crate::broker::concurrency::detached::Detached;
+use crate::ids::PartitionId;
+use crate::store::pop::claims::Exhausted;
 
 /// Where granted leases are registered.
 #[derive(Clone, Debug)]
@@ -16,6 +19,11 @@ impl Grants {
     /// Registers with this pipeline.
     pub fn new(ack: AckPipeline) -> Grants {
         Grants { ack }
+    }
+
+    /// Gives up messages that have reached `maxDeliveries`. The work goes on if the caller does not wait for it.
+    pub fn give_up(&self, group: &str, messages: Vec<(PartitionId, Exhausted)>) -> Detached<()> {
+        Detached::new(self.ack.clone().give_up(group.to_owned(), messages))
     }
 
     /// A lease was granted; called before the answer is sent, or the ack could come first.

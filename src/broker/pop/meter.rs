@@ -14,7 +14,7 @@ use crate::broker::statistics::counters::Activity;
 use crate::broker::statistics::minutes::Count;
 use crate::ids::GroupId;
 use crate::metrics as names;
-use crate::store::pop::claims::ClaimOutcome;
+use crate::store::pop::claims::{ClaimOutcome, STUCK_DELIVERIES};
 
 static METER: LazyLock<PopMeter> = LazyLock::new(PopMeter::new);
 
@@ -33,6 +33,7 @@ pub struct PopMeter {
     pops: [[Counter; 3]; 3],
     delivered_first: Counter,
     delivered_again: Counter,
+    delivered_stuck: Counter,
     delivery_age: Histogram,
     fill_waits: Counter,
     fill_wait_microseconds: Counter,
@@ -61,6 +62,7 @@ impl PopMeter {
             pops: ["queue", "partition", "labels"].map(pops),
             delivered_first: attempt("first"),
             delivered_again: attempt("again"),
+            delivered_stuck: counter!(names::POP_STUCK_DELIVERIES),
             delivery_age: histogram!(names::POP_DELIVERY_AGE),
             fill_waits: counter!(names::POP_FILL_WAITS),
             fill_wait_microseconds: counter!(names::POP_FILL_WAIT_MICROSECONDS),
@@ -108,6 +110,9 @@ impl PopMeter {
             } else {
                 first += count
             }
+            if part.span.claimed.uncharged_attempts >= STUCK_DELIVERIES && part.span.queue.options.max_deliveries <= 0 {
+                self.delivered_stuck.increment(1);
+            }
             if let Some(run) = part.runs.first() {
                 let age = now - run.created_at;
                 self.delivery_age.record(age.to_std().unwrap_or_default().as_secs_f64());
@@ -124,7 +129,7 @@ impl PopMeter {
             let nth = match outcome {
                 ClaimOutcome::Claimed(..) => 0,
                 ClaimOutcome::Empty => 1,
-                ClaimOutcome::NotYet(_) => 2,
+                ClaimOutcome::NotYet(_) | ClaimOutcome::Exhausted(_) => 2,
                 ClaimOutcome::LeftOver => 3,
                 ClaimOutcome::Gone => 4,
                 ClaimOutcome::Unmet => 5,

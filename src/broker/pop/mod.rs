@@ -367,17 +367,19 @@ impl PopPath {
         Ok(if request.auto_ack { Some(self.store.begin_auto_ack().await?) } else { None })
     }
 
-    pub(super) fn claimer(
-        &self,
-        request: &PopRequest,
+    pub(super) fn claimer<'a>(
+        &'a self,
+        request: &'a PopRequest,
         queue: &Queue,
         worker: Option<LeaseId>,
         conflating: bool,
-    ) -> Claimer<'_> {
+    ) -> Claimer<'a> {
         Claimer {
             store: &self.store,
             fusion: &self.claim_fusion,
             ready: &self.ready,
+            grants: &self.grants,
+            group_name: &request.group,
             shared_worker: worker,
             lease_seconds: queues::lease_seconds(request.lease_seconds, &queue.options),
             conflating,
@@ -398,6 +400,10 @@ impl PopPath {
             return Ok(Served::Nothing);
         }
         claims.drop_overtaken();
+        let others = claims.isolate_suspect();
+        if !others.is_empty() {
+            Box::pin(self.lease_returns.give_back(&others)).await?;
+        }
         let spans = delivery::spans(&claims.spans);
         let Segments { by_span, held, bytes } = self.reads.read(&spans, auto.as_mut()).await?;
         let mut delivered =

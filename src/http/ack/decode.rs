@@ -11,7 +11,7 @@ use serde::Deserialize;
 use serde::de::{DeserializeSeed, Deserializer, Error, IgnoredAny, MapAccess, SeqAccess, Visitor};
 use serde_json::value::RawValue;
 
-use crate::broker::ack::resolve::decision::AckStatus;
+use crate::broker::ack::resolve::decision::{AckDelay, AckStatus};
 use crate::broker::ack::{AckItem, AckTarget, LeaseClaim};
 use crate::http::json;
 use crate::ids::{QUEUE_MODE_GROUP, TransactionHash};
@@ -51,6 +51,7 @@ impl<'a> AckRequest<'a> {
             transaction: (!id.is_empty()).then(|| TransactionHash::of(&id)),
             status,
             reason: fields.error.filter(|text| !text.is_empty()).map(|text| text.into_owned().into_boxed_str()),
+            delay: fields.delay,
         });
         self.ids.push(id);
     }
@@ -82,6 +83,7 @@ struct Fields<'a> {
     lease_id: Option<Cow<'a, str>>,
     status: Option<AckStatus>,
     error: Option<Cow<'a, str>>,
+    delay: Option<AckDelay>,
 }
 
 impl<'a> Fields<'a> {
@@ -93,6 +95,7 @@ impl<'a> Fields<'a> {
             "leaseId" => self.lease_id = value(map, Any(Text), "leaseId", at)?,
             "status" => self.status = value(map, Any(Status), "status", at)?,
             "error" => self.error = value(map, Reason, "error", at)?,
+            "delayMs" => self.delay = value(map, Delay, "delayMs", at)?,
             _ => {
                 map.next_value::<IgnoredAny>()?;
             }
@@ -271,6 +274,29 @@ impl<'a> DeserializeSeed<'a> for Reason {
             raw if raw.get() == "null" => Ok(None),
             raw => json::informing(raw).map(Some).ok_or_else(|| D::Error::custom("must be a string")),
         }
+    }
+}
+
+/// Reads the `delayMs` of an ack; `null` is absent.
+///
+/// # Errors
+/// What the value must be, for a message that names the field.
+pub fn delay(raw: &RawValue) -> Result<Option<AckDelay>, String> {
+    if raw.get() == "null" {
+        return Ok(None);
+    }
+    let delay = raw.get().parse().ok().and_then(AckDelay::of_ms);
+    delay.map(Some).ok_or_else(|| format!("must be a whole number of milliseconds from 0 to {}", AckDelay::MS_MAX))
+}
+
+/// See [`delay`].
+struct Delay;
+
+impl<'a> DeserializeSeed<'a> for Delay {
+    type Value = Option<AckDelay>;
+
+    fn deserialize<D: Deserializer<'a>>(self, value: D) -> Result<Self::Value, D::Error> {
+        delay(<&RawValue>::deserialize(value)?).map_err(D::Error::custom)
     }
 }
 

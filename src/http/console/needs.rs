@@ -56,6 +56,7 @@ pub fn is_behind(group: &GroupTotals) -> bool {
 /// How a group fares, with a word.
 pub fn state_of(group: &GroupTotals) -> (State, &'static str) {
     match group {
+        GroupTotals { stuck: 1.., .. } => (State::Bad, "has stuck partitions"),
         GroupTotals { has_consumed: false, lag, .. } if *lag > 0 => (State::Unknown, "has never consumed"),
         group if !is_behind(group) => (State::Ok, "keeping up"),
         GroupTotals { lag_seconds, .. } if *lag_seconds >= FAR_BEHIND_SECONDS => (State::Bad, "far behind"),
@@ -70,8 +71,12 @@ pub async fn find(state: &AppState, visitor: &Visitor) -> Result<(Vec<Need>, boo
     broker.ping().await?;
     let answered_in = Utc::now() - asked;
     let groups = broker.console().groups(tenant).await?;
-    let behind: Vec<&GroupTotals> =
-        groups.iter().flat_map(|all| all.late_by(BEHIND_SECONDS)).filter(|g| is_behind(g)).take(NAMED_MAX).collect();
+    let behind: Vec<&GroupTotals> = groups
+        .iter()
+        .flat_map(|all| all.late_by(BEHIND_SECONDS))
+        .filter(|g| is_behind(g) && g.stuck == 0)
+        .take(NAMED_MAX)
+        .collect();
     let oldest = broker.console().queues(tenant, "", QueueOrder::Stalled, 0).await?;
     let causes = broker.console().causes(&LetterChoice { tenant, ..LetterChoice::default() }).await?;
     let is_whole = groups.is_some() && oldest.is_some() && causes.is_some();
@@ -81,6 +86,7 @@ pub async fn find(state: &AppState, visitor: &Visitor) -> Result<(Vec<Need>, boo
     queues.dedup();
     let history = History::read(state, visitor, &queues).await?;
     let mut needs: Vec<Need> = behind.iter().map(|group| falls_behind(group, &history, causes)).collect();
+    needs.extend(groups.iter().flat_map(|all| all.named("")).filter(|g| g.stuck > 0).take(NAMED_MAX).map(stuck));
     needs.extend(oldest.iter().filter_map(|queue| stalled(queue, groups.as_deref())).take(NAMED_MAX));
     needs.extend(growing_letters(causes));
     if visitor.rights.sees_cell {
@@ -132,13 +138,27 @@ fn falls_behind(group: &GroupTotals, history: &History, causes: &[Cause]) -> Nee
     }
 }
 
+/// A group with partitions that deliver the same message again and again.
+fn stuck(group: &GroupTotals) -> Need {
+    Need {
+        id: format!("stuck-{}", row_id(&[&group.queue, &group.group])),
+        state: State::Bad,
+        title: format!("Consumer group {} has stuck partitions on queue {}", group_name(&group.group), group.queue),
+        why: html! { "The same message is redelivered again and again, and blocks the messages after it. It may be crashing its consumer." },
+        line: html! { span.spark {} },
+        size: (count(group.stuck), "stuck".to_owned()),
+        since: None,
+        leads_to: (link("group", &[("queue", &group.queue), ("name", &group.group)]), "View partitions"),
+    }
+}
+
 /// A queue that is paused, or whose messages wait while no group has ever finished one.
 fn stalled(queue: &RankedQueue, groups: Option<&Groups>) -> Option<Need> {
     let (since, what, why) = match queue.paused_at {
         Some(at) => {
             (at, "is paused", "Consumers receive no messages until the queue is resumed. Pushes are still accepted.")
         }
-        None if groups?.of(&queue.name).iter().any(|group| group.has_consumed) => return None,
+        None if groups?.of(&queue.name).iter().any(|group| group.has_consumed || group.stuck > 0) => return None,
         None => {
             let at = queue.oldest_pending_at.filter(|at| (Utc::now() - *at).num_seconds() >= FAR_BEHIND_SECONDS)?;
             (at, "has no consumers", "No consumer group has ever acknowledged a message from this queue.")

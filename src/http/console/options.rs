@@ -46,6 +46,31 @@ fn lines(queue: &Queue) -> Vec<Line> {
             o.retry_limit == 3 && o.retry_delay == 0,
         ),
         line(
+            "Retry backoff",
+            "retryBackoff",
+            if o.retry_backoff.0 > 1.0 { format!("× {}", o.retry_backoff.0) } else { "none".to_owned() },
+            "The retry delay is multiplied by this factor each time the same message fails again.",
+            o.retry_backoff.0 <= 1.0,
+        ),
+        line(
+            "Maximum retry delay",
+            "retryDelayMax",
+            if o.retry_delay_max > 0 {
+                duration(f64::from(o.retry_delay_max) / 1_000.0)
+            } else {
+                "unlimited".to_owned()
+            },
+            "Backoff does not increase the retry delay beyond this time.",
+            o.retry_delay_max == 0,
+        ),
+        line(
+            "Maximum deliveries",
+            "maxDeliveries",
+            if o.max_deliveries > 0 { count(o.max_deliveries.into()) } else { "unlimited".to_owned() },
+            "A message becomes a dead letter after this many deliveries whose lease expired without an ack.",
+            o.max_deliveries == 0,
+        ),
+        line(
             "Retention",
             "retentionSeconds",
             keeps(o.retention_seconds),

@@ -201,7 +201,9 @@ pub async fn places(state: &AppState, queue: &Queue, group: &str, text: &str, li
             tbody #partitions data-live {
                 @for place in places.iter() {
                     tr id={ "p-" (place.partition_id) } {
-                        td.fill { a.cut title=(place.name) href=(link("messages", &[("queue", &queue.name), ("partition", &place.name), ("since", "7d")])) { (place.name) } }
+                        td.fill { a.cut title=(place.name) href=(link("messages", &[("queue", &queue.name), ("partition", &place.name), ("since", "7d")])) { (place.name) }
+                            @if place.stuck_deliveries > 0 { span.state.bad { "Stuck: delivered " (count(place.stuck_deliveries.into())) " times" } }
+                        }
                         td.r2 { (lane(place.leased, place.lag, most)) }
                         td.n { (count(place.lag)) }
                         td.n { @match place.oldest_at { Some(at) => (duration(seconds_since(at))), None => "0 s", } }
@@ -213,6 +215,10 @@ pub async fn places(state: &AppState, queue: &Queue, group: &str, text: &str, li
             }
         }
         p.more #partitions-seen data-live {
+            @if queue.options.max_deliveries == 0 && places.iter().any(|place| place.stuck_deliveries > 0) {
+                "A stuck partition delivers the same message again and again. If that message crashes its consumer, set the queue option "
+                code { "maxDeliveries" } " to make it a dead letter. "
+            }
             @if !is_counted { span data-soon { "Loading partitions…" } }
             @else if matches > places.len() as i64 {
                 "Showing " (count(places.len() as i64)) " of " (count(matches)) @if text.is_empty() { " lagging partitions." } @else { " matching partitions." }

@@ -18,6 +18,7 @@ use crate::broker::messages::headers::Headers;
 use crate::broker::push::PushItem;
 use crate::broker::transaction::{Bundle, BundleAck, Riders};
 use crate::config::StateConfig;
+use crate::http::ack::decode::delay;
 use crate::http::error::ApiError;
 use crate::http::json;
 use crate::http::kv::decode::{self as kv, Refused};
@@ -139,6 +140,7 @@ impl<'a> Request<'a> {
             transaction: (!id.is_empty()).then(|| TransactionHash::of(&id)),
             status: fields.status(at)?,
             reason: fields.reason(at)?,
+            delay: fields.get(Key::DelayMs).map_or(Ok(None), delay).map_err(|why| format!("{at}.delayMs {why}"))?,
         };
         self.slots.push(Slot::Ack(self.acks.len()));
         self.acks.push(BundleAck { group, item });
@@ -234,6 +236,7 @@ enum Key {
     Status,
     LeaseId,
     Error,
+    DelayMs,
     Operations,
     RequiredLeases,
     Kv,

@@ -15,6 +15,7 @@ use uuid::Uuid;
 
 use crate::ids::{GroupId, LeaseId, Offset, PartitionId, QueueId, TransactionHash};
 use crate::store::admin::dead_letters::NewDeadLetter;
+use crate::store::catalog::queues::Backoff;
 use crate::store::error::{During, StoreError, StoreResult, Timed};
 use crate::store::{Store, newest};
 
@@ -81,6 +82,10 @@ pub struct CursorRow {
     pub retry_limit: i32,
     /// Queue option, ms.
     pub retry_delay_ms: i32,
+    /// Queue option.
+    pub retry_backoff: Backoff,
+    /// Queue option, ms; 0 sets no limit.
+    pub retry_delay_max_ms: i32,
     /// Whether exhausted messages are filed.
     pub dead_letters: bool,
     /// Whether the group conflates.
@@ -183,7 +188,7 @@ macro_rules! span_columns {
             "c.group_id, p.queue_id, c.committed, c.batch_end, c.worker_id, coalesce(c.lease_expires_at > ",
             $now,
             ", false) AS live, c.batch_retry_count, p.log_start, p.txns_start, p.last_offset, q.retry_limit, q.retry_delay, \
-             greatest(c.committed, coalesce(c.batch_end, c.attempt_end)) AS delivered_to, \
+             q.retry_backoff, q.retry_delay_max, greatest(c.committed, coalesce(c.batch_end, c.attempt_end)) AS delivered_to, \
              q.dead_letter_queue OR q.dlq_after_max_retries AS dead_letters, g.conflation, low.lo, span.hi, \
              pages.bases, pages.hashes "
         )
@@ -351,6 +356,8 @@ pub(in crate::store) fn span_of(row: &PgRow) -> Result<SpanRead, sqlx::Error> {
             last_offset: Offset(row.try_get("last_offset")?),
             retry_limit: row.try_get("retry_limit")?,
             retry_delay_ms: row.try_get("retry_delay")?,
+            retry_backoff: Backoff(row.try_get("retry_backoff")?),
+            retry_delay_max_ms: row.try_get("retry_delay_max")?,
             dead_letters: row.try_get("dead_letters")?,
             conflation: row.try_get("conflation")?,
         },

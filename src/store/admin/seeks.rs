@@ -93,10 +93,10 @@ const SEEK: &str = concat!(
          total_consumed = ",
     consumed!(),
     ", batch_retry_count = 0, attempts = NULL, attempt_start = NULL, attempt_end = NULL, batch_end = NULL, \
-         worker_id = NULL, lease_expires_at = NULL, lease_acquired_at = NULL, not_before = NULL \
+         worker_id = NULL, lease_expires_at = NULL, lease_acquired_at = NULL, not_before = NULL, expired_ends = NULL \
        WHERE $6 OR (c.sought_after IS DISTINCT FROM $5 AND ( \
          (c.committed, c.batch_retry_count) IS DISTINCT FROM (excluded.committed, 0) \
-         OR num_nonnulls(c.batch_end, c.worker_id, c.not_before, c.attempts, c.attempt_start, c.attempt_end) > 0))) \
+         OR num_nonnulls(c.batch_end, c.worker_id, c.not_before, c.attempts, c.attempt_start, c.attempt_end, c.expired_ends) > 0))) \
      SELECT count(*) FROM lanes"
 );
 

@@ -22,13 +22,14 @@ macro_rules! start_of {
 macro_rules! positions {
     () => {
         concat!(
-            "(SELECT partition_id, group_id, committed, total_consumed, batch_end, worker_id, lease_expires_at, lease_acquired_at \
+            "(SELECT partition_id, group_id, committed, total_consumed, batch_end, worker_id, lease_expires_at, lease_acquired_at, \
+               CASE WHEN attempt_start > committed THEN attempts - batch_retry_count END AS uncharged_attempts \
              FROM queen.log_consumers WHERE partition_id = p.id \
                AND (SELECT 1 FROM queen.consumer_groups g WHERE g.id = group_id) IS NOT NULL \
              UNION ALL \
              SELECT p.id, g.id, ",
             $crate::store::catalog::positions::start_of!(),
-            ", 0, NULL, NULL, NULL, NULL \
+            ", 0, NULL, NULL, NULL, NULL, NULL \
              FROM queen.consumer_groups g WHERE g.queue_id + 0 = p.queue_id AND g.mode IS NOT NULL \
                AND (SELECT 1 FROM queen.log_consumers c WHERE c.partition_id = p.id AND c.group_id = g.id) IS NULL)"
         )

@@ -8,6 +8,19 @@ use crate::ids::{QueueId, QueueName, TenantId};
 use crate::store::error::{During, StoreResult, Timed};
 use crate::store::{Store, StoreError};
 
+/// The queue option `retryBackoff`: a factor of at least 1.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct Backoff(pub f64);
+
+// `configure` accepts no NaN.
+impl Eq for Backoff {}
+
+impl From<f64> for Backoff {
+    fn from(factor: f64) -> Backoff {
+        Backoff(factor)
+    }
+}
+
 /// Every stored option of a queue, as the columns hold them.
 #[derive(Clone, Debug, PartialEq, Eq, sqlx::FromRow)]
 pub struct QueueOptions {
@@ -21,6 +34,13 @@ pub struct QueueOptions {
     pub retry_limit: i32,
     /// Milliseconds before a charged `failed` comes back; `<= 0` at once.
     pub retry_delay: i32,
+    /// Multiplies the retry delay after each charged failure; 1 keeps it constant.
+    #[sqlx(try_from = "f64")]
+    pub retry_backoff: Backoff,
+    /// Longest retry delay in milliseconds; 0 sets no limit.
+    pub retry_delay_max: i32,
+    /// Deliveries without an ack after which a message is given up; 0 is off.
+    pub max_deliveries: i32,
     /// With `dlq_after_max_retries`: dead-lettering is off only when both are false.
     pub dead_letter_queue: bool,
     /// See `dead_letter_queue`.
@@ -64,6 +84,9 @@ impl Default for QueueOptions {
             lease_time: 300,
             retry_limit: 3,
             retry_delay: 0,
+            retry_backoff: Backoff(1.0),
+            retry_delay_max: 0,
+            max_deliveries: 0,
             dead_letter_queue: true,
             dlq_after_max_retries: true,
             delayed_processing: 0,
@@ -120,7 +143,7 @@ macro_rules! select_queues {
             "dlq_after_max_retries, delayed_processing, window_buffer, min_pop_wait_time, retention_enabled, ",
             "retention_seconds, completed_retention_seconds, max_wait_time_seconds, encryption_enabled, ",
             "dedup_window_seconds, retention_sink_hold, retention_sink_hold_max_seconds, priority, ttl, max_size, ",
-            "created_at, paused_at, history_seconds FROM ",
+            "retry_backoff, retry_delay_max, max_deliveries, created_at, paused_at, history_seconds FROM ",
             $from
         )
     };
@@ -210,12 +233,12 @@ impl Store {
                dead_letter_queue, dlq_after_max_retries, delayed_processing, window_buffer, min_pop_wait_time, \
                retention_enabled, retention_seconds, completed_retention_seconds, max_wait_time_seconds, \
                encryption_enabled, dedup_window_seconds, retention_sink_hold, retention_sink_hold_max_seconds, \
-               priority, ttl, max_size, tenant) \
+               priority, ttl, max_size, tenant, retry_backoff, retry_delay_max, max_deliveries) \
              OVERRIDING SYSTEM VALUE \
              VALUES (coalesce((SELECT id FROM queen.queues WHERE $23 AND tenant = $24 AND name = $1), \
                               nextval('queen.queues_id_seq')), \
                $1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, $15, $16, $17, $18, $19, $20, \
-               $21, $22, $24) \
+               $21, $22, $24, $25, $26, $27) \
              ON CONFLICT (tenant, name) DO UPDATE SET (namespace, task, lease_time, retry_limit, retry_delay, \
                dead_letter_queue, dlq_after_max_retries, delayed_processing, window_buffer, min_pop_wait_time, \
                retention_enabled, retention_seconds, completed_retention_seconds, max_wait_time_seconds, \
@@ -227,7 +250,8 @@ impl Store {
                excluded.completed_retention_seconds, excluded.max_wait_time_seconds, excluded.encryption_enabled, \
                excluded.dedup_window_seconds, excluded.retention_sink_hold, \
                excluded.retention_sink_hold_max_seconds, excluded.priority, excluded.ttl, excluded.max_size), \
-               labelled_by = excluded.labelled_by WHERE $23 \
+               retry_backoff = excluded.retry_backoff, retry_delay_max = excluded.retry_delay_max, \
+               max_deliveries = excluded.max_deliveries, labelled_by = excluded.labelled_by WHERE $23 \
              RETURNING id, created_at, history_seconds, paused_at",
         )
         .bind(queue.name)
@@ -254,6 +278,9 @@ impl Store {
         .bind(o.max_size)
         .bind(is_there)
         .bind(queue.tenant.0)
+        .bind(o.retry_backoff.0)
+        .bind(o.retry_delay_max)
+        .bind(o.max_deliveries)
         .fetch_optional(&mut *tx)
         .timed("configure")
         .await?;

@@ -94,6 +94,8 @@ pub struct GroupPlace {
     pub worker_id: Option<Uuid>,
     pub lease_expires_at: Option<DateTime<Utc>>,
     pub retries: i32,
+    /// Deliveries of the next message if the partition is stuck, else 0.
+    pub stuck_deliveries: i32,
     pub committed: i64,
     pub matches: i64,
 }
@@ -270,30 +272,32 @@ impl Store {
         limit: i64,
     ) -> StoreResult<Vec<GroupPlace>> {
         sqlx::query_as(concat!(
-            "SELECT x.id AS partition_id, x.name, x.lag, x.committed, x.matches, s.created_at AS oldest_at, \
+            "SELECT x.id AS partition_id, x.name, x.lag, x.committed, x.matches, x.stuck_deliveries, s.created_at AS oldest_at, \
                coalesce(k.batch_retry_count, 0) AS retries, k.worker_id, k.lease_expires_at, \
                CASE WHEN k.worker_id IS NULL THEN 0 ELSE greatest(least(k.batch_end - x.committed, x.lag), 0) END::bigint AS leased \
              FROM (SELECT p.id, p.name, p.log_start, w.committed, w.group_id, p.last_offset - w.committed AS lag, \
-                     count(*) OVER () AS matches \
+                     CASE WHEN c.uncharged_attempts >= $5 AND p.last_offset > w.committed THEN c.uncharged_attempts ELSE 0 END \
+                       AS stuck_deliveries, count(*) OVER () AS matches \
                    FROM queen.log_partitions p LEFT JOIN LATERAL ",
             positions!(),
             " c ON c.group_id = (SELECT g.id FROM queen.consumer_groups g WHERE g.queue_id = $1 AND g.name = $2) \
                    CROSS JOIN LATERAL (SELECT greatest(coalesce(c.committed, -1), p.log_start - 1) AS committed, c.group_id) w \
                    WHERE p.queue_id = $1 AND CASE WHEN $3 = '' THEN p.last_offset > w.committed \
                      ELSE position($3 IN lower(p.name)) > 0 END \
-                   ORDER BY lag DESC, p.name LIMIT $4) x \
+                   ORDER BY stuck_deliveries DESC, lag DESC, p.name LIMIT $4) x \
              LEFT JOIN LATERAL (SELECT s.created_at FROM queen.log_segments s WHERE x.lag > 0 AND s.partition_id = x.id \
                AND s.base_offset <= x.committed + 1 ORDER BY s.base_offset DESC LIMIT 1) s ON true \
              LEFT JOIN LATERAL (SELECT c.batch_retry_count, l.* FROM queen.log_consumers c \
                LEFT JOIN LATERAL (SELECT c.worker_id, c.batch_end, c.lease_expires_at \
                  WHERE c.worker_id IS NOT NULL AND c.lease_expires_at > statement_timestamp()) l ON true \
                WHERE c.partition_id = x.id AND c.group_id = x.group_id LIMIT 1) k ON true \
-             ORDER BY x.lag DESC, x.name"
+             ORDER BY x.stuck_deliveries DESC, x.lag DESC, x.name"
         ))
         .bind(queue.0)
         .bind(group)
         .bind(text.to_lowercase())
         .bind(limit)
+        .bind(crate::store::pop::claims::STUCK_DELIVERIES)
         .fetch_all(&self.pool)
         .timed("listing partitions")
         .await

@@ -14,6 +14,7 @@ use crate::store::Store;
 use crate::store::catalog::positions::positions;
 use crate::store::error::{StoreResult, Timed};
 use crate::store::pop::auto_ack::consumed;
+use crate::store::pop::claims::STUCK_DELIVERIES;
 use crate::store::statistics::backlog::owed;
 
 /// Longest read that visits every cursor.
@@ -32,6 +33,8 @@ pub struct GroupTotals {
     pub cursors: i64,
     /// Of those, where it owes something.
     pub lagging: i64,
+    /// Of those, where the same message is delivered again and again ([`STUCK_DELIVERIES`]).
+    pub stuck: i64,
     /// Messages owed.
     pub lag: i64,
     /// Age of the oldest message owed, whole seconds; 0 when nothing is.
@@ -110,6 +113,7 @@ const TOTALS: &str = concat!(
     "SELECT g.name AS group_name, g.queue_name, a.*, g.mode, g.subscribed_at, g.registered_at, g.conflation, \
        coalesce(greatest(floor(extract(epoch FROM statement_timestamp() - a.oldest_at)), 0), 0)::bigint AS lag_seconds \
      FROM (SELECT c.group_id, count(*) AS cursors, count(*) FILTER (WHERE w.lag > 0) AS lagging, \
+             count(*) FILTER (WHERE w.lag > 0 AND c.uncharged_attempts >= $2) AS stuck, \
              sum(w.lag)::bigint AS lag, bool_or(",
     consumed!(),
     " > 0) AS consumed, min(s.created_at) AS oldest_at \
@@ -150,7 +154,7 @@ const OF_GROUP: &str = concat!(
 impl Store {
     /// Totals of every (group, queue) that has positions, by name. Looks at every position once.
     pub async fn group_totals(&self, tenant: TenantId) -> StoreResult<Vec<GroupTotals>> {
-        self.read_at_length(sqlx::query_as(TOTALS).bind(tenant.0), "listing groups").await
+        self.read_at_length(sqlx::query_as(TOTALS).bind(tenant.0).bind(STUCK_DELIVERIES), "listing groups").await
     }
 
     /// The positions whose oldest unconsumed message is at least that old, the furthest behind first. Looks at every position once.

@@ -2,12 +2,17 @@
 
 use std::time::Duration;
 
+use sqlx::postgres::PgRow;
 use sqlx::{FromRow, PgExecutor};
 use uuid::Uuid;
 
 use crate::ids::{GroupId, LeaseId, Offset, PartitionId};
 use crate::store::error::{StoreError, StoreResult, Timed};
 use crate::store::{Store, newest};
+
+/// A partition counts as stuck once the same message has been delivered this often, not counting deliveries that failed and were
+/// charged to `retryLimit`.
+pub const STUCK_DELIVERIES: i32 = 5;
 
 /// What one pop asks for.
 #[derive(Clone, Copy, Debug)]
@@ -30,6 +35,8 @@ pub struct ClaimRequest<'a> {
     pub window_messages: i64,
     /// Takes everything visible of a partition, whatever its number, and counts it as one message.
     pub conflating: bool,
+    /// `maxDeliveries`, `<= 0` off.
+    pub deliveries_max: i32,
 }
 
 /// A span that this pop owns now.
@@ -51,6 +58,19 @@ pub struct Claimed {
     pub attempt: i32,
     /// Whether it is leased (else committed at once).
     pub is_leased: bool,
+    /// `attempt` without the failures that were charged to `retryLimit`.
+    pub uncharged_attempts: i32,
+    /// Whether the span is one message that is close to `maxDeliveries`. The pop must deliver nothing else with it.
+    pub is_suspect: bool,
+}
+
+/// A message that has reached `maxDeliveries`, and was alone in its last delivery.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Exhausted {
+    /// The expired lease of that delivery, which the cursor still names.
+    pub lease: LeaseId,
+    /// Deliveries of the message that got no ack.
+    pub deliveries: i32,
 }
 
 /// What became of one candidate.
@@ -65,6 +85,8 @@ pub enum ClaimOutcome {
     /// Leased, held back (`retryDelay`, `delayedProcessing`, `windowBuffer`) or locked by another claim: worth another
     /// look after this time.
     NotYet(Duration),
+    /// Not claimed, because the next message must be given up first.
+    Exhausted(Exhausted),
     /// The group has no cursor here yet.
     Unmet,
     /// Eligible, but the budget was used up by the candidates before it.
@@ -128,47 +150,123 @@ macro_rules! holding_nothing {
     };
 }
 
+// `maxDeliveries`. The claim that replaces an expired lease adds its end to `expired_ends`, so a lease that is acknowledged or given
+// back is never counted. `e.ends` keeps the leases that included the next message to deliver.
+//
+// An expired lease does not say which of its messages was at fault. A message therefore gets its last two deliveries alone, or all
+// but the first if the limit is below 3, and is given up only after a lease that held nothing else. A lease id with a digit from 8
+// on at position 16 may cover several partitions (`crate::ids`). Their list is purged an hour after the lease, and without the list
+// one more expiry is required.
+macro_rules! counting_expiries {
+    (options, $parameter:literal) => {
+        concat!(", unnest(", $parameter, "::int[]) AS deliveries_max")
+    };
+    (cursor) => {
+        "worker_id, batch_end, expired_ends, "
+    };
+    (verdict, $leases:literal) => {
+        concat!(
+            "SELECT e.ends, e.expiries, ", $leases, " AND e.expiries >= greatest(u.deliveries_max - 2, 1) AS is_suspect, \
+               CASE WHEN e.expiries >= greatest(u.deliveries_max, 1) AND f.held_until IS NULL AND v.visible_end >= f.first \
+                 AND c.batch_end = n.next AND (u.conflating OR c.attempt_start = c.batch_end) \
+                 AND (substr(c.worker_id::text, 16, 1) < '8' COLLATE \"C\" OR coalesce( \
+                   (SELECT partition_ids = ARRAY[u.partition_id] FROM queen.leases WHERE id = c.worker_id), \
+                   e.expiries > u.deliveries_max)) THEN c.worker_id END AS exhausted_lease \
+             FROM (SELECT CASE WHEN u.conflating THEN v.visible_end ELSE f.first END AS next) n, \
+               LATERAL (SELECT array_agg(lease_end) AS ends, count(*)::int AS expiries \
+                 FROM unnest(c.expired_ends || CASE WHEN c.worker_id IS NOT NULL THEN c.batch_end END) AS lease_end \
+                 WHERE u.deliveries_max > 0 AND lease_end >= n.next) e"
+        )
+    };
+    (attempt, $attempt:literal) => {
+        concat!("greatest(", $attempt, ", x.expiries + 1)")
+    };
+    (columns) => {
+        "x.*, "
+    };
+    (result) => {
+        ", expiries, is_suspect, exhausted_lease"
+    };
+    (set) => {
+        ", expired_ends = t.ends"
+    };
+}
+
+macro_rules! counting_nothing {
+    (options, $parameter:literal) => {
+        ""
+    };
+    (cursor) => {
+        ""
+    };
+    (verdict, $leases:literal) => {
+        "SELECT false AS is_suspect, NULL::uuid AS exhausted_lease"
+    };
+    (attempt, $attempt:literal) => {
+        $attempt
+    };
+    (columns) => {
+        ""
+    };
+    (result) => {
+        ""
+    };
+    (set) => {
+        ""
+    };
+}
+
 // One row per candidate. A cursor is read before it is locked, and only the very row version that was read is claimed: one that a seek
 // or an ack moved meanwhile counts as locked. A cursor whose group is gone is none, and neither is one whose group has another
 // conflation than the request assumes: the broker then reads the group again.
 macro_rules! claim_sql {
     (leases: $leases:literal, $set:literal) => {
-        ClaimSql { leases: $leases, plain: claim_sql!($set, holding_nothing), holding_back: claim_sql!($set, holding_back) }
+        ClaimSql {
+            leases: $leases,
+            plain: claim_sql!($leases, $set, holding_nothing, counting_nothing, ""),
+            holding_back: claim_sql!($leases, $set, holding_back, counting_nothing, ""),
+            counting: claim_sql!($leases, $set, holding_nothing, counting_expiries, "$9"),
+            holding_back_and_counting: claim_sql!($leases, $set, holding_back, counting_expiries, "$12"),
+        }
     };
-    ($set:literal, $holding:ident) => {
+    ($leases:literal, $set:literal, $holding:ident, $counting:ident, $limit:literal) => {
         concat!(
             "WITH candidates AS MATERIALIZED ( \
                SELECT u.ord, u.worker_id, u.lease_seconds, p.name, p.last_offset, c.committed, f.first, l.place, \
-                 CASE WHEN c.attempt_start = f.first THEN c.attempts + 1 ELSE 1 END AS attempt, \
+                 c.batch_retry_count AS retries, ", $counting!(columns),
+                 $counting!(attempt, "CASE WHEN c.attempt_start = f.first THEN c.attempts + 1 ELSE 1 END"), " AS attempt, \
                  coalesce(f.held_until, h.next_visible_at) AS again_at, \
                  CASE WHEN l.place IS NULL OR count(l.place) OVER before >= u.partitions_max \
                      OR coalesce(sum(l.available) OVER before, 0) >= u.messages_max THEN NULL \
                    WHEN u.conflating THEN v.visible_end \
+                   WHEN x.is_suspect THEN f.first \
                    ELSE least(v.visible_end, f.first - 1 + u.messages_max - coalesce(sum(l.available) OVER before, 0)) END AS last \
                FROM (SELECT unnest($1::bigint[]) AS partition_id, unnest($2::uuid[]) AS worker_id, unnest($3::int[]) AS group_id, \
                    unnest($4::int[]) AS request, unnest($5::bigint[]) AS messages_max, unnest($6::bigint[]) AS partitions_max, \
                    unnest($7::float8[]) AS lease_seconds, unnest($8::boolean[]) AS conflating, \
-                   generate_series(1, cardinality($1)) AS ord", $holding!(options), " ORDER BY request, ord) u \
+                   generate_series(1, cardinality($1)) AS ord", $holding!(options), $counting!(options, $limit), " ORDER BY request, ord) u \
                LEFT JOIN LATERAL (SELECT name, last_offset, log_start FROM queen.log_partitions \
                  WHERE", newest!("id", "u.partition_id"), ") p ON true \
                LEFT JOIN LATERAL (SELECT id FROM queen.consumer_groups \
                  WHERE id = u.group_id AND conflation = u.conflating OFFSET 0) g ON true \
-               LEFT JOIN LATERAL (SELECT ctid, xmin, committed, attempts, attempt_start, attempt_end, \
-                   CASE WHEN worker_id IS NOT NULL AND lease_expires_at > statement_timestamp() THEN lease_expires_at \
+               LEFT JOIN LATERAL (SELECT ctid, xmin, committed, attempts, attempt_start, attempt_end, batch_retry_count, ",
+                   $counting!(cursor), "CASE WHEN worker_id IS NOT NULL AND lease_expires_at > statement_timestamp() THEN lease_expires_at \
                      WHEN not_before > statement_timestamp() THEN not_before END AS held_until \
                  FROM queen.log_consumers WHERE partition_id = u.partition_id AND", newest!("group_id", "g.id"), ") c ON true \
                CROSS JOIN LATERAL (", $holding!(visible_end), ") v (visible_end) \
                CROSS JOIN LATERAL (SELECT ", $holding!(until), ") h \
                CROSS JOIN LATERAL (SELECT greatest(c.committed + 1, p.log_start) AS first, \
                  coalesce(c.held_until, CASE WHEN h.window_end > statement_timestamp() THEN h.window_end END) AS held_until) f \
+               CROSS JOIN LATERAL (", $counting!(verdict, $leases), ") x \
                LEFT JOIN LATERAL (SELECT ctid AS place, \
-                   CASE WHEN u.conflating THEN 1 ELSE least(v.visible_end - f.first + 1, u.messages_max)::int END AS available \
+                   CASE WHEN x.is_suspect THEN u.messages_max::int WHEN u.conflating THEN 1 \
+                     ELSE least(v.visible_end - f.first + 1, u.messages_max)::int END AS available \
                  FROM queen.log_consumers WHERE ctid = c.ctid AND xmin = c.xmin AND f.held_until IS NULL AND v.visible_end >= f.first \
-                 FOR NO KEY UPDATE SKIP LOCKED) l ON true \
+                   AND x.exhausted_lease IS NULL FOR NO KEY UPDATE SKIP LOCKED) l ON true \
                WINDOW before AS (PARTITION BY u.request ORDER BY u.ord ROWS BETWEEN UNBOUNDED PRECEDING AND 1 PRECEDING)), \
-             claimed AS (UPDATE queen.log_consumers c SET ", $set, " FROM candidates t WHERE c.ctid = t.place AND t.last IS NOT NULL) \
-             SELECT ord, name, last_offset, committed, first, last, attempt, place IS NOT NULL AS locked, \
-               date_part('epoch', again_at - clock_timestamp()) AS wait_seconds FROM candidates"
+             claimed AS (UPDATE queen.log_consumers c SET ", $set, $counting!(set), " FROM candidates t WHERE c.ctid = t.place AND t.last IS NOT NULL) \
+             SELECT ord, name, last_offset, committed, first, last, attempt, retries, place IS NOT NULL AS locked, \
+               date_part('epoch', again_at - clock_timestamp()) AS wait_seconds", $counting!(result), " FROM candidates"
         )
     };
 }
@@ -177,6 +275,8 @@ struct ClaimSql {
     leases: bool,
     plain: &'static str,
     holding_back: &'static str,
+    counting: &'static str,
+    holding_back_and_counting: &'static str,
 }
 
 // The retry budget belongs to the first message of the previous claim, or to the one after the cursor if that is later. A claim
@@ -224,7 +324,14 @@ async fn run<'e>(
     let each = || requests.iter().zip(0_i32..).flat_map(|(r, nth)| r.candidates.iter().map(move |c| (r, nth, c)));
     refuse_repeats(each().map(|(r, _, (partition, _))| (*partition, r.group)).collect())?;
     let holds_back = requests.iter().any(|request| request.delay_seconds > 0 || request.window_seconds > 0);
-    let mut query = sqlx::query_as(if holds_back { sql.holding_back } else { sql.plain })
+    let counts = requests.iter().any(|request| request.deliveries_max > 0);
+    let statement = match (holds_back, counts) {
+        (false, false) => sql.plain,
+        (true, false) => sql.holding_back,
+        (false, true) => sql.counting,
+        (true, true) => sql.holding_back_and_counting,
+    };
+    let mut query = sqlx::query(statement)
         .bind(each().map(|(_, _, (partition, _))| partition.0).collect::<Vec<i64>>())
         .bind(each().map(|(_, _, (_, worker))| worker.0).collect::<Vec<Uuid>>())
         .bind(each().map(|(r, ..)| r.group.0).collect::<Vec<i32>>())
@@ -239,7 +346,14 @@ async fn run<'e>(
             .bind(each().map(|(r, ..)| f64::from(r.window_seconds)).collect::<Vec<f64>>())
             .bind(each().map(|(r, ..)| r.window_messages).collect::<Vec<i64>>());
     }
-    let mut rows: Vec<Candidate> = query.fetch_all(executor).timed("claiming").await?;
+    if counts {
+        query = query.bind(each().map(|(r, ..)| r.deliveries_max).collect::<Vec<i32>>());
+    }
+    let read = |row: PgRow| {
+        let expiries = if counts { Expiries::from_row(&row)? } else { Expiries::default() };
+        Ok(Candidate { expiries, ..Candidate::from_row(&row)? })
+    };
+    let mut rows = query.try_map(read).fetch_all(executor).timed("claiming").await?;
     rows.sort_unstable_by_key(|row| row.ord);
     let mut rows = rows.into_iter();
     let outcomes = |request: &ClaimRequest<'_>| {
@@ -274,8 +388,20 @@ struct Candidate {
     /// End of what was claimed.
     last: Option<i64>,
     attempt: Option<i32>,
+    retries: Option<i32>,
     locked: bool,
     wait_seconds: Option<f64>,
+    #[sqlx(skip)]
+    expiries: Expiries,
+}
+
+/// What a statement that counts expired leases says of a candidate's next message.
+#[derive(Default, FromRow)]
+struct Expiries {
+    #[sqlx(rename = "expiries")]
+    count: i32,
+    is_suspect: bool,
+    exhausted_lease: Option<Uuid>,
 }
 
 impl Candidate {
@@ -286,8 +412,22 @@ impl Candidate {
         };
         if let Some(last) = self.last.map(Offset) {
             let attempt = self.attempt.filter(|_| is_leased).unwrap_or(1);
-            let claimed = Claimed { partition, name, committed, first, last, worker, attempt, is_leased };
+            let (uncharged_attempts, is_suspect) = (attempt - self.retries.unwrap_or(0), self.expiries.is_suspect);
+            let claimed = Claimed {
+                partition,
+                name,
+                committed,
+                first,
+                last,
+                worker,
+                attempt,
+                is_leased,
+                uncharged_attempts,
+                is_suspect,
+            };
             ClaimOutcome::Claimed(claimed, end > last)
+        } else if let Some(lease) = self.expiries.exhausted_lease {
+            ClaimOutcome::Exhausted(Exhausted { lease: LeaseId(lease), deliveries: self.expiries.count })
         } else if end < first {
             if committed < end { ClaimOutcome::Emptied } else { ClaimOutcome::Empty }
         } else if self.locked {

@@ -4,7 +4,11 @@
 //!
 //! A failure prints its seed and the shortest history that proptest finds. `REGENT_IT_SEED=<seed>` tells the same
 //! histories again, `REGENT_IT_SECONDS=<n>` goes on for so long.
+//!
+//! To cover another feature, add its steps and options to `ops`, send them in `Run::step`, and put its rules in a module that `model`
+//! calls, as `retries` does. Both tests here then include it.
 
+use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::ops::{Deref, DerefMut};
 
@@ -14,126 +18,20 @@ use proptest::test_runner::TestCaseError;
 use reqwest::Method;
 use serde_json::json;
 
-use crate::harness::{Aged, PATIENCE, Road, TestBroker, eventually, tell};
+use crate::harness::{Aged, BrokerProcess, PATIENCE, Road, TestBroker, eventually, tell};
 use model::{Claim, Letter, Model, Options, Said, Status, Told};
+use ops::{Destination, LeaseRef, Op, Pick};
 use watched::{GROUPS, PARTITIONS, Watched, name};
 
 pub mod model;
+mod ops;
+mod retries;
 pub mod watched;
 
 const HISTORIES: u32 = 60;
+const HISTORIES_WITH_KILLS: u32 = 10;
 /// What the queues keep: longer than a test takes. Hashes are kept for 900 s.
 const KEPT_SECONDS: i32 = 3000;
-
-#[derive(Clone, Debug)]
-enum Op {
-    Push {
-        partition: usize,
-        ids: Vec<u8>,
-    },
-    Pop {
-        partition: usize,
-        group: usize,
-        batch: usize,
-    },
-    Ack {
-        group: usize,
-        leases: Vec<LeaseRef>,
-        picks: Vec<Pick>,
-    },
-    /// An earlier ack call, counted from the latest, is sent again without its leases.
-    Resend {
-        nth_last: usize,
-    },
-    Extend {
-        nth_last: usize,
-    },
-    Expire,
-    ReleaseHeld,
-    Seek {
-        group: usize,
-        partition: Option<usize>,
-        to: Destination,
-    },
-    DeleteGroup {
-        group: usize,
-        keep_registration: bool,
-    },
-    Purge {
-        partition: usize,
-        to: usize,
-    },
-    Retain {
-        partition: usize,
-        to: usize,
-    },
-}
-
-/// Where a seek goes.
-#[derive(Clone, Copy, Debug)]
-enum Destination {
-    Beginning,
-    End,
-    /// The commit time of the message that was pushed as this one, over all partitions.
-    MessageOf(usize),
-}
-
-/// A batch that the group has popped, counted from the latest, and how the ack names its lease.
-#[derive(Clone, Copy, Debug)]
-struct LeaseRef {
-    nth_last: usize,
-    naming: u8,
-}
-
-/// What the ack says of it.
-#[derive(Clone, Debug)]
-enum Pick {
-    /// Everything delivered, as completed: what the fast path is for.
-    Whole,
-    /// One message of the batch.
-    One(usize, u8),
-    /// Any id.
-    Id(u8, u8),
-}
-
-/// Half of the ids come from a small set, so that most partitions store some id several times.
-fn id() -> impl Strategy<Value = u8> {
-    prop_oneof![0u8..3, 0u8..40]
-}
-
-fn op() -> impl Strategy<Value = Op> {
-    let partition = 0..PARTITIONS;
-    let group = 0..GROUPS.len();
-    let nth_last = prop_oneof![6 => Just(0usize), 2 => Just(1), 1 => 2usize..5];
-    let lease = (nth_last.clone(), prop_oneof![1 => Just(0u8), 6 => 0u8..14])
-        .prop_map(|(nth_last, naming)| LeaseRef { nth_last, naming });
-    let leases = prop_oneof![4 => prop::collection::vec(lease.clone(), 1), 1 => prop::collection::vec(lease, 2)];
-    let pick = prop_oneof![
-        1 => Just(Pick::Whole),
-        6 => (0usize..8, any::<u8>()).prop_map(|(nth, kind)| Pick::One(nth, kind)),
-        1 => (id(), any::<u8>()).prop_map(|(id, kind)| Pick::Id(id, kind)),
-    ];
-    let picks = prop_oneof![2 => Just(vec![Pick::Whole]), 3 => prop::collection::vec(pick, 1..4)];
-    let ids = prop::collection::vec(id(), 1..6);
-    let to = prop_oneof![
-        2 => Just(Destination::Beginning),
-        1 => Just(Destination::End),
-        3 => (0usize..30).prop_map(Destination::MessageOf),
-    ];
-    prop_oneof![
-        4 => (partition.clone(), ids).prop_map(|(partition, ids)| Op::Push { partition, ids }),
-        8 => (partition.clone(), group.clone(), 1usize..7).prop_map(|(partition, group, batch)| Op::Pop { partition, group, batch }),
-        12 => (group.clone(), leases, picks).prop_map(|(group, leases, picks)| Op::Ack { group, leases, picks }),
-        5 => nth_last.prop_map(|nth_last| Op::Resend { nth_last }),
-        1 => (0usize..3).prop_map(|nth_last| Op::Extend { nth_last }),
-        1 => Just(Op::Expire),
-        1 => Just(Op::ReleaseHeld),
-        2 => (group.clone(), prop::option::of(partition.clone()), to).prop_map(|(group, partition, to)| Op::Seek { group, partition, to }),
-        1 => (group, any::<bool>()).prop_map(|(group, keep_registration)| Op::DeleteGroup { group, keep_registration }),
-        1 => (partition.clone(), 0usize..12).prop_map(|(partition, to)| Op::Purge { partition, to }),
-        1 => (partition, 0usize..12).prop_map(|(partition, to)| Op::Retain { partition, to }),
-    ]
-}
 
 /// One history on a queue of its own.
 struct Run<'a> {
@@ -158,14 +56,47 @@ impl DerefMut for Run<'_> {
     }
 }
 
-impl Run<'_> {
+impl<'a> Run<'a> {
+    /// Creates the queue of a history, and its model.
+    async fn begin(broker: &'a TestBroker, number: u64, options: Options) -> Run<'a> {
+        let watched = Watched::new(broker, format!("q{number}"), Model::new(options, PARTITIONS));
+        let mut body = json!({ "retryLimit": options.retry_limit, "dedupWindowSeconds": 0,
+                               "deadLetterQueue": options.dead_letters, "dlqAfterMaxRetries": false,
+                               "retentionEnabled": true, "retentionSeconds": KEPT_SECONDS });
+        options.retries.add_to(&mut body);
+        broker.configure(&watched.queue, body).await;
+        Run { watched, pushed: Vec::new(), acks: Vec::new() }
+    }
+
+    async fn expire(&mut self) {
+        self.model.expire();
+        self.cursors("SET lease_expires_at = now() - interval '1 minute' WHERE c.worker_id IS NOT NULL AND").await;
+    }
+
+    async fn release_held(&mut self) {
+        self.model.release_held();
+        self.cursors("SET not_before = NULL WHERE").await;
+    }
+
+    /// Reports the first pending message of a partition as failed.
+    async fn fail(&mut self, partition: usize, group: usize) -> Result<(), TestCaseError> {
+        self.release_held().await;
+        let pop = self.pops.len();
+        self.pop(partition, group, 2).await?;
+        let Some((.., popped)) = self.pops.get(pop) else { return Ok(()) };
+        let (id, claim) = (popped.ids()[0].to_owned(), Claim::Of(pop));
+        self.send_ack(group, &[Said { partition, id, claim, status: Status::Failed, reason: None, delay_ms: None }])
+            .await?;
+        self.compare_rows().await
+    }
+
     async fn step(&mut self, op: &Op) -> Result<(), TestCaseError> {
         match op {
             Op::Push { partition, ids } => {
                 // One request is one segment, and it collapses equal ids; so each message is pushed on its own.
                 for id in ids {
                     let id = format!("m{id}");
-                    self.broker.push_ids(&self.queue, &name(*partition), [&id]).await;
+                    self.client.push_ids(&self.queue, &name(*partition), [&id]).await;
                     self.pushed.push((*partition, self.model.count(*partition)));
                     self.model.push(*partition, &[id]);
                 }
@@ -180,25 +111,29 @@ impl Run<'_> {
             }
             Op::Extend { nth_last } => {
                 if let Some((.., popped)) = self.pops.iter().rev().nth(*nth_last) {
-                    self.broker.extend(&popped.lease_id, 7200).await;
+                    self.client.extend(&popped.lease_id, 7200).await;
                 }
             }
-            Op::Expire => {
-                self.model.expire();
-                self.cursors("SET lease_expires_at = now() - interval '1 minute' WHERE c.worker_id IS NOT NULL AND")
-                    .await;
+            Op::Crash { partition, group, batch, times } => {
+                for _ in 0..*times {
+                    self.pop(*partition, *group, *batch).await?;
+                    self.expire().await;
+                }
             }
-            Op::ReleaseHeld => {
-                self.model.release_held();
-                self.cursors("SET not_before = NULL WHERE").await;
+            Op::Fail { partition, group, times } => {
+                for _ in 0..*times {
+                    self.fail(*partition, *group).await?;
+                }
             }
+            Op::Expire => self.expire().await,
+            Op::ReleaseHeld => self.release_held().await,
             Op::Seek { group, partition, to } => self.seek(*group, *partition, *to).await?,
             Op::DeleteGroup { group, keep_registration } => {
                 let target = format!(
                     "/api/v1/consumer-groups/{}/queues/{}?deleteMetadata={}",
                     GROUPS[*group], self.queue, !keep_registration
                 );
-                let reply = self.broker.try_send(Method::DELETE, &target, None).await.unwrap().expect(200).json();
+                let reply = self.client.try_send(Method::DELETE, &target, None).await.unwrap().expect(200).json();
                 let expected = self.model.delete_group(*group);
                 prop_assert_eq!(reply["deletedPartitions"].as_u64(), Some(expected as u64), "cursors deleted");
             }
@@ -238,7 +173,7 @@ impl Run<'_> {
         if let Some(partition) = partition {
             target.push_str(&format!("/partitions/{}", name(partition)));
         }
-        let reply = self.broker.post_json(&format!("{target}/seek"), &body).await;
+        let reply = self.client.post_json(&format!("{target}/seek"), &body).await;
         let named: Vec<usize> =
             (0..PARTITIONS).filter(|p| partition.is_none_or(|only| only == *p) && self.model.count(*p) > 0).collect();
         prop_assert_eq!(reply.status, if named.is_empty() { 404 } else { 200 }, "{}", reply.text);
@@ -276,15 +211,17 @@ impl Run<'_> {
             };
             let partition = self.pops[pop].1;
             let ids = self.pops[pop].2.ids();
-            let mut say = |id: &str, status| {
+            let mut say = |id: &str, status, delay_ms| {
                 let reason = (said.len() % 3 == 0).then(|| format!("reason {}", said.len()));
-                said.push(Said { partition, id: id.to_owned(), claim, status, reason });
+                said.push(Said { partition, id: id.to_owned(), claim, status, reason, delay_ms });
             };
             for pick in picks {
                 match pick {
-                    Pick::Whole => ids.iter().for_each(|id| say(id, Status::Completed)),
-                    Pick::One(nth, kind) => say(ids[nth % ids.len()], Status::drawn(*kind, 10)),
-                    Pick::Id(id, kind) => say(&format!("m{id}"), Status::drawn(*kind, 10)),
+                    Pick::Whole => ids.iter().for_each(|id| say(id, Status::Completed, None)),
+                    Pick::One(nth, kind) => {
+                        say(ids[nth % ids.len()], Status::drawn(*kind, 10), retries::delay_ms(*kind))
+                    }
+                    Pick::Id(id, kind) => say(&format!("m{id}"), Status::drawn(*kind, 10), retries::delay_ms(*kind)),
                 }
             }
         }
@@ -304,9 +241,9 @@ impl Run<'_> {
                 Claim::Of(pop) => &self.pops[pop].2.lease_id,
             };
             json!({ "transactionId": item.id, "partitionId": partition_id(item.partition), "leaseId": lease,
-                    "status": item.status.word(), "error": item.reason })
+                    "status": item.status.word(), "error": item.reason, "delayMs": item.delay_ms })
         });
-        let results = self.broker.ack(GROUPS[group], items.collect()).await;
+        let results = self.client.ack(GROUPS[group], items.collect()).await;
         let told: Vec<Told> = results
             .iter()
             .map(|r| {
@@ -366,37 +303,44 @@ const ROADS: [Road; 3] = [Road::Fused, Road::RegistryOnly, Road::ResolutionOnly]
 fn the_story_is_that_of_per_message_receipts_on_every_road() {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
     let brokers = runtime.block_on(join_all(ROADS.map(TestBroker::sweeping)));
-    let options = (0i32..3, prop::bool::weighted(0.3), prop::bool::weighted(0.7));
-    tell(HISTORIES, &(options, prop::collection::vec(op(), 1..40)), |number, (options, ops)| {
+    tell(HISTORIES, &(ops::options(), prop::collection::vec(ops::op(), 1..40)), |number, (options, ops)| {
         let roads = ROADS.iter().zip(&brokers).map(async |(road, broker)| {
-            let told = tell_on(broker, number, options, &ops).await;
-            told.map_err(|error| match error {
-                TestCaseError::Fail(why) => TestCaseError::fail(format!("{road:?}: {why}")),
-                rejected => rejected,
-            })
+            let mut run = Run::begin(broker, number, options).await;
+            for op in &ops {
+                run.step(op).await.map_err(|error| match error {
+                    TestCaseError::Fail(why) => TestCaseError::fail(format!("{road:?}: {why}")),
+                    rejected => rejected,
+                })?;
+            }
+            Ok(())
         });
         runtime.block_on(join_all(roads)).into_iter().collect()
     });
     runtime.block_on(async move { drop(brokers) });
 }
 
-/// One history on one road, beside a model of its own.
-async fn tell_on(
-    broker: &TestBroker,
-    number: u64,
-    (retry_limit, holds, dead_letters): (i32, bool, bool),
-    ops: &[Op],
-) -> Result<(), TestCaseError> {
-    let model = Model::new(Options { retry_limit, holds, dead_letters }, PARTITIONS);
-    let watched = Watched::new(broker, format!("q{number}"), model);
-    let mut run = Run { watched, pushed: Vec::new(), acks: Vec::new() };
-    let delay = if holds { 3_600_000 } else { 0 };
-    let options = json!({ "retryLimit": retry_limit, "retryDelay": delay, "dedupWindowSeconds": 0,
-                          "deadLetterQueue": dead_letters, "dlqAfterMaxRetries": false,
-                          "retentionEnabled": true, "retentionSeconds": KEPT_SECONDS });
-    run.broker.configure(&run.queue, options).await;
-    for op in ops {
-        run.step(op).await?;
-    }
-    Ok(())
+/// Each step goes to one of two broker processes, which is sometimes killed and restarted just before. The model knows nothing of
+/// that, because no result may depend on a broker's memory. A third broker serves no step, and only runs retention.
+#[test]
+fn histories_match_the_model_on_two_brokers_that_are_killed() {
+    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
+    let sweeper = runtime.block_on(TestBroker::sweeping(Road::Fused));
+    let brokers = RefCell::new(runtime.block_on(join_all([(); 2].map(|()| BrokerProcess::on(&sweeper.db.url)))));
+    let step = (ops::op(), 0usize..2, prop::bool::weighted(0.03));
+    tell(HISTORIES_WITH_KILLS, &(ops::options(), prop::collection::vec(step, 20..40)), |number, (options, steps)| {
+        let mut brokers = brokers.borrow_mut();
+        runtime.block_on(async {
+            let mut run = Run::begin(&sweeper, number, options).await;
+            for (op, nth, is_killed) in steps {
+                if is_killed {
+                    brokers[nth].kill();
+                    brokers[nth].restart().await;
+                }
+                run.client = brokers[nth].client();
+                run.step(&op).await?;
+            }
+            Ok(())
+        })
+    });
+    runtime.block_on(async move { drop((brokers, sweeper)) });
 }

@@ -1,5 +1,6 @@
 //! The two ack routes, on every road that an ack can take (I6).
 
+mod backoff;
 mod budget;
 mod dead_letters;
 mod decision;
@@ -7,6 +8,7 @@ mod faults;
 mod fusion;
 pub mod history;
 mod leases;
+mod max_deliveries;
 mod patterns;
 mod repeated;
 mod requests;

@@ -34,6 +34,7 @@ async fn a_claim_that_names_a_cursor_twice_leases_nothing() {
         window_seconds: 0,
         window_messages: 0,
         conflating: false,
+        deliveries_max: 0,
     };
     let once = ClaimRequest { candidates: &candidates[..1], ..twice };
     for requests in [vec![twice], vec![once, once]] {

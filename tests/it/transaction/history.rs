@@ -162,6 +162,7 @@ impl Run<'_> {
                 claim,
                 status,
                 reason: None,
+                delay_ms: None,
             });
         }
         // Request order decides what comes first of pushes into one partition, and nothing else.
@@ -249,7 +250,7 @@ fn a_bundle_happens_whole_or_not_at_all() {
             runtime.block_on(async move { drop(old) });
         }
         let broker = broker.borrow();
-        let model = Model::new(Options { retry_limit, holds: false, dead_letters }, PARTITIONS);
+        let model = Model::new(Options { retry_limit, dead_letters, ..Options::default() }, PARTITIONS);
         let stored = vec![Vec::new(); PARTITIONS];
         let mut run = Run { watched: Watched::new(&broker, format!("q{nth}"), model), stored, deduplicates };
         runtime.block_on(async {

@@ -48,6 +48,25 @@ impl AckStatus {
     }
 }
 
+/// The `delayMs` of an ack: how long the consumer wants to wait for the redelivery, in milliseconds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct AckDelay(u32);
+
+impl AckDelay {
+    /// The longest delay: 30 days.
+    pub const MS_MAX: u32 = 30 * 86_400_000;
+
+    /// `None` unless the number is whole and from 0 to [`AckDelay::MS_MAX`].
+    pub fn of_ms(ms: f64) -> Option<AckDelay> {
+        (ms.fract() == 0.0 && (0.0..=f64::from(AckDelay::MS_MAX)).contains(&ms)).then_some(AckDelay(ms as u32))
+    }
+
+    /// As a duration.
+    pub fn duration(self) -> Duration {
+        Duration::from_millis(self.0.into())
+    }
+}
+
 /// Where a transaction id was found.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Place {
@@ -71,6 +90,8 @@ pub struct ResolvedItem {
     pub status: AckStatus,
     /// Where the message is.
     pub place: Place,
+    /// Its `delayMs`.
+    pub delay: Option<AckDelay>,
 }
 
 /// The cursor row that the items are judged against.
@@ -99,8 +120,6 @@ pub struct RetryPolicy {
     pub retry_limit: i32,
     /// Whether an exhausted message is kept as a dead letter.
     pub dead_letters: bool,
-    /// Pause before a charged `failed` comes back.
-    pub retry_delay: Option<Duration>,
 }
 
 /// What happens to the cursor row. Every variant except the first two also ends the lease, if one is there.
@@ -126,6 +145,8 @@ pub enum Effect {
         at: Offset,
         /// Whether it costs one unit of the retry budget, and so the retry delay.
         charged: bool,
+        /// The delay that the signal asked for. It replaces the queue's retry delay.
+        delay: Option<AckDelay>,
     },
     /// The message is given up and the cursor passes it.
     GiveUp {
@@ -218,7 +239,7 @@ pub enum AckVerdict {
 /// Decides one group (I1, I4).
 pub fn decide(position: Position, policy: RetryPolicy, items: impl Iterator<Item = ResolvedItem> + Clone) -> Effect {
     let committed = position.committed;
-    let in_span = items.filter_map(|item| match item.place {
+    let in_span = items.clone().filter_map(|item| match item.place {
         Place::Span { first, last } if last > committed => Some((item.status, first, last)),
         _ => None,
     });
@@ -237,10 +258,17 @@ pub fn decide(position: Position, policy: RetryPolicy, items: impl Iterator<Item
         .filter(|last| ceiling.is_none_or(|ceiling| *last < ceiling))
         .max();
     let to = completed.unwrap_or(committed);
+    // Only the signal that takes effect chooses the delay. If the request repeats that signal, the longest delay counts.
+    let delay = signal.and_then(|(at, signal)| {
+        let same = items.filter(|item| item.status == AckStatus::Signal(signal));
+        same.filter(|item| matches!(item.place, Place::Span { first, .. } if first == at))
+            .filter_map(|item| item.delay)
+            .max()
+    });
     match signal {
-        Some((at, Signal::Retry)) => Effect::Redeliver { to, at, charged: false },
+        Some((at, Signal::Retry)) => Effect::Redeliver { to, at, charged: false, delay },
         Some((at, Signal::Failed)) if position.retry_count_at(to) < policy.retry_limit => {
-            Effect::Redeliver { to, at, charged: true }
+            Effect::Redeliver { to, at, charged: true, delay }
         }
         Some((at, Signal::Failed)) => Effect::GiveUp { at, prefix: to, filed: policy.dead_letters },
         Some((at, Signal::Dlq)) => Effect::GiveUp { at, prefix: to, filed: true },

@@ -6,6 +6,7 @@
 //! below the cursor *after* the write, newest first, when its effect has been announced and nothing is held any more.
 
 pub mod decision;
+mod exhausted;
 pub mod resolver;
 pub mod search;
 
@@ -20,8 +21,8 @@ use super::outcome::{
 };
 use super::plan::{Call, Group};
 use crate::broker::concurrency::gates::Gates;
-use crate::broker::concurrency::memory::{Memory, Purpose};
-use crate::ids::{GroupId, PartitionId};
+use crate::broker::concurrency::memory::{Held, Memory, Purpose};
+use crate::ids::{GroupId, Offset, PartitionId};
 use crate::store::ack::cursors::{CursorRow, CursorWrite, Guard, SpanRead};
 use crate::store::admin::dead_letters::NewDeadLetter;
 use crate::store::{Store, StoreError, StoreResult};
@@ -173,30 +174,17 @@ impl Settler {
         let (mut letter, mut _held) = (None, None);
         if let Some(at) = effect.dead_letter() {
             let reasons = items.iter().copied().zip(group.items(call).map(|item| item.reason.as_deref()));
-            let mut source = self.store.letter_source(group.partition, at, SOURCE_BYTES).await?;
-            if let Some(measured) = &source {
-                _held = self.memory.take(Purpose::Ack, LETTER_COPIES * measured.payload_bytes).await.ok();
-                if _held.is_none() {
-                    return Ok(Attempt::Refused(Some(row.group), AckError::Pool));
-                }
-                if measured.frames.is_empty() {
-                    source = self.store.letter_source(group.partition, at, usize::MAX).await?;
-                }
-            }
-            match source {
-                None => effect = effect.without_message(),
-                Some(source) => {
-                    let reason = dead_letter_reason(at, reasons);
-                    letter = Some(letter_of(source, group.partition, at, &call.group_name, reason)?);
-                }
+            match self.letter(group.partition, at, &call.group_name, dead_letter_reason(at, reasons)).await? {
+                Err(error) => return Ok(Attempt::Refused(Some(row.group), error)),
+                Ok(None) => effect = effect.without_message(),
+                Ok(Some(read)) => (letter, _held) = (Some(read.0), Some(read.1)),
             }
         }
 
         let written = match effect {
             Effect::Nothing => Written::Landed,
             _ => {
-                let room = async { (self.rooms.pass(row.group).await, self.writes.acquire().await) };
-                let Ok(_room) = tokio::time::timeout(self.checkout_timeout, room).await else {
+                let Some(_room) = self.room(row.group).await else {
                     return Ok(Attempt::Refused(Some(row.group), AckError::Pool));
                 };
                 self.write(&row.guard(group.partition), &write_of(&effect, row), letter.as_ref()).await?
@@ -206,6 +194,33 @@ impl Settler {
             Written::Raced => Attempt::Lost,
             written => Attempt::Written(Box::new(Decided { row: read.row, resolver, slots, effect, written })),
         })
+    }
+
+    /// The dead letter of the message at `at`, with the memory that it takes. `None` if retention has deleted the message.
+    async fn letter(
+        &self,
+        partition: PartitionId,
+        at: Offset,
+        group_name: &str,
+        reason: &str,
+    ) -> StoreResult<Result<Option<(NewDeadLetter, Held)>, AckError>> {
+        let Some(mut source) = self.store.letter_source(partition, at, SOURCE_BYTES).await? else {
+            return Ok(Ok(None));
+        };
+        let Ok(held) = self.memory.take(Purpose::Ack, LETTER_COPIES * source.payload_bytes).await else {
+            return Ok(Err(AckError::Pool));
+        };
+        if source.frames.is_empty() {
+            let Some(whole) = self.store.letter_source(partition, at, usize::MAX).await? else { return Ok(Ok(None)) };
+            source = whole;
+        }
+        Ok(Ok(Some((letter_of(source, partition, at, group_name, reason)?, held))))
+    }
+
+    /// The permits for one write to a cursor of this group. `None` if they were not free within the checkout timeout.
+    async fn room(&self, group: GroupId) -> Option<impl Send + '_> {
+        let room = async { (self.rooms.pass(group).await, self.writes.acquire().await) };
+        tokio::time::timeout(self.checkout_timeout, room).await.ok()
     }
 
     /// Looks for what is still missing, and answers.

@@ -4,6 +4,8 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
+use super::retries::{Retries, Wait};
+
 /// What a client says about a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Status {
@@ -49,6 +51,7 @@ pub struct Said {
     pub claim: Claim,
     pub status: Status,
     pub reason: Option<String>,
+    pub delay_ms: Option<u32>,
 }
 
 /// The answer to it: success or an error text, lease released, dlq, noop.
@@ -68,12 +71,11 @@ pub const UNRESOLVABLE: &str =
 pub const REJECTED: &str = "dlq rejected: the message was deleted by retention";
 
 /// Queue options.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 pub struct Options {
     pub retry_limit: i32,
-    /// Whether a charged nack holds the message back (until [`Model::release_held`]).
-    pub holds: bool,
     pub dead_letters: bool,
+    pub retries: Retries,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -99,7 +101,10 @@ struct Lane {
     /// The offsets of the latest delivery. They outlive its lease, but not a seek.
     delivered: Range<usize>,
     budget_used: i32,
-    held: bool,
+    /// The retry delay. It lasts until [`Model::release_held`].
+    held: Option<Wait>,
+    /// By offset: deliveries whose lease expired and was then replaced by another.
+    unanswered: BTreeMap<usize, usize>,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -122,6 +127,10 @@ impl Lane {
     /// The first message that is not behind the cursor.
     fn next(&self) -> usize {
         self.fates.iter().position(|fate| *fate == Fate::Pending).unwrap_or(self.fates.len())
+    }
+
+    fn unanswered(&self, offset: usize) -> usize {
+        self.unanswered.get(&offset).copied().unwrap_or(0)
     }
 
     /// Moves the cursor to `end`. The retry budget belongs to the message at the cursor, so it starts over.
@@ -183,9 +192,23 @@ impl Model {
             }
             return Vec::new();
         }
-        if lane.held {
+        if lane.held.is_some() {
             return Vec::new();
         }
+        if let Some(expired) = lane.lease.take() {
+            (first..expired.end).for_each(|offset| *lane.unanswered.entry(offset).or_default() += 1);
+            let was_alone = lane.delivered == (first..first + 1);
+            if let Some(reason) = self.options.retries.gives_up(lane.unanswered(first), was_alone) {
+                if self.options.dead_letters {
+                    let letter = (first as i64, log.ids[first].clone(), reason, lane.budget_used);
+                    self.letters.entry((partition, group)).or_default().push(letter);
+                }
+                lane.finish_to(first + 1);
+                lane.fates[first] = if self.options.dead_letters { Fate::Filed } else { Fate::Dropped };
+                return self.pop(partition, group, pop, batch);
+            }
+        }
+        let end = if self.options.retries.isolates(lane.unanswered(first)) { first + 1 } else { end };
         if first > lane.next().max(lane.delivered.start) {
             // Retention deleted the message that the failures were charged to.
             lane.budget_used = 0;
@@ -202,7 +225,7 @@ impl Model {
 
     /// Every `retryDelay` is over.
     pub fn release_held(&mut self) {
-        self.lanes.values_mut().for_each(|lane| lane.held = false);
+        self.lanes.values_mut().for_each(|lane| lane.held = None);
     }
 
     /// The group's cursor on a partition goes before the message `next`, or before what is retained if that is later. What
@@ -215,7 +238,8 @@ impl Model {
         let next = next.max(log.stored_from);
         let lane = self.lanes.entry((partition, group)).or_default();
         lane.fates = (0..log.ids.len()).map(|at| if at < next { Fate::Finished } else { Fate::Pending }).collect();
-        (lane.lease, lane.delivered, lane.budget_used, lane.held) = (None, 0..0, 0, false);
+        (lane.lease, lane.delivered, lane.budget_used, lane.held) = (None, 0..0, 0, None);
+        lane.unanswered.clear();
     }
 
     /// The group is gone. Answers how many cursors it had.
@@ -307,14 +331,18 @@ impl Model {
             ended = poison.is_none() && lane.lease.is_some_and(|lease| last + 1 >= lease.end);
         }
         if ended {
-            (lane.budget_used, lane.held) = (0, false);
+            (lane.budget_used, lane.held) = (0, None);
         }
         if let Some((at, signal)) = poison {
             ended = true;
-            if signal == Status::Failed && lane.budget_used < options.retry_limit {
+            let deciding = said.iter().filter(|i| i.status == signal && meant(&i.id).first() == Some(&at));
+            let asked = deciding.filter_map(|i| i.delay_ms).max();
+            if signal == Status::Retry {
+                lane.held = asked.map_or(lane.held, Wait::asked);
+            } else if signal == Status::Failed && lane.budget_used < options.retry_limit {
+                lane.held = asked.map_or(options.retries.wait(lane.budget_used).or(lane.held), Wait::asked);
                 lane.budget_used += 1;
-                lane.held |= options.holds;
-            } else if signal != Status::Retry {
+            } else {
                 let (keep, retries) = (signal == Status::Dlq || options.dead_letters, lane.budget_used);
                 if keep && at < log.stored_from {
                     rejected = Some(at);
@@ -330,7 +358,7 @@ impl Model {
                     let letter = (at as i64, log.ids[at].clone(), reason, retries);
                     self.letters.entry((partition, group.0)).or_default().push(letter);
                 }
-                (lane.budget_used, lane.held) = (0, false);
+                (lane.budget_used, lane.held) = (0, None);
             }
         }
         let released = ended && live.is_some();
@@ -362,10 +390,15 @@ impl Model {
                 lease.map(|lease| lease.pop),
                 lease.is_some_and(|lease| lease.live),
                 lane.budget_used,
-                lane.held,
+                lane.held.is_some(),
             )
         };
         self.lanes.iter().map(|(key, lane)| (*key, row(lane))).collect()
+    }
+
+    /// The retry delay of a group on a partition.
+    pub fn wait(&self, partition: usize, group: usize) -> Option<Wait> {
+        self.lanes.get(&(partition, group))?.held
     }
 
     /// The dead letters as they should be, by (partition, group), in the order of filing.

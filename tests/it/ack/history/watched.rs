@@ -6,7 +6,7 @@ use proptest::prelude::*;
 use proptest::test_runner::TestCaseError;
 
 use super::model::{Model, Row};
-use crate::harness::{Pop, Popped, TestBroker};
+use crate::harness::{Client, Pop, Popped, TestBroker};
 
 /// Partitions of the queue.
 pub const PARTITIONS: usize = 2;
@@ -20,6 +20,8 @@ pub fn name(partition: usize) -> String {
 
 pub struct Watched<'a> {
     pub broker: &'a TestBroker,
+    /// Where requests go: `broker`, or another broker on its database.
+    pub client: Client,
     pub queue: String,
     pub model: Model,
     /// Every delivery: (group, partition, what).
@@ -28,13 +30,13 @@ pub struct Watched<'a> {
 
 impl<'a> Watched<'a> {
     pub fn new(broker: &'a TestBroker, queue: String, model: Model) -> Watched<'a> {
-        Watched { broker, queue, model, pops: Vec::new() }
+        Watched { broker, client: broker.with(&[]), queue, model, pops: Vec::new() }
     }
 
     /// Pops from the oldest message on, and delivers what the model says.
     pub async fn pop(&mut self, partition: usize, group: usize, batch: usize) -> Result<(), TestCaseError> {
         let pop = Pop::partition(&self.queue, &name(partition)).group(GROUPS[group]).all();
-        let popped = self.broker.pop(&pop.batch(batch as i64).lease(3600)).await;
+        let popped = self.client.pop(&pop.batch(batch as i64).lease(3600)).await;
         let expected = self.model.pop(partition, group, self.pops.len(), batch);
         prop_assert_eq!(popped.ids(), expected, "delivered");
         if !popped.is_empty() {
@@ -62,6 +64,9 @@ impl<'a> Watched<'a> {
                         .expect("a lease that no pop was told of")
                 });
                 let held = cursor.held_for.is_some_and(|seconds| seconds > 0.0);
+                if let (Some(wait), Some(left)) = (self.model.wait(partition, group), cursor.held_for) {
+                    assert!(wait.may_have_left(left), "{left} s left of {wait:?}");
+                }
                 let row = (cursor.committed, cursor.batch_end, pop, cursor.leased, cursor.batch_retry_count, held);
                 rows.insert((partition, group), row);
             }

@@ -10,7 +10,7 @@ const FAILED: AckStatus = AckStatus::Signal(Signal::Failed);
 const DLQ: AckStatus = AckStatus::Signal(Signal::Dlq);
 
 fn at(offset: i64, status: AckStatus) -> ResolvedItem {
-    ResolvedItem { status, place: Place::Span { first: Offset(offset), last: Offset(offset) } }
+    ResolvedItem { status, place: Place::Span { first: Offset(offset), last: Offset(offset) }, delay: None }
 }
 
 fn row(retry_count: i32) -> Position {
@@ -18,7 +18,7 @@ fn row(retry_count: i32) -> Position {
 }
 
 fn policy(retry_limit: i32, dead_letters: bool) -> RetryPolicy {
-    RetryPolicy { retry_limit, dead_letters, retry_delay: None }
+    RetryPolicy { retry_limit, dead_letters }
 }
 
 fn effect(items: &[ResolvedItem]) -> Effect {
@@ -42,7 +42,7 @@ fn silence_completes_and_the_end_of_the_batch_releases() {
     assert_eq!(effect(&[at(12, COMPLETED)]), Effect::Advance { to: Offset(12) });
     assert_eq!(effect(&[at(19, COMPLETED)]), Effect::Finish { to: Offset(19) });
     assert_eq!(effect(&[]), Effect::Nothing);
-    let below = ResolvedItem { status: DLQ, place: Place::BelowCursor };
+    let below = ResolvedItem { status: DLQ, place: Place::BelowCursor, delay: None };
     assert_eq!(effect(&[below]), Effect::Nothing);
     assert_eq!(verdict(&Effect::Nothing, below), AckVerdict::AlreadyCommitted);
 }
@@ -50,7 +50,7 @@ fn silence_completes_and_the_end_of_the_batch_releases() {
 #[test]
 fn the_lowest_signal_clamps_and_the_strongest_one_decides() {
     let mixed = [at(10, COMPLETED), at(11, FAILED), at(12, COMPLETED), at(13, COMPLETED)];
-    assert_eq!(effect(&mixed), Effect::Redeliver { to: Offset(10), at: Offset(11), charged: true });
+    assert_eq!(effect(&mixed), Effect::Redeliver { to: Offset(10), at: Offset(11), charged: true, delay: None });
     assert!(mixed.iter().all(|item| verdict(&effect(&mixed), *item) == AckVerdict::Done { dlq: false }));
 
     let tie = [at(11, RETRY), at(11, DLQ), at(11, FAILED), at(11, COMPLETED), at(13, DLQ)];
@@ -77,9 +77,13 @@ fn the_budget_is_retry_limit_redeliveries() {
 
 #[test]
 fn an_id_stored_twice_completes_high_and_fails_low() {
-    let twice = |status| ResolvedItem { status, place: Place::Span { first: Offset(11), last: Offset(15) } };
+    let twice =
+        |status| ResolvedItem { status, place: Place::Span { first: Offset(11), last: Offset(15) }, delay: None };
     assert_eq!(effect(&[twice(COMPLETED)]), Effect::Advance { to: Offset(15) });
-    assert_eq!(effect(&[twice(RETRY)]), Effect::Redeliver { to: Offset(9), at: Offset(11), charged: false });
+    assert_eq!(
+        effect(&[twice(RETRY)]),
+        Effect::Redeliver { to: Offset(9), at: Offset(11), charged: false, delay: None }
+    );
 }
 
 #[test]
@@ -185,7 +189,7 @@ prop_compose! {
                 1 => Place::Unresolvable,
                 _ => Place::Span { first: Offset(first as i64), last: Offset(last as i64) },
             };
-            ResolvedItem { status: status[kind], place }
+            ResolvedItem { status: status[kind], place, delay: None }
         }).collect();
         (start, span, tail, lease, retry_count, policy(retry_limit, dead_letters), items)
     }

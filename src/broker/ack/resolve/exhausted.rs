@@ -1,0 +1,57 @@
+//! Gives up a message that has used up `maxDeliveries`. No consumer sends an ack for it, so a pop asks for this.
+//!
+//! The expired lease stays on the cursor until the dead letter is committed. If this fails or the broker dies, the next claim on any
+//! broker finds the same lease and asks again. The guarded write lets only one of them take effect.
+
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::decision::Effect;
+use super::{Settler, Written, error_of};
+use crate::broker::ack::item::{AckError, LeaseClaim};
+use crate::broker::ack::outcome::{Change, change_of, write_of};
+use crate::ids::{PartitionId, QueueId};
+use crate::store::ack::cursors::RowLease;
+use crate::store::pop::claims::Exhausted;
+
+impl Settler {
+    /// Moves the cursor past the message, and passes the change to `announce`. Returns the queue if a dead letter was stored.
+    pub async fn give_up(
+        &self,
+        partition: PartitionId,
+        group_name: &str,
+        exhausted: Exhausted,
+        announce: impl Fn(Change),
+    ) -> Result<Option<QueueId>, AckError> {
+        let turn = self.turns.pass((partition, xxh3_64(group_name.as_bytes())));
+        let _turn = tokio::time::timeout(self.checkout_timeout, turn).await.map_err(|_| AckError::Pool)?;
+        // A foreign lease matches no row, so the read skips the hashes.
+        let read = self.store.read_span(partition, group_name, LeaseClaim::Foreign).await.map_err(error_of)?;
+        let expired = Some(RowLease { worker: exhausted.lease, live: false });
+        let Some(row) = read.map(|read| read.row).filter(|row| row.lease == expired) else { return Ok(None) };
+        let Some(at) = row.batch_end.filter(|end| *end > row.committed) else { return Ok(None) };
+        let (mut letter, mut _held) = (None, None);
+        if row.dead_letters {
+            let times = if exhausted.deliveries == 1 { "time" } else { "times" };
+            let reason = format!("maxDeliveries reached: delivered {} {times} without an ack", exhausted.deliveries);
+            // If retention has deleted the message, the next claim starts after it.
+            let Some(read) = self.letter(partition, at, group_name, &reason).await.map_err(error_of)?? else {
+                return Ok(None);
+            };
+            (letter, _held) = (Some(read.0), Some(read.1));
+        }
+        let effect = Effect::GiveUp { at, prefix: row.committed, filed: row.dead_letters };
+        let _room = self.room(row.group).await.ok_or(AckError::Pool)?;
+        let written = self.write(&row.guard(partition), &write_of(&effect, &row), letter.as_ref()).await;
+        let written = written.map_err(error_of)?;
+        if written != Written::Raced {
+            announce(change_of(&row, &effect));
+        }
+        if written == Written::Landed && letter.is_none() {
+            tracing::warn!(
+                %partition, group = group_name, offset = at.0,
+                "dropped a message that reached maxDeliveries, because its queue keeps no dead letters"
+            );
+        }
+        Ok((written == Written::Landed && letter.is_some()).then_some(row.queue))
+    }
+}

@@ -1,0 +1,80 @@
+//! The model's rules for retry delays and for `maxDeliveries`, written from `docs/protocol/ack.md`.
+
+use proptest::prelude::*;
+use serde_json::{Value, json};
+
+/// The unit of all delays: so long that none ends during a test, and that the test's own duration hardly shortens one.
+const UNIT_MS: u32 = 36_000_000;
+/// More than a history takes, in seconds.
+const HISTORY_SECONDS_MAX: f64 = 600.0;
+
+/// The queue options that these rules depend on. Zero leaves an option unset.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Retries {
+    delay_ms: u32,
+    backoff: u32,
+    delay_max_ms: u32,
+    max_deliveries: usize,
+}
+
+/// The shortest and the longest that a retry delay may be, in seconds.
+#[derive(Clone, Copy, Debug)]
+pub struct Wait(f64, f64);
+
+impl Wait {
+    /// The wait that an ack's `delayMs` asks for.
+    pub fn asked(delay_ms: u32) -> Option<Wait> {
+        let seconds = f64::from(delay_ms) / 1000.0;
+        (delay_ms > 0).then_some(Wait(seconds, seconds))
+    }
+
+    pub fn may_have_left(self, seconds: f64) -> bool {
+        (self.0 - HISTORY_SECONDS_MAX..=self.1 + 1.0).contains(&seconds)
+    }
+}
+
+/// The `delayMs` of an ack, from a random byte: absent in two of three acks.
+pub fn delay_ms(kind: u8) -> Option<u32> {
+    [0, UNIT_MS / 2, 7 * UNIT_MS].get(usize::from(kind / 10 % 9)).copied()
+}
+
+impl Retries {
+    pub fn drawn() -> impl Strategy<Value = Retries> {
+        let max_deliveries = prop_oneof![1 => Just(0), 2 => 1usize..6];
+        (prop::bool::weighted(0.4), 0u32..4, any::<bool>(), max_deliveries).prop_map(
+            |(holds, backoff, is_capped, max_deliveries)| Retries {
+                delay_ms: if holds { UNIT_MS } else { 0 },
+                backoff,
+                delay_max_ms: if is_capped { UNIT_MS * 5 / 2 } else { 0 },
+                max_deliveries,
+            },
+        )
+    }
+
+    /// Adds them to the options of a `configure` request.
+    pub fn add_to(self, options: &mut Value) {
+        options["retryDelay"] = json!(self.delay_ms);
+        options["retryBackoff"] = json!((self.backoff > 0).then_some(self.backoff));
+        options["retryDelayMax"] = json!(self.delay_max_ms);
+        options["maxDeliveries"] = json!(self.max_deliveries);
+    }
+
+    /// The wait after a charged failure of a message that had failed so often before.
+    pub fn wait(self, failures_before: i32) -> Option<Wait> {
+        let grown = (0..failures_before).fold(self.delay_ms, |ms, _| ms * self.backoff.max(1));
+        let Wait(_, seconds) = Wait::asked(if self.delay_max_ms > 0 { grown.min(self.delay_max_ms) } else { grown })?;
+        Some(Wait(if self.backoff > 1 { 0.8 * seconds } else { seconds }, seconds))
+    }
+
+    /// Whether a message with so many deliveries without an ack is delivered alone.
+    pub fn isolates(self, unanswered: usize) -> bool {
+        self.max_deliveries > 0 && unanswered > 0 && unanswered + 2 >= self.max_deliveries
+    }
+
+    /// The reason for giving such a message up, if it is given up.
+    pub fn gives_up(self, unanswered: usize, was_alone: bool) -> Option<String> {
+        let times = if unanswered == 1 { "time" } else { "times" };
+        (was_alone && (1..=unanswered).contains(&self.max_deliveries))
+            .then(|| format!("maxDeliveries reached: delivered {unanswered} {times} without an ack"))
+    }
+}
