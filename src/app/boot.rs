@@ -130,7 +130,7 @@ impl Boot {
 
 fn passes(error: &StartError) -> bool {
     match error {
-        StartError::Schema(SchemaError::NotNow(_)) => true,
+        StartError::Schema(SchemaError::NotNow(_) | SchemaError::ReadOnly(_)) => true,
         StartError::Store(error) => error.may_pass() || error.is_timeout(),
         _ => false,
     }

@@ -1,27 +1,28 @@
 //! Embedded, forward-only migrations, applied at boot. `sqlx` serialises brokers that boot at once
 //! with an advisory lock and refuses a schema that is newer than this binary.
 
+mod lock_attempts;
+mod requirements;
+
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::pin::pin;
-use std::sync::LazyLock;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use sqlx::migrate::{MigrateError, Migrator};
-use sqlx::{ConnectOptions, Executor, PgConnection, PgExecutor};
+use sqlx::migrate::{Migrate, MigrateError, Migration, Migrator};
+use sqlx::{AssertSqlSafe, ConnectOptions, Executor, PgConnection, PgExecutor, SqlSafeStr};
 use thiserror::Error;
 use tokio::time::timeout;
 
 use crate::store::database::pool::Pool;
 use crate::store::database::session;
+use lock_attempts::{LockAttempts, lock_holders};
+use requirements::Requirements;
 
-/// Noted in a table of our own: the application that shares the database may migrate with `sqlx` too.
-static MIGRATIONS: LazyLock<Migrator> = LazyLock::new(|| {
-    let mut migrations = sqlx::migrate!("./migrations");
-    migrations.create_schema("queen");
-    migrations.dangerous_set_table_name("queen.migrations");
-    migrations
-});
+static MIGRATIONS: Migrator = sqlx::migrate!("./migrations");
+
+/// In the first migration. PostgreSQL requires `CREATE` on the database for it even if the schema exists.
+const CREATE_SCHEMA: &str = "CREATE SCHEMA IF NOT EXISTS queen;";
 
 /// Up to migration 20 they were noted under the library's name.
 const TAKE_OVER: &str = "DO $$ BEGIN \
@@ -41,9 +42,11 @@ enum Noted {
     InOurSchema,
 }
 
-/// A migration may run for as long as its tables are large, and waits for nobody: neither for another broker that migrates, nor
-/// for a lock behind which everybody else would queue.
+/// A migration has no statement timeout. This lock timeout applies to the wait for another broker that migrates, which delays no
+/// other session. The migrations themselves run with a shorter one (`lock_attempts.rs`).
 const SESSION: &str = "SET lock_timeout = '3s'; SET idle_in_transaction_session_timeout = '60s'";
+/// For how long [`apply`] repeats attempts that time out on a lock.
+const LOCKED_MAX: Duration = Duration::from_secs(60);
 /// How often the server is asked whether it is still at a migration.
 const WATCH_EVERY: Duration = Duration::from_secs(10);
 
@@ -53,7 +56,31 @@ pub enum SchemaError {
     /// Another broker migrates it, or somebody holds a lock that a migration needs.
     #[error("the schema is locked by another migration or session: {0}")]
     Locked(#[source] sqlx::Error),
-    /// It does not answer, or only reads: booting goes on when that has passed.
+    /// It accepts no writes, for the reason given. Booting goes on when it does.
+    #[error("the database is read-only: {0}")]
+    ReadOnly(&'static str),
+    /// Its major version is not supported.
+    #[error("the server runs PostgreSQL {0}, and Regent needs version 15 or newer")]
+    TooOld(i32),
+    /// Its encoding cannot hold all text.
+    #[error(
+        "the database has the encoding {0}, and Regent needs UTF8; create a database with \
+         CREATE DATABASE name TEMPLATE template0 ENCODING 'UTF8'"
+    )]
+    Encoding(String),
+    /// The schema does not exist, and this role may not create it.
+    #[error(
+        "the role {0} may not create the schema queen; grant it CREATE on the database, or have the database's owner run \
+         CREATE SCHEMA queen AUTHORIZATION {0}"
+    )]
+    NoSchema(String),
+    /// Triggers are disabled for this role's sessions.
+    #[error(
+        "session_replication_role is replica, which disables Regent's triggers; have a superuser run \
+         ALTER ROLE name SET session_replication_role = origin for the broker's role"
+    )]
+    TriggersDisabled,
+    /// It does not answer: booting goes on when that has passed.
     #[error("the database is unavailable: {0}")]
     NotNow(#[source] sqlx::Error),
     /// It answered and turned us away: no such database, wrong credentials. Or we it: its certificate does not hold.
@@ -76,25 +103,46 @@ pub enum SchemaError {
     Differs(#[source] MigrateError),
 }
 
-/// Brings the database to this binary's schema. Safe when several brokers boot at once: one does it, the others wait for
-/// some seconds and are told [`SchemaError::Locked`].
+/// Brings the database to this binary's schema. Safe when several brokers boot at once: one does it, and the others wait.
+/// Returns [`SchemaError::Locked`] if it could not get a lock for a minute.
 pub async fn apply(pool: &Pool) -> Result<(), SchemaError> {
+    let (began, mut attempts) = (Instant::now(), LockAttempts::new());
+    loop {
+        match attempt(pool, attempts.lock_timeout).await {
+            Err(SchemaError::Locked(_)) if began.elapsed() < LOCKED_MAX => {}
+            done => return done,
+        }
+        let lasting = attempts.failed(lock_holders(pool).await.map_err(unusable)?);
+        if !lasting.is_empty() {
+            let held_by = lasting.join(", ");
+            tracing::warn!(held_by, "the schema migration is waiting for a table lock, and will try again");
+        }
+        tokio::time::sleep(attempts.pause).await;
+    }
+}
+
+/// Connects and reads the state of the database, which must accept writes. Also returns the id of the server's process.
+async fn inspect(pool: &Pool) -> Result<(PgConnection, i32, Requirements, Noted), SchemaError> {
     // Not one of the pool's: a session that may only read when it begins would stay there.
     let options = pool.options().clone();
     let (mut connection, process) = timeout(pool.limits().checkout, connect(&options))
         .await
         .unwrap_or(Err(sqlx::Error::PoolTimedOut))
         .map_err(unusable)?;
-    let noted = timeout(pool.limits().checkout, noted(&mut connection))
+    let inspected = async { Ok((Requirements::read(&mut connection).await?, noted(&mut connection).await?)) };
+    let (database, noted) = timeout(pool.limits().checkout, inspected)
         .await
         .unwrap_or_else(|_| Err(SchemaError::NotNow(sqlx::Error::Io(ErrorKind::TimedOut.into()))))?;
-    // Not `run`: rustc cannot tell that its future can be sent.
-    let mut migrated = pin!(async {
-        if noted == Noted::AsBefore {
-            sqlx::query(TAKE_OVER).execute(&mut connection).await?;
-        }
-        MIGRATIONS.run_direct(None, &mut connection, false).await
-    });
+    database.check_writable()?;
+    Ok((connection, process, database, noted))
+}
+
+async fn attempt(pool: &Pool, lock_timeout: Duration) -> Result<(), SchemaError> {
+    let (mut connection, process, database, noted) = inspect(pool).await?;
+    if noted == Noted::Nowhere {
+        database.check_new_installation()?;
+    }
+    let mut migrated = pin!(migrate(&mut connection, &database, noted, lock_timeout));
     let migrated = loop {
         match timeout(WATCH_EVERY, &mut migrated).await {
             Ok(migrated) => break migrated,
@@ -108,7 +156,44 @@ pub async fn apply(pool: &Pool) -> Result<(), SchemaError> {
             if is_locked { SchemaError::Locked(error) } else { SchemaError::NotNow(error) }
         }
         other => SchemaError::Apply(other),
-    })
+    })?;
+    database.warn();
+    Ok(())
+}
+
+async fn migrate(
+    connection: &mut PgConnection,
+    database: &Requirements,
+    noted: Noted,
+    lock_timeout: Duration,
+) -> Result<(), MigrateError> {
+    // The lock of `sqlx`, which takes it a second time below. It is released when the connection closes.
+    connection.lock().await?;
+    if noted == Noted::InOurSchema && compare(&applied(&mut *connection).await?, embedded()).is_ok() {
+        return Ok(());
+    }
+    if noted == Noted::AsBefore {
+        sqlx::query(TAKE_OVER).execute(&mut *connection).await?;
+    }
+    connection.execute(AssertSqlSafe(format!("SET lock_timeout = {}", lock_timeout.as_millis()))).await?;
+    let mut migrator = Migrator::with_migrations(MIGRATIONS.iter().map(|one| adapted(one, database)).collect());
+    if !database.has_schema {
+        migrator.create_schema("queen");
+    }
+    // A table of our own, because the application that shares the database may migrate with `sqlx` too.
+    migrator.dangerous_set_table_name("queen.migrations");
+    // Not `run`: rustc cannot tell that its future can be sent.
+    migrator.run_direct(None, connection, false).await
+}
+
+/// A migration as this database can run it. It keeps the checksum of its file, which other versions of the broker compare.
+fn adapted(migration: &Migration, database: &Requirements) -> Migration {
+    let mut sql = migration.sql.as_str().replace(CREATE_SCHEMA, "");
+    if !database.is_utf8() {
+        // Only comments and hints contain other characters.
+        sql = sql.replace(|character: char| !character.is_ascii(), "?");
+    }
+    Migration { sql: AssertSqlSafe(sql).into_sql_str(), ..migration.clone() }
 }
 
 async fn connect(options: &sqlx::postgres::PgConnectOptions) -> Result<(PgConnection, i32), sqlx::Error> {
@@ -123,7 +208,7 @@ async fn connect(options: &sqlx::postgres::PgConnectOptions) -> Result<(PgConnec
 async fn is_at_work(pool: &Pool, process: i32) -> Result<bool, sqlx::Error> {
     sqlx::query_scalar(
         "SELECT EXISTS (SELECT 1 FROM pg_stat_activity WHERE pid = $1 \
-           AND (state = 'active' OR state_change > clock_timestamp() - interval '5 seconds'))",
+           AND (state IN ('active', 'disabled') OR state_change > clock_timestamp() - interval '5 seconds'))",
     )
     .bind(process)
     .fetch_one(pool)
@@ -133,18 +218,26 @@ async fn is_at_work(pool: &Pool, process: i32) -> Result<bool, sqlx::Error> {
 /// Checks that the database has this binary's schema, and changes nothing: reading the table of migrations is all that
 /// the role needs.
 pub async fn verify(pool: &Pool) -> Result<(), SchemaError> {
-    let applied = match noted(pool).await? {
+    let (_, _, database, noted) = inspect(pool).await?;
+    let applied = match noted {
         Noted::Nowhere => Vec::new(),
         Noted::AsBefore => return Err(SchemaError::Behind(FIRST_AFTER_TAKE_OVER)),
-        Noted::InOurSchema => {
-            sqlx::query_as("SELECT version, checksum, success FROM queen.migrations ORDER BY version")
-                .fetch_all(pool)
-                .await
-                .map_err(unusable)?
-        }
+        Noted::InOurSchema => applied(pool).await.map_err(unusable)?,
     };
-    let embedded = MIGRATIONS.iter().filter(|migration| !migration.migration_type.is_down_migration());
-    compare(&applied, embedded.map(|migration| (migration.version, migration.checksum.as_ref())).collect())
+    compare(&applied, embedded())?;
+    database.warn();
+    Ok(())
+}
+
+/// The version, checksum and success of each migration that the database has recorded.
+async fn applied(executor: impl PgExecutor<'_>) -> Result<Vec<(i64, Vec<u8>, bool)>, sqlx::Error> {
+    sqlx::query_as("SELECT version, checksum, success FROM queen.migrations ORDER BY version").fetch_all(executor).await
+}
+
+/// The checksums of this binary's migrations, by version.
+fn embedded() -> BTreeMap<i64, &'static [u8]> {
+    let forward = MIGRATIONS.iter().filter(|migration| !migration.migration_type.is_down_migration());
+    forward.map(|migration| (migration.version, migration.checksum.as_ref())).collect()
 }
 
 /// Whether our migrations have been here; an error if somebody else's schema is in their place.
@@ -182,7 +275,11 @@ fn compare(applied: &[(i64, Vec<u8>, bool)], mut embedded: BTreeMap<i64, &[u8]>)
 }
 
 fn unusable(error: sqlx::Error) -> SchemaError {
-    if passes(&error) { SchemaError::NotNow(error) } else { SchemaError::Refused(error) }
+    match &error {
+        sqlx::Error::Database(db) if db.message().contains("session_replication_role") => SchemaError::TriggersDisabled,
+        _ if passes(&error) => SchemaError::NotNow(error),
+        _ => SchemaError::Refused(error),
+    }
 }
 
 /// Whether this may go well later, unchanged: the server cannot be reached, is starting or stopping, has no room, only reads, or

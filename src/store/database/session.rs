@@ -4,7 +4,7 @@
 //! an older server does not know makes the connection fail.
 //!
 //! `default_transaction_read_only` is left alone on purpose. Operators and providers use it to stop writes, for example on a full
-//! disk. `requirements.rs` checks it at boot, together with the settings that a session cannot change.
+//! disk. `migrate/requirements.rs` checks it at boot, together with the settings that a session cannot change.
 
 use std::time::Duration;
 
@@ -59,18 +59,21 @@ const SETTINGS: &[(&str, &str)] = &[
     ("enable_tidscan", "on"),
     ("enable_nestloop", "on"),
     ("enable_sort", "on"),
-    ("enable_incremental_sort", "on"),
     ("enable_hashagg", "on"),
     ("enable_material", "on"),
-    ("enable_memoize", "on"),
     ("from_collapse_limit", "8"),
     ("join_collapse_limit", "8"),
-    // The connection that listens for notifications is idle for as long as no other broker sends one.
-    ("idle_session_timeout", "0"),
 ];
 
-/// The first version that has `transaction_timeout`.
-const TRANSACTION_TIMEOUT_SINCE: u32 = 170_000;
+/// Settings that not every server knows, each with the first version that does. An unsupported server must get as far as the
+/// version check at boot.
+const NEWER_SETTINGS: &[(u32, &str, &str)] = &[
+    (130_000, "enable_incremental_sort", "on"),
+    (140_000, "enable_memoize", "on"),
+    // The connection that listens for notifications is idle for as long as no other broker sends one.
+    (140_000, "idle_session_timeout", "0"),
+    (170_000, "transaction_timeout", "0"),
+];
 
 /// `synchronous_commit` is a startup parameter, which is `off` for lease claims. Where a pooler has discarded it, all connections
 /// commit synchronously: a pooler may hand a server connection to another client, which must never inherit `off`.
@@ -88,10 +91,9 @@ pub async fn configure(wire: &mut PgConnection, statement_timeout: Duration) -> 
         "SET statement_timeout = {}; SET transaction_isolation = 'read committed';",
         statement_timeout.as_millis()
     );
-    if wire.server_version_num().is_some_and(|version| version >= TRANSACTION_TIMEOUT_SINCE) {
-        sql.push_str("SET transaction_timeout = 0;");
-    }
-    sql.extend(SETTINGS.iter().flat_map(|(name, value)| ["SET ", name, " = ", value, ";"]));
+    let version = wire.server_version_num().unwrap_or_default();
+    let known = NEWER_SETTINGS.iter().filter(|(since, ..)| version >= *since).map(|(_, name, value)| (*name, *value));
+    sql.extend(known.chain(SETTINGS.iter().copied()).flat_map(|(name, value)| ["SET ", name, " = ", value, ";"]));
     sql.push_str(CONDITIONAL);
     wire.execute(AssertSqlSafe(sql)).await.map(drop)
 }

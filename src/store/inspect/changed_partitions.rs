@@ -37,7 +37,7 @@ impl Store {
         let (at, is_degraded) = sqlx::query_as(
             "SELECT CASE WHEN a.masked THEN statement_timestamp() - make_interval(secs => $1 / 1000.0) \
                ELSE coalesce(a.oldest, statement_timestamp()) - interval '5 seconds' END, a.masked \
-             FROM (SELECT min(xact_start) AS oldest, coalesce(bool_or(query = '<insufficient privilege>'), false) AS masked \
+             FROM (SELECT min(xact_start) AS oldest, coalesce(bool_or(query = '<insufficient privilege>' OR state = 'disabled'), false) AS masked \
                    FROM pg_stat_activity WHERE datname = current_database() AND pid <> pg_backend_pid()) a",
         )
         .bind(floor_ms as f64)

@@ -1,0 +1,84 @@
+//! How long a migration waits for a table lock, and when it tries again.
+//!
+//! While a migration waits for a lock, every later statement on that table waits behind it. Behind a long transaction, such as a
+//! `pg_dump`, waiting is useless, so attempts are short and the pauses between them grow. If only short transactions or autovacuum
+//! are in the way, the attempts grow too: overlapping transactions never leave a gap, and autovacuum gives way only to a waiter that
+//! stays for `deadlock_timeout`.
+
+use std::time::Duration;
+
+use sqlx::PgExecutor;
+
+const LOCK_TIMEOUTS: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(3));
+const PAUSES: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(5));
+
+/// A transaction that has locked a table of the schema.
+#[derive(Debug, PartialEq, Eq, sqlx::FromRow)]
+pub(super) struct LockHolder {
+    transaction: String,
+    description: String,
+}
+
+/// The transactions that hold locks on the schema's tables. Autovacuum workers, which have no role, are left out.
+pub(super) async fn lock_holders(executor: impl PgExecutor<'_>) -> Result<Vec<LockHolder>, sqlx::Error> {
+    sqlx::query_as(
+        "SELECT DISTINCT l.virtualtransaction AS transaction, \
+           coalesce('process ' || l.pid || coalesce(' (' || nullif(a.application_name, '') || ')', ''), 'a prepared transaction') \
+             AS description \
+         FROM pg_locks l JOIN pg_class c ON c.oid = l.relation LEFT JOIN pg_stat_activity a ON a.pid = l.pid \
+         WHERE l.granted AND l.database = (SELECT oid FROM pg_database WHERE datname = current_database()) \
+           AND c.relnamespace = to_regnamespace('queen') AND (l.pid IS NULL OR a.usesysid IS NOT NULL)",
+    )
+    .fetch_all(executor)
+    .await
+}
+
+/// The state that is carried from one attempt to the next.
+#[derive(Debug)]
+pub(super) struct LockAttempts {
+    /// For the next attempt.
+    pub(super) lock_timeout: Duration,
+    /// Before the next attempt.
+    pub(super) pause: Duration,
+    /// As they were after the last attempt.
+    holders: Option<Vec<LockHolder>>,
+}
+
+impl LockAttempts {
+    pub(super) fn new() -> LockAttempts {
+        LockAttempts { lock_timeout: LOCK_TIMEOUTS.0, pause: PAUSES.0, holders: None }
+    }
+
+    /// Plans the next attempt after one that timed out. Returns the transactions that were in the way of the last two.
+    pub(super) fn failed(&mut self, holders: Vec<LockHolder>) -> Vec<String> {
+        let mut lasting = Vec::new();
+        if let Some(earlier) = &self.holders {
+            lasting.extend(holders.iter().filter(|one| earlier.contains(one)).map(|one| one.description.clone()));
+            self.pause = (self.pause * 2).min(PAUSES.1);
+            self.lock_timeout =
+                if lasting.is_empty() { (self.lock_timeout * 2).min(LOCK_TIMEOUTS.1) } else { LOCK_TIMEOUTS.0 };
+        }
+        self.holders = Some(holders);
+        lasting
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn holder(transaction: u32) -> LockHolder {
+        LockHolder { transaction: transaction.to_string(), description: "pg_dump".to_owned() }
+    }
+
+    #[test]
+    fn attempts_grow_only_while_no_transaction_stays_in_the_way() {
+        let mut attempts = LockAttempts::new();
+        for transaction in 0..10 {
+            assert!(attempts.failed(vec![holder(transaction)]).is_empty());
+        }
+        assert_eq!((attempts.lock_timeout, attempts.pause), (LOCK_TIMEOUTS.1, PAUSES.1));
+        assert_eq!(attempts.failed(vec![holder(9), holder(10)]), ["pg_dump"]);
+        assert_eq!((attempts.lock_timeout, attempts.pause), (LOCK_TIMEOUTS.0, PAUSES.1));
+    }
+}
