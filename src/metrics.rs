@@ -255,6 +255,7 @@ metrics! {
     POOL_MAX = Gauge "regent_db_pool_max", "Limit on pooled connections to PostgreSQL.";
     CONNECTIONS_OPENED = Counter "regent_db_connections_opened_total", "Connections to PostgreSQL opened since the process started.";
     STATEMENT_SECONDS_TOTAL = Histogram(STATEMENT_SECONDS) "regent_db_statement_seconds" ["statement" STATEMENTS], "Duration of round trips to PostgreSQL, by statement. The wait for a connection is included in a standalone statement and in the first statement of a transaction.";
+    VACUUM_BLOCKED_SECONDS = Gauge "regent_db_vacuum_blocked_seconds" ["kind" VACUUM_BLOCKERS, "holder" FREE_TEXT, "fix" FREE_TEXT], "How long the oldest transaction, replication slot or standby of each kind has kept vacuum from removing dead rows. It is 0 while regent doctor has no warning about that kind.";
     STORE_ERRORS = Counter "regent_db_errors_total" ["kind" STORE_ERROR_KINDS], "Failed statements, commits and attempts to get a connection, by kind.";
 }
 

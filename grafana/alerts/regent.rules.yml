@@ -71,6 +71,13 @@ groups:
         annotations:
           summary: "All database connections have been in use for five minutes ({{ $labels.instance }})"
           runbook: docs/runbooks.md#regentpoolexhausted
+      - alert: RegentVacuumBlocked
+        expr: regent_db_vacuum_blocked_seconds > 900
+        labels:
+          severity: warning
+        annotations:
+          summary: "Vacuum has been held back for {{ $value | humanizeDuration }} by {{ $labels.holder }} ({{ $labels.instance }}). {{ $labels.fix }}"
+          runbook: docs/runbooks.md#regentvacuumblocked
       - alert: RegentPopsWaitForTurn
         expr: min_over_time(regent_pop_waiting[5m]) > 0
         for: 5m

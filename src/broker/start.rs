@@ -321,6 +321,7 @@ impl Broker {
         supervisor.repeat("watched_queues", statistics.interval(), self, |broker| async move {
             broker.activity.watched().look(&broker.store).await
         });
+        self.console().vacuum().work(supervisor);
         supervisor.repeat("sweep", SWEEP_EVERY, self, |broker| async move { broker.sweep().await });
         self.limits.work(supervisor);
         workers(supervisor, "queue_contacts", self.queues.contacts());

@@ -98,6 +98,10 @@ pub const CLUSTER: &[&str] = &["cluster"];
 
 /// Background tasks: a series of each comes with it (`supervisor.rs`).
 pub const LOOPS: &[&str] = &[];
+/// What can keep vacuum from removing dead rows.
+pub const VACUUM_BLOCKERS: &[&str] = &["transaction", "prepared_transaction", "replication_slot", "standby_feedback"];
+/// A description for alerts. Its series are rendered for each scrape, so old values do not pile up.
+pub const FREE_TEXT: &[&str] = &[];
 /// Rules of retention, as in its history.
 pub const RETENTION_RULES: &[&str] = &["completed_retention", "retention", "max_wait_time_eviction"];
 /// How a pass of a background task ended.

@@ -1,5 +1,7 @@
 //! Whether a set-up is safe and quick, and what to do where it is not.
 
+pub mod vacuum;
+
 use std::time::{Duration, Instant};
 
 use chrono::{TimeDelta, Utc};
@@ -50,7 +52,7 @@ pub struct Finding {
     /// What was found.
     pub found: String,
     /// What to do; nothing if it is good.
-    pub advice: &'static str,
+    pub advice: String,
 }
 
 /// What is known besides the settings of the server.
@@ -92,7 +94,19 @@ impl Console {
             peers_alive: alive.len(),
             peers_silent: silent.into_iter().map(|peer| peer.name).collect(),
         };
-        Ok(judge(&server, &around))
+        let mut findings = judge(&server, &around);
+        findings.extend(vacuum::findings(&self.vacuum.look().await?));
+        Ok(findings)
+    }
+
+    /// Whether the database responds and is a primary server.
+    pub async fn reaches_primary(&self) -> bool {
+        matches!(self.store.is_standby().await, Ok(false))
+    }
+
+    /// What keeps vacuum from removing dead rows.
+    pub fn vacuum(&self) -> &vacuum::VacuumWatch {
+        &self.vacuum
     }
 }
 
@@ -103,11 +117,11 @@ fn judge(server: &ServerSettings, around: &Around) -> Vec<Finding> {
     let brokers = around.peers_alive as i64 + 1;
     let wanted = i64::from(around.connections_max) * brokers;
     let room = i64::from(server.max_connections) - wanted;
-    let finding = |what, verdict, found, advice| Finding {
+    let finding = |what, verdict, found, advice: &str| Finding {
         what,
         verdict,
         found,
-        advice: if verdict == Good { "" } else { advice },
+        advice: if verdict == Good { String::new() } else { advice.to_owned() },
     };
     vec![
         finding(
@@ -120,6 +134,12 @@ fn judge(server: &ServerSettings, around: &Around) -> Vec<Finding> {
                 if server.is_standby { " (standby server)" } else { "" }
             ),
             "Regent needs PostgreSQL 15 or newer and cannot run on a standby. Point DATABASE_URL at a primary server of a supported version.",
+        ),
+        finding(
+            "encoding",
+            unless(server.encoding == "UTF8", Doubtful),
+            server.encoding.clone(),
+            "Requests fail if a name, key or error message has a character outside this encoding. Dump the database and restore it into one with the encoding UTF8.",
         ),
         finding(
             "database latency",
@@ -149,7 +169,7 @@ fn judge(server: &ServerSettings, around: &Around) -> Vec<Finding> {
             "autovacuum",
             unless(server.autovacuum, Bad),
             on(server.autovacuum),
-            "Set autovacuum = on in PostgreSQL. Every ack leaves a dead row, so tables grow without limit unless they are vacuumed.",
+            "Set autovacuum = on and track_counts = on in PostgreSQL. Every ack leaves a dead row, so tables grow without limit unless they are vacuumed.",
         ),
         finding(
             "connections",
@@ -214,6 +234,7 @@ mod tests {
             fsync: true,
             full_page_writes: true,
             autovacuum: true,
+            encoding: "UTF8".to_owned(),
             shared_buffers: 1_024 * MIB,
             max_wal_size: 4_096 * MIB,
             ..ServerSettings::default()

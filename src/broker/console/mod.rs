@@ -64,12 +64,14 @@ pub struct Console {
     minutes: Lately<(TenantId, Vec<String>), QueueMinutes>,
     broker_minutes: Lately<(DateTime<Utc>, TimeDelta), Vec<BrokerPoint>>,
     database: Lately<(), Arc<DatabaseReport>>,
+    vacuum: doctor::vacuum::VacuumWatch,
 }
 
 impl Console {
     /// Over what the API reads, too.
     pub fn new(store: Store, inspection: Inspection, group_list: GroupList, dead_letters: DeadLetters) -> Console {
         Console {
+            vacuum: doctor::vacuum::VacuumWatch::new(store.clone()),
             store,
             inspection,
             group_list,

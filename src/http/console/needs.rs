@@ -12,6 +12,7 @@ use super::history::{History, pushed, waited};
 use super::text::{State, count, counted, duration, link, mark, moment, rate};
 use crate::broker::admin::dead_letters::causes::{Cause, Hours, LetterChoice};
 use crate::broker::admin::maintenance::Mode;
+use crate::broker::console::doctor::vacuum::Blocker;
 use crate::broker::console::{Groups, QueueOrder, RankedQueue};
 use crate::broker::inspect::groups::GroupTotals;
 use crate::http::state::AppState;
@@ -91,6 +92,8 @@ pub async fn find(state: &AppState, visitor: &Visitor) -> Result<(Vec<Need>, boo
     needs.extend(growing_letters(causes));
     if visitor.rights.sees_cell {
         needs.extend(database(&history, answered_in));
+        let blockers = broker.console().vacuum().look().await?;
+        needs.extend(blockers.iter().filter(|one| one.is_problem()).take(NAMED_MAX).map(blocks_vacuum));
         needs.extend(paused(state, broker.maintenance().is_on(Mode::Pop)));
     }
     needs.sort_by_key(|need| need.state);
@@ -251,6 +254,22 @@ fn database(history: &History, answered_in: TimeDelta) -> Vec<Need> {
         });
     }
     needs
+}
+
+fn blocks_vacuum(blocker: &Blocker) -> Need {
+    Need {
+        id: format!("vacuum-{}", row_id(&[&blocker.holder])),
+        state: State::Warn,
+        title: format!("Vacuum is held back by {}", blocker.holder),
+        why: html! {
+            "PostgreSQL cannot remove dead rows, so tables grow. Age: " (blocker.age()) ". " (blocker.instruction) " "
+            code { (blocker.statement) }
+        },
+        line: html! { span.spark {} },
+        size: (count(blocker.transactions), "transactions old".to_owned()),
+        since: blocker.since,
+        leads_to: ("brokers".to_owned(), "View database"),
+    }
 }
 
 fn paused(state: &AppState, pops_are: bool) -> Vec<Need> {

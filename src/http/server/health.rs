@@ -6,7 +6,6 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use serde_json::json;
 
-use crate::http::error::ApiError;
 use crate::http::routes::{Route, route};
 use crate::http::state::AppState;
 
@@ -26,7 +25,7 @@ const ENGINE: &str = "segments-rust";
 /// `GET /health`: a real database round trip. For readiness: 503 without a database, and from the moment that this broker was told to
 /// stop, though it serves on in both cases.
 pub async fn health(State(state): State<AppState>) -> Response {
-    let database = if ping(&state).await.is_ok() { "connected" } else { "disconnected" };
+    let database = if reaches_primary(&state).await { "connected" } else { "disconnected" };
     let is_ready = database == "connected" && !state.shutdown.is_leaving();
     let (status, word) =
         if is_ready { (StatusCode::OK, "healthy") } else { (StatusCode::SERVICE_UNAVAILABLE, "unhealthy") };
@@ -38,8 +37,9 @@ pub async fn health(State(state): State<AppState>) -> Response {
     (status, Json(body)).into_response()
 }
 
-async fn ping(state: &AppState) -> Result<(), ApiError> {
-    Ok(state.broker()?.ping().await?)
+async fn reaches_primary(state: &AppState) -> bool {
+    let Ok(broker) = state.broker() else { return false };
+    broker.console().reaches_primary().await
 }
 
 /// `GET /status`: the process lives; no database.

@@ -61,9 +61,10 @@ pub async fn prometheus(State(state): State<AppState>) -> Response {
     metrics::gauge!(names::HTTP_CONNECTIONS_MAX).set(connections_max as f64);
     figures(&state).show();
     let per_queue = state.broker.get().map(Broker::watched_queues_exposition).unwrap_or_default();
+    let vacuum = state.broker.get().map(|broker| broker.console().vacuum().exposition()).unwrap_or_default();
     let headers =
         [(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8"), (header::CACHE_CONTROL, "no-cache")];
-    (headers, state.metrics.render() + &per_queue).into_response()
+    (headers, state.metrics.render() + &per_queue + &vacuum).into_response()
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 use chrono::{DateTime, Utc};
 
 use crate::store::Store;
-use crate::store::error::{StoreResult, Timed};
+use crate::store::error::{StoreError, StoreResult, Timed};
 
 /// What the server says of itself.
 #[derive(Clone, Debug, Default, sqlx::FromRow)]
@@ -17,7 +17,9 @@ pub struct ServerSettings {
     pub max_connections: i32,
     pub fsync: bool,
     pub full_page_writes: bool,
+    /// Whether it runs, for which it also needs `track_counts`.
     pub autovacuum: bool,
+    pub encoding: String,
     pub shared_buffers: i64,
     pub max_wal_size: i64,
     /// Indexes whose making was broken off.
@@ -25,6 +27,13 @@ pub struct ServerSettings {
 }
 
 impl Store {
+    /// Whether the server is a standby. Like [`Store::ping`], it waits no longer than for a connection.
+    pub async fn is_standby(&self) -> StoreResult<bool> {
+        let asked = sqlx::query_scalar("SELECT pg_is_in_recovery()").fetch_one(&self.pool).timed("ping");
+        let answer = tokio::time::timeout(self.pool.limits().checkout, asked).await;
+        answer.unwrap_or_else(|_| Err(StoreError::no_answer("ping")))
+    }
+
     /// Reads them.
     pub async fn server_settings(&self) -> StoreResult<ServerSettings> {
         sqlx::query_as(
@@ -32,7 +41,8 @@ impl Store {
                pg_is_in_recovery() AS is_standby, (SELECT count(*) FROM pg_stat_activity WHERE backend_type = 'client backend') \
                  AS connections, current_setting('max_connections')::int AS max_connections, \
                current_setting('fsync')::bool AS fsync, current_setting('full_page_writes')::bool AS full_page_writes, \
-               current_setting('autovacuum')::bool AS autovacuum, \
+               current_setting('autovacuum')::bool AND current_setting('track_counts')::bool AS autovacuum, \
+               current_setting('server_encoding') AS encoding, \
                pg_size_bytes(current_setting('shared_buffers')) AS shared_buffers, \
                pg_size_bytes(current_setting('max_wal_size')) AS max_wal_size, \
                ARRAY(SELECT c.relname::text FROM pg_index i JOIN pg_class c ON c.oid = i.indexrelid \

@@ -12,3 +12,4 @@ pub mod queues;
 pub mod row_meter;
 pub mod state;
 pub mod traces;
+pub mod vacuum;

@@ -1,0 +1,168 @@
+//! Watches what keeps vacuum from removing dead rows, for `regent doctor`, the console and the metrics.
+//!
+//! PostgreSQL gives no start time for replication slots, for standby feedback, or for transactions that the broker's role may not
+//! inspect. Their age counts from when this broker first saw them hold the same transaction id.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use metrics_exporter_prometheus::PrometheusBuilder;
+use parking_lot::Mutex;
+
+use super::{Finding, Severity};
+use crate::broker::error::BrokerResult;
+use crate::metrics::{ALL, VACUUM_BLOCKED_SECONDS, VACUUM_BLOCKERS};
+use crate::store::Store;
+pub use crate::store::inspect::vacuum::Blocker;
+use crate::supervisor::Supervisor;
+
+const LOOK_EVERY: Duration = Duration::from_secs(15);
+/// A blocker is a problem from this age on, in seconds or in transactions.
+const SECONDS_MAX: f64 = 60.0;
+const TRANSACTIONS_MAX: i64 = 50_000;
+/// The same for one that is indirect, where only the time counts.
+const INDIRECT_SECONDS_MAX: f64 = 300.0;
+/// Problems that `regent doctor` lists.
+const FINDINGS_MAX: usize = 10;
+
+impl Blocker {
+    /// Whether it is old enough to need attention.
+    pub fn is_problem(&self) -> bool {
+        if self.is_indirect {
+            self.seconds >= INDIRECT_SECONDS_MAX
+        } else {
+            self.seconds >= SECONDS_MAX || self.transactions >= TRANSACTIONS_MAX
+        }
+    }
+
+    /// Its age in time and in transactions.
+    pub fn age(&self) -> String {
+        let bound = if self.since.is_some() { "" } else { "at least " };
+        let time = match self.seconds as u64 {
+            seconds @ ..120 => format!("{seconds} s"),
+            seconds @ ..7_200 => format!("{} min", seconds / 60),
+            seconds => format!("{} h", seconds / 3_600),
+        };
+        format!("{bound}{time}, {} transactions", self.transactions)
+    }
+
+    fn fix(&self) -> String {
+        format!("{} {}", self.instruction, self.statement)
+    }
+}
+
+/// See the module. A cheap clone.
+#[derive(Clone, Debug)]
+pub struct VacuumWatch {
+    store: Store,
+    latest: Arc<Mutex<Observed>>,
+}
+
+#[derive(Debug, Default)]
+struct Observed {
+    blockers: Vec<Blocker>,
+    /// By holder and horizon.
+    first_seen: HashMap<(String, String), Instant>,
+}
+
+impl Observed {
+    fn update(&mut self, mut blockers: Vec<Blocker>, now: Instant) {
+        let earlier = std::mem::take(&mut self.first_seen);
+        for blocker in blockers.iter_mut().filter(|blocker| blocker.since.is_none()) {
+            let key = (blocker.holder.clone(), blocker.horizon.clone());
+            let first_seen = earlier.get(&key).copied().unwrap_or(now);
+            blocker.seconds = now.saturating_duration_since(first_seen).as_secs_f64();
+            self.first_seen.insert(key, first_seen);
+        }
+        self.blockers = blockers;
+    }
+}
+
+impl VacuumWatch {
+    pub(in crate::broker::console) fn new(store: Store) -> VacuumWatch {
+        VacuumWatch { store, latest: Arc::default() }
+    }
+
+    /// Starts the periodic query.
+    pub fn work(&self, supervisor: &Supervisor) {
+        supervisor.repeat("vacuum_blockers", LOOK_EVERY, self, |watch| async move { watch.look().await.map(drop) });
+    }
+
+    /// Queries the database. The blocker that is the most transactions old comes first.
+    pub async fn look(&self) -> BrokerResult<Vec<Blocker>> {
+        let blockers = self.store.vacuum_blockers().await?;
+        let mut latest = self.latest.lock();
+        latest.update(blockers, Instant::now());
+        Ok(latest.blockers.clone())
+    }
+
+    /// The result of the last query in Prometheus's text format, with one series for each kind of blocker.
+    pub fn exposition(&self) -> String {
+        let recorder = PrometheusBuilder::new().build_recorder();
+        let latest = self.latest.lock();
+        metrics::with_local_recorder(&recorder, || {
+            if let Some(metric) = ALL.iter().find(|metric| metric.name == VACUUM_BLOCKED_SECONDS) {
+                metrics::describe_gauge!(metric.name, metric.help);
+            }
+            for kind in VACUUM_BLOCKERS {
+                let problems = latest.blockers.iter().filter(|one| one.kind == *kind && one.is_problem());
+                let oldest = problems.max_by(|a, b| a.seconds.total_cmp(&b.seconds));
+                let (holder, fix) = oldest.map(|one| (one.holder.clone(), one.fix())).unwrap_or_default();
+                // The exporter does not escape a backslash that looks like an escape.
+                let [holder, fix] = [holder, fix].map(|text| text.replace('\\', r"\\"));
+                metrics::gauge!(VACUUM_BLOCKED_SECONDS, "kind" => *kind, "holder" => holder, "fix" => fix)
+                    .set(oldest.map_or(0.0, |one| one.seconds));
+            }
+        });
+        recorder.handle().render()
+    }
+}
+
+/// One finding for each problem, or a good one that names the oldest blocker.
+pub(super) fn findings(blockers: &[Blocker]) -> Vec<Finding> {
+    let finding = |verdict, found, advice| Finding { what: "vacuum", verdict, found, advice };
+    let problem = |one: &Blocker| {
+        let found = format!("held back by {}; age: {}", one.holder, one.age());
+        let advice = format!("PostgreSQL cannot remove dead rows, so tables grow. {}", one.fix());
+        finding(Severity::Doubtful, found, advice)
+    };
+    let problems: Vec<Finding> =
+        blockers.iter().filter(|one| one.is_problem()).take(FINDINGS_MAX).map(problem).collect();
+    if !problems.is_empty() {
+        return problems;
+    }
+    let found = match blockers.iter().filter(|one| one.seconds >= 1.0).max_by(|a, b| a.seconds.total_cmp(&b.seconds)) {
+        Some(one) => format!("held back only briefly, by {}; age: {}. {}", one.holder, one.age(), one.fix()),
+        None => "not held back".to_owned(),
+    };
+    vec![finding(Severity::Good, found, String::new())]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_blocker_without_a_start_time_ages_until_its_horizon_moves() {
+        let slot = |horizon: &str| Blocker {
+            kind: "replication_slot".to_owned(),
+            holder: "a slot".to_owned(),
+            horizon: horizon.to_owned(),
+            transactions: 7,
+            since: None,
+            seconds: 0.0,
+            is_indirect: false,
+            instruction: String::new(),
+            statement: String::new(),
+        };
+        let (mut observed, start) = (Observed::default(), Instant::now());
+        let mut after = |seconds, horizon| {
+            observed.update(vec![slot(horizon)], start + Duration::from_secs(seconds));
+            (observed.blockers[0].is_problem(), observed.blockers[0].age())
+        };
+        assert_eq!(after(0, "700"), (false, "at least 0 s, 7 transactions".to_owned()));
+        assert_eq!(after(180, "700"), (true, "at least 3 min, 7 transactions".to_owned()));
+        assert_eq!(after(195, "705"), (false, "at least 0 s, 7 transactions".to_owned()));
+    }
+}
