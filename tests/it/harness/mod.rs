@@ -15,6 +15,7 @@ mod raw_http;
 mod repeatable;
 mod rows;
 mod server;
+pub mod unusual;
 
 pub use brokers::{Broker, Road, TestBroker};
 pub use client::{AckResult, Client, PushResult, Reply, encode, numbered};

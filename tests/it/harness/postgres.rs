@@ -14,7 +14,7 @@ use sqlx::{AssertSqlSafe, Connection, Executor, PgConnection, PgPool};
 use tokio::sync::{Mutex, OnceCell};
 
 use super::server::{Server, Upstream};
-use super::{brokers, eventually};
+use super::{brokers, eventually, unusual};
 
 /// Names of emptied databases.
 static SPARE: StdMutex<Vec<String>> = StdMutex::new(Vec::new());
@@ -52,6 +52,8 @@ SELECT md5(string_agg(part, ',' ORDER BY part)) FROM (
 pub struct Database {
     /// What a broker is given.
     pub url: String,
+    /// The URL of `pool`. It differs from `url` in a run on the unusual database.
+    pub own_url: String,
     /// For looking at rows, and for moving a lease's expiry instead of waiting for it.
     pub pool: PgPool,
     name: String,
@@ -101,16 +103,38 @@ impl Database {
         let name = format!("regent_it_{}_{}", std::process::id(), COUNTER.fetch_add(1, Ordering::Relaxed));
         {
             let _turn = ONE_AT_A_TIME.lock().await;
-            admin(&format!("CREATE DATABASE {name} {clause}")).await;
+            let owner = if unusual::is_on() { format!("OWNER {}", unusual::BROKER_ROLE) } else { String::new() };
+            admin(&format!("CREATE DATABASE {name} {clause} {owner}")).await;
         }
         Database::open(name, is_migrated).await
     }
 
     async fn open(name: String, is_migrated: bool) -> Database {
         let url = server().await.url(&name);
-        let options = PgConnectOptions::from_str(&url).unwrap();
+        let (url, own_url) = (as_role(&url, unusual::BROKER_ROLE), as_role(&url, unusual::TEST_ROLE));
+        let options = PgConnectOptions::from_str(&own_url).unwrap();
         let pool = PgPoolOptions::new().max_connections(2).connect_lazy_with(options);
-        Database { url, pool, name, is_migrated }
+        Database { url, own_url, pool, name, is_migrated }
+    }
+
+    /// A database without a schema, in this encoding.
+    pub async fn encoded(encoding: &str) -> Database {
+        Database::create(&format!("TEMPLATE template0 ENCODING '{encoding}' LOCALE 'C'"), false).await
+    }
+
+    /// A connection of an application that shares the database.
+    pub async fn application(&self) -> PgConnection {
+        self.application_with(if unusual::is_on() { unusual::APPLICATION_DEFAULTS } else { &[] }).await
+    }
+
+    /// The same, with these session settings.
+    pub async fn application_with(&self, settings: &[(&str, &str)]) -> PgConnection {
+        let mut connection = PgConnection::connect(&self.own_url).await.unwrap();
+        for &(name, value) in settings {
+            let set = sqlx::query("SELECT set_config($1, $2, false)").bind(name).bind(value);
+            set.execute(&mut connection).await.unwrap();
+        }
+        connection
     }
 
     /// A database, without a schema, of a server that is not the one of this run.
@@ -120,7 +144,7 @@ impl Database {
         connection.close().await.unwrap();
         let url = server.url(name);
         let pool = PgPoolOptions::new().max_connections(2).connect_lazy(&url).unwrap();
-        Database { url, pool, name: name.to_owned(), is_migrated: false }
+        Database { own_url: url.clone(), url, pool, name: name.to_owned(), is_migrated: false }
     }
 
     /// Where its server listens.
@@ -134,7 +158,7 @@ impl Database {
 
     /// Its URL by way of another address.
     pub fn url_at(&self, address: SocketAddr) -> String {
-        Server::of_this_run().url_at(&self.name, address)
+        as_role(&Server::of_this_run().url_at(&self.name, address), unusual::BROKER_ROLE)
     }
 
     /// Ends every connection to it. A connection reports what it has read at the latest when it ends.
@@ -163,7 +187,18 @@ impl Drop for Database {
 
 /// A database without a schema, for tests of booting.
 pub async fn empty_database() -> Database {
-    Database::create("TEMPLATE template0 ENCODING 'UTF8'", false).await
+    if !unusual::is_on() {
+        return Database::create("TEMPLATE template0 ENCODING 'UTF8'", false).await;
+    }
+    // Czech sorts differently from both byte order and English.
+    let db = Database::create("TEMPLATE template0 ENCODING 'UTF8' LOCALE_PROVIDER icu ICU_LOCALE 'cs'", false).await;
+    db.execute("CREATE PUBLICATION everything FOR ALL TABLES").await;
+    db
+}
+
+/// The URL with this role in a run on the unusual database, and unchanged otherwise.
+fn as_role(url: &str, role: &str) -> String {
+    if unusual::is_on() { unusual::url_as(url, role) } else { url.to_owned() }
 }
 
 /// Ends what a stopped broker or a dropped pool may have left connected.
@@ -174,7 +209,21 @@ async fn alone_in(name: &str) {
 
 async fn server() -> &'static Server {
     static SERVER: OnceCell<&'static Server> = OnceCell::const_new();
-    SERVER.get_or_init(|| async { tokio::task::spawn_blocking(Server::of_this_run).await.unwrap() }).await
+    let start = async || {
+        let server = tokio::task::spawn_blocking(Server::of_this_run).await.unwrap();
+        if unusual::is_on() {
+            // Membership lets the broker use what a test creates. Being a superuser is not inherited.
+            let (broker, tests) = (unusual::BROKER_ROLE, unusual::TEST_ROLE);
+            let roles = format!(
+                "{}; CREATE ROLE {tests} LOGIN SUPERUSER PASSWORD '{tests}'; GRANT {tests} TO {broker}",
+                unusual::create_role(broker)
+            );
+            let mut connection = PgConnection::connect(&server.url("postgres")).await.unwrap();
+            connection.execute(AssertSqlSafe(roles)).await.unwrap();
+        }
+        server
+    };
+    SERVER.get_or_init(start).await
 }
 
 /// Runs one statement as the owner of all; answers the rows it touched.

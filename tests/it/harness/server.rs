@@ -78,7 +78,16 @@ impl Server {
         String::from_utf8_lossy(&bytes).into_owned()
     }
 
+    /// A streaming standby of this server, with the same configuration.
+    pub fn standby(&self) -> Server {
+        Server::start_from(Some(self), None, "")
+    }
+
     fn start(tls: Option<&Tls>, settings: &str) -> Server {
+        Server::start_from(None, tls, settings)
+    }
+
+    fn start_from(primary: Option<&Server>, tls: Option<&Tls>, settings: &str) -> Server {
         let bin = binaries();
         let owner = Owner::find();
         let dir = PathBuf::from(format!("/tmp/regent-it-{}", uuid::Uuid::new_v4().simple()));
@@ -87,15 +96,19 @@ impl Server {
         owner.give(&dir);
 
         let data = dir.join("data");
-        let made = owner
-            .command(&bin.join("initdb"), &dir)
-            .args(["--no-sync", "--auth=trust", "--username=postgres", "--encoding=UTF8", "--locale=C", "-D"])
-            .arg(&data)
-            .output()
-            .expect("initdb runs");
-        assert!(made.status.success(), "initdb: {}", String::from_utf8_lossy(&made.stderr));
+        let mut create = owner.command(&bin.join(if primary.is_some() { "pg_basebackup" } else { "initdb" }), &dir);
+        match primary {
+            Some(primary) => {
+                create.args(["--checkpoint=fast", "--write-recovery-conf", "-d", &primary.url("postgres")])
+            }
+            None => create.args(["--auth=trust", "--username=postgres", "--encoding=UTF8", "--locale=C"]),
+        };
+        let made = create.args(["--no-sync", "-D"]).arg(&data).output().expect("PostgreSQL's programs run");
+        assert!(made.status.success(), "{create:?}: {}", String::from_utf8_lossy(&made.stderr));
         let mut config = std::fs::OpenOptions::new().append(true).open(data.join("postgresql.conf")).unwrap();
-        config.write_all(SETTINGS.as_bytes()).unwrap();
+        if primary.is_none() {
+            config.write_all(SETTINGS.as_bytes()).unwrap();
+        }
         writeln!(config, "unix_socket_directories = '{}'", dir.display()).unwrap();
         if let Some(tls) = tls {
             for (name, text) in [("server.crt", &tls.certificate_pem), ("server.key", &tls.key_pem)] {

@@ -287,7 +287,7 @@ async fn every_order_is_paid_once_whoever_dies() {
     let db = Database::migrated().await;
     let mut brokers = [BrokerProcess::on(&db.url).await, BrokerProcess::on(&db.url).await];
     let clients = brokers.iter().map(BrokerProcess::client).collect();
-    trade(seed(), db.url.clone(), clients, async |_, rng| {
+    trade(seed(), db.own_url.clone(), clients, async |_, rng| {
         for _ in rounds(3) {
             rest(Duration::from_millis(rng.random_range(300..1_500))).await;
             let victim = rng.random_range(0..2);

@@ -12,13 +12,13 @@ mod push;
 mod rights;
 
 use serde_json::json;
-use sqlx::{Connection, Executor, PgConnection};
+use sqlx::{Executor, PgConnection};
 
 use crate::harness::{Client, Database, Popped};
 
 /// A connection of an application.
 async fn application(db: &Database) -> PgConnection {
-    PgConnection::connect(&db.url).await.unwrap()
+    db.application().await
 }
 
 /// Pushes one message whose payload names it.

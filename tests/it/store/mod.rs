@@ -1,6 +1,7 @@
 //! Statements, locks and the schema, seen from outside.
 
 mod claims;
+mod foreign;
 mod locks;
 mod plans;
 mod schema;
