@@ -174,6 +174,12 @@ metrics! {
     TRANSACTION_LOST_ANSWERS = Counter "regent_transaction_lost_answers_total", "Transaction commits whose response from PostgreSQL was lost, so that the broker had to look up the outcome.";
     TRANSACTIONS_WAITING = Gauge "regent_transactions_waiting", "Transaction requests waiting for a flush.";
 
+    // Streams.
+    STREAM_CYCLES = Counter "regent_stream_cycles_total" ["outcome" STREAM_CYCLE_OUTCOMES], "Stream cycles by outcome. A cycle commits the state changes, output and ack of one batch.";
+    STREAM_MESSAGES = Counter "regent_stream_messages_total" ["direction" STREAM_DIRECTIONS], "Messages that stream queries consumed from source queues and emitted to sink queues.";
+    STREAM_CLAIMS = Counter "regent_stream_claims_total" ["status" STREAM_CLAIM_STATUS], "Idle partitions that stream workers tried to lease in order to close windows, by result.";
+    STREAM_STATE_BYTES = Gauge "regent_stream_state_bytes", "Disk space that the state of all stream queries takes in PostgreSQL, including indexes.";
+
     // Keys and timers.
     KV_OPERATIONS = Counter "queen_kv_ops_total" ["op" KV_OPS, "outcome" KV_OUTCOMES], "Key-value operations, including those in transactions and for locks, by operation and outcome.";
     KV_BYTES = Counter "queen_kv_bytes_total" ["direction" KV_DIRECTIONS], "Bytes of values read and written by key-value operations.";

@@ -148,6 +148,7 @@ const ROOMS: [&str; 19] = [
     "pop",
     "kv",
     "timers",
+    "streams",
     "transaction",
     "retention",
     "admin",

@@ -222,6 +222,13 @@ groups:
         annotations:
           summary: "The key-value store or timers have been paused for 30 minutes ({{ $labels.instance }})"
           runbook: docs/runbooks.md#regentstatepaused
+      - alert: RegentStreamStateFull
+        expr: increase(regent_stream_cycles_total{outcome="state_too_large"}[10m]) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: "A stream query is stuck because its state has reached a size limit ({{ $labels.instance }})"
+          runbook: docs/runbooks.md#regentstreamstatefull
       - alert: RegentSpoolWaits
         expr: queen_file_buffer_pending > 0
         for: 5m

@@ -5,6 +5,7 @@ pub mod admin;
 pub mod catalog;
 pub mod concurrency;
 pub mod console;
+mod cycles;
 pub mod error;
 pub mod gauges;
 pub mod inspect;
@@ -20,6 +21,7 @@ pub mod spool;
 pub mod staged;
 mod start;
 pub mod statistics;
+pub mod streams;
 pub mod timers;
 pub mod transaction;
 
@@ -95,6 +97,7 @@ pub struct Broker {
     ack: AckPipeline,
     dead_letters: DeadLetters,
     transactions: TransactionPath,
+    streams: streams::Streams,
     keys: KeyReader,
     key_expiry: Expiry,
     kv_quotas: Quotas,

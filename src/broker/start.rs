@@ -63,6 +63,7 @@ use crate::broker::statistics::counters::Activity;
 use crate::broker::statistics::minutes::Minutes;
 use crate::broker::statistics::snapshots::Statistics;
 use crate::broker::statistics::watched_queues::WatchedQueues;
+use crate::broker::streams::Streams;
 use crate::broker::timers::TimerList;
 use crate::broker::timers::alarm::Alarm;
 use crate::broker::timers::fire::TimerFire;
@@ -179,6 +180,8 @@ impl Broker {
             memory: memory.clone(),
             alarm: alarm.clone(),
             read_bytes_max,
+            streams: config.streams,
+            encryption: encryption.clone(),
             quotas: kv_quotas.clone(),
         };
         let timer_fire = TimerFire {
@@ -242,6 +245,7 @@ impl Broker {
             keys: KeyReader::new(store.clone(), share.clone(), read_bytes_max),
             timers: TimerList::new(store.clone(), share),
             key_expiry: Expiry::new(store.clone(), &config.state),
+            streams: Streams::new(store.clone(), encryption.clone(), config),
             kv_quotas,
             timer_fire,
             store,
@@ -323,6 +327,7 @@ impl Broker {
         });
         self.console().vacuum().work(supervisor);
         supervisor.repeat("sweep", SWEEP_EVERY, self, |broker| async move { broker.sweep().await });
+        supervisor.repeat("stream_state", SWEEP_EVERY, &self.streams, |streams| async move { streams.sweep().await });
         self.limits.work(supervisor);
         workers(supervisor, "queue_contacts", self.queues.contacts());
         workers(supervisor, "group_contacts", self.pop.groups.contacts());

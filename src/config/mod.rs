@@ -21,6 +21,7 @@ mod security;
 mod spool;
 mod state;
 mod statistics;
+mod streams;
 #[cfg(test)]
 pub(crate) mod tests;
 mod tls;
@@ -52,6 +53,7 @@ pub use security::SecurityConfig;
 pub use spool::SpoolConfig;
 pub use state::{KeysConfig, QuotasConfig, StateConfig, TimersConfig};
 pub use statistics::StatisticsConfig;
+pub use streams::StreamsConfig;
 pub use tls::TlsConfig;
 pub use traces::TracesConfig;
 pub use transaction::TransactionConfig;
@@ -128,6 +130,10 @@ pub struct Config {
     /// The transaction path.
     #[command(flatten)]
     pub transaction: TransactionConfig,
+
+    /// Stream queries.
+    #[command(flatten)]
+    pub streams: StreamsConfig,
     /// Keys, locks and timers.
     #[command(flatten)]
     pub state: StateConfig,
@@ -267,6 +273,7 @@ impl Config {
         self.fusion.validate(self.postgres.pool_size)?;
         self.state.validate()?;
         self.transaction.validate()?;
+        self.streams.validate()?;
         self.limits.validate(self.http.body_bytes_max)?;
         self.authentication.validate()?;
         self.limits.validate_tenants(self.authentication.tenancy_header)?;

@@ -214,8 +214,8 @@ pub struct TimersConfig {
 #[derive(Debug, Clone, Copy, Args)]
 #[command(next_help_heading = "Quotas for keys and timers")]
 pub struct QuotasConfig {
-    /// Allow a tenant to use the key-value store, locks and timers only after an administrator has given it a quota.
-    /// The default tenant, which serves requests that name no tenant, never needs a quota
+    /// Allow a tenant to use the key-value store, locks, timers and stream queries only after an administrator has
+    /// given it a quota. The default tenant, which serves requests that name no tenant, never needs a quota
     #[arg(long = "kv-require-grant", env = "QUEEN_KV_REQUIRE_GRANT", value_name = "BOOL", default_value = "true",
           num_args = 0..=1, default_missing_value = "true", action = clap::ArgAction::Set, value_parser = boolean)]
     pub require_grant: bool,

@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 
 use axum::Json;
-use axum::http::{HeaderValue, StatusCode, header};
+use axum::http::{HeaderValue, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use serde_json::{Value, json};
 
@@ -115,7 +115,12 @@ pub(super) fn shortened(text: &str) -> Cow<'_, str> {
 }
 
 /// The answer for a path or method that does not exist.
-pub async fn no_such_route() -> Response {
+pub async fn no_such_route(uri: Uri) -> Response {
+    // Still a 404, by which clients recognise a broker without this feature.
+    if uri.path().starts_with("/api/v1/ephemeral/") || uri.path() == "/api/v1/system/ephemeral" {
+        let error = "Regent does not support ephemeral queues; use an ordinary queue with a short retention instead";
+        return (StatusCode::NOT_FOUND, Json(json!({"error": error, "code": "ephemeral_unsupported"}))).into_response();
+    }
     (StatusCode::NOT_FOUND, Json(json!({"error": "Not Found", "code": "no_such_route"}))).into_response()
 }
 

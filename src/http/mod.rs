@@ -16,6 +16,7 @@ pub mod request;
 pub mod routes;
 pub mod server;
 pub mod state;
+pub mod streams;
 pub mod throttle;
 pub mod timers;
 pub mod transaction;

@@ -65,6 +65,21 @@ pub const TRANSACTION_OUTCOMES: &[&str] = &[
 ];
 /// Operations of a transaction.
 pub const TRANSACTION_OPERATION_TYPES: &[&str] = &["push", "ack"];
+/// How a stream cycle ended: committed, rolled back for one of the reasons in its response, or answered with 429 or 5xx.
+pub const STREAM_CYCLE_OUTCOMES: &[&str] = &[
+    "committed",
+    "invalid_lease",
+    "already_committed",
+    "state_too_large",
+    "not_found",
+    "bad_request",
+    "db_error",
+    "unavailable",
+];
+/// Whether messages were the input or the output of a stream query.
+pub const STREAM_DIRECTIONS: &[&str] = &["consumed", "emitted"];
+/// The result of a stream worker's claim on an idle partition.
+pub const STREAM_CLAIM_STATUS: &[&str] = &["claimed", "busy", "backlog", "missing"];
 /// Operations on keys; `putIfAbsent` is a `put`.
 pub const KV_OPS: &[&str] = &["get", "getMany", "getPrefix", "put", "delete", "incr", "check"];
 /// Whether such an operation found something, or was applied.
@@ -254,6 +269,14 @@ pub const STATEMENTS: &[&str] = &[
     "taking timers",
     "walking partitions",
     "watched queues",
+    "claiming idle partitions",
+    "listing stream partitions",
+    "measuring stream state",
+    "reading stream shards",
+    "reading stream state",
+    "registering a stream query",
+    "removing stream state",
+    "writing stream state",
     "writing keys",
     "writing timers",
     OTHER,

@@ -21,6 +21,9 @@ pub struct Quota {
     pub max_timers: Option<i64>,
     /// How far ahead those may be set.
     pub max_horizon_seconds: Option<i64>,
+    /// Stream queries.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub max_queries: Option<i64>,
 }
 
 /// What a tenant keeps, or by how much that has changed.
@@ -73,7 +76,7 @@ impl Store {
     /// The quota of a tenant.
     pub async fn kv_quota(&self, tenant: TenantId) -> StoreResult<Option<Quota>> {
         sqlx::query_as(
-            "SELECT max_rows, max_bytes, max_timers, max_horizon_seconds FROM queen.kv_quota WHERE tenant = $1",
+            "SELECT max_rows, max_bytes, max_timers, max_horizon_seconds, max_queries FROM queen.kv_quota WHERE tenant = $1",
         )
         .bind(tenant.0)
         .fetch_optional(&self.pool)
@@ -86,14 +89,15 @@ impl Store {
         let statement = match quota {
             None => sqlx::query("DELETE FROM queen.kv_quota WHERE tenant = $1").bind(tenant.0),
             Some(quota) => sqlx::query(
-                "INSERT INTO queen.kv_quota (tenant, max_rows, max_bytes, max_timers, max_horizon_seconds) VALUES ($1, $2, $3, $4, $5) \
-                 ON CONFLICT (tenant) DO UPDATE SET max_rows = $2, max_bytes = $3, max_timers = $4, max_horizon_seconds = $5",
+                "INSERT INTO queen.kv_quota (tenant, max_rows, max_bytes, max_timers, max_horizon_seconds, max_queries) VALUES ($1, $2, $3, $4, $5, $6) \
+                 ON CONFLICT (tenant) DO UPDATE SET max_rows = $2, max_bytes = $3, max_timers = $4, max_horizon_seconds = $5, max_queries = $6",
             )
             .bind(tenant.0)
             .bind(quota.max_rows)
             .bind(quota.max_bytes)
             .bind(quota.max_timers)
-            .bind(quota.max_horizon_seconds),
+            .bind(quota.max_horizon_seconds)
+            .bind(quota.max_queries),
         };
         statement.execute(&self.pool).timed("quota of keys").await.map(drop)
     }

@@ -1,6 +1,6 @@
 //! The only place with SQL, and (with `app.rs`) the only one that names `sqlx`.
 //!
-//! **Lock order**, everywhere; several rows of one kind are sorted by their key first: names of keys and timers by number, queues by id,
+//! **Lock order**, everywhere; several rows of one kind are sorted by their key first: names of keys, timers and stream shards by number, queues by id,
 //! groups by id, partitions by id, staged messages by (writer, id), timers, cursors by (partition, group), dead letters by id, new
 //! partitions by (queue, name).
 //!
@@ -46,6 +46,7 @@ pub mod retention;
 pub mod spool;
 pub mod staged;
 pub mod statistics;
+pub mod streams;
 pub mod timers;
 pub mod transaction;
 

@@ -33,8 +33,8 @@ pub enum CursorRead {
     NoConsumer,
     /// Somebody else has the row locked, or has made it a moment ago.
     Busy,
-    /// The row, with the first page of its ackable span.
-    Found(Box<SpanRead>),
+    /// The row with the first page of its ackable span, and the first offset of its latest delivery.
+    Found(Box<SpanRead>, Option<Offset>),
 }
 
 /// The new values of a cursor that this transaction has locked.
@@ -95,7 +95,7 @@ const LOCK_CURSORS: &str = concat!(
 
 /// `statement_timestamp()` is one instant for all rows, after the locks were granted.
 const READ_CURSORS: &str = concat!(
-    "SELECT u.ord, q.id IS NOT NULL AS has_partition, c.partition_id IS NOT NULL AS has_consumer, ",
+    "SELECT u.ord, q.id IS NOT NULL AS has_partition, c.partition_id IS NOT NULL AS has_consumer, c.attempt_start AS delivered_from, ",
     span_columns!("statement_timestamp()"),
     "FROM unnest($1::bigint[], $2::text[]) WITH ORDINALITY AS u (partition_id, name, ord) \
      LEFT JOIN LATERAL (SELECT * FROM queen.log_partitions WHERE",
@@ -136,7 +136,8 @@ impl AppendTx {
                 } else {
                     let span = Box::new(span_of(row)?);
                     let is_ours = locked.contains(&(name.partition.0, span.row.group.0));
-                    if is_ours { CursorRead::Found(span) } else { CursorRead::Busy }
+                    let delivered_from = row.try_get::<Option<i64>, _>("delivered_from")?.map(Offset);
+                    if is_ours { CursorRead::Found(span, delivered_from) } else { CursorRead::Busy }
                 })
             })
             .collect::<Result<_, _>>()

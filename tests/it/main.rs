@@ -29,5 +29,6 @@ mod retention;
 mod statistics;
 mod stopping;
 mod store;
+mod streams;
 mod timers;
 mod transaction;

@@ -26,6 +26,7 @@ pub use crate::store::admin::seek_preview::SeekPreview;
 use crate::store::admin::seeks::SeekTo;
 pub use crate::store::inspect::console::{GroupPlace, QueueAtMinute, QueueOrder, RankedQueue};
 pub use crate::store::inspect::state::{Tallied, Tally};
+use crate::store::streams::queries::QuerySummary;
 pub use groups::Groups;
 pub use messages::MessageList;
 
@@ -56,6 +57,7 @@ pub struct Console {
     places: Lately<PlacePage, Arc<[GroupPlace]>>,
     causes: Lately<LetterChoice, Arc<[Cause]>>,
     tallies: Lately<(Tallied, TenantId, String), Arc<[Tally]>>,
+    stream_queries: Lately<(TenantId, String), Arc<[QuerySummary]>>,
     messages: Lately<MessageFilter, Arc<MessageList>>,
     searches: Lately<Search, Arc<MessageList>>,
     previews: Lately<Seek, Option<SeekPreview>>,
@@ -83,6 +85,7 @@ impl Console {
             places: Lately::default(),
             causes: Lately::default(),
             tallies: Lately::default(),
+            stream_queries: Lately::default(),
             messages: Lately::default(),
             searches: Lately::default(),
             previews: Lately::default(),
@@ -106,6 +109,13 @@ impl Console {
         let (store, first) = (self.store.clone(), from.to_owned());
         let find = async move { Ok(store.tallies(of, tenant, &first, QUEUES_MAX as i64 + 1).await?.into()) };
         self.tallies.ask(&(of, tenant, from.to_owned()), PATIENCE, find).await
+    }
+
+    /// One page of stream queries, and the first of the next.
+    pub async fn stream_queries(&self, tenant: TenantId, from: &str) -> BrokerResult<Option<Arc<[QuerySummary]>>> {
+        let (store, first) = (self.store.clone(), from.to_owned());
+        let find = async move { Ok(store.query_summaries(tenant, &first, QUEUES_MAX as i64 + 1).await?.into()) };
+        self.stream_queries.ask(&(tenant, from.to_owned()), PATIENCE, find).await
     }
 
     /// What every group owes.
@@ -276,5 +286,6 @@ impl Console {
         self.letters.forget();
         self.causes.forget();
         self.tallies.forget();
+        self.stream_queries.forget();
     }
 }

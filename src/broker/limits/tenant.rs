@@ -151,7 +151,7 @@ impl Limited<'_> {
             return Ok(());
         }
         let pushed = self.account.used.lock().storage.pushed;
-        let mut bytes = 0;
+        let mut bytes = store.stream_state_bytes(self.tenant).await?;
         for queue in store.queue_ids_of(self.tenant).await? {
             let mut after: Option<String> = None;
             while let (sizes, Some(last)) = store.sizes_page(queue, after.as_deref(), PARTITIONS_AT_ONCE).await? {

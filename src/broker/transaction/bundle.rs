@@ -13,6 +13,7 @@ use crate::broker::concurrency::memory::Held;
 use crate::broker::kv::quotas::{Demand, Rate, Usage};
 use crate::broker::messages::packed::Packed;
 use crate::broker::push::PushItem;
+use crate::broker::streams::cycle::{Cycle, CycleAnswer, CycleRefusal};
 use crate::broker::timers::repeat::Repeat;
 use crate::broker::{kv, timers};
 use crate::ids::{Offset, PartitionId, TenantId};
@@ -75,6 +76,8 @@ pub struct RiderAnswers {
     pub timers: Vec<timers::Answer>,
     /// By how much their tenant has more in keys.
     pub growth: Usage,
+    /// What a stream cycle reports.
+    pub cycle: CycleAnswer,
 }
 
 /// A decoded request.
@@ -88,6 +91,8 @@ pub struct Bundle<'a> {
     pub hints: &'a [LeaseClaim],
     /// What commits with them.
     pub riders: &'a Arc<Riders>,
+    /// Makes it a stream cycle, which also changes state, acknowledges by position and skips duplicate messages.
+    pub cycle: Option<&'a Arc<Cycle>>,
 }
 
 /// What a committed bundle says about one pushed item.
@@ -99,7 +104,12 @@ pub struct BundlePushed {
     pub minted_id: Uuid,
     /// An earlier item of the same bundle has the same key; this one wrote nothing.
     pub duplicate: bool,
+    /// Where it was stored; `None` for a duplicate.
+    pub offset: Option<Offset>,
 }
+
+/// The id and offset under which a flush stored a message; `None` for a duplicate that a stream cycle skipped.
+pub type Placed = Option<(Uuid, Offset)>;
 
 /// A committed bundle.
 #[derive(Clone, Debug, Default)]
@@ -147,6 +157,9 @@ pub enum Refusal {
     /// It would replace another producer's timer. Only the timers route admits callers with this restriction.
     #[error("a timer of another producer cannot be replaced")]
     ForeignTimer,
+    /// A reason that only a stream cycle can have.
+    #[error(transparent)]
+    Cycle(CycleRefusal),
     /// Anything else.
     #[error("{0}")]
     Database(Arc<str>),
@@ -256,12 +269,14 @@ pub struct Job {
     pub riders: Arc<Riders>,
     /// Its operations on timers, with messages as they are stored.
     pub timers: Vec<timers::Operation>,
+    /// Its stream cycle, if it is one.
+    pub cycle: Option<Arc<Cycle>>,
     /// The memory that it takes: whoever waits may go.
     pub held: Held,
 }
 
 impl Job {
-    /// Bytes that it stores, about. Keys and timers count as if they were large: each takes a lock, too.
+    /// Bytes that it stores, about. Keys, timers and stream state count as if they were large: each takes a lock, too.
     pub fn bytes(&self) -> usize {
         const RIDER_BYTES: usize = 64 << 10;
         let pushed: usize = self.pushes.iter().map(|part| part.packed.body.len()).sum();
@@ -269,15 +284,17 @@ impl Job {
             timers::Operation::Schedule { message, .. } => message.payload.len().max(RIDER_BYTES),
             timers::Operation::Cancel { .. } => RIDER_BYTES,
         });
-        pushed + RIDER_BYTES * self.riders.kv.len() + timed.sum::<usize>()
+        let cycle = self.cycle.as_ref().filter(|cycle| !cycle.changes.is_empty());
+        let state = cycle.map_or(0, |cycle| cycle.stored_bytes().max(RIDER_BYTES));
+        pushed + RIDER_BYTES * self.riders.kv.len() + timed.sum::<usize>() + state
     }
 }
 
 /// What became of a job.
 #[derive(Debug)]
 pub enum Verdict {
-    /// Durable. Per ack part, per item: whether it filed a dead letter; what keys and timers answer; and the ids of the stored messages.
-    Committed(Vec<Vec<bool>>, RiderAnswers, Vec<Uuid>),
+    /// Durable. Per ack part, per item: whether it filed a dead letter; what keys and timers answer; and where the messages are.
+    Committed(Vec<Vec<bool>>, RiderAnswers, Vec<Placed>),
     /// Rolled back; it left nothing.
     Refused(Refusal),
     /// Rolled back: ids of these parts are not in the pages that a flush reads; search for them and come again.

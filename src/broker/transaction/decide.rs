@@ -4,13 +4,14 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use super::bundle::{AckPart, Job, Refusal, Verdict};
+use super::bundle::{AckPart, Job, Placed, Refusal, Verdict};
 use super::flush::part_in;
 use crate::broker::ack::outcome::{Change, change_of, policy_of, position_of, resolved, write_of};
 use crate::broker::ack::resolve::decision::{self, AckStatus, Effect, Place, ResolvedItem};
 use crate::broker::ack::resolve::resolver::{Resolver, Window};
 use crate::broker::ack::resolve::search;
 use crate::broker::messages::append::Append;
+use crate::broker::streams::cycle::{CycleAck, CycleRefusal};
 use crate::ids::{GroupId, Offset, PartitionId, QueueId, TransactionHash};
 use crate::store::StoreResult;
 use crate::store::ack::cursors::{CursorRow, CursorWrite, HashRow, NotBefore, SpanRead};
@@ -40,6 +41,8 @@ struct Found {
     /// The row, accepted bundles included.
     row: CursorRow,
     span: SpanRead,
+    /// The first offset of its latest delivery.
+    delivered_from: Option<Offset>,
     write: Option<CursorWrite>,
     change: Option<Change>,
 }
@@ -57,6 +60,8 @@ pub struct PartEffect {
     pub items: Vec<ResolvedItem>,
     /// The retry count of its dead letter, if it files one.
     pub retry_count: i32,
+    /// Messages that the ack of a stream cycle completes. Such an ack has no `items`.
+    pub by_position: u64,
 }
 
 /// How a bundle looks.
@@ -90,9 +95,13 @@ impl<'a> Decider<'a> {
             CursorRead::NoPartition => Cursor::NoPartition,
             CursorRead::NoConsumer => Cursor::NoConsumer,
             CursorRead::Busy => Cursor::Busy,
-            CursorRead::Found(span) => {
-                Cursor::Found(Box::new(Found { row: span.row.clone(), span: *span, write: None, change: None }))
-            }
+            CursorRead::Found(span, delivered_from) => Cursor::Found(Box::new(Found {
+                row: span.row.clone(),
+                span: *span,
+                delivered_from,
+                write: None,
+                change: None,
+            })),
         };
         self.cursors.entry(partition).or_default().insert(group.clone(), cursor);
     }
@@ -106,7 +115,8 @@ impl<'a> Decider<'a> {
             if !partition.takes(&part.packed) {
                 return Ok(Judged::Not(Verdict::QueueGone));
             }
-            if (0..part.packed.len()).any(|index| partition.stored(&sought, index).is_some()) {
+            // A cycle skips its duplicates: after a rollback, its batch would be redelivered and fail in the same way for ever.
+            if job.cycle.is_none() && (0..part.packed.len()).any(|index| partition.stored(&sought, index).is_some()) {
                 let (queue, partition) = (part.queue.clone(), part.key.name.as_str().into());
                 return Ok(Judged::Not(Verdict::Refused(Refusal::Duplicate { queue, partition })));
             }
@@ -138,6 +148,9 @@ impl<'a> Decider<'a> {
         if !part.fence.admits(&found.row) {
             return refused(Refusal::InvalidLease);
         }
+        if let Some(ack) = job.cycle.as_ref().and_then(|cycle| cycle.ack) {
+            return self.judge_cycle_ack(job, part, found, ack);
+        }
         let Some(items) = self.resolve(job, part, found)? else { return Ok(Ok(None)) };
         if items.iter().any(|item| item.place == Place::Unresolvable) {
             return refused(Refusal::UnknownTransaction);
@@ -145,7 +158,27 @@ impl<'a> Decider<'a> {
         let effect = decision::decide(position_of(&found.row), policy_of(&found.row), items.iter().copied());
         let CursorRow { group, queue, .. } = found.row;
         let retry_count = effect.letter_retry_count(position_of(&found.row));
-        Ok(Ok(Some(PartEffect { group, queue, effect, items, retry_count })))
+        Ok(Ok(Some(PartEffect { group, queue, effect, items, retry_count, by_position: 0 })))
+    }
+
+    /// The ack of a stream cycle, whose lease is live.
+    fn judge_cycle_ack(
+        &self,
+        job: &Job,
+        part: &AckPart,
+        found: &Found,
+        ack: CycleAck,
+    ) -> StoreResult<Result<Option<PartEffect>, Verdict>> {
+        // A partial ack keeps its lease, so only the position of its last message shows that it was already applied.
+        if matches!(ack, CycleAck::Prefix(1..)) {
+            let Some(items) = self.resolve(job, part, found)? else { return Ok(Ok(None)) };
+            if items.iter().any(|item| item.place == Place::BelowCursor) {
+                return Ok(Err(Verdict::Refused(Refusal::Cycle(CycleRefusal::AckRepeated))));
+            }
+        }
+        let (effect, by_position) = ack.effect(&found.row, found.delivered_from);
+        let CursorRow { group, queue, .. } = found.row;
+        Ok(Ok(Some(PartEffect { group, queue, effect, items: Vec::new(), retry_count: 0, by_position })))
     }
 
     fn resolve(&self, job: &Job, part: &AckPart, found: &Found) -> StoreResult<Option<Vec<ResolvedItem>>> {
@@ -206,18 +239,21 @@ impl<'a> Decider<'a> {
         Ok(())
     }
 
-    /// Accepts a bundle that was judged fit. Returns the ids of its stored messages, part by part.
-    pub fn accept(&mut self, job: &Job, effects: &[PartEffect]) -> Vec<uuid::Uuid> {
-        let mut ids = Vec::new();
+    /// Accepts a bundle that was judged fit. Returns where its messages are, part by part.
+    pub fn accept(&mut self, job: &Job, effects: &[PartEffect]) -> Vec<Placed> {
+        let mut placed = Vec::new();
         for part in &job.pushes {
             let Some(sought) = part_in(&self.append, part) else { continue };
             let Some(partition) = self.append.partition_mut(sought.nth) else { continue };
-            if self.cursors.contains_key(&partition.id()) {
-                let row = hash_row(partition.last_offset().next(), &part.packed.hashes);
-                self.runs.entry(partition.id()).or_default().push(row);
-            }
+            let (base, first) = (partition.last_offset().next(), placed.len());
             for index in 0..part.packed.len() {
-                ids.push(partition.add(&sought, index).1);
+                let is_new = job.cycle.is_none() || partition.stored(&sought, index).is_none();
+                placed.push(is_new.then(|| partition.add(&sought, index)).map(|(offset, id)| (id, offset)));
+            }
+            if self.cursors.contains_key(&partition.id()) {
+                let stored = part.packed.hashes.iter().zip(&placed[first..]).filter(|(_, placed)| placed.is_some());
+                let hashes: Vec<TransactionHash> = stored.map(|(hash, _)| *hash).collect();
+                self.runs.entry(partition.id()).or_default().push(hash_row(base, &hashes));
             }
         }
         for (part, effect) in job.acks.iter().zip(effects) {
@@ -226,7 +262,7 @@ impl<'a> Decider<'a> {
                 found.take(&effect.effect);
             }
         }
-        ids
+        placed
     }
 
     /// How the cursors move, and what that changes for others.

@@ -1,6 +1,6 @@
 //! One transaction flush: many bundles, one database transaction.
 //!
-//! Locks: names of keys and timers; every partition pushed to, by id; timers; every cursor acked, by (partition, group). Everything is decided under
+//! Locks: names of keys, timers and stream shards; every partition pushed to, by id; timers; every cursor acked, by (partition, group). Everything is decided under
 //! these locks, so what is written equals what the bundles would have done one after the other.
 
 use std::collections::BTreeSet;
@@ -15,9 +15,13 @@ use crate::broker::ack::resolve::decision::{self, AckStatus, AckVerdict, Effect,
 use crate::broker::concurrency::memory::{Held, Memory, Purpose};
 use crate::broker::kv::changes::{self as keys, Keys};
 use crate::broker::messages::append::{self, Append, Finished, LostCommit, Making, Part, Writing};
+use crate::broker::messages::encryption::Encryption;
 use crate::broker::messages::hash_cache::DedupMemory;
 use crate::broker::messages::landed::Landed;
+use crate::broker::streams::changes::{self as shards, Shards};
+use crate::broker::streams::cycle::CycleAnswer;
 use crate::broker::timers::changes::{self as timers, Timers};
+use crate::config::StreamsConfig;
 use crate::ids::{GroupId, PartitionId, QueueId};
 use crate::store::messages::partitions::PartitionKey;
 use crate::store::messages::segments::{AppendTx, Opening};
@@ -64,6 +68,10 @@ pub struct Tools<'a> {
     pub room: &'a Memory,
     /// Where a bundle's reads of many keys stop.
     pub read_bytes_max: usize,
+    /// Limits on the state of stream queries.
+    pub streams: StreamsConfig,
+    /// Encrypts that state.
+    pub encryption: &'a Encryption,
 }
 
 /// Runs the jobs in one transaction. An error means that nothing was committed.
@@ -87,11 +95,13 @@ async fn flush_once(
 ) -> StoreResult<Flushed> {
     let pushed: BTreeSet<&PartitionKey> = jobs.iter().flat_map(|job| &job.pushes).map(|part| &part.key).collect();
     let partitions = pushed.into_iter().cloned().collect();
-    let Tools { writing, room, read_bytes_max } = tools;
+    let Tools { writing, room, read_bytes_max, streams, encryption } = tools;
     let on_keys: Vec<_> = jobs.iter().map(|job| (job.tenant, job.riders.kv.as_slice())).collect();
     let on_timers: Vec<_> = jobs.iter().map(|job| (job.tenant, job.timers.as_slice())).collect();
     let mut names: BTreeSet<i64> = on_keys.iter().flat_map(|(tenant, all)| keys::locks(*tenant, all)).collect();
     names.extend(on_timers.iter().flat_map(|(tenant, all)| timers::locks(*tenant, all)));
+    let cycles: Vec<_> = jobs.iter().filter_map(|job| Some((job.tenant, job.cycle.as_deref()?))).collect();
+    names.extend(cycles.iter().filter_map(|(tenant, cycle)| shards::lock(*tenant, cycle)));
     let names: Vec<i64> = names.into_iter().collect();
     let mut append = Append::begin(store, writing, memory, partitions, &names, opening, making).await?;
     let parts: Vec<Part<'_>> =
@@ -100,6 +110,7 @@ async fn flush_once(
     let mut state = Decider::new(append);
     let mut keys = Keys::read(state.tx(), &on_keys, read_bytes_max).await?;
     let mut timers = Timers::read(state.tx(), &on_timers).await?;
+    let mut shards = Shards::read(state.tx(), &cycles, streams, encryption).await?;
     read_cursors(jobs, &mut state).await?;
 
     let mut verdicts = Vec::with_capacity(jobs.len());
@@ -109,10 +120,14 @@ async fn flush_once(
     for (nth, job) in jobs.iter().enumerate() {
         let mut counts = Vec::new();
         // Keys come first: a marker that is lost is reported before whatever else is wrong.
-        let decided = match keys.judge(job.tenant, &job.riders.kv) {
+        let decided = keys.judge(job.tenant, &job.riders.kv).map_err(Refusal::Precondition).and_then(|decided| {
+            let cycle = job.cycle.as_deref().map(|cycle| shards.judge(job.tenant, cycle, !job.pushes.is_empty()));
+            Ok((decided, cycle.transpose().map_err(Refusal::Cycle)?))
+        });
+        let (decided, cycle) = match decided {
             Ok(decided) => decided,
-            Err(lost) => {
-                verdicts.push(Verdict::Refused(Refusal::Precondition(lost)));
+            Err(refusal) => {
+                verdicts.push(Verdict::Refused(refusal));
                 acked.push(counts);
                 continue;
             }
@@ -125,7 +140,7 @@ async fn flush_once(
                 Ok((filed, held)) => {
                     letters.extend(filed);
                     letters_held.extend(held);
-                    let ids = state.accept(job, &effects);
+                    let placed = state.accept(job, &effects);
                     firm = firm.min(nth);
                     counts = effects.iter().map(counted).collect();
                     meter().signals_below.increment(signals_below(&effects) as u64);
@@ -133,8 +148,12 @@ async fn flush_once(
                         growth: decided.growth,
                         kv: keys.accept(job.tenant, decided),
                         timers: timers.accept(job.tenant, &job.timers),
+                        cycle: cycle.map_or_else(CycleAnswer::default, |cycle| CycleAnswer {
+                            queue: shards.accept(cycle, job.acks.first().map(|part| &*part.group)),
+                            completed: effects.iter().map(|effect| effect.by_position).sum(),
+                        }),
                     };
-                    Verdict::Committed(effects.iter().map(dead_lettered).collect(), riders, ids)
+                    Verdict::Committed(effects.iter().map(dead_lettered).collect(), riders, placed)
                 }
             },
         });
@@ -148,6 +167,7 @@ async fn flush_once(
         state.tx().file_letters(&letters).await?;
     }
     let rides_along = keys.write(state.tx()).await? | timers.write(state.tx()).await? | !moves.is_empty();
+    let rides_along = rides_along | shards.write(state.tx(), store.ids()).await?;
     let landed = match state.into_append().finish(rides_along).await? {
         Finished::Done(landed) => landed,
         Finished::Lost(lost) => {
@@ -219,10 +239,10 @@ async fn letters_of(
     Ok(Ok((filed, helds)))
 }
 
-fn counted(PartEffect { group, queue, items, .. }: &PartEffect) -> Acked {
+fn counted(PartEffect { group, queue, items, by_position, .. }: &PartEffect) -> Acked {
     let completed = items.iter().filter(|item| item.status == AckStatus::Completed).count();
     let failed = (items.len() - completed) as u64;
-    Acked { group: *group, queue: *queue, completed: completed as u64, failed }
+    Acked { group: *group, queue: *queue, completed: completed as u64 + by_position, failed }
 }
 
 fn dead_lettered(PartEffect { effect, items, .. }: &PartEffect) -> Vec<bool> {

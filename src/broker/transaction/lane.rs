@@ -16,13 +16,14 @@ use crate::broker::concurrency::memory::Memory;
 use crate::broker::kv;
 use crate::broker::kv::quotas::Quotas;
 use crate::broker::messages::append::Writing;
+use crate::broker::messages::encryption::Encryption;
 use crate::broker::messages::hash_cache::DedupMemory;
 use crate::broker::notify::announcer::Announcer;
 use crate::broker::statistics::counters::Activity;
 use crate::broker::statistics::minutes::Count;
 use crate::broker::timers::Status;
 use crate::broker::timers::alarm::Alarm;
-use crate::config::Config;
+use crate::config::{Config, StreamsConfig};
 use crate::ids::{GroupId, QueueId};
 use crate::store::messages::segments::Opening;
 use crate::store::{Store, StoreError, StoreResult};
@@ -55,6 +56,10 @@ pub struct Lane {
     pub alarm: Alarm,
     /// Where a bundle's reads of many keys stop.
     pub read_bytes_max: usize,
+    /// Limits on the state of stream queries.
+    pub streams: StreamsConfig,
+    /// Encrypts that state.
+    pub encryption: Encryption,
     /// Told what tenants keep more of.
     pub quotas: Quotas,
 }
@@ -121,7 +126,13 @@ impl Lane {
         mut opening: Opening,
     ) -> StoreResult<Vec<Verdict>> {
         let jobs: Vec<&Job> = batch.iter().map(|waiting| &waiting.job).collect();
-        let tools = Tools { writing: &self.writing, room: &self.memory, read_bytes_max: self.read_bytes_max };
+        let tools = Tools {
+            writing: &self.writing,
+            room: &self.memory,
+            read_bytes_max: self.read_bytes_max,
+            streams: self.streams,
+            encryption: &self.encryption,
+        };
         let mut pauses = PAUSES_MS.into_iter();
         loop {
             let started = Instant::now();
@@ -180,10 +191,12 @@ impl Lane {
         let activity = &self.activity;
         for ((job, verdict), acked) in jobs.iter().zip(verdicts).zip(acked) {
             self.note_riders(job, verdict);
-            let Verdict::Committed(filed, ..) = verdict else { continue };
+            let Verdict::Committed(filed, _, placed) = verdict else { continue };
             let (mut queues, mut groups) = (BTreeMap::<QueueId, u64>::new(), BTreeMap::<GroupId, (u64, u64)>::new());
+            let mut placed = placed.iter();
             for part in &job.pushes {
-                *queues.entry(part.key.queue).or_default() += part.packed.len() as u64;
+                let stored = placed.by_ref().take(part.packed.len()).flatten().count();
+                *queues.entry(part.key.queue).or_default() += stored as u64;
             }
             for Acked { group, completed, failed, .. } in acked {
                 let counts = groups.entry(*group).or_default();

@@ -1,5 +1,5 @@
 //! Transactions: all pushes and acks of a bundle commit, or none (I10), and with them changes of keys and timers, which come this way also
-//! when they come alone.
+//! when they come alone. A stream cycle is a bundle that also changes the state of its query.
 //!
 //! ```text
 //! transact ── prepare ── intake ── lane: one database transaction for many bundles ── answer
@@ -37,7 +37,7 @@ use crate::ids::{NAME_BYTES_MAX, PartitionId, TenantId};
 use crate::store::ack::cursors::CursorRow;
 use crate::store::messages::partitions::PartitionKey;
 use crate::store::{Store, StoreError};
-use bundle::{AckPart, Fence, Job, PushPart, Searched, Verdict, Waiting};
+use bundle::{AckPart, Fence, Job, Placed, PushPart, Searched, Verdict, Waiting};
 pub use bundle::{Bundle, BundleAck, BundlePushed, Committed, Refusal, RiderAnswers, Riders};
 use lane::Lanes;
 use meter::meter;
@@ -105,7 +105,7 @@ impl TransactionPath {
         riders: &Arc<Riders>,
         producer: Producer<'_>,
     ) -> BrokerResult<Result<RiderAnswers, Refusal>> {
-        let bundle = Bundle { pushes: Vec::new(), acks: &[], hints: &[], riders };
+        let bundle = Bundle { pushes: Vec::new(), acks: &[], hints: &[], riders, cycle: None };
         Ok(self.run(&bundle, producer).await?.map(|committed| committed.riders))
     }
 
@@ -114,7 +114,12 @@ impl TransactionPath {
         KeyWriter { transactions: self, producer }
     }
 
-    async fn run<'a>(&self, bundle: &Bundle<'a>, producer: Producer<'_>) -> BrokerResult<Result<Committed, Refusal>> {
+    /// Carries out a bundle without counting it as a transaction request.
+    pub(super) async fn run<'a>(
+        &self,
+        bundle: &Bundle<'a>,
+        producer: Producer<'_>,
+    ) -> BrokerResult<Result<Committed, Refusal>> {
         let partition = |item: &crate::broker::push::PushItem<'a>| (producer.queue(item.queue), item.partition);
         let pushed: Vec<_> = bundle.pushes.iter().map(partition).collect();
         self.spool.let_pass(&pushed).await?;
@@ -131,8 +136,8 @@ impl TransactionPath {
                 let (back, verdict) = self.submit(job).await?;
                 job = back;
                 match verdict {
-                    Verdict::Committed(parts, riders, ids) => {
-                        return Ok(Ok(Committed { riders, ..committed(bundle, minted, ids, &job, parts) }));
+                    Verdict::Committed(parts, riders, placed) => {
+                        return Ok(Ok(Committed { riders, ..committed(bundle, minted, placed, &job, parts) }));
                     }
                     Verdict::Refused(refusal) => return Ok(Err(refusal)),
                     Verdict::NoDatabase => return Err(StoreError::no_answer("transaction").into()),
@@ -212,7 +217,16 @@ impl TransactionPath {
         }
         let (tenant, riders) = (producer.tenant, bundle.riders.clone());
         let timers = timers::prepare(&self.queues, &self.encryption, &producer, &riders.timers).await?;
-        Ok(Ok(Job { pushes, acks, doomed, tenant, riders, timers, held: producer.held.clone() }))
+        Ok(Ok(Job {
+            pushes,
+            acks,
+            doomed,
+            tenant,
+            riders,
+            timers,
+            cycle: bundle.cycle.cloned(),
+            held: producer.held.clone(),
+        }))
     }
 
     /// The acks by cursor, and the first reason why one of them can never be carried out.
@@ -332,17 +346,27 @@ fn distinct(claims: impl Iterator<Item = LeaseClaim>) -> Vec<LeaseClaim> {
 fn committed(
     bundle: &Bundle<'_>,
     mut minted: Vec<Uuid>,
-    stored: Vec<Uuid>,
+    placed: Vec<Placed>,
     job: &Job,
     parts: Vec<Vec<bool>>,
 ) -> Committed {
     let (groups, followers) = group_items(&bundle.pushes);
-    // The flush replaces ids that would be out of order in their partition.
-    groups.iter().flat_map(|group| &group.items).zip(stored).for_each(|(nth, id)| minted[*nth] = id);
+    let mut offsets = vec![None; minted.len()];
+    for (nth, placed) in groups.iter().flat_map(|group| &group.items).zip(placed) {
+        // The flush replaces ids that would be out of order in their partition.
+        if let Some((id, offset)) = placed {
+            (minted[*nth], offsets[*nth]) = (id, Some(offset));
+        }
+    }
     let leaders: HashMap<usize, usize> = followers.into_iter().collect();
     let pushed = |(nth, own): (usize, &Uuid)| {
         let leader = leaders.get(&nth).and_then(|leader| minted.get(*leader));
-        BundlePushed { message_id: *leader.unwrap_or(own), minted_id: *own, duplicate: leader.is_some() }
+        BundlePushed {
+            message_id: *leader.unwrap_or(own),
+            minted_id: *own,
+            duplicate: leader.is_some(),
+            offset: offsets[nth],
+        }
     };
     let mut dead_lettered = vec![false; bundle.acks.len()];
     for (part, flags) in job.acks.iter().zip(parts) {

@@ -71,7 +71,7 @@ pub async fn quota(State(state): State<AppState>, Path(tenant): Path<String>) ->
 /// `PUT /api/v1/system/kv-timers/quotas/:tenant`.
 pub async fn grant(state: State<AppState>, tenant: Path<String>, body: CommandBody) -> Result<Response, ApiError> {
     let new: Quota = serde_json::from_slice(&body).map_err(ApiError::bad_body)?;
-    if [new.max_rows, new.max_bytes, new.max_timers, new.max_horizon_seconds]
+    if [new.max_rows, new.max_bytes, new.max_timers, new.max_horizon_seconds, new.max_queries]
         .into_iter()
         .flatten()
         .any(i64::is_negative)
@@ -101,7 +101,8 @@ fn quota_shape() -> Value {
     object(
         &[],
         json!({"maxRows": integer("Maximum number of keys; omit for no limit"), "maxBytes": integer("Maximum total size of the keys' values in bytes; omit for no limit"),
-               "maxTimers": integer("Maximum number of pending timers; omit for no limit"), "maxHorizonSeconds": integer("How many seconds ahead a timer may be scheduled; omit for no tenant limit")}),
+               "maxTimers": integer("Maximum number of pending timers; omit for no limit"), "maxHorizonSeconds": integer("How many seconds ahead a timer may be scheduled; omit for no tenant limit"),
+               "maxQueries": integer("Maximum number of stream queries; omit for no limit")}),
     )
 }
 

@@ -36,6 +36,7 @@ pub enum Tab {
     DeadLetters,
     Keys,
     Timers,
+    Streams,
     Brokers,
     Audit,
 }
@@ -170,6 +171,7 @@ async fn navigation(state: &AppState, visitor: &Visitor, page: &Page) -> Result<
         (entry(Tab::DeadLetters, "dead-letters", "Dead letters", number(totals.map(|totals| totals.dead_letters))))
         (entry(Tab::Keys, "keys", "Keys and locks", html! {}))
         (entry(Tab::Timers, "timers", "Timers", html! {}))
+        (entry(Tab::Streams, "streams", "Streams", html! {}))
         @if visitor.rights.may("brokers") { (entry(Tab::Brokers, "brokers", "Brokers", html! {})) }
         @if visitor.rights.may("audit") { (entry(Tab::Audit, "audit", "Audit trail", html! {})) }
         (visitor.rights.badge())

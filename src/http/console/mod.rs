@@ -22,6 +22,7 @@ pub mod queues;
 mod rights;
 pub mod sign_in;
 pub mod state;
+pub mod streams;
 mod switches;
 mod text;
 

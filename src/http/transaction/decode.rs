@@ -88,6 +88,7 @@ impl<'a> Request<'a> {
             acks: &self.acks,
             hints: &self.hints,
             riders: &self.riders,
+            cycle: None,
         }
     }
 

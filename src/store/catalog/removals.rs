@@ -8,6 +8,7 @@ use crate::ids::{GroupId, QueueId, QueueName, TenantId};
 use crate::store::error::{StoreResult, Timed};
 use crate::store::retention::empty_partitions::{delete_partitions, lock_cursors_of};
 use crate::store::retention::steps::StepBounds;
+use crate::store::streams::removal::remove_state_of;
 use crate::store::{Connection, Store, Transaction};
 
 /// An entry of `queen.removals`.
@@ -60,10 +61,11 @@ const DELETE_LOG: &str = "WITH p AS MATERIALIZED ( \
          SELECT id, after AS log_start, NULL AS txns_start FROM segments UNION ALL SELECT id, NULL, after FROM hashes) d \
        GROUP BY id) s WHERE l.id = ANY (ARRAY[s.id])";
 
-/// Locked partitions without segments and hashes.
+/// Locked partitions without segments, hashes and stream state.
 const BARE: &str = "SELECT p.id FROM queen.log_partitions p WHERE p.id = ANY($1) \
        AND (SELECT 1 FROM queen.log_segments s WHERE s.partition_id = p.id AND s.base_offset >= p.log_start LIMIT 1) IS NULL \
-       AND (SELECT 1 FROM queen.log_txns t WHERE t.partition_id = p.id AND t.base_offset >= p.txns_start LIMIT 1) IS NULL";
+       AND (SELECT 1 FROM queen.log_txns t WHERE t.partition_id = p.id AND t.base_offset >= p.txns_start LIMIT 1) IS NULL \
+       AND (SELECT 1 FROM queen.stream_shards t WHERE t.partition_id = p.id LIMIT 1) IS NULL";
 
 /// Cursors of group $2 on partitions, if they are not locked. Answers how many are left.
 const DELETE_CURSORS: &str = "WITH free AS MATERIALIZED ( \
@@ -279,13 +281,14 @@ async fn remove_partitions(tx: &mut Connection, page: &Page, bounds: StepBounds)
         .timed("removing rows")
         .await?
         .rows_affected();
+    let had_state = remove_state_of(tx, &locked, bounds.rows_max).await?;
     let bare: Vec<i64> = sqlx::query_scalar(BARE).bind(&locked).fetch_all(&mut *tx).timed("removing rows").await?;
     let gone = lock_cursors_of(&mut *tx, &bare).await?;
     delete_partitions(&mut *tx, &gone).await?;
     if gone.len() == page.partitions.len() {
         pass(tx, page).await?;
     }
-    Ok(if emptied > 0 || !gone.is_empty() { Removed::Some } else { Removed::Busy })
+    Ok(if emptied > 0 || had_state || !gone.is_empty() { Removed::Some } else { Removed::Busy })
 }
 
 /// What is keyed to the queue itself, and at last the entry.

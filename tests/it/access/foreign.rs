@@ -72,12 +72,18 @@ impl Things {
         ] {
             owner.post_json(target, &json!({ "operations": [operation] })).await.expect(200);
         }
+        let query = json!({ "name": queue, "source_queue": queue, "sink_queue": PRIVATE, "config_hash": "h" });
+        let stream = owner.post_json("/streams/v1/queries", &query).await.expect(200).json()["query_id"].take();
+        let cycle = json!({ "query_id": stream, "partition_id": popped.partition_id,
+                            "state_ops": [{ "type": "upsert", "key": "k", "value": CONTENT }] });
+        owner.post_json("/streams/v1/cycle", &cycle).await.expect(200);
         let told = async |target, at| owner.get(target).await.json().pointer(at).unwrap().as_str().unwrap().to_owned();
         owner.post("/api/v1/dlq/delete", r#"{"text":"matches nothing"}"#).await.expect(202);
         Things(vec![
             ("$job", told("/api/v1/dlq/jobs", "/jobs/0/id").await),
             ("$letter", told("/api/v1/dlq", "/messages/0/id").await),
             ("$cause", told("/api/v1/dlq/causes", "/causes/0/key").await),
+            ("$stream", stream.as_str().unwrap().to_owned()),
             ("$queue", queue),
             ("$group", group),
             ("$dead", dead),
@@ -130,6 +136,8 @@ pub(super) async fn stored(db: &Database, tenant: Uuid) -> Vec<String> {
                UNION SELECT r::text FROM queen.log_consumers r WHERE partition_id IN (SELECT id FROM p) \
                UNION SELECT r::text FROM queen.dead_letters r WHERE partition_id IN (SELECT id FROM p) \
                UNION SELECT r::text FROM queen.traces r WHERE partition_id IN (SELECT id FROM p) \
+               UNION SELECT r::text FROM queen.stream_queries r WHERE tenant = $1 \
+               UNION SELECT r::text FROM queen.stream_state r WHERE partition_id IN (SELECT id FROM p) \
                UNION SELECT r::text FROM queen.kv r WHERE tenant = $1 \
                UNION SELECT r::text FROM queen.timers r WHERE tenant = $1 ORDER BY 1";
     sqlx::query_scalar(all).bind(tenant).fetch_all(&db.pool).await.unwrap()

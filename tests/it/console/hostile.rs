@@ -34,6 +34,8 @@ async fn nothing_that_others_wrote_becomes_a_part_of_a_page() {
         .post_json("/api/v1/transaction", &json!({"operations": [], "kv": [key], "timers": [timer]}))
         .await
         .expect(200);
+    let query = json!({"name": IMAGE, "source_queue": SCRIPT, "sink_queue": FRAME, "config_hash": "h"});
+    broker.post_json("/streams/v1/queries", &query).await.expect(200);
     let mut addresses: Vec<String> = PAGES.map(str::to_owned).to_vec();
     addresses.extend([
         format!("queue?name={queue}"),
@@ -52,6 +54,7 @@ async fn nothing_that_others_wrote_becomes_a_part_of_a_page() {
         "keys?ns=n".to_owned(),
         format!("key?ns=n&key={group}"),
         "timers".to_owned(),
+        "streams".to_owned(),
         format!("timers?queue={queue}"),
         format!("timer?queue={queue}&key={group}"),
         format!("jump?text={queue}"),

@@ -34,6 +34,7 @@ BEGIN
     END IF;
   END LOOP;
   DELETE FROM queen.deleted_queues;
+  DELETE FROM queen.stream_removals;
   PERFORM setval('queen.kv_versions', 1, false);
 END $$";
 

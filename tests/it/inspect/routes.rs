@@ -35,6 +35,8 @@ const OWN: &[(&str, &str)] = &[
     ("POST", "/api/v1/dlq/replay"),
     ("POST", "/api/v1/dlq/delete"),
     ("GET", "/api/v1/system/doctor"),
+    ("POST", "/streams/v1/claim"),
+    ("POST", "/streams/v1/state/partitions"),
 ];
 
 /// Everything but the pages for people.
@@ -72,14 +74,17 @@ fn the_routes_are_those_of_the_specification() {
     assert_eq!(api().count(), declared.len() + OWN.len(), "no pair twice");
 }
 
-/// Whether the router serves a route: everything else is a 404 with its own code.
+/// Whether the router serves a route: everything else is a 404 with a code, which for ephemeral queues names the feature.
 async fn is_served(broker: &TestBroker, method: &str, path: &str) -> bool {
     let target =
         path.split('/').map(|s| if s.starts_with([':', '*', '{']) { "x" } else { s }).collect::<Vec<_>>().join("/");
     let body = ["POST", "PUT"].contains(&method).then(|| "{}".into());
     let reply = broker.try_send(method.parse().unwrap(), &target, body).await.unwrap();
     let answer: Value = serde_json::from_str(&reply.text).unwrap_or_default();
-    let missing = answer == json!({ "error": "Not Found", "code": "no_such_route" });
+    let missing = match path.contains("/ephemeral") {
+        true => answer["code"] == "ephemeral_unsupported",
+        false => answer == json!({ "error": "Not Found", "code": "no_such_route" }),
+    };
     assert!(!missing || reply.status == 404, "{method} {path}: {}", reply.status);
     !missing
 }

@@ -55,6 +55,8 @@ pub async fn store(client: &Client, db: &Database, scale: usize) -> Names {
     copy_dead_letter(db, 100 * scale).await;
 
     let trace = json!({ "transactionId": dead, "partitionId": popped.partition_id, "traceNames": [group], "data": "t".repeat(1_000_000) });
+    let query = json!({ "name": queue, "source_queue": queue, "sink_queue": queue, "config_hash": "h" });
+    let stream = client.post_json("/streams/v1/queries", &query).await.expect(200).json()["query_id"].take();
     for step in 0..scale {
         let numbers = |count: usize| step * count..(step + 1) * count;
         client.push(numbers(200).map(|nth| item(&queue, &lane, &long(nth))).collect()).await;
@@ -71,6 +73,14 @@ pub async fn store(client: &Client, db: &Database, scale: usize) -> Names {
             client,
             "/api/v1/kv",
             large.chain(numbers(100).map(|nth| put("many", format!("{key}{nth}"), ""))).collect(),
+        )
+        .await;
+        let state: Value =
+            numbers(10).map(|nth| json!({ "type": "upsert", "key": long(nth), "value": value })).collect();
+        post(
+            client,
+            "/streams/v1/cycle",
+            json!({ "query_id": stream, "partition_id": popped.partition_id, "state_ops": state }),
         )
         .await;
         let timer = |key: String, payload: String| {
@@ -92,6 +102,7 @@ pub async fn store(client: &Client, db: &Database, scale: usize) -> Names {
         ("$letter", found("/api/v1/dlq?limit=1", "/messages/0/id").await),
         ("$cause", found("/api/v1/dlq/causes", "/causes/0/key").await),
         ("$tenant", uuid::Uuid::new_v4().to_string()),
+        ("$stream", stream.as_str().unwrap().to_owned()),
         ("$namespace", "n".repeat(64)),
         ("$delete", "\u{7f}".into()),
         ("$queue", queue),

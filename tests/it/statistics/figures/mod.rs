@@ -9,6 +9,7 @@ mod retention;
 mod scrape;
 mod staged;
 mod state;
+mod streams;
 mod tasks;
 mod traffic;
 

@@ -44,6 +44,10 @@ const HOT: &[(&str, &str)] = &[
     ("taking timers", "SET message_id = f.next_id"),
     ("listing timers", "AND key > $3"),
     ("deleting timers", "USING gone g"),
+    ("reading stream shards", "AS named (key)"),
+    ("writing stream state", "INSERT INTO queen.stream_state"),
+    ("claiming idle partitions", "batch_end = c.committed"),
+    ("removing stream state", "DELETE FROM queen.stream_state WHERE ctid"),
     ("locking partitions", "FOR NO KEY UPDATE OF p"),
     ("making partitions", "INSERT INTO queen.log_partitions (id, queue_id, name, last_offset"),
     ("deduplication", "queen.log_txns t"),
@@ -266,6 +270,35 @@ async fn load_state(broker: &Client, db: &Database, ns: &str) {
     .await;
 }
 
+/// The same of stream queries.
+async fn load_streams(broker: &Client, ns: &str) {
+    let queue = format!("{ns}.streamed");
+    let call = async |route: &str, body: Value| {
+        let done = broker.post_json(&format!("/streams/v1/{route}"), &body).await.expect(200).json();
+        assert_eq!(done["success"], true, "{done}");
+        done
+    };
+    let query = json!({ "name": ns, "source_queue": queue, "config_hash": "h", "reset": true });
+    let id = call("queries", query.clone()).await["query_id"].take();
+    broker.push_ids(&queue, "p", ["a"]).await;
+    let popped = broker.pop(&Pop::queue(&queue).group("g").all()).await;
+    broker.pop(&Pop::partition(&queue, "none").group("late").set("subscriptionMode", "new")).await;
+    let upsert = json!([{ "type": "upsert", "key": "k", "value": 1 }]);
+    for (route, mut body) in [
+        ("cycle", json!({ "consumer_group": "g", "state_ops": upsert, "ack": { "leaseId": popped.lease_id } })),
+        ("state/get", json!({})),
+        ("state/get", json!({ "keys": ["k"] })),
+        ("state/partitions", json!({})),
+        ("claim", json!({ "consumer_group": "late", "partition_ids": [popped.partition_id] })),
+        ("queries", query),
+        ("cycle", json!({ "state_ops": upsert })),
+    ] {
+        (body["query_id"], body["partition_id"]) = (id.clone(), json!(popped.partition_id));
+        call(route, body).await;
+    }
+    broker.delete_queue(&queue).await;
+}
+
 /// Plans of tables that nobody has analysed, of tables that were empty when somebody did, and of small ones: no kind of
 /// connection may have one that reads a table, or an index, from one end to the other.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -300,6 +333,7 @@ async fn no_statement_of_the_data_path_enters_a_table_but_by_its_key() {
             .await;
             load(&broker, &db, ns).await;
             load_state(&broker, &db, ns).await;
+            load_streams(&broker, ns).await;
             broker.stop().await;
             db.execute("VACUUM ANALYZE").await;
         }

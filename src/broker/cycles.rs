@@ -1,0 +1,54 @@
+//! The entry point for stream cycles, which the transaction path commits.
+
+use metrics::counter;
+
+use super::Broker;
+use crate::broker::ack::Acked;
+use crate::broker::error::BrokerResult;
+use crate::broker::push::Producer;
+use crate::broker::streams::Streams;
+use crate::broker::streams::cycle::{CycleAck, CycleRefusal};
+use crate::broker::transaction::{Bundle, Committed, Refusal};
+use crate::metrics as names;
+
+impl Broker {
+    /// Everything about stream queries except their cycles.
+    pub fn streams(&self) -> &Streams {
+        &self.streams
+    }
+
+    /// Whether requests can belong to different tenants.
+    pub fn has_tenants(&self) -> bool {
+        self.owners.are_separate()
+    }
+
+    /// `POST /streams/v1/cycle`: the bundle commits together with the state changes of its cycle, or nothing does (I10).
+    pub async fn cycle(
+        &self,
+        bundle: &Bundle<'_>,
+        producer: Producer<'_>,
+    ) -> BrokerResult<Result<Committed, CycleRefusal>> {
+        if let Some(limited) = self.limits.of(producer.tenant) {
+            Box::pin(self.admit(&limited, &bundle.pushes, &[])).await?;
+            if let Some(bytes) = bundle.cycle.map(|cycle| cycle.stored_bytes()).filter(|bytes| *bytes > 0) {
+                limited.messages(0, bytes)?;
+            }
+        }
+        let committed = match self.transactions.run(bundle, producer).await? {
+            Ok(committed) => committed,
+            Err(Refusal::Cycle(refusal)) => return Ok(Err(refusal)),
+            Err(Refusal::InvalidLease | Refusal::ConsumerNotFound) => return Ok(Err(CycleRefusal::InvalidLease)),
+            Err(Refusal::NotOwned | Refusal::UnknownPartition) => return Ok(Err(CycleRefusal::PartitionNotFound)),
+            Err(other) => return Ok(Err(CycleRefusal::Failed(other.to_string().into()))),
+        };
+        let emitted = committed.pushes.iter().filter(|pushed| pushed.offset.is_some()).count();
+        counter!(names::STREAM_MESSAGES, "direction" => "emitted").increment(emitted as u64);
+        counter!(names::STREAM_MESSAGES, "direction" => "consumed").increment(committed.riders.cycle.completed);
+        let is_nack = bundle.cycle.is_some_and(|cycle| cycle.ack == Some(CycleAck::Nack));
+        if !is_nack && self.history.is_kept(producer.tenant) {
+            let acks = bundle.acks.iter().map(|ack| (&ack.group, &ack.item, Ok(Acked::Done { dlq: false })));
+            self.history.acked(producer.sub, acks);
+        }
+        Ok(Ok(committed))
+    }
+}

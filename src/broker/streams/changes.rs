@@ -1,0 +1,166 @@
+//! The state changes of the cycles in one transaction flush. They are decided in memory, in order of arrival, against the sizes that
+//! were read under the shards' locks, and then written in one statement.
+
+use std::borrow::Cow;
+use std::collections::{BTreeMap, BTreeSet};
+
+use uuid::Uuid;
+
+use super::cycle::{Cycle, CycleRefusal, StateValue};
+use crate::broker::messages::encryption::Encryption;
+use crate::config::StreamsConfig;
+use crate::ids::{IdSpace, QueueName, TenantId};
+use crate::store::StoreResult;
+use crate::store::messages::segments::AppendTx;
+use crate::store::streams::cycles::{ShardName, ShardRow, ShardWrite, StoredValue};
+
+/// The advisory lock of the shard that a cycle changes. A cycle without state operations needs none.
+pub fn lock(tenant: TenantId, cycle: &Cycle) -> Option<i64> {
+    (!cycle.changes.is_empty()).then(|| shard_of(tenant, cycle).lock())
+}
+
+fn shard_of(tenant: TenantId, cycle: &Cycle) -> ShardName {
+    ShardName { tenant, query: cycle.query, partition: cycle.partition }
+}
+
+/// The shards that the cycles of one flush name.
+#[derive(Debug)]
+pub struct Shards<'a> {
+    limits: StreamsConfig,
+    encryption: &'a Encryption,
+    shards: BTreeMap<ShardName, Shard<'a>>,
+    /// Queries whose cycles use another consumer group than the recorded one.
+    groups: BTreeMap<Uuid, &'a str>,
+}
+
+/// One shard, including the accepted cycles.
+#[derive(Debug)]
+struct Shard<'a> {
+    row: ShardRow,
+    /// The size of every key that a cycle names, or 0 if it does not exist.
+    sizes: BTreeMap<&'a str, i32>,
+    changes: BTreeMap<&'a str, Option<StoredValue<'a>>>,
+}
+
+/// The state changes of a cycle that may be accepted.
+#[derive(Debug)]
+pub struct Decided<'a> {
+    shard: ShardName,
+    keys: i64,
+    bytes: i64,
+    changes: Vec<(&'a str, Option<StoredValue<'a>>)>,
+}
+
+impl<'a> Shards<'a> {
+    /// Reads what these cycles are decided against. Without cycles, it runs no statement.
+    pub async fn read(
+        tx: &mut AppendTx,
+        cycles: &[(TenantId, &'a Cycle)],
+        limits: StreamsConfig,
+        encryption: &'a Encryption,
+    ) -> StoreResult<Shards<'a>> {
+        let mut named: BTreeMap<ShardName, BTreeSet<&str>> = BTreeMap::new();
+        for &(tenant, cycle) in cycles {
+            named.entry(shard_of(tenant, cycle)).or_default().extend(cycle.changes.keys().map(String::as_str));
+        }
+        let named: Vec<(ShardName, Vec<&str>)> =
+            named.into_iter().map(|(shard, keys)| (shard, keys.into_iter().collect())).collect();
+        let rows = if named.is_empty() { Vec::new() } else { tx.read_shards(&named).await? };
+        let mut shards = BTreeMap::new();
+        for ((name, keys), row) in named.into_iter().zip(rows) {
+            let sizes = keys.into_iter().zip(row.sizes.iter().copied()).collect();
+            shards.insert(name, Shard { row, sizes, changes: BTreeMap::new() });
+        }
+        Ok(Shards { limits, encryption, shards, groups: BTreeMap::new() })
+    }
+
+    /// Checks a cycle without changing anything. `emits` says whether it has output messages.
+    pub fn judge(&self, tenant: TenantId, cycle: &'a Cycle, emits: bool) -> Result<Decided<'a>, CycleRefusal> {
+        let name = shard_of(tenant, cycle);
+        let shard = self.shards.get(&name).ok_or(CycleRefusal::PartitionNotFound)?;
+        let queue = shard.row.queue.as_deref().ok_or(CycleRefusal::PartitionNotFound)?;
+        shard.row.state().ok_or(CycleRefusal::QueryNotFound)?;
+        let size_of = |key: &str| shard.sizes.get(key).copied().unwrap_or(0);
+        // Some clients close idle windows without a lease. Only the missing key then shows that a retry, or another worker, is about
+        // to emit a window for the second time.
+        let closes_windows = emits && cycle.ack.is_none() && cycle.changes.values().all(Option::is_none);
+        if closes_windows && cycle.changes.keys().any(|key| size_of(key) == 0) {
+            return Err(CycleRefusal::WindowClosed);
+        }
+        let encrypted_for = shard.row.encrypts.then_some(QueueName { tenant, name: queue });
+        let mut decided = Decided { shard: name, keys: shard.row.keys, bytes: shard.row.bytes, changes: Vec::new() };
+        for (key, value) in &cycle.changes {
+            let value = value.as_ref().map(|value| self.stored(key, value, encrypted_for)).transpose()?;
+            let (before, after) = (size_of(key), value.as_ref().map_or(0, |value| value.bytes));
+            decided.keys += i64::from(after > 0) - i64::from(before > 0);
+            decided.bytes += i64::from(after) - i64::from(before);
+            decided.changes.push((key, value));
+        }
+        // A shard that is above a lowered limit can still be updated, as long as it does not grow.
+        let most = self.limits.partition_bytes_max;
+        if decided.bytes > shard.row.bytes.max(most as i64) {
+            return Err(CycleRefusal::StateTooLarge { bytes: decided.bytes, most });
+        }
+        Ok(decided)
+    }
+
+    fn stored(
+        &self,
+        key: &str,
+        value: &'a StateValue,
+        encrypted_for: Option<QueueName<&str>>,
+    ) -> Result<StoredValue<'a>, CycleRefusal> {
+        let (bytes, most) = (value.text.len(), self.limits.value_bytes_max);
+        if bytes > most {
+            return Err(CycleRefusal::ValueTooLarge { bytes, most });
+        }
+        let sealed =
+            encrypted_for.map_or(Ok(None), |queue| self.encryption.seal_if(true, queue, value.text.as_bytes()));
+        let sealed = sealed.map_err(|why| CycleRefusal::Failed(why.into()))?;
+        Ok(StoredValue {
+            is_encrypted: sealed.is_some(),
+            text: sealed.map_or(Cow::Borrowed(&*value.text), |json| String::from_utf8_lossy(&json).into_owned().into()),
+            bytes: i32::try_from(value.bytes(key)).unwrap_or(i32::MAX),
+            window_end: value.window_end,
+        })
+    }
+
+    /// Accepts a cycle whose ack, if it has one, is for `group`. Returns the queue of its partition.
+    pub fn accept(&mut self, decided: Decided<'a>, group: Option<&'a str>) -> String {
+        let Some(shard) = self.shards.get_mut(&decided.shard) else { return String::new() };
+        (shard.row.keys, shard.row.bytes) = (decided.keys, decided.bytes);
+        for (key, value) in decided.changes {
+            shard.sizes.insert(key, value.as_ref().map_or(0, |value| value.bytes));
+            shard.changes.insert(key, value);
+        }
+        if let Some(group) = group.filter(|group| shard.row.consumer_group.as_deref() != Some(*group)) {
+            self.groups.insert(decided.shard.query, group);
+        }
+        shard.row.queue.clone().unwrap_or_default()
+    }
+
+    /// Writes the accepted changes. Returns whether there were any.
+    pub async fn write(&self, tx: &mut AppendTx, ids: IdSpace) -> StoreResult<bool> {
+        let mut writes = Vec::new();
+        for (name, Shard { row, changes, .. }) in &self.shards {
+            let Some(state) = row.state().filter(|_| !changes.is_empty()) else { continue };
+            writes.push(ShardWrite {
+                state,
+                partition: name.partition,
+                wire_id: ids.partition(name.partition),
+                keys: row.keys,
+                bytes: row.bytes,
+                updated_at: row.updated_at,
+                stored: changes.iter().filter_map(|(key, value)| Some((*key, value.as_ref()?))).collect(),
+                deleted: changes.iter().filter(|(_, value)| value.is_none()).map(|(key, _)| *key).collect(),
+            });
+        }
+        if !writes.is_empty() {
+            tx.write_shards(&writes).await?;
+        }
+        for (query, group) in &self.groups {
+            tx.record_query_group(*query, group).await?;
+        }
+        Ok(!writes.is_empty())
+    }
+}

@@ -1,0 +1,132 @@
+//! A cycle: the state changes, output messages and ack with which a stream worker finishes one batch of one partition.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use thiserror::Error;
+use uuid::Uuid;
+
+use crate::broker::ack::resolve::decision::Effect;
+use crate::ids::{Offset, PartitionId};
+use crate::store::ack::cursors::CursorRow;
+
+/// What a key counts against the size limit in addition to its text and value. This also bounds the number of keys.
+const KEY_OVERHEAD_BYTES: usize = 64;
+
+/// What distinguishes a cycle from an ordinary transaction. Its messages and its ack are those of the transaction.
+#[derive(Debug)]
+pub struct Cycle {
+    /// The query.
+    pub query: Uuid,
+    /// The source partition.
+    pub partition: PartitionId,
+    /// The result of its state operations: the last value of each key, or `None` for a deletion.
+    pub changes: BTreeMap<String, Option<StateValue>>,
+    /// How its ack moves the cursor; `None` if it has no ack.
+    pub ack: Option<CycleAck>,
+}
+
+impl Cycle {
+    /// The size of the keys that it stores.
+    pub fn stored_bytes(&self) -> usize {
+        self.changes.iter().filter_map(|(key, value)| Some(value.as_ref()?.bytes(key))).sum()
+    }
+}
+
+/// A value to store.
+#[derive(Debug)]
+pub struct StateValue {
+    /// JSON text, as it was sent.
+    pub text: Box<str>,
+    /// Its field `windowEnd`, if that is a number.
+    pub window_end: Option<f64>,
+}
+
+impl StateValue {
+    /// What it counts against the size limit when it is stored under this key.
+    pub fn bytes(&self, key: &str) -> usize {
+        KEY_OVERHEAD_BYTES + key.len() + self.text.len()
+    }
+}
+
+/// The ack of a cycle. It moves the cursor by position, not by transaction id.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CycleAck {
+    /// Completes the whole leased batch and releases the lease.
+    Batch,
+    /// Completes this many messages and keeps the lease.
+    Prefix(i64),
+    /// Completes nothing and releases the lease, without counting as a retry.
+    Nack,
+}
+
+impl CycleAck {
+    /// What it does to a leased cursor, and how many messages it completes. `delivered_from` is the first offset of the lease's batch,
+    /// which is not next to the cursor if retention deleted messages before the pop.
+    pub fn effect(self, row: &CursorRow, delivered_from: Option<Offset>) -> (Effect, u64) {
+        let end = row.batch_end.map_or(row.committed, |end| end.max(row.committed));
+        // A conflating lease delivered only its last message.
+        let first = if row.conflation { Some(end) } else { delivered_from };
+        let before = first.map_or(row.committed.0, |first| (first.0 - 1).clamp(row.committed.0, end.0));
+        let left = end.0 - before;
+        match self {
+            CycleAck::Batch => (Effect::Finish { to: end }, left.unsigned_abs()),
+            CycleAck::Prefix(count) => match count.clamp(0, left) {
+                0 => (Effect::Nothing, 0),
+                count => (Effect::Advance { to: Offset(before + count) }, count.unsigned_abs()),
+            },
+            CycleAck::Nack => {
+                (Effect::Redeliver { to: row.committed, at: row.committed.next(), charged: false, delay: None }, 0)
+            }
+        }
+    }
+}
+
+/// What a committed cycle reports besides its messages.
+#[derive(Clone, Debug, Default)]
+pub struct CycleAnswer {
+    /// The queue of the source partition.
+    pub queue: String,
+    /// Messages that its ack completed.
+    pub completed: u64,
+}
+
+/// Why a cycle was rolled back.
+#[derive(Clone, Debug, Error, PartialEq, Eq)]
+#[allow(missing_docs)]
+pub enum CycleRefusal {
+    #[error("partition not found")]
+    PartitionNotFound,
+    #[error("query not found")]
+    QueryNotFound,
+    #[error("invalid or expired lease")]
+    InvalidLease,
+    #[error("already committed: the cursor has passed the message that this cycle acknowledges")]
+    AckRepeated,
+    #[error("already committed: another cycle has emitted and deleted a window that this cycle closes")]
+    WindowClosed,
+    #[error("a state value of {bytes} bytes exceeds the limit of {most} bytes (--stream-value-bytes-max)")]
+    ValueTooLarge { bytes: usize, most: usize },
+    #[error(
+        "the query's state for this partition would grow to {bytes} bytes, which exceeds the limit of {most} bytes (--stream-partition-bytes-max)"
+    )]
+    StateTooLarge { bytes: i64, most: usize },
+    #[error("{0}")]
+    BadOperation(String),
+    #[error("{0}")]
+    Failed(Arc<str>),
+}
+
+impl CycleRefusal {
+    /// The `reason` of the response, which is also the outcome in the metrics.
+    pub fn reason(&self) -> &'static str {
+        match self {
+            CycleRefusal::PartitionNotFound | CycleRefusal::QueryNotFound => "not_found",
+            CycleRefusal::InvalidLease => "invalid_lease",
+            CycleRefusal::AckRepeated | CycleRefusal::WindowClosed => "already_committed",
+            CycleRefusal::ValueTooLarge { .. } | CycleRefusal::StateTooLarge { .. } => "state_too_large",
+            CycleRefusal::BadOperation(_) => "bad_request",
+            CycleRefusal::Failed(_) => "db_error",
+        }
+    }
+}

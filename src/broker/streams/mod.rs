@@ -1,0 +1,173 @@
+//! Stream queries (`docs/protocol/streams.md`). Their operators run in the client. The broker registers a query, serves its state and
+//! leases idle partitions. Cycles, which change the state, are committed by the transaction path.
+
+pub mod changes;
+pub mod cycle;
+
+use std::collections::{HashMap, HashSet};
+use std::time::{Duration, Instant};
+
+use chrono::{DateTime, Utc};
+use metrics::{counter, gauge};
+use uuid::Uuid;
+
+use crate::broker::error::{BrokerError, BrokerResult};
+use crate::broker::messages::encryption::Encryption;
+use crate::config::Config;
+use crate::ids::{LeaseId, PartitionId, QueueName, TenantId};
+use crate::metrics as names;
+use crate::store::Store;
+use crate::store::pop::auto_ack::LeaseList;
+use crate::store::streams::claims::{IdleClaim, IdlePartition};
+pub use crate::store::streams::queries::{QuerySummary, Registered, Registration};
+pub use crate::store::streams::reads::{ListedShard, StateFilter, StateRow};
+
+/// Keys that one transaction deletes in the background.
+const REMOVED_AT_ONCE: i64 = 2_000;
+/// The longest that one pass of the background deletion works.
+const REMOVAL_PASS_MAX: Duration = Duration::from_secs(3);
+/// The longest that a reset works on the deletion before it responds.
+const REMOVAL_AFTER_RESET_MAX: Duration = Duration::from_secs(1);
+
+/// The stream queries of all tenants. A cheap clone.
+#[derive(Clone, Debug)]
+pub struct Streams {
+    store: Store,
+    encryption: Encryption,
+    require_grant: bool,
+}
+
+/// A request to lease idle partitions of a query's source queue.
+#[derive(Clone, Copy, Debug)]
+pub struct ClaimRequest<'a> {
+    /// The query.
+    pub query: Uuid,
+    /// The partitions. Repetitions are ignored.
+    pub partitions: &'a [PartitionId],
+    /// The consumer group; by default `streams.` followed by the query's name.
+    pub group: Option<&'a str>,
+    /// The length of the lease.
+    pub seconds: i64,
+}
+
+/// The result of a claim.
+#[derive(Debug)]
+pub struct Claim {
+    /// The id of the lease on all claimed partitions.
+    pub lease: LeaseId,
+    /// The database's clock before the partitions were checked for messages.
+    pub now: DateTime<Utc>,
+    /// The requested partitions that exist in the source queue.
+    pub found: HashMap<PartitionId, IdlePartition>,
+}
+
+/// The status of one partition of a claim, as clients and metrics call it.
+pub fn claim_status(partition: Option<&IdlePartition>) -> &'static str {
+    match partition {
+        None => "missing",
+        Some(found) if found.expires_at.is_some() => "claimed",
+        Some(found) if found.has_backlog && !found.is_leased => "backlog",
+        Some(_) => "busy",
+    }
+}
+
+impl Streams {
+    /// Over an open store.
+    pub fn new(store: Store, encryption: Encryption, config: &Config) -> Streams {
+        Streams { store, encryption, require_grant: config.state.quotas.require_grant }
+    }
+
+    /// Registers a query, or finds the one that has this name.
+    pub async fn register(&self, tenant: TenantId, query: Registration<'_>) -> BrokerResult<Registered> {
+        let needs_grant = self.require_grant && tenant != TenantId::DEFAULT;
+        let registered = self.store.register_query(tenant, query, needs_grant).await?;
+        if matches!(registered, Registered::Reset(_))
+            && let Err(error) = self.remove_dropped(REMOVAL_AFTER_RESET_MAX).await
+        {
+            tracing::warn!(%error, "could not delete the state of a stream query that was reset; a background task will finish");
+        }
+        Ok(registered)
+    }
+
+    /// The state of a query for one partition, decrypted. `None` if the tenant has no such partition.
+    pub async fn state(
+        &self,
+        tenant: TenantId,
+        query: Uuid,
+        partition: PartitionId,
+        filter: &StateFilter,
+    ) -> BrokerResult<Option<Vec<StateRow>>> {
+        let mut rows = self.store.read_state(tenant, query, partition, filter).await?;
+        for row in rows.iter_mut().flatten() {
+            let Some(queue) = row.encrypted_for.take() else { continue };
+            // A worker that got the encrypted form would take it for its accumulator and overwrite the real one.
+            let opened = self.encryption.open(QueueName { tenant, name: &queue }, row.value.as_bytes());
+            row.value = opened.and_then(|json| String::from_utf8(json).ok()).ok_or_else(|| {
+                BrokerError::Failed("the stream state is encrypted, and this broker does not have its key".into())
+            })?;
+        }
+        Ok(rows)
+    }
+
+    /// One page of the partitions for which a query stores state, and whether more follow.
+    pub async fn partitions(
+        &self,
+        tenant: TenantId,
+        query: Uuid,
+        after: Uuid,
+        untouched_ms: Option<f64>,
+        limit: usize,
+    ) -> BrokerResult<(Vec<ListedShard>, bool)> {
+        let mut shards = self.store.list_shards(tenant, query, after, untouched_ms, limit as i64 + 1).await?;
+        let has_more = shards.len() > limit;
+        shards.truncate(limit);
+        Ok((shards, has_more))
+    }
+
+    /// Leases those of the partitions that are not leased and have no unread messages. `None` if the tenant has no such query.
+    pub async fn claim(&self, tenant: TenantId, request: ClaimRequest<'_>) -> BrokerResult<Option<Claim>> {
+        let Some(source) = self.store.query_source(tenant, request.query).await? else { return Ok(None) };
+        let mut claim = Claim { lease: self.store.ids().lease_on_many(), now: source.now, found: HashMap::new() };
+        let Some(queue) = source.queue() else { return Ok(Some(claim)) };
+        let group = request.group.map_or_else(|| format!("streams.{}", source.name), str::to_owned);
+        let idle = IdleClaim { queue, group: &group, lease: claim.lease, seconds: request.seconds };
+        let distinct: Vec<PartitionId> =
+            request.partitions.iter().copied().collect::<HashSet<_>>().into_iter().collect();
+        let mut found = self.store.claim_idle(idle, &distinct).await?;
+        let without_cursor: Vec<PartitionId> =
+            found.iter().filter(|found| !found.has_cursor && !found.has_backlog).map(|found| found.id).collect();
+        if !without_cursor.is_empty() {
+            self.store.create_idle_cursors(idle, &without_cursor).await?;
+            found.extend(self.store.claim_idle(idle, &without_cursor).await?);
+        }
+        let partitions: Vec<_> =
+            found.iter().filter(|found| found.expires_at.is_some()).map(|found| found.id).collect();
+        if !partitions.is_empty() {
+            // Extending a lease starts from this list.
+            self.store.record_leases(&[LeaseList { lease: claim.lease, partitions, seconds: request.seconds }]).await?;
+        }
+        claim.found.extend(found.into_iter().map(|found| (found.id, found)));
+        for partition in &distinct {
+            counter!(names::STREAM_CLAIMS, "status" => claim_status(claim.found.get(partition))).increment(1);
+        }
+        Ok(Some(claim))
+    }
+
+    /// Deletes some of the state of queries that were reset or deleted, and updates the gauge of the state's size.
+    pub async fn sweep(&self) -> BrokerResult<()> {
+        self.remove_dropped(REMOVAL_PASS_MAX).await?;
+        gauge!(names::STREAM_STATE_BYTES).set(self.store.stream_disk_bytes().await? as f64);
+        Ok(())
+    }
+
+    async fn remove_dropped(&self, time: Duration) -> BrokerResult<()> {
+        let end = Instant::now() + time;
+        let mut dropped = self.store.next_dropped_state(None).await?;
+        while let Some(state) = dropped.filter(|_| Instant::now() < end) {
+            if !self.store.remove_dropped_state(state, REMOVED_AT_ONCE).await? {
+                dropped = self.store.next_dropped_state(dropped).await?;
+            }
+        }
+        Ok(())
+    }
+}

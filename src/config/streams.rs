@@ -1,0 +1,32 @@
+//! Limits on the state of stream queries.
+
+use clap::Args;
+
+use super::ConfigError;
+
+/// How much state a stream query may store.
+#[derive(Debug, Clone, Copy, Args)]
+#[command(next_help_heading = "Streams")]
+pub struct StreamsConfig {
+    /// Maximum size of one value in the state of a stream query, such as the accumulator of one window, in bytes
+    #[arg(long = "stream-value-bytes-max", id = "stream_value_bytes_max", env = "REGENT_STREAM_VALUE_BYTES_MAX", value_name = "BYTES", default_value_t = 1 << 20)]
+    pub value_bytes_max: usize,
+
+    /// Maximum size of all state that one stream query can store for one partition, in bytes. The broker rejects a commit
+    /// that would grow the state beyond this size. The highest allowed setting is 268435456 (256 MiB)
+    #[arg(long = "stream-partition-bytes-max", id = "stream_partition_bytes_max", env = "REGENT_STREAM_PARTITION_BYTES_MAX", value_name = "BYTES", default_value_t = 16 << 20)]
+    pub partition_bytes_max: usize,
+}
+
+impl StreamsConfig {
+    pub(super) fn validate(&self) -> Result<(), ConfigError> {
+        let sizes = [
+            ("stream-value-bytes-max", self.value_bytes_max),
+            ("stream-partition-bytes-max", self.partition_bytes_max),
+        ];
+        match sizes.into_iter().find(|(_, bytes)| !(1..=256 << 20).contains(bytes)) {
+            Some((flag, bytes)) => Err(ConfigError::invalid(flag, bytes, "must be between 1 and 268435456")),
+            None => Ok(()),
+        }
+    }
+}

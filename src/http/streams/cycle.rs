@@ -1,0 +1,139 @@
+//! `POST /streams/v1/cycle`. The status is 200 for a rollback as well as for a commit.
+
+use std::sync::Arc;
+
+use axum::extract::State;
+use axum::http::header;
+use axum::response::{IntoResponse, Response};
+use serde_json::json;
+
+use super::decode::{self, Ack, Request};
+use super::{not_found, partition_of, query_of};
+use crate::broker::ack::resolve::decision::AckStatus;
+use crate::broker::ack::{AckItem, AckTarget, LeaseClaim};
+use crate::broker::concurrency::memory::Purpose;
+use crate::broker::push::{Producer, PushItem};
+use crate::broker::streams::cycle::{Cycle, CycleAck, CycleRefusal};
+use crate::broker::transaction::{Bundle, BundleAck, Committed};
+use crate::http::error::{ApiError, shortened};
+use crate::http::json;
+use crate::http::request::body::{MessageBody, RequestBody, decode_within};
+use crate::http::request::caller::{Caller, Credential};
+use crate::http::state::AppState;
+use crate::ids::{LeaseId, TransactionHash};
+use crate::metrics as names;
+
+/// Memory that a state operation or an output message costs, if its part of the body is worth less.
+const OPERATION_BYTES: usize = 1024;
+
+/// Commits one cycle.
+pub async fn cycle(
+    State(state): State<AppState>,
+    caller: Caller,
+    credential: Credential,
+    body: MessageBody,
+) -> Result<Response, ApiError> {
+    let response = respond(&state, caller, credential.sub(), body).await;
+    match &response {
+        Ok(_) => {}
+        Err(ApiError::BadRequest(_)) => count("bad_request"),
+        Err(_) => count("unavailable"),
+    }
+    response
+}
+
+fn count(outcome: &'static str) {
+    metrics::counter!(names::STREAM_CYCLES, "outcome" => outcome).increment(1);
+}
+
+async fn respond(state: &AppState, caller: Caller, sub: Option<&str>, body: MessageBody) -> Result<Response, ApiError> {
+    let RequestBody { bytes, held, .. } = body;
+    let cost = |request: &Request<'_>| (request.operations() + request.pushes().count()) * OPERATION_BYTES;
+    let (request, held) =
+        decode_within(&state.memory, (Purpose::Request, held), &bytes, decode::decode, cost).await??;
+    let broker = state.broker()?;
+    let cycle = partition_of(broker, &request.partition).ok_or(CycleRefusal::PartitionNotFound).and_then(|partition| {
+        let ack = request.ack.as_ref().map(|ack| ack.kind);
+        Ok(Arc::new(Cycle { query: query_of(&request.query), partition, changes: request.changes()?, ack }))
+    });
+    let done = match cycle {
+        Err(refusal) => Err(refusal),
+        Ok(cycle) => {
+            let acks: Vec<BundleAck> = request.ack.iter().map(|ack| bundle_ack(&request, ack)).collect();
+            let (pushes, riders) = (request.pushes().collect(), Arc::default());
+            let bundle = Bundle { pushes, acks: &acks, hints: &[], riders: &riders, cycle: Some(&cycle) };
+            let done = broker.cycle(&bundle, Producer { tenant: caller.tenant, sub, held: &held }).await?;
+            done.map(|committed| render(&request, &bundle.pushes, &committed))
+        }
+    };
+    count(done.as_ref().map_or_else(CycleRefusal::reason, |_| "committed"));
+    Ok(match done {
+        Ok(body) => ([(header::CONTENT_TYPE, "application/json")], held.keep(body)).into_response(),
+        Err(CycleRefusal::PartitionNotFound) if broker.has_tenants() => not_found(),
+        Err(refusal) => rolled_back(&request, &refusal),
+    })
+}
+
+fn bundle_ack(request: &Request<'_>, ack: &Ack<'_>) -> BundleAck {
+    let item = AckItem {
+        target: AckTarget::parse(&request.partition),
+        // Unlike an ordinary ack, a cycle must name its lease.
+        lease: LeaseId::parse(&ack.lease).map_or(LeaseClaim::Foreign, LeaseClaim::Id),
+        transaction: (!ack.transaction.is_empty()).then(|| TransactionHash::of(&ack.transaction)),
+        status: AckStatus::Completed,
+        reason: None,
+        delay: None,
+    };
+    BundleAck { group: Arc::from(&*request.group), item }
+}
+
+fn rolled_back(request: &Request<'_>, refusal: &CycleRefusal) -> Response {
+    if refusal.reason() == "state_too_large" {
+        tracing::warn!(query = %request.query, partition = %request.partition, %refusal, "rejected a stream cycle");
+    }
+    let body = json!({
+        "success": false, "query_id": request.query, "partition_id": request.partition, "queueName": "",
+        "state_ops_applied": 0, "push_results": [], "ack_result": null,
+        "reason": refusal.reason(), "error": shortened(&refusal.to_string()),
+    });
+    axum::Json(body).into_response()
+}
+
+fn render(request: &Request<'_>, pushes: &[PushItem<'_>], committed: &Committed) -> Vec<u8> {
+    const BYTES_PER_PUSH: usize = 96;
+    let mut out = Vec::with_capacity(320 + pushes.len() * BYTES_PER_PUSH);
+    out.extend_from_slice(b"{\"success\":true,\"query_id\":");
+    json::string(&mut out, &request.query);
+    out.extend_from_slice(b",\"partition_id\":");
+    json::string(&mut out, &request.partition);
+    out.extend_from_slice(b",\"queueName\":");
+    json::string(&mut out, &committed.riders.cycle.queue);
+    out.extend_from_slice(b",\"state_ops_applied\":");
+    json::integer(&mut out, request.operations() as i64);
+    out.extend_from_slice(b",\"push_results\":[");
+    for (nth, (item, pushed)) in pushes.iter().zip(&committed.pushes).enumerate() {
+        if nth > 0 {
+            out.push(b',');
+        }
+        out.extend_from_slice(b"{\"queue\":");
+        json::string(&mut out, item.queue);
+        out.extend_from_slice(b",\"partition\":");
+        json::string(&mut out, item.partition);
+        match pushed.offset {
+            Some(offset) => {
+                out.extend_from_slice(b",\"status\":\"queued\",\"baseOffset\":");
+                json::integer(&mut out, offset.0);
+            }
+            None => out.extend_from_slice(b",\"status\":\"duplicate\""),
+        }
+        out.push(b'}');
+    }
+    out.extend_from_slice(b"],\"ack_result\":");
+    let ack = request.ack.as_ref().map(|ack| {
+        let is_released = !matches!(ack.kind, CycleAck::Prefix(_));
+        json!({"success": true, "count": committed.riders.cycle.completed, "lease_released": is_released, "dlq": false})
+    });
+    json::value(&mut out, &ack.unwrap_or_default());
+    out.push(b'}');
+    out
+}

@@ -1,0 +1,245 @@
+//! Decodes the body of a cycle. Strings and payloads are borrowed from the body.
+
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+use std::fmt::Display;
+
+use serde::{Deserialize, Deserializer};
+use serde_json::value::RawValue;
+
+use crate::broker::ack::resolve::decision::AckStatus;
+use crate::broker::push::PushItem;
+use crate::broker::streams::cycle::{CycleAck, CycleRefusal, StateValue};
+use crate::http::error::ApiError;
+use crate::http::json::Elements;
+use crate::http::request::extract::check_name;
+use crate::ids::{DEFAULT_PARTITION, NAME_BYTES_MAX, QUEUE_MODE_GROUP};
+
+/// A string that is borrowed unless it has escapes.
+#[derive(Debug, Deserialize)]
+struct Text<'a>(#[serde(borrow)] Cow<'a, str>);
+
+/// An empty string counts as absent.
+fn given<'t>(text: Option<&'t Text<'_>>) -> Option<&'t str> {
+    text.map(|text| &*text.0).filter(|text| !text.is_empty())
+}
+
+/// Distinguishes `null` from a missing field.
+fn present<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<&'de RawValue>, D::Error> {
+    <&RawValue>::deserialize(deserializer).map(Some)
+}
+
+/// The fields of the body, unread, so that an error can name the field and need not quote it.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+struct Body<'a> {
+    #[serde(borrow)]
+    query_id: Option<&'a RawValue>,
+    #[serde(borrow)]
+    partition_id: Option<&'a RawValue>,
+    #[serde(borrow)]
+    consumer_group: Option<&'a RawValue>,
+    #[serde(borrow)]
+    state_ops: Option<&'a RawValue>,
+    #[serde(borrow)]
+    push_items: Option<&'a RawValue>,
+    #[serde(borrow)]
+    ack: Option<&'a RawValue>,
+    #[serde(borrow)]
+    release_lease: Option<&'a RawValue>,
+}
+
+#[derive(Debug, Deserialize)]
+struct StateOperation<'a> {
+    #[serde(borrow, rename = "type")]
+    kind: Option<Text<'a>>,
+    #[serde(borrow)]
+    key: Option<Text<'a>>,
+    #[serde(borrow, default, deserialize_with = "present")]
+    value: Option<&'a RawValue>,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct SinkItem<'a> {
+    #[serde(borrow)]
+    queue: Option<Text<'a>>,
+    #[serde(borrow)]
+    partition: Option<Text<'a>>,
+    #[serde(borrow)]
+    transaction_id: Option<Text<'a>>,
+    #[serde(borrow)]
+    message_id: Option<Text<'a>>,
+    #[serde(borrow, default, deserialize_with = "present")]
+    payload: Option<&'a RawValue>,
+    #[serde(borrow, default, deserialize_with = "present")]
+    data: Option<&'a RawValue>,
+}
+
+impl SinkItem<'_> {
+    /// `None` for an item without a queue, which is skipped.
+    fn push(&self) -> Option<PushItem<'_>> {
+        Some(PushItem {
+            queue: given(self.queue.as_ref())?,
+            partition: given(self.partition.as_ref()).unwrap_or(DEFAULT_PARTITION),
+            // The broker assigns message ids, because their order must match the offsets. A client's id still deduplicates.
+            transaction_id: given(self.transaction_id.as_ref()).or(given(self.message_id.as_ref())),
+            trace_id: None,
+            headers: None,
+            payload: self.payload.or(self.data).map_or("{}", RawValue::get).as_bytes(),
+        })
+    }
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct AckFields<'a> {
+    #[serde(borrow)]
+    transaction_id: Option<Text<'a>>,
+    #[serde(borrow)]
+    lease_id: Option<Text<'a>>,
+    #[serde(borrow)]
+    status: Option<Text<'a>>,
+    #[serde(borrow)]
+    count: Option<&'a RawValue>,
+}
+
+/// The ack of a cycle.
+#[derive(Debug)]
+pub struct Ack<'a> {
+    /// How it moves the cursor.
+    pub kind: CycleAck,
+    /// The lease id, which may be empty.
+    pub lease: Cow<'a, str>,
+    /// The transaction id of the last message that it covers, which may be empty.
+    pub transaction: Cow<'a, str>,
+}
+
+/// A decoded cycle. One with a negative ack has no state operations and no messages.
+#[derive(Debug)]
+pub struct Request<'a> {
+    /// `query_id`, as it was sent.
+    pub query: Cow<'a, str>,
+    /// `partition_id`, as it was sent.
+    pub partition: Cow<'a, str>,
+    /// The consumer group.
+    pub group: Cow<'a, str>,
+    /// The ack.
+    pub ack: Option<Ack<'a>>,
+    operations: Vec<StateOperation<'a>>,
+    items: Vec<SinkItem<'a>>,
+}
+
+impl Request<'_> {
+    /// The number of state operations.
+    pub fn operations(&self) -> usize {
+        self.operations.len()
+    }
+
+    /// The output messages.
+    pub fn pushes(&self) -> impl Iterator<Item = PushItem<'_>> {
+        self.items.iter().filter_map(SinkItem::push)
+    }
+
+    /// The result of applying the state operations in order.
+    pub fn changes(&self) -> Result<BTreeMap<String, Option<StateValue>>, CycleRefusal> {
+        let mut changes = BTreeMap::new();
+        for (nth, operation) in self.operations.iter().enumerate() {
+            let bad = |why: &dyn Display| CycleRefusal::BadOperation(format!("state_ops[{nth}].{why}"));
+            let value = match given(operation.kind.as_ref()) {
+                Some("upsert") => {
+                    Some(value_of(operation.value.ok_or_else(|| bad(&"value is required for an upsert"))?))
+                }
+                Some("delete") => None,
+                _ => return Err(bad(&"type must be upsert or delete")),
+            };
+            let Text(key) = operation.key.as_ref().ok_or_else(|| bad(&"key is required"))?;
+            if key.len() > NAME_BYTES_MAX {
+                return Err(bad(&format_args!("key is longer than {NAME_BYTES_MAX} bytes")));
+            }
+            changes.insert(key.to_string(), value);
+        }
+        Ok(changes)
+    }
+}
+
+fn value_of(raw: &RawValue) -> StateValue {
+    #[derive(Deserialize)]
+    struct Window<'a> {
+        #[serde(borrow, rename = "windowEnd")]
+        end: &'a RawValue,
+    }
+    let window = object::<Window<'_>>(raw, &"value").ok();
+    StateValue { text: raw.get().into(), window_end: window.and_then(|window| window.end.get().parse().ok()) }
+}
+
+/// Decodes a JSON object. Left to itself, serde would also accept an array, and would quote a string of any length in its error.
+pub fn object<'a, T: Deserialize<'a>>(raw: &'a RawValue, name: &dyn Display) -> Result<T, ApiError> {
+    if !raw.get().starts_with('{') {
+        return Err(ApiError::BadRequest(format!("{name} must be an object")));
+    }
+    serde_json::from_str(raw.get()).map_err(|error| ApiError::BadRequest(format!("{name}: {error}")))
+}
+
+fn objects<'a, T: Deserialize<'a>>(raw: Option<&'a RawValue>, name: &str) -> Result<Vec<T>, ApiError> {
+    let Some(raw) = raw else { return Ok(Vec::new()) };
+    let Elements(elements): Elements<&RawValue> =
+        serde_json::from_str(raw.get()).map_err(|error| ApiError::BadRequest(format!("{name}: {error}")))?;
+    elements.into_iter().enumerate().map(|(nth, element)| object(element, &format_args!("{name}[{nth}]"))).collect()
+}
+
+/// A string within the limits of a name; an empty one counts as absent.
+fn name<'a>(raw: Option<&'a RawValue>, field: &str) -> Result<Option<Cow<'a, str>>, ApiError> {
+    let Some(raw) = raw else { return Ok(None) };
+    let Text(text) =
+        serde_json::from_str(raw.get()).map_err(|_| ApiError::BadRequest(format!("{field} must be a string")))?;
+    check_name(field, &text)?;
+    Ok(Some(text).filter(|text| !text.is_empty()))
+}
+
+fn ack(raw: &RawValue, releases: bool) -> Result<Ack<'_>, ApiError> {
+    let fields: AckFields<'_> = object(raw, &"ack")?;
+    let count = fields.count.map_or(Ok(0.0), |count| count.get().parse::<f64>()).ok();
+    let count = count.filter(|count| *count >= 0.0 && count.fract() == 0.0);
+    let count = count.ok_or_else(|| ApiError::BadRequest("ack.count must be a whole number, at least 0".into()))?;
+    let kind = match fields.status.map_or(AckStatus::Completed, |Text(word)| AckStatus::of_word(&word)) {
+        AckStatus::Completed if releases => CycleAck::Batch,
+        AckStatus::Completed => CycleAck::Prefix(count as i64),
+        AckStatus::Signal(_) => CycleAck::Nack,
+    };
+    let [lease, transaction] =
+        [fields.lease_id, fields.transaction_id].map(|text| text.map(|text| text.0).unwrap_or_default());
+    Ok(Ack { kind, lease, transaction })
+}
+
+/// Decodes a body.
+pub fn decode(body: &[u8]) -> Result<Request<'_>, ApiError> {
+    let body: Body<'_> = object(serde_json::from_slice(body).map_err(ApiError::bad_body)?, &"the body")?;
+    let required =
+        |raw, field: &str| name(raw, field)?.ok_or_else(|| ApiError::BadRequest(format!("{field} is required")));
+    let releases = match body.release_lease.map(RawValue::get) {
+        None | Some("true") => true,
+        Some("false") => false,
+        Some(_) => return Err(ApiError::BadRequest("release_lease must be a boolean".into())),
+    };
+    let mut request = Request {
+        query: required(body.query_id, "query_id")?,
+        partition: required(body.partition_id, "partition_id")?,
+        group: name(body.consumer_group, "consumer_group")?.unwrap_or(Cow::Borrowed(QUEUE_MODE_GROUP)),
+        ack: body.ack.map(|raw| ack(raw, releases)).transpose()?,
+        operations: objects(body.state_ops, "state_ops")?,
+        items: objects(body.push_items, "push_items")?,
+    };
+    for (nth, item) in request.items.iter().enumerate() {
+        let Some(push) = item.push() else { continue };
+        let id = push.transaction_id.unwrap_or_default();
+        for (field, text) in [("queue", push.queue), ("partition", push.partition), ("transactionId", id)] {
+            check_name(format_args!("push_items[{nth}].{field}"), text)?;
+        }
+    }
+    // The batch will be delivered again, so keeping its results would count it twice.
+    if request.ack.as_ref().is_some_and(|ack| ack.kind == CycleAck::Nack) {
+        (request.operations, request.items) = (Vec::new(), Vec::new());
+    }
+    Ok(request)
+}

@@ -1,0 +1,251 @@
+//! The routes of stream queries. See `docs/protocol/streams.md`.
+
+mod cycle;
+mod decode;
+mod shapes;
+
+use std::collections::HashSet;
+
+use axum::Json;
+use axum::extract::State;
+use axum::http::StatusCode;
+use axum::response::{IntoResponse, Response};
+use serde_json::{Map, Value, json};
+use uuid::Uuid;
+
+use super::error::{ApiError, envelope, told};
+use super::json;
+use super::state::AppState;
+use crate::broker::Broker;
+use crate::broker::streams::{ClaimRequest, Registered, Registration, StateFilter, claim_status};
+use crate::http::request::answer::json_bytes;
+use crate::http::request::body::CommandBody;
+use crate::http::request::caller::Caller;
+use crate::http::request::extract::{check_name, object};
+use crate::http::routes::{AWAY, Answer, BAD, OVERLOADED, Route, TOO_LARGE, route};
+use crate::ids::PartitionId;
+use cycle::cycle;
+
+const NOT_OWNED: Answer =
+    Answer::new("404", "The broker separates tenants, and the caller's tenant has no such partition");
+
+/// Its routes.
+pub const ROUTES: &[Route] = &[
+    route!(post "/streams/v1/queries" ReadWrite Tenant "Register a stream query" => register)
+        .body(shapes::registration)
+        .answers(&[
+            Answer::new("200", "The query is registered. Its id is in `query_id`"),
+            BAD,
+            Answer::new("403", "The tenant has no quota, or has reached its limit of queries"),
+            Answer::new("409", "The query exists with another `config_hash`, and `reset` is not set"),
+            AWAY,
+        ]),
+    route!(post "/streams/v1/state/get" ReadOnly Tenant "Read the state of a stream query for one partition" => get_state)
+        .timed()
+        .body(shapes::state_filter)
+        .answers(&[Answer::new("200", "The matching keys and values, in `rows`"), BAD, NOT_OWNED, OVERLOADED, AWAY]),
+    route!(post "/streams/v1/cycle" ReadWrite Tenant "Commit the state changes, output and ack of a stream query atomically" => cycle)
+        .timed()
+        .body(shapes::cycle)
+        .answers(&[
+            Answer::new("200", "The cycle was committed or rolled back. Check `success`"),
+            BAD,
+            NOT_OWNED,
+            TOO_LARGE,
+            OVERLOADED,
+            AWAY,
+        ]),
+    route!(post "/streams/v1/claim" ReadWrite Tenant "Lease idle partitions so that a stream query can close their windows" => claim)
+        .routine()
+        .body(shapes::claim)
+        .answers(&[Answer::new("200", "The status of each partition. Check `success`"), BAD, AWAY]),
+    route!(post "/streams/v1/state/partitions" ReadOnly Tenant "List the partitions for which a stream query stores state" => partitions)
+        .routine()
+        .body(shapes::page)
+        .answers(&[Answer::new("200", "One page of partitions"), BAD, AWAY]),
+];
+
+/// Partitions of one claim, and of one page of the listing.
+const PARTITIONS_MAX: usize = 1000;
+const LEASE_SECONDS_DEFAULT: f64 = 30.0;
+const LEASE_SECONDS_MAX: f64 = 600.0;
+
+/// The fields of a request body. `null` counts as absent.
+struct Fields(Map<String, Value>);
+
+impl Fields {
+    fn typed<'f, T>(
+        &'f self,
+        field: &str,
+        kind: &str,
+        read: impl FnOnce(&'f Value) -> Option<T>,
+    ) -> Result<Option<T>, ApiError> {
+        let value = self.0.get(field).filter(|value| !value.is_null());
+        value
+            .map(|value| read(value).ok_or_else(|| ApiError::BadRequest(format!("{field} must be {kind}"))))
+            .transpose()
+    }
+
+    /// A string within the limits of a name; an empty one counts as absent.
+    fn name(&self, field: &str) -> Result<Option<&str>, ApiError> {
+        let text = self.typed(field, "a string", Value::as_str)?.filter(|text| !text.is_empty());
+        text.map(|text| check_name(field, text).map(|()| text)).transpose()
+    }
+
+    fn number(&self, field: &str) -> Result<Option<f64>, ApiError> {
+        self.typed(field, "a number", Value::as_f64)
+    }
+
+    fn texts(&self, field: &str) -> Result<Vec<&str>, ApiError> {
+        let texts = self.typed(field, "an array of strings", |all| all.as_array()?.iter().map(Value::as_str).collect());
+        Ok(texts?.unwrap_or_default())
+    }
+}
+
+/// A malformed query id is treated like an unknown one.
+fn query_of(text: &str) -> Uuid {
+    Uuid::try_parse(text).unwrap_or_default()
+}
+
+fn partition_of(broker: &Broker, text: &str) -> Option<PartitionId> {
+    broker.ids().partition_of(Uuid::try_parse(text).ok()?)
+}
+
+/// The response for a partition that is missing or belongs to another tenant.
+fn not_found() -> Response {
+    envelope(StatusCode::NOT_FOUND, "not found")
+}
+
+fn bad_request(body: Value) -> Response {
+    told("bad_request", StatusCode::BAD_REQUEST, body)
+}
+
+/// `POST /streams/v1/queries`.
+pub async fn register(State(state): State<AppState>, caller: Caller, body: CommandBody) -> Result<Response, ApiError> {
+    let fields = Fields(object(&body)?);
+    let (Some(name), Some(source_queue), Some(config_hash)) =
+        (fields.name("name")?, fields.name("source_queue")?, fields.name("config_hash")?)
+    else {
+        return Ok(bad_request(json!({"success": false, "error": "name, source_queue and config_hash are required"})));
+    };
+    let reset = fields.typed("reset", "a boolean", Value::as_bool)?.unwrap_or(false);
+    let query = Registration { name, source_queue, sink_queue: fields.name("sink_queue")?, config_hash, reset };
+    let denied =
+        |why: &str| told("forbidden", StatusCode::FORBIDDEN, json!({"success": false, "denied": true, "error": why}));
+    let (id, fresh, reset) = match state.broker()?.streams().register(caller.tenant, query).await? {
+        Registered::Created(id) => (id, true, false),
+        Registered::Kept(id) => (id, false, false),
+        Registered::Reset(id) => (id, false, true),
+        Registered::Mismatch(id) => {
+            let error = format!(
+                "config_hash mismatch: operator chain changed for queryId '{name}'. Pass reset:true to wipe existing state, or use a new queryId."
+            );
+            let body = json!({"success": false, "query_id": id, "name": name, "error": error});
+            return Ok(told("bad_request", StatusCode::CONFLICT, body));
+        }
+        Registered::NotGranted => {
+            return Ok(denied(
+                "this tenant has no quota and cannot register stream queries; an operator must grant one or set QUEEN_KV_REQUIRE_GRANT=false",
+            ));
+        }
+        Registered::TooMany(most) => {
+            return Ok(denied(&format!("this tenant has reached its quota of {most} stream queries (maxQueries)")));
+        }
+    };
+    let body = json!({"success": true, "query_id": id, "name": name, "config_hash": config_hash, "fresh": fresh, "reset": reset});
+    Ok(Json(body).into_response())
+}
+
+/// `POST /streams/v1/state/get`. The protocol ignores `keys` and `ripe_at_or_before` if they have the wrong type.
+pub async fn get_state(State(state): State<AppState>, caller: Caller, body: CommandBody) -> Result<Response, ApiError> {
+    let fields = Fields(object(&body)?);
+    let (Some(query), Some(partition)) = (fields.name("query_id")?, fields.name("partition_id")?) else {
+        return Ok(bad_request(
+            json!({"success": false, "error": "query_id and partition_id are required", "rows": []}),
+        ));
+    };
+    let keys = if fields.0.get("keys").is_some_and(Value::is_array) { fields.texts("keys")? } else { Vec::new() };
+    let filter = StateFilter {
+        keys: keys.into_iter().map(str::to_owned).collect(),
+        prefix: fields.typed("key_prefix", "a string", Value::as_str)?.unwrap_or_default().to_owned(),
+        ripe_at: fields.0.get("ripe_at_or_before").and_then(Value::as_f64),
+    };
+    let broker = state.broker()?;
+    let rows = match partition_of(broker, partition) {
+        Some(partition) => broker.streams().state(caller.tenant, query_of(query), partition, &filter).await?,
+        None => None,
+    };
+    if rows.is_none() && broker.has_tenants() {
+        return Ok(not_found());
+    }
+    let mut out = b"{\"success\":true,\"rows\":[".to_vec();
+    for (nth, row) in rows.into_iter().flatten().enumerate() {
+        if nth > 0 {
+            out.push(b',');
+        }
+        out.extend_from_slice(b"{\"key\":");
+        json::string(&mut out, &row.key);
+        out.extend_from_slice(b",\"value\":");
+        out.extend_from_slice(row.value.as_bytes());
+        out.extend_from_slice(b",\"updated_at\":");
+        json::string(&mut out, &json::timestamp(row.updated_at));
+        out.push(b'}');
+    }
+    out.extend_from_slice(b"]}");
+    Ok(json_bytes(out))
+}
+
+/// `POST /streams/v1/claim`. It never returns 404, which clients take to mean that the broker lacks the route.
+pub async fn claim(State(state): State<AppState>, caller: Caller, body: CommandBody) -> Result<Response, ApiError> {
+    let fields = Fields(object(&body)?);
+    let query = fields.name("query_id")?.ok_or_else(|| ApiError::BadRequest("query_id is required".into()))?;
+    let mut named = fields.texts("partition_ids")?;
+    if named.len() > PARTITIONS_MAX {
+        return Err(ApiError::BadRequest(format!("partition_ids has more than {PARTITIONS_MAX} entries")));
+    }
+    let mut seen = HashSet::new();
+    named.retain(|text| seen.insert(Uuid::try_parse(text).map_err(|_| *text)));
+    let seconds = fields.number("lease_seconds")?.unwrap_or(LEASE_SECONDS_DEFAULT).clamp(1.0, LEASE_SECONDS_MAX) as i64;
+    let broker = state.broker()?;
+    let partitions: Vec<PartitionId> = named.iter().filter_map(|text| partition_of(broker, text)).collect();
+    let request = ClaimRequest {
+        query: query_of(query),
+        partitions: &partitions,
+        group: fields.name("consumer_group")?,
+        seconds,
+    };
+    let Some(claim) = broker.streams().claim(caller.tenant, request).await? else {
+        let body = json!({"success": false, "error": "query not found", "lease_id": "", "lease_seconds": 0, "now_ms": 0, "partitions": []});
+        return Ok(Json(body).into_response());
+    };
+    let rows = named.iter().map(|text| {
+        let found = partition_of(broker, text).and_then(|partition| claim.found.get(&partition));
+        json!({"partition_id": text, "partition": found.map_or("", |found| found.name.as_str()), "status": claim_status(found),
+               "lease_expires_at": found.and_then(|found| found.expires_at).map(json::timestamp)})
+    });
+    let head = json!({"success": true, "lease_id": claim.lease.0, "lease_seconds": seconds, "now_ms": claim.now.timestamp_millis(), "partitions": []});
+    Ok(json_bytes(json::listing(&head, "partitions", rows)))
+}
+
+/// `POST /streams/v1/state/partitions`.
+pub async fn partitions(
+    State(state): State<AppState>,
+    caller: Caller,
+    body: CommandBody,
+) -> Result<Response, ApiError> {
+    let fields = Fields(object(&body)?);
+    let query = fields.name("query_id")?.ok_or_else(|| ApiError::BadRequest("query_id is required".into()))?;
+    let after = fields.name("after")?.map_or(Ok(Uuid::nil()), Uuid::try_parse);
+    let after =
+        after.map_err(|_| ApiError::BadRequest("after must be the value of next from the previous page".into()))?;
+    let limit = fields.number("limit")?.filter(|limit| *limit >= 1.0);
+    let limit = limit.map_or(PARTITIONS_MAX, |limit| PARTITIONS_MAX.min(limit as usize));
+    let (streams, untouched_ms) = (state.broker()?.streams(), fields.number("untouched_for_ms")?);
+    let (shards, has_more) = streams.partitions(caller.tenant, query_of(query), after, untouched_ms, limit).await?;
+    let head = json!({"success": true, "partitions": [], "next": shards.last().filter(|_| has_more).map(|shard| shard.wire_id)});
+    let rows = shards.into_iter().map(|shard| {
+        json!({"partition_id": shard.wire_id, "partition": shard.partition, "queue": shard.queue,
+               "updated_at": json::timestamp(shard.updated_at)})
+    });
+    Ok(json_bytes(json::listing(&head, "partitions", rows)))
+}

@@ -1,0 +1,163 @@
+//! Leases with an empty batch, under which a stream worker closes the windows of an idle partition.
+
+use chrono::{DateTime, Utc};
+use uuid::Uuid;
+
+use crate::ids::{LeaseId, PartitionId, QueueId, TenantId};
+use crate::store::catalog::positions::start_of;
+use crate::store::error::{StoreResult, Timed};
+use crate::store::{Store, newest};
+
+const CLAIMING: &str = "claiming idle partitions";
+
+/// Where a query reads.
+#[derive(Clone, Debug, sqlx::FromRow)]
+pub struct QuerySource {
+    /// The name of the query.
+    pub name: String,
+    queue_id: Option<i32>,
+    /// The database's clock, which also stamps messages.
+    pub now: DateTime<Utc>,
+}
+
+impl QuerySource {
+    /// The source queue, if it exists.
+    pub fn queue(&self) -> Option<QueueId> {
+        self.queue_id.map(QueueId)
+    }
+}
+
+/// A request for leases on idle partitions.
+#[derive(Clone, Copy, Debug)]
+pub struct IdleClaim<'a> {
+    /// Partitions of other queues are left out of the result.
+    pub queue: QueueId,
+    /// The name of the consumer group.
+    pub group: &'a str,
+    /// The id of every lease that is granted.
+    pub lease: LeaseId,
+    /// The length of the leases.
+    pub seconds: i64,
+}
+
+/// What a claim found in one partition.
+#[derive(Clone, Debug, sqlx::FromRow)]
+pub struct IdlePartition {
+    /// The partition.
+    #[sqlx(try_from = "i64")]
+    pub id: PartitionId,
+    /// Its name.
+    pub name: String,
+    /// Whether the group has a cursor there.
+    pub has_cursor: bool,
+    /// Whether it was already leased.
+    pub is_leased: bool,
+    /// Whether the group has messages to read there.
+    pub has_backlog: bool,
+    /// The end of the new lease, if one was granted.
+    pub expires_at: Option<DateTime<Utc>>,
+}
+
+/// Partitions `$3` of queue `$1`, each with the position of group `$2`. A group that has never popped starts at the first message.
+macro_rules! positioned {
+    () => {
+        concat!(
+            "SELECT p.id, p.name, p.last_offset, g.id AS group_id, c.ctid AS place, c.xmin AS version, \
+               coalesce(c.worker_id IS NOT NULL AND c.lease_expires_at > statement_timestamp(), false) AS is_leased, \
+               p.last_offset > greatest(p.log_start - 1, coalesce(c.committed, CASE WHEN g.mode IS NOT NULL THEN ",
+            start_of!(),
+            " END)) AS has_backlog \
+             FROM unnest($3::bigint[]) AS u (id) CROSS JOIN LATERAL (SELECT * FROM queen.log_partitions WHERE",
+            newest!("id", "u.id"),
+            ") p LEFT JOIN LATERAL (SELECT * FROM queen.consumer_groups WHERE queue_id = p.queue_id AND name = $2 OFFSET 0) g ON true \
+             LEFT JOIN LATERAL (SELECT ctid, xmin, * FROM queen.log_consumers WHERE partition_id = p.id AND",
+            newest!("group_id", "g.id"),
+            ") c ON true WHERE p.queue_id = $1"
+        )
+    };
+}
+
+// As in a pop, only the row version that was read is leased, and a locked row is skipped.
+const CLAIM: &str = concat!(
+    "WITH found AS MATERIALIZED ( \
+       SELECT f.*, l.place AS locked FROM (",
+    positioned!(),
+    " OFFSET 0) f LEFT JOIN LATERAL (SELECT ctid AS place FROM queen.log_consumers \
+         WHERE ctid = f.place AND xmin = f.version AND NOT f.is_leased AND NOT f.has_backlog \
+         FOR NO KEY UPDATE SKIP LOCKED) l ON true), \
+     claimed AS (UPDATE queen.log_consumers c SET worker_id = $4, batch_end = c.committed, \
+         lease_acquired_at = statement_timestamp(), lease_expires_at = statement_timestamp() + make_interval(secs => $5) \
+       FROM found f WHERE c.ctid = f.locked) \
+     SELECT id, name, place IS NOT NULL AS has_cursor, is_leased, has_backlog, \
+       CASE WHEN locked IS NOT NULL THEN statement_timestamp() + make_interval(secs => $5) END AS expires_at FROM found"
+);
+
+// Partitions and group are locked against deletion, in the order of a first claim.
+const CREATE_CURSORS: &str = concat!(
+    "WITH idle AS MATERIALIZED ( \
+       SELECT f.id, f.group_id, f.last_offset FROM (",
+    positioned!(),
+    " OFFSET 0) f JOIN queen.log_partitions k ON k.id = ANY (ARRAY[f.id]) \
+       WHERE f.place IS NULL AND NOT f.has_backlog ORDER BY f.id FOR KEY SHARE OF k), \
+     kept AS MATERIALIZED ( \
+       SELECT id FROM queen.consumer_groups WHERE id = ANY (ARRAY (SELECT DISTINCT group_id FROM idle)) FOR KEY SHARE) \
+     INSERT INTO queen.log_consumers (partition_id, group_id, committed) \
+     SELECT id, group_id, last_offset FROM idle WHERE group_id = ANY (ARRAY (SELECT id FROM kept)) \
+     ORDER BY id ON CONFLICT (partition_id, group_id) DO NOTHING"
+);
+
+impl Store {
+    /// Where a query of this tenant reads.
+    pub async fn query_source(&self, tenant: TenantId, query: Uuid) -> StoreResult<Option<QuerySource>> {
+        sqlx::query_as(
+            "SELECT s.name, (SELECT id FROM queen.queues WHERE tenant = s.tenant AND name = s.source_queue) AS queue_id, \
+               statement_timestamp() AS now \
+             FROM (SELECT * FROM queen.stream_queries WHERE id = $2 OFFSET 0) s WHERE s.tenant = $1",
+        )
+        .bind(tenant.0)
+        .bind(query)
+        .fetch_optional(&self.pool)
+        .timed(CLAIMING)
+        .await
+    }
+
+    /// Leases the partitions whose cursor is at the end and not leased. No partition may occur twice. The commit is asynchronous, like
+    /// that of any lease.
+    pub async fn claim_idle(
+        &self,
+        claim: IdleClaim<'_>,
+        partitions: &[PartitionId],
+    ) -> StoreResult<Vec<IdlePartition>> {
+        sqlx::query_as(CLAIM)
+            .bind(claim.queue.0)
+            .bind(claim.group)
+            .bind(partitions.iter().map(|partition| partition.0).collect::<Vec<_>>())
+            .bind(claim.lease.0)
+            .bind(claim.seconds as f64)
+            .fetch_all(&self.claims)
+            .timed(CLAIMING)
+            .await
+    }
+
+    /// Creates cursors at the end of those partitions in which the group has nothing to read. A group that is created for this is not
+    /// registered, so its first pop still decides where it starts in the other partitions.
+    pub async fn create_idle_cursors(&self, claim: IdleClaim<'_>, partitions: &[PartitionId]) -> StoreResult<()> {
+        sqlx::query(
+            "WITH kept AS MATERIALIZED (SELECT id FROM queen.queues WHERE id = $1 FOR KEY SHARE) \
+             INSERT INTO queen.consumer_groups (queue_id, name) SELECT id, $2 FROM kept ON CONFLICT (queue_id, name) DO NOTHING",
+        )
+        .bind(claim.queue.0)
+        .bind(claim.group)
+        .execute(&self.claims)
+        .timed(CLAIMING)
+        .await?;
+        sqlx::query(CREATE_CURSORS)
+            .bind(claim.queue.0)
+            .bind(claim.group)
+            .bind(partitions.iter().map(|partition| partition.0).collect::<Vec<_>>())
+            .execute(&self.claims)
+            .timed(CLAIMING)
+            .await
+            .map(drop)
+    }
+}

@@ -1,0 +1,32 @@
+//! Stream queries and their state. A *shard* is the state that one query stores for one partition.
+//!
+//! A cycle holds an advisory lock on its shard, so the totals in `queen.stream_shards` always match the rows in `queen.stream_state`.
+//! Everything that deletes state outside a cycle skips locked rows.
+
+pub mod claims;
+pub mod cycles;
+pub mod queries;
+pub mod reads;
+pub mod removal;
+
+use std::borrow::Cow;
+
+/// Identifies the state of a query between two resets.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct StateId(i64);
+
+/// A state key as it is stored. Keys may contain NUL, which `text` cannot hold. This encoding preserves order and prefixes.
+fn stored_key(key: &str) -> Cow<'_, str> {
+    if !key.contains(['\0', '\u{1}']) {
+        return key.into();
+    }
+    key.replace('\u{1}', "\u{1}\u{2}").replace('\0', "\u{1}\u{1}").into()
+}
+
+/// The inverse of [`stored_key`].
+fn original_key(stored: String) -> String {
+    if !stored.contains('\u{1}') {
+        return stored;
+    }
+    stored.replace("\u{1}\u{1}", "\0").replace("\u{1}\u{2}", "\u{1}")
+}

@@ -1,0 +1,170 @@
+//! Registering and listing stream queries.
+
+use uuid::Uuid;
+
+use crate::ids::TenantId;
+use crate::store::Store;
+use crate::store::error::{StoreResult, Timed};
+use crate::store::kv::lock_of;
+
+/// A request to register a query.
+#[derive(Clone, Copy, Debug)]
+pub struct Registration<'a> {
+    /// Identifies the query within its tenant.
+    pub name: &'a str,
+    /// The queue that its workers pop.
+    pub source_queue: &'a str,
+    /// The queue that it writes to.
+    pub sink_queue: Option<&'a str>,
+    /// The client's fingerprint of the operators.
+    pub config_hash: &'a str,
+    /// Whether to discard the state of an existing query.
+    pub reset: bool,
+}
+
+/// The result of a registration.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Registered {
+    /// The name was new.
+    Created(Uuid),
+    /// The query existed and keeps its state.
+    Kept(Uuid),
+    /// The query existed and its state was discarded.
+    Reset(Uuid),
+    /// The query exists with another hash. Nothing was changed.
+    Mismatch(Uuid),
+    /// The name is new, and the tenant has no quota.
+    NotGranted,
+    /// The name is new, and the tenant already has this many queries, which is its limit.
+    TooMany(i64),
+}
+
+/// A query with the size of its state.
+#[derive(Clone, Debug, sqlx::FromRow)]
+pub struct QuerySummary {
+    /// Its name.
+    pub name: String,
+    /// The queue that its workers pop.
+    pub source_queue: String,
+    /// The queue that it writes to.
+    pub sink_queue: Option<String>,
+    /// The consumer group of its workers.
+    pub consumer_group: String,
+    /// Partitions for which it stores state.
+    pub partitions: i64,
+    /// Keys in all of them.
+    pub keys: i64,
+    /// Size of the whole state.
+    pub bytes: i64,
+    /// Size of the largest shard.
+    pub largest_bytes: i64,
+}
+
+const REGISTERING: &str = "registering a stream query";
+
+impl Store {
+    /// Registers a query. With `needs_grant`, a tenant without a quota cannot register a new name.
+    pub async fn register_query(
+        &self,
+        tenant: TenantId,
+        query: Registration<'_>,
+        needs_grant: bool,
+    ) -> StoreResult<Registered> {
+        let mut tx = self.pool.begin().timed(REGISTERING).await?;
+        // One registration per tenant at a time, so that the limit on its queries is exact.
+        let lock = sqlx::query("SELECT pg_advisory_xact_lock($1)").bind(lock_of("stream queries", tenant, ["", ""]));
+        lock.execute(&mut *tx).timed(REGISTERING).await?;
+        let known: Option<(Uuid, i64, bool)> = sqlx::query_as(
+            "SELECT id, state_id, config_hash = $3 FROM queen.stream_queries WHERE tenant = $1 AND name = $2 FOR UPDATE",
+        )
+        .bind(tenant.0)
+        .bind(query.name)
+        .bind(query.config_hash)
+        .fetch_optional(&mut *tx)
+        .timed(REGISTERING)
+        .await?;
+        let (id, registered) = match known {
+            Some((id, state, _)) if query.reset => {
+                let reset = "WITH dropped AS (INSERT INTO queen.stream_removals (state_id) VALUES ($2)) \
+                     UPDATE queen.stream_queries SET state_id = DEFAULT WHERE id = $1";
+                sqlx::query(reset).bind(id).bind(state).execute(&mut *tx).timed(REGISTERING).await?;
+                (id, Registered::Reset(id))
+            }
+            Some((id, _, true)) => (id, Registered::Kept(id)),
+            Some((id, _, false)) => return Ok(Registered::Mismatch(id)),
+            None => {
+                let quota: Option<(Option<i64>, bool)> = sqlx::query_as(
+                    "SELECT max_queries, max_queries IS NOT NULL \
+                       AND max_queries <= (SELECT count(*) FROM queen.stream_queries WHERE tenant = $1) \
+                     FROM queen.kv_quota WHERE tenant = $1",
+                )
+                .bind(tenant.0)
+                .fetch_optional(&mut *tx)
+                .timed(REGISTERING)
+                .await?;
+                match quota {
+                    None if needs_grant => return Ok(Registered::NotGranted),
+                    Some((Some(most), true)) => return Ok(Registered::TooMany(most)),
+                    _ => {}
+                }
+                let id = Uuid::new_v4();
+                (id, Registered::Created(id))
+            }
+        };
+        sqlx::query(
+            "INSERT INTO queen.stream_queries (id, tenant, name, source_queue, sink_queue, config_hash, consumer_group) \
+             VALUES ($1, $2, $3, $4, $5, $6, 'streams.' || $3) \
+             ON CONFLICT (id) DO UPDATE SET source_queue = $4, sink_queue = $5, config_hash = $6",
+        )
+        .bind(id)
+        .bind(tenant.0)
+        .bind(query.name)
+        .bind(query.source_queue)
+        .bind(query.sink_queue)
+        .bind(query.config_hash)
+        .execute(&mut *tx)
+        .timed(REGISTERING)
+        .await?;
+        tx.commit().timed(REGISTERING).await?;
+        Ok(registered)
+    }
+
+    /// Up to `limit` queries in the order of their names, starting at `from`. Reads one row per shard.
+    pub async fn query_summaries(&self, tenant: TenantId, from: &str, limit: i64) -> StoreResult<Vec<QuerySummary>> {
+        sqlx::query_as(
+            "SELECT q.name, q.source_queue, q.sink_queue, q.consumer_group, s.* \
+             FROM (SELECT * FROM queen.stream_queries WHERE tenant = $1 AND name >= $2 ORDER BY name LIMIT $3) q \
+             CROSS JOIN LATERAL (SELECT count(*) AS partitions, coalesce(sum(keys), 0)::bigint AS keys, \
+                 coalesce(sum(bytes), 0)::bigint AS bytes, coalesce(max(bytes), 0) AS largest_bytes \
+               FROM queen.stream_shards WHERE state_id = q.state_id) s ORDER BY q.name",
+        )
+        .bind(tenant.0)
+        .bind(from)
+        .bind(limit)
+        .fetch_all(&self.pool)
+        .timed("measuring stream state")
+        .await
+    }
+
+    /// The size of the state of all of a tenant's queries. Reads one row per shard.
+    pub async fn stream_state_bytes(&self, tenant: TenantId) -> StoreResult<i64> {
+        sqlx::query_scalar(
+            "SELECT coalesce(sum((SELECT sum(bytes) FROM queen.stream_shards WHERE state_id = q.state_id)), 0)::bigint \
+             FROM queen.stream_queries q WHERE q.tenant = $1",
+        )
+        .bind(tenant.0)
+        .fetch_one(&self.pool)
+        .timed("measuring stream state")
+        .await
+    }
+
+    /// The disk space that the state of all queries takes, with indexes.
+    pub async fn stream_disk_bytes(&self) -> StoreResult<i64> {
+        sqlx::query_scalar(
+            "SELECT pg_total_relation_size('queen.stream_state') + pg_total_relation_size('queen.stream_shards')",
+        )
+        .fetch_one(&self.claims)
+        .timed("measuring stream state")
+        .await
+    }
+}

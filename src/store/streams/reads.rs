@@ -1,0 +1,130 @@
+//! Reading stream state. Nothing here takes a lock.
+
+use chrono::{DateTime, Utc};
+use uuid::Uuid;
+
+use super::{original_key, stored_key};
+use crate::ids::{PartitionId, TenantId};
+use crate::store::error::{StoreResult, Timed};
+use crate::store::{Store, newest};
+
+/// Which rows of a shard to read. A row must meet every condition.
+#[derive(Clone, Debug, Default)]
+pub struct StateFilter {
+    /// Only these keys; empty means all.
+    pub keys: Vec<String>,
+    /// Only keys that start with this.
+    pub prefix: String,
+    /// Only values whose `windowEnd` is a number up to this.
+    pub ripe_at: Option<f64>,
+}
+
+/// One key of a shard.
+#[derive(Clone, Debug)]
+pub struct StateRow {
+    /// The key.
+    pub key: String,
+    /// JSON text.
+    pub value: String,
+    /// When it was last written.
+    pub updated_at: DateTime<Utc>,
+    /// The queue for which the value is encrypted, if it is.
+    pub encrypted_for: Option<String>,
+}
+
+/// A partition for which a query stores state.
+#[derive(Clone, Debug, sqlx::FromRow)]
+pub struct ListedShard {
+    /// The partition's id as clients see it.
+    pub wire_id: Uuid,
+    /// The partition's name.
+    pub partition: String,
+    /// Its queue.
+    pub queue: String,
+    /// When a key was last stored.
+    pub updated_at: DateTime<Utc>,
+}
+
+/// Returns no row if the tenant has no such partition, and one row of nulls if no key matches.
+macro_rules! read_state {
+    ($rows:literal) => {
+        concat!(
+            "SELECT k.key, k.value, k.updated_at, CASE WHEN k.is_encrypted THEN q.name END \
+             FROM (SELECT queue_id FROM queen.log_partitions WHERE",
+            newest!("id", "$3"),
+            ") p CROSS JOIN LATERAL (SELECT tenant, name FROM queen.queues WHERE id = p.queue_id OFFSET 0) q \
+             LEFT JOIN (SELECT tenant, state_id FROM queen.stream_queries WHERE id = $2 OFFSET 0) s ON s.tenant = $1 \
+             LEFT JOIN LATERAL (",
+            $rows,
+            ") k ON starts_with(k.key, $4) AND ($5::float8 IS NULL OR k.window_end <= $5) WHERE q.tenant = $1"
+        )
+    };
+}
+
+const READ_ALL: &str =
+    read_state!("SELECT * FROM queen.stream_state WHERE partition_id = $3 AND state_id = s.state_id OFFSET 0");
+const READ_KEYS: &str = read_state!(
+    "SELECT k.* FROM (SELECT DISTINCT unnest($6::text[]) AS key) u CROSS JOIN LATERAL ( \
+       SELECT * FROM queen.stream_state WHERE partition_id = $3 AND state_id = s.state_id AND key = u.key OFFSET 0) k"
+);
+
+impl Store {
+    /// The rows of a shard in key order. `None` if the tenant has no such partition. An unknown query has no rows.
+    pub async fn read_state(
+        &self,
+        tenant: TenantId,
+        query: Uuid,
+        partition: PartitionId,
+        filter: &StateFilter,
+    ) -> StoreResult<Option<Vec<StateRow>>> {
+        type Found = (Option<String>, Option<String>, Option<DateTime<Utc>>, Option<String>);
+        let mut read = sqlx::query_as::<_, Found>(if filter.keys.is_empty() { READ_ALL } else { READ_KEYS })
+            .bind(tenant.0)
+            .bind(query)
+            .bind(partition.0)
+            .bind(stored_key(&filter.prefix).into_owned())
+            .bind(filter.ripe_at);
+        if !filter.keys.is_empty() {
+            read = read.bind(filter.keys.iter().map(|key| stored_key(key).into_owned()).collect::<Vec<_>>());
+        }
+        let found = read.fetch_all(&self.pool).timed("reading stream state").await?;
+        if found.is_empty() {
+            return Ok(None);
+        }
+        let row = |(key, value, updated_at, encrypted_for): Found| {
+            Some(StateRow { key: original_key(key?), value: value?, updated_at: updated_at?, encrypted_for })
+        };
+        let mut rows: Vec<StateRow> = found.into_iter().filter_map(row).collect();
+        rows.sort_unstable_by(|a, b| a.key.cmp(&b.key));
+        Ok(Some(rows))
+    }
+
+    /// Up to `limit` shards of a query whose partition ids follow `after`, and in which no key was stored for `untouched_ms`.
+    pub async fn list_shards(
+        &self,
+        tenant: TenantId,
+        query: Uuid,
+        after: Uuid,
+        untouched_ms: Option<f64>,
+        limit: i64,
+    ) -> StoreResult<Vec<ListedShard>> {
+        sqlx::query_as(concat!(
+            "SELECT t.wire_id, p.name AS partition, q.name AS queue, t.updated_at FROM queen.stream_shards t \
+             CROSS JOIN LATERAL (SELECT name, queue_id FROM queen.log_partitions WHERE",
+            newest!("id", "t.partition_id"),
+            ") p CROSS JOIN LATERAL (SELECT name FROM queen.queues WHERE id = p.queue_id OFFSET 0) q \
+             WHERE t.state_id = (SELECT CASE WHEN tenant = $1 THEN state_id END FROM queen.stream_queries WHERE id = $2) \
+               AND t.wire_id > $3 \
+               AND ($4::float8 IS NULL OR date_part('epoch', statement_timestamp() - t.updated_at) * 1000 >= $4) \
+             ORDER BY t.wire_id LIMIT $5"
+        ))
+        .bind(tenant.0)
+        .bind(query)
+        .bind(after)
+        .bind(untouched_ms)
+        .bind(limit)
+        .fetch_all(&self.pool)
+        .timed("listing stream partitions")
+        .await
+    }
+}
