@@ -26,7 +26,6 @@ class Stand:
         self.binary = binary
         self.site = LocalSite("regent-compatibility-", [])
         self.spool = self.site.dir / "spool"
-        self.port = free_port()
 
     def __enter__(self):
         self.postgres, self.database = self.site.start_postgres()
@@ -40,6 +39,8 @@ class Stand:
         self.site.clean_up(keep_logs=failure is not None)
 
     def start_broker(self):
+        # Chosen at the last moment, because another process may take a free port.
+        self.port = free_port()
         given = {"DATABASE_URL": self.database, "PORT": str(self.port), "FILE_BUFFER_DIR": str(self.spool)}
         variables = {"PATH": os.environ["PATH"], **SETTINGS, **given}
         self.broker = self.site.spawn("broker", [self.binary], env=variables, cwd=self.site.dir)

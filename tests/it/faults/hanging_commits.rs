@@ -4,7 +4,7 @@ use reqwest::Method;
 use serde_json::{Value, json};
 use sqlx::{Postgres, Transaction};
 
-use crate::harness::{Broker, BrokerProcess, Client, Database, PATIENCE, Pop, Proxy, TestBroker, eventually};
+use crate::harness::{Broker, BrokerProcess, Client, Database, PATIENCE, Pop, Proxy, Road, TestBroker, eventually};
 
 /// Installs a trigger with which [`hold_commits`] can stop commits. It runs inside COMMIT, where no statement timeout applies.
 pub async fn prepare_to_hold_commits(db: &Database) {
@@ -50,7 +50,7 @@ async fn messages_of_a_late_commit_reach_consumers_on_every_broker() {
     let db = Database::migrated().await;
     prepare_to_hold_commits(&db).await;
     let proxy = Proxy::to(&db).await;
-    let writer = Broker::tuned(&proxy.url, |config| config.postgres.statement_timeout_ms = 500).await;
+    let writer = Broker::start(&proxy.url, Road::Fused).await;
     let other = Broker::tuned(&db.url, |config| config.state.timers.sweeper = false).await;
     let consumers: [(&Client, &str); 2] = [(&writer, "here"), (&other, "there")];
     for queue in QUEUES {
@@ -135,7 +135,7 @@ async fn a_duplicate_makes_its_partition_ready_on_every_broker() {
 async fn options_of_a_late_commit_replace_those_cached_meanwhile() {
     let db = Database::migrated().await;
     let proxy = Proxy::to(&db).await;
-    let broker = Broker::tuned(&proxy.url, |config| config.postgres.statement_timeout_ms = 500).await;
+    let broker = Broker::start(&proxy.url, Road::Fused).await;
     broker.configure("q", json!({ "delayedProcessing": 3600 })).await;
     broker.push_ids("q", "p", ["delayed"]).await;
     assert!(take(&broker, "q", "g").await.is_empty());

@@ -42,7 +42,7 @@ async fn slow_large_uploads_side_by_side_are_all_stored() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stalled_upload_gets_a_status_that_clients_retry() {
     let db = Database::migrated().await;
-    let process = small_broker(&db, &[("REGENT_CLIENT_TIMEOUT_MS", "500")]).await;
+    let process = small_broker(&db, &[("REGENT_CLIENT_TIMEOUT_MS", "2500")]).await;
     let stalled = ["push", "ack/batch", "transaction", "kv", "timers", "locks", "configure"].map(async |route| {
         let request = format!("POST /api/v1/{route} HTTP/1.1\r\nHost: r\r\nContent-Length: 100\r\n\r\n{{");
         let reply = exchange(process.address, request.as_bytes()).await;

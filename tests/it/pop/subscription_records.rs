@@ -3,7 +3,7 @@
 use reqwest::Method;
 use serde_json::json;
 
-use crate::harness::{Client, PATIENCE, Pop, TestBroker, eventually};
+use crate::harness::{Client, Database, PATIENCE, Pop, TestBroker, eventually};
 
 /// A pop on each route that would get the messages of partition `p` of queue `<name>.q`, by a group of that name.
 fn on_each_route() -> [(&'static str, Pop); 3] {
@@ -17,6 +17,15 @@ fn on_each_route() -> [(&'static str, Pop); 3] {
 
 async fn delete_group(client: &Client, path: &str) {
     client.try_send(Method::DELETE, &format!("/api/v1/consumer-groups/{path}"), None).await.unwrap().expect(200);
+}
+
+/// Waits until this many brokers have sent a heartbeat and listen. A broker serves requests before that, but a deletion waits
+/// only for the brokers that its own broker knows of.
+async fn joined(db: &Database, brokers: i64) {
+    let sql = "SELECT (SELECT count(*) FROM queen.brokers), count(*) FROM pg_stat_activity
+                WHERE datname = current_database() AND state = 'idle' AND query ILIKE 'LISTEN%'";
+    let counts = async || sqlx::query_as::<_, (i64, i64)>(sql).fetch_one(&db.pool).await.unwrap();
+    eventually(PATIENCE, async || counts().await == (brokers, brokers)).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -59,7 +68,9 @@ async fn a_first_pop_during_the_creation_of_its_queue_is_registered() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_next_poll_after_a_deletion_on_another_broker_stores_the_start_again() {
     let broker = TestBroker::start().await;
+    joined(&broker.db, 1).await;
     let other = broker.another().await;
+    joined(&broker.db, 2).await;
     for (name, pop) in on_each_route() {
         let queue = format!("{name}.q");
         for deletes_group in [true, false] {

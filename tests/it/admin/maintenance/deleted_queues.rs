@@ -6,7 +6,7 @@ use serde_json::json;
 use tempfile::TempDir;
 
 use super::{bytes_on_disk, drained, holds, modes, push, push_mode, read, spooling};
-use crate::harness::{Client, PATIENCE, Pop, TestBroker, eventually};
+use crate::harness::{Broker, Client, PATIENCE, Pop, TestBroker, eventually};
 
 const QUARANTINED: &str = r#"regent_spool_records_total{result="quarantined"}"#;
 
@@ -98,20 +98,23 @@ async fn records_of_older_versions_are_judged_by_their_own_time() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn sql_pushes_are_quarantined_if_they_were_committed_before_the_deletion() {
     let dir = TempDir::with_prefix("regent-it-spool-").unwrap();
-    let broker = spooling(dir.path()).await;
-    let is_staged = async || broker.db.row_counts().await["staged_messages"] > 0;
-    broker.configure("q", json!({})).await;
-    push_mode(&broker, true).await;
-    let mut open = broker.db.pool.begin().await.unwrap();
+    let first = TestBroker::start().await;
+    first.configure("q", json!({})).await;
+    push_mode(&first, true).await;
+    // A broker that was running before maintenance began may still be in a pass that would store the rows.
+    let db = first.stop_keeping_the_database().await;
+    let broker = Broker::tuned(&db.url, |config| config.spool.file_buffer_dir = Some(dir.path().to_owned())).await;
+    let is_staged = async || db.row_counts().await["staged_messages"] > 0;
+    let mut open = db.pool.begin().await.unwrap();
     sqlx::query("SELECT queen.push('q', 'p', '1', transaction_id => 'committed-later')")
         .execute(&mut *open)
         .await
         .unwrap();
-    broker.db.execute("SELECT queen.push('q', 'p', '1', transaction_id => 'old')").await;
+    db.execute("SELECT queen.push('q', 'p', '1', transaction_id => 'old')").await;
     broker.delete_queue("q").await;
     push_mode(&broker, false).await;
     eventually(PATIENCE, async || !is_staged().await).await;
-    assert!(broker.db.queue_names().await.is_empty());
+    assert!(db.queue_names().await.is_empty());
     assert!(is_quarantined(dir.path(), "old"));
 
     open.commit().await.unwrap();
