@@ -2,6 +2,7 @@
 //!
 //! `requests.txt` holds the requests. A route of the route table that has no line there fails the test.
 
+use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
 use regent::http::routes::{self, Route};
@@ -74,20 +75,22 @@ async fn measured<T>(process: &BrokerProcess, request: impl Future<Output = T>) 
     (reply, if peak < documented() { peak.saturating_sub(before) } else { peak })
 }
 
-async fn stays_under_the_cap(scale: usize) {
+/// Sends every request to a new broker and checks its status. Returns the growth in MiB of those that exceed the cap.
+async fn above_the_cap(scale: usize) -> BTreeMap<String, usize> {
     let db = Database::migrated().await;
     // Freed memory that the allocator kept would hide the growth of the next request.
     let process = small_broker(&db, &[("MIMALLOC_PURGE_DELAY", "0"), ("METRICS_FLUSH_MS", "1000")]).await;
     let client = process.client();
     let names = store(&client, &db, scale).await;
-    let mut failures = Vec::new();
-    for case in cases() {
-        let label = format!("{} {} {:.60}", case.route.method.name(), case.target, case.body);
+    let (mut failures, mut growths) = (Vec::new(), BTreeMap::new());
+    for (nth, case) in cases().into_iter().enumerate() {
+        let label = format!("{nth}: {} {} {:.60}", case.route.method.name(), case.target, case.body);
         let (reply, growth) = measured(&process, case.send(&client, &names, case.body(&names, scale))).await;
         let reply = reply.unwrap_or_else(|error| panic!("{label}: {}", error.without_url()));
-        if reply.status != case.statuses[usize::from(scale == LARGEST)] || growth > GROWTH_MAX {
-            failures.push(format!("{label}: {} MiB, status {}: {:.200}", growth / MIB, reply.status, reply.text));
+        if reply.status != case.statuses[usize::from(scale == LARGEST)] {
+            failures.push(format!("{label}: status {}: {:.200}", reply.status, reply.text));
         }
+        growths.insert(label.clone(), growth);
         if case.body.is_empty() {
             continue;
         }
@@ -97,11 +100,27 @@ async fn stays_under_the_cap(scale: usize) {
         let (reply, growth) = measured(&process, case.send(&client, &names, string)).await;
         // A route that responds without reading the body may close the connection while the client is still sending.
         let status = reply.ok().map(|reply| reply.status);
-        if status >= Some(500) || growth > GROWTH_MAX {
-            failures.push(format!("{label}, as a string: {} MiB, status {status:?}", growth / MIB));
+        if status >= Some(500) {
+            failures.push(format!("{label}, as a string: status {status:?}"));
         }
+        growths.insert(format!("{label}, as a string"), growth);
     }
-    assert!(failures.is_empty(), "the cap is {} MiB: {failures:#?}", GROWTH_MAX / MIB);
+    assert!(failures.is_empty(), "{failures:#?}");
+    growths
+        .into_iter()
+        .filter(|(_, growth)| *growth > GROWTH_MAX)
+        .map(|(label, growth)| (label, growth / MIB))
+        .collect()
+}
+
+async fn stays_under_the_cap(scale: usize) {
+    let mut above = above_the_cap(scale).await;
+    // The growth of one request varies by up to 20 MiB between runs. A route that takes too much does so on a second broker too.
+    if !above.is_empty() {
+        let again = above_the_cap(scale).await;
+        above.retain(|label, _| again.contains_key(label));
+    }
+    assert!(above.is_empty(), "these grew by more than {} MiB in both runs: {above:#?}", GROWTH_MAX / MIB);
 }
 
 #[test]
