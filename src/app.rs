@@ -7,7 +7,6 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
-use sqlx::postgres::PgConnectOptions;
 use thiserror::Error;
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
@@ -24,6 +23,7 @@ use crate::http::state::{Patience, Shared};
 use crate::http::throttle::clients::Clients;
 use crate::metrics::Kind;
 use crate::shutdown::Shutdown;
+use crate::store::database::connector::{Connector, SettingError, Source};
 use crate::store::database::migrate::{self, SchemaError};
 use crate::store::database::pool::{self, Limits, Pool};
 use crate::store::database::tls::TlsSettings;
@@ -46,9 +46,9 @@ pub enum StartError {
     /// No database is configured.
     #[error("no database is configured: set --database-url")]
     NoDatabase,
-    /// The URL does not parse.
-    #[error("DATABASE_URL is invalid: {0}")]
-    DatabaseUrl(#[source] sqlx::Error),
+    /// A connection setting can never work.
+    #[error("invalid database connection setting (DATABASE_URL or PG variables): {0}")]
+    DatabaseUrl(#[from] SettingError),
     /// A wrong or broken database.
     #[error(transparent)]
     Schema(#[from] SchemaError),
@@ -248,13 +248,11 @@ fn connections_max(config: &Config) -> usize {
 }
 
 fn open_pools(config: &Config) -> Result<Pools, StartError> {
-    let url = config.postgres.database_url.as_ref().ok_or(StartError::NoDatabase)?;
-    let options: PgConnectOptions = url.expose().parse().map_err(StartError::DatabaseUrl)?;
     let statement = Duration::from_millis(config.postgres.statement_timeout_ms);
-    let options = pool::session(with_tls(options, &config.postgres));
+    let options = pool::session(connector(&config.postgres)?);
     let checkout = Duration::from_millis(config.postgres.pool_checkout_timeout_ms);
     let generation = Generation::default();
-    let open = |connections: u32, options: PgConnectOptions| {
+    let open = |connections: u32, options: Connector| {
         Pool::new(options, Limits { connections, checkout, statement }, generation.clone())
     };
     let main = open(config.postgres.pool_size, options.clone());
@@ -262,26 +260,18 @@ fn open_pools(config: &Config) -> Result<Pools, StartError> {
     Ok(Pools { main, claims, generation, apply_schema: config.postgres.apply_schema })
 }
 
-/// TLS as it was asked for, and a word about it in the boot log.
-fn with_tls(options: PgConnectOptions, postgres: &PostgresConfig) -> PgConnectOptions {
-    let settings = TlsSettings {
+fn connector(postgres: &PostgresConfig) -> Result<Connector, StartError> {
+    let url = postgres.database_url.as_ref().ok_or(StartError::NoDatabase)?;
+    let source = if postgres.is_url_generated { Source::Generated } else { Source::User };
+    let tls = TlsSettings {
         required: postgres.pg_use_ssl,
         root_cert_pem: postgres.root_cert_pem(),
         accept_any: !postgres.pg_ssl_reject_unauthorized,
     };
-    let inert = postgres.pg_ssl_root_cert.is_some() && !postgres.pg_ssl_reject_unauthorized;
-    let (options, ssl_trust) = settings.apply(options);
-    tracing::info!(ssl_trust, "TLS mode for PostgreSQL connections");
-    if ssl_trust == "accept-any" {
-        tracing::warn!("the PostgreSQL server's TLS certificate is not verified: any certificate is accepted");
-    }
-    if ssl_trust == "plaintext" && (postgres.pg_use_ssl || postgres.pg_ssl_root_cert.is_some()) {
-        tracing::warn!("PG_USE_SSL or PG_SSL_ROOT_CERT is set, but the connection to PostgreSQL is still unencrypted");
-    }
-    if inert {
+    if tls.root_cert_pem.is_some() && tls.accept_any {
         tracing::warn!("PG_SSL_REJECT_UNAUTHORIZED=false is ignored because PG_SSL_ROOT_CERT is set");
     }
-    options
+    Ok(Connector::new(url.expose(), source, tls)?)
 }
 
 /// One recorder per process, whoever starts first.

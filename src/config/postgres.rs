@@ -22,11 +22,15 @@ pub enum Database {
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "PostgreSQL")]
 pub struct PostgresConfig {
-    /// PostgreSQL connection URL, for example postgres://user:password@host:5432/database. It overrides --pg-host,
-    /// --pg-port, --pg-user, --pg-password and --pg-database. If none of these is set, the broker runs an embedded
-    /// PostgreSQL server in --data-dir
+    /// PostgreSQL connection URL, for example postgres://user:password@host:5432/database, or keyword=value settings as
+    /// for psql. It overrides --pg-host, --pg-port, --pg-user, --pg-password and --pg-database. If none of these is set,
+    /// the broker runs an embedded PostgreSQL server in --data-dir
     #[arg(long, env = "DATABASE_URL", value_name = "URL")]
     pub database_url: Option<Secret>,
+
+    /// Whether the broker builds the URL itself, for the embedded database or from the settings below.
+    #[arg(skip)]
+    pub is_url_generated: bool,
 
     /// Host name, IP address or socket directory of an external PostgreSQL server. Ignored if --database-url is set
     /// [default: localhost]
@@ -125,6 +129,7 @@ impl PostgresConfig {
 
     /// Turns the `PG_*` parts into a URL, where there are any and no URL was given.
     pub(super) fn resolve(&mut self) {
+        self.is_url_generated = self.database_url.is_none();
         let parts_given = self.pg_host.is_some()
             || self.pg_port.is_some()
             || self.pg_user.is_some()
@@ -135,9 +140,9 @@ impl PostgresConfig {
         }
         let escape = |text: &str| utf8_percent_encode(text, NON_ALPHANUMERIC).to_string();
         let host = self.pg_host.as_deref().unwrap_or("localhost");
-        // A path is the directory of a Unix socket, as for libpq; a bare IPv6 address needs its brackets.
+        // A socket directory and a list of hosts are escaped. A bare IPv6 address needs its brackets.
         let host = match host {
-            host if host.starts_with('/') => escape(host),
+            host if host.starts_with(['/', '@']) || host.contains(',') => escape(host),
             host if host.contains(':') && !host.starts_with('[') => format!("[{host}]"),
             host => host.to_owned(),
         };
@@ -159,12 +164,14 @@ impl PostgresConfig {
     pub(super) fn validate(&self) -> Result<(), ConfigError> {
         if let Some(url) = &self.database_url {
             let scheme = url.expose().split_once("://").map(|(scheme, _)| scheme);
-            if !matches!(scheme, Some("postgres" | "postgresql")) {
+            let is_keyword = |text: &str| text.trim().bytes().all(|b| b.is_ascii_alphanumeric() || b == b'_');
+            let begins_with_keyword = url.expose().split_once('=').is_some_and(|(first, _)| is_keyword(first));
+            if !matches!(scheme, Some("postgres" | "postgresql")) && !begins_with_keyword {
                 // The value is not repeated: it may hold a password.
                 return Err(ConfigError::invalid(
                     "database-url",
                     "...",
-                    "must begin with postgres:// or postgresql://",
+                    "must begin with postgres:// or postgresql://, or consist of keyword=value settings",
                 ));
             }
         }

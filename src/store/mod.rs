@@ -94,7 +94,8 @@ impl Store {
     /// A store whose connections lead to a port where nobody answers.
     #[cfg(test)]
     pub(crate) fn unreachable(port: u16, checkout_timeout: Duration) -> Store {
-        let address = sqlx::postgres::PgConnectOptions::new_without_pgpass().host("127.0.0.1").port(port);
+        #[allow(clippy::unwrap_used)]
+        let address = format!("host=127.0.0.1 port={port}").parse().unwrap();
         let limits =
             database::pool::Limits { connections: 10, checkout: checkout_timeout, statement: checkout_timeout };
         let generation = Generation::default();

@@ -8,13 +8,14 @@ use std::time::Duration;
 
 use chrono::{DateTime, Utc};
 use sqlx::postgres::PgRow;
-use sqlx::{ConnectOptions, Connection as _, Error, PgConnection, Row};
+use sqlx::{Connection as _, Error, PgConnection, Row};
 use tokio::time::timeout;
 use uuid::Uuid;
 
 use crate::ids::{GroupId, LeaseId, Offset, PartitionId, QueueId, QueueName, TenantId};
 use crate::store::Store;
 use crate::store::admin::dead_letters::{LetterSource, NewDeadLetter};
+use crate::store::database::pinned::Pinned;
 use crate::store::error::{During, StoreResult, Timed};
 use crate::store::messages::segments::AppendTx;
 
@@ -188,21 +189,21 @@ pub struct Desk {
     answer_max: Duration,
     /// Whether applications may prepare transactions, which those cannot that have to ring.
     never_sleeps: bool,
+    server: Pinned,
 }
 
 impl Store {
     /// Opens one.
     pub async fn open_desk(&self) -> StoreResult<Desk> {
-        let limits = self.claims.limits();
+        let (limits, server) = (self.claims.limits(), Pinned::to(self.generation()));
         let opening = async {
-            let mut wire = self.claims.options().clone().connect().await?;
-            crate::store::database::session::configure(&mut wire, limits.statement).await?;
+            let mut wire = self.claims.options().connect(limits.statement).await?;
             let prepared: String =
                 sqlx::query_scalar("SELECT current_setting('max_prepared_transactions')").fetch_one(&mut wire).await?;
             Ok::<_, Error>((wire, prepared != "0"))
         };
         let (wire, never_sleeps) = in_time(limits.checkout, opening).timed("looking for staged messages").await?;
-        Ok(Desk { wire, answer_max: limits.statement, never_sleeps })
+        Ok(Desk { wire, answer_max: limits.statement, never_sleeps, server })
     }
 
     /// Dead letters that are to be filed, with the payload bytes of their segments.
@@ -256,6 +257,7 @@ impl Desk {
 
     /// Says to applications that this broker looks by itself. `false`: another one does.
     pub async fn wake(&mut self) -> StoreResult<bool> {
+        self.server.check().during("looking for staged messages")?;
         for _ in 0..AWAKE_TRIES {
             let taken = sqlx::query_scalar("SELECT pg_try_advisory_lock($1)").bind(AWAKE).fetch_one(&mut self.wire);
             if in_time(self.answer_max, taken).timed("looking for staged messages").await? {
@@ -314,6 +316,7 @@ impl Desk {
         after: Option<StagedKey>,
         but: &[(QueueName, String)],
     ) -> StoreResult<Look> {
+        self.server.check().during("looking for staged messages")?;
         // Where everything is new, there is no need to go through it for the first.
         let after = after.map(|key| key.id).or(since.is_none().then_some(0));
         let rows = sqlx::query(LOOK)

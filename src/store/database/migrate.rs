@@ -10,12 +10,12 @@ use std::pin::pin;
 use std::time::{Duration, Instant};
 
 use sqlx::migrate::{Migrate, MigrateError, Migration, Migrator};
-use sqlx::{AssertSqlSafe, ConnectOptions, Executor, PgConnection, PgExecutor, SqlSafeStr};
+use sqlx::{AssertSqlSafe, Executor, PgConnection, PgExecutor, SqlSafeStr};
 use thiserror::Error;
 use tokio::time::timeout;
 
+use crate::store::database::connector::Connector;
 use crate::store::database::pool::Pool;
-use crate::store::database::session;
 use lock_attempts::{LockAttempts, lock_holders};
 use requirements::Requirements;
 
@@ -196,9 +196,8 @@ fn adapted(migration: &Migration, database: &Requirements) -> Migration {
     Migration { sql: AssertSqlSafe(sql).into_sql_str(), ..migration.clone() }
 }
 
-async fn connect(options: &sqlx::postgres::PgConnectOptions) -> Result<(PgConnection, i32), sqlx::Error> {
-    let mut connection = options.connect().await?;
-    session::configure(&mut connection, Duration::ZERO).await?;
+async fn connect(options: &Connector) -> Result<(PgConnection, i32), sqlx::Error> {
+    let mut connection = options.connect(Duration::ZERO).await?;
     connection.execute(SESSION).await?;
     let process = sqlx::query_scalar("SELECT pg_backend_pid()").fetch_one(&mut connection).await?;
     Ok((connection, process))

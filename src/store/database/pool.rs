@@ -15,14 +15,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use sqlx::postgres::PgConnectOptions;
-use sqlx::{ConnectOptions, Connection as _, Error, PgConnection};
+use sqlx::{Connection as _, Error, PgConnection};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
 use crate::store::database::connection::{Connection, Transaction};
+use crate::store::database::connector::Connector;
 use crate::store::database::generation::Generation;
-use crate::store::database::session;
 
 /// A connection that rested longer is asked whether it still lives before it is used.
 const PING_AFTER_REST: Duration = Duration::from_secs(1);
@@ -45,9 +44,9 @@ pub struct Limits {
 }
 
 /// The startup parameters. All other settings are applied after connecting, by [`session::configure`].
-pub fn session(options: PgConnectOptions) -> PgConnectOptions {
+pub fn session(connector: Connector) -> Connector {
     // Whatever the server does by default: what is answered is on its disk. Claims need not be, and say so.
-    options.application_name("regent").options([("synchronous_commit", "on")])
+    connector.options([("synchronous_commit", "on")])
 }
 
 /// Connections with the same session settings. A cheap clone.
@@ -55,7 +54,7 @@ pub fn session(options: PgConnectOptions) -> PgConnectOptions {
 pub struct Pool(Arc<Inner>);
 
 struct Inner {
-    options: PgConnectOptions,
+    connector: Connector,
     limits: Limits,
     generation: Generation,
     /// One permit for each connection that may be in use.
@@ -78,14 +77,15 @@ impl fmt::Debug for Pool {
 
 impl Pool {
     /// Opens nothing yet. `generation` hears of every connection.
-    pub fn new(options: PgConnectOptions, limits: Limits, generation: Generation) -> Pool {
+    pub fn new(connector: Connector, limits: Limits, generation: Generation) -> Pool {
         let room = Arc::new(Semaphore::new(limits.connections as usize));
-        Pool(Arc::new(Inner { options, limits, generation, room, resting: Mutex::default() }))
+        let connector = connector.for_callers_that_wait(limits.checkout);
+        Pool(Arc::new(Inner { connector, limits, generation, room, resting: Mutex::default() }))
     }
 
     /// How to reach the server.
-    pub fn options(&self) -> &PgConnectOptions {
-        &self.0.options
+    pub fn options(&self) -> &Connector {
+        &self.0.connector
     }
 
     /// The bounds.
@@ -156,9 +156,8 @@ impl Pool {
     async fn connect(&self) -> Result<PgConnection, Error> {
         let (mut pause, longest) = CONNECT_PAUSES;
         loop {
-            match self.0.options.connect().await {
+            match self.0.connector.connect(self.0.limits.statement).await {
                 Ok(mut wire) => {
-                    session::configure(&mut wire, self.0.limits.statement).await?;
                     self.0.generation.opened(&mut wire).await?;
                     metrics::counter!(crate::metrics::CONNECTIONS_OPENED).increment(1);
                     return Ok(wire);

@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
-use sqlx::postgres::{PgListener, PgPoolOptions};
+use chrono::{DateTime, Utc};
+use sqlx::postgres::PgListener;
 use uuid::Uuid;
 
 use crate::store::Store;
-use crate::store::database::session;
+use crate::store::database::pinned::Pinned;
 use crate::store::error::{During, StoreError, StoreResult, Timed};
 
 const CHANNEL: &str = "regent";
@@ -30,8 +31,9 @@ pub struct PeerRow {
 #[derive(Debug)]
 pub struct Notifications {
     listener: PgListener,
-    /// The process of the database at the other end.
-    backend: i32,
+    /// The id and the start time of the server's process.
+    backend: (i32, Option<DateTime<Utc>>),
+    server: Pinned,
 }
 
 impl Store {
@@ -142,22 +144,22 @@ impl Store {
     }
 
     async fn begin_to_listen(&self) -> StoreResult<Notifications> {
-        let options = PgPoolOptions::new().max_connections(1).acquire_timeout(LISTEN_PATIENCE).max_lifetime(None);
-        let statement = self.pool.limits().statement;
-        let options = options.after_connect(move |wire, _| Box::pin(session::configure(wire, statement)));
-        let pool = options.idle_timeout(None).connect_lazy_with(self.pool.options().clone());
-        let mut listener = PgListener::connect_with(&pool).await.during("listen")?;
-        listener.eager_reconnect(false);
-        let backend: i32 =
-            sqlx::query_scalar("SELECT pg_backend_pid()").fetch_one(&mut listener).await.during("listen")?;
+        let server = Pinned::to(self.generation());
+        let mut listener = self.pool.options().listener(self.pool.limits().statement).await.during("listen")?;
+        let backend = sqlx::query_as("SELECT pid, backend_start FROM pg_stat_get_activity(pg_backend_pid())")
+            .fetch_one(&mut listener)
+            .await
+            .during("listen")?;
         listener.listen(CHANNEL).await.during("listen")?;
-        Ok(Notifications { listener, backend })
+        Ok(Notifications { listener, backend, server })
     }
 
     /// Ends the database's side of a listening connection that has died on the way.
     pub async fn hang_up(&self, notifications: Notifications) -> StoreResult<()> {
-        sqlx::query("SELECT pg_terminate_backend($1)")
-            .bind(notifications.backend)
+        // After a failover, another session may have the same process id.
+        sqlx::query("SELECT pg_terminate_backend(pid) FROM pg_stat_get_activity($1) WHERE backend_start = $2")
+            .bind(notifications.backend.0)
+            .bind(notifications.backend.1)
             .execute(&self.claims)
             .timed("hanging up")
             .await?;
@@ -168,7 +170,10 @@ impl Store {
 impl Notifications {
     /// The next payload; `None` when the connection was lost: whatever was sent meanwhile is lost too.
     pub async fn next(&mut self) -> StoreResult<Option<String>> {
-        let notification = self.listener.try_recv().await.during("receiving a notification")?;
+        let notification = tokio::select! {
+            received = self.listener.try_recv() => received.during("receiving a notification")?,
+            () = self.server.outdated() => None,
+        };
         Ok(notification.map(|n| n.payload().to_owned()))
     }
 }

@@ -6,3 +6,4 @@ mod locks;
 mod plans;
 mod schema;
 pub mod tls;
+mod urls;

@@ -1,0 +1,115 @@
+//! Every connection parameter of libpq 18, with its environment variable and what the broker does with it.
+
+/// What the broker does with a parameter.
+#[derive(Clone, Copy)]
+pub(super) enum Support {
+    /// It is honoured.
+    Full,
+    /// The listed values describe what the broker does anyway. Any other value is ignored, for the given reason.
+    Only(&'static [&'static str], &'static str),
+    /// Like `Only`, but any other value asks for a protection that the connection then lacks.
+    Unenforced(&'static [&'static str], &'static str),
+}
+use Support::{Full, Only, Unenforced};
+
+const NO_GSS: &str = "the broker does not support GSSAPI or Kerberos";
+const NO_OAUTH: &str = "the broker does not support OAuth";
+const NO_SCRAM_KEYS: &str = "the broker authenticates with a password or a client certificate";
+const OWN_TIMEOUTS: &str = "the broker detects dead connections with its own timeouts";
+const PROTOCOL: &str = "the broker uses protocol version 3.0";
+const TLS_VERSIONS: &str = "the broker uses TLS 1.3, or TLS 1.2 if the server has no newer version";
+/// `store/messages/commits.rs` finds the sessions of other brokers by this name.
+const FIXED_NAME: &str = "brokers recognize each other's sessions by the name \"regent\"";
+
+/// The keyword, its environment variable if it has one, and its support.
+pub(super) const KEYWORDS: &[(&str, &str, Support)] = &[
+    ("host", "PGHOST", Full),
+    ("hostaddr", "PGHOSTADDR", Full),
+    ("port", "PGPORT", Full),
+    ("dbname", "PGDATABASE", Full),
+    ("user", "PGUSER", Full),
+    ("password", "PGPASSWORD", Full),
+    ("passfile", "PGPASSFILE", Full),
+    ("service", "PGSERVICE", Full),
+    ("connect_timeout", "PGCONNECT_TIMEOUT", Full),
+    // sqlx reads PGOPTIONS itself.
+    ("options", "", Full),
+    ("target_session_attrs", "PGTARGETSESSIONATTRS", Full),
+    ("load_balance_hosts", "PGLOADBALANCEHOSTS", Full),
+    ("sslmode", "PGSSLMODE", Full),
+    ("requiressl", "PGREQUIRESSL", Full),
+    ("ssl", "", Full),
+    ("sslrootcert", "PGSSLROOTCERT", Full),
+    ("sslcrl", "PGSSLCRL", Full),
+    ("sslcrldir", "PGSSLCRLDIR", Full),
+    ("sslcert", "PGSSLCERT", Full),
+    ("sslkey", "PGSSLKEY", Full),
+    ("sslsni", "PGSSLSNI", Full),
+    // This one belongs to sqlx, not to libpq.
+    ("statement-cache-capacity", "", Full),
+    ("sslpassword", "", Only(&[], "the broker cannot read an encrypted private key")),
+    (
+        "sslcertmode",
+        "PGSSLCERTMODE",
+        Unenforced(&["disable", "allow"], "the server may accept the broker without a client certificate"),
+    ),
+    (
+        "channel_binding",
+        "PGCHANNELBINDING",
+        Unenforced(
+            &["disable", "prefer"],
+            "the broker authenticates without channel binding, so use sslmode=verify-full",
+        ),
+    ),
+    (
+        "require_auth",
+        "PGREQUIREAUTH",
+        Unenforced(&[], "the broker uses any password method that the server asks for, so use sslmode=verify-full"),
+    ),
+    ("requirepeer", "PGREQUIREPEER", Unenforced(&[], "the broker does not check which system user runs the server")),
+    ("gssencmode", "PGGSSENCMODE", Unenforced(&["disable", "prefer"], NO_GSS)),
+    ("ssl_min_protocol_version", "PGSSLMINPROTOCOLVERSION", Unenforced(&["TLSv1", "TLSv1.1", "TLSv1.2"], TLS_VERSIONS)),
+    ("ssl_max_protocol_version", "PGSSLMAXPROTOCOLVERSION", Only(&["TLSv1.3"], TLS_VERSIONS)),
+    (
+        "sslnegotiation",
+        "PGSSLNEGOTIATION",
+        Only(&["postgres"], "the broker always asks the server before it starts TLS"),
+    ),
+    ("sslcompression", "PGSSLCOMPRESSION", Only(&["0"], "the broker does not compress TLS traffic")),
+    ("sslkeylogfile", "", Only(&[], "the broker does not log TLS keys")),
+    ("application_name", "PGAPPNAME", Only(&["regent"], FIXED_NAME)),
+    ("fallback_application_name", "", Only(&["regent"], FIXED_NAME)),
+    ("client_encoding", "PGCLIENTENCODING", Only(&["UTF8", "UTF-8", "unicode", "auto"], "the broker always uses UTF8")),
+    ("replication", "", Only(&["0", "false", "off", "no"], "the broker needs ordinary sessions")),
+    ("keepalives", "", Only(&["0"], OWN_TIMEOUTS)),
+    ("keepalives_idle", "", Only(&["0"], OWN_TIMEOUTS)),
+    ("keepalives_interval", "", Only(&["0"], OWN_TIMEOUTS)),
+    ("keepalives_count", "", Only(&["0"], OWN_TIMEOUTS)),
+    ("tcp_user_timeout", "", Only(&["0"], OWN_TIMEOUTS)),
+    ("min_protocol_version", "PGMINPROTOCOLVERSION", Only(&["3.0"], PROTOCOL)),
+    ("max_protocol_version", "PGMAXPROTOCOLVERSION", Only(&["3.0", "3.2", "latest"], PROTOCOL)),
+    ("krbsrvname", "PGKRBSRVNAME", Only(&[], NO_GSS)),
+    ("gsslib", "PGGSSLIB", Only(&[], NO_GSS)),
+    ("gssdelegation", "PGGSSDELEGATION", Only(&["0"], NO_GSS)),
+    ("scram_client_key", "", Only(&[], NO_SCRAM_KEYS)),
+    ("scram_server_key", "", Only(&[], NO_SCRAM_KEYS)),
+    ("oauth_issuer", "", Only(&[], NO_OAUTH)),
+    ("oauth_client_id", "", Only(&[], NO_OAUTH)),
+    ("oauth_client_secret", "", Only(&[], NO_OAUTH)),
+    ("oauth_scope", "", Only(&[], NO_OAUTH)),
+];
+
+/// The libpq name of a keyword. sqlx has names of its own for some, and URLs with those names must keep working.
+pub(super) fn canonical(keyword: &str) -> &str {
+    match keyword {
+        "ssl-mode" => "sslmode",
+        "ssl-root-cert" | "ssl-ca" => "sslrootcert",
+        "ssl-cert" => "sslcert",
+        "ssl-key" => "sslkey",
+        other => other,
+    }
+}
+
+pub(super) fn is_known(keyword: &str) -> bool {
+    KEYWORDS.iter().any(|(known, ..)| *known == keyword)
+}

@@ -1,0 +1,86 @@
+//! The user, password, database and server options with which a session starts.
+
+use std::path::PathBuf;
+
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use sqlx::postgres::PgConnectOptions;
+
+use super::{Address, Host, Parameters, SettingError, Source, files};
+
+const KEYWORDS: [&str; 4] = ["user", "password", "dbname", "options"];
+
+/// What the broker tells a server when it connects. There is no `Debug`, because sqlx would print the password.
+#[derive(Clone)]
+pub(in crate::store::database) struct Login {
+    /// The options of sqlx, without the address and TLS.
+    pub(in crate::store::database) options: PgConnectOptions,
+    /// Empty if the password is given directly.
+    password_files: Vec<PathBuf>,
+}
+
+impl Login {
+    /// The options for one host. Password files are read each time, so that a new password needs no restart.
+    pub(in crate::store::database) fn at(&self, host: &Host) -> PgConnectOptions {
+        let other_name = match host.address() {
+            Address::Socket(_) => "localhost".to_owned(),
+            Address::Tcp(address) => address,
+        };
+        let (port, user) = (host.port.to_string(), self.options.get_username());
+        let database = self.options.get_database().unwrap_or(user);
+        let password = self.password_files.iter().find_map(|path| {
+            [&host.name, &other_name].iter().find_map(|name| files::password(path, [name, &port, database, user]))
+        });
+        password.iter().fold(self.options.clone(), |options, password| options.password(password))
+    }
+}
+
+impl Parameters {
+    /// The logins to try in order: the one that libpq would use, then the one of the web dialect if that differs.
+    pub(in crate::store::database) fn logins(&self) -> Result<Vec<Login>, SettingError> {
+        let written = KEYWORDS.map(|keyword| self.get(keyword));
+        let web = KEYWORDS.map(|keyword| {
+            self.web_values.get(keyword).map(String::as_str).filter(|value| !value.is_empty()).or(self.get(keyword))
+        });
+        let password_files = self.password_files();
+        let readings = if web == written { vec![written] } else { vec![written, web] };
+        readings.into_iter().map(|values| self.login(values, &password_files)).collect()
+    }
+
+    fn password_files(&self) -> Vec<PathBuf> {
+        if self.get("password").is_some() || self.source == Source::Generated {
+            return Vec::new();
+        }
+        let named = self.file("passfile").map(PathBuf::from);
+        if named.as_ref().is_some_and(|path| !path.exists()) {
+            self.ignore("passfile", "names a file that does not exist");
+        }
+        let paths: Vec<PathBuf> = named.into_iter().chain(files::in_home(".pgpass")).collect();
+        for path in paths.iter().filter(|path| files::is_exposed(path)) {
+            tracing::warn!("ignoring the password file {}: its permissions must be 0600 or less", path.display());
+        }
+        paths
+    }
+
+    fn login(&self, values: [Option<&str>; 4], password_files: &[PathBuf]) -> Result<Login, SettingError> {
+        let [user, password, database, server_options] = values;
+        // Only a URL can give sqlx the options as they are. With a password in it, sqlx does not read the password
+        // file itself, whose malformed lines it would log.
+        let mut url = "postgres://localhost?password=".to_owned();
+        if let Some(server_options) = server_options {
+            url = format!("{url}&options={}", utf8_percent_encode(server_options, NON_ALPHANUMERIC));
+        }
+        let mut options: PgConnectOptions = url.parse().map_err(|_| self.error("options", "cannot be read"))?;
+        if let Some(capacity) = self.get("statement-cache-capacity") {
+            let capacity = capacity.parse().map_err(|_| self.error("statement-cache-capacity", "must be a number"))?;
+            options = options.statement_cache_capacity(capacity);
+        }
+        // The default of sqlx is the name of the system user.
+        let user = user.unwrap_or(options.get_username()).to_owned();
+        let options = options
+            .username(&user)
+            .database(database.unwrap_or(&user))
+            .password(password.unwrap_or_default())
+            .application_name("regent");
+        Ok(Login { options, password_files: password_files.to_vec() })
+    }
+}

@@ -1,0 +1,216 @@
+//! Reads a connection string as libpq does: the string first, then its service, then the `PG*` environment variables.
+//!
+//! A URL that sqlx's own parser accepts must keep working, although that parser ignores most parameters. In a URL, an
+//! unknown or unsupported parameter therefore causes a warning and not an error. No warning or error contains a secret.
+
+mod files;
+mod hosts;
+mod keywords;
+mod login;
+mod syntax;
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::time::Duration;
+
+use thiserror::Error;
+
+pub(super) use files::in_home;
+pub(super) use hosts::{Address, Host, SessionKind};
+use keywords::{KEYWORDS, Support};
+pub(super) use login::Login;
+use syntax::{Dialect, Pairs};
+
+/// The only variables that apply to a URL that the broker has generated. No other variable may redirect its connections.
+const VARIABLES_OF_GENERATED: [&str; 3] = ["PGSSLROOTCERT", "PGSSLCERT", "PGSSLKEY"];
+
+/// A connection setting that can never work.
+#[derive(Debug, Error)]
+#[error("{setting} {problem}")]
+pub struct SettingError {
+    setting: String,
+    problem: String,
+}
+
+impl SettingError {
+    pub(super) fn new(setting: impl Into<String>, problem: impl Into<String>) -> SettingError {
+        SettingError { setting: setting.into(), problem: problem.into() }
+    }
+}
+
+/// Where a connection string comes from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Source {
+    /// The user wrote it.
+    User,
+    /// The broker generated it, for the embedded database or from `PG_HOST` and the related variables.
+    Generated,
+}
+
+/// The parameters of a connection, by libpq keyword. There is no `Debug`, because some values are secret.
+pub(super) struct Parameters {
+    values: BTreeMap<String, String>,
+    /// The environment variable of each value that came from one.
+    variables: BTreeMap<&'static str, &'static str>,
+    /// The values that a URL has in the web dialect.
+    web_values: BTreeMap<String, String>,
+    pub(super) source: Source,
+}
+
+impl Parameters {
+    /// Reads the string and its defaults, and logs a warning for each parameter that the broker ignores.
+    pub(super) fn read(text: &str, source: Source) -> Result<Parameters, SettingError> {
+        let (values, web_values) = match syntax::without_scheme(text) {
+            Some(url) => url_values(url)?,
+            None => (by_keyword(syntax::keywords(text)?), BTreeMap::new()),
+        };
+        for keyword in values.keys().filter(|keyword| !keywords::is_known(keyword)) {
+            if syntax::without_scheme(text).is_none() {
+                return Err(SettingError::new(format!("\"{keyword}\""), "is not a connection parameter"));
+            } else if keyword.is_empty() {
+                tracing::warn!("ignoring a part of the database URL that does not have the form keyword=value");
+            } else {
+                tracing::warn!("ignoring the unknown connection parameter \"{keyword}\"");
+            }
+        }
+        let mut parameters = Parameters { values, variables: BTreeMap::new(), web_values, source };
+        parameters.add_defaults()?;
+        parameters.warn_of_unsupported();
+        Ok(parameters)
+    }
+
+    fn add_defaults(&mut self) -> Result<(), SettingError> {
+        let mut missing_service = None;
+        self.add_variable("service", "PGSERVICE");
+        if let Some(name) = self.get("service") {
+            match files::service(name)? {
+                // In a service file, the first value of a keyword counts.
+                Some(pairs) => {
+                    for (keyword, value) in pairs {
+                        self.values.entry(keyword).or_insert(value);
+                    }
+                }
+                None => missing_service = Some(format!("names \"{name}\", which no service file defines")),
+            }
+        }
+        for (keyword, variable, _) in KEYWORDS.iter().filter(|(_, variable, _)| !variable.is_empty()) {
+            self.add_variable(keyword, variable);
+        }
+        match missing_service {
+            Some(problem) if self.get("host").or(self.get("hostaddr")).is_none() => Err(self.error("service", problem)),
+            Some(problem) => {
+                self.ignore("service", &problem);
+                Ok(())
+            }
+            None => Ok(()),
+        }
+    }
+
+    fn add_variable(&mut self, keyword: &'static str, variable: &'static str) {
+        let applies = self.source == Source::User || VARIABLES_OF_GENERATED.contains(&variable);
+        if let (true, false, Ok(value)) = (applies, self.has(keyword), std::env::var(variable)) {
+            self.values.insert(keyword.to_owned(), value);
+            self.variables.insert(keyword, variable);
+        }
+    }
+
+    fn warn_of_unsupported(&self) {
+        for (keyword, _, support) in KEYWORDS {
+            let Some(value) = self.get(keyword) else { continue };
+            let differs = |usual: &[&str]| !usual.iter().any(|usual| usual.eq_ignore_ascii_case(value));
+            let name = self.name(keyword);
+            match support {
+                Support::Only(usual, reason) if differs(usual) => {
+                    tracing::warn!("ignoring the unsupported connection parameter {name}: {reason}");
+                }
+                Support::Unenforced(usual, reason) if differs(usual) => {
+                    tracing::warn!("the security requirement {name} is unsupported and NOT ENFORCED: {reason}");
+                }
+                _ => {}
+            }
+        }
+    }
+
+    /// The value of a parameter. An empty value selects the built-in default.
+    pub(super) fn get(&self, keyword: &str) -> Option<&str> {
+        self.values.get(keyword).map(String::as_str).filter(|value| !value.is_empty())
+    }
+
+    /// Whether a parameter is given, even with an empty value.
+    pub(super) fn has(&self, keyword: &str) -> bool {
+        self.values.contains_key(keyword)
+    }
+
+    /// The value of a parameter that names a file. A `+` is a space if only that file exists.
+    pub(super) fn file(&self, keyword: &str) -> Option<&str> {
+        let written = self.get(keyword)?;
+        let web = self.web_values.get(keyword).filter(|web| Path::new(web).exists() && !Path::new(written).exists());
+        Some(web.map_or(written, String::as_str))
+    }
+
+    /// How long one attempt to connect may take. `None` means no limit.
+    pub(super) fn connect_timeout(&self) -> Option<Duration> {
+        let Ok(seconds) = self.get("connect_timeout")?.trim().parse::<i32>() else {
+            self.ignore("connect_timeout", "must be a whole number of seconds");
+            return None;
+        };
+        u64::try_from(seconds).ok().filter(|seconds| *seconds > 0).map(Duration::from_secs)
+    }
+
+    /// The name of a parameter in messages, with its environment variable if the value came from there.
+    pub(super) fn name(&self, keyword: &str) -> String {
+        self.variables.get(keyword).map_or_else(|| keyword.to_owned(), |variable| format!("{keyword} ({variable})"))
+    }
+
+    pub(super) fn error(&self, keyword: &str, problem: impl Into<String>) -> SettingError {
+        SettingError::new(self.name(keyword), problem)
+    }
+
+    /// Warns that a parameter has no effect.
+    pub(super) fn ignore(&self, keyword: &str, problem: &str) {
+        tracing::warn!("ignoring the connection parameter {}: it {problem}", self.name(keyword));
+    }
+
+    /// Rejects an invalid value. In an environment variable it only causes a warning, because sqlx starts despite it.
+    pub(super) fn reject(&self, keyword: &str, problem: &str) -> Result<(), SettingError> {
+        if !self.variables.contains_key(keyword) {
+            return Err(self.error(keyword, problem));
+        }
+        self.ignore(keyword, problem);
+        Ok(())
+    }
+}
+
+type Values = BTreeMap<String, String>;
+
+/// The values of a URL in libpq's dialect and in the web dialect.
+fn url_values(url: &str) -> Result<(Values, Values), SettingError> {
+    let web = syntax::url(url, Dialect::Web).map(by_keyword).unwrap_or_default();
+    let mut values = by_keyword(syntax::url(url, Dialect::Libpq)?);
+    // These values never contain `#`, so one that follows them can only begin a fragment.
+    for keyword in ["host", "hostaddr", "port", "sslmode", "statement-cache-capacity"] {
+        if let Some(value) = values.get_mut(keyword).filter(|value| !value.starts_with(['/', '@']))
+            && let Some(fragment) = value.find('#')
+        {
+            value.truncate(fragment);
+        }
+    }
+    Ok((values, web))
+}
+
+/// The last value of each keyword. Server options add up, including those in sqlx's form `options[name]=value`.
+fn by_keyword(pairs: Pairs) -> Values {
+    let mut values = Values::new();
+    for (keyword, value) in pairs {
+        let option = match keyword.strip_prefix("options[").and_then(|name| name.strip_suffix(']')) {
+            Some(name) => format!("-c {}", format!("{name}={value}").replace('\\', r"\\").replace(' ', r"\ ")),
+            None if keyword == "options" => value,
+            None => {
+                values.insert(keywords::canonical(&keyword).to_owned(), value);
+                continue;
+            }
+        };
+        values.entry("options".to_owned()).and_modify(|all| *all = format!("{all} {option}")).or_insert(option);
+    }
+    values
+}

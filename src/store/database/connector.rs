@@ -1,0 +1,357 @@
+//! Opens every connection of the broker to PostgreSQL: chooses the host, and decides on TLS as libpq does.
+
+use std::fmt::Display;
+use std::io::{self, ErrorKind};
+use std::net::IpAddr;
+use std::str::FromStr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use sqlx::postgres::{PgConnectOptions, PgListener, PgPoolOptions, PgSslMode};
+use sqlx::{ConnectOptions, Connection as _, Error, PgConnection};
+
+use crate::store::database::connection_string::{Address, Host, Login, Parameters, SessionKind};
+pub use crate::store::database::connection_string::{SettingError, Source};
+use crate::store::database::session;
+use crate::store::database::tls::{Encryption, Relay, TlsError, TlsPolicy, TlsSettings};
+
+/// How many failed hosts and addresses are remembered.
+const FAILURES_MAX: usize = 64;
+
+/// Opens connections with the same session settings. Clones share what they have learned about the servers.
+#[derive(Clone)]
+pub struct Connector {
+    servers: Arc<Servers>,
+    logins: Vec<Login>,
+    /// How long a caller waits for a connection, if there is a limit.
+    caller_timeout: Option<Duration>,
+}
+
+struct Servers {
+    hosts: Vec<Host>,
+    kind: SessionKind,
+    connect_timeout: Option<Duration>,
+    tls: TlsPolicy,
+    /// The hosts that have failed, the most recent one last. They are tried in this order after all others, so the
+    /// broker stays with one server for as long as that server works.
+    failures: Mutex<Vec<Host>>,
+    /// Set once the relay has accepted a certificate that sqlx could not use.
+    needs_relay: AtomicBool,
+    has_warned_of_plaintext: AtomicBool,
+}
+
+/// One way to reach one server.
+struct Route {
+    host: Host,
+    options: PgConnectOptions,
+    is_relayed: bool,
+}
+
+type Opened = (PgConnection, Route);
+
+impl FromStr for Connector {
+    type Err = SettingError;
+
+    fn from_str(text: &str) -> Result<Connector, SettingError> {
+        Connector::new(text, Source::User, TlsSettings::default())
+    }
+}
+
+impl Connector {
+    /// Reads a connection string and logs the settings that have no effect. Opens no connection.
+    pub fn new(text: &str, source: Source, tls: TlsSettings) -> Result<Connector, SettingError> {
+        let parameters = Parameters::read(text, source)?;
+        let hosts = parameters.hosts()?;
+        let servers = Servers {
+            kind: parameters.session_kind(hosts.len())?,
+            connect_timeout: parameters.connect_timeout(),
+            tls: TlsPolicy::new(&parameters, tls, &hosts)?,
+            hosts,
+            failures: Mutex::default(),
+            needs_relay: AtomicBool::new(false),
+            has_warned_of_plaintext: AtomicBool::new(false),
+        };
+        Ok(Connector { servers: Arc::new(servers), logins: parameters.logins()?, caller_timeout: None })
+    }
+
+    /// Adds server settings to every session. They override earlier ones, including those of the connection string.
+    pub fn options<K: Display, V: Display>(mut self, settings: impl IntoIterator<Item = (K, V)>) -> Connector {
+        let settings: Vec<(K, V)> = settings.into_iter().collect();
+        for login in &mut self.logins {
+            login.options = login.options.clone().options(settings.iter().map(|(name, value)| (name, value)));
+        }
+        self
+    }
+
+    /// Tells how long callers wait, so that a host that does not respond leaves time for the next one.
+    pub(super) fn for_callers_that_wait(self, timeout: Duration) -> Connector {
+        Connector { caller_timeout: Some(timeout), ..self }
+    }
+
+    /// Opens a connection with the broker's session settings. The caller must limit how long it waits.
+    pub async fn connect(&self, statement_timeout: Duration) -> Result<PgConnection, Error> {
+        Ok(Box::pin(self.find_server(statement_timeout)).await?.0)
+    }
+
+    /// Opens a connection that can receive notifications. It does not reconnect.
+    pub(in crate::store) async fn listener(&self, statement_timeout: Duration) -> Result<PgListener, Error> {
+        // A listener only takes its connection from a pool of sqlx, and such a pool keeps trying one address. An ordinary
+        // connection therefore finds the server first.
+        let (probe, route) = Box::pin(self.find_server(statement_timeout)).await?;
+        probe.close().await?;
+        let listen = |options| async move {
+            let pool = PgPoolOptions::new().max_connections(1).max_lifetime(None).idle_timeout(None);
+            let pool = pool.after_connect(move |wire, _| Box::pin(session::configure(wire, statement_timeout)));
+            PgListener::connect_with(&pool.connect_lazy_with(options)).await
+        };
+        let mut listener = Box::pin(self.servers.dial(&route, listen)).await?;
+        listener.eager_reconnect(false);
+        Ok(listener)
+    }
+
+    async fn find_server(&self, statement_timeout: Duration) -> Result<Opened, Error> {
+        let servers = &self.servers;
+        let mut reasons = Vec::new();
+        for host in servers.in_order(servers.hosts.clone()) {
+            let addresses = self.addresses(&host).await;
+            let has_choice = servers.hosts.len() > 1 || addresses.len() > 1;
+            for address in servers.in_order(addresses) {
+                let attempt = self.open_suitable(&address, statement_timeout);
+                let error = match within(self.attempt_timeout(has_choice), attempt).await {
+                    Ok(opened) => return Ok(opened),
+                    Err(error) => error,
+                };
+                servers.note_failure(&address);
+                // Like libpq, stop at a server that rejects the login or whose certificate is rejected.
+                if !has_choice || is_rejection(&error) {
+                    servers.note_failure(&host);
+                    return Err(naming(&address, error));
+                }
+                reasons.push(format!("{address}: {}", reason(&error)));
+            }
+            servers.note_failure(&host);
+        }
+        Err(unavailable(format!("no host accepts writes ({})", reasons.join("; "))))
+    }
+
+    /// Each address of the host if the broker looks for the writable server, because they may be different servers.
+    async fn addresses(&self, host: &Host) -> Vec<Host> {
+        let mut found: Vec<IpAddr> = Vec::new();
+        if let (SessionKind::Writable, Address::Tcp(name)) = (self.servers.kind, host.address()) {
+            let lookup = async { Ok(tokio::net::lookup_host((name.as_str(), host.port)).await?) };
+            // If the lookup fails, the attempt to connect by name reports why.
+            let addresses = within(self.attempt_timeout(true).map(|limit| limit / 2), lookup).await;
+            found.extend(addresses.into_iter().flatten().map(|address| address.ip()));
+        }
+        if found.len() > 1 { found.into_iter().map(|address| host.at(address)).collect() } else { vec![host.fixed()] }
+    }
+
+    fn attempt_timeout(&self, has_choice: bool) -> Option<Duration> {
+        match (self.servers.connect_timeout, self.caller_timeout) {
+            (Some(own), Some(caller)) if own < caller => Some(own),
+            (_, Some(caller)) if has_choice => Some(caller / 2),
+            (own, _) => own,
+        }
+    }
+
+    /// Connects to one address, and checks that its server is of the kind that `target_session_attrs` asks for.
+    async fn open_suitable(&self, host: &Host, statement_timeout: Duration) -> Result<Opened, Error> {
+        let (mut connection, route) = self.log_in(host).await?;
+        session::configure(&mut connection, statement_timeout).await?;
+        if self.servers.kind == SessionKind::Any {
+            return Ok((connection, route));
+        }
+        let sql = "SELECT pg_is_in_recovery() OR current_setting('transaction_read_only')::boolean";
+        let is_read_only: bool = sqlx::query_scalar(sql).fetch_one(&mut connection).await?;
+        if !is_read_only {
+            return Ok((connection, route));
+        }
+        connection.close().await?;
+        Err(match self.servers.kind {
+            SessionKind::ReadOnly => {
+                impossible("target_session_attrs selects a read-only server, but the broker must write")
+            }
+            _ => unavailable("the server is read-only".to_owned()),
+        })
+    }
+
+    async fn log_in(&self, host: &Host) -> Result<Opened, Error> {
+        let mut first_rejection = None;
+        for login in &self.logins {
+            match self.servers.negotiate(host, &login.at(host)).await {
+                Err(error @ Error::Database(_)) if is_rejection(&error) => first_rejection.get_or_insert(error),
+                outcome => return outcome,
+            };
+        }
+        Err(first_rejection.unwrap_or_else(|| impossible("no user is configured")))
+    }
+}
+
+impl Servers {
+    fn in_order(&self, mut hosts: Vec<Host>) -> Vec<Host> {
+        let failures = self.failures.lock();
+        hosts.sort_by_key(|host| failures.iter().position(|failed| failed == host));
+        hosts
+    }
+
+    fn note_failure(&self, host: &Host) {
+        let mut failures = self.failures.lock();
+        failures.retain(|failed| failed != host);
+        if failures.len() == FAILURES_MAX {
+            failures.remove(0);
+        }
+        failures.push(host.clone());
+    }
+
+    /// Connects with or without TLS. With `sslmode=prefer` or `allow`, tries the other way if the first is rejected.
+    async fn negotiate(&self, host: &Host, options: &PgConnectOptions) -> Result<Opened, Error> {
+        let (first, second) = self.tls.attempts(host);
+        let rejection = match self.open(host, options, first).await {
+            Ok(opened) => return Ok(opened),
+            Err(error) => error,
+        };
+        let has_no_tls = |error: &Error| matches!(TlsError::of(error), Some(TlsError::NotOffered));
+        let may_differ = match first {
+            // `ssl=true` never trades a rejected certificate for plaintext.
+            Encryption::Tls => has_no_tls(&rejection),
+            _ => TlsError::of(&rejection).is_some() || lacks_hba_entry(&rejection),
+        };
+        let Some(second) = second.filter(|_| may_differ) else { return Err(rejection) };
+        match self.open(host, options, second).await {
+            Ok(opened) => {
+                let is_surprise = second == Encryption::None && (first == Encryption::Tls || !has_no_tls(&rejection));
+                if is_surprise && !self.has_warned_of_plaintext.swap(true, Ordering::Relaxed) {
+                    tracing::warn!(
+                        "connections to PostgreSQL are NOT ENCRYPTED, because TLS failed and sslmode allows plaintext: {}",
+                        reason(&rejection)
+                    );
+                }
+                Ok(opened)
+            }
+            Err(error) if has_no_tls(&error) => Err(rejection),
+            Err(error)
+                if lacks_hba_entry(&error) && !has_no_tls(&rejection) && reason(&error) != reason(&rejection) =>
+            {
+                Err(impossible(format!("{}; second attempt: {}", reason(&rejection), reason(&error))))
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Lets sqlx make the connection itself if it can, because the relay costs a copy and a task switch each way.
+    async fn open(&self, host: &Host, options: &PgConnectOptions, encryption: Encryption) -> Result<Opened, Error> {
+        if encryption != Encryption::None && matches!(host.address(), Address::Socket(_)) {
+            return Err(TlsError::NotOffered.into());
+        }
+        let connect = |options: PgConnectOptions| async move { options.connect().await };
+        let route = |options, is_relayed| Route { host: host.clone(), options, is_relayed };
+        let mut driver_rejected_tls = false;
+        let is_direct = encryption == Encryption::None || !self.needs_relay.load(Ordering::Relaxed);
+        if let Some(options) = self.tls.for_driver(host, options, encryption).filter(|_| is_direct) {
+            let direct = route(options, false);
+            match self.dial(&direct, connect).await {
+                Ok(connection) => return Ok((connection, direct)),
+                Err(error) if encryption == Encryption::None => return Err(error),
+                Err(Error::Tls(_)) => driver_rejected_tls = true,
+                Err(Error::Io(error)) if error.kind() == ErrorKind::InvalidData => driver_rejected_tls = true,
+                // The relay tells a closed connection from a server that is not PostgreSQL.
+                Err(Error::Protocol(_)) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        let relayed = route(options.clone().ssl_mode(PgSslMode::Disable), true);
+        let connection = self.dial(&relayed, connect).await?;
+        self.needs_relay.fetch_or(driver_rejected_tls, Ordering::Relaxed);
+        Ok((connection, relayed))
+    }
+
+    /// Calls `open` with the options that lead along the route.
+    async fn dial<T, F>(&self, route: &Route, open: impl FnOnce(PgConnectOptions) -> F) -> Result<T, Error>
+    where
+        F: Future<Output = Result<T, Error>>,
+    {
+        let options = route.options.clone().port(route.host.port);
+        let opened = match route.host.address() {
+            Address::Tcp(address) if route.is_relayed => {
+                let relay = Relay::start(&self.tls, &address, &route.host).await?;
+                open(options.socket(relay.directory())).await.map_err(|error| relay.explain(error))
+            }
+            Address::Tcp(address) => open(options.host(&address)).await,
+            // The system marks an abstract socket with a leading zero byte.
+            Address::Socket(directory) => match directory.strip_prefix('@') {
+                Some(name) => open(options.socket(format!("\0{name}"))).await,
+                None => open(options.socket(directory)).await,
+            },
+        };
+        opened.map_err(clarified)
+    }
+}
+
+async fn within<T>(limit: Option<Duration>, work: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
+    let Some(limit) = limit else { return work.await };
+    let late = |_| Err(unavailable(format!("no response within {} ms", limit.as_millis())));
+    tokio::time::timeout(limit, work).await.unwrap_or_else(late)
+}
+
+/// An error after which nothing was sent and another attempt may succeed.
+fn unavailable(reason: String) -> Error {
+    Error::Io(io::Error::new(ErrorKind::ConnectionRefused, reason))
+}
+
+/// An error that waiting does not fix.
+fn impossible(reason: impl Into<String>) -> Error {
+    Error::Configuration(reason.into().into())
+}
+
+/// Replaces errors of sqlx that look temporary but are not, or that quote a part of the password.
+fn clarified(error: Error) -> Error {
+    match &error {
+        Error::Protocol(text)
+            if text.contains("authentication method") || text.contains("authentication mechanisms") =>
+        {
+            impossible(format!(
+                "the server asks for an authentication method that the broker does not support ({text})"
+            ))
+        }
+        Error::Configuration(cause) if cause.to_string().contains("saslprep password") => {
+            impossible("the password contains a character that SCRAM authentication does not allow")
+        }
+        _ => error,
+    }
+}
+
+/// Whether the login or the TLS settings are wrong, as opposed to a server that is unavailable for now.
+fn is_rejection(error: &Error) -> bool {
+    match error {
+        Error::Database(error) => {
+            error.code().is_some_and(|code| ["22", "28", "3D", "42"].iter().any(|class| code.starts_with(class)))
+        }
+        other => matches!(other, Error::Configuration(_) | Error::Tls(_)),
+    }
+}
+
+/// `pg_hba.conf` reports this code, and has separate rules for connections with and without TLS.
+fn lacks_hba_entry(error: &Error) -> bool {
+    error.as_database_error().and_then(|error| error.code()).is_some_and(|code| code == "28000")
+}
+
+/// The text of an error without the prefix that sqlx adds.
+fn reason(error: &Error) -> String {
+    match error {
+        Error::Database(error) => error.message().to_owned(),
+        Error::Io(error) => error.to_string(),
+        Error::Configuration(error) => error.to_string(),
+        other => other.to_string(),
+    }
+}
+
+/// Adds the host to an error without changing its kind.
+fn naming(host: &Host, error: Error) -> Error {
+    match error {
+        Error::Io(error) => Error::Io(io::Error::new(error.kind(), format!("{host}: {error}"))),
+        Error::Configuration(error) => impossible(format!("{host}: {error}")),
+        other => other,
+    }
+}

@@ -1,0 +1,36 @@
+//! Tells a long-lived connection outside the pools when it must be replaced.
+//!
+//! After a failover, the former primary may keep running as a read-only server. A connection that only reads would get no error
+//! there, and would never see new data.
+
+use std::io::ErrorKind;
+
+use crate::store::database::generation::Generation;
+
+/// The generation of the database in which a connection was opened.
+#[derive(Debug)]
+pub(in crate::store) struct Pinned {
+    generation: Generation,
+    opened_in: u64,
+}
+
+impl Pinned {
+    /// Call this before opening the connection, so that a failover in between is not missed.
+    pub(in crate::store) fn to(generation: &Generation) -> Pinned {
+        Pinned { generation: generation.clone(), opened_in: generation.now() }
+    }
+
+    /// Fails like a closed connection if the pools have moved to another server.
+    pub(in crate::store) fn check(&self) -> Result<(), sqlx::Error> {
+        if self.generation.now() == self.opened_in {
+            Ok(())
+        } else {
+            Err(sqlx::Error::Io(ErrorKind::NotConnected.into()))
+        }
+    }
+
+    /// Waits until the pools have moved to another server.
+    pub(in crate::store) async fn outdated(&self) {
+        self.generation.after(self.opened_in).await;
+    }
+}

@@ -1,0 +1,347 @@
+//! TLS to PostgreSQL: whether a connection is encrypted, and how far the server's certificate is checked.
+
+mod client;
+mod relay;
+mod verify;
+mod x509;
+
+use std::path::PathBuf;
+
+use sqlx::postgres::{PgConnectOptions, PgSslMode};
+use thiserror::Error;
+
+use crate::store::database::connection_string::{Address, Host, Parameters, SettingError, Source, in_home};
+use client::{Authorities, ClientSettings, Identity, Pem};
+pub(super) use relay::Relay;
+
+/// What the broker's own variables ask for, in addition to the connection string.
+#[derive(Clone, Debug, Default)]
+pub struct TlsSettings {
+    /// Whether TLS is required.
+    pub required: bool,
+    /// A certificate authority to trust in addition to the public ones, as PEM text.
+    pub root_cert_pem: Option<String>,
+    /// Whether any certificate is accepted if no authority is given.
+    pub accept_any: bool,
+}
+
+/// Why TLS could not be set up. Waiting does not fix any of these.
+#[derive(Debug, Error)]
+pub(super) enum TlsError {
+    #[error("server does not support TLS")]
+    NotOffered,
+    #[error("the TLS handshake failed: {0}")]
+    Handshake(String),
+    #[error(transparent)]
+    Setting(#[from] SettingError),
+}
+
+impl TlsError {
+    pub(super) fn of(error: &sqlx::Error) -> Option<&TlsError> {
+        let sqlx::Error::Configuration(cause) = error else { return None };
+        cause.downcast_ref()
+    }
+}
+
+impl From<TlsError> for sqlx::Error {
+    fn from(error: TlsError) -> sqlx::Error {
+        sqlx::Error::Configuration(Box::new(error))
+    }
+}
+
+/// What one attempt to connect asks the server for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Encryption {
+    None,
+    TlsIfOffered,
+    Tls,
+}
+
+/// The values of `sslmode`, from the weakest to the strongest.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Mode {
+    Disable,
+    Allow,
+    Prefer,
+    Require,
+    VerifyCa,
+    VerifyFull,
+}
+
+/// The TLS settings of the connection string and the broker's variables, combined.
+pub(super) struct TlsPolicy {
+    mode: Mode,
+    /// Whether `ssl=true` or `requiressl=1` is set. A connection without TLS then causes a warning.
+    expects_tls: bool,
+    /// libpq ignores `sslmode` on a Unix socket, but the broker's variables never allow plaintext.
+    applies_to_sockets: bool,
+    client: ClientSettings,
+}
+
+impl TlsPolicy {
+    /// Combines the settings and logs the result. If TLS is required, its files must be usable now.
+    pub(super) fn new(
+        parameters: &Parameters,
+        settings: TlsSettings,
+        hosts: &[Host],
+    ) -> Result<TlsPolicy, SettingError> {
+        let stated = stated_mode(parameters)?;
+        let mode = settings.raise(stated);
+        let are_variables_set = settings.required || settings.root_cert_pem.is_some();
+        // Files in the home directory must not change what the broker's own variables mean.
+        let reads_home = parameters.source == Source::User && mode == stated && settings.root_cert_pem.is_none();
+        let authorities = authorities(parameters, mode, settings.root_cert_pem, reads_home);
+        let client = ClientSettings {
+            revocation_lists: revocation_lists(parameters, authorities.is_some(), reads_home),
+            authorities,
+            checks_name: mode == Mode::VerifyFull,
+            identity: identity(parameters),
+            sends_name: parameters.get("sslsni").is_none_or(|value| value.starts_with('1')),
+            // sqlx reads these variables itself, and fails if it finds only one of them.
+            has_identity_settings: parameters.has("sslcert") || parameters.has("sslkey"),
+        };
+        let policy = TlsPolicy {
+            mode,
+            expects_tls: expects_tls(parameters, mode),
+            applies_to_sockets: are_variables_set,
+            client,
+        };
+        let uses_tcp = hosts.iter().any(|host| matches!(host.address(), Address::Tcp(_)));
+        if mode >= Mode::Require && uses_tcp {
+            policy.client.config("")?;
+        }
+        policy.log(uses_tcp, are_variables_set);
+        Ok(policy)
+    }
+
+    fn log(&self, uses_tcp: bool, are_variables_set: bool) {
+        let ssl_trust = match (self.mode, &self.client.authorities) {
+            (Mode::Disable | Mode::Allow, _) => "plaintext",
+            _ if !uses_tcp && !self.applies_to_sockets => "plaintext",
+            (Mode::Prefer, _) => "opportunistic",
+            (_, None) => "accept-any",
+            (_, Some(Authorities::Public)) => "webpki-roots",
+            (_, Some(Authorities::System)) => "system-roots",
+            (_, Some(Authorities::Only(_) | Authorities::PublicAnd(_))) => "supplied-ca",
+        };
+        tracing::info!(ssl_trust, "TLS mode for PostgreSQL connections");
+        if ssl_trust == "accept-any" {
+            tracing::warn!("the PostgreSQL server's TLS certificate is not verified: any certificate is accepted");
+        }
+        if ssl_trust == "plaintext" && are_variables_set {
+            tracing::warn!(
+                "PG_USE_SSL or PG_SSL_ROOT_CERT is set, but the connection to PostgreSQL is still unencrypted"
+            );
+        }
+    }
+
+    /// The first attempt to connect to a host, and the one to make if the first is rejected.
+    pub(super) fn attempts(&self, host: &Host) -> (Encryption, Option<Encryption>) {
+        if matches!(host.address(), Address::Socket(_)) && !self.applies_to_sockets {
+            return (Encryption::None, None);
+        }
+        match self.mode {
+            Mode::Disable => (Encryption::None, None),
+            Mode::Allow | Mode::Prefer if self.expects_tls => (Encryption::Tls, Some(Encryption::None)),
+            Mode::Allow => (Encryption::None, Some(Encryption::Tls)),
+            Mode::Prefer => (Encryption::TlsIfOffered, Some(Encryption::None)),
+            Mode::Require | Mode::VerifyCa | Mode::VerifyFull => (Encryption::Tls, None),
+        }
+    }
+
+    /// The options with which sqlx does all that is asked, or `None` if the connection needs the relay.
+    pub(super) fn for_driver(
+        &self,
+        host: &Host,
+        options: &PgConnectOptions,
+        encryption: Encryption,
+    ) -> Option<PgConnectOptions> {
+        let (client, options) = (&self.client, options.clone());
+        if encryption == Encryption::None {
+            return Some(options.ssl_mode(PgSslMode::Disable));
+        }
+        let is_plain = client.identity.is_none() && !client.has_identity_settings && client.revocation_lists.is_empty();
+        if !is_plain || !client.sends_name || host.address() != Address::Tcp(host.name.clone()) {
+            return None;
+        }
+        let verifying = if client.checks_name { PgSslMode::VerifyFull } else { PgSslMode::VerifyCa };
+        match &client.authorities {
+            None if encryption == Encryption::TlsIfOffered => Some(options.ssl_mode(PgSslMode::Prefer)),
+            None => Some(options.ssl_mode(PgSslMode::Require)),
+            // The empty text replaces what sqlx has read from PGSSLROOTCERT.
+            Some(Authorities::Public) => Some(options.ssl_mode(verifying).ssl_root_cert_from_pem(Vec::new())),
+            Some(Authorities::PublicAnd(Pem::Text(pem))) => {
+                Some(options.ssl_mode(verifying).ssl_root_cert_from_pem(pem.clone().into_bytes()))
+            }
+            // sqlx always trusts the public authorities too, which libpq does not.
+            Some(_) => None,
+        }
+    }
+}
+
+impl TlsSettings {
+    /// The mode that applies. These settings override an `sslmode` that leaves the choice of TLS to the server.
+    fn raise(&self, stated: Mode) -> Mode {
+        let has_authority = self.root_cert_pem.is_some();
+        match stated {
+            Mode::Prefer | Mode::Allow if has_authority => Mode::VerifyFull,
+            Mode::Prefer | Mode::Allow if self.required && self.accept_any => Mode::Require,
+            Mode::Prefer | Mode::Allow if self.required => Mode::VerifyFull,
+            Mode::Require if has_authority => Mode::VerifyCa,
+            stated => stated,
+        }
+    }
+}
+
+fn stated_mode(parameters: &Parameters) -> Result<Mode, SettingError> {
+    let mode = match parameters.get("sslmode").map(str::to_ascii_lowercase).as_deref() {
+        None if !parameters.has("sslmode") => None,
+        Some("disable") => Some(Mode::Disable),
+        Some("allow") => Some(Mode::Allow),
+        Some("prefer") => Some(Mode::Prefer),
+        Some("require") => Some(Mode::Require),
+        Some("verify-ca") => Some(Mode::VerifyCa),
+        Some("verify-full") => Some(Mode::VerifyFull),
+        _ => {
+            parameters.reject("sslmode", "must be disable, allow, prefer, require, verify-ca or verify-full")?;
+            None
+        }
+    };
+    if parameters.get("sslrootcert") != Some("system") || parameters.source == Source::Generated {
+        return Ok(mode.unwrap_or(Mode::Prefer));
+    }
+    // Anyone can get a certificate from a public authority, so only the host name proves anything.
+    match mode {
+        Some(Mode::Disable) => {
+            parameters.ignore("sslrootcert", "has no effect with sslmode=disable");
+            return Ok(Mode::Disable);
+        }
+        None | Some(Mode::VerifyFull) => {}
+        Some(_) => parameters.ignore("sslmode", "is too weak for sslrootcert=system, so verify-full is used"),
+    }
+    Ok(Mode::VerifyFull)
+}
+
+/// Whether one of the older spellings of `sslmode=require` applies. sqlx ignores them and connects to a server without TLS.
+fn expects_tls(parameters: &Parameters, mode: Mode) -> bool {
+    let mut expects = false;
+    for (keyword, on, off) in [("ssl", "true", "false"), ("requiressl", "1", "0")] {
+        match parameters.get(keyword) {
+            Some(value) if value == on && mode == Mode::Disable => {
+                parameters.ignore(keyword, "is overridden by sslmode=disable");
+            }
+            Some(value) if value == on => {
+                expects = true;
+                if mode < Mode::Require {
+                    tracing::warn!(
+                        "the security requirement {} is NOT ENFORCED if the server offers no TLS; use sslmode=require",
+                        parameters.name(keyword)
+                    );
+                }
+            }
+            Some(value) if value != off => parameters.ignore(keyword, "has an unknown value; use sslmode"),
+            _ => {}
+        }
+    }
+    expects
+}
+
+/// The authorities that must have signed the server's certificate, or `None` if any certificate is accepted.
+fn authorities(parameters: &Parameters, mode: Mode, variable: Option<String>, reads_home: bool) -> Option<Authorities> {
+    let (named, must_verify) = (parameters.file("sslrootcert"), mode >= Mode::VerifyCa);
+    if mode == Mode::Disable || (parameters.source == Source::Generated && !must_verify) {
+        return None;
+    }
+    if let Some(pem) = variable {
+        if named.is_some() {
+            parameters.ignore("sslrootcert", "is overridden by PG_SSL_ROOT_CERT");
+        }
+        return Some(Authorities::PublicAnd(Pem::Text(pem)));
+    }
+    match named {
+        Some("system") => Some(Authorities::System),
+        Some(named) if parameters.source == Source::Generated => Some(Authorities::PublicAnd(Pem::new(named))),
+        // As in libpq, a root certificate is used in every mode if its file exists.
+        Some(named) if must_verify || Pem::new(named).exists() => Some(Authorities::Only(Pem::new(named))),
+        Some(_) => {
+            parameters.ignore("sslrootcert", "names a file that does not exist, so the certificate is NOT VERIFIED");
+            None
+        }
+        None => match in_home(".postgresql/root.crt").filter(|path| reads_home && path.exists()) {
+            Some(path) => Some(Authorities::Only(Pem::File(path))),
+            None => must_verify.then_some(Authorities::Public),
+        },
+    }
+}
+
+/// The files and directories that hold certificate revocation lists.
+fn revocation_lists(parameters: &Parameters, verifies: bool, reads_home: bool) -> Vec<PathBuf> {
+    let mut paths = Vec::new();
+    for keyword in ["sslcrl", "sslcrldir"] {
+        match parameters.file(keyword).map(PathBuf::from) {
+            Some(_) if !verifies => parameters.ignore(keyword, "has no effect unless the certificate is verified"),
+            Some(path) if client::read_revocation_lists(&path).is_empty() => {
+                parameters.ignore(keyword, "leads to no readable revocation list, so revocation is NOT CHECKED");
+            }
+            path => paths.extend(path),
+        }
+    }
+    if verifies && reads_home && parameters.get("sslcrl").or(parameters.get("sslcrldir")).is_none() {
+        paths.extend(in_home(".postgresql/root.crl").filter(|path| !client::read_revocation_lists(path).is_empty()));
+    }
+    paths
+}
+
+/// The client certificate and its key. As in libpq, there is none if the certificate file does not exist.
+fn identity(parameters: &Parameters) -> Option<Identity> {
+    if parameters.get("sslcertmode") == Some("disable") {
+        return None;
+    }
+    let file = |keyword, default| {
+        let default = in_home(default).filter(|_| parameters.source == Source::User);
+        parameters.file(keyword).map(Pem::new).or(default.map(Pem::File))
+    };
+    let is_named = parameters.get("sslcert").is_some();
+    let Some(certificate) = file("sslcert", ".postgresql/postgresql.crt").filter(Pem::exists) else {
+        if is_named {
+            parameters.ignore("sslcert", "names a file that does not exist");
+        }
+        return None;
+    };
+    let identity = Identity { certificate, key: file("sslkey", ".postgresql/postgresql.key") };
+    // A default file that was set up for psql must not stop a broker that has no need for it.
+    if !is_named && let Err(error) = identity.load() {
+        tracing::warn!("ignoring the client certificate ~/.postgresql/postgresql.crt: {error}");
+        return None;
+    }
+    Some(identity)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn raised(stated: Mode, required: bool, authority: bool, accept_any: bool) -> Mode {
+        TlsSettings { required, root_cert_pem: authority.then(String::new), accept_any }.raise(stated)
+    }
+
+    #[test]
+    fn a_mode_that_allows_plaintext_is_raised_once_tls_is_asked_for() {
+        for open in [Mode::Prefer, Mode::Allow] {
+            assert_eq!(raised(open, true, false, false), Mode::VerifyFull);
+            assert_eq!(raised(open, true, false, true), Mode::Require);
+            assert_eq!(raised(open, true, true, true), Mode::VerifyFull);
+            assert_eq!(raised(open, false, true, false), Mode::VerifyFull);
+            assert_eq!(raised(open, false, false, false), open);
+        }
+    }
+
+    #[test]
+    fn a_definite_mode_is_kept() {
+        assert_eq!(raised(Mode::Disable, true, true, false), Mode::Disable);
+        assert_eq!(raised(Mode::Require, true, false, false), Mode::Require);
+        assert_eq!(raised(Mode::Require, false, true, false), Mode::VerifyCa);
+        assert_eq!(raised(Mode::VerifyCa, true, false, true), Mode::VerifyCa);
+        assert_eq!(raised(Mode::VerifyFull, false, true, false), Mode::VerifyFull);
+    }
+}
