@@ -6,7 +6,9 @@ use super::secret::Secret;
 use super::{ConfigError, boolean};
 
 /// What `--jwt-algorithm` may be; `auto` accepts all the others.
-pub const ALGORITHMS: [&str; 8] = ["HS256", "HS384", "HS512", "RS256", "RS384", "RS512", "EdDSA", "auto"];
+pub const ALGORITHMS: [&str; 13] = [
+    "HS256", "HS384", "HS512", "RS256", "RS384", "RS512", "PS256", "PS384", "PS512", "ES256", "ES384", "EdDSA", "auto",
+];
 
 /// A shorter secret can be guessed from one token.
 const SECRET_BYTES_MIN: usize = 32;
@@ -34,22 +36,24 @@ pub struct AuthenticationConfig {
           num_args = 0..=1, default_missing_value = "true", action = clap::ArgAction::Set, value_parser = boolean)]
     pub jwt_enabled: bool,
 
-    /// Signature algorithm that tokens must use: HS256, HS384, HS512, RS256, RS384, RS512, EdDSA, or "auto" for any of
-    /// them. RS256 also accepts RS384 and RS512
-    #[arg(long, env = "JWT_ALGORITHM", value_name = "NAME", default_value = "HS256")]
-    pub jwt_algorithm: String,
+    /// Signature algorithm that tokens must use: HS256, HS384, HS512, RS256, RS384, RS512, PS256, PS384, PS512, ES256,
+    /// ES384, EdDSA, or "auto" for any of them. RS256 also accepts RS384 and RS512 [default: HS256, and the algorithms of
+    /// the keys at --jwt-jwks-url]
+    #[arg(long, env = "JWT_ALGORITHM", value_name = "NAME")]
+    pub jwt_algorithm: Option<String>,
 
     /// Shared secret that verifies HS256, HS384 and HS512 tokens. Use at least 32 bytes. The text is used as written,
     /// without base64 decoding
     #[arg(long, env = "JWT_SECRET", value_name = "TEXT")]
     pub jwt_secret: Option<Secret>,
 
-    /// Public key that verifies RSA or EdDSA tokens. Give the PEM text itself, not a path; "\n" is read as a line break
+    /// Public key that verifies RSA, ECDSA or EdDSA tokens. Give the PEM text itself, not a path; "\n" is read as a
+    /// line break
     #[arg(long, env = "JWT_PUBLIC_KEY", value_name = "PEM")]
     pub jwt_public_key: Option<String>,
 
-    /// URL of an identity provider's public keys (JWKS). They verify RSA and EdDSA tokens if --jwt-public-key is not
-    /// set
+    /// URL of an identity provider's public keys (JWKS). They verify RSA, ECDSA and EdDSA tokens if --jwt-public-key
+    /// is not set
     #[arg(long, env = "JWT_JWKS_URL", value_name = "URL")]
     pub jwt_jwks_url: Option<String>,
 
@@ -74,11 +78,12 @@ pub struct AuthenticationConfig {
     #[arg(long, env = "JWT_CLOCK_SKEW", value_name = "S", default_value_t = 30)]
     pub jwt_clock_skew: u64,
 
-    /// Name of the token claim that holds a single role
+    /// Name of the token claim that holds a single role. A claim named scope or scp can hold several roles, separated by
+    /// spaces
     #[arg(long, env = "JWT_ROLES_CLAIM", value_name = "CLAIM", default_value = "role")]
     pub jwt_roles_claim: String,
 
-    /// Name of the token claim that holds an array of roles
+    /// Name of the token claim that holds an array of roles. Use dots for a nested claim, as in realm_access.roles
     #[arg(long, env = "JWT_ROLES_ARRAY_CLAIM", value_name = "CLAIM", default_value = "roles")]
     pub jwt_roles_array_claim: String,
 
@@ -197,7 +202,7 @@ impl AuthenticationConfig {
     }
 
     fn validate_keys(&self) -> Result<(), ConfigError> {
-        let name = self.jwt_algorithm.as_str();
+        let name = self.jwt_algorithm.as_deref().unwrap_or("HS256");
         let refuse = |flag, value: &str, why: &str| Err(ConfigError::invalid(flag, value, why));
         if !ALGORITHMS.contains(&name) {
             return refuse("jwt-algorithm", name, &format!("must be one of {}", ALGORITHMS.join(", ")));

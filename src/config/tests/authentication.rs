@@ -10,7 +10,7 @@ const BY_HEADER: (&str, &str) = ("QUEEN_TENANCY_HEADER", "1");
 fn everybody_is_served_by_default_and_roles_have_the_documented_names() {
     let config = env([]).authentication;
     assert!(!config.jwt_enabled && !config.tenancy_header);
-    assert_eq!((config.jwt_algorithm.as_str(), config.jwt_clock_skew), ("HS256", 30));
+    assert_eq!((config.jwt_algorithm.as_deref(), config.jwt_clock_skew), (None, 30));
     assert_eq!(config.skip_paths().collect::<Vec<_>>(), ["/health", "/metrics/prometheus", "/metrics", "/"]);
     assert_eq!(env([("JWT_SKIP_PATHS", "")]).authentication.skip_paths().count(), 0, "an empty list is a list");
     assert_eq!(env([("JWT_CLOCK_SKEW", "0")]).authentication.jwt_clock_skew, 0);
@@ -25,7 +25,7 @@ fn tokens_that_no_key_could_check_are_a_fault_of_the_configuration() {
         let text = refused([("JWT_ALGORITHM", symmetric), none]);
         assert!(text.contains("JWT_SECRET, JWT_PUBLIC_KEY or JWT_JWKS_URL"), "{symmetric}: {text}");
     }
-    for public in ["RS256", "RS384", "RS512", "EdDSA"] {
+    for public in ["RS256", "RS384", "RS512", "PS256", "ES256", "ES384", "EdDSA"] {
         let text = refused([("JWT_ALGORITHM", public), ("JWT_SECRET", LONG)]);
         assert!(text.contains("JWT_PUBLIC_KEY or JWT_JWKS_URL"), "{public}: {text}");
     }

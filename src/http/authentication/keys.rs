@@ -13,8 +13,12 @@ use crate::config::AuthenticationConfig;
 pub enum Family {
     /// HS256, HS384, HS512.
     Secret,
-    /// RS256, RS384, RS512.
+    /// RS256, RS384, RS512, PS256, PS384, PS512.
     Rsa,
+    /// ES256.
+    P256,
+    /// ES384.
+    P384,
     /// EdDSA.
     Ed,
 }
@@ -25,6 +29,8 @@ impl Family {
         match algorithm {
             Algorithm::HS256 | Algorithm::HS384 | Algorithm::HS512 => Family::Secret,
             Algorithm::EdDSA => Family::Ed,
+            Algorithm::ES256 => Family::P256,
+            Algorithm::ES384 => Family::P384,
             _ => Family::Rsa,
         }
     }
@@ -34,6 +40,7 @@ impl Family {
         match self {
             Family::Secret => Refusal::NoSecret,
             Family::Rsa => Refusal::RsaKey,
+            Family::P256 | Family::P384 => Refusal::Algorithm,
             Family::Ed => Refusal::EdKey,
         }
     }
@@ -42,8 +49,8 @@ impl Family {
 /// See the module.
 pub struct Keys {
     secret: Option<DecodingKey>,
-    /// As RSA and as Ed25519 key. A bad one is an error of this broker: the published keys are no way around it.
-    given: Option<[Option<DecodingKey>; 2]>,
+    /// As RSA, ECDSA and Ed25519 key. A bad one is an error of this broker: the published keys are no way around it.
+    given: Option<[Option<DecodingKey>; 3]>,
     published: Option<Arc<PublishedKeys>>,
 }
 
@@ -51,10 +58,10 @@ impl Keys {
     /// As configured.
     pub fn new(config: &AuthenticationConfig) -> Keys {
         let given = config.public_key_pem().map(|pem| {
-            let keys = [DecodingKey::from_rsa_pem(pem.as_bytes()).ok(), DecodingKey::from_ed_pem(pem.as_bytes()).ok()];
+            let keys = [DecodingKey::from_rsa_pem, DecodingKey::from_ec_pem, DecodingKey::from_ed_pem].map(|read| read(pem.as_bytes()).ok());
             if keys.iter().all(Option::is_none) {
                 tracing::error!(
-                    "JWT_PUBLIC_KEY is not an RSA or Ed25519 public key in PEM format, so it cannot verify any token"
+                    "JWT_PUBLIC_KEY is not an RSA, ECDSA or Ed25519 public key in PEM format, so it cannot verify any token"
                 );
             }
             keys
@@ -81,16 +88,18 @@ impl Keys {
     ///
     /// # Errors
     /// There is none.
-    pub fn find(&self, family: Family, id: Option<&str>) -> Result<DecodingKey, Refusal> {
+    pub fn find(&self, algorithm: Algorithm, id: Option<&str>) -> Result<DecodingKey, Refusal> {
+        let family = Family::of(algorithm);
         let given = match (family, &self.given) {
             (Family::Secret, _) => Some(&self.secret),
-            (Family::Rsa, Some([rsa, _])) => Some(rsa),
-            (Family::Ed, Some([_, ed])) => Some(ed),
+            (Family::Rsa, Some([rsa, _, _])) => Some(rsa),
+            (Family::P256 | Family::P384, Some([_, ec, _])) => Some(ec),
+            (Family::Ed, Some([_, _, ed])) => Some(ed),
             (_, None) => None,
         };
         match given {
             Some(key) => key.clone().ok_or(family.bad_key()),
-            None => self.published.as_ref().and_then(|keys| keys.find(family, id)).ok_or(Refusal::UnknownKey),
+            None => self.published.as_ref().and_then(|keys| keys.find(algorithm, id)).ok_or(Refusal::UnknownKey),
         }
     }
 }

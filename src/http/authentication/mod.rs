@@ -11,6 +11,7 @@ pub mod keys;
 pub mod published_keys;
 pub mod refusal;
 mod remembered;
+mod role_claim;
 pub mod session;
 pub mod tenants;
 pub mod token;
@@ -106,7 +107,9 @@ impl Guard {
         let skip_paths: Vec<String> =
             config.skip_paths().filter(|path| !is_for_operators(path)).map(str::to_owned).collect();
         if config.jwt_enabled {
-            tracing::info!(algorithm = config.jwt_algorithm, ?skip_paths, "JWT auth ENABLED");
+            let default = if config.jwt_jwks_url.is_some() { "those of the keys" } else { "HS256" };
+            let algorithm = config.jwt_algorithm.as_deref().unwrap_or(default);
+            tracing::info!(algorithm, ?skip_paths, "JWT auth ENABLED");
         }
         let mut demands: HashMap<&'static str, Vec<Demand>> = HashMap::new();
         for route in routes::all() {

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
-use axum::http::{StatusCode, Uri};
+use axum::http::{HeaderValue, Request, StatusCode, Uri, header};
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
@@ -13,7 +13,7 @@ use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
 use hyper_util::client::legacy::Client;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioExecutor;
-use jsonwebtoken::DecodingKey;
+use jsonwebtoken::{Algorithm, DecodingKey};
 use serde::Deserialize;
 use serde_json::Value;
 use thiserror::Error;
@@ -24,6 +24,7 @@ use super::keys::Family;
 use crate::config::AuthenticationConfig;
 use crate::supervisor::Supervisor;
 
+const USER_AGENT: &str = concat!("regent/", env!("CARGO_PKG_VERSION"));
 /// Largest document.
 const BODY_BYTES_MAX: usize = 1024 * 1024;
 /// Unknown keys make it be read at most this often: anybody can name one.
@@ -50,7 +51,17 @@ struct Known {
 struct PublishedKey {
     id: Option<String>,
     family: Family,
+    /// Its `alg`, if it has a known one.
+    algorithm: Option<Algorithm>,
     key: DecodingKey,
+}
+
+impl PublishedKey {
+    /// The size of the hash may differ from the key's `alg`, because the setting RS256 has always accepted RS384 and RS512 too.
+    fn verifies(&self, algorithm: Algorithm) -> bool {
+        let is_pss = |algorithm| matches!(algorithm, Algorithm::PS256 | Algorithm::PS384 | Algorithm::PS512);
+        self.family == Family::of(algorithm) && self.algorithm.is_none_or(|own| is_pss(own) == is_pss(algorithm))
+    }
 }
 
 #[derive(Deserialize)]
@@ -77,7 +88,7 @@ pub enum ReadError {
     #[error("the response is not a JWKS document: {0}")]
     Json(#[from] serde_json::Error),
     /// Those that are there cannot be used here.
-    #[error("the JWKS contains no RSA or Ed25519 signing key")]
+    #[error("the JWKS contains no RSA, P-256, P-384 or Ed25519 signing key")]
     Useless,
 }
 
@@ -136,7 +147,11 @@ impl PublishedKeys {
     }
 
     async fn fetch(&self) -> Result<Vec<PublishedKey>, ReadError> {
-        let answer = self.client.get(self.url.clone()).await?;
+        let mut request = Request::new(Empty::new());
+        *request.uri_mut() = self.url.clone();
+        // Web application firewalls refuse requests without one.
+        request.headers_mut().insert(header::USER_AGENT, HeaderValue::from_static(USER_AGENT));
+        let answer = self.client.request(request).await?;
         if answer.status() != StatusCode::OK {
             return Err(ReadError::Status(answer.status()));
         }
@@ -152,9 +167,9 @@ impl PublishedKeys {
     }
 
     /// The key of this id, or the first of its sort for a token that names none.
-    pub fn find(&self, family: Family, id: Option<&str>) -> Option<DecodingKey> {
+    pub fn find(&self, algorithm: Algorithm, id: Option<&str>) -> Option<DecodingKey> {
         let known = self.known.load();
-        let mut fitting = known.keys.iter().filter(|key| key.family == family);
+        let mut fitting = known.keys.iter().filter(|key| key.verifies(algorithm));
         fitting.find(|key| id.is_none() || key.id.as_deref() == id).map(|key| key.key.clone())
     }
 }
@@ -165,14 +180,22 @@ fn usable(entry: &Value) -> Option<PublishedKey> {
     if text("use").is_some_and(|purpose| purpose != "sig") {
         return None;
     }
+    let coordinate = |name: &str, bytes: usize| {
+        text(name).filter(|encoded| URL_SAFE_NO_PAD.decode(encoded).is_ok_and(|decoded| decoded.len() == bytes))
+    };
+    let algorithm = text("alg").and_then(|name| name.parse().ok());
     let (family, key) = match text("kty")? {
         "RSA" => (Family::Rsa, DecodingKey::from_rsa_components(text("n")?, text("e")?)),
-        "OKP" if text("crv") == Some("Ed25519") => {
-            let x = text("x")?;
-            URL_SAFE_NO_PAD.decode(x).ok().filter(|bytes| bytes.len() == 32)?;
-            (Family::Ed, DecodingKey::from_ed_components(x))
+        "OKP" if text("crv") == Some("Ed25519") => (Family::Ed, DecodingKey::from_ed_components(coordinate("x", 32)?)),
+        "EC" => {
+            let (family, bytes) = match text("crv")? {
+                "P-256" => (Family::P256, 32),
+                "P-384" => (Family::P384, 48),
+                _ => return None,
+            };
+            (family, DecodingKey::from_ec_components(coordinate("x", bytes)?, coordinate("y", bytes)?))
         }
         _ => return None,
     };
-    Some(PublishedKey { id: text("kid").map(str::to_owned), family, key: key.ok()? })
+    Some(PublishedKey { id: text("kid").map(str::to_owned), family, algorithm, key: key.ok()? })
 }

@@ -6,6 +6,7 @@ use serde_json::{Map, Value};
 
 use super::now;
 use super::refusal::Refusal;
+use super::role_claim::{self, Shape};
 use crate::config::AuthenticationConfig;
 use crate::http::routes::Access;
 use crate::ids::{NAME_BYTES_MAX, TenantId};
@@ -138,17 +139,16 @@ impl Claims {
         Ok(Token {
             sub: sub.map(Into::into),
             roles: self.roles(claims),
-            binding: self.tenant_claim.as_ref().and_then(|claim| binding(claims.get(claim)?.as_str()?)),
+            binding: self.tenant_claim.as_ref().and_then(|claim| binding(role_claim::find(claims, claim)?.as_str()?)),
             holds: (begins.max(issued), expires),
         })
     }
 
     fn roles(&self, claims: &Map<String, Value>) -> Roles {
-        let one = claims.get(&self.role_claim).and_then(Value::as_str);
-        let many = claims.get(&self.roles_claim).and_then(Value::as_array);
-        let [admin, read_write, read_only, write_only] = self.role_names.each_ref().map(|name| {
-            one == Some(name.as_str()) || many.is_some_and(|many| many.iter().any(|role| role == name.as_str()))
-        });
+        let mut held = role_claim::roles(claims, &self.role_claim, Shape::One);
+        held.extend(role_claim::roles(claims, &self.roles_claim, Shape::Array));
+        let [admin, read_write, read_only, write_only] =
+            self.role_names.each_ref().map(|name| held.contains(&name.as_str()));
         Roles { admin, read_write, read_only, write_only }
     }
 }

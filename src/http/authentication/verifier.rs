@@ -22,7 +22,7 @@ use crate::config::AuthenticationConfig;
 
 /// See the module.
 pub struct Verifier {
-    accepted: &'static [Algorithm],
+    accepted: Vec<Algorithm>,
     keys: Keys,
     claims: Claims,
     remembered: RememberedTokens,
@@ -41,7 +41,7 @@ impl Verifier {
     /// As configured.
     pub fn new(config: &AuthenticationConfig) -> Verifier {
         Verifier {
-            accepted: accepted(&config.jwt_algorithm),
+            accepted: accepted(config),
             keys: Keys::new(config),
             claims: Claims::new(config),
             remembered: RememberedTokens::new(),
@@ -86,7 +86,7 @@ impl Verifier {
         let algorithm = Algorithm::from_str(&head.alg).ok().filter(|algorithm| self.accepted.contains(algorithm));
         let algorithm = algorithm.ok_or(Refusal::Algorithm)?;
         let family = Family::of(algorithm);
-        let key = self.keys.find(family, head.kid.as_deref().filter(|kid| !kid.is_empty()))?;
+        let key = self.keys.find(algorithm, head.kid.as_deref().filter(|kid| !kid.is_empty()))?;
         // Claims are judged below: their refusals have texts of their own.
         let mut only_signature = Validation::new(algorithm);
         only_signature.required_spec_claims.clear();
@@ -115,18 +115,15 @@ fn refusal_of(error: &ErrorKind, family: Family) -> Refusal {
     }
 }
 
-/// What the setting stands for: the token itself says which one was used.
-fn accepted(setting: &str) -> &'static [Algorithm] {
-    use Algorithm::{EdDSA, HS256, HS384, HS512, RS256, RS384, RS512};
-    match setting {
-        "HS256" => &[HS256],
-        "HS384" => &[HS384],
-        "HS512" => &[HS512],
-        "RS256" => &[RS256, RS384, RS512],
-        "RS384" => &[RS384],
-        "RS512" => &[RS512],
-        "EdDSA" => &[EdDSA],
-        "auto" => &[HS256, HS384, HS512, RS256, RS384, RS512, EdDSA],
-        _ => &[],
+/// The algorithms that the settings allow. A token names one of them, and must then match a key of that kind.
+fn accepted(config: &AuthenticationConfig) -> Vec<Algorithm> {
+    use Algorithm::{ES256, ES384, EdDSA, HS256, HS384, HS512, PS256, PS384, PS512, RS256, RS384, RS512};
+    let asymmetric = [RS256, RS384, RS512, PS256, PS384, PS512, ES256, ES384, EdDSA];
+    match config.jwt_algorithm.as_deref() {
+        None if config.jwt_jwks_url.is_none() => vec![HS256],
+        None => asymmetric.into_iter().chain(config.jwt_secret.as_ref().map(|_| HS256)).collect(),
+        Some("auto") => asymmetric.into_iter().chain([HS256, HS384, HS512]).collect(),
+        Some("RS256") => vec![RS256, RS384, RS512],
+        Some(name) => Algorithm::from_str(name).into_iter().collect(),
     }
 }

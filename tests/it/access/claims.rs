@@ -1,9 +1,9 @@
 //! What a token must be and say, and with which keys it is checked.
 
-use jsonwebtoken::Algorithm::{self, EdDSA, HS256, HS384, HS512, RS256, RS384, RS512};
+use jsonwebtoken::Algorithm::{self, ES256, ES384, EdDSA, HS256, HS384, HS512, PS256, RS256, RS384, RS512};
 use serde_json::{Value, json};
 
-use super::{ED, RSA, guarded, now, signed, with_token};
+use super::{ED, P256, P384, RSA, guarded, now, signed, with_token};
 use crate::harness::Client;
 
 const LISTING: &str = "/api/v1/resources/queues";
@@ -98,15 +98,18 @@ async fn what_is_no_token_of_the_accepted_kind_is_refused_before_any_key() {
 /// The setting names a set, the token says which of it was used.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_setting_decides_which_signatures_count() {
-    let all = [HS256, HS384, HS512, RS256, RS384, RS512, EdDSA];
+    let all = [HS256, HS384, HS512, RS256, RS384, RS512, PS256, ES256, ES384, EdDSA];
     for (setting, public, accepted) in [
         ("HS512", None, &[HS512][..]),
         ("RS256", Some(RSA.1), &[RS256, RS384, RS512]),
         ("RS384", Some(RSA.1), &[RS384]),
+        ("PS256", Some(RSA.1), &[PS256]),
+        ("ES256", Some(P256.1), &[ES256]),
+        ("ES384", Some(P384.1), &[ES384]),
         ("EdDSA", Some(ED.1), &[EdDSA]),
     ] {
         let broker = guarded(|config| {
-            config.jwt_algorithm = setting.into();
+            config.jwt_algorithm = Some(setting.into());
             config.jwt_public_key = public.map(|pem| pem.replace('\n', "\\n"));
         })
         .await;
@@ -123,7 +126,7 @@ async fn the_setting_decides_which_signatures_count() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn keys_that_cannot_be_used_are_an_error_of_the_broker() {
     let broker = guarded(|config| {
-        config.jwt_algorithm = "auto".into();
+        config.jwt_algorithm = Some("auto".into());
         config.jwt_secret = None;
         config.jwt_public_key = Some("-----BEGIN PUBLIC KEY-----\nAAAA\n-----END PUBLIC KEY-----".into());
     })
@@ -154,4 +157,33 @@ async fn claims_roles_and_open_paths_can_be_named() {
     // A client that sends much reads its refusal all the same.
     let large = "x".repeat(3_000_000);
     assert_eq!(with_token(&broker, "a.b.c").push_body(large).await.status, 401);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn roles_are_read_from_nested_claims_and_scopes() {
+    let keycloak = [
+        (json!({ "scope": "openid admin email" }), 200),
+        (json!({ "scope": ["openid", "admin"] }), 200),
+        (json!({ "scope": "openid administrator" }), 403),
+        (json!({ "realm_access": { "roles": ["offline_access", "admin"] } }), 200),
+        (json!({ "realm_access.roles": ["admin"] }), 200),
+        (json!({ "realm_access": { "roles": ["billing admin"] } }), 403),
+        (json!({ "realm_access": { "roles": "billing admin" } }), 403),
+        (json!({ "realm_access": "admin", "roles": ["admin"] }), 403),
+    ];
+    let dotted = [
+        (json!({ "resource_access": { "queue.example.com": { "roles": ["admin"] } } }), 200),
+        (json!({ "resource_access": { "other.example.com": { "roles": ["admin"] } } }), 403),
+        (json!({ "https://example.com/roles": ["admin"] }), 200),
+    ];
+    for (one, array, cases) in [
+        ("scope", "realm_access.roles", &keycloak[..]),
+        ("resource_access.queue.example.com.roles", "https://example.com/roles", &dotted),
+    ] {
+        let broker =
+            guarded(|config| (config.jwt_roles_claim, config.jwt_roles_array_claim) = (one.into(), array.into())).await;
+        for (claims, status) in cases {
+            assert_eq!(answer_to(&broker, HS256, claims.clone()).await.0, *status, "{claims}");
+        }
+    }
 }

@@ -27,9 +27,11 @@ use uuid::Uuid;
 use crate::harness::{Client, Road, TestBroker};
 
 const SECRET: &str = "of the tests, and longer than thirty-two bytes";
-/// Both pairs were made for these tests and guard nothing.
+/// These pairs were made for these tests and guard nothing.
 const RSA: (&str, &str) = (include_str!("keys/rsa.pem"), include_str!("keys/rsa.pub.pem"));
 const ED: (&str, &str) = (include_str!("keys/ed.pem"), include_str!("keys/ed.pub.pem"));
+const P256: (&str, &str) = (include_str!("keys/p256.pem"), include_str!("keys/p256.pub.pem"));
+const P384: (&str, &str) = (include_str!("keys/p384.pem"), include_str!("keys/p384.pub.pem"));
 
 fn now() -> i64 {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs().cast_signed()
@@ -40,7 +42,11 @@ fn signed(algorithm: Algorithm, key: Option<&str>, claims: &Value) -> String {
     let header = Header { kid: key.map(str::to_owned), ..Header::new(algorithm) };
     let key = match algorithm {
         Algorithm::EdDSA => EncodingKey::from_ed_pem(ED.0.as_bytes()).unwrap(),
-        Algorithm::RS256 | Algorithm::RS384 | Algorithm::RS512 => EncodingKey::from_rsa_pem(RSA.0.as_bytes()).unwrap(),
+        Algorithm::ES256 => EncodingKey::from_ec_pem(P256.0.as_bytes()).unwrap(),
+        Algorithm::ES384 => EncodingKey::from_ec_pem(P384.0.as_bytes()).unwrap(),
+        Algorithm::RS256 | Algorithm::RS384 | Algorithm::RS512 | Algorithm::PS256 => {
+            EncodingKey::from_rsa_pem(RSA.0.as_bytes()).unwrap()
+        }
         _ => EncodingKey::from_secret(SECRET.as_bytes()).unwrap(),
     };
     jsonwebtoken::encode(&header, claims, &key).unwrap()

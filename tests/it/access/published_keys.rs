@@ -4,10 +4,11 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
+use axum::http::{HeaderMap, StatusCode};
 use axum::routing::get;
 use axum::{Json, Router};
 use futures_util::future::join_all;
-use jsonwebtoken::Algorithm::{EdDSA, RS256};
+use jsonwebtoken::Algorithm::{ES256, ES384, EdDSA, HS256, PS256, RS256};
 use serde_json::{Value, json};
 
 use super::{guarded, signed, with_token};
@@ -26,9 +27,11 @@ impl Provider {
         let published: Value = serde_json::from_str(include_str!("keys/published.json")).unwrap();
         let (published, asked) = (Arc::new(Mutex::new(published)), Arc::new(AtomicUsize::new(0)));
         let (told, count) = (published.clone(), asked.clone());
-        let answer = move || {
+        let answer = move |headers: HeaderMap| {
             count.fetch_add(1, Ordering::Relaxed);
-            std::future::ready(Json(told.lock().unwrap().clone()))
+            // As the firewalls in front of many providers do.
+            let status = if headers.contains_key("user-agent") { StatusCode::OK } else { StatusCode::FORBIDDEN };
+            std::future::ready((status, Json(told.lock().unwrap().clone())))
         };
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}/keys", listener.local_addr().unwrap());
@@ -43,7 +46,6 @@ impl Provider {
     /// A broker that has read the keys once.
     async fn broker(&self) -> TestBroker {
         let broker = guarded(|config| {
-            config.jwt_algorithm = "auto".into();
             config.jwt_secret = None;
             config.jwt_jwks_url = Some(self.url.clone());
         })
@@ -84,6 +86,33 @@ async fn a_new_key_is_read_at_once_and_unknown_ones_ask_once() {
     assert!(provider.asked() <= asked_max, "once in five seconds, not {} times", provider.asked());
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn without_a_setting_the_published_keys_decide_the_algorithms() {
+    let provider = Provider::start().await;
+    let broker = provider.broker().await;
+    for (algorithm, key, expected) in [
+        (ES256, Some("p256"), 200),
+        (ES384, Some("p384"), 200),
+        (PS256, Some("pss"), 200),
+        (ES256, None, 200),
+        (PS256, None, 200),
+        (ES256, Some("p384"), 401),
+        (ES256, Some("ec"), 401),
+        (PS256, Some("rsa"), 401),
+        (RS256, Some("pss"), 401),
+        (HS256, Some("rsa"), 401),
+    ] {
+        assert_eq!(status(&broker, algorithm, key).await, expected, "{algorithm:?} with {key:?}");
+    }
+    let restricted = guarded(|config| {
+        config.jwt_algorithm = Some("RS256".into());
+        config.jwt_jwks_url = Some(provider.url.clone());
+    })
+    .await;
+    assert_eq!(status(&restricted, RS256, Some("rsa")).await, 200);
+    assert_eq!(status(&restricted, ES256, Some("p256")).await, 401);
+}
+
 /// An unreachable provider keeps no broker from starting; what it published before stays in force.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_provider_that_is_away_or_talks_nonsense_opens_nothing() {
@@ -94,7 +123,7 @@ async fn a_provider_that_is_away_or_talks_nonsense_opens_nothing() {
     assert_eq!((status(&broker, RS256, Some("rsa")).await, provider.asked()), (200, 2));
 
     let alone = guarded(|config| {
-        config.jwt_algorithm = "RS256".into();
+        config.jwt_algorithm = Some("RS256".into());
         config.jwt_jwks_url = Some("http://127.0.0.1:9/keys".into());
     })
     .await;
@@ -109,7 +138,7 @@ async fn a_reading_goes_on_when_its_client_hangs_up() {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     let provider = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let broker = guarded(|config| {
-        config.jwt_algorithm = "RS256".into();
+        config.jwt_algorithm = Some("RS256".into());
         config.jwt_jwks_url = Some(format!("http://{}/keys", provider.local_addr().unwrap()));
         config.jwt_jwks_timeout_ms = 60_000;
     })
