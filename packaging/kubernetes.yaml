@@ -44,15 +44,14 @@ spec:
             - { name: QUEEN_LOG_JSON, value: "true" }
           ports:
             - { name: http, containerPort: 6632 }
-          # /health checks the database. Liveness uses /status instead, so that a database outage does not restart the pods.
-          # With JWT_ENABLED, add /status to JWT_SKIP_PATHS (see docs/security.md).
+          # Neither probe needs a token or the database. During a database outage the pods stay ready and buffer pushes on disk.
           readinessProbe:
-            httpGet: { path: /health, port: http }
+            httpGet: { path: /readyz, port: http }
             periodSeconds: 2
             timeoutSeconds: 5
             failureThreshold: 2
           livenessProbe:
-            httpGet: { path: /status, port: http }
+            httpGet: { path: /livez, port: http }
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 6
@@ -105,7 +104,7 @@ spec:
   selector:
     matchLabels: { app.kubernetes.io/name: regent }
 ---
-# Authentication is off, so only pods with the label regent-client may connect.
+# Authentication is off, so only clients and Prometheus may connect. Both have full access.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
@@ -118,4 +117,9 @@ spec:
     - from:
         - podSelector:
             matchLabels: { regent-client: "true" }
+        # Change these two labels to match your Prometheus.
+        - namespaceSelector:
+            matchLabels: { kubernetes.io/metadata.name: monitoring }
+          podSelector:
+            matchLabels: { app.kubernetes.io/name: prometheus }
       ports: [{ port: http }]

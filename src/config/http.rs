@@ -54,7 +54,7 @@ pub struct HttpConfig {
     #[arg(long = "idle-timeout-ms", env = "REGENT_IDLE_TIMEOUT_MS", value_name = "MS", default_value_t = 900_000)]
     pub idle_timeout_ms: u64,
 
-    /// How long the broker keeps accepting requests after SIGTERM, in milliseconds. During this time /health returns
+    /// How long the broker keeps accepting requests after SIGTERM, in milliseconds. During this time /readyz returns
     /// 503, so that a load balancer can stop sending traffic; 0 skips the delay
     #[arg(long = "stop-delay-ms", env = "REGENT_STOP_DELAY_MS", value_name = "MS", default_value_t = 500)]
     pub stop_delay_ms: u64,

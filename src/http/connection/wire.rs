@@ -103,6 +103,8 @@ impl Wire {
         let body = body.collect().await.map_err(io::Error::other)?.to_bytes();
         let mut head = Vec::with_capacity(256);
         write!(head, "HTTP/1.1 {}\r\ndate: {}\r\n", parts.status, HttpDate::from(SystemTime::now()))?;
+        // This response does not pass `request::entry`, which adds the header to all others.
+        head.extend_from_slice(b"cache-control: no-store\r\n");
         for (name, value) in &parts.headers {
             head.extend_from_slice(&[name.as_str().as_bytes(), b": ", value.as_bytes(), b"\r\n"].concat());
         }

@@ -13,7 +13,7 @@ use axum::body::{Body, HttpBody};
 use axum::extract::{FromRequest, Request};
 use axum::http::Version;
 use bytes::Bytes;
-use http_body_util::{BodyExt, LengthLimitError};
+use http_body_util::{BodyExt, LengthLimitError, Limited};
 use tokio::time::{Instant, sleep_until};
 
 use crate::broker::concurrency::long_work;
@@ -22,6 +22,8 @@ use crate::broker::concurrency::memory::{Held, Memory, Purpose, overloaded};
 use crate::broker::error::{BrokerError, BrokerResult};
 use crate::http::error::ApiError;
 use crate::http::request::audited::Witness;
+use crate::http::request::gzip;
+use crate::http::request::rest::let_finish;
 use crate::http::state::AppState;
 
 /// A body is paid for ahead when so much of it has come, or this part.
@@ -31,8 +33,6 @@ const SOME_DIVISOR: usize = 8;
 const QUICK: Duration = Duration::from_secs(5);
 /// By how much it may fall behind that.
 const SLACK: Duration = Duration::from_millis(250);
-/// How long a client may take to send the rest of a body that was refused: one that still sends does not read the answer.
-const REST_PATIENCE: Duration = Duration::from_secs(5);
 /// The longest that a large upload waits for memory.
 const WAIT_MAX: Duration = Duration::from_secs(60);
 /// The same over HTTP/2, where unread bodies use up the flow-control window of the other requests on their connection.
@@ -115,7 +115,7 @@ impl<K: Kind> FromRequest<AppState> for RequestBody<K> {
     async fn from_request(request: Request, state: &AppState) -> Result<RequestBody<K>, ApiError> {
         let witness = if K::IS_COMMAND { request.extensions().get::<Witness>().cloned() } else { None };
         let wait_max = if request.version() == Version::HTTP_2 { MULTIPLEXED_WAIT_MAX } else { WAIT_MAX };
-        let mut stream = request.into_limited_body();
+        let mut stream = decoded(request, state).await?;
         match read::<K>(&mut stream, &state.memory, SLACK, wait_max).await {
             Ok((bytes, held)) => {
                 if let Some(witness) = witness {
@@ -157,10 +157,19 @@ pub async fn decode_within<'a, T, E>(
     Ok(decode().map(|decoded| (decoded, held)))
 }
 
-/// Takes the rest of a body that nobody wants. Whoever takes longer sees the connection end.
-pub async fn let_finish(stream: &mut Body) {
-    let rest = async { while let Some(Ok(_)) = stream.frame().await {} };
-    let _ = tokio::time::timeout(REST_PATIENCE, rest).await;
+/// The body as its handler reads it. The size limit applies both before and after decompression.
+async fn decoded(request: Request, state: &AppState) -> Result<Body, ApiError> {
+    let decoder_memory = gzip::is_declared(request.headers())
+        .and_then(|is_gzip| is_gzip.then(|| state.hold_waiting(gzip::DECODER_BYTES)).transpose());
+    let mut body = request.into_limited_body();
+    match decoder_memory {
+        Ok(None) => Ok(body),
+        Ok(Some(held)) => Ok(Body::new(Limited::new(gzip::decompressed(body, held), state.body_bytes_max))),
+        Err(error) => {
+            let_finish(&mut body).await;
+            Err(error)
+        }
+    }
 }
 
 async fn read<K: Kind>(

@@ -13,7 +13,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use axum::extract::Request;
-use axum::http::header;
+use axum::http::{HeaderValue, header};
 use axum::response::{IntoResponse, Response};
 use pin_project_lite::pin_project;
 use tower::{Layer, Service, ServiceExt};
@@ -22,10 +22,10 @@ use crate::http::authentication::refusal::Refusal;
 use crate::http::authentication::{Guard, Hindrance};
 use crate::http::console::sign_in;
 use crate::http::error::ApiError;
-use crate::http::request::body::let_finish;
 use crate::http::request::extract;
 use crate::http::request::meter::Metered;
 use crate::http::request::origin::Origins;
+use crate::http::request::rest::let_finish;
 
 /// How long a request beyond a limit of its tenant waits for its answer. A client that asks again at once would otherwise take with
 /// refusals the time that the limit keeps for others. Not all the same time, or they would come back together.
@@ -90,7 +90,7 @@ where
 
     fn call(&mut self, request: Request) -> Self::Future {
         let meter = Some(Metered::start(&request));
-        Answering { meter, answer: self.answer(request) }
+        Answering { meter, is_get: request.method().is_safe(), answer: self.answer(request) }
     }
 }
 
@@ -152,6 +152,7 @@ pin_project! {
     /// The future of [`Entered`].
     pub struct Answering<F> {
         meter: Option<Metered>,
+        is_get: bool,
         #[pin]
         answer: Answer<F>,
     }
@@ -172,7 +173,7 @@ impl<F: Future<Output = Result<Response, Infallible>>> Future for Answering<F> {
 
     fn poll(self: Pin<&mut Self>, task: &mut Context<'_>) -> Poll<Self::Output> {
         let this = self.project();
-        let response = match this.answer.project() {
+        let mut response = match this.answer.project() {
             AnswerProjection::Refused { refusal } => match refusal.take() {
                 Some(refusal) => refusal,
                 // Polled again after its end.
@@ -181,6 +182,10 @@ impl<F: Future<Output = Result<Response, Infallible>>> Future for Answering<F> {
             AnswerProjection::Later { answer } => ready!(answer.as_mut().poll(task))?,
             AnswerProjection::Handled { handler } => ready!(handler.poll(task))?,
         };
+        if *this.is_get {
+            // A proxy may cache the response to a GET unless it is told not to, and would then deliver a popped message again.
+            response.headers_mut().entry(header::CACHE_CONTROL).or_insert(HeaderValue::from_static("no-store"));
+        }
         if let Some(meter) = this.meter.take() {
             meter.answered(response.status());
         }

@@ -6,6 +6,8 @@ pub mod body;
 pub mod caller;
 pub mod entry;
 pub mod extract;
+mod gzip;
 pub mod meter;
 pub mod origin;
+pub mod rest;
 pub mod traced;

@@ -78,7 +78,7 @@ fn name_of(authority: &str) -> &str {
 
 /// Whether it only asks if the broker is alive: probes may send any name.
 fn is_probe(request: &Request) -> bool {
-    matches!(request.uri().path(), "/health" | "/status")
+    matches!(request.uri().path(), "/health" | "/status" | "/livez" | "/readyz")
 }
 
 /// Whether somebody followed a link of another site to something that changes nothing.

@@ -47,3 +47,17 @@ async fn a_bearer_token_is_ignored_without_authentication() {
         assert_eq!(reply.status, 204, "{token}");
     }
 }
+
+/// A caching proxy would otherwise deliver one message again and again.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_proxy_may_cache_a_pop_or_any_other_live_data() {
+    let broker = TestBroker::start().await;
+    broker.push_ids("q", "p", ["m"]).await;
+    let pop = "/api/v1/pop/queue/q?consumerGroup=g&subscriptionMode=all&autoAck=true";
+    // A pop that has waited is answered outside the router.
+    let waiting = format!("{pop}&wait=true&timeout=200");
+    for (target, status) in [(pop, 200), (pop, 204), (&waiting, 204), ("/api/v1/resources/queues/q/depth", 200)] {
+        let reply = broker.get(target).await.expect(status);
+        assert_eq!(reply.headers.get_all("cache-control").iter().collect::<Vec<_>>(), ["no-store"], "{target}");
+    }
+}

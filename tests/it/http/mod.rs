@@ -2,8 +2,10 @@
 
 mod bad_input;
 mod clients;
+mod compressed;
 mod health;
 mod hostile;
+mod probes;
 mod protocol_pages;
 mod traces_exported;
 mod web_pages;

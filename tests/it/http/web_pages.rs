@@ -38,7 +38,7 @@ async fn a_web_page_neither_pushes_nor_pops_nor_reads() {
 async fn probes_and_named_hosts_are_served() {
     let broker =
         TestBroker::tuned(Road::Fused, |config| config.http.allowed_hosts = vec!["queue.example".into()]).await;
-    for probe in ["GET /health", "GET /status"] {
+    for probe in ["GET /health", "GET /status", "GET /livez", "GET /readyz"] {
         assert_eq!(ask(&broker, probe, "probed.example", "", "").await, 200, "{probe}");
     }
     assert_eq!(ask(&broker, "GET /api/v1/resources/queues", "queue.example", "", "").await, 200);

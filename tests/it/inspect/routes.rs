@@ -20,6 +20,8 @@ const OWN: &[(&str, &str)] = &[
     ("PUT", "/api/v1/system/kv-timers/quotas/{tenant}"),
     ("DELETE", "/api/v1/system/kv-timers/quotas/{tenant}"),
     ("GET", "/openapi.json"),
+    ("GET", "/livez"),
+    ("GET", "/readyz"),
     ("GET", "/api/v1/resources/partitions"),
     ("POST", "/api/v1/resources/queues/{queue}/pause"),
     ("POST", "/api/v1/resources/queues/{queue}/resume"),

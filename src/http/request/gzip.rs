@@ -1,0 +1,110 @@
+//! Request bodies with `Content-Encoding: gzip`.
+//!
+//! The body is decompressed piece by piece while it is read. The size limit and the memory budget therefore apply to the
+//! decompressed bytes, exactly as they do to a chunked upload.
+
+use std::io::Write;
+
+use axum::body::Body;
+use axum::http::{HeaderMap, header};
+use axum::{BoxError, Error};
+use bytes::{Buf, Bytes};
+use flate2::write::MultiGzDecoder;
+use http_body_util::BodyExt;
+
+use crate::broker::concurrency::memory::Held;
+use crate::http::error::ApiError;
+
+/// The decoder's tables, window and buffers, and a header with the longest legal file name, comment and extra field.
+pub(super) const DECODER_BYTES: usize = 320 << 10;
+/// The first byte of every gzip file. No JSON text or form begins with it.
+const MAGIC: u8 = 0x1f;
+
+/// It has no `source`, because an I/O error there would be mistaken for an interrupted upload.
+#[derive(Debug, thiserror::Error)]
+#[error("the gzip data is corrupt or truncated ({0})")]
+struct Corrupt(String);
+
+/// Whether the request declares a gzip body.
+///
+/// # Errors
+/// It declares another compression. Values that name no compression, such as `identity` or `utf-8`, are ignored.
+pub(super) fn is_declared(headers: &HeaderMap) -> Result<bool, ApiError> {
+    let mut is_gzip = false;
+    let values = headers.get_all(header::CONTENT_ENCODING).into_iter().filter_map(|value| value.to_str().ok());
+    for coding in values.flat_map(|value| value.split(',')) {
+        match coding.trim().to_ascii_lowercase().as_str() {
+            "gzip" | "x-gzip" => is_gzip = true,
+            other @ ("br" | "compress" | "deflate" | "zstd") => {
+                return Err(ApiError::BadRequest(format!("Content-Encoding {other} is not supported; use gzip")));
+            }
+            _ => {}
+        }
+    }
+    Ok(is_gzip)
+}
+
+/// The decompressed body. `held` is the memory for the decoder.
+pub(super) fn decompressed(compressed: Body, held: Held) -> Body {
+    let reader = Reader {
+        compressed,
+        unread: Bytes::new(),
+        decoder: MultiGzDecoder::new(Vec::new()),
+        is_gzip: None,
+        _held: held,
+    };
+    Body::from_stream(futures_util::stream::try_unfold(Some(reader), |reader| async move {
+        let Some(mut reader) = reader else { return Ok::<_, BoxError>(None) };
+        Ok(Some(match reader.next_piece().await? {
+            Some(piece) => (piece, Some(reader)),
+            None => (reader.last_piece()?, None),
+        }))
+    }))
+}
+
+struct Reader {
+    compressed: Body,
+    unread: Bytes,
+    decoder: MultiGzDecoder<Vec<u8>>,
+    /// Known after the first byte. Some proxies decompress a body and leave the header in place.
+    is_gzip: Option<bool>,
+    _held: Held,
+}
+
+impl Reader {
+    /// At most one buffer of the decoder (32 KiB), however well the input is compressed. `None` at the end of the input.
+    async fn next_piece(&mut self) -> Result<Option<Bytes>, BoxError> {
+        while self.decoder.get_ref().is_empty() {
+            // A few kilobytes can expand to many megabytes without any wait for the socket.
+            tokio::task::coop::consume_budget().await;
+            let Some(&first) = self.unread.first() else {
+                let Some(frame) = self.compressed.frame().await else { return Ok(None) };
+                self.unread = frame.map_err(Error::into_inner)?.into_data().unwrap_or_default();
+                continue;
+            };
+            if !*self.is_gzip.get_or_insert(first == MAGIC) {
+                return Ok(Some(std::mem::take(&mut self.unread)));
+            }
+            match self.decoder.write(&self.unread) {
+                Ok(0) => return Err(self.refuse("unexpected data after its end".into()).await),
+                Ok(consumed) => self.unread.advance(consumed),
+                Err(error) => return Err(self.refuse(error.to_string()).await),
+            }
+        }
+        Ok(Some(std::mem::take(self.decoder.get_mut()).into()))
+    }
+
+    /// What the decoder still holds, once the checksum is verified.
+    fn last_piece(self) -> Result<Bytes, Corrupt> {
+        if self.is_gzip != Some(true) {
+            return Ok(Bytes::new());
+        }
+        self.decoder.finish().map(Bytes::from).map_err(|error| Corrupt(error.to_string()))
+    }
+
+    /// Reads the rest of the upload first, because a client that is still sending does not read the response.
+    async fn refuse(&mut self, cause: String) -> BoxError {
+        super::rest::let_finish(&mut self.compressed).await;
+        Corrupt(cause).into()
+    }
+}
