@@ -158,10 +158,10 @@ impl Maintenance {
     /// Reads what is on record, unless something was switched here meanwhile.
     pub async fn refresh(&self) -> StoreResult<()> {
         self.write(true).await?;
-        let (before, begun) = {
+        let (before, begun, pending) = {
             let mut unwritten = self.inner.unwritten.lock();
             unwritten.reads += 1;
-            (unwritten.changes, unwritten.reads)
+            (unwritten.changes, unwritten.reads, unwritten.values)
         };
         let values = self.inner.store.switches(&MODES.map(|(_, key, _)| key)).await?;
         let mut unwritten = self.inner.unwritten.lock();
@@ -169,7 +169,10 @@ impl Maintenance {
         if unwritten.changes == before && unwritten.applied < begun {
             unwritten.applied = begun;
             for ((mode, _, when_on), value) in MODES.iter().zip(values) {
-                self.apply(*mode, value == Some(*when_on));
+                // The table may not have had a switch yet that was still being written when the read began.
+                if pending[*mode as usize].is_none() {
+                    self.apply(*mode, value == Some(*when_on));
+                }
             }
         }
         Ok(())

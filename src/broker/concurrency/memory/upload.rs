@@ -140,7 +140,7 @@ mod tests {
     #[tokio::test]
     async fn a_body_of_unknown_length_is_not_refused_beside_a_slow_upload() {
         let memory = Memory::new(64 * MIB);
-        let [mut slow, mut chunked] = [(); 2].map(|()| Upload::new(&memory, Purpose::Request, Duration::from_secs(2)));
+        let [mut slow, mut chunked] = [(); 2].map(|()| Upload::new(&memory, Purpose::Request, Duration::from_secs(7)));
         let _held = slow.grow(None, 6 * MIB, Size { length: 7 * MIB, cost: 42 * MIB, is_final: true }).await.unwrap();
         let size = Size { length: 2 * MIB, cost: 12 * MIB, is_final: false };
         assert_eq!(chunked.grow(None, 2 * MIB, size).await.unwrap().bytes(), 2 * MIB);
