@@ -244,12 +244,20 @@ impl<'a> Claimer<'a> {
         }
         let has_claimed = has_claimed(&outcomes) || !claims.spans.is_empty();
         let giving_up = self.grants.give_up(self.group_name, exhausted);
-        // An `autoAck` pop that holds row locks must not wait for another connection's locks.
-        if auto.is_none() || !has_claimed {
-            giving_up.await.map_err(|error| BrokerError::Failed(error.to_string()))?;
+        // The transaction of an `autoAck` pop has these cursors locked, so the work can only finish after it has ended.
+        let is_auto_ack = auto.is_some();
+        if is_auto_ack && has_claimed {
+            return Ok((outcomes, leases));
         }
+        if let Some(idle) = auto.take() {
+            idle.give_up().await?;
+        }
+        giving_up.await.map_err(|error| BrokerError::Failed(error.to_string()))?;
         if has_claimed {
             return Ok((outcomes, leases));
+        }
+        if is_auto_ack {
+            *auto = Some(self.store.begin_auto_ack().await?);
         }
         Box::pin(self.claim_once(queue, group, partitions, budget, auto, claims)).await
     }

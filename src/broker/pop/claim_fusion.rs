@@ -375,7 +375,6 @@ mod tests {
             worker: LeaseId(uuid::Uuid::nil()),
             attempt: 1,
             is_leased: true,
-            uncharged_attempts: 1,
             is_suspect: false,
         };
         let outcomes = vec![vec![(PartitionId(7), ClaimOutcome::Claimed(claimed, false))]];

@@ -14,7 +14,11 @@ use crate::broker::statistics::counters::Activity;
 use crate::broker::statistics::minutes::Count;
 use crate::ids::GroupId;
 use crate::metrics as names;
+use crate::store::catalog::queues::QueueOptions;
 use crate::store::pop::claims::{ClaimOutcome, STUCK_DELIVERIES};
+
+/// From this delivery of a message on, its partition counts as stuck however high `retryLimit` is.
+const ALWAYS_STUCK_DELIVERIES: i32 = 25;
 
 static METER: LazyLock<PopMeter> = LazyLock::new(PopMeter::new);
 
@@ -110,7 +114,7 @@ impl PopMeter {
             } else {
                 first += count
             }
-            if part.span.claimed.uncharged_attempts >= STUCK_DELIVERIES && part.span.queue.options.max_deliveries <= 0 {
+            if is_stuck(part.span.claimed.attempt, &part.span.queue.options) {
                 self.delivered_stuck.increment(1);
             }
             if let Some(run) = part.runs.first() {
@@ -144,6 +148,13 @@ impl PopMeter {
         self.fill_waits.increment(1);
         self.fill_wait_microseconds.increment(u64::try_from(took.as_micros()).unwrap_or(u64::MAX));
     }
+}
+
+/// Whether a delivery with this attempt number shows a stuck partition that `maxDeliveries` will not free. A claim does not say how
+/// many attempts were reported as failed, so this allows for as many as `retryLimit` does.
+fn is_stuck(attempt: i32, options: &QueueOptions) -> bool {
+    let first_unexplained = options.retry_limit.saturating_add(2);
+    options.max_deliveries <= 0 && attempt >= first_unexplained.clamp(STUCK_DELIVERIES, ALWAYS_STUCK_DELIVERIES)
 }
 
 /// Counts an answered pop by queue.

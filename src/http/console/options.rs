@@ -26,6 +26,9 @@ fn lines(queue: &Queue) -> Vec<Line> {
     let o = &queue.options;
     let keeps = |value: i32| if o.retention_enabled { seconds(value, "forever") } else { "forever".to_owned() };
     let retries = match o.retry_delay {
+        delay if delay > 0 && o.retry_backoff.0 > 1.0 => {
+            format!("{}, the first after {}", o.retry_limit, duration(f64::from(delay) / 1_000.0))
+        }
         delay if delay > 0 => format!("{}, {} apart", o.retry_limit, duration(f64::from(delay) / 1_000.0)),
         _ => o.retry_limit.to_string(),
     };

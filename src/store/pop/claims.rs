@@ -58,8 +58,6 @@ pub struct Claimed {
     pub attempt: i32,
     /// Whether it is leased (else committed at once).
     pub is_leased: bool,
-    /// `attempt` without the failures that were charged to `retryLimit`.
-    pub uncharged_attempts: i32,
     /// Whether the span is one message that is close to `maxDeliveries`. The pop must deliver nothing else with it.
     pub is_suspect: bool,
 }
@@ -151,7 +149,8 @@ macro_rules! holding_nothing {
 }
 
 // `maxDeliveries`. The claim that replaces an expired lease adds its end to `expired_ends`, so a lease that is acknowledged or given
-// back is never counted. `e.ends` keeps the leases that included the next message to deliver.
+// back is never counted. `e.ends` keeps the leases that included the message after the cursor. A conflating lease
+// delivers only its last message, so for such a group it keeps those that ended where the latest one did.
 //
 // An expired lease does not say which of its messages was at fault. A message therefore gets its last two deliveries alone, or all
 // but the first if the limit is below 3, and is given up only after a lease that held nothing else. A lease id with a digit from 8
@@ -167,14 +166,16 @@ macro_rules! counting_expiries {
     (verdict, $leases:literal) => {
         concat!(
             "SELECT e.ends, e.expiries, ", $leases, " AND e.expiries >= greatest(u.deliveries_max - 2, 1) AS is_suspect, \
-               CASE WHEN e.expiries >= greatest(u.deliveries_max, 1) AND f.held_until IS NULL AND v.visible_end >= f.first \
+               CASE WHEN e.expiries >= greatest(u.deliveries_max, 1) \
                  AND c.batch_end = n.next AND (u.conflating OR c.attempt_start = c.batch_end) \
                  AND (substr(c.worker_id::text, 16, 1) < '8' COLLATE \"C\" OR coalesce( \
                    (SELECT partition_ids = ARRAY[u.partition_id] FROM queen.leases WHERE id = c.worker_id), \
                    e.expiries > u.deliveries_max)) THEN c.worker_id END AS exhausted_lease \
-             FROM (SELECT CASE WHEN u.conflating THEN v.visible_end ELSE f.first END AS next) n, \
+             FROM (SELECT CASE WHEN c.worker_id IS NOT NULL THEN c.batch_end END AS expired_end) o, \
+               LATERAL (SELECT greatest(f.first, CASE WHEN u.conflating \
+                 THEN coalesce(o.expired_end, c.expired_ends[cardinality(c.expired_ends)]) END) AS next) n, \
                LATERAL (SELECT array_agg(lease_end) AS ends, count(*)::int AS expiries \
-                 FROM unnest(c.expired_ends || CASE WHEN c.worker_id IS NOT NULL THEN c.batch_end END) AS lease_end \
+                 FROM unnest(c.expired_ends || o.expired_end) AS lease_end \
                  WHERE u.deliveries_max > 0 AND lease_end >= n.next) e"
         )
     };
@@ -192,6 +193,7 @@ macro_rules! counting_expiries {
     };
 }
 
+// PostgreSQL folds these constants away. Even one more column in the result would make every claim 2% more expensive.
 macro_rules! counting_nothing {
     (options, $parameter:literal) => {
         ""
@@ -233,10 +235,10 @@ macro_rules! claim_sql {
         concat!(
             "WITH candidates AS MATERIALIZED ( \
                SELECT u.ord, u.worker_id, u.lease_seconds, p.name, p.last_offset, c.committed, f.first, l.place, \
-                 c.batch_retry_count AS retries, ", $counting!(columns),
+                 ", $counting!(columns),
                  $counting!(attempt, "CASE WHEN c.attempt_start = f.first THEN c.attempts + 1 ELSE 1 END"), " AS attempt, \
                  coalesce(f.held_until, h.next_visible_at) AS again_at, \
-                 CASE WHEN l.place IS NULL OR count(l.place) OVER before >= u.partitions_max \
+                 CASE WHEN l.place IS NULL OR x.exhausted_lease IS NOT NULL OR count(l.place) OVER before >= u.partitions_max \
                      OR coalesce(sum(l.available) OVER before, 0) >= u.messages_max THEN NULL \
                    WHEN u.conflating THEN v.visible_end \
                    WHEN x.is_suspect THEN f.first \
@@ -249,7 +251,7 @@ macro_rules! claim_sql {
                  WHERE", newest!("id", "u.partition_id"), ") p ON true \
                LEFT JOIN LATERAL (SELECT id FROM queen.consumer_groups \
                  WHERE id = u.group_id AND conflation = u.conflating OFFSET 0) g ON true \
-               LEFT JOIN LATERAL (SELECT ctid, xmin, committed, attempts, attempt_start, attempt_end, batch_retry_count, ",
+               LEFT JOIN LATERAL (SELECT ctid, xmin, committed, attempts, attempt_start, attempt_end, ",
                    $counting!(cursor), "CASE WHEN worker_id IS NOT NULL AND lease_expires_at > statement_timestamp() THEN lease_expires_at \
                      WHEN not_before > statement_timestamp() THEN not_before END AS held_until \
                  FROM queen.log_consumers WHERE partition_id = u.partition_id AND", newest!("group_id", "g.id"), ") c ON true \
@@ -262,10 +264,10 @@ macro_rules! claim_sql {
                    CASE WHEN x.is_suspect THEN u.messages_max::int WHEN u.conflating THEN 1 \
                      ELSE least(v.visible_end - f.first + 1, u.messages_max)::int END AS available \
                  FROM queen.log_consumers WHERE ctid = c.ctid AND xmin = c.xmin AND f.held_until IS NULL AND v.visible_end >= f.first \
-                   AND x.exhausted_lease IS NULL FOR NO KEY UPDATE SKIP LOCKED) l ON true \
+                 FOR NO KEY UPDATE SKIP LOCKED) l ON true \
                WINDOW before AS (PARTITION BY u.request ORDER BY u.ord ROWS BETWEEN UNBOUNDED PRECEDING AND 1 PRECEDING)), \
              claimed AS (UPDATE queen.log_consumers c SET ", $set, $counting!(set), " FROM candidates t WHERE c.ctid = t.place AND t.last IS NOT NULL) \
-             SELECT ord, name, last_offset, committed, first, last, attempt, retries, place IS NOT NULL AS locked, \
+             SELECT ord, name, last_offset, committed, first, last, attempt, place IS NOT NULL AS locked, \
                date_part('epoch', again_at - clock_timestamp()) AS wait_seconds", $counting!(result), " FROM candidates"
         )
     };
@@ -388,7 +390,6 @@ struct Candidate {
     /// End of what was claimed.
     last: Option<i64>,
     attempt: Option<i32>,
-    retries: Option<i32>,
     locked: bool,
     wait_seconds: Option<f64>,
     #[sqlx(skip)]
@@ -412,21 +413,11 @@ impl Candidate {
         };
         if let Some(last) = self.last.map(Offset) {
             let attempt = self.attempt.filter(|_| is_leased).unwrap_or(1);
-            let (uncharged_attempts, is_suspect) = (attempt - self.retries.unwrap_or(0), self.expiries.is_suspect);
-            let claimed = Claimed {
-                partition,
-                name,
-                committed,
-                first,
-                last,
-                worker,
-                attempt,
-                is_leased,
-                uncharged_attempts,
-                is_suspect,
-            };
+            let is_suspect = self.expiries.is_suspect;
+            let claimed = Claimed { partition, name, committed, first, last, worker, attempt, is_leased, is_suspect };
             ClaimOutcome::Claimed(claimed, end > last)
-        } else if let Some(lease) = self.expiries.exhausted_lease {
+        } else if let Some(lease) = self.expiries.exhausted_lease.filter(|_| self.locked) {
+            // Only if no other transaction holds the row: an application may be about to commit its ack of this lease.
             ClaimOutcome::Exhausted(Exhausted { lease: LeaseId(lease), deliveries: self.expiries.count })
         } else if end < first {
             if committed < end { ClaimOutcome::Emptied } else { ClaimOutcome::Empty }

@@ -107,7 +107,6 @@ impl Store {
                 worker: LeaseId(row.try_get("worker_id")?),
                 attempt: 1,
                 is_leased: true,
-                uncharged_attempts: 1,
                 is_suspect: false,
             };
             let more = row.try_get::<i64, _>("last_offset")? > last;

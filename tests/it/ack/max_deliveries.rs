@@ -141,6 +141,28 @@ async fn a_lease_that_was_given_back_does_not_count() {
     assert!(letters(&broker, "q").await.is_empty());
 }
 
+/// An application may call `queen.ack` in time and commit only after the lease has expired.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_uncommitted_ack_from_sql_neither_blocks_a_pop_nor_becomes_a_dead_letter() {
+    let broker = TestBroker::start().await;
+    broker.configure("q", json!({ "maxDeliveries": 1 })).await;
+    broker.push_ids("q", "p", ["m0", "m1"]).await;
+    let one = Pop::partition("q", "p").group(GROUP).all().batch(1);
+    die_of(&broker, &one, &[&["m0"]]).await;
+    // What `queen.ack` does to the row, without its check of the expiry time.
+    let mut application = broker.db.pool.begin().await.unwrap();
+    let ack =
+        "UPDATE queen.log_consumers SET committed = 0, batch_end = NULL, worker_id = NULL, lease_expires_at = NULL";
+    sqlx::query(ack).execute(&mut *application).await.unwrap();
+    tokio::select! {
+        popped = broker.pop(&one) => assert!(popped.is_empty()),
+        () = eventually(PATIENCE, async || broker.db.lock_waits("WITH settled AS%").await > 0) => panic!("the pop waits for the application"),
+    }
+    application.commit().await.unwrap();
+    assert_eq!(broker.pop(&one).await.ids(), ["m1"]);
+    assert!(letters(&broker, "q").await.is_empty());
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_broker_that_dies_while_it_gives_a_message_up_leaves_one_dead_letter() {
     let broker = TestBroker::start().await;
@@ -168,10 +190,10 @@ async fn without_the_option_a_stuck_partition_is_counted_and_shown() {
     let broker = TestBroker::start().await;
     let process = BrokerProcess::on(&broker.db.url).await;
     let client = process.client();
-    broker.configure("q", json!({ "retryLimit": 10 })).await;
     broker.push_ids("q", "p", ["m0"]).await;
     broker.push_ids("q", "failing", ["f0", "f1"]).await;
     for _ in 0..6 {
+        // The failing message uses up its retries after four deliveries, which is not stuck.
         assert_eq!(client.pop(&Pop::partition("q", "p").group(GROUP).all()).await.ids(), ["m0"]);
         let failing = client.pop(&Pop::partition("q", "failing").group(GROUP)).await;
         client.ack(GROUP, failing.items("failed")).await;
@@ -189,5 +211,5 @@ async fn without_the_option_a_stuck_partition_is_counted_and_shown() {
     assert_eq!(pop(&broker).await.ids(), ["m0"]);
     broker.db.expire_leases().await;
     assert!(pop(&broker).await.is_empty());
-    assert_eq!(letters(&broker, "q").await, ["m0"]);
+    assert!(letters(&broker, "q").await.contains(&"m0".to_owned()));
 }
