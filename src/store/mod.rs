@@ -4,7 +4,7 @@
 //! groups by id, partitions by id, staged messages by (writer, id), timers, cursors by (partition, group), dead letters by id, new
 //! partitions by (queue, name).
 //!
-//! - Whoever stores due timers comes to their rows without their names, and skips what is locked.
+//! - A broker that fires timers locks their rows without their names. Its search for due timers skips rows that are being changed.
 //! - First claims come to groups after partitions. Both locks are `FOR KEY SHARE`, which waits for deletions only: whoever deletes
 //!   groups waits for no partition, whoever deletes partitions waits for nothing.
 //! - A flush that makes partitions comes to their queues last, by `SKIP LOCKED`.

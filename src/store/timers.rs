@@ -1,7 +1,7 @@
 //! Timers: messages that are to be stored later.
 //!
-//! Who schedules or cancels has the name locked (`kv.rs`), and then the row. Who stores a due one takes the row last and skips what is
-//! locked, so nobody waits for it but for the length of a commit. A timer keeps its row for as long as it is pending: whoever waited for
+//! Who schedules or cancels has the name locked (`kv.rs`), and then the row. A broker that fires a timer locks its row last, so
+//! others wait for it only for the length of a commit. A timer keeps its row for as long as it is pending: whoever waited for
 //! a row that is deleted and made anew finds none.
 
 use std::collections::HashSet;
@@ -174,14 +174,18 @@ impl AppendTx {
     }
 
     /// Takes the messages of due timers, as they were read, and answers those that were still there. A timer goes with its message, or
-    /// moves on to its next: behind all that are due now, if it has times to make up for. What somebody has locked is left.
+    /// moves on to its next: behind all that are due now, if it has times to make up for.
+    ///
+    /// Locked rows are waited for, because skipping one would let later timers of its partition overtake it. The lock may belong to
+    /// another broker's `due_timers`, or to a batch that has just failed: PostgreSQL reports an error before it releases the locks.
     pub async fn take_timers(&mut self, due: &[Taking<'_>]) -> StoreResult<HashSet<Uuid>> {
         let taken: Vec<Uuid> = sqlx::query_scalar(
             "WITH free AS MATERIALIZED ( \
-               SELECT u.* FROM unnest($1::uuid[], $2::text[], $3::text[], $4::uuid[], $5::uuid[], $6::timestamptz[]) \
+               SELECT u.* FROM (SELECT * FROM unnest($1::uuid[], $2::text[], $3::text[], $4::uuid[], $5::uuid[], $6::timestamptz[]) \
                  AS u (tenant, queue, key, message_id, next_id, next_at) \
+                 ORDER BY u.tenant, u.queue COLLATE \"C\", u.key COLLATE \"C\" OFFSET 0) u \
                CROSS JOIN LATERAL (SELECT FROM queen.timers t WHERE t.tenant = u.tenant AND t.queue = u.queue AND t.key = u.key \
-                 AND t.message_id = u.message_id FOR UPDATE SKIP LOCKED) t), \
+                 AND t.message_id = u.message_id FOR UPDATE) t), \
              gone AS (DELETE FROM queen.timers t USING free f WHERE f.next_at IS NULL \
                AND t.tenant = ANY (ARRAY[f.tenant]) AND t.queue = f.queue AND t.key = f.key), \
              moved AS (UPDATE queen.timers t SET message_id = f.next_id, deliver_at = f.next_at, attempts = 0, \
@@ -205,12 +209,12 @@ impl AppendTx {
 
 impl Store {
     /// What is due, oldest first: at most so many, and bytes of payloads but for the one that crosses the line. What another broker is
-    /// storing now is left out.
+    /// storing now is left out. The lock is shared, so that brokers that search at the same moment do not hide timers from each other.
     pub async fn due_timers(&self, rows_max: i64, bytes_max: i64) -> StoreResult<Vec<Due>> {
         let rows = sqlx::query(concat!(
             "WITH due AS MATERIALIZED ( \
                SELECT tenant, queue, key, fire_at, octet_length(payload) AS bytes FROM queen.timers \
-               WHERE fire_at <= statement_timestamp() ORDER BY fire_at LIMIT $1 FOR UPDATE SKIP LOCKED) \
+               WHERE fire_at <= statement_timestamp() ORDER BY fire_at LIMIT $1 FOR KEY SHARE SKIP LOCKED) \
              SELECT ",
             columns!("t.payload"),
             "FROM (SELECT *, sum(bytes) OVER (ORDER BY fire_at, tenant, queue, key) - bytes AS before FROM due) d \

@@ -1,7 +1,7 @@
 //! Stores the messages of timers that are due, through the one writer of messages.
 //!
-//! A pass looks for what is due without keeping it, and stores it in one transaction, which takes the timers out last and skips those
-//! that somebody else has: another broker, or a client that reschedules or cancels. Nobody owns a timer, so nothing is to be given up when
+//! A pass looks for what is due without keeping it, and stores it in one transaction, which takes the timers out last and omits those
+//! that another broker has fired, or a client has rescheduled or cancelled, in the meantime. Nobody owns a timer, so nothing is to be given up when
 //! a broker dies.
 //!
 //! Timer messages are never deduplicated, so nothing that a partition already holds is read.
@@ -215,7 +215,8 @@ impl TimerFire {
             let key = PartitionKey { queue: queue.id, name: timer.message.partition.clone() };
             targets.push(Target { firing, queue: queue.clone(), key });
         }
-        targets.sort_unstable_by(|a, b| (&a.key, a.timer().deliver_at).cmp(&(&b.key, b.timer().deliver_at)));
+        let due = |target: &Target<'_>| (target.timer().deliver_at, target.timer().message.message_id);
+        targets.sort_unstable_by(|a, b| (&a.key, due(a)).cmp(&(&b.key, due(b))));
         Ok(targets)
     }
 

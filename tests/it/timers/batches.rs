@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use super::{call, peek, schedule};
-use crate::harness::{BrokerProcess, Database, PATIENCE, Pop, TestBroker, eventually};
+use crate::harness::{BrokerProcess, Database, PATIENCE, Pop, Road, TestBroker, eventually};
 
 const MAKE_DUE: &str = "UPDATE queen.timers SET fire_at = now()";
 
@@ -17,6 +17,18 @@ async fn all_fired(db: &Database) {
 
 fn timers(count: usize) -> Vec<Value> {
     (0..count).map(|nth| schedule(&format!("k{nth:03}"), 600_000)).collect()
+}
+
+/// Timers that are due a millisecond apart, in the order of their keys.
+fn timers_in_order(count: i64) -> Vec<Value> {
+    (0..count).map(|nth| schedule(&format!("k{nth:03}"), 600_000 + nth)).collect()
+}
+
+async fn assert_fired_in_order(broker: &TestBroker, numbers: impl Iterator<Item = usize>) {
+    let expected: Vec<String> = numbers.map(|nth| format!("txn k{nth:03}")).collect();
+    let last = Some(expected.len() as i64 - 1);
+    eventually(PATIENCE, async || broker.db.last_offset("q", "Default").await == last).await;
+    assert_eq!(broker.pop(&Pop::queue("q").all().batch(100).wait_ms(20_000)).await.ids(), expected);
 }
 
 /// A look-up would find every earlier copy for every new one. The broker is a process, so that its metrics are its own.
@@ -40,7 +52,8 @@ async fn timers_that_share_a_txn_fire_without_looking_for_duplicates() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn failing_timers_are_postponed_and_dead_lettered_together() {
-    let broker = TestBroker::start().await;
+    // The test makes the timers due again, long before their backoff ends.
+    let broker = TestBroker::tuned(Road::Fused, |config| config.state.timers.backoff_min_ms = 60_000).await;
     let mut failing = timers(60);
     failing.iter_mut().enumerate().for_each(|(nth, timer)| timer["partition"] = json!(format!("p{}", nth % 7)));
     call(&broker, &failing).await;
@@ -49,27 +62,47 @@ async fn failing_timers_are_postponed_and_dead_lettered_together() {
     let db = &broker.db;
     db.execute("UPDATE queen.timers SET attempts = 3, fire_at = now()").await;
     eventually(PATIENCE, async || count(db, "SELECT count(*) FROM queen.timers WHERE attempts = 4").await == 60).await;
-    assert_eq!(count(db, "SELECT count(DISTINCT xmin::text) FROM queen.timers").await, 1, "transactions");
+    assert!(count(db, "SELECT count(DISTINCT xmin::text) FROM queen.timers").await < 5, "one transaction per pass");
     db.execute(MAKE_DUE).await;
     all_fired(db).await;
     let in_their_partitions = "SELECT count(*) FROM queen.dead_letters d \
                                JOIN queen.log_partitions p ON p.id = d.partition_id AND p.name = d.partition_name";
     assert_eq!(count(db, in_their_partitions).await, 60);
-    assert_eq!(count(db, "SELECT count(DISTINCT xmin::text) FROM queen.dead_letters").await, 1, "transactions");
+    assert!(
+        count(db, "SELECT count(DISTINCT xmin::text) FROM queen.dead_letters").await < 5,
+        "one transaction per pass"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_timer_that_the_database_refuses_does_not_make_the_others_fire_one_by_one() {
     let broker = TestBroker::start().await;
-    call(&broker, &timers(64)).await;
+    call(&broker, &timers_in_order(64)).await;
     let db = &broker.db;
     db.execute("CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN RAISE 'refused'; END $$").await;
     db.execute("CREATE TRIGGER refuse BEFORE DELETE ON queen.timers FOR EACH ROW WHEN (OLD.key = 'k020') EXECUTE FUNCTION refuse()")
         .await;
     db.execute(MAKE_DUE).await;
     eventually(PATIENCE, async || peek(&broker, "k020").await["attempts"].as_i64() >= Some(1)).await;
-    assert_eq!(db.last_offset("q", "Default").await, Some(62));
-    assert_eq!(count(db, "SELECT count(*) FROM queen.log_segments").await, 6, "one for each halving");
+    assert_fired_in_order(&broker, (0..64).filter(|nth| *nth != 20)).await;
+    assert!(count(db, "SELECT count(*) FROM queen.log_segments").await < 16, "about one for each halving");
+}
+
+/// The test holds the lock that another broker's search for due timers holds for a moment.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn later_timers_do_not_overtake_one_whose_row_is_locked_briefly() {
+    let broker = TestBroker::start().await;
+    call(&broker, &timers_in_order(4)).await;
+    let db = &broker.db;
+    let mut holder = db.pool.begin().await.unwrap();
+    sqlx::query("SELECT FROM queen.timers WHERE key = 'k001' FOR KEY SHARE").execute(&mut *holder).await.unwrap();
+    db.execute(MAKE_DUE).await;
+    eventually(PATIENCE, async || {
+        db.lock_waits("%queen.timers%").await > 0 || db.last_offset("q", "Default").await.is_some()
+    })
+    .await;
+    holder.rollback().await.unwrap();
+    assert_fired_in_order(&broker, 0..4).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

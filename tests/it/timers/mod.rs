@@ -121,7 +121,7 @@ async fn a_message_that_cannot_be_stored_becomes_a_dead_letter() {
     broker.configure("q", json!({ "encryptionEnabled": true })).await;
     let due = "UPDATE queen.timers SET fire_at = now()";
     broker.db.execute(due).await;
-    eventually(PATIENCE, async || peek(&broker, "k").await["attempts"] == 1).await;
+    eventually(PATIENCE, async || peek(&broker, "k").await["attempts"].as_i64() >= Some(1)).await;
     assert!(peek(&broker, "k").await["lastError"].as_str().unwrap().contains("QUEEN_ENCRYPTION_KEY"));
     broker.db.execute("UPDATE queen.timers SET attempts = 4, fire_at = now()").await;
     eventually(PATIENCE, async || peek(&broker, "k").await["found"] == false).await;

@@ -40,7 +40,7 @@ const HOT: &[(&str, &str)] = &[
     ("what is overdue", "AS timers_seconds"),
     ("locking timers", "LEFT JOIN locked l ON true"),
     ("writing timers", "INSERT INTO queen.timers"),
-    ("due timers", "ORDER BY fire_at LIMIT $1 FOR UPDATE SKIP LOCKED"),
+    ("due timers", "ORDER BY fire_at LIMIT $1 FOR KEY SHARE SKIP LOCKED"),
     ("taking timers", "SET message_id = f.next_id"),
     ("listing timers", "AND key > $3"),
     ("deleting timers", "USING gone g"),
