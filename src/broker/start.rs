@@ -67,10 +67,12 @@ use crate::broker::streams::Streams;
 use crate::broker::timers::TimerList;
 use crate::broker::timers::alarm::Alarm;
 use crate::broker::timers::fire::TimerFire;
+use crate::broker::timers::staged::StagedTimers;
 use crate::broker::transaction::TransactionPath;
 use crate::broker::transaction::lane::Lane;
 use crate::config::Config;
 use crate::store::Store;
+use crate::store::staged_timers::TimerLimits;
 use crate::supervisor::Supervisor;
 
 /// Pause between two sweeps.
@@ -149,6 +151,12 @@ impl Broker {
             encryption: encryption.clone(),
             memory: memory.clone(),
             spool: spool.clone(),
+            timers_changed: Arc::default(),
+            timer_limits: TimerLimits {
+                horizon_seconds: config.state.timers.horizon_seconds,
+                payload_bytes_max: config.state.timers.payload_bytes_max,
+                require_grant: config.state.quotas.require_grant,
+            },
         };
         let snapshots = Statistics::new(store.clone(), activity.clone(), statistics.clone());
         let minutes = Minutes {
@@ -192,6 +200,11 @@ impl Broker {
             announcer: announcer.clone(),
             activity: activity.clone(),
             alarm,
+            staged: StagedTimers {
+                store: store.clone(),
+                quotas: kv_quotas.clone(),
+                changed: staged.timers_changed.clone(),
+            },
             is_paused: timers_paused.clone(),
             quotas: kv_quotas.clone(),
             config: config.state.timers,
@@ -243,7 +256,7 @@ impl Broker {
         let console = Console::new(store.clone(), inspection.clone(), group_list.clone(), dead_letters.clone());
         Broker {
             keys: KeyReader::new(store.clone(), share.clone(), read_bytes_max),
-            timers: TimerList::new(store.clone(), share),
+            timers: TimerList::new(store.clone(), share, timer_fire.staged.clone()),
             key_expiry: Expiry::new(store.clone(), &config.state),
             streams: Streams::new(store.clone(), encryption.clone(), config),
             kv_quotas,

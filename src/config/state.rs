@@ -104,8 +104,8 @@ pub struct KeysConfig {
 #[derive(Debug, Clone, Copy, Args)]
 #[command(next_help_heading = "Timers")]
 pub struct TimersConfig {
-    /// How far in the future a timer can be scheduled, in seconds
-    #[arg(long = "timers-horizon-seconds", id = "timers_horizon_seconds", env = "QUEEN_TIMERS_MAX_HORIZON_S", value_name = "SECONDS", default_value_t = 90 * 86_400)]
+    /// How far in the future a timer can be scheduled, in seconds. The default is five years
+    #[arg(long = "timers-horizon-seconds", id = "timers_horizon_seconds", env = "QUEEN_TIMERS_MAX_HORIZON_S", value_name = "SECONDS", default_value_t = 1827 * 86_400)]
     pub horizon_seconds: u32,
 
     /// Maximum size of a timer's payload, in bytes; at most 16777216 (16 MiB)

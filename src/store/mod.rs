@@ -1,7 +1,7 @@
 //! The only place with SQL, and (with `app.rs`) the only one that names `sqlx`.
 //!
 //! **Lock order**, everywhere; several rows of one kind are sorted by their key first: names of keys, timers and stream shards by number, queues by id,
-//! groups by id, partitions by id, staged messages by (writer, id), timers, cursors by (partition, group), dead letters by id, new
+//! groups by id, partitions by id, staged messages by (writer, id), timers, their staged changes, cursors by (partition, group), dead letters by id, new
 //! partitions by (queue, name).
 //!
 //! - A broker that fires timers locks their rows without their names. Its search for due timers skips rows that are being changed.
@@ -45,6 +45,7 @@ pub mod pop;
 pub mod retention;
 pub mod spool;
 pub mod staged;
+pub mod staged_timers;
 pub mod statistics;
 pub mod streams;
 pub mod timers;

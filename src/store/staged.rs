@@ -50,7 +50,9 @@ pub struct StagedMessage {
     pub transaction_id: Option<String>,
     /// JSON text; `None`: it is large, and is fetched alone ([`Desk::payload`]).
     pub payload: Option<String>,
-    /// Its length.
+    /// Its headers, as a JSON object.
+    pub headers: Option<String>,
+    /// Length of the payload and the headers.
     pub bytes: usize,
     /// When it was pushed.
     pub staged_at: DateTime<Utc>,
@@ -90,6 +92,8 @@ pub struct Look {
     pub sight: Sight,
     /// In order.
     pub messages: Vec<StagedMessage>,
+    /// Whether the new transactions have staged changes to timers.
+    pub has_timers: bool,
 }
 
 impl Look {
@@ -161,15 +165,17 @@ macro_rules! new_rows {
 /// partitions `$7` to `$9`.
 const LOOK: &str = concat!(
     "WITH found AS MATERIALIZED ( \
-       SELECT *, sum(octet_length(payload)) OVER (ORDER BY id) - octet_length(payload) AS before FROM ( \
-         SELECT * FROM queen.staged_messages c WHERE c.id > coalesce($3::bigint, (SELECT min(id) - 1 FROM (",
+       SELECT *, sum(bytes) OVER (ORDER BY id) - bytes AS before FROM ( \
+         SELECT *, octet_length(payload) + coalesce(octet_length(headers), 0) AS bytes FROM queen.staged_messages c WHERE c.id > coalesce($3::bigint, (SELECT min(id) - 1 FROM (",
     new_rows!("queen.staged_messages", "m.id"),
     ") fresh)) AND ($4::text IS NULL OR pg_visible_in_snapshot(c.writer, $4::text::pg_snapshot)) \
            AND (c.tenant, c.queue, c.partition) NOT IN (SELECT * FROM unnest($7::uuid[], $8::text[], $9::text[])) \
          ORDER BY c.id LIMIT $5) n) \
-     SELECT now.sight::text AS sight, f.writer::text AS writer, f.id, f.tenant, f.queue, f.partition, f.transaction_id, \
-       CASE WHEN octet_length(f.payload) <= $6 THEN f.payload END AS payload, octet_length(f.payload) AS bytes, f.staged_at, extract(epoch FROM clock_timestamp() - f.staged_at)::float8 AS age \
-     FROM (SELECT pg_current_snapshot() AS sight) now LEFT JOIN found f ON f.before < $6::bigint ORDER BY f.id"
+     SELECT now.sight::text AS sight, now.has_timers, f.headers, f.writer::text AS writer, f.id, f.tenant, f.queue, f.partition, f.transaction_id, \
+       CASE WHEN f.bytes <= $6 THEN f.payload END AS payload, f.bytes, f.staged_at, extract(epoch FROM clock_timestamp() - f.staged_at)::float8 AS age \
+     FROM (SELECT pg_current_snapshot() AS sight, EXISTS (",
+    new_rows!("queen.staged_timers", "m.id"),
+    ") AS has_timers) now LEFT JOIN found f ON f.before < $6::bigint ORDER BY f.id"
 );
 
 const TAKE_ACKS: &str = concat!(
@@ -279,7 +285,7 @@ impl Desk {
     pub async fn is_written(&mut self) -> StoreResult<bool> {
         let open = sqlx::query_scalar(
             "SELECT EXISTS (SELECT 1 FROM pg_locks WHERE locktype = 'relation' AND mode = 'RowExclusiveLock' \
-               AND relation IN ('queen.staged_messages'::regclass, 'queen.staged_acks'::regclass) \
+               AND relation IN ('queen.staged_messages'::regclass, 'queen.staged_acks'::regclass, 'queen.staged_timers'::regclass) \
                AND database = (SELECT datid FROM pg_stat_get_activity(pg_backend_pid())))",
         )
         .fetch_one(&mut self.wire);
@@ -355,11 +361,11 @@ impl AppendTx {
     /// Takes staged rows whose messages this flush stores, and answers which were there: the others were stored by another flush.
     /// `keys` come sorted.
     pub async fn take_staged(&mut self, keys: &[StagedKey]) -> StoreResult<Vec<StagedKey>> {
-        let rows: Vec<(String, i64)> = sqlx::query_as(
+        let rows: Vec<(i64, String)> = sqlx::query_as(
             "DELETE FROM queen.staged_messages s USING ( \
                SELECT u.writer, u.id FROM unnest($1::text[], $2::bigint[]) WITH ORDINALITY AS u (writer, id, nth) \
                ORDER BY u.nth OFFSET 0) u \
-             WHERE s.id = ANY (ARRAY[u.id]) AND s.writer::text = u.writer RETURNING s.writer::text, s.id",
+             WHERE s.id = ANY (ARRAY[u.id]) AND s.writer::text = u.writer RETURNING s.id, s.writer::text",
         )
         .bind(keys.iter().map(|key| key.writer.to_string()).collect::<Vec<_>>())
         .bind(keys.iter().map(|key| key.id).collect::<Vec<_>>())
@@ -367,7 +373,7 @@ impl AppendTx {
         .timed("taking staged messages")
         .await?;
         rows.into_iter()
-            .map(|(writer, id)| key_of(&writer, id))
+            .map(|(id, writer)| key_of(&writer, id))
             .collect::<Result<_, _>>()
             .during("taking staged messages")
     }
@@ -396,12 +402,14 @@ fn look_of(rows: &[PgRow]) -> Result<Look, Error> {
             partition: row.try_get("partition")?,
             transaction_id: row.try_get("transaction_id")?,
             payload: row.try_get("payload")?,
+            headers: row.try_get("headers")?,
             bytes: usize::try_from(row.try_get::<i32, _>("bytes")?).unwrap_or(0),
             staged_at: row.try_get("staged_at")?,
             age: Duration::try_from_secs_f64(row.try_get("age")?).unwrap_or_default(),
         });
     }
-    Ok(Look { sight, messages })
+    let has_timers = rows.first().map(|row| row.try_get("has_timers")).transpose()?.unwrap_or(false);
+    Ok(Look { sight, messages, has_timers })
 }
 
 fn ack_of(row: &PgRow) -> Result<StagedAck, Error> {

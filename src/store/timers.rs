@@ -15,7 +15,7 @@ use uuid::Uuid;
 use crate::ids::{QueueName, TenantId};
 use crate::store::Store;
 use crate::store::error::{During, StoreResult, Timed};
-use crate::store::kv::end_of;
+use crate::store::kv::{end_of, lock_of};
 use crate::store::messages::segments::AppendTx;
 
 /// A timer of a tenant.
@@ -25,6 +25,13 @@ pub struct TimerName {
     pub queue: String,
     /// Unique per queue.
     pub key: String,
+}
+
+impl TimerName {
+    /// The number under which this name is locked.
+    pub fn lock(&self, tenant: TenantId) -> i64 {
+        lock_of("timer", tenant, [&self.queue, &self.key])
+    }
 }
 
 /// The message of a timer.
@@ -48,6 +55,10 @@ pub struct TimerMessage {
     pub came_encrypted: bool,
     /// When it comes again, as JSON.
     pub repeat: Option<String>,
+    /// Its headers, as a JSON object.
+    pub headers: Option<String>,
+    /// Whether it is dropped if its partition holds its transaction id when it is due. Only `queen.push` sets this.
+    pub deduplicates: bool,
 }
 
 /// A pending timer.
@@ -74,6 +85,12 @@ pub struct TimerRow {
 /// A timer as it is to be; `None`: gone.
 pub type TimerChange<'a> = (TenantId, &'a TimerName, Option<(&'a TimerMessage, DateTime<Utc>)>);
 
+/// A timer to lock, and the length at which its payload is read too.
+pub type WantedTimer<'a> = (TenantId, &'a TimerName, usize);
+
+/// The database's clock, and the timers that exist.
+type LockedTimers = (DateTime<Utc>, Vec<(TenantId, TimerRow)>);
+
 /// Due timers and whose they are.
 pub type Due = (TenantId, TimerRow);
 
@@ -84,7 +101,8 @@ macro_rules! columns {
     ($payload:literal) => {
         concat!(
             "t.tenant, t.queue, t.key, t.partition, t.txn, t.message_id, t.producer_sub, t.is_zstd, t.is_encrypted, t.deliver_at, \
-             t.attempts, t.last_error, t.created_at, t.updated_at, t.repeat, t.came_encrypted, statement_timestamp() AS read_at, ",
+             t.attempts, t.last_error, t.created_at, t.updated_at, t.repeat, t.came_encrypted, t.headers, t.deduplicates, \
+             statement_timestamp() AS read_at, ",
             $payload,
             " AS payload "
         )
@@ -92,21 +110,35 @@ macro_rules! columns {
 }
 
 impl AppendTx {
-    /// Locks the rows of timers whose names are locked. Returns the database's clock and the timers that exist.
+    /// Locks the rows of timers whose names are locked, and applies the changes that applications have staged for them.
     ///
     /// A payload is read only if it has the length given with the name, and is empty otherwise. So a caller can compare it with a
     /// payload that it holds, and never reads more than it holds.
-    pub async fn lock_timers(
+    pub async fn lock_timers(&mut self, names: &[WantedTimer<'_>]) -> StoreResult<LockedTimers> {
+        let (locked, has_staged) = self.lock_timer_rows(names).await?;
+        if !has_staged {
+            return Ok(locked);
+        }
+        self.apply_staged_timers(names).await?;
+        Ok(self.lock_timer_rows(names).await?.0)
+    }
+
+    /// Also returns whether any of the timers has a staged change.
+    pub(in crate::store) async fn lock_timer_rows(
         &mut self,
-        names: &[(TenantId, &TimerName, usize)],
-    ) -> StoreResult<(DateTime<Utc>, Vec<(TenantId, TimerRow)>)> {
+        names: &[WantedTimer<'_>],
+    ) -> StoreResult<(LockedTimers, bool)> {
         let rows = sqlx::query(concat!(
             "WITH locked AS MATERIALIZED (SELECT ",
             columns!("CASE WHEN octet_length(t.payload) = u.bytes THEN t.payload ELSE ''::bytea END"),
             "FROM unnest($1::uuid[], $2::text[], $3::text[], $4::bigint[]) AS u (tenant, queue, key, bytes) \
                JOIN queen.timers t ON t.tenant = ANY (ARRAY[u.tenant]) AND t.queue = u.queue AND t.key = u.key \
                ORDER BY u.tenant, u.queue COLLATE \"C\", u.key COLLATE \"C\" FOR UPDATE OF t) \
-             SELECT statement_timestamp() AS now, l.* FROM (SELECT 1) one LEFT JOIN locked l ON true",
+             SELECT statement_timestamp() AS now, one.has_staged, l.* FROM ( \
+               SELECT count(*) > 0 AS has_staged FROM unnest($1::uuid[], $2::text[], $3::text[]) AS u (tenant, queue, key) \
+               CROSS JOIN LATERAL (SELECT FROM queen.staged_timers s \
+                 WHERE s.tenant = u.tenant AND s.queue = u.queue AND s.key = u.key LIMIT 1) s) one \
+             LEFT JOIN locked l ON true",
         ))
         .bind(names.iter().map(|(tenant, ..)| tenant.0).collect::<Vec<_>>())
         .bind(names.iter().map(|(_, name, _)| name.queue.as_str()).collect::<Vec<_>>())
@@ -117,14 +149,14 @@ impl AppendTx {
         .await?;
         let read = || {
             let mut found = Vec::new();
-            let mut now = DateTime::UNIX_EPOCH;
+            let (mut now, mut has_staged) = (DateTime::UNIX_EPOCH, false);
             for row in &rows {
-                now = row.try_get("now")?;
+                (now, has_staged) = (row.try_get("now")?, row.try_get("has_staged")?);
                 if let Some(tenant) = row.try_get::<Option<Uuid>, _>("tenant")? {
                     found.push((TenantId(tenant), timer_of(row)?));
                 }
             }
-            Ok::<_, sqlx::Error>((now, found))
+            Ok::<_, sqlx::Error>(((now, found), has_staged))
         };
         read().during("locking timers")
     }
@@ -137,16 +169,17 @@ impl AppendTx {
             "WITH gone AS (DELETE FROM queen.timers t USING unnest($1::uuid[], $2::text[], $3::text[]) AS d (tenant, queue, key) \
                WHERE t.tenant = ANY (ARRAY[d.tenant]) AND t.queue = d.queue AND t.key = d.key), \
              put AS (INSERT INTO queen.timers (tenant, queue, key, partition, fire_at, deliver_at, created_at, updated_at, \
-                 message_id, is_zstd, is_encrypted, txn, producer_sub, payload, repeat, came_encrypted) \
+                 message_id, is_zstd, is_encrypted, txn, producer_sub, payload, repeat, came_encrypted, headers) \
                SELECT n.tenant, n.queue, n.key, n.partition, n.deliver_at, n.deliver_at, $15, $15, n.message_id, n.is_zstd, \
-                 n.is_encrypted, n.txn, n.producer_sub, n.payload, n.repeat, n.came_encrypted \
+                 n.is_encrypted, n.txn, n.producer_sub, n.payload, n.repeat, n.came_encrypted, n.headers \
                FROM unnest($4::uuid[], $5::text[], $6::text[], $7::text[], $8::timestamptz[], $9::uuid[], $10::boolean[], \
-                 $11::boolean[], $12::text[], $13::text[], $14::bytea[], $16::text[], $17::boolean[]) \
-                 AS n (tenant, queue, key, partition, deliver_at, message_id, is_zstd, is_encrypted, txn, producer_sub, payload, repeat, came_encrypted) \
+                 $11::boolean[], $12::text[], $13::text[], $14::bytea[], $16::text[], $17::boolean[], $18::text[]) \
+                 AS n (tenant, queue, key, partition, deliver_at, message_id, is_zstd, is_encrypted, txn, producer_sub, payload, repeat, came_encrypted, headers) \
                ON CONFLICT (tenant, queue, key) DO UPDATE SET partition = excluded.partition, fire_at = excluded.fire_at, \
                  deliver_at = excluded.deliver_at, updated_at = excluded.updated_at, message_id = excluded.message_id, attempts = 0, \
                  is_zstd = excluded.is_zstd, is_encrypted = excluded.is_encrypted, came_encrypted = excluded.came_encrypted, txn = excluded.txn, \
-                 producer_sub = excluded.producer_sub, last_error = NULL, payload = excluded.payload, repeat = excluded.repeat) \
+                 producer_sub = excluded.producer_sub, last_error = NULL, payload = excluded.payload, repeat = excluded.repeat, \
+                 headers = excluded.headers, deduplicates = false) \
              SELECT pg_current_xact_id()::text",
         )
         .bind(gone.iter().map(|(tenant, ..)| tenant.0).collect::<Vec<_>>())
@@ -166,6 +199,7 @@ impl AppendTx {
         .bind(now)
         .bind(set.iter().map(|(.., (message, _))| message.repeat.as_deref()).collect::<Vec<_>>())
         .bind(set.iter().map(|(.., (message, _))| message.came_encrypted).collect::<Vec<_>>())
+        .bind(set.iter().map(|(.., (message, _))| message.headers.as_deref()).collect::<Vec<_>>())
         .fetch_one(&mut *self.tx)
         .timed("writing timers")
         .await?;
@@ -178,6 +212,8 @@ impl AppendTx {
     ///
     /// Locked rows are waited for, because skipping one would let later timers of its partition overtake it. The lock may belong to
     /// another broker's `due_timers`, or to a batch that has just failed: PostgreSQL reports an error before it releases the locks.
+    ///
+    /// A timer that an application has cancelled or replaced from SQL is left alone, even if no broker has applied that change yet.
     pub async fn take_timers(&mut self, due: &[Taking<'_>]) -> StoreResult<HashSet<Uuid>> {
         let taken: Vec<Uuid> = sqlx::query_scalar(
             "WITH free AS MATERIALIZED ( \
@@ -185,14 +221,16 @@ impl AppendTx {
                  AS u (tenant, queue, key, message_id, next_id, next_at) \
                  ORDER BY u.tenant, u.queue COLLATE \"C\", u.key COLLATE \"C\" OFFSET 0) u \
                CROSS JOIN LATERAL (SELECT FROM queen.timers t WHERE t.tenant = u.tenant AND t.queue = u.queue AND t.key = u.key \
-                 AND t.message_id = u.message_id FOR UPDATE) t), \
+                 AND t.message_id = u.message_id FOR UPDATE) t \
+               WHERE (SELECT s.id FROM queen.staged_timers s \
+                 WHERE s.tenant = u.tenant AND s.queue = u.queue AND s.key = u.key LIMIT 1) IS NULL), \
              gone AS (DELETE FROM queen.timers t USING free f WHERE f.next_at IS NULL \
                AND t.tenant = ANY (ARRAY[f.tenant]) AND t.queue = f.queue AND t.key = f.key), \
              moved AS (UPDATE queen.timers t SET message_id = f.next_id, deliver_at = f.next_at, attempts = 0, \
                  fire_at = greatest(f.next_at, statement_timestamp()), last_error = NULL \
                FROM free f WHERE f.next_at IS NOT NULL \
                AND t.tenant = ANY (ARRAY[f.tenant]) AND t.queue = f.queue AND t.key = f.key) \
-             SELECT message_id FROM free",
+             SELECT f.message_id FROM free f",
         )
         .bind(due.iter().map(|((tenant, _), _)| tenant.0).collect::<Vec<_>>())
         .bind(due.iter().map(|((_, timer), _)| timer.name.queue.as_str()).collect::<Vec<_>>())
@@ -213,7 +251,7 @@ impl Store {
     pub async fn due_timers(&self, rows_max: i64, bytes_max: i64) -> StoreResult<Vec<Due>> {
         let rows = sqlx::query(concat!(
             "WITH due AS MATERIALIZED ( \
-               SELECT tenant, queue, key, fire_at, octet_length(payload) AS bytes FROM queen.timers \
+               SELECT tenant, queue, key, fire_at, octet_length(payload) + coalesce(octet_length(headers), 0) AS bytes FROM queen.timers \
                WHERE fire_at <= statement_timestamp() ORDER BY fire_at LIMIT $1 FOR KEY SHARE SKIP LOCKED) \
              SELECT ",
             columns!("t.payload"),
@@ -338,8 +376,12 @@ impl Store {
         .await
     }
 
-    /// Deletes timers of a queue, at most so many.
+    /// Deletes timers of a queue, or first their staged changes. Returns `rows_max` if there may be more.
     pub async fn delete_timers(&self, tenant: TenantId, queue: &str, rows_max: i64) -> StoreResult<u64> {
+        let staged = self.delete_staged_timers(tenant, queue, rows_max).await?;
+        if staged == rows_max.unsigned_abs() {
+            return Ok(staged);
+        }
         let done = sqlx::query(
             "WITH gone AS MATERIALIZED ( \
                SELECT tenant, queue, key FROM queen.timers WHERE tenant = $1 AND queue = $2 ORDER BY key LIMIT $3 FOR UPDATE) \
@@ -368,6 +410,8 @@ fn timer_of(row: &PgRow) -> Result<TimerRow, sqlx::Error> {
             is_encrypted: row.try_get("is_encrypted")?,
             came_encrypted: row.try_get("came_encrypted")?,
             repeat: row.try_get("repeat")?,
+            headers: row.try_get("headers")?,
+            deduplicates: row.try_get("deduplicates")?,
         },
         deliver_at: row.try_get("deliver_at")?,
         attempts: row.try_get("attempts")?,

@@ -327,6 +327,7 @@ mod tests {
             partition: partition.to_owned(),
             transaction_id: None,
             payload: Some("1".to_owned()),
+            headers: None,
             bytes: 1,
             staged_at: DateTime::from_timestamp_millis(staged_ms).unwrap(),
             age: Duration::ZERO,

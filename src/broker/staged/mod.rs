@@ -11,6 +11,7 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
 use crate::broker::ack::AckPipeline;
@@ -26,6 +27,7 @@ use crate::broker::statistics::counters::Activity;
 use crate::ids::QueueName;
 use crate::store::Store;
 use crate::store::staged::{Desk, Sight};
+use crate::store::staged_timers::TimerLimits;
 use crate::supervisor::count_pass;
 
 /// Name of the background task.
@@ -62,6 +64,10 @@ pub struct StagedWork {
     pub memory: Memory,
     /// Knows whether pushes may reach the database.
     pub spool: Spool,
+    /// Wakes the task that applies and fires timers.
+    pub timers_changed: Arc<Notify>,
+    /// The settings that `queen.push` enforces for delayed messages.
+    pub timer_limits: TimerLimits,
 }
 
 /// What is known of the staged rows.
@@ -106,6 +112,7 @@ impl StagedWork {
     }
 
     async fn work(&self, desk: &mut Desk, stop: &CancellationToken) -> BrokerResult<()> {
+        self.store.publish_timer_limits(self.timer_limits).await?;
         let mut known = Known::default();
         let mut is_called = true;
         while !stop.is_cancelled() {
@@ -189,7 +196,10 @@ impl StagedWork {
         // Before the acks: its snapshot is what both were complete for.
         let look = desk.look(known.since.as_ref(), None, None, &but).await?;
         let acks = self.announce_acks(desk, known.since.as_ref(), is_whole).await?;
-        let sight = look.sight.clone();
+        let (sight, timers) = (look.sight.clone(), look.has_timers);
+        if timers {
+            self.timers_changed.notify_one();
+        }
         let messages = self.store_messages(desk, look, known, is_whole).await?;
         known.since = Some(sight);
         if is_whole {
@@ -197,6 +207,6 @@ impl StagedWork {
             known.whole = Some(Instant::now());
             metrics::gauge!(crate::metrics::STAGED_PARTITIONS_HELD).set(known.held.len() as f64);
         }
-        Ok(acks || messages)
+        Ok(acks || messages || timers)
     }
 }

@@ -11,7 +11,6 @@ use super::repeat::Repeat;
 use super::{Answer, Operation, Replaces, Status, TimerMessage, TimerName, TimerRow, id_due_at};
 use crate::ids::TenantId;
 use crate::store::StoreResult;
-use crate::store::kv::lock_of;
 use crate::store::messages::segments::AppendTx;
 use crate::store::timers::TimerChange;
 
@@ -52,10 +51,7 @@ fn repeat_of(message: &TimerMessage) -> Option<Repeat> {
 
 /// The locks that operations need.
 pub fn locks(tenant: TenantId, operations: &[Operation]) -> impl Iterator<Item = i64> {
-    operations.iter().map(move |operation| {
-        let TimerName { queue, key } = operation.name();
-        lock_of("timer", tenant, [queue, key])
-    })
+    operations.iter().map(move |operation| operation.name().lock(tenant))
 }
 
 impl Timers {

@@ -4,15 +4,17 @@
 //! that another broker has fired, or a client has rescheduled or cancelled, in the meantime. Nobody owns a timer, so nothing is to be given up when
 //! a broker dies.
 //!
-//! Timer messages are never deduplicated, so nothing that a partition already holds is read.
+//! Only messages that were given a transaction id in `queen.push` are deduplicated. For all others, nothing that a partition already
+//! holds is read.
 
 use std::borrow::Cow;
 use std::collections::{BTreeSet, HashMap, HashSet};
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use futures_util::future::try_join_all;
+use futures_util::future::{select, try_join_all};
 use metrics::{counter, histogram};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -22,6 +24,7 @@ use super::TimerRow;
 use super::alarm::Alarm;
 use super::failures::Failure;
 use super::plan::{Firing, plan};
+use super::staged::StagedTimers;
 use crate::broker::catalog::queues::{Queue, QueueDirectory};
 use crate::broker::concurrency::long_work;
 use crate::broker::error::BrokerResult;
@@ -62,6 +65,8 @@ pub struct TimerFire {
     pub activity: Arc<Activity>,
     /// When to look.
     pub alarm: Alarm,
+    /// Changes that applications have made from SQL.
+    pub staged: StagedTimers,
     /// Whether due timers are to wait.
     pub is_paused: Arc<AtomicBool>,
     /// Told of timers that are gone.
@@ -98,6 +103,8 @@ struct Batch<'a> {
     packed: Packed,
     /// For each packed message, the `message_id` in the row of its timer.
     origins: Vec<Uuid>,
+    /// For each packed message, whether it is dropped if it is a duplicate.
+    deduplicates: Vec<bool>,
 }
 
 impl<'a> Batch<'a> {
@@ -108,8 +115,8 @@ impl<'a> Batch<'a> {
             messages.extend(ready.target.firing.messages.iter().map(|(id, at)| (*id, *at, ready)));
         }
         messages.sort_unstable_by_key(|(id, at, _)| (*at, *id));
-        let mut batch =
-            Batch { timers, key: &timers.first()?.target.key, packed: Packed::default(), origins: Vec::new() };
+        let key = &timers.first()?.target.key;
+        let mut batch = Batch { timers, key, packed: Packed::default(), origins: Vec::new(), deduplicates: Vec::new() };
         for (id, at, ready) in messages {
             let (message, txn) = (&ready.target.timer().message, ready.target.firing.txn_at(at));
             let frame = Frame {
@@ -123,24 +130,43 @@ impl<'a> Batch<'a> {
             };
             batch.packed.add(&frame, frame.transaction_hash());
             batch.origins.push(message.message_id);
+            batch.deduplicates.push(message.deduplicates);
         }
         Some(batch)
+    }
+
+    /// The ids hold the due times. Deduplication compares those, as it compares the acceptance times of spooled messages.
+    fn part(&self, nth: usize) -> Part<'_> {
+        Part { nth, packed: &self.packed, tried: &[], was_spooled: true }
     }
 }
 
 impl TimerFire {
     /// Runs until `stop`.
     pub async fn run(&self, stop: &CancellationToken) -> BrokerResult<()> {
+        let mut memory = DedupMemory::new(&self.writing.dedup);
         while !stop.is_cancelled() {
             self.alarm.answer();
-            let passed = self.pass().await;
-            count_pass(LOOP, passed.is_ok());
-            let pause = passed.unwrap_or_else(|error| {
-                tracing::warn!(%error, "failed to fire due timers; retrying");
-                millis(self.config.transient_backoff_ms)
-            });
+            memory.trim(Instant::now().into_std());
+            let applied = self.staged.apply_oldest().await;
+            let passed = self.pass(&mut memory).await;
+            count_pass(LOOP, applied.is_ok() && passed.is_ok());
+            let pause = match (applied, passed) {
+                (_, Err(error)) => {
+                    tracing::warn!(%error, "failed to fire due timers; retrying");
+                    millis(self.config.transient_backoff_ms)
+                }
+                (Err(error), Ok(_)) => {
+                    tracing::warn!(%error, "failed to apply timer changes from SQL; retrying");
+                    millis(self.config.transient_backoff_ms)
+                }
+                // More changes may be waiting.
+                (Ok(true), Ok(_)) => Duration::ZERO,
+                (Ok(false), Ok(pause)) => pause,
+            };
             self.alarm.ring_at(Instant::now() + pause);
-            if stop.run_until_cancelled(self.alarm.rings()).await.is_none() {
+            let (due, changed) = (pin!(self.alarm.rings()), pin!(self.staged.changed.notified()));
+            if stop.run_until_cancelled(select(due, changed)).await.is_none() {
                 break;
             }
         }
@@ -148,7 +174,7 @@ impl TimerFire {
     }
 
     /// Stores what is due. Answers when to look again.
-    async fn pass(&self) -> BrokerResult<Duration> {
+    async fn pass(&self, memory: &mut DedupMemory) -> BrokerResult<Duration> {
         let TimersConfig { pause_min_ms, pause_max_ms, fire_batch, fire_bytes_max, .. } = self.config;
         if self.is_paused.load(Ordering::Relaxed) {
             return Ok(millis(pause_max_ms));
@@ -161,13 +187,13 @@ impl TimerFire {
         let due = self.store.due_timers(fire_batch.into(), fire_bytes_max.into()).await?;
         let takes_long = due.iter().any(|(_, timer)| timer.message.is_zstd || timer.message.repeat.is_some());
         let firings = if takes_long { long_work::run(|| plan(&due, &self.config)) } else { plan(&due, &self.config) };
-        self.fire(&firings).await?;
+        self.fire(&firings, memory).await?;
         // Timers that follow each other closely share a commit.
         Ok(if due.len() < fire_batch as usize { millis(pause_min_ms) } else { Duration::ZERO })
     }
 
     /// Stores the messages of these timers, and records the failures of those that cannot be stored.
-    async fn fire(&self, firings: &[Firing<'_>]) -> BrokerResult<()> {
+    async fn fire(&self, firings: &[Firing<'_>], memory: &mut DedupMemory) -> BrokerResult<()> {
         let targets = self.targets_of(firings).await?;
         let (mut ready, mut failures) = (Vec::with_capacity(targets.len()), Vec::new());
         for target in &targets {
@@ -176,10 +202,15 @@ impl TimerFire {
                 Err(error) => failures.push(Failure { target, error }),
             }
         }
+        // A look-up for duplicates covers every partition of its transaction, so the partitions that need one get their own.
+        let looked_up: HashSet<&PartitionKey> =
+            targets.iter().filter(|target| target.timer().message.deduplicates).map(|target| &target.key).collect();
+        let (checked, unchecked): (Vec<_>, Vec<_>) =
+            ready.into_iter().partition(|ready| looked_up.contains(&ready.target.key));
         // What the database refuses is split in halves until the timers at fault stand alone.
-        let mut groups = vec![ready.as_slice()];
+        let mut groups = vec![checked.as_slice(), unchecked.as_slice()];
         while let Some(group) = groups.pop() {
-            match (self.store_all(group).await, group) {
+            match (self.store_all(group, memory).await, group) {
                 (Ok(()), _) => {}
                 (Err(error), _) if error.may_pass() => return Err(error.into()),
                 (Err(error), [alone]) => failures.push(Failure { target: alone.target, error: error.message() }),
@@ -249,23 +280,25 @@ impl TimerFire {
         Ok(Ready { target, payload: sealed.map_or(Cow::Borrowed(open.as_slice()), Cow::Owned), is_encrypted })
     }
 
-    async fn store_all(&self, timers: &[Ready<'_>]) -> StoreResult<()> {
+    async fn store_all(&self, timers: &[Ready<'_>], memory: &mut DedupMemory) -> StoreResult<()> {
         let batches: Vec<Batch<'_>> =
             timers.chunk_by(|a, b| a.target.key == b.target.key).filter_map(Batch::of).collect();
         if batches.is_empty() {
             return Ok(());
         }
-        append::until_made!(|making| self.store_once(&batches, making))
+        append::until_made!(|making| self.store_once(&batches, memory, making))
     }
 
     /// One transaction: whatever is still pending is stored and taken out.
-    async fn store_once(&self, batches: &[Batch<'_>], making: Making) -> StoreResult<()> {
+    async fn store_once(&self, batches: &[Batch<'_>], memory: &mut DedupMemory, making: Making) -> StoreResult<()> {
         let begun = Instant::now();
         let keys = batches.iter().map(|batch| batch.key.clone()).collect();
-        // Nothing is looked up, so the writer's cache of transaction ids need not outlive the transaction.
-        let mut memory = DedupMemory::new(&self.writing.dedup);
+        let looks_up = batches.iter().any(|batch| batch.deduplicates.contains(&true));
+        // If nothing is looked up, the writer's cache of transaction ids need not outlive the transaction.
+        let mut transient = DedupMemory::new(&self.writing.dedup);
+        let memory = if looks_up { memory } else { &mut transient };
         let mut append =
-            Append::begin(&self.store, &self.writing, &mut memory, keys, &[], Opening::TRANSACTION, making).await?;
+            Append::begin(&self.store, &self.writing, memory, keys, &[], Opening::TRANSACTION, making).await?;
         let (mut open, mut takings) = (Vec::new(), Vec::new());
         for (nth, batch) in batches.iter().enumerate() {
             if append.partition(nth).is_some_and(|partition| partition.takes(&batch.packed)) {
@@ -276,15 +309,24 @@ impl TimerFire {
                 self.queues.forget(ready.target.queue.called());
             }
         }
+        if looks_up {
+            let parts: Vec<Part<'_>> = open.iter().map(|(nth, batch)| batch.part(*nth)).collect();
+            append.look_up(&parts).await?;
+        }
         let taken = append.tx().take_timers(&takings).await?;
         let mut stored: Vec<(QueueId, u64)> = Vec::new();
+        let mut duplicates = 0;
         for (nth, batch) in open {
             let Some(partition) = append.partition_mut(nth) else { continue };
-            let part = Part { nth, packed: &batch.packed, tried: &[], was_spooled: false };
+            let part = batch.part(nth);
             let mut messages = 0;
             for (index, _) in batch.origins.iter().enumerate().filter(|(_, origin)| taken.contains(*origin)) {
-                partition.add(&part, index);
-                messages += 1;
+                if batch.deduplicates.get(index) == Some(&true) && partition.stored(&part, index).is_some() {
+                    duplicates += 1;
+                } else {
+                    partition.add(&part, index);
+                    messages += 1;
+                }
             }
             stored.push((batch.key.queue, messages));
         }
@@ -298,6 +340,7 @@ impl TimerFire {
         }
         stored.iter().for_each(|(queue, messages)| self.activity.stored(*queue, *messages));
         counter!(names::TIMERS, "result" => "fired").increment(stored.iter().map(|(_, messages)| messages).sum());
+        counter!(names::STAGED_MESSAGES, "result" => "duplicate").increment(duplicates);
         self.release_quota(&takings, &taken);
         let lag = histogram!(names::TIMERS_LAG);
         for ((_, timer), _) in takings.iter().filter(|((_, timer), _)| taken.contains(&timer.message.message_id)) {

@@ -10,6 +10,7 @@ mod failures;
 pub mod fire;
 mod plan;
 pub mod repeat;
+pub mod staged;
 
 use std::collections::HashSet;
 use std::io::Read;
@@ -17,14 +18,15 @@ use std::io::Read;
 use chrono::{DateTime, TimeDelta, Utc};
 use uuid::Uuid;
 
+use self::staged::StagedTimers;
 use crate::broker::catalog::queues::QueueDirectory;
 use crate::broker::error::{BrokerError, BrokerResult};
 use crate::broker::kv::share::PoolShare;
 use crate::broker::messages::encryption::Encryption;
 use crate::broker::push::Producer;
 use crate::ids::TenantId;
-use crate::store::Store;
 pub use crate::store::timers::{TimerMessage, TimerName, TimerRow};
+use crate::store::{Store, StoreResult};
 
 /// Most that the compressed payloads of one call unpack to.
 pub const UNPACKED_BYTES_MAX: usize = 16 << 20;
@@ -180,17 +182,33 @@ pub fn unpack(packed: &[u8]) -> Result<Vec<u8>, String> {
 pub struct TimerList {
     store: Store,
     share: PoolShare,
+    staged: StagedTimers,
 }
 
 impl TimerList {
     /// Over an open store.
-    pub fn new(store: Store, share: PoolShare) -> TimerList {
-        TimerList { store, share }
+    pub fn new(store: Store, share: PoolShare, staged: StagedTimers) -> TimerList {
+        TimerList { store, share, staged }
+    }
+
+    /// Runs a read of timers whose keys have this prefix, after applying the changes that applications have committed for them.
+    async fn read<T>(
+        &self,
+        tenant: TenantId,
+        queue: &str,
+        prefix: &str,
+        read: impl Future<Output = StoreResult<T>>,
+    ) -> BrokerResult<T> {
+        let current = async {
+            Box::pin(self.staged.apply_before_read(tenant, queue, prefix)).await;
+            read.await
+        };
+        self.share.read(current).await
     }
 
     /// One timer.
     pub async fn find(&self, tenant: TenantId, name: &TimerName) -> BrokerResult<Option<TimerRow>> {
-        self.share.read(self.store.find_timer(tenant, name)).await
+        self.read(tenant, &name.queue, &name.key, self.store.find_timer(tenant, name)).await
     }
 
     /// At most so many timers of a queue whose keys begin like this, behind `after`; and whether there are more.
@@ -202,7 +220,8 @@ impl TimerList {
         after: &str,
         limit: usize,
     ) -> BrokerResult<(Vec<TimerRow>, bool)> {
-        let mut rows = self.share.read(self.store.list_timers(tenant, queue, prefix, after, limit as i64 + 1)).await?;
+        let listing = self.store.list_timers(tenant, queue, prefix, after, limit as i64 + 1);
+        let mut rows = self.read(tenant, queue, prefix, listing).await?;
         let has_more = rows.len() > limit;
         rows.truncate(limit);
         Ok((rows, has_more))
@@ -210,6 +229,6 @@ impl TimerList {
 
     /// How many timers of a queue have keys that begin like this.
     pub async fn count(&self, tenant: TenantId, queue: &str, prefix: &str) -> BrokerResult<i64> {
-        self.share.read(self.store.count_timers(tenant, queue, prefix)).await
+        self.read(tenant, queue, prefix, self.store.count_timers(tenant, queue, prefix)).await
     }
 }

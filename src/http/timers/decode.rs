@@ -189,6 +189,8 @@ fn operation(fields: &Fields<'_>, limits: &TimersConfig) -> Result<Operation, Re
         is_encrypted: false,
         came_encrypted: fields.flag("encrypted")?,
         repeat,
+        headers: None,
+        deduplicates: false,
     };
     Ok(Operation::Schedule { name, message, delay, unpacked_bytes, replaces: Replaces::Any })
 }

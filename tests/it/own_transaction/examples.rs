@@ -5,10 +5,11 @@ use sqlx::AssertSqlSafe;
 use crate::harness::{Pop, TestBroker};
 
 const PAGE: &str = include_str!("../../../docs/own-transaction.md");
+const OPTIONS_PAGE: &str = include_str!("../../../docs/sql-options.md");
 
-/// What the page shows in this language.
-fn shown(language: &str) -> Vec<&'static str> {
-    PAGE.split("\n```")
+/// What a page shows in this language.
+fn shown(page: &'static str, language: &str) -> Vec<&'static str> {
+    page.split("\n```")
         .skip(1)
         .step_by(2)
         .filter_map(|block| block.strip_prefix(language)?.strip_prefix('\n'))
@@ -20,7 +21,7 @@ async fn the_page_is_right() {
     let broker = TestBroker::start().await;
     let pop = Pop::queue("orders").group("payments").all().lease(600).wait_ms(10_000);
     let mut popped = None;
-    for block in shown("sql") {
+    for block in shown(PAGE, "sql").into_iter().chain(shown(OPTIONS_PAGE, "sql")) {
         if block.contains("<lease>") {
             popped = Some(broker.pop(&pop).await);
         }
@@ -33,6 +34,8 @@ async fn the_page_is_right() {
     }
     assert_eq!(popped.unwrap().ids(), ["order-4711"]);
     assert_eq!(broker.pop(&Pop::queue("reminders").group("mail").all().wait_ms(10_000)).await.messages.len(), 1);
+    assert_eq!(broker.pop(&Pop::queue("mail").all().wait_ms(10_000)).await.messages[0].data["send"], "receipt");
+    assert_eq!(broker.get("/api/v1/timers/mail?mode=count&prefix=trial").await.expect(200).json()["count"], 0);
 
     let balance: i32 = sqlx::query_scalar("SELECT balance FROM accounts").fetch_one(&broker.db.pool).await.unwrap();
     assert_eq!(balance, -1999);

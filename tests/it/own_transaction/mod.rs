@@ -3,10 +3,12 @@
 
 mod ack;
 mod batches;
+mod delays;
 mod examples;
 mod hash;
 mod held_up;
 mod histories;
+mod older_brokers;
 mod order;
 mod push;
 mod rights;

@@ -46,11 +46,15 @@ async fn a_role_pushes_or_acknowledges_as_it_was_granted() {
     for call in ["'1'::json", "'1'::jsonb"] {
         assert_eq!(role.refused(&format!("SELECT queen.push('q', 'p', {call})")).await, None);
     }
+    let delayed = r#"SELECT queen.push('later', 'p', '1', options => '{"delayMs": 1, "timerKey": "k", "headers": {"a": "b"}}');
+                     SELECT queen.cancel_timer('later', 'k')"#;
+    assert_eq!(role.refused(delayed).await, None);
     let to_itself = format!("CALL queen.grant_ack('{}')", role.name);
     for sql in [
         "SELECT queen.ack('x')",
         "SELECT queen.ack('x', 'a')",
         "SELECT * FROM queen.staged_messages",
+        "SELECT queen.push_with_options('q', NULL, '{1}', NULL, '{}')",
         "SELECT queen.move_cursor(1, 1, 1, 0, true, false, NULL)",
         &to_itself,
     ] {
@@ -127,7 +131,7 @@ async fn the_functions_are_those_of_version_1() {
     let functions: Vec<String> = sqlx::query_scalar(
         "SELECT format('%s(%s) %s', proname, pg_get_function_arguments(oid), pg_get_function_result(oid)) FROM pg_proc \
          WHERE pronamespace = 'queen'::regnamespace \
-           AND proname IN ('push', 'push_many', 'ack', 'grant_push', 'grant_ack', 'interface_version') ORDER BY 1",
+           AND proname IN ('push', 'push_many', 'cancel_timer', 'ack', 'grant_push', 'grant_ack', 'interface_version') ORDER BY 1",
     )
     .fetch_all(&db.pool)
     .await
@@ -139,6 +143,7 @@ async fn the_functions_are_those_of_version_1() {
          partition_id text DEFAULT NULL::text) boolean"
             .to_owned(),
         "ack(lease_id uuid) bigint".to_owned(),
+        "cancel_timer(queue text, timer_key text) void".to_owned(),
         "grant_ack(IN role regrole, IN tenant uuid DEFAULT NULL::uuid) ".to_owned(),
         "grant_push(IN role regrole, IN tenant uuid DEFAULT NULL::uuid) ".to_owned(),
         "interface_version() integer".to_owned(),

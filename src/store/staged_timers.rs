@@ -1,0 +1,178 @@
+//! Changes to timers that applications have committed from SQL, and that no broker has applied to `queen.timers` yet.
+//!
+//! A committed change counts as having happened. A timer with a staged change does not fire (`AppendTx::take_timers`), and a request
+//! that locks the timer applies the change before its own (`AppendTx::lock_timers`).
+//!
+//! Lock order: the names of the timers, their rows in `queen.timers`, then their staged changes by (tenant, queue, key, id).
+
+use std::collections::BTreeSet;
+
+use serde::Serialize;
+use uuid::Uuid;
+
+use crate::ids::TenantId;
+use crate::store::Store;
+use crate::store::error::{StoreResult, Timed};
+use crate::store::kv::end_of;
+use crate::store::messages::segments::{AppendTx, Opening};
+use crate::store::timers::{TimerName, WantedTimer};
+
+/// Timers that one transaction changes. Each takes an entry in PostgreSQL's shared lock table.
+const TIMERS_MAX: i64 = 256;
+/// Payload bytes after which no further timer joins a transaction.
+const BYTES_MAX: i64 = 8 << 20;
+
+/// The broker's settings that `queen.push` enforces for delayed messages.
+#[derive(Clone, Copy, Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct TimerLimits {
+    /// How far ahead a timer may be due.
+    pub horizon_seconds: u32,
+    /// Maximum size of a payload.
+    pub payload_bytes_max: usize,
+    /// Whether a tenant needs a quota to schedule timers.
+    pub require_grant: bool,
+}
+
+/// The names of the first `$1` staged changes that `$selection` finds, as far as their payloads stay within `$2` bytes.
+macro_rules! names_of {
+    ($selection:literal) => {
+        concat!(
+            "SELECT tenant, queue, key FROM ( \
+               SELECT *, sum(bytes) OVER (ROWS UNBOUNDED PRECEDING) - bytes AS before FROM ( \
+                 SELECT tenant, queue::text, key, coalesce(octet_length(payload), 0) AS bytes FROM queen.staged_timers ",
+            $selection,
+            " LIMIT $1) s) s WHERE before < $2"
+        )
+    };
+}
+
+/// Applies the latest staged change of each named timer, and deletes all of its staged changes.
+const APPLY: &str = "\
+    WITH locked AS MATERIALIZED ( \
+      SELECT s.* FROM (SELECT * FROM unnest($1::uuid[], $2::text[], $3::text[]) AS u (tenant, queue, key) \
+        ORDER BY u.tenant, u.queue COLLATE \"C\", u.key COLLATE \"C\" OFFSET 0) u \
+      CROSS JOIN LATERAL (SELECT s.tenant, s.queue, s.key, s.writer, s.id FROM queen.staged_timers s \
+        WHERE s.tenant = u.tenant AND s.queue = u.queue AND s.key = u.key ORDER BY s.id FOR UPDATE) s), \
+    taken AS (DELETE FROM queen.staged_timers s USING locked l WHERE s.writer = ANY (ARRAY[l.writer]) AND s.id = l.id), \
+    latest AS MATERIALIZED ( \
+      SELECT s.* FROM (SELECT DISTINCT ON (tenant, queue, key) writer, id FROM locked ORDER BY tenant, queue, key, id DESC) l \
+      CROSS JOIN LATERAL (SELECT * FROM queen.staged_timers s WHERE s.writer = l.writer AND s.id = l.id OFFSET 0) s), \
+    gone AS (DELETE FROM queen.timers t USING latest l WHERE l.deliver_at IS NULL \
+      AND t.tenant = ANY (ARRAY[l.tenant]) AND t.queue = l.queue AND t.key = l.key), \
+    put AS (INSERT INTO queen.timers (tenant, queue, key, partition, fire_at, deliver_at, created_at, updated_at, message_id, \
+        is_zstd, is_encrypted, txn, payload, headers, deduplicates) \
+      SELECT tenant, queue, key, partition, deliver_at, deliver_at, staged_at, staged_at, message_id, false, false, \
+        coalesce(transaction_id, message_id::text), convert_to(payload, 'UTF8'), headers, transaction_id IS NOT NULL \
+      FROM latest WHERE deliver_at IS NOT NULL ORDER BY id \
+      ON CONFLICT (tenant, queue, key) DO UPDATE SET partition = excluded.partition, fire_at = excluded.fire_at, \
+        deliver_at = excluded.deliver_at, updated_at = excluded.updated_at, message_id = excluded.message_id, attempts = 0, \
+        is_zstd = false, is_encrypted = false, came_encrypted = false, txn = excluded.txn, producer_sub = NULL, last_error = NULL, \
+        repeat = NULL, payload = excluded.payload, headers = excluded.headers, deduplicates = excluded.deduplicates) \
+    SELECT l.tenant, count(l.deliver_at) - count(t.key) FROM latest l \
+    LEFT JOIN LATERAL (SELECT t.key FROM queen.timers t WHERE t.tenant = l.tenant AND t.queue = l.queue AND t.key = l.key OFFSET 0) t ON true \
+    GROUP BY l.tenant";
+
+/// For each tenant whose timers were changed, by how many their number grew.
+pub type TimerGrowth = Vec<(TenantId, i64)>;
+
+impl AppendTx {
+    /// Applies the staged changes of timers whose names and rows are locked.
+    pub(in crate::store) async fn apply_staged_timers(
+        &mut self,
+        names: &[WantedTimer<'_>],
+    ) -> StoreResult<TimerGrowth> {
+        let growth: Vec<(Uuid, i64)> = sqlx::query_as(APPLY)
+            .bind(names.iter().map(|(tenant, ..)| tenant.0).collect::<Vec<_>>())
+            .bind(names.iter().map(|(_, name, _)| name.queue.as_str()).collect::<Vec<_>>())
+            .bind(names.iter().map(|(_, name, _)| name.key.as_str()).collect::<Vec<_>>())
+            .fetch_all(&mut *self.tx)
+            .timed("writing timers")
+            .await?;
+        Ok(growth.into_iter().map(|(tenant, added)| (TenantId(tenant), added)).collect())
+    }
+}
+
+impl Store {
+    /// Makes the limits known to `queen.push`, unless they are in force already.
+    pub async fn publish_timer_limits(&self, limits: TimerLimits) -> StoreResult<()> {
+        sqlx::query(
+            "INSERT INTO queen.system_state (key, value) SELECT 'timer_limits', $1::jsonb WHERE queen.timer_limits() <> $1::jsonb \
+             ON CONFLICT (key) DO UPDATE SET value = excluded.value, updated_at = now()",
+        )
+        .bind(serde_json::json!(limits).to_string())
+        .execute(&self.pool)
+        .timed("writing timers")
+        .await
+        .map(drop)
+    }
+
+    /// Applies one batch of the oldest staged changes.
+    pub async fn apply_oldest_staged_timers(&self) -> StoreResult<TimerGrowth> {
+        let names = sqlx::query_as(names_of!("WHERE writer > '0'::xid8 ORDER BY writer, id"))
+            .bind(TIMERS_MAX)
+            .bind(BYTES_MAX)
+            .fetch_all(&self.claims)
+            .timed("finding due timers")
+            .await?;
+        self.apply_staged_timers_named(names).await
+    }
+
+    /// Applies one batch of the staged changes of a queue's timers whose keys have this prefix, lowest keys first.
+    pub async fn apply_staged_timers_of(
+        &self,
+        tenant: TenantId,
+        queue: &str,
+        prefix: &str,
+    ) -> StoreResult<TimerGrowth> {
+        let names =
+            sqlx::query_as(names_of!("WHERE tenant = $3 AND queue = $4 AND key >= $5 AND key < $6 ORDER BY key"))
+                .bind(TIMERS_MAX)
+                .bind(BYTES_MAX)
+                .bind(tenant.0)
+                .bind(queue)
+                .bind(prefix)
+                .bind(end_of(prefix))
+                .fetch_all(&self.pool)
+                .timed("listing timers")
+                .await?;
+        self.apply_staged_timers_named(names).await
+    }
+
+    async fn apply_staged_timers_named(&self, rows: Vec<(Uuid, String, String)>) -> StoreResult<TimerGrowth> {
+        if rows.is_empty() {
+            return Ok(Vec::new());
+        }
+        let names: BTreeSet<(Uuid, TimerName)> =
+            rows.into_iter().map(|(tenant, queue, key)| (tenant, TimerName { queue, key })).collect();
+        let wanted: Vec<WantedTimer<'_>> = names.iter().map(|(tenant, name)| (TenantId(*tenant), name, 0)).collect();
+        let locks: BTreeSet<i64> = wanted.iter().map(|(tenant, name, _)| name.lock(*tenant)).collect();
+        let mut tx = self.begin_append(Opening::TRANSACTION.impatient()).await?;
+        tx.lock_names(&Vec::from_iter(locks)).await?;
+        tx.lock_timer_rows(&wanted).await?;
+        let growth = tx.apply_staged_timers(&wanted).await?;
+        tx.commit().await?;
+        Ok(growth)
+    }
+
+    /// Deletes staged changes of a queue's timers, at most so many.
+    pub(in crate::store) async fn delete_staged_timers(
+        &self,
+        tenant: TenantId,
+        queue: &str,
+        rows_max: i64,
+    ) -> StoreResult<u64> {
+        let done = sqlx::query(
+            "WITH doomed AS MATERIALIZED ( \
+               SELECT writer, id FROM queen.staged_timers WHERE tenant = $1 AND queue = $2 ORDER BY key, id LIMIT $3 FOR UPDATE) \
+             DELETE FROM queen.staged_timers s USING doomed d WHERE s.writer = ANY (ARRAY[d.writer]) AND s.id = d.id",
+        )
+        .bind(tenant.0)
+        .bind(queue)
+        .bind(rows_max)
+        .execute(&self.pool)
+        .timed("queue delete")
+        .await?;
+        Ok(done.rows_affected())
+    }
+}
