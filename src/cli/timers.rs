@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 
 use super::client::{Broker, escaped, query};
 use super::keys::{Range, json_of, print_page, text_of};
+use super::messages::header;
 use super::output::{Failure, Out, count, json_line};
 use super::seek::length;
 use crate::broker::timers::repeat::Repeat;
@@ -72,6 +73,9 @@ pub struct Set {
     /// Id that identifies the timer's message for deduplication (its transactionId) [default: a random UUID]
     #[arg(long, value_name = "ID")]
     id: Option<String>,
+    /// Header of the message, such as type=reminder. Repeat the flag to set several headers
+    #[arg(long = "header", short = 'H', value_name = "NAME=VALUE", value_parser = header)]
+    headers: Vec<(String, String)>,
 }
 
 impl Name {
@@ -116,8 +120,9 @@ impl Timers {
             }
             Timers::Show(name) => broker.get(&name.path()).await?,
             Timers::Set(set) => {
+                let operation = set.operation()?;
                 set.name.give_up(broker, out, "Replace").await?;
-                broker.post("/api/v1/timers", &json!([set.operation()])).await?["results"][0].clone()
+                broker.post("/api/v1/timers", &json!([operation])).await?["results"][0].clone()
             }
             Timers::Cancel(name) => {
                 name.give_up(broker, out, "Cancel").await?;
@@ -139,7 +144,7 @@ impl Timers {
 }
 
 impl Set {
-    fn operation(&self) -> Value {
+    fn operation(&self) -> Result<Value, Failure> {
         let id = self.id.clone().unwrap_or_else(|| uuid::Uuid::new_v4().to_string());
         let mut operation = json!({"op": "schedule", "queue": self.name.queue, "timerKey": self.name.key, "txn": id,
                                    "partition": self.partition, "payload": STANDARD.encode(self.payload.get())});
@@ -151,7 +156,12 @@ impl Set {
             operation["repeat"] =
                 json!({"everySeconds": seconds, "cron": self.cron, "timeZone": self.zone, "missed": self.missed});
         }
-        operation
+        for (name, value) in &self.headers {
+            if !std::mem::replace(&mut operation["headers"][name], json!(value)).is_null() {
+                return Err(Failure::Usage(format!("--header {name} is given more than once")));
+            }
+        }
+        Ok(operation)
     }
 }
 
@@ -173,5 +183,6 @@ fn show(out: &mut Out, timer: &Value) -> Result<(), Failure> {
         ("last failure", text_of(&timer["lastError"])),
         ("payload", payload),
     ];
-    facts.iter().try_for_each(|(what, text)| out.line(format!("{what:<16}{text}")))
+    let headers = timer.get("headers").map(|headers| ("headers", json_line(&headers.to_string())));
+    facts.iter().chain(&headers).try_for_each(|(what, text)| out.line(format!("{what:<16}{text}")))
 }

@@ -237,7 +237,7 @@ impl StagedWork {
                 producer_sub: None,
                 encrypted: encrypt,
                 payload: sealed.as_deref().unwrap_or(payload),
-                headers: None,
+                headers: message.headers.as_deref(),
             };
             packed.add(&frame, frame.transaction_hash());
         }
@@ -278,7 +278,7 @@ fn record_of(message: &StagedMessage) -> Record {
         accepted_ms: message.staged_at.timestamp_millis(),
         accepted_database_us: Some(message.staged_at.timestamp_micros()),
         tried: None,
-        headers: None,
+        headers: message.headers.clone(),
     };
     Record { header, payload: message.payload.clone().unwrap_or_default().into_bytes() }
 }

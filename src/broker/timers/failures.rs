@@ -118,7 +118,7 @@ impl Failure<'_> {
             is_encrypted: timer.message.is_encrypted,
             reason: self.error.clone(),
             message_created_at: timer.deliver_at,
-            headers: None,
+            headers: timer.message.headers.clone(),
         }
     }
 }

@@ -126,7 +126,7 @@ impl<'a> Batch<'a> {
                 producer_sub: message.producer_sub.as_deref(),
                 encrypted: ready.is_encrypted,
                 payload: &ready.payload,
-                headers: None,
+                headers: message.headers.as_deref(),
             };
             batch.packed.add(&frame, frame.transaction_hash());
             batch.origins.push(message.message_id);

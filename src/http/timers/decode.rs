@@ -10,6 +10,7 @@ use serde::de::{Deserialize, Deserializer, IgnoredAny, MapAccess, Visitor};
 use serde_json::value::RawValue;
 use uuid::Uuid;
 
+use crate::broker::messages::headers::Headers;
 use crate::broker::timers::repeat::Repeat;
 use crate::broker::timers::{Operation, Replaces, TimerMessage, TimerName, UNPACKED_BYTES_MAX, unpack};
 use crate::config::TimersConfig;
@@ -46,8 +47,19 @@ const NOT_INPUTS: [&str; 15] = [
     "claimedUntil",
 ];
 /// What an operation may say.
-const INPUTS: [&str; 10] =
-    ["op", "queue", "timerKey", "delayMs", "txn", "payload", "partition", "payloadZstd", "encrypted", "repeat"];
+const INPUTS: [&str; 11] = [
+    "op",
+    "queue",
+    "timerKey",
+    "delayMs",
+    "txn",
+    "payload",
+    "partition",
+    "payloadZstd",
+    "encrypted",
+    "repeat",
+    "headers",
+];
 
 /// The members of an operation, in the order of [`INPUTS`].
 #[derive(Default)]
@@ -176,6 +188,7 @@ fn operation(fields: &Fields<'_>, limits: &TimersConfig) -> Result<Operation, Re
         _ => return Err(bad("delayMs must be a number".into())),
     };
     let (payload, unpacked_bytes) = payload(fields, limits.payload_bytes_max)?;
+    let headers = fields.get("headers").map_or(Ok(None), |raw| Headers::parse(raw.get()));
     let message = TimerMessage {
         partition: match fields.get("partition") {
             None => DEFAULT_PARTITION.to_owned(),
@@ -189,7 +202,7 @@ fn operation(fields: &Fields<'_>, limits: &TimersConfig) -> Result<Operation, Re
         is_encrypted: false,
         came_encrypted: fields.flag("encrypted")?,
         repeat,
-        headers: None,
+        headers: headers.map_err(|error| bad(error.to_string()))?.map(Headers::into_string),
         deduplicates: false,
     };
     Ok(Operation::Schedule { name, message, delay, unpacked_bytes, replaces: Replaces::Any })

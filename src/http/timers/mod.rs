@@ -233,8 +233,10 @@ fn shown(timer: &TimerRow, payload: Option<Value>) -> Value {
     if let Some(payload) = payload {
         row["payload"] = payload;
     }
-    if let Some(repeat) = message.repeat.as_ref().and_then(|repeat| serde_json::from_str::<Value>(repeat).ok()) {
-        row["repeat"] = repeat;
+    for (field, stored) in [("repeat", &message.repeat), ("headers", &message.headers)] {
+        if let Some(value) = stored.as_ref().and_then(|stored| serde_json::from_str::<Value>(stored).ok()) {
+            row[field] = value;
+        }
     }
     row
 }
@@ -321,6 +323,7 @@ pub fn operation_shape() -> Value {
                "txn": text("Transaction id of the message"), "payload": text("JSON payload of the message, encoded in base64"),
                "partition": text("Partition that receives the message; default `Default`"), "payloadZstd": boolean("Whether the payload is compressed with zstd"),
                "encrypted": boolean("Whether the client has encrypted the payload; the broker delivers it unchanged"),
+               "headers": {"type": "object", "additionalProperties": {"type": "string"}, "description": "Headers of the message; never encrypted"},
                "repeat": object(&[], json!({"everySeconds": integer("Interval between messages, in seconds"),
                    "cron": text("Cron expression with five fields (minute, hour, day, month, weekday), or six with seconds first"), "timeZone": text("IANA time zone in which `cron` is evaluated; default UTC"),
                    "missed": {"enum": ["once", "all", "none"]}}))}),

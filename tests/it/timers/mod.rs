@@ -4,6 +4,7 @@ mod batches;
 mod clock_changes;
 mod declaring;
 mod firing;
+mod headers;
 mod kills;
 
 use std::time::{Duration, Instant};

@@ -10,6 +10,7 @@ use super::{ROWS_MAX, content, filter, outcome, pages, places, posted, required}
 use crate::broker::admin::maintenance::Mode;
 use crate::broker::concurrency::memory::Purpose;
 use crate::broker::console::Tallied;
+use crate::broker::messages::headers;
 use crate::broker::push::Producer;
 use crate::broker::timers::repeat::Repeat;
 use crate::broker::timers::{Operation, Status, TimerName, TimerRow, payload_of};
@@ -146,6 +147,10 @@ pub async fn show(State(state): State<AppState>, visitor: Visitor, RawQuery(raw)
                     Ok(json) if json.len() > SHOWN_BYTES_MAX => p.more { "The payload is too large to display (" (bytes(json.len() as i64)) ")." },
                     Ok(json) => (content(&visitor, &json)),
                     Err(error) => p.more { "The payload could not be decoded: " (error) },
+                }
+                @if let Some(stored) = &message.headers {
+                    div.bar { h2 { "Headers" } }
+                    div.tree #headers { (visitor.rights.payload(|| html! { @for (name, value) in headers::entries(stored) { div { (name) i { ":" } " " (value) } } })) }
                 }
             }
             @if visitor.rights.may("cancel-timer") {
