@@ -101,7 +101,7 @@ impl Store {
              ON CONFLICT (key) DO UPDATE SET value = excluded.value, updated_at = now()",
         )
         .bind(serde_json::json!(limits).to_string())
-        .execute(&self.pool)
+        .execute(&self.claims)
         .timed("writing timers")
         .await
         .map(drop)

@@ -42,6 +42,7 @@ const HOT: &[(&str, &str)] = &[
     ("writing timers", "INSERT INTO queen.timers"),
     ("due timers", "ORDER BY fire_at LIMIT $1 FOR KEY SHARE SKIP LOCKED"),
     ("taking timers", "SET message_id = f.next_id"),
+    ("applying staged timers", "DISTINCT ON (tenant, queue, key) writer, id"),
     ("listing timers", "AND key > $3"),
     ("deleting timers", "USING gone g"),
     ("reading stream shards", "AS named (key)"),
@@ -258,6 +259,9 @@ async fn load_state(broker: &Client, db: &Database, ns: &str) {
     ] {
         broker.post_json(&format!("/api/v1/{route}"), &body).await.expect(200);
     }
+    let staged =
+        r#"SELECT queen.push_many($1, NULL, '{1,2,3}', NULL, '{"delayMs": 600000}'), queen.cancel_timer($1, 'k5')"#;
+    sqlx::query(staged).bind(&queue).execute(&db.pool).await.unwrap();
     for rest in ["", "/k2", "?mode=count&prefix=k"] {
         broker.get(&format!("/api/v1/timers/{queue}{rest}")).await.expect(200);
     }
