@@ -115,6 +115,7 @@ END $$;
 -- Grants and applications' own SQL objects refer to this signature, so it stays.
 CREATE OR REPLACE FUNCTION queen.ack(lease_id text, transaction_id text, status text DEFAULT 'completed', reason text DEFAULT NULL, partition_id text DEFAULT NULL)
 RETURNS boolean LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp
+SET enable_indexscan = on SET enable_tidscan = on SET enable_nestloop = on
 SET enable_seqscan = off SET enable_bitmapscan = off SET jit = off SET plan_cache_mode = force_generic_plan AS $$
 BEGIN
     RETURN queen.ack_message(lease_id, transaction_id, status, reason, partition_id, NULL);
@@ -124,6 +125,7 @@ END $$;
 -- there is one function with a reason and one without.
 CREATE FUNCTION queen.ack(lease_id text, transaction_id text, status text, reason text, delay_ms bigint, partition_id text DEFAULT NULL)
 RETURNS boolean LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp
+SET enable_indexscan = on SET enable_tidscan = on SET enable_nestloop = on
 SET enable_seqscan = off SET enable_bitmapscan = off SET jit = off SET plan_cache_mode = force_generic_plan AS $$
 BEGIN
     RETURN queen.ack_message(lease_id, transaction_id, status, reason, partition_id, delay_ms);
@@ -131,6 +133,7 @@ END $$;
 
 CREATE FUNCTION queen.ack(lease_id text, transaction_id text, status text, delay_ms bigint, partition_id text DEFAULT NULL)
 RETURNS boolean LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp
+SET enable_indexscan = on SET enable_tidscan = on SET enable_nestloop = on
 SET enable_seqscan = off SET enable_bitmapscan = off SET jit = off SET plan_cache_mode = force_generic_plan AS $$
 BEGIN
     RETURN queen.ack_message(lease_id, transaction_id, status, NULL, partition_id, delay_ms);

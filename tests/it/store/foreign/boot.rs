@@ -24,7 +24,9 @@ async fn another_encoding_is_refused_unless_the_schema_is_already_there() {
     let broker = BrokerProcess::on(&db.url).await;
     broker.client().push_ids("q", "p", ["a"]).await;
     assert_eq!(broker.client().pop(&Pop::queue("q").group("g").all()).await.ids(), ["a"]);
-    eventually(PATIENCE, async || broker.log().contains("the database has the encoding LATIN1")).await;
+    for warning in ["the database has the encoding LATIN1", "the PostgreSQL setting fsync is off"] {
+        eventually(PATIENCE, async || broker.log().contains(warning)).await;
+    }
     Broker::from_environment([("DATABASE_URL", db.url.as_str()), ("QUEEN_APPLY_SCHEMA", "0")]).await.unwrap();
 }
 

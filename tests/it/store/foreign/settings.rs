@@ -4,7 +4,9 @@ use futures_util::future::join;
 use serde_json::json;
 
 use super::{new_role, run, texts};
-use crate::harness::{Broker, Database, PATIENCE, Pop, Road, empty_database, eventually_some, unusual};
+use crate::harness::{
+    Broker, Database, PATIENCE, Pop, Road, Server, empty_database, eventually, eventually_some, unusual,
+};
 
 /// Records the role's defaults that are still in effect in migrations, pushes and claims.
 const RECORD: &str = "
@@ -73,9 +75,26 @@ async fn a_broker_inherits_no_default_and_needs_only_its_schema() {
     }
 }
 
+/// This includes the connections outside the pools, which listen for notifications and poll for pushes from SQL.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn every_connection_applies_the_settings() {
+    let settings = "log_statement = all\nlog_line_prefix = '[%p] '\nmax_connections = 30\nshared_buffers = 16MB\n";
+    let server = tokio::task::block_in_place(|| Server::configured(settings));
+    let db = Database::of(&server, "logged").await;
+    let _broker = Broker::start(&db.url, Road::Fused).await;
+    let all_are_open = async || {
+        ["LISTEN ", "current_setting('max_prepared_transactions')"].iter().all(|sql| server.log().contains(sql))
+    };
+    eventually(PATIENCE, all_are_open).await;
+    for process in texts(&db, "SELECT pid::text FROM pg_stat_activity WHERE application_name = 'regent'").await {
+        let configured = format!("[{process}] LOG:  statement: SET statement_timeout");
+        eventually(PATIENCE, async || server.log().contains(&configured)).await;
+    }
+}
+
 /// Reads the catalog, so it also covers tables and functions of future migrations.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_table_can_be_published_and_every_function_fixes_how_it_is_parsed() {
+async fn every_table_can_be_published_and_every_function_fixes_its_settings() {
     let db = Database::migrated().await;
     let mut tx = db.pool.begin().await.unwrap();
     // PostgreSQL checks the replica identity before it looks for rows.
@@ -91,6 +110,7 @@ async fn every_table_can_be_published_and_every_function_fixes_how_it_is_parsed(
     let dependent = "SELECT oid::regprocedure::text FROM pg_proc, concat(proconfig) AS config
         WHERE pronamespace = 'queen'::regnamespace
           AND (strpos(prosrc, chr(92)) > 0 AND config NOT LIKE '%standard_conforming_strings=on%'
+               OR config LIKE '%enable_seqscan=off%' AND config NOT LIKE '%enable_indexscan=on%'
                OR prosecdef AND config NOT LIKE '%search_path=%')";
     assert_eq!(texts(&db, dependent).await, Vec::<String>::new());
 }
