@@ -142,9 +142,12 @@ impl Store {
     /// Creates cursors at the end of those partitions in which the group has nothing to read. A group that is created for this is not
     /// registered, so its first pop still decides where it starts in the other partitions.
     pub async fn create_idle_cursors(&self, claim: IdleClaim<'_>, partitions: &[PartitionId]) -> StoreResult<()> {
+        // ON CONFLICT alone would use up a 32-bit id whenever the group exists.
         sqlx::query(
             "WITH kept AS MATERIALIZED (SELECT id FROM queen.queues WHERE id = $1 FOR KEY SHARE) \
-             INSERT INTO queen.consumer_groups (queue_id, name) SELECT id, $2 FROM kept ON CONFLICT (queue_id, name) DO NOTHING",
+             INSERT INTO queen.consumer_groups (queue_id, name) SELECT id, $2 FROM kept \
+             WHERE (SELECT 1 FROM queen.consumer_groups g WHERE g.queue_id = $1 AND g.name = $2) IS NULL \
+             ON CONFLICT (queue_id, name) DO NOTHING",
         )
         .bind(claim.queue.0)
         .bind(claim.group)
