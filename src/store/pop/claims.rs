@@ -165,7 +165,9 @@ macro_rules! counting_expiries {
     };
     (verdict, $leases:literal) => {
         concat!(
-            "SELECT e.ends, e.expiries, ", $leases, " AND e.expiries >= greatest(u.deliveries_max - 2, 1) AS is_suspect, \
+            "SELECT e.ends, e.expiries, ",
+            $leases,
+            " AND e.expiries >= greatest(u.deliveries_max - 2, 1) AS is_suspect, \
                CASE WHEN e.expiries >= greatest(u.deliveries_max, 1) \
                  AND c.batch_end = n.next AND (u.conflating OR c.attempt_start = c.batch_end) \
                  AND (substr(c.worker_id::text, 16, 1) < '8' COLLATE \"C\" OR coalesce( \

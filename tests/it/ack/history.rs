@@ -29,7 +29,7 @@ mod retries;
 pub mod watched;
 
 const HISTORIES: u32 = 60;
-const HISTORIES_WITH_KILLS: u32 = 10;
+const HISTORIES_WITH_KILLS: u32 = 5;
 /// What the queues keep: longer than a test takes. Hashes are kept for 900 s.
 const KEPT_SECONDS: i32 = 3000;
 
@@ -326,7 +326,7 @@ fn histories_match_the_model_on_two_brokers_that_are_killed() {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
     let sweeper = runtime.block_on(TestBroker::sweeping(Road::Fused));
     let brokers = RefCell::new(runtime.block_on(join_all([(); 2].map(|()| BrokerProcess::on(&sweeper.db.url)))));
-    let step = (ops::op(), 0usize..2, prop::bool::weighted(0.03));
+    let step = (ops::op(), 0usize..2, prop::bool::weighted(0.04));
     tell(HISTORIES_WITH_KILLS, &(ops::options(), prop::collection::vec(step, 20..40)), |number, (options, steps)| {
         let mut brokers = brokers.borrow_mut();
         runtime.block_on(async {

@@ -142,6 +142,11 @@ async fn the_functions_are_those_of_version_1() {
         "ack(lease_id text, transaction_id text, status text DEFAULT 'completed'::text, reason text DEFAULT NULL::text, \
          partition_id text DEFAULT NULL::text) boolean"
             .to_owned(),
+        "ack(lease_id text, transaction_id text, status text, delay_ms bigint, partition_id text DEFAULT NULL::text) boolean"
+            .to_owned(),
+        "ack(lease_id text, transaction_id text, status text, reason text, delay_ms bigint, \
+         partition_id text DEFAULT NULL::text) boolean"
+            .to_owned(),
         "ack(lease_id uuid) bigint".to_owned(),
         "cancel_timer(queue text, timer_key text) void".to_owned(),
         "grant_ack(IN role regrole, IN tenant uuid DEFAULT NULL::uuid) ".to_owned(),
