@@ -5,6 +5,7 @@ use std::collections::HashSet;
 use std::time::Duration;
 
 use sqlx::Row;
+use sqlx::postgres::PgRow;
 
 use crate::ids::{GroupId, Offset, PartitionId, TenantId};
 use crate::store::ack::cursors::{CursorWrite, NotBefore, SpanRead, attempt_behind, span_columns, span_of, span_pages};
@@ -110,7 +111,41 @@ const READ_CURSORS: &str = concat!(
     "ORDER BY u.ord"
 );
 
+/// Locks cursors and returns them with an empty span. The lock returns the latest version of a cursor's own columns.
+const LOCK_POSITIONS: &str = concat!(
+    "SELECT c.attempt_start AS delivered_from, ",
+    span_columns!("clock_timestamp()"),
+    "FROM unnest($1::bigint[], $2::text[]) WITH ORDINALITY AS u (partition_id, name, ord), \
+       LATERAL (SELECT * FROM queen.log_partitions WHERE",
+    newest!("id", "u.partition_id"),
+    ") p, LATERAL (SELECT * FROM queen.queues WHERE id = p.queue_id OFFSET 0) q, \
+       LATERAL (SELECT id, conflation FROM queen.consumer_groups WHERE queue_id = p.queue_id AND name = u.name OFFSET 0) g, \
+       LATERAL (SELECT * FROM queen.log_consumers WHERE partition_id = u.partition_id AND",
+    newest!("group_id", "g.id"),
+    "FOR NO KEY UPDATE SKIP LOCKED) c, LATERAL (SELECT c.committed + 1 AS lo) low, LATERAL (SELECT c.committed AS hi) span, \
+       (SELECT NULL::bigint[] AS bases, NULL::bytea[] AS hashes) pages \
+     ORDER BY u.ord"
+);
+
+fn found(row: &PgRow) -> Result<CursorRead, sqlx::Error> {
+    let delivered_from = row.try_get::<Option<i64>, _>("delivered_from")?.map(Offset);
+    Ok(CursorRead::Found(Box::new(span_of(row)?), delivered_from))
+}
+
 impl AppendTx {
+    /// Like [`AppendTx::lock_cursors`], for acks that need no transaction ids. It usually takes one statement instead of two. The
+    /// columns of the partition and the queue may be older than the lock, so nothing may be decided by them.
+    pub async fn lock_positions(&mut self, names: &[CursorName<'_>]) -> StoreResult<Vec<CursorRead>> {
+        let (partitions, groups): (Vec<i64>, Vec<&str>) = names.iter().map(|n| (n.partition.0, n.group)).unzip();
+        let locking = sqlx::query(LOCK_POSITIONS).bind(partitions).bind(groups);
+        let rows = locking.fetch_all(&mut *self.tx).timed("locking cursors").await?;
+        if rows.len() != names.len() {
+            // Only the full read tells a missing cursor from a locked one.
+            return self.lock_cursors(names).await;
+        }
+        rows.iter().map(found).collect::<Result<_, _>>().during("locking cursors")
+    }
+
     /// Locks cursors and reads them, each with the first page of its ackable span; one result per name, in order. Waits for none:
     /// an application holds the cursor of its `queen.ack` for as long as it likes, and this transaction has partitions locked.
     pub async fn lock_cursors(&mut self, names: &[CursorName<'_>]) -> StoreResult<Vec<CursorRead>> {
@@ -134,10 +169,8 @@ impl AppendTx {
                 } else if !row.try_get("has_consumer")? {
                     CursorRead::NoConsumer
                 } else {
-                    let span = Box::new(span_of(row)?);
-                    let is_ours = locked.contains(&(name.partition.0, span.row.group.0));
-                    let delivered_from = row.try_get::<Option<i64>, _>("delivered_from")?.map(Offset);
-                    if is_ours { CursorRead::Found(span, delivered_from) } else { CursorRead::Busy }
+                    let is_ours = locked.contains(&(name.partition.0, row.try_get("group_id")?));
+                    if is_ours { found(row)? } else { CursorRead::Busy }
                 })
             })
             .collect::<Result<_, _>>()

@@ -19,7 +19,7 @@ use crate::broker::messages::encryption::Encryption;
 use crate::broker::messages::hash_cache::DedupMemory;
 use crate::broker::messages::landed::Landed;
 use crate::broker::streams::changes::{self as shards, Shards};
-use crate::broker::streams::cycle::CycleAnswer;
+use crate::broker::streams::cycle::{CycleAck, CycleAnswer};
 use crate::broker::timers::changes::{self as timers, Timers};
 use crate::config::StreamsConfig;
 use crate::ids::{GroupId, PartitionId, QueueId};
@@ -200,7 +200,15 @@ async fn read_cursors(jobs: &[&Job], state: &mut Decider<'_>) -> StoreResult<()>
     }
     let names: Vec<CursorName<'_>> =
         acked.iter().map(|(partition, group)| CursorName { partition: *partition, group }).collect();
-    let reads = state.tx().lock_cursors(&names).await?;
+    let needs_no_ids = |job: &&Job| {
+        let ack = job.cycle.as_ref().and_then(|cycle| cycle.ack);
+        job.acks.is_empty() || matches!(ack, Some(CycleAck::Batch | CycleAck::Nack))
+    };
+    let reads = if jobs.iter().all(needs_no_ids) {
+        state.tx().lock_positions(&names).await?
+    } else {
+        state.tx().lock_cursors(&names).await?
+    };
     for ((partition, group), read) in acked.into_iter().zip(reads) {
         state.add_cursor(partition, group, read);
     }

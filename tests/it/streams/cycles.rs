@@ -3,7 +3,7 @@
 use futures_util::future::join_all;
 use serde_json::{Value, json};
 
-use super::{GROUP, Shard, delete, output, pop, upsert};
+use super::{GROUP, Shard, call, delete, output, pop, upsert};
 use crate::harness::{Cut, Pop, Road, TestBroker};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -32,6 +32,9 @@ async fn a_rejected_cycle_leaves_nothing_behind() {
         let done = shard.cycle(&broker, cycle(operations, ack)).await;
         assert!(done["success"] == false && done["error"].as_str().unwrap().contains(error), "{error}: {done}");
     }
+    let mut other_group = shard.body(cycle(json!([small]), shard.ack()));
+    other_group["consumer_group"] = json!("other");
+    assert_eq!(call(&broker, "cycle", other_group).await["reason"], "invalid_lease");
     broker.db.expire_leases().await;
     assert_eq!(shard.cycle(&broker, cycle(json!([small]), shard.ack())).await["reason"], "invalid_lease");
     for (field, value) in [("state_ops", json!({})), ("push_items", json!([1])), ("ack", json!({ "count": -1 }))] {
