@@ -68,6 +68,8 @@ struct SinkItem<'a> {
     partition: Option<Text<'a>>,
     #[serde(borrow)]
     transaction_id: Option<Text<'a>>,
+    #[serde(borrow, rename = "transaction_id")]
+    snake_case_id: Option<Text<'a>>,
     #[serde(borrow)]
     message_id: Option<Text<'a>>,
     #[serde(borrow, default, deserialize_with = "present")]
@@ -83,7 +85,9 @@ impl SinkItem<'_> {
             queue: given(self.queue.as_ref())?,
             partition: given(self.partition.as_ref()).unwrap_or(DEFAULT_PARTITION),
             // The broker assigns message ids, because their order must match the offsets. A client's id still deduplicates.
-            transaction_id: given(self.transaction_id.as_ref()).or(given(self.message_id.as_ref())),
+            transaction_id: [&self.transaction_id, &self.snake_case_id, &self.message_id]
+                .into_iter()
+                .find_map(|id| given(id.as_ref())),
             trace_id: None,
             headers: None,
             payload: self.payload.or(self.data).map_or("{}", RawValue::get).as_bytes(),
@@ -96,6 +100,8 @@ impl SinkItem<'_> {
 struct AckFields<'a> {
     #[serde(borrow)]
     transaction_id: Option<Text<'a>>,
+    #[serde(borrow, rename = "transaction_id")]
+    snake_case_id: Option<Text<'a>>,
     #[serde(borrow)]
     lease_id: Option<Text<'a>>,
     #[serde(borrow)]
@@ -207,8 +213,8 @@ fn ack(raw: &RawValue, releases: bool) -> Result<Ack<'_>, ApiError> {
         AckStatus::Completed => CycleAck::Prefix(count as i64),
         AckStatus::Signal(_) => CycleAck::Nack,
     };
-    let [lease, transaction] =
-        [fields.lease_id, fields.transaction_id].map(|text| text.map(|text| text.0).unwrap_or_default());
+    let [lease, transaction] = [fields.lease_id, fields.transaction_id.or(fields.snake_case_id)]
+        .map(|text| text.map(|text| text.0).unwrap_or_default());
     Ok(Ack { kind, lease, transaction })
 }
 

@@ -72,7 +72,7 @@ async fn state_is_filtered_and_output_is_deduplicated() {
     operations.splice(0..0, [delete("ab"), upsert("ab", json!(0)), upsert("gone", json!(0)), delete("gone")]);
     broker.push_ids("out", "p", ["old"]).await;
     let item = |id: &str| json!({ "queue": "out", "partition": "p", "transactionId": id, "data": id });
-    let items = json!([item("old"), { "queue": "" }, item("new"), item("new"), { "queue": "out", "partition": "p", "messageId": "new" }]);
+    let items = json!([item("old"), { "queue": "" }, item("new"), { "queue": "out", "partition": "p", "transaction_id": "new" }, { "queue": "out", "partition": "p", "messageId": "new" }]);
     let done = shard.commit(&broker, json!({ "state_ops": operations, "push_items": items })).await;
     assert_eq!(
         (&done["state_ops_applied"], &done["queueName"], &done["ack_result"]),
