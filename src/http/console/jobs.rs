@@ -27,7 +27,7 @@ pub fn list(jobs: &[LetterJob], may_stop: bool) -> Markup {
             @for job in ended.take(ENDED_MAX) {
                 p.note {
                     span class={ "state " (if job.failed > 0 { "bad" } else { "ok" }) } { (so_far(job)) "." }
-                    span.dim { @if job.state == JobState::Cancelled { "The job was cancelled. " } "Started at " (moment(job.created_at)) }
+                    span.dim { @if job.order.only_failed_group { "Each message goes only to the consumer group that failed to process it. " } @if job.state == JobState::Cancelled { "The job was cancelled. " } "Started at " (moment(job.created_at)) }
                     @if let Some(error) = &job.error { code { (error) } }
                 }
             }
@@ -40,7 +40,6 @@ fn so_far(job: &LetterJob) -> Markup {
         (count(job.done)) " of " (count(job.total))
         @match job.order.action { JobAction::Replay => " dead letters replayed", JobAction::Delete => " dead letters deleted", }
         @if let Some(queue) = &job.order.to_queue { " into " (queue) }
-        @if job.order.only_failed_group { ", each for its failed group only" }
         @if job.kept > 0 { ", " (count(job.kept)) " skipped because they had already been replayed" }
         @if job.failed > 0 { ", " (count(job.failed)) " could not be replayed" }
     }

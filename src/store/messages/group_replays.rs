@@ -1,6 +1,6 @@
 //! Messages that were replayed for one consumer group, and the statements that move the cursors of other groups past them.
 //!
-//! These statements skip locked rows, so they cannot deadlock. A cursor that is skipped is moved by a later check or by its next pop.
+//! These statements never wait for a locked cursor, so they cannot deadlock with acks. A locked cursor is moved by a later check or by its next pop.
 
 use std::time::Duration;
 
@@ -167,13 +167,16 @@ impl Store {
         .map(Offset)
     }
 
-    /// Starts the checks of these messages again, because a group is about to reach them.
+    /// Starts the checks of these messages again, because a group is about to reach them. It waits for a check that is in
+    /// progress, which may not have seen that group yet, and locks in key order.
     pub async fn expect_group_replays(&self, places: &[(PartitionId, Offset)]) -> StoreResult<()> {
         sqlx::query(
-            "UPDATE queen.group_replays SET noted_at = now(), check_at = now() WHERE ctid = ANY (ARRAY( \
-               SELECT l.place FROM unnest($1::bigint[], $2::bigint[]) AS u (partition_id, log_offset) \
-               CROSS JOIN LATERAL (SELECT ctid AS place FROM queen.group_replays \
-                 WHERE partition_id = u.partition_id AND log_offset = u.log_offset FOR UPDATE SKIP LOCKED) l))",
+            "WITH held AS MATERIALIZED ( \
+               SELECT u.* FROM (SELECT * FROM unnest($1::bigint[], $2::bigint[]) ORDER BY 1, 2) AS u (partition_id, log_offset) \
+               CROSS JOIN LATERAL (SELECT FROM queen.group_replays \
+                 WHERE partition_id = u.partition_id AND log_offset = u.log_offset FOR UPDATE) l) \
+             UPDATE queen.group_replays r SET noted_at = now(), check_at = now() FROM held h \
+             WHERE r.partition_id = ANY (ARRAY[h.partition_id]) AND r.log_offset = h.log_offset",
         )
         .bind(places.iter().map(|(partition, _)| partition.0).collect::<Vec<_>>())
         .bind(places.iter().map(|(_, offset)| offset.0).collect::<Vec<_>>())

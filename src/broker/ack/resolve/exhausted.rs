@@ -9,6 +9,7 @@ use super::decision::Effect;
 use super::{Settler, Written, error_of};
 use crate::broker::ack::item::{AckError, LeaseClaim};
 use crate::broker::ack::outcome::{Change, change_of, write_of};
+use crate::broker::messages::headers::only_group;
 use crate::ids::{PartitionId, QueueId};
 use crate::store::ack::cursors::RowLease;
 use crate::store::pop::claims::Exhausted;
@@ -37,16 +38,18 @@ impl Settler {
             let Some(read) = self.letter(partition, at, group_name, &reason).await.map_err(error_of)?? else {
                 return Ok(None);
             };
-            (letter, _held) = (Some(read.0), Some(read.1));
+            // A broker that dies before it has skipped a message for another group also leaves an expired lease.
+            let is_own = read.0.headers.as_deref().and_then(only_group).is_none_or(|only| only == group_name);
+            (letter, _held) = (is_own.then_some(read.0), Some(read.1));
         }
-        let effect = Effect::GiveUp { at, prefix: row.committed, filed: row.dead_letters };
+        let effect = Effect::GiveUp { at, prefix: row.committed, filed: letter.is_some() };
         let _room = self.room(row.group).await.ok_or(AckError::Pool)?;
         let written = self.write(&row.guard(partition), &write_of(&effect, &row), letter.as_ref()).await;
         let written = written.map_err(error_of)?;
         if written != Written::Raced {
             announce(change_of(&row, &effect));
         }
-        if written == Written::Landed && letter.is_none() {
+        if written == Written::Landed && !row.dead_letters {
             tracing::warn!(
                 %partition, group = group_name, offset = at.0,
                 "dropped a message that reached maxDeliveries, because its queue keeps no dead letters"

@@ -79,7 +79,8 @@ async fn other_groups_skip_the_message_wherever_it_lies() {
             }
             assert_eq!(received, expected, "{layout}, {group}");
             if expected.is_empty() {
-                assert!(broker.pop(&pop).await.is_empty(), "{layout}, {group}");
+                let text = broker.pop_reply(&pop).await.text;
+                assert!(text.is_empty() || text.contains(r#""messages":[]"#), "{layout}, {group}: {text}");
             }
         }
         for group in ["fast", "slow", "sql", "auto", "single", "partition", "label", "conflating", QUEUE_MODE] {
@@ -123,6 +124,32 @@ async fn a_replay_leaves_the_lag_of_idle_and_busy_groups_and_stays_skipped_after
     broker.db.execute("UPDATE queen.group_replays SET check_at = now()").await;
     let _checker = broker.another().await;
     eventually(6 * PATIENCE, async || broker.db.row_counts().await["group_replays"] == 0).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn max_deliveries_gives_up_only_messages_that_the_group_received() {
+    let broker = TestBroker::start().await;
+    broker.configure("q", json!({"maxDeliveries": 1})).await;
+    give_up(&broker, "q", "p", "mail", &["poison"]).await;
+    replay_for_group(&broker, "poison", json!({})).await;
+    let conflating = Pop::partition("q", "p").group("conflating").all().set("conflation", true);
+    assert_eq!(broker.pop(&conflating).await.ids(), ["poison"]);
+    let crashed = Pop::partition("q", "p").group("crashed").all();
+    assert_eq!(broker.pop(&crashed).await.ids(), ["poison"]);
+    // What a broker leaves if it dies after it has claimed the replayed message for another group.
+    let claim = "UPDATE queen.log_consumers SET committed = 0, batch_end = 1, attempt_start = 1, attempt_end = 1
+                 WHERE group_id = (SELECT id FROM queen.consumer_groups WHERE name = 'crashed')";
+    broker.db.execute(claim).await;
+    broker.db.expire_leases().await;
+    for (group, pop) in [("conflating", conflating), ("crashed", crashed)] {
+        eventually(6 * PATIENCE, async || {
+            let text = broker.pop_reply(&pop).await.text;
+            assert!(!text.contains("transactionId"), "{text}");
+            broker.db.cursor("q", "p", group).await.committed == 1
+        })
+        .await;
+    }
+    assert_eq!(listed(&broker, "").await, ["poison"]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
