@@ -187,3 +187,15 @@ async fn roles_are_read_from_nested_claims_and_scopes() {
         }
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_role_with_an_empty_name_is_granted_to_no_token() {
+    let broker = guarded(|config| {
+        config.jwt_roles_claim = "scope".into();
+        config.jwt_role_admin = String::new();
+    })
+    .await;
+    for (scope, status) in [("", 403), ("openid ", 403), ("openid  email", 403), ("openid  read-only", 200)] {
+        assert_eq!(answer_to(&broker, HS256, json!({ "scope": scope })).await.0, status, "{scope:?}");
+    }
+}
