@@ -52,7 +52,13 @@ async fn an_idle_partition_is_leased_to_one_worker() {
     // Groups without a cursor: one that has never popped, and one that starts after these messages.
     assert_eq!(column(&claim(&broker, query, &[busy], "unknown").await, "status"), ["backlog"]);
     broker.pop(&Pop::partition("in", "idle").group("late").set("subscriptionMode", "new")).await;
+    let last_group_id = async || {
+        let sql = "SELECT last_value FROM queen.consumer_groups_id_seq";
+        sqlx::query_scalar::<_, i64>(sql).fetch_one(&broker.db.pool).await.unwrap()
+    };
+    let before = last_group_id().await;
     assert_eq!(column(&claim(&broker, query, &[busy], "late").await, "status"), ["claimed"]);
+    assert_eq!(last_group_id().await, before, "a group that exists uses up no id");
     assert_eq!(claim(&broker, &json!("?"), &[idle], "").await["error"], "query not found");
 
     let mut with_state = [backlog, busy];
