@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use nix::unistd::{User, geteuid};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use sqlx::postgres::PgConnectOptions;
 
@@ -74,8 +75,10 @@ impl Parameters {
             let capacity = capacity.parse().map_err(|_| self.error("statement-cache-capacity", "must be a number"))?;
             options = options.statement_cache_capacity(capacity);
         }
-        // The default of sqlx is the name of the system user.
-        let user = user.unwrap_or(options.get_username()).to_owned();
+        // The default of sqlx is "anonymous", and that of libpq is the name of the system user.
+        let user = user.map(str::to_owned).or_else(system_user);
+        let user =
+            user.ok_or_else(|| self.error("user", "must be set, because the broker's system user has no name"))?;
         let options = options
             .username(&user)
             .database(database.unwrap_or(&user))
@@ -83,4 +86,8 @@ impl Parameters {
             .application_name("regent");
         Ok(Login { options, password_files: password_files.to_vec() })
     }
+}
+
+fn system_user() -> Option<String> {
+    User::from_uid(geteuid()).ok().flatten().map(|user| user.name)
 }

@@ -4,6 +4,7 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
+use nix::unistd::{User, geteuid};
 use sqlx::postgres::PgPoolOptions;
 use sqlx::{AssertSqlSafe, Connection, PgConnection, PgPool};
 use tempfile::TempDir;
@@ -16,7 +17,11 @@ use crate::harness::{Broker, PATIENCE, Road, Server, Tls, eventually};
 const ROLES: &str = "CREATE ROLE secret SUPERUSER LOGIN PASSWORD 'hunter2+:/?#'; \
     CREATE ROLE spaced SUPERUSER LOGIN PASSWORD 'hunter2 it''s'; \
     CREATE ROLE tls_only SUPERUSER LOGIN; CREATE ROLE plain_only SUPERUSER LOGIN; CREATE ROLE certified SUPERUSER LOGIN";
+/// The role for connection strings without a user. It exists already if the tests run as `postgres`.
+const OWN_ROLE: &str =
+    r#"DO $$ BEGIN CREATE ROLE "$SYSTEM_USER" SUPERUSER LOGIN; EXCEPTION WHEN duplicate_object THEN NULL; END $$"#;
 const ACCESS: &str = "local all postgres trust
+host all $SYSTEM_USER 127.0.0.1/32 trust
 host all postgres 127.0.0.1/32 trust
 host all secret,spaced 127.0.0.1/32 scram-sha-256
 hostssl all tls_only 127.0.0.1/32 trust
@@ -67,6 +72,7 @@ impl Stand {
             ("$FILES", files.path().display().to_string()),
             ("$ENCODED_SOCKET", directory.replace('/', "%2F")),
             ("$SOCKET", directory),
+            ("$SYSTEM_USER", User::from_uid(geteuid()).unwrap().unwrap().name),
             ("$ABSTRACT", abstract_name.clone()),
             ("$CLOSED", closed.local_addr().unwrap().port().to_string()),
             ("$SILENT", port_of(&silent).to_string()),
@@ -110,7 +116,8 @@ impl Stand {
         let cheap = "SELECT set_config(name, '16', false) FROM pg_settings WHERE name = 'scram_iterations'";
         sqlx::raw_sql(cheap).execute(&self.admin).await.unwrap();
         sqlx::raw_sql(ROLES).execute(&self.admin).await.unwrap();
-        std::fs::write(show(&self.server, "hba_file").await, ACCESS).unwrap();
+        sqlx::raw_sql(AssertSqlSafe(self.expand(OWN_ROLE))).execute(&self.admin).await.unwrap();
+        std::fs::write(show(&self.server, "hba_file").await, self.expand(ACCESS)).unwrap();
         self.set("ssl_ca_file", &self.file("root.crt")).await;
     }
 
