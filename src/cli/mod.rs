@@ -233,6 +233,9 @@ impl Migrate {
             let why = "Specify the database with --database-url or DATABASE_URL. An embedded database is migrated when its broker starts.";
             return Err(Failure::Usage(why.to_owned()));
         }
+        // The warnings name ignored connection parameters, unmet requirements, and the session that a migration waits for.
+        let warnings = tracing_subscriber::fmt().with_env_filter("regent=warn").with_writer(std::io::stderr);
+        warnings.with_ansi(false).try_init().map_err(|error| Failure::Failed(error.to_string()))?;
         let store = open_store(&config).await.map_err(|error| Failure::Failed(error.to_string()))?;
         store.close().await;
         let done = serde_json::json!({"migrated": true, "version": env!("CARGO_PKG_VERSION")});

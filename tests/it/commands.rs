@@ -185,7 +185,8 @@ async fn a_set_up_is_examined_and_its_schema_brought_up_to_date() {
     // The tests' server does without what saves messages from a crash.
     let told = says(&broker, 4, &["doctor"]).await;
     assert!(told.contains("BAD  fsync") && told.contains("Set fsync = on"), "{told}");
-    assert!(says(&broker, 0, &["migrate", "--database-url", &broker.db.url]).await.contains("up to date"));
+    let migrated = says(&broker, 0, &["migrate", "--database-url", &broker.db.url]).await;
+    assert!(migrated.contains("up to date") && migrated.contains("the PostgreSQL setting fsync is off"), "{migrated}");
     says(&broker, 2, &["migrate"]).await;
     let nowhere = says(&broker, 3, &["queues", "--url", "http://127.0.0.1:1"]).await;
     assert!(nowhere.contains("cannot reach a broker"), "{nowhere}");
