@@ -175,9 +175,12 @@ BEGIN
         PERFORM queen.admit_timers(owner, queue, timer_key, payloads, delay_ms,
                                    CASE WHEN options ->> 'delayMs' IS NULL THEN 'deliverAt' ELSE 'delayMs' END);
         due_at := called_at + ceil(delay_ms * 1000)::float8 * interval '1 microsecond';
-        -- The messages of one call are due a microsecond apart, which keeps their order.
+        -- The messages of one call are due a microsecond apart, which keeps their order. Generated keys sort by due time, because a
+        -- listing applies staged timers in key order, and those that it applies can fire before the others are applied.
         INSERT INTO queen.staged_timers (tenant, queue, key, deliver_at, message_id, partition, transaction_id, payload, headers)
-        SELECT owner, push_with_options.queue, coalesce(timer_key, 'push-' || gen_random_uuid()), d.at, queen.timer_message_id(d.at, called_at),
+        SELECT owner, push_with_options.queue,
+            coalesce(timer_key, 'push-' || to_char(d.at AT TIME ZONE INTERVAL '0', 'YYYYMMDDHH24MISSUS') || '-' || gen_random_uuid()),
+            d.at, queen.timer_message_id(d.at, called_at),
             coalesce(nullif(m.partition, ''), 'Default'), nullif(m.transaction_id, ''), m.payload::json, header_text
         FROM unnest(partitions, payloads, transaction_ids) WITH ORDINALITY AS m (partition, payload, transaction_id, nth)
         CROSS JOIN LATERAL (SELECT due_at + (m.nth - 1) * interval '1 microsecond' AS at) d

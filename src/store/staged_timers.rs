@@ -77,6 +77,22 @@ const APPLY: &str = "\
 pub type TimerGrowth = Vec<(TenantId, i64)>;
 
 impl AppendTx {
+    /// Those of the timers that have a staged change.
+    async fn with_staged_changes<'a>(&mut self, names: &[WantedTimer<'a>]) -> StoreResult<Vec<WantedTimer<'a>>> {
+        let found: Vec<i64> = sqlx::query_scalar(
+            "SELECT u.nth - 1 FROM unnest($1::uuid[], $2::text[], $3::text[]) WITH ORDINALITY AS u (tenant, queue, key, nth) \
+             CROSS JOIN LATERAL (SELECT FROM queen.staged_timers s \
+               WHERE s.tenant = u.tenant AND s.queue = u.queue AND s.key = u.key LIMIT 1) s",
+        )
+        .bind(names.iter().map(|(tenant, ..)| tenant.0).collect::<Vec<_>>())
+        .bind(names.iter().map(|(_, name, _)| name.queue.as_str()).collect::<Vec<_>>())
+        .bind(names.iter().map(|(_, name, _)| name.key.as_str()).collect::<Vec<_>>())
+        .fetch_all(&mut *self.tx)
+        .timed("locking timers")
+        .await?;
+        Ok(found.into_iter().filter_map(|nth| names.get(usize::try_from(nth).ok()?).copied()).collect())
+    }
+
     /// Applies the staged changes of timers whose names and rows are locked.
     pub(in crate::store) async fn apply_staged_timers(
         &mut self,
@@ -149,6 +165,9 @@ impl Store {
         let locks: BTreeSet<i64> = wanted.iter().map(|(tenant, name, _)| name.lock(*tenant)).collect();
         let mut tx = self.begin_append(Opening::TRANSACTION.impatient()).await?;
         tx.lock_names(&Vec::from_iter(locks)).await?;
+        // Another broker may have applied these changes meanwhile. Locking those timers would hide them from the search for due
+        // timers, and later timers of their partitions would overtake them.
+        let wanted = tx.with_staged_changes(&wanted).await?;
         tx.lock_timer_rows(&wanted).await?;
         let growth = tx.apply_staged_timers(&wanted).await?;
         tx.commit().await?;
