@@ -38,7 +38,7 @@ impl Broker {
             Ok(committed) => committed,
             Err(Refusal::Cycle(refusal)) => return Ok(Err(refusal)),
             Err(Refusal::InvalidLease | Refusal::ConsumerNotFound) => return Ok(Err(CycleRefusal::InvalidLease)),
-            Err(Refusal::NotOwned | Refusal::UnknownPartition) => return Ok(Err(CycleRefusal::PartitionNotFound)),
+            Err(Refusal::UnknownPartition) => return Ok(Err(CycleRefusal::PartitionNotFound)),
             Err(other) => return Ok(Err(CycleRefusal::Failed(other.to_string().into()))),
         };
         let emitted = committed.pushes.iter().filter(|pushed| pushed.offset.is_some()).count();

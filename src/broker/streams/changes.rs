@@ -74,6 +74,11 @@ impl<'a> Shards<'a> {
         Ok(Shards { limits, encryption, shards, groups: BTreeMap::new() })
     }
 
+    /// Whether the partition of a cycle exists and belongs to the tenant.
+    pub fn has_partition(&self, tenant: TenantId, cycle: &Cycle) -> bool {
+        self.shards.get(&shard_of(tenant, cycle)).is_some_and(|shard| shard.row.queue.is_some())
+    }
+
     /// Checks a cycle without changing anything. `emits` says whether it has output messages.
     pub fn judge(&self, tenant: TenantId, cycle: &'a Cycle, emits: bool) -> Result<Decided<'a>, CycleRefusal> {
         let name = shard_of(tenant, cycle);

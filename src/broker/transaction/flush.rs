@@ -111,7 +111,10 @@ async fn flush_once(
     let mut keys = Keys::read(state.tx(), &on_keys, read_bytes_max).await?;
     let mut timers = Timers::read(state.tx(), &on_timers).await?;
     let mut shards = Shards::read(state.tx(), &cycles, streams, encryption).await?;
-    read_cursors(jobs, &mut state).await?;
+    // A cycle must not lock a cursor of another tenant.
+    let is_own = |job: &&Job| job.cycle.as_ref().is_none_or(|cycle| shards.has_partition(job.tenant, cycle));
+    let own: Vec<&Job> = jobs.iter().copied().filter(is_own).collect();
+    read_cursors(&own, &mut state).await?;
 
     let mut verdicts = Vec::with_capacity(jobs.len());
     let (mut letters, mut letters_held, mut acked) = (Vec::new(), Vec::new(), Vec::new());

@@ -123,7 +123,8 @@ impl TransactionPath {
         let partition = |item: &crate::broker::push::PushItem<'a>| (producer.queue(item.queue), item.partition);
         let pushed: Vec<_> = bundle.pushes.iter().map(partition).collect();
         self.spool.let_pass(&pushed).await?;
-        if self.names_foreign(bundle, producer.tenant).await {
+        // The flush checks the tenant of a cycle, and can report a database failure as such, so that the client retries.
+        if bundle.cycle.is_none() && self.names_foreign(bundle, producer.tenant).await {
             return Ok(Err(Refusal::NotOwned));
         }
         let minted: Vec<Uuid> = bundle.pushes.iter().map(|_| Uuid::now_v7()).collect();

@@ -4,7 +4,7 @@ use futures_util::future::join_all;
 use serde_json::{Value, json};
 
 use super::{GROUP, Shard, call, delete, output, pop, upsert};
-use crate::harness::{Cut, Pop, Road, TestBroker};
+use crate::harness::{Broker, Cut, Pop, Proxy, Road, TestBroker};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_rejected_cycle_leaves_nothing_behind() {
@@ -118,6 +118,23 @@ async fn concurrent_cycles_keep_exact_totals_and_close_a_window_once() {
     let (counted, recorded): (String, String) = sqlx::query_as(totals).fetch_one(&broker.db.pool).await.unwrap();
     assert_eq!(counted, recorded);
     other.stop().await;
+}
+
+/// Clients retry after a 503. After a 404 they give the batch up, and its partition waits for the lease to expire.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_outage_is_not_reported_as_a_foreign_partition() {
+    let broker = TestBroker::start().await;
+    let shard = Shard::leased(&broker, "p", &["a"]).await;
+    let proxy = Proxy::to(&broker.db).await;
+    let with_tenants = Broker::tuned(&proxy.url, |config| {
+        config.authentication.tenancy_header = true;
+        config.postgres.pool_checkout_timeout_ms = 2000;
+    })
+    .await;
+    proxy.go_down();
+    with_tenants.post_json("/streams/v1/cycle", &shard.body(json!({ "ack": shard.ack() }))).await.expect(503);
+    proxy.come_back();
+    with_tenants.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
