@@ -133,7 +133,7 @@ fn arrows(source: &Source) -> Vec<String> {
 }
 
 /// The rooms of `src/broker`, in their order: each imports from those before it only.
-const ROOMS: [&str; 19] = [
+const ROOMS: [&str; 20] = [
     "concurrency",
     "messages",
     "catalog",
