@@ -159,7 +159,7 @@ const ROOMS: [&str; 20] = [
 fn rooms(source: &Source) -> Vec<String> {
     let Some(path) = source.path.strip_prefix("src/broker/") else { return Vec::new() };
     let Some((room, _)) = path.split_once('/') else {
-        let is_door = ["mod.rs", "start.rs", "error.rs", "gauges.rs"].contains(&path);
+        let is_door = ["mod.rs", "start.rs", "error.rs", "gauges.rs", "cycles.rs"].contains(&path);
         return if is_door { Vec::new() } else { vec![format!("{}: a file outside the rooms", source.path)] };
     };
     let place = |name: &str| ROOMS.iter().position(|known| *known == name);
