@@ -6,7 +6,7 @@
 //! histories again, `REGENT_IT_SECONDS=<n>` goes on for so long.
 //!
 //! To cover another feature, add its steps and options to `ops`, send them in `Run::step`, and put its rules in a module that `model`
-//! calls, as `retries` does. Both tests here then include it.
+//! calls, as `retries` does. Both tests here then include it. Add its events to `coverage`, which checks that they occur.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -19,12 +19,17 @@ use reqwest::Method;
 use serde_json::json;
 
 use crate::harness::{Aged, BrokerProcess, PATIENCE, Road, TestBroker, eventually, tell};
+use coverage::Seen;
+use delays::Timers;
 use model::{Claim, Letter, Model, Options, Said, Status, Told};
 use ops::{Destination, LeaseRef, Op, Pick};
 use watched::{GROUPS, PARTITIONS, Watched, name};
 
+mod coverage;
+mod delays;
 pub mod model;
 mod ops;
+mod replays;
 mod retries;
 pub mod watched;
 
@@ -40,6 +45,7 @@ struct Run<'a> {
     pushed: Vec<(usize, usize)>,
     /// Every ack call in its order: the group and the items.
     acks: Vec<(usize, Vec<Said>)>,
+    timers: Timers,
 }
 
 impl<'a> Deref for Run<'a> {
@@ -58,14 +64,34 @@ impl DerefMut for Run<'_> {
 
 impl<'a> Run<'a> {
     /// Creates the queue of a history, and its model.
-    async fn begin(broker: &'a TestBroker, number: u64, options: Options) -> Run<'a> {
-        let watched = Watched::new(broker, format!("q{number}"), Model::new(options, PARTITIONS));
+    async fn begin(broker: &'a TestBroker, queue: String, options: Options) -> Run<'a> {
+        let watched = Watched::new(broker, queue, Model::new(options, PARTITIONS));
         let mut body = json!({ "retryLimit": options.retry_limit, "dedupWindowSeconds": 0,
                                "deadLetterQueue": options.dead_letters, "dlqAfterMaxRetries": false,
                                "retentionEnabled": true, "retentionSeconds": KEPT_SECONDS });
         options.retries.add_to(&mut body);
         broker.configure(&watched.queue, body).await;
-        Run { watched, pushed: Vec::new(), acks: Vec::new() }
+        Run { watched, pushed: Vec::new(), acks: Vec::new(), timers: Timers::default() }
+    }
+
+    /// Ends a history: every delayed message arrives, and every group catches up. Returns what has occurred in it.
+    async fn finish(mut self) -> Result<Seen, TestCaseError> {
+        self.advance(self.timers.len()).await?;
+        self.drain().await?;
+        self.compare().await?;
+        Ok(self.watched.model.seen)
+    }
+
+    async fn push(&mut self, partition: usize, id: u8, headers: u8) {
+        let (id, headers) = (format!("m{id}"), ops::headers(headers, &format!("push {}", self.pushed.len())));
+        let mut item = json!({ "queue": self.queue, "partition": name(partition), "transactionId": id, "payload": {} });
+        if let Some(headers) = &headers {
+            item["headers"] = headers.clone();
+        }
+        assert_eq!(self.client.push(json!([item])).await[0].status, "queued");
+        let offset = self.model.count(partition);
+        self.pushed.push((partition, offset));
+        self.model.push_with(partition, id, headers);
     }
 
     async fn expire(&mut self) {
@@ -78,28 +104,31 @@ impl<'a> Run<'a> {
         self.cursors("SET not_before = NULL WHERE").await;
     }
 
-    /// Reports the first pending message of a partition as failed.
-    async fn fail(&mut self, partition: usize, group: usize) -> Result<(), TestCaseError> {
+    /// Reports the first pending message of a partition with this status.
+    async fn nack(&mut self, partition: usize, group: usize, status: Status) -> Result<(), TestCaseError> {
         self.release_held().await;
         let pop = self.pops.len();
         self.pop(partition, group, 2).await?;
         let Some((.., popped)) = self.pops.get(pop) else { return Ok(()) };
         let (id, claim) = (popped.ids()[0].to_owned(), Claim::Of(pop));
-        self.send_ack(group, &[Said { partition, id, claim, status: Status::Failed, reason: None, delay_ms: None }])
-            .await?;
+        self.send_ack(group, &[Said { partition, id, claim, status, reason: None, delay_ms: None }]).await?;
+        self.settle().await?;
         self.compare_rows().await
     }
 
     async fn step(&mut self, op: &Op) -> Result<(), TestCaseError> {
         match op {
-            Op::Push { partition, ids } => {
+            Op::Push { partition, ids, headers } => {
                 // One request is one segment, and it collapses equal ids; so each message is pushed on its own.
                 for id in ids {
-                    let id = format!("m{id}");
-                    self.client.push_ids(&self.queue, &name(*partition), [&id]).await;
-                    self.pushed.push((*partition, self.model.count(*partition)));
-                    self.model.push(*partition, &[id]);
+                    self.push(*partition, *id, *headers).await;
                 }
+            }
+            Op::Schedule(delay) => self.schedule(*delay).await,
+            Op::Cancel { key, commits } => self.cancel(*key, *commits).await,
+            Op::Advance { timers } => self.advance(*timers).await?,
+            Op::Replay { partition, group, nth, is_for_one, route } => {
+                self.replay((*partition, *group), *nth, *is_for_one, *route).await?;
             }
             Op::Pop { partition, group, batch } => self.pop(*partition, *group, *batch).await?,
             Op::Ack { group, leases, picks } => self.ack(*group, leases, picks).await?,
@@ -122,7 +151,7 @@ impl<'a> Run<'a> {
             }
             Op::Fail { partition, group, times } => {
                 for _ in 0..*times {
-                    self.fail(*partition, *group).await?;
+                    self.nack(*partition, *group, Status::Failed).await?;
                 }
             }
             Op::Expire => self.expire().await,
@@ -148,6 +177,12 @@ impl<'a> Run<'a> {
                 self.model.retain(*partition, to);
             }
         }
+        self.settle().await?;
+        self.compare().await
+    }
+
+    /// The cursors, the bounds of the logs and the dead letters are those of the model.
+    async fn compare(&self) -> Result<(), TestCaseError> {
         self.compare_rows().await?;
         for partition in 0..PARTITIONS {
             let bounds = self.broker.db.log_bounds(&self.queue, &name(partition)).await;
@@ -201,7 +236,7 @@ impl<'a> Run<'a> {
 
     async fn ack(&mut self, group: usize, leases: &[LeaseRef], picks: &[Pick]) -> Result<(), TestCaseError> {
         let mine: Vec<usize> = (0..self.pops.len()).filter(|nth| self.pops[*nth].0 == group).collect();
-        let mut said = Vec::new();
+        let mut said: Vec<Said> = Vec::new();
         for LeaseRef { nth_last, naming } in leases {
             let Some(pop) = mine.iter().rev().nth(*nth_last).copied() else { continue };
             let claim = match naming {
@@ -210,6 +245,11 @@ impl<'a> Run<'a> {
                 _ => Claim::Of(pop),
             };
             let partition = self.pops[pop].1;
+            // The broker applies the acks of two leases one after the other, and could skip a message between them.
+            let is_second_lease = said.iter().any(|item| item.partition == partition && item.claim != claim);
+            if is_second_lease && self.model.has_skips(partition, group) {
+                continue;
+            }
             let ids = self.pops[pop].2.ids();
             let mut say = |id: &str, status, delay_ms| {
                 let reason = (said.len() % 3 == 0).then(|| format!("reason {}", said.len()));
@@ -276,8 +316,9 @@ impl<'a> Run<'a> {
     }
 
     async fn letters(&self) -> BTreeMap<(usize, usize), Vec<Letter>> {
-        let filed: Vec<(String, String, i64, String, String, i32)> = sqlx::query_as(
-            "SELECT partition_name, group_name, log_offset, transaction_id, reason, retry_count
+        type Filed = (String, String, i64, String, Option<String>, String, i32);
+        let filed: Vec<Filed> = sqlx::query_as(
+            "SELECT partition_name, group_name, log_offset, transaction_id, headers, reason, retry_count
                FROM queen.dead_letters WHERE queue_name = $1 ORDER BY failed_at, id",
         )
         .bind(&self.queue)
@@ -285,10 +326,12 @@ impl<'a> Run<'a> {
         .await
         .unwrap();
         let mut letters: BTreeMap<_, Vec<Letter>> = BTreeMap::new();
-        for (partition, group, offset, id, reason, retries) in filed {
+        for (partition, group, offset, id, headers, reason, retries) in filed {
             let partition = (0..PARTITIONS).find(|p| name(*p) == partition).unwrap();
             let group = GROUPS.iter().position(|g| *g == group).unwrap();
-            letters.entry((partition, group)).or_default().push((offset, id, reason, retries));
+            let headers = headers.map(|text| serde_json::from_str(&text).unwrap());
+            let letter = Letter { offset: offset as usize, id, headers, reason, retries };
+            letters.entry((partition, group)).or_default().push(letter);
         }
         letters
     }
@@ -298,49 +341,80 @@ const KNOWN: [&str; 5] = [model::NO_CONSUMER, model::STALE, model::PASSED, model
 
 const ROADS: [Road; 3] = [Road::Fused, Road::RegistryOnly, Road::ResolutionOnly];
 
+/// A broker that runs retention and looks for due timers often, so that steps hardly wait for either.
+async fn sweeping(road: Road, fires_timers: bool) -> TestBroker {
+    TestBroker::tuned(road, |config| {
+        config.retention.interval_ms = 40;
+        config.state.timers.pause_max_ms = 100;
+        config.state.timers.sweeper = fires_timers;
+    })
+    .await
+}
+
 /// Each history is told on every road, side by side: what agrees with the model on each agrees between them (I6).
 #[test]
 fn the_story_is_that_of_per_message_receipts_on_every_road() {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
-    let brokers = runtime.block_on(join_all(ROADS.map(TestBroker::sweeping)));
-    tell(HISTORIES, &(ops::options(), prop::collection::vec(ops::op(), 1..40)), |number, (options, ops)| {
+    let brokers = runtime.block_on(join_all(ROADS.map(|road| sweeping(road, true))));
+    let play = |queue: &str, options, ops: &[Op]| -> Result<Seen, TestCaseError> {
         let roads = ROADS.iter().zip(&brokers).map(async |(road, broker)| {
-            let mut run = Run::begin(broker, number, options).await;
-            for op in &ops {
-                run.step(op).await.map_err(|error| match error {
-                    TestCaseError::Fail(why) => TestCaseError::fail(format!("{road:?}: {why}")),
-                    rejected => rejected,
-                })?;
-            }
-            Ok(())
+            let played = async {
+                let mut run = Run::begin(broker, queue.to_owned(), options).await;
+                for op in ops {
+                    run.step(op).await?;
+                }
+                run.finish().await
+            };
+            played.await.map_err(|error| TestCaseError::fail(format!("{road:?}: {error}")))
         });
-        runtime.block_on(join_all(roads)).into_iter().collect()
+        let seen: Result<Vec<Seen>, _> = runtime.block_on(join_all(roads)).into_iter().collect();
+        Ok(seen?.remove(0))
+    };
+    let (options, ops) = coverage::tour();
+    play("tour", options, &ops).unwrap().assert_complete();
+    let seen = RefCell::new(Seen::default());
+    tell(HISTORIES, &(ops::options(), prop::collection::vec(ops::op(), 1..44)), |number, (options, ops)| {
+        seen.borrow_mut().add(play(&format!("q{number}"), options, &ops)?);
+        Ok(())
     });
+    println!("in the random histories: {:?}", seen.borrow());
     runtime.block_on(async move { drop(brokers) });
 }
 
 /// Each step goes to one of two broker processes, which is sometimes killed and restarted just before. The model knows nothing of
-/// that, because no result may depend on a broker's memory. A third broker serves no step, and only runs retention.
+/// that, because no result may depend on a broker's memory. A third broker runs retention, but serves no step and fires no timer.
 #[test]
 fn histories_match_the_model_on_two_brokers_that_are_killed() {
+    const VARIABLES: &[(&str, &str)] = &[("QUEEN_SWEEPER_MAX_SLEEP_MS", "100")];
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
-    let sweeper = runtime.block_on(TestBroker::sweeping(Road::Fused));
-    let brokers = RefCell::new(runtime.block_on(join_all([(); 2].map(|()| BrokerProcess::on(&sweeper.db.url)))));
-    let step = (ops::op(), 0usize..2, prop::bool::weighted(0.04));
-    tell(HISTORIES_WITH_KILLS, &(ops::options(), prop::collection::vec(step, 20..40)), |number, (options, steps)| {
+    let sweeper = runtime.block_on(sweeping(Road::Fused, false));
+    let brokers = join_all([(); 2].map(|()| BrokerProcess::on_with(&sweeper.db.url, VARIABLES)));
+    let brokers = RefCell::new(runtime.block_on(brokers));
+    let play = |queue: &str, options, steps: Vec<(Op, usize, bool)>| -> Result<Seen, TestCaseError> {
         let mut brokers = brokers.borrow_mut();
         runtime.block_on(async {
-            let mut run = Run::begin(&sweeper, number, options).await;
+            let mut run = Run::begin(&sweeper, queue.to_owned(), options).await;
             for (op, nth, is_killed) in steps {
                 if is_killed {
                     brokers[nth].kill();
-                    brokers[nth].restart().await;
+                    brokers[nth].restart_with(VARIABLES).await;
                 }
                 run.client = brokers[nth].client();
                 run.step(&op).await?;
             }
-            Ok(())
+            run.finish().await
         })
+    };
+    // The brokers take turns, and each is killed once.
+    let (options, ops) = coverage::tour();
+    let steps = ops.into_iter().enumerate().map(|(nth, op)| (op, nth % 2, nth == 5 || nth == 10));
+    play("tour", options, steps.collect()).unwrap().assert_complete();
+    let seen = RefCell::new(Seen::default());
+    let step = (ops::op(), 0usize..2, prop::bool::weighted(0.04));
+    tell(HISTORIES_WITH_KILLS, &(ops::options(), prop::collection::vec(step, 20..44)), |number, (options, steps)| {
+        seen.borrow_mut().add(play(&format!("q{number}"), options, steps)?);
+        Ok(())
     });
+    println!("in the random histories: {:?}", seen.borrow());
     runtime.block_on(async move { drop((brokers, sweeper)) });
 }

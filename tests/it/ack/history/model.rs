@@ -4,7 +4,12 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
+use serde_json::Value;
+
+use super::coverage::{Event, Seen};
 use super::retries::{Retries, Wait};
+
+mod replays;
 
 /// What a client says about a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -60,8 +65,18 @@ pub type Told = (Result<(), &'static str>, bool, bool, bool);
 /// A cursor row: committed, leased up to, leased by, live, retry count, held back.
 pub type Row = (i64, Option<i64>, Option<usize>, bool, i32, bool);
 
-/// A filed message: offset, transaction id, reason, retry count.
-pub type Letter = (i64, String, String, i32);
+/// The headers of a message as a JSON object, if it has any.
+pub type Headers = Option<Value>;
+
+/// A dead letter.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Letter {
+    pub offset: usize,
+    pub id: String,
+    pub headers: Headers,
+    pub reason: String,
+    pub retries: i32,
+}
 
 pub const NO_CONSUMER: &str = "consumer not found";
 pub const STALE: &str = "invalid or expired lease";
@@ -110,6 +125,9 @@ struct Lane {
 #[derive(Clone, Debug, Default)]
 struct Log {
     ids: Vec<String>,
+    headers: Vec<Headers>,
+    /// By offset: the group of a message that was replayed with `onlyFailedGroup`.
+    only_for: BTreeMap<usize, usize>,
     stored_from: usize,
     hashes_from: usize,
 }
@@ -121,6 +139,13 @@ pub struct Model {
     logs: Vec<Log>,
     lanes: BTreeMap<(usize, usize), Lane>,
     letters: BTreeMap<(usize, usize), Vec<Letter>>,
+    pub seen: Seen,
+}
+
+impl Log {
+    fn letter(&self, offset: usize, reason: String, retries: i32) -> Letter {
+        Letter { offset, id: self.ids[offset].clone(), headers: self.headers[offset].clone(), reason, retries }
+    }
 }
 
 impl Lane {
@@ -144,11 +169,17 @@ impl Lane {
 
 impl Model {
     pub fn new(options: Options, partitions: usize) -> Model {
-        Model { options, logs: vec![Log::default(); partitions], lanes: BTreeMap::new(), letters: BTreeMap::new() }
+        let logs = vec![Log::default(); partitions];
+        Model { options, logs, lanes: BTreeMap::new(), letters: BTreeMap::new(), seen: Seen::default() }
     }
 
     pub fn push(&mut self, partition: usize, ids: &[String]) {
-        self.logs[partition].ids.extend_from_slice(ids);
+        ids.iter().for_each(|id| self.push_with(partition, id.clone(), None));
+    }
+
+    pub fn push_with(&mut self, partition: usize, id: String, headers: Headers) {
+        self.logs[partition].ids.push(id);
+        self.logs[partition].headers.push(headers);
         let count = self.logs[partition].ids.len();
         for (_, lane) in self.lanes.iter_mut().filter(|((p, _), _)| *p == partition) {
             lane.fates.resize(count, Fate::Pending);
@@ -168,7 +199,7 @@ impl Model {
     }
 
     /// What a pop from the oldest message on delivers.
-    pub fn pop(&mut self, partition: usize, group: usize, pop: usize, batch: usize) -> Vec<String> {
+    pub fn pop(&mut self, partition: usize, group: usize, pop: usize, batch: usize) -> Vec<(String, Headers)> {
         let log = &self.logs[partition];
         if log.ids.is_empty() {
             return Vec::new(); // no such partition yet
@@ -195,12 +226,21 @@ impl Model {
         if lane.held.is_some() {
             return Vec::new();
         }
+        if log.excludes(group, first) {
+            lane.finish_to(first + 1);
+            (lane.lease, lane.delivered) = (None, 0..0);
+            self.seen.note(Event::SkippedByOtherGroup);
+            return self.pop(partition, group, pop, batch);
+        }
+        // A batch ends in front of a message for another group.
+        let end = (first..end).find(|offset| log.excludes(group, *offset)).unwrap_or(end);
         if let Some(expired) = lane.lease.take() {
             (first..expired.end).for_each(|offset| *lane.unanswered.entry(offset).or_default() += 1);
             let was_alone = lane.delivered == (first..first + 1);
             if let Some(reason) = self.options.retries.gives_up(lane.unanswered(first), was_alone) {
+                self.seen.note(Event::MaxDeliveriesReached);
                 if self.options.dead_letters {
-                    let letter = (first as i64, log.ids[first].clone(), reason, lane.budget_used);
+                    let letter = log.letter(first, reason, lane.budget_used);
                     self.letters.entry((partition, group)).or_default().push(letter);
                 }
                 lane.finish_to(first + 1);
@@ -215,7 +255,13 @@ impl Model {
         }
         lane.lease = Some(Lease { pop, end, live: true });
         lane.delivered = first..end;
-        log.ids[first..end].to_vec()
+        if log.headers[first..end].iter().any(Option::is_some) {
+            self.seen.note(Event::HeadersDelivered);
+        }
+        if log.only_for.range(first..end).next().is_some() {
+            self.seen.note(Event::DeliveredToOnlyGroup);
+        }
+        (first..end).map(|offset| (log.ids[offset].clone(), log.headers[offset].clone())).collect()
     }
 
     /// Every lease expires.
@@ -341,6 +387,9 @@ impl Model {
                 lane.held = asked.map_or(lane.held, Wait::asked);
             } else if signal == Status::Failed && lane.budget_used < options.retry_limit {
                 lane.held = asked.map_or(options.retries.wait(lane.budget_used).or(lane.held), Wait::asked);
+                if asked.is_none() && options.retries.backs_off(lane.budget_used) {
+                    self.seen.note(Event::BackedOff);
+                }
                 lane.budget_used += 1;
             } else {
                 let (keep, retries) = (signal == Status::Dlq || options.dead_letters, lane.budget_used);
@@ -355,7 +404,7 @@ impl Model {
                     let nacks = || said.iter().filter(|i| i.status != Status::Completed && i.reason.is_some());
                     let own = nacks().find(|i| meant(&i.id).first() == Some(&at)).or_else(|| nacks().next());
                     let reason = own.and_then(|i| i.reason.clone()).unwrap_or_else(|| "Retries exhausted".to_owned());
-                    let letter = (at as i64, log.ids[at].clone(), reason, retries);
+                    let letter = log.letter(at, reason, retries);
                     self.letters.entry((partition, group.0)).or_default().push(letter);
                 }
                 (lane.budget_used, lane.held) = (0, None);

@@ -1,8 +1,9 @@
 //! The steps of a history and the options of its queue, and how they are drawn.
 
 use proptest::prelude::*;
+use serde_json::json;
 
-use super::model::Options;
+use super::model::{Headers, Options};
 use super::retries::Retries;
 use super::watched::{GROUPS, PARTITIONS};
 
@@ -11,6 +12,25 @@ pub enum Op {
     Push {
         partition: usize,
         ids: Vec<u8>,
+        /// See [`headers`].
+        headers: u8,
+    },
+    Schedule(Delay),
+    Cancel {
+        key: u8,
+        commits: bool,
+    },
+    /// Time passes until so many delayed messages are due.
+    Advance {
+        timers: usize,
+    },
+    /// One of the dead letters of a group on a partition is replayed.
+    Replay {
+        partition: usize,
+        group: usize,
+        nth: usize,
+        is_for_one: bool,
+        route: Route,
     },
     Pop {
         partition: usize,
@@ -61,6 +81,42 @@ pub enum Op {
         partition: usize,
         to: usize,
     },
+}
+
+/// A delayed push from SQL.
+#[derive(Clone, Copy, Debug)]
+pub struct Delay {
+    pub partition: usize,
+    pub id: u8,
+    pub key: Option<u8>,
+    /// The length of the delay, in the unit of `delays`.
+    pub periods: i32,
+    /// Whether it uses `deliverAt` instead of `delayMs`.
+    pub is_absolute: bool,
+    /// See [`headers`].
+    pub headers: u8,
+    pub commits: bool,
+}
+
+/// How a replay is requested.
+#[derive(Clone, Copy, Debug)]
+pub enum Route {
+    /// By the id of the dead letter, to this partition.
+    Letter {
+        to: usize,
+    },
+    /// By partition and transaction id. Where several dead letters share those, by the id of the dead letter.
+    Message,
+    Job,
+}
+
+/// No headers, one or several. `origin` tells the headers of messages with the same id apart.
+pub fn headers(kind: u8, origin: &str) -> Headers {
+    match kind {
+        0 => None,
+        1 => Some(json!({ "origin": origin })),
+        _ => Some(json!({ "origin": origin, "empty": "", "x.y_z-0": "\"quoted\" \\ \n é 🙂" })),
+    }
 }
 
 /// Where a seek goes.
@@ -114,8 +170,25 @@ pub fn op() -> impl Strategy<Value = Op> {
         1 => Just(Destination::End),
         3 => (0usize..30).prop_map(Destination::MessageOf),
     ];
+    let (key, commits) = (0u8..2, prop::bool::weighted(0.85));
+    let delay =
+        (partition.clone(), id(), prop::option::weighted(0.8, key.clone()), 0i32..3, any::<bool>(), 0u8..3, commits)
+            .prop_map(|(partition, id, key, periods, is_absolute, headers, commits)| {
+                Op::Schedule(Delay { partition, id, key, periods, is_absolute, headers, commits })
+            });
+    let route = prop_oneof![
+        5 => partition.clone().prop_map(|to| Route::Letter { to }),
+        2 => Just(Route::Message),
+        1 => Just(Route::Job),
+    ];
+    let replay = (partition.clone(), group.clone(), 0usize..4, prop::bool::weighted(0.7), route)
+        .prop_map(|(partition, group, nth, is_for_one, route)| Op::Replay { partition, group, nth, is_for_one, route });
     prop_oneof![
-        4 => (partition.clone(), ids).prop_map(|(partition, ids)| Op::Push { partition, ids }),
+        4 => (partition.clone(), ids, 0u8..3).prop_map(|(partition, ids, headers)| Op::Push { partition, ids, headers }),
+        3 => delay,
+        1 => (key, commits).prop_map(|(key, commits)| Op::Cancel { key, commits }),
+        1 => (1usize..3).prop_map(|timers| Op::Advance { timers }),
+        2 => replay,
         8 => (partition.clone(), group.clone(), 1usize..7).prop_map(|(partition, group, batch)| Op::Pop { partition, group, batch }),
         3 => (partition.clone(), group.clone(), 1usize..7, 1usize..5).prop_map(|(partition, group, batch, times)| Op::Crash { partition, group, batch, times }),
         1 => (partition.clone(), group.clone(), 2usize..4).prop_map(|(partition, group, times)| Op::Fail { partition, group, times }),

@@ -51,6 +51,16 @@ impl Retries {
         )
     }
 
+    /// A retry delay that doubles, and a `maxDeliveries` of 2.
+    pub fn all_set() -> Retries {
+        Retries { delay_ms: UNIT_MS, backoff: 2, delay_max_ms: 3 * UNIT_MS, max_deliveries: 2 }
+    }
+
+    /// Whether the wait after so many earlier failures is longer than `retryDelay`.
+    pub fn backs_off(self, failures_before: i32) -> bool {
+        self.delay_ms > 0 && self.backoff > 1 && failures_before > 0
+    }
+
     /// Adds them to the options of a `configure` request.
     pub fn add_to(self, options: &mut Value) {
         options["retryDelay"] = json!(self.delay_ms);

@@ -6,7 +6,7 @@ use proptest::prelude::*;
 use proptest::test_runner::TestCaseError;
 
 use super::model::{Model, Row};
-use crate::harness::{Client, Pop, Popped, TestBroker};
+use crate::harness::{Client, PATIENCE, Pop, Popped, TestBroker, comes_true};
 
 /// Partitions of the queue.
 pub const PARTITIONS: usize = 2;
@@ -36,13 +36,30 @@ impl<'a> Watched<'a> {
     /// Pops from the oldest message on, and delivers what the model says.
     pub async fn pop(&mut self, partition: usize, group: usize, batch: usize) -> Result<(), TestCaseError> {
         let pop = Pop::partition(&self.queue, &name(partition)).group(GROUPS[group]).all();
-        let popped = self.client.pop(&pop.batch(batch as i64).lease(3600)).await;
+        let pop = pop.batch(batch as i64).lease(3600);
         let expected = self.model.pop(partition, group, self.pops.len(), batch);
-        prop_assert_eq!(popped.ids(), expected, "delivered");
+        let mut popped = Popped::default();
+        // A pop finds nothing while the task that skips messages for other groups has locked the cursor, so it is then repeated.
+        comes_true(PATIENCE, async || {
+            popped = self.client.pop(&pop).await;
+            !popped.is_empty()
+                || !self.model.has_skips(partition, group)
+                || (expected.is_empty() && self.has_arrived(partition, group).await)
+        })
+        .await;
+        let delivered: Vec<_> = popped.messages.iter().map(|m| (m.transaction_id.clone(), m.headers.clone())).collect();
+        prop_assert_eq!(delivered, expected, "delivered");
         if !popped.is_empty() {
             self.pops.push((group, partition, popped));
         }
         Ok(())
+    }
+
+    /// Whether a cursor has the position and the lease that the model expects.
+    async fn has_arrived(&self, partition: usize, group: usize) -> bool {
+        let cursor = self.broker.db.find_cursor(&self.queue, &name(partition), GROUPS[group]).await;
+        let expected = self.model.rows().get(&(partition, group)).map(|row| (row.0, row.1));
+        cursor.map(|cursor| (cursor.committed, cursor.batch_end)) == expected
     }
 
     /// The cursor rows are those of the model.
