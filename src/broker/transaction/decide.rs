@@ -169,14 +169,20 @@ impl<'a> Decider<'a> {
         found: &Found,
         ack: CycleAck,
     ) -> StoreResult<Result<Option<PartEffect>, Verdict>> {
+        let (effect, by_position) = ack.effect(&found.row, found.delivered_from);
         // A partial ack keeps its lease, so only the position of its last message shows that it was already applied.
         if matches!(ack, CycleAck::Prefix(1..)) {
             let Some(items) = self.resolve(job, part, found)? else { return Ok(Ok(None)) };
-            if items.iter().any(|item| item.place == Place::BelowCursor) {
+            // An acknowledged message is not found below the cursor if its hash was purged, or if the batch has its id twice. So an ack
+            // that follows another one under the same lease must name exactly the message to which it moves the cursor.
+            let follows_another = found.delivered_from.is_none_or(|first| first <= found.row.committed);
+            let must_match = follows_another && part.items.iter().any(|item| item.transaction.is_some());
+            let to = effect.cursor(found.row.committed);
+            let expected = Place::Span { first: to, last: to };
+            if items.iter().any(|item| item.place == Place::BelowCursor || (must_match && item.place != expected)) {
                 return Ok(Err(Verdict::Refused(Refusal::Cycle(CycleRefusal::AckRepeated))));
             }
         }
-        let (effect, by_position) = ack.effect(&found.row, found.delivered_from);
         let CursorRow { group, queue, .. } = found.row;
         Ok(Ok(Some(PartEffect { group, queue, effect, items: Vec::new(), retry_count: 0, by_position })))
     }

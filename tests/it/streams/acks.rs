@@ -55,3 +55,24 @@ async fn a_partial_ack_does_not_count_what_retention_deleted_before_the_pop() {
     shard.commit(&broker, json!({ "ack": ack, "release_lease": false })).await;
     assert_eq!(broker.db.cursor("in", "p", GROUP).await.committed, 3);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_partial_ack_is_applied_once_if_its_id_is_reused_or_its_hash_is_purged() {
+    const PURGE_HASHES: &str = "WITH purged AS (UPDATE queen.log_partitions SET txns_start = last_offset + 1 WHERE name = 'purged' \
+        RETURNING id) DELETE FROM queen.log_txns WHERE partition_id IN (SELECT id FROM purged)";
+    let broker = TestBroker::start().await;
+    broker.configure("in", json!({ "dedupWindowSeconds": 0 })).await;
+    let query = register(&broker).await;
+    for (partition, last) in [("reused", "b"), ("purged", "e")] {
+        broker.push_ids("in", partition, ["a", "b", "c", "d"]).await;
+        broker.push_ids("in", partition, [last]).await;
+        broker.db.execute(PURGE_HASHES).await;
+        let popped = pop(&broker, partition).await;
+        let shard = Shard { query: query.clone(), partition: popped.partition_id, lease: popped.lease_id };
+        let two_up_to = |id: &str| json!({ "ack": { "leaseId": shard.lease, "transactionId": id, "count": 2 }, "release_lease": false });
+        shard.commit(&broker, two_up_to("b")).await;
+        assert_eq!(shard.cycle(&broker, two_up_to("b")).await["reason"], "already_committed", "{partition}");
+        shard.commit(&broker, two_up_to("d")).await;
+        assert_eq!(broker.db.cursor("in", partition, GROUP).await.committed, 3, "{partition}");
+    }
+}
