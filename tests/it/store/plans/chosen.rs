@@ -16,7 +16,7 @@ const SMALL: [&str; 8] =
     ["brokers", "label_subscriptions", "lifetime", "loop_leases", "meta", "removals", "staged_letters", "system_state"];
 
 /// What is right all the same: a piece of the statement, the fault, why.
-const ALLOWED: [(&str, &str, &str); 7] = [
+const ALLOWED: [(&str, &str, &str); 8] = [
     ("FROM pg_tables WHERE", "", "the catalog, once, at the start"),
     ("FROM queen.stats WHERE dead_letters > 0", "all of stats_dead_letters", "it has no other entries"),
     (
@@ -28,6 +28,11 @@ const ALLOWED: [(&str, &str, &str); 7] = [
     ("AS furthest_behind", "all of stats_most_pending", "the first entries are all that is read"),
     ("AS furthest_behind", "all of stats_oldest_pending", "the first entries are all that is read"),
     ("FROM queen.timers ORDER BY fire_at LIMIT 1", "all of timers_due", "the first entry is all that is read"),
+    (
+        "FROM queen.group_replays ORDER BY check_at LIMIT 1",
+        "all of group_replays_due",
+        "the first entry is all that is read",
+    ),
 ];
 
 /// What the load must have made the broker say: by a piece of the text. A statement that nobody sends proves nothing.
