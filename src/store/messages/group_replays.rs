@@ -70,16 +70,15 @@ macro_rules! skip_sql {
     };
 }
 
-// A message is checked again, at growing intervals and for ten minutes, while another group has yet to reach it. Of consecutive messages
-// for one group that applies only to the first, because a cursor passes all of them in one move. After that, a daily check only finds out
-// whether the message is still stored.
+// A message is checked again, at intervals that grow to a day, while another group has yet to reach it. Of consecutive messages for one
+// group that applies only to the first, because a cursor passes all of them in one move. The rest are checked daily, to find
+// groups that have gone back, and to find out whether the message is still stored.
 const CHECK: &str = concat!(
     "WITH due AS MATERIALIZED ( \
        SELECT ctid AS place, partition_id, log_offset, group_name, noted_at FROM queen.group_replays \
        WHERE check_at <= statement_timestamp() ORDER BY check_at LIMIT $1 FOR UPDATE SKIP LOCKED), \
      stored AS MATERIALIZED ( \
-       SELECT d.*, p.id, p.queue_id, p.log_start, p.last_offset, p.last_write_at, \
-         d.noted_at > statement_timestamp() - interval '10 minutes' AS is_recent \
+       SELECT d.*, p.id, p.queue_id, p.log_start, p.last_offset, p.last_write_at \
        FROM due d CROSS JOIN LATERAL (SELECT * FROM queen.log_partitions WHERE",
     newest!("id", "d.partition_id"),
     ") p WHERE p.log_start <= d.log_offset), \
@@ -88,14 +87,15 @@ const CHECK: &str = concat!(
          greatest(c.committed + 1, p.log_start) = p.log_offset AS has_arrived \
        FROM stored p CROSS JOIN LATERAL ",
     positions!(),
-    " c WHERE p.is_recent AND c.committed < p.log_offset \
+    " c WHERE c.committed < p.log_offset \
          AND (SELECT name FROM queen.consumer_groups WHERE id = c.group_id) <> p.group_name), \
      awaited AS MATERIALIZED ( \
        SELECT place FROM behind b WHERE has_arrived OR group_name IS DISTINCT FROM ( \
          SELECT group_name FROM queen.group_replays WHERE partition_id = b.partition_id AND log_offset = b.log_offset - 1)), \
      postponed AS ( \
        UPDATE queen.group_replays r SET check_at = statement_timestamp() + CASE WHEN r.ctid IN (SELECT place FROM awaited) \
-         THEN greatest((statement_timestamp() - r.noted_at) / 2, interval '200 milliseconds') ELSE interval '1 day' END \
+         THEN least(greatest((statement_timestamp() - r.noted_at) / 2, interval '200 milliseconds'), interval '1 day') \
+         ELSE interval '1 day' END \
        WHERE r.ctid = ANY (ARRAY(SELECT place FROM stored))), \
      deleted AS ( \
        DELETE FROM queen.group_replays WHERE ctid = ANY (ARRAY(SELECT place FROM due EXCEPT SELECT place FROM stored))) \

@@ -119,6 +119,14 @@ async fn a_replay_leaves_the_lag_of_idle_and_busy_groups_and_stays_skipped_after
     let again = broker.pop(&pop("idle").wait_ms(30_000)).await;
     assert_eq!(again.messages[0].headers, Some(json!({"queen-original-transaction-id": "order"})));
 
+    // A group reaches the message long after the replay, and does not pop again.
+    broker.post_json("/api/v1/consumer-groups/busy/queues/q/seek", &seek).await.expect(200);
+    let single = Pop::queue("q").group("busy").all().batch(1).auto_ack().wait_ms(30_000);
+    assert_eq!(broker.pop(&single).await.ids(), ["order"]);
+    broker.db.execute("UPDATE queen.group_replays SET noted_at = now() - interval '1 hour', check_at = now()").await;
+    let _late_checker = broker.another().await;
+    eventually(6 * PATIENCE, async || broker.db.cursor("q", "p", "busy").await.committed == 1).await;
+
     // The first check after retention has deleted the message forgets the replay.
     broker.db.execute("UPDATE queen.log_partitions SET log_start = 2").await;
     broker.db.execute("UPDATE queen.group_replays SET check_at = now()").await;
