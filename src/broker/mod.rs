@@ -143,7 +143,7 @@ impl Broker {
         for operation in timers {
             if let timers::Operation::Schedule { name, message, .. } = operation {
                 queues.push(&name.queue);
-                bytes += FRAME_BYTES + message.payload.len();
+                bytes += FRAME_BYTES + message.payload.len() + message.header_bytes();
             }
         }
         let count = queues.len();

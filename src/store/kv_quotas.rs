@@ -108,7 +108,7 @@ impl Store {
              FROM (SELECT ns, key, octet_length(value) AS bytes, coalesce(expires_at > statement_timestamp(), true) AS lives \
                FROM queen.kv WHERE (tenant, ns, key) > ($1, $2, $3) AND tenant <= $1 ORDER BY tenant, ns, key LIMIT $4) k";
         let timers = "SELECT count(*), count(*), coalesce(sum(bytes), 0), max(ARRAY[queue, key]) \
-             FROM (SELECT queue, key, octet_length(payload) AS bytes \
+             FROM (SELECT queue, key, octet_length(payload) + coalesce(octet_length(headers), 0) AS bytes \
                FROM queen.timers WHERE (tenant, queue, key) > ($1, $2, $3) AND tenant <= $1 ORDER BY tenant, queue, key LIMIT $4) t";
         let (kv_rows, kv_bytes) = self.count_in_steps(keys, tenant).await?;
         let (timer_rows, timer_bytes) = self.count_in_steps(timers, tenant).await?;

@@ -61,6 +61,16 @@ pub struct TimerMessage {
     pub deduplicates: bool,
 }
 
+impl TimerMessage {
+    /// Bytes of its headers.
+    pub fn header_bytes(&self) -> usize {
+        self.headers.as_ref().map_or(0, String::len)
+    }
+}
+
+/// A page of timers ends with the timer whose headers take the page's total above this many bytes.
+pub const PAGE_HEADER_BYTES_MAX: usize = 1 << 20;
+
 /// A pending timer.
 #[derive(Clone, Debug)]
 pub struct TimerRow {
@@ -336,7 +346,8 @@ impl Store {
         row.as_ref().map(timer_of).transpose().during("listing timers")
     }
 
-    /// Pending timers of a queue whose keys begin like this, by key, behind `after`, without payloads.
+    /// Pending timers of a queue whose keys begin like this, by key, behind `after`, without payloads. If their headers fill a page
+    /// ([`PAGE_HEADER_BYTES_MAX`]), only one more timer follows, which tells the caller that the page is not the last.
     pub async fn list_timers(
         &self,
         tenant: TenantId,
@@ -348,7 +359,11 @@ impl Store {
         let rows = sqlx::query(concat!(
             "SELECT ",
             columns!("''::bytea"),
-            "FROM queen.timers t WHERE tenant = $1 AND queue = $2 AND key > $3 AND key >= $5 AND key < $6 ORDER BY key LIMIT $4"
+            "FROM (SELECT *, \
+                 sum(octet_length(headers)) OVER (ORDER BY key ROWS BETWEEN UNBOUNDED PRECEDING AND 2 PRECEDING) AS header_bytes \
+               FROM (SELECT * FROM queen.timers \
+                 WHERE tenant = $1 AND queue = $2 AND key > $3 AND key >= $5 AND key < $6 ORDER BY key LIMIT $4) t) t \
+             WHERE coalesce(header_bytes, 0) <= $7 ORDER BY key"
         ))
         .bind(tenant.0)
         .bind(queue)
@@ -356,6 +371,7 @@ impl Store {
         .bind(limit)
         .bind(prefix)
         .bind(end_of(prefix))
+        .bind(PAGE_HEADER_BYTES_MAX as i64)
         .fetch_all(&self.pool)
         .timed("listing timers")
         .await?;

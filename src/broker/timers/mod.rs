@@ -25,6 +25,7 @@ use crate::broker::kv::share::PoolShare;
 use crate::broker::messages::encryption::Encryption;
 use crate::broker::push::Producer;
 use crate::ids::TenantId;
+use crate::store::timers::PAGE_HEADER_BYTES_MAX;
 pub use crate::store::timers::{TimerMessage, TimerName, TimerRow};
 use crate::store::{Store, StoreResult};
 
@@ -222,8 +223,16 @@ impl TimerList {
     ) -> BrokerResult<(Vec<TimerRow>, bool)> {
         let listing = self.store.list_timers(tenant, queue, prefix, after, limit as i64 + 1);
         let mut rows = self.read(tenant, queue, prefix, listing).await?;
-        let has_more = rows.len() > limit;
-        rows.truncate(limit);
+        let (mut kept, mut bytes) = (0, 0);
+        for row in rows.iter().take(limit) {
+            kept += 1;
+            bytes += row.message.header_bytes();
+            if bytes > PAGE_HEADER_BYTES_MAX {
+                break;
+            }
+        }
+        let has_more = rows.len() > kept;
+        rows.truncate(kept);
         Ok((rows, has_more))
     }
 

@@ -63,8 +63,7 @@ pub(super) fn plan<'a>(due: &'a [Due], config: &TimersConfig) -> Vec<Firing<'a>>
     for row in due {
         let timer = &row.1;
         let payload = payload_of(&timer.message);
-        let payload_bytes =
-            payload.as_ref().map_or(0, Vec::len) + timer.message.headers.as_ref().map_or(0, String::len);
+        let payload_bytes = payload.as_ref().map_or(0, Vec::len) + timer.message.header_bytes();
         bytes += payload_bytes;
         let mut firing =
             Firing { due: row, payload, messages: vec![(timer.message.message_id, timer.deliver_at)], next: None };

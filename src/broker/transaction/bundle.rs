@@ -281,7 +281,9 @@ impl Job {
         const RIDER_BYTES: usize = 64 << 10;
         let pushed: usize = self.pushes.iter().map(|part| part.packed.body.len()).sum();
         let timed = self.timers.iter().map(|operation| match operation {
-            timers::Operation::Schedule { message, .. } => message.payload.len().max(RIDER_BYTES),
+            timers::Operation::Schedule { message, .. } => {
+                (message.payload.len() + message.header_bytes()).max(RIDER_BYTES)
+            }
             timers::Operation::Cancel { .. } => RIDER_BYTES,
         });
         let cycle = self.cycle.as_ref().filter(|cycle| !cycle.changes.is_empty());

@@ -63,7 +63,7 @@ impl Store {
             Tallied::Timers => tallies!(
                 "queen.timers",
                 "queue",
-                "sum(octet_length(payload)) AS bytes, min(deliver_at) AS at, count(last_error) AS failing"
+                "sum(octet_length(payload) + coalesce(octet_length(headers), 0)) AS bytes, min(deliver_at) AS at, count(last_error) AS failing"
             ),
         };
         sqlx::query_as(statement)

@@ -54,3 +54,16 @@ async fn headers_come_with_every_message_of_a_timer_and_with_its_dead_letter() {
     eventually(PATIENCE, async || peek(&broker, "k").await["found"] == false).await;
     assert_eq!(broker.get("/api/v1/dlq?queue=q").await.expect(200).json()["messages"][0]["headers"], headers);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn large_headers_end_a_page_of_timers_early() {
+    let broker = TestBroker::start().await;
+    // Each control character takes six bytes of JSON, so the headers of 22 timers exceed 1 MiB.
+    let headers = json!({ "a": "\u{1}".repeat(8000) });
+    let timers: Vec<Value> = (10..40).map(|nth| with_headers(&format!("k{nth}"), 600_000, headers.clone())).collect();
+    call(&broker, &timers).await;
+    for (after, rows, next) in [("", 22, json!("k31")), ("k17", 22, Value::Null), ("k31", 8, Value::Null)] {
+        let page = broker.get(&format!("/api/v1/timers/q?after={after}")).await.expect(200).json();
+        assert_eq!((page["rows"].as_array().unwrap().len(), &page["nextAfter"]), (rows, &next), "after {after}");
+    }
+}
