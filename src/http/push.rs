@@ -162,7 +162,7 @@ pub async fn push(
     let cost = |parsed: &Body<'_>| parsed.items.len() * ITEM_BYTES;
     let (parsed, held) = decode_within(&state.memory, (Purpose::Request, held), &bytes, Body::parse, cost).await??;
     let items = parsed.items()?;
-    spans::link_pushed(items.iter().filter_map(|item| headers::value(item.headers?, spans::TRACEPARENT)));
+    link_traces(&items);
     let producer = Producer { tenant: caller.tenant, sub: credential.sub(), held: &held };
     let results = match state.broker.get() {
         _ if items.is_empty() => Vec::new(),
@@ -336,6 +336,11 @@ pub fn item_shape() -> Value {
                "traceId": text("Trace id to store with the message; used only in transactions"), "payload": {"description": "Any JSON value, stored exactly as sent"},
                "headers": headers_shape()}),
     )
+}
+
+/// Links the span of the current request to the `traceparent` headers of the messages that it pushes.
+pub(super) fn link_traces(items: &[PushItem<'_>]) {
+    spans::link_pushed(items.iter().filter_map(|item| headers::value(item.headers?, spans::TRACEPARENT)));
 }
 
 /// The `headers` field of a message.

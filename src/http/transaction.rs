@@ -93,6 +93,7 @@ pub async fn transact(
     if request.slots.is_empty() {
         return success(&request, &bundle, &Committed::default(), held);
     }
+    super::push::link_traces(&bundle.pushes);
     let producer = Producer { tenant: caller.tenant, sub: credential.sub(), held: &held };
     let done = match state.broker.get() {
         Some(broker) => broker.transact(&bundle, producer).await,

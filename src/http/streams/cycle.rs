@@ -62,6 +62,7 @@ async fn respond(state: &AppState, caller: Caller, sub: Option<&str>, body: Mess
             let acks: Vec<BundleAck> = request.ack.iter().map(|ack| bundle_ack(&request, ack)).collect();
             let (pushes, riders) = (request.pushes().collect(), Arc::default());
             let bundle = Bundle { pushes, acks: &acks, hints: &[], riders: &riders, cycle: Some(&cycle) };
+            crate::http::push::link_traces(&bundle.pushes);
             let done = broker.cycle(&bundle, Producer { tenant: caller.tenant, sub, held: &held }).await?;
             done.map(|committed| render(&request, &bundle.pushes, &committed))
         }

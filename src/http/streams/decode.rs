@@ -8,6 +8,7 @@ use serde::{Deserialize, Deserializer};
 use serde_json::value::RawValue;
 
 use crate::broker::ack::resolve::decision::AckStatus;
+use crate::broker::messages::headers::Headers;
 use crate::broker::push::PushItem;
 use crate::broker::streams::cycle::{CycleAck, CycleRefusal, StateValue};
 use crate::http::error::ApiError;
@@ -76,6 +77,10 @@ struct SinkItem<'a> {
     payload: Option<&'a RawValue>,
     #[serde(borrow, default, deserialize_with = "present")]
     data: Option<&'a RawValue>,
+    #[serde(borrow)]
+    headers: Option<&'a RawValue>,
+    #[serde(skip)]
+    checked_headers: Option<Headers>,
 }
 
 impl SinkItem<'_> {
@@ -89,7 +94,7 @@ impl SinkItem<'_> {
                 .into_iter()
                 .find_map(|id| given(id.as_ref())),
             trace_id: None,
-            headers: None,
+            headers: self.checked_headers.as_ref().map(Headers::as_str),
             payload: self.payload.or(self.data).map_or("{}", RawValue::get).as_bytes(),
         })
     }
@@ -236,12 +241,14 @@ pub fn decode(body: &[u8]) -> Result<Request<'_>, ApiError> {
         operations: objects(body.state_ops, "state_ops")?,
         items: objects(body.push_items, "push_items")?,
     };
-    for (nth, item) in request.items.iter().enumerate() {
+    for (nth, item) in request.items.iter_mut().enumerate() {
         let Some(push) = item.push() else { continue };
         let id = push.transaction_id.unwrap_or_default();
         for (field, text) in [("queue", push.queue), ("partition", push.partition), ("transactionId", id)] {
             check_name(format_args!("push_items[{nth}].{field}"), text)?;
         }
+        let headers = item.headers.map_or(Ok(None), |raw| Headers::parse(raw.get()));
+        item.checked_headers = headers.map_err(|error| ApiError::BadRequest(format!("push_items[{nth}].{error}")))?;
     }
     // The batch will be delivered again, so keeping its results would count it twice.
     if request.ack.as_ref().is_some_and(|ack| ack.kind == CycleAck::Nack) {

@@ -36,7 +36,8 @@ pub fn cycle() -> Value {
     let item = object(
         &["queue"],
         json!({"queue": text("Queue of the output message"), "partition": text("Partition of the output message; default `Default`"),
-               "payload": {"description": "Any JSON value"}, "transactionId": text("Deduplication key")}),
+               "payload": {"description": "Any JSON value"}, "transactionId": text("Deduplication key"),
+               "headers": crate::http::push::headers_shape()}),
     );
     let ack = object(
         &["leaseId"],

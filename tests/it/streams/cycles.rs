@@ -40,6 +40,9 @@ async fn a_rejected_cycle_leaves_nothing_behind() {
     for (field, value) in [("state_ops", json!({})), ("push_items", json!([1])), ("ack", json!({ "count": -1 }))] {
         broker.post_json("/streams/v1/cycle", &shard.body(json!({ field: value }))).await.expect_refusal(&[field]);
     }
+    let forged =
+        shard.body(json!({ "push_items": [{ "queue": "out", "partition": "p", "headers": { "queen-a": "" } }] }));
+    broker.post_json("/streams/v1/cycle", &forged).await.expect_refusal(&["push_items[0].headers.queen-a"]);
     assert_eq!(shard.state(&broker, json!({})).await, json!([]));
     assert_eq!(broker.db.last_offset("out", "p").await, None);
 
@@ -71,7 +74,7 @@ async fn state_is_filtered_and_output_is_deduplicated() {
     let mut operations: Vec<Value> = rows.iter().rev().map(|(key, value)| upsert(key, value.clone())).collect();
     operations.splice(0..0, [delete("ab"), upsert("ab", json!(0)), upsert("gone", json!(0)), delete("gone")]);
     broker.push_ids("out", "p", ["old"]).await;
-    let item = |id: &str| json!({ "queue": "out", "partition": "p", "transactionId": id, "data": id });
+    let item = |id: &str| json!({ "queue": "out", "partition": "p", "transactionId": id, "data": id, "headers": { "id": id } });
     let items = json!([item("old"), { "queue": "" }, item("new"), { "queue": "out", "partition": "p", "transaction_id": "new" }, { "queue": "out", "partition": "p", "messageId": "new" }]);
     let done = shard.commit(&broker, json!({ "state_ops": operations, "push_items": items })).await;
     assert_eq!(
@@ -80,7 +83,9 @@ async fn state_is_filtered_and_output_is_deduplicated() {
     );
     let statuses: Vec<_> = done["push_results"].as_array().unwrap().iter().map(|result| &result["status"]).collect();
     assert_eq!(statuses, ["duplicate", "queued", "duplicate", "duplicate"]);
-    assert_eq!(broker.pop(&Pop::queue("out").group("g").all().batch(10)).await.ids(), ["old", "new"]);
+    let stored = broker.pop(&Pop::queue("out").group("g").all().batch(10)).await;
+    assert_eq!(stored.ids(), ["old", "new"]);
+    assert_eq!(stored.messages[1].headers, Some(json!({ "id": "new" })));
     assert!(broker.db.cursor("in", "p", GROUP).await.leased, "a cycle without an ack leaves the cursor alone");
 
     for (filter, expected) in [
