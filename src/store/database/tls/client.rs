@@ -69,6 +69,16 @@ impl Pem {
         !matches!(self, Pem::File(path) if !path.exists())
     }
 
+    /// Whether every certificate has a type of key, such as P-521, whose signatures the broker cannot verify.
+    pub(super) fn has_only_unsupported_keys(&self) -> bool {
+        let algorithms = ring::default_provider().signature_verification_algorithms.all;
+        let is_unsupported = |root: Certificate| {
+            algorithms.iter().all(|algorithm| algorithm.public_key_alg_id().as_ref() != root.key_algorithm)
+        };
+        self.certificates("sslrootcert")
+            .is_ok_and(|roots| roots.iter().all(|der| Certificate::parse(der).is_some_and(is_unsupported)))
+    }
+
     fn error(&self, keyword: &str, problem: impl Into<String>) -> SettingError {
         match self {
             Pem::File(path) => SettingError::new(format!("the {keyword} file {}", path.display()), problem),

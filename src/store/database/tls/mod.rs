@@ -258,7 +258,7 @@ fn authorities(parameters: &Parameters, mode: Mode, variable: Option<String>, re
         }
         return Some(Authorities::PublicAnd(Pem::Text(pem)));
     }
-    match named {
+    let authorities = match named {
         Some("system") => Some(Authorities::System),
         Some(named) if parameters.source == Source::Generated => Some(Authorities::PublicAnd(Pem::new(named))),
         // As in libpq, a root certificate is used in every mode if its file exists.
@@ -271,7 +271,13 @@ fn authorities(parameters: &Parameters, mode: Mode, variable: Option<String>, re
             Some(path) => Some(Authorities::Only(Pem::File(path))),
             None => must_verify.then_some(Authorities::Public),
         },
+    };
+    // psql can verify such a certificate, and the mode does not ask for verification, so the broker must still start.
+    if !must_verify && matches!(&authorities, Some(Authorities::Only(pem)) if pem.has_only_unsupported_keys()) {
+        tracing::warn!("the root certificate has an unsupported type of key, so the server is NOT VERIFIED");
+        return None;
     }
+    authorities
 }
 
 /// The files and directories that hold certificate revocation lists.

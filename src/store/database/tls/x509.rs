@@ -94,7 +94,7 @@ pub(super) struct Certificate<'a> {
     pub(super) subject: &'a [u8],
     /// The public key with its algorithm (`SubjectPublicKeyInfo`).
     pub(super) key_info: &'a [u8],
-    key_algorithm: &'a [u8],
+    pub(super) key_algorithm: &'a [u8],
     key: &'a [u8],
     serial: &'a [u8],
     validity: (i64, i64),

@@ -31,7 +31,7 @@ async fn complete(broker: &TestBroker, group: &str, popped: &Popped) {
     match group {
         "auto" => {}
         "sql" => {
-            drop(sqlx::query("SELECT queen.ack($1)").bind(&popped.lease_id).execute(&broker.db.pool).await.unwrap())
+            sqlx::query("SELECT queen.ack($1)").bind(&popped.lease_id).execute(&broker.db.pool).await.unwrap();
         }
         "slow" => {
             for message in &popped.messages {

@@ -37,6 +37,9 @@ cat intermediate.crt >>chained.crt
 sign forged server db.test member
 cat member.crt >>forged.crt
 openssl req -new -x509 -days 2 -key server.key -subj /CN=db.test -out self-signed.crt
+openssl ecparam -name secp521r1 -genkey -noout -out large-root.key
+openssl req -new -x509 -days 2 -key large-root.key -subj /CN=large-root -out large-root.crt
+sign large-curve server 127.0.0.1 large-root
 
 revoke empty root
 revoke revoked root modern

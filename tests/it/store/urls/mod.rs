@@ -133,7 +133,7 @@ async fn a_connection_string_has_the_same_outcome_as_with_psql() {
         match line.strip_prefix('[').and_then(|line| line.strip_suffix(']')) {
             Some(change) => match change.split_once('=') {
                 Some((setting, value)) => stand.set(setting, value).await,
-                None => stand.set("ssl_cert_file", &stand.file(&format!("{change}.crt"))).await,
+                None => stand.set("ssl_cert_file", &stand.file(format!("{change}.crt"))).await,
             },
             // Some containers have no IPv6 loopback address.
             None if line.contains("$IPV6") && !stand.has_ipv6() => eprintln!("skipped without IPv6: {line}"),
