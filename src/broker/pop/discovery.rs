@@ -202,7 +202,7 @@ impl Discovery {
             }
             for feed in &self.inner.feeds {
                 match self.inner.groups.subscribed_to_label(&feed.labels, &feed.group) {
-                    // Whoever waits beside something: its wake-up was lost.
+                    // A pop that waits although messages are ready has lost its wake-up.
                     Some(_) => feed.pass_on(),
                     // A waiting pop writes the subscription again: it is due for renewal, or may have been deleted.
                     None => feed.wake_one(),
@@ -218,7 +218,7 @@ impl Discovery {
         Ok(())
     }
 
-    /// Forgets feeds that nobody has used for a while.
+    /// Forgets feeds that no pop has used for a while.
     pub fn trim_idle(&self) {
         self.trim(FEED_IDLE);
     }

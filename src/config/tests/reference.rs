@@ -64,6 +64,11 @@ const OTHER_VARIABLES: &[(&[&str], &str)] = &[
         &["PGSSLMODE", "PGSSLROOTCERT", "PGSSLCERT", "PGSSLKEY"],
         "The PostgreSQL driver uses these standard variables for TLS options that `--database-url` leaves out.",
     ),
+    (&["PGSERVICEFILE", "PGSYSCONFDIR"], "Where to find the [connection service file](connecting.md), as in psql."),
+    (
+        &["SSL_CERT_FILE", "SSL_CERT_DIR"],
+        "The certificate authorities that the broker trusts with `sslrootcert=system`.",
+    ),
     (
         &["PATH"],
         "The broker searches these directories for the PostgreSQL programs if they are not in a usual location.",

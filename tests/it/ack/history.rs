@@ -252,7 +252,7 @@ impl<'a> Run<'a> {
             }
             let ids = self.pops[pop].2.ids();
             let mut say = |id: &str, status, delay_ms| {
-                let reason = (said.len() % 3 == 0).then(|| format!("reason {}", said.len()));
+                let reason = (said.len().is_multiple_of(3)).then(|| format!("reason {}", said.len()));
                 said.push(Said { partition, id: id.to_owned(), claim, status, reason, delay_ms });
             };
             for pick in picks {
