@@ -87,7 +87,7 @@ impl Fields {
     }
 
     /// A string within the limits of a name; an empty one counts as absent.
-    fn name(&self, field: &str) -> Result<Option<&str>, ApiError> {
+    fn name_in(&self, field: &str) -> Result<Option<&str>, ApiError> {
         let text = self.typed(field, "a string", Value::as_str)?.filter(|text| !text.is_empty());
         text.map(|text| check_name(field, text).map(|()| text)).transpose()
     }
@@ -124,12 +124,12 @@ fn bad_request(body: Value) -> Response {
 pub async fn register(State(state): State<AppState>, caller: Caller, body: CommandBody) -> Result<Response, ApiError> {
     let fields = Fields(object(&body)?);
     let (Some(name), Some(source_queue), Some(config_hash)) =
-        (fields.name("name")?, fields.name("source_queue")?, fields.name("config_hash")?)
+        (fields.name_in("name")?, fields.name_in("source_queue")?, fields.name_in("config_hash")?)
     else {
         return Ok(bad_request(json!({"success": false, "error": "name, source_queue and config_hash are required"})));
     };
     let reset = fields.typed("reset", "a boolean", Value::as_bool)?.unwrap_or(false);
-    let query = Registration { name, source_queue, sink_queue: fields.name("sink_queue")?, config_hash, reset };
+    let query = Registration { name, source_queue, sink_queue: fields.name_in("sink_queue")?, config_hash, reset };
     let denied =
         |why: &str| told("forbidden", StatusCode::FORBIDDEN, json!({"success": false, "denied": true, "error": why}));
     let (id, fresh, reset) = match state.broker()?.streams().register(caller.tenant, query).await? {
@@ -159,7 +159,7 @@ pub async fn register(State(state): State<AppState>, caller: Caller, body: Comma
 /// `POST /streams/v1/state/get`. The protocol ignores `keys` and `ripe_at_or_before` if they have the wrong type.
 pub async fn get_state(State(state): State<AppState>, caller: Caller, body: CommandBody) -> Result<Response, ApiError> {
     let fields = Fields(object(&body)?);
-    let (Some(query), Some(partition)) = (fields.name("query_id")?, fields.name("partition_id")?) else {
+    let (Some(query), Some(partition)) = (fields.name_in("query_id")?, fields.name_in("partition_id")?) else {
         return Ok(bad_request(
             json!({"success": false, "error": "query_id and partition_id are required", "rows": []}),
         ));
@@ -198,7 +198,7 @@ pub async fn get_state(State(state): State<AppState>, caller: Caller, body: Comm
 /// `POST /streams/v1/claim`. It never returns 404, which clients take to mean that the broker lacks the route.
 pub async fn claim(State(state): State<AppState>, caller: Caller, body: CommandBody) -> Result<Response, ApiError> {
     let fields = Fields(object(&body)?);
-    let query = fields.name("query_id")?.ok_or_else(|| ApiError::BadRequest("query_id is required".into()))?;
+    let query = fields.name_in("query_id")?.ok_or_else(|| ApiError::BadRequest("query_id is required".into()))?;
     let mut named = fields.texts("partition_ids")?;
     if named.len() > PARTITIONS_MAX {
         return Err(ApiError::BadRequest(format!("partition_ids has more than {PARTITIONS_MAX} entries")));
@@ -211,7 +211,7 @@ pub async fn claim(State(state): State<AppState>, caller: Caller, body: CommandB
     let request = ClaimRequest {
         query: query_of(query),
         partitions: &partitions,
-        group: fields.name("consumer_group")?,
+        group: fields.name_in("consumer_group")?,
         seconds,
     };
     let Some(claim) = broker.streams().claim(caller.tenant, request).await? else {
@@ -234,8 +234,8 @@ pub async fn partitions(
     body: CommandBody,
 ) -> Result<Response, ApiError> {
     let fields = Fields(object(&body)?);
-    let query = fields.name("query_id")?.ok_or_else(|| ApiError::BadRequest("query_id is required".into()))?;
-    let after = fields.name("after")?.map_or(Ok(Uuid::nil()), Uuid::try_parse);
+    let query = fields.name_in("query_id")?.ok_or_else(|| ApiError::BadRequest("query_id is required".into()))?;
+    let after = fields.name_in("after")?.map_or(Ok(Uuid::nil()), Uuid::try_parse);
     let after =
         after.map_err(|_| ApiError::BadRequest("after must be the value of next from the previous page".into()))?;
     let limit = fields.number("limit")?.filter(|limit| *limit >= 1.0);

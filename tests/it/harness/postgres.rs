@@ -159,7 +159,9 @@ impl Database {
 
     /// Its URL by way of another address.
     pub fn url_at(&self, address: SocketAddr) -> String {
-        as_role(&Server::of_this_run().url_at(&self.name, address), unusual::BROKER_ROLE)
+        let url = Server::of_this_run().url_at(&self.name, address);
+        // A test's own server has no separate role for brokers.
+        if self.url == self.own_url { url } else { as_role(&url, unusual::BROKER_ROLE) }
     }
 
     /// Ends every connection to it. A connection reports what it has read at the latest when it ends.
