@@ -92,7 +92,7 @@ impl Fields {
         text.map(|text| check_name(field, text).map(|()| text)).transpose()
     }
 
-    fn number(&self, field: &str) -> Result<Option<f64>, ApiError> {
+    fn number_in(&self, field: &str) -> Result<Option<f64>, ApiError> {
         self.typed(field, "a number", Value::as_f64)
     }
 
@@ -205,7 +205,8 @@ pub async fn claim(State(state): State<AppState>, caller: Caller, body: CommandB
     }
     let mut seen = HashSet::new();
     named.retain(|text| seen.insert(Uuid::try_parse(text).map_err(|_| *text)));
-    let seconds = fields.number("lease_seconds")?.unwrap_or(LEASE_SECONDS_DEFAULT).clamp(1.0, LEASE_SECONDS_MAX) as i64;
+    let seconds =
+        fields.number_in("lease_seconds")?.unwrap_or(LEASE_SECONDS_DEFAULT).clamp(1.0, LEASE_SECONDS_MAX) as i64;
     let broker = state.broker()?;
     let partitions: Vec<PartitionId> = named.iter().filter_map(|text| partition_of(broker, text)).collect();
     let request = ClaimRequest {
@@ -238,9 +239,9 @@ pub async fn partitions(
     let after = fields.name_in("after")?.map_or(Ok(Uuid::nil()), Uuid::try_parse);
     let after =
         after.map_err(|_| ApiError::BadRequest("after must be the value of next from the previous page".into()))?;
-    let limit = fields.number("limit")?.filter(|limit| *limit >= 1.0);
+    let limit = fields.number_in("limit")?.filter(|limit| *limit >= 1.0);
     let limit = limit.map_or(PARTITIONS_MAX, |limit| PARTITIONS_MAX.min(limit as usize));
-    let (streams, untouched_ms) = (state.broker()?.streams(), fields.number("untouched_for_ms")?);
+    let (streams, untouched_ms) = (state.broker()?.streams(), fields.number_in("untouched_for_ms")?);
     let (shards, has_more) = streams.partitions(caller.tenant, query_of(query), after, untouched_ms, limit).await?;
     let head = json!({"success": true, "partitions": [], "next": shards.last().filter(|_| has_more).map(|shard| shard.wire_id)});
     let rows = shards.into_iter().map(|shard| {

@@ -260,7 +260,7 @@ async fn bad_values_raise_an_error_that_names_the_field() {
         (json!({ "headers": { "a": "é".repeat(4096) } }), "options.headers"),
         (json!({ "headers": many }), "options.headers"),
     ] {
-        let told = refusal(&mut app, &format!("SELECT queen.push('q', 'p', '1', options => '{options}')")).await;
+        let told = refusal(&mut app, &format!("SELECT queen.push('q', 'p', '1', options => $${options}$$)")).await;
         assert!(told.starts_with(&format!("22023 {field}")), "{options}: {told}");
     }
     let later = r#"options => '{"delayMs": 1}'"#;
