@@ -178,7 +178,11 @@ async fn no_route_answers_hostile_values_with_a_server_error() {
             let method = Method::from_bytes(route.method.name().as_bytes()).unwrap();
             let sent = (method != Method::GET).then(|| body(&mut random, &texts));
             let shown = sent.as_ref().map(|bytes| String::from_utf8_lossy(bytes).chars().take(400).collect::<String>());
-            let reply = broker.try_send(method.clone(), &target, sent.map(Into::into)).await;
+            let mut reply = broker.try_send(method.clone(), &target, sent.clone().map(Into::into)).await;
+            if reply.is_err() {
+                // The broker closes a connection if it responds before an unneeded body has arrived, which can race with the client.
+                reply = broker.try_send(method.clone(), &target, sent.map(Into::into)).await;
+            }
             match reply {
                 Ok(reply) if reply.status < 500 => {}
                 Ok(reply) => {
