@@ -1,7 +1,7 @@
 //! Timers: messages that are to be stored later.
 //!
 //! Who schedules or cancels has the name locked (`kv.rs`), and then the row. A broker that fires a timer locks its row last, so
-//! others wait for it only for the length of a commit. A timer keeps its row for as long as it is pending: whoever waited for
+//! others wait for it only for the length of a commit. A timer keeps its row for as long as it is pending: a session that waited for
 //! a row that is deleted and made anew finds none.
 
 use std::collections::HashSet;

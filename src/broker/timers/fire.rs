@@ -1,7 +1,7 @@
 //! Stores the messages of timers that are due, through the one writer of messages.
 //!
 //! A pass looks for what is due without keeping it, and stores it in one transaction, which takes the timers out last and omits those
-//! that another broker has fired, or a client has rescheduled or cancelled, in the meantime. Nobody owns a timer, so nothing is to be given up when
+//! that another broker has fired, or a client has rescheduled or cancelled, in the meantime. No broker owns a timer, so no lock must be released when
 //! a broker dies.
 //!
 //! Only messages that were given a transaction id in `queen.push` are deduplicated. For all others, nothing that a partition already

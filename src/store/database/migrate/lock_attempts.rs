@@ -2,7 +2,7 @@
 //!
 //! While a migration waits for a lock, every later statement on that table waits behind it. Behind a long transaction, such as a
 //! `pg_dump`, waiting is useless, so attempts are short and the pauses between them grow. If only short transactions or autovacuum
-//! are in the way, the attempts grow too: overlapping transactions never leave a gap, and autovacuum gives way only to a waiter that
+//! are in the way, the attempts grow too: overlapping transactions never leave a gap, and autovacuum is cancelled only by a session that
 //! stays for `deadlock_timeout`.
 
 use std::time::Duration;
