@@ -106,6 +106,7 @@ impl App {
     /// Starts a broker that ends with `shutdown`. A database that cannot be used now does not keep it from serving: it finishes
     /// booting when that has passed. A wrong database does.
     pub async fn start_with(config: Config, shutdown: Shutdown) -> Result<App, StartError> {
+        http::routes::install();
         let metrics = install_metrics()?;
         let pools = open_pools(&config)?;
         let supervisor = Supervisor::new(&shutdown);
@@ -169,7 +170,7 @@ impl App {
             drain_max: Duration::from_millis(config.http.drain_ms_max),
             shutdown: shutdown.clone(),
         };
-        let server = tokio::spawn(http::connection::server::serve(listener, state.into()));
+        let server = http::connection::server::spawn(listener, state.into());
         Ok(App { address: local, is_encrypted, shutdown, supervisor, server, pools, broker, failure })
     }
 

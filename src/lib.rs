@@ -4,19 +4,32 @@
 //! main -> app -> http -> broker -> store -> PostgreSQL
 //!                  \________\________\____-> ids, metrics, config   (leaves: they import no layer)
 //! ```
+//!
+//! This crate holds the modules that do no work per message. All others are in the crate whose root is `core.rs`.
+
+pub use regent_core::*;
 
 pub mod app;
-pub mod broker;
 pub mod cli;
-pub mod config;
 pub mod embedded;
-pub mod http;
-pub mod ids;
-pub mod metrics;
-pub mod output;
-pub mod process;
-pub mod shutdown;
-pub mod spans;
-pub mod store;
-pub mod supervisor;
 pub mod telemetry;
+
+/// The HTTP layer of the core, with the routes for operators added.
+pub mod http {
+    pub use regent_core::http::*;
+
+    pub mod admin;
+    pub mod console;
+    pub mod inspect;
+    pub mod server;
+
+    /// The route declarations of the core, with the complete table of routes and the document that describes them.
+    pub mod routes {
+        pub use regent_core::http::routes::*;
+
+        pub mod openapi;
+        mod table;
+
+        pub use table::{all, install};
+    }
+}

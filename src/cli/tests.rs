@@ -5,7 +5,10 @@ use clap::Arg;
 use super::manual::{about, descendants, description, own_arguments, syntax, usage};
 use super::output::EXIT_CODES;
 use super::*;
-use crate::config::tests::reference::{assert_current, markdown};
+use pages::{assert_current, markdown};
+
+#[path = "../config/tests/pages.rs"]
+mod pages;
 
 const INTRODUCTION: &str = "\
 `regent` is a single program. `regent serve`, or `regent` with no command, runs the broker. Most other commands are clients

@@ -44,7 +44,7 @@ Examples:
   JWT_SECRET=... regent serve --host 0.0.0.0 --jwt-enabled";
 
 /// The parser and help of `regent serve`.
-pub(crate) fn serve_command() -> Command {
+pub fn serve_command() -> Command {
     let help = |name: &'static str, action| Arg::new(name).long(name).action(action).help_heading(None::<&str>);
     environment::command(&Config::command())
         .mut_args(|arg| {

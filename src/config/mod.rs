@@ -23,7 +23,7 @@ mod state;
 mod statistics;
 mod streams;
 #[cfg(test)]
-pub(crate) mod tests;
+mod tests;
 mod tls;
 mod traces;
 mod transaction;
@@ -39,7 +39,7 @@ pub use authentication::{ALGORITHMS, AuthenticationConfig, PayloadReaders};
 pub use autopilot::{AutopilotConfig, PopAutopilot};
 pub use environment::Environment;
 pub use fusion::FusionConfig;
-pub(crate) use help::serve_command;
+pub use help::serve_command;
 pub use http::HttpConfig;
 pub use limits::LimitsConfig;
 pub use log::LogConfig;

@@ -1,7 +1,8 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
 mod authentication;
-pub(crate) mod reference;
+mod pages;
+mod reference;
 
 use super::*;
 

@@ -97,7 +97,7 @@ pub(super) fn kind(error: &BrokerError) -> &'static str {
 }
 
 /// A refusal or failure with a body of its own.
-pub(super) fn told(kind: &'static str, status: StatusCode, body: Value) -> Response {
+pub fn told(kind: &'static str, status: StatusCode, body: Value) -> Response {
     count(kind);
     (status, Json(body)).into_response()
 }

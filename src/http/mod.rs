@@ -1,12 +1,9 @@
 //! Decode, call the broker, encode. No pool, no SQL, no policy.
 
 pub mod ack;
-pub mod admin;
 pub mod authentication;
 pub mod connection;
-pub mod console;
 pub mod error;
-pub mod inspect;
 pub mod json;
 pub mod kv;
 pub mod lease;
@@ -14,7 +11,6 @@ pub mod pop;
 pub mod push;
 pub mod request;
 pub mod routes;
-pub mod server;
 pub mod state;
 pub mod streams;
 pub mod throttle;

@@ -4,10 +4,8 @@ use std::path::Path;
 
 use clap::{Arg, CommandFactory};
 
+use super::pages::{assert_current, markdown};
 use crate::config::{Config, environment, help};
-
-/// The command that rewrites both generated pages.
-const UPDATE: &str = "REGENT_UPDATE_DOCS=1 cargo test --workspace --lib reference";
 
 const INTRODUCTION: &str = "\
 This page lists every setting of the broker (`regent serve`). `regent serve --help` shows the most common ones, which are
@@ -87,34 +85,6 @@ const OTHER_VARIABLES: &[(&[&str], &str)] = &[
     ),
 ];
 
-/// Compares a generated page with the committed one. With `REGENT_UPDATE_DOCS=1`, writes the page instead.
-pub(crate) fn assert_current(path: &str, title: &str, body: &str) {
-    let page = format!("<!-- Generated from the source code. Do not edit; run `make docs`. -->\n\n# {title}\n\n{body}");
-    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join(path);
-    if std::env::var_os("REGENT_UPDATE_DOCS").is_some_and(|value| value == "1") {
-        std::fs::write(&file, &page).unwrap();
-    }
-    let committed = std::fs::read_to_string(&file).unwrap_or_default();
-    let difference = page.lines().zip(committed.lines()).find(|(generated, committed)| generated != committed);
-    assert!(
-        page == committed,
-        "{path} does not match the code. Regenerate it with `make docs`, or:\n    {UPDATE}\n\
-         First difference (generated, committed): {difference:#?}"
-    );
-}
-
-/// A help text as Markdown: flags become code, and characters that would be markup are escaped.
-pub(crate) fn markdown(help: &str) -> String {
-    let word = |word: &str| {
-        let flag = word.trim_start_matches('(').trim_end_matches([',', '.', ';', ':', ')']);
-        if flag.starts_with("--") {
-            return word.replacen(flag, &format!("`{flag}`"), 1);
-        }
-        ['\\', '|', '*', '<'].iter().fold(word.to_owned(), |word, markup| word.replace(*markup, &format!("\\{markup}")))
-    };
-    help.split(' ').map(word).collect::<Vec<_>>().join(" ")
-}
-
 fn code_list<'a>(names: impl IntoIterator<Item = &'a str>) -> String {
     names.into_iter().map(|name| format!("`{name}`")).collect::<Vec<_>>().join(", ")
 }
@@ -175,7 +145,7 @@ fn the_configuration_reference_is_current() {
 
 #[test]
 fn variables_that_the_code_reads_directly_are_documented() {
-    let (mut paths, mut read) = (vec![Path::new(env!("CARGO_MANIFEST_DIR")).join("src")], Vec::new());
+    let (mut paths, mut read) = (vec![Path::new(env!("CARGO_MANIFEST_DIR")).to_owned()], Vec::new());
     while let Some(path) = paths.pop() {
         if path.file_stem().is_some_and(|name| name == "tests") {
             continue;

@@ -16,6 +16,7 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use socket2::{SockRef, TcpKeepalive};
 use tokio::net::{TcpListener, TcpStream};
+use tokio::task::JoinHandle;
 use tokio_rustls::server::TlsStream;
 use tokio_util::either::Either;
 use tokio_util::sync::CancellationToken;
@@ -39,8 +40,13 @@ const NEXT_REQUEST_MAX: Duration = Duration::from_millis(20);
 /// The same for the first request: who has just connected is about to send it.
 const FIRST_REQUEST_MAX: Duration = Duration::from_secs(1);
 
+/// Starts the server. Its task ends when the last connection has ended after a shutdown.
+pub fn spawn(listener: TcpListener, state: AppState) -> JoinHandle<()> {
+    tokio::spawn(serve(listener, state))
+}
+
 /// Serves until the shutdown begins; returns when the last connection has ended. Those that go on for too long are cut.
-pub async fn serve(listener: TcpListener, state: AppState) {
+async fn serve(listener: TcpListener, state: AppState) {
     // Made once: connections share the route tables.
     let [from_elsewhere, from_here] =
         [false, true].map(|local| crate::http::router(state.clone(), local).with_state(()));

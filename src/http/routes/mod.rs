@@ -1,11 +1,12 @@
-//! How a route is declared, and the table of all of them.
+//! How a route is declared, and the routes of the core. `table.rs` lists the others.
 //!
 //! A route is declared once, beside its handler: method, path, who may call it, what it may see, what it reads and answers. The
 //! router, `/openapi.json` and the metrics by route are made from that.
 
-pub mod openapi;
 pub mod parameters;
 pub mod shapes;
+
+use std::sync::OnceLock;
 
 use axum::Router;
 use axum::extract::Request;
@@ -15,22 +16,18 @@ use axum::routing::{MethodFilter, on};
 use futures_util::future::BoxFuture;
 use serde_json::Value;
 
-use super::admin::{dead_letters, groups, letter_jobs, maintenance, queues, state_switches};
+use super::authentication::Guard;
+use super::authentication::refusal::Refusal;
 use super::error::no_such_route;
-use super::inspect::{
-    analytics, changed_partitions, fetch, groups as listed_groups, messages, partitions, resources, retention, search,
-    status, tail, traces, workload,
-};
 use super::request::answer::charge;
 use super::request::audited::audit;
-use super::server::{brokers, doctor, health, identity, metrics, system};
 use super::state::AppState;
-use super::{ack, console, kv, lease, pop, push, timers, transaction};
+use super::{ack, kv, lease, pop, push, timers, transaction};
 use crate::broker::limits::Charge;
 use parameters::Parameter;
 
-/// The routes of each module that has some.
-const TABLE: &[&[Route]] = &[
+/// The routes of this crate, by module. A `const` would compile their handlers in every crate that uses it.
+pub static CORE: &[&[Route]] = &[
     push::ROUTES,
     pop::ROUTES,
     ack::ROUTES,
@@ -40,54 +37,24 @@ const TABLE: &[&[Route]] = &[
     timers::ROUTES,
     super::streams::ROUTES,
     lease::ROUTES,
-    queues::ROUTES,
-    groups::ROUTES,
-    dead_letters::ROUTES,
-    letter_jobs::ROUTES,
-    maintenance::ROUTES,
-    state_switches::ROUTES,
-    super::admin::audit::ROUTES,
-    super::admin::limits::ROUTES,
-    resources::ROUTES,
-    changed_partitions::ROUTES,
-    partitions::ROUTES,
-    fetch::ROUTES,
-    tail::ROUTES,
-    search::ROUTES,
-    listed_groups::ROUTES,
-    messages::ROUTES,
-    traces::ROUTES,
-    status::ROUTES,
-    analytics::ROUTES,
-    retention::ROUTES,
-    workload::ROUTES,
-    system::ROUTES,
-    health::ROUTES,
-    identity::ROUTES,
-    metrics::ROUTES,
-    brokers::ROUTES,
-    doctor::ROUTES,
-    openapi::ROUTES,
-    console::ROUTES,
-    console::sign_in::ROUTES,
-    console::audit::ROUTES,
-    console::overview::ROUTES,
-    console::queues::ROUTES,
-    console::state::keys::ROUTES,
-    console::state::timers::ROUTES,
-    console::streams::ROUTES,
-    console::queue::ROUTES,
-    console::groups::ROUTES,
-    console::group::ROUTES,
-    console::messages::ROUTES,
-    console::message::ROUTES,
-    console::dead_letters::ROUTES,
-    console::brokers::ROUTES,
 ];
+
+/// What the outer crate adds to the HTTP layer.
+#[derive(Debug)]
+pub struct Additions {
+    /// Its routes, by module.
+    pub routes: &'static [&'static [Route]],
+    /// Renders the sign-in form in place of a console page that was refused.
+    pub sign_in: fn(&Guard, Refusal, &Request) -> Response,
+}
+
+/// Set before the first broker of the process starts.
+pub static ADDITIONS: OnceLock<Additions> = OnceLock::new();
 
 /// Every route.
 pub fn all() -> impl Iterator<Item = &'static Route> {
-    TABLE.iter().copied().flatten()
+    let added = ADDITIONS.get().map(|additions| additions.routes).unwrap_or_default();
+    CORE.iter().chain(added).copied().flatten()
 }
 
 /// Methods that the protocol uses.
@@ -286,6 +253,7 @@ impl Route {
 }
 
 /// `route!(get "/path" Access Scope "summary" => handler)`.
+#[macro_export]
 macro_rules! route {
     ($verb:ident $path:literal $access:ident $scope:ident $summary:literal => $handler:ident) => {
         $crate::http::routes::Route {
@@ -310,6 +278,8 @@ macro_rules! route {
     };
 }
 
+/// The [`Method`] of a verb, for [`route!`].
+#[macro_export]
 macro_rules! method {
     (get) => {
         $crate::http::routes::Method::Get
@@ -325,7 +295,7 @@ macro_rules! method {
     };
 }
 
-pub(super) use {method, route};
+pub use crate::{method, route};
 
 impl Method {
     /// As on the request line.

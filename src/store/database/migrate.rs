@@ -19,7 +19,7 @@ use crate::store::database::pool::Pool;
 use lock_attempts::{LockAttempts, lock_holders};
 use requirements::Requirements;
 
-static MIGRATIONS: Migrator = sqlx::migrate!("./migrations");
+static MIGRATIONS: Migrator = sqlx::migrate!("../migrations");
 
 /// In the first migration. PostgreSQL requires `CREATE` on the database for it even if the schema exists.
 const CREATE_SCHEMA: &str = "CREATE SCHEMA IF NOT EXISTS queen;";

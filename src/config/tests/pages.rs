@@ -1,0 +1,35 @@
+//! What the two generated pages of the manual share. The tests of both crates include this file.
+
+use std::path::Path;
+
+/// The command that rewrites both generated pages.
+const UPDATE: &str = "REGENT_UPDATE_DOCS=1 cargo test --workspace --lib reference";
+
+/// Compares a generated page with the committed one. With `REGENT_UPDATE_DOCS=1`, writes the page instead.
+pub(super) fn assert_current(path: &str, title: &str, body: &str) {
+    let page = format!("<!-- Generated from the source code. Do not edit; run `make docs`. -->\n\n# {title}\n\n{body}");
+    let mut folders = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors();
+    let file = folders.find(|folder| folder.join("docs").is_dir()).unwrap().join(path);
+    if std::env::var_os("REGENT_UPDATE_DOCS").is_some_and(|value| value == "1") {
+        std::fs::write(&file, &page).unwrap();
+    }
+    let committed = std::fs::read_to_string(&file).unwrap_or_default();
+    let difference = page.lines().zip(committed.lines()).find(|(generated, committed)| generated != committed);
+    assert!(
+        page == committed,
+        "{path} does not match the code. Regenerate it with `make docs`, or:\n    {UPDATE}\n\
+         First difference (generated, committed): {difference:#?}"
+    );
+}
+
+/// A help text as Markdown: flags become code, and characters that would be markup are escaped.
+pub(super) fn markdown(help: &str) -> String {
+    let word = |word: &str| {
+        let flag = word.trim_start_matches('(').trim_end_matches([',', '.', ';', ':', ')']);
+        if flag.starts_with("--") {
+            return word.replacen(flag, &format!("`{flag}`"), 1);
+        }
+        ['\\', '|', '*', '<'].iter().fold(word.to_owned(), |word, markup| word.replace(*markup, &format!("\\{markup}")))
+    };
+    help.split(' ').map(word).collect::<Vec<_>>().join(" ")
+}

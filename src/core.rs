@@ -1,0 +1,19 @@
+//! The core of Regent: the `store` and `broker` layers, and the HTTP routes that programs call all the time.
+//!
+//! `lib.rs` adds the command line, the console and the administrative routes. The two are separate crates so that `make run` can
+//! optimise this one only, and can compile both at the same time.
+//!
+//! rustc compiles a generic or `async` function in the crate that calls it. The other crate must therefore start per-message work
+//! through a plain function of this crate, such as [`http::connection::server::spawn`].
+
+pub mod broker;
+pub mod config;
+pub mod http;
+pub mod ids;
+pub mod metrics;
+pub mod output;
+pub mod process;
+pub mod shutdown;
+pub mod spans;
+pub mod store;
+pub mod supervisor;

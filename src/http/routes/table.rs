@@ -1,0 +1,69 @@
+//! The routes for operators, which this crate adds to those of the core.
+
+use regent_core::http::routes::{ADDITIONS, Additions, Route};
+
+use super::openapi;
+use crate::http::admin::{dead_letters, groups, letter_jobs, maintenance, queues, state_switches};
+use crate::http::console;
+use crate::http::inspect::{
+    analytics, changed_partitions, fetch, groups as listed_groups, messages, partitions, resources, retention, search,
+    status, tail, traces, workload,
+};
+use crate::http::server::{brokers, doctor, health, identity, metrics, system};
+
+const ROUTES: &[&[Route]] = &[
+    queues::ROUTES,
+    groups::ROUTES,
+    dead_letters::ROUTES,
+    letter_jobs::ROUTES,
+    maintenance::ROUTES,
+    state_switches::ROUTES,
+    crate::http::admin::audit::ROUTES,
+    crate::http::admin::limits::ROUTES,
+    resources::ROUTES,
+    changed_partitions::ROUTES,
+    partitions::ROUTES,
+    fetch::ROUTES,
+    tail::ROUTES,
+    search::ROUTES,
+    listed_groups::ROUTES,
+    messages::ROUTES,
+    traces::ROUTES,
+    status::ROUTES,
+    analytics::ROUTES,
+    retention::ROUTES,
+    workload::ROUTES,
+    system::ROUTES,
+    health::ROUTES,
+    identity::ROUTES,
+    metrics::ROUTES,
+    brokers::ROUTES,
+    doctor::ROUTES,
+    openapi::ROUTES,
+    console::ROUTES,
+    console::sign_in::ROUTES,
+    console::audit::ROUTES,
+    console::overview::ROUTES,
+    console::queues::ROUTES,
+    console::state::keys::ROUTES,
+    console::state::timers::ROUTES,
+    console::streams::ROUTES,
+    console::queue::ROUTES,
+    console::groups::ROUTES,
+    console::group::ROUTES,
+    console::messages::ROUTES,
+    console::message::ROUTES,
+    console::dead_letters::ROUTES,
+    console::brokers::ROUTES,
+];
+
+/// Makes these routes known to the router, the access checks and the metrics.
+pub fn install() {
+    ADDITIONS.get_or_init(|| Additions { routes: ROUTES, sign_in: console::sign_in::instead });
+}
+
+/// Every route of the broker.
+pub fn all() -> impl Iterator<Item = &'static Route> {
+    install();
+    regent_core::http::routes::all()
+}
