@@ -119,7 +119,7 @@ impl Reads {
         }
         meter().spans_read_from_database.increment(missing.len() as u64);
         let source = auto.map_or(Source::Shared(self), Source::Transaction);
-        let read = self.read_missing(missing, source).await?;
+        let read = Box::pin(self.read_missing(missing, source)).await?;
         let mut spans = read.by_span.into_iter();
         let by_span = cached.into_iter().map(|found| found.unwrap_or_else(|| spans.next().unwrap_or_default()));
         Ok(Segments { by_span: by_span.collect(), ..read })

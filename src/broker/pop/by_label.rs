@@ -4,8 +4,9 @@ use std::sync::Arc;
 
 use super::claim::{Budget, Claims};
 use super::meter::meter;
+use super::serve::Served;
 use crate::broker::error::BrokerResult;
-use crate::broker::pop::{Attempt, Miss, PopPath, PopRequest, Popped, Served};
+use crate::broker::pop::{Attempt, Miss, PopPath, PopRequest, Popped};
 use crate::broker::ready::label_feed::Feed;
 use crate::store::catalog::groups::{Registration, StartAt};
 use crate::store::catalog::labels::Labels;
@@ -37,8 +38,7 @@ impl PopPath {
                 continue;
             };
             if request.auto_ack && auto.is_none() {
-                permit = self.permit(request).await?;
-                auto = Box::pin(self.begin(request)).await?;
+                (permit, auto) = self.begin(request).await?;
             }
             let mut budget = Budget { messages, partitions: sizes.width(conflating) - taken };
             let claimer = self.claimer(request, &queue, worker, conflating);

@@ -250,14 +250,14 @@ impl<'a> Claimer<'a> {
             return Ok((outcomes, leases));
         }
         if let Some(idle) = auto.take() {
-            idle.give_up().await?;
+            Box::pin(idle.give_up()).await?;
         }
         giving_up.await.map_err(|error| BrokerError::Failed(error.to_string()))?;
         if has_claimed {
             return Ok((outcomes, leases));
         }
         if is_auto_ack {
-            *auto = Some(self.store.begin_auto_ack().await?);
+            *auto = Some(Box::pin(self.store.begin_auto_ack()).await?);
         }
         Box::pin(self.claim_once(queue, group, partitions, budget, auto, claims)).await
     }
@@ -289,7 +289,20 @@ impl<'a> Claimer<'a> {
             conflating: self.conflating,
             deliveries_max: queue.options.max_deliveries,
         };
-        let Some(tx) = auto else { return self.fusion.claim(claim).await };
+        if auto.is_none() {
+            return self.fusion.claim(claim).await;
+        }
+        Ok((Box::pin(self.claim_auto_ack(claim, auto, claims)).await?, Undelivered::default()))
+    }
+
+    /// Claims in the transaction of an `autoAck` pop.
+    async fn claim_auto_ack(
+        &self,
+        claim: Claim,
+        auto: &mut Option<AutoAckTx>,
+        claims: &Claims<'a>,
+    ) -> BrokerResult<ClaimOutcomes> {
+        let Some(tx) = auto else { return Ok(Vec::new()) };
         let started = Instant::now();
         let mut outcomes = tx.claim(&claim.request()).await?;
         if let Some(again) = claim.unmet(&mut outcomes) {
@@ -309,7 +322,7 @@ impl<'a> Claimer<'a> {
         }
         meter().claimed(&outcomes);
         meter().claim_seconds.record(started.elapsed().as_secs_f64());
-        Ok((outcomes, Undelivered::default()))
+        Ok(outcomes)
     }
 
     /// What the ready index should think of a partition after this outcome; `None` leaves it ready.

@@ -185,7 +185,7 @@ impl ReadyIndex {
             if !partitions.is_empty() || seeded {
                 return Ok(Taken { index: self, queue: queue.clone(), group: group.clone(), partitions });
             }
-            self.seed_page(group).await?;
+            Box::pin(self.seed_page(group)).await?;
         }
     }
 

@@ -1,0 +1,146 @@
+//! One attempt of a pop that names a queue: find the group, claim partitions, and serve their messages.
+//!
+//! [`PopPath::attempt`] is the usual case from top to bottom. The rare cases are in `detours.rs`, and each is awaited in a box so that
+//! it does not enlarge the future of every pop.
+
+use super::call::PopCall;
+use super::claim::{self, Budget, Claimer, Claims};
+use super::serve::Served;
+use super::{Attempt, Miss, PopPath, PopRequest, Popped, Scope};
+use crate::broker::catalog::groups::Policy;
+use crate::broker::catalog::queues::{self, Queue};
+use crate::broker::error::BrokerResult;
+use crate::broker::ready::WakeKey;
+use crate::ids::{GroupId, LeaseId};
+use crate::store::catalog::groups::{GroupRow, Registration};
+
+impl PopPath {
+    pub(super) async fn attempt(&self, call: &mut PopCall, is_first: bool) -> BrokerResult<Attempt> {
+        let request = &call.request;
+        let (name, partition) = match &request.scope {
+            Scope::Labels(labels) => return Box::pin(self.attempt_labels(request, labels)).await,
+            Scope::Queue(name) => (name, None),
+            Scope::Partition(name, partition) => (name, Some(partition)),
+        };
+        let queue = match self.queues.cached_named(name.borrow()) {
+            Some(queue) => Some(queue),
+            // A pop that was already waiting when its queue was deleted does not bring the queue back.
+            None => Box::pin(self.read_queue(request, name, is_first && partition.is_none())).await?,
+        };
+        let Some(mut queue) = queue else {
+            let policy = Policy { conflation: request.conflation == Some(true), conflict: false };
+            return Ok(Attempt::Nothing(Miss { keys: vec![WakeKey::Queue(name.clone())], ..Miss::new(policy) }));
+        };
+        let Some(row) = self.groups.register(queue.id, &request.group, self.wanted_on(call, &queue)).await? else {
+            self.queues.forget(queue.called());
+            return Ok(Attempt::FirstContact);
+        };
+        call.registered_on = Some(queue.id);
+        if let Some(partition) = partition {
+            return Box::pin(self.attempt_partition(request, queue, row, partition)).await;
+        }
+
+        let mut policy = Policy::default();
+        policy.add(request.conflation, row.conflation);
+        let group = self.ready.group(queue.id, row.id);
+        if queue.paused_at.is_some() {
+            // Not in the group's list: what is ready there would wake it again and again.
+            let keys = vec![WakeKey::Whole(queue.id)];
+            let again_after = Some(claim::PAUSED_LOOK_EVERY);
+            return Ok(Attempt::Nothing(Miss { keys, again_after, ..Miss::new(policy) }));
+        }
+        let sizes = if row.conflation { request.sizes } else { self.autopilot.sizes(request, &group) };
+        if queue.options.min_pop_wait_time > 0 {
+            if !row.conflation {
+                Box::pin(self.wait_for_more(request, sizes, &queue, &group, call.deadline)).await?;
+            }
+            // It may have been paused while the pop gathered.
+            queue = Box::pin(self.queues.find_by_id(queue.id)).await?.unwrap_or(queue);
+        }
+
+        let (_permit, mut auto) = self.begin(request).await?;
+        let widest = sizes.width(row.conflation);
+        let worker = (widest > 1).then(|| self.store.ids().lease_on_many());
+        let mut claims = Claims::default();
+        let mut budget = Budget { messages: sizes.batch, partitions: widest };
+        let claimer = self.claimer(request, &queue, worker, row.conflation);
+        claimer.claim_ready(&queue, &group, &mut budget, &mut auto, &mut claims).await?;
+
+        let gone = claims.gone;
+        Ok(match (self.serve(request, claims, auto, worker).await?, gone) {
+            (Served::Answer(answer), _) => {
+                let chosen = if row.conflation { None } else { self.autopilot.chosen(request, sizes, &group) };
+                Attempt::Served(Popped { answer: Some(answer), policy, chosen })
+            }
+            (Served::Skipped, _) => Attempt::Skipped(policy),
+            (Served::Nothing, Some(group)) => self.forget_group(group),
+            (Served::Nothing, None) => Attempt::Nothing(Miss { groups: vec![group], ..Miss::new(policy) }),
+        })
+    }
+
+    async fn attempt_partition(
+        &self,
+        request: &PopRequest,
+        queue: Queue,
+        row: GroupRow,
+        name: &str,
+    ) -> BrokerResult<Attempt> {
+        let mut policy = Policy::default();
+        policy.add(request.conflation, row.conflation);
+        let Some(partition) = self.store.find_partition(queue.id, name).await? else {
+            let keys = vec![WakeKey::Partition(queue.id, name.to_owned()), WakeKey::Whole(queue.id)];
+            return Ok(Attempt::Nothing(Miss { keys, ..Miss::new(policy) }));
+        };
+        let group = row.id;
+        let (_permit, mut auto) = self.begin(request).await?;
+        let claimer = self.claimer(request, &queue, None, row.conflation);
+        let mut budget = Budget { messages: request.sizes.batch, partitions: 1 };
+        let mut claims = Claims::default();
+        let again_after =
+            claimer.claim_partition(&queue, group, partition, &mut budget, &mut auto, &mut claims).await?;
+        let gone = claims.gone;
+        match self.serve(request, claims, auto, None).await? {
+            Served::Skipped => Ok(Attempt::Skipped(policy)),
+            Served::Answer(answer) => Ok(Attempt::Served(Popped { answer: Some(answer), policy, chosen: None })),
+            Served::Nothing => {
+                if let Some(group) = gone {
+                    return Ok(self.forget_group(group));
+                }
+                let keys = vec![WakeKey::Known(partition), WakeKey::Whole(queue.id)];
+                Ok(Attempt::Nothing(Miss { keys, again_after, ..Miss::new(policy) }))
+            }
+        }
+    }
+
+    pub(super) fn forget_group(&self, group: GroupId) -> Attempt {
+        self.groups.forget_groups(&[group]);
+        self.ready.forget_group(group);
+        Attempt::FirstContact
+    }
+
+    /// What this pop stores if it is its group's first. A pop of one partition decides conflation only if it declares it.
+    pub(super) fn wanted(&self, request: &PopRequest) -> Registration {
+        let undeclared = if matches!(request.scope, Scope::Partition(..)) { None } else { Some(false) };
+        let start = request.subscription.start(&request.group, self.subscription_default);
+        Registration { start, conflation: request.conflation.or(undeclared) }
+    }
+
+    pub(super) fn claimer<'a>(
+        &'a self,
+        request: &'a PopRequest,
+        queue: &Queue,
+        worker: Option<LeaseId>,
+        conflating: bool,
+    ) -> Claimer<'a> {
+        Claimer {
+            store: &self.store,
+            fusion: &self.claim_fusion,
+            ready: &self.ready,
+            grants: &self.grants,
+            group_name: &request.group,
+            shared_worker: worker,
+            lease_seconds: queues::lease_seconds(request.lease_seconds, &queue.options),
+            conflating,
+        }
+    }
+}

@@ -1,0 +1,87 @@
+//! The rare steps of a pop: a queue that is not cached, `autoAck` and `minPopWaitTime`.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use chrono::TimeDelta;
+use tokio::sync::OwnedSemaphorePermit;
+
+use super::call::PopCall;
+use super::meter::meter;
+use super::{PopPath, PopRequest, Sizes};
+use crate::broker::catalog::queues::Queue;
+use crate::broker::error::BrokerResult;
+use crate::broker::ready::ReadyGroup;
+use crate::broker::ready::gathering::{self, Wanted};
+use crate::ids::QueueName;
+use crate::store::catalog::groups::{Registration, StartAt};
+use crate::store::pop::auto_ack::AutoAckTx;
+
+/// How much older than its queue a message may seem, because the clock was set back.
+const CLOCK_STEP: TimeDelta = TimeDelta::minutes(1);
+
+impl PopPath {
+    /// Reads the queue from the database. If it is missing, it is created or the group is subscribed to its name.
+    pub(super) async fn read_queue(
+        &self,
+        request: &PopRequest,
+        name: &QueueName,
+        creates: bool,
+    ) -> BrokerResult<Option<Queue>> {
+        if !creates {
+            return self.queues.find_or_subscribe(name, &request.group, self.wanted(request)).await;
+        }
+        if let Some(queue) = self.queues.find(name.borrow()).await? {
+            return Ok(Some(queue));
+        }
+        if let Some(limited) = self.limits.of(name.tenant) {
+            limited.make_queues(vec![&name.name]).await?;
+        }
+        Ok(self.queues.find_or_create(name.tenant, &[&name.name]).await?.remove(&name.name))
+    }
+
+    /// [`PopPath::wanted`], also if the queue was deleted and created again before a waiting pop could subscribe to its name.
+    pub(super) fn wanted_on(&self, call: &PopCall, queue: &Queue) -> Registration {
+        let mut wanted = self.wanted(&call.request);
+        if wanted.start == StartAt::End && call.registered_on.is_some_and(|earlier| earlier != queue.id) {
+            wanted.start = StartAt::Timestamp(queue.created_at - CLOCK_STEP);
+        }
+        wanted
+    }
+
+    /// The permit and the transaction of an `autoAck` pop, which holds a connection from its claim to its commit.
+    pub(super) async fn begin(
+        &self,
+        request: &PopRequest,
+    ) -> BrokerResult<(Option<OwnedSemaphorePermit>, Option<AutoAckTx>)> {
+        if !request.auto_ack {
+            return Ok((None, None));
+        }
+        let permit = Box::pin(self.parking.claim_permit(&self.claims)).await?;
+        Ok((Some(permit), Some(Box::pin(self.store.begin_auto_ack()).await?)))
+    }
+
+    /// `minPopWaitTime` applies to waiting pops of several messages.
+    pub(super) async fn wait_for_more(
+        &self,
+        request: &PopRequest,
+        sizes: Sizes,
+        queue: &Queue,
+        group: &Arc<ReadyGroup>,
+        deadline: Instant,
+    ) -> BrokerResult<()> {
+        let wait = Duration::from_millis(u64::try_from(queue.options.min_pop_wait_time).unwrap_or(0));
+        if wait.is_zero() || !request.wait || sizes.batch <= 1 {
+            return Ok(());
+        }
+        let wanted = Wanted {
+            batch: sizes.batch,
+            partitions: sizes.width(false),
+            delay_seconds: queue.options.delayed_processing,
+            until: deadline.min(Instant::now() + wait),
+        };
+        let waited = gathering::gather(&self.store, &self.ready, group, wanted, &self.stop).await?;
+        waited.into_iter().for_each(|waited| meter().fill_waited(waited));
+        Ok(())
+    }
+}

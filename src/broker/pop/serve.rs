@@ -1,0 +1,113 @@
+//! From the claims of a pop to its result: reads the messages, and commits or registers what is delivered.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::claim::Claims;
+use super::delivery::{self, Delivered};
+use super::shrinking::ends_by_group;
+use super::undelivered::Undelivered;
+use super::{PopAnswer, PopPath, PopRequest};
+use crate::broker::catalog::queues;
+use crate::broker::concurrency::memory::Purpose;
+use crate::broker::error::BrokerResult;
+use crate::broker::messages::reads::Segments;
+use crate::ids::{LeaseId, PartitionId};
+use crate::store::pop::auto_ack::{AutoAckTx, LeaseList};
+
+/// What came of the claims of one look.
+pub(super) enum Served {
+    Answer(PopAnswer),
+    Nothing,
+    /// See [`super::Attempt::Skipped`].
+    Skipped,
+}
+
+impl PopPath {
+    /// Reads what was claimed and makes the answer. There is none if nothing was, or if retention took it meanwhile.
+    pub(super) async fn serve(
+        &self,
+        request: &PopRequest,
+        mut claims: Claims<'_>,
+        mut auto: Option<AutoAckTx>,
+        shared_worker: Option<LeaseId>,
+    ) -> BrokerResult<Served> {
+        if claims.spans.is_empty() {
+            // Nothing depends on the commit: what was learned holds, or an `autoAck` pop would look again for ever.
+            claims.settle();
+            return Ok(Served::Nothing);
+        }
+        claims.drop_overtaken();
+        let others = claims.isolate_suspect();
+        if !others.is_empty() {
+            Box::pin(self.lease_returns.give_back(&others)).await?;
+        }
+        let spans = delivery::spans(&claims.spans);
+        let Segments { by_span, held, bytes } = self.reads.read(&spans, auto.as_mut()).await?;
+        let mut delivered =
+            delivery::deliver(std::mem::take(&mut claims.spans), by_span, &request.group, self.reads.bytes_max())?;
+        let has_skipped = delivered.iter().any(|part| part.skipped.is_some());
+        if has_skipped && Box::pin(self.skipping.shorten_conflating(&mut delivered, &request.group)).await? {
+            claims.spans = delivered.into_iter().map(|part| part.span).collect();
+            drop(held);
+            return Box::pin(self.serve(request, claims, auto, shared_worker)).await;
+        }
+        // Before anything is committed that would be lost with the answer.
+        let bytes = bytes + delivery::answer_bytes(&delivered, &request.group);
+        let held = match held {
+            Some(held) => self.memory.cover(held, Purpose::Request, bytes).await?,
+            None => self.memory.take(Purpose::Request, bytes).await?,
+        };
+        match auto {
+            Some(tx) => Box::pin(self.commit_auto_ack(tx, &delivered, &mut claims)).await?,
+            None if has_skipped || delivered.iter().any(|part| part.shrunk().is_some()) => {
+                Box::pin(self.skipping.skip(&delivered)).await?;
+                Box::pin(self.shrink_leases(&delivered)).await?;
+            }
+            None => {}
+        }
+        delivered.retain(|part| part.end.is_some());
+        let Some(first) = delivered.first() else {
+            return Ok(if has_skipped { Served::Skipped } else { Served::Nothing });
+        };
+        if request.auto_ack {
+            return Ok(Served::Answer(PopAnswer { lease: None, delivered, leases: Undelivered::default(), held }));
+        }
+        let lease = shared_worker.unwrap_or(first.span.claimed.worker);
+        let seconds_of = |part: &Delivered| queues::lease_seconds(request.lease_seconds, &part.span.queue.options);
+        if shared_worker.is_some() {
+            let partitions: Vec<PartitionId> = delivered.iter().map(|d| d.span.claimed.partition).collect();
+            // Queues may differ: it can be extended for as long as one of its partitions is leased.
+            let seconds = delivered.iter().map(seconds_of).max().unwrap_or_default();
+            self.lease_lists.record(LeaseList { lease, partitions, seconds }).await?;
+        }
+        let group: Arc<str> = request.group.as_str().into();
+        for part in &delivered {
+            self.grants.granted(&group, part, Duration::from_secs(seconds_of(part) as u64));
+        }
+        let leases = std::mem::take(&mut claims.leases);
+        Ok(Served::Answer(PopAnswer { lease: Some(lease), delivered, leases, held }))
+    }
+
+    /// Commits the cursors of an `autoAck` pop at the ends of what it delivers.
+    async fn commit_auto_ack(
+        &self,
+        mut tx: AutoAckTx,
+        delivered: &[Delivered],
+        claims: &mut Claims<'_>,
+    ) -> BrokerResult<()> {
+        for (group, ends) in ends_by_group(delivered) {
+            tx.shrink(group, &ends).await?;
+        }
+        tx.commit().await?;
+        // The messages are acknowledged, so the pop must not fail any more.
+        if let Err(error) = self.skipping.skip(delivered).await {
+            tracing::warn!(%error, "could not skip a message that was replayed for another group; will retry");
+        }
+        claims.settle();
+        for part in delivered.iter().filter(|d| d.shrunk().is_some()) {
+            self.ready.mark(part.span.queue.id, part.span.claimed.partition);
+        }
+        Ok(())
+    }
+}
