@@ -109,6 +109,7 @@ metrics! {
     PUSH_SEGMENTS = Counter "regent_push_segments_total", "Segments stored. A segment is one row that holds consecutive messages of a partition.";
     BATCHES_FIRED = Counter "queen_batches_fired_total" ["op" FUSION_OPS], "Group commits, by type of operation.";
     BATCH_ITEMS_FIRED = Counter "queen_batch_items_fired_total" ["op" FUSION_OPS], "Requests, or parts of requests, included in group commits.";
+    GUARDED_WRITES = Counter "regent_guarded_writes_total" ["op" GUARDED_OPS, "result" GUARD_RESULTS], "Partitions that a push or a pop tried to update with one guarded statement. After a failed guard, the general statements do the work.";
     DEDUP_MEMORY_BYTES = Gauge "regent_dedup_memory_bytes", "Memory used by the deduplication cache of recent transaction ids.";
     DEDUP_CANDIDATES = Counter "regent_dedup_candidates_total", "Possible duplicates that were found in the deduplication cache and checked in PostgreSQL.";
     DEDUP_READS_TOTAL = Counter "regent_dedup_reads_total" ["kind" DEDUP_READS], "Reads of a partition's stored transaction ids from PostgreSQL, by kind of read.";

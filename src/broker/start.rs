@@ -239,7 +239,7 @@ impl Broker {
             discovery,
             limits: limits.clone(),
             parking,
-            claim_fusion: ClaimFusion::over(&store, &lease_returns, config.pop.pop_workers, waiting_max),
+            claim_fusion: ClaimFusion::over(&store, &lease_returns, config),
             reads: Reads::new(&store, cache, &memory, config.pop.pop_workers, waiting_max),
             lease_returns,
             skipping,

@@ -29,6 +29,13 @@ pub struct PushConfig {
     )]
     pub fusion_queue_max: usize,
 
+    /// Store a push, and take the lease of a pop, with one short SQL statement that checks the broker's assumptions
+    /// about the partition. If an assumption is wrong, the broker uses its general statements. This affects only speed,
+    /// not results
+    #[arg(long, env = "REGENT_GUARDED_WRITES", value_name = "BOOL", default_value = "true",
+          num_args = 0..=1, default_missing_value = "true", action = clap::ArgAction::Set, value_parser = boolean)]
+    pub guarded_writes: bool,
+
     /// zstd compression level for stored messages, from 1 (fastest) to 19 (smallest)
     #[arg(long = "zstd-level", env = "QUEEN_V2_ZSTD_LEVEL", value_name = "N", default_value_t = 1)]
     pub zstd_level: u8,

@@ -28,6 +28,10 @@ pub const SPOOL_RESULTS: &[&str] = &["spooled", "stored", "duplicate", "quaranti
 pub const STAGED_RESULTS: &[&str] = &["stored", "duplicate"];
 /// Stages that share one database transaction among requests.
 pub const FUSION_OPS: &[&str] = &["push", "ack", "transaction"];
+/// Operations that have a guarded statement.
+pub const GUARDED_OPS: &[&str] = &["push", "claim"];
+/// Whether the guards of a write held.
+pub const GUARD_RESULTS: &[&str] = &["applied", "failed"];
 /// Why the dedup memory asked PostgreSQL.
 pub const DEDUP_READS: &[&str] = &["window", "from_offset", "candidates", "earlier"];
 /// Which partitions a pop may serve.
@@ -133,6 +137,8 @@ pub const STATEMENTS: &[&str] = &[
     "changed partitions",
     "begin of retention",
     "claiming",
+    "guarded claim",
+    "guarded push",
     "commit of configure",
     "commit of group delete",
     "commit of pop",

@@ -41,6 +41,7 @@ pub mod kv_quotas;
 pub mod limits;
 pub mod messages;
 pub mod notify;
+mod places;
 pub mod pop;
 pub mod retention;
 pub mod spool;
@@ -59,6 +60,7 @@ pub use crate::store::database::generation::Generation;
 use crate::store::database::pool::Pool;
 use error::Timed;
 pub use error::{StoreError, StoreResult};
+use places::Places;
 
 /// Ends the look-up of one row by a key whose last column is this, for rows that change all the time: partitions and cursors. While
 /// any transaction of the database is open their old versions stay, and `=` passes them all. Backwards, the index begins with the one
@@ -80,6 +82,7 @@ pub struct Store {
     pub(crate) claims: Pool,
     generation: Generation,
     ids: IdSpace,
+    places: Places,
 }
 
 impl Store {
@@ -89,7 +92,7 @@ impl Store {
             .fetch_one(&pool)
             .timed("reading queen.meta")
             .await?;
-        Ok(Store { pool, claims, generation, ids: IdSpace::new(tag, secret) })
+        Ok(Store { pool, claims, generation, ids: IdSpace::new(tag, secret), places: Places::default() })
     }
 
     /// A store whose connections lead to a port where nobody answers.
@@ -101,7 +104,7 @@ impl Store {
             database::pool::Limits { connections: 10, checkout: checkout_timeout, statement: checkout_timeout };
         let generation = Generation::default();
         let pool = Pool::new(address, limits, generation.clone());
-        Store { claims: pool.clone(), pool, generation, ids: IdSpace::new(0, 0) }
+        Store { claims: pool.clone(), pool, generation, ids: IdSpace::new(0, 0), places: Places::default() }
     }
 
     /// Which incarnation of the database this is.

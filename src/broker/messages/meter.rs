@@ -25,6 +25,10 @@ pub struct MessageMeter {
     pub flush_retries: Counter,
     /// Flushes that failed for good.
     pub flush_failures: Counter,
+    /// Partitions in guarded appends.
+    pub guarded_pushes: GuardMeter,
+    /// Partitions in guarded claims.
+    pub guarded_claims: GuardMeter,
     /// Segments stored.
     pub segments: Counter,
     /// Offsets that PostgreSQL is asked about.
@@ -43,6 +47,25 @@ pub struct MessageMeter {
     pub spans_read_from_database: Counter,
 }
 
+/// Counts the guarded writes of one kind.
+pub struct GuardMeter {
+    applied: Counter,
+    failed: Counter,
+}
+
+impl GuardMeter {
+    fn new(op: &'static str) -> GuardMeter {
+        let counter = |result| counter!(names::GUARDED_WRITES, "op" => op, "result" => result);
+        GuardMeter { applied: counter("applied"), failed: counter("failed") }
+    }
+
+    /// A statement has updated `applied` of the `tried` rows.
+    pub fn count(&self, applied: usize, tried: usize) {
+        self.applied.increment(applied as u64);
+        self.failed.increment(tried.saturating_sub(applied) as u64);
+    }
+}
+
 impl MessageMeter {
     fn new() -> MessageMeter {
         let read = |kind| counter!(names::DEDUP_READS_TOTAL, "kind" => kind);
@@ -55,6 +78,8 @@ impl MessageMeter {
             flush_seconds: histogram!(names::PUSH_FLUSH_SECONDS),
             flush_retries: counter!(names::PUSH_FLUSH_RETRIES),
             flush_failures: counter!(names::PUSH_FLUSH_FAILURES),
+            guarded_pushes: GuardMeter::new("push"),
+            guarded_claims: GuardMeter::new("claim"),
             segments: counter!(names::PUSH_SEGMENTS),
             dedup_candidates: counter!(names::DEDUP_CANDIDATES),
             dedup_window_reads: read("window"),

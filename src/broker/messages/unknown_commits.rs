@@ -7,16 +7,18 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::landed::{Appended, Landed};
-use crate::store::Store;
+use crate::store::{Store, StoreResult};
 
 /// Interval between two polls while there is such a commit.
 const POLL_EVERY: Duration = Duration::from_millis(200);
+/// After this time, a statement whose response was lost has either ended or shows as a hanging commit.
+const VISIBLE_AFTER: Duration = Duration::from_secs(1);
 /// Each commit in progress occupies a server connection, so beyond this number the oldest has almost certainly ended. It is left to the
 /// periodic scan of the ready index.
 const COMMITS_MAX: usize = 4096;
@@ -30,7 +32,9 @@ pub struct UnknownCommits {
 
 #[derive(Debug)]
 struct Commit {
-    xid: u64,
+    /// A guarded append never learns its transaction id. It counts as ended once no commit of any broker hangs.
+    xid: Option<u64>,
+    lost_at: Instant,
     /// The store's generation when the transaction began. A restart or failover of the database ends the transaction.
     generation: u64,
     partitions: Vec<Appended>,
@@ -38,7 +42,7 @@ struct Commit {
 
 impl UnknownCommits {
     /// Starts watching a transaction that may have stored messages in these partitions.
-    pub(super) fn add(&self, xid: u64, generation: u64, landed: &Landed) {
+    pub(super) fn add(&self, xid: Option<u64>, generation: u64, landed: &Landed) {
         if landed.partitions().is_empty() {
             return;
         }
@@ -48,35 +52,43 @@ impl UnknownCommits {
         if commits.len() >= COMMITS_MAX {
             commits.pop_front();
         }
-        commits.push_back(Commit { xid, generation, partitions });
+        commits.push_back(Commit { xid, lost_at: Instant::now(), generation, partitions });
         self.added.notify_one();
     }
 
     /// Waits until at least one of the transactions has ended, and returns the partitions to announce.
     pub async fn next_ended(&self, store: &Store) -> Landed {
         loop {
-            let xids: Vec<u64> = self.commits.lock().iter().map(|commit| commit.xid).collect();
-            if xids.is_empty() {
+            if self.commits.lock().is_empty() {
                 self.added.notified().await;
                 continue;
             }
-            match store.ended_transactions(&xids).await {
-                Ok(ended) => {
-                    let (generation, mut partitions) = (store.generation().now(), Vec::new());
-                    self.commits.lock().retain_mut(|commit| {
-                        let has_ended = commit.generation != generation || ended.contains(&commit.xid);
-                        if has_ended {
-                            partitions.append(&mut commit.partitions);
-                        }
-                        !has_ended
-                    });
-                    if !partitions.is_empty() {
-                        return Landed::new(partitions);
-                    }
-                }
+            match self.take_ended(store).await {
+                Ok(partitions) if partitions.is_empty() => {}
+                Ok(partitions) => return Landed::new(partitions),
                 Err(error) => tracing::debug!(%error, "could not check commits with an unknown outcome; retrying"),
             }
             tokio::time::sleep(POLL_EVERY).await;
         }
+    }
+
+    async fn take_ended(&self, store: &Store) -> StoreResult<Vec<Appended>> {
+        let polled_at = Instant::now();
+        let xids: Vec<Option<u64>> = self.commits.lock().iter().map(|commit| commit.xid).collect();
+        let ended = store.ended_transactions(&xids.iter().flatten().copied().collect::<Vec<_>>()).await?;
+        let none_hangs = xids.contains(&None) && !store.has_hanging_commit().await?;
+        let (generation, mut partitions) = (store.generation().now(), Vec::new());
+        self.commits.lock().retain_mut(|commit| {
+            let has_ended = match commit.xid {
+                _ if commit.generation != generation => true,
+                Some(xid) => ended.contains(&xid),
+                None => none_hangs && commit.lost_at + VISIBLE_AFTER < polled_at,
+            };
+            if has_ended {
+                partitions.append(&mut commit.partitions);
+            }
+            !has_ended
+        });
+        Ok(partitions)
     }
 }

@@ -9,10 +9,12 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::oneshot;
 
+use super::guarded::GuardedClaims;
 use super::meter::meter;
 use super::undelivered::{Lease, LeaseReturns, Undelivered};
 use crate::broker::concurrency::batcher::{Batch, Batcher, Bounds, answer_failed};
 use crate::broker::error::{BrokerError, BrokerResult};
+use crate::config::Config;
 use crate::ids::{GroupId, LeaseId, PartitionId};
 use crate::store::pop::claims::{ClaimOutcome, ClaimOutcomes, ClaimRequest};
 use crate::store::{Store, StoreError, StoreResult};
@@ -123,10 +125,12 @@ type Answer = (ClaimOutcomes, Undelivered);
 pub type ClaimFusion = Batcher<Flush>;
 
 impl ClaimFusion {
-    /// With so many statements in flight, and so many pops that may wait for theirs.
-    pub fn over(store: &Store, returns: &LeaseReturns, workers: usize, waiting_max: usize) -> ClaimFusion {
+    /// The intake of one broker.
+    pub fn over(store: &Store, returns: &LeaseReturns, config: &Config) -> ClaimFusion {
+        let (workers, waiting_max) = (config.pop.pop_workers, config.limits.requests_waiting_max);
         let bounds = Bounds { workers, waiting_max, jobs_max: usize::MAX, weight_max: CANDIDATES_MAX };
-        Batcher::new(Flush { store: store.clone(), returns: returns.clone() }, bounds)
+        let guarded = GuardedClaims::new(config.push.guarded_writes);
+        Batcher::new(Flush { store: store.clone(), returns: returns.clone(), guarded }, bounds)
     }
 
     /// Claims; answers every candidate. A claim whose caller has gone before its turn is not sent, and what one has leased whose
@@ -148,6 +152,7 @@ impl ClaimFusion {
 pub struct Flush {
     store: Store,
     returns: LeaseReturns,
+    guarded: GuardedClaims,
 }
 
 impl Batch for Flush {
@@ -219,7 +224,12 @@ impl Flush {
     /// One claim statement, and what its outcomes ask for.
     async fn claim_and_meet(&self, claims: &[&Claim]) -> StoreResult<Vec<ClaimOutcomes>> {
         let requests: Vec<_> = claims.iter().map(|claim| claim.request()).collect();
-        let mut outcomes = self.store.claim(&requests).await?;
+        let guarded = self.guarded.claim(&self.store, &requests).await?;
+        let has_leased = guarded.iter().flatten().any(|outcomes| !outcomes.is_empty());
+        let mut outcomes = match guarded {
+            Some(outcomes) if has_leased => outcomes,
+            _ => self.store.claim(&requests).await?,
+        };
         if let Err(error) = self.meet(claims, &mut outcomes).await {
             // The statement has committed its leases, and each of these pops will be tried alone.
             self.returns.give_back(&leases_of(claims)).await?;
@@ -232,6 +242,12 @@ impl Flush {
     /// Partitions that a group meets for the first time get their cursors, and with them the leases. A second claim tries what
     /// could not be leased so.
     async fn meet(&self, claims: &[&Claim], outcomes: &mut [ClaimOutcomes]) -> StoreResult<()> {
+        // A claim has no outcome yet if its guard has failed.
+        let open = claims.iter().zip(outcomes.iter_mut()).filter(|(_, outcomes)| outcomes.is_empty());
+        let (requests, open): (Vec<_>, Vec<_>) = open.map(|(claim, outcomes)| (claim.request(), outcomes)).unzip();
+        if !requests.is_empty() {
+            open.into_iter().zip(self.store.claim(&requests).await?).for_each(|(open, outcomes)| *open = outcomes);
+        }
         seal_emptied(&self.store, claims, outcomes).await?;
         let mut again: Vec<(usize, Claim)> = claims
             .iter()

@@ -10,6 +10,7 @@ pub mod delivery;
 mod detours;
 pub mod discovery;
 pub mod grants;
+mod guarded;
 pub mod lease_lists;
 pub mod meter;
 pub mod request;

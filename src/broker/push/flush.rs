@@ -6,7 +6,7 @@ use uuid::Uuid;
 
 use super::shards::{Origin, PushJob};
 use crate::broker::concurrency::long_work;
-use crate::broker::messages::append::{self, Append, Finished, Making, Part, Partition, Stored, Writing};
+use crate::broker::messages::append::{self, Append, Finished, Making, Part, Partition, Stored, Tails, Writing};
 use crate::broker::messages::hash_cache::DedupMemory;
 use crate::broker::messages::landed::Landed;
 use crate::broker::push::{JobError, JobOutcome, StoredItem};
@@ -25,6 +25,15 @@ pub struct PartitionBatch {
     pub key: PartitionKey,
     /// The jobs.
     pub jobs: Vec<PushJob>,
+}
+
+/// What a push worker keeps from one flush to the next.
+#[derive(Debug)]
+pub struct WorkerMemory {
+    /// The keys of recent messages.
+    pub hashes: DedupMemory,
+    /// The ends of its partitions, unless guarded writes are off.
+    pub tails: Option<Tails>,
 }
 
 /// A flush that went well.
@@ -49,7 +58,7 @@ pub fn by_partition(jobs: Vec<PushJob>) -> Vec<PartitionBatch> {
 /// them, and the next try finds them there.
 pub async fn flush(
     store: &Store,
-    memory: &mut DedupMemory,
+    memory: &mut WorkerMemory,
     writing: &Writing,
     batches: &mut [PartitionBatch],
     opening: Opening,
@@ -59,14 +68,15 @@ pub async fn flush(
 
 async fn flush_once(
     store: &Store,
-    memory: &mut DedupMemory,
+    memory: &mut WorkerMemory,
     writing: &Writing,
     batches: &mut [PartitionBatch],
     opening: Opening,
     making: Making,
 ) -> StoreResult<Flushed> {
     let keys = batches.iter().map(|batch| batch.key.clone()).collect();
-    let mut append = Append::begin(store, writing, memory, keys, &[], opening, making).await?;
+    let append = Append::begin(store, writing, &mut memory.hashes, keys, &[], opening, making).await?;
+    let mut append = append.with_tails(memory.tails.as_mut());
     let staged = StagedRows::take(&mut append, batches).await?;
     let mut letters = Letters::lock(append.tx(), batches).await?;
     let mut marks = SpoolMarks::read(&mut append, batches).await?;
@@ -90,20 +100,26 @@ async fn flush_once(
     match append.finish(!marks.moved.is_empty() || !staged.taken.is_empty()).await? {
         Finished::Done(landed) => Ok(Flushed { outcomes, landed }),
         Finished::Lost(lost) => {
-            for (job, outcome) in batches.iter_mut().flat_map(|batch| &mut batch.jobs).zip(outcomes.iter().flatten()) {
-                let places = outcome.iter().flatten().map(|item| item.original.is_none().then_some(item.offset));
-                job.tried = places.collect();
-                // The next attempt recognises the stored messages by their ids.
-                for (index, item) in outcome.iter().flatten().enumerate() {
-                    job.packed.replace_id(index, item.id);
-                }
-            }
+            note_lost_commit(batches, &outcomes);
             Err(lost.error)
         }
     }
 }
 
-fn part_of(nth: usize, job: &PushJob) -> Part<'_> {
+/// Records in the jobs where a commit with an unknown outcome may have stored their messages.
+pub(super) fn note_lost_commit(batches: &mut [PartitionBatch], outcomes: &[Vec<JobOutcome>]) {
+    for (job, outcome) in
+        batches.iter_mut().zip(outcomes).flat_map(|(batch, of_jobs)| batch.jobs.iter_mut().zip(of_jobs))
+    {
+        job.tried = outcome.iter().flatten().map(|item| item.original.is_none().then_some(item.offset)).collect();
+        // The next attempt recognises the stored messages by their ids.
+        for (index, item) in outcome.iter().flatten().enumerate() {
+            job.packed.replace_id(index, item.id);
+        }
+    }
+}
+
+pub(super) fn part_of(nth: usize, job: &PushJob) -> Part<'_> {
     Part { nth, packed: &job.packed, tried: &job.tried, was_spooled: job.origin.is_kept() }
 }
 

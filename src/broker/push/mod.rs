@@ -3,6 +3,7 @@
 pub mod destinations;
 pub mod drain;
 pub mod flush;
+mod guarded;
 pub mod meter;
 pub mod shards;
 pub mod spill;

@@ -11,12 +11,12 @@ use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
 use uuid::Uuid;
 
-use super::flush::{self, PartitionBatch};
-use super::{JobError, JobOutcome};
+use super::flush::{self, Flushed, PartitionBatch, WorkerMemory};
+use super::{JobError, JobOutcome, guarded};
 use crate::broker::concurrency::batcher::{Batch, Batcher, Bounds, concerns_each};
 use crate::broker::concurrency::memory::Held;
 use crate::broker::error::{BrokerError, BrokerResult};
-use crate::broker::messages::append::Writing;
+use crate::broker::messages::append::{GuardedAppend, Tails, Writing};
 use crate::broker::messages::hash_cache::DedupMemory;
 use crate::broker::messages::meter::meter;
 use crate::broker::messages::packed::Packed;
@@ -110,7 +110,12 @@ impl PushFusion {
             jobs_max: config.fusion_queue_max.max(1),
             weight_max: config.fusion_bytes_max,
         };
-        let shard = Shard { store: store.clone(), announcer: announcer.clone(), writing: writing.clone() };
+        let shard = Shard {
+            store: store.clone(),
+            announcer: announcer.clone(),
+            writing: writing.clone(),
+            is_guarded: config.guarded_writes,
+        };
         let shards = (0..config.fusion_shards.max(1)).map(|_| Batcher::new(shard.clone(), bounds)).collect();
         PushFusion { shards, shared: Arc::new(shard) }
     }
@@ -122,7 +127,7 @@ impl PushFusion {
 
     /// Announces the partitions of each commit with an unknown outcome when its transaction has ended. Never returns.
     pub(super) async fn watch_commits(&self) {
-        let Shard { store, announcer, writing } = &*self.shared;
+        let Shard { store, announcer, writing, .. } = &*self.shared;
         loop {
             announcer.landed(writing.unknown_commits.next_ended(store).await);
         }
@@ -146,24 +151,25 @@ pub struct Shard {
     store: Store,
     announcer: Announcer,
     writing: Writing,
+    is_guarded: bool,
 }
 
 impl Batch for Shard {
     type Job = PushJob;
-    type State = DedupMemory;
+    type State = WorkerMemory;
     const SPAN: &'static str = "flush of pushes";
     const OVERLOADED: &'static str = "too many pushes in progress";
     const GATHERS_FROM: usize = 8;
 
-    fn state(&self) -> DedupMemory {
-        DedupMemory::new(&self.writing.dedup)
+    fn state(&self) -> WorkerMemory {
+        WorkerMemory { hashes: DedupMemory::new(&self.writing.dedup), tails: self.is_guarded.then(Tails::default) }
     }
 
     fn weight(job: &PushJob) -> usize {
         job.packed.body.len()
     }
 
-    async fn run(&self, memory: &mut DedupMemory, jobs: Vec<PushJob>) -> Vec<PushJob> {
+    async fn run(&self, memory: &mut WorkerMemory, jobs: Vec<PushJob>) -> Vec<PushJob> {
         self.flush(memory, jobs).await;
         Vec::new()
     }
@@ -171,7 +177,7 @@ impl Batch for Shard {
 
 impl Shard {
     /// Flushes the jobs together. What one of them may be the cause of is tried partition by partition, so that it fails alone.
-    async fn flush(&self, memory: &mut DedupMemory, jobs: Vec<PushJob>) {
+    async fn flush(&self, memory: &mut WorkerMemory, jobs: Vec<PushJob>) {
         // What is kept comes again: a row that stays locked must not hold up the shard each time.
         let has_time = jobs.iter().any(|job| job.origin.is_kept());
         let opening = if has_time { Opening::PUSH.impatient() } else { Opening::PUSH };
@@ -194,7 +200,7 @@ impl Shard {
     /// found by the next try.
     async fn flush_until_known(
         &self,
-        memory: &mut DedupMemory,
+        memory: &mut WorkerMemory,
         partitions: &mut Vec<PartitionBatch>,
         mut opening: Opening,
     ) -> StoreResult<()> {
@@ -203,10 +209,7 @@ impl Shard {
         let mut pauses = PAUSES_MS.into_iter();
         loop {
             match self.try_flush(memory, partitions, opening).await {
-                Ok(outcomes) => {
-                    answer(std::mem::take(partitions), outcomes);
-                    return Ok(());
-                }
+                Ok(()) => return Ok(()),
                 Err(error) => {
                     let failing_since = *failing_since.get_or_insert_with(Instant::now);
                     let is_patient = match &error {
@@ -225,19 +228,37 @@ impl Shard {
         }
     }
 
+    /// Responds to the jobs that it stores, and removes them from `partitions`.
     async fn try_flush(
         &self,
-        memory: &mut DedupMemory,
-        partitions: &mut [PartitionBatch],
+        memory: &mut WorkerMemory,
+        partitions: &mut Vec<PartitionBatch>,
         opening: Opening,
-    ) -> StoreResult<Vec<Vec<JobOutcome>>> {
-        let started = Instant::now();
-        let flushed = flush::flush(&self.store, memory, &self.writing, partitions, opening).await?;
+    ) -> StoreResult<()> {
+        // A guarded statement has no lock timeout of its own.
+        if let Some(tails) = memory.tails.as_mut().filter(|_| opening == Opening::PUSH) {
+            let started = Instant::now();
+            let append = GuardedAppend::new(&self.writing, &mut memory.hashes, tails);
+            if let Some((stored, flushed)) = guarded::flush(&self.store, append, partitions).await?
+                && !stored.is_empty()
+            {
+                self.committed(stored, flushed, started);
+            }
+        }
+        if !partitions.is_empty() {
+            let started = Instant::now();
+            let flushed = flush::flush(&self.store, memory, &self.writing, partitions, opening).await?;
+            self.committed(std::mem::take(partitions), flushed, started);
+        }
+        Ok(())
+    }
+
+    fn committed(&self, partitions: Vec<PartitionBatch>, flushed: Flushed, started: Instant) {
         let jobs = partitions.iter().flat_map(|p| &p.jobs);
         let (groups, messages) = jobs.fold((0, 0), |(groups, messages), job| (groups + 1, messages + job.packed.len()));
         meter().flushed(groups, messages, started.elapsed());
         self.announcer.landed(flushed.landed);
-        Ok(flushed.outcomes)
+        answer(partitions, flushed.outcomes);
     }
 }
 

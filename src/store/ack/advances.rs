@@ -3,9 +3,10 @@
 //! An advance names everything that must be unchanged, so it lands at most once however often it is sent.
 
 use crate::ids::{GroupId, LeaseId, Offset, PartitionId};
+use crate::store::Store;
 use crate::store::ack::cursors::attempt_behind;
 use crate::store::error::{During, StoreError, StoreResult, Timed};
-use crate::store::{Store, newest};
+use crate::store::places::{HotRow, Place, cursor_place, of_partition};
 
 /// One fully covered batch: the cursor goes to the end of the leased span, if the lease is what it was.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -33,16 +34,17 @@ macro_rules! advance {
             "UPDATE queen.log_consumers c SET committed = c.batch_end, total_consumed = c.total_consumed + (c.batch_end - c.committed), \
                batch_retry_count = 0, batch_end = NULL, worker_id = NULL, lease_expires_at = NULL, lease_acquired_at = NULL, \
                not_before = NULL, ", attempt_behind!("c.batch_end"), " \
-             FROM (SELECT unnest($1::bigint[]), unnest($2::int[]), unnest($3::uuid[]), unnest($4::bigint[]), unnest($5::bigint[]), \
-                 generate_series(1, cardinality($1)) ORDER BY 1, 2) AS u (partition_id, group_id, worker_id, committed, batch_end, ord), \
+             FROM (SELECT u.*, ", cursor_place!(), " AS cursor_row \
+                 FROM (SELECT unnest($1::bigint[]), unnest($2::int[]), unnest($3::uuid[]), unnest($4::bigint[]), unnest($5::bigint[]), \
+                     unnest($6::text[])::tid, unnest($7::text[])::tid, generate_series(1, cardinality($1))) \
+                   AS u (partition_id, group_id, worker_id, committed, batch_end, partition_place, cursor_place, ord) \
+                 WHERE u.group_id = ANY (ARRAY (SELECT id FROM queen.consumer_groups WHERE id = ANY ($2))) OFFSET 0) u, \
                LATERAL (SELECT ctid AS place FROM queen.log_consumers \
-                 WHERE worker_id = u.worker_id AND committed = u.committed AND batch_end = u.batch_end \
-                   AND partition_id = u.partition_id AND", newest!("group_id", "u.group_id"), "FOR NO KEY UPDATE ", $locked, ") l \
+                 WHERE ctid = u.cursor_row AND worker_id = u.worker_id AND committed = u.committed AND batch_end = u.batch_end \
+                 FOR NO KEY UPDATE ", $locked, ") l \
              WHERE c.ctid = l.place AND c.lease_expires_at > clock_timestamp() \
-               AND (SELECT least(txns_start, log_start) FROM queen.log_partitions WHERE", newest!("id", "u.partition_id"), ") \
-                 <= u.committed + 1 \
-               AND (SELECT true FROM queen.consumer_groups WHERE id = u.group_id) \
-             RETURNING u.ord"
+               AND ", of_partition!("least(txns_start, log_start)"), " <= u.committed + 1 \
+             RETURNING u.ord, c.ctid::text"
         )
     };
 }
@@ -65,13 +67,18 @@ impl Store {
             OnLocked::Wait => advance!(""),
             OnLocked::Skip => advance!("SKIP LOCKED"),
         };
+        let mut sorted: Vec<(usize, &PositionalAdvance)> = rows.iter().enumerate().collect();
+        sorted.sort_unstable_by_key(|(_, r)| (r.partition, r.group));
+        let each = || sorted.iter().map(|(_, row)| *row);
         let mut connection = self.pool.checkout().await.during("ack flush")?;
-        let ordinals: Result<Vec<i32>, _> = sqlx::query_scalar(sql)
-            .bind(rows.iter().map(|r| r.partition.0).collect::<Vec<_>>())
-            .bind(rows.iter().map(|r| r.group.0).collect::<Vec<_>>())
-            .bind(rows.iter().map(|r| r.worker.0).collect::<Vec<_>>())
-            .bind(rows.iter().map(|r| r.committed.0).collect::<Vec<_>>())
-            .bind(rows.iter().map(|r| r.batch_end.0).collect::<Vec<_>>())
+        let ordinals: Result<Vec<(i32, Place)>, _> = sqlx::query_as(sql)
+            .bind(each().map(|r| r.partition.0).collect::<Vec<_>>())
+            .bind(each().map(|r| r.group.0).collect::<Vec<_>>())
+            .bind(each().map(|r| r.worker.0).collect::<Vec<_>>())
+            .bind(each().map(|r| r.committed.0).collect::<Vec<_>>())
+            .bind(each().map(|r| r.batch_end.0).collect::<Vec<_>>())
+            .bind(each().map(|r| self.places.get(HotRow::Partition(r.partition))).collect::<Vec<_>>())
+            .bind(each().map(|r| self.places.get(HotRow::Cursor(r.partition, r.group))).collect::<Vec<_>>())
             .fetch_all(&mut connection)
             .timed("ack flush")
             .await;
@@ -80,9 +87,10 @@ impl Store {
             // parts of these rows finds them free. A broken connection is met there, too.
             let _ = connection.ping().await;
         }
-        for ordinal in ordinals? {
-            if let Some(flag) = usize::try_from(ordinal - 1).ok().and_then(|nth| advanced.get_mut(nth)) {
-                *flag = true;
+        for (ordinal, place) in ordinals? {
+            if let Some((nth, row)) = usize::try_from(ordinal - 1).ok().and_then(|at| sorted.get(at)) {
+                self.places.set(HotRow::Cursor(row.partition, row.group), place);
+                advanced[*nth] = true;
             }
         }
         Ok(advanced)

@@ -18,13 +18,13 @@ impl Store {
         Ok(ended.iter().filter_map(|xid| xid.parse().ok()).collect())
     }
 
-    /// Whether a COMMIT of any broker has been running for more than 200 ms. That broker may have died, and then nobody announces
+    /// Whether a COMMIT or a guarded append of any broker has been running for more than 200 ms. That broker may have died, and then nobody announces
     /// the messages when the commit ends.
     pub async fn has_hanging_commit(&self) -> StoreResult<bool> {
         sqlx::query_scalar(
             "SELECT EXISTS (SELECT 1 FROM pg_stat_get_activity(NULL) a WHERE a.application_name = current_setting('application_name') \
                AND a.datid = (SELECT datid FROM pg_stat_get_activity(pg_backend_pid())) \
-               AND a.state = 'active' AND (a.query = 'COMMIT' OR a.wait_event = 'SyncRep') \
+               AND a.state = 'active' AND (a.query = 'COMMIT' OR starts_with(a.query, 'WITH guarded ') OR a.wait_event = 'SyncRep') \
                AND a.query_start < statement_timestamp() - interval '200 milliseconds')",
         )
         .fetch_one(&self.claims)

@@ -2,6 +2,7 @@
 
 pub mod commits;
 pub mod group_replays;
+pub mod guarded;
 pub mod hashes;
 pub mod partitions;
 pub mod segments;

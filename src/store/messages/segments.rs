@@ -357,7 +357,7 @@ pub fn next_millisecond(at: DateTime<Utc>) -> DateTime<Utc> {
     at.trunc_subsecs(3) + TimeDelta::milliseconds(1)
 }
 
-fn pack_hashes(hashes: &[TransactionHash]) -> Vec<u8> {
+pub(super) fn pack_hashes(hashes: &[TransactionHash]) -> Vec<u8> {
     hashes.iter().flat_map(|hash| hash.to_bytes()).collect()
 }
 

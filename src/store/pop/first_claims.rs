@@ -13,7 +13,7 @@ use crate::store::pop::claims::{ClaimOutcome, ClaimOutcomes, ClaimRequest, Claim
 
 impl ClaimRequest<'_> {
     /// Whether the lease may come with the cursor: nothing can hold the messages back, and each counts as one.
-    fn is_leasing(&self) -> bool {
+    pub(super) fn is_leasing(&self) -> bool {
         self.delay_seconds <= 0 && self.window_seconds <= 0 && !self.conflating
     }
 }

@@ -3,3 +3,4 @@
 pub mod auto_ack;
 pub mod claims;
 pub mod first_claims;
+mod guarded;

@@ -63,11 +63,12 @@ async fn messages_of_a_late_commit_reach_consumers_on_every_broker() {
     let holder = hold_commits(&db).await.unwrap();
     let push = send(&writer, "/api/v1/push", json!({ "items": [item("pushed", "late")] }));
     let transacted = send(&writer, "/api/v1/transaction", transaction("transacted", "late"));
-    eventually(PATIENCE, async || db.lock_waits("COMMIT").await == 2).await;
+    eventually(PATIENCE, async || (db.lock_waits("WITH guarded %").await, db.lock_waits("COMMIT").await) == (1, 1))
+        .await;
     let timer = json!({ "op": "schedule", "queue": "timed", "partition": "p", "timerKey": "k", "txn": "late",
                         "delayMs": 0, "payload": "MQ==" });
     other.post_json("/api/v1/timers", &json!([timer])).await.expect(200);
-    eventually(PATIENCE, async || db.lock_waits("COMMIT").await == 3).await;
+    eventually(PATIENCE, async || db.lock_waits("COMMIT").await == 2).await;
     // The producer disconnects and never retries, so its message is not spooled either.
     push.abort();
     proxy.go_down();
@@ -92,7 +93,8 @@ async fn a_commit_that_outlives_its_broker_reaches_consumers() {
     process.client().push_ids("q", "p", ["before"]).await;
     let holder = hold_commits(&db).await.unwrap();
     let push = send(&process.client(), "/api/v1/push", json!({ "items": [item("q", "late")] }));
-    let has_hung = "SELECT EXISTS (SELECT FROM pg_stat_activity WHERE datname = current_database() AND query = 'COMMIT'
+    let has_hung =
+        "SELECT EXISTS (SELECT FROM pg_stat_activity WHERE datname = current_database() AND query LIKE 'WITH guarded %'
                       AND wait_event = 'advisory' AND query_start < now() - interval '300 milliseconds')";
     eventually(PATIENCE, async || sqlx::query_scalar(has_hung).fetch_one(&db.pool).await.unwrap()).await;
     process.kill();

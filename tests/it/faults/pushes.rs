@@ -46,8 +46,13 @@ async fn judge(broker: &TestBroker, told: &PushResult, id: &str) {
     assert_eq!(stored(broker, id).await, 1, "a retry stores nothing twice");
 }
 
+/// With guarded writes and without.
 async fn cut(cut: Cut, bytes: &[u8], id: &str) {
-    let (broker, proxy) = TestBroker::behind_a_proxy(Road::Fused).await;
+    tokio::join!(cut_on(Road::Fused, cut, bytes, id), cut_on(Road::ResolutionOnly, cut, bytes, id));
+}
+
+async fn cut_on(road: Road, cut: Cut, bytes: &[u8], id: &str) {
+    let (broker, proxy) = TestBroker::behind_a_proxy(road).await;
     broker.push_ids("q", "p", ["before"]).await;
     proxy.arm(cut, bytes);
     let told = broker.push(item(id)).await.remove(0);
@@ -94,7 +99,8 @@ async fn a_commit_that_gets_no_answer_is_looked_up() {
 async fn a_broker_that_stands_still_in_a_flush_does_not_stop_the_others() {
     let db = Database::migrated().await;
     let proxy = Proxy::to(&db).await;
-    let (still, other) = (Broker::start(&proxy.url, Road::Fused).await, Broker::start(&db.url, Road::Fused).await);
+    let still = Broker::tuned(&proxy.url, |config| config.push.guarded_writes = false).await;
+    let other = Broker::start(&db.url, Road::Fused).await;
     other.push_ids("q", "p", ["before"]).await;
     still.push_ids("q", "p", ["also before"]).await;
     proxy.arm(Cut::Hold, &bytes_of("held"));
@@ -120,8 +126,8 @@ async fn a_broker_that_stands_still_in_a_flush_does_not_stop_the_others() {
 /// The same with deduplication off, where a blind retry would store twice.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lost_answer_stores_once_also_at_window_zero() {
-    for cut in [Cut::Before, Cut::After, Cut::Told] {
-        let (broker, proxy) = TestBroker::behind_a_proxy(Road::Fused).await;
+    for (cut, road) in [(Cut::Before, Road::Fused), (Cut::After, Road::ResolutionOnly), (Cut::Told, Road::Fused)] {
+        let (broker, proxy) = TestBroker::behind_a_proxy(road).await;
         broker.configure("q", json!({ "dedupWindowSeconds": 0 })).await;
         broker.push_ids("q", "p", ["before"]).await;
         proxy.arm(cut, b"COMMIT");

@@ -116,6 +116,7 @@ fn config(url: &str, road: Road, data_dir: &Path) -> regent::config::Config {
     config.postgres.claim_pool_size = 3;
     config.fusion.ack_registry = matches!(road, Road::Fused | Road::RegistryOnly);
     config.fusion.ack_fusion = road == Road::Fused;
+    config.push.guarded_writes = config.fusion.ack_registry;
     config.fusion.ack_serial = road == Road::Serial;
     // Every parked pop leaves its connection at once, as only a longer wait does in life.
     config.pop.rest_after_ms = 0;

@@ -7,13 +7,16 @@ use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream, UnixStream};
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 
 use super::Database;
 use super::server::Upstream;
 
 /// What PgBouncer says when the server has gone in the middle of something: a message of type E, its length, fields, an end.
 const SERVER_CRASHED: &[u8] = b"E\0\0\0\x30SFATAL\0VFATAL\0C08P01\0Mserver conn crashed?\0\0";
+
+/// Parts of the statements that are counted: the guarded push, and the statement with which other writes lock their partitions.
+const COUNTED: [&[u8]; 2] = [b"WITH guarded AS", b"AS is_listed"];
 
 /// What happens to the next message to PostgreSQL that holds the chosen bytes. Once; then the wire is whole again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -28,6 +31,8 @@ pub enum Cut {
     Mute,
     /// It arrives, and nothing moves any more until [`Proxy::flow`].
     Hold,
+    /// The client is disconnected, and the message arrives with [`Proxy::deliver_late`].
+    Late,
     /// It never arrives, and with it the whole wire goes down until [`Proxy::come_back`].
     Outage,
 }
@@ -60,6 +65,10 @@ struct Shared {
     swallowed_percent: AtomicU8,
     swallowed: AtomicUsize,
     lags: AtomicBool,
+    /// Releases the message of a [`Cut::Late`], and reports that the server has carried it out.
+    late: [Notify; 2],
+    /// Executions of each of [`COUNTED`].
+    executions: [AtomicUsize; 2],
 }
 
 impl Proxy {
@@ -70,8 +79,17 @@ impl Proxy {
         let (swallowed_percent, swallowed) = (AtomicU8::new(0), AtomicUsize::new(0));
         let down = watch::Sender::new(false);
         let still = watch::Sender::new(false);
-        let lags = AtomicBool::new(false);
-        let shared = Arc::new(Shared { armed: Mutex::new(None), down, still, swallowed_percent, swallowed, lags });
+        let (lags, late, executions) = Default::default();
+        let shared = Arc::new(Shared {
+            armed: Mutex::new(None),
+            down,
+            still,
+            swallowed_percent,
+            swallowed,
+            lags,
+            late,
+            executions,
+        });
         let upstream = database.upstream();
         let of_listener = Arc::clone(&shared);
         tokio::spawn(async move {
@@ -83,7 +101,8 @@ impl Proxy {
         Proxy { url: database.url_at(address), shared }
     }
 
-    /// Cuts the connection that sends the next message with these bytes in it.
+    /// Cuts the connection that sends the next message with these bytes in it. A guarded push commits by itself, so it counts as
+    /// holding `COMMIT`.
     pub fn arm(&self, cut: Cut, bytes: &[u8]) {
         self.arm_after(cut, bytes, 0);
     }
@@ -97,6 +116,22 @@ impl Proxy {
     pub fn arm_behind(&self, cut: Cut, first: &[u8], bytes: &[u8]) {
         let (first, bytes) = (Some(first.to_vec()), bytes.to_vec());
         *self.shared.armed.lock().unwrap() = Some(Armed { cut, first, bytes, passing: 0 });
+    }
+
+    /// Sends the message of a [`Cut::Late`], and waits until the server has carried it out.
+    pub async fn deliver_late(&self) {
+        self.shared.late[0].notify_one();
+        self.shared.late[1].notified().await;
+    }
+
+    /// Guarded pushes that were sent.
+    pub fn guarded_pushes(&self) -> usize {
+        self.shared.executions[0].load(Ordering::SeqCst)
+    }
+
+    /// Statements that were sent to lock partitions for a write.
+    pub fn partition_locks(&self) -> usize {
+        self.shared.executions[1].load(Ordering::SeqCst)
     }
 
     /// Takes back what was armed and has not happened.
@@ -170,14 +205,21 @@ async fn carry(client: TcpStream, server: impl AsyncRead + AsyncWrite, shared: A
     let (mut from_server, mut to_server) = tokio::io::split(server);
     let (mut down, mut still) = (shared.down.subscribe(), shared.still.subscribe());
     let (mut request, mut answer) = (vec![0; 1 << 16], vec![0; 1 << 16]);
-    let mut sieve = Sieve::default();
+    let (mut sieve, mut prepared) = (Sieve::default(), Prepared::default());
     loop {
         let _ = still.wait_for(|still| !*still).await;
         tokio::select! {
             () = async { let _ = down.wait_for(|down| *down).await; } => return,
             read = from_client.read(&mut request) => match read {
                 Ok(count) if count > 0 => {
+                    let executed = prepared.executed_by(&request[..count]);
+                    executed.inspect(|nth| _ = shared.executions[*nth].fetch_add(1, Ordering::SeqCst));
                     let cut = shared.cut_of(&request[..count]);
+                    let cut = cut.or_else(|| (executed == Some(0)).then(|| shared.cut_of(b"COMMIT")).flatten());
+                    if cut == Some(Cut::Late) {
+                        let _ = to_client.shutdown().await;
+                        shared.late[0].notified().await;
+                    }
                     if matches!(cut, Some(Cut::Before | Cut::Outage)) || to_server.write_all(&request[..count]).await.is_err() {
                         return;
                     }
@@ -187,12 +229,15 @@ async fn carry(client: TcpStream, server: impl AsyncRead + AsyncWrite, shared: A
                     if cut == Some(Cut::Hold) {
                         shared.still.send_replace(true);
                     }
-                    if matches!(cut, Some(Cut::After | Cut::Told)) {
+                    if matches!(cut, Some(Cut::After | Cut::Told | Cut::Late)) {
                         // The answer is complete when the server is ready for the next query.
                         while let Ok(count) = from_server.read(&mut answer).await {
                             if count == 0 || answer[..count].windows(5).any(|w| w == b"Z\0\0\0\x05") {
                                 break;
                             }
+                        }
+                        if cut == Some(Cut::Late) {
+                            shared.late[1].notify_one();
                         }
                         if cut == Some(Cut::Told) {
                             let _ = to_client.write_all(SERVER_CRASHED).await;
@@ -214,6 +259,23 @@ async fn carry(client: TcpStream, server: impl AsyncRead + AsyncWrite, shared: A
                 _ => return,
             },
         }
+    }
+}
+
+/// The names under which one connection has prepared the statements of [`COUNTED`], each with its index there.
+#[derive(Default)]
+struct Prepared(Vec<(Vec<u8>, usize)>);
+
+impl Prepared {
+    /// Notes a `Parse` message, and recognises a `Bind` message. Both begin with a letter and a length, followed by names.
+    fn executed_by(&mut self, message: &[u8]) -> Option<usize> {
+        let mut fields = message.get(5..)?.split(|byte| *byte == 0);
+        let (first, second) = (fields.next()?, fields.next()?);
+        if message[0] == b'P' {
+            let counted = COUNTED.iter().position(|part| second.windows(part.len()).any(|w| w == *part));
+            self.0.extend(counted.map(|nth| (first.to_vec(), nth)));
+        }
+        self.0.iter().find(|(name, _)| message[0] == b'B' && name == second).map(|(_, nth)| *nth)
     }
 }
 

@@ -2,6 +2,7 @@
 
 mod bodies;
 mod dedup;
+mod guarded;
 mod limits;
 mod new_partitions;
 mod payloads;

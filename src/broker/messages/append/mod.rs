@@ -10,7 +10,9 @@
 //! Whatever else is to commit with the messages (cursors, dead letters, marks of the spool) goes through [`Append::tx`].
 
 mod duplicates;
+mod guarded;
 mod order;
+mod tails;
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
@@ -33,6 +35,8 @@ use crate::store::messages::partitions::{LockedPartition, PartitionKey};
 use crate::store::messages::segments::{AppendTx, NewSegment, Opening, SegmentKey, SegmentRow, Span};
 use crate::store::{Store, StoreError, StoreResult};
 pub use duplicates::{Original, Part, Partition, Stored};
+pub use guarded::GuardedAppend;
+pub use tails::Tails;
 
 /// Longer ago than anything is kept: for a place that is known, whenever it was written.
 const EVER: Duration = Duration::from_secs(10 * 365 * 86_400);
@@ -94,6 +98,8 @@ pub(in crate::broker) use until_made;
 pub struct Append<'a> {
     writing: &'a Writing,
     memory: &'a mut DedupMemory,
+    /// Receives the new ends of the partitions, if the writer also makes guarded appends.
+    tails: Option<&'a mut Tails>,
     tx: AppendTx,
     /// The store's when the transaction began.
     generation: u64,
@@ -147,7 +153,12 @@ impl<'a> Append<'a> {
                 *slot = Some(Partition::new(locked, writing.zstd_level));
             }
         }
-        Ok(Append { writing, memory, tx, generation, keys, partitions })
+        Ok(Append { writing, memory, tails: None, tx, generation, keys, partitions })
+    }
+
+    /// Records the new ends of the partitions in `tails` after the commit.
+    pub fn with_tails(self, tails: Option<&'a mut Tails>) -> Append<'a> {
+        Append { tails, ..self }
     }
 
     /// For what is to commit with the messages.
@@ -292,16 +303,13 @@ impl<'a> Append<'a> {
         match self.tx.commit().await {
             Ok(()) => {}
             Err(error @ StoreError::OutcomeUnknown { .. }) => {
-                if let Some(xid) = xid {
-                    self.writing.unknown_commits.add(xid, self.generation, &landed);
-                }
+                self.writing.unknown_commits.add(xid, self.generation, &landed);
                 let segment = segments.first().map(|segment| (segment.partition, segment.base_offset));
                 return Ok(Finished::Lost(LostCommit { error, xid, segment, landed }));
             }
             Err(error) => return Err(error),
         }
-        meter().segments.increment(segments.len() as u64);
-        remember(self.memory, &self.writing.cache, &self.partitions, &segments, &stamps, self.generation);
+        remember((self.memory, self.tails), &self.writing.cache, &self.partitions, &segments, &stamps, self.generation);
         Ok(Finished::Done(landed))
     }
 }
@@ -397,13 +405,24 @@ async fn lock_all(
 /// Takes what was committed into the memories. Only then: what a lost commit may have stored shows as offsets above what
 /// the deduplication memory covers.
 fn remember(
-    memory: &mut DedupMemory,
+    (memory, tails): (&mut DedupMemory, Option<&mut Tails>),
     cache: &SegmentCache,
     partitions: &[Option<Partition>],
     segments: &[NewSegment],
     stamps: &[DateTime<Utc>],
     generation: u64,
 ) {
+    meter().segments.increment(segments.len() as u64);
+    if let Some(tails) = tails {
+        // Both lists are in the order of the partitions' keys.
+        let mut written = segments.iter().zip(stamps).peekable();
+        for partition in partitions.iter().flatten() {
+            let own = std::iter::from_fn(|| written.next_if(|(segment, _)| segment.partition == partition.id()));
+            if let Some((last, at)) = own.last() {
+                tails.wrote(partition.locked(), last, *at);
+            }
+        }
+    }
     let now = Instant::now();
     // What nobody probes for is not worth the room: it is read if that changes.
     let mut unprobed = HashSet::new();

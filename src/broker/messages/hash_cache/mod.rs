@@ -7,7 +7,8 @@
 //!
 //! # Staying complete
 //!
-//! Each push shard, transaction lane and timer task has its own [`DedupMemory`], and uses it only while it holds the partition lock.
+//! Each push shard, transaction lane and timer task has its own [`DedupMemory`], and uses it only while it holds the partition lock, or
+//! in a guarded append, whose statement confirms under that lock that the partition is unchanged.
 //! For each partition, the cache knows the offset up to which it is complete. If the locked row shows a higher offset, another writer has
 //! added messages. [`DedupMemory::gap`] then names the missing range, the flush reads it, and [`DedupMemory::fill`] adds it. For a
 //! partition that is not cached, the gap is the whole deduplication window.
@@ -233,6 +234,16 @@ impl DedupMemory {
         }
         self.generation = before;
         self.clock = self.clock.max(clock);
+    }
+
+    /// The generation of the database that the cache describes.
+    pub fn generation(&self) -> u64 {
+        self.generation
+    }
+
+    /// The cache is complete only while the database's clock shows at least this time.
+    pub fn earliest_clock(&self) -> DateTime<Utc> {
+        self.clock.max(DateTime::UNIX_EPOCH) - CLOCK_SLACK
     }
 
     /// What to read before [`DedupMemory::candidates`] may be asked for a locked partition, about messages stored since `back` ago.

@@ -58,6 +58,8 @@ const HOT: &[(&str, &str)] = &[
     ("making partitions", "INSERT INTO queen.log_partitions (id, queue_id, name, last_offset"),
     ("deduplication", "queen.log_txns t"),
     ("storing segments", "INSERT INTO queen.log_segments"),
+    ("guarded push", "WITH guarded AS"),
+    ("guarded claim", "AS partition_row"),
     ("claiming", "visible_end"),
     ("first claim", "placed AS MATERIALIZED"),
     ("reading", "frames FROM"),

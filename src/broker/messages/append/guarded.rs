@@ -1,0 +1,123 @@
+//! Guarded appends: messages stored in one round trip, in partitions that this worker wrote last.
+//!
+//! The worker takes the end of each partition from [`Tails`] and checks for duplicates in its hash cache. The statement stores a
+//! partition's messages only if no other writer has appended since, so the check was exact (I9). Every other case is left to
+//! [`Append`](super::Append), including a message that may be a duplicate.
+
+use std::time::Instant;
+
+use chrono::Utc;
+
+use super::tails::Tails;
+use super::{Part, Partition, Writing, earlier_than_remembered, places_of, remember};
+use crate::broker::messages::hash_cache::DedupMemory;
+use crate::broker::messages::landed::Landed;
+use crate::broker::messages::meter::meter;
+use crate::broker::messages::segment::{SEGMENT_BYTES_MAX, SEGMENT_MESSAGES_MAX};
+use crate::store::messages::guarded::GuardedSegment;
+use crate::store::messages::partitions::PartitionKey;
+use crate::store::messages::segments::NewSegment;
+use crate::store::{Store, StoreError, StoreResult};
+
+/// One guarded statement in preparation.
+#[derive(Debug)]
+pub struct GuardedAppend<'a> {
+    writing: &'a Writing,
+    memory: &'a mut DedupMemory,
+    tails: &'a mut Tails,
+    partitions: Vec<Option<Partition>>,
+    /// Per partition, once they are compressed.
+    segments: Vec<Vec<NewSegment>>,
+}
+
+impl<'a> GuardedAppend<'a> {
+    /// An append without partitions.
+    pub fn new(writing: &'a Writing, memory: &'a mut DedupMemory, tails: &'a mut Tails) -> GuardedAppend<'a> {
+        GuardedAppend { writing, memory, tails, partitions: Vec::new(), segments: Vec::new() }
+    }
+
+    /// Includes a partition if its end is known, none of the messages can be a duplicate of a stored one, and they fit one segment.
+    /// Returns its index. The `parts` must have 0 as their `nth`.
+    pub fn include(&mut self, key: &PartitionKey, parts: &[Part<'_>]) -> Option<usize> {
+        let expected = self.tails.expected(key, self.memory.earliest_clock())?;
+        let packed = || parts.iter().map(|part| part.packed);
+        // Such ids keep the order of `order.rs` at any commit time.
+        let is_ordered = packed().find_map(|packed| packed.ids.first().copied()) > expected.last_id
+            && packed().all(|packed| packed.has_provisional_ids);
+        let fits = packed().map(|packed| packed.body.len()).sum::<usize>() < SEGMENT_BYTES_MAX
+            && packed().map(|packed| packed.len()).sum::<usize>() < SEGMENT_MESSAGES_MAX;
+        let mut partition = Partition::new(expected, self.writing.zstd_level);
+        if !is_ordered || !fits || !packed().all(|packed| partition.takes(packed)) {
+            return None;
+        }
+        let now_ms = Utc::now().timestamp_millis();
+        parts.iter().for_each(|part| partition.include(part, now_ms));
+        if partition.is_probed() && self.memory.gap(partition.locked(), partition.back(), Instant::now()).is_some() {
+            return None;
+        }
+        let alone = [Some(partition)];
+        if !places_of(parts, &alone, self.memory).is_empty()
+            || !earlier_than_remembered(parts, &alone, self.memory).is_empty()
+        {
+            return None;
+        }
+        self.partitions.extend(alone);
+        Some(self.partitions.len() - 1)
+    }
+
+    /// An included partition, to add its messages.
+    pub fn partition_mut(&mut self, nth: usize) -> Option<&mut Partition> {
+        self.partitions.get_mut(nth)?.as_mut()
+    }
+
+    /// Compresses the added messages.
+    pub fn seal(&mut self) {
+        self.segments = self.partitions.iter_mut().flatten().map(Partition::take_segments).collect();
+    }
+
+    /// Stores the sealed messages durably. Returns for each included partition whether it was written, and what to announce.
+    ///
+    /// After [`StoreError::OutcomeUnknown`], any of the partitions may have been written, or may still be. A later write to a
+    /// partition makes the guard of a delayed statement fail, so a retry that looks for its messages first never stores them twice.
+    pub async fn commit(self, store: &Store) -> StoreResult<(Vec<bool>, Landed)> {
+        let GuardedAppend { writing, memory, tails, partitions, segments } = self;
+        let included = || partitions.iter().flatten();
+        let mut rows: Vec<GuardedSegment<'_>> = included()
+            .zip(&segments)
+            .filter_map(|(partition, segments)| match segments.as_slice() {
+                [segment] => Some(GuardedSegment { expected: partition.locked(), segment }),
+                _ => None,
+            })
+            .collect();
+        rows.sort_unstable_by_key(|row| row.segment.partition);
+        let generation = memory.generation();
+        let commit = match store.append_guarded(&rows, generation, memory.earliest_clock()).await {
+            Ok(commit) => commit,
+            Err(error) => {
+                included().for_each(|partition| tails.distrust(&partition.locked().key));
+                if matches!(error, StoreError::OutcomeUnknown { .. }) {
+                    let landed = Landed::new(included().filter_map(Partition::landed).collect());
+                    writing.unknown_commits.add(None, generation, &landed);
+                }
+                return Err(error);
+            }
+        };
+        let (mut written, mut landed, mut stored, mut stamps) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+        for (partition, segments) in included().zip(segments) {
+            let clock = commit.clock.filter(|_| commit.stored.binary_search(&partition.id()).is_ok());
+            written.push(clock.is_some());
+            match clock {
+                Some(clock) => {
+                    landed.extend(partition.landed());
+                    stored.extend(segments);
+                    stamps.push(clock.max(partition.locked().last_write_at));
+                }
+                None => tails.distrust(&partition.locked().key),
+            }
+        }
+        meter().guarded_pushes.count(stored.len(), written.len());
+        memory.follow(generation, generation, commit.clock);
+        remember((memory, Some(tails)), &writing.cache, &partitions, &stored, &stamps, generation);
+        Ok((written, Landed::new(landed)))
+    }
+}

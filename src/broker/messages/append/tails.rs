@@ -1,0 +1,85 @@
+//! What a push worker last wrote to each of its partitions. Guarded appends (`guarded.rs`) start from this state.
+
+use chrono::{DateTime, Utc};
+use indexmap::IndexMap;
+use uuid::Uuid;
+
+use crate::ids::{Offset, PartitionId, QueueId};
+use crate::store::messages::partitions::{LockedPartition, PartitionKey};
+use crate::store::messages::segments::NewSegment;
+
+/// Partitions per worker, at about 100 bytes each. Above this number, a random one is forgotten.
+const TAILS_MAX: usize = 32_768;
+/// After another writer was seen in a partition, this many writes in a row must find no other before guarded appends resume.
+const WRITES_ALONE: u8 = 8;
+
+/// The ends of the partitions, by queue and the hash of their name.
+#[derive(Debug, Default)]
+pub struct Tails(IndexMap<(QueueId, [u8; 16]), Tail>);
+
+#[derive(Debug)]
+struct Tail {
+    id: PartitionId,
+    last_offset: Offset,
+    last_write_at: DateTime<Utc>,
+    last_id: Uuid,
+    window_seconds: i32,
+    encrypts: bool,
+    /// Writes that must still lock the partition first.
+    locking_writes: u8,
+}
+
+fn short(key: &PartitionKey) -> (QueueId, [u8; 16]) {
+    (key.queue, xxhash_rust::xxh3::xxh3_128(key.name.as_bytes()).to_le_bytes())
+}
+
+impl Tails {
+    /// The row that locking the partition would probably return, unless a guard is likely to fail there.
+    pub(super) fn expected(&self, key: &PartitionKey, asked_at: DateTime<Utc>) -> Option<LockedPartition> {
+        let tail = self.0.get(&short(key)).filter(|tail| tail.locking_writes == 0)?;
+        Some(LockedPartition {
+            id: tail.id,
+            key: key.clone(),
+            last_offset: tail.last_offset,
+            is_listed: true,
+            is_new: false,
+            window_seconds: tail.window_seconds,
+            encrypts: tail.encrypts,
+            last_write_at: tail.last_write_at,
+            last_id: Some(tail.last_id),
+            asked_at,
+        })
+    }
+
+    /// Records a committed write. `before` is the row that it started from, and `last` its last segment.
+    pub(super) fn wrote(&mut self, before: &LockedPartition, last: &NewSegment, at: DateTime<Utc>) {
+        let key = short(&before.key);
+        let locking_writes = match self.0.get(&key) {
+            Some(tail) if tail.id == before.id && tail.last_offset != before.last_offset => WRITES_ALONE,
+            Some(tail) => tail.locking_writes.saturating_sub(1),
+            None => {
+                if self.0.len() >= TAILS_MAX {
+                    self.0.swap_remove_index(rand::random_range(0..TAILS_MAX));
+                }
+                0
+            }
+        };
+        let tail = Tail {
+            id: before.id,
+            last_offset: Offset(last.base_offset.0 + last.hashes.len() as i64 - 1),
+            last_write_at: at,
+            last_id: last.last_id,
+            window_seconds: before.window_seconds,
+            encrypts: before.encrypts,
+            locking_writes,
+        };
+        self.0.insert(key, tail);
+    }
+
+    /// Makes the next write to the partition lock and read it.
+    pub(super) fn distrust(&mut self, key: &PartitionKey) {
+        if let Some(tail) = self.0.get_mut(&short(key)) {
+            tail.locking_writes = tail.locking_writes.max(1);
+        }
+    }
+}

@@ -1,0 +1,77 @@
+//! The part of a push flush that takes one round trip. `messages/append/guarded.rs` explains when that is possible.
+
+use super::flush::{Flushed, PartitionBatch, note_lost_commit, part_of};
+use super::shards::Origin;
+use super::{JobOutcome, StoredItem};
+use crate::broker::concurrency::long_work;
+use crate::broker::messages::append::{GuardedAppend, Part, Partition, Stored};
+use crate::store::{Store, StoreError, StoreResult};
+
+/// Larger flushes take the general path. PostgreSQL buffers the rows of a guarded statement, on disk if they exceed `work_mem`.
+const BYTES_MAX: usize = 2 << 20;
+
+/// Stores those of the batches that a guarded statement can store, and removes them from `batches`. Returns them with their results,
+/// or `None` if no statement was sent.
+pub(super) async fn flush(
+    store: &Store,
+    mut append: GuardedAppend<'_>,
+    batches: &mut Vec<PartitionBatch>,
+) -> StoreResult<Option<(Vec<PartitionBatch>, Flushed)>> {
+    let bytes = batches.iter().flat_map(|batch| &batch.jobs).map(|job| job.packed.body.len()).sum();
+    if bytes > BYTES_MAX {
+        return Ok(None);
+    }
+    let mut included: Vec<Option<usize>> = Vec::with_capacity(batches.len());
+    let mut parts: Vec<Part<'_>> = Vec::new();
+    for batch in batches.iter() {
+        parts.clear();
+        parts.extend(batch.jobs.iter().map(|job| part_of(0, job)));
+        let is_plain = batch.jobs.iter().all(|job| job.origin == Origin::Push && job.tried.is_empty());
+        included.push(is_plain.then(|| append.include(&batch.key, &parts)).flatten());
+    }
+    // The others need a commit of their own anyway, and a few more partitions cost little there.
+    if 2 * included.iter().flatten().count() <= batches.len() {
+        return Ok(None);
+    }
+    let mut outcomes: Vec<Vec<JobOutcome>> = Vec::with_capacity(batches.len());
+    long_work::on_bytes(bytes, || {
+        for (batch, nth) in batches.iter().zip(&included) {
+            outcomes.push(nth.and_then(|nth| append.partition_mut(nth)).map_or_else(Vec::new, |partition| {
+                batch.jobs.iter().map(|job| Ok(add_all(partition, &part_of(0, job)))).collect()
+            }));
+        }
+        append.seal();
+    });
+    let (written, landed) = match append.commit(store).await {
+        Ok(committed) => committed,
+        Err(error) => {
+            if matches!(error, StoreError::OutcomeUnknown { .. }) {
+                note_lost_commit(batches, &outcomes);
+            }
+            return Err(error);
+        }
+    };
+    let (mut stored, mut flushed) = (Vec::with_capacity(batches.len()), Flushed { outcomes: Vec::new(), landed });
+    for ((batch, nth), outcomes) in std::mem::take(batches).into_iter().zip(included).zip(outcomes) {
+        if nth.is_some_and(|nth| written.get(nth) == Some(&true)) {
+            stored.push(batch);
+            flushed.outcomes.push(outcomes);
+        } else {
+            batches.push(batch);
+        }
+    }
+    Ok(Some((stored, flushed)))
+}
+
+/// Adds the messages of one request. They can only be duplicates of another request in the same flush.
+fn add_all(partition: &mut Partition, part: &Part<'_>) -> Vec<StoredItem> {
+    let item = |(index, &id)| match partition.stored(part, index) {
+        Some(Stored::Itself(offset)) => StoredItem { offset, id, original: None },
+        Some(Stored::Duplicate(original)) => StoredItem { offset: original.offset, id, original: Some(original.id) },
+        None => {
+            let (offset, id) = partition.add(part, index);
+            StoredItem { offset, id, original: None }
+        }
+    };
+    part.packed.ids.iter().enumerate().map(item).collect()
+}

@@ -1,0 +1,114 @@
+//! Guarded appends: segments stored in one statement, without `BEGIN` and without reading their partitions first.
+//!
+//! The broker states what it believes about each partition. The statement updates only the partitions for which that is still true,
+//! and stores only their segments. A partition that it does not update is left untouched, for the general statements in `segments.rs`.
+
+use chrono::{DateTime, Utc};
+
+use crate::ids::PartitionId;
+use crate::store::Store;
+use crate::store::error::{During, StoreResult, Timed};
+use crate::store::messages::partitions::{LockedPartition, made_at};
+use crate::store::messages::segments::{NewSegment, pack_hashes};
+use crate::store::places::{HotRow, Place, of_partition};
+
+/// One segment, with the state that its partition and queue must still have.
+#[derive(Debug)]
+pub struct GuardedSegment<'a> {
+    /// The partition as the broker's last write left it.
+    pub expected: &'a LockedPartition,
+    /// The segment that follows.
+    pub segment: &'a NewSegment,
+}
+
+/// The result of a guarded append.
+#[derive(Debug, Default)]
+pub struct GuardedCommit {
+    /// The partitions whose segments were stored, sorted.
+    pub stored: Vec<PartitionId>,
+    /// The database's clock, if any were. The commit time of a segment is the later of this and its partition's previous write.
+    pub clock: Option<DateTime<Utc>>,
+}
+
+// The guards, in the order of the WHERE clause:
+// - No other writer has appended. The time of the last write also tells a database that has the same offsets after a failover.
+// - Retention has not emptied the partition, which would then have to be registered for retention again.
+// - The clock was not set back, which would bring older messages into the deduplication window.
+// - Every queue still exists, with the options that the broker has assumed.
+const APPEND: &str = concat!(
+    "WITH guarded AS ( \
+       UPDATE queen.log_partitions p SET last_offset = n.base + n.count - 1, last_id = n.last_id, \
+         last_write_at = greatest(statement_timestamp(), p.last_write_at), created_at = ",
+    made_at!(),
+    " FROM (SELECT u.*, ",
+    of_partition!("ctid"),
+    " AS place FROM (SELECT unnest($1::bigint[]), unnest($2::text[])::tid, unnest($3::bigint[]), unnest($4::int[]), \
+           unnest($5::timestamptz[]), unnest($6::uuid[]), unnest($7::int[]), unnest($8::bytea[]), unnest($9::bytea[]), \
+           unnest($10::timestamptz[]), unnest($11::timestamptz[])) \
+         AS u (partition_id, partition_place, base, count, written_at, last_id, bytes, frames, hashes, dated_from, dated_until) \
+         OFFSET 0) n \
+       WHERE p.ctid = n.place AND p.last_offset = n.base - 1 AND p.last_write_at = n.written_at \
+         AND p.last_offset >= greatest(p.log_start, p.txns_start) \
+         AND statement_timestamp() >= $12 \
+         AND cardinality($13::int[]) = cardinality(ARRAY (SELECT 1 FROM queen.queues WHERE id = ANY ($13) \
+           AND dedup_window_seconds = ($14::int[])[array_position($13, id)] \
+           AND encryption_enabled = ($15::boolean[])[array_position($13, id)])) \
+       RETURNING p.id, p.ctid AS place, p.last_write_at AS at, n.base, n.count, n.bytes, n.frames, n.hashes, \
+         coalesce(p.last_write_at BETWEEN n.dated_from AND n.dated_until, false) AS dated), \
+     segments AS (INSERT INTO queen.log_segments (partition_id, base_offset, created_at, message_count, payload_bytes, frames) \
+       SELECT id, base, at, count, bytes, frames FROM guarded), \
+     txns AS (INSERT INTO queen.log_txns (partition_id, base_offset, created_at, hashes, dated) \
+       SELECT id, base, at, hashes, dated FROM guarded) \
+     SELECT id, place::text, statement_timestamp() FROM guarded"
+);
+
+impl Store {
+    /// Durably stores each segment whose guards hold. The segments must be sorted by partition id, which is the lock order, with one
+    /// segment per partition. Nothing is stored if the database has another `generation` or its clock is before `not_before`.
+    pub async fn append_guarded(
+        &self,
+        rows: &[GuardedSegment<'_>],
+        generation: u64,
+        not_before: DateTime<Utc>,
+    ) -> StoreResult<GuardedCommit> {
+        const DURING: &str = "guarded push";
+        let mut connection = self.pool.checkout().await.during(DURING)?;
+        if self.generation.now() != generation {
+            return Ok(GuardedCommit::default());
+        }
+        let segments = || rows.iter().map(|row| row.segment);
+        // If two partitions disagree about their queue, it is listed twice and the last guard fails.
+        let queue =
+            |row: &GuardedSegment<'_>| (row.expected.key.queue.0, row.expected.window_seconds, row.expected.encrypts);
+        let mut queues: Vec<(i32, i32, bool)> = rows.iter().map(queue).collect();
+        queues.sort_unstable();
+        queues.dedup();
+        let stored: Vec<(i64, Place, DateTime<Utc>)> = sqlx::query_as(APPEND)
+            .bind(segments().map(|s| s.partition.0).collect::<Vec<_>>())
+            .bind(segments().map(|s| self.places.get(HotRow::Partition(s.partition))).collect::<Vec<_>>())
+            .bind(segments().map(|s| s.base_offset.0).collect::<Vec<_>>())
+            .bind(segments().map(|s| s.hashes.len() as i32).collect::<Vec<_>>())
+            .bind(rows.iter().map(|row| row.expected.last_write_at).collect::<Vec<_>>())
+            .bind(segments().map(|s| s.last_id).collect::<Vec<_>>())
+            .bind(segments().map(|s| i32::try_from(s.body.len()).unwrap_or(i32::MAX)).collect::<Vec<_>>())
+            .bind(segments().map(|s| s.frames.as_slice()).collect::<Vec<_>>())
+            .bind(segments().map(|s| pack_hashes(&s.hashes)).collect::<Vec<_>>())
+            .bind(segments().map(|s| s.made.span().map(|(from, _)| from)).collect::<Vec<_>>())
+            .bind(segments().map(|s| s.made.span().map(|(_, until)| until)).collect::<Vec<_>>())
+            .bind(not_before)
+            .bind(queues.iter().map(|(id, ..)| *id).collect::<Vec<_>>())
+            .bind(queues.iter().map(|(_, window, _)| *window).collect::<Vec<_>>())
+            .bind(queues.iter().map(|(.., encrypts)| *encrypts).collect::<Vec<_>>())
+            .fetch_all(&mut connection)
+            .timed(DURING)
+            .await?;
+        let mut commit = GuardedCommit::default();
+        for (id, place, clock) in stored {
+            self.places.set(HotRow::Partition(PartitionId(id)), place);
+            commit.stored.push(PartitionId(id));
+            commit.clock = Some(clock);
+        }
+        commit.stored.sort_unstable();
+        Ok(commit)
+    }
+}
