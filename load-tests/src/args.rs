@@ -9,6 +9,10 @@ use std::path::PathBuf;
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use serde::Serialize;
 
+use crate::scenario::compare::CompareArgs;
+use crate::scenario::open_transaction::OpenTransactionArgs;
+use crate::wire::LANE_MAX;
+
 /// Load generator and delivery checker for brokers that speak the Queen MQ 1.x HTTP protocol.
 #[derive(Parser, Debug)]
 #[command(name = "regent-load", version)]
@@ -27,7 +31,7 @@ pub struct Common {
     /// Broker to drive; loopback or not, only plain HTTP.
     #[arg(long, global = true, default_value = "http://127.0.0.1:6632")]
     pub url: String,
-    /// Length of the measured window [default: 30; chaos: 60; soak: 3600].
+    /// Length of the measured window [default: 30; compare: 10; chaos: 60; open-transaction: 1800; soak: 3600].
     #[arg(long, global = true, value_name = "SECONDS", visible_alias = "seconds")]
     pub duration: Option<f64>,
     /// Time under load before the window opens.
@@ -74,7 +78,7 @@ pub struct Common {
     #[arg(long, global = true)]
     pub pop_partitions: Option<usize>,
     /// Partitions (queues in `thin` and `parked`) [default: by scenario].
-    #[arg(long, global = true)]
+    #[arg(long, global = true, value_parser = clap::value_parser!(u32).range(..=i64::from(LANE_MAX)))]
     pub partitions: Option<u32>,
     /// Producers wait while more messages than this are stored and not acknowledged [default: by scenario].
     #[arg(long, global = true)]
@@ -91,7 +95,7 @@ pub struct Common {
     /// Threads of the generator.
     #[arg(long, global = true, default_value_t = 1)]
     pub threads: usize,
-    /// Seconds between two progress lines when standard error is not a terminal [default: 5; soak: 60].
+    /// Seconds between two progress lines when standard error is not a terminal [default: 5; open-transaction: 10; soak: 60].
     #[arg(long, global = true, value_name = "SECONDS")]
     pub every: Option<f64>,
     /// Send this bearer token.
@@ -109,6 +113,11 @@ impl Common {
         let token = self.token.iter().map(|token| ("authorization", format!("Bearer {token}")));
         token.chain(self.tenant.map(|tenant| ("x-queen-tenant", tenant.to_string()))).collect()
     }
+}
+
+/// Parses a number that must be above zero.
+pub fn positive(text: &str) -> Result<f64, &'static str> {
+    text.parse().ok().filter(|number: &f64| number.is_finite() && *number > 0.0).ok_or("expected a number above 0")
 }
 
 /// What to run.
@@ -132,6 +141,10 @@ pub enum Scenario {
     Relay,
     /// Another scenario for hours, with periodic lines.
     Soak(SoakArgs),
+    /// A fixed rate before, beside and after a long database transaction.
+    OpenTransaction(OpenTransactionArgs),
+    /// Two brokers on one database, which write to each partition in turn.
+    TwoBrokers(TwoBrokersArgs),
     /// Produce and consume while brokers and their database are killed, paused and cut off.
     Chaos(ChaosArgs),
     /// Keys and timers: what they cost, alone, in transactions and at rest; very many timers while a broker is killed.
@@ -139,8 +152,7 @@ pub enum Scenario {
     /// No load: a proxy that spreads the requests of others over several brokers.
     RoundRobin(RoundRobinArgs),
     /// The same traffic against Regent, NATS JetStream, RabbitMQ and a plain table.
-    #[cfg(feature = "compare")]
-    Compare(crate::compare::CompareArgs),
+    Compare(CompareArgs),
 }
 
 /// How `thin` consumes.
@@ -204,6 +216,8 @@ pub enum Pattern {
     Rotating,
     /// Spread over all of them.
     Scattered,
+    /// Every message goes to another partition, also within one push; --active has no effect.
+    Distinct,
 }
 
 /// Flags of `million`; the number of partitions is --partitions.
@@ -238,6 +252,14 @@ pub struct ParkedArgs {
     /// Push to this broker instead, on the same database: what a consumer waits for comes from elsewhere [default: --url].
     #[arg(long, value_name = "URL")]
     pub push_url: Option<String>,
+}
+
+/// Flags of `two-brokers`.
+#[derive(Args, Debug, Clone, Serialize)]
+pub struct TwoBrokersArgs {
+    /// Start each broker with this command; `{port}` and `{dir}` are filled in. The first runs the database.
+    #[arg(long, value_name = "COMMAND")]
+    pub broker_cmd: String,
 }
 
 /// Flags of `fanout`.

@@ -60,10 +60,15 @@ impl BrokerProcess {
         proc::find_data_dir(&self.dir, 2)
     }
 
+    /// The postmaster of the PostgreSQL that the broker runs.
+    pub fn postmaster(&self) -> Result<proc::PostmasterFile> {
+        let file = self.pg_data_dir().and_then(|dir| proc::read_postmaster_file(&dir));
+        file.context("the broker runs no database of its own")
+    }
+
     /// How others reach the PostgreSQL that it runs.
     pub fn embedded_url(&self) -> Result<String> {
-        let file = self.pg_data_dir().and_then(|dir| proc::read_postmaster_file(&dir));
-        let port = file.context("the broker runs no database of its own")?.port;
+        let port = self.postmaster()?.port;
         let password = std::fs::read_to_string(self.dir.join("postgres.password")).context("read its password")?;
         Ok(format!("postgres://regent:{}@127.0.0.1:{port}/regent?sslmode=disable", password.trim()))
     }
@@ -92,6 +97,12 @@ impl BrokerProcess {
         self.spawn(environment)?;
         self.wait_ready().await?;
         Ok(begun.elapsed())
+    }
+
+    /// Starts it with an embedded PostgreSQL, even if the environment names another database.
+    pub async fn start_with_own_database(&mut self) -> Result<()> {
+        self.start(&[("DATABASE_URL", "")]).await?;
+        self.postmaster().map(drop)
     }
 
     /// Waits until `/health` says 200.

@@ -43,6 +43,12 @@ impl Latency {
         }
     }
 
+    /// Returns the quantiles and starts again without samples.
+    pub fn take(&self) -> Quantiles {
+        let empty = Self::default().lock().take();
+        Self { histogram: Mutex::new(std::mem::replace(&mut *self.lock(), empty)) }.quantiles()
+    }
+
     /// What is shown of it.
     pub fn quantiles(&self) -> Quantiles {
         self.lock().as_ref().filter(|histogram| !histogram.is_empty()).map_or_else(Quantiles::default, |histogram| {
@@ -133,6 +139,12 @@ counters! {
     retries_5xx: "Requests repeated after a 5xx.",
     retries_429: "Requests repeated after a 429.",
     late: "Open loop: pushes sent more than 10 ms after they were due.",
+}
+
+/// The middle value, or the higher of the two middle ones.
+pub fn median(mut values: Vec<f64>) -> Option<f64> {
+    values.sort_by(f64::total_cmp);
+    values.get(values.len() / 2).copied()
 }
 
 /// Adds to a counter.

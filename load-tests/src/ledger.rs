@@ -85,7 +85,7 @@ pub struct Ledger {
 }
 
 /// The ledger's judgement at the end.
-#[derive(Debug, Clone, Serialize)]
+#[derive(Debug, Clone, Default, Serialize)]
 pub struct Verdict {
     /// Messages that the broker took.
     pub stored: u64,

@@ -5,13 +5,12 @@
 mod args;
 mod broker_process;
 mod client;
-#[cfg(feature = "compare")]
-mod compare;
 mod database_wire;
 mod engine;
 mod figures;
 mod ledger;
 mod payload;
+mod peers;
 mod progress;
 mod report;
 mod round_robin;

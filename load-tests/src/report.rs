@@ -211,13 +211,29 @@ impl Report {
             "ledger            stored {}   acked {}   without answer {}   redelivered {}   duplicates {}   buffered {}",
             v.stored, v.acked, v.acked_unanswered, v.redelivered, self.counts.duplicates, self.counts.buffered
         );
-        if v.holds() {
+        v.write_violations(out);
+    }
+}
+
+impl Verdict {
+    /// The verdict as lines of a table.
+    pub fn lines(&self) -> String {
+        let mut out = format!(
+            "ledger            stored {}   acked {}   redelivered {}\n",
+            self.stored, self.acked, self.redelivered
+        );
+        self.write_violations(&mut out);
+        out
+    }
+
+    fn write_violations(&self, out: &mut String) {
+        if self.holds() {
             let _ = writeln!(out, "                  every promise was kept");
         }
-        for (kind, count) in &v.violations {
+        for (kind, count) in &self.violations {
             let _ = writeln!(out, "VIOLATION         {kind:?}: {count}");
         }
-        for note in &v.notes {
+        for note in &self.notes {
             let _ = writeln!(out, "                  {note}");
         }
     }

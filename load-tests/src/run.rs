@@ -108,6 +108,8 @@ pub struct Traffic {
     pub wait_ms: u64,
     /// Partitions active in one second, and which; `None`: all.
     pub active: Option<(u32, Pattern)>,
+    /// Successive pushes to a partition go to different brokers, and the consumers are spread over all brokers.
+    pub brokers_in_turn: bool,
 }
 
 /// State shared by the workers of one run.
@@ -187,6 +189,16 @@ impl Run {
     /// it was given.
     pub fn push_endpoint(&self, producer: usize) -> Arc<Endpoint> {
         self.push_endpoints.get(producer % self.push_endpoints.len().max(1)).unwrap_or(&self.endpoint).clone()
+    }
+
+    /// The broker that this consumer pops from.
+    pub fn pop_endpoint(&self, consumer: usize) -> Arc<Endpoint> {
+        if self.traffic.brokers_in_turn { self.push_endpoint(consumer) } else { self.endpoint() }
+    }
+
+    /// The brokers that one producer pushes to.
+    pub fn endpoints_of_producer(&self, producer: usize) -> Vec<Arc<Endpoint>> {
+        if self.traffic.brokers_in_turn { self.push_endpoints.clone() } else { vec![self.push_endpoint(producer)] }
     }
 
     /// The current phase.

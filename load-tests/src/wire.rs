@@ -9,7 +9,7 @@ use uuid::Uuid;
 use crate::payload::PayloadPool;
 
 /// Lanes have 24 bits of an id.
-const LANE_MAX: u32 = 0xff_ffff;
+pub const LANE_MAX: u32 = 0xff_ffff;
 
 /// One lane's part of a push or of an answer: `count` messages from `first` on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

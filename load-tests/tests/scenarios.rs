@@ -32,9 +32,23 @@ async fn dense() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn open_loop_keeps_its_rate() {
-    let outcome = run(&["ordinary", "--partitions", "20", "--rate", "400", "--duration", "2"]).await;
+    let outcome = run(&["ordinary", "--partitions", "8", "--rate", "400", "--duration", "2"]).await;
     let rate = outcome.json["runs"][0]["rates_per_second"]["pushed"].as_f64().unwrap();
     assert!((200.0..600.0).contains(&rate), "{rate}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn open_transaction_names_what_it_cannot_run() {
+    for (flags, reason) in [
+        (["--peers", "pgq"], "need --broker-cmd"),
+        (["--rate", "0"], "--rate above 0"),
+        (["--duration", "0"], "--duration must be"),
+        (["--after", "0"], "above 0"),
+        (["--partitions", "20000000"], "16777215"),
+    ] {
+        let outcome = regent_load(&["open-transaction", "--url", "unused", flags[0], flags[1]]).await;
+        assert!(outcome.code == 2 && outcome.output.contains(reason), "{flags:?}: {}", outcome.output);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -73,7 +87,7 @@ async fn relay() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn million_in_small() {
-    for pattern in ["rotating", "scattered"] {
+    for pattern in ["rotating", "scattered", "distinct"] {
         let outcome = run(&[
             "million",
             "--partitions",

@@ -87,7 +87,7 @@ pub struct Consumer {
 impl Consumer {
     /// A consumer of one group. A lean one holds no buffers while it waits.
     pub fn new(run: &Arc<Run>, group: usize, source: &Source, number: usize, wait_ms: u64, lean: bool) -> Self {
-        let endpoint = run.endpoint();
+        let endpoint = run.pop_endpoint(number);
         let pop = Request::get(&endpoint, &pop_path(run, group, source, wait_ms));
         let connection = if lean { Connection::lean(endpoint, number) } else { Connection::new(endpoint, number) };
         Self { run: run.clone(), group, connection, pop, wait: Duration::from_millis(wait_ms) }

@@ -80,12 +80,12 @@ impl Workers {
     /// Starts the consumers of every group on the one queue.
     pub fn consume(&mut self, run: &Arc<Run>) {
         for group in 0..run.traffic.groups.len() {
-            for _ in 0..run.traffic.consumers {
+            for number in 0..run.traffic.consumers {
                 let source = match run.traffic.layout {
                     Layout::OneQueue { .. } => Source::Queue(0),
                     Layout::QueuePerLane { .. } => Source::Discovery,
                 };
-                self.consumers.spawn(consume::consume(run.clone(), group, source, 0, false));
+                self.consumers.spawn(consume::consume(run.clone(), group, source, number, false));
             }
         }
     }
@@ -101,7 +101,7 @@ impl Workers {
     }
 
     /// The first error of a worker that ended.
-    fn check(&mut self) -> Result<()> {
+    pub fn check(&mut self) -> Result<()> {
         for set in [&mut self.producers, &mut self.consumers] {
             while let Some(ended) = set.try_join_next() {
                 ended.context("a worker died")??;

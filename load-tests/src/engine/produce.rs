@@ -81,23 +81,23 @@ impl LaneChoice {
 
     fn next(&mut self, second: u32) -> u32 {
         let owned = (self.lanes - self.index).div_ceil(self.producers);
-        match self.active {
-            None => {
+        let place = match self.active {
+            None | Some((_, Pattern::Distinct)) => {
                 self.turn = (self.turn + 1) % owned;
-                self.turn * self.producers + self.index
+                self.turn
             }
-            Some((active, pattern)) => {
+            Some((active, _)) => {
                 // This producer's share of the second's window, over the lanes that it owns.
                 let share = active.div_ceil(self.producers).clamp(1, owned);
                 let base = (u64::from(second) * u64::from(share)) % u64::from(owned);
-                let place = (base + u64::from(self.rng.random_range(0..share))) % u64::from(owned);
-                let lane = place as u32 * self.producers + self.index;
-                match pattern {
-                    Pattern::Rotating => lane,
-                    // A bijection of all lanes, so it still gives each lane to one producer.
-                    Pattern::Scattered => (u64::from(lane) * self.stride % u64::from(self.lanes)) as u32,
-                }
+                ((base + u64::from(self.rng.random_range(0..share))) % u64::from(owned)) as u32
             }
+        };
+        let lane = place * self.producers + self.index;
+        match self.active {
+            None | Some((_, Pattern::Rotating)) => lane,
+            // A bijection of all lanes, so it still gives each lane to one producer.
+            Some(_) => (u64::from(lane) * self.stride % u64::from(self.lanes)) as u32,
         }
     }
 }
@@ -122,8 +122,10 @@ pub async fn produce(run: Arc<Run>, index: usize) -> Result<()> {
     if index as u32 >= traffic.lanes {
         return Ok(());
     }
-    let mut connection = Connection::new(run.push_endpoint(index), index);
-    let mut pacer = Pacer::new(traffic.rate, traffic.push_batch, index, traffic.producers);
+    let mut connections: Vec<_> =
+        run.endpoints_of_producer(index).into_iter().map(|endpoint| Connection::new(endpoint, index)).collect();
+    // Producers without a lane send nothing, so the others must share the whole rate.
+    let mut pacer = Pacer::new(traffic.rate, traffic.push_batch, index, traffic.producers.min(traffic.lanes as usize));
     let mut choice = LaneChoice::new(&run, index);
     let mut push = Push::default();
     let each = (traffic.push_batch / traffic.push_lanes).max(1) as u32;
@@ -145,11 +147,17 @@ pub async fn produce(run: Arc<Run>, index: usize) -> Result<()> {
             // Twice the same lane in one push: still consecutive numbers, but simpler to send as two parts.
             push.parts.push(Part { lane, first: run.ledger.take_numbers(lane, each), count: each });
         }
-        if !push.send(&run, &mut connection, due).await? {
+        let turn = push.parts.first().map_or(0, |part| broker_in_turn(*part, connections.len()));
+        if !push.send(&run, &mut connections[turn], due).await? {
             break;
         }
     }
     Ok(())
+}
+
+/// The broker for a push: the one after the broker that took the lane's previous push.
+fn broker_in_turn(part: Part, brokers: usize) -> usize {
+    (part.lane as usize + (part.first / part.count) as usize) % brokers
 }
 
 /// Pushes `per_lane` messages to each of the producer's lanes once, `lanes_per_push` lanes at a time.
@@ -259,6 +267,26 @@ impl Push {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_distinct_pattern_repeats_no_lane_before_all_were_used() {
+        let (lanes, producers) = (1_000, 4);
+        let mut chosen = Vec::new();
+        for index in 0..producers {
+            let (active, stride, rng) =
+                (Some((1, Pattern::Distinct)), coprime_stride(1_000), SmallRng::seed_from_u64(1));
+            let mut choice = LaneChoice { index, producers, lanes, turn: 0, active, stride, rng };
+            chosen.extend((0..lanes / producers).map(|_| choice.next(0)));
+        }
+        chosen.sort_unstable();
+        assert!(chosen.into_iter().eq(0..lanes));
+    }
+
+    #[test]
+    fn the_pushes_of_a_lane_alternate_between_brokers() {
+        let turns = |lane| [0, 10, 20, 30].map(|first| broker_in_turn(Part { lane, first, count: 10 }, 2));
+        assert_eq!((turns(4), turns(5)), ([0, 1, 0, 1], [1, 0, 1, 0]));
+    }
 
     #[test]
     fn scattering_is_a_bijection() {

@@ -32,11 +32,15 @@ pub(super) struct Reader {
     /// The group was given what follows this place while the ack of what lies below was under way. Whether that was right
     /// is known when the ack is answered.
     ahead: u32,
+    /// Allocated only while it holds something: there may be ten million readers, and few have details.
+    details: Option<Box<Details>>,
+}
+
+#[derive(Debug, Clone, Default)]
+struct Details {
     /// Acks under way, and those that stayed without an answer. Almost always none or one.
     open: Vec<OpenAck>,
-    /// Boxed: there may be a million readers, and few have one.
-    #[allow(clippy::box_collection)]
-    history: Option<Box<VecDeque<Step>>>,
+    history: Option<VecDeque<Step>>,
 }
 
 impl Reader {
@@ -48,19 +52,26 @@ impl Reader {
             leased_until_ms: 0,
             again_from: u32::MAX,
             ahead: 0,
-            open: Vec::new(),
-            history: with_history.then(Box::default),
+            details: with_history.then(|| Box::new(Details { open: Vec::new(), history: Some(VecDeque::new()) })),
         }
+    }
+
+    fn open(&self) -> &[OpenAck] {
+        self.details.as_ref().map_or(&[], |details| &details.open)
+    }
+
+    fn open_mut(&mut self) -> &mut Vec<OpenAck> {
+        &mut self.details.get_or_insert_default().open
     }
 
     /// Whether an ack is under way.
     pub(super) fn awaits_answer(&self) -> bool {
-        self.open.iter().any(|ack| !ack.unanswered)
+        self.open().iter().any(|ack| !ack.unanswered)
     }
 
     /// All below this may have been acknowledged.
     pub(super) fn maybe_acked(&self) -> u32 {
-        self.open.iter().map(|ack| ack.end).fold(self.acked, u32::max)
+        self.open().iter().map(|ack| ack.end).fold(self.acked, u32::max)
     }
 
     /// The group was handed `first` as the next message that it has not acknowledged: can its cursor stand there?
@@ -69,7 +80,7 @@ impl Reader {
             return Place::Known;
         }
         let mut place = Place::Impossible;
-        for ack in self.open.iter().filter(|ack| ack.end == first) {
+        for ack in self.open().iter().filter(|ack| ack.end == first) {
             if !ack.unanswered {
                 self.ahead = self.ahead.max(first);
                 return Place::AwaitsAnswer;
@@ -80,12 +91,12 @@ impl Reader {
     }
 
     pub(super) fn ack_sent(&mut self, end: u32) {
-        self.open.push(OpenAck { end, unanswered: false });
+        self.open_mut().push(OpenAck { end, unanswered: false });
     }
 
     /// The ack for all below `end` will get no answer. Says whether the cursor has shown already that it was carried out.
     pub(super) fn ack_unanswered(&mut self, end: u32) -> bool {
-        if let Some(ack) = self.open.iter_mut().find(|ack| ack.end == end && !ack.unanswered) {
+        if let Some(ack) = self.open_mut().iter_mut().find(|ack| ack.end == end && !ack.unanswered) {
             ack.unanswered = true;
         }
         self.ahead == end && end > self.acked
@@ -93,11 +104,11 @@ impl Reader {
 
     /// The ack for all below `end` did nothing. Answers the messages that were stepped over in spite of that.
     pub(super) fn ack_refused(&mut self, end: u32) -> Option<Range<u32>> {
-        if let Some(at) = self.open.iter().position(|ack| ack.end == end && !ack.unanswered) {
-            self.open.swap_remove(at);
+        if let Some(at) = self.open().iter().position(|ack| ack.end == end && !ack.unanswered) {
+            self.open_mut().swap_remove(at);
         }
         self.free_open();
-        let unfounded = self.ahead > self.acked && self.open.iter().all(|ack| ack.end < self.ahead);
+        let unfounded = self.ahead > self.acked && self.open().iter().all(|ack| ack.end < self.ahead);
         unfounded.then(|| self.acked..std::mem::take(&mut self.ahead))
     }
 
@@ -105,20 +116,18 @@ impl Reader {
     pub(super) fn settle(&mut self, end: u32) {
         self.acked = self.acked.max(end);
         let acked = self.acked;
-        self.open.retain(|ack| ack.end > acked);
+        self.open_mut().retain(|ack| ack.end > acked);
         self.free_open();
     }
 
     /// Of a million lanes, few have an ack under way.
     fn free_open(&mut self) {
-        if self.open.is_empty() {
-            self.open = Vec::new();
-        }
+        self.details.take_if(|details| details.open.is_empty() && details.history.is_none());
     }
 
     /// Notes what happened, if a history is kept.
     pub(super) fn note(&mut self, at_ms: u32, what: Event, from: u32, end: u32) {
-        if let Some(history) = &mut self.history {
+        if let Some(history) = self.details.as_mut().and_then(|details| details.history.as_mut()) {
             if history.len() == STEPS_MAX {
                 history.pop_front();
             }
@@ -128,7 +137,8 @@ impl Reader {
 
     /// What happened last, in words.
     pub(super) fn story(&self) -> String {
-        let Some(history) = self.history.as_ref().filter(|history| !history.is_empty()) else { return String::new() };
+        let history = self.details.as_ref().and_then(|details| details.history.as_ref());
+        let Some(history) = history.filter(|history| !history.is_empty()) else { return String::new() };
         history.iter().fold("; last:".to_owned(), |story, step| format!("{story} {step}"))
     }
 }

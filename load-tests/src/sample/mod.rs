@@ -9,6 +9,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use anyhow::{Context, Result};
 use serde::Serialize;
 use serde_json::{Value, json};
 use sqlx::postgres::PgConnection;
@@ -92,7 +93,11 @@ pub struct CpuClock {
 /// Takes samples; finds the processes by itself where it can.
 pub struct Sampler {
     broker: Option<i32>,
+    /// Another broker on the same database. Its CPU time is added to that of the first.
+    pub second_broker: Option<i32>,
     postmaster: Option<i32>,
+    database_url: Option<String>,
+    postmaster_file: Option<proc::PostmasterFile>,
     sql: Option<PgConnection>,
     scrape: Connection,
     versions: Value,
@@ -126,7 +131,10 @@ impl Sampler {
         };
         let mut sampler = Self {
             broker,
-            postmaster: file.map(|file| file.pid),
+            second_broker: None,
+            postmaster: file.as_ref().map(|file| file.pid),
+            database_url: common.database_url.clone(),
+            postmaster_file: file,
             sql,
             scrape: Connection::new(endpoint, 0),
             versions: Value::Null,
@@ -167,7 +175,7 @@ impl Sampler {
             None => None,
         };
         let metrics = if full { self.get("/metrics/prometheus").await.map(|text| parse_metrics(&text)) } else { None };
-        let broker_rss = self.broker.and_then(proc::rss_bytes);
+        let broker_rss = self.broker_rss();
         let broker_peak_rss = self.broker.and_then(proc::peak_rss_bytes);
         let postgres_pss = self.postmaster.filter(|_| full).and_then(proc::family_pss_bytes);
         // CPU last, and the caller reads its counters right after: what is slow above must not fall between the two.
@@ -178,17 +186,36 @@ impl Sampler {
             broker_peak_rss,
             postgres_pss,
             own_cpu: proc::own_cpu_seconds(),
-            broker_cpu: self.broker.and_then(proc::cpu_seconds),
+            broker_cpu: self.broker_cpu(),
             postgres_cpu: self.postmaster.and_then(proc::family_cpu_seconds),
             at: Instant::now(),
         }
+    }
+
+    fn broker_cpu(&self) -> Option<f64> {
+        Some(proc::cpu_seconds(self.broker?)? + self.second_broker.map_or(Some(0.0), proc::cpu_seconds)?)
+    }
+
+    /// Opens another connection to the broker's database.
+    pub async fn connect(&self) -> Result<PgConnection> {
+        let connection = match (&self.database_url, &self.postmaster_file) {
+            (Some(url), _) => Some(postgres::connect(url).await?),
+            (None, Some(file)) => postgres::connect_local(file).await,
+            (None, None) => None,
+        };
+        connection.context("the broker's database was not found; pass --database-url")
+    }
+
+    /// Resident bytes of the broker.
+    pub fn broker_rss(&self) -> Option<u64> {
+        self.broker.and_then(proc::rss_bytes)
     }
 
     /// Reads the CPU clocks.
     pub fn cpu(&self) -> CpuClock {
         CpuClock {
             own: proc::own_cpu_seconds(),
-            broker: self.broker.and_then(proc::cpu_seconds),
+            broker: self.broker_cpu(),
             postgres: self.postmaster.and_then(proc::family_cpu_seconds),
             at: Instant::now(),
         }

@@ -191,9 +191,7 @@ fn fast_path_hits(report: &Report) -> Option<f64> {
 /// Medians over the rounds, and the ratios of the first variant to the others.
 fn compare(reports: &[Report]) -> Value {
     let median = |name: &str, read: &dyn Fn(&Report) -> Option<f64>| {
-        let mut values: Vec<f64> = reports.iter().filter(|report| report.title == name).filter_map(read).collect();
-        values.sort_by(f64::total_cmp);
-        values.get(values.len() / 2).copied()
+        crate::figures::median(reports.iter().filter(|report| report.title == name).filter_map(read).collect())
     };
     let latency = |report: &Report, pick: fn(&crate::figures::Quantiles) -> f64| {
         let wanted = ["ack_single", "ack"];

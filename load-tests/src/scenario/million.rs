@@ -9,14 +9,14 @@ use anyhow::Result;
 use serde_json::json;
 
 use super::{Defaults, one_queue, scaled, traffic};
-use crate::args::{Common, MillionArgs};
+use crate::args::{Common, MillionArgs, Pattern};
 use crate::broker_process::BrokerProcess;
 use crate::client::{Connection, Request};
 use crate::engine::consume::{Consumer, Source, empty_out, pop_path};
 use crate::engine::{Bench, Workers, produce};
 use crate::report::Report;
 use crate::run::Run;
-use crate::sample::Sampler;
+use crate::sample::{Sampler, proc};
 
 /// Partitions that one push of the creation makes.
 const CREATED_PER_PUSH: usize = 1_000;
@@ -49,18 +49,22 @@ pub(super) async fn measure(
     args: &MillionArgs,
     broker: Option<&mut BrokerProcess>,
 ) -> Result<Report> {
+    let is_distinct = args.pattern == Pattern::Distinct;
     let defaults = Defaults {
         lanes: scaled(&bench.common, 1_000_000) as u32,
         producers: 16,
         consumers: 16,
         push_batch: 10,
         pop_batch: 100,
-        pop_partitions: 10,
+        pop_partitions: if is_distinct { 100 } else { 10 },
         rate: None,
         backlog: 20_000,
     };
     let mut traffic = traffic(&bench.common, one_queue("million"), &defaults);
     traffic.active = Some((args.active.clamp(1, traffic.lanes), args.pattern));
+    if is_distinct {
+        traffic.push_lanes = traffic.push_batch;
+    }
     let lanes = traffic.lanes;
     let run = bench.run("million", traffic, true);
     bench.prepare(&run).await?;
@@ -99,6 +103,7 @@ pub(super) async fn measure(
         extra("idle_broker_percent_of_core", percent(idle.broker_cpu_seconds));
         extra("idle_postgres_percent_of_core", percent(idle.postgres_cpu_seconds));
     }
+    extra("generator_peak_rss_bytes", json!(proc::peak_rss_bytes(std::process::id() as i32)));
     extra("first_contact_of_a_group_ms", json!(first_contact(&run).await));
     if let Some(broker) = broker {
         broker.stop().await?;

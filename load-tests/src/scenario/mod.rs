@@ -3,17 +3,20 @@
 mod ack;
 mod ack_waves;
 mod chaos;
+pub mod compare;
 mod dense;
 mod fanout;
 mod million;
+pub mod open_transaction;
 mod ordinary;
 mod parked;
 mod relay;
 mod soak;
 mod state;
 mod thin;
+mod two_brokers;
 
-use anyhow::Result;
+use anyhow::{Result, bail};
 use serde_json::Value;
 
 use crate::args::{Cli, Common, Scenario};
@@ -36,10 +39,13 @@ pub async fn execute(cli: Cli) -> Result<bool> {
         Scenario::Fanout(args) => ("fanout", serde_json::to_value(args)?, vec![fanout::execute(common, args).await?]),
         Scenario::Relay => ("relay", Value::Null, vec![relay::execute(common).await?]),
         Scenario::Soak(args) => ("soak", serde_json::to_value(args)?, vec![soak::execute(common, args).await?]),
+        Scenario::TwoBrokers(args) => {
+            ("two-brokers", serde_json::to_value(args)?, vec![two_brokers::execute(common, args).await?])
+        }
         Scenario::Chaos(args) => ("chaos", serde_json::to_value(args)?, vec![chaos::execute(common, args).await?]),
         Scenario::RoundRobin(args) => return round_robin::serve(args, &common.identity()).await.map(|()| true),
-        #[cfg(feature = "compare")]
-        Scenario::Compare(args) => return crate::compare::execute(common, args).await.map(|()| true),
+        Scenario::OpenTransaction(args) => return open_transaction::execute(common, args).await,
+        Scenario::Compare(args) => return compare::execute(common, args).await.map(|()| true),
         Scenario::State(args) => return state::execute(common, args).await,
     };
     for report in &reports {
@@ -50,6 +56,14 @@ pub async fn execute(cli: Cli) -> Result<bool> {
         write_json(path, name, common, settings, holds, reports.iter().map(Report::json).collect())?;
     }
     Ok(holds)
+}
+
+/// Turns Ctrl-C into an error, so that the caller can still stop the servers that it started.
+async fn until_interrupted<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
+    tokio::select! {
+        outcome = work => outcome,
+        _ = tokio::signal::ctrl_c() => bail!("interrupted"),
+    }
 }
 
 /// What a scenario starts from before flags are applied.
@@ -89,6 +103,7 @@ fn traffic(common: &Common, layout: Layout, d: &Defaults) -> Traffic {
         lease_seconds: common.lease_seconds.unwrap_or(30),
         wait_ms: 2_000,
         active: None,
+        brokers_in_turn: false,
     }
 }
 

@@ -1,29 +1,24 @@
 //! A plain table with a row for each message, as job queues on PostgreSQL have it: one prepared statement each inserts a batch, hides one
 //! (`SKIP LOCKED`) and deletes it. Fast: the table is unlogged, so no commit waits for the disk.
-//!
-//! The server is the one that Regent starts, with the same settings; the idle broker's own CPU time is not counted.
 
 use std::sync::Arc;
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 use sqlx::PgPool;
-use sqlx::postgres::{PgConnectOptions, PgPoolOptions};
 use tokio::sync::Notify;
 
-use super::Mode;
-use super::drive::{Batch, Consumer, Peer, Producer, Tally};
-use super::regent::Regent;
-use crate::sample::proc;
+use super::sql_server::SqlServer;
+use super::{Batch, Consumer, Mode, Peer, Producer, Tally};
+use crate::broker_process::BrokerProcess;
 
-const CONNECTIONS: u32 = 24;
 const TABLE: &str = "CREATE TABLE jobs (id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY, \
     visible_at timestamptz NOT NULL DEFAULT '-infinity', payload bytea NOT NULL) WITH (fillfactor = 50)";
 const HIDE: &str = "UPDATE jobs SET visible_at = now() + interval '30 s' WHERE id = ANY (ARRAY( \
     SELECT id FROM jobs WHERE visible_at <= now() ORDER BY id LIMIT $1 FOR UPDATE SKIP LOCKED)) RETURNING id, payload";
 
-/// The server, and the pool that all clients share.
+/// The table and its server.
 pub struct Table {
-    owner: Regent,
+    server: SqlServer,
     client: Client,
 }
 
@@ -36,20 +31,16 @@ struct Client {
 }
 
 impl Table {
-    /// Starts the server, and makes the table.
-    pub async fn start(command: &str, mode: Mode) -> Result<Table> {
-        let owner = Regent::start(command).await?;
-        let socket = owner.postmaster.socket_dir.as_ref().context("the database has no socket")?;
-        let options = PgConnectOptions::new().socket(socket).port(owner.postmaster.port).username("regent");
+    /// Creates the table in the broker's database.
+    pub async fn create(broker: &BrokerProcess, mode: Mode) -> Result<Table> {
         // A plan that was made for the empty table would read all of it ever after.
-        let options = options.options([("enable_seqscan", "off"), ("enable_bitmapscan", "off")]);
-        let pool = PgPoolOptions::new().max_connections(CONNECTIONS).test_before_acquire(false);
-        let pool = pool.connect_with(options).await?;
+        let server = SqlServer::take_over(broker, &[("enable_seqscan", "off"), ("enable_bitmapscan", "off")]).await?;
+        let pool = server.pool.clone();
         sqlx::query(TABLE).execute(&pool).await?;
         if mode == Mode::Fast {
             sqlx::query("ALTER TABLE jobs SET UNLOGGED").execute(&pool).await?;
         }
-        Ok(Table { owner, client: Client { pool, pushed: Arc::default(), batch: 0 } })
+        Ok(Table { server, client: Client { pool, pushed: Arc::default(), batch: 0 } })
     }
 }
 
@@ -63,12 +54,11 @@ impl Peer for Table {
     }
 
     fn cpu_seconds(&self) -> Option<f64> {
-        proc::family_cpu_seconds(self.owner.postmaster.pid)
+        self.server.cpu_seconds()
     }
 
-    async fn stop(self) -> Result<()> {
-        self.client.pool.close().await;
-        self.owner.stop().await
+    fn version(&self) -> &str {
+        &self.server.version
     }
 }
 

@@ -3,6 +3,7 @@
 //! Safe: a quorum queue. Fast: a classic queue and transient messages.
 
 use std::collections::BTreeSet;
+use std::path::Path;
 
 use amqprs::channel::{
     BasicAckArguments, BasicConsumeArguments, BasicPublishArguments, BasicQosArguments, Channel,
@@ -14,29 +15,34 @@ use anyhow::{Context, Result};
 use tokio::process::Command;
 use tokio::sync::{mpsc, watch};
 
-use super::Mode;
-use super::drive::{Batch, Consumer, Peer, Producer, Tally};
 use super::server::{Server, free_port};
+use super::{Batch, Consumer, Mode, Peer, Producer, Tally};
 
 /// The server.
 pub struct RabbitMq {
     server: Server,
     port: u16,
     mode: Mode,
+    version: String,
 }
 
 impl RabbitMq {
     /// Starts it, and declares the queue.
     pub async fn start(program: &str, mode: Mode) -> Result<RabbitMq> {
         let (mut server, mapper) = (Server::new()?, free_port()?);
+        // A conda environment has its own Erlang, in the directory of the start script.
+        let beside = std::path::absolute(program)?.parent().filter(|_| program.contains('/')).map(Path::to_owned);
+        let inherited = std::env::var_os("PATH").unwrap_or_default();
+        let path = std::env::join_paths(beside.into_iter().chain(std::env::split_paths(&inherited)))?;
         // Erlang would start a port mapper that outlives it.
-        server
-            .spawn(Command::new("epmd").args(["-address", "127.0.0.1", "-port", &mapper.to_string()]), mapper)
-            .await?;
+        let mut epmd = Command::new("epmd");
+        epmd.env("PATH", &path).args(["-address", "127.0.0.1", "-port", &mapper.to_string()]);
+        server.spawn(&mut epmd, mapper).await.context("RabbitMQ needs Erlang; check --rabbitmq-server")?;
         let (port, dir) = (free_port()?, server.dir.path().to_owned());
         std::fs::write(dir.join("plugins"), "[].")?;
         let mut command = Command::new(program);
         command
+            .env("PATH", path)
             .envs(["HOME", "RABBITMQ_MNESIA_BASE", "RABBITMQ_LOG_BASE"].map(|name| (name, &dir)))
             .env("RABBITMQ_ENABLED_PLUGINS_FILE", dir.join("plugins"))
             .env("RABBITMQ_NODENAME", "compare@localhost")
@@ -48,12 +54,18 @@ impl RabbitMq {
             .env("RUNNING_UNDER_SYSTEMD", "true")
             .env("RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS", "-kernel inet_dist_use_interface {127,0,0,1}");
         server.spawn(&mut command, port).await?;
-        let rabbit = RabbitMq { server, port, mode };
+        let mut rabbit = RabbitMq { server, port, mode, version: String::new() };
         let mut kind = FieldTable::new();
         kind.insert("x-queue-type".try_into()?, if mode == Mode::Safe { "quorum" } else { "classic" }.into());
-        let (_connection, channel) = rabbit.connect().await?;
+        let (connection, channel) = rabbit.connect().await?;
+        rabbit.version = connection.server_properties().version().to_owned();
         channel.queue_declare(QueueDeclareArguments::durable_client_named("load").arguments(kind).finish()).await?;
         Ok(rabbit)
+    }
+
+    /// Ends the server and removes its files.
+    pub async fn stop(self) -> Result<()> {
+        self.server.stop().await
     }
 
     async fn connect(&self) -> Result<(Connection, Channel)> {
@@ -85,8 +97,8 @@ impl Peer for RabbitMq {
         self.server.cpu_seconds()
     }
 
-    async fn stop(self) -> Result<()> {
-        self.server.stop().await
+    fn version(&self) -> &str {
+        &self.version
     }
 }
 

@@ -10,15 +10,15 @@ use futures_util::StreamExt;
 use futures_util::stream::ReadyChunks;
 use tokio::process::Command;
 
-use super::Mode;
-use super::drive::{Batch, Consumer, Peer, Producer, Tally};
 use super::server::{Server, free_port};
+use super::{Batch, Consumer, Mode, Peer, Producer, Tally};
 
 /// The server.
 pub struct Nats {
     server: Server,
     port: u16,
     mode: Mode,
+    version: String,
 }
 
 impl Nats {
@@ -29,11 +29,17 @@ impl Nats {
         let flush = if mode == Mode::Safe { ", sync_interval: always" } else { "" };
         std::fs::write(&file, format!("listen: 127.0.0.1:{port}\njetstream {{ store_dir: {dir:?}{flush} }}\n"))?;
         server.spawn(Command::new(program).arg("-c").arg(file), port).await?;
-        let nats = Nats { server, port, mode };
+        let version = async_nats::connect(format!("127.0.0.1:{port}")).await?.server_info().version;
+        let nats = Nats { server, port, mode, version };
         let stream = stream::Config { name: "load".into(), subjects: vec!["load.*".into()], ..Default::default() };
         let consumer = pull::Config { durable_name: Some("load".into()), max_ack_pending: -1, ..Default::default() };
         nats.connect().await?.create_stream(stream).await?.create_consumer(consumer).await?;
         Ok(nats)
+    }
+
+    /// Ends the server and removes its files.
+    pub async fn stop(self) -> Result<()> {
+        self.server.stop().await
     }
 
     async fn connect(&self) -> Result<jetstream::Context> {
@@ -56,8 +62,8 @@ impl Peer for Nats {
         self.server.cpu_seconds()
     }
 
-    async fn stop(self) -> Result<()> {
-        self.server.stop().await
+    fn version(&self) -> &str {
+        &self.version
     }
 }
 

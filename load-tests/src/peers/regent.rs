@@ -1,34 +1,40 @@
 //! Regent with a PostgreSQL of its own, and nothing set: one queue, a partition for each lane, one group.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 
-use super::drive::{Batch, Consumer, Peer, Producer, Tally};
+use super::{Batch, Consumer, Peer, Producer, Tally};
 use crate::broker_process::BrokerProcess;
-use crate::client::{Connection, Request};
-use crate::sample::proc::{self, PostmasterFile};
+use crate::client::{Connection, Endpoint, Request};
+use crate::sample::proc;
 use crate::wire::{self, Acked, Popped, PushStatus, Pushed};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The broker and its database.
 pub struct Regent {
-    pub process: BrokerProcess,
-    pub postmaster: PostmasterFile,
+    endpoint: Arc<Endpoint>,
+    broker: i32,
+    postmaster: i32,
+    version: String,
 }
 
 impl Regent {
-    /// Starts both.
-    pub async fn start(command: &str) -> Result<Regent> {
-        let mut process = BrokerProcess::prepare(command, None)?;
-        process.start(&[]).await?;
-        let postmaster = process.pg_data_dir().and_then(|dir| proc::read_postmaster_file(&dir));
-        Ok(Regent { process, postmaster: postmaster.context("the broker must run a PostgreSQL of its own")? })
+    /// Describes a broker that is running.
+    pub async fn new(process: &BrokerProcess) -> Result<Regent> {
+        let broker = process.pid().context("the broker has ended")?;
+        let endpoint = process.endpoint();
+        let mut connection = Connection::new(endpoint.clone(), 0);
+        connection.call(&Request::get(&endpoint, "/health"), TIMEOUT).await?;
+        let health: serde_json::Value = serde_json::from_slice(connection.body())?;
+        let version = health["version"].as_str().unwrap_or_default().to_owned();
+        Ok(Regent { endpoint, broker, postmaster: process.postmaster()?.pid, version })
     }
 
     fn client(&self, batch: u32) -> Client {
-        let connection = Connection::new(self.process.endpoint(), 0);
+        let connection = Connection::new(self.endpoint.clone(), 0);
         let query =
             format!("consumerGroup=load&subscriptionMode=all&wait=true&batch={batch}&partitions={}", batch.min(10));
         let pop = Request::get(connection.endpoint(), &format!("/api/v1/pop/queue/load?{query}"));
@@ -46,11 +52,11 @@ impl Peer for Regent {
     }
 
     fn cpu_seconds(&self) -> Option<f64> {
-        Some(proc::cpu_seconds(self.process.pid()?)? + proc::family_cpu_seconds(self.postmaster.pid)?)
+        Some(proc::cpu_seconds(self.broker)? + proc::family_cpu_seconds(self.postmaster)?)
     }
 
-    async fn stop(mut self) -> Result<()> {
-        self.process.finish(false).await
+    fn version(&self) -> &str {
+        &self.version
     }
 }
 

@@ -1,0 +1,74 @@
+//! The brokers that Regent is compared with, and one driver that sends the same traffic to each of them.
+//!
+//! A peer only defines how a batch is sent and received. The driver creates the messages, keeps the schedule and checks deliveries.
+
+pub mod driver;
+#[cfg(feature = "compare")]
+pub mod nats;
+pub mod pgq;
+#[cfg(feature = "compare")]
+pub mod rabbitmq;
+pub mod regent;
+#[cfg(feature = "compare")]
+mod server;
+mod sql_server;
+pub mod table;
+mod tally;
+
+use anyhow::Result;
+
+use crate::payload::PayloadPool;
+use crate::wire::Part;
+use tally::Tally;
+
+/// The durability that a peer is set up for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Mode {
+    /// A push is confirmed when it is on disk.
+    Safe,
+    /// A push is confirmed before it is on disk.
+    Fast,
+}
+
+/// A running broker with one empty queue.
+pub trait Peer {
+    /// A new producer.
+    async fn producer(&self) -> Result<impl Producer + use<Self>>;
+    /// A new consumer, which takes at most `batch` messages at a time.
+    async fn consumer(&self, batch: u32) -> Result<impl Consumer + use<Self>>;
+    /// CPU seconds of all its processes so far.
+    fn cpu_seconds(&self) -> Option<f64>;
+    /// The version that the server reports.
+    fn version(&self) -> &str;
+}
+
+/// The sending side of a peer's client.
+pub trait Producer: Send + 'static {
+    /// Returns when the broker has confirmed every message.
+    fn push(&mut self, batch: Batch<'_>) -> impl Future<Output = Result<()>> + Send;
+}
+
+/// The receiving side of a peer's client.
+pub trait Consumer: Send + 'static {
+    /// Waits for messages, reports them to the tally, acknowledges them, and returns their number.
+    fn take(&mut self, tally: &Tally) -> impl Future<Output = Result<usize>> + Send;
+}
+
+/// The messages of one push.
+#[derive(Clone, Copy)]
+pub struct Batch<'a> {
+    part: Part,
+    due_us: u64,
+    pool: &'a PayloadPool,
+}
+
+impl Batch<'_> {
+    /// Each message's number in its lane, and its payload.
+    fn messages(self) -> impl Iterator<Item = (u32, Vec<u8>)> {
+        (self.part.first..self.part.first + self.part.count).map(move |seq| {
+            let mut payload = Vec::new();
+            self.pool.write(&mut payload, self.part.lane, seq, self.due_us);
+            (seq, payload)
+        })
+    }
+}
