@@ -10,6 +10,7 @@ pub mod broker;
 pub mod config;
 pub mod http;
 pub mod ids;
+pub mod input;
 pub mod metrics;
 pub mod output;
 pub mod process;

@@ -1,0 +1,53 @@
+//! A decimal number followed by a unit: the common part of durations and sizes.
+
+/// Why a text does not start with a usable number.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum NumberError {
+    Missing,
+    Negative,
+    /// `1,500` is 1500 in English and 1.5 in German.
+    Comma,
+    TooLarge,
+}
+
+/// An exact, non-negative decimal number and the word after it.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Quantity<'a> {
+    digits: u128,
+    decimals: u32,
+    /// Empty for a bare number.
+    pub unit: &'a str,
+}
+
+impl<'a> Quantity<'a> {
+    /// Reads the first quantity of `text`, and returns it with the remaining text.
+    pub fn take(text: &'a str) -> Result<(Quantity<'a>, &'a str), NumberError> {
+        if text.starts_with(['-', '−']) {
+            return Err(NumberError::Negative);
+        }
+        let text = text.strip_prefix('+').unwrap_or(text);
+        let (number, rest) = split_while(text, |c| c.is_ascii_digit() || matches!(c, '.' | ',' | '_'));
+        let (whole, fraction) = number.split_once(['.', ',']).unwrap_or((number, ""));
+        if number.contains(',') && (fraction.len() == 3 || fraction.contains(['.', ','])) {
+            return Err(NumberError::Comma);
+        }
+        let digits = format!("{whole}{fraction}").replace('_', "");
+        if digits.is_empty() || fraction.contains(['.', ',', '_']) {
+            return Err(NumberError::Missing);
+        }
+        let digits = digits.parse().map_err(|_| NumberError::TooLarge)?;
+        let decimals = u32::try_from(fraction.len()).map_err(|_| NumberError::TooLarge)?;
+        let (unit, rest) = split_while(rest.trim_start(), char::is_alphabetic);
+        Ok((Quantity { digits, decimals, unit }, rest))
+    }
+
+    /// The number multiplied by `factor` and rounded down. `None` if it overflows.
+    pub fn times(self, factor: u128) -> Option<u128> {
+        Some(self.digits.checked_mul(factor)? / 10u128.checked_pow(self.decimals)?)
+    }
+}
+
+/// Splits `text` before the first character that `accept` rejects.
+pub(super) fn split_while(text: &str, accept: fn(char) -> bool) -> (&str, &str) {
+    text.split_at(text.find(|c| !accept(c)).unwrap_or(text.len()))
+}

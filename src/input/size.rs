@@ -1,0 +1,97 @@
+//! Sizes: `65536`, `64kB`, `64 MiB`, `1.5G` and `512Mi`.
+//!
+//! Every unit is a power of 1024, as in `postgresql.conf`, so `64MB` and `64MiB` are the same size.
+
+use super::quantity::{NumberError, Quantity};
+use super::unquoted;
+
+/// The `unit` of a field that counts bytes.
+pub const BYTE: u64 = 1;
+/// The `unit` of a field that counts mebibytes.
+pub const MIB: u64 = 1 << 20;
+
+/// Why a text is not a size.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum SizeError {
+    /// It has none of the known forms.
+    #[error("expected a size such as 512kB, 64MB or 2GB")]
+    Malformed,
+    /// The word after the number is not a unit.
+    #[error("{0:?} is not a unit of size; use B, kB, MB, GB or TB")]
+    UnknownUnit(String),
+    /// It looks like `1,500`.
+    #[error("the comma can separate thousands or decimals; leave it out or use a decimal point")]
+    Comma,
+    /// It starts with a minus sign.
+    #[error("a size cannot be negative")]
+    Negative,
+    /// It does not fit into 64 bits.
+    #[error("the size is too large")]
+    TooLarge,
+    /// Rounding would give 0, which often means "no limit".
+    #[error("the size is above 0 but below the smallest step, which is {0} B")]
+    TooSmall(u64),
+}
+
+/// Parses a size into bytes.
+pub fn parse(text: &str) -> Result<u64, SizeError> {
+    count(text, BYTE)
+}
+
+/// Parses a size for a field that counts in steps of `unit` bytes, and rounds down. A bare number is already in `unit`.
+pub fn count(text: &str, unit: u64) -> Result<u64, SizeError> {
+    let (size, rest) = Quantity::take(unquoted(text)).map_err(|error| match error {
+        NumberError::Missing => SizeError::Malformed,
+        NumberError::Negative => SizeError::Negative,
+        NumberError::Comma => SizeError::Comma,
+        NumberError::TooLarge => SizeError::TooLarge,
+    })?;
+    if !rest.is_empty() {
+        return Err(SizeError::Malformed);
+    }
+    let name = size.unit.to_lowercase();
+    let factor = match name.strip_suffix('s').filter(|name| name.ends_with("byte")).unwrap_or(&name) {
+        "" => unit,
+        "b" | "byte" => 1,
+        "k" | "kb" | "ki" | "kib" | "kilobyte" => 1 << 10,
+        "m" | "mb" | "mi" | "mib" | "megabyte" => 1 << 20,
+        "g" | "gb" | "gi" | "gib" | "gigabyte" => 1 << 30,
+        "t" | "tb" | "ti" | "tib" | "terabyte" => 1 << 40,
+        _ => return Err(SizeError::UnknownUnit(size.unit.chars().take(20).collect())),
+    };
+    let steps = size.times(factor.into()).and_then(|bytes| bytes.checked_div(unit.into()));
+    match steps.and_then(|steps| u64::try_from(steps).ok()) {
+        Some(0) if size.times(1 << 40) != Some(0) => Err(SizeError::TooSmall(unit)),
+        Some(steps) => Ok(steps),
+        None => Err(SizeError::TooLarge),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_spelling_gives_the_same_size() {
+        for text in ["67108864", "64MB", "64 MiB", "64m", "64Mi", "65536kB", "0.0625G", "'64mb' ", "64 megabytes"] {
+            assert_eq!(parse(text), Ok(64 << 20), "{text}");
+        }
+        assert_eq!([count("2GB", MIB), count("64", MIB), count("0", MIB)], [Ok(2_048), Ok(64), Ok(0)]);
+    }
+
+    #[test]
+    fn an_unclear_size_is_rejected_with_its_cause() {
+        use SizeError::*;
+        for (text, error) in [
+            ("MB", Malformed),
+            ("1MB 2kB", Malformed),
+            ("5ms", UnknownUnit("ms".into())),
+            ("1,024", Comma),
+            ("-1", Negative),
+            ("99999999999999999999TB", TooLarge),
+            ("512kB", TooSmall(MIB)),
+        ] {
+            assert_eq!(count(text, MIB), Err(error), "{text}");
+        }
+    }
+}

@@ -1,0 +1,148 @@
+//! Points in time: RFC 3339, dates, timestamps as psql, `date` and JavaScript print them, Unix times, and ages.
+
+mod calendar;
+#[cfg(test)]
+mod tests;
+mod zone;
+
+use chrono::{DateTime, Datelike, FixedOffset, NaiveTime, Offset, SubsecRound, TimeDelta, Utc};
+
+use super::duration::{self, DurationError};
+use super::unquoted;
+
+const TEXT_BYTES_MAX: usize = 128;
+
+/// Why a text is not a point in time.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum TimeError {
+    /// It has none of the known forms.
+    #[error("expected a timestamp such as 2030-01-31T14:00:00Z, a date such as 2030-01-31, or an age such as 15m")]
+    Malformed,
+    /// It looks like `12/01/2026`.
+    #[error("the order of day and month is ambiguous; write the date as YYYY-MM-DD")]
+    DayOrMonth,
+    /// It looks like `26-01-12`.
+    #[error("the year needs four digits; write the date as YYYY-MM-DD")]
+    ShortYear,
+    /// It looks like `14:00`.
+    #[error("the time of day needs a date, such as 2030-01-31 14:00")]
+    NoDate,
+    /// It looks like `2026-02-30` or `25:00`.
+    #[error("that date or time of day does not exist")]
+    Impossible,
+    /// The time zone is unknown, or its abbreviation has several meanings.
+    #[error("the time zone {0:?} is unknown or ambiguous; use an offset such as +01:00 or a name such as Europe/Paris")]
+    Zone(String),
+    /// The local time is skipped or repeated when daylight saving time starts or ends.
+    #[error("the clocks change at that local time; use an offset such as +01:00 instead of the zone's name")]
+    ClockChange,
+    /// It is a number, but not a plausible Unix time, or the caller does not allow Unix times.
+    #[error("the number is ambiguous; use a timestamp such as 2030-01-31T14:00:00Z, or an age with a unit such as 15m")]
+    Number,
+    /// The year does not have four digits.
+    #[error("the year must be between 0 and 9999")]
+    OutOfRange,
+    /// It looks like an age, but the duration is unclear.
+    #[error(transparent)]
+    Age(DurationError),
+}
+
+/// What a text can leave unsaid.
+#[derive(Clone, Copy, Debug)]
+pub struct Context {
+    /// The time that `now`, `today` and ages refer to.
+    pub now: DateTime<Utc>,
+    /// The zone of a timestamp that names none.
+    pub zone: FixedOffset,
+    /// Whether a bare number can be a time. If not, `@1798232400` still is one.
+    pub allows_numbers: bool,
+}
+
+impl Default for Context {
+    /// The current time in whole milliseconds, UTC, and Unix times allowed.
+    fn default() -> Context {
+        Context { now: Utc::now().trunc_subsecs(3), zone: Utc.fix(), allows_numbers: true }
+    }
+}
+
+/// Parses a point in time in the default [`Context`]. A duration such as `15m` means that long ago.
+pub fn parse(text: &str) -> Result<DateTime<Utc>, TimeError> {
+    parse_in(text, Context::default())
+}
+
+/// Parses a point in time. The result always satisfies [`is_storable`].
+pub fn parse_in(text: &str, context: Context) -> Result<DateTime<Utc>, TimeError> {
+    let text = unquoted(text);
+    if text.len() > TEXT_BYTES_MAX {
+        return Err(TimeError::Malformed);
+    }
+    let at = match DateTime::parse_from_rfc3339(text) {
+        Ok(at) => at.to_utc(),
+        Err(_) => informal(&text.replace('−', "-"), context)?,
+    };
+    Some(at).filter(is_storable).ok_or(TimeError::OutOfRange)
+}
+
+/// Whether the year has four digits. PostgreSQL accepts such a time, and arithmetic on it does not overflow.
+pub fn is_storable(at: &DateTime<Utc>) -> bool {
+    (0..=9999).contains(&at.year())
+}
+
+/// Reads a number as a Unix time between 1973 and 2286. Its length tells seconds from milli-, micro- and nanoseconds.
+pub fn unix(text: &str) -> Option<DateTime<Utc>> {
+    let (whole, fraction) = text.split_once('.').unwrap_or((text, ""));
+    let decimals = match whole.len() {
+        9 | 10 => 9,
+        12 | 13 => 6,
+        15 | 16 => 3,
+        18 | 19 => 0,
+        _ => return None,
+    };
+    let nanos: u64 = is_number(text).then(|| format!("{whole}{fraction:0<decimals$.decimals$}"))?.parse().ok()?;
+    DateTime::from_timestamp((nanos / 1_000_000_000) as i64, (nanos % 1_000_000_000) as u32)
+}
+
+fn is_number(text: &str) -> bool {
+    text.starts_with(|c: char| c.is_ascii_digit()) && text.replacen('.', "", 1).bytes().all(|b| b.is_ascii_digit())
+}
+
+/// Every form but strict RFC 3339.
+fn informal(typed: &str, context: Context) -> Result<DateTime<Utc>, TimeError> {
+    let text = &*typed.to_ascii_lowercase();
+    match text {
+        "now" | "now()" => return Ok(context.now),
+        "epoch" | "@0" => return Ok(DateTime::UNIX_EPOCH),
+        _ => {}
+    }
+    if let Some(number) = text.strip_prefix('@') {
+        return unix(number).ok_or(TimeError::Number);
+    }
+    if is_number(text) {
+        // Eight digits can be a date without separators.
+        let at = || unix(text).or_else(|| absolute(text, context).ok());
+        return context.allows_numbers.then(at).flatten().ok_or(TimeError::Number);
+    }
+    // An age keeps its case, because `1M` is not `1m`.
+    let age = typed.strip_prefix("now-").or(typed.strip_suffix(" ago")).unwrap_or(typed);
+    // As a duration, 14:00:00 would be an age of 14 hours.
+    let age = if age.contains(':') { Err(DurationError::Malformed) } else { duration::parse(age, None) };
+    match age {
+        Ok(age) => {
+            let at = TimeDelta::from_std(age).ok().and_then(|age| context.now.checked_sub_signed(age));
+            at.ok_or(TimeError::OutOfRange)
+        }
+        Err(error @ (DurationError::Calendar | DurationError::TooLong)) => Err(TimeError::Age(error)),
+        Err(_) => absolute(text, context),
+    }
+}
+
+/// A date, an optional time of day and an optional zone.
+fn absolute(text: &str, context: Context) -> Result<DateTime<Utc>, TimeError> {
+    // JavaScript appends the zone's long name in brackets.
+    let text = text.split_once(" (").filter(|_| text.ends_with(')')).map_or(text, |(before, _)| before);
+    let text = calendar::with_separators(text);
+    let today = context.now.with_timezone(&context.zone).date_naive();
+    let (date, clock, zone) = calendar::split(&text, today)?;
+    let local = date.and_time(NaiveTime::MIN).checked_add_signed(clock).ok_or(TimeError::OutOfRange)?;
+    zone::to_utc(local, &zone, context.zone)
+}

@@ -1,0 +1,77 @@
+use super::*;
+
+fn at(text: &str) -> DateTime<Utc> {
+    DateTime::parse_from_rfc3339(text).unwrap().to_utc()
+}
+
+fn context() -> Context {
+    Context { now: at("2031-03-15T18:00:00Z"), ..Context::default() }
+}
+
+fn assert_all(spellings: &str, expected: &str) {
+    for text in spellings.split('|') {
+        assert_eq!(parse_in(text, context()), Ok(at(expected)), "{text}");
+    }
+}
+
+#[test]
+fn every_spelling_gives_the_same_time() {
+    assert_all(
+        "2031-03-14T16:30:00Z|2031-03-14t16:30z|2031-03-14 16:30|2031-3-14T16:30:00.000| '2031-03-14 16:30:00+00'\r|\
+         2031-03-14 22:00:00+05:30|2031-03-14T17:30:00+0100|2031-03-14 11:30:00 -05|2031-03-14 16:30:00 UTC|\
+         2031-03-14 17:30 CET|2031-03-14 17:30 Europe/Paris|2031-03-14 17:30:00 +0100 CET|\
+         2031-03-14T17:30+01:00[Europe/Paris]|2031-03-14T16:30Z[UTC]|20310314T163000Z|2031/03/14 16:30|\
+         14.03.2031 16:30|3/14/2031, 4:30:00 PM|Fri, 14 Mar 2031 16:30:00 GMT|Fri Mar 14 09:30:00 PDT 2031|\
+         March 14, 2031 at 4:30 pm|Fri Mar 14 2031 17:30:00 GMT+0100 (Central European Standard Time)|\
+         1931272200|1931272200000|1931272200000000|@1931272200|yesterday 16:30|1d1h30m|25.5h ago|now-1530m",
+        "2031-03-14T16:30:00Z",
+    );
+    assert_all("2031-03-14|20310314|14 March 2031|2031-03-14Z|2031-03-13 24:00|yesterday", "2031-03-14T00:00:00Z");
+    assert_all("2031-03-14T16:30:00.250|2031-03-14 16:30:00,25|1931272200.25|1931272200250", "2031-03-14T16:30:00.25Z");
+    assert_all("now|NOW|0s", "2031-03-15T18:00:00Z");
+}
+
+#[test]
+fn a_plus_that_became_a_space_is_restored() {
+    assert_all(
+        "2031-03-14T17:30:00 01:00|2031-03-14 17:30:00.0 01|2031-03-14T17:30 0100|2031-03-14 17:30:00  01:00|\
+         Fri Mar 14 2031 17:30:00 GMT 0100",
+        "2031-03-14T16:30:00Z",
+    );
+}
+
+#[test]
+fn the_context_supplies_the_zone_and_can_forbid_numbers() {
+    let tokyo = Context { zone: FixedOffset::east_opt(9 * 3_600).unwrap(), allows_numbers: false, ..context() };
+    assert_eq!(parse_in("2031-03-14T09:00", tokyo), Ok(at("2031-03-14T00:00:00Z")));
+    assert_eq!(parse_in("2031-03-14T09:00Z", tokyo), Ok(at("2031-03-14T09:00:00Z")));
+    assert_eq!(parse_in("today", tokyo), Ok(at("2031-03-15T15:00:00Z")));
+    assert_eq!(parse_in("1931272200", tokyo), Err(TimeError::Number));
+    assert_eq!(parse_in("@1931272200", tokyo), Ok(at("2031-03-14T16:30:00Z")));
+}
+
+#[test]
+fn an_unclear_time_is_rejected_with_its_cause() {
+    use TimeError::*;
+    for (text, error) in [
+        ("", Malformed),
+        ("soon", Malformed),
+        ("ü:ü", Malformed),
+        ("-1h", Malformed),
+        ("infinity", Malformed),
+        ("03/04/2031", DayOrMonth),
+        ("3.4.2031 10:00", DayOrMonth),
+        ("31-03-14", ShortYear),
+        ("16:30:00", NoDate),
+        ("2031-02-30", Impossible),
+        ("2031-03-14 25:00", Impossible),
+        ("2031-03-14 16:30 IST", Zone("IST".into())),
+        ("2031-10-26 02:30 Europe/Paris", ClockChange),
+        ("42", Number),
+        ("12031-03-14", OutOfRange),
+        ("9999-12-31T23:00:00-05:00", OutOfRange),
+        ("2 months ago", Age(DurationError::Calendar)),
+    ] {
+        assert_eq!(parse_in(text, context()), Err(error), "{text}");
+    }
+}
