@@ -35,7 +35,7 @@ pub(super) fn split(text: &str, today: NaiveDate) -> Result<(NaiveDate, TimeDelt
             None => (text.trim_end_matches("utc").trim_end_matches("gmt").trim_end_matches('z'), "utc"),
         };
         let zone = if day.len() == text.len() { "" } else { zone };
-        return Ok((date(day, today)?, TimeDelta::ZERO, zone.to_owned()));
+        return Ok((date(day, today)?, TimeDelta::zero(), zone.to_owned()));
     };
     let (clock, after) = split_while(&text[before.len()..], |c| c.is_ascii_digit() || matches!(c, ':' | '.' | ','));
     let mut words: Vec<&str> = after.split_whitespace().collect();
