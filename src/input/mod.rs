@@ -16,3 +16,44 @@ pub fn unquoted(text: &str) -> &str {
     let pairs = [('"', '"'), ('\'', '\''), ('“', '”'), ('‘', '’')];
     pairs.into_iter().find_map(|(open, close)| text.strip_prefix(open)?.strip_suffix(close)).map_or(text, str::trim)
 }
+
+/// Reads `true`/`false`, `t`/`f`, `1`/`0`, `yes`/`no` or `on`/`off`, in any case.
+pub fn boolean(text: &str) -> Option<bool> {
+    let is_one_of = |words: [&str; 5]| words.iter().any(|word| word.eq_ignore_ascii_case(text.trim()));
+    if is_one_of(["true", "t", "1", "yes", "on"]) {
+        return Some(true);
+    }
+    is_one_of(["false", "f", "0", "no", "off"]).then_some(false)
+}
+
+/// Reads a whole number. Programs that keep all numbers as floats write it as `30.0` or `8.64E7`.
+pub fn whole(text: &str) -> Option<i64> {
+    /// From here on, a float cannot hold every whole number.
+    const EXACT_BELOW: f64 = (1u64 << 53) as f64;
+    if let Ok(number) = text.parse() {
+        return Some(number);
+    }
+    let (digits, fraction) = text.split_once('.')?;
+    if fraction.bytes().all(|digit| digit == b'0') {
+        return digits.parse().ok();
+    }
+    let number: f64 = text.parse().ok().filter(|_| fraction.contains(['e', 'E']))?;
+    (number.fract() == 0.0 && number.abs() < EXACT_BELOW).then_some(number as i64)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_whole_number_may_be_written_as_a_float() {
+        for (text, number) in
+            [("30", 30), ("-30.00", -30), ("8.64E7", 86_400_000), ("9007199254740993.0", (1 << 53) + 1)]
+        {
+            assert_eq!(whole(text), Some(number), "{text}");
+        }
+        for text in ["", ".0", "30.5", "30.00000000000000000001", "1.25e1", "1.0e300", "\"30\""] {
+            assert_eq!(whole(text), None, "{text}");
+        }
+    }
+}
