@@ -4,9 +4,15 @@ use std::backtrace::{Backtrace, BacktraceStatus};
 use std::io::IsTerminal;
 
 use tracing_subscriber::EnvFilter;
+use tracing_subscriber::filter::LevelFilter;
 
 use crate::config::LogConfig;
+use crate::input::suggest;
 use crate::output;
+
+const LEVELS: [&str; 6] = ["off", "error", "warn", "info", "debug", "trace"];
+/// The crates that log. In a filter, any other single word would turn off everything except a crate of that name.
+const TARGETS: [&str; 9] = ["regent", "sqlx", "hyper", "h2", "axum", "tower", "rustls", "tokio", "opentelemetry"];
 
 /// Why logging could not be set up.
 #[derive(Debug, thiserror::Error)]
@@ -40,15 +46,39 @@ pub fn init(config: &LogConfig) -> Result<(), TelemetryError> {
     Ok(())
 }
 
-/// The filter that `level` describes; text that is no filter means `info`.
-fn filter(level: &str) -> (EnvFilter, Option<String>) {
-    if level.trim().is_empty() {
-        return (EnvFilter::new("info"), None);
-    }
-    match EnvFilter::builder().parse(level) {
+/// The filter that `text` describes, or `info` and the reason why `text` is not a filter.
+fn filter(text: &str) -> (EnvFilter, Option<String>) {
+    let directives = text.split(',').map(str::trim).filter(|directive| !directive.is_empty());
+    let parsed = directives.map(directive).collect::<Result<Vec<_>, _>>().and_then(|directives| {
+        let text = if directives.is_empty() { "info".to_owned() } else { directives.join(",") };
+        EnvFilter::builder().parse(text).map_err(|error| error.to_string())
+    });
+    match parsed {
         Ok(filter) => (filter, None),
-        Err(error) => (EnvFilter::new("info"), Some(error.to_string())),
+        Err(error) => (EnvFilter::new("info"), Some(error)),
     }
+}
+
+/// One part of a filter, with the level names of syslog, Python, Java and .NET translated.
+fn directive(text: &str) -> Result<String, String> {
+    let (target, level) = text.split_at(text.rfind('=').map_or(0, |at| at + 1));
+    let level = match level.trim().to_ascii_lowercase().as_str() {
+        "none" | "silent" | "quiet" => "off",
+        "err" | "severe" | "fatal" | "crit" | "critical" | "alert" | "emerg" | "panic" => "error",
+        "warning" | "warnings" => "warn",
+        "notice" | "information" | "informational" => "info",
+        "verbose" | "fine" => "debug",
+        "all" | "finer" | "finest" => "trace",
+        _ => level.trim(),
+    };
+    let is_target = level.contains([':', '[']) || TARGETS.iter().any(|name| level.starts_with(name));
+    if target.is_empty() && !is_target && level.parse::<LevelFilter>().is_err() {
+        return Err(match suggest::nearest(level, LEVELS) {
+            Some(meant) => format!("{level} is not a log level; did you mean {meant}?"),
+            None => format!("{level} is not a log level; use one of {}", LEVELS.join(", ")),
+        });
+    }
+    Ok(format!("{target}{level}"))
 }
 
 #[cfg(test)]
@@ -62,5 +92,22 @@ mod tests {
         assert_eq!(fallback.to_string(), "info");
         assert!(complaint.is_some());
         assert_eq!(filter("warn,regent::http=debug").1, None);
+    }
+
+    #[test]
+    fn other_spellings_of_a_level_do_not_silence_the_log() {
+        for (text, clean) in [
+            ("WARNING", "warn"),
+            ("Critical", "error"),
+            ("Information", "info"),
+            ("warning, regent::http=VERBOSE", "warn,regent::http=debug"),
+            ("regent", "regent=trace"),
+        ] {
+            let (filter, complaint) = filter(text);
+            assert_eq!((filter.to_string(), complaint), (EnvFilter::new(clean).to_string(), None), "{text}");
+        }
+        let (fallback, complaint) = filter("degub");
+        assert_eq!(fallback.to_string(), "info");
+        assert_eq!(complaint.as_deref(), Some("degub is not a log level; did you mean debug?"));
     }
 }

@@ -1,16 +1,19 @@
 //! How environment variables become flags.
 //!
 //! Each variable that is set is put on the command line in front of what was typed, so that there is one parser and what
-//! was typed wins. Before that, these rules apply: empty means unset; a boolean that is none is
-//! fatal; a number that is none is ignored (here: with a warning); counts and sizes are raised to 1, intervals to 100 ms.
+//! was typed wins. Before that, these rules apply: empty means unset; an invalid boolean is fatal; an invalid number is
+//! fatal for a critical setting and ignored with a warning otherwise; a number below the minimum is raised to it.
 
-use std::any::TypeId;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::ffi::OsString;
+use std::path::{Path, PathBuf};
 
 use clap::{Arg, Command, CommandFactory};
 
-use super::{Config, ConfigError, boolean};
+use super::number::{self, is_a};
+use super::secret::Secret;
+use super::{Config, ConfigError, unused};
+use crate::input::{self, unquoted};
 
 /// Variables, by name.
 #[derive(Debug, Clone, Default)]
@@ -20,14 +23,37 @@ impl Environment {
     /// Those of this process. Text that is not Unicode is read with replacement characters.
     pub fn of_process() -> Self {
         let text = |text: OsString| text.to_string_lossy().into_owned();
-        Self(std::env::vars_os().map(|(name, value)| (text(name), text(value))).collect())
+        Self::new(std::env::vars_os().map(|(name, value)| (text(name), text(value))).collect())
+    }
+
+    fn new(pairs: Vec<(String, String)>) -> Self {
+        let mut variables = BTreeMap::new();
+        for (given, value) in pairs.into_iter().filter(|(name, value)| !is_service_link(name, value)) {
+            // An env file can leave a byte order mark, `export` or spaces in a name.
+            let name = unquoted(&given).trim_start_matches("export ").trim_start();
+            if name == given || !variables.contains_key(name) {
+                variables.insert(name.to_owned(), value);
+            }
+        }
+        Self(variables)
+    }
+
+    /// The names of the variables that are not empty.
+    pub(super) fn names(&self) -> impl Iterator<Item = &str> {
+        self.0.iter().filter(|(_, value)| !value.trim().is_empty()).map(|(name, _)| name.as_str())
     }
 }
 
 impl<const N: usize> From<[(&str, &str); N]> for Environment {
     fn from(pairs: [(&str, &str); N]) -> Self {
-        Self(pairs.into_iter().map(|(name, value)| (name.to_owned(), value.to_owned())).collect())
+        Self::new(pairs.into_iter().map(|(name, value)| (name.to_owned(), value.to_owned())).collect())
     }
+}
+
+/// Whether Kubernetes added the variable. A service named `regent` gives every pod `REGENT_PORT=tcp://10.0.0.1:6632`.
+fn is_service_link(name: &str, value: &str) -> bool {
+    let is_address = name.ends_with("_PORT") && value.starts_with("tcp://");
+    is_address || name.ends_with("_SERVICE_HOST") || name.contains("_SERVICE_PORT") || name.contains("_TCP")
 }
 
 /// Further names of a variable, in order of precedence. `RUST_LOG` is the main name of the log level because it wins.
@@ -40,90 +66,42 @@ const ALIASES: &[(&str, &[&str])] = &[
     ("RUST_LOG", &["LOG_LEVEL"]),
 ];
 
-/// Numbers for which zero has a meaning.
-const ZERO_ALLOWED: &[&str] = &[
-    "PORT",
-    "PG_PORT",
-    "JWT_CLOCK_SKEW",
-    "REGENT_CONNECTIONS_MAX",
-    "REGENT_BAD_REQUESTS_MAX",
-    "REGENT_DRAIN_MS_MAX",
-    "REGENT_STOP_DELAY_MS",
-    "REGENT_SEGMENT_CACHE_MB",
-    "QUEEN_KV_CELL_RATE",
-    "QUEEN_KV_READ_RATE",
-    "QUEEN_KV_WRITE_RATE",
-    "QUEEN_POP_AUTOPILOT_BATCH",
-    "REGENT_WATCHED_QUEUES_BUSIEST",
-    "QUEEN_RETENTION_DUE_CAP",
-    "QUEEN_RETENTION_SAFETY_WALK_MS",
+/// Texts for which the empty one has a meaning, by flag.
+const EMPTY_ALLOWED: &[&str] = &["jwt-skip-paths"];
+
+/// Texts that must match those of another program exactly, by flag. That program may read the same env file, quotes
+/// included, so the quotes stay.
+const VERBATIM: &[&str] = &["jwt-secret", "jwt-issuer", "jwt-audience", "pg-password"];
+
+/// Prefixes of the flags that decide who has access, what a client may consume, where data is stored and when it is
+/// deleted. The broker does not guess at these.
+pub(super) const CRITICAL: &[&str] = &[
+    "jwt-",
+    "tls-",
+    "tenancy-header",
+    "tenant-",
+    "trusted-proxy",
+    "audit-entries-max",
+    "encryption-key",
+    "body-bytes-max",
+    "connections-max",
+    "bad-requests-max",
+    "request-memory-mb",
+    "kv-require-grant",
+    "kv-read-",
+    "kv-write-",
+    "kv-cell-rate",
+    "database-url",
+    "pg-",
+    "file-buffer-",
+    "partition-cleanup",
+    "partition-cleanup-days",
+    "metrics-retention-days",
+    "timers-attempts-max",
 ];
-
-/// Texts for which the empty one has a meaning.
-const EMPTY_ALLOWED: &[&str] = &["JWT_SKIP_PATHS"];
-
-/// Pauses between two passes of a background loop, and waits for the database, in milliseconds. A zero does not mean *never*
-/// there: it would be a loop without a pause, or a database that has no time to answer.
-const TIMES: &[&str] = &[
-    "METRICS_FLUSH_MS",
-    "QUEEN_KV_EXPIRE_EVERY_MS",
-    "QUEEN_KV_QUOTA_REFRESH_MS",
-    "QUEEN_KV_USAGE_EVERY_MS",
-    "QUEEN_RETENTION_SAFETY_WALK_MS",
-    "QUEEN_STMT_TIMEOUT_MS",
-    "QUEEN_SWEEPER_MAX_SLEEP_MS",
-    "QUEEN_SWEEPER_TRANSIENT_BACKOFF_MS",
-    "REGENT_POOL_CHECKOUT_TIMEOUT_MS",
-    "RETAINED_BYTES_INTERVAL_MS",
-    "RETENTION_INTERVAL",
-    "STATS_INTERVAL_MS",
-];
-/// The shortest of them.
-const TIME_MIN_MS: i128 = 100;
-
-/// Documented variables that this broker accepts and does not need, by prefix or whole name.
-pub(super) const WITHOUT_EFFECT: &[&str] = &[
-    "FILE_BUFFER_FLUSH_MS",
-    "FILE_BUFFER_MAX_BATCH",
-    "POP_WAIT_BACKOFF_",
-    "POP_WAIT_INITIAL_INTERVAL_MS",
-    "POP_WAIT_MAX_INTERVAL_MS",
-    "QUEEN_ACK_FUSION_HOLD_MS",
-    "QUEEN_ADMISSION_",
-    "QUEEN_CACHE_REFRESH_INTERVAL_MS",
-    "QUEEN_EPHEMERAL_",
-    "QUEEN_HOTLIST",
-    "QUEEN_KAFKA_EMBEDDED",
-    "QUEEN_KV_ENABLED",
-    "QUEEN_KV_STANDALONE_SHED_AFTER",
-    "QUEEN_LOG_RATES_MS",
-    "QUEEN_LOG_TOPN_QUEUES",
-    "QUEEN_MESH_",
-    "QUEEN_POP_AUTOPILOT_BURST_CAP",
-    "QUEEN_POP_FUSION",
-    "QUEEN_POP_PENDING_GATE",
-    "QUEEN_PROXY_",
-    "QUEEN_S3_EMBEDDED",
-    "QUEEN_SQS_EMBEDDED",
-    "QUEEN_SWEEPER_",
-    "QUEEN_SYNC_",
-    "QUEEN_TIMERS_ENABLED",
-    "QUEEN_UDP_NOTIFY_PORT",
-    "QUEEN_UDP_PEERS",
-    "QUEEN_V2_BUNDLE_LOG",
-    "QUEEN_V2_BUNDLE_MAX",
-    "QUEEN_V2_FUSION_",
-    "REGENT_TOKEN",
-    "REGENT_URL",
-];
-
-/// Variables of older brokers that are gone.
-pub(super) const REMOVED: &[&str] = &["QUEEN_SEG_", "QUEEN_VEGAS_"];
-
-/// Any other variable that begins like this is taken for a misspelt one.
-pub(super) const OURS: &[&str] = &["JWT_", "QUEEN_", "REGENT_"];
 
 /// What the environment says.
+#[derive(Default)]
 pub(super) struct Read {
     pub(super) arguments: Vec<OsString>,
     pub(super) warnings: Vec<String>,
@@ -133,97 +111,106 @@ pub(super) struct Read {
 /// with other rules, and tests could not give theirs.
 pub(super) fn command(documented: &Command) -> Command {
     documented.clone().mut_args(|arg| {
-        let Some(main) = variable(&arg).map(str::to_owned) else { return arg };
-        let shown = names(&main).collect::<Vec<_>>().join(", ");
+        if variable(&arg).is_none() {
+            return arg;
+        }
+        let shown = names(&arg).join(", ");
         let help = arg.get_help().map(ToString::to_string).unwrap_or_default();
-        arg.env(None::<&str>).help(format!("{help} [env: {shown}]"))
+        number::with_units(arg).env(None::<&str>).help(format!("{help} [env: {shown}]"))
     })
 }
 
-/// Turns `env` into arguments for [`command`].
-pub(super) fn read(documented: &Command, env: &Environment) -> Result<Read, ConfigError> {
-    let mut read = Read { arguments: Vec::new(), warnings: Vec::new() };
-    for arg in documented.get_arguments() {
-        let (Some(main), Some(flag)) = (variable(arg), arg.get_long()) else { continue };
-        let counts = |value: &str| is_set(value) || EMPTY_ALLOWED.contains(&main);
-        let given = names(main).find_map(|name| env.0.get_key_value(name).filter(|(_, value)| counts(value)));
-        let Some((name, value)) = given else { continue };
-        match accept(arg, flag, name, value)? {
-            Some(accepted) => {
-                let is_raised =
-                    integer_max(arg).is_some() && value.trim().parse::<i128>().ok() != accepted.parse().ok();
-                read.warnings.extend(is_raised.then(|| format!("{name}=\"{value}\" is too small, using {accepted}")));
-                read.arguments.push(format!("--{flag}={accepted}").into());
-            }
-            None => read
-                .warnings
-                .push(format!("{name}=\"{value}\" is not a number in the allowed range, using the default")),
-        }
+/// Turns `env` into arguments for [`command`]. The variables of a setting that `is_typed` as a flag are not read.
+pub(super) fn read(
+    documented: &Command,
+    env: &Environment,
+    is_typed: &dyn Fn(&Arg) -> bool,
+) -> Result<Read, ConfigError> {
+    let mut read = Read::default();
+    for arg in documented.get_arguments().filter(|arg| !is_typed(arg)) {
+        read.setting(arg, env)?;
     }
-    read.warnings.extend(strangers(documented, env));
+    let known: Vec<String> = documented.get_arguments().flat_map(names).collect();
+    read.warnings.extend(unused::warnings(&known, env));
     Ok(read)
 }
 
-/// The text for the flag, or nothing where the default holds.
-fn accept(arg: &Arg, flag: &str, name: &str, value: &str) -> Result<Option<String>, ConfigError> {
-    let kind = arg.get_value_parser().type_id();
-    if kind == TypeId::of::<bool>() {
-        return match boolean(value) {
-            Ok(value) => Ok(Some(value.to_string())),
-            Err(_) => Err(ConfigError::NotABoolean { name: name.to_owned(), value: value.to_owned() }),
-        };
-    }
-    if kind == TypeId::of::<f64>() && value.trim().parse::<f64>().is_err() {
-        return Ok(None);
-    }
-    if let Some(max) = integer_max(arg) {
-        let number =
-            value.trim().parse::<i128>().ok().map(|number| raised(arg, number)).filter(|number| *number <= max);
-        return Ok(number.map(|number| number.to_string()));
-    }
-    if let Some(mut possible) = arg.get_value_parser().possible_values() {
-        let value = value.trim();
-        if !possible.any(|word| word.matches(value, true)) {
-            let words: Vec<String> = arg.get_possible_values().iter().map(|word| word.get_name().to_owned()).collect();
-            return Err(ConfigError::Invalid {
-                flag: flag.to_owned(),
-                variable: name.to_owned(),
-                value: value.to_owned(),
-                why: format!("must be one of {}", words.join(", ")),
-            });
+impl Read {
+    fn setting(&mut self, arg: &Arg, env: &Environment) -> Result<(), ConfigError> {
+        let (names, flag) = (names(arg), arg.get_long().unwrap_or_default());
+        let is_critical = CRITICAL.iter().any(|prefix| flag.starts_with(prefix));
+        let set = names.iter().filter_map(|name| Some((name.as_str(), cleaned(arg, env.0.get(name)?))));
+        let mut set = set.filter(|(_, value)| !value.trim().is_empty() || EMPTY_ALLOWED.contains(&flag));
+        let Some((name, value)) = set.next() else { return Ok(()) };
+        // Platforms set HOSTNAME by themselves, so overriding it is no conflict.
+        let older = set.next().filter(|(older, _)| name.starts_with("REGENT_") && *older != "HOSTNAME");
+        if let Some((older, _)) = older.filter(|(_, other)| parsed(arg, other) != parsed(arg, value)) {
+            if is_critical {
+                return Err(ConfigError::Conflict { name: name.to_owned(), other: older.to_owned() });
+            }
+            self.warnings.push(format!("{name} overrides {older}, which has a different value"));
         }
-        return Ok(Some(value.to_owned()));
+        if value != unquoted(value) {
+            self.warnings.push(format!("{name} has quotes or whitespace around it, which count as part of the value"));
+        }
+        let is_number = number::is_integer(arg) || is_a::<f64>(arg);
+        let accepted = match parsed(arg, value) {
+            Ok(accepted) => accepted,
+            Err(_) if is_a::<bool>(arg) => {
+                return Err(ConfigError::NotABoolean { name: name.to_owned(), value: value.to_owned() });
+            }
+            Err(why) if is_number && !is_critical => {
+                self.warnings.push(format!("{name}=\"{value}\" is invalid, using the default: {why}"));
+                return Ok(());
+            }
+            Err(why) => {
+                let (flag, variable, value) = (flag.to_owned(), name.to_owned(), value.to_owned());
+                return Err(ConfigError::Invalid { flag, variable, value, why });
+            }
+        };
+        let integer = accepted.parse::<i128>().ok().filter(|_| number::is_integer(arg));
+        let accepted = match integer.map(|integer| number::raised(arg, integer)) {
+            Some(least) if Some(least) != integer => {
+                self.warnings.push(format!("{name}=\"{value}\" is too small, using {least}"));
+                least.to_string()
+            }
+            _ => accepted,
+        };
+        self.arguments.push(format!("--{flag}={accepted}").into());
+        Ok(())
     }
-    Ok(Some(value.to_owned()))
 }
 
-/// The largest value of an integer argument; nothing for other arguments.
-fn integer_max(arg: &Arg) -> Option<i128> {
-    let kind = arg.get_value_parser().type_id();
-    [
-        (TypeId::of::<u8>(), i128::from(u8::MAX)),
-        (TypeId::of::<u16>(), i128::from(u16::MAX)),
-        (TypeId::of::<u32>(), i128::from(u32::MAX)),
-        (TypeId::of::<u64>(), i128::from(u64::MAX)),
-        (TypeId::of::<usize>(), i128::from(u64::MAX)),
-    ]
-    .into_iter()
-    .find_map(|(id, max)| (kind == id).then_some(max))
-}
-
-/// The least number for this argument that is not below `number` and makes sense.
-pub(super) fn raised(arg: &Arg, number: i128) -> i128 {
-    let is_in = |names: &[&str]| variable(arg).is_some_and(|name| names.contains(&name));
-    match number {
-        ..=0 if is_in(ZERO_ALLOWED) => 0,
-        _ if is_in(TIMES) => number.max(TIME_MIN_MS),
-        _ => number.max(1),
+/// The value without the quotes, whitespace and comment that `docker run --env-file` and similar tools leave in it.
+fn cleaned<'v>(arg: &Arg, value: &'v str) -> &'v str {
+    // A directory whose name really has quotes or a carriage return may already hold data.
+    let is_existing_path = is_a::<PathBuf>(arg) && Path::new(value).exists();
+    if is_existing_path || arg.get_long().is_some_and(|flag| VERBATIM.contains(&flag)) {
+        return value;
     }
+    let is_free_text = is_a::<String>(arg) || is_a::<Secret>(arg) || is_a::<PathBuf>(arg);
+    unquoted(value.split_once(" #").filter(|_| !is_free_text).map_or(value, |(value, _)| value))
 }
 
-/// Whether the argument is an integer.
-pub(super) fn is_integer(arg: &Arg) -> bool {
-    integer_max(arg).is_some()
+/// The value in the form that the flag takes, or why it is invalid.
+fn parsed(arg: &Arg, value: &str) -> Result<String, String> {
+    if is_a::<bool>(arg) {
+        return input::boolean(value).map(|value| value.to_string()).ok_or_else(String::new);
+    }
+    if number::is_integer(arg) {
+        return number::integer(arg, value).map(|integer| integer.to_string());
+    }
+    if let Some(fraction) = number::fraction(arg, value) {
+        return fraction.map(|fraction| fraction.to_string());
+    }
+    let words = arg.get_possible_values();
+    if words.is_empty() {
+        return Ok(value.to_owned());
+    }
+    let word = words.iter().find(|word| word.matches(value, true)).map(|word| word.get_name().to_owned());
+    word.ok_or_else(|| {
+        format!("must be one of {}", words.iter().map(|word| word.get_name()).collect::<Vec<_>>().join(", "))
+    })
 }
 
 /// The main variable of an argument of the documented command.
@@ -238,41 +225,12 @@ pub(super) fn variable_of(flag: &str) -> String {
     arg.and_then(variable).unwrap_or_default().to_owned()
 }
 
-/// A variable and its aliases, in order of precedence.
-pub(super) fn names(main: &str) -> impl Iterator<Item = &str> {
+/// The variables of a setting, in order of precedence: `REGENT_` with the flag's name, the main one, and its aliases.
+pub(super) fn names(arg: &Arg) -> Vec<String> {
+    let (Some(main), Some(flag)) = (variable(arg), arg.get_long()) else { return Vec::new() };
     let further = ALIASES.iter().find(|(name, _)| *name == main).map_or(&[][..], |(_, further)| *further);
-    std::iter::once(main).chain(further.iter().copied())
-}
-
-fn is_set(value: &str) -> bool {
-    !value.trim().is_empty()
-}
-
-fn begins(name: &str, prefixes: &[&str]) -> bool {
-    prefixes.iter().any(|prefix| name.starts_with(prefix))
-}
-
-/// Warnings about variables that set nothing here: most are meant for another broker, or misspelt.
-fn strangers(documented: &Command, env: &Environment) -> Vec<String> {
-    let known: BTreeSet<&str> = documented.get_arguments().filter_map(variable).flat_map(names).collect();
-    let (mut removed, mut inert, mut unknown) = (Vec::new(), Vec::new(), Vec::new());
-    let set = env.0.iter().filter(|(_, value)| is_set(value)).map(|(name, _)| name.as_str());
-    for name in set.filter(|name| !known.contains(name)) {
-        if begins(name, REMOVED) {
-            removed.push(name);
-        } else if begins(name, WITHOUT_EFFECT) {
-            inert.push(name);
-        } else if begins(name, OURS) {
-            unknown.push(name);
-        }
-    }
-    [
-        (removed, "ignoring obsolete variables"),
-        (inert, "ignoring variables that this broker does not need"),
-        (unknown, "ignoring unknown variables"),
-    ]
-    .into_iter()
-    .filter(|(names, _)| !names.is_empty())
-    .map(|(names, what)| format!("{what}: {}", names.join(", ")))
-    .collect()
+    let mut names = vec![format!("REGENT_{}", flag.replace('-', "_").to_ascii_uppercase()), main.to_owned()];
+    names.extend(further.iter().map(|name| (*name).to_owned()));
+    names.dedup();
+    names
 }

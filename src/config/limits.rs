@@ -31,7 +31,7 @@ pub struct LimitsConfig {
 
     /// Default limit on the total size of one tenant's stored messages, in bytes after compression. A limit set for an
     /// individual tenant overrides it. Requires --tenancy-header [default: unlimited]
-    #[arg(long, env = "REGENT_TENANT_STORED_BYTES", value_name = "N")]
+    #[arg(long, env = "REGENT_TENANT_STORED_BYTES", value_name = "BYTES")]
     pub tenant_stored_bytes: Option<u64>,
 
     /// Default limit on the number of queues that one tenant can have. A limit set for an individual tenant overrides

@@ -11,6 +11,7 @@ mod help;
 mod http;
 mod limits;
 mod log;
+mod number;
 mod pop;
 mod postgres;
 mod push;
@@ -27,13 +28,14 @@ mod tests;
 mod tls;
 mod traces;
 mod transaction;
+mod unused;
 
 use std::ffi::OsString;
 use std::path::PathBuf;
 
 use clap::error::ErrorKind;
 use clap::parser::ValueSource;
-use clap::{ArgMatches, Command, CommandFactory, FromArgMatches, Parser};
+use clap::{Arg, ArgMatches, Command, CommandFactory, FromArgMatches, Parser};
 
 pub use authentication::{ALGORITHMS, AuthenticationConfig, PayloadReaders};
 pub use autopilot::{AutopilotConfig, PopAutopilot};
@@ -71,6 +73,14 @@ pub enum ConfigError {
         name: String,
         /// What it holds.
         value: String,
+    },
+    /// Two variables give a critical setting different values. Either value may be a secret.
+    #[error("{name} and {other} are the same setting but have different values; remove one of them")]
+    Conflict {
+        /// The variable with the prefix `REGENT_`.
+        name: String,
+        /// The setting's other variable.
+        other: String,
     },
     /// A value is out of range, or does not fit the others.
     #[error("--{flag} ({variable}) is {value}: {why}")]
@@ -180,12 +190,12 @@ impl Config {
         let mut command = serve_command();
         let args: Vec<OsString> = args.into_iter().map(Into::into).collect();
         // An invalid variable must not hide the help that explains it.
-        if let Err(help) = command.try_get_matches_from_mut(&args)
-            && help.kind() == ErrorKind::DisplayHelp
-        {
-            return Err(help.into());
-        }
-        let read = environment::read(&documented, env)?;
+        let typed = match command.try_get_matches_from_mut(&args) {
+            Err(help) if help.kind() == ErrorKind::DisplayHelp => return Err(help.into()),
+            typed => typed.ok(),
+        };
+        let source = |arg: &Arg| typed.as_ref()?.value_source(arg.get_id().as_str());
+        let read = environment::read(&documented, env, &|arg| source(arg) == Some(ValueSource::CommandLine))?;
         let mut args = args.into_iter();
         let program = args.next().unwrap_or_else(|| "regent".into());
         let line = std::iter::once(program).chain(read.arguments).chain(args);
@@ -296,21 +306,17 @@ fn per_two_cores() -> usize {
     std::thread::available_parallelism().map_or(1, |cores| cores.get().div_ceil(2).min(8))
 }
 
-/// Reads a boolean as the published broker does.
+/// The parser of boolean flags.
 fn boolean(text: &str) -> Result<bool, String> {
-    match text.trim().to_ascii_lowercase().as_str() {
-        "true" | "1" | "yes" | "on" => Ok(true),
-        "false" | "0" | "no" | "off" => Ok(false),
-        _ => Err("expected true/false, 1/0, yes/no, on/off".to_owned()),
-    }
+    crate::input::boolean(text).ok_or_else(|| "expected true/false, 1/0, yes/no, on/off".to_owned())
 }
 
 /// What is too small in the environment was raised; typed by hand it is a mistake to be told about.
 fn refuse_too_small(documented: &Command, matches: &ArgMatches) -> Result<(), ConfigError> {
-    for arg in documented.get_arguments().filter(|arg| environment::is_integer(arg)) {
+    for arg in documented.get_arguments().filter(|arg| number::is_integer(arg)) {
         let raw = matches.get_raw(arg.get_id().as_str()).into_iter().flatten().last();
-        let Some(number) = raw.and_then(|raw| raw.to_str()?.parse::<i128>().ok()) else { continue };
-        let least = environment::raised(arg, number);
+        let Some(number) = raw.and_then(|raw| number::integer(arg, raw.to_str()?).ok()) else { continue };
+        let least = number::raised(arg, number);
         if number < least {
             let flag = arg.get_long().unwrap_or_default();
             return Err(ConfigError::invalid(flag, number, format!("must be at least {least}")));

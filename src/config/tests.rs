@@ -3,6 +3,7 @@
 mod authentication;
 mod pages;
 mod reference;
+mod spellings;
 
 use super::*;
 
@@ -212,7 +213,8 @@ fn the_encryption_key_is_64_hex_characters() {
     assert_eq!(key(&"ab".repeat(32)).unwrap().security.encryption_key.unwrap().bytes(), &[0xab; 32]);
     assert_eq!(key("").unwrap().security.encryption_key, None);
     let newline = format!("{}\n", "ab".repeat(32));
-    assert_eq!(key(&newline).unwrap_err().to_string(), "QUEEN_ENCRYPTION_KEY must be 64 hex chars");
+    assert_eq!(key(&newline).unwrap().security.encryption_key.unwrap().bytes(), &[0xab; 32]);
+    assert_eq!(key(&"ab".repeat(31)).unwrap_err().to_string(), "QUEEN_ENCRYPTION_KEY must be 64 hex chars");
     assert_eq!(key(&"zz".repeat(32)).unwrap_err().to_string(), "QUEEN_ENCRYPTION_KEY is not valid hex");
 }
 
@@ -282,7 +284,7 @@ fn words_are_checked_wherever_they_come_from() {
 fn strange_variables_are_named_once_and_others_left_alone() {
     let config = env([
         ("QUEEN_ACK_FUSON", "1"),
-        ("REGENT_POOL_SIZE", "1"),
+        ("REGENT_COLOUR", "1"),
         ("QUEEN_VEGAS_ALPHA", "1"),
         ("QUEEN_MESH_PORT", "1"),
         ("FILE_BUFFER_MAX_BATCH", "7"),
@@ -296,7 +298,7 @@ fn strange_variables_are_named_once_and_others_left_alone() {
         [
             "ignoring obsolete variables: QUEEN_VEGAS_ALPHA",
             "ignoring variables that this broker does not need: FILE_BUFFER_MAX_BATCH, QUEEN_ACK_FUSION_HOLD_MS, QUEEN_MESH_PORT",
-            "ignoring unknown variables: JWT_ENABLE, QUEEN_ACK_FUSON, REGENT_POOL_SIZE"
+            "ignoring unknown variables: JWT_ENABLE (did you mean JWT_ENABLED?), QUEEN_ACK_FUSON (did you mean QUEEN_ACK_FUSION?), REGENT_COLOUR"
         ]
     );
 }
@@ -348,7 +350,13 @@ fn the_help_shows_variables_and_the_way_without_a_database() {
     let help = refusal(["--help"], [("QUEEN_LOG_JSON", "not a boolean")]);
     assert!(help.lines().all(|line| line.len() <= 120), "{help}");
     let help = help.split_whitespace().collect::<Vec<_>>().join(" ");
-    for text in ["[env: DATABASE_URL]", "[env: QUEEN_BIND_ADDR, HOST]", "PostgreSQL:", "[default: 6632]", "Examples:"] {
+    for text in [
+        "[env: REGENT_DATA_DIR]",
+        "[env: REGENT_HOST, QUEEN_BIND_ADDR, HOST]",
+        "PostgreSQL:",
+        "[default: 6632]",
+        "Examples:",
+    ] {
         assert!(help.contains(text), "{text} is missing from\n{help}");
     }
     assert!(refusal(["--version"], []).starts_with("regent "));

@@ -5,7 +5,7 @@ use std::path::Path;
 use clap::{Arg, CommandFactory};
 
 use super::pages::{assert_current, markdown};
-use crate::config::{Config, environment, help};
+use crate::config::{Config, environment, help, number, unused};
 
 const INTRODUCTION: &str = "\
 This page lists every setting of the broker (`regent serve`). `regent serve --help` shows the most common ones, which are
@@ -13,8 +13,11 @@ in bold here, and `regent serve --help-all` shows all of them. The other command
 
 ## How settings are read
 
-Each setting is both a command-line flag and an environment variable. The flag overrides the variable, and the variable
-overrides the default. If a setting has two variables and both are set, the one listed first is used.
+Each setting is both a command-line flag and an environment variable. The variable is `REGENT_` followed by the flag's name,
+such as `REGENT_POOL_SIZE` for `--pool-size`. Many settings also have the variable that Queen MQ uses.
+
+The flag overrides the variables, and a variable overrides the default. If several variables of a setting are set, the one
+listed first is used. For a [critical setting](#critical-settings), they must agree.
 
 The broker treats an empty environment variable as unset. The exception is `JWT_SKIP_PATHS`, the list of URL paths that
 need no token: an empty value there means an empty list.
@@ -22,12 +25,19 @@ need no token: an empty value there means an empty list.
 A boolean setting accepts `true`/`false`, `1`/`0`, `yes`/`no` or `on`/`off`. With any other value, the broker refuses to
 start. A boolean flag without a value means `true`.
 
+A duration can have a unit: `500ms`, `30s`, `15m`, `1h30m` or `7d`. A size can have one too: `512kB`, `64MB` or `2GB`. Size
+units are powers of 1024, so `MB` and `MiB` are the same. A number without a unit is in the unit that the description names.
+
+The broker removes quotes and whitespace around the value of a variable, because some tools leave them in when they read an
+env file. `JWT_SECRET`, `JWT_ISSUER`, `JWT_AUDIENCE` and `PG_PASSWORD` are used exactly as given, and the broker logs a warning
+if they have quotes or whitespace around them.
+
 An integer setting must be at least 1, unless its description gives another minimum or a meaning for 0. The intervals of
 background tasks and the database timeouts must be at least 100 ms. The description of each such setting says so.
 
 If a command-line flag has an invalid number, the broker refuses to start. The broker is more lenient with environment
 variables. It raises a number that is too small to the minimum, and replaces a value that it cannot parse with the
-default. In both cases it logs a warning.
+default. In both cases it logs a warning. A [critical setting](#critical-settings) never falls back to its default.
 
 Pass secrets as environment variables, because other users of the machine can read command lines. At startup the broker
 logs every setting that differs from its default, with secrets hidden.
@@ -107,12 +117,12 @@ fn row(arg: &Arg) -> String {
         let aliases = code_list(value.get_name_and_aliases().skip(1));
         description.push_str(&format!(" Aliases of `{}`: {aliases}.", value.get_name()));
     }
-    if environment::is_integer(arg) && environment::raised(arg, 1) > 1 {
-        let otherwise = if environment::raised(arg, 0) == 0 { "Otherwise the" } else { "The" };
-        description.push_str(&format!(" {otherwise} minimum is {}.", environment::raised(arg, 1)));
+    if number::is_integer(arg) && number::raised(arg, 1) > 1 {
+        let otherwise = if number::raised(arg, 0) == 0 { "Otherwise the" } else { "The" };
+        description.push_str(&format!(" {otherwise} minimum is {}.", number::raised(arg, 1)));
     }
     let bold = if help::COMMON.contains(&flag) { "**" } else { "" };
-    let variables = code_list(environment::names(environment::variable(arg).unwrap()));
+    let variables = code_list(environment::names(arg).iter().map(String::as_str));
     format!("| {bold}`--{flag}`{bold}<br>{variables} | {default} | {description} |\n")
 }
 
@@ -127,18 +137,27 @@ fn the_configuration_reference_is_current() {
         }
         page.push_str(&row(arg));
     }
+    let critical =
+        environment::CRITICAL.iter().map(|flag| format!("`--{flag}{}`", if flag.ends_with('-') { "*" } else { "" }));
+    page.push_str(&format!(
+        "\n## Critical settings\n\n\
+         Some settings decide who has access, how much a client may use, where data is stored, or when it is deleted. The broker\n\
+         refuses to start if one of them has a malformed value, or if its `REGENT_` variable and its other variable disagree:\n\n{}.\n",
+        critical.collect::<Vec<_>>().join(", "),
+    ));
     page.push_str("\n## Variables without a flag\n\n| Variable | Description |\n|---|---|\n");
     for (names, description) in OTHER_VARIABLES {
         page.push_str(&format!("| {} | {description} |\n", code_list(names.iter().copied())));
     }
-    let ignored = environment::WITHOUT_EFFECT.iter().chain(environment::REMOVED);
+    let ignored = unused::WITHOUT_EFFECT.iter().chain(unused::REMOVED);
     page.push_str(&format!(
         "\n## Ignored variables\n\n\
          So that an existing Queen MQ deployment starts unchanged, Regent accepts the Queen MQ variables that it does not need.\n\
          It logs a warning and ignores any variable that is not listed above and starts with one of these prefixes:\n\n{}.\n\n\
-         To help you find typing mistakes, the broker also warns about unknown variables with these prefixes: {}.\n",
+         To help you find typing mistakes, the broker also warns about unknown variables with these prefixes: {}.\n\
+         If a variable is close to the name of a setting, the warning suggests that name.\n",
         code_list(ignored.copied().filter(|prefix| !prefix.starts_with("REGENT_"))),
-        code_list(environment::OURS.iter().copied()),
+        code_list(unused::OURS.iter().copied()),
     ));
     assert_current("docs/configuration.md", "Configuration reference", &page);
 }

@@ -1,0 +1,166 @@
+//! Numeric settings: their units and their minimums.
+//!
+//! A setting's `value_name` gives the unit of a bare number. Settings in `MS`, `S`, `SECONDS` and `DAYS` also take a
+//! duration such as `30s`, and those in `BYTES` and `MIB` take a size such as `64MB`.
+
+use std::any::TypeId;
+use std::str::FromStr;
+
+use clap::Arg;
+use clap::builder::ValueParser;
+
+use super::environment::variable;
+use crate::input::duration::{self, Unit};
+use crate::input::{self, size};
+
+/// Numbers for which zero has a meaning.
+const ZERO_ALLOWED: &[&str] = &[
+    "PORT",
+    "PG_PORT",
+    "JWT_CLOCK_SKEW",
+    "REGENT_CONNECTIONS_MAX",
+    "REGENT_BAD_REQUESTS_MAX",
+    "REGENT_DRAIN_MS_MAX",
+    "REGENT_STOP_DELAY_MS",
+    "REGENT_SEGMENT_CACHE_MB",
+    "QUEEN_KV_CELL_RATE",
+    "QUEEN_KV_READ_RATE",
+    "QUEEN_KV_WRITE_RATE",
+    "QUEEN_POP_AUTOPILOT_BATCH",
+    "REGENT_WATCHED_QUEUES_BUSIEST",
+    "QUEEN_RETENTION_DUE_CAP",
+    "QUEEN_RETENTION_SAFETY_WALK_MS",
+];
+
+/// Intervals of background tasks and database timeouts, in milliseconds. Zero does not mean *never* for these: it would
+/// be a loop without a pause, or a database that has no time to respond.
+const TIMES: &[&str] = &[
+    "METRICS_FLUSH_MS",
+    "QUEEN_KV_EXPIRE_EVERY_MS",
+    "QUEEN_KV_QUOTA_REFRESH_MS",
+    "QUEEN_KV_USAGE_EVERY_MS",
+    "QUEEN_RETENTION_SAFETY_WALK_MS",
+    "QUEEN_STMT_TIMEOUT_MS",
+    "QUEEN_SWEEPER_MAX_SLEEP_MS",
+    "QUEEN_SWEEPER_TRANSIENT_BACKOFF_MS",
+    "REGENT_POOL_CHECKOUT_TIMEOUT_MS",
+    "RETAINED_BYTES_INTERVAL_MS",
+    "RETENTION_INTERVAL",
+    "STATS_INTERVAL_MS",
+];
+/// The minimum of [`TIMES`].
+const TIME_MIN_MS: i128 = 100;
+
+/// What a number counts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Measure {
+    Time(Unit),
+    /// In steps of this many bytes.
+    Size(u64),
+    Percent,
+    Count,
+}
+
+impl Measure {
+    fn of(arg: &Arg) -> Measure {
+        match arg.get_value_names().and_then(<[_]>::first).map_or("", |name| name.as_str()) {
+            "MS" => Measure::Time(Unit::Milliseconds),
+            "S" | "SECONDS" => Measure::Time(Unit::Seconds),
+            "DAYS" => Measure::Time(Unit::Days),
+            "BYTES" => Measure::Size(size::BYTE),
+            "MIB" => Measure::Size(size::MIB),
+            "PERCENT" => Measure::Percent,
+            _ => Measure::Count,
+        }
+    }
+
+    fn integer(self, text: &str) -> Result<i128, String> {
+        let text = if self == Measure::Percent { text.trim_end_matches(['%', ' ']) } else { text };
+        let digits = text.replace('_', "");
+        if let Some(number) = digits.parse().ok().or_else(|| input::whole(&digits).map(i128::from)) {
+            return Ok(number);
+        }
+        match self {
+            Measure::Time(unit) => duration::count(text, unit).map(i128::from).map_err(|error| error.to_string()),
+            Measure::Size(unit) => size::count(text, unit).map(i128::from).map_err(|error| error.to_string()),
+            Measure::Percent | Measure::Count => Err("expected a whole number".to_owned()),
+        }
+    }
+
+    fn fraction(self, text: &str) -> Result<f64, String> {
+        match (text.parse(), self) {
+            (Ok(number), _) => Ok(number),
+            (Err(_), Measure::Time(unit)) => {
+                let read = |text| duration::parse(text, Some(unit)).map_err(|error| error.to_string());
+                Ok(read(text)?.div_duration_f64(read("1")?))
+            }
+            (Err(_), _) => Err("expected a number".to_owned()),
+        }
+    }
+}
+
+/// Reads the value of an integer setting in the setting's own unit.
+pub(super) fn integer(arg: &Arg, text: &str) -> Result<i128, String> {
+    let number = Measure::of(arg).integer(text)?;
+    match integer_max(arg) {
+        Some(max) if number > max => Err(format!("must be at most {max}")),
+        _ => Ok(number),
+    }
+}
+
+/// Reads the value of a setting that can have decimals, or returns `None` for any other setting.
+pub(super) fn fraction(arg: &Arg, text: &str) -> Option<Result<f64, String>> {
+    is_a::<f64>(arg).then(|| Measure::of(arg).fraction(text))
+}
+
+/// Makes the flag of a duration or a size accept units.
+pub(super) fn with_units(arg: Arg) -> Arg {
+    fn parser<T: FromStr + Clone + Send + Sync + 'static>(measure: Measure) -> ValueParser {
+        ValueParser::new(move |text: &str| {
+            measure.integer(text)?.to_string().parse::<T>().map_err(|_| "the number is out of range".to_owned())
+        })
+    }
+    let parser = match Measure::of(&arg) {
+        Measure::Count => return arg,
+        measure if is_a::<u8>(&arg) => parser::<u8>(measure),
+        measure if is_a::<u32>(&arg) => parser::<u32>(measure),
+        measure if is_a::<u64>(&arg) => parser::<u64>(measure),
+        measure if is_a::<usize>(&arg) => parser::<usize>(measure),
+        measure if is_a::<f64>(&arg) => ValueParser::new(move |text: &str| measure.fraction(text)),
+        _ => return arg,
+    };
+    arg.value_parser(parser)
+}
+
+/// Whether the setting's value has the type `T`.
+pub(super) fn is_a<T: 'static>(arg: &Arg) -> bool {
+    arg.get_value_parser().type_id() == TypeId::of::<T>()
+}
+
+/// Whether the setting is an integer.
+pub(super) fn is_integer(arg: &Arg) -> bool {
+    integer_max(arg).is_some()
+}
+
+fn integer_max(arg: &Arg) -> Option<i128> {
+    let kind = arg.get_value_parser().type_id();
+    [
+        (TypeId::of::<u8>(), i128::from(u8::MAX)),
+        (TypeId::of::<u16>(), i128::from(u16::MAX)),
+        (TypeId::of::<u32>(), i128::from(u32::MAX)),
+        (TypeId::of::<u64>(), i128::from(u64::MAX)),
+        (TypeId::of::<usize>(), i128::from(u64::MAX)),
+    ]
+    .into_iter()
+    .find_map(|(id, max)| (kind == id).then_some(max))
+}
+
+/// The smallest valid value of the setting that is not below `number`.
+pub(super) fn raised(arg: &Arg, number: i128) -> i128 {
+    let is_in = |names: &[&str]| variable(arg).is_some_and(|name| names.contains(&name));
+    match number {
+        ..=0 if is_in(ZERO_ALLOWED) => 0,
+        _ if is_in(TIMES) => number.max(TIME_MIN_MS),
+        _ => number.max(1),
+    }
+}

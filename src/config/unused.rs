@@ -1,0 +1,94 @@
+//! Warnings about variables that set nothing. Most are meant for another broker, or mistyped.
+
+use super::environment::Environment;
+use crate::input::suggest;
+
+/// Documented variables that this broker accepts and does not need, by prefix or whole name.
+pub(super) const WITHOUT_EFFECT: &[&str] = &[
+    "FILE_BUFFER_FLUSH_MS",
+    "FILE_BUFFER_MAX_BATCH",
+    "POP_WAIT_BACKOFF_",
+    "POP_WAIT_INITIAL_INTERVAL_MS",
+    "POP_WAIT_MAX_INTERVAL_MS",
+    "QUEEN_ACK_FUSION_HOLD_MS",
+    "QUEEN_ADMISSION_",
+    "QUEEN_CACHE_REFRESH_INTERVAL_MS",
+    "QUEEN_EPHEMERAL_",
+    "QUEEN_HOTLIST",
+    "QUEEN_KAFKA_EMBEDDED",
+    "QUEEN_KV_ENABLED",
+    "QUEEN_KV_STANDALONE_SHED_AFTER",
+    "QUEEN_LOG_RATES_MS",
+    "QUEEN_LOG_TOPN_QUEUES",
+    "QUEEN_MESH_",
+    "QUEEN_POP_AUTOPILOT_BURST_CAP",
+    "QUEEN_POP_FUSION",
+    "QUEEN_POP_PENDING_GATE",
+    "QUEEN_PROXY_",
+    "QUEEN_S3_EMBEDDED",
+    "QUEEN_SQS_EMBEDDED",
+    "QUEEN_SWEEPER_",
+    "QUEEN_SYNC_",
+    "QUEEN_TIMERS_ENABLED",
+    "QUEEN_UDP_NOTIFY_PORT",
+    "QUEEN_UDP_PEERS",
+    "QUEEN_V2_BUNDLE_LOG",
+    "QUEEN_V2_BUNDLE_MAX",
+    "QUEEN_V2_FUSION_",
+    "REGENT_TOKEN",
+    "REGENT_URL",
+];
+
+/// Variables of older brokers that are gone.
+pub(super) const REMOVED: &[&str] = &["QUEEN_SEG_", "QUEEN_VEGAS_"];
+
+/// Any other variable with one of these prefixes is reported as unknown.
+pub(super) const OURS: &[&str] = &["JWT_", "QUEEN_", "REGENT_"];
+
+/// Shorter names, such as `PORT` and `HOSTNAME`, are close to too many variables of other programs.
+const DISTINCTIVE_BYTES_MIN: usize = 9;
+
+/// One warning for each kind of unused variable. `known` has every name of every setting.
+pub(super) fn warnings(known: &[String], env: &Environment) -> Vec<String> {
+    let (mut removed, mut inert, mut unknown) = (Vec::new(), Vec::new(), Vec::new());
+    for name in env.names().filter(|name| !known.iter().any(|known| known == name)) {
+        let begins = |prefixes: &[&str]| prefixes.iter().any(|prefix| name.starts_with(prefix));
+        if begins(REMOVED) {
+            removed.push(name.to_owned());
+        } else if begins(WITHOUT_EFFECT) {
+            inert.push(name.to_owned());
+        } else if let Some(meant) = meant(name, known).filter(|meant| begins(OURS) || is_typo_of(name, meant)) {
+            unknown.push(format!("{name} (did you mean {meant}?)"));
+        } else if begins(OURS) {
+            unknown.push(name.to_owned());
+        }
+    }
+    [
+        (removed, "ignoring obsolete variables"),
+        (inert, "ignoring variables that this broker does not need"),
+        (unknown, "ignoring unknown variables"),
+    ]
+    .into_iter()
+    .filter(|(names, _)| !names.is_empty())
+    .map(|(names, what)| format!("{what}: {}", names.join(", ")))
+    .collect()
+}
+
+/// The nearest known name. Prefixes are compared last, so `REGENT_STMT_TIMEOUT_MS` finds `QUEEN_STMT_TIMEOUT_MS`.
+fn meant<'k>(name: &str, known: &'k [String]) -> Option<&'k str> {
+    fn stem(name: &str) -> &str {
+        name.strip_prefix("REGENT_").or(name.strip_prefix("QUEEN_")).unwrap_or(name)
+    }
+    let (names, typed) = (known.iter().map(String::as_str), stem(name));
+    let stems = names.clone().map(stem);
+    let near = stems.clone().find(|stem| *stem == typed).or_else(|| suggest::nearest(typed, stems));
+    let Some(near) = near else { return suggest::nearest(name, names).filter(|meant| is_typo_of(name, meant)) };
+    names.filter(|meant| stem(meant) == near).min_by_key(|meant| meant.len().abs_diff(name.len()))
+}
+
+/// Whether a variable without one of our prefixes is so close to `meant` that it cannot belong to another program.
+fn is_typo_of(name: &str, meant: &str) -> bool {
+    let is_of_libpq = name.starts_with("PG") && !name.starts_with("PG_");
+    let edits = strsim::osa_distance(&name.to_ascii_uppercase(), meant);
+    meant.len() >= DISTINCTIVE_BYTES_MIN && edits <= 1 && !is_of_libpq
+}
