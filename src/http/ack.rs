@@ -20,6 +20,7 @@ use crate::http::request::body::{AckBody, decode_within};
 use crate::http::request::caller::{Caller, Credential};
 
 pub mod decode;
+pub mod unknown_statuses;
 
 use crate::http::routes::shapes::{array, boolean, integer, object, text};
 use crate::http::routes::{Answer, BAD, Route, TOO_LARGE, route};
@@ -72,9 +73,10 @@ async fn answer(
     state: &AppState,
     caller: Caller,
     by: Option<&str>,
-    AckRequest { group, ids, items }: AckRequest<'_>,
+    AckRequest { group, ids, items, unknown }: AckRequest<'_>,
     read: Held,
 ) -> Response {
+    state.unknown_statuses.record(caller.tenant, &group, &unknown);
     let (held, answers) = match (state.broker(), state.memory.try_take(Purpose::Ack, read.bytes())) {
         _ if items.is_empty() => (read, Vec::new()),
         (Ok(broker), Some(held)) => {

@@ -10,6 +10,8 @@ use serde_json::Value;
 use serde_json::value::RawValue;
 use uuid::Uuid;
 
+use crate::input;
+
 /// Most elements of one request. The smallest take a few bytes in its body and hundreds in memory.
 pub const ELEMENTS_MAX: usize = 100_000;
 
@@ -68,6 +70,35 @@ pub fn operations(body: &[u8]) -> serde_json::Result<Vec<&RawValue>> {
     } else {
         serde_json::from_slice::<Elements<&RawValue>>(body).map(|elements| elements.0)
     }
+}
+
+/// A whole number, which may be written as `30.0`.
+pub fn whole(value: &Value) -> Option<i64> {
+    value.as_i64().or_else(|| input::whole(&value.as_number()?.to_string()))
+}
+
+/// Rewrites numbers such as `30.0` as `30`, so that they can be decoded into integer fields. It changes every number, so it
+/// is not for bodies that hold a payload.
+pub fn with_whole_numbers(body: &[u8]) -> Vec<u8> {
+    let (mut out, mut rest, mut is_in_string) = (Vec::with_capacity(body.len()), body, false);
+    while let Some(first) = rest.first() {
+        let is_number = !is_in_string && matches!(first, b'-' | b'0'..=b'9');
+        let length = match first {
+            b'\\' => rest.len().min(2),
+            _ if is_number => rest.iter().take_while(|byte| b"0123456789+-.eE".contains(byte)).count(),
+            _ => 1,
+        };
+        is_in_string ^= *first == b'"';
+        let (token, after) = rest.split_at(length);
+        let float = str::from_utf8(token).ok().filter(|text| is_number && text.contains('.'));
+        match float.and_then(input::whole) {
+            // Padded, so that the position in a later error still matches the body.
+            Some(number) => out.extend_from_slice(format!("{number:<length$}").as_bytes()),
+            None => out.extend_from_slice(token),
+        }
+        rest = after;
+    }
+    out
 }
 
 /// An array, written row by row. A tree of all rows would take ten times the memory of their text.
@@ -183,5 +214,17 @@ impl Visitor<'_> for Bytes {
 
     fn visit_bytes<E: Error>(self, bytes: &[u8]) -> Result<Vec<u8>, E> {
         Ok(bytes.to_vec())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_whole_numbers_outside_strings_are_rewritten() {
+        let body = br#"{"a\"1.0":[30.0,-2.00,0.5,8.64E4,7,true],"b\\":"3.0","c":1.0}"#;
+        let clean = br#"{"a\"1.0":[30  ,-2   ,0.5,86400 ,7,true],"b\\":"3.0","c":1  }"#;
+        assert_eq!(with_whole_numbers(body), clean);
     }
 }

@@ -6,13 +6,15 @@ use axum::response::{IntoResponse, Response};
 use serde_json::{Value, json};
 
 use super::error::ApiError;
-use super::json::timestamp;
+use super::json::{timestamp, whole};
 use super::state::AppState;
 use crate::broker::limits::Charge;
 use crate::http::request::body::CommandBody;
 use crate::http::request::caller::Caller;
+use crate::http::request::extract::duration_of;
 use crate::http::routes::shapes::{boolean, integer, object, text};
 use crate::http::routes::{AWAY, Answer, Route, route};
+use crate::input::duration::Unit;
 
 /// Its routes.
 pub const ROUTES: &[Route] = &[route!(post "/api/v1/lease/{lease}/extend" ReadWrite Tenant "Extend a lease" => extend)
@@ -27,17 +29,19 @@ pub const ROUTES: &[Route] = &[route!(post "/api/v1/lease/{lease}/extend" ReadWr
 
 const SECONDS_DEFAULT: i64 = 60;
 
-/// Extends every live row of the lease. Any body is accepted; only an integer `seconds` counts.
+/// Extends every live row of the lease. Any text is accepted as the body; only a valid `seconds` counts.
 pub async fn extend(
     State(state): State<AppState>,
     caller: Caller,
     Path(lease): Path<String>,
     body: CommandBody,
 ) -> Result<Response, ApiError> {
-    let seconds = serde_json::from_slice::<Value>(&body)
-        .ok()
-        .and_then(|body| body.get("seconds").and_then(Value::as_i64))
-        .unwrap_or(SECONDS_DEFAULT);
+    let body: Value = serde_json::from_slice(&body).unwrap_or_default();
+    let seconds = match &body["seconds"] {
+        Value::String(text) => duration_of("seconds", text, Unit::Seconds).ok(),
+        number => whole(number),
+    };
+    let seconds = seconds.unwrap_or(SECONDS_DEFAULT);
     let extension = state.broker()?.extend_lease(caller.tenant, &lease, seconds).await?;
     let expires_at = extension.expires_at.map(timestamp);
     Ok(Json(json!({

@@ -23,11 +23,12 @@ use crate::broker::pop::delivery::{Delivered, Run, answer_bytes};
 use crate::broker::pop::{BATCH_MAX, Delegated, Labels, PopAnswer, PopRequest, Popped, Scope, Sizes};
 use crate::http::connection::resting::Seat;
 use crate::http::request::caller::{Caller, Credential};
-use crate::http::request::extract::{Query, check_name};
+use crate::http::request::extract::{Query, check_name, time_of};
 use crate::http::routes::parameters::{Kind, LABELS, Parameter};
 use crate::http::routes::shapes::{array, boolean, integer, object, text};
 use crate::http::routes::{AWAY, Answer, BAD, OVERLOADED, Route, route};
 use crate::ids::{QUEUE_MODE_GROUP, QueueName};
+use crate::input::duration::Unit;
 use crate::spans;
 
 /// Its routes.
@@ -104,6 +105,13 @@ async fn begin(
         return Ok(refused);
     }
     let mut request = request_of(state.broker()?, scope, &query)?;
+    // Only a group's first pop uses the start time, and a wrong start cannot be taken back. Later pops keep working.
+    if let Some(Err(error)) = request.subscription.from.as_deref().map(|text| time_of("subscriptionFrom", text))
+        && request.group != QUEUE_MODE_GROUP
+        && !Box::pin(state.broker()?.is_registered(&request)).await?
+    {
+        return Err(error);
+    }
     // Nobody waits for longer than they may ask.
     request.timeout = request.timeout.min(credential.time_left());
     request.by = credential.sub().map(Into::into);
@@ -204,9 +212,8 @@ fn refuse_conflation(query: &Query) -> Result<Option<Response>, ApiError> {
 }
 
 fn request_of(broker: &Broker, scope: Scope, query: &Query) -> Result<PopRequest, ApiError> {
-    let positive = |key| query.integer(key).map(|n| n.filter(|n| *n > 0));
     let partitions = query.integer("partitions")?.map(|n| if n <= 0 { BATCH_MAX } else { n.min(BATCH_MAX) });
-    let batch = positive("batch")?;
+    let batch = query.integer("batch")?.filter(|n| *n > 0);
     let group = query.name("consumerGroup")?.unwrap_or(QUEUE_MODE_GROUP);
     let conflation = query.boolean("conflation")?;
     let asked = query.boolean("autopilot")? == Some(true);
@@ -219,11 +226,11 @@ fn request_of(broker: &Broker, scope: Scope, query: &Query) -> Result<PopRequest
         delegated: Delegated { batch: autopilot && batch.is_none(), partitions: autopilot && partitions.is_none() },
         auto_ack: query.boolean("autoAck")?.unwrap_or(false),
         wait: query.boolean("wait")?.unwrap_or(false),
-        timeout: match query.integer("timeout")? {
+        timeout: match query.duration("timeout", Unit::Milliseconds)? {
             None => broker.pop_timeout_default(),
             Some(ms) => Duration::from_millis(u64::try_from(ms).unwrap_or(0)),
         },
-        lease_seconds: positive("leaseSeconds")?,
+        lease_seconds: query.duration("leaseSeconds", Unit::Seconds)?.filter(|n| *n > 0),
         subscription: Subscription {
             mode: query.text("subscriptionMode").map(str::to_owned),
             from: query.text("subscriptionFrom").map(str::to_owned),
@@ -391,7 +398,7 @@ const POP_OPTIONS: &[Parameter] = &[
     Parameter::new(
         "subscriptionFrom",
         Kind::Text,
-        "Start time of a new group, `now` or ISO-8601; overrides `subscriptionMode`",
+        "Start time of a new group, such as `now`, an ISO-8601 timestamp or an age like `15m`; overrides `subscriptionMode`",
     ),
     Parameter::new(
         "conflation",

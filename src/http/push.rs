@@ -18,13 +18,13 @@ use crate::broker::concurrency::memory::Purpose;
 use crate::broker::limits::Charge;
 use crate::broker::messages::headers::{self, Headers};
 use crate::broker::push::{Producer, PushItem, PushResult, PushStatus, spill};
-use crate::http::request::body::{MessageBody, RequestBody, decode_within};
+use crate::http::request::body::{PushBody, RequestBody, decode_within};
 use crate::http::request::caller::{Caller, Credential};
 use crate::http::request::extract::check_name;
 use crate::http::routes::shapes::{array, integer, object, text};
 use crate::http::routes::{Answer, BAD, OVERLOADED, Route, TOO_LARGE, route};
 use crate::ids::DEFAULT_PARTITION;
-use crate::spans;
+use crate::{input, spans};
 
 /// Its routes.
 pub const ROUTES: &[Route] = &[route!(post "/api/v1/push" WriteOnly Tenant "Push messages" => push)
@@ -126,18 +126,23 @@ impl<'de: 'a, 'a> Deserialize<'de> for Item<'a> {
             }
             fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Item<'de>, A::Error> {
                 let (mut queue, mut partition, mut transaction_id, mut payload) = (None, None, None, None);
-                let mut headers = None;
+                let (mut headers, mut snake_case_id) = (None, None::<&RawValue>);
                 while let Some(Text(key)) = map.next_key()? {
                     match key.as_ref() {
                         "queue" => queue = Some(map.next_value()?),
                         "partition" => partition = map.next_value()?,
                         "transactionId" => transaction_id = map.next_value()?,
+                        "transaction_id" => snake_case_id = Some(map.next_value()?),
                         "payload" => payload = Some(map.next_value()?),
                         "headers" => {
                             headers = Headers::parse(map.next_value::<&RawValue>()?.get()).map_err(de::Error::custom)?
                         }
                         _ => map.next_value::<IgnoredAny>().map(|_| ())?,
                     }
+                }
+                if let (None, Some(raw)) = (&transaction_id, snake_case_id) {
+                    let wrong = |_| de::Error::custom("transaction_id must be a string");
+                    transaction_id = serde_json::from_str(raw.get()).map_err(wrong)?;
                 }
                 Ok(Item {
                     queue: queue.ok_or_else(|| de::Error::missing_field("queue"))?,
@@ -157,7 +162,7 @@ pub async fn push(
     State(state): State<AppState>,
     caller: Caller,
     credential: Credential,
-    RequestBody { bytes, held, .. }: MessageBody,
+    RequestBody { bytes, held, .. }: PushBody,
 ) -> Result<Response, ApiError> {
     let cost = |parsed: &Body<'_>| parsed.items.len() * ITEM_BYTES;
     let (parsed, held) = decode_within(&state.memory, (Purpose::Request, held), &bytes, Body::parse, cost).await??;
@@ -201,6 +206,9 @@ fn item_of<'a>((index, item): (usize, &'a Item<'a>)) -> Result<PushItem<'a>, Api
 
 /// Says which item and field is wrong; runs only for bodies that were refused, and makes nothing of them.
 fn diagnose(body: &[u8], error: &serde_json::Error) -> String {
+    if let Err(error) = input::text::decode(body) {
+        return error.to_string();
+    }
     let Ok(body) = serde_json::from_slice::<&RawValue>(body) else { return error.to_string() };
     let Some([items]) = members(body, ["items"]) else { return "the body must be an object with the key items".into() };
     let Some(items) = items else { return "missing field items".into() };

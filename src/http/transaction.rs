@@ -57,6 +57,11 @@ pub async fn transact(
     let RequestBody { bytes, held, .. } = match body {
         Ok(body) => body,
         Err(ApiError::Broker(error)) => return not_carried_out(&error),
+        Err(ApiError::BadRequest(text)) => {
+            count("bad_request");
+            meter().answered("bad_request");
+            return failure(StatusCode::BAD_REQUEST, "bad_request", &text);
+        }
         Err(error) => return error.into_response(),
     };
     let cost = |request: &Request<'_>| {
@@ -75,6 +80,7 @@ pub async fn transact(
             return failure(status, refusal.unwrap_or("bad_request"), &text);
         }
     };
+    state.unknown_statuses.record(caller.tenant, request.first_group(), &request.unknown);
     if let Some(broker) = state.broker.get() {
         let demand = request.riders.demand();
         match broker.admit_state(caller.tenant, demand).await {

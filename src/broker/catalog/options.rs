@@ -4,12 +4,74 @@ use serde_json::{Map, Value};
 use thiserror::Error;
 
 use super::queues::Queue;
+use crate::input::duration::{self, Unit};
+use crate::input::{self, suggest};
 use crate::store::catalog::queues::{Backoff, QueueOptions};
 
 /// Largest `maxDeliveries`. A cursor stores one offset for each expired lease, up to this many.
 const DELIVERIES_MAX: i32 = 1000;
 /// Largest `retryBackoff`.
 const BACKOFF_MAX: f64 = 100.0;
+
+/// Most ignored options that a response names, and the longest name that it repeats.
+const IGNORED_MAX: usize = 64;
+const IGNORED_BYTES_MAX: usize = 128;
+
+/// The options that have an effect, each with its unit if it is a duration.
+const OPTIONS: [(&str, Option<Unit>); 21] = [
+    ("namespace", None),
+    ("task", None),
+    ("leaseTime", Some(Unit::Seconds)),
+    ("retryLimit", None),
+    ("retryDelay", Some(Unit::Milliseconds)),
+    ("retryBackoff", None),
+    ("retryDelayMax", Some(Unit::Milliseconds)),
+    ("maxDeliveries", None),
+    ("deadLetterQueue", None),
+    ("dlqAfterMaxRetries", None),
+    ("delayedProcessing", Some(Unit::Seconds)),
+    ("windowBuffer", Some(Unit::Seconds)),
+    ("minPopWaitTime", Some(Unit::Milliseconds)),
+    ("retentionSeconds", Some(Unit::Seconds)),
+    ("retentionEnabled", None),
+    ("completedRetentionSeconds", Some(Unit::Seconds)),
+    ("maxWaitTimeSeconds", Some(Unit::Seconds)),
+    ("encryptionEnabled", None),
+    ("dedupWindowSeconds", Some(Unit::Seconds)),
+    ("retentionSinkHold", None),
+    ("retentionSinkHoldMaxSeconds", Some(Unit::Seconds)),
+];
+
+/// A field of a configure request that changes nothing.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Ignored {
+    /// The field as it was sent.
+    pub name: String,
+    /// A sentence that says why, and what to use instead.
+    pub warning: String,
+}
+
+impl Ignored {
+    /// `None` for an option that has an effect. `is_misplaced` means that the field is next to `options`, not inside it.
+    fn of(name: &str, is_misplaced: bool) -> Option<Ignored> {
+        let name = &name[..name.floor_char_boundary(IGNORED_BYTES_MAX)];
+        let known = OPTIONS.iter().map(|(name, _)| *name);
+        let why = match name {
+            "ttl" => "has no effect; to delete old messages, set retentionEnabled and retentionSeconds".to_owned(),
+            "maxSize" => "has no effect; the size of a queue is not limited".to_owned(),
+            "priority" => "has no effect; queues have no priorities".to_owned(),
+            "queue" | "mode" => "was ignored; it belongs next to options, not inside it".to_owned(),
+            _ if known.clone().any(|known| known == name) => {
+                is_misplaced.then(|| "was ignored; it belongs inside options".to_owned())?
+            }
+            _ => match suggest::nearest(name, known.chain(["options", "mode"])) {
+                Some(meant) => format!("is unknown and was ignored; did you mean {meant}?"),
+                None => "is unknown and was ignored".to_owned(),
+            },
+        };
+        Some(Ignored { name: name.to_owned(), warning: format!("{name} {why}") })
+    }
+}
 
 /// A refused request. The texts are the wire's.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
@@ -46,6 +108,8 @@ pub struct ConfigureRequest {
     pub queue: String,
     /// Replace or merge.
     pub mode: Mode,
+    /// The fields that change nothing.
+    pub ignored: Vec<Ignored>,
     settings: Map<String, Value>,
 }
 
@@ -72,6 +136,12 @@ impl ConfigureRequest {
             Some(Value::String(text)) if !text.is_empty() => Some((label.to_owned(), Value::String(text.clone()))),
             _ => None,
         });
+        let options = body.get("options").and_then(Value::as_object);
+        let outside =
+            body.keys().filter(|key| !["queue", "mode", "options", "namespace", "task"].contains(&key.as_str()));
+        let outside = outside.filter_map(|name| Ignored::of(name, options.is_some()));
+        let inside = options.into_iter().flat_map(Map::keys).filter_map(|name| Ignored::of(name, false));
+        let ignored = outside.chain(inside).take(IGNORED_MAX).collect();
         let mut settings = match body.get("options") {
             None | Some(Value::Null) => body.into_iter().filter(|(key, _)| key != "queue" && key != "mode").collect(),
             Some(Value::Object(options)) => options.clone(),
@@ -79,7 +149,7 @@ impl ConfigureRequest {
         };
         // At the top level only a non-empty string counts, and it wins.
         settings.extend(labels.into_iter().flatten());
-        let request = ConfigureRequest { queue, mode, settings };
+        let request = ConfigureRequest { queue, mode, ignored, settings };
         request.apply(None)?;
         Ok(request)
     }
@@ -159,12 +229,21 @@ impl ConfigureRequest {
     }
 
     fn integer(&self, name: &'static str, default: i32, slot: &mut i32) -> Result<(), ConfigureError> {
+        let unit = OPTIONS.iter().find(|(option, _)| *option == name).and_then(|(_, unit)| *unit);
         let read = |value: &Value| match value {
-            Value::Number(n) => n.as_i64().and_then(|n| i32::try_from(n).ok()),
-            Value::String(text) => text.trim().parse().ok(),
+            Value::Number(n) => input::whole(&n.to_string())?.try_into().ok(),
+            Value::String(text) => match input::whole(text.trim()) {
+                Some(number) => number.try_into().ok(),
+                None => duration::count(text, unit?).ok()?.try_into().ok(),
+            },
             _ => None,
         };
-        put(self.setting(name, read, "a 32-bit integer")?, default, slot);
+        let cause = unit.zip(self.settings.get(name).and_then(Value::as_str));
+        let expected = match cause.map(|(unit, text)| (unit, duration::count(text, unit))) {
+            Some((unit, Err(why))) => format!("a number of {} or a duration ({why})", unit.name()),
+            _ => "a 32-bit integer".to_owned(),
+        };
+        put(self.setting(name, read, &expected)?, default, slot);
         Ok(())
     }
 
@@ -180,11 +259,7 @@ impl ConfigureRequest {
     fn boolean(&self, name: &'static str, default: bool, slot: &mut bool) -> Result<(), ConfigureError> {
         let read = |value: &Value| match value {
             Value::Bool(b) => Some(*b),
-            Value::String(text) => match text.trim().to_ascii_lowercase().as_str() {
-                "true" | "t" | "yes" | "on" | "1" => Some(true),
-                "false" | "f" | "no" | "off" | "0" => Some(false),
-                _ => None,
-            },
+            Value::String(text) => input::boolean(text),
             _ => None,
         };
         put(self.setting(name, read, "a boolean")?, default, slot);
@@ -289,6 +364,35 @@ mod tests {
         }
         assert_eq!(parse(json!({"options": {}})).unwrap_err(), ConfigureError::QueueRequired);
         assert_eq!(parse(json!({"queue": "q", "mode": "x"})).unwrap_err(), ConfigureError::Mode("x".into()));
+    }
+
+    #[test]
+    fn whole_floats_and_durations_are_read_in_the_unit_of_the_option() {
+        let sent =
+            json!({"queue": "q", "leaseTime": "2m", "retryDelay": "2s", "retryLimit": 5.0, "retentionSeconds": "7d"});
+        let o = parse(sent).unwrap().apply(None).unwrap();
+        assert_eq!((o.lease_time, o.retry_delay, o.retry_limit, o.retention_seconds), (120, 2_000, 5, 604_800));
+        let refusal = |name: &str, text: &str| parse(json!({"queue": "q", name: text})).unwrap_err().to_string();
+        assert!(refusal("leaseTime", "500ms").contains("whole number of seconds"));
+        assert!(refusal("retryLimit", "5s").contains("32-bit integer"));
+    }
+
+    #[test]
+    fn fields_without_an_effect_are_named_and_no_others() {
+        let warnings = |body| parse(body).unwrap().ignored.into_iter().map(|field| field.warning).collect::<Vec<_>>();
+        assert_eq!(
+            warnings(json!({"queue": "q", "task": "t", "retryLimit": 1, "options": {"retry_delay": 5, "priority": 1}})),
+            [
+                "retryLimit was ignored; it belongs inside options",
+                "retry_delay is unknown and was ignored; did you mean retryDelay?",
+                "priority has no effect; queues have no priorities",
+            ]
+        );
+        // An option that is missing from the list would be reported although it works, and an extra one never be read.
+        for (name, _) in OPTIONS {
+            assert!(warnings(json!({"queue": "q", name: null})).is_empty(), "{name}");
+            assert!(parse(json!({"queue": "q", "options": {name: []}})).is_err(), "{name}");
+        }
     }
 
     #[test]

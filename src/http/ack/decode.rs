@@ -11,10 +11,12 @@ use serde::Deserialize;
 use serde::de::{DeserializeSeed, Deserializer, Error, IgnoredAny, MapAccess, SeqAccess, Visitor};
 use serde_json::value::RawValue;
 
+use super::unknown_statuses::Tally;
 use crate::broker::ack::resolve::decision::{AckDelay, AckStatus};
 use crate::broker::ack::{AckItem, AckTarget, LeaseClaim};
 use crate::http::json;
 use crate::ids::{QUEUE_MODE_GROUP, TransactionHash};
+use crate::input;
 
 #[cfg(test)]
 mod tests;
@@ -31,11 +33,18 @@ pub struct AckRequest<'a> {
     pub ids: Vec<Cow<'a, str>>,
     /// The items.
     pub items: Vec<AckItem>,
+    /// The statuses that the protocol does not define.
+    pub unknown: Tally,
 }
 
 impl<'a> AckRequest<'a> {
     fn new() -> AckRequest<'a> {
-        AckRequest { group: Cow::Borrowed(QUEUE_MODE_GROUP), ids: Vec::new(), items: Vec::new() }
+        AckRequest {
+            group: Cow::Borrowed(QUEUE_MODE_GROUP),
+            ids: Vec::new(),
+            items: Vec::new(),
+            unknown: Tally::default(),
+        }
     }
 
     fn set_group(&mut self, group: Option<Cow<'a, str>>) {
@@ -43,8 +52,8 @@ impl<'a> AckRequest<'a> {
     }
 
     fn push(&mut self, fields: Fields<'a>) {
-        let status = fields.status.unwrap_or(AckStatus::Completed);
-        let id = fields.transaction_id.unwrap_or_default();
+        let status = fields.status.map_or(AckStatus::Completed, |word| self.unknown.status(&word));
+        let id = fields.transaction_id.or(fields.snake_case_id).unwrap_or_default();
         self.items.push(AckItem {
             target: AckTarget::parse(fields.partition_id.as_deref().unwrap_or_default()),
             lease: LeaseClaim::parse(fields.lease_id.as_deref().unwrap_or_default()),
@@ -73,15 +82,17 @@ fn whole<'a, V: Visitor<'a>>(body: &'a [u8], visitor: V) -> serde_json::Result<V
         return json.deserialize_any(visitor).and_then(|value| json.end().map(|()| value));
     }
     let mut json = serde_json::Deserializer::from_slice(body);
-    json.deserialize_any(visitor).and_then(|value| json.end().map(|()| value))
+    let parsed = json.deserialize_any(visitor).and_then(|value| json.end().map(|()| value));
+    parsed.map_err(|error| input::text::decode(body).err().map_or(error, Error::custom))
 }
 
 #[derive(Default)]
 struct Fields<'a> {
     transaction_id: Option<Cow<'a, str>>,
+    snake_case_id: Option<Cow<'a, str>>,
     partition_id: Option<Cow<'a, str>>,
     lease_id: Option<Cow<'a, str>>,
-    status: Option<AckStatus>,
+    status: Option<Cow<'a, str>>,
     error: Option<Cow<'a, str>>,
     delay: Option<AckDelay>,
 }
@@ -96,6 +107,7 @@ impl<'a> Fields<'a> {
             "status" => self.status = value(map, Any(Status), "status", at)?,
             "error" => self.error = value(map, Reason, "error", at)?,
             "delayMs" => self.delay = value(map, Delay, "delayMs", at)?,
+            "transaction_id" => self.snake_case_id = json::informing(map.next_value()?),
             _ => {
                 map.next_value::<IgnoredAny>()?;
             }
@@ -300,11 +312,11 @@ impl<'a> DeserializeSeed<'a> for Delay {
     }
 }
 
-/// A status word, a boolean, or `null` for absent.
+/// A status word, a boolean as the word that it stands for, or `null` for absent.
 struct Status;
 
-impl Visitor<'_> for Status {
-    type Value = Option<AckStatus>;
+impl<'a> Visitor<'a> for Status {
+    type Value = Option<Cow<'a, str>>;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("a string or a boolean")
@@ -315,10 +327,14 @@ impl Visitor<'_> for Status {
     }
 
     fn visit_bool<E: Error>(self, ok: bool) -> Result<Self::Value, E> {
-        Ok(Some(AckStatus::of_flag(ok)))
+        Ok(Some(Cow::Borrowed(if ok { "completed" } else { "failed" })))
+    }
+
+    fn visit_borrowed_str<E: Error>(self, word: &'a str) -> Result<Self::Value, E> {
+        Ok(Some(Cow::Borrowed(word)))
     }
 
     fn visit_str<E: Error>(self, word: &str) -> Result<Self::Value, E> {
-        Ok(Some(AckStatus::of_word(word)))
+        Ok(Some(Cow::Owned(word.to_owned())))
     }
 }

@@ -10,6 +10,7 @@ use crate::broker::QueueSwitch;
 use crate::broker::catalog::options::{self, ConfigureError, ConfigureRequest};
 use crate::broker::inspect::history::SECONDS_MAX;
 use crate::http::error::{ApiError, envelope, told};
+use crate::http::json::whole;
 use crate::http::request::body::CommandBody;
 use crate::http::request::caller::Caller;
 use crate::http::request::extract::check_name;
@@ -33,7 +34,7 @@ pub const ROUTES: &[Route] = &[
 /// Creates a queue or rewrites its options; answers what is stored now.
 pub async fn configure(State(state): State<AppState>, caller: Caller, body: CommandBody) -> Result<Response, ApiError> {
     let body: Map<String, Value> = serde_json::from_slice(&body).map_err(ApiError::bad_body)?;
-    let request = match ConfigureRequest::parse(body) {
+    let mut request = match ConfigureRequest::parse(body) {
         Ok(request) => request,
         Err(error) => {
             let mut body = json!({"error": error.to_string()});
@@ -44,8 +45,9 @@ pub async fn configure(State(state): State<AppState>, caller: Caller, body: Comm
         }
     };
     check_name("queue", &request.queue)?;
+    let ignored = std::mem::take(&mut request.ignored);
     let queue = state.broker()?.configure(caller.tenant, request).await?;
-    Ok(Json(json!({
+    let mut body = json!({
         "configured": true,
         "queueId": state.broker()?.ids().queue(queue.id),
         "partitionId": null,
@@ -54,8 +56,12 @@ pub async fn configure(State(state): State<AppState>, caller: Caller, body: Comm
         "task": queue.options.task,
         "storage": "segments",
         "options": options::echo(&queue),
-    }))
-    .into_response())
+    });
+    if !ignored.is_empty() {
+        body["ignored"] = ignored.iter().map(|field| field.name.as_str()).collect();
+        body["warnings"] = ignored.iter().map(|field| field.warning.as_str()).collect();
+    }
+    Ok(Json(body).into_response())
 }
 
 /// Removes a queue and everything keyed to it. An unknown queue is no error: clients delete before they create.
@@ -100,7 +106,7 @@ pub async fn history(
     body: CommandBody,
 ) -> Result<Response, ApiError> {
     let body: Value = serde_json::from_slice(&body).map_err(ApiError::bad_body)?;
-    switch(&state, caller, &queue, history_for(body["seconds"].as_i64())?).await
+    switch(&state, caller, &queue, history_for(whole(&body["seconds"]))?).await
 }
 
 /// The switch for a number that a client sent.

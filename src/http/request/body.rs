@@ -3,6 +3,7 @@
 //! A client holds as much as it has sent, whatever it announces. Only a fast upload reserves its full cost in advance. [`Upload`]
 //! keeps slower ones from waiting for each other's memory.
 
+use std::borrow::Cow;
 use std::io::ErrorKind;
 use std::marker::PhantomData;
 use std::ops::Deref;
@@ -25,6 +26,7 @@ use crate::http::request::audited::Witness;
 use crate::http::request::gzip;
 use crate::http::request::rest::let_finish;
 use crate::http::state::AppState;
+use crate::input::text;
 
 /// A body is paid for ahead when so much of it has come, or this part.
 const SOME_BYTES: usize = 256 << 10;
@@ -48,6 +50,8 @@ pub trait Kind: Send {
     const BYTES_MAX: usize = usize::MAX;
     /// Whether the audit trail may see it.
     const IS_COMMAND: bool = false;
+    /// Whether the route checks for valid UTF-8 itself, so that a hot path does not check twice.
+    const CHECKS_UTF8: bool = false;
 
     /// Memory that a body of so many bytes costs.
     fn cost(bytes: usize) -> usize {
@@ -58,6 +62,10 @@ pub trait Kind: Send {
 /// Messages to be stored: as they came, packed, in a segment, compressed, and twice on their way to PostgreSQL.
 #[derive(Debug)]
 pub struct Messages;
+
+/// The [`Messages`] of a push.
+#[derive(Debug)]
+pub struct Push;
 
 /// Acknowledgements: as they came, decoded, answered.
 #[derive(Debug)]
@@ -72,9 +80,16 @@ impl Kind for Messages {
     const COPIES: usize = 6;
 }
 
+impl Kind for Push {
+    const PURPOSE: Purpose = Messages::PURPOSE;
+    const COPIES: usize = Messages::COPIES;
+    const CHECKS_UTF8: bool = true;
+}
+
 impl Kind for Acks {
     const PURPOSE: Purpose = Purpose::AckBody;
     const COPIES: usize = 4;
+    const CHECKS_UTF8: bool = true;
 }
 
 impl Kind for Command {
@@ -87,7 +102,7 @@ impl Kind for Command {
 /// A whole body with the memory that it and its request may take.
 #[derive(Debug)]
 pub struct RequestBody<K> {
-    /// The body.
+    /// The body as UTF-8, without a byte order mark.
     pub bytes: Bytes,
     /// The memory.
     pub held: Held,
@@ -96,6 +111,8 @@ pub struct RequestBody<K> {
 
 /// A body of messages.
 pub type MessageBody = RequestBody<Messages>;
+/// The body of a push.
+pub type PushBody = RequestBody<Push>;
 /// A body of acks.
 pub type AckBody = RequestBody<Acks>;
 /// Any other.
@@ -117,7 +134,13 @@ impl<K: Kind> FromRequest<AppState> for RequestBody<K> {
         let wait_max = if request.version() == Version::HTTP_2 { MULTIPLEXED_WAIT_MAX } else { WAIT_MAX };
         let mut stream = decoded(request, state).await?;
         match read::<K>(&mut stream, &state.memory, SLACK, wait_max).await {
-            Ok((bytes, held)) => {
+            Ok((mut bytes, mut held)) => {
+                let is_json = matches!(bytes[..], [b'{' | b'[', 1..=0xFF, ..]);
+                if !(is_json && (K::CHECKS_UTF8 || str::from_utf8(&bytes).is_ok())) {
+                    let bytes_max = K::BYTES_MAX.min(state.body_bytes_max);
+                    bytes = as_utf8(bytes, bytes_max)?;
+                    held = Box::pin(state.memory.cover(held, K::PURPOSE, K::cost(bytes.len()))).await?;
+                }
                 if let Some(witness) = witness {
                     witness.saw(&bytes);
                 }
@@ -128,6 +151,15 @@ impl<K: Kind> FromRequest<AppState> for RequestBody<K> {
                 Err(error)
             }
         }
+    }
+}
+
+/// Removes a byte order mark and converts UTF-16, which can make the body longer by half.
+fn as_utf8(body: Bytes, bytes_max: usize) -> Result<Bytes, ApiError> {
+    match long_work::on_bytes(body.len(), || text::decode(&body)).map_err(ApiError::bad_body)? {
+        Cow::Borrowed(text) => Ok(body.slice_ref(text.as_bytes())),
+        Cow::Owned(text) if text.len() > bytes_max => Err(ApiError::TooLarge),
+        Cow::Owned(text) => Ok(text.into_bytes().into_boxed_slice().into()),
     }
 }
 

@@ -4,10 +4,13 @@ use std::collections::HashMap;
 
 use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
+use chrono::{DateTime, Utc};
 use serde_json::{Map, Value};
 
 use crate::http::error::ApiError;
 use crate::ids::NAME_BYTES_MAX;
+use crate::input::duration::{self, Unit};
+use crate::input::{self, time};
 
 /// The decoded query of a request. Of a repeated key the last value counts.
 #[derive(Debug, Default)]
@@ -43,17 +46,19 @@ impl Query {
     pub fn integer(&self, key: &str) -> Result<Option<i64>, ApiError> {
         let Some(text) = self.0.get(key) else { return Ok(None) };
         let wrong = || ApiError::BadRequest(format!("{key} must be an integer, got {text:?}"));
-        text.trim().parse().map(Some).map_err(|_| wrong())
+        input::whole(text.trim()).map(Some).ok_or_else(wrong)
+    }
+
+    /// A duration, counted in `unit`: an integer, or a number with a unit such as `30s`.
+    pub fn duration(&self, key: &str, unit: Unit) -> Result<Option<i64>, ApiError> {
+        self.0.get(key).map(|text| duration_of(key, text, unit)).transpose()
     }
 
     /// A boolean: true/false, 1/0, yes/no, on/off, in any case. The empty string counts as absent.
     pub fn boolean(&self, key: &str) -> Result<Option<bool>, ApiError> {
         let Some(text) = self.text(key) else { return Ok(None) };
-        match text.to_ascii_lowercase().as_str() {
-            "true" | "1" | "yes" | "on" => Ok(Some(true)),
-            "false" | "0" | "no" | "off" => Ok(Some(false)),
-            _ => Err(ApiError::BadRequest(format!("{key} must be a boolean, got {text:?}"))),
-        }
+        let wrong = || ApiError::BadRequest(format!("{key} must be a boolean, got {text:?}"));
+        input::boolean(text).map(Some).ok_or_else(wrong)
     }
 }
 
@@ -62,6 +67,23 @@ impl<S: Sync> FromRequestParts<S> for Query {
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Query, ApiError> {
         Query::parse(parts.uri.query())
+    }
+}
+
+/// The point in time that `field` holds.
+pub fn time_of(field: &str, text: &str) -> Result<DateTime<Utc>, ApiError> {
+    time::parse(text)
+        .map_err(|why| ApiError::BadRequest(format!("{field} is not a valid timestamp: {why}; got {text:?}")))
+}
+
+/// The duration that `field` holds, counted in `unit`. Only a bare number can be negative.
+pub fn duration_of(field: &str, text: &str, unit: Unit) -> Result<i64, ApiError> {
+    let wrong = |why| {
+        ApiError::BadRequest(format!("{field} must be a number of {} or a duration: {why}; got {text:?}", unit.name()))
+    };
+    match input::whole(text.trim()) {
+        Some(number) => Ok(number),
+        None => duration::count(text, unit).map(|count| i64::try_from(count).unwrap_or(i64::MAX)).map_err(wrong),
     }
 }
 

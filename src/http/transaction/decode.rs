@@ -19,6 +19,7 @@ use crate::broker::push::PushItem;
 use crate::broker::transaction::{Bundle, BundleAck, Riders};
 use crate::config::StateConfig;
 use crate::http::ack::decode::delay;
+use crate::http::ack::unknown_statuses::Tally;
 use crate::http::error::ApiError;
 use crate::http::json;
 use crate::http::kv::decode::{self as kv, Refused};
@@ -68,6 +69,8 @@ pub struct Request<'a> {
     pub riders: Arc<Riders>,
     /// The flat index space.
     pub slots: Vec<Slot>,
+    /// The ack statuses that the protocol does not define.
+    pub unknown: Tally,
 }
 
 impl<'a> Request<'a> {
@@ -90,6 +93,11 @@ impl<'a> Request<'a> {
             riders: &self.riders,
             cycle: None,
         }
+    }
+
+    /// The consumer group of the first ack.
+    pub fn first_group(&self) -> &str {
+        self.acks.first().map_or(QUEUE_MODE_GROUP, |ack| &ack.group)
     }
 
     fn operation(&mut self, at: usize, fields: &Fields<'a>) -> Result<(), String> {
@@ -116,7 +124,7 @@ impl<'a> Request<'a> {
         }
         let queue = fields.lenient_text(Key::Queue, at)?.ok_or_else(|| format!("{at}.queue must be a string"))?;
         let partition = fields.lenient_text(Key::Partition, at)?.unwrap_or(Cow::Borrowed(DEFAULT_PARTITION));
-        let transaction_id = fields.lenient_text(Key::TransactionId, at)?.filter(|text| !text.is_empty());
+        let transaction_id = fields.lenient_text(fields.id_key(), at)?.filter(|text| !text.is_empty());
         let named =
             [("queue", Some(&queue)), ("partition", Some(&partition)), ("transactionId", transaction_id.as_ref())];
         for (field, text) in named.into_iter().filter_map(|(field, text)| Some((field, text?))) {
@@ -134,12 +142,12 @@ impl<'a> Request<'a> {
     fn ack(&mut self, fields: &Fields<'a>, at: &dyn fmt::Display) -> Result<(), String> {
         let text = |key: Key| fields.optional_text(key, at).map(|text| text.filter(|text| !text.is_empty()));
         let group = text(Key::ConsumerGroup)?.map_or_else(|| Arc::from(QUEUE_MODE_GROUP), |group| self.group(&group));
-        let id = text(Key::TransactionId)?.unwrap_or_default();
+        let id = text(fields.id_key())?.unwrap_or_default();
         let item = AckItem {
             target: AckTarget::parse(&text(Key::PartitionId)?.unwrap_or_default()),
             lease: LeaseClaim::parse(&text(Key::LeaseId)?.unwrap_or_default()),
             transaction: (!id.is_empty()).then(|| TransactionHash::of(&id)),
-            status: fields.status(at)?,
+            status: fields.status(at, &mut self.unknown)?,
             reason: fields.reason(at)?,
             delay: fields.get(Key::DelayMs).map_or(Ok(None), delay).map_err(|why| format!("{at}.delayMs {why}"))?,
         };
@@ -230,6 +238,8 @@ enum Key {
     Payload,
     Data,
     TransactionId,
+    #[serde(rename = "transaction_id")]
+    SnakeCaseId,
     TraceId,
     Headers,
     PartitionId,
@@ -254,6 +264,7 @@ impl Key {
             Key::Queue => "queue",
             Key::Partition => "partition",
             Key::TransactionId => "transactionId",
+            Key::SnakeCaseId => "transaction_id",
             Key::PartitionId => "partitionId",
             Key::ConsumerGroup => "consumerGroup",
             Key::Status => "status",
@@ -274,6 +285,15 @@ impl<'a> Fields<'a> {
 
     fn get(&self, key: Key) -> Option<&'a RawValue> {
         self.0.get(key as usize).copied().flatten()
+    }
+
+    /// `transaction_id` stands in for a missing `transactionId`.
+    fn id_key(&self) -> Key {
+        if self.get(Key::TransactionId).is_some_and(|raw| raw.get() != "null") {
+            Key::TransactionId
+        } else {
+            Key::SnakeCaseId
+        }
     }
 
     /// A string; anything else counts as absent. A string that is no Unicode is an error: taken for absent, it would
@@ -302,13 +322,13 @@ impl<'a> Fields<'a> {
     }
 
     /// As on the ack route: words, and booleans by convention.
-    fn status(&self, at: &dyn fmt::Display) -> Result<AckStatus, String> {
+    fn status(&self, at: &dyn fmt::Display, unknown: &mut Tally) -> Result<AckStatus, String> {
         match self.get(Key::Status).map(RawValue::get) {
             Some("true") => Ok(AckStatus::of_flag(true)),
             Some("false") => Ok(AckStatus::of_flag(false)),
             _ => Ok(match self.optional_text(Key::Status, at)? {
                 None => AckStatus::Completed,
-                Some(word) => AckStatus::of_word(&word),
+                Some(word) => unknown.status(&word),
             }),
         }
     }

@@ -49,7 +49,7 @@ async fn malformed_json_is_refused_on_every_route() {
             "{\"a\"}",
             "{'queue':'q'}",
             "{\"queue\":\"q\",}",
-            "\u{feff}{}",
+            "{\u{feff}}",
             "{\"queue\":\"\\x\"}",
             "NaN",
             &deep,

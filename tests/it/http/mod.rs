@@ -7,5 +7,6 @@ mod health;
 mod hostile;
 mod probes;
 mod protocol_pages;
+mod spellings;
 mod traces_exported;
 mod web_pages;

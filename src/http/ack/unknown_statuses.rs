@@ -1,0 +1,143 @@
+//! Ack statuses that the protocol does not define, such as `done` or `COMPLETED`.
+//!
+//! They count as `failed`, so a consumer with a mistyped status turns every message into a dead letter while each of its
+//! acks succeeds. The broker therefore counts them, logs the first of each spelling, and keeps them for the console.
+
+use chrono::{DateTime, TimeDelta, Utc};
+use parking_lot::Mutex;
+
+use crate::broker::ack::resolve::decision::{AckStatus, Signal};
+use crate::ids::TenantId;
+
+/// Spellings that are kept of one request, and for one tenant. Further ones are only counted.
+const SPELLINGS_MAX: usize = 16;
+/// Spellings that are kept for all tenants together.
+const ENTRIES_MAX: usize = 1024;
+const SPELLING_BYTES_MAX: usize = 64;
+/// A spelling that was not used for this long is forgotten, and is logged again if it returns.
+const KEPT_FOR: TimeDelta = TimeDelta::days(1);
+
+/// The unknown statuses of one request.
+#[derive(Debug, Default)]
+pub struct Tally {
+    acks: u64,
+    spellings: Vec<(String, u64)>,
+}
+
+impl Tally {
+    /// The meaning of a status word. An unknown word is added to the tally.
+    pub fn status(&mut self, word: &str) -> AckStatus {
+        let status = AckStatus::of_word(word);
+        if status == AckStatus::Signal(Signal::Failed) && word != "failed" {
+            self.add(&word[..word.floor_char_boundary(SPELLING_BYTES_MAX)]);
+        }
+        status
+    }
+
+    #[cold]
+    fn add(&mut self, word: &str) {
+        self.acks += 1;
+        match self.spellings.iter().position(|(spelling, _)| spelling == word) {
+            Some(at) => self.spellings[at].1 += 1,
+            None if self.spellings.len() < SPELLINGS_MAX => self.spellings.push((word.to_owned(), 1)),
+            None => {}
+        }
+    }
+}
+
+/// One unknown spelling that a tenant's consumers have sent to this broker.
+#[derive(Clone, Debug)]
+pub struct UnknownStatus {
+    tenant: TenantId,
+    /// The status as it was sent, cut to 64 bytes.
+    pub spelling: String,
+    /// The consumer group that sent it last.
+    pub group: String,
+    /// How many acks had it.
+    pub acks: u64,
+    /// When it was first sent.
+    pub first_at: DateTime<Utc>,
+    /// When it was last sent.
+    pub last_at: DateTime<Utc>,
+}
+
+/// The unknown spellings that this broker has received in the last day.
+#[derive(Debug, Default)]
+pub struct UnknownStatuses(Mutex<Vec<UnknownStatus>>);
+
+impl UnknownStatuses {
+    /// Records the tally of a request.
+    pub fn record(&self, tenant: TenantId, group: &str, tally: &Tally) {
+        if tally.acks > 0 {
+            metrics::counter!(crate::metrics::ACK_UNKNOWN_STATUSES).increment(tally.acks);
+            let group = &group[..group.floor_char_boundary(crate::ids::NAME_BYTES_MAX)];
+            for status in self.add(tenant, group, tally, Utc::now()) {
+                tracing::warn!(
+                    ?status,
+                    ?group,
+                    "unknown ack status, treated as failed; use completed, failed, retry or dlq"
+                );
+            }
+        }
+    }
+
+    /// The tenant's unknown spellings, in the order in which they first appeared.
+    pub fn of(&self, tenant: TenantId) -> Vec<UnknownStatus> {
+        let since = Utc::now() - KEPT_FOR;
+        self.0.lock().iter().filter(|entry| entry.tenant == tenant && entry.last_at > since).cloned().collect()
+    }
+
+    /// Returns the spellings that are new.
+    fn add<'t>(&self, tenant: TenantId, group: &str, tally: &'t Tally, now: DateTime<Utc>) -> Vec<&'t str> {
+        let (mut entries, mut new) = (self.0.lock(), Vec::new());
+        entries.retain(|entry| now - entry.last_at < KEPT_FOR);
+        for (spelling, acks) in &tally.spellings {
+            if let Some(entry) = entries.iter_mut().find(|entry| entry.tenant == tenant && entry.spelling == *spelling)
+            {
+                (entry.acks, entry.last_at) = (entry.acks + acks, now);
+                group.clone_into(&mut entry.group);
+            } else if entries.len() < ENTRIES_MAX
+                && entries.iter().filter(|entry| entry.tenant == tenant).count() < SPELLINGS_MAX
+            {
+                new.push(spelling.as_str());
+                let (spelling, group) = (spelling.clone(), group.to_owned());
+                entries.push(UnknownStatus { tenant, spelling, group, acks: *acks, first_at: now, last_at: now });
+            }
+        }
+        new
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use uuid::Uuid;
+
+    use super::*;
+
+    fn tally(words: &[&str]) -> Tally {
+        let mut tally = Tally::default();
+        for word in words {
+            tally.status(word);
+        }
+        tally
+    }
+
+    #[test]
+    fn each_spelling_is_new_once_per_tenant_and_the_list_is_bounded() {
+        let (unknown, now) = (UnknownStatuses::default(), Utc::now());
+        let [tenant, other] = [1, 2].map(|id| TenantId(Uuid::from_u128(id)));
+        let sent = tally(&["completed", "ok", "failed", "retry", "dlq", "done", "FAILED", "done"]);
+        assert_eq!(unknown.add(tenant, "g", &sent, now), ["done", "FAILED"]);
+        assert!(unknown.add(tenant, "h", &sent, now).is_empty());
+        let done = &unknown.of(tenant)[0];
+        assert_eq!((done.spelling.as_str(), done.group.as_str(), done.acks), ("done", "h", 4));
+        assert!(unknown.of(other).is_empty());
+
+        let words: Vec<String> = (0..100).map(|n| format!("{n}{}", "é".repeat(100))).collect();
+        let many = tally(&words.iter().map(String::as_str).collect::<Vec<_>>());
+        assert_eq!((many.acks, unknown.add(tenant, "g", &many, now).len()), (100, SPELLINGS_MAX - 2));
+        assert!(unknown.of(tenant).iter().all(|entry| entry.spelling.len() <= SPELLING_BYTES_MAX));
+        assert_eq!(unknown.add(other, "g", &sent, now).len(), 2);
+        assert_eq!(unknown.add(tenant, "g", &sent, now + KEPT_FOR).len(), 2);
+    }
+}
