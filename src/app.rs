@@ -161,6 +161,7 @@ impl App {
                 busy: Duration::from_millis(config.http.client_timeout_ms),
                 idle: Duration::from_millis(config.http.idle_timeout_ms),
             },
+            unknown_statuses: Default::default(),
             is_open,
             tls,
             guard,

@@ -12,6 +12,7 @@ use crate::broker::concurrency::memory::{Held, Memory, Purpose};
 use crate::broker::error::BrokerError;
 use crate::broker::spool::Spool;
 use crate::config::StateConfig;
+use crate::http::ack::unknown_statuses::UnknownStatuses;
 use crate::http::authentication::Guard;
 use crate::http::connection::places::Places;
 use crate::http::connection::tls::Tls;
@@ -51,6 +52,8 @@ pub struct Shared {
     pub is_open: bool,
     /// Bounds the connections.
     pub places: Places,
+    /// The ack statuses that clients have mistyped.
+    pub unknown_statuses: UnknownStatuses,
     /// Who is throttled.
     pub clients: Clients,
     /// How long clients may keep a connection busy or idle.

@@ -51,6 +51,9 @@ async fn respond(state: &AppState, caller: Caller, sub: Option<&str>, body: Mess
     let cost = |request: &Request<'_>| (request.operations() + request.pushes().count()) * OPERATION_BYTES;
     let (request, held) =
         decode_within(&state.memory, (Purpose::Request, held), &bytes, decode::decode, cost).await??;
+    if let Some(ack) = &request.ack {
+        state.unknown_statuses.record(caller.tenant, &request.group, &ack.unknown);
+    }
     let broker = state.broker()?;
     let cycle = partition_of(broker, &request.partition).ok_or(CycleRefusal::PartitionNotFound).and_then(|partition| {
         let ack = request.ack.as_ref().map(|ack| ack.kind);

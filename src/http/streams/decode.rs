@@ -11,6 +11,7 @@ use crate::broker::ack::resolve::decision::AckStatus;
 use crate::broker::messages::headers::Headers;
 use crate::broker::push::PushItem;
 use crate::broker::streams::cycle::{CycleAck, CycleRefusal, StateValue};
+use crate::http::ack::unknown_statuses::Tally;
 use crate::http::error::ApiError;
 use crate::http::json::Elements;
 use crate::http::request::extract::check_name;
@@ -124,6 +125,8 @@ pub struct Ack<'a> {
     pub lease: Cow<'a, str>,
     /// The transaction id of the last message that it covers, which may be empty.
     pub transaction: Cow<'a, str>,
+    /// Its status, if the protocol does not define it.
+    pub unknown: Tally,
 }
 
 /// A decoded cycle. One with a negative ack has no state operations and no messages.
@@ -213,14 +216,15 @@ fn ack(raw: &RawValue, releases: bool) -> Result<Ack<'_>, ApiError> {
     let count = fields.count.map_or(Ok(0.0), |count| count.get().parse::<f64>()).ok();
     let count = count.filter(|count| *count >= 0.0 && count.fract() == 0.0);
     let count = count.ok_or_else(|| ApiError::BadRequest("ack.count must be a whole number, at least 0".into()))?;
-    let kind = match fields.status.map_or(AckStatus::Completed, |Text(word)| AckStatus::of_word(&word)) {
+    let mut unknown = Tally::default();
+    let kind = match fields.status.map_or(AckStatus::Completed, |Text(word)| unknown.status(&word)) {
         AckStatus::Completed if releases => CycleAck::Batch,
         AckStatus::Completed => CycleAck::Prefix(count as i64),
         AckStatus::Signal(_) => CycleAck::Nack,
     };
     let [lease, transaction] = [fields.lease_id, fields.transaction_id.or(fields.snake_case_id)]
         .map(|text| text.map(|text| text.0).unwrap_or_default());
-    Ok(Ack { kind, lease, transaction })
+    Ok(Ack { kind, lease, transaction, unknown })
 }
 
 /// Decodes a body.
