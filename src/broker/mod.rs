@@ -171,6 +171,11 @@ impl Broker {
         Ok(popped)
     }
 
+    /// Whether an earlier pop has decided where the request's consumer group starts.
+    pub async fn is_registered(&self, request: &pop::PopRequest) -> BrokerResult<bool> {
+        self.pop.is_registered(request).await
+    }
+
     /// Resolves when a parked pop should look again, or is to be refused because pops are paused.
     pub async fn pop_due(&self, call: &PopCall) {
         tokio::select! {

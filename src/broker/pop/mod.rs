@@ -13,6 +13,7 @@ pub mod grants;
 mod guarded;
 pub mod lease_lists;
 pub mod meter;
+mod registered;
 pub mod request;
 mod serve;
 mod shrinking;

@@ -120,6 +120,21 @@ impl Store {
         Ok(registration_of(row))
     }
 
+    /// Whether the group has a subscription to these labels.
+    pub async fn is_subscribed_to_label(&self, labels: &Labels, group: &str) -> StoreResult<bool> {
+        sqlx::query_scalar(
+            "SELECT EXISTS (SELECT FROM queen.label_subscriptions \
+             WHERE tenant = $1 AND namespace = $2 AND task = $3 AND group_name = $4)",
+        )
+        .bind(labels.tenant.0)
+        .bind(labels.namespace.as_deref().unwrap_or(""))
+        .bind(labels.task.as_deref().unwrap_or(""))
+        .bind(group)
+        .fetch_one(&self.pool)
+        .timed("finding a label subscription")
+        .await
+    }
+
     /// Removes all subscriptions of a group, or those that would decide its next start on one queue. A label subscription in mode
     /// `new` decides nothing for an existing queue, so it stays in that case.
     pub async fn unsubscribe(&self, tenant: TenantId, group: &str, queue: Option<&str>) -> StoreResult<()> {

@@ -54,7 +54,7 @@ async fn every_unusable_body_means_sixty_seconds() {
         "[]",
         "7",
         r#"{"seconds":null}"#,
-        r#"{"seconds":"30"}"#,
+        r#"{"seconds":"soon"}"#,
         r#"{"seconds":1.5}"#,
         r#"{"seconds":true}"#,
         r#"{"other":5}"#,

@@ -17,7 +17,6 @@ async fn a_new_group_skips_the_backlog_and_gets_what_follows() {
         ("legacy", vec![("subscriptionMode", "new-only")]),
         ("now", vec![("subscriptionFrom", "now")]),
         ("now-beats-all", vec![("subscriptionMode", "all"), ("subscriptionFrom", "now")]),
-        ("garbage", vec![("subscriptionFrom", "yesterday-ish")]),
         ("empty", vec![("subscriptionMode", ""), ("subscriptionFrom", "")]),
     ] {
         let first = query.iter().fold(pop(group), |pop, (key, value)| pop.set(key, value));
@@ -38,7 +37,7 @@ async fn all_or_any_other_word_starts_at_the_beginning() {
         assert_eq!(popped.ids(), ["old1", "old2"], "{mode}");
     }
     let unparsable = pop("u").all().set("subscriptionFrom", "not-a-date");
-    assert_eq!(broker.pop(&unparsable).await.ids(), ["old1", "old2"], "an unparsable subscriptionFrom is ignored");
+    broker.pop_reply(&unparsable).await.expect_refusal(&["subscriptionFrom", "not-a-date"]);
 }
 
 /// Queue mode never skips backlog, whatever is sent.
