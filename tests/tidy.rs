@@ -117,7 +117,7 @@ fn sql_in_the_store(source: &Source) -> Vec<String> {
 }
 
 fn arrows(source: &Source) -> Vec<String> {
-    const LEAVES: [&str; 4] = ["src/ids", "src/metrics", "src/config", "src/spans"];
+    const LEAVES: [&str; 5] = ["src/ids", "src/input", "src/metrics", "src/config", "src/spans"];
     let (banned, why): (&[&str], &str) = if source.under("src/http") {
         (&["sqlx", "store::", "crate::store"], "http calls the broker, never the store")
     } else if source.under("src/broker") {

@@ -9,16 +9,13 @@ use chrono::{DateTime, Utc};
 use crate::broker::catalog::late_changes::LateChanges;
 use crate::broker::catalog::removal;
 use crate::broker::concurrency::detached::to_the_end;
-use crate::broker::error::{BrokerError, BrokerResult};
+use crate::broker::error::BrokerResult;
 use crate::broker::notify::group_memory::GroupMemory;
 use crate::broker::notify::peers::Peers;
 use crate::ids::{GroupId, QueueName, TenantId};
 use crate::store::Store;
 pub use crate::store::admin::seeks::SeekTo;
 use crate::store::admin::seeks::Sought;
-
-/// Longest text that may be a timestamp.
-const TIMESTAMP_BYTES_MAX: usize = 128;
 
 /// The operator's side of the groups of one broker. A cheap clone.
 #[derive(Clone, Debug)]
@@ -33,15 +30,6 @@ impl GroupAdmin {
     /// Over what this broker remembers and whom it tells.
     pub fn new(store: Store, memory: GroupMemory, peers: Peers, late_changes: LateChanges) -> GroupAdmin {
         GroupAdmin { store, memory, peers, late_changes }
-    }
-
-    /// Reads a timestamp as PostgreSQL does; refuses what is none, naming the field.
-    pub async fn timestamp(&self, field: &str, text: &str) -> BrokerResult<DateTime<Utc>> {
-        let wrong = || BrokerError::Invalid(format!("{field} is not a timestamp"));
-        if text.len() > TIMESTAMP_BYTES_MAX || text.contains('\0') {
-            return Err(wrong());
-        }
-        self.store.read_timestamp(text).await?.ok_or_else(wrong)
     }
 
     /// Moves the group's cursors of a queue, or of one partition of it. Answers how many partitions that names; `None`:

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use chrono::{DateTime, Datelike, NaiveDate, NaiveDateTime, Utc};
 use futures_util::future::try_join_all;
 use tokio::sync::Notify;
 
@@ -12,6 +11,7 @@ use super::remembered::Remembered;
 use crate::broker::error::{BrokerError, BrokerResult};
 use crate::config::SubscriptionMode;
 use crate::ids::{GroupId, QUEUE_MODE_GROUP, QueueId};
+use crate::input::time;
 use crate::store::Store;
 use crate::store::catalog::groups::{GroupRow, Registration, StartAt};
 use crate::store::catalog::labels::Labels;
@@ -39,9 +39,9 @@ impl Subscription {
             return StartAt::Beginning;
         }
         match self.from.as_deref() {
-            Some("now") => return StartAt::End,
+            Some(text) if text.trim().eq_ignore_ascii_case("now") => return StartAt::End,
             Some(text) => {
-                if let Some(at) = parse_timestamp(text) {
+                if let Ok(at) = time::parse(text) {
                     return StartAt::Timestamp(at);
                 }
             }
@@ -57,33 +57,6 @@ impl Subscription {
             },
         }
     }
-}
-
-/// ISO-8601 with or without zone (none = UTC), or a date; of a year that [`is_storable`].
-pub fn parse_timestamp(text: &str) -> Option<DateTime<Utc>> {
-    parse_any_timestamp(text.trim()).filter(is_storable)
-}
-
-/// Whether its year has four digits: PostgreSQL takes it, and what is reckoned from it does not overflow.
-pub fn is_storable(at: &DateTime<Utc>) -> bool {
-    (0..=9999).contains(&at.year())
-}
-
-fn parse_any_timestamp(text: &str) -> Option<DateTime<Utc>> {
-    if let Ok(at) = DateTime::parse_from_rfc3339(text) {
-        return Some(at.to_utc());
-    }
-    for format in ["%Y-%m-%dT%H:%M:%S%.f", "%Y-%m-%d %H:%M:%S%.f", "%Y-%m-%dT%H:%M"] {
-        if let Ok(at) = NaiveDateTime::parse_from_str(text, format) {
-            return Some(at.and_utc());
-        }
-    }
-    for format in ["%Y-%m-%d %H:%M:%S%.f%#z", "%Y-%m-%dT%H:%M:%S%.f%#z"] {
-        if let Ok(at) = DateTime::parse_from_str(text, format) {
-            return Some(at.to_utc());
-        }
-    }
-    NaiveDate::parse_from_str(text, "%Y-%m-%d").ok().and_then(|d| d.and_hms_opt(0, 0, 0)).map(|at| at.and_utc())
 }
 
 /// A stored label subscription, and when this broker last renewed it.
@@ -239,7 +212,7 @@ mod tests {
         assert_eq!(start("g", Some("all"), Some("garbage")), StartAt::Beginning);
         assert_eq!(start("g", None, Some("garbage")), StartAt::End);
         assert_eq!(start(QUEUE_MODE_GROUP, Some("new"), Some("now")), StartAt::Beginning);
-        let at = DateTime::from_timestamp(1_785_408_164, 0).map(StartAt::Timestamp);
+        let at = chrono::DateTime::from_timestamp(1_785_408_164, 0).map(StartAt::Timestamp);
         for text in
             ["2026-07-30T10:42:44Z", "2026-07-30T12:42:44.000+02:00", "2026-07-30 10:42:44", "2026-07-30T10:42:44"]
         {

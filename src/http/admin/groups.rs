@@ -8,11 +8,11 @@ use serde_json::{Map, Value, json};
 
 use crate::broker::admin::groups::SeekTo;
 use crate::http::error::ApiError;
-use crate::http::json::instant;
+use crate::http::json::{instant, whole};
 use crate::http::request::audited::nothing_done;
 use crate::http::request::body::CommandBody;
 use crate::http::request::caller::Caller;
-use crate::http::request::extract::{Query, check_name, object};
+use crate::http::request::extract::{Query, check_name, object, time_of};
 use crate::http::routes::parameters::{Kind, Parameter};
 use crate::http::routes::shapes::{self, boolean, text};
 use crate::http::routes::{ABSENT, AWAY, Answer, BAD, Route, route};
@@ -46,7 +46,7 @@ pub async fn subscription(
     let missing = || ApiError::BadRequest("subscriptionTimestamp is required".to_owned());
     let text = text_of(&body, "subscriptionTimestamp")?.ok_or_else(missing)?;
     let admin = state.broker()?.group_admin();
-    let at = admin.timestamp("subscriptionTimestamp", text).await?;
+    let at = time_of("subscriptionTimestamp", text)?;
     let rows = admin.move_subscription(caller.tenant, &group, at).await?;
     Ok(Json(json!({"success": true, "consumerGroup": group, "newTimestamp": text, "rowsUpdated": rows}))
         .into_response())
@@ -62,7 +62,7 @@ pub async fn seek_queue(
     check_name("group", &group)?;
     check_name("queue", &queue)?;
     let nowhere = || ApiError::BadRequest("Must specify toEnd=true or a timestamp".to_owned());
-    let to = destination(&state, &body).await?.ok_or_else(nowhere)?;
+    let to = destination(&body)?.ok_or_else(nowhere)?;
     if is_dry(&body)? {
         return preview(&state, caller, &group, &queue, None, to).await.map(nothing_done);
     }
@@ -88,7 +88,7 @@ pub async fn seek_partition(
     check_name("group", &group)?;
     check_name("queue", &queue)?;
     check_name("partition", &partition)?;
-    let to = destination(&state, &body).await?.unwrap_or(SeekTo::End);
+    let to = destination(&body)?.unwrap_or(SeekTo::End);
     if is_dry(&body)? {
         return preview(&state, caller, &group, &queue, Some(&partition), to).await.map(nothing_done);
     }
@@ -174,7 +174,7 @@ async fn delete_of(
 }
 
 /// Where a seek goes; `None` if the body names nothing. `toEnd: true` beats a timestamp.
-async fn destination(state: &AppState, body: &[u8]) -> Result<Option<SeekTo>, ApiError> {
+fn destination(body: &[u8]) -> Result<Option<SeekTo>, ApiError> {
     let body = object(body)?;
     let to_end = match body.get("toEnd") {
         None | Some(Value::Null) => false,
@@ -183,7 +183,7 @@ async fn destination(state: &AppState, body: &[u8]) -> Result<Option<SeekTo>, Ap
     };
     if let Some(offset) = body.get("offset").filter(|offset| !offset.is_null()) {
         let is_alone = !to_end && text_of(&body, "timestamp")?.is_none();
-        let offset = offset.as_i64().filter(|offset| *offset >= 0 && is_alone);
+        let offset = whole(offset).filter(|offset| *offset >= 0 && is_alone);
         let bad =
             || ApiError::BadRequest("offset must be a whole number from 0, without toEnd or timestamp".to_owned());
         return Ok(Some(SeekTo::Offset(offset.ok_or_else(bad)?.into())));
@@ -191,7 +191,7 @@ async fn destination(state: &AppState, body: &[u8]) -> Result<Option<SeekTo>, Ap
     match text_of(&body, "timestamp")? {
         _ if to_end => Ok(Some(SeekTo::End)),
         None => Ok(None),
-        Some(text) => Ok(Some(SeekTo::Timestamp(state.broker()?.group_admin().timestamp("timestamp", text).await?))),
+        Some(text) => Ok(Some(SeekTo::Timestamp(time_of("timestamp", text)?))),
     }
 }
 

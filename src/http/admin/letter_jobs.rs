@@ -11,7 +11,6 @@ use uuid::Uuid;
 use crate::broker::admin::dead_letters::ReplayError;
 use crate::broker::admin::dead_letters::causes::{Cause, LetterChoice, SAMPLE};
 use crate::broker::admin::letter_jobs::{JobAction, JobId, JobOrder, LetterJob};
-use crate::broker::catalog::groups::parse_timestamp;
 use crate::http::admin::dead_letters::{only_failed_group, only_failed_group_shape, refusal};
 use crate::http::admin::maintenance;
 use crate::http::error::{ApiError, envelope};
@@ -19,7 +18,7 @@ use crate::http::inspect::messages::instant_of;
 use crate::http::json::instant;
 use crate::http::request::body::CommandBody;
 use crate::http::request::caller::Caller;
-use crate::http::request::extract::{Query, check_name};
+use crate::http::request::extract::{Query, check_name, time_of};
 use crate::http::routes::parameters::{CONSUMER_GROUP, Kind, Parameter, QUEUE};
 use crate::http::routes::shapes::{array, integer, object, text};
 use crate::http::routes::{ABSENT, AWAY, Answer, BAD, OVERLOADED, Route, route};
@@ -90,13 +89,7 @@ impl Body {
             return Err(empty_filter("causes"));
         }
         body.causes.iter().flatten().try_for_each(|cause| check_name("causes", cause))?;
-        let since =
-            match &body.since {
-                Some(text) => Some(parse_timestamp(text).ok_or_else(|| {
-                    ApiError::BadRequest(format!("since must be an ISO-8601 timestamp, got {text:?}"))
-                })?),
-                None => None,
-            };
+        let since = body.since.as_deref().map(|text| time_of("since", text)).transpose()?;
         let choice = LetterChoice {
             tenant: caller.tenant,
             queue: body.queue,

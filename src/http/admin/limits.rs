@@ -9,6 +9,7 @@ use serde_json::{Map, Value, json};
 use crate::broker::limits::Allowance;
 use crate::http::authentication::tenants;
 use crate::http::error::ApiError;
+use crate::http::json::with_whole_numbers;
 use crate::http::request::body::CommandBody;
 use crate::http::request::caller::Caller;
 use crate::http::routes::shapes::{integer, object};
@@ -46,7 +47,7 @@ pub async fn set(
     body: CommandBody,
 ) -> Result<Json<Value>, ApiError> {
     let tenant = tenants::parse(&tenant).ok_or_else(|| ApiError::BadRequest("tenant must be a UUID".into()))?;
-    let fields: Map<String, Value> = serde_json::from_slice(&body).map_err(ApiError::bad_body)?;
+    let fields: Map<String, Value> = serde_json::from_slice(&with_whole_numbers(&body)).map_err(ApiError::bad_body)?;
     let allowance: Allowance = serde_json::from_value(fields.into()).map_err(ApiError::bad_body)?;
     state.broker()?.limits().set(tenant, allowance).await?;
     Ok(Json(json!({"tenant": tenant.0, "limits": allowance})))

@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 use crate::broker::admin::maintenance::Mode;
 use crate::broker::kv::quotas::Quota;
 use crate::http::error::ApiError;
+use crate::http::json::with_whole_numbers;
 use crate::http::request::body::CommandBody;
 use crate::http::routes::shapes::{boolean, integer, object};
 use crate::http::routes::{Route, route};
@@ -70,7 +71,7 @@ pub async fn quota(State(state): State<AppState>, Path(tenant): Path<String>) ->
 
 /// `PUT /api/v1/system/kv-timers/quotas/:tenant`.
 pub async fn grant(state: State<AppState>, tenant: Path<String>, body: CommandBody) -> Result<Response, ApiError> {
-    let new: Quota = serde_json::from_slice(&body).map_err(ApiError::bad_body)?;
+    let new: Quota = serde_json::from_slice(&with_whole_numbers(&body)).map_err(ApiError::bad_body)?;
     if [new.max_rows, new.max_bytes, new.max_timers, new.max_horizon_seconds, new.max_queries]
         .into_iter()
         .flatten()

@@ -112,7 +112,10 @@ async fn read(files: &TlsConfig) -> Result<Texts, TlsError> {
 async fn text(file: Option<&Path>) -> Result<Option<Vec<u8>>, TlsError> {
     let Some(path) = file else { return Ok(None) };
     let failed = |error| TlsError::File(path.display().to_string(), error);
-    tokio::fs::read(path).await.map(Some).map_err(failed)
+    let bytes = tokio::fs::read(path).await.map_err(failed)?;
+    // Windows tools save PEM files with a byte order mark, or as UTF-16.
+    let text = crate::input::text::decode(&bytes).map(|text| text.into_owned().into_bytes());
+    Ok(Some(text.unwrap_or(bytes)))
 }
 
 fn server_config([certificate, key, authorities]: &Texts, http1_only: bool) -> Result<ServerConfig, TlsError> {

@@ -10,12 +10,11 @@ use super::needs::{group_name, state_of};
 use super::queue::places;
 use super::text::{State as Health, count, counted, curl, duration, escaped, known, link, moment, time};
 use crate::broker::admin::groups::SeekTo;
-use crate::broker::catalog::groups::parse_timestamp;
 use crate::broker::console::SeekPreview;
 use crate::http::error::ApiError;
 use crate::http::json::instant;
 use crate::http::request::body::CommandBody;
-use crate::http::request::extract::Query;
+use crate::http::request::extract::{Query, time_of};
 use crate::http::routes::{Route, route};
 use crate::http::state::AppState;
 
@@ -111,10 +110,7 @@ pub async fn seek(State(state): State<AppState>, visitor: Visitor, body: Command
     let query = Query::parse(Some(std::str::from_utf8(&body).map_err(ApiError::bad_body)?))?;
     let selection = Selection::read(&query)?;
     let to = match query.text("timestamp") {
-        Some(text) => SeekTo::Timestamp(
-            parse_timestamp(text)
-                .ok_or_else(|| ApiError::BadRequest(format!("timestamp must be an ISO-8601 time, got {text:?}")))?,
-        ),
+        Some(text) => SeekTo::Timestamp(time_of("timestamp", text)?),
         None if query.text("toEnd") == Some("true") => SeekTo::End,
         None => match query.integer("toOffset")? {
             Some(offset) => SeekTo::Offset(offset.into()),

@@ -8,16 +8,16 @@ use chrono::{DateTime, Utc};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use crate::broker::catalog::groups::{is_storable, parse_timestamp};
 use crate::broker::inspect::{After, ChangedPartition, Inspection};
 use crate::http::error::ApiError;
-use crate::http::json::{self, timestamp};
+use crate::http::json::{self, timestamp, with_whole_numbers};
 use crate::http::request::answer::json_bytes;
 use crate::http::request::body::CommandBody;
 use crate::http::request::caller::Caller;
-use crate::http::request::extract::check_name;
+use crate::http::request::extract::{check_name, time_of};
 use crate::http::routes::{Route, route};
 use crate::http::state::AppState;
+use crate::input::time::is_storable;
 
 /// Its routes.
 pub const ROUTES: &[Route] = &[
@@ -54,7 +54,7 @@ pub async fn changed(
     caller: Caller,
     mut sent: CommandBody,
 ) -> Result<Response, ApiError> {
-    let body: Body = serde_json::from_slice(&sent).map_err(ApiError::bad_body)?;
+    let body: Body = serde_json::from_slice(&with_whole_numbers(&sent)).map_err(ApiError::bad_body)?;
     let entries = body.entries.unwrap_or_default();
     if entries.len() > ENTRIES_MAX {
         return Err(ApiError::BadRequest(format!(
@@ -68,13 +68,8 @@ pub async fn changed(
             return Err(ApiError::BadRequest("queue is required in every entry".into()));
         }
         check_name("queue", &entry.queue)?;
-        let since = match entry.since.as_deref().filter(|text| !text.is_empty()) {
-            Some(text) => Some(
-                parse_timestamp(text)
-                    .ok_or_else(|| ApiError::BadRequest(format!("since is not a valid timestamp: {text:?}")))?,
-            ),
-            None => None,
-        };
+        let since =
+            entry.since.as_deref().filter(|text| !text.is_empty()).map(|text| time_of("since", text)).transpose()?;
         asked.push((entry, since));
     }
     // Only the entries are left, and the rows need the memory.

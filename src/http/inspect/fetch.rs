@@ -12,14 +12,13 @@ use serde_json::value::RawValue;
 use serde_json::{Value, json};
 
 use super::messages::{answer, raw_json};
-use crate::broker::catalog::groups::parse_timestamp;
 use crate::broker::inspect::fetch::{Fetch, FetchEntry};
 use crate::broker::inspect::log::Record;
 use crate::http::error::ApiError;
-use crate::http::json::timestamp;
+use crate::http::json::{timestamp, with_whole_numbers};
 use crate::http::request::body::CommandBody;
 use crate::http::request::caller::{Caller, Credential};
-use crate::http::request::extract::check_name;
+use crate::http::request::extract::{check_name, time_of};
 use crate::http::routes::shapes::{array, integer, object, text};
 use crate::http::routes::{Route, route};
 use crate::http::state::AppState;
@@ -65,7 +64,7 @@ struct Entry {
 
 impl Body {
     fn read(body: &[u8]) -> Result<Body, ApiError> {
-        let mut body: Body = serde_json::from_slice(body).map_err(ApiError::bad_body)?;
+        let mut body: Body = serde_json::from_slice(&with_whole_numbers(body)).map_err(ApiError::bad_body)?;
         let bad = |why: &str| Err(ApiError::BadRequest(why.to_owned()));
         if body.entries.len() > ENTRIES_MAX {
             return bad(&format!("entries may have at most {ENTRIES_MAX} elements, got {}", body.entries.len()));
@@ -93,7 +92,7 @@ impl Entry {
 
     fn instant(&self) -> Result<DateTime<Utc>, ApiError> {
         let at = match &self.timestamp {
-            Value::String(text) => parse_timestamp(text),
+            Value::String(text) => Some(time_of("timestamp", text)?),
             other => other.as_i64().and_then(DateTime::from_timestamp_millis),
         };
         at.filter(|at| (1..10_000).contains(&at.year()))

@@ -14,6 +14,7 @@ use crate::http::routes::parameters::{Kind, Parameter};
 use crate::http::routes::{Route, route};
 use crate::http::state::AppState;
 use crate::ids::IdSpace;
+use crate::input::duration;
 
 /// Its routes.
 pub const ROUTES: &[Route] = &[
@@ -65,6 +66,7 @@ pub async fn lagging(State(state): State<AppState>, caller: Caller, query: Query
             .trim()
             .parse::<f64>()
             .ok()
+            .or_else(|| Some(duration::parse(text, None).ok()?.as_secs_f64()))
             // A century bounds the date arithmetic.
             .filter(|seconds| (0.0..=3.2e9).contains(seconds))
             .ok_or_else(|| ApiError::BadRequest(format!("minLagSeconds must be a number of seconds, got {text:?}")))?,

@@ -10,7 +10,6 @@ use serde::Serialize;
 use serde_json::json;
 use serde_json::value::RawValue;
 
-use crate::broker::catalog::groups::parse_timestamp;
 use crate::broker::concurrency::memory::Held;
 use crate::broker::error::BrokerError;
 use crate::broker::inspect::messages::{
@@ -21,7 +20,7 @@ use crate::http::inspect::status::paging;
 use crate::http::json::{instant, timestamp};
 use crate::http::request::answer::kept_json;
 use crate::http::request::caller::Caller;
-use crate::http::request::extract::Query;
+use crate::http::request::extract::{Query, time_of};
 use crate::http::routes::parameters::{FILTER, Kind, PAGING, Parameter, WINDOW};
 use crate::http::routes::{Route, route};
 use crate::http::state::AppState;
@@ -41,8 +40,7 @@ const MEASURED_FROM_BYTES: usize = 32 << 20;
 
 /// A timestamp of the query; a bad one is a 400 that names it.
 pub fn instant_of(query: &Query, key: &str) -> Result<Option<DateTime<Utc>>, ApiError> {
-    let bad = |text: &str| ApiError::BadRequest(format!("{key} is not a valid timestamp: {text:?}"));
-    query.text(key).map(|text| parse_timestamp(text).ok_or_else(|| bad(text))).transpose()
+    query.text(key).map(|text| time_of(key, text)).transpose()
 }
 
 #[derive(Serialize)]

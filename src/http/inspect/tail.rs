@@ -23,6 +23,7 @@ use crate::http::routes::parameters::{Kind, Parameter};
 use crate::http::routes::{AWAY, Answer, BAD, OVERLOADED, Route, route};
 use crate::http::state::AppState;
 use crate::ids::IdSpace;
+use crate::input::duration::Unit;
 
 /// Its routes.
 pub const ROUTES: &[Route] =
@@ -70,7 +71,7 @@ pub async fn tail(
         partition: query.name("partition")?.map(str::to_owned),
         since: instant_of(&query, "from")?.unwrap_or_else(Utc::now),
     };
-    let seconds = query.integer("followSeconds")?.unwrap_or(0).clamp(0, i32::MAX.into()).unsigned_abs();
+    let seconds = query.duration("followSeconds", Unit::Seconds)?.unwrap_or(0).clamp(0, i32::MAX.into()).unsigned_abs();
     let tail = state.broker()?.log_readers().tail(written, Duration::from_secs(seconds)).await?;
     let (ids, begun, allowed) = (state.broker()?.ids(), Instant::now(), credential.time_left());
     let chunks = stream::unfold(Some(tail), move |tail| async move {

@@ -128,7 +128,7 @@ fn text_in(raw: Option<&RawValue>) -> Option<String> {
 }
 
 fn integer_in(raw: &RawValue) -> Option<i64> {
-    raw.get().parse().ok()
+    crate::input::whole(raw.get())
 }
 
 fn is_true(raw: Option<&RawValue>) -> bool {

@@ -15,6 +15,7 @@ use crate::broker::kv::locks::{NAMESPACE, Outcome, Permit, Request, SLOTS_MAX, i
 use crate::broker::kv::quotas::{Demand, Rate};
 use crate::broker::push::Producer;
 use crate::http::error::{ApiError, count};
+use crate::http::json::whole;
 use crate::http::request::answer::kept_json;
 use crate::http::request::body::CommandBody;
 use crate::http::request::caller::Caller;
@@ -156,7 +157,7 @@ fn one(operation: &Value) -> Result<Asked, Reason> {
     };
     let number = |name: &str, least: i64, most: i64, reason: Reason| match fields.get(name) {
         None => Ok(None),
-        Some(value) => value.as_i64().filter(|number| (least..=most).contains(number)).map(Some).ok_or(reason),
+        Some(value) => whole(value).filter(|number| (least..=most).contains(number)).map(Some).ok_or(reason),
     };
     let name = text("name").ok().flatten().filter(|name| !name.contains('#')).ok_or("locks_bad_name")?;
     let life = || number("ttlSeconds", 1, LIFE_SECONDS_MAX, "locks_bad_ttl")?.ok_or("locks_ttl_required");

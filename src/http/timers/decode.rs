@@ -214,7 +214,8 @@ fn repeat(fields: &Fields<'_>) -> Result<Option<String>, Refused> {
     if raw.get().len() > REPEAT_BYTES_MAX {
         return Err(bad(format!("repeat is longer than {REPEAT_BYTES_MAX} bytes")));
     }
-    let repeat: Repeat = serde_json::from_str(raw.get()).map_err(|error| bad(format!("repeat: {error}")))?;
+    let repeat: Repeat = serde_json::from_slice(&json::with_whole_numbers(raw.get().as_bytes()))
+        .map_err(|error| bad(format!("repeat: {error}")))?;
     match repeat.fault() {
         Some(fault) => Err(bad(fault)),
         None => serde_json::to_string(&repeat).map(Some).map_err(|error| bad(error.to_string())),

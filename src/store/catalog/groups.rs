@@ -211,23 +211,6 @@ impl Store {
         .await?;
         Ok(ids.into_iter().map(GroupId).collect())
     }
-
-    /// The instant that a text names, as `timestamptz` input reads it (no zone = UTC). `None`: not one.
-    pub async fn read_timestamp(&self, text: &str) -> StoreResult<Option<DateTime<Utc>>> {
-        let read = sqlx::query_scalar(
-            "SELECT CASE WHEN t.at BETWEEN '0001-01-01Z' AND '9999-12-31Z' THEN t.at END \
-             FROM (SELECT $1::text::timestamptz AS at) t",
-        )
-        .bind(text)
-        .fetch_one(&self.pool)
-        .timed("reading a timestamp")
-        .await;
-        match read {
-            // Class 22: not in the language of timestamps.
-            Err(StoreError::Refused { sqlstate, .. }) if sqlstate.starts_with("22") => Ok(None),
-            other => other,
-        }
-    }
 }
 
 /// Cursors of group $3 on the partitions of one page that are as old as its registration. Answers the last name; null past the end.

@@ -67,7 +67,7 @@ async fn bad_parameters_are_refused() {
     let broker = TestBroker::start().await;
     let reply = broker.get("/api/v1/analytics/retention?groupBy=colour").await.expect(400);
     assert_eq!(reply.json(), json!({ "error": "bad groupBy" }));
-    for query in ["from=yesterday", "to=1"] {
+    for query in ["from=someday", "to=1"] {
         broker
             .get(&format!("/api/v1/analytics/retention?{query}"))
             .await
