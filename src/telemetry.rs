@@ -106,8 +106,8 @@ mod tests {
             let (filter, complaint) = filter(text);
             assert_eq!((filter.to_string(), complaint), (EnvFilter::new(clean).to_string(), None), "{text}");
         }
-        let (fallback, complaint) = filter("degub");
+        let (fallback, complaint) = filter("debgu");
         assert_eq!(fallback.to_string(), "info");
-        assert_eq!(complaint.as_deref(), Some("degub is not a log level; did you mean debug?"));
+        assert_eq!(complaint.as_deref(), Some("debgu is not a log level; did you mean debug?"));
     }
 }
