@@ -1,7 +1,7 @@
 //! `/console/group`: one group of one queue; its leases, and moving it to another place, with what that would mean.
 
 use axum::extract::{RawQuery, State};
-use chrono::{DateTime, Datelike, DurationRound, NaiveDateTime, TimeDelta, Utc};
+use chrono::{DateTime, Datelike, DurationRound, FixedOffset, TimeDelta, Utc};
 use maud::{Markup, html};
 use serde_json::json;
 
@@ -17,6 +17,7 @@ use crate::http::request::body::CommandBody;
 use crate::http::request::extract::{Query, time_of};
 use crate::http::routes::{Route, route};
 use crate::http::state::AppState;
+use crate::input::time::{Context, parse_in};
 
 /// Its routes.
 pub const ROUTES: &[Route] = &[
@@ -93,9 +94,8 @@ impl Selection {
 
 /// A time as a field of a form has it, by the clock of a reader so many minutes behind UTC.
 pub fn local(text: &str, zone: i64) -> Option<DateTime<Utc>> {
-    let shapes = ["%Y-%m-%dT%H:%M", "%Y-%m-%dT%H:%M:%S"];
-    let at = shapes.iter().find_map(|shape| NaiveDateTime::parse_from_str(text, shape).ok())?;
-    let at = at.and_utc().checked_add_signed(TimeDelta::minutes(zone))?;
+    let zone = FixedOffset::west_opt(i32::try_from(zone).ok()?.checked_mul(60)?)?;
+    let at = parse_in(text, Context { zone, ..Context::default() }).ok()?;
     (1970..10_000).contains(&at.year()).then_some(at)
 }
 
@@ -279,6 +279,6 @@ mod tests {
         let at = |text: &str, zone| local(text, zone).map(instant);
         assert_eq!(at("2026-12-17T14:32", -60), Some("2026-12-17T13:32:00.000Z".to_owned()));
         assert_eq!(at("2026-12-17T14:32:05", 300), Some("2026-12-17T19:32:05.000Z".to_owned()));
-        assert_eq!(at("yesterday", 0), None);
+        assert_eq!(at("someday", 0), None);
     }
 }

@@ -1,5 +1,7 @@
 //! What needs a person, since when and why, the worst first.
 
+mod unknown_statuses;
+
 use std::collections::BTreeMap;
 
 use chrono::{DateTime, DurationRound, TimeDelta, Utc};
@@ -96,6 +98,7 @@ pub async fn find(state: &AppState, visitor: &Visitor) -> Result<(Vec<Need>, boo
         needs.extend(blockers.iter().filter(|one| one.is_problem()).take(NAMED_MAX).map(blocks_vacuum));
         needs.extend(paused(state, broker.maintenance().is_on(Mode::Pop)));
     }
+    needs.extend(state.unknown_statuses.of(tenant).iter().map(unknown_statuses::need));
     needs.sort_by_key(|need| need.state);
     Ok((needs, is_whole))
 }

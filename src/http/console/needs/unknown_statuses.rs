@@ -1,0 +1,24 @@
+//! Consumers that acknowledge with a status that the protocol does not define.
+
+use maud::html;
+
+use super::{Need, group_name, row_id};
+use crate::http::ack::unknown_statuses::UnknownStatus;
+use crate::http::console::text::{State, count, link, moment};
+
+/// Each such ack reports success to its consumer, but fails the message.
+pub(super) fn need(status: &UnknownStatus) -> Need {
+    Need {
+        id: format!("status-{}", row_id(&[&status.spelling])),
+        state: State::Warn,
+        title: format!("Consumer group {} sends an unknown ack status", group_name(&status.group)),
+        why: html! {
+            "The status " code { (format!("{:?}", status.spelling)) } " counts as a failure. This broker last received it at "
+            (moment(status.last_at)) ". Use " code { "completed" } ", " code { "failed" } ", " code { "retry" } " or " code { "dlq" } "."
+        },
+        line: html! { span.spark {} },
+        size: (count(i64::try_from(status.acks).unwrap_or(i64::MAX)), "failed".to_owned()),
+        since: Some(status.first_at),
+        leads_to: (link("dead-letters", &[]), "View dead letters"),
+    }
+}
