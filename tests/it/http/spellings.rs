@@ -120,4 +120,6 @@ async fn an_unknown_ack_status_fails_the_message_and_is_counted() {
     assert_eq!(broker.pop(&pop).await.ids(), ["m"]);
     // Other tests of this process share the counter.
     assert!(broker.metric(METRIC).await >= before + 2.0);
+    let overview = broker.get("/console/").await.expect(200).text;
+    assert!(["unknown ack status", "finished", "Completed"].iter().all(|text| overview.contains(text)), "{overview}");
 }
