@@ -18,6 +18,7 @@ use crate::broker::concurrency::memory::{Held, Purpose};
 use crate::broker::limits::Charge;
 use crate::http::request::body::{AckBody, decode_within};
 use crate::http::request::caller::{Caller, Credential};
+use crate::http::request::extract::bad_json;
 
 pub mod decode;
 pub mod unknown_statuses;
@@ -52,7 +53,8 @@ pub async fn single(
     credential: Credential,
     body: AckBody,
 ) -> Result<Response, ApiError> {
-    let request = long_work::on_bytes(body.bytes.len(), || decode::single(&body.bytes)).map_err(ApiError::bad_body)?;
+    let request = long_work::on_bytes(body.bytes.len(), || decode::single(&body.bytes))
+        .map_err(|error| bad_json(&body.bytes, &error))?;
     Ok(answer(&state, caller, credential.sub(), request, body.held).await)
 }
 
@@ -65,7 +67,7 @@ pub async fn batch(
 ) -> Result<Response, ApiError> {
     let cost = |request: &AckRequest<'_>| request.items.len() * ITEM_BYTES;
     let decoded = decode_within(&state.memory, (Purpose::AckBody, body.held), &body.bytes, decode::batch, cost).await?;
-    let (request, held) = decoded.map_err(ApiError::bad_body)?;
+    let (request, held) = decoded.map_err(|error| bad_json(&body.bytes, &error))?;
     Ok(answer(&state, caller, credential.sub(), request, held).await)
 }
 

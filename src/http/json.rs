@@ -72,6 +72,29 @@ pub fn operations(body: &[u8]) -> serde_json::Result<Vec<&RawValue>> {
     }
 }
 
+/// The decoder's error, with the cause in plain words if the body has one of the usual mistakes of hand-written JSON.
+pub fn explain(body: &[u8], error: &serde_json::Error) -> String {
+    if let Err(encoding) = input::text::decode(body) {
+        return encoding.to_string();
+    }
+    let lines = body.split_inclusive(|byte| *byte == b'\n').take(error.line().saturating_sub(1));
+    let at = lines.map(<[u8]>::len).sum::<usize>() + error.column().saturating_sub(1);
+    let (before, rest) = body.split_at(at.min(body.len()));
+    let starts = |texts: &[&str]| texts.iter().any(|text| rest.starts_with(text.as_bytes()));
+    let cause = match rest.first() {
+        _ if body.trim_ascii().is_empty() => "the body is empty",
+        _ if error.is_eof() || error.to_string().starts_with("invalid escape") => return error.to_string(),
+        _ if starts(&["```"]) => "remove the Markdown code fence",
+        _ if starts(&["//", "/*", "#"]) => "JSON has no comments",
+        _ if starts(&["NaN", "Infinity"]) => "JSON has no NaN or Infinity; send null or a string",
+        _ if starts(&["True", "False", "None"]) => "JSON writes true, false and null in lower case",
+        _ if starts(&["'", "“", "”", "‘"]) => "JSON strings need straight double quotes",
+        Some(b'}' | b']') if before.trim_ascii_end().ends_with(b",") => "remove the comma before the bracket",
+        _ => return error.to_string(),
+    };
+    format!("{error} ({cause})")
+}
+
 /// A whole number, which may be written as `30.0`.
 pub fn whole(value: &Value) -> Option<i64> {
     value.as_i64().or_else(|| input::whole(&value.as_number()?.to_string()))
@@ -220,6 +243,23 @@ impl Visitor<'_> for Bytes {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_usual_mistakes_of_hand_written_json_are_named() {
+        let explained = |body: &str| explain(body.as_bytes(), &serde_json::from_str::<Value>(body).unwrap_err());
+        for (body, cause) in [
+            (" ", "empty"),
+            ("```json\n{}\n```", "code fence"),
+            ("{\r\n  // why\r\n}", "line 2 column 3 (JSON has no comments"),
+            ("{\"é\": NaN}", "NaN"),
+            ("[True]", "lower case"),
+            ("{“a”: 1}", "straight double quotes"),
+            ("[1,\n]", "remove the comma"),
+        ] {
+            assert!(explained(body).contains(cause), "{}", explained(body));
+        }
+        assert_eq!(explained("[1 2]"), "expected `,` or `]` at line 1 column 4");
+    }
 
     #[test]
     fn only_whole_numbers_outside_strings_are_rewritten() {

@@ -24,7 +24,7 @@ use crate::http::request::extract::check_name;
 use crate::http::routes::shapes::{array, integer, object, text};
 use crate::http::routes::{Answer, BAD, OVERLOADED, Route, TOO_LARGE, route};
 use crate::ids::DEFAULT_PARTITION;
-use crate::{input, spans};
+use crate::spans;
 
 /// Its routes.
 pub const ROUTES: &[Route] = &[route!(post "/api/v1/push" WriteOnly Tenant "Push messages" => push)
@@ -206,10 +206,7 @@ fn item_of<'a>((index, item): (usize, &'a Item<'a>)) -> Result<PushItem<'a>, Api
 
 /// Says which item and field is wrong; runs only for bodies that were refused, and makes nothing of them.
 fn diagnose(body: &[u8], error: &serde_json::Error) -> String {
-    if let Err(error) = input::text::decode(body) {
-        return error.to_string();
-    }
-    let Ok(body) = serde_json::from_slice::<&RawValue>(body) else { return error.to_string() };
+    let Ok(body) = serde_json::from_slice::<&RawValue>(body) else { return json::explain(body, error) };
     let Some([items]) = members(body, ["items"]) else { return "the body must be an object with the key items".into() };
     let Some(items) = items else { return "missing field items".into() };
     if !items.get().starts_with('[') {

@@ -16,7 +16,6 @@ use crate::broker::ack::resolve::decision::{AckDelay, AckStatus};
 use crate::broker::ack::{AckItem, AckTarget, LeaseClaim};
 use crate::http::json;
 use crate::ids::{QUEUE_MODE_GROUP, TransactionHash};
-use crate::input;
 
 #[cfg(test)]
 mod tests;
@@ -82,8 +81,7 @@ fn whole<'a, V: Visitor<'a>>(body: &'a [u8], visitor: V) -> serde_json::Result<V
         return json.deserialize_any(visitor).and_then(|value| json.end().map(|()| value));
     }
     let mut json = serde_json::Deserializer::from_slice(body);
-    let parsed = json.deserialize_any(visitor).and_then(|value| json.end().map(|()| value));
-    parsed.map_err(|error| input::text::decode(body).err().map_or(error, Error::custom))
+    json.deserialize_any(visitor).and_then(|value| json.end().map(|()| value))
 }
 
 #[derive(Default)]

@@ -13,7 +13,7 @@ use crate::http::error::{ApiError, envelope, told};
 use crate::http::json::whole;
 use crate::http::request::body::CommandBody;
 use crate::http::request::caller::Caller;
-use crate::http::request::extract::check_name;
+use crate::http::request::extract::{bad_json, check_name};
 use crate::http::routes::shapes::{boolean, integer, object, text};
 use crate::http::routes::{AWAY, Answer, BAD, Route, route};
 use crate::http::state::AppState;
@@ -33,7 +33,7 @@ pub const ROUTES: &[Route] = &[
 
 /// Creates a queue or rewrites its options; answers what is stored now.
 pub async fn configure(State(state): State<AppState>, caller: Caller, body: CommandBody) -> Result<Response, ApiError> {
-    let body: Map<String, Value> = serde_json::from_slice(&body).map_err(ApiError::bad_body)?;
+    let body: Map<String, Value> = serde_json::from_slice(&body).map_err(|error| bad_json(&body, &error))?;
     let mut request = match ConfigureRequest::parse(body) {
         Ok(request) => request,
         Err(error) => {
@@ -105,7 +105,7 @@ pub async fn history(
     Path(queue): Path<String>,
     body: CommandBody,
 ) -> Result<Response, ApiError> {
-    let body: Value = serde_json::from_slice(&body).map_err(ApiError::bad_body)?;
+    let body: Value = serde_json::from_slice(&body).map_err(|error| bad_json(&body, &error))?;
     switch(&state, caller, &queue, history_for(whole(&body["seconds"]))?).await
 }
 

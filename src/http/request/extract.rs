@@ -8,6 +8,7 @@ use chrono::{DateTime, Utc};
 use serde_json::{Map, Value};
 
 use crate::http::error::ApiError;
+use crate::http::json;
 use crate::ids::NAME_BYTES_MAX;
 use crate::input::duration::{self, Unit};
 use crate::input::{self, time};
@@ -118,7 +119,12 @@ pub fn object(body: &[u8]) -> Result<Map<String, Value>, ApiError> {
     if body.iter().all(u8::is_ascii_whitespace) {
         return Ok(Map::new());
     }
-    serde_json::from_slice(body).map_err(ApiError::bad_body)
+    serde_json::from_slice(body).map_err(|error| bad_json(body, &error))
+}
+
+/// The 400 for a body that could not be decoded.
+pub fn bad_json(body: &[u8], error: &serde_json::Error) -> ApiError {
+    ApiError::bad_body(json::explain(body, error))
 }
 
 /// Refuses names that PostgreSQL cannot hold or that are too long.

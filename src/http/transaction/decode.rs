@@ -171,7 +171,8 @@ impl<'a> Request<'a> {
 /// # Errors
 /// What to tell the client.
 pub fn decode<'a>(body: &'a [u8], limits: &StateConfig) -> Result<Request<'a>, String> {
-    let whole: &RawValue = serde_json::from_slice(body).map_err(|error| format!("bad body: {error}"))?;
+    let whole: &RawValue =
+        serde_json::from_slice(body).map_err(|error| format!("bad body: {}", json::explain(body, &error)))?;
     let fields = Fields::of(whole).ok_or("bad body: it must be an object with the key operations")?;
     let operations = fields.get(Key::Operations).ok_or("operations is missing")?;
     let operations = elements(operations, &"operations")?;
