@@ -11,8 +11,6 @@ use crate::input::suggest;
 use crate::output;
 
 const LEVELS: [&str; 6] = ["off", "error", "warn", "info", "debug", "trace"];
-/// The crates that log. In a filter, any other single word would turn off everything except a crate of that name.
-const TARGETS: [&str; 9] = ["regent", "sqlx", "hyper", "h2", "axum", "tower", "rustls", "tokio", "opentelemetry"];
 
 /// Why logging could not be set up.
 #[derive(Debug, thiserror::Error)]
@@ -49,10 +47,12 @@ pub fn init(config: &LogConfig) -> Result<(), TelemetryError> {
 /// The filter that `text` describes, or `info` and the reason why `text` is not a filter.
 fn filter(text: &str) -> (EnvFilter, Option<String>) {
     let directives = text.split(',').map(str::trim).filter(|directive| !directive.is_empty());
-    let parsed = directives.map(directive).collect::<Result<Vec<_>, _>>().and_then(|directives| {
-        let text = if directives.is_empty() { "info".to_owned() } else { directives.join(",") };
-        EnvFilter::builder().parse(text).map_err(|error| error.to_string())
-    });
+    let is_alone = directives.clone().count() == 1;
+    let parsed =
+        directives.map(|part| directive(part, is_alone)).collect::<Result<Vec<_>, _>>().and_then(|directives| {
+            let text = if directives.is_empty() { "info".to_owned() } else { directives.join(",") };
+            EnvFilter::builder().parse(text).map_err(|error| error.to_string())
+        });
     match parsed {
         Ok(filter) => (filter, None),
         Err(error) => (EnvFilter::new("info"), Some(error)),
@@ -60,7 +60,7 @@ fn filter(text: &str) -> (EnvFilter, Option<String>) {
 }
 
 /// One part of a filter, with the level names of syslog, Python, Java and .NET translated.
-fn directive(text: &str) -> Result<String, String> {
+fn directive(text: &str, is_alone: bool) -> Result<String, String> {
     let (target, level) = text.split_at(text.rfind('=').map_or(0, |at| at + 1));
     let level = match level.trim().to_ascii_lowercase().as_str() {
         "none" | "silent" | "quiet" => "off",
@@ -71,12 +71,14 @@ fn directive(text: &str) -> Result<String, String> {
         "all" | "finer" | "finest" => "trace",
         _ => level.trim(),
     };
-    let is_target = level.contains([':', '[']) || TARGETS.iter().any(|name| level.starts_with(name));
-    if target.is_empty() && !is_target && level.parse::<LevelFilter>().is_err() {
-        return Err(match suggest::nearest(level, LEVELS) {
-            Some(meant) => format!("{level} is not a log level; did you mean {meant}?"),
-            None => format!("{level} is not a log level; use one of {}", LEVELS.join(", ")),
-        });
+    // The filter takes any other word for the name of a crate, and turns off the log of all others.
+    let is_module = level.contains([':', '[']) || level.starts_with("regent");
+    if target.is_empty() && !is_module && level.parse::<LevelFilter>().is_err() {
+        match suggest::nearest(level, LEVELS) {
+            Some(meant) => return Err(format!("{level} is not a log level; did you mean {meant}?")),
+            None if is_alone => return Err(format!("{level} is not a log level; use one of {}", LEVELS.join(", "))),
+            None => {}
+        }
     }
     Ok(format!("{target}{level}"))
 }
@@ -102,6 +104,7 @@ mod tests {
             ("Information", "info"),
             ("warning, regent::http=VERBOSE", "warn,regent::http=debug"),
             ("regent", "regent=trace"),
+            ("info,hyper", "info,hyper=trace"),
         ] {
             let (filter, complaint) = filter(text);
             assert_eq!((filter.to_string(), complaint), (EnvFilter::new(clean).to_string(), None), "{text}");
