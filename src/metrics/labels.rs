@@ -232,7 +232,6 @@ pub const STATEMENTS: &[&str] = &[
     "quota of keys",
     "reading a cursor",
     "reading a message",
-    "reading a timestamp",
     "reading cursors",
     "reading keys",
     "reading minutes",

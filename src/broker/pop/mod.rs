@@ -13,7 +13,6 @@ pub mod grants;
 mod guarded;
 pub mod lease_lists;
 pub mod meter;
-mod registered;
 pub mod request;
 mod serve;
 mod shrinking;

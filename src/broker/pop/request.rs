@@ -3,11 +3,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::PopPath;
 use super::autopilot::Chosen;
 use super::delivery::Delivered;
 use super::undelivered::Undelivered;
 use crate::broker::catalog::groups::{Policy, Subscription};
 use crate::broker::concurrency::memory::Held;
+use crate::broker::error::BrokerResult;
 use crate::ids::{LeaseId, QueueName, TenantId};
 use crate::store::catalog::labels::Labels;
 
@@ -121,4 +123,16 @@ pub struct PopAnswer {
     pub leases: Undelivered,
     /// The memory of the messages and of the answer.
     pub held: Held,
+}
+
+impl PopPath {
+    /// Whether an earlier pop has decided where the group starts. It queries the database, so it is for error paths.
+    pub async fn is_registered(&self, request: &PopRequest) -> BrokerResult<bool> {
+        let name = match &request.scope {
+            Scope::Labels(labels) => return Ok(self.store.is_subscribed_to_label(labels, &request.group).await?),
+            Scope::Queue(name) | Scope::Partition(name, _) => name,
+        };
+        let Some(queue) = self.queues.find(name.borrow()).await? else { return Ok(false) };
+        Ok(self.store.find_group(queue.id, &request.group).await?.is_some_and(|group| group.registered))
+    }
 }

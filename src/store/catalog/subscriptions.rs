@@ -131,7 +131,7 @@ impl Store {
         .bind(labels.task.as_deref().unwrap_or(""))
         .bind(group)
         .fetch_one(&self.pool)
-        .timed("finding a label subscription")
+        .timed("finding a group")
         .await
     }
 
