@@ -141,6 +141,8 @@ pub struct Reader<R> {
     consumed: usize,
     /// The last character that was decoded.
     previous: char,
+    /// Whether a CR alone ends a line. `None` until the first line end decides it.
+    cr_ends_line: Option<bool>,
     line: usize,
     is_at_end: bool,
     failure: Option<TextError>,
@@ -156,10 +158,17 @@ impl<R: Read> Reader<R> {
             text: String::new(),
             consumed: 0,
             previous: '\n',
+            cr_ends_line: Some(true),
             line: 1,
             is_at_end: false,
             failure: None,
         }
+    }
+
+    /// Passes every later CR through if the first line ends with LF or CRLF. In such a text, a CR alone is data, as in
+    /// the log of a progress bar. The caller must then remove the CR of each CRLF.
+    pub fn keeping_inner_cr(self) -> Reader<R> {
+        Reader { cr_ends_line: None, ..self }
     }
 
     /// The text that can be read without waiting for the source.
@@ -187,7 +196,16 @@ impl<R: Read> Reader<R> {
         };
         let Prefix { text, bytes, is_broken } = encoding.decode(&self.raw);
         for c in text.chars() {
+            if c == '\n' || self.previous == '\r' {
+                self.cr_ends_line.get_or_insert(c != '\n');
+            }
             match (self.previous, c) {
+                (_, '\r') if self.cr_ends_line == Some(false) => {
+                    self.text.push(c);
+                    // Any character that is not a line end.
+                    self.previous = ' ';
+                    continue;
+                }
                 ('\r', '\n') => {}
                 ('\r' | '\n', BYTE_ORDER_MARK) => continue,
                 (_, '\r' | '\n') => {
