@@ -13,7 +13,8 @@ use crate::http::error::{ApiError, envelope, told};
 use crate::http::json::whole;
 use crate::http::request::body::CommandBody;
 use crate::http::request::caller::Caller;
-use crate::http::request::extract::{bad_json, check_name};
+use crate::http::request::extract::{Query, bad_json, check_name};
+use crate::http::routes::parameters::{Kind, Parameter};
 use crate::http::routes::shapes::{boolean, integer, object, text};
 use crate::http::routes::{AWAY, Answer, BAD, Route, route};
 use crate::http::state::AppState;
@@ -25,6 +26,8 @@ pub const ROUTES: &[Route] = &[
         .body(configuration)
         .answers(&[Answer::new("200", "The stored options"), BAD, AWAY]),
     route!(delete "/api/v1/resources/queues/{queue}" Admin Tenant "Delete a queue with its messages, groups, dead letters and timers" => delete),
+    route!(delete "/api/v1/resources/queues" Admin Tenant "Delete a queue whose name cannot be part of a path, such as the empty name" => delete_named)
+        .query(&[&[Parameter::new("name", Kind::Text, "Name of the queue. It is required, but may be empty")]]),
     route!(post "/api/v1/resources/queues/{queue}/pause" ReadWrite Tenant "Pause delivery from a queue; pushes are still accepted" => pause).audited(),
     route!(post "/api/v1/resources/queues/{queue}/resume" ReadWrite Tenant "Resume delivery from a paused queue" => resume).audited(),
     route!(post "/api/v1/resources/queues/{queue}/history" ReadWrite Tenant "Record the deliveries and acknowledgements of a queue's messages" => history).audited()
@@ -78,6 +81,14 @@ pub async fn delete(
                "message": "Queue not found, nothing was deleted"})
     };
     Ok(Json(body).into_response())
+}
+
+/// Like [`delete`], with the name in the query string. A push can create a queue whose name is empty.
+pub async fn delete_named(state: State<AppState>, caller: Caller, query: Query) -> Result<Response, ApiError> {
+    if !query.given("name") {
+        return Err(ApiError::BadRequest("name is required".to_owned()));
+    }
+    delete(state, caller, Path(query.text("name").unwrap_or_default().to_owned())).await
 }
 
 /// From now on pops get nothing. Leases that are out can be acknowledged.

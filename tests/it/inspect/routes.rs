@@ -23,6 +23,7 @@ const OWN: &[(&str, &str)] = &[
     ("GET", "/livez"),
     ("GET", "/readyz"),
     ("GET", "/api/v1/resources/partitions"),
+    ("DELETE", "/api/v1/resources/queues"),
     ("POST", "/api/v1/resources/queues/{queue}/pause"),
     ("POST", "/api/v1/resources/queues/{queue}/resume"),
     ("POST", "/api/v1/fetch/offsets"),
