@@ -96,6 +96,11 @@ impl BrokerProcess {
         self.healthy().await;
     }
 
+    /// Its data directory.
+    pub fn data_dir(&self) -> PathBuf {
+        self.data.0.join("data")
+    }
+
     /// A client of it.
     pub fn client(&self) -> Client {
         Client::new(self.address)
