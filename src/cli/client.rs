@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full};
 use hyper::body::Incoming;
-use hyper::{Method, Request, header};
+use hyper::{Method, Request, Response, StatusCode, Uri, header};
 use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
 use hyper_util::client::legacy::Client;
 use hyper_util::client::legacy::connect::HttpConnector;
@@ -16,8 +16,10 @@ use serde_json::Value;
 use serde_json::value::RawValue;
 
 use super::output::Failure;
+use crate::input::unquoted;
 
 const PATIENCE: Duration = Duration::from_secs(120);
+const DEFAULT_PORT: u16 = 6632;
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
 
 /// A broker somewhere.
@@ -42,6 +44,11 @@ pub fn query(pairs: &[(&str, Option<&str>)]) -> String {
 
 /// An object that has fields, with one more as it was written: a `Value` would round long numbers.
 pub fn with_raw(object: &Value, name: &str, raw: &RawValue) -> String {
+    with_raw_text(object, name, raw.get())
+}
+
+/// Like [`with_raw`], for text that is known to be valid JSON.
+pub fn with_raw_text(object: &Value, name: &str, raw: &str) -> String {
     let text = object.to_string();
     format!(r#"{},"{name}":{raw}}}"#, text.strip_suffix('}').unwrap_or(&text))
 }
@@ -52,14 +59,67 @@ pub fn decoded<T: DeserializeOwned>(answer: &[u8]) -> Result<T, Failure> {
         .map_err(|error| Failure::Failed(format!("cannot parse the broker's response: {error}")))
 }
 
+/// The base URL for an address as people type it. Without a scheme, it is HTTP on the broker's default port.
+pub fn base_url(address: &str) -> Result<String, Failure> {
+    let address = unquoted(address);
+    let url = match address.split_once("://") {
+        Some((scheme, rest)) if ["http", "https"].contains(&scheme.to_lowercase().as_str()) => {
+            format!("{}://{rest}", scheme.to_lowercase())
+        }
+        // The rest is not printed, because a database URL contains a password.
+        Some((scheme, _)) => {
+            let why = format!("--url must be the broker's http:// or https:// address, not a {scheme}:// address");
+            return Err(Failure::Usage(why));
+        }
+        None => {
+            let (host, path) = address.split_at(address.find('/').unwrap_or(address.len()));
+            match host.rsplit_once(':').filter(|_| !host.ends_with(']')) {
+                Some((_, "443")) => format!("https://{address}"),
+                Some(("", _)) => format!("http://127.0.0.1{address}"),
+                Some(_) => format!("http://{address}"),
+                None => format!("http://{host}:{DEFAULT_PORT}{path}"),
+            }
+        }
+    };
+    let is_valid = |uri: &Uri| {
+        let (host, authority) = (uri.host().unwrap_or_default(), uri.authority().map_or("", |all| all.as_str()));
+        // An invalid port would be ignored, and the request would go to port 80.
+        !host.is_empty() && (uri.port().is_some() || authority.ends_with(host))
+    };
+    if url.parse().is_ok_and(|uri| is_valid(&uri)) {
+        return Ok(url.trim_end_matches('/').to_owned());
+    }
+    Err(Failure::Usage(format!(
+        "--url must be an address such as localhost:6632 or https://example.com, not {address:?}"
+    )))
+}
+
+/// The delays between attempts of a request. They double from 0.1 to 3.2 seconds.
+#[derive(Debug, Default)]
+pub struct Backoff {
+    attempts: u32,
+}
+
+impl Backoff {
+    /// How long to wait after `failure`. The broker's `Retry-After` is respected up to a minute.
+    pub fn after(&mut self, failure: &Failure) -> Duration {
+        let own = Duration::from_millis(100 << self.attempts);
+        self.attempts = (self.attempts + 1).min(5);
+        match failure {
+            Failure::Refused { retry_after: Some(asked), .. } => own.max(*asked).min(Duration::from_secs(60)),
+            _ => own,
+        }
+    }
+}
+
 impl Broker {
     pub fn at(url: &str, token: Option<String>) -> Result<Broker, Failure> {
-        if !["http://", "https://"].iter().any(|scheme| url.starts_with(scheme)) {
-            return Err(Failure::Usage(format!("--url must begin with http:// or https://, not {url:?}")));
-        }
+        let url = base_url(url)?;
+        // A token that was read from a file or copied from a header still works.
+        let token = token.as_deref().map(unquoted).map(|token| token.trim_start_matches("Bearer ").to_owned());
         let connector = HttpsConnectorBuilder::new().with_webpki_roots().https_or_http().enable_http1().build();
         let client = Client::builder(TokioExecutor::new()).build(connector);
-        Ok(Broker { client, url: url.trim_end_matches('/').to_owned(), token })
+        Ok(Broker { client, url, token })
     }
 
     pub async fn get(&self, path: &str) -> Result<Value, Failure> {
@@ -80,7 +140,7 @@ impl Broker {
         path: &str,
         mut each: impl FnMut(T) -> Result<(), Failure>,
     ) -> Result<(), Failure> {
-        let (mut body, mut begun) = (self.send(Method::GET, path, None).await?, Vec::new());
+        let (mut body, mut begun) = (self.send(Method::GET, path, None).await?.into_body(), Vec::new());
         while let Some(frame) = self.in_time(async { body.frame().await.transpose() }).await? {
             for piece in frame.into_data().unwrap_or_default().split_inclusive(|byte| *byte == b'\n') {
                 begun.extend_from_slice(piece);
@@ -101,8 +161,11 @@ impl Broker {
         path: &str,
         body: Option<String>,
     ) -> Result<T, Failure> {
-        let body = self.in_time(self.send(method, path, body).await?.collect()).await?.to_bytes();
-        decoded(&body)
+        let response = self.send(method, path, body).await?;
+        if response.status() == StatusCode::NO_CONTENT {
+            return decoded(b"null");
+        }
+        decoded(&self.in_time(response.into_body().collect()).await?.to_bytes())
     }
 
     async fn in_time<T, E: std::error::Error + 'static>(
@@ -113,8 +176,8 @@ impl Broker {
         tokio::time::timeout(PATIENCE, step).await.map_err(late)?.map_err(|error| self.unreachable(&error))
     }
 
-    /// The body of an answer that is no refusal.
-    async fn send(&self, method: Method, path: &str, body: Option<String>) -> Result<Incoming, Failure> {
+    /// Sends a request. A response with an error status is a failure.
+    async fn send(&self, method: Method, path: &str, body: Option<String>) -> Result<Response<Incoming>, Failure> {
         let mut request = Request::builder().method(method).uri(format!("{}{path}", self.url));
         if let Some(token) = &self.token {
             request = request.header(header::AUTHORIZATION, format!("Bearer {token}"));
@@ -127,15 +190,20 @@ impl Broker {
         let answer = self.in_time(self.client.request(request)).await?;
         let status = answer.status();
         if status.is_success() {
-            return Ok(answer.into_body());
+            return Ok(answer);
         }
+        let seconds = answer.headers().get(header::RETRY_AFTER).and_then(|value| value.to_str().ok()?.parse().ok());
         let body = self.in_time(answer.into_body().collect()).await?.to_bytes();
         let told: Value = serde_json::from_slice(&body).unwrap_or_default();
         let why = told["detail"]
             .as_str()
             .or(told["error"].as_str())
             .map_or_else(|| String::from_utf8_lossy(&body).into_owned(), str::to_owned);
-        Err(Failure::Failed(format!("{why} ({status})")))
+        Err(Failure::Refused {
+            text: format!("{why} ({status})"),
+            status,
+            retry_after: seconds.map(Duration::from_secs),
+        })
     }
 
     fn unreachable(&self, error: &(dyn std::error::Error + 'static)) -> Failure {
@@ -147,5 +215,28 @@ impl Broker {
             "cannot reach a broker at {}: {cause}. Start one with regent serve, or set --url or REGENT_URL.",
             self.url
         ))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn addresses_are_completed_or_rejected() {
+        for (typed, url) in [
+            ("localhost:7000", "http://localhost:7000"),
+            ("broker/regent/", "http://broker:6632/regent"),
+            (":7000", "http://127.0.0.1:7000"),
+            ("[::1]", "http://[::1]:6632"),
+            ("[::1]:7000", "http://[::1]:7000"),
+            ("example.com:443", "https://example.com:443"),
+            (" HTTPS://example.com/\r", "https://example.com"),
+        ] {
+            assert_eq!(base_url(typed).ok().as_deref(), Some(url));
+        }
+        for typed in ["", "http://", "a b", "localhost:66320", "http:/localhost", "postgres://user:secret@host/db"] {
+            assert!(matches!(base_url(typed), Err(Failure::Usage(why)) if !why.contains("secret")), "{typed}");
+        }
     }
 }

@@ -12,8 +12,11 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use super::How;
-use super::client::Broker;
+use super::client::{Broker, base_url};
+use super::confirm::{Confirm, DryRun};
+use super::names::suggestion;
 use super::output::{Failure, Out, Table};
+use crate::input::text;
 
 const LOCAL: &str = "http://127.0.0.1:6632";
 
@@ -25,6 +28,8 @@ pub enum Act {
     Set {
         /// Name of the saved connection
         name: String,
+        #[command(flatten)]
+        dry_run: DryRun,
     },
     /// Make a saved connection the default for commands that are run without --url or --context
     Use {
@@ -35,6 +40,8 @@ pub enum Act {
     Delete {
         /// Name of the saved connection
         name: String,
+        #[command(flatten)]
+        dry_run: DryRun,
     },
 }
 
@@ -63,7 +70,8 @@ fn file() -> Option<PathBuf> {
 impl Contexts {
     fn read() -> Result<Contexts, Failure> {
         let Some(file) = file() else { return Ok(Contexts::default()) };
-        match fs::read(&file).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?)) {
+        let parse = |json: String| Ok(serde_json::from_str(if json.trim().is_empty() { "{}" } else { &json })?);
+        match text::read_file(&file).and_then(parse) {
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(Contexts::default()),
             read => read.map_err(|error| Failure::Failed(format!("{}: {error}", file.display()))),
         }
@@ -80,8 +88,9 @@ impl Contexts {
 
     fn named(&self, name: &str) -> Result<&Context, Failure> {
         self.contexts.get(name).ok_or_else(|| {
+            let near = suggestion(name, self.contexts.keys().map(String::as_str));
             Failure::Usage(format!(
-                "There is no saved connection named {name:?}. To list them, run: regent context list"
+                "There is no saved connection named {name:?}.{near} To list them, run: regent context list"
             ))
         })
     }
@@ -107,17 +116,27 @@ impl Act {
         let mut all = Contexts::read()?;
         match self {
             Act::List => {}
-            Act::Set { name } => {
+            Act::Set { name, dry_run } => {
                 let url = how
                     .url
                     .clone()
                     .ok_or_else(|| Failure::Usage("Specify the broker's address with --url.".to_owned()))?;
-                Broker::at(&url, None)?;
+                let url = base_url(&url)?;
+                let (confirm, action) = match all.contexts.get(name) {
+                    Some(old) => (Confirm::OnTerminal, format!("replace the saved connection {name} ({})", old.url)),
+                    None => (Confirm::Never, format!("save the connection {name} ({url})")),
+                };
+                if !dry_run.allows(out, confirm, &action, json!({ "context": name }))? {
+                    return Ok(());
+                }
                 all.contexts.insert(name.clone(), Context { url, token: how.token.clone() });
             }
             Act::Use { name } => all.current = all.named(name).map(|_| Some(name.clone()))?,
-            Act::Delete { name } => {
-                all.named(name)?;
+            Act::Delete { name, dry_run } => {
+                let action = format!("delete the saved connection {name} ({})", all.named(name)?.url);
+                if !dry_run.allows(out, Confirm::OnTerminal, &action, json!({ "context": name }))? {
+                    return Ok(());
+                }
                 all.contexts.remove(name);
                 all.current.take_if(|current| current == name);
             }

@@ -2,7 +2,6 @@
 //!
 //! Values and increments stay JSON text in both directions. A `serde_json::Value` would round numbers and reject deep nesting.
 
-use chrono::TimeDelta;
 use clap::{Args, Subcommand};
 use hyper::Method;
 use serde::Deserialize;
@@ -11,11 +10,13 @@ use serde_json::value::RawValue;
 use serde_json::{Value, json};
 
 use super::client::{Broker, decoded, with_raw};
+use super::confirm::{Confirm, DryRun};
 use super::output::{Failure, Out, Table, count, json_line, shell_word};
-use super::seek::length;
+use super::values::seconds;
 
 /// Characters of a value in a table.
 const VALUE_CHARS: usize = 60;
+const NO_SUCH_KEY: &str = "There is no such key.";
 
 #[derive(Debug, Subcommand)]
 pub enum Keys {
@@ -41,6 +42,8 @@ pub enum Keys {
         /// only if the key does not exist yet
         #[arg(long, value_name = "VERSION")]
         expect: Option<u64>,
+        #[command(flatten)]
+        dry_run: DryRun,
     },
     /// Add to the numeric value of a key, and print the result. A missing key counts as 0, and an existing key keeps its expiry
     Incr {
@@ -53,7 +56,12 @@ pub enum Keys {
         life: Life,
     },
     /// Delete a key, after asking for confirmation
-    Delete(Name),
+    Delete {
+        #[command(flatten)]
+        name: Name,
+        #[command(flatten)]
+        dry_run: DryRun,
+    },
 }
 
 /// Which part of a list by key.
@@ -82,8 +90,8 @@ pub struct Name {
 #[group(required = true, multiple = false)]
 pub struct Life {
     /// Let the key expire after this duration, such as 90s, 15m, 1h or 2d
-    #[arg(long, value_name = "TIME", value_parser = length)]
-    ttl: Option<TimeDelta>,
+    #[arg(long, value_name = "TIME", value_parser = seconds)]
+    ttl: Option<u64>,
     /// Keep the key until it is deleted, with no expiry
     #[arg(long)]
     forever: bool,
@@ -91,7 +99,7 @@ pub struct Life {
 
 /// An argument in JSON.
 pub fn json_of(text: &str) -> Result<Box<RawValue>, String> {
-    serde_json::from_str(text)
+    serde_json::from_str(text.trim_start_matches('\u{feff}'))
         .map_err(|error| format!("not valid JSON ({error}); a string needs double quotes, as in '\"text\"'"))
 }
 
@@ -136,6 +144,10 @@ impl Entry {
         json_line(self.value.as_deref().unwrap_or(RawValue::NULL).get())
     }
 
+    fn unexpected_version(&self) -> String {
+        format!("Nothing was changed: the key has version {}, which is not the expected one.", self.version)
+    }
+
     /// The value, shortened for a table or a question.
     fn brief(&self) -> String {
         let text = self.value();
@@ -163,7 +175,7 @@ pub fn print_page<Row: DeserializeOwned, const N: usize>(
 impl Life {
     fn of(&self, mut operation: Value) -> Value {
         match self.ttl {
-            Some(ttl) => operation["ttlSeconds"] = json!(ttl.num_seconds()),
+            Some(ttl) => operation["ttlSeconds"] = json!(ttl),
             None => operation["forever"] = json!(self.forever),
         }
         operation
@@ -185,13 +197,18 @@ impl Name {
         Ok(result)
     }
 
-    /// Asks before its value is lost. Answers the version that was asked about: one that is written meanwhile stays.
-    async fn give_up(&self, broker: &Broker, out: &Out, verb: &str) -> Result<u64, Failure> {
-        let held: Entry = decoded(self.call(broker, json!({"op": "get"}), None).await?.get().as_bytes())?;
-        if held.found {
-            out.ask(&format!("{verb} key {}, which holds {}?", self.key, held.brief()))?;
-        }
-        Ok(held.version)
+    async fn get(&self, broker: &Broker) -> Result<Entry, Failure> {
+        decoded(self.call(broker, json!({"op": "get"}), None).await?.get().as_bytes())
+    }
+
+    /// Asks before the value in `held` is lost. The caller then expects its version, so a newer value is never lost.
+    fn allows(&self, dry_run: DryRun, out: &mut Out, verb: &str, held: &Entry) -> Result<bool, Failure> {
+        let (confirm, action) = if held.found {
+            (Confirm::Always, format!("{verb} key {}, which holds {}", self.key, held.brief()))
+        } else {
+            (Confirm::Never, format!("create key {}", self.key))
+        };
+        dry_run.allows(out, confirm, &action, json!({"key": self.key, "found": held.found, "version": held.version}))
     }
 }
 
@@ -210,39 +227,51 @@ impl Keys {
                 });
             }
             Keys::Get(name) => name.call(broker, json!({"op": "get"}), None).await?,
-            Keys::Put { name, value, life, expect } => {
+            Keys::Put { name, value, life, expect, dry_run } => {
                 let expect = match expect {
-                    Some(expect) => *expect,
-                    None => name.give_up(broker, out, "Replace").await?,
+                    Some(expect) if !dry_run.is_set => *expect,
+                    _ => {
+                        let held = name.get(broker).await?;
+                        if expect.is_some_and(|expect| expect != held.version) {
+                            return Err(Failure::Failed(held.unexpected_version()));
+                        }
+                        if !name.allows(*dry_run, out, "replace", &held)? {
+                            return Ok(());
+                        }
+                        held.version
+                    }
                 };
                 name.call(broker, life.of(json!({"op": "put", "expect": expect})), Some(("value", &**value))).await?
             }
             Keys::Incr { name, delta, life } => {
                 name.call(broker, life.of(json!({"op": "incr"})), Some(("delta", &**delta))).await?
             }
-            Keys::Delete(name) => {
-                let expect = name.give_up(broker, out, "Delete").await?;
-                name.call(broker, json!({"op": "delete", "expect": expect}), None).await?
+            Keys::Delete { name, dry_run } => {
+                let held = name.get(broker).await?;
+                if !held.found && dry_run.is_set {
+                    return Err(Failure::Failed(NO_SUCH_KEY.to_owned()));
+                }
+                if !name.allows(*dry_run, out, "delete", &held)? {
+                    return Ok(());
+                }
+                name.call(broker, json!({"op": "delete", "expect": held.version}), None).await?
             }
         };
         let entry: Entry = decoded(result.get().as_bytes())?;
         if !entry.found && !entry.applied {
             out.raw_answer(&result, |_| Ok(()))?;
             return Err(Failure::Failed(match entry.reason.as_deref() {
-                None | Some("absent") => "There is no such key.".to_owned(),
+                None | Some("absent") => NO_SUCH_KEY.to_owned(),
                 Some("type") => "Nothing was changed: the key's value is not a number.".to_owned(),
                 Some(reason) if matches!(self, Keys::Incr { .. }) => {
                     format!("Nothing was changed: the broker rejected the increment ({reason}).")
                 }
-                Some(_) => format!(
-                    "Nothing was changed: the key has version {}, which is not the expected one.",
-                    entry.version
-                ),
+                Some(_) => entry.unexpected_version(),
             }));
         }
         out.raw_answer(&result, |out| match self {
             Keys::Put { .. } => out.line(format!("Written, version {}.", entry.version)),
-            Keys::Delete(_) => out.line("Deleted."),
+            Keys::Delete { .. } => out.line("Deleted."),
             _ => out.line(entry.value()),
         })
     }

@@ -7,15 +7,14 @@ use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
 use super::client::{Broker, escaped, query};
-use super::output::{Failure, Out, Table, count};
-use super::seek::instant;
+use super::confirm::{Confirm, DryRun};
+use super::output::{Failure, Out, Table, bar, count, note};
+use super::values::{instant, timestamp};
 use crate::broker::admin::dead_letters::causes::SAMPLE;
 use crate::ids::QUEUE_MODE_GROUP;
 
 /// Pause between two looks at a job.
 const LOOK_EVERY: Duration = Duration::from_millis(200);
-/// Characters of its bar.
-const BAR: usize = 30;
 
 #[derive(Debug, Args)]
 #[command(args_conflicts_with_subcommands = true)]
@@ -41,9 +40,16 @@ enum Act {
         /// Deliver each message only to the consumer group that failed to process it. Other groups skip it
         #[arg(long)]
         only_failed_group: bool,
+        #[command(flatten)]
+        dry_run: DryRun,
     },
     /// Permanently delete matching dead letters
-    Delete(Which),
+    Delete {
+        #[command(flatten)]
+        which: Which,
+        #[command(flatten)]
+        dry_run: DryRun,
+    },
     /// List the background jobs that replay or delete dead letters. A job runs on the brokers, and continues if you
     /// interrupt the command that started it
     Jobs,
@@ -69,12 +75,16 @@ struct Which {
     /// each group in its key column. Pass that id here; repeat the flag to select several groups
     #[arg(long, value_name = "KEY")]
     cause: Vec<String>,
-    /// Only dead letters created within this period (such as 1h or 2d), or since this ISO-8601 time
+    /// Only dead letters created within this period (such as 1h or 2d), or since this date or time
     #[arg(long, value_name = "TIME")]
     since: Option<String>,
 }
 
 impl Which {
+    fn since(&self) -> Result<Option<String>, Failure> {
+        self.since.as_deref().map(|since| instant(since).map(timestamp)).transpose()
+    }
+
     /// The matching causes among the newest [`SAMPLE`] dead letters.
     async fn causes(&self, broker: &Broker) -> Result<Vec<Value>, Failure> {
         // A variable of a script that is not set must not mean everything.
@@ -83,7 +93,7 @@ impl Which {
         {
             return Err(Failure::Usage("--queue, --group, --text and --cause must not be empty".to_owned()));
         }
-        let since = self.since.as_deref().map(instant).transpose()?;
+        let since = self.since()?;
         let path = query(&[
             ("queue", self.queue.as_deref()),
             ("consumerGroup", self.group.as_deref()),
@@ -115,7 +125,15 @@ impl Target {
     async fn show_receivers(&self, causes: &[Value], broker: &Broker, out: &mut Out) -> Result<(), Failure> {
         let places = || causes.iter().flat_map(|cause| cause["places"].as_array()).flatten();
         let queue_of = |place: &Value| self.into.as_deref().or(place["queue"].as_str()).unwrap_or_default().to_owned();
-        let groups = if self.only_failed_group { Value::Null } else { broker.get("/api/v1/consumer-groups").await? };
+        let groups = if self.only_failed_group { Ok(Value::Null) } else { broker.get("/api/v1/consumer-groups").await };
+        let groups = match groups {
+            Ok(groups) => groups,
+            // The replay itself does not need the names.
+            Err(failure) => {
+                note(&format!("Cannot list the consumer groups: {failure}"));
+                return out.line("Every consumer group of the queue will receive the messages.");
+            }
+        };
         for queue in places().map(queue_of).collect::<BTreeSet<_>>() {
             let names: BTreeSet<&str> = if self.only_failed_group {
                 places()
@@ -149,15 +167,15 @@ impl Letters {
                 let causes = which.causes(broker).await?;
                 out.answer(&json!({ "causes": causes }), |out| show(&causes, out))
             }
-            Act::Replay { which, into, only_failed_group } => {
-                begin(&which, Target { into, only_failed_group }, "replay", broker, out).await
+            Act::Replay { which, into, only_failed_group, dry_run } => {
+                begin(&which, Target { into, only_failed_group }, "replay", dry_run, broker, out).await
             }
             Act::Jobs => list_jobs(broker, out).await,
             Act::Cancel { job } => {
                 let job = broker.post(&format!("/api/v1/dlq/jobs/{}/cancel", escaped(&job)), &json!({})).await?;
                 out.answer(&job, |out| out.line(outcome(&job)))
             }
-            Act::Delete(which) => begin(&which, Target::default(), "delete", broker, out).await,
+            Act::Delete { which, dry_run } => begin(&which, Target::default(), "delete", dry_run, broker, out).await,
         }
     }
 }
@@ -180,9 +198,16 @@ fn show(causes: &[Value], out: &mut Out) -> Result<(), Failure> {
 }
 
 /// Files a job and watches it to its end.
-async fn begin(which: &Which, target: Target, act: &str, broker: &Broker, out: &mut Out) -> Result<(), Failure> {
+async fn begin(
+    which: &Which,
+    target: Target,
+    act: &str,
+    dry_run: DryRun,
+    broker: &Broker,
+    out: &mut Out,
+) -> Result<(), Failure> {
     // Before the question, however long the answer takes.
-    let since = which.since.as_deref().map(instant).transpose()?;
+    let since = which.since()?;
     let causes = which.causes(broker).await?;
     let total = total(&causes);
     let exceeds_sample = which.exceeds_sample(broker).await?;
@@ -197,15 +222,19 @@ async fn begin(which: &Which, target: Target, act: &str, broker: &Broker, out: &
     }
     let filters = [("queue", &which.queue), ("consumerGroup", &which.group), ("text", &which.text), ("since", &since)];
     let is_unfiltered = which.cause.is_empty() && filters.iter().all(|(_, value)| value.is_none());
-    if act == "delete" {
-        let (total, sample) = (count(&total.into()), count(&SAMPLE.into()));
-        out.ask(&if exceeds_sample {
-            format!("Permanently delete {total} of the newest {sample} dead letters, and all older ones that match?")
-        } else {
-            format!("Permanently delete all matching dead letters ({total})?")
-        })?;
-    } else if is_unfiltered {
-        out.ask("Replay every dead letter of every queue?")?;
+    let (matching, sample) = (count(&total.into()), count(&SAMPLE.into()));
+    let selection = match (exceeds_sample, is_unfiltered) {
+        (true, _) => format!("{matching} of the newest {sample} dead letters, and all older ones that match"),
+        (false, true) => format!("every dead letter of every queue ({matching})"),
+        (false, false) => format!("all matching dead letters ({matching})"),
+    };
+    let (verb, confirm) = match act {
+        "delete" => ("permanently delete", Confirm::Always),
+        _ => (act, if is_unfiltered { Confirm::Always } else { Confirm::OnTerminal }),
+    };
+    let facts = json!({"total": total, "truncated": exceeds_sample, "causes": causes});
+    if !dry_run.allows(out, confirm, &format!("{verb} {selection}"), facts)? {
+        return Ok(());
     }
     // The job gets the filters as they were given. The causes above are only a preview: they come from a sample, and one cause may
     // cover reasons with and without the text.
@@ -227,9 +256,8 @@ async fn begin(which: &Which, target: Target, act: &str, broker: &Broker, out: &
     let mut job = broker.post(&format!("/api/v1/dlq/{act}"), &body).await?;
     let path = format!("/api/v1/dlq/jobs/{}", job["id"].as_str().unwrap_or_default());
     while job["endedAt"].is_null() {
-        let number = |key: &str| job[key].as_u64().unwrap_or(0) as usize;
-        let bar = "#".repeat((number("done") * BAR / number("total").max(1)).min(BAR));
-        out.progress(&format!("[{bar:BAR$}] {}", outcome(&job)));
+        let number = |key: &str| job[key].as_u64().unwrap_or(0);
+        out.progress(&format!("{} {}", bar(number("done"), number("total")), outcome(&job)));
         tokio::time::sleep(LOOK_EVERY).await;
         job = broker.get(&path).await?;
     }

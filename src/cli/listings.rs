@@ -1,38 +1,19 @@
-//! `regent queues`, `queue`, `groups` and `lag`.
+//! `regent queues`, `groups` and `lag`.
 
 use clap::Args;
 use serde_json::{Value, json};
 
-use super::client::{Broker, escaped, query};
+use super::client::Broker;
+use super::keys::text_of;
+use super::names;
 use super::output::{Failure, Out, Table, count, duration};
-
-/// Queues of one request.
-const PAGE: usize = 10_000;
+use super::values::seconds;
+use crate::input::duration::DurationError;
 
 #[derive(Debug, Args)]
 pub struct Queues {
     /// List only queues whose name contains this text, ignoring case
     text: Option<String>,
-}
-
-#[derive(Debug, Args)]
-pub struct Queue {
-    /// Name of the queue. Without options, the command shows the queue's message counts, consumer groups and
-    /// configuration
-    name: String,
-    /// Permanently delete the queue with its messages, consumer groups and dead letters
-    #[arg(long, group = "act")]
-    delete: bool,
-    /// Stop delivering the queue's messages to consumers. Pushes are still accepted
-    #[arg(long, group = "act")]
-    pause: bool,
-    /// Resume delivering messages from a paused queue
-    #[arg(long, group = "act")]
-    resume: bool,
-    /// Record which consumers receive and acknowledge each message, and keep the records for this many days (at most
-    /// 90); 0 turns recording off
-    #[arg(long, group = "act", value_name = "DAYS")]
-    history: Option<u8>,
 }
 
 #[derive(Debug, Args)]
@@ -47,41 +28,29 @@ pub struct Lag {
     /// Show only the consumer groups of this queue
     #[arg(long, short, value_name = "NAME")]
     queue: Option<String>,
-    /// Exit with code 4 if any consumer group's oldest unconsumed message is older than this many seconds
-    #[arg(long, value_name = "SECONDS")]
+    /// Exit with code 4 if any consumer group's oldest unconsumed message is older than this, such as 5m. A number
+    /// without a unit is in seconds
+    #[arg(long, value_name = "TIME", value_parser = lag_limit)]
     max: Option<i64>,
 }
 
-fn text(value: &Value) -> String {
-    value.as_str().unwrap_or("–").to_owned()
-}
-
-fn items(value: &Value) -> Vec<Value> {
-    value.as_array().cloned().unwrap_or_default()
+/// A negative limit is valid: any lag exceeds it.
+fn lag_limit(text: &str) -> Result<i64, DurationError> {
+    text.parse().or_else(|_| seconds(text).map(|seconds| i64::try_from(seconds).unwrap_or(i64::MAX)))
 }
 
 impl Queues {
     pub async fn run(self, broker: &Broker, out: &mut Out) -> Result<(), Failure> {
         let wanted = self.text.unwrap_or_default().to_lowercase();
-        let mut queues = Vec::new();
-        loop {
-            let (limit, offset) = (PAGE.to_string(), queues.len().to_string());
-            let path = query(&[("limit", Some(&limit)), ("offset", Some(&offset))]);
-            let page = items(&broker.get(&format!("/api/v1/status/queues{path}")).await?["queues"]);
-            let is_last = page.len() < PAGE;
-            queues.extend(page);
-            if is_last {
-                break;
-            }
-        }
-        queues.retain(|queue| text(&queue["name"]).to_lowercase().contains(&wanted));
+        let mut queues = names::all_queues(broker).await?;
+        queues.retain(|queue| text_of(&queue["name"]).to_lowercase().contains(&wanted));
         out.answer(&json!({ "queues": queues }), |out| {
             let mut table = Table::new(&["queue", "waiting>", "leased>", "stored>", "dead letters>", "partitions>"]);
             for queue in &queues {
                 let messages = &queue["messages"];
                 let figure = |key: &str| count(&messages[key]);
                 table.row([
-                    text(&queue["name"]),
+                    if queue["name"] == "" { "''".to_owned() } else { text_of(&queue["name"]) },
                     figure("pending"),
                     figure("processing"),
                     figure("total"),
@@ -94,63 +63,13 @@ impl Queues {
     }
 }
 
-impl Queue {
-    pub async fn run(self, broker: &Broker, out: &mut Out) -> Result<(), Failure> {
-        let path = format!("/api/v1/resources/queues/{}", escaped(&self.name));
-        let switch = match self.history {
-            Some(days) => {
-                Some(("history", json!({"seconds": u32::from(days) * 86_400}), "Delivery history setting updated."))
-            }
-            None if self.pause => {
-                Some(("pause", json!({}), "Paused. No messages are delivered, but pushes are still accepted."))
-            }
-            None => self.resume.then(|| ("resume", json!({}), "Resumed.")),
-        };
-        if let Some((act, body, words)) = switch {
-            return out.answer(&broker.post(&format!("{path}/{act}"), &body).await?, |out| out.line(words));
-        }
-        let mut queue = broker.get(&path).await?;
-        let totals = queue["totals"].clone();
-        let figure = |key: &str| count(&totals[key]);
-        if self.delete {
-            let (stored, letters) = (figure("total"), figure("deadLetter"));
-            out.ask(&format!(
-                "Permanently delete queue {} with {stored} messages and {letters} dead letters?",
-                self.name
-            ))?;
-            let answer = broker.delete(&path).await?;
-            return out.answer(&answer, |out| out.line("Deleted."));
-        }
-        let mut groups = items(&broker.get("/api/v1/consumer-groups").await?);
-        groups.retain(|group| group["queueName"] == queue["name"]);
-        queue["groups"] = groups.clone().into();
-        out.answer(&queue, |out| {
-            if let Some(at) = queue["pausedAt"].as_str() {
-                out.line(format!("Paused since {at}."))?;
-                out.line("")?;
-            }
-            let mut table = Table::new(&["waiting>", "leased>", "stored>", "dead letters>", "segments>"]);
-            let segments = count(&queue["segments"]["segments"]);
-            table.row([figure("pending"), figure("processing"), figure("total"), figure("deadLetter"), segments]);
-            table.print(out, "")?;
-            out.line("")?;
-            show_groups(&groups, out)?;
-            out.line("")?;
-            let mut table = Table::new(&["option", "value"]);
-            for (name, value) in queue["options"].as_object().into_iter().flatten() {
-                table.row([name.clone(), value.as_str().map_or_else(|| value.to_string(), str::to_owned)]);
-            }
-            table.print(out, "")
-        })
-    }
-}
-
-fn show_groups(groups: &[Value], out: &mut Out) -> Result<(), Failure> {
+/// Prints one row for each consumer group and queue.
+pub fn show_groups(groups: &[Value], out: &mut Out) -> Result<(), Failure> {
     let mut table = Table::new(&["group", "queue", "lag>", "time lag>", "partitions behind>"]);
     for group in groups {
         table.row([
-            text(&group["name"]),
-            text(&group["queueName"]),
+            text_of(&group["name"]),
+            text_of(&group["queueName"]),
             count(&group["totalLag"]),
             duration(&group["maxTimeLag"]),
             format!("{} of {}", count(&group["partitionsWithLag"]), count(&group["partitionCursors"])),
@@ -160,11 +79,10 @@ fn show_groups(groups: &[Value], out: &mut Out) -> Result<(), Failure> {
 }
 
 async fn groups_of(broker: &Broker, queue: Option<&str>) -> Result<Vec<Value>, Failure> {
-    let mut groups = items(&broker.get("/api/v1/consumer-groups").await?);
-    groups.retain(|group| queue.is_none_or(|queue| group["queueName"] == queue));
+    let groups = names::groups(broker, queue).await?;
     if let Some(queue) = queue.filter(|_| groups.is_empty()) {
         // A name that is mistyped must not pass for a queue without lag.
-        broker.get(&format!("/api/v1/resources/queues/{}", escaped(queue))).await?;
+        names::existing_queue(broker, queue).await?;
     }
     Ok(groups)
 }

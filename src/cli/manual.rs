@@ -18,7 +18,9 @@ pub fn descendants<'a>(parent_name: &str, parent: &'a Command) -> Vec<(String, &
 
 /// The arguments that belong to this command alone.
 pub fn own_arguments(command: &Command) -> impl Iterator<Item = &Arg> {
-    command.get_arguments().filter(|arg| !arg.is_global_set() && arg.get_id() != "help")
+    command
+        .get_arguments()
+        .filter(|arg| !arg.is_global_set() && arg.get_id() != "help" && !(arg.is_positional() && arg.is_hide_set()))
 }
 
 /// The usage lines of a command.

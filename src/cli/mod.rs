@@ -1,22 +1,32 @@
 //! The command line: decides between serving and the other commands, most of which call a broker's HTTP API.
 
 mod client;
+mod confirm;
+mod consumer;
 mod contexts;
 mod doctor;
+mod group;
 mod keys;
 mod letters;
 mod listings;
 mod manual;
-mod messages;
+mod names;
 mod output;
+mod psql;
+mod push;
+mod queue;
+mod records;
 mod seek;
+mod tail;
 #[cfg(test)]
 mod tests;
 mod timers;
+mod values;
 
 use std::ffi::OsString;
 use std::process::ExitCode;
 
+use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Args, Command, CommandFactory, Parser, Subcommand};
 
 use crate::app::open_store;
@@ -25,6 +35,41 @@ use output::{Failure, Out};
 
 const AFTER_HELP: &str = "\
 Run regent COMMAND --help for details, or regent --help-all for all broker settings.";
+
+const CONSUME_HELP: &str = "\
+Without --exec, each message is printed and then acknowledged.
+
+The messages of a partition are processed one at a time, in order. A message can be delivered more
+than once, for example after a crash. The command waits while the broker restarts or is overloaded.
+
+SIGINT or SIGTERM stops the command after its running programs have finished. A second signal
+terminates those programs, and their messages are delivered again.
+
+The program gets these environment variables:
+  REGENT_MESSAGE_QUEUE      the queue
+  REGENT_MESSAGE_PARTITION  the partition
+  REGENT_MESSAGE_ID         the transactionId
+  REGENT_MESSAGE_TIME       when the message was stored
+  REGENT_MESSAGE_ATTEMPT    the delivery attempt, from 1
+  REGENT_MESSAGE_HEADERS    the headers, as a JSON object
+
+Examples:
+  regent consume orders --group billing --exec ./charge.py --concurrency 4
+  regent consume orders --group export --idle 2s --json > orders.jsonl";
+
+/// Commands of other brokers' tools, and other likely guesses, with the command that does their job here.
+const SYNONYMS: [(&[&str], &str); 10] = [
+    (&["produce", "publish", "pub", "send", "import"], "push"),
+    (&["subscribe", "sub", "work", "worker"], "consume"),
+    (&["next", "receive", "pull"], "pop"),
+    (&["nack", "nak"], "ack"),
+    (&["peek", "view", "messages"], "tail"),
+    (&["topic", "stream", "create", "configure", "delete"], "queue"),
+    (&["topics", "streams", "list", "ls"], "queues"),
+    (&["consumer", "consumers"], "groups"),
+    (&["start", "run"], "serve"),
+    (&["status", "health"], "doctor"),
+];
 
 #[derive(Debug, Parser)]
 #[command(
@@ -46,7 +91,7 @@ struct Line {
 #[derive(Clone, Debug, Args)]
 #[command(next_help_heading = "Client options")]
 struct How {
-    /// Broker URL [default: the current context, or http://127.0.0.1:6632]
+    /// Broker URL [default: current context, or 127.0.0.1:6632]
     #[arg(long, global = true, env = "REGENT_URL", hide_env_values = true, value_name = "URL")]
     url: Option<String>,
     /// Use this saved connection instead of --url (see regent context)
@@ -67,27 +112,46 @@ struct How {
 enum Task {
     /// Run the broker (the default if no command is given)
     Serve,
-    /// Push messages to a queue, from arguments or standard input
+    /// Push messages to a queue, from arguments, a file or standard input
     #[command(
-        after_help = "Examples:\n  regent push orders '{\"total\": 19.99}' --partition customer-42\n  regent push orders < orders.jsonl"
+        after_help = "Examples:\n  regent push orders '{\"total\": 19.99}' --partition customer-42\n  regent push orders < orders.jsonl\n  regent push orders --file orders.json --each --id-field id\n  regent push orders --file orders.csv --csv --partition-field customer"
     )]
-    Push(messages::Push),
+    Push(Box<push::Push>),
+    /// Receive the next messages of a consumer group
+    #[command(
+        after_help = "Examples:\n  regent pop orders --group billing --wait 30s\n  regent pop orders --group billing --count 10 --ack"
+    )]
+    Pop(consumer::pop::Pop),
+    /// Acknowledge popped messages, or report them as failed
+    #[command(
+        after_help = "Examples:\n  regent pop orders --group billing --json > message.json\n  regent ack --status failed --error 'card declined' < message.json"
+    )]
+    Ack(consumer::ack::Ack),
+    /// Keep receiving messages, and print each one or run a program for it
+    #[command(after_help = CONSUME_HELP)]
+    Consume(consumer::consume::Consume),
     /// Show the newest messages in a queue without consuming them
     #[command(after_help = "Examples:\n  regent tail orders --follow")]
-    Tail(messages::Tail),
+    Tail(tail::Tail),
     /// List queues with their message counts
     Queues(listings::Queues),
-    /// Show, pause, resume or delete a queue
-    Queue(listings::Queue),
+    /// Show, create, configure, pause, resume or delete a queue
+    #[command(
+        after_help = "Examples:\n  regent queue orders --create --set leaseTime=2m --set retryLimit=5\n  regent queue orders --set retentionEnabled=true --set retentionSeconds=7d\n  regent queue orders --delete --dry-run"
+    )]
+    Queue(queue::Queue),
     /// List consumer groups with their lag
     Groups(listings::Groups),
+    /// Show or delete a consumer group
+    #[command(after_help = "Examples:\n  regent group billing --queue orders --delete")]
+    Group(group::Group),
     /// Show consumer lag, worst first
-    #[command(
-        after_help = "Examples:\n  regent lag --max 300 || echo 'a consumer group is more than 5 minutes behind'"
-    )]
+    #[command(after_help = "Examples:\n  regent lag --max 5m || echo 'a consumer group is more than 5 minutes behind'")]
     Lag(listings::Lag),
     /// Move a consumer group's position to replay or skip messages
-    #[command(after_help = "Examples:\n  regent seek billing orders --to 1h --dry-run")]
+    #[command(
+        after_help = "Examples:\n  regent seek billing orders --to 1h --dry-run\n  regent seek billing orders --to '2030-01-31 14:00 Europe/Berlin'"
+    )]
     Seek(seek::Seek),
     /// List, replay or delete dead letters
     #[command(after_help = "Examples:\n  regent dlq replay --queue orders --text timeout")]
@@ -108,6 +172,11 @@ enum Task {
     Doctor,
     /// Update the database schema without starting a broker
     Migrate(Migrate),
+    /// Open psql on the embedded database of a broker on this machine
+    #[command(
+        after_help = "Examples:\n  regent psql -c 'SELECT name FROM queen.queues'\n  sudo regent psql --data-dir /var/lib/regent"
+    )]
+    Psql(psql::Psql),
     /// Manage saved broker connections
     #[command(
         subcommand,
@@ -149,14 +218,30 @@ pub fn run() -> Outcome {
     }
     let line = match Line::try_parse_from(args) {
         Ok(line) => line,
-        Err(error) => {
+        Err(mut error) => {
+            suggest_synonym(&mut error);
             let _ = error.print();
             return Outcome::Exit(ExitCode::from(u8::try_from(error.exit_code()).unwrap_or(2)));
         }
     };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let result = runtime.map_err(Failure::from).and_then(|runtime| runtime.block_on(carry_out(line)));
+    let result = runtime.map_err(Failure::from).and_then(|runtime| {
+        let result = runtime.block_on(carry_out(line));
+        // A thread may still be blocked on standard input or output.
+        runtime.shutdown_background();
+        result
+    });
     Outcome::Exit(result.map_or_else(|failure| output::tell(&failure), |()| ExitCode::SUCCESS))
+}
+
+/// Replaces clap's suggestion for an unknown command, which goes by spelling, if the word is a known synonym.
+fn suggest_synonym(error: &mut clap::Error) {
+    let text = |kind| error.get(kind).map(ToString::to_string).unwrap_or_default();
+    let (typed, usage) = (text(ContextKind::InvalidSubcommand).to_lowercase(), text(ContextKind::Usage));
+    let is_top_level = error.kind() == ErrorKind::InvalidSubcommand && usage.contains("regent [COMMAND]");
+    if let Some((_, command)) = SYNONYMS.iter().find(|(words, _)| is_top_level && words.contains(&typed.as_str())) {
+        error.insert(ContextKind::SuggestedSubcommand, ContextValue::String((*command).to_owned()));
+    }
 }
 
 /// The broker's settings, if `args` ask to serve: with `serve`, with no arguments, or with a flag that is no client option.
@@ -179,23 +264,29 @@ fn serve_settings(args: &[OsString]) -> Option<Vec<OsString>> {
 
 async fn carry_out(line: Line) -> Result<(), Failure> {
     let mut out = Out::new(line.how.json, line.how.yes);
-    let broker = contexts::broker(&line.how)?;
+    // Commands that call no broker must work even if the saved connections are unreadable.
+    let broker = || contexts::broker(&line.how);
     match line.command {
         Task::Serve => {
             Err(Failure::Usage("serve must be the first argument, and it takes no client options.".to_owned()))
         }
-        Task::Push(push) => push.run(&broker, &mut out).await,
-        Task::Tail(tail) => tail.run(&broker, &mut out).await,
-        Task::Queues(queues) => queues.run(&broker, &mut out).await,
-        Task::Queue(queue) => queue.run(&broker, &mut out).await,
-        Task::Groups(groups) => groups.run(&broker, &mut out).await,
-        Task::Lag(lag) => lag.run(&broker, &mut out).await,
-        Task::Seek(seek) => seek.run(&broker, &mut out).await,
-        Task::Dlq(letters) => letters.run(&broker, &mut out).await,
-        Task::Kv(keys) => keys.run(&broker, &mut out).await,
-        Task::Timers(timers) => timers.run(&broker, &mut out).await,
-        Task::Doctor => doctor::run(&broker, &mut out).await,
+        Task::Push(push) => push.run(&broker()?, &mut out).await,
+        Task::Pop(pop) => pop.run(&broker()?, &mut out).await,
+        Task::Ack(ack) => ack.run(&broker()?, &mut out).await,
+        Task::Consume(consume) => consume.run(&broker()?, &mut out).await,
+        Task::Tail(tail) => tail.run(&broker()?, &mut out).await,
+        Task::Queues(queues) => queues.run(&broker()?, &mut out).await,
+        Task::Queue(queue) => queue.run(&broker()?, &mut out).await,
+        Task::Groups(groups) => groups.run(&broker()?, &mut out).await,
+        Task::Group(group) => group.run(&broker()?, &mut out).await,
+        Task::Lag(lag) => lag.run(&broker()?, &mut out).await,
+        Task::Seek(seek) => seek.run(&broker()?, &mut out).await,
+        Task::Dlq(letters) => letters.run(&broker()?, &mut out).await,
+        Task::Kv(keys) => keys.run(&broker()?, &mut out).await,
+        Task::Timers(timers) => timers.run(&broker()?, &mut out).await,
+        Task::Doctor => doctor::run(&broker()?, &mut out).await,
         Task::Migrate(migrate) => migrate.run(&mut out).await,
+        Task::Psql(psql) => psql.run(),
         Task::Context(act) => act.run(&line.how, &mut out),
         Task::Completions { shell } => {
             let mut script = Vec::new();

@@ -1,17 +1,21 @@
-//! What is printed, asked and answered.
+//! Output: results, tables, notes, progress and failures.
 
-use std::fmt::Write as _;
-use std::io::{self, BufRead, ErrorKind, IsTerminal, Write};
+use std::fmt::{self, Write as _};
+use std::io::{self, ErrorKind, IsTerminal, Write};
 use std::process::ExitCode;
+use std::time::Duration;
 
+use hyper::StatusCode;
 use serde_json::Value;
 use serde_json::value::RawValue;
 
 /// Why a command did not do its work.
 #[derive(Debug)]
 pub enum Failure {
-    /// The broker refused, or could not.
+    /// The command could not be carried out.
     Failed(String),
+    /// The broker responded with an error status.
+    Refused { text: String, status: StatusCode, retry_after: Option<Duration> },
     /// The command line makes no sense.
     Usage(String),
     /// Nobody answers there.
@@ -37,20 +41,66 @@ pub const EXIT_CODES: [(u8, &str); 5] = [
     ),
 ];
 
-/// Says why, and answers the exit code.
-pub fn tell(failure: &Failure) -> ExitCode {
-    let (text, code) = match failure {
-        Failure::Failed(text) => (text.as_str(), 1),
-        Failure::Usage(text) => (text.as_str(), 2),
-        Failure::Unreachable(text) => (text.as_str(), 3),
-        Failure::NotWell => ("", 4),
-        Failure::Closed => ("", 0),
-    };
-    // A refusal may quote what others wrote.
-    for line in text.trim_end().lines() {
-        let _ = writeln!(io::stderr(), "regent: {}", shown(line));
+impl Failure {
+    /// The HTTP status, if the broker responded with an error.
+    pub fn status(&self) -> Option<StatusCode> {
+        if let Failure::Refused { status, .. } = self { Some(*status) } else { None }
     }
-    ExitCode::from(code)
+
+    pub fn is_not_found(&self) -> bool {
+        self.status() == Some(StatusCode::NOT_FOUND)
+    }
+
+    /// Whether the same request can succeed later: the broker is overloaded, restarting or without its database.
+    pub fn is_transient(&self) -> bool {
+        let is_temporary = |status: StatusCode| status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS;
+        matches!(self, Failure::Unreachable(_)) || self.status().is_some_and(is_temporary)
+    }
+
+    /// Adds a sentence to the message.
+    pub fn and(mut self, sentence: &str) -> Failure {
+        if let Failure::Failed(text)
+        | Failure::Refused { text, .. }
+        | Failure::Usage(text)
+        | Failure::Unreachable(text) = &mut self
+        {
+            let separator = if text.ends_with(['.', '?']) { " " } else { ". " };
+            text.extend([separator, sentence]);
+        }
+        self
+    }
+}
+
+impl fmt::Display for Failure {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Failure::Failed(text)
+            | Failure::Refused { text, .. }
+            | Failure::Usage(text)
+            | Failure::Unreachable(text) => f.write_str(text),
+            Failure::NotWell | Failure::Closed => Ok(()),
+        }
+    }
+}
+
+/// Prints the failure, and returns its exit code.
+pub fn tell(failure: &Failure) -> ExitCode {
+    note(&failure.to_string());
+    ExitCode::from(match failure {
+        Failure::Closed => 0,
+        Failure::Failed(_) | Failure::Refused { .. } => 1,
+        Failure::Usage(_) => 2,
+        Failure::Unreachable(_) => 3,
+        Failure::NotWell => 4,
+    })
+}
+
+/// Prints a remark on standard error, where it does not mix with the result. Control characters are escaped.
+pub fn note(text: &str) {
+    for line in text.trim_end().lines() {
+        // One write per line, so that the line is not interleaved with the output of another process.
+        let _ = io::stderr().write_all(format!("regent: {}\n", shown(line)).as_bytes());
+    }
 }
 
 impl From<io::Error> for Failure {
@@ -66,12 +116,13 @@ pub struct Out {
     pub is_json: bool,
     /// Whether the reader has left. The work goes on, and its exit code holds.
     pub is_closed: bool,
-    is_sure: bool,
+    /// Whether `--yes` was given.
+    pub is_confirmed: bool,
 }
 
 impl Out {
-    pub fn new(is_json: bool, is_sure: bool) -> Out {
-        Out { is_json, is_closed: false, is_sure }
+    pub fn new(is_json: bool, is_confirmed: bool) -> Out {
+        Out { is_json, is_closed: false, is_confirmed }
     }
 
     /// Prints a text as it is.
@@ -113,24 +164,6 @@ impl Out {
         if io::stderr().is_terminal() {
             let _ = write!(io::stderr(), "\r\x1b[K{}", shown(text));
         }
-    }
-
-    /// Asks before something is lost.
-    pub fn ask(&self, question: &str) -> Result<(), Failure> {
-        if self.is_sure {
-            return Ok(());
-        }
-        let question = shown(question);
-        if !io::stdin().is_terminal() {
-            return Err(Failure::Usage(format!("{question} Standard input is not a terminal; pass --yes to confirm.")));
-        }
-        write!(io::stderr(), "{question} [y/N] ")?;
-        let mut answer = String::new();
-        io::stdin().lock().read_line(&mut answer)?;
-        if ["y", "yes"].contains(&answer.trim().to_lowercase().as_str()) {
-            return Ok(());
-        }
-        Err(Failure::Failed("Nothing was changed.".to_owned()))
     }
 }
 
@@ -175,7 +208,28 @@ pub fn shell_word(text: &str) -> String {
         return format!("$'{}'", text.bytes().map(|byte| format!("\\x{byte:02x}")).collect::<Vec<_>>().concat());
     }
     let is_plain = text.chars().all(|c| c.is_alphanumeric() || "_-./:@+,".contains(c));
-    if is_plain { text.to_owned() } else { format!("'{}'", text.replace('\'', r"'\''")) }
+    if is_plain && !text.is_empty() { text.to_owned() } else { format!("'{}'", text.replace('\'', r"'\''")) }
+}
+
+/// A message as `regent tail` and `regent pop` show it to people. `fields` has everything but the payload.
+pub fn message_line(fields: &Value, payload: &RawValue) -> String {
+    let text = |key: &str| fields[key].as_str().unwrap_or("–");
+    let headers = fields.get("headers").map(|headers| format!("  headers: {}", json_line(&headers.to_string())));
+    let content = json_line(payload.get()) + &headers.unwrap_or_default();
+    // The time is cut after its milliseconds.
+    format!("{:.23}  {}  {}  {content}", text("ts"), text("partition"), text("transactionId"))
+}
+
+/// A progress bar.
+pub fn bar(done: u64, total: u64) -> String {
+    const WIDTH: usize = 30;
+    let filled = done.min(total).saturating_mul(WIDTH as u64) / total.max(1);
+    format!("[{:WIDTH$}]", "#".repeat(filled as usize))
+}
+
+/// `1 message`, or `2,000 messages`.
+pub fn counted(number: u64, noun: &str) -> String {
+    format!("{} {noun}{}", count(&number.into()), if number == 1 { "" } else { "s" })
 }
 
 /// `146,880`.

@@ -1,11 +1,18 @@
-//! `regent seek`, and instants on a command line.
+//! `regent seek`.
 
-use chrono::{DateTime, SecondsFormat, SubsecRound, TimeDelta, Utc};
+use chrono::{DateTime, Datelike, Utc};
 use clap::Args;
 use serde_json::{Value, json};
 
 use super::client::{Broker, escaped};
-use super::output::{Failure, Out, count};
+use super::confirm::{Confirm, DryRun, ask};
+use super::names;
+use super::output::{Failure, Out, count, note};
+use super::values::{Position, instant, timestamp};
+use crate::input::unquoted;
+
+/// Numbers that would be earlier Unix times, such as 999999999 and 1000000000, are usually meant as a very large offset.
+const UNIX_YEAR_MIN: i32 = 2002;
 
 #[derive(Debug, Args)]
 pub struct Seek {
@@ -14,59 +21,34 @@ pub struct Seek {
     /// Queue in which to move the consumer group
     queue: String,
     /// Where the consumer group should continue reading: "start", "end", the offset of the next message to deliver, an
-    /// age such as 15m or 2d, or a timestamp such as 2030-01-31T14:00:00Z
+    /// age such as 15m or 2d, or a time such as "2030-01-31 14:00". A number is an offset, unless it is a Unix time in
+    /// the past and no partition has reached that offset. Write @1798232400 to always mean a Unix time
     #[arg(long, value_name = "POSITION")]
     to: String,
     /// Move the consumer group's position in this partition only, instead of in all partitions
-    #[arg(long, value_name = "NAME")]
+    #[arg(long, short, value_name = "NAME")]
     partition: Option<String>,
-    /// Show how many messages would be replayed or skipped, without changing anything
-    #[arg(long)]
-    dry_run: bool,
-}
-
-/// A length of time: `90s`, `15m`, `1h`, `2d`.
-pub fn length(text: &str) -> Result<TimeDelta, &'static str> {
-    let of = |(unit, seconds): (char, i64)| Some(i64::from(text.strip_suffix(unit)?.parse::<u32>().ok()?) * seconds);
-    let seconds = [('s', 1), ('m', 60), ('h', 3_600), ('d', 86_400)].into_iter().find_map(of);
-    seconds.and_then(TimeDelta::try_seconds).ok_or("expected a duration such as 90s, 15m, 1h or 2d")
-}
-
-/// `15m` ago, or an instant.
-pub fn instant(text: &str) -> Result<String, Failure> {
-    let at = match length(text) {
-        Ok(ago) => Utc::now().trunc_subsecs(3).checked_sub_signed(ago),
-        Err(_) => DateTime::parse_from_rfc3339(text).ok().map(|at| at.to_utc()),
-    };
-    let at = at.ok_or_else(|| unreadable(text))?;
-    // A timestamp that was typed with more than milliseconds keeps its digits.
-    let digits = if at == at.trunc_subsecs(3) { SecondsFormat::Millis } else { SecondsFormat::AutoSi };
-    Ok(at.to_rfc3339_opts(digits, true))
-}
-
-fn unreadable(text: &str) -> Failure {
-    Failure::Usage(format!(
-        "{text:?} is not a valid time; use an age such as 15m or 2d, or a timestamp such as 2030-01-31T14:00:00Z"
-    ))
+    #[command(flatten)]
+    dry_run: DryRun,
 }
 
 impl Seek {
     pub async fn run(self, broker: &Broker, out: &mut Out) -> Result<(), Failure> {
-        let mut body = match self.to.as_str() {
-            "start" => json!({"timestamp": "1970-01-01T00:00:00Z"}),
-            "end" => json!({"toEnd": true}),
-            place => match place.parse::<u64>() {
-                Ok(offset) => json!({ "offset": offset }),
-                Err(_) => json!({"timestamp": instant(place)?}),
-            },
-        };
+        let mut body = self.destination(broker, out).await?;
         let mut path = format!("/api/v1/consumer-groups/{}/queues/{}", escaped(&self.group), escaped(&self.queue));
         if let Some(partition) = &self.partition {
             path.push_str(&format!("/partitions/{}", escaped(partition)));
         }
         path.push_str("/seek");
         body["dryRun"] = true.into();
-        let plan = broker.post(&path, &body).await?;
+        let mut plan = match broker.post(&path, &body).await {
+            Err(failure) if failure.is_not_found() => {
+                return Err(names::missing_queue(broker, &self.queue).await.map_or(failure, Failure::Failed));
+            }
+            plan => plan?,
+        };
+        let new_group = names::new_group(broker, &self.group, &self.queue).await;
+        new_group.iter().for_each(|text| note(text));
         let told = |key: &str| count(&plan[key]);
         let text = format!(
             "Partitions affected: {}. Messages to redeliver: {}. Unread messages to skip: {}. Leases to release: {}.",
@@ -80,29 +62,58 @@ impl Seek {
         } else {
             text
         };
-        if self.dry_run {
+        if self.dry_run.is_set {
+            plan["createsGroup"] = new_group.is_some().into();
             return out.answer(&plan, |out| out.line(text));
         }
-        out.ask(&format!("{text} Move consumer group {} in queue {}?", self.group, self.queue))?;
+        let verb = if new_group.is_some() { "Create" } else { "Move" };
+        ask(out, Confirm::Always, &format!("{text} {verb} consumer group {} in queue {}?", self.group, self.queue))?;
         body["dryRun"] = Value::Null;
-        let answer = broker.post(&path, &body).await?;
+        let mut answer = broker.post(&path, &body).await?;
+        answer["createsGroup"] = new_group.is_some().into();
         out.answer(&answer, |out| out.line(format!("{text} Done.")))
     }
-}
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn instants_are_read_as_people_write_them() {
-        assert!(instant("2026-12-17T14:32:00+01:00").is_ok_and(|at| at == "2026-12-17T13:32:00.000Z"));
-        assert!(instant("2026-12-17T14:32:00.123456Z").is_ok_and(|at| at == "2026-12-17T14:32:00.123456Z"));
-        for good in ["90s", "15m", "1h", "2d"] {
-            assert!(instant(good).is_ok(), "{good}");
+    /// The fields of the request that say where to move.
+    async fn destination(&self, broker: &Broker, out: &Out) -> Result<Value, Failure> {
+        let at = match (Position::named(&self.to), unquoted(&self.to).parse::<u64>()) {
+            (Some(Position::Start), _) => return Ok(json!({"timestamp": timestamp(DateTime::UNIX_EPOCH)})),
+            (Some(Position::End), _) => return Ok(json!({"toEnd": true})),
+            (None, Err(_)) => instant(&self.to)?,
+            (None, Ok(offset)) => {
+                match instant(&self.to).ok().filter(|at| at.year() >= UNIX_YEAR_MIN && *at <= Utc::now()) {
+                    Some(at) if !self.has_reached(broker, offset).await? => {
+                        note(&format!("No partition has reached offset {offset}, so the number is read as a time."));
+                        at
+                    }
+                    _ => return Ok(json!({ "offset": offset })),
+                }
+            }
+        };
+        if !out.is_json {
+            note(&format!("The position is the first message at or after {}.", timestamp(at)));
         }
-        for bad in ["", "h", "1w", "-1h", "yesterday", "ü"] {
-            assert!(matches!(instant(bad), Err(Failure::Usage(_))), "{bad}");
+        Ok(json!({"timestamp": timestamp(at)}))
+    }
+
+    /// Whether `offset` is a possible position in one of the partitions that the seek covers.
+    async fn has_reached(&self, broker: &Broker, offset: u64) -> Result<bool, Failure> {
+        let reaches = |partition: &Value| {
+            self.partition.as_deref().is_none_or(|name| partition["name"] == name)
+                && partition["lastOffset"].as_u64().is_some_and(|last| last + 1 >= offset)
+        };
+        let mut after = Value::Null;
+        loop {
+            let request = json!({"entries": [{"queue": self.queue, "after": after}]});
+            let response = broker.post("/api/v1/partitions/changed", &request).await?;
+            let page = &response["entries"][0];
+            if page["partitions"].as_array().is_some_and(|partitions| partitions.iter().any(reaches)) {
+                return Ok(true);
+            }
+            after = page["next"].clone();
+            if after.is_null() {
+                return Ok(false);
+            }
         }
     }
 }

@@ -24,8 +24,18 @@ the saved connection selected with `regent context use`. If none is set, it conn
 `regent context` saves connections and their tokens in `$XDG_CONFIG_HOME/regent/contexts.json`, which is
 `~/.config/regent/contexts.json` by default. Only your user can read the file.
 
-Commands that delete or overwrite data ask for confirmation. In a script, pass `--yes` to confirm, and use `--json` to get
-output that a program can parse.
+Every command that deletes, overwrites or replays data accepts `--dry-run`, and asks for confirmation on a terminal. In a
+script, pass `--yes` to confirm. Without a terminal and without `--yes`, such a command exits with code 2. The exceptions
+run without confirmation: `dlq replay` with a filter, changes to a queue's options or history, and `context`.
+
+Results go to standard output, and `--json` prints them in a form that a program can parse. Notes, progress and errors go
+to standard error.
+
+A time can be a date (`2030-01-31`), a timestamp (`2030-01-31 14:00`, `2030-01-31T14:00:00+01:00`), a Unix time
+(`@1896098400`) or an age (`1h30m`). A time without a zone is in UTC, like the times that the commands print. A duration is
+written like `500ms`, `90s`, `1h30m` or `2d`.
+
+Files and standard input can be in UTF-8 or UTF-16, with or without a byte order mark, and with LF, CRLF or CR line ends.
 
 The commands send and print JSON data without rounding its numbers or reordering its fields. They print control
 characters as escape sequences, so that stored data cannot affect your terminal.

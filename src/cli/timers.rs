@@ -1,19 +1,22 @@
 //! `regent timers`: pending timers. One that is not pending ends with code 1.
 
+use std::time::Duration;
+
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use chrono::TimeDelta;
 use clap::{ArgGroup, Args, Subcommand};
 use hyper::Method;
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
 
 use super::client::{Broker, escaped, query};
+use super::confirm::{Confirm, DryRun};
 use super::keys::{Range, json_of, print_page, text_of};
-use super::messages::header;
 use super::output::{Failure, Out, count, json_line};
-use super::seek::length;
+use super::values::{duration, header, milliseconds, seconds};
 use crate::broker::timers::repeat::Repeat;
+
+const NOT_PENDING: &str = "No such timer is pending. It may have fired or been cancelled already.";
 
 #[derive(Debug, Subcommand)]
 pub enum Timers {
@@ -30,7 +33,12 @@ pub enum Timers {
     /// exists
     Set(Box<Set>),
     /// Cancel a pending timer, after asking for confirmation
-    Cancel(Name),
+    Cancel {
+        #[command(flatten)]
+        name: Name,
+        #[command(flatten)]
+        dry_run: DryRun,
+    },
 }
 
 #[derive(Debug, Args)]
@@ -51,11 +59,11 @@ pub struct Set {
     payload: Box<RawValue>,
     /// Send the message after this delay, such as 90s, 15m, 1h or 2d. For a repeating timer, this is the delay before
     /// the first message
-    #[arg(long = "in", value_name = "TIME", value_parser = length)]
-    delay: Option<TimeDelta>,
+    #[arg(long = "in", value_name = "TIME", value_parser = duration)]
+    delay: Option<Duration>,
     /// Repeat at this interval, such as 90s, 15m, 1h or 2d
-    #[arg(long, value_name = "TIME", value_parser = length, group = "repeat")]
-    every: Option<TimeDelta>,
+    #[arg(long, value_name = "TIME", value_parser = seconds, group = "repeat")]
+    every: Option<u64>,
     /// Repeat on a cron schedule with five fields: minute, hour, day of month, month and day of week
     #[arg(long, value_name = "EXPRESSION", group = "repeat")]
     cron: Option<String>,
@@ -76,6 +84,8 @@ pub struct Set {
     /// Header of the message, such as type=reminder. Repeat the flag to set several headers
     #[arg(long = "header", short = 'H', value_name = "NAME=VALUE", value_parser = header)]
     headers: Vec<(String, String)>,
+    #[command(flatten)]
+    dry_run: DryRun,
 }
 
 impl Name {
@@ -83,13 +93,16 @@ impl Name {
         format!("/api/v1/timers/{}/{}", escaped(&self.queue), escaped(&self.key))
     }
 
-    /// Asks before a pending one is lost.
-    async fn give_up(&self, broker: &Broker, out: &Out, verb: &str) -> Result<(), Failure> {
-        let timer = broker.get(&self.path()).await?;
-        let ask = |due| {
-            out.ask(&format!("{verb} timer {}, which is due at {due} (schedule: {})?", self.key, schedule(&timer)))
+    /// Asks before `timer` is lost, if it is pending.
+    fn allows(&self, dry_run: DryRun, out: &mut Out, verb: &str, timer: &Value) -> Result<bool, Failure> {
+        let (key, due) = (&self.key, timer["deliverAt"].as_str());
+        let (confirm, action) = match due {
+            Some(due) => {
+                (Confirm::Always, format!("{verb} timer {key}, which is due at {due} (schedule: {})", schedule(timer)))
+            }
+            None => (Confirm::Never, format!("create timer {key}")),
         };
-        timer["deliverAt"].as_str().map_or(Ok(()), ask)
+        dry_run.allows(out, confirm, &action, json!({"timerKey": key, "found": due.is_some()}))
     }
 }
 
@@ -121,23 +134,30 @@ impl Timers {
             Timers::Show(name) => broker.get(&name.path()).await?,
             Timers::Set(set) => {
                 let operation = set.operation()?;
-                set.name.give_up(broker, out, "Replace").await?;
+                let timer = broker.get(&set.name.path()).await?;
+                if !set.name.allows(set.dry_run, out, "replace", &timer)? {
+                    return Ok(());
+                }
                 broker.post("/api/v1/timers", &json!([operation])).await?["results"][0].clone()
             }
-            Timers::Cancel(name) => {
-                name.give_up(broker, out, "Cancel").await?;
+            Timers::Cancel { name, dry_run } => {
+                let timer = broker.get(&name.path()).await?;
+                if timer["found"] != true && dry_run.is_set {
+                    return Err(Failure::Failed(NOT_PENDING.to_owned()));
+                }
+                if !name.allows(*dry_run, out, "cancel", &timer)? {
+                    return Ok(());
+                }
                 broker.delete(&name.path()).await?
             }
         };
         if told["found"] != true && told["ok"] != true {
             out.answer(&told, |_| Ok(()))?;
-            return Err(Failure::Failed(
-                "No such timer is pending. It may have fired or been cancelled already.".to_owned(),
-            ));
+            return Err(Failure::Failed(NOT_PENDING.to_owned()));
         }
         out.answer(&told, |out| match self {
             Timers::Set(_) => out.line(format!("Due at {}.", text_of(&told["deliverAt"]))),
-            Timers::Cancel(_) => out.line("Cancelled."),
+            Timers::Cancel { .. } => out.line("Cancelled."),
             _ => show(out, &told),
         })
     }
@@ -149,12 +169,11 @@ impl Set {
         let mut operation = json!({"op": "schedule", "queue": self.name.queue, "timerKey": self.name.key, "txn": id,
                                    "partition": self.partition, "payload": STANDARD.encode(self.payload.get())});
         if let Some(delay) = self.delay {
-            operation["delayMs"] = json!(delay.num_milliseconds());
+            operation["delayMs"] = json!(milliseconds(delay));
         }
         if self.every.is_some() || self.cron.is_some() {
-            let seconds = self.every.map(|every| every.num_seconds());
             operation["repeat"] =
-                json!({"everySeconds": seconds, "cron": self.cron, "timeZone": self.zone, "missed": self.missed});
+                json!({"everySeconds": self.every, "cron": self.cron, "timeZone": self.zone, "missed": self.missed});
         }
         for (name, value) in &self.headers {
             if !std::mem::replace(&mut operation["headers"][name], json!(value)).is_null() {

@@ -105,37 +105,41 @@ async fn what_is_pushed_is_listed_and_shown() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn keys_and_timers_are_set_listed_and_lost_only_after_a_question() {
     let broker = TestBroker::start().await;
-    script(&broker, &[
-        (2, "kv put n a/1 7", "--ttl"),
-        (0, "kv put n a/1 7 --ttl 1h", "Written"),
-        (2, "kv put n a/1 8 --forever", "which holds 7"),
-        (1, "kv put n a/1 8 --forever --expect 0", "the key has version"),
-        (0, "kv incr n a/1 -2 --forever", "5\n"),
-        (0, "kv put n b {} --forever", "Written"),
-        (0, "kv list", "n             2"),
-        (0, "kv list n -n 1", "--after a/1"),
-        (2, "kv delete n a/1", "--yes"),
-        (0, "kv delete n a/1 --dry-run --yes", "Would delete key a/1, which holds 5"),
-        (0, "kv put n a/1 9 --ttl 1h30m --dry-run", "Would replace key a/1"),
-        (1, "kv put n a/1 9 --forever --expect 0 --dry-run", "the key has version"),
-        (0, "kv put n c 9 --forever --expect 0 --dry-run", "Would create key c"),
-        (1, "kv delete n c --dry-run", "no such key"),
-        (0, "kv get n a/1 --json", r#""value":5"#),
-        (0, "kv delete n a/1 --yes", "Deleted"),
-        (1, "kv get n a/1", "no such key"),
-        (1, "kv get N a", "the namespace must match"),
-        (2, "timers set q a/1 [7]", "--in"),
-        (0, "timers set q a/1 [7] --every 1h", "Due at"),
-        (2, "timers set q a/1 [8] --in 1h", "--yes"),
-        (0, "timers set q b 1 --in 1h --cron @daily --zone Asia/Tokyo", "Due at"),
-        (0, "timers list q --prefix b -n 1", "@daily (Asia/Tokyo)"),
-        (2, "timers cancel q a/1", "every 3600 s"),
-        (0, "timers cancel q a/1 --dry-run", "Would cancel timer a/1"),
-        (0, "timers set q a/1 [8] --in 500ms --dry-run", "Would replace timer a/1"),
-        (0, "timers show q a/1", "[7]"),
-        (0, "timers cancel q a/1 --yes", "Cancelled"),
-        (1, "timers cancel q a/1", "No such timer"),
-    ]).await;
+    script(
+        &broker,
+        &[
+            (2, "kv put n a/1 7", "--ttl"),
+            (0, "kv put n a/1 7 --ttl 1h", "Written"),
+            (2, "kv put n a/1 8 --forever", "which holds 7"),
+            (1, "kv put n a/1 8 --forever --expect 0", "the key has version"),
+            (0, "kv incr n a/1 -2 --forever", "5\n"),
+            (0, "kv put n b {} --forever", "Written"),
+            (0, "kv list", "n             2"),
+            (0, "kv list n -n 1", "--after a/1"),
+            (2, "kv delete n a/1", "--yes"),
+            (0, "kv delete n a/1 --dry-run --yes", "Would delete key a/1, which holds 5"),
+            (0, "kv put n a/1 9 --ttl 1h30m --dry-run", "Would replace key a/1"),
+            (1, "kv put n a/1 9 --forever --expect 0 --dry-run", "the key has version"),
+            (0, "kv put n c 9 --forever --expect 0 --dry-run", "Would create key c"),
+            (1, "kv delete n c --dry-run", "no such key"),
+            (0, "kv get n a/1 --json", r#""value":5"#),
+            (0, "kv delete n a/1 --yes", "Deleted"),
+            (1, "kv get n a/1", "no such key"),
+            (1, "kv get N a", "the namespace must match"),
+            (2, "timers set q a/1 [7]", "--in"),
+            (0, "timers set q a/1 [7] --every 1h", "Due at"),
+            (2, "timers set q a/1 [8] --in 1h", "--yes"),
+            (0, "timers set q b 1 --in 1h --cron @daily --zone Asia/Tokyo", "Due at"),
+            (0, "timers list q --prefix b -n 1", "@daily (Asia/Tokyo)"),
+            (2, "timers cancel q a/1", "every 3600 s"),
+            (0, "timers cancel q a/1 --dry-run", "Would cancel timer a/1"),
+            (0, "timers set q a/1 [8] --in 500ms --dry-run", "Would replace timer a/1"),
+            (0, "timers show q a/1", "[7]"),
+            (0, "timers cancel q a/1 --yes", "Cancelled"),
+            (1, "timers cancel q a/1", "No such timer"),
+        ],
+    )
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -204,12 +208,20 @@ async fn dead_letters_are_replayed_by_their_words() {
         broker.ack_one("g", item).await;
     }
     assert!(says(&broker, 0, &["dlq"]).await.contains("timeout <n>"));
-    script(&broker, &[
-        (0, "dlq replay --dry-run", "Would replay every dead letter of every queue (2)"),
-        (0, "dlq delete --text broken --since 2020-01-01 --dry-run --yes", "Would permanently delete all matching dead letters (1)"),
-        (0, "dlq jobs", "No replay or delete jobs"),
-        (0, "dlq replay --text timeout", "1 of 1 replayed"),
-    ]).await;
+    script(
+        &broker,
+        &[
+            (0, "dlq replay --dry-run", "Would replay every dead letter of every queue (2)"),
+            (
+                0,
+                "dlq delete --text broken --since 2020-01-01 --dry-run --yes",
+                "Would permanently delete all matching dead letters (1)",
+            ),
+            (0, "dlq jobs", "No replay or delete jobs"),
+            (0, "dlq replay --text timeout", "1 of 1 replayed"),
+        ],
+    )
+    .await;
     assert!(says(&broker, 0, &["dlq", "jobs"]).await.contains("done"));
     says(&broker, 2, &["dlq", "delete"]).await;
     says(&broker, 2, &["dlq", "replay"]).await;

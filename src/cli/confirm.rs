@@ -1,0 +1,67 @@
+//! The two safeguards of commands that delete, overwrite or replay: `--dry-run`, and a confirmation prompt.
+
+use std::io::{self, BufRead, IsTerminal, Write};
+
+use clap::Args;
+use serde_json::{Value, json};
+
+use super::output::{Failure, Out, shown};
+
+#[derive(Clone, Copy, Debug, Default, Args)]
+pub struct DryRun {
+    /// Show what the command would do, without changing anything
+    #[arg(long = "dry-run", id = "dry_run")]
+    pub is_set: bool,
+}
+
+/// When a change needs the user's confirmation.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Confirm {
+    /// On a terminal the command asks. A script must pass `--yes`.
+    Always,
+    /// On a terminal the command asks. A script runs without a question.
+    OnTerminal,
+    /// Nothing is lost by this change.
+    Never,
+}
+
+impl DryRun {
+    /// Returns whether the command may go on with `action`, a phrase such as "delete queue orders".
+    ///
+    /// A dry run prints the action, or in JSON the object `facts` with the action added, and returns `false`.
+    pub fn allows(self, out: &mut Out, confirm: Confirm, action: &str, mut facts: Value) -> Result<bool, Failure> {
+        if self.is_set {
+            (facts["dryRun"], facts["action"]) = (json!(true), json!(action));
+            out.answer(&facts, |out| out.line(format!("Would {action}. Nothing was changed.")))?;
+            return Ok(false);
+        }
+        let (first, rest) = action.split_at_checked(1).unwrap_or_default();
+        ask(out, confirm, &format!("{}{rest}?", first.to_uppercase()))?;
+        Ok(true)
+    }
+}
+
+/// Fails unless the user agrees, has passed `--yes`, or does not need to be asked.
+pub fn ask(out: &Out, confirm: Confirm, question: &str) -> Result<(), Failure> {
+    let is_interactive = io::stdin().is_terminal();
+    let is_needed = match confirm {
+        Confirm::Always => true,
+        // A script that redirects standard error would wait at a prompt that is not visible.
+        Confirm::OnTerminal => is_interactive && io::stderr().is_terminal(),
+        Confirm::Never => false,
+    };
+    if out.is_confirmed || !is_needed {
+        return Ok(());
+    }
+    let question = shown(question);
+    if !is_interactive {
+        return Err(Failure::Usage(format!("{question} Standard input is not a terminal; pass --yes to confirm.")));
+    }
+    write!(io::stderr(), "{question} [y/N] ")?;
+    let mut reply = String::new();
+    io::stdin().lock().read_line(&mut reply)?;
+    if ["y", "yes"].contains(&reply.trim().to_lowercase().as_str()) {
+        return Ok(());
+    }
+    Err(Failure::Failed("Nothing was changed.".to_owned()))
+}

@@ -1,0 +1,83 @@
+//! `regent ack`: reports the outcome of messages that `regent pop` has received.
+
+use std::io::{self, IsTerminal};
+use std::time::Duration;
+
+use clap::Args;
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use super::receipt::Receipt;
+use super::{Outcome, rejection};
+use crate::cli::client::Broker;
+use crate::cli::output::{Failure, Out, counted};
+use crate::cli::records::{self, Format};
+use crate::cli::values::duration;
+
+/// The most messages that one command acknowledges. They are kept in memory and sent together.
+const RECEIPTS_MAX: usize = 100_000;
+
+#[derive(Debug, Args)]
+pub struct Ack {
+    /// Receipts that regent pop has printed. Without any, the command reads the output of regent pop --json from
+    /// standard input. Acknowledging a message also completes the earlier messages of its partition
+    #[arg(value_name = "RECEIPTS")]
+    receipts: Vec<Receipt>,
+    /// The outcome. "failed" redelivers the message until the queue's retryLimit makes it a dead letter. "retry"
+    /// redelivers it without counting a failure. "dlq" makes it a dead letter immediately [default: completed]
+    #[arg(long, short, value_parser = ["completed", "failed", "retry", "dlq"])]
+    status: Option<String>,
+    /// Why processing failed. The text is saved if the message becomes a dead letter. Requires --status
+    #[arg(long, value_name = "TEXT", requires = "status")]
+    error: Option<String>,
+    /// With "failed" or "retry", deliver the message again after this delay, such as 30s
+    #[arg(long, value_name = "TIME", value_parser = duration, requires = "status")]
+    delay: Option<Duration>,
+}
+
+impl Ack {
+    pub async fn run(self, broker: &Broker, out: &mut Out) -> Result<(), Failure> {
+        let receipts = if self.receipts.is_empty() { read_receipts()? } else { self.receipts };
+        let status = self.status.unwrap_or_else(|| "completed".to_owned());
+        let outcome = Outcome { status, error: self.error, delay: self.delay };
+        let mut results = Vec::new();
+        for of_one_group in receipts.chunk_by(|a, b| a.consumer_group == b.consumer_group) {
+            results.extend(outcome.report(broker, of_one_group).await?);
+        }
+        let with = |key: &str| results.iter().filter(|result: &&Value| result[key] == true).count() as u64;
+        out.answer(&json!({ "results": results }), |out| {
+            let mut text = format!("{} acknowledged as {}", counted(with("success"), "message"), outcome.status);
+            if with("dlq") > 0 {
+                text.push_str(&format!(", {} created", counted(with("dlq"), "dead letter")));
+            }
+            out.line(text)
+        })?;
+        rejection(&results).map_or(Ok(()), |why| Err(Failure::Failed(why)))
+    }
+}
+
+/// Reads messages from standard input: as `regent pop --json` prints them, or as the pop route returns them.
+fn read_receipts() -> Result<Vec<Receipt>, Failure> {
+    #[derive(Deserialize)]
+    struct Response {
+        messages: Vec<Receipt>,
+    }
+    let usage = "Pass the receipts that regent pop has printed, or pipe regent pop --json into this command.";
+    if io::stdin().is_terminal() {
+        return Err(Failure::Usage(usage.to_owned()));
+    }
+    let mut records = records::read(Box::new(io::stdin()), &Format::Json);
+    let mut receipts = Vec::new();
+    while let Some(record) = records.next_record().map_err(|bad| Failure::Usage(format!("{bad}\n{usage}")))? {
+        match serde_json::from_str(&record.json) {
+            Ok(Response { messages }) => receipts.extend(messages),
+            Err(_) => receipts.push(serde_json::from_str(&record.json).map_err(|_| {
+                Failure::Usage(format!("line {}: this is not a message from a pop.\n{usage}", record.line))
+            })?),
+        }
+        if receipts.len() > RECEIPTS_MAX {
+            return Err(Failure::Usage(format!("One command can acknowledge at most {RECEIPTS_MAX} messages.")));
+        }
+    }
+    Ok(receipts)
+}

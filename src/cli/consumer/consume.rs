@@ -1,0 +1,313 @@
+//! `regent consume`: receives messages until it is stopped, and prints each one or passes it to a program.
+//!
+//! Each worker holds one lease at a time, and acknowledges its messages before it pops again. The broker leases a
+//! partition to one worker at a time, so the messages of a partition are processed in order.
+
+use std::cell::Cell;
+use std::time::Duration;
+
+use clap::Args;
+use futures_util::future::join_all;
+use serde_json::{Value, json};
+use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio_util::sync::CancellationToken;
+
+use super::program::{Ended, Program};
+use super::{Message, Outcome, Subscription, receive, rejection};
+use crate::cli::client::{Backoff, Broker, escaped};
+use crate::cli::names;
+use crate::cli::output::{Failure, Out, count, note, shown};
+use crate::cli::values::{duration, lease_seconds};
+
+/// The length of a long poll. A stopping worker lets its poll end, because a cancelled poll may already hold a lease.
+const POLL: Duration = Duration::from_secs(1);
+/// The shortest time between two pops that return nothing.
+const POLL_INTERVAL_MIN: Duration = Duration::from_millis(100);
+/// How long a stopping worker waits for a broker that does not respond.
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
+/// Messages per pop when they are only printed.
+const PRINT_BATCH: u64 = 200;
+
+#[derive(Debug, Args)]
+pub struct Consume {
+    #[command(flatten)]
+    subscription: Subscription,
+    /// Shell command to run for each message, with the payload on its standard input. Exit code 0 acknowledges the
+    /// message. Any other result fails it, with the last line of standard error as the reason
+    #[arg(long, short, value_name = "PROGRAM")]
+    exec: Option<String>,
+    /// Pass a payload that is a JSON string to the program as plain text
+    #[arg(long, requires = "exec")]
+    text: bool,
+    /// Run up to this many programs concurrently, each on a different partition
+    #[arg(long, short, value_name = "N", default_value_t = 1, requires = "exec", value_parser = clap::value_parser!(u16).range(1..=256))]
+    concurrency: u16,
+    /// Terminate a program that runs longer than this, such as 10m, and fail its message
+    #[arg(long, value_name = "TIME", requires = "exec", value_parser = duration)]
+    timeout: Option<Duration>,
+    /// Exit after this many deliveries, including failed ones
+    #[arg(long, short = 'n', value_name = "N")]
+    count: Option<u64>,
+    /// Exit when no message has been available for this long, such as 5s
+    #[arg(long, value_name = "TIME", value_parser = duration)]
+    idle: Option<Duration>,
+    /// Length of the lease, which is extended while a message is processed. If this command is killed, its messages
+    /// are delivered again after this time
+    #[arg(long, value_name = "TIME", default_value = "60s", value_parser = lease_seconds)]
+    lease: u64,
+}
+
+/// The state that the workers share. They all run on one thread.
+struct Session<'a> {
+    options: &'a Consume,
+    broker: &'a Broker,
+    program: Option<Program<'a>>,
+    target: String,
+    is_json: bool,
+    /// Workers finish their current message and exit.
+    stop: CancellationToken,
+    /// Workers terminate their programs and exit.
+    abort: CancellationToken,
+    /// Deliveries of `--count` that no worker has reserved.
+    unreserved: Cell<u64>,
+    /// Workers that are processing a message.
+    busy: Cell<usize>,
+    /// When a worker last finished a message or failed to pop.
+    idle_since: Cell<Instant>,
+    is_disconnected: Cell<bool>,
+    completed: Cell<u64>,
+    failed: Cell<u64>,
+}
+
+impl Consume {
+    pub async fn run(self, broker: &Broker, out: &mut Out) -> Result<(), Failure> {
+        let (target, queue) = (self.subscription.target()?, self.subscription.queue.as_str());
+        let program =
+            self.exec.as_deref().map(|command| Program { command, queue, is_text: self.text, timeout: self.timeout });
+        if let Some(program) = &program {
+            program.check().await?;
+        }
+        match names::find_queue(broker, queue).await {
+            // Later outages are waited for, but at the start a wrong address is the likelier cause.
+            Err(failure @ Failure::Unreachable(_)) => return Err(failure),
+            Ok(None) => {
+                note(&format!("{} Waiting for its first message.", names::queue_not_found(broker, queue).await))
+            }
+            _ => self.subscription.new_group(broker).await.iter().for_each(|created| note(created)),
+        }
+        let signals = [signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?];
+        let session = Session {
+            options: &self,
+            broker,
+            program,
+            target,
+            is_json: out.is_json,
+            stop: CancellationToken::new(),
+            abort: CancellationToken::new(),
+            unreserved: Cell::new(self.count.unwrap_or(u64::MAX)),
+            busy: Cell::new(0),
+            idle_since: Cell::new(Instant::now()),
+            is_disconnected: Cell::new(false),
+            completed: Cell::new(0),
+            failed: Cell::new(0),
+        };
+        let worker = async |_| session.work().await.inspect_err(|_| session.stop.cancel());
+        let results = tokio::select! {
+            results = join_all((0..self.concurrency).map(worker)) => results,
+            () = session.watch(signals) => Vec::new(),
+        };
+        note(&format!(
+            "{} completed, {} failed",
+            count(&session.completed.get().into()),
+            count(&session.failed.get().into())
+        ));
+        if session.abort.is_cancelled() {
+            return Err(Failure::Failed("Interrupted. Unfinished messages will be delivered again.".to_owned()));
+        }
+        results.into_iter().collect()
+    }
+}
+
+impl Session<'_> {
+    /// Handles SIGINT and SIGTERM. Returns only if the workers do not exit in time after the second signal.
+    async fn watch(&self, [mut interrupt, mut terminate]: [Signal; 2]) {
+        for token in [&self.stop, &self.abort] {
+            tokio::select! {
+                _ = interrupt.recv() => {}
+                _ = terminate.recv() => {}
+            }
+            token.cancel();
+            if self.busy.get() > 0 && !self.abort.is_cancelled() {
+                note("Stopping after the current message. Interrupt again to stop immediately.");
+            }
+        }
+        sleep(STOP_TIMEOUT).await;
+    }
+
+    async fn work(&self) -> Result<(), Failure> {
+        let mut backoff = Backoff::default();
+        while !self.stop.is_cancelled() {
+            let batch = self.unreserved.get().min(if self.program.is_some() { 1 } else { PRINT_BATCH });
+            if batch == 0 {
+                break;
+            }
+            self.unreserved.update(|left| left - batch);
+            let started = Instant::now();
+            let popped = self.pop(batch).await;
+            let received = popped.as_ref().map_or(0, |messages| messages.len() as u64);
+            self.unreserved.update(|left| left + batch.saturating_sub(received));
+            let messages = match popped {
+                Err(failure) if failure.is_transient() => {
+                    if !self.is_disconnected.replace(true) {
+                        note(&format!("Cannot receive messages, and will keep trying: {failure}"));
+                    }
+                    self.stop.run_until_cancelled(sleep(backoff.after(&failure))).await;
+                    self.idle_since.set(Instant::now());
+                    continue;
+                }
+                popped => popped?,
+            };
+            backoff = Backoff::default();
+            if self.is_disconnected.replace(false) {
+                note("Receiving messages again.");
+            }
+            if !messages.is_empty() {
+                self.busy.update(|busy| busy + 1);
+                let handled = self.handle(&messages).await;
+                self.busy.update(|busy| busy - 1);
+                self.idle_since.set(Instant::now());
+                handled?;
+            } else if self.is_idle(started) {
+                break;
+            } else {
+                sleep_until(started + POLL_INTERVAL_MIN).await;
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether `--idle` has run out. A pop that began before the last ack may have missed the messages behind that lease.
+    fn is_idle(&self, pop_started: Instant) -> bool {
+        let since = self.idle_since.get();
+        self.busy.get() == 0 && since <= pop_started && self.options.idle.is_some_and(|idle| since.elapsed() >= idle)
+    }
+
+    async fn pop(&self, batch: u64) -> Result<Vec<Message>, Failure> {
+        let wait = self.options.idle.map_or(POLL, |idle| idle.min(POLL));
+        let given_up = async {
+            self.stop.cancelled().await;
+            sleep(STOP_TIMEOUT).await;
+        };
+        tokio::select! {
+            popped = receive(self.broker, &self.target, batch, wait, Some(self.options.lease)) => popped,
+            () = given_up => Ok(Vec::new()),
+        }
+    }
+
+    /// Processes and acknowledges the messages of one pop, and extends their lease meanwhile.
+    async fn handle(&self, messages: &[Message]) -> Result<(), Failure> {
+        let Some(first) = messages.first() else { return Ok(()) };
+        let cancel = self.abort.child_token();
+        let work = async {
+            let (outcome, result) = match self.process(first, messages, &cancel).await {
+                Ok(outcome) => (outcome, Ok(())),
+                Err(failure) => (Outcome::released(), Err(failure)),
+            };
+            self.acknowledge(messages, &outcome).await?;
+            result
+        };
+        let keep_lease = async {
+            self.extend_until_lost(&first.lease_id).await;
+            // Another consumer may have the partition now, so going on would break its order.
+            cancel.cancel();
+            std::future::pending().await
+        };
+        tokio::select! {
+            result = work => result,
+            never = keep_lease => never,
+        }
+    }
+
+    async fn process(&self, first: &Message, all: &[Message], cancel: &CancellationToken) -> Result<Outcome, Failure> {
+        if self.stop.is_cancelled() {
+            return Ok(Outcome::released());
+        }
+        let Some(program) = &self.program else { return self.print(all).await.map(|()| Outcome::completed()) };
+        Ok(match program.run(first, cancel).await? {
+            Ended::Succeeded => Outcome::completed(),
+            // A service manager signals all processes of a service. That is not a failure of the message.
+            Ended::Failed { by_signal: true, .. } if self.stop.is_cancelled() => Outcome::released(),
+            Ended::Failed { reason, .. } => {
+                note(&format!("Message {} failed: {reason}", first.transaction_id));
+                Outcome::failed(reason)
+            }
+            Ended::Cancelled => {
+                let why = if self.abort.is_cancelled() { "of a second signal" } else { "its lease has ended" };
+                note(&format!("Terminated the program for message {}, because {why}.", first.transaction_id));
+                Outcome::released()
+            }
+        })
+    }
+
+    /// Prints on another thread, so that the lease is extended while a slow reader blocks standard output.
+    async fn print(&self, messages: &[Message]) -> Result<(), Failure> {
+        let lines: Vec<String> = messages.iter().map(|message| shown(&message.line(self.is_json)) + "\n").collect();
+        let print = move || {
+            let mut out = Out::new(false, false);
+            out.text(&lines.concat())?;
+            if out.is_closed { Err(Failure::Closed) } else { Ok(()) }
+        };
+        tokio::task::spawn_blocking(print).await.map_err(|error| Failure::Failed(error.to_string()))?
+    }
+
+    /// Returns when the broker reports that the lease has ended. A failed request is repeated in the next round.
+    async fn extend_until_lost(&self, lease: &str) {
+        let path = format!("/api/v1/lease/{}/extend", escaped(lease));
+        let (body, interval) = (json!({"seconds": self.options.lease}), Duration::from_secs(self.options.lease) / 3);
+        let mut next = Instant::now() + interval;
+        loop {
+            sleep_until(next).await;
+            let started = Instant::now();
+            next = match timeout(interval, self.broker.post(&path, &body)).await {
+                Ok(Ok(response)) if response["success"] == false => return,
+                Ok(Ok(_)) => started + interval,
+                _ => started + interval.min(POLL),
+            };
+        }
+    }
+
+    /// Sends the ack, and repeats it after transient errors for as long as the lease could last.
+    async fn acknowledge(&self, messages: &[Message], outcome: &Outcome) -> Result<(), Failure> {
+        let receipts: Vec<_> = messages.iter().map(Message::receipt).collect();
+        let (started, mut backoff) = (Instant::now(), Backoff::default());
+        let results = loop {
+            let failure = match outcome.report(self.broker, &receipts).await {
+                Ok(results) if !results.iter().any(is_unsettled) => break results,
+                Ok(_) => Failure::Failed("the broker's database is unavailable".to_owned()),
+                Err(failure) if failure.is_transient() => failure,
+                Err(failure) => return Err(failure),
+            };
+            if started.elapsed().as_secs() >= self.options.lease {
+                note(&format!("Cannot send an ack, so its messages will be delivered again: {failure}"));
+                return Ok(());
+            }
+            sleep(backoff.after(&failure)).await;
+        };
+        let total = match outcome.status.as_str() {
+            "completed" => &self.completed,
+            "failed" => &self.failed,
+            _ => return Ok(()),
+        };
+        total.update(|total| total + results.iter().filter(|result| result["success"] == true).count() as u64);
+        if let Some(why) = rejection(&results) {
+            note(&format!("{why}. The message may be delivered again."));
+        }
+        Ok(())
+    }
+}
+
+/// Whether the broker could not record an ack, and asks for it to be sent again.
+fn is_unsettled(result: &Value) -> bool {
+    result["error"].as_str().is_some_and(|error| error == "pool" || error.starts_with("ack flush failed"))
+}

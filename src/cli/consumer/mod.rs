@@ -1,0 +1,171 @@
+//! `regent pop`, `regent ack` and `regent consume`, and the parts of the protocol that they share.
+
+pub mod ack;
+pub mod consume;
+pub mod pop;
+mod program;
+mod receipt;
+
+use std::time::Duration;
+
+use clap::Args;
+use hyper::Method;
+use serde::Deserialize;
+use serde_json::value::RawValue;
+use serde_json::{Value, json};
+
+use super::client::{Broker, escaped, query, with_raw};
+use super::names;
+use super::output::{Failure, json_line, message_line};
+use super::values::{Position, instant, milliseconds, timestamp};
+use receipt::Receipt;
+
+/// Which messages to receive.
+#[derive(Debug, Args)]
+struct Subscription {
+    /// Queue to receive messages from
+    #[arg(value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    queue: String,
+    /// Consumer group to receive them as. It is created if it does not exist [default: the group shared by all
+    /// consumers that name none]
+    #[arg(long, short, value_name = "NAME", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    group: Option<String>,
+    /// Receive only messages in this partition
+    #[arg(long, short, value_name = "NAME", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    partition: Option<String>,
+    /// Where a new consumer group begins: "start", "end", an age such as 15m, or a time such as "2030-01-31 14:00". An
+    /// existing group continues from its position [default: start]
+    #[arg(long, value_name = "POSITION", requires = "group")]
+    from: Option<String>,
+}
+
+impl Subscription {
+    /// The path and query of a pop, up to the parameters that differ between pops.
+    fn target(&self) -> Result<String, Failure> {
+        let (mode, from) = match self.from.as_deref() {
+            None => ("all", None),
+            Some(text) => match Position::named(text) {
+                Some(Position::Start) => ("all", None),
+                Some(Position::End) => ("new", None),
+                None => ("new", Some(timestamp(instant(text)?))),
+            },
+        };
+        let partition = self.partition.as_deref().map(|name| format!("/partition/{}", escaped(name)));
+        let parameters = query(&[
+            ("consumerGroup", self.group.as_deref()),
+            ("subscriptionMode", Some(mode)),
+            ("subscriptionFrom", from.as_deref()),
+        ]);
+        Ok(format!("/api/v1/pop/queue/{}{}{parameters}", escaped(&self.queue), partition.unwrap_or_default()))
+    }
+
+    /// A message if the first pop will create the consumer group.
+    async fn new_group(&self, broker: &Broker) -> Option<String> {
+        names::new_group(broker, self.group.as_deref()?, &self.queue).await
+    }
+}
+
+/// A message that a pop has leased.
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Message {
+    transaction_id: String,
+    partition_id: String,
+    lease_id: String,
+    consumer_group: String,
+    partition: String,
+    created_at: String,
+    delivery_attempt: u64,
+    headers: Option<Value>,
+    /// JSON text, because a `Value` would round numbers.
+    data: Box<RawValue>,
+}
+
+impl Message {
+    fn receipt(&self) -> Receipt {
+        Receipt {
+            partition_id: self.partition_id.clone(),
+            lease_id: self.lease_id.clone(),
+            consumer_group: self.consumer_group.clone(),
+            transaction_id: self.transaction_id.clone(),
+        }
+    }
+
+    /// The message on one line. The fields have the same names as in the output of `regent tail`.
+    fn line(&self, is_json: bool) -> String {
+        let mut fields = json!({"partition": self.partition, "partitionId": self.partition_id,
+                                "transactionId": self.transaction_id, "ts": self.created_at,
+                                "consumerGroup": self.consumer_group, "leaseId": self.lease_id,
+                                "deliveryAttempt": self.delivery_attempt, "receipt": self.receipt().to_string()});
+        if let Some(headers) = &self.headers {
+            fields["headers"] = headers.clone();
+        }
+        if is_json { json_line(&with_raw(&fields, "payload", &self.data)) } else { message_line(&fields, &self.data) }
+    }
+}
+
+/// Leases up to `batch` messages. `lease` is the lease time in seconds, if it differs from the queue's.
+async fn receive(
+    broker: &Broker,
+    target: &str,
+    batch: u64,
+    wait: Duration,
+    lease: Option<u64>,
+) -> Result<Vec<Message>, Failure> {
+    #[derive(Deserialize)]
+    struct Popped {
+        messages: Vec<Message>,
+    }
+    let lease = lease.map(|seconds| format!("&leaseSeconds={seconds}")).unwrap_or_default();
+    let wait = if wait.is_zero() { String::new() } else { format!("&wait=true&timeout={}", wait.as_millis().max(1)) };
+    let path = format!("{target}&batch={batch}&partitions={batch}{wait}{lease}");
+    let popped: Option<Popped> = broker.call(Method::GET, &path, None).await?;
+    Ok(popped.map(|popped| popped.messages).unwrap_or_default())
+}
+
+/// What an ack reports about its messages.
+#[derive(Debug)]
+struct Outcome {
+    /// `completed`, `failed`, `retry` or `dlq`.
+    status: String,
+    error: Option<String>,
+    delay: Option<Duration>,
+}
+
+impl Outcome {
+    fn completed() -> Outcome {
+        Outcome { status: "completed".to_owned(), error: None, delay: None }
+    }
+
+    fn failed(reason: String) -> Outcome {
+        Outcome { status: "failed".to_owned(), error: Some(reason), delay: None }
+    }
+
+    /// Gives the messages back without counting a failure.
+    fn released() -> Outcome {
+        Outcome { status: "retry".to_owned(), error: None, delay: None }
+    }
+
+    /// Acknowledges messages of one consumer group, and returns the broker's result for each.
+    async fn report(&self, broker: &Broker, receipts: &[Receipt]) -> Result<Vec<Value>, Failure> {
+        let Some(first) = receipts.first() else { return Ok(Vec::new()) };
+        let item = |receipt: &Receipt| {
+            let mut item = json!({"transactionId": receipt.transaction_id, "partitionId": receipt.partition_id,
+                                  "leaseId": receipt.lease_id, "status": self.status, "error": self.error});
+            if let Some(delay) = self.delay {
+                item["delayMs"] = milliseconds(delay).into();
+            }
+            item
+        };
+        let items: Vec<Value> = receipts.iter().map(item).collect();
+        let body = json!({"consumerGroup": first.consumer_group, "acknowledgments": items});
+        Ok(names::items(&broker.post("/api/v1/ack/batch", &body).await?))
+    }
+}
+
+/// The reason for the first rejected ack among `results`.
+fn rejection(results: &[Value]) -> Option<String> {
+    let rejected = results.iter().find(|result| result["success"] != true)?;
+    let text = |key: &str| rejected[key].as_str().unwrap_or_default();
+    Some(format!("The ack of message {} was rejected: {}", text("transactionId"), text("error")))
+}

@@ -1,0 +1,79 @@
+//! `regent pop`: receives messages once.
+
+use std::time::Duration;
+
+use clap::Args;
+use tokio::time::Instant;
+
+use super::{Message, Outcome, Subscription, receive, rejection};
+use crate::cli::client::Broker;
+use crate::cli::names;
+use crate::cli::output::{Failure, Out, note};
+use crate::cli::values::{duration, lease_seconds};
+
+/// The longest single long poll. It must end before the client's own timeout.
+const POLL_MAX: Duration = Duration::from_secs(60);
+
+#[derive(Debug, Args)]
+pub struct Pop {
+    #[command(flatten)]
+    subscription: Subscription,
+    /// Maximum number of messages to receive, up to 10000
+    #[arg(long, short = 'n', value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..=10_000))]
+    count: u64,
+    /// If there are no messages, wait this long for one, such as 30s
+    #[arg(long, short, value_name = "TIME", value_parser = duration)]
+    wait: Option<Duration>,
+    /// How long you have to acknowledge the messages before they are delivered again, such as 5m [default: the queue's
+    /// leaseTime]
+    #[arg(long, value_name = "TIME", value_parser = lease_seconds)]
+    lease: Option<u64>,
+    /// Acknowledge the messages as soon as they are printed
+    #[arg(long)]
+    ack: bool,
+}
+
+impl Pop {
+    pub async fn run(self, broker: &Broker, out: &mut Out) -> Result<(), Failure> {
+        let target = self.subscription.target()?;
+        // A pop would create the queue.
+        if let Some(missing) = names::missing_queue(broker, &self.subscription.queue).await {
+            return Err(Failure::Failed(missing));
+        }
+        if let Some(created) = self.subscription.new_group(broker).await {
+            note(&created);
+        }
+        let messages = self.wait_for_messages(broker, &target).await?;
+        if messages.is_empty() {
+            note("No messages are available. The group has none left, or they are leased, delayed or paused.");
+            return Ok(());
+        }
+        let printed = messages.iter().try_for_each(|message| self.print(message, out));
+        let is_lost = printed.is_err() || out.is_closed;
+        if !self.ack && !is_lost {
+            if !out.is_json {
+                note("Acknowledge a message with: regent ack RECEIPT. Otherwise it is delivered again.");
+            }
+            return Ok(());
+        }
+        let outcome = if is_lost { Outcome::released() } else { Outcome::completed() };
+        let results = outcome.report(broker, &messages.iter().map(Message::receipt).collect::<Vec<_>>()).await?;
+        rejection(&results).map_or(printed, |why| Err(Failure::Failed(why)))
+    }
+
+    async fn wait_for_messages(&self, broker: &Broker, target: &str) -> Result<Vec<Message>, Failure> {
+        let (started, wait) = (Instant::now(), self.wait.unwrap_or_default());
+        loop {
+            let left = wait.saturating_sub(started.elapsed());
+            let messages = receive(broker, target, self.count, left.min(POLL_MAX), self.lease).await?;
+            if !messages.is_empty() || left <= POLL_MAX {
+                return Ok(messages);
+            }
+        }
+    }
+
+    fn print(&self, message: &Message, out: &mut Out) -> Result<(), Failure> {
+        out.line(message.line(out.is_json))?;
+        if self.ack || out.is_json { Ok(()) } else { out.line(format!("  receipt: {}", message.receipt())) }
+    }
+}

@@ -1,0 +1,51 @@
+//! A receipt is one shell word that holds everything that an ack needs to name a delivered message.
+
+use std::fmt;
+use std::str::FromStr;
+
+use percent_encoding::percent_decode_str;
+use serde::Deserialize;
+
+use crate::cli::client::escaped;
+
+#[derive(Clone, Debug, Deserialize, PartialEq, Eq)]
+#[serde(rename_all = "camelCase")]
+pub struct Receipt {
+    pub partition_id: String,
+    pub lease_id: String,
+    pub consumer_group: String,
+    pub transaction_id: String,
+}
+
+impl fmt::Display for Receipt {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let parts = [&self.partition_id, &self.lease_id, &self.consumer_group, &self.transaction_id];
+        f.write_str(&parts.map(|part| escaped(part)).join("/"))
+    }
+}
+
+impl FromStr for Receipt {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Receipt, &'static str> {
+        let parts = text.trim().split('/').filter(|part| !part.is_empty());
+        let parts: Vec<String> = parts.map(|part| percent_decode_str(part).decode_utf8_lossy().into_owned()).collect();
+        let [partition_id, lease_id, consumer_group, transaction_id] =
+            parts.try_into().map_err(|_| "expected a receipt, as printed by regent pop")?;
+        Ok(Receipt { partition_id, lease_id, consumer_group, transaction_id })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_receipt_is_one_shell_word_and_keeps_every_name() {
+        let [partition_id, lease_id, consumer_group, transaction_id] = ["p", "l", "-a b/ü", "%2F'$x"].map(String::from);
+        let receipt = Receipt { partition_id, lease_id, consumer_group, transaction_id };
+        assert_eq!(receipt.to_string(), "p/l/-a%20b%2F%C3%BC/%252F%27%24x");
+        assert_eq!(format!("{receipt}\r").parse(), Ok(receipt));
+        assert!(["order-1", "p/l/g/", "p/l/g/t/x"].iter().all(|text| text.parse::<Receipt>().is_err()));
+    }
+}

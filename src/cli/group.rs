@@ -1,0 +1,98 @@
+//! `regent group`: shows or deletes one consumer group.
+
+use clap::Args;
+use serde_json::{Value, json};
+
+use super::client::{Broker, escaped};
+use super::confirm::{Confirm, DryRun};
+use super::keys::text_of;
+use super::listings::show_groups;
+use super::names::{self, items};
+use super::output::{Failure, Out, Table, count, counted, duration, shell_word};
+use super::queue::reject_verb;
+
+/// The most partitions in the table. The JSON output has all that the broker lists.
+const PARTITIONS_SHOWN: usize = 20;
+
+#[derive(Debug, Args)]
+pub struct Group {
+    /// Name of the consumer group. Without options, the command shows the group's lag and its slowest partitions
+    name: String,
+    /// A second word, as in `regent group delete NAME`
+    #[arg(hide = true)]
+    surplus: Option<String>,
+    /// Show or delete the group in this queue only, instead of in all queues
+    #[arg(long, short, value_name = "NAME")]
+    queue: Option<String>,
+    /// Permanently delete the group's positions. Stop its consumers first, because their next pop creates it again
+    #[arg(long)]
+    delete: bool,
+    #[command(flatten)]
+    dry_run: DryRun,
+}
+
+impl Group {
+    pub async fn run(self, broker: &Broker, out: &mut Out) -> Result<(), Failure> {
+        reject_verb("group", &self.name, self.surplus.as_deref())?;
+        let all = names::groups(broker, self.queue.as_deref()).await?;
+        let entries: Vec<Value> = all.iter().filter(|group| group["name"] == self.name.as_str()).cloned().collect();
+        if entries.is_empty() {
+            if let Some(queue) = &self.queue {
+                names::existing_queue(broker, queue).await?;
+            }
+            let (name, near) = (shell_word(&self.name), names::group_suggestion(&self.name, &all));
+            return Err(Failure::Failed(format!("Consumer group not found: {name}.{near}")));
+        }
+        let path = format!("/api/v1/consumer-groups/{}", escaped(&self.name));
+        if self.delete {
+            return self.remove(&entries, path, broker, out).await;
+        }
+        let (by_queue, mut partitions) = (broker.get(&path).await?, Vec::new());
+        for entry in &entries {
+            for mut partition in items(&by_queue[text_of(&entry["queueName"])]["partitions"]) {
+                partition["queueName"] = entry["queueName"].clone();
+                partitions.push(partition);
+            }
+        }
+        partitions.sort_by_key(|partition| std::cmp::Reverse(partition["offsetLag"].as_i64()));
+        out.answer(&json!({"groups": entries, "partitions": partitions}), |out| {
+            show_groups(&entries, out)?;
+            out.line("")?;
+            show_partitions(&partitions, out)
+        })
+    }
+
+    async fn remove(&self, entries: &[Value], mut path: String, broker: &Broker, out: &mut Out) -> Result<(), Failure> {
+        let unfinished: u64 = entries.iter().filter_map(|entry| entry["totalLag"].as_u64()).sum();
+        let queues: Vec<String> = entries.iter().map(|entry| text_of(&entry["queueName"])).collect();
+        let place = match &queues[..] {
+            [queue] => format!("queue {queue}"),
+            _ => counted(queues.len() as u64, "queue"),
+        };
+        let backlog = counted(unfinished, "unfinished message");
+        let action = format!("permanently delete consumer group {} from {place}, with {backlog}", self.name);
+        let facts = json!({"consumerGroup": self.name, "queues": queues, "totalLag": unfinished});
+        if !self.dry_run.allows(out, Confirm::Always, &action, facts)? {
+            return Ok(());
+        }
+        if let Some(queue) = &self.queue {
+            path.push_str(&format!("/queues/{}", escaped(queue)));
+        }
+        out.answer(&broker.delete(&path).await?, |out| out.line("Deleted."))
+    }
+}
+
+fn show_partitions(partitions: &[Value], out: &mut Out) -> Result<(), Failure> {
+    let mut table = Table::new(&["queue", "partition", "lag>", "time lag>", "leased"]);
+    for partition in partitions.iter().take(PARTITIONS_SHOWN) {
+        table.row([
+            text_of(&partition["queueName"]),
+            text_of(&partition["partition"]),
+            count(&partition["offsetLag"]),
+            duration(&partition["timeLagSeconds"]),
+            if partition["leaseActive"] == true { "yes" } else { "" }.to_owned(),
+        ]);
+    }
+    table.print(out, "The group has no partitions yet.")?;
+    if partitions.len() > PARTITIONS_SHOWN { out.line("For more partitions, pass --json.") } else { Ok(()) }
+}

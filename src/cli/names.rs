@@ -1,0 +1,94 @@
+//! Looks up queues and consumer groups, so that a mistyped name gets a clear message and a suggestion.
+
+use serde_json::Value;
+
+use super::client::{Broker, escaped, query};
+use super::output::{Failure, shell_word};
+use crate::input::suggest;
+
+/// Queues that one request lists.
+const PAGE: usize = 10_000;
+
+/// " Did you mean orders?" if one of `known` is close to `name`, or else nothing.
+pub fn suggestion<'a>(name: &str, known: impl IntoIterator<Item = &'a str>) -> String {
+    let known: Vec<&str> = known.into_iter().collect();
+    suggest::nearest(name, known).map(|near| format!(" Did you mean {}?", shell_word(near))).unwrap_or_default()
+}
+
+/// The elements of a JSON array.
+pub fn items(value: &Value) -> Vec<Value> {
+    value.as_array().cloned().unwrap_or_default()
+}
+
+/// All queues, with their message counts.
+pub async fn all_queues(broker: &Broker) -> Result<Vec<Value>, Failure> {
+    let mut queues = Vec::new();
+    loop {
+        let (limit, offset) = (PAGE.to_string(), queues.len().to_string());
+        let path = query(&[("limit", Some(&limit)), ("offset", Some(&offset))]);
+        let page = items(&broker.get(&format!("/api/v1/status/queues{path}")).await?["queues"]);
+        let is_last = page.len() < PAGE;
+        queues.extend(page);
+        if is_last {
+            return Ok(queues);
+        }
+    }
+}
+
+/// The URL path of a queue.
+pub fn queue_path(name: &str) -> Result<String, Failure> {
+    if name.is_empty() {
+        let why = "The queue name is empty. To remove a queue that has an empty name, run: regent queue '' --delete";
+        return Err(Failure::Failed(why.to_owned()));
+    }
+    Ok(format!("/api/v1/resources/queues/{}", escaped(name)))
+}
+
+/// A queue with its counts and options, or `None` if it does not exist.
+pub async fn find_queue(broker: &Broker, name: &str) -> Result<Option<Value>, Failure> {
+    match broker.get(&queue_path(name)?).await {
+        Err(failure) if failure.is_not_found() => Ok(None),
+        found => found.map(Some),
+    }
+}
+
+/// Like [`find_queue`], but a missing queue is an error.
+pub async fn existing_queue(broker: &Broker, name: &str) -> Result<Value, Failure> {
+    match find_queue(broker, name).await? {
+        Some(queue) => Ok(queue),
+        None => Err(Failure::Failed(queue_not_found(broker, name).await)),
+    }
+}
+
+/// The message for a queue that does not exist.
+pub async fn queue_not_found(broker: &Broker, name: &str) -> String {
+    let queues = all_queues(broker).await.unwrap_or_default();
+    let near = suggestion(name, queues.iter().filter_map(|queue| queue["name"].as_str()));
+    format!("Queue not found: {}.{near}", shell_word(name))
+}
+
+/// A message if the queue is known not to exist. A failed lookup, such as one that the token does not permit, is ignored.
+pub async fn missing_queue(broker: &Broker, name: &str) -> Option<String> {
+    if matches!(find_queue(broker, name).await, Ok(None)) { Some(queue_not_found(broker, name).await) } else { None }
+}
+
+/// The consumer groups of one queue or of all queues, with one entry per group and queue.
+pub async fn groups(broker: &Broker, queue: Option<&str>) -> Result<Vec<Value>, Failure> {
+    let mut groups = items(&broker.get("/api/v1/consumer-groups").await?);
+    groups.retain(|group| queue.is_none_or(|queue| group["queueName"] == queue));
+    Ok(groups)
+}
+
+/// A suggestion for a mistyped name among `groups`.
+pub fn group_suggestion(name: &str, groups: &[Value]) -> String {
+    suggestion(name, groups.iter().filter_map(|group| group["name"].as_str()))
+}
+
+/// A message if the group is known not to exist in the queue, for a command that creates it. A failed lookup is ignored.
+pub async fn new_group(broker: &Broker, name: &str, queue: &str) -> Option<String> {
+    let groups = groups(broker, Some(queue)).await.ok()?;
+    groups.iter().all(|group| group["name"] != name).then(|| {
+        let near = group_suggestion(name, &groups);
+        format!("Queue {queue} has no consumer group {name}, so this command creates it.{near}")
+    })
+}

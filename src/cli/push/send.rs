@@ -1,0 +1,93 @@
+//! Sends items to the broker, and counts the results.
+
+use std::time::Duration;
+
+use hyper::{Method, StatusCode};
+use serde_json::{Value, json};
+use tokio::time::{Instant, sleep};
+
+use crate::cli::client::{Backoff, Broker};
+use crate::cli::output::{Failure, Out, count};
+
+/// How long one request is repeated while the broker responds with 429.
+const THROTTLED_MAX: Duration = Duration::from_secs(60);
+
+/// What has happened to the messages that were sent so far.
+#[derive(Debug, Default)]
+pub struct Totals {
+    queued: u64,
+    duplicate: u64,
+    buffered: u64,
+    failed: u64,
+    pub first_error: Option<String>,
+    last: Value,
+}
+
+impl Totals {
+    /// Messages that the broker has, including those that it had before.
+    pub fn stored(&self) -> u64 {
+        self.queued + self.duplicate + self.buffered
+    }
+
+    /// Messages for which the broker has returned a result.
+    pub fn sent(&self) -> u64 {
+        self.stored() + self.failed
+    }
+
+    /// Pushes `items` in order. Only requests that certainly stored nothing are repeated.
+    pub async fn send(&mut self, broker: &Broker, mut items: &[String]) -> Result<(), Failure> {
+        let mut length = items.len();
+        let (mut started, mut backoff) = (Instant::now(), Backoff::default());
+        while !items.is_empty() {
+            let (batch, rest) = items.split_at(length.min(items.len()));
+            let body = format!(r#"{{"items":[{}]}}"#, batch.join(","));
+            match broker.call(Method::POST, "/api/v1/push", Some(body)).await {
+                Ok(results) => {
+                    self.add(results);
+                    (items, started, backoff) = (rest, Instant::now(), Backoff::default());
+                }
+                Err(failure) => match failure.status() {
+                    Some(StatusCode::PAYLOAD_TOO_LARGE) if batch.len() > 1 => length = batch.len() / 2,
+                    Some(StatusCode::TOO_MANY_REQUESTS) if started.elapsed() < THROTTLED_MAX => {
+                        sleep(backoff.after(&failure)).await;
+                    }
+                    _ => return Err(failure),
+                },
+            }
+        }
+        Ok(())
+    }
+
+    fn add(&mut self, results: Vec<Value>) {
+        for result in results {
+            match result["status"].as_str() {
+                Some("queued") => self.queued += 1,
+                Some("duplicate") => self.duplicate += 1,
+                Some("buffered") => self.buffered += 1,
+                _ => {
+                    self.failed += 1;
+                    self.first_error.get_or_insert_with(|| result["error"].as_str().unwrap_or("not stored").to_owned());
+                }
+            }
+            self.last = result;
+        }
+    }
+
+    pub fn print(&self, out: &mut Out) -> Result<(), Failure> {
+        let totals = json!({"queued": self.queued, "duplicate": self.duplicate, "buffered": self.buffered,
+                            "failed": self.failed, "firstError": self.first_error, "last": self.last});
+        out.answer(&totals, |out| {
+            let mut text = format!("{} stored", count(&self.queued.into()));
+            for (number, what) in [
+                (self.duplicate, "skipped as duplicates"),
+                (self.buffered, "buffered on the broker's disk, to be stored in the database later"),
+                (self.failed, "failed"),
+            ] {
+                if number > 0 {
+                    text.push_str(&format!(", {} {what}", count(&number.into())));
+                }
+            }
+            out.line(text)
+        })
+    }
+}

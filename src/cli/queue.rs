@@ -1,0 +1,254 @@
+//! `regent queue`: shows, creates, configures, pauses or deletes one queue.
+
+use std::path::PathBuf;
+
+use clap::Args;
+use serde_json::{Map, Value, json};
+
+use super::client::Broker;
+use super::confirm::{Confirm, DryRun};
+use super::listings::show_groups;
+use super::names::{self, items, queue_path};
+use super::output::{Failure, Out, Table, count, note, shell_word};
+use super::values::assignment;
+use crate::broker::catalog::options::ConfigureRequest;
+use crate::input::duration::{self, Unit};
+use crate::input::text;
+
+/// The options that make the broker delete messages.
+const RETENTION_OPTIONS: [&str; 6] = [
+    "retentionEnabled",
+    "retentionSeconds",
+    "completedRetentionSeconds",
+    "maxWaitTimeSeconds",
+    "retentionSinkHold",
+    "retentionSinkHoldMaxSeconds",
+];
+
+#[derive(Debug, Args)]
+pub struct Queue {
+    /// Name of the queue. Without options, the command shows the queue's message counts, consumer groups and
+    /// configuration
+    name: String,
+    /// A second word, as in `regent queue create NAME`
+    #[arg(hide = true)]
+    surplus: Option<String>,
+    /// Create the queue if it does not exist
+    #[arg(long, conflicts_with = "act")]
+    create: bool,
+    /// Set a queue option, such as leaseTime=2m, and keep the others. An empty value restores the default. Repeat the
+    /// flag to set several options
+    #[arg(long, value_name = "OPTION=VALUE", value_parser = assignment, conflicts_with = "act")]
+    set: Vec<(String, String)>,
+    /// Set the options in this JSON file, such as {"retryLimit": 5}, and keep the others
+    #[arg(long, short, value_name = "PATH", conflicts_with = "act")]
+    file: Option<PathBuf>,
+    /// Permanently delete the queue with its messages, consumer groups and dead letters
+    #[arg(long, group = "act")]
+    delete: bool,
+    /// Stop delivering the queue's messages to consumers. Pushes are still accepted
+    #[arg(long, group = "act")]
+    pause: bool,
+    /// Resume delivering messages from a paused queue
+    #[arg(long, group = "act")]
+    resume: bool,
+    /// Record which consumers receive and acknowledge each message, and keep the records for this many days (at most
+    /// 90); 0 turns recording off
+    #[arg(long, group = "act", value_name = "DAYS", value_parser = |text: &str| duration::count(text, Unit::Days))]
+    history: Option<u64>,
+    #[command(flatten)]
+    dry_run: DryRun,
+}
+
+/// Explains the syntax to a user who typed `regent queue create NAME`, as other brokers' tools expect it.
+pub fn reject_verb(command: &str, first: &str, second: Option<&str>) -> Result<(), Failure> {
+    let Some(second) = second else { return Ok(()) };
+    let flag = |verb: &str| match (command, verb) {
+        (_, "show" | "info" | "describe") => Some(""),
+        (_, "delete" | "rm" | "remove") => Some(" --delete"),
+        ("queue", "create" | "add") => Some(" --create"),
+        ("queue", "configure" | "config" | "edit" | "set" | "update") => Some(" --set OPTION=VALUE"),
+        ("queue", "pause") => Some(" --pause"),
+        ("queue", "resume") => Some(" --resume"),
+        _ => None,
+    };
+    let meant = flag(first).map(|flag| (second, flag)).or_else(|| flag(second).map(|flag| (first, flag)));
+    let advice = meant.map(|(name, flag)| format!(" Did you mean: regent {command} {}{flag}", shell_word(name)));
+    Err(Failure::Usage(format!("regent {command} takes one name, and then options.{}", advice.unwrap_or_default())))
+}
+
+impl Queue {
+    pub async fn run(self, broker: &Broker, out: &mut Out) -> Result<(), Failure> {
+        reject_verb("queue", &self.name, self.surplus.as_deref())?;
+        if self.delete {
+            self.remove(broker, out).await
+        } else if self.create || self.file.is_some() || !self.set.is_empty() {
+            self.configure(broker, out).await
+        } else if self.pause || self.resume || self.history.is_some() {
+            self.switch(broker, out).await
+        } else {
+            self.show(broker, out).await
+        }
+    }
+
+    async fn remove(&self, broker: &Broker, out: &mut Out) -> Result<(), Failure> {
+        // An empty name cannot be part of a URL path.
+        let (totals, path) = if self.name.is_empty() {
+            let queue = names::all_queues(broker).await?.into_iter().find(|queue| queue["name"] == "");
+            let queue = queue.ok_or_else(|| Failure::Failed("Queue not found: the name is empty.".to_owned()))?;
+            (queue["messages"].clone(), "/api/v1/resources/queues?name=".to_owned())
+        } else {
+            (names::existing_queue(broker, &self.name).await?["totals"].clone(), queue_path(&self.name)?)
+        };
+        let (stored, letters) = (&totals["total"], &totals["deadLetter"]);
+        let action = format!(
+            "permanently delete queue {} with {} messages and {} dead letters",
+            shell_word(&self.name),
+            count(stored),
+            count(letters)
+        );
+        let facts = json!({"queue": self.name, "messages": stored, "deadLetters": letters});
+        if !self.dry_run.allows(out, Confirm::Always, &action, facts)? {
+            return Ok(());
+        }
+        out.answer(&broker.delete(&path).await?, |out| out.line("Deleted."))
+    }
+
+    async fn switch(&self, broker: &Broker, out: &mut Out) -> Result<(), Failure> {
+        let seconds = self.history.map(|days| days.saturating_mul(86_400));
+        let (route, body, done) = match seconds {
+            Some(seconds) => ("history", json!({ "seconds": seconds }), "Delivery history setting updated."),
+            None if self.pause => {
+                ("pause", json!({}), "Paused. No messages are delivered, but pushes are still accepted.")
+            }
+            None => ("resume", json!({}), "Resumed."),
+        };
+        if self.dry_run.is_set || seconds.is_some() {
+            let kept = names::existing_queue(broker, &self.name).await?["historySeconds"].as_u64();
+            let mut action = match self.history {
+                Some(days) => format!("keep the delivery history of queue {} for {days} days", self.name),
+                None => format!("{route} queue {}", self.name),
+            };
+            let mut confirm = Confirm::Never;
+            if seconds.is_some() && seconds < kept {
+                action.push_str(", and delete older records");
+                confirm = Confirm::OnTerminal;
+            }
+            if !self.dry_run.allows(out, confirm, &action, json!({ "queue": self.name }))? {
+                return Ok(());
+            }
+        }
+        out.answer(&broker.post(&format!("{}/{route}", queue_path(&self.name)?), &body).await?, |out| out.line(done))
+    }
+
+    /// The options of `--file`, overridden by those of `--set`.
+    fn options(&self) -> Result<Map<String, Value>, Failure> {
+        let mut options = Map::new();
+        if let Some(path) = &self.file {
+            let parsed = text::read_file(path).and_then(|json| Ok(serde_json::from_str(&json)?));
+            options = parsed.map_err(|error| Failure::Failed(format!("cannot read {}: {error}", path.display())))?;
+            // The body of a configure request, or the output of `regent queue NAME --json`.
+            if let Some(Value::Object(mut inner)) = options.remove("options") {
+                inner.extend(options.into_iter().filter(|(name, _)| name == "namespace" || name == "task"));
+                options = inner;
+            }
+            options.retain(|name, _| name != "queue" && name != "mode");
+        }
+        for (name, value) in &self.set {
+            // The broker converts a string to the type of the option.
+            let value = Some(value.trim()).filter(|value| !value.is_empty());
+            options.insert(name.trim().to_owned(), value.into());
+        }
+        Ok(options)
+    }
+
+    async fn configure(&self, broker: &Broker, out: &mut Out) -> Result<(), Failure> {
+        let options = self.options()?;
+        let body = json!({"queue": self.name, "mode": "merge", "options": options});
+        let before = if self.create {
+            names::find_queue(broker, &self.name).await?
+        } else {
+            let found = names::existing_queue(broker, &self.name).await;
+            Some(found.map_err(|failure| failure.and("To create a queue, pass --create."))?)
+        };
+        if self.dry_run.is_set {
+            let request = ConfigureRequest::parse(body.as_object().cloned().unwrap_or_default());
+            request.map_err(|error| Failure::Failed(error.to_string()))?;
+        }
+        let settings: Vec<String> = options.iter().map(|(name, value)| format!("{name}={}", plain(value))).collect();
+        let (name, settings) = (&self.name, settings.join(", "));
+        let mut action = match (&before, options.is_empty()) {
+            (None, true) => format!("create queue {name}"),
+            (None, false) => format!("create queue {name} with {settings}"),
+            (Some(_), true) => format!("leave the existing queue {name} as it is"),
+            (Some(_), false) => format!("set {settings} on queue {name}"),
+        };
+        let mut confirm = Confirm::Never;
+        let stored = before.as_ref().map(|queue| &queue["totals"]["total"]).filter(|stored| **stored != 0);
+        if let Some(stored) = stored.filter(|_| RETENTION_OPTIONS.iter().any(|name| options.contains_key(*name))) {
+            action.push_str(&format!(", which may permanently delete some of its {} messages", count(stored)));
+            confirm = Confirm::OnTerminal;
+        }
+        if !self.dry_run.allows(out, confirm, &action, json!({"queue": name, "options": options}))? {
+            return Ok(());
+        }
+        let mut after = broker.post("/api/v1/configure", &body).await?;
+        after["created"] = before.is_none().into();
+        items(&after["warnings"]).iter().filter_map(Value::as_str).for_each(note);
+        let has_period =
+            ["retentionSeconds", "completedRetentionSeconds"].iter().any(|name| after["options"][name] != 0);
+        if has_period && after["options"]["retentionEnabled"] == false {
+            note("The retention periods have no effect until you set retentionEnabled=true.");
+        }
+        out.answer(&after, |out| match &before {
+            Some(before) => show_changes(before, &after, out),
+            None => out.line(format!("Created queue {name}.")),
+        })
+    }
+
+    async fn show(&self, broker: &Broker, out: &mut Out) -> Result<(), Failure> {
+        let mut queue = names::existing_queue(broker, &self.name).await?;
+        let groups = names::groups(broker, Some(&self.name)).await?;
+        queue["groups"] = groups.clone().into();
+        let figure = |key: &str| count(&queue["totals"][key]);
+        out.answer(&queue, |out| {
+            if let Some(at) = queue["pausedAt"].as_str() {
+                out.line(format!("Paused since {at}."))?;
+                out.line("")?;
+            }
+            let mut table = Table::new(&["waiting>", "leased>", "stored>", "dead letters>", "segments>"]);
+            let segments = count(&queue["segments"]["segments"]);
+            table.row([figure("pending"), figure("processing"), figure("total"), figure("deadLetter"), segments]);
+            table.print(out, "")?;
+            out.line("")?;
+            show_groups(&groups, out)?;
+            out.line("")?;
+            let mut table = Table::new(&["option", "value"]);
+            for (name, value) in queue["options"].as_object().into_iter().flatten() {
+                table.row([name.clone(), plain(value)]);
+            }
+            table.print(out, "")
+        })
+    }
+}
+
+/// An option's value without quotes. The broker omits some options while they have their default value.
+fn plain(value: &Value) -> String {
+    match value {
+        Value::String(text) => text.clone(),
+        Value::Null => "(default)".to_owned(),
+        other => other.to_string(),
+    }
+}
+
+/// Prints the options that differ between a queue and the response to its configure request.
+fn show_changes(queue: &Value, response: &Value, out: &mut Out) -> Result<(), Failure> {
+    let (before, mut after) = (&queue["options"], response["options"].clone());
+    (after["namespace"], after["task"]) = (response["namespace"].clone(), response["task"].clone());
+    let names = [before, &after].into_iter().filter_map(Value::as_object).flat_map(Map::keys);
+    let mut table = Table::new(&["option", "before", "after"]);
+    for name in names.filter(|name| before[name] != after[name]).collect::<std::collections::BTreeSet<_>>() {
+        table.row([name.clone(), plain(&before[name]), plain(&after[name])]);
+    }
+    table.print(out, "The queue exists, and no option has changed.")
+}

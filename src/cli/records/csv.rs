@@ -1,0 +1,271 @@
+//! CSV as spreadsheets and databases export it. Each row becomes a JSON object whose values are strings.
+//!
+//! Values are never read as numbers, because `007` and `1,250` would change. Wrong quoting is an error with a line
+//! number: a lenient parser would silently join the rest of the file into one field.
+
+use std::collections::VecDeque;
+
+use clap::Args;
+use serde_json::{Map, Value};
+
+use super::{BadInput, Lines, Record, Records};
+
+const SEPARATORS: [char; 4] = ['\t', ',', ';', '|'];
+/// The size limit of a row. It ends the search for a missing closing quote.
+const ROW_BYTES_MAX: usize = 64 << 20;
+/// How many empty rows after the header are skipped to find the first row with data.
+const LOOKAHEAD_ROWS: usize = 100;
+const HEADER_ADVICE: &str = "If the header is not the first line, pass --skip-lines";
+
+#[derive(Clone, Debug, Default, Args)]
+#[group(id = "csv_options")]
+pub struct Options {
+    /// Character between the CSV fields, or "tab" [default: detected among comma, semicolon, tab and vertical bar]
+    #[arg(long, value_name = "CHARACTER", requires = "csv", value_parser = separator)]
+    pub separator: Option<char>,
+    /// Ignore this many lines, such as a title, at the start of the CSV input
+    #[arg(long, value_name = "N", requires = "csv")]
+    pub skip_lines: Option<usize>,
+    /// Column names for CSV input that has no header row, such as id,name,total
+    #[arg(long, value_name = "NAMES", requires = "csv", value_delimiter = ',')]
+    pub columns: Vec<String>,
+}
+
+fn separator(text: &str) -> Result<char, &'static str> {
+    let character = if text == "\\t" || text.eq_ignore_ascii_case("tab") { Some('\t') } else { text.parse().ok() };
+    character.filter(|c| !matches!(c, '"' | '\n' | '\r')).ok_or("expected one character, or \"tab\"")
+}
+
+pub(super) struct Rows {
+    lines: Lines,
+    options: Options,
+    /// Lines that were read but not yet consumed.
+    ahead: VecDeque<String>,
+    /// One separator. If the input has a single column, all usual ones, so that a row that contains any is reported.
+    separators: Vec<char>,
+    /// Column names. Empty until the header has been read.
+    names: Vec<String>,
+    /// Whether spaces around unquoted values are padding. They are if the header has them too.
+    is_padded: bool,
+}
+
+struct Row {
+    line: usize,
+    fields: Vec<String>,
+    /// The index in `ahead` of the line after the row.
+    end: usize,
+}
+
+impl Row {
+    fn is_empty(&self) -> bool {
+        self.fields.iter().all(|field| field.trim().is_empty())
+    }
+}
+
+fn invalid(line: usize, cause: String) -> BadInput {
+    BadInput::Invalid { line, cause }
+}
+
+impl Records for Rows {
+    fn next_record(&mut self) -> Result<Option<Record>, BadInput> {
+        if self.names.is_empty() {
+            self.read_header()?;
+        }
+        let separators = self.separators.clone();
+        while let Some(row) = self.row_at(0, &separators)? {
+            self.ahead.drain(..row.end);
+            if !row.is_empty() {
+                return self.record(row).map(Some);
+            }
+        }
+        Ok(None)
+    }
+}
+
+impl Rows {
+    pub(super) fn new(lines: Lines, options: Options) -> Rows {
+        Rows { lines, options, ahead: VecDeque::new(), separators: Vec::new(), names: Vec::new(), is_padded: false }
+    }
+
+    fn read_header(&mut self) -> Result<(), BadInput> {
+        let declared = self.skip_preamble()?;
+        self.separators = match self.options.separator.or(declared) {
+            Some(separator) => vec![separator],
+            None => self.detect_separator()?,
+        };
+        let Some(header) = self.row_at(0, &self.separators.clone())? else { return Ok(()) };
+        let has_header = self.options.columns.is_empty();
+        let names = if has_header { &header.fields } else { &self.options.columns };
+        self.is_padded = has_header && names.iter().any(|name| name != name.trim());
+        self.names = names.iter().map(|name| name.trim().to_owned()).collect();
+        let mut seen = std::collections::HashSet::new();
+        if let Some(name) = self.names.iter().find(|name| !name.is_empty() && !seen.insert(*name)) {
+            return Err(invalid(header.line, format!("two columns are named {name:?}")));
+        }
+        if has_header {
+            if self.names.first().is_some_and(|name| {
+                name.starts_with(|c: char| c.is_ascii_digit()) && !name.contains(char::is_alphabetic)
+            }) {
+                let cause = "this row starts with a number, so it looks like data and not like a header. \
+                             Name the columns with --columns";
+                return Err(invalid(header.line, cause.to_owned()));
+            }
+            self.ahead.drain(..header.end);
+        }
+        Ok(())
+    }
+
+    /// Skips everything above the header, and returns the separator of Excel's `sep=` line if there is one.
+    fn skip_preamble(&mut self) -> Result<Option<char>, BadInput> {
+        while self.lines.count < self.options.skip_lines.unwrap_or(0) && self.lines.next_line()?.is_some() {}
+        let mut declared = None;
+        while let Some(line) = self.line_at(0)? {
+            let is_empty = line.chars().all(|c| c.is_whitespace() || SEPARATORS.contains(&c));
+            match line.trim_start_matches('"').split_at_checked(4) {
+                Some((start, rest)) if start.eq_ignore_ascii_case("sep=") => declared = rest.chars().next(),
+                // PowerShell's Export-Csv writes the type of the objects first.
+                _ if is_empty || line.starts_with("#TYPE ") => {}
+                _ => break,
+            }
+            self.ahead.pop_front();
+        }
+        Ok(declared)
+    }
+
+    /// Chooses the separator that splits the header. If several do, the first row of data decides.
+    fn detect_separator(&mut self) -> Result<Vec<char>, BadInput> {
+        let mut candidates = Vec::new();
+        for separator in SEPARATORS {
+            match self.row_at(0, &[separator]) {
+                Ok(Some(header)) if header.fields.len() > 1 => candidates.push((separator, header)),
+                Err(error @ BadInput::Unreadable(_)) => return Err(error),
+                _ => {}
+            }
+        }
+        let line = match &candidates[..] {
+            [] => return Ok(SEPARATORS.to_vec()),
+            // A column name can contain a comma, but not a tab.
+            [(separator, _)] | [(separator @ '\t', _), ..] => return Ok(vec![*separator]),
+            [(_, header), ..] => header.line,
+        };
+        let mut fitting = Vec::new();
+        for (separator, header) in &candidates {
+            let width = match self.options.columns.len() {
+                0 => self.width_of_next_row(header.end, *separator),
+                given => Some(given),
+            };
+            fitting.extend((width == Some(header.fields.len())).then_some(*separator));
+        }
+        if fitting.len() == 1 {
+            return Ok(fitting);
+        }
+        let found: Vec<String> = candidates.iter().map(|(separator, _)| format!("{separator:?}")).collect();
+        Err(invalid(line, format!("the separator could be {}. Choose one with --separator", found.join(" or "))))
+    }
+
+    fn width_of_next_row(&mut self, mut start: usize, separator: char) -> Option<usize> {
+        for _ in 0..LOOKAHEAD_ROWS {
+            let row = self.row_at(start, &[separator]).ok()??;
+            if !row.is_empty() {
+                return Some(row.fields.len());
+            }
+            start = row.end;
+        }
+        None
+    }
+
+    fn record(&self, row: Row) -> Result<Record, BadInput> {
+        let Row { line, mut fields, .. } = row;
+        // Spreadsheets write trailing separators for empty columns, and not always on every row.
+        let named = self.names.iter().rposition(|name| !name.is_empty()).map_or(0, |last| last + 1);
+        while fields.len() > named && fields.last().is_some_and(|field| field.is_empty()) {
+            fields.pop();
+        }
+        if fields.len() != named {
+            let found = fields.len();
+            let cause = format!(
+                "the number of fields is {found}, but the header has {named}. \
+                 Check the quotes in this row, and --separator. {HEADER_ADVICE}"
+            );
+            return Err(invalid(line, cause));
+        }
+        if named > 1 && fields.iter().zip(&self.names).all(|(field, name)| field.trim() == name) {
+            return Err(invalid(line, "the header is repeated here. Push each table separately".to_owned()));
+        }
+        let mut object = Map::new();
+        for (index, (name, field)) in self.names.iter().zip(fields).enumerate() {
+            if !name.is_empty() {
+                object.insert(name.clone(), field.into());
+            } else if !field.is_empty() {
+                let cause = format!(
+                    "column {} has a value, but no name in the header. \
+                     Name it there, or pass --columns with --skip-lines 1",
+                    index + 1
+                );
+                return Err(invalid(line, cause));
+            }
+        }
+        Ok(Record { line, json: Value::Object(object).to_string() })
+    }
+
+    /// The line at this index of `ahead`, which is read if necessary.
+    fn line_at(&mut self, index: usize) -> Result<Option<String>, BadInput> {
+        if index == self.ahead.len() {
+            self.ahead.extend(self.lines.next_line()?);
+        }
+        Ok(self.ahead.get(index).cloned())
+    }
+
+    /// Parses the row that starts at this index of `ahead`, without consuming it.
+    fn row_at(&mut self, start: usize, separators: &[char]) -> Result<Option<Row>, BadInput> {
+        let Some(mut text) = self.line_at(start)? else { return Ok(None) };
+        let line = self.lines.count - self.ahead.len() + start + 1;
+        let is_space = |c: char| c == ' ' && !separators.contains(&c);
+        let (mut fields, mut end, mut at, mut bytes) = (Vec::new(), start + 1, 0, 0);
+        loop {
+            if let Some(quoted) = text[at..].trim_start_matches(is_space).strip_prefix('"') {
+                let mut field = String::new();
+                at = text.len() - quoted.len();
+                loop {
+                    if let Some(after) = unquote(&text[at..], &mut field) {
+                        at = text.len() - after.trim_start_matches(is_space).len();
+                        break;
+                    }
+                    // An empty line costs memory too.
+                    bytes += text.len() + size_of::<String>();
+                    let next = self.line_at(end)?.filter(|_| bytes <= ROW_BYTES_MAX);
+                    text = next.ok_or_else(|| invalid(line, "a quoted field has no closing quote".to_owned()))?;
+                    (end, at) = (end + 1, 0);
+                    field.push('\n');
+                }
+                fields.push(field);
+            } else {
+                let field = text[at..].split(separators).next().unwrap_or_default();
+                at += field.len();
+                fields.push(if self.is_padded { field.trim() } else { field }.to_owned());
+            }
+            match text[at..].chars().next() {
+                None => return Ok(Some(Row { line, fields, end })),
+                Some(separator) if separators.contains(&separator) => at += separator.len_utf8(),
+                Some(other) => {
+                    let cause = format!(
+                        "unexpected {other:?} after a closing quote. Inside a quoted field, write a quote as \"\""
+                    );
+                    return Err(invalid(line, cause));
+                }
+            }
+        }
+    }
+}
+
+/// Appends `text` up to its closing quote to `field`, and returns the rest. Returns `None` if the field goes on.
+fn unquote<'a>(mut text: &'a str, field: &mut String) -> Option<&'a str> {
+    while let Some((before, after)) = text.split_once('"') {
+        field.push_str(before);
+        let Some(rest) = after.strip_prefix('"') else { return Some(after) };
+        field.push('"');
+        text = rest;
+    }
+    field.push_str(text);
+    None
+}

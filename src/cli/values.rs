@@ -1,0 +1,96 @@
+//! Values of arguments: times, durations, positions and headers. The parsers themselves are in [`crate::input`].
+
+use std::time::Duration;
+
+use chrono::{DateTime, SecondsFormat, SubsecRound, Utc};
+
+use super::output::Failure;
+use crate::input::duration::{self, DurationError, Unit};
+use crate::input::{time, unquoted};
+
+/// One of the two ends of a queue.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Position {
+    Start,
+    End,
+}
+
+impl Position {
+    /// Recognizes the words that this and other brokers' tools use.
+    pub fn named(text: &str) -> Option<Position> {
+        match unquoted(text).to_lowercase().as_str() {
+            "start" | "earliest" | "beginning" | "oldest" | "first" | "all" => Some(Position::Start),
+            "end" | "latest" | "newest" | "new" => Some(Position::End),
+            _ => None,
+        }
+    }
+}
+
+/// A timestamp, a date or an age. A time without a zone is in UTC, like all times that the commands print.
+pub fn instant(text: &str) -> Result<DateTime<Utc>, Failure> {
+    time::parse(text).map_err(|error| Failure::Usage(format!("{text:?} is not a valid time: {error}")))
+}
+
+/// Formats a time for a request: with milliseconds, or with more digits if it has them.
+pub fn timestamp(at: DateTime<Utc>) -> String {
+    at.to_rfc3339_opts(if at == at.trunc_subsecs(3) { SecondsFormat::Millis } else { SecondsFormat::AutoSi }, true)
+}
+
+/// A duration with a unit.
+pub fn duration(text: &str) -> Result<Duration, DurationError> {
+    duration::parse(text, None)
+}
+
+/// A duration in whole seconds. The unit is optional.
+pub fn seconds(text: &str) -> Result<u64, DurationError> {
+    duration::count(text, Unit::Seconds)
+}
+
+/// The length of a lease, in whole seconds.
+pub fn lease_seconds(text: &str) -> Result<u64, String> {
+    match seconds(text).map_err(|error| error.to_string())? {
+        0 => Err("a lease lasts at least 1s".to_owned()),
+        seconds if i32::try_from(seconds).is_err() => Err(DurationError::TooLong.to_string()),
+        seconds => Ok(seconds),
+    }
+}
+
+/// A duration in milliseconds, for a request.
+pub fn milliseconds(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+}
+
+/// `NAME=VALUE`.
+pub fn assignment(text: &str) -> Result<(String, String), &'static str> {
+    let (name, value) = text.split_once('=').ok_or("expected NAME=VALUE")?;
+    Ok((name.to_owned(), value.to_owned()))
+}
+
+/// A header: `NAME=VALUE`, or `NAME: VALUE` as curl takes it. A valid name contains neither character.
+pub fn header(text: &str) -> Result<(String, String), &'static str> {
+    match text.split_once(':').filter(|(name, _)| !name.contains('=')) {
+        Some((name, value)) => Ok((name.to_owned(), value.trim_start().to_owned())),
+        None => assignment(text),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn times_keep_their_precision_in_requests() {
+        let sent = |text| instant(text).map(timestamp).ok();
+        assert_eq!(sent("2026-12-17T14:32:00+01:00").as_deref(), Some("2026-12-17T13:32:00.000Z"));
+        assert_eq!(sent("2026-12-17 14:32:00.123456+00").as_deref(), Some("2026-12-17T14:32:00.123456Z"));
+        assert!(matches!(instant("01/02/2026"), Err(Failure::Usage(why)) if why.contains("day and month")));
+    }
+
+    #[test]
+    fn a_header_ends_its_name_at_the_first_separator() {
+        for (text, name, value) in [("url=http://a", "url", "http://a"), ("type: a=b", "type", "a=b"), ("n=", "n", "")]
+        {
+            assert_eq!(header(text), Ok((name.to_owned(), value.to_owned())));
+        }
+    }
+}
