@@ -135,6 +135,8 @@ pub fn read_file(path: &std::path::Path) -> io::Result<String> {
 pub struct Reader<R> {
     source: R,
     encoding: Option<Encoding>,
+    /// The target of each read. It is reused, because a pipe may deliver only a few bytes at a time.
+    chunk: Vec<u8>,
     /// Bytes that were read but not yet decoded.
     raw: Vec<u8>,
     text: String,
@@ -154,6 +156,7 @@ impl<R: Read> Reader<R> {
         Reader {
             source,
             encoding: None,
+            chunk: vec![0; CHUNK_BYTES],
             raw: Vec::new(),
             text: String::new(),
             consumed: 0,
@@ -177,11 +180,9 @@ impl<R: Read> Reader<R> {
     }
 
     fn read_chunk(&mut self) -> io::Result<()> {
-        let kept = self.raw.len();
-        self.raw.resize(kept + CHUNK_BYTES, 0);
-        let read = self.source.read(&mut self.raw[kept..]);
-        self.raw.truncate(kept + read.as_ref().map_or(0, |bytes| *bytes));
-        self.is_at_end = read? == 0;
+        let length = self.source.read(&mut self.chunk)?;
+        self.raw.extend_from_slice(&self.chunk[..length]);
+        self.is_at_end = length == 0;
         Ok(())
     }
 
