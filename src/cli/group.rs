@@ -8,7 +8,7 @@ use super::confirm::{Confirm, DryRun};
 use super::keys::text_of;
 use super::listings::show_groups;
 use super::names::{self, items};
-use super::output::{Failure, Out, Table, count, counted, duration, shell_word};
+use super::output::{Failure, Out, Table, count, counted, duration, note, shell_word};
 use super::queue::reject_verb;
 
 /// The most partitions in the table. The JSON output has all that the broker lists.
@@ -41,7 +41,11 @@ impl Group {
                 names::existing_queue(broker, queue).await?;
             }
             let (name, near) = (shell_word(&self.name), names::group_suggestion(&self.name, &all));
-            return Err(Failure::Failed(format!("Consumer group not found: {name}.{near}")));
+            // The broker does not list a group whose queues have no partitions yet, but it can delete that group.
+            if !self.delete || self.name.is_empty() || !near.is_empty() {
+                return Err(Failure::Failed(format!("Consumer group not found: {name}.{near}")));
+            }
+            note(&format!("Consumer group {name} was not found, unless it is waiting for a queue's first message."));
         }
         let path = format!("/api/v1/consumer-groups/{}", escaped(&self.name));
         if self.delete {
@@ -78,7 +82,7 @@ impl Group {
         if let Some(queue) = &self.queue {
             path.push_str(&format!("/queues/{}", escaped(queue)));
         }
-        out.answer(&broker.delete(&path).await?, |out| out.line("Deleted."))
+        out.answer(&broker.delete(&path).await?, |out| out.line(if entries.is_empty() { "Done." } else { "Deleted." }))
     }
 }
 

@@ -86,9 +86,13 @@ pub fn group_suggestion(name: &str, groups: &[Value]) -> String {
 
 /// A message if the group is known not to exist in the queue, for a command that creates it. A failed lookup is ignored.
 pub async fn new_group(broker: &Broker, name: &str, queue: &str) -> Option<String> {
-    let groups = groups(broker, Some(queue)).await.ok()?;
-    groups.iter().all(|group| group["name"] != name).then(|| {
-        let near = group_suggestion(name, &groups);
-        format!("Queue {queue} has no consumer group {name}, so this command creates it.{near}")
-    })
+    // The list of all groups can be slow and out of date, so it only serves for the suggestion.
+    let positions = broker.get(&format!("/api/v1/consumer-groups/{}", escaped(name))).await.ok()?;
+    if positions.as_object()?.iter().any(|(known, cursors)| known == queue || cursors["truncated"] == true) {
+        return None;
+    }
+    // In a queue without partitions, an existing group has no positions either.
+    find_queue(broker, queue).await.ok()??["partitions"].get(0)?;
+    let near = group_suggestion(name, &groups(broker, Some(queue)).await.unwrap_or_default());
+    Some(format!("Queue {queue} has no consumer group {name}, so this command creates it.{near}"))
 }

@@ -8,7 +8,7 @@ use serde_json::json;
 use tokio::io::AsyncWriteExt;
 
 use super::{answers, command, printed, says, script};
-use crate::harness::{BrokerProcess, Client, Pop, TestBroker, numbered};
+use crate::harness::{BrokerProcess, Client, PATIENCE, Pop, TestBroker, eventually, numbered};
 
 /// Runs a command on a pseudo-terminal, types `reply`, and returns what the terminal shows.
 #[cfg(target_os = "linux")]
@@ -47,9 +47,18 @@ async fn queues_and_groups_are_created_configured_and_deleted() {
             (0, "pop orders -g billing", "receipt"),
             (0, "push mails 1", "1 stored"),
             (0, "pop mails -g billing", "receipt"),
+        ],
+    )
+    .await;
+    // The broker caches the list of groups if its query was slow.
+    eventually(6 * PATIENCE, async || answers(&broker, &["groups"]).await["groups"].get(1).is_some()).await;
+    script(
+        &broker,
+        &[
             (0, "group billing -q orders", "orders  Default"),
             (1, "group biling --delete --yes", "Did you mean billing?"),
             (2, "group billing --delete", "--yes"),
+            (0, "group waiting --delete --yes", "was not found"),
             (0, "group billing --delete --dry-run", "from 2 queues, with 2 unfinished messages"),
             (0, "group billing -q mails --delete --yes", "Deleted."),
             (0, "queue orders --delete --dry-run --yes", "Would permanently delete queue orders with 1 messages"),

@@ -149,12 +149,12 @@ async fn throttled_requests_are_repeated_and_a_lost_lease_terminates_the_program
     let taken = Arc::new(AtomicUsize::new(0));
     let next = Arc::clone(&taken);
     let respond = move |uri: Uri, _body: String| {
-        let step = steps.get(next.load(Ordering::SeqCst)).filter(|(path, _)| uri.path().starts_with(path));
-        next.fetch_add(usize::from(step.is_some()), Ordering::SeqCst);
+        let advance = |at: usize| steps.get(at).filter(|(path, _)| uri.path().starts_with(path)).map(|_| at + 1);
+        let step = next.fetch_update(Ordering::SeqCst, Ordering::SeqCst, advance).ok();
         // An extension whose response came too late is repeated, and must find the lease ended again.
         let other =
             if uri.path().ends_with("extend") { ok(r#"{"success": false}"#) } else { (StatusCode::FORBIDDEN, "") };
-        std::future::ready(step.map_or(other, |(_, response)| *response))
+        std::future::ready(step.map_or(other, |at| steps[at].1))
     };
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let broker = Client::new(listener.local_addr().unwrap());
