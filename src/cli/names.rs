@@ -11,7 +11,6 @@ const PAGE: usize = 10_000;
 
 /// " Did you mean orders?" if one of `known` is close to `name`, or else nothing.
 pub fn suggestion<'a>(name: &str, known: impl IntoIterator<Item = &'a str>) -> String {
-    let known: Vec<&str> = known.into_iter().collect();
     suggest::nearest(name, known).map(|near| format!(" Did you mean {}?", shell_word(near))).unwrap_or_default()
 }
 

@@ -167,10 +167,10 @@ impl Push {
 
     /// Reads all of the input, and returns the number of messages in it.
     fn check(&self, input: Box<dyn Read + Send>, out: &Out) -> Result<u64, Failure> {
-        let mut messages = 0;
+        let mut messages = 0_u64;
         let checked = self.each_item(input, &mut |_| {
             messages += 1;
-            if messages % PROGRESS_RECORDS == 0 {
+            if messages.is_multiple_of(PROGRESS_RECORDS) {
                 out.progress(&format!("{} checked", count(&messages.into())));
             }
             true
@@ -217,7 +217,9 @@ impl Push {
             }
         }
         let read = reader.await.map_err(|error| Failure::Failed(error.to_string()))?;
-        progress.inspect(|out| out.progress(""));
+        if let Some(out) = progress {
+            out.progress("");
+        }
         read.map_err(|bad| self.failure(bad).and(&stored_before(totals)))?;
         match totals.sent() {
             0 => note("The input has no records."),
