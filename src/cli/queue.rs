@@ -173,7 +173,8 @@ impl Queue {
         };
         if self.dry_run.is_set {
             let request = ConfigureRequest::parse(body.as_object().cloned().unwrap_or_default());
-            request.map_err(|error| Failure::Failed(error.to_string()))?;
+            let request = request.map_err(|error| Failure::Failed(error.to_string()))?;
+            request.ignored.iter().for_each(|ignored| note(&ignored.warning));
         }
         let settings: Vec<String> = options.iter().map(|(name, value)| format!("{name}={}", plain(value))).collect();
         let (name, settings) = (&self.name, settings.join(", "));

@@ -31,12 +31,14 @@ async fn queues_and_groups_are_created_configured_and_deleted() {
     script(
         &broker,
         &[
+            (0, "queue orders --create --set lease_time=1 --dry-run", "did you mean leaseTime?"),
             (1, "queue orders --create --set leaseTime=soon --dry-run", "leaseTime must be"),
             (1, "queue orders --set retryLimit=1", "pass --create"),
             (2, "queue create orders", "regent queue orders --create"),
-            (0, "queue orders --create --set leaseTime=120 --set maxDeliveries=4", "Created queue orders."),
+            (0, "queue orders --create --set leaseTime=2m --set maxDeliveries=4", "Created queue orders."),
             (0, "queue orders --create", "no option has changed"),
-            (0, "queue orders --set retentionSeconds=604800", "until you set retentionEnabled"),
+            (0, "queue orders --set ttl=5", "ttl has no effect"),
+            (0, "queue orders --set retentionSeconds=7d", "until you set retentionEnabled"),
             (
                 0,
                 &format!("queue orders --file {} --set maxDeliveries=", file.display()),
