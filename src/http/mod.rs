@@ -17,10 +17,8 @@ pub mod throttle;
 pub mod timers;
 pub mod transaction;
 
-use axum::extract::DefaultBodyLimit;
 use axum::http::{HeaderName, HeaderValue, Method, header};
 use axum::{Router, middleware};
-use tower::ServiceBuilder;
 use tower_http::cors::CorsLayer;
 
 use crate::http::authentication::tenants::TENANT_HEADER;
@@ -37,9 +35,9 @@ pub fn router(state: AppState, over_loopback: bool) -> Router {
     let body_bytes_max = state.body_bytes_max;
     let origins = Origins { over_loopback, allowed: state.allowed_hosts.clone() };
     let entry = Entry { body_bytes_max, origins, guard: state.guard.clone() };
-    let entry =
-        ServiceBuilder::new().layer(entry).layer(Throttle(state.clone())).layer(DefaultBodyLimit::max(body_bytes_max));
-    let router = routes::router(&state).fallback(no_such_route).method_not_allowed_fallback(no_such_route).layer(entry);
+    let router = routes::router(&state).fallback(no_such_route).method_not_allowed_fallback(no_such_route);
+    let router = if state.clients.is_on() { router.layer(Throttle(state.clone())) } else { router };
+    let router = router.layer(entry);
     let router = match cors(&state.cors_origins) {
         Some(cors) => router.layer(cors),
         None => router,

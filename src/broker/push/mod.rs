@@ -385,15 +385,22 @@ pub fn pack_group(
 /// Groups by (queue, partition) in body order, and collapses repeated keys onto their first item: answers the groups
 /// and the (follower, leader) pairs.
 pub(super) fn group_items<'a>(items: &[PushItem<'a>]) -> (Vec<Group<'a>>, Vec<(usize, usize)>) {
+    if let [only] = items {
+        return (vec![Group { queue: only.queue, partition: only.partition, items: vec![0] }], Vec::new());
+    }
     let mut groups: Vec<Group<'a>> = Vec::new();
+    let mut at = 0;
     let mut by_key: HashMap<(&str, &str), usize> = HashMap::new();
     let mut leaders: HashMap<(usize, &str), usize> = HashMap::with_capacity(items.len());
     let mut followers = Vec::new();
     for (index, item) in items.iter().enumerate() {
-        let at = *by_key.entry((item.queue, item.partition)).or_insert_with(|| {
-            groups.push(Group { queue: item.queue, partition: item.partition, items: Vec::new() });
-            groups.len() - 1
-        });
+        // Most items go to the partition of the item before them.
+        if groups.get(at).is_none_or(|group| (group.queue, group.partition) != (item.queue, item.partition)) {
+            at = *by_key.entry((item.queue, item.partition)).or_insert_with(|| {
+                groups.push(Group { queue: item.queue, partition: item.partition, items: Vec::new() });
+                groups.len() - 1
+            });
+        }
         match item.transaction_id.map(|transaction| *leaders.entry((at, transaction)).or_insert(index)) {
             Some(leader) if leader != index => followers.push((index, leader)),
             _ => groups[at].items.push(index),

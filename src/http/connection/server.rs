@@ -175,7 +175,9 @@ async fn serve_requests(
     let shutdown = &state.shutdown;
     let service = service_fn(|request: Request<Incoming>| {
         let mut request = request.map(|body| Body::new(SteadyBody::new(body, state.patience.busy)));
-        request.extensions_mut().insert(remote.clone());
+        if state.clients.is_on() {
+            request.extensions_mut().insert(remote.clone());
+        }
         seat.offer(&mut request);
         let answer = tower::Service::call(&mut router.clone(), request);
         async move {

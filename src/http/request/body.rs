@@ -9,7 +9,6 @@ use std::marker::PhantomData;
 use std::ops::Deref;
 use std::time::Duration;
 
-use axum::RequestExt;
 use axum::body::{Body, HttpBody};
 use axum::extract::{FromRequest, Request};
 use axum::http::Version;
@@ -193,7 +192,11 @@ pub async fn decode_within<'a, T, E>(
 async fn decoded(request: Request, state: &AppState) -> Result<Body, ApiError> {
     let decoder_memory = gzip::is_declared(request.headers())
         .and_then(|is_gzip| is_gzip.then(|| state.hold_waiting(gzip::DECODER_BYTES)).transpose());
-    let mut body = request.into_limited_body();
+    let mut body = request.into_body();
+    // `entry.rs` has refused a body that announces too much.
+    if body.size_hint().exact().is_none_or(|bytes| bytes > state.body_bytes_max as u64) {
+        body = Body::new(Limited::new(body, state.body_bytes_max));
+    }
     match decoder_memory {
         Ok(None) => Ok(body),
         Ok(Some(held)) => Ok(Body::new(Limited::new(gzip::decompressed(body, held), state.body_bytes_max))),

@@ -1,6 +1,7 @@
 //! Query parameters, bodies and names into domain values; each refusal names its field.
 
-use std::collections::HashMap;
+use std::borrow::Cow;
+use std::ops::Range;
 
 use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
@@ -15,27 +16,41 @@ use crate::input::{self, time};
 
 /// The decoded query of a request. Of a repeated key the last value counts.
 #[derive(Debug, Default)]
-pub struct Query(HashMap<String, String>);
+pub struct Query {
+    /// All keys and values, one after the other. Every pop has a query, and this takes two allocations however many keys it has.
+    decoded: String,
+    pairs: Vec<(Range<usize>, Range<usize>)>,
+}
 
 impl Query {
     /// Decodes a raw query string; a broken escape is a 400.
     pub fn parse(raw: Option<&str>) -> Result<Query, ApiError> {
-        let mut map = HashMap::new();
-        for pair in raw.unwrap_or_default().split('&').filter(|pair| !pair.is_empty()) {
-            let (key, value) = pair.split_once('=').unwrap_or((pair, ""));
-            map.insert(decode_form(key)?, decode_form(value)?);
-        }
-        Ok(Query(map))
+        let raw = raw.unwrap_or_default();
+        let mut decoded = String::with_capacity(raw.len());
+        let mut append = |text| {
+            let start = decoded.len();
+            decoded.push_str(&decode_form(text)?);
+            Ok::<_, ApiError>(start..decoded.len())
+        };
+        let pairs =
+            raw.split('&').filter(|pair| !pair.is_empty()).map(|pair| pair.split_once('=').unwrap_or((pair, "")));
+        let pairs = pairs.map(|(key, value)| Ok((append(key)?, append(value)?))).collect::<Result<_, ApiError>>()?;
+        Ok(Query { decoded, pairs })
+    }
+
+    fn get(&self, key: &str) -> Option<&str> {
+        let (_, value) = self.pairs.iter().rfind(|(name, _)| self.decoded.get(name.clone()) == Some(key))?;
+        self.decoded.get(value.clone())
     }
 
     /// A string; the empty one counts as absent.
     pub fn text(&self, key: &str) -> Option<&str> {
-        self.0.get(key).map(String::as_str).filter(|text| !text.is_empty())
+        self.get(key).filter(|text| !text.is_empty())
     }
 
     /// Whether the key was given at all, if only with the empty string.
     pub fn given(&self, key: &str) -> bool {
-        self.0.contains_key(key)
+        self.get(key).is_some()
     }
 
     /// A name: like [`Query::text`], but within the limits of a name.
@@ -45,14 +60,14 @@ impl Query {
 
     /// An integer.
     pub fn integer(&self, key: &str) -> Result<Option<i64>, ApiError> {
-        let Some(text) = self.0.get(key) else { return Ok(None) };
+        let Some(text) = self.get(key) else { return Ok(None) };
         let wrong = || ApiError::BadRequest(format!("{key} must be an integer, got {text:?}"));
         input::whole(text.trim()).map(Some).ok_or_else(wrong)
     }
 
     /// A duration, counted in `unit`: an integer, or a number with a unit such as `30s`.
     pub fn duration(&self, key: &str, unit: Unit) -> Result<Option<i64>, ApiError> {
-        self.0.get(key).map(|text| duration_of(key, text, unit)).transpose()
+        self.get(key).map(|text| duration_of(key, text, unit)).transpose()
     }
 
     /// A boolean: true/false, 1/0, yes/no, on/off, in any case. The empty string counts as absent.
@@ -92,11 +107,16 @@ pub fn duration_of(field: &str, text: &str, unit: Unit) -> Result<i64, ApiError>
 pub fn every(raw: Option<&str>, key: &str) -> Result<Vec<String>, ApiError> {
     let pairs = raw.unwrap_or_default().split('&').filter_map(|pair| pair.split_once('='));
     let values = pairs.filter(|(name, value)| *name == key && !value.is_empty());
-    values.map(|(_, value)| decode_form(value).and_then(|text| check_name(key, &text).map(|()| text))).collect()
+    values
+        .map(|(_, value)| decode_form(value).and_then(|text| check_name(key, &text).map(|()| text.into_owned())))
+        .collect()
 }
 
-fn decode_form(text: &str) -> Result<String, ApiError> {
-    decode(&text.replace('+', " "))
+fn decode_form(text: &str) -> Result<Cow<'_, str>, ApiError> {
+    if !text.contains(['%', '+']) {
+        return Ok(text.into());
+    }
+    decode(&text.replace('+', " ")).map(Cow::Owned)
 }
 
 fn decode(text: &str) -> Result<String, ApiError> {

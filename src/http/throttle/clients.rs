@@ -101,6 +101,11 @@ impl Clients {
         Clients { bad_max, counts: Mutex::new(LruCache::new_unbounded()), throttled: DashMap::new() }
     }
 
+    /// Whether any client can be throttled.
+    pub fn is_on(&self) -> bool {
+        self.bad_max > 0
+    }
+
     /// Where the requests of a client wait, if it is throttled. Most are unknown here, and need no clock.
     pub(super) fn throttled(&self, client: ClientId, now: impl FnOnce() -> Instant) -> Option<Arc<Pacers>> {
         if self.bad_max == 0 {
