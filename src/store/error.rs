@@ -97,7 +97,7 @@ impl StoreError {
 
     /// Counts it by kind, where it is made.
     pub(crate) fn counted(self) -> StoreError {
-        ERRORS.fetch_add(1, Ordering::Relaxed);
+        ERRORS.fetch_add(self.is_database_fault().into(), Ordering::Relaxed);
         let kind = match self {
             StoreError::Unavailable(_) => "unavailable",
             StoreError::Closed { .. } => "closed",
@@ -108,6 +108,16 @@ impl StoreError {
         };
         metrics::counter!(STORE_ERRORS, "kind" => kind).increment(1);
         self
+    }
+
+    /// Whether it is a sign of trouble in the database. A healthy PostgreSQL also rejects invalid values (SQLSTATE class 22), rows
+    /// that violate a constraint (23) and oversized input (54), and lets only one of two transactions create a partition.
+    fn is_database_fault(&self) -> bool {
+        match self {
+            StoreError::Refused { sqlstate, .. } => !["22", "23", "54"].iter().any(|class| sqlstate.starts_with(class)),
+            StoreError::Overtaken => false,
+            _ => true,
+        }
     }
 
     /// A statement that was sent and never answered.
@@ -170,10 +180,10 @@ impl StoreError {
     }
 }
 
-/// Failed statements since somebody asked.
+/// Database faults since the last call of [`take_errors`].
 static ERRORS: AtomicU64 = AtomicU64::new(0);
 
-/// Hands the number of failed statements of this process out and sets it to zero.
+/// Returns the number of statements that failed for a reason other than their data, and resets it.
 pub fn take_errors() -> u64 {
     ERRORS.swap(0, Ordering::Relaxed)
 }
