@@ -51,6 +51,8 @@ pub struct QueueActivity {
 #[derive(Debug, Default)]
 pub struct GroupActivity {
     stale: AtomicBool,
+    /// Messages delivered.
+    pub pop_messages: AtomicU64,
     /// Ack calls.
     pub ack_requests: AtomicU64,
     /// Items acknowledged.
@@ -143,6 +145,9 @@ impl Activity {
     pub fn delivered(&self, queue: QueueId, group: GroupId, messages: u64, lag_ms: Option<u64>) {
         self.count(Count::PopMessages, messages);
         self.watched.popped(queue, group, messages);
+        if let Some(activity) = followed(&self.groups, group) {
+            activity.pop_messages.fetch_add(messages, Ordering::Relaxed);
+        }
         self.with_queue(queue, |activity| {
             activity.pop_messages.fetch_add(messages, Ordering::Relaxed);
             if let Some(lag) = lag_ms {
@@ -304,7 +309,7 @@ impl QueueActivity {
 
 impl GroupActivity {
     fn is_busy(&self) -> bool {
-        is_any(&[&self.ack_requests, &self.ack_success, &self.ack_failed, &self.conflated])
+        is_any(&[&self.pop_messages, &self.ack_requests, &self.ack_success, &self.ack_failed, &self.conflated])
     }
 }
 

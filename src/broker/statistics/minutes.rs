@@ -19,6 +19,7 @@ use crate::config::StatisticsConfig;
 use crate::ids::QueueId;
 use crate::process::{self, Usage};
 use crate::store::Store;
+use crate::store::statistics::group_minutes::GroupMinute;
 use crate::store::statistics::minutes::{BrokerMinute, Operations, QueueMinute};
 
 /// How often the scheduler's lag is measured.
@@ -51,6 +52,7 @@ struct Unsaved {
     bucket: DateTime<Utc>,
     own: BrokerMinute,
     queues: Vec<QueueMinute>,
+    groups: Vec<GroupMinute>,
 }
 
 /// Writes what happened, minute by minute. A cheap clone.
@@ -103,10 +105,14 @@ impl Minutes {
             if Instant::now() < next {
                 continue;
             }
+            let bucket = bucket_of(Utc::now(), gathered.since.elapsed());
             let done = self.write_minute(&mut gathered).await;
             crate::supervisor::count_pass("minutes", done.is_ok());
             if let Err(error) = done {
                 tracing::warn!(%error, "could not write per-minute statistics; they will be included in the next write");
+            }
+            if let Err(error) = self.sample_lags(bucket).await {
+                tracing::debug!(%error, "could not record the lag of consumer groups for this minute");
             }
             if let Err(error) = self.purge_minutes(self.config.keep()).await {
                 tracing::debug!(%error, "could not delete expired per-minute statistics");
@@ -124,25 +130,29 @@ impl Minutes {
     }
 
     async fn write_minute(&self, gathered: &mut Gathered) -> BrokerResult<()> {
+        let bucket = bucket_of(Utc::now(), gathered.since.elapsed());
         self.save_unsaved(gathered).await?;
         self.take_groups(gathered);
         let groups: Vec<i32> = gathered.groups.keys().copied().collect();
         let queues_of: HashMap<i32, i32> = self.store.group_queues(&groups).await?.into_iter().collect();
         let mut own = self.take_own(gathered);
+        let existing = gathered.groups.iter().filter(|(group, _)| queues_of.contains_key(group));
+        let groups =
+            busiest_groups(existing.map(|(group, row)| (*group, *row)).collect(), self.config.metrics_queues_max);
         let queues = self.take_queues(gathered, &queues_of);
         for queue in &queues {
             own.lag_count += queue.lag_count;
             own.lag_ms_sum += queue.lag_ms_sum;
             own.lag_ms_max = own.lag_ms_max.max(queue.lag_ms_max);
         }
-        gathered.unsaved = Some(Unsaved { write: Uuid::new_v4(), bucket: bucket_of(Utc::now()), own, queues });
+        gathered.unsaved = Some(Unsaved { write: Uuid::new_v4(), bucket, own, queues, groups });
         self.save_unsaved(gathered).await
     }
 
     /// Stays where it is until the database says that it is written: the answer to its commit may be lost.
     async fn save_unsaved(&self, gathered: &mut Gathered) -> BrokerResult<()> {
-        if let Some(Unsaved { write, bucket, own, queues }) = &gathered.unsaved {
-            self.store.save_minute(*write, *bucket, &self.name, own, queues).await?;
+        if let Some(Unsaved { write, bucket, own, queues, groups }) = &gathered.unsaved {
+            self.store.save_minute(*write, *bucket, &self.name, own, (queues, groups)).await?;
             gathered.unsaved = None;
         }
         Ok(())
@@ -172,6 +182,7 @@ impl Minutes {
     fn take_groups(&self, gathered: &mut Gathered) {
         self.activity.take_groups(|group, activity| {
             let counts = QueueMinute {
+                pop_messages: take(&activity.pop_messages),
                 ack_requests: take(&activity.ack_requests),
                 ack_success: take(&activity.ack_success),
                 ack_failed: take(&activity.ack_failed),
@@ -201,6 +212,8 @@ impl Minutes {
             row.lag_ms_max = row.lag_ms_max.max(take(&activity.lag_ms_max));
         });
         for (group, counts) in gathered.groups.drain() {
+            // The queue has counted its deliveries itself.
+            let counts = QueueMinute { pop_messages: 0, ..counts };
             rows.entry(queues_of.get(&group).copied().unwrap_or(0)).or_default().add(&counts);
         }
         for (queue, (sum, samples)) in gathered.parked.drain() {
@@ -210,6 +223,15 @@ impl Minutes {
         rows.retain(|_, row| *row != QueueMinute::default());
         self.activity.watched().note_minute(rows.iter().map(|(queue, row)| (QueueId(*queue), busy(row))));
         busiest(rows, self.config.metrics_queues_max)
+    }
+
+    /// One broker per interval takes the sample.
+    async fn sample_lags(&self, bucket: DateTime<Utc>) -> BrokerResult<()> {
+        let every_ms = i64::try_from(self.config.metrics_flush_ms / 2).unwrap_or(i64::MAX);
+        if self.store.take_turn("lags", every_ms).await?.is_some() {
+            self.store.sample_lags(bucket).await?;
+        }
+        Ok(())
     }
 
     async fn purge_minutes(&self, keep: Duration) -> BrokerResult<()> {
@@ -261,10 +283,26 @@ fn busiest(rows: HashMap<i32, QueueMinute>, max: usize) -> Vec<QueueMinute> {
     rows
 }
 
-/// The minute that has just passed, or is passing.
-fn bucket_of(now: DateTime<Utc>) -> DateTime<Utc> {
-    let second = (now.timestamp_millis() - 1).div_euclid(60_000) * 60;
-    DateTime::from_timestamp(second, 0).unwrap_or(now)
+/// The rows of the `max` busiest groups, and always a row for group 0, which adds up the others.
+fn busiest_groups(groups: HashMap<i32, QueueMinute>, max: usize) -> Vec<GroupMinute> {
+    let mut rows = busiest(groups, max);
+    if rows.first().is_none_or(|row| row.queue != 0) {
+        rows.push(QueueMinute::default());
+    }
+    let of_group = |QueueMinute { queue, pop_messages, ack_success, ack_failed, .. }| GroupMinute {
+        group_id: queue,
+        pop_messages,
+        ack_success,
+        ack_failed,
+    };
+    rows.into_iter().map(of_group).collect()
+}
+
+/// The minute for counts that were gathered during the time up to `now`: the one in which most of that time lies. A write starts
+/// shortly after its minute has ended, so the minute of `now` would be one too late.
+fn bucket_of(now: DateTime<Utc>, gathered_for: Duration) -> DateTime<Utc> {
+    let middle = now - gathered_for.min(Duration::from_secs(60)) / 2;
+    DateTime::from_timestamp(middle.timestamp().div_euclid(60) * 60, 0).unwrap_or(now)
 }
 
 /// Time until the next multiple of the interval, so that a bucket is written when its minute is over.
@@ -333,10 +371,23 @@ mod tests {
     }
 
     #[test]
+    fn the_row_of_other_groups_is_written_even_if_it_is_empty() {
+        let told = |max| {
+            let rows = (1..=3).map(|n| (n, QueueMinute { pop_messages: i64::from(n), ..QueueMinute::default() }));
+            busiest_groups(rows.collect(), max).iter().map(|row| (row.group_id, row.pop_messages)).collect::<Vec<_>>()
+        };
+        assert_eq!(told(1), [(0, 3), (3, 3)]);
+        assert_eq!(told(3), [(1, 1), (2, 2), (3, 3), (0, 0)]);
+    }
+
+    #[test]
     fn a_write_at_the_turn_of_the_minute_belongs_to_the_minute_before() {
         let at = |ms: i64| DateTime::from_timestamp_millis(ms).unwrap_or_default();
-        assert_eq!(bucket_of(at(120_000)).timestamp(), 60);
-        assert_eq!(bucket_of(at(120_001)).timestamp(), 120);
+        for (now, gathered_for, bucket) in
+            [(120_000, 60, 60), (120_040, 60, 60), (120_040, 600, 60), (130_000, 10, 120)]
+        {
+            assert_eq!(bucket_of(at(now), Duration::from_secs(gathered_for)).timestamp(), bucket, "{now}");
+        }
         assert_eq!(until_next(Duration::from_secs(60), at(119_000)), Duration::from_secs(1));
         assert_eq!(until_next(Duration::from_secs(60), at(120_000)), Duration::from_secs(60));
     }

@@ -10,6 +10,7 @@ use crate::ids::TenantId;
 use crate::store::Store;
 use crate::store::error::{StoreResult, Timed};
 use crate::store::inspect::queues::QueueFilter;
+use crate::store::statistics::group_minutes::{ADD_GROUPS, GROUP_HISTORY_DAYS, GroupMinute};
 
 /// Most points of one answer.
 const POINTS_MAX: i64 = 50_000;
@@ -276,7 +277,7 @@ impl Store {
         bucket: DateTime<Utc>,
         broker: &str,
         own: &BrokerMinute,
-        queues: &[QueueMinute],
+        (queues, groups): (&[QueueMinute], &[GroupMinute]),
     ) -> StoreResult<()> {
         let mut tx = self.pool.begin().timed("saving minutes").await?;
         let key =
@@ -285,7 +286,9 @@ impl Store {
         if written.timed("saving minutes").await?.rows_affected() == 0 {
             return Ok(());
         }
-        for (sql, rows) in [(ADD_QUEUES, json!(queues)), (ADD_LIFETIME, json!(own.totals))] {
+        // All brokers update the same rows of groups. The lock on the one lifetime row lets them do so one at a time.
+        for (sql, rows) in [(ADD_QUEUES, json!(queues)), (ADD_LIFETIME, json!(own.totals)), (ADD_GROUPS, json!(groups))]
+        {
             sqlx::query(sql).bind(&key).bind(rows).execute(&mut *tx).timed("saving minutes").await?;
         }
         tx.commit().timed("saving minutes").await
@@ -302,12 +305,23 @@ impl Store {
 
     /// Deletes one batch of buckets older than `seconds`; whether there may be more.
     pub async fn purge_minutes(&self, seconds: f64) -> StoreResult<bool> {
-        let mut more = false;
-        for statement in [
-            "DELETE FROM queen.queue_minutes WHERE ctid = ANY(ARRAY(SELECT ctid FROM queen.queue_minutes \
-               WHERE bucket < statement_timestamp() - make_interval(secs => $1) ORDER BY bucket LIMIT $2))",
-            "DELETE FROM queen.broker_minutes WHERE ctid = ANY(ARRAY(SELECT ctid FROM queen.broker_minutes \
-               WHERE bucket < statement_timestamp() - make_interval(secs => $1) ORDER BY bucket LIMIT $2))",
+        macro_rules! purge {
+            ($table:literal) => {
+                concat!(
+                    "DELETE FROM ",
+                    $table,
+                    " WHERE ctid = ANY(ARRAY(SELECT ctid FROM ",
+                    $table,
+                    " WHERE bucket < statement_timestamp() - make_interval(secs => $1) ORDER BY bucket LIMIT $2))"
+                )
+            };
+        }
+        let (mut more, of_groups) = (false, seconds.min(f64::from(GROUP_HISTORY_DAYS) * 86_400.0));
+        for (statement, seconds) in [
+            (purge!("queen.queue_minutes"), seconds),
+            (purge!("queen.broker_minutes"), seconds),
+            (purge!("queen.group_minutes"), of_groups),
+            (purge!("queen.lag_minutes"), of_groups),
         ] {
             let done = sqlx::query(statement)
                 .bind(seconds)

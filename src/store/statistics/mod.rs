@@ -1,6 +1,7 @@
 //! Snapshots of queues and what was counted by minute.
 
 pub mod backlog;
+pub mod group_minutes;
 pub mod minutes;
 pub mod snapshots;
 pub mod watched_queues;
