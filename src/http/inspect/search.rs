@@ -27,7 +27,7 @@ const WANTED: &[Parameter] = &[
     Parameter::new(
         "text",
         Kind::Text,
-        "Match a substring of the transaction id or payload (ignoring ASCII case), or a whole message id",
+        "Match a substring of the transaction id or payload (ignoring case and JSON escapes), or a whole message id",
     ),
     QUEUE,
     Parameter::new("partition", Kind::Text, "Filter by partition name"),

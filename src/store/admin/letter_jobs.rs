@@ -9,7 +9,8 @@ use uuid::Uuid;
 use crate::ids::TenantId;
 use crate::store::Store;
 use crate::store::error::{StoreResult, Timed};
-use crate::store::inspect::console::{REASON_CHARS, text_pattern};
+use crate::store::inspect::console::REASON_CHARS;
+use crate::store::inspect::spellings::text_pattern;
 
 /// Names a job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, sqlx::Type)]

@@ -35,6 +35,12 @@ pub struct GroupTotals {
     pub lagging: i64,
     /// Of those, where the same message is delivered again and again ([`STUCK_DELIVERIES`]).
     pub stuck: i64,
+    /// Its live leases.
+    pub leases: i64,
+    /// Whether its queue is paused.
+    pub is_paused: bool,
+    /// Seconds for which the options of its queue hold back a new message.
+    pub delay_seconds: i32,
     /// Messages owed.
     pub lag: i64,
     /// Age of the oldest message owed, whole seconds; 0 when nothing is.
@@ -89,7 +95,8 @@ pub struct CursorLag {
 macro_rules! group_of {
     ($key:literal, $tenant:literal) => {
         concat!(
-            " CROSS JOIN LATERAL (SELECT g.*, q.name AS queue_name FROM queen.consumer_groups g \
+            " CROSS JOIN LATERAL (SELECT g.*, q.name AS queue_name, q.paused_at IS NOT NULL AS is_paused, \
+                  greatest(q.delayed_processing, q.window_buffer, 0) AS delay_seconds FROM queen.consumer_groups g \
                 CROSS JOIN LATERAL (SELECT * FROM queen.queues WHERE id = g.queue_id OFFSET 0) q \
                 WHERE g.id = ",
             $key,
@@ -110,10 +117,11 @@ macro_rules! cursor_columns {
 }
 
 const TOTALS: &str = concat!(
-    "SELECT g.name AS group_name, g.queue_name, a.*, g.mode, g.subscribed_at, g.registered_at, g.conflation, \
+    "SELECT g.name AS group_name, g.queue_name, a.*, g.mode, g.subscribed_at, g.registered_at, g.conflation, g.is_paused, g.delay_seconds, \
        coalesce(greatest(floor(extract(epoch FROM statement_timestamp() - a.oldest_at)), 0), 0)::bigint AS lag_seconds \
      FROM (SELECT c.group_id, count(*) AS cursors, count(*) FILTER (WHERE w.lag > 0) AS lagging, \
              count(*) FILTER (WHERE w.lag > 0 AND c.uncharged_attempts >= $2) AS stuck, \
+             count(*) FILTER (WHERE c.worker_id IS NOT NULL AND c.lease_expires_at > statement_timestamp()) AS leases, \
              sum(w.lag)::bigint AS lag, bool_or(",
     consumed!(),
     " > 0) AS consumed, min(s.created_at) AS oldest_at \

@@ -10,6 +10,8 @@ pub mod log;
 pub mod messages;
 pub mod queues;
 pub mod row_meter;
+pub mod spellings;
 pub mod state;
 pub mod traces;
+pub mod trends;
 pub mod vacuum;
