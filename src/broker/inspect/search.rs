@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use chrono::{DateTime, Utc};
-use regex::bytes::{Regex, RegexBuilder};
+use regex::bytes::Regex;
 use uuid::Uuid;
 
 use super::Inspection;
@@ -15,7 +15,7 @@ use super::messages::{ListedMessage, MessagePlace, MessageStatus, PlaceCursor, S
 use crate::broker::concurrency::memory::{Held, Purpose};
 use crate::broker::error::{BrokerError, BrokerResult};
 use crate::ids::{Offset, TransactionHash};
-use crate::store::inspect::row_meter;
+use crate::store::inspect::{row_meter, spellings};
 
 /// After so long a search takes no further step.
 pub const TIME_MAX: Duration = Duration::from_secs(3);
@@ -37,7 +37,7 @@ pub struct Search {
     pub to: Option<DateTime<Utc>>,
     /// Exactly this transaction id.
     pub transaction: Option<String>,
-    /// A part of the transaction id or of the payload, ASCII letters in any case; or the message's id.
+    /// A part of the transaction id or of the payload, in any of its [`spellings`]; or the message's id.
     pub text: Option<String>,
     /// Whether `text` is kept out of payloads: who may not see them must not guess them.
     pub skips_payloads: bool,
@@ -69,7 +69,8 @@ struct Pattern<'a> {
 impl Pattern<'_> {
     fn of(search: &Search) -> BrokerResult<Pattern<'_>> {
         let text = search.text.as_deref();
-        let build = |text| RegexBuilder::new(&regex::escape(text)).unicode(false).case_insensitive(true).build();
+        let build =
+            |text| Regex::new(&spellings::pattern(text, |character| vec![regex::escape(&character.to_string())]));
         Ok(Pattern {
             search,
             text: text.map(build).transpose().map_err(|error| BrokerError::Invalid(format!("text: {error}")))?,
@@ -79,7 +80,13 @@ impl Pattern<'_> {
 
     fn fits(&self, Record { frame, .. }: &Record) -> bool {
         let payload = frame.payload.as_deref().filter(|_| !self.search.skips_payloads).unwrap_or_default();
-        let holds = |text: &Regex| text.is_match(frame.transaction_id.as_bytes()) || text.is_match(payload);
+        // A search for a part of an escape, such as `\u00`, can only match the payload as it was sent.
+        let is_raw = self.search.text.as_ref().is_some_and(|text| text.contains('\\'));
+        let holds = |text: &Regex| {
+            text.is_match(frame.transaction_id.as_bytes())
+                || text.is_match(&spellings::unescaped(payload))
+                || is_raw && text.is_match(payload)
+        };
         self.search.transaction.as_ref().is_none_or(|id| *id == frame.transaction_id)
             && (self.id == Some(frame.id) || self.text.as_ref().is_none_or(holds))
     }

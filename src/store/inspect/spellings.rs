@@ -1,0 +1,110 @@
+//! The spellings that a text search treats as equal: upper and lower case, and a character and its JSON escapes.
+
+use std::borrow::Cow;
+
+/// The two-character escapes of JSON: the letter after the backslash, and the character that it stands for.
+const SHORT_ESCAPES: [(u8, char); 8] = [
+    (b'"', '"'),
+    (b'\\', '\\'),
+    (b'/', '/'),
+    (b'b', '\u{8}'),
+    (b'f', '\u{c}'),
+    (b'n', '\n'),
+    (b'r', '\r'),
+    (b't', '\t'),
+];
+
+/// Replaces every JSON escape with its character. Incomplete escapes and unpaired surrogates stay as they are.
+pub fn unescaped(text: &[u8]) -> Cow<'_, [u8]> {
+    if !text.contains(&b'\\') {
+        return Cow::Borrowed(text);
+    }
+    let (mut plain, mut rest) = (Vec::with_capacity(text.len()), text);
+    while let Some((byte, after)) = rest.split_first() {
+        rest = match escape_at(rest) {
+            Some((character, after)) => {
+                plain.extend_from_slice(character.encode_utf8(&mut [0; 4]).as_bytes());
+                after
+            }
+            None => {
+                plain.push(*byte);
+                after
+            }
+        };
+    }
+    Cow::Owned(plain)
+}
+
+/// The character of the escape at the start of `text`, and the text after it.
+fn escape_at(text: &[u8]) -> Option<(char, &[u8])> {
+    let [b'\\', letter, after @ ..] = text else { return None };
+    if let Some((_, character)) = SHORT_ESCAPES.iter().find(|(short, _)| short == letter) {
+        return Some((*character, after));
+    }
+    let (first, after) = code_unit_at(text)?;
+    if let Some(character) = char::from_u32(first.into()) {
+        return Some((character, after));
+    }
+    let (second, after) = code_unit_at(after)?;
+    Some((char::decode_utf16([first, second]).next()?.ok()?, after))
+}
+
+fn code_unit_at(text: &[u8]) -> Option<(u16, &[u8])> {
+    let (digits, after) = text.strip_prefix(b"\\u")?.split_at_checked(4)?;
+    let mut unit = [0; 2];
+    hex::decode_to_slice(digits, &mut unit).ok()?;
+    Some((u16::from_be_bytes(unit), after))
+}
+
+/// The character in both cases. The upper case of `ß` is `SS`, which is different text and is left out.
+fn cases(character: char) -> Vec<char> {
+    let others = [character.to_lowercase().to_string(), character.to_uppercase().to_string()];
+    let others = others.into_iter().filter_map(|other| other.parse::<char>().ok());
+    std::iter::once(character).chain(others.filter(|other| *other != character)).collect()
+}
+
+/// A regular expression that finds `text`, as typed or with its escapes decoded, in either case. `spell` returns the expressions for
+/// one character. Both cases are spelled out, because PostgreSQL knows only the ASCII letters in a database with the C locale.
+pub fn pattern(text: &str, spell: fn(char) -> Vec<String>) -> String {
+    let group =
+        |character| format!("(?:{})", cases(character).into_iter().flat_map(spell).collect::<Vec<_>>().join("|"));
+    let decoded = String::from_utf8_lossy(&unescaped(text.as_bytes())).into_owned();
+    let readings = std::iter::once(text).chain((decoded != text).then_some(decoded.as_str()));
+    readings.map(|reading| reading.chars().map(group).collect::<String>()).collect::<Vec<_>>().join("|")
+}
+
+/// A PostgreSQL regular expression that finds `text` in an error message; `None` for the empty text. Error messages often quote JSON,
+/// so a character also matches its escapes. No encoder escapes ASCII letters and digits.
+pub(in crate::store) fn text_pattern(text: &str) -> Option<String> {
+    let spell = |character: char| {
+        if character.is_ascii_alphanumeric() {
+            return vec![character.to_string()];
+        }
+        let digit = |digit: char| format!("[{digit}{}]", digit.to_ascii_uppercase());
+        let unit = |unit: &u16| format!(r"\\u{}", format!("{unit:04x}").chars().map(digit).collect::<String>());
+        let literal = if character.is_ascii() { format!(r"\u{:04x}", u32::from(character)) } else { character.into() };
+        let short = SHORT_ESCAPES.iter().filter(|(_, meant)| *meant == character);
+        let short = short.map(|(letter, _)| format!(r"\\\u{letter:04x}"));
+        short.chain([literal, character.encode_utf16(&mut [0; 2]).iter().map(unit).collect()]).collect()
+    };
+    (!text.is_empty()).then(|| pattern(text, spell))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn escapes_are_decoded_once_and_broken_ones_stay() {
+        for (text, plain) in [
+            (r"M\u00fcller M\u00FCller", "Müller Müller"),
+            (r"\ud83d\uDE00", "😀"),
+            (r#"a\/b \"c\"\n\t"#, "a/b \"c\"\n\t"),
+            (r"\\u00fc \\n", r"\u00fc \n"),
+            (r"\ud83d \ude00\ud83d\u0041", r"\ud83d \ude00\ud83dA"),
+            (r"\u00f \u+0fc \x \", r"\u00f \u+0fc \x \"),
+        ] {
+            assert_eq!(String::from_utf8_lossy(&unescaped(text.as_bytes())), plain);
+        }
+    }
+}
