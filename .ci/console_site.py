@@ -63,6 +63,7 @@ class Broker:
         tokens = {"JWT_ENABLED": "true", "JWT_SECRET": SECRET} if is_guarded else {}
         log = work / f"{name}.log"
         start(log, os.environ.get("REGENT_IT_BROKER") or TARGET / "debug/regent", "--port", "0", "--data-dir", work / name, "--server-id", "broker-a", "--stats-interval-ms", "500",
+              "--metrics-flush-ms", "10000000000000",  # HISTORY supplies the minutes, and real ones would contradict it
               env={**os.environ, **tokens, "DATABASE_URL": database}, cwd=work)
         line = re.compile(rb"serves on http://(\S+)")
         self.address = until(name, lambda: line.search(log.read_bytes())).group(1).decode()
@@ -117,6 +118,17 @@ SELECT date_trunc('minute', now()) - n * interval '1 minute', q.id, 'broker-a', 
 FROM generate_series(1, 179) n CROSS JOIN queen.queues q
 CROSS JOIN LATERAL (SELECT (60 * (20 + 200 / (1 + q.id % 7)) * (1 + 0.3 * sin(n / 17.0 + q.id)))::bigint AS pushed) w
 WHERE NOT (q.name = 'mail-bulk' AND n < 90) ON CONFLICT DO NOTHING;
+UPDATE queen.queues SET created_at = created_at - interval '2 days';
+UPDATE queen.consumer_groups SET created_at = created_at - interval '2 days';
+INSERT INTO queen.group_minutes SELECT DISTINCT bucket, 0 FROM queen.broker_minutes ON CONFLICT DO NOTHING;
+INSERT INTO queen.group_minutes
+SELECT m.bucket, g.id, m.pop_messages, m.ack_success, m.ack_failed FROM queen.queue_minutes m JOIN queen.consumer_groups g USING (queue_id)
+ON CONFLICT DO NOTHING;
+INSERT INTO queen.lag_minutes SELECT DISTINCT bucket, 0, 0, 0 FROM queen.broker_minutes ON CONFLICT DO NOTHING;
+INSERT INTO queen.lag_minutes
+SELECT date_trunc('minute', now()) - n * interval '1 minute', s.queue_id, unnest(ARRAY[0, g.id]), s.pending * (25 - n) / 24
+FROM generate_series(1, 24) n, queen.stats s JOIN queen.consumer_groups g USING (queue_id) WHERE g.name IN ('capture', 'newsletter')
+ON CONFLICT DO NOTHING;
 UPDATE queen.dead_letters SET failed_at = failed_at - (2 + 18 * random()) * interval '1 hour' WHERE queue_name <> 'payments';
 """
 

@@ -4,6 +4,8 @@
 pub mod doctor;
 mod groups;
 mod messages;
+pub mod new_letters;
+pub mod trends;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,11 +26,14 @@ use crate::ids::{GroupId, QueueId, QueueName, TenantId};
 use crate::store::Store;
 pub use crate::store::admin::seek_preview::SeekPreview;
 use crate::store::admin::seeks::SeekTo;
+pub use crate::store::catalog::queues::QueueOptions;
 pub use crate::store::inspect::console::{GroupPlace, QueueAtMinute, QueueOrder, RankedQueue};
 pub use crate::store::inspect::state::{Tallied, Tally};
 use crate::store::streams::queries::QuerySummary;
 pub use groups::Groups;
 pub use messages::MessageList;
+use new_letters::NewLetters;
+use trends::{Period, Subject, Trends};
 
 /// How long a page waits for what takes its time. It says what is missing, and its script asks again.
 const PATIENCE: Duration = Duration::from_millis(20);
@@ -41,6 +46,7 @@ type QueuePage = (TenantId, String, QueueOrder, i64);
 type Seek = (String, QueueName, Option<String>, SeekTo);
 /// Minutes of some queues, behind the instant at which the last one ends.
 pub type QueueMinutes = (DateTime<Utc>, Arc<[QueueAtMinute]>);
+type TrendQuery = (Option<(TenantId, Vec<Subject>)>, Period);
 type PlacePage = (QueueId, String, String, i64);
 
 /// See the module. A cheap clone.
@@ -65,6 +71,8 @@ pub struct Console {
     letters: Lately<LetterChoice, Vec<LetterLine>>,
     minutes: Lately<(TenantId, Vec<String>), QueueMinutes>,
     broker_minutes: Lately<(DateTime<Utc>, TimeDelta), Vec<BrokerPoint>>,
+    trends: Lately<TrendQuery, Arc<Trends>>,
+    new_letters: Lately<TenantId, Arc<[NewLetters]>>,
     database: Lately<(), Arc<DatabaseReport>>,
     vacuum: doctor::vacuum::VacuumWatch,
 }
@@ -93,6 +101,8 @@ impl Console {
             letters: Lately::default(),
             minutes: Lately::default(),
             broker_minutes: Lately::default(),
+            trends: Lately::default(),
+            new_letters: Lately::default(),
             database: Lately::default(),
         }
     }
@@ -200,6 +210,12 @@ impl Console {
         self.inspection.find(name).await
     }
 
+    /// The names of a queue's consumer groups as they are stored now; none if the queue does not exist.
+    pub async fn group_names(&self, name: QueueName<&str>) -> BrokerResult<Vec<String>> {
+        let Some(queue) = self.queue(name).await? else { return Ok(Vec::new()) };
+        Ok(self.store.group_names(queue.id).await?)
+    }
+
     /// The partitions of a queue on which a group owes most; with a `text`, those whose names hold it.
     pub async fn places(
         &self,
@@ -285,6 +301,8 @@ impl Console {
         self.summaries.forget();
         self.letters.forget();
         self.causes.forget();
+        self.new_letters.forget();
+        self.trends.forget();
         self.tallies.forget();
         self.stream_queries.forget();
     }

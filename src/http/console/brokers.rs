@@ -57,6 +57,10 @@ pub async fn broker_table(state: &AppState, history: &History) -> Result<Markup,
     }
     let last = |values: &[f64]| values.last().copied();
     let percent = |point: &BrokerPoint| Some((last(&point.cpu_user)? + last(&point.cpu_system)?) / 100.0);
+    // The last recorded minute of this broker may be from before its restart.
+    let uptime = |name: &str, point: Option<&BrokerPoint>| {
+        if name == peers.name() { Some(crate::process::uptime().as_secs_f64()) } else { last(&point?.uptime_seconds) }
+    };
     Ok(html! {
         table {
             thead { tr {
@@ -80,7 +84,7 @@ pub async fn broker_table(state: &AppState, history: &History) -> Result<Markup,
                         td.n { (known(now.and_then(|now| percent(now)), |percent| format!("{percent:.0} %"))) }
                         td.n { (known(now.and_then(|now| last(&now.rss_bytes)), |memory| bytes(memory as i64))) }
                         td.n.r3 { (known(now.and_then(|now| last(&now.pool_size)), |size| count(size as i64))) }
-                        td.n.r2 { (known(now.and_then(|now| last(&now.uptime_seconds)), duration)) }
+                        td.n.r2 { (known(uptime(name, now.copied()), duration)) }
                     }
                 }
             }
@@ -102,7 +106,7 @@ fn cpu_line(history: &History, points: &[&BrokerPoint]) -> Vec<Option<f64>> {
 fn cpu(history: &History) -> Markup {
     let sum = |values: &[f64]| values.first().copied().unwrap_or(0.0) / 100.0;
     let values = history.total(|point| sum(&point.cpu_user) + sum(&point.cpu_system));
-    chart("cpu", "CPU usage", "% of one core, all brokers", history.from, &[Series { name: "used", values }])
+    chart("cpu", "CPU usage", "% of one core, all brokers", history.axis(), &[Series { name: "used", values }])
 }
 
 fn connections(history: &History) -> Markup {
@@ -111,7 +115,7 @@ fn connections(history: &History) -> Markup {
         Series { name: "in use", values: history.total(|point| first(&point.pool_active)) },
         Series { name: "open", values: history.total(|point| first(&point.pool_size)) },
     ];
-    chart("connections", "Connections to PostgreSQL", "all brokers", history.from, &series)
+    chart("connections", "Connections to PostgreSQL", "all brokers", history.axis(), &series)
 }
 
 fn this_broker(state: &AppState) -> Markup {

@@ -14,7 +14,7 @@ theme(localStorage.getItem('theme') ?? 'auto');
 const minute = { hour: '2-digit', minute: '2-digit', hourCycle: 'h23' };
 const day = { day: 'numeric', month: 'short', ...minute };
 const second = { ...minute, second: '2-digit' };
-const shapes = { minute, second, day, exact: { ...day, ...second, fractionalSecondDigits: 3 } };
+const shapes = { minute, second, day, date: { day: 'numeric', month: 'short' }, exact: { ...day, ...second, fractionalSecondDigits: 3 } };
 function localize(from) {
   for (const spot of all('[datetime]', from)) {
     const at = spot.getAttribute('datetime');
@@ -97,7 +97,7 @@ let isAnew = false;
 async function refresh(anew) {
   clearTimeout(next);
   isAnew ||= anew === true;
-  const live = part('live');
+  const live = part('live'); // forms and questions have none, and are never refreshed
   if (document.hidden || !live) return;
   const mine = ++turn;
   try {
@@ -152,19 +152,34 @@ async function submit(event) {
   const body = new URLSearchParams([...new FormData(form, by)]);
   const buttons = all('button').filter((button) => button.form === form);
   for (const button of buttons) button.disabled = true;
-  try {
-    const answer = await fetch(address, { method: 'POST', headers: { 'X-Parts': 'main' }, body });
-    document.querySelector('main').replaceWith(read(await answer.text()).querySelector('main'));
-  } catch {
+  const answer = await fetch(address, { method: 'POST', body }).catch(() => null);
+  const page = read(await answer?.text().catch(() => '') ?? '');
+  if (answer?.status === 401 || !page.querySelector('main:not([data-error])')) {
+    // The page stays, so that nothing that was typed is lost.
     for (const button of buttons) button.disabled = false;
-    part('live').className = 'state bad';
-    part('live').firstChild.data = 'No response: reload to check whether the action succeeded. Last updated at ';
-    return;
+    const why = page.querySelector('main[data-error] > p')?.textContent ?? `HTTP status ${answer?.status}`;
+    if (answer?.status === 401) return complain('Your token has expired. Sign in again in another tab, then repeat the action.');
+    return complain(answer ? `The action failed: ${why}` : 'No response: reload to check whether the action succeeded.');
   }
+  // A draft in another form of the page survives the action.
+  for (const field of all('form[data-keep] [id^=field-]').filter((field) => field.form !== form)) {
+    const fresh = page.getElementById(field.id);
+    if (fresh) fresh.value = field.value;
+  }
+  for (const selector of ['main', '.rail nav']) document.querySelector(selector).replaceWith(page.querySelector(selector));
+  document.title = page.title;
   begin();
   scrollTo(0, 0);
+  document.querySelector('[aria-invalid]')?.focus();
   const state = document.querySelector('[data-state]');
-  if (state) history.replaceState(null, '', addressOf(state));
+  const shown = part('main').dataset.address ?? (state && addressOf(state));
+  if (shown) history.replaceState(null, '', shown);
+}
+function complain(text) {
+  part('complaint')?.remove();
+  const note = Object.assign(document.createElement('p'), { id: 'complaint', className: 'outcome state bad', role: 'alert', textContent: text });
+  document.querySelector('.head').after(note);
+  note.scrollIntoView({ block: 'center' });
 }
 
 // Charts: one crosshair over all charts of a page; the path is the data, in its own units.

@@ -295,7 +295,12 @@ async fn page(state: &AppState, visitor: &Visitor, selection: &Selection, notice
                 p.more #seen data-live {
                     @if total.is_none() || lines.is_none() || everything.is_none() { span data-soon {} }
                     @if !is_there { span data-soon { "Counting dead letters…" } }
-                    @else if causes.is_empty() { "No dead letters" @if selection.choice != (LetterChoice { tenant, ..LetterChoice::default() }) { " match these filters" } "." }
+                    @else if causes.is_empty() { "No dead letters" @if selection.choice != (LetterChoice { tenant, ..LetterChoice::default() }) { " match these filters" } "."
+                        @if !selection.choice.text.is_empty() {
+                            " The text filter looks at error messages. "
+                            a href=(link("messages", &[("text", &selection.choice.text), ("queue", selection.choice.queue.as_deref().unwrap_or_default()), ("since", "all")])) { "Search payloads instead" }
+                        }
+                    }
                     @else {
                         (counted(causes.len() as i64, "cause")) ". Error messages that differ only in numbers, ids or dates are grouped as one cause."
                         @if seen >= SAMPLE || total > Some(SAMPLE) { " The counts cover only the newest " (count(SAMPLE)) " dead letters, but replaying or deleting also affects older ones that match." }

@@ -83,6 +83,10 @@ pub struct Page {
     pub held: Option<Held>,
     /// How many things need somebody, and how bad the worst is, if the page knows.
     pub needs: Option<(usize, Option<State>)>,
+    /// Its own address, if it can also be the response to an action of another page.
+    pub address: Option<String>,
+    /// Whether the script must not refresh it.
+    pub is_static: bool,
 }
 
 /// An answer for people.
@@ -92,7 +96,16 @@ impl Page {
     /// With a title that stands at its top.
     pub fn new(tab: Tab, title: impl Into<String>, body: Markup) -> Page {
         let title = title.into();
-        Page { tab, head: html! { h1 { (title) } }, title, body, held: None, needs: None }
+        Page {
+            tab,
+            head: html! { h1 { (title) } },
+            title,
+            body,
+            held: None,
+            needs: None,
+            address: None,
+            is_static: false,
+        }
     }
 
     /// With another head than its title.
@@ -101,19 +114,25 @@ impl Page {
         self
     }
 
+    /// With the address that the browser shows after an action has led here.
+    pub fn at(mut self, address: String) -> Page {
+        self.address = Some(address);
+        self
+    }
+
     /// That tells what needs somebody.
-    pub fn with_needs(mut self, needs: &[Need]) -> Page {
-        self.needs = Some(worst_of(needs));
+    pub fn with_needs(mut self, needs: &[Need], omitted: usize) -> Page {
+        self.needs = Some(worst_of(needs, omitted));
         self
     }
 
     /// The whole answer; without what stands around it if that is there already.
     pub async fn show(self, state: &AppState, visitor: &Visitor) -> Shown {
         let content = html! {
-            main #main {
+            main #main data-address=[self.address.as_deref()] {
                 div.head {
                     (self.head)
-                    div.end { span #live .state.ok role="status" { "Updated at " (time(Utc::now(), "second")) } }
+                    @if !self.is_static { div.end { span #live .state.ok role="status" { "Updated at " (time(Utc::now(), "second")) } } }
                 }
                 (self.body)
             }
@@ -146,8 +165,8 @@ pub fn headers() -> HeaderMap {
     headers
 }
 
-fn worst_of(needs: &[Need]) -> (usize, Option<State>) {
-    (needs.len(), needs.iter().map(|need| need.state).min())
+fn worst_of(needs: &[Need], omitted: usize) -> (usize, Option<State>) {
+    (needs.len() + omitted, needs.iter().map(|need| need.state).min())
 }
 
 async fn navigation(state: &AppState, visitor: &Visitor, page: &Page) -> Result<Markup, PageError> {
@@ -155,7 +174,7 @@ async fn navigation(state: &AppState, visitor: &Visitor, page: &Page) -> Result<
     let totals = console.overview(visitor.caller.tenant).await?;
     let (needs, worst) = match page.needs {
         Some(needs) => needs,
-        None => worst_of(&needs::find(state, visitor).await?.0),
+        None => needs::find(state, visitor).await.map(|found| worst_of(&found.needs, found.omitted))?,
     };
     let entry = |own: Tab, address: &str, name: &str, beside: Markup| {
         html! { a href=(address) aria-current=[(page.tab == own).then_some("page")] { (name) " " (beside) } }
@@ -261,7 +280,7 @@ impl IntoResponse for PageError {
         let told = self.0.into_response();
         let is_passing = told.headers().contains_key(header::RETRY_AFTER);
         let content = html! {
-            main #main {
+            main #main data-error {
                 div.head { h1 { (mark(State::Bad, "Error")) " " (title) } }
                 p { (why) }
                 @if is_passing { p.more { "This page reloads automatically. If the database is unavailable, the broker still accepts pushes and buffers them on disk while there is space." } }

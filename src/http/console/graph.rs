@@ -8,6 +8,10 @@ use crate::http::json::instant;
 
 /// Height of a small line.
 const SPARK: f64 = 100.0;
+/// A chart that is fitted to its data has at least this many points.
+const POINTS_MIN: usize = 3;
+/// Most intervals between the labels of a time axis.
+const TICKS_MAX: i64 = 4;
 
 /// A small line without axes. What is unknown is a gap. From `since` on it has the colour of its state.
 pub fn spark(values: &[Option<f64>], since: Option<(usize, State)>) -> Markup {
@@ -31,6 +35,10 @@ fn line(values: &[Option<f64>], first: usize, height: impl Fn(f64) -> f64) -> St
     let (mut path, mut pen) = (String::new(), 'M');
     for (nth, value) in values.iter().enumerate() {
         match value {
+            // A point without neighbours is drawn as a line of no length, which the style sheet turns into a dot.
+            Some(value) if pen == 'M' && values.get(nth + 1).is_none_or(Option::is_none) => {
+                path.push_str(&format!("M{} {}h0", first + nth, height(*value)));
+            }
             Some(value) => path.push_str(&format!("{pen}{} {}", first + nth, height(*value))),
             None => {
                 pen = 'M';
@@ -73,12 +81,27 @@ pub fn lane(leased: i64, lag: i64, most: i64) -> Markup {
 pub struct Series<'a> {
     /// What it shows.
     pub name: &'a str,
-    /// A value per minute.
+    /// A value for each step of the axis.
     pub values: Vec<Option<f64>>,
 }
 
-/// A chart over some hours, a value per minute from `from` on. The first line is the main one.
-pub fn chart(id: &str, title: &str, unit: &str, from: DateTime<Utc>, series: &[Series<'_>]) -> Markup {
+/// The time axis of a chart.
+#[derive(Clone, Copy, Debug)]
+pub struct Axis {
+    /// The time of the first value.
+    pub from: DateTime<Utc>,
+    /// The time between two values.
+    pub step: TimeDelta,
+}
+
+/// How many leading points a chart leaves out to fit its data, given whether each point is known.
+pub fn fitted_start(mut is_known: impl ExactSizeIterator<Item = bool>) -> usize {
+    let latest = is_known.len().saturating_sub(POINTS_MIN);
+    is_known.position(|is_known| is_known).map_or(latest, |first| first.min(latest))
+}
+
+/// A line chart. The first line is the main one.
+pub fn chart(id: &str, title: &str, unit: &str, axis: Axis, series: &[Series<'_>]) -> Markup {
     let most = series.iter().flat_map(|one| one.values.iter().flatten()).fold(0.0_f64, |most, value| most.max(*value));
     let (step, top) = scale(most);
     let steps = series.iter().map(|one| one.values.len()).max().unwrap_or(0).saturating_sub(1).max(1);
@@ -88,6 +111,8 @@ pub fn chart(id: &str, title: &str, unit: &str, from: DateTime<Utc>, series: &[S
         .map(|one| format!("{} {}", one.name, last(one).map_or("unknown".to_owned(), |value| figure(value, top))))
         .collect();
     let lines = (0..=(top / step).round() as i64).map(|nth| nth as f64 * step);
+    let length = axis.step * i32::try_from(steps).unwrap_or(1);
+    let (shape, format) = if length > TimeDelta::days(2) { ("date", "%-d %b") } else { ("minute", "%H:%M") };
     let key = |nth: usize| if nth == 0 { "key" } else { "key second" };
     html! {
         figure id=(id) data-live {
@@ -103,15 +128,17 @@ pub fn chart(id: &str, title: &str, unit: &str, from: DateTime<Utc>, series: &[S
                     line x2="100%" y1=(y) y2=(y) {}
                     text.y x="-8" y=(y) { (figure(value, top)) }
                 }
-                @for (share, at) in half_hours(from, steps) {
-                    text class=(if share > 97.0 { "x last" } else { "x" }) x=(format!("{share:.2}%")) y="100%" dy="18" datetime=(instant(at)) {
-                        (at.format("%H:%M").to_string())
+                @for (share, at) in ticks(axis.from, length) {
+                    text class=(if share > 94.0 { "x last" } else { "x" }) x=(format!("{share:.2}%")) y="100%" dy="18" datetime=(instant(at)) data-shape=(shape) {
+                        (at.format(format).to_string())
                     }
                 }
                 svg viewBox=(format!("0 0 {steps} {top}")) preserveAspectRatio="none" {
                     // The main line is drawn last, over the others.
                     @for (nth, one) in series.iter().enumerate().rev() {
-                        path class=[(nth > 0).then_some("second")] data-line=(nth) d=(line(&one.values, 0, |value| round(top - value))) {}
+                        @let drawn = line(&one.values, 0, |value| round(top - value));
+                        @for dot in drawn.split('M').filter(|part| part.ends_with("h0")) { path.dot.other[nth > 0] d={ "M" (dot) } {} }
+                        path class=[(nth > 0).then_some("second")] data-line=(nth) d=(drawn) {}
                     }
                 }
                 line.cross y2="100%" visibility="hidden" {}
@@ -139,13 +166,15 @@ fn scale(most: f64) -> (f64, f64) {
     (step, (most / step).ceil() * step)
 }
 
-/// Full and half hours within so many minutes, with their places.
-fn half_hours(from: DateTime<Utc>, minutes: usize) -> Vec<(f64, DateTime<Utc>)> {
-    let half = TimeDelta::minutes(30);
-    let Ok(first) = from.duration_trunc(half) else { return Vec::new() };
-    let place = |at: DateTime<Utc>| (at - from).num_minutes() as f64 / minutes.max(1) as f64 * 100.0;
-    let all = (1..).map(|nth| first + half * nth).map(|at| (place(at), at));
-    all.skip_while(|(share, _)| *share < 4.0).take_while(|(share, _)| *share <= 100.0).collect()
+/// Round times within `length` after `from`, each with its place in percent.
+fn ticks(from: DateTime<Utc>, length: TimeDelta) -> Vec<(f64, DateTime<Utc>)> {
+    let minutes = length.num_minutes().max(1);
+    let intervals = [1, 2, 5, 10, 15, 30, 60, 120, 360, 720, 1_440];
+    let interval = TimeDelta::minutes(intervals.into_iter().find(|one| one * TICKS_MAX >= minutes).unwrap_or(2_880));
+    let Ok(first) = from.duration_trunc(interval) else { return Vec::new() };
+    let place = |at: DateTime<Utc>| (at - from).num_minutes() as f64 / minutes as f64 * 100.0;
+    let all = (0..).map(|nth| first + interval * nth).map(|at| (place(at), at));
+    all.skip_while(|(share, _)| *share < 0.0).take_while(|(share, _)| *share <= 100.0).collect()
 }
 
 #[cfg(test)]
@@ -165,14 +194,14 @@ mod tests {
     #[test]
     fn what_is_unknown_is_a_gap() {
         let path = line(&[Some(1.0), Some(2.0), None, Some(3.0)], 4, |value| value);
-        assert_eq!(path, "M4 1L5 2M7 3");
+        assert_eq!(path, "M4 1L5 2M7 3h0");
     }
 
     #[test]
-    fn half_hours_stand_where_they_are() {
+    fn labels_stand_at_round_times() {
         let from = DateTime::from_timestamp(20 * 60, 0).unwrap_or_default();
         let places: Vec<(f64, i64)> =
-            half_hours(from, 100).into_iter().map(|(share, at)| (share, at.timestamp() / 60)).collect();
+            ticks(from, TimeDelta::minutes(100)).into_iter().map(|(share, at)| (share, at.timestamp() / 60)).collect();
         assert_eq!(places, [(10.0, 30), (40.0, 60), (70.0, 90), (100.0, 120)]);
     }
 }

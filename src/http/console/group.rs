@@ -5,12 +5,15 @@ use chrono::{DateTime, Datelike, DurationRound, FixedOffset, TimeDelta, Utc};
 use maud::{Markup, html};
 use serde_json::json;
 
+use super::deletions::Deletion;
 use super::frame::{Page, PageError, Shown, Tab, Visitor, absent};
 use super::needs::{group_name, state_of};
 use super::queue::places;
 use super::text::{State as Health, count, counted, curl, duration, escaped, known, link, moment, time};
+use super::trends::Trend;
 use crate::broker::admin::groups::SeekTo;
 use crate::broker::console::SeekPreview;
+use crate::broker::console::trends::Subject;
 use crate::http::error::ApiError;
 use crate::http::json::instant;
 use crate::http::request::body::CommandBody;
@@ -42,6 +45,8 @@ struct Selection {
     queue: String,
     group: String,
     text: String,
+    /// The time range of the charts.
+    range: String,
     /// Only this partition is moved; empty: all.
     partition: String,
     goal: String,
@@ -57,6 +62,7 @@ impl Selection {
             queue: name("queue")?,
             group: name("name")?,
             text: name("text")?,
+            range: name("range")?,
             partition: name("partition")?,
             goal: name("to")?,
             at: name("at")?,
@@ -157,6 +163,8 @@ async fn page(state: &AppState, visitor: &Visitor, selection: &Selection, notice
     let totals = groups.iter().flat_map(|all| all.of(name)).find(|one| one.group == group);
     let (health, word) = totals
         .map_or((Health::Unknown, if groups.is_some() { "has not consumed yet" } else { "loading status" }), state_of);
+    let subject = Subject { queue: name.to_owned(), group: Some(group.to_owned()) };
+    let trend = Trend::read(state, visitor, Some(subject), &selection.range).await?;
     let body = html! {
         (notice)
         dl.facts #facts data-live {
@@ -165,7 +173,8 @@ async fn page(state: &AppState, visitor: &Visitor, selection: &Selection, notice
             div { dt { "Lagging partitions" } dd { (known(totals, |group| format!("{} of {}", count(group.lagging), count(group.cursors)))) } }
             div { dt { "Registered" } dd { @match totals.and_then(|group| group.registered_at) { Some(at) => (moment(at)), None => span.none { "–" }, } } }
         }
-        form.split data-state method="get" action="group" {
+        (trend.charts())
+        form.split #selection data-state method="get" action="group" {
             input type="hidden" name="queue" value=(name);
             input type="hidden" name="name" value=(group);
             section.table.first {
@@ -182,6 +191,7 @@ async fn page(state: &AppState, visitor: &Visitor, selection: &Selection, notice
         }
         // The button has a form of its own: it sends what it says, and Enter in a filter does not press it.
         form #planned hidden {}
+        (Deletion { queue: name, group: Some(group) }.button(visitor))
     };
     let head = html! {
         h1 { a href="groups" { "Consumer groups" } " " span.dim { "/" } " " (group_name(group)) }
@@ -258,7 +268,7 @@ async fn plan(state: &AppState, visitor: &Visitor, selection: &Selection) -> Res
         }
         @if visitor.rights.may("seek") {
             div.acts {
-                @for (key, text) in [("queue", &selection.queue), ("name", &selection.group), ("partition", &selection.partition), ("text", &selection.text)] {
+                @for (key, text) in [("queue", &selection.queue), ("name", &selection.group), ("partition", &selection.partition), ("text", &selection.text), ("range", &selection.range)] {
                     input type="hidden" name=(key) value=(text) form="planned";
                 }
                 button.go form="planned" formmethod="post" formaction="seek" name=(field) value=(value) {

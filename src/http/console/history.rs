@@ -2,10 +2,12 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use chrono::{DateTime, DurationRound, TimeDelta, Utc};
+use chrono::{DateTime, TimeDelta, Utc};
 
 use super::frame::{PageError, Visitor};
+use super::graph::{Axis, fitted_start};
 use crate::broker::console::QueueAtMinute;
+use crate::broker::console::trends::recorded_until;
 use crate::broker::inspect::analytics::BrokerPoint;
 use crate::http::state::AppState;
 
@@ -15,18 +17,16 @@ pub const MINUTES: usize = 180;
 const SPARK_MINUTES: usize = 5;
 /// Brokers write within a minute what they did in the last one.
 const LATE_MINUTES: usize = 3;
-/// Brokers write a minute down when it is over; a moment later all have.
-const WRITTEN_AFTER: TimeDelta = TimeDelta::seconds(3);
 
 /// See the module. The last minute is the last one that is whole.
 pub struct History {
     /// Its first minute.
-    pub from: DateTime<Utc>,
+    from: DateTime<Utc>,
     /// What each broker did, by minute and name.
     pub brokers: Vec<BrokerPoint>,
     queues: HashMap<String, BTreeMap<usize, QueueAtMinute>>,
     /// Whether the minutes of the queues have been read yet.
-    pub has_queues: bool,
+    has_queues: bool,
     is_known: Vec<bool>,
     /// The last minute that all brokers have written down.
     last: Option<usize>,
@@ -36,8 +36,7 @@ impl History {
     /// Reads it, with the minutes of these queues.
     pub async fn read(state: &AppState, visitor: &Visitor, queues: &[String]) -> Result<History, PageError> {
         let broker = state.broker()?;
-        let now = Utc::now() - WRITTEN_AFTER;
-        let this_minute = now.duration_trunc(TimeDelta::minutes(1)).unwrap_or(now);
+        let this_minute = recorded_until();
         let length = TimeDelta::minutes(MINUTES as i64);
         let minutes = broker.console().minutes(visitor.caller.tenant, queues, length, this_minute).await?;
         let has_queues = minutes.is_some();
@@ -66,6 +65,12 @@ impl History {
         Ok(history)
     }
 
+    /// The axis of [`History::total`], which starts where the data starts.
+    pub fn axis(&self) -> Axis {
+        let skipped = TimeDelta::minutes(fitted_start(self.is_known.iter().copied()) as i64);
+        Axis { from: self.from + skipped, step: TimeDelta::minutes(1) }
+    }
+
     /// A figure of all brokers, by minute.
     pub fn total(&self, value: impl Fn(&BrokerPoint) -> f64) -> Vec<Option<f64>> {
         let mut sums = self.is_known.iter().map(|known| known.then_some(0.0)).collect::<Vec<Option<f64>>>();
@@ -74,26 +79,14 @@ impl History {
                 *sum += value(point);
             }
         }
-        sums
+        sums.split_off(fitted_start(self.is_known.iter().copied()))
     }
 
-    /// A figure of one queue within the last `minutes`.
-    pub fn sum(&self, queue: &str, minutes: usize, value: impl Fn(&QueueAtMinute) -> i64) -> i64 {
-        let Some(own) = self.queues.get(queue) else { return 0 };
-        own.range(MINUTES.saturating_sub(minutes)..).map(|(_, minute)| value(minute)).sum()
-    }
-
-    /// The same per second of the last minute that is known; unknown if no broker ran.
+    /// A figure of one queue per second, in the last minute that is known; unknown if no broker ran.
     pub fn rate(&self, queue: &str, value: impl Fn(&QueueAtMinute) -> i64) -> Option<f64> {
         let last = self.last.filter(|_| self.has_queues)?;
         let minute = self.queues.get(queue).and_then(|own| own.get(&last));
         Some(minute.map_or(0, value) as f64 / 60.0)
-    }
-
-    /// When a queue last had something of this kind, within the time that is shown.
-    pub fn last(&self, queue: &str, is_some: impl Fn(&QueueAtMinute) -> bool) -> Option<DateTime<Utc>> {
-        let minutes = self.queues.get(queue)?.values().rev();
-        minutes.into_iter().find(|minute| is_some(minute)).map(|minute| minute.bucket + TimeDelta::minutes(1))
     }
 
     /// A figure of one queue for a small line: the most within five minutes each.
@@ -121,9 +114,4 @@ fn place(from: DateTime<Utc>, at: DateTime<Utc>) -> Option<usize> {
 /// Messages pushed within a minute.
 pub fn pushed(minute: Option<&QueueAtMinute>) -> Option<f64> {
     Some(minute.map_or(0.0, |minute| minute.push_messages as f64))
-}
-
-/// How long the message waited that waited longest before it was delivered.
-pub fn waited(minute: Option<&QueueAtMinute>) -> Option<f64> {
-    minute.filter(|minute| minute.lag_count > 0).map(|minute| minute.lag_ms_max as f64)
 }

@@ -9,9 +9,10 @@ use serde_json::value::RawValue;
 
 use super::dead_letters::OLDER_BROKER;
 use super::dead_letters::preview::group_names;
+use super::forms::outcome;
 use super::frame::{Page, Shown, Tab, Visitor, absent};
 use super::messages::state_of;
-use super::needs::group_name;
+use super::needs::{TEST_GROUP, group_name};
 use super::payload;
 use super::text::{State as Health, bytes, count, counted, curl, duration, escaped, link, time};
 use crate::broker::admin::dead_letters::{Destination, ReplayError, Wanted};
@@ -76,10 +77,6 @@ fn chosen(body: &[u8]) -> Result<Selection, ApiError> {
     Selection::read(Some(std::str::from_utf8(body).map_err(ApiError::bad_body)?))
 }
 
-fn outcome(health: Health, text: &Markup) -> Markup {
-    html! { p.note.outcome #outcome role="status" { span class={ "state " (health.class()) } { (text) } } }
-}
-
 /// `POST /console/replay-letter`.
 pub async fn replay(State(state): State<AppState>, visitor: Visitor, body: CommandBody) -> Shown {
     let selection = chosen(&body)?;
@@ -97,6 +94,7 @@ pub async fn replay(State(state): State<AppState>, visitor: Visitor, body: Comma
             html! {
                 "The message was replayed into " (replayed.queue) "/" (replayed.partition) " with transaction id " code { (replayed.transaction_id) } "."
                 @if to.only_failed_group { " It will be delivered only to " (group_name(&replayed.group_name)) "." }
+                @if replayed.group_name == TEST_GROUP { " " a href=(link("test-queue", &[("name", &replayed.queue)])) { "Receive it with the test consumer" } }
             },
         ),
         Ok(_) => {

@@ -4,6 +4,8 @@
 pub mod audit;
 pub mod brokers;
 pub mod dead_letters;
+pub mod deletions;
+mod forms;
 mod frame;
 mod graph;
 pub mod group;
@@ -14,7 +16,7 @@ mod jump;
 pub mod message;
 pub mod messages;
 mod needs;
-mod options;
+pub mod options;
 pub mod overview;
 mod payload;
 pub mod queue;
@@ -24,7 +26,9 @@ pub mod sign_in;
 pub mod state;
 pub mod streams;
 mod switches;
+pub mod testing;
 mod text;
+mod trends;
 
 use std::sync::LazyLock;
 

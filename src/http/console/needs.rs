@@ -1,31 +1,34 @@
 //! What needs a person, since when and why, the worst first.
 
+mod lagging;
 mod unknown_statuses;
 
-use std::collections::BTreeMap;
-
-use chrono::{DateTime, DurationRound, TimeDelta, Utc};
+use chrono::{DateTime, TimeDelta, Utc};
 use maud::{Markup, html};
 
 use super::dead_letters::cause_text;
 use super::frame::{PageError, Visitor};
 use super::graph::spark;
-use super::history::{History, pushed, waited};
-use super::text::{State, count, counted, duration, link, mark, moment, rate};
-use crate::broker::admin::dead_letters::causes::{Cause, Hours, LetterChoice};
+use super::history::History;
+use super::text::{State, count, counted, duration, link, mark, moment};
+use super::trends::RECENT;
 use crate::broker::admin::maintenance::Mode;
 use crate::broker::console::doctor::vacuum::Blocker;
+use crate::broker::console::new_letters::NewLetters;
+use crate::broker::console::trends::{Subject, TrendPoint};
 use crate::broker::console::{Groups, QueueOrder, RankedQueue};
 use crate::broker::inspect::groups::GroupTotals;
 use crate::http::state::AppState;
 use crate::ids::QUEUE_MODE_GROUP;
 
-/// Groups whose oldest unread message is older than this fall behind; much older, and it is bad.
+/// The consumer group of the console's test consumer.
+pub const TEST_GROUP: &str = "__console_test__";
+/// A group lags if a message has been available to it for this long, and is far behind after the second time.
 const BEHIND_SECONDS: i64 = 60;
 const FAR_BEHIND_SECONDS: i64 = 300;
-/// Minutes whose traffic says why.
+/// Database errors are counted over this many minutes.
 const LATELY: usize = 10;
-/// Groups, and queues with dead letters, that are named; the others are counted.
+/// Problems of one kind that are listed; the others are counted.
 pub const NAMED_MAX: usize = 8;
 /// PostgreSQL answers the simplest question faster than this, unless it is in trouble.
 const SLOW: TimeDelta = TimeDelta::milliseconds(100);
@@ -46,88 +49,109 @@ pub struct Need {
     leads_to: (String, &'static str),
 }
 
-/// A group as people call it.
-pub fn group_name(group: &str) -> &str {
-    if group == QUEUE_MODE_GROUP { "(default group)" } else { group }
+/// The result of the search for problems.
+#[derive(Default)]
+pub struct Findings {
+    /// The worst first.
+    pub needs: Vec<Need>,
+    /// How many more there are.
+    pub omitted: usize,
+    /// Whether all the statistics that can reveal a problem were available.
+    pub is_whole: bool,
 }
 
-/// Whether a group owes messages for longer than it takes to read them.
+impl Findings {
+    /// Returns the first [`NAMED_MAX`] items, and counts the rest as omitted.
+    fn first<T>(&mut self, mut items: impl Iterator<Item = T>) -> Vec<T> {
+        let first = items.by_ref().take(NAMED_MAX).collect();
+        self.omitted += items.count();
+        first
+    }
+}
+
+/// A group as people call it.
+pub fn group_name(group: &str) -> &str {
+    match group {
+        QUEUE_MODE_GROUP => "(default group)",
+        TEST_GROUP => "(test consumer)",
+        other => other,
+    }
+}
+
+/// Seconds for which the group's oldest pending message has been available. A queue's delivery delay is not the group's fault.
+fn overdue(group: &GroupTotals) -> i64 {
+    if group.lag > 0 { group.lag_seconds - i64::from(group.delay_seconds) } else { 0 }
+}
+
+/// Whether a group lags. A group that has not consumed anything yet gets more time, because it may just be starting.
 pub fn is_behind(group: &GroupTotals) -> bool {
-    group.lag > 0 && group.lag_seconds >= BEHIND_SECONDS && group.has_consumed
+    group.group != TEST_GROUP && overdue(group) >= if group.has_consumed { BEHIND_SECONDS } else { FAR_BEHIND_SECONDS }
 }
 
 /// How a group fares, with a word.
 pub fn state_of(group: &GroupTotals) -> (State, &'static str) {
     match group {
+        group if group.group == TEST_GROUP => (State::Unknown, "for testing"),
         GroupTotals { stuck: 1.., .. } => (State::Bad, "has stuck partitions"),
-        GroupTotals { has_consumed: false, lag, .. } if *lag > 0 => (State::Unknown, "has never consumed"),
+        GroupTotals { has_consumed: false, lag: 1.., .. } => {
+            (if is_behind(group) { State::Warn } else { State::Unknown }, "has not consumed yet")
+        }
         group if !is_behind(group) => (State::Ok, "keeping up"),
-        GroupTotals { lag_seconds, .. } if *lag_seconds >= FAR_BEHIND_SECONDS => (State::Bad, "far behind"),
+        group if overdue(group) >= FAR_BEHIND_SECONDS => (State::Bad, "far behind"),
         _ => (State::Warn, "lagging"),
     }
 }
 
-/// Everything that needs somebody, and whether all was counted that might tell of more.
-pub async fn find(state: &AppState, visitor: &Visitor) -> Result<(Vec<Need>, bool), PageError> {
+/// Looks for everything that needs attention.
+pub async fn find(state: &AppState, visitor: &Visitor) -> Result<Findings, PageError> {
     let (broker, tenant) = (state.broker()?, visitor.caller.tenant);
     let asked = Utc::now();
     broker.ping().await?;
     let answered_in = Utc::now() - asked;
     let groups = broker.console().groups(tenant).await?;
-    let behind: Vec<&GroupTotals> = groups
-        .iter()
-        .flat_map(|all| all.late_by(BEHIND_SECONDS))
-        .filter(|g| is_behind(g) && g.stuck == 0)
-        .take(NAMED_MAX)
-        .collect();
     let oldest = broker.console().queues(tenant, "", QueueOrder::Stalled, 0).await?;
-    let causes = broker.console().causes(&LetterChoice { tenant, ..LetterChoice::default() }).await?;
-    let is_whole = groups.is_some() && oldest.is_some() && causes.is_some();
-    let (causes, oldest) = (causes.as_deref().unwrap_or_default(), oldest.unwrap_or_default());
-    let mut queues: Vec<String> = behind.iter().map(|group| group.queue.clone()).collect();
-    queues.sort_unstable();
-    queues.dedup();
-    let history = History::read(state, visitor, &queues).await?;
-    let mut needs: Vec<Need> = behind.iter().map(|group| falls_behind(group, &history, causes)).collect();
-    needs.extend(groups.iter().flat_map(|all| all.named("")).filter(|g| g.stuck > 0).take(NAMED_MAX).map(stuck));
-    needs.extend(oldest.iter().filter_map(|queue| stalled(queue, groups.as_deref())).take(NAMED_MAX));
-    needs.extend(growing_letters(causes));
+    let letters = broker.console().new_letters(tenant).await?;
+    let mut found =
+        Findings { is_whole: groups.is_some() && oldest.is_some() && letters.is_some(), ..Findings::default() };
+    let (letters, oldest) = (letters.unwrap_or_default(), oldest.unwrap_or_default());
+    let late = || groups.iter().flat_map(|all| all.late_by(BEHIND_SECONDS));
+    let behind = found.first(late().filter(|group| is_behind(group) && group.stuck == 0));
+    let subject = |group: &&GroupTotals| Subject { queue: group.queue.clone(), group: Some(group.group.clone()) };
+    let trends = broker.console().trends(Some((tenant, behind.iter().map(subject).collect())), RECENT).await?;
+    let mut needs = Vec::new();
+    for (nth, group) in (0..).zip(behind) {
+        let minutes: Option<Vec<TrendPoint>> =
+            trends.as_ref().map(|trends| trends.points.iter().filter(|point| point.subject == nth).copied().collect());
+        needs.push(falls_behind(group, minutes.as_deref(), &letters));
+    }
+    let all = groups.iter().flat_map(|all| all.named(""));
+    needs.extend(found.first(all.filter(|group| group.stuck > 0 && group.group != TEST_GROUP)).into_iter().map(stuck));
+    let tests = late().filter(|group| group.group == TEST_GROUP && overdue(group) >= FAR_BEHIND_SECONDS);
+    needs.extend(found.first(tests).into_iter().map(forgotten_test));
+    needs.extend(found.first(oldest.iter().filter_map(|queue| stalled(queue, groups.as_deref()))));
+    needs.extend(found.first(letters.iter()).into_iter().map(growing_letters));
     if visitor.rights.sees_cell {
-        needs.extend(database(&history, answered_in));
+        needs.extend(database(&History::read(state, visitor, &[]).await?, answered_in));
         let blockers = broker.console().vacuum().look().await?;
-        needs.extend(blockers.iter().filter(|one| one.is_problem()).take(NAMED_MAX).map(blocks_vacuum));
+        needs.extend(found.first(blockers.iter().filter(|one| one.is_problem())).into_iter().map(blocks_vacuum));
         needs.extend(paused(state, broker.maintenance().is_on(Mode::Pop)));
     }
     needs.extend(state.unknown_statuses.of(tenant).iter().map(unknown_statuses::need));
     needs.sort_by_key(|need| need.state);
-    Ok((needs, is_whole))
+    Ok(Findings { needs, ..found })
 }
 
-fn falls_behind(group: &GroupTotals, history: &History, causes: &[Cause]) -> Need {
-    let (queue, since) = (&group.queue, Utc::now() - TimeDelta::seconds(group.lag_seconds));
+/// `minutes` is `None` while the group's statistics are being read.
+fn falls_behind(group: &GroupTotals, minutes: Option<&[TrendPoint]>, letters: &[NewLetters]) -> Need {
+    let (queue, since) = (&group.queue, Utc::now() - TimeDelta::seconds(overdue(group)));
     let (state, _) = state_of(group);
-    let sum = |value: fn(&crate::broker::console::QueueAtMinute) -> i64| history.sum(queue, LATELY, value);
-    let asks = sum(|minute| minute.pop_messages + minute.pop_empty + minute.parked_sum);
-    let (failed, acked, came) = (sum(|m| m.ack_failed), sum(|m| m.ack_success), sum(|m| m.push_messages));
-    let per_second = |messages: i64| rate(messages as f64 / (LATELY * 60) as f64);
-    let why = if !history.has_queues {
-        html! { span data-soon { "Loading the queue's traffic statistics…" } }
-    } else if asks == 0 {
-        match history.last(queue, |minute| minute.pop_messages + minute.pop_empty + minute.parked_sum > 0) {
-            Some(at) => html! { "No consumer has polled this queue since " (moment(at)) "." },
-            None => html! { "No consumer has polled this queue in the last three hours." },
-        }
-    } else if failed * 10 >= failed + acked && failed > 0 {
-        let place = (group.queue.clone(), group.group.clone());
-        let cause = causes.iter().filter(|cause| cause.places.contains_key(&place)).max_by_key(|cause| cause.latest);
-        let tenths = ((failed * 10) as f64 / (failed + acked) as f64).round().max(1.0);
-        html! { "About " (tenths) " in 10 acks report a failure" @if let Some(cause) = cause { ": " code { (cause_text(&cause.text)) } } }
-    } else if acked > came {
-        html! { "Consumers are catching up: they acknowledge " (per_second(acked)) " messages/s while producers push " (per_second(came)) " messages/s." }
-    } else {
-        html! { "Producers push " (per_second(came)) " messages/s, and consumers acknowledge " (per_second(acked)) " messages/s." }
+    let cause = letters.iter().find(|new| new.queue == *queue).and_then(|new| new.latest_causes.get(&group.group));
+    let why = match minutes {
+        Some(minutes) => lagging::explain(group, minutes, cause),
+        None => html! { span data-soon { "Loading the group's statistics…" } },
     };
-    let values = if asks == 0 { history.points(queue, pushed) } else { history.points(queue, waited) };
+    let minutes = minutes.unwrap_or_default();
+    let lags: Vec<Option<f64>> = minutes.iter().map(|minute| minute.lag).collect();
     Need {
         id: format!("behind-{}", row_id(&[&group.queue, &group.group])),
         state,
@@ -137,10 +161,27 @@ fn falls_behind(group: &GroupTotals, history: &History, causes: &[Cause]) -> Nee
             if state == State::Bad { "is far behind" } else { "is lagging" }
         ),
         why,
-        line: spark(&values, Some((history.point_of(since), state))),
-        size: (count(group.lag), "messages pending".to_owned()),
+        line: spark(&lags, Some((minutes.partition_point(|minute| minute.at < since), state))),
+        size: pending(group.lag),
         since: Some(since),
-        leads_to: (link("queue", &[("name", queue), ("group", &group.group)]), "View partitions"),
+        leads_to: (link("group", &[("queue", queue), ("name", &group.group)]), "View group"),
+    }
+}
+
+fn pending(messages: i64) -> (String, String) {
+    (count(messages), if messages == 1 { "message pending" } else { "messages pending" }.to_owned())
+}
+
+fn forgotten_test(group: &GroupTotals) -> Need {
+    Need {
+        id: format!("test-{}", row_id(&[&group.queue])),
+        state: State::Warn,
+        title: format!("The test consumer is still registered on queue {}", group.queue),
+        why: html! { "Its pending messages count toward the queue's backlog, and retention of consumed messages waits for it." },
+        line: html! { span.spark {} },
+        size: pending(group.lag),
+        since: Some(Utc::now() - TimeDelta::seconds(overdue(group))),
+        leads_to: (link("test-queue", &[("name", &group.queue)]), "Remove it"),
     }
 }
 
@@ -158,16 +199,19 @@ fn stuck(group: &GroupTotals) -> Need {
     }
 }
 
-/// A queue that is paused, or whose messages wait while no group has ever finished one.
+/// A queue that is paused, or whose messages wait while it has no consumer group.
 fn stalled(queue: &RankedQueue, groups: Option<&Groups>) -> Option<Need> {
     let (since, what, why) = match queue.paused_at {
         Some(at) => {
             (at, "is paused", "Consumers receive no messages until the queue is resumed. Pushes are still accepted.")
         }
-        None if groups?.of(&queue.name).iter().any(|group| group.has_consumed || group.stuck > 0) => return None,
+        None if !groups?.of(&queue.name).is_empty() => return None,
         None => {
-            let at = queue.oldest_pending_at.filter(|at| (Utc::now() - *at).num_seconds() >= FAR_BEHIND_SECONDS)?;
-            (at, "has no consumers", "No consumer group has ever acknowledged a message from this queue.")
+            let at = queue.oldest_pending_at? + TimeDelta::seconds(queue.delay_seconds.into());
+            if (Utc::now() - at).num_seconds() < FAR_BEHIND_SECONDS {
+                return None;
+            }
+            (at, "has no consumers", "No consumer group is registered on this queue.")
         }
     };
     Some(Need {
@@ -176,61 +220,37 @@ fn stalled(queue: &RankedQueue, groups: Option<&Groups>) -> Option<Need> {
         title: format!("Queue {} {what}", queue.name),
         why: html! { (why) },
         line: html! { span.spark {} },
-        size: (count(queue.pending), "messages pending".to_owned()),
+        size: pending(queue.pending),
         since: Some(since),
         leads_to: (link("queue", &[("name", &queue.name)]), "View queue"),
     })
 }
 
-/// Queues that got dead letters within the last hour.
-fn growing_letters(causes: &[Cause]) -> Vec<Need> {
-    let hour = TimeDelta::hours(1);
-    let this_hour = Utc::now().duration_trunc(hour).unwrap_or_default();
-    // By queue: how many in each hour, and the causes with how many each has lately.
-    let mut queues: BTreeMap<&str, (Hours, BTreeMap<&str, i64>)> = BTreeMap::new();
-    for cause in causes.iter().filter(|cause| cause.latest >= Utc::now() - hour) {
-        for ((queue, _), hours) in &cause.places {
-            let (sums, own) = queues.entry(queue).or_default();
-            hours.iter().for_each(|(at, letters)| *sums.entry(*at).or_default() += letters);
-            let lately: i64 = hours.range(this_hour - hour..).map(|(_, letters)| letters).sum();
-            *own.entry(&cause.text).or_default() += lately;
-        }
+fn growing_letters(new: &NewLetters) -> Need {
+    let state = if new.letters >= MANY_LETTERS { State::Bad } else { State::Warn };
+    let commonest = new.causes.iter().max_by_key(|(_, letters)| **letters).map_or("", |(cause, _)| cause);
+    let begun = new.by_hour.iter().rposition(|letters| *letters == 0).map_or(0, |nth| nth + 1);
+    Need {
+        id: format!("letters-{}", row_id(&[&new.queue])),
+        state,
+        title: format!("Queue {} has new dead letters", new.queue),
+        why: html! {
+            @if new.causes.len() > 1 { "Most frequent of " (counted(new.causes.len() as i64, "error")) ": " } @else { "Error: " }
+            code { (cause_text(commonest)) }
+        },
+        line: spark(&new.by_hour.map(|letters| Some(letters as f64)), Some((begun, state))),
+        size: (
+            format!("{}{}", if new.is_cut { "at least " } else { "" }, count(new.letters)),
+            "in the last hour".to_owned(),
+        ),
+        since: new.since,
+        leads_to: (link("dead-letters", &[("queue", &new.queue)]), "Replay or delete"),
     }
-    let mut needs: Vec<(i64, Need)> = Vec::new();
-    for (queue, (hours, mut causes)) in queues {
-        causes.retain(|_, lately| *lately > 0);
-        let Some((commonest, _)) = causes.iter().max_by_key(|(_, lately)| **lately) else { continue };
-        let by_hour: Vec<i64> = (0..24).rev().map(|nth| *hours.get(&(this_hour - hour * nth)).unwrap_or(&0)).collect();
-        let lately: i64 = by_hour.iter().rev().take(2).sum();
-        let state = if lately >= MANY_LETTERS { State::Bad } else { State::Warn };
-        // Back to the last hour without any.
-        let last = by_hour.iter().rposition(|letters| *letters > 0).unwrap_or(0);
-        let begun = by_hour.iter().take(last).rposition(|letters| *letters == 0).map_or(0, |nth| nth + 1);
-        let line: Vec<Option<f64>> = by_hour.iter().map(|letters| Some(*letters as f64)).collect();
-        let need = Need {
-            id: format!("letters-{}", row_id(&[queue])),
-            state,
-            title: format!("Queue {queue} has new dead letters"),
-            why: html! {
-                @if causes.len() > 1 { "Most frequent of " (counted(causes.len() as i64, "error")) ": " } @else { "Error: " }
-                code { (cause_text(commonest)) }
-            },
-            line: spark(&line, Some((begun, state))),
-            size: (count(lately), "in the last 2 hours".to_owned()),
-            since: Some(this_hour - hour * (23 - i32::try_from(begun).unwrap_or(0))),
-            leads_to: (link("dead-letters", &[("queue", queue)]), "Replay or delete"),
-        };
-        needs.push((lately, need));
-    }
-    needs.sort_by_key(|(lately, _)| std::cmp::Reverse(*lately));
-    needs.into_iter().take(NAMED_MAX).map(|(_, need)| need).collect()
 }
 
 fn database(history: &History, answered_in: TimeDelta) -> Vec<Need> {
     let errors = history.total(|point| point.totals.db_errors as f64);
     let lately: f64 = errors.iter().rev().take(LATELY).flatten().sum();
-    let points: Vec<Option<f64>> =
-        errors.chunks(5).map(|five| five.iter().copied().flatten().reduce(f64::max)).collect();
     let mut needs = Vec::new();
     if lately > 0.0 {
         needs.push(Need {
@@ -238,7 +258,7 @@ fn database(history: &History, answered_in: TimeDelta) -> Vec<Need> {
             state: State::Warn,
             title: "Database queries are failing".to_owned(),
             why: html! { "See the broker logs for details. Each failed query was either retried or reported to the client as an error." },
-            line: spark(&points, Some((points.len().saturating_sub(2), State::Warn))),
+            line: spark(&errors, Some((errors.len().saturating_sub(LATELY), State::Warn))),
             size: (count(lately as i64), "errors in 10 min".to_owned()),
             since: None,
             leads_to: ("brokers".to_owned(), "View database"),
@@ -305,7 +325,8 @@ fn paused(state: &AppState, pops_are: bool) -> Vec<Need> {
             "The broker is writing the buffered messages to PostgreSQL in their original order."
         };
         let size = (count(i64::try_from(spool.pending).unwrap_or(i64::MAX)), "on this broker".to_owned());
-        needs.push(need("spooled", "Pushed messages are buffered on disk", why, size));
+        let title = if spool.pending > 0 { "Pushed messages are buffered on disk" } else { "Push maintenance is on" };
+        needs.push(need("spooled", title, why, size));
     }
     needs
 }

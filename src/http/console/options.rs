@@ -1,172 +1,206 @@
-//! What the options of a queue mean, in words.
+//! The options of a queue: what each one means, and how its value is shown and typed.
+
+pub mod editor;
 
 use maud::{Markup, html};
+use serde_json::Value;
 
-use super::text::{count, counted, duration, shell};
+use super::frame::Visitor;
+use super::text::{count, counted, duration, link};
 use crate::broker::catalog::queues::Queue;
+use crate::broker::console::QueueOptions;
+use crate::input::duration::{self as durations, Unit};
 
-/// One option: its name for people, its key, its value, what it does, whether it is what a new queue has.
-struct Line {
-    name: &'static str,
+/// The type of an option's value.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Kind {
+    Text,
+    Switch,
+    Factor,
+    /// A whole number, with the meaning of 0.
+    Count(&'static str),
+    /// A duration that is stored in this unit, with the meaning of 0.
+    Time(Unit, &'static str),
+}
+
+/// One option.
+struct Setting {
+    /// Its name in the API.
     key: &'static str,
-    value: String,
+    name: &'static str,
+    kind: Kind,
+    get: fn(&QueueOptions) -> Value,
     about: &'static str,
-    is_default: bool,
 }
 
-fn seconds(value: i32, otherwise: &str) -> String {
-    if value > 0 { duration(f64::from(value)) } else { otherwise.to_owned() }
+const fn setting(
+    key: &'static str,
+    name: &'static str,
+    kind: Kind,
+    get: fn(&QueueOptions) -> Value,
+    about: &'static str,
+) -> Setting {
+    Setting { key, name, kind, get, about }
 }
 
-fn switch(is_on: bool) -> String {
-    if is_on { "on" } else { "off" }.to_owned()
+const fn seconds(zero: &'static str) -> Kind {
+    Kind::Time(Unit::Seconds, zero)
 }
 
-fn lines(queue: &Queue) -> Vec<Line> {
-    let o = &queue.options;
-    let keeps = |value: i32| if o.retention_enabled { seconds(value, "forever") } else { "forever".to_owned() };
-    let retries = match o.retry_delay {
-        delay if delay > 0 && o.retry_backoff.0 > 1.0 => {
-            format!("{}, the first after {}", o.retry_limit, duration(f64::from(delay) / 1_000.0))
+const fn milliseconds(zero: &'static str) -> Kind {
+    Kind::Time(Unit::Milliseconds, zero)
+}
+
+const NO_EFFECT: &str = "Stored for compatibility. It has no effect.";
+
+/// Every option, under the headings of the editor.
+#[rustfmt::skip]
+static SECTIONS: [(&str, &[Setting]); 5] = [
+    ("Delivery", &[
+        setting("leaseTime", "Lease time", seconds("60 s"), |o| o.lease_time.into(),
+            "How long a consumer has to acknowledge a batch before it is delivered again."),
+        setting("delayedProcessing", "Delivery delay", seconds("none"), |o| o.delayed_processing.into(),
+            "How long a message must wait after it is pushed before consumers can receive it."),
+        setting("windowBuffer", "Batching window", seconds("none"), |o| o.window_buffer.into(),
+            "How long a partition collects messages before delivering them, so that consumers get larger batches."),
+        setting("minPopWaitTime", "Minimum pop wait", milliseconds("none"), |o| o.min_pop_wait_time.into(),
+            "How long a long-polling pop waits for more messages when its batch is not yet full."),
+        setting("namespace", "Namespace", Kind::Text, |o| o.namespace.as_str().into(),
+            "A label. A consumer can pop from all queues that have the same namespace."),
+        setting("task", "Task", Kind::Text, |o| o.task.as_str().into(),
+            "A second label. A consumer can pop from all queues that have the same task."),
+    ]),
+    ("Retries and dead letters", &[
+        setting("retryLimit", "Retry limit", Kind::Count("no retries"), |o| o.retry_limit.into(),
+            "How many times a failed message is redelivered before it becomes a dead letter."),
+        setting("retryDelay", "Retry delay", milliseconds("none"), |o| o.retry_delay.into(),
+            "How long a failed message waits before it is redelivered."),
+        setting("retryBackoff", "Retry backoff", Kind::Factor, |o| o.retry_backoff.0.into(),
+            "The retry delay is multiplied by this factor each time the same message fails again."),
+        setting("retryDelayMax", "Maximum retry delay", milliseconds("unlimited"), |o| o.retry_delay_max.into(),
+            "Backoff does not increase the retry delay beyond this time."),
+        setting("maxDeliveries", "Maximum deliveries", Kind::Count("unlimited"), |o| o.max_deliveries.into(),
+            "A message becomes a dead letter after this many deliveries whose lease expired without an ack."),
+        setting("deadLetterQueue", "Dead-letter queue", Kind::Switch, |o| o.dead_letter_queue.into(),
+            "A message that has used up its retries is kept as a dead letter. It is dropped only if dlqAfterMaxRetries is off as well."),
+        setting("dlqAfterMaxRetries", "Dead letters after retries", Kind::Switch, |o| o.dlq_after_max_retries.into(),
+            "Has the same effect as deadLetterQueue. Dead letters are kept unless both options are off."),
+    ]),
+    ("Retention", &[
+        setting("retentionEnabled", "Retention", Kind::Switch, |o| o.retention_enabled.into(),
+            "Turns on retentionSeconds and completedRetentionSeconds."),
+        setting("retentionSeconds", "Keep all messages for", seconds("forever"), |o| o.retention_seconds.into(),
+            "If retention is on, messages older than this are deleted, whether or not they have been consumed."),
+        setting("completedRetentionSeconds", "Keep consumed messages for", seconds("forever"), |o| o.completed_retention_seconds.into(),
+            "If retention is on, messages older than this are deleted once every consumer group has consumed them."),
+        setting("maxWaitTimeSeconds", "Maximum message age", seconds("unlimited"), |o| o.max_wait_time_seconds.into(),
+            "Older messages are deleted even if retention is off or a consumer is processing them. No dead letter is created."),
+        setting("retentionSinkHold", "Retention hold", Kind::Text, |o| o.retention_sink_hold.as_str().into(),
+            "While this name is set, retention keeps every message for at least the hold time."),
+        setting("retentionSinkHoldMaxSeconds", "Hold time", seconds(""), |o| o.retention_sink_hold_max_seconds.into(),
+            "The minimum retention while a retention hold is set."),
+    ]),
+    ("Storage", &[
+        setting("dedupWindowSeconds", "Deduplication window", seconds("off"), |o| o.dedup_window_seconds.into(),
+            "A push that repeats a transaction id in the same partition within this time is ignored as a duplicate."),
+        setting("encryptionEnabled", "Encryption", Kind::Switch, |o| o.encryption_enabled.into(),
+            "New payloads are encrypted before they are stored. Pushes fail if the broker has no encryption key."),
+    ]),
+    ("Options without effect", &[
+        setting("priority", "Priority", Kind::Count(""), |o| o.priority.into(), NO_EFFECT),
+        setting("ttl", "Time to live", seconds(""), |o| o.ttl.into(), NO_EFFECT),
+        setting("maxSize", "Maximum size", Kind::Count(""), |o| o.max_size.into(), NO_EFFECT),
+    ]),
+];
+
+fn settings() -> impl Iterator<Item = &'static Setting> {
+    SECTIONS.iter().flat_map(|(_, settings)| settings.iter())
+}
+
+impl Setting {
+    /// The value as it is shown in a form field. [`Setting::parse`] reads it back.
+    fn typed(&self, options: &QueueOptions) -> String {
+        let value = (self.get)(options);
+        match (self.kind, value.as_i64()) {
+            (Kind::Time(unit, _), Some(number @ 1..)) => {
+                let ms = if unit == Unit::Seconds { number * 1_000 } else { number };
+                let units = [(86_400_000, "d"), (3_600_000, "h"), (60_000, "m"), (1_000, "s")];
+                let (size, name) = units.into_iter().find(|(size, _)| ms % size == 0).unwrap_or((1, "ms"));
+                format!("{}{name}", ms / size)
+            }
+            (Kind::Switch, _) => if value == true { "on" } else { "off" }.to_owned(),
+            (Kind::Factor, _) => value.as_f64().unwrap_or(1.0).to_string(),
+            // A browser removes line breaks from the value of a text field.
+            (Kind::Text, _) => value.as_str().unwrap_or_default().replace(['\r', '\n'], "").trim().to_owned(),
+            _ => value.to_string(),
         }
-        delay if delay > 0 => format!("{}, {} apart", o.retry_limit, duration(f64::from(delay) / 1_000.0)),
-        _ => o.retry_limit.to_string(),
-    };
-    let line = |name, key, value, about, is_default| Line { name, key, value, about, is_default };
-    vec![
-        line(
-            "Lease time",
-            "leaseTime",
-            seconds(o.lease_time, "60 s"),
-            "How long a consumer has to acknowledge a batch before it is delivered again.",
-            o.lease_time == 300,
-        ),
-        line(
-            "Retry limit",
-            "retryLimit",
-            retries,
-            "How many times a failed message is redelivered before it becomes a dead letter.",
-            o.retry_limit == 3 && o.retry_delay == 0,
-        ),
-        line(
-            "Retry backoff",
-            "retryBackoff",
-            if o.retry_backoff.0 > 1.0 { format!("× {}", o.retry_backoff.0) } else { "none".to_owned() },
-            "The retry delay is multiplied by this factor each time the same message fails again.",
-            o.retry_backoff.0 <= 1.0,
-        ),
-        line(
-            "Maximum retry delay",
-            "retryDelayMax",
-            if o.retry_delay_max > 0 {
-                duration(f64::from(o.retry_delay_max) / 1_000.0)
-            } else {
-                "unlimited".to_owned()
-            },
-            "Backoff does not increase the retry delay beyond this time.",
-            o.retry_delay_max == 0,
-        ),
-        line(
-            "Maximum deliveries",
-            "maxDeliveries",
-            if o.max_deliveries > 0 { count(o.max_deliveries.into()) } else { "unlimited".to_owned() },
-            "A message becomes a dead letter after this many deliveries whose lease expired without an ack.",
-            o.max_deliveries == 0,
-        ),
-        line(
-            "Retention",
-            "retentionSeconds",
-            keeps(o.retention_seconds),
-            "Messages older than this are deleted, whether or not they have been consumed.",
-            !o.retention_enabled || o.retention_seconds == 0,
-        ),
-        line(
-            "Retention of consumed messages",
-            "completedRetentionSeconds",
-            keeps(o.completed_retention_seconds),
-            "Messages older than this are deleted once every consumer group has consumed them.",
-            !o.retention_enabled || o.completed_retention_seconds == 0,
-        ),
-        line(
-            "Deduplication window",
-            "dedupWindowSeconds",
-            seconds(o.dedup_window_seconds, "off"),
-            "A push that repeats a transaction id in the same partition within this time is ignored as a duplicate.",
-            o.dedup_window_seconds == 3_600,
-        ),
-        line(
-            "Dead-letter queue",
-            "deadLetterQueue",
-            switch(o.dead_letter_queue || o.dlq_after_max_retries),
-            "When on, a message that has used up its retries is kept as a dead letter. When off, it is dropped.",
-            o.dead_letter_queue || o.dlq_after_max_retries,
-        ),
-        line(
-            "Delivery delay",
-            "delayedProcessing",
-            seconds(o.delayed_processing, "none"),
-            "How long a message must wait after it is pushed before consumers can receive it.",
-            o.delayed_processing <= 0,
-        ),
-        line(
-            "Batching window",
-            "windowBuffer",
-            seconds(o.window_buffer, "none"),
-            "How long a partition collects messages before delivering them, so that consumers get larger batches.",
-            o.window_buffer <= 0,
-        ),
-        line(
-            "Minimum pop wait",
-            "minPopWaitTime",
-            if o.min_pop_wait_time > 0 {
-                format!("{} ms", count(o.min_pop_wait_time.into()))
-            } else {
-                "none".to_owned()
-            },
-            "How long a long-polling pop waits for more messages when its batch is not yet full.",
-            o.min_pop_wait_time == 0,
-        ),
-        line(
-            "Maximum message age",
-            "maxWaitTimeSeconds",
-            seconds(o.max_wait_time_seconds, "unlimited"),
-            "Messages older than this are deleted, even while a consumer is processing them. No dead letter is created.",
-            o.max_wait_time_seconds <= 0,
-        ),
-        line(
-            "Encryption",
-            "encryptionEnabled",
-            switch(o.encryption_enabled),
-            "When on, message payloads are encrypted before they are stored.",
-            !o.encryption_enabled,
-        ),
-    ]
-}
+    }
 
-/// Those that were set, then the others, with a line that changes one.
-pub fn list(queue: &Queue, host: &str) -> Markup {
-    let (usual, set): (Vec<Line>, Vec<Line>) = lines(queue).into_iter().partition(|line| line.is_default);
-    let body = serde_json::json!({"queue": queue.name, "mode": "merge", "options": {"leaseTime": 60}});
-    html! {
-        div.bar { h2 { "Queue options" } }
-        @if set.is_empty() { p.more { "All options have their default values." } } @else { (rows(&set)) }
-        details {
-            summary { "Show " (counted(usual.len() as i64, "option")) " with default values" }
-            (rows(&usual))
+    /// The value for a `configure` request, which checks it further. An empty field restores the default.
+    fn parse(&self, text: &str) -> Result<Value, String> {
+        let number = match self.kind {
+            _ if text.is_empty() => return Ok(Value::Null),
+            Kind::Text | Kind::Switch | Kind::Factor => return Ok(text.into()),
+            Kind::Count(_) => text.parse().map_err(|_| "Enter a whole number, 0 or more.".to_owned())?,
+            Kind::Time(unit, _) => {
+                durations::count(text, unit).map_err(|error| format!("Invalid duration: {error}."))?
+            }
+        };
+        match i32::try_from(number) {
+            // `configure` would lower it without saying so.
+            Ok(60_001..) if self.key == "minPopWaitTime" => Err("Enter at most 60 seconds.".to_owned()),
+            Ok(number) => Ok(number.into()),
+            Err(_) => Err("This value is too large.".to_owned()),
         }
-        details {
-            summary { "Change an option" }
-            (shell("Example: set the lease time to 60 seconds", "configure", host, "POST", "api/v1/configure", Some(&body.to_string())))
+    }
+
+    /// The value as it is shown in the list.
+    fn shown(&self, options: &QueueOptions) -> String {
+        match (self.kind, (self.get)(options).as_i64()) {
+            (Kind::Count(zero) | Kind::Time(_, zero), Some(..=0)) if !zero.is_empty() => zero.to_owned(),
+            (Kind::Count(_), Some(number)) => count(number),
+            (Kind::Time(Unit::Seconds, _), Some(number)) => duration(number as f64),
+            (Kind::Time(..), Some(number @ ..10_000)) => format!("{} ms", count(number)),
+            (Kind::Time(..), Some(number)) => duration(number as f64 / 1_000.0),
+            (Kind::Factor, _) => format!("× {}", self.typed(options)),
+            _ => Some(self.typed(options)).filter(|text| !text.is_empty()).unwrap_or_else(|| "none".to_owned()),
         }
     }
 }
 
-fn rows(lines: &[Line]) -> Markup {
+/// A warning if the queue has retention times that do not apply.
+fn inactive_retention(options: &QueueOptions) -> Markup {
     html! {
-        dl.options {
-            @for line in lines {
-                div { dt { (line.name) " " code { (line.key) } } dd.n { (line.value) } dd { (line.about) } }
+        @if !options.retention_enabled && options.retention_seconds.max(options.completed_retention_seconds) > 0 {
+            p.more { span.state.warn { "The retention times have no effect, because retention is off." } }
+        }
+    }
+}
+
+/// The options that differ from their defaults, then the others.
+pub fn list(queue: &Queue, visitor: &Visitor) -> Markup {
+    let (options, defaults) = (&queue.options, QueueOptions::default());
+    let (usual, set): (Vec<&Setting>, Vec<&Setting>) =
+        settings().partition(|setting| (setting.get)(options) == (setting.get)(&defaults));
+    let rows = |settings: &[&Setting]| {
+        html! {
+            dl.options {
+                @for setting in settings {
+                    div { dt { (setting.name) " " code { (setting.key) } } dd.n { (setting.shown(options)) } dd { (setting.about) } }
+                }
             }
+        }
+    };
+    html! {
+        div.bar {
+            h2 { "Queue options" }
+            @if visitor.rights.may("configure-queue") { a.button.end href=(link("queue-options", &[("name", &queue.name)])) { "Edit options" } }
+        }
+        @if set.is_empty() { p.more { "All options have their default values." } } @else { (rows(&set)) }
+        (inactive_retention(options))
+        details {
+            summary { "Show " (counted(usual.len() as i64, "option")) " with default values" }
+            (rows(&usual))
         }
     }
 }

@@ -1,17 +1,19 @@
 //! `GET /console/`: what needs somebody, then traffic, the busiest queues, the brokers.
 
-use axum::extract::State;
+use axum::extract::{RawQuery, State};
 use axum::response::{IntoResponse, Response};
 use maud::{Markup, html};
 
 use super::brokers::broker_table;
 use super::frame::{Page, Shown, Tab, Visitor};
-use super::graph::{Series, chart, spark};
+use super::graph::spark;
 use super::history::{History, pushed};
-use super::needs::{self, row_id};
+use super::needs::{self, Findings, TEST_GROUP, row_id};
 use super::text::{State as Health, count, counted, duration, known, link, rate, seconds_since, shell, unknown};
+use super::trends::Trend;
 use crate::broker::console::{Groups, RankedQueue};
 use crate::broker::inspect::Overview;
+use crate::http::request::extract::Query;
 use crate::http::routes::{Route, route};
 use crate::http::state::AppState;
 
@@ -36,14 +38,15 @@ pub async fn enter_folder() -> Response {
 }
 
 /// `GET /console/`.
-pub async fn show(State(state): State<AppState>, visitor: Visitor) -> Shown {
+pub async fn show(State(state): State<AppState>, visitor: Visitor, RawQuery(raw): RawQuery) -> Shown {
+    let query = Query::parse(raw.as_deref())?;
     let (console, tenant) = (state.broker()?.console(), visitor.caller.tenant);
-    let (needs, is_whole) = needs::find(&state, &visitor).await?;
+    let Findings { needs, is_whole, omitted } = needs::find(&state, &visitor).await?;
     let queues = console.busiest(tenant, BUSIEST).await?.unwrap_or_default();
     let names: Vec<String> = queues.iter().map(|queue| queue.name.clone()).collect();
     let history = History::read(&state, &visitor, &names).await?;
     let groups = console.groups(tenant).await?;
-    let title = match needs.len() {
+    let title = match needs.len() + omitted {
         0 if !is_whole => "Checking for problems…".to_owned(),
         0 => "No problems detected".to_owned(),
         1 => "1 problem needs attention".to_owned(),
@@ -52,13 +55,11 @@ pub async fn show(State(state): State<AppState>, visitor: Visitor) -> Shown {
     let totals = console.overview(tenant).await?;
     let body = html! {
         (needs::list(&needs))
-        (others(groups.as_deref().filter(|_| is_whole), totals))
-        div #first-steps data-live { @if totals.is_some_and(|totals| totals.queues == 0) { (first_steps(&visitor.host)) } }
+        (others(groups.as_deref().filter(|_| is_whole), totals, omitted))
+        div #first-steps data-live { @if totals.is_some_and(|totals| totals.queues == 0) { (first_steps(&visitor)) } }
         @if visitor.rights.sees_cell {
-            section.halves {
-                (traffic(&history))
-                (waiting_time(&history))
-            }
+            form #selection data-state hidden {}
+            (Trend::read(&state, &visitor, None, query.text("range").unwrap_or_default()).await?.totals())
         }
         div.halves {
             section.table {
@@ -73,58 +74,38 @@ pub async fn show(State(state): State<AppState>, visitor: Visitor) -> Shown {
             }
         }
     };
-    Page::new(Tab::Overview, title, body).with_needs(&needs).show(&state, &visitor).await
+    Page::new(Tab::Overview, title, body).with_needs(&needs, omitted).show(&state, &visitor).await
 }
 
 /// The backlog of all queues.
-fn others(groups: Option<&Groups>, totals: Option<Overview>) -> Markup {
+fn others(groups: Option<&Groups>, totals: Option<Overview>, omitted: usize) -> Markup {
     let behind = groups.map_or(0, |groups| groups.all().iter().filter(|group| needs::is_behind(group)).count());
     html! {
         p.more #others data-live {
+            @if omitted > 0 { "The list leaves out " (counted(omitted as i64, "more problem")) ". " }
             @if behind > needs::NAMED_MAX { a href="groups" { (counted(behind as i64, "consumer group")) " are lagging" } ". " }
             @if let Some(totals) = totals.filter(|totals| totals.queues > 0) {
-                "Backlog: " a href="queues" { (counted(totals.pending, "message")) } " in " (counted(totals.queues, "queue")) ", of which "
-                (count(totals.processing)) " are being processed. "
+                "Backlog of all queues: " a href="queues" { (counted(totals.pending, "message")) } ", including "
+                (count(totals.processing)) " being processed. "
             }
             @if groups.is_none() || totals.is_none() { span data-soon { "Loading more statistics…" } }
         }
     }
 }
 
-fn first_steps(host: &str) -> Markup {
+fn first_steps(visitor: &Visitor) -> Markup {
+    let host = &visitor.host;
     let item = r#"{"items":[{"queue":"orders","partition":"customer-42","payload":{"total":19.99}}]}"#;
     html! {
         section {
             h2 { "No queues yet" }
-            (shell("Push a message to create your first queue:", "first-push", host, "POST", "api/v1/push", Some(item)))
+            @if visitor.rights.may("create-queue") {
+                p.start { a.button.go href="queue-options" { "Create a queue" } " Then send and receive a test message here in the console." }
+            }
+            (shell("From a terminal, push a message to create your first queue:", "first-push", host, "POST", "api/v1/push", Some(item)))
             (shell("Then receive the message with a new consumer group:", "first-pop", host, "GET", "api/v1/pop/queue/orders?consumerGroup=billing&subscriptionMode=all", None))
         }
     }
-}
-
-fn traffic(history: &History) -> Markup {
-    let per_second = |messages: i64| messages as f64 / 60.0;
-    let series = [
-        Series { name: "pushed", values: history.total(|point| per_second(point.totals.push_messages)) },
-        Series { name: "acknowledged", values: history.total(|point| per_second(point.totals.ack_success)) },
-    ];
-    chart("traffic", "Traffic", "messages/s", history.from, &series)
-}
-
-fn waiting_time(history: &History) -> Markup {
-    let sums = history.total(|point| point.lag_ms_sum as f64);
-    let counts = history.total(|point| point.lag_count as f64);
-    let mean = |(sum, count): (Option<f64>, Option<f64>)| {
-        count.filter(|count| *count > 0.0).and_then(|count| Some((sum? / count).round()))
-    };
-    let values = sums.into_iter().zip(counts).map(mean).collect();
-    chart(
-        "waiting-time",
-        "Time from push to delivery",
-        "average, ms",
-        history.from,
-        &[Series { name: "all queues", values }],
-    )
 }
 
 /// How a queue fares: as its worst group does.
@@ -133,7 +114,7 @@ pub fn health(queue: &str, is_paused: bool, groups: Option<&Groups>) -> (Health,
         return (Health::Warn, "paused");
     }
     let Some(groups) = groups else { return (Health::Unknown, "loading status") };
-    let own = groups.of(queue).iter().map(needs::state_of);
+    let own = groups.of(queue).iter().filter(|group| group.group != TEST_GROUP).map(needs::state_of);
     own.min_by_key(|(state, _)| *state).unwrap_or((Health::Unknown, "no consumer groups"))
 }
 

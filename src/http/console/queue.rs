@@ -4,6 +4,8 @@ use axum::extract::{RawQuery, State};
 use chrono::{DateTime, Utc};
 use maud::{Markup, html};
 
+use super::deletions::Deletion;
+use super::forms::{outcome, required, submitted};
 use super::frame::{Page, PageError, Shown, Tab, Visitor, absent};
 use super::graph::lane;
 use super::history::History;
@@ -11,14 +13,15 @@ use super::needs::{group_name, row_id, state_of};
 use super::text::{
     State as Health, bytes, count, counted, duration, known, link, moment, rate, seconds_since, unknown,
 };
+use super::trends::Trend;
 use super::{options, overview, switches};
 use crate::broker::QueueSwitch;
 use crate::broker::catalog::queues::Queue;
 use crate::broker::console::GroupPlace;
+use crate::broker::console::trends::Subject;
 use crate::broker::inspect::QueueSummary;
 use crate::broker::inspect::groups::GroupTotals;
 use crate::http::admin::queues::history_for;
-use crate::http::error::ApiError;
 use crate::http::request::body::CommandBody;
 use crate::http::request::extract::Query;
 use crate::http::routes::{Route, route};
@@ -35,12 +38,14 @@ const PLACES_MAX: i64 = 50;
 
 /// `GET /console/queue`.
 pub async fn show(State(state): State<AppState>, visitor: Visitor, RawQuery(raw): RawQuery) -> Shown {
-    queue_page(state, visitor, Query::parse(raw.as_deref())?, html! {}).await
+    let query = Query::parse(raw.as_deref())?;
+    queue_page(&state, &visitor, required(&query, "name")?, &query, html! {}).await
 }
 
 /// `POST /console/switch-queue`.
 pub async fn switch(State(state): State<AppState>, visitor: Visitor, body: CommandBody) -> Shown {
-    let query = Query::parse(Some(std::str::from_utf8(&body).map_err(ApiError::bad_body)?))?;
+    let query = submitted(&body)?;
+    let name = required(&query, "name")?;
     let (switch, done) = match query.text("act") {
         Some("pause") => (
             QueueSwitch::Paused(true),
@@ -52,18 +57,21 @@ pub async fn switch(State(state): State<AppState>, visitor: Visitor, body: Comma
             "The message history setting was changed. It applies to deliveries and acks from now on.",
         ),
     };
-    state.broker()?.switch_queue(visitor.caller.queue(query.name("name")?.unwrap_or_default()), switch).await?;
+    state.broker()?.switch_queue(visitor.caller.queue(name), switch).await?;
     state.broker()?.console().forget();
-    queue_page(state, visitor, query, html! { p.note.outcome #outcome role="status" { span.state.ok { (done) } } })
-        .await
+    queue_page(&state, &visitor, name, &query, outcome(Health::Ok, &html! { (done) })).await
 }
 
-async fn queue_page(state: AppState, visitor: Visitor, query: Query, notice: Markup) -> Shown {
-    let name =
-        query.name("name")?.ok_or_else(|| ApiError::BadRequest("The URL must name a queue: ?name=…".to_owned()))?;
+/// The page for a queue that does not exist.
+pub async fn queue_absent(state: &AppState, visitor: &Visitor, name: &str) -> Shown {
+    absent(state, visitor, Tab::Queues, &format!("Queue {name} not found")).await
+}
+
+/// The page of a queue, below the result of an action.
+pub async fn queue_page(state: &AppState, visitor: &Visitor, name: &str, query: &Query, notice: Markup) -> Shown {
     let (broker, caller) = (state.broker()?, visitor.caller);
     let Some(queue) = broker.console().queue(caller.queue(name)).await? else {
-        return absent(&state, &visitor, Tab::Queues, &format!("Queue {name} not found")).await;
+        return queue_absent(state, visitor, name).await;
     };
     let figures = broker.console().summary(caller.queue(name)).await?;
     let all = broker.console().groups(caller.tenant).await?;
@@ -71,8 +79,10 @@ async fn queue_page(state: AppState, visitor: Visitor, query: Query, notice: Mar
     groups.sort_by(|a, b| b.lag.cmp(&a.lag).then_with(|| a.group.cmp(&b.group)));
     let group = query.name("group")?.or(groups.first().map(|group| group.group.as_str())).unwrap_or_default();
     let text = query.name("text")?.unwrap_or_default();
-    let history = History::read(&state, &visitor, &[name.to_owned()]).await?;
-    let places = places(&state, &queue, group, text, PLACES_MAX).await?;
+    let history = History::read(state, visitor, &[name.to_owned()]).await?;
+    let subject = Subject { queue: name.to_owned(), group: None };
+    let trend = Trend::read(state, visitor, Some(subject), query.text("range").unwrap_or_default()).await?;
+    let places = places(state, &queue, group, text, PLACES_MAX).await?;
     let mut names: Vec<&str> = groups.iter().map(|group| group.group.as_str()).collect();
     if !names.contains(&group) && !group.is_empty() {
         names.push(group);
@@ -80,13 +90,14 @@ async fn queue_page(state: AppState, visitor: Visitor, query: Query, notice: Mar
     let body = html! {
         (notice)
         (facts(name, figures.as_ref(), &history))
+        (trend.charts())
         section.table {
             div.bar { h2 { "Consumer groups" } }
             (group_table(&groups, all.is_some()))
         }
         div.split {
             section.table {
-                form.bar data-state method="get" action="queue" {
+                form.bar #selection data-state method="get" action="queue" {
                     input type="hidden" name="name" value=(name);
                     h2 { @if text.is_empty() { "Partitions with the most lag" } @else { "Partitions" } }
                     @if !names.is_empty() || all.is_none() {
@@ -102,7 +113,11 @@ async fn queue_page(state: AppState, visitor: Visitor, query: Query, notice: Mar
                 }
                 (places)
             }
-            section { (switches::list(&queue, all.as_ref().map(|_| groups.len()), &visitor)) (options::list(&queue, &visitor.host)) }
+            section {
+                (options::list(&queue, visitor))
+                (switches::list(&queue, all.as_ref().map(|_| groups.len()), visitor))
+                (Deletion { queue: name, group: None }.button(visitor))
+            }
         }
     };
     let (state_now, word) = overview::health(name, queue.paused_at.is_some(), all.as_deref());
@@ -112,8 +127,9 @@ async fn queue_page(state: AppState, visitor: Visitor, query: Query, notice: Mar
         a href=(link("messages", &[("queue", name), ("since", "24h")])) { "Messages" }
         a href=(link("messages", &[("queue", name), ("follow", "1")])) { "Follow new messages" }
         a href=(link("dead-letters", &[("queue", name)])) { "Dead letters" }
+        @if visitor.rights.may("send-message") { a.button href=(link("test-queue", &[("name", name)])) { "Send or receive a test message" } }
     };
-    Page::new(Tab::Queues, name, body).headed(head).show(&state, &visitor).await
+    Page::new(Tab::Queues, name, body).headed(head).at(link("queue", &[("name", name)])).show(state, visitor).await
 }
 
 fn facts(name: &str, figures: Option<&QueueSummary>, history: &History) -> Markup {

@@ -40,18 +40,23 @@ pub fn first_of(query: &Query) -> i64 {
 
 /// `GET /console/queues`.
 pub async fn show(State(state): State<AppState>, visitor: Visitor, RawQuery(raw): RawQuery) -> Shown {
-    let query = Query::parse(raw.as_deref())?;
-    let (text, from) = (query.name("text")?.unwrap_or_default(), first_of(&query));
+    queues_page(&state, &visitor, &Query::parse(raw.as_deref())?, html! {}).await
+}
+
+/// The list of queues, below the result of an action.
+pub async fn queues_page(state: &AppState, visitor: &Visitor, query: &Query, notice: Markup) -> Shown {
+    let (text, from) = (query.name("text")?.unwrap_or_default(), first_of(query));
     let chosen = query.text("order").unwrap_or_default();
     let order = ORDERS.iter().find(|(name, ..)| *name == chosen).map(|(.., order)| *order).unwrap_or_default();
     let (console, tenant) = (state.broker()?.console(), visitor.caller.tenant);
     let queues = console.queues(tenant, text, order, from).await?;
     let groups = console.groups(tenant).await?;
     let names: Vec<String> = queues.iter().flat_map(|queues| queues.iter()).map(|queue| queue.name.clone()).collect();
-    let history = History::read(&state, &visitor, &names).await?;
+    let history = History::read(state, visitor, &names).await?;
     let matches = queues.as_ref().map(|queues| queues.first().map_or(0, |queue| queue.matches));
     let page = |from: i64| link("queues", &[("text", text), ("order", chosen), ("from", &from.to_string())]);
     let body = html! {
+        (notice)
         form.filters data-state {
             span.find {
                 input type="search" name="text" value=(text) placeholder="Filter queues" aria-label="Filter queues";
@@ -59,12 +64,13 @@ pub async fn show(State(state): State<AppState>, visitor: Visitor, RawQuery(raw)
             }
             (choice("order", "Sort by", chosen, &ORDERS.map(|(name, shown, _)| (name, shown))))
             noscript { button { "Apply filter" } }
+            @if visitor.rights.may("create-queue") { a.button.go.end href="queue-options" { "Create a queue" } }
         }
         section.table.first { (queue_table(&queues.unwrap_or_default(), groups.as_deref(), &history)) }
         p.more #pages data-live {
             @match matches {
                 None => { span data-soon { "Loading queues…" } }
-                Some(0) if text.is_empty() => { "No queues yet. A queue is created when you push its first message." }
+                Some(0) if text.is_empty() => { "No queues yet. A push to a new name also creates a queue." }
                 Some(0) => { "No queue name contains " b { (text) } "." }
                 Some(matches) => {
                     "Showing queues " (count(from + 1)) " to " (count(from + names.len() as i64)) " of " (count(matches)) ". "
@@ -74,5 +80,5 @@ pub async fn show(State(state): State<AppState>, visitor: Visitor, RawQuery(raw)
             }
         }
     };
-    Page::new(Tab::Queues, "Queues", body).show(&state, &visitor).await
+    Page::new(Tab::Queues, "Queues", body).at("queues".to_owned()).show(state, visitor).await
 }

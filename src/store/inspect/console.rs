@@ -8,25 +8,10 @@ use crate::ids::{PartitionId, QueueId, TenantId, TransactionHash};
 use crate::store::Store;
 use crate::store::catalog::positions::positions;
 use crate::store::error::{StoreResult, Timed};
+use crate::store::inspect::spellings::text_pattern;
 
 /// Characters of a reason that are read to derive its cause.
 pub(in crate::store) const REASON_CHARS: i32 = 500;
-
-/// A PostgreSQL regular expression that finds `text` literally, ignoring case; `None` for the empty text. Both cases are spelled
-/// out, because `lower()` and `ILIKE` know only ASCII letters in a database with the C locale.
-pub(in crate::store) fn text_pattern(text: &str) -> Option<String> {
-    let pattern_of = |character: char| {
-        let cases = [character.to_lowercase().to_string(), character.to_uppercase().to_string()];
-        // The upper case of `ß` is `SS`, which is different text.
-        let other = cases.into_iter().find(|case| case.chars().count() == 1 && !case.starts_with(character));
-        match other {
-            Some(other) => format!("(?:{character}|{other})"),
-            None if character.is_ascii_punctuation() => format!("\\{character}"),
-            None => character.to_string(),
-        }
-    };
-    (!text.is_empty()).then(|| text.chars().map(pattern_of).collect())
-}
 
 /// A queue with its snapshot; without one the figures are not known.
 #[derive(Clone, Debug, sqlx::FromRow)]
@@ -37,6 +22,8 @@ pub struct RankedQueue {
     pub namespace: String,
     pub task: String,
     pub paused_at: Option<DateTime<Utc>>,
+    /// Seconds for which the options of the queue hold back a new message.
+    pub delay_seconds: i32,
     pub is_known: bool,
     pub partitions: i64,
     pub total: i64,
@@ -112,6 +99,19 @@ pub struct LetterReason {
     pub latest: DateTime<Utc>,
 }
 
+/// Dead letters of one queue and group that have the same reason and the same age in whole hours.
+#[derive(Clone, Debug, sqlx::FromRow)]
+#[allow(missing_docs)]
+pub struct LetterBurst {
+    pub queue_name: String,
+    pub group_name: String,
+    pub reason: String,
+    pub hours_ago: i64,
+    pub letters: i64,
+    pub earliest: DateTime<Utc>,
+    pub latest: DateTime<Utc>,
+}
+
 /// A dead letter without its payload.
 #[derive(Clone, Debug, sqlx::FromRow)]
 #[allow(missing_docs)]
@@ -146,6 +146,7 @@ pub struct ReasonFilter {
 macro_rules! ranked_columns {
     () => {
         "q.id, q.name, q.namespace, q.task, q.paused_at, s.queue_id IS NOT NULL AS is_known, \
+         greatest(q.delayed_processing, q.window_buffer, 0) AS delay_seconds, \
          coalesce(s.partitions, 0) AS partitions, coalesce(s.appended - s.evicted, 0) AS total, \
          coalesce(s.pending, 0) AS pending, coalesce(s.processing, 0) AS processing, \
          coalesce(s.dead_letters, 0) AS dead_letters, coalesce(s.retained_bytes, 0) AS retained_bytes, \
@@ -262,6 +263,15 @@ impl Store {
         .await
     }
 
+    /// The names of a queue's consumer groups, sorted. Unlike the totals of groups, this includes groups of a queue without partitions.
+    pub async fn group_names(&self, queue: QueueId) -> StoreResult<Vec<String>> {
+        sqlx::query_scalar("SELECT name FROM queen.consumer_groups WHERE queue_id = $1 ORDER BY name")
+            .bind(queue.0)
+            .fetch_all(&self.pool)
+            .timed("listing groups")
+            .await
+    }
+
     /// Partitions of a queue where a group owes most; with a `text`, all whose names hold it. A group that the queue does not know
     /// owes everything. Looks at every partition of the queue.
     pub async fn places_of_group(
@@ -353,6 +363,31 @@ impl Store {
         .bind(REASON_CHARS)
         .bind(sample)
         .bind(text_pattern(&filter.text))
+        .fetch_all(&self.pool)
+        .timed("sampling dead letters")
+        .await
+    }
+
+    /// The tenant's newest `sample` dead letters, grouped by their age at `now`. The group with the latest dead letter comes first.
+    pub async fn letter_bursts(
+        &self,
+        tenant: TenantId,
+        now: DateTime<Utc>,
+        sample: i64,
+    ) -> StoreResult<Vec<LetterBurst>> {
+        sqlx::query_as(
+            "SELECT d.queue_name, d.group_name, d.reason, \
+               greatest(floor(extract(epoch FROM $2 - d.failed_at) / 3600), 0)::bigint AS hours_ago, \
+               count(*) AS letters, min(d.failed_at) AS earliest, max(d.failed_at) AS latest \
+             FROM (SELECT d.queue_name, d.group_name, left(d.reason, $3) AS reason, d.failed_at FROM queen.dead_letters d \
+               WHERE d.tenant = $1 AND (SELECT 1 FROM queen.queues q WHERE q.id = d.queue_id) IS NOT NULL \
+               ORDER BY d.failed_at DESC, d.id DESC LIMIT $4) d \
+             GROUP BY 1, 2, 3, 4 ORDER BY latest DESC",
+        )
+        .bind(tenant.0)
+        .bind(now)
+        .bind(REASON_CHARS)
+        .bind(sample)
         .fetch_all(&self.pool)
         .timed("sampling dead letters")
         .await

@@ -57,6 +57,8 @@ async fn nothing_that_others_wrote_becomes_a_part_of_a_page() {
         "streams".to_owned(),
         format!("timers?queue={queue}"),
         format!("timer?queue={queue}&key={group}"),
+        format!("queue-options?name={queue}"),
+        format!("test-queue?name={queue}&partitionId={partition}&message={group}&offset=0&lease={queue}"),
         format!("jump?text={queue}"),
         format!("queue?name={group}"),
     ]);

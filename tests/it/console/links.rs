@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use regex::Regex;
 
-use super::{PAGES, give_up, page};
+use super::{PAGES, give_up, page, without_minutes};
 use crate::harness::{Client, PATIENCE, Pop, TestBroker, eventually, numbered};
 
 /// Follows every link, from the overview on; answers the addresses that were seen.
@@ -35,13 +35,17 @@ async fn walk(client: &Client) -> BTreeSet<String> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_empty_broker_has_all_pages_and_says_how_to_begin() {
-    let broker = TestBroker::start().await;
+    let broker = without_minutes().await;
     let seen = walk(&broker).await;
     for address in PAGES {
         assert!(seen.contains(address), "{address:?} is linked: {seen:?}");
     }
-    let overview = page(&broker, "").await.text;
-    assert!(overview.contains("No problems detected") && overview.contains("api/v1/push"), "{overview}");
+    // On a busy machine, the overview can briefly report that PostgreSQL is slow.
+    eventually(3 * PATIENCE, async || {
+        let overview = page(&broker, "").await.text;
+        ["No problems detected", "Create a queue", "api/v1/push"].iter().all(|text| overview.contains(text))
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -5,16 +5,25 @@ mod filters;
 mod hostile;
 mod jobs;
 mod links;
+mod overview;
+mod queues;
 mod replays;
+mod search;
 mod shell_lines;
 mod state;
 
+use regex::Regex;
 use serde_json::json;
 
-use crate::harness::{Client, PATIENCE, Pop, Reply, encode, eventually_some};
+use crate::harness::{Client, PATIENCE, Pop, Reply, Road, TestBroker, encode, eventually_some};
 
 /// Every page that needs no name.
 const PAGES: [&str; 6] = ["", "queues", "groups", "messages", "dead-letters", "brokers"];
+
+/// A broker that writes no per-minute statistics. They would include the database errors of other tests in this process.
+async fn without_minutes() -> TestBroker {
+    TestBroker::tuned(Road::Fused, |config| config.statistics.metrics_flush_ms = 10_000_000_000_000).await
+}
 
 /// As the script has it: asked for again while something is missing or under way.
 async fn page(client: &Client, address: &str) -> Reply {
@@ -22,6 +31,13 @@ async fn page(client: &Client, address: &str) -> Reply {
         Some(client.get(&format!("/console/{address}")).await).filter(|reply| !reply.text.contains(" data-soon"))
     };
     eventually_some(3 * PATIENCE, whole).await
+}
+
+/// The text of some HTML, with single spaces between its words.
+fn words(html: &str) -> String {
+    let joined = Regex::new(r"</?(?:a|b|i|code|time)(?: [^>]*)?>").unwrap().replace_all(html, "");
+    let text = Regex::new("<[^>]*>").unwrap().replace_all(&joined, " ");
+    text.split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
 async fn post(client: &Client, address: &str, fields: &[(&str, &str)]) -> Reply {

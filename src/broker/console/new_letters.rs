@@ -1,0 +1,101 @@
+//! The queues that received dead letters within the last hour.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use chrono::{DateTime, TimeDelta, Utc};
+
+use super::{Console, PATIENCE};
+use crate::broker::admin::dead_letters::causes::{SAMPLE, signature};
+use crate::broker::error::{BrokerError, BrokerResult};
+use crate::ids::TenantId;
+use crate::store::inspect::console::LetterBurst;
+
+const HOUR: TimeDelta = TimeDelta::hours(1);
+
+/// The recent dead letters of one queue.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct NewLetters {
+    /// Name of the queue.
+    pub queue: String,
+    /// Dead letters of the last hour.
+    pub letters: i64,
+    /// Whether there may be more, because the tenant had too many within the hour to read them all.
+    pub is_cut: bool,
+    /// The first dead letter after the last hour without any, if it is among those that were read.
+    pub since: Option<DateTime<Utc>>,
+    /// The dead letters of the last hour by cause.
+    pub causes: BTreeMap<String, i64>,
+    /// For each group that failed within the last hour, the cause of its latest dead letter.
+    pub latest_causes: BTreeMap<String, String>,
+    /// Dead letters in each of the last 24 hours, oldest first.
+    pub by_hour: [i64; 24],
+}
+
+impl Console {
+    /// The tenant's queues with new dead letters, the one with the most first.
+    pub async fn new_letters(&self, tenant: TenantId) -> BrokerResult<Option<Arc<[NewLetters]>>> {
+        let store = self.store.clone();
+        let find = async move {
+            let now = Utc::now();
+            let bursts = store.letter_bursts(tenant, now, SAMPLE).await?;
+            let queues = tokio::task::spawn_blocking(move || by_queue(&bursts, now).into());
+            queues.await.map_err(|error| BrokerError::Failed(error.to_string()))
+        };
+        self.new_letters.ask(&tenant, PATIENCE, find).await
+    }
+}
+
+/// `bursts` are sorted by their latest dead letter, newest first.
+fn by_queue(bursts: &[LetterBurst], now: DateTime<Utc>) -> Vec<NewLetters> {
+    let is_full = bursts.iter().map(|burst| burst.letters).sum::<i64>() >= SAMPLE;
+    let unread_before = bursts.iter().map(|burst| burst.earliest).min().filter(|_| is_full);
+    let mut queues: BTreeMap<&str, NewLetters> = BTreeMap::new();
+    for burst in bursts {
+        let queue = queues.entry(&burst.queue_name).or_default();
+        if queue.since.is_none_or(|since| since - burst.latest < HOUR) {
+            queue.since = Some(queue.since.map_or(burst.earliest, |since| since.min(burst.earliest)));
+        }
+        if let Some(hour) = queue.by_hour.iter_mut().nth_back(usize::try_from(burst.hours_ago).unwrap_or(0)) {
+            *hour += burst.letters;
+        }
+        if burst.hours_ago == 0 {
+            let cause = signature(&burst.reason);
+            queue.letters += burst.letters;
+            queue.latest_causes.entry(burst.group_name.clone()).or_insert_with(|| cause.clone());
+            *queue.causes.entry(cause).or_default() += burst.letters;
+        }
+    }
+    let finished = |(name, queue): (&str, NewLetters)| NewLetters {
+        queue: name.to_owned(),
+        is_cut: unread_before.is_some_and(|before| now - before < HOUR),
+        since: queue.since.filter(|since| unread_before.is_none_or(|before| *since - before >= HOUR)),
+        ..queue
+    };
+    let mut queues: Vec<NewLetters> = queues.into_iter().filter(|(_, queue)| queue.letters > 0).map(finished).collect();
+    queues.sort_by_key(|queue| Reverse(queue.letters));
+    queues
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_sample_that_ends_within_the_failures_gives_no_start_and_a_lower_bound() {
+        let now = DateTime::UNIX_EPOCH + TimeDelta::days(1);
+        let burst = |letters| LetterBurst {
+            queue_name: "q".into(),
+            group_name: "g".into(),
+            reason: "took 3 ms".into(),
+            hours_ago: 0,
+            letters,
+            earliest: now - TimeDelta::minutes(9),
+            latest: now,
+        };
+        let told = |letters| by_queue(&[burst(letters)], now).pop().map(|queue| (queue.is_cut, queue.since));
+        assert_eq!(told(SAMPLE - 1), Some((false, Some(now - TimeDelta::minutes(9)))));
+        assert_eq!(told(SAMPLE), Some((true, None)));
+    }
+}

@@ -1,0 +1,63 @@
+//! The data of the console's charts.
+
+use std::sync::Arc;
+
+use chrono::{DateTime, DurationRound, TimeDelta, Utc};
+
+use super::{Console, PATIENCE};
+use crate::broker::error::BrokerResult;
+use crate::ids::TenantId;
+pub use crate::store::inspect::trends::{Subject, TrendPoint};
+use crate::store::statistics::minutes::Window;
+
+/// Brokers write the statistics of a minute when it ends. This much later, all of them have done so.
+const WRITTEN_AFTER: TimeDelta = TimeDelta::seconds(3);
+
+/// The end of the last minute whose statistics are complete.
+pub fn recorded_until() -> DateTime<Utc> {
+    let now = Utc::now() - WRITTEN_AFTER;
+    now.duration_trunc(TimeDelta::minutes(1)).unwrap_or(now)
+}
+
+/// A time range that ends at [`recorded_until`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct Period {
+    /// Number of points.
+    pub points: i32,
+    /// Minutes per point.
+    pub step: i32,
+}
+
+/// The recorded points of a period.
+#[derive(Debug, Default)]
+pub struct Trends {
+    /// Start of the period.
+    pub from: DateTime<Utc>,
+    /// By subject, then oldest first.
+    pub points: Vec<TrendPoint>,
+}
+
+impl Console {
+    /// The trends of some of a tenant's queues and groups; with `None`, the trend of the whole installation.
+    pub async fn trends(
+        &self,
+        subjects: Option<(TenantId, Vec<Subject>)>,
+        period: Period,
+    ) -> BrokerResult<Option<Arc<Trends>>> {
+        if subjects.as_ref().is_some_and(|(_, subjects)| subjects.is_empty()) {
+            return Ok(Some(Arc::default()));
+        }
+        let (store, key) = (self.store.clone(), (subjects.clone(), period));
+        let find = async move {
+            let end = recorded_until();
+            let from = end - TimeDelta::minutes((period.points * period.step).into());
+            let window = Window { from, to: end - TimeDelta::seconds(1), minutes: period.step };
+            let points = match subjects {
+                Some((tenant, subjects)) => store.trends(tenant, &subjects, &window).await?,
+                None => store.total_trend(&window).await?,
+            };
+            Ok(Arc::new(Trends { from, points }))
+        };
+        self.trends.ask(&key, PATIENCE, find).await
+    }
+}

@@ -1,0 +1,153 @@
+//! Deleting a queue or a consumer group. The first request lists what would be lost, and a second one with `sure=1` deletes.
+
+use axum::extract::State;
+use maud::{Markup, html};
+
+use super::forms::{outcome, required, submitted};
+use super::frame::{Page, Shown, Tab, Visitor};
+use super::needs::group_name;
+use super::queue::{queue_absent, queue_page};
+use super::queues::queues_page;
+use super::text::{State as Health, count, counted, curl, escaped, link};
+use crate::http::request::audited::nothing_done;
+use crate::http::request::body::CommandBody;
+use crate::http::request::extract::Query;
+use crate::http::routes::{Route, route};
+use crate::http::state::AppState;
+
+/// Its routes.
+pub const ROUTES: &[Route] = &[
+    route!(post "/console/delete-queue" Admin Tenant "Delete a queue" => delete_queue).page(),
+    route!(post "/console/delete-group" Admin Tenant "Delete a consumer group from one queue" => delete_group).page(),
+];
+
+/// Consumer groups that the question about a queue lists by name.
+const NAMED_MAX: usize = 10;
+
+/// A queue or group that can be deleted.
+pub struct Deletion<'a> {
+    /// Name of the queue.
+    pub queue: &'a str,
+    /// Name of the group; `None` for the whole queue.
+    pub group: Option<&'a str>,
+}
+
+impl Deletion<'_> {
+    /// The address of the action, and the name of what it deletes.
+    fn kind(&self) -> (&'static str, &'static str) {
+        if self.group.is_some() { ("delete-group", "consumer group") } else { ("delete-queue", "queue") }
+    }
+
+    fn fields(&self) -> Markup {
+        html! {
+            input type="hidden" name="queue" value=(self.queue);
+            @if let Some(group) = self.group { input type="hidden" name="name" value=(group); }
+        }
+    }
+
+    /// The button that leads to the question, if the visitor may delete.
+    pub fn button(&self, visitor: &Visitor) -> Markup {
+        let (action, what) = self.kind();
+        html! {
+            @if visitor.rights.may(action) {
+                form.deletion method="post" action=(action) { (self.fields()) button.risky { "Delete " (what) "…" } }
+            }
+        }
+    }
+
+    async fn ask(&self, state: &AppState, visitor: &Visitor, consequences: Markup) -> Shown {
+        let ((action, what), queue) = (self.kind(), escaped(self.queue));
+        let (tab, name, back, path) = match self.group {
+            Some(group) => (
+                Tab::Groups,
+                format!("“{}” from queue “{}”", group_name(group), self.queue),
+                link("group", &[("queue", self.queue), ("name", group)]),
+                format!("api/v1/consumer-groups/{}/queues/{queue}", escaped(group)),
+            ),
+            None => (
+                Tab::Queues,
+                format!("“{}”", self.queue),
+                link("queue", &[("name", self.queue)]),
+                format!("api/v1/resources/queues/{queue}"),
+            ),
+        };
+        let body = html! {
+            form.outcome.question #outcome method="post" action=(action) {
+                (self.fields())
+                (consequences)
+                div { (curl("deletion", &visitor.host, "DELETE", &path, None)) }
+                div.acts { button.danger name="sure" value="1" { "Delete " (what) } a href=(back) { "Cancel" } }
+            }
+        };
+        let page = Page::new(tab, format!("Delete {what} {name}?"), body);
+        Page { is_static: true, ..page }.show(state, visitor).await.map(nothing_done)
+    }
+}
+
+/// `POST /console/delete-queue`.
+pub async fn delete_queue(State(state): State<AppState>, visitor: Visitor, body: CommandBody) -> Shown {
+    let (form, broker, caller) = (submitted(&body)?, state.broker()?, visitor.caller);
+    let name = required(&form, "queue")?;
+    if form.text("sure") == Some("1") {
+        if !broker.delete_queue(caller.queue(name)).await? {
+            return queue_absent(&state, &visitor, name).await;
+        }
+        broker.console().forget();
+        let notice = outcome(Health::Ok, &html! { "The queue " (name) " was deleted." });
+        return queues_page(&state, &visitor, &Query::default(), notice).await;
+    }
+    // Counted now: the snapshot on the queue's page may be missing the latest messages.
+    let Some(totals) = broker.inspection().queue(caller.queue(name)).await?.map(|detail| detail.totals) else {
+        return queue_absent(&state, &visitor, name).await;
+    };
+    let groups = broker.console().group_names(caller.queue(name)).await?;
+    let named: Vec<&str> = groups.iter().take(NAMED_MAX).map(|group| group_name(group)).collect();
+    let timers = broker.timers().count(caller.tenant, name, "").await?;
+    let consequences = html! {
+        p { "This permanently deletes the queue with its options, and:" }
+        ul {
+            li { b { (counted(totals.total, "message")) } ", including " (count(totals.pending)) " still pending" }
+            li { b { (counted(totals.dead_letters, "dead letter")) } }
+            li {
+                b { (counted(groups.len() as i64, "consumer group")) }
+                @if !named.is_empty() { ": " (named.join(", ")) @if groups.len() > NAMED_MAX { " and others" } }
+            }
+            li { b { (counted(timers, "timer")) } ", and the stream queries that read this queue" }
+        }
+        p { "The deletion cannot be undone. A later push to this name creates a new, empty queue with default options." }
+    };
+    Deletion { queue: name, group: None }.ask(&state, &visitor, consequences).await
+}
+
+/// `POST /console/delete-group`.
+pub async fn delete_group(State(state): State<AppState>, visitor: Visitor, body: CommandBody) -> Shown {
+    let (form, broker, caller) = (submitted(&body)?, state.broker()?, visitor.caller);
+    let (queue, group) = (required(&form, "queue")?, required(&form, "name")?);
+    if !broker.console().group_names(caller.queue(queue)).await?.iter().any(|name| name == group) {
+        let notice = outcome(
+            Health::Warn,
+            &html! { "Nothing was deleted. This queue has no consumer group " (group_name(group)) "." },
+        );
+        return queue_page(&state, &visitor, queue, &Query::default(), notice).await.map(nothing_done);
+    }
+    if form.text("sure") == Some("1") {
+        broker.group_admin().delete(caller.tenant, group, Some(queue), true).await?;
+        broker.console().forget();
+        let notice =
+            outcome(Health::Ok, &html! { "The consumer group " (group_name(group)) " was deleted from this queue." });
+        return queue_page(&state, &visitor, queue, &Query::default(), notice).await;
+    }
+    let all = broker.group_list().totals(caller.tenant).await?;
+    let totals = all.iter().find(|totals| totals.queue == queue && totals.group == group);
+    let (cursors, lag, leases) = totals.map_or((0, 0, 0), |totals| (totals.cursors, totals.lag, totals.leases));
+    let consequences = html! {
+        ul {
+            li { "The group loses its position on " b { (counted(cursors, "partition")) } ". This cannot be undone." }
+            @if lag > 0 { li { "It has " b { (counted(lag, "pending message")) } ", which it may then never receive." } }
+            @if leases > 0 { li { "It holds " b { (counted(leases, "active lease")) } ". Acks for those messages will be rejected." } }
+            li { "If one of its consumers is still running, the next pop creates the group again. That pop's subscription mode decides whether the group skips the stored messages or receives all of them again." }
+            li { "Messages, dead letters and other groups stay. Retention of consumed messages no longer waits for this group." }
+        }
+    };
+    Deletion { queue, group: Some(group) }.ask(&state, &visitor, consequences).await
+}

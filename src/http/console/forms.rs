@@ -1,0 +1,95 @@
+//! Parts that the console's forms share.
+
+use axum::http::StatusCode;
+use maud::{Markup, html};
+
+use super::frame::Shown;
+use super::text::State;
+use crate::http::error::ApiError;
+use crate::http::request::extract::Query;
+
+/// The fields of a submitted form.
+pub fn submitted(body: &[u8]) -> Result<Query, ApiError> {
+    Query::parse(Some(std::str::from_utf8(body).map_err(ApiError::bad_body)?))
+}
+
+/// A name that the request must contain.
+pub fn required<'a>(query: &'a Query, key: &str) -> Result<&'a str, ApiError> {
+    query.name(key)?.ok_or_else(|| ApiError::BadRequest(format!("The request must have the parameter {key}.")))
+}
+
+/// The result of an action, for the top of a page.
+pub fn outcome(state: State, text: &Markup) -> Markup {
+    html! { p.note.outcome #outcome role="status" { span class={ "state " (state.class()) } { (text) } } }
+}
+
+/// Marks a page that shows a form again because of its errors.
+pub fn invalid(page: Shown) -> Shown {
+    page.map(|mut response| {
+        *response.status_mut() = StatusCode::BAD_REQUEST;
+        response
+    })
+}
+
+/// The kind of a form control.
+#[derive(Clone, Copy, Debug)]
+pub enum Control {
+    /// One line of text.
+    Line,
+    /// This many lines of text.
+    Lines(u8),
+    /// A choice of values, each with its label.
+    Choice(&'static [(&'static str, &'static str)]),
+}
+
+/// What is wrong with a form, by field name.
+#[derive(Debug, Default)]
+pub struct Errors(Vec<(&'static str, String)>);
+
+impl Errors {
+    /// Returns the value, or records the error for the field.
+    pub fn check<T>(&mut self, name: &'static str, result: Result<T, String>) -> Option<T> {
+        result.map_err(|error| self.0.push((name, error))).ok()
+    }
+
+    /// Whether every field is valid.
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// A labelled control with its explanation, and its error if it has one.
+    pub fn field(&self, name: &str, label: &Markup, control: Control, value: &str, about: &str) -> Markup {
+        let error = self.0.iter().find(|(field, _)| *field == name).map(|(_, error)| error);
+        let (id, notes, is_invalid) = (format!("field-{name}"), format!("about-{name}"), error.map(|_| "true"));
+        html! {
+            div.field {
+                label for=(id) { (label) }
+                @match control {
+                    Control::Line => {
+                        input type="text" id=(id) name=(name) value=(value) autocomplete="off" spellcheck="false" aria-describedby=(notes) aria-invalid=[is_invalid];
+                    }
+                    Control::Lines(rows) => {
+                        textarea id=(id) name=(name) rows=(rows) spellcheck="false" aria-describedby=(notes) aria-invalid=[is_invalid] { (value) }
+                    }
+                    Control::Choice(choices) => {
+                        select id=(id) name=(name) aria-describedby=(notes) aria-invalid=[is_invalid] {
+                            @for (choice, shown) in choices { option value=(choice) selected[*choice == value] { (shown) } }
+                        }
+                    }
+                }
+                div id=(notes) {
+                    @if let Some(error) = error { p.error { (error) } }
+                    p { (about) }
+                }
+            }
+        }
+    }
+}
+
+/// Trims a typed name and checks its length.
+pub fn typed_name<'a>(form: &'a Query, key: &str) -> Result<&'a str, String> {
+    match form.name(key) {
+        Ok(name) => Ok(name.unwrap_or_default().trim()),
+        Err(_) => Err(format!("Use at most {} bytes and no NUL character.", crate::ids::NAME_BYTES_MAX)),
+    }
+}

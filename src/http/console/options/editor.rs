@@ -1,0 +1,223 @@
+//! `/console/queue-options`: the form that creates a queue or changes its options.
+
+use axum::extract::{RawQuery, State};
+use maud::{Markup, html};
+use serde_json::{Map, Value};
+
+use super::{Kind, SECTIONS, Setting, settings};
+use crate::broker::catalog::options::ConfigureRequest;
+use crate::broker::catalog::queues::Queue;
+use crate::broker::console::QueueOptions;
+use crate::http::console::forms::{Control, Errors, invalid, outcome, required, submitted, typed_name};
+use crate::http::console::frame::{Page, Shown, Tab, Visitor};
+use crate::http::console::needs::row_id;
+use crate::http::console::queue::{queue_absent, queue_page};
+use crate::http::console::text::{State as Health, duration, escaped, link};
+use crate::http::error::ApiError;
+use crate::http::request::audited::nothing_done;
+use crate::http::request::body::CommandBody;
+use crate::http::request::extract::Query;
+use crate::http::routes::{Route, route};
+use crate::http::state::AppState;
+
+/// Its routes.
+pub const ROUTES: &[Route] = &[
+    route!(get "/console/queue-options" ReadOnly Tenant "Show the form for a queue's options" => show).page(),
+    route!(post "/console/create-queue" ReadWrite Tenant "Create a queue" => create).page(),
+    route!(post "/console/configure-queue" ReadWrite Tenant "Change the options of a queue" => configure).page(),
+];
+
+/// The state of the form.
+struct Editor {
+    /// `None` for a new queue.
+    queue: Option<Queue>,
+    /// The submitted fields.
+    given: Query,
+    /// The values that the form showed when it was opened, as a query string. Only fields that differ from them are saved, so
+    /// the form does not undo changes that were made elsewhere in the meantime.
+    before: String,
+    errors: Errors,
+}
+
+impl Editor {
+    fn new(queue: Option<Queue>, given: Query) -> Editor {
+        let options = queue.as_ref().map(|queue| queue.options.clone()).unwrap_or_default();
+        let current = settings().map(|setting| format!("{}={}", setting.key, escaped(&setting.typed(&options))));
+        let current = current.collect::<Vec<_>>().join("&");
+        let before = given.text("before").map_or(current, str::to_owned);
+        Editor { queue, given, before, errors: Errors::default() }
+    }
+
+    /// The request that saves the changed fields. Invalid fields are left out and recorded in `errors`.
+    fn request(&mut self, queue: &str) -> Result<ConfigureRequest, ApiError> {
+        let merge = |options: Map<String, Value>| {
+            let body = [("queue", queue.into()), ("mode", "merge".into()), ("options", options.into())];
+            ConfigureRequest::parse(body.into_iter().map(|(key, value)| (key.to_owned(), value)).collect())
+        };
+        let (before, mut changes) = (Query::parse(Some(&self.before))?, Map::new());
+        for setting in settings().filter(|setting| self.given.given(setting.key)) {
+            let text = self.given.text(setting.key).unwrap_or_default().trim();
+            if text == before.text(setting.key).unwrap_or_default() {
+                continue;
+            }
+            let change = setting.parse(text).and_then(|value| {
+                let change = Map::from_iter([(setting.key.to_owned(), value)]);
+                merge(change.clone()).map(|_| change).map_err(|error| format!("{error}."))
+            });
+            changes.extend(self.errors.check(setting.key, change).unwrap_or_default());
+        }
+        merge(changes).map_err(|error| ApiError::BadRequest(error.to_string()))
+    }
+
+    fn field(&self, setting: &Setting, before: &Query) -> Markup {
+        let source = if self.given.given(setting.key) { &self.given } else { before };
+        let mut about = setting.about.to_owned();
+        if let Kind::Time(unit, _) = setting.kind {
+            about += &format!(" A number without a unit is in {}.", unit.name());
+        }
+        if let Kind::Time(_, zero) | Kind::Count(zero) = setting.kind
+            && !zero.is_empty()
+        {
+            about += &format!(" 0 means {zero}.");
+        }
+        let control = match setting.kind {
+            Kind::Switch => Control::Choice(&[("on", "On"), ("off", "Off")]),
+            _ => Control::Line,
+        };
+        let label = html! { (setting.name) " " code { (setting.key) } };
+        self.errors.field(setting.key, &label, control, source.text(setting.key).unwrap_or_default(), &about)
+    }
+
+    async fn page(&self, state: &AppState, visitor: &Visitor, notice: Markup) -> Shown {
+        let before = Query::parse(Some(&self.before))?;
+        let sections = html! {
+            p.dim { "Write durations like 500ms, 30s, 15m or 7d. Empty a field to restore its default." }
+            @for (heading, settings) in &SECTIONS {
+                fieldset { legend { h2 { (heading) } } div.fields { @for setting in *settings { (self.field(setting, &before)) } } }
+            }
+        };
+        let has_changes =
+            settings().any(|one| self.given.given(one.key) && self.given.text(one.key) != before.text(one.key));
+        let name = self.queue.as_ref().map(|queue| queue.name.as_str());
+        let (action, title) =
+            if name.is_some() { ("configure-queue", "Edit options") } else { ("create-queue", "Create a queue") };
+        let back = name.map_or("queues".to_owned(), |name| link("queue", &[("name", name)]));
+        let body = html! {
+            (notice)
+            @if !self.errors.is_empty() { (outcome(Health::Bad, &html! { "Nothing was saved. Correct the marked fields." })) }
+            @if visitor.rights.may(action) {
+                form.editor #editor method="post" action=(action) {
+                    input type="hidden" name="before" value=(self.before);
+                    @if let Some(name) = name {
+                        input type="hidden" name="name" value=(name);
+                        (sections)
+                    } @else {
+                        div.fields {
+                            (self.errors.field("name", &html! { "Queue name" }, Control::Line, self.given.text("name").unwrap_or_default(),
+                                "Names are case-sensitive. A queue cannot be renamed."))
+                        }
+                        details open[has_changes] { summary { "Options (you can also change them later)" } (sections) }
+                    }
+                    div.acts { button.go { @if name.is_some() { "Save options" } @else { "Create queue" } } a href=(back) { "Cancel" } }
+                }
+            } @else {
+                p { "Your role cannot create or change queues." }
+            }
+        };
+        let head = html! { h1 { a href=(back) { (name.unwrap_or("Queues")) } " " span.dim { "/" } " " (title) } };
+        Page { is_static: true, ..Page::new(Tab::Queues, title, body).headed(head) }.show(state, visitor).await
+    }
+}
+
+/// `GET /console/queue-options`. Without a name, the form creates a queue.
+pub async fn show(State(state): State<AppState>, visitor: Visitor, RawQuery(raw): RawQuery) -> Shown {
+    let query = Query::parse(raw.as_deref())?;
+    let queue = match query.name("name")? {
+        Some(name) => match state.broker()?.console().queue(visitor.caller.queue(name)).await? {
+            None => return queue_absent(&state, &visitor, name).await,
+            found => found,
+        },
+        None => None,
+    };
+    Editor::new(queue, Query::default()).page(&state, &visitor, html! {}).await
+}
+
+/// `POST /console/create-queue`.
+pub async fn create(State(state): State<AppState>, visitor: Visitor, body: CommandBody) -> Shown {
+    let mut editor = Editor::new(None, submitted(&body)?);
+    let name = match typed_name(&editor.given, "name") {
+        Ok("") => Err("Enter a name for the queue.".to_owned()),
+        Ok(name) if state.broker()?.console().queue(visitor.caller.queue(name)).await?.is_some() => {
+            Err("A queue with this name already exists.".to_owned())
+        }
+        other => other.map(str::to_owned),
+    };
+    let name = editor.errors.check("name", name).unwrap_or_default();
+    let request = editor.request(&name)?;
+    if !editor.errors.is_empty() {
+        return invalid(editor.page(&state, &visitor, html! {}).await);
+    }
+    let done =
+        html! { "The queue was created. " a href=(link("test-queue", &[("name", &name)])) { "Send a test message" } };
+    save(&state, &visitor, request, &done).await
+}
+
+/// `POST /console/configure-queue`. Asks first if the new options delete messages sooner.
+pub async fn configure(State(state): State<AppState>, visitor: Visitor, body: CommandBody) -> Shown {
+    let given = submitted(&body)?;
+    let name = required(&given, "name")?.to_owned();
+    let Some(queue) = state.broker()?.console().queue(visitor.caller.queue(&name)).await? else {
+        return queue_absent(&state, &visitor, &name).await;
+    };
+    let old = queue.options.clone();
+    let mut editor = Editor::new(Some(queue), given);
+    let request = editor.request(&name)?;
+    if !editor.errors.is_empty() {
+        return invalid(editor.page(&state, &visitor, html! {}).await);
+    }
+    let new = request.apply(Some(old.clone())).map_err(|error| ApiError::BadRequest(error.to_string()))?;
+    let losses = losses(&old, &new);
+    // The confirmation holds only for the losses that it listed, because the form can still be edited.
+    let confirmation = row_id(&[&losses.concat()]);
+    if !losses.is_empty() && editor.given.text("sure") != Some(confirmation.as_str()) {
+        let question = html! {
+            section.outcome.question #outcome role="alert" {
+                h2 { "These options delete messages" }
+                ul { @for loss in &losses { li { (loss) } } }
+                p { "This also applies to the messages that are stored now. Deleted messages cannot be restored. Nothing has been saved yet." }
+                div.acts { button.danger form="editor" name="sure" value=(confirmation) { "Save and delete old messages" } }
+            }
+        };
+        return editor.page(&state, &visitor, question).await.map(nothing_done);
+    }
+    save(&state, &visitor, request, &html! { "The options were saved." }).await
+}
+
+async fn save(state: &AppState, visitor: &Visitor, request: ConfigureRequest, done: &Markup) -> Shown {
+    let queue = state.broker()?.configure(visitor.caller.tenant, request).await?;
+    state.broker()?.console().forget();
+    queue_page(state, visitor, &queue.name, &Query::default(), outcome(Health::Ok, done)).await
+}
+
+/// The ages at which the options delete messages: all of them by retention, consumed ones, and all of them by maximum age.
+fn deletion_ages(options: &QueueOptions) -> [Option<i32>; 3] {
+    let hold = if options.retention_sink_hold.is_empty() { 0 } else { options.retention_sink_hold_max_seconds };
+    let retained = |seconds: i32| (options.retention_enabled && seconds > 0).then_some(seconds.max(hold));
+    let oldest = Some(options.max_wait_time_seconds).filter(|seconds| *seconds > 0);
+    [retained(options.retention_seconds), retained(options.completed_retention_seconds), oldest]
+}
+
+/// One sentence for each rule that would delete messages sooner than before.
+fn losses(old: &QueueOptions, new: &QueueOptions) -> Vec<String> {
+    let conditions = [
+        "whether or not they have been consumed",
+        "once every consumer group has consumed them",
+        "even while a consumer is processing them",
+    ];
+    let rules = deletion_ages(old).into_iter().zip(deletion_ages(new)).zip(conditions);
+    let loss = |((old, new), condition): ((Option<i32>, Option<i32>), &str)| {
+        let age = new.filter(|new| old.is_none_or(|old| *new < old))?;
+        Some(format!("Messages older than {} will be deleted, {condition}.", duration(age.into())))
+    };
+    rules.filter_map(loss).collect()
+}

@@ -1,0 +1,260 @@
+//! The test consumer. It always acts as the group [`TEST_GROUP`], so no request can lease or acknowledge for another group.
+
+use std::time::Duration;
+
+use axum::extract::State;
+use chrono::{TimeDelta, Utc};
+use maud::{Markup, html};
+
+use super::View;
+use crate::broker::Broker;
+use crate::broker::ack::resolve::decision::AckStatus;
+use crate::broker::ack::{AckError, AckItem, AckTarget, Acked, LeaseClaim};
+use crate::broker::admin::maintenance::Mode;
+use crate::broker::catalog::groups::Subscription;
+use crate::broker::concurrency::memory::Held;
+use crate::broker::error::BrokerResult;
+use crate::broker::inspect::messages::MessageDetail;
+use crate::broker::messages::headers;
+use crate::broker::pop::call::PopCall;
+use crate::broker::pop::{Delegated, PopRequest, Scope, Sizes};
+use crate::http::console::forms::{Control, outcome, required, submitted};
+use crate::http::console::frame::{PageError, Shown, Visitor};
+use crate::http::console::needs::TEST_GROUP;
+use crate::http::console::payload;
+use crate::http::console::queue::queue_absent;
+use crate::http::console::text::{State as Health, duration, link, time};
+use crate::http::error::ApiError;
+use crate::http::json::instant;
+use crate::http::request::body::CommandBody;
+use crate::http::request::caller::Credential;
+use crate::http::request::extract::Query;
+use crate::http::state::AppState;
+use crate::ids::{Offset, TenantId, TransactionHash};
+
+/// Long enough to read a message, and short enough to wait for after leaving the page.
+const LEASE_SECONDS: i64 = 120;
+/// How far back the test consumer starts unless it starts at the oldest message.
+const RECENT: TimeDelta = TimeDelta::minutes(15);
+const STARTS: &[(&str, &str)] =
+    &[("recent", "Messages of the last 15 minutes"), ("oldest", "The oldest stored message")];
+/// The names of the fields of [`Received`] in URLs and forms.
+const PARAMETERS: [&str; 4] = ["partitionId", "message", "offset", "lease"];
+
+/// A message that the test consumer has leased. The URL holds it, so it survives a reload.
+pub(super) struct Received {
+    partition: String,
+    id: String,
+    offset: String,
+    lease: String,
+}
+
+impl Received {
+    pub(super) fn read(query: &Query) -> Result<Option<Received>, ApiError> {
+        let [partition, id, offset, lease] = PARAMETERS.map(|key| query.name(key).map(|text| text.map(str::to_owned)));
+        Ok(match (partition?, id?, offset?, lease?) {
+            (Some(partition), Some(id), Some(offset), Some(lease)) => Some(Received { partition, id, offset, lease }),
+            _ => None,
+        })
+    }
+
+    pub(super) fn parameters(&self) -> impl Iterator<Item = (&str, &str)> {
+        PARAMETERS.into_iter().zip([&self.partition, &self.id, &self.offset, &self.lease].map(String::as_str))
+    }
+
+    fn address(&self) -> String {
+        link("message", &[("partition", &self.partition), ("id", &self.id), ("offset", &self.offset)])
+    }
+
+    async fn find(&self, broker: &Broker, tenant: TenantId) -> BrokerResult<Option<MessageDetail>> {
+        broker.inspection().message(tenant, &self.partition, &self.id, self.offset.parse().ok().map(Offset)).await
+    }
+}
+
+/// The test consumer's relation to a queue.
+#[derive(Clone, Copy)]
+pub(super) struct Standing {
+    pub is_registered: bool,
+    /// Whether the queue has no other consumer group.
+    pub is_alone: bool,
+}
+
+/// `POST /console/test-consumer`.
+pub async fn consume(
+    State(state): State<AppState>,
+    visitor: Visitor,
+    credential: Credential,
+    body: CommandBody,
+) -> Shown {
+    let (form, broker, tenant) = (submitted(&body)?, state.broker()?, visitor.caller.tenant);
+    let mut view = View { queue: required(&form, "name")?, ..View::default() };
+    let Some(queue) = broker.console().queue(visitor.caller.queue(view.queue)).await? else {
+        return queue_absent(&state, &visitor, view.queue).await;
+    };
+    let (health, text) = match (required(&form, "act")?, Received::read(&form)?) {
+        ("receive", _) if queue.paused_at.is_some() || broker.maintenance().is_on(Mode::Pop) => {
+            (Health::Warn, html! { "No message was received, because delivery from this queue is paused." })
+        }
+        ("receive", _) => match receive(broker, &visitor, &credential, &form).await? {
+            Some((received, attempt)) => {
+                view.received = Some(received);
+                (Health::Ok, html! { "The test consumer received a message (delivery attempt " (attempt) ")." })
+            }
+            None => (
+                Health::Unknown,
+                html! {
+                    "No message is available for the test consumer. A message can be held back by a delay option of the queue, or for up to "
+                    (duration(LEASE_SECONDS as f64)) " by an earlier test delivery that was not acknowledged."
+                },
+            ),
+        },
+        ("remove", _) => {
+            broker.group_admin().delete(tenant, TEST_GROUP, Some(view.queue), true).await?;
+            (Health::Ok, html! { "The test consumer was removed from this queue." })
+        }
+        (status @ ("completed" | "failed" | "dlq"), Some(received)) => {
+            let status = AckStatus::of_word(status);
+            let item = AckItem {
+                target: AckTarget::parse(&received.partition),
+                lease: LeaseClaim::parse(&received.lease),
+                transaction: Some(TransactionHash::of(&received.id)),
+                status,
+                reason: form.name("error")?.filter(|_| status != AckStatus::Completed).map(Into::into),
+                delay: None,
+            };
+            let result = broker.ack(tenant, credential.sub(), TEST_GROUP, vec![item], body.held.clone()).await.pop();
+            let result = result.map_or(Err(AckError::Unresolvable), |answer| answer.outcome);
+            describe_ack(broker, tenant, &received, status, result).await?
+        }
+        _ => return Err(ApiError::BadRequest("Receive a message before you acknowledge it.".to_owned()).into()),
+    };
+    broker.console().forget();
+    view.notice = outcome(health, &text);
+    view.page(&state, &visitor).await
+}
+
+/// Leases one message. Returns it with the number of its delivery attempt.
+async fn receive(
+    broker: &Broker,
+    visitor: &Visitor,
+    credential: &Credential,
+    form: &Query,
+) -> Result<Option<(Received, i32)>, ApiError> {
+    let from = (form.text("start") != Some("oldest")).then(|| instant(Utc::now() - RECENT));
+    let mut call = Box::new(PopCall::new(PopRequest {
+        scope: Scope::Queue(visitor.caller.queue(required(form, "name")?).to_owned()),
+        group: TEST_GROUP.to_owned(),
+        by: credential.sub().map(Into::into),
+        sizes: Sizes { batch: 1, partitions: None },
+        delegated: Delegated::default(),
+        auto_ack: false,
+        wait: false,
+        timeout: Duration::ZERO,
+        lease_seconds: Some(LEASE_SECONDS),
+        subscription: Subscription { mode: Some("all".to_owned()), from },
+        conflation: None,
+    }));
+    let Some(answer) = Box::pin(broker.pop(&mut call)).await?.and_then(|popped| popped.answer) else { return Ok(None) };
+    let received = answer.delivered.first().and_then(|part| {
+        let frame = part.runs.first()?.messages().next()?;
+        let received = Received {
+            partition: broker.ids().partition(part.span.claimed.partition).to_string(),
+            id: frame.transaction_id.map_or_else(|| frame.id.to_string(), str::to_owned),
+            offset: part.end?.0.to_string(),
+            lease: answer.lease?.to_string(),
+        };
+        Some((received, part.span.claimed.attempt))
+    });
+    answer.leases.sent();
+    Ok(received)
+}
+
+async fn describe_ack(
+    broker: &Broker,
+    tenant: TenantId,
+    received: &Received,
+    status: AckStatus,
+    result: Result<Acked, AckError>,
+) -> BrokerResult<(Health, Markup)> {
+    Ok(match result {
+        Ok(Acked::Done { dlq: true }) => (
+            Health::Bad,
+            html! {
+                "The message failed and is now a dead letter. " a href=(received.address()) { "View and replay the dead letter" }
+            },
+        ),
+        Ok(_) if status == AckStatus::Completed => (Health::Ok, html! { "The message was completed." }),
+        Ok(_) => {
+            let is_pending = received.find(broker, tenant).await?.is_some_and(|MessageDetail { message, .. }| {
+                message.cursors.iter().any(|cursor| cursor.group == TEST_GROUP && cursor.committed < message.offset)
+            });
+            if is_pending {
+                (Health::Warn, html! { "The message failed and will be retried. Receive it again to continue." })
+            } else {
+                (Health::Bad, html! { "The message failed and was dropped, because this queue keeps no dead letters." })
+            }
+        }
+        Err(AckError::InvalidLease) => {
+            (Health::Warn, html! { "The ack was rejected, because the lease has ended. Receive the message again." })
+        }
+        Err(error) => (Health::Bad, html! { "The ack was rejected: " (error.to_string()) "." }),
+    })
+}
+
+/// The test consumer's half of the page, and the memory of the message that it shows.
+pub(super) async fn panel(
+    state: &AppState,
+    visitor: &Visitor,
+    view: &View<'_>,
+    standing: Standing,
+) -> Result<(Markup, Option<Held>), PageError> {
+    let detail = match &view.received {
+        Some(received) => received.find(state.broker()?, visitor.caller.tenant).await?,
+        None => None,
+    };
+    let leased = detail.as_ref().and_then(|MessageDetail { message, .. }| {
+        let cursor = message.cursors.iter().find(|cursor| cursor.group == TEST_GROUP)?;
+        let until = cursor.lease_expires_at.filter(|_| cursor.leased_to == Some(message.offset))?;
+        Some((view.received.as_ref()?, message, until))
+    });
+    let field =
+        |name, label: &str, control, value, about| view.errors.field(name, &html! { (label) }, control, value, about);
+    let panel = html! {
+        form.panel #consumer method="post" action="test-consumer" {
+            h2 { "Test consumer" }
+            p { "The test consumer is a separate consumer group, " code { (TEST_GROUP) } ". It never takes a message away from another group." }
+            (view.hidden_fields())
+            @if let Some((received, message, until)) = leased {
+                div #received {
+                    p {
+                        a href=(received.address()) { (received.id) }
+                        span.dim { " from partition " (message.place.partition_name) ", leased until " (time(until, "second")) }
+                    }
+                    @if let Some(frame) = &message.frame {
+                        (visitor.rights.payload(|| html! {
+                            (payload::raw(frame.payload.as_deref().unwrap_or_default()))
+                            div.tree { @for (name, value) in frame.headers.as_deref().into_iter().flat_map(headers::entries) { div { (name) i { ":" } " " (value) } } }
+                        }))
+                    }
+                }
+                // Enter in the text field presses the form's first button, which must not complete the message.
+                (field("error", "Error message", Control::Line, "Failed on purpose in the console", "Stored with the dead letter if you fail the message."))
+                div.acts {
+                    button name="act" value="failed" { "Fail and retry" }
+                    button name="act" value="dlq" { "Fail permanently" }
+                    button.go name="act" value="completed" { "Complete" }
+                }
+            } @else {
+                @if !standing.is_registered {
+                    (field("start", "Start from", Control::Choice(STARTS), if standing.is_alone { "oldest" } else { "recent" },
+                        "Like any group, the test consumer counts toward the queue's backlog and its retention of consumed messages. Remove it when you are done."))
+                }
+                div.acts {
+                    button.go name="act" value="receive" { "Receive a message" }
+                    @if standing.is_registered { button name="act" value="remove" { "Remove test consumer" } }
+                }
+            }
+        }
+    };
+    Ok((panel, detail.map(|detail| detail.held)))
+}

@@ -1,0 +1,126 @@
+//! The charts of the overview, of a queue and of a consumer group, and the choice of their time range.
+
+use chrono::TimeDelta;
+use maud::{Markup, html};
+
+use super::frame::{PageError, Visitor};
+use super::graph::{Axis, Series, chart, fitted_start};
+use crate::broker::console::trends::{Period, Subject, TrendPoint, recorded_until};
+use crate::http::state::AppState;
+
+/// Three hours by minute. The default range shows the part of it that has data.
+pub const RECENT: Period = Period { points: 180, step: 1 };
+/// The value of `range` in the URL, its label and its period.
+const RANGES: [(&str, &str, Period); 6] = [
+    ("", "Fit to data, up to 3 hours", RECENT),
+    ("15m", "Last 15 minutes", Period { points: 15, step: 1 }),
+    ("1h", "Last hour", Period { points: 60, step: 1 }),
+    ("6h", "Last 6 hours", Period { points: 180, step: 2 }),
+    ("24h", "Last 24 hours", Period { points: 144, step: 10 }),
+    ("7d", "Last 7 days", Period { points: 168, step: 60 }),
+];
+
+/// The points of one subject in the chosen time range.
+pub struct Trend {
+    range: &'static str,
+    axis: Axis,
+    /// One for each step of the axis. A step without statistics has a point without values.
+    points: Vec<TrendPoint>,
+    is_loaded: bool,
+}
+
+impl Trend {
+    /// Reads the trend of a queue or group; with `None`, that of the whole installation. An unknown `range` counts as the default.
+    pub async fn read(
+        state: &AppState,
+        visitor: &Visitor,
+        subject: Option<Subject>,
+        range: &str,
+    ) -> Result<Trend, PageError> {
+        let (range, _, period) = RANGES.into_iter().find(|(name, ..)| *name == range).unwrap_or(RANGES[0]);
+        let subjects = subject.map(|subject| (visitor.caller.tenant, vec![subject]));
+        let found = state.broker()?.console().trends(subjects, period).await?;
+        let step = TimeDelta::minutes(period.step.into());
+        let from = found.as_ref().map_or_else(|| recorded_until() - step * period.points, |found| found.from);
+        let recorded = found.as_ref().map(|found| found.points.as_slice()).unwrap_or_default();
+        let point_at = |nth: i32| {
+            let at = from + step * nth;
+            let place = recorded.binary_search_by_key(&at, |point| point.at).ok();
+            place.and_then(|place| recorded.get(place)).copied().unwrap_or(TrendPoint { at, ..TrendPoint::default() })
+        };
+        let mut points: Vec<TrendPoint> = (0..period.points).map(point_at).collect();
+        if range.is_empty() {
+            points.drain(..fitted_start(points.iter().map(|point| point.pushed.or(point.acked).is_some())));
+        }
+        let axis = Axis { from: points.first().map_or(from, |point| point.at), step };
+        Ok(Trend { range, axis, points, is_loaded: found.is_some() })
+    }
+
+    fn series(&self, name: &'static str, value: fn(&TrendPoint) -> Option<f64>) -> Series<'static> {
+        Series { name, values: self.points.iter().map(value).collect() }
+    }
+
+    /// The heading with the choice of the range, which belongs to the form with the id `selection`.
+    fn heading(&self) -> Markup {
+        html! {
+            div.bar {
+                h2 { "Activity" }
+                span.dim #activity-note data-live {
+                    @if !self.is_loaded { span data-soon { "Loading statistics…" } }
+                    @else if self.points.iter().all(|point| point.pushed.or(point.acked).is_none()) {
+                        "No data yet. Statistics are recorded at the end of each minute."
+                    }
+                }
+                select.end name="range" form="selection" aria-label="Time range of the charts" {
+                    @for (value, label, _) in RANGES { option value=(value) selected[value == self.range] { (label) } }
+                }
+                noscript { button form="selection" { "Apply" } }
+            }
+        }
+    }
+
+    /// Messages per second, or per minute if every value is below one per second.
+    fn rates(&self, id: &str, title: &str) -> Markup {
+        let mut series =
+            [self.series("pushed", |point| point.pushed), self.series("acknowledged", |point| point.acked)];
+        let is_slow = series.iter().flat_map(|one| one.values.iter().flatten()).all(|per_minute| *per_minute < 60.0);
+        if !is_slow {
+            series.iter_mut().flat_map(|one| one.values.iter_mut().flatten()).for_each(|value| *value /= 60.0);
+        }
+        chart(id, title, if is_slow { "messages/min" } else { "messages/s" }, self.axis, &series)
+    }
+
+    /// The charts of the whole installation.
+    pub fn totals(&self) -> Markup {
+        let waits = [self.series("all queues", |point| point.wait_ms)];
+        html! {
+            section {
+                (self.heading())
+                div.halves {
+                    (self.rates("traffic", "Traffic"))
+                    (chart("waiting-time", "Time from push to delivery", "average, ms", self.axis, &waits))
+                }
+            }
+        }
+    }
+
+    /// Rate, lag and failures of a queue or group.
+    pub fn charts(&self) -> Markup {
+        let mut lag = vec![self.series("pending", |point| point.lag)];
+        // The groups of a very large queue are not sampled. The queue's backlog is an upper bound for their lag.
+        if self.points.iter().any(|point| point.lag.is_none() && point.backlog.is_some()) {
+            lag.push(self.series("whole queue", |point| point.backlog));
+        }
+        let failures = [self.series("failed or rejected", |point| point.failed)];
+        html! {
+            section {
+                (self.heading())
+                div.thirds {
+                    (self.rates("rate", "Rate"))
+                    (chart("lag", "Lag", "messages", self.axis, &lag))
+                    (chart("failures", "Failures", "acks/min", self.axis, &failures))
+                }
+            }
+        }
+    }
+}

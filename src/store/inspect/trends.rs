@@ -1,0 +1,111 @@
+//! The per-minute statistics behind the console's charts. A value that was not recorded is null, never zero.
+
+use chrono::{DateTime, Utc};
+
+use crate::ids::TenantId;
+use crate::store::Store;
+use crate::store::error::{StoreResult, Timed};
+use crate::store::statistics::minutes::Window;
+
+/// A queue, or one consumer group of a queue.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct Subject {
+    /// Name of the queue.
+    pub queue: String,
+    /// Name of the group; `None` for the whole queue.
+    pub group: Option<String>,
+}
+
+/// One point of a chart. Counts are per minute, averaged over the recorded minutes of the point.
+#[derive(Clone, Copy, Debug, Default, PartialEq, sqlx::FromRow)]
+#[sqlx(default)]
+pub struct TrendPoint {
+    /// Index of the subject in the request.
+    pub subject: i64,
+    /// Start of the point's first minute.
+    pub at: DateTime<Utc>,
+    /// Messages pushed to the queue.
+    pub pushed: Option<f64>,
+    /// Messages delivered.
+    pub delivered: Option<f64>,
+    /// Messages acknowledged as completed.
+    pub acked: Option<f64>,
+    /// Acks that reported a failure or were rejected.
+    pub failed: Option<f64>,
+    /// The highest sample of the subject's pending messages.
+    pub lag: Option<f64>,
+    /// The highest sample of the whole queue's pending messages.
+    pub backlog: Option<f64>,
+    /// Average milliseconds from push to delivery. Only [`Store::total_trend`] reads it.
+    pub wait_ms: Option<f64>,
+}
+
+/// In `minutes`, `no_*` is what a missing row stands for: 0 if every active queue or group was recorded in that minute, else null.
+const TRENDS: &str = "WITH wanted AS MATERIALIZED ( \
+       SELECT n.nth - 1 AS subject, q.id AS queue_id, coalesce(g.id, 0) AS group_id, \
+         date_trunc('minute', coalesce(g.created_at, q.created_at)) AS first \
+       FROM unnest($5::text[], $6::text[]) WITH ORDINALITY AS n (queue, group_name, nth) \
+       CROSS JOIN LATERAL (SELECT * FROM queen.queues q WHERE q.tenant = $4 AND q.name = n.queue LIMIT 1) q \
+       LEFT JOIN LATERAL (SELECT * FROM queen.consumer_groups g WHERE g.queue_id = q.id AND g.name = n.group_name LIMIT 1) g ON true \
+       WHERE n.group_name IS NULL OR g.id IS NOT NULL), \
+     minutes AS MATERIALIZED (SELECT b.bucket, \
+         (SELECT CASE WHEN coalesce(sum(m.push_messages + m.pop_messages + m.pop_empty), 0) = 0 THEN 0 END \
+           FROM queen.queue_minutes m WHERE m.bucket = b.bucket AND m.queue_id = 0) AS no_queue, \
+         (SELECT 0 FROM queen.group_minutes m \
+           WHERE m.bucket = b.bucket AND m.group_id = 0 AND m.pop_messages + m.ack_success + m.ack_failed = 0) AS no_group, \
+         (SELECT 0 FROM queen.lag_minutes m WHERE m.bucket = b.bucket AND m.queue_id = 0 AND m.group_id = 0 AND m.lag = 0) AS no_lag \
+       FROM (SELECT DISTINCT bucket FROM queen.broker_minutes WHERE bucket BETWEEN $1 AND $2) b) \
+     SELECT w.subject, date_bin(make_interval(mins => $3), b.bucket, $1) AS at, avg(coalesce(q.pushed, b.no_queue))::float8 AS pushed, \
+       avg(CASE w.group_id WHEN 0 THEN coalesce(q.delivered, b.no_queue) ELSE coalesce(g.pop_messages, b.no_group) END)::float8 AS delivered, \
+       avg(CASE w.group_id WHEN 0 THEN coalesce(q.acked, b.no_queue) ELSE coalesce(g.ack_success, b.no_group) END)::float8 AS acked, \
+       avg(CASE w.group_id WHEN 0 THEN coalesce(q.failed, b.no_queue) ELSE coalesce(g.ack_failed, b.no_group) END)::float8 AS failed, \
+       max(CASE WHEN whole.lag IS NULL THEN b.no_lag ELSE own.lag END)::float8 AS lag, \
+       max(coalesce(whole.lag, b.no_lag))::float8 AS backlog \
+     FROM wanted w JOIN minutes b ON b.bucket >= w.first \
+     CROSS JOIN LATERAL (SELECT sum(m.push_messages) AS pushed, sum(m.pop_messages) AS delivered, sum(m.ack_success) AS acked, \
+         sum(m.ack_failed) AS failed FROM queen.queue_minutes m WHERE m.bucket = b.bucket AND m.queue_id = w.queue_id) q \
+     LEFT JOIN LATERAL (SELECT * FROM queen.group_minutes m WHERE m.bucket = b.bucket AND m.group_id = w.group_id LIMIT 1) g ON true \
+     LEFT JOIN LATERAL (SELECT m.lag FROM queen.lag_minutes m \
+       WHERE m.bucket = b.bucket AND m.queue_id = w.queue_id AND m.group_id = 0 LIMIT 1) whole ON true \
+     LEFT JOIN LATERAL (SELECT m.lag FROM queen.lag_minutes m \
+       WHERE m.bucket = b.bucket AND m.queue_id = w.queue_id AND m.group_id = w.group_id LIMIT 1) own ON true \
+     GROUP BY 1, 2 ORDER BY 1, 2";
+
+impl Store {
+    /// The points of each subject, oldest first. There are none for times at which the subject did not exist or no broker ran.
+    pub async fn trends(
+        &self,
+        tenant: TenantId,
+        subjects: &[Subject],
+        window: &Window,
+    ) -> StoreResult<Vec<TrendPoint>> {
+        let (queues, groups): (Vec<&str>, Vec<Option<&str>>) =
+            subjects.iter().map(|subject| (subject.queue.as_str(), subject.group.as_deref())).unzip();
+        sqlx::query_as(TRENDS)
+            .bind(window.from)
+            .bind(window.to)
+            .bind(window.minutes)
+            .bind(tenant.0)
+            .bind(queues)
+            .bind(groups)
+            .fetch_all(&self.pool)
+            .timed("reading minutes")
+            .await
+    }
+
+    /// The points of all queues of all tenants together, oldest first.
+    pub async fn total_trend(&self, window: &Window) -> StoreResult<Vec<TrendPoint>> {
+        sqlx::query_as(
+            "SELECT date_bin(make_interval(mins => $3), bucket, $1) AS at, \
+               sum(push_messages)::float8 / count(DISTINCT bucket) AS pushed, sum(ack_success)::float8 / count(DISTINCT bucket) AS acked, \
+               round(sum(lag_ms_sum) / nullif(sum(lag_count), 0))::float8 AS wait_ms \
+             FROM queen.broker_minutes WHERE bucket BETWEEN $1 AND $2 GROUP BY 1 ORDER BY 1",
+        )
+        .bind(window.from)
+        .bind(window.to)
+        .bind(window.minutes)
+        .fetch_all(&self.pool)
+        .timed("reading minutes")
+        .await
+    }
+}
