@@ -16,7 +16,7 @@ const SMALL: [&str; 8] =
     ["brokers", "label_subscriptions", "lifetime", "loop_leases", "meta", "removals", "staged_letters", "system_state"];
 
 /// What is right all the same: a piece of the statement, the fault, why.
-const ALLOWED: [(&str, &str, &str); 8] = [
+const ALLOWED: [(&str, &str, &str); 9] = [
     ("FROM pg_tables WHERE", "", "the catalog, once, at the start"),
     ("FROM queen.stats WHERE dead_letters > 0", "all of stats_dead_letters", "it has no other entries"),
     (
@@ -26,6 +26,7 @@ const ALLOWED: [(&str, &str, &str); 8] = [
     ),
     ("FROM queen.migrations", "all of migrations_pkey", "once, at the start"),
     ("AS furthest_behind", "all of stats_most_pending", "the first entries are all that is read"),
+    ("INSERT INTO queen.lag_minutes", "all of stats_most_pending", "the first entries are all that is read"),
     ("AS furthest_behind", "all of stats_oldest_pending", "the first entries are all that is read"),
     ("FROM queen.timers ORDER BY fire_at LIMIT 1", "all of timers_due", "the first entry is all that is read"),
     (
@@ -83,6 +84,7 @@ const HOT: &[(&str, &str)] = &[
     ("counting deliverable messages", "p.last_offset - d.done AS messages"),
     ("seek", "search (low, high)"),
     ("statistics", "INSERT INTO queen.stats"),
+    ("sampling lag", "INSERT INTO queen.lag_minutes"),
     ("looking for staged messages", "AS sight"),
     ("taking staged messages", "DELETE FROM queen.staged_messages"),
     ("taking staged acks", "DELETE FROM queen.staged_acks"),
@@ -338,6 +340,7 @@ async fn no_statement_of_the_data_path_enters_a_table_but_by_its_key() {
             let broker = Broker::tuned(&db.url, |config| {
                 config.retention.interval_ms = 40;
                 config.statistics.stats_interval_ms = 200;
+                config.statistics.metrics_flush_ms = 200;
                 config.state.keys.expire_every_ms = 100;
                 config.pop.segment_cache_mib_max = 0;
             })
