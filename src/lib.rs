@@ -27,7 +27,9 @@ pub mod http {
     pub mod routes {
         pub use regent_core::http::routes::*;
 
+        mod components;
         pub mod openapi;
+        pub(super) mod queue_schemas;
         mod table;
 
         pub use table::{all, install};

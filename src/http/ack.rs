@@ -23,24 +23,24 @@ use crate::http::request::extract::bad_json;
 pub mod decode;
 pub mod unknown_statuses;
 
-use crate::http::routes::shapes::{array, boolean, integer, object, text};
-use crate::http::routes::{Answer, BAD, Route, TOO_LARGE, route};
+use crate::http::routes::message_schemas::{ACK_BATCH_REQUEST, ACK_REQUEST, ACK_RESPONSES};
+use crate::http::routes::{Route, route};
 use decode::AckRequest;
-use serde_json::Value;
-use serde_json::json;
 
 /// Its routes.
 pub const ROUTES: &[Route] = &[
     route!(post "/api/v1/ack" ReadWrite Tenant "Acknowledge one message" => single)
         .timed()
         .charged(Charge::Finishing)
-        .body(single_body)
-        .answers(ANSWERS),
+        .id("ack")
+        .body(ACK_REQUEST)
+        .answers(ACK_RESPONSES),
     route!(post "/api/v1/ack/batch" ReadWrite Tenant "Acknowledge a batch of messages" => batch)
         .timed()
         .charged(Charge::Finishing)
-        .body(batch_body)
-        .answers(ANSWERS),
+        .id("ackBatch")
+        .body(ACK_BATCH_REQUEST)
+        .answers(ACK_RESPONSES),
 ];
 
 /// Memory that an item costs, if its part of the body is worth less.
@@ -136,49 +136,6 @@ fn render(ids: &[Cow<'_, str>], answers: &[AckAnswer]) -> Vec<u8> {
 fn flag(out: &mut Vec<u8>, key: &str, value: bool) {
     out.extend_from_slice(key.as_bytes());
     out.extend_from_slice(if value { b"true" } else { b"false" });
-}
-
-const ANSWERS: &[Answer] = &[
-    Answer::new("200", "One result per item, in request order. The status is 200 even if every item failed")
-        .of(results),
-    BAD,
-    TOO_LARGE,
-];
-
-/// One ack, alone or in a transaction.
-pub fn item_shape() -> Value {
-    object(
-        &["transactionId", "partitionId"],
-        json!({"transactionId": text("Transaction id of the message, from the pop response"), "partitionId": text("Partition id from the pop response"),
-               "leaseId": text("Lease id from the pop response. If omitted, the lease is not checked"),
-               "status": {"description": "`completed` (the default; also `success`, `acked`, `ok` or true), `retry` or `dlq`. \
-                                          Any other value counts as `failed`", "type": ["string", "boolean", "null"]},
-               "delayMs": integer("With `failed` or `retry`: milliseconds until the message is redelivered, at most 30 days. Replaces the queue's retry delay"),
-               "error": {"type": ["string", "null"], "description": "Reason for the failure, stored with the dead letter"}}),
-    )
-}
-
-fn single_body() -> Value {
-    let mut one = item_shape();
-    one["properties"]["consumerGroup"] = text("Consumer group. Omit it for messages that were popped without a group");
-    one
-}
-
-fn batch_body() -> Value {
-    let group = text("Consumer group. Omit it for messages that were popped without a group");
-    object(&["acknowledgments"], json!({"consumerGroup": group, "acknowledgments": array(item_shape())}))
-}
-
-fn results() -> Value {
-    array(object(
-        &["index", "transactionId", "success", "error", "leaseReleased", "dlq", "noop"],
-        json!({"index": integer("Position of the item in the request, starting at 0"), "transactionId": text("Transaction id from the request"),
-               "success": boolean("Whether the acknowledgment was applied"),
-               "error": {"type": ["string", "null"], "description": "Why the acknowledgment was not applied; null on success"},
-               "leaseReleased": boolean("Whether this request released the lease"), "dlq": boolean("Whether this request moved the message to the dead-letter queue"),
-               "noop": boolean("Whether the message had already been completed"),
-               "conflated": integer("For a group with conflation, the number of older messages that this ack also completed")}),
-    ))
 }
 
 #[cfg(test)]

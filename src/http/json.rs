@@ -124,42 +124,6 @@ pub fn with_whole_numbers(body: &[u8]) -> Vec<u8> {
     out
 }
 
-/// An array, written row by row. A tree of all rows would take ten times the memory of their text.
-pub fn rows(rows: impl IntoIterator<Item = Value>) -> Vec<u8> {
-    let mut out = Vec::new();
-    write_rows(&mut out, rows);
-    out
-}
-
-/// The object `envelope` with [`rows`] in place of its member `key`.
-pub fn listing(envelope: &Value, key: &str, rows: impl IntoIterator<Item = Value>) -> Vec<u8> {
-    let (mut out, mut rows) = (vec![b'{'], Some(rows));
-    for (nth, (name, member)) in envelope.as_object().into_iter().flatten().enumerate() {
-        if nth > 0 {
-            out.push(b',');
-        }
-        string(&mut out, name);
-        out.push(b':');
-        match rows.take_if(|_| name == key) {
-            Some(rows) => write_rows(&mut out, rows),
-            None => value(&mut out, member),
-        }
-    }
-    out.push(b'}');
-    out
-}
-
-fn write_rows(out: &mut Vec<u8>, rows: impl IntoIterator<Item = Value>) {
-    out.push(b'[');
-    for (nth, row) in rows.into_iter().enumerate() {
-        if nth > 0 {
-            out.push(b',');
-        }
-        value(out, &row);
-    }
-    out.push(b']');
-}
-
 /// Any value.
 pub fn value(out: &mut Vec<u8>, value: &Value) {
     // Writing to a vector cannot fail, and a `Value` always serialises.

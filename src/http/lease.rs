@@ -11,21 +11,18 @@ use super::state::AppState;
 use crate::broker::limits::Charge;
 use crate::http::request::body::CommandBody;
 use crate::http::request::caller::Caller;
+use crate::http::routes::message_schemas::{EXTEND_REQUEST, EXTEND_RESPONSE};
+use crate::http::routes::{Route, route};
 use crate::http::request::extract::duration_of;
-use crate::http::routes::shapes::{boolean, integer, object, text};
-use crate::http::routes::{AWAY, Answer, Route, route};
 use crate::input::duration::Unit;
 
 /// Its routes.
 pub const ROUTES: &[Route] = &[route!(post "/api/v1/lease/{lease}/extend" ReadWrite Tenant "Extend a lease" => extend)
     .timed()
     .charged(Charge::Finishing)
-    .optional_body(extension)
-    .answers(&[
-        Answer::new("200", "The result. Check `success`: the status is 200 even if the lease has already ended")
-            .of(extended),
-        AWAY,
-    ])];
+    .id("extendLease")
+    .optional_body(EXTEND_REQUEST)
+    .returns(EXTEND_RESPONSE)];
 
 const SECONDS_DEFAULT: i64 = 60;
 
@@ -53,17 +50,4 @@ pub async fn extend(
         "lease_expires_at": expires_at,
     }))
     .into_response())
-}
-
-fn extension() -> Value {
-    object(&[], json!({"seconds": integer("Seconds from now until the lease expires; default 60, at least 1")}))
-}
-
-fn extended() -> Value {
-    object(
-        &["leaseId", "success", "renewed"],
-        json!({"leaseId": text("The lease id from the request"), "success": boolean("Whether the lease was extended on at least one partition"),
-               "renewed": integer("Number of partitions on which the lease was extended"),
-               "newExpiresAt": {"type": ["string", "null"], "description": "Earliest expiry among the lease's partitions; also returned as `expiresAt`"}}),
-    )
 }

@@ -6,7 +6,6 @@ use axum::extract::{Path, RawQuery, State};
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
-use serde_json::{Value, json};
 
 use super::error::{ApiError, told};
 use super::json;
@@ -24,9 +23,9 @@ use crate::broker::pop::{BATCH_MAX, Delegated, Labels, PopAnswer, PopRequest, Po
 use crate::http::connection::resting::Seat;
 use crate::http::request::caller::{Caller, Credential};
 use crate::http::request::extract::{Query, check_name, time_of};
+use crate::http::routes::message_schemas::{POP_ERROR, POP_RESPONSES};
 use crate::http::routes::parameters::{Kind, LABELS, Parameter};
-use crate::http::routes::shapes::{array, boolean, integer, object, text};
-use crate::http::routes::{AWAY, Answer, BAD, OVERLOADED, Route, route};
+use crate::http::routes::{Route, route};
 use crate::ids::{QUEUE_MODE_GROUP, QueueName};
 use crate::input::duration::Unit;
 use crate::spans;
@@ -36,15 +35,21 @@ pub const ROUTES: &[Route] = &[
     route!(get "/api/v1/pop" ReadWrite Tenant "Pop from the queues of a namespace or task" => pop_labels)
         .timed()
         .query(&[LABELS, POP_OPTIONS])
-        .answers(ANSWERS),
+        .id("popByLabel")
+        .answers(POP_RESPONSES)
+        .errors(POP_ERROR),
     route!(get "/api/v1/pop/queue/{queue}" ReadWrite Tenant "Pop from any partition of a queue" => pop_queue)
         .timed()
         .query(&[POP_OPTIONS])
-        .answers(ANSWERS),
+        .id("pop")
+        .answers(POP_RESPONSES)
+        .errors(POP_ERROR),
     route!(get "/api/v1/pop/queue/{queue}/partition/{partition}" ReadWrite Tenant "Pop from one partition" => pop_partition)
-    .timed()
-    .query(&[POP_OPTIONS])
-    .answers(ANSWERS),
+        .timed()
+        .query(&[POP_OPTIONS])
+        .id("popPartition")
+        .answers(POP_RESPONSES)
+        .errors(POP_ERROR),
 ];
 
 const BATCH_DEFAULT: i64 = 200;
@@ -358,14 +363,6 @@ fn render_message(out: &mut Vec<u8>, broker: &Broker, queue: QueueName<&str>, fr
     out.push(b'"');
 }
 
-const ANSWERS: &[Answer] = &[
-    Answer::new("200", "Messages. The list can be empty if the group or the request uses conflation").of(popped),
-    Answer::new("204", "No messages are available; the response has no body"),
-    BAD,
-    OVERLOADED,
-    AWAY,
-];
-
 const POP_OPTIONS: &[Parameter] = &[
     Parameter::new(
         "batch",
@@ -411,25 +408,3 @@ const POP_OPTIONS: &[Parameter] = &[
         "Let the broker choose `batch` and `partitions` if they are omitted; default false",
     ),
 ];
-
-fn popped() -> Value {
-    let message = object(
-        &["id", "transactionId", "data", "createdAt", "partitionId", "partition", "leaseId"],
-        json!({"id": text("Id of the message"), "transactionId": text("Identifies the message in an ack"),
-               "traceId": {"type": ["string", "null"]}, "data": {"description": "The payload"}, "headers": super::push::headers_shape(),
-               "producerSub": {"type": ["string", "null"]}, "createdAt": text("When the message was stored"),
-               "partitionId": text("Identifies the partition in an ack"), "partition": text("Name of the partition"),
-               "leaseId": text("Identifies the lease in an ack; empty with `autoAck`"), "consumerGroup": text("The consumer group"),
-               "deliveryAttempt": integer("Number of this delivery attempt, starting at 1")}),
-    );
-    object(
-        &["success", "messages", "partitionsClaimed"],
-        json!({"success": boolean("Always true"), "queue": text("The queue from the path; empty for a pop by label"), "partition": text("Partition name of the first message"),
-               "partitionId": text("Partition id of the first message"), "leaseId": text("The lease that covers all messages in the response"),
-               "consumerGroup": text("The consumer group"), "messages": array(message),
-               "partitionsClaimed": integer("Number of partitions that the lease covers"),
-               "conflation": boolean("Present if the group receives only the newest message of each partition"),
-               "autopilot": object(&[], json!({"partitions": integer("The partition limit that was used"), "batch": integer("The batch size that was used"),
-                                               "waitMs": integer("Suggested delay before the next pop, in milliseconds")}))}),
-    )
-}

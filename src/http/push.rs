@@ -9,7 +9,6 @@ use axum::response::{IntoResponse, Response};
 use serde::Deserialize;
 use serde::de::{self, Deserializer, IgnoredAny, MapAccess, SeqAccess, Visitor};
 use serde_json::value::RawValue;
-use serde_json::{Value, json};
 
 use super::error::ApiError;
 use super::json;
@@ -21,8 +20,8 @@ use crate::broker::push::{Producer, PushItem, PushResult, PushStatus, spill};
 use crate::http::request::body::{PushBody, RequestBody, decode_within};
 use crate::http::request::caller::{Caller, Credential};
 use crate::http::request::extract::check_name;
-use crate::http::routes::shapes::{array, integer, object, text};
-use crate::http::routes::{Answer, BAD, OVERLOADED, Route, TOO_LARGE, route};
+use crate::http::routes::message_schemas::{PUSH_REQUEST, PUSH_RESPONSES};
+use crate::http::routes::{Route, route};
 use crate::ids::DEFAULT_PARTITION;
 use crate::spans;
 
@@ -30,21 +29,9 @@ use crate::spans;
 pub const ROUTES: &[Route] = &[route!(post "/api/v1/push" WriteOnly Tenant "Push messages" => push)
     .timed()
     .charged(Charge::Push)
-    .body(push_body)
-    .answers(&[
-        Answer::new(
-            "201",
-            "One result per item, in request order. 201 does not mean stored: check each item's `status`",
-        )
-        .of(results),
-        BAD,
-        TOO_LARGE,
-        OVERLOADED,
-        Answer::new(
-            "500",
-            "Push maintenance is on and writing to the disk spool failed. The body has the same format as for 201",
-        ),
-    ])];
+    .id("push")
+    .body(PUSH_REQUEST)
+    .answers(PUSH_RESPONSES)];
 
 /// Memory that an item costs, if its part of the body is worth less.
 const ITEM_BYTES: usize = 1024;
@@ -332,39 +319,7 @@ fn render(items: &[PushItem<'_>], results: &[PushResult]) -> Vec<u8> {
     out
 }
 
-/// One message of a push, alone or in a transaction.
-pub fn item_shape() -> Value {
-    object(
-        &["queue", "payload"],
-        json!({"queue": text("Queue name. The queue is created if it does not exist"), "partition": text("Partition name; default `Default`. Messages are ordered within a partition"),
-               "transactionId": text("Deduplication key within the partition; defaults to the message id"),
-               "traceId": text("Trace id to store with the message; used only in transactions"), "payload": {"description": "Any JSON value, stored exactly as sent"},
-               "headers": headers_shape()}),
-    )
-}
-
 /// Links the span of the current request to the `traceparent` headers of the messages that it pushes.
 pub(super) fn link_traces(items: &[PushItem<'_>]) {
     spans::link_pushed(items.iter().filter_map(|item| headers::value(item.headers?, spans::TRACEPARENT)));
-}
-
-/// The `headers` field of a message.
-pub fn headers_shape() -> Value {
-    json!({"type": "object", "additionalProperties": {"type": "string"},
-           "description": "Message headers: at most 64, and 8 KiB of names and values. A name is 1 to 64 characters from a-z, 0-9, `.`, `_` and `-`. Only the broker sets names that start with `queen-`"})
-}
-
-fn push_body() -> Value {
-    object(&["items"], json!({"items": array(item_shape())}))
-}
-
-fn results() -> Value {
-    array(object(
-        &["index", "message_id", "transaction_id", "queueName", "status"],
-        json!({"index": integer("Position of the item in the request, starting at 0"), "message_id": text("Id of the message; for a duplicate, the id of the original"),
-               "transaction_id": text("Transaction id under which the message is stored"), "queueName": text("Queue name from the request"),
-               "status": {"type": "string", "enum": ["queued", "duplicate", "buffered", "failed"]},
-               "offset": {"type": ["integer", "null"], "description": "Offset of the message in its partition, if known"},
-               "error": text("Error message, if the status is `failed`")}),
-    ))
 }

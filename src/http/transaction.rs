@@ -24,22 +24,19 @@ use crate::http::request::caller::{Caller, Credential};
 
 pub mod decode;
 
-use crate::http::routes::shapes::{array, boolean, object, text};
-use crate::http::routes::{AWAY, Answer, BAD, OVERLOADED, Route, TOO_LARGE, route};
+use crate::http::routes::transaction_schemas::{REQUEST, RESPONSE, TRANSACTION_ERROR};
+use crate::http::routes::{Route, route};
 use decode::{Request, Slot};
-use serde_json::Value;
 
 /// Its routes.
-pub const ROUTES: &[Route] = &[route!(post "/api/v1/transaction" ReadWrite Tenant "Push, acknowledge, write keys and schedule timers atomically" => transact)
-.timed()
-.body(bundle)
-.answers(&[
-    Answer::new("200", "The transaction was committed or rolled back. Check `success`").of(verdict),
-    BAD,
-    TOO_LARGE,
-    OVERLOADED,
-    AWAY,
-])];
+pub const ROUTES: &[Route] = &[
+    route!(post "/api/v1/transaction" ReadWrite Tenant "Push, acknowledge, write keys and schedule timers atomically" => transact)
+        .timed()
+        .id("transaction")
+        .body(REQUEST)
+        .returns(RESPONSE)
+        .errors(TRANSACTION_ERROR),
+];
 
 /// Reasons of the wire that begin the text of an operation on a key or timer.
 const ROLLED_BACK: [&str; 2] = ["payload_too_large", "timer_horizon_exceeded"];
@@ -237,27 +234,4 @@ fn timer_slot(out: &mut Vec<u8>, request: &Request<'_>, committed: &Committed, n
         out.push(b':');
         out.extend_from_slice(value.to_string().as_bytes());
     }
-}
-
-fn bundle() -> Value {
-    let mut ack = super::ack::item_shape();
-    ack["required"] = json!(["type", "transactionId", "partitionId"]);
-    ack["properties"]["type"] = json!({"const": "ack"});
-    ack["properties"]["consumerGroup"] = text("Consumer group. Omit it for messages that were popped without a group");
-    let push =
-        object(&["type", "items"], json!({"type": {"const": "push"}, "items": array(super::push::item_shape())}));
-    object(
-        &["operations"],
-        json!({"operations": array(json!({"oneOf": [push, ack]})),
-               "requiredLeases": array(text("Id of a lease that must still be valid for the transaction to commit")),
-               "kv": array(kv::operation_shape()), "timers": array(timers::operation_shape())}),
-    )
-}
-
-fn verdict() -> Value {
-    object(
-        &["success"],
-        json!({"success": boolean("Whether the transaction was committed"),
-               "reason": text("Machine-readable reason for the rollback"), "error": text("Human-readable reason for the rollback")}),
-    )
 }

@@ -15,23 +15,40 @@ use crate::http::request::body::CommandBody;
 use crate::http::request::caller::Caller;
 use crate::http::request::extract::{Query, bad_json, check_name};
 use crate::http::routes::parameters::{Kind, Parameter};
-use crate::http::routes::shapes::{boolean, integer, object, text};
-use crate::http::routes::{AWAY, Answer, BAD, Route, route};
+use crate::http::routes::queue_schemas as schemas;
+use crate::http::routes::{ABSENT, Route, route};
 use crate::http::state::AppState;
 
 /// Its routes.
 pub const ROUTES: &[Route] = &[
     route!(post "/api/v1/configure" ReadWrite Tenant "Create a queue or set its options" => configure)
         .audited()
-        .body(configuration)
-        .answers(&[Answer::new("200", "The stored options"), BAD, AWAY]),
-    route!(delete "/api/v1/resources/queues/{queue}" Admin Tenant "Delete a queue with its messages, groups, dead letters and timers" => delete),
+        .id("configureQueue")
+        .body(schemas::CONFIGURE_REQUEST)
+        .returns(schemas::CONFIGURE_RESPONSE)
+        .errors(schemas::CONFIGURE_ERROR),
+    route!(delete "/api/v1/resources/queues/{queue}" Admin Tenant "Delete a queue with its messages, groups, dead letters and timers" => delete)
+        .id("deleteQueue")
+        .returns(schemas::DELETED),
     route!(delete "/api/v1/resources/queues" Admin Tenant "Delete a queue whose name cannot be part of a path, such as the empty name" => delete_named)
-        .query(&[&[Parameter::new("name", Kind::Text, "Name of the queue. It is required, but may be empty")]]),
-    route!(post "/api/v1/resources/queues/{queue}/pause" ReadWrite Tenant "Pause delivery from a queue; pushes are still accepted" => pause).audited(),
-    route!(post "/api/v1/resources/queues/{queue}/resume" ReadWrite Tenant "Resume delivery from a paused queue" => resume).audited(),
-    route!(post "/api/v1/resources/queues/{queue}/history" ReadWrite Tenant "Record the deliveries and acknowledgements of a queue's messages" => history).audited()
-        .body(|| object(&["seconds"], json!({"seconds": integer("Seconds to keep the records, up to 90 days; 0 turns recording off")}))),
+        .query(&[&[Parameter::new("name", Kind::Text, "Name of the queue, which may be empty").required()]])
+        .returns(schemas::DELETED),
+    route!(post "/api/v1/resources/queues/{queue}/pause" ReadWrite Tenant "Pause delivery from a queue; pushes are still accepted" => pause)
+        .audited()
+        .id("pauseQueue")
+        .returns(schemas::PAUSED)
+        .answers(&[ABSENT]),
+    route!(post "/api/v1/resources/queues/{queue}/resume" ReadWrite Tenant "Resume delivery from a paused queue" => resume)
+        .audited()
+        .id("resumeQueue")
+        .returns(schemas::PAUSED)
+        .answers(&[ABSENT]),
+    route!(post "/api/v1/resources/queues/{queue}/history" ReadWrite Tenant "Record the deliveries and acknowledgements of a queue's messages" => history)
+        .audited()
+        .id("setQueueHistory")
+        .body(schemas::HISTORY_REQUEST)
+        .returns(schemas::HISTORY)
+        .answers(&[ABSENT]),
 ];
 
 /// Creates a queue or rewrites its options; answers what is stored now.
@@ -138,37 +155,4 @@ async fn switch(state: &AppState, caller: Caller, queue: &str, switch: QueueSwit
         QueueSwitch::History(seconds) => json!({"queue": queue, "historySeconds": seconds}),
     };
     Ok(Json(body).into_response())
-}
-
-fn configuration() -> Value {
-    let options = object(
-        &[],
-        json!({"namespace": text("Namespace label, for pops across queues"), "task": text("Task label, for pops across queues"), "leaseTime": integer("Lease duration in seconds; default 300"),
-               "retryLimit": integer("How many times a failed message is retried; default 3"),
-               "retryDelay": integer("Milliseconds before a failed message is redelivered; default 0"),
-               "retryBackoff": {"type": "number", "description": "Multiplies `retryDelay` after each failure; from 1 to 100, default 1"},
-               "retryDelayMax": integer("Longest retry delay in milliseconds; default 0 (no limit)"),
-               "maxDeliveries": integer("Deliveries without an ack after which a message becomes a dead letter; at most 1000, default 0 (off)"),
-               "deadLetterQueue": boolean("Keep messages that have used up their retries as dead letters; default true"),
-               "dlqAfterMaxRetries": boolean("Like `deadLetterQueue`; dead letters are kept unless both are false; default true"),
-               "delayedProcessing": integer("Seconds before a message is delivered; default 0"),
-               "windowBuffer": integer("Seconds that a partition collects messages before delivering them; default 0"),
-               "minPopWaitTime": integer("Milliseconds that a long poll waits for a full batch; at most 60000, default 0"),
-               "retentionEnabled": boolean("Enables `retentionSeconds` and `completedRetentionSeconds`; default false"),
-               "retentionSeconds": integer("Delete messages older than this, consumed or not; default 0 (never)"),
-               "completedRetentionSeconds": integer("Delete messages older than this that all groups have consumed; default 0 (never)"),
-               "maxWaitTimeSeconds": integer("Delete messages older than this, even without `retentionEnabled`; default 0 (never)"),
-               "encryptionEnabled": boolean("Encrypt payloads at rest; default false"),
-               "dedupWindowSeconds": integer("Seconds in which a repeated transaction id is a duplicate; default 3600, 0 is off"),
-               "retentionSinkHold": text("If not empty, retention keeps messages for at least `retentionSinkHoldMaxSeconds`"),
-               "retentionSinkHoldMaxSeconds": integer("Minimum retention in seconds while `retentionSinkHold` is set; default 604800"),
-               "priority": integer("Stored for compatibility; has no effect"), "ttl": integer("Stored for compatibility; has no effect"),
-               "maxSize": integer("Stored for compatibility; has no effect")}),
-    );
-    object(
-        &["queue"],
-        json!({"queue": text("Name of the queue"), "namespace": text("Namespace label, for pops across queues"), "task": text("Task label, for pops across queues"), "options": options,
-               "mode": {"type": "string", "enum": ["replace", "merge"],
-                        "description": "`replace` (the default) resets omitted options to their defaults; `merge` keeps them"}}),
-    )
 }

@@ -12,17 +12,25 @@ use crate::http::authentication::token::Binding;
 use crate::http::authentication::{Guard, session, tenants};
 use crate::http::error::ApiError;
 use crate::http::request::extract::Query;
-use crate::http::routes::{self, Access, Route, route};
+use crate::http::routes::schema::TEXT;
+use crate::http::routes::{self, Access, Answer, Route, route};
 use crate::http::state::AppState;
 
 /// Its routes.
 pub const ROUTES: &[Route] = &[
-    route!(get "/auth/login" Public Cell "Redirect to the console's sign-in page" => login),
-    route!(post "/auth/logout" Public Cell "Sign out of the console" => logout),
+    route!(get "/auth/login" Public Cell "Redirect to the console's sign-in page" => login)
+        .id("login")
+        .answers(&[Answer::new("303", "A redirect to the sign-in page"), REDIRECTED]),
+    route!(post "/auth/logout" Public Cell "Sign out of the console" => logout)
+        .id("logout")
+        .answers(&[Answer::new("307", "A redirect to the page that ends the session"), REDIRECTED]),
     route!(get "/console/sign-in" Public Cell "Show the sign-in form" => show).page(),
     route!(post "/console/sign-in" Public Cell "Sign in" => sign_in).page(),
     route!(post "/console/sign-out" Public Cell "Sign out" => sign_out).page(),
 ];
+
+const REDIRECTED: Answer =
+    Answer::new("200", "A page of the console, for a client that follows redirects").of(TEXT).typed("text/html");
 
 /// The only body that is read of somebody unknown.
 const FORM_BYTES_MAX: usize = 16 << 10;
