@@ -5,9 +5,33 @@ use std::borrow::Cow;
 use axum::Json;
 use axum::http::{HeaderValue, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use crate::broker::error::BrokerError;
+use crate::http::routes::models::{Described, models, reply};
+use crate::http::routes::schema::Schema;
+
+models! {
+    Serialize, "camelCase";
+
+    /// A request that was rejected or that failed.
+    struct ErrorResponse<'a> {
+        /// The reason. Its wording can change, unless the protocol reference lists it.
+        error: &'a str,
+        /// An identifier for some errors, such as `rate_limited` or `no_such_route`.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        code: Option<&'a str>,
+        /// An identifier for the cause, such as the tenant's limit that was reached.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        reason: Option<&'a str>,
+        /// The value of the tenant's limit that was reached.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        limit: Option<i64>,
+    }
+}
+
+/// The schema of an error body.
+pub const ERROR: Schema = ErrorResponse::SCHEMA;
 
 /// An error answer.
 #[derive(Debug)]
@@ -50,17 +74,10 @@ impl IntoResponse for ApiError {
         count(kind(&error));
         match &error {
             BrokerError::Invalid(text) => envelope(StatusCode::BAD_REQUEST, text),
-            BrokerError::Overloaded { retry_after_seconds, .. } => {
-                let body = json!({"error": error.to_string(), "code": "rate_limited"});
-                retry_after((StatusCode::TOO_MANY_REQUESTS, Json(body)).into_response(), *retry_after_seconds)
-            }
-            BrokerError::BodyIncomplete => {
-                let body = json!({"error": error.to_string(), "code": "rate_limited"});
-                retry_after((StatusCode::TOO_MANY_REQUESTS, Json(body)).into_response(), 1)
-            }
+            BrokerError::Overloaded { retry_after_seconds, .. } => rate_limited(&error, None, *retry_after_seconds),
+            BrokerError::BodyIncomplete => rate_limited(&error, None, 1),
             BrokerError::Limited { reason, most, retry_after_seconds } => {
-                let body = json!({"error": error.to_string(), "code": "rate_limited", "reason": reason, "limit": most});
-                retry_after((StatusCode::TOO_MANY_REQUESTS, Json(body)).into_response(), *retry_after_seconds)
+                rate_limited(&error, Some((reason, *most)), *retry_after_seconds)
             }
             BrokerError::NoDatabase(source) => {
                 tracing::warn!(%source, "request failed because the database is unreachable or temporarily unavailable");
@@ -76,6 +93,13 @@ impl IntoResponse for ApiError {
             }
         }
     }
+}
+
+/// A `429`, with the name and value of the tenant's limit if one was reached.
+fn rate_limited(error: &BrokerError, limit: Option<(&str, i64)>, seconds: u32) -> Response {
+    let (reason, limit) = limit.unzip();
+    let body = ErrorResponse { error: &error.to_string(), code: Some("rate_limited"), reason, limit };
+    retry_after((StatusCode::TOO_MANY_REQUESTS, reply(&body)).into_response(), seconds)
 }
 
 /// Counts a request that was refused or failed as a whole.
@@ -104,7 +128,12 @@ pub fn told(kind: &'static str, status: StatusCode, body: Value) -> Response {
 
 /// `{"error": text}` with a status.
 pub fn envelope(status: StatusCode, text: &str) -> Response {
-    (status, Json(json!({ "error": shortened(text) }))).into_response()
+    (status, reply(&ErrorResponse { error: &shortened(text), code: None, reason: None, limit: None })).into_response()
+}
+
+/// An error with a status and a `code`.
+pub fn coded(status: StatusCode, error: &str, code: &str) -> Response {
+    (status, reply(&ErrorResponse { error, code: Some(code), reason: None, limit: None })).into_response()
 }
 
 /// Shortens an error message, which may quote input of any length.
@@ -119,9 +148,9 @@ pub async fn no_such_route(uri: Uri) -> Response {
     // Still a 404, by which clients recognise a broker without this feature.
     if uri.path().starts_with("/api/v1/ephemeral/") || uri.path() == "/api/v1/system/ephemeral" {
         let error = "Regent does not support ephemeral queues; use an ordinary queue with a short retention instead";
-        return (StatusCode::NOT_FOUND, Json(json!({"error": error, "code": "ephemeral_unsupported"}))).into_response();
+        return coded(StatusCode::NOT_FOUND, error, "ephemeral_unsupported");
     }
-    (StatusCode::NOT_FOUND, Json(json!({"error": "Not Found", "code": "no_such_route"}))).into_response()
+    coded(StatusCode::NOT_FOUND, "Not Found", "no_such_route")
 }
 
 /// Adds the header.

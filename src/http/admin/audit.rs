@@ -1,25 +1,58 @@
 //! The audit trail, listed. See `docs/security.md`.
 
-use axum::Json;
 use axum::extract::State;
-use serde_json::{Value, json};
+use axum::response::Response;
+use serde_json::Value;
 use uuid::Uuid;
 
 use crate::broker::admin::audit::{AuditEntry, LISTED_MAX, Trail};
 use crate::http::error::ApiError;
-use crate::http::json::instant;
 use crate::http::request::caller::Caller;
 use crate::http::request::extract::Query;
+use crate::http::routes::models::{Described, Time, models, reply};
 use crate::http::routes::parameters::{Kind, Parameter};
 use crate::http::routes::{Route, route};
 use crate::http::state::AppState;
 
 /// Its routes.
 pub const ROUTES: &[Route] = &[
-    route!(get "/api/v1/audit" Admin Tenant "List the tenant's audit log, newest first" => of_tenant).query(&[LISTING]),
+    route!(get "/api/v1/audit" Admin Tenant "List the tenant's audit log, newest first" => of_tenant)
+        .query(&[LISTING])
+        .id("listAuditLog")
+        .returns(AuditPage::SCHEMA),
     route!(get "/api/v1/system/audit" Admin Cell "List the audit log of broker-wide changes" => of_cell)
-        .query(&[LISTING]),
+        .query(&[LISTING])
+        .id("listSystemAuditLog")
+        .returns(AuditPage::SCHEMA),
 ];
+
+models! {
+    Serialize, "camelCase";
+
+    /// Entries of the audit log, newest first.
+    struct AuditPage {
+        entries: Vec<AuditRecord>,
+        /// Pass this as `before` to get the next page.
+        next: Option<Uuid>,
+    }
+
+    /// One administrative request.
+    struct AuditRecord {
+        id: Uuid,
+        at: Time,
+        /// Subject of the caller's token.
+        subject: Option<String>,
+        /// What the route does.
+        action: String,
+        /// Method and path.
+        request: String,
+        /// What the caller sent.
+        details: Value,
+        /// HTTP status of the response.
+        status: i32,
+        broker: String,
+    }
+}
 
 const LISTING: &[Parameter] = &[
     Parameter::new(
@@ -36,12 +69,12 @@ const LISTING: &[Parameter] = &[
 ];
 
 /// `GET /api/v1/audit`.
-pub async fn of_tenant(State(state): State<AppState>, caller: Caller, query: Query) -> Result<Json<Value>, ApiError> {
+pub async fn of_tenant(State(state): State<AppState>, caller: Caller, query: Query) -> Result<Response, ApiError> {
     audit_page(&state, Trail::Tenant(caller.tenant), &query).await.map(render)
 }
 
 /// `GET /api/v1/system/audit`.
-pub async fn of_cell(State(state): State<AppState>, query: Query) -> Result<Json<Value>, ApiError> {
+pub async fn of_cell(State(state): State<AppState>, query: Query) -> Result<Response, ApiError> {
     audit_page(&state, Trail::Cell, &query).await.map(render)
 }
 
@@ -59,11 +92,19 @@ pub async fn audit_page(
     Ok((entries, next))
 }
 
-fn render((entries, next): (Vec<AuditEntry>, Option<Uuid>)) -> Json<Value> {
+fn render((entries, next): (Vec<AuditEntry>, Option<Uuid>)) -> Response {
     let entries = entries.into_iter().map(|entry| {
         let details = serde_json::from_str(&entry.details).unwrap_or(Value::String(entry.details));
-        json!({"id": entry.id, "at": instant(entry.at), "subject": entry.subject, "action": entry.action,
-               "request": entry.request, "details": details, "status": entry.status, "broker": entry.broker})
+        AuditRecord {
+            id: entry.id,
+            at: Time::millis(entry.at),
+            subject: entry.subject,
+            action: entry.action,
+            request: entry.request,
+            details,
+            status: entry.status,
+            broker: entry.broker,
+        }
     });
-    Json(json!({"entries": entries.collect::<Value>(), "next": next}))
+    reply(&AuditPage { entries: entries.collect(), next })
 }

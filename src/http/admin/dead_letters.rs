@@ -12,32 +12,172 @@ use crate::broker::admin::dead_letters::{
     Destination, LIST_ROWS_MAX, LetterListing, ListRequest, ListedLetter, ReplayError, Replayed, Wanted,
 };
 use crate::http::admin::maintenance;
-use crate::http::error::{ApiError, told};
-use crate::http::inspect::status::paging;
+use crate::http::error::{ApiError, ERROR, told};
+use crate::http::inspect::status::{Pagination, paging};
 use crate::http::json;
 use crate::http::request::answer::kept_json;
 use crate::http::request::body::CommandBody;
 use crate::http::request::caller::Caller;
 use crate::http::request::extract::{Query, check_name, object};
+use crate::http::routes::models::{Described, models, reply};
 use crate::http::routes::parameters::{CONSUMER_GROUP, PAGING, QUEUE, QUEUE_REQUIRED};
-use crate::http::routes::shapes::{self, text};
-use crate::http::routes::{AWAY, Answer, BAD, Route, route};
+use crate::http::routes::schema::{
+    ANY, BOOLEAN, FALSE, HEADERS, INTEGER, NULL, Schema, TEXT, TIME, TRUE, array, component, fields_of, nullable,
+    optional, required, words,
+};
+use crate::http::routes::{ABSENT, Answer, Route, route};
 use crate::http::state::AppState;
 
 /// Its routes.
 pub const ROUTES: &[Route] = &[
-    route!(delete "/api/v1/messages/{partition}/{transaction}" ReadWrite Tenant "Delete the dead letters of one message" => delete).audited(),
-    route!(post "/api/v1/messages/{partition}/{transaction}/retry" ReadWrite Tenant "Replay the newest dead letter of one message" => retry).audited()
-    .optional_body(retry_shape),
+    route!(delete "/api/v1/messages/{partition}/{transaction}" ReadWrite Tenant "Delete the dead letters of one message" => delete)
+        .audited()
+        .id("deleteMessageDeadLetters")
+        .returns(MessageDeadLettersDeleted::SCHEMA)
+        .answers(&[ABSENT])
+        .errors(LETTER_ERROR),
+    route!(post "/api/v1/messages/{partition}/{transaction}/retry" ReadWrite Tenant "Replay the newest dead letter of one message" => retry)
+        .audited()
+        .id("retryMessage")
+        .optional_body(RETRY_REQUEST)
+        .returns(DeadLetterReplayed::SCHEMA)
+        .answers(&[ABSENT, CANNOT_REPLAY])
+        .errors(LETTER_ERROR),
     route!(get "/api/v1/dlq" ReadOnly Tenant "List dead letters, newest first" => list)
         .query(&[&[QUEUE, CONSUMER_GROUP], PAGING])
-        .answers(&[Answer::new("200", "Dead letters, newest first. `truncated` is true if the page ended at the size limit"), BAD, AWAY]),
+        .id("listDeadLetters")
+        .returns(PAGE),
     route!(delete "/api/v1/dlq" Admin Tenant "Delete the dead letters of a queue" => purge)
         .query(&[&[QUEUE_REQUIRED, CONSUMER_GROUP]])
-        .answers(&[Answer::new("200", "The number of deleted dead letters"), BAD, AWAY]),
-    route!(post "/api/v1/dlq/{id}/replay" ReadWrite Tenant "Replay one dead letter" => replay).audited()
-        .optional_body(destination),
+        .id("purgeDeadLetters")
+        .returns(DeadLettersPurged::SCHEMA),
+    route!(post "/api/v1/dlq/{id}/replay" ReadWrite Tenant "Replay one dead letter" => replay)
+        .audited()
+        .id("replayDeadLetter")
+        .optional_body(REPLAY_REQUEST)
+        .returns(DeadLetterReplayed::SCHEMA)
+        .answers(&[ABSENT, CANNOT_REPLAY])
+        .errors(LETTER_ERROR),
 ];
+
+pub(super) const CANNOT_REPLAY: Answer =
+    Answer::new("409", "The dead letter belongs to a timer, or a running broker is too old for `onlyFailedGroup`");
+
+const RETRY_REQUEST: Schema = component(
+    "RetryRequest",
+    "How to replay a dead letter.",
+    &[optional(
+        "onlyFailedGroup",
+        BOOLEAN,
+        "Deliver the message only to the consumer group that failed to process it; default false",
+    )],
+);
+
+const REPLAY_REQUEST: Schema = component(
+    "ReplayRequest",
+    "How and where to replay a dead letter.",
+    &[
+        optional("queue", TEXT, "Destination queue; defaults to the message's original queue"),
+        optional("partition", TEXT, "Destination partition; defaults to the message's original partition"),
+        fields_of(RETRY_REQUEST),
+    ],
+);
+
+pub(super) const LETTER_ERROR: Schema = component(
+    "DeadLetterError",
+    "A dead letter that was not replayed or deleted.",
+    &[
+        fields_of(ERROR),
+        optional("success", FALSE, ""),
+        optional("result", words(&["gone", "timer", "maintenance"]), ""),
+        optional("dlqRowRemoved", nullable(&FALSE), "Null if it is unknown whether the replay was committed"),
+        optional("dlqId", TEXT, "From the request"),
+        optional("partitionId", TEXT, "From the request"),
+        optional("transactionId", TEXT, "From the request"),
+        optional("message", TEXT, "A longer explanation"),
+    ],
+);
+
+const LETTER: Schema = component(
+    "DeadLetter",
+    "A message that a consumer group failed to process.",
+    &[
+        required("id", TEXT, "Id of the dead letter"),
+        required("transactionId", TEXT, ""),
+        required("partitionId", TEXT, ""),
+        required("queue", TEXT, ""),
+        required("partition", TEXT, ""),
+        required("consumerGroup", TEXT, ""),
+        required("errorMessage", TEXT, ""),
+        required("createdAt", TIME, "Same as `failedAt`"),
+        required("failedAt", TIME, ""),
+        required("retryCount", INTEGER, ""),
+        required("producerSub", NULL, ""),
+        required("data", ANY, "The payload"),
+        optional("headers", HEADERS, ""),
+        optional("isEncrypted", TRUE, "Present if the payload is stored encrypted"),
+    ],
+);
+
+const PAGE: Schema = component(
+    "DeadLetterPage",
+    "Dead letters, newest first.",
+    &[
+        required("messages", array(&LETTER), ""),
+        required("pagination", Pagination::SCHEMA, ""),
+        required("total", INTEGER, "Number of dead letters on this page"),
+        optional("truncated", TRUE, "Present if the page ended at the size limit"),
+    ],
+);
+
+models! {
+    Serialize, "camelCase";
+
+    /// The dead letters were deleted.
+    struct DeadLettersPurged<'a> {
+        success: bool = TRUE,
+        deleted: i64,
+        queue: &'a str,
+        consumer_group: Option<&'a str>,
+    }
+
+    /// The dead letters of the message were deleted.
+    struct MessageDeadLettersDeleted<'a> {
+        success: bool = TRUE,
+        partition_id: &'a str,
+        transaction_id: &'a str,
+        message: &'a str,
+    }
+
+    /// The result of a replay.
+    struct DeadLetterReplayed<'a> {
+        success: bool = TRUE,
+        /// `duplicate` means that the dead letter had been replayed before, and is kept.
+        result: &'a str = words(&["moved", "duplicate"]),
+        queue: &'a str,
+        partition: &'a str,
+        consumer_group: &'a str,
+        dlq_id: Uuid,
+        original_transaction_id: &'a str,
+        replayed_as: ReplayedMessage<'a>,
+        dlq_row_removed: bool,
+        #[serde(skip_serializing_if = "std::ops::Not::not")]
+        only_failed_group: bool,
+    }
+
+    /// The message that a replay pushed.
+    struct ReplayedMessage<'a> {
+        index: i32,
+        /// The nil UUID for a duplicate.
+        #[serde(rename = "message_id")]
+        message_id: Uuid,
+        #[serde(rename = "transaction_id")]
+        transaction_id: &'a str,
+        queue_name: &'a str,
+        status: &'a str = words(&["queued", "duplicate"]),
+        offset: i64,
+    }
+}
 
 const LIST_ROWS_DEFAULT: i64 = 100;
 const ONLY_FAILED_GROUP: &str = "onlyFailedGroup";
@@ -107,7 +247,7 @@ pub async fn purge(State(state): State<AppState>, caller: Caller, query: Query) 
     let queue = query.name("queue")?.ok_or_else(|| ApiError::BadRequest("queue is required".to_owned()))?;
     let group = query.name("consumerGroup")?;
     let deleted = state.broker()?.dead_letters().purge(caller.queue(queue), group).await?;
-    Ok(Json(json!({"success": true, "deleted": deleted, "queue": queue, "consumerGroup": group})).into_response())
+    Ok(reply(&DeadLettersPurged { success: true, deleted, queue, consumer_group: group }))
 }
 
 /// `DELETE /api/v1/messages/:partitionId/:transactionId`: its dead letters, never the live message.
@@ -119,9 +259,13 @@ pub async fn delete(
     if !state.broker()?.dead_letters().delete(caller.tenant, &partition, &transaction).await? {
         return Ok(not_at_address(&partition, &transaction));
     }
-    let body = json!({"success": true, "partitionId": partition, "transactionId": transaction,
-                      "message": "Message deleted successfully"});
-    Ok(Json(body).into_response())
+    let message = "Message deleted successfully";
+    Ok(reply(&MessageDeadLettersDeleted {
+        success: true,
+        partition_id: &partition,
+        transaction_id: &transaction,
+        message,
+    }))
 }
 
 /// `POST /api/v1/messages/:partitionId/:transactionId/retry`. Only `onlyFailedGroup` is read from the body.
@@ -208,29 +352,25 @@ fn answer(replayed: Result<Replayed, ReplayError>, to: &Destination) -> Result<R
         Err(error) => return Ok(refusal(&error)),
     };
     let moved = replayed.message_id.is_some();
-    let status = if moved { "queued" } else { "duplicate" };
-    let mut body = json!({
-        "success": true,
-        "result": if moved { "moved" } else { "duplicate" },
-        "queue": replayed.queue,
-        "partition": replayed.partition,
-        "consumerGroup": replayed.group_name,
-        "dlqId": replayed.letter,
-        "originalTransactionId": replayed.original_transaction_id,
-        "replayedAs": {
-            "index": 0,
-            "message_id": replayed.message_id.unwrap_or_else(Uuid::nil),
-            "transaction_id": replayed.transaction_id,
-            "queueName": replayed.queue,
-            "status": status,
-            "offset": replayed.offset.0,
+    Ok(reply(&DeadLetterReplayed {
+        success: true,
+        result: if moved { "moved" } else { "duplicate" },
+        queue: &replayed.queue,
+        partition: &replayed.partition,
+        consumer_group: &replayed.group_name,
+        dlq_id: replayed.letter,
+        original_transaction_id: &replayed.original_transaction_id,
+        replayed_as: ReplayedMessage {
+            index: 0,
+            message_id: replayed.message_id.unwrap_or_else(Uuid::nil),
+            transaction_id: &replayed.transaction_id,
+            queue_name: &replayed.queue,
+            status: if moved { "queued" } else { "duplicate" },
+            offset: replayed.offset.0,
         },
-        "dlqRowRemoved": moved,
-    });
-    if to.only_failed_group {
-        body[ONLY_FAILED_GROUP] = true.into();
-    }
-    Ok(Json(body).into_response())
+        dlq_row_removed: moved,
+        only_failed_group: to.only_failed_group,
+    }))
 }
 
 /// `dlqRowRemoved` is null when nobody knows: clients warn on exactly that.
@@ -256,20 +396,4 @@ fn not_at_address(partition: &str, transaction: &str) -> Response {
     let body = json!({"success": false, "partitionId": partition, "transactionId": transaction,
                       "error": "Message not found", "message": ONLY_DEAD_LETTERS});
     (StatusCode::NOT_FOUND, Json(body)).into_response()
-}
-
-fn destination() -> Value {
-    let same = "Replay destination; defaults to the message's original queue or partition";
-    shapes::object(
-        &[],
-        json!({"queue": text(same), "partition": text(same), ONLY_FAILED_GROUP: only_failed_group_shape()}),
-    )
-}
-
-fn retry_shape() -> Value {
-    shapes::object(&[], json!({ONLY_FAILED_GROUP: only_failed_group_shape()}))
-}
-
-pub(super) fn only_failed_group_shape() -> Value {
-    shapes::boolean("Deliver a replayed message only to the consumer group that failed to process it; default false")
 }

@@ -7,32 +7,164 @@ use axum::response::{IntoResponse, Response};
 use serde_json::{Map, Value, json};
 
 use crate::broker::admin::groups::SeekTo;
-use crate::http::error::ApiError;
-use crate::http::json::{instant, whole};
+use crate::http::json::whole;
+use crate::http::error::{ApiError, ERROR};
 use crate::http::request::audited::nothing_done;
 use crate::http::request::body::CommandBody;
 use crate::http::request::caller::Caller;
 use crate::http::request::extract::{Query, check_name, object, time_of};
+use crate::http::routes::models::{Described, Time, models, reply};
 use crate::http::routes::parameters::{Kind, Parameter};
-use crate::http::routes::shapes::{self, boolean, text};
-use crate::http::routes::{ABSENT, AWAY, Answer, BAD, Route, route};
+use crate::http::routes::schema::{
+    BOOLEAN, COUNT, FALSE, INTEGER, Schema, TEXT, TIME, TRUE, component, fields_of, one_of, optional, required,
+};
+use crate::http::routes::{ABSENT, Route, route};
 use crate::http::state::AppState;
 
 /// Its routes.
 pub const ROUTES: &[Route] = &[
     route!(delete "/api/v1/consumer-groups/{group}" Admin Tenant "Delete a consumer group from all queues" => delete)
-        .query(&[&[DELETE_METADATA]]),
+        .query(&[&[DELETE_METADATA]])
+        .id("deleteGroup")
+        .returns(GroupDeleted::SCHEMA),
     route!(delete "/api/v1/consumer-groups/{group}/queues/{queue}" Admin Tenant "Delete a consumer group from one queue" => delete_of_queue)
-    .query(&[&[DELETE_METADATA]]),
-    route!(post "/api/v1/consumer-groups/{group}/subscription" ReadWrite Tenant "Change a group's subscription timestamp" => subscription).audited()
-    .body(subscription_body),
-    route!(post "/api/v1/consumer-groups/{group}/queues/{queue}/seek" ReadWrite Tenant "Move a group's cursors on a queue" => seek_queue).audited()
-    .body(destination_shape)
-    .answers(&[Answer::new("200", "The result of the seek"), BAD, ABSENT, AWAY]),
-    route!(post "/api/v1/consumer-groups/{group}/queues/{queue}/partitions/{partition}/seek" ReadWrite Tenant "Move a group's cursor on a partition" => seek_partition).audited()
-    .optional_body(destination_shape)
-    .answers(&[Answer::new("200", "The result of the seek"), BAD, ABSENT, AWAY]),
+        .query(&[&[DELETE_METADATA]])
+        .id("deleteGroupFromQueue")
+        .returns(GroupDeleted::SCHEMA),
+    route!(post "/api/v1/consumer-groups/{group}/subscription" ReadWrite Tenant "Change a group's subscription timestamp" => subscription)
+        .audited()
+        .id("setGroupSubscription")
+        .body(SUBSCRIPTION_REQUEST)
+        .returns(SubscriptionChanged::SCHEMA),
+    route!(post "/api/v1/consumer-groups/{group}/queues/{queue}/seek" ReadWrite Tenant "Move a group's cursors on a queue" => seek_queue)
+        .audited()
+        .id("seekQueue")
+        .body(SEEK_REQUEST)
+        .returns(QUEUE_SEEK_RESPONSE)
+        .answers(&[ABSENT])
+        .errors(SEEK_ERROR),
+    route!(post "/api/v1/consumer-groups/{group}/queues/{queue}/partitions/{partition}/seek" ReadWrite Tenant "Move a group's cursor on a partition" => seek_partition)
+        .audited()
+        .id("seekPartition")
+        .optional_body(SEEK_REQUEST)
+        .returns(PARTITION_SEEK_RESPONSE)
+        .answers(&[ABSENT])
+        .errors(SEEK_ERROR),
 ];
+
+const SUBSCRIPTION_REQUEST: Schema = component(
+    "SubscriptionRequest",
+    "The new start of a consumer group.",
+    &[required("subscriptionTimestamp", TIME, "")],
+);
+
+const SEEK_REQUEST: Schema = component(
+    "SeekRequest",
+    "Where a consumer group continues. Give one of `timestamp`, `offset` and `toEnd`.",
+    &[
+        optional("timestamp", TIME, "Continue with the first message stored at or after this time"),
+        optional("offset", COUNT, "Continue with the message at this offset, on each partition that the seek covers"),
+        optional("toEnd", BOOLEAN, "Skip all stored messages"),
+        optional(
+            "dryRun",
+            BOOLEAN,
+            "Report how many messages would be redelivered or skipped, and change nothing; default false",
+        ),
+    ],
+);
+
+const SEEK_ERROR: Schema = component(
+    "SeekError",
+    "A seek that changed nothing.",
+    &[
+        fields_of(ERROR),
+        optional("success", FALSE, ""),
+        optional("dryRun", TRUE, ""),
+        optional("consumerGroup", TEXT, ""),
+        optional("queueName", TEXT, ""),
+        optional("partitionsUpdated", INTEGER, "Always 0"),
+    ],
+);
+
+const QUEUE_SEEK_RESPONSE: Schema = one_of(
+    "QueueSeekResponse",
+    "The result of the seek, or its preview with `dryRun`.",
+    &[QueueSeekResult::SCHEMA, SeekPreview::SCHEMA],
+);
+const PARTITION_SEEK_RESPONSE: Schema = one_of(
+    "PartitionSeekResponse",
+    "The result of the seek, or its preview with `dryRun`.",
+    &[PartitionSeekResult::SCHEMA, SeekPreview::SCHEMA],
+);
+
+models! {
+    Serialize, "camelCase";
+
+    /// The start of the group was changed.
+    struct SubscriptionChanged<'a> {
+        success: bool = TRUE,
+        consumer_group: &'a str,
+        /// The timestamp as it was sent.
+        new_timestamp: &'a str,
+        /// Number of queues on which the group is registered.
+        rows_updated: usize,
+    }
+
+    /// The destination of a seek.
+    struct SeekTarget {
+        seek_to_end: bool,
+        /// Null for a seek to the end or to an offset.
+        target_timestamp: Option<Time>,
+    }
+
+    /// The group's cursors on the queue were moved.
+    struct QueueSeekResult<'a> {
+        success: bool = TRUE,
+        consumer_group: &'a str,
+        queue_name: &'a str,
+        #[serde(flatten)]
+        target: SeekTarget,
+        partitions_updated: i64,
+    }
+
+    /// The group's cursor on the partition was moved.
+    struct PartitionSeekResult<'a> {
+        success: bool = TRUE,
+        consumer_group: &'a str,
+        queue_name: &'a str,
+        partition_name: &'a str,
+        #[serde(flatten)]
+        target: SeekTarget,
+        updated: bool = TRUE,
+    }
+
+    /// What a seek would do.
+    struct SeekPreview {
+        success: bool = TRUE,
+        dry_run: bool = TRUE,
+        #[serde(flatten)]
+        target: SeekTarget,
+        partitions: i64,
+        /// Number of messages that would be delivered again.
+        read_again: i64,
+        /// Number of messages that would be skipped.
+        skipped: i64,
+        leases_ended: i64,
+        /// Whether the counts cover only some of the partitions.
+        truncated: bool,
+    }
+
+    /// The group was deleted. An unknown group is not an error.
+    struct GroupDeleted<'a> {
+        success: bool = TRUE,
+        consumer_group: &'a str,
+        /// Number of deleted cursors.
+        deleted_partitions: i64,
+        metadata_deleted: bool,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        queue_name: Option<&'a str>,
+    }
+}
 
 /// `POST /api/v1/consumer-groups/:group/subscription`.
 pub async fn subscription(
@@ -48,8 +180,7 @@ pub async fn subscription(
     let admin = state.broker()?.group_admin();
     let at = time_of("subscriptionTimestamp", text)?;
     let rows = admin.move_subscription(caller.tenant, &group, at).await?;
-    Ok(Json(json!({"success": true, "consumerGroup": group, "newTimestamp": text, "rowsUpdated": rows}))
-        .into_response())
+    Ok(reply(&SubscriptionChanged { success: true, consumer_group: &group, new_timestamp: text, rows_updated: rows }))
 }
 
 /// `POST /api/v1/consumer-groups/:group/queues/:queue/seek`.
@@ -71,10 +202,13 @@ pub async fn seek_queue(
                           "queueName": queue, "partitionsUpdated": 0});
         return Ok((StatusCode::NOT_FOUND, Json(body)).into_response());
     };
-    let (to_end, target) = echo(to);
-    Ok(Json(json!({"success": true, "consumerGroup": group, "queueName": queue, "seekToEnd": to_end,
-                   "targetTimestamp": target, "partitionsUpdated": partitions}))
-    .into_response())
+    Ok(reply(&QueueSeekResult {
+        success: true,
+        consumer_group: &group,
+        queue_name: &queue,
+        target: echo(to),
+        partitions_updated: partitions,
+    }))
 }
 
 /// `POST /api/v1/consumer-groups/:group/queues/:queue/partitions/:partition/seek`. No destination means the end: the Go
@@ -97,10 +231,14 @@ pub async fn seek_partition(
         let body = json!({"success": false, "error": "Partition not found"});
         return Ok((StatusCode::NOT_FOUND, Json(body)).into_response());
     }
-    let (to_end, target) = echo(to);
-    Ok(Json(json!({"success": true, "consumerGroup": group, "queueName": queue, "partitionName": partition,
-                   "seekToEnd": to_end, "targetTimestamp": target, "updated": true}))
-    .into_response())
+    Ok(reply(&PartitionSeekResult {
+        success: true,
+        consumer_group: &group,
+        queue_name: &queue,
+        partition_name: &partition,
+        target: echo(to),
+        updated: true,
+    }))
 }
 
 /// Whether the caller only wants to know what a seek would do.
@@ -125,11 +263,16 @@ async fn preview(
         let body = json!({"success": false, "dryRun": true, "error": "Queue or partition not found"});
         return Ok((StatusCode::NOT_FOUND, Json(body)).into_response());
     };
-    let (to_end, target) = echo(to);
-    Ok(Json(json!({"success": true, "dryRun": true, "seekToEnd": to_end, "targetTimestamp": target,
-                   "partitions": preview.partitions, "readAgain": preview.again, "skipped": preview.skipped,
-                   "leasesEnded": preview.leases, "truncated": preview.is_cut}))
-    .into_response())
+    Ok(reply(&SeekPreview {
+        success: true,
+        dry_run: true,
+        target: echo(to),
+        partitions: preview.partitions,
+        read_again: preview.again,
+        skipped: preview.skipped,
+        leases_ended: preview.leases,
+        truncated: preview.is_cut,
+    }))
 }
 
 /// `DELETE /api/v1/consumer-groups/:group`.
@@ -165,12 +308,13 @@ async fn delete_of(
     }
     let registration = Query::parse(query)?.boolean("deleteMetadata")?.unwrap_or(true);
     let deleted = state.broker()?.group_admin().delete(caller.tenant, group, queue, registration).await?;
-    let mut body = json!({"success": true, "consumerGroup": group, "deletedPartitions": deleted,
-                          "metadataDeleted": registration});
-    if let Some(queue) = queue {
-        body["queueName"] = queue.into();
-    }
-    Ok(Json(body).into_response())
+    Ok(reply(&GroupDeleted {
+        success: true,
+        consumer_group: group,
+        deleted_partitions: deleted,
+        metadata_deleted: registration,
+        queue_name: queue,
+    }))
 }
 
 /// Where a seek goes; `None` if the body names nothing. `toEnd: true` beats a timestamp.
@@ -195,13 +339,9 @@ fn destination(body: &[u8]) -> Result<Option<SeekTo>, ApiError> {
     }
 }
 
-/// `seekToEnd` and `targetTimestamp`.
-fn echo(to: SeekTo) -> (bool, Option<String>) {
-    match to {
-        SeekTo::End => (true, None),
-        SeekTo::Offset(_) => (false, None),
-        SeekTo::Timestamp(at) => (false, Some(instant(at))),
-    }
+fn echo(to: SeekTo) -> SeekTarget {
+    let target_timestamp = if let SeekTo::Timestamp(at) = to { Some(Time::millis(at)) } else { None };
+    SeekTarget { seek_to_end: matches!(to, SeekTo::End), target_timestamp }
 }
 
 /// A text; the empty one counts as absent.
@@ -215,20 +355,3 @@ fn text_of<'a>(body: &'a Map<String, Value>, key: &str) -> Result<Option<&'a str
 
 const DELETE_METADATA: Parameter =
     Parameter::new("deleteMetadata", Kind::Boolean, "Also delete the group's stored start position; default true");
-
-fn destination_shape() -> Value {
-    shapes::object(
-        &[],
-        json!({"timestamp": text("Continue with the first message stored at or after this ISO-8601 time"),
-               "offset": shapes::integer("Continue with the message at this offset, on each partition that the seek covers"),
-               "toEnd": boolean("Skip all stored messages"),
-               "dryRun": boolean("Report how many messages would be redelivered or skipped, and change nothing; default false")}),
-    )
-}
-
-fn subscription_body() -> Value {
-    shapes::object(
-        &["subscriptionTimestamp"],
-        json!({"subscriptionTimestamp": text("The new start time, in ISO-8601 format")}),
-    )
-}

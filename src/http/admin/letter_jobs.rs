@@ -1,73 +1,159 @@
 //! Dead letters in bulk: by cause, and jobs on all that match. See `docs/protocol/dead-letters.md`.
 
-use axum::Json;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
-use serde::Deserialize;
-use serde_json::{Value, json};
+use serde_json::Value;
 use uuid::Uuid;
 
 use crate::broker::admin::dead_letters::ReplayError;
 use crate::broker::admin::dead_letters::causes::{Cause, LetterChoice, SAMPLE};
-use crate::broker::admin::letter_jobs::{JobAction, JobId, JobOrder, LetterJob};
-use crate::http::admin::dead_letters::{only_failed_group, only_failed_group_shape, refusal};
+use crate::broker::admin::letter_jobs::{JobAction, JobId, JobOrder, JobState, LetterJob};
+use crate::http::admin::dead_letters::{CANNOT_REPLAY, LETTER_ERROR, only_failed_group, refusal};
 use crate::http::admin::maintenance;
 use crate::http::error::{ApiError, envelope};
 use crate::http::inspect::messages::instant_of;
-use crate::http::json::instant;
 use crate::http::request::body::CommandBody;
 use crate::http::request::caller::Caller;
 use crate::http::request::extract::{Query, check_name, time_of};
+use crate::http::routes::models::{Described, Time, models, reply};
 use crate::http::routes::parameters::{CONSUMER_GROUP, Kind, Parameter, QUEUE};
-use crate::http::routes::shapes::{array, integer, object, text};
-use crate::http::routes::{ABSENT, AWAY, Answer, BAD, OVERLOADED, Route, route};
+use crate::http::routes::schema::{BOOLEAN, TIME, nullable, words};
+use crate::http::routes::{ABSENT, Answer, Route, route};
 use crate::http::state::AppState;
 
 /// Its routes.
 pub const ROUTES: &[Route] = &[
-    route!(get "/api/v1/dlq/causes" ReadOnly Tenant "Count the newest dead letters, grouped by similar error message" => causes).query(&[&[
+    route!(get "/api/v1/dlq/causes" ReadOnly Tenant "Count the newest dead letters, grouped by similar error message" => causes)
+        .query(&[&[
         QUEUE,
         CONSUMER_GROUP,
-        TEXT,
+        ERROR_TEXT,
         SINCE,
-    ]]),
+    ]])
+        .id("listDeadLetterCauses")
+        .returns(DeadLetterCauses::SCHEMA),
     route!(post "/api/v1/dlq/replay" ReadWrite Tenant "Start a background job that replays all matching dead letters" => replay)
         .audited()
-        .body(choice_shape)
-        .answers(&[Answer::new("202", "The job was created").of(job_shape), BAD, OVERLOADED, AWAY]),
+        .id("startReplayJob")
+        .body(DeadLetterFilter::SCHEMA)
+        .answers(&[CREATED, CANNOT_REPLAY])
+        .errors(LETTER_ERROR),
     route!(post "/api/v1/dlq/delete" Admin Tenant "Start a background job that deletes all matching dead letters" => delete)
-        .body(choice_shape)
-        .answers(&[Answer::new("202", "The job was created").of(job_shape), BAD, OVERLOADED, AWAY]),
-    route!(get "/api/v1/dlq/jobs" ReadOnly Tenant "List dead-letter replay and delete jobs, running jobs first" => list),
-    route!(get "/api/v1/dlq/jobs/{job}" ReadOnly Tenant "Get the progress of a dead-letter job" => progress).answers(ANSWERS),
+        .id("startDeleteJob")
+        .body(DeadLetterFilter::SCHEMA)
+        .answers(&[CREATED]),
+    route!(get "/api/v1/dlq/jobs" ReadOnly Tenant "List dead-letter replay and delete jobs, running jobs first" => list)
+        .id("listDeadLetterJobs")
+        .returns(DeadLetterJobs::SCHEMA),
+    route!(get "/api/v1/dlq/jobs/{job}" ReadOnly Tenant "Get the progress of a dead-letter job" => progress)
+        .id("getDeadLetterJob")
+        .returns(DeadLetterJob::SCHEMA)
+        .answers(&[ABSENT]),
     route!(post "/api/v1/dlq/jobs/{job}/cancel" ReadWrite Tenant "Cancel a dead-letter job after its current batch" => cancel)
         .audited()
-        .answers(ANSWERS),
+        .id("cancelDeadLetterJob")
+        .returns(DeadLetterJob::SCHEMA)
+        .answers(&[ABSENT]),
 ];
 
-const ANSWERS: &[Answer] = &[Answer::new("200", "The job and its progress").of(job_shape), BAD, ABSENT, AWAY];
+const CREATED: Answer = Answer::new("202", "The job was created").of(DeadLetterJob::SCHEMA);
 
-const TEXT: Parameter =
+const ERROR_TEXT: Parameter =
     Parameter::new("text", Kind::Text, "Only dead letters whose error message contains this text, ignoring case");
 const SINCE: Parameter = Parameter::new("since", Kind::Instant, "Only dead letters created at or after this time");
 
-#[derive(Deserialize)]
-#[serde(rename_all = "camelCase", deny_unknown_fields)]
-struct Body {
-    queue: Option<String>,
-    consumer_group: Option<String>,
-    since: Option<String>,
-    text: Option<String>,
-    causes: Option<Vec<String>>,
-    to_queue: Option<String>,
-    ids: Option<Vec<Uuid>>,
-    only_failed_group: Option<Value>,
+models! {
+    Deserialize, "camelCase";
+
+    /// The dead letters of a job. At least one filter is required, and unknown fields are rejected.
+    #[serde(deny_unknown_fields)]
+    struct DeadLetterFilter {
+        /// Only dead letters of this queue.
+        #[serde(default)]
+        queue: Option<String>,
+        /// Only dead letters of this consumer group.
+        #[serde(default)]
+        consumer_group: Option<String>,
+        /// Only dead letters created at or after this time.
+        #[serde(default)]
+        since: Option<String> = nullable(&TIME),
+        /// Only dead letters whose error message contains this text, ignoring case.
+        #[serde(default)]
+        text: Option<String>,
+        /// Only dead letters with these causes, by the `key` that `GET /api/v1/dlq/causes` returns.
+        #[serde(default)]
+        causes: Option<Vec<String>>,
+        /// The queue to replay into; by default, each message's original queue.
+        #[serde(default)]
+        to_queue: Option<String>,
+        /// Only the dead letters with these ids.
+        #[serde(default)]
+        ids: Option<Vec<Uuid>>,
+        /// Deliver each replayed message only to the consumer group that failed to process it.
+        #[serde(default)]
+        only_failed_group: Option<Value> = nullable(&BOOLEAN),
+    }
 }
 
-impl Body {
+models! {
+    Serialize, "camelCase";
+
+    /// The causes of the newest dead letters, most frequent first.
+    struct DeadLetterCauses<'a> {
+        causes: Vec<DeadLetterCause<'a>>,
+        /// Maximum number of dead letters that are counted.
+        sample: i64,
+    }
+
+    /// Dead letters with similar error messages.
+    struct DeadLetterCause<'a> {
+        /// Identifies the cause in the filter of a job.
+        key: &'a str,
+        text: &'a str,
+        messages: i64,
+        latest: Time,
+        places: Vec<DeadLetterSource<'a>>,
+    }
+
+    /// The number of dead letters with one cause in one queue and consumer group.
+    struct DeadLetterSource<'a> {
+        queue: &'a str,
+        consumer_group: &'a str,
+        messages: i64,
+    }
+
+    /// Jobs on dead letters, running jobs first.
+    struct DeadLetterJobs<'a> {
+        jobs: Vec<DeadLetterJob<'a>>,
+    }
+
+    /// A job on dead letters, and its progress.
+    struct DeadLetterJob<'a> {
+        id: Uuid,
+        action: JobAction = words(&["replay", "delete"]),
+        state: JobState = words(&["counting", "running", "done", "cancelled"]),
+        /// Number of matching dead letters counted so far.
+        total: i64,
+        /// Number of dead letters replayed or deleted so far.
+        done: i64,
+        /// Number of dead letters that were skipped and kept because they had already been replayed.
+        kept: i64,
+        /// Number of dead letters that could not be replayed and were kept.
+        failed: i64,
+        /// The error of the first replay that failed.
+        error: Option<&'a str>,
+        created_at: Time,
+        /// When the job finished or was cancelled.
+        ended_at: Option<Time>,
+        #[serde(skip_serializing_if = "std::ops::Not::not")]
+        only_failed_group: bool,
+    }
+}
+
+impl DeadLetterFilter {
     fn read(body: &[u8], caller: Caller, action: JobAction) -> Result<JobOrder, ApiError> {
-        let body: Body = serde_json::from_slice(body).map_err(ApiError::bad_body)?;
+        let body: DeadLetterFilter = serde_json::from_slice(body).map_err(ApiError::bad_body)?;
         for (field, name) in
             [("queue", &body.queue), ("consumerGroup", &body.consumer_group), ("toQueue", &body.to_queue)]
         {
@@ -132,19 +218,27 @@ pub async fn causes(State(state): State<AppState>, caller: Caller, query: Query)
         causes: Vec::new(),
     };
     let causes = state.broker()?.dead_letters().causes(&choice).await?;
-    let row = |cause: &Cause| {
-        let places = cause.places.iter().map(|((queue, group), hours)| {
-            json!({"queue": queue, "consumerGroup": group, "messages": hours.values().sum::<i64>()})
-        });
-        json!({"key": cause.key, "text": cause.text, "messages": cause.letters, "latest": instant(cause.latest),
-               "places": places.collect::<Vec<_>>()})
-    };
-    Ok(Json(json!({"causes": causes.iter().map(row).collect::<Vec<_>>(), "sample": SAMPLE})).into_response())
+    Ok(reply(&DeadLetterCauses { causes: causes.iter().map(cause_row).collect(), sample: SAMPLE }))
+}
+
+fn cause_row(cause: &Cause) -> DeadLetterCause<'_> {
+    let places = cause.places.iter().map(|((queue, consumer_group), hours)| DeadLetterSource {
+        queue,
+        consumer_group,
+        messages: hours.values().sum(),
+    });
+    DeadLetterCause {
+        key: &cause.key,
+        text: &cause.text,
+        messages: cause.letters,
+        latest: Time::millis(cause.latest),
+        places: places.collect(),
+    }
 }
 
 /// `POST /api/v1/dlq/replay`.
 pub async fn replay(State(state): State<AppState>, caller: Caller, body: CommandBody) -> Result<Response, ApiError> {
-    let order = Body::read(&body, caller, JobAction::Replay)?;
+    let order = DeadLetterFilter::read(&body, caller, JobAction::Replay)?;
     if state.spool.maintenance() {
         return Ok(maintenance::no_replay());
     }
@@ -160,18 +254,18 @@ pub async fn replay(State(state): State<AppState>, caller: Caller, body: Command
 
 /// `POST /api/v1/dlq/delete`.
 pub async fn delete(State(state): State<AppState>, caller: Caller, body: CommandBody) -> Result<Response, ApiError> {
-    file_job(&state, &Body::read(&body, caller, JobAction::Delete)?).await
+    file_job(&state, &DeadLetterFilter::read(&body, caller, JobAction::Delete)?).await
 }
 
 async fn file_job(state: &AppState, order: &JobOrder) -> Result<Response, ApiError> {
     let job = state.broker()?.letter_jobs().begin(order).await?;
-    Ok((StatusCode::ACCEPTED, Json(job_row(&job))).into_response())
+    Ok((StatusCode::ACCEPTED, reply(&job_row(&job))).into_response())
 }
 
 /// `GET /api/v1/dlq/jobs`.
 pub async fn list(State(state): State<AppState>, caller: Caller) -> Result<Response, ApiError> {
     let jobs = state.broker()?.letter_jobs().list(caller.tenant).await?;
-    Ok(Json(json!({"jobs": jobs.iter().map(job_row).collect::<Vec<_>>()})).into_response())
+    Ok(reply(&DeadLetterJobs { jobs: jobs.iter().map(job_row).collect() }))
 }
 
 /// `GET /api/v1/dlq/jobs/:job`.
@@ -198,44 +292,21 @@ pub fn job_id(text: &str) -> Result<JobId, ApiError> {
 }
 
 fn answer(job: Option<LetterJob>) -> Response {
-    job.map_or_else(|| envelope(StatusCode::NOT_FOUND, "Job not found"), |job| Json(job_row(&job)).into_response())
+    job.map_or_else(|| envelope(StatusCode::NOT_FOUND, "Job not found"), |job| reply(&job_row(&job)))
 }
 
-fn job_row(job: &LetterJob) -> Value {
-    let mut row = json!({"id": job.id, "action": job.order.action, "state": job.state, "total": job.total, "done": job.done, "kept": job.kept,
-           "failed": job.failed, "error": job.error, "createdAt": instant(job.created_at), "endedAt": job.ended_at.map(instant)});
-    if job.order.only_failed_group {
-        row["onlyFailedGroup"] = true.into();
+fn job_row(job: &LetterJob) -> DeadLetterJob<'_> {
+    DeadLetterJob {
+        id: job.id.0,
+        action: job.order.action,
+        state: job.state,
+        total: job.total,
+        done: job.done,
+        kept: job.kept,
+        failed: job.failed,
+        error: job.error.as_deref(),
+        created_at: Time::millis(job.created_at),
+        ended_at: job.ended_at.map(Time::millis),
+        only_failed_group: job.order.only_failed_group,
     }
-    row
-}
-
-fn choice_shape() -> Value {
-    object(
-        &[],
-        json!({"queue": text("Only dead letters of this queue"),
-               "consumerGroup": text("Only dead letters of this consumer group"),
-               "text": text("Only dead letters whose error message contains this text, ignoring case"),
-               "causes": array(text("The key of a cause, as returned by `GET /api/v1/dlq/causes`")),
-               "since": text("Only dead letters created at or after this time (ISO-8601)"),
-               "toQueue": text("The queue to replay into; by default, each message's original queue"),
-               "onlyFailedGroup": only_failed_group_shape(),
-               "ids": array(text("The id of a dead letter"))}),
-    )
-}
-
-fn job_shape() -> Value {
-    object(
-        &["id", "action", "state", "total", "done"],
-        json!({"done": integer("Number of dead letters replayed or deleted so far"),
-               "kept": integer("Number of dead letters that were skipped and kept because they had already been replayed"),
-               "failed": integer("Number of dead letters that could not be replayed and were kept"),
-               "error": text("The error of the first replay that failed"),
-               "id": text("The id of the job"), "action": text("`replay` or `delete`"),
-               "total": integer("Number of matching dead letters counted so far"),
-               "onlyFailedGroup": only_failed_group_shape(),
-               "state": text("`counting`, `running`, `done` or `cancelled`"),
-               "createdAt": text("When the job was created (ISO-8601)"),
-               "endedAt": text("When the job finished or was cancelled (ISO-8601)")}),
-    )
 }

@@ -2,9 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use axum::Json;
 use axum::extract::{Path, State};
-use serde_json::{Map, Value, json};
+use axum::response::Response;
+use serde_json::{Map, Value};
+use uuid::Uuid;
 
 use crate::broker::limits::Allowance;
 use crate::http::authentication::tenants;
@@ -12,32 +13,92 @@ use crate::http::error::ApiError;
 use crate::http::json::with_whole_numbers;
 use crate::http::request::body::CommandBody;
 use crate::http::request::caller::Caller;
-use crate::http::routes::shapes::{integer, object};
+use crate::http::routes::models::{Described, models, reply};
+use crate::http::routes::schema::{COUNT, Schema, component, nullable, optional_fields_of, required};
 use crate::http::routes::{Route, route};
 use crate::http::state::AppState;
 
 /// Its routes.
 pub const ROUTES: &[Route] = &[
-    route!(get "/api/v1/limits" ReadOnly Tenant "Get the tenant's limits and current usage" => own),
-    route!(get "/api/v1/system/limits" Admin Cell "List the limits of all tenants" => all),
-    route!(put "/api/v1/system/limits/{tenant}" Admin Cell "Set the limits of a tenant" => set).body(allowance),
+    route!(get "/api/v1/limits" ReadOnly Tenant "Get the tenant's limits and current usage" => own)
+        .id("getLimits")
+        .returns(OwnLimits::SCHEMA),
+    route!(get "/api/v1/system/limits" Admin Cell "List the limits of all tenants" => all)
+        .id("listTenantLimits")
+        .returns(AllLimits::SCHEMA),
+    route!(put "/api/v1/system/limits/{tenant}" Admin Cell "Set the limits of a tenant" => set)
+        .id("setTenantLimits")
+        .body(REQUEST)
+        .returns(TenantLimits::SCHEMA),
 ];
 
+const LIMITS: Schema = component(
+    "Limits",
+    "The limits of a tenant. A null value is not set.",
+    &[
+        required("requestsPerSecond", nullable(&COUNT), "Maximum requests per second, per broker"),
+        required(
+            "messagesPerSecond",
+            nullable(&COUNT),
+            "Maximum messages pushed or scheduled as timers per second, per broker",
+        ),
+        required("storedBytes", nullable(&COUNT), "Maximum total size of the tenant's stored messages, in bytes"),
+        required("queues", nullable(&COUNT), "Maximum number of queues"),
+        required("parkedPops", nullable(&COUNT), "Maximum number of concurrent long-polling pops, per broker"),
+    ],
+);
+
+const REQUEST: Schema = component(
+    "LimitsRequest",
+    "The limits to set. An omitted limit uses the broker's configured default.",
+    &[optional_fields_of(LIMITS)],
+);
+
+models! {
+    Serialize, "camelCase";
+
+    /// The limits and usage of the caller's tenant.
+    struct OwnLimits {
+        limits: Allowance = LIMITS,
+        /// Null if the tenant has no limits.
+        used: Option<LimitUsage>,
+    }
+
+    /// How much of its limits a tenant uses.
+    struct LimitUsage {
+        stored_bytes: Option<i64>,
+        queues: i64,
+        parked_pops: i64,
+    }
+
+    /// The default limits, and those of each tenant that has its own.
+    struct AllLimits {
+        default: Allowance = LIMITS,
+        tenants: BTreeMap<Uuid, Allowance> = Schema::Map(&LIMITS),
+    }
+
+    /// The limits that were set.
+    struct TenantLimits {
+        tenant: Uuid,
+        limits: Allowance = LIMITS,
+    }
+}
+
 /// `GET /api/v1/limits`.
-pub async fn own(State(state): State<AppState>, caller: Caller) -> Result<Json<Value>, ApiError> {
+pub async fn own(State(state): State<AppState>, caller: Caller) -> Result<Response, ApiError> {
     let Some(limited) = state.broker()?.limits().of(caller.tenant) else {
-        return Ok(Json(json!({"limits": Allowance::default(), "used": null})));
+        return Ok(reply(&OwnLimits { limits: Allowance::default(), used: None }));
     };
     let (queues, parked, bytes) = limited.usage().await?;
-    let used = json!({"storedBytes": bytes, "queues": queues, "parkedPops": parked});
-    Ok(Json(json!({"limits": limited.allowance, "used": used})))
+    let used = Some(LimitUsage { stored_bytes: bytes, queues, parked_pops: parked });
+    Ok(reply(&OwnLimits { limits: limited.allowance, used }))
 }
 
 /// `GET /api/v1/system/limits`.
-pub async fn all(State(state): State<AppState>) -> Result<Json<Value>, ApiError> {
+pub async fn all(State(state): State<AppState>) -> Result<Response, ApiError> {
     let (usual, own) = state.broker()?.limits().all().await?;
-    let tenants: BTreeMap<_, _> = own.iter().map(|(tenant, allowance)| (tenant.0, allowance)).collect();
-    Ok(Json(json!({"default": usual, "tenants": tenants})))
+    let tenants = own.iter().map(|(tenant, allowance)| (tenant.0, *allowance)).collect();
+    Ok(reply(&AllLimits { default: usual, tenants }))
 }
 
 /// `PUT /api/v1/system/limits/:tenant`.
@@ -45,20 +106,10 @@ pub async fn set(
     State(state): State<AppState>,
     Path(tenant): Path<String>,
     body: CommandBody,
-) -> Result<Json<Value>, ApiError> {
+) -> Result<Response, ApiError> {
     let tenant = tenants::parse(&tenant).ok_or_else(|| ApiError::BadRequest("tenant must be a UUID".into()))?;
     let fields: Map<String, Value> = serde_json::from_slice(&with_whole_numbers(&body)).map_err(ApiError::bad_body)?;
     let allowance: Allowance = serde_json::from_value(fields.into()).map_err(ApiError::bad_body)?;
     state.broker()?.limits().set(tenant, allowance).await?;
-    Ok(Json(json!({"tenant": tenant.0, "limits": allowance})))
-}
-
-fn allowance() -> Value {
-    object(
-        &[],
-        json!({"requestsPerSecond": integer("Maximum requests per second, per broker. Any omitted limit uses the broker's configured default"),
-               "messagesPerSecond": integer("Maximum messages pushed or scheduled as timers per second, per broker"),
-               "storedBytes": integer("Maximum total size of the tenant's stored messages, in bytes"), "queues": integer("Maximum number of queues"),
-               "parkedPops": integer("Maximum number of concurrent long-polling pops, per broker")}),
-    )
+    Ok(reply(&TenantLimits { tenant: tenant.0, limits: allowance }))
 }

@@ -8,19 +8,99 @@ use serde_json::{Value, json};
 use crate::broker::admin::maintenance::Mode;
 use crate::http::error::ApiError;
 use crate::http::request::body::CommandBody;
-use crate::http::routes::shapes::{boolean, object};
+use crate::http::routes::models::{Described, models, reply};
+use crate::http::routes::schema::{BOOLEAN, Schema, component, required};
 use crate::http::routes::{Route, route};
 use crate::http::state::AppState;
 
 /// Its routes.
 pub const ROUTES: &[Route] = &[
-    route!(get "/api/v1/status/buffers" ReadOnly Cell "Show the state of this broker's disk spool" => buffers),
-    route!(get "/api/v1/system/maintenance" Admin Cell "Show whether push maintenance is on" => state),
-    route!(post "/api/v1/system/maintenance" Admin Cell "Turn push maintenance on or off" => switch).body(switch_body),
-    route!(get "/api/v1/system/maintenance/pop" Admin Cell "Show whether pop maintenance is on" => pop_state),
+    route!(get "/api/v1/status/buffers" ReadOnly Cell "Show the state of this broker's disk spool" => buffers)
+        .id("getSpool")
+        .returns(SpoolState::SCHEMA),
+    route!(get "/api/v1/system/maintenance" Admin Cell "Show whether push maintenance is on" => state)
+        .id("getMaintenance")
+        .returns(MaintenanceState::SCHEMA),
+    route!(post "/api/v1/system/maintenance" Admin Cell "Turn push maintenance on or off" => switch)
+        .id("setPushMaintenance")
+        .body(SWITCH)
+        .returns(PushMaintenanceState::SCHEMA),
+    route!(get "/api/v1/system/maintenance/pop" Admin Cell "Show whether pop maintenance is on" => pop_state)
+        .id("getPopMaintenance")
+        .returns(PopMaintenanceState::SCHEMA),
     route!(post "/api/v1/system/maintenance/pop" Admin Cell "Turn pop maintenance on or off" => switch_pop)
-        .body(switch_body),
+        .id("setPopMaintenance")
+        .body(SWITCH)
+        .returns(PopMaintenanceState::SCHEMA),
 ];
+
+const SWITCH: Schema =
+    component("MaintenanceRequest", "The new state of a maintenance mode.", &[required("enabled", BOOLEAN, "")]);
+
+models! {
+    Serialize, "camelCase";
+
+    /// The state of this broker's disk spool.
+    struct SpoolState {
+        /// Number of messages that wait to be stored in PostgreSQL.
+        pending: u64,
+        failed: u64,
+        db_healthy: bool,
+        /// Always 0.
+        worker: u32,
+    }
+
+    /// Both maintenance modes, and the state of this broker's disk spool.
+    struct MaintenanceState {
+        /// Whether push maintenance is on.
+        maintenance_mode: bool,
+        pop_maintenance_mode: bool,
+        buffered_messages: u64,
+        buffer_healthy: bool,
+        buffer_stats: SpoolStatistics,
+    }
+
+    /// The contents of the disk spool.
+    struct SpoolStatistics {
+        pending_count: u64,
+        failed_count: u64,
+        db_healthy: bool,
+        held: HeldPartitions,
+        failed_files: FailedSpoolFiles,
+    }
+
+    /// Partitions whose buffered messages cannot be stored at present.
+    struct HeldPartitions {
+        partitions: u64,
+        reason: Option<String>,
+    }
+
+    /// Spool files that were set aside.
+    struct FailedSpoolFiles {
+        count: u64,
+        total_bytes: u64,
+        #[serde(rename = "totalMB")]
+        total_mb: f64,
+        /// Same as `count`.
+        failover_count: u64,
+        /// Always 0.
+        qos0_count: u32,
+    }
+
+    /// The new state of push maintenance.
+    struct PushMaintenanceState {
+        maintenance_mode: bool,
+        buffered_messages: u64,
+        buffer_healthy: bool,
+        message: &'static str,
+    }
+
+    /// The state of pop maintenance.
+    struct PopMaintenanceState {
+        pop_maintenance_mode: bool,
+        message: &'static str,
+    }
+}
 
 /// `GET /api/v1/system/maintenance`: never an error; without a database the flags of this process.
 pub async fn state(State(state): State<AppState>) -> Response {
@@ -32,26 +112,25 @@ pub async fn state(State(state): State<AppState>) -> Response {
         (push, pop) = (broker.maintenance().is_on(Mode::Push), broker.maintenance().is_on(Mode::Pop));
     }
     let figures = state.spool.figures();
-    Json(json!({
-        "maintenanceMode": push,
-        "popMaintenanceMode": pop,
-        "bufferedMessages": figures.pending,
-        "bufferHealthy": figures.db_healthy,
-        "bufferStats": {
-            "pendingCount": figures.pending,
-            "failedCount": figures.failed,
-            "dbHealthy": figures.db_healthy,
-            "held": { "partitions": figures.partitions_held, "reason": state.spool.held_because() },
-            "failedFiles": {
-                "count": figures.failed_files,
-                "totalBytes": figures.failed_bytes,
-                "totalMB": (figures.failed_bytes as f64 / 1_048_576.0 * 100.0).round() / 100.0,
-                "failoverCount": figures.failed_files,
-                "qos0Count": 0,
+    reply(&MaintenanceState {
+        maintenance_mode: push,
+        pop_maintenance_mode: pop,
+        buffered_messages: figures.pending,
+        buffer_healthy: figures.db_healthy,
+        buffer_stats: SpoolStatistics {
+            pending_count: figures.pending,
+            failed_count: figures.failed,
+            db_healthy: figures.db_healthy,
+            held: HeldPartitions { partitions: figures.partitions_held, reason: state.spool.held_because() },
+            failed_files: FailedSpoolFiles {
+                count: figures.failed_files,
+                total_bytes: figures.failed_bytes,
+                total_mb: (figures.failed_bytes as f64 / 1_048_576.0 * 100.0).round() / 100.0,
+                failover_count: figures.failed_files,
+                qos0_count: 0,
             },
         },
-    }))
-    .into_response()
+    })
 }
 
 /// `POST /api/v1/system/maintenance`.
@@ -64,13 +143,12 @@ pub async fn switch(State(state): State<AppState>, body: CommandBody) -> Result<
     } else {
         "Maintenance mode DISABLED. Background processor will drain buffer to DB."
     };
-    Ok(Json(json!({
-        "maintenanceMode": on,
-        "bufferedMessages": figures.pending,
-        "bufferHealthy": figures.db_healthy,
-        "message": message,
+    Ok(reply(&PushMaintenanceState {
+        maintenance_mode: on,
+        buffered_messages: figures.pending,
+        buffer_healthy: figures.db_healthy,
+        message,
     }))
-    .into_response())
 }
 
 /// `GET /api/v1/system/maintenance/pop`.
@@ -81,7 +159,7 @@ pub async fn pop_state(State(state): State<AppState>) -> Response {
     } else {
         "Pop maintenance mode is OFF. Normal operation."
     };
-    Json(json!({ "popMaintenanceMode": on, "message": message })).into_response()
+    reply(&PopMaintenanceState { pop_maintenance_mode: on, message })
 }
 
 /// `POST /api/v1/system/maintenance/pop`.
@@ -93,7 +171,7 @@ pub async fn switch_pop(State(state): State<AppState>, body: CommandBody) -> Res
     } else {
         "Pop maintenance mode DISABLED. Normal operation resumed."
     };
-    Ok(Json(json!({ "popMaintenanceMode": on, "message": message })).into_response())
+    Ok(reply(&PopMaintenanceState { pop_maintenance_mode: on, message }))
 }
 
 /// `GET /api/v1/status/buffers`.
@@ -103,13 +181,12 @@ pub async fn buffers(State(state): State<AppState>) -> Response {
         Some(broker) => broker.ping().await.is_ok(),
         None => false,
     };
-    Json(json!({
-        "pending": figures.pending,
-        "failed": figures.failed,
-        "dbHealthy": figures.db_healthy && reached,
-        "worker": 0,
-    }))
-    .into_response()
+    reply(&SpoolState {
+        pending: figures.pending,
+        failed: figures.failed,
+        db_healthy: figures.db_healthy && reached,
+        worker: 0,
+    })
 }
 
 /// The answer of a replay under push maintenance: a move cannot be spooled.
@@ -126,8 +203,4 @@ fn enabled(body: &[u8]) -> Result<bool, ApiError> {
         .get("enabled")
         .and_then(Value::as_bool)
         .ok_or_else(wrong)
-}
-
-fn switch_body() -> Value {
-    object(&["enabled"], json!({"enabled": boolean("Whether maintenance mode is on")}))
 }

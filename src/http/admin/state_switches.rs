@@ -1,36 +1,100 @@
 //! Switches that pause keys and timers, and the quotas of tenants, for all brokers of a database.
 
-use axum::Json;
 use axum::extract::{Path, State};
-use axum::response::{IntoResponse, Response};
-use serde_json::{Value, json};
+use axum::response::Response;
+use serde_json::Value;
+use uuid::Uuid;
 
 use crate::broker::admin::maintenance::Mode;
-use crate::broker::kv::quotas::Quota;
-use crate::http::error::ApiError;
+use crate::broker::kv::quotas::{Quota, Usage};
 use crate::http::json::with_whole_numbers;
+use crate::http::error::ApiError;
+use crate::http::inspect::resources::USAGE;
 use crate::http::request::body::CommandBody;
-use crate::http::routes::shapes::{boolean, integer, object};
+use crate::http::routes::models::{Described, models, reply};
+use crate::http::routes::schema::{
+    BOOLEAN, COUNT, Schema, component, nullable, optional, optional_fields_of, required,
+};
 use crate::http::routes::{Route, route};
 use crate::http::state::AppState;
 use crate::ids::TenantId;
 
 /// Its routes.
 pub const ROUTES: &[Route] = &[
-    route!(get "/api/v1/system/kv-timers" Admin Cell "Show whether the key-value store and timers are paused" => state),
-    route!(post "/api/v1/system/kv-timers" Admin Cell "Pause or resume the key-value store and timers" => switch).body(switches),
-    route!(get "/api/v1/system/kv-timers/quotas/{tenant}" Admin Cell "Get a tenant's quota and usage of keys and timers" => quota),
+    route!(get "/api/v1/system/kv-timers" Admin Cell "Show whether the key-value store and timers are paused" => state)
+        .id("getKvTimerSwitches")
+        .returns(KvTimerState::SCHEMA),
+    route!(post "/api/v1/system/kv-timers" Admin Cell "Pause or resume the key-value store and timers" => switch)
+        .id("setKvTimerSwitches")
+        .body(SWITCH_REQUEST)
+        .returns(KvTimerState::SCHEMA),
+    route!(get "/api/v1/system/kv-timers/quotas/{tenant}" Admin Cell "Get a tenant's quota and usage of keys and timers" => quota)
+        .id("getQuota")
+        .returns(TenantQuota::SCHEMA),
     route!(put "/api/v1/system/kv-timers/quotas/{tenant}" Admin Cell "Set a tenant's quota for keys and timers" => grant)
-        .body(quota_shape),
-    route!(delete "/api/v1/system/kv-timers/quotas/{tenant}" Admin Cell "Remove a tenant's quota for keys and timers" => revoke),
+        .id("setQuota")
+        .body(QUOTA_REQUEST)
+        .returns(TenantQuota::SCHEMA),
+    route!(delete "/api/v1/system/kv-timers/quotas/{tenant}" Admin Cell "Remove a tenant's quota for keys and timers" => revoke)
+        .id("deleteQuota")
+        .returns(TenantQuota::SCHEMA),
 ];
 
-/// Members of a request and of an answer, and the mode that is on when they are false.
-const SWITCHES: [(&str, &str, Mode); 3] = [
-    ("kv", "kvEnabled", Mode::Keys),
-    ("timersSchedule", "timersScheduleEnabled", Mode::TimersSet),
-    ("timersFire", "timersFireEnabled", Mode::TimersFire),
-];
+const SWITCH_REQUEST: Schema = component(
+    "KvTimerSwitches",
+    "The switches to set. At least one is required.",
+    &[
+        optional("kv", BOOLEAN, "Whether keys and locks can be read and written"),
+        optional("timersSchedule", BOOLEAN, "Whether timers can be scheduled"),
+        optional("timersFire", BOOLEAN, "Whether due timers fire"),
+    ],
+);
+
+const QUOTA: Schema = component(
+    "Quota",
+    "The quota of a tenant. A null or absent value means no limit.",
+    &[
+        required("maxRows", nullable(&COUNT), "Maximum number of keys"),
+        required("maxBytes", nullable(&COUNT), "Maximum total size of the keys' values in bytes"),
+        required("maxTimers", nullable(&COUNT), "Maximum number of pending timers"),
+        required("maxHorizonSeconds", nullable(&COUNT), "How many seconds ahead a timer may be scheduled"),
+        optional("maxQueries", COUNT, "Maximum number of stream queries"),
+    ],
+);
+
+const QUOTA_REQUEST: Schema =
+    component("QuotaRequest", "The quota to set. An omitted value means no limit.", &[optional_fields_of(QUOTA)]);
+
+models! {
+    Serialize, "camelCase";
+
+    /// Whether keys and timers are enabled.
+    struct KvTimerState {
+        /// Number of tenants whose quota this broker has cached.
+        quota_tenants: usize,
+        /// Age of the oldest cached count of their usage.
+        quota_age_ms: u64,
+        /// Number of tenants that are close to their quota.
+        quota_hot: usize,
+        kv_enabled: bool,
+        timers_schedule_enabled: bool,
+        timers_fire_enabled: bool,
+        /// After a change, whether it was stored for the other brokers.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        mirrored: Option<bool>,
+    }
+
+    /// The quota and usage of a tenant.
+    struct TenantQuota {
+        tenant: Uuid,
+        quota: Option<Quota> = nullable(&QUOTA),
+        usage: Usage = USAGE,
+    }
+}
+
+/// The fields of a request, each with the mode that is on when it is false.
+const SWITCHES: [(&str, Mode); 3] =
+    [("kv", Mode::Keys), ("timersSchedule", Mode::TimersSet), ("timersFire", Mode::TimersFire)];
 
 /// `GET /api/v1/system/kv-timers`: never an error; without a database the switches of this process.
 pub async fn state(State(state): State<AppState>) -> Response {
@@ -39,14 +103,14 @@ pub async fn state(State(state): State<AppState>) -> Response {
     {
         tracing::debug!(%error, "failed to read the pause settings of keys and timers");
     }
-    Json(told(&state)).into_response()
+    reply(&switches(&state, None))
 }
 
 /// `POST /api/v1/system/kv-timers`.
 pub async fn switch(State(state): State<AppState>, body: CommandBody) -> Result<Response, ApiError> {
     let body: Value = serde_json::from_slice(&body).map_err(ApiError::bad_body)?;
     let mut modes = Vec::new();
-    for (name, _, mode) in SWITCHES {
+    for (name, mode) in SWITCHES {
         match body.get(name) {
             None => {}
             Some(Value::Bool(enabled)) => modes.push((mode, !enabled)),
@@ -57,16 +121,14 @@ pub async fn switch(State(state): State<AppState>, body: CommandBody) -> Result<
         return Err(ApiError::BadRequest("one of kv, timersSchedule, timersFire (boolean) is required".into()));
     }
     let mirrored = state.broker()?.maintenance().switch_all(&modes).await;
-    let mut answer = told(&state);
-    answer["mirrored"] = json!(mirrored);
-    Ok(Json(answer).into_response())
+    Ok(reply(&switches(&state, Some(mirrored))))
 }
 
 /// `GET /api/v1/system/kv-timers/quotas/:tenant`.
 pub async fn quota(State(state): State<AppState>, Path(tenant): Path<String>) -> Result<Response, ApiError> {
     let (tenant, quotas) = (tenant_of(&tenant)?, state.broker()?.kv_quotas());
     let (quota, usage) = (quotas.quota(tenant).await?, quotas.usage(tenant).await);
-    Ok(Json(json!({"tenant": tenant.0, "quota": quota, "usage": usage})).into_response())
+    Ok(reply(&TenantQuota { tenant: tenant.0, quota, usage }))
 }
 
 /// `PUT /api/v1/system/kv-timers/quotas/:tenant`.
@@ -98,29 +160,15 @@ fn tenant_of(text: &str) -> Result<TenantId, ApiError> {
     }
 }
 
-fn quota_shape() -> Value {
-    object(
-        &[],
-        json!({"maxRows": integer("Maximum number of keys; omit for no limit"), "maxBytes": integer("Maximum total size of the keys' values in bytes; omit for no limit"),
-               "maxTimers": integer("Maximum number of pending timers; omit for no limit"), "maxHorizonSeconds": integer("How many seconds ahead a timer may be scheduled; omit for no tenant limit"),
-               "maxQueries": integer("Maximum number of stream queries; omit for no limit")}),
-    )
-}
-
-fn told(state: &AppState) -> Value {
+fn switches(state: &AppState, mirrored: Option<bool>) -> KvTimerState {
     let quotas = state.broker.get().map(|broker| broker.kv_quotas().summary()).unwrap_or_default();
-    let mut told =
-        json!({"quotaTenants": quotas.tenants, "quotaAgeMs": quotas.age.as_millis() as u64, "quotaHot": quotas.hot});
-    for (_, name, mode) in SWITCHES {
-        told[name] = json!(!state.is_on(mode));
+    KvTimerState {
+        quota_tenants: quotas.tenants,
+        quota_age_ms: quotas.age.as_millis() as u64,
+        quota_hot: quotas.hot,
+        kv_enabled: !state.is_on(Mode::Keys),
+        timers_schedule_enabled: !state.is_on(Mode::TimersSet),
+        timers_fire_enabled: !state.is_on(Mode::TimersFire),
+        mirrored,
     }
-    told
-}
-
-fn switches() -> Value {
-    object(
-        &[],
-        json!({"kv": boolean("Whether keys and locks can be read and written"), "timersSchedule": boolean("Whether timers can be scheduled"),
-               "timersFire": boolean("Whether due timers fire")}),
-    )
 }

@@ -6,7 +6,8 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use chrono::{DateTime, Utc};
 use serde::Deserialize;
-use serde_json::{Value, json};
+use serde_json::json;
+use uuid::Uuid;
 
 use crate::broker::inspect::{After, ChangedPartition, Inspection};
 use crate::http::error::ApiError;
@@ -15,6 +16,10 @@ use crate::http::request::answer::json_bytes;
 use crate::http::request::body::CommandBody;
 use crate::http::request::caller::Caller;
 use crate::http::request::extract::{check_name, time_of};
+use crate::http::routes::models::{Described, Time, encode, models};
+use crate::http::routes::schema::{
+    BOOLEAN, INTEGER, Schema, TEXT, TIME, array, component, one_of, optional, required, words,
+};
 use crate::http::routes::{Route, route};
 use crate::http::state::AppState;
 use crate::input::time::is_storable;
@@ -22,8 +27,81 @@ use crate::input::time::is_storable;
 /// Its routes.
 pub const ROUTES: &[Route] = &[
     route!(post "/api/v1/partitions/changed" ReadOnly Tenant "List partitions written since a given time" => changed)
-        .routine(),
+        .routine()
+        .id("listChangedPartitions")
+        .body(REQUEST)
+        .returns(RESPONSE),
 ];
+
+const ENTRY: Schema = component(
+    "ChangedPartitionsQuery",
+    "A queue whose partitions to list.",
+    &[
+        required("queue", TEXT, ""),
+        optional(
+            "since",
+            TIME,
+            "List the partitions written since this time, in the order of their last write. By default, list all partitions by name",
+        ),
+        optional("after", TEXT, "Pass `next` from the previous response"),
+        optional("limit", INTEGER, "Maximum number of partitions; default and maximum 1000"),
+    ],
+);
+
+const REQUEST: Schema = component(
+    "ChangedPartitionsRequest",
+    "Up to 1024 queues whose partitions to list.",
+    &[optional("entries", array(&ENTRY), "")],
+);
+
+const RESPONSE: Schema = component(
+    "ChangedPartitionsResponse",
+    "One entry per entry of the request.",
+    &[
+        required("safeTime", TIME, "Pass this as `since` in the next round, so that no write is missed"),
+        required(
+            "safeTimeDegraded",
+            BOOLEAN,
+            "Whether the broker could not see PostgreSQL's open transactions and had to estimate `safeTime`",
+        ),
+        required(
+            "entries",
+            array(&one_of(
+                "ChangedPartitionsEntry",
+                "The partitions of a queue, or an error.",
+                &[PartitionChanges::SCHEMA, PartitionChangesError::SCHEMA],
+            )),
+            "",
+        ),
+    ],
+);
+
+models! {
+    Serialize, "camelCase";
+
+    /// One page of the partitions of a queue.
+    struct PartitionChanges<'a> {
+        queue: &'a str,
+        partitions: Vec<PartitionChange<'a>>,
+        /// Pass this as `after` to get the next page.
+        next: Option<String>,
+    }
+
+    /// A partition, its range of offsets and its last write.
+    struct PartitionChange<'a> {
+        name: &'a str,
+        id: Uuid,
+        last_offset: i64,
+        log_start: i64,
+        last_write_at: Time,
+    }
+
+    /// A queue whose partitions cannot be listed.
+    struct PartitionChangesError<'a> {
+        queue: &'a str,
+        error: &'a str = words(&["BAD_CURSOR", "UNKNOWN_TOPIC_OR_PARTITION"]),
+    }
+}
 
 const ENTRIES_MAX: usize = 1024;
 const LIMIT_MAX: i64 = 1000;
@@ -87,8 +165,7 @@ pub async fn changed(
         if out.len() > bytes_max {
             entry.limit = Some(1);
         }
-        let answer = answer(inspection, caller, entry, since).await?;
-        json::value(&mut out, &answer);
+        out.extend(answer(inspection, caller, entry, since).await?);
     }
     out.extend_from_slice(b"]}");
     Ok(json_bytes(out))
@@ -99,8 +176,8 @@ async fn answer(
     caller: Caller,
     entry: Entry,
     since: Option<DateTime<Utc>>,
-) -> Result<Value, ApiError> {
-    let failed = |error: &str| json!({"queue": entry.queue, "error": error});
+) -> Result<Vec<u8>, ApiError> {
+    let failed = |error: &str| encode(&PartitionChangesError { queue: &entry.queue, error });
     let limit = entry.limit.unwrap_or(LIMIT_MAX).clamp(1, LIMIT_MAX);
     let after = match entry.after.as_deref().filter(|text| !text.is_empty()) {
         Some(text) => match read_cursor(text).filter(|after| matches!(after, After::Write(..)) == since.is_some()) {
@@ -114,12 +191,14 @@ async fn answer(
     };
     let is_full = page.len() as i64 == limit;
     let next = page.last().filter(|_| is_full).map(|last| write_cursor(last, since.is_some()));
-    let row = |p: &ChangedPartition| {
-        json!({"name": p.name, "id": inspection.ids().partition(p.id), "lastOffset": p.last_offset, "logStart": p.log_start,
-               "lastWriteAt": timestamp(p.last_write_at)})
-    };
-    let partitions: Vec<Value> = page.iter().map(row).collect();
-    Ok(json!({"queue": entry.queue, "partitions": partitions, "next": next}))
+    let partitions = page.iter().map(|p| PartitionChange {
+        name: &p.name,
+        id: inspection.ids().partition(p.id),
+        last_offset: p.last_offset,
+        log_start: p.log_start,
+        last_write_at: Time::micros(p.last_write_at),
+    });
+    Ok(encode(&PartitionChanges { queue: &entry.queue, partitions: partitions.collect(), next }))
 }
 
 /// The ordering, where it stopped, the name it stopped at.

@@ -3,23 +3,25 @@
 use std::borrow::Cow;
 use std::time::Duration;
 
-use axum::Json;
 use axum::extract::State;
-use axum::response::{IntoResponse, Response};
+use axum::response::Response;
 use chrono::{DateTime, Datelike, Utc};
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
+use serde_json::Value;
 use serde_json::value::RawValue;
-use serde_json::{Value, json};
 
 use super::messages::{answer, raw_json};
 use crate::broker::inspect::fetch::{Fetch, FetchEntry};
 use crate::broker::inspect::log::Record;
+use crate::http::json::with_whole_numbers;
 use crate::http::error::ApiError;
-use crate::http::json::{timestamp, with_whole_numbers};
 use crate::http::request::body::CommandBody;
 use crate::http::request::caller::{Caller, Credential};
 use crate::http::request::extract::{check_name, time_of};
-use crate::http::routes::shapes::{array, integer, object, text};
+use crate::http::routes::models::{Described, Time, models, reply};
+use crate::http::routes::schema::{
+    COUNT, HEADERS, INTEGER, Schema, TEXT, TIME, array, component, either, fields_of, optional, required, words,
+};
 use crate::http::routes::{Route, route};
 use crate::http::state::AppState;
 use crate::ids::{DEFAULT_PARTITION, Offset};
@@ -28,11 +30,58 @@ use crate::ids::{DEFAULT_PARTITION, Offset};
 pub const ROUTES: &[Route] = &[
     route!(post "/api/v1/fetch" ReadOnly Tenant "Read partitions from an offset on, without a lease" => fetch)
         .routine()
-        .body(fetch_shape),
+        .id("fetch")
+        .body(FETCH_REQUEST)
+        .returns(FetchResponse::SCHEMA),
     route!(post "/api/v1/fetch/offsets" ReadOnly Tenant "Find each partition's first offset at or after a given time" => offsets)
         .routine()
-        .body(offsets_shape),
+        .id("findOffsets")
+        .body(OFFSETS_REQUEST)
+        .returns(OffsetsResponse::SCHEMA),
 ];
+
+const PARTITION: Schema = component(
+    "FetchPartition",
+    "The name of a partition.",
+    &[required("queue", TEXT, "Queue name"), optional("partition", TEXT, "Partition name; default `Default`")],
+);
+
+const FETCH_ENTRY: Schema = component(
+    "FetchQuery",
+    "A partition to read.",
+    &[
+        fields_of(PARTITION),
+        optional("offset", COUNT, "Offset of the first message to return; default 0"),
+        optional("maxBytes", INTEGER, "Maximum payload bytes for this entry; default 1 MiB, at most 8 MiB"),
+    ],
+);
+
+const FETCH_REQUEST: Schema = component(
+    "FetchRequest",
+    "Up to 1024 partitions to read.",
+    &[
+        required("entries", array(&FETCH_ENTRY), ""),
+        optional("maxWaitMs", INTEGER, "Maximum time to wait for messages, in milliseconds; default 0, at most 30000"),
+        optional("minBytes", INTEGER, "Stop waiting once this many payload bytes are available; default 1"),
+        optional("maxBytes", INTEGER, "Maximum payload bytes for all entries together"),
+    ],
+);
+
+const OFFSETS_ENTRY: Schema = component(
+    "OffsetQuery",
+    "A partition and a time.",
+    &[
+        fields_of(PARTITION),
+        required(
+            "timestamp",
+            either(&[TIME, INTEGER]),
+            "A timestamp, or a number of milliseconds since the Unix epoch",
+        ),
+    ],
+);
+
+const OFFSETS_REQUEST: Schema =
+    component("OffsetsRequest", "Up to 1024 offsets to find.", &[required("entries", array(&OFFSETS_ENTRY), "")]);
 
 const ENTRIES_MAX: usize = 1024;
 const ENTRY_BYTES: i64 = 1 << 20;
@@ -100,45 +149,68 @@ impl Entry {
     }
 }
 
-/// A record on the wire.
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-pub(super) struct RecordRow<'a> {
-    offset: i64,
-    transaction_id: &'a str,
-    payload: Option<Cow<'a, RawValue>>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    headers: Option<Cow<'a, RawValue>>,
-    ts: String,
+models! {
+    Serialize, "camelCase";
+
+    /// A stored message.
+    pub(super) struct LogRecord<'a> {
+        offset: i64,
+        transaction_id: &'a str,
+        payload: Option<Cow<'a, RawValue>>,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        headers: Option<Cow<'a, RawValue>> = HEADERS,
+        /// When the message was stored.
+        ts: Time,
+    }
+
+    /// One entry per entry of the request.
+    struct FetchResponse<'a> {
+        entries: Vec<FetchResult<'a>>,
+    }
+
+    /// The messages of one partition.
+    struct FetchResult<'a> {
+        queue: &'a str,
+        partition: &'a str,
+        records: Vec<LogRecord<'a>>,
+        /// The offset that the next message will have.
+        high_watermark: i64,
+        /// The offset of the oldest stored message.
+        log_start_offset: i64,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        error: Option<&'static str> = words(&[UNKNOWN, "OFFSET_OUT_OF_RANGE"]),
+    }
+
+    /// One entry per entry of the request.
+    struct OffsetsResponse<'a> {
+        entries: Vec<OffsetResult<'a>>,
+    }
+
+    /// The first message of a partition at or after a time.
+    struct OffsetResult<'a> {
+        queue: &'a str,
+        partition: &'a str,
+        /// Null if there is no such message.
+        offset: Option<i64>,
+        /// When that message was stored.
+        ts: Option<Time>,
+        high_watermark: i64,
+        log_start_offset: i64,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        error: Option<&'static str> = words(&[UNKNOWN]),
+    }
 }
 
-impl<'a> From<&'a Record> for RecordRow<'a> {
-    fn from(record: &'a Record) -> RecordRow<'a> {
-        RecordRow {
+impl<'a> From<&'a Record> for LogRecord<'a> {
+    fn from(record: &'a Record) -> LogRecord<'a> {
+        LogRecord {
             offset: record.offset.0,
             transaction_id: &record.frame.transaction_id,
             payload: record.frame.payload.as_deref().and_then(raw_json),
             headers: record.frame.headers.as_ref().and_then(|headers| raw_json(headers.as_bytes())),
-            ts: timestamp(record.created_at),
+            ts: Time::micros(record.created_at),
         }
     }
-}
-
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-struct EntryRow<'a> {
-    queue: &'a str,
-    partition: &'a str,
-    records: Vec<RecordRow<'a>>,
-    high_watermark: i64,
-    log_start_offset: i64,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    error: Option<&'static str>,
-}
-
-#[derive(Serialize)]
-struct Entries<'a> {
-    entries: Vec<EntryRow<'a>>,
 }
 
 /// `POST /api/v1/fetch`.
@@ -170,10 +242,10 @@ pub async fn fetch(
         wait: wait.min(credential.time_left()),
     };
     let (fetched, held) = state.broker()?.log_readers().fetch(&fetch).await?;
-    let rows = fetch.entries.iter().zip(&fetched).map(|(entry, one)| EntryRow {
+    let rows = fetch.entries.iter().zip(&fetched).map(|(entry, one)| FetchResult {
         queue: entry.names.0,
         partition: entry.names.1,
-        records: one.records.iter().map(RecordRow::from).collect(),
+        records: one.records.iter().map(LogRecord::from).collect(),
         high_watermark: one.ends.end.0,
         log_start_offset: one.ends.start.0,
         error: if one.ends.queue.is_none() {
@@ -182,7 +254,7 @@ pub async fn fetch(
             (!one.is_in_range).then_some("OFFSET_OUT_OF_RANGE")
         },
     });
-    answer(&Entries { entries: rows.collect() }, held)
+    answer(&FetchResponse { entries: rows.collect() }, held)
 }
 
 /// `POST /api/v1/fetch/offsets`.
@@ -191,29 +263,14 @@ pub async fn offsets(State(state): State<AppState>, caller: Caller, body: Comman
     let names: Vec<_> = body.entries.iter().map(Entry::names).collect();
     let instants = body.entries.iter().map(Entry::instant).collect::<Result<Vec<_>, _>>()?;
     let found = state.broker()?.log_readers().offsets(caller.tenant, &names, &instants).await?;
-    let rows = names.iter().zip(found).map(|((queue, partition), (ends, first))| {
-        let mut row = json!({"queue": queue, "partition": partition, "offset": first.map(|(offset, _)| offset.0),
-                             "ts": first.map(|(_, at)| timestamp(at)), "highWatermark": ends.end.0, "logStartOffset": ends.start.0});
-        if ends.queue.is_none() {
-            row["error"] = UNKNOWN.into();
-        }
-        row
+    let rows = names.iter().zip(found).map(|((queue, partition), (ends, first))| OffsetResult {
+        queue,
+        partition,
+        offset: first.map(|(offset, _)| offset.0),
+        ts: first.map(|(_, at)| Time::micros(at)),
+        high_watermark: ends.end.0,
+        log_start_offset: ends.start.0,
+        error: ends.queue.is_none().then_some(UNKNOWN),
     });
-    Ok(Json(json!({"entries": rows.collect::<Vec<_>>()})).into_response())
-}
-
-fn fetch_shape() -> Value {
-    let entry = json!({"queue": text("Queue name"), "partition": text("Partition name; default `Default`"), "offset": integer("Offset of the first message to return"),
-                       "maxBytes": integer("Maximum payload bytes for this entry; default 1 MiB, at most 8 MiB")});
-    object(
-        &["entries"],
-        json!({"entries": array(object(&["queue"], entry)), "maxWaitMs": integer("Maximum time to wait for messages, in milliseconds; default 0, at most 30000"),
-               "minBytes": integer("Stop waiting once this many payload bytes are available; default 1"), "maxBytes": integer("Maximum payload bytes for all entries together")}),
-    )
-}
-
-fn offsets_shape() -> Value {
-    let entry = json!({"queue": text("Queue name"), "partition": text("Partition name; default `Default`"),
-                       "timestamp": text("An ISO 8601 timestamp, or a number of milliseconds since the Unix epoch")});
-    object(&["entries"], json!({"entries": array(object(&["queue", "timestamp"], entry))}))
+    Ok(reply(&OffsetsResponse { entries: rows.collect() }))
 }

@@ -1,28 +1,111 @@
 //! Listings of consumer groups.
 
-use axum::Json;
 use axum::extract::{Path, State};
-use axum::response::{IntoResponse, Response};
-use serde_json::{Map, Value, json};
+use axum::response::Response;
+use serde::{Serialize, Serializer};
+use uuid::Uuid;
 
 use crate::broker::inspect::groups::{CursorLag, GroupTotals};
 use crate::http::error::ApiError;
-use crate::http::json::instant;
 use crate::http::request::caller::Caller;
 use crate::http::request::extract::{Query, check_name};
+use crate::http::routes::models::{Described, Rows, Time, models, reply};
 use crate::http::routes::parameters::{Kind, Parameter};
-use crate::http::routes::{Route, route};
+use crate::http::routes::schema::{Schema, array, words};
+use crate::http::routes::{Answer, Route, route};
 use crate::http::state::AppState;
 use crate::ids::IdSpace;
 use crate::input::duration;
 
 /// Its routes.
 pub const ROUTES: &[Route] = &[
-    route!(get "/api/v1/consumer-groups" ReadOnly Tenant "List consumer groups, one row per group and queue" => all),
+    route!(get "/api/v1/consumer-groups" ReadOnly Tenant "List consumer groups, one row per group and queue" => all)
+        .id("listGroups")
+        .answers(&[Answer::new("200", "One row per consumer group and queue").of(array(&ConsumerGroup::SCHEMA))]),
     route!(get "/api/v1/consumer-groups/lagging" ReadOnly Tenant "List the partitions on which a consumer group lags" => lagging)
-        .query(&[&[Parameter::new("minLagSeconds", Kind::Number, "Minimum lag in seconds; default 3600")]]),
-    route!(get "/api/v1/consumer-groups/{group}" ReadOnly Tenant "Get a consumer group's position and lag on each partition" => one),
+        .query(&[&[Parameter::new("minLagSeconds", Kind::Number, "Minimum lag in seconds; default 3600")]])
+        .id("listLaggingPartitions")
+        .answers(&[Answer::new("200", "One row per consumer group and partition").of(array(&LaggingPartition::SCHEMA))]),
+    route!(get "/api/v1/consumer-groups/{group}" ReadOnly Tenant "Get a consumer group's position and lag on each partition" => one)
+        .id("getGroup")
+        .answers(&[Answer::new("200", "The group's cursors by queue name. An unknown group has none").of(Schema::Map(&GroupCursors::SCHEMA))]),
 ];
+
+models! {
+    Serialize, "camelCase";
+
+    /// A consumer group on one queue.
+    struct ConsumerGroup<'a> {
+        name: &'a str,
+        /// The queue name, as a list.
+        topics: Vec<&'a str>,
+        queue_name: &'a str,
+        /// Same as `partitionCursors`.
+        members: i64,
+        partition_cursors: i64,
+        partitions_with_lag: i64,
+        /// Number of messages that the group has not completed.
+        total_lag: i64,
+        /// Age of the oldest of these messages, in seconds.
+        max_time_lag: i64,
+        /// `Lagging` means more than five minutes behind. `Dead` means that the group has consumed nothing.
+        state: &'a str = words(&["Stable", "Lagging", "Dead"]),
+        storage: &'a str = words(&["segments"]),
+        subscription_mode: Option<&'a str>,
+        subscription_timestamp: Option<Time>,
+        subscription_created_at: Option<Time>,
+        conflation: bool,
+    }
+
+    /// The cursors of a consumer group on one queue.
+    struct GroupCursors<'a> {
+        conflation: bool,
+        partitions: Vec<GroupCursor<'a>>,
+        /// Present if this queue has more cursors, or further queues were left out.
+        #[serde(skip_serializing_if = "std::ops::Not::not")]
+        truncated: bool,
+    }
+
+    /// The position of a consumer group in one partition.
+    struct GroupCursor<'a> {
+        partition: &'a str,
+        /// Id of the lease.
+        worker_id: Option<Uuid>,
+        last_consumed_at: (),
+        total_consumed: i64,
+        offset_lag: i64,
+        time_lag_seconds: i64,
+        lease_active: bool,
+    }
+}
+
+models! {
+    Serialize, "snake_case";
+
+    /// A partition on which a consumer group lags.
+    struct LaggingPartition<'a> {
+        consumer_group: &'a str,
+        queue_name: &'a str,
+        partition_name: &'a str,
+        partition_id: Uuid,
+        /// Id of the lease.
+        worker_id: Option<Uuid>,
+        offset_lag: i64,
+        time_lag_seconds: i64,
+        lag_hours: f64,
+        oldest_unconsumed_at: Option<Time>,
+        last_consumed_at: (),
+    }
+}
+
+/// The cursors of a group as an object by queue name, in the order in which the database returned them.
+struct ByQueue<'a>(Vec<(&'a str, GroupCursors<'a>)>);
+
+impl Serialize for ByQueue<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_map(self.0.iter().map(|(queue, cursors)| (queue, cursors)))
+    }
+}
 
 const LAG_SECONDS_DEFAULT: f64 = 3600.0;
 /// Past it a group counts as lagging.
@@ -31,31 +114,31 @@ const LAGGING_SECONDS: i64 = 300;
 /// `GET /api/v1/consumer-groups`.
 pub async fn all(State(state): State<AppState>, caller: Caller) -> Result<Response, ApiError> {
     let totals = state.broker()?.group_list().totals(caller.tenant).await?;
-    Ok(Json(totals.iter().map(row_of).collect::<Vec<Value>>()).into_response())
+    Ok(reply(&Rows::new(totals.iter().map(row_of))))
 }
 
-fn row_of(totals: &GroupTotals) -> Value {
+fn row_of(totals: &GroupTotals) -> ConsumerGroup<'_> {
     let state = match totals {
         GroupTotals { lag_seconds, .. } if *lag_seconds > LAGGING_SECONDS => "Lagging",
         GroupTotals { has_consumed: true, .. } => "Stable",
         _ => "Dead",
     };
-    json!({
-        "name": totals.group,
-        "topics": [totals.queue],
-        "queueName": totals.queue,
-        "members": totals.cursors,
-        "partitionCursors": totals.cursors,
-        "partitionsWithLag": totals.lagging,
-        "totalLag": totals.lag,
-        "maxTimeLag": totals.lag_seconds,
-        "state": state,
-        "storage": "segments",
-        "subscriptionMode": totals.mode,
-        "subscriptionTimestamp": totals.subscribed_at.map(instant),
-        "subscriptionCreatedAt": totals.registered_at.map(instant),
-        "conflation": totals.conflation,
-    })
+    ConsumerGroup {
+        name: &totals.group,
+        topics: vec![&totals.queue],
+        queue_name: &totals.queue,
+        members: totals.cursors,
+        partition_cursors: totals.cursors,
+        partitions_with_lag: totals.lagging,
+        total_lag: totals.lag,
+        max_time_lag: totals.lag_seconds,
+        state,
+        storage: "segments",
+        subscription_mode: totals.mode.as_deref(),
+        subscription_timestamp: totals.subscribed_at.map(Time::millis),
+        subscription_created_at: totals.registered_at.map(Time::millis),
+        conflation: totals.conflation,
+    }
 }
 
 /// `GET /api/v1/consumer-groups/lagging`.
@@ -74,22 +157,22 @@ pub async fn lagging(State(state): State<AppState>, caller: Caller, query: Query
     let broker = state.broker()?;
     let cursors = broker.group_list().lagging(caller.tenant, seconds).await?;
     let ids = broker.ids();
-    Ok(Json(cursors.iter().map(|cursor| lagging_row(cursor, ids)).collect::<Vec<Value>>()).into_response())
+    Ok(reply(&Rows::new(cursors.iter().map(|cursor| lagging_row(cursor, ids)))))
 }
 
-fn lagging_row(cursor: &CursorLag, ids: IdSpace) -> Value {
-    json!({
-        "consumer_group": cursor.group,
-        "queue_name": cursor.queue,
-        "partition_name": cursor.partition_name,
-        "partition_id": ids.partition(cursor.partition),
-        "worker_id": cursor.worker,
-        "offset_lag": cursor.lag,
-        "time_lag_seconds": cursor.lag_seconds,
-        "lag_hours": (cursor.lag_seconds as f64 / 36.0).round() / 100.0,
-        "oldest_unconsumed_at": cursor.oldest_at.map(instant),
-        "last_consumed_at": null,
-    })
+fn lagging_row(cursor: &CursorLag, ids: IdSpace) -> LaggingPartition<'_> {
+    LaggingPartition {
+        consumer_group: &cursor.group,
+        queue_name: &cursor.queue,
+        partition_name: &cursor.partition_name,
+        partition_id: ids.partition(cursor.partition),
+        worker_id: cursor.worker,
+        offset_lag: cursor.lag,
+        time_lag_seconds: cursor.lag_seconds,
+        lag_hours: (cursor.lag_seconds as f64 / 36.0).round() / 100.0,
+        oldest_unconsumed_at: cursor.oldest_at.map(Time::millis),
+        last_consumed_at: (),
+    }
 }
 
 /// `GET /api/v1/consumer-groups/:group`. `truncated` says that the last queue, or some after it, are not whole.
@@ -100,27 +183,27 @@ pub async fn one(
 ) -> Result<Response, ApiError> {
     check_name("group", &group)?;
     let (cursors, more) = state.broker()?.group_list().cursors(caller.tenant, &group).await?;
-    let mut queues = Map::new();
+    let mut queues = Vec::new();
     for queue in cursors.chunk_by(|a, b| a.queue == b.queue) {
         let Some(first) = queue.first() else { continue };
-        let partitions: Vec<Value> = queue.iter().map(partition_row).collect();
-        queues.insert(first.queue.clone(), json!({"conflation": first.conflation, "partitions": partitions}));
+        let partitions = queue.iter().map(partition_row).collect();
+        queues
+            .push((first.queue.as_str(), GroupCursors { conflation: first.conflation, partitions, truncated: false }));
     }
-    let last = cursors.last().filter(|_| more).and_then(|last| queues.get_mut(&last.queue));
-    if let Some(Value::Object(last)) = last {
-        last.insert("truncated".to_owned(), true.into());
+    if let Some((_, last)) = queues.last_mut() {
+        last.truncated = more;
     }
-    Ok(Json(queues).into_response())
+    Ok(reply(&ByQueue(queues)))
 }
 
-fn partition_row(cursor: &CursorLag) -> Value {
-    json!({
-        "partition": cursor.partition_name,
-        "workerId": cursor.worker,
-        "lastConsumedAt": null,
-        "totalConsumed": cursor.consumed,
-        "offsetLag": cursor.lag,
-        "timeLagSeconds": cursor.lag_seconds,
-        "leaseActive": cursor.is_leased,
-    })
+fn partition_row(cursor: &CursorLag) -> GroupCursor<'_> {
+    GroupCursor {
+        partition: &cursor.partition_name,
+        worker_id: cursor.worker,
+        last_consumed_at: (),
+        total_consumed: cursor.consumed,
+        offset_lag: cursor.lag,
+        time_lag_seconds: cursor.lag_seconds,
+        lease_active: cursor.is_leased,
+    }
 }

@@ -9,29 +9,41 @@ use chrono::{DateTime, Duration, DurationRound, Utc};
 use serde::Serialize;
 use serde_json::json;
 use serde_json::value::RawValue;
+use uuid::Uuid;
 
 use crate::broker::concurrency::memory::Held;
 use crate::broker::error::BrokerError;
+use crate::broker::inspect::history::EventKind;
 use crate::broker::inspect::messages::{
     ListedMessage, MessageDetail, MessageFilter, MessagePage, MessageStatus, PAGE_MAX, PlaceCursor,
 };
 use crate::http::error::{ApiError, envelope, told};
-use crate::http::inspect::status::paging;
-use crate::http::json::{instant, timestamp};
+use crate::http::inspect::status::{DeliveryOptions, delivery_options, paging};
 use crate::http::request::answer::kept_json;
 use crate::http::request::caller::Caller;
 use crate::http::request::extract::{Query, time_of};
+use crate::http::routes::models::{Described, Time, models};
 use crate::http::routes::parameters::{FILTER, Kind, PAGING, Parameter, WINDOW};
-use crate::http::routes::{Route, route};
+use crate::http::routes::schema::{HEADERS, Schema, tagged, words};
+use crate::http::routes::{ABSENT, Route, route};
 use crate::http::state::AppState;
 use crate::ids::{IdSpace, QUEUE_MODE_GROUP};
 
 /// Its routes.
 pub const ROUTES: &[Route] = &[
-    route!(get "/api/v1/messages" ReadOnly Tenant "List recent messages" => list).query(&[FILTER, MESSAGES, WINDOW, PAGING]),
-    route!(get "/api/v1/messages/{partition}/{transaction}" ReadOnly Tenant "Get one message" => detail),
+    route!(get "/api/v1/messages" ReadOnly Tenant "List recent messages" => list)
+        .query(&[FILTER, MESSAGES, WINDOW, PAGING])
+        .id("listMessages")
+        .returns(MessageList::SCHEMA),
+    route!(get "/api/v1/messages/{partition}/{transaction}" ReadOnly Tenant "Get one message" => detail)
+        .id("getMessage")
+        .returns(MessageDetails::SCHEMA)
+        .answers(&[ABSENT]),
     route!(get "/api/v1/messages/{partition}/{transaction}/history" ReadOnly Tenant "Get the push, delivery and ack history of a message" => history)
-        .query(&[&[Parameter::new("offset", Kind::Integer, "Offset of the message, as returned by a search. Needed to find very old messages")]]),
+        .query(&[&[Parameter::new("offset", Kind::Integer, "Offset of the message, as returned by a search. Needed to find very old messages")]])
+        .id("getMessageHistory")
+        .returns(MessageHistory::SCHEMA)
+        .answers(&[ABSENT]),
 ];
 
 const LIMIT_DEFAULT: i64 = 200;
@@ -43,77 +55,146 @@ pub fn instant_of(query: &Query, key: &str) -> Result<Option<DateTime<Utc>>, Api
     query.text(key).map(|text| time_of(key, text)).transpose()
 }
 
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-pub(super) struct Row<'a> {
-    id: Option<String>,
-    transaction_id: Option<&'a str>,
-    txn_hash: String,
-    partition_id: String,
-    partition: &'a str,
-    queue: &'a str,
-    queue_path: String,
-    namespace: &'a str,
-    task: &'a str,
-    status: &'static str,
-    queue_status: &'static str,
-    bus_status: BusStatus,
-    trace_id: Option<&'a str>,
-    producer_sub: Option<&'a str>,
-    payload_available: bool,
-    segment: Segment,
-    created_at: String,
-    lease_expires_at: Option<String>,
-    data: Option<Cow<'a, RawValue>>,
-    payload: Option<Cow<'a, RawValue>>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    headers: Option<Cow<'a, RawValue>>,
-    is_encrypted: bool,
-    queue_priority: i32,
+const STATUSES: &[&str] = &["pending", "processing", "completed", "dead_letter"];
+
+models! {
+    Serialize, "camelCase";
+
+    /// A stored message and its state. The fields of its content are null if retention has deleted it.
+    pub(super) struct StoredMessage<'a> {
+        id: Option<Uuid>,
+        transaction_id: Option<&'a str>,
+        /// Hash of the transaction id, in hexadecimal.
+        txn_hash: String,
+        partition_id: Uuid,
+        partition: &'a str,
+        queue: &'a str,
+        /// Queue name and partition name, joined by a slash.
+        queue_path: String,
+        namespace: &'a str,
+        task: &'a str,
+        status: &'static str = words(STATUSES),
+        /// The status for consumers without a group.
+        queue_status: &'static str = words(STATUSES),
+        bus_status: GroupProgress,
+        trace_id: Option<&'a str>,
+        producer_sub: Option<&'a str>,
+        payload_available: bool,
+        segment: SegmentPosition,
+        created_at: Time,
+        /// Expiry of the lease of a consumer without a group.
+        lease_expires_at: Option<Time>,
+        /// The payload.
+        data: Option<Cow<'a, RawValue>>,
+        /// Same as `data`.
+        payload: Option<Cow<'a, RawValue>>,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        headers: Option<Cow<'a, RawValue>> = HEADERS,
+        is_encrypted: bool,
+        queue_priority: i32,
+    }
+
+    /// How many consumer groups have completed a message.
+    struct GroupProgress {
+        consumed_by: usize,
+        total_groups: usize,
+    }
+
+    /// The position of a message. The sum of both fields is its offset.
+    struct SegmentPosition {
+        seq: i64,
+        frame_idx: i64,
+    }
+
+    /// Whether messages are consumed without a group (`queue`), by groups (`bus`), or both.
+    struct ConsumptionMode {
+        has_queue_mode: bool,
+        bus_groups_count: usize,
+        r#type: &'static str = words(&["queue", "bus", "hybrid", "none"]),
+    }
+
+    /// Recent messages, newest first.
+    struct MessageList<'a> {
+        messages: Vec<StoredMessage<'a>>,
+        mode: ConsumptionMode,
+        /// Number of messages on this page.
+        total: usize,
+        /// Present if the search ended at a limit.
+        #[serde(skip_serializing_if = "std::ops::Not::not")]
+        truncated: bool,
+    }
+
+    /// A message, and whether each consumer group has completed it.
+    struct MessageDetails<'a> {
+        #[serde(flatten)]
+        row: StoredMessage<'a>,
+        retry_count: i32,
+        /// The reason of its dead letter.
+        error_message: Option<&'a str>,
+        queue_config: DeliveryOptions,
+        consumer_groups: Vec<MessageConsumer<'a>>,
+        mode: ConsumptionMode,
+    }
+
+    /// Whether a consumer group has completed a message.
+    struct MessageConsumer<'a> {
+        name: &'a str,
+        /// Same as `name`.
+        group: &'a str,
+        consumed: bool,
+        lease_expires_at: Option<Time>,
+    }
+
+    /// The events of a message, oldest first.
+    struct MessageHistory<'a> {
+        /// How long the queue keeps events; 0 if recording is off.
+        history_seconds: i32,
+        events: Vec<HistoryEvent<'a>>,
+    }
+
+    /// The message was pushed.
+    struct PushEvent<'a> {
+        event: &'a str = words(&["pushed"]),
+        at: Time,
+        /// Subject of the producer's token.
+        by: Option<&'a str>,
+    }
+
+    /// The message was delivered or acknowledged.
+    struct ConsumerEvent<'a> {
+        event: EventKind = words(&["delivered", "auto_acked", "completed", "retry", "failed", "dead_letter", "refused"]),
+        at: Time,
+        /// Subject of the consumer's token.
+        by: Option<&'a str>,
+        consumer_group: &'a str,
+        lease_id: Option<Uuid>,
+        broker: &'a str,
+        reason: Option<&'a str>,
+    }
 }
 
 #[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-struct BusStatus {
-    consumed_by: usize,
-    total_groups: usize,
+#[serde(untagged)]
+enum HistoryEvent<'a> {
+    Push(PushEvent<'a>),
+    Consumer(ConsumerEvent<'a>),
 }
 
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-struct Segment {
-    seq: i64,
-    frame_idx: i64,
+impl Described for HistoryEvent<'_> {
+    const SCHEMA: Schema =
+        tagged("HistoryEvent", "An event of a message.", "event", &[PushEvent::SCHEMA, ConsumerEvent::SCHEMA]);
 }
 
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-struct Mode {
-    has_queue_mode: bool,
-    bus_groups_count: usize,
-    r#type: &'static str,
-}
-
-#[derive(Serialize)]
-struct Page<'a> {
-    messages: Vec<Row<'a>>,
-    mode: Mode,
-    total: usize,
-    /// Only where the search ended at a bound.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    truncated: bool,
-}
-
-impl<'a> Row<'a> {
-    pub(super) fn new(message: &'a ListedMessage, ids: IdSpace) -> Row<'a> {
+impl<'a> StoredMessage<'a> {
+    pub(super) fn new(message: &'a ListedMessage, ids: IdSpace) -> StoredMessage<'a> {
         let (place, frame) = (&message.place, message.frame.as_ref());
         let named = message.cursors.iter().filter(|cursor| cursor.group != QUEUE_MODE_GROUP);
         let data = frame.and_then(|frame| raw_json(frame.payload.as_deref()?));
-        Row {
-            id: frame.map(|frame| frame.id.to_string()),
+        StoredMessage {
+            id: frame.map(|frame| frame.id),
             transaction_id: frame.map(|frame| frame.transaction_id.as_str()),
             txn_hash: hex::encode(message.hash),
-            partition_id: ids.partition(place.partition).to_string(),
+            partition_id: ids.partition(place.partition),
             partition: &place.partition_name,
             queue: &place.queue_name,
             queue_path: format!("{}/{}", place.queue_name, place.partition_name),
@@ -121,15 +202,15 @@ impl<'a> Row<'a> {
             task: &place.task,
             status: message.status.name(),
             queue_status: message.queue_status.name(),
-            bus_status: BusStatus {
+            bus_status: GroupProgress {
                 consumed_by: named.clone().filter(|cursor| cursor.committed >= message.offset).count(),
                 total_groups: named.count(),
             },
             trace_id: frame.and_then(|frame| frame.trace_id.as_deref()),
             producer_sub: frame.and_then(|frame| frame.producer_sub.as_deref()),
             payload_available: frame.is_some(),
-            segment: Segment { seq: message.base.0, frame_idx: message.offset.0 - message.base.0 },
-            created_at: timestamp(message.created_at),
+            segment: SegmentPosition { seq: message.base.0, frame_idx: message.offset.0 - message.base.0 },
+            created_at: Time::micros(message.created_at),
             lease_expires_at: queue_lease(message),
             data: data.clone(),
             payload: data,
@@ -145,12 +226,12 @@ pub(super) fn raw_json(payload: &[u8]) -> Option<Cow<'_, RawValue>> {
     serde_json::from_slice::<&RawValue>(payload).ok().map(Cow::Borrowed)
 }
 
-fn queue_lease(message: &ListedMessage) -> Option<String> {
+fn queue_lease(message: &ListedMessage) -> Option<Time> {
     let cursor = message.cursors.iter().find(|cursor| cursor.group == QUEUE_MODE_GROUP)?;
-    cursor.lease_expires_at.map(instant)
+    cursor.lease_expires_at.map(Time::millis)
 }
 
-fn mode<'a>(cursors: impl Iterator<Item = &'a PlaceCursor>) -> Mode {
+fn mode<'a>(cursors: impl Iterator<Item = &'a PlaceCursor>) -> ConsumptionMode {
     let groups: std::collections::BTreeSet<&str> = cursors.map(|cursor| cursor.group.as_str()).collect();
     let has_queue_mode = groups.contains(QUEUE_MODE_GROUP);
     let bus_groups_count = groups.len() - usize::from(has_queue_mode);
@@ -160,7 +241,7 @@ fn mode<'a>(cursors: impl Iterator<Item = &'a PlaceCursor>) -> Mode {
         (false, 0) => "none",
         (false, _) => "bus",
     };
-    Mode { has_queue_mode, bus_groups_count, r#type }
+    ConsumptionMode { has_queue_mode, bus_groups_count, r#type }
 }
 
 /// `GET /api/v1/messages`.
@@ -191,9 +272,9 @@ pub async fn list(State(state): State<AppState>, caller: Caller, query: Query) -
     let MessagePage { messages, is_cut, held } =
         if knows_status { broker.inspection().list_messages(&filter).await? } else { MessagePage::default() };
     let ids = broker.ids();
-    let rows: Vec<Row<'_>> = messages.iter().map(|message| Row::new(message, ids)).collect();
+    let rows: Vec<StoredMessage<'_>> = messages.iter().map(|message| StoredMessage::new(message, ids)).collect();
     let mode = mode(messages.iter().flat_map(|message| message.cursors.iter()));
-    let page = Page { total: rows.len(), messages: rows, mode, truncated: is_cut };
+    let page = MessageList { total: rows.len(), messages: rows, mode, truncated: is_cut };
     answer(&page, held)
 }
 
@@ -226,18 +307,6 @@ impl std::io::Write for ByteCount {
     }
 }
 
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-struct Detail<'a> {
-    #[serde(flatten)]
-    row: Row<'a>,
-    retry_count: i32,
-    error_message: Option<&'a str>,
-    queue_config: serde_json::Value,
-    consumer_groups: Vec<serde_json::Value>,
-    mode: Mode,
-}
-
 /// `GET /api/v1/messages/:partitionId/:transactionId`.
 pub async fn detail(
     State(state): State<AppState>,
@@ -254,26 +323,17 @@ pub async fn detail(
     let Some(MessageDetail { message, queue, dead, held }) = found else {
         return Ok(envelope(StatusCode::NOT_FOUND, "Message not found"));
     };
-    let options = &queue.options;
-    let groups = message.cursors.iter().map(|cursor| {
-        json!({
-            "name": cursor.group,
-            "group": cursor.group,
-            "consumed": cursor.committed >= message.offset,
-            "leaseExpiresAt": cursor.lease_expires_at.map(instant),
-        })
+    let groups = message.cursors.iter().map(|cursor| MessageConsumer {
+        name: &cursor.group,
+        group: &cursor.group,
+        consumed: cursor.committed >= message.offset,
+        lease_expires_at: cursor.lease_expires_at.map(Time::millis),
     });
-    let body = Detail {
-        row: Row::new(&message, broker.ids()),
+    let body = MessageDetails {
+        row: StoredMessage::new(&message, broker.ids()),
         retry_count: dead.as_ref().map_or(0, |(count, _)| *count),
         error_message: dead.as_ref().map(|(_, reason)| reason.as_str()),
-        queue_config: json!({
-            "leaseTime": options.lease_time,
-            "retryLimit": options.retry_limit,
-            "retryDelay": options.retry_delay,
-            "ttl": options.ttl,
-            "priority": options.priority,
-        }),
+        queue_config: delivery_options(&queue),
         consumer_groups: groups.collect(),
         mode: mode(message.cursors.iter()),
     };
@@ -294,16 +354,24 @@ pub async fn history(
         return Ok(envelope(StatusCode::NOT_FOUND, "Message not found"));
     };
     let by = message.frame.as_ref().and_then(|frame| frame.producer_sub.as_deref());
-    let mut events = vec![json!({"event": "pushed", "at": timestamp(message.created_at), "by": by})];
-    events.extend(broker.history().of(&message).await?.into_iter().map(|event| {
-        json!({"event": event.kind, "at": timestamp(event.at), "by": event.actor, "consumerGroup": event.group_name,
-               "leaseId": event.lease, "broker": event.broker, "reason": event.reason})
+    let recorded = broker.history().of(&message).await?;
+    let mut events = vec![HistoryEvent::Push(PushEvent { event: "pushed", at: Time::micros(message.created_at), by })];
+    events.extend(recorded.iter().map(|event| {
+        HistoryEvent::Consumer(ConsumerEvent {
+            event: event.kind,
+            at: Time::micros(event.at),
+            by: event.actor.as_deref(),
+            consumer_group: &event.group_name,
+            lease_id: event.lease,
+            broker: &event.broker,
+            reason: event.reason.as_deref(),
+        })
     }));
-    answer(&json!({"historySeconds": queue.history_seconds.unwrap_or(0), "events": events}), Some(held))
+    answer(&MessageHistory { history_seconds: queue.history_seconds.unwrap_or(0), events }, Some(held))
 }
 
 const MESSAGES: &[Parameter] = &[
     Parameter::new("ns", Kind::Text, "Alias for `namespace`"),
     Parameter::new("partition", Kind::Text, "Filter by partition name"),
-    Parameter::new("status", Kind::Text, "Filter by status: `pending`, `processing`, `completed` or `dead_letter`"),
+    Parameter::new("status", Kind::OneOf(STATUSES), "Filter by status"),
 ];

@@ -1,25 +1,46 @@
 //! `GET /api/v1/resources/partitions`.
 
-use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
-use axum::response::{IntoResponse, Response};
-use serde_json::json;
+use axum::response::Response;
+use uuid::Uuid;
 
-use crate::http::error::ApiError;
-use crate::http::json;
-use crate::http::request::answer::json_bytes;
+use crate::http::error::{ApiError, coded};
 use crate::http::request::caller::Caller;
 use crate::http::request::extract::Query;
+use crate::http::routes::models::{Described, Rows, models, reply};
 use crate::http::routes::parameters::{Kind, Parameter, QUEUE};
-use crate::http::routes::{Route, route};
+use crate::http::routes::{Answer, Route, route};
 use crate::http::state::AppState;
 
 /// Its routes.
 pub const ROUTES: &[Route] = &[
     route!(get "/api/v1/resources/partitions" ReadOnly Tenant "List the partitions with the largest backlog" => owing)
-        .query(&[&[QUEUE, LIMIT]]),
+        .query(&[&[QUEUE, LIMIT]])
+        .id("listPartitionBacklogs")
+        .returns(PartitionBacklogs::SCHEMA)
+        .answers(&[Answer::new("404", "Neither `queue` nor `limit` was given")]),
 ];
+
+models! {
+    Serialize, "camelCase";
+
+    /// Partitions, largest backlog first.
+    struct PartitionBacklogs<'a> {
+        partitions: Rows<'a, PartitionBacklog<'a>>,
+    }
+
+    /// The backlog of a partition.
+    struct PartitionBacklog<'a> {
+        queue: &'a str,
+        partition: &'a str,
+        id: Uuid,
+        pending: i64,
+        processing: i64,
+        /// Age of the oldest pending message.
+        lag_seconds: Option<i64>,
+    }
+}
 
 const LIMIT: Parameter = Parameter::new(
     "limit",
@@ -32,14 +53,17 @@ pub async fn owing(State(state): State<AppState>, caller: Caller, query: Query) 
     let (queue, limit) = (query.name("queue")?, query.integer("limit")?);
     if queue.is_none() && limit.is_none() {
         // The 1.x protocol has no such route, and its published client holds a broker to that with the bare call.
-        let body = json!({"error": "Not Found: name a queue or a limit", "code": "no_such_route"});
-        return Ok((StatusCode::NOT_FOUND, Json(body)).into_response());
+        return Ok(coded(StatusCode::NOT_FOUND, "Not Found: name a queue or a limit", "no_such_route"));
     }
     let inspection = state.broker()?.inspection();
     let partitions = inspection.owing(caller.tenant, queue, limit.unwrap_or(610).clamp(1, 10_000)).await?;
-    let rows = partitions.iter().map(|p| {
-        json!({"queue": p.queue, "partition": p.name, "id": inspection.ids().partition(p.id), "pending": p.pending,
-               "processing": p.processing, "lagSeconds": p.lag_seconds})
+    let rows = partitions.iter().map(|p| PartitionBacklog {
+        queue: &p.queue,
+        partition: &p.name,
+        id: inspection.ids().partition(p.id),
+        pending: p.pending,
+        processing: p.processing,
+        lag_seconds: p.lag_seconds,
     });
-    Ok(json_bytes(json::listing(&json!({"partitions": []}), "partitions", rows)))
+    Ok(reply(&PartitionBacklogs { partitions: Rows::new(rows) }))
 }

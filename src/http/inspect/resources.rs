@@ -1,40 +1,245 @@
 //! `/api/v1/resources/…`.
 
-use axum::Json;
 use axum::extract::{Path, RawQuery, State};
 use axum::http::StatusCode;
-use axum::response::{IntoResponse, Response};
-use serde::Serialize;
-use serde_json::{Value, json};
+use axum::response::Response;
+use serde_json::{Map, Value};
+use uuid::Uuid;
 
 use crate::broker::catalog::options;
 use crate::broker::error::BrokerError;
-use crate::broker::inspect::{Depth, Label, PartitionDetail, QueueDetail, QueueSummary, Spread, Totals};
+use crate::broker::inspect::{Depth, Label, LabelSummary, PartitionDetail, QueueDetail, QueueSummary, Spread, Totals};
 use crate::broker::kv::quotas::Usage;
 use crate::http::error::{ApiError, envelope};
-use crate::http::json::{self, instant};
 use crate::http::request::answer::json_bytes;
 use crate::http::request::caller::Caller;
 use crate::http::request::extract::{Query, check_name};
+use crate::http::routes::models::{Described, Rows, Time, models, reply};
 use crate::http::routes::parameters::{Kind, Parameter};
-use crate::http::routes::{Route, route};
+use crate::http::routes::queue_schemas::LABELLED_OPTIONS;
+use crate::http::routes::schema::{INTEGER, Schema, component, required};
+use crate::http::routes::{ABSENT, Route, route};
 use crate::http::state::AppState;
 use crate::ids::IdSpace;
 
 /// Its routes.
 pub const ROUTES: &[Route] = &[
-    route!(get "/api/v1/resources/overview" ReadOnly Tenant "Get totals across all queues" => overview),
-    route!(get "/api/v1/resources/queues" ReadOnly Tenant "List all queues" => queues).query(&[&[Parameter::new(
+    route!(get "/api/v1/resources/overview" ReadOnly Tenant "Get totals across all queues" => overview)
+        .id("getOverview")
+        .returns(Overview::SCHEMA),
+    route!(get "/api/v1/resources/queues" ReadOnly Tenant "List all queues" => queues)
+        .query(&[&[Parameter::new(
         "stats",
         Kind::OneOf(&["cached"]),
         "Return cached counts without refreshing them first",
-    )]]),
-    route!(get "/api/v1/resources/queues/{queue}" ReadOnly Tenant "Get a queue with its partitions and options" => queue),
-    route!(get "/api/v1/resources/queues/{queue}/depth" ReadOnly Tenant "Get the backlog of a queue or of one consumer group" => depth).routine()
-    .query(&[&[Parameter::new("group", Kind::Text, "Return this consumer group's backlog instead of the whole queue's")]]),
-    route!(get "/api/v1/resources/namespaces" ReadOnly Tenant "List all namespaces" => namespaces),
-    route!(get "/api/v1/resources/tasks" ReadOnly Tenant "List all task labels" => tasks),
+    )]])
+        .id("listQueues")
+        .returns(QueueList::SCHEMA),
+    route!(get "/api/v1/resources/queues/{queue}" ReadOnly Tenant "Get a queue with its partitions and options" => queue)
+        .id("getQueue")
+        .returns(QueueDetails::SCHEMA)
+        .answers(&[ABSENT]),
+    route!(get "/api/v1/resources/queues/{queue}/depth" ReadOnly Tenant "Get the backlog of a queue or of one consumer group" => depth)
+        .routine()
+        .query(&[&[Parameter::new("group", Kind::Text, "Return this consumer group's backlog instead of the whole queue's")]])
+        .id("getQueueDepth")
+        .returns(QueueDepth::SCHEMA)
+        .answers(&[ABSENT]),
+    route!(get "/api/v1/resources/namespaces" ReadOnly Tenant "List all namespaces" => namespaces)
+        .id("listNamespaces")
+        .returns(NamespaceList::SCHEMA),
+    route!(get "/api/v1/resources/tasks" ReadOnly Tenant "List all task labels" => tasks)
+        .id("listTasks")
+        .returns(TaskList::SCHEMA),
 ];
+
+/// The schema of [`Usage`].
+pub const USAGE: Schema = component(
+    "StateUsage",
+    "The keys and timers that a tenant stores.",
+    &[
+        required("kvRows", INTEGER, ""),
+        required("kvBytes", INTEGER, ""),
+        required("timerRows", INTEGER, ""),
+        required("timerBytes", INTEGER, ""),
+    ],
+);
+
+models! {
+    Serialize, "camelCase";
+
+    /// Totals across all queues.
+    struct Overview {
+        queues: i64,
+        partitions: i64,
+        namespaces: i64,
+        tasks: i64,
+        messages: MessageCounts,
+        lag: OverviewLag,
+        throughput: OverviewThroughput,
+        timestamp: Time,
+        /// Age of the counts in seconds.
+        stats_age: i64,
+    }
+
+    /// The lag of consumers, in seconds (`time`) and in messages (`offset`).
+    struct OverviewLag {
+        time: Distribution,
+        offset: Distribution,
+    }
+
+    /// A summary of several values.
+    struct Distribution {
+        avg: i64,
+        median: i64,
+        min: i64,
+        max: i64,
+    }
+
+    /// Recent rates of pushed and acknowledged messages.
+    struct OverviewThroughput {
+        ingested_per_second: f64,
+        processed_per_second: f64,
+    }
+
+    /// Numbers of messages by state.
+    pub struct MessageCounts {
+        total: i64,
+        pending: i64,
+        processing: i64,
+        completed: i64,
+        failed: (),
+        dead_letter: i64,
+    }
+
+    /// All queues.
+    struct QueueList {
+        queues: Vec<ListedQueue>,
+        #[serde(flatten)]
+        state: Usage = USAGE,
+    }
+
+    /// A queue with its message counts.
+    struct ListedQueue {
+        id: Uuid,
+        name: String,
+        namespace: String,
+        task: String,
+        created_at: Time,
+        partitions: i64,
+        messages: Backlog,
+        segments: Segments,
+        retained_bytes: i64,
+    }
+
+    /// Numbers of stored, pending and leased messages.
+    struct Backlog {
+        total: i64,
+        pending: i64,
+        processing: i64,
+    }
+
+    /// The number of segments, and of the messages in them.
+    struct Segments {
+        segments: i64,
+        messages: i64,
+    }
+
+    /// A queue with its options and partitions.
+    struct QueueDetails<'a> {
+        id: Uuid,
+        name: &'a str,
+        namespace: &'a str,
+        task: &'a str,
+        created_at: Time,
+        options: Map<String, Value> = LABELLED_OPTIONS,
+        partitions: Rows<'a, QueuePartition<'a>>,
+        totals: MessageCounts,
+        retained_bytes: i64,
+        segments: Segments,
+        /// Present if the history of messages is recorded.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        history_seconds: Option<i32>,
+        /// Present if the queue is paused.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        paused_at: Option<Time>,
+    }
+
+    /// A partition with its message counts.
+    struct QueuePartition<'a> {
+        id: Uuid,
+        name: &'a str,
+        created_at: Time,
+        stats: MessageCounts,
+        oldest_message: Option<Time>,
+        newest_message: Option<Time>,
+    }
+
+    /// The backlog of a queue or of one consumer group.
+    struct QueueDepth {
+        queue: String,
+        group: Option<String>,
+        /// Number of messages that are not completed.
+        pending: i64,
+        /// Number of pending messages under a lease.
+        processing: i64,
+        /// Number of pending messages without a lease.
+        ready: i64,
+        partitions_pending: i64,
+        partitions_ready: i64,
+        conflation: bool,
+        /// `partitionsPending` for a group with conflation, otherwise `pending`.
+        effective_pending: i64,
+        /// `partitionsReady` for a group with conflation, otherwise `ready`.
+        effective_ready: i64,
+        partitions: Vec<PartitionDepth>,
+    }
+
+    /// The backlog of one partition.
+    struct PartitionDepth {
+        partition: String,
+        pending: i64,
+        processing: i64,
+        ready: i64,
+    }
+
+    /// All namespaces.
+    struct NamespaceList<'a> {
+        namespaces: Rows<'a, Namespace<'a>>,
+    }
+
+    /// A namespace with the totals of its queues.
+    struct Namespace<'a> {
+        namespace: &'a str,
+        #[serde(flatten)]
+        totals: LabelTotals,
+    }
+
+    /// All task labels.
+    struct TaskList<'a> {
+        tasks: Rows<'a, Task<'a>>,
+    }
+
+    /// A task label with the totals of its queues.
+    struct Task<'a> {
+        task: &'a str,
+        #[serde(flatten)]
+        totals: LabelTotals,
+    }
+
+    /// The totals of the queues with one label.
+    struct LabelTotals {
+        queues: i64,
+        partitions: i64,
+        messages: LabelMessages,
+    }
+
+    /// Numbers of stored and pending messages.
+    struct LabelMessages {
+        total: i64,
+        pending: i64,
+    }
+}
 
 /// More than any installation has: these listings are whole by rule.
 const EVERYTHING: i64 = i64::MAX;
@@ -44,69 +249,34 @@ pub async fn overview(State(state): State<AppState>, caller: Caller) -> Result<R
     let broker = state.broker()?;
     let overview = broker.inspection().overview(&caller.everything()).await?;
     let (ingested, processed) = broker.inspection().recent_rates(caller.tenant).await?;
-    let spread = |s: &Spread| json!({"avg": s.avg, "median": s.median, "min": s.min, "max": s.max});
-    Ok(Json(json!({
-        "queues": overview.queues,
-        "partitions": overview.partitions,
-        "namespaces": overview.namespaces,
-        "tasks": overview.tasks,
-        "messages": counts((&overview).into()),
-        "lag": {"time": spread(&overview.time_lag), "offset": spread(&overview.offset_lag)},
-        "throughput": {"ingestedPerSecond": ingested, "processedPerSecond": processed},
-        "timestamp": instant(chrono::Utc::now()),
-        "statsAge": overview.stats_age,
+    let spread = |s: &Spread| Distribution { avg: s.avg, median: s.median, min: s.min, max: s.max };
+    Ok(reply(&Overview {
+        queues: overview.queues,
+        partitions: overview.partitions,
+        namespaces: overview.namespaces,
+        tasks: overview.tasks,
+        messages: counts((&overview).into()),
+        lag: OverviewLag { time: spread(&overview.time_lag), offset: spread(&overview.offset_lag) },
+        throughput: OverviewThroughput { ingested_per_second: ingested, processed_per_second: processed },
+        timestamp: Time::millis(chrono::Utc::now()),
+        stats_age: overview.stats_age,
     }))
-    .into_response())
 }
 
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-struct QueueRow {
-    id: String,
-    name: String,
-    namespace: String,
-    task: String,
-    created_at: String,
-    partitions: i64,
-    messages: Backlog,
-    segments: Segments,
-    retained_bytes: i64,
-}
-
-#[derive(Serialize)]
-struct Backlog {
-    total: i64,
-    pending: i64,
-    processing: i64,
-}
-
-#[derive(Serialize)]
-struct Segments {
-    segments: i64,
-    messages: i64,
-}
-
-impl QueueRow {
-    fn new(queue: QueueSummary, ids: IdSpace) -> QueueRow {
-        QueueRow {
-            id: ids.queue(queue.id).to_string(),
+impl ListedQueue {
+    fn new(queue: QueueSummary, ids: IdSpace) -> ListedQueue {
+        ListedQueue {
+            id: ids.queue(queue.id),
             name: queue.name,
             namespace: queue.namespace,
             task: queue.task,
-            created_at: instant(queue.created_at),
+            created_at: Time::millis(queue.created_at),
             partitions: queue.partitions,
             messages: Backlog { total: queue.total, pending: queue.pending, processing: queue.processing },
             segments: Segments { segments: queue.segments, messages: queue.segment_messages },
             retained_bytes: queue.retained_bytes,
         }
     }
-}
-
-#[derive(Serialize)]
-struct QueueRows {
-    queues: Vec<QueueRow>,
-    #[serde(flatten)]
-    state: Usage,
 }
 
 /// `GET /api/v1/resources/queues`: all of them; of the query only `stats=cached` counts.
@@ -118,8 +288,8 @@ pub async fn queues(State(state): State<AppState>, caller: Caller, query: Query)
     let state = state.broker()?.kv_quotas().usage(caller.tenant).await;
     // A list of a hundred thousand rows takes its time: not on a thread that serves others.
     let render = move || {
-        let queues = queues.into_iter().map(|queue| QueueRow::new(queue, ids)).collect();
-        serde_json::to_vec(&QueueRows { queues, state })
+        let queues = queues.into_iter().map(|queue| ListedQueue::new(queue, ids)).collect();
+        serde_json::to_vec(&QueueList { queues, state })
     };
     let body = tokio::task::spawn_blocking(render).await.map_err(|error| BrokerError::Failed(error.to_string()))?;
     let body = body.map_err(|error| BrokerError::Failed(error.to_string()))?;
@@ -141,78 +311,41 @@ pub async fn queue(
     options.insert("namespace".into(), queue.options.namespace.clone().into());
     options.insert("task".into(), queue.options.task.clone().into());
     let partitions = partitions.iter().map(|partition| partition_row(partition, ids));
-    let mut body = json!({
-        "id": ids.queue(queue.id),
-        "name": queue.name,
-        "namespace": queue.options.namespace,
-        "task": queue.options.task,
-        "createdAt": instant(queue.created_at),
-        "options": options,
-        "partitions": [],
-        "totals": counts(totals),
-        "retainedBytes": retained_bytes,
-        "segments": {"segments": segments, "messages": totals.total},
-    });
-    if let Some(seconds) = queue.history_seconds {
-        body["historySeconds"] = seconds.into();
-    }
-    if let Some(at) = queue.paused_at {
-        body["pausedAt"] = instant(at).into();
-    }
-    Ok(json_bytes(json::listing(&body, "partitions", partitions)))
+    Ok(reply(&QueueDetails {
+        id: ids.queue(queue.id),
+        name: &queue.name,
+        namespace: &queue.options.namespace,
+        task: &queue.options.task,
+        created_at: Time::millis(queue.created_at),
+        options,
+        partitions: Rows::new(partitions),
+        totals: counts(totals),
+        retained_bytes,
+        segments: Segments { segments, messages: totals.total },
+        history_seconds: queue.history_seconds,
+        paused_at: queue.paused_at.map(Time::millis),
+    }))
 }
 
-fn partition_row(partition: &PartitionDetail, ids: IdSpace) -> Value {
-    json!({
-        "id": ids.partition(partition.id),
-        "name": partition.name,
-        "createdAt": instant(partition.created_at),
-        "stats": counts(partition.into()),
-        "oldestMessage": partition.oldest_at.map(instant),
-        "newestMessage": partition.newest_at.map(instant),
-    })
+fn partition_row(partition: &PartitionDetail, ids: IdSpace) -> QueuePartition<'_> {
+    QueuePartition {
+        id: ids.partition(partition.id),
+        name: &partition.name,
+        created_at: Time::millis(partition.created_at),
+        stats: counts(partition.into()),
+        oldest_message: partition.oldest_at.map(Time::millis),
+        newest_message: partition.newest_at.map(Time::millis),
+    }
 }
 
 /// Counts of messages by state.
-pub fn counts(totals: Totals) -> Value {
-    json!({
-        "total": totals.total,
-        "pending": totals.pending,
-        "processing": totals.processing,
-        "completed": totals.completed,
-        "failed": null,
-        "deadLetter": totals.dead_letters,
-    })
+pub fn counts(Totals { total, pending, processing, completed, dead_letters }: Totals) -> MessageCounts {
+    MessageCounts { total, pending, processing, completed, failed: (), dead_letter: dead_letters }
 }
 
 /// The 404 of an unknown queue.
 pub fn queue_not_found() -> Response {
     envelope(StatusCode::NOT_FOUND, "Queue not found")
-}
-
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-struct DepthRow {
-    partition: String,
-    pending: i64,
-    processing: i64,
-    ready: i64,
-}
-
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-struct DepthBody {
-    queue: String,
-    group: Option<String>,
-    pending: i64,
-    processing: i64,
-    ready: i64,
-    partitions_pending: i64,
-    partitions_ready: i64,
-    conflation: bool,
-    effective_pending: i64,
-    effective_ready: i64,
-    partitions: Vec<DepthRow>,
 }
 
 /// `GET /api/v1/resources/queues/:queue/depth`.
@@ -230,13 +363,13 @@ pub async fn depth(
     };
     let Depth { pending, processing, partitions_pending, partitions_ready, conflation, partitions } = depth;
     let ready = pending - processing;
-    let rows = partitions.into_iter().map(|partition| DepthRow {
+    let rows = partitions.into_iter().map(|partition| PartitionDepth {
         ready: partition.pending - partition.processing,
         partition: partition.name,
         pending: partition.pending,
         processing: partition.processing,
     });
-    Ok(Json(DepthBody {
+    Ok(reply(&QueueDepth {
         queue: name,
         group: group.map(str::to_owned),
         pending,
@@ -248,29 +381,27 @@ pub async fn depth(
         effective_pending: if conflation { partitions_pending } else { pending },
         effective_ready: if conflation { partitions_ready } else { ready },
         partitions: rows.collect(),
-    })
-    .into_response())
+    }))
 }
 
 /// `GET /api/v1/resources/namespaces`.
 pub async fn namespaces(State(state): State<AppState>, caller: Caller) -> Result<Response, ApiError> {
-    labels(&state, caller, Label::Namespace, "namespaces", "namespace").await
+    let labels = state.broker()?.inspection().labels(caller.tenant, Label::Namespace).await?;
+    let rows = labels.iter().map(|row| Namespace { namespace: &row.label, totals: label_totals(row) });
+    Ok(reply(&NamespaceList { namespaces: Rows::new(rows) }))
 }
 
 /// `GET /api/v1/resources/tasks`.
 pub async fn tasks(State(state): State<AppState>, caller: Caller) -> Result<Response, ApiError> {
-    labels(&state, caller, Label::Task, "tasks", "task").await
+    let labels = state.broker()?.inspection().labels(caller.tenant, Label::Task).await?;
+    let rows = labels.iter().map(|row| Task { task: &row.label, totals: label_totals(row) });
+    Ok(reply(&TaskList { tasks: Rows::new(rows) }))
 }
 
-async fn labels(state: &AppState, caller: Caller, label: Label, list: &str, key: &str) -> Result<Response, ApiError> {
-    let rows = state.broker()?.inspection().labels(caller.tenant, label).await?;
-    let row = |row: crate::broker::inspect::LabelSummary| {
-        json!({
-            key: row.label,
-            "queues": row.queues,
-            "partitions": row.partitions,
-            "messages": {"total": row.total, "pending": row.pending},
-        })
-    };
-    Ok(json_bytes(json::listing(&json!({ list: [] }), list, rows.into_iter().map(row))))
+fn label_totals(row: &LabelSummary) -> LabelTotals {
+    LabelTotals {
+        queues: row.queues,
+        partitions: row.partitions,
+        messages: LabelMessages { total: row.total, pending: row.pending },
+    }
 }

@@ -1,23 +1,67 @@
 //! `GET /api/v1/analytics/retention`.
 
-use axum::Json;
 use axum::extract::State;
-use axum::response::{IntoResponse, Response};
-use serde_json::{Value, json};
+use axum::response::Response;
 
 use crate::broker::retention::report::{HistoryKey, HistoryQuery, HistorySums};
 use crate::http::error::ApiError;
-use crate::http::inspect::window::{label, time_range, window};
+use crate::http::inspect::window::{Period, period, window};
 use crate::http::request::caller::Caller;
 use crate::http::request::extract::Query;
+use crate::http::routes::models::{Described, Time, models, reply};
 use crate::http::routes::parameters::{GROUP_BY, QUEUE, WINDOW};
 use crate::http::routes::{Route, route};
 use crate::http::state::AppState;
 
 /// Its routes.
-pub const ROUTES: &[Route] =
-    &[route!(get "/api/v1/analytics/retention" ReadOnly Tenant "Get the number of messages deleted by retention over time" => report)
-        .query(&[&[QUEUE, GROUP_BY], WINDOW])];
+pub const ROUTES: &[Route] = &[
+    route!(get "/api/v1/analytics/retention" ReadOnly Tenant "Get the number of messages deleted by retention over time" => report)
+        .query(&[&[QUEUE, GROUP_BY], WINDOW])
+        .id("getRetentionReport")
+        .returns(RetentionReport::SCHEMA),
+];
+
+models! {
+    Serialize, "camelCase";
+
+    /// Messages that retention deleted, over time.
+    struct RetentionReport<'a> {
+        #[serde(flatten)]
+        period: Period,
+        series: Vec<RetentionPoint>,
+        totals: RetentionCounts,
+        /// Present with `groupBy`.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        rows: Option<Vec<RetentionRow<'a>>>,
+    }
+
+    /// Messages that retention deleted in one time bucket.
+    struct RetentionPoint {
+        bucket: Time,
+        #[serde(flatten)]
+        counts: RetentionCounts,
+    }
+
+    /// Messages that retention deleted from one queue, namespace or task.
+    struct RetentionRow<'a> {
+        key: &'a str,
+        queues: i64,
+        #[serde(flatten)]
+        counts: RetentionCounts,
+    }
+
+    /// Numbers of deleted messages.
+    struct RetentionCounts {
+        /// Deleted because of `retentionSeconds`.
+        retention_msgs: i64,
+        /// Deleted because of `completedRetentionSeconds`.
+        completed_retention_msgs: i64,
+        /// Deleted because of `maxWaitTimeSeconds`.
+        eviction_msgs: i64,
+        total_msgs: i64,
+        event_count: i64,
+    }
+}
 
 /// What was deleted by which rule, in buckets of time and by label.
 pub async fn report(State(state): State<AppState>, caller: Caller, query: Query) -> Result<Response, ApiError> {
@@ -38,28 +82,25 @@ pub async fn report(State(state): State<AppState>, caller: Caller, query: Query)
         totals.events += sums.events;
         totals.messages.iter_mut().zip(sums.messages).for_each(|(total, messages)| *total += messages);
     }
-    let series: Vec<Value> =
-        report.buckets.iter().map(|(at, sums)| with(json!({ "bucket": label(*at) }), sums)).collect();
-    let mut body = json!({
-        "timeRange": time_range(&window),
-        "bucketMinutes": window.minutes,
-        "series": series,
-        "totals": with(json!({}), &totals),
-    });
-    if key != HistoryKey::All {
-        let row =
-            |(key, queues, sums): &(String, i64, HistorySums)| with(json!({ "key": key, "queues": queues }), sums);
-        body["rows"] = report.keys.iter().map(row).collect();
-    }
-    Ok(Json(body).into_response())
+    let series =
+        report.buckets.iter().map(|(at, sums)| RetentionPoint { bucket: Time::seconds(*at), counts: counts(sums) });
+    let rows =
+        report.keys.iter().map(|(key, queues, sums)| RetentionRow { key, queues: *queues, counts: counts(sums) });
+    Ok(reply(&RetentionReport {
+        period: period(&window),
+        series: series.collect(),
+        totals: counts(&totals),
+        rows: (key != HistoryKey::All).then(|| rows.collect()),
+    }))
 }
 
-fn with(mut row: Value, sums: &HistorySums) -> Value {
+fn counts(sums: &HistorySums) -> RetentionCounts {
     let [completed, aged, evicted] = sums.messages;
-    row["retentionMsgs"] = aged.into();
-    row["completedRetentionMsgs"] = completed.into();
-    row["evictionMsgs"] = evicted.into();
-    row["totalMsgs"] = (completed + aged + evicted).into();
-    row["eventCount"] = sums.events.into();
-    row
+    RetentionCounts {
+        retention_msgs: aged,
+        completed_retention_msgs: completed,
+        eviction_msgs: evicted,
+        total_msgs: completed + aged + evicted,
+        event_count: sums.events,
+    }
 }

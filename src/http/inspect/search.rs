@@ -4,15 +4,15 @@ use axum::extract::State;
 use axum::response::Response;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use serde::Serialize;
 use serde_json::json;
 
-use super::messages::{Row, answer, instant_of};
+use super::messages::{StoredMessage, answer, instant_of};
 use crate::broker::inspect::log::Written;
 use crate::broker::inspect::search::{Resume, Search, Searched, TIME_MAX};
 use crate::http::error::ApiError;
 use crate::http::request::caller::Caller;
 use crate::http::request::extract::Query;
+use crate::http::routes::models::{Described, models};
 use crate::http::routes::parameters::{Kind, Parameter, QUEUE, WINDOW};
 use crate::http::routes::{Route, route};
 use crate::http::state::AppState;
@@ -20,7 +20,9 @@ use crate::http::state::AppState;
 /// Its routes.
 pub const ROUTES: &[Route] =
     &[route!(get "/api/v1/messages/search" ReadOnly Tenant "Find messages by transaction id or text" => search)
-        .query(&[WANTED, WINDOW])];
+        .query(&[WANTED, WINDOW])
+        .id("searchMessages")
+        .returns(SearchResults::SCHEMA)];
 
 const WANTED: &[Parameter] = &[
     Parameter::new("transactionId", Kind::Text, "Match exactly this transaction id"),
@@ -35,20 +37,26 @@ const WANTED: &[Parameter] = &[
     Parameter::new("after", Kind::Text, "Continue a search. Pass `next` from the previous response"),
 ];
 
-#[derive(Serialize)]
-struct Hit<'a> {
-    offset: i64,
-    #[serde(flatten)]
-    row: Row<'a>,
-}
+models! {
+    Serialize, "camelCase";
 
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-struct Page<'a> {
-    messages: Vec<Hit<'a>>,
-    looked_at: i64,
-    seconds_max: u64,
-    next: Option<String>,
+    /// The messages that one step of a search found.
+    struct SearchResults<'a> {
+        messages: Vec<SearchHit<'a>>,
+        /// Number of messages that were examined.
+        looked_at: i64,
+        /// Time limit of one step.
+        seconds_max: u64,
+        /// Pass this as `after` to continue; null if the search is complete.
+        next: Option<String>,
+    }
+
+    /// A message that a search found.
+    struct SearchHit<'a> {
+        offset: i64,
+        #[serde(flatten)]
+        row: StoredMessage<'a>,
+    }
 }
 
 /// Where a search goes on, for an address.
@@ -79,8 +87,9 @@ pub async fn search(State(state): State<AppState>, caller: Caller, query: Query)
     };
     let inspection = state.broker()?.inspection();
     let Searched { messages, looked_at, next, held } = inspection.search(&search).await?;
-    let hits =
-        messages.iter().map(|message| Hit { offset: message.offset.0, row: Row::new(message, inspection.ids()) });
+    let hits = messages
+        .iter()
+        .map(|message| SearchHit { offset: message.offset.0, row: StoredMessage::new(message, inspection.ids()) });
     let next = next.as_ref().map(write_resume);
-    answer(&Page { messages: hits.collect(), looked_at, seconds_max: TIME_MAX.as_secs(), next }, held)
+    answer(&SearchResults { messages: hits.collect(), looked_at, seconds_max: TIME_MAX.as_secs(), next }, held)
 }

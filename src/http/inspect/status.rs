@@ -1,35 +1,169 @@
 //! `/api/v1/status/…` and `POST /api/v1/stats/refresh`.
 
-use axum::Json;
 use axum::extract::{Path, State};
-use axum::response::{IntoResponse, Response};
-use serde_json::{Value, json};
+use axum::response::Response;
+use uuid::Uuid;
 
+use crate::broker::catalog::queues::Queue;
 use crate::broker::inspect::{PartitionDetail, QueueDetail, QueueFilter, QueueSummary, Totals};
 use crate::http::error::ApiError;
-use crate::http::inspect::resources::{counts, queue_not_found};
-use crate::http::inspect::window::{label, range};
-use crate::http::json::{self, instant};
-use crate::http::request::answer::json_bytes;
+use crate::http::inspect::resources::{MessageCounts, counts, queue_not_found};
+use crate::http::inspect::window::range;
 use crate::http::request::caller::Caller;
 use crate::http::request::extract::{Query, check_name};
+use crate::http::routes::models::{Described, Rows, Time, models, reply};
 use crate::http::routes::parameters::{FILTER, Kind, PAGING, Parameter, WINDOW};
-use crate::http::routes::{Route, route};
+use crate::http::routes::schema::words;
+use crate::http::routes::{ABSENT, Route, route};
 use crate::http::state::AppState;
 use crate::ids::IdSpace;
 
 /// Its routes.
 pub const ROUTES: &[Route] = &[
     route!(get "/api/v1/status/queues" ReadOnly Tenant "List queues with their message counts, one page at a time" => queues)
-        .query(&[FILTER, PAGING]),
-    route!(get "/api/v1/status/queues/{queue}" ReadOnly Tenant "Get a queue with its partitions and cursors" => queue),
-    route!(get "/api/v1/status/analytics" ReadOnly Tenant "Count stored messages by the time they were committed" => analytics).query(&[
+        .query(&[FILTER, PAGING])
+        .id("listQueueStatus")
+        .returns(QueueStatusPage::SCHEMA),
+    route!(get "/api/v1/status/queues/{queue}" ReadOnly Tenant "Get a queue with its partitions and cursors" => queue)
+        .id("getQueueStatus")
+        .returns(QueueStatus::SCHEMA)
+        .answers(&[ABSENT]),
+    route!(get "/api/v1/status/analytics" ReadOnly Tenant "Count stored messages by the time they were committed" => analytics)
+        .query(&[
         FILTER,
         WINDOW,
         &[INTERVAL],
-    ]),
-    route!(post "/api/v1/stats/refresh" Admin Cell "Refresh the cached queue statistics" => refresh),
+    ])
+        .id("getMessagesOverTime")
+        .returns(MessagesOverTime::SCHEMA),
+    route!(post "/api/v1/stats/refresh" Admin Cell "Refresh the cached queue statistics" => refresh)
+        .id("refreshStatistics")
+        .returns(StatisticsRefreshed::SCHEMA),
 ];
+
+models! {
+    Serialize, "camelCase";
+
+    /// The page that a response covers.
+    pub struct Pagination {
+        limit: i64,
+        offset: i64,
+    }
+
+    /// One page of queues.
+    struct QueueStatusPage<'a> {
+        queues: Rows<'a, QueueCounts<'a>>,
+        pagination: Pagination,
+    }
+
+    /// A queue with its message counts.
+    struct QueueCounts<'a> {
+        id: Uuid,
+        name: &'a str,
+        namespace: &'a str,
+        task: &'a str,
+        created_at: Time,
+        partitions: i64,
+        messages: QueueMessages,
+    }
+
+    /// Numbers of the messages of a queue by state.
+    struct QueueMessages {
+        total: i64,
+        pending: i64,
+        processing: i64,
+        completed: i64,
+        dead_letter: i64,
+    }
+
+    /// A queue with current counts for each partition.
+    struct QueueStatus<'a> {
+        queue: QueueDescription<'a>,
+        partitions: Rows<'a, PartitionStatus<'a>>,
+        totals: MessageCounts,
+    }
+
+    /// A queue and some of its options.
+    struct QueueDescription<'a> {
+        id: Uuid,
+        name: &'a str,
+        namespace: &'a str,
+        task: &'a str,
+        priority: i32,
+        created_at: Time,
+        config: QueueConfig,
+    }
+
+    /// Some options of a queue.
+    pub struct DeliveryOptions {
+        lease_time: i32,
+        retry_limit: i32,
+        retry_delay: i32,
+        ttl: i32,
+        priority: i32,
+    }
+
+    /// Some options of a queue, with its size limit, which has no effect.
+    struct QueueConfig {
+        #[serde(flatten)]
+        delivery: DeliveryOptions,
+        max_size: i32,
+        max_queue_size: i32,
+    }
+
+    /// A partition with current counts.
+    struct PartitionStatus<'a> {
+        id: Uuid,
+        name: &'a str,
+        created_at: Time,
+        messages: PartitionMessages,
+        stats: MessageCounts,
+        cursor: PartitionConsumption,
+        last_activity: Option<Time>,
+        oldest_message: Option<Time>,
+        newest_message: Option<Time>,
+    }
+
+    /// Numbers of the messages of a partition by state.
+    struct PartitionMessages {
+        total: i64,
+        pending: i64,
+        processing: i64,
+        completed: i64,
+        failed: (),
+    }
+
+    /// How much of a partition was consumed.
+    struct PartitionConsumption {
+        total_consumed: i64,
+        /// Always 0.
+        batches_consumed: i64,
+    }
+
+    /// The cached counts were recomputed.
+    struct StatisticsRefreshed {
+        engine: &'static str = words(&["segments"]),
+        seg_partitions: i64,
+        queues_updated: i64,
+        namespaces: i64,
+        tasks: i64,
+        elapsed_ms: i64,
+    }
+
+    /// Stored messages by the time of their commit.
+    struct MessagesOverTime<'a> {
+        data_points: Rows<'a, MessagesPoint>,
+        interval: &'a str = INTERVAL.kind.schema(),
+        from: Time,
+        to: Time,
+    }
+
+    /// The number of stored messages that were committed in one time bucket.
+    struct MessagesPoint {
+        timestamp: Time,
+        messages: i64,
+    }
+}
 
 const LIMIT_DEFAULT: i64 = 100;
 /// Most queues of one page.
@@ -54,23 +188,34 @@ pub fn paging(query: &Query, default: i64, max: i64) -> Result<(i64, i64), ApiEr
     Ok((number("limit", default, max)?, number("offset", 0, i64::MAX)?))
 }
 
-fn queue_row(queue: &QueueSummary, ids: IdSpace) -> Value {
-    let totals = Totals::from(queue);
-    json!({
-        "id": ids.queue(queue.id),
-        "name": queue.name,
-        "namespace": queue.namespace,
-        "task": queue.task,
-        "createdAt": instant(queue.created_at),
-        "partitions": queue.partitions,
-        "messages": {
-            "total": totals.total,
-            "pending": totals.pending,
-            "processing": totals.processing,
-            "completed": totals.completed,
-            "deadLetter": totals.dead_letters,
-        },
-    })
+/// The page that [`paging`] returned, for a response.
+pub fn pagination(limit: i64, offset: i64) -> Pagination {
+    Pagination { limit, offset }
+}
+
+/// The options that the details of a queue and of a message show.
+pub fn delivery_options(queue: &Queue) -> DeliveryOptions {
+    let options = &queue.options;
+    DeliveryOptions {
+        lease_time: options.lease_time,
+        retry_limit: options.retry_limit,
+        retry_delay: options.retry_delay,
+        ttl: options.ttl,
+        priority: options.priority,
+    }
+}
+
+fn queue_row(queue: &QueueSummary, ids: IdSpace) -> QueueCounts<'_> {
+    let Totals { total, pending, processing, completed, dead_letters } = queue.into();
+    QueueCounts {
+        id: ids.queue(queue.id),
+        name: &queue.name,
+        namespace: &queue.namespace,
+        task: &queue.task,
+        created_at: Time::millis(queue.created_at),
+        partitions: queue.partitions,
+        messages: QueueMessages { total, pending, processing, completed, dead_letter: dead_letters },
+    }
 }
 
 /// `GET /api/v1/status/queues`.
@@ -79,8 +224,8 @@ pub async fn queues(State(state): State<AppState>, caller: Caller, query: Query)
     let inspection = state.broker()?.inspection();
     let queues = inspection.queues(&filter(caller, &query)?, false, limit, offset).await?;
     let ids = inspection.ids();
-    let envelope = json!({"queues": [], "pagination": {"limit": limit, "offset": offset}});
-    Ok(json_bytes(json::listing(&envelope, "queues", queues.iter().map(|queue| queue_row(queue, ids)))))
+    let queues = Rows::new(queues.iter().map(|queue| queue_row(queue, ids)));
+    Ok(reply(&QueueStatusPage { queues, pagination: pagination(limit, offset) }))
 }
 
 /// `GET /api/v1/status/queues/:queue`.
@@ -96,61 +241,49 @@ pub async fn queue(
     let ids = inspection.ids();
     let options = &queue.options;
     let partitions = partitions.iter().map(|partition| partition_row(partition, ids));
-    let envelope = json!({
-        "queue": {
-            "id": ids.queue(queue.id),
-            "name": queue.name,
-            "namespace": options.namespace,
-            "task": options.task,
-            "priority": options.priority,
-            "createdAt": instant(queue.created_at),
-            "config": {
-                "leaseTime": options.lease_time,
-                "retryLimit": options.retry_limit,
-                "retryDelay": options.retry_delay,
-                "ttl": options.ttl,
-                "priority": options.priority,
-                "maxSize": options.max_size,
-                "maxQueueSize": options.max_size,
-            },
-        },
-        "partitions": [],
-        "totals": counts(totals),
-    });
-    Ok(json_bytes(json::listing(&envelope, "partitions", partitions)))
+    let config = QueueConfig {
+        delivery: delivery_options(&queue),
+        max_size: options.max_size,
+        max_queue_size: options.max_size,
+    };
+    let queue = QueueDescription {
+        id: ids.queue(queue.id),
+        name: &queue.name,
+        namespace: &options.namespace,
+        task: &options.task,
+        priority: options.priority,
+        created_at: Time::millis(queue.created_at),
+        config,
+    };
+    Ok(reply(&QueueStatus { queue, partitions: Rows::new(partitions), totals: counts(totals) }))
 }
 
-fn partition_row(partition: &PartitionDetail, ids: IdSpace) -> Value {
-    let stats = counts(partition.into());
-    let mut messages = stats.clone();
-    if let Some(messages) = messages.as_object_mut() {
-        messages.remove("deadLetter");
+fn partition_row(partition: &PartitionDetail, ids: IdSpace) -> PartitionStatus<'_> {
+    let totals @ Totals { total, pending, processing, completed, .. } = Totals::from(partition);
+    PartitionStatus {
+        id: ids.partition(partition.id),
+        name: &partition.name,
+        created_at: Time::millis(partition.created_at),
+        messages: PartitionMessages { total, pending, processing, completed, failed: () },
+        stats: counts(totals),
+        cursor: PartitionConsumption { total_consumed: partition.consumed, batches_consumed: 0 },
+        last_activity: partition.last_lease_at.map(Time::millis),
+        oldest_message: partition.oldest_at.map(Time::millis),
+        newest_message: partition.newest_at.map(Time::millis),
     }
-    json!({
-        "id": ids.partition(partition.id),
-        "name": partition.name,
-        "createdAt": instant(partition.created_at),
-        "messages": messages,
-        "stats": stats,
-        "cursor": {"totalConsumed": partition.consumed, "batchesConsumed": 0},
-        "lastActivity": partition.last_lease_at.map(instant),
-        "oldestMessage": partition.oldest_at.map(instant),
-        "newestMessage": partition.newest_at.map(instant),
-    })
 }
 
 /// `POST /api/v1/stats/refresh`. Any body, or none.
 pub async fn refresh(State(state): State<AppState>) -> Result<Response, ApiError> {
     let (done, overview) = state.broker()?.inspection().refresh().await?;
-    Ok(Json(json!({
-        "engine": "segments",
-        "segPartitions": overview.partitions,
-        "queuesUpdated": done.queues,
-        "namespaces": overview.namespaces,
-        "tasks": overview.tasks,
-        "elapsedMs": done.elapsed_ms,
+    Ok(reply(&StatisticsRefreshed {
+        engine: "segments",
+        seg_partitions: overview.partitions,
+        queues_updated: done.queues,
+        namespaces: overview.namespaces,
+        tasks: overview.tasks,
+        elapsed_ms: done.elapsed_ms,
     }))
-    .into_response())
 }
 
 /// `GET /api/v1/status/analytics`.
@@ -159,9 +292,9 @@ pub async fn analytics(State(state): State<AppState>, caller: Caller, query: Que
     let asked = query.text("interval");
     let interval = ["minute", "day"].into_iter().find(|known| asked == Some(known)).unwrap_or("hour");
     let points = state.broker()?.inspection().messages_by_age(&filter(caller, &query)?, (from, to), interval).await?;
-    let points = points.into_iter().map(|(at, messages)| json!({"timestamp": label(at), "messages": messages}));
-    let envelope = json!({"dataPoints": [], "interval": interval, "from": instant(from), "to": instant(to)});
-    Ok(json_bytes(json::listing(&envelope, "dataPoints", points)))
+    let data_points =
+        Rows::new(points.into_iter().map(|(at, messages)| MessagesPoint { timestamp: Time::seconds(at), messages }));
+    Ok(reply(&MessagesOverTime { data_points, interval, from: Time::millis(from), to: Time::millis(to) }))
 }
 
 const INTERVAL: Parameter =

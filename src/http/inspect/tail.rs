@@ -8,19 +8,20 @@ use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use chrono::Utc;
 use futures_util::stream;
-use serde::Serialize;
 use serde_json::json;
 use uuid::Uuid;
 
-use super::fetch::RecordRow;
+use super::fetch::LogRecord;
 use super::messages::instant_of;
 use crate::broker::concurrency::memory::Held;
 use crate::broker::inspect::log::{Placed, Written};
-use crate::http::error::ApiError;
+use crate::http::error::{ApiError, ERROR};
 use crate::http::request::caller::{Caller, Credential};
 use crate::http::request::extract::Query;
+use crate::http::routes::models::{Described, models};
 use crate::http::routes::parameters::{Kind, Parameter};
-use crate::http::routes::{AWAY, Answer, BAD, OVERLOADED, Route, route};
+use crate::http::routes::schema::one_of;
+use crate::http::routes::{Answer, Route, route};
 use crate::http::state::AppState;
 use crate::ids::IdSpace;
 use crate::input::duration::Unit;
@@ -29,7 +30,7 @@ use crate::input::duration::Unit;
 pub const ROUTES: &[Route] =
     &[route!(get "/api/v1/tail" ReadOnly Tenant "Stream a queue's messages without consuming them" => tail)
         .query(&[&[
-            Parameter::new("queue", Kind::Text, "Queue name (required)"),
+            Parameter::new("queue", Kind::Text, "Queue name").required(),
             Parameter::new("partition", Kind::Text, "Filter by partition name"),
             Parameter::new("from", Kind::Instant, "Start with messages committed at or after this time; default now"),
             Parameter::new(
@@ -38,23 +39,23 @@ pub const ROUTES: &[Route] =
                 "How many seconds to keep streaming new messages; default 0",
             ),
         ]])
-        .answers(&[
-            Answer::new(
-                "200",
-                "One line of JSON per message. If the stream ends early, its last line has an `error` field",
-            ),
-            BAD,
-            OVERLOADED,
-            AWAY,
-        ])];
+        .id("tail")
+        .answers(&[LINES])];
 
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-struct Line<'a> {
-    partition: &'a str,
-    partition_id: Uuid,
-    #[serde(flatten)]
-    record: RecordRow<'a>,
+const LINES: Answer = Answer::new("200", "One line of JSON per message, and empty lines while there are none. If the stream ends early, its last line is an error")
+    .of(one_of("TailLine", "One line of the stream.", &[TailMessage::SCHEMA, ERROR]))
+    .typed("application/x-ndjson");
+
+models! {
+    Serialize, "camelCase";
+
+    /// A stored message and its partition.
+    struct TailMessage<'a> {
+        partition: &'a str,
+        partition_id: Uuid,
+        #[serde(flatten)]
+        record: LogRecord<'a>,
+    }
 }
 
 /// Streams. Nothing is read ahead of a client that is slow.
@@ -93,7 +94,7 @@ fn lines(records: &Placed, held: Option<Held>, ids: IdSpace) -> serde_json::Resu
     let Some(held) = held else { return Ok(Bytes::from_static(b"\n")) };
     let mut out = Vec::new();
     for (place, record) in records {
-        let line = Line {
+        let line = TailMessage {
             partition: &place.partition_name,
             partition_id: ids.partition(place.partition),
             record: record.into(),

@@ -4,31 +4,125 @@ use axum::Json;
 use axum::extract::{Path, RawQuery, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
 use uuid::Uuid;
 
 use crate::broker::inspect::traces::{TraceEvent, TraceRow};
-use crate::http::error::ApiError;
-use crate::http::inspect::status::paging;
-use crate::http::json::instant;
+use crate::http::error::{ApiError, ERROR};
+use crate::http::inspect::status::{Pagination, pagination, paging};
 use crate::http::request::body::CommandBody;
 use crate::http::request::caller::Caller;
 use crate::http::request::extract::{Query, check_name};
+use crate::http::routes::models::{Described, Time, models, reply};
 use crate::http::routes::parameters::PAGING;
-use crate::http::routes::{Route, route};
+use crate::http::routes::schema::{ANY, FALSE, Schema, TEXT, TRUE, array, component, fields_of, optional, required};
+use crate::http::routes::{ABSENT, Answer, Route, route};
 use crate::http::state::AppState;
 use crate::ids::QUEUE_MODE_GROUP;
 
 /// Its routes.
 pub const ROUTES: &[Route] = &[
-    route!(post "/api/v1/traces" ReadWrite Tenant "Record a trace event for a message" => record).routine(),
-    route!(get "/api/v1/traces/names" ReadOnly Tenant "List trace names" => names).query(&[PAGING]),
+    route!(post "/api/v1/traces" ReadWrite Tenant "Record a trace event for a message" => record)
+        .routine()
+        .id("recordTrace")
+        .body(REQUEST)
+        .answers(&[Answer::new("201", "The event was stored").of(TraceRecorded::SCHEMA), ABSENT])
+        .errors(TRACE_ERROR),
+    route!(get "/api/v1/traces/names" ReadOnly Tenant "List trace names" => names)
+        .query(&[PAGING])
+        .id("listTraceNames")
+        .returns(TraceNames::SCHEMA),
     route!(get "/api/v1/traces/by-name/{name}" ReadOnly Tenant "List the trace events with a given name" => by_name)
-        .query(&[PAGING]),
-    route!(get "/api/v1/traces/{partition}/{transaction}" ReadOnly Tenant "List the trace events of a message" => of_message),
+        .query(&[PAGING])
+        .id("listTracesByName")
+        .returns(TracePage::SCHEMA),
+    route!(get "/api/v1/traces/{partition}/{transaction}" ReadOnly Tenant "List the trace events of a message" => of_message)
+        .id("listMessageTraces")
+        .returns(Traces::SCHEMA),
 ];
+
+const REQUEST: Schema = component(
+    "TraceRequest",
+    "An event to attach to a message.",
+    &[
+        required("transactionId", TEXT, "From the pop response"),
+        required("partitionId", TEXT, "From the pop response"),
+        required("data", ANY, "Any JSON value but null"),
+        optional("consumerGroup", TEXT, ""),
+        optional("eventType", TEXT, "Default `info`"),
+        optional("traceNames", array(&TEXT), "Up to 64 names under which the event is listed"),
+    ],
+);
+
+const TRACE_ERROR: Schema =
+    component("TraceError", "An event that was not stored.", &[fields_of(ERROR), optional("success", FALSE, "")]);
+
+models! {
+    Serialize, "snake_case";
+
+    /// The event was stored.
+    struct TraceRecorded {
+        success: bool = TRUE,
+        #[serde(rename = "traceId")]
+        trace_id: Uuid,
+    }
+
+    /// An event of a message. The optional fields appear only in a listing by name.
+    struct Trace<'a> {
+        id: Uuid,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        transaction_id: Option<&'a str>,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        partition_id: Option<Uuid>,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        queue_name: Option<&'a str>,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        partition_name: Option<&'a str>,
+        event_type: &'a str,
+        data: Option<&'a RawValue>,
+        consumer_group: &'a str,
+        worker_id: &'a str,
+        created_at: Time,
+        trace_names: &'a [String],
+        #[serde(skip_serializing_if = "Option::is_none")]
+        message_payload: Option<()>,
+    }
+
+    /// The events of a message.
+    struct Traces<'a> {
+        traces: Vec<Trace<'a>>,
+        /// Present if the list ended at the size limit.
+        #[serde(skip_serializing_if = "std::ops::Not::not")]
+        truncated: bool,
+    }
+
+    /// One page of the events with a name.
+    struct TracePage<'a> {
+        traces: Vec<Trace<'a>>,
+        total: i64,
+        pagination: Pagination,
+        /// Present if the page ended at the size limit.
+        #[serde(skip_serializing_if = "std::ops::Not::not")]
+        truncated: bool,
+    }
+
+    /// One page of the trace names in use.
+    struct TraceNames {
+        trace_names: Vec<TraceName>,
+        total: i64,
+        pagination: Pagination,
+    }
+
+    /// A trace name and its use.
+    struct TraceName {
+        trace_name: String,
+        trace_count: i64,
+        message_count: i64,
+        last_seen: Time,
+    }
+}
 
 const LIMIT_DEFAULT: i64 = 100;
 const NAMES_LIMIT_DEFAULT: i64 = 50;
@@ -96,33 +190,12 @@ pub async fn record(State(state): State<AppState>, caller: Caller, body: Command
         names,
     };
     let id = state.broker()?.inspection().record_trace(event).await?;
-    Ok((StatusCode::CREATED, Json(json!({"success": true, "traceId": id}))).into_response())
+    Ok((StatusCode::CREATED, reply(&TraceRecorded { success: true, trace_id: id })).into_response())
 }
 
-#[derive(Serialize)]
-struct Row<'a> {
-    id: Uuid,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    transaction_id: Option<&'a str>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    partition_id: Option<Uuid>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    queue_name: Option<&'a str>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    partition_name: Option<&'a str>,
-    event_type: &'a str,
-    data: Option<&'a RawValue>,
-    consumer_group: &'a str,
-    worker_id: &'a str,
-    created_at: String,
-    trace_names: &'a [String],
-    #[serde(skip_serializing_if = "Option::is_none")]
-    message_payload: Option<()>,
-}
-
-impl<'a> Row<'a> {
-    fn new(trace: &'a TraceRow) -> Row<'a> {
-        Row {
+impl<'a> Trace<'a> {
+    fn new(trace: &'a TraceRow) -> Trace<'a> {
+        Trace {
             id: trace.id,
             transaction_id: None,
             partition_id: None,
@@ -132,21 +205,21 @@ impl<'a> Row<'a> {
             data: serde_json::from_str(&trace.data).ok(),
             consumer_group: &trace.group,
             worker_id: &trace.worker,
-            created_at: instant(trace.created_at),
+            created_at: Time::millis(trace.created_at),
             trace_names: &trace.names,
             message_payload: None,
         }
     }
 
     /// With the address: a listing by name crosses messages.
-    fn addressed(trace: &'a TraceRow) -> Row<'a> {
-        Row {
+    fn addressed(trace: &'a TraceRow) -> Trace<'a> {
+        Trace {
             transaction_id: Some(&trace.transaction_id),
             partition_id: Some(trace.partition),
             queue_name: trace.queue_name.as_deref(),
             partition_name: trace.partition_name.as_deref(),
             message_payload: Some(()),
-            ..Row::new(trace)
+            ..Trace::new(trace)
         }
     }
 }
@@ -163,35 +236,13 @@ pub async fn of_message(
         }
         _ => Vec::new(),
     };
-    let rows: Vec<Row<'_>> = traces.iter().map(Row::new).collect();
-    Ok(Json(Traces { traces: rows, truncated: is_truncated(&traces) }).into_response())
+    let rows: Vec<Trace<'_>> = traces.iter().map(Trace::new).collect();
+    Ok(reply(&Traces { traces: rows, truncated: is_truncated(&traces) }))
 }
 
 /// Whether a listing ended at the byte limit.
 fn is_truncated(traces: &[TraceRow]) -> bool {
     traces.last().is_some_and(|last| last.has_next)
-}
-
-#[derive(Serialize)]
-struct Traces<'a> {
-    traces: Vec<Row<'a>>,
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    truncated: bool,
-}
-
-#[derive(Serialize)]
-struct TracePage<'a> {
-    traces: Vec<Row<'a>>,
-    total: i64,
-    pagination: Pagination,
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    truncated: bool,
-}
-
-#[derive(Serialize)]
-struct Pagination {
-    limit: i64,
-    offset: i64,
 }
 
 /// `GET /api/v1/traces/by-name/:traceName`.
@@ -204,31 +255,24 @@ pub async fn by_name(
     check_name("traceName", &name)?;
     let (limit, offset) = paging(&Query::parse(raw.as_deref())?, LIMIT_DEFAULT, LIMIT_MAX)?;
     let (traces, total) = state.broker()?.inspection().traces_named(caller.tenant, &name, limit, offset).await?;
-    let rows = traces.iter().map(Row::addressed).collect();
-    Ok(Json(TracePage {
+    let rows = traces.iter().map(Trace::addressed).collect();
+    Ok(reply(&TracePage {
         traces: rows,
         total,
-        pagination: Pagination { limit, offset },
+        pagination: pagination(limit, offset),
         truncated: is_truncated(&traces),
-    })
-    .into_response())
+    }))
 }
 
 /// `GET /api/v1/traces/names`.
 pub async fn names(State(state): State<AppState>, caller: Caller, query: Query) -> Result<Response, ApiError> {
     let (limit, offset) = paging(&query, NAMES_LIMIT_DEFAULT, LIMIT_MAX)?;
     let (names, total) = state.broker()?.inspection().trace_names(caller.tenant, limit, offset).await?;
-    let rows: Vec<Value> = names
-        .into_iter()
-        .map(|name| {
-            json!({
-                "trace_name": name.name,
-                "trace_count": name.traces,
-                "message_count": name.messages,
-                "last_seen": instant(name.last_seen),
-            })
-        })
-        .collect();
-    Ok(Json(json!({"trace_names": rows, "total": total, "pagination": {"limit": limit, "offset": offset}}))
-        .into_response())
+    let rows = names.into_iter().map(|name| TraceName {
+        trace_name: name.name,
+        trace_count: name.traces,
+        message_count: name.messages,
+        last_seen: Time::millis(name.last_seen),
+    });
+    Ok(reply(&TraceNames { trace_names: rows.collect(), total, pagination: pagination(limit, offset) }))
 }

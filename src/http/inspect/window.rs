@@ -1,13 +1,12 @@
 //! The time range of an analytics request and its buckets.
 
-use chrono::{DateTime, Duration, SecondsFormat, Utc};
-use serde_json::{Value, json};
+use chrono::{DateTime, Datelike, Duration, Utc};
 
 use crate::broker::inspect::analytics::Window;
 use crate::http::error::ApiError;
 use crate::http::inspect::messages::instant_of;
-use crate::http::json::instant;
 use crate::http::request::extract::Query;
+use crate::http::routes::models::{Time, models};
 
 /// `from` (one hour ago) and `to` (now), with the bucket length that the span asks for.
 pub fn window(query: &Query) -> Result<Window, ApiError> {
@@ -18,7 +17,9 @@ pub fn window(query: &Query) -> Result<Window, ApiError> {
 /// `from` (`back` ago) and `to` (now).
 pub fn range(query: &Query, back: Duration) -> Result<(DateTime<Utc>, DateTime<Utc>), ApiError> {
     let to = instant_of(query, "to")?.unwrap_or_else(Utc::now);
-    let from = instant_of(query, "from")?.unwrap_or_else(|| to.checked_sub_signed(back).unwrap_or(to));
+    // A response repeats the range, and RFC 3339 has no negative years.
+    let earlier = to.checked_sub_signed(back).filter(|from| from.year() >= 0);
+    let from = instant_of(query, "from")?.or(earlier).unwrap_or(to);
     Ok((from, to))
 }
 
@@ -32,14 +33,41 @@ fn bucket_minutes(span: Duration) -> i32 {
     }
 }
 
-/// `{from, to}`.
-pub fn time_range(window: &Window) -> Value {
-    json!({"from": instant(window.from), "to": instant(window.to)})
+models! {
+    Serialize, "camelCase";
+
+    /// The time range of a report, and the length of its buckets.
+    pub struct Period {
+        time_range: TimeRange,
+        bucket_minutes: i32,
+    }
+
+    /// A range of time.
+    struct TimeRange {
+        from: Time,
+        to: Time,
+    }
+
+    /// The time from push to delivery.
+    pub struct Lag {
+        /// Mean time from push to delivery; null if nothing was delivered.
+        avg_lag_ms: Option<i64>,
+        /// Longest time from push to delivery; null if nothing was delivered.
+        max_lag_ms: Option<i64>,
+    }
 }
 
-/// The label of a bucket.
-pub fn label(bucket: DateTime<Utc>) -> String {
-    bucket.to_rfc3339_opts(SecondsFormat::Secs, true)
+/// The window as a report shows it.
+pub fn period(window: &Window) -> Period {
+    Period {
+        time_range: TimeRange { from: Time::millis(window.from), to: Time::millis(window.to) },
+        bucket_minutes: window.minutes,
+    }
+}
+
+/// The lag of `count` deliveries, from their sum and maximum in milliseconds.
+pub fn lag(sum: i64, count: i64, max: i64) -> Lag {
+    Lag { avg_lag_ms: mean(sum, count), max_lag_ms: (count > 0).then_some(max) }
 }
 
 /// Every bucket of the window, at most so many.
@@ -79,6 +107,12 @@ mod tests {
         {
             assert_eq!(bucket_minutes(Duration::minutes(minutes)), bucket, "{minutes}");
         }
+    }
+
+    #[test]
+    fn the_default_start_is_never_in_a_negative_year() {
+        let query = Query::parse(Some("to=0000-01-01T00:10:00Z")).unwrap_or_default();
+        assert_eq!(window(&query).ok().map(|window| window.from.year()), Some(0));
     }
 
     #[test]

@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, HashMap};
 use axum::extract::State;
 use axum::response::Response;
 use chrono::{DateTime, Utc};
-use serde_json::{Value, json};
 
 use crate::broker::concurrency::long_work;
 use crate::broker::concurrency::memory::Purpose;
@@ -13,18 +12,104 @@ use crate::broker::inspect::QueueSummary;
 use crate::broker::inspect::analytics::{QueuePoint, Window};
 use crate::http::error::ApiError;
 use crate::http::inspect::status::filter;
-use crate::http::inspect::window::{buckets, label, mean, round2, time_range, window};
-use crate::http::json;
+use crate::http::inspect::window::{Lag, Period, buckets, lag, mean, period, round2, window};
 use crate::http::request::answer::kept_json;
 use crate::http::request::caller::Caller;
 use crate::http::request::extract::Query;
+use crate::http::routes::models::{Described, Rows, Time, encode, models};
 use crate::http::routes::parameters::{FILTER, GROUP_BY, WINDOW};
 use crate::http::routes::{Route, route};
 use crate::http::state::AppState;
 
 /// Its routes.
-pub const ROUTES: &[Route] = &[route!(get "/api/v1/analytics/workload" ReadOnly Tenant "Get traffic and backlog by namespace, task or queue" => workload)
-.query(&[FILTER, &[GROUP_BY], WINDOW])];
+pub const ROUTES: &[Route] = &[
+    route!(get "/api/v1/analytics/workload" ReadOnly Tenant "Get traffic and backlog by namespace, task or queue" => workload)
+        .query(&[FILTER, &[GROUP_BY], WINDOW])
+        .id("getWorkload")
+        .returns(WorkloadReport::SCHEMA),
+];
+
+models! {
+    Serialize, "camelCase";
+
+    /// Traffic and backlog by namespace, task or queue.
+    struct WorkloadReport<'a> {
+        #[serde(flatten)]
+        period: Period,
+        group_by: &'a str = GROUP_BY.kind.schema(),
+        /// The start of each time bucket.
+        buckets: Vec<Time>,
+        /// The rows with the most traffic.
+        rows: Rows<'a, WorkloadRow<'a>>,
+        /// The totals of all queues, without the filters.
+        tenant: Workload,
+    }
+
+    /// The workload of one namespace, task or queue.
+    struct WorkloadRow<'a> {
+        #[serde(flatten)]
+        workload: Workload,
+        key: &'a str,
+        /// Present with `groupBy=queue`.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        namespace: Option<&'a str>,
+        /// Present with `groupBy=queue`.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        task: Option<&'a str>,
+    }
+
+    /// The traffic and backlog of some queues.
+    struct Workload {
+        queues: usize,
+        window: WorkloadTotals,
+        series: WorkloadSeries,
+        now: WorkloadBacklog,
+    }
+
+    /// Traffic in the whole time range.
+    struct WorkloadTotals {
+        push_messages: i64,
+        push_requests: i64,
+        pop_messages: i64,
+        pop_empty: i64,
+        ack_requests: i64,
+        ack_success: i64,
+        ack_failed: i64,
+        transactions: i64,
+        conflated: i64,
+        partitions_created: i64,
+        partitions_deleted: i64,
+        /// Mean number of long-polling pops.
+        parked_avg: f64,
+        #[serde(flatten)]
+        lag: Lag,
+    }
+
+    /// Traffic over time. Each array has one value per bucket, which is null where nothing was recorded.
+    struct WorkloadSeries {
+        push: Vec<Option<i64>>,
+        pop: Vec<Option<i64>>,
+        pop_empty: Vec<Option<i64>>,
+        ack_failed: Vec<Option<i64>>,
+        parked: Vec<Option<f64>>,
+        avg_lag_ms: Vec<Option<i64>>,
+        max_lag_ms: Vec<Option<i64>>,
+    }
+
+    /// The current backlog.
+    struct WorkloadBacklog {
+        pending: i64,
+        processing: i64,
+        dead_letter: i64,
+        retained_bytes: i64,
+        partitions: i64,
+        groups: i64,
+        queues_without_group: usize,
+        pending_without_group: i64,
+        queues_touched: usize,
+        queues_active: usize,
+    }
+}
 
 /// Buckets of one answer: fifteen days of six hours and far more than any shorter window has.
 const BUCKETS_MAX: usize = 2_000;
@@ -96,27 +181,20 @@ pub async fn workload(State(state): State<AppState>, caller: Caller, query: Quer
     // The series have a value for every bucket, also where nothing was read from the database.
     let held = state.memory.take(Purpose::Request, (blocks.len() + 1) * labels.len() * BUCKET_BYTES).await?;
     let rows = blocks.iter().map(|(key, block)| {
-        let mut row = render(block, &window, &labels, &groups);
-        row["key"] = (*key).into();
-        if let (GroupBy::Queue, Some(queue)) = (by, block.queues.first()) {
-            row["namespace"] = queue.namespace.as_str().into();
-            row["task"] = queue.task.as_str().into();
-        }
-        row
+        let queue = block.queues.first().filter(|_| by == GroupBy::Queue);
+        let (namespace, task) = queue.map(|queue| (queue.namespace.as_str(), queue.task.as_str())).unzip();
+        WorkloadRow { workload: render(block, &window, &labels, &groups), key, namespace, task }
     });
     let all = Block { queues: queues.iter().collect(), points: points.iter().collect() };
-    let envelope = json!({
-        "timeRange": time_range(&window),
-        "bucketMinutes": window.minutes,
-        "groupBy": by_name,
-        "buckets": labels.iter().map(|at| label(*at)).collect::<Vec<_>>(),
-        "rows": [],
-        "tenant": render(&all, &window, &labels, &groups),
+    let (buckets, tenant) =
+        (labels.iter().copied().map(Time::seconds).collect(), render(&all, &window, &labels, &groups));
+    let body = long_work::run(|| {
+        encode(&WorkloadReport { period: period(&window), group_by: by_name, buckets, rows: Rows::new(rows), tenant })
     });
-    Ok(kept_json(long_work::run(|| json::listing(&envelope, "rows", rows)), held))
+    Ok(kept_json(body, held))
 }
 
-fn render(block: &Block<'_>, window: &Window, labels: &[DateTime<Utc>], groups: &HashMap<i32, i64>) -> Value {
+fn render(block: &Block<'_>, window: &Window, labels: &[DateTime<Utc>], groups: &HashMap<i32, i64>) -> Workload {
     let sum = |value: fn(&QueuePoint) -> i64| block.points.iter().map(|p| value(p)).sum::<i64>();
     let (lag_sum, lag_count) = (sum(|p| p.lag_ms_sum), sum(|p| p.lag_count));
     let lag_max = block.points.iter().filter(|p| p.lag_count > 0).map(|p| p.lag_ms_max).max();
@@ -133,58 +211,56 @@ fn render(block: &Block<'_>, window: &Window, labels: &[DateTime<Utc>], groups: 
     let now = |value: fn(&QueueSummary) -> i64| block.queues.iter().map(|q| value(q)).sum::<i64>();
     let groups_of = |queue: &QueueSummary| groups.get(&queue.id.0).copied().unwrap_or(0);
     let ungrouped = || block.queues.iter().filter(|queue| groups_of(queue) == 0);
-    json!({
-        "queues": block.queues.len(),
-        "window": {
-            "pushMessages": sum(|p| p.push_messages),
-            "pushRequests": sum(|p| p.push_requests),
-            "popMessages": sum(|p| p.pop_messages),
-            "popEmpty": sum(|p| p.pop_empty),
-            "ackRequests": sum(|p| p.ack_requests),
-            "ackSuccess": sum(|p| p.ack_success),
-            "ackFailed": sum(|p| p.ack_failed),
-            "transactions": sum(|p| p.transactions),
-            "conflated": sum(|p| p.conflated),
-            "partitionsCreated": sum(|p| p.partitions_created),
-            "partitionsDeleted": sum(|p| p.partitions_deleted),
-            "parkedAvg": round2(parked_avg),
-            "avgLagMs": mean(lag_sum, lag_count),
-            "maxLagMs": lag_max,
+    Workload {
+        queues: block.queues.len(),
+        window: WorkloadTotals {
+            push_messages: sum(|p| p.push_messages),
+            push_requests: sum(|p| p.push_requests),
+            pop_messages: sum(|p| p.pop_messages),
+            pop_empty: sum(|p| p.pop_empty),
+            ack_requests: sum(|p| p.ack_requests),
+            ack_success: sum(|p| p.ack_success),
+            ack_failed: sum(|p| p.ack_failed),
+            transactions: sum(|p| p.transactions),
+            conflated: sum(|p| p.conflated),
+            partitions_created: sum(|p| p.partitions_created),
+            partitions_deleted: sum(|p| p.partitions_deleted),
+            parked_avg: round2(parked_avg),
+            lag: lag(lag_sum, lag_count, lag_max.unwrap_or(0)),
         },
-        "series": series(block, window, labels),
-        "now": {
-            "pending": now(|q| q.pending),
-            "processing": now(|q| q.processing),
-            "deadLetter": now(|q| q.dead_letters),
-            "retainedBytes": now(|q| q.retained_bytes),
-            "partitions": now(|q| q.partitions),
-            "groups": block.queues.iter().map(|queue| groups_of(queue)).sum::<i64>(),
-            "queuesWithoutGroup": ungrouped().count(),
-            "pendingWithoutGroup": ungrouped().map(|queue| queue.pending).sum::<i64>(),
-            "queuesTouched": parked.len(),
-            "queuesActive": active.len(),
+        series: series(block, window, labels),
+        now: WorkloadBacklog {
+            pending: now(|q| q.pending),
+            processing: now(|q| q.processing),
+            dead_letter: now(|q| q.dead_letters),
+            retained_bytes: now(|q| q.retained_bytes),
+            partitions: now(|q| q.partitions),
+            groups: block.queues.iter().map(|queue| groups_of(queue)).sum(),
+            queues_without_group: ungrouped().count(),
+            pending_without_group: ungrouped().map(|queue| queue.pending).sum(),
+            queues_touched: parked.len(),
+            queues_active: active.len(),
         },
-    })
+    }
 }
 
 /// Arrays parallel to the buckets; null in all where there is no row.
-fn series(block: &Block<'_>, window: &Window, labels: &[DateTime<Utc>]) -> Value {
+fn series(block: &Block<'_>, window: &Window, labels: &[DateTime<Utc>]) -> WorkloadSeries {
     let mut by_bucket: HashMap<DateTime<Utc>, Vec<&QueuePoint>> = HashMap::new();
     for point in &block.points {
         by_bucket.entry(point.bucket).or_default().push(point);
     }
     debug_assert!(window.minutes > 0);
-    let array = |value: &dyn Fn(&[&QueuePoint]) -> Value| -> Vec<Value> {
-        labels.iter().map(|at| by_bucket.get(at).map_or(Value::Null, |points| value(points))).collect()
-    };
+    let in_buckets = || labels.iter().map(|at| by_bucket.get(at));
+    let column = |value: &dyn Fn(&[&QueuePoint]) -> Option<i64>| in_buckets().map(|points| value(points?)).collect();
     let sum = |points: &[&QueuePoint], value: fn(&QueuePoint) -> i64| points.iter().map(|p| value(p)).sum::<i64>();
-    json!({
-        "push": array(&|p| sum(p, |p| p.push_messages).into()),
-        "pop": array(&|p| sum(p, |p| p.pop_messages).into()),
-        "popEmpty": array(&|p| sum(p, |p| p.pop_empty).into()),
-        "ackFailed": array(&|p| sum(p, |p| p.ack_failed).into()),
-        "parked": array(&|p| round2(p.iter().map(|p| p.parked).sum()).into()),
-        "avgLagMs": array(&|p| mean(sum(p, |p| p.lag_ms_sum), sum(p, |p| p.lag_count)).into()),
-        "maxLagMs": array(&|p| p.iter().filter(|p| p.lag_count > 0).map(|p| p.lag_ms_max).max().into()),
-    })
+    WorkloadSeries {
+        push: column(&|p| Some(sum(p, |p| p.push_messages))),
+        pop: column(&|p| Some(sum(p, |p| p.pop_messages))),
+        pop_empty: column(&|p| Some(sum(p, |p| p.pop_empty))),
+        ack_failed: column(&|p| Some(sum(p, |p| p.ack_failed))),
+        parked: in_buckets().map(|points| Some(round2(points?.iter().map(|p| p.parked).sum()))).collect(),
+        avg_lag_ms: column(&|p| mean(sum(p, |p| p.lag_ms_sum), sum(p, |p| p.lag_count))),
+        max_lag_ms: column(&|p| p.iter().filter(|p| p.lag_count > 0).map(|p| p.lag_ms_max).max()),
+    }
 }

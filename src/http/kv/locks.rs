@@ -5,13 +5,14 @@ use std::collections::HashSet;
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::Response;
-use chrono::{DateTime, SecondsFormat, Utc};
-use serde_json::{Map, Value, json};
+use serde_json::Value;
 
-use super::{DENIED, admit, fail, told, unread};
+use super::lock_bodies::{LockResults, REQUEST, result};
+use super::schemas::STATE_ERROR;
+use super::{admit, fail, told, unread};
 use crate::broker::concurrency::memory::Purpose;
 use crate::broker::kv::LIFE_SECONDS_MAX;
-use crate::broker::kv::locks::{NAMESPACE, Outcome, Permit, Request, SLOTS_MAX, is_name};
+use crate::broker::kv::locks::{Outcome, Permit, Request, SLOTS_MAX, is_name};
 use crate::broker::kv::quotas::{Demand, Rate};
 use crate::broker::push::Producer;
 use crate::http::error::{ApiError, count};
@@ -19,22 +20,18 @@ use crate::http::json::whole;
 use crate::http::request::answer::kept_json;
 use crate::http::request::body::CommandBody;
 use crate::http::request::caller::Caller;
-use crate::http::routes::shapes::{array, integer, object, text};
-use crate::http::routes::{AWAY, Answer, BAD, OVERLOADED, Route, route};
+use crate::http::routes::models::{Described, encode};
+use crate::http::routes::{Route, route};
 use crate::http::state::AppState;
 
 /// Its routes.
 pub const ROUTES: &[Route] =
     &[route!(post "/api/v1/locks" ReadWrite Tenant "Acquire, renew and release locks" => call)
         .routine()
-        .body(call_shape)
-        .answers(&[
-            Answer::new("200", "The operations ran. Check each result for its outcome."),
-            BAD,
-            DENIED,
-            OVERLOADED,
-            AWAY,
-        ])];
+        .id("locks")
+        .body(REQUEST)
+        .returns(LockResults::SCHEMA)
+        .errors(STATE_ERROR)];
 
 /// Requests of one call.
 const REQUESTS_MAX: usize = 64;
@@ -46,7 +43,6 @@ const LOOK_SLOTS: u32 = 1000;
 const PERMIT_BYTES: usize = 1000;
 
 struct Asked {
-    op: &'static str,
     name: String,
     request: Request,
 }
@@ -97,19 +93,13 @@ pub async fn call(State(state): State<AppState>, caller: Caller, body: Result<Co
         }
     }
     let mut results = Vec::with_capacity(asked.len());
-    for (nth, Asked { op, name, request }) in asked.iter().enumerate() {
-        match broker.lock(name, request, producer).await {
-            Ok(outcome) => {
-                let mut result = json!({"index": nth, "op": op, "name": name});
-                if let Some(members) = result.as_object_mut() {
-                    members.extend(shown(name, request, outcome));
-                }
-                results.push(result.to_string());
-            }
+    for (nth, asked) in asked.iter().enumerate() {
+        match broker.lock(&asked.name, &asked.request, producer).await {
+            Ok(outcome) => results.push(result(nth, &asked.name, &asked.request, outcome)),
             Err(error) => return fail(&error),
         }
     }
-    kept_json(format!(r#"{{"results":[{}]}}"#, results.join(",")).into_bytes(), held)
+    kept_json(encode(&LockResults::new(results)), held)
 }
 
 /// Permits that these requests may look at.
@@ -180,70 +170,5 @@ fn one(operation: &Value) -> Result<Asked, Reason> {
         "release" => Request::Release { token: token()?, slot: slot()? },
         _ => Request::Look,
     };
-    Ok(Asked { op, name, request })
-}
-
-fn shown(name: &str, request: &Request, outcome: Outcome) -> Map<String, Value> {
-    let granted = |word: &str, permit: &Permit| {
-        json!({word: true, "slot": permit.slot, "token": permit.token, "owner": permit.owner,
-               "expiresAt": permit.expires_at.map(instant), "guard": guard(name, permit)})
-    };
-    let briefly = |holders: &[Permit]| -> Vec<Value> {
-        let brief = |permit: &Permit| json!({"slot": permit.slot, "owner": permit.owner, "expiresAt": permit.expires_at.map(instant)});
-        holders.iter().map(brief).collect()
-    };
-    let not_acquired =
-        |reason: &str, holders: &[Permit]| json!({"acquired": false, "reason": reason, "holders": briefly(holders)});
-    let members = match outcome {
-        Outcome::Acquired(permit, already) => {
-            let mut members = granted("acquired", &permit);
-            if already {
-                members["already"] = json!(true);
-            }
-            members
-        }
-        Outcome::Held(holders) => not_acquired("held", &holders),
-        Outcome::Contended(holders) => not_acquired("contended", &holders),
-        Outcome::Renewed(permit) => granted("renewed", &permit),
-        Outcome::Released => json!({"released": true, "slot": slot_of(request)}),
-        Outcome::Lost(holder) => {
-            let word = if matches!(request, Request::Renew { .. }) { "renewed" } else { "released" };
-            json!({word: false, "reason": "lost", "slot": slot_of(request), "holders": briefly(holder.as_slice())})
-        }
-        Outcome::Holders(holders) => {
-            let whole = |permit: &Permit| {
-                json!({"slot": permit.slot, "owner": permit.owner, "token": permit.token, "since": instant(permit.since),
-                       "renewedAt": instant(permit.renewed_at), "expiresAt": permit.expires_at.map(instant)})
-            };
-            json!({"held": !holders.is_empty(), "holders": holders.iter().map(whole).collect::<Vec<_>>()})
-        }
-    };
-    if let Value::Object(members) = members { members } else { Map::new() }
-}
-
-/// What makes a transaction fail when the permit is lost: its holder puts it first among the `kv`.
-fn guard(name: &str, permit: &Permit) -> Value {
-    json!({"op": "check", "ns": NAMESPACE, "key": format!("{name}#{}", permit.slot), "expect": permit.token, "required": true})
-}
-
-fn slot_of(request: &Request) -> u32 {
-    match request {
-        Request::Renew { slot, .. } | Request::Release { slot, .. } => *slot,
-        _ => 0,
-    }
-}
-
-fn instant(at: DateTime<Utc>) -> String {
-    at.to_rfc3339_opts(SecondsFormat::Micros, false)
-}
-
-fn call_shape() -> Value {
-    let operation = object(
-        &["op", "name"],
-        json!({"op": {"enum": ["acquire", "renew", "release", "get"]}, "name": text("Name of the lock"),
-               "ttlSeconds": integer("Lifetime of the permit in seconds; required for `acquire` and `renew`"), "token": integer("Fencing token from the last `acquire` or `renew`; required for `renew` and `release`"),
-               "slot": integer("Slot of the permit to renew or release, as returned by `acquire`; default 0"), "owner": text("Name of the caller. Repeating an `acquire` with the same owner returns the same permit and does not extend it."),
-               "limit": integer("Number of permits that may be held concurrently; default 1")}),
-    );
-    object(&["operations"], json!({"operations": array(operation)}))
+    Ok(Asked { name, request })
 }

@@ -2,15 +2,17 @@
 
 pub mod decode;
 pub mod denial;
+mod lock_bodies;
 pub mod locks;
 pub mod render;
+pub(super) mod schemas;
 
 use std::sync::Arc;
 
 use axum::extract::{Path, RawQuery, State};
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::broker::Broker;
 use crate::broker::concurrency::memory::{Held, Purpose};
@@ -24,37 +26,70 @@ use crate::http::error::{ApiError, count, kind, retry_after, shortened};
 use crate::http::request::answer::kept_json;
 use crate::http::request::body::MessageBody;
 use crate::http::request::caller::Caller;
-use crate::http::routes::shapes::{array, boolean, integer, object, text};
-use crate::http::routes::{AWAY, Answer as Told, BAD, OVERLOADED, Route, TOO_LARGE, route};
+use crate::http::routes::models::{Described, models, reply};
+use crate::http::routes::{Answer as Told, Route, route};
 use crate::http::state::AppState;
 use crate::ids::{ESCAPED_MAX, NAME_BYTES_MAX};
 use decode::{Place, Refused};
+use schemas::STATE_ERROR;
 
-const DONE: Told = Told::new("200", "The request was processed. Check `applied` or `found` in each result");
-/// The answer to what a tenant may not.
-pub const DENIED: Told =
-    Told::new("403", "The feature is not enabled for this tenant, or the tenant has exceeded its quota");
-const ANSWERS: &[Told] = &[DONE, BAD, DENIED, TOO_LARGE, OVERLOADED, AWAY];
+/// The responses of a route that takes keys, values or payloads.
+pub const LIMITED: &[Told] = &[Told::new("413", "A key, a value or the whole body is too large")];
 
 /// Its routes.
 pub const ROUTES: &[Route] = &[
     route!(post "/api/v1/kv" ReadWrite Tenant "Read and write several keys atomically" => call)
         .timed()
-        .body(call_shape)
-        .answers(ANSWERS),
-    route!(get "/api/v1/kv/{ns}/{*key}" ReadOnly Tenant "Read a key" => get).routine().answers(ANSWERS),
+        .id("kv")
+        .body(schemas::REQUEST)
+        .returns(schemas::RESPONSE)
+        .answers(LIMITED)
+        .errors(STATE_ERROR),
+    route!(get "/api/v1/kv/{ns}/{*key}" ReadOnly Tenant "Read a key" => get)
+        .routine()
+        .id("getKey")
+        .returns(schemas::GET_RESULT)
+        .answers(LIMITED)
+        .errors(STATE_ERROR),
     route!(put "/api/v1/kv/{ns}/{*key}" ReadWrite Tenant "Write a key" => put)
         .routine()
-        .body(write_shape)
-        .answers(ANSWERS),
+        .id("putKey")
+        .body(schemas::PUT_REQUEST)
+        .returns(schemas::WRITE_RESPONSE)
+        .answers(LIMITED)
+        .errors(STATE_ERROR),
     route!(delete "/api/v1/kv/{ns}/{*key}" ReadWrite Tenant "Delete a key" => delete)
         .routine()
-        .optional_body(write_shape)
-        .answers(ANSWERS),
-    route!(get "/api/v1/resources/kv/namespaces" ReadOnly Tenant "List key-value namespaces" => namespaces),
+        .id("deleteKey")
+        .optional_body(schemas::DELETE_REQUEST)
+        .returns(schemas::WRITE_RESPONSE)
+        .answers(LIMITED)
+        .errors(STATE_ERROR),
+    route!(get "/api/v1/resources/kv/namespaces" ReadOnly Tenant "List key-value namespaces" => namespaces)
+        .id("listKeyNamespaces")
+        .returns(KvNamespaces::SCHEMA)
+        .errors(STATE_ERROR),
     route!(post "/api/v1/resources/kv/list" ReadOnly Tenant "List the keys of a namespace, optionally including expired keys" => list)
-        .body(list_shape),
+        .id("listKeys")
+        .body(schemas::LIST_REQUEST)
+        .returns(schemas::PAGE)
+        .errors(STATE_ERROR),
 ];
+
+models! {
+    Serialize, "camelCase";
+
+    /// The namespaces that have keys.
+    struct KvNamespaces {
+        namespaces: Vec<KvNamespace>,
+    }
+
+    /// A namespace and its number of keys.
+    struct KvNamespace {
+        namespace: String,
+        keys: i64,
+    }
+}
 
 /// `POST /api/v1/kv`.
 pub async fn call(State(state): State<AppState>, caller: Caller, body: Result<MessageBody, ApiError>) -> Response {
@@ -135,8 +170,8 @@ pub async fn namespaces(State(state): State<AppState>, caller: Caller, RawQuery(
     };
     match found {
         Ok(found) => {
-            let row = |(namespace, keys): (String, i64)| json!({"namespace": namespace, "keys": keys});
-            axum::Json(json!({"namespaces": found.into_iter().map(row).collect::<Vec<_>>()})).into_response()
+            let namespaces = found.into_iter().map(|(namespace, keys)| KvNamespace { namespace, keys }).collect();
+            reply(&KvNamespaces { namespaces })
         }
         Err(error) => fail(&error),
     }
@@ -340,44 +375,4 @@ pub fn not_carried_out(error: &BrokerError, bad: &str, prefix: &str) -> Response
             retry_after(told(StatusCode::SERVICE_UNAVAILABLE, &code, &code, &detail), 1)
         }
     }
-}
-
-/// An operation on a key.
-pub fn operation_shape() -> Value {
-    let mut shape = write_shape();
-    shape["required"] = json!(["op", "ns"]);
-    if let (Some(fields), Value::Object(more)) = (
-        shape["properties"].as_object_mut(),
-        json!({"op": {"enum": ["get", "getMany", "getPrefix", "put", "putIfAbsent", "delete", "incr", "check"]},
-               "ns": text("Namespace"), "key": text("Key"), "keys": array(text("Key")),
-               "prefix": text("Return only keys with this prefix"), "after": text("Return only keys that sort after this one"),
-               "limit": integer("Maximum number of keys; default 100, at most 1000"), "keysOnly": boolean("Return keys without their values"),
-               "delta": {"type": "number"}, "min": {"type": "number"}, "max": {"type": "number"}}),
-    ) {
-        fields.extend(more);
-    }
-    shape
-}
-
-fn call_shape() -> Value {
-    object(&["operations"], json!({"operations": array(operation_shape())}))
-}
-
-fn write_shape() -> Value {
-    object(
-        &[],
-        json!({"value": {"type": ["object", "array", "string", "number", "boolean", "null"], "description": "Any JSON value"},
-               "ttlSeconds": integer("Seconds until the key expires"),
-               "forever": boolean("Store the key without an expiry, instead of giving `ttlSeconds`"), "expect": integer("Apply the write only if the key has this version; 0 means that the key must not exist"),
-               "required": boolean("If this write is not applied, roll back the whole request")}),
-    )
-}
-
-fn list_shape() -> Value {
-    object(
-        &["namespace"],
-        json!({"namespace": text("Namespace to list"), "prefix": text("Return only keys with this prefix"), "after": text("Return only keys that sort after this one"),
-               "limit": integer("Maximum number of keys; default 100, at most 1000"), "keysOnly": boolean("Return keys without their values"),
-               "includeExpired": boolean("Include expired keys")}),
-    )
 }

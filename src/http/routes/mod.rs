@@ -1,10 +1,16 @@
 //! How a route is declared, and the routes of the core. `table.rs` lists the others.
 //!
-//! A route is declared once, beside its handler: method, path, who may call it, what it may see, what it reads and answers. The
-//! router, `/openapi.json` and the metrics by route are made from that.
+//! A route is declared once, next to its handler: its method and path, the access that it requires, and the schemas of its request and
+//! responses. The router, `/openapi.json` and the per-route metrics are generated from that declaration.
+//!
+//! Every route except a console page needs [`Route::id`], and a successful response in [`Route::returns`] or [`Route::answers`]. The
+//! document adds the errors that any route can return.
 
+pub(super) mod message_schemas;
+pub mod models;
 pub mod parameters;
-pub mod shapes;
+pub mod schema;
+pub(super) mod transaction_schemas;
 
 use std::sync::OnceLock;
 
@@ -14,7 +20,6 @@ use axum::middleware::from_fn_with_state;
 use axum::response::Response;
 use axum::routing::{MethodFilter, on};
 use futures_util::future::BoxFuture;
-use serde_json::Value;
 
 use super::authentication::Guard;
 use super::authentication::refusal::Refusal;
@@ -25,6 +30,7 @@ use super::state::AppState;
 use super::{ack, kv, lease, pop, push, timers, transaction};
 use crate::broker::limits::Charge;
 use parameters::Parameter;
+use schema::Schema;
 
 /// The routes of this crate, by module. A `const` would compile their handlers in every crate that uses it.
 pub static CORE: &[&[Route]] = &[
@@ -91,46 +97,40 @@ pub enum Scope {
     Cell,
 }
 
-/// A JSON schema, made when the document is.
-type Shape = fn() -> Value;
-
-/// One answer of a route.
+/// One response of a route.
 #[derive(Clone, Copy, Debug)]
 pub struct Answer {
-    /// Status, or a class of them such as `4XX`.
+    /// The HTTP status.
     pub status: &'static str,
     /// What it means.
     pub meaning: &'static str,
-    /// Its body, where the document says more than "JSON".
-    pub shape: Option<Shape>,
+    /// Its body. Without one, a success has no body and an error has the route's error body.
+    pub body: Option<Schema>,
+    /// The media type of the body.
+    pub content_type: &'static str,
 }
 
 impl Answer {
-    /// One without a described body.
+    /// A response that declares no body.
     pub const fn new(status: &'static str, meaning: &'static str) -> Answer {
-        Answer { status, meaning, shape: None }
+        Answer { status, meaning, body: None, content_type: "application/json" }
     }
 
     /// With this body.
-    pub const fn of(mut self, shape: Shape) -> Answer {
-        self.shape = Some(shape);
+    pub const fn of(mut self, body: Schema) -> Answer {
+        self.body = Some(body);
+        self
+    }
+
+    /// With a body that is not JSON.
+    pub const fn typed(mut self, content_type: &'static str) -> Answer {
+        self.content_type = content_type;
         self
     }
 }
 
-/// A request that no handler would take.
-pub const BAD: Answer = Answer::new("400", "The request is invalid and nothing was changed. `error` gives the reason");
-/// A body past the limit.
-pub const TOO_LARGE: Answer = Answer::new("413", "The body is larger than `QUEEN_MAX_BODY_BYTES`");
-/// A broker that has more to do than it may hold.
-pub const OVERLOADED: Answer = Answer::new(
-    "429",
-    "The broker is overloaded, a rate limit was reached, or the body did not arrive in time. Nothing was changed; retry after `Retry-After` seconds",
-);
 /// An unknown name or id.
 pub const ABSENT: Answer = Answer::new("404", "Not found. `error` names the missing resource");
-/// No database.
-pub const AWAY: Answer = Answer::new("503", "The database is unavailable; retry after `Retry-After` seconds");
 
 /// One method of one path.
 #[derive(Clone, Copy, Debug)]
@@ -148,9 +148,15 @@ pub struct Route {
     /// What it reads from the query string, in groups.
     pub query: &'static [&'static [Parameter]],
     /// Its body, and whether it must be there.
-    pub body: Option<(Shape, bool)>,
-    /// What it answers; empty: what any route does.
+    pub body: Option<(Schema, bool)>,
+    /// The name of the operation in generated clients.
+    pub id: &'static str,
+    /// The body of its `200` response, unless `answers` describes that.
+    pub success: Option<Schema>,
+    /// Its responses, apart from the errors that any route can return.
     pub answers: &'static [Answer],
+    /// The body of its errors, if they have more fields than usual.
+    pub error_body: Option<Schema>,
     /// Whether its latency is a histogram of its own and its requests are traced.
     pub is_timed: bool,
     /// Whether programs call it all the time. Any other is administration, for which a throttled client waits.
@@ -188,18 +194,36 @@ impl Route {
     }
 
     /// With a body that must be there.
-    pub const fn body(mut self, shape: Shape) -> Route {
-        self.body = Some((shape, true));
+    pub const fn body(mut self, schema: Schema) -> Route {
+        self.body = Some((schema, true));
         self
     }
 
     /// With a body that may be left out.
-    pub const fn optional_body(mut self, shape: Shape) -> Route {
-        self.body = Some((shape, false));
+    pub const fn optional_body(mut self, schema: Schema) -> Route {
+        self.body = Some((schema, false));
         self
     }
 
-    /// With these answers.
+    /// With this operation id.
+    pub const fn id(mut self, id: &'static str) -> Route {
+        self.id = id;
+        self
+    }
+
+    /// With a `200` response that has this body.
+    pub const fn returns(mut self, schema: Schema) -> Route {
+        self.success = Some(schema);
+        self
+    }
+
+    /// With errors that have this body. It must include the fields of [`super::error::ERROR`].
+    pub const fn errors(mut self, schema: Schema) -> Route {
+        self.error_body = Some(schema);
+        self
+    }
+
+    /// With these responses.
     pub const fn answers(mut self, answers: &'static [Answer]) -> Route {
         self.answers = answers;
         self
@@ -264,7 +288,10 @@ macro_rules! route {
             summary: $summary,
             query: &[],
             body: None,
+            id: "",
+            success: None,
             answers: &[],
+            error_body: None,
             is_timed: false,
             is_routine: false,
             is_page: false,

@@ -1,106 +1,171 @@
-//! `GET /openapi.json`: the built routes of [`crate::http::routes`] as an OpenAPI 3.1 document.
+//! `GET /openapi.json`: the routes of [`crate::http::routes`] as an OpenAPI 3.1 document.
 
 use std::sync::LazyLock;
 
-use axum::Json;
+use axum::http::header;
 use axum::response::{IntoResponse, Response};
-use serde_json::{Value, json};
-use utoipa::openapi::content::ContentBuilder;
-use utoipa::openapi::extensions::ExtensionsBuilder;
-use utoipa::openapi::path::{HttpMethod, Operation, OperationBuilder, ParameterBuilder, ParameterIn};
-use utoipa::openapi::request_body::RequestBodyBuilder;
-use utoipa::openapi::response::ResponseBuilder;
-use utoipa::openapi::schema::{ObjectBuilder, Schema, Type};
-use utoipa::openapi::{Info, OpenApi, OpenApiBuilder, PathItem, PathsBuilder, RefOr, Required};
+use serde_json::{Map, Value, json};
 
-use crate::http::routes::{self, AWAY, Access, Answer, Method, Route, route};
+use super::components::Components;
+use super::schema::{ANY, INTEGER, Name, Schema, TEXT};
+use crate::http::error::ERROR;
+use crate::http::routes::{self, Answer, Route, route};
 
 /// Its routes.
-pub const ROUTES: &[Route] = &[route!(get "/openapi.json" Public Cell "Get this OpenAPI document" => document)];
+pub const ROUTES: &[Route] = &[route!(get "/openapi.json" Public Cell "Get this OpenAPI document" => document)
+    .id("getOpenApi")
+    .answers(&[Answer::new("200", "An OpenAPI 3.1 document").of(Schema::Map(&ANY))])];
 
-static DOCUMENT: LazyLock<OpenApi> = LazyLock::new(describe);
+const INTRODUCTION: &str = "A message broker on PostgreSQL that speaks the Queen MQ 1.x HTTP protocol. \
+    Later versions can add fields to any response. \
+    If the broker separates tenants and the token does not name one, send the tenant's UUID in the `x-queen-tenant` header.";
+
+/// The errors that any route can return, mostly before its handler runs, with the names of their components.
+const ERRORS: [(&str, Answer); 7] = [
+    ("BadRequest", Answer::new("400", "The request is invalid and nothing was changed. `error` gives the reason")),
+    ("Unauthorized", Answer::new("401", "The token is missing or invalid")),
+    (
+        "Forbidden",
+        Answer::new("403", "The token's role, the tenant's quota or the request's origin does not allow the request"),
+    ),
+    ("TooLarge", Answer::new("413", "The body is larger than the route accepts").of(TEXT).typed("text/plain")),
+    (
+        "TooManyRequests",
+        Answer::new(
+            "429",
+            "The broker is overloaded, a rate limit was reached, or the body did not arrive in time. Nothing was changed; retry after `Retry-After` seconds",
+        ),
+    ),
+    (
+        "Failed",
+        Answer::new(
+            "500",
+            "The database rejected the operation, stored data is unreadable, or the broker has no usable key to verify the token",
+        ),
+    ),
+    (
+        "Unavailable",
+        Answer::new(
+            "503",
+            "The database is unavailable, or the broker is starting or stopping. Retry after `Retry-After` seconds",
+        ),
+    ),
+];
+
+static DOCUMENT: LazyLock<String> = LazyLock::new(|| describe().to_string());
 
 /// Serves the document.
 pub async fn document() -> Response {
-    Json(&*DOCUMENT).into_response()
+    ([(header::CONTENT_TYPE, "application/json")], DOCUMENT.as_str()).into_response()
 }
 
-/// The document. A `{*rest}` of a path is written `{rest}`: OpenAPI has no other spelling for it.
-pub fn describe() -> OpenApi {
-    let paths = routes::all().filter(|route| !route.is_page).fold(PathsBuilder::new(), |paths, route| {
-        paths.path(route.path.replace("{*", "{"), PathItem::new(http_method(route.method), operation(route)))
-    });
-    let mut info = Info::new("Regent", env!("CARGO_PKG_VERSION"));
-    info.description = Some("A message broker on PostgreSQL that speaks the Queen MQ 1.x HTTP protocol.".into());
-    OpenApiBuilder::new().info(info).paths(paths).build()
-}
-
-const DONE: Answer = Answer::new("2XX", "Success");
-const REFUSED: Answer =
-    Answer::new("4XX", "The request was rejected and nothing was changed. `error` gives the reason");
-
-fn operation(route: &Route) -> Operation {
-    let extensions = ExtensionsBuilder::new()
-        .add("x-access", json!(route.access.name()))
-        .add("x-audited", json!(route.is_audited()))
-        .add("x-scope", json!(route.scope.name()))
-        .build();
-    let mut operation = OperationBuilder::new()
-        .operation_id(Some(operation_id(route)))
-        .tag(tag(route.path))
-        .summary(Some(route.summary))
-        .extensions(Some(extensions));
-    for name in path_parameters(route.path) {
-        let text = ObjectBuilder::new().schema_type(Type::String);
-        let parameter = ParameterBuilder::new().name(name).parameter_in(ParameterIn::Path).required(Required::True);
-        operation = operation.parameter(parameter.schema(Some(text)));
+/// The document. A `{*rest}` of a path is written `{rest}`, because OpenAPI has no other spelling for it.
+pub fn describe() -> Value {
+    let (mut schemas, mut paths, mut responses) = (Components::default(), json!({}), Map::new());
+    for route in routes::all().filter(|route| !route.is_page) {
+        paths[route.path.replace("{*", "{")][route.method.name().to_lowercase()] = operation(route, &mut schemas);
     }
-    for parameter in route.query.iter().copied().flatten() {
-        let described = ParameterBuilder::new()
-            .name(parameter.name)
-            .parameter_in(ParameterIn::Query)
-            .required(Required::False)
-            .description(Some(parameter.about))
-            .schema(Some(parameter.kind.schema()));
-        operation = operation.parameter(described);
+    for (name, error) in ERRORS {
+        responses.insert(name.to_owned(), response(error, ERROR, &mut schemas));
     }
-    if let Some((shape, required)) = route.body {
-        let content = ContentBuilder::new().schema(schema(shape())).build();
-        let required = if required { Required::True } else { Required::False };
-        let body = RequestBodyBuilder::new().content("application/json", content).required(Some(required));
-        operation = operation.request_body(Some(body.build()));
-    }
-    for answer in answers_of(route) {
-        let mut response = ResponseBuilder::new().description(answer.meaning);
-        if let Some(shape) = answer.shape {
-            response = response.content("application/json", ContentBuilder::new().schema(schema(shape())).build());
-        }
-        operation = operation.response(answer.status, response);
-    }
-    operation.build()
-}
-
-/// What the document calls a schema; `None` only if it is none, which a test excludes.
-fn schema(value: Value) -> Option<RefOr<Schema>> {
-    serde_json::from_value(value).ok()
-}
-
-fn answers_of(route: &Route) -> &'static [Answer] {
-    match (route.answers, route.access) {
-        ([], Access::Public) => &[DONE, REFUSED],
-        ([], _) => &[DONE, REFUSED, AWAY],
-        (stated, _) => stated,
-    }
-}
-
-/// The method and the literal segments: unique, because no two routes differ by a parameter alone.
-fn operation_id(route: &Route) -> String {
-    let words = route.path.split(['/', '.', '-', '{', '}', '*']).filter(|word| !word.is_empty());
-    let words = words.filter(|word| *word != "api");
-    words.fold(route.method.name().to_lowercase(), |id, word| {
-        let (first, rest) = word.split_at(1);
-        id + &first.to_uppercase() + rest
+    let token = json!({"type": "http", "scheme": "bearer", "bearerFormat": "JWT",
+                       "description": "Required if authentication is enabled. `x-access` gives the role that a route needs"});
+    json!({
+        "openapi": "3.1.0",
+        "info": {"title": "Regent", "description": INTRODUCTION, "version": env!("CARGO_PKG_VERSION")},
+        "paths": paths,
+        "components": {"schemas": schemas.0, "responses": responses, "securitySchemes": {"token": token}},
     })
+}
+
+fn operation(route: &Route, schemas: &mut Components) -> Value {
+    let mut operation = json!({
+        "tags": [tag(route.path)],
+        "summary": route.summary,
+        "operationId": route.id,
+        "parameters": parameters(route, schemas),
+        "responses": responses(route, schemas),
+        "security": [{}, {"token": []}],
+        "x-access": route.access.name(),
+        "x-audited": route.is_audited(),
+        "x-scope": route.scope.name(),
+    });
+    if let Some((schema, required)) = route.body {
+        let content = json!({"application/json": {"schema": schemas.convert(schema)}});
+        operation["requestBody"] = json!({"required": required, "content": content});
+    }
+    operation
+}
+
+fn parameters(route: &Route, schemas: &mut Components) -> Vec<Value> {
+    let segments = route.path.split('/').filter_map(|segment| segment.strip_prefix('{')?.strip_suffix('}'));
+    let in_path = segments.map(|name| name.trim_start_matches('*')).map(|name| {
+        json!({"name": name, "in": "path", "required": true, "description": path_parameter(route.path, name),
+               "schema": {"type": "string", "minLength": 1}})
+    });
+    let in_query = route.query.iter().copied().flatten().map(|parameter| {
+        json!({"name": parameter.name, "in": "query", "required": parameter.is_required, "description": parameter.about,
+               "schema": schemas.convert(parameter.kind.schema())})
+    });
+    in_path.chain(in_query).collect()
+}
+
+/// Describes a parameter of a path.
+fn path_parameter(path: &str, name: &str) -> &'static str {
+    match name {
+        "queue" => "Queue name",
+        "partition" if path.contains("{queue}") => "Partition name",
+        "partition" => "Partition id, as returned by a pop",
+        "transaction" => "Transaction id of the message",
+        "group" => "Consumer group",
+        "lease" => "Lease id, as returned by a pop",
+        "ns" => "Namespace of the key",
+        "key" => "Key. It can contain slashes",
+        "timer" => "Key of the timer. It can contain slashes",
+        "tenant" => "UUID of the tenant",
+        "job" => "Id of the job",
+        "id" => "Id of the dead letter",
+        "name" => "Trace name",
+        _ => "",
+    }
+}
+
+fn responses(route: &Route, schemas: &mut Components) -> Map<String, Value> {
+    let mut responses = Map::new();
+    let error_body = route.error_body.unwrap_or(ERROR);
+    for (name, error) in ERRORS {
+        let is_shared = route.error_body.is_none() || matches!(error.status, "401" | "413");
+        let described = if is_shared {
+            json!({"$ref": format!("#/components/responses/{name}")})
+        } else {
+            response(error, error_body, schemas)
+        };
+        responses.insert(error.status.to_owned(), described);
+    }
+    let success = route.success.map(|body| Answer::new("200", about(body)).of(body));
+    for answer in success.iter().chain(route.answers) {
+        let mut described = response(*answer, error_body, schemas);
+        if answer.status == "413" {
+            // A body beyond the broker's limit is still rejected in plain text, before the route's own check.
+            described["content"]["text/plain"] = json!({"schema": schemas.convert(TEXT)});
+        }
+        responses.insert(answer.status.to_owned(), described);
+    }
+    responses.sort_keys();
+    responses
+}
+
+/// Describes one response. An error that declares no body of its own has `error_body`.
+fn response(answer: Answer, error_body: Schema, schemas: &mut Components) -> Value {
+    let mut response = json!({"description": answer.meaning});
+    if matches!(answer.status, "429" | "503") {
+        let header = json!({"description": "Seconds to wait before a retry", "schema": schemas.convert(INTEGER)});
+        response["headers"]["Retry-After"] = header;
+    }
+    if let Some(body) = answer.body.or(answer.status.starts_with(['4', '5']).then_some(error_body)) {
+        response["content"][answer.content_type]["schema"] = schemas.convert(body);
+    }
+    response
 }
 
 /// The first literal segment after the version.
@@ -108,42 +173,10 @@ fn tag(path: &str) -> &str {
     path.split('/').find(|word| !["", "api", "v1"].contains(word)).unwrap_or_default()
 }
 
-fn path_parameters(path: &str) -> impl Iterator<Item = &str> {
-    path.split('/')
-        .filter_map(|segment| segment.strip_prefix('{')?.strip_suffix('}'))
-        .map(|n| n.trim_start_matches('*'))
-}
-
-fn http_method(method: Method) -> HttpMethod {
-    match method {
-        Method::Get => HttpMethod::Get,
-        Method::Post => HttpMethod::Post,
-        Method::Put => HttpMethod::Put,
-        Method::Delete => HttpMethod::Delete,
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::collections::BTreeSet;
-
-    use super::*;
-
-    #[test]
-    fn operation_ids_are_unique() {
-        let described = || routes::all().filter(|route| !route.is_page);
-        let ids: BTreeSet<String> = described().map(operation_id).collect();
-        assert_eq!(ids.len(), described().count());
-        assert!(ids.contains("getV1PopQueueQueuePartitionPartition"), "{ids:?}");
-    }
-
-    #[test]
-    fn every_shape_is_a_schema() {
-        let bodies = routes::all().filter_map(|route| Some((route.path, route.body?.0)));
-        let answers =
-            routes::all().flat_map(|route| route.answers.iter().filter_map(|answer| Some((route.path, answer.shape?))));
-        for (path, shape) in bodies.chain(answers) {
-            assert!(schema(shape()).is_some(), "{path}");
-        }
+/// The description of a response that has this body.
+fn about(body: Schema) -> &'static str {
+    match body {
+        Schema::Object(Name(_, about), _) | Schema::Union(Name(_, about), ..) => about.trim(),
+        _ => "Success",
     }
 }

@@ -1,9 +1,9 @@
 //! Query parameters, as `/openapi.json` describes them, and those that several routes share. A test holds what routes declare
 //! against what their handlers read.
 
-use utoipa::openapi::schema::{KnownFormat, Object, ObjectBuilder, SchemaFormat, Type};
+use super::schema::{BOOLEAN, COUNT, INTEGER, NUMBER, Schema, TEXT, TIME};
 
-/// A query parameter; none is required but where its text says so.
+/// A query parameter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Parameter {
     /// Its key.
@@ -12,6 +12,8 @@ pub struct Parameter {
     pub kind: Kind,
     /// One line for readers: meaning, unit, default.
     pub about: &'static str,
+    /// Whether a request without it is rejected.
+    pub is_required: bool,
 }
 
 /// What a value is.
@@ -21,6 +23,8 @@ pub enum Kind {
     Text,
     /// A whole number.
     Integer,
+    /// A whole number that is not negative.
+    Count,
     /// A number.
     Number,
     /// true/false, 1/0, yes/no or on/off.
@@ -33,24 +37,28 @@ pub enum Kind {
 
 impl Kind {
     /// As a schema.
-    pub fn schema(self) -> Object {
-        let of = |kind| ObjectBuilder::new().schema_type(kind);
+    pub const fn schema(self) -> Schema {
         match self {
-            Kind::Text => of(Type::String),
-            Kind::Integer => of(Type::Integer),
-            Kind::Number => of(Type::Number),
-            Kind::Boolean => of(Type::Boolean),
-            Kind::Instant => of(Type::String).format(Some(SchemaFormat::KnownFormat(KnownFormat::DateTime))),
-            Kind::OneOf(words) => of(Type::String).enum_values(Some(words.iter().copied())),
+            Kind::Text => TEXT,
+            Kind::Integer => INTEGER,
+            Kind::Count => COUNT,
+            Kind::Number => NUMBER,
+            Kind::Boolean => BOOLEAN,
+            Kind::Instant => TIME,
+            Kind::OneOf(words) => Schema::Words(words),
         }
-        .build()
     }
 }
 
 impl Parameter {
-    /// A parameter.
+    /// An optional parameter.
     pub const fn new(name: &'static str, kind: Kind, about: &'static str) -> Parameter {
-        Parameter { name, kind, about }
+        Parameter { name, kind, about, is_required: false }
+    }
+
+    /// The same parameter, but required.
+    pub const fn required(self) -> Parameter {
+        Parameter { is_required: true, ..self }
     }
 }
 
@@ -58,7 +66,7 @@ impl Parameter {
 pub const QUEUE: Parameter = Parameter::new("queue", Kind::Text, "Filter by queue name");
 /// The queue that a route is about.
 pub const QUEUE_REQUIRED: Parameter =
-    Parameter::new("queue", Kind::Text, "Queue that the dead letters belong to (required)");
+    Parameter::new("queue", Kind::Text, "Queue that the dead letters belong to").required();
 /// Filter by consumer group.
 pub const CONSUMER_GROUP: Parameter = Parameter::new("consumerGroup", Kind::Text, "Filter by consumer group");
 /// What the rows of a report stand for.
@@ -70,8 +78,8 @@ pub const LABELS: &[Parameter] = &[NAMESPACE, TASK];
 pub const FILTER: &[Parameter] = &[QUEUE, NAMESPACE, TASK];
 /// A page of a listing.
 pub const PAGING: &[Parameter] = &[
-    Parameter::new("limit", Kind::Integer, "Maximum number of rows to return"),
-    Parameter::new("offset", Kind::Integer, "Number of rows to skip; default 0"),
+    Parameter::new("limit", Kind::Count, "Maximum number of rows to return"),
+    Parameter::new("offset", Kind::Count, "Number of rows to skip; default 0"),
 ];
 /// A time range.
 pub const WINDOW: &[Parameter] = &[

@@ -9,7 +9,7 @@ use crate::http::inspect::{
     analytics, changed_partitions, fetch, groups as listed_groups, messages, partitions, resources, retention, search,
     status, tail, traces, workload,
 };
-use crate::http::server::{brokers, doctor, health, identity, metrics, system};
+use crate::http::server::{brokers, doctor, health, identity, metrics, postgres, resource_use, system};
 
 const ROUTES: &[&[Route]] = &[
     queues::ROUTES,
@@ -34,6 +34,8 @@ const ROUTES: &[&[Route]] = &[
     retention::ROUTES,
     workload::ROUTES,
     system::ROUTES,
+    resource_use::ROUTES,
+    postgres::ROUTES,
     health::ROUTES,
     identity::ROUTES,
     metrics::ROUTES,

@@ -1,26 +1,47 @@
 //! State among brokers, and the wake-up from outside.
 
-use axum::Json;
 use axum::extract::State;
-use axum::response::{IntoResponse, Response};
+use axum::response::Response;
 use serde::Deserialize;
-use serde_json::{Value, json};
 
 use crate::broker::admin::maintenance::Mode;
 use crate::http::error::ApiError;
 use crate::http::request::body::CommandBody;
 use crate::http::request::caller::Caller;
 use crate::http::request::extract::check_name;
+use crate::http::routes::models::{Described, models, reply};
+use crate::http::routes::schema::{FALSE, Schema, TEXT, TRUE, component, nullable, one_of, optional, required, words};
 use crate::http::routes::{Route, route};
 use crate::http::state::AppState;
 
 /// Its routes.
 pub const ROUTES: &[Route] = &[
-    route!(get "/api/v1/system/shared-state" Admin Cell "Get the state that is shared between brokers" => shared_state),
-    route!(post "/internal/api/notify" Admin Tenant "Wake the long-polling pops of a queue" => notify),
-    route!(get "/internal/api/shared-state/stats" Admin Cell "Get statistics on notifications between brokers" => peers),
-    route!(get "/internal/api/inter-instance/stats" Admin Cell "Get statistics on notifications between brokers (alias of shared-state/stats)" => peers),
+    route!(get "/api/v1/system/shared-state" Admin Cell "Get the state that is shared between brokers" => shared_state)
+        .id("getSharedState")
+        .returns(SharedStateDisabled::SCHEMA),
+    route!(post "/internal/api/notify" Admin Tenant "Wake the long-polling pops of a queue" => notify)
+        .id("notifyQueue")
+        .body(NOTIFY_REQUEST)
+        .returns(Notified::SCHEMA),
+    route!(get "/internal/api/shared-state/stats" Admin Cell "Get statistics on notifications between brokers" => peers)
+        .id("getPeers")
+        .returns(PEERS),
+    route!(get "/internal/api/inter-instance/stats" Admin Cell "Get statistics on notifications between brokers (alias of shared-state/stats)" => peers)
+        .id("getPeersAlias")
+        .returns(PEERS),
 ];
+
+/// [`Notification`] accepts a missing queue only so that the handler can report it.
+const NOTIFY_REQUEST: Schema = component(
+    "NotifyRequest",
+    "The queue whose long-polling pops to wake.",
+    &[required("queue", TEXT, ""), optional("partition", nullable(&TEXT), "")],
+);
+const PEERS: Schema = one_of(
+    "PeersResponse",
+    "The other brokers on this database. `enabled` is false if none is alive.",
+    &[Peers::SCHEMA, SharedStateDisabled::SCHEMA],
+);
 
 #[derive(Deserialize)]
 struct Notification {
@@ -28,6 +49,61 @@ struct Notification {
     queue: String,
     #[serde(default)]
     partition: Option<String>,
+}
+
+models! {
+    Serialize, "snake_case";
+
+    /// The waiting pops were woken.
+    struct Notified {
+        status: &'static str = words(&["ok"]),
+    }
+
+    /// Whether push maintenance and pop maintenance are on.
+    struct MaintenanceModes {
+        maintenance_mode: bool,
+        pop_maintenance_mode: bool,
+    }
+
+    /// The maintenance modes, without other brokers.
+    struct SharedStateDisabled {
+        enabled: bool = FALSE,
+        reason: &'static str = words(&["single_node_segments_broker", "no_peers"]),
+        #[serde(flatten)]
+        modes: MaintenanceModes,
+    }
+
+    /// The other brokers on this database. Fields that Regent has no value for are 0.
+    struct Peers<'a> {
+        enabled: bool = TRUE,
+        running: bool = TRUE,
+        /// Name of this broker.
+        server_id: &'a str,
+        transport: &'a str = words(&["postgres"]),
+        port: u32,
+        peer_count: usize,
+        peers: Vec<Peer<'a>>,
+        servers_alive: usize,
+        servers_dead: usize,
+        eph_members: u32,
+        signature_failures: u32,
+        handshake_failures: u32,
+        sequence_rejections: u32,
+        #[serde(flatten)]
+        modes: MaintenanceModes,
+    }
+
+    /// Another broker.
+    struct Peer<'a> {
+        /// Its name.
+        host: &'a str,
+        /// Always 0.
+        port: u32,
+        /// Whether it is alive.
+        connected: bool,
+        resolved: bool = TRUE,
+        resolved_ip: (),
+    }
 }
 
 /// `POST /internal/api/notify`.
@@ -40,12 +116,12 @@ pub async fn notify(State(state): State<AppState>, caller: Caller, body: Command
     check_name("queue", &body.queue)?;
     partition.map_or(Ok(()), |name| check_name("partition", name))?;
     state.broker()?.peers().notify(caller.queue(&body.queue), partition).await?;
-    Ok(Json(json!({"status": "ok"})).into_response())
+    Ok(reply(&Notified { status: "ok" }))
 }
 
 /// `GET /api/v1/system/shared-state`.
 pub async fn shared_state(State(state): State<AppState>) -> Response {
-    Json(with_modes(&state, json!({"enabled": false, "reason": "single_node_segments_broker"}))).into_response()
+    reply(&SharedStateDisabled { enabled: false, reason: "single_node_segments_broker", modes: modes(&state) })
 }
 
 /// `GET /internal/api/shared-state/stats` and its alias.
@@ -54,36 +130,34 @@ pub async fn peers(State(state): State<AppState>) -> Result<Response, ApiError> 
     let rows = broker.peers().rows().await?;
     let alive = rows.iter().filter(|row| row.is_alive).count();
     if alive == 0 {
-        return Ok(Json(with_modes(&state, json!({"enabled": false, "reason": "no_peers"}))).into_response());
+        return Ok(reply(&SharedStateDisabled { enabled: false, reason: "no_peers", modes: modes(&state) }));
     }
-    let peers: Vec<Value> = rows
-        .iter()
-        .map(|row| json!({"host": row.name, "port": 0, "connected": row.is_alive, "resolved": true, "resolved_ip": null}))
-        .collect();
-    Ok(Json(with_modes(
-        &state,
-        json!({
-            "enabled": true,
-            "running": true,
-            "server_id": broker.peers().name(),
-            "transport": "postgres",
-            "port": 0,
-            "peer_count": rows.len(),
-            "peers": peers,
-            "servers_alive": alive,
-            "servers_dead": rows.len() - alive,
-            "eph_members": 0,
-            "signature_failures": 0,
-            "handshake_failures": 0,
-            "sequence_rejections": 0,
-        }),
-    ))
-    .into_response())
+    let peers = rows.iter().map(|row| Peer {
+        host: &row.name,
+        port: 0,
+        connected: row.is_alive,
+        resolved: true,
+        resolved_ip: (),
+    });
+    Ok(reply(&Peers {
+        enabled: true,
+        running: true,
+        server_id: broker.peers().name(),
+        transport: "postgres",
+        port: 0,
+        peer_count: rows.len(),
+        peers: peers.collect(),
+        servers_alive: alive,
+        servers_dead: rows.len() - alive,
+        eph_members: 0,
+        signature_failures: 0,
+        handshake_failures: 0,
+        sequence_rejections: 0,
+        modes: modes(&state),
+    }))
 }
 
-fn with_modes(state: &AppState, mut body: Value) -> Value {
-    body["maintenance_mode"] = state.spool.maintenance().into();
+fn modes(state: &AppState) -> MaintenanceModes {
     let pops = state.broker.get().is_some_and(|broker| broker.maintenance().is_on(Mode::Pop));
-    body["pop_maintenance_mode"] = pops.into();
-    body
+    MaintenanceModes { maintenance_mode: state.spool.maintenance(), pop_maintenance_mode: pops }
 }

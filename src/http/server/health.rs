@@ -1,24 +1,60 @@
 //! Liveness and readiness.
 
-use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
-use serde_json::json;
 
+use crate::http::routes::models::{Described, models, reply};
+use crate::http::routes::schema::words;
 use crate::http::routes::{Answer, Route, route};
 use crate::http::state::AppState;
 
 /// Its routes.
 pub const ROUTES: &[Route] = &[
-    route!(get "/health" Public Cell "Check that the broker can reach its database" => health).answers(PROBE),
-    route!(get "/status" ReadOnly Cell "Check that the broker process is running" => status).routine(),
-    route!(get "/livez" Public Cell "Liveness probe: the broker process is running" => live),
+    route!(get "/health" Public Cell "Check that the broker can reach its database" => health)
+        .id("getHealth")
+        .returns(Health::SCHEMA)
+        .answers(&[FAILED.of(Health::SCHEMA)]),
+    route!(get "/status" ReadOnly Cell "Check that the broker process is running" => status)
+        .routine()
+        .id("getProcessStatus")
+        .returns(Liveness::SCHEMA),
+    route!(get "/livez" Public Cell "Liveness probe: the broker process is running" => live)
+        .id("getLiveness")
+        .returns(Liveness::SCHEMA),
     route!(get "/readyz" Public Cell "Readiness probe: the broker has booted and is not stopping" => ready)
-        .answers(PROBE),
+        .id("getReadiness")
+        .returns(Readiness::SCHEMA)
+        .answers(&[FAILED.of(Readiness::SCHEMA)]),
 ];
 
-const PROBE: &[Answer] = &[Answer::new("200", "The check passed"), Answer::new("503", "The check failed")];
+const FAILED: Answer = Answer::new("503", "The check failed");
+
+models! {
+    Serialize, "camelCase";
+
+    /// Whether the broker can reach its database.
+    struct Health {
+        status: &'static str = words(&["healthy", "unhealthy"]),
+        database: &'static str = words(&["connected", "disconnected"]),
+        engine: &'static str,
+        version: &'static str,
+        /// Present if other machines can reach the broker and authentication is off.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        warning: Option<&'static str>,
+    }
+
+    /// The broker process is running.
+    struct Liveness {
+        status: &'static str = words(&["ok"]),
+        engine: &'static str,
+    }
+
+    /// Whether the broker accepts requests.
+    struct Readiness {
+        status: &'static str = words(&["ready", "booting", "stopping"]),
+    }
+}
 
 /// Said by a broker that other machines can reach and that asks nobody who they are.
 pub const OPEN: &str =
@@ -34,12 +70,9 @@ pub async fn health(State(state): State<AppState>) -> Response {
     let is_ready = database == "connected" && !state.shutdown.is_leaving();
     let (status, word) =
         if is_ready { (StatusCode::OK, "healthy") } else { (StatusCode::SERVICE_UNAVAILABLE, "unhealthy") };
-    let mut body =
-        json!({"status": word, "database": database, "engine": ENGINE, "version": env!("CARGO_PKG_VERSION")});
-    if state.is_open {
-        body["warning"] = OPEN.into();
-    }
-    (status, Json(body)).into_response()
+    let warning = state.is_open.then_some(OPEN);
+    let body = Health { status: word, database, engine: ENGINE, version: env!("CARGO_PKG_VERSION"), warning };
+    (status, reply(&body)).into_response()
 }
 
 async fn reaches_primary(state: &AppState) -> bool {
@@ -49,7 +82,7 @@ async fn reaches_primary(state: &AppState) -> bool {
 
 /// `GET /status`: the process lives; no database.
 pub async fn status() -> Response {
-    Json(json!({"status": "ok", "engine": ENGINE})).into_response()
+    reply(&Liveness { status: "ok", engine: ENGINE })
 }
 
 /// `GET /livez`: like `/status`, but it needs no token, because a probe has none.
@@ -64,5 +97,5 @@ async fn ready(State(state): State<AppState>) -> Response {
         None => (StatusCode::SERVICE_UNAVAILABLE, "booting"),
         Some(_) => (StatusCode::OK, "ready"),
     };
-    (status, Json(json!({ "status": word }))).into_response()
+    (status, reply(&Readiness { status: word })).into_response()
 }

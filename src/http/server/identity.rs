@@ -1,24 +1,48 @@
 //! Who asks, for pages that want to know what they can offer.
 
-use axum::Json;
 use axum::extract::State;
 use axum::http::{HeaderMap, header};
-use axum::response::{IntoResponse, Response};
-use serde_json::{Value, json};
+use axum::response::Response;
+use serde_json::json;
 
 use crate::http::authentication::token::{Binding, Token};
 use crate::http::error::told;
-use crate::http::routes::{Answer, Route, route};
+use crate::http::routes::models::{Described, models, reply};
+use crate::http::routes::schema::{Schema, TRUE, array, nullable, words};
+use crate::http::routes::{Route, route};
 use crate::http::state::AppState;
 
 /// Its routes.
-pub const ROUTES: &[Route] = &[route!(get "/auth/me" Public Cell "Get the identity of the caller" => me).answers(&[
-    Answer::new(
-        "200",
-        "The caller's tenant and roles, most privileged first. Without authentication every caller is `admin`",
-    ),
-    Answer::new("401", "The token is missing or invalid. `error` gives the reason"),
-])];
+pub const ROUTES: &[Route] = &[route!(get "/auth/me" Public Cell "Get the identity of the caller" => me)
+    .id("getIdentity")
+    .returns(Identity::SCHEMA)];
+
+const ROLE: Schema = words(&["admin", "read-write", "read-only", "write-only"]);
+
+models! {
+    Serialize, "camelCase";
+
+    /// The caller's tenant and roles. Without authentication every caller is `admin`.
+    struct Identity<'a> {
+        standalone: bool = TRUE,
+        /// Subject of the token.
+        user: Option<&'a str>,
+        /// The most privileged role.
+        role: Option<&'a str> = nullable(&ROLE),
+        roles: Vec<&'a str> = array(&ROLE),
+        /// The tenant that the token names; `*` for all tenants.
+        tenant: Option<String>,
+        /// Always one entry.
+        clusters: Vec<Cluster<'a>>,
+    }
+
+    /// The caller's role in this deployment.
+    struct Cluster<'a> {
+        id: &'a str,
+        name: &'a str,
+        role: Option<&'a str> = nullable(&ROLE),
+    }
+}
 
 /// `GET /auth/me`.
 pub async fn me(State(state): State<AppState>, headers: HeaderMap) -> Response {
@@ -27,26 +51,20 @@ pub async fn me(State(state): State<AppState>, headers: HeaderMap) -> Response {
         Some(guard) => guard.identify(headers.get(header::AUTHORIZATION)).await,
     };
     match shown {
-        Ok(token) => Json(identity(token.as_deref())).into_response(),
+        Ok(token) => reply(&identity(token.as_deref())),
         Err(refusal) => {
             told("unauthorized", refusal.status(), json!({"error": refusal.to_string(), "code": "auth_required"}))
         }
     }
 }
 
-fn identity(token: Option<&Token>) -> Value {
+fn identity(token: Option<&Token>) -> Identity<'_> {
     let roles = token.map_or(vec!["admin"], |token| token.roles.names());
-    let role = roles.first();
+    let role = roles.first().copied();
     let tenant = token.and_then(|token| token.binding).map(|binding| match binding {
         Binding::One(tenant) => tenant.0.to_string(),
         Binding::All => "*".to_owned(),
     });
-    json!({
-        "standalone": true,
-        "user": token.and_then(|token| token.sub.as_deref()),
-        "role": role,
-        "roles": roles,
-        "tenant": tenant,
-        "clusters": [{"id": "local", "name": "local", "role": role}],
-    })
+    let clusters = vec![Cluster { id: "local", name: "local", role }];
+    Identity { standalone: true, user: token.and_then(|token| token.sub.as_deref()), role, roles, tenant, clusters }
 }

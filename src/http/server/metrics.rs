@@ -2,28 +2,77 @@
 
 use std::time::Duration;
 
-use axum::Json;
 use axum::extract::State;
 use axum::http::header;
 use axum::response::{IntoResponse, Response};
-use serde_json::{Value, json};
 
 use crate::broker::{Broker, Gauges};
 use crate::http::request::meter;
-use crate::http::routes::{Route, route};
+use crate::http::routes::models::{Described, models, reply};
+use crate::http::routes::schema::TEXT;
+use crate::http::routes::{Answer, Route, route};
 use crate::http::state::AppState;
 use crate::metrics as names;
 use crate::process::{self, Usage};
 
 /// Its routes.
 pub const ROUTES: &[Route] = &[
-    route!(get "/metrics" Public Cell "Get basic statistics of this broker process as JSON" => json),
-    route!(get "/metrics/prometheus" Public Cell "Get this broker's metrics in the Prometheus text format" => prometheus),
+    route!(get "/metrics" Public Cell "Get basic statistics of this broker process as JSON" => json)
+        .id("getProcessMetrics")
+        .returns(ProcessMetrics::SCHEMA),
+    route!(get "/metrics/prometheus" Public Cell "Get this broker's metrics in the Prometheus text format" => prometheus)
+        .id("getPrometheusMetrics")
+        .answers(&[Answer::new("200", "The metrics in the Prometheus text format").of(TEXT).typed("text/plain")]),
 ];
+
+models! {
+    Serialize, "camelCase";
+
+    /// Basic statistics of this broker process.
+    struct ProcessMetrics {
+        /// Seconds since the start.
+        uptime: u64,
+        requests: ProcessCounter,
+        /// Pushed messages.
+        messages: ProcessCounter,
+        database: ProcessPool,
+        memory: ProcessMemory,
+        cpu: ProcessCpu,
+    }
+
+    /// A count since the start of the process.
+    struct ProcessCounter {
+        total: u64,
+        /// Mean per second.
+        rate: f64,
+    }
+
+    /// The pool of database connections.
+    struct ProcessPool {
+        pool_size: u32,
+        idle_connections: usize,
+        waiting_requests: usize,
+    }
+
+    /// Memory in bytes. All fields but `rss` are 0.
+    struct ProcessMemory {
+        rss: u64,
+        heap_total: u64,
+        heap_used: u64,
+        external: u64,
+        array_buffers: u64,
+    }
+
+    /// CPU time in microseconds.
+    struct ProcessCpu {
+        user: u64,
+        system: u64,
+    }
+}
 
 /// `GET /metrics`.
 pub async fn json(State(state): State<AppState>) -> Response {
-    Json(summary(process::uptime(), meter::requests().0, &figures(&state), &process::usage())).into_response()
+    reply(&summary(process::uptime(), meter::requests().0, &figures(&state), &process::usage()))
 }
 
 fn figures(state: &AppState) -> Gauges {
@@ -34,22 +83,22 @@ fn figures(state: &AppState) -> Gauges {
 }
 
 /// The keys are the documented ones; those that only Node.js could fill stay 0. Rates are means since the start.
-fn summary(uptime: Duration, requests: u64, figures: &Gauges, usage: &Usage) -> Value {
+fn summary(uptime: Duration, requests: u64, figures: &Gauges, usage: &Usage) -> ProcessMetrics {
     let seconds = uptime.as_secs_f64().max(0.001);
-    let rate = |total: u64| (total as f64 / seconds * 100.0).round() / 100.0;
+    let counter = |total: u64| ProcessCounter { total, rate: (total as f64 / seconds * 100.0).round() / 100.0 };
     let micros = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
-    json!({
-        "uptime": uptime.as_secs(),
-        "requests": {"total": requests, "rate": rate(requests)},
-        "messages": {"total": figures.pushed, "rate": rate(figures.pushed)},
-        "database": {
-            "poolSize": figures.connections,
-            "idleConnections": figures.connections_idle,
-            "waitingRequests": figures.pops_waiting,
+    ProcessMetrics {
+        uptime: uptime.as_secs(),
+        requests: counter(requests),
+        messages: counter(figures.pushed),
+        database: ProcessPool {
+            pool_size: figures.connections,
+            idle_connections: figures.connections_idle,
+            waiting_requests: figures.pops_waiting,
         },
-        "memory": {"rss": usage.resident_bytes, "heapTotal": 0, "heapUsed": 0, "external": 0, "arrayBuffers": 0},
-        "cpu": {"user": micros(usage.cpu_user), "system": micros(usage.cpu_system)},
-    })
+        memory: ProcessMemory { rss: usage.resident_bytes, heap_total: 0, heap_used: 0, external: 0, array_buffers: 0 },
+        cpu: ProcessCpu { user: micros(usage.cpu_user), system: micros(usage.cpu_system) },
+    }
 }
 
 /// `GET /metrics/prometheus`. Gauges are sampled here, so they cannot drift.
@@ -69,6 +118,8 @@ pub async fn prometheus(State(state): State<AppState>) -> Response {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
     #[test]
@@ -77,7 +128,7 @@ mod tests {
         let usage = Usage { cpu_user: Duration::from_millis(7), resident_bytes: 4096, ..Usage::default() };
         let told = summary(Duration::from_secs(20), 10, &figures, &usage);
         assert_eq!(
-            told,
+            json!(told),
             json!({
                 "uptime": 20,
                 "requests": {"total": 10, "rate": 0.5},

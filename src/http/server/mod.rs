@@ -5,4 +5,6 @@ pub mod doctor;
 pub mod health;
 pub mod identity;
 pub mod metrics;
+pub mod postgres;
+pub mod resource_use;
 pub mod system;

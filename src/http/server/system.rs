@@ -2,21 +2,20 @@
 
 use std::collections::BTreeMap;
 
-use axum::Json;
 use axum::extract::State;
-use axum::response::{IntoResponse, Response};
+use axum::response::Response;
 use chrono::{DateTime, Utc};
-use serde_json::{Map, Value, json};
+use uuid::Uuid;
 
 use crate::broker::inspect::analytics::{BrokerPoint, Operations, QueuePoint, Window};
 use crate::broker::inspect::{Inspection, QueueFilter, QueueSummary};
 use crate::http::error::ApiError;
-use crate::http::inspect::resources::counts;
+use crate::http::inspect::resources::{MessageCounts, counts};
 use crate::http::inspect::status::filter;
-use crate::http::inspect::window::{label, mean, per_second, round2, time_range, window};
-use crate::http::json::instant;
+use crate::http::inspect::window::{Lag, Period, lag, per_second, period, round2, window};
 use crate::http::request::caller::Caller;
 use crate::http::request::extract::Query;
+use crate::http::routes::models::{Described, Time, models, reply};
 use crate::http::routes::parameters::{FILTER, Kind, Parameter, QUEUE, WINDOW};
 use crate::http::routes::{Route, route};
 use crate::http::state::AppState;
@@ -24,18 +23,175 @@ use crate::http::state::AppState;
 /// Its routes.
 pub const ROUTES: &[Route] = &[
     route!(get "/api/v1/status" ReadOnly Cell "Get throughput, health and totals for a time range" => status)
-        .query(&[FILTER, WINDOW]),
-    route!(get "/api/v1/analytics/system-metrics" ReadOnly Cell "Get CPU, memory and connection pool usage per broker over time" => system_metrics)
-    .query(&[BROKER, WINDOW]),
+        .query(&[FILTER, WINDOW])
+        .id("getStatus")
+        .returns(Status::SCHEMA),
     route!(get "/api/v1/analytics/worker-metrics" ReadOnly Cell "Get operation counts of all brokers over time" => worker_metrics)
-    .query(&[BROKER, &[QUEUE], WINDOW]),
-    route!(get "/api/v1/analytics/postgres-stats" ReadOnly Cell "Get PostgreSQL statistics" => postgres_stats),
+        .query(&[BROKER, &[QUEUE], WINDOW])
+        .id("getWorkerMetrics")
+        .returns(WorkerMetrics::SCHEMA),
 ];
+
+models! {
+    Serialize, "camelCase";
+
+    /// Throughput, health and totals of the deployment.
+    struct Status<'a> {
+        #[serde(flatten)]
+        period: Period,
+        point_count: usize,
+        /// Age of the message counts in seconds.
+        stats_age: i64,
+        throughput: Vec<ThroughputPoint>,
+        workers: Vec<Worker<'a>>,
+        /// The queues with the most pending messages.
+        queues: Vec<StatusQueue<'a>>,
+        messages: MessageCounts,
+        leases: LeaseCounts,
+        dead_letter_queue: DeadLetterCounts,
+        errors: ErrorCounts,
+    }
+
+    /// Traffic and resource use in one time bucket.
+    struct ThroughputPoint {
+        timestamp: Time,
+        push_messages: i64,
+        pop_messages: i64,
+        ack_messages: i64,
+        push_per_second: f64,
+        pop_per_second: f64,
+        ack_per_second: f64,
+        ingested: i64,
+        processed: i64,
+        ingested_per_second: f64,
+        processed_per_second: f64,
+        avg_event_loop_lag_ms: f64,
+        cpu_user: f64,
+        cpu_system: f64,
+        rss_bytes: i64,
+        db_pool_size: f64,
+        db_pool_idle: f64,
+        db_pool_active: f64,
+    }
+
+    /// The latest state of a broker in the time range.
+    struct Worker<'a> {
+        hostname: &'a str,
+        worker_id: i32,
+        pid: i32,
+        last_seen: Time,
+        avg_event_loop_lag_ms: f64,
+        db_pool_size: Option<f64>,
+        db_pool_idle: Option<f64>,
+        rss_bytes: Option<i64>,
+        uptime_seconds: Option<i64>,
+    }
+
+    /// A queue with its message counts.
+    struct StatusQueue<'a> {
+        id: Uuid,
+        name: &'a str,
+        namespace: &'a str,
+        task: &'a str,
+        partitions: i64,
+        total_consumed: i64,
+        messages: MessageCounts,
+    }
+
+    /// The active leases.
+    struct LeaseCounts {
+        active: i64,
+        partitions_with_leases: i64,
+    }
+
+    /// The stored dead letters.
+    struct DeadLetterCounts {
+        total_messages: i64,
+        affected_partitions: (),
+        affected_queues: i64,
+        top_errors: Vec<FrequentError>,
+    }
+
+    /// An error message, and how many of the newest dead letters have it.
+    struct FrequentError {
+        error: String,
+        count: i64,
+    }
+
+    /// Failures in the time range.
+    struct ErrorCounts {
+        db_errors: i64,
+        ack_failed: i64,
+        dlq_count: i64,
+    }
+
+    /// Operations of all brokers over time.
+    struct WorkerMetrics<'a> {
+        #[serde(flatten)]
+        period: Period,
+        point_count: usize,
+        summary: OperationTotals,
+        time_series: Vec<WorkerPoint>,
+        workers: Vec<Worker<'a>>,
+        queues: Vec<QueueLag>,
+    }
+
+    /// Numbers of messages and requests.
+    struct OperationCounts {
+        push_messages: i64,
+        pop_messages: i64,
+        ack_messages: i64,
+        push_requests: i64,
+        pop_requests: i64,
+        ack_requests: i64,
+        ack_success: i64,
+        ack_failed: i64,
+        dlq_count: i64,
+        db_errors: i64,
+    }
+
+    /// Numbers of messages and requests over the lifetime of the database.
+    struct OperationTotals {
+        #[serde(flatten)]
+        counts: OperationCounts,
+        transactions: i64,
+    }
+
+    /// Operations of all brokers in one time bucket.
+    struct WorkerPoint {
+        #[serde(flatten)]
+        counts: OperationCounts,
+        timestamp: Time,
+        push_per_second: f64,
+        pop_per_second: f64,
+        ack_per_second: f64,
+        avg_event_loop_lag_ms: f64,
+        max_event_loop_lag_ms: f64,
+        #[serde(flatten)]
+        lag: Lag,
+        lag_count: i64,
+        db_connections: f64,
+        avg_free_slots: f64,
+        min_free_slots: f64,
+        jobs_done: i64,
+        avg_job_queue_size: i64,
+        max_job_queue_size: i64,
+        backoff_size: i64,
+    }
+
+    /// The delivery lag of a queue in the time range.
+    struct QueueLag {
+        queue_name: String,
+        pop_count: i64,
+        #[serde(flatten)]
+        lag: Lag,
+    }
+}
 
 /// Queues that `status` lists, those with the most pending messages.
 const QUEUES_LISTED_MAX: usize = 1_000;
 
-fn by_bucket(points: &[BrokerPoint]) -> BTreeMap<DateTime<Utc>, Vec<&BrokerPoint>> {
+pub(super) fn by_bucket(points: &[BrokerPoint]) -> BTreeMap<DateTime<Utc>, Vec<&BrokerPoint>> {
     let mut buckets: BTreeMap<_, Vec<&BrokerPoint>> = BTreeMap::new();
     for point in points {
         buckets.entry(point.bucket).or_default().push(point);
@@ -62,27 +218,21 @@ fn loop_lag(points: &[&BrokerPoint]) -> (f64, f64) {
     (round2(sum as f64 / count.max(1) as f64 / 1_000.0), round2(max as f64 / 1_000.0))
 }
 
-/// Last sign of life of each broker in the window.
-fn workers(points: &[BrokerPoint]) -> Vec<Value> {
-    let mut last: BTreeMap<&str, &BrokerPoint> = BTreeMap::new();
-    points.iter().for_each(|point| {
-        last.insert(&point.broker, point);
+/// The latest state of each broker in the window.
+fn workers(points: &[BrokerPoint]) -> Vec<Worker<'_>> {
+    let last: BTreeMap<&str, &BrokerPoint> = points.iter().map(|point| (point.broker.as_str(), point)).collect();
+    let rows = last.into_iter().map(|(hostname, point)| Worker {
+        hostname,
+        worker_id: 0,
+        pid: point.pid,
+        last_seen: Time::seconds(point.last_seen),
+        avg_event_loop_lag_ms: loop_lag(&[point]).0,
+        db_pool_size: point.pool_size.last().copied(),
+        db_pool_idle: point.pool_idle.last().copied(),
+        rss_bytes: point.rss_bytes.last().map(|bytes| *bytes as i64),
+        uptime_seconds: point.uptime_seconds.last().map(|seconds| *seconds as i64),
     });
-    let row = |(name, point): (&&str, &&BrokerPoint)| {
-        let (lag, _) = loop_lag(&[point]);
-        json!({
-            "hostname": name,
-            "workerId": 0,
-            "pid": point.pid,
-            "lastSeen": label(point.last_seen),
-            "avgEventLoopLagMs": lag,
-            "dbPoolSize": point.pool_size.last(),
-            "dbPoolIdle": point.pool_idle.last(),
-            "rssBytes": point.rss_bytes.last().map(|bytes| *bytes as i64),
-            "uptimeSeconds": point.uptime_seconds.last().map(|seconds| *seconds as i64),
-        })
-    };
-    last.iter().map(row).collect()
+    rows.collect()
 }
 
 /// `GET /api/v1/status`.
@@ -100,47 +250,39 @@ pub async fn status(State(state): State<AppState>, caller: Caller, query: Query)
     let mut sums = Operations::default();
     brokers.iter().for_each(|point| sums.add(&point.totals));
     let reasons = if overview.dead_letters > 0 { inspection.top_reasons(caller.tenant).await? } else { Vec::new() };
-    let reasons: Vec<Value> =
-        reasons.into_iter().map(|(error, count)| json!({"error": error, "count": count})).collect();
-    Ok(Json(json!({
-        "timeRange": time_range(&window),
-        "bucketMinutes": window.minutes,
-        "pointCount": throughput.len(),
-        "statsAge": overview.stats_age,
-        "throughput": throughput,
-        "workers": workers(&brokers),
-        "queues": queues.iter().map(|queue| queue_row(queue, inspection)).collect::<Vec<_>>(),
-        "messages": counts((&overview).into()),
-        "leases": {"active": overview.leases, "partitionsWithLeases": overview.leased_partitions},
-        "deadLetterQueue": {
-            "totalMessages": overview.dead_letters,
-            "affectedPartitions": null,
-            "affectedQueues": overview.dead_letter_queues,
-            "topErrors": reasons,
+    Ok(reply(&Status {
+        period: period(&window),
+        point_count: throughput.len(),
+        stats_age: overview.stats_age,
+        throughput,
+        workers: workers(&brokers),
+        queues: queues.iter().map(|queue| queue_row(queue, inspection)).collect(),
+        messages: counts((&overview).into()),
+        leases: LeaseCounts { active: overview.leases, partitions_with_leases: overview.leased_partitions },
+        dead_letter_queue: DeadLetterCounts {
+            total_messages: overview.dead_letters,
+            affected_partitions: (),
+            affected_queues: overview.dead_letter_queues,
+            top_errors: reasons.into_iter().map(|(error, count)| FrequentError { error, count }).collect(),
         },
-        "errors": {
-            "dbErrors": sums.db_errors,
-            "ackFailed": sums.ack_failed,
-            "dlqCount": sums.dead_letters,
-        },
+        errors: ErrorCounts { db_errors: sums.db_errors, ack_failed: sums.ack_failed, dlq_count: sums.dead_letters },
     }))
-    .into_response())
 }
 
-fn queue_row(queue: &QueueSummary, inspection: &Inspection) -> Value {
-    json!({
-        "id": inspection.ids().queue(queue.id),
-        "name": queue.name,
-        "namespace": queue.namespace,
-        "task": queue.task,
-        "partitions": queue.partitions,
-        "totalConsumed": queue.consumed,
-        "messages": counts(queue.into()),
-    })
+fn queue_row<'a>(queue: &'a QueueSummary, inspection: &Inspection) -> StatusQueue<'a> {
+    StatusQueue {
+        id: inspection.ids().queue(queue.id),
+        name: &queue.name,
+        namespace: &queue.namespace,
+        task: &queue.task,
+        partitions: queue.partitions,
+        total_consumed: queue.consumed,
+        messages: counts(queue.into()),
+    }
 }
 
 /// Traffic of all queues as the brokers count it, or of some queues; the health is always that of the brokers.
-fn throughput(window: &Window, brokers: &[BrokerPoint], queues: Option<&[QueuePoint]>) -> Vec<Value> {
+fn throughput(window: &Window, brokers: &[BrokerPoint], queues: Option<&[QueuePoint]>) -> Vec<ThroughputPoint> {
     let brokers = by_bucket(brokers);
     let mut traffic: BTreeMap<DateTime<Utc>, (i64, i64, i64)> = BTreeMap::new();
     for point in queues.unwrap_or_default() {
@@ -157,72 +299,32 @@ fn throughput(window: &Window, brokers: &[BrokerPoint], queues: Option<&[QueuePo
                 (sums.push_messages, sums.pop_messages, sums.acks())
             }
         };
-        let (lag, _) = loop_lag(points);
-        json!({
-            "timestamp": label(*bucket),
-            "pushMessages": push,
-            "popMessages": pop,
-            "ackMessages": ack,
-            "pushPerSecond": per_second(push, window),
-            "popPerSecond": per_second(pop, window),
-            "ackPerSecond": per_second(ack, window),
-            "ingested": push,
-            "processed": ack,
-            "ingestedPerSecond": per_second(push, window),
-            "processedPerSecond": per_second(ack, window),
-            "avgEventLoopLagMs": lag,
-            "cpuUser": round2(gauge(points, |p| &p.cpu_user) / 100.0),
-            "cpuSystem": round2(gauge(points, |p| &p.cpu_system) / 100.0),
-            "rssBytes": gauge(points, |p| &p.rss_bytes) as i64,
-            "dbPoolSize": round2(gauge(points, |p| &p.pool_size)),
-            "dbPoolIdle": round2(gauge(points, |p| &p.pool_idle)),
-            "dbPoolActive": round2(gauge(points, |p| &p.pool_active)),
-        })
+        ThroughputPoint {
+            timestamp: Time::seconds(*bucket),
+            push_messages: push,
+            pop_messages: pop,
+            ack_messages: ack,
+            push_per_second: per_second(push, window),
+            pop_per_second: per_second(pop, window),
+            ack_per_second: per_second(ack, window),
+            ingested: push,
+            processed: ack,
+            ingested_per_second: per_second(push, window),
+            processed_per_second: per_second(ack, window),
+            avg_event_loop_lag_ms: loop_lag(points).0,
+            cpu_user: round2(gauge(points, |p| &p.cpu_user) / 100.0),
+            cpu_system: round2(gauge(points, |p| &p.cpu_system) / 100.0),
+            rss_bytes: gauge(points, |p| &p.rss_bytes) as i64,
+            db_pool_size: round2(gauge(points, |p| &p.pool_size)),
+            db_pool_idle: round2(gauge(points, |p| &p.pool_idle)),
+            db_pool_active: round2(gauge(points, |p| &p.pool_active)),
+        }
     };
     brokers.iter().map(row).collect()
 }
 
-/// `GET /api/v1/analytics/system-metrics`.
-pub async fn system_metrics(State(state): State<AppState>, query: Query) -> Result<Response, ApiError> {
-    let window = window(&query)?;
-    let points = points_of(&state, &query, &window).await?;
-    let mut replicas: BTreeMap<&str, Vec<Value>> = BTreeMap::new();
-    for point in &points {
-        let leaf = |values: &[f64]| match values {
-            [avg, min, max, last] => json!({"avg": round2(*avg), "min": min, "max": max, "last": last}),
-            _ => Value::Null,
-        };
-        replicas.entry(&point.broker).or_default().push(json!({
-            "timestamp": label(point.bucket),
-            "metrics": {
-                "cpu": {"user_us": leaf(&point.cpu_user), "system_us": leaf(&point.cpu_system)},
-                "memory": {"rss_bytes": leaf(&point.rss_bytes)},
-                "database": {
-                    "pool_size": leaf(&point.pool_size),
-                    "pool_idle": leaf(&point.pool_idle),
-                    "pool_active": leaf(&point.pool_active),
-                },
-                "uptime_seconds": leaf(&point.uptime_seconds),
-                "threadpool": null,
-                "shared_state": {"enabled": false, "messages_sent": 0, "messages_received": 0, "servers_alive": 0},
-            },
-        }));
-    }
-    let replicas: Vec<Value> = replicas
-        .into_iter()
-        .map(|(name, series)| json!({"hostname": name, "workerId": 0, "timeSeries": series}))
-        .collect();
-    Ok(Json(json!({
-        "timeRange": time_range(&window),
-        "bucketMinutes": window.minutes,
-        "pointCount": by_bucket(&points).len(),
-        "replicas": replicas,
-    }))
-    .into_response())
-}
-
 /// The points of the brokers that the request names; there is one worker per broker, number 0.
-async fn points_of(state: &AppState, query: &Query, window: &Window) -> Result<Vec<BrokerPoint>, ApiError> {
+pub(super) async fn points_of(state: &AppState, query: &Query, window: &Window) -> Result<Vec<BrokerPoint>, ApiError> {
     let broker = query.name("hostname")?;
     if query.text("workerId").is_some() && query.integer("workerId")? != Some(0) {
         return Ok(Vec::new());
@@ -244,106 +346,67 @@ pub async fn worker_metrics(State(state): State<AppState>, caller: Caller, query
         sums.2 += point.lag_count;
         sums.3 = sums.3.max(point.lag_ms_max);
     }
-    let queues: Vec<Value> = queues
-        .into_iter()
-        .map(|(name, (pops, sum, count, max))| {
-            json!({"queueName": name, "popCount": pops, "avgLagMs": mean(sum, count), "maxLagMs": (count > 0).then_some(max)})
-        })
-        .collect();
-    let series: Vec<Value> = by_bucket(&points).iter().map(|(at, points)| worker_point(*at, points, &window)).collect();
+    let queues = queues.into_iter().map(|(queue_name, (pop_count, sum, count, max))| QueueLag {
+        queue_name,
+        pop_count,
+        lag: lag(sum, count, max),
+    });
+    let time_series: Vec<_> =
+        by_bucket(&points).iter().map(|(at, points)| worker_point(*at, points, &window)).collect();
     let lifetime = inspection.lifetime().await?;
-    let mut summary = operations(&lifetime);
-    summary.insert("transactions".to_owned(), lifetime.transactions.into());
-    Ok(Json(json!({
-        "timeRange": time_range(&window),
-        "bucketMinutes": window.minutes,
-        "pointCount": series.len(),
-        "summary": summary,
-        "timeSeries": series,
-        "workers": workers(&points),
-        "queues": queues,
+    Ok(reply(&WorkerMetrics {
+        period: period(&window),
+        point_count: time_series.len(),
+        summary: OperationTotals { counts: operations(&lifetime), transactions: lifetime.transactions },
+        time_series,
+        workers: workers(&points),
+        queues: queues.collect(),
     }))
-    .into_response())
 }
 
-fn operations(t: &Operations) -> Map<String, Value> {
-    let mut map = Map::new();
-    for (key, value) in [
-        ("pushMessages", t.push_messages),
-        ("popMessages", t.pop_messages),
-        ("ackMessages", t.acks()),
-        ("pushRequests", t.push_requests),
-        ("popRequests", t.pop_requests),
-        ("ackRequests", t.ack_requests),
-        ("ackSuccess", t.ack_success),
-        ("ackFailed", t.ack_failed),
-        ("dlqCount", t.dead_letters),
-        ("dbErrors", t.db_errors),
-    ] {
-        map.insert(key.to_owned(), value.into());
+fn operations(sums: &Operations) -> OperationCounts {
+    OperationCounts {
+        push_messages: sums.push_messages,
+        pop_messages: sums.pop_messages,
+        ack_messages: sums.acks(),
+        push_requests: sums.push_requests,
+        pop_requests: sums.pop_requests,
+        ack_requests: sums.ack_requests,
+        ack_success: sums.ack_success,
+        ack_failed: sums.ack_failed,
+        dlq_count: sums.dead_letters,
+        db_errors: sums.db_errors,
     }
-    map
 }
 
-fn worker_point(at: DateTime<Utc>, points: &[&BrokerPoint], window: &Window) -> Value {
+fn worker_point(at: DateTime<Utc>, points: &[&BrokerPoint], window: &Window) -> WorkerPoint {
     let sums = sum_of(points);
     let (lag_avg, lag_max) = loop_lag(points);
     let lag_count: i64 = points.iter().map(|p| p.lag_count).sum();
     let lag_sum: i64 = points.iter().map(|p| p.lag_ms_sum).sum();
     let waiting = points.iter().map(|p| p.waiting_max).max().unwrap_or(0);
     let idle_min = points.iter().filter_map(|p| p.pool_idle.get(1)).fold(f64::INFINITY, |a, b| a.min(*b));
-    let mut point = operations(&sums);
-    let others = [
-        ("timestamp", json!(label(at))),
-        ("pushPerSecond", per_second(sums.push_messages, window).into()),
-        ("popPerSecond", per_second(sums.pop_messages, window).into()),
-        ("ackPerSecond", per_second(sums.acks(), window).into()),
-        ("avgEventLoopLagMs", lag_avg.into()),
-        ("maxEventLoopLagMs", lag_max.into()),
-        ("avgLagMs", mean(lag_sum, lag_count).into()),
-        ("maxLagMs", points.iter().map(|p| p.lag_ms_max).max().filter(|_| lag_count > 0).into()),
-        ("lagCount", lag_count.into()),
-        ("dbConnections", round2(gauge(points, |p| &p.pool_active)).into()),
-        ("avgFreeSlots", round2(gauge(points, |p| &p.pool_idle)).into()),
-        ("minFreeSlots", if idle_min.is_finite() { idle_min } else { 0.0 }.into()),
-        ("jobsDone", sums.push_requests.into()),
-        ("avgJobQueueSize", waiting.into()),
-        ("maxJobQueueSize", waiting.into()),
-        ("backoffSize", 0.into()),
-    ];
-    point.extend(others.map(|(key, value)| (key.to_owned(), value)));
-    point.into()
+    WorkerPoint {
+        counts: operations(&sums),
+        timestamp: Time::seconds(at),
+        push_per_second: per_second(sums.push_messages, window),
+        pop_per_second: per_second(sums.pop_messages, window),
+        ack_per_second: per_second(sums.acks(), window),
+        avg_event_loop_lag_ms: lag_avg,
+        max_event_loop_lag_ms: lag_max,
+        lag: lag(lag_sum, lag_count, points.iter().map(|p| p.lag_ms_max).max().unwrap_or(0)),
+        lag_count,
+        db_connections: round2(gauge(points, |p| &p.pool_active)),
+        avg_free_slots: round2(gauge(points, |p| &p.pool_idle)),
+        min_free_slots: if idle_min.is_finite() { idle_min } else { 0.0 },
+        jobs_done: sums.push_requests,
+        avg_job_queue_size: waiting,
+        max_job_queue_size: waiting,
+        backoff_size: 0,
+    }
 }
 
-/// `GET /api/v1/analytics/postgres-stats`.
-pub async fn postgres_stats(State(state): State<AppState>) -> Result<Response, ApiError> {
-    let report = state.broker()?.inspection().database_report().await?;
-    let cache = report.cache.get(0).cloned().unwrap_or_default();
-    let hits = |list: &Value| {
-        let sum = |key: &str| list.as_array().into_iter().flatten().filter_map(|row| row[key].as_i64()).sum::<i64>();
-        let (hit, read) = (sum("blocksHit"), sum("blocksRead"));
-        let ratio = (hit + read > 0).then(|| (hit as f64 / (hit + read) as f64 * 10_000.0).round() / 10_000.0);
-        json!({"blocksHit": hit, "blocksRead": read, "hitRatio": ratio})
-    };
-    Ok(Json(json!({
-        "timestamp": instant(Utc::now()),
-        "database": report.database,
-        "databaseCache": cache,
-        "cacheSummary": {"tables": hits(&report.table_cache), "indexes": hits(&report.index_cache)},
-        "tableCache": report.table_cache,
-        "indexCache": report.index_cache,
-        "activeQueries": report.active_queries,
-        "tableSizes": report.table_sizes,
-        "deadTuples": report.dead_tuples,
-        "hotUpdates": report.hot_updates,
-        "autovacuumStatus": report.autovacuum,
-        "bufferConfig": report.buffer_config,
-        "bufferUsage": [],
-    }))
-    .into_response())
-}
-
-const BROKER: &[Parameter] = &[
+pub(super) const BROKER: &[Parameter] = &[
     Parameter::new("hostname", Kind::Text, "Filter by broker name"),
     Parameter::new("workerId", Kind::Integer, "Filter by worker id. Each broker has a single worker with id 0"),
 ];

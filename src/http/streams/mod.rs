@@ -2,14 +2,13 @@
 
 mod cycle;
 mod decode;
-mod shapes;
+mod schemas;
 
 use std::collections::HashSet;
 
-use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
-use axum::response::{IntoResponse, Response};
+use axum::response::Response;
 use serde_json::{Map, Value, json};
 use uuid::Uuid;
 
@@ -22,7 +21,9 @@ use crate::http::request::answer::json_bytes;
 use crate::http::request::body::CommandBody;
 use crate::http::request::caller::Caller;
 use crate::http::request::extract::{check_name, object};
-use crate::http::routes::{AWAY, Answer, BAD, OVERLOADED, Route, TOO_LARGE, route};
+use crate::http::routes::models::{Described, Time, models, reply};
+use crate::http::routes::schema::{TRUE, words};
+use crate::http::routes::{Answer, Route, route};
 use crate::ids::PartitionId;
 use cycle::cycle;
 
@@ -32,38 +33,89 @@ const NOT_OWNED: Answer =
 /// Its routes.
 pub const ROUTES: &[Route] = &[
     route!(post "/streams/v1/queries" ReadWrite Tenant "Register a stream query" => register)
-        .body(shapes::registration)
-        .answers(&[
-            Answer::new("200", "The query is registered. Its id is in `query_id`"),
-            BAD,
-            Answer::new("403", "The tenant has no quota, or has reached its limit of queries"),
-            Answer::new("409", "The query exists with another `config_hash`, and `reset` is not set"),
-            AWAY,
-        ]),
+        .id("registerStreamQuery")
+        .body(schemas::REGISTRATION)
+        .returns(StreamQuery::SCHEMA)
+        .answers(&[Answer::new("409", "The query exists with another `config_hash`, and `reset` is not set")])
+        .errors(schemas::REGISTRATION_ERROR),
     route!(post "/streams/v1/state/get" ReadOnly Tenant "Read the state of a stream query for one partition" => get_state)
         .timed()
-        .body(shapes::state_filter)
-        .answers(&[Answer::new("200", "The matching keys and values, in `rows`"), BAD, NOT_OWNED, OVERLOADED, AWAY]),
+        .id("getStreamState")
+        .body(schemas::STATE_REQUEST)
+        .returns(schemas::STATE)
+        .answers(&[NOT_OWNED])
+        .errors(schemas::STATE_ERROR),
     route!(post "/streams/v1/cycle" ReadWrite Tenant "Commit the state changes, output and ack of a stream query atomically" => cycle)
         .timed()
-        .body(shapes::cycle)
-        .answers(&[
-            Answer::new("200", "The cycle was committed or rolled back. Check `success`"),
-            BAD,
-            NOT_OWNED,
-            TOO_LARGE,
-            OVERLOADED,
-            AWAY,
-        ]),
+        .id("commitStreamCycle")
+        .body(schemas::CYCLE_REQUEST)
+        .returns(schemas::CYCLE_RESPONSE)
+        .answers(&[NOT_OWNED]),
     route!(post "/streams/v1/claim" ReadWrite Tenant "Lease idle partitions so that a stream query can close their windows" => claim)
         .routine()
-        .body(shapes::claim)
-        .answers(&[Answer::new("200", "The status of each partition. Check `success`"), BAD, AWAY]),
+        .id("claimStreamPartitions")
+        .body(schemas::CLAIM_REQUEST)
+        .returns(StreamClaim::SCHEMA),
     route!(post "/streams/v1/state/partitions" ReadOnly Tenant "List the partitions for which a stream query stores state" => partitions)
         .routine()
-        .body(shapes::page)
-        .answers(&[Answer::new("200", "One page of partitions"), BAD, AWAY]),
+        .id("listStreamPartitions")
+        .body(schemas::PARTITIONS_REQUEST)
+        .returns(StreamPartitionPage::SCHEMA),
 ];
+
+models! {
+    Serialize, "snake_case";
+
+    /// The query is registered.
+    struct StreamQuery<'a> {
+        success: bool = TRUE,
+        query_id: Uuid,
+        name: &'a str,
+        config_hash: &'a str,
+        /// Whether this request created the query.
+        fresh: bool,
+        /// Whether this request deleted the query's state.
+        reset: bool,
+    }
+
+    /// The status of each partition. Check `success`, which is false for an unknown query.
+    struct StreamClaim<'a> {
+        success: bool,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        error: Option<&'a str>,
+        /// The lease on all partitions whose status is `claimed`.
+        lease_id: String,
+        lease_seconds: i64,
+        /// The database's time, in milliseconds since the Unix epoch.
+        now_ms: i64,
+        partitions: Vec<StreamClaimedPartition<'a>>,
+    }
+
+    /// The result of a claim for one partition.
+    struct StreamClaimedPartition<'a> {
+        partition_id: &'a str,
+        partition: &'a str,
+        status: &'a str = words(&["claimed", "backlog", "busy", "missing"]),
+        lease_expires_at: Option<Time>,
+    }
+
+    /// One page of the partitions for which a query stores state.
+    struct StreamPartitionPage<'a> {
+        success: bool = TRUE,
+        partitions: Vec<StreamPartition<'a>>,
+        /// Pass this as `after` to get the next page.
+        next: Option<Uuid>,
+    }
+
+    /// A partition for which a query stores state.
+    struct StreamPartition<'a> {
+        partition_id: Uuid,
+        partition: &'a str,
+        queue: &'a str,
+        /// When a key was last stored.
+        updated_at: Time,
+    }
+}
 
 /// Partitions of one claim, and of one page of the listing.
 const PARTITIONS_MAX: usize = 1000;
@@ -152,8 +204,7 @@ pub async fn register(State(state): State<AppState>, caller: Caller, body: Comma
             return Ok(denied(&format!("this tenant has reached its quota of {most} stream queries (maxQueries)")));
         }
     };
-    let body = json!({"success": true, "query_id": id, "name": name, "config_hash": config_hash, "fresh": fresh, "reset": reset});
-    Ok(Json(body).into_response())
+    Ok(reply(&StreamQuery { success: true, query_id: id, name, config_hash, fresh, reset }))
 }
 
 /// `POST /streams/v1/state/get`. The protocol ignores `keys` and `ripe_at_or_before` if they have the wrong type.
@@ -216,16 +267,26 @@ pub async fn claim(State(state): State<AppState>, caller: Caller, body: CommandB
         seconds,
     };
     let Some(claim) = broker.streams().claim(caller.tenant, request).await? else {
-        let body = json!({"success": false, "error": "query not found", "lease_id": "", "lease_seconds": 0, "now_ms": 0, "partitions": []});
-        return Ok(Json(body).into_response());
+        let (error, lease_id, partitions) = (Some("query not found"), String::new(), Vec::new());
+        return Ok(reply(&StreamClaim { success: false, error, lease_id, lease_seconds: 0, now_ms: 0, partitions }));
     };
     let rows = named.iter().map(|text| {
         let found = partition_of(broker, text).and_then(|partition| claim.found.get(&partition));
-        json!({"partition_id": text, "partition": found.map_or("", |found| found.name.as_str()), "status": claim_status(found),
-               "lease_expires_at": found.and_then(|found| found.expires_at).map(json::timestamp)})
+        StreamClaimedPartition {
+            partition_id: text,
+            partition: found.map_or("", |found| found.name.as_str()),
+            status: claim_status(found),
+            lease_expires_at: found.and_then(|found| found.expires_at).map(Time::micros),
+        }
     });
-    let head = json!({"success": true, "lease_id": claim.lease.0, "lease_seconds": seconds, "now_ms": claim.now.timestamp_millis(), "partitions": []});
-    Ok(json_bytes(json::listing(&head, "partitions", rows)))
+    Ok(reply(&StreamClaim {
+        success: true,
+        error: None,
+        lease_id: claim.lease.0.to_string(),
+        lease_seconds: seconds,
+        now_ms: claim.now.timestamp_millis(),
+        partitions: rows.collect(),
+    }))
 }
 
 /// `POST /streams/v1/state/partitions`.
@@ -243,10 +304,12 @@ pub async fn partitions(
     let limit = limit.map_or(PARTITIONS_MAX, |limit| PARTITIONS_MAX.min(limit as usize));
     let (streams, untouched_ms) = (state.broker()?.streams(), fields.number_in("untouched_for_ms")?);
     let (shards, has_more) = streams.partitions(caller.tenant, query_of(query), after, untouched_ms, limit).await?;
-    let head = json!({"success": true, "partitions": [], "next": shards.last().filter(|_| has_more).map(|shard| shard.wire_id)});
-    let rows = shards.into_iter().map(|shard| {
-        json!({"partition_id": shard.wire_id, "partition": shard.partition, "queue": shard.queue,
-               "updated_at": json::timestamp(shard.updated_at)})
+    let next = shards.last().filter(|_| has_more).map(|shard| shard.wire_id);
+    let rows = shards.iter().map(|shard| StreamPartition {
+        partition_id: shard.wire_id,
+        partition: &shard.partition,
+        queue: &shard.queue,
+        updated_at: Time::micros(shard.updated_at),
     });
-    Ok(json_bytes(json::listing(&head, "partitions", rows)))
+    Ok(reply(&StreamPartitionPage { success: true, partitions: rows.collect(), next }))
 }

@@ -1,6 +1,7 @@
 //! Timers (`docs/protocol/timers.md`). 200 says that the call was carried out; `status` says what came of each operation.
 
 pub mod decode;
+pub(super) mod schemas;
 
 use std::sync::Arc;
 
@@ -11,6 +12,7 @@ use axum::response::{IntoResponse, Response};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Map, Value, json};
+use uuid::Uuid;
 
 use crate::broker::concurrency::memory::{Held, Purpose};
 use crate::broker::error::BrokerError;
@@ -23,18 +25,18 @@ use crate::http::error::{ApiError, count};
 use crate::http::json::timestamp;
 use crate::http::kv::decode::{Refused, TOO_LARGE};
 use crate::http::kv::denial::denied;
-use crate::http::kv::{DENIED, not_carried_out, told, working_bytes};
+use crate::http::kv::schemas::STATE_ERROR;
+use crate::http::kv::{LIMITED, not_carried_out, told, working_bytes};
 use crate::http::request::answer::kept_json;
 use crate::http::request::body::MessageBody;
 use crate::http::request::caller::{Caller, Credential};
 use crate::http::request::extract::Query;
+use crate::http::routes::models::{Described, Time, encode, models, reply};
 use crate::http::routes::parameters::{Kind, Parameter};
-use crate::http::routes::shapes::{array, boolean, integer, object, text};
-use crate::http::routes::{AWAY, Access, Answer as Told, BAD, OVERLOADED, Route, TOO_LARGE as LARGE, route};
+use crate::http::routes::schema::{FALSE, HEADERS, Schema, TRUE, one_of};
+use crate::http::routes::{Access, Route, route};
 use crate::http::state::AppState;
 
-const DONE: Told = Told::new("200", "The request ran. Check `status` or `found` for the outcome.");
-const ANSWERS: &[Told] = &[DONE, BAD, DENIED, LARGE, OVERLOADED, AWAY];
 const TXN: &[Parameter] =
     &[Parameter::new("txn", Kind::Text, "Transaction id to echo in the response if the timer does not exist")];
 const LISTING: &[Parameter] = &[
@@ -52,20 +54,101 @@ const LISTING: &[Parameter] = &[
 pub const ROUTES: &[Route] = &[
     route!(post "/api/v1/timers" WriteOnly Tenant "Schedule and cancel timers atomically" => call)
         .timed()
-        .body(call_shape)
-        .answers(ANSWERS),
+        .id("timers")
+        .body(schemas::REQUEST)
+        .returns(schemas::RESULTS)
+        .answers(LIMITED)
+        .errors(STATE_ERROR),
     route!(get "/api/v1/timers/{queue}" ReadOnly Tenant "List or count the pending timers of a queue" => list)
         .routine()
         .query(&[LISTING])
-        .answers(ANSWERS),
+        .id("listTimers")
+        .returns(LIST_RESPONSE)
+        .errors(STATE_ERROR),
     route!(get "/api/v1/timers/{queue}/{*timer}" ReadOnly Tenant "Get a pending timer" => peek)
         .routine()
-        .answers(ANSWERS),
+        .id("getTimer")
+        .returns(GET_RESPONSE)
+        .errors(STATE_ERROR),
     route!(delete "/api/v1/timers/{queue}/{*timer}" ReadWrite Tenant "Cancel a timer" => cancel)
         .routine()
         .query(&[TXN])
-        .answers(ANSWERS),
+        .id("cancelTimer")
+        .returns(schemas::RESULT)
+        .errors(STATE_ERROR),
 ];
+
+const LIST_RESPONSE: Schema = one_of(
+    "TimerListResponse",
+    "A page of timers, or their number with `mode=count`.",
+    &[TimerPage::SCHEMA, TimerCount::SCHEMA],
+);
+const GET_RESPONSE: Schema = one_of(
+    "TimerGetResponse",
+    "The timer, if it is pending. Check `found`.",
+    &[TimerFound::SCHEMA, TimerNotFound::SCHEMA],
+);
+
+models! {
+    Serialize, "camelCase";
+
+    /// A pending timer.
+    struct Timer<'a> {
+        queue: &'a str,
+        timer_key: &'a str,
+        partition: &'a str,
+        /// When the timer fires next.
+        deliver_at: Time,
+        /// Transaction id of the message.
+        txn: &'a str,
+        message_id: Uuid,
+        payload_zstd: bool,
+        encrypted: bool,
+        /// Subject of the token that scheduled the timer.
+        producer_sub: Option<&'a str>,
+        /// Number of failed attempts to fire.
+        attempts: i32,
+        last_error: Option<&'a str>,
+        claimed: bool = FALSE,
+        created_at: Time,
+        updated_at: Time,
+        /// The payload in base64. Absent in a listing.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        payload: Option<String>,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        repeat: Option<Value> = schemas::REPEAT,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        headers: Option<Value> = HEADERS,
+    }
+
+    /// The requested timer.
+    struct TimerFound<'a> {
+        found: bool = TRUE,
+        #[serde(flatten)]
+        timer: Timer<'a>,
+    }
+
+    /// The timer has fired, was cancelled, or never existed.
+    struct TimerNotFound<'a> {
+        found: bool = FALSE,
+        queue: &'a str,
+        timer_key: &'a str,
+    }
+
+    /// One page of the timers of a queue, sorted by key.
+    struct TimerPage<'a> {
+        rows: Vec<Timer<'a>>,
+        /// Whether there are more timers.
+        truncated: bool,
+        /// Pass this as `after` to get the next page.
+        next_after: Option<&'a str>,
+    }
+
+    /// The number of timers whose key starts with the prefix.
+    struct TimerCount {
+        count: i64,
+    }
+}
 
 /// `POST /api/v1/timers`.
 pub async fn call(
@@ -144,14 +227,10 @@ pub async fn peek(
     };
     match found {
         Ok(Some(timer)) => {
-            let mut row = json!({"found": true});
-            let payload = json!(STANDARD.encode(&timer.message.payload));
-            if let (Some(row), Value::Object(more)) = (row.as_object_mut(), shown(&timer, Some(payload))) {
-                row.extend(more);
-            }
-            kept_json(row.to_string().into_bytes(), held)
+            let timer = shown(&timer, Some(STANDARD.encode(&timer.message.payload)));
+            kept_json(encode(&TimerFound { found: true, timer }), held)
         }
-        Ok(None) => Json(json!({"found": false, "queue": name.queue, "timerKey": name.key})).into_response(),
+        Ok(None) => reply(&TimerNotFound { found: false, queue: &name.queue, timer_key: &name.key }),
         Err(error) => fail(&error),
     }
 }
@@ -189,7 +268,7 @@ pub async fn list(
                     "prefix must be at most 128 bytes long and must not contain NUL characters",
                 ),
                 Some(prefix) => match broker.count(caller.tenant, &queue, prefix).await {
-                    Ok(count) => Json(json!({"count": count})).into_response(),
+                    Ok(count) => reply(&TimerCount { count }),
                     Err(error) => fail(&error),
                 },
             };
@@ -206,9 +285,8 @@ pub async fn list(
     };
     match broker.page(caller.tenant, &queue, prefix, after, limit).await {
         Ok((rows, truncated)) => {
-            let next = rows.last().filter(|_| truncated).map(|timer| timer.name.key.clone());
-            let rows: Vec<Value> = rows.iter().map(|timer| shown(timer, None)).collect();
-            Json(json!({"rows": rows, "truncated": truncated, "nextAfter": next})).into_response()
+            let next_after = rows.last().filter(|_| truncated).map(|timer| timer.name.key.as_str());
+            reply(&TimerPage { rows: rows.iter().map(|timer| shown(timer, None)).collect(), truncated, next_after })
         }
         Err(error) => fail(&error),
     }
@@ -221,24 +299,28 @@ fn name(queue: String, key: String) -> Result<TimerName, Refused> {
     decode::name(queue, key)
 }
 
-fn shown(timer: &TimerRow, payload: Option<Value>) -> Value {
+fn shown(timer: &TimerRow, payload: Option<String>) -> Timer<'_> {
     let TimerRow { name, message, .. } = timer;
-    let mut row = json!({
-        "queue": name.queue, "timerKey": name.key, "partition": message.partition,
-        "deliverAt": timestamp(timer.deliver_at), "txn": message.txn, "messageId": message.message_id,
-        "payloadZstd": message.is_zstd, "encrypted": message.is_encrypted || message.came_encrypted, "producerSub": message.producer_sub,
-        "attempts": timer.attempts, "lastError": timer.last_error, "claimed": false,
-        "createdAt": timestamp(timer.created_at), "updatedAt": timestamp(timer.updated_at),
-    });
-    if let Some(payload) = payload {
-        row["payload"] = payload;
+    let parsed = |stored: &Option<String>| serde_json::from_str(stored.as_deref()?).ok();
+    Timer {
+        queue: &name.queue,
+        timer_key: &name.key,
+        partition: &message.partition,
+        deliver_at: Time::micros(timer.deliver_at),
+        txn: &message.txn,
+        message_id: message.message_id,
+        payload_zstd: message.is_zstd,
+        encrypted: message.is_encrypted || message.came_encrypted,
+        producer_sub: message.producer_sub.as_deref(),
+        attempts: timer.attempts,
+        last_error: timer.last_error.as_deref(),
+        claimed: false,
+        created_at: Time::micros(timer.created_at),
+        updated_at: Time::micros(timer.updated_at),
+        payload,
+        repeat: parsed(&message.repeat),
+        headers: parsed(&message.headers),
     }
-    for (field, stored) in [("repeat", &message.repeat), ("headers", &message.headers)] {
-        if let Some(value) = stored.as_ref().and_then(|stored| serde_json::from_str::<Value>(stored).ok()) {
-            row[field] = value;
-        }
-    }
-    row
 }
 
 fn operations(body: &[u8], limits: &TimersConfig) -> Result<Vec<Operation>, Refused> {
@@ -312,24 +394,4 @@ fn unread(error: ApiError) -> Response {
 
 fn fail(error: &BrokerError) -> Response {
     not_carried_out(error, decode::BAD, "timers")
-}
-
-/// An operation on a timer.
-pub fn operation_shape() -> Value {
-    object(
-        &["op", "queue", "timerKey"],
-        json!({"op": {"enum": ["schedule", "reschedule", "cancel"]}, "queue": text("Queue that receives the message"),
-               "timerKey": text("Name of the timer, unique per queue"), "delayMs": {"type": "number"},
-               "txn": text("Transaction id of the message"), "payload": text("JSON payload of the message, encoded in base64"),
-               "partition": text("Partition that receives the message; default `Default`"), "payloadZstd": boolean("Whether the payload is compressed with zstd"),
-               "encrypted": boolean("Whether the client has encrypted the payload; the broker delivers it unchanged"),
-               "headers": {"type": "object", "additionalProperties": {"type": "string"}, "description": "Headers of the message; never encrypted"},
-               "repeat": object(&[], json!({"everySeconds": integer("Interval between messages, in seconds"),
-                   "cron": text("Cron expression with five fields (minute, hour, day, month, weekday), or six with seconds first"), "timeZone": text("IANA time zone in which `cron` is evaluated; default UTC"),
-                   "missed": {"enum": ["once", "all", "none"]}}))}),
-    )
-}
-
-fn call_shape() -> Value {
-    object(&["operations"], json!({"operations": array(operation_shape())}))
 }

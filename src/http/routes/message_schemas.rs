@@ -1,0 +1,208 @@
+//! The schemas of push, pop, ack and lease extension. These routes have hand-written codecs, so their schemas are declared here.
+
+use crate::http::error::ERROR;
+use crate::http::routes::Answer;
+use crate::http::routes::schema::{
+    ANY, BOOLEAN, FALSE, Field, HEADERS, INTEGER, Schema, TEXT, TIME, TRUE, array, between, component, either,
+    fields_of, nullable, one_of, optional, required, words,
+};
+
+pub const PUSH_ITEM: Schema = component(
+    "PushItem",
+    "A message to push.",
+    &[
+        required("queue", TEXT, "Queue name. The queue is created if it does not exist"),
+        optional("partition", TEXT, "Partition name; default `Default`. Messages are ordered within a partition"),
+        optional("transactionId", TEXT, "Deduplication key within the partition; defaults to the message id"),
+        required("payload", ANY, "Any JSON value, stored exactly as sent"),
+        optional(
+            "headers",
+            HEADERS,
+            "At most 64 headers, and 8 KiB of names and values. A name is 1 to 64 characters from a-z, 0-9, `.`, `_` and `-`. Only the broker sets names that start with `queen-`",
+        ),
+    ],
+);
+
+pub const PUSH_REQUEST: Schema = component(
+    "PushRequest",
+    "Messages to push, for any queues and partitions.",
+    &[required("items", array(&PUSH_ITEM), "")],
+);
+
+pub const PUSH_RESULT: Schema = component(
+    "PushResult",
+    "The outcome of pushing one message.",
+    &[
+        required("index", INTEGER, "Position of the item in the request, starting at 0"),
+        required("message_id", TEXT, "Id of the message; for a duplicate, the id of the original"),
+        required("transaction_id", TEXT, "Transaction id under which the message is stored"),
+        required("queueName", TEXT, "Queue name from the request"),
+        required(
+            "status",
+            words(&["queued", "duplicate", "buffered", "failed"]),
+            "`buffered` means that the message is on the broker's disk and will be stored later. `failed` means that it was not stored",
+        ),
+        optional("error", TEXT, "The reason, if the status is `failed`"),
+        optional("offset", INTEGER, "Offset of the message in its partition, if the status is `queued` or `duplicate`"),
+    ],
+);
+
+/// The responses of a push.
+pub const PUSH_RESPONSES: &[Answer] = &[
+    Answer::new("201", "One result per item, in request order. 201 does not mean stored: check each item's `status`")
+        .of(array(&PUSH_RESULT)),
+    Answer::new(
+        "500",
+        "One result per item if push maintenance is on and writing to the disk spool failed; otherwise an error",
+    )
+    .of(either(&[array(&PUSH_RESULT), ERROR])),
+];
+
+const MESSAGE: Schema = component(
+    "Message",
+    "A delivered message.",
+    &[
+        required("id", TEXT, "Id of the message"),
+        required("transactionId", TEXT, "Identifies the message in an ack"),
+        required("traceId", nullable(&TEXT), "The trace id with which a transaction pushed the message"),
+        required("data", ANY, "The payload"),
+        optional("headers", HEADERS, "Present if the message has headers"),
+        required("producerSub", nullable(&TEXT), "Subject of the producer's token"),
+        required("createdAt", TIME, "When the message was stored"),
+        required("partitionId", TEXT, "Identifies the partition in an ack"),
+        required("partition", TEXT, "Name of the partition"),
+        required("leaseId", TEXT, "Identifies the lease in an ack; empty with `autoAck`"),
+        required("consumerGroup", TEXT, "The consumer group"),
+        required("deliveryAttempt", INTEGER, "Number of this delivery attempt, starting at 1"),
+    ],
+);
+
+const AUTOPILOT: Schema = component(
+    "Autopilot",
+    "The limits that the broker chose for a pop with `autopilot=true`.",
+    &[
+        required("partitions", INTEGER, "The partition limit that was used"),
+        required("batch", INTEGER, "The batch size that was used"),
+        optional("waitMs", INTEGER, "Suggested delay before the next pop, in milliseconds"),
+    ],
+);
+
+const MESSAGE_BATCH: Schema = component(
+    "MessageBatch",
+    "The messages of one pop.",
+    &[
+        required("success", TRUE, ""),
+        required("queue", TEXT, "The queue from the path; empty for a pop by label"),
+        required("partition", TEXT, "Partition name of the first message"),
+        required("partitionId", TEXT, "Partition id of the first message"),
+        required("leaseId", TEXT, "The lease that covers all messages; empty with `autoAck`"),
+        required("consumerGroup", TEXT, "The consumer group"),
+        required("messages", array(&MESSAGE), ""),
+        required("partitionsClaimed", INTEGER, "Number of partitions that the lease covers"),
+        optional("conflation", TRUE, "Present if the group receives only the newest message of each partition"),
+        optional("conflationConflict", TRUE, "Present if `conflation` in the request differs from the group's setting"),
+        optional("autopilot", AUTOPILOT, ""),
+    ],
+);
+
+const POP_PAUSED: Schema = component(
+    "PopPaused",
+    "The response to a pop with `conflation=true` during pop maintenance.",
+    &[
+        required("messages", array(&MESSAGE), "Always empty"),
+        required("paused", TRUE, ""),
+        required("conflation", TRUE, ""),
+    ],
+);
+
+pub const POP_ERROR: Schema = component(
+    "PopError",
+    "A pop that failed.",
+    &[fields_of(ERROR), optional("success", FALSE, ""), optional("messages", array(&MESSAGE), "Always empty")],
+);
+
+/// The responses of a pop.
+pub const POP_RESPONSES: &[Answer] = &[
+    Answer::new("200", "Messages. The list can be empty if the group or the request uses conflation").of(one_of(
+        "PopResponse",
+        "The result of a pop.",
+        &[MESSAGE_BATCH, POP_PAUSED],
+    )),
+    Answer::new("204", "No messages are available"),
+];
+
+const ACK: Schema = component(
+    "Acknowledgment",
+    "The outcome of processing one message.",
+    &[
+        required("transactionId", TEXT, "Transaction id of the message, from the pop response"),
+        required("partitionId", TEXT, "Partition id from the pop response"),
+        optional("leaseId", TEXT, "Lease id from the pop response. If omitted, the lease is not checked"),
+        optional(
+            "status",
+            words(&["completed", "failed", "retry", "dlq"]),
+            "Default `completed`. `failed` uses up a retry and `retry` does not. `dlq` moves the message to the dead-letter queue",
+        ),
+        optional(
+            "delayMs",
+            between(0, 2_592_000_000),
+            "With `failed` or `retry`: milliseconds until the message is redelivered. Replaces the queue's retry delay",
+        ),
+        optional("error", nullable(&TEXT), "Reason for the failure, stored with the dead letter"),
+    ],
+);
+
+const ACK_GROUP: Field =
+    optional("consumerGroup", TEXT, "Consumer group. Omit it for messages that were popped without a group");
+
+pub const ACK_REQUEST: Schema =
+    component("AckRequest", "An acknowledgment of one message.", &[fields_of(ACK), ACK_GROUP]);
+
+pub const ACK_BATCH_REQUEST: Schema = component(
+    "AckBatchRequest",
+    "Acknowledgments of one consumer group.",
+    &[ACK_GROUP, required("acknowledgments", array(&ACK), "")],
+);
+
+const ACK_RESULT: Schema = component(
+    "AckResult",
+    "The outcome of one acknowledgment.",
+    &[
+        required("index", INTEGER, "Position of the item in the request, starting at 0"),
+        required("transactionId", TEXT, "Transaction id from the request"),
+        required("success", BOOLEAN, "Whether the acknowledgment was applied"),
+        required("error", nullable(&TEXT), "Why the acknowledgment was not applied; null on success"),
+        required("leaseReleased", BOOLEAN, "Whether this request released the lease"),
+        required("dlq", BOOLEAN, "Whether this request moved the message to the dead-letter queue"),
+        required("noop", BOOLEAN, "Whether the message had already been completed"),
+        optional(
+            "conflated",
+            INTEGER,
+            "For a group with conflation, the number of older messages that this ack also completed",
+        ),
+    ],
+);
+
+/// The responses of an ack.
+pub const ACK_RESPONSES: &[Answer] =
+    &[Answer::new("200", "One result per item, in request order. The status is 200 even if every item failed")
+        .of(array(&ACK_RESULT))];
+
+pub const EXTEND_REQUEST: Schema = component(
+    "ExtendLeaseRequest",
+    "The new length of a lease.",
+    &[optional("seconds", INTEGER, "Seconds from now until the lease expires; default 60, at least 1")],
+);
+
+pub const EXTEND_RESPONSE: Schema = component(
+    "ExtendLeaseResponse",
+    "The result of an extension. Check `success`, because the status is 200 even if the lease has ended.",
+    &[
+        required("leaseId", TEXT, "The lease id from the request"),
+        required("success", BOOLEAN, "Whether the lease was extended on at least one partition"),
+        required("renewed", INTEGER, "Number of partitions on which the lease was extended"),
+        required("newExpiresAt", nullable(&TIME), "Earliest expiry among the lease's partitions"),
+        required("expiresAt", nullable(&TIME), "Same as `newExpiresAt`"),
+        required("lease_expires_at", nullable(&TIME), "Same as `newExpiresAt`"),
+    ],
+);
