@@ -64,8 +64,19 @@ impl Entry {
 
 /// What no handler would take.
 fn refuse_path(request: &Request) -> Option<Response> {
-    let is_whole = extract::escapes_are_whole(request.uri().path());
-    (!is_whole).then(|| ApiError::BadRequest("invalid percent escape in the path".into()).into_response())
+    let path = request.uri().path();
+    if !path.contains('%') {
+        return None;
+    }
+    // The extractors of the handlers would reject a name that is not UTF-8 in plain text.
+    let why = if !extract::escapes_are_whole(path) {
+        "invalid percent escape in the path"
+    } else if percent_encoding::percent_decode_str(path).decode_utf8().is_err() {
+        "the path is not UTF-8 after its percent escapes are decoded"
+    } else {
+        return None;
+    };
+    Some(ApiError::BadRequest(why.into()).into_response())
 }
 
 /// The service.
