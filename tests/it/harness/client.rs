@@ -1,6 +1,8 @@
 //! A typed HTTP client. Each verb checks the status that the specification promises for a well-formed request.
+//! Every response is also checked against the OpenAPI document.
 
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
@@ -10,7 +12,7 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use super::{Pop, Popped};
+use super::{Checker, Pop, Popped};
 
 const SEGMENT: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
 
@@ -99,6 +101,7 @@ impl Reply {
 #[derive(Clone, Debug)]
 pub struct Client {
     http: reqwest::Client,
+    checker: Arc<Checker>,
     /// Where the broker listens.
     pub address: SocketAddr,
 }
@@ -106,30 +109,33 @@ pub struct Client {
 impl Client {
     pub fn new(address: SocketAddr) -> Client {
         let http = reqwest::Client::builder().timeout(Duration::from_secs(60)).no_proxy().build().unwrap();
-        Client { http, address }
+        Client { http, checker: Arc::default(), address }
     }
 
     /// The same client with these headers on every request.
     pub fn with(&self, headers: &[(&'static str, &str)]) -> Client {
         let headers = headers.iter().map(|(name, value)| (HeaderName::from_static(name), value.parse().unwrap()));
         let http = reqwest::Client::builder().timeout(Duration::from_secs(60)).no_proxy();
-        Client { http: http.default_headers(headers.collect()).build().unwrap(), address: self.address }
+        Client { http: http.default_headers(headers.collect()).build().unwrap(), ..self.clone() }
     }
 
     /// The same client of another broker.
     pub fn at(&self, address: SocketAddr) -> Client {
-        Client { http: self.http.clone(), address }
+        Client { address, ..self.clone() }
     }
 
     /// One request, errors of the connection included.
     pub async fn try_send(&self, method: Method, target: &str, body: Option<Body>) -> reqwest::Result<Reply> {
-        let mut request = self.http.request(method, format!("http://{}{target}", self.address));
+        let mut request = self.http.request(method.clone(), format!("http://{}{target}", self.address));
         if let Some(body) = body {
             request = request.header("content-type", "application/json").body(body);
         }
         let response = request.send().await?;
         let (status, headers) = (response.status().as_u16(), response.headers().clone());
-        Ok(Reply { status, headers, text: response.text().await? })
+        let url = response.url().clone();
+        let reply = Reply { status, headers, text: response.text().await? };
+        self.checker.check(&method, url.path(), &reply);
+        Ok(reply)
     }
 
     pub async fn get(&self, target: &str) -> Reply {

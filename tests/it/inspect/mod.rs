@@ -6,6 +6,7 @@ mod fresh;
 mod internal;
 mod messages;
 mod minutes;
+mod openapi;
 mod query_parameters;
 mod reads;
 mod resources;

@@ -5,8 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use regent::http::routes;
-use regent::http::routes::openapi;
 use regex::Regex;
+
+use crate::harness::DOCUMENT;
 
 /// Functions of `src/http` by their path, with their text.
 fn functions() -> BTreeMap<String, String> {
@@ -60,12 +61,11 @@ fn keys(name: &str, functions: &BTreeMap<String, String>, seen: &mut BTreeSet<St
 #[test]
 fn the_documented_query_parameters_are_those_that_handlers_read() {
     let functions = functions();
-    let document = serde_json::to_value(openapi::describe()).unwrap();
     let mut with_some = 0;
     for route in routes::all().filter(|route| !route.is_page) {
         let read = keys(&format!("{}::{}", route.handled_by.0, route.handled_by.1), &functions, &mut BTreeSet::new());
         let path = route.path.replace("{*", "{");
-        let operation = &document["paths"][&path][route.method.name().to_lowercase()];
+        let operation = &DOCUMENT["paths"][&path][route.method.name().to_lowercase()];
         let documented: BTreeSet<String> = operation["parameters"]
             .as_array()
             .into_iter()
