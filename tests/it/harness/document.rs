@@ -99,7 +99,7 @@ fn operation(method: &Method, path: &str) -> Option<(&'static str, &'static Valu
 }
 
 /// Follows a `$ref`.
-fn resolved(value: &Value) -> &Value {
+pub fn resolved(value: &Value) -> &Value {
     value["$ref"].as_str().map_or(value, |reference| DOCUMENT.pointer(&reference[1..]).unwrap())
 }
 

@@ -20,7 +20,7 @@ pub mod unusual;
 
 pub use brokers::{Broker, Road, TestBroker};
 pub use client::{AckResult, Client, PushResult, Reply, encode, numbered};
-pub use document::{Checker, DOCUMENT};
+pub use document::{Checker, DOCUMENT, resolved};
 pub use eventually::{between_attempts, comes_true, eventually, eventually_blocking, eventually_some, rest};
 pub use keys::{keys_of, member};
 pub use ledger::{Crew, Load};
