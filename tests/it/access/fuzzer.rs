@@ -13,7 +13,7 @@ use uuid::Uuid;
 
 use super::foreign::{Row, Things, rows, stored};
 use super::{bind_tenants, token_in, with_token};
-use crate::harness::{PATIENCE, Road, TestBroker, encode, number};
+use crate::harness::{DOCUMENT, PATIENCE, Road, TestBroker, encode, number, resolved};
 
 const VICTIM: Uuid = Uuid::from_u128(7);
 /// Separated by blanks.
@@ -42,6 +42,10 @@ fn word(random: &mut StdRng) -> String {
 
 /// Replaces some value in it, or adds a field that its schema knows.
 fn spoil_value(value: &mut Value, schema: &Value, random: &mut StdRng) {
+    let schema = resolved(schema);
+    if let Some(variants) = schema["oneOf"].as_array() {
+        return spoil_value(value, variants.choose(random).unwrap(), random);
+    }
     match value {
         Value::Object(fields) if random.random_ratio(19, 20) => {
             let known = schema["properties"].as_object().into_iter().flat_map(|known| known.keys());
@@ -106,7 +110,9 @@ fn hostile(rows: &[Row], seed: u64) -> Hostile {
                 *open.choose(random).unwrap().1 = encode(&word(random)).replace("%24", "$");
             }
             (_, Ok(mut value)) => {
-                spoil_value(&mut value, &row.route.body.map_or(Value::Null, |(shape, _)| shape()), random);
+                let operation =
+                    &DOCUMENT["paths"][row.route.path.replace("{*", "{")][row.route.method.name().to_lowercase()];
+                spoil_value(&mut value, &operation["requestBody"]["content"]["application/json"]["schema"], random);
                 body = value.to_string();
             }
             _ => {
