@@ -34,8 +34,8 @@ def get(url, timeout=5):
 
 
 class Broker:
-    def __init__(self, binary, run_dir):
-        self.binary, self.run_dir = binary, pathlib.Path(run_dir)
+    def __init__(self, binary, run_dir, flags=()):
+        self.binary, self.run_dir, self.flags = binary, pathlib.Path(run_dir), flags
         self.data_dir = self.run_dir / "data"
         self.port = free_port()
         self.url = f"http://127.0.0.1:{self.port}"
@@ -48,7 +48,7 @@ class Broker:
         ours = ("DATABASE_URL", "PORT", "HOST", "PG_", "QUEEN_", "REGENT_", "JWT_", "FILE_BUFFER_")
         keep = ("PG_BIN_DIR",)
         environment = {k: v for k, v in os.environ.items() if k in keep or not k.startswith(ours)}
-        command = [self.binary, "--host", "127.0.0.1", "--port", self.port, "--data-dir", self.data_dir]
+        command = [self.binary, "--host", "127.0.0.1", "--port", self.port, "--data-dir", self.data_dir, *self.flags]
         log = open(self.run_dir / f"broker-{self.starts}.log", "w")
         began = time.monotonic()
         self.process = subprocess.Popen([str(word) for word in command], stdout=log, stderr=log, env=environment)
