@@ -1,0 +1,98 @@
+"""An HTTP proxy in front of the broker that records requests and injects faults."""
+
+import collections
+import dataclasses
+import http.client
+import http.server
+import json
+import threading
+import time
+
+
+@dataclasses.dataclass
+class Exchange:
+    route: str
+    authorization: str | None
+    body: dict | None
+    began: float
+    # The status is 0 if the connection was closed without a response.
+    status: int = 0
+    retry_after: int = 0
+    ended: float = 0
+
+
+def send(port, method, path, body, token):
+    """Sends one request, and returns the status, Retry-After and body of the response."""
+    connection = http.client.HTTPConnection("127.0.0.1", port, timeout=120)
+    try:
+        connection.request(method, path, body, {"Authorization": token} if token else {})
+        response = connection.getresponse()
+        return response.status, int(response.getheader("Retry-After", 0)), response.read()
+    finally:
+        connection.close()
+
+
+# A fault receives a function that forwards the request. It returns a response like `send`, or None to close the connection.
+def unavailable(_forward):
+    return 503, 1, b'{"error": "the database is unavailable"}'
+
+
+def lose_request(_forward):
+    return None
+
+
+def lose_response(forward):
+    forward()
+
+
+def respond(status, body):
+    return lambda _forward: (status, 0, json.dumps(body).encode())
+
+
+class Gateway(http.server.ThreadingHTTPServer):
+    """Adds `token` to requests that have none. The route of a request is push, pop, ack or lease."""
+
+    def __init__(self, broker_port, token=None):
+        super().__init__(("127.0.0.1", 0), Handler)
+        self.broker_port, self.token = broker_port, token
+        self.url = f"http://127.0.0.1:{self.server_port}"
+        self.faults = collections.defaultdict(list)
+        self.exchanges = []
+        threading.Thread(target=self.serve_forever, daemon=True).start()
+
+    def seen(self, route):
+        return [exchange for exchange in self.exchanges if exchange.route == route]
+
+
+class Handler(http.server.BaseHTTPRequestHandler):
+    protocol_version = "HTTP/1.1"
+
+    def do_POST(self):
+        gateway = self.server
+        body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
+        exchange = Exchange(self.path.split("/")[3], self.headers["Authorization"], json.loads(body or "null"), time.monotonic())
+        gateway.exchanges.append(exchange)
+
+        def forward():
+            return send(gateway.broker_port, self.command, self.path, body, exchange.authorization or gateway.token)
+
+        faults = gateway.faults[exchange.route]
+        response = faults.pop(0)(forward) if faults else forward()
+        exchange.ended = time.monotonic()
+        if response is None:
+            self.close_connection = True
+            return
+        exchange.status, exchange.retry_after, content = response
+        self.send_response(exchange.status)
+        if exchange.retry_after:
+            self.send_header("Retry-After", str(exchange.retry_after))
+        if content:
+            self.send_header("Content-Type", "application/json")
+            self.send_header("Content-Length", str(len(content)))
+        self.end_headers()
+        self.wfile.write(content)
+
+    do_GET = do_POST
+
+    def log_message(self, *_):
+        pass

@@ -1,0 +1,70 @@
+"""Installs, lints and builds the programs in examples/. Everything that is generated stays in the cache folder."""
+
+import dataclasses
+import os
+import pathlib
+import shutil
+import subprocess
+
+import environment
+
+EXAMPLES = environment.ROOT / "examples"
+GSON = os.environ.get("GSON_JAR", "/usr/share/java/gson.jar")
+# These JVM options halve the CPU time of a short run.
+JVM_OPTIONS = ["-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC"]
+
+
+@dataclasses.dataclass
+class Programs:
+    producer: list
+    consumer: list
+    # A JVM exits with 128 plus the signal's number, even after its shutdown hooks have run.
+    exit_code_names_signal: bool = False
+
+
+def call(*command, **options) -> str:
+    ran = subprocess.run(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, **options)
+    if ran.returncode:
+        raise SystemExit(f"{' '.join(map(str, command))} failed:\n{ran.stdout}")
+    return ran.stdout
+
+
+def install() -> None:
+    needs = ["npm", "go:golang-go", "javac:default-jdk-headless", f"{os.path.abspath(GSON)}:libgoogle-gson-java"]
+    subprocess.run([environment.ROOT / ".ci/install", *needs], check=True)
+
+
+def node_project() -> pathlib.Path:
+    """A copy of the TypeScript example with its dependencies."""
+    source = EXAMPLES / "typescript"
+    home = environment.home_of("typescript", [(source / "package-lock.json").read_text()])
+    for folder in ("src", "dist"):
+        shutil.rmtree(home / folder, ignore_errors=True)
+    shutil.copytree(source, home, dirs_exist_ok=True, ignore=shutil.ignore_patterns("node_modules", "dist", "openapi.d.ts"))
+    if not (home / "ready").exists():
+        call("npm", "ci", "--ignore-scripts", "--no-audit", "--no-fund", cwd=home)
+        (home / "ready").touch()
+    return home
+
+
+def typescript(broker_url: str) -> Programs:
+    home = node_project()
+    call("npm", "run", "build", cwd=home, env={**os.environ, "REGENT_URL": broker_url})
+    return Programs(["node", home / "dist/producer.js"], ["node", home / "dist/consumer.js"])
+
+
+def go() -> Programs:
+    source, home = EXAMPLES / "go", environment.home_of("go", [])
+    if difference := call("gofmt", "-d", source):
+        raise SystemExit(f"run gofmt -w {source}:\n{difference}")
+    call("go", "vet", "./...", cwd=source)
+    call("go", "build", "-buildvcs=false", "-o", home, "./...", cwd=source)
+    return Programs([home / "producer"], [home / "consumer"])
+
+
+def java() -> Programs:
+    home = environment.home_of("java", [])
+    options = [f"-J{option}" for option in JVM_OPTIONS]
+    call("javac", *options, "--release", "17", "-Xlint:all", "-Werror", "-cp", GSON, "-d", home, *EXAMPLES.glob("java/*.java"))
+    command = ["java", *JVM_OPTIONS, "-cp", f"{GSON}:{home}"]
+    return Programs([*command, "Producer"], [*command, "Consumer"], exit_code_names_signal=True)
