@@ -6,7 +6,7 @@ import createClient from "openapi-fetch";
 import type { components, paths } from "./openapi.js";
 
 export type Item = components["schemas"]["PushItem"];
-export type Message = components["schemas"]["PoppedMessage"];
+export type Message = components["schemas"]["Message"];
 
 /** A failure after which the request can be sent again. */
 class TemporaryError extends Error {
@@ -62,7 +62,7 @@ export function ack(message: Message, status: "completed" | "failed" | "retry", 
 /** Renews a lease. Throws if the lease has already ended. */
 export async function extend(leaseId: string, seconds: number, giveUp: AbortSignal) {
   const result = await retry(giveUp, () =>
-    send(api.POST("/api/v1/lease/{leaseId}/extend", { params: { path: { leaseId } }, body: { seconds } })),
+    send(api.POST("/api/v1/lease/{lease}/extend", { params: { path: { lease: leaseId } }, body: { seconds } })),
   );
   if (!result?.success) throw new Error("the lease has ended");
 }
