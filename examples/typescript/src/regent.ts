@@ -3,10 +3,13 @@
 // That signal never interrupts a request in flight, because the response may carry a lease.
 import { setTimeout as sleep } from "node:timers/promises";
 import createClient from "openapi-fetch";
-import type { components, paths } from "./openapi.js";
+import type { components, operations, paths } from "./openapi.js";
 
-export type Item = components["schemas"]["PushItem"];
-export type Message = components["schemas"]["Message"];
+// Requests below have explicit types, because openapi-fetch alone would accept a misspelled optional field.
+type Schemas = components["schemas"];
+type PopQuery = operations["pop"]["parameters"]["query"];
+export type Item = Schemas["PushItem"];
+export type Message = Schemas["Message"];
 
 /** A failure after which the request can be sent again. */
 class TemporaryError extends Error {
@@ -37,21 +40,17 @@ export function push(items: Item[], giveUp: AbortSignal) {
 
 /** Waits up to five seconds for messages. All of them come from one partition and share one lease. */
 export async function pop(queue: string, consumerGroup: string, leaseSeconds: number, giveUp: AbortSignal): Promise<Message[]> {
-  const batch = await retry(giveUp, () =>
-    send(
-      api.GET("/api/v1/pop/queue/{queue}", {
-        params: { path: { queue }, query: { consumerGroup, subscriptionMode: "all", batch: 10, leaseSeconds, wait: true, timeout: 5000 } },
-      }),
-    ),
-  );
+  const query: PopQuery = { consumerGroup, subscriptionMode: "all", batch: 10, leaseSeconds, wait: true, timeout: 5000 };
+  const batch = await retry(giveUp, () => send(api.GET("/api/v1/pop/queue/{queue}", { params: { path: { queue }, query } })));
   return batch?.messages ?? [];
 }
 
 /** Reports the outcome of a message. Throws if the broker rejects the ack. */
 export function ack(message: Message, status: "completed" | "failed" | "retry", giveUp: AbortSignal, error?: string) {
   const { consumerGroup, transactionId, partitionId, leaseId } = message;
+  const body: Schemas["AckRequest"] = { consumerGroup, transactionId, partitionId, leaseId, status, error };
   return retry(giveUp, async () => {
-    const results = await send(api.POST("/api/v1/ack", { body: { consumerGroup, transactionId, partitionId, leaseId, status, error } }));
+    const results = await send(api.POST("/api/v1/ack", { body }));
     if (results?.[0]?.success) return;
     const reason = results?.[0]?.error;
     const isTemporary = reason === "pool" || reason?.startsWith("ack flush failed");
@@ -60,10 +59,9 @@ export function ack(message: Message, status: "completed" | "failed" | "retry", 
 }
 
 /** Renews a lease. Throws if the lease has already ended. */
-export async function extend(leaseId: string, seconds: number, giveUp: AbortSignal) {
-  const result = await retry(giveUp, () =>
-    send(api.POST("/api/v1/lease/{lease}/extend", { params: { path: { lease: leaseId } }, body: { seconds } })),
-  );
+export async function extend(lease: string, seconds: number, giveUp: AbortSignal) {
+  const body: Schemas["ExtendLeaseRequest"] = { seconds };
+  const result = await retry(giveUp, () => send(api.POST("/api/v1/lease/{lease}/extend", { params: { path: { lease } }, body })));
   if (!result?.success) throw new Error("the lease has ended");
 }
 
