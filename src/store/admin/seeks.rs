@@ -7,9 +7,10 @@ use chrono::{DateTime, Utc};
 use sqlx::Executor;
 
 use crate::ids::{GroupId, Offset, PartitionId, QueueId, QueueName};
+use crate::store::catalog::new_rows::insert_cursors;
 use crate::store::error::{StoreResult, Timed};
 use crate::store::pop::auto_ack::consumed;
-use crate::store::{Store, StoreError, Transaction};
+use crate::store::{Store, StoreError, Transaction, newest};
 
 /// Where a seek puts the cursors.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -81,23 +82,32 @@ pub(super) use places;
 /// order (the global lock order). Nothing of a push is in its way. $5 is the number of the last seek of the whole queue.
 /// A seek of one partition ($6) always notes it in the cursor. That seek of the queue leaves such a cursor alone, like one that is
 /// already there with nothing leased or charged.
+///
+/// Returns the number of partitions, and whether another transaction has created one of the cursors meanwhile. This statement cannot
+/// see such a cursor, so it must then be repeated.
 const SEEK: &str = concat!(
     "WITH RECURSIVE lanes AS MATERIALIZED ( \
        SELECT p.id, p.log_start, p.last_offset, p.last_write_at FROM queen.log_partitions p \
        WHERE p.id = ANY ($1) ORDER BY p.id FOR KEY SHARE), ",
     places!(),
-    ", moved AS ( \
-       INSERT INTO queen.log_consumers AS c (partition_id, group_id, committed, sought_after) \
-       SELECT id, $2, committed, CASE WHEN $6::boolean THEN $5::int END FROM places ORDER BY id \
-       ON CONFLICT (partition_id, group_id) DO UPDATE SET committed = excluded.committed, sought_after = excluded.sought_after, \
-         total_consumed = ",
+    ", targets AS MATERIALIZED ( \
+       SELECT t.*, $2::int AS group_id, CASE WHEN $6::boolean THEN $5::int END AS sought_after, \
+         (SELECT 1 FROM queen.log_consumers WHERE partition_id = t.id AND",
+    newest!("group_id", "$2"),
+    ") IS NULL AS is_missing FROM places t ORDER BY t.id), \
+     missing AS MATERIALIZED (SELECT * FROM targets WHERE is_missing), \
+     created AS (",
+    insert_cursors!("missing", "committed, sought_after", "committed, sought_after"),
+    "RETURNING 1), \
+     moved AS (UPDATE queen.log_consumers c SET committed = t.committed, sought_after = t.sought_after, total_consumed = ",
     consumed!(),
     ", batch_retry_count = 0, attempts = NULL, attempt_start = NULL, attempt_end = NULL, batch_end = NULL, \
          worker_id = NULL, lease_expires_at = NULL, lease_acquired_at = NULL, not_before = NULL, expired_ends = NULL \
-       WHERE $6 OR (c.sought_after IS DISTINCT FROM $5 AND ( \
-         (c.committed, c.batch_retry_count) IS DISTINCT FROM (excluded.committed, 0) \
-         OR num_nonnulls(c.batch_end, c.worker_id, c.not_before, c.attempts, c.attempt_start, c.attempt_end, c.expired_ends) > 0))) \
-     SELECT count(*) FROM lanes"
+       FROM targets t WHERE NOT t.is_missing AND c.partition_id = ANY (ARRAY[t.id]) AND c.group_id = t.group_id \
+         AND ($6 OR (c.sought_after IS DISTINCT FROM $5 AND ( \
+           (c.committed, c.batch_retry_count) IS DISTINCT FROM (t.committed, 0) \
+           OR num_nonnulls(c.batch_end, c.worker_id, c.not_before, c.attempts, c.attempt_start, c.attempt_end, c.expired_ends) > 0)))) \
+     SELECT count(*), (SELECT count(*) FROM created) < (SELECT count(*) FROM missing) FROM lanes"
 );
 
 impl Store {
@@ -185,12 +195,18 @@ async fn move_cursors(
 ) -> StoreResult<Step> {
     (&mut **tx).execute("SAVEPOINT step; SET LOCAL lock_timeout = '100ms'").timed("seek").await?;
     let (at, offset) = to.parameters();
-    let moving = sqlx::query_scalar::<_, i64>(SEEK).bind(partitions).bind(group.0).bind(at).bind(offset);
-    match moving.bind(seeks).bind(is_alone).fetch_one(&mut **tx).timed("seek").await {
-        Err(error) if matches!(&error, StoreError::Refused { sqlstate, .. } if sqlstate == "55P03") => {
-            (&mut **tx).execute("ROLLBACK TO step; RELEASE step").timed("seek").await.map(|_| Step::Locked(error))
+    // The partitions and the group are locked against deletion, so a repetition finds every cursor.
+    loop {
+        let moving = sqlx::query_as::<_, (i64, bool)>(SEEK).bind(partitions).bind(group.0).bind(at).bind(offset);
+        match moving.bind(seeks).bind(is_alone).fetch_one(&mut **tx).timed("seek").await {
+            Ok((_, true)) => {}
+            Ok((moved, false)) => return Ok(Step::Moved(moved)),
+            Err(error) if matches!(&error, StoreError::Refused { sqlstate, .. } if sqlstate == "55P03") => {
+                (&mut **tx).execute("ROLLBACK TO step; RELEASE step").timed("seek").await?;
+                return Ok(Step::Locked(error));
+            }
+            Err(error) => return Err(error),
         }
-        moved => moved.map(Step::Moved),
     }
 }
 

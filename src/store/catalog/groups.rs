@@ -4,11 +4,12 @@ use chrono::{DateTime, Utc};
 
 use crate::ids::{GroupId, PartitionId, QueueId, TenantId};
 use crate::store::ack::cursors::attempt_behind;
+use crate::store::catalog::new_rows::insert_cursors;
 use crate::store::catalog::positions::start_of;
 use crate::store::error::{StoreResult, Timed};
 use crate::store::messages::partitions::made_at;
 use crate::store::pop::auto_ack::consumed;
-use crate::store::{Store, StoreError};
+use crate::store::{Store, StoreError, newest};
 
 /// Where a group's cursor of a partition begins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -106,15 +107,15 @@ impl Store {
                ORDER BY u.partition_id FOR KEY SHARE OF p), \
              kept AS MATERIALIZED ( \
                SELECT id FROM queen.consumer_groups \
-               WHERE id = ANY (ARRAY (SELECT DISTINCT group_id FROM p)) ORDER BY id FOR KEY SHARE) \
-             INSERT INTO queen.log_consumers (partition_id, group_id, committed) \
-             SELECT p.id, g.id, ",
+               WHERE id = ANY (ARRAY (SELECT DISTINCT group_id FROM p)) ORDER BY id FOR KEY SHARE), \
+             placed AS MATERIALIZED (SELECT p.id, p.group_id, ",
             start_of!(),
-            // A conflict would wait for whoever is moving the cursor that is there.
-            " FROM p CROSS JOIN LATERAL (SELECT * FROM queen.consumer_groups WHERE id = p.group_id OFFSET 0) g \
-             WHERE g.id = ANY (ARRAY (SELECT id FROM kept)) \
-               AND (SELECT 1 FROM queen.log_consumers c WHERE c.partition_id = p.id AND c.group_id = p.group_id) IS NULL \
-             ORDER BY p.id, g.id ON CONFLICT (partition_id, group_id) DO NOTHING"
+            " AS committed FROM p CROSS JOIN LATERAL (SELECT * FROM queen.consumer_groups WHERE id = p.group_id OFFSET 0) g \
+               WHERE g.id = ANY (ARRAY (SELECT id FROM kept)) \
+                 AND (SELECT 1 FROM queen.log_consumers WHERE partition_id = p.id AND",
+            newest!("group_id", "p.group_id"),
+            ") IS NULL) ",
+            insert_cursors!("placed", "committed", "committed")
         ))
         .bind(groups)
         .bind(partitions)
@@ -222,15 +223,14 @@ const SEED_OLDER: &str = concat!(
        SELECT p.*, $3::int AS group_id FROM queen.log_partitions p \
        WHERE p.id = ANY (ARRAY(SELECT id FROM page)) ORDER BY p.id FOR KEY SHARE), \
      kept AS MATERIALIZED (SELECT id FROM queen.consumer_groups WHERE id = $3 FOR KEY SHARE), \
-     made AS ( \
-       INSERT INTO queen.log_consumers (partition_id, group_id, committed) \
-       SELECT p.id, g.id, ",
+     placed AS MATERIALIZED (SELECT p.id, p.group_id, ",
     start_of!(),
-    " FROM older p JOIN queen.consumer_groups g ON g.id = ANY (ARRAY[p.group_id]) \
+    " AS committed FROM older p JOIN queen.consumer_groups g ON g.id = ANY (ARRAY[p.group_id]) \
        WHERE g.id = ANY (ARRAY(SELECT id FROM kept)) AND g.mode <> 'all' AND ",
     made_at!(),
-    // A conflict would wait for whoever is moving the cursor that is there.
-    " <= g.registered_at AND (SELECT 1 FROM queen.log_consumers c WHERE c.partition_id = p.id AND c.group_id = g.id) IS NULL \
-       ORDER BY p.id ON CONFLICT (partition_id, group_id) DO NOTHING) \
-     SELECT max(name) FROM page"
+    " <= g.registered_at AND (SELECT 1 FROM queen.log_consumers WHERE partition_id = p.id AND",
+    newest!("group_id", "g.id"),
+    ") IS NULL), made AS (",
+    insert_cursors!("placed", "committed", "committed"),
+    ") SELECT max(name) FROM page"
 );

@@ -3,6 +3,7 @@
 pub mod group_contacts;
 pub mod groups;
 pub mod labels;
+pub(in crate::store) mod new_rows;
 pub mod owners;
 pub mod positions;
 pub mod queues;

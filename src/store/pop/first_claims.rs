@@ -7,6 +7,7 @@ use uuid::Uuid;
 
 use crate::ids::{GroupId, LeaseId, Offset, PartitionId};
 use crate::store::Store;
+use crate::store::catalog::new_rows::insert_cursors;
 use crate::store::catalog::positions::start_of;
 use crate::store::error::{During, StoreResult, Timed};
 use crate::store::pop::claims::{ClaimOutcome, ClaimOutcomes, ClaimRequest, Claimed};
@@ -45,15 +46,16 @@ const CLAIM_UNMET: &str = concat!(
        SELECT *, CASE WHEN leasing AND NOT conflation AND available > 0 \
            AND before < messages_max AND rank <= partitions_max \
          THEN first + least(available, messages_max - before)::bigint - 1 END AS last FROM sized), \
-     made AS ( \
-       INSERT INTO queen.log_consumers (partition_id, group_id, committed, total_consumed, attempts, attempt_start, attempt_end, \
-         batch_end, worker_id, lease_expires_at, lease_acquired_at) \
-       SELECT id, group_id, committed, CASE WHEN committed <> -1 THEN 0 END, CASE WHEN last IS NOT NULL THEN 1 END, CASE WHEN last IS NOT NULL THEN first END, \
-         last, last, CASE WHEN last IS NOT NULL THEN worker_id END, \
+     made AS (",
+    insert_cursors!(
+        "taken",
+        "committed, total_consumed, attempts, attempt_start, attempt_end, batch_end, worker_id, lease_expires_at, lease_acquired_at",
+        "committed, CASE WHEN committed <> -1 THEN 0 END, CASE WHEN last IS NOT NULL THEN 1 END, \
+         CASE WHEN last IS NOT NULL THEN first END, last, last, CASE WHEN last IS NOT NULL THEN worker_id END, \
          CASE WHEN last IS NOT NULL THEN clock_timestamp() + make_interval(secs => lease_seconds) END, \
-         CASE WHEN last IS NOT NULL THEN clock_timestamp() END \
-       FROM taken ORDER BY id, group_id ON CONFLICT (partition_id, group_id) DO NOTHING \
-       RETURNING partition_id, group_id, batch_end) \
+         CASE WHEN last IS NOT NULL THEN clock_timestamp() END"
+    ),
+    "RETURNING partition_id, group_id, batch_end) \
      SELECT id, group_id, request, name, committed, first, last, last_offset, worker_id FROM taken WHERE last IS NOT NULL \
      UNION ALL SELECT partition_id, group_id, NULL, NULL, NULL, NULL, NULL, NULL, NULL FROM made WHERE batch_end IS NOT NULL"
 );

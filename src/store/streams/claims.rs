@@ -4,6 +4,7 @@ use chrono::{DateTime, Utc};
 use uuid::Uuid;
 
 use crate::ids::{LeaseId, PartitionId, QueueId, TenantId};
+use crate::store::catalog::new_rows::insert_cursors;
 use crate::store::catalog::positions::start_of;
 use crate::store::error::{StoreResult, Timed};
 use crate::store::{Store, newest};
@@ -100,10 +101,9 @@ const CREATE_CURSORS: &str = concat!(
     " OFFSET 0) f JOIN queen.log_partitions k ON k.id = ANY (ARRAY[f.id]) \
        WHERE f.place IS NULL AND NOT f.has_backlog ORDER BY f.id FOR KEY SHARE OF k), \
      kept AS MATERIALIZED ( \
-       SELECT id FROM queen.consumer_groups WHERE id = ANY (ARRAY (SELECT DISTINCT group_id FROM idle)) FOR KEY SHARE) \
-     INSERT INTO queen.log_consumers (partition_id, group_id, committed) \
-     SELECT id, group_id, last_offset FROM idle WHERE group_id = ANY (ARRAY (SELECT id FROM kept)) \
-     ORDER BY id ON CONFLICT (partition_id, group_id) DO NOTHING"
+       SELECT id FROM queen.consumer_groups WHERE id = ANY (ARRAY (SELECT DISTINCT group_id FROM idle)) FOR KEY SHARE), \
+     placed AS MATERIALIZED (SELECT * FROM idle WHERE group_id = ANY (ARRAY (SELECT id FROM kept))) ",
+    insert_cursors!("placed", "committed", "last_offset")
 );
 
 impl Store {

@@ -1,0 +1,82 @@
+-- Keeps partitions and cursors unique without unique indexes (docs/adr/schema-and-hot-statements.md).
+--
+-- A statement that inserts such rows first locks their keys, and then looks for the rows in a newer snapshot than its own. This
+-- migration leaves the unique indexes in place, because older brokers need them. src/store/database/migrate/key_indexes.rs replaces
+-- them when those brokers are gone, so later migrations must work with either kind of index.
+
+-- When the broker entered itself. NULL marks a broker that needs the unique indexes.
+ALTER TABLE queen.brokers ADD COLUMN present_since timestamptz;
+
+-- This table never holds a committed row. Advisory locks cannot replace it, because one transaction may need more locks than
+-- PostgreSQL's shared lock table holds.
+CREATE UNLOGGED TABLE queen.key_locks (
+    hash bigint PRIMARY KEY
+) WITH (vacuum_truncate = off, autovacuum_vacuum_scale_factor = 0, autovacuum_vacuum_threshold = 10000,
+        autovacuum_vacuum_cost_delay = 0);
+
+-- The next two functions lock keys until the transaction ends, and return those that have a row. The caller may insert the others.
+--
+-- An insertion into a unique index waits for any open transaction that has inserted the same value, even if that transaction has
+-- deleted its row again. The functions are volatile, so under READ COMMITTED their last statement sees the rows of every transaction
+-- that held one of the locks before.
+CREATE FUNCTION queen.lock_cursor_keys(partition_ids bigint[], group_ids int[]) RETURNS TABLE (partition_id bigint, group_id int)
+LANGUAGE plpgsql ROWS 10 AS $$
+DECLARE
+    locks tid[];
+    flag text := set_config('queen.locks_keys', 'on', true);
+BEGIN
+    WITH locked AS (
+        INSERT INTO queen.key_locks SELECT DISTINCT hashint8extended(unnest(partition_ids), unnest(group_ids)) ORDER BY 1 RETURNING ctid)
+    SELECT array_agg(ctid) INTO locks FROM locked;
+    RETURN QUERY WITH deleted AS (DELETE FROM queen.key_locks WHERE ctid = ANY (locks))
+    SELECT u.id, u.group_id FROM (SELECT unnest(partition_ids) AS id, unnest(group_ids) AS group_id) u
+    CROSS JOIN LATERAL (SELECT FROM queen.log_consumers c WHERE c.partition_id = u.id AND c.group_id BETWEEN u.group_id AND u.group_id
+                        ORDER BY c.group_id DESC LIMIT 1) c;
+END $$;
+
+-- `new_ids` are the ids that the caller has drawn, and `first_id` and `last_id` are their bounds. One of them can be in use only if
+-- the sequence has been set back, or was not copied with the table, as in logical replication.
+CREATE FUNCTION queen.lock_partition_keys(queue_ids int[], names text[], new_ids bigint[], first_id bigint, last_id bigint)
+RETURNS TABLE (queue_id int, name text)
+LANGUAGE plpgsql ROWS 10 AS $$
+DECLARE
+    locks tid[];
+    used_id bigint;
+    flag text := set_config('queen.locks_keys', 'on', true);
+BEGIN
+    WITH locked AS (
+        INSERT INTO queen.key_locks SELECT DISTINCT hashtextextended(unnest(names) COLLATE "C", unnest(queue_ids)) ORDER BY 1 RETURNING ctid)
+    SELECT array_agg(ctid), (SELECT p.id FROM queen.log_partitions p
+                             WHERE p.id BETWEEN first_id AND lock_partition_keys.last_id AND p.id + 0 = ANY (new_ids) LIMIT 1)
+    INTO locks, used_id FROM locked;
+    IF used_id IS NOT NULL THEN
+        RAISE EXCEPTION 'the sequence queen.log_partitions_id_seq returned the id %, which is in use', used_id
+            USING ERRCODE = 'unique_violation', HINT = 'Set the sequence to the highest id in queen.log_partitions.';
+    END IF;
+    RETURN QUERY WITH deleted AS (DELETE FROM queen.key_locks WHERE ctid = ANY (locks))
+    SELECT u.queue_id, u.name FROM (SELECT unnest(queue_ids) AS queue_id, unnest(names) AS name) u
+    CROSS JOIN LATERAL (SELECT FROM queen.log_partitions p WHERE p.queue_id = u.queue_id AND p.name BETWEEN u.name AND u.name
+                        ORDER BY p.name DESC LIMIT 1) p;
+END $$;
+
+-- The trigger that replaces the unique indexes for statements that have called neither function, such as those of an operator.
+CREATE FUNCTION queen.reject_duplicate_keys() RETURNS trigger
+LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp
+SET enable_indexscan = on SET enable_tidscan = on SET enable_seqscan = off SET enable_bitmapscan = off SET jit = off AS $$
+BEGIN
+    IF TG_TABLE_NAME = 'log_partitions' THEN
+        PERFORM queen.lock_partition_keys(array_agg(n.queue_id), array_agg(n.name), NULL, NULL, NULL) FROM inserted n;
+        PERFORM FROM inserted n
+        WHERE (SELECT count(*) FROM queen.log_partitions p WHERE p.queue_id = n.queue_id AND p.name = n.name) > 1
+           OR (SELECT count(*) FROM queen.log_partitions p WHERE p.id = n.id) > 1;
+    ELSE
+        PERFORM queen.lock_cursor_keys(array_agg(n.partition_id), array_agg(n.group_id)) FROM inserted n;
+        PERFORM FROM inserted n
+        WHERE (SELECT count(*) FROM queen.log_consumers c WHERE c.partition_id = n.partition_id AND c.group_id = n.group_id) > 1;
+    END IF;
+    IF FOUND THEN
+        RAISE EXCEPTION 'duplicate key in queen.%', TG_TABLE_NAME USING ERRCODE = 'unique_violation';
+    END IF;
+    PERFORM set_config('queen.locks_keys', '', true);
+    RETURN NULL;
+END $$;
