@@ -8,6 +8,7 @@ use sqlx::Row;
 use uuid::Uuid;
 
 use crate::ids::{GroupId, Offset, PartitionId, QueueId};
+use crate::store::catalog::new_rows::insert_partitions;
 use crate::store::error::{During, StoreError, StoreResult, Timed};
 use crate::store::retention::age_lists::LIST_MAX;
 use crate::store::{Connection, Store, newest};
@@ -100,13 +101,12 @@ impl Store {
     /// they made them with their messages. `keys` come sorted. A queue deleted meanwhile gets none.
     pub async fn create_partitions(&self, keys: &[PartitionKey]) -> StoreResult<()> {
         let (queues, names): (Vec<i32>, Vec<&str>) = keys.iter().map(|k| (k.queue.0, k.name.as_str())).unzip();
-        sqlx::query(
-            "INSERT INTO queen.log_partitions (queue_id, name) \
-             SELECT u.queue_id, u.name FROM unnest($1::int[], $2::text[]) WITH ORDINALITY AS u (queue_id, name, ord) \
-             JOIN (SELECT id FROM queen.queues WHERE id = ANY($1) ORDER BY id FOR KEY SHARE) q ON q.id = u.queue_id \
-             ORDER BY u.ord \
-             ON CONFLICT (queue_id, name) DO NOTHING",
-        )
+        sqlx::query(concat!(
+            "WITH wanted AS MATERIALIZED ( \
+               SELECT nextval('queen.log_partitions_id_seq') AS id, u.* FROM unnest($1::int[], $2::text[]) AS u (queue_id, name) \
+               WHERE u.queue_id = ANY (ARRAY (SELECT id FROM queen.queues WHERE id = ANY($1) ORDER BY id FOR KEY SHARE))) ",
+            insert_partitions!("wanted", "last_offset", "-1")
+        ))
         .bind(queues)
         .bind(names)
         .execute(&self.pool)
@@ -275,14 +275,17 @@ pub(in crate::store) use made_at;
 macro_rules! make {
     ($listed:literal) => {
         concat!(
-            "WITH made AS ( \
-               INSERT INTO queen.log_partitions (id, queue_id, name, last_offset, last_write_at, created_at) \
-                 OVERRIDING SYSTEM VALUE \
-               SELECT n.id, n.queue_id, n.name, n.last_offset, statement_timestamp() + n.lead_ms * interval '1 millisecond', \
-                 CASE WHEN n.lead_ms > 0 THEN statement_timestamp() END \
-               FROM unnest($1::bigint[], $2::int[], $3::text[], $4::bigint[], $6::int[]) WITH ORDINALITY \
-                 AS n (id, queue_id, name, last_offset, lead_ms, ord) ORDER BY n.ord \
-               ON CONFLICT (queue_id, name) DO NOTHING RETURNING id, queue_id, statement_timestamp() AS first_write_at), \
+            "WITH wanted AS MATERIALIZED ( \
+               SELECT * FROM unnest($1::bigint[], $2::int[], $3::text[], $4::bigint[], $6::int[]) \
+                 AS n (id, queue_id, name, last_offset, lead_ms)), \
+             made AS (",
+            insert_partitions!(
+                "wanted",
+                "last_offset, last_write_at, created_at",
+                "last_offset, statement_timestamp() + lead_ms * interval '1 millisecond', \
+                 CASE WHEN lead_ms > 0 THEN statement_timestamp() END"
+            ),
+            "RETURNING id, queue_id, statement_timestamp() AS first_write_at), \
              listed AS ( \
                INSERT INTO queen.log_age_lists (kind, queue_id, oldest_at, partition_ids) ",
             $listed,
@@ -291,9 +294,8 @@ macro_rules! make {
     };
 }
 
-/// Makes the rows as they are to stay: no update follows. Retention learns of them in the same statement. `rows` come sorted
-/// by key: whoever waits for another maker waits for a name behind all that it has made itself. Returns the commit time of the
-/// first segment of each.
+/// Makes the rows as they are to stay: no update follows. Retention learns of them in the same statement. Returns the commit time
+/// of the first segment of each.
 pub(in crate::store) async fn make(
     tx: &mut Connection,
     rows: &[NewPartition],
