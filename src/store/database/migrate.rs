@@ -1,6 +1,7 @@
 //! Embedded, forward-only migrations, applied at boot. `sqlx` serialises brokers that boot at once
 //! with an advisory lock and refuses a schema that is newer than this binary.
 
+mod key_indexes;
 mod lock_attempts;
 mod requirements;
 
@@ -16,6 +17,7 @@ use tokio::time::timeout;
 
 use crate::store::database::connector::Connector;
 use crate::store::database::pool::Pool;
+pub use key_indexes::KeyIndexes;
 use lock_attempts::{LockAttempts, lock_holders};
 use requirements::Requirements;
 
@@ -101,6 +103,9 @@ pub enum SchemaError {
     /// Migrations are left to an operator, and the schema is of another version.
     #[error("the schema is not the one of this version, and QUEEN_APPLY_SCHEMA is off: {0}")]
     Differs(#[source] MigrateError),
+    /// The unique indexes of partitions and cursors could not be replaced. The database still works.
+    #[error("could not replace the unique indexes of partitions and cursors: {0}")]
+    Indexes(#[source] sqlx::Error),
 }
 
 /// Brings the database to this binary's schema. Safe when several brokers boot at once: one does it, and the others wait.
@@ -142,23 +147,31 @@ async fn attempt(pool: &Pool, lock_timeout: Duration) -> Result<(), SchemaError>
     if noted == Noted::Nowhere {
         database.check_new_installation()?;
     }
-    let mut migrated = pin!(migrate(&mut connection, &database, noted, lock_timeout));
-    let migrated = loop {
-        match timeout(WATCH_EVERY, &mut migrated).await {
-            Ok(migrated) => break migrated,
-            Err(_) if is_at_work(pool, process).await.map_err(unusable)? => {}
-            Err(_) => return Err(SchemaError::NotNow(sqlx::Error::Io(ErrorKind::TimedOut.into()))),
-        }
-    };
+    let migrated = watched(pool, process, migrate(&mut connection, &database, noted, lock_timeout)).await?;
     migrated.map_err(|error| match error {
         MigrateError::Execute(error) | MigrateError::ExecuteMigration(error, _) if passes(&error) => {
-            let is_locked = error.as_database_error().and_then(|db| db.code()).is_some_and(|code| code == "55P03");
-            if is_locked { SchemaError::Locked(error) } else { SchemaError::NotNow(error) }
+            if is_lock_timeout(&error) { SchemaError::Locked(error) } else { SchemaError::NotNow(error) }
         }
         other => SchemaError::Apply(other),
     })?;
     database.warn();
     Ok(())
+}
+
+/// Waits for work without a time limit, for as long as its server process is still working on it.
+async fn watched<T>(pool: &Pool, process: i32, work: impl Future<Output = T>) -> Result<T, SchemaError> {
+    let mut work = pin!(work);
+    loop {
+        match timeout(WATCH_EVERY, &mut work).await {
+            Ok(done) => return Ok(done),
+            Err(_) if is_at_work(pool, process).await.map_err(unusable)? => {}
+            Err(_) => return Err(SchemaError::NotNow(sqlx::Error::Io(ErrorKind::TimedOut.into()))),
+        }
+    }
+}
+
+fn is_lock_timeout(error: &sqlx::Error) -> bool {
+    error.as_database_error().and_then(|db| db.code()).is_some_and(|code| code == "55P03")
 }
 
 async fn migrate(
@@ -175,6 +188,10 @@ async fn migrate(
     if noted == Noted::AsBefore {
         sqlx::query(TAKE_OVER).execute(&mut *connection).await?;
     }
+    // Read under the lock, because an older broker may have created the schema since `noted` was read.
+    let is_new: bool = sqlx::query_scalar("SELECT NOT EXISTS (SELECT FROM pg_tables WHERE schemaname = 'queen')")
+        .fetch_one(&mut *connection)
+        .await?;
     connection.execute(AssertSqlSafe(format!("SET lock_timeout = {}", lock_timeout.as_millis()))).await?;
     let mut migrator = Migrator::with_migrations(MIGRATIONS.iter().map(|one| adapted(one, database)).collect());
     if !database.has_schema {
@@ -183,7 +200,11 @@ async fn migrate(
     // A table of our own, because the application that shares the database may migrate with `sqlx` too.
     migrator.dangerous_set_table_name("queen.migrations");
     // Not `run`: rustc cannot tell that its future can be sent.
-    migrator.run_direct(None, connection, false).await
+    migrator.run_direct(None, &mut *connection, false).await?;
+    if is_new {
+        key_indexes::replace_in_new_database(connection).await?;
+    }
+    Ok(())
 }
 
 /// A migration as this database can run it. It keeps the checksum of its file, which other versions of the broker compare.

@@ -37,17 +37,19 @@ pub struct Notifications {
 }
 
 impl Store {
-    /// Enters this broker as alive, drops those that have been silent for long, and counts the other live ones.
+    /// Enters this broker as alive, drops those that have been silent for long, and counts the other live ones. Also deletes old
+    /// notifications, except those that its last heartbeat has dealt with: an open transaction keeps them in the index.
     pub async fn heartbeat(&self, id: Uuid, name: &str) -> StoreResult<i64> {
         sqlx::query_scalar(
             "WITH me AS ( \
-               INSERT INTO queen.brokers (id, name, last_seen, version, knows_group_replays) \
-               VALUES ($1, $2, clock_timestamp(), $3, true) \
+               INSERT INTO queen.brokers (id, name, last_seen, version, knows_group_replays, present_since) \
+               VALUES ($1, $2, clock_timestamp(), $3, true, clock_timestamp()) \
                ON CONFLICT (id) DO UPDATE SET last_seen = excluded.last_seen), \
              gone AS ( \
                DELETE FROM queen.brokers WHERE last_seen < clock_timestamp() - interval '1 hour'), \
              said AS ( \
-               DELETE FROM queen.broker_words WHERE said_at < statement_timestamp() - interval '10 seconds') \
+               DELETE FROM queen.broker_words WHERE said_at < statement_timestamp() - interval '10 seconds' \
+                 AND said_at >= coalesce((SELECT last_seen - interval '1 minute' FROM queen.brokers WHERE id = $1), '-infinity')) \
              SELECT count(*) FROM queen.brokers \
              WHERE id <> $1 AND last_seen > clock_timestamp() - interval '10 seconds'",
         )

@@ -1,0 +1,157 @@
+//! Replaces the unique indexes of partitions and cursors with plain ones (`docs/adr/schema-and-hot-statements.md`).
+//!
+//! This is not a migration, because it has to wait until no older broker is running. The catalog is its only record of progress, and
+//! the database works after every step, so any broker can resume it.
+
+use sqlx::{AssertSqlSafe, Connection as _, Executor, PgConnection};
+
+use super::lock_attempts::{LockAttempts, lock_holders};
+use super::{SchemaError, inspect, is_lock_timeout, watched};
+use crate::store::Store;
+
+struct Table {
+    name: &'static str,
+    /// For each key: the unique constraint, the plain index that replaces it, and the columns.
+    keys: &'static [(&'static str, &'static str, &'static str)],
+}
+
+const TABLES: [Table; 2] = [
+    Table {
+        name: "log_partitions",
+        keys: &[
+            ("log_partitions_pkey", "log_partitions_by_id", "id"),
+            ("log_partitions_queue_id_name_key", "log_partitions_by_name", "queue_id, name"),
+        ],
+    },
+    Table { name: "log_consumers", keys: &[("log_consumers_pkey", "log_consumers_by_key", "partition_id, group_id")] },
+];
+
+/// Attempts to get the exclusive lock on one table, before the work is left for a later call.
+const LOCK_ATTEMPTS_MAX: usize = 5;
+
+/// The tables that still have a primary key, with whether this role may alter them.
+///
+/// A publication of selected columns needs the key: PostgreSQL rejects updates unless those columns include the replica identity.
+const PENDING: &str = "SELECT c.relname::text, pg_has_role(c.relowner, 'USAGE') FROM pg_class c \
+     WHERE c.oid IN ('queen.log_partitions'::regclass, 'queen.log_consumers'::regclass) AND c.relreplident = 'd' \
+       AND NOT EXISTS (SELECT FROM pg_publication_rel r WHERE r.prrelid = c.oid AND r.prattrs IS NOT NULL)";
+
+/// An older broker cannot start on this schema, and a running one has a row, which stays for an hour after its last heartbeat. A crash
+/// or failover of the database empties the table, so it counts only after it has been in use for a minute.
+const OLDER_BROKERS_ARE_GONE: &str = "SELECT coalesce(bool_and(present_since IS NOT NULL) \
+     AND min(present_since) < clock_timestamp() - interval '1 minute', false) FROM queen.brokers";
+
+/// The state of the replacement.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum KeyIndexes {
+    /// Nothing is left to do.
+    Replaced,
+    /// An older broker may still be running, another broker is at work, or a table is locked.
+    Waiting,
+    /// The replacement is due, but this broker may not change the schema.
+    NeedsOwner,
+}
+
+impl Store {
+    /// Replaces the indexes if that is due and `may_alter` allows it. This waits for every transaction that is open, such as a
+    /// `pg_dump`, but does not block other sessions meanwhile.
+    pub async fn replace_key_indexes(&self, may_alter: bool) -> Result<KeyIndexes, SchemaError> {
+        let pending: Vec<(String, bool)> =
+            sqlx::query_as(PENDING).fetch_all(&self.pool).await.map_err(SchemaError::Indexes)?;
+        if pending.is_empty() {
+            return Ok(KeyIndexes::Replaced);
+        }
+        let is_due = sqlx::query_scalar::<_, bool>(OLDER_BROKERS_ARE_GONE).fetch_one(&self.pool).await;
+        if !is_due.map_err(SchemaError::Indexes)? {
+            return Ok(KeyIndexes::Waiting);
+        }
+        if !may_alter || pending.iter().any(|(_, is_owner)| !is_owner) {
+            return Ok(KeyIndexes::NeedsOwner);
+        }
+        let (mut connection, process, ..) = inspect(&self.pool).await?;
+        let state = watched(&self.pool, process, replace(&mut connection)).await?.map_err(SchemaError::Indexes)?;
+        connection.close().await.map_err(SchemaError::Indexes)?;
+        Ok(state)
+    }
+}
+
+/// Gives a database that has just been created its final indexes.
+pub(super) async fn replace_in_new_database(connection: &mut PgConnection) -> Result<(), sqlx::Error> {
+    for table in &TABLES {
+        let indexes: String = table.keys.iter().map(|key| create_index(table, key, "") + ";").collect();
+        connection.execute(AssertSqlSafe(indexes + &drop_constraints(table))).await?;
+    }
+    Ok(())
+}
+
+async fn replace(connection: &mut PgConnection) -> Result<KeyIndexes, sqlx::Error> {
+    // Waiting for this lock would deadlock, because the index build of its holder waits for the waiter's snapshot.
+    let lock = sqlx::query_scalar::<_, bool>("SELECT pg_try_advisory_lock(hashtext('queen.key_indexes'))");
+    if !lock.fetch_one(&mut *connection).await? {
+        return Ok(KeyIndexes::Waiting);
+    }
+    let pending: Vec<(String, bool)> = sqlx::query_as(PENDING).fetch_all(&mut *connection).await?;
+    for table in TABLES.iter().filter(|table| pending.iter().any(|(name, _)| name == table.name)) {
+        tracing::info!(table = table.name, "replacing unique indexes in the background");
+        build_indexes(connection, table).await?;
+        if !swap(connection, table).await? {
+            return Ok(KeyIndexes::Waiting);
+        }
+        tracing::info!(table = table.name, "replaced unique indexes");
+    }
+    Ok(KeyIndexes::Replaced)
+}
+
+async fn build_indexes(connection: &mut PgConnection, table: &Table) -> Result<(), sqlx::Error> {
+    // The locks that these statements wait for do not delay reads or writes.
+    connection.execute("SET lock_timeout = 0").await?;
+    for key @ (_, index, _) in table.keys {
+        let is_valid: Option<bool> =
+            sqlx::query_scalar("SELECT indisvalid FROM pg_index WHERE indexrelid = to_regclass('queen.' || $1)")
+                .bind(index)
+                .fetch_optional(&mut *connection)
+                .await?;
+        // An interrupted build leaves an invalid index.
+        if is_valid == Some(false) {
+            connection.execute(AssertSqlSafe(format!("DROP INDEX CONCURRENTLY queen.{index}"))).await?;
+        }
+        if is_valid != Some(true) {
+            connection.execute(AssertSqlSafe(create_index(table, key, "CONCURRENTLY"))).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Returns whether it got the table's lock.
+async fn swap(connection: &mut PgConnection, table: &Table) -> Result<bool, sqlx::Error> {
+    let mut attempts = LockAttempts::new();
+    for _ in 0..LOCK_ATTEMPTS_MAX {
+        // Statements that are sent together form one transaction.
+        let sql =
+            format!("SET LOCAL lock_timeout = {}; {}", attempts.lock_timeout.as_millis(), drop_constraints(table));
+        match connection.execute(AssertSqlSafe(sql)).await {
+            Err(error) if is_lock_timeout(&error) => {}
+            done => return done.map(|_| true),
+        }
+        if !attempts.failed(lock_holders(&mut *connection).await?).is_empty() {
+            break;
+        }
+        tokio::time::sleep(attempts.pause).await;
+    }
+    Ok(false)
+}
+
+/// Deduplication is off because a backward scan reads a list of duplicates from its oldest entry, and `newest!` needs the newest.
+fn create_index(table: &Table, (_, index, columns): &(&str, &str, &str), mode: &str) -> String {
+    format!("CREATE INDEX {mode} {index} ON queen.{} ({columns}) WITH (deduplicate_items = off)", table.name)
+}
+
+fn drop_constraints(Table { name, keys }: &Table) -> String {
+    let drops: Vec<String> = keys.iter().map(|(constraint, ..)| format!("DROP CONSTRAINT {constraint}")).collect();
+    format!(
+        "ALTER TABLE queen.{name} REPLICA IDENTITY FULL, {}; \
+         CREATE TRIGGER reject_duplicate_keys AFTER INSERT ON queen.{name} REFERENCING NEW TABLE AS inserted FOR EACH STATEMENT \
+           WHEN (current_setting('queen.locks_keys', true) IS DISTINCT FROM 'on') EXECUTE FUNCTION queen.reject_duplicate_keys()",
+        drops.join(", ")
+    )
+}
