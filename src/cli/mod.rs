@@ -328,7 +328,9 @@ impl Migrate {
         let warnings = tracing_subscriber::fmt().with_env_filter("regent=warn").with_writer(std::io::stderr);
         warnings.with_ansi(false).try_init().map_err(|error| Failure::Failed(error.to_string()))?;
         let store = open_store(&config).await.map_err(|error| Failure::Failed(error.to_string()))?;
+        let replaced = store.replace_key_indexes(true).await;
         store.close().await;
+        replaced.map_err(|error| Failure::Failed(error.to_string()))?;
         let done = serde_json::json!({"migrated": true, "version": env!("CARGO_PKG_VERSION")});
         out.answer(&done, |out| out.line("The schema is up to date."))
     }
