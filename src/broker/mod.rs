@@ -103,6 +103,7 @@ pub struct Broker {
     kv_quotas: Quotas,
     timers: TimerList,
     timer_fire: TimerFire,
+    upkeep: retention::upkeep::Upkeep,
     dedup: Arc<DedupBudget>,
     encryption: Encryption,
     activity: Arc<Activity>,
