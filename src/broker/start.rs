@@ -57,6 +57,7 @@ use crate::broker::ready::ReadyIndex;
 use crate::broker::ready::parking::Parking;
 use crate::broker::ready::walk::ReadyWalks;
 use crate::broker::retention::Retention;
+use crate::broker::retention::upkeep::Upkeep;
 use crate::broker::spool::Spool;
 use crate::broker::staged::{self, StagedWork};
 use crate::broker::statistics::counters::Activity;
@@ -199,8 +200,9 @@ impl Broker {
             writing,
             announcer: announcer.clone(),
             activity: activity.clone(),
-            alarm,
+            alarm: alarm.clone(),
             staged: StagedTimers {
+                alarm,
                 store: store.clone(),
                 quotas: kv_quotas.clone(),
                 changed: staged.timers_changed.clone(),
@@ -259,6 +261,7 @@ impl Broker {
             timers: TimerList::new(store.clone(), share, timer_fire.staged.clone()),
             key_expiry: Expiry::new(store.clone(), &config.state),
             streams: Streams::new(store.clone(), encryption.clone(), config),
+            upkeep: Upkeep::new(store.clone(), config.postgres.apply_schema),
             kv_quotas,
             timer_fire,
             store,
@@ -342,6 +345,7 @@ impl Broker {
         supervisor.repeat("sweep", SWEEP_EVERY, self, |broker| async move { broker.sweep().await });
         supervisor.repeat("stream_state", SWEEP_EVERY, &self.streams, |streams| async move { streams.sweep().await });
         self.limits.work(supervisor);
+        self.upkeep.work(supervisor);
         workers(supervisor, "queue_contacts", self.queues.contacts());
         workers(supervisor, "group_contacts", self.pop.groups.contacts());
         workers(supervisor, "claims", &self.pop.claim_fusion);
@@ -358,7 +362,7 @@ impl Broker {
         self.ready.trim_idle_groups();
         while self.store.purge_events(ROWS_MAX).await? == ROWS_MAX as u64 {}
         while self.store.purge_letter_jobs(ROWS_MAX).await? == ROWS_MAX as u64 {}
-        while self.store.purge_leases(ROWS_MAX).await? == ROWS_MAX as u64 {}
+        self.store.purge_leases(ROWS_MAX).await?;
         self.pop.discovery.trim_idle();
         Ok(self.audit.catch_up().await?)
     }

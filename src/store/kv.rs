@@ -10,9 +10,10 @@ use sqlx::Row;
 use sqlx::postgres::PgRow;
 
 use crate::ids::TenantId;
-use crate::store::Store;
 use crate::store::error::{During, StoreResult, Timed};
 use crate::store::messages::segments::AppendTx;
+use crate::store::old_versions::within;
+use crate::store::{Store, newest};
 
 /// A key of a tenant.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -124,15 +125,18 @@ pub struct Overdue {
 /// Behind every key: none has so many characters.
 const LAST_KEY_CHARS: usize = 1025;
 
-const READ: &str = "SELECT u.ord, statement_timestamp() AS now, k.version, k.expires_at, k.updated_at, \
+const READ: &str = concat!(
+    "SELECT u.ord, statement_timestamp() AS now, k.version, k.expires_at, k.updated_at, \
        octet_length(k.value) AS bytes, \
        CASE WHEN u.value AND (u.capped IS NULL OR sum(octet_length(k.value)) OVER (PARTITION BY u.capped ORDER BY u.ord) \
          - octet_length(k.value) < $7) THEN k.value END AS value, \
        CASE WHEN u.draws THEN nextval('queen.kv_versions') END AS drawn \
      FROM unnest($1::uuid[], $2::text[], $3::text[], $4::boolean[], $5::int[], $6::boolean[]) WITH ORDINALITY \
        AS u (tenant, ns, key, value, capped, draws, ord) \
-     LEFT JOIN LATERAL (SELECT * FROM queen.kv WHERE tenant = u.tenant AND ns = u.ns AND key = u.key \
-       AND (expires_at IS NULL OR expires_at > statement_timestamp()) OFFSET 0) k ON true";
+     LEFT JOIN LATERAL (SELECT * FROM queen.kv WHERE tenant = u.tenant AND ns = u.ns AND",
+    newest!("key", "u.key"),
+    ") k ON k.expires_at IS NULL OR k.expires_at > statement_timestamp()"
+);
 
 /// The number under which a name is locked. Two names may share one: they wait for each other, and nothing else happens.
 pub fn lock_of(kind: &str, tenant: TenantId, name: [&str; 2]) -> i64 {
@@ -180,20 +184,28 @@ impl AppendTx {
         Ok(found.into_iter().filter_map(|(nth, key)| Some((usize::try_from(nth).ok()?, key))).collect())
     }
 
-    /// Writes keys whose names are locked.
+    /// Writes keys whose names are locked. An existing row is updated by its address, because `ON CONFLICT` reads all of its old
+    /// versions.
     pub async fn write_keys(&mut self, changes: &[KeyChange<'_>]) -> StoreResult<()> {
         let gone: Vec<_> = changes.iter().filter(|(.., row)| row.is_none()).collect();
         let put: Vec<_> = changes.iter().filter_map(|(tenant, name, row)| Some((tenant, name, (*row)?))).collect();
-        let xid: String = sqlx::query_scalar(
+        let xid: String = sqlx::query_scalar(concat!(
             "WITH gone AS (DELETE FROM queen.kv k USING unnest($1::uuid[], $2::text[], $3::text[]) AS d (tenant, ns, key) \
                WHERE k.tenant = ANY (ARRAY[d.tenant]) AND k.ns = d.ns AND k.key = d.key), \
+             given AS MATERIALIZED (SELECT n.*, k.place \
+               FROM unnest($4::uuid[], $5::text[], $6::text[], $7::bigint[], $8::timestamptz[], $9::timestamptz[], $10::text[]) \
+                 WITH ORDINALITY AS n (tenant, ns, key, version, expires_at, updated_at, value, nth) \
+               LEFT JOIN LATERAL (SELECT ctid AS place FROM queen.kv WHERE tenant = n.tenant AND ns = n.ns AND",
+            newest!("key", "n.key"),
+            ") k ON true), \
+             changed AS (UPDATE queen.kv k SET version = g.version, expires_at = g.expires_at, updated_at = g.updated_at, value = g.value \
+               FROM given g WHERE k.ctid = g.place RETURNING g.nth), \
              put AS (INSERT INTO queen.kv (tenant, ns, key, version, expires_at, updated_at, value) \
-               SELECT * FROM unnest($4::uuid[], $5::text[], $6::text[], $7::bigint[], $8::timestamptz[], $9::timestamptz[], \
-                 $10::text[]) \
+               SELECT tenant, ns, key, version, expires_at, updated_at, value FROM given WHERE nth NOT IN (SELECT nth FROM changed) \
                ON CONFLICT (tenant, ns, key) DO UPDATE SET version = excluded.version, expires_at = excluded.expires_at, \
                  updated_at = excluded.updated_at, value = excluded.value) \
              SELECT pg_current_xact_id()::text",
-        )
+        ))
         .bind(gone.iter().map(|(tenant, ..)| tenant.0).collect::<Vec<_>>())
         .bind(gone.iter().map(|(_, name, _)| name.ns.as_str()).collect::<Vec<_>>())
         .bind(gone.iter().map(|(_, name, _)| name.key.as_str()).collect::<Vec<_>>())
@@ -255,30 +267,38 @@ impl Store {
             .await
     }
 
-    /// Looks at the old ends of two indexes, at so many entries of each at most.
-    pub async fn overdue(&self, rows_max: i64) -> StoreResult<Overdue> {
-        sqlx::query_as(
+    /// Reads at most `rows_max` entries at the old end of each of two indexes, within the lookbacks for keys and for timers.
+    pub async fn overdue(&self, rows_max: i64, [keys, timers]: [Option<f64>; 2]) -> StoreResult<Overdue> {
+        sqlx::query_as(concat!(
             "SELECT * FROM \
                (SELECT count(*) AS keys, coalesce(extract(epoch FROM statement_timestamp() - min(expires_at)), 0)::float8 AS keys_seconds \
-                FROM (SELECT expires_at FROM queen.kv WHERE expires_at <= statement_timestamp() ORDER BY expires_at LIMIT $1) k) k, \
+                FROM (SELECT expires_at FROM queen.kv WHERE expires_at <= statement_timestamp() AND",
+            within!("expires_at", "$2"),
+            "ORDER BY expires_at LIMIT $1) k) k, \
                (SELECT count(*) AS timers, coalesce(extract(epoch FROM statement_timestamp() - min(fire_at)), 0)::float8 AS timers_seconds \
-                FROM (SELECT fire_at FROM queen.timers WHERE fire_at <= statement_timestamp() ORDER BY fire_at LIMIT $1) t) t",
-        )
+                FROM (SELECT fire_at FROM queen.timers WHERE fire_at <= statement_timestamp() AND",
+            within!("fire_at", "$3"),
+            "ORDER BY fire_at LIMIT $1) t) t",
+        ))
         .bind(rows_max)
+        .bind(keys)
+        .bind(timers)
         .fetch_one(&self.claims)
         .timed("finding expired keys")
         .await
     }
 
-    /// Deletes rows that have expired, at most so many; skips what somebody is at.
-    pub async fn purge_keys(&self, rows_max: i64) -> StoreResult<u64> {
-        let done = sqlx::query(
+    /// Deletes at most `rows_max` rows that expired within `lookback` seconds. Skips locked rows.
+    pub async fn purge_keys(&self, rows_max: i64, lookback: Option<f64>) -> StoreResult<u64> {
+        let done = sqlx::query(concat!(
             "WITH expired AS MATERIALIZED ( \
-               SELECT tenant, ns, key FROM queen.kv WHERE expires_at <= statement_timestamp() \
-               ORDER BY expires_at LIMIT $1 FOR UPDATE SKIP LOCKED) \
+               SELECT tenant, ns, key FROM queen.kv WHERE expires_at <= statement_timestamp() AND",
+            within!("expires_at", "$2"),
+            "ORDER BY expires_at LIMIT $1 FOR UPDATE SKIP LOCKED) \
              DELETE FROM queen.kv k USING expired e WHERE k.tenant = ANY (ARRAY[e.tenant]) AND k.ns = e.ns AND k.key = e.key",
-        )
+        ))
         .bind(rows_max)
+        .bind(lookback)
         .execute(&self.claims)
         .timed("purging keys")
         .await?;

@@ -4,6 +4,8 @@
 //! groups by id, partitions by id, staged messages by (writer, id), timers, their staged changes, cursors by (partition, group), dead letters by id, new
 //! partitions by (queue, name).
 //!
+//! - Partitions and cursors have no unique indexes. Insert them only through `catalog/new_rows.rs`, which first locks their keys, in
+//!   the order of their hashes.
 //! - A broker that fires timers locks their rows without their names. Its search for due timers skips rows that are being changed.
 //! - First claims come to groups after partitions. Both locks are `FOR KEY SHARE`, which waits for deletions only: whoever deletes
 //!   groups waits for no partition, whoever deletes partitions waits for nothing.
@@ -41,6 +43,7 @@ pub mod kv_quotas;
 pub mod limits;
 pub mod messages;
 pub mod notify;
+pub mod old_versions;
 mod places;
 pub mod pop;
 pub mod retention;
@@ -52,6 +55,8 @@ pub mod streams;
 pub mod timers;
 pub mod transaction;
 
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use crate::ids::IdSpace;
@@ -62,9 +67,9 @@ use error::Timed;
 pub use error::{StoreError, StoreResult};
 use places::Places;
 
-/// Ends the look-up of one row by a key whose last column is this, for rows that change all the time: partitions and cursors. While
-/// any transaction of the database is open their old versions stay, and `=` passes them all. Backwards, the index begins with the one
-/// that lies last in the table, which as a rule is the newest (docs/adr/own-transaction.md).
+/// Ends the lookup of one row by a key whose last column is this, for rows that change all the time. While any transaction of the
+/// database is open their old versions stay, and `=` reads them all. A backward scan begins with the version that lies last in the
+/// table, which is usually the newest (docs/adr/schema-and-hot-statements.md).
 macro_rules! newest {
     ($column:literal, $value:literal) => {
         concat!(" ", $column, " BETWEEN ", $value, " AND ", $value, " ORDER BY ", $column, " DESC LIMIT 1 ")
@@ -83,6 +88,8 @@ pub struct Store {
     generation: Generation,
     ids: IdSpace,
     places: Places,
+    /// See [`Store::has_old_versions`].
+    has_old_versions: Arc<AtomicBool>,
 }
 
 impl Store {
@@ -92,7 +99,14 @@ impl Store {
             .fetch_one(&pool)
             .timed("reading queen.meta")
             .await?;
-        Ok(Store { pool, claims, generation, ids: IdSpace::new(tag, secret), places: Places::default() })
+        Ok(Store {
+            pool,
+            claims,
+            generation,
+            ids: IdSpace::new(tag, secret),
+            places: Places::default(),
+            has_old_versions: Arc::default(),
+        })
     }
 
     /// A store whose connections lead to a port where nobody answers.
@@ -104,7 +118,14 @@ impl Store {
             database::pool::Limits { connections: 10, checkout: checkout_timeout, statement: checkout_timeout };
         let generation = Generation::default();
         let pool = Pool::new(address, limits, generation.clone());
-        Store { claims: pool.clone(), pool, generation, ids: IdSpace::new(0, 0), places: Places::default() }
+        Store {
+            claims: pool.clone(),
+            pool,
+            generation,
+            ids: IdSpace::new(0, 0),
+            places: Places::default(),
+            has_old_versions: Arc::default(),
+        }
     }
 
     /// Which incarnation of the database this is.

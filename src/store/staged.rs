@@ -79,6 +79,11 @@ impl Sight {
         Some(Sight { text, next, open })
     }
 
+    /// The parameters `$1` and `$2` of `new_rows!`. Without a snapshot, every row is new.
+    pub(in crate::store) fn parameters(since: Option<&Sight>) -> (&[String], &str) {
+        since.map_or((&[], "0"), |since| (&since.open, &since.next))
+    }
+
     /// Whether this transaction had ended when the snapshot was taken.
     pub fn includes(&self, xid: u64) -> bool {
         self.next.parse().is_ok_and(|next: u64| xid < next) && !self.open.iter().any(|open| open.parse() == Ok(xid))
@@ -160,6 +165,7 @@ macro_rules! new_rows {
         )
     };
 }
+pub(in crate::store) use new_rows;
 
 /// In the order of the calls, behind the call `$3` or from the first one that is new, as far as the sight `$4` reaches, without the
 /// partitions `$7` to `$9`.
@@ -325,9 +331,10 @@ impl Desk {
         self.server.check().during("looking for staged messages")?;
         // Where everything is new, there is no need to go through it for the first.
         let after = after.map(|key| key.id).or(since.is_none().then_some(0));
+        let (open, next) = Sight::parameters(since);
         let rows = sqlx::query(LOOK)
-            .bind(since.map(|since| since.open.clone()).unwrap_or_default())
-            .bind(since.map_or("0", |since| since.next.as_str()))
+            .bind(open)
+            .bind(next)
             .bind(after)
             .bind(within.map(|within| within.text.as_str()))
             .bind(ROWS_MAX as i64)
@@ -342,11 +349,8 @@ impl Desk {
 
     /// Takes acknowledgements that are new since `since`. Who dies with them in hand leaves others to find out by themselves.
     pub async fn take_acks(&mut self, since: Option<&Sight>) -> StoreResult<Vec<StagedAck>> {
-        let rows = sqlx::query(TAKE_ACKS)
-            .bind(since.map(|since| since.open.clone()).unwrap_or_default())
-            .bind(since.map_or("0", |since| since.next.as_str()))
-            .bind(ROWS_MAX as i64)
-            .fetch_all(&mut self.wire);
+        let (open, next) = Sight::parameters(since);
+        let rows = sqlx::query(TAKE_ACKS).bind(open).bind(next).bind(ROWS_MAX as i64).fetch_all(&mut self.wire);
         let rows = in_time(self.answer_max, rows).timed("taking staged acks").await?;
         rows.iter().map(ack_of).collect::<Result<_, _>>().during("taking staged acks")
     }

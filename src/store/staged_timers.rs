@@ -6,6 +6,7 @@
 //! Lock order: the names of the timers, their rows in `queen.timers`, then their staged changes by (tenant, queue, key, id).
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use serde::Serialize;
 use uuid::Uuid;
@@ -15,6 +16,7 @@ use crate::store::Store;
 use crate::store::error::{StoreResult, Timed};
 use crate::store::kv::end_of;
 use crate::store::messages::segments::{AppendTx, Opening};
+use crate::store::staged::{Sight, new_rows};
 use crate::store::timers::{TimerName, WantedTimer};
 
 /// Timers that one transaction changes. Each takes an entry in PostgreSQL's shared lock table.
@@ -34,17 +36,31 @@ pub struct TimerLimits {
     pub require_grant: bool,
 }
 
-/// The names of the first `$1` staged changes that `$selection` finds, as far as their payloads stay within `$2` bytes.
-macro_rules! names_of {
-    ($selection:literal) => {
+/// Summarizes the first `$3` staged changes that `$selection` finds. Their names count as far as their payloads stay within `$4` bytes.
+macro_rules! batch_of {
+    ($selection:expr) => {
         concat!(
-            "SELECT tenant, queue, key FROM ( \
-               SELECT *, sum(bytes) OVER (ROWS UNBOUNDED PRECEDING) - bytes AS before FROM ( \
-                 SELECT tenant, queue::text, key, coalesce(octet_length(payload), 0) AS bytes FROM queen.staged_timers ",
+            "SELECT coalesce(array_agg(tenant) FILTER (WHERE fits), '{}') AS tenants, \
+               coalesce(array_agg(queue::text) FILTER (WHERE fits), '{}') AS queues, \
+               coalesce(array_agg(key) FILTER (WHERE fits), '{}') AS keys, \
+               greatest(extract(epoch FROM clock_timestamp() - min(deliver_at)), 0)::float8 AS overdue_seconds, \
+               CASE WHEN count(*) < $3 AND bool_and(fits) IS NOT FALSE THEN pg_current_snapshot()::text END AS complete \
+             FROM (SELECT *, coalesce(sum(bytes) OVER (ROWS BETWEEN UNBOUNDED PRECEDING AND 1 PRECEDING), 0) < $4 AS fits FROM (",
             $selection,
-            " LIMIT $1) s) s WHERE before < $2"
+            " LIMIT $3) s) s"
         )
     };
+}
+
+/// A row of `batch_of!`.
+#[derive(Debug, sqlx::FromRow)]
+struct Batch {
+    tenants: Vec<Uuid>,
+    queues: Vec<String>,
+    keys: Vec<String>,
+    overdue_seconds: f64,
+    /// The snapshot of the query, if the batch holds all that it selects.
+    complete: Option<String>,
 }
 
 /// Applies the latest staged change of each named timer, and deletes all of its staged changes.
@@ -75,6 +91,15 @@ const APPLY: &str = "\
 
 /// For each tenant whose timers were changed, by how many their number grew.
 pub type TimerGrowth = Vec<(TenantId, i64)>;
+
+/// The result of applying one batch.
+#[derive(Debug, Default)]
+pub struct Applied {
+    /// Empty if there was nothing to apply.
+    pub growth: TimerGrowth,
+    /// For how long the earliest of the timers had been due.
+    pub overdue: Duration,
+}
 
 impl AppendTx {
     /// Those of the timers that have a staged change.
@@ -123,44 +148,49 @@ impl Store {
         .map(drop)
     }
 
-    /// Applies one batch of the oldest staged changes.
-    pub async fn apply_oldest_staged_timers(&self) -> StoreResult<TimerGrowth> {
-        let names = sqlx::query_as(names_of!("WHERE writer > '0'::xid8 ORDER BY writer, id"))
-            .bind(TIMERS_MAX)
-            .bind(BYTES_MAX)
-            .fetch_all(&self.claims)
-            .timed("finding due timers")
-            .await?;
-        self.apply_staged_timers_named(names).await
+    /// Applies one batch of the oldest staged changes that the snapshot `since` did not see. If that leaves none, also returns the
+    /// snapshot for the next call.
+    pub async fn apply_oldest_staged_timers(&self, since: Option<&Sight>) -> StoreResult<(Applied, Option<Sight>)> {
+        let (open, next) = Sight::parameters(since);
+        let mut batch: Batch = sqlx::query_as(batch_of!(new_rows!(
+            "queen.staged_timers",
+            "m.tenant, m.queue, m.key, m.deliver_at, octet_length(m.payload) AS bytes"
+        )))
+        .bind(open)
+        .bind(next)
+        .bind(TIMERS_MAX)
+        .bind(BYTES_MAX)
+        .fetch_one(&self.claims)
+        .timed("finding due timers")
+        .await?;
+        let complete = batch.complete.take().and_then(Sight::parse);
+        Ok((self.apply_batch(batch).await?, complete))
     }
 
     /// Applies one batch of the staged changes of a queue's timers whose keys have this prefix, lowest keys first.
-    pub async fn apply_staged_timers_of(
-        &self,
-        tenant: TenantId,
-        queue: &str,
-        prefix: &str,
-    ) -> StoreResult<TimerGrowth> {
-        let names =
-            sqlx::query_as(names_of!("WHERE tenant = $3 AND queue = $4 AND key >= $5 AND key < $6 ORDER BY key"))
-                .bind(TIMERS_MAX)
-                .bind(BYTES_MAX)
-                .bind(tenant.0)
-                .bind(queue)
-                .bind(prefix)
-                .bind(end_of(prefix))
-                .fetch_all(&self.pool)
-                .timed("listing timers")
-                .await?;
-        self.apply_staged_timers_named(names).await
+    pub async fn apply_staged_timers_of(&self, tenant: TenantId, queue: &str, prefix: &str) -> StoreResult<Applied> {
+        let batch = sqlx::query_as(batch_of!(
+            "SELECT tenant, queue, key, deliver_at, octet_length(payload) AS bytes FROM queen.staged_timers \
+             WHERE tenant = $1 AND queue = $2 AND key >= $5 AND key < $6 ORDER BY key"
+        ))
+        .bind(tenant.0)
+        .bind(queue)
+        .bind(TIMERS_MAX)
+        .bind(BYTES_MAX)
+        .bind(prefix)
+        .bind(end_of(prefix))
+        .fetch_one(&self.pool)
+        .timed("listing timers")
+        .await?;
+        self.apply_batch(batch).await
     }
 
-    async fn apply_staged_timers_named(&self, rows: Vec<(Uuid, String, String)>) -> StoreResult<TimerGrowth> {
-        if rows.is_empty() {
-            return Ok(Vec::new());
+    async fn apply_batch(&self, batch: Batch) -> StoreResult<Applied> {
+        if batch.tenants.is_empty() {
+            return Ok(Applied::default());
         }
-        let names: BTreeSet<(Uuid, TimerName)> =
-            rows.into_iter().map(|(tenant, queue, key)| (tenant, TimerName { queue, key })).collect();
+        let names = batch.queues.into_iter().zip(batch.keys).map(|(queue, key)| TimerName { queue, key });
+        let names: BTreeSet<(Uuid, TimerName)> = batch.tenants.into_iter().zip(names).collect();
         let wanted: Vec<WantedTimer<'_>> = names.iter().map(|(tenant, name)| (TenantId(*tenant), name, 0)).collect();
         let locks: BTreeSet<i64> = wanted.iter().map(|(tenant, name, _)| name.lock(*tenant)).collect();
         let mut tx = self.begin_append(Opening::TRANSACTION.impatient()).await?;
@@ -171,7 +201,7 @@ impl Store {
         tx.lock_timer_rows(&wanted).await?;
         let growth = tx.apply_staged_timers(&wanted).await?;
         tx.commit().await?;
-        Ok(growth)
+        Ok(Applied { growth, overdue: Duration::try_from_secs_f64(batch.overdue_seconds).unwrap_or_default() })
     }
 
     /// Deletes staged changes of a queue's timers, at most so many.

@@ -17,6 +17,7 @@ use crate::store::Store;
 use crate::store::error::{During, StoreResult, Timed};
 use crate::store::kv::{end_of, lock_of};
 use crate::store::messages::segments::AppendTx;
+use crate::store::old_versions::within;
 
 /// A timer of a tenant.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -258,11 +259,13 @@ impl AppendTx {
 impl Store {
     /// What is due, oldest first: at most so many, and bytes of payloads but for the one that crosses the line. What another broker is
     /// storing now is left out. The lock is shared, so that brokers that search at the same moment do not hide timers from each other.
-    pub async fn due_timers(&self, rows_max: i64, bytes_max: i64) -> StoreResult<Vec<Due>> {
+    pub async fn due_timers(&self, rows_max: i64, bytes_max: i64, lookback: Option<f64>) -> StoreResult<Vec<Due>> {
         let rows = sqlx::query(concat!(
             "WITH due AS MATERIALIZED ( \
                SELECT tenant, queue, key, fire_at, octet_length(payload) + coalesce(octet_length(headers), 0) AS bytes FROM queen.timers \
-               WHERE fire_at <= statement_timestamp() ORDER BY fire_at LIMIT $1 FOR KEY SHARE SKIP LOCKED) \
+               WHERE fire_at <= statement_timestamp() AND",
+            within!("fire_at", "$3"),
+            "ORDER BY fire_at LIMIT $1 FOR KEY SHARE SKIP LOCKED) \
              SELECT ",
             columns!("t.payload"),
             "FROM (SELECT *, sum(bytes) OVER (ORDER BY fire_at, tenant, queue, key) - bytes AS before FROM due) d \
@@ -271,6 +274,7 @@ impl Store {
         ))
         .bind(rows_max)
         .bind(bytes_max)
+        .bind(lookback)
         .fetch_all(&self.claims)
         .timed("finding due timers")
         .await?;
@@ -280,11 +284,17 @@ impl Store {
             .during("finding due timers")
     }
 
-    /// Milliseconds until the next timer is due; negative: since.
-    pub async fn next_timer_ms(&self) -> StoreResult<Option<f64>> {
-        sqlx::query_scalar(
-            "SELECT (extract(epoch FROM fire_at - clock_timestamp()) * 1000)::float8 FROM queen.timers ORDER BY fire_at LIMIT 1",
-        )
+    /// Milliseconds until the next timer is due, which are negative if it is overdue. Considers the timers from `lookback` seconds
+    /// ago until `ahead` from now, because an open transaction keeps fired and cancelled timers in the index.
+    pub async fn next_timer_ms(&self, lookback: Option<f64>, ahead: Duration) -> StoreResult<Option<f64>> {
+        sqlx::query_scalar(concat!(
+            "SELECT (extract(epoch FROM fire_at - clock_timestamp()) * 1000)::float8 FROM queen.timers \
+             WHERE fire_at <= statement_timestamp() + make_interval(secs => $2) AND",
+            within!("fire_at", "$1"),
+            "ORDER BY fire_at LIMIT 1",
+        ))
+        .bind(lookback)
+        .bind(ahead.as_secs_f64())
         .fetch_optional(&self.claims)
         .timed("finding the next timer")
         .await

@@ -6,6 +6,7 @@
 mod age_walk;
 pub mod report;
 mod step_size;
+pub mod upkeep;
 
 use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;

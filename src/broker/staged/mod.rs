@@ -26,6 +26,7 @@ use crate::broker::spool::backlog::PartitionName;
 use crate::broker::statistics::counters::Activity;
 use crate::ids::QueueName;
 use crate::store::Store;
+use crate::store::old_versions::FullScans;
 use crate::store::staged::{Desk, Sight};
 use crate::store::staged_timers::TimerLimits;
 use crate::supervisor::count_pass;
@@ -114,6 +115,7 @@ impl StagedWork {
     async fn work(&self, desk: &mut Desk, stop: &CancellationToken) -> BrokerResult<()> {
         self.store.publish_timer_limits(self.timer_limits).await?;
         let mut known = Known::default();
+        let mut full_scans = FullScans::default();
         let mut is_called = true;
         while !stop.is_cancelled() {
             if desk.wake().await? {
@@ -125,7 +127,9 @@ impl StagedWork {
                 is_called = self.linger(desk, &mut known, stop).await?;
             } else {
                 is_called = false;
-                self.look_after(desk, &mut known).await?;
+                if full_scans.is_due(self.store.has_old_versions(), Instant::now()) {
+                    self.look_after(desk, &mut known).await?;
+                }
             }
             count_pass(LOOP, true);
             if !is_called {

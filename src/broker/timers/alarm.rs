@@ -1,6 +1,7 @@
 //! When to look for due timers next.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -15,6 +16,7 @@ struct Clock {
     /// `None`: never, or nobody waits now.
     rings_at: Mutex<Option<Instant>>,
     set_earlier: Notify,
+    overdue: Mutex<Duration>,
 }
 
 impl Alarm {
@@ -26,6 +28,17 @@ impl Alarm {
             drop(rings_at);
             self.0.set_earlier.notify_one();
         }
+    }
+
+    /// Reports a timer that was already overdue by this much when it was committed, so that the next search reaches back to it.
+    pub fn report_overdue(&self, overdue: Duration) {
+        let mut longest = self.0.overdue.lock();
+        *longest = overdue.max(*longest);
+    }
+
+    /// The most that has been reported since the last call.
+    pub fn take_overdue(&self) -> Duration {
+        std::mem::take(&mut self.0.overdue.lock())
     }
 
     /// Whoever answers it begins to look: what is set from now on is for the next time.
@@ -52,8 +65,6 @@ impl Alarm {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
 
     #[tokio::test]

@@ -145,6 +145,7 @@ impl Timers {
     pub fn set_alarm(&self, alarm: &Alarm) {
         let earliest = self.changed.iter().filter_map(|name| self.pending.get(name)).map(|set| set.deliver_at).min();
         if let Some(at) = earliest {
+            alarm.report_overdue(self.now.0.signed_duration_since(at).to_std().unwrap_or_default());
             alarm.ring_at(self.now.1 + at.signed_duration_since(self.now.0).to_std().unwrap_or(Duration::ZERO));
         }
     }

@@ -24,7 +24,7 @@ use super::TimerRow;
 use super::alarm::Alarm;
 use super::failures::Failure;
 use super::plan::{Firing, plan};
-use super::staged::StagedTimers;
+use super::staged::{Progress, StagedTimers};
 use crate::broker::catalog::queues::{Queue, QueueDirectory};
 use crate::broker::concurrency::long_work;
 use crate::broker::error::BrokerResult;
@@ -41,6 +41,7 @@ use crate::ids::{QueueId, QueueName, TenantId};
 use crate::metrics as names;
 use crate::store::messages::partitions::PartitionKey;
 use crate::store::messages::segments::Opening;
+use crate::store::old_versions::Lookback;
 use crate::store::timers::Taking;
 use crate::store::{Store, StoreResult};
 use crate::supervisor::count_pass;
@@ -145,11 +146,12 @@ impl TimerFire {
     /// Runs until `stop`.
     pub async fn run(&self, stop: &CancellationToken) -> BrokerResult<()> {
         let mut memory = DedupMemory::new(&self.writing.dedup);
+        let (mut progress, mut lookback) = (Progress::default(), Lookback::default());
         while !stop.is_cancelled() {
             self.alarm.answer();
             memory.trim(Instant::now().into_std());
-            let applied = self.staged.apply_oldest().await;
-            let passed = self.pass(&mut memory).await;
+            let applied = self.staged.apply_oldest(&mut progress).await;
+            let passed = self.pass(&mut memory, &mut lookback).await;
             count_pass(LOOP, applied.is_ok() && passed.is_ok());
             let pause = match (applied, passed) {
                 (_, Err(error)) => {
@@ -174,17 +176,21 @@ impl TimerFire {
     }
 
     /// Stores what is due. Answers when to look again.
-    async fn pass(&self, memory: &mut DedupMemory) -> BrokerResult<Duration> {
+    async fn pass(&self, memory: &mut DedupMemory, lookback: &mut Lookback) -> BrokerResult<Duration> {
         let TimersConfig { pause_min_ms, pause_max_ms, fire_batch, fire_bytes_max, .. } = self.config;
         if self.is_paused.load(Ordering::Relaxed) {
             return Ok(millis(pause_max_ms));
         }
-        let ahead_ms = self.store.next_timer_ms().await?.unwrap_or(f64::MAX);
+        lookback.include(self.alarm.take_overdue());
+        let begun = Instant::now().into_std();
+        let seconds = lookback.seconds(self.store.has_old_versions(), begun);
+        let ahead_ms = self.store.next_timer_ms(seconds, millis(pause_max_ms)).await?.unwrap_or(f64::MAX);
+        lookback.found(begun, -ahead_ms / 1000.0);
         if ahead_ms > 0.0 {
             // Not for longer: others may set timers and die.
             return Ok(millis(pause_max_ms.min(ahead_ms.ceil() as u32)));
         }
-        let due = self.store.due_timers(fire_batch.into(), fire_bytes_max.into()).await?;
+        let due = self.store.due_timers(fire_batch.into(), fire_bytes_max.into(), seconds).await?;
         let takes_long = due.iter().any(|(_, timer)| timer.message.is_zstd || timer.message.repeat.is_some());
         let firings = if takes_long { long_work::run(|| plan(&due, &self.config)) } else { plan(&due, &self.config) };
         self.fire(&firings, memory).await?;

@@ -3,17 +3,17 @@
 use uuid::Uuid;
 
 use crate::ids::{LeaseId, LeaseScope, PartitionId, TenantId};
-use crate::store::Store;
 use crate::store::error::{StoreResult, Timed};
+use crate::store::{Store, newest};
 
 impl Store {
     /// The tenants of those of the partitions that exist.
     pub async fn partition_tenants(&self, partitions: &[PartitionId]) -> StoreResult<Vec<(PartitionId, TenantId)>> {
-        let rows: Vec<(i64, Uuid)> = sqlx::query_as(
-            "SELECT p.id, q.tenant FROM unnest($1::bigint[]) AS u (id) \
-             CROSS JOIN LATERAL (SELECT * FROM queen.log_partitions p WHERE p.id = u.id LIMIT 1) p \
-             CROSS JOIN LATERAL (SELECT * FROM queen.queues q WHERE q.id = p.queue_id LIMIT 1) q",
-        )
+        let rows: Vec<(i64, Uuid)> = sqlx::query_as(concat!(
+            "SELECT p.id, q.tenant FROM unnest($1::bigint[]) AS u (id) CROSS JOIN LATERAL (SELECT * FROM queen.log_partitions WHERE",
+            newest!("id", "u.id"),
+            ") p CROSS JOIN LATERAL (SELECT * FROM queen.queues q WHERE q.id = p.queue_id LIMIT 1) q",
+        ))
         .bind(partitions.iter().map(|id| id.0).collect::<Vec<_>>())
         .fetch_all(&self.pool)
         .timed("finding a partition")

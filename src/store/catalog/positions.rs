@@ -18,20 +18,28 @@ macro_rules! start_of {
 }
 
 /// The positions of all groups on partition `p`, as rows like those of `queen.log_consumers`: cursors, and where each registered
-/// group begins that has none yet. Cursors of a deleted group may be there for a while; they are nobody's.
+/// group begins that has none yet. Cursors of a deleted group may be there for a while, and are left out.
+///
+/// Cursors are looked up group by group, which skips their old versions. Only groups that are not registered need a scan, because a
+/// queue may have one such group for each partition.
 macro_rules! positions {
     () => {
         concat!(
-            "(SELECT partition_id, group_id, committed, total_consumed, batch_end, worker_id, lease_expires_at, lease_acquired_at, \
-               CASE WHEN attempt_start > committed THEN attempts - batch_retry_count END AS uncharged_attempts \
-             FROM queen.log_consumers WHERE partition_id = p.id \
-               AND (SELECT 1 FROM queen.consumer_groups g WHERE g.id = group_id) IS NOT NULL \
-             UNION ALL \
-             SELECT p.id, g.id, ",
+            "(SELECT p.id AS partition_id, g.id AS group_id, coalesce(c.committed, ",
             $crate::store::catalog::positions::start_of!(),
-            ", 0, NULL, NULL, NULL, NULL, NULL \
-             FROM queen.consumer_groups g WHERE g.queue_id + 0 = p.queue_id AND g.mode IS NOT NULL \
-               AND (SELECT 1 FROM queen.log_consumers c WHERE c.partition_id = p.id AND c.group_id = g.id) IS NULL)"
+            ") AS committed, CASE WHEN c.committed IS NULL THEN 0 ELSE c.total_consumed END AS total_consumed, \
+               c.batch_end, c.worker_id, c.lease_expires_at, c.lease_acquired_at, \
+               CASE WHEN c.attempt_start > c.committed THEN c.attempts - c.batch_retry_count END AS uncharged_attempts \
+             FROM queen.consumer_groups g LEFT JOIN LATERAL (SELECT * FROM queen.log_consumers WHERE partition_id = p.id AND",
+            $crate::store::newest!("group_id", "g.id"),
+            ") c ON true WHERE g.queue_id + 0 = p.queue_id AND g.mode IS NOT NULL \
+             UNION ALL \
+             SELECT partition_id, group_id, committed, total_consumed, batch_end, worker_id, lease_expires_at, lease_acquired_at, \
+               CASE WHEN attempt_start > committed THEN attempts - batch_retry_count END \
+             FROM queen.log_consumers WHERE partition_id = p.id \
+               AND (SELECT 1 FROM queen.consumer_groups g WHERE g.queue_id BETWEEN p.queue_id AND p.queue_id AND g.mode IS NULL \
+                 ORDER BY g.queue_id LIMIT 1) IS NOT NULL \
+               AND (SELECT g.mode IS NULL FROM queen.consumer_groups g WHERE g.id = group_id))"
         )
     };
 }

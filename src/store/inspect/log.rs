@@ -3,10 +3,10 @@
 use chrono::{DateTime, Utc};
 
 use crate::ids::{NAME_BYTES_MAX, Offset, PartitionId, QueueId, TenantId};
-use crate::store::Store;
 use crate::store::error::{StoreResult, Timed};
 use crate::store::inspect::messages::MessagePlace;
 use crate::store::statistics::backlog::owed_by_partition;
+use crate::store::{Store, newest};
 
 /// The ends of a partition that somebody named; both are 0 if it does not exist.
 #[derive(Clone, Copy, Debug)]
@@ -68,13 +68,14 @@ impl Store {
     /// The ends of each (queue, partition), in their order.
     pub async fn log_ends(&self, tenant: TenantId, names: &[(&str, &str)]) -> StoreResult<Vec<LogEnds>> {
         let (queues, partitions): (Vec<&str>, Vec<&str>) = names.iter().copied().unzip();
-        let rows: Vec<(Option<i32>, Option<i64>, i64, i64)> = sqlx::query_as(
+        let rows: Vec<(Option<i32>, Option<i64>, i64, i64)> = sqlx::query_as(concat!(
             "SELECT q.id, p.id, coalesce(p.log_start, 0), coalesce(p.last_offset + 1, 0) \
              FROM unnest($2::text[], $3::text[]) WITH ORDINALITY AS u (queue, name, nth) \
              LEFT JOIN LATERAL (SELECT id FROM queen.queues q WHERE q.tenant = $1 AND q.name = u.queue LIMIT 1) q ON true \
-             LEFT JOIN LATERAL (SELECT * FROM queen.log_partitions p WHERE p.queue_id = q.id AND p.name = u.name LIMIT 1) p ON true \
-             ORDER BY u.nth",
-        )
+             LEFT JOIN LATERAL (SELECT * FROM queen.log_partitions WHERE queue_id = q.id AND",
+            newest!("name", "u.name"),
+            ") p ON true ORDER BY u.nth",
+        ))
         .bind(tenant.0)
         .bind(queues)
         .bind(partitions)

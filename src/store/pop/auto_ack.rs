@@ -11,6 +11,7 @@ use crate::ids::{GroupId, LeaseId, LeaseScope, Offset, PartitionId};
 use crate::store::catalog::positions::positions;
 use crate::store::error::{During, StoreResult, Timed};
 use crate::store::messages::segments::{self, Reading, SegmentKey, SegmentRow};
+use crate::store::newest;
 use crate::store::pop::claims::{self, ClaimOutcome, ClaimRequest};
 use crate::store::{Store, Transaction};
 
@@ -48,22 +49,24 @@ pub struct Extended {
 const LOCKED_PATIENCE: Duration = Duration::from_secs(1);
 const LOCKED_PAUSE: Duration = Duration::from_millis(20);
 
-const EXTEND: &str = "WITH live AS MATERIALIZED ( \
-       SELECT partition_id, group_id FROM queen.log_consumers \
-       WHERE partition_id = ANY($1) AND worker_id = $2 AND lease_expires_at > clock_timestamp() \
-         AND (SELECT 1 FROM queen.consumer_groups g WHERE g.id = group_id) IS NOT NULL), \
+/// Only the row version that was read is extended. A row that has changed since then counts as locked.
+const EXTEND: &str = concat!(
+    "WITH live AS MATERIALIZED ( \
+       SELECT c.* FROM (SELECT id, queen.leased_group(id, $2) AS group_id FROM unnest($1::bigint[]) AS u (id) GROUP BY id ORDER BY id) u \
+       CROSS JOIN LATERAL (SELECT ctid AS place, xmin AS version, lease_expires_at FROM queen.log_consumers WHERE partition_id = u.id AND",
+    newest!("group_id", "u.group_id"),
+    ") c WHERE c.lease_expires_at > clock_timestamp() \
+         AND (SELECT 1 FROM queen.consumer_groups g WHERE g.id = u.group_id) IS NOT NULL), \
      held AS MATERIALIZED ( \
-       SELECT l.* FROM live l JOIN queen.log_consumers c \
-         ON c.partition_id = ANY (ARRAY[l.partition_id]) AND c.group_id = l.group_id \
-       WHERE c.worker_id = $2 AND c.lease_expires_at > clock_timestamp() \
-       ORDER BY l.partition_id, l.group_id FOR NO KEY UPDATE OF c SKIP LOCKED), \
+       SELECT l.place FROM live l CROSS JOIN LATERAL (SELECT FROM queen.log_consumers \
+         WHERE ctid = l.place AND xmin = l.version AND lease_expires_at > clock_timestamp() FOR NO KEY UPDATE SKIP LOCKED) c), \
      extended AS ( \
        UPDATE queen.log_consumers c SET lease_expires_at = greatest(c.lease_expires_at, \
          clock_timestamp() + make_interval(secs => $3)) \
-       FROM held h WHERE c.partition_id = ANY (ARRAY[h.partition_id]) AND c.group_id = h.group_id \
-       RETURNING c.lease_expires_at) \
+       FROM held h WHERE c.ctid = h.place RETURNING c.lease_expires_at) \
      SELECT count(*) AS renewed, min(lease_expires_at) AS expires_at, (SELECT count(*) FROM live) > count(*) AS is_locked \
-     FROM extended";
+     FROM extended"
+);
 
 /// A lease on several partitions.
 #[derive(Debug)]
@@ -101,21 +104,29 @@ impl Store {
         Ok(())
     }
 
-    /// Forgets up to `rows_max` lists of leases that ended more than an hour ago. Answers how many went.
-    pub async fn purge_leases(&self, rows_max: i64) -> StoreResult<u64> {
+    /// Deletes the lists of leases that ended more than an hour ago, `rows_max` per statement.
+    pub async fn purge_leases(&self, rows_max: i64) -> StoreResult<()> {
         // Ids begin with their time: the lists of the last hour are not read.
         let hour_ago_ms = u128::try_from(chrono::Utc::now().timestamp_millis() - 3_600_000).unwrap_or(0);
-        let done = sqlx::query(
-            "DELETE FROM queen.leases WHERE id IN ( \
-               SELECT id FROM queen.leases WHERE id < $2 AND expires_at < clock_timestamp() - interval '1 hour' \
-               ORDER BY id LIMIT $1 FOR UPDATE SKIP LOCKED)",
-        )
-        .bind(rows_max)
-        .bind(uuid::Uuid::from_u128(hour_ago_ms << 80))
-        .execute(&self.pool)
-        .timed("purging leases")
-        .await?;
-        Ok(done.rows_affected())
+        // Each statement continues after the last one, because an open transaction keeps the deleted rows in the index.
+        let mut after = Uuid::nil();
+        loop {
+            let deleted: Vec<Uuid> = sqlx::query_scalar(
+                "DELETE FROM queen.leases WHERE id IN ( \
+                   SELECT id FROM queen.leases WHERE id >= $3 AND id < $2 AND expires_at < clock_timestamp() - interval '1 hour' \
+                   ORDER BY id LIMIT $1 FOR UPDATE SKIP LOCKED) RETURNING id",
+            )
+            .bind(rows_max)
+            .bind(Uuid::from_u128(hour_ago_ms << 80))
+            .bind(after)
+            .fetch_all(&self.pool)
+            .timed("purging leases")
+            .await?;
+            match deleted.iter().max() {
+                Some(last) if deleted.len() as i64 == rows_max => after = *last,
+                _ => return Ok(()),
+            }
+        }
     }
 
     /// Extends every live row of the lease to at least `now + seconds`; never shortens, never revives.
@@ -227,8 +238,9 @@ impl Store {
             "SELECT coalesce(sum(m.messages), 0)::bigint, \
                extract(epoch FROM min(m.hidden) + make_interval(secs => $4) - clock_timestamp())::float8 \
              FROM (SELECT id, $2::int AS group_id FROM unnest($1::bigint[]) AS u (id) OFFSET 0) u \
-             JOIN queen.log_partitions p ON p.id = ANY (ARRAY[u.id]) \
-             JOIN LATERAL ",
+             CROSS JOIN LATERAL (SELECT * FROM queen.log_partitions WHERE",
+            newest!("id", "u.id"),
+            ") p JOIN LATERAL ",
             positions!(),
             " c ON c.group_id = u.group_id \
              CROSS JOIN LATERAL (SELECT greatest(c.committed, p.log_start - 1) AS done) d \

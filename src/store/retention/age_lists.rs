@@ -71,6 +71,19 @@ macro_rules! share_of {
 }
 pub(in crate::store) use share_of;
 
+/// The partitions with the ids `$1`, as `p`, each with its `ctid` as `place`.
+macro_rules! listed_partitions {
+    () => {
+        concat!(
+            " (SELECT DISTINCT unnest($1::bigint[]) AS id ORDER BY 1) ids \
+             CROSS JOIN LATERAL (SELECT ctid AS place, * FROM queen.log_partitions WHERE",
+            $crate::store::newest!("id", "ids.id"),
+            ") p "
+        )
+    };
+}
+pub(in crate::store) use listed_partitions;
+
 /// Lists of each queue whose time has come, oldest first, as many as hold `$3` partitions.
 const DUE_LISTS: &str = concat!(
     "SELECT l.queue_id, l.oldest_at, l.id, l.partitions FROM unnest($2::int[]) AS u (queue_id) \
@@ -161,7 +174,9 @@ macro_rules! of_empty {
         concat!(
             "SELECT k.kind, p.queue_id, greatest(statement_timestamp(), p.last_write_at) AS at, ",
             $columns,
-            " FROM queen.log_partitions p JOIN (VALUES (0), (1)) AS k (kind) \
+            " FROM",
+            listed_partitions!(),
+            "JOIN (VALUES (0), (1)) AS k (kind) \
                ON p.last_offset < CASE k.kind WHEN 0 THEN p.log_start ELSE p.txns_start END"
         )
     };
@@ -172,17 +187,16 @@ macro_rules! of_empty {
 pub(in crate::store) async fn list_empty(tx: &mut Connection, partitions: &[i64]) -> StoreResult<()> {
     // Grouping costs a lone partition more than the rows that it saves.
     let query = match partitions {
-        [partition] => sqlx::query(concat!(
+        [_] => sqlx::query(concat!(
             "INSERT INTO queen.log_age_lists (kind, queue_id, oldest_at, partition_ids) ",
-            of_empty!("ARRAY[p.id]"),
-            " WHERE p.id = $1"
+            of_empty!("ARRAY[p.id]")
         ))
-        .bind(*partition),
+        .bind(partitions),
         _ => sqlx::query(concat!(
             "INSERT INTO queen.log_age_lists (kind, queue_id, oldest_at, partition_ids) \
              SELECT e.kind, e.queue_id, min(e.at), array_agg(e.id) FROM (",
             of_empty!("p.id, (row_number() OVER (PARTITION BY k.kind, p.queue_id ORDER BY p.id) - 1) / $2 AS nth"),
-            " WHERE p.id = ANY($1)) e GROUP BY e.kind, e.queue_id, e.nth"
+            ") e GROUP BY e.kind, e.queue_id, e.nth"
         ))
         .bind(partitions)
         .bind(LIST_MAX as i64),

@@ -12,9 +12,9 @@ use sqlx::Row;
 use crate::ids::{PartitionId, QueueId};
 use crate::store::catalog::positions::positions;
 use crate::store::error::{During, StoreResult, Timed};
-use crate::store::retention::age_lists::{self, AgeList, Keys, TakenList, share_of};
+use crate::store::retention::age_lists::{self, AgeList, Keys, TakenList, listed_partitions, share_of};
 use crate::store::retention::windows::{completed_seconds, max_wait_seconds, retention_seconds, window_seconds};
-use crate::store::{Connection, Store};
+use crate::store::{Connection, Store, newest};
 
 /// What is deleted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -126,14 +126,16 @@ const RESCHEDULE: &str = concat!(
 /// again later the longer it waits, and in time for the rules that wait for nobody.
 const DELETE_SEGMENTS: &str = concat!(
     "WITH p AS MATERIALIZED ( \
-       SELECT p.id, p.queue_id, p.log_start, q.tenant, now.at, w.*, \
+       SELECT p.id, p.place, p.queue_id, p.log_start, q.tenant, now.at, w.*, \
          now.at - make_interval(secs => w.completed) AS completed_before, \
          now.at - make_interval(secs => w.aged) AS aged_before, \
          now.at - make_interval(secs => w.waited) AS waited_before, \
          CASE WHEN w.completed IS NOT NULL THEN (SELECT min(c.committed) FROM ",
     positions!(),
     " c) END AS slowest \
-       FROM queen.log_partitions p JOIN queen.queues q ON q.id = ANY (ARRAY[p.queue_id]) \
+       FROM",
+    listed_partitions!(),
+    "JOIN queen.queues q ON q.id = ANY (ARRAY[p.queue_id]) \
        CROSS JOIN (SELECT clock_timestamp() AS at) now \
        CROSS JOIN LATERAL (SELECT ",
     completed_seconds!(),
@@ -141,7 +143,7 @@ const DELETE_SEGMENTS: &str = concat!(
     retention_seconds!(),
     " AS aged, ",
     max_wait_seconds!(),
-    " AS waited) w WHERE p.id = ANY($1)), \
+    " AS waited) w), \
      walked AS MATERIALIZED ( \
        SELECT p.id, s.base_offset, s.base_offset + s.message_count - 1 AS last, s.message_count, \
          sum(s.payload_bytes::bigint) OVER (PARTITION BY p.id ORDER BY s.base_offset) - s.payload_bytes AS bytes_before, \
@@ -155,10 +157,10 @@ const DELETE_SEGMENTS: &str = concat!(
        WHERE k.first IS NULL OR w.base_offset < k.first), \
      deleted AS (DELETE FROM queen.log_segments s USING doomed d \
        WHERE s.partition_id = ANY (ARRAY[d.id]) AND s.base_offset = d.base_offset), \
-     started AS (SELECT p.id, coalesce(max(d.last) + 1, p.log_start) AS log_start FROM p LEFT JOIN doomed d USING (id) \
-       GROUP BY p.id, p.log_start), \
+     started AS (SELECT p.id, p.place, coalesce(max(d.last) + 1, p.log_start) AS log_start FROM p LEFT JOIN doomed d USING (id) \
+       GROUP BY p.id, p.place, p.log_start), \
      moved AS (UPDATE queen.log_partitions l SET log_start = s.log_start FROM started s \
-       WHERE l.id = ANY (ARRAY[s.id]) AND l.log_start < s.log_start), \
+       WHERE l.ctid = s.place AND l.log_start < s.log_start), \
      history AS (INSERT INTO queen.retention_history (tenant, queue_id, partition_id, partitions, kind, messages) \
        SELECT p.tenant, p.queue_id, CASE WHEN count(DISTINCT p.id) = 1 THEN min(p.id) END, count(DISTINCT p.id), \
          ($4::text[])[d.rule], sum(d.message_count) \
@@ -192,11 +194,13 @@ const DELETE_SEGMENTS: &str = concat!(
 
 const DELETE_HASHES: &str = concat!(
     "WITH p AS MATERIALIZED ( \
-       SELECT p.id, p.queue_id, p.txns_start, now.at, w.seconds, now.at - make_interval(secs => w.seconds) AS purged_before \
-       FROM queen.log_partitions p JOIN queen.queues q ON q.id = ANY (ARRAY[p.queue_id]) \
+       SELECT p.id, p.place, p.queue_id, p.txns_start, now.at, w.seconds, now.at - make_interval(secs => w.seconds) AS purged_before \
+       FROM",
+    listed_partitions!(),
+    "JOIN queen.queues q ON q.id = ANY (ARRAY[p.queue_id]) \
        CROSS JOIN (SELECT clock_timestamp() AS at) now CROSS JOIN LATERAL (SELECT ",
     window_seconds!("1"),
-    " AS seconds) w WHERE p.id = ANY($1)), \
+    " AS seconds) w), \
      doomed AS MATERIALIZED ( \
        SELECT p.id, t.base_offset, t.base_offset + octet_length(t.hashes) / 16 AS after \
        FROM p CROSS JOIN LATERAL ( \
@@ -206,10 +210,10 @@ const DELETE_HASHES: &str = concat!(
        WHERE t.created_at < p.purged_before AND t.bytes_before <= $3), \
      deleted AS (DELETE FROM queen.log_txns t USING doomed d \
        WHERE t.partition_id = ANY (ARRAY[d.id]) AND t.base_offset = d.base_offset), \
-     started AS (SELECT p.id, coalesce(max(d.after), p.txns_start) AS txns_start FROM p LEFT JOIN doomed d USING (id) \
-       GROUP BY p.id, p.txns_start), \
+     started AS (SELECT p.id, p.place, coalesce(max(d.after), p.txns_start) AS txns_start FROM p LEFT JOIN doomed d USING (id) \
+       GROUP BY p.id, p.place, p.txns_start), \
      moved AS (UPDATE queen.log_partitions l SET txns_start = s.txns_start FROM started s \
-       WHERE l.id = ANY (ARRAY[s.id]) AND l.txns_start < s.txns_start), \
+       WHERE l.ctid = s.place AND l.txns_start < s.txns_start), \
      next AS MATERIALIZED (SELECT s.id, f.created_at FROM started s CROSS JOIN LATERAL ( \
          SELECT f.created_at FROM queen.log_txns f WHERE f.partition_id = s.id AND f.base_offset >= s.txns_start \
          ORDER BY f.base_offset LIMIT 1) f), \
@@ -386,15 +390,25 @@ async fn delete(
 /// Locks the partitions that exist, in id order, the lock that pushes take.
 async fn lock(tx: &mut Connection, ids: &[i64], skip_locked: bool) -> StoreResult<Vec<i64>> {
     let sql = if skip_locked {
-        "SELECT id FROM queen.log_partitions WHERE id = ANY($1) ORDER BY id FOR NO KEY UPDATE SKIP LOCKED"
+        // A scan that skipped the locked row would go on through all of its old versions.
+        concat!(
+            "SELECT p.id FROM",
+            listed_partitions!(),
+            "CROSS JOIN LATERAL (SELECT FROM queen.log_partitions WHERE ctid = p.place FOR NO KEY UPDATE SKIP LOCKED) l"
+        )
     } else {
-        "SELECT id FROM queen.log_partitions WHERE id = ANY($1) ORDER BY id FOR NO KEY UPDATE"
+        concat!(
+            "SELECT p.id FROM (SELECT unnest($1::bigint[]) AS id ORDER BY 1) u \
+             CROSS JOIN LATERAL (SELECT id FROM queen.log_partitions WHERE",
+            newest!("id", "u.id"),
+            "FOR NO KEY UPDATE) p"
+        )
     };
     sqlx::query_scalar(sql).bind(ids).fetch_all(tx).timed("locking partitions").await
 }
 
 /// Those of the partitions that exist.
 async fn existing(tx: &mut Connection, ids: &[i64]) -> StoreResult<Vec<i64>> {
-    let sql = "SELECT id FROM queen.log_partitions WHERE id = ANY($1)";
+    let sql = concat!("SELECT p.id FROM", listed_partitions!());
     sqlx::query_scalar(sql).bind(ids).fetch_all(tx).timed("locking partitions").await
 }

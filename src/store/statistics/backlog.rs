@@ -16,6 +16,37 @@ macro_rules! page_of_partitions {
     };
 }
 
+/// One page of a queue's partitions in descending name order, as `p`: those before the name `$before` (`NULL`: from the end). If
+/// `$skips` is true, each partition takes an index lookup of its own, which skips its old versions.
+macro_rules! descending_page {
+    ($queue:literal, $before:literal, $limit:literal, $skips:literal) => {
+        concat!(
+            "(WITH RECURSIVE descent AS ( \
+               (SELECT * FROM ((SELECT * FROM queen.log_partitions WHERE queue_id = ",
+            $queue,
+            " AND ",
+            $before,
+            " IS NULL ORDER BY name DESC) \
+                  UNION ALL (SELECT * FROM queen.log_partitions WHERE queue_id = ",
+            $queue,
+            " AND name < ",
+            $before,
+            " ORDER BY name DESC)) f \
+                LIMIT CASE WHEN ",
+            $skips,
+            " THEN 1 END) \
+               UNION ALL \
+               SELECT n.* FROM descent d CROSS JOIN LATERAL (SELECT * FROM queen.log_partitions \
+                 WHERE queue_id = d.queue_id AND name < d.name ORDER BY name DESC LIMIT 1) n WHERE ",
+            $skips,
+            ") \
+             SELECT * FROM descent LIMIT ",
+            $limit,
+            ") p "
+        )
+    };
+}
+
 /// Of partition `p`: the slowest of its groups (`c.worst`), positions under live leases (`c.leased`), what is done for all
 /// (`w.done`), messages above that (`w.pending`). More columns of `c`, and which groups count, if not all.
 macro_rules! owed_by_partition {
@@ -49,4 +80,4 @@ macro_rules! owed {
     };
 }
 
-pub(in crate::store) use {live, owed, owed_by_partition, page_of_partitions};
+pub(in crate::store) use {descending_page, live, owed, owed_by_partition, page_of_partitions};

@@ -7,7 +7,7 @@ use crate::ids::QueueId;
 use crate::store::Store;
 use crate::store::error::{During, StoreResult, Timed};
 use crate::store::pop::auto_ack::consumed;
-use crate::store::statistics::backlog::{live, owed_by_partition, page_of_partitions};
+use crate::store::statistics::backlog::{descending_page, live, owed_by_partition, page_of_partitions};
 
 /// Sums over partitions of one queue.
 #[derive(Clone, Debug, Default, PartialEq, Eq, sqlx::FromRow)]
@@ -100,7 +100,7 @@ macro_rules! sums_over {
              coalesce(sum(least(c.leased, w.pending)), 0)::bigint AS processing, \
              coalesce(sum(c.leases), 0)::bigint AS leases, count(*) FILTER (WHERE c.leases > 0) AS leased_partitions, \
              coalesce(sum(c.consumed), 0)::bigint AS consumed, min(s.created_at) AS oldest_pending_at, \
-             max(p.last_write_at) FILTER (WHERE p.last_offset >= 0) AS last_write_at, max(p.name) AS last ",
+             max(p.last_write_at) FILTER (WHERE p.last_offset >= 0) AS last_write_at, min(p.name) AS last ",
             $partitions,
             owed_by_partition!(
                 concat!(
@@ -126,13 +126,16 @@ impl Store {
         let rows: Vec<NewStats> = sqlx::query_as(sums_over!(
             "SELECT u.queue_id, statement_timestamp() AS at, \
                (SELECT count(*) FROM queen.dead_letters d WHERE d.queue_id = u.queue_id) AS dead_letters, ",
-            "FROM unnest($1::int[]) AS u (queue_id) \
-             LEFT JOIN LATERAL (SELECT * FROM queen.log_partitions p WHERE p.queue_id = u.queue_id \
-               ORDER BY p.name LIMIT $2) p ON true ",
+            concat!(
+                "FROM unnest($1::int[]) AS u (queue_id) LEFT JOIN LATERAL ",
+                descending_page!("u.queue_id", "NULL::text", "$2", "$3"),
+                "ON true "
+            ),
             "GROUP BY u.queue_id"
         ))
         .bind(ids)
         .bind(partitions_max + 1)
+        .bind(self.has_old_versions())
         .fetch_all(&self.pool)
         .timed("summing queues")
         .await?;
@@ -140,12 +143,13 @@ impl Store {
         Ok(rows.into_iter().map(judged).collect())
     }
 
-    /// The sums of one page of a queue's partitions in name order after `after`.
+    /// The sums of one page of a queue's partitions in descending name order after `after`.
     pub async fn sum_page(&self, queue: QueueId, after: Option<&str>, limit: i64) -> StoreResult<Page> {
-        sqlx::query_as(sums_over!("SELECT ", concat!("FROM ", page_of_partitions!()), ""))
+        sqlx::query_as(sums_over!("SELECT ", concat!("FROM ", descending_page!("$1", "$2::text", "$3", "$4")), ""))
             .bind(queue.0)
             .bind(after)
             .bind(limit)
+            .bind(self.has_old_versions())
             .fetch_one(&self.pool)
             .timed("summing a queue")
             .await

@@ -6,7 +6,7 @@ use crate::ids::{GroupId, QueueId, TenantId};
 use crate::store::Store;
 use crate::store::catalog::positions::positions;
 use crate::store::error::{StoreResult, Timed};
-use crate::store::statistics::backlog::{owed, page_of_partitions};
+use crate::store::statistics::backlog::{descending_page, owed};
 
 /// Minutes after which a bucket is too old to be shown.
 pub const MINUTES_MAX: i32 = 5;
@@ -152,12 +152,12 @@ impl Store {
             .collect())
     }
 
-    /// What each group owes on one page of a queue's partitions in name order after `after`. Empty past the end.
+    /// What each group owes on one page of a queue's partitions in descending name order after `after`. Empty past the end.
     pub async fn group_lags_page(&self, queue: QueueId, after: Option<&str>, limit: i64) -> StoreResult<Vec<PageLag>> {
         sqlx::query_as(concat!(
             "WITH page AS MATERIALIZED (SELECT * FROM ",
-            page_of_partitions!(),
-            ") SELECT (SELECT count(*) FROM page) AS partitions, (SELECT max(name) FROM page) AS last, c.group_id, \
+            descending_page!("$1", "$2::text", "$3", "$4"),
+            ") SELECT (SELECT count(*) FROM page) AS partitions, (SELECT min(name) FROM page) AS last, c.group_id, \
                sum(w.lag)::bigint AS messages, \
                greatest(extract(epoch FROM statement_timestamp() - min(s.created_at)), 0)::float8 AS seconds \
              FROM page p LEFT JOIN LATERAL ",
@@ -169,6 +169,7 @@ impl Store {
         .bind(queue.0)
         .bind(after)
         .bind(limit)
+        .bind(self.has_old_versions())
         .fetch_all(&self.pool)
         .timed("watched queues")
         .await

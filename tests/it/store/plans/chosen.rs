@@ -16,11 +16,11 @@ const SMALL: [&str; 8] =
     ["brokers", "label_subscriptions", "lifetime", "loop_leases", "meta", "removals", "staged_letters", "system_state"];
 
 /// What is right all the same: a piece of the statement, the fault, why.
-const ALLOWED: [(&str, &str, &str); 9] = [
+const ALLOWED: [(&str, &str, &str); 8] = [
     ("FROM pg_tables WHERE", "", "the catalog, once, at the start"),
     ("FROM queen.stats WHERE dead_letters > 0", "all of stats_dead_letters", "it has no other entries"),
     (
-        "FROM queen.log_partitions p CROSS JOIN LATERAL (SELECT partition_id, group_id",
+        "FROM queen.log_partitions p CROSS JOIN LATERAL (SELECT p.id AS partition_id",
         "Seq Scan on log_partitions",
         "an operator lists the positions of all groups",
     ),
@@ -28,7 +28,6 @@ const ALLOWED: [(&str, &str, &str); 9] = [
     ("AS furthest_behind", "all of stats_most_pending", "the first entries are all that is read"),
     ("INSERT INTO queen.lag_minutes", "all of stats_most_pending", "the first entries are all that is read"),
     ("AS furthest_behind", "all of stats_oldest_pending", "the first entries are all that is read"),
-    ("FROM queen.timers ORDER BY fire_at LIMIT 1", "all of timers_due", "the first entry is all that is read"),
     (
         "FROM queen.group_replays ORDER BY check_at LIMIT 1",
         "all of group_replays_due",
@@ -117,7 +116,7 @@ impl Plans {
         let text = |key: &str| node[key].as_str().unwrap_or_default();
         let children = || node["Plans"].as_array().into_iter().flatten();
         let (kind, table, index) = (text("Node Type"), text("Relation Name"), text("Index Name"));
-        let is_small = SMALL.contains(&table);
+        let is_small = is_small(table);
         let fault = match kind {
             "Seq Scan" | "Tid Range Scan" if !is_small => Some(format!("{kind} on {table}")),
             "Index Scan" | "Index Only Scan" if !is_small && !self.enters(node) => {
@@ -155,10 +154,15 @@ impl Plans {
     }
 }
 
+/// Background tasks read PostgreSQL's catalog now and then.
+fn is_small(table: &str) -> bool {
+    SMALL.contains(&table) || table.starts_with("pg_")
+}
+
 fn is_scan_of_much(node: &Value) -> bool {
     match node["Node Type"].as_str().unwrap() {
         "Materialize" | "Memoize" => is_scan_of_much(&node["Plans"][0]),
-        "Seq Scan" | "Index Scan" | "Index Only Scan" => !SMALL.contains(&node["Relation Name"].as_str().unwrap()),
+        "Seq Scan" | "Index Scan" | "Index Only Scan" => !is_small(node["Relation Name"].as_str().unwrap()),
         _ => false,
     }
 }

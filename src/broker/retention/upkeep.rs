@@ -1,0 +1,58 @@
+//! Background work on the tables themselves: their indexes, and autovacuum beside a long transaction.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+
+use crate::store::database::migrate::{KeyIndexes, SchemaError};
+use crate::store::old_versions::Horizon;
+use crate::store::{Store, StoreResult};
+use crate::supervisor::Supervisor;
+
+const INTERVAL: Duration = Duration::from_secs(15);
+
+/// A cheap clone.
+#[derive(Clone, Debug)]
+pub struct Upkeep {
+    store: Store,
+    /// Whether this broker may change the schema.
+    may_alter: bool,
+    horizon: Arc<Mutex<Option<Horizon>>>,
+    has_warned: Arc<AtomicBool>,
+}
+
+impl Upkeep {
+    /// `may_alter` is the setting `QUEEN_APPLY_SCHEMA`.
+    pub fn new(store: Store, may_alter: bool) -> Upkeep {
+        Upkeep { store, may_alter, horizon: Arc::default(), has_warned: Arc::default() }
+    }
+
+    /// Starts two tasks, because an index build waits for long transactions.
+    pub fn work(&self, supervisor: &Supervisor) {
+        supervisor.repeat("key_indexes", INTERVAL, self, |upkeep| async move { upkeep.replace_indexes().await });
+        supervisor.repeat("old_versions", INTERVAL, self, |upkeep| async move { upkeep.follow_horizon().await });
+    }
+
+    async fn replace_indexes(&self) -> Result<(), SchemaError> {
+        let state = self.store.replace_key_indexes(self.may_alter).await?;
+        if state == KeyIndexes::NeedsOwner && !self.has_warned.swap(true, Ordering::Relaxed) {
+            tracing::warn!(
+                "all brokers are upgraded; run regent migrate as the database owner to replace the indexes that slow down \
+                 pushes and pops during long transactions"
+            );
+        }
+        Ok(())
+    }
+
+    async fn follow_horizon(&self) -> StoreResult<()> {
+        let earlier = self.horizon.lock().clone();
+        let horizon = self.store.read_horizon(earlier.as_ref()).await?;
+        *self.horizon.lock() = Some(horizon.clone());
+        if self.may_alter {
+            self.store.pause_futile_autovacuum(&horizon).await?;
+        }
+        Ok(())
+    }
+}
