@@ -2,6 +2,7 @@
 
 mod claims;
 mod foreign;
+mod hot_rows;
 mod locks;
 mod plans;
 mod schema;

@@ -1,0 +1,31 @@
+//! Rows that are rewritten all the time: their uniqueness without unique indexes, and their cost beside an open transaction.
+
+mod old_versions;
+mod uniqueness;
+mod upgrade;
+
+use regent::store::database::pool::{Limits, Pool};
+use regent::store::{Generation, Store};
+use sqlx::{AssertSqlSafe, Executor, PgConnection};
+
+use crate::harness::{Database, PATIENCE};
+
+async fn store_of(db: &Database) -> Store {
+    let generation = Generation::default();
+    let limits = Limits { connections: 2, checkout: PATIENCE, statement: PATIENCE };
+    let pool = Pool::new(db.own_url.as_str().parse().unwrap(), limits, generation.clone());
+    Store::open(pool.clone(), pool, generation).await.unwrap()
+}
+
+async fn number(db: &Database, sql: &str) -> i64 {
+    let query = sqlx::query_scalar(AssertSqlSafe(format!("SELECT ({sql})::bigint")));
+    query.fetch_one(&db.pool).await.unwrap_or_else(|error| panic!("{sql}: {error}"))
+}
+
+/// A session that holds a snapshot and table locks, as `pg_dump` does.
+async fn open_dump(db: &Database) -> PgConnection {
+    let mut dump = db.application().await;
+    let begin = "BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT FROM queen.log_partitions, queen.log_consumers";
+    dump.execute(begin).await.unwrap();
+    dump
+}

@@ -1,0 +1,171 @@
+//! Work beside an open transaction, counted in index entries.
+
+use std::collections::HashSet;
+use std::time::Duration;
+
+use regent::ids::{GroupId, LeaseId, PartitionId, QueueId};
+use regent::store::retention::age_lists::AgeList;
+use regent::store::retention::steps::{Aged, StepBounds};
+use serde_json::json;
+use sqlx::{AssertSqlSafe, Executor};
+
+use super::{number, open_dump, store_of};
+use crate::harness::{Broker, Database, Pop, Road, Server, TestBroker};
+
+const HOT_INDEXES: &str = "^log_(partitions|consumers)_";
+
+/// Updates every row of a table 11,000 times, which leaves well over a hundred index entries for each.
+async fn rewrite(db: &Database, table: &str, column: &str) {
+    let sql = format!(
+        "DO $$ DECLARE place tid; BEGIN SET LOCAL enable_seqscan = off;
+           FOREACH place IN ARRAY ARRAY(SELECT ctid FROM queen.{table}) LOOP FOR n IN 1..11000 LOOP
+             UPDATE queen.{table} SET {column} = {column} WHERE ctid = place RETURNING ctid INTO place;
+           END LOOP; END LOOP; END $$"
+    );
+    db.pool.execute(AssertSqlSafe(sql)).await.unwrap();
+}
+
+/// A database on a server of its own, for tests that use up transaction ids or count on no other snapshot being open.
+async fn own_database() -> (Server, Database) {
+    let settings = "max_connections = 40\nshared_buffers = 32MB\nautovacuum = off\n";
+    let server = tokio::task::spawn_blocking(|| Server::configured(settings)).await.unwrap();
+    let db = Database::of(&server, "held").await;
+    (server, db)
+}
+
+async fn age_the_horizon(db: &Database) {
+    db.execute("DO $$ BEGIN FOR n IN 1..10000 LOOP PERFORM pg_current_xact_id(); COMMIT; END LOOP; END $$").await;
+}
+
+/// Ends the other sessions first, because a session reports what it has read at the latest when it ends.
+async fn entries_read(db: &Database, index_pattern: &str) -> i64 {
+    let mut session = db.application().await;
+    let end = "SELECT pg_terminate_backend(pid, 30000) FROM pg_stat_activity WHERE datname = current_database() AND pid <> pg_backend_pid()";
+    session.execute(end).await.unwrap();
+    let read = sqlx::query_scalar("SELECT sum(idx_tup_read)::bigint FROM pg_stat_user_indexes WHERE indexrelname ~ $1");
+    read.bind(index_pattern).fetch_one(&mut session).await.unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn statistics_retention_extensions_and_sql_acks_skip_old_versions() {
+    let (_server, db) = own_database().await;
+    let broker = Broker::start(&db.url, Road::Fused).await;
+    broker.configure("q", json!({ "retentionEnabled": true, "retentionSeconds": 100_000, "leaseTime": 3_600 })).await;
+    broker.push_ids("q", "other", ["x"]).await;
+    broker.push_ids("q", "p", ["a", "b"]).await;
+    let pop = async |group: &str| broker.pop(&Pop::partition("q", "p").group(group).all().batch(2)).await.lease_id;
+    // A backward scan reaches the first group only after the second.
+    let (lease, _) = (pop("first").await, pop("second").await);
+    broker.stop().await;
+    let before = entries_read(&db, HOT_INDEXES).await;
+    let queue = QueueId(number(&db, "SELECT id FROM queen.queues").await as i32);
+    let group = GroupId(number(&db, "SELECT max(id) FROM queen.consumer_groups").await as i32);
+    let partition = PartitionId(number(&db, "SELECT max(id) FROM queen.log_partitions").await);
+    db.execute(
+        "UPDATE queen.log_txns SET created_at = '2000-01-01'; UPDATE queen.log_segments SET created_at = '2000-01-01'",
+    )
+    .await;
+    let _dump = open_dump(&db).await;
+    rewrite(&db, "log_partitions", "last_offset").await;
+    rewrite(&db, "log_consumers", "committed").await;
+    age_the_horizon(&db).await;
+    db.execute("VACUUM queen.log_partitions").await;
+
+    let store = store_of(&db).await;
+    store.read_horizon(None).await.unwrap();
+    assert!(store.has_old_versions());
+    let sums = &store.sum_queues(&[queue], 64).await.unwrap()[0].stats.sums;
+    assert_eq!((sums.partitions, sums.pending, sums.leases), (2, 3, 2));
+    let page = store.sum_page(queue, None, 1).await.unwrap();
+    let next = store.sum_page(queue, page.last.as_deref(), 5).await.unwrap();
+    assert_eq!((page.sums.pending, next.sums.pending, next.sums.partitions), (2, 1, 1));
+    assert_eq!(store.group_lags_page(queue, None, 5).await.unwrap().len(), 2);
+    assert_eq!(store.count_deliverable(group, &[partition], 10, 0).await.unwrap().0, 0);
+    assert_eq!(store.extend_lease(LeaseId(lease.parse().unwrap()), 7_200).await.unwrap().renewed, 1);
+    for ack in ["SELECT queen.ack($1::text, 'a')", "SELECT queen.ack($1::text)"] {
+        sqlx::query(ack).bind(&lease).execute(&db.pool).await.unwrap();
+    }
+    let mut deleted = (0, 0);
+    for (kind, what) in [(0, Aged::Segments), (1, Aged::Hashes)] {
+        let lists = "SELECT *, cardinality(partition_ids) AS partitions FROM queen.log_age_lists WHERE kind = $1";
+        let lists: Vec<AgeList> = sqlx::query_as(lists).bind(kind).fetch_all(&db.pool).await.unwrap();
+        let bounds = StepBounds { partitions_max: 10, rows_max: 100, bytes_max: 1 << 20 };
+        let step = store.delete_aged(what, &lists, &HashSet::new(), bounds).await.unwrap().deleted;
+        deleted = (deleted.0 + step.segments.iter().sum::<u64>(), deleted.1 + step.hash_rows);
+    }
+    assert_eq!(deleted, (2, 2));
+    store.close().await;
+    let read = entries_read(&db, HOT_INDEXES).await - before;
+    assert!((20..100).contains(&read), "{read} index entries read");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_hot_key_skips_its_old_versions() {
+    const WRITES: i64 = 30;
+    let broker = TestBroker::start().await;
+    broker.db.execute("TRUNCATE queen.kv").await;
+    let put = async |value: i64| {
+        let operations = json!([{ "op": "put", "ns": "n", "key": "k", "value": value, "forever": true }]);
+        broker.post_json("/api/v1/kv", &operations).await.expect(200);
+    };
+    put(0).await;
+    let _dump = open_dump(&broker.db).await;
+    rewrite(&broker.db, "kv", "version").await;
+    for value in 1..=WRITES {
+        put(value).await;
+    }
+    assert_eq!(number(&broker.db, "SELECT value FROM queen.kv").await, WRITES);
+    let read = entries_read(&broker.stop_keeping_the_database().await, "^kv_pkey$").await;
+    assert!((WRITES..40 * WRITES).contains(&read), "{read} index entries read");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn polls_resume_and_autovacuum_pauses_only_while_vacuum_is_held_back() {
+    let (_server, db) = own_database().await;
+    Broker::start(&db.url, Road::Fused).await.stop().await;
+    let store = store_of(&db).await;
+    let paused = "SELECT count(*) FROM pg_class WHERE 'autovacuum_enabled=no' = ANY (reloptions)";
+    db.execute("ALTER TABLE queen.kv SET (autovacuum_enabled = off)").await;
+    let mut dump = open_dump(&db).await;
+    db.execute(
+        "INSERT INTO queen.timers (tenant, queue, key, partition, fire_at, deliver_at, created_at, updated_at, message_id, is_zstd,
+           is_encrypted, txn, payload)
+         SELECT queen.default_tenant(), 'q', n, 'p', at, at, at, at, gen_random_uuid(), false, false, 't', '1'
+         FROM generate_series(1, 21000) n, LATERAL (SELECT now() + (n % 2 * 2 - 1) * interval '1 hour' AS at) t;
+         DELETE FROM queen.timers",
+    )
+    .await;
+    let young = store.read_horizon(None).await.unwrap();
+    assert!(!store.has_old_versions());
+    age_the_horizon(&db).await;
+    store.pause_futile_autovacuum(&store.read_horizon(Some(&young)).await.unwrap()).await.unwrap();
+    assert_eq!(number(&db, paused).await, 0, "no vacuum has run at this horizon");
+    db.execute("VACUUM queen.timers").await;
+    let held = store.read_horizon(Some(&young)).await.unwrap();
+    store.pause_futile_autovacuum(&held).await.unwrap();
+    assert_eq!((store.has_old_versions(), number(&db, paused).await), (true, 1));
+
+    let lookback = Some(600.0);
+    assert_eq!(store.next_timer_ms(lookback, Duration::from_secs(1)).await.unwrap(), None);
+    assert!(store.due_timers(10, 1 << 20, lookback).await.unwrap().is_empty());
+    assert_eq!(store.overdue(10, [lookback; 2]).await.unwrap().timers, 0);
+
+    // A change that commits after the snapshot of a poll is found by the next poll, although its transaction is older.
+    let push = r#"SELECT queen.push_many('q', NULL, '{1}', NULL, '{"delayMs": 6000000}')"#;
+    let mut slow = db.application().await;
+    slow.execute(AssertSqlSafe(format!("BEGIN; {push}"))).await.unwrap();
+    db.execute(push).await;
+    let (_, since) = store.apply_oldest_staged_timers(None).await.unwrap();
+    slow.execute("COMMIT").await.unwrap();
+    store.apply_oldest_staged_timers(Some(&since.unwrap())).await.unwrap();
+    assert_eq!(number(&db, "SELECT count(payload) FROM queen.timers").await, 2);
+
+    dump.execute("ROLLBACK").await.unwrap();
+    store.pause_futile_autovacuum(&store.read_horizon(Some(&held)).await.unwrap()).await.unwrap();
+    assert_eq!((store.has_old_versions(), number(&db, paused).await), (false, 0));
+    let of_operator = "SELECT count(*) FROM pg_class WHERE 'autovacuum_enabled=off' = ANY (reloptions)";
+    assert_eq!(number(&db, of_operator).await, 1);
+    store.close().await;
+    let read = entries_read(&db, "^timers_due$").await;
+    assert!(read < 100, "{read} index entries read");
+}

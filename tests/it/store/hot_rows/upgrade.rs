@@ -1,0 +1,77 @@
+//! The replacement of the unique indexes in an existing database.
+
+use futures_util::future::join;
+use regent::store::database::migrate::KeyIndexes;
+use serde_json::json;
+use sqlx::Executor;
+use sqlx::migrate::Migrator;
+
+use super::{number, open_dump, store_of};
+use crate::harness::{Broker, Database, PATIENCE, Pop, empty_database, eventually};
+
+/// How older versions create partitions and cursors.
+const OLDER_STATEMENTS: &str = "
+    INSERT INTO queen.log_partitions (queue_id, name) SELECT queue_id, name FROM queen.log_partitions
+    ON CONFLICT (queue_id, name) DO NOTHING;
+    INSERT INTO queen.log_consumers SELECT * FROM queen.log_consumers ON CONFLICT (partition_id, group_id) DO NOTHING";
+
+async fn definition(db: &Database) -> Vec<String> {
+    let sql = "SELECT part FROM pg_class c, LATERAL (
+          SELECT pg_get_indexdef(indexrelid) || indisvalid FROM pg_index WHERE indrelid = c.oid
+          UNION ALL SELECT pg_get_triggerdef(oid) FROM pg_trigger WHERE tgrelid = c.oid
+          UNION ALL SELECT c.relname || ' ' || c.relreplident::text) parts (part)
+        WHERE c.oid IN ('queen.log_partitions'::regclass, 'queen.log_consumers'::regclass) ORDER BY 1";
+    sqlx::query_scalar(sql).fetch_all(&db.pool).await.unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn unique_indexes_are_replaced_after_the_last_older_broker_without_blocking_traffic() {
+    let db = empty_database().await;
+    let mut migrator = Migrator::with_migrations(sqlx::migrate!("./migrations").iter().cloned().collect());
+    migrator.create_schema("queen");
+    migrator.dangerous_set_table_name("queen.migrations");
+    migrator.run(&db.pool).await.unwrap();
+    db.execute("INSERT INTO queen.brokers (id, name, last_seen) VALUES (gen_random_uuid(), 'older', now())").await;
+    let broker = Broker::tuned(&db.url, |config| config.postgres.apply_schema = false).await;
+    let traffic = async |partition: &str| {
+        broker.push_ids("q", partition, ["m"]).await;
+        let popped = broker.pop(&Pop::queue("q").group("g").all()).await;
+        assert!(broker.ack("g", popped.items("completed")).await[0].success);
+        broker.post_json("/api/v1/consumer-groups/s/queues/q/seek", &json!({ "toEnd": true })).await.expect(200);
+    };
+    let store = store_of(&db).await;
+    let replace = async || store.replace_key_indexes(true).await;
+
+    traffic("before").await;
+    eventually(PATIENCE, async || number(&db, "SELECT count(present_since) FROM queen.brokers").await == 1).await;
+    db.execute("UPDATE queen.brokers SET present_since = present_since - interval '1 hour'").await;
+    assert_eq!(replace().await.unwrap(), KeyIndexes::Waiting);
+    db.execute(OLDER_STATEMENTS).await;
+
+    // After a failover, the older broker may not have entered itself again yet.
+    db.execute("DELETE FROM queen.brokers WHERE name = 'older'; UPDATE queen.brokers SET present_since = now()").await;
+    assert_eq!(replace().await.unwrap(), KeyIndexes::Waiting);
+    db.execute("UPDATE queen.brokers SET present_since = present_since - interval '1 hour'").await;
+    assert_eq!(store.replace_key_indexes(false).await.unwrap(), KeyIndexes::NeedsOwner);
+
+    let mut dump = open_dump(&db).await;
+    let interrupt = async {
+        let build = "FROM pg_stat_progress_create_index WHERE datname = current_database() AND phase = 'waiting for old snapshots'";
+        eventually(PATIENCE, async || number(&db, &format!("SELECT count(*) {build}")).await == 1).await;
+        traffic("during the build").await;
+        assert_eq!(replace().await.unwrap(), KeyIndexes::Waiting);
+        assert_eq!(number(&db, &format!("SELECT count(pg_terminate_backend(pid)) {build}")).await, 1);
+    };
+    assert!(join(replace(), interrupt).await.0.is_err());
+    traffic("with an invalid index").await;
+    dump.execute("ROLLBACK").await.unwrap();
+
+    eventually(3 * PATIENCE, async || replace().await.unwrap() == KeyIndexes::Replaced).await;
+    traffic("after").await;
+    assert_eq!(number(&db, "SELECT count(*) FROM queen.log_consumers WHERE committed = 0").await, 8);
+    let replaced = definition(&db).await;
+    assert!(!replaced.iter().any(|part| part.contains("UNIQUE")), "{replaced:?}");
+    assert_eq!(replaced, definition(&Database::migrated().await).await);
+    store.close().await;
+    broker.stop().await;
+}
