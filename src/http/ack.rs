@@ -32,13 +32,11 @@ pub const ROUTES: &[Route] = &[
     route!(post "/api/v1/ack" ReadWrite Tenant "Acknowledge one message" => single)
         .timed()
         .charged(Charge::Finishing)
-        .id("ack")
         .body(ACK_REQUEST)
         .answers(ACK_RESPONSES),
     route!(post "/api/v1/ack/batch" ReadWrite Tenant "Acknowledge a batch of messages" => batch)
         .timed()
         .charged(Charge::Finishing)
-        .id("ackBatch")
         .body(ACK_BATCH_REQUEST)
         .answers(ACK_RESPONSES),
 ];

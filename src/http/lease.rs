@@ -20,7 +20,6 @@ use crate::input::duration::Unit;
 pub const ROUTES: &[Route] = &[route!(post "/api/v1/lease/{lease}/extend" ReadWrite Tenant "Extend a lease" => extend)
     .timed()
     .charged(Charge::Finishing)
-    .id("extendLease")
     .optional_body(EXTEND_REQUEST)
     .returns(EXTEND_RESPONSE)];
 

@@ -35,19 +35,16 @@ pub const ROUTES: &[Route] = &[
     route!(get "/api/v1/pop" ReadWrite Tenant "Pop from the queues of a namespace or task" => pop_labels)
         .timed()
         .query(&[LABELS, POP_OPTIONS])
-        .id("popByLabel")
         .answers(POP_RESPONSES)
         .errors(POP_ERROR),
     route!(get "/api/v1/pop/queue/{queue}" ReadWrite Tenant "Pop from any partition of a queue" => pop_queue)
         .timed()
         .query(&[POP_OPTIONS])
-        .id("pop")
         .answers(POP_RESPONSES)
         .errors(POP_ERROR),
     route!(get "/api/v1/pop/queue/{queue}/partition/{partition}" ReadWrite Tenant "Pop from one partition" => pop_partition)
         .timed()
         .query(&[POP_OPTIONS])
-        .id("popPartition")
         .answers(POP_RESPONSES)
         .errors(POP_ERROR),
 ];

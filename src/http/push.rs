@@ -29,7 +29,6 @@ use crate::spans;
 pub const ROUTES: &[Route] = &[route!(post "/api/v1/push" WriteOnly Tenant "Push messages" => push)
     .timed()
     .charged(Charge::Push)
-    .id("push")
     .body(PUSH_REQUEST)
     .answers(PUSH_RESPONSES)];
 

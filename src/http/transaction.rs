@@ -32,7 +32,6 @@ use decode::{Request, Slot};
 pub const ROUTES: &[Route] = &[
     route!(post "/api/v1/transaction" ReadWrite Tenant "Push, acknowledge, write keys and schedule timers atomically" => transact)
         .timed()
-        .id("transaction")
         .body(REQUEST)
         .returns(RESPONSE)
         .errors(TRANSACTION_ERROR),

@@ -132,7 +132,7 @@ class Tour:
             self.call("POST", f"{group}/queues/orders/seek", body)
             self.call("POST", f"{group}/queues/orders/partitions/eu/seek", body)
             self.call("POST", f"{group}/queues/none/seek", body, 404)
-        for path in (f"{group}/queues/orders", group, "resources/queues/sums", "resources/queues/none"):
+        for path in (f"{group}/queues/orders", group, "resources/queues/sums", "resources/queues/none", "resources/queues?name=none"):
             self.call("DELETE", path)
         for path in ("resources/queues/orders/pause", "resources/queues/orders/resume", "stats/refresh", "/auth/logout"):
             self.call("POST", path)

@@ -7,7 +7,7 @@ import type { components, operations, paths } from "./openapi.js";
 
 // Requests below have explicit types, because openapi-fetch alone would accept a misspelled optional field.
 type Schemas = components["schemas"];
-type PopQuery = operations["pop"]["parameters"]["query"];
+type PopQuery = operations["getV1PopQueueQueue"]["parameters"]["query"];
 export type Item = Schemas["PushItem"];
 export type Message = Schemas["Message"];
 

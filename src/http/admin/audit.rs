@@ -18,11 +18,9 @@ use crate::http::state::AppState;
 pub const ROUTES: &[Route] = &[
     route!(get "/api/v1/audit" Admin Tenant "List the tenant's audit log, newest first" => of_tenant)
         .query(&[LISTING])
-        .id("listAuditLog")
         .returns(AuditPage::SCHEMA),
     route!(get "/api/v1/system/audit" Admin Cell "List the audit log of broker-wide changes" => of_cell)
         .query(&[LISTING])
-        .id("listSystemAuditLog")
         .returns(AuditPage::SCHEMA),
 ];
 

@@ -32,28 +32,23 @@ use crate::http::state::AppState;
 pub const ROUTES: &[Route] = &[
     route!(delete "/api/v1/messages/{partition}/{transaction}" ReadWrite Tenant "Delete the dead letters of one message" => delete)
         .audited()
-        .id("deleteMessageDeadLetters")
         .returns(MessageDeadLettersDeleted::SCHEMA)
         .answers(&[ABSENT])
         .errors(LETTER_ERROR),
     route!(post "/api/v1/messages/{partition}/{transaction}/retry" ReadWrite Tenant "Replay the newest dead letter of one message" => retry)
         .audited()
-        .id("retryMessage")
         .optional_body(RETRY_REQUEST)
         .returns(DeadLetterReplayed::SCHEMA)
         .answers(&[ABSENT, CANNOT_REPLAY])
         .errors(LETTER_ERROR),
     route!(get "/api/v1/dlq" ReadOnly Tenant "List dead letters, newest first" => list)
         .query(&[&[QUEUE, CONSUMER_GROUP], PAGING])
-        .id("listDeadLetters")
         .returns(PAGE),
     route!(delete "/api/v1/dlq" Admin Tenant "Delete the dead letters of a queue" => purge)
         .query(&[&[QUEUE_REQUIRED, CONSUMER_GROUP]])
-        .id("purgeDeadLetters")
         .returns(DeadLettersPurged::SCHEMA),
     route!(post "/api/v1/dlq/{id}/replay" ReadWrite Tenant "Replay one dead letter" => replay)
         .audited()
-        .id("replayDeadLetter")
         .optional_body(REPLAY_REQUEST)
         .returns(DeadLetterReplayed::SCHEMA)
         .answers(&[ABSENT, CANNOT_REPLAY])

@@ -25,27 +25,22 @@ use crate::http::state::AppState;
 pub const ROUTES: &[Route] = &[
     route!(delete "/api/v1/consumer-groups/{group}" Admin Tenant "Delete a consumer group from all queues" => delete)
         .query(&[&[DELETE_METADATA]])
-        .id("deleteGroup")
         .returns(GroupDeleted::SCHEMA),
     route!(delete "/api/v1/consumer-groups/{group}/queues/{queue}" Admin Tenant "Delete a consumer group from one queue" => delete_of_queue)
         .query(&[&[DELETE_METADATA]])
-        .id("deleteGroupFromQueue")
         .returns(GroupDeleted::SCHEMA),
     route!(post "/api/v1/consumer-groups/{group}/subscription" ReadWrite Tenant "Change a group's subscription timestamp" => subscription)
         .audited()
-        .id("setGroupSubscription")
         .body(SUBSCRIPTION_REQUEST)
         .returns(SubscriptionChanged::SCHEMA),
     route!(post "/api/v1/consumer-groups/{group}/queues/{queue}/seek" ReadWrite Tenant "Move a group's cursors on a queue" => seek_queue)
         .audited()
-        .id("seekQueue")
         .body(SEEK_REQUEST)
         .returns(QUEUE_SEEK_RESPONSE)
         .answers(&[ABSENT])
         .errors(SEEK_ERROR),
     route!(post "/api/v1/consumer-groups/{group}/queues/{queue}/partitions/{partition}/seek" ReadWrite Tenant "Move a group's cursor on a partition" => seek_partition)
         .audited()
-        .id("seekPartition")
         .optional_body(SEEK_REQUEST)
         .returns(PARTITION_SEEK_RESPONSE)
         .answers(&[ABSENT])

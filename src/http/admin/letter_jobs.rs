@@ -31,28 +31,22 @@ pub const ROUTES: &[Route] = &[
         ERROR_TEXT,
         SINCE,
     ]])
-        .id("listDeadLetterCauses")
         .returns(DeadLetterCauses::SCHEMA),
     route!(post "/api/v1/dlq/replay" ReadWrite Tenant "Start a background job that replays all matching dead letters" => replay)
         .audited()
-        .id("startReplayJob")
         .body(DeadLetterFilter::SCHEMA)
         .answers(&[CREATED, CANNOT_REPLAY])
         .errors(LETTER_ERROR),
     route!(post "/api/v1/dlq/delete" Admin Tenant "Start a background job that deletes all matching dead letters" => delete)
-        .id("startDeleteJob")
         .body(DeadLetterFilter::SCHEMA)
         .answers(&[CREATED]),
     route!(get "/api/v1/dlq/jobs" ReadOnly Tenant "List dead-letter replay and delete jobs, running jobs first" => list)
-        .id("listDeadLetterJobs")
         .returns(DeadLetterJobs::SCHEMA),
     route!(get "/api/v1/dlq/jobs/{job}" ReadOnly Tenant "Get the progress of a dead-letter job" => progress)
-        .id("getDeadLetterJob")
         .returns(DeadLetterJob::SCHEMA)
         .answers(&[ABSENT]),
     route!(post "/api/v1/dlq/jobs/{job}/cancel" ReadWrite Tenant "Cancel a dead-letter job after its current batch" => cancel)
         .audited()
-        .id("cancelDeadLetterJob")
         .returns(DeadLetterJob::SCHEMA)
         .answers(&[ABSENT]),
 ];

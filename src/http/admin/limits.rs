@@ -21,13 +21,10 @@ use crate::http::state::AppState;
 /// Its routes.
 pub const ROUTES: &[Route] = &[
     route!(get "/api/v1/limits" ReadOnly Tenant "Get the tenant's limits and current usage" => own)
-        .id("getLimits")
         .returns(OwnLimits::SCHEMA),
     route!(get "/api/v1/system/limits" Admin Cell "List the limits of all tenants" => all)
-        .id("listTenantLimits")
         .returns(AllLimits::SCHEMA),
     route!(put "/api/v1/system/limits/{tenant}" Admin Cell "Set the limits of a tenant" => set)
-        .id("setTenantLimits")
         .body(REQUEST)
         .returns(TenantLimits::SCHEMA),
 ];

@@ -16,20 +16,15 @@ use crate::http::state::AppState;
 /// Its routes.
 pub const ROUTES: &[Route] = &[
     route!(get "/api/v1/status/buffers" ReadOnly Cell "Show the state of this broker's disk spool" => buffers)
-        .id("getSpool")
         .returns(SpoolState::SCHEMA),
     route!(get "/api/v1/system/maintenance" Admin Cell "Show whether push maintenance is on" => state)
-        .id("getMaintenance")
         .returns(MaintenanceState::SCHEMA),
     route!(post "/api/v1/system/maintenance" Admin Cell "Turn push maintenance on or off" => switch)
-        .id("setPushMaintenance")
         .body(SWITCH)
         .returns(PushMaintenanceState::SCHEMA),
     route!(get "/api/v1/system/maintenance/pop" Admin Cell "Show whether pop maintenance is on" => pop_state)
-        .id("getPopMaintenance")
         .returns(PopMaintenanceState::SCHEMA),
     route!(post "/api/v1/system/maintenance/pop" Admin Cell "Turn pop maintenance on or off" => switch_pop)
-        .id("setPopMaintenance")
         .body(SWITCH)
         .returns(PopMaintenanceState::SCHEMA),
 ];

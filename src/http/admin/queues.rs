@@ -23,29 +23,24 @@ use crate::http::state::AppState;
 pub const ROUTES: &[Route] = &[
     route!(post "/api/v1/configure" ReadWrite Tenant "Create a queue or set its options" => configure)
         .audited()
-        .id("configureQueue")
         .body(schemas::CONFIGURE_REQUEST)
         .returns(schemas::CONFIGURE_RESPONSE)
         .errors(schemas::CONFIGURE_ERROR),
     route!(delete "/api/v1/resources/queues/{queue}" Admin Tenant "Delete a queue with its messages, groups, dead letters and timers" => delete)
-        .id("deleteQueue")
         .returns(schemas::DELETED),
     route!(delete "/api/v1/resources/queues" Admin Tenant "Delete a queue whose name cannot be part of a path, such as the empty name" => delete_named)
         .query(&[&[Parameter::new("name", Kind::Text, "Name of the queue, which may be empty").required()]])
         .returns(schemas::DELETED),
     route!(post "/api/v1/resources/queues/{queue}/pause" ReadWrite Tenant "Pause delivery from a queue; pushes are still accepted" => pause)
         .audited()
-        .id("pauseQueue")
         .returns(schemas::PAUSED)
         .answers(&[ABSENT]),
     route!(post "/api/v1/resources/queues/{queue}/resume" ReadWrite Tenant "Resume delivery from a paused queue" => resume)
         .audited()
-        .id("resumeQueue")
         .returns(schemas::PAUSED)
         .answers(&[ABSENT]),
     route!(post "/api/v1/resources/queues/{queue}/history" ReadWrite Tenant "Record the deliveries and acknowledgements of a queue's messages" => history)
         .audited()
-        .id("setQueueHistory")
         .body(schemas::HISTORY_REQUEST)
         .returns(schemas::HISTORY)
         .answers(&[ABSENT]),

@@ -22,21 +22,16 @@ use crate::ids::TenantId;
 /// Its routes.
 pub const ROUTES: &[Route] = &[
     route!(get "/api/v1/system/kv-timers" Admin Cell "Show whether the key-value store and timers are paused" => state)
-        .id("getKvTimerSwitches")
         .returns(KvTimerState::SCHEMA),
     route!(post "/api/v1/system/kv-timers" Admin Cell "Pause or resume the key-value store and timers" => switch)
-        .id("setKvTimerSwitches")
         .body(SWITCH_REQUEST)
         .returns(KvTimerState::SCHEMA),
     route!(get "/api/v1/system/kv-timers/quotas/{tenant}" Admin Cell "Get a tenant's quota and usage of keys and timers" => quota)
-        .id("getQuota")
         .returns(TenantQuota::SCHEMA),
     route!(put "/api/v1/system/kv-timers/quotas/{tenant}" Admin Cell "Set a tenant's quota for keys and timers" => grant)
-        .id("setQuota")
         .body(QUOTA_REQUEST)
         .returns(TenantQuota::SCHEMA),
     route!(delete "/api/v1/system/kv-timers/quotas/{tenant}" Admin Cell "Remove a tenant's quota for keys and timers" => revoke)
-        .id("deleteQuota")
         .returns(TenantQuota::SCHEMA),
 ];
 

@@ -19,10 +19,8 @@ use crate::http::state::AppState;
 /// Its routes.
 pub const ROUTES: &[Route] = &[
     route!(get "/auth/login" Public Cell "Redirect to the console's sign-in page" => login)
-        .id("login")
         .answers(&[Answer::new("303", "A redirect to the sign-in page"), REDIRECTED]),
     route!(post "/auth/logout" Public Cell "Sign out of the console" => logout)
-        .id("logout")
         .answers(&[Answer::new("307", "A redirect to the page that ends the session"), REDIRECTED]),
     route!(get "/console/sign-in" Public Cell "Show the sign-in form" => show).page(),
     route!(post "/console/sign-in" Public Cell "Sign in" => sign_in).page(),

@@ -24,24 +24,19 @@ use crate::http::state::AppState;
 pub const ROUTES: &[Route] = &[
     route!(get "/api/v1/analytics/queue-lag" ReadOnly Tenant "Get delivery lag per queue over time" => queue_lag)
         .query(&[&[QUEUE], WINDOW])
-        .id("getQueueLag")
         .answers(&[Answer::new("200", "One point per queue and time bucket, newest first").of(array(&QueueLagPoint::SCHEMA))]),
     route!(get "/api/v1/analytics/queue-ops" ReadOnly Tenant "Get push, pop and ack counts per queue over time" => queue_ops)
         .query(&[&[QUEUE], WINDOW])
-        .id("getQueueOperations")
         .returns(QueueOperations::SCHEMA),
     route!(get "/api/v1/analytics/queue-parked-replicas" ReadOnly Tenant "Get the number of long-polling pops per queue and broker over time" => parked_replicas)
         .query(&[&[QUEUE], WINDOW])
-        .id("getWaitingPops")
         .returns(WaitingPops::SCHEMA),
     route!(get "/api/v1/analytics/dlq-signatures" ReadOnly Tenant "Summarize the newest dead letters by error pattern" => dlq_signatures)
         .query(&[&[QUEUE_REQUIRED], PAGING])
-        .id("getDeadLetterSignatures")
         .returns(DeadLetterSummary::SCHEMA)
         .answers(&[ABSENT]),
     route!(get "/api/v1/analytics/partition-liveness" ReadOnly Tenant "Count the recently written partitions of each queue" => partition_liveness)
         .query(&[FILTER, PAGING])
-        .id("getPartitionLiveness")
         .returns(PartitionLiveness::SCHEMA),
 ];
 

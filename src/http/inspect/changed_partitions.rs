@@ -28,7 +28,6 @@ use crate::input::time::is_storable;
 pub const ROUTES: &[Route] = &[
     route!(post "/api/v1/partitions/changed" ReadOnly Tenant "List partitions written since a given time" => changed)
         .routine()
-        .id("listChangedPartitions")
         .body(REQUEST)
         .returns(RESPONSE),
 ];

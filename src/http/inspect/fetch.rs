@@ -30,12 +30,10 @@ use crate::ids::{DEFAULT_PARTITION, Offset};
 pub const ROUTES: &[Route] = &[
     route!(post "/api/v1/fetch" ReadOnly Tenant "Read partitions from an offset on, without a lease" => fetch)
         .routine()
-        .id("fetch")
         .body(FETCH_REQUEST)
         .returns(FetchResponse::SCHEMA),
     route!(post "/api/v1/fetch/offsets" ReadOnly Tenant "Find each partition's first offset at or after a given time" => offsets)
         .routine()
-        .id("findOffsets")
         .body(OFFSETS_REQUEST)
         .returns(OffsetsResponse::SCHEMA),
 ];

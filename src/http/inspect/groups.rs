@@ -20,14 +20,11 @@ use crate::input::duration;
 /// Its routes.
 pub const ROUTES: &[Route] = &[
     route!(get "/api/v1/consumer-groups" ReadOnly Tenant "List consumer groups, one row per group and queue" => all)
-        .id("listGroups")
         .answers(&[Answer::new("200", "One row per consumer group and queue").of(array(&ConsumerGroup::SCHEMA))]),
     route!(get "/api/v1/consumer-groups/lagging" ReadOnly Tenant "List the partitions on which a consumer group lags" => lagging)
         .query(&[&[Parameter::new("minLagSeconds", Kind::Number, "Minimum lag in seconds; default 3600")]])
-        .id("listLaggingPartitions")
         .answers(&[Answer::new("200", "One row per consumer group and partition").of(array(&LaggingPartition::SCHEMA))]),
     route!(get "/api/v1/consumer-groups/{group}" ReadOnly Tenant "Get a consumer group's position and lag on each partition" => one)
-        .id("getGroup")
         .answers(&[Answer::new("200", "The group's cursors by queue name. An unknown group has none").of(Schema::Map(&GroupCursors::SCHEMA))]),
 ];
 

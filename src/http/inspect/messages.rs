@@ -33,15 +33,12 @@ use crate::ids::{IdSpace, QUEUE_MODE_GROUP};
 pub const ROUTES: &[Route] = &[
     route!(get "/api/v1/messages" ReadOnly Tenant "List recent messages" => list)
         .query(&[FILTER, MESSAGES, WINDOW, PAGING])
-        .id("listMessages")
         .returns(MessageList::SCHEMA),
     route!(get "/api/v1/messages/{partition}/{transaction}" ReadOnly Tenant "Get one message" => detail)
-        .id("getMessage")
         .returns(MessageDetails::SCHEMA)
         .answers(&[ABSENT]),
     route!(get "/api/v1/messages/{partition}/{transaction}/history" ReadOnly Tenant "Get the push, delivery and ack history of a message" => history)
         .query(&[&[Parameter::new("offset", Kind::Integer, "Offset of the message, as returned by a search. Needed to find very old messages")]])
-        .id("getMessageHistory")
         .returns(MessageHistory::SCHEMA)
         .answers(&[ABSENT]),
 ];

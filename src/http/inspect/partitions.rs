@@ -17,7 +17,6 @@ use crate::http::state::AppState;
 pub const ROUTES: &[Route] = &[
     route!(get "/api/v1/resources/partitions" ReadOnly Tenant "List the partitions with the largest backlog" => owing)
         .query(&[&[QUEUE, LIMIT]])
-        .id("listPartitionBacklogs")
         .returns(PartitionBacklogs::SCHEMA)
         .answers(&[Answer::new("404", "Neither `queue` nor `limit` was given")]),
 ];

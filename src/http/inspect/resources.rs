@@ -25,7 +25,6 @@ use crate::ids::IdSpace;
 /// Its routes.
 pub const ROUTES: &[Route] = &[
     route!(get "/api/v1/resources/overview" ReadOnly Tenant "Get totals across all queues" => overview)
-        .id("getOverview")
         .returns(Overview::SCHEMA),
     route!(get "/api/v1/resources/queues" ReadOnly Tenant "List all queues" => queues)
         .query(&[&[Parameter::new(
@@ -33,23 +32,18 @@ pub const ROUTES: &[Route] = &[
         Kind::OneOf(&["cached"]),
         "Return cached counts without refreshing them first",
     )]])
-        .id("listQueues")
         .returns(QueueList::SCHEMA),
     route!(get "/api/v1/resources/queues/{queue}" ReadOnly Tenant "Get a queue with its partitions and options" => queue)
-        .id("getQueue")
         .returns(QueueDetails::SCHEMA)
         .answers(&[ABSENT]),
     route!(get "/api/v1/resources/queues/{queue}/depth" ReadOnly Tenant "Get the backlog of a queue or of one consumer group" => depth)
         .routine()
         .query(&[&[Parameter::new("group", Kind::Text, "Return this consumer group's backlog instead of the whole queue's")]])
-        .id("getQueueDepth")
         .returns(QueueDepth::SCHEMA)
         .answers(&[ABSENT]),
     route!(get "/api/v1/resources/namespaces" ReadOnly Tenant "List all namespaces" => namespaces)
-        .id("listNamespaces")
         .returns(NamespaceList::SCHEMA),
     route!(get "/api/v1/resources/tasks" ReadOnly Tenant "List all task labels" => tasks)
-        .id("listTasks")
         .returns(TaskList::SCHEMA),
 ];
 

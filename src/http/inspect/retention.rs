@@ -17,7 +17,6 @@ use crate::http::state::AppState;
 pub const ROUTES: &[Route] = &[
     route!(get "/api/v1/analytics/retention" ReadOnly Tenant "Get the number of messages deleted by retention over time" => report)
         .query(&[&[QUEUE, GROUP_BY], WINDOW])
-        .id("getRetentionReport")
         .returns(RetentionReport::SCHEMA),
 ];
 

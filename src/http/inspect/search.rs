@@ -21,7 +21,6 @@ use crate::http::state::AppState;
 pub const ROUTES: &[Route] =
     &[route!(get "/api/v1/messages/search" ReadOnly Tenant "Find messages by transaction id or text" => search)
         .query(&[WANTED, WINDOW])
-        .id("searchMessages")
         .returns(SearchResults::SCHEMA)];
 
 const WANTED: &[Parameter] = &[

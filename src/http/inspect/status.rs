@@ -22,10 +22,8 @@ use crate::ids::IdSpace;
 pub const ROUTES: &[Route] = &[
     route!(get "/api/v1/status/queues" ReadOnly Tenant "List queues with their message counts, one page at a time" => queues)
         .query(&[FILTER, PAGING])
-        .id("listQueueStatus")
         .returns(QueueStatusPage::SCHEMA),
     route!(get "/api/v1/status/queues/{queue}" ReadOnly Tenant "Get a queue with its partitions and cursors" => queue)
-        .id("getQueueStatus")
         .returns(QueueStatus::SCHEMA)
         .answers(&[ABSENT]),
     route!(get "/api/v1/status/analytics" ReadOnly Tenant "Count stored messages by the time they were committed" => analytics)
@@ -34,10 +32,8 @@ pub const ROUTES: &[Route] = &[
         WINDOW,
         &[INTERVAL],
     ])
-        .id("getMessagesOverTime")
         .returns(MessagesOverTime::SCHEMA),
     route!(post "/api/v1/stats/refresh" Admin Cell "Refresh the cached queue statistics" => refresh)
-        .id("refreshStatistics")
         .returns(StatisticsRefreshed::SCHEMA),
 ];
 

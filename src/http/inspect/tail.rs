@@ -39,7 +39,6 @@ pub const ROUTES: &[Route] =
                 "How many seconds to keep streaming new messages; default 0",
             ),
         ]])
-        .id("tail")
         .answers(&[LINES])];
 
 const LINES: Answer = Answer::new("200", "One line of JSON per message, and empty lines while there are none. If the stream ends early, its last line is an error")

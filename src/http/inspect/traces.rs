@@ -26,20 +26,16 @@ use crate::ids::QUEUE_MODE_GROUP;
 pub const ROUTES: &[Route] = &[
     route!(post "/api/v1/traces" ReadWrite Tenant "Record a trace event for a message" => record)
         .routine()
-        .id("recordTrace")
         .body(REQUEST)
         .answers(&[Answer::new("201", "The event was stored").of(TraceRecorded::SCHEMA), ABSENT])
         .errors(TRACE_ERROR),
     route!(get "/api/v1/traces/names" ReadOnly Tenant "List trace names" => names)
         .query(&[PAGING])
-        .id("listTraceNames")
         .returns(TraceNames::SCHEMA),
     route!(get "/api/v1/traces/by-name/{name}" ReadOnly Tenant "List the trace events with a given name" => by_name)
         .query(&[PAGING])
-        .id("listTracesByName")
         .returns(TracePage::SCHEMA),
     route!(get "/api/v1/traces/{partition}/{transaction}" ReadOnly Tenant "List the trace events of a message" => of_message)
-        .id("listMessageTraces")
         .returns(Traces::SCHEMA),
 ];
 

@@ -25,7 +25,6 @@ use crate::http::state::AppState;
 pub const ROUTES: &[Route] = &[
     route!(get "/api/v1/analytics/workload" ReadOnly Tenant "Get traffic and backlog by namespace, task or queue" => workload)
         .query(&[FILTER, &[GROUP_BY], WINDOW])
-        .id("getWorkload")
         .returns(WorkloadReport::SCHEMA),
 ];
 

@@ -28,7 +28,6 @@ use crate::http::state::AppState;
 pub const ROUTES: &[Route] =
     &[route!(post "/api/v1/locks" ReadWrite Tenant "Acquire, renew and release locks" => call)
         .routine()
-        .id("locks")
         .body(REQUEST)
         .returns(LockResults::SCHEMA)
         .errors(STATE_ERROR)];

@@ -40,37 +40,31 @@ pub const LIMITED: &[Told] = &[Told::new("413", "A key, a value or the whole bod
 pub const ROUTES: &[Route] = &[
     route!(post "/api/v1/kv" ReadWrite Tenant "Read and write several keys atomically" => call)
         .timed()
-        .id("kv")
         .body(schemas::REQUEST)
         .returns(schemas::RESPONSE)
         .answers(LIMITED)
         .errors(STATE_ERROR),
     route!(get "/api/v1/kv/{ns}/{*key}" ReadOnly Tenant "Read a key" => get)
         .routine()
-        .id("getKey")
         .returns(schemas::GET_RESULT)
         .answers(LIMITED)
         .errors(STATE_ERROR),
     route!(put "/api/v1/kv/{ns}/{*key}" ReadWrite Tenant "Write a key" => put)
         .routine()
-        .id("putKey")
         .body(schemas::PUT_REQUEST)
         .returns(schemas::WRITE_RESPONSE)
         .answers(LIMITED)
         .errors(STATE_ERROR),
     route!(delete "/api/v1/kv/{ns}/{*key}" ReadWrite Tenant "Delete a key" => delete)
         .routine()
-        .id("deleteKey")
         .optional_body(schemas::DELETE_REQUEST)
         .returns(schemas::WRITE_RESPONSE)
         .answers(LIMITED)
         .errors(STATE_ERROR),
     route!(get "/api/v1/resources/kv/namespaces" ReadOnly Tenant "List key-value namespaces" => namespaces)
-        .id("listKeyNamespaces")
         .returns(KvNamespaces::SCHEMA)
         .errors(STATE_ERROR),
     route!(post "/api/v1/resources/kv/list" ReadOnly Tenant "List the keys of a namespace, optionally including expired keys" => list)
-        .id("listKeys")
         .body(schemas::LIST_REQUEST)
         .returns(schemas::PAGE)
         .errors(STATE_ERROR),

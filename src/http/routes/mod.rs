@@ -149,8 +149,6 @@ pub struct Route {
     pub query: &'static [&'static [Parameter]],
     /// Its body, and whether it must be there.
     pub body: Option<(Schema, bool)>,
-    /// The name of the operation in generated clients.
-    pub id: &'static str,
     /// The body of its `200` response, unless `answers` describes that.
     pub success: Option<Schema>,
     /// Its responses, apart from the errors that any route can return.
@@ -202,12 +200,6 @@ impl Route {
     /// With a body that may be left out.
     pub const fn optional_body(mut self, schema: Schema) -> Route {
         self.body = Some((schema, false));
-        self
-    }
-
-    /// With this operation id.
-    pub const fn id(mut self, id: &'static str) -> Route {
-        self.id = id;
         self
     }
 
@@ -288,7 +280,6 @@ macro_rules! route {
             summary: $summary,
             query: &[],
             body: None,
-            id: "",
             success: None,
             answers: &[],
             error_body: None,

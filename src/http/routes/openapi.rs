@@ -13,7 +13,6 @@ use crate::http::routes::{self, Answer, Route, route};
 
 /// Its routes.
 pub const ROUTES: &[Route] = &[route!(get "/openapi.json" Public Cell "Get this OpenAPI document" => document)
-    .id("getOpenApi")
     .answers(&[Answer::new("200", "An OpenAPI 3.1 document").of(Schema::Map(&ANY))])];
 
 const INTRODUCTION: &str = "A message broker on PostgreSQL that speaks the Queen MQ 1.x HTTP protocol. \
@@ -82,7 +81,7 @@ fn operation(route: &Route, schemas: &mut Components) -> Value {
     let mut operation = json!({
         "tags": [tag(route.path)],
         "summary": route.summary,
-        "operationId": route.id,
+        "operationId": operation_id(route),
         "parameters": parameters(route, schemas),
         "responses": responses(route, schemas),
         "security": [{}, {"token": []}],
@@ -95,6 +94,15 @@ fn operation(route: &Route, schemas: &mut Components) -> Value {
         operation["requestBody"] = json!({"required": required, "content": content});
     }
     operation
+}
+
+/// The method followed by the words of the path. Generated clients name their methods after it, so it must not change.
+fn operation_id(route: &Route) -> String {
+    let words = route.path.split(['/', '.', '-', '{', '}', '*']).filter(|word| !["", "api"].contains(word));
+    words.fold(route.method.name().to_lowercase(), |id, word| {
+        let (first, rest) = word.split_at(1);
+        id + &first.to_uppercase() + rest
+    })
 }
 
 fn parameters(route: &Route, schemas: &mut Components) -> Vec<Value> {

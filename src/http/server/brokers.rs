@@ -17,17 +17,13 @@ use crate::http::state::AppState;
 /// Its routes.
 pub const ROUTES: &[Route] = &[
     route!(get "/api/v1/system/shared-state" Admin Cell "Get the state that is shared between brokers" => shared_state)
-        .id("getSharedState")
         .returns(SharedStateDisabled::SCHEMA),
     route!(post "/internal/api/notify" Admin Tenant "Wake the long-polling pops of a queue" => notify)
-        .id("notifyQueue")
         .body(NOTIFY_REQUEST)
         .returns(Notified::SCHEMA),
     route!(get "/internal/api/shared-state/stats" Admin Cell "Get statistics on notifications between brokers" => peers)
-        .id("getPeers")
         .returns(PEERS),
     route!(get "/internal/api/inter-instance/stats" Admin Cell "Get statistics on notifications between brokers (alias of shared-state/stats)" => peers)
-        .id("getPeersAlias")
         .returns(PEERS),
 ];
 

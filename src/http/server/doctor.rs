@@ -12,7 +12,6 @@ use crate::http::state::AppState;
 /// Its routes.
 pub const ROUTES: &[Route] = &[
     route!(get "/api/v1/system/doctor" Admin Cell "Check the configuration for safety and performance problems" => doctor)
-        .id("runDoctor")
         .returns(DoctorReport::SCHEMA),
 ];
 

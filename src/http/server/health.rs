@@ -12,18 +12,14 @@ use crate::http::state::AppState;
 /// Its routes.
 pub const ROUTES: &[Route] = &[
     route!(get "/health" Public Cell "Check that the broker can reach its database" => health)
-        .id("getHealth")
         .returns(Health::SCHEMA)
         .answers(&[FAILED.of(Health::SCHEMA)]),
     route!(get "/status" ReadOnly Cell "Check that the broker process is running" => status)
         .routine()
-        .id("getProcessStatus")
         .returns(Liveness::SCHEMA),
     route!(get "/livez" Public Cell "Liveness probe: the broker process is running" => live)
-        .id("getLiveness")
         .returns(Liveness::SCHEMA),
     route!(get "/readyz" Public Cell "Readiness probe: the broker has booted and is not stopping" => ready)
-        .id("getReadiness")
         .returns(Readiness::SCHEMA)
         .answers(&[FAILED.of(Readiness::SCHEMA)]),
 ];

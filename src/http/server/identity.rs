@@ -14,7 +14,6 @@ use crate::http::state::AppState;
 
 /// Its routes.
 pub const ROUTES: &[Route] = &[route!(get "/auth/me" Public Cell "Get the identity of the caller" => me)
-    .id("getIdentity")
     .returns(Identity::SCHEMA)];
 
 const ROLE: Schema = words(&["admin", "read-write", "read-only", "write-only"]);

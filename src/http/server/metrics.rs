@@ -18,10 +18,8 @@ use crate::process::{self, Usage};
 /// Its routes.
 pub const ROUTES: &[Route] = &[
     route!(get "/metrics" Public Cell "Get basic statistics of this broker process as JSON" => json)
-        .id("getProcessMetrics")
         .returns(ProcessMetrics::SCHEMA),
     route!(get "/metrics/prometheus" Public Cell "Get this broker's metrics in the Prometheus text format" => prometheus)
-        .id("getPrometheusMetrics")
         .answers(&[Answer::new("200", "The metrics in the Prometheus text format").of(TEXT).typed("text/plain")]),
 ];
 

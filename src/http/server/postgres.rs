@@ -16,7 +16,6 @@ use crate::http::state::AppState;
 /// Its routes.
 pub const ROUTES: &[Route] =
     &[route!(get "/api/v1/analytics/postgres-stats" ReadOnly Cell "Get PostgreSQL statistics" => postgres_stats)
-        .id("getPostgresStatistics")
         .returns(PostgresStatistics::SCHEMA)];
 
 const DATABASE: Schema = component(

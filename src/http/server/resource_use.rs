@@ -20,7 +20,6 @@ use crate::http::state::AppState;
 pub const ROUTES: &[Route] = &[
     route!(get "/api/v1/analytics/system-metrics" ReadOnly Cell "Get CPU, memory and connection pool usage per broker over time" => system_metrics)
         .query(&[BROKER, WINDOW])
-        .id("getSystemMetrics")
         .returns(SystemMetrics::SCHEMA),
 ];
 

@@ -24,11 +24,9 @@ use crate::http::state::AppState;
 pub const ROUTES: &[Route] = &[
     route!(get "/api/v1/status" ReadOnly Cell "Get throughput, health and totals for a time range" => status)
         .query(&[FILTER, WINDOW])
-        .id("getStatus")
         .returns(Status::SCHEMA),
     route!(get "/api/v1/analytics/worker-metrics" ReadOnly Cell "Get operation counts of all brokers over time" => worker_metrics)
         .query(&[BROKER, &[QUEUE], WINDOW])
-        .id("getWorkerMetrics")
         .returns(WorkerMetrics::SCHEMA),
 ];
 

@@ -33,32 +33,27 @@ const NOT_OWNED: Answer =
 /// Its routes.
 pub const ROUTES: &[Route] = &[
     route!(post "/streams/v1/queries" ReadWrite Tenant "Register a stream query" => register)
-        .id("registerStreamQuery")
         .body(schemas::REGISTRATION)
         .returns(StreamQuery::SCHEMA)
         .answers(&[Answer::new("409", "The query exists with another `config_hash`, and `reset` is not set")])
         .errors(schemas::REGISTRATION_ERROR),
     route!(post "/streams/v1/state/get" ReadOnly Tenant "Read the state of a stream query for one partition" => get_state)
         .timed()
-        .id("getStreamState")
         .body(schemas::STATE_REQUEST)
         .returns(schemas::STATE)
         .answers(&[NOT_OWNED])
         .errors(schemas::STATE_ERROR),
     route!(post "/streams/v1/cycle" ReadWrite Tenant "Commit the state changes, output and ack of a stream query atomically" => cycle)
         .timed()
-        .id("commitStreamCycle")
         .body(schemas::CYCLE_REQUEST)
         .returns(schemas::CYCLE_RESPONSE)
         .answers(&[NOT_OWNED]),
     route!(post "/streams/v1/claim" ReadWrite Tenant "Lease idle partitions so that a stream query can close their windows" => claim)
         .routine()
-        .id("claimStreamPartitions")
         .body(schemas::CLAIM_REQUEST)
         .returns(StreamClaim::SCHEMA),
     route!(post "/streams/v1/state/partitions" ReadOnly Tenant "List the partitions for which a stream query stores state" => partitions)
         .routine()
-        .id("listStreamPartitions")
         .body(schemas::PARTITIONS_REQUEST)
         .returns(StreamPartitionPage::SCHEMA),
 ];

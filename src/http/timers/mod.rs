@@ -54,7 +54,6 @@ const LISTING: &[Parameter] = &[
 pub const ROUTES: &[Route] = &[
     route!(post "/api/v1/timers" WriteOnly Tenant "Schedule and cancel timers atomically" => call)
         .timed()
-        .id("timers")
         .body(schemas::REQUEST)
         .returns(schemas::RESULTS)
         .answers(LIMITED)
@@ -62,18 +61,15 @@ pub const ROUTES: &[Route] = &[
     route!(get "/api/v1/timers/{queue}" ReadOnly Tenant "List or count the pending timers of a queue" => list)
         .routine()
         .query(&[LISTING])
-        .id("listTimers")
         .returns(LIST_RESPONSE)
         .errors(STATE_ERROR),
     route!(get "/api/v1/timers/{queue}/{*timer}" ReadOnly Tenant "Get a pending timer" => peek)
         .routine()
-        .id("getTimer")
         .returns(GET_RESPONSE)
         .errors(STATE_ERROR),
     route!(delete "/api/v1/timers/{queue}/{*timer}" ReadWrite Tenant "Cancel a timer" => cancel)
         .routine()
         .query(&[TXN])
-        .id("cancelTimer")
         .returns(schemas::RESULT)
         .errors(STATE_ERROR),
 ];
