@@ -11,9 +11,9 @@ use super::state::AppState;
 use crate::broker::limits::Charge;
 use crate::http::request::body::CommandBody;
 use crate::http::request::caller::Caller;
+use crate::http::request::extract::duration_of;
 use crate::http::routes::message_schemas::{EXTEND_REQUEST, EXTEND_RESPONSE};
 use crate::http::routes::{Route, route};
-use crate::http::request::extract::duration_of;
 use crate::input::duration::Unit;
 
 /// Its routes.

@@ -7,8 +7,8 @@ use axum::response::{IntoResponse, Response};
 use serde_json::{Map, Value, json};
 
 use crate::broker::admin::groups::SeekTo;
-use crate::http::json::whole;
 use crate::http::error::{ApiError, ERROR};
+use crate::http::json::whole;
 use crate::http::request::audited::nothing_done;
 use crate::http::request::body::CommandBody;
 use crate::http::request::caller::Caller;

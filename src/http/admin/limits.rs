@@ -22,8 +22,7 @@ use crate::http::state::AppState;
 pub const ROUTES: &[Route] = &[
     route!(get "/api/v1/limits" ReadOnly Tenant "Get the tenant's limits and current usage" => own)
         .returns(OwnLimits::SCHEMA),
-    route!(get "/api/v1/system/limits" Admin Cell "List the limits of all tenants" => all)
-        .returns(AllLimits::SCHEMA),
+    route!(get "/api/v1/system/limits" Admin Cell "List the limits of all tenants" => all).returns(AllLimits::SCHEMA),
     route!(put "/api/v1/system/limits/{tenant}" Admin Cell "Set the limits of a tenant" => set)
         .body(REQUEST)
         .returns(TenantLimits::SCHEMA),

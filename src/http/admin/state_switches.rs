@@ -7,9 +7,9 @@ use uuid::Uuid;
 
 use crate::broker::admin::maintenance::Mode;
 use crate::broker::kv::quotas::{Quota, Usage};
-use crate::http::json::with_whole_numbers;
 use crate::http::error::ApiError;
 use crate::http::inspect::resources::USAGE;
+use crate::http::json::with_whole_numbers;
 use crate::http::request::body::CommandBody;
 use crate::http::routes::models::{Described, models, reply};
 use crate::http::routes::schema::{

@@ -17,8 +17,7 @@ pub const ROUTES: &[Route] = &[
     route!(get "/status" ReadOnly Cell "Check that the broker process is running" => status)
         .routine()
         .returns(Liveness::SCHEMA),
-    route!(get "/livez" Public Cell "Liveness probe: the broker process is running" => live)
-        .returns(Liveness::SCHEMA),
+    route!(get "/livez" Public Cell "Liveness probe: the broker process is running" => live).returns(Liveness::SCHEMA),
     route!(get "/readyz" Public Cell "Readiness probe: the broker has booted and is not stopping" => ready)
         .returns(Readiness::SCHEMA)
         .answers(&[FAILED.of(Readiness::SCHEMA)]),

@@ -13,8 +13,8 @@ use crate::http::routes::{Route, route};
 use crate::http::state::AppState;
 
 /// Its routes.
-pub const ROUTES: &[Route] = &[route!(get "/auth/me" Public Cell "Get the identity of the caller" => me)
-    .returns(Identity::SCHEMA)];
+pub const ROUTES: &[Route] =
+    &[route!(get "/auth/me" Public Cell "Get the identity of the caller" => me).returns(Identity::SCHEMA)];
 
 const ROLE: Schema = words(&["admin", "read-write", "read-only", "write-only"]);
 

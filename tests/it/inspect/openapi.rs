@@ -9,7 +9,13 @@ use serde_json::{Value, json};
 use crate::harness::{Checker, DOCUMENT, Reply, TestBroker};
 
 /// The operations that read no body although their method can have one.
-const WITHOUT_BODY: [&str; 5] = ["logout", "pauseQueue", "resumeQueue", "cancelDeadLetterJob", "refreshStatistics"];
+const WITHOUT_BODY: [&str; 5] = [
+    "postAuthLogout",
+    "postV1ResourcesQueuesQueuePause",
+    "postV1ResourcesQueuesQueueResume",
+    "postV1DlqJobsJobCancel",
+    "postV1StatsRefresh",
+];
 
 /// The fields that hold data of the user, and can therefore be any JSON value.
 const FREE_FORM: [&str; 4] = ["payload", "data", "value", "details"];
