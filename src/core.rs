@@ -4,7 +4,8 @@
 //! optimise this one only, and can compile both at the same time.
 //!
 //! rustc compiles a generic or `async` function in the crate that calls it. The other crate must therefore start per-message work
-//! through a plain function of this crate, such as [`http::connection::server::spawn`].
+//! through a plain function of this crate, such as [`http::connection::server::spawn`]. Functions that start other
+//! background work are marked `#[inline]`, which moves that work to the other crate.
 
 pub mod broker;
 pub mod config;

@@ -49,6 +49,7 @@ pub struct Exporter(SdkTracerProvider);
 ///
 /// # Errors
 /// The endpoint or another variable of OpenTelemetry is unusable.
+#[inline]
 pub fn start(config: &TracesConfig, instance: &str) -> Result<Option<Exporter>, ExporterBuildError> {
     if !config.traces {
         return Ok(None);

@@ -299,28 +299,11 @@ impl Broker {
     }
 
     /// Starts the work in the background. It ends with the supervisor.
+    ///
+    /// The tasks that are started here do no work per message. `#[inline]` has them compiled in the outer crate (see `core.rs`).
+    #[inline]
     pub fn work(&self, supervisor: &Supervisor) {
-        supervisor.run("ready_deadlines", &self.ready, |ready, stop| async move {
-            stop.run_until_cancelled(ready.run_deadlines()).await;
-            Ok::<(), BrokerError>(())
-        });
-        supervisor.run("ready_reconcile", self.peers.walks(), |walks, stop| async move { walks.run(&stop).await });
-        supervisor.run("discovery", &self.pop.discovery, |discovery, stop| async move { discovery.run(&stop).await });
-        supervisor.run("peer_heartbeat", &self.peers, |peers, stop| async move { peers.run_heartbeat(&stop).await });
-        supervisor.run("peer_sender", &self.peers, |peers, stop| async move { peers.run_sender(&stop).await });
-        supervisor.run("peer_listener", &self.peers, |peers, stop| async move { peers.run_listener(&stop).await });
-        supervisor.run("peer_reader", &self.peers, |peers, stop| async move { peers.run_reader(&stop).await });
-        supervisor.run("maintenance", &self.maintenance, |modes, stop| async move { modes.run(&stop).await });
-        supervisor.run("unknown_commits", &self.push, |push, stop| async move { push.watch_commits(&stop).await });
-        supervisor.run("late_changes", self, |broker, stop| async move {
-            stop.run_until_cancelled(broker.late_changes.run(&broker.store)).await;
-            Ok::<(), BrokerError>(())
-        });
-        supervisor.run("spool_drain", &self.drain, |drain, stop| async move { drain.run(&stop).await });
-        supervisor.run(staged::LOOP, &self.staged, |staged, stop| async move { staged.run(&stop).await });
-        if self.timer_fire.config.sweeper {
-            supervisor.run("timers", &self.timer_fire, |timers, stop| async move { timers.run(&stop).await });
-        }
+        self.work_on_messages(supervisor);
         supervisor.repeat(
             "key_expiry",
             self.key_expiry.pause,
@@ -346,6 +329,30 @@ impl Broker {
         supervisor.repeat("stream_state", SWEEP_EVERY, &self.streams, |streams| async move { streams.sweep().await });
         self.limits.work(supervisor);
         self.upkeep.work(supervisor);
+        supervisor.run("maintenance", &self.maintenance, |modes, stop| async move { modes.run(&stop).await });
+        supervisor.run("late_changes", self, |broker, stop| async move {
+            stop.run_until_cancelled(broker.late_changes.run(&broker.store)).await;
+            Ok::<(), BrokerError>(())
+        });
+        supervisor.run("peer_heartbeat", &self.peers, |peers, stop| async move { peers.run_heartbeat(&stop).await });
+    }
+
+    fn work_on_messages(&self, supervisor: &Supervisor) {
+        supervisor.run("ready_deadlines", &self.ready, |ready, stop| async move {
+            stop.run_until_cancelled(ready.run_deadlines()).await;
+            Ok::<(), BrokerError>(())
+        });
+        supervisor.run("ready_reconcile", self.peers.walks(), |walks, stop| async move { walks.run(&stop).await });
+        supervisor.run("discovery", &self.pop.discovery, |discovery, stop| async move { discovery.run(&stop).await });
+        supervisor.run("peer_sender", &self.peers, |peers, stop| async move { peers.run_sender(&stop).await });
+        supervisor.run("peer_listener", &self.peers, |peers, stop| async move { peers.run_listener(&stop).await });
+        supervisor.run("peer_reader", &self.peers, |peers, stop| async move { peers.run_reader(&stop).await });
+        supervisor.run("unknown_commits", &self.push, |push, stop| async move { push.watch_commits(&stop).await });
+        supervisor.run("spool_drain", &self.drain, |drain, stop| async move { drain.run(&stop).await });
+        supervisor.run(staged::LOOP, &self.staged, |staged, stop| async move { staged.run(&stop).await });
+        if self.timer_fire.config.sweeper {
+            supervisor.run("timers", &self.timer_fire, |timers, stop| async move { timers.run(&stop).await });
+        }
         workers(supervisor, "queue_contacts", self.queues.contacts());
         workers(supervisor, "group_contacts", self.pop.groups.contacts());
         workers(supervisor, "claims", &self.pop.claim_fusion);

@@ -44,7 +44,7 @@ async fn an_application_keeps_its_own_migrations_in_the_same_database() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_database_of_the_version_before_is_taken_over_by_two_at_once() {
     let db = empty_database().await;
-    sqlx::migrate!("./migrations").run_to(20, &db.pool).await.unwrap();
+    sqlx::sqlx_macros::migrate!("./migrations").run_to(20, &db.pool).await.unwrap();
     db.execute("INSERT INTO queen.queues (name) VALUES ('kept')").await;
     let start = || Broker::from_environment([("DATABASE_URL", db.url.as_str())]);
     for broker in futures_util::future::join_all([start(), start()]).await {
@@ -57,7 +57,7 @@ async fn a_database_of_the_version_before_is_taken_over_by_two_at_once() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_role_of_an_older_broker_can_still_write_after_the_migrations() {
     let db = empty_database().await;
-    sqlx::migrate!("./migrations").run_to(46, &db.pool).await.unwrap();
+    sqlx::sqlx_macros::migrate!("./migrations").run_to(46, &db.pool).await.unwrap();
     let role = format!("older_{}", uuid::Uuid::new_v4().simple());
     let run = async |sql: String| sqlx::raw_sql(sqlx::AssertSqlSafe(sql)).execute(&db.pool).await.unwrap();
     run(format!(
@@ -66,7 +66,7 @@ async fn the_role_of_an_older_broker_can_still_write_after_the_migrations() {
          GRANT USAGE, SELECT, UPDATE ON ALL SEQUENCES IN SCHEMA queen TO {role}"
     ))
     .await;
-    sqlx::migrate!("./migrations").run(&db.pool).await.unwrap();
+    sqlx::sqlx_macros::migrate!("./migrations").run(&db.pool).await.unwrap();
     run(format!(
         "SET LOCAL ROLE {role};
          INSERT INTO queen.queues (name) VALUES ('q');

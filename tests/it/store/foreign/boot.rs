@@ -20,7 +20,7 @@ async fn another_encoding_is_refused_unless_the_schema_is_already_there() {
     );
 
     // The first release could be installed there. Later migrations contain characters that LATIN1 lacks.
-    sqlx::migrate!("./migrations").run_to(11, &db.pool).await.unwrap();
+    sqlx::sqlx_macros::migrate!("./migrations").run_to(11, &db.pool).await.unwrap();
     let broker = BrokerProcess::on(&db.url).await;
     broker.client().push_ids("q", "p", ["a"]).await;
     assert_eq!(broker.client().pop(&Pop::queue("q").group("g").all()).await.ids(), ["a"]);

@@ -27,7 +27,7 @@ async fn definition(db: &Database) -> Vec<String> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unique_indexes_are_replaced_after_the_last_older_broker_without_blocking_traffic() {
     let db = empty_database().await;
-    let mut migrator = Migrator::with_migrations(sqlx::migrate!("./migrations").iter().cloned().collect());
+    let mut migrator = Migrator::with_migrations(sqlx::sqlx_macros::migrate!("./migrations").iter().cloned().collect());
     migrator.create_schema("queen");
     migrator.dangerous_set_table_name("queen.migrations");
     migrator.run(&db.pool).await.unwrap();
