@@ -76,7 +76,7 @@ struct Which {
     #[arg(long, value_name = "KEY")]
     cause: Vec<String>,
     /// Only dead letters created within this period (such as 1h or 2d), or since this date or time
-    #[arg(long, value_name = "TIME")]
+    #[arg(long, value_name = "TIME", allow_hyphen_values = true)]
     since: Option<String>,
 }
 

@@ -23,7 +23,7 @@ pub struct Seek {
     /// Where the consumer group should continue reading: "start", "end", the offset of the next message to deliver, an
     /// age such as 15m or 2d, or a time such as "2030-01-31 14:00". A number is an offset, unless it is a Unix time in
     /// the past and no partition has reached that offset. Write @1798232400 to always mean a Unix time
-    #[arg(long, value_name = "POSITION")]
+    #[arg(long, value_name = "POSITION", allow_hyphen_values = true)]
     to: String,
     /// Move the consumer group's position in this partition only, instead of in all partitions
     #[arg(long, short, value_name = "NAME")]

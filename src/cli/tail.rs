@@ -25,7 +25,7 @@ pub struct Tail {
     #[arg(long, short = 'n', value_name = "N", default_value_t = 10, value_parser = clap::value_parser!(u32).range(0..=1000))]
     lines: u32,
     /// Show only messages newer than this: an age such as 15m or 2d, a time such as "2030-01-31 14:00", or "start"
-    #[arg(long, value_name = "TIME", default_value = "1d")]
+    #[arg(long, value_name = "TIME", default_value = "1d", allow_hyphen_values = true)]
     since: String,
     /// Keep running, and print new messages as they arrive
     #[arg(long, short)]

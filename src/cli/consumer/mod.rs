@@ -35,7 +35,7 @@ struct Subscription {
     partition: Option<String>,
     /// Where a new consumer group begins: "start", "end", an age such as 15m, or a time such as "2030-01-31 14:00". An
     /// existing group continues from its position [default: start]
-    #[arg(long, value_name = "POSITION", requires = "group")]
+    #[arg(long, value_name = "POSITION", requires = "group", allow_hyphen_values = true)]
     from: Option<String>,
 }
 

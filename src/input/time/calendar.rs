@@ -12,7 +12,14 @@ fn is_digits(text: &str) -> bool {
 }
 
 /// Rewrites the basic format of ISO 8601, such as `20300131t140000z`, with dashes and colons.
+///
+/// It also replaces the colon between date and time in a web server's log, as in `31/jan/2030:14:00:00`.
 pub(super) fn with_separators(text: &str) -> Cow<'_, str> {
+    if let Some((day, clock)) = text.split_once(':')
+        && day.rsplit_once('/').is_some_and(|(_, year)| year.len() == 4 && is_digits(year))
+    {
+        return Cow::Owned(format!("{day} {clock}"));
+    }
     let (date, rest) = split_while(text, |c| c.is_ascii_digit());
     if date.len() != 8 {
         return Cow::Borrowed(text);
@@ -35,7 +42,14 @@ pub(super) fn split(text: &str, today: NaiveDate) -> Result<(NaiveDate, TimeDelt
             None => (text.trim_end_matches("utc").trim_end_matches("gmt").trim_end_matches('z'), "utc"),
         };
         let zone = if day.len() == text.len() { "" } else { zone };
-        return Ok((date(day, today)?, TimeDelta::zero(), zone.to_owned()));
+        let (day, zone) = match (date(day, today), text.rsplit_once(' ')) {
+            // A number after the date could be an hour as well as an offset.
+            (Err(TimeError::Malformed), Some((day, last))) if !last.starts_with(|c: char| c.is_ascii_digit()) => {
+                (date(day, today)?, last)
+            }
+            (day, _) => (day?, zone),
+        };
+        return Ok((day, TimeDelta::zero(), zone.to_owned()));
     };
     let (clock, after) = split_while(&text[before.len()..], |c| c.is_ascii_digit() || matches!(c, ':' | '.' | ','));
     let mut words: Vec<&str> = after.split_whitespace().collect();
@@ -45,21 +59,27 @@ pub(super) fn split(text: &str, today: NaiveDate) -> Result<(NaiveDate, TimeDelt
     if before.is_empty() {
         return Err(TimeError::NoDate);
     }
-    let day = match (date(before, today), words.last()) {
-        // The `date` command prints the year last.
-        (Err(TimeError::Malformed), Some(year)) if is_digits(year) => {
-            let day = date(&format!("{before} {year}"), today)?;
-            words.pop();
-            day
-        }
+    // `date` prints the year after the zone, and git before it. No offset is as large as 1900.
+    let year_at = words.iter().position(|word| word.len() == 4 && is_digits(word) && *word >= "1900");
+    let day = match (date(before, today), year_at) {
+        (Err(TimeError::Malformed), Some(at)) => date(&format!("{before} {}", words.remove(at)), today)?,
         (day, _) => day?,
     };
     Ok((day, since_midnight(clock, half)?, words.join(" ")))
 }
 
+/// Shortens the four- and five-letter abbreviations to three letters, and `25th` to `25`.
+fn standard(part: &str) -> &str {
+    if matches!(part, "sept" | "tues" | "weds" | "thur" | "thurs") {
+        return &part[..3];
+    }
+    let number = ["st", "nd", "rd", "th"].into_iter().find_map(|suffix| part.strip_suffix(suffix));
+    number.filter(|number| is_digits(number)).unwrap_or(part)
+}
+
 fn date(text: &str, today: NaiveDate) -> Result<NaiveDate, TimeError> {
     let parts = text.split(|c: char| c.is_whitespace() || matches!(c, '-' | '/' | '.' | ',' | '_'));
-    let parts = parts.filter(|part| !part.is_empty() && *part != "at" && part.parse::<Weekday>().is_err());
+    let parts = parts.map(standard).filter(|part| !part.is_empty() && *part != "at" && part.parse::<Weekday>().is_err());
     let (mut numbers, mut month) = (Vec::new(), None);
     for part in parts {
         match part {
@@ -81,6 +101,10 @@ fn date(text: &str, today: NaiveDate) -> Result<NaiveDate, TimeError> {
                 return Err(TimeError::DayOrMonth);
             }
             (year, first.min(second), first.max(second))
+        }
+        // Only the American order puts a day in the middle. The century is the one that PostgreSQL assumes.
+        (None, &[(month @ 1..=12, _), (day @ 13..=31, _), (year, 2)]) => {
+            (year + if year < 70 { 2000 } else { 1900 }, month, day)
         }
         (None, &[(_, 5..), _, _]) => return Err(TimeError::OutOfRange),
         (None, &[_, _, _]) => return Err(TimeError::ShortYear),

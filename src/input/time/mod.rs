@@ -47,7 +47,18 @@ pub enum TimeError {
     Age(DurationError),
 }
 
-/// What a text can leave unsaid.
+impl TimeError {
+    /// Whether the text has a form that this parser does not know, as opposed to an ambiguous or impossible time.
+    pub fn is_unknown_form(&self) -> bool {
+        match self {
+            TimeError::Malformed | TimeError::NoDate => true,
+            TimeError::Zone(name) => name != "IST",
+            _ => false,
+        }
+    }
+}
+
+/// The defaults for the parts that a text leaves out.
 #[derive(Clone, Copy, Debug)]
 pub struct Context {
     /// The time that `now`, `today` and ages refer to.
@@ -118,12 +129,16 @@ fn informal(typed: &str, context: Context) -> Result<DateTime<Utc>, TimeError> {
         return unix(number).ok_or(TimeError::Number);
     }
     if is_number(text) {
+        // `date +%Y%m%d%H%M` prints twelve digits, which as a Unix time in milliseconds would be in 1976.
+        let stamp = text.split_at_checked(8).filter(|_| matches!(text.len(), 12 | 14) && text.starts_with("20"));
+        let stamp = stamp.and_then(|(day, clock)| absolute(&format!("{day}t{clock}"), context).ok());
         // Eight digits can be a date without separators.
-        let at = || unix(text).or_else(|| absolute(text, context).ok());
+        let at = || stamp.or_else(|| unix(text)).or_else(|| absolute(text, context).ok());
         return context.allows_numbers.then(at).flatten().ok_or(TimeError::Number);
     }
     // An age keeps its case, because `1M` is not `1m`.
-    let age = typed.strip_prefix("now-").or(typed.strip_suffix(" ago")).unwrap_or(typed);
+    let signed = typed.strip_prefix("now").unwrap_or(typed).trim_start();
+    let age = signed.strip_prefix('-').or(typed.strip_suffix(" ago")).unwrap_or(typed);
     // As a duration, 14:00:00 would be an age of 14 hours.
     let age = if age.contains(':') { Err(DurationError::Malformed) } else { duration::parse(age, None) };
     match age {

@@ -32,6 +32,19 @@ fn every_spelling_gives_the_same_time() {
 }
 
 #[test]
+fn times_from_logs_scripts_and_prose_are_read() {
+    assert_all(
+        "Fri Mar 14 17:30:00 2031 +0100|Fri Mar 14 17:30:00 2031 0100|Fri Mar 14 17:30:00 +0100 2031|\
+         14/Mar/2031:17:30:00 +0100|March 14th, 2031 16:30|3/14/31 16:30|203103141630|20310314163000|-1530m|now - 25.5h",
+        "2031-03-14T16:30:00Z",
+    );
+    assert_all(
+        "2031-09-04 America/La_Paz|2031-09-04 EDT|2031-09-04 -04|Thurs Sept 4 2031 UTC-4",
+        "2031-09-04T04:00:00Z",
+    );
+}
+
+#[test]
 fn a_plus_that_became_a_space_is_restored() {
     assert_all(
         "2031-03-14T17:30:00 01:00|2031-03-14 17:30:00.0 01|2031-03-14T17:30 0100|2031-03-14 17:30:00  01:00|\
@@ -57,7 +70,10 @@ fn an_unclear_time_is_rejected_with_its_cause() {
         ("", Malformed),
         ("soon", Malformed),
         ("ü:ü", Malformed),
-        ("-1h", Malformed),
+        ("-5", Malformed),
+        ("2031-03-14 16", Malformed),
+        ("03/04/31", ShortYear),
+        ("03/04/2031 CET", DayOrMonth),
         ("infinity", Malformed),
         ("03/04/2031", DayOrMonth),
         ("3.4.2031 10:00", DayOrMonth),
