@@ -13,6 +13,7 @@ use crate::broker::error::BrokerResult;
 use crate::broker::notify::group_memory::GroupMemory;
 use crate::broker::notify::peers::Peers;
 use crate::ids::{GroupId, QueueName, TenantId};
+use crate::input::time;
 use crate::store::Store;
 pub use crate::store::admin::seeks::SeekTo;
 use crate::store::admin::seeks::Sought;
@@ -30,6 +31,16 @@ impl GroupAdmin {
     /// Over what this broker remembers and whom it tells.
     pub fn new(store: Store, memory: GroupMemory, peers: Peers, late_changes: LateChanges) -> GroupAdmin {
         GroupAdmin { store, memory, peers, late_changes }
+    }
+
+    /// Reads a time in a form that only PostgreSQL knows, such as a day of the year or a rare zone abbreviation. Released
+    /// versions accepted all of these in a seek. Returns `None` for any other text.
+    pub async fn postgres_time(&self, text: &str) -> BrokerResult<Option<DateTime<Utc>>> {
+        let is_unknown = time::parse(text).is_err_and(|why| why.is_unknown_form());
+        if !is_unknown || text.len() > time::TEXT_BYTES_MAX || text.contains('\0') {
+            return Ok(None);
+        }
+        Ok(self.store.read_timestamp(text).await?)
     }
 
     /// Moves the group's cursors of a queue, or of one partition of it. Answers how many partitions that names; `None`:

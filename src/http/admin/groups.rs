@@ -4,6 +4,7 @@ use axum::Json;
 use axum::extract::{Path, RawQuery, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
+use chrono::{DateTime, Utc};
 use serde_json::{Map, Value, json};
 
 use crate::broker::admin::groups::SeekTo;
@@ -173,7 +174,7 @@ pub async fn subscription(
     let missing = || ApiError::BadRequest("subscriptionTimestamp is required".to_owned());
     let text = text_of(&body, "subscriptionTimestamp")?.ok_or_else(missing)?;
     let admin = state.broker()?.group_admin();
-    let at = time_of("subscriptionTimestamp", text)?;
+    let at = start_time(&state, "subscriptionTimestamp", text).await?;
     let rows = admin.move_subscription(caller.tenant, &group, at).await?;
     Ok(reply(&SubscriptionChanged { success: true, consumer_group: &group, new_timestamp: text, rows_updated: rows }))
 }
@@ -188,7 +189,7 @@ pub async fn seek_queue(
     check_name("group", &group)?;
     check_name("queue", &queue)?;
     let nowhere = || ApiError::BadRequest("Must specify toEnd=true or a timestamp".to_owned());
-    let to = destination(&body)?.ok_or_else(nowhere)?;
+    let to = destination(&state, &body).await?.ok_or_else(nowhere)?;
     if is_dry(&body)? {
         return preview(&state, caller, &group, &queue, None, to).await.map(nothing_done);
     }
@@ -217,7 +218,7 @@ pub async fn seek_partition(
     check_name("group", &group)?;
     check_name("queue", &queue)?;
     check_name("partition", &partition)?;
-    let to = destination(&body)?.unwrap_or(SeekTo::End);
+    let to = destination(&state, &body).await?.unwrap_or(SeekTo::End);
     if is_dry(&body)? {
         return preview(&state, caller, &group, &queue, Some(&partition), to).await.map(nothing_done);
     }
@@ -313,7 +314,7 @@ async fn delete_of(
 }
 
 /// Where a seek goes; `None` if the body names nothing. `toEnd: true` beats a timestamp.
-fn destination(body: &[u8]) -> Result<Option<SeekTo>, ApiError> {
+async fn destination(state: &AppState, body: &[u8]) -> Result<Option<SeekTo>, ApiError> {
     let body = object(body)?;
     let to_end = match body.get("toEnd") {
         None | Some(Value::Null) => false,
@@ -330,7 +331,15 @@ fn destination(body: &[u8]) -> Result<Option<SeekTo>, ApiError> {
     match text_of(&body, "timestamp")? {
         _ if to_end => Ok(Some(SeekTo::End)),
         None => Ok(None),
-        Some(text) => Ok(Some(SeekTo::Timestamp(time_of("timestamp", text)?))),
+        Some(text) => Ok(Some(SeekTo::Timestamp(start_time(state, "timestamp", text).await?))),
+    }
+}
+
+/// The time in `field`. Besides the usual forms, it can be in any unambiguous form that PostgreSQL reads.
+async fn start_time(state: &AppState, field: &str, text: &str) -> Result<DateTime<Utc>, ApiError> {
+    match state.broker()?.group_admin().postgres_time(text).await? {
+        Some(at) => Ok(at),
+        None => time_of(field, text),
     }
 }
 

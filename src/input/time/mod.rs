@@ -10,7 +10,8 @@ use chrono::{DateTime, Datelike, FixedOffset, NaiveTime, Offset, SubsecRound, Ti
 use super::duration::{self, DurationError};
 use super::unquoted;
 
-const TEXT_BYTES_MAX: usize = 128;
+/// The longest text that can be a time.
+pub const TEXT_BYTES_MAX: usize = 128;
 
 /// Why a text is not a point in time.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

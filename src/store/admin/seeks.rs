@@ -111,6 +111,23 @@ const SEEK: &str = concat!(
 );
 
 impl Store {
+    /// Has PostgreSQL parse `text` as a `timestamptz`, in UTC unless it names a zone. Returns `None` if it is not one.
+    pub async fn read_timestamp(&self, text: &str) -> StoreResult<Option<DateTime<Utc>>> {
+        let read = sqlx::query_scalar(
+            "SELECT CASE WHEN t.at BETWEEN '0001-01-01Z' AND '9999-12-31Z' THEN t.at END \
+             FROM (SELECT $1::text::timestamptz AS at) t",
+        )
+        .bind(text)
+        .fetch_one(&self.pool)
+        .timed("reading a timestamp")
+        .await;
+        match read {
+            // SQLSTATE class 22 is an invalid value.
+            Err(StoreError::Refused { sqlstate, .. }) if sqlstate.starts_with("22") => Ok(None),
+            other => other,
+        }
+    }
+
     /// Moves the group's cursors of a queue, or of one partition of it, durably: what was leased is abandoned, what was charged is
     /// forgiven (I13). `None`, and nothing written, if there is no such partition.
     ///
