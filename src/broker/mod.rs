@@ -172,6 +172,11 @@ impl Broker {
         Ok(popped)
     }
 
+    /// The request's `subscriptionFrom`, if it is invalid and ignoring it would make a new group skip the backlog.
+    pub fn unclear_start<'r>(&self, request: &'r pop::PopRequest) -> Option<&'r str> {
+        request.subscription.unclear_start(&request.group, self.pop.subscription_default)
+    }
+
     /// Whether an earlier pop has decided where the request's consumer group starts.
     pub async fn is_registered(&self, request: &pop::PopRequest) -> BrokerResult<bool> {
         self.pop.is_registered(request).await

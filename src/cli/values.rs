@@ -6,25 +6,8 @@ use chrono::{DateTime, SecondsFormat, SubsecRound, Utc};
 
 use super::output::Failure;
 use crate::input::duration::{self, DurationError, Unit};
-use crate::input::{time, unquoted};
-
-/// One of the two ends of a queue.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Position {
-    Start,
-    End,
-}
-
-impl Position {
-    /// Recognizes the words that this and other brokers' tools use.
-    pub fn named(text: &str) -> Option<Position> {
-        match unquoted(text).to_lowercase().as_str() {
-            "start" | "earliest" | "beginning" | "oldest" | "first" | "all" => Some(Position::Start),
-            "end" | "latest" | "newest" | "new" => Some(Position::End),
-            _ => None,
-        }
-    }
-}
+pub use crate::input::position::Position;
+use crate::input::time;
 
 /// A timestamp, a date or an age. A time without a zone is in UTC, like all times that the commands print.
 pub fn instant(text: &str) -> Result<DateTime<Utc>, Failure> {

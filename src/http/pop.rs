@@ -108,8 +108,7 @@ async fn begin(
     }
     let mut request = request_of(state.broker()?, scope, &query)?;
     // Only a group's first pop uses the start time, and a wrong start cannot be taken back. Later pops keep working.
-    if let Some(Err(error)) = request.subscription.from.as_deref().map(|text| time_of("subscriptionFrom", text))
-        && request.group != QUEUE_MODE_GROUP
+    if let Some(Err(error)) = state.broker()?.unclear_start(&request).map(|text| time_of("subscriptionFrom", text))
         && !Box::pin(state.broker()?.is_registered(&request)).await?
     {
         return Err(error);

@@ -4,6 +4,7 @@
 //! Each error's text names the cause. The caller adds the name of the field, flag or file.
 
 pub mod duration;
+pub mod position;
 mod quantity;
 pub mod size;
 pub mod suggest;

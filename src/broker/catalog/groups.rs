@@ -11,6 +11,7 @@ use super::remembered::Remembered;
 use crate::broker::error::{BrokerError, BrokerResult};
 use crate::config::SubscriptionMode;
 use crate::ids::{GroupId, QUEUE_MODE_GROUP, QueueId};
+use crate::input::position::Position;
 use crate::input::time;
 use crate::store::Store;
 use crate::store::catalog::groups::{GroupRow, Registration, StartAt};
@@ -38,14 +39,8 @@ impl Subscription {
         if group == QUEUE_MODE_GROUP {
             return StartAt::Beginning;
         }
-        match self.from.as_deref() {
-            Some(text) if text.trim().eq_ignore_ascii_case("now") => return StartAt::End,
-            Some(text) => {
-                if let Ok(at) = time::parse(text) {
-                    return StartAt::Timestamp(at);
-                }
-            }
-            None => {}
+        if let Some(start) = self.from.as_deref().and_then(start_named_by) {
+            return start;
         }
         match self.mode.as_deref() {
             // `new-only`: a legacy spelling that the any-other-word rule would turn into its opposite.
@@ -56,6 +51,26 @@ impl Subscription {
                 SubscriptionMode::All => StartAt::Beginning,
             },
         }
+    }
+
+    /// The text of `subscriptionFrom`, if it is invalid and ignoring it would make a new group skip the backlog.
+    pub fn unclear_start(&self, group: &str, default: SubscriptionMode) -> Option<&str> {
+        // Clients send these for a variable that has no value.
+        let is_unset = |text: &str| {
+            ["", "null", "undefined", "none", "nil", "false"].iter().any(|word| word.eq_ignore_ascii_case(text.trim()))
+        };
+        let invalid = self.from.as_deref().filter(|text| !is_unset(text) && start_named_by(text).is_none())?;
+        (self.start(group, default) == StartAt::End).then_some(invalid)
+    }
+}
+
+/// The start that a valid `subscriptionFrom` names.
+fn start_named_by(text: &str) -> Option<StartAt> {
+    match Position::named(text) {
+        Some(Position::Start) => Some(StartAt::Beginning),
+        Some(Position::End) => Some(StartAt::End),
+        None if text.trim().eq_ignore_ascii_case("now") => Some(StartAt::End),
+        None => time::parse(text).ok().map(StartAt::Timestamp),
     }
 }
 
@@ -199,6 +214,24 @@ mod tests {
     fn start(group: &str, mode: Option<&str>, from: Option<&str>) -> StartAt {
         let subscription = Subscription { mode: mode.map(Into::into), from: from.map(Into::into) };
         subscription.start(group, SubscriptionMode::New)
+    }
+
+    #[test]
+    fn an_invalid_start_is_reported_only_if_it_would_skip_the_backlog() {
+        for (group, mode, from, is_reported) in [
+            ("g", "new", "last tuesday", true),
+            ("g", "all", "last tuesday", false),
+            (QUEUE_MODE_GROUP, "new", "last tuesday", false),
+            ("g", "new", "undefined", false),
+            ("g", "new", "None", false),
+            ("g", "new", "latest", false),
+            ("g", "new", "now", false),
+        ] {
+            let subscription = Subscription { mode: Some(mode.to_owned()), from: Some(from.to_owned()) };
+            let reported = subscription.unclear_start(group, SubscriptionMode::New);
+            assert_eq!(reported, is_reported.then_some(from), "{group} {mode} {from}");
+        }
+        assert_eq!(start("g", None, Some("earliest")), StartAt::Beginning);
     }
 
     #[test]

@@ -36,8 +36,9 @@ async fn all_or_any_other_word_starts_at_the_beginning() {
         let popped = broker.pop(&pop(mode).set("subscriptionMode", mode)).await;
         assert_eq!(popped.ids(), ["old1", "old2"], "{mode}");
     }
-    let unparsable = pop("u").all().set("subscriptionFrom", "not-a-date");
+    let unparsable = pop("u").set("subscriptionFrom", "not-a-date");
     broker.pop_reply(&unparsable).await.expect_refusal(&["subscriptionFrom", "not-a-date"]);
+    assert_eq!(broker.pop(&pop("u").all().set("subscriptionFrom", "not-a-date")).await.ids(), ["old1", "old2"]);
 }
 
 /// Queue mode never skips backlog, whatever is sent.

@@ -1,0 +1,23 @@
+//! Words for the start and the end of a queue.
+
+use super::unquoted;
+
+/// One of the two ends of a queue.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Position {
+    /// The oldest stored message.
+    Start,
+    /// The next message that is pushed.
+    End,
+}
+
+impl Position {
+    /// Recognizes the words that this and other brokers' tools use.
+    pub fn named(text: &str) -> Option<Position> {
+        match unquoted(text).to_lowercase().as_str() {
+            "start" | "earliest" | "beginning" | "oldest" | "first" | "all" => Some(Position::Start),
+            "end" | "latest" | "newest" | "new" => Some(Position::End),
+            _ => None,
+        }
+    }
+}
