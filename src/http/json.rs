@@ -95,6 +95,11 @@ pub fn explain(body: &[u8], error: &serde_json::Error) -> String {
     format!("{error} ({cause})")
 }
 
+/// The text of a JSON number as it was written, or `None` for any other value.
+pub fn number_text(raw: &RawValue) -> Option<&str> {
+    Some(raw.get()).filter(|text| text.starts_with(|c: char| c == '-' || c.is_ascii_digit()))
+}
+
 /// A whole number, which may be written as `30.0`.
 pub fn whole(value: &Value) -> Option<i64> {
     value.as_i64().or_else(|| input::whole(&value.as_number()?.to_string()))

@@ -127,8 +127,9 @@ impl<'de: 'a, 'a> Deserialize<'de> for Item<'a> {
                     }
                 }
                 if let (None, Some(raw)) = (&transaction_id, snake_case_id) {
-                    let wrong = |_| de::Error::custom("transaction_id must be a string");
-                    transaction_id = serde_json::from_str(raw.get()).map_err(wrong)?;
+                    // Released versions ignored this field, so no type of value is an error.
+                    let number = json::number_text(raw).map(|text| Text(Cow::Borrowed(text)));
+                    transaction_id = number.or_else(|| serde_json::from_str(raw.get()).ok());
                 }
                 Ok(Item {
                     queue: queue.ok_or_else(|| de::Error::missing_field("queue"))?,

@@ -124,7 +124,8 @@ impl<'a> Request<'a> {
         }
         let queue = fields.lenient_text(Key::Queue, at)?.ok_or_else(|| format!("{at}.queue must be a string"))?;
         let partition = fields.lenient_text(Key::Partition, at)?.unwrap_or(Cow::Borrowed(DEFAULT_PARTITION));
-        let transaction_id = fields.lenient_text(fields.id_key(), at)?.filter(|text| !text.is_empty());
+        let number = || fields.get(Key::SnakeCaseId).and_then(json::number_text).map(Cow::Borrowed);
+        let transaction_id = fields.lenient_text(fields.id_key(), at)?.or_else(number).filter(|text| !text.is_empty());
         let named =
             [("queue", Some(&queue)), ("partition", Some(&partition)), ("transactionId", transaction_id.as_ref())];
         for (field, text) in named.into_iter().filter_map(|(field, text)| Some((field, text?))) {

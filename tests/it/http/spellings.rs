@@ -25,6 +25,12 @@ async fn bodies_in_any_unicode_encoding_work_and_legacy_encodings_are_named() {
     }
     let again = json!({"operations": [{"type": "push", "queue": "café", "transaction_id": "crème", "payload": 1}]});
     assert_eq!(broker.post_json("/api/v1/transaction", &again).await.json()["reason"], "duplicate");
+    for (id, status) in [(json!(7), "queued"), (json!("7"), "duplicate"), (json!({}), "queued")] {
+        let push = json!({"items": [{"queue": "numbered", "transaction_id": id, "payload": 1}]});
+        assert_eq!(broker.post_json("/api/v1/push", &push).await.expect(201).json()[0]["status"], status);
+    }
+    let again = json!({"operations": [{"type": "push", "queue": "numbered", "transaction_id": 7, "payload": 1}]});
+    assert_eq!(broker.post_json("/api/v1/transaction", &again).await.json()["reason"], "duplicate");
     let popped = broker.pop(&Pop::queue("café").group("g").all()).await;
     assert_eq!((popped.messages.len(), &popped.messages[0].data), (1, &json!([1.0, "李 🦀"])));
 
