@@ -77,7 +77,7 @@ impl Measure {
     fn integer(self, text: &str) -> Result<i128, String> {
         let text = if self == Measure::Percent { text.trim_end_matches(['%', ' ']) } else { text };
         let digits = text.replace('_', "");
-        if let Some(number) = digits.parse().ok().or_else(|| input::whole(&digits).map(i128::from)) {
+        if let Some(number) = digits.parse().ok().or_else(|| input::typed_whole(&digits).map(i128::from)) {
             return Ok(number);
         }
         match self {

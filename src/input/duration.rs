@@ -67,8 +67,8 @@ pub enum DurationError {
     /// It looks like `1:30`.
     #[error("two numbers with a colon can mean hours and minutes or minutes and seconds; write 1h30m or 1m30s")]
     Colon,
-    /// It looks like `1,500`.
-    #[error("the comma can separate thousands or decimals; leave it out or use a decimal point")]
+    /// It looks like `1,500`, or like `1.500` without a unit.
+    #[error("the comma or point can separate thousands or decimals; write 1500 or 1.5")]
     Comma,
     /// It starts with a minus sign.
     #[error("a duration cannot be negative")]

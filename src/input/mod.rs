@@ -42,6 +42,11 @@ pub fn whole(text: &str) -> Option<i64> {
     (number.fract() == 0.0 && number.abs() < EXACT_BELOW).then_some(number as i64)
 }
 
+/// Like [`whole`], for text that a person has typed. It rejects `30.000`, which is 30000 in many countries.
+pub fn typed_whole(text: &str) -> Option<i64> {
+    whole(text).filter(|_| !quantity::may_be_thousands(text))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -5,7 +5,7 @@
 pub(super) enum NumberError {
     Missing,
     Negative,
-    /// `1,500` is 1500 in English and 1.5 in German.
+    /// `1,500` is 1500 in English and 1.5 in German. For `1.500` without a unit, it is the other way round.
     Comma,
     TooLarge,
 }
@@ -38,6 +38,9 @@ impl<'a> Quantity<'a> {
         let digits = digits.parse().map_err(|_| NumberError::TooLarge)?;
         let decimals = u32::try_from(fraction.len()).map_err(|_| NumberError::TooLarge)?;
         let (unit, rest) = split_while(rest.trim_start(), char::is_alphabetic);
+        if unit.is_empty() && may_be_thousands(number) {
+            return Err(NumberError::Comma);
+        }
         Ok((Quantity { digits, decimals, unit }, rest))
     }
 
@@ -45,6 +48,14 @@ impl<'a> Quantity<'a> {
     pub fn times(self, factor: u128) -> Option<u128> {
         Some(self.digits.checked_mul(factor)? / 10u128.checked_pow(self.decimals)?)
     }
+}
+
+/// Whether the point in a number such as `65.536` could separate thousands.
+pub(super) fn may_be_thousands(number: &str) -> bool {
+    number.split_once('.').is_some_and(|(whole, fraction)| {
+        let is_group = fraction.len() == 3 && fraction.bytes().all(|byte| byte.is_ascii_digit());
+        is_group && (1..=3).contains(&whole.len()) && !whole.starts_with('0')
+    })
 }
 
 /// Splits `text` before the first character that `accept` rejects.

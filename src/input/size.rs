@@ -19,8 +19,8 @@ pub enum SizeError {
     /// The word after the number is not a unit.
     #[error("{0:?} is not a unit of size; use B, kB, MB, GB or TB")]
     UnknownUnit(String),
-    /// It looks like `1,500`.
-    #[error("the comma can separate thousands or decimals; leave it out or use a decimal point")]
+    /// It looks like `1,500`, or like `1.500` without a unit.
+    #[error("the comma or point can separate thousands or decimals; write 1500 or 1.5")]
     Comma,
     /// It starts with a minus sign.
     #[error("a size cannot be negative")]
@@ -87,6 +87,7 @@ mod tests {
             ("1MB 2kB", Malformed),
             ("5ms", UnknownUnit("ms".into())),
             ("1,024", Comma),
+            ("1.024", Comma),
             ("-1", Negative),
             ("99999999999999999999TB", TooLarge),
             ("512kB", TooSmall(MIB)),

@@ -232,7 +232,7 @@ impl ConfigureRequest {
         let unit = OPTIONS.iter().find(|(option, _)| *option == name).and_then(|(_, unit)| *unit);
         let read = |value: &Value| match value {
             Value::Number(n) => input::whole(&n.to_string())?.try_into().ok(),
-            Value::String(text) => match input::whole(text.trim()) {
+            Value::String(text) => match input::typed_whole(text.trim()) {
                 Some(number) => number.try_into().ok(),
                 None => duration::count(text, unit?).ok()?.try_into().ok(),
             },
@@ -374,6 +374,7 @@ mod tests {
         assert_eq!((o.lease_time, o.retry_delay, o.retry_limit, o.retention_seconds), (120, 2_000, 5, 604_800));
         let refusal = |name: &str, text: &str| parse(json!({"queue": "q", name: text})).unwrap_err().to_string();
         assert!(refusal("leaseTime", "500ms").contains("whole number of seconds"));
+        assert!(refusal("retentionSeconds", "1.000").contains("thousands"));
         assert!(refusal("retryLimit", "5s").contains("32-bit integer"));
     }
 

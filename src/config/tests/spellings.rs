@@ -61,6 +61,8 @@ fn a_malformed_critical_value_ends_the_boot_and_another_is_reported() {
         ("JWT_CLOCK_SKEW", "1:30", "colon"),
         ("REGENT_TENANT_QUEUES", "ten", "whole number"),
         ("QUEEN_MAX_BODY_BYTES", "1,024", "comma"),
+        ("QUEEN_MAX_BODY_BYTES", "65.536", "thousands"),
+        ("QUEEN_MAX_BODY_BYTES", "64.000", "thousands"),
         ("PARTITION_CLEANUP_DAYS", "1y", "no fixed length"),
         ("PG_PORT", "70000", "at most 65535"),
     ] {
