@@ -141,7 +141,15 @@ impl Read {
         let is_critical = CRITICAL.iter().any(|prefix| flag.starts_with(prefix));
         let set = names.iter().filter_map(|name| Some((name.as_str(), cleaned(arg, env.0.get(name)?))));
         let mut set = set.filter(|(_, value)| !value.trim().is_empty() || EMPTY_ALLOWED.contains(&flag));
-        let Some((name, value)) = set.next() else { return Ok(()) };
+        let Some((mut name, mut value)) = set.next() else { return Ok(()) };
+        let is_number = number::is_integer(arg) || is_a::<f64>(arg);
+        let is_skipped = is_number && !is_critical && name.starts_with("REGENT_");
+        if let Some(why) = parsed(arg, value).err().filter(|_| is_skipped)
+            && let Some(next) = set.next()
+        {
+            self.warnings.push(format!("{name}=\"{value}\" is invalid, using {}: {why}", next.0));
+            (name, value) = next;
+        }
         // Platforms set HOSTNAME by themselves, so overriding it is no conflict.
         let older = set.next().filter(|(older, _)| name.starts_with("REGENT_") && *older != "HOSTNAME");
         if let Some((older, _)) = older.filter(|(_, other)| parsed(arg, other) != parsed(arg, value)) {
@@ -153,7 +161,6 @@ impl Read {
         if value != unquoted(value) {
             self.warnings.push(format!("{name} has quotes or whitespace around it, which count as part of the value"));
         }
-        let is_number = number::is_integer(arg) || is_a::<f64>(arg);
         let accepted = match parsed(arg, value) {
             Ok(accepted) => accepted,
             Err(_) if is_a::<bool>(arg) => {

@@ -53,6 +53,9 @@ fn two_variables_of_a_critical_setting_must_agree() {
     let config = env([("REGENT_PORT", "7001"), ("PORT", "7000"), ("REGENT_SERVER_ID", "a"), ("HOSTNAME", "b")]);
     assert_eq!((config.http.port, config.server_id.as_str()), (7001, "a"));
     assert_eq!(config.report.warnings, ["REGENT_PORT overrides PORT, which has a different value"]);
+    let config = env([("REGENT_PORT", "127.0.0.1:7001"), ("PORT", "7000")]);
+    assert_eq!(config.http.port, 7000, "an invalid variable does not hide a valid one");
+    assert!(config.report.warnings[0].contains("is invalid, using PORT"));
 }
 
 #[test]
