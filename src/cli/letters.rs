@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 
 use super::client::{Broker, escaped, query};
 use super::confirm::{Confirm, DryRun};
+use super::names;
 use super::output::{Failure, Out, Table, bar, count, note};
 use super::values::{instant, timestamp};
 use crate::broker::admin::dead_letters::causes::SAMPLE;
@@ -106,6 +107,17 @@ impl Which {
         Ok(causes)
     }
 
+    /// Like [`Which::causes`], but it also says so if there are none because the queue does not exist.
+    async fn explained_causes(&self, broker: &Broker) -> Result<Vec<Value>, Failure> {
+        let causes = self.causes(broker).await?;
+        if let Some(queue) = self.queue.as_deref().filter(|_| causes.is_empty())
+            && let Some(missing) = names::missing_queue(broker, queue).await
+        {
+            note(&missing);
+        }
+        Ok(causes)
+    }
+
     /// Whether older dead letters may match that [`Which::causes`] does not count.
     async fn exceeds_sample(&self, broker: &Broker) -> Result<bool, Failure> {
         let sampled = Which { text: None, cause: Vec::new(), ..self.clone() }.causes(broker).await?;
@@ -164,7 +176,7 @@ impl Letters {
     pub async fn run(self, broker: &Broker, out: &mut Out) -> Result<(), Failure> {
         match self.act.unwrap_or(Act::List(self.which)) {
             Act::List(which) => {
-                let causes = which.causes(broker).await?;
+                let causes = which.explained_causes(broker).await?;
                 out.answer(&json!({ "causes": causes }), |out| show(&causes, out))
             }
             Act::Replay { which, into, only_failed_group, dry_run } => {
@@ -208,7 +220,7 @@ async fn begin(
 ) -> Result<(), Failure> {
     // Before the question, however long the answer takes.
     let since = which.since()?;
-    let causes = which.causes(broker).await?;
+    let causes = which.explained_causes(broker).await?;
     let total = total(&causes);
     let exceeds_sample = which.exceeds_sample(broker).await?;
     if total == 0 && !exceeds_sample {

@@ -58,7 +58,7 @@ impl Tail {
             show(listed, &json!(offset), &field(listed, "createdAt"), out)?;
         }
         if page.messages.is_empty() {
-            self.explain_silence(broker, &from).await?;
+            self.explain_silence(broker, &from).await;
         }
         if !self.follow {
             return Ok(());
@@ -74,11 +74,11 @@ impl Tail {
         broker.lines(&format!("/api/v1/tail{path}"), each).await
     }
 
-    /// Says why there is no message to show. A missing queue is an error, unless the command can wait for it.
-    async fn explain_silence(&self, broker: &Broker, from: &str) -> Result<(), Failure> {
+    /// Says why there is no message to show. A missing queue is not an error, because its first push creates it.
+    async fn explain_silence(&self, broker: &Broker, from: &str) {
         match names::missing_queue(broker, &self.queue).await {
             Some(missing) if self.follow => note(&format!("{missing} Waiting for its first message.")),
-            Some(missing) => return Err(Failure::Failed(missing)),
+            Some(missing) => note(&missing),
             None if self.follow => {}
             None => {
                 let place = self.partition.as_ref().map(|name| format!("partition {name} of ")).unwrap_or_default();
@@ -88,7 +88,6 @@ impl Tail {
                 ));
             }
         }
-        Ok(())
     }
 }
 
