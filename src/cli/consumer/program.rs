@@ -17,6 +17,8 @@ use super::Message;
 use crate::cli::output::{Failure, shown};
 
 const SHELL: &str = "/bin/sh";
+/// How much of a script Linux reads to find its interpreter.
+const SHEBANG_BYTES_MAX: u64 = 256;
 /// The time between SIGTERM and SIGKILL.
 const KILL_AFTER: Duration = Duration::from_secs(5);
 /// How long to read standard error after the program has exited. A background process may keep the pipe open.
@@ -56,7 +58,19 @@ impl Program<'_> {
         } else {
             Command::new(SHELL).args(["-c", r#"command -v -- "$0""#, name]).output().await?.status.success()
         };
-        if exists { Ok(()) } else { Err(Failure::Usage(format!("--exec: {name} was not found, or is not executable"))) }
+        if !exists {
+            return Err(Failure::Usage(format!("--exec: {name} was not found, or is not executable")));
+        }
+        let mut start = Vec::new();
+        if name.contains('/')
+            && let Ok(file) = tokio::fs::File::open(name).await
+        {
+            file.take(SHEBANG_BYTES_MAX).read_to_end(&mut start).await?;
+        }
+        match shebang_fault(&String::from_utf8_lossy(&start)) {
+            Some(fault) => Err(Failure::Usage(format!("--exec: {name} cannot run, because {fault}"))),
+            None => Ok(()),
+        }
     }
 
     /// Runs the program until it exits, times out or is cancelled.
@@ -139,6 +153,17 @@ impl Program<'_> {
     }
 }
 
+/// Why a script that begins with `start` cannot be started, if its `#!` line shows that.
+fn shebang_fault(start: &str) -> Option<String> {
+    let (line, _) = start.strip_prefix("#!")?.split_once('\n')?;
+    // After an option, the CR is passed to the interpreter, which may accept it.
+    if line.ends_with('\r') && !line.contains(" -") {
+        return Some("it has Windows line ends. Save it with LF line ends".to_owned());
+    }
+    let interpreter = line.split_whitespace().next()?;
+    (!std::path::Path::new(interpreter).exists()).then(|| format!("its interpreter {interpreter} does not exist"))
+}
+
 /// The cause of a failure, and whether it was a signal. A shell reports a signal to its child as 128 plus the signal.
 fn describe(status: ExitStatus) -> (String, bool) {
     match status.code() {
@@ -157,5 +182,20 @@ async fn copy_errors(stderr: Option<ChildStderr>, tail: &mut Vec<u8>) {
         let bytes = chunk[..length].to_vec();
         // A slow reader of our standard error must not block the thread that extends leases.
         let _ = tokio::task::spawn_blocking(move || std::io::Write::write_all(&mut std::io::stderr(), &bytes)).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_script_that_cannot_start_is_recognised() {
+        for (start, cause) in [("#!/usr/bin/env python3\r\n", "line ends"), ("#! /no/such/shell -e\n", "/no/such/shell")] {
+            assert!(shebang_fault(start).is_some_and(|fault| fault.contains(cause)), "{start}");
+        }
+        for start in ["#!/bin/sh\ncat\r\n", "\x7fELF", "cat\n", ""] {
+            assert_eq!(shebang_fault(start), None, "{start}");
+        }
     }
 }
