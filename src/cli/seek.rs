@@ -21,8 +21,8 @@ pub struct Seek {
     /// Queue in which to move the consumer group
     queue: String,
     /// Where the consumer group should continue reading: "start", "end", the offset of the next message to deliver, an
-    /// age such as 15m or 2d, or a time such as "2030-01-31 14:00". A number is an offset, unless it is a Unix time in
-    /// the past and no partition has reached that offset. Write @1798232400 to always mean a Unix time
+    /// age such as 15m or 2d, or a time such as "2030-01-31 14:00" (UTC unless it names a zone). For a Unix time, write
+    /// @1798232400. Without the @, the number is read as a time only if it is in the past and too large to be an offset
     #[arg(long, value_name = "POSITION", allow_hyphen_values = true)]
     to: String,
     /// Move the consumer group's position in this partition only, instead of in all partitions

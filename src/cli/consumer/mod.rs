@@ -26,8 +26,8 @@ struct Subscription {
     /// Queue to receive messages from
     #[arg(value_parser = clap::builder::NonEmptyStringValueParser::new())]
     queue: String,
-    /// Consumer group to receive them as. It is created if it does not exist [default: the group shared by all
-    /// consumers that name none]
+    /// Consumer group to receive the messages for. It is created if it does not exist [default: one group shared by
+    /// all consumers without --group]
     #[arg(long, short, value_name = "NAME", value_parser = clap::builder::NonEmptyStringValueParser::new())]
     group: Option<String>,
     /// Receive only messages in this partition
