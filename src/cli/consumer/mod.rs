@@ -27,7 +27,7 @@ struct Subscription {
     #[arg(value_parser = clap::builder::NonEmptyStringValueParser::new())]
     queue: String,
     /// Consumer group to receive the messages for. It is created if it does not exist [default: one group shared by
-    /// all consumers without --group]
+    /// all consumers that do not name one]
     #[arg(long, short, value_name = "NAME", value_parser = clap::builder::NonEmptyStringValueParser::new())]
     group: Option<String>,
     /// Receive only messages in this partition

@@ -191,7 +191,9 @@ mod tests {
 
     #[test]
     fn a_script_that_cannot_start_is_recognised() {
-        for (start, cause) in [("#!/usr/bin/env python3\r\n", "line ends"), ("#! /no/such/shell -e\n", "/no/such/shell")] {
+        for (start, cause) in
+            [("#!/usr/bin/env python3\r\n", "line ends"), ("#! /no/such/shell -e\n", "/no/such/shell")]
+        {
             assert!(shebang_fault(start).is_some_and(|fault| fault.contains(cause)), "{start}");
         }
         for start in ["#!/bin/sh\ncat\r\n", "\x7fELF", "cat\n", ""] {

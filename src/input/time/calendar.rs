@@ -79,7 +79,8 @@ fn standard(part: &str) -> &str {
 
 fn date(text: &str, today: NaiveDate) -> Result<NaiveDate, TimeError> {
     let parts = text.split(|c: char| c.is_whitespace() || matches!(c, '-' | '/' | '.' | ',' | '_'));
-    let parts = parts.map(standard).filter(|part| !part.is_empty() && *part != "at" && part.parse::<Weekday>().is_err());
+    let parts =
+        parts.map(standard).filter(|part| !part.is_empty() && *part != "at" && part.parse::<Weekday>().is_err());
     let (mut numbers, mut month) = (Vec::new(), None);
     for part in parts {
         match part {
