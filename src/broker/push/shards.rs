@@ -212,12 +212,8 @@ impl Shard {
                 Ok(()) => return Ok(()),
                 Err(error) => {
                     let failing_since = *failing_since.get_or_insert_with(Instant::now);
-                    let is_patient = match &error {
-                        _ if may_be_stored(partitions) => failing_since.elapsed() < LOOK_UP_PATIENCE,
-                        // Whoever waited for a connection has waited enough.
-                        StoreError::Unavailable(_) => started.elapsed() < AWAY_PATIENCE,
-                        _ => failing_since.elapsed() < AWAY_PATIENCE,
-                    };
+                    let is_patient =
+                        has_time_left(&error, &in_doubt(partitions), started.elapsed(), failing_since.elapsed());
                     let is_passing = (error.is_connection() || error.is_transient()) && is_patient;
                     let Some(pause) = pauses.next().filter(|_| is_passing) else { return Err(error) };
                     tokio::time::sleep(Duration::from_millis(pause)).await;
@@ -262,9 +258,22 @@ impl Shard {
     }
 }
 
-/// Whether the answer to a commit of these jobs was lost.
-fn may_be_stored(partitions: &[PartitionBatch]) -> bool {
-    partitions.iter().flat_map(|partition| &partition.jobs).any(|job| !job.tried.is_empty())
+/// The origins of the jobs that a commit with an unknown outcome may have stored.
+fn in_doubt(partitions: &[PartitionBatch]) -> Vec<&Origin> {
+    let jobs = partitions.iter().flat_map(|partition| &partition.jobs);
+    jobs.filter(|job| !job.tried.is_empty()).map(|job| &job.origin).collect()
+}
+
+/// Whether a flush may be retried after `error`, when it has been `running` and `failing` for so long.
+///
+/// Pushes wait for a connection only once, even if they are in doubt. Every guarded push that meets a closed connection is in doubt,
+/// and the spool can look it up later.
+fn has_time_left(error: &StoreError, in_doubt: &[&Origin], running: Duration, failing: Duration) -> bool {
+    match error {
+        StoreError::Unavailable(_) if in_doubt.iter().all(|origin| **origin == Origin::Push) => running < AWAY_PATIENCE,
+        _ if in_doubt.is_empty() => failing < AWAY_PATIENCE,
+        _ => failing < LOOK_UP_PATIENCE,
+    }
 }
 
 fn answer(partitions: Vec<PartitionBatch>, outcomes: Vec<Vec<JobOutcome>>) {
@@ -291,5 +300,24 @@ fn fail(partitions: Vec<PartitionBatch>, error: StoreError) {
             JobError::Unknown { error: error.clone(), tried: job.tried, ids: job.packed.ids }
         };
         let _ = job.reply.send(Err(told));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_jobs_that_cannot_be_spooled_wait_for_a_connection_twice() {
+        let unavailable = StoreError::Unavailable(sqlx::Error::PoolTimedOut);
+        let lost = StoreError::no_answer("commit of push");
+        let replay = Origin::DeadLetter { id: Uuid::nil(), only_group: None };
+        let waited = Duration::from_secs(5);
+        assert!(!has_time_left(&unavailable, &[], waited, waited));
+        assert!(!has_time_left(&unavailable, &[&Origin::Push], waited, waited));
+        assert!(has_time_left(&unavailable, &[&Origin::Push, &replay], waited, waited));
+        assert!(has_time_left(&lost, &[&Origin::Push], waited, waited));
+        assert!(!has_time_left(&lost, &[&Origin::Push], LOOK_UP_PATIENCE, LOOK_UP_PATIENCE));
+        assert!(!has_time_left(&lost, &[], waited, waited));
     }
 }
