@@ -137,8 +137,6 @@ pub const STATEMENTS: &[&str] = &[
     "changed partitions",
     "begin of retention",
     "claiming",
-    "guarded claim",
-    "guarded push",
     "commit of configure",
     "commit of group delete",
     "commit of pop",

@@ -7,7 +7,7 @@ use chrono::{DateTime, Utc};
 
 use crate::ids::PartitionId;
 use crate::store::Store;
-use crate::store::error::{During, StoreResult, Timed};
+use crate::store::error::{StoreResult, Timed};
 use crate::store::messages::partitions::{LockedPartition, made_at};
 use crate::store::messages::segments::{NewSegment, pack_hashes};
 use crate::store::places::{HotRow, Place, of_partition};
@@ -71,8 +71,8 @@ impl Store {
         generation: u64,
         not_before: DateTime<Utc>,
     ) -> StoreResult<GuardedCommit> {
-        const DURING: &str = "guarded push";
-        let mut connection = self.pool.checkout().await.during(DURING)?;
+        // Dashboards and alerts watch the wait for a connection and the commit under these names.
+        let mut connection = self.pool.checkout().timed("begin of push").await?;
         if self.generation.now() != generation {
             return Ok(GuardedCommit::default());
         }
@@ -100,7 +100,7 @@ impl Store {
             .bind(queues.iter().map(|(_, window, _)| *window).collect::<Vec<_>>())
             .bind(queues.iter().map(|(.., encrypts)| *encrypts).collect::<Vec<_>>())
             .fetch_all(&mut connection)
-            .timed(DURING)
+            .timed("commit of push")
             .await?;
         let mut commit = GuardedCommit::default();
         for (id, place, clock) in stored {

@@ -61,7 +61,7 @@ impl Store {
             .bind(each().map(|(r, ..)| r.messages_max).collect::<Vec<i64>>())
             .bind(each().map(|(r, ..)| r.lease_seconds as f64).collect::<Vec<f64>>())
             .fetch_all(&self.claims)
-            .timed("guarded claim")
+            .timed("claiming")
             .await?;
         let mut outcomes = vec![None; requests.len()];
         for (ordinal, place, name, committed, last, attempt, more) in rows {

@@ -2,7 +2,9 @@
 
 use serde_json::{Value, json};
 
-use crate::harness::{Broker, Client, Cut, Database, PATIENCE, Pop, Proxy, Road, TestBroker, eventually};
+use crate::harness::{
+    Broker, BrokerProcess, Client, Cut, Database, PATIENCE, Pop, Proxy, Road, TestBroker, eventually,
+};
 
 fn item(id: &str) -> Value {
     json!([{ "queue": "q", "partition": "p", "transactionId": id, "payload": id }])
@@ -107,4 +109,23 @@ async fn a_guarded_claim_passes_over_locked_cursors_and_deleted_messages() {
     assert!(broker.pop(&pop).await.messages.is_empty());
     holder.rollback().await.unwrap();
     assert_eq!(take().await, "g");
+}
+
+/// The alert for slow commits and the latency panels select these series.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_guarded_push_is_timed_like_any_other() {
+    let db = Database::migrated().await;
+    let process = BrokerProcess::on(&db.url).await;
+    let client = process.client();
+    for id in ["a", "b", "c"] {
+        client.push_ids("q", "p", [id]).await;
+    }
+    for series in [
+        r#"regent_guarded_writes_total{op="push",result="applied"} 2"#,
+        r#"regent_db_statement_seconds_count{statement="begin of push"} 3"#,
+        r#"regent_db_statement_seconds_count{statement="commit of push"} 3"#,
+    ] {
+        eventually(PATIENCE, async || client.get("/metrics/prometheus").await.text.lines().any(|line| line == series))
+            .await;
+    }
 }
