@@ -36,8 +36,8 @@ async fn a_window_whose_read_broke_is_read_again() {
 /// Without deduplication a key may repeat. Looking for one's own commit must not take another's message for it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_repeated_key_survives_a_broken_commit_where_nothing_deduplicates() {
-    for cut in [Cut::Before, Cut::After, Cut::Outage] {
-        let (broker, proxy) = TestBroker::behind_a_proxy(Road::Fused).await;
+    for (cut, road) in [(Cut::Before, Road::ResolutionOnly), (Cut::After, Road::Fused), (Cut::Outage, Road::Fused)] {
+        let (broker, proxy) = TestBroker::behind_a_proxy(road).await;
         broker.configure("q", json!({ "dedupWindowSeconds": 0 })).await;
         broker.push(item("k")).await;
         proxy.arm(cut, b"COMMIT");

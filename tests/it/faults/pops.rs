@@ -101,7 +101,7 @@ async fn a_first_contact_that_fails_costs_no_other_pop_its_lease() {
     };
     // The first claim waits for the table, and behind it two gather that go together.
     let first = pop("other");
-    eventually(PATIENCE, async || broker.db.lock_waits("WITH %").await > 0).await;
+    eventually(PATIENCE, async || broker.db.claim_waits().await > 0).await;
     let (known, new) = (pop("known"), pop("new"));
     for _ in 0..10 {
         between_attempts().await;

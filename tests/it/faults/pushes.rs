@@ -126,7 +126,12 @@ async fn a_broker_that_stands_still_in_a_flush_does_not_stop_the_others() {
 /// The same with deduplication off, where a blind retry would store twice.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lost_answer_stores_once_also_at_window_zero() {
-    for (cut, road) in [(Cut::Before, Road::Fused), (Cut::After, Road::ResolutionOnly), (Cut::Told, Road::Fused)] {
+    for (cut, road) in [
+        (Cut::Before, Road::Fused),
+        (Cut::After, Road::Fused),
+        (Cut::After, Road::ResolutionOnly),
+        (Cut::Told, Road::Fused),
+    ] {
         let (broker, proxy) = TestBroker::behind_a_proxy(road).await;
         broker.configure("q", json!({ "dedupWindowSeconds": 0 })).await;
         broker.push_ids("q", "p", ["before"]).await;
@@ -146,7 +151,8 @@ async fn a_commit_without_an_answer_is_found_in_a_queue_that_encrypts_since() {
     proxy.arm_behind(Cut::Mute, &bytes_of("m"), b"COMMIT");
     let client = broker.clone();
     let push = tokio::spawn(async move { client.push(item("m")).await.remove(0) });
-    eventually(PATIENCE, async || !proxy.is_armed()).await;
+    eventually(PATIENCE, async || broker.db.last_offset("q", "p").await == Some(1)).await;
+    assert!(!proxy.is_armed(), "the push met the cut");
     // Long before the broker gives the answer up.
     broker.db.execute("UPDATE queen.queues SET encryption_enabled = true").await;
     let told = push.await.unwrap();

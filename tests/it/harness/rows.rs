@@ -286,6 +286,12 @@ impl Database {
         sqlx::query_scalar(sql).bind(like).fetch_one(&self.pool).await.unwrap()
     }
 
+    /// Statements of pops that wait for a lock. A guarded claim is the only one that does not begin with `WITH`.
+    pub async fn claim_waits(&self) -> i64 {
+        let guarded = "UPDATE queen.log_consumers c SET worker_id = u.worker_id%";
+        self.lock_waits("WITH %").await + self.lock_waits(guarded).await
+    }
+
     /// Waits until retention has made its first walk: beside one, what a test changes by hand may be listed twice.
     pub async fn walked(&self) {
         let sql = "SELECT EXISTS (SELECT FROM queen.loop_leases

@@ -110,7 +110,8 @@ async fn a_replaced_id_is_the_one_that_is_returned_and_deduplicated() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_replaced_id_is_found_after_a_commit_whose_response_was_lost() {
-    let (broker, proxy) = TestBroker::behind_a_proxy(Road::Fused).await;
+    // Without guarded writes, or the cut would hit a statement whose guard fails.
+    let (broker, proxy) = TestBroker::behind_a_proxy(Road::ResolutionOnly).await;
     broker.configure("q", json!({ "dedupWindowSeconds": 0 })).await;
     push(&broker).await;
     raise_last_id(&broker.db).await;

@@ -174,7 +174,7 @@ async fn a_lease_that_is_being_granted_may_be_ended_by_a_newcomer() {
     let mut lock = a.db.pool.begin().await.unwrap();
     sqlx::query("LOCK TABLE queen.log_consumers IN EXCLUSIVE MODE").execute(&mut *lock).await.unwrap();
     let claiming = park(&a, pop.clone());
-    eventually(PATIENCE, async || a.db.lock_waits("WITH %").await == 1).await;
+    eventually(PATIENCE, async || a.db.claim_waits().await == 1).await;
     let b = a.another().await;
     eventually(PATIENCE, async || {
         a.get("/internal/api/inter-instance/stats").await.expect(200).json()["servers_alive"] == 1

@@ -69,7 +69,7 @@ async fn a_claim_that_outlives_its_connection_keeps_no_message() {
         let (client, pop) = ((*broker).clone(), pop.clone());
         async move { client.pop_reply(&pop).await.status }
     });
-    eventually(PATIENCE, async || db.lock_waits("WITH candidates AS%").await == 1).await;
+    eventually(PATIENCE, async || db.claim_waits().await == 1).await;
     proxy.go_down();
     assert_eq!(claiming.await.unwrap(), 503);
     proxy.come_back();

@@ -69,7 +69,7 @@ async fn what_was_leased_for_nobody_is_free_at_once() {
             let mut lock = broker.db.pool.begin().await.unwrap();
             lock.execute("LOCK TABLE queen.log_consumers IN EXCLUSIVE MODE").await.unwrap();
             let client = open(broker.address, request.as_bytes()).await;
-            eventually(PATIENCE, async || broker.db.lock_waits("WITH %").await > 0).await;
+            eventually(PATIENCE, async || broker.db.claim_waits().await > 0).await;
             drop(client);
             assert!(broker.pop(&Pop::queue("quiet").group("g")).await.is_empty());
             lock.rollback().await.unwrap();
