@@ -25,7 +25,7 @@ use tokio::sync::watch;
 
 use self::clients::Clients;
 use self::judge::Judge;
-use self::plan::{Place, Plan};
+use self::plan::Plan;
 use self::stage::Stage;
 use self::story::Story;
 use crate::harness::number;
@@ -68,8 +68,7 @@ async fn tell(stage: &mut Stage, seed: u64) -> Result<(), Broken> {
 /// Tells every history of one place from `first` on until it is time, and at least one. Answers how many.
 async fn tell_many(first: u64, end: Instant) -> (usize, Vec<Broken>) {
     let (mut told, mut broken) = (0, Vec::new());
-    let place = Place::of(first);
-    let mut stage = Stage::set(place).await;
+    let mut stage = Stage::set(first).await;
     for seed in (first..).step_by(STAGES as usize) {
         let outcome = tell(&mut stage, seed).await;
         told += 1;
@@ -79,7 +78,7 @@ async fn tell_many(first: u64, end: Instant) -> (usize, Vec<Broken>) {
             broken.push(found);
             if !is_late {
                 // What went wrong once may go on.
-                stage = Stage::set(place).await;
+                stage = Stage::set(first).await;
             }
         }
         if is_late {

@@ -126,6 +126,16 @@ impl Place {
     }
 }
 
+/// Whether a broker uses guarded writes. Like [`Place::of`], this is the same for all seeds that share a stage.
+pub fn has_guarded_writes(seed: u64, broker: usize) -> bool {
+    let drawn = match seed % 6 {
+        1 | 4 => broker == 0,
+        3 => false,
+        _ => true,
+    };
+    given("guarded_writes", drawn)
+}
+
 /// One history.
 #[derive(Clone, Debug)]
 pub struct Plan {

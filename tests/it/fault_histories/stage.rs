@@ -7,7 +7,7 @@ use nix::unistd::Pid;
 use rand::Rng;
 use rand::rngs::StdRng;
 
-use super::plan::{Fault, Place, Plan};
+use super::plan::{Fault, Place, Plan, has_guarded_writes};
 use super::story::Story;
 use crate::faults::hanging_commits::{hold_commits, prepare_to_hold_commits};
 use crate::harness::{BrokerProcess, Client, Cut, Database, PATIENCE, Proxy, Server, comes_true, rest};
@@ -48,19 +48,22 @@ struct Seat {
     wire: Proxy,
     /// Whether its clock is far behind. It stays so for the rest of the history.
     is_behind: bool,
+    settings: Vec<(&'static str, &'static str)>,
 }
 
 impl Seat {
     async fn restart(&mut self) {
         let clock = if self.is_behind { far_behind() } else { Vec::new() };
         let clock = clock.iter().map(|(name, value)| (name.as_str(), value.as_str()));
-        let settings: Vec<(&str, &str)> = SETTINGS.iter().copied().chain(clock).collect();
+        let mut settings: Vec<(&str, &str)> = self.settings.clone();
+        settings.extend(clock);
         self.process.restart_with(&settings).await;
     }
 }
 
 impl Stage {
-    pub async fn set(place: Place) -> Stage {
+    pub async fn set(seed: u64) -> Stage {
+        let place = Place::of(seed);
         let (db, server) = match place {
             Place::Crashing => {
                 let settings = "synchronous_commit = on\nmax_connections = 60\nshared_buffers = 32MB\n";
@@ -70,9 +73,12 @@ impl Stage {
             _ => (Database::migrated().await, None),
         };
         let mut seats = Vec::new();
-        for _ in 0..if place == Place::Alone { 1 } else { 2 } {
+        for broker in 0..if place == Place::Alone { 1 } else { 2 } {
             let wire = Proxy::to(&db).await;
-            seats.push(Seat { process: BrokerProcess::on_with(&wire.url, SETTINGS).await, wire, is_behind: false });
+            let mut settings = SETTINGS.to_vec();
+            settings.push(("REGENT_GUARDED_WRITES", if has_guarded_writes(seed, broker) { "true" } else { "false" }));
+            let process = BrokerProcess::on_with(&wire.url, &settings).await;
+            seats.push(Seat { process, wire, is_behind: false, settings });
         }
         prepare_to_hold_commits(&db).await;
         Stage { db, _server: server, seats }
