@@ -51,6 +51,8 @@ effective_io_concurrency = 64
 # The space of dead cursor rows can be reused only after a vacuum.
 autovacuum = on
 autovacuum_naptime = 4s
+# Lets the broker lengthen that interval while a long transaction keeps vacuum from removing rows.
+regent.embedded = on
 autovacuum_vacuum_cost_limit = 2000
 track_io_timing = on
 
