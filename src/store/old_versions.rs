@@ -1,17 +1,16 @@
 //! What the broker does while an open transaction, such as a `pg_dump`, keeps vacuum from removing old row versions.
 //!
 //! Tables of pending work then begin with a growing run of deleted rows, which every poll would read. So polls start from a remembered
-//! position, and read everything only now and then. Autovacuum would also read the growing tables every few seconds without removing
-//! anything, so the broker pauses it.
+//! position, and read everything only now and then. The embedded server's autovacuum would also read the growing tables every
+//! few seconds without removing anything, so the broker slows it down.
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use chrono::{DateTime, Utc};
-use sqlx::{AssertSqlSafe, Executor};
+use sqlx::Executor;
 
 use crate::store::Store;
-use crate::store::error::{StoreError, StoreResult, Timed};
+use crate::store::error::{StoreResult, Timed};
 
 /// Vacuum counts as held back when it must keep the rows of this many transactions.
 const HELD_TRANSACTIONS: i32 = 10_000;
@@ -24,7 +23,7 @@ const MARGIN_SECONDS: f64 = 3.0;
 
 /// This session's own snapshot accounts for prepared transactions and for those of other databases. A session without a database sends
 /// the feedback of a standby.
-const HORIZON: &str = "SELECT xid::text, age(xid) >= $1 AS is_held, statement_timestamp() AS seen_at, \
+const HORIZON: &str = "SELECT xid::text, age(xid) >= $1 AS is_held, xid::text IS NOT DISTINCT FROM $3 AS is_unchanged, \
        (SELECT sum(pg_stat_get_dead_tuples(t)) >= $2 FROM unnest( \
          '{queen.log_partitions, queen.timers, queen.kv, queen.staged_messages, queen.staged_acks, queen.staged_timers}'::regclass[]) t) \
          AS has_dead_rows \
@@ -33,26 +32,17 @@ const HORIZON: &str = "SELECT xid::text, age(xid) >= $1 AS is_held, statement_ti
            UNION ALL SELECT xmin FROM pg_replication_slots) held (xid) \
      WHERE xid IS NOT NULL ORDER BY age(xid) DESC LIMIT 1";
 
-/// The statements that pause and resume autovacuum. A table is paused if a vacuum since `$1` has left many dead rows. The spelling `no`
-/// marks the broker's own setting, and a table with any other value is left alone.
-const AUTOVACUUM_CHANGES: &str = "SELECT format('ALTER TABLE %s %s', c.oid::regclass, \
-       CASE WHEN is_futile THEN 'SET (autovacuum_enabled = ''no'')' ELSE 'RESET (autovacuum_enabled)' END) \
-     FROM pg_class c, \
-       LATERAL (SELECT coalesce(pg_stat_get_dead_tuples(c.oid) >= $2 \
-         AND greatest(pg_stat_get_last_autovacuum_time(c.oid), pg_stat_get_last_vacuum_time(c.oid)) > $1, false) AS is_futile) f, \
-       LATERAL (SELECT (SELECT option_value FROM pg_options_to_table(c.reloptions) \
-         WHERE option_name = 'autovacuum_enabled') AS setting) s \
-     WHERE c.oid = ANY (ARRAY (SELECT objid FROM pg_depend WHERE refclassid = 'pg_namespace'::regclass \
-         AND refobjid = 'queen'::regnamespace AND classid = 'pg_class'::regclass)) \
-       AND c.relkind = 'r' AND pg_has_role(c.relowner, 'USAGE') AND CASE WHEN is_futile THEN setting IS NULL ELSE setting = 'no' END";
+/// Returns no row unless the server is the embedded one (`embedded/settings.rs`) and this role may configure it.
+const EMBEDDED_NAPTIME: &str = "SELECT current_setting('autovacuum_naptime') \
+     WHERE current_setting('regent.embedded', true) = 'on' AND current_setting('is_superuser') = 'on'";
 
 /// The oldest transaction whose row versions vacuum must keep.
 #[derive(Clone, Debug, sqlx::FromRow)]
 pub struct Horizon {
     xid: String,
     is_held: bool,
-    /// When the broker first saw this horizon, by the database's clock.
-    seen_at: DateTime<Utc>,
+    /// Whether the last reading found the same transaction.
+    is_unchanged: bool,
     /// Whether the tables that are polled have many dead rows.
     has_dead_rows: bool,
 }
@@ -61,32 +51,28 @@ impl Store {
     /// Reads the horizon, and updates [`Store::has_old_versions`]. `earlier` is the result of the last call.
     pub async fn read_horizon(&self, earlier: Option<&Horizon>) -> StoreResult<Horizon> {
         let query = sqlx::query_as::<_, Horizon>(HORIZON).bind(HELD_TRANSACTIONS).bind(DEAD_ROWS_MANY);
-        let mut horizon = query.fetch_one(&self.pool).timed("database report").await?;
-        if let Some(earlier) = earlier.filter(|earlier| earlier.xid == horizon.xid) {
-            horizon.seen_at = earlier.seen_at;
-        }
+        let earlier = earlier.map(|earlier| earlier.xid.as_str());
+        let horizon = query.bind(earlier).fetch_one(&self.pool).timed("database report").await?;
         self.has_old_versions.store(horizon.is_held && horizon.has_dead_rows, Ordering::Relaxed);
         Ok(horizon)
     }
 
-    /// Pauses autovacuum on the tables that it has already visited at this horizon, and resumes it on all others. A horizon that is
-    /// old but advances therefore lets autovacuum run after each advance.
-    pub async fn pause_futile_autovacuum(&self, horizon: &Horizon) -> StoreResult<()> {
-        let changes: Vec<String> = sqlx::query_scalar(AUTOVACUUM_CHANGES)
-            .bind(horizon.is_held.then_some(horizon.seen_at))
-            .bind(DEAD_ROWS_MANY)
-            .fetch_all(&self.pool)
-            .timed("database report")
-            .await?;
-        for change in changes {
-            // The lock conflicts with a running vacuum or index build, but not with reads or writes. The next call tries again.
-            let sql = AssertSqlSafe(format!("SET LOCAL lock_timeout = '500ms'; {change}"));
-            match self.pool.execute(sql).timed("database report").await {
-                Ok(_) => tracing::debug!(change, "adjusted autovacuum"),
-                Err(StoreError::Refused { sqlstate, .. }) if sqlstate == "55P03" => {}
-                Err(error) => return Err(error),
-            }
-        }
+    /// Makes the embedded server's autovacuum run about once a minute, as PostgreSQL does by default, while it cannot remove rows.
+    ///
+    /// This switches only between the two intervals below, so it leaves an operator's own interval alone. Any later call restores the
+    /// short one, also after a restart. Table options are not used, because a dump would carry them to another server.
+    pub async fn pace_autovacuum(&self, horizon: &Horizon) -> StoreResult<()> {
+        let is_futile = horizon.is_held && horizon.is_unchanged && horizon.has_dead_rows;
+        let naptime: Option<String> =
+            sqlx::query_scalar(EMBEDDED_NAPTIME).fetch_optional(&self.pool).timed("database report").await?;
+        let change = match (is_futile, naptime.as_deref()) {
+            (true, Some("4s")) => "ALTER SYSTEM SET autovacuum_naptime = '61s'",
+            (false, Some("61s")) => "ALTER SYSTEM RESET autovacuum_naptime",
+            _ => return Ok(()),
+        };
+        self.pool.execute(change).timed("database report").await?;
+        self.pool.execute("SELECT pg_reload_conf()").timed("database report").await?;
+        tracing::debug!(change, "adjusted autovacuum");
         Ok(())
     }
 

@@ -52,7 +52,7 @@ impl Upkeep {
         let horizon = self.store.read_horizon(earlier.as_ref()).await?;
         *self.horizon.lock() = Some(horizon.clone());
         if self.may_alter {
-            self.store.pause_futile_autovacuum(&horizon).await?;
+            self.store.pace_autovacuum(&horizon).await?;
         }
         Ok(())
     }

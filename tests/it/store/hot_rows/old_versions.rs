@@ -10,7 +10,7 @@ use serde_json::json;
 use sqlx::{AssertSqlSafe, Executor};
 
 use super::{number, open_dump, store_of};
-use crate::harness::{Broker, Database, Pop, Road, Server, TestBroker};
+use crate::harness::{Broker, Database, PATIENCE, Pop, Road, Server, TestBroker, eventually};
 
 const HOT_INDEXES: &str = "^log_(partitions|consumers)_";
 
@@ -27,7 +27,7 @@ async fn rewrite(db: &Database, table: &str, column: &str) {
 
 /// A database on a server of its own, for tests that use up transaction ids or count on no other snapshot being open.
 async fn own_database() -> (Server, Database) {
-    let settings = "max_connections = 40\nshared_buffers = 32MB\nautovacuum = off\n";
+    let settings = "max_connections = 40\nshared_buffers = 32MB\nautovacuum = off\nautovacuum_naptime = 4s\n";
     let server = tokio::task::spawn_blocking(|| Server::configured(settings)).await.unwrap();
     let db = Database::of(&server, "held").await;
     (server, db)
@@ -120,12 +120,11 @@ async fn a_hot_key_skips_its_old_versions() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn polls_resume_and_autovacuum_pauses_only_while_vacuum_is_held_back() {
+async fn polls_resume_and_autovacuum_slows_only_while_vacuum_is_held_back() {
     let (_server, db) = own_database().await;
     Broker::start(&db.url, Road::Fused).await.stop().await;
     let store = store_of(&db).await;
-    let paused = "SELECT count(*) FROM pg_class WHERE 'autovacuum_enabled=no' = ANY (reloptions)";
-    db.execute("ALTER TABLE queen.kv SET (autovacuum_enabled = off)").await;
+    let slowed = "SELECT count(*) FROM pg_file_settings WHERE name = 'autovacuum_naptime' AND setting = '61s'";
     let mut dump = open_dump(&db).await;
     db.execute(
         "INSERT INTO queen.timers (tenant, queue, key, partition, fire_at, deliver_at, created_at, updated_at, message_id, is_zstd,
@@ -135,15 +134,20 @@ async fn polls_resume_and_autovacuum_pauses_only_while_vacuum_is_held_back() {
          DELETE FROM queen.timers",
     )
     .await;
-    let young = store.read_horizon(None).await.unwrap();
+    store.read_horizon(None).await.unwrap();
     assert!(!store.has_old_versions());
     age_the_horizon(&db).await;
-    store.pause_futile_autovacuum(&store.read_horizon(Some(&young)).await.unwrap()).await.unwrap();
-    assert_eq!(number(&db, paused).await, 0, "no vacuum has run at this horizon");
     db.execute("VACUUM queen.timers").await;
-    let held = store.read_horizon(Some(&young)).await.unwrap();
-    store.pause_futile_autovacuum(&held).await.unwrap();
-    assert_eq!((store.has_old_versions(), number(&db, paused).await), (true, 1));
+    let first = store.read_horizon(None).await.unwrap();
+    let held = store.read_horizon(Some(&first)).await.unwrap();
+    store.pace_autovacuum(&held).await.unwrap();
+    assert_eq!((store.has_old_versions(), number(&db, slowed).await), (true, 0), "the server is not the embedded one");
+    db.execute("ALTER ROLE ALL SET regent.embedded = on").await;
+    let embedded = store_of(&db).await;
+    embedded.pace_autovacuum(&first).await.unwrap();
+    assert_eq!(number(&db, slowed).await, 0, "the horizon may be advancing");
+    embedded.pace_autovacuum(&held).await.unwrap();
+    assert_eq!(number(&db, slowed).await, 1);
 
     let lookback = Some(600.0);
     assert_eq!(store.next_timer_ms(lookback, Duration::from_secs(1)).await.unwrap(), None);
@@ -161,10 +165,15 @@ async fn polls_resume_and_autovacuum_pauses_only_while_vacuum_is_held_back() {
     assert_eq!(number(&db, "SELECT count(payload) FROM queen.timers").await, 2);
 
     dump.execute("ROLLBACK").await.unwrap();
-    store.pause_futile_autovacuum(&store.read_horizon(Some(&held)).await.unwrap()).await.unwrap();
-    assert_eq!((store.has_old_versions(), number(&db, paused).await), (false, 0));
-    let of_operator = "SELECT count(*) FROM pg_class WHERE 'autovacuum_enabled=off' = ANY (reloptions)";
-    assert_eq!(number(&db, of_operator).await, 1);
+    let released = store.read_horizon(Some(&held)).await.unwrap();
+    assert!(!store.has_old_versions());
+    // Sessions reload the configuration asynchronously.
+    eventually(PATIENCE, async || {
+        embedded.pace_autovacuum(&released).await.unwrap();
+        number(&db, slowed).await == 0
+    })
+    .await;
+    embedded.close().await;
     store.close().await;
     let read = entries_read(&db, "^timers_due$").await;
     assert!(read < 100, "{read} index entries read");
