@@ -29,11 +29,18 @@ const TABLES: [Table; 2] = [
 /// Attempts to get the exclusive lock on one table, before the work is left for a later call.
 const LOCK_ATTEMPTS_MAX: usize = 5;
 
-/// The tables that still have a primary key, with whether this role may alter them.
+/// The tables whose indexes have yet to be replaced, with whether this role may alter them. The trigger marks a finished table, so a
+/// primary key that an operator adds afterwards stays.
 ///
-/// A publication of selected columns needs the key: PostgreSQL rejects updates unless those columns include the replica identity.
+/// A table keeps its unique indexes while a view or foreign key depends on them. A publication of selected columns needs them too:
+/// PostgreSQL rejects updates unless those columns include the replica identity.
 const PENDING: &str = "SELECT c.relname::text, pg_has_role(c.relowner, 'USAGE') FROM pg_class c \
-     WHERE c.oid IN ('queen.log_partitions'::regclass, 'queen.log_consumers'::regclass) AND c.relreplident = 'd' \
+     WHERE c.oid IN ('queen.log_partitions'::regclass, 'queen.log_consumers'::regclass) \
+       AND EXISTS (SELECT FROM pg_constraint k WHERE k.conrelid = c.oid AND k.contype = 'p') \
+       AND NOT EXISTS (SELECT FROM pg_trigger t WHERE t.tgrelid = c.oid AND t.tgname = 'reject_duplicate_keys') \
+       AND NOT EXISTS (SELECT FROM pg_constraint k, \
+         LATERAL (VALUES ('pg_constraint'::regclass, k.oid), ('pg_class'::regclass, k.conindid)) o (catalog, id), pg_depend d \
+         WHERE k.conrelid = c.oid AND k.contype IN ('p', 'u') AND d.refclassid = o.catalog AND d.refobjid = o.id AND d.deptype = 'n') \
        AND NOT EXISTS (SELECT FROM pg_publication_rel r WHERE r.prrelid = c.oid AND r.prattrs IS NOT NULL)";
 
 /// An older broker cannot start on this schema, and a running one has a row, which stays for an hour after its last heartbeat. A crash
@@ -94,7 +101,9 @@ async fn replace(connection: &mut PgConnection) -> Result<KeyIndexes, sqlx::Erro
     for table in TABLES.iter().filter(|table| pending.iter().any(|(name, _)| name == table.name)) {
         tracing::info!(table = table.name, "replacing unique indexes in the background");
         build_indexes(connection, table).await?;
-        if !swap(connection, table).await? {
+        // The build may have waited for hours, and an older broker may have reconnected meanwhile.
+        let is_due: bool = sqlx::query_scalar(OLDER_BROKERS_ARE_GONE).fetch_one(&mut *connection).await?;
+        if !is_due || !swap(connection, table).await? {
             return Ok(KeyIndexes::Waiting);
         }
         tracing::info!(table = table.name, "replaced unique indexes");

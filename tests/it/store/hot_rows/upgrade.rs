@@ -15,6 +15,9 @@ const OLDER_STATEMENTS: &str = "
     ON CONFLICT (queue_id, name) DO NOTHING;
     INSERT INTO queen.log_consumers SELECT * FROM queen.log_consumers ON CONFLICT (partition_id, group_id) DO NOTHING";
 
+const OLDER_HEARTBEAT: &str =
+    "INSERT INTO queen.brokers (id, name, last_seen) VALUES (gen_random_uuid(), 'older', now())";
+
 async fn definition(db: &Database) -> Vec<String> {
     let sql = "SELECT part FROM pg_class c, LATERAL (
           SELECT pg_get_indexdef(indexrelid) || indisvalid FROM pg_index WHERE indrelid = c.oid
@@ -31,7 +34,9 @@ async fn unique_indexes_are_replaced_after_the_last_older_broker_without_blockin
     migrator.create_schema("queen");
     migrator.dangerous_set_table_name("queen.migrations");
     migrator.run(&db.pool).await.unwrap();
-    db.execute("INSERT INTO queen.brokers (id, name, last_seen) VALUES (gen_random_uuid(), 'older', now())").await;
+    db.execute(OLDER_HEARTBEAT).await;
+    // Tools for change data capture ask operators for this.
+    db.execute("ALTER TABLE queen.log_partitions REPLICA IDENTITY FULL").await;
     let broker = Broker::tuned(&db.url, |config| config.postgres.apply_schema = false).await;
     let traffic = async |partition: &str| {
         broker.push_ids("q", partition, ["m"]).await;
@@ -54,17 +59,33 @@ async fn unique_indexes_are_replaced_after_the_last_older_broker_without_blockin
     db.execute("UPDATE queen.brokers SET present_since = present_since - interval '1 hour'").await;
     assert_eq!(store.replace_key_indexes(false).await.unwrap(), KeyIndexes::NeedsOwner);
 
+    db.execute("CREATE VIEW public.names AS SELECT id, name FROM queen.log_partitions GROUP BY id").await;
+    db.execute("CREATE TABLE public.notes (p bigint, g int, FOREIGN KEY (p, g) REFERENCES queen.log_consumers)").await;
+    assert_eq!(replace().await.unwrap(), KeyIndexes::Replaced, "tables with dependent objects are left alone");
+    db.execute(OLDER_STATEMENTS).await;
+    db.execute("DROP VIEW public.names; DROP TABLE public.notes").await;
+
     let mut dump = open_dump(&db).await;
     let interrupt = async {
         let build = "FROM pg_stat_progress_create_index WHERE datname = current_database() AND phase = 'waiting for old snapshots'";
         eventually(PATIENCE, async || number(&db, &format!("SELECT count(*) {build}")).await == 1).await;
         traffic("during the build").await;
         assert_eq!(replace().await.unwrap(), KeyIndexes::Waiting);
-        assert_eq!(number(&db, &format!("SELECT count(pg_terminate_backend(pid)) {build}")).await, 1);
+        assert_eq!(number(&db, &format!("SELECT count(pg_terminate_backend(pid, 30000)) {build}")).await, 1);
     };
     assert!(join(replace(), interrupt).await.0.is_err());
     traffic("with an invalid index").await;
-    dump.execute("ROLLBACK").await.unwrap();
+
+    let reconnect = async {
+        let dropping =
+            "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND query LIKE 'DROP INDEX%'";
+        eventually(PATIENCE, async || number(&db, dropping).await == 1).await;
+        db.execute(OLDER_HEARTBEAT).await;
+        dump.execute("ROLLBACK").await.unwrap();
+    };
+    assert_eq!(join(replace(), reconnect).await.0.unwrap(), KeyIndexes::Waiting);
+    db.execute(OLDER_STATEMENTS).await;
+    db.execute("DELETE FROM queen.brokers WHERE name = 'older'").await;
 
     eventually(3 * PATIENCE, async || replace().await.unwrap() == KeyIndexes::Replaced).await;
     traffic("after").await;
@@ -72,6 +93,9 @@ async fn unique_indexes_are_replaced_after_the_last_older_broker_without_blockin
     let replaced = definition(&db).await;
     assert!(!replaced.iter().any(|part| part.contains("UNIQUE")), "{replaced:?}");
     assert_eq!(replaced, definition(&Database::migrated().await).await);
+
+    db.execute("ALTER TABLE queen.log_partitions ADD PRIMARY KEY (id), REPLICA IDENTITY DEFAULT").await;
+    assert_eq!(store.replace_key_indexes(false).await.unwrap(), KeyIndexes::Replaced, "an operator's key stays");
     store.close().await;
     broker.stop().await;
 }
