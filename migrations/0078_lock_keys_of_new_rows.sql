@@ -19,6 +19,8 @@ CREATE UNLOGGED TABLE queen.key_locks (
 -- An insertion into a unique index waits for any open transaction that has inserted the same value, even if that transaction has
 -- deleted its row again. The functions are volatile, so under READ COMMITTED their last statement sees the rows of every transaction
 -- that held one of the locks before.
+--
+-- A group's cursors in 64 consecutive partitions share one lock, because they are usually created together.
 CREATE FUNCTION queen.lock_cursor_keys(partition_ids bigint[], group_ids int[]) RETURNS TABLE (partition_id bigint, group_id int)
 LANGUAGE plpgsql ROWS 10 AS $$
 DECLARE
@@ -26,7 +28,8 @@ DECLARE
     flag text := set_config('queen.locks_keys', 'on', true);
 BEGIN
     WITH locked AS (
-        INSERT INTO queen.key_locks SELECT DISTINCT hashint8extended(unnest(partition_ids), unnest(group_ids)) ORDER BY 1 RETURNING ctid)
+        INSERT INTO queen.key_locks SELECT DISTINCT hashint8extended(unnest(partition_ids) / 64, unnest(group_ids)) ORDER BY 1
+        RETURNING ctid)
     SELECT array_agg(ctid) INTO locks FROM locked;
     RETURN QUERY WITH deleted AS (DELETE FROM queen.key_locks WHERE ctid = ANY (locks))
     SELECT u.id, u.group_id FROM (SELECT unnest(partition_ids) AS id, unnest(group_ids) AS group_id) u
