@@ -62,6 +62,10 @@ BEGIN
                         ORDER BY p.name DESC LIMIT 1) p;
 END $$;
 
+-- A broker's role need not own the schema, and the database's default privileges may withhold new functions from it. These run with
+-- the privileges of their caller.
+GRANT EXECUTE ON FUNCTION queen.lock_cursor_keys, queen.lock_partition_keys TO PUBLIC;
+
 -- The trigger that replaces the unique indexes for statements that have called neither function, such as those of an operator.
 CREATE FUNCTION queen.reject_duplicate_keys() RETURNS trigger
 LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp

@@ -18,6 +18,9 @@ BEGIN
     END LOOP;
 END $$;
 
+-- The broker calls it too, under a role that need not own the schema. It runs with the privileges of its caller.
+GRANT EXECUTE ON FUNCTION queen.leased_group TO PUBLIC;
+
 -- Completes everything that a lease still holds. Returns the number of messages.
 CREATE OR REPLACE FUNCTION queen.ack(lease_id text)
 RETURNS bigint LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp

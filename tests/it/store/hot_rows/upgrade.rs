@@ -33,7 +33,12 @@ async fn unique_indexes_are_replaced_after_the_last_older_broker_without_blockin
     let mut migrator = Migrator::with_migrations(sqlx::sqlx_macros::migrate!("./migrations").iter().cloned().collect());
     migrator.create_schema("queen");
     migrator.dangerous_set_table_name("queen.migrations");
+    db.execute("ALTER DEFAULT PRIVILEGES REVOKE EXECUTE ON FUNCTIONS FROM PUBLIC").await;
     migrator.run(&db.pool).await.unwrap();
+    let callable =
+        "SELECT count(*) FROM pg_proc WHERE proname IN ('lock_cursor_keys', 'lock_partition_keys', 'leased_group')
+        AND has_function_privilege('public', oid, 'EXECUTE')";
+    assert_eq!(number(&db, callable).await, 3, "a broker with a restricted role needs these functions");
     db.execute(OLDER_HEARTBEAT).await;
     // Tools for change data capture ask operators for this.
     db.execute("ALTER TABLE queen.log_partitions REPLICA IDENTITY FULL").await;
