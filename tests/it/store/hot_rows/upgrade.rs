@@ -75,6 +75,7 @@ async fn unique_indexes_are_replaced_after_the_last_older_broker_without_blockin
         let build = "FROM pg_stat_progress_create_index WHERE datname = current_database() AND phase = 'waiting for old snapshots'";
         eventually(PATIENCE, async || number(&db, &format!("SELECT count(*) {build}")).await == 1).await;
         traffic("during the build").await;
+        assert_eq!(store.server_settings().await.unwrap().invalid_indexes, Vec::<String>::new());
         assert_eq!(replace().await.unwrap(), KeyIndexes::Waiting);
         assert_eq!(number(&db, &format!("SELECT count(pg_terminate_backend(pid, 30000)) {build}")).await, 1);
     };
