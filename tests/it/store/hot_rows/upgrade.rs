@@ -42,7 +42,7 @@ async fn unique_indexes_are_replaced_after_the_last_older_broker_without_blockin
     db.execute(OLDER_HEARTBEAT).await;
     // Tools for change data capture ask operators for this.
     db.execute("ALTER TABLE queen.log_partitions REPLICA IDENTITY FULL").await;
-    let broker = Broker::tuned(&db.url, |config| config.postgres.apply_schema = false).await;
+    let broker = Broker::tuned(&db.own_url, |config| config.postgres.apply_schema = false).await;
     let traffic = async |partition: &str| {
         broker.push_ids("q", partition, ["m"]).await;
         let popped = broker.pop(&Pop::queue("q").group("g").all()).await;
