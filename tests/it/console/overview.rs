@@ -29,7 +29,7 @@ async fn record(db: &Database, minutes: i32, rows: &str) -> DateTime<Utc> {
 }
 
 async fn consume(client: &Client, queue: &str, group: &str, messages: i64) {
-    let pop = Pop::queue(queue).group(group).all().auto_ack().set("batch", &messages.to_string());
+    let pop = Pop::queue(queue).group(group).all().auto_ack().set("batch", messages.to_string());
     assert_eq!(client.pop(&pop).await.messages.len() as i64, messages);
 }
 
