@@ -40,7 +40,7 @@ pub struct Queue {
     /// flag to set several options
     #[arg(long, value_name = "OPTION=VALUE", value_parser = assignment, conflicts_with = "act")]
     set: Vec<(String, String)>,
-    /// Set the options in this JSON file, such as {"retryLimit": 5}, and keep the others
+    /// Read queue options from this JSON file, such as {"retryLimit": 5}. Other options keep their values
     #[arg(long, short, value_name = "PATH", conflicts_with = "act")]
     file: Option<PathBuf>,
     /// Permanently delete the queue with its messages, consumer groups and dead letters

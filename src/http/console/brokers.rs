@@ -146,7 +146,7 @@ fn this_broker(state: &AppState) -> Markup {
         (
             "Deduplication cache",
             bytes(figures.dedup_bytes as i64),
-            "Recent transaction ids are cached in memory, so most pushes need no query to detect duplicates.",
+            "The transactionId of each recent message is cached in memory, so most pushes need no query to detect duplicates.",
         ),
         (
             "Buffered on disk",
