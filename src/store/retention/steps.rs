@@ -124,13 +124,16 @@ const RESCHEDULE: &str = concat!(
 /// One step over segments of locked partitions. `rule` is the rule that lets a segment go, by its own merit; from the
 /// first segment that no rule lets go, nothing does. A partition that is due by age but waits for a cursor is looked at
 /// again later the longer it waits, and in time for the rules that wait for nobody.
+///
+/// The console's test consumer does not count as a group here. Otherwise it could mark a backlog as consumed that no real group has read.
 const DELETE_SEGMENTS: &str = concat!(
     "WITH p AS MATERIALIZED ( \
        SELECT p.id, p.place, p.queue_id, p.log_start, q.tenant, now.at, w.*, \
          now.at - make_interval(secs => w.completed) AS completed_before, \
          now.at - make_interval(secs => w.aged) AS aged_before, \
          now.at - make_interval(secs => w.waited) AS waited_before, \
-         CASE WHEN w.completed IS NOT NULL THEN (SELECT min(c.committed) FROM ",
+         CASE WHEN w.completed IS NOT NULL THEN (SELECT min(c.committed) FILTER (WHERE c.group_id IS DISTINCT FROM \
+           (SELECT t.id FROM queen.consumer_groups t WHERE t.queue_id = p.queue_id AND t.name = '__console_test__' LIMIT 1)) FROM ",
     positions!(),
     " c) END AS slowest \
        FROM",
