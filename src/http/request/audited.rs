@@ -27,7 +27,7 @@ const FIELD_BYTES_MAX: usize = 1024;
 /// Fields that say what is touched. They come first, so that nobody hides them behind others.
 const NAMING: [&str; 6] = ["queue", "consumerGroup", "group", "name", "partition", "enabled"];
 /// Fields that hold what applications store.
-const CONTENTS: [&str; 3] = ["payload", "value", "data"];
+const CONTENTS: [&str; 4] = ["payload", "headers", "value", "data"];
 
 type Fields = Map<String, Value>;
 
