@@ -28,13 +28,13 @@ macro_rules! positions {
             "(SELECT p.id AS partition_id, g.id AS group_id, coalesce(c.committed, ",
             $crate::store::catalog::positions::start_of!(),
             ") AS committed, CASE WHEN c.committed IS NULL THEN 0 ELSE c.total_consumed END AS total_consumed, \
-               c.batch_end, c.worker_id, c.lease_expires_at, c.lease_acquired_at, \
+               c.batch_end, c.worker_id, c.lease_expires_at, c.lease_acquired_at, c.not_before, \
                CASE WHEN c.attempt_start > c.committed THEN c.attempts - c.batch_retry_count END AS uncharged_attempts \
              FROM queen.consumer_groups g LEFT JOIN LATERAL (SELECT * FROM queen.log_consumers WHERE partition_id = p.id AND",
             $crate::store::newest!("group_id", "g.id"),
             ") c ON true WHERE g.queue_id + 0 = p.queue_id AND g.mode IS NOT NULL \
              UNION ALL \
-             SELECT partition_id, group_id, committed, total_consumed, batch_end, worker_id, lease_expires_at, lease_acquired_at, \
+             SELECT partition_id, group_id, committed, total_consumed, batch_end, worker_id, lease_expires_at, lease_acquired_at, not_before, \
                CASE WHEN attempt_start > committed THEN attempts - batch_retry_count END \
              FROM queen.log_consumers WHERE partition_id = p.id \
                AND (SELECT 1 FROM queen.consumer_groups g WHERE g.queue_id BETWEEN p.queue_id AND p.queue_id AND g.mode IS NULL \

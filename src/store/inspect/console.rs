@@ -47,7 +47,7 @@ pub enum QueueOrder {
     DeadLetters,
     Partitions,
     Size,
-    /// The paused ones, then as `Oldest`.
+    /// Paused queues, then those with a backlog but no consumer group, then as `Oldest`.
     Stalled,
 }
 
@@ -193,7 +193,11 @@ impl Store {
             QueueOrder::Pending => ranked!("pending DESC, q.name"),
             QueueOrder::Name => ranked!("q.name"),
             QueueOrder::Oldest => ranked!("s.oldest_pending_at NULLS LAST, q.name"),
-            QueueOrder::Stalled => ranked!("q.paused_at NULLS LAST, s.oldest_pending_at NULLS LAST, q.name"),
+            QueueOrder::Stalled => ranked!(
+                "q.paused_at NULLS LAST, CASE WHEN s.oldest_pending_at IS NULL THEN 1 \
+                   ELSE (SELECT 1 FROM queen.consumer_groups g WHERE g.queue_id = q.id LIMIT 1) END NULLS FIRST, \
+                 s.oldest_pending_at NULLS LAST, q.name"
+            ),
             QueueOrder::DeadLetters => ranked!("dead_letters DESC, q.name"),
             QueueOrder::Partitions => ranked!("partitions DESC, q.name"),
             QueueOrder::Size => ranked!("retained_bytes DESC, q.name"),

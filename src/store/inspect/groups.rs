@@ -35,6 +35,10 @@ pub struct GroupTotals {
     pub lagging: i64,
     /// Of those, where the same message is delivered again and again ([`STUCK_DELIVERIES`]).
     pub stuck: i64,
+    /// Lagging partitions that wait for a retry delay to end.
+    pub retrying: i64,
+    /// When the first of those retry delays ends.
+    pub next_retry_at: Option<DateTime<Utc>>,
     /// Its live leases.
     pub leases: i64,
     /// Whether its queue is paused.
@@ -121,6 +125,8 @@ const TOTALS: &str = concat!(
        coalesce(greatest(floor(extract(epoch FROM statement_timestamp() - a.oldest_at)), 0), 0)::bigint AS lag_seconds \
      FROM (SELECT c.group_id, count(*) AS cursors, count(*) FILTER (WHERE w.lag > 0) AS lagging, \
              count(*) FILTER (WHERE w.lag > 0 AND c.uncharged_attempts >= $2) AS stuck, \
+             count(*) FILTER (WHERE w.lag > 0 AND c.not_before > statement_timestamp()) AS retrying, \
+             min(c.not_before) FILTER (WHERE w.lag > 0 AND c.not_before > statement_timestamp()) AS next_retry_at, \
              count(*) FILTER (WHERE c.worker_id IS NOT NULL AND c.lease_expires_at > statement_timestamp()) AS leases, \
              sum(w.lag)::bigint AS lag, bool_or(",
     consumed!(),
