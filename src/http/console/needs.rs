@@ -21,7 +21,7 @@ use crate::broker::inspect::groups::GroupTotals;
 use crate::http::state::AppState;
 use crate::ids::QUEUE_MODE_GROUP;
 
-/// The consumer group of the console's test consumer.
+/// The consumer group of the console's test consumer. The SQL of retention ignores the group with this name.
 pub const TEST_GROUP: &str = "__console_test__";
 /// A group lags if a message has been available to it for this long, and is far behind after the second time.
 const BEHIND_SECONDS: i64 = 60;
@@ -177,7 +177,7 @@ fn forgotten_test(group: &GroupTotals) -> Need {
         id: format!("test-{}", row_id(&[&group.queue])),
         state: State::Warn,
         title: format!("The test consumer is still registered on queue {}", group.queue),
-        why: html! { "Its pending messages count toward the queue's backlog, and retention of consumed messages waits for it." },
+        why: html! { "Its pending messages count toward the queue's backlog." },
         line: html! { span.spark {} },
         size: pending(group.lag),
         since: Some(Utc::now() - TimeDelta::seconds(overdue(group))),

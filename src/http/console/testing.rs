@@ -13,6 +13,7 @@ use super::queue::queue_absent;
 use super::text::{State as Health, counted, link};
 use crate::broker::messages::headers::Headers;
 use crate::broker::push::{Producer, PushItem, PushStatus};
+use crate::http::json::explain;
 use crate::http::request::audited::nothing_done;
 use crate::http::request::body::CommandBody;
 use crate::http::request::caller::Credential;
@@ -113,7 +114,11 @@ fn payload(text: &str) -> Result<&RawValue, String> {
         return Err("Enter a payload.".to_owned());
     }
     serde_json::from_str(text)
-        .map_err(|error| format!("This is not valid JSON: {error}. Put plain text in double quotes."))
+        .map_err(|error| format!("{} Put plain text in double quotes.", invalid_json(text, &error)))
+}
+
+fn invalid_json(text: &str, error: &serde_json::Error) -> String {
+    format!("This is not valid JSON: {}.", explain(text.as_bytes(), error))
 }
 
 /// Reads a JSON object, or one `name: value` per line. Names on lines are converted to lower case, as in HTTP.
@@ -124,9 +129,7 @@ fn headers(text: &str) -> Result<Option<Headers>, String> {
         Ok(format!("{}:{}", serde_json::json!(name.trim().to_ascii_lowercase()), serde_json::json!(value.trim())))
     };
     let json = if text.trim_start().starts_with('{') {
-        serde_json::from_str::<&RawValue>(text)
-            .map_err(|error| format!("This is not valid JSON: {error}."))?
-            .to_string()
+        serde_json::from_str::<&RawValue>(text).map_err(|error| invalid_json(text, &error))?.to_string()
     } else {
         let lines = text.lines().enumerate().filter(|(_, line)| !line.trim().is_empty());
         format!("{{{}}}", lines.map(member).collect::<Result<Vec<String>, String>>()?.join(","))
@@ -183,7 +186,7 @@ impl View<'_> {
                 }
                 (self.hidden_fields())
                 (field("payload", "Payload", Control::Lines(6), r#"{"hello": "world"}"#, "Any JSON value."))
-                (field("headers", "Headers", Control::Lines(2), "", "Optional. Write one name: value per line, or a JSON object."))
+                (field("headers", "Headers", Control::Lines(2), "", "Optional. Write one header per line, such as reply-to: ada, or a JSON object."))
                 div.fields {
                     (field("partition", "Partition", Control::Line, "", "Optional. Messages in one partition are delivered in order."))
                     (field("transactionId", "Transaction id", Control::Line, "", "Optional. A repeated id is ignored as a duplicate."))

@@ -4,7 +4,7 @@ use regex::Regex;
 use serde_json::{Value, json};
 
 use super::{give_up, page, post, words};
-use crate::harness::{Client, Pop, TestBroker, numbered};
+use crate::harness::{Client, PATIENCE, Pop, Road, TestBroker, eventually, numbered};
 
 type Fields = Vec<(String, String)>;
 
@@ -116,6 +116,9 @@ async fn a_test_message_fails_and_is_replayed_without_disturbing_a_real_group() 
     let html = submit(&broker, "send-message", &sender, &[("payload", "{\n  oops"), ("headers", "a: b\nc")], 400).await;
     assert_error(&html, "payload", "line 2");
     assert_error(&html, "headers", "Line 2");
+    let html = submit(&broker, "send-message", &sender, &[("payload", "[1,]"), ("headers", "{'a': 'b'}")], 400).await;
+    assert_error(&html, "payload", "remove the comma");
+    assert_error(&html, "headers", "straight double quotes");
     post(&broker, "send-message", &[("name", "deleted"), ("payload", "1")]).await.expect(404);
     let message =
         [("payload", r#" {"n": 1}"#), ("headers", "Reply-To: a:b\r\n\r\n"), ("partition", "p"), ("transactionId", "t")];
@@ -154,6 +157,33 @@ async fn a_test_message_fails_and_is_replayed_without_disturbing_a_real_group() 
     let acked = broker.ack("billing", popped.items("completed")).await;
     assert!(acked[0].success && !acked[0].noop, "{acked:?}");
     assert!(broker.pop(&real).await.is_empty(), "the replay was for the test consumer only");
+    let trail = broker.get("/api/v1/audit?text=send-message").await.expect(200).text;
+    assert!(trail.contains("POST /console/send-message") && !trail.contains("Reply-To"), "{trail}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn retention_ignores_the_test_consumer() {
+    let broker = TestBroker::sweeping(Road::Fused).await;
+    for queue in ["unread", "read"] {
+        broker.configure(queue, json!({"retentionEnabled": true, "completedRetentionSeconds": 3_600})).await;
+        broker.push_ids(queue, "p", ["a"]).await;
+    }
+    let receive = async |queue: &str| {
+        let fields = [("name", queue), ("act", "receive"), ("start", "oldest")];
+        form(&post(&broker, "test-consumer", &fields).await.expect(200).text, "consumer")
+    };
+    let held = receive("unread").await;
+    assert_says(&submit(&broker, "test-consumer", &held, &[("act", "completed")], 200).await, &["was completed"]);
+    receive("read").await;
+    assert_eq!(broker.pop(&Pop::queue("read").group("billing").all().auto_ack()).await.messages.len(), 1);
+    broker.db.age(7_200).await;
+    eventually(PATIENCE, async || {
+        let sql = "SELECT q.name FROM queen.log_segments s JOIN queen.log_partitions p ON p.id = s.partition_id
+                   JOIN queen.queues q ON q.id = p.queue_id";
+        let kept: Vec<String> = sqlx::query_scalar(sql).fetch_all(&broker.db.pool).await.unwrap();
+        kept == ["unread"]
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

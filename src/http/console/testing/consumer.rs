@@ -194,9 +194,10 @@ async fn describe_ack(
                 (Health::Bad, html! { "The message failed and was dropped, because this queue keeps no dead letters." })
             }
         }
-        Err(AckError::InvalidLease) => {
-            (Health::Warn, html! { "The ack was rejected, because the lease has ended. Receive the message again." })
-        }
+        Err(AckError::InvalidLease) => (
+            Health::Warn,
+            html! { "The ack was rejected, because the message was already acknowledged or its lease has expired." },
+        ),
         Err(error) => (Health::Bad, html! { "The ack was rejected: " (error.to_string()) "." }),
     })
 }
@@ -247,7 +248,7 @@ pub(super) async fn panel(
             } @else {
                 @if !standing.is_registered {
                     (field("start", "Start from", Control::Choice(STARTS), if standing.is_alone { "oldest" } else { "recent" },
-                        "Like any group, the test consumer counts toward the queue's backlog and its retention of consumed messages. Remove it when you are done."))
+                        "Messages that the test consumer has not completed count toward the queue's backlog. Remove it when you are done."))
                 }
                 div.acts {
                     button.go name="act" value="receive" { "Receive a message" }
