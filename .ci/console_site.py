@@ -119,7 +119,7 @@ FROM generate_series(1, 179) n CROSS JOIN queen.queues q
 CROSS JOIN LATERAL (SELECT (60 * (20 + 200 / (1 + q.id % 7)) * (1 + 0.3 * sin(n / 17.0 + q.id)))::bigint AS pushed) w
 WHERE NOT (q.name = 'mail-bulk' AND n < 90) ON CONFLICT DO NOTHING;
 UPDATE queen.queues SET created_at = created_at - interval '2 days';
-UPDATE queen.consumer_groups SET created_at = created_at - interval '2 days';
+UPDATE queen.consumer_groups SET created_at = created_at - interval '2 days', registered_at = registered_at - interval '2 days';
 INSERT INTO queen.group_minutes SELECT DISTINCT bucket, 0 FROM queen.broker_minutes ON CONFLICT DO NOTHING;
 INSERT INTO queen.group_minutes
 SELECT m.bucket, g.id, m.pop_messages, m.ack_success, m.ack_failed FROM queen.queue_minutes m JOIN queen.consumer_groups g USING (queue_id)

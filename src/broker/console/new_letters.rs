@@ -13,6 +13,8 @@ use crate::ids::TenantId;
 use crate::store::inspect::console::LetterBurst;
 
 const HOUR: TimeDelta = TimeDelta::hours(1);
+/// An error message is shortened to this many characters.
+const ERROR_CHARS: usize = 120;
 
 /// The recent dead letters of one queue.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -25,10 +27,10 @@ pub struct NewLetters {
     pub is_cut: bool,
     /// The first dead letter after the last hour without any, if it is among those that were read.
     pub since: Option<DateTime<Utc>>,
-    /// The dead letters of the last hour by cause.
-    pub causes: BTreeMap<String, i64>,
-    /// For each group that failed within the last hour, the cause of its latest dead letter.
-    pub latest_causes: BTreeMap<String, String>,
+    /// For each cause of the last hour, the number of its dead letters and the error message of the latest one.
+    pub causes: BTreeMap<String, (i64, String)>,
+    /// For each group that failed within the last hour, the error message of its latest dead letter.
+    pub latest_errors: BTreeMap<String, String>,
     /// Dead letters in each of the last 24 hours, oldest first.
     pub by_hour: [i64; 24],
 }
@@ -61,10 +63,10 @@ fn by_queue(bursts: &[LetterBurst], now: DateTime<Utc>) -> Vec<NewLetters> {
             *hour += burst.letters;
         }
         if burst.hours_ago == 0 {
-            let cause = signature(&burst.reason);
+            let error = || shortened(&burst.reason);
             queue.letters += burst.letters;
-            queue.latest_causes.entry(burst.group_name.clone()).or_insert_with(|| cause.clone());
-            *queue.causes.entry(cause).or_default() += burst.letters;
+            queue.latest_errors.entry(burst.group_name.clone()).or_insert_with(error);
+            queue.causes.entry(signature(&burst.reason)).or_insert_with(|| (0, error())).0 += burst.letters;
         }
     }
     let finished = |(name, queue): (&str, NewLetters)| NewLetters {
@@ -76,6 +78,12 @@ fn by_queue(bursts: &[LetterBurst], now: DateTime<Utc>) -> Vec<NewLetters> {
     let mut queues: Vec<NewLetters> = queues.into_iter().filter(|(_, queue)| queue.letters > 0).map(finished).collect();
     queues.sort_by_key(|queue| Reverse(queue.letters));
     queues
+}
+
+fn shortened(error: &str) -> String {
+    let mut characters = error.trim().chars();
+    let start: String = characters.by_ref().take(ERROR_CHARS).collect();
+    if characters.next().is_some() { format!("{start}…") } else { start }
 }
 
 #[cfg(test)]

@@ -16,7 +16,7 @@ use crate::broker::admin::maintenance::Mode;
 use crate::broker::console::doctor::vacuum::Blocker;
 use crate::broker::console::new_letters::NewLetters;
 use crate::broker::console::trends::{Subject, TrendPoint};
-use crate::broker::console::{Groups, QueueOrder, RankedQueue};
+use crate::broker::console::{Groups, QUEUES_MAX, QueueOrder, RankedQueue};
 use crate::broker::inspect::groups::GroupTotals;
 use crate::http::state::AppState;
 use crate::ids::QUEUE_MODE_GROUP;
@@ -56,6 +56,8 @@ pub struct Findings {
     pub needs: Vec<Need>,
     /// How many more there are.
     pub omitted: usize,
+    /// Whether there may be further problems, which were not counted.
+    pub is_cut: bool,
     /// Whether all the statistics that can reveal a problem were available.
     pub is_whole: bool,
 }
@@ -81,6 +83,12 @@ pub fn group_name(group: &str) -> &str {
 /// Seconds for which the group's oldest pending message has been available. A queue's delivery delay is not the group's fault.
 fn overdue(group: &GroupTotals) -> i64 {
     if group.lag > 0 { group.lag_seconds - i64::from(group.delay_seconds) } else { 0 }
+}
+
+/// When the group began to lag. A new group that reads an old backlog has not lagged for longer than it has existed.
+fn lagging_since(group: &GroupTotals) -> DateTime<Utc> {
+    let available = Utc::now() - TimeDelta::seconds(overdue(group));
+    group.registered_at.map_or(available, |registered| registered.max(available))
 }
 
 /// Whether a group lags. A group that has not consumed anything yet gets more time, because it may just be starting.
@@ -118,23 +126,26 @@ pub async fn find(state: &AppState, visitor: &Visitor) -> Result<Findings, PageE
     let behind = found.first(late().filter(|group| is_behind(group) && group.stuck == 0));
     let subject = |group: &&GroupTotals| Subject { queue: group.queue.clone(), group: Some(group.group.clone()) };
     let trends = broker.console().trends(Some((tenant, behind.iter().map(subject).collect())), RECENT).await?;
+    let pops_are_paused = broker.maintenance().is_on(Mode::Pop);
     let mut needs = Vec::new();
     for (nth, group) in (0..).zip(behind) {
         let minutes: Option<Vec<TrendPoint>> =
             trends.as_ref().map(|trends| trends.points.iter().filter(|point| point.subject == nth).copied().collect());
-        needs.push(falls_behind(group, minutes.as_deref(), &letters));
+        needs.push(falls_behind(group, minutes.as_deref(), &letters, pops_are_paused));
     }
     let all = groups.iter().flat_map(|all| all.named(""));
     needs.extend(found.first(all.filter(|group| group.stuck > 0 && group.group != TEST_GROUP)).into_iter().map(stuck));
-    let tests = late().filter(|group| group.group == TEST_GROUP && overdue(group) >= FAR_BEHIND_SECONDS);
+    let forgotten_before = Utc::now() - TimeDelta::seconds(FAR_BEHIND_SECONDS);
+    let tests = late().filter(|group| group.group == TEST_GROUP && lagging_since(group) <= forgotten_before);
     needs.extend(found.first(tests).into_iter().map(forgotten_test));
     needs.extend(found.first(oldest.iter().filter_map(|queue| stalled(queue, groups.as_deref()))));
+    found.is_cut = oldest.get(QUEUES_MAX - 1).is_some_and(|last| stalled(last, groups.as_deref()).is_some());
     needs.extend(found.first(letters.iter()).into_iter().map(growing_letters));
     if visitor.rights.sees_cell {
         needs.extend(database(&History::read(state, visitor, &[]).await?, answered_in));
         let blockers = broker.console().vacuum().look().await?;
         needs.extend(found.first(blockers.iter().filter(|one| one.is_problem())).into_iter().map(blocks_vacuum));
-        needs.extend(paused(state, broker.maintenance().is_on(Mode::Pop)));
+        needs.extend(paused(state, pops_are_paused));
     }
     needs.extend(state.unknown_statuses.of(tenant).iter().map(unknown_statuses::need));
     needs.sort_by_key(|need| need.state);
@@ -142,11 +153,17 @@ pub async fn find(state: &AppState, visitor: &Visitor) -> Result<Findings, PageE
 }
 
 /// `minutes` is `None` while the group's statistics are being read.
-fn falls_behind(group: &GroupTotals, minutes: Option<&[TrendPoint]>, letters: &[NewLetters]) -> Need {
-    let (queue, since) = (&group.queue, Utc::now() - TimeDelta::seconds(overdue(group)));
+fn falls_behind(
+    group: &GroupTotals,
+    minutes: Option<&[TrendPoint]>,
+    letters: &[NewLetters],
+    pops_are_paused: bool,
+) -> Need {
+    let (queue, since) = (&group.queue, lagging_since(group));
     let (state, _) = state_of(group);
-    let cause = letters.iter().find(|new| new.queue == *queue).and_then(|new| new.latest_causes.get(&group.group));
+    let cause = letters.iter().find(|new| new.queue == *queue).and_then(|new| new.latest_errors.get(&group.group));
     let why = match minutes {
+        _ if pops_are_paused => html! { "Pop maintenance is on, so the group receives no messages." },
         Some(minutes) => lagging::explain(group, minutes, cause),
         None => html! { span data-soon { "Loading the group's statistics…" } },
     };
@@ -180,7 +197,7 @@ fn forgotten_test(group: &GroupTotals) -> Need {
         why: html! { "Its pending messages count toward the queue's backlog." },
         line: html! { span.spark {} },
         size: pending(group.lag),
-        since: Some(Utc::now() - TimeDelta::seconds(overdue(group))),
+        since: Some(lagging_since(group)),
         leads_to: (link("test-queue", &[("name", &group.queue)]), "Remove it"),
     }
 }
@@ -228,7 +245,7 @@ fn stalled(queue: &RankedQueue, groups: Option<&Groups>) -> Option<Need> {
 
 fn growing_letters(new: &NewLetters) -> Need {
     let state = if new.letters >= MANY_LETTERS { State::Bad } else { State::Warn };
-    let commonest = new.causes.iter().max_by_key(|(_, letters)| **letters).map_or("", |(cause, _)| cause);
+    let commonest = new.causes.values().max_by_key(|(letters, _)| *letters).map_or("", |(_, error)| error.as_str());
     let begun = new.by_hour.iter().rposition(|letters| *letters == 0).map_or(0, |nth| nth + 1);
     Need {
         id: format!("letters-{}", row_id(&[&new.queue])),

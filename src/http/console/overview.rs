@@ -41,7 +41,7 @@ pub async fn enter_folder() -> Response {
 pub async fn show(State(state): State<AppState>, visitor: Visitor, RawQuery(raw): RawQuery) -> Shown {
     let query = Query::parse(raw.as_deref())?;
     let (console, tenant) = (state.broker()?.console(), visitor.caller.tenant);
-    let Findings { needs, is_whole, omitted } = needs::find(&state, &visitor).await?;
+    let Findings { needs, is_whole, is_cut, omitted } = needs::find(&state, &visitor).await?;
     let queues = console.busiest(tenant, BUSIEST).await?.unwrap_or_default();
     let names: Vec<String> = queues.iter().map(|queue| queue.name.clone()).collect();
     let history = History::read(&state, &visitor, &names).await?;
@@ -50,6 +50,7 @@ pub async fn show(State(state): State<AppState>, visitor: Visitor, RawQuery(raw)
         0 if !is_whole => "Checking for problems…".to_owned(),
         0 => "No problems detected".to_owned(),
         1 => "1 problem needs attention".to_owned(),
+        number if is_cut => format!("At least {number} problems need attention"),
         number => format!("{number} problems need attention"),
     };
     let totals = console.overview(tenant).await?;

@@ -18,7 +18,7 @@ async fn record(db: &Database, minutes: i32, rows: &str) -> DateTime<Utc> {
     let sql = format!(
         "CREATE TEMP VIEW past AS SELECT n, '{now}'::timestamptz - n * interval '1 minute' AS bucket FROM generate_series(2, {minutes}) n;
          UPDATE queen.queues SET created_at = (SELECT min(bucket) FROM past);
-         UPDATE queen.consumer_groups SET created_at = (SELECT min(bucket) FROM past);
+         UPDATE queen.consumer_groups SET created_at = (SELECT min(bucket) FROM past), registered_at = (SELECT min(bucket) FROM past);
          INSERT INTO queen.broker_minutes SELECT bucket, 'earlier', 1, {zeros} FROM past;
          INSERT INTO queen.group_minutes SELECT bucket, 0 FROM past;
          INSERT INTO queen.lag_minutes SELECT bucket, 0, 0, 0 FROM past;
@@ -120,6 +120,30 @@ async fn a_lagging_group_is_explained_by_its_own_statistics() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn consumers_are_not_blamed_for_a_retry_delay_maintenance_or_an_older_backlog() {
+    let broker = without_minutes().await;
+    broker.configure("q", json!({"retryDelay": 3_600_000})).await;
+    broker.push_ids("q", "p", numbered("m", 0..3)).await;
+    for group in ["waiting", "young", "__console_test__"] {
+        consume(&broker, "q", group, 1).await;
+    }
+    broker.ack("waiting", broker.pop(&Pop::queue("q").group("waiting").batch(1)).await.items("failed")).await;
+    broker.db.age(7_200).await;
+    let rows =
+        "UPDATE queen.consumer_groups SET registered_at = (SELECT bucket FROM past WHERE n = 3) WHERE name = 'young';
+                UPDATE queen.consumer_groups SET registered_at = now() WHERE name = '__console_test__'";
+    let now = record(&broker.db, 20, rows).await;
+    let found = problems(&page(&broker, "").await.text);
+    assert_problem(&found, "group waiting", &["sent no acks. A retry delay is holding back 1 partition."]);
+    let since = format!("since {}", (now - TimeDelta::minutes(3)).format("%H:%M UTC"));
+    assert_problem(&found, "group young", &["Check that its consumers are running", &since]);
+    assert!(found.iter().all(|problem| !problem.contains("test consumer")), "{found:#?}");
+
+    broker.post("/api/v1/system/maintenance/pop", r#"{"enabled":true}"#).await.expect(200);
+    assert_problem(&problems(&page(&broker, "").await.text), "group young", &["Pop maintenance is on"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn dead_letters_errors_and_switches_are_reported_with_their_true_counts_and_times() {
     let broker = without_minutes().await;
     // Each transaction id is the age of its dead letter in minutes.
@@ -139,7 +163,7 @@ async fn dead_letters_errors_and_switches_are_reported_with_their_true_counts_an
     assert_problem(
         &found,
         "Queue young has new",
-        &["Most frequent of 2 errors: took n ms", " 3 in the last hour", &since(3)],
+        &["Most frequent of 2 errors: took 4 ms", " 3 in the last hour", &since(3)],
     );
     assert_problem(&found, "Queue long has new", &["Error: now", " 1 in the last hour", &since(110)]);
     assert!(found.iter().all(|problem| !problem.contains("Queue over")), "{found:#?}");
@@ -166,6 +190,17 @@ async fn the_heading_counts_the_problems_that_the_list_leaves_out() {
     {
         assert!(html.contains(statement), "{statement}: {html}");
     }
+
+    // The overview reads only 60 queues.
+    broker.push(numbered("r", 0..60).iter().map(|queue| json!({"queue": queue, "payload": 1})).collect()).await;
+    broker.push_ids("youngest", "p", ["a"]).await;
+    broker.db.age(400).await;
+    broker.post("/api/v1/stats/refresh", "").await.expect(200);
+    eventually(PATIENCE, async || page(&broker, "").await.text.contains("At least 6")).await;
+    let register = "INSERT INTO queen.consumer_groups (queue_id, name, mode, subscribed_at, registered_at)
+                    SELECT id, 'g', 'all', now(), now() FROM queen.queues WHERE name <> 'youngest'";
+    broker.db.execute(register).await;
+    eventually(PATIENCE, async || page(&broker, "").await.text.contains("Queue youngest has no consumers")).await;
 }
 
 /// The count of errors belongs to the process, so this test needs a broker process of its own.

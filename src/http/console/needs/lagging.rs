@@ -44,11 +44,21 @@ impl Span {
     }
 }
 
-/// `minutes` are the group's points by minute, oldest first. `cause` is that of its latest dead letter, if that is recent.
+/// `minutes` are the group's points by minute, oldest first. `cause` is the error message of its latest dead letter, if that is recent.
 pub(super) fn explain(group: &GroupTotals, minutes: &[TrendPoint], cause: Option<&String>) -> Markup {
     if group.is_paused {
         return html! { "The queue is paused, so the group receives no messages." };
     }
+    html! {
+        (activity(group, minutes, cause))
+        @if let Some(at) = group.next_retry_at {
+            " A retry delay is holding back " (counted(group.retrying, "partition")) ". The next retry is at " (moment(at)) "."
+        }
+    }
+}
+
+/// What the group received and acknowledged in its latest recorded minutes.
+fn activity(group: &GroupTotals, minutes: &[TrendPoint], cause: Option<&String>) -> Markup {
     let mut latest: Vec<&TrendPoint> = Vec::new();
     for minute in minutes.iter().rev().filter(|minute| minute.acked.is_some()) {
         if latest.last().is_some_and(|later| later.at - minute.at > MINUTE) {
@@ -64,7 +74,7 @@ pub(super) fn explain(group: &GroupTotals, minutes: &[TrendPoint], cause: Option
             @if span.delivered > 0 { "the group received " (counted(span.delivered, "message")) " but sent no acks." }
             @else { "the group received no messages and sent no acks." }
             @if group.leases > 0 { " Its consumers now hold " (counted(group.leases, "lease")) "." }
-            @else { " Check that its consumers are running." }
+            @else if group.retrying < group.lagging { " Check that its consumers are running." }
         };
     }
     latest.truncate(RECENT_MINUTES);
