@@ -44,7 +44,7 @@ fn every_operation_has_a_name_and_typed_bodies() {
             let successes = entries(&operation["responses"]).filter(|(status, _)| status.starts_with('2'));
             let bodies: Vec<_> = successes.flat_map(|(_, response)| entries(&response["content"])).collect();
             assert!(!bodies.is_empty(), "{id} documents no successful response");
-            assert!(id == "getOpenApi" || !bodies.iter().any(|(_, body)| is_free_form(&body["schema"])), "{id}");
+            assert!(id == "getOpenapiJson" || !bodies.iter().any(|(_, body)| is_free_form(&body["schema"])), "{id}");
             for parameter in operation["parameters"].as_array().unwrap() {
                 assert_ne!(parameter["description"], "", "{id}: {}", parameter["name"]);
             }
