@@ -140,8 +140,11 @@ const ACK: Schema = component(
         optional("leaseId", TEXT, "Lease id from the pop response. If omitted, the lease is not checked"),
         optional(
             "status",
-            words(&["completed", "failed", "retry", "dlq"]),
-            "Default `completed`. `failed` uses up a retry and `retry` does not. `dlq` moves the message to the dead-letter queue",
+            Schema::Plain(
+                r#"{"type": ["string", "boolean", "null"], "examples": ["completed", "failed", "retry", "dlq"]}"#,
+            ),
+            "`completed` (the default), `failed`, `retry` or `dlq`. `failed` uses up a retry and `retry` does not. `dlq` moves the message \
+             to the dead-letter queue. `true` means `completed`, and an unknown value means `failed`",
         ),
         optional(
             "delayMs",
