@@ -211,6 +211,7 @@ impl Visitor<'_> for Bytes {
 
 #[cfg(test)]
 mod tests {
+    #![allow(clippy::unwrap_used)]
     use super::*;
 
     #[test]

@@ -237,6 +237,7 @@ pub const STATEMENTS: &[&str] = &[
     "spool mark",
     "reading queen.meta",
     "deletion history",
+    "reading a timestamp",
     "reading segments",
     "reading transaction ids",
     "recent operations",

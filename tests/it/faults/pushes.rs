@@ -46,12 +46,13 @@ async fn judge(broker: &TestBroker, told: &PushResult, id: &str) {
     assert_eq!(stored(broker, id).await, 1, "a retry stores nothing twice");
 }
 
-/// With guarded writes and without.
+/// With guarded writes and without. The brokers are dropped after both have finished: dropping one blocks the thread, and would
+/// swallow a wake-up of the other future.
 async fn cut(cut: Cut, bytes: &[u8], id: &str) {
     tokio::join!(cut_on(Road::Fused, cut, bytes, id), cut_on(Road::ResolutionOnly, cut, bytes, id));
 }
 
-async fn cut_on(road: Road, cut: Cut, bytes: &[u8], id: &str) {
+async fn cut_on(road: Road, cut: Cut, bytes: &[u8], id: &str) -> TestBroker {
     let (broker, proxy) = TestBroker::behind_a_proxy(road).await;
     broker.push_ids("q", "p", ["before"]).await;
     proxy.arm(cut, bytes);
@@ -59,6 +60,7 @@ async fn cut_on(road: Road, cut: Cut, bytes: &[u8], id: &str) {
     assert!(!proxy.is_armed(), "the push met the cut");
     judge(&broker, &told, id).await;
     assert_eq!(stored(&broker, "before").await, 1);
+    broker
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

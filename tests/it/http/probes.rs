@@ -5,7 +5,6 @@ use std::net::{SocketAddr, TcpListener};
 use std::os::fd::OwnedFd;
 use std::process::Stdio;
 
-use reqwest::Method;
 use tokio::process::{Child, Command};
 
 use crate::harness::{Broker, BrokerProcess, Client, Database, PATIENCE, Pop, Proxy, Road, TestBroker, eventually};
@@ -18,8 +17,10 @@ fn between<'a>(text: &'a str, before: &str, after: &str) -> &'a str {
     text.split_once(before).unwrap().1.split_once(after).unwrap().0
 }
 
+/// The response may be HAProxy's own, so it is not checked against the OpenAPI document.
 async fn status(client: &Client, path: &str) -> Option<u16> {
-    client.try_send(Method::GET, path, None).await.ok().map(|reply| reply.status)
+    let http = reqwest::Client::builder().timeout(PATIENCE).no_proxy().build().unwrap();
+    Some(http.get(format!("http://{}{path}", client.address)).send().await.ok()?.status().as_u16())
 }
 
 /// HAProxy with the documented backend. `/status` goes to a second backend that checks `/health`, and so shows an outage.
