@@ -135,6 +135,7 @@ impl Guard {
     }
 
     /// Keeps the keys of the identity provider fresh, where there is one.
+    #[inline]
     pub fn work(&self, supervisor: &Supervisor) {
         if let Some(keys) = self.verifier.as_ref().and_then(Verifier::published_keys) {
             keys.clone().work(supervisor);

@@ -18,8 +18,8 @@ impl Store {
         Ok(ended.iter().filter_map(|xid| xid.parse().ok()).collect())
     }
 
-    /// Whether a COMMIT or a guarded append of any broker has been running for more than 200 ms. That broker may have died, and then nobody announces
-    /// the messages when the commit ends.
+    /// Whether a COMMIT or a guarded append of any broker has been running for more than 200 ms. That broker may have died, and
+    /// could then not announce the messages when the commit ends.
     pub async fn has_hanging_commit(&self) -> StoreResult<bool> {
         sqlx::query_scalar(
             "SELECT EXISTS (SELECT 1 FROM pg_stat_get_activity(NULL) a WHERE a.application_name = current_setting('application_name') \
