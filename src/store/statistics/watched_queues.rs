@@ -152,7 +152,7 @@ impl Store {
             .collect())
     }
 
-    /// What each group owes on one page of a queue's partitions in descending name order after `after`. Empty past the end.
+    /// The backlog of each group on one page of a queue's partitions in descending name order after `after`. Empty past the end.
     pub async fn group_lags_page(&self, queue: QueueId, after: Option<&str>, limit: i64) -> StoreResult<Vec<PageLag>> {
         sqlx::query_as(concat!(
             "WITH page AS MATERIALIZED (SELECT * FROM ",
