@@ -24,7 +24,7 @@ use regent::broker::messages::segment::{Frame, Frames, seal};
 use regent::broker::messages::unknown_commits::UnknownCommits;
 use regent::broker::pop::call::PopCall;
 use regent::broker::pop::{Delegated, PopAnswer, PopRequest, Scope, Sizes};
-use regent::broker::push::flush::{by_partition, flush};
+use regent::broker::push::flush::{WorkerMemory, by_partition, flush};
 use regent::broker::push::shards::{Origin, PushJob};
 use regent::broker::push::{Producer, PushItem};
 use regent::config::Config;
@@ -311,7 +311,7 @@ fn push_flushes(c: &mut Criterion, rig: &Rig) {
         packed.add(&frame, frame.transaction_hash());
     }
     let dedup = DedupBudget::new(0);
-    let mut memory = DedupMemory::new(&dedup);
+    let mut memory = WorkerMemory { hashes: DedupMemory::new(&dedup), tails: None };
     let cache = SegmentCache::new(0, rig.store.generation().clone());
     let writing = Writing { zstd_level: ZSTD_LEVEL, cache, dedup, unknown_commits: UnknownCommits::default() };
     for partitions in ROWS {
