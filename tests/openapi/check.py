@@ -29,8 +29,8 @@ CHECKS = [
     "response_schema_conformance",
 ]
 # Deletions remove the data of the tour, and switches make other routes return 503, so they are tested in later runs.
-DELETIONS = "^(delete|purge|startDelete)"
-SWITCHES = "^set.*(Maintenance|Switches)$"
+DELETIONS = "^(delete|postV1DlqDelete$)"
+SWITCHES = "^postV1System(Maintenance|MaintenancePop|KvTimers)$"
 SELECTIONS = [
     ("--exclude-operation-id-regex", f"{DELETIONS}|{SWITCHES}"),
     ("--include-operation-id-regex", DELETIONS),
