@@ -385,7 +385,7 @@ async fn run(brokers: &[TestBroker], seed: u64) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_road_tells_the_same_story() {
-    let mut seeds = seeds(40);
+    let mut seeds = seeds(80);
     let brokers = join_all(ROADS.map(TestBroker::sweeping)).await;
     loop {
         let some: Vec<u64> = seeds.by_ref().take(8).collect();
