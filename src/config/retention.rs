@@ -46,7 +46,7 @@ pub struct RetentionConfig {
     )]
     pub safety_walk_ms: u64,
 
-    /// Number of days after which an empty partition that nobody has written to or consumed from is deleted
+    /// Number of days after which an empty partition is deleted if it has had no pushes or pops
     #[arg(long, env = "PARTITION_CLEANUP_DAYS", value_name = "DAYS", default_value_t = 30)]
     pub partition_cleanup_days: u32,
 
