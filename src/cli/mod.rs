@@ -21,6 +21,7 @@ mod tail;
 #[cfg(test)]
 mod tests;
 mod timers;
+mod transfer;
 mod values;
 
 use std::ffi::OsString;

@@ -1,0 +1,3 @@
+//! Export, import, and the copy passes of a move.
+
+pub mod sync;
