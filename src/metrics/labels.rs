@@ -203,6 +203,7 @@ pub const STATEMENTS: &[&str] = &[
     "writing the audit trail",
     "reading limits",
     "setting limits",
+    "tenant states",
     "locking cursors",
     "locking dead letters",
     "locking names",

@@ -52,6 +52,7 @@ pub mod staged;
 pub mod staged_timers;
 pub mod statistics;
 pub mod streams;
+pub mod tenant_states;
 pub mod timers;
 pub mod transaction;
 
