@@ -1,0 +1,179 @@
+//! Writes the steps of a chunk, for an import or for a move.
+
+use super::format::Trailer;
+use super::parse::{Order, Parser, Step};
+use super::payloads::OTHER_KEY;
+use super::{CHUNK_BYTES_MAX, Transfers};
+use crate::broker::concurrency::long_work;
+use crate::broker::concurrency::memory::{Held, Purpose};
+use crate::broker::error::{BrokerError, BrokerResult};
+use crate::broker::messages::encryption::NO_KEY;
+use crate::store::StoreError;
+use crate::store::transfer::kinds::{Kind, LIMITS, PARTITION, QUEUE, QUOTA, STAGED};
+use crate::store::transfer::log::Span;
+use crate::store::transfer::writer::Writer;
+
+/// What a chunk belongs to.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Origin {
+    /// A file is consistent, so a record that does not fit is an error.
+    File { is_of_queue: bool, is_decrypted: bool, sets_limits: bool },
+    /// A move reads from a source that keeps changing. A record that does not fit is left for the next pass.
+    Move { has_other_key: bool },
+}
+
+/// What the writing of a chunk has found.
+#[derive(Debug, Default)]
+pub(super) struct Applied {
+    /// The messages that the chunk's partitions lack.
+    pub spans: Vec<Span>,
+    /// The stored size of its messages.
+    pub bytes: i64,
+    pub has_queues: bool,
+    pub has_ignored_limits: bool,
+    /// The trailer, and the checksum of the lines before it.
+    pub end: Option<(Trailer, u64)>,
+}
+
+fn invalid(first: u64, last: u64, why: &str) -> BrokerError {
+    BrokerError::Invalid(if first < last { format!("lines {first} to {last}: {why}") } else { format!("line {last}: {why}") })
+}
+
+/// The cause, if PostgreSQL has refused the data itself: a duplicate (21), a bad value (22, 54) or a violated constraint (23).
+fn bad_data(error: &StoreError) -> Option<String> {
+    let StoreError::Refused { sqlstate, .. } = error else { return None };
+    let is_of_data = ["21", "22", "23", "54"].iter().any(|class| sqlstate.starts_with(class));
+    is_of_data.then(|| format!("a record is invalid: {}", error.message()))
+}
+
+/// Writes the remaining lines of a chunk. [`BrokerError::Invalid`] means that they can never be written.
+pub(super) async fn apply(writer: &mut Writer, parser: &mut Parser<'_>, origin: Origin) -> BrokerResult<Applied> {
+    let mut applied = Applied::default();
+    if matches!(origin, Origin::File { is_decrypted: true, .. }) {
+        parser.rekeying.encrypting = writer.encrypting_queues().await?;
+    }
+    loop {
+        let (first, checksum) = (parser.lines + 1, parser.checksum);
+        let step = long_work::run(|| parser.step()).map_err(|why| invalid(parser.lines, parser.lines, &why))?;
+        let written = match (step, origin) {
+            (None, _) => return Ok(applied),
+            (Some(Step::End(trailer)), Origin::File { .. }) if parser.is_at_end() => {
+                applied.end = Some((trailer, checksum));
+                Ok(Ok(()))
+            }
+            (Some(Step::End(_)), _) => Ok(Err("this line ends the export, but more lines follow it".to_owned())),
+            (Some(Step::Order(order)), Origin::Move { .. }) => carry_out(writer, order).await,
+            (Some(Step::Order(_)), _) => Ok(Err("a file cannot hold such a record".to_owned())),
+            (Some(Step::Records { kind, json, count }), _) => {
+                match records(writer, (kind, &json, count), origin, &mut applied).await {
+                    Ok(Ok(())) if *kind == QUEUE => check_key(writer, parser, origin).await,
+                    written => written,
+                }
+            }
+            (Some(Step::Log { partitions, runs, lines }), _) => {
+                applied.bytes += runs.iter().flat_map(|run| &run.frames).map(|(_, frames)| frames.len() as i64).sum::<i64>();
+                match (writer.append(&partitions, &runs).await, origin) {
+                    (Ok(Some(run)), Origin::File { .. }) => {
+                        let why = "the offset does not continue its partition, so lines are missing, repeated or edited";
+                        return Err(invalid(lines[run], lines[run], why));
+                    }
+                    (appended, _) => appended.map(|_| Ok(())),
+                }
+            }
+        };
+        match written {
+            Ok(Ok(())) => {}
+            Ok(Err(why)) => return Err(invalid(first, parser.lines, &why)),
+            Err(error) => return Err(bad_data(&error).map_or_else(|| error.into(), |why| invalid(first, parser.lines, &why))),
+        }
+    }
+}
+
+/// The inner error says why the lines are refused.
+type Written = Result<Result<(), String>, StoreError>;
+
+async fn carry_out(writer: &mut Writer, order: Order) -> Written {
+    match order {
+        Order::Reset { queue, partition } => writer.reset(&queue, &partition).await.map(Ok),
+        Order::Prune { kind, buckets, keep } => match Kind::named(&kind).filter(|kind| kind.is_compared()) {
+            Some(kind) => writer.prune(kind, &buckets, &keep).await.map(Ok),
+            None => Ok(Err(format!("the record type {kind:?} is unknown"))),
+        },
+    }
+}
+
+async fn records(
+    writer: &mut Writer,
+    (kind, json, count): (&Kind, &str, usize),
+    origin: Origin,
+    applied: &mut Applied,
+) -> Written {
+    match origin {
+        Origin::File { is_of_queue: true, .. } if !kind.is_of_queue() => {
+            return Ok(Err(format!("the export of a queue cannot hold a record of the type {}", kind.name)));
+        }
+        Origin::File { sets_limits: false, .. } if *kind == LIMITS || *kind == QUOTA => {
+            applied.has_ignored_limits = true;
+            return Ok(Ok(()));
+        }
+        Origin::Move { .. } if *kind == STAGED => return Ok(Err("a move cannot hold staged records".to_owned())),
+        _ => applied.has_queues |= *kind == QUEUE,
+    }
+    let written = if *kind == PARTITION {
+        let spans = writer.write_partitions(json).await?;
+        let written = spans.len();
+        applied.spans.extend(spans.into_iter().filter(|span| span.first <= span.last));
+        written
+    } else {
+        writer.upsert(kind, json).await?
+    };
+    if written < count && matches!(origin, Origin::File { .. }) {
+        return Ok(Err(format!("a record of the type {} has an invalid value, or refers to a missing record", kind.name)));
+    }
+    Ok(Ok(()))
+}
+
+/// Refuses a queue that encrypts as soon as it arrives, if this broker could not serve it.
+async fn check_key(writer: &mut Writer, parser: &mut Parser<'_>, origin: Origin) -> Written {
+    let encrypting = writer.encrypting_queues().await?;
+    match (encrypting.first(), origin) {
+        (Some(queue), _) if !parser.rekeying.encryption.has_key() => return Ok(Err(format!("queue {queue:?}: {NO_KEY}"))),
+        (Some(queue), Origin::Move { has_other_key: true }) => return Ok(Err(format!("queue {queue:?}: {OTHER_KEY}"))),
+        (_, Origin::File { is_decrypted: true, .. }) => parser.rekeying.encrypting = encrypting,
+        _ => {}
+    }
+    Ok(Ok(()))
+}
+
+impl Transfers {
+    /// Joins the parts of the chunk whose checksum is `upload`, and reserves the memory to process it.
+    pub async fn uploaded(&self, owner: uuid::Uuid, upload: u64) -> BrokerResult<(Vec<u8>, Held)> {
+        let bytes = self.store.parts_size(owner, upload.cast_signed()).await?;
+        let held = self.memory.take(Purpose::Request, 6 * bytes.unsigned_abs() as usize).await?;
+        let text = self.store.joined_parts(owner, upload.cast_signed()).await?;
+        if super::format::extend_checksum(0, &text) != upload {
+            return Err(BrokerError::overloaded("parts of the chunk are missing; send them again", 1));
+        }
+        Ok((text, held))
+    }
+}
+
+/// One part of a chunk that exceeds the limit of a request body.
+#[derive(Clone, Copy, Debug)]
+pub struct Part<'a> {
+    /// The checksum of the whole chunk, computed as for a single line.
+    pub upload: u64,
+    /// The position of the part.
+    pub number: i32,
+    /// Its bytes.
+    pub bytes: &'a [u8],
+}
+
+impl Part<'_> {
+    pub(super) async fn store(self, mut writer: Writer) -> BrokerResult<()> {
+        if writer.store_part(self.upload.cast_signed(), self.number, self.bytes).await? > CHUNK_BYTES_MAX as i64 {
+            return Err(BrokerError::Invalid(format!("the parts of a chunk must not exceed {CHUNK_BYTES_MAX} bytes")));
+        }
+        Ok(writer.commit().await?)
+    }
+}

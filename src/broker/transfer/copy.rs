@@ -1,0 +1,172 @@
+//! What the two brokers of a move do in a copy pass. The command line carries the data between them (`cli/transfer/sync.rs`).
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use futures_util::{StreamExt, TryStreamExt, stream};
+use uuid::Uuid;
+
+use super::apply::{Origin, apply};
+use super::export::{Lines, Selection, slot};
+use super::format::MESSAGE;
+use super::parse::Parser;
+use super::payloads::{Rekeying, has_same_key, key_check};
+use super::{Part, Transfers};
+use crate::broker::error::{BrokerError, BrokerResult};
+use crate::ids::TenantId;
+use crate::store::transfer::digests::{BUCKETS, PACKED_BYTES};
+use crate::store::transfer::kinds::{KINDS, Kind};
+pub use crate::store::transfer::log::Span;
+use crate::store::transfer::writer::Writer;
+
+/// The target's side of a move.
+#[derive(Clone, Copy, Debug)]
+pub struct Target {
+    /// The tenant, which must be in the state `importing`.
+    pub tenant: TenantId,
+    /// The move that owns that state.
+    pub move_id: Uuid,
+}
+
+/// What a chunk has written.
+#[derive(Debug)]
+pub struct Copied {
+    /// Records other than messages.
+    pub records: u64,
+    /// Messages.
+    pub messages: u64,
+    /// The messages that the chunk's partitions lack.
+    pub spans: Vec<Span>,
+}
+
+/// The buckets of one kind that differ between the source and the target.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Difference {
+    /// All of them, in ascending order.
+    pub buckets: Vec<u32>,
+    /// Those in which the target may have records that the source lacks, in ascending order.
+    pub prune: Vec<u32>,
+}
+
+impl Difference {
+    /// Compares two digests in base64. Returns `None` if one of them is invalid.
+    pub fn between(source: &str, target: &str) -> Option<Difference> {
+        let mut difference = Difference::default();
+        if source == target {
+            return Some(difference);
+        }
+        for (bucket, (source, target)) in (0..).zip(unpack(source)?.into_iter().zip(unpack(target)?)) {
+            if source != target {
+                difference.buckets.push(bucket);
+            }
+            if target.is_some_and(|(keys, _)| source.is_none_or(|(wanted, _)| wanted != keys)) {
+                difference.prune.push(bucket);
+            }
+        }
+        Some(difference)
+    }
+}
+
+/// For each bucket, the digests of its keys and of its records.
+type Unpacked = Vec<Option<([u8; 8], [u8; 8])>>;
+
+fn unpack(digests: &str) -> Option<Unpacked> {
+    let mut buckets = vec![None; BUCKETS as usize];
+    for packed in STANDARD.decode(digests).ok()?.chunks(PACKED_BYTES) {
+        let (bucket, rest) = packed.split_first_chunk()?;
+        *buckets.get_mut(u32::from_be_bytes(*bucket) as usize)? = Some((*rest.first_chunk()?, *rest.last_chunk()?));
+    }
+    Some(buckets)
+}
+
+impl Transfers {
+    /// The name and the digests, in base64, of each kind that a move compares. They are in the order in which they must be copied.
+    pub async fn digests(&self, tenant: TenantId) -> BrokerResult<Vec<(&'static str, String)>> {
+        let _slot = slot(&self.slots.moves)?;
+        let mut reads = Vec::new();
+        for (place, kind) in KINDS.into_iter().enumerate().filter(|(_, kind)| kind.is_compared()) {
+            reads.push(async move { self.store.digests(tenant, kind).await.map(|packed| (place, kind.name, packed)) });
+        }
+        let mut digests: Vec<_> = stream::iter(reads).buffer_unordered(2).try_collect().await?;
+        digests.sort_by_key(|(place, ..)| *place);
+        Ok(digests.into_iter().map(|(_, name, packed)| (name, STANDARD.encode(packed))).collect())
+    }
+
+    /// A text by which another broker can tell whether it has this broker's encryption key.
+    pub fn key_check(&self) -> Option<String> {
+        key_check(&self.encryption)
+    }
+
+    /// Streams the records of a kind in `buckets`. The stream first tells the target what to delete from the buckets `prune`.
+    pub async fn read_buckets(&self, tenant: TenantId, kind: &str, buckets: Vec<u32>, prune: Vec<u32>) -> BrokerResult<Lines> {
+        let kind = Kind::named(kind).filter(|kind| kind.is_compared() || prune.is_empty());
+        let kind = kind.ok_or_else(|| BrokerError::Invalid("kind must be a type of record".into()))?;
+        self.read(tenant, Selection::Buckets { kind, buckets, prune }).await
+    }
+
+    /// Streams the messages and hashes of these spans.
+    pub async fn read_spans(&self, tenant: TenantId, spans: Vec<Span>) -> BrokerResult<Lines> {
+        self.read(tenant, Selection::Spans(spans)).await
+    }
+
+    async fn read(&self, tenant: TenantId, selection: Selection) -> BrokerResult<Lines> {
+        let slot = slot(&self.slots.moves)?;
+        Ok(self.stream(self.store.snapshot(tenant, None).await?, tenant, selection, slot))
+    }
+
+    async fn writer(&self, Target { tenant, move_id }: Target) -> BrokerResult<Writer> {
+        let writer = self.store.begin_writing(tenant, move_id).await?;
+        writer.ok_or_else(|| BrokerError::Invalid(format!("the tenant is not being imported by the move {move_id}")))
+    }
+
+    /// Checks the stored messages against their partitions, and deletes those of a partition that fails the check. Without `buckets`,
+    /// it checks all segments. Otherwise it checks the newest segment of each partition in those buckets.
+    pub async fn check_messages(&self, target: Target, buckets: Option<&[u32]>) -> BrokerResult<()> {
+        let mut writer = self.writer(target).await?;
+        let partitions = writer.reset_damaged(buckets).await?;
+        if partitions > 0 {
+            tracing::warn!(partitions, "partitions of a tenant that is being moved here lack messages, and will be copied again");
+        }
+        Ok(writer.commit().await?)
+    }
+
+    /// Stores one part of a chunk.
+    pub async fn store_copy_part(&self, target: Target, part: Part<'_>) -> BrokerResult<()> {
+        part.store(self.writer(target).await?).await
+    }
+
+    /// Writes lines from the source. `key_check` is the source's, and `is_uploaded` says that the lines came in parts.
+    pub async fn write_copy(&self, target: Target, text: &str, key_check: Option<&str>, is_uploaded: bool) -> BrokerResult<Copied> {
+        let has_key = key_check.is_some_and(|check| has_same_key(&self.encryption, check));
+        let (from, to) = (target.tenant, target.tenant);
+        let rekeying = Rekeying { encryption: &self.encryption, from, to, queue: None, has_key, encrypting: Vec::new() };
+        let (mut writer, mut parser) = (self.writer(target).await?, Parser::new(text, rekeying, self.zstd_level));
+        let applied = apply(&mut writer, &mut parser, Origin::Move { has_other_key: key_check.is_some() && !has_key }).await?;
+        if is_uploaded {
+            writer.delete_parts().await?;
+        }
+        writer.commit().await?;
+        let messages = parser.counts.remove(MESSAGE).unwrap_or(0);
+        Ok(Copied { records: parser.counts.values().sum(), messages, spans: applied.spans })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn packed(buckets: &[(u32, u64, u64)]) -> String {
+        let bytes = |(bucket, keys, content): &(u32, u64, u64)| {
+            [&bucket.to_be_bytes()[..], &keys.to_be_bytes(), &content.to_be_bytes()].concat()
+        };
+        STANDARD.encode(buckets.iter().flat_map(bytes).collect::<Vec<u8>>())
+    }
+
+    #[test]
+    fn only_buckets_in_which_the_target_has_other_keys_are_pruned() {
+        let source = packed(&[(5, 1, 1), (1, 1, 1), (2, 1, 1), (3, 1, 1)]);
+        let target = packed(&[(1, 1, 1), (2, 1, 9), (3, 9, 9), (4, 1, 1)]);
+        let expected = Difference { buckets: vec![2, 3, 4, 5], prune: vec![3, 4] };
+        assert_eq!(Difference::between(&source, &target), Some(expected));
+        assert_eq!(Difference::between(&packed(&[(BUCKETS, 1, 1)]), &target), None);
+    }
+}

@@ -1,0 +1,78 @@
+//! The lines that frame an export file, and its checksum.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use uuid::Uuid;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+pub(super) const FORMAT: &str = "regent-export";
+/// The version that this broker writes. It reads this version and all earlier ones.
+pub(super) const VERSION: u64 = 1;
+/// The `type` of a message's line.
+pub const MESSAGE: &str = "message";
+pub(super) const HASHES: &str = "hashes";
+/// Why a file is refused that does not begin with a header.
+pub const FOREIGN: &str =
+    "line 1: the input was not written by regent export. To load plain JSON or CSV into a queue, use regent push";
+
+/// The number of records of each type.
+pub type Counts = BTreeMap<String, u64>;
+
+/// The first line.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(tag = "type", rename = "header", rename_all = "camelCase")]
+pub(super) struct Header {
+    pub format: String,
+    pub version: u64,
+    pub id: Uuid,
+    pub exported_at: String,
+    pub broker_version: String,
+    pub tenant: Uuid,
+    /// `None` if the file holds a whole tenant.
+    pub queue: Option<String>,
+    pub decrypted: bool,
+    /// A fixed text, encrypted with the source's key.
+    pub key_check: Option<String>,
+}
+
+impl Header {
+    pub fn parse(line: &str) -> Result<Header, String> {
+        let fields: Value = serde_json::from_str(line).unwrap_or_default();
+        if fields["format"] != FORMAT {
+            return Err(FOREIGN.to_owned());
+        }
+        if let Some(version) = fields["version"].as_u64().filter(|version| *version > VERSION) {
+            return Err(format!(
+                "line 1: the file has format version {version}, but this broker reads only versions up to {VERSION}; upgrade the broker"
+            ));
+        }
+        serde_json::from_value(fields).map_err(|error| format!("line 1: the header is invalid: {error}"))
+    }
+}
+
+/// The last line.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(tag = "type", rename_all = "camelCase")]
+pub enum Trailer {
+    /// The export is complete.
+    End {
+        /// The records between the header and this line.
+        counts: Counts,
+        /// The checksum of all earlier lines, in hexadecimal.
+        checksum: String,
+    },
+    /// The export has failed.
+    Error {
+        /// The cause.
+        error: String,
+        /// Whether another attempt may succeed.
+        transient: bool,
+    },
+}
+
+/// The checksum after one more line, which is given without its line end. The checksum of no lines is 0.
+pub fn extend_checksum(checksum: u64, line: &[u8]) -> u64 {
+    xxh3_64_with_seed(line, checksum)
+}

@@ -1,0 +1,262 @@
+//! Imports a file chunk by chunk. Each chunk is one transaction, which also records the progress.
+
+use std::time::Duration;
+
+use uuid::Uuid;
+
+use super::apply::{Origin, apply};
+use super::format::{Counts, Header, MESSAGE, Trailer, extend_checksum};
+use super::parse::Parser;
+use super::payloads::{Rekeying, has_same_key};
+use super::{Part, Transfers};
+use crate::broker::concurrency::long_work;
+use crate::broker::error::{BrokerError, BrokerResult};
+use crate::ids::{NAME_BYTES_MAX, QueueId, QueueName, TenantId};
+use crate::store::StoreError;
+use crate::store::transfer::imports::Import;
+use crate::store::transfer::kinds::{QUEUE, TIMER};
+use crate::store::transfer::publish::{Destination, Published};
+use crate::store::transfer::writer::Writer;
+
+/// How far back the next search for due timers reaches after an import.
+const TIMERS_OVERDUE: Duration = Duration::from_secs(100 * 365 * 86_400);
+
+/// How far an import has come.
+#[derive(Clone, Copy, Debug)]
+pub struct Progress {
+    /// The id of the import.
+    pub id: Uuid,
+    /// The lines of the file that are stored.
+    pub lines: u64,
+    /// The messages among them.
+    pub messages: u64,
+    /// Whether the data is visible.
+    pub is_complete: bool,
+    /// Whether this call has completed the import.
+    pub has_completed: bool,
+    /// Whether this call has left out limits, because only an operator may set them.
+    pub has_ignored_limits: bool,
+}
+
+/// Consecutive lines of a file.
+#[derive(Clone, Copy, Debug)]
+pub struct Lines<'a> {
+    /// The number of lines before these.
+    pub from: u64,
+    /// The checksum of the lines before these.
+    pub checksum: u64,
+    /// The lines.
+    pub text: &'a str,
+    /// Whether they were uploaded in parts.
+    pub is_uploaded: bool,
+}
+
+fn counts_of(import: &Import) -> Counts {
+    serde_json::from_str(&import.counts).unwrap_or_default()
+}
+
+impl From<&Import> for Progress {
+    fn from(import: &Import) -> Progress {
+        Progress {
+            id: import.id,
+            lines: import.lines.unsigned_abs(),
+            messages: counts_of(import).get(MESSAGE).copied().unwrap_or(0),
+            is_complete: import.is_complete,
+            has_completed: false,
+            has_ignored_limits: false,
+        }
+    }
+}
+
+impl Transfers {
+    /// Begins the import of the file with this first line, or finds the import that has begun earlier. `name` renames its queue.
+    pub async fn begin_import(&self, tenant: TenantId, line: &str, name: Option<&str>) -> BrokerResult<Progress> {
+        let line = line.trim_ascii_end();
+        let header = Header::parse(line).map_err(BrokerError::Invalid)?;
+        if name.is_some() && header.queue.is_none() {
+            return Err(BrokerError::Invalid("the file holds a whole tenant, and only a single queue can be renamed".into()));
+        }
+        let queue = name.map(str::to_owned).or(header.queue);
+        if queue.as_ref().is_some_and(|queue| queue.len() > NAME_BYTES_MAX || queue.contains('\0')) {
+            return Err(BrokerError::Invalid("line 1: the name of the queue is invalid".into()));
+        }
+        let source = format!("{} {}", header.id, queue.as_deref().unwrap_or_default());
+        let new = Import {
+            id: Uuid::new_v4(),
+            header: line.to_owned(),
+            queue,
+            lines: 1,
+            checksum: extend_checksum(0, line.as_bytes()).cast_signed(),
+            counts: String::new(),
+            bytes: 0,
+            is_complete: false,
+        };
+        Ok(Progress::from(&self.store.find_or_begin_import(tenant, &source, &new).await?))
+    }
+
+    /// The progress of an import of the tenant.
+    pub async fn find_import(&self, tenant: TenantId, id: Uuid) -> BrokerResult<Option<Progress>> {
+        Ok(self.store.find_import(tenant, id).await?.as_ref().map(Progress::from))
+    }
+
+    /// Has everything that an incomplete import has stored deleted. Returns whether the tenant had such an import.
+    pub async fn discard_import(&self, tenant: TenantId, id: Uuid) -> BrokerResult<bool> {
+        Ok(self.store.find_import(tenant, id).await?.is_some() && self.store.discard_import(id).await?)
+    }
+
+    /// Stores one part of a chunk, for an import that the caller has found.
+    pub async fn store_import_part(&self, id: Uuid, part: Part<'_>) -> BrokerResult<()> {
+        match self.store.begin_writing(TenantId(id), id).await? {
+            Some(writer) => part.store(writer).await,
+            None => Ok(()),
+        }
+    }
+
+    /// Stores those of the lines that are not stored yet, and completes the import if they end with the trailer. A refused file is
+    /// discarded. Returns `None` if the tenant has no such import.
+    pub async fn import(
+        &self,
+        tenant: TenantId,
+        id: Uuid,
+        lines: Lines<'_>,
+        sets_limits: bool,
+    ) -> BrokerResult<Option<Progress>> {
+        let mut writer = self.store.begin_writing(TenantId(id), id).await?;
+        let import = match &mut writer {
+            Some(writer) => writer.import(tenant).await?,
+            None => self.store.find_import(tenant, id).await?.filter(|import| import.is_complete),
+        };
+        let Some(import) = import else { return Ok(None) };
+        let progress = self.continue_import(writer, tenant, import, lines, sets_limits).await;
+        if let Err(BrokerError::Invalid(_)) = progress {
+            self.store.discard_import(id).await?;
+        }
+        progress.map(Some)
+    }
+
+    async fn continue_import(
+        &self,
+        writer: Option<Writer>,
+        tenant: TenantId,
+        mut import: Import,
+        lines: Lines<'_>,
+        sets_limits: bool,
+    ) -> BrokerResult<Progress> {
+        let (header, queue) = (Header::parse(&import.header).map_err(BrokerError::Invalid)?, import.queue.clone());
+        let to = Destination { tenant, queue: queue.as_deref() };
+        let rekeying = Rekeying {
+            encryption: &self.encryption,
+            from: TenantId(header.tenant),
+            to: tenant,
+            queue: to.queue,
+            has_key: header.key_check.is_some_and(|check| has_same_key(&self.encryption, &check)),
+            encrypting: Vec::new(),
+        };
+        let (mut parser, stored) = (Parser::new(lines.text, rekeying, self.zstd_level), import.lines.unsigned_abs());
+        (parser.lines, parser.checksum, parser.counts) = (lines.from, lines.checksum, counts_of(&import));
+        long_work::on_bytes(lines.text.len(), || parser.skip_to(stored));
+        if parser.lines != stored {
+            return Ok(Progress::from(&import));
+        }
+        if parser.checksum != import.checksum.cast_unsigned() || writer.is_none() && !parser.is_at_end() {
+            return Err(BrokerError::Invalid(format!(
+                "lines 1 to {stored}: the file differs from the one that an earlier run has read, so one of them was edited"
+            )));
+        }
+        let Some(mut writer) = writer else { return Ok(Progress::from(&import)) };
+        let origin = Origin::File { is_of_queue: to.queue.is_some(), is_decrypted: header.decrypted, sets_limits };
+        let applied = apply(&mut writer, &mut parser, origin).await?;
+        (import.lines, import.checksum) = (parser.lines.cast_signed(), parser.checksum.cast_signed());
+        import.counts = serde_json::json!(parser.counts).to_string();
+        import.bytes += applied.bytes;
+        writer.record_progress(&import).await?;
+        if lines.is_uploaded {
+            writer.delete_parts().await?;
+        }
+        let mut published = None;
+        if let Some((trailer, checksum)) = applied.end {
+            verify(trailer, checksum, &parser.counts, to)
+                .map_err(|why| BrokerError::Invalid(format!("line {}: {why}", parser.lines)))?;
+            published = Some(self.publish(&mut writer, to, &parser.counts).await?);
+        } else {
+            self.check_early(&mut writer, to, &import, applied.has_queues).await?;
+        }
+        let committed = writer.commit().await;
+        // The commit may have succeeded even if its response was lost.
+        self.announce(tenant, published.as_deref().unwrap_or_default());
+        committed?;
+        let (is_complete, has_ignored_limits) = (published.is_some(), applied.has_ignored_limits);
+        if is_complete {
+            self.alarm.report_overdue(TIMERS_OVERDUE);
+            self.alarm.ring_at(tokio::time::Instant::now());
+        }
+        Ok(Progress { is_complete, has_completed: is_complete, has_ignored_limits, ..Progress::from(&import) })
+    }
+
+    /// Refuses a file that will be refused at its end anyway, so that the rest of it need not be sent.
+    async fn check_early(&self, writer: &mut Writer, to: Destination<'_>, import: &Import, has_queues: bool) -> BrokerResult<()> {
+        if has_queues && let Some(conflict) = writer.occupied_queue(to).await? {
+            return Err(BrokerError::Invalid(conflict));
+        }
+        match self.limits.of(to.tenant).and_then(|limited| limited.allowance.stored_bytes) {
+            Some(most) if import.bytes > most => Err(BrokerError::Invalid(format!(
+                "line {}: the messages exceed the tenant's limit of {most} stored bytes",
+                import.lines
+            ))),
+            _ => Ok(()),
+        }
+    }
+
+    async fn publish(&self, writer: &mut Writer, to: Destination<'_>, counts: &Counts) -> BrokerResult<Vec<Published>> {
+        let published = match writer.publish(to).await {
+            Err(StoreError::Refused { sqlstate, .. }) if sqlstate == "23505" => {
+                return Err(BrokerError::overloaded("a queue or timer of the file has just been created", 1));
+            }
+            published => published?.map_err(BrokerError::Invalid)?,
+        };
+        let allowance = self.limits.of(to.tenant).map(|limited| limited.allowance).unwrap_or_default();
+        if let Some(exceeded) = writer.exceeded_limit(to.tenant, allowance.queues, allowance.stored_bytes).await? {
+            return Err(BrokerError::Invalid(exceeded));
+        }
+        let has_state = counts.contains_key("key") || counts.contains_key(TIMER.name);
+        if has_state && self.requires_grant && to.tenant != TenantId::DEFAULT && !writer.has_quota(to.tenant).await? {
+            return Err(BrokerError::Invalid("the file holds keys or timers, but the tenant has no quota for them".into()));
+        }
+        Ok(published)
+    }
+
+    /// Tells this broker and the others about the new queues, and wakes the pops that wait for them.
+    fn announce(&self, tenant: TenantId, queues: &[Published]) {
+        for queue in queues {
+            let (id, name) = (QueueId(queue.id), QueueName { tenant, name: queue.name.as_str() });
+            self.queues.forget(name);
+            if let Some(replaced) = queue.replaced.map(QueueId) {
+                self.known.forget_queue(replaced);
+                self.peers.deleted(name, replaced);
+            }
+            self.queues.label_news().changed();
+            self.peers.configured(name);
+            self.known.activity.touched(id);
+            self.known.ready.wake_named(name);
+        }
+    }
+}
+
+fn verify(trailer: Trailer, found_checksum: u64, found: &Counts, to: Destination<'_>) -> Result<(), String> {
+    let (counts, checksum) = match trailer {
+        Trailer::End { counts, checksum } => (counts, checksum),
+        Trailer::Error { error, .. } => return Err(format!("the export that wrote this file has failed: {error}")),
+    };
+    let count = |counts: &Counts, name: &str| counts.get(name).copied().unwrap_or(0);
+    if let Some(name) = counts.keys().chain(found.keys()).find(|name| count(&counts, name) != count(found, name)) {
+        let (written, read) = (count(&counts, name), count(found, name));
+        return Err(format!("the export wrote {written} records of the type {name}, but the file has {read}"));
+    }
+    if checksum != format!("{found_checksum:016x}") {
+        return Err("the checksum does not match, so the file was edited or damaged".to_owned());
+    }
+    if to.queue.is_some() && count(found, QUEUE.name) > 1 {
+        return Err("the export of a queue cannot hold several queues".to_owned());
+    }
+    Ok(())
+}

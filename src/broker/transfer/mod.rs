@@ -1,0 +1,59 @@
+//! Export, import, and the copy passes of a move. All three use the same lines of JSON (docs/export.md).
+
+mod apply;
+pub mod copy;
+mod encode;
+pub mod export;
+pub mod file;
+pub mod format;
+pub mod import;
+mod parse;
+mod payloads;
+
+use std::sync::Arc;
+
+use tokio::sync::Semaphore;
+
+use crate::broker::catalog::queues::QueueDirectory;
+use crate::broker::concurrency::memory::Memory;
+use crate::broker::limits::Limits;
+use crate::broker::messages::encryption::Encryption;
+use crate::broker::notify::group_memory::GroupMemory;
+use crate::broker::notify::peers::Peers;
+use crate::broker::timers::alarm::Alarm;
+use crate::store::Store;
+pub use apply::Part;
+
+/// How many exports one broker serves concurrently, and how many reads for moves. Each has a database connection of its own.
+const STREAMS_MAX: usize = 4;
+/// The largest chunk that can be uploaded in parts. The line of a large encrypted message is longer than any request body.
+pub const CHUNK_BYTES_MAX: usize = 512 << 20;
+
+/// See the module. A cheap clone.
+#[derive(Clone, Debug)]
+pub struct Transfers {
+    pub(super) store: Store,
+    pub(super) encryption: Encryption,
+    pub(super) memory: Memory,
+    pub(super) limits: Limits,
+    pub(super) queues: QueueDirectory,
+    pub(super) known: GroupMemory,
+    pub(super) peers: Peers,
+    pub(super) alarm: Alarm,
+    pub(super) zstd_level: i32,
+    pub(super) requires_grant: bool,
+    pub(super) slots: Slots,
+}
+
+/// Limits the concurrent streams. Moves have their own slots, so that backups cannot prolong a hold of writes.
+#[derive(Clone, Debug)]
+pub(super) struct Slots {
+    exports: Arc<Semaphore>,
+    moves: Arc<Semaphore>,
+}
+
+impl Default for Slots {
+    fn default() -> Slots {
+        Slots { exports: Arc::new(Semaphore::new(STREAMS_MAX)), moves: Arc::new(Semaphore::new(STREAMS_MAX)) }
+    }
+}

@@ -1,0 +1,118 @@
+//! Payloads in lines: how their bytes are written, and how their encryption follows them to another tenant or queue.
+
+use std::borrow::Cow;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use serde_json::value::RawValue;
+
+use crate::broker::messages::encryption::{Encryption, NO_KEY};
+use crate::ids::{QueueName, TenantId};
+
+const KEY_CHECK_OWNER: QueueName<&str> = QueueName { tenant: TenantId::DEFAULT, name: "key check" };
+pub(super) const OTHER_KEY: &str = "the payloads are encrypted with a key that this broker does not have. Give it the same \
+     QUEEN_ENCRYPTION_KEY as the source, or export with --decrypt";
+
+/// A text that only a broker with the same key can decrypt. `None` without a key.
+pub(super) fn key_check(encryption: &Encryption) -> Option<String> {
+    encryption.seal(KEY_CHECK_OWNER, b"").map(|envelope| STANDARD.encode(envelope))
+}
+
+pub(super) fn has_same_key(encryption: &Encryption, key_check: &str) -> bool {
+    STANDARD.decode(key_check).is_ok_and(|envelope| encryption.open(KEY_CHECK_OWNER, &envelope).is_some())
+}
+
+/// Appends the last fields of a line. A payload is written as it is if a reader gets the same bytes back, and in base64 otherwise.
+pub(super) fn write(out: &mut Vec<u8>, payload: &[u8], is_encrypted: bool) {
+    if is_encrypted {
+        out.extend_from_slice(br#","encrypted":true"#);
+    }
+    let is_one_value = serde_json::from_slice::<&RawValue>(payload).is_ok_and(|raw| raw.get().len() == payload.len());
+    if is_one_value && !payload.contains(&b'\n') && !payload.contains(&b'\r') {
+        out.extend_from_slice(br#","payload":"#);
+        out.extend_from_slice(payload);
+    } else {
+        out.extend_from_slice(br#","payloadBase64":""#);
+        out.extend_from_slice(STANDARD.encode(payload).as_bytes());
+        out.push(b'"');
+    }
+}
+
+/// The bytes of the fields `payload` and `payloadBase64`. Serde reads the payload `null` as an absent field.
+pub(super) fn read<'a>(raw: Option<&'a RawValue>, base64: Option<&str>) -> Result<Cow<'a, [u8]>, String> {
+    match base64 {
+        Some(text) => STANDARD.decode(text).map(Cow::Owned).map_err(|error| format!("payloadBase64 is invalid: {error}")),
+        None => Ok(raw.map_or("null", RawValue::get).as_bytes().into()),
+    }
+}
+
+/// Prepares payloads for their destination. An encrypted payload can only be opened for the tenant and queue that it was encrypted for.
+#[derive(Debug)]
+pub(super) struct Rekeying<'a> {
+    pub encryption: &'a Encryption,
+    pub from: TenantId,
+    pub to: TenantId,
+    /// The new name of the queue.
+    pub queue: Option<&'a str>,
+    /// Whether this broker is known to have the source's key.
+    pub has_key: bool,
+    /// The queues whose plain payloads are to be encrypted, sorted.
+    pub encrypting: Vec<String>,
+}
+
+impl Rekeying<'_> {
+    /// Decrypts a payload of the source.
+    pub fn open(&self, queue: &str, payload: &[u8]) -> Result<Vec<u8>, String> {
+        self.encryption.open(QueueName { tenant: self.from, name: queue }, payload).ok_or_else(|| OTHER_KEY.to_owned())
+    }
+
+    /// The encrypted payload to store, or `None` to store the given one.
+    pub fn convert(&mut self, queue: &str, payload: &[u8], is_encrypted: bool) -> Result<Option<Vec<u8>>, String> {
+        let target = QueueName { tenant: self.to, name: self.queue.unwrap_or(queue) };
+        if !is_encrypted {
+            let encrypts = self.encrypting.binary_search_by(|name| name.as_str().cmp(queue)).is_ok();
+            return self.encryption.seal_if(encrypts, target, payload).map_err(str::to_owned);
+        }
+        let stays = target == QueueName { tenant: self.from, name: queue };
+        if stays && self.has_key {
+            return Ok(None);
+        }
+        match self.open(queue, payload) {
+            Ok(plain) => {
+                self.has_key = true;
+                if stays { Ok(None) } else { self.encryption.seal(target, &plain).map(Some).ok_or_else(|| NO_KEY.to_owned()) }
+            }
+            // The source could not open it either, and served it as it is.
+            Err(_) if self.has_key => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[derive(serde::Deserialize)]
+    struct Line<'a> {
+        #[serde(borrow)]
+        payload: Option<&'a RawValue>,
+        #[serde(rename = "payloadBase64")]
+        base64: Option<&'a str>,
+    }
+
+    #[test]
+    fn every_payload_keeps_its_bytes_on_one_line() {
+        let deep = format!("{}{}", "[".repeat(5000), "]".repeat(5000));
+        let texts = ["null", "1e999", "{\"a\": 1}", "{\r\n}", " 1", "1 ", "", "\"\\u0000\\ud800\"", "1,\"a\":2", &deep];
+        for payload in texts.map(str::as_bytes).into_iter().chain([&[0xFF, 0][..]]) {
+            let mut line = br#"{"type":"message""#.to_vec();
+            write(&mut line, payload, false);
+            line.push(b'}');
+            assert!(!line.contains(&b'\n') && !line.contains(&b'\r'));
+            let line: Line<'_> = serde_json::from_slice(&line).unwrap();
+            assert_eq!(read(line.payload, line.base64).unwrap(), payload);
+        }
+    }
+}

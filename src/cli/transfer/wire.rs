@@ -1,0 +1,112 @@
+//! Receives and sends lines of records, without parsing them.
+
+use std::time::{Duration, Instant};
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
+use http_body_util::BodyExt;
+use hyper::Method;
+use hyper::body::Incoming;
+use serde::de::{DeserializeOwned, IgnoredAny};
+
+use crate::broker::transfer::format::{Counts, Trailer, extend_checksum};
+use crate::cli::client::{Backoff, Broker, decoded};
+use crate::cli::output::{Failure, note};
+
+/// The usual size of a chunk, each of which is one transaction.
+const CHUNK_BYTES: usize = 4 << 20;
+/// How long a request is repeated while the broker or its database is unavailable.
+const RETRY_MAX: Duration = Duration::from_secs(120);
+
+/// The size at which to cut chunks for a broker with this limit. It leaves room for the line that crosses it.
+pub fn chunk_bytes(body_bytes_max: usize) -> usize {
+    (body_bytes_max / 2).clamp(1, CHUNK_BYTES)
+}
+
+/// Decides whether a failed request is repeated.
+#[derive(Debug, Default)]
+pub struct Retry {
+    backoff: Backoff,
+    since: Option<Instant>,
+}
+
+impl Retry {
+    /// Waits before the next attempt, or returns the failure if it is final.
+    pub async fn after(&mut self, failure: Failure) -> Result<(), Failure> {
+        if !failure.is_transient() || self.since.is_some_and(|since| since.elapsed() > RETRY_MAX) {
+            return Err(failure);
+        }
+        if self.since.is_none() {
+            note(&failure.to_string());
+            note("Trying again for up to two minutes.");
+            self.since = Some(Instant::now());
+        }
+        tokio::time::sleep(self.backoff.after(&failure)).await;
+        Ok(())
+    }
+}
+
+/// A streamed response. Its last line is held back, because that line says whether the stream is complete.
+pub struct Download<'a> {
+    broker: &'a Broker,
+    body: Incoming,
+    pending: Vec<u8>,
+    /// Where the last line in `pending` begins.
+    last_line: usize,
+}
+
+impl<'a> Download<'a> {
+    pub async fn begin(broker: &'a Broker, method: Method, path: &str, body: Option<String>) -> Result<Download<'a>, Failure> {
+        let body = broker.send_bytes(method, path, body.map(Bytes::from)).await?.into_body();
+        Ok(Download { broker, body, pending: Vec::new(), last_line: 0 })
+    }
+
+    /// The next whole lines, about `bytes` of them. Returns `None` when only the last line is left.
+    pub async fn next(&mut self, bytes: usize) -> Result<Option<Vec<u8>>, Failure> {
+        while self.last_line < bytes {
+            let frame = self.broker.in_time(async { self.body.frame().await.transpose() }).await?;
+            let Some(frame) = frame else { break };
+            let from = self.pending.len().saturating_sub(1);
+            self.pending.extend_from_slice(&frame.into_data().unwrap_or_default());
+            let searched = &self.pending[from..self.pending.len().saturating_sub(1)];
+            if let Some(end) = searched.iter().rposition(|byte| *byte == b'\n') {
+                self.last_line = from + end + 1;
+            }
+        }
+        if self.last_line == 0 {
+            return Ok(None);
+        }
+        let rest = self.pending.split_off(std::mem::take(&mut self.last_line));
+        Ok(Some(std::mem::replace(&mut self.pending, rest)))
+    }
+
+    /// The trailer's line and its counts, if the stream was complete.
+    pub fn finish(self) -> Result<(Vec<u8>, Counts), Failure> {
+        match serde_json::from_slice(&self.pending) {
+            Ok(Trailer::End { counts, .. }) => Ok((self.pending, counts)),
+            Ok(Trailer::Error { error, transient: true }) => Err(Failure::Unreachable(error)),
+            Ok(Trailer::Error { error, transient: false }) => Err(Failure::Failed(error)),
+            Err(_) => Err(Failure::Unreachable("the broker's response broke off".to_owned())),
+        }
+    }
+}
+
+/// Posts a chunk to `base/records`. A chunk above the broker's limit goes to `base/parts` first. `query` starts with `?`.
+pub async fn upload<T: DeserializeOwned>(
+    broker: &Broker,
+    (base, query): (&str, &str),
+    mut chunk: Bytes,
+    body_bytes_max: usize,
+) -> Result<T, Failure> {
+    let mut query = query.to_owned();
+    if chunk.len() > body_bytes_max {
+        query = format!("{query}&upload={:016x}", extend_checksum(0, &chunk));
+        for (number, part) in std::mem::take(&mut chunk).chunks(chunk_bytes(body_bytes_max)).enumerate() {
+            let body = format!("\"{}\"", STANDARD.encode(part));
+            broker.call::<IgnoredAny>(Method::POST, &format!("{base}/parts{query}&number={number}"), Some(body)).await?;
+        }
+    }
+    let response = broker.send_bytes(Method::POST, &format!("{base}/records{query}"), Some(chunk)).await?;
+    decoded(&broker.in_time(response.into_body().collect()).await?.to_bytes())
+}

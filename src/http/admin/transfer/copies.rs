@@ -1,0 +1,180 @@
+//! The routes by which `regent move` copies a tenant. The changes of the tenant's state are audited, so these requests are not.
+
+use axum::extract::{Path, State};
+use axum::response::Response;
+
+use super::{LINES, PART, PART_BODY, RECORDS, StoredPart, UPLOAD, chunk, part, part_bytes, streamed, utf8, uuid_of};
+use crate::broker::transfer::copy::{Span, Target};
+use crate::http::error::ApiError;
+use crate::http::request::audited::nothing_done;
+use crate::http::request::body::{CommandBody, MessageBody};
+use crate::http::request::extract::{Query, bad_json};
+use crate::http::routes::models::{Described, models, reply};
+use crate::http::routes::parameters::{Kind, Parameter};
+use crate::http::routes::schema::{INTEGER, Schema, TEXT, array, component, nullable, required};
+use crate::http::routes::{Route, route};
+use crate::http::state::AppState;
+use crate::ids::TenantId;
+
+/// The routes.
+pub const ROUTES: &[Route] = &[
+    route!(get "/api/v1/system/copies/{tenant}/digests" Admin Cell "Compute the digests of a tenant's data for a move" => digests)
+        .returns(TenantDigests::SCHEMA),
+    route!(post "/api/v1/system/copies/{tenant}/read" Admin Cell "Read a tenant's records for a move" => read)
+        .body(CopySelection::SCHEMA)
+        .answers(&[LINES]),
+    route!(post "/api/v1/system/copies/{tenant}/records" Admin Cell "Write the records of a tenant that is moving here" => records)
+        .query(&[&[MOVE, UPLOAD, Parameter::new("keyCheck", Kind::Text, "The `keyCheck` of the source's digests")]])
+        .optional_body(RECORDS)
+        .returns(CopiedRecords::SCHEMA),
+    route!(post "/api/v1/system/copies/{tenant}/parts" Admin Cell "Upload a part of a large chunk of a move" => parts)
+        .query(&[&[MOVE], PART])
+        .body(PART_BODY)
+        .returns(StoredPart::SCHEMA),
+    route!(post "/api/v1/system/copies/{tenant}/check" Admin Cell "Check the copied messages of a tenant" => check)
+        .query(&[&[MOVE]])
+        .body(CopyCheck::SCHEMA)
+        .returns(CheckedCopy::SCHEMA),
+];
+
+const MOVE: Parameter = Parameter::new("moveId", Kind::Text, "The move for which the tenant is `importing`").required();
+
+const SPAN: Schema = component(
+    "CopySpan",
+    "The offsets that the target of a move lacks in one partition. Times are in microseconds since 1970.",
+    &[
+        required("queue", TEXT, ""),
+        required("partition", TEXT, ""),
+        required("created", INTEGER, "When the partition was created"),
+        required("first", INTEGER, ""),
+        required("last", INTEGER, ""),
+        required("previous", nullable(&INTEGER), "When the message before `first` was committed"),
+    ],
+);
+
+models! {
+    Deserialize, "camelCase";
+
+    /// What to read: either the records of one kind, or the messages of some spans.
+    struct CopySelection {
+        /// A type of record.
+        #[serde(default)]
+        kind: Option<String>,
+        /// The buckets whose records are read.
+        #[serde(default)]
+        buckets: Vec<u32>,
+        /// The buckets from which the target must delete records that the source lacks.
+        #[serde(default)]
+        prune: Vec<u32>,
+        #[serde(default)]
+        spans: Vec<Span> = array(&SPAN),
+    }
+
+    /// Which messages to check.
+    struct CopyCheck {
+        /// Check only the newest segment of the partitions in these buckets. By default, all segments are checked.
+        #[serde(default)]
+        buckets: Option<Vec<u32>>,
+    }
+}
+
+models! {
+    Serialize, "camelCase";
+
+    /// The digests of a tenant's data.
+    struct TenantDigests {
+        /// In the order in which they must be copied.
+        kinds: Vec<KindDigests>,
+        /// A text that only a broker with the same encryption key can decrypt.
+        key_check: Option<String>,
+        /// The largest request body that this broker accepts.
+        body_bytes_max: usize,
+    }
+
+    /// The digests of one type of record.
+    struct KindDigests {
+        kind: String,
+        /// 20 bytes for each bucket that holds a record, in base64.
+        digests: String,
+    }
+
+    /// What a chunk has written.
+    struct CopiedRecords {
+        /// Records other than messages.
+        records: u64,
+        messages: u64,
+        /// The messages that the chunk's partitions lack.
+        spans: Vec<Span> = array(&SPAN),
+    }
+
+    /// The check has run. The digests of a partition that has failed it now differ from the source's.
+    struct CheckedCopy {
+        checked: bool,
+    }
+}
+
+fn tenant_of(text: &str) -> Result<TenantId, ApiError> {
+    uuid_of("tenant", Some(text)).map(TenantId)
+}
+
+fn target_of(tenant: &str, query: &Query) -> Result<Target, ApiError> {
+    Ok(Target { tenant: tenant_of(tenant)?, move_id: uuid_of("moveId", query.text("moveId"))? })
+}
+
+/// `GET /api/v1/system/copies/:tenant/digests`.
+pub async fn digests(State(state): State<AppState>, Path(tenant): Path<String>) -> Result<Response, ApiError> {
+    let transfers = state.broker()?.transfers();
+    let kinds = transfers.digests(tenant_of(&tenant)?).await?;
+    let kinds = kinds.into_iter().map(|(kind, digests)| KindDigests { kind: kind.to_owned(), digests }).collect();
+    Ok(reply(&TenantDigests { kinds, key_check: transfers.key_check(), body_bytes_max: state.body_bytes_max }))
+}
+
+/// `POST /api/v1/system/copies/:tenant/read`.
+pub async fn read(State(state): State<AppState>, Path(tenant): Path<String>, body: CommandBody) -> Result<Response, ApiError> {
+    let (transfers, tenant) = (state.broker()?.transfers(), tenant_of(&tenant)?);
+    let selection: CopySelection = serde_json::from_slice(&body).map_err(|error| bad_json(&body, &error))?;
+    drop(body);
+    let lines = match selection.kind {
+        Some(kind) => transfers.read_buckets(tenant, &kind, selection.buckets, selection.prune).await?,
+        None => transfers.read_spans(tenant, selection.spans).await?,
+    };
+    Ok(nothing_done(streamed(lines)))
+}
+
+/// `POST /api/v1/system/copies/:tenant/records`.
+pub async fn records(
+    State(state): State<AppState>,
+    Path(tenant): Path<String>,
+    query: Query,
+    body: MessageBody,
+) -> Result<Response, ApiError> {
+    let target = target_of(&tenant, &query)?;
+    let (text, _held, is_uploaded) = chunk(&state, target.move_id, &query, body).await?;
+    let copied = state.broker()?.transfers().write_copy(target, utf8(&text)?, query.text("keyCheck"), is_uploaded).await?;
+    Ok(nothing_done(reply(&CopiedRecords { records: copied.records, messages: copied.messages, spans: copied.spans })))
+}
+
+/// `POST /api/v1/system/copies/:tenant/parts`.
+pub async fn parts(
+    State(state): State<AppState>,
+    Path(tenant): Path<String>,
+    query: Query,
+    body: MessageBody,
+) -> Result<Response, ApiError> {
+    let (target, bytes) = (target_of(&tenant, &query)?, part_bytes(&body)?);
+    state.broker()?.transfers().store_copy_part(target, part(&query, &bytes)?).await?;
+    Ok(nothing_done(reply(&StoredPart { bytes: bytes.len() })))
+}
+
+/// `POST /api/v1/system/copies/:tenant/check`.
+pub async fn check(
+    State(state): State<AppState>,
+    Path(tenant): Path<String>,
+    query: Query,
+    body: MessageBody,
+) -> Result<Response, ApiError> {
+    let target = target_of(&tenant, &query)?;
+    let check: CopyCheck = serde_json::from_slice(&body).map_err(|error| bad_json(&body, &error))?;
+    state.broker()?.transfers().check_messages(target, check.buckets.as_deref()).await?;
+    Ok(nothing_done(reply(&CheckedCopy { checked: true })))
+}

@@ -1,0 +1,177 @@
+//! The routes of `regent export` and `regent import`.
+
+use axum::Extension;
+use axum::extract::{Path, State};
+use axum::http::StatusCode;
+use axum::response::Response;
+use uuid::Uuid;
+
+use super::{LINES, PART, PART_BODY, RECORDS, StoredPart, UPLOAD, checksum_of, chunk, part, part_bytes, streamed, utf8, uuid_of};
+use crate::broker::transfer::import::{Lines, Progress};
+use crate::http::authentication::token::Binding;
+use crate::http::error::{ApiError, envelope};
+use crate::http::request::audited::nothing_done;
+use crate::http::request::body::{CommandBody, MessageBody};
+use crate::http::request::caller::{Asker, Caller};
+use crate::http::request::extract::Query;
+use crate::http::routes::models::{Described, models, reply};
+use crate::http::routes::parameters::{Kind, Parameter};
+use crate::http::routes::{ABSENT, Route, route};
+use crate::http::state::AppState;
+
+/// The routes.
+pub const ROUTES: &[Route] = &[
+    route!(get "/api/v1/export" Admin Tenant "Export a queue or the whole tenant" => export)
+        .query(&[&[
+            Parameter::new("queue", Kind::Text, "The queue to export; default: the whole tenant"),
+            Parameter::new("decrypt", Kind::Boolean, "Write encrypted payloads in plain text"),
+            TENANT,
+        ]])
+        .answers(&[LINES, ABSENT])
+        .audited(),
+    route!(post "/api/v1/imports" Admin Tenant "Begin or resume an import" => begin)
+        .query(&[&[Parameter::new("as", Kind::Text, "A new name for the queue"), TENANT]])
+        .body(RECORDS)
+        .returns(ImportProgress::SCHEMA),
+    route!(post "/api/v1/imports/{id}/records" Admin Tenant "Import the records of a file" => records)
+        .query(&[&[
+            Parameter::new("from", Kind::Count, "The number of lines before this chunk").required(),
+            Parameter::new("checksum", Kind::Text, "The checksum of those lines, in hexadecimal").required(),
+            Parameter::new("queue", Kind::Text, "The queue that is imported, for the audit trail only"),
+            UPLOAD,
+        ]])
+        .optional_body(RECORDS)
+        .returns(ImportProgress::SCHEMA)
+        .answers(&[ABSENT]),
+    route!(post "/api/v1/imports/{id}/parts" Admin Tenant "Upload a part of a large chunk of an import" => parts)
+        .query(&[PART])
+        .body(PART_BODY)
+        .returns(StoredPart::SCHEMA)
+        .answers(&[ABSENT]),
+    route!(delete "/api/v1/imports/{id}" Admin Tenant "Discard an incomplete import" => discard)
+        .returns(DiscardedImport::SCHEMA),
+];
+
+const TENANT: Parameter =
+    Parameter::new("tenant", Kind::Text, "Reject the request unless it is served for this tenant");
+
+models! {
+    Serialize, "camelCase";
+
+    /// How far an import has come.
+    struct ImportProgress {
+        id: Uuid,
+        /// The number of lines that are stored.
+        lines: u64,
+        /// The number of messages among them.
+        messages: u64,
+        /// Whether the whole file is stored and visible.
+        complete: bool,
+        /// Whether this request has skipped the tenant's limits, which only an operator may set.
+        ignored_limits: bool,
+        /// The largest request body that this broker accepts.
+        body_bytes_max: usize,
+    }
+
+    /// The result of discarding an import.
+    struct DiscardedImport {
+        /// False if the import does not exist or is complete.
+        discarded: bool,
+    }
+}
+
+/// A broker without tenants ignores the tenant header, and would silently serve the default tenant.
+fn check_tenant(caller: Caller, named: Option<&str>) -> Result<(), ApiError> {
+    if named.is_none() || uuid_of("tenant", named)? == caller.tenant.0 {
+        return Ok(());
+    }
+    Err(ApiError::BadRequest(format!(
+        "the broker serves this request for the tenant {}; other tenants require QUEEN_TENANCY_HEADER=true",
+        caller.tenant.0
+    )))
+}
+
+/// Only the request that completes an import is audited.
+fn report(state: &AppState, progress: Progress) -> Response {
+    let response = reply(&ImportProgress {
+        id: progress.id,
+        lines: progress.lines,
+        messages: progress.messages,
+        complete: progress.is_complete,
+        ignored_limits: progress.has_ignored_limits,
+        body_bytes_max: state.body_bytes_max,
+    });
+    if progress.has_completed { response } else { nothing_done(response) }
+}
+
+fn no_import() -> Response {
+    envelope(StatusCode::NOT_FOUND, "the import does not exist; it may have been refused or discarded")
+}
+
+/// `GET /api/v1/export`.
+pub async fn export(State(state): State<AppState>, caller: Caller, query: Query) -> Result<Response, ApiError> {
+    check_tenant(caller, query.text("tenant"))?;
+    // A queue may have the empty name.
+    let queue = query.name("queue")?.or(query.given("queue").then_some(""));
+    let decrypts = query.boolean("decrypt")?.unwrap_or(false);
+    let lines = state.broker()?.transfers().export(caller.tenant, queue, decrypts).await?;
+    let absent = || envelope(StatusCode::NOT_FOUND, &format!("the queue {:?} does not exist", queue.unwrap_or_default()));
+    Ok(lines.map_or_else(absent, streamed))
+}
+
+/// `POST /api/v1/imports`.
+pub async fn begin(State(state): State<AppState>, caller: Caller, query: Query, body: CommandBody) -> Result<Response, ApiError> {
+    check_tenant(caller, query.text("tenant"))?;
+    let progress = state.broker()?.transfers().begin_import(caller.tenant, utf8(&body)?, query.name("as")?).await?;
+    Ok(report(&state, progress))
+}
+
+/// `POST /api/v1/imports/:id/records`.
+pub async fn records(
+    State(state): State<AppState>,
+    asker: Option<Extension<Asker>>,
+    Path(id): Path<String>,
+    query: Query,
+    body: MessageBody,
+) -> Result<Response, ApiError> {
+    let (Extension(asker), id) = (asker.unwrap_or_default(), uuid_of("id", Some(&id))?);
+    let is_operator = asker.token.is_none_or(|token| !matches!(token.binding, Some(Binding::One(_))));
+    let from = query.integer("from")?.and_then(|from| u64::try_from(from).ok());
+    let from = from.ok_or_else(|| ApiError::BadRequest("from must be the number of lines before the chunk".into()))?;
+    let checksum = checksum_of("checksum", query.text("checksum"))?;
+    query.name("queue")?;
+    let transfers = state.broker()?.transfers();
+    if query.given("upload") {
+        // The parts are gone if an earlier attempt has stored the chunk.
+        match transfers.find_import(asker.tenant, id).await? {
+            None => return Ok(no_import()),
+            Some(progress) if progress.is_complete => return Ok(report(&state, progress)),
+            Some(_) => {}
+        }
+    }
+    let (text, _held, is_uploaded) = chunk(&state, id, &query, body).await?;
+    let progress = transfers.import(asker.tenant, id, Lines { from, checksum, text: utf8(&text)?, is_uploaded }, is_operator).await?;
+    Ok(progress.map_or_else(no_import, |progress| report(&state, progress)))
+}
+
+/// `POST /api/v1/imports/:id/parts`.
+pub async fn parts(
+    State(state): State<AppState>,
+    caller: Caller,
+    Path(id): Path<String>,
+    query: Query,
+    body: MessageBody,
+) -> Result<Response, ApiError> {
+    let (transfers, id, bytes) = (state.broker()?.transfers(), uuid_of("id", Some(&id))?, part_bytes(&body)?);
+    if transfers.find_import(caller.tenant, id).await?.is_none() {
+        return Ok(no_import());
+    }
+    transfers.store_import_part(id, part(&query, &bytes)?).await?;
+    Ok(nothing_done(reply(&StoredPart { bytes: bytes.len() })))
+}
+
+/// `DELETE /api/v1/imports/:id`.
+pub async fn discard(State(state): State<AppState>, caller: Caller, Path(id): Path<String>) -> Result<Response, ApiError> {
+    let discarded = state.broker()?.transfers().discard_import(caller.tenant, uuid_of("id", Some(&id))?).await?;
+    Ok(nothing_done(reply(&DiscardedImport { discarded })))
+}

@@ -1,0 +1,379 @@
+//! The kinds of records other than messages: their fields, and where they are stored.
+//!
+//! In all SQL here, `t` is the kind's own table, and `r` is a record that is being written. `q` is the queue and `p` the partition.
+
+mod of_tenants;
+
+use crate::store::catalog::new_rows::insert_cursors;
+use of_tenants::{KEY, KEY_VERSIONS, LABEL_SUBSCRIPTION, QUEUE_SUBSCRIPTION, STREAM_QUERY};
+pub use of_tenants::{LIMITS, QUOTA, STAGED, STREAM_STATE};
+
+/// A field's name in JSON, its value in SQL, and its SQL type. A value of the form `t.column` is also written to that column;
+/// parentheses around it prevent that.
+pub(super) type Field = (&'static str, &'static str, &'static str);
+
+/// What a record belongs to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Parent {
+    /// The table has a column `tenant`. If the record belongs to a queue by name, this is the column with that name.
+    Tenant(Option<&'static str>),
+    /// The table has a column `queue_id`.
+    Queue,
+    /// The table has a column `partition_id`.
+    Partition,
+}
+
+/// One kind of record.
+#[derive(Debug)]
+pub struct Kind {
+    /// The field `type` of its records.
+    pub name: &'static str,
+    pub(super) table: &'static str,
+    pub(super) parent: Parent,
+    pub(super) fields: &'static [Field],
+    /// How many of the first fields identify a record. A kind without a key is not compared in a move.
+    pub(super) keys: usize,
+    /// How many of the first fields decide the record's bucket.
+    pub(super) spread: usize,
+    /// The payload as `bytea`, and whether it is encrypted.
+    pub(super) payload: Option<(&'static str, &'static str)>,
+    /// Replaces the `FROM` item that would be derived from `table` and `parent`.
+    pub(super) rows: Option<&'static str>,
+    /// Further `FROM` items for writing, and the further columns that are written.
+    pub(super) lookups: &'static str,
+    pub(super) columns: &'static [(&'static str, &'static str)],
+    /// The table's unique key.
+    pub(super) unique: &'static str,
+    /// What a record must satisfy to be written.
+    pub(super) valid: &'static str,
+    /// Replaces the derived upsert. It follows the CTE `placed`, which has the records with `queue_id` and `partition_id`.
+    pub(super) write: Option<&'static str>,
+    /// Further CTEs that delete what belongs to the deleted rows, which are in `gone`.
+    pub(super) cascade: &'static str,
+}
+
+const KIND: Kind = Kind {
+    name: "",
+    table: "",
+    parent: Parent::Tenant(None),
+    fields: &[],
+    keys: 0,
+    spread: 0,
+    payload: None,
+    rows: None,
+    lookups: "",
+    columns: &[],
+    unique: "",
+    valid: "true",
+    write: None,
+    cascade: "",
+};
+
+pub(super) const TIME: &str = "timestamptz";
+const OF_QUEUE: Field = ("queue", "q.name", "text");
+const OF_PARTITION: Field = ("partition", "p.name", "text");
+const PAYLOAD: (&str, &str) = ("payload", "r.payload");
+const ENCRYPTED: (&str, &str) = ("is_encrypted", "r.encrypted");
+const TEXT_VALUE: (&str, &str) = ("value", "convert_from(r.payload, 'UTF8')");
+
+/// Keeps a record's id unless another tenant of this database has it, which happens when a file is imported next to its original.
+macro_rules! free_id {
+    ($table:literal) => {
+        concat!("CASE WHEN (SELECT o.tenant <> $1 FROM queen.", $table, " o WHERE o.id = r.id) THEN gen_random_uuid() ELSE r.id END")
+    };
+}
+
+use free_id;
+
+/// A queue with its options.
+pub static QUEUE: Kind = Kind {
+    name: "queue",
+    table: "queues",
+    parent: Parent::Tenant(Some("name")),
+    fields: &[
+        ("queue", "t.name", "text"),
+        ("createdAt", "t.created_at", TIME),
+        ("pausedAt", "t.paused_at", TIME),
+        ("namespace", "t.namespace", "text"),
+        ("task", "t.task", "text"),
+        ("leaseTime", "t.lease_time", "int"),
+        ("retryLimit", "t.retry_limit", "int"),
+        ("retryDelay", "t.retry_delay", "int"),
+        ("retryBackoff", "t.retry_backoff", "float8"),
+        ("retryDelayMax", "t.retry_delay_max", "int"),
+        ("maxDeliveries", "t.max_deliveries", "int"),
+        ("deadLetterQueue", "t.dead_letter_queue", "bool"),
+        ("dlqAfterMaxRetries", "t.dlq_after_max_retries", "bool"),
+        ("delayedProcessing", "t.delayed_processing", "int"),
+        ("windowBuffer", "t.window_buffer", "int"),
+        ("minPopWaitTime", "t.min_pop_wait_time", "int"),
+        ("retentionEnabled", "t.retention_enabled", "bool"),
+        ("retentionSeconds", "t.retention_seconds", "int"),
+        ("completedRetentionSeconds", "t.completed_retention_seconds", "int"),
+        ("maxWaitTimeSeconds", "t.max_wait_time_seconds", "int"),
+        ("encryptionEnabled", "t.encryption_enabled", "bool"),
+        ("dedupWindowSeconds", "t.dedup_window_seconds", "int"),
+        ("retentionSinkHold", "t.retention_sink_hold", "text"),
+        ("retentionSinkHoldMaxSeconds", "t.retention_sink_hold_max_seconds", "int"),
+        ("priority", "t.priority", "int"),
+        ("ttl", "t.ttl", "int"),
+        ("maxSize", "t.max_size", "int"),
+    ],
+    keys: 1,
+    spread: 1,
+    unique: "tenant, name",
+    valid: "r.\"retryBackoff\" BETWEEN 1 AND 100 AND r.\"maxDeliveries\" <= 1000",
+    cascade: DELETE_QUEUES,
+    ..KIND
+};
+
+/// What the deletion of a queue involves. The brokers remove its partitions in the background.
+pub(super) const DELETE_QUEUES: &str = ", no_groups AS (DELETE FROM queen.consumer_groups WHERE queue_id = ANY (ARRAY(SELECT id FROM gone))), \
+     no_stats AS (DELETE FROM queen.stats WHERE queue_id = ANY (ARRAY(SELECT id FROM gone))), \
+     no_checks AS (DELETE FROM queen.retention_queues WHERE queue_id = ANY (ARRAY(SELECT id FROM gone))), \
+     removals AS (INSERT INTO queen.removals (queue_id) SELECT id FROM gone)";
+
+/// A partition with the range of its offsets. `log.rs` writes it.
+pub static PARTITION: Kind = Kind {
+    name: "partition",
+    table: "log_partitions",
+    parent: Parent::Queue,
+    fields: &[
+        OF_QUEUE,
+        ("partition", "t.name", "text"),
+        ("createdAt", "coalesce(t.created_at, t.last_write_at)", TIME),
+        ("lastWriteAt", "t.last_write_at", TIME),
+        ("firstOffset", "t.log_start", "bigint"),
+        ("firstHashOffset", "t.txns_start", "bigint"),
+        ("lastOffset", "t.last_offset", "bigint"),
+    ],
+    keys: 2,
+    spread: 2,
+    valid: "r.\"lastOffset\" < 1e18 AND r.\"firstOffset\" BETWEEN 0 AND r.\"lastOffset\" + 1 AND r.\"firstHashOffset\" >= 0",
+    cascade: DELETE_PARTITIONS,
+    ..KIND
+};
+
+/// Deletes everything that is keyed to the partitions in `gone`.
+pub(super) const DELETE_PARTITIONS: &str = ", ids AS MATERIALIZED (SELECT ARRAY(SELECT id FROM gone) AS ids), \
+     no_segments AS (DELETE FROM queen.log_segments WHERE partition_id = ANY ((SELECT ids FROM ids)::bigint[])), \
+     no_hashes AS (DELETE FROM queen.log_txns WHERE partition_id = ANY ((SELECT ids FROM ids)::bigint[])), \
+     no_cursors AS (DELETE FROM queen.log_consumers WHERE partition_id = ANY ((SELECT ids FROM ids)::bigint[])), \
+     no_letters AS (DELETE FROM queen.dead_letters WHERE partition_id = ANY ((SELECT ids FROM ids)::bigint[])), \
+     no_replays AS (DELETE FROM queen.group_replays WHERE partition_id = ANY ((SELECT ids FROM ids)::bigint[])), \
+     no_state AS (DELETE FROM queen.stream_state WHERE partition_id = ANY ((SELECT ids FROM ids)::bigint[])), \
+     no_shards AS (DELETE FROM queen.stream_shards WHERE partition_id = ANY ((SELECT ids FROM ids)::bigint[])), \
+     no_checks AS (DELETE FROM queen.empty_partitions WHERE partition_id = ANY ((SELECT ids FROM ids)::bigint[]))";
+
+static GROUP: Kind = Kind {
+    name: "group",
+    table: "consumer_groups",
+    parent: Parent::Queue,
+    fields: &[
+        OF_QUEUE,
+        ("group", "t.name", "text"),
+        ("mode", "t.mode", "text"),
+        ("subscribedAt", "t.subscribed_at", TIME),
+        ("registeredAt", "t.registered_at", TIME),
+        ("createdAt", "t.created_at", TIME),
+        ("conflation", "t.conflation", "bool"),
+        ("conflationOpen", "t.conflation_open", "bool"),
+    ],
+    keys: 2,
+    spread: 2,
+    columns: &[("snapshot", "NULL")],
+    unique: "queue_id, name",
+    cascade: ", removals AS (INSERT INTO queen.removals (queue_id, group_id) SELECT queue_id, id FROM gone)",
+    ..KIND
+};
+
+/// A group without a cursor derives its position from its registration. In mode `new`, that involves a snapshot of this database,
+/// which no other database can use. Where the snapshot makes a difference, the position is therefore read as a cursor.
+static CURSOR: Kind = Kind {
+    name: "cursor",
+    table: "log_consumers",
+    parent: Parent::Partition,
+    fields: &[
+        OF_QUEUE,
+        OF_PARTITION,
+        ("group", "t.name", "text"),
+        ("committed", "t.committed", "bigint"),
+        ("consumed", "t.consumed", "bigint"),
+        ("retries", "t.retries", "int"),
+        ("attempts", "t.attempts", "int"),
+        ("attemptStart", "t.attempt_start", "bigint"),
+        ("attemptEnd", "t.attempt_end", "bigint"),
+        ("expiredLeaseEnds", "t.expired_ends", "bigint[]"),
+        ("notBefore", "t.not_before", TIME),
+    ],
+    keys: 3,
+    spread: 2,
+    rows: Some(
+        "LATERAL (SELECT c.ctid, g.name, coalesce(c.committed, s.exact) AS committed, \
+           CASE WHEN c.committed IS NULL THEN 0 ELSE coalesce(c.total_consumed, c.committed + 1) END AS consumed, \
+           coalesce(c.batch_retry_count, 0) AS retries, c.attempts, c.attempt_start, c.attempt_end, c.expired_ends, c.not_before \
+         FROM (SELECT ctid, group_id, committed, total_consumed, batch_retry_count, attempts, attempt_start, attempt_end, \
+             expired_ends, not_before FROM queen.log_consumers WHERE partition_id = p.id \
+           UNION ALL SELECT NULL, id, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL FROM queen.consumer_groups g \
+           WHERE q.has_snapshots AND g.queue_id + 0 = q.id AND g.mode IS NOT NULL AND g.mode = 'new' AND g.snapshot IS NOT NULL \
+             AND p.last_write_at >= g.subscribed_at - interval '1 minute' \
+             AND coalesce(p.created_at, p.last_write_at) < g.subscribed_at \
+             AND (SELECT 1 FROM queen.log_consumers WHERE partition_id = p.id AND group_id = g.id LIMIT 1) IS NULL) c, \
+           LATERAL (SELECT name, subscribed_at, snapshot FROM queen.consumer_groups WHERE id = c.group_id OFFSET 0) g, \
+           LATERAL (SELECT CASE WHEN c.committed IS NULL \
+             THEN queen.last_skipped(p.id, p.log_start, p.last_offset, g.subscribed_at, g.snapshot) END AS exact) s \
+         WHERE c.committed IS NOT NULL OR s.exact <> queen.last_skipped(p.id, p.log_start, p.last_offset, g.subscribed_at, NULL) \
+         OFFSET 0) t",
+    ),
+    lookups: ", LATERAL (SELECT id AS group_id FROM queen.consumer_groups WHERE queue_id = q.id AND name = r.\"group\" OFFSET 0) x",
+    valid: "r.committed BETWEEN -1 AND 1e18",
+    write: Some(concat!(
+        ", cursors AS MATERIALIZED (SELECT r.*, r.partition_id AS id, \
+           (SELECT ctid FROM queen.log_consumers WHERE partition_id = r.partition_id AND group_id = r.group_id LIMIT 1) AS place \
+           FROM placed r), \
+         changed AS (UPDATE queen.log_consumers c SET committed = r.committed, total_consumed = nullif(r.consumed, r.committed + 1), \
+           batch_retry_count = r.retries, attempts = r.attempts, attempt_start = r.\"attemptStart\", attempt_end = r.\"attemptEnd\", \
+           expired_ends = r.\"expiredLeaseEnds\", not_before = r.\"notBefore\" FROM cursors r WHERE c.ctid = r.place), \
+         fresh AS MATERIALIZED (SELECT * FROM cursors WHERE place IS NULL), \
+         inserted AS (",
+        insert_cursors!(
+            "fresh",
+            "committed, total_consumed, batch_retry_count, attempts, attempt_start, attempt_end, expired_ends, not_before",
+            "committed, nullif(consumed, committed + 1), retries, attempts, \"attemptStart\", \"attemptEnd\", \
+             \"expiredLeaseEnds\", \"notBefore\""
+        ),
+        ") SELECT FROM cursors"
+    )),
+    ..KIND
+};
+
+static GROUP_REPLAY: Kind = Kind {
+    name: "groupReplay",
+    table: "group_replays",
+    parent: Parent::Partition,
+    fields: &[OF_QUEUE, OF_PARTITION, ("offset", "t.log_offset", "bigint"), ("group", "t.group_name", "text")],
+    keys: 3,
+    spread: 3,
+    unique: "partition_id, log_offset",
+    ..KIND
+};
+
+/// A dead letter.
+pub static DEAD_LETTER: Kind = Kind {
+    name: "deadLetter",
+    table: "dead_letters",
+    parent: Parent::Partition,
+    fields: &[
+        ("id", "(t.id)", "uuid"),
+        OF_QUEUE,
+        OF_PARTITION,
+        ("offset", "t.log_offset", "bigint"),
+        ("group", "t.group_name", "text"),
+        ("messageId", "t.message_id", "uuid"),
+        ("transactionId", "t.transaction_id", "text"),
+        ("createdAt", "t.message_created_at", TIME),
+        ("failedAt", "t.failed_at", TIME),
+        ("reason", "t.reason", "text"),
+        ("retries", "t.retry_count", "int"),
+        ("headers", "t.headers", "text"),
+    ],
+    keys: 1,
+    spread: 1,
+    payload: Some(("t.payload", "coalesce(t.is_encrypted, true)")),
+    rows: Some(
+        "LATERAL (SELECT ctid, * FROM queen.dead_letters WHERE queue_id = q.id OFFSET 0) t, \
+         LATERAL (SELECT name FROM queen.log_partitions WHERE id = t.partition_id LIMIT 1) p",
+    ),
+    columns: &[
+        ("id", free_id!("dead_letters")),
+        ("tenant", "$1"),
+        ("queue_id", "r.queue_id"),
+        ("queue_name", "r.queue"),
+        ("partition_name", "r.partition"),
+        PAYLOAD,
+        ENCRYPTED,
+    ],
+    unique: "id",
+    ..KIND
+};
+
+/// A timer, which may be a delayed message.
+pub static TIMER: Kind = Kind {
+    name: "timer",
+    table: "timers",
+    parent: Parent::Tenant(Some("queue")),
+    fields: &[
+        ("queue", "t.queue", "text"),
+        ("key", "t.key", "text"),
+        ("partition", "t.partition", "text"),
+        ("deliverAt", "t.deliver_at", TIME),
+        ("fireAt", "t.fire_at", TIME),
+        ("repeat", "t.repeat", "text"),
+        ("createdAt", "t.created_at", TIME),
+        ("updatedAt", "t.updated_at", TIME),
+        ("messageId", "t.message_id", "uuid"),
+        ("transactionId", "t.txn", "text"),
+        ("deduplicates", "t.deduplicates", "bool"),
+        ("producer", "t.producer_sub", "text"),
+        ("attempts", "t.attempts", "int"),
+        ("lastError", "t.last_error", "text"),
+        ("headers", "t.headers", "text"),
+        ("zstd", "t.is_zstd", "bool"),
+        ("encryptedByClient", "t.came_encrypted", "bool"),
+    ],
+    keys: 2,
+    spread: 2,
+    payload: Some(("t.payload", "t.is_encrypted")),
+    columns: &[PAYLOAD, ENCRYPTED],
+    unique: "tenant, queue, key",
+    ..KIND
+};
+
+/// All kinds. A record refers only to records of earlier kinds. Subscriptions follow the queues, because the triggers on
+/// `queen.queues` would otherwise turn them into groups.
+pub static KINDS: [&Kind; 16] = [
+    &QUEUE,
+    &LIMITS,
+    &QUOTA,
+    &PARTITION,
+    &GROUP,
+    &CURSOR,
+    &GROUP_REPLAY,
+    &DEAD_LETTER,
+    &TIMER,
+    &QUEUE_SUBSCRIPTION,
+    &LABEL_SUBSCRIPTION,
+    &KEY,
+    &KEY_VERSIONS,
+    &STREAM_QUERY,
+    &STREAM_STATE,
+    &STAGED,
+];
+
+impl PartialEq for Kind {
+    fn eq(&self, other: &Kind) -> bool {
+        self.name == other.name
+    }
+}
+
+impl Kind {
+    /// The kind with this name.
+    pub fn named(name: &str) -> Option<&'static Kind> {
+        KINDS.into_iter().find(|kind| kind.name == name)
+    }
+
+    /// Whether its records have a payload.
+    pub fn has_payload(&self) -> bool {
+        self.payload.is_some()
+    }
+
+    /// Whether a move compares its records by their digests.
+    pub fn is_compared(&self) -> bool {
+        self.keys > 0
+    }
+
+    /// Whether the export of a single queue has such records.
+    pub fn is_of_queue(&self) -> bool {
+        *self == STAGED || self.parent != Parent::Tenant(None) && *self != STREAM_STATE
+    }
+}

@@ -1,0 +1,196 @@
+//! The kinds of records that only the export of a whole tenant has, and the rows that applications have staged from SQL.
+
+use super::{ENCRYPTED, KIND, Kind, OF_PARTITION, OF_QUEUE, Parent, TEXT_VALUE, TIME, free_id};
+
+pub(super) static QUEUE_SUBSCRIPTION: Kind = Kind {
+    name: "queueSubscription",
+    table: "queue_subscriptions",
+    fields: &[
+        ("queue", "t.queue_name", "text"),
+        ("group", "t.group_name", "text"),
+        ("mode", "t.mode", "text"),
+        ("subscribedAt", "t.subscribed_at", TIME),
+        ("conflation", "t.conflation", "bool"),
+        ("seenAt", "t.seen_at", TIME),
+    ],
+    keys: 2,
+    spread: 2,
+    unique: "tenant, queue_name, group_name",
+    ..KIND
+};
+
+pub(super) static LABEL_SUBSCRIPTION: Kind = Kind {
+    name: "labelSubscription",
+    table: "label_subscriptions",
+    fields: &[
+        ("namespace", "t.namespace", "text"),
+        ("task", "t.task", "text"),
+        ("group", "t.group_name", "text"),
+        ("mode", "t.mode", "text"),
+        ("subscribedAt", "t.subscribed_at", TIME),
+        ("conflation", "t.conflation", "bool"),
+        ("seenAt", "t.seen_at", TIME),
+    ],
+    keys: 3,
+    spread: 3,
+    unique: "tenant, namespace, task, group_name",
+    ..KIND
+};
+
+pub(super) static KEY: Kind = Kind {
+    name: "key",
+    table: "kv",
+    fields: &[
+        ("namespace", "t.ns", "text"),
+        ("key", "t.key", "text"),
+        ("version", "t.version", "bigint"),
+        ("expiresAt", "t.expires_at", TIME),
+        ("updatedAt", "t.updated_at", TIME),
+    ],
+    keys: 2,
+    spread: 2,
+    payload: Some(("convert_to(t.value, 'UTF8')", "false")),
+    columns: &[TEXT_VALUE],
+    unique: "tenant, ns, key",
+    ..KIND
+};
+
+/// The highest version that a key of the source has had. The sequence skips far beyond it, because concurrent writers may draw
+/// versions between the comparison and `setval`. The upper bound keeps a file from exhausting the sequence of all tenants.
+pub(super) static KEY_VERSIONS: Kind = Kind {
+    name: "keyVersions",
+    fields: &[("last", "t.last_value", "bigint")],
+    rows: Some("(SELECT last_value FROM queen.kv_versions WHERE $1::uuid IS NOT NULL AND $2::text IS NULL) t"),
+    valid: "r.last < 1e15",
+    write: Some(
+        "SELECT CASE WHEN r.last >= (SELECT last_value FROM queen.kv_versions) \
+           THEN setval('queen.kv_versions', r.last + 1000000) END FROM placed r",
+    ),
+    ..KIND
+};
+
+pub(super) static STREAM_QUERY: Kind = Kind {
+    name: "streamQuery",
+    table: "stream_queries",
+    fields: &[
+        ("query", "t.name", "text"),
+        ("id", "(t.id)", "uuid"),
+        ("sourceQueue", "t.source_queue", "text"),
+        ("sinkQueue", "t.sink_queue", "text"),
+        ("group", "t.consumer_group", "text"),
+        ("configHash", "t.config_hash", "text"),
+        ("createdAt", "t.created_at", TIME),
+    ],
+    keys: 1,
+    spread: 1,
+    columns: &[("id", free_id!("stream_queries"))],
+    unique: "tenant, name",
+    cascade: ", removals AS (INSERT INTO queen.stream_removals (state_id) SELECT state_id FROM gone)",
+    ..KIND
+};
+
+/// One key of a stream query's state.
+pub static STREAM_STATE: Kind = Kind {
+    name: "streamState",
+    table: "stream_state",
+    parent: Parent::Partition,
+    fields: &[
+        OF_QUEUE,
+        OF_PARTITION,
+        ("query", "s.name", "text"),
+        ("key", "t.key", "text"),
+        ("updatedAt", "t.updated_at", TIME),
+        ("windowEnd", "t.window_end", "float8"),
+        ("bytes", "t.bytes", "int"),
+    ],
+    keys: 4,
+    spread: 4,
+    payload: Some(("convert_to(t.value, 'UTF8')", "t.is_encrypted")),
+    rows: Some(
+        "LATERAL (SELECT name, state_id FROM queen.stream_queries WHERE tenant = $1 OFFSET 0) s, \
+         LATERAL (SELECT partition_id FROM queen.stream_shards WHERE state_id = s.state_id OFFSET 0) h, \
+         LATERAL (SELECT name, queue_id FROM queen.log_partitions WHERE id = h.partition_id LIMIT 1) p, \
+         LATERAL (SELECT name FROM queen.queues WHERE id = p.queue_id AND $2::text IS NULL OFFSET 0) q, \
+         LATERAL (SELECT ctid, * FROM queen.stream_state WHERE partition_id = h.partition_id AND state_id = s.state_id OFFSET 0) t",
+    ),
+    lookups: ", LATERAL (SELECT state_id FROM queen.stream_queries WHERE tenant = $1 AND name = r.query OFFSET 0) x",
+    columns: &[("state_id", "r.state_id"), TEXT_VALUE, ENCRYPTED],
+    unique: "partition_id, state_id, key",
+    ..KIND
+};
+
+/// The tenant's limits.
+pub static LIMITS: Kind = Kind {
+    name: "limits",
+    table: "tenant_limits",
+    fields: &[
+        ("of", "'tenant'::text", "text"),
+        ("requestsPerSecond", "t.requests_per_second", "bigint"),
+        ("messagesPerSecond", "t.messages_per_second", "bigint"),
+        ("storedBytes", "t.stored_bytes", "bigint"),
+        ("queues", "t.queues", "bigint"),
+        ("parkedPops", "t.parked_pops", "bigint"),
+    ],
+    keys: 1,
+    spread: 1,
+    unique: "tenant",
+    ..KIND
+};
+
+/// The tenant's quota of keys, timers and stream queries.
+pub static QUOTA: Kind = Kind {
+    name: "quota",
+    table: "kv_quota",
+    fields: &[
+        ("of", "'tenant'::text", "text"),
+        ("maxRows", "t.max_rows", "bigint"),
+        ("maxBytes", "t.max_bytes", "bigint"),
+        ("maxTimers", "t.max_timers", "bigint"),
+        ("maxHorizonSeconds", "t.max_horizon_seconds", "bigint"),
+        ("maxQueries", "t.max_queries", "bigint"),
+    ],
+    keys: 1,
+    spread: 1,
+    unique: "tenant",
+    ..KIND
+};
+
+/// A message or a change of a timer that an application has committed from SQL, and that no broker has processed yet. Its payload
+/// is stored unencrypted, and the second expression says whether its queue encrypts. Rows for a queue that was deleted after their
+/// commit are left out, as the brokers would drop them.
+pub static STAGED: Kind = Kind {
+    name: "staged",
+    table: "import_staged",
+    fields: &[
+        ("queue", "t.queue", "text"),
+        ("partition", "t.partition", "text"),
+        ("transactionId", "t.transaction_id", "text"),
+        ("headers", "t.headers", "text"),
+        ("timerKey", "t.key", "text"),
+        ("deliverAt", "t.deliver_at", TIME),
+        ("messageId", "t.message_id", "uuid"),
+    ],
+    payload: Some((
+        "convert_to(coalesce(t.payload, 'null'), 'UTF8')",
+        "coalesce((SELECT encryption_enabled FROM queen.queues WHERE tenant = $1 AND name = t.queue), false)",
+    )),
+    rows: Some(
+        "(SELECT * FROM ( \
+            SELECT tenant, id, writer, staged_at, queue, partition, transaction_id, headers, payload::text, \
+              NULL::text AS key, NULL::timestamptz AS deliver_at, NULL::uuid AS message_id FROM queen.staged_messages \
+            UNION ALL SELECT tenant, id, writer, staged_at, queue, partition, transaction_id, headers, payload, \
+              key, deliver_at, message_id FROM queen.staged_timers) s \
+          WHERE tenant = $1 AND ($2::text IS NULL OR queue = $2) \
+            AND (SELECT s.staged_at < d.deleted_at AND pg_visible_in_snapshot(s.writer, d.snapshot) \
+              FROM queen.deleted_queues d WHERE d.tenant = $1 AND d.name = s.queue) IS NOT TRUE \
+          ORDER BY id OFFSET 0) t",
+    ),
+    valid: "(r.partition IS NOT NULL OR r.\"timerKey\" IS NOT NULL AND r.\"deliverAt\" IS NULL)",
+    write: Some(
+        "INSERT INTO queen.import_staged (owner, queue, partition, transaction_id, headers, key, deliver_at, message_id, payload) \
+         SELECT $1, queue, partition, \"transactionId\", headers, \"timerKey\", \"deliverAt\", \"messageId\", \
+           CASE WHEN partition IS NOT NULL THEN convert_from(payload, 'UTF8') END FROM placed",
+    ),
+    ..KIND
+};
+

@@ -1,0 +1,233 @@
+//! Writes partitions, segments and hashes.
+//!
+//! While a partition is being imported, its `last_offset` is the last offset that is stored here, not the one that its record names.
+//! Its digest therefore differs from the source's until all of its messages have arrived.
+
+use chrono::{DateTime, Utc};
+use futures_util::future::BoxFuture;
+use serde::{Deserialize, Serialize};
+use sqlx::AssertSqlSafe;
+
+use super::WRITING;
+use super::digests::{BUCKETS, bitmap};
+use super::kinds::PARTITION;
+use super::statements::{PARTITION_OF, PARTITIONS, QUEUE_OF, QUEUES};
+use super::writer::Writer;
+use crate::store::catalog::new_rows::insert_partitions;
+use crate::store::error::{StoreResult, Timed};
+use crate::store::retention::age_lists::LIST_MAX;
+
+/// The offsets of a partition that the target of a move lacks. Times are in microseconds since 1970.
+#[derive(Clone, Debug, Serialize, Deserialize, sqlx::FromRow)]
+pub struct Span {
+    /// The name of the queue.
+    pub queue: String,
+    /// The name of the partition.
+    pub partition: String,
+    /// When the partition was created.
+    pub created: i64,
+    /// The first missing offset. It is above `last` if none is missing.
+    pub first: i64,
+    /// The last missing offset.
+    pub last: i64,
+    /// When the message before `first` was committed. The source has another time there if a failover has changed its history.
+    pub previous: Option<i64>,
+}
+
+/// Consecutive messages of one partition that share a commit time.
+#[derive(Debug)]
+pub struct Run {
+    /// The position of the partition in the list that is passed with the runs.
+    pub partition: usize,
+    /// The offset of the first message.
+    pub base_offset: i64,
+    /// The commit time.
+    pub created_at: DateTime<Utc>,
+    /// The hashes of the transaction ids, 16 bytes each.
+    pub hashes: Vec<u8>,
+    /// See `queen.log_txns.dated`.
+    pub is_dated: bool,
+    /// The unpacked size and the sealed frames. `None` if only the hashes are left.
+    pub frames: Option<(i32, Vec<u8>)>,
+}
+
+/// The commit time of the message at an offset, in microseconds. NULL if neither its segment nor its hash is stored.
+pub(super) fn time_at(partition: &str, offset: &str) -> String {
+    let of = |table: &str, count: &str| {
+        format!(
+            "(SELECT CASE WHEN base_offset + {count} > {offset} THEN created_at END FROM queen.{table} \
+              WHERE partition_id = {partition} AND base_offset <= {offset} ORDER BY base_offset DESC LIMIT 1)"
+        )
+    };
+    let (segment, hashes) = (of("log_segments", "message_count"), of("log_txns", "octet_length(hashes) / 16"));
+    format!("(extract(epoch FROM coalesce({segment}, {hashes})) * 1000000)::bigint")
+}
+
+/// A stored partition is stale if it cannot be an earlier state of the record: the source has created it again, or has lost commits.
+const WRITE_PARTITIONS: &str = concat!(
+    ", compared AS MATERIALIZED (SELECT r.*, r.partition AS name, p.ctid AS place, p.log_start, p.txns_start, s.is_stale, \
+       coalesce(p.id, nextval('queen.log_partitions_id_seq')) AS id, \
+       greatest(least(r.\"firstOffset\", r.\"firstHashOffset\") - 1, CASE WHEN NOT s.is_stale THEN p.last_offset END) AS stored \
+     FROM placed r LEFT JOIN LATERAL ( \
+         SELECT ctid, * FROM queen.log_partitions WHERE queue_id = r.queue_id AND name = r.partition LIMIT 1) p ON true, \
+       LATERAL (SELECT coalesce(p.created_at, p.last_write_at) <> r.\"createdAt\" OR p.log_start > r.\"firstOffset\" \
+         OR p.txns_start > r.\"firstHashOffset\" OR p.last_offset > r.\"lastOffset\" \
+         OR p.last_offset = r.\"lastOffset\" AND p.last_write_at <> r.\"lastWriteAt\" AS is_stale) s), \
+     no_segments AS (DELETE FROM queen.log_segments WHERE ctid = ANY (ARRAY(SELECT s.ctid FROM compared r, LATERAL ( \
+       SELECT ctid FROM queen.log_segments WHERE partition_id = r.id \
+         AND base_offset < CASE WHEN r.is_stale THEN 9223372036854775807 ELSE r.\"firstOffset\" END OFFSET 0) s \
+       WHERE r.is_stale OR r.log_start < r.\"firstOffset\"))), \
+     no_hashes AS (DELETE FROM queen.log_txns WHERE ctid = ANY (ARRAY(SELECT s.ctid FROM compared r, LATERAL ( \
+       SELECT ctid FROM queen.log_txns WHERE partition_id = r.id \
+         AND base_offset < CASE WHEN r.is_stale THEN 9223372036854775807 ELSE r.\"firstHashOffset\" END OFFSET 0) s \
+       WHERE r.is_stale OR r.txns_start < r.\"firstHashOffset\"))), \
+     changed AS (UPDATE queen.log_partitions p SET last_offset = r.stored, log_start = r.\"firstOffset\", \
+       txns_start = r.\"firstHashOffset\", last_write_at = r.\"lastWriteAt\", created_at = r.\"createdAt\" \
+       FROM compared r WHERE p.ctid = r.place), \
+     fresh AS MATERIALIZED (SELECT * FROM compared WHERE place IS NULL), \
+     inserted AS (",
+    insert_partitions!(
+        "fresh",
+        "last_offset, log_start, txns_start, last_write_at, created_at",
+        "stored, \"firstOffset\", \"firstHashOffset\", \"lastWriteAt\", nullif(\"createdAt\", \"lastWriteAt\")"
+    ),
+    "), empty AS (INSERT INTO queen.empty_partitions (partition_id, look_at) \
+       SELECT id, clock_timestamp() + interval '1 day' FROM compared WHERE \"firstOffset\" > \"lastOffset\" ON CONFLICT DO NOTHING) \
+     SELECT queue, partition, (extract(epoch FROM \"createdAt\") * 1000000)::bigint AS created, stored + 1 AS first, \
+       \"lastOffset\" AS last, CASE WHEN NOT is_stale THEN "
+);
+
+/// Deletes the segments and hashes of the partitions in the CTE `doomed`, so that they are copied again.
+const RESET: &str = "ids AS MATERIALIZED (SELECT ARRAY(SELECT id FROM doomed) AS ids), \
+     no_segments AS (DELETE FROM queen.log_segments WHERE partition_id = ANY ((SELECT ids FROM ids)::bigint[])), \
+     no_hashes AS (DELETE FROM queen.log_txns WHERE partition_id = ANY ((SELECT ids FROM ids)::bigint[])) \
+     UPDATE queen.log_partitions SET last_offset = least(log_start, txns_start) - 1 WHERE id = ANY ((SELECT ids FROM ids)::bigint[])";
+
+/// A partition is listed for retention with its first segment, and with its first hashes.
+const APPEND: &str = "WITH n AS MATERIALIZED ( \
+       SELECT * FROM unnest($1::bigint[], $2::int[], $3::bigint[], $4::timestamptz[], $5::bytea[], $6::bool[], $7::int[], $8::bytea[], \
+         $9::bigint[], $10::bigint[]) AS n (id, queue_id, base, at, hashes, dated, bytes, frames, log_start, txns_start)), \
+     segments AS (INSERT INTO queen.log_segments (partition_id, base_offset, created_at, message_count, payload_bytes, frames) \
+       SELECT id, base, at, octet_length(hashes) / 16, bytes, frames FROM n WHERE frames IS NOT NULL), \
+     txns AS (INSERT INTO queen.log_txns (partition_id, base_offset, created_at, hashes, dated) \
+       SELECT id, base, at, hashes, dated FROM n WHERE base >= txns_start), \
+     listed AS (INSERT INTO queen.log_age_lists (kind, queue_id, oldest_at, partition_ids) \
+       SELECT kind, queue_id, min(at), array_agg(id ORDER BY id) FROM ( \
+         SELECT kind, queue_id, at, id, (row_number() OVER (PARTITION BY kind, queue_id ORDER BY at) - 1) / $11 AS list \
+         FROM n, LATERAL (VALUES (0, log_start), (1, txns_start)) AS k (kind, start) WHERE base = start) firsts \
+       GROUP BY kind, queue_id, list) \
+     UPDATE queen.log_partitions p SET last_offset = e.last_offset \
+     FROM (SELECT id, max(base + octet_length(hashes) / 16 - 1) AS last_offset FROM n GROUP BY id) e WHERE p.id = ANY (ARRAY[e.id])";
+
+#[derive(Clone, Copy, Debug, sqlx::FromRow)]
+struct Stored {
+    place: i64,
+    id: i64,
+    queue_id: i32,
+    last_offset: i64,
+    log_start: i64,
+    txns_start: i64,
+}
+
+impl Writer {
+    /// Inserts or updates the partitions of a JSON array, and deletes the messages that they no longer have. Returns a span for each
+    /// partition that it has written.
+    pub async fn write_partitions(&mut self, records: &str) -> StoreResult<Vec<Span>> {
+        let sql = format!("{}{WRITE_PARTITIONS}{} END AS previous FROM compared r", PARTITION.placed(), time_at("r.id", "r.stored"));
+        sqlx::query_as(AssertSqlSafe(sql)).bind(self.tenant.0).bind(records).fetch_all(&mut *self.tx).timed(WRITING).await
+    }
+
+    /// Deletes the messages of one partition.
+    pub async fn reset(&mut self, queue: &str, partition: &str) -> StoreResult<()> {
+        let sql = format!(
+            "WITH doomed AS (SELECT p.id FROM (SELECT $2::text AS queue, $3::text AS partition) r, {QUEUE_OF}, {PARTITION_OF}), {RESET}"
+        );
+        let query = sqlx::query(AssertSqlSafe(sql)).bind(self.tenant.0).bind(queue).bind(partition);
+        query.execute(&mut *self.tx).timed(WRITING).await.map(drop)
+    }
+
+    /// Deletes the messages of partitions whose segments contradict their row, so that their digests differ from the source's.
+    /// Without `buckets`, it counts the messages of every partition. With them, it checks the newest segment of their partitions.
+    pub async fn reset_damaged(&mut self, buckets: Option<&[u32]>) -> StoreResult<u64> {
+        let is_damaged = match buckets {
+            None => "$3::bytea IS NULL AND (SELECT coalesce(sum(message_count), 0) FROM queen.log_segments WHERE partition_id = p.id) \
+                 <> greatest(p.last_offset + 1 - p.log_start, 0)"
+                .to_owned(),
+            Some(_) => format!(
+                "CASE WHEN get_bit($3, (hash_record_extended(ROW(q.name, p.name), 0) & {})::int) = 1 AND p.last_offset >= p.log_start \
+                 THEN (SELECT base_offset + message_count - 1 FROM queen.log_segments WHERE partition_id = p.id \
+                   ORDER BY base_offset DESC LIMIT 1) IS DISTINCT FROM p.last_offset END",
+                BUCKETS - 1
+            ),
+        };
+        let sql = format!("WITH doomed AS (SELECT p.id FROM {QUEUES}, {PARTITIONS} WHERE {is_damaged}), {RESET}");
+        let query = sqlx::query(AssertSqlSafe(sql)).bind(self.tenant.0).bind(None::<&str>).bind(buckets.map(bitmap));
+        Ok(query.execute(&mut *self.tx).timed(WRITING).await?.rows_affected())
+    }
+
+    /// Appends the runs that continue their partitions, and returns the position of the first run that does not. `partitions` holds
+    /// the names of each queue and partition once.
+    ///
+    /// This is not an `async fn`, so that it is compiled in the optimised crate (see `core.rs`).
+    pub fn append<'a>(
+        &'a mut self,
+        partitions: &'a [(String, String)],
+        runs: &'a [Run],
+    ) -> BoxFuture<'a, StoreResult<Option<usize>>> {
+        Box::pin(async move {
+            let mut stored = self.find_partitions(partitions).await?;
+            let (mut accepted, mut rejected) = (Vec::with_capacity(runs.len()), None);
+            for (position, run) in runs.iter().enumerate() {
+                let end = run.base_offset.saturating_add(run.hashes.len() as i64 / 16);
+                let fits = |partition: &&mut Stored| {
+                    let is_in_range = match run.frames {
+                        Some(_) => run.base_offset >= partition.log_start,
+                        None => end <= partition.log_start,
+                    };
+                    is_in_range && run.base_offset == partition.last_offset + 1
+                };
+                match stored.get_mut(run.partition).and_then(Option::as_mut).filter(fits) {
+                    Some(partition) => {
+                        partition.last_offset = end - 1;
+                        accepted.push((*partition, run));
+                    }
+                    None => rejected = rejected.or(Some(position)),
+                }
+            }
+            let rows = || accepted.iter();
+            sqlx::query(APPEND)
+                .bind(rows().map(|(partition, _)| partition.id).collect::<Vec<_>>())
+                .bind(rows().map(|(partition, _)| partition.queue_id).collect::<Vec<_>>())
+                .bind(rows().map(|(_, run)| run.base_offset).collect::<Vec<_>>())
+                .bind(rows().map(|(_, run)| run.created_at).collect::<Vec<_>>())
+                .bind(rows().map(|(_, run)| run.hashes.as_slice()).collect::<Vec<_>>())
+                .bind(rows().map(|(_, run)| run.is_dated).collect::<Vec<_>>())
+                .bind(rows().map(|(_, run)| run.frames.as_ref().map(|(bytes, _)| *bytes)).collect::<Vec<_>>())
+                .bind(rows().map(|(_, run)| run.frames.as_ref().map(|(_, frames)| frames.as_slice())).collect::<Vec<_>>())
+                .bind(rows().map(|(partition, _)| partition.log_start).collect::<Vec<_>>())
+                .bind(rows().map(|(partition, _)| partition.txns_start).collect::<Vec<_>>())
+                .bind(LIST_MAX as i64)
+                .execute(&mut *self.tx)
+                .timed(WRITING)
+                .await?;
+            Ok(rejected)
+        })
+    }
+
+    async fn find_partitions(&mut self, names: &[(String, String)]) -> StoreResult<Vec<Option<Stored>>> {
+        let sql = format!(
+            "SELECT r.place - 1 AS place, p.id, p.queue_id, p.last_offset, p.log_start, p.txns_start \
+             FROM unnest($2::text[], $3::text[]) WITH ORDINALITY AS r (queue, partition, place), {QUEUE_OF}, {PARTITION_OF}"
+        );
+        let (queues, partitions): (Vec<&str>, Vec<&str>) = names.iter().map(|(q, p)| (q.as_str(), p.as_str())).unzip();
+        let query = sqlx::query_as(AssertSqlSafe(sql)).bind(self.tenant.0).bind(queues).bind(partitions);
+        let found: Vec<Stored> = query.fetch_all(&mut *self.tx).timed(WRITING).await?;
+        let mut stored = vec![None; names.len()];
+        for partition in found {
+            if let Some(slot) = stored.get_mut(partition.place as usize) {
+                *slot = Some(partition);
+            }
+        }
+        Ok(stored)
+    }
+}

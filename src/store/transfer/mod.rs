@@ -1,0 +1,37 @@
+//! Reading and writing a tenant's data as records, for export, import and move (docs/export.md).
+//!
+//! `kinds.rs` describes each kind of record once, and `statements.rs` derives the SQL from that description. Messages are the
+//! exception: they are stored in segments, which only the broker layer can unpack.
+//!
+//! All writes go to a tenant id in the state `importing`. They lock that state first, so they are the only writer of its rows.
+
+pub mod digests;
+pub mod imports;
+pub mod kinds;
+pub mod log;
+pub mod publish;
+pub mod snapshot;
+mod statements;
+pub mod writer;
+
+use std::time::Duration;
+
+use super::error::{StoreResult, Timed};
+use super::{Store, Transaction};
+
+const READING: &str = "exporting";
+const WRITING: &str = "importing";
+/// The statement timeout. Some statements visit all rows of a tenant.
+const STATEMENT_MAX: Duration = Duration::from_secs(600);
+
+impl Store {
+    /// Begins a transaction with long statements, between which the broker may parse and compress a large chunk.
+    async fn begin_transfer(&self, during: &'static str) -> StoreResult<Transaction> {
+        let mut tx = self.pool.begin().timed(during).await?;
+        tx.allow(STATEMENT_MAX).timed(during).await?;
+        let settings = "SELECT set_config('idle_in_transaction_session_timeout', '30s', true), \
+             set_config('work_mem', '64MB', true), set_config('enable_memoize', 'off', true)";
+        sqlx::query(settings).execute(&mut *tx).timed(during).await?;
+        Ok(tx)
+    }
+}

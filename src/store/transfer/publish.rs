@@ -1,0 +1,205 @@
+//! The last step of an import, which gives the imported rows to their tenant.
+//!
+//! In the statements here, `$1` is the import's own tenant id, `$2` the real tenant, and `$3` the name that the only queue gets. `$3` is
+//! NULL if the queues keep their names.
+
+use sqlx::AssertSqlSafe;
+
+use super::WRITING;
+use super::kinds::{DELETE_PARTITIONS, DELETE_QUEUES};
+use super::writer::Writer;
+use crate::ids::TenantId;
+use crate::store::error::{StoreResult, Timed};
+use crate::store::tenant_states::clear_state;
+
+/// The tenant's queues `o` that have the name of an imported queue `n`.
+const REPLACED: &str = "(SELECT id, name, created_at FROM queen.queues WHERE tenant = $1 OFFSET 0) n, \
+     LATERAL (SELECT id, name FROM queen.queues WHERE tenant = $2 AND name = coalesce($3, n.name) OFFSET 0) o";
+
+/// The names of imported keys, timers and stream queries that the tenant already has with other content.
+const CONFLICTS: &str = "(SELECT format('the key %s in the namespace %s already exists with another value or version', \
+         to_json(n.key), to_json(n.ns)) \
+       FROM queen.kv n, LATERAL (SELECT * FROM queen.kv WHERE tenant = $2 AND ns = n.ns AND key = n.key OFFSET 0) o \
+       WHERE n.tenant = $1 AND coalesce(o.expires_at > now(), true) AND coalesce(n.expires_at > now(), true) \
+         AND (o.version, o.value) <> (n.version, n.value) LIMIT 1), \
+     (SELECT format('the timer %s of the queue %s already exists', to_json(o.key), to_json(o.queue)) \
+       FROM queen.timers n, LATERAL (SELECT * FROM queen.timers WHERE tenant = $2 AND queue = coalesce($3, n.queue) AND key = n.key OFFSET 0) o \
+       WHERE n.tenant = $1 AND o.message_id <> n.message_id LIMIT 1), \
+     (SELECT format('the stream query %s already exists with state or with another configuration', to_json(o.name)) \
+       FROM queen.stream_queries n, LATERAL (SELECT * FROM queen.stream_queries WHERE tenant = $2 AND name = n.name OFFSET 0) o \
+       WHERE n.tenant = $1 AND (o.config_hash <> n.config_hash \
+         OR (SELECT 1 FROM queen.stream_shards WHERE state_id = o.state_id LIMIT 1) IS NOT NULL) LIMIT 1)";
+
+/// The statements that change the owner of the rows. What the tenant already has takes precedence, except for expired keys.
+const HAND_OVER: [&str; 14] = [
+    // A group in mode `new` must not skip messages if the source's clock was ahead of this database's.
+    "UPDATE queen.consumer_groups SET subscribed_at = now() \
+     WHERE queue_id = ANY (ARRAY(SELECT id FROM queen.queues WHERE tenant = $1)) AND mode = 'new' AND subscribed_at > now()",
+    "UPDATE queen.retention_queues SET check_at = now() WHERE queue_id = ANY (ARRAY(SELECT id FROM queen.queues WHERE tenant = $1))",
+    "UPDATE queen.dead_letters SET tenant = $2, queue_name = coalesce($3, queue_name) WHERE tenant = $1",
+    // Naming `namespace` fires the trigger that registers the groups which have been waiting for the queue.
+    "WITH given AS (UPDATE queen.queues SET tenant = $2, name = coalesce($3, name), namespace = namespace, \
+       labelled_by = pg_current_xact_id() WHERE tenant = $1 RETURNING id) \
+     UPDATE queen.imports SET queue_ids = ARRAY(SELECT id FROM given) WHERE id = $1",
+    "WITH n AS (DELETE FROM queen.kv WHERE tenant = $1 RETURNING *) \
+     INSERT INTO queen.kv AS o (tenant, ns, key, version, expires_at, updated_at, value) \
+     SELECT $2, ns, key, version, expires_at, updated_at, value FROM n ORDER BY ns, key \
+     ON CONFLICT (tenant, ns, key) DO UPDATE SET version = excluded.version, expires_at = excluded.expires_at, \
+       updated_at = excluded.updated_at, value = excluded.value WHERE o.expires_at <= now()",
+    "DELETE FROM queen.timers n WHERE tenant = $1 \
+       AND (SELECT 1 FROM queen.timers WHERE tenant = $2 AND queue = coalesce($3, n.queue) AND key = n.key) IS NOT NULL",
+    "UPDATE queen.timers SET tenant = $2, queue = coalesce($3, queue) WHERE tenant = $1",
+    // A query that a waiting worker has registered keeps its id, and gets the imported state.
+    "WITH old AS (DELETE FROM queen.stream_queries WHERE tenant = $2 \
+       AND name = ANY (ARRAY(SELECT name FROM queen.stream_queries WHERE tenant = $1)) RETURNING id, name) \
+     UPDATE queen.stream_queries n SET tenant = $2, id = coalesce((SELECT id FROM old WHERE old.name = n.name), n.id) WHERE tenant = $1",
+    "WITH n AS (DELETE FROM queen.queue_subscriptions WHERE tenant = $1 RETURNING *) \
+     INSERT INTO queen.queue_subscriptions (tenant, queue_name, group_name, mode, subscribed_at, conflation, seen_at) \
+     SELECT $2, queue_name, group_name, mode, subscribed_at, conflation, seen_at FROM n \
+     WHERE (SELECT 1 FROM queen.queues WHERE tenant = $2 AND name = n.queue_name) IS NULL ON CONFLICT DO NOTHING",
+    "WITH n AS (DELETE FROM queen.label_subscriptions WHERE tenant = $1 RETURNING *) \
+     INSERT INTO queen.label_subscriptions (tenant, namespace, task, group_name, mode, subscribed_at, conflation, seen_at) \
+     SELECT $2, namespace, task, group_name, mode, subscribed_at, conflation, seen_at FROM n ON CONFLICT DO NOTHING",
+    "WITH n AS (DELETE FROM queen.tenant_limits WHERE tenant = $1 RETURNING *) \
+     INSERT INTO queen.tenant_limits (tenant, requests_per_second, messages_per_second, stored_bytes, queues, parked_pops) \
+     SELECT $2, requests_per_second, messages_per_second, stored_bytes, queues, parked_pops FROM n ON CONFLICT DO NOTHING",
+    "WITH n AS (DELETE FROM queen.kv_quota WHERE tenant = $1 RETURNING *) \
+     INSERT INTO queen.kv_quota (tenant, max_rows, max_bytes, max_timers, max_horizon_seconds, max_queries) \
+     SELECT $2, max_rows, max_bytes, max_timers, max_horizon_seconds, max_queries FROM n ON CONFLICT DO NOTHING",
+    "WITH n AS (DELETE FROM queen.import_staged WHERE owner = $1 AND key IS NULL RETURNING *) \
+     INSERT INTO queen.staged_messages (tenant, queue, partition, transaction_id, headers, payload) \
+     SELECT $2, coalesce($3, queue), partition, transaction_id, headers, payload FROM n ORDER BY id",
+    "WITH n AS (DELETE FROM queen.import_staged WHERE owner = $1 RETURNING *) \
+     INSERT INTO queen.staged_timers (tenant, queue, key, deliver_at, message_id, partition, transaction_id, headers, payload) \
+     SELECT $2, coalesce($3, queue), key, deliver_at, message_id, partition, transaction_id, headers, payload FROM n ORDER BY id",
+];
+
+/// Describes the first limit that tenant `$1` exceeds. `$2` and `$3` are the brokers' default limits of queues and of stored bytes.
+const EXCEEDED: &str = "SELECT format('the tenant would have %s %s, but its limit is %s', used, what, most) \
+     FROM (SELECT $1::uuid AS tenant) t LEFT JOIN queen.tenant_limits l USING (tenant) LEFT JOIN queen.kv_quota k USING (tenant), \
+       LATERAL (VALUES ('queues', coalesce(l.queues, $2)), ('stored bytes', coalesce(l.stored_bytes, $3)), ('keys', k.max_rows), \
+         ('bytes of keys and timers', k.max_bytes), ('timers', k.max_timers), ('stream queries', k.max_queries)) AS m (what, most), \
+       LATERAL (SELECT CASE WHEN most IS NULL THEN NULL \
+         WHEN what = 'queues' THEN (SELECT count(*) FROM queen.queues WHERE tenant = $1) \
+         WHEN what = 'stored bytes' THEN (SELECT sum(s.bytes)::bigint FROM queen.queues q, \
+           LATERAL (SELECT id FROM queen.log_partitions WHERE queue_id = q.id OFFSET 0) p, \
+           LATERAL (SELECT sum(octet_length(frames)) AS bytes FROM queen.log_segments WHERE partition_id = p.id) s WHERE q.tenant = $1) \
+         WHEN what = 'keys' THEN (SELECT count(*) FROM queen.kv WHERE tenant = $1 AND coalesce(expires_at > now(), true)) \
+         WHEN what = 'timers' THEN (SELECT count(*) FROM queen.timers WHERE tenant = $1) \
+         WHEN what = 'stream queries' THEN (SELECT count(*) FROM queen.stream_queries WHERE tenant = $1) \
+         ELSE (SELECT coalesce(sum(octet_length(value)), 0) FROM queen.kv WHERE tenant = $1 AND coalesce(expires_at > now(), true)) \
+           + (SELECT coalesce(sum(octet_length(payload) + coalesce(octet_length(headers), 0)), 0) FROM queen.timers WHERE tenant = $1) \
+         END AS used OFFSET 0) u \
+     WHERE used > most LIMIT 1";
+
+/// Where an import goes.
+#[derive(Clone, Copy, Debug)]
+pub struct Destination<'a> {
+    /// The tenant that gets the rows.
+    pub tenant: TenantId,
+    /// The name that the only queue gets.
+    pub queue: Option<&'a str>,
+}
+
+/// A queue that an import has created.
+#[derive(Debug, sqlx::FromRow)]
+pub struct Published {
+    /// Its key.
+    pub id: i32,
+    /// Its name.
+    pub name: String,
+    /// The key of the empty queue that it replaces.
+    pub replaced: Option<i32>,
+}
+
+impl Writer {
+    async fn run(&mut self, sql: &str, to: Destination<'_>) -> StoreResult<()> {
+        let query = sqlx::query(AssertSqlSafe(sql.to_owned())).bind(self.tenant.0).bind(to.tenant.0).bind(to.queue);
+        query.execute(&mut *self.tx).timed(WRITING).await.map(drop)
+    }
+
+    async fn describe(&mut self, sql: String, to: Destination<'_>) -> StoreResult<Option<String>> {
+        let query = sqlx::query_scalar(AssertSqlSafe(sql)).bind(self.tenant.0).bind(to.tenant.0).bind(to.queue);
+        query.fetch_one(&mut *self.tx).timed(WRITING).await
+    }
+
+    /// Describes a queue of the tenant that has the name of an imported queue and is not empty.
+    pub async fn occupied_queue(&mut self, to: Destination<'_>) -> StoreResult<Option<String>> {
+        let sql = format!(
+            "SELECT (SELECT format('the queue %s already has other messages or dead letters', to_json(o.name)) FROM {REPLACED} \
+             WHERE (SELECT 1 FROM queen.log_partitions WHERE queue_id = o.id AND last_offset >= log_start LIMIT 1) IS NOT NULL \
+               OR (SELECT 1 FROM queen.dead_letters WHERE queue_id = o.id LIMIT 1) IS NOT NULL LIMIT 1)"
+        );
+        self.describe(sql, to).await
+    }
+
+    /// Gives the rows to their tenant, and returns its new queues. Returns a description of the conflict instead if there is one,
+    /// and the transaction must then be rolled back.
+    pub async fn publish(&mut self, to: Destination<'_>) -> StoreResult<Result<Vec<Published>, String>> {
+        clear_state(&mut self.tx, self.tenant).await?;
+        // These locks wait for pushes in progress, and keep later ones out of the queues that are replaced.
+        let replaced = format!("ARRAY(SELECT o.id FROM {REPLACED})");
+        self.run(&format!("SELECT FROM queen.queues WHERE id = ANY ({replaced}) ORDER BY id FOR UPDATE"), to).await?;
+        self.run(&format!("SELECT FROM queen.log_partitions WHERE queue_id = ANY ({replaced}) ORDER BY id FOR UPDATE"), to).await?;
+        if let Some(conflict) = self.occupied_queue(to).await? {
+            return Ok(Err(conflict));
+        }
+        if let Some(conflict) = self.describe(format!("SELECT coalesce({CONFLICTS})"), to).await? {
+            return Ok(Err(conflict));
+        }
+        let sql = "SELECT id, coalesce($3, name) AS name, \
+               (SELECT id FROM queen.queues WHERE tenant = $2 AND name = coalesce($3, n.name)) AS replaced \
+             FROM queen.queues n WHERE tenant = $1";
+        let query = sqlx::query_as(sql).bind(self.tenant.0).bind(to.tenant.0).bind(to.queue);
+        let queues: Vec<Published> = query.fetch_all(&mut *self.tx).timed(WRITING).await?;
+        let old: Vec<i32> = queues.iter().filter_map(|queue| queue.replaced).collect();
+        if !old.is_empty() {
+            self.replace_empty_queues(&old, to).await?;
+        }
+        for sql in HAND_OVER {
+            self.run(sql, to).await?;
+        }
+        Ok(Ok(queues))
+    }
+
+    /// Deletes the empty queues. Their groups move to the imported queues, and get the imported messages as if those were new.
+    async fn replace_empty_queues(&mut self, ids: &[i32], to: Destination<'_>) -> StoreResult<()> {
+        let keep_groups = format!(
+            "INSERT INTO queen.consumer_groups (queue_id, name, mode, subscribed_at, registered_at, conflation, conflation_open) \
+             SELECT n.id, g.name, g.mode, CASE WHEN g.mode = 'new' THEN n.created_at - interval '1 minute' ELSE g.subscribed_at END, \
+               g.registered_at, g.conflation, g.conflation_open \
+             FROM {REPLACED}, LATERAL (SELECT * FROM queen.consumer_groups WHERE queue_id = o.id AND mode IS NOT NULL OFFSET 0) g \
+             ON CONFLICT (queue_id, name) DO NOTHING"
+        );
+        self.run(&keep_groups, to).await?;
+        // A push that waits for one of the partitions must find it gone. The queues change their tenant before they are deleted,
+        // so that the triggers drop neither the stream queries nor the spooled messages that refer to their names.
+        let statements = [
+            format!("WITH gone AS (DELETE FROM queen.log_partitions WHERE queue_id = ANY ($2) RETURNING id){DELETE_PARTITIONS} SELECT"),
+            "UPDATE queen.queues SET tenant = $1, name = gen_random_uuid()::text WHERE id = ANY ($2)".to_owned(),
+            format!("WITH gone AS (DELETE FROM queen.queues WHERE id = ANY ($2) RETURNING id){DELETE_QUEUES} SELECT"),
+            "DELETE FROM queen.deleted_queues WHERE tenant = $1".to_owned(),
+        ];
+        for sql in statements {
+            sqlx::query(AssertSqlSafe(sql)).bind(self.tenant.0).bind(ids).execute(&mut *self.tx).timed(WRITING).await?;
+        }
+        Ok(())
+    }
+
+    /// Describes the first limit that the tenant exceeds. The arguments apply if it has no such limits of its own.
+    pub async fn exceeded_limit(
+        &mut self,
+        tenant: TenantId,
+        queues: Option<i64>,
+        stored_bytes: Option<i64>,
+    ) -> StoreResult<Option<String>> {
+        let query = sqlx::query_scalar(EXCEEDED).bind(tenant.0).bind(queues).bind(stored_bytes);
+        query.fetch_optional(&mut *self.tx).timed(WRITING).await
+    }
+
+    /// Whether the tenant has a quota of keys and timers.
+    pub async fn has_quota(&mut self, tenant: TenantId) -> StoreResult<bool> {
+        let query = sqlx::query_scalar("SELECT EXISTS (SELECT FROM queen.kv_quota WHERE tenant = $1)").bind(tenant.0);
+        query.fetch_one(&mut *self.tx).timed(WRITING).await
+    }
+}

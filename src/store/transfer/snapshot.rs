@@ -1,0 +1,152 @@
+//! A read-only snapshot of a tenant's data, whose rows are streamed.
+//!
+//! A snapshot has a connection of its own. It can last for hours, and dropping it must end its statement without reading the rest.
+
+use chrono::{DateTime, Utc};
+use futures_util::StreamExt;
+use futures_util::stream::BoxStream;
+use sqlx::{AssertSqlSafe, Executor, PgConnection};
+
+use super::READING;
+use super::digests::bitmap;
+use super::kinds::Kind;
+use super::log::{Span, time_at};
+use super::statements::{PARTITION_OF, PARTITIONS, QUEUE_OF, QUEUES};
+use crate::ids::TenantId;
+use crate::store::Store;
+use crate::store::error::{During, StoreResult, Timed};
+
+/// The broker reads as fast as its client does, so the server must tolerate long pauses.
+const BEGIN: &str = "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; SET LOCAL statement_timeout = 0; \
+     SET LOCAL idle_in_transaction_session_timeout = '15min'; SET LOCAL tcp_user_timeout = '15min'; \
+     SET LOCAL max_parallel_workers_per_gather = 0";
+
+/// A record as JSON without its payload, then the payload, whether it is encrypted, and the queue that it is encrypted for.
+pub type Record = (String, Option<Vec<u8>>, bool, String);
+
+/// A segment, or the hashes of a segment that retention has deleted.
+#[derive(Debug, sqlx::FromRow)]
+pub struct LogRow {
+    /// The name of the queue.
+    pub queue: String,
+    /// The name of the partition.
+    pub partition: String,
+    /// Whether the partition's history differs from the one that the span described. All of its rows are then read.
+    pub has_diverged: bool,
+    /// The first offset that is wanted from the partition.
+    pub first: i64,
+    /// The last offset that is wanted from the partition.
+    pub last: i64,
+    /// The offset of the first message in this row.
+    pub base_offset: i64,
+    /// When the messages were committed.
+    pub created_at: DateTime<Utc>,
+    /// The number of messages.
+    pub message_count: i32,
+    /// The unpacked size of the frames; `None` for hashes.
+    pub payload_bytes: Option<i32>,
+    /// The frames or the hashes.
+    pub bytes: Vec<u8>,
+}
+
+/// The rows from offset `w.first` to `w.last` of each partition `p`, in offset order. A row may begin before `w.first`.
+const LOG: &str = "LATERAL ( \
+       (SELECT base_offset, created_at, octet_length(hashes) / 16 AS message_count, NULL::int AS payload_bytes, hashes AS bytes \
+        FROM queen.log_txns WHERE w.first < p.log_start AND partition_id = p.id AND base_offset < p.log_start AND base_offset <= w.last \
+          AND base_offset >= coalesce((SELECT base_offset FROM queen.log_txns WHERE partition_id = p.id AND base_offset <= w.first \
+            ORDER BY base_offset DESC LIMIT 1), 0) ORDER BY base_offset OFFSET 0) \
+       UNION ALL \
+       (SELECT base_offset, created_at, message_count, payload_bytes, frames \
+        FROM queen.log_segments WHERE partition_id = p.id AND base_offset <= w.last \
+          AND base_offset >= CASE WHEN w.first <= p.log_start THEN p.log_start ELSE (SELECT base_offset FROM queen.log_segments \
+            WHERE partition_id = p.id AND base_offset <= w.first ORDER BY base_offset DESC LIMIT 1) END ORDER BY base_offset OFFSET 0) \
+       OFFSET 0) l";
+
+/// See the module.
+#[derive(Debug)]
+pub struct Snapshot {
+    connection: PgConnection,
+    tenant: TenantId,
+    queue: Option<String>,
+}
+
+impl Store {
+    /// Opens a snapshot of a tenant, or of one of its queues.
+    pub async fn snapshot(&self, tenant: TenantId, queue: Option<&str>) -> StoreResult<Snapshot> {
+        let mut connection = self.pool.options().connect(self.statement_max()).timed(READING).await?;
+        connection.execute(BEGIN).timed(READING).await?;
+        Ok(Snapshot { connection, tenant, queue: queue.map(str::to_owned) })
+    }
+}
+
+impl Snapshot {
+    /// Replaces the snapshot with a current one.
+    pub async fn renew(&mut self) -> StoreResult<()> {
+        self.connection.execute("ROLLBACK").timed(READING).await?;
+        self.connection.execute(BEGIN).timed(READING).await.map(drop)
+    }
+
+    /// Whether the queue exists, or will be created by a timer or a staged message. Also whether `queen.ack` has given up messages
+    /// that no broker has turned into dead letters yet.
+    pub async fn state(&mut self) -> StoreResult<(bool, bool)> {
+        let sql = "SELECT $2::text IS NULL OR EXISTS (SELECT FROM queen.queues WHERE tenant = $1 AND name = $2) \
+               OR EXISTS (SELECT FROM queen.timers WHERE tenant = $1 AND queue = $2) \
+               OR EXISTS (SELECT FROM queen.staged_timers WHERE tenant = $1 AND queue = $2) \
+               OR EXISTS (SELECT FROM queen.staged_messages WHERE tenant = $1 AND queue = $2), \
+             EXISTS (SELECT FROM queen.staged_letters WHERE tenant = $1 AND ($2 IS NULL OR queue_name = $2))";
+        sqlx::query_as(sql).bind(self.tenant.0).bind(&self.queue).fetch_one(&mut self.connection).timed(READING).await
+    }
+
+    /// The records of a kind, or those in some of its buckets.
+    pub fn records(&mut self, kind: &Kind, buckets: Option<&[u32]>) -> BoxStream<'_, StoreResult<Record>> {
+        let query = sqlx::query_as(AssertSqlSafe(kind.read())).bind(self.tenant.0).bind(self.queue.clone());
+        query.bind(buckets.map(bitmap)).fetch(&mut self.connection).map(|row| row.during(READING)).boxed()
+    }
+
+    /// The hashes of the keys in these buckets.
+    pub async fn keys(&mut self, kind: &Kind, buckets: &[u32]) -> StoreResult<Vec<i64>> {
+        let query = sqlx::query_scalar(AssertSqlSafe(kind.read_keys())).bind(self.tenant.0).bind(&self.queue);
+        query.bind(bitmap(buckets)).fetch_one(&mut self.connection).timed(READING).await
+    }
+
+    /// All segments and hashes.
+    pub fn log(&mut self) -> BoxStream<'_, StoreResult<LogRow>> {
+        let sql = format!(
+            "SELECT q.name AS queue, p.name AS partition, w.*, l.* FROM {QUEUES}, {PARTITIONS}, \
+               LATERAL (SELECT false AS has_diverged, least(p.log_start, p.txns_start) AS first, p.last_offset AS last) w, {LOG}"
+        );
+        let query = sqlx::query_as(AssertSqlSafe(sql)).bind(self.tenant.0).bind(self.queue.clone());
+        query.fetch(&mut self.connection).map(|row| row.during(READING)).boxed()
+    }
+
+    /// The segments and hashes of these spans. A partition that has been created again since the span was computed is left out.
+    pub fn spans(&mut self, spans: &[Span]) -> BoxStream<'_, StoreResult<LogRow>> {
+        let sql = format!(
+            "SELECT r.queue, r.partition, w.*, l.* \
+             FROM unnest($2::text[], $3::text[], $4::bigint[], $5::bigint[], $6::bigint[], $7::bigint[]) \
+               AS r (queue, partition, created, first, last, previous), {QUEUE_OF}, {PARTITION_OF}, \
+               LATERAL (SELECT CASE WHEN r.previous IS NULL THEN false ELSE coalesce({} <> r.previous, false) END AS has_diverged \
+                 WHERE (extract(epoch FROM coalesce(p.created_at, p.last_write_at)) * 1000000)::bigint = r.created OFFSET 0) d, \
+               LATERAL (SELECT d.has_diverged, greatest(least(p.log_start, p.txns_start), \
+                 CASE WHEN NOT d.has_diverged THEN r.first END) AS first, least(r.last, p.last_offset) AS last) w, {LOG}",
+            time_at("p.id", "r.first - 1")
+        );
+        let numbers = |field: fn(&Span) -> Option<i64>| spans.iter().map(field).collect::<Vec<_>>();
+        sqlx::query_as(AssertSqlSafe(sql))
+            .bind(self.tenant.0)
+            .bind(spans.iter().map(|span| span.queue.as_str()).collect::<Vec<_>>())
+            .bind(spans.iter().map(|span| span.partition.as_str()).collect::<Vec<_>>())
+            .bind(numbers(|span| Some(span.created)))
+            .bind(numbers(|span| Some(span.first)))
+            .bind(numbers(|span| Some(span.last)))
+            .bind(numbers(|span| span.previous))
+            .fetch(&mut self.connection)
+            .map(|row| row.during(READING))
+            .boxed()
+    }
+
+    /// Ends the snapshot without leaving an error in the server's log.
+    pub async fn close(self) -> StoreResult<()> {
+        sqlx::Connection::close(self.connection).timed(READING).await
+    }
+}

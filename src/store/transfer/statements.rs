@@ -1,0 +1,169 @@
+//! Derives the statements of a kind of record from its description.
+//!
+//! Every statement takes the tenant as `$1`. Statements that read take a queue's name, or NULL for all queues, as `$2`. The joins are
+//! lateral lookups by key, so their plans do not depend on statistics, which are outdated during an import.
+
+use super::digests::BUCKETS;
+use super::kinds::{DEAD_LETTER, Field, Kind, Parent, STREAM_STATE, TIME};
+
+pub(super) const QUEUES: &str = "(SELECT id, name, (SELECT true FROM queen.consumer_groups g WHERE g.queue_id = q.id \
+       AND g.mode = 'new' AND g.snapshot IS NOT NULL LIMIT 1) AS has_snapshots \
+     FROM queen.queues q WHERE tenant = $1 AND ($2::text IS NULL OR name = $2) OFFSET 0) q";
+pub(super) const PARTITIONS: &str = "LATERAL (SELECT * FROM queen.log_partitions WHERE queue_id = q.id OFFSET 0) p";
+/// Looks up the queue of a record `r`.
+pub(super) const QUEUE_OF: &str = "LATERAL (SELECT id FROM queen.queues WHERE tenant = $1 AND name = r.queue OFFSET 0) q";
+/// Looks up the partition of a record `r`.
+pub(super) const PARTITION_OF: &str =
+    "LATERAL (SELECT ctid, * FROM queen.log_partitions WHERE queue_id = q.id AND name = r.partition LIMIT 1) p";
+
+fn joined(parts: impl Iterator<Item = String>) -> String {
+    parts.collect::<Vec<_>>().join(", ")
+}
+
+/// PostgreSQL keeps these hash functions stable across versions, because hash partitioning depends on them. They work on the binary
+/// values, so no session setting affects them.
+fn hash(fields: &[Field], more: &str) -> String {
+    format!("hash_record_extended(ROW({}{more}), 0)", joined(fields.iter().map(|(_, value, _)| (*value).to_owned())))
+}
+
+impl Kind {
+    /// The `FROM` list that yields the records.
+    fn source(&self) -> String {
+        let own = |condition: &str| format!("(SELECT ctid, * FROM queen.{} WHERE {condition} OFFSET 0) t", self.table);
+        match (self.parent, self.rows) {
+            (Parent::Tenant(_), Some(rows)) => rows.to_owned(),
+            (_, Some(rows)) if *self == STREAM_STATE => rows.to_owned(),
+            (_, Some(rows)) if *self == DEAD_LETTER => format!("{QUEUES}, {rows}"),
+            (_, Some(rows)) => format!("{QUEUES}, {PARTITIONS}, {rows}"),
+            (Parent::Tenant(None), None) => own("tenant = $1 AND $2::text IS NULL"),
+            (Parent::Tenant(Some(queue)), None) => own(&format!("tenant = $1 AND ($2::text IS NULL OR {queue} = $2)")),
+            (Parent::Queue, None) => format!("{QUEUES}, LATERAL {}", own("queue_id = q.id")),
+            // The first condition spares the lookups when the table is empty.
+            (Parent::Partition, None) => {
+                let any = format!("(SELECT 1 FROM queen.{} ORDER BY partition_id LIMIT 1) IS NOT NULL", self.table);
+                format!("(SELECT * FROM {QUEUES} WHERE {any} OFFSET 0) q, {PARTITIONS}, LATERAL {}", own("partition_id = p.id"))
+            }
+        }
+    }
+
+    fn key(&self) -> String {
+        hash(&self.fields[..self.keys], "")
+    }
+
+    fn bucket(&self) -> String {
+        format!("({} & {})::int", hash(&self.fields[..self.spread], ""), BUCKETS - 1)
+    }
+
+    /// Whether a record is in one of the buckets of the bitmap `$3`. NULL selects all records.
+    fn selected(&self) -> String {
+        match self.is_compared() {
+            true => format!("($3::bytea IS NULL OR get_bit($3, {}) = 1)", self.bucket()),
+            false => "($3::bytea IS NULL OR true)".to_owned(),
+        }
+    }
+
+    /// Returns each record as JSON without its payload, then the payload, whether it is encrypted, and its queue.
+    pub(super) fn read(&self) -> String {
+        let fields = joined(self.fields.iter().map(|(name, value, _)| format!("{value} AS \"{name}\"")));
+        let (payload, is_encrypted) = self.payload.unwrap_or(("NULL::bytea", "false"));
+        let queue = self.fields.iter().find(|(name, ..)| *name == "queue" && self.has_payload());
+        format!(
+            "SELECT (SELECT row_to_json(line)::text FROM (SELECT '{}' AS type, {fields}) line), {payload}, {is_encrypted}, {}::text \
+             FROM {} WHERE {}",
+            self.name,
+            queue.map_or("''", |(_, value, _)| value),
+            self.source(),
+            self.selected()
+        )
+    }
+
+    /// Returns the hashes of the keys of the selected records.
+    pub(super) fn read_keys(&self) -> String {
+        format!("SELECT coalesce(array_agg({}), '{{}}') FROM {} WHERE {}", self.key(), self.source(), self.selected())
+    }
+
+    /// Returns the packed digests. A payload does not change without another field, so its size stands in for it.
+    pub(super) fn digests(&self) -> String {
+        let size = self.payload.map(|(payload, _)| {
+            format!(", octet_length({})", if payload == "t.payload" { payload } else { "t.value" })
+        });
+        format!(
+            "SELECT coalesce(string_agg(int4send(bucket) || int8send(keys) || int8send(content), ''), '') FROM ( \
+               SELECT {} AS bucket, bit_xor({}) AS keys, bit_xor({}) AS content FROM {} GROUP BY 1) buckets",
+            self.bucket(),
+            self.key(),
+            hash(self.fields, &size.unwrap_or_default()),
+            self.source()
+        )
+    }
+
+    /// The columns that the statements which change rows return.
+    fn changed(&self) -> &'static str {
+        if *self == STREAM_STATE { "partition_id, state_id" } else { "1" }
+    }
+
+    /// Deletes the selected records, except those whose key has one of the hashes in `$4`.
+    pub(super) fn prune(&self) -> String {
+        format!(
+            "WITH gone AS (DELETE FROM queen.{} WHERE ctid = ANY (ARRAY( \
+               SELECT t.ctid FROM {} WHERE {} AND {} NOT IN (SELECT unnest($4::bigint[])))) RETURNING *){} \
+             SELECT DISTINCT {} FROM gone",
+            self.table,
+            self.source(),
+            self.selected(),
+            self.key(),
+            self.cascade,
+            self.changed()
+        )
+    }
+
+    /// The CTE `placed`: the valid records of the JSON array `$2` whose parents exist, with the ids of those parents.
+    pub(super) fn placed(&self) -> String {
+        let mut types = joined(self.fields.iter().map(|(name, _, sql_type)| format!("\"{name}\" {sql_type}")));
+        if self.has_payload() {
+            types.push_str(", payload bytea, encrypted bool");
+        }
+        let (ids, parents) = match self.parent {
+            Parent::Tenant(_) => ("", String::new()),
+            Parent::Queue => (", q.id AS queue_id", format!(", {QUEUE_OF}")),
+            Parent::Partition => (", q.id AS queue_id, p.id AS partition_id", format!(", {QUEUE_OF}, {PARTITION_OF}")),
+        };
+        // The broker could not read a time such as `infinity`, and would fail statements that it shares between tenants.
+        let times = self.fields.iter().filter(|(.., sql_type)| *sql_type == TIME);
+        let finite: String = times
+            .map(|(name, ..)| format!(" AND coalesce(r.\"{name}\" BETWEEN '4000-01-01 BC' AND '200000-01-01', true)"))
+            .collect();
+        format!(
+            "WITH placed AS MATERIALIZED (SELECT r.*{ids}{} FROM json_to_recordset($2::text::json) AS r ({types}){parents}{} \
+               WHERE $1::uuid IS NOT NULL AND {}{finite}) ",
+            if self.lookups.is_empty() { "" } else { ", x.*" },
+            self.lookups,
+            self.valid
+        )
+    }
+
+    /// Inserts or replaces the records of the JSON array `$2`. Returns a row for each record that it has written.
+    pub(super) fn upsert(&self) -> String {
+        if let Some(write) = self.write {
+            return self.placed() + write;
+        }
+        let parent = match self.parent {
+            Parent::Tenant(_) => ("tenant", "$1"),
+            Parent::Queue => ("queue_id", "r.queue_id"),
+            Parent::Partition => ("partition_id", "r.partition_id"),
+        };
+        let own = self.fields.iter().filter_map(|(name, value, _)| Some((value.strip_prefix("t.")?, format!("r.\"{name}\""))));
+        let more = self.columns.iter().chain([&parent]).map(|(column, value)| (*column, (*value).to_owned()));
+        let (columns, values): (Vec<&str>, Vec<String>) = own.chain(more).unzip();
+        format!(
+            "{}INSERT INTO queen.{} ({}) SELECT {} FROM placed r ON CONFLICT ({}) DO UPDATE SET {} RETURNING {}",
+            self.placed(),
+            self.table,
+            columns.join(", "),
+            values.join(", "),
+            self.unique,
+            joined(columns.iter().map(|column| format!("{column} = excluded.{column}"))),
+            self.changed()
+        )
+    }
+}
