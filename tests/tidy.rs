@@ -133,7 +133,7 @@ fn arrows(source: &Source) -> Vec<String> {
 }
 
 /// The rooms of `src/broker`, in their order: each imports from those before it only.
-const ROOMS: [&str; 20] = [
+const ROOMS: [&str; 21] = [
     "concurrency",
     "messages",
     "catalog",
@@ -151,6 +151,7 @@ const ROOMS: [&str; 20] = [
     "streams",
     "transaction",
     "retention",
+    "transfer",
     "admin",
     "inspect",
     "console",

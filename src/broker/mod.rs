@@ -24,6 +24,7 @@ pub mod statistics;
 pub mod streams;
 pub mod timers;
 pub mod transaction;
+pub mod transfer;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -117,6 +118,7 @@ pub struct Broker {
     drain: Drain,
     staged: StagedWork,
     minutes: Minutes,
+    transfers: transfer::Transfers,
     pop_timeout_default: Duration,
 }
 
@@ -461,6 +463,11 @@ impl Broker {
     /// What the pages for people show.
     pub fn console(&self) -> &Console {
         &self.console
+    }
+
+    /// Export, import, and the copy passes of a move.
+    pub fn transfers(&self) -> &transfer::Transfers {
+        &self.transfers
     }
 
     /// The maintenance modes.

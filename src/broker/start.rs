@@ -71,6 +71,7 @@ use crate::broker::timers::fire::TimerFire;
 use crate::broker::timers::staged::StagedTimers;
 use crate::broker::transaction::TransactionPath;
 use crate::broker::transaction::lane::Lane;
+use crate::broker::transfer::Transfers;
 use crate::config::Config;
 use crate::store::Store;
 use crate::store::staged_timers::TimerLimits;
@@ -256,7 +257,21 @@ impl Broker {
         let history = MessageHistory::new(store.clone(), &config.server_id);
         let letter_jobs = LetterJobs::new(store.clone(), dead_letters.clone(), spool.clone());
         let console = Console::new(store.clone(), inspection.clone(), group_list.clone(), dead_letters.clone());
+        let transfers = Transfers {
+            store: store.clone(),
+            encryption: encryption.clone(),
+            memory: memory.clone(),
+            limits: limits.clone(),
+            queues: queues.clone(),
+            known: known.clone(),
+            peers: peers.clone(),
+            alarm: timer_fire.alarm.clone(),
+            zstd_level: i32::from(config.push.zstd_level),
+            requires_grant: config.state.quotas.require_grant,
+            slots: Default::default(),
+        };
         Broker {
+            transfers,
             keys: KeyReader::new(store.clone(), share.clone(), read_bytes_max),
             timers: TimerList::new(store.clone(), share, timer_fire.staged.clone()),
             key_expiry: Expiry::new(store.clone(), &config.state),
@@ -370,6 +385,7 @@ impl Broker {
         while self.store.purge_events(ROWS_MAX).await? == ROWS_MAX as u64 {}
         while self.store.purge_letter_jobs(ROWS_MAX).await? == ROWS_MAX as u64 {}
         self.store.purge_leases(ROWS_MAX).await?;
+        self.store.purge_imports().await?;
         self.pop.discovery.trim_idle();
         Ok(self.audit.catch_up().await?)
     }

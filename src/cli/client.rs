@@ -14,8 +14,10 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use serde_json::value::RawValue;
+use uuid::Uuid;
 
 use super::output::Failure;
+use crate::http::authentication::tenants::TENANT_HEADER;
 use crate::input::unquoted;
 
 const PATIENCE: Duration = Duration::from_secs(120);
@@ -28,6 +30,7 @@ pub struct Broker {
     client: Client<HttpsConnector<HttpConnector>, Full<Bytes>>,
     url: String,
     token: Option<String>,
+    tenant: Option<Uuid>,
 }
 
 /// A part of a path, or a value of a query.
@@ -119,7 +122,12 @@ impl Broker {
         let token = token.as_deref().map(unquoted).map(|token| token.trim_start_matches("Bearer ").to_owned());
         let connector = HttpsConnectorBuilder::new().with_webpki_roots().https_or_http().enable_http1().build();
         let client = Client::builder(TokioExecutor::new()).build(connector);
-        Ok(Broker { client, url, token })
+        Ok(Broker { client, url, token, tenant: None })
+    }
+
+    /// Names this tenant in every request.
+    pub fn for_tenant(self, tenant: Option<Uuid>) -> Broker {
+        Broker { tenant, ..self }
     }
 
     pub async fn get(&self, path: &str) -> Result<Value, Failure> {
@@ -161,14 +169,15 @@ impl Broker {
         path: &str,
         body: Option<String>,
     ) -> Result<T, Failure> {
-        let response = self.send(method, path, body).await?;
+        let response = self.send(method, path, body.map(Bytes::from)).await?;
         if response.status() == StatusCode::NO_CONTENT {
             return decoded(b"null");
         }
         decoded(&self.in_time(response.into_body().collect()).await?.to_bytes())
     }
 
-    async fn in_time<T, E: std::error::Error + 'static>(
+    /// Waits for one step of a request, such as the next piece of its response.
+    pub async fn in_time<T, E: std::error::Error + 'static>(
         &self,
         step: impl Future<Output = Result<T, E>>,
     ) -> Result<T, Failure> {
@@ -177,15 +186,18 @@ impl Broker {
     }
 
     /// Sends a request. A response with an error status is a failure.
-    async fn send(&self, method: Method, path: &str, body: Option<String>) -> Result<Response<Incoming>, Failure> {
+    pub async fn send(&self, method: Method, path: &str, body: Option<Bytes>) -> Result<Response<Incoming>, Failure> {
         let mut request = Request::builder().method(method).uri(format!("{}{path}", self.url));
         if let Some(token) = &self.token {
             request = request.header(header::AUTHORIZATION, format!("Bearer {token}"));
         }
+        if let Some(tenant) = self.tenant {
+            request = request.header(TENANT_HEADER, tenant.to_string());
+        }
         if body.is_some() {
             request = request.header(header::CONTENT_TYPE, "application/json");
         }
-        let body = body.map_or(Bytes::new(), Bytes::from);
+        let body = body.unwrap_or_default();
         let request = request.body(Full::new(body)).map_err(|error| Failure::Usage(error.to_string()))?;
         let answer = self.in_time(self.client.request(request)).await?;
         let status = answer.status();

@@ -59,8 +59,10 @@ Examples:
   regent consume orders --group export --idle 2s --json > orders.jsonl";
 
 /// Commands of other brokers' tools, and other likely guesses, with the command that does their job here.
-const SYNONYMS: [(&[&str], &str); 10] = [
-    (&["produce", "publish", "pub", "send", "import"], "push"),
+const SYNONYMS: [(&[&str], &str); 12] = [
+    (&["produce", "publish", "pub", "send"], "push"),
+    (&["dump", "backup"], "export"),
+    (&["load", "restore"], "import"),
     (&["subscribe", "sub", "work", "worker"], "consume"),
     (&["next", "receive", "pull"], "pop"),
     (&["nack", "nak"], "ack"),
@@ -157,6 +159,16 @@ enum Task {
     /// List, replay or delete dead letters
     #[command(after_help = "Examples:\n  regent dlq replay --queue orders --text timeout")]
     Dlq(letters::Letters),
+    /// Write a queue or a whole tenant as JSON Lines
+    #[command(
+        after_help = "Examples:\n  regent export orders --output orders.jsonl\n  regent export | gzip > tenant.jsonl.gz\n  regent export orders | regent import --context production"
+    )]
+    Export(transfer::export::Export),
+    /// Load a queue or a tenant that regent export has written
+    #[command(
+        after_help = "Nothing is visible until the whole file is stored and verified. After an interruption, run the same\ncommand again to continue.\n\nExamples:\n  regent import orders.jsonl\n  regent import --as orders-restored < orders.jsonl"
+    )]
+    Import(transfer::import::Import),
     /// Read and write keys in the key-value store
     #[command(
         subcommand,
@@ -283,6 +295,8 @@ async fn carry_out(line: Line) -> Result<(), Failure> {
         Task::Lag(lag) => lag.run(&broker()?, &mut out).await,
         Task::Seek(seek) => seek.run(&broker()?, &mut out).await,
         Task::Dlq(letters) => letters.run(&broker()?, &mut out).await,
+        Task::Export(export) => export.run(broker()?, &mut out).await,
+        Task::Import(import) => import.run(broker()?, &mut out).await,
         Task::Kv(keys) => keys.run(&broker()?, &mut out).await,
         Task::Timers(timers) => timers.run(&broker()?, &mut out).await,
         Task::Doctor => doctor::run(&broker()?, &mut out).await,

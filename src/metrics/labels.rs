@@ -135,6 +135,8 @@ pub const STATEMENTS: &[&str] = &[
     "begin of push",
     "begin of transaction",
     "changed partitions",
+    "exporting",
+    "importing",
     "begin of retention",
     "claiming",
     "commit of configure",

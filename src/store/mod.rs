@@ -55,6 +55,7 @@ pub mod streams;
 pub mod tenant_states;
 pub mod timers;
 pub mod transaction;
+pub mod transfer;
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;

@@ -167,7 +167,7 @@ pub fn seal(body: &[u8], zstd_level: i32) -> Vec<u8> {
 }
 
 /// Closes a body in which some frames have headers.
-pub(super) fn seal_with_headers(body: &[u8], zstd_level: i32) -> Vec<u8> {
+pub(in crate::broker) fn seal_with_headers(body: &[u8], zstd_level: i32) -> Vec<u8> {
     seal_for_older_brokers(body, zstd_level).unwrap_or_else(|| seal_as(VERSION_INLINE_HEADERS, body, zstd_level))
 }
 

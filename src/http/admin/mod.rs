@@ -8,3 +8,4 @@ pub mod limits;
 pub mod maintenance;
 pub mod queues;
 pub mod state_switches;
+pub mod transfer;

@@ -17,6 +17,8 @@ const ROUTES: &[&[Route]] = &[
     dead_letters::ROUTES,
     letter_jobs::ROUTES,
     maintenance::ROUTES,
+    crate::http::admin::transfer::files::ROUTES,
+    crate::http::admin::transfer::copies::ROUTES,
     state_switches::ROUTES,
     crate::http::admin::audit::ROUTES,
     crate::http::admin::limits::ROUTES,
