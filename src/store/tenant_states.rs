@@ -50,7 +50,8 @@ async fn set_fence(tx: &mut Connection, tenant: TenantId, is_fenced: bool) -> St
            AND fenced <> $2 ORDER BY id FOR NO KEY UPDATE))";
     let mut changed = 0;
     for sql in [queues, groups] {
-        changed += sqlx::query(sql).bind(tenant.0).bind(is_fenced).execute(&mut *tx).timed(DURING).await?.rows_affected();
+        changed +=
+            sqlx::query(sql).bind(tenant.0).bind(is_fenced).execute(&mut *tx).timed(DURING).await?.rows_affected();
     }
     Ok(changed)
 }

@@ -36,7 +36,11 @@ pub(super) struct Applied {
 }
 
 fn invalid(first: u64, last: u64, why: &str) -> BrokerError {
-    BrokerError::Invalid(if first < last { format!("lines {first} to {last}: {why}") } else { format!("line {last}: {why}") })
+    BrokerError::Invalid(if first < last {
+        format!("lines {first} to {last}: {why}")
+    } else {
+        format!("line {last}: {why}")
+    })
 }
 
 /// The cause, if PostgreSQL has refused the data itself: a duplicate (21), a bad value (22, 54) or a violated constraint (23).
@@ -71,10 +75,12 @@ pub(super) async fn apply(writer: &mut Writer, parser: &mut Parser<'_>, origin: 
                 }
             }
             (Some(Step::Log { partitions, runs, lines }), _) => {
-                applied.bytes += runs.iter().flat_map(|run| &run.frames).map(|(_, frames)| frames.len() as i64).sum::<i64>();
+                applied.bytes +=
+                    runs.iter().flat_map(|run| &run.frames).map(|(_, frames)| frames.len() as i64).sum::<i64>();
                 match (writer.append(&partitions, &runs).await, origin) {
                     (Ok(Some(run)), Origin::File { .. }) => {
-                        let why = "the offset does not continue its partition, so lines are missing, repeated or edited";
+                        let why =
+                            "the offset does not continue its partition, so lines are missing, repeated or edited";
                         return Err(invalid(lines[run], lines[run], why));
                     }
                     (appended, _) => appended.map(|_| Ok(())),
@@ -84,7 +90,9 @@ pub(super) async fn apply(writer: &mut Writer, parser: &mut Parser<'_>, origin: 
         match written {
             Ok(Ok(())) => {}
             Ok(Err(why)) => return Err(invalid(first, parser.lines, &why)),
-            Err(error) => return Err(bad_data(&error).map_or_else(|| error.into(), |why| invalid(first, parser.lines, &why))),
+            Err(error) => {
+                return Err(bad_data(&error).map_or_else(|| error.into(), |why| invalid(first, parser.lines, &why)));
+            }
         }
     }
 }
@@ -128,7 +136,10 @@ async fn records(
         writer.upsert(kind, json).await?
     };
     if written < count && matches!(origin, Origin::File { .. }) {
-        return Ok(Err(format!("a record of the type {} has an invalid value, or refers to a missing record", kind.name)));
+        return Ok(Err(format!(
+            "a record of the type {} has an invalid value, or refers to a missing record",
+            kind.name
+        )));
     }
     Ok(Ok(()))
 }
@@ -137,7 +148,9 @@ async fn records(
 async fn check_key(writer: &mut Writer, parser: &mut Parser<'_>, origin: Origin) -> Written {
     let encrypting = writer.encrypting_queues().await?;
     match (encrypting.first(), origin) {
-        (Some(queue), _) if !parser.rekeying.encryption.has_key() => return Ok(Err(format!("queue {queue:?}: {NO_KEY}"))),
+        (Some(queue), _) if !parser.rekeying.encryption.has_key() => {
+            return Ok(Err(format!("queue {queue:?}: {NO_KEY}")));
+        }
         (Some(queue), Origin::Move { has_other_key: true }) => return Ok(Err(format!("queue {queue:?}: {OTHER_KEY}"))),
         (_, Origin::File { is_decrypted: true, .. }) => parser.rekeying.encrypting = encrypting,
         _ => {}

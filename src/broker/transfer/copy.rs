@@ -97,7 +97,13 @@ impl Transfers {
     }
 
     /// Streams the records of a kind in `buckets`. The stream first tells the target what to delete from the buckets `prune`.
-    pub async fn read_buckets(&self, tenant: TenantId, kind: &str, buckets: Vec<u32>, prune: Vec<u32>) -> BrokerResult<Lines> {
+    pub async fn read_buckets(
+        &self,
+        tenant: TenantId,
+        kind: &str,
+        buckets: Vec<u32>,
+        prune: Vec<u32>,
+    ) -> BrokerResult<Lines> {
         let kind = Kind::named(kind).filter(|kind| kind.is_compared() || prune.is_empty());
         let kind = kind.ok_or_else(|| BrokerError::Invalid("kind must be a type of record".into()))?;
         self.read(tenant, Selection::Buckets { kind, buckets, prune }).await
@@ -124,7 +130,10 @@ impl Transfers {
         let mut writer = self.writer(target).await?;
         let partitions = writer.reset_damaged(buckets).await?;
         if partitions > 0 {
-            tracing::warn!(partitions, "partitions of a tenant that is being moved here lack messages, and will be copied again");
+            tracing::warn!(
+                partitions,
+                "partitions of a tenant that is being moved here lack messages, and will be copied again"
+            );
         }
         Ok(writer.commit().await?)
     }
@@ -135,12 +144,20 @@ impl Transfers {
     }
 
     /// Writes lines from the source. `key_check` is the source's, and `is_uploaded` says that the lines came in parts.
-    pub async fn write_copy(&self, target: Target, text: &str, key_check: Option<&str>, is_uploaded: bool) -> BrokerResult<Copied> {
+    pub async fn write_copy(
+        &self,
+        target: Target,
+        text: &str,
+        key_check: Option<&str>,
+        is_uploaded: bool,
+    ) -> BrokerResult<Copied> {
         let has_key = key_check.is_some_and(|check| has_same_key(&self.encryption, check));
         let (from, to) = (target.tenant, target.tenant);
-        let rekeying = Rekeying { encryption: &self.encryption, from, to, queue: None, has_key, encrypting: Vec::new() };
+        let rekeying =
+            Rekeying { encryption: &self.encryption, from, to, queue: None, has_key, encrypting: Vec::new() };
         let (mut writer, mut parser) = (self.writer(target).await?, Parser::new(text, rekeying, self.zstd_level));
-        let applied = apply(&mut writer, &mut parser, Origin::Move { has_other_key: key_check.is_some() && !has_key }).await?;
+        let applied =
+            apply(&mut writer, &mut parser, Origin::Move { has_other_key: key_check.is_some() && !has_key }).await?;
         if is_uploaded {
             writer.delete_parts().await?;
         }

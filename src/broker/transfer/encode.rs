@@ -155,7 +155,11 @@ impl Encoder {
     /// `shared` holds the fields that all messages of the segment have in common, up to the value of `offset`.
     fn messages(&mut self, row: &LogRow, shared: &[u8], skipped: usize) -> BrokerResult<()> {
         let unreadable = |why: String| {
-            damaged(&row.queue, &row.partition, &format!("the segment at offset {} is unreadable: {why}", row.base_offset))
+            damaged(
+                &row.queue,
+                &row.partition,
+                &format!("the segment at offset {} is unreadable: {why}", row.base_offset),
+            )
         };
         let frames = Frames::open(&row.bytes).map_err(|error| unreadable(error.to_string()))?;
         let mut written = 0;
@@ -189,7 +193,8 @@ impl Encoder {
     /// Appends the trailer.
     pub fn finish(&mut self) -> BrokerResult<()> {
         self.end_partition()?;
-        let end = Trailer::End { counts: std::mem::take(&mut self.counts), checksum: format!("{:016x}", self.checksum) };
+        let end =
+            Trailer::End { counts: std::mem::take(&mut self.counts), checksum: format!("{:016x}", self.checksum) };
         self.line(&json!(end).to_string());
         Ok(())
     }

@@ -74,7 +74,9 @@ impl Transfers {
         let line = line.trim_ascii_end();
         let header = Header::parse(line).map_err(BrokerError::Invalid)?;
         if name.is_some() && header.queue.is_none() {
-            return Err(BrokerError::Invalid("the file holds a whole tenant, and only a single queue can be renamed".into()));
+            return Err(BrokerError::Invalid(
+                "the file holds a whole tenant, and only a single queue can be renamed".into(),
+            ));
         }
         let queue = name.map(str::to_owned).or(header.queue);
         if queue.as_ref().is_some_and(|queue| queue.len() > NAME_BYTES_MAX || queue.contains('\0')) {
@@ -194,7 +196,13 @@ impl Transfers {
     }
 
     /// Refuses a file that will be refused at its end anyway, so that the rest of it need not be sent.
-    async fn check_early(&self, writer: &mut Writer, to: Destination<'_>, import: &Import, has_queues: bool) -> BrokerResult<()> {
+    async fn check_early(
+        &self,
+        writer: &mut Writer,
+        to: Destination<'_>,
+        import: &Import,
+        has_queues: bool,
+    ) -> BrokerResult<()> {
         if has_queues && let Some(conflict) = writer.occupied_queue(to).await? {
             return Err(BrokerError::Invalid(conflict));
         }
@@ -220,7 +228,9 @@ impl Transfers {
         }
         let has_state = counts.contains_key("key") || counts.contains_key(TIMER.name);
         if has_state && self.requires_grant && to.tenant != TenantId::DEFAULT && !writer.has_quota(to.tenant).await? {
-            return Err(BrokerError::Invalid("the file holds keys or timers, but the tenant has no quota for them".into()));
+            return Err(BrokerError::Invalid(
+                "the file holds keys or timers, but the tenant has no quota for them".into(),
+            ));
         }
         Ok(published)
     }

@@ -22,9 +22,17 @@ use crate::store::transfer::log::Run;
 #[derive(Debug)]
 pub(super) enum Step {
     /// Records of one kind, as a JSON array.
-    Records { kind: &'static Kind, json: String, count: usize },
+    Records {
+        kind: &'static Kind,
+        json: String,
+        count: usize,
+    },
     /// Messages and hashes. `lines` has the first line of each run.
-    Log { partitions: Vec<(String, String)>, runs: Vec<Run>, lines: Vec<u64> },
+    Log {
+        partitions: Vec<(String, String)>,
+        runs: Vec<Run>,
+        lines: Vec<u64>,
+    },
     /// Only a move has such lines.
     Order(Order),
     End(Trailer),
@@ -95,7 +103,8 @@ impl OpenRun<'_> {
     fn close(self, zstd_level: i32) -> Run {
         let Contents { body, hashes, made, has_headers } = self.contents;
         let seal = if has_headers { segment::seal_with_headers } else { segment::seal };
-        let frames = (!body.is_empty()).then(|| (i32::try_from(body.len()).unwrap_or(i32::MAX), seal(&body, zstd_level)));
+        let frames =
+            (!body.is_empty()).then(|| (i32::try_from(body.len()).unwrap_or(i32::MAX), seal(&body, zstd_level)));
         Run { hashes, is_dated: frames.is_some() && made.is_when(self.run.created_at), frames, ..self.run }
     }
 }
@@ -231,8 +240,14 @@ impl<'a> Parser<'a> {
             });
             let created_at = DateTime::parse_from_rfc3339(line.created_at);
             let created_at = created_at.map_err(|error| format!("createdAt is invalid: {error}"))?.with_timezone(&Utc);
-            let run =
-                Run { partition, base_offset: line.offset, created_at, hashes: Vec::new(), is_dated: false, frames: None };
+            let run = Run {
+                partition,
+                base_offset: line.offset,
+                created_at,
+                hashes: Vec::new(),
+                is_dated: false,
+                frames: None,
+            };
             let mut contents = Contents::default();
             if let Some(hashes) = line.hashes {
                 let hashes = STANDARD.decode(hashes).ok().filter(|bytes| !bytes.is_empty() && bytes.len() % 16 == 0);
@@ -249,11 +264,7 @@ impl<'a> Parser<'a> {
         Ok(Step::Log { partitions, runs, lines })
     }
 
-    fn add_message(
-        &mut self,
-        line: &LogLine<'_>,
-        contents: &mut Contents,
-    ) -> Result<(), String> {
+    fn add_message(&mut self, line: &LogLine<'_>, contents: &mut Contents) -> Result<(), String> {
         let id = line.id.and_then(|id| Uuid::try_parse(id).ok()).ok_or("id must be a UUID")?;
         let transaction_id = line.transaction_id.as_ref().map(|text| &*text.0);
         let transaction_id = transaction_id.filter(|text| text.len() <= NAME_BYTES_MAX);

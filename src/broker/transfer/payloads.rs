@@ -41,7 +41,9 @@ pub(super) fn write(out: &mut Vec<u8>, payload: &[u8], is_encrypted: bool) {
 /// The bytes of the fields `payload` and `payloadBase64`. Serde reads the payload `null` as an absent field.
 pub(super) fn read<'a>(raw: Option<&'a RawValue>, base64: Option<&str>) -> Result<Cow<'a, [u8]>, String> {
     match base64 {
-        Some(text) => STANDARD.decode(text).map(Cow::Owned).map_err(|error| format!("payloadBase64 is invalid: {error}")),
+        Some(text) => {
+            STANDARD.decode(text).map(Cow::Owned).map_err(|error| format!("payloadBase64 is invalid: {error}"))
+        }
         None => Ok(raw.map_or("null", RawValue::get).as_bytes().into()),
     }
 }
@@ -80,7 +82,11 @@ impl Rekeying<'_> {
         match self.open(queue, payload) {
             Ok(plain) => {
                 self.has_key = true;
-                if stays { Ok(None) } else { self.encryption.seal(target, &plain).map(Some).ok_or_else(|| NO_KEY.to_owned()) }
+                if stays {
+                    Ok(None)
+                } else {
+                    self.encryption.seal(target, &plain).map(Some).ok_or_else(|| NO_KEY.to_owned())
+                }
             }
             // The source could not open it either, and served it as it is.
             Err(_) if self.has_key => Ok(None),

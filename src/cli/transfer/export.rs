@@ -69,8 +69,11 @@ impl Export {
     /// Returns the number of messages and of bytes.
     async fn write(&self, broker: &Broker, file: &mut File, out: &Out) -> Result<(u64, u64), Failure> {
         let tenant = self.tenant.map(|tenant| tenant.to_string());
-        let parameters =
-            [("queue", self.queue.as_deref()), ("tenant", tenant.as_deref()), ("decrypt", self.decrypt.then_some("true"))];
+        let parameters = [
+            ("queue", self.queue.as_deref()),
+            ("tenant", tenant.as_deref()),
+            ("decrypt", self.decrypt.then_some("true")),
+        ];
         let (path, mut retry) = (format!("/api/v1/export{}", query(&parameters)), Retry::default());
         let mut download = loop {
             match Download::begin(broker, Method::GET, &path, None).await {

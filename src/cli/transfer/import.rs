@@ -92,7 +92,14 @@ impl Import {
     }
 
     /// Sends the lines after the header. A thread reads the next chunk while the broker stores the previous one.
-    async fn send(&self, broker: &Broker, mut chunks: Chunks, mut state: State, queue: Option<&str>, out: &Out) -> Result<State, Failure> {
+    async fn send(
+        &self,
+        broker: &Broker,
+        mut chunks: Chunks,
+        mut state: State,
+        queue: Option<&str>,
+        out: &Out,
+    ) -> Result<State, Failure> {
         let (sender, mut receiver) = mpsc::channel(1);
         let bytes = chunk_bytes(state.body_bytes_max);
         tokio::task::spawn_blocking(move || {
@@ -108,7 +115,11 @@ impl Import {
                 Some(Ok(chunk)) => chunk,
                 Some(Err(error)) => break self.unreadable(&error),
                 None if state.complete && lines == state.lines => return Ok(state),
-                None => break Failure::Failed(format!("the file is cut off: it ends after line {lines}, without its trailer")),
+                None => {
+                    break Failure::Failed(format!(
+                        "the file is cut off: it ends after line {lines}, without its trailer"
+                    ));
+                }
             };
             lines = chunk.to;
             // The broker needs the chunk with its last stored line, to compare the checksums.
@@ -146,9 +157,9 @@ async fn send_chunk(broker: &Broker, chunk: Chunk, before: State, queue: Option<
     }
     match state {
         _ if state.lines >= chunk.to => Ok(state),
-        State { complete: true, lines, .. } => {
-            Err(Failure::Failed(format!("line {lines} ends the export, which has been imported, but more lines follow it")))
-        }
+        State { complete: true, lines, .. } => Err(Failure::Failed(format!(
+            "line {lines} ends the export, which has been imported, but more lines follow it"
+        ))),
         _ => Err(Failure::Failed(format!("the database has lost lines that it had stored. {RUN_AGAIN}"))),
     }
 }

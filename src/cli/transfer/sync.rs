@@ -81,13 +81,22 @@ fn difference(source: &Digests, target: &Digests, kind: usize) -> Result<Differe
     let pair = source.kinds.get(kind).zip(target.kinds.get(kind));
     let pair = pair.filter(|(ours, theirs)| ours.kind == theirs.kind && source.kinds.len() == target.kinds.len());
     pair.and_then(|(ours, theirs)| Difference::between(&ours.digests, &theirs.digests)).ok_or_else(|| {
-        Failure::Failed("the two cells describe their data differently; upgrade their brokers to the same version".to_owned())
+        Failure::Failed(
+            "the two cells describe their data differently; upgrade their brokers to the same version".to_owned(),
+        )
     })
 }
 
 impl<'a> Copier<'a> {
     pub fn new(source: &'a Broker, target: &'a Broker, tenant: Uuid, move_id: Uuid) -> Copier<'a> {
-        Copier { source, target, base: format!("/api/v1/system/copies/{tenant}"), move_id, prepared: None, copied: None }
+        Copier {
+            source,
+            target,
+            base: format!("/api/v1/system/copies/{tenant}"),
+            move_id,
+            prepared: None,
+            copied: None,
+        }
     }
 
     async fn digests(&self, broker: &Broker) -> Result<Digests, Failure> {
@@ -144,7 +153,8 @@ impl<'a> Copier<'a> {
 
     async fn copy(&self, kind: &str, difference: &Difference, run: &mut Run<'_>) -> Result<(), Failure> {
         for buckets in difference.buckets.chunks((run.selection_bytes / BUCKET_BYTES).max(1)) {
-            let prune: Vec<&u32> = difference.prune.iter().filter(|bucket| buckets.binary_search(bucket).is_ok()).collect();
+            let prune: Vec<&u32> =
+                difference.prune.iter().filter(|bucket| buckets.binary_search(bucket).is_ok()).collect();
             let spans = self.relay(json!({"kind": kind, "buckets": buckets, "prune": prune}).to_string(), run).await?;
             let mut spans = spans.iter().map(|span| span.get()).peekable();
             while let Some(first) = spans.next() {
@@ -161,10 +171,12 @@ impl<'a> Copier<'a> {
 
     /// Reads a selection from the source and writes it to the target. Returns the spans that the target asks for.
     async fn relay(&self, selection: String, run: &mut Run<'_>) -> Result<Vec<Box<RawValue>>, Failure> {
-        let mut download = Download::begin(self.source, Method::POST, &format!("{}/read", self.base), Some(selection)).await?;
+        let mut download =
+            Download::begin(self.source, Method::POST, &format!("{}/read", self.base), Some(selection)).await?;
         let mut spans = Vec::new();
         while let Some(lines) = download.next(chunk_bytes(run.body_bytes_max)).await? {
-            let copied: Copied = upload(self.target, (&self.base, &run.query), lines.into(), run.body_bytes_max).await?;
+            let copied: Copied =
+                upload(self.target, (&self.base, &run.query), lines.into(), run.body_bytes_max).await?;
             spans.extend(copied.spans);
             run.totals.records += copied.records;
             run.totals.messages += copied.messages;

@@ -57,8 +57,13 @@ pub struct Download<'a> {
 }
 
 impl<'a> Download<'a> {
-    pub async fn begin(broker: &'a Broker, method: Method, path: &str, body: Option<String>) -> Result<Download<'a>, Failure> {
-        let body = broker.send_bytes(method, path, body.map(Bytes::from)).await?.into_body();
+    pub async fn begin(
+        broker: &'a Broker,
+        method: Method,
+        path: &str,
+        body: Option<String>,
+    ) -> Result<Download<'a>, Failure> {
+        let body = broker.send(method, path, body.map(Bytes::from)).await?.into_body();
         Ok(Download { broker, body, pending: Vec::new(), last_line: 0 })
     }
 
@@ -104,9 +109,11 @@ pub async fn upload<T: DeserializeOwned>(
         query = format!("{query}&upload={:016x}", extend_checksum(0, &chunk));
         for (number, part) in std::mem::take(&mut chunk).chunks(chunk_bytes(body_bytes_max)).enumerate() {
             let body = format!("\"{}\"", STANDARD.encode(part));
-            broker.call::<IgnoredAny>(Method::POST, &format!("{base}/parts{query}&number={number}"), Some(body)).await?;
+            broker
+                .call::<IgnoredAny>(Method::POST, &format!("{base}/parts{query}&number={number}"), Some(body))
+                .await?;
         }
     }
-    let response = broker.send_bytes(Method::POST, &format!("{base}/records{query}"), Some(chunk)).await?;
+    let response = broker.send(Method::POST, &format!("{base}/records{query}"), Some(chunk)).await?;
     decoded(&broker.in_time(response.into_body().collect()).await?.to_bytes())
 }

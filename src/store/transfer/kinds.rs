@@ -79,7 +79,11 @@ const TEXT_VALUE: (&str, &str) = ("value", "convert_from(r.payload, 'UTF8')");
 /// Keeps a record's id unless another tenant of this database has it, which happens when a file is imported next to its original.
 macro_rules! free_id {
     ($table:literal) => {
-        concat!("CASE WHEN (SELECT o.tenant <> $1 FROM queen.", $table, " o WHERE o.id = r.id) THEN gen_random_uuid() ELSE r.id END")
+        concat!(
+            "CASE WHEN (SELECT o.tenant <> $1 FROM queen.",
+            $table,
+            " o WHERE o.id = r.id) THEN gen_random_uuid() ELSE r.id END"
+        )
     };
 }
 

@@ -133,8 +133,17 @@ impl Writer {
     /// Inserts or updates the partitions of a JSON array, and deletes the messages that they no longer have. Returns a span for each
     /// partition that it has written.
     pub async fn write_partitions(&mut self, records: &str) -> StoreResult<Vec<Span>> {
-        let sql = format!("{}{WRITE_PARTITIONS}{} END AS previous FROM compared r", PARTITION.placed(), time_at("r.id", "r.stored"));
-        sqlx::query_as(AssertSqlSafe(sql)).bind(self.tenant.0).bind(records).fetch_all(&mut *self.tx).timed(WRITING).await
+        let sql = format!(
+            "{}{WRITE_PARTITIONS}{} END AS previous FROM compared r",
+            PARTITION.placed(),
+            time_at("r.id", "r.stored")
+        );
+        sqlx::query_as(AssertSqlSafe(sql))
+            .bind(self.tenant.0)
+            .bind(records)
+            .fetch_all(&mut *self.tx)
+            .timed(WRITING)
+            .await
     }
 
     /// Deletes the messages of one partition.
@@ -203,7 +212,9 @@ impl Writer {
                 .bind(rows().map(|(_, run)| run.hashes.as_slice()).collect::<Vec<_>>())
                 .bind(rows().map(|(_, run)| run.is_dated).collect::<Vec<_>>())
                 .bind(rows().map(|(_, run)| run.frames.as_ref().map(|(bytes, _)| *bytes)).collect::<Vec<_>>())
-                .bind(rows().map(|(_, run)| run.frames.as_ref().map(|(_, frames)| frames.as_slice())).collect::<Vec<_>>())
+                .bind(
+                    rows().map(|(_, run)| run.frames.as_ref().map(|(_, frames)| frames.as_slice())).collect::<Vec<_>>(),
+                )
                 .bind(rows().map(|(partition, _)| partition.log_start).collect::<Vec<_>>())
                 .bind(rows().map(|(partition, _)| partition.txns_start).collect::<Vec<_>>())
                 .bind(LIST_MAX as i64)

@@ -140,7 +140,11 @@ impl Writer {
         // These locks wait for pushes in progress, and keep later ones out of the queues that are replaced.
         let replaced = format!("ARRAY(SELECT o.id FROM {REPLACED})");
         self.run(&format!("SELECT FROM queen.queues WHERE id = ANY ({replaced}) ORDER BY id FOR UPDATE"), to).await?;
-        self.run(&format!("SELECT FROM queen.log_partitions WHERE queue_id = ANY ({replaced}) ORDER BY id FOR UPDATE"), to).await?;
+        self.run(
+            &format!("SELECT FROM queen.log_partitions WHERE queue_id = ANY ({replaced}) ORDER BY id FOR UPDATE"),
+            to,
+        )
+        .await?;
         if let Some(conflict) = self.occupied_queue(to).await? {
             return Ok(Err(conflict));
         }
@@ -175,7 +179,9 @@ impl Writer {
         // A push that waits for one of the partitions must find it gone. The queues change their tenant before they are deleted,
         // so that the triggers drop neither the stream queries nor the spooled messages that refer to their names.
         let statements = [
-            format!("WITH gone AS (DELETE FROM queen.log_partitions WHERE queue_id = ANY ($2) RETURNING id){DELETE_PARTITIONS} SELECT"),
+            format!(
+                "WITH gone AS (DELETE FROM queen.log_partitions WHERE queue_id = ANY ($2) RETURNING id){DELETE_PARTITIONS} SELECT"
+            ),
             "UPDATE queen.queues SET tenant = $1, name = gen_random_uuid()::text WHERE id = ANY ($2)".to_owned(),
             format!("WITH gone AS (DELETE FROM queen.queues WHERE id = ANY ($2) RETURNING id){DELETE_QUEUES} SELECT"),
             "DELETE FROM queen.deleted_queues WHERE tenant = $1".to_owned(),

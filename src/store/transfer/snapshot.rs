@@ -120,7 +120,7 @@ impl Snapshot {
     }
 
     /// The segments and hashes of these spans. A partition that has been created again since the span was computed is left out.
-    pub fn spans(&mut self, spans: &[Span]) -> BoxStream<'_, StoreResult<LogRow>> {
+    pub fn spans<'a>(&'a mut self, spans: &'a [Span]) -> BoxStream<'a, StoreResult<LogRow>> {
         let sql = format!(
             "SELECT r.queue, r.partition, w.*, l.* \
              FROM unnest($2::text[], $3::text[], $4::bigint[], $5::bigint[], $6::bigint[], $7::bigint[]) \

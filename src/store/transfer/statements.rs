@@ -11,7 +11,8 @@ pub(super) const QUEUES: &str = "(SELECT id, name, (SELECT true FROM queen.consu
      FROM queen.queues q WHERE tenant = $1 AND ($2::text IS NULL OR name = $2) OFFSET 0) q";
 pub(super) const PARTITIONS: &str = "LATERAL (SELECT * FROM queen.log_partitions WHERE queue_id = q.id OFFSET 0) p";
 /// Looks up the queue of a record `r`.
-pub(super) const QUEUE_OF: &str = "LATERAL (SELECT id FROM queen.queues WHERE tenant = $1 AND name = r.queue OFFSET 0) q";
+pub(super) const QUEUE_OF: &str =
+    "LATERAL (SELECT id FROM queen.queues WHERE tenant = $1 AND name = r.queue OFFSET 0) q";
 /// Looks up the partition of a record `r`.
 pub(super) const PARTITION_OF: &str =
     "LATERAL (SELECT ctid, * FROM queen.log_partitions WHERE queue_id = q.id AND name = r.partition LIMIT 1) p";
@@ -41,7 +42,10 @@ impl Kind {
             // The first condition spares the lookups when the table is empty.
             (Parent::Partition, None) => {
                 let any = format!("(SELECT 1 FROM queen.{} ORDER BY partition_id LIMIT 1) IS NOT NULL", self.table);
-                format!("(SELECT * FROM {QUEUES} WHERE {any} OFFSET 0) q, {PARTITIONS}, LATERAL {}", own("partition_id = p.id"))
+                format!(
+                    "(SELECT * FROM {QUEUES} WHERE {any} OFFSET 0) q, {PARTITIONS}, LATERAL {}",
+                    own("partition_id = p.id")
+                )
             }
         }
     }
@@ -152,7 +156,10 @@ impl Kind {
             Parent::Queue => ("queue_id", "r.queue_id"),
             Parent::Partition => ("partition_id", "r.partition_id"),
         };
-        let own = self.fields.iter().filter_map(|(name, value, _)| Some((value.strip_prefix("t.")?, format!("r.\"{name}\""))));
+        let own = self
+            .fields
+            .iter()
+            .filter_map(|(name, value, _)| Some((value.strip_prefix("t.")?, format!("r.\"{name}\""))));
         let more = self.columns.iter().chain([&parent]).map(|(column, value)| (*column, (*value).to_owned()));
         let (columns, values): (Vec<&str>, Vec<String>) = own.chain(more).unzip();
         format!(

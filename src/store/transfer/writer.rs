@@ -104,7 +104,8 @@ impl Writer {
 impl Store {
     /// The size of the stored parts of a chunk.
     pub async fn parts_size(&self, owner: Uuid, upload: i64) -> StoreResult<i64> {
-        let sql = "SELECT coalesce(sum(octet_length(bytes)), 0) FROM queen.import_parts WHERE owner = $1 AND upload = $2";
+        let sql =
+            "SELECT coalesce(sum(octet_length(bytes)), 0) FROM queen.import_parts WHERE owner = $1 AND upload = $2";
         sqlx::query_scalar(sql).bind(owner).bind(upload).fetch_one(&self.pool).timed(WRITING).await
     }
 

@@ -130,7 +130,11 @@ pub async fn digests(State(state): State<AppState>, Path(tenant): Path<String>) 
 }
 
 /// `POST /api/v1/system/copies/:tenant/read`.
-pub async fn read(State(state): State<AppState>, Path(tenant): Path<String>, body: CommandBody) -> Result<Response, ApiError> {
+pub async fn read(
+    State(state): State<AppState>,
+    Path(tenant): Path<String>,
+    body: CommandBody,
+) -> Result<Response, ApiError> {
     let (transfers, tenant) = (state.broker()?.transfers(), tenant_of(&tenant)?);
     let selection: CopySelection = serde_json::from_slice(&body).map_err(|error| bad_json(&body, &error))?;
     drop(body);
@@ -150,7 +154,8 @@ pub async fn records(
 ) -> Result<Response, ApiError> {
     let target = target_of(&tenant, &query)?;
     let (text, _held, is_uploaded) = chunk(&state, target.move_id, &query, body).await?;
-    let copied = state.broker()?.transfers().write_copy(target, utf8(&text)?, query.text("keyCheck"), is_uploaded).await?;
+    let copied =
+        state.broker()?.transfers().write_copy(target, utf8(&text)?, query.text("keyCheck"), is_uploaded).await?;
     Ok(nothing_done(reply(&CopiedRecords { records: copied.records, messages: copied.messages, spans: copied.spans })))
 }
 

@@ -6,7 +6,9 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use uuid::Uuid;
 
-use super::{LINES, PART, PART_BODY, RECORDS, StoredPart, UPLOAD, checksum_of, chunk, part, part_bytes, streamed, utf8, uuid_of};
+use super::{
+    LINES, PART, PART_BODY, RECORDS, StoredPart, UPLOAD, checksum_of, chunk, part, part_bytes, streamed, utf8, uuid_of,
+};
 use crate::broker::transfer::import::{Lines, Progress};
 use crate::http::authentication::token::Binding;
 use crate::http::error::{ApiError, envelope};
@@ -115,12 +117,18 @@ pub async fn export(State(state): State<AppState>, caller: Caller, query: Query)
     let queue = query.name("queue")?.or(query.given("queue").then_some(""));
     let decrypts = query.boolean("decrypt")?.unwrap_or(false);
     let lines = state.broker()?.transfers().export(caller.tenant, queue, decrypts).await?;
-    let absent = || envelope(StatusCode::NOT_FOUND, &format!("the queue {:?} does not exist", queue.unwrap_or_default()));
+    let absent =
+        || envelope(StatusCode::NOT_FOUND, &format!("the queue {:?} does not exist", queue.unwrap_or_default()));
     Ok(lines.map_or_else(absent, streamed))
 }
 
 /// `POST /api/v1/imports`.
-pub async fn begin(State(state): State<AppState>, caller: Caller, query: Query, body: CommandBody) -> Result<Response, ApiError> {
+pub async fn begin(
+    State(state): State<AppState>,
+    caller: Caller,
+    query: Query,
+    body: CommandBody,
+) -> Result<Response, ApiError> {
     check_tenant(caller, query.text("tenant"))?;
     let progress = state.broker()?.transfers().begin_import(caller.tenant, utf8(&body)?, query.name("as")?).await?;
     Ok(report(&state, progress))
@@ -150,7 +158,9 @@ pub async fn records(
         }
     }
     let (text, _held, is_uploaded) = chunk(&state, id, &query, body).await?;
-    let progress = transfers.import(asker.tenant, id, Lines { from, checksum, text: utf8(&text)?, is_uploaded }, is_operator).await?;
+    let progress = transfers
+        .import(asker.tenant, id, Lines { from, checksum, text: utf8(&text)?, is_uploaded }, is_operator)
+        .await?;
     Ok(progress.map_or_else(no_import, |progress| report(&state, progress)))
 }
 
@@ -171,7 +181,11 @@ pub async fn parts(
 }
 
 /// `DELETE /api/v1/imports/:id`.
-pub async fn discard(State(state): State<AppState>, caller: Caller, Path(id): Path<String>) -> Result<Response, ApiError> {
+pub async fn discard(
+    State(state): State<AppState>,
+    caller: Caller,
+    Path(id): Path<String>,
+) -> Result<Response, ApiError> {
     let discarded = state.broker()?.transfers().discard_import(caller.tenant, uuid_of("id", Some(&id))?).await?;
     Ok(nothing_done(reply(&DiscardedImport { discarded })))
 }

@@ -22,17 +22,22 @@ use crate::http::routes::parameters::{Kind, Parameter};
 use crate::http::routes::schema::{ANY, Schema, TEXT};
 use crate::http::state::AppState;
 
-const LINES: Answer = Answer::new("200", "Records as JSON Lines. The last line has the type `end`, or `error` if the stream has failed")
-    .of(ANY)
-    .typed("application/x-ndjson");
+const LINES: Answer =
+    Answer::new("200", "Records as JSON Lines. The last line has the type `end`, or `error` if the stream has failed")
+        .of(ANY)
+        .typed("application/x-ndjson");
 /// The schema of a body of JSON Lines, each of which is any record.
 const RECORDS: Schema = ANY;
 /// The schema of a part's body: a JSON string in base64.
 const PART_BODY: Schema = TEXT;
 
-const UPLOAD: Parameter =
-    Parameter::new("upload", Kind::Text, "The checksum of a chunk that is sent in parts, in hexadecimal; the parts replace the body");
-const PART: &[Parameter] = &[UPLOAD.required(), Parameter::new("number", Kind::Count, "The position of the part, from 0").required()];
+const UPLOAD: Parameter = Parameter::new(
+    "upload",
+    Kind::Text,
+    "The checksum of a chunk that is sent in parts, in hexadecimal; the parts replace the body",
+);
+const PART: &[Parameter] =
+    &[UPLOAD.required(), Parameter::new("number", Kind::Count, "The position of the part, from 0").required()];
 
 models! {
     Serialize, "camelCase";
@@ -45,12 +50,14 @@ models! {
 }
 
 fn streamed(mut lines: Lines) -> Response {
-    let pieces = stream::poll_fn(move |task| lines.poll_recv(task).map(|piece| piece.map(Ok::<_, std::convert::Infallible>)));
+    let pieces =
+        stream::poll_fn(move |task| lines.poll_recv(task).map(|piece| piece.map(Ok::<_, std::convert::Infallible>)));
     ([("content-type", "application/x-ndjson"), ("x-accel-buffering", "no")], Body::from_stream(pieces)).into_response()
 }
 
 fn uuid_of(field: &str, text: Option<&str>) -> Result<Uuid, ApiError> {
-    text.and_then(|text| Uuid::try_parse(text).ok()).ok_or_else(|| ApiError::BadRequest(format!("{field} must be a UUID")))
+    text.and_then(|text| Uuid::try_parse(text).ok())
+        .ok_or_else(|| ApiError::BadRequest(format!("{field} must be a UUID")))
 }
 
 fn checksum_of(field: &str, text: Option<&str>) -> Result<u64, ApiError> {
@@ -63,18 +70,25 @@ fn utf8(bytes: &[u8]) -> Result<&str, ApiError> {
 }
 
 /// The lines of a request with their memory, and whether they were uploaded in parts.
-async fn chunk(state: &AppState, owner: Uuid, query: &Query, body: MessageBody) -> Result<(bytes::Bytes, Held, bool), ApiError> {
+async fn chunk(
+    state: &AppState,
+    owner: Uuid,
+    query: &Query,
+    body: MessageBody,
+) -> Result<(bytes::Bytes, Held, bool), ApiError> {
     if !query.given("upload") {
         return Ok((body.bytes, body.held, false));
     }
     drop(body);
-    let (text, held) = state.broker()?.transfers().uploaded(owner, checksum_of("upload", query.text("upload"))?).await?;
+    let (text, held) =
+        state.broker()?.transfers().uploaded(owner, checksum_of("upload", query.text("upload"))?).await?;
     Ok((text.into(), held, true))
 }
 
 fn part_bytes(body: &[u8]) -> Result<Vec<u8>, ApiError> {
     let text = body.trim_ascii().strip_prefix(b"\"").and_then(|text| text.strip_suffix(b"\""));
-    text.and_then(|text| STANDARD.decode(text).ok()).ok_or_else(|| ApiError::bad_body("expected a JSON string in base64"))
+    text.and_then(|text| STANDARD.decode(text).ok())
+        .ok_or_else(|| ApiError::bad_body("expected a JSON string in base64"))
 }
 
 fn part<'a>(query: &Query, bytes: &'a [u8]) -> Result<Part<'a>, ApiError> {

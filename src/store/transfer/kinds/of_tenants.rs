@@ -193,4 +193,3 @@ pub static STAGED: Kind = Kind {
     ),
     ..KIND
 };
-

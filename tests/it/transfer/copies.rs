@@ -1,0 +1,95 @@
+//! The routes of a move's copy passes, driven one pass at a time so that the source can change in between.
+
+use regent::broker::transfer::copy::Difference;
+use serde_json::{Value, json};
+
+use super::{DEFAULT_TENANT, export, furnished, keyed, put_key, records};
+use crate::harness::{Client, PATIENCE, TestBroker, eventually, numbered};
+
+const MOVE: &str = "moveId=00000000-0000-0000-0000-000000000007";
+
+fn path(last: &str) -> String {
+    format!("/api/v1/system/copies/{DEFAULT_TENANT}/{last}")
+}
+
+async fn differences(source: &Client, target: &Client) -> Vec<(String, Difference)> {
+    let (ours, theirs) = (source.get(&path("digests")).await.json(), target.get(&path("digests")).await.json());
+    let pairs = ours["kinds"].as_array().unwrap().iter().zip(theirs["kinds"].as_array().unwrap());
+    let differences = pairs.map(|(ours, theirs)| {
+        let difference = Difference::between(ours["digests"].as_str().unwrap(), theirs["digests"].as_str().unwrap());
+        (ours["kind"].as_str().unwrap().to_owned(), difference.unwrap())
+    });
+    differences.filter(|(_, difference)| !difference.buckets.is_empty()).collect()
+}
+
+async fn relay(source: &Client, target: &Client, selection: Value) -> Value {
+    let text = source.post_json(&path("read"), &selection).await.expect(200).text;
+    let (lines, last) = text.split_at(text.rfind(r#"{"type":"end""#).unwrap_or_else(|| panic!("{text}")));
+    assert_eq!(last.lines().count(), 1);
+    target.post(&path(&format!("records?{MOVE}")), lines.to_owned()).await.expect(200).json()
+}
+
+/// Runs one pass, which must leave no difference. Returns how many messages it has copied.
+async fn pass(source: &Client, target: &Client) -> u64 {
+    let mut messages = 0;
+    for (kind, Difference { buckets, prune }) in differences(source, target).await {
+        let copied = relay(source, target, json!({"kind": kind, "buckets": buckets, "prune": prune})).await;
+        if kind == "partition" {
+            messages += relay(source, target, json!({"spans": copied["spans"]})).await["messages"].as_u64().unwrap();
+        }
+    }
+    assert_eq!(differences(source, target).await, []);
+    messages
+}
+
+/// Removes the newest push to a partition, as a failover to a standby that lagged would.
+async fn lose_newest_push(broker: &TestBroker) {
+    let sql = "WITH p AS (SELECT id FROM queen.log_partitions WHERE name = 'lossy'), \
+           s AS (SELECT * FROM queen.log_segments WHERE partition_id = (TABLE p) ORDER BY base_offset DESC LIMIT 1), \
+           a AS (DELETE FROM queen.log_segments WHERE partition_id = (TABLE p) AND base_offset = (SELECT base_offset FROM s)), \
+           b AS (DELETE FROM queen.log_txns WHERE partition_id = (TABLE p) AND base_offset = (SELECT base_offset FROM s)) \
+         UPDATE queen.log_partitions SET last_offset = (SELECT base_offset - 1 FROM s) WHERE id = (TABLE p)";
+    broker.db.execute(sql).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn passes_follow_every_change_of_the_source() {
+    let (source, target) = (furnished().await, keyed().await);
+    let state = "INSERT INTO queen.tenant_states (tenant, state, move_id, sealed) \
+         VALUES (queen.default_tenant(), 'importing', '00000000-0000-0000-0000-000000000007', true)";
+    target.post(&path(&format!("records?{MOVE}")), "").await.expect(400);
+    target.db.execute(state).await;
+    assert_eq!(pass(&source, &target).await, 10);
+
+    source.push_ids("orders", "a", ["later"]).await;
+    source.push_ids("orders", "lossy", ["kept"]).await;
+    source.push_ids("orders", "lossy", ["lost"]).await;
+    put_key(&source, "eur", 2).await;
+    assert_eq!(pass(&source, &target).await, 3, "only what is new");
+
+    lose_newest_push(&source).await;
+    source.push_ids("orders", "lossy", ["same offset"]).await;
+    assert_eq!(pass(&source, &target).await, 2);
+    lose_newest_push(&source).await;
+    source.push_ids("orders", "lossy", numbered("beyond", 0..2)).await;
+    assert_eq!(pass(&source, &target).await, 3);
+
+    let damage = "WITH p AS (SELECT id, set_config('queen.unfenced_tenant', queen.default_tenant()::text, true) \
+           FROM queen.log_partitions WHERE name = 'lossy') \
+         DELETE FROM queen.log_segments WHERE partition_id = (SELECT id FROM p) AND base_offset = 0";
+    target.db.execute(damage).await;
+    target.post_json(&path(&format!("check?{MOVE}")), &json!({})).await.expect(200);
+    assert_eq!(pass(&source, &target).await, 3);
+
+    source.delete_queue("secrets").await;
+    source.push_ids("secrets", "Default", numbered("again", 0..3)).await;
+    source.delete_queue("aged").await;
+    for path in ["/api/v1/consumer-groups/recent", "/api/v1/kv/prices/eur", "/api/v1/dlq?queue=orders"] {
+        source.try_send(reqwest::Method::DELETE, path, None).await.unwrap().expect(200);
+    }
+    assert_eq!(pass(&source, &target).await, 3);
+
+    target.db.execute("DELETE FROM queen.tenant_states").await;
+    eventually(PATIENCE, async || target.get("/api/v1/resources/queues").await.status == 200).await;
+    assert_eq!(records(&export(&target, &[]).await), records(&export(&source, &[]).await));
+}

@@ -1,0 +1,77 @@
+//! Files that are refused, and exports that fail.
+
+use serde_json::json;
+
+use super::{export, import, keyed, put_key, run};
+use crate::harness::{Client, TestBroker, numbered};
+
+async fn is_refused(broker: &Client, file: &str, cause: &str) {
+    let (_, error) = run(broker, 1, &["import"], file.as_bytes()).await;
+    assert!(error.contains(cause), "{cause}: {error}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_bad_file_or_a_conflict_is_named_and_leaves_nothing() {
+    let (source, target) = (keyed().await, keyed().await);
+    source.push_ids("q", "p", numbered("m", 0..3)).await;
+    source.configure("second", json!({})).await;
+    put_key(&source, "eur", 1).await;
+    let (file, tenant) = (export(&source, &["q"]).await, export(&source, &[]).await);
+    let lines: Vec<&str> = file.lines().collect();
+    let without = |line: usize| [&lines[..line - 1], &lines[line..]].concat().join("\n");
+    for (bad, cause) in [
+        (String::new(), "empty"),
+        ("{\"total\": 1}\n".to_owned(), "line 1: the input was not written by regent export"),
+        (file.replace(r#""version":1"#, r#""version":2"#), "format version 2"),
+        (without(7), "cut off: it ends after line 6"),
+        (file[..file.len() - 150].to_owned(), "line 6: the line is cut off"),
+        (without(5), "line 5: the offset does not continue"),
+        (without(6), "line 6: the export wrote 3 records of the type message, but the file has 2"),
+        (file.replace(r#""m1""#, r#""x1""#), "line 7: the checksum does not match"),
+        (file.replace(r#""leaseTime":60"#, r#""leaseTime":"long""#), "line 2: a record is invalid"),
+        (file.repeat(2), "line 7: this line ends the export"),
+    ] {
+        is_refused(&target, &bad, cause).await;
+    }
+    let limits = format!("/api/v1/system/limits/{}", super::DEFAULT_TENANT);
+    for (limit, cause) in
+        [(json!({"queues": 1}), "2 queues, but its limit is 1"), (json!({"storedBytes": 9}), "stored bytes")]
+    {
+        target.try_send(reqwest::Method::PUT, &limits, Some(limit.to_string().into())).await.unwrap().expect(200);
+        is_refused(&target, &tenant, cause).await;
+    }
+    target.try_send(reqwest::Method::PUT, &limits, Some("{}".into())).await.unwrap().expect(200);
+    put_key(&target, "eur", 2).await;
+    is_refused(&target, &tenant, r#"the key "eur" in the namespace "prices" already exists"#).await;
+    assert_eq!(target.get("/api/v1/resources/queues").await.json()["queues"], json!([]));
+
+    // A message that arrives while the import is under way.
+    let id = target.post("/api/v1/imports", lines[0].to_owned()).await.expect(200).json()["id"].take();
+    let path = format!("/api/v1/imports/{}/records?from=0&checksum=0", id.as_str().unwrap());
+    target.post(&path, without(7)).await.expect(200);
+    target.push_ids("q", "p", ["other"]).await;
+    is_refused(&target, &file, r#"the queue "q" already has other messages"#).await;
+    import(&target, &["--as", "beside"], &file).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_failed_export_has_no_trailer_and_replaces_no_file() {
+    let broker = TestBroker::start().await;
+    let folder = tempfile::tempdir().unwrap();
+    let path = folder.path().join("backup.jsonl");
+    let to_file = ["export", "q", "--output", path.to_str().unwrap()];
+    assert!(run(&broker, 1, &to_file, b"").await.1.contains("does not exist"));
+    for id in ["m0", "m1", "m2"] {
+        broker.push_ids("q", "p", [id]).await;
+    }
+    let other = ["export", "--tenant", "0b8a4b0e-6a53-4f3e-9a53-5f9d1b3c2a10"];
+    assert!(run(&broker, 1, &other, b"").await.1.contains("QUEEN_TENANCY_HEADER"));
+    run(&broker, 0, &to_file, b"").await;
+    let backup = std::fs::read_to_string(&path).unwrap();
+    broker.db.execute("DELETE FROM queen.log_segments WHERE base_offset = 1").await;
+    let (out, error) = run(&broker, 1, &["export", "q"], b"").await;
+    assert!(!out.contains("checksum") && error.contains("offset 1 is missing"), "{error}");
+    run(&broker, 1, &to_file, b"").await;
+    assert_eq!(std::fs::read_to_string(&path).unwrap(), backup);
+    assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 1);
+}
