@@ -32,3 +32,4 @@ mod store;
 mod streams;
 mod timers;
 mod transaction;
+mod transfer;

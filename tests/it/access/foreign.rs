@@ -79,7 +79,10 @@ impl Things {
         owner.post_json("/streams/v1/cycle", &cycle).await.expect(200);
         let told = async |target, at| owner.get(target).await.json().pointer(at).unwrap().as_str().unwrap().to_owned();
         owner.post("/api/v1/dlq/delete", r#"{"text":"matches nothing"}"#).await.expect(202);
+        let header = rows().into_iter().find(|row| row.target == "/api/v1/imports").unwrap().body;
+        let import = owner.post("/api/v1/imports", header).await.expect(200).json()["id"].take();
         Things(vec![
+            ("$import", import.as_str().unwrap().to_owned()),
             ("$job", told("/api/v1/dlq/jobs", "/jobs/0/id").await),
             ("$letter", told("/api/v1/dlq", "/messages/0/id").await),
             ("$cause", told("/api/v1/dlq/causes", "/causes/0/key").await),
