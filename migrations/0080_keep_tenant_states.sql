@@ -13,9 +13,12 @@ CREATE TABLE queen.tenant_states (
     sealed     boolean NOT NULL DEFAULT false,
     -- For `moved`: the tenant's rows are deleted.
     purged     boolean NOT NULL DEFAULT false,
+    -- For `importing`: the state was `moved` before, and is so again if the move is taken back.
+    was_moved  boolean NOT NULL DEFAULT false,
     changed_at timestamptz NOT NULL DEFAULT clock_timestamp(),
     expires_at timestamptz CHECK ((expires_at IS NOT NULL) = (state IN ('draining', 'held')))
 );
+CREATE INDEX tenant_states_with_rows ON queen.tenant_states (tenant) WHERE NOT purged;
 
 -- The moves that activated a tenant in this cell. An interrupted move reads here whether it got that far.
 CREATE TABLE queen.tenant_arrivals (

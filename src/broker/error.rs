@@ -5,6 +5,7 @@ use std::sync::Arc;
 use thiserror::Error;
 
 use crate::store::StoreError;
+pub use crate::store::tenant_states::Fence;
 
 /// Why a call did not do its work.
 #[derive(Debug, Error)]
@@ -34,6 +35,9 @@ pub enum BrokerError {
         /// Seconds after which the client may try again.
         retry_after_seconds: u32,
     },
+    /// The tenant is being moved (429 and `Retry-After`), or has moved away (421).
+    #[error("{0}")]
+    Fenced(Fence),
     /// PostgreSQL cannot be reached, or cannot do it now and may be able to later (503 and `Retry-After`).
     #[error("{}", away(.0))]
     NoDatabase(#[source] Arc<StoreError>),
@@ -72,7 +76,11 @@ impl From<StoreError> for BrokerError {
 /// The error of a statement that several requests shared.
 impl From<Arc<StoreError>> for BrokerError {
     fn from(error: Arc<StoreError>) -> BrokerError {
-        if error.may_pass() { BrokerError::NoDatabase(error) } else { BrokerError::Failed(error.to_string()) }
+        match error.fence() {
+            Some(fence) => BrokerError::Fenced(fence),
+            None if error.may_pass() => BrokerError::NoDatabase(error),
+            None => BrokerError::Failed(error.to_string()),
+        }
     }
 }
 

@@ -182,11 +182,11 @@ impl Broker {
         self.pop.is_registered(request).await
     }
 
-    /// Resolves when a parked pop should look again, or is to be refused because pops are paused.
+    /// Resolves when a parked pop should look again, or is to be refused because pops are paused or its tenant is being moved.
     pub async fn pop_due(&self, call: &PopCall) {
         tokio::select! {
             () = call.due() => {}
-            () = self.maintenance().pops_paused() => {}
+            () = self.maintenance().pops_refused(call.request.scope.tenant()) => {}
         }
     }
 

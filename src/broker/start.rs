@@ -14,6 +14,7 @@ use crate::broker::admin::dead_letters::DeadLetters;
 use crate::broker::admin::groups::GroupAdmin;
 use crate::broker::admin::letter_jobs::LetterJobs;
 use crate::broker::admin::maintenance::Maintenance;
+use crate::broker::admin::moves::watch::TenantWatch;
 use crate::broker::catalog::groups::GroupDirectory;
 use crate::broker::catalog::late_changes::LateChanges;
 use crate::broker::catalog::owners::Owners;
@@ -132,7 +133,12 @@ impl Broker {
         );
         let push = PushPath::new(queues.clone(), fusion.clone(), encryption.clone(), spool.clone(), activity.clone());
         let timers_paused = Arc::default();
-        let maintenance = Maintenance::new(store.clone(), spool.clone(), peers.clone(), Arc::clone(&timers_paused));
+        let alarm = Alarm::default();
+        let me = (peers.clone(), config.server_id.clone());
+        let tenants =
+            TenantWatch::new(store.clone(), me, spool.clone(), limits.clone(), activity.clone(), alarm.clone());
+        let maintenance =
+            Maintenance::new(store.clone(), spool.clone(), peers.clone(), tenants, Arc::clone(&timers_paused));
         let drain = Drain {
             spool: spool.clone(),
             store: store.clone(),
@@ -176,7 +182,6 @@ impl Broker {
             memory.clone(),
             statistics.safe_floor_ms,
         );
-        let alarm = Alarm::default();
         let share = PoolShare::new(config);
         let kv_quotas = Quotas::new(store.clone(), share.clone(), config.state.quotas);
         let read_bytes_max = config.state.keys.read_bytes_max;
@@ -329,6 +334,7 @@ impl Broker {
         supervisor.repeat("stream_state", SWEEP_EVERY, &self.streams, |streams| async move { streams.sweep().await });
         self.limits.work(supervisor);
         self.upkeep.work(supervisor);
+        self.maintenance.tenants().work(supervisor);
         supervisor.run("maintenance", &self.maintenance, |modes, stop| async move { modes.run(&stop).await });
         supervisor.run("late_changes", self, |broker, stop| async move {
             stop.run_until_cancelled(broker.late_changes.run(&broker.store)).await;

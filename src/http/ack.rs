@@ -15,6 +15,7 @@ use super::state::AppState;
 use crate::broker::ack::{AckAnswer, AckError, Acked, meter};
 use crate::broker::concurrency::long_work;
 use crate::broker::concurrency::memory::{Held, Purpose};
+use crate::broker::error::BrokerError;
 use crate::broker::limits::Charge;
 use crate::http::request::body::{AckBody, decode_within};
 use crate::http::request::caller::{Caller, Credential};
@@ -91,6 +92,14 @@ async fn answer(
             (read, vec![AckAnswer::refused(AckError::Pool); items.len()])
         }
     };
+    // If nothing was applied, the client can send the whole request again.
+    let fence = answers.iter().find_map(|answer| match answer.outcome {
+        Err(AckError::Fenced(fence)) => Some(fence),
+        _ => None,
+    });
+    if let Some(fence) = fence.filter(|_| answers.iter().all(|answer| answer.outcome.is_err())) {
+        return ApiError::from(BrokerError::Fenced(fence)).into_response();
+    }
     ([(header::CONTENT_TYPE, "application/json")], held.keep(render(&ids, &answers))).into_response()
 }
 

@@ -7,7 +7,7 @@ use axum::http::{HeaderValue, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use serde_json::Value;
 
-use crate::broker::error::BrokerError;
+use crate::broker::error::{BrokerError, Fence};
 use crate::http::routes::models::{Described, models, reply};
 use crate::http::routes::schema::Schema;
 
@@ -79,6 +79,7 @@ impl IntoResponse for ApiError {
             BrokerError::Limited { reason, most, retry_after_seconds } => {
                 rate_limited(&error, Some((reason, *most)), *retry_after_seconds)
             }
+            BrokerError::Fenced(fence) => fenced(*fence),
             BrokerError::NoDatabase(source) => {
                 tracing::warn!(%source, "request failed because the database is unreachable or temporarily unavailable");
                 retry_after(envelope(StatusCode::SERVICE_UNAVAILABLE, &error.to_string()), 1)
@@ -102,6 +103,16 @@ fn rate_limited(error: &BrokerError, limit: Option<(&str, i64)>, seconds: u32) -
     retry_after((StatusCode::TOO_MANY_REQUESTS, reply(&body)).into_response(), seconds)
 }
 
+/// The response to every request of a tenant that is being moved, or has moved away. Clients know only one `code` for a `429`.
+pub(super) fn fenced(fence: Fence) -> Response {
+    let error = &fence.to_string();
+    if fence == Fence::Moved {
+        return coded(StatusCode::MISDIRECTED_REQUEST, error, "tenant_moved");
+    }
+    let body = ErrorResponse { error, code: Some("rate_limited"), reason: Some("tenant_moving"), limit: None };
+    retry_after((StatusCode::TOO_MANY_REQUESTS, reply(&body)).into_response(), 1)
+}
+
 /// Counts a request that was refused or failed as a whole.
 pub(super) fn count(kind: &'static str) {
     metrics::counter!(crate::metrics::ERRORS, "kind" => kind).increment(1);
@@ -114,6 +125,7 @@ pub(super) fn kind(error: &BrokerError) -> &'static str {
         BrokerError::Overloaded { .. } => "overloaded",
         BrokerError::NoDatabase(_) | BrokerError::OutcomeUnknown => "no_database",
         BrokerError::Limited { .. } => "limited",
+        BrokerError::Fenced(_) => "fenced",
         BrokerError::NotYet => "not_booted",
         BrokerError::Failed(_) => "failed",
         BrokerError::Stopping => "stopping",

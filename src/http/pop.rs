@@ -146,6 +146,7 @@ pub async fn look(state: &AppState, call: &mut PopCall, seat: Option<&Seat>) -> 
     let broker = state.broker()?;
     let maintenance = broker.maintenance();
     let (wait, conflation) = (call.request.wait, call.request.conflation);
+    state.spool.fences().check(call.request.scope.tenant())?;
     if maintenance.is_on(Mode::Pop) {
         return paused(conflation).map(Some);
     }

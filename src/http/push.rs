@@ -160,7 +160,7 @@ pub async fn push(
         _ if items.is_empty() => Vec::new(),
         Some(broker) => broker.push(&items, producer).await?,
         // The database has not been reached since the start.
-        None => spill::spool_before_boot(&state.spool, &items, producer).await,
+        None => spill::spool_before_boot(&state.spool, &items, producer).await?,
     };
     // Under maintenance the disk is all there is.
     let refused = results.iter().any(|result| matches!(result.status, PushStatus::Failed { .. }));

@@ -134,6 +134,7 @@ fn not_carried_out(error: &BrokerError) -> Response {
                 *retry_after_seconds,
             );
         }
+        BrokerError::Fenced(fence) => return super::error::fenced(*fence),
         BrokerError::BodyIncomplete => (StatusCode::TOO_MANY_REQUESTS, Some(1)),
         BrokerError::Invalid(text) => return failure(StatusCode::BAD_REQUEST, "bad_request", text),
         BrokerError::Failed(_) => (StatusCode::OK, None),

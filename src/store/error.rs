@@ -10,6 +10,7 @@ use metrics::{Histogram, histogram};
 use thiserror::Error;
 
 use crate::metrics::{OTHER, STATEMENT_SECONDS_TOTAL, STATEMENTS, STORE_ERRORS};
+use crate::store::tenant_states::Fence;
 
 /// A failed statement, commit or checkout.
 #[derive(Debug, Error)]
@@ -111,10 +112,12 @@ impl StoreError {
     }
 
     /// Whether it is a sign of trouble in the database. A healthy PostgreSQL also rejects invalid values (SQLSTATE class 22), rows
-    /// that violate a constraint (23) and oversized input (54), and lets only one of two transactions create a partition.
+    /// that violate a constraint (23) oversized input (54) and fenced tenants (RG), and lets only one of two transactions create a partition.
     fn is_database_fault(&self) -> bool {
         match self {
-            StoreError::Refused { sqlstate, .. } => !["22", "23", "54"].iter().any(|class| sqlstate.starts_with(class)),
+            StoreError::Refused { sqlstate, .. } => {
+                !["22", "23", "54", "RG"].iter().any(|class| sqlstate.starts_with(class))
+            }
             StoreError::Overtaken => false,
             _ => true,
         }
@@ -149,6 +152,15 @@ impl StoreError {
     /// Whether it is data that no column takes, or a name that no index takes. What clashes with other rows need not do so for ever.
     pub fn is_bad_data(&self) -> bool {
         matches!(self, StoreError::Refused { sqlstate, .. } if sqlstate.starts_with("22") || sqlstate == "54000")
+    }
+
+    /// Why the tenant may not write, if that is what PostgreSQL refused the statement for (migrations/0081_fence_tenants.sql).
+    pub fn fence(&self) -> Option<Fence> {
+        match self {
+            StoreError::Refused { sqlstate, .. } if sqlstate == "RG429" => Some(Fence::Held),
+            StoreError::Refused { sqlstate, .. } if sqlstate == "RG421" => Some(Fence::Moved),
+            _ => None,
+        }
     }
 
     /// Whether it was cancelled by the server's statement or lock timeout.

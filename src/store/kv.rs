@@ -13,6 +13,7 @@ use crate::ids::TenantId;
 use crate::store::error::{During, StoreResult, Timed};
 use crate::store::messages::segments::AppendTx;
 use crate::store::old_versions::within;
+use crate::store::tenant_states::tenant_works;
 use crate::store::{Store, newest};
 
 /// A key of a tenant.
@@ -274,10 +275,14 @@ impl Store {
                (SELECT count(*) AS keys, coalesce(extract(epoch FROM statement_timestamp() - min(expires_at)), 0)::float8 AS keys_seconds \
                 FROM (SELECT expires_at FROM queen.kv WHERE expires_at <= statement_timestamp() AND",
             within!("expires_at", "$2"),
+            "AND",
+            tenant_works!(),
             "ORDER BY expires_at LIMIT $1) k) k, \
                (SELECT count(*) AS timers, coalesce(extract(epoch FROM statement_timestamp() - min(fire_at)), 0)::float8 AS timers_seconds \
                 FROM (SELECT fire_at FROM queen.timers WHERE fire_at <= statement_timestamp() AND",
             within!("fire_at", "$3"),
+            "AND",
+            tenant_works!(),
             "ORDER BY fire_at LIMIT $1) t) t",
         ))
         .bind(rows_max)
@@ -294,6 +299,8 @@ impl Store {
             "WITH expired AS MATERIALIZED ( \
                SELECT tenant, ns, key FROM queen.kv WHERE expires_at <= statement_timestamp() AND",
             within!("expires_at", "$2"),
+            "AND",
+            tenant_works!(),
             "ORDER BY expires_at LIMIT $1 FOR UPDATE SKIP LOCKED) \
              DELETE FROM queen.kv k USING expired e WHERE k.tenant = ANY (ARRAY[e.tenant]) AND k.ns = e.ns AND k.key = e.key",
         ))

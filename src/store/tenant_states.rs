@@ -1,14 +1,147 @@
 //! The states of tenants that are being imported or moved (docs/adr/moving-tenants.md). A tenant without a state works normally.
 //!
-//! The functions in this file run inside the caller's transaction. The row of a tenant's state comes first in the lock order.
+//! The row of a tenant's state comes first in the lock order.
+//!
+//! Triggers refuse a fenced tenant's writes to most tables. Partitions and cursors have no such triggers. A statement that writes them
+//! reads the flag `fenced` of the queue or group instead, and either leaves the row out or raises with `queen.check_queue`.
 
+pub mod barrier;
+mod purge;
+pub mod transitions;
+
+use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use crate::ids::TenantId;
-use crate::store::Connection;
 use crate::store::error::{StoreResult, Timed};
+use crate::store::{Connection, Store};
 
 const DURING: &str = "tenant states";
+
+/// Why a tenant's requests are refused.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+#[serde(rename_all = "lowercase")]
+pub enum Fence {
+    /// For a short time.
+    #[error("the tenant is being moved to another cell; send the request again")]
+    Held,
+    /// For good.
+    #[error("the tenant has moved to another cell; send its requests there")]
+    Moved,
+}
+
+/// The states, which docs/moving.md describes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[allow(missing_docs)]
+pub enum State {
+    Importing,
+    Discarded,
+    Draining,
+    Held,
+    Switching,
+    Moved,
+}
+
+const STATES: [(State, &str); 6] = [
+    (State::Importing, "importing"),
+    (State::Discarded, "discarded"),
+    (State::Draining, "draining"),
+    (State::Held, "held"),
+    (State::Switching, "switching"),
+    (State::Moved, "moved"),
+];
+
+impl State {
+    /// Its name in the table and on the wire.
+    pub fn name(self) -> &'static str {
+        STATES[self as usize].1
+    }
+
+    /// How requests are refused in this state.
+    pub fn fence(self) -> Fence {
+        if self == State::Moved { Fence::Moved } else { Fence::Held }
+    }
+
+    /// Whether this cell has the tenant, and holds its writes.
+    pub fn is_hold(self) -> bool {
+        matches!(self, State::Draining | State::Held | State::Switching)
+    }
+}
+
+impl TryFrom<String> for State {
+    type Error = String;
+
+    fn try_from(name: String) -> Result<State, String> {
+        let known = STATES.iter().find(|(_, known)| *known == name);
+        known.map(|(state, _)| *state).ok_or_else(|| format!("unknown tenant state {name:?}"))
+    }
+}
+
+/// A row of `queen.tenant_states`, whose migration describes the columns.
+#[derive(Clone, Debug, sqlx::FromRow)]
+#[allow(missing_docs)]
+pub struct TenantState {
+    pub tenant: Uuid,
+    #[sqlx(try_from = "String")]
+    pub state: State,
+    pub move_id: Uuid,
+    pub hold_id: Option<Uuid>,
+    pub peer: Option<String>,
+    pub peer_name: Option<String>,
+    pub sealed: bool,
+    pub purged: bool,
+    /// The time since the import, the hold or the purge began.
+    pub age_seconds: f64,
+    /// The time until the hold expires, unless it is committed.
+    pub seconds_left: Option<f64>,
+}
+
+macro_rules! select_states {
+    () => {
+        "SELECT tenant, state, move_id, hold_id, peer, peer_name, sealed, purged, \
+           date_part('epoch', clock_timestamp() - changed_at) AS age_seconds, \
+           date_part('epoch', expires_at - clock_timestamp()) AS seconds_left FROM queen.tenant_states "
+    };
+}
+
+/// The condition by which background tasks skip the rows of tenants that have a state.
+macro_rules! tenant_works {
+    () => {
+        " tenant <> ALL (ARRAY (SELECT tenant FROM queen.tenant_states WHERE NOT purged)) "
+    };
+}
+pub(in crate::store) use tenant_works;
+
+impl Store {
+    /// The state of one tenant.
+    pub async fn tenant_state(&self, tenant: TenantId) -> StoreResult<Option<TenantState>> {
+        let query = sqlx::query_as(concat!(select_states!(), "WHERE tenant = $1")).bind(tenant.0);
+        query.fetch_optional(&self.pool).timed(DURING).await
+    }
+
+    /// The states of all tenants.
+    pub async fn all_tenant_states(&self) -> StoreResult<Vec<TenantState>> {
+        sqlx::query_as(concat!(select_states!(), "ORDER BY tenant")).fetch_all(&self.pool).timed(DURING).await
+    }
+
+    /// The states of all tenants, and whether this spool was recorded for this broker before they were read. While no tenant has a
+    /// state, that takes one statement.
+    pub async fn tenant_states(&self, spool: &barrier::SpoolRow) -> StoreResult<(Vec<TenantState>, bool)> {
+        let sql = "SELECT (SELECT true FROM queen.tenant_states ORDER BY tenant LIMIT 1) IS NOT NULL, \
+             EXISTS (SELECT FROM queen.spools WHERE id = $1 AND broker_id = $2)";
+        let query = sqlx::query_as(sql).bind(spool.id).bind(spool.broker_id);
+        let (has_states, is_recorded): (bool, bool) = query.fetch_one(&self.pool).timed(DURING).await?;
+        Ok((if has_states { self.all_tenant_states().await? } else { Vec::new() }, is_recorded))
+    }
+
+    /// The id of this database as a cell.
+    pub async fn cell_id(&self) -> StoreResult<String> {
+        sqlx::query_scalar("SELECT to_hex(id_tag) || '-' || to_hex((extract(epoch FROM created_at) * 1000000)::bigint) FROM queen.meta")
+            .fetch_one(&self.pool)
+            .timed(DURING)
+            .await
+    }
+}
 
 /// Marks an unused tenant id as `importing` for the import `id`. Returns false if the tenant id already has a state.
 pub async fn begin_import(tx: &mut Connection, tenant: TenantId, id: Uuid) -> StoreResult<bool> {
@@ -50,7 +183,8 @@ async fn set_fence(tx: &mut Connection, tenant: TenantId, is_fenced: bool) -> St
            AND fenced <> $2 ORDER BY id FOR NO KEY UPDATE))";
     let mut changed = 0;
     for sql in [queues, groups] {
-        changed += sqlx::query(sql).bind(tenant.0).bind(is_fenced).execute(&mut *tx).timed(DURING).await?.rows_affected();
+        changed +=
+            sqlx::query(sql).bind(tenant.0).bind(is_fenced).execute(&mut *tx).timed(DURING).await?.rows_affected();
     }
     Ok(changed)
 }

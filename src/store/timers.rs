@@ -18,6 +18,7 @@ use crate::store::error::{During, StoreResult, Timed};
 use crate::store::kv::{end_of, lock_of};
 use crate::store::messages::segments::AppendTx;
 use crate::store::old_versions::within;
+use crate::store::tenant_states::tenant_works;
 
 /// A timer of a tenant.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -265,6 +266,8 @@ impl Store {
                SELECT tenant, queue, key, fire_at, octet_length(payload) + coalesce(octet_length(headers), 0) AS bytes FROM queen.timers \
                WHERE fire_at <= statement_timestamp() AND",
             within!("fire_at", "$3"),
+            "AND",
+            tenant_works!(),
             "ORDER BY fire_at LIMIT $1 FOR KEY SHARE SKIP LOCKED) \
              SELECT ",
             columns!("t.payload"),
@@ -291,6 +294,8 @@ impl Store {
             "SELECT (extract(epoch FROM fire_at - clock_timestamp()) * 1000)::float8 FROM queen.timers \
              WHERE fire_at <= statement_timestamp() + make_interval(secs => $2) AND",
             within!("fire_at", "$1"),
+            "AND",
+            tenant_works!(),
             "ORDER BY fire_at LIMIT 1",
         ))
         .bind(lookback)

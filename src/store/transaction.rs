@@ -88,7 +88,8 @@ const LOCK_CURSORS: &str = concat!(
        LATERAL (SELECT queue_id FROM queen.log_partitions WHERE",
     newest!("id", "u.partition_id"),
     ") p, \
-       LATERAL (SELECT id FROM queen.consumer_groups WHERE queue_id = p.queue_id AND name = u.name OFFSET 0) g, \
+       LATERAL (SELECT id FROM queen.consumer_groups WHERE queue_id = p.queue_id AND name = u.name \
+         AND (NOT fenced OR queen.check_queue(queue_id)) OFFSET 0) g, \
        LATERAL (SELECT group_id FROM queen.log_consumers WHERE partition_id = u.partition_id AND",
     newest!("group_id", "g.id"),
     "FOR NO KEY UPDATE SKIP LOCKED) c"
@@ -119,7 +120,8 @@ const LOCK_POSITIONS: &str = concat!(
        LATERAL (SELECT * FROM queen.log_partitions WHERE",
     newest!("id", "u.partition_id"),
     ") p, LATERAL (SELECT * FROM queen.queues WHERE id = p.queue_id OFFSET 0) q, \
-       LATERAL (SELECT id, conflation FROM queen.consumer_groups WHERE queue_id = p.queue_id AND name = u.name OFFSET 0) g, \
+       LATERAL (SELECT id, conflation FROM queen.consumer_groups WHERE queue_id = p.queue_id AND name = u.name \
+         AND (NOT fenced OR queen.check_queue(queue_id)) OFFSET 0) g, \
        LATERAL (SELECT * FROM queen.log_consumers WHERE partition_id = u.partition_id AND",
     newest!("group_id", "g.id"),
     "FOR NO KEY UPDATE SKIP LOCKED) c, LATERAL (SELECT c.committed + 1 AS lo) low, LATERAL (SELECT c.committed AS hi) span, \

@@ -85,6 +85,9 @@ pub enum AckError {
     /// `partitionId` is no UUID.
     #[error("invalid input syntax for type uuid: \"{0}\"")]
     NotUuid(Arc<str>),
+    /// The tenant is being moved, or has moved away.
+    #[error("{0}")]
+    Fenced(crate::broker::error::Fence),
     /// The database refused.
     #[error("{0}")]
     Database(Arc<str>),

@@ -12,9 +12,11 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
+use crate::broker::admin::moves::watch::TenantWatch;
 use crate::broker::error::BrokerResult;
 use crate::broker::notify::peers::Peers;
 use crate::broker::spool::Spool;
+use crate::ids::TenantId;
 use crate::store::{Store, StoreResult};
 
 /// Pause between two looks at what other brokers were told.
@@ -57,6 +59,7 @@ struct Inner {
     store: Store,
     spool: Spool,
     peers: Peers,
+    tenants: TenantWatch,
     pop: Pause,
     keys: AtomicBool,
     timers_set: AtomicBool,
@@ -102,10 +105,16 @@ struct Unwritten {
 
 impl Maintenance {
     /// With all modes off until the table is read. `timers_fire` is what holds due timers back.
-    pub fn new(store: Store, spool: Spool, peers: Peers, timers_fire: Arc<AtomicBool>) -> Maintenance {
+    pub fn new(
+        store: Store,
+        spool: Spool,
+        peers: Peers,
+        tenants: TenantWatch,
+        timers_fire: Arc<AtomicBool>,
+    ) -> Maintenance {
         let (keys, timers_set) = (AtomicBool::new(false), AtomicBool::new(false));
-        let (pop, unwritten) = (Pause::default(), Mutex::default());
-        let inner = Inner { store, spool, peers, pop, keys, timers_set, timers_fire, unwritten };
+        let (pop, unwritten) = (Pause { on: AtomicBool::new(false), changes: tenants.pop_signal() }, Mutex::default());
+        let inner = Inner { store, spool, peers, tenants, pop, keys, timers_set, timers_fire, unwritten };
         Maintenance { inner: Arc::new(inner) }
     }
 
@@ -123,6 +132,18 @@ impl Maintenance {
     /// Waits until pops are paused.
     pub async fn pops_paused(&self) {
         self.inner.pop.comes_on().await;
+    }
+
+    /// Waits until pops are paused, or the tenant is fenced.
+    pub async fn pops_refused(&self, tenant: TenantId) {
+        let is_refused = |is_paused: &bool| *is_paused || self.inner.spool.fences().check(tenant).is_err();
+        // The sender lives as long as this.
+        let _ = self.inner.pop.changes.subscribe().wait_for(is_refused).await;
+    }
+
+    /// The states of tenants that are being moved. They are read together with the modes.
+    pub fn tenants(&self) -> &TenantWatch {
+        &self.inner.tenants
     }
 
     /// Switches a mode here at once, and for everybody as soon as the table can be written. Returns when the other live
@@ -183,7 +204,10 @@ impl Maintenance {
         let rounds = self.inner.peers.switch_rounds();
         while stop.run_until_cancelled(tokio::time::timeout(EVERY, rounds.asked())).await.is_some() {
             let questions = rounds.take_questions();
-            let read = self.refresh().await;
+            let read = match self.refresh().await {
+                Ok(()) => self.inner.tenants.refresh().await,
+                failed => failed,
+            };
             crate::supervisor::count_pass("maintenance", read.is_ok());
             match read {
                 Ok(()) => questions.into_iter().for_each(|(asker, round)| self.inner.peers.switches_read(asker, round)),

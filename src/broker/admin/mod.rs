@@ -5,3 +5,4 @@ pub mod dead_letters;
 pub mod groups;
 pub mod letter_jobs;
 pub mod maintenance;
+pub mod moves;

@@ -1,5 +1,6 @@
 //! Whether a set-up is safe and quick, and what to do where it is not.
 
+mod moves;
 pub mod vacuum;
 
 use std::time::{Duration, Instant};
@@ -96,6 +97,7 @@ impl Console {
         };
         let mut findings = judge(&server, &around);
         findings.extend(vacuum::findings(&self.vacuum.look().await?));
+        findings.extend(self.store.all_tenant_states().await?.iter().filter_map(moves::finding));
         Ok(findings)
     }
 

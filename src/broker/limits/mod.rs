@@ -83,6 +83,11 @@ impl Limits {
         }
     }
 
+    /// Whether the broker serves other tenants than the default one.
+    pub fn has_tenants(&self) -> bool {
+        self.0.is_some()
+    }
+
     /// The tenant, if it has any limit.
     pub fn of(&self, tenant: TenantId) -> Option<Limited<'_>> {
         let books = self.0.as_deref()?;

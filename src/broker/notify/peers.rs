@@ -319,7 +319,7 @@ impl Peers {
     }
 
     /// What may have been said and not heard is looked up: options are read again, ready partitions walked again.
-    fn catch_up(&self) {
+    pub fn catch_up(&self) {
         self.inner.queues.forget_all();
         self.inner.queues.label_news().changed();
         self.inner.memory.groups.forget_all();

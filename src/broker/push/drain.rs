@@ -97,6 +97,8 @@ enum Refusal {
     Passing(String),
     /// PostgreSQL will never take what is in them.
     Permanent(String),
+    /// Their tenant has moved to another cell.
+    Moved,
 }
 
 impl Refusal {
@@ -294,6 +296,8 @@ impl Drain {
                     self.spool.set_away(true);
                     return Stored { away: Some(error), ..stored };
                 }
+                // `route` has quarantined them all.
+                Err(Refusal::Moved) => return stored,
                 Err(Refusal::Away(error) | Refusal::Passing(error)) => {
                     backlog.hold(name, error, false);
                     return stored;

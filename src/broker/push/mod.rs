@@ -212,6 +212,7 @@ impl PushPath {
 
     /// Stores the items; answers one result each, in order, once every group has resolved.
     pub async fn push(&self, items: &[PushItem<'_>], producer: Producer<'_>) -> BrokerResult<Vec<PushResult>> {
+        let _admitted = self.spool.fences().admit_push(producer.tenant)?;
         meter().asked(items);
         let results = self.store(items, producer).await;
         meter().answered(results.as_deref().ok(), items.len());
@@ -244,6 +245,7 @@ impl PushPath {
         // Each with where a lost commit may have stored it.
         let mut to_spool: Vec<(usize, Option<Offset>)> =
             behind.iter().flat_map(|group| group.items.iter().map(|index| (*index, None))).collect();
+        let mut fence = None;
         for attempt in 0..=QUEUE_GONE_RETRIES {
             let names = distinct_queues(&groups);
             let queues = match self.queues.find_or_create(producer.tenant, &names).await {
@@ -259,6 +261,9 @@ impl PushPath {
                 Err(error) if attempt == 0 => return Err(error),
                 // Some of the request is stored: each item says what became of it.
                 Err(error) => {
+                    if let BrokerError::Fenced(met) = error {
+                        fence = Some(met);
+                    }
                     let refused = JobError::Refused(error.to_string().into());
                     groups.iter().for_each(|group| record(&mut results, group, &minted, Err(refused.clone())));
                     break;
@@ -283,13 +288,23 @@ impl PushPath {
                         group.items.iter().zip(ids).for_each(|(index, id)| minted[*index] = id);
                         to_spool.extend(group.items.iter().copied().zip(tried));
                     }
-                    outcome => record(&mut results, &group, &minted, outcome),
+                    outcome => {
+                        if let Err(JobError::Failed(error)) = &outcome {
+                            fence = fence.or(error.fence());
+                        }
+                        record(&mut results, &group, &minted, outcome);
+                    }
                 }
             }
             if again.is_empty() {
                 break;
             }
             groups = again;
+        }
+        // The whole request is refused only if that is true of all of its items.
+        let is_failed = |result: &PushResult| matches!(result.status, PushStatus::Failed { .. });
+        if let Some(fence) = fence.filter(|_| to_spool.is_empty() && results.iter().flatten().all(is_failed)) {
+            return Err(BrokerError::Fenced(fence));
         }
         if !to_spool.is_empty() {
             to_spool.sort_unstable();

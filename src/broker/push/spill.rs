@@ -5,6 +5,7 @@ use std::sync::Arc;
 use uuid::Uuid;
 
 use super::meter::meter;
+use crate::broker::error::BrokerResult;
 use crate::broker::push::{Producer, PushItem, PushResult, PushStatus, group_items};
 use crate::broker::spool::{Spool, Spooled};
 use crate::ids::Offset;
@@ -13,11 +14,16 @@ use crate::ids::Offset;
 pub type Encrypts<'a> = &'a (dyn Fn(&str) -> Option<bool> + Sync);
 
 /// Spools the push of a broker that has not booted yet.
-pub async fn spool_before_boot(spool: &Spool, items: &[PushItem<'_>], producer: Producer<'_>) -> Vec<PushResult> {
+pub async fn spool_before_boot(
+    spool: &Spool,
+    items: &[PushItem<'_>],
+    producer: Producer<'_>,
+) -> BrokerResult<Vec<PushResult>> {
+    let _admitted = spool.fences().admit_push(producer.tenant)?;
     meter().asked(items);
     let results = spool_all(spool, &|_| None, items, producer).await;
     meter().answered(Some(&results), items.len());
-    results
+    Ok(results)
 }
 
 /// Spools a whole request: maintenance, a database that is away, a broker that has not booted yet.

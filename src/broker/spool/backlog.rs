@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 
 use super::record::Record;
-use crate::ids::QueueName;
+use crate::ids::{QueueName, TenantId};
 
 /// First and longest pause before records are tried again that something else than the database holds up.
 const PAUSES: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(5));
@@ -134,6 +134,11 @@ impl Backlog {
         let state = self.state.lock();
         let name = || PartitionName { queue: queue.to_owned(), partition: partition.to_owned() };
         state.records > 0 && state.by_partition.contains_key(&name())
+    }
+
+    /// Whether records of this tenant wait.
+    pub fn holds_tenant(&self, tenant: TenantId) -> bool {
+        self.state.lock().by_partition.keys().any(|name| name.queue.tenant == tenant)
     }
 
     /// Whether the drain is about to store the last records of this partition.

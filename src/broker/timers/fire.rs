@@ -218,7 +218,7 @@ impl TimerFire {
         while let Some(group) = groups.pop() {
             match (self.store_all(group, memory).await, group) {
                 (Ok(()), _) => {}
-                (Err(error), _) if error.may_pass() => return Err(error.into()),
+                (Err(error), _) if error.may_pass() || error.fence().is_some() => return Err(error.into()),
                 (Err(error), [alone]) => failures.push(Failure { target: alone.target, error: error.message() }),
                 (Err(error), _) => {
                     tracing::debug!(%error, timers = group.len(), "failed to fire a batch of timers; splitting it");

@@ -305,6 +305,8 @@ pub enum Verdict {
     QueueGone,
     /// Rolled back: somebody else has one of its cursors locked; come again in a moment.
     Busy,
+    /// Rolled back: the tenant is being moved, or has moved away.
+    Fenced(crate::broker::error::Fence),
     /// Not committed: no connection.
     NoDatabase,
     /// The answer to the commit was lost, and its outcome could not be found out.

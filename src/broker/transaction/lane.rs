@@ -222,6 +222,9 @@ fn answer(batch: Vec<Waiting>, verdicts: Vec<Verdict>) {
 }
 
 fn fail(batch: Vec<Waiting>, error: &StoreError) {
+    if let Some(fence) = error.fence() {
+        return batch.into_iter().for_each(|waiting| waiting.answer(Verdict::Fenced(fence)));
+    }
     tracing::error!(%error, bundles = batch.len(), "transaction flush failed");
     for waiting in batch {
         waiting.answer(if error.is_connection() {

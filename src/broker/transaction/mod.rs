@@ -142,6 +142,7 @@ impl TransactionPath {
                     }
                     Verdict::Refused(refusal) => return Ok(Err(refusal)),
                     Verdict::NoDatabase => return Err(StoreError::no_answer("transaction").into()),
+                    Verdict::Fenced(fence) => return Err(BrokerError::Fenced(fence)),
                     Verdict::Unknown => return Err(BrokerError::OutcomeUnknown),
                     Verdict::Busy => {
                         let text = "QTXN timed out waiting for a cursor that another transaction has locked; transaction rolled back";

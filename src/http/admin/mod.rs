@@ -6,5 +6,6 @@ pub mod groups;
 pub mod letter_jobs;
 pub mod limits;
 pub mod maintenance;
+pub mod moves;
 pub mod queues;
 pub mod state_switches;

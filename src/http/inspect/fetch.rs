@@ -239,7 +239,11 @@ pub async fn fetch(
         bytes_max: body.max_bytes.map_or(usize::MAX, |bytes| bytes.max(1) as usize),
         wait: wait.min(credential.time_left()),
     };
-    let (fetched, held) = state.broker()?.log_readers().fetch(&fetch).await?;
+    let broker = state.broker()?;
+    let (fetched, held) = tokio::select! {
+        fetched = broker.log_readers().fetch(&fetch) => fetched?,
+        refusal = broker.maintenance().tenants().refusal(caller.tenant) => return Err(refusal.into()),
+    };
     let rows = fetch.entries.iter().zip(&fetched).map(|(entry, one)| FetchResult {
         queue: entry.names.0,
         partition: entry.names.1,

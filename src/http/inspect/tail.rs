@@ -74,14 +74,18 @@ pub async fn tail(
     let seconds = query.duration("followSeconds", Unit::Seconds)?.unwrap_or(0).clamp(0, i32::MAX.into()).unsigned_abs();
     let tail = state.broker()?.log_readers().tail(written, Duration::from_secs(seconds)).await?;
     let (ids, begun, allowed) = (state.broker()?.ids(), Instant::now(), credential.time_left());
-    let chunks = stream::unfold(Some(tail), move |tail| async move {
-        let mut tail = tail?;
-        let why = match tail.next().await.transpose()? {
-            Ok(_) if begun.elapsed() > allowed => "the token has expired".to_owned(),
-            Ok((records, held)) => return Some((lines(&records, held, ids), Some(tail))),
-            Err(error) => error.to_string(),
-        };
-        Some((Ok(format!("{}\n", json!({ "error": why })).into()), None))
+    let chunks = stream::unfold(Some(tail), move |tail| {
+        let spool = state.spool.clone();
+        async move {
+            let mut tail = tail?;
+            let next = tail.next().await;
+            let why = match spool.fences().check(caller.tenant).and(next).transpose()? {
+                Ok(_) if begun.elapsed() > allowed => "the token has expired".to_owned(),
+                Ok((records, held)) => return Some((lines(&records, held, ids), Some(tail))),
+                Err(error) => error.to_string(),
+            };
+            Some((Ok(format!("{}\n", json!({ "error": why })).into()), None))
+        }
     });
     let headers =
         [("content-type", "application/x-ndjson"), ("cache-control", "no-store"), ("x-accel-buffering", "no")];

@@ -356,6 +356,7 @@ pub fn not_carried_out(error: &BrokerError, bad: &str, prefix: &str) -> Response
             told(StatusCode::TOO_MANY_REQUESTS, "rate_limited", "rate_limited", &detail),
             *retry_after_seconds,
         ),
+        BrokerError::Fenced(fence) => super::error::fenced(*fence),
         BrokerError::BodyIncomplete => {
             retry_after(told(StatusCode::TOO_MANY_REQUESTS, "rate_limited", "rate_limited", &detail), 1)
         }

@@ -6,6 +6,7 @@ pub mod body;
 pub mod caller;
 pub mod entry;
 pub mod extract;
+pub mod fenced;
 mod gzip;
 pub mod meter;
 pub mod origin;

@@ -26,6 +26,7 @@ use super::authentication::refusal::Refusal;
 use super::error::no_such_route;
 use super::request::answer::charge;
 use super::request::audited::audit;
+use super::request::fenced::Fenced;
 use super::state::AppState;
 use super::{ack, kv, lease, pop, push, timers, transaction};
 use crate::broker::limits::Charge;
@@ -175,14 +176,6 @@ pub struct Route {
 /// instead of once per route.
 #[derive(Clone, Copy, Debug)]
 pub struct Handler(pub fn(Request, AppState) -> BoxFuture<'static, Response>);
-
-impl axum::handler::Handler<(), AppState> for Handler {
-    type Future = BoxFuture<'static, Response>;
-
-    fn call(self, request: Request, state: AppState) -> Self::Future {
-        self.0(request, state)
-    }
-}
 
 impl Route {
     /// With these query parameters.
@@ -362,7 +355,7 @@ impl Scope {
 /// All routes with their handlers.
 pub fn router(state: &AppState) -> Router<AppState> {
     all().fold(Router::new(), |router, route| {
-        let mut handler = on(route.method.filter(), route.handler);
+        let mut handler = on(route.method.filter(), Fenced(route));
         if route.only_looks() {
             handler = handler.route_layer(from_fn_with_state(state.clone(), charge));
         }

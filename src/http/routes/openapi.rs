@@ -20,7 +20,7 @@ const INTRODUCTION: &str = "A message broker on PostgreSQL that speaks the Queen
     If the broker separates tenants and the token does not name one, send the tenant's UUID in the `x-queen-tenant` header.";
 
 /// The errors that any route can return, mostly before its handler runs, with the names of their components.
-const ERRORS: [(&str, Answer); 7] = [
+const ERRORS: [(&str, Answer); 8] = [
     ("BadRequest", Answer::new("400", "The request is invalid and nothing was changed. `error` gives the reason")),
     ("Unauthorized", Answer::new("401", "The token is missing or invalid")),
     (
@@ -28,11 +28,12 @@ const ERRORS: [(&str, Answer); 7] = [
         Answer::new("403", "The token's role, the tenant's quota or the request's origin does not allow the request"),
     ),
     ("TooLarge", Answer::new("413", "The body is larger than the route accepts").of(TEXT).typed("text/plain")),
+    ("Moved", Answer::new("421", "The tenant has moved to another cell. Nothing was changed")),
     (
         "TooManyRequests",
         Answer::new(
             "429",
-            "The broker is overloaded, a rate limit was reached, or the body did not arrive in time. Nothing was changed; retry after `Retry-After` seconds",
+            "The broker is overloaded, a rate limit was reached, the tenant is being moved, or the body did not arrive in time. Nothing was changed; retry after `Retry-After` seconds",
         ),
     ),
     (
@@ -132,6 +133,7 @@ fn path_parameter(path: &str, name: &str) -> &'static str {
         "timer" => "Key of the timer. It can contain slashes",
         "tenant" => "UUID of the tenant",
         "job" => "Id of the job",
+        "spool" => "Id of the spool",
         "id" => "Id of the dead letter",
         "name" => "Trace name",
         _ => "",
@@ -142,7 +144,7 @@ fn responses(route: &Route, schemas: &mut Components) -> Map<String, Value> {
     let mut responses = Map::new();
     let error_body = route.error_body.unwrap_or(ERROR);
     for (name, error) in ERRORS {
-        let is_shared = route.error_body.is_none() || matches!(error.status, "401" | "413");
+        let is_shared = route.error_body.is_none() || matches!(error.status, "401" | "413" | "421");
         let described = if is_shared {
             json!({"$ref": format!("#/components/responses/{name}")})
         } else {

@@ -20,6 +20,7 @@ const ROUTES: &[&[Route]] = &[
     state_switches::ROUTES,
     crate::http::admin::audit::ROUTES,
     crate::http::admin::limits::ROUTES,
+    crate::http::admin::moves::ROUTES,
     resources::ROUTES,
     changed_partitions::ROUTES,
     partitions::ROUTES,

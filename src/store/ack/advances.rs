@@ -38,7 +38,7 @@ macro_rules! advance {
                  FROM (SELECT unnest($1::bigint[]), unnest($2::int[]), unnest($3::uuid[]), unnest($4::bigint[]), unnest($5::bigint[]), \
                      unnest($6::text[])::tid, unnest($7::text[])::tid, generate_series(1, cardinality($1))) \
                    AS u (partition_id, group_id, worker_id, committed, batch_end, partition_place, cursor_place, ord) \
-                 WHERE u.group_id = ANY (ARRAY (SELECT id FROM queen.consumer_groups WHERE id = ANY ($2))) OFFSET 0) u, \
+                 WHERE u.group_id = ANY (ARRAY (SELECT id FROM queen.consumer_groups WHERE id = ANY ($2) AND NOT fenced)) OFFSET 0) u, \
                LATERAL (SELECT ctid AS place FROM queen.log_consumers \
                  WHERE ctid = u.cursor_row AND worker_id = u.worker_id AND committed = u.committed AND batch_end = u.batch_end \
                  FOR NO KEY UPDATE ", $locked, ") l \

@@ -270,6 +270,7 @@ macro_rules! settle_sql {
             newest!("group_id", "$2"),
             ") \
            AND c.committed = $3 AND c.batch_retry_count = $4 \
+           AND (SELECT NOT fenced OR queen.check_queue(queue_id) FROM queen.consumer_groups WHERE id = $2) IS NOT FALSE \
            AND c.batch_end IS NOT DISTINCT FROM $5 AND c.worker_id IS NOT DISTINCT FROM $6 \
            AND coalesce(c.lease_expires_at > clock_timestamp(), false) = $7"
         )

@@ -11,6 +11,7 @@ use crate::store::Store;
 use crate::store::error::{StoreResult, Timed};
 use crate::store::inspect::console::REASON_CHARS;
 use crate::store::inspect::spellings::text_pattern;
+use crate::store::tenant_states::tenant_works;
 
 /// Names a job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, sqlx::Type)]
@@ -187,7 +188,9 @@ impl Store {
     pub async fn take_letter_job(&self, length: Duration) -> StoreResult<Option<LetterJob>> {
         sqlx::query_as(concat!(
             "UPDATE queen.letter_jobs SET holder = $2, upgraded_holder = $2, due_at = now() + make_interval(secs => $1) \
-             WHERE id = (SELECT id FROM queen.letter_jobs WHERE due_at <= now() ORDER BY due_at LIMIT 1 FOR UPDATE SKIP LOCKED) \
+             WHERE id = (SELECT id FROM queen.letter_jobs WHERE due_at <= now() AND",
+            tenant_works!(),
+            "ORDER BY due_at LIMIT 1 FOR UPDATE SKIP LOCKED) \
              RETURNING ",
             columns!()
         ))

@@ -296,7 +296,7 @@ async fn lock_or_create_group(
 /// Locks the group's row again, if it is there and no other seek of the whole queue has begun since.
 async fn is_latest(tx: &mut Transaction, group: GroupId, seeks: i32) -> StoreResult<bool> {
     let found: Option<i32> =
-        sqlx::query_scalar("SELECT id FROM queen.consumer_groups WHERE id = $1 AND seeks = $2 FOR NO KEY UPDATE")
+        sqlx::query_scalar("SELECT id FROM queen.consumer_groups WHERE id = $1 AND seeks = $2 AND (NOT fenced OR queen.check_queue(queue_id)) FOR NO KEY UPDATE")
             .bind(group.0)
             .bind(seeks)
             .fetch_optional(&mut **tx)

@@ -107,7 +107,7 @@ impl Store {
                ORDER BY u.partition_id FOR KEY SHARE OF p), \
              kept AS MATERIALIZED ( \
                SELECT id FROM queen.consumer_groups \
-               WHERE id = ANY (ARRAY (SELECT DISTINCT group_id FROM p)) ORDER BY id FOR KEY SHARE), \
+               WHERE id = ANY (ARRAY (SELECT DISTINCT group_id FROM p)) AND (NOT fenced OR queen.check_queue(queue_id)) ORDER BY id FOR KEY SHARE), \
              placed AS MATERIALIZED (SELECT p.id, p.group_id, ",
             start_of!(),
             " AS committed FROM p CROSS JOIN LATERAL (SELECT * FROM queen.consumer_groups WHERE id = p.group_id OFFSET 0) g \
@@ -140,6 +140,7 @@ impl Store {
                JOIN queen.log_partitions p ON p.id = ANY (ARRAY[u.partition_id]) \
                JOIN queen.log_consumers c ON c.partition_id = ANY (ARRAY[u.partition_id]) AND c.group_id = u.group_id \
                WHERE p.log_start > p.last_offset AND c.committed < p.last_offset \
+                 AND (SELECT fenced FROM queen.consumer_groups WHERE id = u.group_id) IS NOT TRUE \
                  AND (c.worker_id IS NULL OR c.lease_expires_at <= clock_timestamp()) \
                ORDER BY u.partition_id, u.group_id FOR NO KEY UPDATE OF c SKIP LOCKED) \
              UPDATE queen.log_consumers c SET committed = e.last_offset, batch_retry_count = 0, \
@@ -222,7 +223,7 @@ const SEED_OLDER: &str = concat!(
      older AS MATERIALIZED ( \
        SELECT p.*, $3::int AS group_id FROM queen.log_partitions p \
        WHERE p.id = ANY (ARRAY(SELECT id FROM page)) ORDER BY p.id FOR KEY SHARE), \
-     kept AS MATERIALIZED (SELECT id FROM queen.consumer_groups WHERE id = $3 FOR KEY SHARE), \
+     kept AS MATERIALIZED (SELECT id FROM queen.consumer_groups WHERE id = $3 AND (NOT fenced OR queen.check_queue(queue_id)) FOR KEY SHARE), \
      placed AS MATERIALIZED (SELECT p.id, p.group_id, ",
     start_of!(),
     " AS committed FROM older p JOIN queen.consumer_groups g ON g.id = ANY (ARRAY[p.group_id]) \

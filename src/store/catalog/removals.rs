@@ -98,21 +98,9 @@ impl Store {
                 .timed("queue delete")
                 .await?;
         let Some(id) = found else { return Ok(None) };
-        let removal: i64 = sqlx::query_scalar(
-            "WITH groups AS MATERIALIZED ( \
-               SELECT id FROM queen.consumer_groups WHERE queue_id = $1 ORDER BY id FOR UPDATE), \
-             no_groups AS (DELETE FROM queen.consumer_groups WHERE id = ANY (ARRAY(SELECT id FROM groups))), \
-             no_stats AS (DELETE FROM queen.stats WHERE queue_id = $1), \
-             no_looks AS (DELETE FROM queen.retention_queues WHERE queue_id = $1), \
-             no_queue AS (DELETE FROM queen.queues WHERE id = $1) \
-             INSERT INTO queen.removals (queue_id) VALUES ($1) RETURNING id",
-        )
-        .bind(id)
-        .fetch_one(&mut *tx)
-        .timed("queue delete")
-        .await?;
+        let removal = delete_locked_queue(&mut tx, id).await?;
         tx.commit().timed("commit of queue delete").await?;
-        Ok(Some((QueueId(id), RemovalId(removal))))
+        Ok(Some((QueueId(id), removal)))
     }
 
     /// Deletes the cursors of the groups of this name, of one queue or of all, and with `registration` what they subscribed to: a
@@ -208,6 +196,24 @@ impl Store {
         tx.commit().timed("removing rows").await?;
         Ok(removed)
     }
+}
+
+/// Deletes a queue that the transaction has locked, and leaves its partitions to a removal.
+pub(in crate::store) async fn delete_locked_queue(tx: &mut Connection, id: i32) -> StoreResult<RemovalId> {
+    let removal: i64 = sqlx::query_scalar(
+        "WITH groups AS MATERIALIZED ( \
+               SELECT id FROM queen.consumer_groups WHERE queue_id = $1 ORDER BY id FOR UPDATE), \
+             no_groups AS (DELETE FROM queen.consumer_groups WHERE id = ANY (ARRAY(SELECT id FROM groups))), \
+             no_stats AS (DELETE FROM queen.stats WHERE queue_id = $1), \
+             no_looks AS (DELETE FROM queen.retention_queues WHERE queue_id = $1), \
+             no_queue AS (DELETE FROM queen.queues WHERE id = $1) \
+             INSERT INTO queen.removals (queue_id) VALUES ($1) RETURNING id",
+    )
+    .bind(id)
+    .fetch_one(tx)
+    .timed("queue delete")
+    .await?;
+    Ok(RemovalId(removal))
 }
 
 /// Keeps the queues that have this group, or the one of this name, from being deleted.

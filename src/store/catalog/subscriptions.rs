@@ -9,6 +9,7 @@ use crate::ids::{QueueName, TenantId};
 use crate::store::catalog::groups::{Registration, StartAt};
 use crate::store::catalog::labels::Labels;
 use crate::store::error::{StoreResult, Timed};
+use crate::store::tenant_states::tenant_works;
 use crate::store::{Store, Transaction};
 
 /// A group that pops a queue which does not exist.
@@ -43,9 +44,12 @@ const SUBSCRIBE_TO_QUEUES: &str = "INSERT INTO queen.queue_subscriptions AS s \
      ON CONFLICT (tenant, queue_name, group_name) DO UPDATE \
      SET conflation = coalesce(s.conflation, excluded.conflation), seen_at = excluded.seen_at";
 
-const EXPIRE_QUEUE_SUBSCRIPTIONS: &str = "DELETE FROM queen.queue_subscriptions WHERE ctid = ANY (ARRAY( \
-       SELECT ctid FROM queen.queue_subscriptions WHERE seen_at < statement_timestamp() - interval '7 days' \
-       ORDER BY seen_at LIMIT 5000 FOR UPDATE SKIP LOCKED))";
+const EXPIRE_QUEUE_SUBSCRIPTIONS: &str = concat!(
+    "DELETE FROM queen.queue_subscriptions WHERE ctid = ANY (ARRAY( \
+       SELECT ctid FROM queen.queue_subscriptions WHERE seen_at < statement_timestamp() - interval '7 days' AND",
+    tenant_works!(),
+    "ORDER BY seen_at LIMIT 5000 FOR UPDATE SKIP LOCKED))"
+);
 
 /// Renews a row that the trigger still honours, with a minute to spare.
 const RENEW_LABEL: &str = "UPDATE queen.label_subscriptions SET seen_at = clock_timestamp() \
@@ -71,8 +75,10 @@ const SUBSCRIBE_TO_LABEL: &str = "WITH caught_up AS ( \
      ON CONFLICT (tenant, namespace, task, group_name) DO UPDATE SET seen_at = excluded.seen_at \
      RETURNING mode, subscribed_at, conflation";
 
-const EXPIRE_LABEL_SUBSCRIPTIONS: &str =
-    "DELETE FROM queen.label_subscriptions WHERE seen_at < clock_timestamp() - interval '7 days'";
+const EXPIRE_LABEL_SUBSCRIPTIONS: &str = concat!(
+    "DELETE FROM queen.label_subscriptions WHERE seen_at < clock_timestamp() - interval '7 days' AND",
+    tenant_works!()
+);
 
 impl Store {
     /// Stores the subscriptions that are not stored yet. Returns `false` if all were. Otherwise the caller must look for the

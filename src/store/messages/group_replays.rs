@@ -50,7 +50,7 @@ macro_rules! skip_sql {
             "WITH u (partition_id, group_id, first, worker_id) AS MATERIALIZED (", $cursors, "), \
              held AS MATERIALIZED ( \
                SELECT l.place, r.last, g.queue_id FROM u \
-               CROSS JOIN LATERAL (SELECT name, queue_id FROM queen.consumer_groups WHERE id = u.group_id OFFSET 0) g \
+               CROSS JOIN LATERAL (SELECT name, queue_id FROM queen.consumer_groups WHERE id = u.group_id AND NOT fenced OFFSET 0) g \
                CROSS JOIN LATERAL (SELECT log_start FROM queen.log_partitions WHERE", newest!("id", "u.partition_id"), ") p \
                CROSS JOIN LATERAL (SELECT ctid AS place FROM queen.log_consumers \
                  WHERE greatest(committed + 1, p.log_start) = u.first \
@@ -81,7 +81,7 @@ const CHECK: &str = concat!(
        SELECT d.*, p.id, p.queue_id, p.log_start, p.last_offset, p.last_write_at \
        FROM due d CROSS JOIN LATERAL (SELECT * FROM queen.log_partitions WHERE",
     newest!("id", "d.partition_id"),
-    ") p WHERE p.log_start <= d.log_offset), \
+    ") p WHERE p.log_start <= d.log_offset OR (SELECT fenced FROM queen.queues WHERE id = p.queue_id)), \
      behind AS MATERIALIZED ( \
        SELECT p.place, p.partition_id, p.log_offset, p.group_name, c.group_id, \
          greatest(c.committed + 1, p.log_start) = p.log_offset AS has_arrived \
@@ -99,7 +99,8 @@ const CHECK: &str = concat!(
        WHERE r.ctid = ANY (ARRAY(SELECT place FROM stored))), \
      deleted AS ( \
        DELETE FROM queen.group_replays WHERE ctid = ANY (ARRAY(SELECT place FROM due EXCEPT SELECT place FROM stored))) \
-     SELECT partition_id, group_id, log_offset FROM behind WHERE has_arrived"
+     SELECT partition_id, group_id, log_offset FROM behind b \
+     WHERE has_arrived AND (SELECT NOT fenced FROM queen.consumer_groups WHERE id = b.group_id)"
 );
 
 impl AppendTx {

@@ -34,7 +34,7 @@ pub struct GuardedCommit {
 // - No other writer has appended. The time of the last write also tells a database that has the same offsets after a failover.
 // - Retention has not emptied the partition, which would then have to be registered for retention again.
 // - The clock was not set back, which would bring older messages into the deduplication window.
-// - Every queue still exists, with the options that the broker has assumed.
+// - Every queue still exists and is not fenced, with the options that the broker has assumed.
 const APPEND: &str = concat!(
     "WITH guarded AS ( \
        UPDATE queen.log_partitions p SET last_offset = n.base + n.count - 1, last_id = n.last_id, \
@@ -50,7 +50,7 @@ const APPEND: &str = concat!(
        WHERE p.ctid = n.place AND p.last_offset = n.base - 1 AND p.last_write_at = n.written_at \
          AND p.last_offset >= greatest(p.log_start, p.txns_start) \
          AND statement_timestamp() >= $12 \
-         AND cardinality($13::int[]) = cardinality(ARRAY (SELECT 1 FROM queen.queues WHERE id = ANY ($13) \
+         AND cardinality($13::int[]) = cardinality(ARRAY (SELECT 1 FROM queen.queues WHERE id = ANY ($13) AND NOT fenced \
            AND dedup_window_seconds = ($14::int[])[array_position($13, id)] \
            AND encryption_enabled = ($15::boolean[])[array_position($13, id)])) \
        RETURNING p.id, p.ctid AS place, p.last_write_at AS at, n.base, n.count, n.bytes, n.frames, n.hashes, \

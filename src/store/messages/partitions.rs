@@ -104,7 +104,8 @@ impl Store {
         sqlx::query(concat!(
             "WITH wanted AS MATERIALIZED ( \
                SELECT nextval('queen.log_partitions_id_seq') AS id, u.* FROM unnest($1::int[], $2::text[]) AS u (queue_id, name) \
-               WHERE u.queue_id = ANY (ARRAY (SELECT id FROM queen.queues WHERE id = ANY($1) ORDER BY id FOR KEY SHARE))) ",
+               WHERE u.queue_id = ANY (ARRAY (SELECT id FROM queen.queues WHERE id = ANY($1) \
+                 AND (NOT fenced OR queen.check_queue(id)) ORDER BY id FOR KEY SHARE))) ",
             insert_partitions!("wanted", "last_offset", "-1")
         ))
         .bind(queues)
@@ -173,7 +174,8 @@ pub(in crate::store) async fn lock(
     let rows = sqlx::query(concat!(
         "SELECT k.*, p.*, statement_timestamp() AS asked_at FROM ( \
            SELECT * FROM (SELECT unnest($1::int[]) AS queue_id, unnest($2::text[]) AS name) u, \
-             LATERAL (SELECT dedup_window_seconds, encryption_enabled FROM queen.queues WHERE id = u.queue_id OFFSET 0) q, \
+             LATERAL (SELECT dedup_window_seconds, encryption_enabled FROM queen.queues WHERE id = u.queue_id \
+               AND (NOT fenced OR queen.check_queue(id)) OFFSET 0) q, \
              LATERAL (SELECT id FROM queen.log_partitions WHERE queue_id = u.queue_id AND", newest!("name", "u.name"), ") n \
            ORDER BY n.id) k, \
          LATERAL (SELECT ctid::text AS place, last_offset, last_offset >= greatest(log_start, txns_start) AS is_listed, last_write_at, last_id \
@@ -219,7 +221,7 @@ pub(in crate::store) async fn allot(
     let rows: Vec<Row> = sqlx::query_as(
         "WITH kept AS MATERIALIZED ( \
            SELECT id, dedup_window_seconds, encryption_enabled FROM queen.queues \
-           WHERE id = ANY($1) ORDER BY id FOR KEY SHARE SKIP LOCKED) \
+           WHERE id = ANY($1) AND (NOT fenced OR queen.check_queue(id)) ORDER BY id FOR KEY SHARE SKIP LOCKED) \
          SELECT id, dedup_window_seconds, encryption_enabled, NULL::bigint FROM kept \
          UNION ALL SELECT NULL, NULL, NULL, nextval('queen.log_partitions_id_seq') FROM generate_series(1, $2)",
     )

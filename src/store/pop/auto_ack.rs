@@ -56,7 +56,7 @@ const EXTEND: &str = concat!(
        CROSS JOIN LATERAL (SELECT ctid AS place, xmin AS version, lease_expires_at FROM queen.log_consumers WHERE partition_id = u.id AND",
     newest!("group_id", "u.group_id"),
     ") c WHERE c.lease_expires_at > clock_timestamp() \
-         AND (SELECT 1 FROM queen.consumer_groups g WHERE g.id = u.group_id) IS NOT NULL), \
+         AND (SELECT 1 FROM queen.consumer_groups g WHERE g.id = u.group_id AND (NOT fenced OR queen.check_queue(queue_id))) IS NOT NULL), \
      held AS MATERIALIZED ( \
        SELECT l.place FROM live l CROSS JOIN LATERAL (SELECT FROM queen.log_consumers \
          WHERE ctid = l.place AND xmin = l.version AND lease_expires_at > clock_timestamp() FOR NO KEY UPDATE SKIP LOCKED) c), \
@@ -176,7 +176,8 @@ impl Store {
     ) -> StoreResult<()> {
         sqlx::query(
             "UPDATE queen.log_consumers SET batch_end = $4, attempt_end = $4 \
-             WHERE partition_id = $1 AND group_id = $2 AND worker_id = $3",
+             WHERE partition_id = $1 AND group_id = $2 AND worker_id = $3 \
+               AND (SELECT NOT fenced OR queen.check_queue(queue_id) FROM queen.consumer_groups WHERE id = $2) IS NOT FALSE",
         )
         .bind(partition.0)
         .bind(group.0)
@@ -197,7 +198,8 @@ impl Store {
     ) -> StoreResult<Vec<(PartitionId, GroupId, LeaseId)>> {
         let locked: Vec<(i64, i32, Uuid)> = sqlx::query_as(
             "WITH u AS MATERIALIZED ( \
-               SELECT * FROM unnest($1::bigint[], $2::int[], $3::uuid[]) AS u (partition_id, group_id, worker_id)), \
+               SELECT * FROM unnest($1::bigint[], $2::int[], $3::uuid[]) AS u (partition_id, group_id, worker_id) \
+               WHERE (SELECT fenced FROM queen.consumer_groups WHERE id = u.group_id) IS NOT TRUE), \
              held AS MATERIALIZED ( \
                SELECT u.* FROM u JOIN queen.log_consumers c \
                  ON c.partition_id = ANY (ARRAY[u.partition_id]) AND c.group_id = u.group_id \

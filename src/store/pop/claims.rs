@@ -252,7 +252,7 @@ macro_rules! claim_sql {
                LEFT JOIN LATERAL (SELECT name, last_offset, log_start FROM queen.log_partitions \
                  WHERE", newest!("id", "u.partition_id"), ") p ON true \
                LEFT JOIN LATERAL (SELECT id FROM queen.consumer_groups \
-                 WHERE id = u.group_id AND conflation = u.conflating OFFSET 0) g ON true \
+                 WHERE id = u.group_id AND conflation = u.conflating AND (NOT fenced OR queen.check_queue(queue_id)) OFFSET 0) g ON true \
                LEFT JOIN LATERAL (SELECT ctid, xmin, committed, attempts, attempt_start, attempt_end, ",
                    $counting!(cursor), "CASE WHEN worker_id IS NOT NULL AND lease_expires_at > statement_timestamp() THEN lease_expires_at \
                      WHEN not_before > statement_timestamp() THEN not_before END AS held_until \

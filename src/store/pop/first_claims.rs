@@ -31,7 +31,7 @@ const CLAIM_UNMET: &str = concat!(
        ORDER BY u.id FOR KEY SHARE OF p), \
      kept AS MATERIALIZED ( \
        SELECT id FROM queen.consumer_groups \
-       WHERE id = ANY (ARRAY (SELECT DISTINCT group_id FROM p)) ORDER BY id FOR KEY SHARE), \
+       WHERE id = ANY (ARRAY (SELECT DISTINCT group_id FROM p)) AND (NOT fenced OR queen.check_queue(queue_id)) ORDER BY id FOR KEY SHARE), \
      placed AS MATERIALIZED ( \
        SELECT p.*, g.conflation, ",
     start_of!(),

@@ -24,7 +24,7 @@ const CLAIM: &str = concat!(
     " AS cursor_row FROM (SELECT unnest($1::bigint[]), unnest($2::int[]), unnest($3::text[])::tid, unnest($4::text[])::tid, \
            unnest($5::uuid[]), unnest($6::bigint[]), unnest($7::float8[]), generate_series(1, cardinality($1))) \
          AS u (partition_id, group_id, partition_place, cursor_place, worker_id, messages_max, lease_seconds, ord) \
-         WHERE u.group_id = ANY (ARRAY (SELECT id FROM queen.consumer_groups WHERE id = ANY ($2) AND NOT conflation)) OFFSET 0) u, \
+         WHERE u.group_id = ANY (ARRAY (SELECT id FROM queen.consumer_groups WHERE id = ANY ($2) AND NOT conflation AND NOT fenced)) OFFSET 0) u, \
        LATERAL (SELECT name, last_offset, log_start FROM queen.log_partitions WHERE ctid = u.partition_row OFFSET 0) p, \
        LATERAL (SELECT ctid AS place, least(p.last_offset, committed + u.messages_max) AS last FROM queen.log_consumers \
          WHERE ctid = u.cursor_row AND worker_id IS NULL AND not_before IS NULL \

@@ -129,7 +129,7 @@ pub(in crate::store) async fn take(tx: &mut Connection, what: Aged, lists: &[Age
     sqlx::query_as(
         "SELECT l.queue_id, l.oldest_at, l.id, l.partition_ids, cardinality(l.partition_ids) AS partitions \
          FROM (SELECT *, $1::smallint AS kind FROM unnest($2::int[], $3::timestamptz[], $4::bigint[]) \
-           AS u (queue_id, oldest_at, id) OFFSET 0) u \
+           AS u (queue_id, oldest_at, id) WHERE (SELECT q.fenced FROM queen.queues q WHERE q.id = u.queue_id) IS NOT TRUE OFFSET 0) u \
          JOIN queen.log_age_lists l ON l.kind = ANY (ARRAY[u.kind]) AND l.queue_id = ANY (ARRAY[u.queue_id]) \
            AND l.oldest_at = u.oldest_at AND l.id = u.id FOR UPDATE OF l SKIP LOCKED",
     )

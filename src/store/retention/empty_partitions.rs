@@ -51,6 +51,7 @@ impl Store {
              CROSS JOIN (SELECT clock_timestamp() - make_interval(secs => $2) AS at) cutoff \
              WHERE p.id = ANY($1) AND p.last_offset < p.log_start \
                AND greatest(p.created_at, p.last_write_at) < cutoff.at \
+               AND (SELECT q.fenced FROM queen.queues q WHERE q.id = p.queue_id) IS NOT TRUE \
                AND (SELECT 1 FROM queen.log_segments s WHERE s.partition_id = p.id LIMIT 1) IS NULL \
                AND (SELECT 1 FROM queen.log_txns t WHERE t.partition_id = p.id LIMIT 1) IS NULL \
                AND (SELECT 1 FROM queen.dead_letters d WHERE d.partition_id = p.id LIMIT 1) IS NULL \

@@ -97,7 +97,8 @@ pub const RULES: [&str; 3] = ["completed_retention", "retention", "max_wait_time
 /// The token is `check_at` in microseconds: a time stamp must come back exactly as it was read.
 const DUE_QUEUES: &str = "SELECT queue_id, (extract(epoch FROM check_at) * 1000000)::bigint AS token, \
       extract(epoch FROM statement_timestamp() - check_at)::float8 AS overdue \
-    FROM queen.retention_queues WHERE kind = $1 AND check_at <= statement_timestamp() ORDER BY check_at LIMIT $2";
+    FROM queen.retention_queues WHERE kind = $1 AND check_at <= statement_timestamp() \
+      AND (SELECT fenced FROM queen.queues WHERE id = queue_id) IS NOT TRUE ORDER BY check_at LIMIT $2";
 
 /// A queue is looked at again when its oldest entry can be due; one whose entries are due still is left as it is, one
 /// without a window or a queue row not before its options change.

@@ -181,7 +181,7 @@ impl Store {
                $8::bigint[], $9::bigint[], $10::bigint[], $11::timestamptz[], $12::timestamptz[], $13::timestamptz[]) \
                WITH ORDINALITY AS u (queue_id, partitions, appended, evicted, pending, processing, leases, \
                leased_partitions, consumed, dead_letters, oldest_pending_at, last_write_at, computed_at, ord) \
-             CROSS JOIN LATERAL (SELECT 1 FROM queen.queues q WHERE q.id = u.queue_id LIMIT 1) q ORDER BY u.ord \
+             CROSS JOIN LATERAL (SELECT 1 FROM queen.queues q WHERE q.id = u.queue_id AND NOT q.fenced LIMIT 1) q ORDER BY u.ord \
              ON CONFLICT (queue_id) DO UPDATE SET (partitions, appended, evicted, pending, processing, leases, \
                leased_partitions, consumed, dead_letters, oldest_pending_at, last_write_at, computed_at) \
                = ROW (excluded.partitions, excluded.appended, excluded.evicted, excluded.pending, excluded.processing, \

@@ -70,7 +70,8 @@ macro_rules! positioned {
             " END)) AS has_backlog \
              FROM unnest($3::bigint[]) AS u (id) CROSS JOIN LATERAL (SELECT * FROM queen.log_partitions WHERE",
             newest!("id", "u.id"),
-            ") p LEFT JOIN LATERAL (SELECT * FROM queen.consumer_groups WHERE queue_id = p.queue_id AND name = $2 OFFSET 0) g ON true \
+            ") p LEFT JOIN LATERAL (SELECT * FROM queen.consumer_groups WHERE queue_id = p.queue_id AND name = $2 \
+               AND (NOT fenced OR queen.check_queue(queue_id)) OFFSET 0) g ON true \
              LEFT JOIN LATERAL (SELECT ctid, xmin, * FROM queen.log_consumers WHERE partition_id = p.id AND",
             newest!("group_id", "g.id"),
             ") c ON true WHERE p.queue_id = $1"

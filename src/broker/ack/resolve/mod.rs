@@ -311,5 +311,9 @@ fn answers_of(
 
 /// A failed read or a refused write: nothing was committed.
 fn error_of(error: StoreError) -> AckError {
-    if error.is_connection() { AckError::Pool } else { AckError::Database(error.message().into()) }
+    match error.fence() {
+        Some(fence) => AckError::Fenced(fence),
+        None if error.is_connection() => AckError::Pool,
+        None => AckError::Database(error.message().into()),
+    }
 }

@@ -1,4 +1,5 @@
-//! Decides where the records of one piece of a spool file go: to their queue, or to quarantine if it was deleted after they were accepted.
+//! Decides where the records of one piece of a spool file go: to their queue, or to quarantine if it was deleted after they were accepted or
+//! its tenant has moved away.
 
 use std::collections::HashMap;
 
@@ -7,7 +8,7 @@ use indexmap::IndexMap;
 
 use super::{Drain, PARTITIONS_AT_ONCE, Refusal, mark_of};
 use crate::broker::catalog::queues::Queue;
-use crate::broker::error::BrokerError;
+use crate::broker::error::{BrokerError, Fence};
 use crate::broker::push::JobError;
 use crate::broker::push::destinations::Destination;
 use crate::broker::spool::backlog::PartitionName;
@@ -35,6 +36,10 @@ impl Drain {
         let (mut routes, mut obsolete) = (Vec::with_capacity(parts.len()), Vec::new());
         for (name, records) in parts {
             routes.push(match destinations.get(&name.queue).cloned().unwrap_or_else(|| Err(gone())) {
+                Err(Refusal::Moved) => {
+                    obsolete.push((name, records.as_slice()));
+                    Route { obsolete: records.len(), queue: Err(Refusal::Moved) }
+                }
                 Err(refusal) => Route { obsolete: 0, queue: Err(refusal) },
                 Ok(Destination { queue, deletion }) => {
                     let precedes = |record: &&Record| deletion.as_ref().is_some_and(|at| self.precedes(record, at));
@@ -88,7 +93,7 @@ impl Drain {
         if let Some(queue) = unstored.first().map(|record| record.header.queue.clone()) {
             let records = unstored.len();
             let path = self.spool.quarantine(file.id, unstored).await.map_err(Refusal::Passing)?;
-            tracing::error!(records, queue, file = %path.display(), "quarantined spooled messages because their queue was deleted");
+            tracing::error!(records, queue, file = %path.display(), "quarantined spooled messages because their queue was deleted or their tenant has moved");
         }
         for (name, records) in parts {
             self.spool.backlog().remove(name, records.len() as u64, records.iter().map(Record::size).sum());
@@ -100,6 +105,7 @@ impl Drain {
 
 fn refusal_of(error: BrokerError) -> Refusal {
     match error {
+        BrokerError::Fenced(Fence::Moved) => Refusal::Moved,
         BrokerError::NoDatabase(error) => Refusal::Away(error.to_string()),
         error => Refusal::Passing(error.to_string()),
     }

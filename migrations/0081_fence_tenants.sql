@@ -1,0 +1,160 @@
+-- PostgreSQL refuses the writes of a tenant that has a state (docs/adr/moving-tenants.md). The trigger functions run with their owner's
+-- privileges, because the role of an older broker may have none on the new tables.
+
+CREATE FUNCTION queen.refuse_tenant(tenant uuid, state text) RETURNS void
+LANGUAGE plpgsql STABLE AS $$
+BEGIN
+    IF state = 'moved' THEN
+        RAISE EXCEPTION 'tenant % has moved to another database', tenant
+            USING ERRCODE = 'RG421', HINT = 'Connect to the database of the cell that now has the tenant.';
+    END IF;
+    RAISE EXCEPTION 'tenant % is being moved, and its writes are held', tenant
+        USING ERRCODE = 'RG429', HINT = 'Run the transaction again in a second.';
+END $$;
+
+-- Raises unless a broker may write the tenant's rows now. Returns whether the tenant is fenced all the same.
+CREATE FUNCTION queen.check_tenant(tenant uuid, is_deletion boolean) RETURNS boolean
+LANGUAGE plpgsql STABLE AS $$
+DECLARE
+    state text;
+BEGIN
+    SELECT s.state INTO state FROM queen.tenant_states s WHERE s.tenant = check_tenant.tenant;
+    IF state IS NULL OR state = 'draining' THEN
+        RETURN false;
+    END IF;
+    -- An import or a purge sets this variable while it has the state locked.
+    IF current_setting('queen.unfenced_tenant', true) IS DISTINCT FROM tenant::text
+       OR NOT (state = 'importing' OR is_deletion AND state IN ('moved', 'discarded')) THEN
+        PERFORM queen.refuse_tenant(tenant, state);
+    END IF;
+    RETURN true;
+END $$;
+
+-- Statements on partitions and cursors call this when they have read the flag `fenced`. It raises or returns true.
+CREATE FUNCTION queen.check_queue(queue_id int) RETURNS boolean
+LANGUAGE plpgsql STABLE AS $$
+BEGIN
+    PERFORM queen.check_tenant((SELECT q.tenant FROM queen.queues q WHERE q.id = queue_id), false);
+    RETURN true;
+END $$;
+
+-- Brokers call them, under any role. They run with the caller's privileges.
+GRANT EXECUTE ON FUNCTION queen.refuse_tenant, queen.check_tenant, queen.check_queue TO PUBLIC;
+
+-- For tables with a column `tenant`. Keys and timers are written often, so the usual case takes one index lookup and no further call.
+CREATE FUNCTION queen.fence_row() RETURNS trigger
+LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
+DECLARE
+    owner uuid := coalesce(NEW.tenant, OLD.tenant);
+BEGIN
+    IF EXISTS (SELECT FROM queen.tenant_states s WHERE s.tenant = owner) THEN
+        -- The dead letters of a deleted queue are no longer the tenant's data.
+        IF TG_TABLE_NAME = 'dead_letters' AND TG_OP = 'DELETE' THEN
+            IF NOT EXISTS (SELECT FROM queen.queues q WHERE q.id = OLD.queue_id) THEN
+                RETURN OLD;
+            END IF;
+        END IF;
+        PERFORM queen.check_tenant(owner, TG_OP = 'DELETE');
+    END IF;
+    RETURN CASE WHEN TG_OP = 'DELETE' THEN OLD ELSE NEW END;
+END $$;
+
+CREATE FUNCTION queen.fence_queue() RETURNS trigger
+LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
+BEGIN
+    NEW.fenced := queen.check_tenant(NEW.tenant, false);
+    RETURN NEW;
+END $$;
+
+CREATE FUNCTION queen.fence_group() RETURNS trigger
+LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
+DECLARE
+    owner uuid := (SELECT q.tenant FROM queen.queues q WHERE q.id = coalesce(NEW.queue_id, OLD.queue_id));
+BEGIN
+    IF TG_OP = 'DELETE' THEN
+        PERFORM queen.check_tenant(owner, true);
+        RETURN OLD;
+    END IF;
+    NEW.fenced := queen.check_tenant(owner, false);
+    RETURN NEW;
+END $$;
+
+-- Every change of stream state also writes its shard. The state of a deleted query is no longer the tenant's data.
+CREATE FUNCTION queen.fence_shard() RETURNS trigger
+LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
+DECLARE
+    shard queen.stream_shards := CASE WHEN TG_OP = 'DELETE' THEN OLD ELSE NEW END;
+BEGIN
+    IF EXISTS (SELECT FROM queen.tenant_states s WHERE NOT s.purged) THEN
+        PERFORM queen.check_queue((SELECT p.queue_id FROM queen.log_partitions p WHERE p.id = shard.partition_id))
+        WHERE NOT EXISTS (SELECT FROM queen.stream_removals r WHERE r.state_id = shard.state_id);
+    END IF;
+    RETURN shard;
+END $$;
+
+CREATE TRIGGER fence_new BEFORE INSERT ON queen.queues FOR EACH ROW EXECUTE FUNCTION queen.fence_queue();
+CREATE TRIGGER fence_changed BEFORE UPDATE ON queen.queues FOR EACH ROW WHEN (OLD.fenced = NEW.fenced) EXECUTE FUNCTION queen.fence_queue();
+CREATE TRIGGER fence BEFORE DELETE ON queen.queues FOR EACH ROW EXECUTE FUNCTION queen.fence_row();
+CREATE TRIGGER fence BEFORE INSERT OR DELETE ON queen.consumer_groups FOR EACH ROW EXECUTE FUNCTION queen.fence_group();
+CREATE TRIGGER fence_changed BEFORE UPDATE ON queen.consumer_groups FOR EACH ROW WHEN (OLD.fenced = NEW.fenced)
+    EXECUTE FUNCTION queen.fence_group();
+CREATE TRIGGER fence BEFORE INSERT OR UPDATE OR DELETE ON queen.stream_shards FOR EACH ROW EXECUTE FUNCTION queen.fence_shard();
+DO $$
+DECLARE
+    name text;
+BEGIN
+    FOREACH name IN ARRAY ARRAY['kv', 'timers', 'dead_letters', 'letter_jobs', 'stream_queries', 'queue_subscriptions',
+                                'label_subscriptions', 'tenant_limits', 'kv_quota', 'traces'] LOOP
+        EXECUTE format('CREATE TRIGGER fence BEFORE INSERT OR UPDATE OR DELETE ON queen.%I FOR EACH ROW EXECUTE FUNCTION queen.fence_row()', name);
+    END LOOP;
+END $$;
+
+-- The id of the last transaction that gave a tenant a state for a move. A sequence shows its latest value to every snapshot.
+CREATE SEQUENCE queen.last_fence;
+
+CREATE FUNCTION queen.note_fence() RETURNS trigger
+LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
+BEGIN
+    -- One at a time, so that a snapshot that sees the last of these transactions sees all of them.
+    PERFORM pg_advisory_xact_lock(hashtext('queen.last_fence'));
+    PERFORM setval('queen.last_fence', pg_current_xact_id()::text::bigint);
+    RETURN NEW;
+END $$;
+
+CREATE TRIGGER note_fence BEFORE INSERT ON queen.tenant_states FOR EACH ROW WHEN (NEW.peer IS NOT NULL) EXECUTE FUNCTION queen.note_fence();
+
+-- Admits a write of queen.push, queen.ack or queen.cancel_timer. The advisory lock never waits. It tells a move which open
+-- transactions have written for its tenant (src/store/tenant_states/barrier.rs), so it is taken before the state is read.
+CREATE FUNCTION queen.admit_application() RETURNS trigger
+LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
+DECLARE
+    owner uuid;
+    state text;
+BEGIN
+    SELECT t.id INTO owner
+    FROM (SELECT coalesce((SELECT r.tenant FROM queen.tenant_roles r WHERE r.role = session_user), queen.default_tenant()) AS id OFFSET 0) t,
+         LATERAL (SELECT pg_advisory_xact_lock_shared(1380404558, hashtext(t.id::text) & 2147483647) OFFSET 0) l;
+    SELECT s.state INTO state FROM queen.tenant_states s WHERE s.tenant = owner;
+    IF state IS NOT NULL THEN
+        PERFORM queen.refuse_tenant(owner, state);
+    END IF;
+    IF current_setting('transaction_isolation') IN ('repeatable read', 'serializable') THEN
+        IF NOT pg_visible_in_snapshot((SELECT last_value FROM queen.last_fence)::text::xid8, pg_current_snapshot()) THEN
+            -- The snapshot may be too old to show the tenant's state. In that case this insert fails with a serialization error.
+            BEGIN
+                INSERT INTO queen.tenant_states (tenant, state, move_id) VALUES (owner, 'importing', owner) ON CONFLICT DO NOTHING;
+                RAISE SQLSTATE 'RG000';
+            EXCEPTION WHEN SQLSTATE 'RG000' THEN
+                NULL;
+            END;
+        END IF;
+    END IF;
+    RETURN NULL;
+END $$;
+
+CREATE TRIGGER admit BEFORE INSERT ON queen.staged_messages FOR EACH STATEMENT EXECUTE FUNCTION queen.admit_application();
+CREATE TRIGGER admit BEFORE INSERT ON queen.staged_timers FOR EACH STATEMENT EXECUTE FUNCTION queen.admit_application();
+CREATE TRIGGER admit BEFORE INSERT ON queen.staged_acks FOR EACH STATEMENT EXECUTE FUNCTION queen.admit_application();
+
+REVOKE ALL ON FUNCTION queen.fence_row, queen.fence_queue, queen.fence_group, queen.fence_shard, queen.note_fence,
+    queen.admit_application FROM PUBLIC;

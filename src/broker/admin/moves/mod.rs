@@ -1,0 +1,251 @@
+//! The steps of a tenant's move, on its source and on its target (docs/adr/moving-tenants.md).
+
+pub mod watch;
+
+use std::time::{Duration, Instant};
+
+use thiserror::Error;
+use uuid::Uuid;
+
+use crate::broker::error::{BrokerError, BrokerResult};
+use crate::ids::TenantId;
+use crate::store::StoreError;
+pub use crate::store::tenant_states::barrier::CellFacts;
+use crate::store::tenant_states::barrier::{OpenWriter, SpoolRow};
+pub use crate::store::tenant_states::transitions::Peer;
+pub use crate::store::tenant_states::{State, TenantState};
+use watch::TenantWatch;
+
+/// The pause between two checks of a step that waits.
+const CHECK_EVERY: Duration = Duration::from_millis(5);
+/// How long a step waits until the other brokers have applied it. They also read the states twice a second.
+const OTHERS_MAX: Duration = Duration::from_millis(200);
+/// How long the start of an import waits for open transactions.
+const ARRIVAL_WAIT_MAX: Duration = Duration::from_secs(5);
+
+/// Why a step of a move did not happen.
+#[derive(Debug, Error)]
+pub enum MoveError {
+    /// The tenant's state does not allow it, or something obstructs it. The text says what.
+    #[error("{0}")]
+    Conflict(String),
+    /// Any other error.
+    #[error(transparent)]
+    Broker(#[from] BrokerError),
+}
+
+impl From<StoreError> for MoveError {
+    fn from(error: StoreError) -> MoveError {
+        MoveError::Broker(error.into())
+    }
+}
+
+/// What a cell knows about a tenant.
+#[derive(Debug)]
+pub struct Standing {
+    /// `None` if the tenant works normally.
+    pub state: Option<TenantState>,
+    /// Facts about the cell.
+    pub facts: CellFacts,
+    /// Why the tenant's writes could not be held now, as sentences.
+    pub obstacles: Vec<String>,
+}
+
+/// A step that needs only the id of its move, or for `Commit` that of its hold.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Step {
+    /// On the source: ends a hold that was not committed.
+    Release,
+    /// On the source: the commit point.
+    Commit,
+    /// On the source: takes a committed move back.
+    Resume,
+    /// On the source: marks the tenant as moved.
+    Finish,
+    /// On the source: deletes the state `moved`.
+    Forget,
+    /// On the target: lets the tenant work.
+    Activate,
+    /// On the target: makes sure that the move never activates the tenant.
+    Discard,
+}
+
+fn require(condition: bool, otherwise: &str) -> Result<(), MoveError> {
+    if condition { Ok(()) } else { Err(MoveError::Conflict(otherwise.to_owned())) }
+}
+
+fn older_brokers(facts: &CellFacts) -> Option<String> {
+    let names = facts.older_brokers.join(", ");
+    (!names.is_empty())
+        .then(|| format!("These brokers run a version that cannot move tenants: {names}. Upgrade or stop them."))
+}
+
+fn spool_obstacle(spool: &SpoolRow, problem: &str) -> String {
+    let SpoolRow { id, broker_name, directory, .. } = spool;
+    format!(
+        "The broker {broker_name} {problem}, and its spool in {directory} may hold messages of the tenant. Let that broker run and \
+         empty its spool. If it is gone for good, use --ignore-spool {id}."
+    )
+}
+
+fn writer_obstacle(writer: &OpenWriter) -> String {
+    let place = writer
+        .pid
+        .map_or("A prepared transaction".to_owned(), |pid| format!("A transaction of PostgreSQL process {pid}"));
+    let what = if writer.is_application {
+        "has pushed or acknowledged for the tenant"
+    } else {
+        "has locked the broker's tables"
+    };
+    format!("{place} {what}, and is still open.")
+}
+
+impl TenantWatch {
+    /// The id of this cell. A copy of the database has the same id.
+    pub async fn cell(&self) -> BrokerResult<String> {
+        Ok(self.store.cell_id().await?)
+    }
+
+    /// Reads what this cell knows about the tenant.
+    pub async fn standing(&self, tenant: TenantId) -> BrokerResult<Standing> {
+        let (facts, spools) = (self.store.cell_facts(tenant).await?, self.store.abandoned_spools().await?);
+        let mut obstacles: Vec<String> = older_brokers(&facts).into_iter().collect();
+        obstacles.extend(spools.iter().map(|spool| spool_obstacle(spool, "is not running")));
+        if facts.has_letter_job {
+            obstacles.push("A job on the tenant's dead letters is running. Wait for its end, or cancel it.".to_owned());
+        }
+        Ok(Standing { state: self.store.tenant_state(tenant).await?, facts, obstacles })
+    }
+
+    /// Deletes the record of a spool, so that holds no longer wait for it. A running broker records its spool again.
+    pub async fn ignore_spool(&self, id: Uuid) -> BrokerResult<bool> {
+        Ok(self.store.delete_spool_record(id).await?)
+    }
+
+    /// Begins a move on its target, and returns its id. From then on, an earlier move from the same cell can no longer write.
+    pub async fn import(&self, tenant: TenantId, source: Peer<'_>) -> Result<Uuid, MoveError> {
+        const HAS_DATA: &str = "The target cell already has queues, keys or timers of this tenant. Delete them first.";
+        let (facts, state) = (self.store.cell_facts(tenant).await?, self.store.tenant_state(tenant).await?);
+        older_brokers(&facts).map_or(Ok(()), |why| Err(MoveError::Conflict(why)))?;
+        match &state {
+            None => require(!facts.has_data, HAS_DATA)?,
+            Some(row) if matches!(row.state, State::Moved | State::Discarded) && !row.purged => {
+                return Err(BrokerError::overloaded("the tenant's earlier data is still being deleted", 1).into());
+            }
+            Some(_) => {}
+        }
+        // The broker chooses the id, so that a delayed or repeated request can never revive a move that has ended.
+        let id = Uuid::new_v4();
+        let has_begun = self.store.begin_arrival(tenant, id, source).await?;
+        require(has_begun, "The target cell has an unfinished move of this tenant. Finish or abort that move first.")?;
+        if !self.store.tenant_state(tenant).await?.is_some_and(|row| row.sealed) {
+            let is_empty = async {
+                self.wait_for_writers(tenant, false, Instant::now() + ARRIVAL_WAIT_MAX).await?;
+                require(!self.store.cell_facts(tenant).await?.has_data, HAS_DATA)
+            };
+            if let Err(error) = is_empty.await {
+                self.store.discard_arrival(tenant, id).await?;
+                return Err(error);
+            }
+            require(self.store.seal_arrival(tenant, id).await?, "Another move of this tenant has begun.")?;
+        }
+        self.announce(OTHERS_MAX).await;
+        Ok(id)
+    }
+
+    /// Holds the tenant's writes for at most `length`, and returns the id of the hold. After that, no write of the tenant commits
+    /// until the hold ends. If that cannot be ensured within half of `length`, the tenant works again and the error says why.
+    pub async fn hold(
+        &self,
+        tenant: TenantId,
+        id: Uuid,
+        target: Peer<'_>,
+        length: Duration,
+    ) -> Result<Uuid, MoveError> {
+        older_brokers(&self.store.cell_facts(tenant).await?).map_or(Ok(()), |why| Err(MoveError::Conflict(why)))?;
+        let (hold, deadline) = (Uuid::new_v4(), Instant::now() + length / 2);
+        let has_begun = self.store.begin_hold(tenant, (id, hold), target, length).await?;
+        require(has_begun, "Another move holds this tenant, or has taken it to another cell.")?;
+        self.announce(Duration::ZERO).await;
+        let held = self.drain_and_fence(tenant, hold, deadline).await;
+        if held.is_err() {
+            self.store.release_hold(tenant, hold).await?;
+            self.announce(OTHERS_MAX).await;
+        }
+        held.map(|()| hold)
+    }
+
+    async fn drain_and_fence(&self, tenant: TenantId, hold: Uuid, deadline: Instant) -> Result<(), MoveError> {
+        const ENDED: &str = "The hold has expired or was released.";
+        // No application can stage a row after this, so the staged rows can only become fewer.
+        self.wait_for_writers(tenant, true, deadline).await?;
+        loop {
+            let spools = self.store.unconfirmed_spools(hold).await?;
+            let mut obstacles: Vec<String> =
+                spools.iter().map(|spool| spool_obstacle(spool, "has not confirmed the hold")).collect();
+            if obstacles.is_empty() && self.store.has_staged_rows(tenant).await? {
+                obstacles.push(
+                    "Messages or timers that applications wrote from SQL have not reached their tables yet.".to_owned(),
+                );
+            }
+            if obstacles.is_empty() {
+                break;
+            }
+            require(Instant::now() < deadline, &obstacles.join("\n"))?;
+            tokio::time::sleep(CHECK_EVERY).await;
+        }
+        // A transaction that began before the fence may create a queue or group without the flag. The next round flags it.
+        while self.store.fence(tenant, hold).await?.ok_or_else(|| MoveError::Conflict(ENDED.to_owned()))? {
+            self.wait_for_writers(tenant, false, deadline).await?;
+        }
+        require(self.store.seal_hold(tenant, hold).await?, ENDED)
+    }
+
+    /// Waits until the transactions that may be writing the tenant's rows now have ended.
+    async fn wait_for_writers(
+        &self,
+        tenant: TenantId,
+        only_applications: bool,
+        deadline: Instant,
+    ) -> Result<(), MoveError> {
+        let mut writers = self.store.open_writers(tenant).await?;
+        writers.retain(|writer| writer.is_application || !only_applications);
+        while let Some(writer) = writers.first() {
+            require(Instant::now() < deadline, &writer_obstacle(writer))?;
+            tokio::time::sleep(CHECK_EVERY).await;
+            let open = self.store.open_writers(tenant).await?;
+            writers.retain(|writer| open.iter().any(|other| other.transaction == writer.transaction));
+        }
+        Ok(())
+    }
+
+    /// Carries out a step. Every step can be repeated.
+    pub async fn step(&self, tenant: TenantId, step: Step, id: Uuid) -> Result<(), MoveError> {
+        let store = &self.store;
+        match step {
+            // Brokers respond to `held` and `switching` alike, so they need not hear of it now.
+            Step::Commit => {
+                return require(store.commit_hold(tenant, id).await?, "The hold has expired or was released.");
+            }
+            Step::Release => drop(store.release_hold(tenant, id).await?),
+            Step::Resume => drop(store.resume_tenant(tenant, id).await?),
+            Step::Finish => {
+                require(store.finish_move(tenant, id).await?, "This move has not committed, or was taken back.")?
+            }
+            Step::Forget => {
+                let is_gone = store.forget_move(tenant, id).await? || store.tenant_state(tenant).await?.is_none();
+                require(is_gone, "This move has not taken the tenant away, or its data is still being deleted.")?;
+            }
+            Step::Activate => {
+                let is_active = store.activate_arrival(tenant, id).await? || store.has_arrived(tenant, id).await?;
+                require(is_active, "This move was aborted, or another move of the tenant has replaced it.")?;
+            }
+            Step::Discard => {
+                store.discard_arrival(tenant, id).await?;
+                require(!store.has_arrived(tenant, id).await?, "The tenant is already active in the target cell.")?;
+            }
+        }
+        self.announce(OTHERS_MAX).await;
+        Ok(())
+    }
+}

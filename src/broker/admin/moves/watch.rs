@@ -1,0 +1,235 @@
+//! Keeps this broker in step with the states of tenants: it refuses their requests, confirms holds, ends expired holds and purges.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use metrics::gauge;
+use tokio::sync::{Mutex, Notify};
+use tokio_util::sync::CancellationToken;
+use uuid::Uuid;
+
+use crate::broker::concurrency::turns::in_turn;
+use crate::broker::error::{BrokerError, BrokerResult};
+use crate::broker::limits::Limits;
+use crate::broker::notify::peers::Peers;
+use crate::broker::spool::Spool;
+use crate::broker::statistics::counters::Activity;
+use crate::broker::timers::alarm::Alarm;
+use crate::ids::TenantId;
+use crate::metrics as names;
+use crate::store::tenant_states::barrier::SpoolRow;
+use crate::store::tenant_states::{State, TenantState};
+use crate::store::{Store, StoreResult};
+use crate::supervisor::{Supervisor, count_pass};
+
+/// How often a hold is checked, while there is one.
+const HOLD_EVERY: Duration = Duration::from_millis(5);
+/// The pause of the background tasks while they have nothing to do, or after a failure.
+const IDLE_EVERY: Duration = Duration::from_millis(500);
+/// How long a shutdown waits to delete the record of its spool.
+const SIGN_OFF_MAX: Duration = Duration::from_secs(2);
+/// How overdue the timers of a tenant may be when it starts to work.
+const TIMERS_OVERDUE: Duration = Duration::from_secs(30 * 86_400);
+
+/// The states as this broker last read them. A cheap clone.
+#[derive(Clone, Debug)]
+pub struct TenantWatch {
+    pub(super) store: Store,
+    pub(super) peers: Peers,
+    spool: Spool,
+    limits: Limits,
+    activity: Arc<Activity>,
+    alarm: Alarm,
+    shared: Arc<Shared>,
+}
+
+#[derive(Debug)]
+struct Shared {
+    record: SpoolRow,
+    /// Held from a read until it is applied, so that an older read cannot replace a newer one.
+    reading: Mutex<()>,
+    /// The states that need work, and when they were read.
+    unfinished: parking_lot::Mutex<(Vec<TenantState>, Instant)>,
+    has_work: Notify,
+    /// Wakes the pops that wait, so that those of a fenced tenant end.
+    pop_signal: tokio::sync::watch::Sender<bool>,
+}
+
+impl TenantWatch {
+    /// Reads nothing yet. `name` is the broker's name.
+    pub fn new(
+        store: Store,
+        (peers, name): (Peers, String),
+        spool: Spool,
+        limits: Limits,
+        activity: Arc<Activity>,
+        alarm: Alarm,
+    ) -> TenantWatch {
+        let (id, directory) = spool.fences().spool();
+        let directory = std::path::absolute(directory).unwrap_or_else(|_| directory.to_owned()).display().to_string();
+        let shared = Shared {
+            record: SpoolRow { id, broker_id: peers.id(), broker_name: name, directory },
+            reading: Mutex::default(),
+            unfinished: parking_lot::Mutex::new((Vec::new(), Instant::now())),
+            has_work: Notify::new(),
+            pop_signal: Default::default(),
+        };
+        TenantWatch { store, peers, spool, limits, activity, alarm, shared: Arc::new(shared) }
+    }
+
+    /// The channel that every waiting pop watches. Its value is whether pops are paused. It also changes when a tenant is fenced.
+    pub fn pop_signal(&self) -> tokio::sync::watch::Sender<bool> {
+        self.shared.pop_signal.clone()
+    }
+
+    /// Waits until the tenant is fenced, and returns the error for its requests.
+    pub async fn refusal(&self, tenant: TenantId) -> BrokerError {
+        let mut changes = self.shared.pop_signal.subscribe();
+        loop {
+            if let Err(refusal) = self.spool.fences().check(tenant) {
+                return refusal;
+            }
+            // The sender lives as long as `self`.
+            let _ = changes.changed().await;
+        }
+    }
+
+    /// Reads the states and applies them.
+    pub async fn refresh(&self) -> StoreResult<()> {
+        let _alone = in_turn(self.shared.reading.lock()).await?;
+        let record = &self.shared.record;
+        let (mut states, is_recorded) = self.store.tenant_states(record).await?;
+        if !is_recorded {
+            // The record comes first. Then a hold either waits for this spool, or has begun before the states are read.
+            self.store.record_spool(record, &[]).await?;
+            states = self.store.tenant_states(record).await?.0;
+        }
+        let fences = self.spool.fences();
+        let (before, now) =
+            (fences.all(), states.iter().map(|row| (row.tenant, row.state.fence())).collect::<HashMap<_, _>>());
+        let lifted: Vec<Uuid> = before.keys().filter(|tenant| !now.contains_key(tenant)).copied().collect();
+        let is_hold_new = states.iter().any(|row| row.state != State::Importing && !before.contains_key(&row.tenant));
+        if !lifted.is_empty() {
+            self.prepare_for(&lifted).await?;
+        }
+        fences.set(now);
+        if is_hold_new {
+            self.shared.pop_signal.send_modify(|_| ());
+        }
+        let held = states.iter().filter(|row| row.state.is_hold()).map(|row| row.age_seconds);
+        gauge!(names::TENANT_HOLD_SECONDS).set(held.fold(0.0, f64::max));
+        gauge!(names::TENANTS_IMPORTING).set(states.iter().filter(|row| row.state == State::Importing).count() as f64);
+        states.retain(|row| !row.purged);
+        let has_work = !states.is_empty() || !fences.is_saved();
+        *self.shared.unfinished.lock() = (states, Instant::now());
+        if has_work {
+            self.shared.has_work.notify_one();
+        }
+        Ok(())
+    }
+
+    /// The tenants' rows may have been written by an import, which this broker's caches have not seen.
+    async fn prepare_for(&self, tenants: &[Uuid]) -> StoreResult<()> {
+        self.limits.read().await?;
+        for tenant in tenants {
+            self.store
+                .queue_ids_of(TenantId(*tenant))
+                .await?
+                .into_iter()
+                .for_each(|queue| self.activity.touched(queue));
+        }
+        self.peers.catch_up();
+        self.alarm.report_overdue(TIMERS_OVERDUE);
+        self.alarm.ring_at(tokio::time::Instant::now());
+        Ok(())
+    }
+
+    /// Applies a change of state here, and tells the other brokers. It waits for them for at most `patience`.
+    pub(super) async fn announce(&self, patience: Duration) {
+        let (own, others) = tokio::join!(self.refresh(), self.peers.switch_turned(patience));
+        if let Err(error) = own.and(others) {
+            tracing::warn!(%error, "could not announce the new state of a tenant; brokers read it within a second");
+        }
+    }
+
+    /// Starts the background tasks.
+    #[inline]
+    pub fn work(&self, supervisor: &Supervisor) {
+        supervisor.run("tenant_holds", self, |watch, stop| async move { watch.follow_holds(&stop).await });
+        supervisor.repeat("tenant_purge", IDLE_EVERY, self, |watch| async move { watch.purge().await });
+    }
+
+    async fn follow_holds(&self, stop: &CancellationToken) -> BrokerResult<()> {
+        let (mut confirmed, mut pause) = (Vec::new(), IDLE_EVERY);
+        while stop.run_until_cancelled(tokio::time::timeout(pause, self.shared.has_work.notified())).await.is_some() {
+            let Some(pass) = stop.run_until_cancelled(self.serve_holds(&mut confirmed)).await else { break };
+            count_pass("tenant_holds", pass.is_ok());
+            pause = pass.unwrap_or_else(|error| {
+                tracing::warn!(%error, "could not confirm or end the hold of a tenant; will retry");
+                IDLE_EVERY
+            });
+        }
+        Ok(())
+    }
+
+    /// Ends the holds that have expired, and confirms those that the spool does not obstruct. Returns the time until the next pass.
+    async fn serve_holds(&self, confirmed: &mut Vec<Uuid>) -> BrokerResult<Duration> {
+        let (states, read_at) = self.shared.unfinished.lock().clone();
+        let (fences, mut clear, mut pause) = (self.spool.fences(), Vec::new(), IDLE_EVERY);
+        for row in states {
+            let (tenant, Some(hold), Some(left)) = (TenantId(row.tenant), row.hold_id, row.seconds_left) else {
+                continue;
+            };
+            pause = HOLD_EVERY;
+            if read_at.elapsed().as_secs_f64() >= left {
+                if self.store.expire_hold(tenant, hold).await? {
+                    tracing::warn!(tenant = %row.tenant, "the hold of a tenant has expired; the tenant works here again");
+                }
+                self.announce(Duration::ZERO).await;
+            } else if confirmed.contains(&hold)
+                || !fences.is_pushing(tenant) && !self.spool.backlog().holds_tenant(tenant)
+            {
+                clear.push(hold);
+            }
+        }
+        if !fences.is_saved() {
+            let spool = self.spool.clone();
+            let saved = tokio::task::spawn_blocking(move || spool.fences().save()).await.map_err(std::io::Error::from);
+            saved.and_then(|saved| saved).map_err(|error| {
+                BrokerError::Failed(format!("cannot save the states of tenants in the spool directory: {error}"))
+            })?;
+        }
+        if clear.iter().any(|hold| !confirmed.contains(hold)) {
+            self.store.record_spool(&self.shared.record, &clear).await?;
+        }
+        *confirmed = clear;
+        Ok(pause)
+    }
+
+    /// Works on each requested purge for a bounded time.
+    async fn purge(&self) -> StoreResult<()> {
+        let states = self.shared.unfinished.lock().0.clone();
+        let mut result = Ok(());
+        for row in states.iter().filter(|row| matches!(row.state, State::Moved | State::Discarded)) {
+            let started = Instant::now();
+            let steps = async {
+                while started.elapsed() < IDLE_EVERY && self.store.purge_tenant(TenantId(row.tenant)).await? {}
+                Ok(())
+            };
+            result = result.and(steps.await);
+        }
+        result
+    }
+
+    /// Deletes the record of the spool if it is empty, so that moves need not wait for this broker. Call it last in a shutdown.
+    pub async fn sign_off(&self) {
+        if self.spool.backlog().records() > 0 || self.spool.is_away() {
+            return;
+        }
+        let deleted = tokio::time::timeout(SIGN_OFF_MAX, self.store.delete_spool_record(self.shared.record.id)).await;
+        if !matches!(deleted, Ok(Ok(_))) {
+            tracing::warn!("could not delete the record of this broker's spool; regent move will wait for this broker");
+        }
+    }
+}

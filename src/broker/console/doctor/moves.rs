@@ -1,0 +1,37 @@
+//! Findings about moves and imports that have not ended.
+
+use super::{Finding, Severity};
+use crate::store::tenant_states::{State, TenantState};
+
+/// A move that is running passes its commit point in far less time.
+const SWITCH_SECONDS_MAX: f64 = 10.0;
+/// After this time, an import has probably been abandoned, and a purge is probably failing.
+const WORK_SECONDS_MAX: f64 = 3600.0;
+
+/// A finding, if the tenant has been in its state for too long.
+pub(super) fn finding(row: &TenantState) -> Option<Finding> {
+    let TenantState { tenant, age_seconds, .. } = row;
+    let (verdict, advice) = match row.state {
+        State::Switching if *age_seconds > SWITCH_SECONDS_MAX => {
+            let to = row.peer_name.as_deref().unwrap_or("CONTEXT");
+            (
+                Severity::Bad,
+                format!(
+                    "The tenant's writes are held. Run regent move --tenant {tenant} --to {to} again, or add --abort."
+                ),
+            )
+        }
+        _ if *age_seconds <= WORK_SECONDS_MAX || row.purged || row.state.is_hold() => return None,
+        State::Importing if row.peer.is_some() => (
+            Severity::Doubtful,
+            "If the move to this cell was interrupted, run it again, or with --abort to delete the copy.".to_owned(),
+        ),
+        State::Importing => return None,
+        _ => (
+            Severity::Doubtful,
+            "The tenant's data is still being deleted. Look for tenant_purge in the broker's log.".to_owned(),
+        ),
+    };
+    let found = format!("tenant {tenant} has been in the state {} for {age_seconds:.0} s", row.state.name());
+    Some(Finding { what: "Tenant move", verdict, found, advice })
+}

@@ -1,0 +1,129 @@
+//! The tenants whose requests this broker refuses, because they are being moved or have moved away.
+//!
+//! PostgreSQL enforces these states for everything that reaches it. A spooled push does not reach it, so the states are also saved
+//! next to the spool, for a broker that starts while the database is unavailable.
+
+use std::collections::HashMap;
+use std::io::{self, Write as _};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use arc_swap::ArcSwap;
+use parking_lot::Mutex;
+use uuid::Uuid;
+
+use super::directory;
+use crate::broker::error::{BrokerError, BrokerResult};
+use crate::ids::TenantId;
+use crate::store::tenant_states::Fence;
+
+const ID_FILE: &str = "spool.id";
+const FENCES_FILE: &str = "tenant-states.json";
+
+/// The fenced tenants, and the pushes in progress.
+#[derive(Debug)]
+pub struct Fences {
+    directory: PathBuf,
+    spool_id: Uuid,
+    tenants: ArcSwap<HashMap<Uuid, Fence>>,
+    saved: Mutex<Arc<HashMap<Uuid, Fence>>>,
+    pushes: Mutex<HashMap<TenantId, usize>>,
+}
+
+/// A push in progress. It may still write to the spool.
+#[derive(Debug)]
+pub struct AdmittedPush<'a>(&'a Fences, TenantId);
+
+impl Drop for AdmittedPush<'_> {
+    fn drop(&mut self) {
+        let mut pushes = self.0.pushes.lock();
+        match pushes.get_mut(&self.1) {
+            Some(count) if *count > 1 => *count -= 1,
+            _ => drop(pushes.remove(&self.1)),
+        }
+    }
+}
+
+impl Fences {
+    /// Reads what an earlier run has saved in the spool's directory.
+    pub(super) fn open(directory: &Path) -> Fences {
+        let read = |name| std::fs::read_to_string(directory.join(name)).ok();
+        let spool_id = read(ID_FILE).and_then(|text| text.trim().parse().ok()).unwrap_or_else(|| {
+            let id = Uuid::new_v4();
+            if let Err(error) = replace(directory, ID_FILE, id.to_string().as_bytes()) {
+                tracing::warn!(%error, "could not save the id of the spool; it gets a new one at the next start");
+            }
+            id
+        });
+        let tenants: Arc<HashMap<Uuid, Fence>> =
+            Arc::new(read(FENCES_FILE).and_then(|text| serde_json::from_str(&text).ok()).unwrap_or_default());
+        let saved = Mutex::new(tenants.clone());
+        Fences {
+            directory: directory.to_owned(),
+            spool_id,
+            tenants: ArcSwap::new(tenants),
+            saved,
+            pushes: Mutex::default(),
+        }
+    }
+
+    /// The spool's id and its directory.
+    pub fn spool(&self) -> (Uuid, &Path) {
+        (self.spool_id, &self.directory)
+    }
+
+    /// Whether any tenant is fenced.
+    pub fn any(&self) -> bool {
+        !self.tenants.load().is_empty()
+    }
+
+    /// Fails if the tenant is fenced.
+    pub fn check(&self, tenant: TenantId) -> BrokerResult<()> {
+        self.tenants.load().get(&tenant.0).map_or(Ok(()), |fence| Err(BrokerError::Fenced(*fence)))
+    }
+
+    /// Admits a push unless its tenant is fenced.
+    pub fn admit_push(&self, tenant: TenantId) -> BrokerResult<AdmittedPush<'_>> {
+        // It is counted before the check, so a push that misses a new fence is seen by `is_pushing`.
+        *self.pushes.lock().entry(tenant).or_default() += 1;
+        let admitted = AdmittedPush(self, tenant);
+        self.check(tenant).map(|()| admitted)
+    }
+
+    /// Whether a push of the tenant is in progress.
+    pub fn is_pushing(&self, tenant: TenantId) -> bool {
+        self.pushes.lock().contains_key(&tenant)
+    }
+
+    /// The fenced tenants.
+    pub fn all(&self) -> Arc<HashMap<Uuid, Fence>> {
+        self.tenants.load_full()
+    }
+
+    /// Replaces the fenced tenants.
+    pub fn set(&self, tenants: HashMap<Uuid, Fence>) {
+        self.tenants.store(Arc::new(tenants));
+    }
+
+    /// Whether the file has the current fences.
+    pub fn is_saved(&self) -> bool {
+        *self.saved.lock() == self.all()
+    }
+
+    /// Forces the current fences to disk. It blocks, and must not run twice at the same time.
+    pub fn save(&self) -> io::Result<()> {
+        let tenants = self.all();
+        replace(&self.directory, FENCES_FILE, &serde_json::to_vec(&*tenants)?)?;
+        *self.saved.lock() = tenants;
+        Ok(())
+    }
+}
+
+fn replace(dir: &Path, name: &str, content: &[u8]) -> io::Result<()> {
+    let fresh = dir.join(format!("{name}.new"));
+    let mut file = directory::private().create(true).truncate(true).write(true).open(&fresh)?;
+    file.write_all(content)?;
+    file.sync_all()?;
+    std::fs::rename(fresh, dir.join(name))?;
+    directory::sync_dir(dir)
+}

@@ -1,0 +1,69 @@
+//! Tests of the spool on a disk that fails.
+
+#![allow(clippy::unwrap_used)]
+use super::*;
+use crate::broker::concurrency::memory::{Held, Memory, Purpose};
+use crate::ids::TenantId;
+
+const Q: QueueName<&str> = QueueName { tenant: TenantId::DEFAULT, name: "q" };
+
+fn held() -> Held {
+    Memory::new(1 << 20).try_take(Purpose::Request, 1).unwrap()
+}
+
+fn message<'a>(partition: &'a str) -> Spooled<'a> {
+    let (id, payload) = (Uuid::new_v4(), b"1".as_slice());
+    Spooled {
+        queue: Q,
+        partition,
+        transaction_id: None,
+        id,
+        payload,
+        encrypts: Some(false),
+        tried: None,
+        headers: None,
+    }
+}
+
+fn open(dir: &Path) -> Spool {
+    Spool::open(dir, &SpoolConfig { file_buffer_dir: None, mib_max: 1, records_per_file: 10 }, None).unwrap()
+}
+
+/// Nothing is told to be there that is not, and nothing has to be started again.
+#[tokio::test]
+async fn a_disk_that_is_away_refuses_and_heals() {
+    let dir = tempfile::TempDir::new().unwrap();
+    let place = dir.path().join("spool");
+    let spool = open(&place);
+    let held = held();
+    assert!(spool.store(&[message("p")], None, &held).await[0].is_ok());
+    let elsewhere = dir.path().join("elsewhere");
+    std::fs::rename(&place, &elsewhere).unwrap();
+    assert!(spool.store(&[message("p"), message("q")], None, &held).await.iter().all(Result::is_err));
+    std::fs::rename(&elsewhere, &place).unwrap();
+    assert!(spool.store(&[message("p")], None, &held).await[0].is_ok());
+    assert_eq!(spool.figures().pending, 2);
+    assert!(!spool.holds(Q, "q"));
+    drop(spool);
+    // As the next run finds it.
+    let again = Backlog::default();
+    Files::default().load(files::buffers(&place), None, &mut |record| again.found(record));
+    assert_eq!(again.records(), 2);
+}
+
+/// I15: a client that hangs up while the disk refuses its message leaves no partition behind that waits for the drain.
+#[tokio::test]
+async fn a_write_that_fails_behind_a_hang_up_leaves_nothing() {
+    let dir = tempfile::TempDir::new().unwrap();
+    let place = dir.path().join("spool");
+    let spool = open(&place);
+    std::fs::remove_dir_all(&place).unwrap();
+    let held = held();
+    for _ in 0..20 {
+        let _ = tokio::time::timeout(Duration::ZERO, spool.store(&[message("left")], None, &held)).await;
+    }
+    // One after the other: with this answer, the others have been dealt with.
+    assert!(spool.store(&[message("asked")], None, &held).await[0].is_err());
+    assert!(!spool.holds(Q, "left") && !spool.holds(Q, "asked"));
+    assert_eq!(spool.figures().pending, 0);
+}

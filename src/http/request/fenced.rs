@@ -1,0 +1,37 @@
+//! Refuses the requests of a tenant that is being moved or has moved away, before they reach PostgreSQL.
+
+use axum::extract::Request;
+use axum::response::{IntoResponse, Response};
+use futures_util::future::BoxFuture;
+
+use super::caller::Asker;
+use super::rest::let_finish;
+use crate::http::error::ApiError;
+use crate::http::routes::{Access, Method, Route, Scope};
+use crate::http::state::AppState;
+
+/// The handler of a route, behind that check.
+#[derive(Clone, Copy, Debug)]
+pub struct Fenced(pub &'static Route);
+
+impl axum::handler::Handler<(), AppState> for Fenced {
+    type Future = BoxFuture<'static, Response>;
+
+    fn call(self, mut request: Request, state: AppState) -> Self::Future {
+        let route = self.0;
+        // Console pages stay readable, because operators reach the pages of the whole cell through them.
+        let is_exempt = route.scope == Scope::Cell
+            || route.access == Access::Public
+            || route.is_page && route.method == Method::Get;
+        if !is_exempt && state.spool.fences().any() {
+            let tenant = request.extensions().get::<Asker>().map(|asker| asker.tenant).unwrap_or_default();
+            if let Err(error) = state.spool.fences().check(tenant) {
+                return Box::pin(async move {
+                    let_finish(request.body_mut()).await;
+                    ApiError::from(error).into_response()
+                });
+            }
+        }
+        route.handler.0(request, state)
+    }
+}

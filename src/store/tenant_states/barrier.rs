@@ -1,0 +1,123 @@
+//! What a move must wait for: open transactions, staged rows and disk spools.
+
+use uuid::Uuid;
+
+use super::DURING;
+use crate::ids::TenantId;
+use crate::store::Store;
+use crate::store::error::{StoreResult, Timed};
+
+/// An open transaction that may write a tenant's rows.
+#[derive(Clone, Debug, PartialEq, Eq, sqlx::FromRow)]
+pub struct OpenWriter {
+    /// Its virtual transaction id.
+    pub transaction: String,
+    /// Its server process. A prepared transaction has none.
+    pub pid: Option<i32>,
+    /// Whether an application has called a SQL function in it for this tenant.
+    pub is_application: bool,
+}
+
+/// A recorded disk spool.
+#[derive(Clone, Debug, sqlx::FromRow)]
+pub struct SpoolRow {
+    /// Its id, which is also stored in its directory.
+    pub id: Uuid,
+    /// The id of the broker process that used it last.
+    pub broker_id: Uuid,
+    /// That broker's name.
+    pub broker_name: String,
+    /// Its directory on that broker's machine.
+    pub directory: String,
+}
+
+/// What a move needs to know about a cell.
+#[derive(Clone, Debug, sqlx::FromRow)]
+pub struct CellFacts {
+    /// The live brokers that do not obey tenant states.
+    pub older_brokers: Vec<String>,
+    /// Whether the tenant has queues, keys, timers, stream queries or staged messages.
+    pub has_data: bool,
+    /// Whether a job on the tenant's dead letters is unfinished.
+    pub has_letter_job: bool,
+    /// Whether a standby could be promoted without the latest commits.
+    pub has_only_asynchronous_standbys: bool,
+}
+
+// Applications take the advisory lock in `queen.admit_application`. Any other transaction holds a table lock from before it reads a
+// fence until its end, because the statements that check the fence also lock or write rows.
+const OPEN_WRITERS: &str = "WITH locks AS MATERIALIZED ( \
+       SELECT virtualtransaction, pid, relation, mode, objid, locktype = 'advisory' AND classid = 1380404558 AND objsubid = 2 AS is_mark \
+       FROM pg_locks WHERE database = (SELECT oid FROM pg_database WHERE datname = current_database())) \
+     SELECT virtualtransaction AS transaction, min(pid) AS pid, bool_or(is_mark) AS is_application FROM locks GROUP BY virtualtransaction \
+     HAVING CASE WHEN bool_or(is_mark) THEN bool_or(is_mark AND objid = (hashtext($1::uuid::text) & 2147483647)::oid) \
+       ELSE bool_or(mode IN ('RowShareLock', 'RowExclusiveLock') AND relation = ANY ('{queen.queues, queen.consumer_groups, \
+         queen.log_partitions, queen.log_consumers, queen.log_age_lists, queen.dead_letters, queen.letter_jobs, queen.kv, queen.timers, \
+         queen.stream_queries, queen.stream_shards, queen.queue_subscriptions, queen.label_subscriptions, queen.tenant_limits, \
+         queen.kv_quota, queen.traces}'::regclass[]::oid[])) END";
+
+macro_rules! has_staged_rows {
+    () => {
+        "EXISTS (SELECT FROM queen.staged_messages WHERE tenant = $1) OR EXISTS (SELECT FROM queen.staged_timers WHERE tenant = $1) \
+         OR EXISTS (SELECT FROM queen.staged_letters WHERE tenant = $1)"
+    };
+}
+
+const CELL_FACTS: &str = concat!(
+    "SELECT ARRAY (SELECT name FROM queen.brokers \
+         WHERE NOT knows_tenant_states AND last_seen > clock_timestamp() - interval '10 seconds' ORDER BY name) AS older_brokers, \
+       EXISTS (SELECT FROM queen.queues WHERE tenant = $1) OR EXISTS (SELECT FROM queen.kv WHERE tenant = $1) \
+         OR EXISTS (SELECT FROM queen.timers WHERE tenant = $1) OR EXISTS (SELECT FROM queen.stream_queries WHERE tenant = $1) OR ",
+    has_staged_rows!(),
+    " AS has_data, EXISTS (SELECT FROM queen.letter_jobs WHERE tenant = $1 AND ended_at IS NULL) AS has_letter_job, \
+       current_setting('synchronous_standby_names') = '' AND EXISTS (SELECT FROM pg_stat_replication) AS has_only_asynchronous_standbys"
+);
+
+impl Store {
+    /// The open transactions that may write the tenant's rows. Transactions of other tenants' applications are not among them.
+    pub async fn open_writers(&self, tenant: TenantId) -> StoreResult<Vec<OpenWriter>> {
+        sqlx::query_as(OPEN_WRITERS).bind(tenant.0).fetch_all(&self.pool).timed(DURING).await
+    }
+
+    /// Whether messages, timers or dead letters that the tenant's applications have committed still wait for a broker.
+    pub async fn has_staged_rows(&self, tenant: TenantId) -> StoreResult<bool> {
+        sqlx::query_scalar(concat!("SELECT ", has_staged_rows!()))
+            .bind(tenant.0)
+            .fetch_one(&self.pool)
+            .timed(DURING)
+            .await
+    }
+
+    /// Reads the facts for a move of this tenant.
+    pub async fn cell_facts(&self, tenant: TenantId) -> StoreResult<CellFacts> {
+        sqlx::query_as(CELL_FACTS).bind(tenant.0).fetch_one(&self.pool).timed(DURING).await
+    }
+
+    /// Records a spool, with the holds that it confirms.
+    pub async fn record_spool(&self, spool: &SpoolRow, confirmed: &[Uuid]) -> StoreResult<()> {
+        let sql = "INSERT INTO queen.spools (id, broker_id, broker_name, directory, confirmed) VALUES ($1, $2, $3, $4, $5) \
+             ON CONFLICT (id) DO UPDATE SET (broker_id, broker_name, directory, confirmed) = ($2, $3, $4, $5)";
+        let query =
+            sqlx::query(sql).bind(spool.id).bind(spool.broker_id).bind(&spool.broker_name).bind(&spool.directory);
+        query.bind(confirmed).execute(&self.pool).timed(DURING).await.map(drop)
+    }
+
+    /// Deletes the record of a spool. Returns whether there was one.
+    pub async fn delete_spool_record(&self, id: Uuid) -> StoreResult<bool> {
+        let deleted = sqlx::query("DELETE FROM queen.spools WHERE id = $1").bind(id).execute(&self.pool);
+        Ok(deleted.timed(DURING).await?.rows_affected() > 0)
+    }
+
+    /// The spools that have not confirmed this hold.
+    pub async fn unconfirmed_spools(&self, hold: Uuid) -> StoreResult<Vec<SpoolRow>> {
+        let sql = "SELECT id, broker_id, broker_name, directory FROM queen.spools WHERE $1 <> ALL (confirmed) ORDER BY id LIMIT 20";
+        sqlx::query_as(sql).bind(hold).fetch_all(&self.pool).timed(DURING).await
+    }
+
+    /// The spools whose brokers have not been seen for ten seconds.
+    pub async fn abandoned_spools(&self) -> StoreResult<Vec<SpoolRow>> {
+        let sql = "SELECT id, broker_id, broker_name, directory FROM queen.spools s WHERE (SELECT 1 FROM queen.brokers b \
+             WHERE b.id = s.broker_id AND b.last_seen > clock_timestamp() - interval '10 seconds') IS NULL ORDER BY id LIMIT 20";
+        sqlx::query_as(sql).fetch_all(&self.pool).timed(DURING).await
+    }
+}

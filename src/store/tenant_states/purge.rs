@@ -1,0 +1,83 @@
+//! Deletes the rows of a tenant that has moved away, or whose import was discarded.
+
+use super::DURING;
+use crate::ids::TenantId;
+use crate::store::catalog::removals::delete_locked_queue;
+use crate::store::error::{StoreResult, Timed};
+use crate::store::{Connection, Store};
+
+/// Rows that one step deletes.
+const ROWS_MAX: i64 = 1000;
+/// Queues that one step deletes. Their partitions are removed later, like those of any deleted queue.
+const QUEUES_MAX: i64 = 50;
+
+macro_rules! delete_some {
+    ($($table:literal),+) => {
+        &[$(concat!(
+            "DELETE FROM queen.", $table, " WHERE ctid = ANY (ARRAY (SELECT ctid FROM queen.", $table, " WHERE tenant = $1 LIMIT $2))"
+        )),+]
+    };
+}
+
+/// What follows the queues. Deleting a queue adds a row to `deleted_queues`. The audit trail stays, and so do the positions of spool
+/// files, which keep a spooled message from being stored twice.
+const TABLES: &[&str] = delete_some!(
+    "timers",
+    "kv",
+    "dead_letters",
+    "letter_jobs",
+    "queue_subscriptions",
+    "label_subscriptions",
+    "tenant_limits",
+    "kv_quota",
+    "trace_names",
+    "trace_totals",
+    "traces",
+    "deleted_queues"
+);
+
+const DELETE_QUERIES: &str = "WITH deleted AS (DELETE FROM queen.stream_queries \
+       WHERE id = ANY (ARRAY (SELECT id FROM queen.stream_queries WHERE tenant = $1 LIMIT $2)) RETURNING state_id) \
+     INSERT INTO queen.stream_removals (state_id) SELECT state_id FROM deleted";
+
+impl Store {
+    /// One step of a requested purge. Returns false if nothing is left, or if another broker is working on it.
+    ///
+    /// The step holds the lock on the tenant's state, so that a delayed step cannot delete rows of a tenant that has come back.
+    pub async fn purge_tenant(&self, tenant: TenantId) -> StoreResult<bool> {
+        let mut tx = self.pool.begin().timed(DURING).await?;
+        let lock = "SELECT set_config('queen.unfenced_tenant', s.tenant::text, true) FROM (SELECT tenant FROM queen.tenant_states \
+             WHERE tenant = $1 AND state IN ('moved', 'discarded') AND NOT purged FOR UPDATE SKIP LOCKED) s";
+        if sqlx::query(lock).bind(tenant.0).fetch_optional(&mut *tx).timed(DURING).await?.is_none() {
+            return Ok(false);
+        }
+        let has_deleted = delete_rows(&mut tx, tenant).await?;
+        if !has_deleted {
+            let end = "WITH discarded AS (DELETE FROM queen.tenant_states WHERE tenant = $1 AND state = 'discarded') \
+                 UPDATE queen.tenant_states SET purged = true WHERE tenant = $1 AND state = 'moved'";
+            sqlx::query(end).bind(tenant.0).execute(&mut *tx).timed(DURING).await?;
+        }
+        tx.commit().timed(DURING).await?;
+        Ok(has_deleted)
+    }
+}
+
+/// Returns whether it found anything to delete.
+async fn delete_rows(tx: &mut Connection, tenant: TenantId) -> StoreResult<bool> {
+    let sql = "SELECT id FROM queen.queues WHERE id = ANY (ARRAY (SELECT id FROM queen.queues WHERE tenant = $1 LIMIT $2)) \
+         ORDER BY id FOR UPDATE";
+    let queues: Vec<i32> =
+        sqlx::query_scalar(sql).bind(tenant.0).bind(QUEUES_MAX).fetch_all(&mut *tx).timed(DURING).await?;
+    for queue in &queues {
+        delete_locked_queue(tx, *queue).await?;
+    }
+    if !queues.is_empty() {
+        return Ok(true);
+    }
+    for sql in std::iter::once(&DELETE_QUERIES).chain(TABLES) {
+        if sqlx::query(*sql).bind(tenant.0).bind(ROWS_MAX).execute(&mut *tx).timed(DURING).await?.rows_affected() > 0 {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}

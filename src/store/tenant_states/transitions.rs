@@ -1,0 +1,165 @@
+//! The changes of a tenant's state during a move. Each is a compare-and-set that returns whether it happened.
+
+use std::time::Duration;
+
+use uuid::Uuid;
+
+use super::{DURING, clear_state, lock_import, set_fence};
+use crate::ids::TenantId;
+use crate::store::error::{StoreResult, Timed};
+use crate::store::{Connection, Store};
+
+/// The other cell of a move.
+#[derive(Clone, Copy, Debug)]
+pub struct Peer<'a> {
+    /// Its id.
+    pub id: &'a str,
+    /// The operator's name for it.
+    pub name: Option<&'a str>,
+}
+
+/// Runs a statement with the tenant as `$1` and the id of a move or hold as `$2`. Returns whether it found a row.
+async fn finds(tx: &mut Connection, sql: &'static str, tenant: TenantId, id: Uuid) -> StoreResult<bool> {
+    Ok(sqlx::query(sql).bind(tenant.0).bind(id).execute(tx).timed(DURING).await?.rows_affected() > 0)
+}
+
+impl Store {
+    /// Makes `id` the move that imports the tenant. It replaces an earlier move from the same cell, whose rows it keeps, or the state
+    /// of a tenant that has moved away and is purged.
+    pub async fn begin_arrival(&self, tenant: TenantId, id: Uuid, peer: Peer<'_>) -> StoreResult<bool> {
+        let sql = "INSERT INTO queen.tenant_states AS s (tenant, state, move_id, peer, peer_name) VALUES ($1, 'importing', $2, $3, $4) \
+             ON CONFLICT (tenant) DO UPDATE SET state = 'importing', move_id = $2, hold_id = NULL, peer = $3, peer_name = $4, \
+               sealed = s.sealed OR s.purged, was_moved = s.was_moved OR s.purged, purged = false, changed_at = clock_timestamp() \
+             WHERE s.purged OR s.state = 'importing' AND s.peer = $3";
+        let query = sqlx::query(sql).bind(tenant.0).bind(id).bind(peer.id).bind(peer.name);
+        Ok(query.execute(&self.pool).timed(DURING).await?.rows_affected() > 0)
+    }
+
+    /// Lets the move write. The caller has made sure that the tenant has no rows here, and can get none.
+    pub async fn seal_arrival(&self, tenant: TenantId, id: Uuid) -> StoreResult<bool> {
+        let sql =
+            "UPDATE queen.tenant_states SET sealed = true WHERE tenant = $1 AND move_id = $2 AND state = 'importing'";
+        self.change_state(sql, tenant, id).await
+    }
+
+    /// Makes the imported tenant work, and records that this move did so.
+    pub async fn activate_arrival(&self, tenant: TenantId, id: Uuid) -> StoreResult<bool> {
+        let mut tx = self.pool.begin().timed(DURING).await?;
+        if !lock_import(&mut tx, tenant, id).await? {
+            return Ok(false);
+        }
+        finds(&mut tx, "INSERT INTO queen.tenant_arrivals (tenant, move_id) VALUES ($1, $2)", tenant, id).await?;
+        clear_state(&mut tx, tenant).await?;
+        tx.commit().timed(DURING).await?;
+        Ok(true)
+    }
+
+    /// Whether this move has activated the tenant here.
+    pub async fn has_arrived(&self, tenant: TenantId, id: Uuid) -> StoreResult<bool> {
+        self.change_state("SELECT FROM queen.tenant_arrivals WHERE tenant = $1 AND move_id = $2", tenant, id).await
+    }
+
+    /// Ends the move on its target, and requests the purge of what it has written. Before it was sealed, a move has written nothing,
+    /// and any rows are the tenant's own.
+    pub async fn discard_arrival(&self, tenant: TenantId, id: Uuid) -> StoreResult<()> {
+        let mut tx = self.pool.begin().timed(DURING).await?;
+        let unsealed =
+            "DELETE FROM queen.tenant_states WHERE tenant = $1 AND move_id = $2 AND state = 'importing' AND NOT sealed";
+        let sealed = "UPDATE queen.tenant_states SET state = CASE WHEN was_moved THEN 'moved' ELSE 'discarded' END, \
+             changed_at = clock_timestamp() WHERE tenant = $1 AND move_id = $2 AND state = 'importing' AND sealed";
+        if !finds(&mut tx, unsealed, tenant, id).await? {
+            finds(&mut tx, sealed, tenant, id).await?;
+        }
+        tx.commit().timed(DURING).await
+    }
+
+    /// Puts a tenant without a state into `draining`, for at most `length`.
+    pub async fn begin_hold(
+        &self,
+        tenant: TenantId,
+        (id, hold): (Uuid, Uuid),
+        peer: Peer<'_>,
+        length: Duration,
+    ) -> StoreResult<bool> {
+        let sql = "INSERT INTO queen.tenant_states (tenant, state, move_id, hold_id, peer, peer_name, expires_at) \
+             VALUES ($1, 'draining', $2, $3, $4, $5, clock_timestamp() + make_interval(secs => $6)) ON CONFLICT DO NOTHING";
+        let query = sqlx::query(sql).bind(tenant.0).bind(id).bind(hold).bind(peer.id).bind(peer.name);
+        Ok(query.bind(length.as_secs_f64()).execute(&self.pool).timed(DURING).await?.rows_affected() > 0)
+    }
+
+    /// Puts the tenant into `held`, and flags its queues and groups. Returns whether that changed anything, or `None` if the hold has
+    /// ended.
+    pub async fn fence(&self, tenant: TenantId, hold: Uuid) -> StoreResult<Option<bool>> {
+        let mut tx = self.pool.begin().timed(DURING).await?;
+        let begin =
+            "UPDATE queen.tenant_states SET state = 'held' WHERE tenant = $1 AND hold_id = $2 AND state = 'draining'";
+        let lock =
+            "SELECT FROM queen.tenant_states WHERE tenant = $1 AND hold_id = $2 AND state = 'held' FOR NO KEY UPDATE";
+        let has_begun = finds(&mut tx, begin, tenant, hold).await?;
+        if !has_begun && !finds(&mut tx, lock, tenant, hold).await? {
+            return Ok(None);
+        }
+        let flagged = set_fence(&mut tx, tenant, true).await?;
+        tx.commit().timed(DURING).await?;
+        Ok(Some(has_begun || flagged > 0))
+    }
+
+    /// Records that no write of the tenant is in progress any more.
+    pub async fn seal_hold(&self, tenant: TenantId, hold: Uuid) -> StoreResult<bool> {
+        let sql = "UPDATE queen.tenant_states SET sealed = true WHERE tenant = $1 AND hold_id = $2 AND state = 'held'";
+        self.change_state(sql, tenant, hold).await
+    }
+
+    /// The commit point of a move. Also returns true if this hold was committed before.
+    pub async fn commit_hold(&self, tenant: TenantId, hold: Uuid) -> StoreResult<bool> {
+        let sql = "UPDATE queen.tenant_states SET state = CASE state WHEN 'held' THEN 'switching' ELSE state END, expires_at = NULL \
+             WHERE tenant = $1 AND hold_id = $2 AND sealed AND coalesce(expires_at > clock_timestamp(), true)";
+        self.change_state(sql, tenant, hold).await
+    }
+
+    /// Ends a hold that was not committed. `id` is that of the hold or of its move.
+    pub async fn release_hold(&self, tenant: TenantId, id: Uuid) -> StoreResult<bool> {
+        let sql = "SELECT FROM queen.tenant_states WHERE tenant = $1 AND $2 IN (move_id, hold_id) AND expires_at IS NOT NULL FOR UPDATE";
+        self.clear_state_if(sql, tenant, id).await
+    }
+
+    /// Ends a hold that was not committed in time.
+    pub async fn expire_hold(&self, tenant: TenantId, hold: Uuid) -> StoreResult<bool> {
+        let sql = "SELECT FROM queen.tenant_states WHERE tenant = $1 AND hold_id = $2 AND expires_at <= clock_timestamp() FOR UPDATE";
+        self.clear_state_if(sql, tenant, hold).await
+    }
+
+    /// Takes a committed move back. The caller must know that the target has not activated the tenant, and never will.
+    pub async fn resume_tenant(&self, tenant: TenantId, id: Uuid) -> StoreResult<bool> {
+        let sql =
+            "SELECT FROM queen.tenant_states WHERE tenant = $1 AND move_id = $2 AND state = 'switching' FOR UPDATE";
+        self.clear_state_if(sql, tenant, id).await
+    }
+
+    /// Marks the tenant as moved, which requests its purge. Also returns true if this move has done so before.
+    pub async fn finish_move(&self, tenant: TenantId, id: Uuid) -> StoreResult<bool> {
+        let sql = "UPDATE queen.tenant_states SET state = 'moved', changed_at = clock_timestamp() \
+             WHERE tenant = $1 AND move_id = $2 AND state IN ('switching', 'moved')";
+        self.change_state(sql, tenant, id).await
+    }
+
+    /// Lets this cell accept a tenant again, without data, that has moved away and is purged.
+    pub async fn forget_move(&self, tenant: TenantId, id: Uuid) -> StoreResult<bool> {
+        self.change_state("DELETE FROM queen.tenant_states WHERE tenant = $1 AND move_id = $2 AND purged", tenant, id)
+            .await
+    }
+
+    async fn change_state(&self, sql: &'static str, tenant: TenantId, id: Uuid) -> StoreResult<bool> {
+        finds(&mut self.pool.checkout().timed(DURING).await?, sql, tenant, id).await
+    }
+
+    async fn clear_state_if(&self, lock: &'static str, tenant: TenantId, id: Uuid) -> StoreResult<bool> {
+        let mut tx = self.pool.begin().timed(DURING).await?;
+        if !finds(&mut tx, lock, tenant, id).await? {
+            return Ok(false);
+        }
+        clear_state(&mut tx, tenant).await?;
+        tx.commit().timed(DURING).await?;
+        Ok(true)
+    }
+}
