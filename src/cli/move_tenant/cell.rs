@@ -1,0 +1,167 @@
+//! One of the two cells of a move, as the mover calls it.
+
+use std::time::{Duration, Instant};
+
+use hyper::{Method, StatusCode};
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use uuid::Uuid;
+
+use crate::cli::client::Broker;
+use crate::cli::output::{Failure, note};
+
+/// How long a request is repeated. A failover takes less.
+const RETRY_MAX: Duration = Duration::from_secs(120);
+/// The same for the first request, which may go to a mistyped address.
+const FIRST_RETRY_MAX: Duration = Duration::from_secs(10);
+/// The pause before a repetition. It is short, because the tenant's writes may be held.
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
+/// How long a response may take before the request is repeated, possibly on another broker.
+const RESPONSE_MAX: Duration = Duration::from_secs(10);
+
+/// What a cell knows about the tenant.
+#[derive(Debug, Deserialize, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Standing {
+    pub cell: String,
+    pub has_data: bool,
+    pub asynchronous_standbys: bool,
+    pub obstacles: Vec<String>,
+    pub state: Option<MoveState>,
+}
+
+#[derive(Clone, Debug, Deserialize, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct MoveState {
+    pub name: String,
+    pub move_id: Uuid,
+    pub peer: Option<String>,
+    pub peer_name: Option<String>,
+    pub age_seconds: f64,
+    pub purged: bool,
+}
+
+impl MoveState {
+    /// Whether this is a move from or to that cell.
+    pub fn is_with(&self, cell: &Cell) -> bool {
+        self.peer.as_ref() == Some(&cell.id)
+    }
+
+    /// The other cell, for a message.
+    pub fn other_cell(&self) -> &str {
+        self.peer_name.as_deref().unwrap_or("another cell")
+    }
+}
+
+impl Standing {
+    /// The state, if it has one of these names.
+    pub fn in_state(&self, names: &[&str]) -> Option<&MoveState> {
+        self.state.as_ref().filter(|state| names.contains(&state.name.as_str()))
+    }
+
+    /// A line for people.
+    pub fn describe(&self) -> String {
+        let Some(state) = &self.state else {
+            return if self.has_data { "active" } else { "active, without data" }.to_owned();
+        };
+        let (other, seconds) = (state.other_cell(), state.age_seconds);
+        match state.name.as_str() {
+            "importing" => format!("importing from {other}, for {seconds:.0} s"),
+            "discarded" => "discarded; the copy of an aborted move is being deleted".to_owned(),
+            "switching" => format!(
+                "switching to {other}; writes have been held for {seconds:.1} s, and stay held until the move is finished or aborted"
+            ),
+            "moved" if state.purged => format!("moved to {other}"),
+            "moved" => format!("moved to {other}; its data is being deleted"),
+            name => format!("{name} for a move to {other}; writes have been held for {seconds:.1} s"),
+        }
+    }
+}
+
+/// Whether the cell has refused a step because of the tenant's state.
+pub fn is_conflict(failure: &Failure) -> bool {
+    failure.status() == Some(StatusCode::CONFLICT)
+}
+
+#[derive(Debug)]
+pub struct Cell {
+    pub broker: Broker,
+    pub id: String,
+    /// The name of its saved connection.
+    pub name: Option<String>,
+    path: String,
+}
+
+impl Cell {
+    /// Asks the cell for its id and the tenant's state.
+    pub async fn open(broker: Broker, name: Option<String>, tenant: Uuid) -> Result<(Cell, Standing), Failure> {
+        let mut cell = Cell { broker, id: String::new(), name, path: format!("/api/v1/system/tenants/{tenant}/state") };
+        let standing = cell.standing_within(FIRST_RETRY_MAX).await.map_err(|failure| match failure.is_not_found() {
+            true => {
+                let which = cell.name.as_deref().unwrap_or("the source cell");
+                Failure::Failed(format!(
+                    "The broker of {which} runs a version that cannot move tenants. Upgrade it first."
+                ))
+            }
+            false => failure,
+        })?;
+        cell.id.clone_from(&standing.cell);
+        Ok((cell, standing))
+    }
+
+    pub async fn standing(&self) -> Result<Standing, Failure> {
+        let standing = self.standing_within(RETRY_MAX).await?;
+        if standing.cell != self.id {
+            return Err(Failure::Failed(
+                "One address leads to different cells. Use addresses that reach one cell each.".to_owned(),
+            ));
+        }
+        Ok(standing)
+    }
+
+    async fn standing_within(&self, patience: Duration) -> Result<Standing, Failure> {
+        let response = self.repeat(Method::GET, None, patience).await?;
+        serde_json::from_value(response)
+            .map_err(|error| Failure::Failed(format!("cannot parse the broker's response: {error}")))
+    }
+
+    /// Begins the move here, as its target. Returns the id of the move.
+    pub async fn import(&self, source: &Cell) -> Result<Uuid, Failure> {
+        let body = json!({"step": "import", "cell": self.id, "peer": source.id, "peerName": source.name});
+        id_in(&self.repeat(Method::POST, Some(body), RETRY_MAX).await?)
+    }
+
+    /// Holds the tenant's writes, and returns the id of the hold. It is not repeated, because each request begins a hold of its own.
+    pub async fn hold(&self, id: Uuid, target: &Cell, length: Duration) -> Result<Uuid, Failure> {
+        let hold_ms = crate::cli::values::milliseconds(length);
+        let body = json!({"step": "hold", "cell": self.id, "id": id, "peer": target.id, "peerName": target.name, "holdMs": hold_ms});
+        id_in(&self.broker.post(&self.path, &body).await?)
+    }
+
+    /// Carries out a step that can be repeated.
+    pub async fn step(&self, step: &str, id: Uuid) -> Result<(), Failure> {
+        self.repeat(Method::POST, Some(json!({"step": step, "cell": self.id, "id": id})), RETRY_MAX).await.map(drop)
+    }
+
+    async fn repeat(&self, method: Method, body: Option<Value>, patience: Duration) -> Result<Value, Failure> {
+        let (started, mut is_reported) = (Instant::now(), false);
+        loop {
+            let call = self.broker.call(method.clone(), &self.path, body.as_ref().map(Value::to_string));
+            let late = |_| Err(Failure::Unreachable("the broker did not respond in time".to_owned()));
+            match tokio::time::timeout(RESPONSE_MAX, call).await.unwrap_or_else(late) {
+                Err(failure) if failure.is_transient() && started.elapsed() < patience => {
+                    if !std::mem::replace(&mut is_reported, true) {
+                        note(&failure.and("Retrying.").to_string());
+                    }
+                    tokio::time::sleep(RETRY_PAUSE.max(started.elapsed() / 20).min(Duration::from_secs(1))).await;
+                }
+                result => return result,
+            }
+        }
+    }
+}
+
+fn id_in(response: &Value) -> Result<Uuid, Failure> {
+    let id = response["id"].as_str().and_then(|id| id.parse().ok());
+    id.ok_or_else(|| Failure::Failed("the broker's response has no id".to_owned()))
+}

@@ -1,0 +1,170 @@
+//! `regent move`: takes a tenant to another cell while it works (docs/moving.md).
+
+mod cell;
+mod mover;
+mod route;
+
+use std::time::Duration;
+
+use clap::Args;
+use serde_json::json;
+use uuid::Uuid;
+
+use super::output::{Failure, Out, note};
+use super::{How, contexts, values};
+use crate::ids::TenantId;
+use crate::input::unquoted;
+use cell::{Cell, Standing};
+use mover::Mover;
+use route::Routing;
+
+pub const HELP: &str = "\
+The command copies the tenant while it works. It then holds the tenant's writes for a moment, copies
+the rest, compares both cells and switches the route. The source is the broker that --context or
+--url names. After an interruption, run the same command again, or add --abort.
+
+Examples:
+  regent move --tenant \"$TENANT\" --context cell-a --to cell-b \\
+    --haproxy /run/haproxy/admin.sock --map /etc/haproxy/tenants.map
+  regent move --tenant default --to managed --route-command true
+  regent move --tenant \"$TENANT\" --context cell-a --to cell-b --status";
+
+#[derive(Debug, Args)]
+pub struct Move {
+    /// UUID of the tenant, or "default"
+    #[arg(long, value_parser = tenant, value_name = "TENANT")]
+    tenant: Uuid,
+    /// Saved connection of the target cell
+    #[arg(long, value_name = "CONTEXT", required_unless_present = "status")]
+    to: Option<String>,
+    #[command(flatten)]
+    routing: Routing,
+    /// Longest time for which the tenant's writes are held. A hold that would take longer is given up and attempted again
+    #[arg(long, default_value = "5s", value_parser = hold_length, value_name = "DURATION")]
+    max_hold: Duration,
+    /// Do not wait for the spool with this id, because its broker is gone for good. Messages in that spool are not moved
+    #[arg(long, value_name = "ID", conflicts_with_all = ["abort", "status"])]
+    ignore_spool: Vec<Uuid>,
+    /// Take an unfinished move back, and delete its copy in the target cell
+    #[arg(long, conflicts_with = "status")]
+    abort: bool,
+    /// Show the tenant's state in the cells, and change nothing
+    #[arg(long)]
+    status: bool,
+}
+
+fn tenant(text: &str) -> Result<Uuid, &'static str> {
+    match unquoted(text) {
+        word if word.eq_ignore_ascii_case("default") => Ok(TenantId::DEFAULT.0),
+        id => id.parse().map_err(|_| "expected a UUID, or the word default"),
+    }
+}
+
+fn hold_length(text: &str) -> Result<Duration, String> {
+    let length = values::duration(text).map_err(|error| error.to_string())?;
+    let is_sensible = (Duration::from_millis(100)..=Duration::from_secs(3600)).contains(&length);
+    if is_sensible { Ok(length) } else { Err("expected a duration from 100ms to 1h".to_owned()) }
+}
+
+impl Move {
+    pub async fn run(&self, how: &How, out: &mut Out) -> Result<(), Failure> {
+        let to = self.to.as_deref().unwrap_or_default();
+        let route = if self.status || self.abort { None } else { Some(self.routing.route(self.tenant, to)?) };
+        // The source's token must not be sent to the target.
+        let target = self.to.clone().map(|name| How { url: None, token: None, context: Some(name), ..how.clone() });
+        let target = target.as_ref().map(contexts::broker).transpose()?;
+        let (source, here) = Cell::open(contexts::broker(how)?, how.context.clone(), self.tenant).await?;
+        let Some(target) = target else { return show(&here, None, out) };
+        let (target, there) = Cell::open(target, self.to.clone(), self.tenant).await?;
+        if self.status {
+            return show(&here, Some(&there), out);
+        }
+        if source.id == target.id {
+            let why = format!(
+                "{to} is the source cell itself, or a copy of its database. Name the source with --context or --url."
+            );
+            return Err(Failure::Failed(why));
+        }
+        let Some(route) = route else {
+            let is_aborted = mover::abort(&source, &target).await?;
+            let text = match is_aborted {
+                true => format!("The move was taken back. {to} deletes its copy in the background."),
+                false => format!("There is no unfinished move of this tenant from this cell to {to}."),
+            };
+            return out.answer(&json!({"tenant": self.tenant, "aborted": is_aborted}), |out| out.line(text));
+        };
+        let mover = Mover { tenant: self.tenant, source: &source, target: &target, route, hold_max: self.max_hold };
+        let held = Box::pin(self.carry_out(&mover, [&here, &there], out.is_confirmed)).await?;
+        let text = match held {
+            Some(held) => {
+                format!("Moved tenant {} to {to}. Its writes were held for {:.2} s.", self.tenant, held.as_secs_f64())
+            }
+            None => format!("Tenant {} has already moved to {to}.", self.tenant),
+        };
+        out.answer(&json!({"tenant": self.tenant, "to": to, "heldMs": held.map(values::milliseconds)}), |out| {
+            out.line(text)
+        })
+    }
+
+    /// Continues from the tenant's state on the source. Returns how long writes were held, or `None` if the move was complete.
+    async fn carry_out(
+        &self,
+        mover: &Mover<'_>,
+        [here, there]: [&Standing; 2],
+        is_confirmed: bool,
+    ) -> Result<Option<Duration>, Failure> {
+        let routed_to = mover.route.check().await?;
+        if let Some(state) = &here.state {
+            let (other, is_this_move) = (state.other_cell(), state.is_with(mover.target));
+            let refuse = |why: String| Err(Failure::Failed(why));
+            match state.name.as_str() {
+                "moved" if is_this_move => return mover.switch_route().await.map(|()| None),
+                "moved" => return refuse(format!("The tenant has moved to {other}. Use that cell as the source.")),
+                "switching" if is_this_move => {
+                    let held = Duration::try_from_secs_f64(state.age_seconds).unwrap_or_default();
+                    if let Some(held) = mover.resume(state.move_id, held).await? {
+                        return Ok(Some(held));
+                    }
+                    note("The interrupted move had been aborted, so a new one begins.");
+                }
+                "switching" => {
+                    return refuse(format!(
+                        "A move of the tenant to {other} was interrupted. Finish or abort it first."
+                    ));
+                }
+                "draining" | "held" => {}
+                _ => return refuse(format!("The source has only an incomplete copy of the tenant, from {other}.")),
+            }
+        }
+        // A move from the wrong cell would route the tenant away from its data.
+        let is_elsewhere = |cell: &&str| *cell != mover.route.cell && Some(*cell) != mover.source.name.as_deref();
+        if let Some(cell) = routed_to.as_deref().filter(is_elsewhere).filter(|_| !here.has_data && !is_confirmed) {
+            let why = format!(
+                "The source has no data of this tenant, and the map routes it to {cell}. If {cell} is the source, add --yes."
+            );
+            return Err(Failure::Usage(why));
+        }
+        if !here.has_data {
+            note("The source has no queues, keys or timers of this tenant.");
+        }
+        if here.asynchronous_standbys || there.asynchronous_standbys {
+            note(
+                "A cell has only asynchronous standbys. A failover during the move, or just after it, can lose data of the tenant.",
+            );
+        }
+        for id in &self.ignore_spool {
+            if mover.source.broker.delete(&format!("/api/v1/system/spools/{id}")).await?["deleted"] != true {
+                note(&format!("The source has no record of the spool {id}."));
+            }
+        }
+        mover.run().await.map(Some)
+    }
+}
+
+fn show(source: &Standing, target: Option<&Standing>, out: &mut Out) -> Result<(), Failure> {
+    out.answer(&json!({"source": source, "target": target}), |out| {
+        out.line(format!("source: {}", source.describe()))?;
+        source.obstacles.iter().try_for_each(|obstacle| out.line(format!("  {obstacle}")))?;
+        target.map_or(Ok(()), |target| out.line(format!("target: {}", target.describe())))
+    })
+}

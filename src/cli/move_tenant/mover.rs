@@ -1,0 +1,286 @@
+//! The phases of a move. All state is in the two cells, so any run of the command can continue or take back an earlier one.
+
+use std::io::Write as _;
+use std::time::Duration;
+
+use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
+use uuid::Uuid;
+
+use super::cell::{Cell, is_conflict};
+use super::route::Route;
+use crate::cli::output::{Failure, note};
+use crate::cli::transfer::sync::{Copier, Pass};
+
+/// The most passes before a hold.
+const PASSES_MAX: u32 = 10;
+/// How often a hold is attempted.
+const HOLDS_MAX: u32 = 5;
+/// How often the copying continues after an error.
+const RESTARTS_MAX: u32 = 30;
+/// The pause after a failed attempt. It lets the clients that were refused catch up.
+const RESTART_PAUSE: Duration = Duration::from_secs(2);
+/// How long a move waits for a broker to come back, or for another obstacle to go.
+const OBSTACLES_MAX: Duration = Duration::from_secs(30);
+/// How long the release of a hold may take. The hold also expires by itself.
+const RELEASE_MAX: Duration = Duration::from_secs(3);
+/// How long the source keeps responding with `429` after the route is switched, for requests that were already on their way.
+const STRAGGLERS: Duration = Duration::from_secs(1);
+const PROGRESS_EVERY: Duration = Duration::from_secs(5);
+const ROUTE_ATTEMPTS: u32 = 3;
+
+/// Prints the line that begins a phase.
+fn phase(text: &str) {
+    let _ = std::io::stderr().write_all(format!("{text}\n").as_bytes());
+}
+
+/// Why an attempt did not reach the commit point.
+enum Setback {
+    /// Before the hold.
+    Copy(Failure),
+    /// During the hold.
+    Hold(Failure),
+}
+
+/// SIGINT and SIGTERM. While this exists, they no longer end the process.
+struct Signals([Signal; 2]);
+
+impl Signals {
+    fn new() -> Result<Signals, Failure> {
+        Ok(Signals([signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?]))
+    }
+
+    /// Runs `work` unless a signal arrives first.
+    async fn unless_received<T>(&mut self, work: impl Future<Output = T>) -> Option<T> {
+        let [interrupt, terminate] = &mut self.0;
+        tokio::select! {
+            result = work => Some(result),
+            _ = interrupt.recv() => None,
+            _ = terminate.recv() => None,
+        }
+    }
+}
+
+#[derive(Debug)]
+pub struct Mover<'a> {
+    pub tenant: Uuid,
+    pub source: &'a Cell,
+    pub target: &'a Cell,
+    pub route: Route<'a>,
+    pub hold_max: Duration,
+}
+
+impl Mover<'_> {
+    /// Moves a tenant that works on the source. Returns how long its writes were held by the attempt that succeeded.
+    pub async fn run(&self) -> Result<Duration, Failure> {
+        let mut signals = Signals::new()?;
+        let (mut id, mut holds, mut restarts) = (None, 0, 0);
+        let failure = loop {
+            let pause = if id.is_some() { RESTART_PAUSE } else { Duration::ZERO };
+            let attempt = signals.unless_received(Box::pin(self.attempt(&mut id, pause))).await;
+            let setback = match attempt {
+                None => break Failure::Failed("The move was interrupted.".to_owned()),
+                Some(Err(setback)) => setback,
+                Some(Ok((id, hold, held_since))) => {
+                    phase("switch: activating the tenant in the target cell, and switching its route");
+                    match self.source.step("commit", hold).await {
+                        Ok(()) => return self.complete(id, held_since).await?.ok_or_else(replaced),
+                        Err(failure) if is_conflict(&failure) => Setback::Hold(failure),
+                        Err(failure) => return Err(self.unfinished(failure)),
+                    }
+                }
+            };
+            match setback {
+                Setback::Copy(failure) if failure.is_transient() && id.is_some() && restarts < RESTARTS_MAX => {
+                    restarts += 1;
+                    note(&failure.and("The copying will continue.").to_string());
+                }
+                Setback::Hold(failure) if holds + 1 < HOLDS_MAX => {
+                    holds += 1;
+                    self.release(id).await;
+                    note(&failure.and("The hold was given up, and will be attempted again.").to_string());
+                }
+                Setback::Copy(failure) | Setback::Hold(failure) => break failure,
+            }
+        };
+        self.release(id).await;
+        Err(match id {
+            Some(_) => failure
+                .and("This run has not moved the tenant. Run the command again, or with --abort to delete the copy."),
+            None => failure,
+        })
+    }
+
+    async fn release(&self, id: Option<Uuid>) {
+        if let Some(id) = id
+            && !matches!(timeout(RELEASE_MAX, self.source.step("release", id)).await, Ok(Ok(())))
+        {
+            note("The source cell did not confirm that writes are no longer held. A hold also expires by itself.");
+        }
+    }
+
+    /// Copies, holds and verifies. Returns the ids of the move and the hold, and when the hold began.
+    async fn attempt(&self, current: &mut Option<Uuid>, pause: Duration) -> Result<(Uuid, Uuid, Instant), Setback> {
+        sleep(pause).await;
+        let id = self.begin(*current).await.map_err(Setback::Copy)?;
+        *current = Some(id);
+        let mut copier = Copier::new(&self.source.broker, &self.target.broker, self.tenant, id);
+        self.copy(&mut copier).await.map_err(Setback::Copy)?;
+        // The rest of the time is for the steps after the commit point.
+        let (since, length) = (Instant::now(), self.hold_max.mul_f64(0.9));
+        let late =
+            |_| Err(Failure::Failed(format!("The last pass did not fit into --max-hold ({:?}).", self.hold_max)));
+        let hold = timeout_at(since + length, self.hold(&mut copier, id, length)).await.unwrap_or_else(late);
+        Ok((id, hold.map_err(Setback::Hold)?, since))
+    }
+
+    /// Every attempt gets a new id, so that the target refuses the delayed requests of earlier attempts.
+    async fn begin(&self, earlier: Option<Uuid>) -> Result<Uuid, Failure> {
+        if let Some(earlier) = earlier {
+            let standing = self.target.standing().await?;
+            if standing.in_state(&["importing"]).is_none_or(|state| state.move_id != earlier) {
+                return Err(replaced());
+            }
+        }
+        self.wait_for_source().await?;
+        self.target.import(self.source).await
+    }
+
+    /// Waits until the source could hold the tenant's writes.
+    async fn wait_for_source(&self) -> Result<(), Failure> {
+        let (started, mut is_reported) = (Instant::now(), false);
+        loop {
+            let mut standing = self.source.standing().await?;
+            if let Some(state) = standing.in_state(&["switching", "moved"]) {
+                return Err(Failure::Failed(format!(
+                    "Another run of regent move has taken the tenant to {}.",
+                    state.other_cell()
+                )));
+            }
+            standing
+                .obstacles
+                .extend(standing.state.map(|_| "An earlier move still holds the tenant's writes.".to_owned()));
+            let obstacles = standing.obstacles.join("\n");
+            if obstacles.is_empty() {
+                return Ok(());
+            } else if started.elapsed() > OBSTACLES_MAX {
+                return Err(Failure::Failed(obstacles));
+            } else if !std::mem::replace(&mut is_reported, true) {
+                note(&format!("{obstacles}\nWaiting up to {} s.", OBSTACLES_MAX.as_secs()));
+            }
+            sleep(Duration::from_millis(250)).await;
+        }
+    }
+
+    /// Makes passes until one is short enough, or no shorter than the one before.
+    async fn copy(&self, copier: &mut Copier<'_>) -> Result<(), Failure> {
+        phase("copy: copying the tenant while it works");
+        let (mut reported, mut previous) = (Instant::now(), Duration::MAX);
+        for number in 1..=PASSES_MAX {
+            let describe = |pass: &Pass| {
+                let (records, messages, seconds) = (pass.records, pass.messages, pass.elapsed.as_secs_f64());
+                format!("  pass {number}: {messages} messages and {records} other records in {seconds:.1} s")
+            };
+            let mut progress = |pass: &Pass| {
+                if reported.elapsed() >= PROGRESS_EVERY {
+                    reported = Instant::now();
+                    phase(&format!("{} so far", describe(pass)));
+                }
+            };
+            let pass = copier.pass(&mut progress).await?;
+            phase(&describe(&pass));
+            if pass.elapsed < self.hold_max / 10 || pass.elapsed.as_secs_f64() > previous.as_secs_f64() * 0.8 {
+                break;
+            }
+            previous = pass.elapsed;
+        }
+        self.wait_for_source().await?;
+        copier.prepare().await
+    }
+
+    async fn hold(&self, copier: &mut Copier<'_>, id: Uuid, length: Duration) -> Result<Uuid, Failure> {
+        phase("hold: holding the tenant's writes, and copying the rest");
+        let hold = self.source.hold(id, self.target, length).await?;
+        copier.pass(&mut |_| ()).await?;
+        phase("verify: comparing the two cells");
+        if copier.verify().await? {
+            Ok(hold)
+        } else {
+            Err(Failure::Failed("The two cells differ after the last pass.".to_owned()))
+        }
+    }
+
+    /// Finishes a move that an earlier run has committed. Returns `None` if that move was taken back instead.
+    pub async fn resume(&self, id: Uuid, held: Duration) -> Result<Option<Duration>, Failure> {
+        let _signals = Signals::new()?;
+        phase("switch: finishing the interrupted move");
+        self.complete(id, Instant::now().checked_sub(held).unwrap_or_else(Instant::now)).await
+    }
+
+    /// The steps after the commit point. Returns how long writes were held, or `None` if the target can no longer activate this move.
+    /// In that case the tenant works on the source again.
+    async fn complete(&self, id: Uuid, held_since: Instant) -> Result<Option<Duration>, Failure> {
+        let steps = async {
+            match self.target.step("activate", id).await {
+                Err(failure) if is_conflict(&failure) => return self.source.step("resume", id).await.map(|()| None),
+                activated => activated?,
+            }
+            self.switch_route().await?;
+            let held = held_since.elapsed();
+            phase("clean up: the source cell refuses the tenant, and deletes its data in the background");
+            sleep(STRAGGLERS).await;
+            self.source.step("finish", id).await.map(|()| Some(held))
+        };
+        steps.await.map_err(|failure| self.unfinished(failure))
+    }
+
+    /// Routes the tenant to the target, unless a later move has taken it from there.
+    pub async fn switch_route(&self) -> Result<(), Failure> {
+        if self.target.standing().await?.in_state(&["switching", "moved", "importing", "discarded"]).is_some() {
+            note("The tenant has left the target cell since, so its route stays as it is.");
+            return Ok(());
+        }
+        for _ in 1..ROUTE_ATTEMPTS {
+            match self.route.switch().await {
+                Ok(()) => return Ok(()),
+                Err(failure) => note(&failure.and("Retrying.").to_string()),
+            }
+            sleep(Duration::from_millis(200)).await;
+        }
+        self.route.switch().await
+    }
+
+    fn unfinished(&self, failure: Failure) -> Failure {
+        failure.and(&format!("The requests of tenant {} may be refused until you run the command again.", self.tenant))
+    }
+}
+
+fn replaced() -> Failure {
+    Failure::Failed("Another run of regent move has taken over or aborted this move.".to_owned())
+}
+
+/// Takes an unfinished move back. Returns whether there was one.
+///
+/// The target goes first. The source may resume a committed move only when the target can no longer activate it.
+pub async fn abort(source: &Cell, target: &Cell) -> Result<bool, Failure> {
+    const FINISH: &str = "Finish the move by running the command without --abort, and then move the tenant back.";
+    let too_late = |failure: Failure| if is_conflict(&failure) { failure.and(FINISH) } else { failure };
+    let arrival = target.standing().await?.in_state(&["importing"]).filter(|state| state.is_with(source)).cloned();
+    if let Some(state) = &arrival {
+        target.step("discard", state.move_id).await.map_err(too_late)?;
+    }
+    let Some(state) = source.standing().await?.state.filter(|state| state.is_with(target)) else {
+        return Ok(arrival.is_some());
+    };
+    match state.name.as_str() {
+        "draining" | "held" | "switching" => {
+            target.step("discard", state.move_id).await.map_err(too_late)?;
+            source.step("release", state.move_id).await?;
+            source.step("resume", state.move_id).await.map(|()| true)
+        }
+        "moved" if arrival.is_none() => Err(Failure::Failed(
+            "The move is complete. To take it back, move the tenant in the other direction.".to_owned(),
+        )),
+        _ => Ok(arrival.is_some()),
+    }
+}

@@ -1,0 +1,162 @@
+//! `regent move` between real cells.
+
+use std::process::Stdio;
+
+use reqwest::Method;
+use serde_json::{Value, json};
+use tempfile::TempDir;
+
+use super::{DEFAULT, LONG_MS, TENANT, as_tenant, assert_held, done, standing, step, try_push, with_tenants};
+use crate::harness::{Client, PATIENCE, Pop, Road, TestBroker, eventually};
+
+/// An operator with the saved connections `a`, `b` and so on, and a tenant map.
+struct Operator {
+    home: TempDir,
+    tenant: &'static str,
+}
+
+impl Operator {
+    fn new(cells: &[&Client], tenant: &'static str) -> Operator {
+        let home = TempDir::new().unwrap();
+        let context =
+            |(name, cell): (char, &&Client)| (name.to_string(), json!({"url": format!("http://{}", cell.address)}));
+        let contexts: Value = ('a'..).zip(cells).map(context).collect();
+        std::fs::create_dir(home.path().join("regent")).unwrap();
+        std::fs::write(home.path().join("regent/contexts.json"), json!({ "contexts": contexts }).to_string()).unwrap();
+        std::fs::write(home.path().join("tenants.map"), "# Tenants\n").unwrap();
+        Operator { home, tenant }
+    }
+
+    /// Runs `regent move` from one cell to another. It must exit with this code and print these words.
+    async fn run(&self, [from, to]: [&str; 2], flags: &str, code: i32, words: &str) {
+        let mut command = tokio::process::Command::new(env!("CARGO_BIN_EXE_regent"));
+        command.args(["move", "--tenant", self.tenant, "--context", from, "--to", to, "--max-hold", "2m"]);
+        command.args(flags.split_whitespace()).current_dir(self.home.path()).env("XDG_CONFIG_HOME", self.home.path());
+        let output = command.stdin(Stdio::null()).kill_on_drop(true).output().await.unwrap();
+        let printed = String::from_utf8_lossy(&[output.stderr, output.stdout].concat()).into_owned();
+        assert!(output.status.code() == Some(code) && printed.contains(words), "{from} to {to} {flags}: {printed}");
+    }
+
+    fn map(&self) -> String {
+        std::fs::read_to_string(self.home.path().join("tenants.map")).unwrap()
+    }
+}
+
+const ROUTED: &str = "--map tenants.map --route-command true";
+
+async fn put_key(tenant: &Client, key: &str) -> i64 {
+    let (path, body) = (format!("/api/v1/kv/app/{key}"), r#"{"value":1,"forever":true}"#);
+    tenant.try_send(Method::PUT, &path, Some(body.into())).await.unwrap().expect(200).json()["version"]
+        .as_i64()
+        .unwrap()
+}
+
+async fn acquire(tenant: &Client, name: &str) -> Value {
+    let acquire = json!({"operations": [{"op": "acquire", "name": name, "ttlSeconds": 600}]});
+    tenant.post_json("/api/v1/locks", &acquire).await.expect(200).json()["results"][0].clone()
+}
+
+/// Waits until the broker serves the tenant.
+async fn served(tenant: &Client) {
+    eventually(PATIENCE, async || tenant.get("/api/v1/resources/queues").await.status == 200).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_tenant_moves_there_and_back() {
+    let (a, b) =
+        (TestBroker::tuned(Road::Fused, with_tenants).await, TestBroker::tuned(Road::Fused, with_tenants).await);
+    let second = b.another_tuned(with_tenants).await;
+    let (operator, here, there) = (Operator::new(&[&a, &b], TENANT), as_tenant(&a), as_tenant(&second));
+    let pop = Pop::queue("q").group("g").all().batch(1).wait_ms(30_000);
+    here.push_ids("q", "p", ["1", "2", "3"]).await;
+    here.ack("g", here.pop(&pop).await.items("completed")).await;
+    assert_eq!(here.pop(&pop).await.ids(), ["2"]);
+    let timer = json!({"op": "schedule", "queue": "later", "timerKey": "k", "delayMs": 9_000_000, "txn": "timer", "payload": "MQ=="});
+    here.post_json("/api/v1/timers", &json!({ "operations": [timer] })).await.expect(200);
+    let (token, version) = (acquire(&here, "kept").await["token"].as_i64().unwrap(), put_key(&here, "k").await);
+
+    operator.run(["a", "b"], "", 2, "--route-command").await;
+    operator.run(["a", "a"], ROUTED, 1, "the source cell itself").await;
+    operator.run(["a", "b"], ROUTED, 0, "writes were held for").await;
+    assert_eq!(operator.map(), format!("# Tenants\n{TENANT} b\n"));
+    try_push(&here, "q", "stale route").await.expect(421);
+    served(&there).await;
+    assert_eq!(
+        there.push_ids("q", "p", ["3", "4"]).await.iter().map(|item| &item.status).collect::<Vec<_>>(),
+        ["duplicate", "queued"]
+    );
+    let redelivered = there.pop(&pop).await;
+    assert_eq!(redelivered.ids(), ["2"]);
+    there.ack("g", redelivered.items("completed")).await;
+    assert_eq!(acquire(&there, "kept").await["acquired"], false);
+    assert!(acquire(&there, "new").await["token"].as_i64().unwrap() > token);
+    let later = put_key(&there, "k").await;
+    assert!(later > version);
+    operator.run(["a", "b"], ROUTED, 0, "has already moved").await;
+    operator.run(["a", "b"], "--abort", 1, "in the other direction").await;
+
+    operator.run(["b", "a"], ROUTED, 0, "writes were held for").await;
+    operator.run(["b", "a"], "--status", 0, "source: moved to a").await;
+    assert_eq!(operator.map(), format!("# Tenants\n{TENANT} a\n"));
+    assert_eq!(here.pop(&pop.batch(10)).await.ids(), ["3", "4"]);
+    assert!(put_key(&here, "k").await > later);
+    a.db.execute("UPDATE queen.timers SET fire_at = now(), deliver_at = now()").await;
+    assert_eq!(here.pop(&Pop::queue("later").group("g").all().wait_ms(30_000)).await.ids(), ["timer"]);
+}
+
+/// Leaves a move of the default tenant as a mover does that dies after this many steps, without copying. Returns its id.
+async fn interrupt(a: &Client, b: &Client, steps: usize) -> Value {
+    let (source, target) = (standing(a, DEFAULT).await, standing(b, DEFAULT).await);
+    eventually(PATIENCE, async || standing(b, DEFAULT).await["state"]["name"] != "discarded").await;
+    let id = step(b, DEFAULT, json!({"step": "import", "peer": source["cell"]})).await.expect(200).json()["id"].clone();
+    if steps > 1 {
+        let hold = json!({"step": "hold", "id": id, "peer": target["cell"], "peerName": "b", "holdMs": LONG_MS});
+        let hold = step(a, DEFAULT, hold).await.expect(200).json();
+        if steps > 2 {
+            done(a, DEFAULT, "commit", &hold["id"]).await;
+        }
+    }
+    id
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_interrupted_move_is_finished_or_taken_back() {
+    let (a, b, c) = (TestBroker::start().await, TestBroker::start().await, TestBroker::start().await);
+    let operator = Operator::new(&[&a, &b, &c], DEFAULT);
+    Operator::new(&[&a, &b], TENANT).run(["a", "b"], ROUTED, 1, "--tenancy-header").await;
+    for cell in [&a, &c] {
+        cell.push_ids("q", "p", ["0"]).await;
+    }
+    operator.run(["a", "c"], ROUTED, 1, "already has queues").await;
+    try_push(&c, "q", "untouched").await.expect(201);
+
+    for steps in 1..=3 {
+        let id = interrupt(&a, &b, steps).await;
+        assert_held(&try_push(&b, "q", "early").await, "the target");
+        operator.run(["a", "b"], "--abort", 0, "taken back").await;
+        step(&b, DEFAULT, json!({"step": "activate", "id": id})).await.expect(409);
+        try_push(&a, "q", &steps.to_string()).await.expect(201);
+    }
+    operator.run(["a", "b"], "--abort", 0, "no unfinished move").await;
+
+    // An abort that died after its first step.
+    let id = interrupt(&a, &b, 3).await;
+    done(&b, DEFAULT, "discard", &id).await;
+    a.db.execute("UPDATE queen.tenant_states SET changed_at = now() - interval '1 minute'").await;
+    assert!(a.get("/api/v1/system/doctor").await.text.contains("--to b again"));
+    operator.run(["a", "c"], ROUTED, 1, "Finish or abort it first").await;
+    operator.run(["c", "a"], ROUTED, 1, "unfinished move").await;
+    operator.run(["a", "b"], "--route-command false", 1, "route command failed").await;
+
+    assert_held(&try_push(&a, "q", "switching").await, "the source");
+    operator.run(["a", "b"], "--abort", 1, "already active").await;
+    operator.run(["a", "b"], ROUTED, 0, "finishing the interrupted move").await;
+    try_push(&a, "q", "moved").await.expect(421);
+    assert_eq!(b.pop(&Pop::queue("q").group("g").all().batch(10).wait_ms(30_000)).await.ids(), ["0", "1", "2", "3"]);
+
+    // After an aborted move back, the first cell still refuses the tenant.
+    eventually(PATIENCE, async || standing(&a, DEFAULT).await["state"]["purged"] == true).await;
+    interrupt(&b, &a, 1).await;
+    operator.run(["b", "a"], "--abort", 0, "taken back").await;
+    try_push(&a, "q", "stale route").await.expect(421);
+}
