@@ -213,6 +213,9 @@ impl App {
             broker.shutdown().await;
         }
         self.supervisor.stop(TASKS_PATIENCE).await;
+        if let Some(broker) = self.broker.get() {
+            broker.maintenance().tenants().sign_off().await;
+        }
         futures_util::future::join(self.pools.claims.close(), self.pools.main.close()).await;
     }
 }

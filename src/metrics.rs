@@ -247,6 +247,10 @@ metrics! {
     REMOVALS = Gauge "regent_removals", "Deleted queues and consumer groups whose rows are still being removed, capped at 100. Reported by the broker that runs retention.";
     RETENTION_WALKED = Counter "regent_retention_partitions_walked_total", "Partitions checked by the periodic scan that repairs the retention work list.";
 
+    // Moves.
+    TENANT_HOLD_SECONDS = Gauge "regent_tenant_hold_seconds", "The longest time for which a move has been holding a tenant's writes. It is 0 while no tenant is held.";
+    TENANTS_IMPORTING = Gauge "regent_tenants_importing", "Moves and imports into this cell that have begun and not ended.";
+
     // Other brokers.
     PEERS = Gauge "regent_peers", "Other live brokers that use the same database.";
     PEER_NOTIFICATIONS_SENT = Counter "regent_peer_notifications_sent_total", "Notifications sent to other brokers.";

@@ -123,6 +123,7 @@ impl Boot {
         // A mode that was on before this start is on from its first request.
         broker.maintenance().refresh().await?;
         broker.limits().read().await?;
+        broker.maintenance().tenants().refresh().await?;
         broker.work(&self.supervisor);
         Ok(broker)
     }

@@ -10,6 +10,7 @@ mod keys;
 mod letters;
 mod listings;
 mod manual;
+mod move_tenant;
 mod names;
 mod output;
 mod psql;
@@ -169,6 +170,9 @@ enum Task {
         after_help = "Examples:\n  regent timers set reports nightly '{}' --cron '30 6 * * *' --zone Europe/Berlin"
     )]
     Timers(timers::Timers),
+    /// Move a tenant to another cell (another database with its brokers) while it works
+    #[command(after_help = move_tenant::HELP)]
+    Move(Box<move_tenant::Move>),
     /// Check a broker's database, clocks and limits, and suggest fixes
     Doctor,
     /// Update the database schema without starting a broker
@@ -285,6 +289,7 @@ async fn carry_out(line: Line) -> Result<(), Failure> {
         Task::Dlq(letters) => letters.run(&broker()?, &mut out).await,
         Task::Kv(keys) => keys.run(&broker()?, &mut out).await,
         Task::Timers(timers) => timers.run(&broker()?, &mut out).await,
+        Task::Move(task) => task.run(&line.how, &mut out).await,
         Task::Doctor => doctor::run(&broker()?, &mut out).await,
         Task::Migrate(migrate) => migrate.run(&mut out).await,
         Task::Psql(psql) => psql.run(),

@@ -35,6 +35,8 @@ pub(super) const WITHOUT_EFFECT: &[&str] = &[
     "QUEEN_V2_BUNDLE_LOG",
     "QUEEN_V2_BUNDLE_MAX",
     "QUEEN_V2_FUSION_",
+    "REGENT_HAPROXY",
+    "REGENT_TENANT_MAP",
     "REGENT_TOKEN",
     "REGENT_URL",
 ];

@@ -13,6 +13,7 @@ pub const ERROR_KINDS: &[&str] = &[
     "forbidden",
     "overloaded",
     "limited",
+    "fenced",
     "no_database",
     "not_booted",
     "failed",

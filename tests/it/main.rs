@@ -21,6 +21,7 @@ mod inspect;
 mod kv;
 mod memory;
 mod messages;
+mod moves;
 mod notify;
 mod own_transaction;
 mod pop;

@@ -142,6 +142,9 @@ class Tour:
         self.call("DELETE", f"system/kv-timers/quotas/{TENANT}")
         self.call("PUT", f"system/kv-timers/quotas/{TENANT}", {"maxRows": 10})
         self.call("PUT", f"system/limits/{TENANT}", {"queues": 10})
+        self.call("GET", f"system/tenants/{TENANT}/state")
+        self.call("POST", f"system/tenants/{TENANT}/state", {"step": "release", "id": TENANT})
+        self.call("DELETE", f"system/spools/{TENANT}")
         self.call("POST", "/internal/api/notify", {"queue": "orders"})
 
     def reads(self, address: str) -> None:

@@ -93,6 +93,7 @@ const OTHER_VARIABLES: &[(&[&str], &str)] = &[
         &["REGENT_URL", "REGENT_TOKEN", "XDG_CONFIG_HOME", "HOME"],
         "Used only by the [client commands](cli.md), to find the broker, the token and the saved connections.",
     ),
+    (&["REGENT_HAPROXY", "REGENT_TENANT_MAP"], "Used only by [`regent move`](moving.md), to switch a tenant's route."),
 ];
 
 fn code_list<'a>(names: impl IntoIterator<Item = &'a str>) -> String {

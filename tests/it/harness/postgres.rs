@@ -24,6 +24,7 @@ const EMPTY: &str = "
 DO $$
 DECLARE t record;
 BEGIN
+  DELETE FROM queen.tenant_states;
   FOR t IN SELECT tablename, pg_total_relation_size(format('queen.%I', tablename)) > 1000000 AS large
              FROM pg_tables WHERE schemaname = 'queen' AND tablename NOT IN ('meta', 'migrations')
   LOOP
