@@ -9,3 +9,4 @@ pub mod maintenance;
 pub mod moves;
 pub mod queues;
 pub mod state_switches;
+pub mod transfer;
