@@ -84,6 +84,11 @@ impl<'a> Decider<'a> {
         self.append.tx()
     }
 
+    /// The locked partitions.
+    pub fn append(&mut self) -> &mut Append<'a> {
+        &mut self.append
+    }
+
     /// What the accepted bundles store, to be finished.
     pub fn into_append(self) -> Append<'a> {
         self.append

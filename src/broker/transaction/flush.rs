@@ -9,10 +9,11 @@ use std::time::Duration;
 
 use super::bundle::{Job, PushPart, Refusal, RiderAnswers, Verdict};
 use super::decide::{Decider, Judged, PartEffect, signals_below};
+use super::letters;
 use super::meter::meter;
-use crate::broker::ack::outcome::{Change, LETTER_COPIES, SOURCE_BYTES, letter_of};
-use crate::broker::ack::resolve::decision::{self, AckStatus, AckVerdict, Effect, dead_letter_reason};
-use crate::broker::concurrency::memory::{Held, Memory, Purpose};
+use crate::broker::ack::outcome::Change;
+use crate::broker::ack::resolve::decision::{self, AckStatus, AckVerdict, Effect};
+use crate::broker::concurrency::memory::Memory;
 use crate::broker::kv::changes::{self as keys, Keys};
 use crate::broker::messages::append::{self, Append, Finished, LostCommit, Making, Part, Writing};
 use crate::broker::messages::encryption::Encryption;
@@ -24,8 +25,8 @@ use crate::broker::timers::changes::{self as timers, Timers};
 use crate::config::StreamsConfig;
 use crate::ids::{GroupId, PartitionId, QueueId};
 use crate::store::messages::partitions::PartitionKey;
-use crate::store::messages::segments::{AppendTx, Opening};
-use crate::store::transaction::{CursorMove, CursorName, Fate, FiledLetter, Witness};
+use crate::store::messages::segments::Opening;
+use crate::store::transaction::{CursorMove, CursorName, Fate, Witness};
 use crate::store::{Store, StoreResult};
 
 /// Longest search for the outcome of a commit whose answer was lost.
@@ -117,7 +118,7 @@ async fn flush_once(
     read_cursors(&own, &mut state).await?;
 
     let mut verdicts = Vec::with_capacity(jobs.len());
-    let (mut letters, mut letters_held, mut acked) = (Vec::new(), Vec::new(), Vec::new());
+    let (mut letters, mut acked) = (Vec::new(), Vec::new());
     // Whatever comes after the first accepted bundle is decided against what this transaction has yet to commit.
     let mut firm = jobs.len();
     for (nth, job) in jobs.iter().enumerate() {
@@ -138,11 +139,10 @@ async fn flush_once(
         verdicts.push(match state.judge(job)? {
             _ if timers.forbids(job.tenant, &job.timers) => Verdict::Refused(Refusal::ForeignTimer),
             Judged::Not(verdict) => verdict,
-            Judged::Fit(effects) => match letters_of(state.tx(), room, job, &effects).await? {
+            Judged::Fit(effects) => match letters::prepare(state.append(), room, jobs, job, &effects).await? {
                 Err(refusal) => Verdict::Refused(refusal),
-                Ok((filed, held)) => {
-                    letters.extend(filed);
-                    letters_held.extend(held);
+                Ok(prepared) => {
+                    letters.extend(prepared);
                     let placed = state.accept(job, &effects);
                     firm = firm.min(nth);
                     counts = effects.iter().map(counted).collect();
@@ -166,11 +166,12 @@ async fn flush_once(
     if !moves.is_empty() {
         state.tx().move_cursors(&moves).await?;
     }
-    if !letters.is_empty() {
-        state.tx().file_letters(&letters).await?;
-    }
     let rides_along = keys.write(state.tx()).await? | timers.write(state.tx()).await? | !moves.is_empty();
     let rides_along = rides_along | shards.write(state.tx(), store.ids()).await?;
+    let dead_letters = letters.len() as u64;
+    if !letters.is_empty() {
+        letters::store(state.append(), letters).await?;
+    }
     let landed = match state.into_append().finish(rides_along).await? {
         Finished::Done(landed) => landed,
         Finished::Lost(lost) => {
@@ -184,7 +185,7 @@ async fn flush_once(
             landed
         }
     };
-    metrics::counter!(crate::metrics::DEAD_LETTERS).increment(letters.len() as u64);
+    metrics::counter!(crate::metrics::DEAD_LETTERS).increment(dead_letters);
     Ok(Flushed { verdicts, landed, changes, acked, timers })
 }
 
@@ -216,38 +217,6 @@ async fn read_cursors(jobs: &[&Job], state: &mut Decider<'_>) -> StoreResult<()>
         state.add_cursor(partition, group, read);
     }
     Ok(())
-}
-
-/// The dead letters that a bundle files, with their memory, or why it cannot. Nobody waits here: others may hold memory until this
-/// very flush is over.
-async fn letters_of(
-    tx: &mut AppendTx,
-    room: &Memory,
-    job: &Job,
-    effects: &[PartEffect],
-) -> StoreResult<Result<(Vec<FiledLetter>, Vec<Held>), Refusal>> {
-    let (mut filed, mut helds) = (Vec::new(), Vec::new());
-    for (part, PartEffect { effect, items, retry_count, .. }) in job.acks.iter().zip(effects) {
-        let Some(at) = effect.dead_letter() else { continue };
-        let Some(mut source) = tx.letter_source(part.partition, at, SOURCE_BYTES).await? else {
-            return Ok(Err(Refusal::DlqRejected));
-        };
-        let Some(held) = room.try_take(Purpose::Ack, LETTER_COPIES * source.payload_bytes) else {
-            let text = "QTXN not enough memory to dead-letter the message; transaction rolled back";
-            return Ok(Err(Refusal::Database(text.into())));
-        };
-        helds.push(held);
-        if source.frames.is_empty() {
-            match tx.letter_source(part.partition, at, usize::MAX).await? {
-                Some(whole) => source = whole,
-                None => return Ok(Err(Refusal::DlqRejected)),
-            }
-        }
-        let reasons = items.iter().copied().zip(part.items.iter().map(|item| item.reason.as_deref()));
-        let letter = letter_of(source, part.partition, at, &part.group, dead_letter_reason(at, reasons))?;
-        filed.push(FiledLetter { partition: part.partition, retry_count: *retry_count, letter });
-    }
-    Ok(Ok((filed, helds)))
 }
 
 fn counted(PartEffect { group, queue, items, by_position, .. }: &PartEffect) -> Acked {

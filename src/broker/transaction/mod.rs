@@ -14,6 +14,7 @@ pub mod bundle;
 pub mod decide;
 pub mod flush;
 pub mod lane;
+mod letters;
 pub mod meter;
 
 use std::collections::{BTreeMap, HashMap};

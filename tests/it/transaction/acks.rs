@@ -23,6 +23,7 @@ on_every_road!(
     words_are_normalised_as_on_the_ack_route,
     after_a_bundle_the_fast_path_is_asked_afresh,
     the_bundle_may_ack_what_it_pushes,
+    the_bundle_may_dead_letter_what_it_pushes,
     what_is_older_than_its_hash_is_acked_as_well,
 );
 
@@ -272,6 +273,24 @@ async fn the_bundle_may_ack_what_it_pushes(broker: &TestBroker) {
     own["transactionId"] = json!("b");
     commits(broker, &[own, push_op("in", "p", "b"), push_op("in", "p", "c")]).await;
     assert_eq!(cursor(broker).await.committed, 1);
+    assert_eq!(pop(broker, "in", "p").await.ids(), ["c"]);
+}
+
+/// The dead letter is a copy of a message that is not yet stored when the transaction is decided.
+async fn the_bundle_may_dead_letter_what_it_pushes(broker: &TestBroker) {
+    let popped = leased(broker, &["a"]).await;
+    commits(broker, &[leaseless_op(&popped.messages[0], "completed")]).await;
+    let mut own: Value = leaseless_op(&popped.messages[0], "dlq");
+    own["transactionId"] = json!("b");
+    commits(broker, &[own, push_op("in", "p", "b"), push_op("in", "p", "c")]).await;
+    let copies: Vec<(String, i64, bool)> = sqlx::query_as(
+        "SELECT d.transaction_id, d.log_offset, d.message_created_at = s.created_at FROM queen.dead_letters d \
+         JOIN queen.log_segments s ON (s.partition_id, s.base_offset) = (d.partition_id, d.log_offset)",
+    )
+    .fetch_all(&broker.db.pool)
+    .await
+    .unwrap();
+    assert_eq!(copies, [("b".to_owned(), 1, true)]);
     assert_eq!(pop(broker, "in", "p").await.ids(), ["c"]);
 }
 

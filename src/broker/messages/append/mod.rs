@@ -106,6 +106,8 @@ pub struct Append<'a> {
     keys: Vec<PartitionKey>,
     /// By the place of their keys.
     partitions: Vec<Option<Partition>>,
+    /// The segments that the transaction has inserted, and their timestamps.
+    written: (Vec<NewSegment>, Vec<DateTime<Utc>>),
 }
 
 /// How a flush ended that did not fail.
@@ -153,7 +155,7 @@ impl<'a> Append<'a> {
                 *slot = Some(Partition::new(locked, writing.zstd_level));
             }
         }
-        Ok(Append { writing, memory, tails: None, tx, generation, keys, partitions })
+        Ok(Append { writing, memory, tails: None, tx, generation, keys, partitions, written: Default::default() })
     }
 
     /// Records the new ends of the partitions in `tails` after the commit.
@@ -280,25 +282,31 @@ impl<'a> Append<'a> {
         Ok(())
     }
 
-    /// Stores what was added and makes everything durable; `rides_along`: something else was written through
-    /// [`Append::tx`]. An error means that nothing was committed.
-    pub async fn finish(mut self, rides_along: bool) -> StoreResult<Finished> {
-        let mut landed = Vec::new();
+    /// Inserts what was added, so that the transaction can read it. Nothing may be added afterwards.
+    pub async fn write(&mut self) -> StoreResult<()> {
         let mut segments: Vec<NewSegment> = Vec::new();
         let open_bytes = self.partitions.iter().flatten().map(Partition::open_bytes).sum();
         long_work::on_bytes(open_bytes, || {
-            for partition in self.partitions.iter_mut().flatten() {
-                landed.extend(partition.landed());
-                segments.extend(partition.take_segments());
-            }
+            segments.extend(self.partitions.iter_mut().flatten().flat_map(Partition::take_segments));
         });
-        let landed = Landed::new(landed);
+        if !segments.is_empty() {
+            let stamps = self.tx.insert_segments(&segments).await?;
+            self.written = (segments, stamps);
+        }
+        Ok(())
+    }
+
+    /// Stores what was added and makes everything durable; `rides_along`: something else was written through
+    /// [`Append::tx`]. An error means that nothing was committed.
+    pub async fn finish(mut self, rides_along: bool) -> StoreResult<Finished> {
+        self.write().await?;
+        let landed = Landed::new(self.partitions.iter().flatten().filter_map(Partition::landed).collect());
+        let (segments, stamps) = self.written;
         if segments.is_empty() && !rides_along {
             self.tx.rollback().await?;
             self.memory.trim(Instant::now());
             return Ok(Finished::Done(landed));
         }
-        let stamps = if segments.is_empty() { Vec::new() } else { self.tx.insert_segments(&segments).await? };
         let xid = self.tx.xid();
         match self.tx.commit().await {
             Ok(()) => {}
