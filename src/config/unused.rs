@@ -57,10 +57,12 @@ pub(super) fn warnings(known: &[String], env: &Environment) -> Vec<String> {
             removed.push(name.to_owned());
         } else if begins(WITHOUT_EFFECT) {
             inert.push(name.to_owned());
-        } else if let Some(meant) = meant(name, known).filter(|meant| begins(OURS) || is_typo_of(name, meant)) {
-            unknown.push(format!("{name} (did you mean {meant}?)"));
-        } else if begins(OURS) {
-            unknown.push(name.to_owned());
+        } else if begins(OURS) || known.iter().any(|known| is_typo_of(name, known)) {
+            // Only these are compared with every setting, because a container may have thousands of other variables.
+            match meant(name, known).filter(|meant| begins(OURS) || is_typo_of(name, meant)) {
+                Some(meant) => unknown.push(format!("{name} (did you mean {meant}?)")),
+                None => unknown.extend(begins(OURS).then(|| name.to_owned())),
+            }
         }
     }
     [
@@ -89,6 +91,6 @@ fn meant<'k>(name: &str, known: &'k [String]) -> Option<&'k str> {
 /// Whether a variable without one of our prefixes is so close to `meant` that it cannot belong to another program.
 fn is_typo_of(name: &str, meant: &str) -> bool {
     let is_of_libpq = name.starts_with("PG") && !name.starts_with("PG_");
-    let edits = strsim::osa_distance(&name.to_ascii_uppercase(), meant);
-    meant.len() >= DISTINCTIVE_BYTES_MIN && edits <= 1 && !is_of_libpq
+    let may_be_close = meant.len() >= DISTINCTIVE_BYTES_MIN && meant.len().abs_diff(name.chars().count()) <= 1;
+    may_be_close && !is_of_libpq && strsim::osa_distance(&name.to_ascii_uppercase(), meant) <= 1
 }
