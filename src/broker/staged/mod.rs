@@ -116,7 +116,7 @@ impl StagedWork {
         self.store.publish_timer_limits(self.timer_limits).await?;
         let mut known = Known::default();
         let mut full_scans = FullScans::default();
-        let mut is_called = true;
+        let mut is_called = false;
         while !stop.is_cancelled() {
             if desk.wake().await? {
                 known.left = None;
