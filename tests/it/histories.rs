@@ -209,11 +209,11 @@ impl Lane<'_> {
 
     /// The rows of the queue: cursors by (partition, group), bounds of the log, and dead letters.
     async fn rows(&self) -> BTreeMap<String, Value> {
-        let mut rows = BTreeMap::new();
+        let (mut rows, mut cursors) = (BTreeMap::new(), self.broker.db.cursors(&self.queue).await);
         for partition in PARTITIONS {
             rows.insert(format!("log {partition}"), json!(self.broker.db.log_bounds(&self.queue, partition).await));
             for group in GROUPS {
-                let Some(cursor) = self.broker.db.find_cursor(&self.queue, partition, group).await else { continue };
+                let Some(cursor) = cursors.remove(&(partition.to_owned(), group.to_owned())) else { continue };
                 let worker = self.batches.iter().position(|b| cursor.worker.as_ref() == Some(&b.lease_id));
                 assert_eq!(worker.is_some(), cursor.worker.is_some(), "a lease that no pop was told of");
                 // Until when it is held back differs by the moment of the ack; that it is does not.

@@ -81,9 +81,16 @@ impl Broker {
 
     /// Stops it now.
     pub async fn stop(mut self) {
-        if let Some(app) = self.app.take() {
+        if let Some(app) = self.take_app() {
             stop(app).await;
         }
+    }
+
+    /// Closes the client's connections first. A stopping broker would wait a second for their next request.
+    fn take_app(&mut self) -> Option<regent::app::App> {
+        let app = self.app.take()?;
+        self.client = Client::new(app.local_addr());
+        Some(app)
     }
 }
 
@@ -97,7 +104,7 @@ impl Deref for Broker {
 
 impl Drop for Broker {
     fn drop(&mut self) {
-        if let Some(app) = self.app.take().filter(|_| !std::thread::panicking()) {
+        if let Some(app) = self.take_app().filter(|_| !std::thread::panicking()) {
             tokio::task::block_in_place(|| tokio::runtime::Handle::current().block_on(stop(app)));
             panics::expect_none();
         }

@@ -24,8 +24,9 @@ const EMPTY: &str = "
 DO $$
 DECLARE t record;
 BEGIN
-  FOR t IN SELECT tablename, pg_total_relation_size(format('queen.%I', tablename)) > 1000000 AS large
-             FROM pg_tables WHERE schemaname = 'queen' AND tablename NOT IN ('meta', 'migrations')
+  FOR t IN SELECT relname AS tablename, pg_total_relation_size(oid) > 1000000 AS large
+             FROM (SELECT oid, relname FROM pg_class WHERE relnamespace = 'queen'::regnamespace AND relkind = 'r' OFFSET 0) c
+            WHERE relname NOT IN ('meta', 'migrations') AND pg_relation_size(oid) > 0
   LOOP
     IF t.large THEN
       EXECUTE format('TRUNCATE queen.%I', t.tablename);
@@ -69,7 +70,7 @@ impl Database {
             .get_or_init(|| async {
                 let template = empty_database().await;
                 brokers::migrate(&template.url).await;
-                let shape = template.shape().await;
+                let shape = shape_of(&mut template.pool.acquire().await.unwrap()).await;
                 template.pool.close().await;
                 let name = template.name.clone();
                 admin(&format!("ALTER DATABASE {name} WITH IS_TEMPLATE true ALLOW_CONNECTIONS false")).await;
@@ -83,19 +84,16 @@ impl Database {
             };
             alone_in(&name).await;
             let mut database = Database::open(name, true).await;
-            if database.shape().await != *shape {
+            let mut connection = database.pool.acquire().await.unwrap();
+            if shape_of(&mut connection).await != *shape {
                 database.is_migrated = false;
                 continue;
             }
             // With what its former users read, no test could say what its own broker reads.
-            database.pool.execute("SELECT pg_stat_reset()").await.unwrap();
-            database.pool.execute(EMPTY).await.unwrap();
+            connection.execute("SELECT pg_stat_reset()").await.unwrap();
+            connection.execute(EMPTY).await.unwrap();
             return database;
         }
-    }
-
-    async fn shape(&self) -> String {
-        sqlx::query_scalar(SHAPE).fetch_one(&self.pool).await.unwrap()
     }
 
     async fn create(clause: &str, is_migrated: bool) -> Database {
@@ -197,6 +195,10 @@ pub async fn empty_database() -> Database {
     let db = Database::create("TEMPLATE template0 ENCODING 'UTF8' LOCALE_PROVIDER icu ICU_LOCALE 'cs'", false).await;
     db.execute("CREATE PUBLICATION everything FOR ALL TABLES").await;
     db
+}
+
+async fn shape_of(connection: &mut PgConnection) -> String {
+    sqlx::query_scalar(SHAPE).fetch_one(connection).await.unwrap()
 }
 
 /// The URL with this role in a run on the unusual database, and unchanged otherwise.

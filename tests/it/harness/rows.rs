@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Instant;
 
-use sqlx::{AssertSqlSafe, Postgres, Transaction};
+use sqlx::{AssertSqlSafe, FromRow, Postgres, Row, Transaction};
 
 use super::Database;
 
@@ -61,27 +61,30 @@ pub enum Aged {
 /// them first, and retention waits for none while it has a list.
 const STILL: &str = "LOCK TABLE queen.log_age_lists IN EXCLUSIVE MODE";
 
+/// The cursors of the queue `$1`.
+const CURSORS: &str = "
+SELECT p.name AS partition, g.name AS group, c.committed, c.batch_end, c.worker_id::text AS worker, c.batch_retry_count,
+       c.worker_id IS NOT NULL AND coalesce(c.lease_expires_at > now(), false) AS leased,
+       extract(epoch FROM c.lease_expires_at - now())::float8 AS lease_left,
+       extract(epoch FROM c.not_before - now())::float8 AS held_for,
+       coalesce(c.total_consumed, c.committed + 1) AS consumed, c.attempts, c.attempt_start, c.attempt_end
+  FROM queen.log_consumers c
+  JOIN queen.log_partitions p ON p.id = c.partition_id
+  JOIN queen.queues q ON q.id = p.queue_id
+  JOIN queen.consumer_groups g ON g.id = c.group_id
+ WHERE q.name = $1";
+
 impl Database {
     /// The cursor of a group on a partition, if it has one.
     pub async fn find_cursor(&self, queue: &str, partition: &str, group: &str) -> Option<Cursor> {
-        sqlx::query_as(
-            "SELECT c.committed, c.batch_end, c.worker_id::text AS worker, c.batch_retry_count,
-                    c.worker_id IS NOT NULL AND coalesce(c.lease_expires_at > now(), false) AS leased,
-                    extract(epoch FROM c.lease_expires_at - now())::float8 AS lease_left,
-                    extract(epoch FROM c.not_before - now())::float8 AS held_for,
-                    coalesce(c.total_consumed, c.committed + 1) AS consumed, c.attempts, c.attempt_start, c.attempt_end
-               FROM queen.log_consumers c
-               JOIN queen.log_partitions p ON p.id = c.partition_id
-               JOIN queen.queues q ON q.id = p.queue_id
-               JOIN queen.consumer_groups g ON g.id = c.group_id
-              WHERE q.name = $1 AND p.name = $2 AND g.name = $3",
-        )
-        .bind(queue)
-        .bind(partition)
-        .bind(group)
-        .fetch_optional(&self.pool)
-        .await
-        .unwrap()
+        let sql = AssertSqlSafe(format!("{CURSORS} AND p.name = $2 AND g.name = $3"));
+        sqlx::query_as(sql).bind(queue).bind(partition).bind(group).fetch_optional(&self.pool).await.unwrap()
+    }
+
+    /// All cursors of a queue, by partition and group.
+    pub async fn cursors(&self, queue: &str) -> BTreeMap<(String, String), Cursor> {
+        let rows = sqlx::query(CURSORS).bind(queue).fetch_all(&self.pool).await.unwrap();
+        rows.iter().map(|row| ((row.get("partition"), row.get("group")), Cursor::from_row(row).unwrap())).collect()
     }
 
     /// The cursor that must be there.
@@ -131,6 +134,12 @@ impl Database {
     /// Rows per table of the schema: equal before and after means that nothing was written. Without what
     /// brokers write by themselves: heartbeats, statistics, leases of background work, the audit trail.
     pub async fn row_counts(&self) -> BTreeMap<String, i64> {
+        let counts = self.per_table(|table| format!("SELECT count(*) FROM queen.{table}")).await;
+        counts.into_iter().map(|(table, count)| (table, count.parse().unwrap())).collect()
+    }
+
+    /// The result of one query for each of the tables that [`Database::row_counts`] counts, as text.
+    pub async fn per_table(&self, query: impl Fn(&str) -> String) -> BTreeMap<String, String> {
         let tables: Vec<String> = sqlx::query_scalar(
             "SELECT tablename::text FROM pg_tables WHERE schemaname = 'queen' AND tablename <> ALL
                 ('{migrations,audit_trail,deleted_queues,brokers,broker_words,stats,turns,queue_minutes,broker_minutes,group_minutes,lag_minutes,lifetime,loop_leases,retention_queues,retention_rechecks,empty_partitions}')",
@@ -138,12 +147,10 @@ impl Database {
         .fetch_all(&self.pool)
         .await
         .unwrap();
-        let mut counts = BTreeMap::new();
-        for table in tables {
-            let sql = AssertSqlSafe(format!("SELECT count(*) FROM queen.{table}"));
-            counts.insert(table, sqlx::query_scalar(sql).fetch_one(&self.pool).await.unwrap());
-        }
-        counts
+        let queries: Vec<_> =
+            tables.iter().map(|table| format!("SELECT '{table}', ({})::text", query(table))).collect();
+        let sql = AssertSqlSafe(queries.join(" UNION ALL "));
+        sqlx::query_as(sql).fetch_all(&self.pool).await.unwrap().into_iter().collect()
     }
 
     /// Lets every live lease expire, by moving its expiry into the past.

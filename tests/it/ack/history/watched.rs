@@ -69,11 +69,10 @@ impl<'a> Watched<'a> {
     }
 
     async fn rows(&self) -> BTreeMap<(usize, usize), Row> {
-        let mut rows = BTreeMap::new();
+        let (mut rows, mut cursors) = (BTreeMap::new(), self.broker.db.cursors(&self.queue).await);
         for partition in 0..PARTITIONS {
             for (group, group_name) in GROUPS.iter().enumerate() {
-                let found = self.broker.db.find_cursor(&self.queue, &name(partition), group_name).await;
-                let Some(cursor) = found else { continue };
+                let Some(cursor) = cursors.remove(&(name(partition), group_name.to_string())) else { continue };
                 let pop = cursor.worker.map(|worker| {
                     self.pops
                         .iter()
