@@ -131,6 +131,12 @@ DECLARE
     owner uuid;
     state text;
 BEGIN
+    -- An import stages rows for a tenant other than that of its role. The triggers on its other tables fence it.
+    IF current_setting('queen.unfenced_tenant', true) <> '' THEN
+        IF has_table_privilege(session_user, 'queen.tenant_states', 'UPDATE') THEN
+            RETURN NULL;
+        END IF;
+    END IF;
     SELECT t.id INTO owner
     FROM (SELECT coalesce((SELECT r.tenant FROM queen.tenant_roles r WHERE r.role = session_user), queen.default_tenant()) AS id OFFSET 0) t,
          LATERAL (SELECT pg_advisory_xact_lock_shared(1380404558, hashtext(t.id::text) & 2147483647) OFFSET 0) l;

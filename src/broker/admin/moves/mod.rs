@@ -177,6 +177,7 @@ impl TenantWatch {
 
     async fn drain_and_fence(&self, tenant: TenantId, hold: Uuid, deadline: Instant) -> Result<(), MoveError> {
         const ENDED: &str = "The hold has expired or was released.";
+        const STAGED: &str = "Messages or timers that applications wrote from SQL have not reached their tables yet.";
         // No application can stage a row after this, so the staged rows can only become fewer.
         self.wait_for_writers(tenant, true, deadline).await?;
         loop {
@@ -184,9 +185,7 @@ impl TenantWatch {
             let mut obstacles: Vec<String> =
                 spools.iter().map(|spool| spool_obstacle(spool, "has not confirmed the hold")).collect();
             if obstacles.is_empty() && self.store.has_staged_rows(tenant).await? {
-                obstacles.push(
-                    "Messages or timers that applications wrote from SQL have not reached their tables yet.".to_owned(),
-                );
+                obstacles.push(STAGED.to_owned());
             }
             if obstacles.is_empty() {
                 break;
@@ -198,6 +197,8 @@ impl TenantWatch {
         while self.store.fence(tenant, hold).await?.ok_or_else(|| MoveError::Conflict(ENDED.to_owned()))? {
             self.wait_for_writers(tenant, false, deadline).await?;
         }
+        // An import of a file may have committed such rows since the check above.
+        require(!self.store.has_staged_rows(tenant).await?, STAGED)?;
         require(self.store.seal_hold(tenant, hold).await?, ENDED)
     }
 
