@@ -14,6 +14,7 @@ pub mod bundle;
 pub mod decide;
 pub mod flush;
 pub mod lane;
+mod letters;
 pub mod meter;
 
 use std::collections::{BTreeMap, HashMap};
@@ -142,6 +143,7 @@ impl TransactionPath {
                     }
                     Verdict::Refused(refusal) => return Ok(Err(refusal)),
                     Verdict::NoDatabase => return Err(StoreError::no_answer("transaction").into()),
+                    Verdict::Fenced(fence) => return Err(BrokerError::Fenced(fence)),
                     Verdict::Unknown => return Err(BrokerError::OutcomeUnknown),
                     Verdict::Busy => {
                         let text = "QTXN timed out waiting for a cursor that another transaction has locked; transaction rolled back";

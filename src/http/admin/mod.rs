@@ -6,6 +6,7 @@ pub mod groups;
 pub mod letter_jobs;
 pub mod limits;
 pub mod maintenance;
+pub mod moves;
 pub mod queues;
 pub mod state_switches;
 pub mod transfer;
