@@ -74,7 +74,7 @@ async fn a_position_that_rests_on_a_snapshot_and_staged_rows_are_carried() {
     // As if the second push had taken its time before the registration, and had committed after it.
     source.db.execute("UPDATE queen.consumer_groups SET subscribed_at = clock_timestamp()").await;
     source.post_json("/api/v1/system/maintenance", &json!({"enabled": true})).await.expect(200);
-    source.db.execute("SELECT queen.push('q', '2', partition => 'p', transaction_id => 'staged')").await;
+    source.db.execute("SELECT queen.push('q', 'p', '2', 'staged')").await;
     let file = export(&source, &["q"]).await;
     assert!(file.contains(r#"{"type":"staged""#), "{file}");
     import(&target, &[], &file).await;

@@ -91,7 +91,7 @@ async fn furnish(broker: &TestBroker) {
     let replay = format!("/api/v1/dlq/{}/replay", letter.as_str().unwrap());
     broker.post_json(&replay, &json!({"onlyFailedGroup": true})).await.expect(200);
     assert!(broker.pop(&Pop::queue("orders").group("recent").set("subscriptionMode", "new")).await.is_empty());
-    assert!(broker.pop(&Pop::queue("missing").group("waiting")).await.is_empty());
+    assert!(broker.pop(&Pop::partition("missing", "p").group("waiting")).await.is_empty());
     assert!(broker.pop(&Pop::discover().set("namespace", "other").group("labelled")).await.is_empty());
 
     broker.configure("secrets", json!({"encryptionEnabled": true})).await;
