@@ -1,6 +1,7 @@
 """A fixed sequence of requests that stores some of every kind of data and reaches every operation."""
 
 import base64
+import json
 import time
 from collections.abc import Callable
 from typing import Any
@@ -147,6 +148,23 @@ class Tour:
         self.call("DELETE", f"system/spools/{TENANT}")
         self.call("POST", "/internal/api/notify", {"queue": "orders"})
 
+    def transfers(self) -> None:
+        """Exports a queue, and calls the routes of an import and of a move's copy passes."""
+        header = json.loads(self.send("GET", "/api/v1/export?queue=orders", None).text.splitlines()[0])
+        begun = f"imports/{self.call('POST', 'imports?as=copy', header)['id']}"
+        self.call("POST", f"{begun}/records?from=0&checksum=1", {}, 400)
+        begun = f"imports/{self.call('POST', 'imports?as=copy', header)['id']}"
+        self.call("POST", f"{begun}/records?from=9&checksum=0")
+        self.call("POST", f"{begun}/parts?upload=1&number=0", "AA==")
+        # An import stores its rows under its own id, as a move does under the tenant's.
+        staging = begun.removeprefix("imports/")
+        self.call("GET", f"system/copies/{staging}/digests")
+        self.call("POST", f"system/copies/{staging}/read", {"kind": "queue", "buckets": [0]})
+        self.call("POST", f"system/copies/{staging}/records?moveId={staging}")
+        self.call("POST", f"system/copies/{staging}/parts?moveId={staging}&upload=1&number=0", "AA==")
+        self.call("POST", f"system/copies/{staging}/check?moveId={staging}", {})
+        self.call("DELETE", begun)
+
     def reads(self, address: str) -> None:
         # The broker writes its counters and the history of messages in the background.
         deadline = time.monotonic() + 60
@@ -168,6 +186,7 @@ def take(send: Send) -> dict[str, str]:
     tour.state()
     query = tour.streams()
     job, letter = tour.dead_letters(partition)
+    tour.transfers()
     tour.administration()
     tour.reads(f"{partition}/{transaction}")
     fields = {
