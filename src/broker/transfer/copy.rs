@@ -125,8 +125,8 @@ impl Transfers {
     }
 
     /// Checks the stored messages against their partitions, and deletes those of a partition that fails the check. Without `buckets`,
-    /// it checks all segments. Otherwise it checks the newest segment of each partition in those buckets.
-    pub async fn check_messages(&self, target: Target, buckets: Option<&[u32]>) -> BrokerResult<()> {
+    /// it checks all segments. Otherwise it checks the newest segment of each partition in those buckets. Returns how many have failed.
+    pub async fn check_messages(&self, target: Target, buckets: Option<&[u32]>) -> BrokerResult<u64> {
         let mut writer = self.writer(target).await?;
         let partitions = writer.reset_damaged(buckets).await?;
         if partitions > 0 {
@@ -135,7 +135,8 @@ impl Transfers {
                 "partitions of a tenant that is being moved here lack messages, and will be copied again"
             );
         }
-        Ok(writer.commit().await?)
+        writer.commit().await?;
+        Ok(partitions)
     }
 
     /// Stores one part of a chunk.

@@ -103,9 +103,10 @@ impl<'a> Copier<'a> {
         broker.call(Method::GET, &format!("{}/digests", self.base), None).await
     }
 
-    async fn check(&self, buckets: Option<&[u32]>) -> Result<(), Failure> {
+    /// Whether the target has all the messages that its partitions should have.
+    async fn check(&self, buckets: Option<&[u32]>) -> Result<bool, Failure> {
         let path = format!("{}/check?moveId={}", self.base, self.move_id);
-        self.target.post(&path, &json!({ "buckets": buckets })).await.map(drop)
+        Ok(self.target.post(&path, &json!({ "buckets": buckets })).await?["damaged"] == 0)
     }
 
     /// Checks all messages on the target, and reads its digests so that the next pass need not. Call it just before the hold.
@@ -189,15 +190,13 @@ impl<'a> Copier<'a> {
     /// Whether the target now has what the last pass found on the source. That pass must have begun while the source was held.
     pub async fn verify(&mut self) -> Result<bool, Failure> {
         let Some((source, partitions)) = &self.copied else { return Ok(false) };
-        if !partitions.is_empty() {
-            self.check(Some(partitions)).await?;
-        }
-        let target = self.digests(self.target).await?;
-        let mut is_equal = true;
+        let (is_intact, target) = tokio::try_join!(self.check(Some(partitions)), self.digests(self.target))?;
+        let mut is_equal = is_intact;
         for kind in 0..source.kinds.len() {
             is_equal &= difference(source, &target, kind)?.buckets.is_empty();
         }
-        self.prepared = Some(target);
+        // The check deletes damaged messages, possibly after the digests were read.
+        self.prepared = is_intact.then_some(target);
         Ok(is_equal)
     }
 }

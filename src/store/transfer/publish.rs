@@ -31,7 +31,14 @@ const CONFLICTS: &str = "(SELECT format('the key %s in the namespace %s already 
          OR (SELECT 1 FROM queen.stream_shards WHERE state_id = o.state_id LIMIT 1) IS NOT NULL) LIMIT 1)";
 
 /// The statements that change the owner of the rows. What the tenant already has takes precedence, except for expired keys.
-const HAND_OVER: [&str; 14] = [
+const HAND_OVER: [&str; 15] = [
+    // Groups that pop by label are registered as on a new queue. The trigger does that only when a label changes.
+    "INSERT INTO queen.consumer_groups (queue_id, name, mode, subscribed_at, registered_at, conflation) \
+     SELECT DISTINCT ON (q.id, s.group_name) q.id, s.group_name, s.mode, \
+       CASE WHEN s.mode = 'timestamp' THEN s.subscribed_at ELSE q.created_at - interval '1 minute' END, clock_timestamp(), s.conflation \
+     FROM queen.queues q, LATERAL (SELECT * FROM queen.label_subscriptions WHERE tenant = $2 AND namespace IN ('', q.namespace) \
+       AND task IN ('', q.task) AND seen_at > now() - interval '10 minutes' OFFSET 0) s \
+     WHERE q.tenant = $1 ORDER BY q.id, s.group_name, s.seen_at ON CONFLICT (queue_id, name) DO NOTHING",
     // A group in mode `new` must not skip messages if the source's clock was ahead of this database's.
     "UPDATE queen.consumer_groups SET subscribed_at = now() \
      WHERE queue_id = ANY (ARRAY(SELECT id FROM queen.queues WHERE tenant = $1)) AND mode = 'new' AND subscribed_at > now()",

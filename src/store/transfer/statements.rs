@@ -23,8 +23,11 @@ fn joined(parts: impl Iterator<Item = String>) -> String {
 
 /// PostgreSQL keeps these hash functions stable across versions, because hash partitioning depends on them. They work on the binary
 /// values, so no session setting affects them.
-fn hash(fields: &[Field], more: &str) -> String {
-    format!("hash_record_extended(ROW({}{more}), 0)", joined(fields.iter().map(|(_, value, _)| (*value).to_owned())))
+fn hash(fields: &[Field]) -> String {
+    if fields.is_empty() {
+        return "0::bigint".to_owned();
+    }
+    format!("hash_record_extended(ROW({}), 0)", joined(fields.iter().map(|(_, value, _)| (*value).to_owned())))
 }
 
 impl Kind {
@@ -51,11 +54,11 @@ impl Kind {
     }
 
     fn key(&self) -> String {
-        hash(&self.fields[..self.keys], "")
+        hash(&self.fields[..self.keys])
     }
 
     fn bucket(&self) -> String {
-        format!("({} & {})::int", hash(&self.fields[..self.spread], ""), BUCKETS - 1)
+        format!("({} & {})::int", hash(&self.fields[..self.spread]), BUCKETS - 1)
     }
 
     /// Whether a record is in one of the buckets of the bitmap `$3`. NULL selects all records.
@@ -88,16 +91,22 @@ impl Kind {
 
     /// Returns the packed digests. A payload does not change without another field, so its size stands in for it.
     pub(super) fn digests(&self) -> String {
-        let size = self.payload.map(|(payload, _)| {
-            format!(", octet_length({})", if payload == "t.payload" { payload } else { "t.value" })
-        });
+        let mut rest = self.fields[self.keys..].to_vec();
+        rest.extend(self.payload.map(|(payload, _)| {
+            ("", if payload == "t.payload" { "octet_length(t.payload)" } else { "octet_length(t.value)" }, "")
+        }));
+        // Each field is hashed once. The key seeds the last steps, which ties the content to its key. `hashint8extended` folds its
+        // first argument to 32 bits, so the upper half of `rest` gets a step of its own.
         format!(
             "SELECT coalesce(string_agg(int4send(bucket) || int8send(keys) || int8send(content), ''), '') FROM ( \
-               SELECT {} AS bucket, bit_xor({}) AS keys, bit_xor({}) AS content FROM {} GROUP BY 1) buckets",
-            self.bucket(),
-            self.key(),
-            hash(self.fields, &size.unwrap_or_default()),
-            self.source()
+               SELECT (spread & {})::int AS bucket, bit_xor(hashint8extended(key, spread)) AS keys, \
+                 bit_xor(hashint8extended(rest >> 32, hashint8extended(rest, hashint8extended(key, spread)))) AS content \
+               FROM (SELECT {} AS spread, {} AS key, {} AS rest FROM {} OFFSET 0) hashed GROUP BY 1) buckets",
+            BUCKETS - 1,
+            hash(&self.fields[..self.spread]),
+            hash(&self.fields[self.spread..self.keys]),
+            hash(&rest),
+            self.source(),
         )
     }
 

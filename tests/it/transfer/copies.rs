@@ -78,7 +78,7 @@ async fn passes_follow_every_change_of_the_source() {
            FROM queen.log_partitions WHERE name = 'lossy') \
          DELETE FROM queen.log_segments WHERE partition_id = (SELECT id FROM p) AND base_offset = 0";
     target.db.execute(damage).await;
-    target.post_json(&path(&format!("check?{MOVE}")), &json!({})).await.expect(200);
+    assert_eq!(target.post_json(&path(&format!("check?{MOVE}")), &json!({})).await.json()["damaged"], 1);
     assert_eq!(pass(&source, &target).await, 3);
 
     source.delete_queue("secrets").await;

@@ -86,6 +86,7 @@ async fn a_position_that_rests_on_a_snapshot_and_staged_rows_are_carried() {
 async fn an_interrupted_import_continues_and_wakes_the_consumer_of_an_empty_queue() {
     let source = TestBroker::start().await;
     let target = TestBroker::tuned(Road::Fused, |config| config.http.body_bytes_max = 8192).await;
+    source.configure_reply(&json!({"queue": "q", "namespace": "shop"})).await.expect(200);
     source.push_ids("q", "p", numbered("m", 0..60)).await;
     source
         .push(json!([{"queue": "q", "partition": "p", "transactionId": "large", "payload": "é".repeat(20_000)}]))
@@ -108,7 +109,12 @@ async fn an_interrupted_import_continues_and_wakes_the_consumer_of_an_empty_queu
     assert_eq!(popped.messages[60].data, "é".repeat(20_000));
 
     target.delete_queue("q").await;
-    assert!(import(&target, &[], &file).await.contains("Imported 61 messages"));
+    let pop = Pop::discover().set("namespace", "shop").group("labelled").batch(100).wait_ms(60_000);
+    let again = async {
+        eventually(PATIENCE, async || target.parked() == 1).await;
+        assert!(import(&target, &[], &file).await.contains("Imported 61 messages"));
+    };
+    assert_eq!(tokio::join!(target.pop(&pop), again).0.messages.len(), 61);
 }
 
 /// Never write this file again: it stands for the backups that users have.

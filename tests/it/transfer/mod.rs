@@ -1,5 +1,6 @@
 //! `regent export`, `regent import`, and the routes that copy a tenant for a move.
 
+mod columns;
 mod copies;
 mod files;
 mod refusals;

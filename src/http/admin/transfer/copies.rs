@@ -107,9 +107,10 @@ models! {
         spans: Vec<Span> = array(&SPAN),
     }
 
-    /// The check has run. The digests of a partition that has failed it now differ from the source's.
+    /// The result of a check.
     struct CheckedCopy {
-        checked: bool,
+        /// The partitions that have failed it. Their digests now differ from the source's.
+        damaged: u64,
     }
 }
 
@@ -180,6 +181,6 @@ pub async fn check(
 ) -> Result<Response, ApiError> {
     let target = target_of(&tenant, &query)?;
     let check: CopyCheck = serde_json::from_slice(&body).map_err(|error| bad_json(&body, &error))?;
-    state.broker()?.transfers().check_messages(target, check.buckets.as_deref()).await?;
-    Ok(nothing_done(reply(&CheckedCopy { checked: true })))
+    let damaged = state.broker()?.transfers().check_messages(target, check.buckets.as_deref()).await?;
+    Ok(nothing_done(reply(&CheckedCopy { damaged })))
 }
