@@ -244,6 +244,13 @@ groups:
         annotations:
           summary: "The disk spool failed to write messages or quarantined some ({{ $labels.instance }})"
           runbook: docs/runbooks.md#regentspoolfails
+      - alert: RegentTenantHeld
+        expr: regent_tenant_hold_seconds > 30
+        labels:
+          severity: critical
+        annotations:
+          summary: "A move has been holding a tenant's requests for more than 30 seconds ({{ $labels.instance }})"
+          runbook: docs/runbooks.md#regenttenantheld
       - alert: RegentStagedPushesHeld
         expr: regent_staged_partitions_held > 0
         for: 5m

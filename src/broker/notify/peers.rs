@@ -319,11 +319,16 @@ impl Peers {
     }
 
     /// What may have been said and not heard is looked up: options are read again, ready partitions walked again.
-    pub fn catch_up(&self) {
+    fn catch_up(&self) {
+        self.forget_catalog();
+        self.inner.walks.everything();
+    }
+
+    /// Makes this broker read all queues and consumer groups again.
+    pub fn forget_catalog(&self) {
         self.inner.queues.forget_all();
         self.inner.queues.label_news().changed();
         self.inner.memory.groups.forget_all();
-        self.inner.walks.everything();
     }
 
     /// Reads what others said and this broker did not hear, for ever: twice a second, and at once where one is missing. Costs one

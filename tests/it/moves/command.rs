@@ -42,6 +42,13 @@ impl Operator {
     }
 }
 
+/// A broker whose database has a cell id of its own. Test databases are copies of one template.
+async fn cell(set: fn(&mut regent::config::Config)) -> TestBroker {
+    let broker = TestBroker::tuned(Road::Fused, set).await;
+    broker.db.execute("UPDATE queen.meta SET created_at = clock_timestamp()").await;
+    broker
+}
+
 const ROUTED: &str = "--map tenants.map --route-command true";
 
 async fn put_key(tenant: &Client, key: &str) -> i64 {
@@ -63,8 +70,7 @@ async fn served(tenant: &Client) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_tenant_moves_there_and_back() {
-    let (a, b) =
-        (TestBroker::tuned(Road::Fused, with_tenants).await, TestBroker::tuned(Road::Fused, with_tenants).await);
+    let (a, b) = (cell(with_tenants).await, cell(with_tenants).await);
     let second = b.another_tuned(with_tenants).await;
     let (operator, here, there) = (Operator::new(&[&a, &b], TENANT), as_tenant(&a), as_tenant(&second));
     let pop = Pop::queue("q").group("g").all().batch(1).wait_ms(30_000);
@@ -81,10 +87,9 @@ async fn a_tenant_moves_there_and_back() {
     assert_eq!(operator.map(), format!("# Tenants\n{TENANT} b\n"));
     try_push(&here, "q", "stale route").await.expect(421);
     served(&there).await;
-    assert_eq!(
-        there.push_ids("q", "p", ["3", "4"]).await.iter().map(|item| &item.status).collect::<Vec<_>>(),
-        ["duplicate", "queued"]
-    );
+    for (id, status) in [("3", "duplicate"), ("4", "queued")] {
+        assert_eq!(try_push(&there, "q", id).await.json()[0]["status"], status);
+    }
     let redelivered = there.pop(&pop).await;
     assert_eq!(redelivered.ids(), ["2"]);
     there.ack("g", redelivered.items("completed")).await;
@@ -121,7 +126,7 @@ async fn interrupt(a: &Client, b: &Client, steps: usize) -> Value {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_interrupted_move_is_finished_or_taken_back() {
-    let (a, b, c) = (TestBroker::start().await, TestBroker::start().await, TestBroker::start().await);
+    let (a, b, c) = (cell(|_| ()).await, cell(|_| ()).await, cell(|_| ()).await);
     let operator = Operator::new(&[&a, &b, &c], DEFAULT);
     Operator::new(&[&a, &b], TENANT).run(["a", "b"], ROUTED, 1, "--tenancy-header").await;
     for cell in [&a, &c] {

@@ -14,7 +14,7 @@ async fn set_push_maintenance(broker: &Client, is_on: bool) {
 /// Leaves a message in the spool of a broker that is then killed.
 async fn strand(broker: &TestBroker, process: &mut BrokerProcess, id: &str) {
     set_push_maintenance(&process.client(), true).await;
-    assert_eq!(process.client().push_ids("q", "p", [id]).await[0].status, "buffered");
+    assert_eq!(try_push(&process.client(), "q", id).await.json()[0]["status"], "buffered");
     process.kill();
     set_push_maintenance(broker, false).await;
 }
@@ -36,12 +36,16 @@ async fn spooled_messages_are_stored_before_the_hold_or_quarantined_after_the_mo
         process.restart_with(&variables).await;
     });
     assert_eq!(count("SELECT count(*) FROM queen.log_segments").await, 1);
+    assert!(process.client().metric("regent_tenant_hold_seconds").await > 0.0);
 
     process.kill();
     proxy.go_down();
-    process.restart_with(&variables).await;
-    assert_held(&try_push(&process.client(), "q", "refused").await, "a broker that has started without its database");
-    proxy.come_back();
+    let client = process.client();
+    tokio::join!(process.restart_with(&variables), async {
+        eventually(PATIENCE * 3, async || client.try_send(Method::GET, "/livez", None).await.is_ok()).await;
+        assert_held(&try_push(&client, "q", "refused").await, "a broker that has started without its database");
+        proxy.come_back();
+    });
     done(&broker, DEFAULT, "release", &id).await;
     eventually(PATIENCE, async || process.client().get("/api/v1/resources/queues").await.status == 200).await;
 

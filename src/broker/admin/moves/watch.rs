@@ -139,7 +139,7 @@ impl TenantWatch {
                 .into_iter()
                 .for_each(|queue| self.activity.touched(queue));
         }
-        self.peers.catch_up();
+        self.peers.forget_catalog();
         self.alarm.report_overdue(TIMERS_OVERDUE);
         self.alarm.ring_at(tokio::time::Instant::now());
         Ok(())
