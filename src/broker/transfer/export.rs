@@ -107,6 +107,7 @@ impl Transfers {
             };
             match written {
                 Ok(()) => drop((slot, snapshot.close().await)),
+                Err(_) if pieces.is_closed() => {}
                 Err(error) => {
                     drop((slot, snapshot));
                     tracing::warn!(%error, "an export has failed");

@@ -98,6 +98,7 @@ pub static QUEUE: Kind = Kind {
         ("queue", "t.name", "text"),
         ("createdAt", "t.created_at", TIME),
         ("pausedAt", "t.paused_at", TIME),
+        ("historySeconds", "t.history_seconds", "int"),
         ("namespace", "t.namespace", "text"),
         ("task", "t.task", "text"),
         ("leaseTime", "t.lease_time", "int"),

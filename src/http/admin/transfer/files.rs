@@ -35,7 +35,7 @@ pub const ROUTES: &[Route] = &[
         .query(&[&[Parameter::new("as", Kind::Text, "A new name for the queue"), TENANT]])
         .body(RECORDS)
         .returns(ImportProgress::SCHEMA),
-    route!(post "/api/v1/imports/{id}/records" Admin Tenant "Import the records of a file" => records)
+    route!(post "/api/v1/imports/{import}/records" Admin Tenant "Import the records of a file" => records)
         .query(&[&[
             Parameter::new("from", Kind::Count, "The number of lines before this chunk").required(),
             Parameter::new("checksum", Kind::Text, "The checksum of those lines, in hexadecimal").required(),
@@ -45,12 +45,12 @@ pub const ROUTES: &[Route] = &[
         .optional_body(RECORDS)
         .returns(ImportProgress::SCHEMA)
         .answers(&[ABSENT]),
-    route!(post "/api/v1/imports/{id}/parts" Admin Tenant "Upload a part of a large chunk of an import" => parts)
+    route!(post "/api/v1/imports/{import}/parts" Admin Tenant "Upload a part of a large chunk of an import" => parts)
         .query(&[PART])
         .body(PART_BODY)
         .returns(StoredPart::SCHEMA)
         .answers(&[ABSENT]),
-    route!(delete "/api/v1/imports/{id}" Admin Tenant "Discard an incomplete import" => discard)
+    route!(delete "/api/v1/imports/{import}" Admin Tenant "Discard an incomplete import" => discard)
         .returns(DiscardedImport::SCHEMA),
 ];
 

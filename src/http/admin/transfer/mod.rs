@@ -19,17 +19,19 @@ use crate::http::request::extract::Query;
 use crate::http::routes::Answer;
 use crate::http::routes::models::models;
 use crate::http::routes::parameters::{Kind, Parameter};
-use crate::http::routes::schema::{ANY, Schema, TEXT};
+use crate::http::routes::schema::{ANY, Schema, TEXT, one_of};
 use crate::http::state::AppState;
 
 const LINES: Answer =
     Answer::new("200", "Records as JSON Lines. The last line has the type `end`, or `error` if the stream has failed")
-        .of(ANY)
+        .of(RECORDS)
         .typed("application/x-ndjson");
-/// The schema of a body of JSON Lines, each of which is any record.
-const RECORDS: Schema = ANY;
-/// The schema of a part's body: a JSON string in base64.
-const PART_BODY: Schema = TEXT;
+const RECORDS: Schema = one_of(
+    "ExportLine",
+    "One line of a body in JSON Lines. Its field `type` decides the other fields.",
+    &[Schema::Map(&ANY)],
+);
+const PART_BODY: Schema = one_of("ChunkPart", "A part of a chunk of lines, in base64.", &[TEXT]);
 
 const UPLOAD: Parameter = Parameter::new(
     "upload",
