@@ -132,6 +132,7 @@ fn path_parameter(path: &str, name: &str) -> &'static str {
         "key" => "Key. It can contain slashes",
         "timer" => "Key of the timer. It can contain slashes",
         "tenant" => "UUID of the tenant",
+        "import" => "Id of the import",
         "job" => "Id of the job",
         "spool" => "Id of the spool",
         "id" => "Id of the dead letter",

@@ -85,6 +85,14 @@ impl Connector {
         self
     }
 
+    /// For statements that are expected to take long: the driver does not log them as slow.
+    pub(in crate::store) fn for_long_statements(mut self) -> Connector {
+        for login in &mut self.logins {
+            login.options = login.options.clone().disable_statement_logging();
+        }
+        self
+    }
+
     /// Tells how long callers wait, so that a host that does not respond leaves time for the next one.
     pub(super) fn for_callers_that_wait(self, timeout: Duration) -> Connector {
         Connector { caller_timeout: Some(timeout), ..self }
