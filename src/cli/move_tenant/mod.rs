@@ -39,7 +39,7 @@ pub struct Move {
     to: Option<String>,
     #[command(flatten)]
     routing: Routing,
-    /// Longest time for which the tenant's writes are held. A hold that would take longer is given up and attempted again
+    /// Longest time that the tenant's requests wait, including a client's pause before it retries. A hold that would take longer is given up and attempted again
     #[arg(long, default_value = "5s", value_parser = hold_length, value_name = "DURATION")]
     max_hold: Duration,
     /// Do not wait for the spool with this id, because its broker is gone for good. Messages in that spool are not moved
@@ -149,7 +149,7 @@ impl Move {
         }
         if here.asynchronous_standbys || there.asynchronous_standbys {
             note(
-                "A cell has only asynchronous standbys. A failover during the move, or just after it, can lose data of the tenant.",
+                "A cell has no synchronous standby at the moment, only asynchronous ones. A failover during the move, or just after it, can lose data of the tenant.",
             );
         }
         for id in &self.ignore_spool {

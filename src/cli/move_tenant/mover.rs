@@ -22,6 +22,10 @@ const RESTARTS_MAX: u32 = 30;
 const RESTART_PAUSE: Duration = Duration::from_secs(2);
 /// How long a move waits for a broker to come back, or for another obstacle to go.
 const OBSTACLES_MAX: Duration = Duration::from_secs(30);
+/// How long it waits before it names the obstacle. After a failover, running brokers take a moment to report themselves.
+const OBSTACLES_QUIET: Duration = Duration::from_secs(8);
+/// The part of `--max-hold` that is left for the switch, and for a client's wait after its last `429`, which is up to 1.2 s.
+const HOLD_RESERVE: Duration = Duration::from_millis(1500);
 /// How long the release of a hold may take. The hold also expires by itself.
 const RELEASE_MAX: Duration = Duration::from_secs(3);
 /// How long the source keeps responding with `429` after the route is switched, for requests that were already on their way.
@@ -126,8 +130,7 @@ impl Mover<'_> {
         *current = Some(id);
         let mut copier = Copier::new(&self.source.broker, &self.target.broker, self.tenant, id);
         self.copy(&mut copier).await.map_err(Setback::Copy)?;
-        // The rest of the time is for the steps after the commit point.
-        let (since, length) = (Instant::now(), self.hold_max.mul_f64(0.9));
+        let (since, length) = (Instant::now(), self.hold_max - HOLD_RESERVE.min(self.hold_max.mul_f64(0.3)));
         let late =
             |_| Err(Failure::Failed(format!("The last pass did not fit into --max-hold ({:?}).", self.hold_max)));
         let hold = timeout_at(since + length, self.hold(&mut copier, id, length)).await.unwrap_or_else(late);
@@ -165,7 +168,7 @@ impl Mover<'_> {
                 return Ok(());
             } else if started.elapsed() > OBSTACLES_MAX {
                 return Err(Failure::Failed(obstacles));
-            } else if !std::mem::replace(&mut is_reported, true) {
+            } else if started.elapsed() > OBSTACLES_QUIET && !std::mem::replace(&mut is_reported, true) {
                 note(&format!("{obstacles}\nWaiting up to {} s.", OBSTACLES_MAX.as_secs()));
             }
             sleep(Duration::from_millis(250)).await;

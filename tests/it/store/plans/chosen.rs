@@ -12,8 +12,17 @@ use crate::harness::{Broker, Client, Database, PATIENCE, Pop, Road, Server, even
 const ENTRY: &str = "entry of %a in %d: ";
 
 /// Tables that hold a handful of rows however large the rest is.
-const SMALL: [&str; 8] =
-    ["brokers", "label_subscriptions", "lifetime", "loop_leases", "meta", "removals", "staged_letters", "system_state"];
+const SMALL: [&str; 9] = [
+    "brokers",
+    "label_subscriptions",
+    "lifetime",
+    "loop_leases",
+    "meta",
+    "removals",
+    "staged_letters",
+    "system_state",
+    "tenant_states",
+];
 
 /// What is right all the same: a piece of the statement, the fault, why.
 const ALLOWED: [(&str, &str, &str); 8] = [
