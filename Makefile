@@ -1,12 +1,16 @@
 # The everyday commands. The scripts in .ci do the work, and also run on their own.
 
-.PHONY: help run test lint fmt docs check check-long sql release package
+.PHONY: help run cells test lint fmt docs check check-long sql release package
 
 help: ## List these commands
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-11s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
 run: ## Build and run the broker with an embedded PostgreSQL. Flags: ARGS="--port 7000"
 	@.ci/start $(ARGS)
+
+cells: ## Run two cells (Patroni, PostgreSQL and brokers) behind HAProxy, with temporary data
+	@packaging/cells/install
+	@packaging/cells/start.py $(ARGS)
 
 test: ## Run the tests. Only some: ARGS="--test it -- push::"
 	@.ci/test $(ARGS)
