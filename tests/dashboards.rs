@@ -166,6 +166,45 @@ fn a_figure_that_is_not_compared_is_found() {
     assert_eq!(missing("rate(regent_db_errors_total[5m]) / regent_peers"), ["regent_peers{}"]);
 }
 
+/// The selectors of a panel's query that ignore the variable `cell`.
+fn ignoring_the_cell(query: &str) -> Vec<&str> {
+    let selector = regex::Regex::new(r#"\b(?:regent|queen)_\w+(\{cell=~"\$cell")?"#).unwrap();
+    let unfiltered = selector.captures_iter(query).filter(|found| found.get(1).is_none());
+    unfiltered.map(|found| found.get(0).unwrap().as_str()).collect()
+}
+
+/// The aggregations of an alert's query that drop the label `cell`.
+fn mixing_cells(query: &str) -> Vec<&str> {
+    let aggregation = regex::Regex::new(r"\b(?:sum|min|max|avg|count)\b(?: by \([^)]*\))?").unwrap();
+    aggregation.find_iter(query).map(|found| found.as_str()).filter(|text| !text.contains("cell")).collect()
+}
+
+#[test]
+fn every_dashboard_selects_a_cell() {
+    assert_eq!(
+        ignoring_the_cell(r#"regent_peers{cell=~"$cell"} / regent_removals{kind="queue"}"#),
+        ["regent_removals"]
+    );
+    for path in files("grafana/dashboards", "json") {
+        let board: Value = serde_json::from_str(&read(&path)).unwrap();
+        let cell = board["templating"]["list"].as_array().unwrap().iter().find(|variable| variable["name"] == "cell");
+        // Unlike `.+`, this pattern also matches series that have no such label.
+        assert_eq!(cell.and_then(|cell| cell["allValue"].as_str()), Some(".*"), "{}", path.display());
+    }
+    for panel in panels() {
+        assert_eq!(ignoring_the_cell(&panel.expressions.join(" ")), Vec::<&str>::new(), "{}", panel.title);
+    }
+}
+
+#[test]
+fn no_alert_mixes_cells() {
+    assert_eq!(mixing_cells("sum by (instance) (a) / sum by (cell) (b) > max(c)"), ["sum by (instance)", "max"]);
+    let rules = read("grafana/alerts/regent.rules.yml");
+    for query in rules.lines().filter_map(|line| line.trim().strip_prefix("expr: ")) {
+        assert_eq!(mixing_cells(query), Vec::<&str>::new(), "{query}");
+    }
+}
+
 #[test]
 fn uids_are_stable_and_distinct() {
     let boards = files("grafana/dashboards", "json");
