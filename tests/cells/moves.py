@@ -1,0 +1,231 @@
+"""Moves of a tenant under load, with and without a process that is killed on the way."""
+
+import contextlib
+import dataclasses
+import queue
+import subprocess
+import threading
+import time
+
+from stand import Failure, expect  # isort: skip
+from cluster import Cell, Cluster
+from faults import Failover
+from ledger import Span
+from load import QUEUE, Load, Observations
+from processes import request
+
+PHASES = ("copy", "hold", "verify", "switch", "clean up")
+VICTIMS = ("mover", "source primary", "source broker", "target primary", "target broker")
+HOLD_SECONDS_MAX = 5
+MOVE_SECONDS_MAX = 300
+
+
+@dataclasses.dataclass(frozen=True)
+class Case:
+    victim: str | None = None
+    phase: str = "copy"
+    is_aborted: bool = False
+
+    def __str__(self) -> str:
+        return f"{self.victim} killed in {self.phase}{', taken back' if self.is_aborted else ''}" if self.victim else "move"
+
+
+KILLS = [Case(victim, phase) for phase in PHASES for victim in VICTIMS]
+ABORTS = [Case("mover", "copy", True), Case("mover", "hold", True), Case("target primary", "copy", True)]
+
+
+class Mover:
+    """One run of `regent move`."""
+
+    def __init__(self, cluster: Cluster, arguments: list[str]) -> None:
+        self.process = subprocess.Popen([cluster.command, "move", "--yes", *arguments], stdin=subprocess.DEVNULL, stdout=subprocess.PIPE,
+                                        stderr=subprocess.STDOUT, text=True)
+        self.log = cluster.processes.directory / "mover.log"
+        self.last_line, self.phase = "", ""
+        self.began: dict[str, float] = {}
+        self.phases: queue.Queue[str | None] = queue.Queue()
+        self.reader = threading.Thread(target=self.read, daemon=True)
+        self.reader.start()
+
+    def read(self) -> None:
+        with self.log.open("a", buffering=1) as log:
+            log.write(f"\n$ {' '.join(map(str, self.process.args))}\n")
+            for line in self.process.stdout:
+                self.last_line = line.strip()
+                if (phase := line.split(":")[0]) in PHASES:
+                    self.phase = phase
+                    self.began.setdefault(phase, time.monotonic())
+                    self.phases.put(phase)
+                log.write(f"{time.strftime('%T')} {line}")
+        self.phases.put(None)
+
+    def reach(self, phase: str, seconds: float = MOVE_SECONDS_MAX) -> bool:
+        deadline = time.monotonic() + seconds
+        with contextlib.suppress(queue.Empty):
+            while reached := self.phases.get(timeout=max(0, deadline - time.monotonic())):
+                if reached == phase:
+                    return True
+        return False
+
+    def wait(self) -> int:
+        try:
+            return self.process.wait(MOVE_SECONDS_MAX)
+        except subprocess.TimeoutExpired:
+            raise Failure(f"regent move did not end within {MOVE_SECONDS_MAX} s: {self.last_line}") from None
+        finally:
+            self.kill()
+
+    def kill(self) -> None:
+        self.process.kill()
+        self.process.wait()
+        self.reader.join()
+
+
+def longest_hold(holds: list[Span], outage: Span | None) -> float:
+    """The longest time for which a push was refused, not counting the outage."""
+    down, up = outage or (0, 0)
+    return max((end - start - max(0, min(end, up) - max(start, down)) for start, end in holds), default=0)
+
+
+def describe(seen: Observations) -> str:
+    errors = ", ".join(f"{count} x {error}" for error, count in sorted(seen.errors.items())) or "no errors"
+    return f"{seen.messages} pushed, {seen.duplicates} delivered twice, slowest push {seen.slowest_push:.1f} s ({errors})"
+
+
+class Moves:
+    """The tenant that moves, and one bystander in each cell."""
+
+    def __init__(self, cluster: Cluster, tenant: Load, bystanders: dict[Cell, Load]) -> None:
+        self.cluster, self.tenant, self.bystanders = cluster, tenant, bystanders
+        self.copy_seconds = 0.0
+        self.kills = 0
+        script = f"CREATE ROLE application LOGIN PASSWORD '{cluster.password}'; CALL queen.grant_push('application', '{tenant.tenant}');"
+        for cell in cluster.cells:
+            expect("the errors of creating a role", cell.sql(script).stderr, "")
+
+    def cells(self) -> tuple[Cell, Cell]:
+        """The cell to which HAProxy routes the tenant, and the other one."""
+        first, second = self.cluster.cells
+        route = self.cluster.proxy.command(f"get map {self.cluster.proxy.map} {self.tenant.tenant}")
+        return (second, first) if f'value="{second.name}"' in route else (first, second)
+
+    def start(self, source: Cell, target: Cell, *flags: str) -> Mover:
+        return Mover(self.cluster, ["--tenant", self.tenant.tenant, "--context", source.name, "--to", target.name, *flags])
+
+    def run(self, case: Case) -> tuple[str, list[str]]:
+        """Returns a description of what happened, and the violations."""
+        source, target = self.cells()
+        side, _, program = (case.victim or "").rpartition(" ")
+        struck = {"source": source, "target": target}.get(side)
+        failover = Failover(struck) if program == "primary" else None
+        self.cluster.wait_for_brokers()
+        movers, problems, notes = [self.start(source, target)], [], []
+        began = killed_at = time.monotonic()
+        try:
+            if case.victim:
+                killed_at = self.strike(case, movers[0], struck, failover)
+                if movers[0].phase != case.phase:
+                    notes.append(f"the mover had reached {movers[0].phase}")
+            is_committed = movers[0].phase in PHASES[3:]
+            if case.is_aborted:
+                movers[0].kill()
+                # Past its commit point, a move can only be finished.
+                case = dataclasses.replace(case, is_aborted=movers[0].phase not in PHASES[3:])
+            elif case.victim == "mover" and not is_committed:
+                self.wait_for_expiry()
+            if movers[0].wait() and case.victim:
+                movers.append(self.start(source, target, *(["--abort"] if case.is_aborted else [])))
+                notes.append("run again")
+            if code := movers[-1].wait():
+                problems.append(f"regent move exited with code {code}: {movers[-1].last_line}")
+        finally:
+            for mover in movers:
+                mover.kill()
+        ended = time.monotonic()
+        outage = failover.outage() if failover else None
+        holding_from = min(mover.began.get("hold", ended) for mover in movers)
+        if not case.victim:
+            self.copy_seconds = holding_from - began
+
+        disturbed = (min(holding_from, killed_at) if struck else holding_from, max(ended, outage[1] if outage else 0))
+        seen = self.tenant.settle(disturbed)
+        # The source holds the tenant's data up to the switch, and the target from the switch on.
+        is_own_database = movers[0].began.get("clean up", ended) > killed_at if struck is source else is_committed
+        hold = longest_hold(seen.holds, outage if is_own_database else None)
+        if outage:
+            whose = "the tenant's own" if is_own_database else "the other"
+            notes.append(f"{whose} database was down for {outage[1] - outage[0]:.1f} s")
+            if is_own_database:
+                notes.append(f"held {longest_hold(seen.holds, None):.1f} s with that outage")
+        problems += seen.violations + self.check_bystanders(struck, disturbed)
+        if hold > HOLD_SECONDS_MAX or not struck and seen.slowest_push > HOLD_SECONDS_MAX:
+            problems.append(f"writes were held for more than {HOLD_SECONDS_MAX} s")
+        if not struck and set(seen.errors) - {"429", "failed ack"}:
+            problems.append("the clients saw other errors than 429 and rejected acks")
+        try:
+            self.check_home(*((source, target) if case.is_aborted else (target, source)), is_moved=not case.is_aborted)
+        except Failure as error:
+            problems.append(str(error))
+        summary = f"{source.name} to {target.name} in {ended - began:.1f} s, longest hold {hold:.1f} s"
+        return "; ".join([summary, *notes, describe(seen)]), problems
+
+    def strike(self, case: Case, mover: Mover, cell: Cell | None, failover: Failover | None) -> float:
+        if not mover.reach(case.phase):
+            raise Failure(f"regent move did not reach {case.phase}: {mover.last_line}")
+        if case.phase == "copy":
+            time.sleep(self.copy_seconds / 4)  # By then, a part of the data is on the target.
+        killed_at = time.monotonic()
+        if failover:
+            failover.kill()
+        elif cell:
+            self.kills += 1
+            number = self.kills // 2 % 2 + 1
+            self.cluster.processes.kill(f"{cell.name}-broker-{number}")
+            cell.start_broker(number)
+        else:
+            mover.kill()
+        return killed_at
+
+    def wait_for_expiry(self) -> None:
+        """Before the commit point, the hold of a dead mover must end by itself. If it does not, the measured hold is too long."""
+        now = time.monotonic()
+        with contextlib.suppress(Failure):
+            self.cluster.processes.wait_for("writes", lambda: self.tenant.is_writing_since(now), HOLD_SECONDS_MAX + 1)
+
+    def check_bystanders(self, struck: Cell | None, disturbed: Span) -> list[str]:
+        problems = []
+        for cell, load in self.bystanders.items():
+            seen = load.settle(disturbed if cell is struck else None)
+            problems += [f"another tenant of {cell.name}: {violation}" for violation in seen.violations]
+            if seen.errors and cell is not struck:
+                problems.append(f"another tenant of {cell.name} saw errors: {describe(seen)}")
+        return problems
+
+    def check_home(self, home: Cell, other: Cell, is_moved: bool) -> None:
+        """The tenant works in one cell with its deduplication state, and the cell that it has left refuses it."""
+        tenant = self.tenant
+        expect("the route", self.cells()[0].name, home.name)
+        expect("repeated pushes", tenant.push_plainly([(tenant.partitions - 1, 0), tenant.latest_push]), {"duplicate"})
+        push = "SELECT queen.push('from-sql', 'p', '1')"
+        expect(f"the errors of a push from SQL in {home.name}", home.sql(push, "application").stderr, "")
+        if not is_moved:
+            return
+        expect("the map file has the route", f"{tenant.tenant} {home.name}" in self.cluster.proxy.map.read_text().splitlines(), True)
+        self.cluster.wait_for_brokers()
+        for number in (1, 2):
+            body = {"items": [{"queue": QUEUE, "payload": "stale"}]}
+            expect("a push by the stale route", request(other.broker_port(number), "POST", "/api/v1/push", body, tenant.headers)[0], 421)
+        refusal = other.sql(f"\\set VERBOSITY sqlstate\n{push}", "application").stderr
+        expect(f"the SQLSTATE of a push from SQL in {other.name}", refusal.split()[-1:], ["RG421"])
+
+    def fail_over(self, cell: Cell) -> tuple[str, list[str]]:
+        """A failover without a move."""
+        failover = Failover(cell)
+        failover.kill()
+        outage = failover.outage()
+        other = next(each for each in self.cluster.cells if each is not cell)
+        seen, struck = self.bystanders[other].settle(), self.bystanders[cell].settle(outage)
+        problems = seen.violations + struck.violations + self.tenant.settle(outage).violations
+        if seen.errors:
+            problems.append(f"the tenant in {other.name} saw errors")
+        return f"down for {outage[1] - outage[0]:.1f} s; in {other.name}: {describe(seen)}; in {cell.name}: {describe(struck)}", problems
