@@ -18,7 +18,7 @@ from queen import Queen
 from stand import TENANT_HEADER, Failure, call, expect
 
 QUEUE, GROUP = "orders", "workers"
-PUSH_SIZE, PUSH_INTERVAL, WORK_SECONDS, LEASE_SECONDS = 10, 0.08, 0.05, 6
+PUSH_SIZE, PUSH_INTERVAL, WORK_SECONDS, LEASE_SECONDS = 4, 0.08, 0.05, 6
 BULK_SIZE = 10_000
 SETTLE_SECONDS = 90
 Result = TypeVar("Result")

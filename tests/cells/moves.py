@@ -15,6 +15,8 @@ from load import QUEUE, Load, Observations
 from processes import request
 
 PHASES = ("copy", "hold", "verify", "switch", "clean up")
+COMMITTED_PHASES = PHASES[3:]
+PUSH_FROM_SQL = "SELECT queen.push('from-sql', 'p', '1')"
 VICTIMS = ("mover", "source primary", "source broker", "target primary", "target broker")
 HOLD_SECONDS_MAX = 5
 MOVE_SECONDS_MAX = 300
@@ -27,10 +29,12 @@ class Case:
     is_aborted: bool = False
 
     def __str__(self) -> str:
-        return f"{self.victim} killed in {self.phase}{', taken back' if self.is_aborted else ''}" if self.victim else "move"
+        return f"{self.victim} killed in {self.phase}{', then --abort' if self.is_aborted else ''}" if self.victim else "move"
 
 
-KILLS = [Case(victim, phase) for phase in PHASES for victim in VICTIMS]
+# Every victim in every phase. In this order, cases that can share a move follow each other, and a killed primary has time to rejoin.
+KILLS = [Case(VICTIMS[(first + step) % len(VICTIMS)], phase)
+         for first in range(len(VICTIMS)) for step, phase in enumerate(("copy", "hold", "switch", "verify", "clean up"))]
 ABORTS = [Case("mover", "copy", True), Case("mover", "hold", True), Case("target primary", "copy", True)]
 
 
@@ -81,6 +85,28 @@ class Mover:
         self.reader.join()
 
 
+@dataclasses.dataclass
+class Move:
+    """The course of one case."""
+
+    case: Case
+    source: Cell
+    target: Cell
+    failover: Failover | None = None
+    movers: list[Mover] = dataclasses.field(default_factory=list)
+    began: float = 0
+    killed_at: float = 0
+    # Whether the fault came after the switch had begun.
+    is_committed: bool = False
+    is_moved: bool = True
+    notes: list[str] = dataclasses.field(default_factory=list)
+    problems: list[str] = dataclasses.field(default_factory=list)
+
+    @property
+    def struck(self) -> Cell | None:
+        return {"source": self.source, "target": self.target}.get((self.case.victim or "").partition(" ")[0])
+
+
 def longest_hold(holds: list[Span], outage: Span | None) -> float:
     """The longest time for which a push was refused, not counting the outage."""
     down, up = outage or (0, 0)
@@ -95,8 +121,8 @@ def describe(seen: Observations) -> str:
 class Moves:
     """The tenant that moves, and one bystander in each cell."""
 
-    def __init__(self, cluster: Cluster, tenant: Load, bystanders: dict[Cell, Load]) -> None:
-        self.cluster, self.tenant, self.bystanders = cluster, tenant, bystanders
+    def __init__(self, cluster: Cluster, tenant: Load, bystanders: dict[Cell, Load], shares_moves: bool) -> None:
+        self.cluster, self.tenant, self.bystanders, self.shares_moves = cluster, tenant, bystanders, shares_moves
         self.copy_seconds = 0.0
         self.kills = 0
         script = f"CREATE ROLE application LOGIN PASSWORD '{cluster.password}'; CALL queen.grant_push('application', '{tenant.tenant}');"
@@ -109,74 +135,91 @@ class Moves:
         route = self.cluster.proxy.command(f"get map {self.cluster.proxy.map} {self.tenant.tenant}")
         return (second, first) if f'value="{second.name}"' in route else (first, second)
 
-    def start(self, source: Cell, target: Cell, *flags: str) -> Mover:
-        return Mover(self.cluster, ["--tenant", self.tenant.tenant, "--context", source.name, "--to", target.name, *flags])
+    def start(self, move: Move, *flags: str) -> Mover:
+        move.began = move.began or time.monotonic()
+        arguments = ["--tenant", self.tenant.tenant, "--context", move.source.name, "--to", move.target.name, *flags]
+        move.movers.append(Mover(self.cluster, arguments))
+        return move.movers[-1]
 
     def run(self, case: Case) -> tuple[str, list[str]]:
         """Returns a description of what happened, and the violations."""
-        source, target = self.cells()
-        side, _, program = (case.victim or "").rpartition(" ")
-        struck = {"source": source, "target": target}.get(side)
-        failover = Failover(struck) if program == "primary" else None
+        move = Move(case, *self.cells())
+        if case.victim and case.victim.endswith("primary"):
+            move.failover = Failover(move.struck)
         self.cluster.wait_for_brokers()
-        movers, problems, notes = [self.start(source, target)], [], []
-        began = killed_at = time.monotonic()
         try:
-            if case.victim:
-                killed_at = self.strike(case, movers[0], struck, failover)
-                if movers[0].phase != case.phase:
-                    notes.append(f"the mover had reached {movers[0].phase}")
-            is_committed = movers[0].phase in PHASES[3:]
-            if case.is_aborted:
-                movers[0].kill()
-                # Past its commit point, a move can only be finished.
-                case = dataclasses.replace(case, is_aborted=movers[0].phase not in PHASES[3:])
-            elif case.victim == "mover" and not is_committed:
-                self.wait_for_expiry()
-            if movers[0].wait() and case.victim:
-                movers.append(self.start(source, target, *(["--abort"] if case.is_aborted else [])))
-                notes.append("run again")
-            if code := movers[-1].wait():
-                problems.append(f"regent move exited with code {code}: {movers[-1].last_line}")
+            self.drive(move)
         finally:
-            for mover in movers:
+            for mover in move.movers:
                 mover.kill()
-        ended = time.monotonic()
-        outage = failover.outage() if failover else None
-        holding_from = min(mover.began.get("hold", ended) for mover in movers)
-        if not case.victim:
-            self.copy_seconds = holding_from - began
+        return self.judge(move)
 
-        disturbed = (min(holding_from, killed_at) if struck else holding_from, max(ended, outage[1] if outage else 0))
+    def drive(self, move: Move) -> None:
+        case, mover = move.case, self.start(move)
+        if case.victim:
+            self.strike(move, mover)
+            move.is_committed = mover.phase in COMMITTED_PHASES
+            if mover.phase != case.phase:
+                move.notes.append(f"the mover had reached {mover.phase}")
+        if case.is_aborted:
+            mover.kill()
+            # Past its commit point, a move can only be finished.
+            move.is_moved = mover.phase in COMMITTED_PHASES
+            if move.is_moved:
+                move.problems.append("the mover was killed too late to take the move back")
+        elif case.victim and not move.is_committed:
+            if case.victim == "mover":
+                self.wait_for_expiry()
+            # A mover that survives the fault begins to copy again.
+            if self.shares_moves and (case.victim == "mover" or mover.reach("copy")):
+                move.is_moved = False
+                move.notes.append("left for the next case to finish")
+                return
+        if mover.wait() and case.victim:
+            mover = self.start(move, *([] if move.is_moved else ["--abort"]))
+            move.notes.append("run again")
+        if code := mover.wait():
+            move.problems.append(f"regent move exited with code {code}: {mover.last_line}")
+
+    def judge(self, move: Move) -> tuple[str, list[str]]:
+        ended, struck, problems = time.monotonic(), move.struck, move.problems
+        outage = move.failover.outage() if move.failover else None
+        holding_from = min(mover.began.get("hold", ended) for mover in move.movers)
+        if not move.case.victim:
+            self.copy_seconds = holding_from - move.began
+        disturbed = (min(holding_from, move.killed_at) if struck else holding_from, max(ended, outage[1] if outage else 0))
         seen = self.tenant.settle(disturbed)
-        # The source holds the tenant's data up to the switch, and the target from the switch on.
-        is_own_database = movers[0].began.get("clean up", ended) > killed_at if struck is source else is_committed
+        # The source is the tenant's database until the switch has ended, and the target from when it begins.
+        is_own_database = move.movers[0].began.get("clean up", ended) > move.killed_at if struck is move.source else move.is_committed
         hold = longest_hold(seen.holds, outage if is_own_database else None)
-        if outage:
-            whose = "the tenant's own" if is_own_database else "the other"
-            notes.append(f"{whose} database was down for {outage[1] - outage[0]:.1f} s")
-            if is_own_database:
-                notes.append(f"held {longest_hold(seen.holds, None):.1f} s with that outage")
+        if outage and is_own_database:
+            with_outage = longest_hold(seen.holds, None)
+            move.notes.append(f"its own database was down for {outage[1] - outage[0]:.1f} s (hold with that outage {with_outage:.1f} s)")
+        elif outage:
+            move.notes.append(f"the other database was down for {outage[1] - outage[0]:.1f} s")
         problems += seen.violations + self.check_bystanders(struck, disturbed)
         if hold > HOLD_SECONDS_MAX or not struck and seen.slowest_push > HOLD_SECONDS_MAX:
             problems.append(f"writes were held for more than {HOLD_SECONDS_MAX} s")
         if not struck and set(seen.errors) - {"429", "failed ack"}:
             problems.append("the clients saw other errors than 429 and rejected acks")
         try:
-            self.check_home(*((source, target) if case.is_aborted else (target, source)), is_moved=not case.is_aborted)
+            self.check_home(move.target if move.is_moved else move.source)
+            if move.is_moved:
+                self.check_departure(move)
         except Failure as error:
             problems.append(str(error))
-        summary = f"{source.name} to {target.name} in {ended - began:.1f} s, longest hold {hold:.1f} s"
-        return "; ".join([summary, *notes, describe(seen)]), problems
+        summary = f"{move.source.name} to {move.target.name} in {ended - move.began:.1f} s, longest hold {hold:.1f} s"
+        return "; ".join([summary, *move.notes, describe(seen)]), problems
 
-    def strike(self, case: Case, mover: Mover, cell: Cell | None, failover: Failover | None) -> float:
+    def strike(self, move: Move, mover: Mover) -> None:
+        case, cell = move.case, move.struck
         if not mover.reach(case.phase):
             raise Failure(f"regent move did not reach {case.phase}: {mover.last_line}")
         if case.phase == "copy":
             time.sleep(self.copy_seconds / 4)  # By then, a part of the data is on the target.
-        killed_at = time.monotonic()
-        if failover:
-            failover.kill()
+        move.killed_at = time.monotonic()
+        if move.failover:
+            move.failover.kill()
         elif cell:
             self.kills += 1
             number = self.kills // 2 % 2 + 1
@@ -184,7 +227,6 @@ class Moves:
             cell.start_broker(number)
         else:
             mover.kill()
-        return killed_at
 
     def wait_for_expiry(self) -> None:
         """Before the commit point, the hold of a dead mover must end by itself. If it does not, the measured hold is too long."""
@@ -201,21 +243,22 @@ class Moves:
                 problems.append(f"another tenant of {cell.name} saw errors: {describe(seen)}")
         return problems
 
-    def check_home(self, home: Cell, other: Cell, is_moved: bool) -> None:
-        """The tenant works in one cell with its deduplication state, and the cell that it has left refuses it."""
+    def check_home(self, home: Cell) -> None:
+        """The tenant works in this cell, with its deduplication state."""
         tenant = self.tenant
         expect("the route", self.cells()[0].name, home.name)
         expect("repeated pushes", tenant.push_plainly([(tenant.partitions - 1, 0), tenant.latest_push]), {"duplicate"})
-        push = "SELECT queen.push('from-sql', 'p', '1')"
-        expect(f"the errors of a push from SQL in {home.name}", home.sql(push, "application").stderr, "")
-        if not is_moved:
-            return
+        expect(f"the errors of a push from SQL in {home.name}", home.sql(PUSH_FROM_SQL, "application").stderr, "")
+
+    def check_departure(self, move: Move) -> None:
+        """The source refuses the tenant, and a restarted HAProxy would route it to the target."""
+        tenant, home, other = self.tenant, move.target, move.source
         expect("the map file has the route", f"{tenant.tenant} {home.name}" in self.cluster.proxy.map.read_text().splitlines(), True)
         self.cluster.wait_for_brokers()
         for number in (1, 2):
             body = {"items": [{"queue": QUEUE, "payload": "stale"}]}
             expect("a push by the stale route", request(other.broker_port(number), "POST", "/api/v1/push", body, tenant.headers)[0], 421)
-        refusal = other.sql(f"\\set VERBOSITY sqlstate\n{push}", "application").stderr
+        refusal = other.sql(f"\\set VERBOSITY sqlstate\n{PUSH_FROM_SQL}", "application").stderr
         expect(f"the SQLSTATE of a push from SQL in {other.name}", refusal.split()[-1:], ["RG421"])
 
     def fail_over(self, cell: Cell) -> tuple[str, list[str]]:
