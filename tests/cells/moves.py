@@ -7,7 +7,7 @@ import subprocess
 import threading
 import time
 
-from stand import Failure, expect  # isort: skip
+from stand import Failure, call, expect  # isort: skip
 from cluster import Cell, Cluster
 from faults import Failover
 from ledger import Span
@@ -217,6 +217,8 @@ class Moves:
             raise Failure(f"regent move did not reach {case.phase}: {mover.last_line}")
         if case.phase == "copy":
             time.sleep(self.copy_seconds / 4)  # By then, a part of the data is on the target.
+        elif case.phase == "switch":
+            self.wait_for_commit(move, mover)
         move.killed_at = time.monotonic()
         if move.failover:
             move.failover.kill()
@@ -227,6 +229,13 @@ class Moves:
             cell.start_broker(number)
         else:
             mover.kill()
+
+    def wait_for_commit(self, move: Move, mover: Mover) -> None:
+        """The mover prints `switch:` before the source commits. A fault before the commit would only repeat the case of `verify`."""
+        path = f"/api/v1/system/tenants/{self.tenant.tenant}/state"
+        while mover.phase == "switch" and mover.process.poll() is None:
+            if (call(move.source.port, path, {})["state"] or {}).get("name") in ("switching", "moved"):
+                return
 
     def wait_for_expiry(self) -> None:
         """Before the commit point, the hold of a dead mover must end by itself. If it does not, the measured hold is too long."""
