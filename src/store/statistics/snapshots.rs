@@ -235,14 +235,11 @@ impl Store {
         Ok(())
     }
 
-    /// Queues in key order after `after`.
+    /// Queues in key order after `after`. Fenced queues are left out: those of an incomplete import have not been validated yet.
     pub async fn queues_after(&self, after: i32, limit: i64) -> StoreResult<Vec<QueueId>> {
-        let ids: Vec<i32> = sqlx::query_scalar("SELECT id FROM queen.queues WHERE id > $1 ORDER BY id LIMIT $2")
-            .bind(after)
-            .bind(limit)
-            .fetch_all(&self.pool)
-            .timed("paging queues")
-            .await?;
+        let sql = "SELECT id FROM queen.queues WHERE id > $1 AND NOT fenced ORDER BY id LIMIT $2";
+        let ids: Vec<i32> =
+            sqlx::query_scalar(sql).bind(after).bind(limit).fetch_all(&self.pool).timed("paging queues").await?;
         Ok(ids.into_iter().map(QueueId).collect())
     }
 
