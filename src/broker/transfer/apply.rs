@@ -2,22 +2,27 @@
 
 use super::format::Trailer;
 use super::parse::{Order, Parser, Step};
-use super::payloads::OTHER_KEY;
 use super::{CHUNK_BYTES_MAX, Transfers};
 use crate::broker::concurrency::long_work;
 use crate::broker::concurrency::memory::{Held, Purpose};
 use crate::broker::error::{BrokerError, BrokerResult};
 use crate::broker::messages::encryption::NO_KEY;
 use crate::store::StoreError;
-use crate::store::transfer::kinds::{Kind, LIMITS, PARTITION, QUEUE, QUOTA, STAGED};
+use crate::store::transfer::kinds::{KEY_VERSIONS, Kind, LIMITS, PARTITION, QUEUE, QUOTA, STAGED};
 use crate::store::transfer::log::Span;
 use crate::store::transfer::writer::Writer;
+
+/// How far a tenant's own import may raise the key versions, which all tenants share. It is far below the limit for operators, so
+/// that no tenant can make the files and moves of other tenants exceed that limit.
+const TENANT_KEY_VERSION_MAX: i64 = 100_000_000_000_000;
+const CELLS_DIFFER: &str =
+    "the two cells have different encryption keys. Give their brokers the same QUEEN_ENCRYPTION_KEY";
 
 /// What a chunk belongs to.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Origin {
     /// A file is consistent, so a record that does not fit is an error.
-    File { is_of_queue: bool, is_decrypted: bool, sets_limits: bool },
+    File { is_of_queue: bool, is_decrypted: bool, is_operator: bool },
     /// A move reads from a source that keeps changing. A record that does not fit is left for the next pass.
     Move { has_other_key: bool },
 }
@@ -35,6 +40,11 @@ pub(super) struct Applied {
     pub end: Option<(Trailer, u64)>,
 }
 
+#[derive(serde::Deserialize)]
+struct KeyVersions {
+    last: i64,
+}
+
 fn invalid(first: u64, last: u64, why: &str) -> BrokerError {
     BrokerError::Invalid(if first < last {
         format!("lines {first} to {last}: {why}")
@@ -44,7 +54,7 @@ fn invalid(first: u64, last: u64, why: &str) -> BrokerError {
 }
 
 /// The cause, if PostgreSQL has refused the data itself: a duplicate (21), a bad value (22, 54) or a violated constraint (23).
-fn bad_data(error: &StoreError) -> Option<String> {
+pub(super) fn bad_data(error: &StoreError) -> Option<String> {
     let StoreError::Refused { sqlstate, .. } = error else { return None };
     let is_of_data = ["21", "22", "23", "54"].iter().any(|class| sqlstate.starts_with(class));
     is_of_data.then(|| format!("a record is invalid: {}", error.message()))
@@ -89,6 +99,8 @@ pub(super) async fn apply(writer: &mut Writer, parser: &mut Parser<'_>, origin: 
         };
         match written {
             Ok(Ok(())) => {}
+            // The lines of a move are in no file that a user could look at.
+            Ok(Err(why)) if matches!(origin, Origin::Move { .. }) => return Err(BrokerError::Invalid(why)),
             Ok(Err(why)) => return Err(invalid(first, parser.lines, &why)),
             Err(error) => {
                 return Err(bad_data(&error).map_or_else(|| error.into(), |why| invalid(first, parser.lines, &why)));
@@ -120,9 +132,16 @@ async fn records(
         Origin::File { is_of_queue: true, .. } if !kind.is_of_queue() => {
             return Ok(Err(format!("the export of a queue cannot hold a record of the type {}", kind.name)));
         }
-        Origin::File { sets_limits: false, .. } if *kind == LIMITS || *kind == QUOTA => {
+        Origin::File { is_operator: false, .. } if *kind == LIMITS || *kind == QUOTA => {
             applied.has_ignored_limits = true;
             return Ok(Ok(()));
+        }
+        Origin::File { is_operator: false, .. } if *kind == KEY_VERSIONS => {
+            let most = writer.last_key_version().await?.max(TENANT_KEY_VERSION_MAX);
+            let versions = serde_json::from_str::<Vec<KeyVersions>>(json);
+            if !versions.is_ok_and(|versions| versions.iter().all(|version| version.last <= most)) {
+                return Ok(Err(format!("only an operator can import key versions above {most}")));
+            }
         }
         Origin::Move { .. } if *kind == STAGED => return Ok(Err("a move cannot hold staged records".to_owned())),
         _ => applied.has_queues |= *kind == QUEUE,
@@ -151,7 +170,9 @@ async fn check_key(writer: &mut Writer, parser: &mut Parser<'_>, origin: Origin)
         (Some(queue), _) if !parser.rekeying.encryption.has_key() => {
             return Ok(Err(format!("queue {queue:?}: {NO_KEY}")));
         }
-        (Some(queue), Origin::Move { has_other_key: true }) => return Ok(Err(format!("queue {queue:?}: {OTHER_KEY}"))),
+        (Some(queue), Origin::Move { has_other_key: true }) => {
+            return Ok(Err(format!("queue {queue:?}: {CELLS_DIFFER}")));
+        }
         (_, Origin::File { is_decrypted: true, .. }) => parser.rekeying.encrypting = encrypting,
         _ => {}
     }

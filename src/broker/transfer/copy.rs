@@ -154,8 +154,15 @@ impl Transfers {
     ) -> BrokerResult<Copied> {
         let has_key = key_check.is_some_and(|check| has_same_key(&self.encryption, check));
         let (from, to) = (target.tenant, target.tenant);
-        let rekeying =
-            Rekeying { encryption: &self.encryption, from, to, queue: None, has_key, encrypting: Vec::new() };
+        let rekeying = Rekeying {
+            encryption: &self.encryption,
+            from,
+            to,
+            queue: None,
+            has_key,
+            is_forbidden: false,
+            encrypting: Vec::new(),
+        };
         let (mut writer, mut parser) = (self.writer(target).await?, Parser::new(text, rekeying, self.zstd_level));
         let applied =
             apply(&mut writer, &mut parser, Origin::Move { has_other_key: key_check.is_some() && !has_key }).await?;

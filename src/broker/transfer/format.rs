@@ -14,8 +14,7 @@ pub(super) const VERSION: u64 = 1;
 pub const MESSAGE: &str = "message";
 pub(super) const HASHES: &str = "hashes";
 /// Why a file is refused that does not begin with a header.
-pub const FOREIGN: &str =
-    "line 1: the input was not written by regent export. To load plain JSON or CSV into a queue, use regent push";
+pub const FOREIGN: &str = "line 1: the input was not written by regent export, or was reformatted. To load plain JSON or CSV into a queue, use regent push";
 
 /// The number of records of each type.
 pub type Counts = BTreeMap<String, u64>;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use uuid::Uuid;
 
-use super::apply::{Origin, apply};
+use super::apply::{Origin, apply, bad_data};
 use super::format::{Counts, Header, MESSAGE, Trailer, extend_checksum};
 use super::parse::Parser;
 use super::payloads::{Rekeying, has_same_key};
@@ -82,6 +82,13 @@ impl Transfers {
         if queue.as_ref().is_some_and(|queue| queue.len() > NAME_BYTES_MAX || queue.contains('\0')) {
             return Err(BrokerError::Invalid("line 1: the name of the queue is invalid".into()));
         }
+        // An older broker would fire the timers of an incomplete import, and apply retention to its messages.
+        let older = self.store.cell_facts(tenant).await?.older_brokers.join(", ");
+        if !older.is_empty() {
+            return Err(BrokerError::Invalid(format!(
+                "these brokers are too old for imports, so upgrade or stop them: {older}"
+            )));
+        }
         let source = format!("{} {}", header.id, queue.as_deref().unwrap_or_default());
         let new = Import {
             id: Uuid::new_v4(),
@@ -121,7 +128,7 @@ impl Transfers {
         tenant: TenantId,
         id: Uuid,
         lines: Lines<'_>,
-        sets_limits: bool,
+        is_operator: bool,
     ) -> BrokerResult<Option<Progress>> {
         let mut writer = self.store.begin_writing(TenantId(id), id).await?;
         let import = match &mut writer {
@@ -129,7 +136,7 @@ impl Transfers {
             None => self.store.find_import(tenant, id).await?.filter(|import| import.is_complete),
         };
         let Some(import) = import else { return Ok(None) };
-        let progress = self.continue_import(writer, tenant, import, lines, sets_limits).await;
+        let progress = self.continue_import(writer, tenant, import, lines, is_operator).await;
         if let Err(BrokerError::Invalid(_)) = progress {
             self.store.discard_import(id).await?;
         }
@@ -142,16 +149,17 @@ impl Transfers {
         tenant: TenantId,
         mut import: Import,
         lines: Lines<'_>,
-        sets_limits: bool,
+        is_operator: bool,
     ) -> BrokerResult<Progress> {
         let (header, queue) = (Header::parse(&import.header).map_err(BrokerError::Invalid)?, import.queue.clone());
-        let to = Destination { tenant, queue: queue.as_deref() };
+        let to = Destination { tenant, queue: queue.as_deref(), is_source_tenant: header.tenant == tenant.0 };
         let rekeying = Rekeying {
             encryption: &self.encryption,
             from: TenantId(header.tenant),
             to: tenant,
             queue: to.queue,
             has_key: header.key_check.is_some_and(|check| has_same_key(&self.encryption, &check)),
+            is_forbidden: !is_operator && !to.is_source_tenant,
             encrypting: Vec::new(),
         };
         let (mut parser, stored) = (Parser::new(lines.text, rekeying, self.zstd_level), import.lines.unsigned_abs());
@@ -166,7 +174,7 @@ impl Transfers {
             )));
         }
         let Some(mut writer) = writer else { return Ok(Progress::from(&import)) };
-        let origin = Origin::File { is_of_queue: to.queue.is_some(), is_decrypted: header.decrypted, sets_limits };
+        let origin = Origin::File { is_of_queue: to.queue.is_some(), is_decrypted: header.decrypted, is_operator };
         let applied = apply(&mut writer, &mut parser, origin).await?;
         (import.lines, import.checksum) = (parser.lines.cast_signed(), parser.checksum.cast_signed());
         import.counts = serde_json::json!(parser.counts).to_string();
@@ -218,9 +226,13 @@ impl Transfers {
     async fn publish(&self, writer: &mut Writer, to: Destination<'_>, counts: &Counts) -> BrokerResult<Vec<Published>> {
         let published = match writer.publish(to).await {
             Err(StoreError::Refused { sqlstate, .. }) if sqlstate == "23505" => {
-                return Err(BrokerError::overloaded("a queue or timer of the file has just been created", 1));
+                return Err(BrokerError::overloaded(
+                    "a queue, timer or dead letter of the file has just been created",
+                    1,
+                ));
             }
-            published => published?.map_err(BrokerError::Invalid)?,
+            Err(error) => return Err(bad_data(&error).map_or_else(|| error.into(), BrokerError::Invalid)),
+            Ok(published) => published.map_err(BrokerError::Invalid)?,
         };
         let allowance = self.limits.of(to.tenant).map(|limited| limited.allowance).unwrap_or_default();
         if let Some(exceeded) = writer.exceeded_limit(to.tenant, allowance.queues, allowance.stored_bytes).await? {

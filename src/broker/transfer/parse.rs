@@ -18,6 +18,9 @@ use crate::ids::{MadeAt, NAME_BYTES_MAX};
 use crate::store::transfer::kinds::{Kind, STAGED};
 use crate::store::transfer::log::Run;
 
+/// More than a push allows, because a repeating timer appends a time to its transaction id.
+const TRANSACTION_ID_BYTES_MAX: usize = 2 * NAME_BYTES_MAX;
+
 /// Consecutive lines that are written together.
 #[derive(Debug)]
 pub(super) enum Step {
@@ -170,7 +173,8 @@ impl<'a> Parser<'a> {
             Some("prune" | "reset") => decode(line).map(Step::Order).map(Some),
             Some("header") => Err("another export begins here; import each file by itself".to_owned()),
             Some(name) => Err(format!("the record type {name:?} is unknown")),
-            None => decode::<&RawValue>(line).and(Err("the line does not begin with the field \"type\"".to_owned())),
+            None => decode::<&RawValue>(line)
+                .and(Err("the line was reformatted; import the file as it was exported".to_owned())),
         }
     }
 
@@ -267,8 +271,9 @@ impl<'a> Parser<'a> {
     fn add_message(&mut self, line: &LogLine<'_>, contents: &mut Contents) -> Result<(), String> {
         let id = line.id.and_then(|id| Uuid::try_parse(id).ok()).ok_or("id must be a UUID")?;
         let transaction_id = line.transaction_id.as_ref().map(|text| &*text.0);
-        let transaction_id = transaction_id.filter(|text| text.len() <= NAME_BYTES_MAX);
-        let transaction_id = transaction_id.ok_or("transactionId is missing or too long")?;
+        let transaction_id =
+            transaction_id.filter(|text| text.len() <= TRANSACTION_ID_BYTES_MAX && !text.contains('\0'));
+        let transaction_id = transaction_id.ok_or("transactionId is missing, is too long or contains NUL")?;
         let headers = line.headers.map(RawValue::get);
         if headers.is_some_and(|headers| !headers.starts_with('{')) {
             return Err("headers must be an object".to_owned());

@@ -10,8 +10,10 @@ use crate::broker::messages::encryption::{Encryption, NO_KEY};
 use crate::ids::{QueueName, TenantId};
 
 const KEY_CHECK_OWNER: QueueName<&str> = QueueName { tenant: TenantId::DEFAULT, name: "key check" };
-pub(super) const OTHER_KEY: &str = "the payloads are encrypted with a key that this broker does not have. Give it the same \
+const OTHER_KEY: &str = "the payloads are encrypted with a key that this broker does not have. Give it the same \
      QUEEN_ENCRYPTION_KEY as the source, or export with --decrypt";
+const OTHER_TENANT: &str =
+    "the payloads were encrypted for another tenant. Have an operator import the file, or export with --decrypt";
 
 /// A text that only a broker with the same key can decrypt. `None` without a key.
 pub(super) fn key_check(encryption: &Encryption) -> Option<String> {
@@ -58,6 +60,8 @@ pub(super) struct Rekeying<'a> {
     pub queue: Option<&'a str>,
     /// Whether this broker is known to have the source's key.
     pub has_key: bool,
+    /// Whether the caller must not read the payloads of `from`. A tenant could otherwise decrypt any export that it has found.
+    pub is_forbidden: bool,
     /// The queues whose plain payloads are to be encrypted, sorted.
     pub encrypting: Vec<String>,
 }
@@ -65,6 +69,9 @@ pub(super) struct Rekeying<'a> {
 impl Rekeying<'_> {
     /// Decrypts a payload of the source.
     pub fn open(&self, queue: &str, payload: &[u8]) -> Result<Vec<u8>, String> {
+        if self.is_forbidden {
+            return Err(OTHER_TENANT.to_owned());
+        }
         self.encryption.open(QueueName { tenant: self.from, name: queue }, payload).ok_or_else(|| OTHER_KEY.to_owned())
     }
 
@@ -89,7 +96,7 @@ impl Rekeying<'_> {
                 }
             }
             // The source could not open it either, and served it as it is.
-            Err(_) if self.has_key => Ok(None),
+            Err(_) if self.has_key && !self.is_forbidden => Ok(None),
             Err(error) => Err(error),
         }
     }

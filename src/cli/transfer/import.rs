@@ -66,7 +66,9 @@ impl Import {
         let target = queue.map_or_else(|| "the tenant".to_owned(), |queue| format!("queue {queue}"));
         let result = json!({"queue": queue, "messages": messages, "alreadyImported": begun.complete});
         out.answer(&result, |out| match begun.complete {
-            true => out.line(format!("The file was already imported into {target}.")),
+            true => out.line(format!(
+                "The file was already imported into {target}. To restore it again, delete what it imported first."
+            )),
             false => out.line(format!("Imported {} into {target}.", counted(messages, "message"))),
         })
     }

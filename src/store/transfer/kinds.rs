@@ -5,8 +5,8 @@
 mod of_tenants;
 
 use crate::store::catalog::new_rows::insert_cursors;
-use of_tenants::{KEY, KEY_VERSIONS, LABEL_SUBSCRIPTION, QUEUE_SUBSCRIPTION, STREAM_QUERY};
-pub use of_tenants::{LIMITS, QUOTA, STAGED, STREAM_STATE};
+use of_tenants::{KEY, LABEL_SUBSCRIPTION, QUEUE_SUBSCRIPTION, STREAM_QUERY};
+pub use of_tenants::{KEY_VERSIONS, LIMITS, QUOTA, STAGED, STREAM_STATE};
 
 /// A field's name in JSON, its value in SQL, and its SQL type. A value of the form `t.column` is also written to that column;
 /// parentheses around it prevent that.
@@ -76,18 +76,26 @@ const PAYLOAD: (&str, &str) = ("payload", "r.payload");
 const ENCRYPTED: (&str, &str) = ("is_encrypted", "r.encrypted");
 const TEXT_VALUE: (&str, &str) = ("value", "convert_from(r.payload, 'UTF8')");
 
-/// Keeps a record's id unless another tenant of this database has it, which happens when a file is imported next to its original.
-macro_rules! free_id {
-    ($table:literal) => {
+/// Maps the id of `$row` to one that is specific to the tenant id `$1`, and back again. Only the last four bytes change. They are
+/// random, so dead letters that failed at the same time keep their order.
+macro_rules! other_id {
+    ($row:literal) => {
         concat!(
-            "CASE WHEN (SELECT o.tenant <> $1 FROM queen.",
-            $table,
-            " o WHERE o.id = r.id) THEN gen_random_uuid() ELSE r.id END"
+            "(left(",
+            $row,
+            ".id::text, 28) || lpad(to_hex(('x' || right(",
+            $row,
+            ".id::text, 8))::bit(32)::int # ('x' || right($1::text, 8))::bit(32)::int), 8, '0'))::uuid"
         )
     };
 }
 
-use free_id;
+pub(super) use other_id;
+
+/// The id under which a record is written. Ids are unique across tenants. A file can be imported several times at once, and next to
+/// its original, so its records have other ids until `publish.rs` restores them.
+const WRITTEN_ID: &str =
+    concat!("CASE WHEN (SELECT 1 FROM queen.imports WHERE id = $1) IS NULL THEN r.id ELSE ", other_id!("r"), " END");
 
 /// A queue with its options.
 pub static QUEUE: Kind = Kind {
@@ -154,7 +162,7 @@ pub static PARTITION: Kind = Kind {
     ],
     keys: 2,
     spread: 2,
-    valid: "r.\"lastOffset\" < 1e18 AND r.\"firstOffset\" BETWEEN 0 AND r.\"lastOffset\" + 1 AND r.\"firstHashOffset\" >= 0",
+    valid: "r.\"lastOffset\" < 1e15 AND r.\"firstOffset\" BETWEEN 0 AND r.\"lastOffset\" + 1 AND r.\"firstHashOffset\" >= 0",
     cascade: DELETE_PARTITIONS,
     ..KIND
 };
@@ -231,7 +239,9 @@ static CURSOR: Kind = Kind {
          OFFSET 0) t",
     ),
     lookups: ", LATERAL (SELECT id AS group_id FROM queen.consumer_groups WHERE queue_id = q.id AND name = r.\"group\" OFFSET 0) x",
-    valid: "r.committed BETWEEN -1 AND 1e18",
+    // Brokers add to these numbers in statements that serve several tenants, and an overflow would fail such a statement.
+    valid: "r.committed BETWEEN -1 AND 1e15 AND greatest(r.retries, r.attempts, 0) < 2e9 \
+         AND greatest(abs(r.consumed), abs(r.\"attemptStart\"), abs(r.\"attemptEnd\"), 0) < 1e15",
     write: Some(concat!(
         ", cursors AS MATERIALIZED (SELECT r.*, r.partition_id AS id, \
            (SELECT ctid FROM queen.log_consumers WHERE partition_id = r.partition_id AND group_id = r.group_id LIMIT 1) AS place \
@@ -290,7 +300,7 @@ pub static DEAD_LETTER: Kind = Kind {
          LATERAL (SELECT name FROM queen.log_partitions WHERE id = t.partition_id LIMIT 1) p",
     ),
     columns: &[
-        ("id", free_id!("dead_letters")),
+        ("id", WRITTEN_ID),
         ("tenant", "$1"),
         ("queue_id", "r.queue_id"),
         ("queue_name", "r.queue"),
@@ -331,6 +341,8 @@ pub static TIMER: Kind = Kind {
     payload: Some(("t.payload", "t.is_encrypted")),
     columns: &[PAYLOAD, ENCRYPTED],
     unique: "tenant, queue, key",
+    // A timer that repeats without a pause would fire forever.
+    valid: "r.attempts < 2e9 AND r.repeat::json ->> 'everySeconds' IS DISTINCT FROM '0'",
     ..KIND
 };
 

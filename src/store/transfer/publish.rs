@@ -1,12 +1,12 @@
 //! The last step of an import, which gives the imported rows to their tenant.
 //!
 //! In the statements here, `$1` is the import's own tenant id, `$2` the real tenant, and `$3` the name that the only queue gets. `$3` is
-//! NULL if the queues keep their names.
+//! NULL if the queues keep their names. `$4` says whether the file was exported from the tenant `$2`.
 
 use sqlx::AssertSqlSafe;
 
 use super::WRITING;
-use super::kinds::{DELETE_PARTITIONS, DELETE_QUEUES};
+use super::kinds::{DELETE_PARTITIONS, DELETE_QUEUES, other_id};
 use super::writer::Writer;
 use crate::ids::TenantId;
 use crate::store::error::{StoreResult, Timed};
@@ -30,6 +30,28 @@ const CONFLICTS: &str = "(SELECT format('the key %s in the namespace %s already 
        WHERE n.tenant = $1 AND (o.config_hash <> n.config_hash \
          OR (SELECT 1 FROM queen.stream_shards WHERE state_id = o.state_id LIMIT 1) IS NOT NULL) LIMIT 1)";
 
+/// Brokers sum up the offsets of all tenants in one statement, which must not overflow.
+const TOO_LARGE: &str = "(SELECT 'the offsets in the file are too large' FROM (SELECT id FROM queen.queues WHERE tenant = $1 OFFSET 0) q, \
+       LATERAL (SELECT id, log_start FROM queen.log_partitions WHERE queue_id = q.id OFFSET 0) p, \
+       LATERAL (SELECT sum(greatest(committed, abs(total_consumed))) AS total FROM queen.log_consumers WHERE partition_id = p.id) c \
+     HAVING sum(p.log_start + coalesce(c.total, 0)) > 1e15)";
+
+/// The id that the row `n` has in the file, if that id is free. A copy for another tenant never gets the ids of its original, because
+/// the two tenants could then not be moved to the same cell.
+macro_rules! final_id {
+    ($table:literal) => {
+        concat!(
+            "CASE WHEN $4 AND (SELECT 1 FROM queen.",
+            $table,
+            " o WHERE o.id = ",
+            other_id!("n"),
+            ") IS NULL THEN ",
+            other_id!("n"),
+            " ELSE n.id END"
+        )
+    };
+}
+
 /// The statements that change the owner of the rows. What the tenant already has takes precedence, except for expired keys.
 const HAND_OVER: [&str; 15] = [
     // Groups that pop by label are registered as on a new queue. The trigger does that only when a label changes.
@@ -43,7 +65,11 @@ const HAND_OVER: [&str; 15] = [
     "UPDATE queen.consumer_groups SET subscribed_at = now() \
      WHERE queue_id = ANY (ARRAY(SELECT id FROM queen.queues WHERE tenant = $1)) AND mode = 'new' AND subscribed_at > now()",
     "UPDATE queen.retention_queues SET check_at = now() WHERE queue_id = ANY (ARRAY(SELECT id FROM queen.queues WHERE tenant = $1))",
-    "UPDATE queen.dead_letters SET tenant = $2, queue_name = coalesce($3, queue_name) WHERE tenant = $1",
+    concat!(
+        "UPDATE queen.dead_letters n SET tenant = $2, queue_name = coalesce($3, queue_name), id = ",
+        final_id!("dead_letters"),
+        " WHERE tenant = $1"
+    ),
     // Naming `namespace` fires the trigger that registers the groups which have been waiting for the queue.
     "WITH given AS (UPDATE queen.queues SET tenant = $2, name = coalesce($3, name), namespace = namespace, \
        labelled_by = pg_current_xact_id() WHERE tenant = $1 RETURNING id) \
@@ -57,9 +83,13 @@ const HAND_OVER: [&str; 15] = [
        AND (SELECT 1 FROM queen.timers WHERE tenant = $2 AND queue = coalesce($3, n.queue) AND key = n.key) IS NOT NULL",
     "UPDATE queen.timers SET tenant = $2, queue = coalesce($3, queue) WHERE tenant = $1",
     // A query that a waiting worker has registered keeps its id, and gets the imported state.
-    "WITH old AS (DELETE FROM queen.stream_queries WHERE tenant = $2 \
-       AND name = ANY (ARRAY(SELECT name FROM queen.stream_queries WHERE tenant = $1)) RETURNING id, name) \
-     UPDATE queen.stream_queries n SET tenant = $2, id = coalesce((SELECT id FROM old WHERE old.name = n.name), n.id) WHERE tenant = $1",
+    concat!(
+        "WITH old AS (DELETE FROM queen.stream_queries WHERE tenant = $2 \
+           AND name = ANY (ARRAY(SELECT name FROM queen.stream_queries WHERE tenant = $1)) RETURNING id, name) \
+         UPDATE queen.stream_queries n SET tenant = $2, id = coalesce((SELECT id FROM old WHERE old.name = n.name), ",
+        final_id!("stream_queries"),
+        ") WHERE tenant = $1"
+    ),
     "WITH n AS (DELETE FROM queen.queue_subscriptions WHERE tenant = $1 RETURNING *) \
      INSERT INTO queen.queue_subscriptions (tenant, queue_name, group_name, mode, subscribed_at, conflation, seen_at) \
      SELECT $2, queue_name, group_name, mode, subscribed_at, conflation, seen_at FROM n \
@@ -106,6 +136,8 @@ pub struct Destination<'a> {
     pub tenant: TenantId,
     /// The name that the only queue gets.
     pub queue: Option<&'a str>,
+    /// Whether the file was exported from this tenant.
+    pub is_source_tenant: bool,
 }
 
 /// A queue that an import has created.
@@ -122,7 +154,7 @@ pub struct Published {
 impl Writer {
     async fn run(&mut self, sql: &str, to: Destination<'_>) -> StoreResult<()> {
         let query = sqlx::query(AssertSqlSafe(sql.to_owned())).bind(self.tenant.0).bind(to.tenant.0).bind(to.queue);
-        query.execute(&mut *self.tx).timed(WRITING).await.map(drop)
+        query.bind(to.is_source_tenant).execute(&mut *self.tx).timed(WRITING).await.map(drop)
     }
 
     async fn describe(&mut self, sql: String, to: Destination<'_>) -> StoreResult<Option<String>> {
@@ -133,8 +165,9 @@ impl Writer {
     /// Describes a queue of the tenant that has the name of an imported queue and is not empty.
     pub async fn occupied_queue(&mut self, to: Destination<'_>) -> StoreResult<Option<String>> {
         let sql = format!(
-            "SELECT (SELECT format('the queue %s already has other messages or dead letters', to_json(o.name)) FROM {REPLACED} \
-             WHERE (SELECT 1 FROM queen.log_partitions WHERE queue_id = o.id AND last_offset >= log_start LIMIT 1) IS NOT NULL \
+            "SELECT (SELECT format('the queue %s already has other messages, dead letters or stream state', to_json(o.name)) \
+             FROM {REPLACED} WHERE (SELECT 1 FROM queen.log_partitions p WHERE queue_id = o.id AND (last_offset >= log_start \
+                 OR (SELECT 1 FROM queen.stream_shards WHERE partition_id = p.id LIMIT 1) IS NOT NULL) LIMIT 1) IS NOT NULL \
                OR (SELECT 1 FROM queen.dead_letters WHERE queue_id = o.id LIMIT 1) IS NOT NULL LIMIT 1)"
         );
         self.describe(sql, to).await
@@ -155,7 +188,7 @@ impl Writer {
         if let Some(conflict) = self.occupied_queue(to).await? {
             return Ok(Err(conflict));
         }
-        if let Some(conflict) = self.describe(format!("SELECT coalesce({CONFLICTS})"), to).await? {
+        if let Some(conflict) = self.describe(format!("SELECT coalesce({CONFLICTS}, {TOO_LARGE})"), to).await? {
             return Ok(Err(conflict));
         }
         let sql = "SELECT id, coalesce($3, name) AS name, \

@@ -171,8 +171,10 @@ impl Kind {
             .filter_map(|(name, value, _)| Some((value.strip_prefix("t.")?, format!("r.\"{name}\""))));
         let more = self.columns.iter().chain([&parent]).map(|(column, value)| (*column, (*value).to_owned()));
         let (columns, values): (Vec<&str>, Vec<String>) = own.chain(more).unzip();
+        // The key of a dead letter does not include its tenant.
+        let is_own = if *self == DEAD_LETTER { "dead_letters.tenant = $1" } else { "true" };
         format!(
-            "{}INSERT INTO queen.{} ({}) SELECT {} FROM placed r ON CONFLICT ({}) DO UPDATE SET {} RETURNING {}",
+            "{}INSERT INTO queen.{} ({}) SELECT {} FROM placed r ON CONFLICT ({}) DO UPDATE SET {} WHERE {is_own} RETURNING {}",
             self.placed(),
             self.table,
             columns.join(", "),

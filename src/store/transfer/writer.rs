@@ -79,6 +79,11 @@ impl Writer {
         sqlx::query_scalar(sql).bind(self.tenant.0).fetch_all(&mut *self.tx).timed(WRITING).await
     }
 
+    /// The highest version that a key of any tenant has had.
+    pub async fn last_key_version(&mut self) -> StoreResult<i64> {
+        sqlx::query_scalar("SELECT last_value FROM queen.kv_versions").fetch_one(&mut *self.tx).timed(WRITING).await
+    }
+
     /// Stores one part of a large chunk. Returns the size of all parts that the import or move now has.
     pub async fn store_part(&mut self, upload: i64, number: i32, bytes: &[u8]) -> StoreResult<i64> {
         let sql = "WITH stored AS (INSERT INTO queen.import_parts (owner, upload, number, bytes) VALUES ($1, $2, $3, $4) \

@@ -7,6 +7,7 @@ mod defaults;
 pub(crate) mod foreign;
 mod fuzzer;
 mod histories;
+mod imports;
 mod levels;
 mod limits;
 mod published_keys;

@@ -52,6 +52,10 @@ async fn encrypted_payloads_follow_another_name_tenant_or_key() {
     let source = furnished().await;
     let stranger = TestBroker::tuned(Road::Fused, |config| with_key(config, &KEY.replace('1', "2"))).await;
     import(&source, &["--as", "copy"], &export(&source, &["secrets"]).await).await;
+    // Imports that run concurrently must not take each other's dead letters.
+    let secrets = export(&source, &["secrets", "--decrypt"]).await;
+    tokio::join!(import(&stranger, &["--as", "one"], &secrets), import(&stranger, &["--as", "two"], &secrets));
+    assert_eq!(stranger.get("/api/v1/dlq").await.json()["messages"].as_array().unwrap().len(), 2);
     assert_eq!(source.pop(&Pop::queue("copy").group("g")).await.messages[0].data, "confidential");
     let file = export(&source, &[]).await;
     import(&source, &["--tenant", TENANT], &file).await;
@@ -60,9 +64,17 @@ async fn encrypted_payloads_follow_another_name_tenant_or_key() {
     assert_eq!(plain.matches("confidential").count(), 9);
 
     assert!(run(&stranger, 1, &["import"], file.as_bytes()).await.1.contains("QUEEN_ENCRYPTION_KEY"));
-    import(&stranger, &[], &plain).await;
-    assert!(!export(&stranger, &[]).await.contains("confidential"));
-    assert_eq!(records(&export(&stranger, &["--decrypt"]).await), records(&plain));
+    import(&stranger, &["--tenant", TENANT], &plain).await;
+    assert!(!export(&stranger, &["--tenant", TENANT]).await.contains("confidential"));
+    assert_eq!(records(&export(&stranger, &["--decrypt", "--tenant", TENANT]).await), records(&plain));
+
+    // A copy for another tenant has ids of its own, so that the original can still move to this database.
+    let letter = source.get("/api/v1/dlq?queue=orders").await.json()["messages"][0]["id"].take();
+    let orders = export(&source, &["orders"]).await;
+    let third = ["--tenant", "0b8a4b0e-6a53-4f3e-9a53-5f9d1b3c2a11"];
+    import(&stranger, &third, &orders).await;
+    let id = letter.as_str().unwrap();
+    assert!(orders.contains(id) && !export(&stranger, &third).await.contains(id));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -73,6 +85,11 @@ async fn a_position_that_rests_on_a_snapshot_and_staged_rows_are_carried() {
     source.push_ids("q", "p", ["in flight"]).await;
     // As if the second push had taken its time before the registration, and had committed after it.
     source.db.execute("UPDATE queen.consumer_groups SET subscribed_at = clock_timestamp()").await;
+    // The messages of a repeating timer have longer transaction ids than a push allows.
+    let timer = json!({"op": "schedule", "queue": "q", "partition": "timed", "timerKey": "k", "delayMs": 0,
+                       "txn": "t".repeat(1024), "payload": "MQ==", "repeat": {"everySeconds": 86_400}});
+    source.post_json("/api/v1/timers", &json!({"operations": [timer]})).await.expect(200);
+    eventually(PATIENCE, async || source.db.last_offset("q", "timed").await == Some(0)).await;
     source.post_json("/api/v1/system/maintenance", &json!({"enabled": true})).await.expect(200);
     source.db.execute("SELECT queen.push('q', 'p', '2', 'staged')").await;
     let file = export(&source, &["q"]).await;

@@ -1,9 +1,10 @@
 //! Files that are refused, and exports that fail.
 
+use regent::broker::transfer::format::extend_checksum;
 use serde_json::json;
 
 use super::{export, import, keyed, put_key, run};
-use crate::harness::{Client, TestBroker, numbered};
+use crate::harness::{Client, Pop, TestBroker, numbered};
 
 async fn is_refused(broker: &Client, file: &str, cause: &str) {
     let (_, error) = run(broker, 1, &["import"], file.as_bytes()).await;
@@ -33,6 +34,42 @@ async fn a_bad_file_or_a_conflict_is_named_and_leaves_nothing() {
     ] {
         is_refused(&target, &bad, cause).await;
     }
+    // Each of these records would fail statements that serve other tenants too.
+    let time = "2020-01-01T00:00:00Z";
+    let timer = json!({"type": "timer", "queue": "q", "key": "k", "partition": "p", "deliverAt": time, "fireAt": time,
+        "createdAt": time, "updatedAt": time, "messageId": super::DEFAULT_TENANT, "transactionId": "t", "deduplicates": false,
+        "attempts": 0, "zstd": false, "encryptedByClient": false, "repeat": r#"{"everySeconds":0,"missed":"all"}"#});
+    let staged = json!({"type": "staged", "queue": "q", "partition": "p", "timerKey": "k", "deliverAt": time});
+    let group = json!({"type": "group", "queue": "q", "group": "g", "createdAt": time, "conflation": false, "conflationOpen": false});
+    let cursor = json!({"type": "cursor", "queue": "q", "partition": "p", "group": "g", "committed": 0, "retries": 0,
+        "attempts": i32::MAX});
+    for record in [timer, staged, cursor] {
+        let bad = format!("{}\n{group}\n{record}", lines[..3].join("\n"));
+        is_refused(&target, &bad, &format!("the type {} has an invalid value", record["type"].as_str().unwrap())).await;
+    }
+    is_refused(&target, &file.replace(r#""m1""#, r#""m\u0000""#), "contains NUL").await;
+    let far = |name: &str| {
+        let offset = 900_000_000_000_000_i64;
+        json!({"type": "partition", "queue": "q", "partition": name, "createdAt": time, "lastWriteAt": time,
+            "firstOffset": offset, "firstHashOffset": offset, "lastOffset": offset - 1})
+    };
+    let huge = format!("{}\n{}\n{}", lines[..2].join("\n"), far("a"), far("b"));
+    let checksum = huge.lines().fold(0, |checksum, line| extend_checksum(checksum, line.as_bytes()));
+    let end = json!({"type": "end", "counts": {"queue": 1, "partition": 2}, "checksum": format!("{checksum:016x}")});
+    let id = target.post("/api/v1/imports", lines[0].to_owned()).await.expect(200).json()["id"].take();
+    let path = format!("/api/v1/imports/{}/records?from=0&checksum=0", id.as_str().unwrap());
+    target.post(&path, huge.clone()).await.expect(200);
+    // The statistics must not sum up an incomplete import. These offsets would overflow the sum.
+    let raise = "UPDATE queen.log_partitions SET last_offset = 9e18 WHERE log_start > 1e14";
+    target.db.execute(raise).await;
+    target.post_json("/api/v1/stats/refresh", &json!({})).await.expect(200);
+    is_refused(&target, &format!("{huge}\n{end}"), "offsets in the file are too large").await;
+
+    let older = "INSERT INTO queen.brokers (id, name, last_seen) VALUES (gen_random_uuid(), 'older', now() + interval '1 hour')";
+    target.db.execute(older).await;
+    is_refused(&target, &file, "too old for imports").await;
+    target.db.execute("DELETE FROM queen.brokers WHERE name = 'older'").await;
+
     let limits = format!("/api/v1/system/limits/{}", super::DEFAULT_TENANT);
     for (limit, cause) in
         [(json!({"queues": 1}), "2 queues, but its limit is 1"), (json!({"storedBytes": 9}), "stored bytes")]
@@ -52,6 +89,15 @@ async fn a_bad_file_or_a_conflict_is_named_and_leaves_nothing() {
     target.push_ids("q", "p", ["other"]).await;
     is_refused(&target, &file, r#"the queue "q" already has other messages"#).await;
     import(&target, &["--as", "beside"], &file).await;
+
+    // The state of a stream query outlives the messages of its queue.
+    let partition = target.pop(&Pop::partition("q", "p").group("g").all()).await.partition_id;
+    let query = json!({"name": "sums", "source_queue": "q", "config_hash": "h"});
+    let query = target.post_json("/streams/v1/queries", &query).await.expect(200).json()["query_id"].take();
+    let cycle = json!({"query_id": query, "partition_id": partition, "state_ops": [{"type": "upsert", "key": "k", "value": 1}]});
+    target.post_json("/streams/v1/cycle", &cycle).await.expect(200);
+    target.db.execute("UPDATE queen.log_partitions SET log_start = last_offset + 1").await;
+    is_refused(&target, &file, "stream state").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

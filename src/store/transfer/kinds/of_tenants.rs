@@ -1,6 +1,6 @@
 //! The kinds of records that only the export of a whole tenant has, and the rows that applications have staged from SQL.
 
-use super::{ENCRYPTED, KIND, Kind, OF_PARTITION, OF_QUEUE, Parent, TEXT_VALUE, TIME, free_id};
+use super::{ENCRYPTED, KIND, Kind, OF_PARTITION, OF_QUEUE, Parent, TEXT_VALUE, TIME, WRITTEN_ID};
 
 pub(super) static QUEUE_SUBSCRIPTION: Kind = Kind {
     name: "queueSubscription",
@@ -57,7 +57,7 @@ pub(super) static KEY: Kind = Kind {
 
 /// The highest version that a key of the source has had. The sequence skips far beyond it, because concurrent writers may draw
 /// versions between the comparison and `setval`. The upper bound keeps a file from exhausting the sequence of all tenants.
-pub(super) static KEY_VERSIONS: Kind = Kind {
+pub static KEY_VERSIONS: Kind = Kind {
     name: "keyVersions",
     fields: &[("last", "t.last_value", "bigint")],
     rows: Some("(SELECT last_value FROM queen.kv_versions WHERE $1::uuid IS NOT NULL AND $2::text IS NULL) t"),
@@ -83,7 +83,7 @@ pub(super) static STREAM_QUERY: Kind = Kind {
     ],
     keys: 1,
     spread: 1,
-    columns: &[("id", free_id!("stream_queries"))],
+    columns: &[("id", WRITTEN_ID)],
     unique: "tenant, name",
     cascade: ", removals AS (INSERT INTO queen.stream_removals (state_id) SELECT state_id FROM gone)",
     ..KIND
@@ -185,7 +185,9 @@ pub static STAGED: Kind = Kind {
               FROM queen.deleted_queues d WHERE d.tenant = $1 AND d.name = s.queue) IS NOT TRUE \
           ORDER BY id OFFSET 0) t",
     ),
-    valid: "(r.partition IS NOT NULL OR r.\"timerKey\" IS NOT NULL AND r.\"deliverAt\" IS NULL)",
+    // Brokers process the staged rows of all tenants together, so one row that cannot be stored would block them all.
+    valid: "CASE WHEN r.\"timerKey\" IS NULL THEN r.partition IS NOT NULL ELSE octet_length(r.\"timerKey\") <= 512 \
+         AND (r.\"deliverAt\" IS NULL OR r.partition IS NOT NULL AND r.\"messageId\" IS NOT NULL) END",
     write: Some(
         "INSERT INTO queen.import_staged (owner, queue, partition, transaction_id, headers, key, deliver_at, message_id, payload) \
          SELECT $1, queue, partition, \"transactionId\", headers, \"timerKey\", \"deliverAt\", \"messageId\", \
