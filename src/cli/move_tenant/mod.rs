@@ -10,6 +10,7 @@ use clap::Args;
 use serde_json::json;
 use uuid::Uuid;
 
+use super::confirm::{Confirm, ask};
 use super::output::{Failure, Out, note};
 use super::{How, contexts, values};
 use crate::ids::TenantId;
@@ -94,7 +95,7 @@ impl Move {
             return out.answer(&json!({"tenant": self.tenant, "aborted": is_aborted}), |out| out.line(text));
         };
         let mover = Mover { tenant: self.tenant, source: &source, target: &target, route, hold_max: self.max_hold };
-        let held = Box::pin(self.carry_out(&mover, [&here, &there], out.is_confirmed)).await?;
+        let held = Box::pin(self.carry_out(&mover, [&here, &there], out)).await?;
         let text = match held {
             Some(held) => {
                 format!("Moved tenant {} to {to}. Its writes were held for {:.2} s.", self.tenant, held.as_secs_f64())
@@ -111,7 +112,7 @@ impl Move {
         &self,
         mover: &Mover<'_>,
         [here, there]: [&Standing; 2],
-        is_confirmed: bool,
+        out: &Out,
     ) -> Result<Option<Duration>, Failure> {
         let routed_to = mover.route.check().await?;
         if let Some(state) = &here.state {
@@ -136,16 +137,9 @@ impl Move {
                 _ => return refuse(format!("The source has only an incomplete copy of the tenant, from {other}.")),
             }
         }
-        // A move from the wrong cell would route the tenant away from its data.
-        let is_elsewhere = |cell: &&str| *cell != mover.route.cell && Some(*cell) != mover.source.name.as_deref();
-        if let Some(cell) = routed_to.as_deref().filter(is_elsewhere).filter(|_| !here.has_data && !is_confirmed) {
-            let why = format!(
-                "The source has no data of this tenant, and the map routes it to {cell}. If {cell} is the source, add --yes."
-            );
-            return Err(Failure::Usage(why));
-        }
-        if !here.has_data {
-            note("The source has no queues, keys or timers of this tenant.");
+        if let Some(doubt) = doubt_about_source(mover, routed_to.as_deref(), here.has_data) {
+            let risk = "If the tenant has data in another cell, its clients will lose access to that data.";
+            ask(out, Confirm::Always, &format!("{doubt} {risk} Move it anyway?"))?;
         }
         if here.asynchronous_standbys || there.asynchronous_standbys {
             note(
@@ -158,6 +152,20 @@ impl Move {
             }
         }
         mover.run().await.map(Some)
+    }
+}
+
+/// Why the source may be the wrong cell, or the tenant id mistyped. `routed_to` is the cell that the map has for the tenant.
+fn doubt_about_source(mover: &Mover<'_>, routed_to: Option<&str>, has_data: bool) -> Option<String> {
+    let source = mover.source.name.as_deref();
+    match routed_to {
+        Some(cell) if cell == mover.route.cell || Some(cell) == source => None,
+        // Without --context, the source has no name to compare.
+        Some(cell) if source.is_some() || !has_data => {
+            Some(format!("The map routes this tenant to {cell}, which may not be the source."))
+        }
+        None if !has_data => Some("The source has no queues, keys or timers of this tenant.".to_owned()),
+        _ => None,
     }
 }
 

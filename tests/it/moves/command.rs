@@ -83,6 +83,8 @@ async fn a_tenant_moves_there_and_back() {
 
     operator.run(["a", "b"], "", 2, "--route-command").await;
     operator.run(["a", "a"], ROUTED, 1, "the source cell itself").await;
+    std::fs::write(operator.home.path().join("other.map"), format!("{TENANT} c\n")).unwrap();
+    operator.run(["a", "b"], "--map other.map --route-command true", 2, "routes this tenant to c").await;
     operator.run(["a", "b"], ROUTED, 0, "writes were held for").await;
     assert_eq!(operator.map(), format!("# Tenants\n{TENANT} b\n"));
     try_push(&here, "q", "stale route").await.expect(421);
@@ -128,7 +130,9 @@ async fn interrupt(a: &Client, b: &Client, steps: usize) -> Value {
 async fn an_interrupted_move_is_finished_or_taken_back() {
     let (a, b, c) = (cell(|_| ()).await, cell(|_| ()).await, cell(|_| ()).await);
     let operator = Operator::new(&[&a, &b, &c], DEFAULT);
-    Operator::new(&[&a, &b], TENANT).run(["a", "b"], ROUTED, 1, "--tenancy-header").await;
+    let of_new_tenant = Operator::new(&[&a, &b], TENANT);
+    of_new_tenant.run(["a", "b"], ROUTED, 2, "has no queues, keys or timers").await;
+    of_new_tenant.run(["a", "b"], &format!("{ROUTED} --yes"), 1, "--tenancy-header").await;
     for cell in [&a, &c] {
         cell.push_ids("q", "p", ["0"]).await;
     }
