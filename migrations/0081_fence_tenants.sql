@@ -130,6 +130,7 @@ LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
 DECLARE
     owner uuid;
     state text;
+    fence xid8;
 BEGIN
     -- An import stages rows for a tenant other than that of its role. The triggers on its other tables fence it.
     IF current_setting('queen.unfenced_tenant', true) <> '' THEN
@@ -145,12 +146,15 @@ BEGIN
         PERFORM queen.refuse_tenant(owner, state);
     END IF;
     IF current_setting('transaction_isolation') IN ('repeatable read', 'serializable') THEN
-        IF NOT pg_visible_in_snapshot((SELECT last_value FROM queen.last_fence)::text::xid8, pg_current_snapshot()) THEN
-            -- The snapshot may be too old to show the tenant's state. In that case this insert fails with a serialization error.
+        fence := (SELECT last_value FROM queen.last_fence)::text::xid8;
+        IF NOT pg_visible_in_snapshot(fence, pg_current_snapshot()) THEN
             BEGIN
+                -- This raises for an id that the server has not assigned yet. Such an id comes from a dump of another server.
+                PERFORM pg_xact_status(fence);
+                -- The snapshot may be too old to show the tenant's state. In that case this insert fails with a serialization error.
                 INSERT INTO queen.tenant_states (tenant, state, move_id) VALUES (owner, 'importing', owner) ON CONFLICT DO NOTHING;
                 RAISE SQLSTATE 'RG000';
-            EXCEPTION WHEN SQLSTATE 'RG000' THEN
+            EXCEPTION WHEN SQLSTATE 'RG000' OR invalid_parameter_value THEN
                 NULL;
             END;
         END IF;

@@ -254,8 +254,12 @@ impl Store {
 
     /// Forgets some jobs that ended more than a week ago.
     pub async fn purge_letter_jobs(&self, rows_max: i64) -> StoreResult<u64> {
-        let sql = "DELETE FROM queen.letter_jobs WHERE id = ANY (ARRAY( \
-                     SELECT id FROM queen.letter_jobs WHERE ended_at < now() - interval '7 days' LIMIT $1 FOR UPDATE SKIP LOCKED))";
+        let sql = concat!(
+            "DELETE FROM queen.letter_jobs WHERE id = ANY (ARRAY( \
+               SELECT id FROM queen.letter_jobs WHERE ended_at < now() - interval '7 days' AND",
+            tenant_works!(),
+            "LIMIT $1 FOR UPDATE SKIP LOCKED))"
+        );
         Ok(sqlx::query(sql).bind(rows_max).execute(&self.pool).timed("letter jobs").await?.rows_affected())
     }
 }

@@ -9,12 +9,14 @@ use std::sync::Mutex as StdMutex;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
+use regent::store::database::pool::{Limits, Pool};
+use regent::store::{Generation, Store};
 use sqlx::postgres::{PgConnectOptions, PgPoolOptions};
 use sqlx::{AssertSqlSafe, Connection, Executor, PgConnection, PgPool};
 use tokio::sync::{Mutex, OnceCell};
 
 use super::server::{Server, Upstream};
-use super::{brokers, eventually, unusual};
+use super::{PATIENCE, brokers, eventually, unusual};
 
 /// Names of emptied databases.
 static SPARE: StdMutex<Vec<String>> = StdMutex::new(Vec::new());
@@ -171,6 +173,14 @@ impl Database {
     /// Lets new sessions read only, or write again.
     pub async fn only_reads(&self, only: bool) {
         admin(&format!("ALTER DATABASE {} SET default_transaction_read_only = {only}", self.name)).await;
+    }
+
+    /// A store with a small pool of its own.
+    pub async fn store(&self) -> Store {
+        let generation = Generation::default();
+        let limits = Limits { connections: 2, checkout: PATIENCE, statement: PATIENCE };
+        let pool = Pool::new(self.own_url.as_str().parse().unwrap(), limits, generation.clone());
+        Store::open(pool.clone(), pool, generation).await.unwrap()
     }
 
     /// Runs one statement.

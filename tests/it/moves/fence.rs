@@ -159,6 +159,14 @@ async fn applications_delay_a_hold_or_are_refused_by_it() {
     let leased = broker.pop(&Pop::queue("q").group("g").all().lease(600)).await;
     let (mut open, mut early) = (broker.db.application().await, broker.db.application().await);
 
+    // A restored dump can bring a transaction id that this server has not reached. That must not make applications conflict.
+    broker.db.execute("SELECT setval('queen.last_fence', 4000000000)").await;
+    let push = "SELECT queen.push('q', 'restored', '1'::text)";
+    for sql in ["BEGIN ISOLATION LEVEL SERIALIZABLE", push, push, "COMMIT"] {
+        open.execute(sql).await.unwrap();
+        early.execute(sql).await.unwrap();
+    }
+
     early.execute(SNAPSHOT).await.unwrap();
     open.execute("BEGIN").await.unwrap();
     open.execute(PUSH).await.unwrap();
@@ -200,14 +208,19 @@ async fn background_work_rests_during_a_hold_which_expires_unless_committed() {
     for client in [&tenant, &broker] {
         client.post_json("/api/v1/timers", &timer).await.expect(200);
     }
+    let jobs = "INSERT INTO queen.letter_jobs (id, tenant, action, words, causes, letters, state, due_at, ended_at) \
+        SELECT gen_random_uuid(), tenant, 'delete', '', '{}', '{}', 'done', NULL, now() FROM queen.timers";
+    broker.db.execute(jobs).await;
     let (id, hold) = hold(&broker, TENANT).await;
     try_hold(&broker, TENANT, &json!(Uuid::new_v4()), 1000).await.expect(409);
-    let due = "BEGIN; SET LOCAL session_replication_role = replica; UPDATE queen.timers SET fire_at = now(), deliver_at = now(); COMMIT";
+    let due = "BEGIN; SET LOCAL session_replication_role = replica; UPDATE queen.timers SET fire_at = now(), deliver_at = now(); \
+        UPDATE queen.letter_jobs SET ended_at = now() - interval '8 days'; COMMIT";
     broker.db.pool.execute(due).await.unwrap();
     let pop = Pop::queue("q").group("g").all().wait_ms(30_000);
     assert_eq!(broker.pop(&pop).await.ids(), ["timer"]);
     let waiting = sqlx::query_scalar::<_, i32>("SELECT attempts FROM queen.timers").fetch_all(&broker.db.pool);
     assert_eq!(waiting.await.unwrap(), [0], "the held tenant's timer has neither fired nor failed");
+    broker.db.store().await.purge_letter_jobs(10).await.expect("the held tenant's old job is skipped");
 
     broker.db.execute("UPDATE queen.tenant_states SET expires_at = clock_timestamp()").await;
     step(&broker, TENANT, json!({"step": "commit", "id": hold})).await.expect(409);

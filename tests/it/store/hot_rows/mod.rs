@@ -4,18 +4,9 @@ mod old_versions;
 mod uniqueness;
 mod upgrade;
 
-use regent::store::database::pool::{Limits, Pool};
-use regent::store::{Generation, Store};
 use sqlx::{AssertSqlSafe, Executor, PgConnection};
 
-use crate::harness::{Database, PATIENCE};
-
-async fn store_of(db: &Database) -> Store {
-    let generation = Generation::default();
-    let limits = Limits { connections: 2, checkout: PATIENCE, statement: PATIENCE };
-    let pool = Pool::new(db.own_url.as_str().parse().unwrap(), limits, generation.clone());
-    Store::open(pool.clone(), pool, generation).await.unwrap()
-}
+use crate::harness::Database;
 
 async fn number(db: &Database, sql: &str) -> i64 {
     let query = sqlx::query_scalar(AssertSqlSafe(format!("SELECT ({sql})::bigint")));

@@ -9,7 +9,7 @@ use regent::store::retention::steps::{Aged, StepBounds};
 use serde_json::json;
 use sqlx::{AssertSqlSafe, Executor};
 
-use super::{number, open_dump, store_of};
+use super::{number, open_dump};
 use crate::harness::{Broker, Database, PATIENCE, Pop, Road, Server, TestBroker, eventually};
 
 const HOT_INDEXES: &str = "^log_(partitions|consumers)_";
@@ -71,7 +71,7 @@ async fn statistics_retention_extensions_and_sql_acks_skip_old_versions() {
     age_the_horizon(&db).await;
     db.execute("VACUUM queen.log_partitions").await;
 
-    let store = store_of(&db).await;
+    let store = db.store().await;
     store.read_horizon(None).await.unwrap();
     assert!(store.has_old_versions());
     let sums = &store.sum_queues(&[queue], 64).await.unwrap()[0].stats.sums;
@@ -123,7 +123,7 @@ async fn a_hot_key_skips_its_old_versions() {
 async fn polls_resume_and_autovacuum_slows_only_while_vacuum_is_held_back() {
     let (_server, db) = own_database().await;
     Broker::start(&db.url, Road::Fused).await.stop().await;
-    let store = store_of(&db).await;
+    let store = db.store().await;
     let slowed = "SELECT count(*) FROM pg_file_settings WHERE name = 'autovacuum_naptime' AND setting = '61s'";
     let mut dump = open_dump(&db).await;
     db.execute(
@@ -143,7 +143,7 @@ async fn polls_resume_and_autovacuum_slows_only_while_vacuum_is_held_back() {
     store.pace_autovacuum(&held).await.unwrap();
     assert_eq!((store.has_old_versions(), number(&db, slowed).await), (true, 0), "the server is not the embedded one");
     db.execute("ALTER ROLE ALL SET regent.embedded = on").await;
-    let embedded = store_of(&db).await;
+    let embedded = db.store().await;
     embedded.pace_autovacuum(&first).await.unwrap();
     assert_eq!(number(&db, slowed).await, 0, "the horizon may be advancing");
     embedded.pace_autovacuum(&held).await.unwrap();

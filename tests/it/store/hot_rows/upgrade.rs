@@ -6,7 +6,7 @@ use serde_json::json;
 use sqlx::Executor;
 use sqlx::migrate::Migrator;
 
-use super::{number, open_dump, store_of};
+use super::{number, open_dump};
 use crate::harness::{Broker, Database, PATIENCE, Pop, empty_database, eventually};
 
 /// How older versions create partitions and cursors.
@@ -49,7 +49,7 @@ async fn unique_indexes_are_replaced_after_the_last_older_broker_without_blockin
         assert!(broker.ack("g", popped.items("completed")).await[0].success);
         broker.post_json("/api/v1/consumer-groups/s/queues/q/seek", &json!({ "toEnd": true })).await.expect(200);
     };
-    let store = store_of(&db).await;
+    let store = db.store().await;
     let replace = async || store.replace_key_indexes(true).await;
 
     traffic("before").await;
