@@ -38,6 +38,9 @@ use output::{Failure, Out};
 const AFTER_HELP: &str = "\
 Run regent COMMAND --help for details, or regent --help-all for all broker settings.";
 
+/// Unlike the default layout, this has one list of options, so that the overview fits on a screen.
+const OVERVIEW: &str = "{about}\nUsage: {usage}\n\nCommands:\n{subcommands}\n\nOptions:\n{options}{after-help}";
+
 const CONSUME_HELP: &str = "\
 Without --exec, each message is printed and then acknowledged.
 
@@ -81,6 +84,7 @@ const SYNONYMS: [(&[&str], &str); 12] = [
     version,
     about = "A message broker on PostgreSQL that speaks the Queen MQ 1.x HTTP protocol",
     override_usage = "regent [COMMAND] [OPTIONS]",
+    help_template = OVERVIEW,
     after_help = AFTER_HELP,
     max_term_width = 120
 )]
