@@ -24,7 +24,7 @@ fmt: ## Format the Rust code
 docs: ## Regenerate docs/configuration.md and docs/cli.md from the code
 	REGENT_UPDATE_DOCS=1 cargo test --locked --workspace --lib reference
 
-check: ## Run the CI gate (up to 30 minutes)
+check: ## Run the CI gate (about half an hour)
 	@.ci/run
 
 check-long: ## Run the CI gate and the long checks (several hours)
