@@ -72,6 +72,4 @@ def compare(cluster: Cluster, generator: Path, rate: int, rounds: int) -> tuple[
     medians = {name: statistics.median(values) for name, values in figures.items()}
     ratios = {name: median / medians["one cell"] for name, median in medians.items()}
     summary = "; ".join(f"{name}: {medians[name]:.1f} µs ({ratio:.2f})" for name, ratio in ratios.items())
-    # The same total load is only reported. Each cell then has half the rate, at which fewer requests share a commit in one cell too.
-    is_dearer = ratios["two cells, same load per cell"] > RATIO_MAX
-    return summary, [f"two cells need more than {RATIO_MAX} times the CPU time per message of one"] if is_dearer else []
+    return summary, [f"{name}: more than {RATIO_MAX} times the CPU time of one cell" for name, ratio in ratios.items() if ratio > RATIO_MAX]
