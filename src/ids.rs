@@ -19,6 +19,14 @@ pub const NAME_BYTES_MAX: usize = 1024;
 /// Bytes that one byte of a name may take in JSON: `\u0001`.
 pub const ESCAPED_MAX: usize = 6;
 
+/// Increasing UUIDv7 ids for the messages of one request. They differ in their last 32 bits, which start at a random number, so the
+/// clock is read only once.
+pub fn message_ids(count: usize) -> Vec<Uuid> {
+    // Leaves room to count without a carry.
+    let first = Uuid::now_v7().as_u128() & !(1 << 31);
+    (first..).take(count).map(Uuid::from_u128).collect()
+}
+
 /// The length of a text inside a JSON string.
 pub fn escaped_len(text: impl AsRef<[u8]>) -> usize {
     let escaped = |byte: &u8| match byte {
@@ -357,6 +365,14 @@ impl IdSpace {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn message_ids_increase_within_and_between_requests() {
+        let ids: Vec<Uuid> = [1, 100_000, 0, 3].repeat(5).into_iter().flat_map(message_ids).collect();
+        assert_eq!(ids.len(), 5 * 100_004);
+        assert!(ids.is_sorted_by(|before, after| before < after));
+        assert!(ids.iter().all(|id| made_ms(*id).is_some() && id.get_variant() == uuid::Variant::RFC4122));
+    }
 
     #[test]
     fn wire_ids_round_trip_and_foreign_ones_are_refused() {

@@ -8,8 +8,11 @@
 //! Invariants: the stages come in this order and are never taken back. Background tasks go on until after the last answer
 //! ([`crate::supervisor`]): what still has to be answered needs them.
 
+use std::future::poll_fn;
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::Poll;
 use std::time::Duration;
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -43,6 +46,17 @@ impl Shutdown {
     /// Cancelled when patience is over: drop what is in flight.
     pub fn hard(&self) -> &CancellationToken {
         &self.hard
+    }
+
+    /// Waits for `event`, which can only happen after the shutdown has begun. Until then it is polled only once, to register the
+    /// task: polling a token takes a lock that all connections share.
+    pub async fn cheaply(&self, event: impl Future<Output = ()>) {
+        let (mut event, mut is_registered) = (pin!(event), false);
+        poll_fn(|task| {
+            let is_needless = std::mem::replace(&mut is_registered, true) && !self.is_leaving();
+            if is_needless { Poll::Pending } else { event.as_mut().poll(task) }
+        })
+        .await;
     }
 
     /// Begins to drain. Idempotent.

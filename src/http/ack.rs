@@ -6,7 +6,7 @@
 use std::borrow::Cow;
 
 use axum::extract::State;
-use axum::http::header;
+use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 
 use super::error::ApiError;
@@ -74,7 +74,7 @@ async fn answer(
     state: &AppState,
     caller: Caller,
     by: Option<&str>,
-    AckRequest { group, ids, items, unknown }: AckRequest<'_>,
+    AckRequest { group, ids, items, unknown, .. }: AckRequest<'_>,
     read: Held,
 ) -> Response {
     state.unknown_statuses.record(caller.tenant, &group, &unknown);
@@ -100,7 +100,7 @@ async fn answer(
     if let Some(fence) = fence.filter(|_| answers.iter().all(|answer| answer.outcome.is_err())) {
         return ApiError::from(BrokerError::Fenced(fence)).into_response();
     }
-    ([(header::CONTENT_TYPE, "application/json")], held.keep(render(&ids, &answers))).into_response()
+    json::response(StatusCode::OK, held.keep(render(&ids, &answers)))
 }
 
 /// The response array; `ids` are echoed in request order.

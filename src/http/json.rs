@@ -4,6 +4,8 @@ use std::borrow::Cow;
 use std::fmt;
 use std::marker::PhantomData;
 
+use axum::http::{HeaderValue, StatusCode, header};
+use axum::response::Response;
 use chrono::{DateTime, Utc};
 use serde::de::{Deserialize, Deserializer, Error, Expected, SeqAccess, Unexpected, Visitor};
 use serde_json::Value;
@@ -11,6 +13,14 @@ use serde_json::value::RawValue;
 use uuid::Uuid;
 
 use crate::input;
+
+/// A response whose body is JSON text.
+pub fn response(status: StatusCode, body: bytes::Bytes) -> Response {
+    let mut response = Response::new(body.into());
+    *response.status_mut() = status;
+    response.headers_mut().insert(header::CONTENT_TYPE, const { HeaderValue::from_static("application/json") });
+    response
+}
 
 /// Most elements of one request. The smallest take a few bytes in its body and hundreds in memory.
 pub const ELEMENTS_MAX: usize = 100_000;
@@ -137,6 +147,12 @@ pub fn value(out: &mut Vec<u8>, value: &Value) {
 
 /// A string with quotes and escapes.
 pub fn string(out: &mut Vec<u8>, text: &str) {
+    // No early exit, so that the compiler checks many bytes at once.
+    if !text.bytes().fold(false, |found, byte| found | (byte < 0x20) | (byte == b'"') | (byte == b'\\')) {
+        out.push(b'"');
+        out.extend_from_slice(text.as_bytes());
+        return out.push(b'"');
+    }
     // Writing to a vector cannot fail, and a `str` always serialises.
     if serde_json::to_writer(&mut *out, text).is_err() {
         out.extend_from_slice(b"\"\"");
@@ -213,6 +229,15 @@ impl Visitor<'_> for Bytes {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
+
+    #[test]
+    fn every_character_of_a_string_is_written_as_serde_writes_it() {
+        for character in ('\0'..='\u{100}').chain(['\u{2028}', '😀']) {
+            let (text, mut out) = (format!("{:x<40}{character}y", ""), Vec::new());
+            string(&mut out, &text);
+            assert_eq!(out, serde_json::to_vec(&text).unwrap(), "{character:?}");
+        }
+    }
 
     #[test]
     fn the_usual_mistakes_of_hand_written_json_are_named() {

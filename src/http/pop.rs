@@ -3,9 +3,11 @@
 use std::time::Duration;
 
 use axum::extract::{Path, RawQuery, State};
-use axum::http::{StatusCode, header};
+use axum::http::{StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
+use percent_encoding::percent_decode_str;
+use uuid::Uuid;
 
 use super::error::{ApiError, told};
 use super::json;
@@ -57,12 +59,15 @@ pub async fn pop_queue(
     caller: Caller,
     credential: Credential,
     seat: Option<Extension<Seat>>,
-    Path(queue): Path<String>,
-    RawQuery(query): RawQuery,
+    uri: Uri,
 ) -> Result<Response, ApiError> {
+    // `Path` needs the router, which most pops skip. `entry.rs` has refused a path that does not decode.
+    let queue = percent_decode_str(uri.path().rsplit('/').next().unwrap_or_default()).decode_utf8_lossy();
     check_name("queue", &queue)?;
-    let query = Query::parse(query.as_deref())?;
-    begin(state, credential, seat, Scope::Queue(caller.queue(&queue).to_owned()), query).await
+    let (scope, query) = (Scope::Queue(caller.queue(&queue).to_owned()), Query::parse(uri.query())?);
+    // It keeps the connection's read buffer.
+    drop(uri);
+    begin(state, credential, seat, scope, query).await
 }
 
 /// `GET /api/v1/pop/queue/:queue/partition/:partition`.
@@ -185,7 +190,7 @@ fn answered(broker: &Broker, request: &PopRequest, popped: Popped, seat: Option<
             }
         }
     };
-    Ok(([(header::CONTENT_TYPE, "application/json")], body).into_response())
+    Ok(json::response(StatusCode::OK, body))
 }
 
 /// The answer of a paused pop: nothing, without a body unless the client asked for conflation.
@@ -255,10 +260,8 @@ pub fn render(
         Scope::Queue(queue) | Scope::Partition(queue, _) => queue.name.as_str(),
         Scope::Labels(_) => "",
     };
-    let mut lease = String::new();
-    if let Some(id) = answer.and_then(|answer| answer.lease) {
-        lease = id.to_string();
-    }
+    let mut text = Uuid::encode_buffer();
+    let lease = answer.and_then(|answer| answer.lease).map_or("", |id| id.0.as_hyphenated().encode_lower(&mut text));
     out.extend_from_slice(b"{\"success\":true,\"queue\":");
     json::string(&mut out, queue);
     out.extend_from_slice(b",\"partition\":");
@@ -276,7 +279,7 @@ pub fn render(
     let mut is_first = true;
     for part in delivered {
         // What every message of the partition repeats is written once and copied.
-        let tail = tail_of(broker, request, part, &lease);
+        let tail = tail_of(broker, request, part, lease);
         for run in &part.runs {
             render_run(&mut out, broker, part.span.queue.called(), run, &tail, &mut is_first);
         }

@@ -4,8 +4,8 @@ use std::borrow::Cow;
 use std::fmt;
 
 use axum::extract::State;
-use axum::http::{StatusCode, header};
-use axum::response::{IntoResponse, Response};
+use axum::http::StatusCode;
+use axum::response::Response;
 use serde::Deserialize;
 use serde::de::{self, Deserializer, IgnoredAny, MapAccess, SeqAccess, Visitor};
 use serde_json::value::RawValue;
@@ -167,7 +167,7 @@ pub async fn push(
     let status =
         if refused && state.spool.maintenance() { StatusCode::INTERNAL_SERVER_ERROR } else { StatusCode::CREATED };
     let body = held.keep(render(&items, &results));
-    Ok((status, [(header::CONTENT_TYPE, "application/json")], body).into_response())
+    Ok(json::response(status, body))
 }
 
 fn item_of<'a>((index, item): (usize, &'a Item<'a>)) -> Result<PushItem<'a>, ApiError> {

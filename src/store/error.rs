@@ -168,6 +168,11 @@ impl StoreError {
         matches!(self, StoreError::Refused { sqlstate, .. } if matches!(sqlstate.as_str(), "57014" | "55P03"))
     }
 
+    /// Whether the statement was rolled back because it waited too long for a lock.
+    pub fn is_lock_timeout(&self) -> bool {
+        matches!(self, StoreError::Refused { sqlstate, .. } if sqlstate == "55P03")
+    }
+
     /// What to show a client: the server's own words where it spoke, without the driver's.
     pub fn message(&self) -> String {
         match self {

@@ -11,6 +11,7 @@
 //!   groups waits for no partition, whoever deletes partitions waits for nothing.
 //! - A flush that makes partitions comes to their queues last, by `SKIP LOCKED`.
 //! - Claims, retention, clean-up and removals skip what is locked: they wait for no row while they have one.
+//! - Guarded claims and fused acks can meet a lock that was taken just after their check. They give up after 100 ms (`places.rs`).
 //! - An application may hold a cursor for long (`queen.ack`). So shared flushes skip locked cursors, but for the repetition of one whose
 //!   answer was lost, and a seek halves its step until it waits for that one alone.
 //! - Whoever has a row locked waits a moment at most for another connection that locks rows (`groups::SeedWait`): PostgreSQL sees no

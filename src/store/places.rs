@@ -100,6 +100,26 @@ macro_rules! cursor_place {
 }
 pub(super) use cursor_place;
 
+/// A condition that the cursor `c` is not locked. It lets a statement skip locked rows without `SKIP LOCKED`, which would lock and log
+/// each row once more. `xmax` names the last transaction that locked the row version, which is harmless if it also wrote that version.
+/// After any other finished locker the row looks locked until its next update, so the caller needs another way to write it.
+///
+/// A row can still be locked between this check and the update. The statement must therefore also contain [`waits_briefly!`].
+macro_rules! is_unlocked {
+    () => {
+        " (c.xmax = '0' OR c.xmax = c.xmin) "
+    };
+}
+pub(super) use is_unlocked;
+
+/// A condition that is always true, and makes the statement fail if it waits for a lock for more than a moment.
+macro_rules! waits_briefly {
+    () => {
+        " set_config('lock_timeout', '100ms', true) <> '' "
+    };
+}
+pub(super) use waits_briefly;
+
 impl Type<Postgres> for Place {
     fn type_info() -> PgTypeInfo {
         <&str>::type_info()

@@ -4,11 +4,13 @@
 //! no company. The workers are run by the supervisor.
 
 use std::sync::Arc;
+use std::time::Instant;
 
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{Mutex, mpsc};
 use tokio_util::sync::CancellationToken;
 
+use super::linger::Linger;
 use crate::broker::error::{BrokerError, BrokerResult};
 use crate::spans::{self, Place};
 use crate::store::{StoreError, StoreResult};
@@ -23,9 +25,10 @@ pub trait Batch: Send + Sync + 'static {
     const SPAN: &'static str;
     /// Why a job is refused when too many wait.
     const OVERLOADED: &'static str;
-    /// After a batch of so many jobs a worker lets the millisecond end, so that the next one is larger. For batches that cost
-    /// much whatever is in them: it takes a fifth off the CPU time of single pushes.
-    const GATHERS_FROM: usize = usize::MAX;
+    /// Whether a batch of these jobs shows so much load that the worker may wait for more jobs afterwards ([`Linger`]).
+    fn lingers(_jobs: &[Self::Job]) -> bool {
+        false
+    }
     /// The state of a worker that starts.
     fn state(&self) -> Self::State;
     /// Share of a batch's weight that the job takes.
@@ -59,6 +62,7 @@ struct Inner<B: Batch> {
     bounds: Bounds,
     intake: mpsc::Sender<(B::Job, Place)>,
     outlet: Mutex<mpsc::Receiver<(B::Job, Place)>>,
+    linger: Linger,
 }
 
 impl<B: Batch> Clone for Batcher<B> {
@@ -71,7 +75,9 @@ impl<B: Batch> Batcher<B> {
     /// An intake; nothing is served before a worker runs.
     pub fn new(batch: B, bounds: Bounds) -> Batcher<B> {
         let (intake, outlet) = mpsc::channel(bounds.waiting_max.max(1));
-        Batcher { inner: Arc::new(Inner { batch, bounds, intake, outlet: Mutex::new(outlet) }) }
+        Batcher {
+            inner: Arc::new(Inner { batch, bounds, intake, outlet: Mutex::new(outlet), linger: Linger::default() }),
+        }
     }
 
     /// What is done with its batches.
@@ -94,12 +100,16 @@ impl<B: Batch> Batcher<B> {
         self.inner.intake.try_send((job, spans::here())).map_err(|error| match error {
             TrySendError::Full(_) => BrokerError::overloaded(B::OVERLOADED, 1),
             TrySendError::Closed(_) => BrokerError::Stopping,
-        })
+        })?;
+        self.inner.linger.arrived(|| self.waiting());
+        Ok(())
     }
 
     /// Takes a job in, waiting while too many others wait.
     pub async fn submit_when_free(&self, job: B::Job) -> BrokerResult<()> {
-        self.inner.intake.send((job, spans::here())).await.map_err(|_| BrokerError::Stopping)
+        self.inner.intake.send((job, spans::here())).await.map_err(|_| BrokerError::Stopping)?;
+        self.inner.linger.arrived(|| self.waiting());
+        Ok(())
     }
 
     /// Runs one worker until `stop` fires and everything taken in is answered.
@@ -107,11 +117,15 @@ impl<B: Batch> Batcher<B> {
         let mut state = self.inner.batch.state();
         let mut carried = Vec::new();
         while let Some((jobs, places)) = self.next_batch(carried, stop).await {
-            let is_busy = jobs.len() >= B::GATHERS_FROM;
+            let Bounds { jobs_max, weight_max, waiting_max, .. } = self.inner.bounds;
+            let (served, started) = (jobs.len(), Instant::now());
+            let weight = jobs.iter().map(B::weight).sum::<usize>().max(1);
+            // As many jobs like these as one batch can hold.
+            let room = jobs_max.min(waiting_max).min(weight_max.saturating_mul(served) / weight);
+            let lingers = B::lingers(&jobs);
             carried = spans::shared(B::SPAN, places, self.inner.batch.run(&mut state, jobs)).await;
-            if is_busy {
-                // Timers are rounded up to the millisecond.
-                tokio::time::sleep(std::time::Duration::ZERO).await;
+            if lingers && carried.is_empty() {
+                self.inner.linger.wait(started.elapsed(), room.min(served + self.waiting()), || self.waiting()).await;
             }
         }
     }
@@ -135,6 +149,8 @@ impl<B: Batch> Batcher<B> {
             let (job, place) = first?;
             jobs.push(job);
             places.extend(place.if_traced());
+            // One event often wakes many requests. Those that are ready to run join this batch.
+            tokio::task::yield_now().await;
             outlet
         } else {
             // An idle worker holds the outlet until the next job comes: what was carried over must not wait for that.

@@ -326,6 +326,11 @@ impl Shares {
 }
 
 impl Held {
+    /// Whether both are clones of the same memory, and so belong to one request.
+    pub fn is_same(&self, other: &Held) -> bool {
+        Arc::ptr_eq(&self.0, &other.0)
+    }
+
     /// How much it is.
     pub fn bytes(&self) -> usize {
         self.0.bytes

@@ -4,6 +4,7 @@ pub mod batcher;
 pub mod detached;
 pub mod gates;
 pub mod lately;
+pub mod linger;
 pub mod listing;
 pub mod long_work;
 pub mod memory;

@@ -5,10 +5,11 @@
 //! for. After a failover the newest commits may be gone and their offsets used again: another [`Generation`] makes it forget
 //! everything. Bounded in bytes, oldest out first.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::VecDeque;
 use std::sync::Arc;
 
 use chrono::{DateTime, Utc};
+use foldhash::HashMap;
 use parking_lot::{Mutex, MutexGuard};
 
 use super::segment::Frames;

@@ -26,6 +26,17 @@ pub struct Packed {
 }
 
 impl Packed {
+    /// Empty, with room in its lists for so many messages.
+    pub fn with_capacity(messages: usize) -> Packed {
+        Packed {
+            hashes: Vec::with_capacity(messages),
+            made: Vec::with_capacity(messages),
+            ids: Vec::with_capacity(messages),
+            ends: Vec::with_capacity(messages),
+            ..Packed::default()
+        }
+    }
+
     /// The frame of one message.
     pub fn frame(&self, index: usize) -> &[u8] {
         let start = index.checked_sub(1).and_then(|before| self.ends.get(before)).copied().unwrap_or(0);

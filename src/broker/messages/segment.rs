@@ -18,6 +18,7 @@
 //! broker would deliver that message to every group, so it must not be able to read the segment.
 
 use std::cell::RefCell;
+use std::io::{Cursor, Write};
 
 use bytes::Bytes;
 use chrono::{DateTime, Utc};
@@ -218,11 +219,10 @@ fn seal_as(version: u8, body: &[u8], zstd_level: i32) -> Vec<u8> {
 }
 
 fn compressed(version: u8, body: &[u8], zstd_level: i32) -> Option<Vec<u8>> {
-    let mut stored = vec![0; 2 + zstd::zstd_safe::compress_bound(body.len())];
-    let written = compress_into(body, &mut stored[2..], zstd_level)?;
-    stored[..2].copy_from_slice(&[version, CODEC_ZSTD]);
-    stored.truncate(2 + written);
-    Some(stored)
+    let mut stored = Cursor::new(Vec::with_capacity(2 + zstd::zstd_safe::compress_bound(body.len())));
+    stored.write_all(&[version, CODEC_ZSTD]).ok()?;
+    compress_into(body, &mut stored, zstd_level)?;
+    Some(stored.into_inner())
 }
 
 /// The body of a stored form, and the bytes that follow it.
@@ -251,7 +251,7 @@ thread_local! {
     static COMPRESSOR: RefCell<Option<(i32, zstd::bulk::Compressor<'static>)>> = const { RefCell::new(None) };
 }
 
-fn compress_into(body: &[u8], out: &mut [u8], level: i32) -> Option<usize> {
+fn compress_into(body: &[u8], out: &mut Cursor<Vec<u8>>, level: i32) -> Option<usize> {
     COMPRESSOR.with_borrow_mut(|slot| {
         if !matches!(slot, Some((l, _)) if *l == level) {
             *slot = zstd::bulk::Compressor::new(level).ok().map(|c| (level, c));

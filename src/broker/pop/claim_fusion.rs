@@ -1,12 +1,12 @@
 //! Claim fusion: leasing pops of any queue, partition and group claim in one statement.
 //!
-//! A claim never waits for another (locked rows are skipped), so what shares a statement cannot hold anybody up. The
+//! Claims skip locked rows, and wait at most 100 ms for a row that is locked at the same moment. The
 //! commit is asynchronous: a claim lost in a crash of the database only redelivers.
 
-use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use foldhash::{HashMap, HashMapExt, HashSet, HashSetExt};
 use tokio::sync::oneshot;
 
 use super::guarded::GuardedClaims;
@@ -176,8 +176,7 @@ impl Batch for Flush {
         meter().claim_flush_pops.record(claims.len() as f64);
         match self.claim(&claims).await {
             Ok(outcomes) => {
-                let seen = seen(&claims, &outcomes);
-                let later = tell(later, &seen);
+                let later = if later.is_empty() { later } else { tell(later, &seen(&claims, &outcomes)) };
                 for (job, outcomes) in now.into_iter().zip(outcomes) {
                     self.answer(job, outcomes);
                 }
@@ -296,10 +295,10 @@ async fn seal_emptied(store: &Store, claims: &[&Claim], outcomes: &[ClaimOutcome
 /// What can go now, and what must wait for the next statement because it wants a cursor that this one claims already.
 /// Claims that nobody waits for any more are dropped.
 fn split(jobs: Vec<ClaimJob>) -> (Vec<ClaimJob>, Vec<ClaimJob>) {
-    let mut wanted: HashSet<(GroupId, PartitionId)> = HashSet::new();
+    let mut wanted: HashSet<(GroupId, PartitionId)> = HashSet::with_capacity(jobs.len());
     jobs.into_iter().filter(|job| !job.reply.is_closed()).partition(|job| {
-        let keys = job.claim.cursors();
-        let free = !keys.iter().any(|key| wanted.contains(key));
+        let keys = job.claim.candidates.iter().map(|(partition, _)| (job.claim.group, *partition));
+        let free = !keys.clone().any(|key| wanted.contains(&key));
         if free {
             wanted.extend(keys);
         }

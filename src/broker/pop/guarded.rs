@@ -43,6 +43,7 @@ impl GuardedClaims {
         let claimed = match store.claim_guarded(requests).await {
             // The idle connection had been closed, so nothing was sent.
             Err(StoreError::Closed { .. }) => return Ok(None),
+            Err(error) if error.is_lock_timeout() => return Ok(None),
             claimed => claimed?,
         };
         let applied = claimed.iter().flatten().count();

@@ -46,12 +46,17 @@ pub struct Flushed {
 }
 
 /// Sorts jobs into partitions, by key.
-pub fn by_partition(jobs: Vec<PushJob>) -> Vec<PartitionBatch> {
-    let mut batches: BTreeMap<PartitionKey, Vec<PushJob>> = BTreeMap::new();
+pub fn by_partition(mut jobs: Vec<PushJob>) -> Vec<PartitionBatch> {
+    // The sort is stable, so the jobs of a partition stay in arrival order.
+    jobs.sort_by(|a, b| a.key.cmp(&b.key));
+    let mut batches: Vec<PartitionBatch> = Vec::with_capacity(jobs.len());
     for job in jobs {
-        batches.entry(job.key.clone()).or_default().push(job);
+        match batches.last_mut() {
+            Some(batch) if batch.key == job.key => batch.jobs.push(job),
+            _ => batches.push(PartitionBatch { key: job.key.clone(), jobs: vec![job] }),
+        }
     }
-    batches.into_iter().map(|(key, jobs)| PartitionBatch { key, jobs }).collect()
+    batches
 }
 
 /// Stores the batches in one transaction. When the answer to its commit is lost, the jobs remember where it may have stored

@@ -68,9 +68,11 @@ impl PushMeter {
             }
         }
         self.queued.increment(queued);
-        self.duplicate.increment(duplicate);
-        self.failed.increment((items as u64).saturating_sub(queued + duplicate + buffered));
-        self.buffered.increment(buffered);
+        if queued < items as u64 {
+            self.duplicate.increment(duplicate);
+            self.failed.increment((items as u64).saturating_sub(queued + duplicate + buffered));
+            self.buffered.increment(buffered);
+        }
     }
 }
 

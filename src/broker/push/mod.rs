@@ -8,9 +8,9 @@ pub mod meter;
 pub mod shards;
 pub mod spill;
 
-use std::collections::HashMap;
 use std::sync::Arc;
 
+use foldhash::{HashMap, HashMapExt};
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
@@ -24,7 +24,7 @@ use crate::broker::messages::packed::Packed;
 use crate::broker::messages::segment::Frame;
 use crate::broker::spool::Spool;
 use crate::broker::statistics::counters::Activity;
-use crate::ids::{Offset, QueueName, TenantId};
+use crate::ids::{Offset, QueueName, TenantId, message_ids};
 use crate::store::StoreError;
 use crate::store::messages::partitions::PartitionKey;
 use meter::{count_by_queue, meter};
@@ -226,18 +226,18 @@ impl PushPath {
         let encrypts =
             |queue: &str| self.queues.cached_named(producer.queue(queue)).map(|queue| queue.options.encryption_enabled);
         if self.spool.takes_everything() {
-            return Ok(spool_all(&self.spool, &encrypts, items, producer).await);
+            return Ok(Box::pin(spool_all(&self.spool, &encrypts, items, producer)).await);
         }
-        let mut minted: Vec<Uuid> = items.iter().map(|_| Uuid::now_v7()).collect();
-        let (groups, followers) = group_items(items);
+        let mut minted = message_ids(items.len());
+        let (mut groups, followers) = group_items(items);
         let mut results: Vec<Option<PushResult>> = vec![None; items.len()];
         // Behind what this broker has spooled of their partitions.
         let holds = |group: &Group<'_>| self.spool.holds(producer.queue(group.queue), group.partition);
-        let (mut behind, mut groups): (Vec<_>, Vec<_>) = groups.into_iter().partition(holds);
+        let mut behind: Vec<_> = groups.extract_if(.., |group| holds(group)).collect();
         if !behind.is_empty() {
             let partitions: Vec<_> =
                 behind.iter().map(|group| (producer.queue(group.queue), group.partition)).collect();
-            self.spool.let_last_pass(&partitions).await;
+            Box::pin(self.spool.let_last_pass(&partitions)).await;
             let (still, passed): (Vec<_>, Vec<_>) = behind.into_iter().partition(holds);
             behind = still;
             groups.extend(passed);
@@ -247,8 +247,7 @@ impl PushPath {
             behind.iter().flat_map(|group| group.items.iter().map(|index| (*index, None))).collect();
         let mut fence = None;
         for attempt in 0..=QUEUE_GONE_RETRIES {
-            let names = distinct_queues(&groups);
-            let queues = match self.queues.find_or_create(producer.tenant, &names).await {
+            let queues = match self.queues_of(&groups, producer).await {
                 Ok(queues) => queues,
                 Err(BrokerError::NoDatabase(error)) => {
                     tracing::debug!(%error, "could not look up or create queues; spooling their pushes");
@@ -308,7 +307,7 @@ impl PushPath {
         }
         if !to_spool.is_empty() {
             to_spool.sort_unstable();
-            spool_some(&self.spool, &encrypts, items, &minted, &to_spool, producer, &mut results).await;
+            Box::pin(spool_some(&self.spool, &encrypts, items, &minted, &to_spool, producer, &mut results)).await;
         }
         follow(&mut results, &followers);
         Ok(results
@@ -324,18 +323,29 @@ impl PushPath {
             .collect())
     }
 
+    /// The queue of each group, created if it is missing. `None`: it has just been deleted.
+    async fn queues_of(&self, groups: &[Group<'_>], producer: Producer<'_>) -> BrokerResult<Vec<Option<Queue>>> {
+        if let [only] = groups
+            && let Some(queue) = self.queues.cached_named(producer.queue(only.queue))
+        {
+            return Ok(vec![Some(queue)]);
+        }
+        let found = Box::pin(self.queues.find_or_create(producer.tenant, &distinct_queues(groups))).await?;
+        Ok(groups.iter().map(|group| found.get(group.queue).cloned()).collect())
+    }
+
     /// Packs every group that may be stored, hands it to its shard, and waits for all.
     async fn run_groups(
         &self,
         items: &[PushItem<'_>],
         minted: &[Uuid],
         groups: &[Group<'_>],
-        queues: &HashMap<String, Queue>,
+        queues: &[Option<Queue>],
         producer: Producer<'_>,
     ) -> Vec<JobOutcome> {
         let mut waiting = Vec::with_capacity(groups.len());
-        for group in groups {
-            let job = match queues.get(group.queue) {
+        for (group, queue) in groups.iter().zip(queues) {
+            let job = match queue {
                 None => Err(JobError::QueueGone),
                 Some(queue) => long_work::on_bytes(group.bytes(items), || {
                     pack_group(items, minted, group, queue, &self.encryption, producer.sub)
@@ -378,7 +388,7 @@ pub fn pack_group(
 ) -> Result<Packed, Arc<str>> {
     let encrypt = queue.options.encryption_enabled;
     let body = Vec::with_capacity(group.bytes(items) + group.items.len() * FRAME_BYTES_USUAL);
-    let mut packed = Packed { body, has_provisional_ids: true, ..Packed::default() };
+    let mut packed = Packed { body, has_provisional_ids: true, ..Packed::with_capacity(group.items.len()) };
     let mut trace = Uuid::encode_buffer();
     for index in &group.items {
         let item = &items[*index];
@@ -405,6 +415,7 @@ pub(super) fn group_items<'a>(items: &[PushItem<'a>]) -> (Vec<Group<'a>>, Vec<(u
     }
     let mut groups: Vec<Group<'a>> = Vec::new();
     let mut at = 0;
+    // foldhash is seeded at random, and these maps last for one request.
     let mut by_key: HashMap<(&str, &str), usize> = HashMap::new();
     let mut leaders: HashMap<(usize, &str), usize> = HashMap::with_capacity(items.len());
     let mut followers = Vec::new();

@@ -4,7 +4,6 @@
 //! partition always belongs to one shard, so at most one flush per partition is in flight and commit order is arrival
 //! order. A flush that fails is tried again partition by partition, so that a poison group fails alone.
 
-use std::hash::{Hash, Hasher};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -31,6 +30,11 @@ use crate::store::{Store, StoreError, StoreResult};
 
 /// Groups that may queue in front of one shard; their memory is the real bound.
 const SHARD_QUEUE_MAX: usize = 8192;
+
+/// A worker may wait for more pushes after a flush of several requests with so many jobs or messages. A wait delays delivery,
+/// and lighter loads have CPU time to spare.
+const LINGER_JOBS: usize = 8;
+const LINGER_MESSAGES: usize = 64;
 
 /// Pauses between the tries of a flush whose cause of failure is passing.
 const PAUSES_MS: [u64; 4] = [20, 100, 400, 1000];
@@ -135,9 +139,8 @@ impl PushFusion {
 
     /// Hands a group to its shard, waiting while the shard's queue is full.
     pub async fn submit(&self, job: PushJob) -> BrokerResult<()> {
-        let mut hasher = xxhash_rust::xxh3::Xxh3Default::new();
-        job.key.hash(&mut hasher);
-        let shard = (hasher.finish() % self.shards.len() as u64) as usize;
+        let hash = xxhash_rust::xxh3::xxh3_64_with_seed(job.key.name.as_bytes(), job.key.queue.0.unsigned_abs().into());
+        let shard = (hash % self.shards.len() as u64) as usize;
         match self.shards.get(shard) {
             Some(shard) => shard.submit_when_free(job).await,
             None => Err(BrokerError::Stopping),
@@ -159,7 +162,12 @@ impl Batch for Shard {
     type State = WorkerMemory;
     const SPAN: &'static str = "flush of pushes";
     const OVERLOADED: &'static str = "too many pushes in progress";
-    const GATHERS_FROM: usize = 8;
+
+    fn lingers(jobs: &[PushJob]) -> bool {
+        let messages: usize = jobs.iter().map(|job| job.packed.len()).sum();
+        let is_shared = jobs.windows(2).any(|pair| matches!(pair, [a, b] if !a.held.is_same(&b.held)));
+        is_shared && (jobs.len() >= LINGER_JOBS || messages >= LINGER_MESSAGES)
+    }
 
     fn state(&self) -> WorkerMemory {
         WorkerMemory { hashes: DedupMemory::new(&self.writing.dedup), tails: self.is_guarded.then(Tails::default) }

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use super::ReadyIndex;
 
 /// Interval between two checks for long polls that wait although a partition is ready.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+pub(super) const LOOK_EVERY: Duration = Duration::from_millis(500);
 
 impl ReadyIndex {
     /// Wakes whatever has come due, and now and then who waits beside something ready, for ever. One task per broker.

@@ -9,9 +9,11 @@
 //! ```
 //! A mark that meets `Taken` or `Waiting` is remembered, so an "empty" verdict that a push overtook is never believed.
 
-use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, LazyLock, Weak};
 use std::time::{Duration, Instant};
+
+use foldhash::HashMap;
 
 use super::gathering::Gathering;
 use super::waking::Waiter;

@@ -387,7 +387,10 @@ impl ReadyIndex {
             Some(Deadline::Set(at)) => {
                 let mut deadlines = self.inner.deadlines.lock();
                 deadlines.insert((at, group.id, partition));
-                if deadlines.first().is_some_and(|(_, g, p)| (*g, *p) == (group.id, partition)) {
+                // The task finds a later deadline by itself, so a lease does not have to wake it.
+                if deadlines.first().is_some_and(|(_, g, p)| (*g, *p) == (group.id, partition))
+                    && at < Instant::now() + 2 * deadlines::LOOK_EVERY
+                {
                     self.inner.earlier_deadline.notify_one();
                 }
             }

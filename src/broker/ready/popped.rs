@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use dashmap::DashMap;
 use dashmap::mapref::entry::Entry;
+use foldhash::fast::RandomState;
 
 use super::ReadyGroup;
 use crate::ids::{GroupId, QueueId};
@@ -13,8 +14,8 @@ use crate::ids::{GroupId, QueueId};
 /// forgotten and popped again at the same instant hears of new messages.
 #[derive(Debug, Default)]
 pub struct PoppedGroups {
-    by_id: DashMap<GroupId, Arc<ReadyGroup>>,
-    by_queue: DashMap<QueueId, HashMap<GroupId, Arc<ReadyGroup>>>,
+    by_id: DashMap<GroupId, Arc<ReadyGroup>, RandomState>,
+    by_queue: DashMap<QueueId, HashMap<GroupId, Arc<ReadyGroup>>, RandomState>,
 }
 
 impl PoppedGroups {
@@ -25,6 +26,9 @@ impl PoppedGroups {
 
     /// The group, made if it is not there, and whether it was.
     pub fn get_or_make(&self, id: GroupId, make: impl FnOnce() -> ReadyGroup) -> (Arc<ReadyGroup>, bool) {
+        if let Some(group) = self.get(id) {
+            return (group, false);
+        }
         match self.by_id.entry(id) {
             Entry::Occupied(place) => (place.get().clone(), false),
             Entry::Vacant(place) => {

@@ -27,7 +27,7 @@ pub struct Fences {
     spool_id: Uuid,
     tenants: ArcSwap<HashMap<Uuid, Fence>>,
     saved: Mutex<Arc<HashMap<Uuid, Fence>>>,
-    pushes: Mutex<HashMap<TenantId, usize>>,
+    pushes: Mutex<foldhash::HashMap<TenantId, usize>>,
 }
 
 /// A push in progress. It may still write to the spool.

@@ -1,12 +1,14 @@
 //! What has happened since somebody last looked, by queue: which snapshots are out of date, the counters of the minute
 //! buckets, and the partitions written last. Bounded; what has no room is found by the background walk.
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::BTreeSet;
 use std::hash::Hash;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use dashmap::DashMap;
 use dashmap::mapref::one::Ref;
+use foldhash::HashSet;
+use foldhash::fast::RandomState;
 use parking_lot::Mutex;
 
 use super::minutes::{Count, Totals};
@@ -66,8 +68,8 @@ pub struct GroupActivity {
 /// See the module.
 #[derive(Debug, Default)]
 pub struct Activity {
-    queues: DashMap<QueueId, QueueActivity>,
-    groups: DashMap<GroupId, GroupActivity>,
+    queues: DashMap<QueueId, QueueActivity, RandomState>,
+    groups: DashMap<GroupId, GroupActivity, RandomState>,
     recent: Mutex<Recent>,
     totals: Totals,
     watched: WatchedQueues,
@@ -279,7 +281,7 @@ fn created_by_queue(appended: &[Appended]) -> Vec<(QueueId, u64)> {
 
 /// The counters of a queue or group, if it is followed or there is room for one more. The length of the map, which visits
 /// every shard, is asked for only of those that are new.
-fn followed<K: Copy + Eq + Hash, V: Default>(map: &DashMap<K, V>, key: K) -> Option<Ref<'_, K, V>> {
+fn followed<K: Copy + Eq + Hash, V: Default>(map: &DashMap<K, V, RandomState>, key: K) -> Option<Ref<'_, K, V>> {
     if let Some(activity) = map.get(&key) {
         return Some(activity);
     }

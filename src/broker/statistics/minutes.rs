@@ -336,7 +336,9 @@ pub enum Count {
 impl Totals {
     /// Counts.
     pub fn add(&self, what: Count, by: u64) {
-        self.counters[what as usize].fetch_add(by, Relaxed);
+        if by > 0 {
+            self.counters[what as usize].fetch_add(by, Relaxed);
+        }
     }
 
     /// Hands the counts out and sets them to zero.

@@ -8,6 +8,7 @@ use std::time::Instant;
 
 use arc_swap::ArcSwap;
 use dashmap::DashMap;
+use foldhash::fast::RandomState;
 use metrics::{Counter, counter, gauge};
 use metrics_exporter_prometheus::PrometheusBuilder;
 use parking_lot::Mutex;
@@ -68,7 +69,7 @@ pub struct WatchedQueues {
     /// Those of the names that exist.
     queues: ArcSwap<HashMap<QueueId, Arc<Counters>>>,
     /// Groups of them.
-    groups: DashMap<GroupId, Arc<Counters>>,
+    groups: DashMap<GroupId, Arc<Counters>, RandomState>,
     others: Arc<Counters>,
     names: Mutex<BTreeMap<String, Arc<Counters>>>,
     /// The busiest queues of the last minute.
@@ -92,7 +93,7 @@ impl WatchedQueues {
             names: Mutex::new(names.map(|name| (name.clone(), Counters::of(name))).collect()),
             busiest_max,
             queues: ArcSwap::default(),
-            groups: DashMap::new(),
+            groups: DashMap::default(),
             others: Counters::of(OTHERS),
             busiest: Mutex::default(),
             looked: Mutex::default(),

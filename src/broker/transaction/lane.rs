@@ -83,7 +83,10 @@ impl Batch for Lane {
     type State = DedupMemory;
     const SPAN: &'static str = "flush of transactions";
     const OVERLOADED: &'static str = "too many transactions in progress";
-    const GATHERS_FROM: usize = 2;
+
+    fn lingers(jobs: &[Self::Job]) -> bool {
+        jobs.len() > 1
+    }
 
     fn state(&self) -> DedupMemory {
         DedupMemory::new(&self.writing.dedup)

@@ -34,6 +34,8 @@ pub struct AckRequest<'a> {
     pub items: Vec<AckItem>,
     /// The statuses that the protocol does not define.
     pub unknown: Tally,
+    /// The `partitionId` and `leaseId` of the last item, as they were sent. The next item usually repeats them.
+    last_lease: (Option<Cow<'a, str>>, Option<Cow<'a, str>>),
 }
 
 impl<'a> AckRequest<'a> {
@@ -43,6 +45,7 @@ impl<'a> AckRequest<'a> {
             ids: Vec::new(),
             items: Vec::new(),
             unknown: Tally::default(),
+            last_lease: (None, None),
         }
     }
 
@@ -53,9 +56,18 @@ impl<'a> AckRequest<'a> {
     fn push(&mut self, fields: Fields<'a>) {
         let status = fields.status.map_or(AckStatus::Completed, |word| self.unknown.status(&word));
         let id = fields.transaction_id.or(fields.snake_case_id).unwrap_or_default();
+        let sent = (fields.partition_id, fields.lease_id);
+        let (target, lease) = match self.items.last().filter(|_| sent == self.last_lease) {
+            Some(last) => (last.target.clone(), last.lease),
+            None => (
+                AckTarget::parse(sent.0.as_deref().unwrap_or_default()),
+                LeaseClaim::parse(sent.1.as_deref().unwrap_or_default()),
+            ),
+        };
+        self.last_lease = sent;
         self.items.push(AckItem {
-            target: AckTarget::parse(fields.partition_id.as_deref().unwrap_or_default()),
-            lease: LeaseClaim::parse(fields.lease_id.as_deref().unwrap_or_default()),
+            target,
+            lease,
             transaction: (!id.is_empty()).then(|| TransactionHash::of(&id)),
             status,
             reason: fields.error.filter(|text| !text.is_empty()).map(|text| text.into_owned().into_boxed_str()),

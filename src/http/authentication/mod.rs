@@ -22,7 +22,7 @@ use std::fmt;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use axum::extract::{MatchedPath, Request};
+use axum::extract::Request;
 use axum::http::{HeaderValue, Method, header};
 
 use crate::broker::Broker;
@@ -31,6 +31,7 @@ use crate::broker::error::BrokerError;
 use crate::broker::limits::Charge;
 use crate::config::{AuthenticationConfig, PayloadReaders};
 use crate::http::request::caller::Asker;
+use crate::http::request::direct::path_template;
 use crate::http::routes::{self, Access, Scope};
 use crate::supervisor::Supervisor;
 use refusal::Refusal;
@@ -229,8 +230,8 @@ impl Guard {
 
     fn demand(&self, request: &Request) -> Demand {
         let method = if request.method() == Method::HEAD { "GET" } else { request.method().as_str() };
-        let path = request.extensions().get::<MatchedPath>();
-        let Some(demands) = path.and_then(|path| self.demands.get(path.as_str())) else {
+        let path = path_template(request);
+        let Some(demands) = path.and_then(|path| self.demands.get(path)) else {
             let path = request.uri().path();
             let is_open = path == "/" || OPEN_BEGINNINGS.iter().any(|beginning| path.starts_with(beginning));
             return if is_open { Demand { access: Access::Public, ..NO_ROUTE } } else { NO_ROUTE };

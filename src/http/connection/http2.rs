@@ -10,7 +10,6 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use axum::Router;
 use axum::body::{Body, HttpBody};
 use axum::http::{Request, header};
 use axum::response::IntoResponse;
@@ -29,6 +28,7 @@ use super::steady_body::SteadyBody;
 use crate::broker::concurrency::memory::Held;
 use crate::broker::error::BrokerError;
 use crate::http::error::ApiError;
+use crate::http::request::direct::Routes;
 use crate::http::state::AppState;
 use crate::http::throttle::clients::Remote;
 
@@ -102,7 +102,7 @@ impl Drop for Mark {
 }
 
 /// Serves until the client leaves, is silent for too long, must make room, or the broker stops.
-pub async fn serve(session: Box<TlsStream<TcpStream>>, remote: &Arc<Remote>, router: &Router, state: &AppState) {
+pub async fn serve(session: Box<TlsStream<TcpStream>>, remote: &Arc<Remote>, router: &Routes, state: &AppState) {
     let (traffic, mut seen) = watch::channel(Traffic::default());
     let room = Arc::new(Semaphore::new(CONNECTION_BYTES_MAX));
     let service = service_fn(|request: Request<Incoming>| {
@@ -114,7 +114,7 @@ pub async fn serve(session: Box<TlsStream<TcpStream>>, remote: &Arc<Remote>, rou
         }
         let (served, shutdown) = (Mark::new(&traffic, false), state.shutdown.clone());
         let held = hold(&request, &room, state);
-        let answer = held.map(|held| (held, tower::Service::call(&mut router.clone(), request)));
+        let answer = held.map(|held| (held, router.serve(request)));
         async move {
             let answer = match answer {
                 Ok((_held, answer)) => answer.await?,

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
-use axum::Router;
 use axum::body::Body;
 use axum::http::{HeaderValue, Request, header};
 use axum::response::{IntoResponse, Response};
@@ -30,6 +29,7 @@ use crate::http::connection::tls::Tls;
 use crate::http::connection::wire::Wire;
 use crate::http::connection::{HEAD_BYTES_MAX, http2, listener};
 use crate::http::pop;
+use crate::http::request::direct::Routes;
 use crate::http::request::meter::Metered;
 use crate::http::state::AppState;
 use crate::http::throttle::clients::Remote;
@@ -48,8 +48,7 @@ pub fn spawn(listener: TcpListener, state: AppState) -> JoinHandle<()> {
 /// Serves until the shutdown begins; returns when the last connection has ended. Those that go on for too long are cut.
 async fn serve(listener: TcpListener, state: AppState) {
     // Made once: connections share the route tables.
-    let [from_elsewhere, from_here] =
-        [false, true].map(|local| crate::http::router(state.clone(), local).with_state(()));
+    let [from_elsewhere, from_here] = [false, true].map(|local| crate::http::router(state.clone(), local));
     if let Err(error) = notice_the_dead(&listener, state.patience.busy) {
         tracing::warn!(%error, "could not enable TCP keepalive; connections of unreachable clients may stay open");
     }
@@ -63,11 +62,12 @@ async fn serve(listener: TcpListener, state: AppState) {
         let (router, state, cut) = (router.clone(), state.clone(), cut.clone());
         connections.spawn(async move {
             let (_place, seat) = (place, Seat::default());
+            let shutdown = state.shutdown.clone();
             let mut served = pin!(connection(stream, router, state, seat.clone()));
             tokio::select! {
                 () = &mut served => {}
                 // Before an answer goes that was not sent, and its leases with it.
-                () = cut.cancelled() => seat.set_ended(),
+                () = shutdown.cheaply(cut.cancelled()) => seat.set_ended(),
             }
         });
     })
@@ -91,7 +91,7 @@ fn notice_the_dead(listener: &TcpListener, patience: Duration) -> std::io::Resul
 }
 
 /// One connection: served by hyper while there are requests, and with the bare socket while its client is silent or a pop rests.
-async fn connection(stream: TcpStream, router: Router, state: AppState, seat: Seat) {
+async fn connection(stream: TcpStream, router: Routes, state: AppState, seat: Seat) {
     let remote = Remote::new(stream.peer_addr().ok().map(|address| address.ip()));
     let socket = match &state.tls {
         None => Either::Left(stream),
@@ -160,7 +160,7 @@ async fn speaks(wire: &Wire, state: &AppState, seat: &Seat) -> bool {
 
 /// Resolves when a stopping broker waits no longer for the next request of a client.
 async fn stops_waiting(shutdown: &Shutdown, seat: &Seat) {
-    shutdown.soft().cancelled().await;
+    shutdown.cheaply(shutdown.soft().cancelled()).await;
     tokio::time::sleep(if seat.has_asked() { NEXT_REQUEST_MAX } else { FIRST_REQUEST_MAX }).await;
 }
 
@@ -168,7 +168,7 @@ async fn stops_waiting(shutdown: &Shutdown, seat: &Seat) {
 async fn serve_requests(
     wire: Wire,
     remote: &Arc<Remote>,
-    router: &Router,
+    router: &Routes,
     seat: &Seat,
     state: &AppState,
 ) -> Option<(Wire, Option<Box<PopCall>>)> {
@@ -179,7 +179,7 @@ async fn serve_requests(
             request.extensions_mut().insert(remote.clone());
         }
         seat.offer(&mut request);
-        let answer = tower::Service::call(&mut router.clone(), request);
+        let answer = router.serve(request);
         async move {
             let mut answer = answer.await;
             if shutdown.is_leaving() {

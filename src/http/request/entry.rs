@@ -100,28 +100,37 @@ where
     }
 
     fn call(&mut self, request: Request) -> Self::Future {
-        let meter = Some(Metered::start(&request));
-        Answering { meter, is_get: request.method().is_safe(), answer: self.answer(request) }
+        self.entry.enter(&mut self.inner, request)
     }
 }
 
-impl<S> Entered<S>
-where
-    S: Service<Request, Response = Response, Error = Infallible> + Clone + Send + 'static,
-    S::Future: Send,
-{
-    fn answer(&mut self, mut request: Request) -> Answer<S::Future> {
-        if let Some(refusal) = self.entry.refuse(&request) {
+impl Entry {
+    /// Passes a request on to `inner`, unless it is refused.
+    pub fn enter<S>(&self, inner: &mut S, request: Request) -> Answering<S::Future>
+    where
+        S: Service<Request, Response = Response, Error = Infallible> + Clone + Send + 'static,
+        S::Future: Send,
+    {
+        let meter = Some(Metered::start(&request));
+        Answering { meter, is_get: request.method().is_safe(), answer: self.answer(inner, request) }
+    }
+
+    fn answer<S>(&self, inner: &mut S, mut request: Request) -> Answer<S::Future>
+    where
+        S: Service<Request, Response = Response, Error = Infallible> + Clone + Send + 'static,
+        S::Future: Send,
+    {
+        if let Some(refusal) = self.refuse(&request) {
             return Answer::Refused { refusal: Some(refusal) };
         }
-        if let Some(guard) = &self.entry.guard
+        if let Some(guard) = &self.guard
             && let Err(hindrance) = guard.admit(&mut request)
         {
-            return Answer::Later { answer: Box::pin(hindered(guard.clone(), hindrance, request, self.inner.clone())) };
+            return Answer::Later { answer: Box::pin(hindered(guard.clone(), hindrance, request, inner.clone())) };
         }
         match refuse_path(&request) {
             Some(refusal) => Answer::Refused { refusal: Some(refusal) },
-            None => Answer::Handled { handler: self.inner.call(request) },
+            None => Answer::Handled { handler: inner.call(request) },
         }
     }
 }

@@ -1,15 +1,16 @@
 //! Counts and times every request, by route template.
 
-use std::collections::HashMap;
 use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
-use axum::extract::{MatchedPath, Request};
+use axum::extract::Request;
 use axum::http::StatusCode;
+use foldhash::HashMap;
 use metrics::{Counter, Histogram, counter, histogram};
 
 use crate::http::connection::resting::Seat;
+use crate::http::request::direct::path_template;
 use crate::http::routes;
 use crate::metrics as names;
 
@@ -62,11 +63,11 @@ pub struct UnderWay {
 }
 
 impl UnderWay {
-    fn start(route: Option<&MatchedPath>) -> UnderWay {
+    fn start(route: Option<&str>) -> UnderWay {
         let meter = &*METER;
         meter.under_way.fetch_add(1, Ordering::Relaxed);
         meter.total.fetch_add(1, Ordering::Relaxed);
-        let route = route.and_then(|route| meter.routes.get(route.as_str())).unwrap_or(&meter.other);
+        let route = route.and_then(|route| meter.routes.get(route)).unwrap_or(&meter.other);
         UnderWay { route, started: Instant::now(), status: None }
     }
 }
@@ -100,7 +101,7 @@ pub enum Metered {
 impl Metered {
     /// A request has come.
     pub fn start(request: &Request) -> Metered {
-        let under_way = UnderWay::start(request.extensions().get::<MatchedPath>());
+        let under_way = UnderWay::start(path_template(request));
         let Some(seat) = request.extensions().get::<Seat>() else { return Metered::Own(under_way) };
         seat.keep_meter(under_way);
         Metered::Seated(seat.clone())

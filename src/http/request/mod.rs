@@ -4,6 +4,7 @@ pub mod answer;
 pub mod audited;
 pub mod body;
 pub mod caller;
+pub mod direct;
 pub mod entry;
 pub mod extract;
 pub mod fenced;

@@ -11,12 +11,15 @@ use std::borrow::Cow;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use axum::extract::{MatchedPath, Request};
-use axum::http::{Method, StatusCode};
+use axum::extract::Request;
+use axum::http::{HeaderName, Method, StatusCode, header};
 use axum::response::Response;
 
 use crate::http::error::{count, envelope};
+use crate::http::request::direct::path_template;
 use crate::http::routes;
+
+static SEC_FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
 
 /// Whose requests are served on a connection.
 #[derive(Clone, Debug)]
@@ -30,16 +33,16 @@ pub struct Origins {
 impl Origins {
     /// The 403 of a request that a web page made without being entitled to.
     pub fn refuse(&self, request: &Request) -> Option<Response> {
-        let host = text(request, "host").unwrap_or_default();
+        let host = text(request, &header::HOST).unwrap_or_default();
         if self.over_loopback && !self.knows(name_of(&host)) && !is_probe(request) {
             return Some(forbidden(&format!(
                 "unknown host {host:?}: add it to --allowed-hosts (REGENT_ALLOWED_HOSTS)"
             )));
         }
-        let origin = text(request, "origin");
+        let origin = text(request, &header::ORIGIN);
         // "null" for a page without an address of its own.
         let page = origin.as_deref().map(|origin| origin.split_once("://").map_or(origin, |(_, address)| address));
-        let is_own = match text(request, "sec-fetch-site").as_deref() {
+        let is_own = match text(request, &SEC_FETCH_SITE).as_deref() {
             Some("same-origin" | "none") => true,
             Some(_) => follows_link(request),
             None => page.is_none_or(|page| page == host),
@@ -63,7 +66,7 @@ impl Origins {
     }
 }
 
-fn text<'a>(request: &'a Request, header: &str) -> Option<Cow<'a, str>> {
+fn text<'a>(request: &'a Request, header: &HeaderName) -> Option<Cow<'a, str>> {
     request.headers().get(header).map(|value| String::from_utf8_lossy(value.as_bytes()))
 }
 
@@ -84,11 +87,11 @@ fn is_probe(request: &Request) -> bool {
 /// Whether somebody followed a link of another site to something that changes nothing.
 fn follows_link(request: &Request) -> bool {
     let says = |header: &str, word: &str| request.headers().get(header).is_some_and(|value| value == word);
-    let route = request.extensions().get::<MatchedPath>();
+    let route = path_template(request);
     request.method() == Method::GET
         && says("sec-fetch-mode", "navigate")
         && says("sec-fetch-dest", "document")
-        && route.is_some_and(|path| !routes::is_pop(path.as_str()))
+        && route.is_some_and(|path| !routes::is_pop(path))
 }
 
 fn forbidden(why: &str) -> Response {

@@ -6,7 +6,7 @@ use crate::ids::{GroupId, LeaseId, Offset, PartitionId};
 use crate::store::Store;
 use crate::store::ack::cursors::attempt_behind;
 use crate::store::error::{During, StoreError, StoreResult, Timed};
-use crate::store::places::{HotRow, Place, cursor_place, of_partition};
+use crate::store::places::{HotRow, Place, cursor_place, is_unlocked, of_partition, waits_briefly};
 
 /// One fully covered batch: the cursor goes to the end of the leased span, if the lease is what it was.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -26,10 +26,10 @@ pub struct PositionalAdvance {
 /// Of every message of the span either the hash or the message must be there: resolution would answer *unresolvable* else (I6). And
 /// the group must not have been deleted: its cursors outlive it for a while.
 ///
-/// A locked row is found again by its place. One that changed while its lock was waited for (an extended lease) has a place that this
-/// statement cannot see yet: it counts as refused, and resolution takes it.
+/// A row that changed while its lock was waited for (an extended lease) has a place that this statement cannot see yet: it counts as
+/// refused, and resolution takes it.
 macro_rules! advance {
-    ($locked:literal) => {
+    ($of_groups:expr, $rows:expr) => {
         concat!(
             "UPDATE queen.log_consumers c SET committed = c.batch_end, total_consumed = c.total_consumed + (c.batch_end - c.committed), \
                batch_retry_count = 0, batch_end = NULL, worker_id = NULL, lease_expires_at = NULL, lease_acquired_at = NULL, \
@@ -38,13 +38,28 @@ macro_rules! advance {
                  FROM (SELECT unnest($1::bigint[]), unnest($2::int[]), unnest($3::uuid[]), unnest($4::bigint[]), unnest($5::bigint[]), \
                      unnest($6::text[])::tid, unnest($7::text[])::tid, generate_series(1, cardinality($1))) \
                    AS u (partition_id, group_id, worker_id, committed, batch_end, partition_place, cursor_place, ord) \
-                 WHERE u.group_id = ANY (ARRAY (SELECT id FROM queen.consumer_groups WHERE id = ANY ($2) AND NOT fenced)) OFFSET 0) u, \
-               LATERAL (SELECT ctid AS place FROM queen.log_consumers \
-                 WHERE ctid = u.cursor_row AND worker_id = u.worker_id AND committed = u.committed AND batch_end = u.batch_end \
-                 FOR NO KEY UPDATE ", $locked, ") l \
-             WHERE c.ctid = l.place AND c.lease_expires_at > clock_timestamp() \
+                 WHERE u.group_id = ANY (ARRAY (SELECT id FROM queen.consumer_groups \
+                   WHERE id = ANY ($2) AND NOT fenced AND ", $of_groups, ")) OFFSET 0) u", $rows, " \
+               AND c.worker_id = u.worker_id AND c.committed = u.committed AND c.batch_end = u.batch_end \
+               AND c.lease_expires_at > clock_timestamp() \
                AND ", of_partition!("least(txns_start, log_start)"), " <= u.committed + 1 \
              RETURNING u.ord, c.ctid::text"
+        )
+    };
+}
+
+/// An advance that locks each row first, and finds the locked row again by its place.
+macro_rules! locking {
+    ($locked:literal) => {
+        advance!(
+            "true",
+            concat!(
+                ", LATERAL (SELECT ctid AS place FROM queen.log_consumers \
+                   WHERE ctid = u.cursor_row AND worker_id = u.worker_id AND committed = u.committed AND batch_end = u.batch_end \
+                   FOR NO KEY UPDATE ",
+                $locked,
+                ") l WHERE c.ctid = l.place"
+            )
         )
     };
 }
@@ -56,6 +71,8 @@ pub enum OnLocked {
     Wait,
     /// Leaves it out, as if refused.
     Skip,
+    /// Like `Skip` and cheaper, but also leaves out a row that an earlier transaction has locked or rolled back. A retry cannot use it.
+    Avoid,
 }
 
 impl Store {
@@ -64,8 +81,9 @@ impl Store {
     pub async fn advance(&self, rows: &[PositionalAdvance], on_locked: OnLocked) -> StoreResult<Vec<bool>> {
         let mut advanced = vec![false; rows.len()];
         let sql = match on_locked {
-            OnLocked::Wait => advance!(""),
-            OnLocked::Skip => advance!("SKIP LOCKED"),
+            OnLocked::Wait => locking!(""),
+            OnLocked::Skip => locking!("SKIP LOCKED"),
+            OnLocked::Avoid => advance!(waits_briefly!(), concat!(" WHERE c.ctid = u.cursor_row AND", is_unlocked!())),
         };
         let mut sorted: Vec<(usize, &PositionalAdvance)> = rows.iter().enumerate().collect();
         sorted.sort_unstable_by_key(|(_, r)| (r.partition, r.group));
@@ -86,6 +104,9 @@ impl Store {
             // The server reports an error before it rolls back. Once it answers again the locks are gone: a caller that tries
             // parts of these rows finds them free. A broken connection is met there, too.
             let _ = connection.ping().await;
+        }
+        if on_locked == OnLocked::Avoid && ordinals.as_ref().is_err_and(StoreError::is_lock_timeout) {
+            return Ok(advanced);
         }
         for (ordinal, place) in ordinals? {
             if let Some((nth, row)) = usize::try_from(ordinal - 1).ok().and_then(|at| sorted.get(at)) {

@@ -4,6 +4,8 @@
 //! and stores only their segments. A partition that it does not update is left untouched, for the general statements in `segments.rs`.
 
 use chrono::{DateTime, Utc};
+use sqlx::Arguments;
+use sqlx::postgres::PgArguments;
 
 use crate::ids::PartitionId;
 use crate::store::Store;
@@ -11,6 +13,9 @@ use crate::store::error::{StoreResult, Timed};
 use crate::store::messages::partitions::{LockedPartition, made_at};
 use crate::store::messages::segments::{NewSegment, pack_hashes};
 use crate::store::places::{HotRow, Place, of_partition};
+
+/// An upper estimate of what one segment adds to the parameters of the statement, apart from its messages and hashes.
+const ROW_BYTES: usize = 512;
 
 /// One segment, with the state that its partition and queue must still have.
 #[derive(Debug)]
@@ -83,7 +88,10 @@ impl Store {
         let mut queues: Vec<(i32, i32, bool)> = rows.iter().map(queue).collect();
         queues.sort_unstable();
         queues.dedup();
-        let stored: Vec<(i64, Place, DateTime<Utc>)> = sqlx::query_as(APPEND)
+        // A buffer that grows would copy the messages several times.
+        let mut arguments = PgArguments::default();
+        arguments.reserve(0, segments().map(|s| s.frames.len() + 16 * s.hashes.len() + ROW_BYTES).sum());
+        let stored: Vec<(i64, Place, DateTime<Utc>)> = sqlx::query_as_with(APPEND, arguments)
             .bind(segments().map(|s| s.partition.0).collect::<Vec<_>>())
             .bind(segments().map(|s| self.places.get(HotRow::Partition(s.partition))).collect::<Vec<_>>())
             .bind(segments().map(|s| s.base_offset.0).collect::<Vec<_>>())

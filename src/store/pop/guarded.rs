@@ -6,31 +6,33 @@
 use uuid::Uuid;
 
 use crate::ids::{Offset, PartitionId};
-use crate::store::Store;
 use crate::store::error::{StoreResult, Timed};
-use crate::store::places::{HotRow, Place, cursor_place, of_partition};
+use crate::store::places::{HotRow, Place, cursor_place, is_unlocked, waits_briefly};
 use crate::store::pop::claims::{ClaimOutcome, ClaimRequest, Claimed};
+use crate::store::{Store, newest};
 
-// The subqueries end in `OFFSET 0` so that each address is computed once.
+// `OFFSET 0` makes PostgreSQL compute each address once.
 const CLAIM: &str = concat!(
-    "UPDATE queen.log_consumers c SET worker_id = u.worker_id, batch_end = l.last, lease_acquired_at = statement_timestamp(), \
-       lease_expires_at = clock_timestamp() + make_interval(secs => u.lease_seconds), \
+    "UPDATE queen.log_consumers c SET worker_id = u.worker_id, batch_end = least(p.last_offset, c.committed + u.messages_max), \
+       lease_acquired_at = statement_timestamp(), lease_expires_at = clock_timestamp() + make_interval(secs => u.lease_seconds), \
        attempts = CASE WHEN c.attempt_start = c.committed + 1 THEN c.attempts + 1 ELSE 1 END, \
-       attempt_start = c.committed + 1, attempt_end = l.last \
+       attempt_start = c.committed + 1, attempt_end = least(p.last_offset, c.committed + u.messages_max) \
      FROM (SELECT u.*, ",
-    of_partition!("ctid"),
-    " AS partition_row, ",
     cursor_place!(),
     " AS cursor_row FROM (SELECT unnest($1::bigint[]), unnest($2::int[]), unnest($3::text[])::tid, unnest($4::text[])::tid, \
            unnest($5::uuid[]), unnest($6::bigint[]), unnest($7::float8[]), generate_series(1, cardinality($1))) \
          AS u (partition_id, group_id, partition_place, cursor_place, worker_id, messages_max, lease_seconds, ord) \
-         WHERE u.group_id = ANY (ARRAY (SELECT id FROM queen.consumer_groups WHERE id = ANY ($2) AND NOT conflation AND NOT fenced)) OFFSET 0) u, \
-       LATERAL (SELECT name, last_offset, log_start FROM queen.log_partitions WHERE ctid = u.partition_row OFFSET 0) p, \
-       LATERAL (SELECT ctid AS place, least(p.last_offset, committed + u.messages_max) AS last FROM queen.log_consumers \
-         WHERE ctid = u.cursor_row AND worker_id IS NULL AND not_before IS NULL \
-           AND committed < p.last_offset AND committed + 1 >= p.log_start FOR NO KEY UPDATE SKIP LOCKED) l \
-     WHERE c.ctid = l.place \
-     RETURNING u.ord, c.ctid::text, p.name, c.committed, l.last, c.attempts, p.last_offset > l.last"
+         WHERE u.group_id = ANY (ARRAY (SELECT id FROM queen.consumer_groups WHERE id = ANY ($2) AND NOT conflation AND NOT fenced AND",
+    waits_briefly!(),
+    ")) OFFSET 0) u, \
+       LATERAL ((SELECT name, last_offset, log_start FROM queen.log_partitions WHERE ctid = u.partition_place AND id + 0 = u.partition_id) \
+         UNION ALL (SELECT name, last_offset, log_start FROM queen.log_partitions WHERE",
+    newest!("id", "u.partition_id"),
+    ") LIMIT 1) p \
+     WHERE c.ctid = u.cursor_row AND",
+    is_unlocked!(),
+    "AND c.worker_id IS NULL AND c.not_before IS NULL AND c.committed < p.last_offset AND c.committed + 1 >= p.log_start \
+     RETURNING u.ord, c.ctid::text, p.name, c.committed, c.batch_end, c.attempts, p.last_offset > c.batch_end"
 );
 
 impl ClaimRequest<'_> {
@@ -41,7 +43,7 @@ impl ClaimRequest<'_> {
 }
 
 impl Store {
-    /// Tries to lease the partition of each plain request, in one statement that commits asynchronously and waits for no lock. No
+    /// Tries to lease the partition of each plain request, in one statement that commits asynchronously and skips locked rows. No
     /// cursor may occur twice. Returns one result per request, which is `None` where a guard failed.
     pub async fn claim_guarded(
         &self,

@@ -1,6 +1,8 @@
 //! One shard of fused acks, seen from outside: a lock on all cursors holds its flush in flight,
 //! and what is acknowledged meanwhile gathers. Cursor rows of one commit share their `xmin`.
 
+mod lock_checks;
+
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 

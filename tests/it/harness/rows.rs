@@ -353,7 +353,7 @@ impl Database {
     /// Makes every change of a cursor for which `when` holds (of `OLD` and `NEW`) wait, with its row locked, until the transaction
     /// ends that this answers.
     pub async fn hold_cursors(&self, when: &str) -> Transaction<'static, Postgres> {
-        let gate = "CREATE FUNCTION queen.gate() RETURNS trigger LANGUAGE plpgsql AS \
+        let gate = "CREATE FUNCTION queen.gate() RETURNS trigger LANGUAGE plpgsql SET lock_timeout = 0 AS \
                     $$ BEGIN PERFORM pg_advisory_xact_lock_shared(7); RETURN NEW; END $$";
         let hold = format!(
             "CREATE TRIGGER gate BEFORE UPDATE ON queen.log_consumers FOR EACH ROW WHEN ({when}) EXECUTE FUNCTION queen.gate()"

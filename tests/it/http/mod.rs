@@ -3,6 +3,7 @@
 mod bad_input;
 mod clients;
 mod compressed;
+mod direct;
 mod health;
 mod hostile;
 mod probes;

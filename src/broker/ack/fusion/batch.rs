@@ -3,7 +3,7 @@
 #[cfg(test)]
 mod tests;
 
-use std::collections::HashMap;
+use foldhash::HashMap;
 
 use crate::config::FusionConfig;
 use crate::ids::{GroupId, LeaseId, PartitionId};
@@ -16,6 +16,13 @@ pub struct Caps {
     pub rows_max: usize,
     /// Parameter bytes.
     pub bytes_max: usize,
+}
+
+impl Caps {
+    /// The most rows that meet both bounds.
+    pub(super) fn rows(self) -> usize {
+        self.rows_max.min(self.bytes_max / FusionConfig::ACK_ROW_BYTES)
+    }
 }
 
 /// One cursor row of a flush, and who waits for it.
@@ -42,14 +49,12 @@ pub struct AdvanceBatch<W> {
 impl<W> AdvanceBatch<W> {
     /// An empty batch.
     pub fn new(caps: Caps) -> AdvanceBatch<W> {
-        AdvanceBatch { caps, rows: Vec::new(), at: HashMap::new(), waiters: 0 }
+        AdvanceBatch { caps, rows: Vec::new(), at: HashMap::default(), waiters: 0 }
     }
 
     /// Whether one more advance fits, whatever it is. Waiters count too: folding must not make a batch unbounded.
     pub fn has_room(&self) -> bool {
-        let rows = self.waiters + 1;
-        self.rows.is_empty()
-            || (rows <= self.caps.rows_max && rows.saturating_mul(FusionConfig::ACK_ROW_BYTES) <= self.caps.bytes_max)
+        self.rows.is_empty() || self.waiters < self.caps.rows()
     }
 
     /// Adds an advance, folding it into an equal one.

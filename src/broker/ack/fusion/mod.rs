@@ -2,7 +2,7 @@
 //! as fully covered batches and commits many of them in one statement.
 //!
 //! **Fire on idle.** A shard with nothing in flight flushes at once, so a lone ack waits for nobody; while a flush is in
-//! flight, arrivals gather and form the next one. Batch size follows load, and there is no timer.
+//! flight, arrivals gather and form the next one. Only after a slow flush of several leases does the shard wait for more ([`Linger`]).
 //!
 //! **Bounds.** An advance holds a place ([`FlushPermit`]) from before it is asked for until it is answered; there are as many
 //! places as the shard's channel is long, so the channel never overflows and a full shard makes callers wait, holding
@@ -29,6 +29,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use super::item::{Release, ReleaseListener};
 use super::meter::AckMeter;
 use super::registry::lease::{Hit, Miss};
+use crate::broker::concurrency::linger::Linger;
 use crate::spans::{self, Place};
 use crate::store::ack::advances::{OnLocked, PositionalAdvance};
 use crate::store::{Store, StoreError};
@@ -98,6 +99,7 @@ pub struct AckShard {
     rows_max: usize,
     /// Whether the actor knows, or will find out, that there is work.
     awake: AtomicBool,
+    linger: Linger,
     actor: Mutex<Option<Addr<FusionActor>>>,
     arbiter: ArbiterHandle,
     tools: ShardTools,
@@ -120,6 +122,7 @@ impl AckShard {
             room: Arc::new(Semaphore::new(rows_max)),
             rows_max,
             awake: AtomicBool::new(false),
+            linger: Linger::default(),
             actor: Mutex::new(None),
             arbiter: arbiter.clone(),
             tools,
@@ -148,6 +151,7 @@ impl AckShard {
             self.tools.meter.queue_depth.decrement(1.0);
             return pending.answer(Flushed::Refused);
         }
+        self.linger.arrived(|| self.outlet.len());
         self.wake();
     }
 
@@ -214,8 +218,7 @@ impl FusionActor {
             let batch = self.gather();
             if !batch.is_empty() {
                 self.in_flight = true;
-                let (tools, done) = (self.shard.tools.clone(), SayDone(ctx.address()));
-                self.shard.tools.runtime.spawn(flush_batch(tools, batch, done));
+                self.shard.tools.runtime.spawn(flush_batch(self.shard.clone(), batch, SayDone(ctx.address())));
                 return;
             }
             // A swap, not a store: what came before it and woke nobody is then seen by the look that follows.
@@ -276,16 +279,17 @@ impl Handler<Done> for FusionActor {
     }
 }
 
-async fn flush_batch(tools: ShardTools, batch: AdvanceBatch<WaitingAdvance>, done: SayDone) {
+async fn flush_batch(shard: Arc<AckShard>, batch: AdvanceBatch<WaitingAdvance>, done: SayDone) {
+    let tools = &shard.tools;
     let rows = batch.into_rows();
     let advances: Vec<_> = rows.iter().map(|row| row.advance).collect();
     let started = Instant::now();
     let asked = rows.iter().flat_map(|row| std::iter::once(&row.waiter).chain(&row.followers));
     let asked: Vec<Place> = asked.filter_map(|pending| pending.room.asked.clone().if_traced()).collect();
-    let outcomes = spans::shared("flush of acks", asked, tools.flusher.advance(&advances, OnLocked::Skip)).await;
-    tools.meter.flushed(advances.len(), started.elapsed());
-    // The next flush is on its way while these answers are given.
-    drop(done);
+    let outcomes = spans::shared("flush of acks", asked, tools.flusher.advance(&advances, OnLocked::Avoid)).await;
+    let took = started.elapsed();
+    tools.meter.flushed(advances.len(), took);
+    let expected = (advances.len() + shard.outlet.len()).min(tools.caps.rows()).min(shard.rows_max);
     for (Fused { advance, waiter, followers }, flushed) in rows.into_iter().zip(outcomes) {
         if flushed == Flushed::Committed {
             // Before the answer: a pop sent next must find what is left.
@@ -297,6 +301,11 @@ async fn flush_batch(tools: ShardTools, batch: AdvanceBatch<WaitingAdvance>, don
             follower.answer(Flushed::Refused);
         }
     }
+    // One lease can cover many partitions, and its consumer alone is no load.
+    if advances.windows(2).any(|pair| matches!(pair, [a, b] if a.worker != b.worker)) {
+        shard.linger.wait(took, expected, || shard.outlet.len()).await;
+    }
+    drop(done);
 }
 
 /// What became of one row.
@@ -328,7 +337,7 @@ impl Flusher {
     }
 
     /// Advances these rows durably; one outcome per row, in order. Every row is a different (partition, group, worker). Rows
-    /// that share a commit say [`OnLocked::Skip`]: whoever has locked one of them (a seek over a million partitions, say)
+    /// that share a commit say [`OnLocked::Avoid`]: whoever has locked one of them (a seek over a million partitions, say)
     /// would hold up all the others. Resolution waits for that row.
     pub async fn advance(&self, rows: &[PositionalAdvance], on_locked: OnLocked) -> Vec<Flushed> {
         let outcomes = match self.store.advance(rows, on_locked).await {

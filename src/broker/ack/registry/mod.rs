@@ -17,6 +17,7 @@ use actix::dev::SendError;
 use actix::{Actor, Addr, Handler, Message};
 use dashmap::DashMap;
 use dashmap::mapref::entry::Entry;
+use foldhash::fast::RandomState;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
@@ -40,7 +41,7 @@ const HEADROOM: usize = 16;
 /// Where partition actors live. Shared by the pipeline and by every actor.
 #[derive(Debug)]
 pub struct ActorDirectory {
-    actors: DashMap<PartitionId, Addr<PartitionActor>>,
+    actors: DashMap<PartitionId, Addr<PartitionActor>, RandomState>,
     arbiters: Arbiters,
     shards: Vec<Arc<AckShard>>,
     bytes: AtomicUsize,
@@ -59,7 +60,7 @@ impl ActorDirectory {
         meter: Arc<AckMeter>,
     ) -> Arc<ActorDirectory> {
         let home = Arc::new(ActorDirectory {
-            actors: DashMap::new(),
+            actors: DashMap::default(),
             arbiters,
             shards,
             bytes: AtomicUsize::new(0),

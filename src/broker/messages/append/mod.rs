@@ -355,10 +355,10 @@ fn earlier_than_remembered(
         let remembered = memory.dated_since(partition.id());
         // What was stored before that is outside the window.
         let outside = partition.locked().since(partition.back());
+        let earliest = outside.checked_sub_signed(MadeAt::SLACK).unwrap_or(outside);
+        let latest = remembered.checked_add_signed(MadeAt::SLACK).unwrap_or(remembered);
         for at in part.packed.made.iter().flatten() {
-            let is_stored_from = at.checked_sub_signed(MadeAt::SLACK).unwrap_or(*at);
-            let is_stored_until = at.checked_add_signed(MadeAt::SLACK).unwrap_or(*at);
-            if is_stored_until >= outside && is_stored_from <= remembered {
+            if (earliest..=latest).contains(at) {
                 wanted.entry(part.nth).or_default().push(*at);
             }
         }

@@ -77,7 +77,7 @@ impl OrderedSegments {
         let segment = self.open.get_or_insert_with(|| NewSegment {
             partition: self.partition,
             base_offset: offset,
-            hashes: Vec::new(),
+            hashes: Vec::with_capacity(packed.len().saturating_sub(index).min(SEGMENT_MESSAGES_MAX)),
             made: MadeAt::default(),
             last_id: id,
             needs_later_millisecond,
@@ -123,6 +123,7 @@ impl OrderedSegments {
             let seal = if std::mem::take(&mut self.has_headers) { segment::seal_with_headers } else { segment::seal };
             segment.frames = seal(&self.body, self.zstd_level);
             segment.body = std::mem::take(&mut self.body).into();
+            segment.hashes.shrink_to_fit();
             self.done.push(segment);
         }
     }

@@ -1,6 +1,7 @@
 //! What a push worker last wrote to each of its partitions. Guarded appends (`guarded.rs`) start from this state.
 
 use chrono::{DateTime, Utc};
+use foldhash::fast::RandomState;
 use indexmap::IndexMap;
 use uuid::Uuid;
 
@@ -15,7 +16,7 @@ const WRITES_ALONE: u8 = 8;
 
 /// The ends of the partitions, by queue and the hash of their name.
 #[derive(Debug, Default)]
-pub struct Tails(IndexMap<(QueueId, [u8; 16]), Tail>);
+pub struct Tails(IndexMap<(QueueId, [u8; 16]), Tail, RandomState>);
 
 #[derive(Debug)]
 struct Tail {

@@ -40,6 +40,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use chrono::{DateTime, TimeDelta, Utc};
+use foldhash::fast::RandomState;
 use indexmap::IndexMap;
 
 use crate::ids::{MadeAt, Offset, PartitionId, TransactionHash};
@@ -176,7 +177,7 @@ impl Memory {
 #[derive(Debug)]
 pub struct DedupMemory {
     /// Entries lie packed: a table of them would be half empty after each doubling.
-    partitions: IndexMap<PartitionId, Memory>,
+    partitions: IndexMap<PartitionId, Memory, RandomState>,
     recent: Recent,
     expiry: VecDeque<(Second, PartitionId)>,
     /// The incarnation of the database that said what is remembered.
@@ -203,7 +204,7 @@ impl DedupMemory {
         budget.members.fetch_add(1, Ordering::Relaxed);
         let budget = budget.clone();
         DedupMemory {
-            partitions: IndexMap::new(),
+            partitions: IndexMap::default(),
             recent: Recent::new(Instant::now()),
             expiry: VecDeque::new(),
             generation: 0,

@@ -12,6 +12,22 @@ fn refusal(body: &str) -> String {
 }
 
 #[test]
+fn an_item_is_read_the_same_after_any_other() {
+    const OTHER: &str = "0198f2c1-9a7b-7d20-8e31-4c5d6e7f8a90";
+    let ids = [None, Some(""), Some("x"), Some(PARTITION), Some(OTHER)];
+    let items = ids.map(|partition| ids.map(|lease| serde_json::json!({"partitionId": partition, "leaseId": lease})));
+    let last = |items: &[&serde_json::Value]| {
+        let body = serde_json::json!({"acknowledgments": items}).to_string();
+        batch(body.as_bytes()).unwrap().items.pop().map(|item| (item.target, item.lease))
+    };
+    for before in items.as_flattened() {
+        for item in items.as_flattened() {
+            assert_eq!(last(&[before, item]), last(&[item]), "{before} {item}");
+        }
+    }
+}
+
+#[test]
 fn a_full_item_is_read() {
     let body = format!(
         r#"{{"consumerGroup":"billing","acknowledgments":[{{"transactionId":"a\"1","partitionId":"{PARTITION}",

@@ -68,7 +68,7 @@ const HOT: &[(&str, &str)] = &[
     ("deduplication", "queen.log_txns t"),
     ("storing segments", "INSERT INTO queen.log_segments"),
     ("guarded push", "WITH guarded AS"),
-    ("guarded claim", "AS partition_row"),
+    ("guarded claim", "p.last_offset > c.batch_end"),
     ("claiming", "visible_end"),
     ("first claim", "placed AS MATERIALIZED"),
     ("reading", "frames FROM"),
