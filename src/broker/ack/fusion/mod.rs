@@ -337,7 +337,7 @@ impl Flusher {
     }
 
     /// Advances these rows durably; one outcome per row, in order. Every row is a different (partition, group, worker). Rows
-    /// that share a commit say [`OnLocked::Avoid`]: whoever has locked one of them (a seek over a million partitions, say)
+    /// that share a commit say [`OnLocked::Avoid`]: a transaction that has locked one of them, such as a large seek,
     /// would hold up all the others. Resolution waits for that row.
     pub async fn advance(&self, rows: &[PositionalAdvance], on_locked: OnLocked) -> Vec<Flushed> {
         let outcomes = match self.store.advance(rows, on_locked).await {
