@@ -159,39 +159,40 @@ async fn without_a_database_a_bundle_is_answered_503_in_the_envelope() {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_overloaded_broker_refuses_bundles_with_429() {
     let db = Database::migrated().await;
-    let variables = [("DATABASE_URL", db.url.as_str()), ("REGENT_REQUESTS_WAITING_MAX", "2")];
+    let variables =
+        [("DATABASE_URL", db.url.as_str()), ("REGENT_REQUESTS_WAITING_MAX", "2"), ("REGENT_TRANSACTION_LANES", "1")];
     let broker = Broker::from_environment(variables).await.unwrap();
     broker.push_ids("q", "p", ["first"]).await;
     let mut holder = db.pool.begin().await.unwrap();
     sqlx::query("SELECT 1 FROM queen.log_partitions FOR UPDATE").execute(&mut *holder).await.unwrap();
-    let mut sent = tokio::task::JoinSet::new();
-    for n in 0..12 {
+    let send = |n: usize| {
         let client = (*broker).clone();
-        sent.spawn(async move { (n, reply(&client, &[push_op("q", "p", &format!("m{n}"))]).await) });
+        async move { (format!("m{n}"), reply(&client, &[push_op("q", "p", &format!("m{n}"))]).await) }
+    };
+    let mut sent = tokio::task::JoinSet::new();
+    // An idle lane takes any number of requests that arrive together, so it must be blocked before the others are sent.
+    sent.spawn(send(0));
+    eventually(PATIENCE, async || db.lock_waits("%FOR NO KEY UPDATE OF p%").await == 1).await;
+    for n in 1..12 {
+        sent.spawn(send(n));
     }
-    // One to four are under way or wait; the others are refused at once.
-    let mut refused = Vec::new();
-    while refused.len() < 8 {
-        let (n, answer) = sent.join_next().await.unwrap().unwrap();
+    // Two of the eleven wait, and nine are refused at once.
+    for _ in 0..9 {
+        let (_, answer) = sent.join_next().await.unwrap().unwrap();
         assert_eq!(answer.status, 429, "{}", answer.text);
         assert!(answer.headers.contains_key("retry-after"));
         assert_eq!(answer.json()["success"], false);
-        refused.push(format!("m{n}"));
     }
     holder.rollback().await.unwrap();
-    while let Some(done) = sent.join_next().await {
-        let (n, answer) = done.unwrap();
-        match answer.status {
-            200 => assert_eq!(answer.json()["success"], true, "{}", answer.text),
-            other => assert_eq!(other, 429),
-        }
-        if answer.status == 429 {
-            refused.push(format!("m{n}"));
-        }
+    let mut accepted = vec!["first".to_owned()];
+    for (id, answer) in sent.join_all().await {
+        assert_eq!(answer.expect(200).json()["success"], true);
+        accepted.push(id);
     }
-    let stored = super::stored(&broker, "q", "p").await;
-    assert_eq!(stored.len(), 1 + 12 - refused.len());
-    assert!(refused.iter().all(|id| !stored.contains(id)), "refused, and stored: {stored:?}");
+    let mut stored = super::stored(&broker, "q", "p").await;
+    stored.sort();
+    accepted.sort();
+    assert_eq!(stored, accepted);
 }
 
 /// A retry of a committed bundle says so; one that only acks, without a lease, succeeds.
