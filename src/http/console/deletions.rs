@@ -145,8 +145,8 @@ pub async fn delete_group(State(state): State<AppState>, visitor: Visitor, body:
             li { "The group loses its position on " b { (counted(cursors, "partition")) } ". This cannot be undone." }
             @if lag > 0 { li { "It has " b { (counted(lag, "pending message")) } ", which it may then never receive." } }
             @if leases > 0 { li { "It holds " b { (counted(leases, "active lease")) } ". Acks for those messages will be rejected." } }
-            li { "If one of its consumers is still running, the next pop creates the group again. That pop's subscription mode decides whether the group skips the stored messages or receives all of them again." }
-            li { "Messages, dead letters and other groups stay. Retention of consumed messages no longer waits for this group." }
+            li { "If one of its consumers is still running, the next pop creates the group again. Depending on the subscriptionMode parameter of that request, the new group either skips the stored messages or receives all of them again." }
+            li { "The queue keeps its messages, dead letters and other groups. If the queue is set to delete consumed messages, it can then delete messages that only the other groups have consumed." }
         }
     };
     Deletion { queue, group: Some(group) }.ask(&state, &visitor, consequences).await

@@ -93,7 +93,7 @@ pub async fn show(State(state): State<AppState>, visitor: Visitor, RawQuery(raw)
                 }
                 Some(found) => {
                     "Showing messages " (count(from + shown.min(1))) " to " (count(from + shown)) ", newest first. "
-                    @if found.is_cut { "The listing reached its limit, so some messages may be missing. Choose a queue to narrow it. " }
+                    @if found.is_cut { "There was too much data to scan, so some messages may be missing from this list. Filter by queue to scan less. " }
                     @if from > 0 { a href=(address("from", &(from - page).max(0).to_string())) { "Newer messages" } " " }
                     @if shown == page { a href=(address("from", &(from + page).to_string())) { "Older messages" } }
                 }

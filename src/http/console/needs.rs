@@ -194,7 +194,7 @@ fn forgotten_test(group: &GroupTotals) -> Need {
         id: format!("test-{}", row_id(&[&group.queue])),
         state: State::Warn,
         title: format!("The test consumer is still registered on queue {}", group.queue),
-        why: html! { "Its pending messages count toward the queue's backlog." },
+        why: html! { "Messages that the console's test consumer has not acknowledged count toward the queue's backlog." },
         line: html! { span.spark {} },
         size: pending(group.lag),
         since: Some(lagging_since(group)),
@@ -330,8 +330,9 @@ fn paused(state: &AppState, pops_are: bool) -> Vec<Need> {
         needs.push(need("pops-paused", "Message delivery is paused", why, ("–".to_owned(), String::new())));
     }
     if spool.failed_files > 0 {
-        let why = "They were not stored: their queue was deleted, PostgreSQL rejected them, or the disk damaged them. \
-                   They are in the failed/ directory of the spool.";
+        let why = "Some messages that were buffered on disk could not be written to PostgreSQL, because their \
+                   queue was deleted, PostgreSQL rejected them, or their file was corrupt. \
+                   They are in the failed/ folder of the broker's spool directory.";
         let size = (count(i64::try_from(spool.failed_files).unwrap_or(i64::MAX)), "files on this broker".to_owned());
         needs.push(need("quarantined", "Messages are quarantined", why, size));
     }

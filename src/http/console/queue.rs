@@ -233,7 +233,7 @@ pub async fn places(state: &AppState, queue: &Queue, group: &str, text: &str, li
         p.more #partitions-seen data-live {
             @if queue.options.max_deliveries == 0 && places.iter().any(|place| place.stuck_deliveries > 0) {
                 "A stuck partition delivers the same message again and again. If that message crashes its consumer, set the queue option "
-                code { "maxDeliveries" } " to make it a dead letter. "
+                code { "maxDeliveries" } " so that the message becomes a dead letter after that many deliveries. "
             }
             @if !is_counted { span data-soon { "Loading partitions…" } }
             @else if matches > places.len() as i64 {

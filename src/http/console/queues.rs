@@ -70,7 +70,7 @@ pub async fn queues_page(state: &AppState, visitor: &Visitor, query: &Query, not
         p.more #pages data-live {
             @match matches {
                 None => { span data-soon { "Loading queues…" } }
-                Some(0) if text.is_empty() => { "No queues yet. A push to a new name also creates a queue." }
+                Some(0) if text.is_empty() => { "No queues yet. A queue is created automatically when you first push a message to it." }
                 Some(0) => { "No queue name contains " b { (text) } "." }
                 Some(matches) => {
                     "Showing queues " (count(from + 1)) " to " (count(from + names.len() as i64)) " of " (count(matches)) ". "

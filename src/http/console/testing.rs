@@ -189,7 +189,7 @@ impl View<'_> {
                 (field("headers", "Headers", Control::Lines(2), "", "Optional. Write one header per line, such as reply-to: ada, or a JSON object."))
                 div.fields {
                     (field("partition", "Partition", Control::Line, "", "Optional. Messages in one partition are delivered in order."))
-                    (field("transactionId", "Transaction id", Control::Line, "", "Optional. A repeated id is ignored as a duplicate."))
+                    (field("transactionId", "Transaction id", Control::Line, "", "Optional. If a recent message in the same partition has this id, the new message is ignored as a duplicate."))
                 }
                 div.acts { button.go { "Send message" } }
             }

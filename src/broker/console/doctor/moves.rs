@@ -17,14 +17,17 @@ pub(super) fn finding(row: &TenantState) -> Option<Finding> {
             (
                 Severity::Bad,
                 format!(
-                    "The tenant's writes are held. Run regent move --tenant {tenant} --to {to} again, or add --abort."
+                    "An unfinished move is blocking the tenant's writes. \
+                     Run regent move --tenant {tenant} --to {to} again to finish the move, or add --abort to cancel it."
                 ),
             )
         }
         _ if *age_seconds <= WORK_SECONDS_MAX || row.purged || row.state.is_hold() => return None,
         State::Importing if row.peer.is_some() => (
             Severity::Doubtful,
-            "If the move to this cell was interrupted, run it again, or with --abort to delete the copy.".to_owned(),
+            "If the tenant's move was interrupted, run regent move again to finish it, \
+             or add --abort to cancel it and delete the data copied so far."
+                .to_owned(),
         ),
         State::Importing => return None,
         _ => (

@@ -41,7 +41,7 @@ pub(super) async fn plan(
                     @let all: BTreeSet<&str> = groups.of(queue).iter().map(|group| group.group.as_str()).collect();
                     li { @if selection.only_failed_group { (for_failed(queue, failed, &all)) } @else { (for_all(queue, failed, &all)) } }
                 }
-                @if failed.len() > QUEUES_MAX { li { "The selection covers " (failed.len()) " queues. Filter by queue to see the consumer groups of the others." } }
+                @if failed.len() > QUEUES_MAX { li { "The selection covers " (failed.len()) " queues, and only some of them are listed here. Filter by queue to see which consumer groups will receive the messages." } }
             } @else {
                 li data-soon { "Looking up the consumer groups that will receive the messages…" }
             }

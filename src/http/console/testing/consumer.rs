@@ -103,8 +103,8 @@ pub async fn consume(
             None => (
                 Health::Unknown,
                 html! {
-                    "No message is available for the test consumer. A message can be held back by a delay option of the queue, or for up to "
-                    (duration(LEASE_SECONDS as f64)) " by an earlier test delivery that was not acknowledged."
+                    "No message is available for the test consumer. The queue's options may be delaying delivery. If you received a test message and did not acknowledge it, its partition stays leased for up to "
+                    (duration(LEASE_SECONDS as f64)) "."
                 },
             ),
         },
@@ -239,7 +239,7 @@ pub(super) async fn panel(
                     }
                 }
                 // Enter in the text field presses the form's first button, which must not complete the message.
-                (field("error", "Error message", Control::Line, "Failed on purpose in the console", "Stored with the dead letter if you fail the message."))
+                (field("error", "Error message", Control::Line, "Failed on purpose in the console", "If you fail the message and it becomes a dead letter, this text is stored as its error message."))
                 div.acts {
                     button name="act" value="failed" { "Fail and retry" }
                     button name="act" value="dlq" { "Fail permanently" }
@@ -248,7 +248,7 @@ pub(super) async fn panel(
             } @else {
                 @if !standing.is_registered {
                     (field("start", "Start from", Control::Choice(STARTS), if standing.is_alone { "oldest" } else { "recent" },
-                        "Messages that the test consumer has not completed count toward the queue's backlog. Remove it when you are done."))
+                        "Messages that the test consumer has not completed count toward the queue's backlog, so remove the test consumer when you are done."))
                 }
                 div.acts {
                     button.go name="act" value="receive" { "Receive a message" }
