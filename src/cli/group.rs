@@ -24,7 +24,8 @@ pub struct Group {
     /// Show or delete the group in this queue only, instead of in all queues
     #[arg(long, short, value_name = "NAME")]
     queue: Option<String>,
-    /// Permanently delete the group's positions. Stop its consumers first, because their next pop creates it again
+    /// Permanently delete the consumer group and its offsets. Stop its consumers first, because a consumer that is
+    /// still running re-creates the group with its next pop
     #[arg(long)]
     delete: bool,
     #[command(flatten)]

@@ -72,8 +72,8 @@ struct Which {
     /// Only dead letters whose error message contains this text, ignoring case
     #[arg(long, short, value_name = "TEXT")]
     text: Option<String>,
-    /// Only dead letters with this kind of error. `regent dlq list` groups similar error messages and shows an id for
-    /// each group in its key column. Pass that id here; repeat the flag to select several groups
+    /// Only dead letters with this kind of error, given as an id from the "key" column of `regent dlq list`. Similar
+    /// error messages share one id. Repeat the flag to select several kinds of error
     #[arg(long, value_name = "KEY")]
     cause: Vec<String>,
     /// Only dead letters created within this period (such as 1h or 2d), or since this date or time

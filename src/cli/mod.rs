@@ -164,12 +164,12 @@ enum Task {
     /// List, replay or delete dead letters
     #[command(after_help = "Examples:\n  regent dlq replay --queue orders --text timeout")]
     Dlq(letters::Letters),
-    /// Write a queue or a whole tenant as JSON Lines
+    /// Export a queue, or all of a tenant's data, as JSON Lines
     #[command(
         after_help = "Examples:\n  regent export orders --output orders.jsonl\n  regent export | gzip > tenant.jsonl.gz\n  regent export orders | regent import --context production"
     )]
     Export(transfer::export::Export),
-    /// Load a queue or a tenant that regent export has written
+    /// Import a queue or a tenant's data from the output of regent export
     #[command(
         after_help = "Nothing is visible until the whole file is stored and verified. After an interruption, run the same\ncommand again to continue.\n\nExamples:\n  regent import orders.jsonl\n  regent import --as orders-restored < orders.jsonl"
     )]
@@ -186,7 +186,7 @@ enum Task {
         after_help = "Examples:\n  regent timers set reports nightly '{}' --cron '30 6 * * *' --zone Europe/Berlin"
     )]
     Timers(timers::Timers),
-    /// Move a tenant to another cell (another database with its brokers) while it works
+    /// Move a tenant to another database and its brokers while the tenant stays in use
     #[command(after_help = move_tenant::HELP)]
     Move(Box<move_tenant::Move>),
     /// Check a broker's database, clocks and limits, and suggest fixes

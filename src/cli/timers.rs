@@ -70,9 +70,8 @@ pub struct Set {
     /// Time zone of the --cron schedule, such as Europe/Berlin [default: UTC]
     #[arg(long, value_name = "NAME", requires = "cron")]
     zone: Option<String>,
-    /// What a repeating timer does if it missed scheduled times while no broker was running. "once" sends one message
-    /// for all missed times, and "all" sends one message for each. "none" skips every time that is more than a minute
-    /// in the past
+    /// What a repeating timer does about runs that it missed while no broker was running. "once" sends a single message
+    /// for all of them, and "all" sends one message per missed run. "none" skips runs that are more than a minute late
     #[arg(long, value_parser = ["once", "all", "none"], default_value = "once", requires = "repeat")]
     missed: String,
     /// Partition that receives the message

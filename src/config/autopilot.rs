@@ -49,8 +49,9 @@ pub struct AutopilotConfig {
     )]
     pub batch: u32,
 
-    /// How long a partition with messages should have to wait for a consumer, in milliseconds. If partitions wait
-    /// longer, the broker lets each pop read from more partitions. This applies only to pops that send autopilot=true
+    /// Target for how long available messages wait before a consumer pops them, in milliseconds. If they wait longer,
+    /// the broker lets each pop read from more partitions, so that consumers catch up. This applies only to pops that
+    /// send autopilot=true
     #[arg(
         long = "pop-autopilot-target-age-ms",
         env = "QUEEN_POP_AUTOPILOT_TARGET_AGE_MS",

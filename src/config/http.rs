@@ -22,9 +22,9 @@ pub struct HttpConfig {
     #[arg(long = "body-bytes-max", env = "QUEEN_MAX_BODY_BYTES", value_name = "BYTES", default_value_t = 64 * 1024 * 1024)]
     pub body_bytes_max: usize,
 
-    /// Extra host names to trust, separated by commas. Add a name if a reverse proxy on this machine forwards it in the
-    /// Host header, or if a web page on that host calls the broker. The broker otherwise rejects such requests, to
-    /// protect against malicious web pages
+    /// Extra host names that the broker accepts in the Host and Origin headers, separated by commas. To block malicious
+    /// web pages, the broker rejects cross-site browser requests, and local requests for a public host name. Add your
+    /// public name if a reverse proxy on this machine forwards it to the broker
     #[arg(long, env = "REGENT_ALLOWED_HOSTS", value_name = "NAMES", value_delimiter = ',')]
     pub allowed_hosts: Vec<String>,
 

@@ -46,8 +46,9 @@ pub struct PopConfig {
     #[arg(long = "pop-rest-after-ms", env = "REGENT_POP_REST_AFTER_MS", value_name = "MS", default_value_t = 100)]
     pub rest_after_ms: u64,
 
-    /// Number of database queries that can acquire leases for pops in parallel. The same number can read the leased
-    /// messages. One query serves many waiting pops at once [default: half the CPU cores, at most 8]
+    /// Maximum number of parallel database queries that lease messages to consumers. One query serves many waiting
+    /// pops. Queries that read the leased messages have a separate limit of the same size [default: half the CPU cores,
+    /// at most 8]
     #[arg(long, env = "REGENT_POP_WORKERS", value_name = "N", default_value_t = super::per_two_cores(),
           hide_default_value = true)]
     pub pop_workers: usize,

@@ -29,9 +29,9 @@ pub struct PushConfig {
     )]
     pub fusion_queue_max: usize,
 
-    /// Store a push, and take the lease of a pop, with one short SQL statement that checks the broker's assumptions
-    /// about the partition. If an assumption is wrong, the broker uses its general statements. This affects only speed,
-    /// not results
+    /// Use an optimistic fast path for pushes and pops: one short SQL statement that succeeds only if the partition is
+    /// in the state that the broker expects. Otherwise the broker falls back to slower statements. This affects only
+    /// speed, not results
     #[arg(long, env = "REGENT_GUARDED_WRITES", value_name = "BOOL", default_value = "true",
           num_args = 0..=1, default_missing_value = "true", action = clap::ArgAction::Set, value_parser = boolean)]
     pub guarded_writes: bool,

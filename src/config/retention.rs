@@ -35,9 +35,9 @@ pub struct RetentionConfig {
     )]
     pub due_max: u32,
 
-    /// The broker keeps a list of the partitions to check for old messages. This is the interval, in milliseconds,
-    /// between full scans that add any missing partitions to the list, for example after a restore. With 0, the broker
-    /// runs only the first scan
+    /// Interval between full scans for partitions that retention has lost track of, for example after a database
+    /// restore, in milliseconds. The scan ensures that their old messages are deleted too. With 0, the scan runs once
+    /// and is not repeated
     #[arg(
         long = "retention-safety-walk-ms",
         env = "QUEEN_RETENTION_SAFETY_WALK_MS",

@@ -18,8 +18,8 @@ pub struct SpoolConfig {
     #[arg(long = "file-buffer-mb", env = "REGENT_FILE_BUFFER_MB", value_name = "MIB", default_value_t = 4_096)]
     pub mib_max: u64,
 
-    /// While PostgreSQL is unavailable, the broker saves pushes in files on local disk. It starts a new file after this
-    /// many records
+    /// While PostgreSQL is unavailable, the broker saves pushed messages in files on local disk. It starts a new file
+    /// after this many messages
     #[arg(
         long = "file-buffer-events-per-file",
         env = "FILE_BUFFER_EVENTS_PER_FILE",

@@ -38,15 +38,15 @@ pub struct StatisticsConfig {
     #[arg(long, env = "REGENT_WATCHED_QUEUES", value_name = "NAMES", value_delimiter = ',')]
     pub watched_queues: Vec<String>,
 
-    /// Number of queues that automatically get their own Prometheus metrics, from 0 (none) to 100. The broker picks
-    /// this many of the busiest queues, and as many with the largest and oldest backlogs. Public metrics reveal queue
-    /// names, so the default becomes 0 if --jwt-enabled is set without --jwt-tenant-claim
+    /// Export per-queue Prometheus metrics for this many of the busiest queues, from 0 (none) to 100. The same number
+    /// of queues is also chosen by backlog size, and by backlog age. With --jwt-enabled but no --jwt-tenant-claim, the
+    /// default is 0, because the metrics need no token and would reveal queue names
     #[arg(long, env = "REGENT_WATCHED_QUEUES_BUSIEST", value_name = "N", default_value_t = 10)]
     pub watched_queues_busiest: usize,
 
-    /// Clients that poll for changed partitions receive safeTime, a time before which no more messages can appear. The
-    /// broker normally derives it from the open transactions in PostgreSQL. If its database user cannot see other
-    /// sessions, it uses the current time minus this many milliseconds
+    /// Safety margin for clients that poll for changed partitions, in milliseconds. Each response has a timestamp
+    /// (safeTime) up to which all writes have committed. If the broker's database role cannot see other sessions' open
+    /// transactions, the broker reports the current time minus this margin
     #[arg(long, env = "QUEEN_FETCH_SAFE_FLOOR_MS", value_name = "MS", default_value_t = 30_000)]
     pub safe_floor_ms: u64,
 }

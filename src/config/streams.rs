@@ -8,12 +8,14 @@ use super::ConfigError;
 #[derive(Debug, Clone, Copy, Args)]
 #[command(next_help_heading = "Streams")]
 pub struct StreamsConfig {
-    /// Maximum size of one value in the state of a stream query, such as the accumulator of one window, in bytes
+    /// Stream queries (the stream-processing API of the client libraries) store their state in the broker. This is the
+    /// maximum size of one stored value, such as the running total of one time window, in bytes
     #[arg(long = "stream-value-bytes-max", id = "stream_value_bytes_max", env = "REGENT_STREAM_VALUE_BYTES_MAX", value_name = "BYTES", default_value_t = 1 << 20)]
     pub value_bytes_max: usize,
 
-    /// Maximum size of all state that one stream query can store for one partition, in bytes. The broker rejects a commit
-    /// that would grow the state beyond this size. The highest allowed setting is 268435456 (256 MiB)
+    /// Stream queries (the stream-processing API of the client libraries) store their state in the broker. This is the
+    /// maximum size of one query's state for one partition, in bytes. The broker rejects an update that would exceed
+    /// it. The highest allowed setting is 268435456 (256 MiB)
     #[arg(long = "stream-partition-bytes-max", id = "stream_partition_bytes_max", env = "REGENT_STREAM_PARTITION_BYTES_MAX", value_name = "BYTES", default_value_t = 16 << 20)]
     pub partition_bytes_max: usize,
 }

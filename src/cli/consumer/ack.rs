@@ -19,12 +19,14 @@ const RECEIPTS_MAX: usize = 100_000;
 
 #[derive(Debug, Args)]
 pub struct Ack {
-    /// Receipts that regent pop has printed. Without any, the command reads the output of regent pop --json from
-    /// standard input. Acknowledging a message also completes the earlier messages of its partition
+    /// Receipts of the messages to acknowledge; regent pop prints one with each message. If none is given, the command
+    /// reads the output of regent pop --json from standard input. Acknowledging a message also acknowledges the earlier
+    /// messages in its partition
     #[arg(value_name = "RECEIPTS")]
     receipts: Vec<Receipt>,
-    /// The outcome. "failed" redelivers the message until the queue's retryLimit makes it a dead letter. "retry"
-    /// redelivers it without counting a failure. "dlq" makes it a dead letter immediately [default: completed]
+    /// Result of processing the message. "failed" counts a failure and redelivers the message, or moves it to the
+    /// dead-letter queue once the queue's retryLimit is used up. "retry" redelivers it without counting a failure.
+    /// "dlq" moves it to the dead-letter queue immediately [default: completed]
     #[arg(long, short, value_parser = ["completed", "failed", "retry", "dlq"])]
     status: Option<String>,
     /// Why processing failed. The text is saved if the message becomes a dead letter. Requires --status

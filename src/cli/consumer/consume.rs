@@ -37,13 +37,14 @@ pub struct Consume {
     /// message. Any other result fails it, with the last line of standard error as the reason
     #[arg(long, short, value_name = "PROGRAM")]
     exec: Option<String>,
-    /// Pass a payload that is a JSON string to the program as plain text
+    /// If a payload is a JSON string, pass it to the --exec program as plain text, without JSON quotes or escapes
     #[arg(long, requires = "exec")]
     text: bool,
-    /// Run up to this many programs concurrently, each on a different partition
+    /// Run up to this many copies of the --exec program concurrently, each on a message from a different partition
     #[arg(long, short, value_name = "N", default_value_t = 1, requires = "exec", value_parser = clap::value_parser!(u16).range(1..=256))]
     concurrency: u16,
-    /// Terminate a program that runs longer than this, such as 10m, and fail its message
+    /// Terminate the --exec program if it spends longer than this on one message, such as 10m, and report the message
+    /// as failed
     #[arg(long, value_name = "TIME", requires = "exec", value_parser = duration)]
     timeout: Option<Duration>,
     /// Exit after this many deliveries, including failed ones
@@ -52,8 +53,8 @@ pub struct Consume {
     /// Exit when no message has been available for this long, such as 5s
     #[arg(long, value_name = "TIME", value_parser = duration)]
     idle: Option<Duration>,
-    /// Length of the lease, which is extended while a message is processed. If this command is killed, its messages
-    /// are delivered again after this time
+    /// How long each received message is leased (reserved) to this command. The command renews the lease while it
+    /// processes the message. If the command is killed, the message is delivered again when the lease expires
     #[arg(long, value_name = "TIME", default_value = "60s", value_parser = lease_seconds)]
     lease: u64,
 }

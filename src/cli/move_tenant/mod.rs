@@ -20,9 +20,10 @@ use mover::Mover;
 use route::Routing;
 
 pub const HELP: &str = "\
-The command copies the tenant while it works. It then holds the tenant's writes for a moment, copies
-the rest, compares both cells and switches the route. The source is the broker that --context or
---url names. After an interruption, run the same command again, or add --abort.
+The command copies the tenant's data while the tenant stays in use. It then pauses the tenant's
+writes briefly, copies the last changes, compares the two databases and routes the tenant's requests
+to the new brokers. Name the source with --context or --url, and the target with --to. After an
+interruption, run the same command again to continue, or add --abort to cancel the move.
 
 Examples:
   regent move --tenant \"$TENANT\" --context cell-a --to cell-b \\
@@ -35,21 +36,24 @@ pub struct Move {
     /// UUID of the tenant, or "default"
     #[arg(long, value_parser = tenant, value_name = "TENANT")]
     tenant: Uuid,
-    /// Saved connection of the target cell
+    /// Name of the saved connection (see regent context) to the brokers that the tenant moves to
     #[arg(long, value_name = "CONTEXT", required_unless_present = "status")]
     to: Option<String>,
     #[command(flatten)]
     routing: Routing,
-    /// Longest time that the tenant's requests wait, including a client's pause before it retries. A hold that would take longer is given up and attempted again
+    /// Longest delay that the move may add to one of the tenant's requests, including the client's wait before a retry.
+    /// Requests are paused while the last changes are copied. If that copy would take too long, the command resumes the
+    /// requests and tries again
     #[arg(long, default_value = "5s", value_parser = hold_length, value_name = "DURATION")]
     max_hold: Duration,
-    /// Do not wait for the spool with this id, because its broker is gone for good. Messages in that spool are not moved
+    /// Id of a disk spool (a broker's local buffer of pushes not yet in the database) that the move should not wait
+    /// for. Use this if the broker and its disk are permanently lost. Messages in that spool are not moved
     #[arg(long, value_name = "ID", conflicts_with_all = ["abort", "status"])]
     ignore_spool: Vec<Uuid>,
-    /// Take an unfinished move back, and delete its copy in the target cell
+    /// Cancel an unfinished move, and delete the partial copy of the tenant's data from the target database
     #[arg(long, conflicts_with = "status")]
     abort: bool,
-    /// Show the tenant's state in the cells, and change nothing
+    /// Show how far the tenant's move has progressed in the source and target databases, without changing anything
     #[arg(long)]
     status: bool,
 }

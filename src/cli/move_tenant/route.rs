@@ -21,16 +21,21 @@ const COMMAND_MAX: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Args)]
 pub struct Routing {
-    /// Admin socket of an HAProxy that routes the tenant, as a path or HOST:PORT. Repeat it for each HAProxy
+    /// Admin socket (a path or HOST:PORT) of the HAProxy in front of the brokers. The command uses it to send the
+    /// tenant's requests to the new brokers. Repeat the flag for each HAProxy instance
     #[arg(long, env = "REGENT_HAPROXY", hide_env_values = true, value_delimiter = ',', value_name = "SOCKET")]
     haproxy: Vec<String>,
-    /// HAProxy's tenant map, with the same path as in its configuration
+    /// HAProxy map file that assigns each tenant to its brokers. The command updates the moved tenant's line. Give the
+    /// same path as in the HAProxy configuration
     #[arg(long, env = "REGENT_TENANT_MAP", hide_env_values = true, value_name = "FILE")]
     map: Option<PathBuf>,
-    /// Name of the target cell in the map [default: the value of --to]
+    /// Name by which your proxy knows the target cell (the database and brokers that the tenant moves to). The command
+    /// writes this name to the HAProxy map file [default: the --to value]
     #[arg(long, value_name = "NAME")]
     cell: Option<String>,
-    /// Shell command that switches the route. It gets REGENT_MOVE_TENANT and REGENT_MOVE_CELL, and must be safe to repeat
+    /// Shell command that makes your proxy send the tenant's requests to the new brokers. The variables
+    /// REGENT_MOVE_TENANT and REGENT_MOVE_CELL give it the tenant's UUID and the target's name (--cell). It must be
+    /// safe to run more than once
     #[arg(long, value_name = "COMMAND")]
     route_command: Option<String>,
 }

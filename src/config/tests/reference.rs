@@ -14,7 +14,8 @@ in bold here, and `regent serve --help-all` shows all of them. The other command
 ## How settings are read
 
 Each setting is both a command-line flag and an environment variable. The variable is `REGENT_` followed by the flag's name,
-such as `REGENT_POOL_SIZE` for `--pool-size`. Many settings also have the variable that Queen MQ uses.
+such as `REGENT_POOL_SIZE` for `--pool-size`. Many settings also accept the variable name used by Queen MQ, the broker
+whose HTTP protocol Regent implements.
 
 The flag overrides the variables, and a variable overrides the default. If several variables of a setting are set, the one
 listed first is used. For a [critical setting](#critical-settings), they must agree.
@@ -66,7 +67,7 @@ const OTHER_VARIABLES: &[(&[&str], &str)] = &[
     (&["OTEL_BSP_SCHEDULE_DELAY"], "Interval between exports of spans, in milliseconds. The default is 5000."),
     (
         &["PGHOST", "PGHOSTADDR", "PGPORT", "PGUSER", "PGPASSWORD", "PGPASSFILE", "PGDATABASE", "PGOPTIONS"],
-        "The PostgreSQL driver uses these standard variables for anything that `--database-url` leaves out. On their own, they do not select an external database.",
+        "These standard PostgreSQL variables supply any connection parameter that `--database-url` leaves out. They do not replace that flag: if you set only these variables, the broker still starts its own embedded PostgreSQL server.",
     ),
     (
         &["PGSSLMODE", "PGSSLROOTCERT", "PGSSLCERT", "PGSSLKEY"],
@@ -83,7 +84,7 @@ const OTHER_VARIABLES: &[(&[&str], &str)] = &[
     ),
     (
         &["LD_LIBRARY_PATH", "DYLD_LIBRARY_PATH"],
-        "The embedded PostgreSQL server inherits only these variables, `PATH` and `TMPDIR` from the broker.",
+        "Search paths for shared libraries. The broker passes them on to its embedded PostgreSQL server, along with `PATH` and `TMPDIR`, and withholds the rest of its environment.",
     ),
     (&["TMPDIR"], "Fallback directory for pushes saved during a database outage, if `--file-buffer-dir` is unusable."),
     (&["NOTIFY_SOCKET"], "Set by systemd. The broker reports on this socket that it has started."),
