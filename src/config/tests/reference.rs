@@ -144,7 +144,7 @@ fn the_configuration_reference_is_current() {
     page.push_str(&format!(
         "\n## Critical settings\n\n\
          Some settings decide who has access, how much a client may use, where data is stored, or when it is deleted. The broker\n\
-         refuses to start if one of them has a malformed value, or if its `REGENT_` variable and its other variable disagree:\n\n{}.\n",
+         refuses to start if one of them has a malformed value, or gets different values from two environment variables:\n\n{}.\n",
         critical.collect::<Vec<_>>().join(", "),
     ));
     page.push_str("\n## Variables without a flag\n\n| Variable | Description |\n|---|---|\n");
