@@ -196,6 +196,11 @@ impl TestBroker {
         self.broker.parked()
     }
 
+    /// Transactions that wait for a flush.
+    pub fn transactions_waiting(&self) -> usize {
+        self.broker.transactions_waiting()
+    }
+
     /// One more broker on the same database.
     pub async fn another(&self) -> Broker {
         Broker::start(&self.db.url, Road::Fused).await

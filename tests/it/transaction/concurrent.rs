@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
 use super::{GROUP, ack_op, ack_ops, leased, leaseless_op, push_op, reply, stored};
-use crate::harness::{Client, Pop, TestBroker, eventually};
+use crate::harness::{Client, Pop, Road, TestBroker, eventually};
 
 /// A transaction of a bystander that holds the partition rows of a queue, so that bundles gather behind the first.
 async fn hold<'a>(broker: &'a TestBroker, queue: &str) -> sqlx::Transaction<'a, sqlx::Postgres> {
@@ -20,7 +20,8 @@ async fn hold<'a>(broker: &'a TestBroker, queue: &str) -> sqlx::Transaction<'a, 
     holder
 }
 
-/// Sends bundles that share one flush: the first is stuck behind a held row until all others wait for it.
+/// Sends bundles that share one flush: the first is stuck behind a held row until all others wait for it. The broker must have
+/// only one lane.
 async fn fused(broker: &TestBroker, bundles: Vec<Vec<Value>>) -> Vec<Value> {
     broker.push_ids("gate", "p", [uuid::Uuid::new_v4().to_string()]).await;
     let holder = hold(broker, "gate").await;
@@ -31,17 +32,11 @@ async fn fused(broker: &TestBroker, bundles: Vec<Vec<Value>>) -> Vec<Value> {
         async move { (usize::MAX, reply(&client, &[push_op("gate", "p", &uuid::Uuid::new_v4().to_string())]).await.json()) }
     });
     eventually(Duration::from_secs(10), async || broker.db.lock_waits("%").await > 0).await;
-    let waiting = async || {
-        let text = client.get("/metrics/prometheus").await.text;
-        let line = text.lines().find_map(|line| line.strip_prefix("regent_transactions_waiting ")).map(str::to_owned);
-        line.unwrap().parse::<f64>().unwrap() as usize
-    };
     let count = bundles.len();
     for (nth, operations) in bundles.into_iter().enumerate() {
         let client = client.clone();
         sent.spawn(async move { (nth, reply(&client, &operations).await.expect(200).json()) });
-        // The gauge is of the process, and tests share it: the last scrape of this broker has set it.
-        eventually(Duration::from_secs(10), async || waiting().await > nth).await;
+        eventually(Duration::from_secs(10), async || broker.transactions_waiting() == nth + 1).await;
     }
     holder.rollback().await.unwrap();
     let mut answers = vec![Value::Null; count];
@@ -63,7 +58,7 @@ async fn writers(broker: &TestBroker, queue: &str) -> i64 {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_refused_bundle_does_not_disturb_those_that_share_its_commit() {
-    let broker = TestBroker::start().await;
+    let broker = TestBroker::tuned(Road::Fused, |config| config.transaction.lanes = 1).await;
     broker.push_ids("out", "p", ["stored"]).await;
     let popped = leased(&broker, &["a", "b", "c"]).await;
     let mut stale = ack_op(&popped.messages[0], "completed");
@@ -106,7 +101,7 @@ async fn a_refused_bundle_does_not_disturb_those_that_share_its_commit() {
 /// Nacks, dead letters and acks of several bundles on one cursor, one after the other in one flush.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn bundles_of_one_flush_see_each_other_on_a_cursor() {
-    let broker = TestBroker::start().await;
+    let broker = TestBroker::tuned(Road::Fused, |config| config.transaction.lanes = 1).await;
     broker.configure("in", json!({ "retryLimit": 1 })).await;
     let popped = leased(&broker, &["a", "b", "c", "d", "e"]).await;
     let m = &popped.messages;

@@ -81,12 +81,11 @@ async fn outcome(answer: oneshot::Receiver<Covered>) -> Flushed {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_second_ack_of_a_lease_in_one_flush_is_refused_unsent() {
     let stand = stand();
-    let in_flight = stand.push(1, 5).await;
-    while !stand.shard.outlet.is_empty() {
-        tokio::task::yield_now().await;
-    }
+    // A shard that counts as awake does not wake its actor, so all three acks join one flush.
+    stand.shard.awake.store(true, Ordering::Release);
     let (leader, same, further) = (stand.push(2, 5).await, stand.push(2, 5).await, stand.push(2, 9).await);
-    assert_eq!(outcome(in_flight).await, Flushed::NoConnection);
+    stand.shard.awake.store(false, Ordering::Release);
+    stand.shard.wake();
     assert_eq!(outcome(leader).await, Flushed::NoConnection);
     assert_eq!(outcome(same).await, Flushed::Refused);
     assert_eq!(outcome(further).await, Flushed::Refused);
