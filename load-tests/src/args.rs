@@ -28,22 +28,22 @@ pub struct Cli {
 /// Flags that every scenario understands.
 #[derive(Args, Debug, Clone, Serialize)]
 pub struct Common {
-    /// Broker to drive; loopback or not, only plain HTTP.
+    /// URL of the broker to test. Only plain HTTP is supported.
     #[arg(long, global = true, default_value = "http://127.0.0.1:6632")]
     pub url: String,
     /// Length of the measured window [default: 30; compare: 10; chaos: 60; open-transaction: 1800; soak: 3600].
     #[arg(long, global = true, value_name = "SECONDS", visible_alias = "seconds")]
     pub duration: Option<f64>,
-    /// Time under load before the window opens.
+    /// Time under load before the measurement starts.
     #[arg(long, global = true, value_name = "SECONDS", default_value_t = 5.0)]
     pub warmup: f64,
-    /// Seed of payloads, lane choice and, in `chaos`, of the kills.
+    /// Random seed for payloads, the choice of partitions, and the faults in `chaos`.
     #[arg(long, global = true, default_value_t = 1)]
     pub seed: u64,
     /// Size of one payload, as JSON, quotes included; at least 64.
     #[arg(long, global = true, value_name = "BYTES", default_value_t = 256)]
     pub payload: usize,
-    /// Multiplies what the scenario grows with the machine.
+    /// Multiply the number of connections, the backlog and the size of the scenario.
     #[arg(long, global = true, value_name = "FACTOR", default_value_t = 1.0)]
     pub scale: f64,
     /// Write every figure, the settings, versions and machine to this file.
@@ -52,14 +52,14 @@ pub struct Common {
     /// Process of the broker [default: the one that listens on the port of --url, when that is loopback].
     #[arg(long, global = true, value_name = "PID")]
     pub broker_pid: Option<i32>,
-    /// Data directory of the broker's PostgreSQL, for CPU, memory and the way to its statistics.
+    /// Data directory of the broker's PostgreSQL. It is used to measure that server's CPU time and memory, and to connect to it.
     #[arg(long, global = true, value_name = "DIR")]
     pub pg_data_dir: Option<PathBuf>,
     /// PostgreSQL to ask for WAL, commits, fsyncs and table sizes. `chaos`: also the brokers' database; it may fail over.
     #[arg(long, global = true, value_name = "URL", env = "DATABASE_URL", hide_env_values = true)]
     #[serde(skip)]
     pub database_url: Option<String>,
-    /// Open loop: messages a second on a fixed schedule. 0 means closed loop [default: by scenario].
+    /// Messages per second, pushed on a fixed schedule. With 0, producers push as fast as the broker responds [default: by scenario].
     #[arg(long, global = true, value_name = "MSG_PER_S")]
     pub rate: Option<f64>,
     /// Connections that push [default: by scenario].
@@ -68,13 +68,13 @@ pub struct Common {
     /// Connections that pop and ack, per group [default: by scenario].
     #[arg(long, global = true)]
     pub consumers: Option<usize>,
-    /// Messages of one push [default: by scenario].
+    /// Messages per push [default: by scenario].
     #[arg(long, global = true)]
     pub push_batch: Option<usize>,
-    /// Messages of one pop at most [default: by scenario].
+    /// Maximum number of messages per pop [default: by scenario].
     #[arg(long, global = true, visible_alias = "batch")]
     pub pop_batch: Option<usize>,
-    /// Partitions of one pop at most [default: by scenario].
+    /// Maximum number of partitions per pop [default: by scenario].
     #[arg(long, global = true)]
     pub pop_partitions: Option<usize>,
     /// Partitions (queues in `thin` and `parked`) [default: by scenario].
@@ -83,13 +83,13 @@ pub struct Common {
     /// Producers wait while more messages than this are stored and not acknowledged [default: by scenario].
     #[arg(long, global = true)]
     pub backlog: Option<u64>,
-    /// Lease that every pop asks for [default: 30; chaos: 5].
+    /// Length of the lease that each pop requests [default: 30; chaos: 5].
     #[arg(long, global = true)]
     pub lease_seconds: Option<u32>,
     /// Options of the queue, sent to `/api/v1/configure` first, as JSON: '{"dedupWindowSeconds":60}'.
     #[arg(long, global = true, value_name = "JSON")]
     pub queue_options: Option<String>,
-    /// How long the drain at the end may take before what is left counts as lost.
+    /// How long to wait for undelivered messages at the end before they count as lost.
     #[arg(long, global = true, value_name = "SECONDS", default_value_t = 90.0)]
     pub drain_timeout: f64,
     /// Threads of the generator.
@@ -131,7 +131,7 @@ pub enum Scenario {
     Thin(ThinArgs),
     /// A pre-filled queue, only pops and acks; can compare the broker's switches.
     Ack(AckArgs),
-    /// A million partitions made by push, then 1,000 active a second.
+    /// Create a million partitions by pushing, then use 1,000 of them each second.
     Million(MillionArgs),
     /// Many waiting consumers on quiet queues, then a trickle.
     Parked(ParkedArgs),
@@ -139,7 +139,7 @@ pub enum Scenario {
     Fanout(FanoutArgs),
     /// Consume, forward in a transaction, consume again.
     Relay,
-    /// Another scenario for hours, with periodic lines.
+    /// Run another scenario for hours, and print its progress.
     Soak(SoakArgs),
     /// A fixed rate before, beside and after a long database transaction.
     OpenTransaction(OpenTransactionArgs),
@@ -147,9 +147,9 @@ pub enum Scenario {
     TwoBrokers(TwoBrokersArgs),
     /// Produce and consume while brokers and their database are killed, paused and cut off.
     Chaos(ChaosArgs),
-    /// Keys and timers: what they cost, alone, in transactions and at rest; very many timers while a broker is killed.
+    /// The cost of keys and timers, and the accuracy of timers when a broker is killed.
     State(StateArgs),
-    /// No load: a proxy that spreads the requests of others over several brokers.
+    /// Run a proxy that spreads client requests over several brokers. It generates no load.
     RoundRobin(RoundRobinArgs),
     /// The same traffic against Regent, NATS JetStream, RabbitMQ and a plain table.
     Compare(CompareArgs),
@@ -176,10 +176,10 @@ pub struct ThinArgs {
 /// Flags of `ack`.
 #[derive(Args, Debug, Clone, Serialize)]
 pub struct AckArgs {
-    /// Messages of one measured round, times --scale.
+    /// Messages per measured round, multiplied by --scale.
     #[arg(long, default_value_t = 200_000)]
     pub messages: u64,
-    /// Rounds over all variants; needs --broker-cmd.
+    /// How many times to measure each ack mode. Requires --broker-cmd.
     #[arg(long, default_value_t = 3)]
     pub rounds: usize,
     /// Start and restart the broker with this command; `{port}` and `{dir}` are filled in.
@@ -191,16 +191,16 @@ pub struct AckArgs {
     /// Pop everything first, then measure nothing but acks.
     #[arg(long)]
     pub claim_first: bool,
-    /// With --claim-first: so often, --messages each time. Push and pop between the waves are not measured.
+    /// With --claim-first, how many times to push, pop and ack --messages messages. Only the acks are measured.
     #[arg(long, default_value_t = 3)]
     pub waves: usize,
-    /// Lease half of the messages, then the rest: memory of the broker per live lease.
+    /// Measure the broker's memory per active lease, by leasing half of the messages and then the rest.
     #[arg(long, conflicts_with_all = ["claim_first", "partial", "lone", "retained"])]
     pub lease_memory: bool,
-    /// Pop 1,000 and acknowledge single messages of the batch before the rest: the resolution path.
+    /// Pop 1,000 messages and acknowledge some of them singly before the rest, which bypasses the ack fast path.
     #[arg(long, conflicts_with_all = ["claim_first", "lone"])]
     pub partial: bool,
-    /// One consumer, so that no ack finds company: the latency of a lone ack.
+    /// Use one consumer, to measure the latency of an ack that shares its commit with no other.
     #[arg(long)]
     pub lone: bool,
     /// Push and consume this many messages beforehand, so that the tables hold rows.
@@ -226,13 +226,13 @@ pub struct MillionArgs {
     /// Which partitions are active in one second.
     #[arg(long, value_enum, default_value_t = Pattern::Rotating)]
     pub pattern: Pattern,
-    /// Active partitions a second.
+    /// Number of partitions that receive messages in each second.
     #[arg(long, default_value_t = 1_000)]
     pub active: u32,
     /// After the run, watch the idle broker and database for this long.
     #[arg(long, value_name = "SECONDS", default_value_t = 10.0)]
     pub idle: f64,
-    /// Before that, wait until the database has done what the load left it (vacuum), at most this long.
+    /// Maximum time to wait for vacuum to finish before the idle measurement.
     #[arg(long, value_name = "SECONDS", default_value_t = 300)]
     pub settle: u64,
     /// Start the broker with this command, and time a restart at the end; `{port}` and `{dir}` are filled in.
@@ -249,7 +249,7 @@ pub struct ParkedArgs {
     /// Waiting consumers, times --scale.
     #[arg(long, default_value_t = 10_000)]
     pub waiting: usize,
-    /// Push to this broker instead, on the same database: what a consumer waits for comes from elsewhere [default: --url].
+    /// Push through this broker, which shares the database, while the consumers wait at --url [default: --url].
     #[arg(long, value_name = "URL")]
     pub push_url: Option<String>,
 }
@@ -304,13 +304,13 @@ pub struct ChaosArgs {
     /// Start each broker with this command; `{port}` and `{dir}` are filled in.
     #[arg(long, value_name = "COMMAND")]
     pub broker_cmd: String,
-    /// Directory given as `{dir}`; of several brokers each has one below it [default: a temporary one].
+    /// Directory given as `{dir}`. With several brokers, each gets a subdirectory [default: a temporary one].
     #[arg(long, value_name = "DIR")]
     pub broker_dir: Option<PathBuf>,
-    /// Brokers, which take turns at the requests. More than one need --database-url.
+    /// Number of brokers that share the requests. More than one requires --database-url.
     #[arg(long, value_name = "COUNT", default_value_t = 1)]
     pub brokers: usize,
-    /// Seconds between two disturbances, on average.
+    /// Average time between two faults, in seconds.
     #[arg(long, default_value_t = 4.0)]
     pub kill_every: f64,
     /// Kill only brokers, also when --pg-data-dir is given.
@@ -322,9 +322,9 @@ pub struct ChaosArgs {
 #[derive(ValueEnum, Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum StatePart {
-    /// `put` and `incr`, one a call and 25.
+    /// `put` and `incr`, singly and in batches of 25.
     Keys,
-    /// Transactions without a rider, with a key, with a timer.
+    /// Plain transactions, and transactions that also write a key or a timer.
     Riders,
     /// Timers on two brokers, of which one is killed half way.
     Timers,
@@ -341,13 +341,13 @@ pub struct StateArgs {
     /// Start each broker with this command; `{port}` and `{dir}` are filled in. The first runs the database.
     #[arg(long, value_name = "COMMAND")]
     pub broker_cmd: String,
-    /// Timers that come due.
+    /// Number of timers to fire.
     #[arg(long, default_value_t = 100_000)]
     pub timers: u32,
-    /// Within so long; 0: all at one instant.
+    /// Spread the timers' due times over this period. With 0, all are due at the same instant.
     #[arg(long, value_name = "SECONDS", default_value_t = 60)]
     pub within: u32,
-    /// Keys that lie there in `idle`; beside them a fifth as many far timers.
+    /// Number of keys to store for `idle`. It also stores a fifth as many timers, due far in the future.
     #[arg(long, default_value_t = 5_000_000)]
     pub resting_keys: u32,
 }
@@ -361,7 +361,7 @@ pub struct RoundRobinArgs {
     /// A broker, as http://HOST:PORT or https://HOST:PORT; repeat it for each.
     #[arg(long, value_name = "URL", required = true)]
     pub to: Vec<String>,
-    /// The authority (PEM) of brokers that speak TLS. The first broker is offered HTTP/2, the second not, and so on.
+    /// CA certificate (PEM) for brokers that use TLS. The proxy offers HTTP/2 to every second broker, starting with the first.
     #[arg(long, value_name = "FILE")]
     pub ca: Option<PathBuf>,
 }

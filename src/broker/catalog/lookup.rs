@@ -86,7 +86,7 @@ impl Batch for FindQueues {
     type Job = QueueJob;
     type State = ();
     const SPAN: &'static str = "look-up of queues";
-    const OVERLOADED: &'static str = "too many new queues at once";
+    const OVERLOADED: &'static str = "too many queues are being created concurrently";
 
     fn state(&self) {}
 
@@ -202,7 +202,7 @@ impl Batch for MeetGroups {
     type Job = GroupJob;
     type State = ();
     const SPAN: &'static str = "look-up of groups";
-    const OVERLOADED: &'static str = "too many new groups at once";
+    const OVERLOADED: &'static str = "too many consumer groups are being created concurrently";
 
     fn state(&self) {}
 

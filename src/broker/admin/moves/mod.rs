@@ -231,11 +231,11 @@ impl TenantWatch {
             Step::Release => drop(store.release_hold(tenant, id).await?),
             Step::Resume => drop(store.resume_tenant(tenant, id).await?),
             Step::Finish => {
-                require(store.finish_move(tenant, id).await?, "This move has not committed, or was taken back.")?
+                require(store.finish_move(tenant, id).await?, "This move is not committed, or was aborted.")?
             }
             Step::Forget => {
                 let is_gone = store.forget_move(tenant, id).await? || store.tenant_state(tenant).await?.is_none();
-                require(is_gone, "This move has not taken the tenant away, or its data is still being deleted.")?;
+                require(is_gone, "This move is not committed, or the tenant's data is still being deleted.")?;
             }
             Step::Activate => {
                 let is_active = store.activate_arrival(tenant, id).await? || store.has_arrived(tenant, id).await?;
