@@ -5,8 +5,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use nix::sys::resource::{UsageWho, getrusage};
-use nix::time::clock_getcpuclockid;
-use nix::unistd::{Pid, SysconfVar, sysconf};
+use nix::unistd::{SysconfVar, sysconf};
 
 /// CPU seconds that this process has used.
 pub fn own_cpu_seconds() -> f64 {
@@ -31,9 +30,16 @@ fn stat(pid: i32) -> Option<Stat> {
 
 /// CPU seconds of one process, without its children: all its threads, those that ended too. By its own clock, which
 /// counts nanoseconds: `/proc/PID/stat` counts hundredths of a second, much of what a short window costs.
+#[cfg(target_os = "linux")]
 pub fn cpu_seconds(pid: i32) -> Option<f64> {
-    let used = clock_getcpuclockid(Pid::from_raw(pid)).ok()?.now().ok()?;
+    let used = nix::time::clock_getcpuclockid(nix::unistd::Pid::from_raw(pid)).ok()?.now().ok()?;
     Some(used.tv_sec() as f64 + used.tv_nsec() as f64 / 1e9)
+}
+
+/// The CPU time of another process is measured only on Linux.
+#[cfg(not(target_os = "linux"))]
+pub fn cpu_seconds(_pid: i32) -> Option<f64> {
+    None
 }
 
 /// CPU seconds of a postmaster and all backends that it ever had: what a backend used moves to its parent when it
