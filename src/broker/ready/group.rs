@@ -9,25 +9,22 @@
 //! ```
 //! A mark that meets `Taken` or `Waiting` is remembered, so an "empty" verdict that a push overtook is never believed.
 
-use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, LazyLock, Weak};
-use std::time::{Duration, Instant};
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
+use std::time::Instant;
 
 use foldhash::HashMap;
 
 use super::gathering::Gathering;
+use super::queue::ReadyQueue;
 use super::waking::Waiter;
 use super::width::Sight;
 use crate::ids::{LeaseMark, PartitionId, QueueId};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Entry {
-    Queued,
     /// `released`: what the claim may find leased is not any more.
-    Taken {
-        marked: bool,
-        released: bool,
-    },
+    Taken { marked: bool, released: bool },
     Waiting {
         until: Instant,
         marked: bool,
@@ -35,22 +32,6 @@ enum Entry {
         /// Of this broker.
         lease: Option<LeaseMark>,
     },
-}
-
-/// An instant in four bytes: milliseconds since the first one. There is one for every ready partition.
-#[derive(Clone, Copy, Debug)]
-struct Stamp(u32);
-
-impl Stamp {
-    fn at(now: Instant) -> Stamp {
-        static FIRST: LazyLock<Instant> = LazyLock::new(Instant::now);
-        Stamp(now.saturating_duration_since(*FIRST).as_millis() as u32)
-    }
-
-    /// Right for ages below 49 days.
-    fn age(self, now: Instant) -> Duration {
-        Duration::from_millis(u64::from(Stamp::at(now).0.wrapping_sub(self.0)))
-    }
 }
 
 /// What a claim learned about a partition that it took.
@@ -95,9 +76,10 @@ pub trait Listener: Send + Sync + std::fmt::Debug {
 /// Entries, ready queue and parked pops of one group.
 #[derive(Debug, Default)]
 pub struct GroupState {
+    /// The partitions that are `Taken` or `Waiting`.
     entries: HashMap<PartitionId, Entry>,
-    /// Ready, each since when.
-    queue: VecDeque<(PartitionId, Stamp)>,
+    /// The partitions that are `Queued`. None of them is in `entries`.
+    queue: ReadyQueue,
     waiters: BTreeMap<u64, Arc<Waiter>>,
     /// Once a pop has waited for a fuller batch.
     gathering: Option<Arc<Gathering>>,
@@ -120,12 +102,12 @@ impl GroupState {
     /// Notes that a partition may have something. Wakes one parked pop if that is news.
     pub fn mark(&mut self, partition: PartitionId) -> Option<Deadline> {
         match self.entries.get_mut(&partition) {
-            None => {
-                self.enqueue(partition);
+            None if self.queue.contains(partition) => {
+                self.gathering.iter().for_each(|gathering| gathering.arrived());
                 None
             }
-            Some(Entry::Queued) => {
-                self.gathering.iter().for_each(|gathering| gathering.arrived());
+            None => {
+                self.enqueue(partition);
                 None
             }
             Some(Entry::Taken { marked, .. } | Entry::Waiting { marked, eager: false, .. }) => {
@@ -144,11 +126,9 @@ impl GroupState {
     pub fn take(&mut self, count: usize) -> Vec<PartitionId> {
         let mut taken = Vec::new();
         while taken.len() < count {
-            let Some((partition, _)) = self.queue.pop_front() else { break };
-            if let Some(entry @ Entry::Queued) = self.entries.get_mut(&partition) {
-                *entry = Entry::Taken { marked: false, released: false };
-                taken.push(partition);
-            }
+            let Some(partition) = self.queue.pop() else { break };
+            self.entries.insert(partition, Entry::Taken { marked: false, released: false });
+            taken.push(partition);
         }
         taken
     }
@@ -188,7 +168,7 @@ impl GroupState {
             _ => None,
         };
         match (self.entries.get_mut(&partition), release) {
-            (Some(Entry::Queued), _) => [None, None],
+            (None, _) if self.queue.contains(partition) => [None, None],
             (Some(Entry::Taken { marked, released }), _) => {
                 (*marked, *released) = (true, true);
                 [None, None]
@@ -266,7 +246,7 @@ impl GroupState {
 
     /// The first `count` ready partitions, longest waiting first.
     pub fn first_ready(&self, count: usize) -> Vec<PartitionId> {
-        self.queue.iter().take(count).map(|(partition, _)| *partition).collect()
+        self.queue.iter().take(count).collect()
     }
 
     /// What pops share while they wait for fuller batches.
@@ -322,19 +302,18 @@ impl GroupState {
 
     /// How many are ready, and since when the first of them has been.
     pub fn sight(&self, now: Instant) -> Sight {
-        let oldest = self.queue.front().map_or(Duration::ZERO, |(_, since)| since.age(now));
-        Sight { ready: self.queue.len(), oldest }
+        Sight { ready: self.queue.len(), oldest: self.queue.longest_wait(now) }
     }
 
     /// Tracked partitions and parked pops.
     pub fn size(&self) -> (usize, usize) {
-        (self.entries.len(), self.waiters.len())
+        (self.entries.len() + self.queue.len(), self.waiters.len())
     }
 
     fn enqueue(&mut self, partition: PartitionId) {
-        if !matches!(self.entries.insert(partition, Entry::Queued), Some(Entry::Queued)) {
+        self.entries.remove(&partition);
+        if self.queue.push(partition) {
             self.gathering.iter().for_each(|gathering| gathering.arrived());
-            self.queue.push_back((partition, Stamp::at(Instant::now())));
             self.wake_one();
             for (listener, queue) in &self.listeners {
                 if let Some(listener) = listener.upgrade() {
@@ -347,6 +326,8 @@ impl GroupState {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
 
     const P: PartitionId = PartitionId(7);

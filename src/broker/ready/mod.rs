@@ -22,8 +22,8 @@
 //!
 //! A group's first pop on this broker starts a paged scan of the queue's partitions, and pops are served while it runs. After
 //! that, commits on this broker and notifications from other brokers keep the index current. The scan is repeated when a
-//! notification may have been lost, and every five minutes in any case ([`walk`]). A group that is not popped for two minutes is
-//! dropped, and so is every group after a database restart or failover.
+//! notification may have been lost, and otherwise every five minutes, or less often if it is slow ([`walk`]). A group that is not
+//! popped for two minutes is dropped, and so is every group after a database restart or failover.
 //!
 //! # Long polls
 //!
@@ -46,6 +46,7 @@ pub mod group;
 pub mod label_feed;
 pub mod parking;
 mod popped;
+mod queue;
 #[cfg(test)]
 mod tests;
 pub mod waking;

@@ -22,16 +22,21 @@ use crate::metrics as names;
 use crate::store::Generation;
 use crate::supervisor::count_pass;
 
-/// Pause between two walks that nobody asked for.
+/// Shortest interval between two periodic scans.
 const WALK_EVERY: Duration = Duration::from_secs(300);
 /// Shortest pause between two walks of a deaf broker.
 const DEAF_PAUSE_MIN: Duration = Duration::from_secs(1);
-/// How much longer than a walk the pause after it is at least, while deaf.
-const DEAF_PAUSE_FACTOR: u32 = 20;
+/// The interval after a scan is at least this many times its duration, so that repeated scans take under 5% of the time.
+const PAUSE_FACTOR: u32 = 20;
 /// Pause before a walk that failed is made again.
 const AFTER_FAILURE: Duration = Duration::from_millis(500);
 /// Groups whose partitions are walked at the same time.
 const GROUPS_AT_ONCE: usize = 2;
+
+/// The interval until the next scan, after one that `took` so long.
+fn pause_after(took: Duration, is_urgent: bool) -> Duration {
+    (took * PAUSE_FACTOR).max(if is_urgent { DEAF_PAUSE_MIN } else { WALK_EVERY })
+}
 
 /// What is to be walked.
 #[derive(Debug, Default)]
@@ -126,10 +131,9 @@ impl ReadyWalks {
             pause = match walked {
                 Ok(true) => {
                     self.inner.wanted.lock().everything = true;
-                    DEAF_PAUSE_MIN.max(started.elapsed() * DEAF_PAUSE_FACTOR)
+                    pause_after(started.elapsed(), true)
                 }
-                Ok(_) if self.inner.wanted.lock().deaf => DEAF_PAUSE_MIN.max(started.elapsed() * DEAF_PAUSE_FACTOR),
-                Ok(_) => WALK_EVERY,
+                Ok(false) => pause_after(started.elapsed(), self.inner.wanted.lock().deaf),
                 Err(error) => {
                     tracing::debug!(%error, "the scan for ready partitions failed; will retry");
                     let mut again = self.inner.wanted.lock();
@@ -167,6 +171,13 @@ mod tests {
     use crate::broker::catalog::queues::QueueDirectory;
     use crate::ids::GroupId;
     use crate::store::Store;
+
+    #[test]
+    fn slow_scans_are_repeated_less_often() {
+        let pause = |took, is_urgent| pause_after(Duration::from_secs(took), is_urgent).as_secs();
+        assert_eq!([pause(0, false), pause(5, false), pause(60, false)], [300, 300, 1200]);
+        assert_eq!([pause(0, true), pause(5, true), pause(60, true)], [1, 100, 1200]);
+    }
 
     #[tokio::test]
     async fn a_walk_that_waits_for_a_server_that_is_gone_keeps_nobody_from_starting_over() {

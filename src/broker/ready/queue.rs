@@ -1,0 +1,136 @@
+//! The ready partitions of one consumer group, oldest first and without duplicates.
+//!
+//! A backlog can span millions of partitions, so the size of an entry matters. Membership is a sparse bitmap: the partitions of a queue
+//! mostly have neighbouring ids, and then cost a few bits each.
+
+use std::collections::VecDeque;
+use std::collections::hash_map::Entry;
+use std::sync::LazyLock;
+use std::time::{Duration, Instant};
+
+use foldhash::HashMap;
+
+use crate::ids::PartitionId;
+
+/// An empty queue keeps room for this many partitions, so that ordinary traffic does not allocate.
+const CAPACITY_KEPT: usize = 4096;
+
+/// An instant as milliseconds since the first one.
+#[derive(Clone, Copy, Debug)]
+struct Stamp(u32);
+
+impl Stamp {
+    fn at(now: Instant) -> Stamp {
+        static FIRST: LazyLock<Instant> = LazyLock::new(Instant::now);
+        Stamp(now.saturating_duration_since(*FIRST).as_millis() as u32)
+    }
+
+    /// Right for ages below 49 days.
+    fn age(self, now: Instant) -> Duration {
+        Duration::from_millis(u64::from(Stamp::at(now).0.wrapping_sub(self.0)))
+    }
+}
+
+#[derive(Debug, Default)]
+pub(super) struct ReadyQueue {
+    order: VecDeque<(PartitionId, Stamp)>,
+    /// One word for each block of 64 ids that has a member.
+    members: HashMap<i64, u64>,
+}
+
+fn block_and_bit(partition: PartitionId) -> (i64, u64) {
+    (partition.0 >> 6, 1 << (partition.0 & 63))
+}
+
+impl ReadyQueue {
+    /// Appends a partition, unless it is in the queue already. Returns whether it was appended.
+    pub(super) fn push(&mut self, partition: PartitionId) -> bool {
+        let (block, bit) = block_and_bit(partition);
+        let word = self.members.entry(block).or_default();
+        let is_new = *word & bit == 0;
+        if is_new {
+            *word |= bit;
+            self.order.push_back((partition, Stamp::at(Instant::now())));
+        }
+        is_new
+    }
+
+    /// Removes the partition that has waited longest.
+    pub(super) fn pop(&mut self) -> Option<PartitionId> {
+        let (partition, _) = self.order.pop_front()?;
+        let (block, bit) = block_and_bit(partition);
+        if let Entry::Occupied(mut word) = self.members.entry(block) {
+            *word.get_mut() &= !bit;
+            if *word.get() == 0 {
+                word.remove();
+            }
+        }
+        if self.order.is_empty() && self.order.capacity() > CAPACITY_KEPT {
+            *self = ReadyQueue::default();
+        }
+        Some(partition)
+    }
+
+    pub(super) fn contains(&self, partition: PartitionId) -> bool {
+        let (block, bit) = block_and_bit(partition);
+        self.members.get(&block).is_some_and(|word| word & bit != 0)
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.order.len()
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.order.is_empty()
+    }
+
+    pub(super) fn iter(&self) -> impl Iterator<Item = PartitionId> + '_ {
+        self.order.iter().map(|(partition, _)| *partition)
+    }
+
+    /// How long the first partition has waited.
+    pub(super) fn longest_wait(&self, now: Instant) -> Duration {
+        self.order.front().map_or(Duration::ZERO, |(_, since)| since.age(now))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn allocated_bytes(queue: &ReadyQueue) -> usize {
+        queue.order.capacity() * size_of::<(PartitionId, Stamp)>() + queue.members.capacity() * size_of::<(i64, u64)>()
+    }
+
+    #[test]
+    fn a_wide_backlog_takes_little_memory_and_returns_it() {
+        let mut queue = ReadyQueue::default();
+        let partitions = 1 << 17;
+        assert!((0..partitions).all(|id| queue.push(PartitionId(id))));
+        assert!(allocated_bytes(&queue) < 17 * partitions as usize);
+        assert!((0..partitions).all(|id| queue.pop() == Some(PartitionId(id))));
+        assert_eq!(allocated_bytes(&queue), 0);
+    }
+
+    proptest! {
+        /// A step pushes an id, or pops if it has none.
+        #[test]
+        fn it_behaves_like_a_list_without_duplicates(steps in prop::collection::vec(prop::option::of(-70..140_i64), 0..400)) {
+            let (mut queue, mut list) = (ReadyQueue::default(), VecDeque::new());
+            for step in steps {
+                if let Some(partition) = step.map(PartitionId) {
+                    let is_listed = list.contains(&partition);
+                    prop_assert_eq!(queue.contains(partition), is_listed);
+                    prop_assert_eq!(queue.push(partition), !is_listed);
+                    list.extend((!is_listed).then_some(partition));
+                } else {
+                    prop_assert_eq!(queue.pop(), list.pop_front());
+                }
+                prop_assert!(queue.iter().eq(list.iter().copied()));
+                prop_assert!(queue.members.len() <= queue.len());
+            }
+        }
+    }
+}
