@@ -43,7 +43,7 @@ pub struct Common {
     /// Size of one payload, as JSON, quotes included; at least 64.
     #[arg(long, global = true, value_name = "BYTES", default_value_t = 256)]
     pub payload: usize,
-    /// Multiply the number of connections, the backlog and the size of the scenario.
+    /// Multiply the number of connections, the backlog, the default rate and the size of the scenario.
     #[arg(long, global = true, value_name = "FACTOR", default_value_t = 1.0)]
     pub scale: f64,
     /// Write every figure, the settings, versions and machine to this file.

@@ -86,7 +86,7 @@ impl Batch for FindQueues {
     type Job = QueueJob;
     type State = ();
     const SPAN: &'static str = "look-up of queues";
-    const OVERLOADED: &'static str = "too many queues are being created concurrently";
+    const OVERLOADED: &'static str = "too many concurrent requests for new or uncached queues";
 
     fn state(&self) {}
 

@@ -20,6 +20,8 @@ use crate::store::pop::claims::{ClaimOutcome, ClaimOutcomes, Claimed};
 
 /// Most candidates in one claim statement.
 const CANDIDATES_MAX: i64 = 64;
+/// A pop that already has messages waits for at most this many pages of its group's first scan, because its lease is running.
+const SCAN_PAGES_AFTER_CLAIM: usize = 8;
 /// Messages that release a `windowBuffer` partition early (`QUEEN_HOTLIST_WINDOW_BATCH`).
 const WINDOW_MESSAGES: i64 = 100;
 /// A pop that waits on a paused queue looks so often: word of the end of the pause may be lost.
@@ -153,11 +155,11 @@ impl<'a> Claimer<'a> {
         claims: &mut Claims<'a>,
     ) -> BrokerResult<()> {
         // As many candidates as may be claimed; more after a miss, so that a run of stale ones is soon behind.
-        let mut spread = 1;
+        let (mut spread, mut pages_left) = (1, usize::MAX);
         while !budget.is_spent() {
             let count = (budget.partitions.min(budget.messages) * spread).min(CANDIDATES_MAX);
             spread = (spread * 2).min(CANDIDATES_MAX);
-            let mut taken = self.ready.take(queue, group, count as usize).await?;
+            let mut taken = self.ready.take(queue, group, count as usize, &mut pages_left).await?;
             if taken.partitions().is_empty() {
                 claims.gone = claims.gone.or(group.is_gone().then_some(group.id));
                 return Ok(());
@@ -175,6 +177,7 @@ impl<'a> Claimer<'a> {
                     let span = self.span(queue, group.id, claimed);
                     budget.spend(&span);
                     claims.spans.push(span);
+                    pages_left = pages_left.min(SCAN_PAGES_AFTER_CLAIM);
                 }
             }
             if auto.is_some() {

@@ -22,8 +22,8 @@
 //!
 //! A group's first pop on this broker starts a paged scan of the queue's partitions, and pops are served while it runs. After
 //! that, commits on this broker and notifications from other brokers keep the index current. The scan is repeated when a
-//! notification may have been lost, and otherwise every five minutes, or less often if it is slow ([`walk`]). A group that is not
-//! popped for two minutes is dropped, and so is every group after a database restart or failover.
+//! notification may have been lost, and otherwise every five minutes, or less often with millions of partitions ([`walk`]).
+//! A group that is not popped for two minutes is dropped, and so is every group after a database restart or failover.
 //!
 //! # Long polls
 //!
@@ -177,15 +177,23 @@ impl ReadyIndex {
         });
     }
 
-    /// Takes up to `count` candidates for a claim by the options of `queue`, walking on while there are none.
-    pub async fn take(&self, queue: &Queue, group: &Arc<ReadyGroup>, count: usize) -> BrokerResult<Taken<'_>> {
+    /// Takes up to `count` candidates for a claim by the options of `queue`. While there are none, it continues the group's first
+    /// scan, and counts each page off `pages_left`.
+    pub async fn take(
+        &self,
+        queue: &Queue,
+        group: &Arc<ReadyGroup>,
+        count: usize,
+        pages_left: &mut usize,
+    ) -> BrokerResult<Taken<'_>> {
         loop {
             // Asked before looking: the walk may find its last partitions and end between the two.
             let seeded = group.seeded.load(Ordering::Acquire);
             let partitions = group.state().take(count);
-            if !partitions.is_empty() || seeded {
+            if !partitions.is_empty() || seeded || *pages_left == 0 {
                 return Ok(Taken { index: self, queue: queue.clone(), group: group.clone(), partitions });
             }
+            *pages_left -= 1;
             Box::pin(self.seed_page(group)).await?;
         }
     }
@@ -225,17 +233,19 @@ impl ReadyIndex {
     }
 
     /// Walks through the group's queue once more: notifications may have been lost. Pops go on meanwhile, with what is known.
-    pub async fn walk_again(&self, group: &Arc<ReadyGroup>) -> BrokerResult<()> {
-        let mut after: Option<String> = None;
+    /// Returns the number of partitions read.
+    pub async fn walk_again(&self, group: &Arc<ReadyGroup>) -> BrokerResult<u64> {
+        let (mut after, mut scanned) = (None::<String>, 0);
         loop {
             let page = self.inner.store.page_partitions(group.queue, group.id, after.as_deref(), SEED_PAGE).await?;
             metrics::counter!(crate::metrics::PARTITIONS_SEEDED).increment(page.walked);
             if page.walked == 0 && after.is_none() {
-                return self.check_gone(group).await;
+                return self.check_gone(group).await.map(|()| 0);
             }
             self.mark_all(group, &page.pending);
+            scanned += page.walked;
             if page.walked < SEED_PAGE.unsigned_abs() {
-                return Ok(());
+                return Ok(scanned);
             }
             after = page.last;
             tokio::task::yield_now().await;

@@ -33,10 +33,8 @@ fn named(name: &str) -> QueueName<&str> {
     QueueName { tenant: TenantId::DEFAULT, name }
 }
 
-/// Takes the only partition for a claim that finds it held for an hour, while `change` happens.
-async fn hold_during(change: impl FnOnce(&ReadyIndex)) -> (ReadyIndex, Arc<ReadyGroup>) {
-    let index = index();
-    let queue = index.inner.queues.keep_for_test(QueueRow {
+fn queue_of(index: &ReadyIndex) -> Queue {
+    index.inner.queues.keep_for_test(QueueRow {
         id: QUEUE,
         tenant: TenantId::DEFAULT,
         name: "q".to_owned(),
@@ -44,10 +42,28 @@ async fn hold_during(change: impl FnOnce(&ReadyIndex)) -> (ReadyIndex, Arc<Ready
         created_at: chrono::DateTime::UNIX_EPOCH,
         paused_at: None,
         history_seconds: None,
-    });
+    })
+}
+
+/// The database is unreachable, so any attempt to scan fails.
+#[tokio::test]
+async fn a_pop_continues_the_first_scan_only_while_it_has_pages_left() {
+    let index = index();
+    let (queue, group) = (queue_of(&index), index.unwalked(QUEUE, GROUP));
+    let mut pages_left = 1;
+    assert!(index.take(&queue, &group, 1, &mut pages_left).await.is_err());
+    assert!(index.take(&queue, &group, 1, &mut pages_left).await.unwrap().partitions().is_empty());
+    index.mark(QUEUE, P);
+    assert_eq!(index.take(&queue, &group, 1, &mut pages_left).await.unwrap().partitions(), [P]);
+}
+
+/// Takes the only partition for a claim that finds it held for an hour, while `change` happens.
+async fn hold_during(change: impl FnOnce(&ReadyIndex)) -> (ReadyIndex, Arc<ReadyGroup>) {
+    let index = index();
+    let queue = queue_of(&index);
     let group = index.unwalked(QUEUE, GROUP);
     index.mark(QUEUE, P);
-    let mut taken = index.take(&queue, &group, 1).await.unwrap();
+    let mut taken = index.take(&queue, &group, 1, &mut 0).await.unwrap();
     change(&index);
     taken.settle(P, Readiness::Hold { until: Instant::now() + HOUR, more: true, eager: false, lease: None });
     drop(taken);

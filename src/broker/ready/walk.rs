@@ -26,16 +26,26 @@ use crate::supervisor::count_pass;
 const WALK_EVERY: Duration = Duration::from_secs(300);
 /// Shortest pause between two walks of a deaf broker.
 const DEAF_PAUSE_MIN: Duration = Duration::from_secs(1);
-/// The interval after a scan is at least this many times its duration, so that repeated scans take under 5% of the time.
-const PAUSE_FACTOR: u32 = 20;
+/// How much longer than a walk the pause after it is at least, while deaf.
+const DEAF_PAUSE_FACTOR: u32 = 20;
+/// The interval between periodic scans for each partition that they read. This is about 20 times what reading it takes.
+const MICROS_PER_PARTITION: u64 = 100;
 /// Pause before a walk that failed is made again.
 const AFTER_FAILURE: Duration = Duration::from_millis(500);
 /// Groups whose partitions are walked at the same time.
 const GROUPS_AT_ONCE: usize = 2;
 
-/// The interval until the next scan, after one that `took` so long.
-fn pause_after(took: Duration, is_urgent: bool) -> Duration {
-    (took * PAUSE_FACTOR).max(if is_urgent { DEAF_PAUSE_MIN } else { WALK_EVERY })
+/// The interval after a periodic scan. It depends on the scan's size and not on its duration, so that a stalled database cannot
+/// postpone the next one.
+fn interval_after(partitions: u64) -> Duration {
+    WALK_EVERY.max(Duration::from_micros(partitions.saturating_mul(MICROS_PER_PARTITION)))
+}
+
+/// The outcome of a scan.
+struct Scanned {
+    partitions: u64,
+    /// If so, the scan must be repeated: the broker of that commit may have died, and then it never announces the messages.
+    has_hanging_commit: bool,
 }
 
 /// What is to be walked.
@@ -88,19 +98,20 @@ impl ReadyWalks {
 
     /// Walks for ever.
     pub async fn run(&self, stop: &CancellationToken) -> BrokerResult<()> {
-        let mut pause = WALK_EVERY;
+        // A scan of some queues does not postpone the next scan of everything.
+        let mut everything_due = Instant::now() + WALK_EVERY;
         let mut known = self.inner.generation.now();
         loop {
             let asked = async {
                 tokio::select! {
                     biased;
                     now = self.inner.generation.after(known) => Err(now),
-                    asked = tokio::time::timeout(pause, self.inner.asked.notified()) => Ok(asked),
+                    _ = tokio::time::timeout_at(everything_due.into(), self.inner.asked.notified()) => Ok(()),
                 }
             };
-            let asked = match stop.run_until_cancelled(asked).await {
+            match stop.run_until_cancelled(asked).await {
                 None => return Ok(()),
-                Some(Ok(asked)) => asked,
+                Some(Ok(())) => {}
                 Some(Err(now)) => {
                     known = now;
                     tracing::info!(
@@ -109,14 +120,14 @@ impl ReadyWalks {
                     self.inner.ready.start_over();
                     continue;
                 }
-            };
+            }
             let wanted = {
                 let mut wanted = self.inner.wanted.lock();
                 let deaf = wanted.deaf;
                 std::mem::replace(&mut *wanted, Wanted { deaf, ..Wanted::default() })
             };
             let started = Instant::now();
-            let everything = wanted.everything || asked.is_err();
+            let everything = wanted.everything || started >= everything_due;
             let walk = async {
                 tokio::select! {
                     biased;
@@ -128,12 +139,15 @@ impl ReadyWalks {
             let Some(walked) = stop.run_until_cancelled(walk).await else { return Ok(()) };
             let Some(walked) = walked else { continue };
             count_pass("ready_reconcile", walked.is_ok());
-            pause = match walked {
-                Ok(true) => {
+            let soon = DEAF_PAUSE_MIN.max(started.elapsed() * DEAF_PAUSE_FACTOR);
+            let pause = match walked {
+                Ok(_) if !everything => continue,
+                Ok(Scanned { has_hanging_commit: true, .. }) => {
                     self.inner.wanted.lock().everything = true;
-                    pause_after(started.elapsed(), true)
+                    soon
                 }
-                Ok(false) => pause_after(started.elapsed(), self.inner.wanted.lock().deaf),
+                Ok(_) if self.inner.wanted.lock().deaf => soon,
+                Ok(scanned) => interval_after(scanned.partitions),
                 Err(error) => {
                     tracing::debug!(%error, "the scan for ready partitions failed; will retry");
                     let mut again = self.inner.wanted.lock();
@@ -142,11 +156,11 @@ impl ReadyWalks {
                     AFTER_FAILURE
                 }
             };
+            everything_due = Instant::now() + pause;
         }
     }
 
-    /// Returns whether the scan must be repeated because a commit was hanging: if its broker has died, nobody announces it.
-    async fn walk(&self, everything: bool, queues: &BTreeSet<QueueId>) -> BrokerResult<bool> {
+    async fn walk(&self, everything: bool, queues: &BTreeSet<QueueId>) -> BrokerResult<Scanned> {
         let ready = &self.inner.ready;
         // The scan must also work where the database hides the activity of its sessions.
         let has_hanging_commit = everything && ready.inner.store.has_hanging_commit().await.unwrap_or(false);
@@ -157,10 +171,11 @@ impl ReadyWalks {
             ready.groups().into_iter().filter(|group| everything || queues.contains(&group.queue)).collect();
         let mut walks = stream::iter(groups).map(|group| async move { ready.walk_again(&group).await });
         let mut walks = walks.by_ref().buffer_unordered(GROUPS_AT_ONCE);
+        let mut partitions = 0;
         while let Some(walked) = walks.next().await {
-            walked?;
+            partitions += walked?;
         }
-        Ok(has_hanging_commit)
+        Ok(Scanned { partitions, has_hanging_commit })
     }
 }
 
@@ -173,10 +188,9 @@ mod tests {
     use crate::store::Store;
 
     #[test]
-    fn slow_scans_are_repeated_less_often() {
-        let pause = |took, is_urgent| pause_after(Duration::from_secs(took), is_urgent).as_secs();
-        assert_eq!([pause(0, false), pause(5, false), pause(60, false)], [300, 300, 1200]);
-        assert_eq!([pause(0, true), pause(5, true), pause(60, true)], [1, 100, 1200]);
+    fn only_very_large_scans_are_repeated_less_often() {
+        let seconds = [0, 1_000_000, 10_000_000].map(|partitions| interval_after(partitions).as_secs());
+        assert_eq!(seconds, [300, 300, 1000]);
     }
 
     #[tokio::test]
