@@ -258,7 +258,7 @@ metrics! {
     PEER_NOTIFICATIONS_LOST = Counter "regent_peer_notifications_lost_total", "Notifications that could not be sent. Other brokers catch up by scanning their active queues.";
     PEER_NOTIFICATIONS_MISSED = Counter "regent_peer_notifications_missed_total", "Notifications from other brokers that never arrived, detected by gaps in their sequence numbers. This broker catches up from the database.";
     PEER_SILENCES = Counter "regent_peer_silences_total", "Times that another broker's heartbeats stopped, or that this broker did not receive its own notifications.";
-    READY_WALKS = Counter "regent_ready_walks_total", "Scans of the partitions of active queues. A scan runs every 300 s, and after missed notifications or a lost connection.";
+    READY_WALKS = Counter "regent_ready_walks_total", "Scans of the partitions of active queues. A scan runs every 300 s (less often with millions of partitions), and after missed notifications or a lost connection.";
 
     // PostgreSQL.
     POOL_SIZE = Gauge "queen_db_pool_size", "Open connections to PostgreSQL.";

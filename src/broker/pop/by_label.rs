@@ -29,7 +29,7 @@ impl PopPath {
         let mut gone = Vec::new();
         for _ in 0..feed.ready() {
             let taken = i64::try_from(claims.spans.len()).unwrap_or(i64::MAX);
-            if messages <= 0 || taken >= widest {
+            if messages <= 0 || taken >= widest || claims.deadline.has_passed() {
                 break;
             }
             let Some((group, conflating)) = feed.next_ready() else { break };

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::claim_fusion::{Claim, ClaimFusion};
+use super::deadline::Deadline;
 use super::grants::Grants;
 use super::meter::meter;
 use super::undelivered::{Lease, Undelivered};
@@ -20,8 +21,6 @@ use crate::store::pop::claims::{ClaimOutcome, ClaimOutcomes, Claimed};
 
 /// Most candidates in one claim statement.
 const CANDIDATES_MAX: i64 = 64;
-/// A pop that already has messages waits for at most this many pages of its group's first scan, because its lease is running.
-const SCAN_PAGES_AFTER_CLAIM: usize = 8;
 /// Messages that release a `windowBuffer` partition early (`QUEEN_HOTLIST_WINDOW_BATCH`).
 const WINDOW_MESSAGES: i64 = 100;
 /// A pop that waits on a paused queue looks so often: word of the end of the pause may be lost.
@@ -82,6 +81,8 @@ pub struct Claims<'a> {
     pub gone: Option<GroupId>,
     /// The leases of these spans.
     pub leases: Undelivered,
+    /// When the pop stops looking for more.
+    pub(super) deadline: Deadline,
     /// Of an `autoAck` pop: candidates that stay taken until the commit, with what to think of them then.
     held: Vec<(Taken<'a>, Vec<(PartitionId, Readiness)>)>,
 }
@@ -155,16 +156,16 @@ impl<'a> Claimer<'a> {
         claims: &mut Claims<'a>,
     ) -> BrokerResult<()> {
         // As many candidates as may be claimed; more after a miss, so that a run of stale ones is soon behind.
-        let (mut spread, mut pages_left) = (1, usize::MAX);
-        while !budget.is_spent() {
+        let mut spread = 1;
+        while !budget.is_spent() && !claims.deadline.has_passed() {
             let count = (budget.partitions.min(budget.messages) * spread).min(CANDIDATES_MAX);
             spread = (spread * 2).min(CANDIDATES_MAX);
-            let mut taken = self.ready.take(queue, group, count as usize, &mut pages_left).await?;
+            let mut taken = self.ready.take(queue, group, count as usize, claims.deadline.scan_until()).await?;
             if taken.partitions().is_empty() {
                 claims.gone = claims.gone.or(group.is_gone().then_some(group.id));
                 return Ok(());
             }
-            let candidates = taken.partitions().to_vec();
+            let (candidates, started) = (taken.partitions().to_vec(), Instant::now());
             let (outcomes, leases) = self.claim(queue, group.id, &candidates, *budget, auto, claims).await?;
             claims.leases.add(leases);
             let mut verdicts = Vec::new();
@@ -177,7 +178,7 @@ impl<'a> Claimer<'a> {
                     let span = self.span(queue, group.id, claimed);
                     budget.spend(&span);
                     claims.spans.push(span);
-                    pages_left = pages_left.min(SCAN_PAGES_AFTER_CLAIM);
+                    claims.deadline.note_claim(started, Duration::from_secs(self.lease_seconds as u64));
                 }
             }
             if auto.is_some() {
@@ -353,4 +354,47 @@ impl<'a> Claimer<'a> {
 
 fn has_claimed(outcomes: &ClaimOutcomes) -> bool {
     outcomes.iter().any(|(_, outcome)| matches!(outcome, ClaimOutcome::Claimed(..)))
+}
+
+#[cfg(test)]
+mod tests {
+    use uuid::Uuid;
+
+    use super::*;
+    use crate::broker::catalog::queues::QueueDirectory;
+    use crate::ids::{QueueId, TenantId};
+    use crate::store::catalog::queues::{QueueOptions, QueueRow};
+
+    #[tokio::test]
+    async fn a_partition_that_one_pop_leased_twice_is_delivered_once_with_the_later_lease() {
+        let queue = QueueDirectory::new(Store::unreachable(1, Duration::from_secs(1))).keep_for_test(QueueRow {
+            id: QueueId(1),
+            tenant: TenantId::DEFAULT,
+            name: "q".to_owned(),
+            options: QueueOptions::default(),
+            created_at: chrono::DateTime::UNIX_EPOCH,
+            paused_at: None,
+            history_seconds: None,
+        });
+        let span = |(partition, attempt)| ClaimedSpan {
+            queue: queue.clone(),
+            group: GroupId(1),
+            conflating: false,
+            claimed: Claimed {
+                partition: PartitionId(partition),
+                name: String::new(),
+                committed: Offset(-1),
+                first: Offset(0),
+                last: Offset(0),
+                worker: LeaseId(Uuid::nil()),
+                attempt,
+                is_leased: true,
+                is_suspect: false,
+            },
+        };
+        let mut claims = Claims { spans: [(7, 1), (8, 1), (7, 2)].map(span).into(), ..Claims::default() };
+        claims.drop_overtaken();
+        let kept: Vec<_> = claims.spans.iter().map(|span| (span.claimed.partition.0, span.claimed.attempt)).collect();
+        assert_eq!(kept, [(8, 1), (7, 2)]);
+    }
 }

@@ -6,6 +6,7 @@ mod by_label;
 pub mod call;
 pub mod claim;
 pub mod claim_fusion;
+mod deadline;
 pub mod delivery;
 mod detours;
 pub mod discovery;

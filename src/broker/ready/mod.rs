@@ -178,23 +178,26 @@ impl ReadyIndex {
     }
 
     /// Takes up to `count` candidates for a claim by the options of `queue`. While there are none, it continues the group's first
-    /// scan, and counts each page off `pages_left`.
+    /// scan, but not past `scan_until`.
     pub async fn take(
         &self,
         queue: &Queue,
         group: &Arc<ReadyGroup>,
         count: usize,
-        pages_left: &mut usize,
+        scan_until: Option<Instant>,
     ) -> BrokerResult<Taken<'_>> {
         loop {
             // Asked before looking: the walk may find its last partitions and end between the two.
             let seeded = group.seeded.load(Ordering::Acquire);
             let partitions = group.state().take(count);
-            if !partitions.is_empty() || seeded || *pages_left == 0 {
+            if !partitions.is_empty() || seeded || scan_until.is_some_and(|until| Instant::now() >= until) {
                 return Ok(Taken { index: self, queue: queue.clone(), group: group.clone(), partitions });
             }
-            *pages_left -= 1;
-            Box::pin(self.seed_page(group)).await?;
+            let page = Box::pin(self.seed_page(group));
+            match scan_until {
+                Some(until) => Box::pin(tokio::time::timeout_at(until.into(), page)).await.unwrap_or(Ok(false))?,
+                None => page.await?,
+            };
         }
     }
 

@@ -47,14 +47,17 @@ fn queue_of(index: &ReadyIndex) -> Queue {
 
 /// The database is unreachable, so any attempt to scan fails.
 #[tokio::test]
-async fn a_pop_continues_the_first_scan_only_while_it_has_pages_left() {
+async fn a_pop_continues_the_first_scan_only_until_its_deadline() {
     let index = index();
     let (queue, group) = (queue_of(&index), index.unwalked(QUEUE, GROUP));
-    let mut pages_left = 1;
-    assert!(index.take(&queue, &group, 1, &mut pages_left).await.is_err());
-    assert!(index.take(&queue, &group, 1, &mut pages_left).await.unwrap().partitions().is_empty());
+    assert!(index.take(&queue, &group, 1, None).await.is_err());
+    assert!(index.take(&queue, &group, 1, Some(Instant::now() + HOUR)).await.is_err());
+
+    let _page_of_another_pop = group.seed_after.lock().await;
+    let until = Some(Instant::now() + Duration::from_millis(20));
+    assert!(index.take(&queue, &group, 1, until).await.unwrap().partitions().is_empty());
     index.mark(QUEUE, P);
-    assert_eq!(index.take(&queue, &group, 1, &mut pages_left).await.unwrap().partitions(), [P]);
+    assert_eq!(index.take(&queue, &group, 1, until).await.unwrap().partitions(), [P]);
 }
 
 /// Takes the only partition for a claim that finds it held for an hour, while `change` happens.
@@ -63,7 +66,7 @@ async fn hold_during(change: impl FnOnce(&ReadyIndex)) -> (ReadyIndex, Arc<Ready
     let queue = queue_of(&index);
     let group = index.unwalked(QUEUE, GROUP);
     index.mark(QUEUE, P);
-    let mut taken = index.take(&queue, &group, 1, &mut 0).await.unwrap();
+    let mut taken = index.take(&queue, &group, 1, None).await.unwrap();
     change(&index);
     taken.settle(P, Readiness::Hold { until: Instant::now() + HOUR, more: true, eager: false, lease: None });
     drop(taken);

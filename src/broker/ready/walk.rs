@@ -48,6 +48,18 @@ struct Scanned {
     has_hanging_commit: bool,
 }
 
+impl Scanned {
+    /// The pause before the next scan of everything. It is short while messages can arrive without a notification.
+    fn pause(&self, duration: Duration, is_deaf: bool) -> Duration {
+        let periodic = interval_after(self.partitions);
+        if is_deaf || self.has_hanging_commit {
+            periodic.min(DEAF_PAUSE_MIN.max(duration * DEAF_PAUSE_FACTOR))
+        } else {
+            periodic
+        }
+    }
+}
+
 /// What is to be walked.
 #[derive(Debug, Default)]
 struct Wanted {
@@ -139,15 +151,9 @@ impl ReadyWalks {
             let Some(walked) = stop.run_until_cancelled(walk).await else { return Ok(()) };
             let Some(walked) = walked else { continue };
             count_pass("ready_reconcile", walked.is_ok());
-            let soon = DEAF_PAUSE_MIN.max(started.elapsed() * DEAF_PAUSE_FACTOR);
             let pause = match walked {
                 Ok(_) if !everything => continue,
-                Ok(Scanned { has_hanging_commit: true, .. }) => {
-                    self.inner.wanted.lock().everything = true;
-                    soon
-                }
-                Ok(_) if self.inner.wanted.lock().deaf => soon,
-                Ok(scanned) => interval_after(scanned.partitions),
+                Ok(scanned) => scanned.pause(started.elapsed(), self.inner.wanted.lock().deaf),
                 Err(error) => {
                     tracing::debug!(%error, "the scan for ready partitions failed; will retry");
                     let mut again = self.inner.wanted.lock();
@@ -191,6 +197,16 @@ mod tests {
     fn only_very_large_scans_are_repeated_less_often() {
         let seconds = [0, 1_000_000, 10_000_000].map(|partitions| interval_after(partitions).as_secs());
         assert_eq!(seconds, [300, 300, 1000]);
+    }
+
+    #[test]
+    fn a_stalled_scan_never_postpones_the_next_one_beyond_the_periodic_interval() {
+        for (has_hanging_commit, is_deaf, expected) in
+            [(false, false, [300, 300, 300]), (true, false, [1, 40, 300]), (false, true, [1, 40, 300])]
+        {
+            let scanned = Scanned { partitions: 1000, has_hanging_commit };
+            assert_eq!([0, 2, 25].map(|took| scanned.pause(Duration::from_secs(took), is_deaf).as_secs()), expected);
+        }
     }
 
     #[tokio::test]

@@ -107,9 +107,9 @@ async fn a_group_that_is_sought_while_it_is_popped_hears_of_new_messages() {
     }
 }
 
-/// I11: a pop claims in several statements, and the lease of its first ends before its last.
+/// The first claim of the pop takes longer than its lease. Claiming on would lease the same partition again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_pop_that_claims_a_partition_again_delivers_it_once() {
+async fn a_pop_stops_claiming_when_its_lease_is_running_out() {
     let db = empty_database().await;
     let process = BrokerProcess::on(&db.url).await;
     let client = process.client();
@@ -127,5 +127,6 @@ async fn a_pop_that_claims_a_partition_again_delivers_it_once() {
         client.push_ids("q", "p1", ["b"]).await;
     };
     let (popped, ()) = join(client.pop(&Pop::queue("q").group("g").batch(9).partitions(3).lease(1)), meanwhile).await;
-    assert_eq!(popped.ids().iter().filter(|id| **id == "a").count(), 1, "{:?}", popped.ids());
+    assert_eq!(popped.ids(), ["a"]);
+    assert_eq!(popped.messages[0].delivery_attempt, 1);
 }
