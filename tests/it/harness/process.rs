@@ -1,7 +1,7 @@
 //! The broker binary: with its embedded PostgreSQL, for tests that kill either, or on a test's database, for tests that
 //! read metrics, which are one broker's only in a process of its own.
 
-use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+use std::net::{Ipv4Addr, SocketAddr};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -10,7 +10,7 @@ use std::time::Duration;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-use super::{Client, eventually, eventually_blocking};
+use super::{Client, eventually, eventually_blocking, unused_port};
 
 /// A running binary on a data directory of its own.
 pub struct BrokerProcess {
@@ -77,9 +77,7 @@ impl BrokerProcess {
         let dir = PathBuf::from(format!("/tmp/regent-it-crash-{}", uuid::Uuid::new_v4().simple()));
         std::fs::create_dir(&dir).unwrap();
         std::fs::set_permissions(&dir, std::fs::Permissions::from_mode(0o755)).unwrap();
-        let free = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
-        let address = free.local_addr().unwrap();
-        drop(free);
+        let address = SocketAddr::from((Ipv4Addr::LOCALHOST, unused_port()));
         let child = spawn(&dir, address, database.as_deref(), variables, log);
         BrokerProcess { child, data: DataDir(dir), database, address }
     }

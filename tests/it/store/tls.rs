@@ -1,11 +1,9 @@
 //! TLS between broker and PostgreSQL: what is asked for is what happens.
 
-use std::net::{Ipv4Addr, TcpListener};
-
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair};
 use sqlx::{Connection, PgConnection};
 
-use crate::harness::{Broker, Server, Tls, empty_database};
+use crate::harness::{Broker, Server, Tls, empty_database, unused_port};
 
 pub struct Authority {
     issuer: Issuer<'static, KeyPair>,
@@ -26,9 +24,7 @@ impl Authority {
         let key = KeyPair::generate().unwrap();
         let params = CertificateParams::new(vec!["localhost".to_owned()]).unwrap();
         let certificate = params.signed_by(&key, &self.issuer).unwrap();
-        let free = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
-        let port = free.local_addr().unwrap().port();
-        Tls { certificate_pem: certificate.pem(), key_pem: key.serialize_pem(), port }
+        Tls { certificate_pem: certificate.pem(), key_pem: key.serialize_pem(), port: unused_port() }
     }
 }
 

@@ -12,7 +12,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpSocket, UnixListener, UnixStream};
 use tokio::task::JoinSet;
 
-use crate::harness::{Broker, PATIENCE, Road, Server, Tls, eventually};
+use crate::harness::{Broker, PATIENCE, Road, Server, Tls, eventually, unused_port};
 
 const ROLES: &str = "CREATE ROLE secret SUPERUSER LOGIN PASSWORD 'hunter2+:/?#'; \
     CREATE ROLE spaced SUPERUSER LOGIN PASSWORD 'hunter2 it''s'; \
@@ -52,7 +52,7 @@ impl Stand {
         let made = script.args(["-c", include_str!("certificates.sh")]).current_dir(&files).output().await.unwrap();
         assert!(made.status.success(), "{}", String::from_utf8_lossy(&made.stderr));
         let read = |name| std::fs::read_to_string(files.path().join(name)).unwrap();
-        let port = port_of(&listen().await);
+        let port = unused_port();
         let tls = Tls { certificate_pem: read("modern.crt"), key_pem: read("server.key"), port };
         let server = tokio::task::spawn_blocking(move || Server::with_tls(&tls)).await.unwrap();
         let admin = PgPoolOptions::new().max_connections(1).connect(&server.url("postgres")).await.unwrap();
