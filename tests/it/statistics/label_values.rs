@@ -43,7 +43,12 @@ async fn names_with_backslashes_quotes_and_newlines_have_distinct_series() {
             let mut found = values.iter().filter(|(key, _)| key.0.contains(metric) && key.1 == label);
             found.any(|(_, names)| names.len() >= NAMES.len())
         };
-        (has_all("lag", "group") && has_all("per_minute", "queue")).then_some(values)
+        // Each metric is refreshed on its own schedule, so any of them can be the last to show a name.
+        let is_behind = values.iter().any(|((_, label), names)| {
+            (label == "queue" || label == "group")
+                && names.iter().filter(|name| *name != "(other)").count() < NAMES.len()
+        });
+        (has_all("lag", "group") && has_all("per_minute", "queue") && !is_behind).then_some(values)
     };
     for ((metric, label), mut names) in eventually_some(3 * PATIENCE, complete).await {
         if label == "queue" || label == "group" {
