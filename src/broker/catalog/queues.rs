@@ -199,10 +199,18 @@ impl QueueDirectory {
         self.label_news.changed();
     }
 
-    /// As if it had been read.
+    /// Caches a queue named `q` with the default options, as if it had been read.
     #[cfg(test)]
-    pub(crate) fn keep_for_test(&self, row: QueueRow) -> Queue {
-        let queue = Arc::new(row);
+    pub(crate) fn keep_for_test(&self, id: QueueId) -> Queue {
+        let queue = Arc::new(QueueRow {
+            id,
+            tenant: TenantId::DEFAULT,
+            name: "q".to_owned(),
+            options: QueueOptions::default(),
+            created_at: chrono::DateTime::UNIX_EPOCH,
+            paused_at: None,
+            history_seconds: None,
+        });
         self.rows.keep(self.rows.begin(queue.called().to_owned()), queue.clone());
         queue
     }

@@ -362,20 +362,11 @@ mod tests {
 
     use super::*;
     use crate::broker::catalog::queues::QueueDirectory;
-    use crate::ids::{QueueId, TenantId};
-    use crate::store::catalog::queues::{QueueOptions, QueueRow};
+    use crate::ids::QueueId;
 
     #[tokio::test]
     async fn a_partition_that_one_pop_leased_twice_is_delivered_once_with_the_later_lease() {
-        let queue = QueueDirectory::new(Store::unreachable(1, Duration::from_secs(1))).keep_for_test(QueueRow {
-            id: QueueId(1),
-            tenant: TenantId::DEFAULT,
-            name: "q".to_owned(),
-            options: QueueOptions::default(),
-            created_at: chrono::DateTime::UNIX_EPOCH,
-            paused_at: None,
-            history_seconds: None,
-        });
+        let queue = QueueDirectory::new(Store::unreachable(1, Duration::from_secs(1))).keep_for_test(QueueId(1));
         let span = |(partition, attempt)| ClaimedSpan {
             queue: queue.clone(),
             group: GroupId(1),

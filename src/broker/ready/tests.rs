@@ -3,7 +3,6 @@
 use super::waking::Waiter;
 use crate::broker::ready::*;
 use crate::ids::{QueueName, TenantId};
-use crate::store::catalog::queues::{QueueOptions, QueueRow};
 
 const QUEUE: QueueId = QueueId(1);
 const GROUP: GroupId = GroupId(2);
@@ -34,15 +33,7 @@ fn named(name: &str) -> QueueName<&str> {
 }
 
 fn queue_of(index: &ReadyIndex) -> Queue {
-    index.inner.queues.keep_for_test(QueueRow {
-        id: QUEUE,
-        tenant: TenantId::DEFAULT,
-        name: "q".to_owned(),
-        options: QueueOptions::default(),
-        created_at: chrono::DateTime::UNIX_EPOCH,
-        paused_at: None,
-        history_seconds: None,
-    })
+    index.inner.queues.keep_for_test(QUEUE)
 }
 
 /// The database is unreachable, so any attempt to scan fails.
