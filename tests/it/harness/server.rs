@@ -171,7 +171,7 @@ pub struct Tls {
 /// Autovacuum is off because every database lives for a second.
 const SETTINGS: &str = "
 listen_addresses = ''
-max_connections = 400
+max_connections = 800
 shared_buffers = 256MB
 fsync = off
 full_page_writes = off
