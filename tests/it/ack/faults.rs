@@ -104,8 +104,10 @@ async fn a_flush_whose_connection_breaks_is_counted_and_logged_once() {
             assert_eq!(all_done(&results), cut == Cut::BeforeSend, "{results:?}");
             let counted = client.metric("regent_ack_flush_failures_total").await;
             assert_eq!(counted, f64::from(failures), "fusion {fusion}, {cut:?}");
-            let logged = process.log().matches("ack flush failed").count();
-            assert_eq!(logged, failures as usize, "fusion {fusion}, {cut:?}: {}", process.log());
+            // A separate thread writes the log.
+            let logged = || process.log().matches("ack flush failed").count();
+            eventually(PATIENCE, async || logged() >= failures as usize).await;
+            assert_eq!(logged(), failures as usize, "fusion {fusion}, {cut:?}: {}", process.log());
         }
     }
 }

@@ -342,7 +342,8 @@ async fn no_ack_misses_its_lease_however_often_the_actor_comes_and_goes() {
     assert_eq!(stand.metric("regent_ack_hits_total").await, 200.0);
     assert_eq!(stand.metric("regent_ack_misses_total").await, 0.0);
     eventually(PATIENCE, async || stand.metric("regent_ack_partition_actors").await == 0.0).await;
-    assert_eq!(stand.metric("regent_ack_registry_bytes").await, 0.0);
+    // An actor releases its memory when it is dropped, which is after it counts as stopped.
+    eventually(PATIENCE, async || stand.metric("regent_ack_registry_bytes").await == 0.0).await;
 }
 
 /// The registry evicts what was used least recently; that costs the ack time, never its verdict.
@@ -450,5 +451,7 @@ async fn a_flush_that_one_row_fails_is_counted_and_logged_once() {
     assert_eq!(stand.metric("regent_ack_flush_rows_sum").await, 13.0);
     assert_eq!(stand.metric("regent_ack_flush_rows_count").await, 2.0, "the twelve shared one flush");
     assert_eq!(stand.metric("regent_ack_flush_failures_total").await, 1.0);
+    // A separate thread writes the log.
+    eventually(PATIENCE, async || stand.process.log().contains("ack flush failed")).await;
     assert_eq!(stand.process.log().matches("ack flush failed").count(), 1, "{}", stand.process.log());
 }

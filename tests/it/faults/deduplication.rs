@@ -46,6 +46,8 @@ async fn a_repeated_key_survives_a_broken_commit_where_nothing_deduplicates() {
         assert!(matches!(told.status.as_str(), "queued" | "buffered"), "{told:?}");
         proxy.come_back();
         eventually(PATIENCE, async || stored(&broker).await == 2).await;
+        // Until the drain has seen its commit, another push could be spooled, and would then be stored too.
+        eventually(PATIENCE, async || broker.get("/api/v1/status/buffers").await.json()["pending"] == 0).await;
         let third = eventually_some(PATIENCE, async || {
             let told = broker.push(item("k")).await.remove(0);
             (told.status == "queued").then_some(told)

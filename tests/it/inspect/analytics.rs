@@ -179,8 +179,10 @@ async fn counts_whose_commit_had_no_answer_count_once() {
     broker.push_ids("q", "p", ["d"]).await;
     eventually(PATIENCE, async || pushed().await >= 4).await;
     assert_eq!(pushed().await, 4);
-    let summary = &get(&broker, "analytics/worker-metrics").await["summary"];
-    assert_eq!(summary["pushMessages"], 4);
+    // The broker's totals are taken before the counts of the queues, so they may be one write behind.
+    let total = async || get(&broker, "analytics/worker-metrics").await["summary"]["pushMessages"].as_i64();
+    eventually(PATIENCE, async || total().await >= Some(4)).await;
+    assert_eq!(total().await, Some(4));
 }
 
 /// A steady rate is told as it is, by brokers that write whole minutes and by those that write parts of them.

@@ -63,7 +63,11 @@ fn bytes_on_disk(dir: &Path) -> Vec<u8> {
         for entry in std::fs::read_dir(dir).unwrap().flatten() {
             match entry.path() {
                 path if path.is_dir() => dirs.push(path),
-                path => bytes.extend(std::fs::read(path).unwrap()),
+                path => match std::fs::read(path) {
+                    // The drain may have removed the file since it was listed.
+                    Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
+                    content => bytes.extend(content.unwrap()),
+                },
             }
         }
     }

@@ -268,7 +268,9 @@ async fn an_encrypted_queue_is_never_plain_on_disk() {
             let popped = broker.pop(&Pop::queue(queue)).await;
             assert_eq!(popped.messages[0].data, json!(format!("text of {queue}")));
         }
-        let encrypted: Vec<u8> = bytes_on_disk(dir.path());
-        assert!(!holds(&encrypted, "text of"), "drained files are gone");
+        let bytes = bytes_on_disk(dir.path());
+        assert!(!holds(&bytes, "text of secret") && !holds(&bytes, "text of unknown"));
+        // The drain empties and removes a file only after it has lowered the count of buffered messages.
+        eventually(PATIENCE, async || !holds(&bytes_on_disk(dir.path()), "text of")).await;
     }
 }
