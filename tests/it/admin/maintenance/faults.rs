@@ -80,7 +80,8 @@ async fn records_wait_for_a_key_that_is_missing_for_a_while() {
         })
         .await;
         eventually(PATIENCE, async || ids(&broker, "open").await == ["c"]).await;
-        assert_eq!(modes(&broker).await["bufferedMessages"], 2);
+        // The broker lowers its count only after the commit that made the message visible.
+        eventually(PATIENCE, async || modes(&broker).await["bufferedMessages"] == 2).await;
         broker.stop().await;
     }
     let broker = Broker::tuned(&db.url, with(Some("ab".repeat(32)))).await;
