@@ -10,6 +10,7 @@ mod keys;
 mod letters;
 mod listings;
 mod manual;
+mod migrate;
 mod move_tenant;
 mod names;
 mod output;
@@ -31,8 +32,8 @@ use std::process::ExitCode;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Args, Command, CommandFactory, Parser, Subcommand};
 
-use crate::app::open_store;
-use crate::config::{Config, ConfigError, Database, Environment, serve_command};
+use crate::config::serve_command;
+use migrate::Migrate;
 use output::{Failure, Out};
 
 const AFTER_HELP: &str = "\
@@ -215,13 +216,6 @@ enum Task {
     Man,
 }
 
-#[derive(Debug, Args)]
-struct Migrate {
-    /// Database settings, such as --database-url. The flags and variables are the same as for regent serve
-    #[arg(trailing_var_arg = true, allow_hyphen_values = true, value_name = "SETTINGS")]
-    settings: Vec<OsString>,
-}
-
 /// What the process does after its command line has been examined.
 #[derive(Debug)]
 pub enum Outcome {
@@ -335,27 +329,4 @@ fn all_commands() -> Command {
 /// What a shell can complete: the commands, and the settings without `serve` in front.
 fn completable() -> Command {
     serve_command().subcommands(all_commands().get_subcommands().cloned())
-}
-
-impl Migrate {
-    async fn run(self, out: &mut Out) -> Result<(), Failure> {
-        let line = std::iter::once(OsString::from("regent")).chain(self.settings);
-        let config = Config::from_parts(line, &Environment::of_process()).map_err(|error| match error {
-            ConfigError::CommandLine(answer) => Failure::Usage(answer.to_string()),
-            error => Failure::Usage(error.to_string()),
-        })?;
-        if config.postgres.database() == Database::Embedded {
-            let why = "Specify the database with --database-url or DATABASE_URL. An embedded database is migrated when its broker starts.";
-            return Err(Failure::Usage(why.to_owned()));
-        }
-        // The warnings name ignored connection parameters, unmet requirements, and the session that a migration waits for.
-        let warnings = tracing_subscriber::fmt().with_env_filter("regent=warn").with_writer(std::io::stderr);
-        warnings.with_ansi(false).try_init().map_err(|error| Failure::Failed(error.to_string()))?;
-        let store = open_store(&config).await.map_err(|error| Failure::Failed(error.to_string()))?;
-        let replaced = store.replace_key_indexes(true).await;
-        store.close().await;
-        replaced.map_err(|error| Failure::Failed(error.to_string()))?;
-        let done = serde_json::json!({"migrated": true, "version": env!("CARGO_PKG_VERSION")});
-        out.answer(&done, |out| out.line("The schema is up to date."))
-    }
 }

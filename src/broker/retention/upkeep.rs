@@ -1,7 +1,6 @@
 //! Background work on the tables themselves: their indexes, and autovacuum beside a long transaction.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -20,13 +19,13 @@ pub struct Upkeep {
     /// Whether this broker may change the schema.
     may_alter: bool,
     horizon: Arc<Mutex<Option<Horizon>>>,
-    has_warned: Arc<AtomicBool>,
+    warned_of: Arc<Mutex<Option<KeyIndexes>>>,
 }
 
 impl Upkeep {
     /// `may_alter` is the setting `QUEEN_APPLY_SCHEMA`.
     pub fn new(store: Store, may_alter: bool) -> Upkeep {
-        Upkeep { store, may_alter, horizon: Arc::default(), has_warned: Arc::default() }
+        Upkeep { store, may_alter, horizon: Arc::default(), warned_of: Arc::default() }
     }
 
     /// Starts two tasks, because an index build waits for long transactions.
@@ -38,11 +37,16 @@ impl Upkeep {
 
     async fn replace_indexes(&self) -> Result<(), SchemaError> {
         let state = self.store.replace_key_indexes(self.may_alter).await?;
-        if state == KeyIndexes::NeedsOwner && !self.has_warned.swap(true, Ordering::Relaxed) {
-            tracing::warn!(
-                "all brokers are upgraded; run regent migrate as the database owner to replace the indexes that slow down \
-                 pushes and pops during long transactions"
-            );
+        let advice = match state {
+            KeyIndexes::Replaced | KeyIndexes::Waiting => return Ok(()),
+            KeyIndexes::NeedsOwner => "all brokers are upgraded; run regent migrate as the database owner",
+            KeyIndexes::HasDependents => {
+                "drop the views, foreign keys and publication column lists that depend on the keys of queen.log_partitions and \
+                 queen.log_consumers, which allows Regent"
+            }
+        };
+        if self.warned_of.lock().replace(state) != Some(state) {
+            tracing::warn!("{advice} to replace the indexes that slow down pushes and pops during long transactions");
         }
         Ok(())
     }

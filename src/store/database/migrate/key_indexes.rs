@@ -3,7 +3,7 @@
 //! This is not a migration, because it has to wait until no older broker is running. The catalog is its only record of progress, and
 //! the database works after every step, so any broker can resume it.
 
-use sqlx::{AssertSqlSafe, Connection as _, Executor, PgConnection};
+use sqlx::{AssertSqlSafe, Connection as _, Executor, PgConnection, PgExecutor};
 
 use super::lock_attempts::{LockAttempts, lock_holders};
 use super::{SchemaError, inspect, is_lock_timeout, watched};
@@ -26,22 +26,29 @@ const TABLES: [Table; 2] = [
     Table { name: "log_consumers", keys: &[("log_consumers_pkey", "log_consumers_by_key", "partition_id, group_id")] },
 ];
 
-/// Attempts to get the exclusive lock on one table, before the work is left for a later call.
-const LOCK_ATTEMPTS_MAX: usize = 5;
+/// Attempts to get the exclusive lock on one table, before the work is left for a later call. The last one outlasts PostgreSQL's
+/// default `deadlock_timeout` of one second, which makes it cancel an autovacuum of the table.
+const LOCK_ATTEMPTS_MAX: usize = 6;
 
-/// The tables whose indexes have yet to be replaced, with whether this role may alter them. The trigger marks a finished table, so a
-/// primary key that an operator adds afterwards stays.
-///
-/// A table keeps its unique indexes while a view or foreign key depends on them. A publication of selected columns needs them too:
-/// PostgreSQL rejects updates unless those columns include the replica identity.
-const PENDING: &str = "SELECT c.relname::text, pg_has_role(c.relowner, 'USAGE') FROM pg_class c \
-     WHERE c.oid IN ('queen.log_partitions'::regclass, 'queen.log_consumers'::regclass) \
-       AND EXISTS (SELECT FROM pg_constraint k WHERE k.conrelid = c.oid AND k.contype = 'p') \
-       AND NOT EXISTS (SELECT FROM pg_trigger t WHERE t.tgrelid = c.oid AND t.tgname = 'reject_duplicate_keys') \
-       AND NOT EXISTS (SELECT FROM pg_constraint k, \
+/// A table that still has its unique indexes.
+#[derive(sqlx::FromRow)]
+struct Unfinished {
+    name: String,
+    is_owner: bool,
+    /// A table keeps its unique indexes while a view or foreign key depends on them. A publication of selected columns needs them too:
+    /// PostgreSQL rejects updates unless those columns include the replica identity.
+    has_dependents: bool,
+}
+
+/// The trigger marks a finished table, so a primary key that an operator adds afterwards stays.
+const UNFINISHED: &str = "SELECT c.relname::text AS name, pg_has_role(c.relowner, 'USAGE') AS is_owner, \
+       EXISTS (SELECT FROM pg_constraint k, \
          LATERAL (VALUES ('pg_constraint'::regclass, k.oid), ('pg_class'::regclass, k.conindid)) o (catalog, id), pg_depend d \
          WHERE k.conrelid = c.oid AND k.contype IN ('p', 'u') AND d.refclassid = o.catalog AND d.refobjid = o.id AND d.deptype = 'n') \
-       AND NOT EXISTS (SELECT FROM pg_publication_rel r WHERE r.prrelid = c.oid AND r.prattrs IS NOT NULL)";
+       OR EXISTS (SELECT FROM pg_publication_rel r WHERE r.prrelid = c.oid AND r.prattrs IS NOT NULL) AS has_dependents \
+     FROM pg_class c WHERE c.oid IN ('queen.log_partitions'::regclass, 'queen.log_consumers'::regclass) \
+       AND EXISTS (SELECT FROM pg_constraint k WHERE k.conrelid = c.oid AND k.contype = 'p') \
+       AND NOT EXISTS (SELECT FROM pg_trigger t WHERE t.tgrelid = c.oid AND t.tgname = 'reject_duplicate_keys')";
 
 /// An older broker cannot start on this schema, and a running one has a row, which stays for an hour after its last heartbeat. A crash
 /// or failover of the database empties the table, so it counts only after it has been in use for a minute.
@@ -57,22 +64,23 @@ pub enum KeyIndexes {
     Waiting,
     /// The replacement is due, but this broker may not change the schema.
     NeedsOwner,
+    /// Only indexes that a view, foreign key or publication depends on are left.
+    HasDependents,
 }
 
 impl Store {
     /// Replaces the indexes if that is due and `may_alter` allows it. This waits for every transaction that is open, such as a
     /// `pg_dump`, but does not block other sessions meanwhile.
     pub async fn replace_key_indexes(&self, may_alter: bool) -> Result<KeyIndexes, SchemaError> {
-        let pending: Vec<(String, bool)> =
-            sqlx::query_as(PENDING).fetch_all(&self.pool).await.map_err(SchemaError::Indexes)?;
+        let (pending, outcome) = pending(&self.pool).await.map_err(SchemaError::Indexes)?;
         if pending.is_empty() {
-            return Ok(KeyIndexes::Replaced);
+            return Ok(outcome);
         }
         let is_due = sqlx::query_scalar::<_, bool>(OLDER_BROKERS_ARE_GONE).fetch_one(&self.pool).await;
         if !is_due.map_err(SchemaError::Indexes)? {
             return Ok(KeyIndexes::Waiting);
         }
-        if !may_alter || pending.iter().any(|(_, is_owner)| !is_owner) {
+        if !may_alter || pending.iter().any(|table| !table.is_owner) {
             return Ok(KeyIndexes::NeedsOwner);
         }
         let (mut connection, process, ..) = inspect(&self.pool).await?;
@@ -97,8 +105,8 @@ async fn replace(connection: &mut PgConnection) -> Result<KeyIndexes, sqlx::Erro
     if !lock.fetch_one(&mut *connection).await? {
         return Ok(KeyIndexes::Waiting);
     }
-    let pending: Vec<(String, bool)> = sqlx::query_as(PENDING).fetch_all(&mut *connection).await?;
-    for table in TABLES.iter().filter(|table| pending.iter().any(|(name, _)| name == table.name)) {
+    let (pending, outcome) = pending(&mut *connection).await?;
+    for table in TABLES.iter().filter(|table| pending.iter().any(|unfinished| unfinished.name == table.name)) {
         tracing::info!(table = table.name, "replacing unique indexes in the background");
         build_indexes(connection, table).await?;
         // The build may have waited for hours, and an older broker may have reconnected meanwhile.
@@ -108,7 +116,15 @@ async fn replace(connection: &mut PgConnection) -> Result<KeyIndexes, sqlx::Erro
         }
         tracing::info!(table = table.name, "replaced unique indexes");
     }
-    Ok(KeyIndexes::Replaced)
+    Ok(outcome)
+}
+
+/// The tables whose indexes can be replaced, and the state that is reached when they have been.
+async fn pending(executor: impl PgExecutor<'_>) -> Result<(Vec<Unfinished>, KeyIndexes), sqlx::Error> {
+    let mut tables: Vec<Unfinished> = sqlx::query_as(UNFINISHED).fetch_all(executor).await?;
+    let has_dependents = tables.iter().any(|table| table.has_dependents);
+    tables.retain(|table| !table.has_dependents);
+    Ok((tables, if has_dependents { KeyIndexes::HasDependents } else { KeyIndexes::Replaced }))
 }
 
 async fn build_indexes(connection: &mut PgConnection, table: &Table) -> Result<(), sqlx::Error> {
@@ -163,4 +179,20 @@ fn drop_constraints(Table { name, keys }: &Table) -> String {
            WHEN (current_setting('queen.locks_keys', true) IS DISTINCT FROM 'on') EXECUTE FUNCTION queen.reject_duplicate_keys()",
         drops.join(", ")
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    #[test]
+    fn the_last_attempt_waits_long_enough_to_cancel_autovacuum() {
+        let mut attempts = LockAttempts::new();
+        for _ in 1..LOCK_ATTEMPTS_MAX {
+            attempts.failed(Vec::new());
+        }
+        assert!(attempts.lock_timeout > Duration::from_secs(1), "{attempts:?}");
+    }
 }

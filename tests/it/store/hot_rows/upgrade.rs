@@ -2,7 +2,7 @@
 
 use futures_util::future::join;
 use regent::store::database::migrate::KeyIndexes;
-use serde_json::json;
+use serde_json::{Value, json};
 use sqlx::Executor;
 use sqlx::migrate::Migrator;
 
@@ -25,6 +25,14 @@ async fn definition(db: &Database) -> Vec<String> {
           UNION ALL SELECT c.relname || ' ' || c.relreplident::text) parts (part)
         WHERE c.oid IN ('queen.log_partitions'::regclass, 'queen.log_consumers'::regclass) ORDER BY 1";
     sqlx::query_scalar(sql).fetch_all(&db.pool).await.unwrap()
+}
+
+/// What `regent migrate` prints.
+async fn migrate_command(db: &Database, flags: &[&str]) -> String {
+    let mut command = tokio::process::Command::new(env!("CARGO_BIN_EXE_regent"));
+    let output = command.args(flags).args(["migrate", "--database-url", &db.own_url]).output().await.unwrap();
+    assert!(output.status.success(), "{output:?}");
+    String::from_utf8(output.stdout).unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -55,7 +63,8 @@ async fn unique_indexes_are_replaced_after_the_last_older_broker_without_blockin
     traffic("before").await;
     eventually(PATIENCE, async || number(&db, "SELECT count(present_since) FROM queen.brokers").await == 1).await;
     db.execute("UPDATE queen.brokers SET present_since = present_since - interval '1 hour'").await;
-    assert_eq!(replace().await.unwrap(), KeyIndexes::Waiting);
+    let printed = migrate_command(&db, &[]).await;
+    assert!(printed.contains("old unique indexes") && printed.contains("only upgraded brokers"), "{printed}");
     db.execute(OLDER_STATEMENTS).await;
 
     // After a failover, the older broker may not have entered itself again yet.
@@ -66,7 +75,9 @@ async fn unique_indexes_are_replaced_after_the_last_older_broker_without_blockin
 
     db.execute("CREATE VIEW public.names AS SELECT id, name FROM queen.log_partitions GROUP BY id").await;
     db.execute("CREATE TABLE public.notes (p bigint, g int, FOREIGN KEY (p, g) REFERENCES queen.log_consumers)").await;
-    assert_eq!(replace().await.unwrap(), KeyIndexes::Replaced, "tables with dependent objects are left alone");
+    assert_eq!(replace().await.unwrap(), KeyIndexes::HasDependents);
+    let printed: Value = serde_json::from_str(&migrate_command(&db, &["--json"]).await).unwrap();
+    assert_eq!((&printed["migrated"], &printed["indexesReplaced"]), (&json!(true), &json!(false)));
     db.execute(OLDER_STATEMENTS).await;
     db.execute("DROP VIEW public.names; DROP TABLE public.notes").await;
 
@@ -94,6 +105,7 @@ async fn unique_indexes_are_replaced_after_the_last_older_broker_without_blockin
     db.execute("DELETE FROM queen.brokers WHERE name = 'older'").await;
 
     eventually(3 * PATIENCE, async || replace().await.unwrap() == KeyIndexes::Replaced).await;
+    assert_eq!(migrate_command(&db, &[]).await, "The schema is up to date.\n");
     traffic("after").await;
     assert_eq!(number(&db, "SELECT count(*) FROM queen.log_consumers WHERE committed = 0").await, 8);
     let replaced = definition(&db).await;

@@ -1,0 +1,64 @@
+//! `regent migrate`.
+
+use std::ffi::OsString;
+
+use clap::Args;
+
+use super::output::{Failure, Out};
+use crate::app::open_store;
+use crate::config::{Config, ConfigError, Database, Environment};
+use crate::store::database::migrate::KeyIndexes;
+
+#[derive(Debug, Args)]
+pub(super) struct Migrate {
+    /// Database settings, such as --database-url. The flags and variables are the same as for regent serve
+    #[arg(trailing_var_arg = true, allow_hyphen_values = true, value_name = "SETTINGS")]
+    settings: Vec<OsString>,
+}
+
+impl Migrate {
+    pub(super) async fn run(self, out: &mut Out) -> Result<(), Failure> {
+        let line = std::iter::once(OsString::from("regent")).chain(self.settings);
+        let config = Config::from_parts(line, &Environment::of_process()).map_err(|error| match error {
+            ConfigError::CommandLine(answer) => Failure::Usage(answer.to_string()),
+            error => Failure::Usage(error.to_string()),
+        })?;
+        if config.postgres.database() == Database::Embedded {
+            let why = "Specify the database with --database-url or DATABASE_URL. An embedded database is migrated when its broker starts.";
+            return Err(Failure::Usage(why.to_owned()));
+        }
+        // The warnings name ignored connection parameters, unmet requirements, and the session that a migration waits for.
+        let warnings = tracing_subscriber::fmt().with_env_filter("regent=warn").with_writer(std::io::stderr);
+        warnings.with_ansi(false).try_init().map_err(|error| Failure::Failed(error.to_string()))?;
+        let store = open_store(&config).await.map_err(|error| Failure::Failed(error.to_string()))?;
+        let indexes = store.replace_key_indexes(true).await;
+        store.close().await;
+        // Old indexes are no failure: the broker works with them, and they always remain when this runs before an upgrade.
+        let advice = advice(indexes.map_err(|error| Failure::Failed(error.to_string()))?);
+        let done = serde_json::json!({"migrated": true, "indexesReplaced": advice.is_none(), "version": env!("CARGO_PKG_VERSION")});
+        out.answer(&done, |out| {
+            out.line("The schema is up to date.")?;
+            let Some(advice) = advice else { return Ok(()) };
+            out.line(
+                "The database still has old unique indexes that slow down pushes and pops during long transactions.",
+            )?;
+            out.line(advice)
+        })
+    }
+}
+
+/// What the user can do to get the indexes replaced, unless they have been.
+fn advice(indexes: KeyIndexes) -> Option<&'static str> {
+    match indexes {
+        KeyIndexes::Replaced => None,
+        KeyIndexes::Waiting => Some(
+            "To replace them, run this command again when only upgraded brokers have been running for a minute and no long \
+             transaction is open. Brokers with automatic migration replace them without this command.",
+        ),
+        KeyIndexes::NeedsOwner => Some("To replace them, run this command as the owner of Regent's tables."),
+        KeyIndexes::HasDependents => Some(
+            "To replace them, drop the views, foreign keys and publication column lists that depend on the keys of \
+             queen.log_partitions and queen.log_consumers, and run this command again.",
+        ),
+    }
+}
