@@ -85,9 +85,9 @@ impl Database {
             let Some(name) = spare else {
                 return Database::create(&format!("TEMPLATE {template}"), true).await;
             };
-            alone_in(&name).await;
             let mut database = Database::open(name, true).await;
             let mut connection = database.pool.acquire().await.unwrap();
+            end_other_sessions(&mut connection, &database.name).await;
             if shape_of(&mut connection).await != *shape {
                 database.is_migrated = false;
                 continue;
@@ -167,7 +167,9 @@ impl Database {
 
     /// Ends every connection to it. A connection reports what it has read at the latest when it ends.
     pub async fn disconnect_all(&self) {
-        alone_in(&self.name).await;
+        let mut connection = PgConnection::connect(&server().await.url("postgres")).await.unwrap();
+        end_other_sessions(&mut connection, &self.name).await;
+        connection.close().await.unwrap();
     }
 
     /// Lets new sessions read only, or write again.
@@ -218,9 +220,10 @@ fn as_role(url: &str, role: &str) -> String {
 }
 
 /// Ends what a stopped broker or a dropped pool may have left connected.
-async fn alone_in(name: &str) {
-    let end = format!("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname = '{name}'");
-    eventually(Duration::from_secs(10), async || admin(&end).await == 0).await;
+async fn end_other_sessions(connection: &mut PgConnection, database: &str) {
+    let end = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname = $1 AND pid <> pg_backend_pid()";
+    let none_is_left = async || sqlx::query(end).bind(database).fetch_all(&mut *connection).await.unwrap().is_empty();
+    eventually(Duration::from_secs(10), none_is_left).await;
 }
 
 async fn server() -> &'static Server {
@@ -242,10 +245,9 @@ async fn server() -> &'static Server {
     SERVER.get_or_init(start).await
 }
 
-/// Runs one statement as the owner of all; answers the rows it touched.
-async fn admin(sql: &str) -> u64 {
+/// Runs one statement as the owner of all.
+async fn admin(sql: &str) {
     let mut connection = PgConnection::connect(&server().await.url("postgres")).await.unwrap();
-    let done = connection.execute(AssertSqlSafe(sql.to_owned())).await.unwrap();
+    connection.execute(AssertSqlSafe(sql.to_owned())).await.unwrap();
     connection.close().await.unwrap();
-    done.rows_affected()
 }
