@@ -18,7 +18,10 @@ pub(super) struct Migrate {
 
 impl Migrate {
     pub(super) async fn run(self, out: &mut Out) -> Result<(), Failure> {
-        let line = std::iter::once(OsString::from("regent")).chain(self.settings);
+        // Everything after the first setting arrives here, global options included.
+        let (json, settings): (Vec<_>, Vec<_>) = self.settings.into_iter().partition(|word| word == "--json");
+        out.is_json |= !json.is_empty();
+        let line = std::iter::once(OsString::from("regent")).chain(settings);
         let config = Config::from_parts(line, &Environment::of_process()).map_err(|error| match error {
             ConfigError::CommandLine(answer) => Failure::Usage(answer.to_string()),
             error => Failure::Usage(error.to_string()),
@@ -53,12 +56,13 @@ fn advice(indexes: KeyIndexes) -> Option<&'static str> {
         KeyIndexes::Replaced => None,
         KeyIndexes::Waiting => Some(
             "To replace them, run this command again when only upgraded brokers have been running for a minute and no long \
-             transaction is open. Brokers with automatic migration replace them without this command.",
+             transaction is open. An older broker that was killed counts as running for an hour. Brokers with automatic \
+             migration replace the indexes without this command.",
         ),
         KeyIndexes::NeedsOwner => Some("To replace them, run this command as the owner of Regent's tables."),
         KeyIndexes::HasDependents => Some(
-            "To replace them, drop the views, foreign keys and publication column lists that depend on the keys of \
-             queen.log_partitions and queen.log_consumers, and run this command again.",
+            "A view, foreign key or publication column list depends on a key of queen.log_partitions or queen.log_consumers. \
+             It is safe to keep that object. To replace the indexes, drop it and run this command again.",
         ),
     }
 }

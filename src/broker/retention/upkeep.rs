@@ -37,16 +37,19 @@ impl Upkeep {
 
     async fn replace_indexes(&self) -> Result<(), SchemaError> {
         let state = self.store.replace_key_indexes(self.may_alter).await?;
-        let advice = match state {
+        let warning = match state {
             KeyIndexes::Replaced | KeyIndexes::Waiting => return Ok(()),
-            KeyIndexes::NeedsOwner => "all brokers are upgraded; run regent migrate as the database owner",
+            KeyIndexes::NeedsOwner => {
+                "all brokers are upgraded; run regent migrate as the database owner to replace the indexes that slow down \
+                 pushes and pops during long transactions"
+            }
             KeyIndexes::HasDependents => {
-                "drop the views, foreign keys and publication column lists that depend on the keys of queen.log_partitions and \
-                 queen.log_consumers, which allows Regent"
+                "keeping old unique indexes of queen.log_partitions or queen.log_consumers, because a view, foreign key or \
+                 publication column list depends on them; this is safe, but slows down pushes and pops during long transactions"
             }
         };
         if self.warned_of.lock().replace(state) != Some(state) {
-            tracing::warn!("{advice} to replace the indexes that slow down pushes and pops during long transactions");
+            tracing::warn!("{warning}");
         }
         Ok(())
     }

@@ -3,6 +3,8 @@
 //! This is not a migration, because it has to wait until no older broker is running. The catalog is its only record of progress, and
 //! the database works after every step, so any broker can resume it.
 
+use std::time::Duration;
+
 use sqlx::{AssertSqlSafe, Connection as _, Executor, PgConnection, PgExecutor};
 
 use super::lock_attempts::{LockAttempts, lock_holders};
@@ -105,8 +107,10 @@ async fn replace(connection: &mut PgConnection) -> Result<KeyIndexes, sqlx::Erro
     if !lock.fetch_one(&mut *connection).await? {
         return Ok(KeyIndexes::Waiting);
     }
-    let (pending, outcome) = pending(&mut *connection).await?;
-    for table in TABLES.iter().filter(|table| pending.iter().any(|unfinished| unfinished.name == table.name)) {
+    for table in &TABLES {
+        if !is_pending(connection, table).await? {
+            continue;
+        }
         tracing::info!(table = table.name, "replacing unique indexes in the background");
         build_indexes(connection, table).await?;
         // The build may have waited for hours, and an older broker may have reconnected meanwhile.
@@ -114,9 +118,12 @@ async fn replace(connection: &mut PgConnection) -> Result<KeyIndexes, sqlx::Erro
         if !is_due || !swap(connection, table).await? {
             return Ok(KeyIndexes::Waiting);
         }
-        tracing::info!(table = table.name, "replaced unique indexes");
     }
-    Ok(outcome)
+    Ok(pending(connection).await?.1)
+}
+
+async fn is_pending(connection: &mut PgConnection, table: &Table) -> Result<bool, sqlx::Error> {
+    Ok(pending(connection).await?.0.iter().any(|unfinished| unfinished.name == table.name))
 }
 
 /// The tables whose indexes can be replaced, and the state that is reached when they have been.
@@ -151,12 +158,9 @@ async fn build_indexes(connection: &mut PgConnection, table: &Table) -> Result<(
 async fn swap(connection: &mut PgConnection, table: &Table) -> Result<bool, sqlx::Error> {
     let mut attempts = LockAttempts::new();
     for _ in 0..LOCK_ATTEMPTS_MAX {
-        // Statements that are sent together form one transaction.
-        let sql =
-            format!("SET LOCAL lock_timeout = {}; {}", attempts.lock_timeout.as_millis(), drop_constraints(table));
-        match connection.execute(AssertSqlSafe(sql)).await {
+        match try_swap(connection, table, attempts.lock_timeout).await {
             Err(error) if is_lock_timeout(&error) => {}
-            done => return done.map(|_| true),
+            done => return done.map(|()| true),
         }
         if !attempts.failed(lock_holders(&mut *connection).await?).is_empty() {
             break;
@@ -164,6 +168,20 @@ async fn swap(connection: &mut PgConnection, table: &Table) -> Result<bool, sqlx
         tokio::time::sleep(attempts.pause).await;
     }
     Ok(false)
+}
+
+async fn try_swap(connection: &mut PgConnection, table: &Table, lock_timeout: Duration) -> Result<(), sqlx::Error> {
+    let mut transaction = connection.begin().await?;
+    let lock = format!("SET LOCAL lock_timeout = {}; LOCK TABLE queen.{}", lock_timeout.as_millis(), table.name);
+    transaction.execute(AssertSqlSafe(lock)).await?;
+    // Somebody may have created a dependent object during the build. The lock keeps out any later one.
+    if !is_pending(&mut transaction, table).await? {
+        return transaction.rollback().await;
+    }
+    transaction.execute(AssertSqlSafe(drop_constraints(table))).await?;
+    transaction.commit().await?;
+    tracing::info!(table = table.name, "replaced unique indexes");
+    Ok(())
 }
 
 /// Deduplication is off because a backward scan reads a list of duplicates from its oldest entry, and `newest!` needs the newest.
@@ -183,8 +201,6 @@ fn drop_constraints(Table { name, keys }: &Table) -> String {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
 
     #[test]

@@ -30,7 +30,7 @@ async fn definition(db: &Database) -> Vec<String> {
 /// What `regent migrate` prints.
 async fn migrate_command(db: &Database, flags: &[&str]) -> String {
     let mut command = tokio::process::Command::new(env!("CARGO_BIN_EXE_regent"));
-    let output = command.args(flags).args(["migrate", "--database-url", &db.own_url]).output().await.unwrap();
+    let output = command.args(["migrate", "--database-url", &db.own_url]).args(flags).output().await.unwrap();
     assert!(output.status.success(), "{output:?}");
     String::from_utf8(output.stdout).unwrap()
 }
@@ -82,8 +82,9 @@ async fn unique_indexes_are_replaced_after_the_last_older_broker_without_blockin
     db.execute("DROP VIEW public.names; DROP TABLE public.notes").await;
 
     let mut dump = open_dump(&db).await;
+    let build =
+        "FROM pg_stat_progress_create_index WHERE datname = current_database() AND phase = 'waiting for old snapshots'";
     let interrupt = async {
-        let build = "FROM pg_stat_progress_create_index WHERE datname = current_database() AND phase = 'waiting for old snapshots'";
         eventually(PATIENCE, async || number(&db, &format!("SELECT count(*) {build}")).await == 1).await;
         traffic("during the build").await;
         assert_eq!(store.server_settings().await.unwrap().invalid_indexes, Vec::<String>::new());
@@ -103,6 +104,20 @@ async fn unique_indexes_are_replaced_after_the_last_older_broker_without_blockin
     assert_eq!(join(replace(), reconnect).await.0.unwrap(), KeyIndexes::Waiting);
     db.execute(OLDER_STATEMENTS).await;
     db.execute("DELETE FROM queen.brokers WHERE name = 'older'").await;
+
+    let mut report = db.application().await;
+    report.execute("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1").await.unwrap();
+    let depend_during_the_build = async {
+        eventually(3 * PATIENCE, async || number(&db, &format!("SELECT count(*) {build}")).await == 1).await;
+        db.execute(
+            "CREATE VIEW public.at AS SELECT committed FROM queen.log_consumers GROUP BY partition_id, group_id",
+        )
+        .await;
+        report.execute("ROLLBACK").await.unwrap();
+    };
+    let gives_way = eventually(3 * PATIENCE, async || replace().await.unwrap() == KeyIndexes::HasDependents);
+    join(gives_way, depend_during_the_build).await;
+    db.execute("DROP VIEW public.at").await;
 
     eventually(3 * PATIENCE, async || replace().await.unwrap() == KeyIndexes::Replaced).await;
     assert_eq!(migrate_command(&db, &[]).await, "The schema is up to date.\n");
