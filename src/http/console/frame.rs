@@ -299,7 +299,7 @@ impl IntoResponse for PageError {
 /// The page of something that is not there.
 pub async fn absent(state: &AppState, visitor: &Visitor, tab: Tab, what: &str) -> Shown {
     let body = html! { p { "The item you requested was deleted or never existed. Names are case-sensitive, so check the spelling." } };
-    let mut response = Page::new(tab, what, body).show(state, visitor).await?;
+    let mut response = Page { is_static: true, ..Page::new(tab, what, body) }.show(state, visitor).await?;
     *response.status_mut() = StatusCode::NOT_FOUND;
     Ok(response)
 }

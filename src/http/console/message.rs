@@ -128,7 +128,8 @@ async fn page(state: &AppState, visitor: &Visitor, selection: &Selection, notice
     let at = selection.at();
     let Some(detail) = broker.inspection().message(tenant, &selection.partition, &selection.id, at).await? else {
         if !notice.0.is_empty() {
-            return Page::new(Tab::Messages, selection.id.clone(), notice).show(state, visitor).await;
+            let page = Page::new(Tab::Messages, selection.id.clone(), notice);
+            return Page { is_static: true, ..page }.show(state, visitor).await;
         }
         return absent(state, visitor, Tab::Messages, &format!("Message {} not found", selection.id)).await;
     };

@@ -30,8 +30,11 @@ async fn a_key_is_found_and_deleted_only_as_it_was_seen() {
     let delete =
         async |version| post(&broker, "delete-key", &[("ns", "a"), ("key", "k07"), ("version", version)]).await.text;
     assert!(delete(&seen).await.contains("changed after you loaded"));
-    assert!(delete(&newer).await.contains("The key was deleted."));
-    page(&broker, "key?ns=a&key=k07").await.expect(404);
+    let deleted = delete(&newer).await;
+    assert!(deleted.contains("The key was deleted."));
+    let missing = page(&broker, "key?ns=a&key=k07").await.expect(404).text;
+    // The script refreshes a page that has this element, and would report the 404 as a failure.
+    assert!(!deleted.contains(r#"id="live""#) && !missing.contains(r#"id="live""#));
     broker.post_json("/api/v1/system/kv-timers", &json!({ "kv": false })).await.expect(200);
     shows(&broker, "key?ns=a&key=k08", &["key-value store is unavailable", "paused"]).await;
 }

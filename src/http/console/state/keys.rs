@@ -150,7 +150,9 @@ async fn page(state: &AppState, visitor: &Visitor, name: &KeyName, notice: Optio
         (_, None) => return absent(state, visitor, Tab::Keys, &format!("Key {key} not found in namespace {ns}")).await,
     };
     let head = html! { h1 { a href=(link("keys", &[("ns", ns)])) { (ns) } span.dim { " / " } (key) } };
-    Page { held: Some(held), ..Page::new(Tab::Keys, key, body).headed(head) }.show(state, visitor).await
+    Page { held: Some(held), is_static: true, ..Page::new(Tab::Keys, key, body).headed(head) }
+        .show(state, visitor)
+        .await
 }
 
 /// Not refreshed: the button deletes the version that stands here.
