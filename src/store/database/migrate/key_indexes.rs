@@ -174,7 +174,7 @@ async fn try_swap(connection: &mut PgConnection, table: &Table, lock_timeout: Du
     let mut transaction = connection.begin().await?;
     let lock = format!("SET LOCAL lock_timeout = {}; LOCK TABLE queen.{}", lock_timeout.as_millis(), table.name);
     transaction.execute(AssertSqlSafe(lock)).await?;
-    // Somebody may have created a dependent object during the build. The lock keeps out any later one.
+    // Another session may have created a dependent object during the index build. The table lock now prevents that.
     if !is_pending(&mut transaction, table).await? {
         return transaction.rollback().await;
     }
