@@ -400,6 +400,11 @@ impl Broker {
         self.store.ids()
     }
 
+    /// The broker's own store, for tests that cannot wait for a background task.
+    pub fn store(&self) -> &Store {
+        &self.store
+    }
+
     /// How long a pop waits that names no timeout.
     pub fn pop_timeout_default(&self) -> Duration {
         self.pop_timeout_default

@@ -42,9 +42,7 @@ impl Migrate {
         out.answer(&done, |out| {
             out.line("The schema is up to date.")?;
             let Some(advice) = advice else { return Ok(()) };
-            out.line(
-                "The database still has old unique indexes that slow down pushes and pops during long transactions.",
-            )?;
+            out.line("The database still has old unique indexes that slow down writes during long transactions.")?;
             out.line(advice)
         })
     }
@@ -61,8 +59,8 @@ fn advice(indexes: KeyIndexes) -> Option<&'static str> {
         ),
         KeyIndexes::NeedsOwner => Some("To replace them, run this command as the owner of Regent's tables."),
         KeyIndexes::HasDependents => Some(
-            "A view, foreign key or publication column list depends on a key of queen.log_partitions or queen.log_consumers. \
-             It is safe to keep that object. To replace the indexes, drop it and run this command again.",
+            "A view, foreign key or publication column list depends on a key of queen.log_partitions, queen.log_consumers, \
+             queen.kv or queen.timers. It is safe to keep that object. To replace the indexes, drop it and run this command again.",
         ),
     }
 }

@@ -10,11 +10,13 @@ use sqlx::Row;
 use sqlx::postgres::PgRow;
 
 use crate::ids::TenantId;
+use crate::store::Store;
+use crate::store::catalog::queues::corrupt;
 use crate::store::error::{During, StoreResult, Timed};
 use crate::store::messages::segments::AppendTx;
+use crate::store::names::{record_deletions, row_named};
 use crate::store::old_versions::within;
 use crate::store::tenant_states::tenant_works;
-use crate::store::{Store, newest};
 
 /// A key of a tenant.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -92,6 +94,8 @@ pub struct KeySearch<'a> {
     pub ns: &'a str,
     /// What their names begin with.
     pub key_prefix: &'a str,
+    /// If set, only the names that continue with a number below this are read, which skips the old versions of the range.
+    pub numbers: Option<u32>,
     /// What the text of their values begins with.
     pub value_prefix: &'a str,
 }
@@ -134,32 +138,30 @@ const READ: &str = concat!(
        CASE WHEN u.draws THEN nextval('queen.kv_versions') END AS drawn \
      FROM unnest($1::uuid[], $2::text[], $3::text[], $4::boolean[], $5::int[], $6::boolean[]) WITH ORDINALITY \
        AS u (tenant, ns, key, value, capped, draws, ord) \
-     LEFT JOIN LATERAL (SELECT * FROM queen.kv WHERE tenant = u.tenant AND ns = u.ns AND",
-    newest!("key", "u.key"),
+     LEFT JOIN LATERAL (SELECT *",
+    row_named!(kv, "u"),
     ") k ON k.expires_at IS NULL OR k.expires_at > statement_timestamp()"
 );
 
-/// The number under which a name is locked. Two names may share one: they wait for each other, and nothing else happens.
-pub fn lock_of(kind: &str, tenant: TenantId, name: [&str; 2]) -> i64 {
-    let mut bytes = tenant.0.as_bytes().to_vec();
-    for part in [kind].into_iter().chain(name) {
-        bytes.extend_from_slice(part.as_bytes());
-        bytes.push(0);
-    }
-    xxhash_rust::xxh3::xxh3_64(&bytes) as i64
-}
+/// Also returns whether it changed every row that it found. It misses a row that another session has changed or purged meanwhile.
+const WRITE: &str = concat!(
+    "WITH given AS MATERIALIZED (SELECT n.*, k.place \
+       FROM unnest($1::uuid[], $2::text[], $3::text[], $4::bigint[], $5::timestamptz[], $6::timestamptz[], $7::text[]) \
+         AS n (tenant, ns, key, version, expires_at, updated_at, value) \
+       LEFT JOIN LATERAL (SELECT ctid AS place",
+    row_named!(kv, "n"),
+    ") k ON true), \
+     gone AS (DELETE FROM queen.kv k USING given g WHERE g.value IS NULL AND k.ctid = g.place RETURNING k.tenant, k.ns, k.key, k.row_id),",
+    record_deletions!(kv, "$8"),
+    ", changed AS (UPDATE queen.kv k SET version = g.version, expires_at = g.expires_at, updated_at = g.updated_at, value = g.value \
+       FROM given g WHERE g.value IS NOT NULL AND k.ctid = g.place RETURNING 1), \
+     put AS (INSERT INTO queen.kv (tenant, ns, key, version, expires_at, updated_at, value) \
+       SELECT tenant, ns, key, version, expires_at, updated_at, value FROM given WHERE value IS NOT NULL AND place IS NULL) \
+     SELECT pg_current_xact_id()::text, (SELECT count(place) FROM given) = (SELECT count(*) FROM gone) + (SELECT count(*) FROM changed)"
+);
+const WRITE_ATTEMPTS_MAX: usize = 10;
 
 impl AppendTx {
-    /// Locks names until the transaction ends, in this order: ascending, each once, and before anything else.
-    pub async fn lock_names(&mut self, locks: &[i64]) -> StoreResult<()> {
-        sqlx::query("SELECT pg_advisory_xact_lock(u.name) FROM unnest($1::bigint[]) AS u (name)")
-            .bind(locks)
-            .execute(&mut *self.tx)
-            .timed("locking names")
-            .await
-            .map(drop)
-    }
-
     /// Reads keys and draws versions.
     pub async fn read_keys(&mut self, keys: &[KeyRead<'_>], bytes_max: usize) -> StoreResult<KeysRead> {
         read_keys(&mut *self.tx, keys, bytes_max).await
@@ -167,61 +169,53 @@ impl AppendTx {
 
     /// For each search, the live keys that it finds, as the index of the search and the key. No values are transferred.
     pub async fn search_keys(&mut self, searches: &[KeySearch<'_>]) -> StoreResult<Vec<(usize, String)>> {
-        let found: Vec<(i64, String)> = sqlx::query_as(
-            "SELECT u.ord - 1, k.key FROM unnest($1::uuid[], $2::text[], $3::text[], $4::text[], $5::text[]) WITH ORDINALITY \
-               AS u (tenant, ns, first_key, end_key, value_prefix, ord) \
-             CROSS JOIN LATERAL (SELECT key FROM queen.kv WHERE tenant = u.tenant AND ns = u.ns \
-               AND key >= u.first_key AND key < u.end_key AND starts_with(value, u.value_prefix) \
-               AND (expires_at IS NULL OR expires_at > statement_timestamp()) OFFSET 0) k",
-        )
+        let found: Vec<(i64, String)> = sqlx::query_as(concat!(
+            "SELECT u.ord - 1, k.key FROM unnest($1::uuid[], $2::text[], $3::text[], $4::text[], $5::text[], $6::bigint[]) WITH ORDINALITY \
+               AS u (tenant, ns, first_key, end_key, value_prefix, numbers, ord) \
+             CROSS JOIN LATERAL (SELECT key FROM ( \
+                 SELECT * FROM queen.kv WHERE u.numbers IS NULL AND tenant = u.tenant AND ns = u.ns AND key >= u.first_key AND key < u.end_key \
+                 UNION ALL SELECT k.* FROM (SELECT u.tenant, u.ns, u.first_key || generate_series(0, u.numbers - 1) AS key) n, \
+                   LATERAL (SELECT *",
+            row_named!(kv, "n"),
+            ") k) k WHERE starts_with(value, u.value_prefix) AND (expires_at IS NULL OR expires_at > statement_timestamp()) OFFSET 0) k",
+        ))
         .bind(searches.iter().map(|search| search.tenant.0).collect::<Vec<_>>())
         .bind(searches.iter().map(|search| search.ns).collect::<Vec<_>>())
         .bind(searches.iter().map(|search| search.key_prefix).collect::<Vec<_>>())
         .bind(searches.iter().map(|search| end_of(search.key_prefix)).collect::<Vec<_>>())
         .bind(searches.iter().map(|search| search.value_prefix).collect::<Vec<_>>())
+        .bind(searches.iter().map(|search| search.numbers.map(i64::from)).collect::<Vec<_>>())
         .fetch_all(&mut *self.tx)
         .timed("reading keys")
         .await?;
         Ok(found.into_iter().filter_map(|(nth, key)| Some((usize::try_from(nth).ok()?, key))).collect())
     }
 
-    /// Writes keys whose names are locked. An existing row is updated by its address, because `ON CONFLICT` reads all of its old
-    /// versions.
+    /// Writes keys whose names are locked.
     pub async fn write_keys(&mut self, changes: &[KeyChange<'_>]) -> StoreResult<()> {
-        let gone: Vec<_> = changes.iter().filter(|(.., row)| row.is_none()).collect();
-        let put: Vec<_> = changes.iter().filter_map(|(tenant, name, row)| Some((tenant, name, (*row)?))).collect();
-        let xid: String = sqlx::query_scalar(concat!(
-            "WITH gone AS (DELETE FROM queen.kv k USING unnest($1::uuid[], $2::text[], $3::text[]) AS d (tenant, ns, key) \
-               WHERE k.tenant = ANY (ARRAY[d.tenant]) AND k.ns = d.ns AND k.key = d.key), \
-             given AS MATERIALIZED (SELECT n.*, k.place \
-               FROM unnest($4::uuid[], $5::text[], $6::text[], $7::bigint[], $8::timestamptz[], $9::timestamptz[], $10::text[]) \
-                 WITH ORDINALITY AS n (tenant, ns, key, version, expires_at, updated_at, value, nth) \
-               LEFT JOIN LATERAL (SELECT ctid AS place FROM queen.kv WHERE tenant = n.tenant AND ns = n.ns AND",
-            newest!("key", "n.key"),
-            ") k ON true), \
-             changed AS (UPDATE queen.kv k SET version = g.version, expires_at = g.expires_at, updated_at = g.updated_at, value = g.value \
-               FROM given g WHERE k.ctid = g.place RETURNING g.nth), \
-             put AS (INSERT INTO queen.kv (tenant, ns, key, version, expires_at, updated_at, value) \
-               SELECT tenant, ns, key, version, expires_at, updated_at, value FROM given WHERE nth NOT IN (SELECT nth FROM changed) \
-               ON CONFLICT (tenant, ns, key) DO UPDATE SET version = excluded.version, expires_at = excluded.expires_at, \
-                 updated_at = excluded.updated_at, value = excluded.value) \
-             SELECT pg_current_xact_id()::text",
+        let rows = || changes.iter().map(|(.., row)| *row);
+        for _ in 0..WRITE_ATTEMPTS_MAX {
+            let (xid, is_complete): (String, bool) = sqlx::query_as(WRITE)
+                .bind(changes.iter().map(|(tenant, ..)| tenant.0).collect::<Vec<_>>())
+                .bind(changes.iter().map(|(_, name, _)| name.ns.as_str()).collect::<Vec<_>>())
+                .bind(changes.iter().map(|(_, name, _)| name.key.as_str()).collect::<Vec<_>>())
+                .bind(rows().map(|row| Some(row?.version)).collect::<Vec<_>>())
+                .bind(rows().map(|row| row?.expires_at).collect::<Vec<_>>())
+                .bind(rows().map(|row| Some(row?.updated_at)).collect::<Vec<_>>())
+                .bind(rows().map(|row| Some(row?.value.as_deref().unwrap_or("null"))).collect::<Vec<_>>())
+                .bind(self.has_old_versions)
+                .fetch_one(&mut *self.tx)
+                .timed("writing keys")
+                .await?;
+            self.xid = xid.parse().ok().or(self.xid);
+            if is_complete {
+                return Ok(());
+            }
+        }
+        Err(corrupt(
+            "kv",
+            format!("another session changed a key during each of {WRITE_ATTEMPTS_MAX} attempts to write it"),
         ))
-        .bind(gone.iter().map(|(tenant, ..)| tenant.0).collect::<Vec<_>>())
-        .bind(gone.iter().map(|(_, name, _)| name.ns.as_str()).collect::<Vec<_>>())
-        .bind(gone.iter().map(|(_, name, _)| name.key.as_str()).collect::<Vec<_>>())
-        .bind(put.iter().map(|(tenant, ..)| tenant.0).collect::<Vec<_>>())
-        .bind(put.iter().map(|(_, name, _)| name.ns.as_str()).collect::<Vec<_>>())
-        .bind(put.iter().map(|(_, name, _)| name.key.as_str()).collect::<Vec<_>>())
-        .bind(put.iter().map(|(.., row)| row.version).collect::<Vec<_>>())
-        .bind(put.iter().map(|(.., row)| row.expires_at).collect::<Vec<_>>())
-        .bind(put.iter().map(|(.., row)| row.updated_at).collect::<Vec<_>>())
-        .bind(put.iter().map(|(.., row)| row.value.as_deref().unwrap_or("null")).collect::<Vec<_>>())
-        .fetch_one(&mut *self.tx)
-        .timed("writing keys")
-        .await?;
-        self.xid = xid.parse().ok().or(self.xid);
-        Ok(())
     }
 }
 
@@ -295,21 +289,24 @@ impl Store {
 
     /// Deletes at most `rows_max` rows that expired within `lookback` seconds. Skips locked rows.
     pub async fn purge_keys(&self, rows_max: i64, lookback: Option<f64>) -> StoreResult<u64> {
-        let done = sqlx::query(concat!(
+        let deleted: i64 = sqlx::query_scalar(concat!(
             "WITH expired AS MATERIALIZED ( \
-               SELECT tenant, ns, key FROM queen.kv WHERE expires_at <= statement_timestamp() AND",
+               SELECT ctid AS place FROM queen.kv WHERE expires_at <= statement_timestamp() AND",
             within!("expires_at", "$2"),
             "AND",
             tenant_works!(),
-            "ORDER BY expires_at LIMIT $1 FOR UPDATE SKIP LOCKED) \
-             DELETE FROM queen.kv k USING expired e WHERE k.tenant = ANY (ARRAY[e.tenant]) AND k.ns = e.ns AND k.key = e.key",
+            "ORDER BY expires_at LIMIT $1 FOR UPDATE SKIP LOCKED), \
+             gone AS (DELETE FROM queen.kv k USING expired e WHERE k.ctid = e.place RETURNING k.tenant, k.ns, k.key, k.row_id),",
+            record_deletions!(kv, "$3"),
+            "SELECT count(*) FROM gone",
         ))
         .bind(rows_max)
         .bind(lookback)
-        .execute(&self.claims)
+        .bind(self.has_old_versions())
+        .fetch_one(&self.claims)
         .timed("purging keys")
         .await?;
-        Ok(done.rows_affected())
+        Ok(deleted.unsigned_abs())
     }
 }
 

@@ -6,6 +6,7 @@
 //!
 //! - Partitions and cursors have no unique indexes. Insert them only through `catalog/new_rows.rs`, which first locks their keys, in
 //!   the order of their hashes.
+//! - Keys, timers and stream shards have none either. Insert them only under the locks of their names (`names.rs`).
 //! - A broker that fires timers locks their rows without their names. Its search for due timers skips rows that are being changed.
 //! - First claims come to groups after partitions. Both locks are `FOR KEY SHARE`, which waits for deletions only: whoever deletes
 //!   groups waits for no partition, whoever deletes partitions waits for nothing.
@@ -43,6 +44,7 @@ pub mod kv;
 pub mod kv_quotas;
 pub mod limits;
 pub mod messages;
+pub mod names;
 pub mod notify;
 pub mod old_versions;
 mod places;

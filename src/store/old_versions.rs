@@ -25,7 +25,8 @@ const MARGIN_SECONDS: f64 = 3.0;
 /// the feedback of a standby.
 const HORIZON: &str = "SELECT xid::text, age(xid) >= $1 AS is_held, xid::text IS NOT DISTINCT FROM $3 AS is_unchanged, \
        (SELECT sum(pg_stat_get_dead_tuples(t)) >= $2 FROM unnest( \
-         '{queen.log_partitions, queen.timers, queen.kv, queen.staged_messages, queen.staged_acks, queen.staged_timers}'::regclass[]) t) \
+         '{queen.log_partitions, queen.timers, queen.kv, queen.stream_state, queen.stream_shards, queen.staged_messages, \
+           queen.staged_acks, queen.staged_timers}'::regclass[]) t) \
          AS has_dead_rows \
      FROM (SELECT backend_xmin FROM pg_stat_activity \
            WHERE coalesce(datname, current_database()) = current_database() AND pid NOT IN (SELECT pid FROM pg_stat_progress_vacuum) \
@@ -43,7 +44,7 @@ pub struct Horizon {
     is_held: bool,
     /// Whether the last reading found the same transaction.
     is_unchanged: bool,
-    /// Whether the tables that are polled have many dead rows.
+    /// Whether the busy tables have many dead rows.
     has_dead_rows: bool,
 }
 

@@ -16,6 +16,7 @@ use crate::store::Store;
 use crate::store::error::{StoreResult, Timed};
 use crate::store::kv::end_of;
 use crate::store::messages::segments::{AppendTx, Opening};
+use crate::store::names::{NameLock, record_deletions, row_named};
 use crate::store::staged::{Sight, new_rows};
 use crate::store::timers::{TimerName, WantedTimer};
 
@@ -64,30 +65,34 @@ struct Batch {
 }
 
 /// Applies the latest staged change of each named timer, and deletes all of its staged changes.
-const APPLY: &str = "\
-    WITH locked AS MATERIALIZED ( \
+const APPLY: &str = concat!(
+    "WITH locked AS MATERIALIZED ( \
       SELECT s.* FROM (SELECT * FROM unnest($1::uuid[], $2::text[], $3::text[]) AS u (tenant, queue, key) \
         ORDER BY u.tenant, u.queue COLLATE \"C\", u.key COLLATE \"C\" OFFSET 0) u \
       CROSS JOIN LATERAL (SELECT s.tenant, s.queue, s.key, s.writer, s.id FROM queen.staged_timers s \
         WHERE s.tenant = u.tenant AND s.queue = u.queue AND s.key = u.key ORDER BY s.id FOR UPDATE) s), \
     taken AS (DELETE FROM queen.staged_timers s USING locked l WHERE s.writer = ANY (ARRAY[l.writer]) AND s.id = l.id), \
     latest AS MATERIALIZED ( \
-      SELECT s.* FROM (SELECT DISTINCT ON (tenant, queue, key) writer, id FROM locked ORDER BY tenant, queue, key, id DESC) l \
-      CROSS JOIN LATERAL (SELECT * FROM queen.staged_timers s WHERE s.writer = l.writer AND s.id = l.id OFFSET 0) s), \
-    gone AS (DELETE FROM queen.timers t USING latest l WHERE l.deliver_at IS NULL \
-      AND t.tenant = ANY (ARRAY[l.tenant]) AND t.queue = l.queue AND t.key = l.key), \
+      SELECT s.*, t.place FROM (SELECT DISTINCT ON (tenant, queue, key) writer, id FROM locked ORDER BY tenant, queue, key, id DESC) l \
+      CROSS JOIN LATERAL (SELECT * FROM queen.staged_timers s WHERE s.writer = l.writer AND s.id = l.id OFFSET 0) s \
+      LEFT JOIN LATERAL (SELECT ctid AS place",
+    row_named!(timers, "s"),
+    ") t ON true), \
+    gone AS (DELETE FROM queen.timers t USING latest l WHERE l.deliver_at IS NULL AND t.ctid = l.place \
+      RETURNING t.row_id, t.tenant, t.queue, t.key),",
+    record_deletions!(timers, "$4"),
+    ", changed AS (UPDATE queen.timers t SET partition = l.partition, fire_at = l.deliver_at, deliver_at = l.deliver_at, \
+        updated_at = l.staged_at, message_id = l.message_id, attempts = 0, is_zstd = false, is_encrypted = false, came_encrypted = false, \
+        txn = coalesce(l.transaction_id, l.message_id::text), producer_sub = NULL, last_error = NULL, repeat = NULL, \
+        payload = convert_to(l.payload, 'UTF8'), headers = l.headers, deduplicates = l.transaction_id IS NOT NULL \
+      FROM latest l WHERE l.deliver_at IS NOT NULL AND t.ctid = l.place), \
     put AS (INSERT INTO queen.timers (tenant, queue, key, partition, fire_at, deliver_at, created_at, updated_at, message_id, \
         is_zstd, is_encrypted, txn, payload, headers, deduplicates) \
       SELECT tenant, queue, key, partition, deliver_at, deliver_at, staged_at, staged_at, message_id, false, false, \
         coalesce(transaction_id, message_id::text), convert_to(payload, 'UTF8'), headers, transaction_id IS NOT NULL \
-      FROM latest WHERE deliver_at IS NOT NULL ORDER BY id \
-      ON CONFLICT (tenant, queue, key) DO UPDATE SET partition = excluded.partition, fire_at = excluded.fire_at, \
-        deliver_at = excluded.deliver_at, updated_at = excluded.updated_at, message_id = excluded.message_id, attempts = 0, \
-        is_zstd = false, is_encrypted = false, came_encrypted = false, txn = excluded.txn, producer_sub = NULL, last_error = NULL, \
-        repeat = NULL, payload = excluded.payload, headers = excluded.headers, deduplicates = excluded.deduplicates) \
-    SELECT l.tenant, count(l.deliver_at) - count(t.key) FROM latest l \
-    LEFT JOIN LATERAL (SELECT t.key FROM queen.timers t WHERE t.tenant = l.tenant AND t.queue = l.queue AND t.key = l.key OFFSET 0) t ON true \
-    GROUP BY l.tenant";
+      FROM latest WHERE deliver_at IS NOT NULL AND place IS NULL ORDER BY id) \
+    SELECT tenant, count(deliver_at) - count(place) FROM latest GROUP BY tenant"
+);
 
 /// For each tenant whose timers were changed, by how many their number grew.
 pub type TimerGrowth = Vec<(TenantId, i64)>;
@@ -127,6 +132,7 @@ impl AppendTx {
             .bind(names.iter().map(|(tenant, ..)| tenant.0).collect::<Vec<_>>())
             .bind(names.iter().map(|(_, name, _)| name.queue.as_str()).collect::<Vec<_>>())
             .bind(names.iter().map(|(_, name, _)| name.key.as_str()).collect::<Vec<_>>())
+            .bind(self.has_old_versions)
             .fetch_all(&mut *self.tx)
             .timed("writing timers")
             .await?;
@@ -192,9 +198,9 @@ impl Store {
         let names = batch.queues.into_iter().zip(batch.keys).map(|(queue, key)| TimerName { queue, key });
         let names: BTreeSet<(Uuid, TimerName)> = batch.tenants.into_iter().zip(names).collect();
         let wanted: Vec<WantedTimer<'_>> = names.iter().map(|(tenant, name)| (TenantId(*tenant), name, 0)).collect();
-        let locks: BTreeSet<i64> = wanted.iter().map(|(tenant, name, _)| name.lock(*tenant)).collect();
+        let locks: BTreeSet<NameLock> = wanted.iter().map(|(tenant, name, _)| name.lock(*tenant)).collect();
         let mut tx = self.begin_append(Opening::TRANSACTION.impatient()).await?;
-        tx.lock_names(&Vec::from_iter(locks)).await?;
+        tx.wait_for_names(&Vec::from_iter(locks)).await?;
         // Another broker may have applied these changes meanwhile. Locking those timers would hide them from the search for due
         // timers, and later timers of their partitions would overtake them.
         let wanted = tx.with_staged_changes(&wanted).await?;

@@ -1,6 +1,6 @@
 //! Timers: messages that are to be stored later.
 //!
-//! Who schedules or cancels has the name locked (`kv.rs`), and then the row. A broker that fires a timer locks its row last, so
+//! Who schedules or cancels has the name locked (`names.rs`), and then the row. A broker that fires a timer locks its row last, so
 //! others wait for it only for the length of a commit. A timer keeps its row for as long as it is pending: a session that waited for
 //! a row that is deleted and made anew finds none.
 
@@ -15,8 +15,9 @@ use uuid::Uuid;
 use crate::ids::{QueueName, TenantId};
 use crate::store::Store;
 use crate::store::error::{During, StoreResult, Timed};
-use crate::store::kv::{end_of, lock_of};
+use crate::store::kv::end_of;
 use crate::store::messages::segments::AppendTx;
+use crate::store::names::{NameLock, record_deletions, row_named};
 use crate::store::old_versions::within;
 use crate::store::tenant_states::tenant_works;
 
@@ -30,9 +31,9 @@ pub struct TimerName {
 }
 
 impl TimerName {
-    /// The number under which this name is locked.
-    pub fn lock(&self, tenant: TenantId) -> i64 {
-        lock_of("timer", tenant, [&self.queue, &self.key])
+    /// The lock of this name.
+    pub fn lock(&self, tenant: TenantId) -> NameLock {
+        NameLock::of("timer", tenant, [&self.queue, &self.key])
     }
 }
 
@@ -143,9 +144,11 @@ impl AppendTx {
         let rows = sqlx::query(concat!(
             "WITH locked AS MATERIALIZED (SELECT ",
             columns!("CASE WHEN octet_length(t.payload) = u.bytes THEN t.payload ELSE ''::bytea END"),
-            "FROM unnest($1::uuid[], $2::text[], $3::text[], $4::bigint[]) AS u (tenant, queue, key, bytes) \
-               JOIN queen.timers t ON t.tenant = ANY (ARRAY[u.tenant]) AND t.queue = u.queue AND t.key = u.key \
-               ORDER BY u.tenant, u.queue COLLATE \"C\", u.key COLLATE \"C\" FOR UPDATE OF t) \
+            "FROM (SELECT * FROM unnest($1::uuid[], $2::text[], $3::text[], $4::bigint[]) AS u (tenant, queue, key, bytes) \
+                 ORDER BY u.tenant, u.queue COLLATE \"C\", u.key COLLATE \"C\" OFFSET 0) u \
+               CROSS JOIN LATERAL (SELECT *",
+            row_named!(timers, "u"),
+            "FOR UPDATE) t) \
              SELECT statement_timestamp() AS now, one.has_staged, l.* FROM ( \
                SELECT count(*) > 0 AS has_staged FROM unnest($1::uuid[], $2::text[], $3::text[]) AS u (tenant, queue, key) \
                CROSS JOIN LATERAL (SELECT FROM queen.staged_timers s \
@@ -173,45 +176,48 @@ impl AppendTx {
         read().during("locking timers")
     }
 
-    /// Writes timers whose names are locked.
+    /// Writes timers whose names and rows are locked.
     pub async fn write_timers(&mut self, changes: &[TimerChange<'_>], now: DateTime<Utc>) -> StoreResult<()> {
-        let gone: Vec<_> = changes.iter().filter(|(.., set)| set.is_none()).collect();
-        let set: Vec<_> = changes.iter().filter_map(|(tenant, name, set)| Some((tenant, name, (*set)?))).collect();
-        let xid: String = sqlx::query_scalar(
-            "WITH gone AS (DELETE FROM queen.timers t USING unnest($1::uuid[], $2::text[], $3::text[]) AS d (tenant, queue, key) \
-               WHERE t.tenant = ANY (ARRAY[d.tenant]) AND t.queue = d.queue AND t.key = d.key), \
+        let messages = || changes.iter().map(|(.., set)| set.map(|(message, _)| message));
+        let xid: String = sqlx::query_scalar(concat!(
+            "WITH given AS MATERIALIZED (SELECT n.*, t.place \
+               FROM unnest($1::uuid[], $2::text[], $3::text[], $4::timestamptz[], $5::text[], $6::uuid[], $7::boolean[], $8::boolean[], \
+                 $9::text[], $10::text[], $11::bytea[], $12::text[], $13::boolean[], $14::text[]) \
+                 AS n (tenant, queue, key, deliver_at, partition, message_id, is_zstd, is_encrypted, txn, producer_sub, payload, repeat, \
+                   came_encrypted, headers) \
+               LEFT JOIN LATERAL (SELECT ctid AS place",
+            row_named!(timers, "n"),
+            ") t ON true), \
+             gone AS (DELETE FROM queen.timers t USING given g WHERE g.deliver_at IS NULL AND t.ctid = g.place \
+               RETURNING t.row_id, t.tenant, t.queue, t.key),",
+            record_deletions!(timers, "$16"),
+            ", changed AS (UPDATE queen.timers t SET partition = g.partition, fire_at = g.deliver_at, deliver_at = g.deliver_at, \
+                 updated_at = $15, message_id = g.message_id, attempts = 0, is_zstd = g.is_zstd, is_encrypted = g.is_encrypted, \
+                 came_encrypted = g.came_encrypted, txn = g.txn, producer_sub = g.producer_sub, last_error = NULL, payload = g.payload, \
+                 repeat = g.repeat, headers = g.headers, deduplicates = false \
+               FROM given g WHERE g.deliver_at IS NOT NULL AND t.ctid = g.place), \
              put AS (INSERT INTO queen.timers (tenant, queue, key, partition, fire_at, deliver_at, created_at, updated_at, \
                  message_id, is_zstd, is_encrypted, txn, producer_sub, payload, repeat, came_encrypted, headers) \
-               SELECT n.tenant, n.queue, n.key, n.partition, n.deliver_at, n.deliver_at, $15, $15, n.message_id, n.is_zstd, \
-                 n.is_encrypted, n.txn, n.producer_sub, n.payload, n.repeat, n.came_encrypted, n.headers \
-               FROM unnest($4::uuid[], $5::text[], $6::text[], $7::text[], $8::timestamptz[], $9::uuid[], $10::boolean[], \
-                 $11::boolean[], $12::text[], $13::text[], $14::bytea[], $16::text[], $17::boolean[], $18::text[]) \
-                 AS n (tenant, queue, key, partition, deliver_at, message_id, is_zstd, is_encrypted, txn, producer_sub, payload, repeat, came_encrypted, headers) \
-               ON CONFLICT (tenant, queue, key) DO UPDATE SET partition = excluded.partition, fire_at = excluded.fire_at, \
-                 deliver_at = excluded.deliver_at, updated_at = excluded.updated_at, message_id = excluded.message_id, attempts = 0, \
-                 is_zstd = excluded.is_zstd, is_encrypted = excluded.is_encrypted, came_encrypted = excluded.came_encrypted, txn = excluded.txn, \
-                 producer_sub = excluded.producer_sub, last_error = NULL, payload = excluded.payload, repeat = excluded.repeat, \
-                 headers = excluded.headers, deduplicates = false) \
+               SELECT tenant, queue, key, partition, deliver_at, deliver_at, $15, $15, message_id, is_zstd, is_encrypted, txn, \
+                 producer_sub, payload, repeat, came_encrypted, headers FROM given WHERE deliver_at IS NOT NULL AND place IS NULL) \
              SELECT pg_current_xact_id()::text",
-        )
-        .bind(gone.iter().map(|(tenant, ..)| tenant.0).collect::<Vec<_>>())
-        .bind(gone.iter().map(|(_, name, _)| name.queue.as_str()).collect::<Vec<_>>())
-        .bind(gone.iter().map(|(_, name, _)| name.key.as_str()).collect::<Vec<_>>())
-        .bind(set.iter().map(|(tenant, ..)| tenant.0).collect::<Vec<_>>())
-        .bind(set.iter().map(|(_, name, _)| name.queue.as_str()).collect::<Vec<_>>())
-        .bind(set.iter().map(|(_, name, _)| name.key.as_str()).collect::<Vec<_>>())
-        .bind(set.iter().map(|(.., (message, _))| message.partition.as_str()).collect::<Vec<_>>())
-        .bind(set.iter().map(|(.., (_, at))| *at).collect::<Vec<_>>())
-        .bind(set.iter().map(|(.., (message, _))| message.message_id).collect::<Vec<_>>())
-        .bind(set.iter().map(|(.., (message, _))| message.is_zstd).collect::<Vec<_>>())
-        .bind(set.iter().map(|(.., (message, _))| message.is_encrypted).collect::<Vec<_>>())
-        .bind(set.iter().map(|(.., (message, _))| message.txn.as_str()).collect::<Vec<_>>())
-        .bind(set.iter().map(|(.., (message, _))| message.producer_sub.as_deref()).collect::<Vec<_>>())
-        .bind(set.iter().map(|(.., (message, _))| message.payload.as_slice()).collect::<Vec<_>>())
+        ))
+        .bind(changes.iter().map(|(tenant, ..)| tenant.0).collect::<Vec<_>>())
+        .bind(changes.iter().map(|(_, name, _)| name.queue.as_str()).collect::<Vec<_>>())
+        .bind(changes.iter().map(|(_, name, _)| name.key.as_str()).collect::<Vec<_>>())
+        .bind(changes.iter().map(|(.., set)| set.map(|(_, at)| at)).collect::<Vec<_>>())
+        .bind(messages().map(|message| Some(message?.partition.as_str())).collect::<Vec<_>>())
+        .bind(messages().map(|message| Some(message?.message_id)).collect::<Vec<_>>())
+        .bind(messages().map(|message| Some(message?.is_zstd)).collect::<Vec<_>>())
+        .bind(messages().map(|message| Some(message?.is_encrypted)).collect::<Vec<_>>())
+        .bind(messages().map(|message| Some(message?.txn.as_str())).collect::<Vec<_>>())
+        .bind(messages().map(|message| message?.producer_sub.as_deref()).collect::<Vec<_>>())
+        .bind(messages().map(|message| Some(message?.payload.as_slice())).collect::<Vec<_>>())
+        .bind(messages().map(|message| message?.repeat.as_deref()).collect::<Vec<_>>())
+        .bind(messages().map(|message| Some(message?.came_encrypted)).collect::<Vec<_>>())
+        .bind(messages().map(|message| message?.headers.as_deref()).collect::<Vec<_>>())
         .bind(now)
-        .bind(set.iter().map(|(.., (message, _))| message.repeat.as_deref()).collect::<Vec<_>>())
-        .bind(set.iter().map(|(.., (message, _))| message.came_encrypted).collect::<Vec<_>>())
-        .bind(set.iter().map(|(.., (message, _))| message.headers.as_deref()).collect::<Vec<_>>())
+        .bind(self.has_old_versions)
         .fetch_one(&mut *self.tx)
         .timed("writing timers")
         .await?;
@@ -227,33 +233,48 @@ impl AppendTx {
     ///
     /// A timer that an application has cancelled or replaced from SQL is left alone, even if no broker has applied that change yet.
     pub async fn take_timers(&mut self, due: &[Taking<'_>]) -> StoreResult<HashSet<Uuid>> {
-        let taken: Vec<Uuid> = sqlx::query_scalar(
+        let (mut taken, is_complete) = self.try_take_timers(due).await?;
+        if !is_complete {
+            let missed: Vec<Taking<'_>> =
+                due.iter().copied().filter(|((_, timer), _)| !taken.contains(&timer.message.message_id)).collect();
+            taken.extend(self.try_take_timers(&missed).await?.0);
+        }
+        Ok(taken)
+    }
+
+    /// Also returns whether it took every timer that it locked. If another session has just changed a row, the statement locks the new
+    /// version but cannot see it. A second call then succeeds, because the row is locked.
+    async fn try_take_timers(&mut self, due: &[Taking<'_>]) -> StoreResult<(HashSet<Uuid>, bool)> {
+        let (taken, locked): (Vec<Uuid>, i64) = sqlx::query_as(concat!(
             "WITH free AS MATERIALIZED ( \
-               SELECT u.* FROM (SELECT * FROM unnest($1::uuid[], $2::text[], $3::text[], $4::uuid[], $5::uuid[], $6::timestamptz[]) \
+               SELECT u.*, t.place FROM (SELECT * FROM unnest($1::uuid[], $2::text[], $3::text[], $4::uuid[], $5::uuid[], $6::timestamptz[]) \
                  AS u (tenant, queue, key, message_id, next_id, next_at) \
                  ORDER BY u.tenant, u.queue COLLATE \"C\", u.key COLLATE \"C\" OFFSET 0) u \
-               CROSS JOIN LATERAL (SELECT FROM queen.timers t WHERE t.tenant = u.tenant AND t.queue = u.queue AND t.key = u.key \
-                 AND t.message_id = u.message_id FOR UPDATE) t \
+               CROSS JOIN LATERAL (SELECT ctid AS place",
+            row_named!(timers, "u", "AND message_id = u.message_id"),
+            "FOR UPDATE) t \
                WHERE (SELECT s.id FROM queen.staged_timers s \
                  WHERE s.tenant = u.tenant AND s.queue = u.queue AND s.key = u.key LIMIT 1) IS NULL), \
-             gone AS (DELETE FROM queen.timers t USING free f WHERE f.next_at IS NULL \
-               AND t.tenant = ANY (ARRAY[f.tenant]) AND t.queue = f.queue AND t.key = f.key), \
-             moved AS (UPDATE queen.timers t SET message_id = f.next_id, deliver_at = f.next_at, attempts = 0, \
+             gone AS (DELETE FROM queen.timers t USING free f WHERE f.next_at IS NULL AND t.ctid = f.place \
+               RETURNING t.row_id, t.tenant, t.queue, t.key, t.message_id),",
+            record_deletions!(timers, "$7"),
+            ", moved AS (UPDATE queen.timers t SET message_id = f.next_id, deliver_at = f.next_at, attempts = 0, \
                  fire_at = greatest(f.next_at, statement_timestamp()), last_error = NULL \
-               FROM free f WHERE f.next_at IS NOT NULL \
-               AND t.tenant = ANY (ARRAY[f.tenant]) AND t.queue = f.queue AND t.key = f.key) \
-             SELECT f.message_id FROM free f",
-        )
+               FROM free f WHERE f.next_at IS NOT NULL AND t.ctid = f.place RETURNING f.message_id) \
+             SELECT ARRAY(SELECT message_id FROM gone UNION ALL SELECT message_id FROM moved), (SELECT count(*) FROM free)",
+        ))
         .bind(due.iter().map(|((tenant, _), _)| tenant.0).collect::<Vec<_>>())
         .bind(due.iter().map(|((_, timer), _)| timer.name.queue.as_str()).collect::<Vec<_>>())
         .bind(due.iter().map(|((_, timer), _)| timer.name.key.as_str()).collect::<Vec<_>>())
         .bind(due.iter().map(|((_, timer), _)| timer.message.message_id).collect::<Vec<_>>())
         .bind(due.iter().map(|(_, next)| next.map(|(id, _)| id)).collect::<Vec<_>>())
         .bind(due.iter().map(|(_, next)| next.map(|(_, at)| at)).collect::<Vec<_>>())
-        .fetch_all(&mut *self.tx)
+        .bind(self.has_old_versions)
+        .fetch_one(&mut *self.tx)
         .timed("taking timers")
         .await?;
-        Ok(taken.into_iter().collect())
+        let is_complete = taken.len() as i64 == locked;
+        Ok((taken.into_iter().collect(), is_complete))
     }
 }
 
@@ -263,7 +284,7 @@ impl Store {
     pub async fn due_timers(&self, rows_max: i64, bytes_max: i64, lookback: Option<f64>) -> StoreResult<Vec<Due>> {
         let rows = sqlx::query(concat!(
             "WITH due AS MATERIALIZED ( \
-               SELECT tenant, queue, key, fire_at, octet_length(payload) + coalesce(octet_length(headers), 0) AS bytes FROM queen.timers \
+               SELECT *, octet_length(payload) + coalesce(octet_length(headers), 0) AS bytes FROM queen.timers \
                WHERE fire_at <= statement_timestamp() AND",
             within!("fire_at", "$3"),
             "AND",
@@ -271,9 +292,8 @@ impl Store {
             "ORDER BY fire_at LIMIT $1 FOR KEY SHARE SKIP LOCKED) \
              SELECT ",
             columns!("t.payload"),
-            "FROM (SELECT *, sum(bytes) OVER (ORDER BY fire_at, tenant, queue, key) - bytes AS before FROM due) d \
-             JOIN queen.timers t ON t.tenant = ANY (ARRAY[d.tenant]) AND t.queue = d.queue AND t.key = d.key \
-             WHERE d.before < $2 ORDER BY d.fire_at, d.tenant, d.queue, d.key",
+            "FROM (SELECT *, sum(bytes) OVER (ORDER BY fire_at, tenant, queue, key) - bytes AS before FROM due) t \
+             WHERE t.before < $2 ORDER BY t.fire_at, t.tenant, t.queue, t.key",
         ))
         .bind(rows_max)
         .bind(bytes_max)
@@ -308,16 +328,16 @@ impl Store {
     /// Records for each timer why it could not fire, and retries it after its backoff. Brokers that failed at a timer together count
     /// as one attempt, and a timer that somebody has locked is left alone. Returns how many were postponed.
     pub async fn postpone_timers(&self, failed: &[(&Due, &str, Duration)]) -> StoreResult<u64> {
-        let done = sqlx::query(
+        let done = sqlx::query(concat!(
             "WITH free AS MATERIALIZED ( \
-               SELECT u.* FROM unnest($1::uuid[], $2::text[], $3::text[], $4::uuid[], $5::int[], $6::text[], $7::float8[]) \
+               SELECT u.*, t.place FROM unnest($1::uuid[], $2::text[], $3::text[], $4::uuid[], $5::int[], $6::text[], $7::float8[]) \
                  AS u (tenant, queue, key, message_id, attempts, error, backoff) \
-               CROSS JOIN LATERAL (SELECT FROM queen.timers t WHERE t.tenant = u.tenant AND t.queue = u.queue AND t.key = u.key \
-                 AND t.message_id = u.message_id AND t.attempts = u.attempts FOR UPDATE SKIP LOCKED) t) \
+               CROSS JOIN LATERAL (SELECT ctid AS place",
+            row_named!(timers, "u", "AND message_id = u.message_id AND attempts = u.attempts"),
+            "FOR UPDATE SKIP LOCKED) t) \
              UPDATE queen.timers t SET attempts = t.attempts + 1, last_error = f.error, \
-               fire_at = statement_timestamp() + make_interval(secs => f.backoff) \
-             FROM free f WHERE t.tenant = ANY (ARRAY[f.tenant]) AND t.queue = f.queue AND t.key = f.key",
-        )
+               fire_at = statement_timestamp() + make_interval(secs => f.backoff) FROM free f WHERE t.ctid = f.place",
+        ))
         .bind(failed.iter().map(|((tenant, _), ..)| tenant.0).collect::<Vec<_>>())
         .bind(failed.iter().map(|((_, timer), ..)| timer.name.queue.as_str()).collect::<Vec<_>>())
         .bind(failed.iter().map(|((_, timer), ..)| timer.name.key.as_str()).collect::<Vec<_>>())
@@ -350,7 +370,9 @@ impl Store {
         let row = sqlx::query(concat!(
             "SELECT ",
             columns!("t.payload"),
-            "FROM queen.timers t WHERE tenant = $1 AND queue = $2 AND key = $3"
+            "FROM (SELECT $1::uuid AS tenant, $2::text AS queue, $3::text AS key) u CROSS JOIN LATERAL (SELECT *",
+            row_named!(timers, "u"),
+            ") t"
         ))
         .bind(tenant.0)
         .bind(&name.queue)

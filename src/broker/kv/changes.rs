@@ -9,8 +9,9 @@ use super::quotas::Usage;
 use super::{Answer, Change, Lost, Obstacle, Operation, Write, Written, decide};
 use crate::ids::TenantId;
 use crate::store::StoreResult;
-use crate::store::kv::{KeyChange, KeyName, KeyRead, KeyRow, lock_of};
+use crate::store::kv::{KeyChange, KeyName, KeyRead, KeyRow};
 use crate::store::messages::segments::AppendTx;
+use crate::store::names::NameLock;
 use crate::store::transaction::Witness;
 
 /// Keys under their locks, accepted bundles included.
@@ -41,9 +42,9 @@ pub struct Decided {
 }
 
 /// The locks that operations need.
-pub fn locks(tenant: TenantId, operations: &[Operation]) -> impl Iterator<Item = i64> {
+pub fn locks(tenant: TenantId, operations: &[Operation]) -> impl Iterator<Item = NameLock> {
     let keys = operations.iter().filter_map(move |operation| match operation {
-        Operation::Write(write) => Some(lock_of("key", tenant, [&write.name.ns, &write.name.key])),
+        Operation::Write(write) => Some(NameLock::of("key", tenant, [&write.name.ns, &write.name.key])),
         _ => None,
     });
     keys.chain(operations.iter().filter_map(claim_of).map(move |claim| claim.lock(tenant)))

@@ -15,12 +15,15 @@ use serde::{Deserialize, Serialize};
 use super::{Answer, Change, KeyName, KeyRange, KeyReader, KeyRow, Operation, Write, Written};
 use crate::broker::error::{BrokerError, BrokerResult};
 use crate::ids::TenantId;
-use crate::store::kv::{KeySearch, lock_of};
+use crate::store::kv::KeySearch;
+use crate::store::names::NameLock;
 
 /// The namespace of permits.
 pub const NAMESPACE: &str = "queen-locks";
 /// Permits of one lock.
 pub const SLOTS_MAX: u32 = 1024;
+/// Up to this many slots are read one by one. Reading them as a range is cheaper for more, but reads every old row version.
+const SLOTS_READ_BY_NAME: u32 = 64;
 /// Longest name of a lock or an owner.
 const TEXT_BYTES_MAX: usize = 256;
 /// Times that somebody tries for a permit which others take, too.
@@ -145,13 +148,14 @@ impl Claim {
     }
 
     /// The advisory lock that the claims of one owner to one semaphore share.
-    pub(super) fn lock(&self, tenant: TenantId) -> i64 {
-        lock_of("claim", tenant, [&self.key_prefix, &self.value_prefix])
+    pub(super) fn lock(&self, tenant: TenantId) -> NameLock {
+        NameLock::of("claim", tenant, [&self.key_prefix, &self.value_prefix])
     }
 
     /// Finds the keys of the owner's permits.
     pub(super) fn search(&self, tenant: TenantId) -> KeySearch<'_> {
-        KeySearch { tenant, ns: NAMESPACE, key_prefix: &self.key_prefix, value_prefix: &self.value_prefix }
+        let numbers = (self.limit <= SLOTS_READ_BY_NAME).then_some(self.limit);
+        KeySearch { tenant, ns: NAMESPACE, key_prefix: &self.key_prefix, numbers, value_prefix: &self.value_prefix }
     }
 
     /// Whether the owner's permit with this key satisfies the claim.
@@ -227,8 +231,7 @@ impl<W: Writer + Sync> Lock<'_, W> {
     async fn acquire(&self, owner: Option<&String>, life: i64, limit: u32) -> BrokerResult<Outcome> {
         let mut holders = Vec::new();
         for nth in 0..=TRIES {
-            holders = self.holders().await?;
-            holders.retain(|permit| permit.slot < limit);
+            holders = self.holders_below(limit).await?;
             if let Some(owner) = owner
                 && let Some(own) = holders.iter().find(|permit| permit.owner.as_ref() == Some(owner))
             {
@@ -291,6 +294,15 @@ impl<W: Writer + Sync> Lock<'_, W> {
             Some(Answer::Row(Some(row))) => Some(Permit::of(slot, row)),
             _ => None,
         })
+    }
+
+    async fn holders_below(&self, limit: u32) -> BrokerResult<Vec<Permit>> {
+        if limit > SLOTS_READ_BY_NAME {
+            return Ok(self.holders().await?.into_iter().filter(|permit| permit.slot < limit).collect());
+        }
+        let names = (0..limit).map(|slot| self.key(slot)).collect();
+        let rows = self.keys.rows(self.tenant, names).await?;
+        Ok(rows.iter().zip(0..).filter_map(|(row, slot)| Some(Permit::of(slot, row.as_ref()?))).collect())
     }
 
     async fn holders(&self) -> BrokerResult<Vec<Permit>> {

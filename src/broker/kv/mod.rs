@@ -301,6 +301,13 @@ impl KeyReader {
         Ok(())
     }
 
+    /// Reads keys for the broker's own use, so they do not count as operations.
+    async fn rows(&self, tenant: TenantId, names: Vec<KeyName>) -> BrokerResult<Vec<Option<KeyRow>>> {
+        let operation = Operation::GetMany(names);
+        let reads = changes::reads(tenant, &operation, 0);
+        Ok(self.share.read(self.store.read_keys(&reads, self.bytes_max)).await?.rows)
+    }
+
     /// A page of keys that begin alike.
     pub async fn page(&self, tenant: TenantId, range: &KeyRange) -> BrokerResult<KeyPage> {
         self.share.read(self.store.page_keys(tenant, range, self.bytes_max)).await

@@ -11,6 +11,9 @@ use crate::store::{Store, StoreResult};
 use crate::supervisor::Supervisor;
 
 const INTERVAL: Duration = Duration::from_secs(15);
+/// Records of deleted names that one statement removes, and the most statements in one pass.
+const FORGET_ROWS_MAX: i64 = 10_000;
+const FORGET_STEPS_MAX: usize = 20;
 
 /// A cheap clone.
 #[derive(Clone, Debug)]
@@ -41,11 +44,11 @@ impl Upkeep {
             KeyIndexes::Replaced | KeyIndexes::Waiting => return Ok(()),
             KeyIndexes::NeedsOwner => {
                 "all brokers are upgraded; run regent migrate as the database owner to replace the indexes that slow down \
-                 pushes and pops during long transactions"
+                 writes during long transactions"
             }
             KeyIndexes::HasDependents => {
-                "keeping old unique indexes of queen.log_partitions or queen.log_consumers, because a view, foreign key or \
-                 publication column list depends on them; this is safe, but slows down pushes and pops during long transactions"
+                "keeping old unique indexes of queen.log_partitions, queen.log_consumers, queen.kv or queen.timers, because a view, \
+                 foreign key or publication column list depends on them; this is safe, but slows down writes during long transactions"
             }
         };
         if self.warned_of.lock().replace(state) != Some(state) {
@@ -60,6 +63,11 @@ impl Upkeep {
         *self.horizon.lock() = Some(horizon.clone());
         if self.may_alter {
             self.store.pace_autovacuum(&horizon).await?;
+        }
+        for _ in 0..FORGET_STEPS_MAX {
+            if self.store.has_old_versions() || self.store.forget_deleted_names(FORGET_ROWS_MAX).await? == 0 {
+                break;
+            }
         }
         Ok(())
     }

@@ -12,10 +12,11 @@ use crate::config::StreamsConfig;
 use crate::ids::{IdSpace, QueueName, TenantId};
 use crate::store::StoreResult;
 use crate::store::messages::segments::AppendTx;
+use crate::store::names::NameLock;
 use crate::store::streams::cycles::{ShardName, ShardRow, ShardWrite, StoredValue};
 
 /// The advisory lock of the shard that a cycle changes. A cycle without state operations needs none.
-pub fn lock(tenant: TenantId, cycle: &Cycle) -> Option<i64> {
+pub fn lock(tenant: TenantId, cycle: &Cycle) -> Option<NameLock> {
     (!cycle.changes.is_empty()).then(|| shard_of(tenant, cycle).lock())
 }
 
@@ -153,6 +154,7 @@ impl<'a> Shards<'a> {
                 state,
                 partition: name.partition,
                 wire_id: ids.partition(name.partition),
+                generation: row.generation,
                 keys: row.keys,
                 bytes: row.bytes,
                 updated_at: row.updated_at,

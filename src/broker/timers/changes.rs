@@ -12,6 +12,7 @@ use super::{Answer, Operation, Replaces, Status, TimerMessage, TimerName, TimerR
 use crate::ids::TenantId;
 use crate::store::StoreResult;
 use crate::store::messages::segments::AppendTx;
+use crate::store::names::NameLock;
 use crate::store::timers::TimerChange;
 
 /// Timers under their locks, accepted bundles included.
@@ -50,7 +51,7 @@ fn repeat_of(message: &TimerMessage) -> Option<Repeat> {
 }
 
 /// The locks that operations need.
-pub fn locks(tenant: TenantId, operations: &[Operation]) -> impl Iterator<Item = i64> {
+pub fn locks(tenant: TenantId, operations: &[Operation]) -> impl Iterator<Item = NameLock> {
     operations.iter().map(move |operation| operation.name().lock(tenant))
 }
 

@@ -303,7 +303,7 @@ pub enum Verdict {
     Search(Vec<usize>),
     /// Rolled back: a queue was deleted while the bundle was on its way, or encrypts since; resolve it again.
     QueueGone,
-    /// Rolled back: somebody else has one of its cursors locked; come again in a moment.
+    /// Rolled back: another transaction has locked one of its cursors, or all of its tenant's keys and timers. Retry shortly.
     Busy,
     /// Rolled back: the tenant is being moved, or has moved away.
     Fenced(crate::broker::error::Fence),

@@ -26,6 +26,7 @@ use crate::config::StreamsConfig;
 use crate::ids::{GroupId, PartitionId, QueueId};
 use crate::store::messages::partitions::PartitionKey;
 use crate::store::messages::segments::Opening;
+use crate::store::names::NameLock;
 use crate::store::transaction::{CursorMove, CursorName, Fate, Witness};
 use crate::store::{Store, StoreResult};
 
@@ -97,32 +98,39 @@ async fn flush_once(
     let pushed: BTreeSet<&PartitionKey> = jobs.iter().flat_map(|job| &job.pushes).map(|part| &part.key).collect();
     let partitions = pushed.into_iter().cloned().collect();
     let Tools { writing, room, read_bytes_max, streams, encryption } = tools;
-    let on_keys: Vec<_> = jobs.iter().map(|job| (job.tenant, job.riders.kv.as_slice())).collect();
-    let on_timers: Vec<_> = jobs.iter().map(|job| (job.tenant, job.timers.as_slice())).collect();
-    let mut names: BTreeSet<i64> = on_keys.iter().flat_map(|(tenant, all)| keys::locks(*tenant, all)).collect();
-    names.extend(on_timers.iter().flat_map(|(tenant, all)| timers::locks(*tenant, all)));
-    let cycles: Vec<_> = jobs.iter().filter_map(|job| Some((job.tenant, job.cycle.as_deref()?))).collect();
-    names.extend(cycles.iter().filter_map(|(tenant, cycle)| shards::lock(*tenant, cycle)));
-    let names: Vec<i64> = names.into_iter().collect();
+    let names: BTreeSet<NameLock> = jobs.iter().flat_map(|job| names_of(job)).collect();
+    let names = Vec::from_iter(names);
     let mut append = Append::begin(store, writing, memory, partitions, &names, opening, making).await?;
     let parts: Vec<Part<'_>> =
         jobs.iter().flat_map(|job| &job.pushes).filter_map(|part| part_in(&append, part)).collect();
     append.look_up(&parts).await?;
     let mut state = Decider::new(append);
+    let tx = state.tx();
+    let is_busy: Vec<bool> =
+        jobs.iter().map(|job| tx.has_skipped_names_of(job.tenant) && names_of(job).next().is_some()).collect();
+    let ready = || jobs.iter().zip(&is_busy).filter(|(_, is_busy)| !**is_busy).map(|(job, _)| *job);
+    let on_keys: Vec<_> = ready().map(|job| (job.tenant, job.riders.kv.as_slice())).collect();
+    let on_timers: Vec<_> = ready().map(|job| (job.tenant, job.timers.as_slice())).collect();
+    let cycles: Vec<_> = ready().filter_map(|job| Some((job.tenant, job.cycle.as_deref()?))).collect();
     let mut keys = Keys::read(state.tx(), &on_keys, read_bytes_max).await?;
     let mut timers = Timers::read(state.tx(), &on_timers).await?;
     let mut shards = Shards::read(state.tx(), &cycles, streams, encryption).await?;
     // A cycle must not lock a cursor of another tenant.
     let is_own = |job: &&Job| job.cycle.as_ref().is_none_or(|cycle| shards.has_partition(job.tenant, cycle));
-    let own: Vec<&Job> = jobs.iter().copied().filter(is_own).collect();
+    let own: Vec<&Job> = ready().filter(is_own).collect();
     read_cursors(&own, &mut state).await?;
 
     let mut verdicts = Vec::with_capacity(jobs.len());
     let (mut letters, mut acked) = (Vec::new(), Vec::new());
     // Whatever comes after the first accepted bundle is decided against what this transaction has yet to commit.
     let mut firm = jobs.len();
-    for (nth, job) in jobs.iter().enumerate() {
+    for (nth, (job, is_busy)) in jobs.iter().zip(&is_busy).enumerate() {
         let mut counts = Vec::new();
+        if *is_busy {
+            verdicts.push(Verdict::Busy);
+            acked.push(counts);
+            continue;
+        }
         // Keys come first: a marker that is lost is reported before whatever else is wrong.
         let decided = keys.judge(job.tenant, &job.riders.kv).map_err(Refusal::Precondition).and_then(|decided| {
             let cycle = job.cycle.as_deref().map(|cycle| shards.judge(job.tenant, cycle, !job.pushes.is_empty()));
@@ -187,6 +195,12 @@ async fn flush_once(
     };
     metrics::counter!(crate::metrics::DEAD_LETTERS).increment(dead_letters);
     Ok(Flushed { verdicts, landed, changes, acked, timers })
+}
+
+/// The locks on the keys, timers and stream shard that a job changes.
+fn names_of(job: &Job) -> impl Iterator<Item = NameLock> {
+    let shard = job.cycle.as_deref().and_then(|cycle| shards::lock(job.tenant, cycle));
+    keys::locks(job.tenant, &job.riders.kv).chain(timers::locks(job.tenant, &job.timers)).chain(shard)
 }
 
 /// A push part as the flush sees it; `None`: its queue is gone.

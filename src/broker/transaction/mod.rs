@@ -146,7 +146,7 @@ impl TransactionPath {
                     Verdict::Fenced(fence) => return Err(BrokerError::Fenced(fence)),
                     Verdict::Unknown => return Err(BrokerError::OutcomeUnknown),
                     Verdict::Busy => {
-                        let text = "QTXN timed out waiting for a cursor that another transaction has locked; transaction rolled back";
+                        let text = "QTXN timed out waiting for a cursor, key or timer that another transaction has locked; transaction rolled back";
                         return Ok(Err(Refusal::Database(text.into())));
                     }
                     Verdict::QueueGone => break,

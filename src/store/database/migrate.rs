@@ -104,8 +104,8 @@ pub enum SchemaError {
     /// Migrations are left to an operator, and the schema is of another version.
     #[error("the schema is not the one of this version, and QUEEN_APPLY_SCHEMA is off: {0}")]
     Differs(#[source] MigrateError),
-    /// The unique indexes of partitions and cursors could not be replaced. The database still works.
-    #[error("could not replace the unique indexes of partitions and cursors: {0}")]
+    /// The old unique indexes could not be replaced. The database still works.
+    #[error("could not replace the old unique indexes: {0}")]
     Indexes(#[source] sqlx::Error),
 }
 

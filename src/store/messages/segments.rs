@@ -8,7 +8,7 @@ use sqlx::Row;
 use sqlx::postgres::PgRow;
 use uuid::Uuid;
 
-use crate::ids::{MadeAt, Offset, PartitionId, TransactionHash};
+use crate::ids::{MadeAt, Offset, PartitionId, TenantId, TransactionHash};
 use crate::store::catalog::queues::corrupt;
 use crate::store::error::{During, StoreError, StoreResult, Timed};
 use crate::store::messages::partitions::{self, LockedPartition, LockedRow, NewPartition, PartitionKey, made_at};
@@ -81,6 +81,10 @@ pub struct Reading<'a> {
 pub struct AppendTx {
     pub(in crate::store) tx: Transaction,
     pub(in crate::store) xid: Option<u64>,
+    /// [`Store::has_old_versions`] when the transaction began.
+    pub(in crate::store) has_old_versions: bool,
+    /// See [`AppendTx::lock_names`].
+    pub(in crate::store) skipped_tenants: Vec<TenantId>,
     opening: Opening,
     /// Locked partitions that retention does not know of: they hold no segment, or no hashes.
     unlisted: Vec<i64>,
@@ -156,7 +160,16 @@ impl Store {
                 .timed(opening.begin)
                 .await?;
         }
-        Ok(AppendTx { tx, xid: None, opening, unlisted: Vec::new(), rows: HashMap::new(), new: BTreeMap::new() })
+        Ok(AppendTx {
+            tx,
+            xid: None,
+            has_old_versions: self.has_old_versions(),
+            skipped_tenants: Vec::new(),
+            opening,
+            unlisted: Vec::new(),
+            rows: HashMap::new(),
+            new: BTreeMap::new(),
+        })
     }
 
     /// The segments that cover each span of every reader, by offset.

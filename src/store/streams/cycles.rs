@@ -9,8 +9,8 @@ use super::{StateId, stored_key};
 use crate::ids::{PartitionId, TenantId};
 use crate::store::catalog::queues::corrupt;
 use crate::store::error::{StoreResult, Timed};
-use crate::store::kv::lock_of;
 use crate::store::messages::segments::AppendTx;
+use crate::store::names::{NameLock, record_deletions, row_named};
 use crate::store::newest;
 
 /// A shard as a request names it.
@@ -25,10 +25,22 @@ pub struct ShardName {
 }
 
 impl ShardName {
-    /// The number of its advisory lock.
-    pub fn lock(&self) -> i64 {
-        lock_of("stream shard", self.tenant, [&self.query.to_string(), &self.partition.to_string()])
+    /// Its advisory lock.
+    pub fn lock(&self) -> NameLock {
+        NameLock::of("stream shard", self.tenant, [&self.query.to_string(), &self.partition.to_string()])
     }
+}
+
+/// Where the keys of a shard are stored. Reading a shard reads all old row versions of its generation, including those of deleted
+/// keys. While vacuum is held back, the keys therefore move to a new generation after about as many changes as the move costs.
+#[derive(Clone, Copy, Debug, sqlx::FromRow)]
+pub struct Generation {
+    /// `None` if the shard has no keys.
+    #[sqlx(rename = "generation")]
+    stored: Option<i64>,
+    /// The generation after the next write.
+    #[sqlx(rename = "next_generation")]
+    next: i64,
 }
 
 /// What is stored about a shard.
@@ -47,6 +59,9 @@ pub struct ShardRow {
     pub bytes: i64,
     /// When a key was last stored in the shard.
     pub updated_at: Option<DateTime<Utc>>,
+    /// Where its keys are.
+    #[sqlx(flatten)]
+    pub generation: Generation,
     /// The size of each key that was asked for, or 0 if it does not exist.
     pub sizes: Vec<i32>,
 }
@@ -80,6 +95,8 @@ pub struct ShardWrite<'a> {
     pub partition: PartitionId,
     /// The partition's id as clients see it.
     pub wire_id: Uuid,
+    /// As it was read.
+    pub generation: Generation,
     /// Keys in the shard afterwards.
     pub keys: i64,
     /// Size of the shard afterwards.
@@ -94,9 +111,11 @@ pub struct ShardWrite<'a> {
 
 const READ_SHARDS: &str = concat!(
     "SELECT s.state_id, s.consumer_group, q.name AS queue, coalesce(q.encryption_enabled, false) AS encrypts, \
-       coalesce(t.keys, 0) AS keys, coalesce(t.bytes, 0) AS bytes, t.updated_at, \
+       coalesce(t.keys, 0) AS keys, coalesce(t.bytes, 0) AS bytes, t.updated_at, t.generation, \
+       CASE WHEN u.first_key <= u.last_key AND (t.generation IS NULL OR $7 AND t.changes > t.keys + 200) \
+         THEN nextval('queen.row_ids') ELSE coalesce(t.generation, 0) END AS next_generation, \
        ARRAY(SELECT coalesce((SELECT bytes FROM queen.stream_state \
-           WHERE partition_id = u.partition_id AND state_id = s.state_id AND key = named.key), 0) \
+           WHERE partition_id = u.partition_id AND state_id = s.state_id AND generation = t.generation AND key = named.key), 0) \
          FROM unnest(($6::text[])[u.first_key:u.last_key]) AS named (key)) AS sizes \
      FROM unnest($1::uuid[], $2::uuid[], $3::bigint[], $4::int[], $5::int[]) WITH ORDINALITY \
        AS u (tenant, query_id, partition_id, first_key, last_key, ord) \
@@ -106,28 +125,46 @@ const READ_SHARDS: &str = concat!(
        WHERE id = (SELECT queue_id FROM queen.log_partitions WHERE",
     newest!("id", "u.partition_id"),
     ") OFFSET 0) q ON q.tenant = u.tenant \
-     LEFT JOIN LATERAL (SELECT keys, bytes, updated_at FROM queen.stream_shards WHERE partition_id = u.partition_id AND",
-    newest!("state_id", "s.state_id"),
-    ") t ON true ORDER BY u.ord"
+     LEFT JOIN LATERAL (SELECT t.* FROM (SELECT u.partition_id, s.state_id) n, LATERAL (SELECT *",
+    row_named!(stream_shards, "n"),
+    ") t) t ON true ORDER BY u.ord"
 );
 
-const WRITE_SHARDS: &str = "WITH deleted AS ( \
-       DELETE FROM queen.stream_state k USING unnest($1::bigint[], $2::bigint[], $3::text[]) AS u (partition_id, state_id, key) \
-       WHERE k.partition_id = ANY (ARRAY[u.partition_id]) AND k.state_id = u.state_id AND k.key = u.key), \
+const MOVE_KEYS: &str = "UPDATE queen.stream_state k SET generation = u.next \
+     FROM unnest($1::bigint[], $2::bigint[], $3::bigint[], $4::bigint[]) AS u (partition_id, state_id, generation, next) \
+     WHERE k.partition_id = ANY (ARRAY[u.partition_id]) AND k.state_id = u.state_id AND k.generation = u.generation";
+
+/// Keys name their shard by its position in the arrays `$1` to `$8`. Only a removal changes a shard's row without the lock of its
+/// name, and it deletes the row, which is then inserted again.
+const WRITE_SHARDS: &str = concat!(
+    "WITH deleted AS ( \
+       DELETE FROM queen.stream_state k USING (SELECT ($1::bigint[])[shard] AS partition_id, ($2::bigint[])[shard] AS state_id, \
+         ($3::bigint[])[shard] AS generation, key FROM unnest($9::int[], $10::text[]) AS u (shard, key) OFFSET 0) u \
+       WHERE k.partition_id = ANY (ARRAY[u.partition_id]) AND k.state_id = u.state_id AND k.generation = u.generation AND k.key = u.key), \
      stored AS ( \
-       INSERT INTO queen.stream_state (partition_id, state_id, key, value, is_encrypted, bytes, window_end, updated_at) \
-       SELECT unnest($4::bigint[]), unnest($5::bigint[]), unnest($6::text[]), unnest($7::text[]), unnest($8::boolean[]), \
-         unnest($9::int[]), unnest($10::float8[]), statement_timestamp() \
-       ON CONFLICT (partition_id, state_id, key) DO UPDATE SET value = excluded.value, is_encrypted = excluded.is_encrypted, \
+       INSERT INTO queen.stream_state (partition_id, state_id, generation, key, value, is_encrypted, bytes, window_end, updated_at) \
+       SELECT $1[shard], $2[shard], $3[shard], key, value, is_encrypted, bytes, window_end, statement_timestamp() \
+       FROM unnest($11::int[], $12::text[], $13::text[], $14::boolean[], $15::int[], $16::float8[]) \
+         AS u (shard, key, value, is_encrypted, bytes, window_end) \
+       ON CONFLICT (partition_id, state_id, generation, key) DO UPDATE SET value = excluded.value, is_encrypted = excluded.is_encrypted, \
          bytes = excluded.bytes, window_end = excluded.window_end, updated_at = excluded.updated_at), \
-     emptied AS ( \
-       DELETE FROM queen.stream_shards t USING unnest($11::bigint[], $12::bigint[]) AS u (partition_id, state_id) \
-       WHERE t.partition_id = ANY (ARRAY[u.partition_id]) AND t.state_id = ANY (ARRAY[u.state_id])) \
-     INSERT INTO queen.stream_shards (partition_id, state_id, wire_id, keys, bytes, updated_at) \
-     SELECT partition_id, state_id, wire_id, keys, bytes, coalesce(updated_at, statement_timestamp()) \
-     FROM unnest($13::bigint[], $14::bigint[], $15::uuid[], $16::bigint[], $17::bigint[], $18::timestamptz[]) \
-       AS u (partition_id, state_id, wire_id, keys, bytes, updated_at) \
-     ON CONFLICT (partition_id, state_id) DO UPDATE SET keys = excluded.keys, bytes = excluded.bytes, updated_at = excluded.updated_at";
+     given AS MATERIALIZED (SELECT n.*, t.place \
+       FROM unnest($1, $2, $3, $4::uuid[], $5::bigint[], $6::bigint[], $7::timestamptz[], $8::bigint[]) WITH ORDINALITY \
+         AS n (partition_id, state_id, generation, wire_id, keys, bytes, updated_at, changes, nth) \
+       LEFT JOIN LATERAL (SELECT ctid AS place",
+    row_named!(stream_shards, "n"),
+    ") t ON true), \
+     gone AS (DELETE FROM queen.stream_shards t USING given g WHERE g.keys = 0 AND t.ctid = g.place \
+       RETURNING t.row_id, t.partition_id, t.state_id),",
+    record_deletions!(stream_shards, "$17"),
+    ", changed AS (UPDATE queen.stream_shards t SET keys = g.keys, bytes = g.bytes, generation = g.generation, \
+         updated_at = coalesce(g.updated_at, statement_timestamp()), \
+         changes = g.changes + CASE WHEN t.generation = g.generation THEN t.changes ELSE 0 END \
+       FROM given g WHERE g.keys <> 0 AND t.ctid = g.place RETURNING g.nth) \
+     INSERT INTO queen.stream_shards (partition_id, state_id, generation, wire_id, keys, bytes, updated_at) \
+     SELECT partition_id, state_id, generation, wire_id, keys, bytes, coalesce(updated_at, statement_timestamp()) \
+     FROM given WHERE keys <> 0 AND nth NOT IN (SELECT nth FROM changed)"
+);
 
 impl AppendTx {
     /// Reads shards, each with the sizes of some of its keys. Returns one row per shard, in order.
@@ -145,6 +182,7 @@ impl AppendTx {
             .bind(firsts)
             .bind(lasts)
             .bind(keys.iter().map(|key| &**key).collect::<Vec<&str>>())
+            .bind(self.has_old_versions)
             .fetch_all(&mut *self.tx)
             .timed("reading stream shards")
             .await?;
@@ -156,32 +194,49 @@ impl AppendTx {
 
     /// Writes the keys and the totals of shards.
     pub async fn write_shards(&mut self, shards: &[ShardWrite<'_>]) -> StoreResult<()> {
-        let deleted: Vec<_> =
-            shards.iter().flat_map(|shard| shard.deleted.iter().map(move |key| (shard, stored_key(key)))).collect();
-        let stored: Vec<_> = shards
-            .iter()
-            .flat_map(|shard| shard.stored.iter().map(move |(key, value)| (shard, stored_key(key), *value)))
-            .collect();
-        let (emptied, kept): (Vec<_>, Vec<_>) = shards.iter().partition(|shard| shard.keys == 0);
+        self.move_keys(shards).await?;
+        let (mut deleted, mut stored) = (Vec::new(), Vec::new());
+        for (shard, nth) in shards.iter().zip(1i32..) {
+            deleted.extend(shard.deleted.iter().map(|key| (nth, stored_key(key))));
+            stored.extend(shard.stored.iter().map(|(key, value)| (nth, stored_key(key), *value)));
+        }
         sqlx::query(WRITE_SHARDS)
-            .bind(deleted.iter().map(|(shard, _)| shard.partition.0).collect::<Vec<_>>())
-            .bind(deleted.iter().map(|(shard, _)| shard.state.0).collect::<Vec<_>>())
+            .bind(shards.iter().map(|shard| shard.partition.0).collect::<Vec<_>>())
+            .bind(shards.iter().map(|shard| shard.state.0).collect::<Vec<_>>())
+            .bind(shards.iter().map(|shard| shard.generation.next).collect::<Vec<_>>())
+            .bind(shards.iter().map(|shard| shard.wire_id).collect::<Vec<_>>())
+            .bind(shards.iter().map(|shard| shard.keys).collect::<Vec<_>>())
+            .bind(shards.iter().map(|shard| shard.bytes).collect::<Vec<_>>())
+            .bind(shards.iter().map(|shard| shard.updated_at.filter(|_| shard.stored.is_empty())).collect::<Vec<_>>())
+            .bind(shards.iter().map(|shard| (shard.stored.len() + shard.deleted.len()) as i64).collect::<Vec<_>>())
+            .bind(deleted.iter().map(|(nth, _)| *nth).collect::<Vec<_>>())
             .bind(deleted.iter().map(|(_, key)| &**key).collect::<Vec<&str>>())
-            .bind(stored.iter().map(|(shard, ..)| shard.partition.0).collect::<Vec<_>>())
-            .bind(stored.iter().map(|(shard, ..)| shard.state.0).collect::<Vec<_>>())
+            .bind(stored.iter().map(|(nth, ..)| *nth).collect::<Vec<_>>())
             .bind(stored.iter().map(|(_, key, _)| &**key).collect::<Vec<&str>>())
             .bind(stored.iter().map(|(.., value)| &*value.text).collect::<Vec<&str>>())
             .bind(stored.iter().map(|(.., value)| value.is_encrypted).collect::<Vec<_>>())
             .bind(stored.iter().map(|(.., value)| value.bytes).collect::<Vec<_>>())
             .bind(stored.iter().map(|(.., value)| value.window_end).collect::<Vec<_>>())
-            .bind(emptied.iter().map(|shard| shard.partition.0).collect::<Vec<_>>())
-            .bind(emptied.iter().map(|shard| shard.state.0).collect::<Vec<_>>())
-            .bind(kept.iter().map(|shard| shard.partition.0).collect::<Vec<_>>())
-            .bind(kept.iter().map(|shard| shard.state.0).collect::<Vec<_>>())
-            .bind(kept.iter().map(|shard| shard.wire_id).collect::<Vec<_>>())
-            .bind(kept.iter().map(|shard| shard.keys).collect::<Vec<_>>())
-            .bind(kept.iter().map(|shard| shard.bytes).collect::<Vec<_>>())
-            .bind(kept.iter().map(|shard| shard.updated_at.filter(|_| shard.stored.is_empty())).collect::<Vec<_>>())
+            .bind(self.has_old_versions)
+            .execute(&mut *self.tx)
+            .timed("writing stream state")
+            .await
+            .map(drop)
+    }
+
+    /// Moves the keys of those shards that begin a new [`Generation`].
+    async fn move_keys(&mut self, shards: &[ShardWrite<'_>]) -> StoreResult<()> {
+        let is_moving =
+            |shard: &&ShardWrite<'_>| shard.generation.stored.is_some_and(|stored| stored != shard.generation.next);
+        let moving: Vec<_> = shards.iter().filter(is_moving).collect();
+        if moving.is_empty() {
+            return Ok(());
+        }
+        sqlx::query(MOVE_KEYS)
+            .bind(moving.iter().map(|shard| shard.partition.0).collect::<Vec<_>>())
+            .bind(moving.iter().map(|shard| shard.state.0).collect::<Vec<_>>())
+            .bind(moving.iter().map(|shard| shard.generation.stored).collect::<Vec<_>>())
+            .bind(moving.iter().map(|shard| shard.generation.next).collect::<Vec<_>>())
             .execute(&mut *self.tx)
             .timed("writing stream state")
             .await

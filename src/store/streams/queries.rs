@@ -5,7 +5,7 @@ use uuid::Uuid;
 use crate::ids::TenantId;
 use crate::store::Store;
 use crate::store::error::{StoreResult, Timed};
-use crate::store::kv::lock_of;
+use crate::store::names::NameLock;
 
 /// A request to register a query.
 #[derive(Clone, Copy, Debug)]
@@ -72,7 +72,8 @@ impl Store {
     ) -> StoreResult<Registered> {
         let mut tx = self.pool.begin().timed(REGISTERING).await?;
         // One registration per tenant at a time, so that the limit on its queries is exact.
-        let lock = sqlx::query("SELECT pg_advisory_xact_lock($1)").bind(lock_of("stream queries", tenant, ["", ""]));
+        let lock = sqlx::query("SELECT pg_advisory_xact_lock($1)")
+            .bind(NameLock::of("stream queries", tenant, ["", ""]).number);
         lock.execute(&mut *tx).timed(REGISTERING).await?;
         let known: Option<(Uuid, i64, bool)> = sqlx::query_as(
             "SELECT id, state_id, config_hash = $3 FROM queen.stream_queries WHERE tenant = $1 AND name = $2 FOR UPDATE",

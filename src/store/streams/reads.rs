@@ -6,6 +6,7 @@ use uuid::Uuid;
 use super::{original_key, stored_key};
 use crate::ids::{PartitionId, TenantId};
 use crate::store::error::{StoreResult, Timed};
+use crate::store::names::row_named;
 use crate::store::{Store, newest};
 
 /// Which rows of a shard to read. A row must meet every condition.
@@ -53,19 +54,22 @@ macro_rules! read_state {
              FROM (SELECT queue_id FROM queen.log_partitions WHERE",
             newest!("id", "$3"),
             ") p CROSS JOIN LATERAL (SELECT tenant, name FROM queen.queues WHERE id = p.queue_id OFFSET 0) q \
-             LEFT JOIN (SELECT tenant, state_id FROM queen.stream_queries WHERE id = $2 OFFSET 0) s ON s.tenant = $1 \
-             LEFT JOIN LATERAL (",
+             LEFT JOIN (SELECT tenant, $3 AS partition_id, state_id FROM queen.stream_queries WHERE id = $2 OFFSET 0) s ON s.tenant = $1 \
+             LEFT JOIN LATERAL (SELECT generation",
+            row_named!(stream_shards, "s"),
+            ") t ON true LEFT JOIN LATERAL (",
             $rows,
             ") k ON starts_with(k.key, $4) AND ($5::float8 IS NULL OR k.window_end <= $5) WHERE q.tenant = $1"
         )
     };
 }
 
-const READ_ALL: &str =
-    read_state!("SELECT * FROM queen.stream_state WHERE partition_id = $3 AND state_id = s.state_id OFFSET 0");
+const READ_ALL: &str = read_state!(
+    "SELECT * FROM queen.stream_state WHERE partition_id = $3 AND state_id = s.state_id AND generation = t.generation OFFSET 0"
+);
 const READ_KEYS: &str = read_state!(
     "SELECT k.* FROM (SELECT DISTINCT unnest($6::text[]) AS key) u CROSS JOIN LATERAL ( \
-       SELECT * FROM queen.stream_state WHERE partition_id = $3 AND state_id = s.state_id AND key = u.key OFFSET 0) k"
+       SELECT * FROM queen.stream_state WHERE partition_id = $3 AND state_id = s.state_id AND generation = t.generation AND key = u.key OFFSET 0) k"
 );
 
 impl Store {

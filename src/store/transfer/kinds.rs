@@ -42,7 +42,7 @@ pub struct Kind {
     /// Further `FROM` items for writing, and the further columns that are written.
     pub(super) lookups: &'static str,
     pub(super) columns: &'static [(&'static str, &'static str)],
-    /// The table's unique key.
+    /// The columns of the table's unique index. Empty if a trigger rejects duplicates instead.
     pub(super) unique: &'static str,
     /// What a record must satisfy to be written.
     pub(super) valid: &'static str,
@@ -340,7 +340,6 @@ pub static TIMER: Kind = Kind {
     spread: 2,
     payload: Some(("t.payload", "t.is_encrypted")),
     columns: &[PAYLOAD, ENCRYPTED],
-    unique: "tenant, queue, key",
     // A timer that repeats without a pause would fire forever.
     valid: "r.attempts < 2e9 AND r.repeat::json ->> 'everySeconds' IS DISTINCT FROM '0'",
     ..KIND

@@ -10,6 +10,7 @@ use super::kinds::{DELETE_PARTITIONS, DELETE_QUEUES, other_id};
 use super::writer::Writer;
 use crate::ids::TenantId;
 use crate::store::error::{StoreResult, Timed};
+use crate::store::names::lock_all_names;
 use crate::store::tenant_states::clear_state;
 
 /// The tenant's queues `o` that have the name of an imported queue `n`.
@@ -29,6 +30,10 @@ const CONFLICTS: &str = "(SELECT format('the key %s in the namespace %s already 
        FROM queen.stream_queries n, LATERAL (SELECT * FROM queen.stream_queries WHERE tenant = $2 AND name = n.name OFFSET 0) o \
        WHERE n.tenant = $1 AND (o.config_hash <> n.config_hash \
          OR (SELECT 1 FROM queen.stream_shards WHERE state_id = o.state_id LIMIT 1) IS NOT NULL) LIMIT 1)";
+
+/// Renaming would merge the timers of several queues, which may have the same keys.
+const MIXED_TIMERS: &str = "(SELECT 'the file is the export of one queue, but has timers of several' FROM queen.timers \
+     WHERE tenant = $1 AND $3 IS NOT NULL HAVING min(queue) <> max(queue))";
 
 /// Brokers sum up the offsets of all tenants in one statement, which must not overflow.
 const TOO_LARGE: &str = "(SELECT 'the offsets in the file are too large' FROM (SELECT id FROM queen.queues WHERE tenant = $1 OFFSET 0) q, \
@@ -53,7 +58,7 @@ macro_rules! final_id {
 }
 
 /// The statements that change the owner of the rows. What the tenant already has takes precedence, except for expired keys.
-const HAND_OVER: [&str; 15] = [
+const HAND_OVER: [&str; 17] = [
     // Groups that pop by label are registered as on a new queue. The trigger does that only when a label changes.
     "INSERT INTO queen.consumer_groups (queue_id, name, mode, subscribed_at, registered_at, conflation) \
      SELECT DISTINCT ON (q.id, s.group_name) q.id, s.group_name, s.mode, \
@@ -74,14 +79,15 @@ const HAND_OVER: [&str; 15] = [
     "WITH given AS (UPDATE queen.queues SET tenant = $2, name = coalesce($3, name), namespace = namespace, \
        labelled_by = pg_current_xact_id() WHERE tenant = $1 RETURNING id) \
      UPDATE queen.imports SET queue_ids = ARRAY(SELECT id FROM given) WHERE id = $1",
-    "WITH n AS (DELETE FROM queen.kv WHERE tenant = $1 RETURNING *) \
-     INSERT INTO queen.kv AS o (tenant, ns, key, version, expires_at, updated_at, value) \
-     SELECT $2, ns, key, version, expires_at, updated_at, value FROM n ORDER BY ns, key \
-     ON CONFLICT (tenant, ns, key) DO UPDATE SET version = excluded.version, expires_at = excluded.expires_at, \
-       updated_at = excluded.updated_at, value = excluded.value WHERE o.expires_at <= now()",
+    "DELETE FROM queen.kv WHERE ctid = ANY (ARRAY(SELECT o.ctid FROM queen.kv n, \
+       LATERAL (SELECT ctid, expires_at FROM queen.kv WHERE tenant = $2 AND ns = n.ns AND key = n.key OFFSET 0) o \
+       WHERE n.tenant = $1 AND o.expires_at <= now()))",
+    "DELETE FROM queen.kv n WHERE tenant = $1 AND (SELECT 1 FROM queen.kv WHERE tenant = $2 AND ns = n.ns AND key = n.key) IS NOT NULL",
+    // The tenant may have deleted the same name during the import, and lookups would then skip the old `row_id` (`names.rs`).
+    "UPDATE queen.kv SET tenant = $2, row_id = DEFAULT WHERE tenant = $1",
     "DELETE FROM queen.timers n WHERE tenant = $1 \
        AND (SELECT 1 FROM queen.timers WHERE tenant = $2 AND queue = coalesce($3, n.queue) AND key = n.key) IS NOT NULL",
-    "UPDATE queen.timers SET tenant = $2, queue = coalesce($3, queue) WHERE tenant = $1",
+    "UPDATE queen.timers SET tenant = $2, queue = coalesce($3, queue), row_id = DEFAULT WHERE tenant = $1",
     // A query that a waiting worker has registered keeps its id, and gets the imported state.
     concat!(
         "WITH old AS (DELETE FROM queen.stream_queries WHERE tenant = $2 \
@@ -177,6 +183,12 @@ impl Writer {
     /// and the transaction must then be rolled back.
     pub async fn publish(&mut self, to: Destination<'_>) -> StoreResult<Result<Vec<Published>, String>> {
         clear_state(&mut self.tx, self.tenant).await?;
+        let sql = "SELECT coalesce((SELECT true FROM queen.kv WHERE tenant = $1 LIMIT 1), \
+             (SELECT true FROM queen.timers WHERE tenant = $1 LIMIT 1), false)";
+        let has_names = sqlx::query_scalar::<_, bool>(sql).bind(self.tenant.0);
+        if has_names.fetch_one(&mut *self.tx).timed(WRITING).await? {
+            lock_all_names(&mut self.tx, to.tenant).await?;
+        }
         // These locks wait for pushes in progress, and keep later ones out of the queues that are replaced.
         let replaced = format!("ARRAY(SELECT o.id FROM {REPLACED})");
         self.run(&format!("SELECT FROM queen.queues WHERE id = ANY ({replaced}) ORDER BY id FOR UPDATE"), to).await?;
@@ -188,7 +200,9 @@ impl Writer {
         if let Some(conflict) = self.occupied_queue(to).await? {
             return Ok(Err(conflict));
         }
-        if let Some(conflict) = self.describe(format!("SELECT coalesce({CONFLICTS}, {TOO_LARGE})"), to).await? {
+        if let Some(conflict) =
+            self.describe(format!("SELECT coalesce({CONFLICTS}, {MIXED_TIMERS}, {TOO_LARGE})"), to).await?
+        {
             return Ok(Err(conflict));
         }
         let sql = "SELECT id, coalesce($3, name) AS name, \

@@ -171,6 +171,9 @@ impl Kind {
             .filter_map(|(name, value, _)| Some((value.strip_prefix("t.")?, format!("r.\"{name}\""))));
         let more = self.columns.iter().chain([&parent]).map(|(column, value)| (*column, (*value).to_owned()));
         let (columns, values): (Vec<&str>, Vec<String>) = own.chain(more).unzip();
+        if self.unique.is_empty() {
+            return self.update_or_insert(&columns, &values);
+        }
         // The key of a dead letter does not include its tenant.
         let is_own = if *self == DEAD_LETTER { "dead_letters.tenant = $1" } else { "true" };
         format!(
@@ -182,6 +185,24 @@ impl Kind {
             self.unique,
             joined(columns.iter().map(|column| format!("{column} = excluded.{column}"))),
             self.changed()
+        )
+    }
+
+    /// The upsert for a tenant's table without a unique index. The first columns and values are the key.
+    fn update_or_insert(&self, columns: &[&str], values: &[String]) -> String {
+        let pairs = || columns.iter().zip(values).map(|(column, value)| format!("{column} = {value}"));
+        format!(
+            "{placed}, found AS MATERIALIZED (SELECT r.*, (SELECT ctid FROM queen.{table} WHERE tenant = $1 AND {key} LIMIT 1) AS place \
+               FROM placed r), \
+             changed AS (UPDATE queen.{table} t SET {assignments} FROM found r WHERE t.ctid = r.place RETURNING 1), \
+             inserted AS (INSERT INTO queen.{table} ({columns}) SELECT {values} FROM found r WHERE place IS NULL RETURNING 1) \
+             SELECT FROM changed UNION ALL SELECT FROM inserted",
+            placed = self.placed(),
+            table = self.table,
+            key = pairs().take(self.keys).collect::<Vec<_>>().join(" AND "),
+            assignments = joined(pairs()),
+            columns = columns.join(", "),
+            values = values.join(", "),
         )
     }
 }

@@ -12,15 +12,14 @@ use crate::store::error::{During, StoreResult, Timed};
 use crate::store::tenant_states::lock_import;
 use crate::store::{Store, Transaction};
 
-/// Recomputes the totals of the shards (`$1`, `$2`), whose ids on the wire are `$3`.
-const COUNT_SHARDS: &str = "WITH totals AS MATERIALIZED ( \
-       SELECT * FROM unnest($1::bigint[], $2::bigint[], $3::uuid[]) AS u (partition_id, state_id, wire_id), \
-         LATERAL (SELECT count(*) AS keys, sum(bytes) AS bytes, max(updated_at) AS updated_at FROM queen.stream_state \
-           WHERE partition_id = u.partition_id AND state_id = u.state_id) s), \
-     emptied AS (DELETE FROM queen.stream_shards h USING totals t \
-       WHERE t.keys = 0 AND h.partition_id = ANY (ARRAY[t.partition_id]) AND h.state_id = ANY (ARRAY[t.state_id])) \
-     INSERT INTO queen.stream_shards (partition_id, state_id, wire_id, keys, bytes, updated_at) SELECT * FROM totals WHERE keys > 0 \
-     ON CONFLICT (partition_id, state_id) DO UPDATE SET keys = excluded.keys, bytes = excluded.bytes, updated_at = excluded.updated_at";
+const DELETE_SHARDS: &str = "DELETE FROM queen.stream_shards h USING unnest($1::bigint[], $2::bigint[]) AS u (partition_id, state_id) \
+     WHERE h.partition_id = ANY (ARRAY[u.partition_id]) AND h.state_id = ANY (ARRAY[u.state_id])";
+
+/// Inserts the totals of the shards (`$1`, `$2`), whose ids on the wire are `$3`.
+const COUNT_SHARDS: &str = "INSERT INTO queen.stream_shards (partition_id, state_id, wire_id, keys, bytes, updated_at, generation) \
+     SELECT * FROM unnest($1::bigint[], $2::bigint[], $3::uuid[]) AS u (partition_id, state_id, wire_id), \
+       LATERAL (SELECT count(*) AS keys, sum(bytes), max(updated_at), max(generation) FROM queen.stream_state \
+         WHERE partition_id = u.partition_id AND state_id = u.state_id) s WHERE keys > 0";
 
 /// A transaction that has locked the state of an `importing` tenant. Dropping it rolls everything back.
 #[derive(Debug)]
@@ -69,6 +68,8 @@ impl Writer {
         shards.dedup();
         let (partitions, states): (Vec<i64>, Vec<i64>) = shards.into_iter().unzip();
         let wire_ids: Vec<Uuid> = partitions.iter().map(|id| self.ids.partition(PartitionId(*id))).collect();
+        // Two statements, because an operator or a logical subscriber may have added a primary key.
+        sqlx::query(DELETE_SHARDS).bind(&partitions).bind(&states).execute(&mut *self.tx).timed(WRITING).await?;
         let query = sqlx::query(COUNT_SHARDS).bind(partitions).bind(states).bind(wire_ids);
         query.execute(&mut *self.tx).timed(WRITING).await.map(drop)
     }

@@ -69,6 +69,13 @@ impl Broker {
         Ok(Broker { app: Some(app), client, _data_dir: data_dir })
     }
 
+    /// Makes the broker look for old row versions now, and returns whether it found many.
+    pub async fn notices_old_versions(&self) -> bool {
+        let store = self.app.as_ref().unwrap().broker().unwrap().store();
+        store.read_horizon(None).await.unwrap();
+        store.has_old_versions()
+    }
+
     /// Pops that are parked now.
     pub fn parked(&self) -> usize {
         self.app.as_ref().and_then(|app| app.broker()).map_or(0, |broker| broker.figures().pops_parked)

@@ -106,10 +106,18 @@ async fn a_retry_that_chooses_another_slot_gets_the_permit_of_the_first_request(
     let (owner, other) = ("w\"}", "w\"}2");
     ask(&a, acquire(other, 4)).await;
     let mut blocker = a.db.pool.begin().await.unwrap();
-    let insert = "INSERT INTO queen.kv SELECT tenant, ns, 'l#1', 0, NULL, now(), '1' FROM queen.kv";
-    sqlx::query(insert).execute(&mut *blocker).await.unwrap();
+    // The broker may purge the expired row before it is locked.
+    while sqlx::query("SELECT FROM queen.kv WHERE key = 'l#1' FOR UPDATE")
+        .execute(&mut *blocker)
+        .await
+        .unwrap()
+        .rows_affected()
+        == 0
+    {
+        a.db.execute("INSERT INTO queen.kv SELECT tenant, ns, 'l#1', 0, now(), now(), '1' FROM queen.kv").await;
+    }
     let (first, retry) = tokio::join!(ask(&a, acquire(owner, 4)), async {
-        eventually(PATIENCE, async || a.db.lock_waits("%INSERT INTO queen.kv%").await == 1).await;
+        eventually(PATIENCE, async || a.db.lock_waits("WITH given AS %queen.kv%").await == 1).await;
         a.db.execute("DELETE FROM queen.kv WHERE key = 'l#0'").await;
         let (retry, ()) = tokio::join!(ask(&b, acquire(owner, 4)), async {
             eventually(PATIENCE, async || a.db.lock_waits("%pg_advisory_xact_lock%").await == 1).await;

@@ -155,7 +155,7 @@ async fn a_timer_is_not_locked_for_a_change_that_another_broker_has_applied() {
     let last_locker = "SELECT xmax::text FROM queen.timers";
     let before: String = sqlx::query_scalar(last_locker).fetch_one(&db.pool).await.unwrap();
 
-    let lock = TimerName { queue: "q".to_owned(), key: "k".to_owned() }.lock(TenantId::DEFAULT);
+    let lock = TimerName { queue: "q".to_owned(), key: "k".to_owned() }.lock(TenantId::DEFAULT).number;
     run(&mut app, &format!("BEGIN; SELECT pg_advisory_xact_lock({lock}); DELETE FROM queen.staged_timers")).await;
     let mut peeking = pin!(peek(&broker));
     // On a slow machine the broker can stop waiting before the test has seen it wait.

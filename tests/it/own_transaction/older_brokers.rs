@@ -14,7 +14,9 @@ const STORE: &str = "DELETE FROM queen.staged_messages s WHERE partition = $1 RE
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_older_broker_leaves_headers_deduplication_and_staged_changes_to_a_current_one() {
     let db = Database::migrated().await;
+    // The table keeps its primary key while an older broker runs.
     let rows = r#"
+        ALTER TABLE queen.timers ADD PRIMARY KEY (tenant, queue, key);
         INSERT INTO queen.timers (tenant, queue, key, partition, fire_at, deliver_at, created_at, updated_at, message_id, is_zstd,
             is_encrypted, txn, payload, headers, deduplicates)
         SELECT queen.default_tenant(), 'q', key, 'p', now(), now(), now(), now(), gen_random_uuid(), false, false, 't', '1',

@@ -55,6 +55,8 @@ async fn lose_newest_push(broker: &TestBroker) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn passes_follow_every_change_of_the_source() {
     let (source, target) = (furnished().await, keyed().await);
+    // docs/upgrade.md offers this key to tools that need one.
+    target.db.execute("ALTER TABLE queen.stream_shards ADD PRIMARY KEY (partition_id, state_id)").await;
     let state = "INSERT INTO queen.tenant_states (tenant, state, move_id, sealed) \
          VALUES (queen.default_tenant(), 'importing', '00000000-0000-0000-0000-000000000007', true)";
     target.post(&path(&format!("records?{MOVE}")), "").await.expect(400);
@@ -65,6 +67,7 @@ async fn passes_follow_every_change_of_the_source() {
     source.push_ids("orders", "lossy", ["kept"]).await;
     source.push_ids("orders", "lossy", ["lost"]).await;
     put_key(&source, "eur", 2).await;
+    source.db.execute("UPDATE queen.stream_state SET updated_at = now()").await;
     assert_eq!(pass(&source, &target).await, 3, "only what is new");
 
     lose_newest_push(&source).await;

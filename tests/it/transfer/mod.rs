@@ -3,6 +3,7 @@
 mod columns;
 mod copies;
 mod files;
+mod names;
 mod refusals;
 
 use std::process::Stdio;

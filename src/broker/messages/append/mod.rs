@@ -33,6 +33,7 @@ use crate::store::catalog::queues::corrupt;
 use crate::store::messages::hashes::StoredHashes;
 use crate::store::messages::partitions::{LockedPartition, PartitionKey};
 use crate::store::messages::segments::{AppendTx, NewSegment, Opening, SegmentKey, SegmentRow, Span};
+use crate::store::names::NameLock;
 use crate::store::{Store, StoreError, StoreResult};
 pub use duplicates::{Original, Part, Partition, Stored};
 pub use guarded::GuardedAppend;
@@ -134,13 +135,13 @@ pub struct LostCommit {
 
 impl<'a> Append<'a> {
     /// Locks the partitions of these keys in id order; those that do not exist are made when messages are stored in them.
-    /// `keys` come sorted, each once. Before them, names of keys and timers are locked (`store/kv.rs`), sorted too.
+    /// `keys` come sorted, each once. Before them, names of keys and timers are locked (`store/names.rs`), sorted too.
     pub async fn begin(
         store: &Store,
         writing: &'a Writing,
         memory: &'a mut DedupMemory,
         keys: Vec<PartitionKey>,
-        names: &[i64],
+        names: &[NameLock],
         opening: Opening,
         making: Making,
     ) -> StoreResult<Append<'a>> {
@@ -372,7 +373,7 @@ fn earlier_than_remembered(
     reads
 }
 
-async fn begin_with(store: &Store, names: &[i64], opening: Opening) -> StoreResult<AppendTx> {
+async fn begin_with(store: &Store, names: &[NameLock], opening: Opening) -> StoreResult<AppendTx> {
     let mut tx = store.begin_append(opening).await?;
     if !names.is_empty() {
         tx.lock_names(names).await?;
@@ -384,7 +385,7 @@ async fn begin_with(store: &Store, names: &[i64], opening: Opening) -> StoreResu
 async fn lock_all(
     store: &Store,
     keys: &[PartitionKey],
-    names: &[i64],
+    names: &[NameLock],
     opening: Opening,
     making: Making,
 ) -> StoreResult<(AppendTx, Vec<LockedPartition>)> {

@@ -1,4 +1,4 @@
-//! Replaces the unique indexes of partitions and cursors with plain ones (`docs/adr/schema-and-hot-statements.md`).
+//! Replaces the unique indexes of partitions, cursors, keys and timers with plain ones (`docs/adr/schema-and-hot-statements.md`).
 //!
 //! This is not a migration, because it has to wait until no older broker is running. The catalog is its only record of progress, and
 //! the database works after every step, so any broker can resume it.
@@ -15,17 +15,33 @@ struct Table {
     name: &'static str,
     /// For each key: the unique constraint, the plain index that replaces it, and the columns.
     keys: &'static [(&'static str, &'static str, &'static str)],
+    /// The trigger function that rejects duplicates, and the setting that turns it off for a transaction which has locked its keys.
+    guard: (&'static str, &'static str),
 }
 
-const TABLES: [Table; 2] = [
+const KEY_GUARD: (&str, &str) = ("reject_duplicate_keys", "locks_keys");
+const NAME_GUARD: (&str, &str) = ("reject_duplicate_names", "locks_names");
+
+const TABLES: [Table; 4] = [
     Table {
         name: "log_partitions",
         keys: &[
             ("log_partitions_pkey", "log_partitions_by_id", "id"),
             ("log_partitions_queue_id_name_key", "log_partitions_by_name", "queue_id, name"),
         ],
+        guard: KEY_GUARD,
     },
-    Table { name: "log_consumers", keys: &[("log_consumers_pkey", "log_consumers_by_key", "partition_id, group_id")] },
+    Table {
+        name: "log_consumers",
+        keys: &[("log_consumers_pkey", "log_consumers_by_key", "partition_id, group_id")],
+        guard: KEY_GUARD,
+    },
+    Table { name: "kv", keys: &[("kv_pkey", "kv_by_key", "tenant, ns, key, row_id")], guard: NAME_GUARD },
+    Table {
+        name: "timers",
+        keys: &[("timers_pkey", "timers_by_key", "tenant, queue, key, row_id")],
+        guard: NAME_GUARD,
+    },
 ];
 
 /// Attempts to get the exclusive lock on one table, before the work is left for a later call. The last one outlasts PostgreSQL's
@@ -48,7 +64,7 @@ const UNFINISHED: &str = "SELECT c.relname::text AS name, pg_has_role(c.relowner
          LATERAL (VALUES ('pg_constraint'::regclass, k.oid), ('pg_class'::regclass, k.conindid)) o (catalog, id), pg_depend d \
          WHERE k.conrelid = c.oid AND k.contype IN ('p', 'u') AND d.refclassid = o.catalog AND d.refobjid = o.id AND d.deptype = 'n') \
        OR EXISTS (SELECT FROM pg_publication_rel r WHERE r.prrelid = c.oid AND r.prattrs IS NOT NULL) AS has_dependents \
-     FROM pg_class c WHERE c.oid IN ('queen.log_partitions'::regclass, 'queen.log_consumers'::regclass) \
+     FROM pg_class c WHERE c.oid = ANY ('{queen.log_partitions, queen.log_consumers, queen.kv, queen.timers}'::regclass[]::oid[]) \
        AND EXISTS (SELECT FROM pg_constraint k WHERE k.conrelid = c.oid AND k.contype = 'p') \
        AND NOT EXISTS (SELECT FROM pg_trigger t WHERE t.tgrelid = c.oid AND t.tgname = 'reject_duplicate_keys')";
 
@@ -189,12 +205,12 @@ fn create_index(table: &Table, (_, index, columns): &(&str, &str, &str), mode: &
     format!("CREATE INDEX {mode} {index} ON queen.{} ({columns}) WITH (deduplicate_items = off)", table.name)
 }
 
-fn drop_constraints(Table { name, keys }: &Table) -> String {
+fn drop_constraints(Table { name, keys, guard: (function, setting) }: &Table) -> String {
     let drops: Vec<String> = keys.iter().map(|(constraint, ..)| format!("DROP CONSTRAINT {constraint}")).collect();
     format!(
         "ALTER TABLE queen.{name} REPLICA IDENTITY FULL, {}; \
          CREATE TRIGGER reject_duplicate_keys AFTER INSERT ON queen.{name} REFERENCING NEW TABLE AS inserted FOR EACH STATEMENT \
-           WHEN (current_setting('queen.locks_keys', true) IS DISTINCT FROM 'on') EXECUTE FUNCTION queen.reject_duplicate_keys()",
+           WHEN (current_setting('queen.{setting}', true) IS DISTINCT FROM 'on') EXECUTE FUNCTION queen.{function}()",
         drops.join(", ")
     )
 }

@@ -51,7 +51,6 @@ pub(super) static KEY: Kind = Kind {
     spread: 2,
     payload: Some(("convert_to(t.value, 'UTF8')", "false")),
     columns: &[TEXT_VALUE],
-    unique: "tenant, ns, key",
     ..KIND
 };
 
@@ -115,7 +114,7 @@ pub static STREAM_STATE: Kind = Kind {
     ),
     lookups: ", LATERAL (SELECT state_id FROM queen.stream_queries WHERE tenant = $1 AND name = r.query OFFSET 0) x",
     columns: &[("state_id", "r.state_id"), TEXT_VALUE, ENCRYPTED],
-    unique: "partition_id, state_id, key",
+    unique: "partition_id, state_id, generation, key",
     ..KIND
 };
 

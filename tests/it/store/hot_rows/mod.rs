@@ -1,5 +1,6 @@
 //! Rows that are rewritten all the time: their uniqueness without unique indexes, and their cost beside an open transaction.
 
+mod names;
 mod old_versions;
 mod uniqueness;
 mod upgrade;
@@ -16,7 +17,8 @@ async fn number(db: &Database, sql: &str) -> i64 {
 /// A session that holds a snapshot and table locks, as `pg_dump` does.
 async fn open_dump(db: &Database) -> PgConnection {
     let mut dump = db.application().await;
-    let begin = "BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT FROM queen.log_partitions, queen.log_consumers";
+    let begin = "BEGIN ISOLATION LEVEL REPEATABLE READ; SET LOCAL application_name = dump;
+        SELECT FROM queen.log_partitions, queen.log_consumers";
     dump.execute(begin).await.unwrap();
     dump
 }

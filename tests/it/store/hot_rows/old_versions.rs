@@ -26,21 +26,22 @@ async fn rewrite(db: &Database, table: &str, column: &str) {
 }
 
 /// A database on a server of its own, for tests that use up transaction ids or count on no other snapshot being open.
-async fn own_database() -> (Server, Database) {
+pub(super) async fn own_database() -> (Server, Database) {
     let settings = "max_connections = 40\nshared_buffers = 32MB\nautovacuum = off\nautovacuum_naptime = 4s\n";
     let server = tokio::task::spawn_blocking(|| Server::configured(settings)).await.unwrap();
     let db = Database::of(&server, "held").await;
     (server, db)
 }
 
-async fn age_the_horizon(db: &Database) {
+pub(super) async fn age_the_horizon(db: &Database) {
     db.execute("DO $$ BEGIN FOR n IN 1..10000 LOOP PERFORM pg_current_xact_id(); COMMIT; END LOOP; END $$").await;
 }
 
-/// Ends the other sessions first, because a session reports what it has read at the latest when it ends.
-async fn entries_read(db: &Database, index_pattern: &str) -> i64 {
+/// Ends the other sessions first, except a dump, because a session reports what it has read at the latest when it ends.
+pub(super) async fn entries_read(db: &Database, index_pattern: &str) -> i64 {
     let mut session = db.application().await;
-    let end = "SELECT pg_terminate_backend(pid, 30000) FROM pg_stat_activity WHERE datname = current_database() AND pid <> pg_backend_pid()";
+    let end = "SELECT pg_terminate_backend(pid, 30000) FROM pg_stat_activity WHERE datname = current_database() AND pid <> pg_backend_pid()
+        AND application_name <> 'dump'";
     session.execute(end).await.unwrap();
     let read = sqlx::query_scalar("SELECT sum(idx_tup_read)::bigint FROM pg_stat_user_indexes WHERE indexrelname ~ $1");
     read.bind(index_pattern).fetch_one(&mut session).await.unwrap()
@@ -100,23 +101,30 @@ async fn statistics_retention_extensions_and_sql_acks_skip_old_versions() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_hot_key_skips_its_old_versions() {
+async fn a_hot_key_and_a_hot_timer_skip_their_old_versions() {
     const WRITES: i64 = 30;
     let broker = TestBroker::start().await;
-    broker.db.execute("TRUNCATE queen.kv").await;
-    let put = async |value: i64| {
-        let operations = json!([{ "op": "put", "ns": "n", "key": "k", "value": value, "forever": true }]);
-        broker.post_json("/api/v1/kv", &operations).await.expect(200);
+    broker.db.execute("TRUNCATE queen.kv, queen.timers").await;
+    let write = async |value: i64| {
+        let put = json!({ "op": "put", "ns": "n", "key": "k", "value": value, "ttlSeconds": 600 });
+        let schedule = json!({ "op": "schedule", "queue": "q", "timerKey": "k", "delayMs": 600_000, "txn": value.to_string(), "payload": "MQ==" });
+        broker.post_json("/api/v1/kv", &json!([put])).await.expect(200);
+        broker.post_json("/api/v1/timers", &json!([schedule])).await.expect(200);
     };
-    put(0).await;
+    write(0).await;
     let _dump = open_dump(&broker.db).await;
     rewrite(&broker.db, "kv", "version").await;
+    rewrite(&broker.db, "timers", "attempts").await;
     for value in 1..=WRITES {
-        put(value).await;
+        write(value).await;
     }
     assert_eq!(number(&broker.db, "SELECT value FROM queen.kv").await, WRITES);
-    let read = entries_read(&broker.stop_keeping_the_database().await, "^kv_pkey$").await;
-    assert!((WRITES..40 * WRITES).contains(&read), "{read} index entries read");
+    assert_eq!(number(&broker.db, "SELECT txn FROM queen.timers").await, WRITES);
+    let db = broker.stop_keeping_the_database().await;
+    for index in ["^kv_by_key$", "^timers_by_key$"] {
+        let read = entries_read(&db, index).await;
+        assert!((WRITES..40 * WRITES).contains(&read), "{read} entries of {index} read");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

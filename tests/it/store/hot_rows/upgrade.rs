@@ -15,6 +15,11 @@ const OLDER_STATEMENTS: &str = "
     ON CONFLICT (queue_id, name) DO NOTHING;
     INSERT INTO queen.log_consumers SELECT * FROM queen.log_consumers ON CONFLICT (partition_id, group_id) DO NOTHING";
 
+/// How they write keys and timers.
+const OLDER_UPSERTS: &str = "
+    INSERT INTO queen.kv SELECT * FROM queen.kv ON CONFLICT (tenant, ns, key) DO NOTHING;
+    INSERT INTO queen.timers SELECT * FROM queen.timers ON CONFLICT (tenant, queue, key) DO NOTHING";
+
 const OLDER_HEARTBEAT: &str =
     "INSERT INTO queen.brokers (id, name, last_seen) VALUES (gen_random_uuid(), 'older', now())";
 
@@ -23,7 +28,7 @@ async fn definition(db: &Database) -> Vec<String> {
           SELECT pg_get_indexdef(indexrelid) || indisvalid FROM pg_index WHERE indrelid = c.oid
           UNION ALL SELECT pg_get_triggerdef(oid) FROM pg_trigger WHERE tgrelid = c.oid
           UNION ALL SELECT c.relname || ' ' || c.relreplident::text) parts (part)
-        WHERE c.oid IN ('queen.log_partitions'::regclass, 'queen.log_consumers'::regclass) ORDER BY 1";
+        WHERE c.relnamespace = 'queen'::regnamespace AND c.relname IN ('log_partitions', 'log_consumers', 'kv', 'timers') ORDER BY 1";
     sqlx::query_scalar(sql).fetch_all(&db.pool).await.unwrap()
 }
 
@@ -55,6 +60,10 @@ async fn unique_indexes_are_replaced_after_the_last_older_broker_without_blockin
         broker.push_ids("q", partition, ["m"]).await;
         let popped = broker.pop(&Pop::queue("q").group("g").all()).await;
         assert!(broker.ack("g", popped.items("completed")).await[0].success);
+        let count = json!({ "op": "incr", "ns": "n", "key": "k", "delta": 1, "ttlSeconds": 600 });
+        let timer = json!({ "op": "schedule", "queue": "t", "timerKey": "k", "delayMs": 600_000, "txn": partition, "payload": "MQ==" });
+        let both = json!({ "operations": [], "kv": [count], "timers": [timer] });
+        assert_eq!(broker.post_json("/api/v1/transaction", &both).await.expect(200).json()["success"], true);
         broker.post_json("/api/v1/consumer-groups/s/queues/q/seek", &json!({ "toEnd": true })).await.expect(200);
     };
     let store = db.store().await;
@@ -66,6 +75,7 @@ async fn unique_indexes_are_replaced_after_the_last_older_broker_without_blockin
     let printed = migrate_command(&db, &[]).await;
     assert!(printed.contains("old unique indexes") && printed.contains("only upgraded brokers"), "{printed}");
     db.execute(OLDER_STATEMENTS).await;
+    db.execute(OLDER_UPSERTS).await;
 
     // After a failover, the older broker may not have entered itself again yet.
     db.execute("DELETE FROM queen.brokers WHERE name = 'older'; UPDATE queen.brokers SET present_since = now()").await;
@@ -123,6 +133,8 @@ async fn unique_indexes_are_replaced_after_the_last_older_broker_without_blockin
     assert_eq!(migrate_command(&db, &[]).await, "The schema is up to date.\n");
     traffic("after").await;
     assert_eq!(number(&db, "SELECT count(*) FROM queen.log_consumers WHERE committed = 0").await, 8);
+    assert_eq!(number(&db, "SELECT value FROM queen.kv").await, 4);
+    assert_eq!(number(&db, "SELECT (txn = 'after')::int FROM queen.timers").await, 1);
     let replaced = definition(&db).await;
     assert!(!replaced.iter().any(|part| part.contains("UNIQUE")), "{replaced:?}");
     assert_eq!(replaced, definition(&Database::migrated().await).await);

@@ -25,7 +25,8 @@ const SMALL: [&str; 9] = [
 ];
 
 /// What is right all the same: a piece of the statement, the fault, why.
-const ALLOWED: [(&str, &str, &str); 8] = [
+const ALLOWED: [(&str, &str, &str); 9] = [
+    ("DELETE FROM queen.deleted_names", "all of deleted_names_pkey", "every entry that is read is deleted"),
     ("FROM pg_tables WHERE", "", "the catalog, once, at the start"),
     ("FROM queen.stats WHERE dead_letters > 0", "all of stats_dead_letters", "it has no other entries"),
     (
@@ -156,7 +157,7 @@ impl Plans {
         let leading = self.leading.get(index).unwrap_or_else(|| panic!("no index {index}"));
         let is_word = condition.split(|c: char| !c.is_alphanumeric() && c != '_').any(|word| word == leading);
         // A tenant may have all keys and timers there are: its id alone finds none.
-        if ["kv_pkey", "timers_pkey"].contains(&index) {
+        if ["kv_by_key", "timers_by_key"].contains(&index) {
             return is_word && (condition.contains("key") || condition.contains("queue = "));
         }
         is_word || leading.starts_with('(') && condition.contains(leading)
