@@ -15,7 +15,7 @@ use crate::broker::Broker;
 use crate::broker::concurrency::memory::Memory;
 use crate::broker::spool::Spool;
 use crate::config::{Config, PostgresConfig};
-use crate::http::authentication::Guard;
+use crate::http::authentication::{Guard, signatures};
 use crate::http::connection::places::Places;
 use crate::http::connection::tls::{Tls, TlsError};
 use crate::http::server::health;
@@ -130,7 +130,7 @@ impl App {
         if let Some(tls) = &tls {
             tls.work(&supervisor);
         }
-        let guard = Guard::new(&config.authentication, broker.clone());
+        let guard = Guard::new(&config.authentication, broker.clone(), signatures::configured);
         if let Some(guard) = &guard {
             guard.work(&supervisor);
         }

@@ -6,6 +6,9 @@
 //! rustc compiles a generic or `async` function in the crate that calls it. The other crate must therefore start per-message work
 //! through a plain function of this crate, such as [`http::connection::server::spawn`]. Functions that start other
 //! background work are marked `#[inline]`, which moves that work to the other crate.
+//!
+//! rustc checks this crate on one core, while cargo builds the other crate's dependencies on the second. A library that is not needed
+//! per message should therefore be a dependency of the other crate only.
 
 pub mod broker;
 pub mod config;

@@ -13,10 +13,20 @@ pub mod app;
 pub mod cli;
 pub mod embedded;
 pub mod telemetry;
+pub mod trace_export;
 
 /// The HTTP layer of the core, with the routes for operators added.
 pub mod http {
     pub use regent_core::http::*;
+
+    /// The authentication of the core, with the check of token signatures added.
+    pub mod authentication {
+        pub use regent_core::http::authentication::*;
+
+        mod keys;
+        mod published_keys;
+        pub(crate) mod signatures;
+    }
 
     pub mod admin;
     pub mod console;

@@ -10,7 +10,7 @@ use regent::cli::{self, Outcome};
 use regent::config::{Config, ConfigError, Database, Environment};
 use regent::embedded::{EmbeddedPostgres, encryption_key};
 use regent::shutdown::Shutdown;
-use regent::{output, spans, telemetry};
+use regent::{output, telemetry, trace_export};
 
 /// Requests allocate and free small pieces on different threads all the time; glibc's allocator took a fifth of the
 /// broker's CPU time at high rates.
@@ -78,7 +78,7 @@ fn fatal(error: &dyn Display) -> ExitCode {
 }
 
 async fn run(mut config: Config, shutdown: Shutdown) -> anyhow::Result<()> {
-    let traces = spans::start(&config.traces, &config.server_id).context("cannot set up the trace exporter")?;
+    let traces = trace_export::start(&config.traces, &config.server_id).context("cannot set up the trace exporter")?;
     let embedded = match config.postgres.database() {
         Database::Outside(_) => None,
         Database::Embedded => {

@@ -1,89 +1,33 @@
-//! Spans of requests, of the flushes that carry them, and of their statements, sent to an OpenTelemetry collector.
+//! Spans of requests, of the flushes that carry them, and of their statements. `trace_export.rs` sends them to a collector.
 //!
 //! Off by default, and then one load of a static decides: nothing is allocated, nothing is attached. What is on is sampled
-//! where a trace begins; a request that is not sampled makes no spans further down. The queue of the exporter is
-//! bounded and drops what has no room (`OTEL_BSP_MAX_QUEUE_SIZE`), so a collector that is away costs spans and nothing else.
+//! where a trace begins; a request that is not sampled makes no spans further down.
 //!
 //! A flush is shared: its span is a child of the first request that it carries and linked to the others.
 
 use std::borrow::Cow;
 use std::collections::{HashMap, HashSet};
 use std::future::Future;
-use std::pin::Pin;
-use std::sync::{Arc, OnceLock};
-use std::time::Duration;
+use std::sync::OnceLock;
 
 use futures_util::future::Either;
 use opentelemetry::context::FutureExt as _;
 use opentelemetry::propagation::{Extractor, TextMapPropagator};
-use opentelemetry::trace::{
-    Link, Span as _, SpanContext, SpanKind, Status, TraceContextExt, Tracer as _, TracerProvider as _,
-};
+use opentelemetry::trace::{Link, Span as _, SpanContext, SpanKind, Status, TraceContextExt, Tracer as _};
 use opentelemetry::{Context, KeyValue};
-use opentelemetry_http::hyper::HyperClient;
-use opentelemetry_http::{Bytes, HttpClient, HttpError, Request, Response};
-use opentelemetry_otlp::{ExporterBuildError, SpanExporter, WithExportConfig, WithHttpConfig};
-use opentelemetry_sdk::Resource;
 use opentelemetry_sdk::propagation::TraceContextPropagator;
-use opentelemetry_sdk::trace::{Sampler, SdkTracer, SdkTracerProvider, Span};
-use tokio::runtime::Handle;
-
-use crate::config::TracesConfig;
+use opentelemetry_sdk::trace::{SdkTracer, Span};
 
 static TRACER: OnceLock<SdkTracer> = OnceLock::new();
 
-/// Longest wait for one answer of the collector.
-const EXPORT_TIMEOUT: Duration = Duration::from_secs(10);
-/// Longest wait for the last spans at the end of the process.
-const STOP_MAX: Duration = Duration::from_secs(3);
 /// Most links of one span: to the requests of a flush, or to the traces of messages.
 const LINKS_MAX: usize = 100;
 /// The message header that names the trace in which a message was produced (W3C Trace Context).
 pub const TRACEPARENT: &str = "traceparent";
 
-/// Sends spans until it is stopped.
-#[derive(Debug)]
-pub struct Exporter(SdkTracerProvider);
-
-/// Begins to trace if `config` says so. Call it on the runtime that stays until [`Exporter::stop`].
-///
-/// # Errors
-/// The endpoint or another variable of OpenTelemetry is unusable.
-#[inline]
-pub fn start(config: &TracesConfig, instance: &str) -> Result<Option<Exporter>, ExporterBuildError> {
-    if !config.traces {
-        return Ok(None);
-    }
-    let mut exporter = SpanExporter::builder().with_http().with_http_client(Sender::new());
-    if let Some(endpoint) = &config.traces_endpoint {
-        exporter = exporter.with_endpoint(endpoint);
-    }
-    let resource = Resource::builder().with_attributes([
-        KeyValue::new("service.version", env!("CARGO_PKG_VERSION")),
-        KeyValue::new("service.instance.id", instance.to_owned()),
-    ]);
-    let resource = match std::env::var_os("OTEL_SERVICE_NAME") {
-        Some(name) if !name.is_empty() => resource,
-        _ => resource.with_service_name("regent"),
-    };
-    let provider = SdkTracerProvider::builder()
-        .with_batch_exporter(exporter.build()?)
-        .with_sampler(Sampler::ParentBased(Box::new(Sampler::TraceIdRatioBased(config.traces_ratio))))
-        .with_resource(resource.build())
-        .build();
-    let _ = TRACER.set(provider.tracer("regent"));
-    tracing::info!(ratio = config.traces_ratio, "trace export is enabled");
-    Ok(Some(Exporter(provider)))
-}
-
-impl Exporter {
-    /// Sends what is left, for a few seconds at most.
-    pub async fn stop(self) {
-        let stopped = tokio::task::spawn_blocking(move || self.0.shutdown_with_timeout(STOP_MAX)).await;
-        if !matches!(stopped, Ok(Ok(()))) {
-            tracing::warn!("could not export the remaining traces before shutdown");
-        }
-    }
+/// Makes spans with this tracer from now on. Only the first call has an effect.
+pub fn turn_on(tracer: SdkTracer) {
+    let _ = TRACER.set(tracer);
 }
 
 /// Whether spans are made.
@@ -242,34 +186,5 @@ impl Statement {
         if let (Some(mut span), Err(error)) = (self.0, outcome) {
             span.set_status(Status::error(error.to_string()));
         }
-    }
-}
-
-/// Sends from the exporter's own thread by way of the runtime, which that thread is not part of.
-#[derive(Debug)]
-struct Sender {
-    client: Arc<dyn HttpClient>,
-    runtime: Handle,
-}
-
-impl Sender {
-    fn new() -> Sender {
-        let connector =
-            hyper_rustls::HttpsConnectorBuilder::new().with_webpki_roots().https_or_http().enable_http1().build();
-        Sender { client: Arc::new(HyperClient::new(connector, EXPORT_TIMEOUT, None)), runtime: Handle::current() }
-    }
-}
-
-type Sending<'a> = Pin<Box<dyn Future<Output = Result<Response<Bytes>, HttpError>> + Send + 'a>>;
-
-impl HttpClient for Sender {
-    fn send_bytes<'a, 'b>(&'a self, request: Request<Bytes>) -> Sending<'b>
-    where
-        'a: 'b,
-        Self: 'b,
-    {
-        let client = self.client.clone();
-        let sent = self.runtime.spawn(async move { client.send_bytes(request).await });
-        Box::pin(async move { sent.await? })
     }
 }

@@ -7,8 +7,6 @@
 //! ```
 //! Levels and scopes are those that the routes declare; what is no route needs the level `read-write`.
 
-pub mod keys;
-pub mod published_keys;
 pub mod refusal;
 mod remembered;
 mod role_claim;
@@ -37,7 +35,7 @@ use crate::supervisor::Supervisor;
 use refusal::Refusal;
 use tenants::Tenants;
 use token::{Binding, Roles, Token};
-use verifier::Verifier;
+use verifier::{SignatureCheck, Verifier};
 
 /// What everybody may see although it is no route of the table: pages and their parts.
 const OPEN_BEGINNINGS: [&str; 3] = ["/assets/", "/favicon", "/auth/"];
@@ -96,7 +94,11 @@ impl fmt::Debug for Guard {
 
 impl Guard {
     /// As configured; `None` if everybody may do everything, and there is one tenant.
-    pub fn new(config: &AuthenticationConfig, broker: Arc<OnceLock<Broker>>) -> Option<Arc<Guard>> {
+    pub fn new(
+        config: &AuthenticationConfig,
+        broker: Arc<OnceLock<Broker>>,
+        signatures: fn(&AuthenticationConfig) -> Box<dyn SignatureCheck>,
+    ) -> Option<Arc<Guard>> {
         if !config.jwt_enabled && !config.tenancy_header {
             return None;
         }
@@ -124,7 +126,7 @@ impl Guard {
             };
             demands.entry(route.path).or_default().push(demand);
         }
-        let verifier = config.jwt_enabled.then(|| Verifier::new(config));
+        let verifier = config.jwt_enabled.then(|| Verifier::new(config, signatures(config)));
         Some(Arc::new(Guard {
             verifier,
             tenants,
@@ -136,10 +138,9 @@ impl Guard {
     }
 
     /// Keeps the keys of the identity provider fresh, where there is one.
-    #[inline]
     pub fn work(&self, supervisor: &Supervisor) {
-        if let Some(keys) = self.verifier.as_ref().and_then(Verifier::published_keys) {
-            keys.clone().work(supervisor);
+        if let Some(verifier) = &self.verifier {
+            verifier.signatures.keep_keys_fresh(supervisor);
         }
     }
 
@@ -210,10 +211,11 @@ impl Guard {
 
     /// Reads the keys of the identity provider again, unless that was done a moment ago. `false`: there is none.
     pub async fn read_keys(&self) -> bool {
-        let Some(keys) = self.verifier.as_ref().and_then(Verifier::published_keys) else { return false };
+        let Some(reading) = self.verifier.as_ref().and_then(|verifier| verifier.signatures.read_keys()) else {
+            return false;
+        };
         // To its end: a reading that is dropped would not count, and whoever hangs up could cause any number of them.
-        let keys = keys.clone();
-        Detached::new(async move { keys.read_on_demand().await }).await.is_ok()
+        Detached::new(reading).await.is_ok()
     }
 
     /// Who asks, whatever they may do; `None` where nobody is asked for a token.

@@ -1,0 +1,99 @@
+//! Checks the signature of a token with the configured or published keys.
+
+use std::str::FromStr;
+
+use base64::Engine;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use futures_util::future::BoxFuture;
+use jsonwebtoken::errors::ErrorKind;
+use jsonwebtoken::{Algorithm, Validation};
+use serde::Deserialize;
+use serde::de::IgnoredAny;
+use serde_json::{Map, Value};
+
+use super::keys::{Family, Keys};
+use super::refusal::Refusal;
+use super::verifier::SignatureCheck;
+use crate::config::AuthenticationConfig;
+use crate::supervisor::Supervisor;
+
+struct Signatures {
+    accepted: Vec<Algorithm>,
+    keys: Keys,
+}
+
+/// The check that the settings describe.
+pub(crate) fn configured(config: &AuthenticationConfig) -> Box<dyn SignatureCheck> {
+    Box::new(Signatures { accepted: accepted(config), keys: Keys::new(config) })
+}
+
+/// What of a token's first part counts.
+#[derive(Deserialize)]
+struct Head {
+    alg: String,
+    kid: Option<String>,
+    /// Extensions that the reader must understand. None are.
+    crit: Option<IgnoredAny>,
+}
+
+impl SignatureCheck for Signatures {
+    fn claims(&self, text: &str) -> Result<Map<String, Value>, Refusal> {
+        let head = head(text).filter(|head| head.crit.is_none()).ok_or(Refusal::Malformed)?;
+        let algorithm = Algorithm::from_str(&head.alg).ok().filter(|algorithm| self.accepted.contains(algorithm));
+        let algorithm = algorithm.ok_or(Refusal::Algorithm)?;
+        let family = Family::of(algorithm);
+        let key = self.keys.find(algorithm, head.kid.as_deref().filter(|kid| !kid.is_empty()))?;
+        // The caller checks the claims, because their errors have texts of their own.
+        let mut only_signature = Validation::new(algorithm);
+        only_signature.required_spec_claims.clear();
+        only_signature.validate_exp = false;
+        only_signature.validate_nbf = false;
+        only_signature.validate_aud = false;
+        let read = jsonwebtoken::decode::<Map<String, Value>>(text, &key, &only_signature);
+        Ok(read.map_err(|error| refusal_of(error.kind(), family))?.claims)
+    }
+
+    fn keys_version(&self) -> u64 {
+        self.keys.age()
+    }
+
+    fn keep_keys_fresh(&self, supervisor: &Supervisor) {
+        if let Some(keys) = self.keys.published() {
+            keys.clone().work(supervisor);
+        }
+    }
+
+    fn read_keys(&self) -> Option<BoxFuture<'static, ()>> {
+        let keys = self.keys.published()?.clone();
+        Some(Box::pin(async move { keys.read_on_demand().await }))
+    }
+}
+
+fn head(text: &str) -> Option<Head> {
+    let mut parts = text.split('.');
+    let (Some(head), Some(_), Some(_), None) = (parts.next(), parts.next(), parts.next(), parts.next()) else {
+        return None;
+    };
+    serde_json::from_slice(&URL_SAFE_NO_PAD.decode(head).ok()?).ok()
+}
+
+fn refusal_of(error: &ErrorKind, family: Family) -> Refusal {
+    match error {
+        ErrorKind::InvalidSignature | ErrorKind::Base64(_) => Refusal::Signature,
+        ErrorKind::InvalidRsaKey(_) | ErrorKind::InvalidEcdsaKey | ErrorKind::InvalidKeyFormat => family.bad_key(),
+        _ => Refusal::Malformed,
+    }
+}
+
+/// The algorithms that the settings allow. A token names one of them, and must then match a key of that kind.
+fn accepted(config: &AuthenticationConfig) -> Vec<Algorithm> {
+    use Algorithm::{ES256, ES384, EdDSA, HS256, HS384, HS512, PS256, PS384, PS512, RS256, RS384, RS512};
+    let asymmetric = [RS256, RS384, RS512, PS256, PS384, PS512, ES256, ES384, EdDSA];
+    match config.jwt_algorithm.as_deref() {
+        None if config.jwt_jwks_url.is_none() => vec![HS256],
+        None => asymmetric.into_iter().chain(config.jwt_secret.as_ref().map(|_| HS256)).collect(),
+        Some("auto") => asymmetric.into_iter().chain([HS256, HS384, HS512]).collect(),
+        Some("RS256") => vec![RS256, RS384, RS512],
+        Some(name) => Algorithm::from_str(name).into_iter().collect(),
+    }
+}
