@@ -1,7 +1,7 @@
 //! Black-box tests: through HTTP, against a real PostgreSQL, each case on a database of its own.
 //!
 //! Every case names the invariant or the section of the wire specification that it guards.
-//! Run them wide (`--test-threads 8`): most of their time is waiting for the database.
+//! Run about two at a time per core, because a test often waits for the database.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
@@ -34,3 +34,7 @@ mod streams;
 mod timers;
 mod transaction;
 mod transfer;
+
+/// The allocator of the broker binary. Most brokers of these tests run in this process.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;

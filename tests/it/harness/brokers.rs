@@ -2,8 +2,10 @@
 
 use std::ops::Deref;
 use std::path::Path;
+use std::sync::LazyLock;
 use std::time::Duration;
 
+use regent::config::Config;
 use tempfile::TempDir;
 
 use super::{Client, Database, Proxy, panics};
@@ -44,11 +46,11 @@ impl Broker {
     }
 
     /// Starts one with settings of its own.
-    pub async fn tuned(url: &str, set: impl FnOnce(&mut regent::config::Config)) -> Broker {
+    pub async fn tuned(url: &str, set: impl FnOnce(&mut Config)) -> Broker {
         Broker::launch(url, Road::Fused, set).await
     }
 
-    async fn launch(url: &str, road: Road, set: impl FnOnce(&mut regent::config::Config)) -> Broker {
+    async fn launch(url: &str, road: Road, set: impl FnOnce(&mut Config)) -> Broker {
         panics::watch();
         let data_dir = TempDir::with_prefix("regent-it-data-").unwrap();
         let mut config = config(url, road, data_dir.path());
@@ -63,7 +65,7 @@ impl Broker {
         panics::watch();
         let data_dir = TempDir::with_prefix("regent-it-data-").unwrap();
         let fixed = ["regent", "--port", "0", "--pool-size", "3", "--claim-pool-size", "1"];
-        let config = regent::config::Config::from_parts(fixed, &variables.into()).map_err(|e| e.to_string())?;
+        let config = Config::from_parts(fixed, &variables.into()).map_err(|e| e.to_string())?;
         let app = regent::app::App::start(config).await.map_err(|e| e.to_string())?;
         let client = Client::new(app.local_addr());
         Ok(Broker { app: Some(app), client, _data_dir: data_dir })
@@ -123,8 +125,12 @@ async fn stop(app: regent::app::App) {
 }
 
 /// The defaults, with pools small enough for many tests at once.
-fn config(url: &str, road: Road, data_dir: &Path) -> regent::config::Config {
-    let mut config = regent::config::Config::with_database(url).expect("a database URL");
+fn config(url: &str, road: Road, data_dir: &Path) -> Config {
+    // Parsing the command line is a tenth of the CPU time of a short test.
+    static DEFAULTS: LazyLock<Config> = LazyLock::new(|| Config::with_database("postgres://replaced").unwrap());
+    let mut config = DEFAULTS.clone();
+    config.postgres.database_url = Some(url.into());
+    config.server_id = format!("regent-{:08x}", rand::random::<u32>());
     config.data_dir = data_dir.to_owned();
     config.postgres.pool_size = 6;
     config.postgres.claim_pool_size = 3;
@@ -165,7 +171,7 @@ impl TestBroker {
     }
 
     /// With settings of its own.
-    pub async fn tuned(road: Road, set: impl FnOnce(&mut regent::config::Config)) -> TestBroker {
+    pub async fn tuned(road: Road, set: impl FnOnce(&mut Config)) -> TestBroker {
         let db = Database::migrated().await;
         let broker = Broker::launch(&db.url, road, set).await;
         TestBroker { broker, db }
@@ -220,7 +226,7 @@ impl TestBroker {
     }
 
     /// One more broker on the same database, with settings of its own.
-    pub async fn another_tuned(&self, set: impl FnOnce(&mut regent::config::Config)) -> Broker {
+    pub async fn another_tuned(&self, set: impl FnOnce(&mut Config)) -> Broker {
         Broker::launch(&self.db.url, Road::Fused, set).await
     }
 

@@ -133,6 +133,7 @@ kill -QUIT "$server"; wait "$server"; cd /; rm -rf "$2""#;
             .args(["-c", script, "regent-it-server"])
             .arg(&bin)
             .arg(&dir)
+            .env("GLIBC_TUNABLES", FEWER_PAGE_FAULTS)
             .stdin(Stdio::piped())
             .stdout(Stdio::null())
             .stderr(Stdio::null())
@@ -168,11 +169,13 @@ pub struct Tls {
 }
 
 /// Durability is off: no test of this server crashes it. Those that do (`crash.rs`) run the broker's own cluster.
-/// Autovacuum is off because every database lives for a second.
+/// Autovacuum is off because every database lives for a second. With `min_dynamic_shared_memory`, a new connection maps no files
+/// for the statistics.
 const SETTINGS: &str = "
 listen_addresses = ''
 max_connections = 800
 shared_buffers = 256MB
+min_dynamic_shared_memory = 16MB
 fsync = off
 full_page_writes = off
 synchronous_commit = off
@@ -184,6 +187,10 @@ autovacuum = off
 jit = off
 log_min_messages = warning
 ";
+
+/// A run opens about 20,000 connections. The process of each would otherwise grow its heap in many small steps.
+const FEWER_PAGE_FAULTS: &str =
+    "glibc.malloc.hugetlb=1:glibc.malloc.top_pad=4194304:glibc.malloc.mmap_threshold=33554432";
 
 /// The directory of `initdb` and `postgres`.
 fn binaries() -> PathBuf {
