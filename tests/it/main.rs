@@ -1,6 +1,6 @@
 //! Black-box tests: through HTTP, against a real PostgreSQL, each case on a database of its own.
 //!
-//! Every case names the invariant or the section of the wire specification that it guards.
+//! Every case names the invariant or the part of the protocol that it guards.
 //! Run about two at a time per core, because a test often waits for the database.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
