@@ -33,7 +33,7 @@ async fn a_batch_is_acknowledged_with_its_effect_and_the_next_one_comes() {
                 .execute(&mut *tx)
                 .await
                 .unwrap();
-            assert_eq!(ack(&mut *tx, &popped.lease_id).await, Ok(2));
+            assert_eq!(ack(&mut tx, &popped.lease_id).await, Ok(2));
             tx.commit().await.unwrap();
         })
         .await;
@@ -57,7 +57,7 @@ async fn a_lease_that_is_not_ours_any_more_fails_the_transaction() {
 
     let popped = broker.pop(&of("g").lease(600)).await;
     let mut tx = app.begin().await.unwrap();
-    assert_eq!(ack(&mut *tx, &popped.lease_id).await, Ok(1));
+    assert_eq!(ack(&mut tx, &popped.lease_id).await, Ok(1));
     tx.rollback().await.unwrap();
     assert_eq!(broker.db.live_leases().await, 1, "as if nothing had happened");
     assert_eq!(ack(&mut app, &popped.lease_id).await, Ok(1));
@@ -94,7 +94,7 @@ async fn who_waits_for_an_open_ack_holds_up_nobody() {
     let popped = broker.pop(&Pop::partition("q", "p").group("g").all().lease(600)).await;
     let mut app = application(&broker.db).await;
     let mut tx = app.begin().await.unwrap();
-    assert_eq!(ack(&mut *tx, &popped.lease_id).await, Ok(1));
+    assert_eq!(ack(&mut tx, &popped.lease_id).await, Ok(1));
 
     let relay = async |popped: &Popped| {
         let mut ack = popped.messages[0].item("completed");
@@ -141,7 +141,7 @@ async fn one_connection_is_left_of(pool_size: u32) {
     let (mut tx, mut nacks) = (app.begin().await.unwrap(), Vec::new());
     for group in groups {
         let popped = broker.pop(&Pop::queue("q").group(group).lease(600).wait_ms(10_000)).await;
-        assert_eq!(ack(&mut *tx, &popped.lease_id).await, Ok(1));
+        assert_eq!(ack(&mut tx, &popped.lease_id).await, Ok(1));
         nacks.push(broker.ack(group, popped.items("failed")));
     }
     join(join_all(nacks), async {
@@ -299,7 +299,7 @@ async fn a_first_pop_by_label_does_not_wait_for_an_open_ack() {
     stored(&broker, "ns.q", "free", &["b"]).await;
     let mut app = application(&broker.db).await;
     let mut tx = app.begin().await.unwrap();
-    assert_eq!(ack(&mut *tx, &popped.lease_id).await, Ok(1));
+    assert_eq!(ack(&mut tx, &popped.lease_id).await, Ok(1));
     let fresh = broker.another().await;
     let by_label = Pop::discover().set("namespace", "ns").group("g").wait_ms(10_000);
     let next = tokio::time::timeout(PATIENCE, fresh.pop(&by_label)).await;

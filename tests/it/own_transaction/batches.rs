@@ -29,8 +29,8 @@ async fn the_rest_of_a_lease_is_acknowledged_after_one_partition_was_settled() {
         let popped = lease_all(&broker, status).await;
         assert_eq!(ack_one(&mut app, &popped, 0, status).await, Ok(true), "in an earlier transaction");
         let mut tx = app.begin().await.unwrap();
-        assert_eq!(ack_one(&mut *tx, &popped, 1, status).await, Ok(true), "in the same transaction");
-        assert_eq!(ack(&mut *tx, &popped.lease_id).await, Ok(1), "{status}");
+        assert_eq!(ack_one(&mut tx, &popped, 1, status).await, Ok(true), "in the same transaction");
+        assert_eq!(ack(&mut tx, &popped.lease_id).await, Ok(1), "{status}");
         tx.commit().await.unwrap();
         assert_eq!(broker.db.live_leases().await, 0);
         assert_eq!(ack(&mut app, &popped.lease_id).await, Err("QL001".to_owned()), "a repeated transaction");
@@ -48,8 +48,8 @@ async fn the_rest_may_be_empty_in_the_transaction_that_ended_the_lease() {
     let popped = broker.pop(&Pop::queue("q").group("g").all().lease(600)).await;
     let mut app = application(&broker.db).await;
     let mut tx = app.begin().await.unwrap();
-    assert_eq!(ack_one(&mut *tx, &popped, 0, "dlq").await, Ok(true));
-    assert_eq!(ack(&mut *tx, &popped.lease_id).await, Ok(0));
+    assert_eq!(ack_one(&mut tx, &popped, 0, "dlq").await, Ok(true));
+    assert_eq!(ack(&mut tx, &popped.lease_id).await, Ok(0));
     tx.commit().await.unwrap();
     assert_eq!(ack(&mut app, &popped.lease_id).await, Err("QL001".to_owned()));
 }
@@ -64,11 +64,11 @@ async fn the_rest_is_refused_if_a_failure_left_earlier_messages_unacknowledged()
     for is_first_completed in [false, true] {
         let mut tx = app.begin().await.unwrap();
         if is_first_completed {
-            assert_eq!(ack_one(&mut *tx, &popped, 0, "completed").await, Ok(false));
+            assert_eq!(ack_one(&mut tx, &popped, 0, "completed").await, Ok(false));
         }
-        assert_eq!(ack_one(&mut *tx, &popped, 1, "failed").await, Ok(true));
+        assert_eq!(ack_one(&mut tx, &popped, 1, "failed").await, Ok(true));
         let expected = if is_first_completed { Ok(0) } else { Err("QL001".to_owned()) };
-        assert_eq!(ack(&mut *tx, &popped.lease_id).await, expected);
+        assert_eq!(ack(&mut tx, &popped.lease_id).await, expected);
         tx.rollback().await.unwrap();
     }
 }
@@ -130,7 +130,7 @@ async fn a_message_is_found_at_any_distance_from_the_cursor() {
     let mut app = application(&broker.db).await;
     for nth in 0..120 {
         let mut tx = app.begin().await.unwrap();
-        assert_eq!(ack_one(&mut *tx, &popped, nth, "completed").await, Ok(nth == 119));
+        assert_eq!(ack_one(&mut tx, &popped, nth, "completed").await, Ok(nth == 119));
         let committed = sqlx::query_scalar::<_, i64>("SELECT committed FROM queen.log_consumers");
         assert_eq!(committed.fetch_one(&mut *tx).await.unwrap(), nth as i64);
         tx.rollback().await.unwrap();

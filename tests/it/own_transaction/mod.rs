@@ -14,7 +14,7 @@ mod push;
 mod rights;
 
 use serde_json::json;
-use sqlx::{Executor, PgConnection};
+use sqlx::{Connection, Executor, PgConnection};
 
 use crate::harness::{Client, Database, Popped};
 
@@ -31,27 +31,30 @@ async fn push<'e>(connection: impl Executor<'e, Database = sqlx::Postgres>, queu
 }
 
 /// Acknowledges the whole batch.
-async fn ack<'e>(connection: impl Executor<'e, Database = sqlx::Postgres>, lease: &str) -> Result<i64, String> {
-    sqlx::query_scalar("SELECT queen.ack($1)").bind(lease).fetch_one(connection).await.map_err(code)
+async fn ack(connection: &mut PgConnection, lease: &str) -> Result<i64, String> {
+    let result = sqlx::query_scalar("SELECT queen.ack($1)").bind(lease).fetch_one(&mut *connection).await;
+    ended(connection, result).await
 }
 
 /// Acknowledges one message.
-async fn ack_one<'e>(
-    connection: impl Executor<'e, Database = sqlx::Postgres>,
-    popped: &Popped,
-    nth: usize,
-    status: &str,
-) -> Result<bool, String> {
+async fn ack_one(connection: &mut PgConnection, popped: &Popped, nth: usize, status: &str) -> Result<bool, String> {
     let message = &popped.messages[nth];
-    sqlx::query_scalar("SELECT queen.ack($1, $2, $3, $4, $5)")
+    let result = sqlx::query_scalar("SELECT queen.ack($1, $2, $3, $4, $5)")
         .bind(&message.lease_id)
         .bind(&message.transaction_id)
         .bind(status)
         .bind(format!("{status}, says the application"))
         .bind(&message.partition_id)
-        .fetch_one(connection)
-        .await
-        .map_err(code)
+        .fetch_one(&mut *connection)
+        .await;
+    ended(connection, result).await
+}
+
+/// Waits until the statement has ended, and returns its result or SQLSTATE. PostgreSQL reports an error before it
+/// releases the statement's locks, and a pop that arrives in between skips the locked partition.
+async fn ended<T>(connection: &mut PgConnection, result: sqlx::Result<T>) -> Result<T, String> {
+    connection.ping().await.unwrap();
+    result.map_err(code)
 }
 
 /// The SQLSTATE of an error.

@@ -92,8 +92,9 @@ async fn abandoned_auto_ack_pops_lose_at_most_their_own_batch() {
     join_all((0..30).map(|_| hang_up(broker.address, &target))).await;
     broker.push_ids("q", "p", numbered("m", 0..100)).await;
     let mut left = Vec::new();
-    loop {
-        let popped = broker.pop(&Pop::queue("q").auto_ack().batch(10)).await;
+    while !left.contains(&"m99".to_owned()) {
+        // An abandoned pop may still hold the cursor's lock, and a pop that does not wait would skip the partition.
+        let popped = broker.pop(&Pop::queue("q").auto_ack().batch(10).wait_ms(10_000)).await;
         if popped.is_empty() {
             break;
         }

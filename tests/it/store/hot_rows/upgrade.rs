@@ -90,6 +90,9 @@ async fn unique_indexes_are_replaced_after_the_last_older_broker_without_blockin
     assert_eq!((&printed["migrated"], &printed["indexesReplaced"]), (&json!(true), &json!(false)));
     db.execute(OLDER_STATEMENTS).await;
     db.execute("DROP VIEW public.names; DROP TABLE public.notes").await;
+    // The last replacement closed its connection, but its lock is released only when the backend exits. The next
+    // replacement tries that lock only once.
+    db.execute("SELECT pg_advisory_xact_lock(hashtext('queen.key_indexes'))").await;
 
     let mut dump = open_dump(&db).await;
     let build =
