@@ -144,7 +144,9 @@ class Cell:
                               text=True, timeout=120)
 
     def create_database(self) -> None:
-        script = f"CREATE ROLE regent LOGIN PASSWORD '{self.cluster.password}'; CREATE DATABASE regent OWNER regent;"
+        # A broker may try the standby first, and stops if that server does not have the role or the database yet.
+        script = f"""SET synchronous_commit = remote_apply;
+                     CREATE ROLE regent LOGIN PASSWORD '{self.cluster.password}'; CREATE DATABASE regent OWNER regent;"""
         if (done := self.sql(script, database="postgres")).returncode:
             raise Failure(f"cannot create the database of {self.name}: {done.stderr}")
 
