@@ -11,7 +11,7 @@ use uuid::Uuid;
 
 use crate::ids::{PartitionId, TenantId};
 use crate::store::Store;
-use crate::store::catalog::positions::positions;
+use crate::store::catalog::positions::{positions, positions_of_tenant};
 use crate::store::error::{StoreResult, Timed};
 use crate::store::pop::auto_ack::consumed;
 use crate::store::pop::claims::STUCK_DELIVERIES;
@@ -97,15 +97,13 @@ pub struct CursorLag {
 
 /// The group of a key, with its queue, as `g`: one probe, whatever the statistics say of the tables.
 macro_rules! group_of {
-    ($key:literal, $tenant:literal) => {
+    ($key:literal) => {
         concat!(
             " CROSS JOIN LATERAL (SELECT g.*, q.name AS queue_name, q.paused_at IS NOT NULL AS is_paused, \
                   greatest(q.delayed_processing, q.window_buffer, 0) AS delay_seconds FROM queen.consumer_groups g \
                 CROSS JOIN LATERAL (SELECT * FROM queen.queues WHERE id = g.queue_id OFFSET 0) q \
                 WHERE g.id = ",
             $key,
-            " AND q.tenant = ",
-            $tenant,
             " LIMIT 1) g "
         )
     };
@@ -131,25 +129,24 @@ const TOTALS: &str = concat!(
              sum(w.lag)::bigint AS lag, bool_or(",
     consumed!(),
     " > 0) AS consumed, min(s.created_at) AS oldest_at \
-           FROM queen.log_partitions p CROSS JOIN LATERAL ",
-    positions!(),
-    " c",
+           FROM ",
+    positions_of_tenant!("$1"),
     owed!(),
     "GROUP BY c.group_id) a",
-    group_of!("a.group_id", "$1"),
+    group_of!("a.group_id"),
     "ORDER BY g.name, g.queue_name"
 );
 
 const LAGGING: &str = concat!(
-    "SELECT g.name AS group_name, g.queue_name, g.conflation, ",
+    "SELECT g.name AS group_name, g.queue_name, g.conflation, x.* FROM (SELECT c.group_id, ",
     cursor_columns!(),
-    "FROM queen.log_partitions p CROSS JOIN LATERAL ",
-    positions!(),
-    " c",
+    "FROM ",
+    positions_of_tenant!("$3"),
     owed!(),
-    group_of!("c.group_id", "$3"),
     "WHERE w.lag > 0 AND s.created_at <= statement_timestamp() - make_interval(secs => $1) \
-     ORDER BY s.created_at, c.partition_id, c.group_id LIMIT $2"
+     ORDER BY s.created_at, c.partition_id, c.group_id LIMIT $2) x",
+    group_of!("x.group_id"),
+    "ORDER BY x.oldest_at, x.partition_id, x.group_id"
 );
 
 const OF_GROUP: &str = concat!(

@@ -25,15 +25,10 @@ const SMALL: [&str; 9] = [
 ];
 
 /// What is right all the same: a piece of the statement, the fault, why.
-const ALLOWED: [(&str, &str, &str); 9] = [
+const ALLOWED: [(&str, &str, &str); 8] = [
     ("DELETE FROM queen.deleted_names", "all of deleted_names_pkey", "every entry that is read is deleted"),
     ("FROM pg_tables WHERE", "", "the catalog, once, at the start"),
     ("FROM queen.stats WHERE dead_letters > 0", "all of stats_dead_letters", "it has no other entries"),
-    (
-        "FROM queen.log_partitions p CROSS JOIN LATERAL (SELECT p.id AS partition_id",
-        "Seq Scan on log_partitions",
-        "an operator lists the positions of all groups",
-    ),
     ("FROM queen.migrations", "all of migrations_pkey", "once, at the start"),
     ("AS furthest_behind", "all of stats_most_pending", "the first entries are all that is read"),
     ("INSERT INTO queen.lag_minutes", "all of stats_most_pending", "the first entries are all that is read"),
