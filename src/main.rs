@@ -65,8 +65,19 @@ fn main() -> ExitCode {
             output::stderr().catch_up();
             ExitCode::SUCCESS
         }
-        Err(error) => fatal(&format_args!("{error:#}")),
+        Err(error) => fatal(&with_causes(&error)),
     }
+}
+
+/// Many errors already quote their cause, which must then not be repeated.
+fn with_causes(error: &anyhow::Error) -> String {
+    let mut text = error.to_string();
+    for cause in error.chain().skip(1).map(ToString::to_string) {
+        if !text.contains(&cause) {
+            text = format!("{text}: {cause}");
+        }
+    }
+    text
 }
 
 fn fatal(error: &dyn Display) -> ExitCode {

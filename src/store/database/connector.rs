@@ -345,8 +345,8 @@ fn lacks_hba_entry(error: &Error) -> bool {
     error.as_database_error().and_then(|error| error.code()).is_some_and(|code| code == "28000")
 }
 
-/// The text of an error without the prefix that sqlx adds.
-fn reason(error: &Error) -> String {
+/// The text of an error without the prefix that sqlx adds, and without the line number in PostgreSQL's source code.
+pub(super) fn reason(error: &Error) -> String {
     match error {
         Error::Database(error) => error.message().to_owned(),
         Error::Io(error) => error.to_string(),

@@ -15,7 +15,7 @@ use sqlx::{AssertSqlSafe, Executor, PgConnection, PgExecutor, SqlSafeStr};
 use thiserror::Error;
 use tokio::time::timeout;
 
-use crate::store::database::connector::Connector;
+use crate::store::database::connector::{Connector, reason};
 use crate::store::database::pool::Pool;
 pub use key_indexes::KeyIndexes;
 use lock_attempts::{LockAttempts, lock_holders};
@@ -87,8 +87,8 @@ pub enum SchemaError {
     #[error("the database is unavailable: {0}")]
     NotNow(#[source] sqlx::Error),
     /// It answered and turned us away: no such database, wrong credentials. Or we it: its certificate does not hold.
-    #[error("the database rejected the connection, or its TLS certificate was rejected: {0}")]
-    Refused(#[source] sqlx::Error),
+    #[error("the database rejected the connection, or its TLS certificate was rejected: {}", reason(.0))]
+    Refused(sqlx::Error),
     /// A schema `queen` that our migrations did not make.
     #[error("the database holds a schema \"queen\" that this broker did not create; give it a database of its own")]
     Foreign,

@@ -100,6 +100,10 @@ impl Case<'_> {
         if kind(&broker) != self.broker || broker.contains(" and ") {
             return Err(format!("the broker: {broker}: {complaint}"));
         }
+        let causes: Vec<&str> = complaint.split(": ").collect();
+        if broker == "ends" && (complaint.contains(" at line ") || causes.windows(2).any(|pair| pair[0] == pair[1])) {
+            return Err(format!("the error repeats its cause, or cites PostgreSQL's source code: {complaint}"));
+        }
         if log.contains(SECRET) {
             return Err("the log contains a secret".to_owned());
         }
