@@ -15,6 +15,8 @@ use crate::wire::Transacted;
 const KEYS_EACH: u64 = 200;
 /// The kinds of transactions take turns so often, so that a drift of the machine meets all alike.
 const ROUNDS: u32 = 4;
+/// Messages that a client pops at a time. It acknowledges each of them in a transaction of its own.
+const POP_BATCH: u64 = 100;
 
 /// One of those who send.
 struct Sender {
@@ -23,6 +25,8 @@ struct Sender {
     name: String,
     /// The partition of that queue.
     partition: Value,
+    /// The lease of its latest pop from that queue.
+    lease: Value,
     calls: u64,
 }
 
@@ -30,7 +34,7 @@ struct Sender {
 enum Call {
     /// An operation on so many keys.
     Keys(&'static str, u64),
-    /// Acknowledges the sender's last message and pushes its next.
+    /// Acknowledges the oldest message of the sender's queue and pushes a new one.
     Transaction(Rider),
 }
 
@@ -44,13 +48,18 @@ enum Rider {
 impl Sender {
     fn all(site: &Site<'_>) -> Vec<Sender> {
         let run = fresh_queue("state");
-        let one =
-            |nth| Sender { client: site.client(), name: format!("{run}-{nth}-"), partition: Value::Null, calls: 0 };
+        let one = |nth| Sender {
+            client: site.client(),
+            name: format!("{run}-{nth}-"),
+            partition: Value::Null,
+            lease: Value::Null,
+            calls: 0,
+        };
         (0..site.common.producers.unwrap_or(64)).map(one).collect()
     }
 
     async fn send(&mut self, call: Call, value: &str) -> Result<()> {
-        let Sender { client, name, partition, calls } = self;
+        let Sender { client, name, partition, lease, calls } = self;
         let (last, nth) = (*calls, *calls + 1);
         match call {
             Call::Keys(op, batch) => {
@@ -62,6 +71,11 @@ impl Sender {
                 client.post::<IgnoredAny>("kv", &format!("[{}]", operations.join(","))).await?;
             }
             Call::Transaction(rider) => {
+                // Without a pop, this would measure the search that an ack of an undelivered message needs.
+                if last % POP_BATCH == 0 {
+                    let mut popped = client.lease(name, POP_BATCH).await?;
+                    (*partition, *lease) = (popped["partitionId"].take(), popped["leaseId"].take());
+                }
                 let rider = match rider {
                     Rider::None => String::new(),
                     Rider::Marker => format!(
@@ -69,8 +83,10 @@ impl Sender {
                     ),
                     Rider::Timer => format!(r#","timers":[{}]"#, timer(name, 0, nth, 86_400_000, value.len())),
                 };
-                let ack = format!(r#"{{"type":"ack","partitionId":{partition},"transactionId":"{last}"}}"#);
-                let push = format!(r#"{{"type":"push","queue":"{name}","transactionId":"{nth}","payload":{value}}}"#);
+                let ack =
+                    format!(r#"{{"type":"ack","partitionId":{partition},"leaseId":{lease},"transactionId":"{last}"}}"#);
+                let id = last + POP_BATCH;
+                let push = format!(r#"{{"type":"push","queue":"{name}","transactionId":"{id}","payload":{value}}}"#);
                 let told: Transacted =
                     client.post("transaction", &format!(r#"{{"operations":[{ack},{push}]{rider}}}"#)).await?;
                 ensure!(told.success, "a transaction was rolled back: {:?}", told.error);
@@ -127,10 +143,10 @@ pub async fn keys(site: &mut Site<'_>) -> Result<()> {
 
 pub async fn riders(site: &mut Site<'_>) -> Result<()> {
     let mut senders = Sender::all(site);
-    for Sender { client, name, partition, .. } in &mut senders {
-        let first = json!({"items": [{"queue": name, "transactionId": "0", "payload": 0}]});
-        client.post::<IgnoredAny>("push", &first.to_string()).await?;
-        *partition = client.first_of(name).await?["partitionId"].take();
+    for Sender { client, name, .. } in &mut senders {
+        let item = |id: u64| json!({"queue": name, "transactionId": id.to_string(), "payload": 0});
+        let items: Vec<Value> = (0..POP_BATCH).map(item).collect();
+        client.post::<IgnoredAny>("push", &json!({"items": items}).to_string()).await?;
     }
     let mut kinds = [("no rider", Rider::None), ("a marker", Rider::Marker), ("a timer", Rider::Timer)]
         .map(|(name, rider)| (name, rider, 0, Spent::default()));
