@@ -187,7 +187,7 @@ enum Task {
         after_help = "Examples:\n  regent timers set reports nightly '{}' --cron '30 6 * * *' --zone Europe/Berlin"
     )]
     Timers(timers::Timers),
-    /// Move a tenant to another database and its brokers while the tenant stays in use
+    /// Move a tenant to another database while the tenant stays in use
     #[command(after_help = move_tenant::HELP)]
     Move(Box<move_tenant::Move>),
     /// Check a broker's database, clocks and limits, and suggest fixes

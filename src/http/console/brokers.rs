@@ -136,7 +136,7 @@ fn this_broker(state: &AppState) -> Markup {
         (
             "Request memory",
             format!("{} of {}", bytes(figures.request_bytes as i64), bytes(figures.request_bytes_max as i64)),
-            "Memory used by requests in progress. At the limit, new requests wait and are then rejected with HTTP 429.",
+            "Memory used by requests in progress. At the limit, new requests wait, and get HTTP 429 if no memory is freed in time.",
         ),
         (
             "Message cache",
