@@ -27,6 +27,8 @@ struct Sender {
     partition: Value,
     /// The lease of its latest pop from that queue.
     lease: Value,
+    /// The id of the first message after that lease.
+    leased_until: u64,
     calls: u64,
 }
 
@@ -53,13 +55,14 @@ impl Sender {
             name: format!("{run}-{nth}-"),
             partition: Value::Null,
             lease: Value::Null,
+            leased_until: 0,
             calls: 0,
         };
         (0..site.common.producers.unwrap_or(64)).map(one).collect()
     }
 
     async fn send(&mut self, call: Call, value: &str) -> Result<()> {
-        let Sender { client, name, partition, lease, calls } = self;
+        let Sender { client, name, partition, lease, leased_until, calls } = self;
         let (last, nth) = (*calls, *calls + 1);
         match call {
             Call::Keys(op, batch) => {
@@ -72,8 +75,10 @@ impl Sender {
             }
             Call::Transaction(rider) => {
                 // Without a pop, this would measure the search that an ack of an undelivered message needs.
-                if last % POP_BATCH == 0 {
+                if last == *leased_until {
                     let mut popped = client.lease(name, POP_BATCH).await?;
+                    // A pop of large messages returns fewer than it was asked for.
+                    *leased_until += popped["messages"].as_array().context("a pop returned no messages")?.len() as u64;
                     (*partition, *lease) = (popped["partitionId"].take(), popped["leaseId"].take());
                 }
                 let rider = match rider {

@@ -131,13 +131,10 @@ impl Client {
         Ok(popped["messages"].as_array_mut().map(std::mem::take).unwrap_or_default())
     }
 
-    /// Pops exactly `batch` messages, with a lease that outlasts the run.
+    /// Pops up to `batch` messages, with a lease that outlasts the run.
     async fn lease(&mut self, queue: &str, batch: u64) -> Result<Value> {
         let path = format!("/api/v1/pop/queue/{queue}?batch={batch}&leaseSeconds=3600&wait=true&timeout=30000");
-        let popped: Value = self.call(&Request::get(self.0.endpoint(), &path)).await?;
-        let count = popped["messages"].as_array().map_or(0, Vec::len) as u64;
-        ensure!(count == batch, "a pop from {queue} returned {count} messages instead of {batch}");
-        Ok(popped)
+        self.call(&Request::get(self.0.endpoint(), &path)).await
     }
 
     /// Waits for a message that must come.
