@@ -302,7 +302,7 @@ fn blocks_vacuum(blocker: &Blocker) -> Need {
         state: State::Warn,
         title: format!("Vacuum is held back by {}", blocker.holder),
         why: html! {
-            "PostgreSQL cannot remove dead rows, so tables grow. Age of what blocks vacuum: " (blocker.age()) ". " (blocker.instruction) " "
+            "PostgreSQL cannot remove dead rows, so tables grow. Age of the blocker: " (blocker.age()) ". " (blocker.instruction) " "
             code { (blocker.statement) }
         },
         line: html! { span.spark {} },
