@@ -150,6 +150,80 @@ async fn sqlstate(connection: &mut PgConnection, sql: &str) -> String {
     error.into_database_error().unwrap().code().unwrap().into_owned()
 }
 
+/// For each table that is written in batches, the statement that inserts a row for each `n (tenant, name)`.
+const BATCH_INSERTS: [(&str, &str); 3] = [
+    ("kv", "(tenant, ns, key, version, updated_at, value) SELECT tenant, 'app', name, 1, now(), '1'"),
+    (
+        "timers",
+        "(tenant, queue, key, partition, fire_at, deliver_at, created_at, updated_at, message_id, is_zstd, is_encrypted, txn, payload) \
+         SELECT tenant, 'q', name, 'p', now() + '1 day', now() + '1 day', now(), now(), gen_random_uuid(), false, false, name, '1'",
+    ),
+    (
+        "dead_letters",
+        "(id, tenant, queue_id, partition_id, log_offset, group_name, queue_name, partition_name, message_id, transaction_id, payload, \
+           reason, retry_count, message_created_at) \
+         SELECT gen_random_uuid(), tenant, (SELECT id FROM queen.queues q WHERE q.tenant = n.tenant), 1, 0, 'g', 'q', 'p', \
+           gen_random_uuid(), name, '1', '', 0, now()",
+    ),
+];
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_batch_is_checked_once_and_refused_for_one_row_of_a_held_tenant() {
+    let broker = TestBroker::tuned(Road::Fused, with_tenants).await;
+    broker.push_ids("q", "p", ["a"]).await;
+    as_tenant(&broker).push_ids("q", "p", ["a"]).await;
+    let mut session = broker.db.pool.acquire().await.unwrap();
+    let statements = |(table, insert): (&str, &str), prefix: &str, tenants: &str| {
+        let rows = format!(
+            "(SELECT (CASE WHEN i = 50 THEN '{TENANT}' ELSE '{DEFAULT}' END)::uuid AS tenant, '{prefix}' || i AS name \
+             FROM generate_series(1, 100) i) n"
+        );
+        [
+            format!("INSERT INTO queen.{table} {insert} FROM {rows} WHERE {tenants}"),
+            format!("UPDATE queen.{table} SET tenant = tenant WHERE {tenants}"),
+            format!("DELETE FROM queen.{table} WHERE {tenants}"),
+        ]
+    };
+    for table in BATCH_INSERTS {
+        let [insert, ..] = statements(table, "old", "true");
+        session.execute(AssertSqlSafe(insert)).await.unwrap();
+    }
+    let write = format!("UPDATE queen.kv SET value = '2' WHERE tenant = '{TENANT}'");
+    session.execute(AssertSqlSafe(write.clone())).await.unwrap();
+    hold(&broker, TENANT).await;
+    assert_eq!(sqlstate(&mut session, &write).await, "RG429", "a check ends with its transaction");
+
+    for table in BATCH_INSERTS {
+        for sql in statements(table, "new", "true") {
+            assert_eq!(sqlstate(&mut session, &sql).await, "RG429", "{sql}");
+        }
+        for sql in statements(table, "new", &format!("tenant = '{DEFAULT}'")) {
+            let plan = sqlx::query_scalar::<_, String>(AssertSqlSafe(format!("EXPLAIN (ANALYZE, TIMING OFF) {sql}")));
+            let plan = plan.fetch_all(&mut *session).await.unwrap();
+            let checks: Vec<_> = plan.iter().filter(|line| line.starts_with("Trigger fence")).collect();
+            assert!(matches!(checks[..], [check] if check.ends_with("calls=1")), "{sql}: {checks:?}");
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_hold_waits_for_a_transaction_that_has_passed_the_check() {
+    let broker = TestBroker::tuned(Road::Fused, with_tenants).await;
+    let insert = |key: &str| {
+        let (_, columns) = BATCH_INSERTS[0];
+        format!("INSERT INTO queen.kv {columns} FROM (SELECT '{TENANT}'::uuid AS tenant, '{key}' AS name) n")
+    };
+    let mut session = broker.db.pool.acquire().await.unwrap();
+    session.execute("BEGIN; SAVEPOINT start").await.unwrap();
+    session.execute(AssertSqlSafe(insert("first"))).await.unwrap();
+    try_hold(&broker, TENANT, &json!(Uuid::new_v4()), 200).await.expect(409);
+
+    session.execute("ROLLBACK TO start").await.unwrap();
+    hold(&broker, TENANT).await;
+    assert_eq!(sqlstate(&mut session, &insert("second")).await, "RG429", "the check was rolled back with the lock");
+    session.execute("ROLLBACK").await.unwrap();
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn applications_delay_a_hold_or_are_refused_by_it() {
     const PUSH: &str = "SELECT queen.push('q', 'p', '1'::text, 'from sql')";
