@@ -45,16 +45,21 @@ pub struct CellFacts {
 }
 
 // Applications take the advisory lock in `queen.admit_application`. Any other transaction holds a table lock from before it reads a
-// fence until its end, because the statements that check the fence also lock or write rows.
+// fence until its end, because the statements that check the fence also lock or write rows. The SQL functions never write the tables of
+// the first list, so a write there counts even in a transaction that has called them for another tenant.
 const OPEN_WRITERS: &str = "WITH locks AS MATERIALIZED ( \
-       SELECT virtualtransaction, pid, relation, mode, objid, locktype = 'advisory' AND classid = 1380404558 AND objsubid = 2 AS is_mark \
+       SELECT virtualtransaction, pid, relation, mode, objid, locktype = 'advisory' AND classid = 1380404558 AND objsubid = 2 AS is_mark, \
+         relation = ANY ('{queen.dead_letters, queen.letter_jobs, queen.kv, queen.timers, queen.stream_queries, queen.stream_shards, \
+           queen.queue_subscriptions, queen.label_subscriptions, queen.tenant_limits, queen.kv_quota, \
+           queen.traces}'::regclass[]::oid[]) AS is_direct \
        FROM pg_locks WHERE database = (SELECT oid FROM pg_database WHERE datname = current_database())) \
-     SELECT virtualtransaction AS transaction, min(pid) AS pid, bool_or(is_mark) AS is_application FROM locks GROUP BY virtualtransaction \
-     HAVING CASE WHEN bool_or(is_mark) THEN bool_or(is_mark AND objid = (hashtext($1::uuid::text) & 2147483647)::oid) \
-       ELSE bool_or(mode IN ('RowShareLock', 'RowExclusiveLock') AND relation = ANY ('{queen.queues, queen.consumer_groups, \
-         queen.log_partitions, queen.log_consumers, queen.log_age_lists, queen.dead_letters, queen.letter_jobs, queen.kv, queen.timers, \
-         queen.stream_queries, queen.stream_shards, queen.queue_subscriptions, queen.label_subscriptions, queen.tenant_limits, \
-         queen.kv_quota, queen.traces}'::regclass[]::oid[])) END";
+     SELECT transaction, pid, is_application FROM (SELECT virtualtransaction AS transaction, min(pid) AS pid, \
+         bool_or(is_mark AND objid = (hashtext($1::uuid::text) & 2147483647)::oid) AS is_application, bool_or(is_mark) AS is_marked, \
+         bool_or(mode = 'RowExclusiveLock' AND is_direct) AS writes_directly, \
+         bool_or(mode IN ('RowShareLock', 'RowExclusiveLock') AND (is_direct OR relation = ANY ('{queen.queues, queen.consumer_groups, \
+           queen.log_partitions, queen.log_consumers, queen.log_age_lists}'::regclass[]::oid[]))) AS locks_rows \
+       FROM locks GROUP BY virtualtransaction) t \
+     WHERE is_application OR writes_directly OR locks_rows AND NOT is_marked";
 
 macro_rules! has_staged_rows {
     () => {
@@ -74,7 +79,7 @@ const CELL_FACTS: &str = concat!(
 );
 
 impl Store {
-    /// The open transactions that may write the tenant's rows. Transactions of other tenants' applications are not among them.
+    /// The open transactions that may write the tenant's rows. Those that only call SQL functions for other tenants are not among them.
     pub async fn open_writers(&self, tenant: TenantId) -> StoreResult<Vec<OpenWriter>> {
         sqlx::query_as(OPEN_WRITERS).bind(tenant.0).fetch_all(&self.pool).timed(DURING).await
     }

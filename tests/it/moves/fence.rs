@@ -214,7 +214,8 @@ async fn a_hold_waits_for_a_transaction_that_has_passed_the_check() {
         format!("INSERT INTO queen.kv {columns} FROM (SELECT '{TENANT}'::uuid AS tenant, '{key}' AS name) n")
     };
     let mut session = broker.db.pool.acquire().await.unwrap();
-    session.execute("BEGIN; SAVEPOINT start").await.unwrap();
+    // The push is for the default tenant, and would not delay this hold by itself.
+    session.execute("BEGIN; SELECT queen.push('q', 'p', '1'::text); SAVEPOINT start").await.unwrap();
     session.execute(AssertSqlSafe(insert("first"))).await.unwrap();
     try_hold(&broker, TENANT, &json!(Uuid::new_v4()), 200).await.expect(409);
 
