@@ -7,10 +7,12 @@
 //! | matches every hour | does not fire | fires in both passes |
 //! | names its hours | fires once, when the clocks change | fires in the first pass |
 
-use chrono::{DateTime, LocalResult, NaiveDateTime, Offset, SubsecRound, TimeDelta, TimeZone, Utc};
-use chrono_tz::{GapInfo, Tz};
+use chrono::{DateTime, NaiveDateTime, SubsecRound, TimeDelta, Utc};
 use croner::Cron;
+use jiff::tz::{AmbiguousOffset, Offset};
 use thiserror::Error;
+
+use crate::input::time::named_zone::NamedZone;
 
 const SECOND: TimeDelta = TimeDelta::seconds(1);
 
@@ -18,7 +20,7 @@ const SECOND: TimeDelta = TimeDelta::seconds(1);
 #[derive(Clone, Debug)]
 pub struct ZonedCron {
     cron: Cron,
-    zone: Tz,
+    zone: NamedZone,
     matches_every_hour: bool,
 }
 
@@ -37,7 +39,8 @@ impl ZonedCron {
     /// Parses an expression and the name of an IANA time zone.
     pub fn parse(expression: &str, zone: &str) -> Result<ZonedCron, CronError> {
         let cron: Cron = expression.parse()?;
-        let zone = zone.parse().map_err(|_| CronError::Zone)?;
+        // The name is stored with the timer, and older brokers know only its exact spelling.
+        let zone = NamedZone::find(zone).filter(|found| found.name() == Some(zone)).ok_or(CronError::Zone)?;
         let matches_every_hour = (0..24).all(|hour| matches!(cron.pattern.hour_match(hour), Ok(true)));
         Ok(ZonedCron { cron, zone, matches_every_hour })
     }
@@ -46,9 +49,10 @@ impl ZonedCron {
     pub fn next(&self, at: DateTime<Utc>) -> Option<DateTime<Utc>> {
         let at = at.trunc_subsecs(0);
         let mut after = self.local(at);
-        if let LocalResult::Ambiguous(first, second) = self.zone.from_local_datetime(&after) {
+        if let AmbiguousOffset::Fold { before: old, after: new } = self.zone.offset_of(after) {
+            let (first, second) = (instant(after, old), instant(after, new));
             // The local times in `start..end` occur twice: once before `change`, and once from then on.
-            let change = self.change_between(first.to_utc(), second.to_utc());
+            let change = self.change_between(first, second);
             let start = self.local(change);
             let end = start + (second - first);
             let repeated_after = |local| self.match_after(local).filter(|found| *found < end);
@@ -67,19 +71,23 @@ impl ZonedCron {
         }
         loop {
             let found = self.match_after(after)?;
-            if let Some(instant) = self.zone.from_local_datetime(&found).earliest() {
-                return Some(instant.to_utc());
-            }
-            let gap_end = GapInfo::new(&found, &self.zone)?.end?;
+            let gap_end = match self.zone.offset_of(found) {
+                AmbiguousOffset::Unambiguous { offset } | AmbiguousOffset::Fold { before: offset, .. } => {
+                    return Some(instant(found, offset));
+                }
+                AmbiguousOffset::Gap { before: old, after: new } => {
+                    self.change_between(instant(found, new), instant(found, old))
+                }
+            };
             if !self.matches_every_hour {
-                return Some(gap_end.to_utc());
+                return Some(gap_end);
             }
-            after = gap_end.naive_local() - SECOND;
+            after = self.local(gap_end) - SECOND;
         }
     }
 
     fn local(&self, at: DateTime<Utc>) -> NaiveDateTime {
-        at.with_timezone(&self.zone).naive_local()
+        at.naive_utc() + TimeDelta::seconds(self.zone.offset_at(at).seconds().into())
     }
 
     /// The first local time after `local` that matches, whether or not it exists in the zone.
@@ -89,11 +97,14 @@ impl ZonedCron {
 
     /// The instant at which the zone changes from the UTC offset of `before` to that of `after`.
     fn change_between(&self, mut before: DateTime<Utc>, mut after: DateTime<Utc>) -> DateTime<Utc> {
-        let offset = |at: DateTime<Utc>| at.with_timezone(&self.zone).offset().fix();
         while after - before > SECOND {
             let middle = before + TimeDelta::seconds((after - before).num_seconds() / 2);
-            if offset(middle) == offset(before) { before = middle } else { after = middle }
+            if self.zone.offset_at(middle) == self.zone.offset_at(before) { before = middle } else { after = middle }
         }
         after
     }
+}
+
+fn instant(local: NaiveDateTime, offset: Offset) -> DateTime<Utc> {
+    local.and_utc() - TimeDelta::seconds(offset.seconds().into())
 }

@@ -1,6 +1,7 @@
 //! Points in time: RFC 3339, dates, timestamps as psql, `date` and JavaScript print them, Unix times, and ages.
 
 mod calendar;
+pub(crate) mod named_zone;
 #[cfg(test)]
 mod tests;
 mod zone;

@@ -1,8 +1,10 @@
 //! The zone of a timestamp: an offset, an abbreviation or an IANA name. All text here is in lower case.
 
 use chrono::{DateTime, FixedOffset, NaiveDateTime, TimeDelta, Utc};
+use jiff::tz::AmbiguousOffset;
 
 use super::TimeError;
+use super::named_zone::NamedZone;
 
 /// Converts a local time in the zone that `text` names, or in `default` if `text` is empty.
 pub(super) fn to_utc(local: NaiveDateTime, text: &str, default: FixedOffset) -> Result<DateTime<Utc>, TimeError> {
@@ -21,9 +23,10 @@ pub(super) fn to_utc(local: NaiveDateTime, text: &str, default: FixedOffset) -> 
     } else if let Some(minutes) = abbreviation(zone) {
         minutes * 60
     } else {
-        let named = chrono_tz::TZ_VARIANTS.iter().find(|known| known.name().eq_ignore_ascii_case(zone));
-        let at = local.and_local_timezone(*named.ok_or_else(unknown)?).single();
-        return at.map(|at| at.to_utc()).ok_or(TimeError::ClockChange);
+        match NamedZone::find(zone).ok_or_else(unknown)?.offset_of(local) {
+            AmbiguousOffset::Unambiguous { offset } => offset.seconds(),
+            AmbiguousOffset::Gap { .. } | AmbiguousOffset::Fold { .. } => return Err(TimeError::ClockChange),
+        }
     };
     local.and_utc().checked_sub_signed(TimeDelta::seconds(seconds.into())).ok_or(TimeError::OutOfRange)
 }

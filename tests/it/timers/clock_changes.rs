@@ -72,6 +72,20 @@ fn instant(minute: i64) -> DateTime<Utc> {
     DateTime::from_timestamp(minute * 60, 0).unwrap()
 }
 
+fn is_in_our_rules(zone: &str, (change, before, after): Change) -> bool {
+    let zone = jiff::tz::TimeZone::get(zone).unwrap();
+    let offset = |minute| i64::from(zone.to_offset(jiff::Timestamp::from_second(minute * 60).unwrap()).seconds()) / 60;
+    (offset(change - 1), offset(change)) == (before, after)
+}
+
+#[test]
+fn the_rules_include_the_changes_of_2026() {
+    for (zone, hour) in [("America/Vancouver", 16), ("America/Edmonton", 15), ("Africa/Casablanca", 9)] {
+        let next = ZonedCron::parse("0 9 * * *", zone).unwrap().next("2026-12-28T00:00:00Z".parse().unwrap());
+        assert_eq!(next, format!("2026-12-28T{hour:02}:00:00Z").parse().ok(), "{zone}");
+    }
+}
+
 #[tokio::test]
 async fn cron_agrees_with_a_simulated_clock_in_every_zone() {
     let is_wide = number("REGENT_IT_SECONDS").is_some();
@@ -79,7 +93,7 @@ async fn cron_agrees_with_a_simulated_clock_in_every_zone() {
     let first_year = if is_wide { 2012 } else { 2021 };
     let db = Database::migrated().await;
     let rows: Vec<(String, i64, i64, i64)> = sqlx::query_as(CHANGES)
-        .bind(chrono_tz::TZ_VARIANTS.iter().map(|zone| zone.name()).collect::<Vec<_>>())
+        .bind(jiff::tz::db().available().map(|name| name.to_string()).collect::<Vec<_>>())
         .bind(format!("{first_year}-01-01 00:00Z"))
         .bind("2024-12-20 00:00Z")
         .fetch_all(&db.pool)
@@ -91,6 +105,12 @@ async fn cron_agrees_with_a_simulated_clock_in_every_zone() {
     for (zone, at, before, after) in &rows {
         zones.entry(zone).or_default().push((*at, *before, *after));
     }
+    // The time zone database corrects past years too. Its release 2026a moved Moldova's changes since 2022 by an hour.
+    let corrected: Vec<_> = zones
+        .extract_if(.., |zone, changes| !changes.iter().all(|change| is_in_our_rules(zone, *change)))
+        .map(|(zone, _)| zone)
+        .collect();
+    assert!(corrected.len() <= 5, "PostgreSQL has other rules for {corrected:?}");
     assert!(zones.len() > 400, "PostgreSQL knows only {} zones", zones.len());
     let near = (-185..185).step_by(if is_wide { 11 } else { 37 });
     let starts: Vec<i64> = near.chain([-REACH, -600, -1, 0]).collect();

@@ -1,0 +1,37 @@
+//! IANA time zones. The rules are compiled in, so that all brokers of one version agree on them, whatever their machines have installed.
+
+use chrono::{DateTime, NaiveDateTime, Utc};
+use jiff::Timestamp;
+use jiff::tz::{AmbiguousOffset, Offset, TimeZone};
+
+/// A time zone such as `Europe/Berlin`.
+#[derive(Clone, Debug)]
+pub(crate) struct NamedZone(TimeZone);
+
+impl NamedZone {
+    /// Finds a zone, whatever the case of its name.
+    pub(crate) fn find(name: &str) -> Option<NamedZone> {
+        TimeZone::get(name).ok().filter(|zone| !zone.is_unknown()).map(NamedZone)
+    }
+
+    /// The name as the time zone database spells it.
+    pub(crate) fn name(&self) -> Option<&str> {
+        self.0.iana_name()
+    }
+
+    /// The zone's UTC offset at an instant.
+    pub(crate) fn offset_at(&self, at: DateTime<Utc>) -> Offset {
+        self.0.to_offset(timestamp(at))
+    }
+
+    /// The UTC offset of a local time, or the offsets before and after the clock change that skips or repeats it.
+    pub(crate) fn offset_of(&self, local: NaiveDateTime) -> AmbiguousOffset {
+        self.0.to_ambiguous_timestamp(Offset::UTC.to_datetime(timestamp(local.and_utc()))).offset()
+    }
+}
+
+/// The rules end with the year 9999, and their last offset holds from then on.
+fn timestamp(at: DateTime<Utc>) -> Timestamp {
+    let seconds = at.timestamp();
+    Timestamp::from_second(seconds).unwrap_or(if seconds < 0 { Timestamp::MIN } else { Timestamp::MAX })
+}
