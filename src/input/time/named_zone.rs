@@ -9,9 +9,9 @@ use jiff::tz::{AmbiguousOffset, Offset, TimeZone};
 pub(crate) struct NamedZone(TimeZone);
 
 impl NamedZone {
-    /// Finds a zone, whatever the case of its name.
+    /// Finds a zone, whatever the case of its name. `Factory` is the placeholder of systems without a zone, and names no place.
     pub(crate) fn find(name: &str) -> Option<NamedZone> {
-        TimeZone::get(name).ok().filter(|zone| !zone.is_unknown()).map(NamedZone)
+        TimeZone::get(name).ok().filter(|zone| !zone.is_unknown() && zone.iana_name() != Some("Factory")).map(NamedZone)
     }
 
     /// The name as the time zone database spells it.

@@ -86,6 +86,14 @@ fn the_rules_include_the_changes_of_2026() {
     }
 }
 
+#[test]
+fn the_placeholders_of_the_time_zone_database_are_not_zones() {
+    for zone in ["Factory", "Etc/Unknown", "posixrules", "localtime"] {
+        let error = ZonedCron::parse("0 9 * * *", zone).unwrap_err();
+        assert!(error.to_string().contains("IANA time zone name"), "{zone}: {error}");
+    }
+}
+
 #[tokio::test]
 async fn cron_agrees_with_a_simulated_clock_in_every_zone() {
     let is_wide = number("REGENT_IT_SECONDS").is_some();
@@ -105,7 +113,7 @@ async fn cron_agrees_with_a_simulated_clock_in_every_zone() {
     for (zone, at, before, after) in &rows {
         zones.entry(zone).or_default().push((*at, *before, *after));
     }
-    // The time zone database corrects past years too. Its release 2026a moved Moldova's changes since 2022 by an hour.
+    // The time zone database corrects past years too. Moldova's changes since 2022 differ by an hour between its releases 2025b and 2026c.
     let corrected: Vec<_> = zones
         .extract_if(.., |zone, changes| !changes.iter().all(|change| is_in_our_rules(zone, *change)))
         .map(|(zone, _)| zone)
