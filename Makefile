@@ -1,6 +1,6 @@
 # The everyday commands. The scripts in .ci do the work, and also run on their own.
 
-.PHONY: help run cells test lint fmt docs check check-long sql release package
+.PHONY: help run cells test lint fmt docs check check-long sql release optimized package
 
 help: ## List these commands
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-11s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -33,8 +33,11 @@ check-long: ## Run the CI gate and the long checks (several hours)
 sql: ## Open psql on the database of `make run`
 	@.ci/sql $(ARGS)
 
-release: ## Build target/release/regent, fully optimised
+release: ## Build target/release/regent, with link-time optimisation
 	cargo build --locked --release --package regent
+
+optimized: ## Build target/optimized/regent, the fastest build, with profile-guided optimisation
+	@packaging/optimize
 
 package: ## Build the archive and the Debian package in target/packages
 	@packaging/release
