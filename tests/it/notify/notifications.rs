@@ -197,12 +197,13 @@ async fn a_walk_that_fails_is_made_again() {
     .await;
     let before = proxy.swallowed();
     proxy.swallow(100);
+    let mut holder = a.db.pool.begin().await.unwrap();
     a.push_ids("q", "p", ["new"]).await;
+    // Every statement of the walk meets this lock and runs into its timeout. The lock comes first, because the broker can notice the
+    // gap, and walk, as soon as notifications are stored again.
+    sqlx::query("LOCK TABLE queen.log_partitions IN ACCESS EXCLUSIVE MODE").execute(&mut *holder).await.unwrap();
     eventually(PATIENCE, async || proxy.swallowed() > before).await;
     a.db.execute("DROP FUNCTION queen.nothing() CASCADE").await;
-    // Every statement of the walk meets this lock and runs into its timeout.
-    let mut holder = a.db.pool.begin().await.unwrap();
-    sqlx::query("LOCK TABLE queen.log_partitions IN ACCESS EXCLUSIVE MODE").execute(&mut *holder).await.unwrap();
     proxy.swallow(0);
     let answered = comes_true(Duration::from_secs(4), async || parked.is_finished()).await;
     assert!(!answered, "longer than the timeout, and nothing can be known yet");
