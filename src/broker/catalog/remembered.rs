@@ -6,12 +6,12 @@
 //! ([`Generation`]) does not count.
 
 use std::borrow::Borrow;
-use std::collections::hash_map::RandomState;
 use std::fmt::Debug;
 use std::hash::{BuildHasher, Hash};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use dashmap::DashMap;
+use foldhash::fast::RandomState;
 
 use crate::store::Generation;
 
@@ -21,7 +21,7 @@ const COUNTERS: usize = 1024;
 /// What the database said about some keys, as long as nothing has overtaken it.
 #[derive(Debug)]
 pub struct Remembered<K: Eq + Hash, V> {
-    entries: DashMap<K, Entry<V>>,
+    entries: DashMap<K, Entry<V>, RandomState>,
     entries_max: usize,
     generation: Generation,
     /// How often everything was forgotten.
@@ -49,12 +49,12 @@ impl<K: Eq + Hash + Debug, V: Clone + Debug> Remembered<K, V> {
     /// Nothing yet. Before there are more than `entries_max` keys it begins anew.
     pub fn new(generation: Generation, entries_max: usize) -> Remembered<K, V> {
         Remembered {
-            entries: DashMap::new(),
+            entries: DashMap::default(),
             entries_max,
             generation,
             cleared: AtomicU64::new(0),
             changes: (0..COUNTERS).map(|_| AtomicU64::new(0)).collect(),
-            hasher: RandomState::new(),
+            hasher: RandomState::default(),
         }
     }
 
