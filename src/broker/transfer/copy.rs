@@ -18,6 +18,10 @@ use crate::store::transfer::kinds::{KINDS, Kind};
 pub use crate::store::transfer::log::Span;
 use crate::store::transfer::writer::Writer;
 
+/// Digests are computed on a quarter of the pool's connections, within these bounds. A move holds the tenant's writes meanwhile.
+const DIGEST_READS_MIN: usize = 2;
+const DIGEST_READS_MAX: usize = 4;
+
 /// The target's side of a move.
 #[derive(Clone, Copy, Debug)]
 pub struct Target {
@@ -82,13 +86,20 @@ impl Transfers {
     /// The name and the digests, in base64, of each kind that a move compares. They are in the order in which they must be copied.
     pub async fn digests(&self, tenant: TenantId) -> BrokerResult<Vec<(&'static str, String)>> {
         let _slot = slot(&self.slots.moves)?;
+        let kinds: Vec<&Kind> = KINDS.into_iter().filter(|kind| kind.is_compared()).collect();
         let mut reads = Vec::new();
-        for (place, kind) in KINDS.into_iter().enumerate().filter(|(_, kind)| kind.is_compared()) {
-            reads.push(async move { self.store.digests(tenant, kind).await.map(|packed| (place, kind.name, packed)) });
+        for (place, &kind) in kinds.iter().enumerate() {
+            for part in 0..kind.digest_parts {
+                reads.push(async move { self.store.digests(tenant, kind, part).await.map(|packed| (place, packed)) });
+            }
         }
-        let mut digests: Vec<_> = stream::iter(reads).buffer_unordered(2).try_collect().await?;
-        digests.sort_by_key(|(place, ..)| *place);
-        Ok(digests.into_iter().map(|(_, name, packed)| (name, STANDARD.encode(packed))).collect())
+        let concurrent = (self.store.durable_max() as usize / 4).clamp(DIGEST_READS_MIN, DIGEST_READS_MAX);
+        let parts: Vec<(usize, Vec<u8>)> = stream::iter(reads).buffer_unordered(concurrent).try_collect().await?;
+        let joined = |wanted: usize| {
+            let of_kind = parts.iter().filter(|(place, _)| *place == wanted);
+            STANDARD.encode(of_kind.map(|(_, packed)| packed.as_slice()).collect::<Vec<_>>().concat())
+        };
+        Ok(kinds.iter().enumerate().map(|(place, kind)| (kind.name, joined(place))).collect())
     }
 
     /// A text by which another broker can tell whether it has this broker's encryption key.

@@ -27,10 +27,10 @@ pub(super) fn bitmap(buckets: &[u32]) -> Vec<u8> {
 }
 
 impl Store {
-    /// The packed digests of the buckets that hold a record, in any order.
-    pub async fn digests(&self, tenant: TenantId, kind: &Kind) -> StoreResult<Vec<u8>> {
+    /// The packed digests of the buckets that hold a record, in any order. `part` is less than [`Kind::digest_parts`].
+    pub async fn digests(&self, tenant: TenantId, kind: &Kind, part: u32) -> StoreResult<Vec<u8>> {
         let mut tx = self.begin_transfer(READING).await?;
-        let query = sqlx::query_scalar(AssertSqlSafe(kind.digests())).bind(tenant.0).bind(None::<&str>);
+        let query = sqlx::query_scalar(AssertSqlSafe(kind.digests(part))).bind(tenant.0).bind(None::<&str>);
         let packed = query.fetch_one(&mut *tx).timed(READING).await?;
         tx.commit().timed(READING).await?;
         Ok(packed)

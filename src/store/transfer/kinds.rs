@@ -35,6 +35,8 @@ pub struct Kind {
     pub(super) keys: usize,
     /// How many of the first fields decide the record's bucket.
     pub(super) spread: usize,
+    /// Among how many statements the buckets are divided, so that their digests can be computed in parallel.
+    pub digest_parts: u32,
     /// The payload as `bytea`, and whether it is encrypted.
     pub(super) payload: Option<(&'static str, &'static str)>,
     /// Replaces the `FROM` item that would be derived from `table` and `parent`.
@@ -59,6 +61,7 @@ const KIND: Kind = Kind {
     fields: &[],
     keys: 0,
     spread: 0,
+    digest_parts: 1,
     payload: None,
     rows: None,
     lookups: "",
@@ -202,6 +205,7 @@ static GROUP: Kind = Kind {
 
 /// A group without a cursor derives its position from its registration. In mode `new`, that involves a snapshot of this database,
 /// which no other database can use. Where the snapshot makes a difference, the position is therefore read as a cursor.
+/// The cursors of a deleted group have no name, and are left out.
 static CURSOR: Kind = Kind {
     name: "cursor",
     table: "log_consumers",
@@ -221,22 +225,22 @@ static CURSOR: Kind = Kind {
     ],
     keys: 3,
     spread: 2,
+    // Each partition costs an index lookup, which makes these the slowest digests of most tenants.
+    digest_parts: 2,
     rows: Some(
-        "LATERAL (SELECT c.ctid, g.name, coalesce(c.committed, s.exact) AS committed, \
-           CASE WHEN c.committed IS NULL THEN 0 ELSE coalesce(c.total_consumed, c.committed + 1) END AS consumed, \
-           coalesce(c.batch_retry_count, 0) AS retries, c.attempts, c.attempt_start, c.attempt_end, c.expired_ends, c.not_before \
-         FROM (SELECT ctid, group_id, committed, total_consumed, batch_retry_count, attempts, attempt_start, attempt_end, \
-             expired_ends, not_before FROM queen.log_consumers WHERE partition_id = p.id \
-           UNION ALL SELECT NULL, id, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL FROM queen.consumer_groups g \
-           WHERE q.has_snapshots AND g.queue_id + 0 = q.id AND g.mode IS NOT NULL AND g.mode = 'new' AND g.snapshot IS NOT NULL \
-             AND p.last_write_at >= g.subscribed_at - interval '1 minute' \
-             AND coalesce(p.created_at, p.last_write_at) < g.subscribed_at \
-             AND (SELECT 1 FROM queen.log_consumers WHERE partition_id = p.id AND group_id = g.id LIMIT 1) IS NULL) c, \
-           LATERAL (SELECT name, subscribed_at, snapshot FROM queen.consumer_groups WHERE id = c.group_id OFFSET 0) g, \
-           LATERAL (SELECT CASE WHEN c.committed IS NULL \
-             THEN queen.last_skipped(p.id, p.log_start, p.last_offset, g.subscribed_at, g.snapshot) END AS exact) s \
-         WHERE c.committed IS NOT NULL OR s.exact <> queen.last_skipped(p.id, p.log_start, p.last_offset, g.subscribed_at, NULL) \
-         OFFSET 0) t",
+        "LATERAL (SELECT * FROM ( \
+           SELECT ctid, q.group_names ->> group_id::text AS name, committed, coalesce(total_consumed, committed + 1) AS consumed, \
+             batch_retry_count AS retries, attempts, attempt_start, attempt_end, expired_ends, not_before \
+           FROM queen.log_consumers WHERE partition_id = p.id \
+           UNION ALL SELECT NULL, name, exact, 0::bigint, 0, NULL, NULL, NULL, NULL, NULL FROM ( \
+             SELECT name, subscribed_at, queen.last_skipped(p.id, p.log_start, p.last_offset, subscribed_at, snapshot) AS exact \
+             FROM queen.consumer_groups g \
+             WHERE q.has_snapshots AND g.queue_id + 0 = q.id AND g.mode IS NOT NULL AND g.mode = 'new' AND g.snapshot IS NOT NULL \
+               AND p.last_write_at >= g.subscribed_at - interval '1 minute' \
+               AND coalesce(p.created_at, p.last_write_at) < g.subscribed_at \
+               AND (SELECT 1 FROM queen.log_consumers WHERE partition_id = p.id AND group_id = g.id LIMIT 1) IS NULL OFFSET 0) g \
+           WHERE q.has_snapshots AND exact <> queen.last_skipped(p.id, p.log_start, p.last_offset, subscribed_at, NULL) \
+           OFFSET 0) c WHERE name IS NOT NULL OFFSET 0) t",
     ),
     lookups: ", LATERAL (SELECT id AS group_id FROM queen.consumer_groups WHERE queue_id = q.id AND name = r.\"group\" OFFSET 0) x",
     // Brokers add to these numbers in statements that serve several tenants, and an overflow would fail such a statement.

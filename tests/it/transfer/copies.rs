@@ -4,7 +4,7 @@ use regent::broker::transfer::copy::Difference;
 use serde_json::{Value, json};
 
 use super::{DEFAULT_TENANT, export, furnished, keyed, put_key, records};
-use crate::harness::{Client, PATIENCE, TestBroker, eventually, numbered};
+use crate::harness::{Client, PATIENCE, Pop, TestBroker, eventually, numbered};
 
 const MOVE: &str = "moveId=00000000-0000-0000-0000-000000000007";
 
@@ -52,15 +52,53 @@ async fn lose_newest_push(broker: &TestBroker) {
     broker.db.execute(sql).await;
 }
 
+async fn begin_import(target: &TestBroker) {
+    let state = "INSERT INTO queen.tenant_states (tenant, state, move_id, sealed) \
+         VALUES (queen.default_tenant(), 'importing', '00000000-0000-0000-0000-000000000007', true)";
+    target.db.execute(state).await;
+}
+
+/// The digests of cursors are computed in several statements, each for some of the partitions.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_pass_copies_the_cursors_of_all_partitions_except_those_of_a_deleted_group() {
+    const PARTITIONS: usize = 24;
+    let (source, target) = (keyed().await, keyed().await);
+    for partition in numbered("p", 0..PARTITIONS) {
+        source.push_ids("orders", &partition, numbered("m", 0..3)).await;
+    }
+    let consume = async |group: &str| {
+        for partition in numbered("p", 0..PARTITIONS) {
+            let popped = source.pop(&Pop::partition("orders", &partition).group(group).all().batch(1)).await;
+            source.ack(group, popped.items("completed")).await;
+        }
+    };
+    let copied = async || -> Vec<(String, i64, i64)> {
+        let sql = "SELECT g.name, c.committed, count(*) FROM queen.log_consumers c \
+             JOIN queen.consumer_groups g ON g.id = c.group_id GROUP BY 1, 2 ORDER BY 1";
+        sqlx::query_as(sql).fetch_all(&target.db.pool).await.unwrap()
+    };
+    let on_all = |group: &str, committed| (group.to_owned(), committed, PARTITIONS as i64);
+    for group in ["\"é\\", "billing", "deleted"] {
+        consume(group).await;
+    }
+    // The cursors of a deleted group stay until a broker removes them in the background.
+    source.db.execute("DELETE FROM queen.consumer_groups WHERE name = 'deleted'").await;
+    begin_import(&target).await;
+    pass(&source, &target).await;
+    assert_eq!(copied().await, [on_all("\"é\\", 0), on_all("billing", 0)]);
+
+    consume("billing").await;
+    assert_eq!(pass(&source, &target).await, 0);
+    assert_eq!(copied().await, [on_all("\"é\\", 0), on_all("billing", 1)]);
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn passes_follow_every_change_of_the_source() {
     let (source, target) = (furnished().await, keyed().await);
     // docs/upgrade.md offers this key to tools that need one.
     target.db.execute("ALTER TABLE queen.stream_shards ADD PRIMARY KEY (partition_id, state_id)").await;
-    let state = "INSERT INTO queen.tenant_states (tenant, state, move_id, sealed) \
-         VALUES (queen.default_tenant(), 'importing', '00000000-0000-0000-0000-000000000007', true)";
     target.post(&path(&format!("records?{MOVE}")), "").await.expect(400);
-    target.db.execute(state).await;
+    begin_import(&target).await;
     assert_eq!(pass(&source, &target).await, 10);
 
     source.push_ids("orders", "a", ["later"]).await;
