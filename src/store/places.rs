@@ -10,7 +10,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use sqlx::encode::IsNull;
 use sqlx::error::BoxDynError;
-use sqlx::postgres::types::Oid;
 use sqlx::postgres::{PgArgumentBuffer, PgHasArrayType, PgTypeInfo, PgValueRef};
 use sqlx::{Decode, Encode, Postgres, Type};
 
@@ -20,11 +19,8 @@ use crate::ids::{GroupId, PartitionId};
 const SLOTS: usize = 1 << 16;
 /// An entry holds a [`Place`] in its low bits, and a part of the key's hash in the others.
 const PLACE_MASK: u64 = (1 << 48) - 1;
-/// The built-in types `tid` and `tid[]`, which the driver does not know.
-const TID: Oid = Oid(27);
-const TID_ARRAY: Oid = Oid(1010);
 
-/// A `ctid`: the page number, followed by 16 bits for the position in the page. These six bytes are also its binary format.
+/// A `ctid`: the page number, followed by 16 bits for the position in the page. Statements exchange it as text.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Place(u64);
 
@@ -126,32 +122,30 @@ pub(super) use waits_briefly;
 
 impl Type<Postgres> for Place {
     fn type_info() -> PgTypeInfo {
-        PgTypeInfo::with_oid(TID)
-    }
-
-    /// Statements return `tidsend(ctid)`. For a column of type `tid`, the driver would query the catalog on every new connection.
-    fn compatible(returned: &PgTypeInfo) -> bool {
-        <&[u8]>::compatible(returned)
+        <&str>::type_info()
     }
 }
 
 impl PgHasArrayType for Place {
     fn array_type_info() -> PgTypeInfo {
-        PgTypeInfo::with_oid(TID_ARRAY)
+        <&str>::array_type_info()
     }
 }
 
 impl Encode<'_, Postgres> for Place {
     fn encode_by_ref(&self, buffer: &mut PgArgumentBuffer) -> Result<IsNull, BoxDynError> {
-        let [_, _, bytes @ ..] = self.0.to_be_bytes();
-        buffer.extend_from_slice(&bytes);
+        for (opening, number) in [(b'(', self.0 >> 16), (b',', self.0 & 0xffff)] {
+            buffer.push(opening);
+            buffer.extend_from_slice(itoa::Buffer::new().format(number).as_bytes());
+        }
+        buffer.push(b')');
         Ok(IsNull::No)
     }
 }
 
 impl Decode<'_, Postgres> for Place {
     fn decode(value: PgValueRef<'_>) -> Result<Place, BoxDynError> {
-        let bytes: [u8; 6] = value.as_bytes()?.try_into()?;
-        Ok(Place(bytes.into_iter().fold(0, |place, byte| place << 8 | u64::from(byte))))
+        let (page, position) = value.as_str()?.trim_matches(['(', ')']).split_once(',').ok_or("not a ctid")?;
+        Ok(Place(u64::from(page.parse::<u32>()?) << 16 | u64::from(position.parse::<u16>()?)))
     }
 }

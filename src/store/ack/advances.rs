@@ -36,14 +36,14 @@ macro_rules! advance {
                not_before = NULL, ", attempt_behind!("c.batch_end"), " \
              FROM (SELECT u.*, ", cursor_place!(), " AS cursor_row \
                  FROM (SELECT unnest($1::bigint[]), unnest($2::int[]), unnest($3::uuid[]), unnest($4::bigint[]), unnest($5::bigint[]), \
-                     unnest($6::tid[]), unnest($7::tid[]), generate_series(1, cardinality($1))) \
+                     unnest($6::text[])::tid, unnest($7::text[])::tid, generate_series(1, cardinality($1))) \
                    AS u (partition_id, group_id, worker_id, committed, batch_end, partition_place, cursor_place, ord) \
                  WHERE u.group_id = ANY (ARRAY (SELECT id FROM queen.consumer_groups \
                    WHERE id = ANY ($2) AND NOT fenced AND ", $of_groups, ")) OFFSET 0) u", $rows, " \
                AND c.worker_id = u.worker_id AND c.committed = u.committed AND c.batch_end = u.batch_end \
                AND c.lease_expires_at > clock_timestamp() \
                AND ", of_partition!("least(txns_start, log_start)"), " <= u.committed + 1 \
-             RETURNING u.ord, tidsend(c.ctid)"
+             RETURNING u.ord, c.ctid::text"
         )
     };
 }

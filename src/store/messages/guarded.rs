@@ -47,7 +47,7 @@ const APPEND: &str = concat!(
     made_at!(),
     " FROM (SELECT u.*, ",
     of_partition!("ctid"),
-    " AS place FROM (SELECT unnest($1::bigint[]), unnest($2::tid[]), unnest($3::bigint[]), unnest($4::int[]), \
+    " AS place FROM (SELECT unnest($1::bigint[]), unnest($2::text[])::tid, unnest($3::bigint[]), unnest($4::int[]), \
            unnest($5::timestamptz[]), unnest($6::uuid[]), unnest($7::int[]), unnest($8::bytea[]), unnest($9::bytea[]), \
            unnest($10::timestamptz[]), unnest($11::timestamptz[])) \
          AS u (partition_id, partition_place, base, count, written_at, last_id, bytes, frames, hashes, dated_from, dated_until) \
@@ -64,7 +64,7 @@ const APPEND: &str = concat!(
        SELECT id, base, at, count, bytes, frames FROM guarded), \
      txns AS (INSERT INTO queen.log_txns (partition_id, base_offset, created_at, hashes, dated) \
        SELECT id, base, at, hashes, dated FROM guarded) \
-     SELECT id, tidsend(place), statement_timestamp() FROM guarded"
+     SELECT id, place::text, statement_timestamp() FROM guarded"
 );
 
 impl Store {

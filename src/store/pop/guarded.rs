@@ -19,7 +19,7 @@ const CLAIM: &str = concat!(
        attempt_start = c.committed + 1, attempt_end = least(p.last_offset, c.committed + u.messages_max) \
      FROM (SELECT u.*, ",
     cursor_place!(),
-    " AS cursor_row FROM (SELECT unnest($1::bigint[]), unnest($2::int[]), unnest($3::tid[]), unnest($4::tid[]), \
+    " AS cursor_row FROM (SELECT unnest($1::bigint[]), unnest($2::int[]), unnest($3::text[])::tid, unnest($4::text[])::tid, \
            unnest($5::uuid[]), unnest($6::bigint[]), unnest($7::float8[]), generate_series(1, cardinality($1))) \
          AS u (partition_id, group_id, partition_place, cursor_place, worker_id, messages_max, lease_seconds, ord) \
          WHERE u.group_id = ANY (ARRAY (SELECT id FROM queen.consumer_groups WHERE id = ANY ($2) AND NOT conflation AND NOT fenced AND",
@@ -32,7 +32,7 @@ const CLAIM: &str = concat!(
      WHERE c.ctid = u.cursor_row AND",
     is_unlocked!(),
     "AND c.worker_id IS NULL AND c.not_before IS NULL AND c.committed < p.last_offset AND c.committed + 1 >= p.log_start \
-     RETURNING u.ord, tidsend(c.ctid), p.name, c.committed, c.batch_end, c.attempts, p.last_offset > c.batch_end"
+     RETURNING u.ord, c.ctid::text, p.name, c.committed, c.batch_end, c.attempts, p.last_offset > c.batch_end"
 );
 
 impl ClaimRequest<'_> {
