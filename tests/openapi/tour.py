@@ -163,6 +163,7 @@ class Tour:
         self.call("POST", f"system/copies/{staging}/records?moveId={staging}")
         self.call("POST", f"system/copies/{staging}/parts?moveId={staging}&upload=1&number=0", "AA==")
         self.call("POST", f"system/copies/{staging}/check?moveId={staging}", {})
+        self.call("POST", f"system/copies/{staging}/check?moveId={staging}", {"buckets": [0], "digests": True})
         self.call("DELETE", begun)
 
     def reads(self, address: str) -> None:

@@ -10,7 +10,7 @@ use super::export::{Lines, Selection, slot};
 use super::format::MESSAGE;
 use super::parse::Parser;
 use super::payloads::{Rekeying, has_same_key, key_check};
-use super::{Part, Transfers};
+use super::{Part, STREAMS_MAX, Transfers};
 use crate::broker::error::{BrokerError, BrokerResult};
 use crate::ids::TenantId;
 use crate::store::transfer::digests::{BUCKETS, PACKED_BYTES};
@@ -18,9 +18,9 @@ use crate::store::transfer::kinds::{KINDS, Kind};
 pub use crate::store::transfer::log::Span;
 use crate::store::transfer::writer::Writer;
 
-/// Digests are computed on a quarter of the pool's connections, within these bounds. A move holds the tenant's writes meanwhile.
+/// The connections on which one request computes digests. Within these bounds, all moves together leave half of the pool free.
 const DIGEST_READS_MIN: usize = 2;
-const DIGEST_READS_MAX: usize = 4;
+const DIGEST_READS_MAX: usize = 3;
 
 /// The target's side of a move.
 #[derive(Clone, Copy, Debug)]
@@ -82,24 +82,58 @@ fn unpack(digests: &str) -> Option<Unpacked> {
     Some(buckets)
 }
 
+/// The digests of a tenant's data.
+#[derive(Debug)]
+pub struct Digests {
+    /// Each kind that a move compares, in the order in which they must be copied.
+    pub kinds: Vec<DigestsOfKind>,
+    /// Identifies the run of the PostgreSQL server that has computed them. `None` if that changed meanwhile.
+    pub server: Option<String>,
+}
+
+/// The digests of one kind of record.
+#[derive(Debug)]
+pub struct DigestsOfKind {
+    /// The kind's name.
+    pub name: &'static str,
+    /// Whether they cover only the buckets that were asked for.
+    pub is_partial: bool,
+    /// The packed digests in base64.
+    pub encoded: String,
+}
+
 impl Transfers {
-    /// The name and the digests, in base64, of each kind that a move compares. They are in the order in which they must be copied.
-    pub async fn digests(&self, tenant: TenantId) -> BrokerResult<Vec<(&'static str, String)>> {
+    /// Computes the digests. With `buckets`, those of partitions and cursors cover only these buckets.
+    pub async fn digests(&self, tenant: TenantId, buckets: Option<&[u32]>) -> BrokerResult<Digests> {
         let _slot = slot(&self.slots.moves)?;
+        let started_at = self.store.server_started_at().await?;
         let kinds: Vec<&Kind> = KINDS.into_iter().filter(|kind| kind.is_compared()).collect();
+        let is_partial = |kind: &Kind| buckets.is_some() && kind.is_bucketed_by_partition();
         let mut reads = Vec::new();
         for (place, &kind) in kinds.iter().enumerate() {
-            for part in 0..kind.digest_parts {
-                reads.push(async move { self.store.digests(tenant, kind, part).await.map(|packed| (place, packed)) });
+            let selections: Vec<Option<Vec<u32>>> = match kind.digest_parts {
+                _ if is_partial(kind) => vec![buckets.map(<[u32]>::to_vec)],
+                1 => vec![None],
+                parts => (0..parts).map(|first| Some((first..BUCKETS).step_by(parts as usize).collect())).collect(),
+            };
+            for selection in selections {
+                reads.push(async move {
+                    self.store.digests(tenant, kind, selection.as_deref()).await.map(|packed| (place, packed))
+                });
             }
         }
-        let concurrent = (self.store.durable_max() as usize / 4).clamp(DIGEST_READS_MIN, DIGEST_READS_MAX);
+        let concurrent =
+            (self.store.durable_max() as usize / 2 / STREAMS_MAX).clamp(DIGEST_READS_MIN, DIGEST_READS_MAX);
         let parts: Vec<(usize, Vec<u8>)> = stream::iter(reads).buffer_unordered(concurrent).try_collect().await?;
-        let joined = |wanted: usize| {
-            let of_kind = parts.iter().filter(|(place, _)| *place == wanted);
-            STANDARD.encode(of_kind.map(|(_, packed)| packed.as_slice()).collect::<Vec<_>>().concat())
-        };
-        Ok(kinds.iter().enumerate().map(|(place, kind)| (kind.name, joined(place))).collect())
+        let mut digests = Vec::with_capacity(kinds.len());
+        for (place, kind) in kinds.into_iter().enumerate() {
+            let packed: Vec<&[u8]> =
+                parts.iter().filter(|part| part.0 == place).map(|part| part.1.as_slice()).collect();
+            let encoded = STANDARD.encode(packed.concat());
+            digests.push(DigestsOfKind { name: kind.name, is_partial: is_partial(kind), encoded });
+        }
+        let is_same_server = self.store.server_started_at().await? == started_at;
+        Ok(Digests { kinds: digests, server: is_same_server.then(|| started_at.timestamp_micros().to_string()) })
     }
 
     /// A text by which another broker can tell whether it has this broker's encryption key.

@@ -34,6 +34,7 @@ pub struct Pass {
 #[serde(rename_all = "camelCase")]
 struct Digests {
     kinds: Vec<KindDigests>,
+    server: Option<String>,
     key_check: Option<String>,
     body_bytes_max: usize,
 }
@@ -42,6 +43,41 @@ struct Digests {
 struct KindDigests {
     kind: String,
     digests: String,
+    #[serde(default)]
+    partial: bool,
+}
+
+#[derive(Debug, Deserialize)]
+struct Checked {
+    damaged: u64,
+    digests: Option<Digests>,
+}
+
+/// What a complete pass has found and written.
+#[derive(Debug)]
+struct LastPass {
+    source: Digests,
+    /// The buckets of partitions and cursors that it has written, in ascending order.
+    written: Vec<u32>,
+    /// The target's server when the pass found all other such buckets equal. `None` if they may have changed since.
+    rest_equal_on: Option<String>,
+}
+
+impl LastPass {
+    /// Whether the target's digests can tell that it equals the source. Partial ones cannot after a failover, which may lose commits.
+    fn is_decided_by(&self, target: &Digests) -> bool {
+        target.kinds.iter().all(|kind| !kind.partial) || target.server.is_some() && target.server == self.rest_equal_on
+    }
+
+    fn equals(&self, target: &Digests) -> Result<bool, Failure> {
+        let mut is_equal = true;
+        for place in 0..self.source.kinds.len() {
+            let differing = difference(&self.source, target, place)?.buckets;
+            let is_partial = target.kinds.get(place).is_some_and(|kind| kind.partial);
+            is_equal &= differing.iter().all(|bucket| is_partial && self.written.binary_search(bucket).is_err());
+        }
+        Ok(is_equal)
+    }
 }
 
 #[derive(Debug, Deserialize)]
@@ -62,8 +98,7 @@ pub struct Copier<'a> {
     move_id: Uuid,
     /// The target's digests, if nothing has been written since they were read.
     prepared: Option<Digests>,
-    /// The source's digests in the last complete pass, and the buckets of partitions that this pass has written.
-    copied: Option<(Digests, Vec<u32>)>,
+    copied: Option<LastPass>,
 }
 
 /// The state of one pass.
@@ -103,16 +138,17 @@ impl<'a> Copier<'a> {
         broker.call(Method::GET, &format!("{}/digests", self.base), None).await
     }
 
-    /// Whether the target has all the messages that its partitions should have.
-    async fn check(&self, buckets: Option<&[u32]>) -> Result<bool, Failure> {
+    /// Asks whether the target has all the messages that its partitions should have.
+    async fn check(&self, buckets: Option<&[u32]>, wants_digests: bool) -> Result<Checked, Failure> {
         let path = format!("{}/check?moveId={}", self.base, self.move_id);
-        Ok(self.target.post(&path, &json!({ "buckets": buckets })).await?["damaged"] == 0)
+        let body = json!({ "buckets": buckets, "digests": wants_digests }).to_string();
+        self.target.call(Method::POST, &path, Some(body)).await
     }
 
     /// Checks all messages on the target, and reads its digests so that the next pass need not. Call it just before the hold.
     pub async fn prepare(&mut self) -> Result<(), Failure> {
         self.prepared = None;
-        self.check(None).await?;
+        self.check(None, false).await?;
         self.prepared = Some(self.digests(self.target).await?);
         Ok(())
     }
@@ -133,22 +169,28 @@ impl<'a> Copier<'a> {
             begun,
             progress,
         };
-        let mut partitions = Vec::new();
+        let (mut written, mut has_side_effects) = (Vec::new(), false);
         for (place, KindDigests { kind, .. }) in source.kinds.iter().enumerate() {
             let difference = difference(&source, &target, place)?;
             self.copy(kind, &difference, &mut run).await?;
+            // The records of queues and groups can affect partitions and cursors in any bucket.
+            has_side_effects |= matches!(kind.as_str(), "queue" | "group") && !difference.buckets.is_empty();
             match kind.as_str() {
                 // The target's triggers may have registered groups or deleted stream queries.
                 "queue" if !difference.buckets.is_empty() => target = self.digests(self.target).await?,
-                "partition" => partitions = difference.buckets,
+                "partition" | "cursor" => written.extend(difference.buckets),
                 _ => {}
             }
         }
         let totals = run.totals;
         self.relay(json!({"kind": "keyVersions"}).to_string(), &mut run).await?;
-        // The check must fit into one request. A pass that has written more partitions is not the last one of a move.
-        partitions.truncate(target.body_bytes_max / BUCKET_BYTES);
-        self.copied = Some((source, partitions));
+        written.sort_unstable();
+        written.dedup();
+        // The check must fit into one request. A pass that has written more partitions is rarely the last one of a move.
+        let written_max = target.body_bytes_max / BUCKET_BYTES;
+        let rest_equal_on = target.server.filter(|_| !has_side_effects && written.len() <= written_max);
+        written.truncate(written_max);
+        self.copied = Some(LastPass { source, written, rest_equal_on });
         Ok(Pass { elapsed: begun.elapsed(), ..totals })
     }
 
@@ -188,15 +230,55 @@ impl<'a> Copier<'a> {
     }
 
     /// Whether the target now has what the last pass found on the source. That pass must have begun while the source was held.
-    pub async fn verify(&mut self) -> Result<bool, Failure> {
-        let Some((source, partitions)) = &self.copied else { return Ok(false) };
-        let (is_intact, target) = tokio::try_join!(self.check(Some(partitions)), self.digests(self.target))?;
-        let mut is_equal = is_intact;
-        for kind in 0..source.kinds.len() {
-            is_equal &= difference(source, &target, kind)?.buckets.is_empty();
+    ///
+    /// The digests of partitions and cursors take longest, so they are computed again only where the pass has written.
+    pub async fn verify(&self) -> Result<bool, Failure> {
+        let Some(pass) = &self.copied else { return Ok(false) };
+        let checked = self.check(Some(&pass.written), pass.rest_equal_on.is_some()).await?;
+        if checked.damaged > 0 {
+            return Ok(false);
         }
-        // The check deletes damaged messages, possibly after the digests were read.
-        self.prepared = is_intact.then_some(target);
-        Ok(is_equal)
+        match checked.digests.filter(|target| pass.is_decided_by(target)) {
+            Some(target) => pass.equals(&target),
+            None => pass.equals(&self.digests(self.target).await?),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use base64::Engine as _;
+    use base64::engine::general_purpose::STANDARD;
+
+    use super::*;
+
+    /// Digests of one kind, with a content for each bucket.
+    fn digests(buckets: &[(u32, u8)], partial: bool, server: Option<&str>) -> Digests {
+        let packed = buckets.iter().flat_map(|(bucket, content)| [&bucket.to_be_bytes()[..], &[*content; 16]].concat());
+        let digests = STANDARD.encode(packed.collect::<Vec<u8>>());
+        let kinds = vec![KindDigests { kind: "cursor".to_owned(), digests, partial }];
+        Digests { kinds, server: server.map(str::to_owned), key_check: None, body_bytes_max: 0 }
+    }
+
+    fn pass(rest_equal_on: Option<&str>) -> LastPass {
+        let source = digests(&[(1, 1), (2, 2)], false, None);
+        LastPass { source, written: vec![2, 3], rest_equal_on: rest_equal_on.map(str::to_owned) }
+    }
+
+    #[test]
+    fn partial_digests_must_match_in_the_written_buckets_and_complete_ones_in_all() {
+        let equals = |buckets: &[(u32, u8)], partial| pass(None).equals(&digests(buckets, partial, None)).unwrap();
+        assert!(equals(&[(2, 2)], true));
+        assert!(!equals(&[(2, 9)], true) && !equals(&[], true) && !equals(&[(2, 2), (3, 3)], true));
+        assert!(equals(&[(1, 1), (2, 2)], false));
+        assert!(!equals(&[(2, 2)], false) && !equals(&[(1, 9), (2, 2)], false));
+    }
+
+    #[test]
+    fn partial_digests_count_only_from_the_server_that_had_the_other_buckets() {
+        let decides = |before, partial, now| pass(before).is_decided_by(&digests(&[], partial, now));
+        assert!(decides(Some("a"), true, Some("a")) && decides(Some("a"), false, Some("b")));
+        assert!(!decides(Some("a"), true, Some("b")) && !decides(Some("a"), true, None) && !decides(None, true, None));
     }
 }

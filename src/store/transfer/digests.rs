@@ -2,6 +2,7 @@
 //!
 //! A hash of its key puts each record into a bucket. Each bucket has two digests: one of its keys, and one of its whole records.
 
+use chrono::{DateTime, Utc};
 use sqlx::AssertSqlSafe;
 
 use super::READING;
@@ -27,12 +28,17 @@ pub(super) fn bitmap(buckets: &[u32]) -> Vec<u8> {
 }
 
 impl Store {
-    /// The packed digests of the buckets that hold a record, in any order. `part` is less than [`Kind::digest_parts`].
-    pub async fn digests(&self, tenant: TenantId, kind: &Kind, part: u32) -> StoreResult<Vec<u8>> {
+    /// The packed digests of the buckets that hold a record, in any order. `None` selects all buckets.
+    pub async fn digests(&self, tenant: TenantId, kind: &Kind, buckets: Option<&[u32]>) -> StoreResult<Vec<u8>> {
         let mut tx = self.begin_transfer(READING).await?;
-        let query = sqlx::query_scalar(AssertSqlSafe(kind.digests(part))).bind(tenant.0).bind(None::<&str>);
-        let packed = query.fetch_one(&mut *tx).timed(READING).await?;
+        let query = sqlx::query_scalar(AssertSqlSafe(kind.digests())).bind(tenant.0).bind(None::<&str>);
+        let packed = query.bind(buckets.map(bitmap)).fetch_one(&mut *tx).timed(READING).await?;
         tx.commit().timed(READING).await?;
         Ok(packed)
+    }
+
+    /// When the PostgreSQL server was started. It is another time after a failover.
+    pub async fn server_started_at(&self) -> StoreResult<DateTime<Utc>> {
+        sqlx::query_scalar("SELECT pg_postmaster_start_time()").fetch_one(&self.pool).timed(READING).await
     }
 }

@@ -392,6 +392,11 @@ impl Kind {
         self.keys > 0
     }
 
+    /// Whether its records fall into the bucket of their partition, and change only through records of their partition, queue or group.
+    pub fn is_bucketed_by_partition(&self) -> bool {
+        *self == PARTITION || *self == CURSOR
+    }
+
     /// Whether the export of a single queue has such records.
     pub fn is_of_queue(&self) -> bool {
         *self == STAGED || self.parent != Parent::Tenant(None) && *self != STREAM_STATE

@@ -9,7 +9,8 @@ use super::kinds::{DEAD_LETTER, Field, Kind, Parent, STREAM_STATE, TIME};
 /// PostgreSQL computes only the columns that a statement uses. `group_names` saves an index lookup for each cursor.
 pub(super) const QUEUES: &str = "(SELECT id, name, (SELECT true FROM queen.consumer_groups g WHERE g.queue_id + 0 = q.id \
          AND g.mode IS NOT NULL AND g.mode = 'new' AND g.snapshot IS NOT NULL LIMIT 1) AS has_snapshots, \
-       (SELECT jsonb_object_agg(g.id, g.name) FROM queen.consumer_groups g WHERE g.queue_id = q.id) AS group_names \
+       (SELECT jsonb_object_agg(g.id, g.name) FROM (SELECT id, name FROM queen.consumer_groups \
+         WHERE queue_id = ANY (ARRAY[q.id]) ORDER BY queue_id, name) g) AS group_names \
      FROM queen.queues q WHERE tenant = $1 AND ($2::text IS NULL OR name = $2) OFFSET 0) q";
 pub(super) const PARTITIONS: &str = "LATERAL (SELECT * FROM queen.log_partitions WHERE queue_id = q.id OFFSET 0) p";
 /// Looks up the queue of a record `r`.
@@ -91,13 +92,9 @@ impl Kind {
         format!("SELECT coalesce(array_agg({}), '{{}}') FROM {} WHERE {}", self.key(), self.source(), self.selected())
     }
 
-    /// Returns the packed digests of one part of the buckets. A payload does not change without another field, so its size stands in
+    /// Returns the packed digests of the selected records. A payload does not change without another field, so its size stands in
     /// for it.
-    pub(super) fn digests(&self, part: u32) -> String {
-        let is_in_part = match self.digest_parts {
-            1 => "true".to_owned(),
-            parts => format!("{} % {parts} = {part}", self.bucket()),
-        };
+    pub(super) fn digests(&self) -> String {
         let mut rest = self.fields[self.keys..].to_vec();
         rest.extend(self.payload.map(|(payload, _)| {
             ("", if payload == "t.payload" { "octet_length(t.payload)" } else { "octet_length(t.value)" }, "")
@@ -108,13 +105,13 @@ impl Kind {
             "SELECT coalesce(string_agg(int4send(bucket) || int8send(keys) || int8send(content), ''), '') FROM ( \
                SELECT (spread & {})::int AS bucket, bit_xor(hashint8extended(key, spread)) AS keys, \
                  bit_xor(hashint8extended(rest >> 32, hashint8extended(rest, hashint8extended(key, spread)))) AS content \
-               FROM (SELECT {} AS spread, {} AS key, {} AS rest FROM {} WHERE {is_in_part} OFFSET 0) hashed \
-               GROUP BY 1) buckets",
+               FROM (SELECT {} AS spread, {} AS key, {} AS rest FROM {} WHERE {} OFFSET 0) hashed GROUP BY 1) buckets",
             BUCKETS - 1,
             hash(&self.fields[..self.spread]),
             hash(&self.fields[self.spread..self.keys]),
             hash(&rest),
             self.source(),
+            self.selected(),
         )
     }
 

@@ -93,6 +93,32 @@ async fn a_pass_copies_the_cursors_of_all_partitions_except_those_of_a_deleted_g
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_check_returns_the_digests_of_partitions_and_cursors_only_for_its_buckets() {
+    let (source, target) = (furnished().await, keyed().await);
+    begin_import(&target).await;
+    pass(&source, &target).await;
+    let check = async |body: Value| target.post_json(&path(&format!("check?{MOVE}")), &body).await.expect(200).json();
+    assert_eq!(check(json!({"buckets": []})).await, json!({"damaged": 0, "digests": null}));
+
+    let complete = target.get(&path("digests")).await.json();
+    let of = |digests: &Value, kind: &str| {
+        let found = digests["kinds"].as_array().unwrap().iter().find(|each| each["kind"] == kind).unwrap();
+        (found["digests"].as_str().unwrap().to_owned(), found["partial"].as_bool().unwrap())
+    };
+    let used = |digests: &str| Difference::between(digests, "").unwrap().buckets;
+    let bucket = used(&of(&complete, "cursor").0)[0];
+    let selected = check(json!({"buckets": [bucket], "digests": true})).await["digests"].take();
+    assert!(selected["server"].is_string() && selected["server"] == complete["server"], "{selected}");
+    for kind in complete["kinds"].as_array().unwrap().iter().map(|each| each["kind"].as_str().unwrap()) {
+        let ((all, _), (some, is_partial)) = (of(&complete, kind), of(&selected, kind));
+        assert_eq!(is_partial, ["partition", "cursor"].contains(&kind), "{kind}");
+        let left_out: Vec<u32> = used(&all).into_iter().filter(|other| is_partial && *other != bucket).collect();
+        assert_eq!(Difference::between(&all, &some).unwrap().buckets, left_out, "{kind}");
+        assert!(!is_partial || !left_out.is_empty(), "{kind} has only one bucket");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn passes_follow_every_change_of_the_source() {
     let (source, target) = (furnished().await, keyed().await);
     // docs/upgrade.md offers this key to tools that need one.

@@ -75,6 +75,9 @@ models! {
         /// Check only the newest segment of the partitions in these buckets. By default, all segments are checked.
         #[serde(default)]
         buckets: Option<Vec<u32>>,
+        /// Also return the digests. Those of partitions and cursors cover only `buckets`, if it is given.
+        #[serde(default)]
+        digests: bool,
     }
 }
 
@@ -85,6 +88,8 @@ models! {
     struct TenantDigests {
         /// In the order in which they must be copied.
         kinds: Vec<KindDigests>,
+        /// A text that changes when PostgreSQL restarts or fails over. It is null if that happened during the request.
+        server: Option<String>,
         /// A text that only a broker with the same encryption key can decrypt.
         key_check: Option<String>,
         /// The largest request body that this broker accepts.
@@ -96,6 +101,8 @@ models! {
         kind: String,
         /// 20 bytes for each bucket that holds a record, in base64.
         digests: String,
+        /// Whether they cover only the buckets that the request has named.
+        partial: bool,
     }
 
     /// What a chunk has written.
@@ -111,6 +118,8 @@ models! {
     struct CheckedCopy {
         /// The partitions that have failed it. Their digests now differ from the source's.
         damaged: u64,
+        /// The digests, if the request has asked for them. They are outdated if a partition has failed the check.
+        digests: Option<TenantDigests>,
     }
 }
 
@@ -124,10 +133,23 @@ fn target_of(tenant: &str, query: &Query) -> Result<Target, ApiError> {
 
 /// `GET /api/v1/system/copies/:tenant/digests`.
 pub async fn digests(State(state): State<AppState>, Path(tenant): Path<String>) -> Result<Response, ApiError> {
+    Ok(reply(&digests_of(&state, tenant_of(&tenant)?, None).await?))
+}
+
+async fn digests_of(state: &AppState, tenant: TenantId, buckets: Option<&[u32]>) -> Result<TenantDigests, ApiError> {
     let transfers = state.broker()?.transfers();
-    let kinds = transfers.digests(tenant_of(&tenant)?).await?;
-    let kinds = kinds.into_iter().map(|(kind, digests)| KindDigests { kind: kind.to_owned(), digests }).collect();
-    Ok(reply(&TenantDigests { kinds, key_check: transfers.key_check(), body_bytes_max: state.body_bytes_max }))
+    let digests = transfers.digests(tenant, buckets).await?;
+    let kinds = digests.kinds.into_iter().map(|kind| KindDigests {
+        kind: kind.name.to_owned(),
+        digests: kind.encoded,
+        partial: kind.is_partial,
+    });
+    Ok(TenantDigests {
+        kinds: kinds.collect(),
+        server: digests.server,
+        key_check: transfers.key_check(),
+        body_bytes_max: state.body_bytes_max,
+    })
 }
 
 /// `POST /api/v1/system/copies/:tenant/read`.
@@ -181,6 +203,9 @@ pub async fn check(
 ) -> Result<Response, ApiError> {
     let target = target_of(&tenant, &query)?;
     let check: CopyCheck = serde_json::from_slice(&body).map_err(|error| bad_json(&body, &error))?;
-    let damaged = state.broker()?.transfers().check_messages(target, check.buckets.as_deref()).await?;
-    Ok(nothing_done(reply(&CheckedCopy { damaged })))
+    let (transfers, buckets) = (state.broker()?.transfers(), check.buckets.as_deref());
+    let digests =
+        async { if check.digests { digests_of(&state, target.tenant, buckets).await.map(Some) } else { Ok(None) } };
+    let (damaged, digests) = tokio::join!(transfers.check_messages(target, buckets), digests);
+    Ok(nothing_done(reply(&CheckedCopy { damaged: damaged?, digests: digests? })))
 }
