@@ -126,10 +126,13 @@ impl Mover<'_> {
     /// Copies, holds and verifies. Returns the ids of the move and the hold, and when the hold began.
     async fn attempt(&self, current: &mut Option<Uuid>, pause: Duration) -> Result<(Uuid, Uuid, Instant), Setback> {
         sleep(pause).await;
-        let id = self.begin(*current).await.map_err(Setback::Copy)?;
-        *current = Some(id);
-        let mut copier = Copier::new(&self.source.broker, &self.target.broker, self.tenant, id);
-        self.copy(&mut copier).await.map_err(Setback::Copy)?;
+        let copier_for = |id| Copier::new(&self.source.broker, &self.target.broker, self.tenant, id);
+        let id = *current.insert(self.begin(*current).await.map_err(Setback::Copy)?);
+        self.copy(&mut copier_for(id)).await.map_err(Setback::Copy)?;
+        // The last pass gets an id of its own. The verification would miss what a late duplicate of an earlier request overwrites.
+        let id = *current.insert(self.begin(Some(id)).await.map_err(Setback::Copy)?);
+        let mut copier = copier_for(id);
+        copier.prepare().await.map_err(Setback::Copy)?;
         let (since, length) = (Instant::now(), self.hold_max - HOLD_RESERVE.min(self.hold_max.mul_f64(0.3)));
         let late =
             |_| Err(Failure::Failed(format!("The last pass did not fit into --max-hold ({:?}).", self.hold_max)));
@@ -137,7 +140,7 @@ impl Mover<'_> {
         Ok((id, hold.map_err(Setback::Hold)?, since))
     }
 
-    /// Every attempt gets a new id, so that the target refuses the delayed requests of earlier attempts.
+    /// Gives the move a new id, so that the target refuses delayed requests with the earlier one.
     async fn begin(&self, earlier: Option<Uuid>) -> Result<Uuid, Failure> {
         if let Some(earlier) = earlier {
             let standing = self.target.standing().await?;
@@ -197,8 +200,7 @@ impl Mover<'_> {
             }
             previous = pass.elapsed;
         }
-        self.wait_for_source().await?;
-        copier.prepare().await
+        Ok(())
     }
 
     async fn hold(&self, copier: &mut Copier<'_>, id: Uuid, length: Duration) -> Result<Uuid, Failure> {

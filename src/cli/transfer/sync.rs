@@ -145,7 +145,8 @@ impl<'a> Copier<'a> {
         self.target.call(Method::POST, &path, Some(body)).await
     }
 
-    /// Checks all messages on the target, and reads its digests so that the next pass need not. Call it just before the hold.
+    /// Checks all messages on the target, and reads its digests so that the next pass need not. Call it just before the hold,
+    /// and only if no earlier pass has used this move id.
     pub async fn prepare(&mut self) -> Result<(), Failure> {
         self.prepared = None;
         self.check(None, false).await?;

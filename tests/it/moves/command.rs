@@ -111,6 +111,23 @@ async fn a_tenant_moves_there_and_back() {
     assert_eq!(here.pop(&Pop::queue("later").group("g").all().wait_ms(30_000)).await.ids(), ["timer"]);
 }
 
+/// A proxy that retries can deliver a chunk of an early pass late, and the verification covers only what the last pass has written.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_target_refuses_the_id_of_the_early_passes_before_the_hold() {
+    let (a, b) = (cell(|_| ()).await, cell(|_| ()).await);
+    a.push_ids("q", "p", ["1"]).await;
+    let record_ids = "CREATE TABLE public.writers (move_id uuid); \
+         CREATE FUNCTION public.record() RETURNS trigger LANGUAGE plpgsql AS \
+           'BEGIN INSERT INTO public.writers SELECT move_id FROM queen.tenant_states; RETURN NULL; END'; \
+         CREATE TRIGGER record AFTER INSERT ON queen.log_segments FOR EACH ROW EXECUTE FUNCTION public.record()";
+    sqlx::raw_sql(record_ids).execute(&b.db.pool).await.unwrap();
+    Operator::new(&[&a, &b], DEFAULT).run(["a", "b"], ROUTED, 0, "writes were held for").await;
+
+    // The source's hold carries the id with which the target is activated.
+    let is_same = "SELECT w.move_id = a.move_id FROM public.writers w, queen.tenant_arrivals a";
+    assert_eq!(sqlx::query_scalar::<_, bool>(is_same).fetch_all(&b.db.pool).await.unwrap(), [false]);
+}
+
 /// Leaves a move of the default tenant as a mover does that dies after this many steps, without copying. Returns its id.
 async fn interrupt(a: &Client, b: &Client, steps: usize) -> Value {
     let (source, target) = (standing(a, DEFAULT).await, standing(b, DEFAULT).await);
