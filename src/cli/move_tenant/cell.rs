@@ -12,7 +12,7 @@ use crate::cli::output::{Failure, note};
 
 /// How long a request is repeated. A failover takes less.
 const RETRY_MAX: Duration = Duration::from_secs(120);
-/// The same for the first request, which may go to a mistyped address.
+/// The same for a first request that nobody responds to, because the address may be mistyped.
 const FIRST_RETRY_MAX: Duration = Duration::from_secs(10);
 /// The pause before a repetition. It is short, because the tenant's writes may be held.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
@@ -143,12 +143,17 @@ impl Cell {
         self.repeat(Method::POST, Some(json!({"step": step, "cell": self.id, "id": id})), RETRY_MAX).await.map(drop)
     }
 
-    async fn repeat(&self, method: Method, body: Option<Value>, patience: Duration) -> Result<Value, Failure> {
+    async fn repeat(&self, method: Method, body: Option<Value>, mut patience: Duration) -> Result<Value, Failure> {
         let (started, mut is_reported) = (Instant::now(), false);
         loop {
             let call = self.broker.call(method.clone(), &self.path, body.as_ref().map(Value::to_string));
             let late = |_| Err(Failure::Unreachable("the broker did not respond in time".to_owned()));
-            match tokio::time::timeout(RESPONSE_MAX, call).await.unwrap_or_else(late) {
+            let result = tokio::time::timeout(RESPONSE_MAX, call).await.unwrap_or_else(late);
+            // A broker or its proxy has responded, so the address is right. The cell may be failing over.
+            if result.as_ref().is_err_and(|failure| failure.status().is_some()) {
+                patience = RETRY_MAX;
+            }
+            match result {
                 Err(failure) if failure.is_transient() && started.elapsed() < patience => {
                     if !std::mem::replace(&mut is_reported, true) {
                         note(&failure.and("Retrying.").to_string());

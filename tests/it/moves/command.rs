@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use super::{DEFAULT, LONG_MS, TENANT, as_tenant, assert_held, done, standing, step, try_push, with_tenants};
-use crate::harness::{Client, PATIENCE, Pop, Road, TestBroker, eventually};
+use crate::harness::{Client, PATIENCE, Pop, Road, TestBroker, eventually, rest};
 
 /// An operator with the saved connections `a`, `b` and so on, and a tenant map.
 struct Operator {
@@ -123,9 +123,22 @@ async fn the_target_refuses_the_id_of_the_early_passes_before_the_hold() {
     sqlx::raw_sql(record_ids).execute(&b.db.pool).await.unwrap();
     Operator::new(&[&a, &b], DEFAULT).run(["a", "b"], ROUTED, 0, "writes were held for").await;
 
-    // The source's hold carries the id with which the target is activated.
+    // The message was copied in an early pass, and the arrival records the id of the last pass.
     let is_same = "SELECT w.move_id = a.move_id FROM public.writers w, queen.tenant_arrivals a";
     assert_eq!(sqlx::query_scalar::<_, bool>(is_same).fetch_all(&b.db.pool).await.unwrap(), [false]);
+}
+
+/// The outage outlasts the command's patience with an address that does not respond.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_first_request_waits_for_a_cell_that_is_failing_over() {
+    let (a, (b, proxy)) = (cell(|_| ()).await, TestBroker::behind_a_proxy(Road::Fused).await);
+    let operator = Operator::new(&[&a, &b], DEFAULT);
+    proxy.go_down();
+    let outage = async {
+        rest(std::time::Duration::from_secs(17)).await;
+        proxy.come_back();
+    };
+    tokio::join!(operator.run(["a", "b"], "--status", 0, "target: active"), outage);
 }
 
 /// Leaves a move of the default tenant as a mover does that dies after this many steps, without copying. Returns its id.
