@@ -18,7 +18,7 @@ use crate::store::transfer::kinds::{KINDS, Kind};
 pub use crate::store::transfer::log::Span;
 use crate::store::transfer::writer::Writer;
 
-/// The connections on which one request computes digests. Within these bounds, all moves together leave half of the pool free.
+/// The connections on which one request computes digests. Within these bounds, it is the request's share of half the pool.
 const DIGEST_READS_MIN: usize = 2;
 const DIGEST_READS_MAX: usize = 3;
 
@@ -106,7 +106,7 @@ impl Transfers {
     /// Computes the digests. With `buckets`, those of partitions and cursors cover only these buckets.
     pub async fn digests(&self, tenant: TenantId, buckets: Option<&[u32]>) -> BrokerResult<Digests> {
         let _slot = slot(&self.slots.moves)?;
-        let started_at = self.store.server_started_at().await?;
+        let server = self.store.server_incarnation().await?;
         let kinds: Vec<&Kind> = KINDS.into_iter().filter(|kind| kind.is_compared()).collect();
         let is_partial = |kind: &Kind| buckets.is_some() && kind.is_bucketed_by_partition();
         let mut reads = Vec::new();
@@ -132,8 +132,8 @@ impl Transfers {
             let encoded = STANDARD.encode(packed.concat());
             digests.push(DigestsOfKind { name: kind.name, is_partial: is_partial(kind), encoded });
         }
-        let is_same_server = self.store.server_started_at().await? == started_at;
-        Ok(Digests { kinds: digests, server: is_same_server.then(|| started_at.timestamp_micros().to_string()) })
+        let is_same_server = self.store.server_incarnation().await? == server;
+        Ok(Digests { kinds: digests, server: is_same_server.then_some(server) })
     }
 
     /// A text by which another broker can tell whether it has this broker's encryption key.

@@ -9,6 +9,10 @@ use parking_lot::Mutex;
 use sqlx::PgConnection;
 use tokio::sync::Notify;
 
+/// Reads an [`Incarnation`].
+pub(in crate::store) const INCARNATION: &str =
+    "SELECT pg_postmaster_start_time()::text, (SELECT stats_reset::text FROM pg_stat_bgwriter)";
+
 /// Counts the incarnations of the database that this process has met. A cheap clone.
 ///
 /// Whoever remembers what the database said keeps the number beside it. A connection of an earlier incarnation is never handed
@@ -29,7 +33,7 @@ struct Inner {
 
 /// Start of its postmaster, and of its statistics: after a crash of one process the postmaster is the same, and its statistics
 /// begin anew.
-type Incarnation = (String, Option<String>);
+pub(in crate::store) type Incarnation = (String, Option<String>);
 
 impl Default for Inner {
     fn default() -> Inner {
@@ -63,10 +67,7 @@ impl Generation {
 
     /// A connection was opened: before anybody uses it, everybody knows whether it leads to another incarnation.
     pub async fn opened(&self, connection: &mut PgConnection) -> Result<(), sqlx::Error> {
-        let started =
-            sqlx::query_as("SELECT pg_postmaster_start_time()::text, (SELECT stats_reset::text FROM pg_stat_bgwriter)")
-                .fetch_one(connection)
-                .await?;
+        let started = sqlx::query_as(INCARNATION).fetch_one(connection).await?;
         self.met(started);
         Ok(())
     }

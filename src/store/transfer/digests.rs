@@ -2,13 +2,13 @@
 //!
 //! A hash of its key puts each record into a bucket. Each bucket has two digests: one of its keys, and one of its whole records.
 
-use chrono::{DateTime, Utc};
 use sqlx::AssertSqlSafe;
 
 use super::READING;
 use super::kinds::Kind;
 use crate::ids::TenantId;
 use crate::store::Store;
+use crate::store::database::generation::{INCARNATION, Incarnation};
 use crate::store::error::{StoreResult, Timed};
 
 /// The number of buckets of each kind. Both databases of a move must use the same number.
@@ -37,8 +37,10 @@ impl Store {
         Ok(packed)
     }
 
-    /// When the PostgreSQL server was started. It is another time after a failover.
-    pub async fn server_started_at(&self) -> StoreResult<DateTime<Utc>> {
-        sqlx::query_scalar("SELECT pg_postmaster_start_time()").fetch_one(&self.pool).timed(READING).await
+    /// A text that changes when PostgreSQL restarts, recovers from a crash or fails over.
+    pub async fn server_incarnation(&self) -> StoreResult<String> {
+        let (postmaster, statistics): Incarnation =
+            sqlx::query_as(INCARNATION).fetch_one(&self.pool).timed(READING).await?;
+        Ok(format!("{postmaster} {}", statistics.unwrap_or_default()))
     }
 }
