@@ -184,6 +184,16 @@ const LOOK: &str = concat!(
     ") AS has_timers) now LEFT JOIN found f ON f.before < $6::bigint ORDER BY f.id"
 );
 
+const IS_ANY_NEW: &str = concat!(
+    "SELECT pg_current_snapshot()::text, EXISTS (",
+    new_rows!("queen.staged_messages", "m.id"),
+    ") OR EXISTS (",
+    new_rows!("queen.staged_acks", "m.id"),
+    ") OR EXISTS (",
+    new_rows!("queen.staged_timers", "m.id"),
+    ") OR (SELECT true FROM queen.staged_letters ORDER BY id LIMIT 1) IS NOT NULL"
+);
+
 const TAKE_ACKS: &str = concat!(
     "WITH found AS MATERIALIZED (",
     new_rows!("queen.staged_acks", "m.ctid AS place"),
@@ -296,6 +306,15 @@ impl Desk {
         )
         .fetch_one(&mut self.wire);
         in_time(self.answer_max, open).timed("looking for staged messages").await
+    }
+
+    /// The current snapshot, if no dead letter waits and nothing has been staged since the snapshot `since`.
+    pub async fn sight_if_unchanged(&mut self, since: &Sight) -> StoreResult<Option<Sight>> {
+        self.server.check().during("looking for staged messages")?;
+        let row = sqlx::query_as(IS_ANY_NEW).bind(&since.open).bind(&since.next).fetch_one(&mut self.wire);
+        let (sight, is_any_new): (String, bool) =
+            in_time(self.answer_max, row).timed("looking for staged messages").await?;
+        Ok(Sight::parse(sight).filter(|_| !is_any_new))
     }
 
     /// Names of the first message, the first acknowledgement and the first dead letter, as far as there are any.

@@ -42,6 +42,8 @@ use routing::Route;
 
 /// Pause between two looks at the spool.
 const EVERY: Duration = Duration::from_millis(100);
+/// The longest extra pause while the spool has no files. Other brokers may leave some behind.
+const IDLE_EVERY: Duration = Duration::from_secs(1);
 /// Pause after failures in a row.
 const AFTER_FAILURES: Duration = Duration::from_secs(5);
 /// Failures in a row before that pause.
@@ -118,7 +120,15 @@ impl Drain {
         let mut pause = EVERY;
         let mut taken_over: Option<Instant> = None;
         let mut kept = KeptHashes::default();
-        while stop.run_until_cancelled(tokio::time::sleep(pause)).await.is_some() {
+        let mut is_idle = false;
+        loop {
+            let next = async {
+                if is_idle {
+                    let _ = tokio::time::timeout(IDLE_EVERY, self.spool.has_work()).await;
+                }
+                tokio::time::sleep(pause).await;
+            };
+            let Some(()) = stop.run_until_cancelled(next).await else { break };
             pause = EVERY;
             let mut files = self.spool.files().await;
             if taken_over.is_none_or(|at| at.elapsed() > TAKE_OVER_EVERY) {
@@ -136,7 +146,8 @@ impl Drain {
                 found = measured;
                 kept.renew(&self.store, self.spool.backlog().records() > 0).await;
             }
-            if self.spool.maintenance() || files.are_gone() {
+            is_idle = files.are_gone();
+            if self.spool.maintenance() || is_idle {
                 continue;
             }
             let pass = match found {

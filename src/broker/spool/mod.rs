@@ -23,7 +23,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use indexmap::IndexMap;
-use tokio::sync::oneshot;
+use tokio::sync::{Notify, oneshot};
 use uuid::Uuid;
 
 use crate::broker::concurrency::memory::Held;
@@ -98,6 +98,8 @@ struct Inner {
     maintenance: AtomicBool,
     away: AtomicBool,
     refused: AtomicU64,
+    /// Wakes an idle drain.
+    has_work: Notify,
 }
 
 /// What the status routes show.
@@ -151,6 +153,7 @@ impl Spool {
             maintenance: AtomicBool::new(false),
             away: AtomicBool::new(false),
             refused: AtomicU64::new(0),
+            has_work: Notify::new(),
         };
         Ok(Spool { inner: Arc::new(inner) })
     }
@@ -209,9 +212,17 @@ impl Spool {
         if self.inner.away.swap(away, Ordering::Relaxed) != away {
             if away {
                 tracing::warn!("entering buffered mode (degraded durability)");
+                self.inner.has_work.notify_one();
             } else {
                 tracing::info!("DB recovered");
             }
+        }
+    }
+
+    /// Waits until there are records to store, or the database is away.
+    pub(super) async fn has_work(&self) {
+        if self.inner.backlog.records() == 0 && !self.is_away() {
+            self.inner.has_work.notified().await;
         }
     }
 
@@ -286,6 +297,7 @@ impl Spool {
             }
             self.inner.orders.try_send(Order::Write(groups)).is_ok()
         };
+        self.inner.has_work.notify_one();
         for (indexes, written) in waiting {
             let outcome = written.await.unwrap_or_else(|_| {
                 Err(if is_taken { "the spool writer has stopped" } else { "too many spool writes are pending" }.into())

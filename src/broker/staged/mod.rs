@@ -116,17 +116,25 @@ impl StagedWork {
         self.store.publish_timer_limits(self.timer_limits).await?;
         let mut known = Known::default();
         let mut full_scans = FullScans::default();
-        let mut is_called = false;
+        let (mut is_called, mut is_idle) = (false, false);
         while !stop.is_cancelled() {
-            if desk.wake().await? {
+            // An idle broker checks with one statement, where waking up and falling asleep again take nine.
+            let unchanged = match known.since.as_ref().filter(|_| is_idle && !is_called) {
+                Some(since) => desk.sight_if_unchanged(since).await?,
+                None => None,
+            };
+            if unchanged.is_some() {
+                known.since = unchanged;
+            } else if desk.wake().await? {
                 known.left = None;
                 if is_called || self.sweep(desk, &mut known).await? {
                     self.stay_awake(desk, &mut known, stop).await?;
                 }
                 desk.sleep().await?;
                 is_called = self.linger(desk, &mut known, stop).await?;
+                is_idle = known.held.is_empty() && !desk.never_sleeps();
             } else {
-                is_called = false;
+                (is_called, is_idle) = (false, false);
                 if full_scans.is_due(self.store.has_old_versions(), Instant::now()) {
                     self.look_after(desk, &mut known).await?;
                 }
