@@ -9,6 +9,7 @@ use uuid::Uuid;
 
 use super::Broker;
 use crate::broker::ack::AckPipeline;
+use crate::broker::ack::undelivered::LeaseReturns;
 use crate::broker::admin::audit::AuditTrail;
 use crate::broker::admin::dead_letters::DeadLetters;
 use crate::broker::admin::groups::GroupAdmin;
@@ -49,7 +50,6 @@ use crate::broker::pop::discovery::Discovery;
 use crate::broker::pop::grants::Grants;
 use crate::broker::pop::lease_lists::LeaseLists;
 use crate::broker::pop::skipping::Skipping;
-use crate::broker::pop::undelivered::LeaseReturns;
 use crate::broker::push::PushPath;
 use crate::broker::push::destinations::Destinations;
 use crate::broker::push::drain::Drain;
@@ -119,7 +119,8 @@ impl Broker {
             unknown_commits: UnknownCommits::default(),
         };
         let destinations = Destinations::new(&store, &queues);
-        let fusion = PushFusion::new(&store, &announcer, &writing, &config.push);
+        let lease_returns = LeaseReturns::over(&store, &ack, waiting_max, &stop);
+        let fusion = PushFusion::new(&store, &announcer, &lease_returns, &writing, &config.push);
         let skipping = Skipping::new(&store, &ready, &activity);
         let dead_letters = DeadLetters::new(
             store.clone(),
@@ -236,7 +237,6 @@ impl Broker {
             stop: stop.clone(),
         };
         let discovery = Discovery::new(store.clone(), queues.clone(), groups.clone(), ready.clone());
-        let lease_returns = LeaseReturns::over(&store, &ack, waiting_max, &stop);
         let pop = PopPath {
             store: store.clone(),
             queues: queues.clone(),

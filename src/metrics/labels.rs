@@ -30,7 +30,7 @@ pub const STAGED_RESULTS: &[&str] = &["stored", "duplicate"];
 /// Stages that share one database transaction among requests.
 pub const FUSION_OPS: &[&str] = &["push", "ack", "transaction"];
 /// Operations that have a guarded statement.
-pub const GUARDED_OPS: &[&str] = &["push", "claim"];
+pub const GUARDED_OPS: &[&str] = &["push", "claim", "hand_over"];
 /// Whether the guards of a write held.
 pub const GUARD_RESULTS: &[&str] = &["applied", "failed"];
 /// Why the dedup memory asked PostgreSQL.

@@ -16,6 +16,7 @@ pub mod plan;
 pub mod registry;
 pub mod resolve;
 mod tally;
+pub mod undelivered;
 
 use std::fmt;
 use std::sync::Arc;

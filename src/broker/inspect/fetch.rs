@@ -111,7 +111,7 @@ impl LogReaders {
     }
 
     pub(super) fn park(&self, keys: Vec<WakeKey>) -> BrokerResult<Parked> {
-        self.parking.park(Vec::new(), &self.ready, keys, None)
+        self.parking.park(Vec::new(), &self.ready, keys, None, None)
     }
 
     pub(super) async fn wait(&self, parked: &Parked, until: Instant) {

@@ -29,6 +29,8 @@ pub struct MessageMeter {
     pub guarded_pushes: GuardMeter,
     /// Partitions in guarded claims.
     pub guarded_claims: GuardMeter,
+    /// Leases that guarded appends tried to take for parked pops.
+    pub hand_overs: GuardMeter,
     /// Segments stored.
     pub segments: Counter,
     /// Offsets that PostgreSQL is asked about.
@@ -80,6 +82,7 @@ impl MessageMeter {
             flush_failures: counter!(names::PUSH_FLUSH_FAILURES),
             guarded_pushes: GuardMeter::new("push"),
             guarded_claims: GuardMeter::new("claim"),
+            hand_overs: GuardMeter::new("hand_over"),
             segments: counter!(names::PUSH_SEGMENTS),
             dedup_candidates: counter!(names::DEDUP_CANDIDATES),
             dedup_window_reads: read("window"),

@@ -3,7 +3,7 @@
 //! Such a commit may take effect minutes later, for example when a synchronous standby returns. Announcing its partitions immediately is
 //! not enough: a consumer would find them empty, and the ready index would drop them again. So the transaction is polled until it has
 //! ended, and its partitions are announced then. Whether it committed does not matter, because a needless announcement only costs one
-//! empty claim.
+//! empty claim. Leases that the transaction took for parked pops are given back at the same time.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -13,6 +13,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::landed::{Appended, Landed};
+use crate::ids::{GroupId, LeaseId, PartitionId};
 use crate::store::{Store, StoreResult};
 
 /// Interval between two polls while there is such a commit.
@@ -22,6 +23,8 @@ const VISIBLE_AFTER: Duration = Duration::from_secs(1);
 /// Each commit in progress occupies a server connection, so beyond this number the oldest has almost certainly ended. It is left to the
 /// periodic scan of the ready index.
 const COMMITS_MAX: usize = 4096;
+
+type Leases = Vec<(PartitionId, GroupId, LeaseId)>;
 
 /// The commits with an unknown outcome of one broker. A cheap clone.
 #[derive(Clone, Debug, Default)]
@@ -38,11 +41,12 @@ struct Commit {
     /// The store's generation when the transaction began. A restart or failover of the database ends the transaction.
     generation: u64,
     partitions: Vec<Appended>,
+    leases: Leases,
 }
 
 impl UnknownCommits {
-    /// Starts watching a transaction that may have stored messages in these partitions.
-    pub(super) fn add(&self, xid: Option<u64>, generation: u64, landed: &Landed) {
+    /// Starts watching a transaction that may have stored messages in these partitions, and taken these leases.
+    pub(super) fn add(&self, xid: Option<u64>, generation: u64, landed: &Landed, leases: Leases) {
         if landed.partitions().is_empty() {
             return;
         }
@@ -52,32 +56,32 @@ impl UnknownCommits {
         if commits.len() >= COMMITS_MAX {
             commits.pop_front();
         }
-        commits.push_back(Commit { xid, lost_at: Instant::now(), generation, partitions });
+        commits.push_back(Commit { xid, lost_at: Instant::now(), generation, partitions, leases });
         self.added.notify_one();
     }
 
-    /// Waits until at least one of the transactions has ended, and returns the partitions to announce.
-    pub async fn next_ended(&self, store: &Store) -> Landed {
+    /// Waits until at least one of the transactions has ended, and returns the partitions to announce and the leases to give back.
+    pub async fn next_ended(&self, store: &Store) -> (Landed, Leases) {
         loop {
             if self.commits.lock().is_empty() {
                 self.added.notified().await;
                 continue;
             }
             match self.take_ended(store).await {
-                Ok(partitions) if partitions.is_empty() => {}
-                Ok(partitions) => return Landed::new(partitions),
+                Ok((partitions, _)) if partitions.is_empty() => {}
+                Ok((partitions, leases)) => return (Landed::new(partitions), leases),
                 Err(error) => tracing::debug!(%error, "could not check commits with an unknown outcome; retrying"),
             }
             tokio::time::sleep(POLL_EVERY).await;
         }
     }
 
-    async fn take_ended(&self, store: &Store) -> StoreResult<Vec<Appended>> {
+    async fn take_ended(&self, store: &Store) -> StoreResult<(Vec<Appended>, Leases)> {
         let polled_at = Instant::now();
         let xids: Vec<Option<u64>> = self.commits.lock().iter().map(|commit| commit.xid).collect();
         let ended = store.ended_transactions(&xids.iter().flatten().copied().collect::<Vec<_>>()).await?;
         let none_hangs = xids.contains(&None) && !store.has_hanging_commit().await?;
-        let (generation, mut partitions) = (store.generation().now(), Vec::new());
+        let (generation, mut partitions, mut leases) = (store.generation().now(), Vec::new(), Vec::new());
         self.commits.lock().retain_mut(|commit| {
             let has_ended = match commit.xid {
                 _ if commit.generation != generation => true,
@@ -86,9 +90,10 @@ impl UnknownCommits {
             };
             if has_ended {
                 partitions.append(&mut commit.partitions);
+                leases.append(&mut commit.leases);
             }
             !has_ended
         });
-        Ok(partitions)
+        Ok((partitions, leases))
     }
 }

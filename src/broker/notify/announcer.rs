@@ -26,12 +26,17 @@ impl Announcer {
         Announcer { ready, outbox, activity }
     }
 
+    /// The ready index that it updates.
+    pub fn ready(&self) -> &ReadyIndex {
+        &self.ready
+    }
+
     /// Messages were committed.
     pub fn landed(&self, landed: Landed) {
         if landed.partitions().is_empty() {
             return;
         }
-        self.ready.appended(landed.partitions());
+        self.ready.appended_except(landed.partitions(), landed.handed_over());
         self.activity.appended(landed.partitions());
         if self.is_heard() {
             self.outbox.landed(landed.partitions());

@@ -5,6 +5,7 @@
 
 use super::call::PopCall;
 use super::claim::{self, Budget, Claimer, Claims};
+use super::hand_over::{self, HandedLease};
 use super::serve::Served;
 use super::{Attempt, Miss, PopPath, PopRequest, Popped, Scope};
 use crate::broker::catalog::groups::Policy;
@@ -15,7 +16,12 @@ use crate::ids::{GroupId, LeaseId};
 use crate::store::catalog::groups::{GroupRow, Registration};
 
 impl PopPath {
-    pub(super) async fn attempt(&self, call: &mut PopCall, is_first: bool) -> BrokerResult<Attempt> {
+    pub(super) async fn attempt(
+        &self,
+        call: &mut PopCall,
+        is_first: bool,
+        handed: Option<Box<HandedLease>>,
+    ) -> BrokerResult<Attempt> {
         let request = &call.request;
         let (name, partition) = match &request.scope {
             Scope::Labels(labels) => return Box::pin(self.attempt_labels(request, labels)).await,
@@ -59,12 +65,15 @@ impl PopPath {
         }
 
         let (_permit, mut auto) = self.begin(request).await?;
-        let widest = sizes.width(row.conflation);
-        let worker = (widest > 1).then(|| self.store.ids().lease_on_many());
-        let mut claims = Claims::default();
-        let mut budget = Budget { messages: sizes.batch, partitions: widest };
+        let handed = handed.and_then(|lease| lease.into_claims(&queue, &row));
+        let (is_handed, widest) = (handed.is_some(), sizes.width(row.conflation));
+        let worker = (!is_handed && widest > 1).then(|| self.store.ids().lease_on_many());
+        let mut claims = handed.unwrap_or_default();
         let claimer = self.claimer(request, &queue, worker, row.conflation);
-        claimer.claim_ready(&queue, &group, &mut budget, &mut auto, &mut claims).await?;
+        if !is_handed {
+            let mut budget = Budget { messages: sizes.batch, partitions: widest };
+            claimer.claim_ready(&queue, &group, &mut budget, &mut auto, &mut claims).await?;
+        }
 
         let gone = claims.gone;
         Ok(match (self.serve(request, claims, auto, worker).await?, gone) {
@@ -74,7 +83,10 @@ impl PopPath {
             }
             (Served::Skipped, _) => Attempt::Skipped(policy),
             (Served::Nothing, Some(group)) => self.forget_group(group),
-            (Served::Nothing, None) => Attempt::Nothing(Miss { groups: vec![group], ..Miss::new(policy) }),
+            (Served::Nothing, None) => {
+                let terms = hand_over::terms(request, &queue, &row, sizes);
+                Attempt::Nothing(Miss { groups: vec![group], terms, ..Miss::new(policy) })
+            }
         })
     }
 

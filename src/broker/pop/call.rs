@@ -4,10 +4,10 @@ use std::time::{Duration, Instant};
 
 use tokio_util::sync::CancellationToken;
 
+use super::hand_over::ParkedPop;
 use super::request::{PopRequest, TIMEOUT_MAX};
 use crate::broker::catalog::groups::Policy;
 use crate::broker::limits::ParkingPlace;
-use crate::broker::ready::parking::Parked;
 use crate::ids::QueueId;
 
 /// A pop under way. Between two looks it is plain data that can be moved to wherever waiting costs least.
@@ -27,7 +27,7 @@ pub struct PopCall {
 
 #[derive(Debug)]
 struct Waiting {
-    parked: Parked,
+    pop: ParkedPop,
     policy: Policy,
     until: Instant,
     stop: CancellationToken,
@@ -45,32 +45,29 @@ impl PopCall {
     pub async fn due(&self) {
         let Some(waiting) = &self.waiting else { return };
         tokio::select! {
-            () = waiting.parked.woken() => {}
+            () = waiting.pop.parked.woken() => {}
             () = tokio::time::sleep_until(waiting.until.into()) => {}
             () = waiting.stop.cancelled() => {}
         }
     }
 
-    /// Takes it off the lists, for a look that begins now. Answers whether that is the first, and where it was parked: to be kept
-    /// until the look is over.
-    pub(super) fn begin_look(&mut self) -> (bool, Option<Parked>) {
-        let mut parked = self.waiting.take().map(|waiting| waiting.parked);
-        if let Some(parked) = &mut parked {
-            parked.leave();
-        }
+    /// A look begins. Returns whether it is the first, and where the pop was parked. The caller makes it leave that place, and keeps
+    /// the value until the look is over.
+    pub(super) fn begin_look(&mut self) -> (bool, Option<ParkedPop>) {
+        let parked = self.waiting.take().map(|waiting| waiting.pop);
         (!std::mem::replace(&mut self.looked_before, true), parked)
     }
 
     /// Notes where it is parked, and that it must look again after so long even if nobody wakes it.
     pub(super) fn park(
         &mut self,
-        parked: Parked,
+        pop: ParkedPop,
         policy: Policy,
         again_after: Option<Duration>,
         stop: CancellationToken,
     ) {
         let until = again_after.map_or(self.deadline, |wait| self.deadline.min(Instant::now() + wait));
-        self.waiting = Some(Waiting { parked, policy, until, stop });
+        self.waiting = Some(Waiting { pop, policy, until, stop });
     }
 
     /// Waits no longer if it is parked and the broker stops. Answers the policy that it waited under.

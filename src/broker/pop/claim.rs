@@ -8,7 +8,7 @@ use super::claim_fusion::{Claim, ClaimFusion};
 use super::deadline::Deadline;
 use super::grants::Grants;
 use super::meter::meter;
-use super::undelivered::{Lease, Undelivered};
+use crate::broker::ack::undelivered::{Lease, Undelivered};
 use crate::broker::catalog::queues::Queue;
 use crate::broker::error::{BrokerError, BrokerResult};
 use crate::broker::ready::group::Readiness;

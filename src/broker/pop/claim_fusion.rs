@@ -11,7 +11,7 @@ use tokio::sync::oneshot;
 
 use super::guarded::GuardedClaims;
 use super::meter::meter;
-use super::undelivered::{Lease, LeaseReturns, Undelivered};
+use crate::broker::ack::undelivered::{Lease, LeaseReturns, Undelivered};
 use crate::broker::concurrency::batcher::{Batch, Batcher, Bounds, answer_failed};
 use crate::broker::error::{BrokerError, BrokerResult};
 use crate::config::Config;

@@ -143,6 +143,11 @@ impl PopMeter {
         }
     }
 
+    /// A pop got its lease from a push. It counts as a successful claim.
+    pub(super) fn handed_over(&self) {
+        self.claims[0].increment(1);
+    }
+
     /// A pop was held back for more messages to come.
     pub fn fill_waited(&self, took: Duration) {
         self.fill_waits.increment(1);

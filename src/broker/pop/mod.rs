@@ -12,13 +12,13 @@ mod detours;
 pub mod discovery;
 pub mod grants;
 mod guarded;
+mod hand_over;
 pub mod lease_lists;
 pub mod meter;
 pub mod request;
 mod serve;
 mod shrinking;
 pub mod skipping;
-pub mod undelivered;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -26,12 +26,14 @@ use std::time::{Duration, Instant};
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
+use crate::broker::ack::undelivered::LeaseReturns;
 use crate::broker::catalog::groups::{GroupDirectory, Policy};
 use crate::broker::catalog::queues::QueueDirectory;
 use crate::broker::concurrency::memory::Memory;
 use crate::broker::error::{BrokerError, BrokerResult};
 use crate::broker::limits::Limits;
 use crate::broker::messages::reads::Reads;
+use crate::broker::ready::hand_over::LeaseTerms;
 use crate::broker::ready::label_feed::Feed;
 use crate::broker::ready::parking::Parking;
 use crate::broker::ready::{ReadyGroup, ReadyIndex, WakeKey};
@@ -44,10 +46,10 @@ use call::PopCall;
 use claim_fusion::ClaimFusion;
 use discovery::Discovery;
 use grants::Grants;
+use hand_over::{HandedLease, ParkedPop};
 use meter::{count_by_queue, meter};
 pub use request::{BATCH_MAX, Delegated, PopAnswer, PopRequest, Popped, Scope, Sizes, TIMEOUT_MAX};
 use skipping::Skipping;
-use undelivered::LeaseReturns;
 
 /// The pop path of one broker.
 #[derive(Clone, Debug)]
@@ -101,6 +103,8 @@ pub(super) struct Miss {
     keys: Vec<WakeKey>,
     feed: Option<Arc<Feed>>,
     again_after: Option<Duration>,
+    /// The lease that a push may take for the pop while it waits.
+    terms: Option<LeaseTerms>,
 }
 
 /// What one look came to.
@@ -139,11 +143,12 @@ impl PopPath {
         if let Some(policy) = call.give_up() {
             return Ok(Some(Popped { policy, ..Popped::default() }));
         }
-        let (is_first, woken) = call.begin_look();
-        let looked = self.look(call, is_first).await;
+        let (is_first, mut woken) = call.begin_look();
+        let handed = woken.as_mut().and_then(ParkedPop::leave);
+        let looked = self.look(call, is_first, handed).await;
         // Also after a failure: the next one would fail likewise. `ReadyIndex` comes back to it in a moment.
-        if let Some(woken) = woken {
-            woken.looked();
+        if let Some(mut woken) = woken {
+            woken.parked.looked();
         }
         let mut miss = match looked? {
             Ok(popped) => return Ok(Some(popped)),
@@ -156,12 +161,12 @@ impl PopPath {
             call.place = self.limits.of(call.request.scope.tenant()).map(|limited| limited.park()).transpose()?;
         }
         loop {
-            let parked = self.parking.park(miss.groups, &self.ready, miss.keys, miss.feed)?;
+            let parked = self.parking.park(miss.groups, &self.ready, miss.keys, miss.feed, miss.terms)?;
             let mut again_after = miss.again_after;
             // A pop that waits by name was not listed while it looked: look once more now that it is.
             if parked.is_keyed() {
                 let auto_ack = call.request.auto_ack;
-                let look = self.look(call, false);
+                let look = self.look(call, false, None);
                 let looked = tokio::select! {
                     biased;
                     looked = look => looked?,
@@ -180,16 +185,21 @@ impl PopPath {
                     Err(again) => again_after = again.again_after,
                 }
             }
-            call.park(parked, miss.policy, again_after, self.stop.clone());
+            call.park(ParkedPop::new(parked, &self.lease_returns), miss.policy, again_after, self.stop.clone());
             return Ok(None);
         }
     }
 
     /// One look, repeated if the group turns out to have been deleted, or has only skipped messages.
-    async fn look(&self, call: &mut PopCall, is_first: bool) -> BrokerResult<Result<Popped, Miss>> {
+    async fn look(
+        &self,
+        call: &mut PopCall,
+        is_first: bool,
+        mut handed: Option<Box<HandedLease>>,
+    ) -> BrokerResult<Result<Popped, Miss>> {
         let (mut gone, mut skipping_since) = (0, None);
         while gone < GONE_MAX {
-            match Box::pin(self.attempt(call, is_first)).await? {
+            match Box::pin(self.attempt(call, is_first, handed.take())).await? {
                 Attempt::Served(popped) => return Ok(Ok(popped)),
                 Attempt::Nothing(miss) => return Ok(Err(miss)),
                 Attempt::FirstContact => gone += 1,
@@ -209,7 +219,7 @@ impl PopPath {
 
 impl Miss {
     fn new(policy: Policy) -> Miss {
-        Miss { policy, groups: Vec::new(), keys: Vec::new(), feed: None, again_after: None }
+        Miss { policy, groups: Vec::new(), keys: Vec::new(), feed: None, again_after: None, terms: None }
     }
 
     /// Nothing in the queues of a label.

@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::PopPath;
 use super::autopilot::Chosen;
 use super::delivery::Delivered;
-use super::undelivered::Undelivered;
+use crate::broker::ack::undelivered::Undelivered;
 use crate::broker::catalog::groups::{Policy, Subscription};
 use crate::broker::concurrency::memory::Held;
 use crate::broker::error::BrokerResult;

@@ -2,7 +2,7 @@
 
 use super::PopPath;
 use super::delivery::Delivered;
-use super::undelivered::Lease;
+use crate::broker::ack::undelivered::Lease;
 use crate::broker::error::BrokerResult;
 use crate::ids::{GroupId, Offset, PartitionId};
 

@@ -1,10 +1,13 @@
 //! The part of a push flush that takes one round trip. `messages/append/guarded.rs` explains when that is possible.
 
 use super::flush::{Flushed, PartitionBatch, note_lost_commit, part_of};
+use super::hand_over::HandOvers;
 use super::shards::Origin;
 use super::{JobOutcome, StoredItem};
+use crate::broker::ack::undelivered::LeaseReturns;
 use crate::broker::concurrency::long_work;
 use crate::broker::messages::append::{GuardedAppend, Part, Partition, Stored};
+use crate::broker::ready::ReadyIndex;
 use crate::store::{Store, StoreError, StoreResult};
 
 /// Larger flushes take the general path. PostgreSQL buffers the rows of a guarded statement, on disk if they exceed `work_mem`.
@@ -14,6 +17,8 @@ const BYTES_MAX: usize = 2 << 20;
 /// or `None` if no statement was sent.
 pub(super) async fn flush(
     store: &Store,
+    ready: &ReadyIndex,
+    returns: &LeaseReturns,
     mut append: GuardedAppend<'_>,
     batches: &mut Vec<PartitionBatch>,
 ) -> StoreResult<Option<(Vec<PartitionBatch>, Flushed)>> {
@@ -42,18 +47,21 @@ pub(super) async fn flush(
         }
         append.seal();
     });
-    let (written, landed) = match append.commit(store).await {
+    let hand_overs = HandOvers::plan(store, ready, returns, &append);
+    let committed = match append.commit(store, &hand_overs.leases()).await {
         Ok(committed) => committed,
         Err(error) => {
             if matches!(error, StoreError::OutcomeUnknown { .. }) {
                 note_lost_commit(batches, &outcomes);
+                hand_overs.give_back_in_doubt();
             }
             return Err(error);
         }
     };
+    let landed = committed.landed.with_hand_overs(hand_overs.finish(&committed.leased));
     let (mut stored, mut flushed) = (Vec::with_capacity(batches.len()), Flushed { outcomes: Vec::new(), landed });
     for ((batch, nth), outcomes) in std::mem::take(batches).into_iter().zip(included).zip(outcomes) {
-        if nth.is_some_and(|nth| written.get(nth) == Some(&true)) {
+        if nth.is_some_and(|nth| committed.written.get(nth) == Some(&true)) {
             stored.push(batch);
             flushed.outcomes.push(outcomes);
         } else {

@@ -4,6 +4,7 @@ pub mod destinations;
 pub mod drain;
 pub mod flush;
 mod guarded;
+mod hand_over;
 pub mod meter;
 pub mod shards;
 pub mod spill;

@@ -12,6 +12,7 @@ use uuid::Uuid;
 
 use super::flush::{self, Flushed, PartitionBatch, WorkerMemory};
 use super::{JobError, JobOutcome, guarded};
+use crate::broker::ack::undelivered::{LeaseReturns, Undelivered};
 use crate::broker::concurrency::batcher::{Batch, Batcher, Bounds, concerns_each};
 use crate::broker::concurrency::memory::Held;
 use crate::broker::error::{BrokerError, BrokerResult};
@@ -107,7 +108,13 @@ pub type PushShard = Batcher<Shard>;
 
 impl PushFusion {
     /// The shards that were asked for.
-    pub fn new(store: &Store, announcer: &Announcer, writing: &Writing, config: &PushConfig) -> PushFusion {
+    pub fn new(
+        store: &Store,
+        announcer: &Announcer,
+        returns: &LeaseReturns,
+        writing: &Writing,
+        config: &PushConfig,
+    ) -> PushFusion {
         let bounds = Bounds {
             workers: 1,
             waiting_max: SHARD_QUEUE_MAX,
@@ -117,6 +124,7 @@ impl PushFusion {
         let shard = Shard {
             store: store.clone(),
             announcer: announcer.clone(),
+            returns: returns.clone(),
             writing: writing.clone(),
             is_guarded: config.guarded_writes,
         };
@@ -131,9 +139,11 @@ impl PushFusion {
 
     /// Announces the partitions of each commit with an unknown outcome when its transaction has ended. Never returns.
     pub(super) async fn watch_commits(&self) {
-        let Shard { store, announcer, writing, .. } = &*self.shared;
+        let Shard { store, announcer, returns, writing, .. } = &*self.shared;
         loop {
-            announcer.landed(writing.unknown_commits.next_ended(store).await);
+            let (landed, leases) = writing.unknown_commits.next_ended(store).await;
+            drop(Undelivered::new(leases, returns));
+            announcer.landed(landed);
         }
     }
 
@@ -153,6 +163,7 @@ impl PushFusion {
 pub struct Shard {
     store: Store,
     announcer: Announcer,
+    returns: LeaseReturns,
     writing: Writing,
     is_guarded: bool,
 }
@@ -243,7 +254,8 @@ impl Shard {
         if let Some(tails) = memory.tails.as_mut().filter(|_| opening == Opening::PUSH) {
             let started = Instant::now();
             let append = GuardedAppend::new(&self.writing, &mut memory.hashes, tails);
-            if let Some((stored, flushed)) = guarded::flush(&self.store, append, partitions).await?
+            if let Some((stored, flushed)) =
+                guarded::flush(&self.store, self.announcer.ready(), &self.returns, append, partitions).await?
                 && !stored.is_empty()
             {
                 self.committed(stored, flushed, started);

@@ -11,7 +11,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use foldhash::HashMap;
 
@@ -20,6 +20,9 @@ use super::queue::ReadyQueue;
 use super::waking::Waiter;
 use super::width::Sight;
 use crate::ids::{LeaseMark, PartitionId, QueueId};
+
+/// A push that takes longer than this cannot keep its reserved pop from other ready partitions.
+const RESERVATION_MAX: Duration = Duration::from_millis(100);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Entry {
@@ -81,6 +84,8 @@ pub struct GroupState {
     /// The partitions that are `Queued`. None of them is in `entries`.
     queue: ReadyQueue,
     waiters: BTreeMap<u64, Arc<Waiter>>,
+    /// Parked pops that a push has taken out of `waiters` for a hand-over, and when.
+    reserved: BTreeMap<u64, (Arc<Waiter>, Instant)>,
     /// Once a pop has waited for a fuller batch.
     gathering: Option<Arc<Gathering>>,
     /// Few: the labels of one queue.
@@ -233,6 +238,37 @@ impl GroupState {
     /// Removes a parked pop, woken or not.
     pub fn unpark(&mut self, waiter: &Waiter) {
         self.waiters.remove(&waiter.ticket());
+        self.end_reservation(waiter);
+    }
+
+    /// Reserves the pop that has waited longest, if `usable` accepts it. Nothing may be ready, and the partition may not be listed.
+    pub(super) fn reserve<T>(
+        &mut self,
+        partition: PartitionId,
+        usable: impl FnOnce(&Waiter) -> Option<T>,
+    ) -> Option<(Arc<Waiter>, T)> {
+        if self.has_ready() || self.entries.contains_key(&partition) {
+            return None;
+        }
+        let first = self.waiters.first_entry()?;
+        let accepted = usable(first.get())?;
+        let waiter = first.remove();
+        self.reserved.insert(waiter.ticket(), (waiter.clone(), Instant::now()));
+        Some((waiter, accepted))
+    }
+
+    /// Returns whether the pop was still reserved.
+    pub(super) fn end_reservation(&mut self, waiter: &Waiter) -> bool {
+        self.reserved.remove(&waiter.ticket()).is_some()
+    }
+
+    /// Makes a partition `Taken`, unless it is listed already. Returns whether it did.
+    pub(super) fn take_unlisted(&mut self, partition: PartitionId) -> bool {
+        let is_unlisted = !self.entries.contains_key(&partition) && !self.queue.contains(partition);
+        if is_unlisted {
+            self.entries.insert(partition, Entry::Taken { marked: false, released: false });
+        }
+        is_unlisted
     }
 
     /// Wakes the pop that has waited longest.
@@ -258,6 +294,10 @@ impl GroupState {
     pub fn wake_for_ready(&mut self) {
         if self.gathering.as_ref().is_some_and(|gathering| Arc::strong_count(gathering) > 1) {
             return;
+        }
+        if self.queue.len() > self.waiters.len() {
+            let overdue = self.reserved.extract_if(.., |_, (_, since)| since.elapsed() > RESERVATION_MAX);
+            self.waiters.extend(overdue.map(|(ticket, (waiter, _))| (ticket, waiter)));
         }
         for _ in 0..self.queue.len().min(self.waiters.len()) {
             self.wake_one();
@@ -290,7 +330,8 @@ impl GroupState {
 
     /// Wakes every parked pop.
     pub fn wake_all(&mut self) {
-        for waiter in std::mem::take(&mut self.waiters).into_values() {
+        let reserved = std::mem::take(&mut self.reserved).into_values().map(|(waiter, _)| waiter);
+        for waiter in std::mem::take(&mut self.waiters).into_values().chain(reserved) {
             waiter.wake();
         }
     }
@@ -307,7 +348,7 @@ impl GroupState {
 
     /// Tracked partitions and parked pops.
     pub fn size(&self) -> (usize, usize) {
-        (self.entries.len() + self.queue.len(), self.waiters.len())
+        (self.entries.len() + self.queue.len(), self.waiters.len() + self.reserved.len())
     }
 
     fn enqueue(&mut self, partition: PartitionId) {
@@ -325,127 +366,4 @@ impl GroupState {
 }
 
 #[cfg(test)]
-mod tests {
-    use std::time::Duration;
-
-    use super::*;
-
-    const P: PartitionId = PartitionId(7);
-    const LEASE: Option<LeaseMark> = Some(LeaseMark(1));
-
-    fn hold(until: Instant, more: bool) -> Readiness {
-        Readiness::Hold { until, more, eager: false, lease: LEASE }
-    }
-
-    fn taken() -> GroupState {
-        let mut group = GroupState::default();
-        group.mark(P);
-        assert_eq!(group.take(5), [P]);
-        group
-    }
-
-    #[test]
-    fn the_age_of_the_first_ready_partition_is_seen() {
-        let mut group = GroupState::default();
-        let now = Instant::now();
-        assert_eq!(group.sight(now), Sight { ready: 0, oldest: Duration::ZERO });
-        group.mark(P);
-        group.mark(PartitionId(8));
-        let sight = group.sight(Instant::now() + Duration::from_secs(5));
-        assert_eq!(sight.ready, 2);
-        assert!((5..8).contains(&sight.oldest.as_secs()), "{sight:?}");
-    }
-
-    #[test]
-    fn a_mark_during_a_claim_outlives_the_empty_verdict() {
-        let mut group = taken();
-        group.mark(P);
-        group.settle(P, Readiness::Empty);
-        assert_eq!(group.take(1), [P]);
-        group.settle(P, Readiness::Empty);
-        assert_eq!(group.size(), (0, 0));
-    }
-
-    #[test]
-    fn a_finished_lease_is_offered_again_only_if_something_is_left() {
-        let until = Instant::now() + Duration::from_secs(60);
-        for (more, mark, offered) in [(false, false, false), (true, false, true), (false, true, true)] {
-            let mut group = taken();
-            assert_eq!(group.settle(P, hold(until, more)), Some(Deadline::Set(until)));
-            if mark {
-                group.mark(P);
-            }
-            assert!(group.take(1).is_empty(), "leased");
-            assert_eq!(group.released(P, Release::Finished(LEASE))[0], Some(Deadline::Clear(until)));
-            assert_eq!(!group.take(1).is_empty(), offered);
-        }
-    }
-
-    #[test]
-    fn a_lease_is_ended_by_its_own_end_not_by_that_of_an_earlier_one() {
-        let until = Instant::now() + Duration::from_secs(60);
-        let mut group = taken();
-        group.settle(P, hold(until, false));
-        assert_eq!(group.released(P, Release::Finished(Some(LeaseMark(9)))), [None, None]);
-        group.due(P, until);
-        assert_eq!(group.take(1), [P], "who holds it may have died");
-        group.settle(P, hold(until, false));
-        group.released(P, Release::Finished(None));
-        assert_eq!(group.take(1), [P], "it may have been this one");
-    }
-
-    #[test]
-    fn a_nack_an_expiry_and_a_delay_bring_the_partition_back() {
-        let now = Instant::now();
-        let mut group = taken();
-        group.settle(P, hold(now, false));
-        group.due(P, now);
-        assert_eq!(group.take(1), [P]);
-        group.settle(P, hold(now, false));
-        group.released(P, Release::Redeliver);
-        assert_eq!(group.take(1), [P]);
-        let later = now + Duration::from_secs(1);
-        group.settle(P, hold(now, false));
-        assert_eq!(group.released(P, Release::RedeliverAt(later))[1], Some(Deadline::Set(later)));
-        group.due(P, now);
-        assert!(group.take(1).is_empty());
-        group.due(P, later);
-        assert_eq!(group.take(1), [P]);
-    }
-
-    #[test]
-    fn a_lease_that_ends_while_a_claim_runs_is_not_waited_for() {
-        let until = Instant::now() + Duration::from_secs(300);
-        let mut group = taken();
-        group.released(P, Release::Redeliver);
-        assert_eq!(group.settle(P, hold(until, true)), None);
-        assert_eq!(group.take(1), [P], "one more look");
-        assert_eq!(group.settle(P, hold(until, true)), Some(Deadline::Set(until)));
-    }
-
-    #[test]
-    fn nobody_parks_in_a_closed_group() {
-        let mut group = GroupState::default();
-        let (early, late) = (Waiter::new(), Waiter::new());
-        group.park(&early);
-        group.close();
-        assert!(early.was_woken());
-        group.park(&late);
-        assert!(late.was_woken());
-    }
-
-    #[test]
-    fn parked_pops_are_woken_in_turn_and_once() {
-        let mut group = GroupState::default();
-        let (first, second) = (Waiter::new(), Waiter::new());
-        group.park(&first);
-        group.park(&second);
-        group.mark(P);
-        assert!(first.was_woken() && !second.was_woken());
-        group.mark(PartitionId(8));
-        assert!(second.was_woken());
-        let late = Waiter::new();
-        group.park(&late);
-        assert!(late.was_woken(), "something is ready already");
-    }
-}
+mod tests;

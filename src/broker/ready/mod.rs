@@ -33,6 +33,8 @@
 //! - A pop by label waits in a [`label_feed::Feed`], which listens to the group on every matching queue.
 //! - A pop of one partition, or of a missing queue, waits under a [`WakeKey`]. It claims directly and takes no candidates.
 //!
+//! A push can also lease its messages to a wildcard pop directly ([`hand_over`]).
+//!
 //! A pop that is woken and then cancelled passes the wake-up on. As a fallback, pops that wait while partitions are ready are
 //! woken twice a second ([`waking`]).
 //!
@@ -43,10 +45,12 @@ mod deadlines;
 mod feeds;
 pub mod gathering;
 pub mod group;
+pub mod hand_over;
 pub mod label_feed;
 pub mod parking;
 mod popped;
 mod queue;
+mod taken;
 #[cfg(test)]
 mod tests;
 pub mod waking;
@@ -68,8 +72,9 @@ use crate::broker::messages::landed::Appended;
 use crate::ids::{GroupId, PartitionId, QueueId};
 use crate::store::Store;
 use births::Births;
-use group::{Deadline, GroupState, Readiness, Release};
+use group::{Deadline, GroupState, Release};
 use popped::PoppedGroups;
+pub use taken::Taken;
 use waking::WaitLists;
 pub use waking::WakeKey;
 use width::{GroupWidth, Sight};
@@ -119,17 +124,6 @@ pub struct ReadyGroup {
     used_seconds: AtomicU64,
     /// Its autopilot, once a pop left its width open.
     width: Mutex<Option<Box<GroupWidth>>>,
-}
-
-/// Partitions taken for one claim. Whatever is not settled when it drops (a client hung up, a claim failed) is ready
-/// again.
-#[derive(Debug)]
-pub struct Taken<'a> {
-    index: &'a ReadyIndex,
-    /// By whose options the claim judges.
-    queue: Queue,
-    group: Arc<ReadyGroup>,
-    partitions: Vec<PartitionId>,
 }
 
 impl ReadyIndex {
@@ -300,8 +294,17 @@ impl ReadyIndex {
 
     /// Messages were committed to these partitions.
     pub fn appended(&self, appended: &[Appended]) {
+        self.appended_except(appended, &[]);
+    }
+
+    /// The same, except for the groups that know of the messages from a hand-over. That list is sorted.
+    pub fn appended_except(&self, appended: &[Appended], handed_over: &[(PartitionId, GroupId)]) {
         for append in appended {
-            self.mark(append.queue, append.partition);
+            for group in self.inner.groups.of_queue(append.queue) {
+                if handed_over.binary_search(&(append.partition, group.id)).is_err() {
+                    self.mark_all(&group, &[append.partition]);
+                }
+            }
             self.wake_waiting(append.queue, append.partition);
         }
     }
@@ -451,38 +454,5 @@ impl ReadyGroup {
     fn state(&self) -> MutexGuard<'_, GroupState> {
         // Every method leaves the state whole; a panic between two of them cannot tear it.
         self.state.lock()
-    }
-}
-
-impl Taken<'_> {
-    /// The candidates.
-    pub fn partitions(&self) -> &[PartitionId] {
-        &self.partitions
-    }
-
-    /// What the claim learned about one of them.
-    pub fn settle(&mut self, partition: PartitionId, verdict: Readiness) {
-        self.partitions.retain(|p| *p != partition);
-        let mut state = self.group.state();
-        // Under its lock: who changes options, or joins, says so first and looks at everything held then.
-        let verdict = match verdict {
-            Readiness::Hold { .. } if !self.index.inner.queues.is_current(&self.queue) => Readiness::Again,
-            Readiness::Hold { until, more, eager, lease } if self.index.has_peers() => {
-                Readiness::Hold { until: until.min(Instant::now() + self.index.hold_max()), more, eager, lease }
-            }
-            verdict => verdict,
-        };
-        let change = state.settle(partition, verdict);
-        drop(state);
-        self.index.apply(&self.group, partition, change);
-    }
-}
-
-impl Drop for Taken<'_> {
-    fn drop(&mut self) {
-        for partition in std::mem::take(&mut self.partitions) {
-            let change = self.group.state().settle(partition, Readiness::Again);
-            self.index.apply(&self.group, partition, change);
-        }
     }
 }

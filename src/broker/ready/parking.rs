@@ -7,9 +7,11 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::broker::concurrency::turns::in_turn;
 use crate::broker::error::{BrokerError, BrokerResult};
+use crate::broker::ready::hand_over::LeaseTerms;
 use crate::broker::ready::label_feed::Feed;
 use crate::broker::ready::waking::Waiter;
 use crate::broker::ready::{ReadyGroup, ReadyIndex, WakeKey};
+use crate::store::pop::claims::Claimed;
 
 /// Counters shared by all pops of a broker. A cheap clone.
 #[derive(Clone, Debug)]
@@ -82,13 +84,14 @@ impl Parking {
         ready: &ReadyIndex,
         keys: Vec<WakeKey>,
         feed: Option<Arc<Feed>>,
+        terms: Option<LeaseTerms>,
     ) -> BrokerResult<Parked> {
         let before = self.parked.fetch_add(1, Ordering::AcqRel);
         let listed = Some(Counted(self.parked.clone()));
         if before >= self.parked_max {
             return Err(BrokerError::overloaded("too many long polls are waiting", 5));
         }
-        let waiter = Waiter::new();
+        let waiter = Waiter::accepting(terms);
         for group in &groups {
             group.park(&waiter);
         }
@@ -134,8 +137,13 @@ impl Parked {
         }
     }
 
+    /// The lease that a push has handed over. None arrives after [`Parked::leave`].
+    pub fn take_lease(&self) -> Option<(LeaseTerms, Claimed)> {
+        self.waiter.take_lease()
+    }
+
     /// The look came to its end: it has taken what it was woken for, or nothing was left.
-    pub fn looked(mut self) {
+    pub fn looked(&mut self) {
         self.looked = true;
     }
 }

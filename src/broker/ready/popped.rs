@@ -69,6 +69,11 @@ impl PoppedGroups {
         self.by_queue.get(&queue).map(|groups| groups.values().cloned().collect()).unwrap_or_default()
     }
 
+    /// The first result of `find` among the groups of a queue.
+    pub fn find_in_queue<T>(&self, queue: QueueId, find: impl FnMut(&Arc<ReadyGroup>) -> Option<T>) -> Option<T> {
+        self.by_queue.get(&queue)?.values().find_map(find)
+    }
+
     /// Shows every group.
     pub fn each(&self, mut show: impl FnMut(&ReadyGroup)) {
         self.by_id.iter().for_each(|group| show(&group));

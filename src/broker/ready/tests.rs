@@ -1,5 +1,6 @@
 #![allow(clippy::unwrap_used)]
 
+use super::group::Readiness;
 use super::waking::Waiter;
 use crate::broker::ready::*;
 use crate::ids::{QueueName, TenantId};

@@ -8,11 +8,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use dashmap::DashMap;
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::gathering::Gathering;
+use super::hand_over::LeaseTerms;
 use crate::broker::ready::{ReadyGroup, ReadyIndex};
 use crate::ids::{PartitionId, QueueId, QueueName};
+use crate::store::pop::claims::Claimed;
 
 static TICKETS: AtomicU64 = AtomicU64::new(0);
 
@@ -23,16 +26,39 @@ pub struct Waiter {
     ticket: u64,
     woken: AtomicBool,
     notify: Notify,
+    terms: Option<LeaseTerms>,
+    /// The lease that a push has handed over.
+    lease: Mutex<Option<Box<Claimed>>>,
 }
 
 impl Waiter {
     /// A waiter that stands behind all earlier ones.
     pub fn new() -> Arc<Waiter> {
+        Waiter::accepting(None)
+    }
+
+    /// The same for a pop that accepts such a lease from a push.
+    pub fn accepting(terms: Option<LeaseTerms>) -> Arc<Waiter> {
         Arc::new(Waiter {
             ticket: TICKETS.fetch_add(1, Ordering::Relaxed),
             woken: AtomicBool::new(false),
             notify: Notify::new(),
+            terms,
+            lease: Mutex::default(),
         })
+    }
+
+    pub(super) fn terms(&self) -> Option<&LeaseTerms> {
+        self.terms.as_ref()
+    }
+
+    pub(super) fn give(&self, lease: Claimed) {
+        *self.lease.lock() = Some(Box::new(lease));
+    }
+
+    pub(super) fn take_lease(&self) -> Option<(LeaseTerms, Claimed)> {
+        let lease = self.lease.lock().take()?;
+        Some((self.terms.clone()?, *lease))
     }
 
     /// Its place in every list.

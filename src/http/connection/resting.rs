@@ -13,9 +13,9 @@ use axum::http::{Method, Request, Version, header};
 use bytes::Bytes;
 use parking_lot::Mutex;
 
+use crate::broker::ack::undelivered::Undelivered;
 use crate::broker::concurrency::memory::Held;
 use crate::broker::pop::call::PopCall;
-use crate::broker::pop::undelivered::Undelivered;
 use crate::http::request::meter::UnderWay;
 use crate::spans::RequestSpan;
 

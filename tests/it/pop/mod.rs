@@ -11,6 +11,7 @@ mod discovery_cost;
 mod discovery_feeds;
 mod first_contact;
 mod given_back;
+mod hand_over;
 mod hang_up;
 mod lease;
 mod long_poll;

@@ -14,7 +14,8 @@ use crate::broker::messages::hash_cache::DedupMemory;
 use crate::broker::messages::landed::Landed;
 use crate::broker::messages::meter::meter;
 use crate::broker::messages::segment::{SEGMENT_BYTES_MAX, SEGMENT_MESSAGES_MAX};
-use crate::store::messages::guarded::GuardedSegment;
+use crate::ids::PartitionId;
+use crate::store::messages::guarded::{GuardedSegment, NewLease};
 use crate::store::messages::partitions::PartitionKey;
 use crate::store::messages::segments::NewSegment;
 use crate::store::{Store, StoreError, StoreResult};
@@ -28,6 +29,17 @@ pub struct GuardedAppend<'a> {
     partitions: Vec<Option<Partition>>,
     /// Per partition, once they are compressed.
     segments: Vec<Vec<NewSegment>>,
+}
+
+/// What a guarded statement has done.
+#[derive(Debug)]
+pub struct GuardedOutcome {
+    /// For each included partition, whether it was written.
+    pub written: Vec<bool>,
+    /// What to announce.
+    pub landed: Landed,
+    /// The partitions that were leased, sorted, with the delivery attempt.
+    pub leased: Vec<(PartitionId, i32)>,
 }
 
 impl<'a> GuardedAppend<'a> {
@@ -75,29 +87,38 @@ impl<'a> GuardedAppend<'a> {
         self.segments = self.partitions.iter_mut().flatten().map(Partition::take_segments).collect();
     }
 
-    /// Stores the sealed messages durably. Returns for each included partition whether it was written, and what to announce.
+    /// The segments that the statement will try to store.
+    pub fn sealed(&self) -> impl Iterator<Item = GuardedSegment<'_>> {
+        let included = self.partitions.iter().flatten().zip(&self.segments);
+        included.filter_map(|(partition, segments)| match segments.as_slice() {
+            [segment] => Some(GuardedSegment { expected: partition.locked(), segment }),
+            _ => None,
+        })
+    }
+
+    /// Stores the sealed messages durably, and tries to take the `leases` on them, which are sorted by partition.
     ///
     /// After [`StoreError::OutcomeUnknown`], any of the partitions may have been written, or may still be. A later write to a
     /// partition makes the guard of a delayed statement fail, so a retry that looks for its messages first never stores them twice.
-    pub async fn commit(self, store: &Store) -> StoreResult<(Vec<bool>, Landed)> {
+    pub async fn commit(self, store: &Store, leases: &[NewLease]) -> StoreResult<GuardedOutcome> {
+        let mut rows: Vec<GuardedSegment<'_>> = self.sealed().collect();
+        rows.sort_unstable_by_key(|row| row.segment.partition);
+        let generation = self.memory.generation();
+        let commit = store.append_guarded(&rows, leases, generation, self.memory.earliest_clock()).await;
         let GuardedAppend { writing, memory, tails, partitions, segments } = self;
         let included = || partitions.iter().flatten();
-        let mut rows: Vec<GuardedSegment<'_>> = included()
-            .zip(&segments)
-            .filter_map(|(partition, segments)| match segments.as_slice() {
-                [segment] => Some(GuardedSegment { expected: partition.locked(), segment }),
-                _ => None,
-            })
-            .collect();
-        rows.sort_unstable_by_key(|row| row.segment.partition);
-        let generation = memory.generation();
-        let commit = match store.append_guarded(&rows, generation, memory.earliest_clock()).await {
+        let commit = match commit {
             Ok(commit) => commit,
             Err(error) => {
                 included().for_each(|partition| tails.distrust(&partition.locked().key));
                 if matches!(error, StoreError::OutcomeUnknown { .. }) {
                     let landed = Landed::new(included().filter_map(Partition::landed).collect());
-                    writing.unknown_commits.add(None, generation, &landed);
+                    writing.unknown_commits.add(
+                        None,
+                        generation,
+                        &landed,
+                        leases.iter().map(NewLease::holder).collect(),
+                    );
                 }
                 return Err(error);
             }
@@ -118,6 +139,6 @@ impl<'a> GuardedAppend<'a> {
         meter().guarded_pushes.count(stored.len(), written.len());
         memory.follow(generation, generation, commit.clock);
         remember((memory, Some(tails)), &writing.cache, &partitions, &stored, &stamps, generation);
-        Ok((written, Landed::new(landed)))
+        Ok(GuardedOutcome { written, landed: Landed::new(landed), leased: commit.leased })
     }
 }

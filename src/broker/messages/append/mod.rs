@@ -312,7 +312,7 @@ impl<'a> Append<'a> {
         match self.tx.commit().await {
             Ok(()) => {}
             Err(error @ StoreError::OutcomeUnknown { .. }) => {
-                self.writing.unknown_commits.add(xid, self.generation, &landed);
+                self.writing.unknown_commits.add(xid, self.generation, &landed, Vec::new());
                 let segment = segments.first().map(|segment| (segment.partition, segment.base_offset));
                 return Ok(Finished::Lost(LostCommit { error, xid, segment, landed }));
             }

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use reqwest::Method;
 use serde_json::{Value, json};
 
-use crate::harness::{Broker, Client, Database, PATIENCE, Pop, Road, Server, eventually};
+use crate::harness::{Broker, Client, Database, PATIENCE, Pop, Road, Server, between_attempts, eventually};
 
 /// Begins an entry of the server's log: who connected where.
 const ENTRY: &str = "entry of %a in %d: ";
@@ -64,6 +64,7 @@ const HOT: &[(&str, &str)] = &[
     ("deduplication", "queen.log_txns t"),
     ("storing segments", "INSERT INTO queen.log_segments"),
     ("guarded push", "WITH guarded AS"),
+    ("hand-over", "handed_over AS"),
     ("guarded claim", "p.last_offset > c.batch_end"),
     ("claiming", "visible_end"),
     ("first claim", "placed AS MATERIALIZED"),
@@ -172,6 +173,19 @@ fn is_scan_of_much(node: &Value) -> bool {
     }
 }
 
+/// Pushes to a queue while a pop waits there.
+async fn hand_over(broker: &Client, queue: &str) {
+    let pop = Pop::queue(queue).group("g").all().wait_ms(5_000);
+    for n in 0..10 {
+        let push = async {
+            between_attempts().await;
+            broker.push_ids(queue, "p", [n.to_string()]).await
+        };
+        let (popped, _) = tokio::join!(broker.pop(&pop), push);
+        broker.ack("g", popped.items("completed")).await;
+    }
+}
+
 /// Has everything said that is said all the time: pushes, pops of every kind, acks of both roads, transactions, seeks,
 /// listings; waits for retention and statistics.
 async fn load(broker: &Client, db: &Database, ns: &str) {
@@ -194,6 +208,7 @@ async fn load(broker: &Client, db: &Database, ns: &str) {
         }
         broker.push_ids(kept, "p0", [format!("lone {n}")]).await;
     }
+    hand_over(broker, &format!("{ns}.awaited")).await;
     let push = "SELECT queen.push($1, 'p' || n, to_jsonb(n)) FROM generate_series(1, 30) n";
     sqlx::query(push).bind(kept).execute(&db.pool).await.unwrap();
     eventually(PATIENCE, async || db.row_counts().await["staged_messages"] == 0).await;

@@ -1,0 +1,106 @@
+//! The push's side of a hand-over (`ready/hand_over.rs`): which leases a guarded statement takes, and what becomes of them.
+
+use std::time::{Duration, Instant};
+
+use crate::broker::ack::undelivered::{LeaseReturns, Undelivered};
+use crate::broker::messages::append::GuardedAppend;
+use crate::broker::messages::meter::meter;
+use crate::broker::ready::ReadyIndex;
+use crate::broker::ready::hand_over::Reservation;
+use crate::ids::{GroupId, Offset, PartitionId};
+use crate::store::Store;
+use crate::store::messages::guarded::NewLease;
+use crate::store::pop::claims::Claimed;
+
+/// A lease runs while its statement commits. It is given back if that may have used up more than this, or a tenth of its length.
+const LEASE_LOSS_MAX: Duration = Duration::from_secs(1);
+
+/// The hand-overs of one guarded statement.
+#[derive(Debug)]
+pub(super) struct HandOvers<'a> {
+    /// Sorted by partition.
+    planned: Vec<Planned<'a>>,
+    returns: &'a LeaseReturns,
+    started: Instant,
+}
+
+#[derive(Debug)]
+struct Planned<'a> {
+    pop: Reservation<'a>,
+    lease: NewLease,
+    partition_name: String,
+    first: Offset,
+    /// Whether the segment has more messages than the pop takes.
+    more: bool,
+}
+
+impl<'a> HandOvers<'a> {
+    /// Reserves a parked pop for each sealed segment, as far as there are any.
+    pub(super) fn plan(
+        store: &Store,
+        ready: &'a ReadyIndex,
+        returns: &'a LeaseReturns,
+        append: &GuardedAppend<'_>,
+    ) -> HandOvers<'a> {
+        let mut planned = Vec::new();
+        for row in append.sealed() {
+            let (key, partition, first) = (&row.expected.key, row.segment.partition, row.segment.base_offset);
+            let Some(pop) = ready.reserve(key.queue, partition) else { continue };
+            let (terms, count) = (pop.terms(), row.segment.hashes.len() as i64);
+            let lease = NewLease {
+                partition,
+                group: terms.group,
+                worker: store.ids().lease_on(partition),
+                last: Offset(first.0 + count.min(terms.messages_max) - 1),
+                seconds: terms.seconds,
+            };
+            let more = count > terms.messages_max;
+            planned.push(Planned { pop, lease, partition_name: key.name.to_string(), first, more });
+        }
+        planned.sort_unstable_by_key(|planned| planned.lease.partition);
+        HandOvers { planned, returns, started: Instant::now() }
+    }
+
+    /// The leases that the statement is to take, sorted by partition.
+    pub(super) fn leases(&self) -> Vec<NewLease> {
+        self.planned.iter().map(|planned| planned.lease).collect()
+    }
+
+    /// Hands over the leases that the statement has taken, which `attempts` lists by partition with their delivery attempt. Returns
+    /// the partitions and groups whose pops have them, sorted.
+    pub(super) fn finish(self, attempts: &[(PartitionId, i32)]) -> Vec<(PartitionId, GroupId)> {
+        let (tried, took) = (self.planned.len(), self.started.elapsed());
+        let (mut handed, mut unwanted) = (Vec::with_capacity(attempts.len()), Vec::new());
+        for Planned { pop, lease, partition_name, first, more } in self.planned {
+            let NewLease { partition, group, worker, last, seconds } = lease;
+            let Ok(nth) = attempts.binary_search_by_key(&partition, |(partition, _)| *partition) else { continue };
+            let claimed = Claimed {
+                partition,
+                name: partition_name,
+                committed: Offset(first.0 - 1),
+                first,
+                last,
+                worker,
+                attempt: attempts[nth].1,
+                is_leased: true,
+                is_suspect: false,
+            };
+            let is_fresh = took <= LEASE_LOSS_MAX.min(Duration::from_secs(seconds.unsigned_abs()) / 10);
+            if is_fresh && pop.hand_over(claimed, more) {
+                handed.push((partition, group));
+            } else {
+                unwanted.push((partition, group, worker));
+            }
+        }
+        drop(Undelivered::new(unwanted, self.returns));
+        meter().hand_overs.count(handed.len(), tried);
+        handed
+    }
+
+    /// The response to the statement was lost, so any of the leases may exist.
+    pub(super) fn give_back_in_doubt(self) {
+        if !self.planned.is_empty() {
+            self.returns.give_back_in_doubt(self.planned.iter().map(|planned| planned.lease.holder()).collect());
+        }
+    }
+}
