@@ -190,20 +190,20 @@ impl Store {
     }
 
     /// Frees leases whose messages nobody got, if they are still held: the claim does not count as an attempt. Waits for nobody:
-    /// answers those whose cursor somebody else has locked. Acks read `attempt_end` as the end of what was delivered, and of an
-    /// earlier attempt only the first message is known.
+    /// answers those whose cursor somebody else has locked, or whose tenant a move is holding. Acks read `attempt_end` as the end of
+    /// what was delivered, and of an earlier attempt only the first message is known.
     pub async fn return_leases(
         &self,
         leases: &[(PartitionId, GroupId, LeaseId)],
     ) -> StoreResult<Vec<(PartitionId, GroupId, LeaseId)>> {
         let locked: Vec<(i64, i32, Uuid)> = sqlx::query_as(
             "WITH u AS MATERIALIZED ( \
-               SELECT * FROM unnest($1::bigint[], $2::int[], $3::uuid[]) AS u (partition_id, group_id, worker_id) \
-               WHERE (SELECT fenced FROM queen.consumer_groups WHERE id = u.group_id) IS NOT TRUE), \
+               SELECT * FROM unnest($1::bigint[], $2::int[], $3::uuid[]) AS u (partition_id, group_id, worker_id)), \
              held AS MATERIALIZED ( \
                SELECT u.* FROM u JOIN queen.log_consumers c \
                  ON c.partition_id = ANY (ARRAY[u.partition_id]) AND c.group_id = u.group_id \
-               WHERE c.worker_id = u.worker_id ORDER BY u.partition_id, u.group_id FOR NO KEY UPDATE OF c SKIP LOCKED), \
+               WHERE c.worker_id = u.worker_id AND (SELECT fenced FROM queen.consumer_groups WHERE id = u.group_id) IS NOT TRUE \
+               ORDER BY u.partition_id, u.group_id FOR NO KEY UPDATE OF c SKIP LOCKED), \
              freed AS ( \
                UPDATE queen.log_consumers c SET worker_id = NULL, batch_end = NULL, lease_expires_at = NULL, \
                  attempts = CASE WHEN c.attempts > 1 THEN c.attempts - 1 END, \

@@ -6,7 +6,8 @@ use sqlx::{AssertSqlSafe, Executor, PgConnection};
 use uuid::Uuid;
 
 use super::{DEFAULT, TENANT, as_tenant, assert_held, done, hold, standing, step, try_hold, try_push, with_tenants};
-use crate::harness::{Database, PATIENCE, Pop, Road, TestBroker, eventually};
+use crate::faults::hanging_commits::{hold_commits, prepare_to_hold_commits};
+use crate::harness::{Database, PATIENCE, Pop, Road, TestBroker, between_attempts, eventually, open};
 
 /// The tables that a move copies.
 const TABLES: [&str; 14] = [
@@ -320,4 +321,53 @@ async fn background_work_rests_during_a_hold_which_expires_unless_committed() {
     ] {
         step(&broker, TENANT, bad).await.expect(400);
     }
+}
+
+/// The hold refuses the waiting pop, while the push that began before it still commits a lease for that pop.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_hand_over_that_a_hold_interrupts_leaves_no_lease() {
+    let broker = TestBroker::start().await;
+    prepare_to_hold_commits(&broker.db).await;
+    let pop = Pop::queue("q").group("g").all().lease(3600).wait_ms(30_000);
+    broker.push_ids("q", "p", ["before"]).await;
+    broker.ack("g", broker.pop(&pop).await.items("completed")).await;
+    let commits = hold_commits(&broker.db).await.unwrap();
+    let refused_pop = async {
+        assert_held(&broker.pop_reply(&pop).await, "the waiting pop");
+        commits.rollback().await.unwrap();
+    };
+    let push = async {
+        eventually(PATIENCE, async || broker.parked() == 1).await;
+        try_push(&broker, "q", "m").await.expect(201);
+    };
+    let held = async {
+        eventually(PATIENCE, async || broker.db.lock_waits("WITH guarded %").await == 1).await;
+        hold(&broker, DEFAULT).await
+    };
+    let ((), (), (id, _)) = tokio::join!(refused_pop, push, held);
+    done(&broker, DEFAULT, "release", &id).await;
+    let popped = broker.pop(&pop).await;
+    assert_eq!((popped.ids(), popped.messages[0].delivery_attempt), (vec!["m"], 1));
+}
+
+/// The response is too large for the socket's buffers, so the client leaves before it has been sent.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_lease_of_a_client_that_leaves_during_a_hold_is_free_after_it() {
+    let broker = TestBroker::start().await;
+    let item = json!([{"queue": "q", "partition": "p", "payload": "z".repeat(4 << 20)}]);
+    for _ in 0..6 {
+        broker.push(item.clone()).await;
+    }
+    let pop = Pop::queue("q").group("g").all().lease(3600);
+    let client = open(broker.address, format!("GET {} HTTP/1.1\r\nHost: r\r\n\r\n", pop.target()).as_bytes()).await;
+    eventually(PATIENCE, async || broker.db.live_leases().await == 1).await;
+    let (id, _) = hold(&broker, DEFAULT).await;
+    drop(client);
+    for _ in 0..20 {
+        between_attempts().await;
+    }
+    assert_eq!(broker.db.live_leases().await, 1, "nothing is written during a hold");
+    done(&broker, DEFAULT, "release", &id).await;
+    let popped = broker.pop(&pop.batch(1).wait_ms(30_000)).await;
+    assert_eq!(popped.messages.first().map(|message| message.delivery_attempt), Some(1));
 }
