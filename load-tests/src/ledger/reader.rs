@@ -40,7 +40,17 @@ pub(super) struct Reader {
 struct Details {
     /// Acks under way, and those that stayed without an answer. Almost always none or one.
     open: Vec<OpenAck>,
+    overtaken: Vec<Overtaken>,
     history: Option<VecDeque<Step>>,
+}
+
+/// Messages that a delivery has passed while their ack was under way. A later ack may settle them before that one is answered, and
+/// must not hide its refusal.
+#[derive(Debug, Clone)]
+struct Overtaken {
+    messages: Range<u32>,
+    /// The acks under way that end with these messages.
+    awaited: usize,
 }
 
 impl Reader {
@@ -52,7 +62,7 @@ impl Reader {
             leased_until_ms: 0,
             again_from: u32::MAX,
             ahead: 0,
-            details: with_history.then(|| Box::new(Details { open: Vec::new(), history: Some(VecDeque::new()) })),
+            details: with_history.then(|| Box::new(Details { history: Some(VecDeque::new()), ..Details::default() })),
         }
     }
 
@@ -79,23 +89,40 @@ impl Reader {
         if first <= self.acked {
             return Place::Known;
         }
-        let mut place = Place::Impossible;
-        for ack in self.open().iter().filter(|ack| ack.end == first) {
-            if !ack.unanswered {
-                self.ahead = self.ahead.max(first);
-                return Place::AwaitsAnswer;
-            }
-            place = Place::ShowsAck;
+        let count =
+            |unanswered| self.open().iter().filter(|ack| (ack.end, ack.unanswered) == (first, unanswered)).count();
+        let (awaited, unanswered) = (count(false), count(true));
+        if awaited == 0 {
+            return if unanswered == 0 { Place::Impossible } else { Place::ShowsAck };
         }
-        place
+        self.ahead = self.ahead.max(first);
+        if unanswered == 0 {
+            self.take_overtaken(first);
+            self.keep_overtaken(Overtaken { messages: self.acked..first, awaited });
+        }
+        Place::AwaitsAnswer
+    }
+
+    fn take_overtaken(&mut self, end: u32) -> Option<Overtaken> {
+        let overtaken = &mut self.details.as_mut()?.overtaken;
+        let at = overtaken.iter().position(|overtaken| overtaken.messages.end == end)?;
+        Some(overtaken.swap_remove(at))
+    }
+
+    fn keep_overtaken(&mut self, overtaken: Overtaken) {
+        self.details.get_or_insert_default().overtaken.push(overtaken);
     }
 
     pub(super) fn ack_sent(&mut self, end: u32) {
+        if let Some(overtaken) = self.take_overtaken(end) {
+            self.keep_overtaken(Overtaken { awaited: overtaken.awaited + 1, ..overtaken });
+        }
         self.open_mut().push(OpenAck { end, unanswered: false });
     }
 
     /// The ack for all below `end` will get no answer. Says whether the cursor has shown already that it was carried out.
     pub(super) fn ack_unanswered(&mut self, end: u32) -> bool {
+        self.take_overtaken(end);
         if let Some(ack) = self.open_mut().iter_mut().find(|ack| ack.end == end && !ack.unanswered) {
             ack.unanswered = true;
         }
@@ -107,13 +134,20 @@ impl Reader {
         if let Some(at) = self.open().iter().position(|ack| ack.end == end && !ack.unanswered) {
             self.open_mut().swap_remove(at);
         }
+        let mut hidden = None;
+        match self.take_overtaken(end) {
+            Some(Overtaken { messages, awaited: 1 }) => hidden = (end <= self.acked).then_some(messages),
+            Some(overtaken) => self.keep_overtaken(Overtaken { awaited: overtaken.awaited - 1, ..overtaken }),
+            None => {}
+        }
         self.free_open();
         let unfounded = self.ahead > self.acked && self.open().iter().all(|ack| ack.end < self.ahead);
-        unfounded.then(|| self.acked..std::mem::take(&mut self.ahead))
+        hidden.or_else(|| unfounded.then(|| self.acked..std::mem::take(&mut self.ahead)))
     }
 
     /// All below `end` are acknowledged.
     pub(super) fn settle(&mut self, end: u32) {
+        self.take_overtaken(end);
         self.acked = self.acked.max(end);
         let acked = self.acked;
         self.open_mut().retain(|ack| ack.end > acked);
@@ -122,7 +156,8 @@ impl Reader {
 
     /// Of a million lanes, few have an ack under way.
     fn free_open(&mut self) {
-        self.details.take_if(|details| details.open.is_empty() && details.history.is_none());
+        self.details
+            .take_if(|details| details.open.is_empty() && details.overtaken.is_empty() && details.history.is_none());
     }
 
     /// Notes what happened, if a history is kept.

@@ -220,6 +220,24 @@ fn what_follows_an_ack_under_way_that_is_refused_came_too_early() {
 }
 
 #[test]
+fn a_later_ack_that_is_answered_first_does_not_hide_a_refusal() {
+    use AckFate::{Done, Refused, Unknown};
+    for (fates, is_lost) in [([Refused, Refused], true), ([Refused, Done], false), ([Unknown, Refused], false)] {
+        let ledger = books(4);
+        ledger.delivered(0, 0, &[0, 1], 0, 1);
+        ledger.ack_sent(0, 0, 1, 1);
+        ledger.delivered(0, 0, &[2, 3], 2, 3);
+        ledger.ack_sent(0, 0, 1, 3);
+        settle(&ledger, 3);
+        for fate in fates {
+            ledger.ack_ended(0, 0, 1, fate, 4);
+        }
+        let expected = if is_lost { only(Violation::Lost, 2) } else { BTreeMap::new() };
+        assert_eq!(ledger.close().violations, expected, "{fates:?}");
+    }
+}
+
+#[test]
 fn an_answer_that_outlived_its_lease_may_hold_what_others_have_acknowledged() {
     for (asked_ms, wrong) in [(0, false), (40_500, true)] {
         let ledger = books(2);
