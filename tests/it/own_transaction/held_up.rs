@@ -4,7 +4,7 @@ use serde_json::json;
 use sqlx::{Connection, Executor};
 
 use super::{ack_one, application, push, stored};
-use crate::harness::{Cut, PATIENCE, Pop, Road, TestBroker, eventually};
+use crate::harness::{BrokerProcess, Cut, Database, PATIENCE, Pop, Road, TestBroker, eventually, eventually_some};
 
 /// Also when nothing is pushed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -14,9 +14,9 @@ async fn acks_are_carried_on_while_the_broker_that_is_awake_hangs() {
     let popped = broker.pop(&Pop::queue("q").group("g").all().lease(600)).await;
     let (mut hanging, mut app) = (application(&broker.db).await, application(&broker.db).await);
     hanging.execute("SELECT pg_advisory_lock(125779851964020)").await.unwrap();
-    // Who has just let go of the lock looks once more.
+    // A broker that has just released the lock looks once more. Wait for its next periodic check, which is one of two statements.
     let sql = "SELECT EXISTS (SELECT FROM pg_stat_activity WHERE datname = current_database() \
-               AND pid <> pg_backend_pid() AND query LIKE '%staged_messages WHERE id > 0%')";
+               AND query LIKE ANY (ARRAY['(SELECT ''message %', 'SELECT pg_current_snapshot()::text, EXISTS%']))";
     eventually(PATIENCE, async || sqlx::query_scalar(sql).fetch_one(&broker.db.pool).await.unwrap()).await;
     assert_eq!(ack_one(&mut app, &popped, 0, "dlq").await, Ok(true));
     eventually(PATIENCE, async || broker.db.dead_letters().await.len() == 1).await;
@@ -55,4 +55,29 @@ async fn a_dead_letter_that_cannot_be_filed_holds_up_no_push() {
     eventually(PATIENCE, async || broker.db.last_offset("free", "p").await == Some(0)).await;
     broker.db.execute("ALTER TABLE queen.dead_letters DROP CONSTRAINT refused").await;
     eventually(PATIENCE, async || broker.db.dead_letters().await.len() == 1).await;
+}
+
+/// The lock makes the application believe that a broker is polling, so it sends no notification.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_idle_broker_checks_with_one_statement_and_still_finds_unannounced_messages() {
+    let db = Database::migrated().await;
+    let process = BrokerProcess::on(&db.url).await;
+    let client = process.client();
+    let passes_and_polls_for_acks = async || {
+        let text = client.get("/metrics/prometheus").await.text;
+        let value = |series: &str| text.lines().find_map(|line| line.strip_prefix(series)?.trim().parse::<u64>().ok());
+        let passes = value(r#"regent_loop_passes_total{loop="staged",result="done"}"#)?;
+        Some((passes, value(r#"regent_db_statement_seconds_count{statement="taking staged acks"}"#)?))
+    };
+    let after = async |passes| {
+        eventually_some(PATIENCE, async || passes_and_polls_for_acks().await.filter(|now| now.0 > passes)).await
+    };
+    let (passes, polls) = after(1).await;
+    assert_eq!(after(passes + 1).await.1, polls);
+
+    let mut other = db.pool.begin().await.unwrap();
+    other.execute("SELECT pg_advisory_xact_lock(125779851964020)").await.unwrap();
+    db.execute("SELECT queen.push('q', 'p', '1', transaction_id => 'm')").await;
+    other.rollback().await.unwrap();
+    assert_eq!(client.pop(&Pop::queue("q").group("g").all().wait_ms(20_000)).await.ids(), ["m"]);
 }
