@@ -181,7 +181,7 @@ impl Store {
         // A row with an attempt is a cursor, and one without is a partition.
         let written: Vec<(i64, Place, DateTime<Utc>, Option<i32>)> =
             match query.fetch_all(&mut connection).timed("commit of push").await {
-                // A cursor was locked just after its check. The statement has stored nothing.
+                // Nothing is stored. Usually a cursor was locked just after its check, but the timeout also covers the inserts.
                 Err(error) if error.is_lock_timeout() && !leases.is_empty() => Vec::new(),
                 written => written?,
             };
