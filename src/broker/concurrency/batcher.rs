@@ -26,7 +26,7 @@ pub trait Batch: Send + Sync + 'static {
     /// Why a job is refused when too many wait.
     const OVERLOADED: &'static str;
     /// Whether a batch of these jobs shows so much load that the worker may wait for more jobs afterwards ([`Linger`]).
-    fn lingers(_jobs: &[Self::Job]) -> bool {
+    fn lingers(_state: &Self::State, _jobs: &[Self::Job]) -> bool {
         false
     }
     /// The state of a worker that starts.
@@ -122,7 +122,7 @@ impl<B: Batch> Batcher<B> {
             let weight = jobs.iter().map(B::weight).sum::<usize>().max(1);
             // As many jobs like these as one batch can hold.
             let room = jobs_max.min(waiting_max).min(weight_max.saturating_mul(served) / weight);
-            let lingers = B::lingers(&jobs);
+            let lingers = B::lingers(&state, &jobs);
             carried = spans::shared(B::SPAN, places, self.inner.batch.run(&mut state, jobs)).await;
             if lingers && carried.is_empty() {
                 self.inner.linger.wait(started.elapsed(), room.min(served + self.waiting()), || self.waiting()).await;

@@ -34,6 +34,8 @@ pub struct WorkerMemory {
     pub hashes: DedupMemory,
     /// The ends of its partitions, unless guarded writes are off.
     pub tails: Option<Tails>,
+    /// Whether the last flush handed most of its partitions over to waiting pops.
+    pub were_pops_waiting: bool,
 }
 
 /// A flush that went well.

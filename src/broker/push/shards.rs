@@ -33,7 +33,7 @@ use crate::store::{Store, StoreError, StoreResult};
 const SHARD_QUEUE_MAX: usize = 8192;
 
 /// A worker may wait for more pushes after a flush of several requests with so many jobs or messages. A wait delays delivery,
-/// and lighter loads have CPU time to spare.
+/// and lighter loads have CPU time to spare. So does a load of small pushes whose consumers are waiting.
 const LINGER_JOBS: usize = 8;
 const LINGER_MESSAGES: usize = 64;
 
@@ -174,14 +174,15 @@ impl Batch for Shard {
     const SPAN: &'static str = "flush of pushes";
     const OVERLOADED: &'static str = "too many pushes in progress";
 
-    fn lingers(jobs: &[PushJob]) -> bool {
+    fn lingers(memory: &WorkerMemory, jobs: &[PushJob]) -> bool {
         let messages: usize = jobs.iter().map(|job| job.packed.len()).sum();
         let is_shared = jobs.windows(2).any(|pair| matches!(pair, [a, b] if !a.held.is_same(&b.held)));
-        is_shared && (jobs.len() >= LINGER_JOBS || messages >= LINGER_MESSAGES)
+        is_shared && (jobs.len() >= LINGER_JOBS && !memory.were_pops_waiting || messages >= LINGER_MESSAGES)
     }
 
     fn state(&self) -> WorkerMemory {
-        WorkerMemory { hashes: DedupMemory::new(&self.writing.dedup), tails: self.is_guarded.then(Tails::default) }
+        let tails = self.is_guarded.then(Tails::default);
+        WorkerMemory { hashes: DedupMemory::new(&self.writing.dedup), tails, were_pops_waiting: false }
     }
 
     fn weight(job: &PushJob) -> usize {
@@ -250,6 +251,7 @@ impl Shard {
         partitions: &mut Vec<PartitionBatch>,
         opening: Opening,
     ) -> StoreResult<()> {
+        memory.were_pops_waiting = false;
         // A guarded statement has no lock timeout of its own.
         if let Some(tails) = memory.tails.as_mut().filter(|_| opening == Opening::PUSH) {
             let started = Instant::now();
@@ -258,6 +260,7 @@ impl Shard {
                 guarded::flush(&self.store, self.announcer.ready(), &self.returns, append, partitions).await?
                 && !stored.is_empty()
             {
+                memory.were_pops_waiting = 2 * flushed.landed.handed_over().len() > stored.len();
                 self.committed(stored, flushed, started);
             }
         }

@@ -84,7 +84,7 @@ impl Batch for Lane {
     const SPAN: &'static str = "flush of transactions";
     const OVERLOADED: &'static str = "too many transactions in progress";
 
-    fn lingers(jobs: &[Self::Job]) -> bool {
+    fn lingers(_: &Self::State, jobs: &[Self::Job]) -> bool {
         jobs.len() > 1
     }
 
