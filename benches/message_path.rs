@@ -311,7 +311,7 @@ fn push_flushes(c: &mut Criterion, rig: &Rig) {
         packed.add(&frame, frame.transaction_hash());
     }
     let dedup = DedupBudget::new(0);
-    let mut memory = WorkerMemory { hashes: DedupMemory::new(&dedup), tails: None };
+    let mut memory = WorkerMemory { hashes: DedupMemory::new(&dedup), tails: None, were_pops_waiting: false };
     let cache = SegmentCache::new(0, rig.store.generation().clone());
     let writing = Writing { zstd_level: ZSTD_LEVEL, cache, dedup, unknown_commits: UnknownCommits::default() };
     for partitions in ROWS {
