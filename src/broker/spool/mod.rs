@@ -219,7 +219,7 @@ impl Spool {
         }
     }
 
-    /// Waits until there are records to store, or the database is away.
+    /// Waits until there are records to store, or the database is unreachable.
     pub(super) async fn has_work(&self) {
         if self.inner.backlog.records() == 0 && !self.is_away() {
             self.inner.has_work.notified().await;

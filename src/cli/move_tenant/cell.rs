@@ -12,7 +12,7 @@ use crate::cli::output::{Failure, note};
 
 /// How long a request is repeated. A failover takes less.
 const RETRY_MAX: Duration = Duration::from_secs(120);
-/// The same for a first request that nobody responds to, because the address may be mistyped.
+/// How long the first request is retried while it gets no response. It is shorter, because the address may be mistyped.
 const FIRST_RETRY_MAX: Duration = Duration::from_secs(10);
 /// The pause before a repetition. It is short, because the tenant's writes may be held.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);

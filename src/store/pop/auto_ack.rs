@@ -189,9 +189,9 @@ impl Store {
         Ok(())
     }
 
-    /// Frees leases whose messages nobody got, if they are still held: the claim does not count as an attempt. Waits for nobody:
-    /// answers those whose cursor somebody else has locked, or whose tenant a move is holding. Acks read `attempt_end` as the end of
-    /// what was delivered, and of an earlier attempt only the first message is known.
+    /// Releases undelivered leases that are still held, without counting a delivery attempt. It waits for no row lock, and returns
+    /// the leases whose cursor another transaction has locked, or whose tenant is paused for a move. Acks read `attempt_end` as the
+    /// end of what was delivered, and of an earlier attempt only the first message is known.
     pub async fn return_leases(
         &self,
         leases: &[(PartitionId, GroupId, LeaseId)],
