@@ -120,6 +120,8 @@ impl Boot {
         let store = migrated(&self.pools).await?;
         let stop = self.shutdown.soft().clone();
         let broker = Broker::start(store, &self.config, self.spool.clone(), self.memory.clone(), stop);
+        // Other brokers wait for this one to confirm a change only once it is registered, so that comes before it reads anything.
+        broker.peers().heartbeat().await?;
         // A mode that was on before this start is on from its first request.
         broker.maintenance().refresh().await?;
         broker.limits().read().await?;

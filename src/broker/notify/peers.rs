@@ -220,21 +220,23 @@ impl Peers {
         }
     }
 
+    /// Records this broker as alive, and learns whether there are others.
+    pub async fn heartbeat(&self) -> StoreResult<()> {
+        let others = self.inner.store.heartbeat(self.inner.id, &self.inner.name).await?;
+        metrics::gauge!(crate::metrics::PEERS).set(others as f64);
+        self.set_peers(others > 0);
+        Ok(())
+    }
+
     /// Keeps this broker on the list and knows whether it is alone.
     pub async fn run_heartbeat(&self, stop: &CancellationToken) -> BrokerResult<()> {
         loop {
-            let beat = self.inner.store.heartbeat(self.inner.id, &self.inner.name).await;
+            let beat = self.heartbeat().await;
             crate::supervisor::count_pass("peer_heartbeat", beat.is_ok());
-            match beat {
-                Ok(others) => {
-                    metrics::gauge!(crate::metrics::PEERS).set(others as f64);
-                    self.set_peers(others > 0);
-                }
-                // Alone or not cannot be known: speak, in case.
-                Err(error) => {
-                    tracing::debug!(%error, "heartbeat failed");
-                    self.set_peers(true);
-                }
+            if let Err(error) = beat {
+                tracing::debug!(%error, "heartbeat failed");
+                // There may be other brokers, so keep sending notifications.
+                self.set_peers(true);
             }
             if stop.run_until_cancelled(tokio::time::sleep(HEARTBEAT_EVERY)).await.is_none() {
                 break;

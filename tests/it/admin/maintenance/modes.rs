@@ -274,3 +274,21 @@ async fn an_encrypted_queue_is_never_plain_on_disk() {
         eventually(PATIENCE, async || !holds(&bytes_on_disk(dir.path()), "text of")).await;
     }
 }
+
+/// The trigger slows down the first heartbeat of the new broker. A switch waits only for brokers that have sent one.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_switch_waits_for_a_broker_that_has_just_started() {
+    let first = TestBroker::start().await;
+    let slow_registration =
+        "CREATE FUNCTION slow() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN PERFORM pg_sleep(2); RETURN NULL; END $$;
+         CREATE TRIGGER slow AFTER INSERT ON queen.brokers FOR EACH ROW EXECUTE FUNCTION slow()";
+    let registered = async || {
+        sqlx::query_scalar::<_, i64>("SELECT count(*) FROM queen.brokers").fetch_one(&first.db.pool).await.unwrap()
+    };
+    eventually(PATIENCE, async || registered().await == 1).await;
+    first.db.execute(slow_registration).await;
+    let second = first.another().await;
+    first.post_json("/api/v1/system/kv-timers", &json!({ "kv": false })).await.expect(200);
+    second.get("/api/v1/kv/n/k").await.expect(503);
+    assert_eq!(registered().await, 2);
+}
