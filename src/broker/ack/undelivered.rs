@@ -12,10 +12,12 @@ use crate::broker::ready::group::Release;
 use crate::ids::{GroupId, LeaseId, PartitionId};
 use crate::store::{Store, StoreResult};
 
-/// Leases given back by one statement.
+/// Leases that one statement takes from the queue. It also retries all those whose cursors were locked.
 const LEASES_MAX: usize = 256;
 /// Pause before another try to give leases back while the database is away, or their cursors are locked.
 const AGAIN_AFTER: Duration = Duration::from_millis(200);
+/// How often a broker that is shutting down retries locked cursors, in total.
+const RETRIES_AFTER_STOP: u32 = 5;
 
 /// Leases of one pop. Dropping them gives them back; [`Undelivered::sent`] ends that.
 #[derive(Debug, Default)]
@@ -119,30 +121,46 @@ impl Returning {
     }
 }
 
+/// Leases whose cursors were locked. They are kept outside the queue of jobs, where they could fill every batch.
+#[derive(Debug, Default)]
+pub struct Postponed {
+    leases: Vec<Lease>,
+    retries_after_stop: u32,
+}
+
 impl Batch for Returning {
     type Job = Vec<Lease>;
-    type State = ();
+    type State = Postponed;
     const SPAN: &'static str = "flush of returned leases";
     const OVERLOADED: &'static str = "too many leases are waiting to be released";
 
-    fn state(&self) {}
+    fn state(&self) -> Postponed {
+        Postponed::default()
+    }
 
     fn weight(leases: &Vec<Lease>) -> usize {
         leases.len()
     }
 
-    async fn run(&self, (): &mut (), jobs: Vec<Vec<Lease>>) -> Vec<Vec<Lease>> {
-        let leases = jobs.concat();
+    async fn run(&self, postponed: &mut Postponed, jobs: Vec<Vec<Lease>>) -> Vec<Vec<Lease>> {
+        let mut leases = std::mem::take(&mut postponed.leases);
+        let retried = leases.len();
+        leases.extend(jobs.iter().flatten());
         match self.give_back(&leases).await {
-            Ok(locked) if locked.is_empty() => Vec::new(),
+            Ok(locked) if locked.is_empty() || postponed.retries_after_stop >= RETRIES_AFTER_STOP => Vec::new(),
             Ok(locked) => {
+                postponed.leases = locked;
+                postponed.retries_after_stop += u32::from(self.stop.is_cancelled());
                 tokio::time::sleep(AGAIN_AFTER).await;
-                vec![locked]
+                // An empty job starts the next batch even if no other job arrives.
+                vec![Vec::new()]
             }
             // An outage ends many pops, and their leases would outlast it by minutes.
             Err(error) if error.may_pass() && !self.stop.is_cancelled() => {
                 tracing::debug!(%error, leases = leases.len(), "could not release leases; will retry");
                 let _ = tokio::time::timeout(AGAIN_AFTER, self.stop.cancelled()).await;
+                leases.truncate(retried);
+                postponed.leases = leases;
                 jobs
             }
             Err(error) => {

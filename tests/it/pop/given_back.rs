@@ -2,10 +2,13 @@
 
 use std::time::{Duration, Instant};
 
-use sqlx::Executor;
+use regent::ids::{GroupId, LeaseId, PartitionId};
+use serde_json::json;
+use sqlx::{Executor, PgPool, Postgres, Transaction};
 
 use crate::harness::{
-    Broker, Client, PATIENCE, Pop, Proxy, Road, TestBroker, between_attempts, empty_database, eventually, open,
+    Broker, BrokerProcess, Client, PATIENCE, Pop, Proxy, Road, TestBroker, between_attempts, empty_database,
+    eventually, open,
 };
 
 const LEASED: &str = "OLD.worker_id IS NULL AND NEW.worker_id IS NOT NULL";
@@ -105,4 +108,78 @@ async fn a_locked_cursor_keeps_no_other_lease_from_being_given_back() {
     assert_eq!(broker.pop(&pop("free")).await.messages.len(), 1);
     lock.rollback().await.unwrap();
     assert_eq!(broker.pop(&pop("locked")).await.messages.len(), 1);
+}
+
+/// Leases this many partitions of the queue to a client that does not read its response.
+async fn lease_without_reading(
+    broker: &Client,
+    address: std::net::SocketAddr,
+    db: &PgPool,
+    queue: &str,
+    partitions: usize,
+) -> impl Sized + use<> {
+    let payload = "z".repeat((12 << 20) / partitions);
+    let items: Vec<_> =
+        (0..partitions).map(|n| json!({"queue": queue, "partition": format!("p{n}"), "payload": payload})).collect();
+    for items in items.chunks(partitions.div_ceil(4)) {
+        broker.push(json!(items)).await;
+    }
+    let target = Pop::queue(queue).group("g").all().batch(1000).partitions(1000).lease(3600).target();
+    let leases = async || {
+        let sql = "SELECT coalesce(sum(cardinality(partition_ids)), 0) FROM queen.leases";
+        sqlx::query_scalar::<_, i64>(sql).fetch_one(db).await.unwrap()
+    };
+    let before = leases().await;
+    let client = open(address, format!("GET {target} HTTP/1.1\r\nHost: r\r\n\r\n").as_bytes()).await;
+    eventually(PATIENCE, async || leases().await == before + partitions as i64).await;
+    client
+}
+
+async fn lock_cursors(db: &PgPool) -> Transaction<'static, Postgres> {
+    let mut lock = db.begin().await.unwrap();
+    lock.execute("SELECT FROM queen.log_consumers FOR UPDATE").await.unwrap();
+    lock
+}
+
+/// More leases are locked than the broker takes from its queue for one statement.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn hundreds_of_locked_leases_do_not_block_the_release_of_others() {
+    let broker = TestBroker::start().await;
+    let client = lease_without_reading(&broker, broker.address, &broker.db.pool, "locked", 300).await;
+    let lock = lock_cursors(&broker.db.pool).await;
+    drop(client);
+    a_moment().await;
+    drop(lease_without_reading(&broker, broker.address, &broker.db.pool, "free", 4).await);
+    eventually(PATIENCE, async || broker.db.live_leases().await == 300).await;
+    lock.rollback().await.unwrap();
+    eventually(PATIENCE, async || broker.db.live_leases().await == 0).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_lease_that_stays_locked_does_not_hold_up_a_shutdown() {
+    let db = empty_database().await;
+    let mut broker = BrokerProcess::on(&db.url).await;
+    let client = lease_without_reading(&broker.client(), broker.address, &db.pool, "q", 4).await;
+    let lock = lock_cursors(&db.pool).await;
+    drop(client);
+    a_moment().await;
+    broker.terminate();
+    assert!(!broker.log().contains("did not stop in time"), "{}", broker.log());
+    lock.rollback().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_release_of_a_locked_lease_is_retried_only_until_it_expires() {
+    let broker = TestBroker::start().await;
+    broker.push_ids("q", "p", ["m"]).await;
+    broker.pop(&Pop::queue("q").group("g").all().lease(3600)).await;
+    let sql = "SELECT partition_id, group_id, worker_id FROM queen.log_consumers";
+    let (partition, group, worker) = sqlx::query_as(sql).fetch_one(&broker.db.pool).await.unwrap();
+    let (leases, store) = ([(PartitionId(partition), GroupId(group), LeaseId(worker))], broker.db.store().await);
+    for retries in [&leases[..], &[]] {
+        let lock = lock_cursors(&broker.db.pool).await;
+        assert_eq!(store.return_leases(&leases).await.unwrap(), retries);
+        lock.rollback().await.unwrap();
+        broker.db.execute("UPDATE queen.log_consumers SET lease_expires_at = now() - interval '1 second'").await;
+    }
 }
