@@ -42,6 +42,7 @@ pub mod database;
 pub mod inspect;
 pub mod kv;
 pub mod kv_quotas;
+mod leasing;
 pub mod limits;
 pub mod messages;
 pub mod names;

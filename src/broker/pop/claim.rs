@@ -277,22 +277,9 @@ impl<'a> Claimer<'a> {
         claims: &Claims<'a>,
     ) -> BrokerResult<(ClaimOutcomes, Undelivered)> {
         let ids = self.store.ids();
-        let claim = Claim {
-            group,
-            candidates: partitions
-                .iter()
-                .map(|p| (*p, self.shared_worker.unwrap_or_else(|| ids.lease_on(*p))))
-                .collect(),
-            messages_max: budget.messages,
-            partitions_max: budget.partitions,
-            lease_seconds: self.lease_seconds,
-            // In a pause nothing is old enough.
-            delay_seconds: if queue.paused_at.is_some() { i32::MAX } else { queue.options.delayed_processing },
-            window_seconds: queue.options.window_buffer,
-            window_messages: WINDOW_MESSAGES,
-            conflating: self.conflating,
-            deliveries_max: queue.options.max_deliveries,
-        };
+        let candidates =
+            partitions.iter().map(|p| (*p, self.shared_worker.unwrap_or_else(|| ids.lease_on(*p)))).collect();
+        let claim = Claim { candidates, ..claim_for(queue, group, budget, self.lease_seconds, self.conflating) };
         if auto.is_none() {
             return self.fusion.claim(claim).await;
         }
@@ -349,6 +336,23 @@ impl<'a> Claimer<'a> {
             }
             ClaimOutcome::LeftOver | ClaimOutcome::Unmet => None,
         }
+    }
+}
+
+/// A claim with the options of this queue, and no candidates yet.
+pub(super) fn claim_for(queue: &Queue, group: GroupId, budget: Budget, lease_seconds: i64, conflating: bool) -> Claim {
+    Claim {
+        group,
+        candidates: Vec::new(),
+        messages_max: budget.messages,
+        partitions_max: budget.partitions,
+        lease_seconds,
+        // In a pause nothing is old enough.
+        delay_seconds: if queue.paused_at.is_some() { i32::MAX } else { queue.options.delayed_processing },
+        window_seconds: queue.options.window_buffer,
+        window_messages: WINDOW_MESSAGES,
+        conflating,
+        deliveries_max: queue.options.max_deliveries,
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::claim::{ClaimedSpan, Claims};
+use super::claim::{Budget, ClaimedSpan, Claims, claim_for};
 use super::meter::meter;
 use super::{PopRequest, Sizes};
 use crate::broker::ack::undelivered::{LeaseReturns, Undelivered};
@@ -13,17 +13,16 @@ use crate::store::catalog::groups::GroupRow;
 
 /// The lease that a push may take for this pop. Like a guarded claim, it covers one partition, and no option affects its messages.
 pub(super) fn terms(request: &PopRequest, queue: &Queue, group: &GroupRow, sizes: Sizes) -> Option<LeaseTerms> {
-    let options = &queue.options;
-    let delivers_at_once = queue.paused_at.is_none()
-        && options.delayed_processing <= 0
-        && options.window_buffer <= 0
-        && options.min_pop_wait_time <= 0;
-    let is_plain = !request.auto_ack && !group.conflation && sizes.width(false) == 1 && options.max_deliveries <= 0;
-    (request.wait && delivers_at_once && is_plain).then(|| LeaseTerms {
+    let budget = Budget { messages: sizes.batch, partitions: sizes.width(group.conflation) };
+    let seconds = queues::lease_seconds(request.lease_seconds, &queue.options);
+    let is_plain = claim_for(queue, group.id, budget, seconds, group.conflation).request().has_plain_options();
+    let wants_one_lease =
+        request.wait && !request.auto_ack && budget.partitions == 1 && queue.options.min_pop_wait_time <= 0;
+    (is_plain && wants_one_lease).then(|| LeaseTerms {
         queue: queue.clone(),
         group: group.id,
         messages_max: sizes.batch,
-        seconds: queues::lease_seconds(request.lease_seconds, options),
+        seconds,
     })
 }
 

@@ -300,20 +300,22 @@ impl ReadyIndex {
     /// The same, except for the groups that know of the messages from a hand-over. That list is sorted.
     pub fn appended_except(&self, appended: &[Appended], handed_over: &[(PartitionId, GroupId)]) {
         for append in appended {
-            for group in self.inner.groups.of_queue(append.queue) {
-                if handed_over.binary_search(&(append.partition, group.id)).is_err() {
-                    self.mark_all(&group, &[append.partition]);
-                }
-            }
+            self.mark_except(append.queue, append.partition, handed_over);
             self.wake_waiting(append.queue, append.partition);
         }
     }
 
     /// A partition may have something for every group of its queue.
     pub fn mark(&self, queue: QueueId, partition: PartitionId) {
+        self.mark_except(queue, partition, &[]);
+    }
+
+    fn mark_except(&self, queue: QueueId, partition: PartitionId, handed_over: &[(PartitionId, GroupId)]) {
         for group in self.inner.groups.of_queue(queue) {
-            let deadline = group.state().mark(partition);
-            self.apply(&group, partition, deadline);
+            if handed_over.binary_search(&(partition, group.id)).is_err() {
+                let deadline = group.state().mark(partition);
+                self.apply(&group, partition, deadline);
+            }
         }
     }
 

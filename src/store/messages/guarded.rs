@@ -3,7 +3,7 @@
 //! The broker states what it believes about each partition. The statement updates only the partitions for which that is still true,
 //! and stores only their segments. A partition that it does not update is left untouched, for the general statements in `segments.rs`.
 //!
-//! The same statement can lease the new messages to a consumer group, under the conditions of a guarded claim (`pop/guarded.rs`).
+//! The same statement can lease the new messages to a consumer group, under the conditions of a guarded claim (`leasing.rs`).
 
 use chrono::{DateTime, Utc};
 use sqlx::Arguments;
@@ -12,9 +12,10 @@ use sqlx::postgres::PgArguments;
 use crate::ids::{GroupId, LeaseId, Offset, PartitionId};
 use crate::store::Store;
 use crate::store::error::{StoreResult, Timed};
+use crate::store::leasing::{group_allows_lease, is_free_cursor, take_lease};
 use crate::store::messages::partitions::{LockedPartition, made_at};
 use crate::store::messages::segments::{NewSegment, pack_hashes};
-use crate::store::places::{HotRow, Place, cursor_place, is_unlocked, of_partition, waits_briefly};
+use crate::store::places::{HotRow, Place, cursor_place, of_partition};
 
 /// An upper estimate of what one segment adds to the parameters of the statement, apart from its messages and hashes.
 const ROW_BYTES: usize = 512;
@@ -106,19 +107,15 @@ const APPEND_AND_LEASE: &str = concat!(
         named ", group_id, cursor_place, worker_id, batch_end, lease_seconds",
         returned ", n.partition_id, n.group_id, n.cursor_place, n.worker_id, n.batch_end, n.lease_seconds"
     ),
-    ", handed_over AS ( \
-       UPDATE queen.log_consumers c SET worker_id = u.worker_id, batch_end = u.batch_end, lease_acquired_at = statement_timestamp(), \
-         lease_expires_at = clock_timestamp() + make_interval(secs => u.lease_seconds), \
-         attempts = CASE WHEN c.attempt_start = u.base THEN c.attempts + 1 ELSE 1 END, attempt_start = u.base, attempt_end = u.batch_end \
-       FROM (SELECT u.partition_id, u.base, u.worker_id, u.batch_end, u.lease_seconds, ",
+    ", handed_over AS (",
+    take_lease!("u.batch_end"),
+    "FROM (SELECT u.partition_id, u.base, u.worker_id, u.batch_end, u.lease_seconds, ",
     cursor_place!(),
-    " AS cursor_row FROM guarded u \
-         WHERE u.group_id = ANY (ARRAY (SELECT id FROM queen.consumer_groups WHERE id = ANY ($16) AND NOT conflation AND NOT fenced AND",
-    waits_briefly!(),
-    ")) OFFSET 0) u \
-       WHERE c.ctid = u.cursor_row AND",
-    is_unlocked!(),
-    "AND c.worker_id IS NULL AND c.not_before IS NULL AND c.committed = u.base - 1 \
+    " AS cursor_row FROM guarded u WHERE",
+    group_allows_lease!("$16"),
+    "OFFSET 0) u WHERE",
+    is_free_cursor!(),
+    "AND c.committed = u.base - 1 \
        RETURNING u.partition_id, c.ctid AS place, c.attempts) \
      SELECT id, place::text, statement_timestamp(), NULL::int FROM guarded \
      UNION ALL SELECT partition_id, place::text, statement_timestamp(), attempts FROM handed_over"

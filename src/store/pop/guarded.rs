@@ -7,38 +7,41 @@ use uuid::Uuid;
 
 use crate::ids::{Offset, PartitionId};
 use crate::store::error::{StoreResult, Timed};
-use crate::store::places::{HotRow, Place, cursor_place, is_unlocked, waits_briefly};
+use crate::store::leasing::{group_allows_lease, is_free_cursor, take_lease};
+use crate::store::places::{HotRow, Place, cursor_place};
 use crate::store::pop::claims::{ClaimOutcome, ClaimRequest, Claimed};
 use crate::store::{Store, newest};
 
 // `OFFSET 0` makes PostgreSQL compute each address once.
 const CLAIM: &str = concat!(
-    "UPDATE queen.log_consumers c SET worker_id = u.worker_id, batch_end = least(p.last_offset, c.committed + u.messages_max), \
-       lease_acquired_at = statement_timestamp(), lease_expires_at = clock_timestamp() + make_interval(secs => u.lease_seconds), \
-       attempts = CASE WHEN c.attempt_start = c.committed + 1 THEN c.attempts + 1 ELSE 1 END, \
-       attempt_start = c.committed + 1, attempt_end = least(p.last_offset, c.committed + u.messages_max) \
-     FROM (SELECT u.*, ",
+    take_lease!("least(p.last_offset, c.committed + u.messages_max)"),
+    "FROM (SELECT u.*, ",
     cursor_place!(),
     " AS cursor_row FROM (SELECT unnest($1::bigint[]), unnest($2::int[]), unnest($3::text[])::tid, unnest($4::text[])::tid, \
            unnest($5::uuid[]), unnest($6::bigint[]), unnest($7::float8[]), generate_series(1, cardinality($1))) \
          AS u (partition_id, group_id, partition_place, cursor_place, worker_id, messages_max, lease_seconds, ord) \
-         WHERE u.group_id = ANY (ARRAY (SELECT id FROM queen.consumer_groups WHERE id = ANY ($2) AND NOT conflation AND NOT fenced AND",
-    waits_briefly!(),
-    ")) OFFSET 0) u, \
+         WHERE",
+    group_allows_lease!("$2"),
+    "OFFSET 0) u, \
        LATERAL ((SELECT name, last_offset, log_start FROM queen.log_partitions WHERE ctid = u.partition_place AND id + 0 = u.partition_id) \
          UNION ALL (SELECT name, last_offset, log_start FROM queen.log_partitions WHERE",
     newest!("id", "u.partition_id"),
     ") LIMIT 1) p \
-     WHERE c.ctid = u.cursor_row AND",
-    is_unlocked!(),
-    "AND c.worker_id IS NULL AND c.not_before IS NULL AND c.committed < p.last_offset AND c.committed + 1 >= p.log_start \
+     WHERE",
+    is_free_cursor!(),
+    "AND c.committed < p.last_offset AND c.committed + 1 >= p.log_start \
      RETURNING u.ord, c.ctid::text, p.name, c.committed, c.batch_end, c.attempts, p.last_offset > c.batch_end"
 );
 
 impl ClaimRequest<'_> {
-    /// Whether a guarded claim can serve it: it names one partition, and no option affects which messages it gets.
+    /// Whether a guarded claim can serve it: it names one partition, and has plain options.
     pub fn is_plain(&self) -> bool {
-        self.candidates.len() == 1 && self.is_leasing() && self.deliveries_max <= 0
+        self.candidates.len() == 1 && self.has_plain_options()
+    }
+
+    /// Whether no option affects which messages it gets.
+    pub fn has_plain_options(&self) -> bool {
+        self.is_leasing() && self.deliveries_max <= 0
     }
 }
 
