@@ -127,6 +127,30 @@ async fn a_locked_cursor_does_not_hold_up_the_push() {
     assert_eq!(deliveries(&waiting.await.unwrap()), [("m", 1)]);
 }
 
+/// The trigger stands for a lock that is taken after the statement has found the cursor unlocked.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_push_is_repeated_without_the_lease_if_it_waits_for_the_cursor() {
+    let db = Database::migrated().await;
+    let broker = Broker::start(&db.url, Road::Fused).await;
+    prepare(&broker).await;
+    let waiting = park(&broker, long_poll(pop())).await;
+    db.execute(
+        "CREATE SEQUENCE public.waits;
+         CREATE FUNCTION wait() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+           PERFORM nextval('public.waits'), pg_advisory_xact_lock_shared(7); RETURN NEW; END $$;
+         CREATE TRIGGER wait BEFORE UPDATE ON queen.log_consumers FOR EACH ROW
+           WHEN (current_query() LIKE 'WITH guarded %') EXECUTE FUNCTION wait()",
+    )
+    .await;
+    let mut holder = db.pool.begin().await.unwrap();
+    sqlx::query("SELECT pg_advisory_xact_lock(7)").execute(&mut *holder).await.unwrap();
+    assert_eq!(broker.push_ids("q", "p", ["m"]).await[0].status, "queued");
+    assert_eq!(deliveries(&waiting.await.unwrap()), [("m", 1)]);
+    let sql = "SELECT is_called, (SELECT count(*) FROM queen.log_segments) FROM public.waits";
+    assert_eq!(sqlx::query_as::<_, (bool, i64)>(sql).fetch_one(&db.pool).await.unwrap(), (true, 2));
+    holder.rollback().await.unwrap();
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_push_that_waits_for_a_lock_does_not_keep_the_pop_from_other_partitions() {
     let broker = TestBroker::start().await;

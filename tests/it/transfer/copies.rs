@@ -1,10 +1,12 @@
 //! The routes of a move's copy passes, driven one pass at a time so that the source can change in between.
 
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 use regent::broker::transfer::copy::Difference;
 use serde_json::{Value, json};
 
 use super::{DEFAULT_TENANT, export, furnished, keyed, put_key, records};
-use crate::harness::{Client, PATIENCE, Pop, TestBroker, eventually, numbered};
+use crate::harness::{BrokerProcess, Client, PATIENCE, Pop, TestBroker, eventually, eventually_some, numbered};
 
 const MOVE: &str = "moveId=00000000-0000-0000-0000-000000000007";
 
@@ -159,4 +161,22 @@ async fn passes_follow_every_change_of_the_source() {
     target.db.execute("DELETE FROM queen.tenant_states").await;
     eventually(PATIENCE, async || target.get("/api/v1/resources/queues").await.status == 200).await;
     assert_eq!(records(&export(&target, &[]).await), records(&export(&source, &[]).await));
+}
+
+/// When one of its processes is killed, PostgreSQL recovers as from a crash, but keeps its start time.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_digests_name_another_server_after_crash_recovery() {
+    let broker = BrokerProcess::start().await;
+    let client = broker.client();
+    let server = async || client.get(&path("digests")).await.json()["server"].as_str().map(str::to_owned);
+    let before = server().await.unwrap();
+    assert_eq!(server().await.as_ref(), Some(&before));
+    let database = sqlx::PgPool::connect(&broker.embedded_url()).await.unwrap();
+    // Otherwise the recovery would flush every file to disk.
+    for setting in ["ALTER SYSTEM SET fsync = off", "SELECT pg_reload_conf()"] {
+        sqlx::query(setting).execute(&database).await.unwrap();
+    }
+    let process: i32 = sqlx::query_scalar("SELECT pg_backend_pid()").fetch_one(&database).await.unwrap();
+    kill(Pid::from_raw(process), Signal::SIGKILL).unwrap();
+    eventually_some(PATIENCE * 3, async || server().await.filter(|now| *now != before)).await;
 }
