@@ -22,6 +22,8 @@ use crate::supervisor::Supervisor;
 const AGAIN_AFTER: Duration = Duration::from_millis(500);
 /// How long the first try may take before requests are answered without it: a migration, this broker's or another's, may have much to do.
 const FIRST_TRY_MAX: Duration = Duration::from_secs(20);
+/// How long a boot waits for its first heartbeat.
+const REGISTRATION_MAX: Duration = Duration::from_secs(5);
 
 /// What a boot works with.
 #[derive(Clone)]
@@ -120,14 +122,28 @@ impl Boot {
         let store = migrated(&self.pools).await?;
         let stop = self.shutdown.soft().clone();
         let broker = Broker::start(store, &self.config, self.spool.clone(), self.memory.clone(), stop);
-        // Other brokers wait for this one to confirm a change only once it is registered, so that comes before it reads anything.
-        broker.peers().heartbeat().await?;
         // A mode that was on before this start is on from its first request.
         broker.maintenance().refresh().await?;
         broker.limits().read().await?;
         broker.maintenance().tenants().refresh().await?;
+        // This comes after all steps that can fail, so that a failed boot leaves no registration.
+        register(&broker).await;
         broker.work(&self.supervisor);
         Ok(broker)
+    }
+}
+
+/// Sends the first heartbeat, because a change of mode waits only for registered brokers. Then reads the modes again, in case one has
+/// changed before that. The background tasks repeat both steps, so a failure does not stop the boot.
+async fn register(broker: &Broker) {
+    let steps = async {
+        broker.peers().heartbeat().await?;
+        broker.maintenance().refresh().await
+    };
+    match timeout(REGISTRATION_MAX, steps).await {
+        Ok(Ok(())) => {}
+        Ok(Err(error)) => tracing::warn!(%error, "could not register this broker; will retry"),
+        Err(_) => tracing::warn!("registering this broker timed out; will retry"),
     }
 }
 

@@ -7,7 +7,7 @@ use futures_util::future::{join, join_all};
 use serde_json::{Value, json};
 
 use crate::harness::{
-    Broker, PATIENCE, Pop, Road, TestBroker, assert_left, empty_database, eventually, numbered, on_every_road,
+    Broker, Database, PATIENCE, Pop, Road, TestBroker, assert_left, empty_database, eventually, numbered, on_every_road,
 };
 
 const GROUP: &str = "g";
@@ -288,4 +288,23 @@ async fn a_mix_on_two_brokers_never_deadlocks() {
     });
     join_all(work).await;
     assert_eq!(a.db.deadlocks().await, before);
+}
+
+/// Other brokers would count a leftover registration as a live broker, and wait for it to confirm their changes.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_failed_boot_leaves_no_registration_and_a_failed_registration_does_not_stop_the_boot() {
+    let db = Database::migrated().await;
+    db.execute(
+        "CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN RAISE 'refused by the test'; END $$;
+         CREATE TRIGGER refuse BEFORE INSERT ON queen.spools EXECUTE FUNCTION refuse()",
+    )
+    .await;
+    let error = Broker::from_environment([("DATABASE_URL", db.url.as_str())]).await.err().unwrap();
+    assert!(error.contains("refused by the test"), "{error}");
+    let registered: i64 = sqlx::query_scalar("SELECT count(*) FROM queen.brokers").fetch_one(&db.pool).await.unwrap();
+    assert_eq!(registered, 0);
+
+    db.execute("DROP TRIGGER refuse ON queen.spools; CREATE TRIGGER refuse BEFORE INSERT ON queen.brokers EXECUTE FUNCTION refuse()").await;
+    let broker = Broker::start(&db.url, Road::Fused).await;
+    assert_eq!(broker.push_ids("q", "p", ["m"]).await[0].status, "queued");
 }
