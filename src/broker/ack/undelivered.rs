@@ -1,6 +1,7 @@
 //! Leases whose messages are on their way to a client. If it goes away before they were sent, nobody knows of them: they are
 //! free again at once, not when their time is up.
 
+use std::collections::{HashSet, VecDeque};
 use std::time::{Duration, Instant};
 
 use tokio_util::sync::CancellationToken;
@@ -12,11 +13,11 @@ use crate::broker::ready::group::Release;
 use crate::ids::{GroupId, LeaseId, PartitionId};
 use crate::store::{Store, StoreResult};
 
-/// Leases that one statement takes from the queue. It also retries all those whose cursors were locked.
+/// A statement takes about this many new leases, and retries at most as many postponed ones.
 const LEASES_MAX: usize = 256;
 /// Pause before another try to give leases back while the database is away, or their cursors are locked.
 const AGAIN_AFTER: Duration = Duration::from_millis(200);
-/// How often a broker that is shutting down retries locked cursors, in total.
+/// How many times a broker that is shutting down retries locked cursors, in total.
 const RETRIES_AFTER_STOP: u32 = 5;
 
 /// Leases of one pop. Dropping them gives them back; [`Undelivered::sent`] ends that.
@@ -109,11 +110,12 @@ pub struct Returning {
 }
 
 impl Returning {
-    /// Gives leases back, those that are still held, and tells whoever waits for their messages: of all of them, for one that
-    /// is not held any more may have been given back by a try whose answer was lost. Answers those whose cursors are locked.
+    /// Releases the leases, wakes the pops that wait for their messages, and returns the leases whose cursors are locked. It also
+    /// wakes pops for a lease that had already ended, because an attempt whose response was lost may have released it.
     async fn give_back(&self, leases: &[Lease]) -> StoreResult<Vec<Lease>> {
         let locked = self.store.return_leases(leases).await?;
-        for (partition, group, worker) in leases {
+        let still_held: HashSet<&Lease> = locked.iter().collect();
+        for (partition, group, worker) in leases.iter().filter(|lease| !still_held.contains(lease)) {
             let change = Change { group: *group, holder: Some(*worker), release: Some(Release::Redeliver) };
             self.ack.settled(*partition, change);
         }
@@ -124,7 +126,7 @@ impl Returning {
 /// Leases whose cursors were locked. They are kept outside the queue of jobs, where they could fill every batch.
 #[derive(Debug, Default)]
 pub struct Postponed {
-    leases: Vec<Lease>,
+    leases: VecDeque<Lease>,
     retries_after_stop: u32,
 }
 
@@ -143,30 +145,28 @@ impl Batch for Returning {
     }
 
     async fn run(&self, postponed: &mut Postponed, jobs: Vec<Vec<Lease>>) -> Vec<Vec<Lease>> {
-        let mut leases = std::mem::take(&mut postponed.leases);
-        let retried = leases.len();
-        leases.extend(jobs.iter().flatten());
-        match self.give_back(&leases).await {
-            Ok(locked) if locked.is_empty() || postponed.retries_after_stop >= RETRIES_AFTER_STOP => Vec::new(),
-            Ok(locked) => {
-                postponed.leases = locked;
-                postponed.retries_after_stop += u32::from(self.stop.is_cancelled());
-                tokio::time::sleep(AGAIN_AFTER).await;
-                // An empty job starts the next batch even if no other job arrives.
-                vec![Vec::new()]
-            }
+        let retried = postponed.leases.len().min(LEASES_MAX);
+        let leases: Vec<Lease> = postponed.leases.range(..retried).chain(jobs.iter().flatten()).copied().collect();
+        let locked = match self.give_back(&leases).await {
+            Ok(locked) => locked,
             // An outage ends many pops, and their leases would outlast it by minutes.
             Err(error) if error.may_pass() && !self.stop.is_cancelled() => {
                 tracing::debug!(%error, leases = leases.len(), "could not release leases; will retry");
                 let _ = tokio::time::timeout(AGAIN_AFTER, self.stop.cancelled()).await;
-                leases.truncate(retried);
-                postponed.leases = leases;
-                jobs
+                return jobs;
             }
             Err(error) => {
                 tracing::debug!(%error, leases = leases.len(), "could not release leases; they will expire");
                 Vec::new()
             }
+        };
+        postponed.leases.drain(..retried);
+        if !locked.is_empty() && postponed.retries_after_stop < RETRIES_AFTER_STOP {
+            postponed.leases.extend(locked);
+            postponed.retries_after_stop += u32::from(self.stop.is_cancelled());
+            tokio::time::sleep(AGAIN_AFTER).await;
         }
+        // An empty job starts the next batch even if no other job arrives.
+        if postponed.leases.is_empty() { Vec::new() } else { vec![Vec::new()] }
     }
 }

@@ -191,7 +191,7 @@ impl Store {
 
     /// Releases undelivered leases that are still held, without counting a delivery attempt. It waits for no row lock, and returns
     /// the unexpired leases whose cursor another transaction has locked, or whose tenant is paused for a move. Acks read `attempt_end`
-    /// as the end of what was delivered, and of an earlier attempt only the first message is known.
+    /// as the end of what was delivered, and of an earlier attempt only the first message is known. A lease may be listed twice.
     pub async fn return_leases(
         &self,
         leases: &[(PartitionId, GroupId, LeaseId)],
@@ -214,7 +214,7 @@ impl Store {
              SELECT u.* FROM u JOIN queen.log_consumers c \
                ON c.partition_id = ANY (ARRAY[u.partition_id]) AND c.group_id = u.group_id \
              WHERE c.worker_id = u.worker_id AND c.lease_expires_at > statement_timestamp() \
-               AND (SELECT 1 FROM held h WHERE h.partition_id = u.partition_id AND h.group_id = u.group_id) IS NULL",
+             EXCEPT SELECT * FROM held",
         )
         .bind(leases.iter().map(|(partition, ..)| partition.0).collect::<Vec<i64>>())
         .bind(leases.iter().map(|(_, group, _)| group.0).collect::<Vec<i32>>())

@@ -168,14 +168,30 @@ async fn a_lease_that_stays_locked_does_not_hold_up_a_shutdown() {
     lock.rollback().await.unwrap();
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_release_of_a_locked_lease_is_retried_only_until_it_expires() {
-    let broker = TestBroker::start().await;
+async fn take_lease(broker: &TestBroker) -> (PartitionId, GroupId, LeaseId) {
     broker.push_ids("q", "p", ["m"]).await;
     broker.pop(&Pop::queue("q").group("g").all().lease(3600)).await;
     let sql = "SELECT partition_id, group_id, worker_id FROM queen.log_consumers";
     let (partition, group, worker) = sqlx::query_as(sql).fetch_one(&broker.db.pool).await.unwrap();
-    let (leases, store) = ([(PartitionId(partition), GroupId(group), LeaseId(worker))], broker.db.store().await);
+    (PartitionId(partition), GroupId(group), LeaseId(worker))
+}
+
+/// The release of a claim with an unknown outcome is submitted several times, and during an outage the copies meet in one batch.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_lease_that_is_listed_twice_is_retried_once_and_then_released() {
+    let broker = TestBroker::start().await;
+    let (lease, store) = (take_lease(&broker).await, broker.db.store().await);
+    let lock = lock_cursors(&broker.db.pool).await;
+    assert_eq!(store.return_leases(&[lease, lease]).await.unwrap(), [lease]);
+    lock.rollback().await.unwrap();
+    assert_eq!(store.return_leases(&[lease, lease]).await.unwrap(), []);
+    assert_eq!(broker.db.live_leases().await, 0);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_release_of_a_locked_lease_is_retried_only_until_it_expires() {
+    let broker = TestBroker::start().await;
+    let (leases, store) = ([take_lease(&broker).await], broker.db.store().await);
     for retries in [&leases[..], &[]] {
         let lock = lock_cursors(&broker.db.pool).await;
         assert_eq!(store.return_leases(&leases).await.unwrap(), retries);
