@@ -13,9 +13,9 @@ use stand::Stand;
 
 /// Every password and secret in the rows contains this.
 const SECRET: &str = "hunter2";
-/// How a session is connected, for example `tls postgres@postgres`.
+/// How a session is connected, for example `tls postgres@postgres`. A session that is still starting has no user or database yet.
 const SESSIONS: &str = "SELECT DISTINCT CASE WHEN ssl THEN 'tls ' ELSE 'plain ' END || usename || '@' || datname \
-    FROM pg_stat_activity JOIN pg_stat_ssl USING (pid)";
+    FROM pg_stat_activity JOIN pg_stat_ssl USING (pid) WHERE usename IS NOT NULL AND datname IS NOT NULL";
 
 struct Case<'a> {
     broker: &'a str,
@@ -45,7 +45,7 @@ impl Case<'_> {
 
     /// How psql is connected, or `ends`.
     async fn run_psql(&self, stand: &Stand) -> String {
-        let sql = format!("{SESSIONS} WHERE pid = pg_backend_pid()");
+        let sql = format!("{SESSIONS} AND pid = pg_backend_pid()");
         let output = self.command(psql(), stand).args(["-XwAtc", &sql, self.connection]).output().await.unwrap();
         if output.status.success() {
             String::from_utf8(output.stdout).unwrap().trim().to_owned()
@@ -78,7 +78,7 @@ impl Case<'_> {
             if has_ended {
                 outcome = "ends".to_owned();
             } else if log.contains("the broker has booted") {
-                let sql = format!("{SESSIONS} WHERE application_name = 'regent' AND backend_start > $1::timestamptz");
+                let sql = format!("{SESSIONS} AND application_name = 'regent' AND backend_start > $1::timestamptz");
                 let sessions = sqlx::query_scalar::<_, String>(sqlx::AssertSqlSafe(sql)).bind(&since);
                 outcome = sessions.fetch_all(&stand.admin).await.unwrap().join(" and ");
             } else if log.matches("serving 503").count() >= attempts && log.contains("regent serves on") {
