@@ -33,7 +33,7 @@ use crate::store::{Store, StoreError, StoreResult};
 const SHARD_QUEUE_MAX: usize = 8192;
 
 /// A worker may wait for more pushes after a flush of several requests with so many jobs or messages. A wait delays delivery,
-/// and lighter loads have CPU time to spare. So does a load of small pushes whose consumers are waiting.
+/// and lighter loads have CPU time to spare. It does not wait after small pushes that were handed to waiting pops.
 const LINGER_JOBS: usize = 8;
 const LINGER_MESSAGES: usize = 64;
 

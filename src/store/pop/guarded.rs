@@ -39,7 +39,7 @@ impl ClaimRequest<'_> {
         self.candidates.len() == 1 && self.has_plain_options()
     }
 
-    /// Whether no option affects which messages it gets.
+    /// Whether the request has no delay, window, conflation or delivery limit.
     pub fn has_plain_options(&self) -> bool {
         self.is_leasing() && self.deliveries_max <= 0
     }

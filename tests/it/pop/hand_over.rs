@@ -127,7 +127,7 @@ async fn a_locked_cursor_does_not_hold_up_the_push() {
     assert_eq!(deliveries(&waiting.await.unwrap()), [("m", 1)]);
 }
 
-/// The trigger stands for a lock that is taken after the statement has found the cursor unlocked.
+/// The trigger simulates a lock that is taken after the statement has found the cursor unlocked.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_push_is_repeated_without_the_lease_if_it_waits_for_the_cursor() {
     let db = Database::migrated().await;
