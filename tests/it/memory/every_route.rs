@@ -2,16 +2,16 @@
 //!
 //! `requests.txt` holds the requests. A route of the route table that has no line there fails the test.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::LazyLock;
 
 use regent::http::routes::{self, Route};
 use regex::{Captures, Regex};
 
 use super::stored::{Names, store};
-use super::{BODY_MIB, MIB, REQUESTS_MIB, documented, small_broker};
+use super::{BODY_MIB, MIB, REQUESTS_MIB, USED, documented, small_broker};
 use crate::access::foreign::route_of;
-use crate::harness::{BrokerProcess, Client, Database, Reply};
+use crate::harness::{BrokerProcess, Client, Database, PATIENCE, Reply, eventually};
 
 /// What one request may add to the process: the budget, and a quarter for the allocator.
 const GROWTH_MAX: usize = REQUESTS_MIB * MIB * 5 / 4;
@@ -82,16 +82,25 @@ async fn above_the_cap(scale: usize) -> BTreeMap<String, usize> {
     let process = small_broker(&db, &[("MIMALLOC_PURGE_DELAY", "0"), ("METRICS_FLUSH_MS", "1000")]).await;
     let client = process.client();
     let names = store(&client, &db, scale).await;
-    let (mut failures, mut growths) = (Vec::new(), BTreeMap::new());
+    let (mut failures, mut growths, mut sent_strings) = (Vec::new(), BTreeMap::new(), BTreeSet::new());
     for (nth, case) in cases().into_iter().enumerate() {
         let label = format!("{nth}: {} {} {:.60}", case.route.method.name(), case.target, case.body);
-        let (reply, growth) = measured(&process, case.send(&client, &names, case.body(&names, scale))).await;
-        let reply = reply.unwrap_or_else(|error| panic!("{label}: {}", error.without_url()));
+        let send = async || {
+            let (reply, growth) = measured(&process, case.send(&client, &names, case.body(&names, scale))).await;
+            (reply.unwrap_or_else(|error| panic!("{label}: {}", error.without_url())), growth)
+        };
+        let (mut reply, mut growth) = send().await;
+        // A console page continues a slow query after its response. That query may hold the memory that the next page needs.
+        if reply.status == 429 && case.route.is_page {
+            eventually(PATIENCE, async || client.metric(USED).await == 0.0).await;
+            let (second_reply, second_growth) = send().await;
+            (reply, growth) = (second_reply, growth.max(second_growth));
+        }
         if reply.status != case.statuses[usize::from(scale == LARGEST)] {
             failures.push(format!("{label}: status {}: {:.200}", reply.status, reply.text));
         }
         growths.insert(label.clone(), growth);
-        if case.body.is_empty() {
+        if case.body.is_empty() || !sent_strings.insert((case.route.method.name(), case.target)) {
             continue;
         }
         // A body that is one long string, which an error message would quote at six times its length.
