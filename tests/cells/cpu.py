@@ -16,6 +16,7 @@ from processes import process_tree
 
 RATIO_MAX = 1.1
 WINDOW_SECONDS = 4
+IDLE_SECONDS = 20
 
 
 def cpu_seconds(cell: Cell) -> float:
@@ -61,6 +62,13 @@ def measure(cluster: Cluster, generator: Path, cells: list[Cell], rate: int) -> 
     return seconds / messages * 1e6
 
 
+def idle_share(cells: list[Cell]) -> float:
+    """The share of one core that a cell uses without load."""
+    before = sum(map(cpu_seconds, cells))
+    time.sleep(IDLE_SECONDS)
+    return (sum(map(cpu_seconds, cells)) - before) / IDLE_SECONDS / len(cells)
+
+
 def compare(cluster: Cluster, generator: Path, rate: int, rounds: int) -> tuple[str, list[str]]:
     figures: dict[str, list[float]] = {"one cell": [], "two cells, same load per cell": [], "two cells, same total load": []}
     for index in range(rounds):
@@ -72,4 +80,5 @@ def compare(cluster: Cluster, generator: Path, rate: int, rounds: int) -> tuple[
     medians = {name: statistics.median(values) for name, values in figures.items()}
     ratios = {name: median / medians["one cell"] for name, median in medians.items()}
     summary = "; ".join(f"{name}: {medians[name]:.1f} µs ({ratio:.2f})" for name, ratio in ratios.items())
+    summary += f"; an idle cell: {idle_share(cluster.cells):.1%} of a core"
     return summary, [f"{name}: more than {RATIO_MAX} times the CPU time of one cell" for name, ratio in ratios.items() if ratio > RATIO_MAX]
