@@ -33,7 +33,7 @@ mod replays;
 mod retries;
 pub mod watched;
 
-const HISTORIES: u32 = 30;
+const HISTORIES: u32 = 60;
 const HISTORIES_WITH_KILLS: u32 = 5;
 /// What the queues keep: longer than a test takes. Hashes are kept for 900 s.
 const KEPT_SECONDS: i32 = 3000;

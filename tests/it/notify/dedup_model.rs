@@ -317,7 +317,7 @@ async fn verdicts_of_two_brokers_are_those_of_the_model() {
     let db = Database::migrated().await;
     let sweeping = |config: &mut regent::config::Config| config.retention.interval_ms = 40;
     let mut brokers = [Broker::tuned(&db.url, sweeping).await, Broker::tuned(&db.url, sweeping).await];
-    let mut seeds = seeds(8);
+    let mut seeds = seeds(16);
     let (mut queued, mut duplicate) = (0, 0);
     loop {
         let some: Vec<u64> = seeds.by_ref().take(8).collect();

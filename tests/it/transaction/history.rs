@@ -15,7 +15,7 @@ use crate::ack::history::model::{Claim, Model, NO_CONSUMER, Options, PASSED, STA
 use crate::ack::history::watched::{GROUPS, PARTITIONS, Watched, name};
 use crate::harness::{Road, TestBroker, tell};
 
-const HISTORIES: u32 = 75;
+const HISTORIES: u32 = 150;
 /// Distinct ids on a queue without deduplication.
 const REPEATED_IDS: u8 = 5;
 
