@@ -158,12 +158,15 @@ class Tour:
         self.call("POST", f"{begun}/parts?upload=1&number=0", "AA==")
         # An import stores its rows under its own id, as a move does under the tenant's.
         staging = begun.removeprefix("imports/")
-        self.call("GET", f"system/copies/{staging}/digests")
+        mark = self.call("POST", f"system/copies/{staging}/changes", {})["mark"]
+        self.call("POST", f"system/copies/{staging}/changes", {"since": mark, "buckets": [0]})
+        self.call("POST", f"system/copies/{staging}/digests", {})
+        self.call("POST", f"system/copies/{staging}/digests", {"partitions": {"orders": ["p"]}, "countOthers": True})
         self.call("POST", f"system/copies/{staging}/read", {"kind": "queue", "buckets": [0]})
         self.call("POST", f"system/copies/{staging}/records?moveId={staging}")
         self.call("POST", f"system/copies/{staging}/parts?moveId={staging}&upload=1&number=0", "AA==")
         self.call("POST", f"system/copies/{staging}/check?moveId={staging}", {})
-        self.call("POST", f"system/copies/{staging}/check?moveId={staging}", {"buckets": [0], "digests": True})
+        self.call("POST", f"system/copies/{staging}/check?moveId={staging}", {"buckets": [0], "partitions": {"orders": ["p"]}})
         self.call("DELETE", begun)
 
     def reads(self, address: str) -> None:

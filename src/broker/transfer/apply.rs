@@ -8,6 +8,7 @@ use crate::broker::concurrency::memory::{Held, Purpose};
 use crate::broker::error::{BrokerError, BrokerResult};
 use crate::broker::messages::encryption::NO_KEY;
 use crate::store::StoreError;
+use crate::store::transfer::digests::Filter;
 use crate::store::transfer::kinds::{KEY_VERSIONS, Kind, LIMITS, PARTITION, QUEUE, QUOTA, STAGED};
 use crate::store::transfer::log::Span;
 use crate::store::transfer::writer::Writer;
@@ -115,10 +116,15 @@ type Written = Result<Result<(), String>, StoreError>;
 async fn carry_out(writer: &mut Writer, order: Order) -> Written {
     match order {
         Order::Reset { queue, partition } => writer.reset(&queue, &partition).await.map(Ok),
-        Order::Prune { kind, buckets, keep } => match Kind::named(&kind).filter(|kind| kind.is_compared()) {
-            Some(kind) => writer.prune(kind, &buckets, &keep).await.map(Ok),
-            None => Ok(Err(format!("the record type {kind:?} is unknown"))),
-        },
+        Order::Prune { kind, buckets, partitions, keep } => {
+            match Kind::named(&kind).filter(|kind| kind.is_compared()) {
+                Some(kind) => {
+                    let filter = Filter { buckets: Some(&buckets), partitions: partitions.as_ref() };
+                    writer.prune(kind, filter, &keep).await.map(Ok)
+                }
+                None => Ok(Err(format!("the record type {kind:?} is unknown"))),
+            }
+        }
     }
 }
 

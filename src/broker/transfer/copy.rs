@@ -13,6 +13,8 @@ use super::payloads::{Rekeying, has_same_key, key_check};
 use super::{Part, STREAMS_MAX, Transfers};
 use crate::broker::error::{BrokerError, BrokerResult};
 use crate::ids::TenantId;
+pub use crate::store::transfer::changes::{Changes, PartitionNames};
+pub use crate::store::transfer::digests::Filter;
 use crate::store::transfer::digests::{BUCKETS, PACKED_BYTES};
 use crate::store::transfer::kinds::{KINDS, Kind};
 pub use crate::store::transfer::log::Span;
@@ -96,29 +98,38 @@ pub struct Digests {
 pub struct DigestsOfKind {
     /// The kind's name.
     pub name: &'static str,
-    /// Whether they cover only the buckets that were asked for.
-    pub is_partial: bool,
     /// The packed digests in base64.
     pub encoded: String,
 }
 
 impl Transfers {
-    /// Computes the digests. With `buckets`, those of partitions and cursors cover only these buckets.
-    pub async fn digests(&self, tenant: TenantId, buckets: Option<&[u32]>) -> BrokerResult<Digests> {
+    /// Finds the partitions that have changed since the mark of an earlier call, and adds those that `also` selects.
+    pub async fn changes(&self, tenant: TenantId, since: Option<&str>, also: Filter<'_>) -> BrokerResult<Changes> {
+        let _slot = slot(&self.slots.moves)?;
+        Ok(self.store.changes(tenant, since, also).await?)
+    }
+
+    /// The number of the tenant's partitions that are not among `named`.
+    pub async fn other_partitions(&self, tenant: TenantId, named: &PartitionNames) -> BrokerResult<i64> {
+        Ok(self.store.other_partitions(tenant, named).await?)
+    }
+
+    /// Computes the digests. With `partitions`, those of partitions and cursors cover only these.
+    pub async fn digests(&self, tenant: TenantId, partitions: Option<&PartitionNames>) -> BrokerResult<Digests> {
         let _slot = slot(&self.slots.moves)?;
         let server = self.store.server_incarnation().await?;
         let kinds: Vec<&Kind> = KINDS.into_iter().filter(|kind| kind.is_compared()).collect();
-        let is_partial = |kind: &Kind| buckets.is_some() && kind.is_bucketed_by_partition();
         let mut reads = Vec::new();
         for (place, &kind) in kinds.iter().enumerate() {
+            let partitions = partitions.filter(|_| kind.is_bucketed_by_partition());
             let selections: Vec<Option<Vec<u32>>> = match kind.digest_parts {
-                _ if is_partial(kind) => vec![buckets.map(<[u32]>::to_vec)],
-                1 => vec![None],
+                parts if parts == 1 || partitions.is_some() => vec![None],
                 parts => (0..parts).map(|first| Some((first..BUCKETS).step_by(parts as usize).collect())).collect(),
             };
             for selection in selections {
                 reads.push(async move {
-                    self.store.digests(tenant, kind, selection.as_deref()).await.map(|packed| (place, packed))
+                    let filter = Filter { buckets: selection.as_deref(), partitions };
+                    self.store.digests(tenant, kind, filter).await.map(|packed| (place, packed))
                 });
             }
         }
@@ -130,7 +141,7 @@ impl Transfers {
             let packed: Vec<&[u8]> =
                 parts.iter().filter(|part| part.0 == place).map(|part| part.1.as_slice()).collect();
             let encoded = STANDARD.encode(packed.concat());
-            digests.push(DigestsOfKind { name: kind.name, is_partial: is_partial(kind), encoded });
+            digests.push(DigestsOfKind { name: kind.name, encoded });
         }
         let is_same_server = self.store.server_incarnation().await? == server;
         Ok(Digests { kinds: digests, server: is_same_server.then_some(server) })
@@ -142,16 +153,19 @@ impl Transfers {
     }
 
     /// Streams the records of a kind in `buckets`. The stream first tells the target what to delete from the buckets `prune`.
+    /// `partitions` limits both, if the records are partitions or cursors.
     pub async fn read_buckets(
         &self,
         tenant: TenantId,
         kind: &str,
         buckets: Vec<u32>,
         prune: Vec<u32>,
+        partitions: Option<PartitionNames>,
     ) -> BrokerResult<Lines> {
         let kind = Kind::named(kind).filter(|kind| kind.is_compared() || prune.is_empty());
         let kind = kind.ok_or_else(|| BrokerError::Invalid("kind must be a type of record".into()))?;
-        self.read(tenant, Selection::Buckets { kind, buckets, prune }).await
+        let partitions = partitions.filter(|_| kind.is_bucketed_by_partition());
+        self.read(tenant, Selection::Buckets { kind, buckets, prune, partitions }).await
     }
 
     /// Streams the messages and hashes of these spans.
@@ -169,11 +183,11 @@ impl Transfers {
         writer.ok_or_else(|| BrokerError::Invalid(format!("the tenant is not being imported by the move {move_id}")))
     }
 
-    /// Checks the stored messages against their partitions, and deletes those of a partition that fails the check. Without `buckets`,
-    /// it checks all segments. Otherwise it checks the newest segment of each partition in those buckets. Returns how many have failed.
-    pub async fn check_messages(&self, target: Target, buckets: Option<&[u32]>) -> BrokerResult<u64> {
+    /// Checks the stored messages against their partitions, and deletes those of a partition that fails the check. If the filter has
+    /// buckets, it checks only the newest segment of each selected partition. Returns how many have failed.
+    pub async fn check_messages(&self, target: Target, filter: Filter<'_>) -> BrokerResult<u64> {
         let mut writer = self.writer(target).await?;
-        let partitions = writer.reset_damaged(buckets).await?;
+        let partitions = writer.reset_damaged(filter).await?;
         if partitions > 0 {
             tracing::warn!(
                 partitions,

@@ -20,6 +20,8 @@ use crate::broker::concurrency::long_work;
 use crate::broker::concurrency::memory::{Held, Memory, Purpose};
 use crate::broker::error::{BrokerError, BrokerResult};
 use crate::ids::{ESCAPED_MAX, TenantId};
+use crate::store::transfer::changes::PartitionNames;
+use crate::store::transfer::digests::Filter;
 use crate::store::transfer::kinds::{KINDS, Kind};
 use crate::store::transfer::log::Span;
 use crate::store::transfer::snapshot::{LogRow, Snapshot};
@@ -41,7 +43,8 @@ pub(super) enum Selection {
     /// A whole file with this header.
     File(Header),
     /// The records of a kind in some buckets, after a line that has the target delete other records from the buckets `prune`.
-    Buckets { kind: &'static Kind, buckets: Vec<u32>, prune: Vec<u32> },
+    /// Both are limited to `partitions`, if that is given.
+    Buckets { kind: &'static Kind, buckets: Vec<u32>, prune: Vec<u32>, partitions: Option<PartitionNames> },
     /// Messages and hashes.
     Spans(Vec<Span>),
 }
@@ -132,17 +135,18 @@ impl Stream {
             Selection::File(header) => {
                 self.encoder.line(&json!(header).to_string());
                 for kind in KINDS.into_iter().filter(|kind| header.queue.is_none() || kind.is_of_queue()) {
-                    self.records(snapshot, kind, None).await?;
+                    self.records(snapshot, kind, Filter::default()).await?;
                 }
                 self.log(snapshot.log()).await?;
             }
-            Selection::Buckets { kind, buckets, prune } => {
+            Selection::Buckets { kind, buckets, prune, partitions } => {
+                let partitions = partitions.as_ref();
                 if !prune.is_empty() {
-                    let keep = snapshot.keys(kind, &prune).await?;
-                    let line = json!({"type": "prune", "kind": kind.name, "buckets": prune, "keep": keep});
+                    let keep = snapshot.keys(kind, Filter { buckets: Some(&prune), partitions }).await?;
+                    let line = json!({"type": "prune", "kind": kind.name, "buckets": prune, "partitions": partitions, "keep": keep});
                     self.encoder.line(&line.to_string());
                 }
-                self.records(snapshot, kind, Some(&buckets)).await?;
+                self.records(snapshot, kind, Filter { buckets: Some(&buckets), partitions }).await?;
             }
             Selection::Spans(spans) => self.log(snapshot.spans(&spans)).await?,
         }
@@ -150,8 +154,8 @@ impl Stream {
         self.send(None).await
     }
 
-    async fn records(&mut self, snapshot: &mut Snapshot, kind: &Kind, buckets: Option<&[u32]>) -> BrokerResult<()> {
-        let mut rows = snapshot.records(kind, buckets);
+    async fn records(&mut self, snapshot: &mut Snapshot, kind: &Kind, filter: Filter<'_>) -> BrokerResult<()> {
+        let mut rows = snapshot.records(kind, filter);
         while let Some(record) = next_row(&mut rows).await? {
             let cost = 4 * record.1.as_ref().map_or(0, Vec::len);
             let held = self.reserve_if_large(cost).await?;

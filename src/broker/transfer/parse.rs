@@ -15,6 +15,7 @@ use super::format::{Counts, HASHES, MESSAGE, Trailer, extend_checksum};
 use super::payloads::{self, Rekeying};
 use crate::broker::messages::segment::{self, Frame, SEGMENT_BYTES_MAX, SEGMENT_MESSAGES_MAX};
 use crate::ids::{MadeAt, NAME_BYTES_MAX};
+use crate::store::transfer::changes::PartitionNames;
 use crate::store::transfer::kinds::{Kind, STAGED};
 use crate::store::transfer::log::Run;
 
@@ -45,7 +46,7 @@ pub(super) enum Step {
 #[derive(Debug, Deserialize)]
 #[serde(tag = "type", rename_all = "camelCase")]
 pub(super) enum Order {
-    Prune { kind: String, buckets: Vec<u32>, keep: Vec<i64> },
+    Prune { kind: String, buckets: Vec<u32>, partitions: Option<PartitionNames>, keep: Vec<i64> },
     Reset { queue: String, partition: String },
 }
 

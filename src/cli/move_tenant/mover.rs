@@ -12,7 +12,7 @@ use super::route::Route;
 use crate::cli::output::{Failure, note};
 use crate::cli::transfer::sync::{Copier, Pass};
 
-/// The most passes before a hold.
+/// The most passes in one attempt to catch up with the source.
 const PASSES_MAX: u32 = 10;
 /// How often a hold is attempted.
 const HOLDS_MAX: u32 = 5;
@@ -126,13 +126,8 @@ impl Mover<'_> {
     /// Copies, holds and verifies. Returns the ids of the move and the hold, and when the hold began.
     async fn attempt(&self, current: &mut Option<Uuid>, pause: Duration) -> Result<(Uuid, Uuid, Instant), Setback> {
         sleep(pause).await;
-        let copier_for = |id| Copier::new(&self.source.broker, &self.target.broker, self.tenant, id);
-        let id = *current.insert(self.begin(*current).await.map_err(Setback::Copy)?);
-        self.copy(&mut copier_for(id)).await.map_err(Setback::Copy)?;
-        // The last pass gets an id of its own. The verification would miss what a late duplicate of an earlier request overwrites.
-        let id = *current.insert(self.begin(Some(id)).await.map_err(Setback::Copy)?);
-        let mut copier = copier_for(id);
-        copier.prepare().await.map_err(Setback::Copy)?;
+        let mut copier = Copier::new(&self.source.broker, &self.target.broker, self.tenant);
+        let id = self.copy(&mut copier, current).await.map_err(Setback::Copy)?;
         let (since, length) = (Instant::now(), self.hold_max - HOLD_RESERVE.min(self.hold_max.mul_f64(0.3)));
         let late =
             |_| Err(Failure::Failed(format!("The last pass did not fit into --max-hold ({:?}).", self.hold_max)));
@@ -141,15 +136,15 @@ impl Mover<'_> {
     }
 
     /// Gives the move a new id, so that the target refuses delayed requests with the earlier one.
-    async fn begin(&self, earlier: Option<Uuid>) -> Result<Uuid, Failure> {
-        if let Some(earlier) = earlier {
+    async fn renew_id(&self, current: &mut Option<Uuid>) -> Result<Uuid, Failure> {
+        if let Some(earlier) = *current {
             let standing = self.target.standing().await?;
             if standing.in_state(&["importing"]).is_none_or(|state| state.move_id != earlier) {
                 return Err(replaced());
             }
         }
         self.wait_for_source().await?;
-        self.target.import(self.source).await
+        Ok(*current.insert(self.target.import(self.source).await?))
     }
 
     /// Waits until the source could hold the tenant's writes.
@@ -178,13 +173,27 @@ impl Mover<'_> {
         }
     }
 
-    /// Makes passes until one is short enough, or no shorter than the one before.
-    async fn copy(&self, copier: &mut Copier<'_>) -> Result<(), Failure> {
+    /// Copies the tenant while it works. Returns the id for the last pass.
+    async fn copy(&self, copier: &mut Copier<'_>, current: &mut Option<Uuid>) -> Result<Uuid, Failure> {
+        let id = self.renew_id(current).await?;
         phase("copy: copying the tenant while it works");
+        let id = self.catch_up(copier, id, current).await?;
+        copier.check_all(id).await?;
+        self.catch_up(copier, id, current).await
+    }
+
+    /// Makes passes until one is short enough, or no shorter than the one before. Returns an id that no pass has used.
+    async fn catch_up(
+        &self,
+        copier: &mut Copier<'_>,
+        mut id: Uuid,
+        current: &mut Option<Uuid>,
+    ) -> Result<Uuid, Failure> {
         let (mut reported, mut previous) = (Instant::now(), Duration::MAX);
-        for number in 1..=PASSES_MAX {
+        for _ in 0..PASSES_MAX {
             let describe = |pass: &Pass| {
-                let (records, messages, seconds) = (pass.records, pass.messages, pass.elapsed.as_secs_f64());
+                let Pass { number, records, messages, elapsed } = pass;
+                let seconds = elapsed.as_secs_f64();
                 format!("  pass {number}: {messages} messages and {records} other records in {seconds:.1} s")
             };
             let mut progress = |pass: &Pass| {
@@ -193,20 +202,21 @@ impl Mover<'_> {
                     phase(&format!("{} so far", describe(pass)));
                 }
             };
-            let pass = copier.pass(&mut progress).await?;
+            let pass = copier.pass(id, &mut progress).await?;
             phase(&describe(&pass));
+            id = self.renew_id(current).await?;
             if pass.elapsed < self.hold_max / 10 || pass.elapsed.as_secs_f64() > previous.as_secs_f64() * 0.8 {
                 break;
             }
             previous = pass.elapsed;
         }
-        Ok(())
+        Ok(id)
     }
 
     async fn hold(&self, copier: &mut Copier<'_>, id: Uuid, length: Duration) -> Result<Uuid, Failure> {
         phase("hold: holding the tenant's writes, and copying the rest");
         let hold = self.source.hold(id, self.target, length).await?;
-        copier.pass(&mut |_| ()).await?;
+        copier.pass(id, &mut |_| ()).await?;
         phase("verify: comparing the two cells");
         if copier.verify().await? {
             Ok(hold)

@@ -3,13 +3,15 @@
 //! A hash of its key puts each record into a bucket. Each bucket has two digests: one of its keys, and one of its whole records.
 
 use sqlx::AssertSqlSafe;
+use sqlx::types::Json;
 
 use super::READING;
+use super::changes::PartitionNames;
 use super::kinds::Kind;
 use crate::ids::TenantId;
-use crate::store::Store;
 use crate::store::database::generation::{INCARNATION, Incarnation};
 use crate::store::error::{StoreResult, Timed};
+use crate::store::{Connection, Store};
 
 /// The number of buckets of each kind. Both databases of a move must use the same number.
 pub const BUCKETS: u32 = 1 << 18;
@@ -17,7 +19,7 @@ pub const BUCKETS: u32 = 1 << 18;
 pub const PACKED_BYTES: usize = 20;
 
 /// The bitmap of these buckets, as `get_bit` reads it.
-pub(super) fn bitmap(buckets: &[u32]) -> Vec<u8> {
+fn bitmap(buckets: &[u32]) -> Vec<u8> {
     let mut bits = vec![0; BUCKETS as usize / 8];
     for bucket in buckets {
         if let Some(byte) = bits.get_mut(*bucket as usize / 8) {
@@ -27,20 +29,49 @@ pub(super) fn bitmap(buckets: &[u32]) -> Vec<u8> {
     bits
 }
 
+/// Selects records of one kind. The default selects all.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Filter<'a> {
+    /// Only the records in these buckets.
+    pub buckets: Option<&'a [u32]>,
+    /// Only the records of these partitions. It applies only to [partitions and cursors](Kind::is_bucketed_by_partition).
+    pub partitions: Option<&'a PartitionNames>,
+}
+
+impl<'a> Filter<'a> {
+    pub(super) fn has_names(self) -> bool {
+        self.partitions.is_some()
+    }
+
+    /// The parameter `$3` of a kind's statements.
+    pub(super) fn bitmap(self) -> Option<Vec<u8>> {
+        self.buckets.map(bitmap)
+    }
+
+    /// The parameter `$4`.
+    pub(super) fn names(self) -> Option<Json<&'a PartitionNames>> {
+        self.partitions.map(Json)
+    }
+}
+
+pub(super) async fn server_incarnation(connection: &mut Connection) -> StoreResult<String> {
+    let (postmaster, statistics): Incarnation =
+        sqlx::query_as(INCARNATION).fetch_one(connection).timed(READING).await?;
+    Ok(format!("{postmaster} {}", statistics.unwrap_or_default()))
+}
+
 impl Store {
-    /// The packed digests of the buckets that hold a record, in any order. `None` selects all buckets.
-    pub async fn digests(&self, tenant: TenantId, kind: &Kind, buckets: Option<&[u32]>) -> StoreResult<Vec<u8>> {
+    /// The packed digests of the buckets that hold a selected record, in any order.
+    pub async fn digests(&self, tenant: TenantId, kind: &Kind, filter: Filter<'_>) -> StoreResult<Vec<u8>> {
         let mut tx = self.begin_transfer(READING).await?;
-        let query = sqlx::query_scalar(AssertSqlSafe(kind.digests())).bind(tenant.0).bind(None::<&str>);
-        let packed = query.bind(buckets.map(bitmap)).fetch_one(&mut *tx).timed(READING).await?;
+        let query = sqlx::query_scalar(AssertSqlSafe(kind.digests(filter))).bind(tenant.0).bind(None::<&str>);
+        let packed = query.bind(filter.bitmap()).bind(filter.names()).fetch_one(&mut *tx).timed(READING).await?;
         tx.commit().timed(READING).await?;
         Ok(packed)
     }
 
     /// A text that changes when PostgreSQL restarts, recovers from a crash or fails over.
     pub async fn server_incarnation(&self) -> StoreResult<String> {
-        let (postmaster, statistics): Incarnation =
-            sqlx::query_as(INCARNATION).fetch_one(&self.pool).timed(READING).await?;
-        Ok(format!("{postmaster} {}", statistics.unwrap_or_default()))
+        server_incarnation(&mut self.pool.checkout().timed(READING).await?).await
     }
 }

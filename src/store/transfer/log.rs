@@ -9,9 +9,9 @@ use serde::{Deserialize, Serialize};
 use sqlx::AssertSqlSafe;
 
 use super::WRITING;
-use super::digests::{BUCKETS, bitmap};
+use super::digests::Filter;
 use super::kinds::PARTITION;
-use super::statements::{PARTITION_OF, PARTITIONS, QUEUE_OF, QUEUES};
+use super::statements::{PARTITION_OF, QUEUE_OF, QUEUES, partition_bucket, partitions};
 use super::writer::Writer;
 use crate::store::catalog::new_rows::insert_partitions;
 use crate::store::error::{StoreResult, Timed};
@@ -156,22 +156,23 @@ impl Writer {
     }
 
     /// Deletes the messages of partitions whose segments contradict their row, so that their digests differ from the source's.
-    /// Without `buckets`, it counts the messages of every partition. With them, it checks the newest segment of their partitions.
-    pub async fn reset_damaged(&mut self, buckets: Option<&[u32]>) -> StoreResult<u64> {
-        let is_damaged = match buckets {
+    /// Without buckets, it counts the messages of each selected partition. With them, it checks only the newest segment.
+    pub async fn reset_damaged(&mut self, filter: Filter<'_>) -> StoreResult<u64> {
+        let is_damaged = match filter.buckets {
             None => "$3::bytea IS NULL AND (SELECT coalesce(sum(message_count), 0) FROM queen.log_segments WHERE partition_id = p.id) \
                  <> greatest(p.last_offset + 1 - p.log_start, 0)"
                 .to_owned(),
             Some(_) => format!(
-                "CASE WHEN get_bit($3, (hash_record_extended(ROW(q.name, p.name), 0) & {})::int) = 1 AND p.last_offset >= p.log_start \
+                "CASE WHEN get_bit($3, {}) = 1 AND p.last_offset >= p.log_start \
                  THEN (SELECT base_offset + message_count - 1 FROM queen.log_segments WHERE partition_id = p.id \
                    ORDER BY base_offset DESC LIMIT 1) IS DISTINCT FROM p.last_offset END",
-                BUCKETS - 1
+                partition_bucket("p.name")
             ),
         };
-        let sql = format!("WITH doomed AS (SELECT p.id FROM {QUEUES}, {PARTITIONS} WHERE {is_damaged}), {RESET}");
-        let query = sqlx::query(AssertSqlSafe(sql)).bind(self.tenant.0).bind(None::<&str>).bind(buckets.map(bitmap));
-        Ok(query.execute(&mut *self.tx).timed(WRITING).await?.rows_affected())
+        let sql =
+            format!("WITH doomed AS (SELECT p.id FROM {QUEUES}, {} WHERE {is_damaged}), {RESET}", partitions(filter));
+        let query = sqlx::query(AssertSqlSafe(sql)).bind(self.tenant.0).bind(None::<&str>).bind(filter.bitmap());
+        Ok(query.bind(filter.names()).execute(&mut *self.tx).timed(WRITING).await?.rows_affected())
     }
 
     /// Appends the runs that continue their partitions, and returns the position of the first run that does not. `partitions` holds

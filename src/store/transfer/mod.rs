@@ -5,6 +5,7 @@
 //!
 //! All writes go to a tenant id in the state `importing`. They lock that state first, so they are the only writer of its rows.
 
+pub mod changes;
 pub mod digests;
 pub mod imports;
 pub mod kinds;

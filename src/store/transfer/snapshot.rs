@@ -8,7 +8,7 @@ use futures_util::stream::BoxStream;
 use sqlx::{AssertSqlSafe, Executor, PgConnection};
 
 use super::READING;
-use super::digests::bitmap;
+use super::digests::Filter;
 use super::kinds::Kind;
 use super::log::{Span, time_at};
 use super::statements::{PARTITION_OF, PARTITIONS, QUEUE_OF, QUEUES};
@@ -98,16 +98,17 @@ impl Snapshot {
         sqlx::query_as(sql).bind(self.tenant.0).bind(&self.queue).fetch_one(&mut self.connection).timed(READING).await
     }
 
-    /// The records of a kind, or those in some of its buckets.
-    pub fn records(&mut self, kind: &Kind, buckets: Option<&[u32]>) -> BoxStream<'_, StoreResult<Record>> {
-        let query = sqlx::query_as(AssertSqlSafe(kind.read())).bind(self.tenant.0).bind(self.queue.clone());
-        query.bind(buckets.map(bitmap)).fetch(&mut self.connection).map(|row| row.during(READING)).boxed()
+    /// The selected records of a kind.
+    pub fn records<'a>(&'a mut self, kind: &Kind, filter: Filter<'a>) -> BoxStream<'a, StoreResult<Record>> {
+        let query = sqlx::query_as(AssertSqlSafe(kind.read(filter))).bind(self.tenant.0).bind(self.queue.clone());
+        let rows = query.bind(filter.bitmap()).bind(filter.names()).fetch(&mut self.connection);
+        rows.map(|row| row.during(READING)).boxed()
     }
 
-    /// The hashes of the keys in these buckets.
-    pub async fn keys(&mut self, kind: &Kind, buckets: &[u32]) -> StoreResult<Vec<i64>> {
-        let query = sqlx::query_scalar(AssertSqlSafe(kind.read_keys())).bind(self.tenant.0).bind(&self.queue);
-        query.bind(bitmap(buckets)).fetch_one(&mut self.connection).timed(READING).await
+    /// The hashes of the keys of the selected records.
+    pub async fn keys(&mut self, kind: &Kind, filter: Filter<'_>) -> StoreResult<Vec<i64>> {
+        let query = sqlx::query_scalar(AssertSqlSafe(kind.read_keys(filter))).bind(self.tenant.0).bind(&self.queue);
+        query.bind(filter.bitmap()).bind(filter.names()).fetch_one(&mut self.connection).timed(READING).await
     }
 
     /// All segments and hashes.

@@ -1,10 +1,11 @@
 //! Derives the statements of a kind of record from its description.
 //!
-//! Every statement takes the tenant as `$1`. Statements that read take a queue's name, or NULL for all queues, as `$2`. The joins are
-//! lateral lookups by key, so their plans do not depend on statistics, which are outdated during an import.
+//! Every statement takes the tenant as `$1`. Statements that read take a queue's name, or NULL for all queues, as `$2`, and a
+//! [`Filter`] as `$3` and `$4`. The joins are lateral lookups by key, so their plans do not depend on statistics, which are outdated
+//! during an import.
 
-use super::digests::BUCKETS;
-use super::kinds::{DEAD_LETTER, Field, Kind, Parent, STREAM_STATE, TIME};
+use super::digests::{BUCKETS, Filter};
+use super::kinds::{DEAD_LETTER, Field, Kind, PARTITION, Parent, STREAM_STATE, TIME};
 
 /// PostgreSQL computes only the columns that a statement uses. `group_names` saves an index lookup for each cursor.
 pub(super) const QUEUES: &str = "(SELECT id, name, (SELECT true FROM queen.consumer_groups g WHERE g.queue_id + 0 = q.id \
@@ -13,12 +14,25 @@ pub(super) const QUEUES: &str = "(SELECT id, name, (SELECT true FROM queen.consu
          WHERE queue_id = ANY (ARRAY[q.id]) ORDER BY queue_id, name) g) AS group_names \
      FROM queen.queues q WHERE tenant = $1 AND ($2::text IS NULL OR name = $2) OFFSET 0) q";
 pub(super) const PARTITIONS: &str = "LATERAL (SELECT * FROM queen.log_partitions WHERE queue_id = q.id OFFSET 0) p";
+/// The partitions of the queue `q` that `$4` names. It needs an alias.
+pub(super) const NAMED_PARTITIONS: &str = "jsonb_array_elements_text($4::jsonb -> q.name) AS named (partition), \
+     LATERAL (SELECT ctid, * FROM queen.log_partitions WHERE queue_id = q.id AND name = named.partition LIMIT 1)";
 /// Looks up the queue of a record `r`.
 pub(super) const QUEUE_OF: &str =
     "LATERAL (SELECT id FROM queen.queues WHERE tenant = $1 AND name = r.queue OFFSET 0) q";
 /// Looks up the partition of a record `r`.
 pub(super) const PARTITION_OF: &str =
     "LATERAL (SELECT ctid, * FROM queen.log_partitions WHERE queue_id = q.id AND name = r.partition LIMIT 1) p";
+
+/// The partitions `p` of the queue `q` that the filter names, or all of them.
+pub(super) fn partitions(filter: Filter<'_>) -> String {
+    if filter.has_names() { format!("{NAMED_PARTITIONS} p") } else { PARTITIONS.to_owned() }
+}
+
+/// The bucket of the partition with this name in the queue `q`, and of its cursors.
+pub(super) fn partition_bucket(name: &str) -> String {
+    format!("(hash_record_extended(ROW(q.name, {name}), 0) & {})::int", BUCKETS - 1)
+}
 
 fn joined(parts: impl Iterator<Item = String>) -> String {
     parts.collect::<Vec<_>>().join(", ")
@@ -35,24 +49,26 @@ fn hash(fields: &[Field]) -> String {
 
 impl Kind {
     /// The `FROM` list that yields the records.
-    fn source(&self) -> String {
+    fn source(&self, filter: Filter<'_>) -> String {
         let own = |condition: &str| format!("(SELECT ctid, * FROM queen.{} WHERE {condition} OFFSET 0) t", self.table);
         match (self.parent, self.rows) {
             (Parent::Tenant(_), Some(rows)) => rows.to_owned(),
             (_, Some(rows)) if *self == STREAM_STATE => rows.to_owned(),
             (_, Some(rows)) if *self == DEAD_LETTER => format!("{QUEUES}, {rows}"),
-            (_, Some(rows)) => format!("{QUEUES}, {PARTITIONS}, {rows}"),
+            (_, Some(rows)) => format!("{QUEUES}, {}, {rows}", partitions(filter)),
+            _ if *self == PARTITION && filter.has_names() => format!("{QUEUES}, {NAMED_PARTITIONS} t"),
             (Parent::Tenant(None), None) => own("tenant = $1 AND $2::text IS NULL"),
             (Parent::Tenant(Some(queue)), None) => own(&format!("tenant = $1 AND ($2::text IS NULL OR {queue} = $2)")),
             (Parent::Queue, None) => format!("{QUEUES}, LATERAL {}", own("queue_id = q.id")),
-            // The first condition spares the lookups when the table is empty.
-            (Parent::Partition, None) => {
-                let any = format!("(SELECT 1 FROM queen.{} ORDER BY partition_id LIMIT 1) IS NOT NULL", self.table);
-                format!(
-                    "(SELECT * FROM {QUEUES} WHERE {any} OFFSET 0) q, {PARTITIONS}, LATERAL {}",
-                    own("partition_id = p.id")
-                )
-            }
+            // Few partitions have such rows, so the search starts from the table.
+            (Parent::Partition, None) => format!(
+                "(SELECT DISTINCT partition_id FROM queen.{}) used, \
+                 LATERAL (SELECT id, name, queue_id FROM queen.log_partitions WHERE id = used.partition_id LIMIT 1) p, \
+                 LATERAL (SELECT name FROM queen.queues WHERE id = p.queue_id AND tenant = $1 AND ($2::text IS NULL OR name = $2) \
+                   OFFSET 0) q, LATERAL {}",
+                self.table,
+                own("partition_id = p.id")
+            ),
         }
     }
 
@@ -73,7 +89,7 @@ impl Kind {
     }
 
     /// Returns each record as JSON without its payload, then the payload, whether it is encrypted, and its queue.
-    pub(super) fn read(&self) -> String {
+    pub(super) fn read(&self, filter: Filter<'_>) -> String {
         let fields = joined(self.fields.iter().map(|(name, value, _)| format!("{value} AS \"{name}\"")));
         let (payload, is_encrypted) = self.payload.unwrap_or(("NULL::bytea", "false"));
         let queue = self.fields.iter().find(|(name, ..)| *name == "queue" && self.has_payload());
@@ -82,19 +98,24 @@ impl Kind {
              FROM {} WHERE {}",
             self.name,
             queue.map_or("''", |(_, value, _)| value),
-            self.source(),
+            self.source(filter),
             self.selected()
         )
     }
 
     /// Returns the hashes of the keys of the selected records.
-    pub(super) fn read_keys(&self) -> String {
-        format!("SELECT coalesce(array_agg({}), '{{}}') FROM {} WHERE {}", self.key(), self.source(), self.selected())
+    pub(super) fn read_keys(&self, filter: Filter<'_>) -> String {
+        format!(
+            "SELECT coalesce(array_agg({}), '{{}}') FROM {} WHERE {}",
+            self.key(),
+            self.source(filter),
+            self.selected()
+        )
     }
 
     /// Returns the packed digests of the selected records. A payload does not change without another field, so its size stands in
     /// for it.
-    pub(super) fn digests(&self) -> String {
+    pub(super) fn digests(&self, filter: Filter<'_>) -> String {
         let mut rest = self.fields[self.keys..].to_vec();
         rest.extend(self.payload.map(|(payload, _)| {
             ("", if payload == "t.payload" { "octet_length(t.payload)" } else { "octet_length(t.value)" }, "")
@@ -110,7 +131,7 @@ impl Kind {
             hash(&self.fields[..self.spread]),
             hash(&self.fields[self.spread..self.keys]),
             hash(&rest),
-            self.source(),
+            self.source(filter),
             self.selected(),
         )
     }
@@ -120,14 +141,14 @@ impl Kind {
         if *self == STREAM_STATE { "partition_id, state_id" } else { "1" }
     }
 
-    /// Deletes the selected records, except those whose key has one of the hashes in `$4`.
-    pub(super) fn prune(&self) -> String {
+    /// Deletes the selected records, except those whose key has one of the hashes in `$5`.
+    pub(super) fn prune(&self, filter: Filter<'_>) -> String {
         format!(
             "WITH gone AS (DELETE FROM queen.{} WHERE ctid = ANY (ARRAY( \
-               SELECT t.ctid FROM {} WHERE {} AND {} NOT IN (SELECT unnest($4::bigint[])))) RETURNING *){} \
+               SELECT t.ctid FROM {} WHERE {} AND {} NOT IN (SELECT unnest($5::bigint[])))) RETURNING *){} \
              SELECT DISTINCT {} FROM gone",
             self.table,
-            self.source(),
+            self.source(filter),
             self.selected(),
             self.key(),
             self.cascade,

@@ -5,7 +5,7 @@ use sqlx::{AssertSqlSafe, Row};
 use uuid::Uuid;
 
 use super::WRITING;
-use super::digests::bitmap;
+use super::digests::Filter;
 use super::kinds::{Kind, STREAM_STATE};
 use crate::ids::{IdSpace, PartitionId, TenantId};
 use crate::store::error::{During, StoreResult, Timed};
@@ -54,10 +54,11 @@ impl Writer {
         Ok(rows.len())
     }
 
-    /// Deletes the records in these buckets, except those whose key has one of the hashes in `keep`.
-    pub async fn prune(&mut self, kind: &Kind, buckets: &[u32], keep: &[i64]) -> StoreResult<()> {
-        let query = sqlx::query(AssertSqlSafe(kind.prune())).bind(self.tenant.0).bind(None::<&str>);
-        let rows = query.bind(bitmap(buckets)).bind(keep).fetch_all(&mut *self.tx).timed(WRITING).await?;
+    /// Deletes the selected records, except those whose key has one of the hashes in `keep`.
+    pub async fn prune(&mut self, kind: &Kind, filter: Filter<'_>, keep: &[i64]) -> StoreResult<()> {
+        let query = sqlx::query(AssertSqlSafe(kind.prune(filter))).bind(self.tenant.0).bind(None::<&str>);
+        let rows =
+            query.bind(filter.bitmap()).bind(filter.names()).bind(keep).fetch_all(&mut *self.tx).timed(WRITING).await?;
         if *kind == STREAM_STATE { self.count_shards(&rows).await } else { Ok(()) }
     }
 

@@ -8,6 +8,7 @@ use tempfile::TempDir;
 
 use super::{DEFAULT, LONG_MS, TENANT, as_tenant, assert_held, done, standing, step, try_push, with_tenants};
 use crate::harness::{Client, PATIENCE, Pop, Road, TestBroker, eventually, rest};
+use crate::transfer::{export, records};
 
 /// An operator with the saved connections `a`, `b` and so on, and a tenant map.
 struct Operator {
@@ -27,14 +28,15 @@ impl Operator {
         Operator { home, tenant }
     }
 
-    /// Runs `regent move` from one cell to another. It must exit with this code and print these words.
-    async fn run(&self, [from, to]: [&str; 2], flags: &str, code: i32, words: &str) {
+    /// Runs `regent move` from one cell to another. It must exit with this code and print these words. Returns all it printed.
+    async fn run(&self, [from, to]: [&str; 2], flags: &str, code: i32, words: &str) -> String {
         let mut command = tokio::process::Command::new(env!("CARGO_BIN_EXE_regent"));
         command.args(["move", "--tenant", self.tenant, "--context", from, "--to", to, "--max-hold", "2m"]);
         command.args(flags.split_whitespace()).current_dir(self.home.path()).env("XDG_CONFIG_HOME", self.home.path());
         let output = command.stdin(Stdio::null()).kill_on_drop(true).output().await.unwrap();
         let printed = String::from_utf8_lossy(&[output.stderr, output.stdout].concat()).into_owned();
         assert!(output.status.code() == Some(code) && printed.contains(words), "{from} to {to} {flags}: {printed}");
+        printed
     }
 
     fn map(&self) -> String {
@@ -111,7 +113,68 @@ async fn a_tenant_moves_there_and_back() {
     assert_eq!(here.pop(&Pop::queue("later").group("g").all().wait_ms(30_000)).await.ids(), ["timer"]);
 }
 
-/// A proxy that retries can deliver a chunk of an early pass late, and the verification covers only what the last pass has written.
+/// Moves the default tenant, and runs `change` after the last pass before the hold. Both cells must end up with the same records.
+async fn move_with_late_change(a: &TestBroker, b: &TestBroker, change: impl Future<Output = ()>) {
+    let delay_hold = "CREATE FUNCTION public.delay() RETURNS trigger LANGUAGE plpgsql SET lock_timeout = 0 AS \
+           'BEGIN PERFORM pg_advisory_xact_lock(7); RETURN NULL; END'; \
+         CREATE TRIGGER delay BEFORE INSERT ON queen.tenant_states EXECUTE FUNCTION public.delay(); SELECT pg_advisory_lock(7)";
+    let mut blocker = a.db.pool.acquire().await.unwrap().detach();
+    sqlx::raw_sql(delay_hold).execute(&mut blocker).await.unwrap();
+    let meanwhile = async {
+        let is_waiting = "SELECT EXISTS (SELECT FROM pg_locks JOIN pg_stat_activity USING (pid) \
+             WHERE locktype = 'advisory' AND objid = 7 AND NOT granted AND datname = current_database())";
+        eventually(PATIENCE * 6, async || sqlx::query_scalar(is_waiting).fetch_one(&a.db.pool).await.unwrap()).await;
+        change.await;
+        let expected = records(&export(a, &[]).await);
+        drop(blocker);
+        expected
+    };
+    let operator = Operator::new(&[a, b], DEFAULT);
+    let (printed, expected) = tokio::join!(operator.run(["a", "b"], ROUTED, 0, "writes were held for"), meanwhile);
+    assert!(!printed.contains("attempted again"), "{printed}");
+    assert_eq!(records(&export(b, &[]).await), expected);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_last_pass_copies_whatever_has_changed_since_the_one_before() {
+    const DELETE: &str = "WITH p AS (DELETE FROM queen.log_partitions WHERE name = 'gone' RETURNING id) \
+         DELETE FROM queen.log_consumers WHERE partition_id = (TABLE p)";
+    for case in ["writes", "deleted partition", "recreated partition", "recreated group"] {
+        let (a, b) = (cell(|_| ()).await, cell(|_| ()).await);
+        let consume = async |partition: &str, group: &str| {
+            let popped = a.pop(&Pop::partition("q", partition).group(group).all().batch(1)).await;
+            a.ack(group, popped.items("completed")).await;
+        };
+        for partition in ["idle", "pushed", "acked", "gone"] {
+            a.push_ids("q", partition, ["1", "2"]).await;
+            consume(partition, "g").await;
+        }
+        consume("idle", "h").await;
+        let change = async {
+            a.push_ids("q", "pushed", ["3"]).await;
+            a.push_ids("q", "new", ["1"]).await;
+            consume("acked", "g").await;
+            consume("acked", "h").await;
+            match case {
+                "deleted partition" => a.db.execute(DELETE).await,
+                "recreated partition" => {
+                    a.db.execute(DELETE).await;
+                    a.db.execute("SELECT queen.push('q', 'gone', '1')").await;
+                    let is_stored = "SELECT EXISTS (SELECT FROM queen.log_partitions WHERE name = 'gone')";
+                    eventually(PATIENCE, async || sqlx::query_scalar(is_stored).fetch_one(&a.db.pool).await.unwrap())
+                        .await;
+                }
+                "recreated group" => {
+                    a.db.execute("UPDATE queen.consumer_groups SET id = DEFAULT WHERE name = 'h'").await
+                }
+                _ => {}
+            }
+        };
+        move_with_late_change(&a, &b, change).await;
+    }
+}
+
+/// A proxy that retries can deliver a chunk of an early pass late, and later passes do not compare all partitions.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_target_refuses_the_id_of_the_early_passes_before_the_hold() {
     let (a, b) = (cell(|_| ()).await, cell(|_| ()).await);

@@ -14,8 +14,16 @@ fn path(last: &str) -> String {
     format!("/api/v1/system/copies/{DEFAULT_TENANT}/{last}")
 }
 
+async fn digests(broker: &Client, selection: Value) -> Value {
+    broker.post_json(&path("digests"), &selection).await.expect(200).json()
+}
+
+async fn changes(broker: &Client, search: Value) -> Value {
+    broker.post_json(&path("changes"), &search).await.expect(200).json()
+}
+
 async fn differences(source: &Client, target: &Client) -> Vec<(String, Difference)> {
-    let (ours, theirs) = (source.get(&path("digests")).await.json(), target.get(&path("digests")).await.json());
+    let (ours, theirs) = (digests(source, json!({})).await, digests(target, json!({})).await);
     let pairs = ours["kinds"].as_array().unwrap().iter().zip(theirs["kinds"].as_array().unwrap());
     let differences = pairs.map(|(ours, theirs)| {
         let difference = Difference::between(ours["digests"].as_str().unwrap(), theirs["digests"].as_str().unwrap());
@@ -95,28 +103,81 @@ async fn a_pass_copies_the_cursors_of_all_partitions_except_those_of_a_deleted_g
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_check_returns_the_digests_of_partitions_and_cursors_only_for_its_buckets() {
-    let (source, target) = (furnished().await, keyed().await);
-    begin_import(&target).await;
-    pass(&source, &target).await;
-    let check = async |body: Value| target.post_json(&path(&format!("check?{MOVE}")), &body).await.expect(200).json();
-    assert_eq!(check(json!({"buckets": []})).await, json!({"damaged": 0, "digests": null}));
+async fn names_limit_the_digests_of_partitions_and_cursors_only() {
+    let source = furnished().await;
+    let complete = digests(&source, json!({})).await;
+    let named = digests(&source, json!({"partitions": {"orders": ["a", "a", "none"]}, "countOthers": true})).await;
+    let partitions: i64 =
+        sqlx::query_scalar("SELECT count(*) FROM queen.log_partitions").fetch_one(&source.db.pool).await.unwrap();
+    assert_eq!((&named["otherPartitions"], &named["server"]), (&json!(partitions - 1), &complete["server"]));
+    for (all, some) in complete["kinds"].as_array().unwrap().iter().zip(named["kinds"].as_array().unwrap()) {
+        let kind = all["kind"].as_str().unwrap();
+        let (all, some) = (all["digests"].as_str().unwrap(), some["digests"].as_str().unwrap());
+        let differing = |other| Difference::between(all, other).unwrap().buckets.len();
+        if ["partition", "cursor"].contains(&kind) {
+            assert!(differing(some) > 0 && differing(some) == differing("") - 1, "{kind}");
+        } else {
+            assert_eq!(differing(some), 0, "{kind}");
+        }
+    }
+    source.post_json(&path("digests"), &json!({"partitions": {"orders": ["\0"]}})).await.expect(400);
+}
 
-    let complete = target.get(&path("digests")).await.json();
-    let of = |digests: &Value, kind: &str| {
-        let found = digests["kinds"].as_array().unwrap().iter().find(|each| each["kind"] == kind).unwrap();
-        (found["digests"].as_str().unwrap().to_owned(), found["partial"].as_bool().unwrap())
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_search_finds_the_partitions_that_changed_since_its_mark() {
+    let broker = keyed().await;
+    let pop = |partition: &str| Pop::partition("orders", partition).group("g").all().batch(1);
+    for partition in ["idle", "pushed", "acked", "late"] {
+        broker.push_ids("orders", partition, numbered("m", 0..3)).await;
+        broker.ack("g", broker.pop(&pop(partition)).await.items("completed")).await;
+    }
+    let search = async |since: &Value| changes(&broker, json!({"since": since["mark"]})).await;
+    // An open transaction of any test on the same server holds a mark back, so that a search lists earlier writes too.
+    let quiet_mark = async || {
+        let quiet = async || {
+            let mark = search(&Value::Null).await;
+            assert_eq!(mark["partitions"], Value::Null);
+            (search(&mark).await["partitions"] == json!({})).then_some(mark)
+        };
+        eventually_some(PATIENCE * 6, quiet).await
     };
-    let used = |digests: &str| Difference::between(digests, "").unwrap().buckets;
-    let bucket = used(&of(&complete, "cursor").0)[0];
-    let selected = check(json!({"buckets": [bucket], "digests": true})).await["digests"].take();
-    assert!(selected["server"].is_string() && selected["server"] == complete["server"], "{selected}");
-    for kind in complete["kinds"].as_array().unwrap().iter().map(|each| each["kind"].as_str().unwrap()) {
-        let ((all, _), (some, is_partial)) = (of(&complete, kind), of(&selected, kind));
-        assert_eq!(is_partial, ["partition", "cursor"].contains(&kind), "{kind}");
-        let left_out: Vec<u32> = used(&all).into_iter().filter(|other| is_partial && *other != bucket).collect();
-        assert_eq!(Difference::between(&all, &some).unwrap().buckets, left_out, "{kind}");
-        assert!(!is_partial || !left_out.is_empty(), "{kind} has only one bucket");
+    let mark = quiet_mark().await;
+
+    // A savepoint has a transaction id of its own, which no snapshot lists.
+    let mut open = broker.db.pool.begin().await.unwrap();
+    let late = "SAVEPOINT s; UPDATE queen.log_consumers SET committed = 1 \
+         WHERE partition_id = (SELECT id FROM queen.log_partitions WHERE name = 'late'); RELEASE s";
+    sqlx::raw_sql(late).execute(&mut *open).await.unwrap();
+    broker.push_ids("orders", "pushed", ["more"]).await;
+    broker.push_ids("orders", "new \"é", ["first"]).await;
+    broker.ack("g", broker.pop(&pop("acked")).await.items("completed")).await;
+    let first = search(&mark).await;
+    assert_eq!(first["partitions"], json!({"orders": ["acked", "new \"é", "pushed"]}));
+    assert_eq!(first["otherPartitions"], 2);
+    open.commit().await.unwrap();
+    let second = search(&first).await["partitions"]["orders"].take();
+    assert!(second.as_array().unwrap().contains(&json!("late")) && !second.to_string().contains("idle"), "{second}");
+
+    let mark = quiet_mark().await;
+    let idle = digests(&broker, json!({"partitions": {"orders": ["idle"]}})).await;
+    let cursors = idle["kinds"].as_array().unwrap().iter().find(|kind| kind["kind"] == "cursor").unwrap();
+    let buckets = Difference::between(cursors["digests"].as_str().unwrap(), "").unwrap().buckets;
+    for among in [Value::Null, json!({"orders": ["idle", "late"]})] {
+        let listed = changes(&broker, json!({"since": mark["mark"], "buckets": buckets, "partitions": among})).await;
+        assert_eq!(listed["partitions"], json!({"orders": ["idle"]}));
+    }
+
+    // Neither changes a record of a group, but both change what the records of cursors are.
+    for change in
+        ["UPDATE queen.consumer_groups SET snapshot = '3:3:'", "UPDATE queen.consumer_groups SET id = DEFAULT"]
+    {
+        let mark = search(&Value::Null).await;
+        broker.db.execute(change).await;
+        assert_eq!(search(&mark).await["partitions"], Value::Null, "{change}");
+    }
+    let context = search(&Value::Null).await["mark"].as_str().unwrap().split_once(' ').unwrap().1.to_owned();
+    for mark in [String::new(), format!("-1 {context}"), format!("{} {context}", i64::MAX)] {
+        assert_eq!(search(&json!({ "mark": mark })).await["partitions"], Value::Null, "{mark}");
     }
 }
 
@@ -165,12 +226,14 @@ async fn passes_follow_every_change_of_the_source() {
 
 /// When one of its processes is killed, PostgreSQL recovers as from a crash, but keeps its start time.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_digests_name_another_server_after_crash_recovery() {
+async fn crash_recovery_changes_the_server_of_digests_and_voids_a_mark() {
     let broker = BrokerProcess::start().await;
     let client = broker.client();
-    let server = async || client.get(&path("digests")).await.json()["server"].as_str().map(str::to_owned);
+    let server = async || client.post(&path("digests"), "{}").await.json()["server"].as_str().map(str::to_owned);
     let before = server().await.unwrap();
     assert_eq!(server().await.as_ref(), Some(&before));
+    let search = json!({"since": changes(&client, json!({})).await["mark"]});
+    assert_eq!(changes(&client, search.clone()).await["partitions"], json!({}));
     let database = sqlx::PgPool::connect(&broker.embedded_url()).await.unwrap();
     // Otherwise the recovery would flush every file to disk.
     for setting in ["ALTER SYSTEM SET fsync = off", "SELECT pg_reload_conf()"] {
@@ -179,4 +242,5 @@ async fn the_digests_name_another_server_after_crash_recovery() {
     let process: i32 = sqlx::query_scalar("SELECT pg_backend_pid()").fetch_one(&database).await.unwrap();
     kill(Pid::from_raw(process), Signal::SIGKILL).unwrap();
     eventually_some(PATIENCE * 3, async || server().await.filter(|now| *now != before)).await;
+    assert_eq!(changes(&client, search).await["partitions"], Value::Null);
 }

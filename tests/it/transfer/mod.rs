@@ -45,7 +45,7 @@ async fn run(broker: &Client, code: i32, line: &[&str], input: &[u8]) -> (String
     (out, errors)
 }
 
-async fn export(broker: &Client, arguments: &[&str]) -> String {
+pub async fn export(broker: &Client, arguments: &[&str]) -> String {
     run(broker, 0, &[&["export"], arguments].concat(), b"").await.0
 }
 
@@ -54,7 +54,7 @@ async fn import(broker: &Client, arguments: &[&str], file: &str) -> String {
 }
 
 /// The records of a file, sorted, without what depends on the database or on where segments were split.
-fn records(file: &str) -> Vec<String> {
+pub fn records(file: &str) -> Vec<String> {
     let records = file.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
     let records =
         records.filter(|record| !["header", "end", "keyVersions"].contains(&record["type"].as_str().unwrap()));

@@ -2,9 +2,10 @@
 
 use axum::extract::{Path, State};
 use axum::response::Response;
+use serde::de::DeserializeOwned;
 
 use super::{LINES, PART, PART_BODY, RECORDS, StoredPart, UPLOAD, chunk, part, part_bytes, streamed, utf8, uuid_of};
-use crate::broker::transfer::copy::{Span, Target};
+use crate::broker::transfer::copy::{Digests, Filter, PartitionNames, Span, Target};
 use crate::http::error::ApiError;
 use crate::http::request::audited::nothing_done;
 use crate::http::request::body::{CommandBody, MessageBody};
@@ -18,7 +19,11 @@ use crate::ids::TenantId;
 
 /// The routes.
 pub const ROUTES: &[Route] = &[
-    route!(get "/api/v1/system/copies/{tenant}/digests" Admin Cell "Compute the digests of a tenant's data for a move" => digests)
+    route!(post "/api/v1/system/copies/{tenant}/changes" Admin Cell "Find a tenant's changed partitions for a move" => changes)
+        .body(ChangeSearch::SCHEMA)
+        .returns(ChangedPartitions::SCHEMA),
+    route!(post "/api/v1/system/copies/{tenant}/digests" Admin Cell "Compute the digests of a tenant's data for a move" => digests)
+        .body(DigestSelection::SCHEMA)
         .returns(TenantDigests::SCHEMA),
     route!(post "/api/v1/system/copies/{tenant}/read" Admin Cell "Read a tenant's records for a move" => read)
         .body(CopySelection::SCHEMA)
@@ -55,6 +60,29 @@ const SPAN: Schema = component(
 models! {
     Deserialize, "camelCase";
 
+    /// Which partitions to find.
+    struct ChangeSearch {
+        /// The `mark` of an earlier response. Without it, the response has only a mark.
+        #[serde(default)]
+        since: Option<String>,
+        /// Also list the partitions in these buckets.
+        #[serde(default)]
+        buckets: Vec<u32>,
+        /// The names of partitions, by queue. Only these are then looked for in `buckets`.
+        #[serde(default)]
+        partitions: Option<PartitionNames>,
+    }
+
+    /// Which records the digests cover.
+    struct DigestSelection {
+        /// The names of partitions, by queue. The digests of partitions and cursors then cover only these.
+        #[serde(default)]
+        partitions: Option<PartitionNames>,
+        /// Count the partitions that `partitions` does not name.
+        #[serde(default)]
+        count_others: bool,
+    }
+
     /// What to read: either the records of one kind, or the messages of some spans.
     struct CopySelection {
         /// A type of record.
@@ -66,6 +94,9 @@ models! {
         /// The buckets from which the target must delete records that the source lacks.
         #[serde(default)]
         prune: Vec<u32>,
+        /// The names of partitions, by queue. Of partitions and cursors, only these are then read and deleted.
+        #[serde(default)]
+        partitions: Option<PartitionNames>,
         #[serde(default)]
         spans: Vec<Span> = array(&SPAN),
     }
@@ -75,19 +106,31 @@ models! {
         /// Check only the newest segment of the partitions in these buckets. By default, all segments are checked.
         #[serde(default)]
         buckets: Option<Vec<u32>>,
-        /// Also return the digests. Those of partitions and cursors cover only `buckets`, if it is given.
+        /// The names of partitions, by queue. Only these are then checked.
         #[serde(default)]
-        digests: bool,
+        partitions: Option<PartitionNames>,
     }
 }
 
 models! {
     Serialize, "camelCase";
 
+    /// The partitions whose record or cursors may have changed.
+    struct ChangedPartitions {
+        /// The value of `since` for the next search.
+        mark: String,
+        /// Their names, by queue. It is null if all partitions must be compared.
+        partitions: Option<PartitionNames>,
+        /// The number of the tenant's other partitions.
+        other_partitions: Option<i64>,
+    }
+
     /// The digests of a tenant's data.
     struct TenantDigests {
         /// In the order in which they must be copied.
         kinds: Vec<KindDigests>,
+        /// The result of `countOthers`.
+        other_partitions: Option<i64>,
         /// A text that changes when PostgreSQL restarts or fails over. It is null if that happened during the request.
         server: Option<String>,
         /// A text that only a broker with the same encryption key can decrypt.
@@ -101,8 +144,6 @@ models! {
         kind: String,
         /// 20 bytes for each bucket that holds a record, in base64.
         digests: String,
-        /// Whether they cover only the buckets that the request has named.
-        partial: bool,
     }
 
     /// What a chunk has written.
@@ -118,8 +159,6 @@ models! {
     struct CheckedCopy {
         /// The partitions that have failed it. Their digests now differ from the source's.
         damaged: u64,
-        /// The digests, if the request has asked for them. They are outdated if a partition has failed the check.
-        digests: Option<TenantDigests>,
     }
 }
 
@@ -131,25 +170,58 @@ fn target_of(tenant: &str, query: &Query) -> Result<Target, ApiError> {
     Ok(Target { tenant: tenant_of(tenant)?, move_id: uuid_of("moveId", query.text("moveId"))? })
 }
 
-/// `GET /api/v1/system/copies/:tenant/digests`.
-pub async fn digests(State(state): State<AppState>, Path(tenant): Path<String>) -> Result<Response, ApiError> {
-    Ok(reply(&digests_of(&state, tenant_of(&tenant)?, None).await?))
+fn parsed<T: DeserializeOwned>(body: &[u8]) -> Result<T, ApiError> {
+    serde_json::from_slice(body).map_err(|error| bad_json(body, &error))
 }
 
-async fn digests_of(state: &AppState, tenant: TenantId, buckets: Option<&[u32]>) -> Result<TenantDigests, ApiError> {
-    let transfers = state.broker()?.transfers();
-    let digests = transfers.digests(tenant, buckets).await?;
-    let kinds = digests.kinds.into_iter().map(|kind| KindDigests {
-        kind: kind.name.to_owned(),
-        digests: kind.encoded,
-        partial: kind.is_partial,
-    });
-    Ok(TenantDigests {
+/// PostgreSQL cannot compare a name that contains NUL.
+fn check_names(partitions: Option<&PartitionNames>) -> Result<(), ApiError> {
+    let mut names = partitions.into_iter().flatten().flat_map(|(queue, names)| names.iter().chain([queue]));
+    match names.any(|name| name.contains('\0')) {
+        true => Err(ApiError::bad_body("the names in partitions must not contain NUL")),
+        false => Ok(()),
+    }
+}
+
+/// `POST /api/v1/system/copies/:tenant/changes`.
+pub async fn changes(
+    State(state): State<AppState>,
+    Path(tenant): Path<String>,
+    body: CommandBody,
+) -> Result<Response, ApiError> {
+    let (tenant, search) = (tenant_of(&tenant)?, parsed::<ChangeSearch>(&body)?);
+    check_names(search.partitions.as_ref())?;
+    let also = Filter { buckets: Some(&search.buckets), partitions: search.partitions.as_ref() };
+    let changes = state.broker()?.transfers().changes(tenant, search.since.as_deref(), also).await?;
+    let (partitions, other_partitions) = changes.found.unzip();
+    Ok(nothing_done(reply(&ChangedPartitions { mark: changes.mark, partitions, other_partitions })))
+}
+
+/// `POST /api/v1/system/copies/:tenant/digests`.
+pub async fn digests(
+    State(state): State<AppState>,
+    Path(tenant): Path<String>,
+    body: CommandBody,
+) -> Result<Response, ApiError> {
+    let (tenant, selection) = (tenant_of(&tenant)?, parsed::<DigestSelection>(&body)?);
+    let (transfers, partitions) = (state.broker()?.transfers(), selection.partitions.as_ref());
+    check_names(partitions)?;
+    let others = async {
+        match partitions.filter(|_| selection.count_others) {
+            Some(named) => transfers.other_partitions(tenant, named).await.map(Some),
+            None => Ok(None),
+        }
+    };
+    let (digests, others) = tokio::join!(transfers.digests(tenant, partitions), others);
+    let Digests { kinds, server } = digests?;
+    let kinds = kinds.into_iter().map(|kind| KindDigests { kind: kind.name.to_owned(), digests: kind.encoded });
+    Ok(nothing_done(reply(&TenantDigests {
         kinds: kinds.collect(),
-        server: digests.server,
+        other_partitions: others?,
+        server,
         key_check: transfers.key_check(),
         body_bytes_max: state.body_bytes_max,
-    })
+    })))
 }
 
 /// `POST /api/v1/system/copies/:tenant/read`.
@@ -159,11 +231,12 @@ pub async fn read(
     body: CommandBody,
 ) -> Result<Response, ApiError> {
     let (transfers, tenant) = (state.broker()?.transfers(), tenant_of(&tenant)?);
-    let selection: CopySelection = serde_json::from_slice(&body).map_err(|error| bad_json(&body, &error))?;
+    let CopySelection { kind, buckets, prune, partitions, spans } = parsed(&body)?;
     drop(body);
-    let lines = match selection.kind {
-        Some(kind) => transfers.read_buckets(tenant, &kind, selection.buckets, selection.prune).await?,
-        None => transfers.read_spans(tenant, selection.spans).await?,
+    check_names(partitions.as_ref())?;
+    let lines = match kind {
+        Some(kind) => transfers.read_buckets(tenant, &kind, buckets, prune, partitions).await?,
+        None => transfers.read_spans(tenant, spans).await?,
     };
     Ok(nothing_done(streamed(lines)))
 }
@@ -202,10 +275,9 @@ pub async fn check(
     body: MessageBody,
 ) -> Result<Response, ApiError> {
     let target = target_of(&tenant, &query)?;
-    let check: CopyCheck = serde_json::from_slice(&body).map_err(|error| bad_json(&body, &error))?;
-    let (transfers, buckets) = (state.broker()?.transfers(), check.buckets.as_deref());
-    let digests =
-        async { if check.digests { digests_of(&state, target.tenant, buckets).await.map(Some) } else { Ok(None) } };
-    let (damaged, digests) = tokio::join!(transfers.check_messages(target, buckets), digests);
-    Ok(nothing_done(reply(&CheckedCopy { damaged: damaged?, digests: digests? })))
+    let check: CopyCheck = parsed(&body)?;
+    check_names(check.partitions.as_ref())?;
+    let filter = Filter { buckets: check.buckets.as_deref(), partitions: check.partitions.as_ref() };
+    let damaged = state.broker()?.transfers().check_messages(target, filter).await?;
+    Ok(nothing_done(reply(&CheckedCopy { damaged })))
 }

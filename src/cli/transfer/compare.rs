@@ -1,0 +1,213 @@
+//! Compares a tenant's data in the two cells of a move.
+//!
+//! The digests of partitions and cursors take longest. Once a pass has found most of them equal, the next comparison covers only the
+//! partitions that have changed on the source since, and those that the pass has written.
+
+use hyper::Method;
+use serde::Deserialize;
+use serde_json::json;
+use serde_json::value::RawValue;
+use uuid::Uuid;
+
+use crate::broker::transfer::copy::Difference;
+use crate::cli::client::Broker;
+use crate::cli::output::Failure;
+
+/// The largest body that selects records.
+const SELECTION_BYTES_MAX: usize = 1 << 20;
+/// The bytes of a selection for one bucket, which may be listed twice.
+const BUCKET_BYTES: usize = 16;
+
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct Digests {
+    pub kinds: Vec<KindDigests>,
+    other_partitions: Option<i64>,
+    server: Option<String>,
+    pub key_check: Option<String>,
+    pub body_bytes_max: usize,
+}
+
+#[derive(Debug, Deserialize)]
+pub(super) struct KindDigests {
+    pub kind: String,
+    digests: String,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Changes {
+    mark: String,
+    partitions: Option<Box<RawValue>>,
+    other_partitions: Option<i64>,
+}
+
+/// The digests of both cells.
+#[derive(Debug)]
+pub(super) struct Comparison {
+    /// Marks a moment on the source before its digests were computed.
+    mark: String,
+    /// The names of the partitions that the digests cover. All others are equal. `None` if the digests cover all.
+    pub partitions: Option<Box<RawValue>>,
+    pub source: Digests,
+    pub target: Digests,
+}
+
+/// A comparison after which the target's partitions and cursors were written only in some buckets.
+#[derive(Debug)]
+pub(super) struct Baseline {
+    pub comparison: Comparison,
+    pub written: Vec<u32>,
+}
+
+/// Whether records of this kind can affect partitions and cursors in any bucket.
+pub(super) fn affects_all_partitions(kind: &str) -> bool {
+    matches!(kind, "queue" | "group")
+}
+
+/// Whether neither a restart nor a failover lies between two digests. Both can undo commits.
+fn is_same_server(earlier: &Digests, later: &Digests) -> bool {
+    later.server.is_some() && later.server == earlier.server
+}
+
+/// The differences of one kind, by its position in the source's list.
+fn difference(source: &Digests, target: &Digests, kind: usize) -> Result<Difference, Failure> {
+    let pair = source.kinds.get(kind).zip(target.kinds.get(kind));
+    let pair = pair.filter(|(ours, theirs)| ours.kind == theirs.kind && source.kinds.len() == target.kinds.len());
+    pair.and_then(|(ours, theirs)| Difference::between(&ours.digests, &theirs.digests)).ok_or_else(|| {
+        Failure::Failed(
+            "the two cells describe their data differently; upgrade their brokers to the same version".to_owned(),
+        )
+    })
+}
+
+/// Whether the digests differ in a kind that `counts` accepts.
+fn differ(source: &Digests, target: &Digests, counts: fn(&str) -> bool) -> Result<bool, Failure> {
+    for (place, KindDigests { kind, .. }) in source.kinds.iter().enumerate() {
+        if counts(kind) && !difference(source, target, place)?.buckets.is_empty() {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+impl Comparison {
+    /// The differences of one kind, by its position in the source's list.
+    pub fn difference(&self, kind: usize) -> Result<Difference, Failure> {
+        difference(&self.source, &self.target, kind)
+    }
+
+    /// Whether the partitions that later digests leave out, of which the source has `others`, are still equal.
+    fn still_holds(&self, source: &Digests, target: &Digests, others: Option<i64>) -> Result<bool, Failure> {
+        // A partition that the source has deleted shows only in this number.
+        Ok(target.other_partitions == others
+            && is_same_server(&self.source, source)
+            && is_same_server(&self.target, target)
+            && !differ(source, target, affects_all_partitions)?)
+    }
+
+    /// The largest body that both cells accept for a selection.
+    pub fn selection_bytes(&self) -> usize {
+        self.source.body_bytes_max.min(self.target.body_bytes_max).min(SELECTION_BYTES_MAX)
+    }
+
+    /// How many buckets one request can name.
+    pub fn buckets_max(&self) -> usize {
+        let names = self.partitions.as_ref().map_or(0, |names| names.get().len());
+        (self.selection_bytes().saturating_sub(names) / BUCKET_BYTES).max(1)
+    }
+}
+
+/// The two cells of a tenant's move.
+#[derive(Debug)]
+pub(super) struct Cells<'a> {
+    pub source: &'a Broker,
+    pub target: &'a Broker,
+    /// The start of the paths on both brokers.
+    pub base: String,
+}
+
+impl<'a> Cells<'a> {
+    pub fn new(source: &'a Broker, target: &'a Broker, tenant: Uuid) -> Cells<'a> {
+        Cells { source, target, base: format!("/api/v1/system/copies/{tenant}") }
+    }
+
+    pub async fn digests(
+        &self,
+        broker: &Broker,
+        partitions: Option<&RawValue>,
+        counts: bool,
+    ) -> Result<Digests, Failure> {
+        let body = json!({"partitions": partitions, "countOthers": counts}).to_string();
+        broker.call(Method::POST, &format!("{}/digests", self.base), Some(body)).await
+    }
+
+    /// Compares the cells. With a baseline, it leaves out the partitions that must still be equal.
+    pub async fn compare(&self, baseline: Option<&Baseline>) -> Result<Comparison, Failure> {
+        let search = baseline.map_or(json!({}), |Baseline { comparison: last, written }| {
+            json!({"since": last.mark, "buckets": written, "partitions": last.partitions})
+        });
+        let Changes { mark, partitions, other_partitions } =
+            self.source.call(Method::POST, &format!("{}/changes", self.base), Some(search.to_string())).await?;
+        if let Some((Baseline { comparison: last, .. }, names)) = baseline.zip(partitions)
+            && names.get().len() <= last.selection_bytes() / 2
+        {
+            let (source, target) = tokio::try_join!(
+                self.digests(self.source, Some(&names), false),
+                self.digests(self.target, Some(&names), true)
+            )?;
+            if last.still_holds(&source, &target, other_partitions)? {
+                return Ok(Comparison { mark, partitions: Some(names), source, target });
+            }
+        }
+        let (source, target) =
+            tokio::try_join!(self.digests(self.source, None, false), self.digests(self.target, None, false))?;
+        Ok(Comparison { mark, partitions: None, source, target })
+    }
+
+    /// Whether the cells are equal. The source must not have changed since before the baseline's comparison.
+    pub async fn are_equal(&self, baseline: Option<&Baseline>) -> Result<bool, Failure> {
+        if let Some(Baseline { comparison: last @ Comparison { partitions: Some(names), .. }, .. }) = baseline {
+            let target = self.digests(self.target, Some(names), false).await?;
+            if is_same_server(&last.target, &target) {
+                return Ok(!differ(&last.source, &target, |_| true)?);
+            }
+        }
+        let Comparison { source, target, .. } = self.compare(baseline).await?;
+        Ok(!differ(&source, &target, |_| true)?)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use base64::Engine as _;
+    use base64::engine::general_purpose::STANDARD;
+
+    use super::*;
+
+    /// The digests of a server with 7 other partitions. Only the kind `used` has a record.
+    fn digests(server: Option<&str>, used: &str) -> Digests {
+        let of = |kind: &str| {
+            let digests = if kind == used { STANDARD.encode([0; 20]) } else { String::new() };
+            KindDigests { kind: kind.to_owned(), digests }
+        };
+        let (kinds, server) = (["queue", "group", "cursor"].map(of).into(), server.map(str::to_owned));
+        Digests { kinds, other_partitions: Some(7), server, key_check: None, body_bytes_max: 0 }
+    }
+
+    #[test]
+    fn partitions_are_left_out_only_if_nothing_else_can_have_changed_them() {
+        let (a, b) = (Some("a"), Some("b"));
+        let holds = |earlier_target, (source, target), used, others| {
+            let (mark, partitions) = (String::new(), None);
+            let last = Comparison { mark, partitions, source: digests(a, ""), target: digests(earlier_target, "") };
+            last.still_holds(&digests(source, used), &digests(target, ""), Some(others)).unwrap()
+        };
+        assert!(holds(b, (a, b), "cursor", 7));
+        assert!(!holds(b, (a, b), "", 6), "a deleted partition");
+        assert!(!holds(b, (a, b), "queue", 7) && !holds(b, (a, b), "group", 7));
+        assert!(!holds(b, (Some("c"), b), "", 7) && !holds(b, (a, Some("c")), "", 7), "a failover");
+        assert!(!holds(None, (a, None), "", 7), "failovers during both requests");
+    }
+}
