@@ -114,16 +114,17 @@ impl Transfers {
         Ok(self.store.other_partitions(tenant, named).await?)
     }
 
-    /// Computes the digests. With `partitions`, those of partitions and cursors cover only these.
-    pub async fn digests(&self, tenant: TenantId, partitions: Option<&PartitionNames>) -> BrokerResult<Digests> {
+    /// Computes the digests. The filter applies to those of partitions and cursors.
+    pub async fn digests(&self, tenant: TenantId, filter: Filter<'_>) -> BrokerResult<Digests> {
         let _slot = slot(&self.slots.moves)?;
         let server = self.store.server_incarnation().await?;
         let kinds: Vec<&Kind> = KINDS.into_iter().filter(|kind| kind.is_compared()).collect();
         let mut reads = Vec::new();
         for (place, &kind) in kinds.iter().enumerate() {
-            let partitions = partitions.filter(|_| kind.is_bucketed_by_partition());
+            let Filter { buckets, partitions } =
+                if kind.is_bucketed_by_partition() { filter } else { Filter::default() };
             let selections: Vec<Option<Vec<u32>>> = match kind.digest_parts {
-                parts if parts == 1 || partitions.is_some() => vec![None],
+                parts if parts == 1 || buckets.is_some() || partitions.is_some() => vec![buckets.map(<[u32]>::to_vec)],
                 parts => (0..parts).map(|first| Some((first..BUCKETS).step_by(parts as usize).collect())).collect(),
             };
             for selection in selections {

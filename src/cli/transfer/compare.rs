@@ -5,11 +5,10 @@
 
 use hyper::Method;
 use serde::Deserialize;
-use serde_json::json;
-use serde_json::value::RawValue;
+use serde_json::{Value, json};
 use uuid::Uuid;
 
-use crate::broker::transfer::copy::Difference;
+use crate::broker::transfer::copy::{Difference, PartitionNames};
 use crate::cli::client::Broker;
 use crate::cli::output::Failure;
 
@@ -38,7 +37,7 @@ pub(super) struct KindDigests {
 #[serde(rename_all = "camelCase")]
 struct Changes {
     mark: String,
-    partitions: Option<Box<RawValue>>,
+    partitions: Option<PartitionNames>,
     other_partitions: Option<i64>,
 }
 
@@ -48,16 +47,22 @@ pub(super) struct Comparison {
     /// Marks a moment on the source before its digests were computed.
     mark: String,
     /// The names of the partitions that the digests cover. All others are equal. `None` if the digests cover all.
-    pub partitions: Option<Box<RawValue>>,
+    pub partitions: Option<PartitionNames>,
     pub source: Digests,
     pub target: Digests,
 }
 
-/// A comparison after which the target's partitions and cursors were written only in some buckets.
+/// What a finished pass has found and written.
 #[derive(Debug)]
-pub(super) struct Baseline {
+pub(super) struct LastPass {
     pub comparison: Comparison,
-    pub written: Vec<u32>,
+    /// The buckets in which the target's partitions and cursors have changed since, in ascending order. `None` if any may have.
+    pub written: Option<Vec<u32>>,
+}
+
+/// Whether a selection of partitions applies to the records of this kind.
+pub(super) fn is_per_partition(kind: &str) -> bool {
+    matches!(kind, "partition" | "cursor")
 }
 
 /// Whether records of this kind can affect partitions and cursors in any bucket.
@@ -81,10 +86,14 @@ fn difference(source: &Digests, target: &Digests, kind: usize) -> Result<Differe
     })
 }
 
-/// Whether the digests differ in a kind that `counts` accepts.
-fn differ(source: &Digests, target: &Digests, counts: fn(&str) -> bool) -> Result<bool, Failure> {
+fn json_bytes(names: &PartitionNames) -> usize {
+    json!(names).to_string().len()
+}
+
+/// Whether the digests differ in a kind and bucket that `matters` accepts.
+fn differ(source: &Digests, target: &Digests, matters: impl Fn(&str, u32) -> bool) -> Result<bool, Failure> {
     for (place, KindDigests { kind, .. }) in source.kinds.iter().enumerate() {
-        if counts(kind) && !difference(source, target, place)?.buckets.is_empty() {
+        if difference(source, target, place)?.buckets.into_iter().any(|bucket| matters(kind, bucket)) {
             return Ok(true);
         }
     }
@@ -103,7 +112,7 @@ impl Comparison {
         Ok(target.other_partitions == others
             && is_same_server(&self.source, source)
             && is_same_server(&self.target, target)
-            && !differ(source, target, affects_all_partitions)?)
+            && !differ(source, target, |kind, _| affects_all_partitions(kind))?)
     }
 
     /// The largest body that both cells accept for a selection.
@@ -113,7 +122,7 @@ impl Comparison {
 
     /// How many buckets one request can name.
     pub fn buckets_max(&self) -> usize {
-        let names = self.partitions.as_ref().map_or(0, |names| names.get().len());
+        let names = self.partitions.as_ref().map_or(0, json_bytes);
         (self.selection_bytes().saturating_sub(names) / BUCKET_BYTES).max(1)
     }
 }
@@ -132,49 +141,52 @@ impl<'a> Cells<'a> {
         Cells { source, target, base: format!("/api/v1/system/copies/{tenant}") }
     }
 
-    pub async fn digests(
-        &self,
-        broker: &Broker,
-        partitions: Option<&RawValue>,
-        counts: bool,
-    ) -> Result<Digests, Failure> {
-        let body = json!({"partitions": partitions, "countOthers": counts}).to_string();
-        broker.call(Method::POST, &format!("{}/digests", self.base), Some(body)).await
+    /// The digests of one cell. An empty selection covers all records.
+    pub async fn digests(&self, broker: &Broker, selection: Value) -> Result<Digests, Failure> {
+        broker.call(Method::POST, &format!("{}/digests", self.base), Some(selection.to_string())).await
     }
 
-    /// Compares the cells. With a baseline, it leaves out the partitions that must still be equal.
-    pub async fn compare(&self, baseline: Option<&Baseline>) -> Result<Comparison, Failure> {
-        let search = baseline.map_or(json!({}), |Baseline { comparison: last, written }| {
-            json!({"since": last.mark, "buckets": written, "partitions": last.partitions})
-        });
+    /// Compares the cells. After a pass, it leaves out the partitions that must still be equal.
+    pub async fn compare(&self, last: Option<&LastPass>) -> Result<Comparison, Failure> {
+        let last = last.and_then(|last| Some((&last.comparison, last.written.as_ref()?)));
+        let search = last.map_or(
+            json!({}),
+            |(last, written)| json!({"since": last.mark, "buckets": written, "partitions": last.partitions}),
+        );
         let Changes { mark, partitions, other_partitions } =
             self.source.call(Method::POST, &format!("{}/changes", self.base), Some(search.to_string())).await?;
-        if let Some((Baseline { comparison: last, .. }, names)) = baseline.zip(partitions)
-            && names.get().len() <= last.selection_bytes() / 2
+        if let Some(((last, _), names)) = last.zip(partitions)
+            && json_bytes(&names) <= last.selection_bytes() / 2
         {
             let (source, target) = tokio::try_join!(
-                self.digests(self.source, Some(&names), false),
-                self.digests(self.target, Some(&names), true)
+                self.digests(self.source, json!({ "partitions": names })),
+                self.digests(self.target, json!({"partitions": names, "countOthers": true}))
             )?;
             if last.still_holds(&source, &target, other_partitions)? {
                 return Ok(Comparison { mark, partitions: Some(names), source, target });
             }
         }
         let (source, target) =
-            tokio::try_join!(self.digests(self.source, None, false), self.digests(self.target, None, false))?;
+            tokio::try_join!(self.digests(self.source, json!({})), self.digests(self.target, json!({})))?;
         Ok(Comparison { mark, partitions: None, source, target })
     }
 
-    /// Whether the cells are equal. The source must not have changed since before the baseline's comparison.
-    pub async fn are_equal(&self, baseline: Option<&Baseline>) -> Result<bool, Failure> {
-        if let Some(Baseline { comparison: last @ Comparison { partitions: Some(names), .. }, .. }) = baseline {
-            let target = self.digests(self.target, Some(names), false).await?;
+    /// Whether the target equals the source. The source must not have changed since the pass began.
+    pub async fn are_equal(&self, LastPass { comparison: last, written }: &LastPass) -> Result<bool, Failure> {
+        if let Some(written) = written {
+            let target = self.digests(self.target, json!({"buckets": written, "partitions": last.partitions})).await?;
             if is_same_server(&last.target, &target) {
-                return Ok(!differ(&last.source, &target, |_| true)?);
+                let was_compared =
+                    |kind: &str, bucket: u32| !is_per_partition(kind) || written.binary_search(&bucket).is_ok();
+                return Ok(!differ(&last.source, &target, was_compared)?);
             }
         }
-        let Comparison { source, target, .. } = self.compare(baseline).await?;
-        Ok(!differ(&source, &target, |_| true)?)
+        let target = self.digests(self.target, json!({})).await?;
+        let differs = match last.partitions {
+            Some(_) => differ(&self.digests(self.source, json!({})).await?, &target, |_, _| true)?,
+            None => differ(&last.source, &target, |_, _| true)?,
+        };
+        Ok(!differs)
     }
 }
 

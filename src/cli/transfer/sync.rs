@@ -11,7 +11,7 @@ use serde_json::json;
 use serde_json::value::RawValue;
 use uuid::Uuid;
 
-use super::compare::{Baseline, Cells, Comparison, affects_all_partitions};
+use super::compare::{Cells, Comparison, LastPass, affects_all_partitions, is_per_partition};
 use super::wire::{Download, chunk_bytes, upload};
 use crate::broker::transfer::copy::Difference;
 use crate::cli::client::{Broker, query};
@@ -47,7 +47,7 @@ pub struct Copier<'a> {
     cells: Cells<'a>,
     passes: u32,
     /// `None` if the next comparison must cover all partitions.
-    baseline: Option<Baseline>,
+    last: Option<LastPass>,
 }
 
 /// The state of one pass.
@@ -61,7 +61,7 @@ struct Run<'a> {
 
 impl<'a> Copier<'a> {
     pub fn new(source: &'a Broker, target: &'a Broker, tenant: Uuid) -> Copier<'a> {
-        Copier { cells: Cells::new(source, target, tenant), passes: 0, baseline: None }
+        Copier { cells: Cells::new(source, target, tenant), passes: 0, last: None }
     }
 
     /// Has the target check the messages of some partitions, and delete those that fail. Returns whether all have passed.
@@ -73,9 +73,9 @@ impl<'a> Copier<'a> {
 
     /// Checks all messages on the target. The next pass copies those that are missing.
     pub async fn check_all(&mut self, move_id: Uuid) -> Result<(), Failure> {
-        let baseline = self.baseline.take();
+        let last = self.last.take();
         if self.check(move_id, json!({})).await? {
-            self.baseline = baseline;
+            self.last = last;
         }
         Ok(())
     }
@@ -85,9 +85,9 @@ impl<'a> Copier<'a> {
     /// No earlier pass may have used `move_id`. Otherwise a late duplicate of its requests could overwrite a partition that this pass
     /// finds equal, and that later passes no longer compare.
     pub async fn pass(&mut self, move_id: Uuid, progress: &mut dyn FnMut(&Pass)) -> Result<Pass, Failure> {
-        let (begun, baseline) = (Instant::now(), self.baseline.take());
+        let (begun, last) = (Instant::now(), self.last.take());
         self.passes += 1;
-        let mut comparison = self.cells.compare(baseline.as_ref()).await?;
+        let mut comparison = self.cells.compare(last.as_ref()).await?;
         let key_check = comparison.source.key_check.as_deref();
         let mut run = Run {
             query: query(&[("moveId", Some(&move_id.to_string())), ("keyCheck", key_check)]),
@@ -104,11 +104,11 @@ impl<'a> Copier<'a> {
             }
             self.copy(kind, &difference, &comparison, &mut run).await?;
             has_side_effects |= affects_all_partitions(kind);
-            match kind.as_str() {
+            if is_per_partition(kind) {
+                written.extend(difference.buckets);
+            } else if kind == "queue" {
                 // The target's triggers may have registered groups or deleted stream queries.
-                "queue" => comparison.target = self.cells.digests(self.cells.target, None, false).await?,
-                "partition" | "cursor" => written.extend(difference.buckets),
-                _ => {}
+                comparison.target = self.cells.digests(self.cells.target, json!({})).await?;
             }
         }
         let totals = run.totals;
@@ -120,7 +120,7 @@ impl<'a> Copier<'a> {
         written.truncate(comparison.buckets_max());
         // The next comparison covers the written buckets, so it finds what this check deletes.
         self.check(move_id, json!({"buckets": written, "partitions": comparison.partitions})).await?;
-        self.baseline = (is_listable && !has_side_effects).then_some(Baseline { comparison, written });
+        self.last = Some(LastPass { comparison, written: (is_listable && !has_side_effects).then_some(written) });
         Ok(Pass { elapsed: begun.elapsed(), ..totals })
     }
 
@@ -169,6 +169,7 @@ impl<'a> Copier<'a> {
 
     /// Whether the target equals the source. The source must have been held since before the last pass.
     pub async fn verify(&self) -> Result<bool, Failure> {
-        self.cells.are_equal(self.baseline.as_ref()).await
+        let Some(last) = &self.last else { return Ok(false) };
+        self.cells.are_equal(last).await
     }
 }

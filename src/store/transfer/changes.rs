@@ -23,8 +23,8 @@ pub type PartitionNames = BTreeMap<String, BTreeSet<String>>;
 const NAMES_BYTES_MAX: i64 = 512 << 10;
 /// `xmin` has 32 bits, so it cannot be compared with a transaction that is two billion transactions old.
 const MARK_AGE_MAX: i64 = 1_000_000_000;
-/// The search reads the cursors of all tenants. A page of them costs about as much as the digests of one partition, so it is skipped if
-/// that table has more pages than the tenant has partitions, plus this number.
+/// The search scans the cursors of all tenants. Scanning one page takes about as long as computing the digests of one partition. The
+/// search is therefore skipped if the table's pages outnumber the tenant's partitions by more than this.
 const SPARE_PAGES: i64 = 1_000;
 
 /// What has changed since a mark.
@@ -37,8 +37,8 @@ pub struct Changes {
 }
 
 impl Store {
-    /// Finds the partitions whose row or cursors were written since the mark `since`, and adds those that `also` selects.
-    /// Without buckets, it selects none.
+    /// Finds the partitions whose row or cursors were written since the mark `since`. If `also` has buckets, the partitions
+    /// that it selects are added.
     pub async fn changes(&self, tenant: TenantId, since: Option<&str>, also: Filter<'_>) -> StoreResult<Changes> {
         let mut tx = self.begin_transfer(READING).await?;
         // The records of partitions and cursors also depend on these columns.

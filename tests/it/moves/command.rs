@@ -137,6 +137,8 @@ async fn move_with_late_change(a: &TestBroker, b: &TestBroker, change: impl Futu
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_last_pass_copies_whatever_has_changed_since_the_one_before() {
+    // serde_json gives this key a special meaning when it parses a `Value`.
+    const RESERVED: &str = "$serde_json::private::RawValue";
     const DELETE: &str = "WITH p AS (DELETE FROM queen.log_partitions WHERE name = 'gone' RETURNING id) \
          DELETE FROM queen.log_consumers WHERE partition_id = (TABLE p)";
     for case in ["writes", "deleted partition", "recreated partition", "recreated group"] {
@@ -150,7 +152,9 @@ async fn the_last_pass_copies_whatever_has_changed_since_the_one_before() {
             consume(partition, "g").await;
         }
         consume("idle", "h").await;
+        a.push_ids(RESERVED, "p", ["1"]).await;
         let change = async {
+            a.push_ids(RESERVED, "p", ["2"]).await;
             a.push_ids("q", "pushed", ["3"]).await;
             a.push_ids("q", "new", ["1"]).await;
             consume("acked", "g").await;

@@ -103,7 +103,7 @@ async fn a_pass_copies_the_cursors_of_all_partitions_except_those_of_a_deleted_g
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn names_limit_the_digests_of_partitions_and_cursors_only() {
+async fn a_selection_limits_the_digests_of_partitions_and_cursors_only() {
     let source = furnished().await;
     let complete = digests(&source, json!({})).await;
     let named = digests(&source, json!({"partitions": {"orders": ["a", "a", "none"]}, "countOthers": true})).await;
@@ -120,6 +120,9 @@ async fn names_limit_the_digests_of_partitions_and_cursors_only() {
             assert_eq!(differing(some), 0, "{kind}");
         }
     }
+    let of_partitions = named["kinds"].as_array().unwrap().iter().find(|kind| kind["kind"] == "partition").unwrap();
+    let buckets = Difference::between(of_partitions["digests"].as_str().unwrap(), "").unwrap().buckets;
+    assert_eq!(digests(&source, json!({ "buckets": buckets })).await["kinds"], named["kinds"]);
     source.post_json(&path("digests"), &json!({"partitions": {"orders": ["\0"]}})).await.expect(400);
 }
 

@@ -68,14 +68,17 @@ models! {
         /// Also list the partitions in these buckets.
         #[serde(default)]
         buckets: Vec<u32>,
-        /// The names of partitions, by queue. Only these are then looked for in `buckets`.
+        /// The names of partitions, by queue. If it is given, `buckets` adds only partitions from this list.
         #[serde(default)]
         partitions: Option<PartitionNames>,
     }
 
-    /// Which records the digests cover.
+    /// Which partitions and cursors the digests cover. The digests of other record types are always complete.
     struct DigestSelection {
-        /// The names of partitions, by queue. The digests of partitions and cursors then cover only these.
+        /// Only those in these buckets.
+        #[serde(default)]
+        buckets: Option<Vec<u32>>,
+        /// Only those of these partitions, which are listed by queue.
         #[serde(default)]
         partitions: Option<PartitionNames>,
         /// Count the partitions that `partitions` does not name.
@@ -94,7 +97,7 @@ models! {
         /// The buckets from which the target must delete records that the source lacks.
         #[serde(default)]
         prune: Vec<u32>,
-        /// The names of partitions, by queue. Of partitions and cursors, only these are then read and deleted.
+        /// The names of partitions, by queue. If `kind` is `partition` or `cursor`, the records of other partitions are left alone.
         #[serde(default)]
         partitions: Option<PartitionNames>,
         #[serde(default)]
@@ -212,7 +215,8 @@ pub async fn digests(
             None => Ok(None),
         }
     };
-    let (digests, others) = tokio::join!(transfers.digests(tenant, partitions), others);
+    let filter = Filter { buckets: selection.buckets.as_deref(), partitions };
+    let (digests, others) = tokio::join!(transfers.digests(tenant, filter), others);
     let Digests { kinds, server } = digests?;
     let kinds = kinds.into_iter().map(|kind| KindDigests { kind: kind.name.to_owned(), digests: kind.encoded });
     Ok(nothing_done(reply(&TenantDigests {
