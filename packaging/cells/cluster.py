@@ -115,7 +115,10 @@ class Cell:
             "POSTGRESQL_LISTEN": postgres, "POSTGRESQL_CONNECT_ADDRESS": postgres, "POSTGRESQL_BIN_DIR": self.cluster.postgres,
             "POSTGRESQL_DATA_DIR": home / "data", "SUPERUSER_PASSWORD": password, "REPLICATION_PASSWORD": password,
         }
-        self.processes.start(f"{self.name}-patroni-{number}", ["patroni", settings],
+        # Patroni takes a crashed postmaster for running until its process is reaped. systemd does that at once, but the init
+        # process of a container may take seconds, so tini does it here.
+        command = ["tini", "-s", "--", "setpriv", "--pdeathsig", "KILL", "patroni", settings]
+        self.processes.start(f"{self.name}-patroni-{number}", command,
                              {"HOME": home} | {f"PATRONI_{name}": value for name, value in variables.items()}, as_postgres=True)
 
     def start_broker(self, number: int) -> None:

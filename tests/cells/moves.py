@@ -96,8 +96,6 @@ class Move:
     movers: list[Mover] = dataclasses.field(default_factory=list)
     began: float = 0
     killed_at: float = 0
-    # Whether the fault came after the switch had begun.
-    is_committed: bool = False
     is_moved: bool = True
     notes: list[str] = dataclasses.field(default_factory=list)
     problems: list[str] = dataclasses.field(default_factory=list)
@@ -105,12 +103,6 @@ class Move:
     @property
     def struck(self) -> Cell | None:
         return {"source": self.source, "target": self.target}.get((self.case.victim or "").partition(" ")[0])
-
-
-def longest_hold(holds: list[Span], outage: Span | None) -> float:
-    """The longest time for which a push was refused, not counting the outage."""
-    down, up = outage or (0, 0)
-    return max((end - start - max(0, min(end, up) - max(start, down)) for start, end in holds), default=0)
 
 
 def describe(seen: Observations) -> str:
@@ -158,16 +150,16 @@ class Moves:
         case, mover = move.case, self.start(move)
         if case.victim:
             self.strike(move, mover)
-            move.is_committed = mover.phase in COMMITTED_PHASES
             if mover.phase != case.phase:
                 move.notes.append(f"the mover had reached {mover.phase}")
+        is_committed = mover.phase in COMMITTED_PHASES
         if case.is_aborted:
             mover.kill()
             # Past its commit point, a move can only be finished.
             move.is_moved = mover.phase in COMMITTED_PHASES
             if move.is_moved:
                 move.problems.append("the mover was killed too late to take the move back")
-        elif case.victim and not move.is_committed:
+        elif case.victim and not is_committed:
             if case.victim == "mover":
                 self.wait_for_expiry()
             # A mover that survives the fault begins to copy again.
@@ -189,14 +181,9 @@ class Moves:
             self.copy_seconds = holding_from - move.began
         disturbed = (min(holding_from, move.killed_at) if struck else holding_from, max(ended, outage[1] if outage else 0))
         seen = self.tenant.settle(disturbed)
-        # The source is the tenant's database until the switch has ended, and the target from when it begins.
-        is_own_database = move.movers[0].began.get("clean up", ended) > move.killed_at if struck is move.source else move.is_committed
-        hold = longest_hold(seen.holds, outage if is_own_database else None)
-        if outage and is_own_database:
-            with_outage = longest_hold(seen.holds, None)
-            move.notes.append(f"its own database was down for {outage[1] - outage[0]:.1f} s (hold with that outage {with_outage:.1f} s)")
-        elif outage:
-            move.notes.append(f"the other database was down for {outage[1] - outage[0]:.1f} s")
+        hold = max((end - start for start, end in seen.holds), default=0)
+        if outage:
+            move.notes.append(f"that database was down for {outage[1] - outage[0]:.1f} s")
         problems += seen.violations + self.check_bystanders(struck, disturbed)
         if hold > HOLD_SECONDS_MAX or not struck and seen.slowest_push > HOLD_SECONDS_MAX:
             problems.append(f"writes were held for more than {HOLD_SECONDS_MAX} s")
