@@ -24,8 +24,8 @@ const RESTART_PAUSE: Duration = Duration::from_secs(2);
 const OBSTACLES_MAX: Duration = Duration::from_secs(30);
 /// How long it waits before it names the obstacle. After a failover, running brokers take a moment to report themselves.
 const OBSTACLES_QUIET: Duration = Duration::from_secs(8);
-/// The part of `--max-hold` that is left for the switch, and for a client's wait after its last `429`, which is up to 1.2 s.
-const HOLD_RESERVE: Duration = Duration::from_millis(1500);
+/// The part of `--max-hold` that is left for the switch or the release, and for a client's wait after its last `429` (up to 1.2 s).
+const HOLD_RESERVE: Duration = Duration::from_secs(2);
 /// How long the release of a hold may take. The hold also expires by itself.
 const RELEASE_MAX: Duration = Duration::from_secs(3);
 /// How long the source keeps responding with `429` after the route is switched, for requests that were already on their way.
@@ -128,7 +128,7 @@ impl Mover<'_> {
         sleep(pause).await;
         let mut copier = Copier::new(&self.source.broker, &self.target.broker, self.tenant);
         let id = self.copy(&mut copier, current).await.map_err(Setback::Copy)?;
-        let (since, length) = (Instant::now(), self.hold_max - HOLD_RESERVE.min(self.hold_max.mul_f64(0.3)));
+        let (since, length) = (Instant::now(), self.hold_max - HOLD_RESERVE.min(self.hold_max.mul_f64(0.4)));
         let late =
             |_| Err(Failure::Failed(format!("The last pass did not fit into --max-hold ({:?}).", self.hold_max)));
         let hold = timeout_at(since + length, self.hold(&mut copier, id, length)).await.unwrap_or_else(late);
