@@ -115,7 +115,7 @@ class Cell:
             "POSTGRESQL_LISTEN": postgres, "POSTGRESQL_CONNECT_ADDRESS": postgres, "POSTGRESQL_BIN_DIR": self.cluster.postgres,
             "POSTGRESQL_DATA_DIR": home / "data", "SUPERUSER_PASSWORD": password, "REPLICATION_PASSWORD": password,
         }
-        # Patroni takes a crashed postmaster for running until its process is reaped. systemd does that at once, but the init
+        # Patroni does not notice that a postmaster has crashed until it is reaped. systemd does that at once, but the init
         # process of a container may take seconds, so tini does it here.
         command = ["tini", "-s", "--", "setpriv", "--pdeathsig", "KILL", "patroni", settings]
         self.processes.start(f"{self.name}-patroni-{number}", command,

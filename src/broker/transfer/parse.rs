@@ -15,7 +15,7 @@ use super::format::{Counts, HASHES, MESSAGE, Trailer, extend_checksum};
 use super::payloads::{self, Rekeying};
 use crate::broker::messages::segment::{self, Frame, SEGMENT_BYTES_MAX, SEGMENT_MESSAGES_MAX};
 use crate::ids::{MadeAt, NAME_BYTES_MAX};
-use crate::store::transfer::changes::PartitionNames;
+use crate::store::transfer::digests::PartitionNames;
 use crate::store::transfer::kinds::{Kind, STAGED};
 use crate::store::transfer::log::Run;
 

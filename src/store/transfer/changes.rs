@@ -4,20 +4,15 @@
 //! row leaves no stamp. The caller therefore compares the numbers of the other partitions, and a cursor must only ever be deleted with
 //! its partition or its consumer group.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use sqlx::AssertSqlSafe;
 use sqlx::types::Json;
 
 use super::READING;
-use super::digests::{Filter, server_incarnation};
+use super::digests::{Filter, PartitionNames, server_incarnation};
 use super::statements::{NAMED_PARTITIONS, QUEUES, partition_bucket, partitions};
 use crate::ids::TenantId;
 use crate::store::Store;
 use crate::store::error::{StoreResult, Timed};
-
-/// The names of some partitions, by the name of their queue.
-pub type PartitionNames = BTreeMap<String, BTreeSet<String>>;
 
 /// The largest list of changed partitions, as JSON. It must fit into a request.
 const NAMES_BYTES_MAX: i64 = 512 << 10;
@@ -84,7 +79,7 @@ fn changed_partitions(also: Filter<'_>) -> String {
     // A row that was frozen billions of transactions ago can have a negative age.
     const IS_RECENT: &str = "age(xmin) <= (SELECT age($5::bigint::text::xid8::xid)) AND age(xmin) >= 0";
     let selected = also.buckets.filter(|buckets| !buckets.is_empty()).map_or(String::new(), |_| {
-        let (partitions, bucket) = (partitions(also), partition_bucket("p.name"));
+        let (partitions, bucket) = (partitions(also), partition_bucket());
         format!("UNION SELECT q.name, p.name FROM {QUEUES}, {partitions} WHERE get_bit($3, {bucket}) = 1")
     });
     // One scan both lists and counts: the unchanged partitions of a queue form one group without a name.

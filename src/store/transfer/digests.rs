@@ -2,11 +2,12 @@
 //!
 //! A hash of its key puts each record into a bucket. Each bucket has two digests: one of its keys, and one of its whole records.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use sqlx::AssertSqlSafe;
 use sqlx::types::Json;
 
 use super::READING;
-use super::changes::PartitionNames;
 use super::kinds::Kind;
 use crate::ids::TenantId;
 use crate::store::database::generation::{INCARNATION, Incarnation};
@@ -28,6 +29,9 @@ fn bitmap(buckets: &[u32]) -> Vec<u8> {
     }
     bits
 }
+
+/// The names of some partitions, by the name of their queue.
+pub type PartitionNames = BTreeMap<String, BTreeSet<String>>;
 
 /// Selects records of one kind. The default selects all.
 #[derive(Clone, Copy, Debug, Default)]

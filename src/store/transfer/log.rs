@@ -166,7 +166,7 @@ impl Writer {
                 "CASE WHEN get_bit($3, {}) = 1 AND p.last_offset >= p.log_start \
                  THEN (SELECT base_offset + message_count - 1 FROM queen.log_segments WHERE partition_id = p.id \
                    ORDER BY base_offset DESC LIMIT 1) IS DISTINCT FROM p.last_offset END",
-                partition_bucket("p.name")
+                partition_bucket()
             ),
         };
         let sql =

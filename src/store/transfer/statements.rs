@@ -29,9 +29,9 @@ pub(super) fn partitions(filter: Filter<'_>) -> String {
     if filter.has_names() { format!("{NAMED_PARTITIONS} p") } else { PARTITIONS.to_owned() }
 }
 
-/// The bucket of the partition with this name in the queue `q`, and of its cursors.
-pub(super) fn partition_bucket(name: &str) -> String {
-    format!("(hash_record_extended(ROW(q.name, {name}), 0) & {})::int", BUCKETS - 1)
+/// The bucket of the partition `p` of the queue `q`, and of its cursors.
+pub(super) fn partition_bucket() -> String {
+    format!("(hash_record_extended(ROW(q.name, p.name), 0) & {})::int", BUCKETS - 1)
 }
 
 fn joined(parts: impl Iterator<Item = String>) -> String {
