@@ -3,6 +3,9 @@
 //! While any transaction stays open, PostgreSQL keeps every old version of these rows, and an index lookup may have to pass them. A
 //! statement that knows the physical address (`ctid`) reads one version. The address is only a hint: the statement compares the key,
 //! and uses the index if the row has moved. Entries therefore need no invalidation, and may overwrite each other.
+//!
+//! A statement that updates the row looks for it with `ctid BETWEEN`, because a range scan prunes the page and `ctid =` does not.
+//! Without pruning, the page fills with dead versions, and the updates stop being heap-only.
 
 use std::fmt;
 use std::sync::Arc;
@@ -73,10 +76,15 @@ impl Places {
 /// from using the index for the first attempt.
 macro_rules! of_partition {
     ($value:literal) => {
+        $crate::store::places::of_partition!($value, "ctid = u.partition_place")
+    };
+    ($value:literal, $is_at_hint:literal) => {
         concat!(
             "coalesce((SELECT ",
             $value,
-            " FROM queen.log_partitions WHERE ctid = u.partition_place AND id + 0 = u.partition_id), (SELECT ",
+            " FROM queen.log_partitions WHERE ",
+            $is_at_hint,
+            " AND id + 0 = u.partition_id), (SELECT ",
             $value,
             " FROM queen.log_partitions WHERE",
             $crate::store::newest!("id", "u.partition_id"),
@@ -86,12 +94,20 @@ macro_rules! of_partition {
 }
 pub(super) use of_partition;
 
-/// The address of the cursor of `u.partition_id` and `u.group_id`, whose hint is `u.cursor_place`.
+/// The address of that partition's row, for an update.
+macro_rules! partition_place {
+    () => {
+        $crate::store::places::of_partition!("ctid", "ctid BETWEEN u.partition_place AND u.partition_place")
+    };
+}
+pub(super) use partition_place;
+
+/// The address of the cursor of `u.partition_id` and `u.group_id`, whose hint is `u.cursor_place`, for an update.
 macro_rules! cursor_place {
     () => {
         concat!(
             "coalesce((SELECT ctid FROM queen.log_consumers \
-               WHERE ctid = u.cursor_place AND partition_id + 0 = u.partition_id AND group_id + 0 = u.group_id), \
+               WHERE ctid BETWEEN u.cursor_place AND u.cursor_place AND partition_id + 0 = u.partition_id AND group_id + 0 = u.group_id), \
              (SELECT ctid FROM queen.log_consumers WHERE partition_id = u.partition_id AND",
             $crate::store::newest!("group_id", "u.group_id"),
             "))"

@@ -15,7 +15,7 @@ use crate::store::error::{StoreResult, Timed};
 use crate::store::leasing::{group_allows_lease, is_free_cursor, take_lease};
 use crate::store::messages::partitions::{LockedPartition, made_at};
 use crate::store::messages::segments::{NewSegment, pack_hashes};
-use crate::store::places::{HotRow, Place, cursor_place, of_partition};
+use crate::store::places::{HotRow, Place, cursor_place, partition_place};
 
 /// An upper estimate of what one segment adds to the parameters of the statement, apart from its messages and hashes.
 const ROW_BYTES: usize = 512;
@@ -73,7 +73,7 @@ macro_rules! append {
             "WITH guarded AS ( \
                UPDATE queen.log_partitions p SET last_offset = n.base + n.count - 1, last_id = n.last_id, \
                  last_write_at = greatest(statement_timestamp(), p.last_write_at), created_at = ", made_at!(), " \
-               FROM (SELECT u.*, ", of_partition!("ctid"), " AS place \
+               FROM (SELECT u.*, ", partition_place!(), " AS place \
                  FROM (SELECT unnest($1::bigint[]), unnest($2::text[])::tid, unnest($3::bigint[]), unnest($4::int[]), \
                    unnest($5::timestamptz[]), unnest($6::uuid[]), unnest($7::int[]), unnest($8::bytea[]), unnest($9::bytea[]), \
                    unnest($10::timestamptz[]), unnest($11::timestamptz[])", $arrays, ") \

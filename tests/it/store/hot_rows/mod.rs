@@ -2,6 +2,7 @@
 
 mod names;
 mod old_versions;
+mod pruning;
 mod uniqueness;
 mod upgrade;
 
