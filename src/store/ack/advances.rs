@@ -5,6 +5,7 @@
 use crate::ids::{GroupId, LeaseId, Offset, PartitionId};
 use crate::store::Store;
 use crate::store::ack::cursors::attempt_behind;
+use crate::store::database::pool::Purpose;
 use crate::store::error::{During, StoreError, StoreResult, Timed};
 use crate::store::places::{HotRow, Place, cursor_place, is_unlocked, of_partition, waits_briefly};
 
@@ -88,7 +89,7 @@ impl Store {
         let mut sorted: Vec<(usize, &PositionalAdvance)> = rows.iter().enumerate().collect();
         sorted.sort_unstable_by_key(|(_, r)| (r.partition, r.group));
         let each = || sorted.iter().map(|(_, row)| *row);
-        let mut connection = self.pool.checkout().await.during("ack flush")?;
+        let mut connection = self.pool.checkout_for(Purpose::Acks).await.during("ack flush")?;
         let ordinals: Result<Vec<(i32, Place)>, _> = sqlx::query_as(sql)
             .bind(each().map(|r| r.partition.0).collect::<Vec<_>>())
             .bind(each().map(|r| r.group.0).collect::<Vec<_>>())

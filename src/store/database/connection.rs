@@ -15,7 +15,7 @@ use sqlx::{Connection as _, Either, Error, Execute, Executor, PgConnection, Post
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Sleep, sleep, timeout};
 
-use crate::store::database::pool::Pool;
+use crate::store::database::pool::{Pool, Purpose};
 use crate::store::inspect::row_meter::RowMeter;
 
 /// How much longer than the server lets a statement run its answer is waited for.
@@ -60,6 +60,7 @@ pub struct Connection {
     /// Until it is dropped.
     wire: Option<PgConnection>,
     opened: Instant,
+    purpose: Purpose,
     state: State,
     in_transaction: bool,
     answer_max: Duration,
@@ -77,12 +78,13 @@ impl Connection {
     pub(in crate::store) fn new(
         wire: PgConnection,
         opened: Instant,
+        purpose: Purpose,
         pool: Pool,
         permit: OwnedSemaphorePermit,
     ) -> Connection {
         let answer_max = pool.limits().statement + ON_THE_WAY_MAX;
         let (wire, permit) = (Some(wire), Some(permit));
-        Connection { wire, opened, state: State::Answered, in_transaction: false, answer_max, pool, permit }
+        Connection { wire, opened, purpose, state: State::Answered, in_transaction: false, answer_max, pool, permit }
     }
 
     /// Waits until the server has nothing left to say.
@@ -104,17 +106,19 @@ impl Drop for Connection {
         let Some(mut wire) = self.wire.take() else { return };
         match self.state {
             State::ReadOnly if self.opened.elapsed() > READ_ONLY_MAX => {}
-            State::Answered | State::ReadOnly if !self.in_transaction => self.pool.rest(wire, self.opened),
+            State::Answered | State::ReadOnly if !self.in_transaction => {
+                self.pool.rest(wire, self.opened, self.purpose)
+            }
             State::Answered | State::ReadOnly | State::Asked => {
                 let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
                 let (pool, opened, in_transaction) = (self.pool.clone(), self.opened, self.in_transaction);
-                let (answer_max, permit) = (self.answer_max, self.permit.take());
+                let (answer_max, purpose, permit) = (self.answer_max, self.purpose, self.permit.take());
                 runtime.spawn(async move {
                     let end = async {
                         if in_transaction { wire.execute("ROLLBACK").await.map(drop) } else { wire.ping().await }
                     };
                     match timeout(answer_max, end).await {
-                        Ok(Ok(())) => pool.rest(wire, opened),
+                        Ok(Ok(())) => pool.rest(wire, opened, purpose),
                         Ok(Err(error)) => tracing::debug!(%error, "closing a connection that could not be reset after an abandoned statement"),
                         Err(_) => pool.fell_silent(opened),
                     }

@@ -43,6 +43,14 @@ pub struct Limits {
     pub statement: Duration,
 }
 
+/// What a connection is used for. Each connection plans a statement separately, and runs it faster if it has just run it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::store) enum Purpose {
+    Pushes,
+    Acks,
+    Other,
+}
+
 /// The startup parameters. All other settings are applied after connecting, by [`session::configure`].
 pub fn session(connector: Connector) -> Connector {
     // Whatever the server does by default: what is answered is on its disk. Claims need not be, and say so.
@@ -59,7 +67,7 @@ struct Inner {
     generation: Generation,
     /// One permit for each connection that may be in use.
     room: Arc<Semaphore>,
-    /// The one used last is at the back, and is used next.
+    /// The one used last is at the back.
     resting: Mutex<VecDeque<Resting>>,
 }
 
@@ -67,6 +75,7 @@ struct Resting {
     wire: PgConnection,
     opened: Instant,
     since: Instant,
+    purpose: Purpose,
 }
 
 impl fmt::Debug for Pool {
@@ -102,7 +111,12 @@ impl Pool {
 
     /// A connection for one user.
     pub(in crate::store) async fn checkout(&self) -> Result<Connection, Error> {
-        timeout(self.0.limits.checkout, self.find()).await.unwrap_or(Err(Error::PoolTimedOut))
+        self.checkout_for(Purpose::Other).await
+    }
+
+    /// Like [`Pool::checkout`], and prefers a connection that has just served the same purpose.
+    pub(in crate::store) async fn checkout_for(&self, purpose: Purpose) -> Result<Connection, Error> {
+        timeout(self.0.limits.checkout, self.find(purpose)).await.unwrap_or(Err(Error::PoolTimedOut))
     }
 
     /// Begins a transaction.
@@ -121,18 +135,24 @@ impl Pool {
         drop(closed);
     }
 
-    async fn find(&self) -> Result<Connection, Error> {
+    async fn find(&self, purpose: Purpose) -> Result<Connection, Error> {
         let permit = self.0.room.clone().acquire_owned().await.map_err(|_| Error::PoolClosed)?;
-        loop {
-            let rested = self.0.resting.lock().pop_back();
-            let Some(mut rested) = rested else { break };
+        while let Some(mut rested) = self.take_resting(purpose) {
             if self.is_alive(&mut rested).await {
-                return Ok(Connection::new(rested.wire, rested.opened, self.clone(), permit));
+                return Ok(Connection::new(rested.wire, rested.opened, purpose, self.clone(), permit));
             }
         }
         // In a box: it is rare, and would make the future of every statement larger.
         let wire = Box::pin(self.connect()).await?;
-        Ok(Connection::new(wire, Instant::now(), self.clone(), permit))
+        Ok(Connection::new(wire, Instant::now(), purpose, self.clone(), permit))
+    }
+
+    fn take_resting(&self, purpose: Purpose) -> Option<Resting> {
+        let now = Instant::now();
+        let mut resting = self.0.resting.lock();
+        let newest_first = resting.iter().rev().map(|rested| (rested.purpose, now.duration_since(rested.since)));
+        let index = resting.len().checked_sub(1 + preferred(newest_first, purpose))?;
+        resting.remove(index)
     }
 
     async fn is_alive(&self, rested: &mut Resting) -> bool {
@@ -170,13 +190,13 @@ impl Pool {
     }
 
     /// Takes a connection back that can be used again.
-    pub(in crate::store) fn rest(&self, wire: PgConnection, opened: Instant) {
+    pub(in crate::store) fn rest(&self, wire: PgConnection, opened: Instant, purpose: Purpose) {
         if self.0.room.is_closed() {
             return;
         }
         let since = Instant::now();
         let mut resting = self.0.resting.lock();
-        resting.push_back(Resting { wire, opened, since });
+        resting.push_back(Resting { wire, opened, since, purpose });
         let unneeded = resting.pop_front_if(|oldest| since.duration_since(oldest.since) > REST_MAX);
         drop(resting);
         drop(unneeded);
@@ -194,11 +214,40 @@ impl Pool {
     }
 }
 
+/// Chooses among the resting connections, given the last purpose of each and how long it has rested. A preference never costs a ping
+/// or a new connection.
+fn preferred(newest_first: impl Iterator<Item = (Purpose, Duration)> + Clone, wanted: Purpose) -> usize {
+    let recent = newest_first.take_while(|(_, rested)| *rested <= PING_AFTER_REST);
+    let used_for = |wanted| recent.clone().position(|(purpose, _)| purpose == wanted);
+    used_for(wanted).or_else(|| used_for(Purpose::Other)).unwrap_or(0)
+}
+
 /// Whether a server is about to accept connections, or has no room for one now.
 fn is_starting(error: &Error) -> bool {
     match error {
         Error::Io(error) => error.kind() == ErrorKind::ConnectionRefused,
         Error::Database(error) => matches!(error.code().as_deref(), Some("57P03" | "53300")),
         _ => false,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Purpose::{Acks, Other, Pushes};
+    use super::*;
+
+    const RECENT: Duration = Duration::ZERO;
+
+    #[test]
+    fn pushes_and_acks_keep_their_connections() {
+        let resting = [(Acks, RECENT), (Other, RECENT), (Pushes, RECENT), (Pushes, RECENT)];
+        assert_eq!([Acks, Other, Pushes].map(|wanted| preferred(resting.into_iter(), wanted)), [0, 1, 2]);
+        assert_eq!(preferred(resting[..2].iter().copied(), Pushes), 1);
+    }
+
+    #[test]
+    fn a_connection_that_needs_a_ping_is_never_preferred() {
+        let resting = [(Acks, RECENT), (Pushes, REST_MAX), (Other, REST_MAX)];
+        assert_eq!([Other, Pushes].map(|wanted| preferred(resting.into_iter(), wanted)), [0, 0]);
     }
 }

@@ -11,6 +11,7 @@ use sqlx::postgres::PgArguments;
 
 use crate::ids::{GroupId, LeaseId, Offset, PartitionId};
 use crate::store::Store;
+use crate::store::database::pool::Purpose;
 use crate::store::error::{StoreResult, Timed};
 use crate::store::leasing::{group_allows_lease, is_free_cursor, take_lease};
 use crate::store::messages::partitions::{LockedPartition, made_at};
@@ -133,7 +134,7 @@ impl Store {
         not_before: DateTime<Utc>,
     ) -> StoreResult<GuardedCommit> {
         // Dashboards and alerts watch the wait for a connection and the commit under these names.
-        let mut connection = self.pool.checkout().timed("begin of push").await?;
+        let mut connection = self.pool.checkout_for(Purpose::Pushes).timed("begin of push").await?;
         if self.generation.now() != generation {
             return Ok(GuardedCommit::default());
         }
