@@ -29,6 +29,10 @@ pub trait Batch: Send + Sync + 'static {
     fn lingers(_state: &Self::State, _jobs: &[Self::Job]) -> bool {
         false
     }
+    /// Whether the jobs that arrived during the last batch must start at once, without letting other ready requests join them.
+    fn is_urgent(_state: &Self::State) -> bool {
+        false
+    }
     /// The state of a worker that starts.
     fn state(&self) -> Self::State;
     /// Share of a batch's weight that the job takes.
@@ -115,8 +119,8 @@ impl<B: Batch> Batcher<B> {
     /// Runs one worker until `stop` fires and everything taken in is answered.
     pub async fn run(&self, stop: &CancellationToken) {
         let mut state = self.inner.batch.state();
-        let mut carried = Vec::new();
-        while let Some((jobs, places)) = self.next_batch(carried, stop).await {
+        let (mut carried, mut is_urgent) = (Vec::new(), false);
+        while let Some((jobs, places)) = self.next_batch(carried, is_urgent, stop).await {
             let Bounds { jobs_max, weight_max, waiting_max, .. } = self.inner.bounds;
             let (served, started) = (jobs.len(), Instant::now());
             let weight = jobs.iter().map(B::weight).sum::<usize>().max(1);
@@ -124,6 +128,7 @@ impl<B: Batch> Batcher<B> {
             let room = jobs_max.min(waiting_max).min(weight_max.saturating_mul(served) / weight);
             let lingers = B::lingers(&state, &jobs);
             carried = spans::shared(B::SPAN, places, self.inner.batch.run(&mut state, jobs)).await;
+            is_urgent = !lingers && B::is_urgent(&state) && self.waiting() > 0;
             if lingers && carried.is_empty() {
                 self.inner.linger.wait(started.elapsed(), room.min(served + self.waiting()), || self.waiting()).await;
             }
@@ -132,7 +137,12 @@ impl<B: Batch> Batcher<B> {
 
     /// What was carried over, else the next job, and whatever waits beside it; and where those were taken in. What is carried
     /// over has left its trace.
-    async fn next_batch(&self, carried: Vec<B::Job>, stop: &CancellationToken) -> Option<(Vec<B::Job>, Vec<Place>)> {
+    async fn next_batch(
+        &self,
+        carried: Vec<B::Job>,
+        is_urgent: bool,
+        stop: &CancellationToken,
+    ) -> Option<(Vec<B::Job>, Vec<Place>)> {
         let Bounds { jobs_max, weight_max, .. } = self.inner.bounds;
         let (mut jobs, mut places) = (carried, Vec::new());
         let mut outlet = if jobs.is_empty() {
@@ -149,8 +159,10 @@ impl<B: Batch> Batcher<B> {
             let (job, place) = first?;
             jobs.push(job);
             places.extend(place.if_traced());
-            // One event often wakes many requests. Those that are ready to run join this batch.
-            tokio::task::yield_now().await;
+            if !is_urgent {
+                // One event often wakes many requests. Those that are ready to run join this batch.
+                tokio::task::yield_now().await;
+            }
             outlet
         } else {
             // An idle worker holds the outlet until the next job comes: what was carried over must not wait for that.
@@ -197,8 +209,10 @@ pub async fn answer_failed<J, T, Alone: Future<Output = (J, StoreResult<T>)>>(
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
+    use std::pin::pin;
     use std::time::Duration;
 
+    use futures_util::poll;
     use tokio::sync::oneshot;
 
     use super::*;
@@ -254,6 +268,47 @@ mod tests {
             let answer = tokio::time::timeout(Duration::from_secs(5), answer).await;
             assert!(matches!(answer, Ok(Ok(1))), "{answer:?}");
         }
+    }
+
+    /// Records the size of each batch, and then takes one more poll to finish it.
+    #[derive(Debug, Default)]
+    struct Sizes<const IS_URGENT: bool>(parking_lot::Mutex<Vec<usize>>);
+
+    impl<const IS_URGENT: bool> Batch for Sizes<IS_URGENT> {
+        type Job = ();
+        type State = ();
+        const SPAN: &'static str = "sizes";
+        const OVERLOADED: &'static str = "too many jobs";
+        fn is_urgent(_: &()) -> bool {
+            IS_URGENT
+        }
+        fn state(&self) {}
+        fn weight(_: &()) -> usize {
+            1
+        }
+        async fn run(&self, _: &mut (), jobs: Vec<()>) -> Vec<()> {
+            self.0.lock().push(jobs.len());
+            tokio::task::yield_now().await;
+            Vec::new()
+        }
+    }
+
+    /// The first two batches, if one job arrives before each poll of the worker.
+    async fn first_sizes<const IS_URGENT: bool>() -> Vec<usize> {
+        let bounds = Bounds { workers: 1, waiting_max: 8, jobs_max: 8, weight_max: usize::MAX };
+        let (batcher, stop) = (Batcher::new(Sizes::<IS_URGENT>::default(), bounds), CancellationToken::new());
+        let mut worker = pin!(batcher.run(&stop));
+        while batcher.batch().0.lock().len() < 2 {
+            batcher.submit(()).unwrap();
+            assert!(poll!(worker.as_mut()).is_pending());
+        }
+        batcher.batch().0.lock().clone()
+    }
+
+    #[tokio::test]
+    async fn only_a_busy_and_urgent_worker_starts_without_yielding() {
+        assert_eq!(first_sizes::<false>().await, [2, 2]);
+        assert_eq!(first_sizes::<true>().await, [2, 1]);
     }
 
     fn refused() -> StoreError {

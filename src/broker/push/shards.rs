@@ -180,6 +180,11 @@ impl Batch for Shard {
         is_shared && (jobs.len() >= LINGER_JOBS && !memory.were_pops_waiting || messages >= LINGER_MESSAGES)
     }
 
+    /// PostgreSQL then works on the next flush while the broker writes the responses to the last one.
+    fn is_urgent(memory: &WorkerMemory) -> bool {
+        memory.were_pops_waiting
+    }
+
     fn state(&self) -> WorkerMemory {
         let tails = self.is_guarded.then(Tails::default);
         WorkerMemory { hashes: DedupMemory::new(&self.writing.dedup), tails, were_pops_waiting: false }
