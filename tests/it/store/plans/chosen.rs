@@ -124,6 +124,7 @@ impl Plans {
         let (kind, table, index) = (text("Node Type"), text("Relation Name"), text("Index Name"));
         let is_small = is_small(table);
         let fault = match kind {
+            "Tid Range Scan" if is_one_address(text("TID Cond")) => None,
             "Seq Scan" | "Tid Range Scan" if !is_small => Some(format!("{kind} on {table}")),
             "Index Scan" | "Index Only Scan" if !is_small && !self.enters(node) => {
                 Some(format!("{kind} of all of {index}: {}", text("Index Cond")))
@@ -163,6 +164,12 @@ impl Plans {
 /// Background tasks read PostgreSQL's catalog now and then.
 fn is_small(table: &str) -> bool {
     SMALL.contains(&table) || table.starts_with("pg_")
+}
+
+/// Whether the condition of a range scan has the same lower and upper bound (`store/places.rs`).
+fn is_one_address(condition: &str) -> bool {
+    let bounds = condition.strip_prefix("((ctid >= ").and_then(|rest| rest.strip_suffix("))"));
+    bounds.and_then(|bounds| bounds.split_once(") AND (ctid <= ")).is_some_and(|(lower, upper)| lower == upper)
 }
 
 fn is_scan_of_much(node: &Value) -> bool {
