@@ -23,6 +23,12 @@ pub enum Road {
     Serial,
 }
 
+/// Postpones the background tasks that read the tables to compute statistics.
+pub fn without_statistics(config: &mut Config) {
+    config.statistics.stats_interval_ms = 3_600_000;
+    config.statistics.retained_bytes_interval_ms = 3_600_000;
+}
+
 /// A broker in this process. Dropping it stops it gracefully, and fails the test if that takes too long.
 pub struct Broker {
     app: Option<regent::app::App>,

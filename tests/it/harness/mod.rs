@@ -19,7 +19,7 @@ mod rows;
 mod server;
 pub mod unusual;
 
-pub use brokers::{Broker, Road, TestBroker};
+pub use brokers::{Broker, Road, TestBroker, without_statistics};
 pub use client::{AckResult, Client, PushResult, Reply, encode, numbered};
 pub use document::{Checker, DOCUMENT, resolved};
 pub use eventually::{between_attempts, comes_true, eventually, eventually_blocking, eventually_some, rest};

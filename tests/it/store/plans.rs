@@ -5,7 +5,7 @@ mod chosen;
 use regent::config::Config;
 use serde_json::{Value, json};
 
-use crate::harness::{Broker, Pop, Road, TestBroker, numbered};
+use crate::harness::{Broker, Pop, Road, TestBroker, numbered, without_statistics};
 
 const PARTITIONS: usize = 3_000;
 
@@ -13,15 +13,10 @@ const PARTITIONS: usize = 3_000;
 /// test takes.
 async fn quiet(set: impl FnOnce(&mut Config)) -> TestBroker {
     TestBroker::tuned(Road::Fused, |config| {
-        no_figures(config);
+        without_statistics(config);
         set(config);
     })
     .await
-}
-
-fn no_figures(config: &mut Config) {
-    config.statistics.stats_interval_ms = 3_600_000;
-    config.statistics.retained_bytes_interval_ms = 3_600_000;
 }
 
 /// PostgreSQL plans once per connection, and statistics that say "empty" live until the next automatic analyze. A plan
@@ -119,7 +114,7 @@ async fn a_window_is_read_without_the_hashes_before_it() {
     let db = broker.stop_keeping_the_database().await;
     db.disconnect_all().await;
     sqlx::query("SELECT pg_stat_reset()").execute(&db.pool).await.unwrap();
-    let broker = Broker::tuned(&db.url, no_figures).await;
+    let broker = Broker::tuned(&db.url, without_statistics).await;
     let item = |id: &str| json!({ "queue": "q", "partition": "p", "transactionId": id, "payload": 1 });
     let told = broker.push(json!([item("a"), item("c"), item("old0-0"), item("d")])).await;
     let told: Vec<(&str, Option<i64>)> = told.iter().map(|told| (told.status.as_str(), told.offset)).collect();

@@ -2,19 +2,15 @@
 
 use super::number;
 use super::old_versions::own_database;
-use crate::harness::{Broker, Pop};
+use crate::harness::{Broker, Pop, without_statistics};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_partition_and_its_cursor_stay_in_their_pages_without_vacuum() {
     // A page holds fewer than a hundred versions.
     const ROUNDS: usize = 200;
     let (_server, db) = own_database().await;
-    let broker = Broker::tuned(&db.url, |config| {
-        // The statistics find the rows through their indexes, which also prunes the pages.
-        config.statistics.stats_interval_ms = 3_600_000;
-        config.statistics.retained_bytes_interval_ms = 3_600_000;
-    })
-    .await;
+    // The statistics find the rows through their indexes, which also prunes the pages.
+    let broker = Broker::tuned(&db.url, without_statistics).await;
     for n in 0..ROUNDS {
         broker.push_ids("q", "p", [n.to_string()]).await;
         let popped = broker.pop(&Pop::queue("q").group("g").all()).await;

@@ -172,6 +172,20 @@ fn is_one_address(condition: &str) -> bool {
     bounds.and_then(|bounds| bounds.split_once(") AND (ctid <= ")).is_some_and(|(lower, upper)| lower == upper)
 }
 
+#[test]
+fn a_range_scan_counts_as_a_lookup_only_if_both_bounds_are_the_same() {
+    assert!(is_one_address("((ctid >= u.place) AND (ctid <= u.place))"));
+    for wider in [
+        "((ctid >= u.place) AND (ctid <= u.other))",
+        "((ctid >= '(0,1)'::tid) AND (ctid <= '(9,1)'::tid))",
+        "(ctid >= u.place)",
+        "(ctid <= u.place)",
+        "",
+    ] {
+        assert!(!is_one_address(wider), "{wider}");
+    }
+}
+
 fn is_scan_of_much(node: &Value) -> bool {
     match node["Node Type"].as_str().unwrap() {
         "Materialize" | "Memoize" => is_scan_of_much(&node["Plans"][0]),
