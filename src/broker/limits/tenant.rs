@@ -10,13 +10,12 @@ use super::{Allowance, Books, Charge};
 use crate::broker::error::{BrokerError, BrokerResult};
 use crate::ids::{QueueName, TenantId};
 use crate::store::StoreResult;
+use crate::store::statistics::sizes::SizeScan;
 
 /// `Retry-After` where nobody can tell when there will be room.
 const SOME_TIME: Duration = Duration::from_secs(5);
 /// How long a tenant is remembered that asks for nothing.
 const IDLE_MAX: Duration = Duration::from_secs(3600);
-/// Partitions that one statement measures.
-const PARTITIONS_AT_ONCE: i64 = 500;
 
 /// What a tenant has used.
 #[derive(Debug, Default)]
@@ -153,11 +152,12 @@ impl Limited<'_> {
         let pushed = self.account.used.lock().storage.pushed;
         let mut bytes = store.stream_state_bytes(self.tenant).await?;
         for queue in store.queue_ids_of(self.tenant).await? {
-            let mut after: Option<String> = None;
-            while let (sizes, Some(last)) = store.sizes_page(queue, after.as_deref(), PARTITIONS_AT_ONCE).await? {
-                bytes += sizes.bytes;
-                after = Some(last);
-            }
+            let mut scan = SizeScan::new(queue);
+            bytes += loop {
+                if let Some(sizes) = scan.step(store).await? {
+                    break sizes.bytes;
+                }
+            };
         }
         self.account.used.lock().storage.measured(bytes, pushed, began, Instant::now());
         Ok(())

@@ -9,7 +9,7 @@ use super::label_feed::Feed;
 use crate::broker::concurrency::turns::in_turn;
 use crate::broker::ready::{ReadyGroup, ReadyIndex};
 use crate::ids::{GroupId, QueueId};
-use crate::store::messages::partitions::PartitionCandidate;
+use crate::store::messages::partition_pages::{PartitionCandidate, Unscanned};
 
 impl ReadyIndex {
     /// The group's entry; a new one is not walked yet, nor is anybody set to it.
@@ -33,8 +33,8 @@ impl ReadyIndex {
         for group in groups {
             let seen = by_group.remove(&group.id).unwrap_or_default();
             // Groups that are left out are walked by their pops.
-            let Ok(mut after) = in_turn(group.seed_after.lock()).await else { return };
-            if after.is_some() || group.is_walked() {
+            let Ok(mut unscanned) = in_turn(group.unscanned.lock()).await else { return };
+            if *unscanned != Unscanned::default() || group.is_walked() {
                 continue;
             }
             for candidate in seen.iter().filter(|candidate| candidate.pending) {
@@ -43,8 +43,8 @@ impl ReadyIndex {
             if (seen.len() as i64) < each {
                 group.seeded.store(true, Ordering::Release);
             } else {
-                *after = seen.into_iter().map(|candidate| candidate.name).max();
-                drop(after);
+                *unscanned = Unscanned::after(seen.into_iter().map(|candidate| candidate.name).max());
+                drop(unscanned);
                 self.walk(group);
             }
         }

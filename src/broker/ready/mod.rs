@@ -71,6 +71,7 @@ use crate::broker::error::BrokerResult;
 use crate::broker::messages::landed::Appended;
 use crate::ids::{GroupId, PartitionId, QueueId};
 use crate::store::Store;
+use crate::store::messages::partition_pages::Unscanned;
 use births::Births;
 use group::{Deadline, GroupState, Release};
 use popped::PoppedGroups;
@@ -116,8 +117,8 @@ pub struct ReadyGroup {
     /// Its queue.
     pub queue: QueueId,
     state: Mutex<GroupState>,
-    /// Name of the last partition that the seeding walk has passed.
-    seed_after: tokio::sync::Mutex<Option<String>>,
+    /// The partitions that the first scan has not read yet.
+    unscanned: tokio::sync::Mutex<Unscanned>,
     seeded: AtomicBool,
     /// The walk found no such group: it has been deleted, and nobody here was told.
     gone: AtomicBool,
@@ -209,20 +210,18 @@ impl ReadyIndex {
 
     /// One page of the seeding walk; `true` when it is complete.
     async fn seed_page(&self, group: &Arc<ReadyGroup>) -> BrokerResult<bool> {
-        let mut after = in_turn(group.seed_after.lock()).await?;
+        let mut unscanned = in_turn(group.unscanned.lock()).await?;
         if group.seeded.load(Ordering::Acquire) {
             return Ok(true);
         }
-        let page = self.inner.store.page_partitions(group.queue, group.id, after.as_deref(), SEED_PAGE).await?;
+        let page = self.inner.store.page_partitions(group.queue, group.id, &unscanned, SEED_PAGE).await?;
         metrics::counter!(crate::metrics::PARTITIONS_SEEDED).increment(page.walked);
         let done = page.walked < SEED_PAGE.unsigned_abs();
-        if page.walked == 0 && after.is_none() {
+        if page.walked == 0 && *unscanned == Unscanned::default() {
             self.check_gone(group).await?;
         }
         self.mark_all(group, &page.pending);
-        if page.last.is_some() {
-            *after = page.last;
-        }
+        *unscanned = page.rest;
         if done {
             group.seeded.store(true, Ordering::Release);
         }
@@ -232,11 +231,11 @@ impl ReadyIndex {
     /// Walks through the group's queue once more: notifications may have been lost. Pops go on meanwhile, with what is known.
     /// Returns the number of partitions read.
     pub async fn walk_again(&self, group: &Arc<ReadyGroup>) -> BrokerResult<u64> {
-        let (mut after, mut scanned) = (None::<String>, 0);
+        let (mut unscanned, mut scanned) = (Unscanned::default(), 0);
         loop {
-            let page = self.inner.store.page_partitions(group.queue, group.id, after.as_deref(), SEED_PAGE).await?;
+            let page = self.inner.store.page_partitions(group.queue, group.id, &unscanned, SEED_PAGE).await?;
             metrics::counter!(crate::metrics::PARTITIONS_SEEDED).increment(page.walked);
-            if page.walked == 0 && after.is_none() {
+            if page.walked == 0 && scanned == 0 {
                 return self.check_gone(group).await.map(|()| 0);
             }
             self.mark_all(group, &page.pending);
@@ -244,7 +243,7 @@ impl ReadyIndex {
             if page.walked < SEED_PAGE.unsigned_abs() {
                 return Ok(scanned);
             }
-            after = page.last;
+            unscanned = page.rest;
             tokio::task::yield_now().await;
         }
     }
@@ -430,7 +429,7 @@ impl ReadyGroup {
             id,
             queue,
             state: Mutex::default(),
-            seed_after: tokio::sync::Mutex::default(),
+            unscanned: tokio::sync::Mutex::default(),
             seeded: AtomicBool::new(false),
             gone: AtomicBool::new(false),
             used_seconds: AtomicU64::new(now),

@@ -45,7 +45,7 @@ async fn a_pop_continues_the_first_scan_only_until_its_deadline() {
     assert!(index.take(&queue, &group, 1, None).await.is_err());
     assert!(index.take(&queue, &group, 1, Some(Instant::now() + HOUR)).await.is_err());
 
-    let _page_of_another_pop = group.seed_after.lock().await;
+    let _page_of_another_pop = group.unscanned.lock().await;
     let until = Some(Instant::now() + Duration::from_millis(20));
     assert!(index.take(&queue, &group, 1, until).await.unwrap().partitions().is_empty());
     index.mark(QUEUE, P);

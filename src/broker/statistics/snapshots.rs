@@ -17,7 +17,8 @@ use crate::broker::error::{BrokerError, BrokerResult};
 use crate::config::StatisticsConfig;
 use crate::ids::{GroupId, QueueId};
 use crate::store::Store;
-use crate::store::statistics::snapshots::{NewStats, Sizes, Sums};
+use crate::store::statistics::sizes::SizeScan;
+use crate::store::statistics::snapshots::{NewStats, Sums};
 
 /// Queues of at most so many partitions are summed together in one statement.
 const SMALL_PARTITIONS_MAX: i64 = 64;
@@ -35,8 +36,6 @@ const SWEEP_QUEUES_MAX: i64 = 1_000;
 const FRESHEN_PARTITIONS_MAX: i64 = 2_000;
 /// A reader finds snapshots at most so much older than the last change that this broker saw, if few queues changed.
 const FRESHEN_EVERY: Duration = Duration::from_millis(250);
-/// Partitions per page of the pass over segment sizes.
-const SIZES_PAGE_PARTITIONS: i64 = 500;
 /// Share of the time that the pass over segment sizes may take: it rests this many times as long as it worked.
 const SIZES_REST_FACTOR: u32 = 19;
 
@@ -211,17 +210,15 @@ impl Statistics {
     pub async fn sum_sizes(&self) -> BrokerResult<()> {
         let mut reached = 0;
         while let Some(queue) = self.store.next_stale_sizes(reached).await? {
-            let (mut sizes, mut after) = (Sizes::default(), None::<String>);
-            loop {
+            let mut scan = SizeScan::new(queue);
+            let sizes = loop {
                 let started = Instant::now();
-                let (page, last) = self.store.sizes_page(queue, after.as_deref(), SIZES_PAGE_PARTITIONS).await?;
-                sizes.add(&page);
+                let sizes = scan.step(&self.store).await?;
                 tokio::time::sleep(started.elapsed() * SIZES_REST_FACTOR).await;
-                match last {
-                    Some(name) => after = Some(name),
-                    None => break,
+                if let Some(sizes) = sizes {
+                    break sizes;
                 }
-            }
+            };
             self.store.save_sizes(queue, &sizes).await?;
             reached = queue.0;
         }

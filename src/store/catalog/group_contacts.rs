@@ -6,7 +6,7 @@ use crate::ids::{GroupId, QueueId};
 use crate::store::Store;
 use crate::store::catalog::groups::{GroupRow, Registration};
 use crate::store::error::{During, StoreResult, Timed};
-use crate::store::messages::partitions::PartitionCandidate;
+use crate::store::messages::partition_pages::PartitionCandidate;
 
 // Groups are found by (queue, name) as a row: there is an index by name alone, too, and while statistics call the table small
 // the planner would read every queue's group of the name for each queue.
@@ -83,7 +83,7 @@ impl Store {
         let (queues, groups): (Vec<i32>, Vec<i32>) = groups.iter().map(|(queue, group)| (queue.0, group.0)).unzip();
         let rows = sqlx::query(concat!(
             "SELECT u.group_id, p.id, p.name, ",
-            crate::store::messages::partitions::pending!(),
+            crate::store::messages::partition_pages::pending!(),
             " AS pending \
              FROM unnest($1::int[], $2::int[]) AS u (queue_id, group_id) \
              CROSS JOIN LATERAL ( \

@@ -5,9 +5,10 @@ use chrono::{DateTime, Utc};
 use crate::ids::{PartitionId, QueueId, TenantId};
 use crate::store::Store;
 use crate::store::error::{StoreResult, Timed};
+use crate::store::messages::partition_pages::page_of_partitions;
 use crate::store::messages::partitions::made_at;
 use crate::store::pop::auto_ack::consumed;
-use crate::store::statistics::backlog::{owed_by_partition, page_of_partitions};
+use crate::store::statistics::backlog::owed_by_partition;
 
 /// Which queues; every given value must match exactly.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -4,5 +4,6 @@ pub mod commits;
 pub mod group_replays;
 pub mod guarded;
 pub mod hashes;
+pub mod partition_pages;
 pub mod partitions;
 pub mod segments;

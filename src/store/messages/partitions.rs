@@ -1,4 +1,4 @@
-//! Partition rows: made with their first messages, locked by every push, paged through by the ready index.
+//! Partition rows: made with their first messages, and locked by pushes.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -7,7 +7,7 @@ use chrono::{DateTime, TimeDelta, Utc};
 use sqlx::Row;
 use uuid::Uuid;
 
-use crate::ids::{GroupId, Offset, PartitionId, QueueId};
+use crate::ids::{Offset, PartitionId, QueueId};
 use crate::store::catalog::new_rows::insert_partitions;
 use crate::store::error::{During, StoreError, StoreResult, Timed};
 use crate::store::retention::age_lists::LIST_MAX;
@@ -63,39 +63,6 @@ pub(in crate::store) struct LockedRow {
     pub last_write_at: DateTime<Utc>,
 }
 
-/// One partition as the ready index sees it.
-#[derive(Clone, Debug, sqlx::FromRow)]
-pub struct PartitionCandidate {
-    /// Key of the row.
-    #[sqlx(try_from = "i64")]
-    pub id: PartitionId,
-    /// Name, the page's ordering.
-    pub name: String,
-    /// Whether the group may find something in it.
-    pub pending: bool,
-}
-
-/// A page of a walk through the partitions of a queue.
-#[derive(Clone, Debug, Default)]
-pub struct PartitionPage {
-    /// Partitions that were looked at.
-    pub walked: u64,
-    /// Name of the last of them, where the next page goes on.
-    pub last: Option<String>,
-    /// Those in which the group may find something, in name order.
-    pub pending: Vec<PartitionId>,
-}
-
-/// Whether group `g`, with cursor `c` if it has one, may find something in partition `p`.
-macro_rules! pending {
-    () => {
-        "p.last_offset >= p.log_start AND CASE WHEN c.partition_id IS NOT NULL THEN c.committed < p.last_offset \
-           ELSE g.mode IS DISTINCT FROM 'new' OR p.last_write_at >= g.subscribed_at - interval '1 minute' END"
-    };
-}
-
-pub(in crate::store) use pending;
-
 impl Store {
     /// Makes the partitions that do not exist, in its own short transaction: for those who were overtaken too often while
     /// they made them with their messages. `keys` come sorted. A queue deleted meanwhile gets none.
@@ -133,34 +100,6 @@ impl Store {
                 .timed("finding a partition")
                 .await?;
         Ok(names.into_iter().map(|(queue, name)| (QueueId(queue), name)).collect())
-    }
-
-    /// One page of a queue's partitions in name order after `after`: which of them the group may find something in. A partition
-    /// that the group never met counts as pending unless it was last written well before the group registered. What has
-    /// nothing is counted and not answered: after a restart that may be a million rows.
-    pub async fn page_partitions(
-        &self,
-        queue: QueueId,
-        group: GroupId,
-        after: Option<&str>,
-        limit: i64,
-    ) -> StoreResult<PartitionPage> {
-        let (walked, last, pending): (i64, Option<String>, Option<Vec<i64>>) = sqlx::query_as(
-            concat!("SELECT count(*), max(p.name), array_agg(p.id ORDER BY p.name) FILTER (WHERE ", pending!(), ") \
-             FROM (SELECT *, $2::int AS group_id FROM queen.log_partitions \
-                   WHERE queue_id = $1 AND name >= coalesce($3, '') AND name IS DISTINCT FROM $3 ORDER BY name LIMIT $4) p \
-             JOIN queen.consumer_groups g ON g.id = $2 \
-             LEFT JOIN queen.log_consumers c ON c.partition_id = ANY (ARRAY[p.id]) AND c.group_id = p.group_id"),
-        )
-        .bind(queue.0)
-        .bind(group.0)
-        .bind(after)
-        .bind(limit)
-        .fetch_one(&self.pool)
-        .timed("paging partitions")
-        .await?;
-        let pending = pending.unwrap_or_default().into_iter().map(PartitionId).collect();
-        Ok(PartitionPage { walked: walked.unsigned_abs(), last, pending })
     }
 }
 

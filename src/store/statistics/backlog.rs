@@ -1,49 +1,9 @@
-//! The SQL that says what a partition owes, and how the partitions of a queue are paged: once, for
-//! every statement that asks.
+//! The SQL that computes a partition's backlog, shared by all statements that report it.
 
 /// Live leases among cursors `c`.
 macro_rules! live {
     () => {
         "c.worker_id IS NOT NULL AND c.lease_expires_at > statement_timestamp()"
-    };
-}
-
-/// One page of a queue's partitions in name order, as `p`: queue $1, after the name $2 (`NULL`: from the start), at most $3.
-macro_rules! page_of_partitions {
-    () => {
-        "(SELECT * FROM queen.log_partitions WHERE queue_id = $1 AND name >= coalesce($2, '') AND name IS DISTINCT FROM $2 \
-           ORDER BY name LIMIT $3) p "
-    };
-}
-
-/// One page of a queue's partitions in descending name order, as `p`: those before the name `$before` (`NULL`: from the end). If
-/// `$skips` is true, each partition takes an index lookup of its own, which skips its old versions.
-macro_rules! descending_page {
-    ($queue:literal, $before:literal, $limit:literal, $skips:literal) => {
-        concat!(
-            "(WITH RECURSIVE descent AS ( \
-               (SELECT * FROM ((SELECT * FROM queen.log_partitions WHERE queue_id = ",
-            $queue,
-            " AND ",
-            $before,
-            " IS NULL ORDER BY name DESC) \
-                  UNION ALL (SELECT * FROM queen.log_partitions WHERE queue_id = ",
-            $queue,
-            " AND name < ",
-            $before,
-            " ORDER BY name DESC)) f \
-                LIMIT CASE WHEN ",
-            $skips,
-            " THEN 1 END) \
-               UNION ALL \
-               SELECT n.* FROM descent d CROSS JOIN LATERAL (SELECT * FROM queen.log_partitions \
-                 WHERE queue_id = d.queue_id AND name < d.name ORDER BY name DESC LIMIT 1) n WHERE ",
-            $skips,
-            ") \
-             SELECT * FROM descent LIMIT ",
-            $limit,
-            ") p "
-        )
     };
 }
 
@@ -80,4 +40,4 @@ macro_rules! owed {
     };
 }
 
-pub(in crate::store) use {descending_page, live, owed, owed_by_partition, page_of_partitions};
+pub(in crate::store) use {live, owed, owed_by_partition};

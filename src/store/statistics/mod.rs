@@ -3,5 +3,6 @@
 pub mod backlog;
 pub mod group_minutes;
 pub mod minutes;
+pub mod sizes;
 pub mod snapshots;
 pub mod watched_queues;

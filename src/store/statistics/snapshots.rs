@@ -1,13 +1,13 @@
 //! The snapshot per queue (`queen.stats`), and the sums that it is made of.
 
 use chrono::{DateTime, Utc};
-use sqlx::{FromRow, Row};
 
 use crate::ids::QueueId;
 use crate::store::Store;
-use crate::store::error::{During, StoreResult, Timed};
+use crate::store::error::{StoreResult, Timed};
+use crate::store::messages::partition_pages::descending_page;
 use crate::store::pop::auto_ack::consumed;
-use crate::store::statistics::backlog::{descending_page, live, owed_by_partition, page_of_partitions};
+use crate::store::statistics::backlog::{live, owed_by_partition};
 
 /// Sums over partitions of one queue.
 #[derive(Clone, Debug, Default, PartialEq, Eq, sqlx::FromRow)]
@@ -252,90 +252,5 @@ impl Store {
                 .timed("finding queues of groups")
                 .await?;
         Ok(ids.into_iter().map(QueueId).collect())
-    }
-
-    /// The next queue in key order after `after` whose segments changed since their sizes were summed up.
-    pub async fn next_stale_sizes(&self, after: i32) -> StoreResult<Option<QueueId>> {
-        let id: Option<i32> = sqlx::query_scalar(
-            "SELECT queue_id FROM queen.stats WHERE queue_id > $1 \
-               AND (bytes_appended <> appended OR bytes_evicted <> evicted) ORDER BY queue_id LIMIT 1",
-        )
-        .bind(after)
-        .fetch_optional(&self.pool)
-        .timed("finding changed sizes")
-        .await?;
-        Ok(id.map(QueueId))
-    }
-
-    /// Segments, messages and stored payload bytes of one page of a queue's partitions in name order after `after`, with
-    /// the offsets they were read at and the last name (`None` past the end).
-    pub async fn sizes_page(
-        &self,
-        queue: QueueId,
-        after: Option<&str>,
-        limit: i64,
-    ) -> StoreResult<(Sizes, Option<String>)> {
-        let row = sqlx::query(concat!(
-            "SELECT coalesce(sum(p.last_offset + 1), 0)::bigint AS appended, \
-               coalesce(sum(p.log_start), 0)::bigint AS evicted, coalesce(sum(s.segments), 0)::bigint AS segments, \
-               coalesce(sum(s.messages), 0)::bigint AS messages, coalesce(sum(s.bytes), 0)::bigint AS bytes, \
-               max(p.name) AS last \
-             FROM ",
-            page_of_partitions!(),
-            "LEFT JOIN LATERAL (SELECT count(*) AS segments, sum(s.message_count) AS messages, \
-               sum(octet_length(s.frames)) AS bytes FROM queen.log_segments s WHERE s.partition_id = p.id) s ON true",
-        ))
-        .bind(queue.0)
-        .bind(after)
-        .bind(limit)
-        .fetch_one(&self.pool)
-        .timed("summing sizes")
-        .await?;
-        let read = || Ok((Sizes::from_row(&row)?, row.try_get("last")?));
-        read().during("summing sizes")
-    }
-
-    /// Writes down the sizes of one queue.
-    pub async fn save_sizes(&self, queue: QueueId, sizes: &Sizes) -> StoreResult<()> {
-        sqlx::query(
-            "UPDATE queen.stats SET segments = $2, segment_messages = $3, retained_bytes = $4, bytes_appended = $5, \
-               bytes_evicted = $6 WHERE queue_id = $1",
-        )
-        .bind(queue.0)
-        .bind(sizes.segments)
-        .bind(sizes.messages)
-        .bind(sizes.bytes)
-        .bind(sizes.appended)
-        .bind(sizes.evicted)
-        .execute(&self.pool)
-        .timed("saving statistics")
-        .await?;
-        Ok(())
-    }
-}
-
-/// Sizes of segments, with the sums of offsets that they belong to.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, sqlx::FromRow)]
-pub struct Sizes {
-    /// Messages ever pushed.
-    pub appended: i64,
-    /// Messages evicted.
-    pub evicted: i64,
-    /// Segments.
-    pub segments: i64,
-    /// Messages in them.
-    pub messages: i64,
-    /// Stored payload bytes.
-    pub bytes: i64,
-}
-
-impl Sizes {
-    /// Adds those of other partitions.
-    pub fn add(&mut self, other: &Sizes) {
-        self.appended += other.appended;
-        self.evicted += other.evicted;
-        self.segments += other.segments;
-        self.messages += other.messages;
-        self.bytes += other.bytes;
     }
 }

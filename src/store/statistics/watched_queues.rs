@@ -6,7 +6,8 @@ use crate::ids::{GroupId, QueueId, TenantId};
 use crate::store::Store;
 use crate::store::catalog::positions::positions;
 use crate::store::error::{StoreResult, Timed};
-use crate::store::statistics::backlog::{descending_page, owed};
+use crate::store::messages::partition_pages::descending_page;
+use crate::store::statistics::backlog::owed;
 
 /// Minutes after which a bucket is too old to be shown.
 pub const MINUTES_MAX: i32 = 5;

@@ -6,5 +6,6 @@ mod hot_rows;
 mod locks;
 mod plans;
 mod schema;
+mod sizes;
 pub mod tls;
 mod urls;

@@ -4,8 +4,11 @@ use std::collections::HashSet;
 use std::time::Duration;
 
 use regent::ids::{GroupId, LeaseId, PartitionId, QueueId};
+use regent::store::Store;
+use regent::store::messages::partition_pages::Unscanned;
 use regent::store::retention::age_lists::AgeList;
 use regent::store::retention::steps::{Aged, StepBounds};
+use regent::store::statistics::sizes::SizeScan;
 use serde_json::json;
 use sqlx::{AssertSqlSafe, Executor};
 
@@ -98,6 +101,85 @@ async fn statistics_retention_extensions_and_sql_acks_skip_old_versions() {
     store.close().await;
     let read = entries_read(&db, HOT_INDEXES).await - before;
     assert!((20..100).contains(&read), "{read} index entries read");
+}
+
+/// Scans in pages of two, which the stores read in turn. Returns the number of partitions read, and the ids of those with messages.
+async fn scan_for_unread(stores: &[&Store], queue: QueueId, group: GroupId) -> (u64, Vec<i64>) {
+    let (mut unscanned, mut walked, mut pending) = (Unscanned::default(), 0, Vec::new());
+    for store in stores.iter().cycle().take(10) {
+        let page = store.page_partitions(queue, group, &unscanned, 2).await.unwrap();
+        walked += page.walked;
+        pending.extend(page.pending.iter().map(|partition| partition.0));
+        if page.walked < 2 {
+            break;
+        }
+        unscanned = page.rest;
+    }
+    pending.sort_unstable();
+    (walked, pending)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn scans_for_unread_messages_and_for_sizes_skip_old_versions() {
+    let (_server, db) = own_database().await;
+    let broker = Broker::start(&db.url, Road::Fused).await;
+    for partition in ["a", "b", "c", "d", "e"] {
+        broker.push_ids("q", partition, ["1", "2"]).await;
+    }
+    for (partition, batch) in [("b", 2), ("d", 1)] {
+        let popped = broker.pop(&Pop::partition("q", partition).group("g").all().batch(batch)).await;
+        broker.ack("g", popped.items("completed")).await;
+    }
+    broker.stop().await;
+    let queue = QueueId(number(&db, "SELECT id FROM queen.queues").await as i32);
+    let group = GroupId(number(&db, "SELECT id FROM queen.consumer_groups").await as i32);
+    let unread = sqlx::query_scalar("SELECT id FROM queen.log_partitions WHERE name <> 'b' ORDER BY id");
+    let expected = (5, unread.fetch_all(&db.pool).await.unwrap());
+    let before = entries_read(&db, HOT_INDEXES).await;
+    let _dump = open_dump(&db).await;
+    rewrite(&db, "log_partitions", "last_offset").await;
+    rewrite(&db, "log_consumers", "committed").await;
+    age_the_horizon(&db).await;
+    db.execute("VACUUM queen.log_partitions").await;
+
+    let skipping = db.store().await;
+    skipping.read_horizon(None).await.unwrap();
+    assert!(skipping.has_old_versions());
+    assert_eq!(scan_for_unread(&[&skipping], queue, group).await, expected);
+    let sizes = SizeScan::new(queue).step(&skipping).await.unwrap().unwrap();
+    assert_eq!((sizes.segments, sizes.messages), (5, 10));
+    skipping.close().await;
+    let read = entries_read(&db, HOT_INDEXES).await - before;
+    assert!((10..100).contains(&read), "{read} index entries read");
+
+    // A long transaction can begin or end in the middle of a scan.
+    let (skipping, plain) = (db.store().await, db.store().await);
+    skipping.read_horizon(None).await.unwrap();
+    for stores in [[&plain, &plain], [&skipping, &plain], [&plain, &skipping]] {
+        assert_eq!(scan_for_unread(&stores, queue, group).await, expected);
+    }
+    skipping.close().await;
+    plain.close().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn measuring_sizes_skips_the_segments_that_retention_has_deleted() {
+    let broker = TestBroker::start().await;
+    for id in 0..50 {
+        broker.push_ids("q", "p", [id.to_string()]).await;
+    }
+    let db = broker.stop_keeping_the_database().await;
+    let _dump = open_dump(&db).await;
+    db.execute("DELETE FROM queen.log_segments WHERE base_offset < 48; UPDATE queen.log_partitions SET log_start = 48")
+        .await;
+    let before = entries_read(&db, "^log_segments_pkey$").await;
+    let queue = QueueId(number(&db, "SELECT id FROM queen.queues").await as i32);
+    let store = db.store().await;
+    let sizes = SizeScan::new(queue).step(&store).await.unwrap().unwrap();
+    assert_eq!((sizes.appended, sizes.evicted, sizes.segments), (50, 48, 2));
+    store.close().await;
+    let read = entries_read(&db, "^log_segments_pkey$").await - before;
+    assert!((2..10).contains(&read), "{read} index entries read");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

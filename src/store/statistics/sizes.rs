@@ -1,0 +1,159 @@
+//! How many segments and bytes a queue stores.
+//!
+//! Measuring that reads every segment, and one partition can have millions. Each statement therefore reads a limited number of them,
+//! so that it neither times out nor occupies the disk for long.
+
+use crate::ids::QueueId;
+use crate::store::Store;
+use crate::store::error::{StoreResult, Timed};
+use crate::store::messages::partition_pages::descending_page;
+
+/// Partitions that are measured together.
+const PAGE_PARTITIONS: i64 = 500;
+/// Segments that one statement reads at most.
+const STEP_SEGMENTS: i64 = 5_000;
+
+/// Sizes of segments, with the sums of offsets that they belong to.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Sizes {
+    /// Messages ever pushed.
+    pub appended: i64,
+    /// Messages evicted.
+    pub evicted: i64,
+    /// Segments.
+    pub segments: i64,
+    /// Messages in them.
+    pub messages: i64,
+    /// Stored payload bytes.
+    pub bytes: i64,
+}
+
+/// The offsets of a partition whose segments are still to be read. Later pushes are left out, so that a scan ends under any load.
+#[derive(Debug)]
+struct Unread {
+    partition: i64,
+    first_offset: i64,
+    last_offset: i64,
+}
+
+/// A measurement of one queue, in steps.
+#[derive(Debug)]
+pub struct SizeScan {
+    queue: QueueId,
+    sizes: Sizes,
+    /// The lowest partition name so far. The next page starts below it.
+    before: Option<String>,
+    is_last_page: bool,
+    unread: Vec<Unread>,
+}
+
+impl SizeScan {
+    /// A scan that has read nothing yet.
+    pub fn new(queue: QueueId) -> SizeScan {
+        SizeScan { queue, sizes: Sizes::default(), before: None, is_last_page: false, unread: Vec::new() }
+    }
+
+    /// Reads the next segments, and returns the result if they were the last.
+    pub async fn step(&mut self, store: &Store) -> StoreResult<Option<Sizes>> {
+        if self.unread.is_empty() && !self.is_last_page {
+            self.read_partitions(store).await?;
+        }
+        if !self.unread.is_empty() {
+            self.read_segments(store).await?;
+        }
+        Ok((self.unread.is_empty() && self.is_last_page).then_some(self.sizes))
+    }
+
+    async fn read_partitions(&mut self, store: &Store) -> StoreResult<()> {
+        let page: Vec<(i64, String, i64, i64)> = sqlx::query_as(concat!(
+            "SELECT p.id, p.name, p.log_start, p.last_offset FROM ",
+            descending_page!("$1", "$2::text", "$3", "$4"),
+            "ORDER BY p.name DESC"
+        ))
+        .bind(self.queue.0)
+        .bind(self.before.as_deref())
+        .bind(PAGE_PARTITIONS)
+        .bind(store.has_old_versions())
+        .fetch_all(&store.pool)
+        .timed("summing sizes")
+        .await?;
+        self.is_last_page = (page.len() as i64) < PAGE_PARTITIONS;
+        for (partition, name, log_start, last_offset) in page {
+            self.sizes.appended += last_offset + 1;
+            self.sizes.evicted += log_start;
+            self.before = Some(name);
+            // A long transaction keeps the deleted segments below `log_start` in the index, and `LIMIT` would not count them.
+            if log_start <= last_offset {
+                self.unread.push(Unread { partition, first_offset: log_start, last_offset });
+            }
+        }
+        Ok(())
+    }
+
+    /// Shares the segments of one statement equally among the unfinished partitions.
+    async fn read_segments(&mut self, store: &Store) -> StoreResult<()> {
+        let each = STEP_SEGMENTS / self.unread.len() as i64;
+        let column = |value: fn(&Unread) -> i64| self.unread.iter().map(value).collect::<Vec<i64>>();
+        let read: Vec<(i64, i64, i64, i64, i64, i64)> = sqlx::query_as(
+            "SELECT u.id, s.next_offset, u.last_offset, s.segments, s.messages, s.bytes \
+             FROM unnest($1::bigint[], $2::bigint[], $3::bigint[]) AS u (id, first_offset, last_offset) \
+             CROSS JOIN LATERAL ( \
+               SELECT max(base_offset) + 1 AS next_offset, count(*) AS segments, sum(message_count)::bigint AS messages, \
+                 sum(bytes)::bigint AS bytes \
+               FROM (SELECT base_offset, message_count, octet_length(frames) AS bytes FROM queen.log_segments \
+                     WHERE partition_id = u.id AND base_offset BETWEEN u.first_offset AND u.last_offset \
+                     ORDER BY base_offset LIMIT $4) s) s \
+             WHERE s.segments > 0",
+        )
+        .bind(column(|unread| unread.partition))
+        .bind(column(|unread| unread.first_offset))
+        .bind(column(|unread| unread.last_offset))
+        .bind(each)
+        .fetch_all(&store.pool)
+        .timed("summing sizes")
+        .await?;
+        self.unread.clear();
+        for (partition, first_offset, last_offset, segments, messages, bytes) in read {
+            self.sizes.segments += segments;
+            self.sizes.messages += messages;
+            self.sizes.bytes += bytes;
+            if segments == each {
+                self.unread.push(Unread { partition, first_offset, last_offset });
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Store {
+    /// The next queue in key order after `after` whose segments changed since their sizes were summed up.
+    pub async fn next_stale_sizes(&self, after: i32) -> StoreResult<Option<QueueId>> {
+        let id: Option<i32> = sqlx::query_scalar(
+            "SELECT queue_id FROM queen.stats WHERE queue_id > $1 \
+               AND (bytes_appended <> appended OR bytes_evicted <> evicted) ORDER BY queue_id LIMIT 1",
+        )
+        .bind(after)
+        .fetch_optional(&self.pool)
+        .timed("finding changed sizes")
+        .await?;
+        Ok(id.map(QueueId))
+    }
+
+    /// Writes down the sizes of one queue.
+    pub async fn save_sizes(&self, queue: QueueId, sizes: &Sizes) -> StoreResult<()> {
+        sqlx::query(
+            "UPDATE queen.stats SET segments = $2, segment_messages = $3, retained_bytes = $4, bytes_appended = $5, \
+               bytes_evicted = $6 WHERE queue_id = $1",
+        )
+        .bind(queue.0)
+        .bind(sizes.segments)
+        .bind(sizes.messages)
+        .bind(sizes.bytes)
+        .bind(sizes.appended)
+        .bind(sizes.evicted)
+        .execute(&self.pool)
+        .timed("saving statistics")
+        .await?;
+        Ok(())
+    }
+}
