@@ -1,0 +1,50 @@
+"""Runs a broker or another program for the duration of a `with` block."""
+
+import re
+import signal
+import subprocess
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+
+# A broker stops its embedded PostgreSQL before it exits, and the final checkpoint of a large database takes a while.
+STOP_SECONDS = 300
+
+
+@dataclass(frozen=True)
+class Broker:
+    pid: int
+    address: str
+
+
+@contextmanager
+def started(
+    command: list[str], log: Path, ready: str, seconds: float, stop: signal.Signals
+) -> Iterator[tuple[subprocess.Popen[bytes], str]]:
+    """Starts a program, and yields it with the first text in its log that matches `ready`. Waits at most `seconds` for that text."""
+    with log.open("w") as output:
+        process = subprocess.Popen(command, stdout=output, stderr=output, stdin=subprocess.DEVNULL)
+    try:
+        deadline = time.monotonic() + seconds
+        while not (found := re.search(ready, log.read_text())):
+            if process.poll() is not None or time.monotonic() > deadline:
+                raise SystemExit(f"{command[0]} did not become ready:\n{log.read_text()[-2000:]}")
+            time.sleep(0.1)
+        yield process, found[0]
+    finally:
+        process.send_signal(stop)
+        try:
+            process.wait(STOP_SECONDS)
+        except subprocess.TimeoutExpired:
+            process.kill()
+            raise SystemExit(f"{command[0]} was killed, because it had not stopped after {STOP_SECONDS} s") from None
+
+
+@contextmanager
+def running_broker(binary: str, data: Path) -> Iterator[Broker]:
+    """Starts a broker with an embedded database in `data`, on a free port."""
+    command = [binary, "--port", "0", "--data-dir", str(data), "--log-level", "warn"]
+    with started(command, data.with_suffix(".log"), r"(?<=http://)[0-9.]+:[0-9]+", 120, signal.SIGTERM) as (process, address):
+        yield Broker(process.pid, address)
