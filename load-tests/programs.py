@@ -3,6 +3,7 @@
 import re
 import signal
 import subprocess
+import sys
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -24,22 +25,30 @@ def started(
     command: list[str], log: Path, ready: str, seconds: float, stop: signal.Signals
 ) -> Iterator[tuple[subprocess.Popen[bytes], str]]:
     """Starts a program, and yields it with the first text in its log that matches `ready`. Waits at most `seconds` for that text."""
+    # Without a handler, SIGTERM would end this script and leave the program running.
+    signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))
     with log.open("w") as output:
         process = subprocess.Popen(command, stdout=output, stderr=output, stdin=subprocess.DEVNULL)
     try:
         deadline = time.monotonic() + seconds
         while not (found := re.search(ready, log.read_text())):
             if process.poll() is not None or time.monotonic() > deadline:
-                raise SystemExit(f"{command[0]} did not become ready:\n{log.read_text()[-2000:]}")
+                cause = f"was not ready after {seconds} s" if process.returncode is None else f"exited with {process.returncode}"
+                raise SystemExit(f"{command[0]} {cause}:\n{log.read_text()[-2000:]}")
             time.sleep(0.1)
         yield process, found[0]
     finally:
         process.send_signal(stop)
+        # A paused program acts on the signal only when it continues.
+        process.send_signal(signal.SIGCONT)
         try:
             process.wait(STOP_SECONDS)
         except subprocess.TimeoutExpired:
+            # Raising here would hide the error that ended the block.
+            print(f"{command[0]} has not stopped after {STOP_SECONDS} s, and is killed", file=sys.stderr)
+        finally:
             process.kill()
-            raise SystemExit(f"{command[0]} was killed, because it had not stopped after {STOP_SECONDS} s") from None
+            process.wait()
 
 
 @contextmanager
