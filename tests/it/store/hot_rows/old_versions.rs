@@ -40,6 +40,18 @@ pub(super) async fn age_the_horizon(db: &Database) {
     db.execute("DO $$ BEGIN FOR n IN 1..10000 LOOP PERFORM pg_current_xact_id(); COMMIT; END LOOP; END $$").await;
 }
 
+/// Rewrites every partition and cursor many times, and returns a store that has noticed the old versions. A dump must be open.
+async fn store_with_old_versions(db: &Database) -> Store {
+    rewrite(db, "log_partitions", "last_offset").await;
+    rewrite(db, "log_consumers", "committed").await;
+    age_the_horizon(db).await;
+    db.execute("VACUUM queen.log_partitions").await;
+    let store = db.store().await;
+    store.read_horizon(None).await.unwrap();
+    assert!(store.has_old_versions());
+    store
+}
+
 /// Ends the other sessions first, except a dump, because a session reports what it has read at the latest when it ends.
 pub(super) async fn entries_read(db: &Database, index_pattern: &str) -> i64 {
     let mut session = db.application().await;
@@ -70,14 +82,7 @@ async fn statistics_retention_extensions_and_sql_acks_skip_old_versions() {
     )
     .await;
     let _dump = open_dump(&db).await;
-    rewrite(&db, "log_partitions", "last_offset").await;
-    rewrite(&db, "log_consumers", "committed").await;
-    age_the_horizon(&db).await;
-    db.execute("VACUUM queen.log_partitions").await;
-
-    let store = db.store().await;
-    store.read_horizon(None).await.unwrap();
-    assert!(store.has_old_versions());
+    let store = store_with_old_versions(&db).await;
     let sums = &store.sum_queues(&[queue], 64).await.unwrap()[0].stats.sums;
     assert_eq!((sums.partitions, sums.pending, sums.leases), (2, 3, 2));
     let page = store.sum_page(queue, None, 1).await.unwrap();
@@ -137,14 +142,7 @@ async fn scans_for_unread_messages_and_for_sizes_skip_old_versions() {
     let expected = (5, unread.fetch_all(&db.pool).await.unwrap());
     let before = entries_read(&db, HOT_INDEXES).await;
     let _dump = open_dump(&db).await;
-    rewrite(&db, "log_partitions", "last_offset").await;
-    rewrite(&db, "log_consumers", "committed").await;
-    age_the_horizon(&db).await;
-    db.execute("VACUUM queen.log_partitions").await;
-
-    let skipping = db.store().await;
-    skipping.read_horizon(None).await.unwrap();
-    assert!(skipping.has_old_versions());
+    let skipping = store_with_old_versions(&db).await;
     assert_eq!(scan_for_unread(&[&skipping], queue, group).await, expected);
     let sizes = SizeScan::new(queue).step(&skipping).await.unwrap().unwrap();
     assert_eq!((sizes.segments, sizes.messages), (5, 10));
