@@ -8,13 +8,17 @@ use sqlx::migrate::Migrator;
 use super::starts_at;
 use crate::harness::{Broker, Database, empty_database};
 
+async fn migrate_to(db: &Database, version: i64) {
+    let migrations = Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/migrations"));
+    let all = Migrator::new(migrations).await.unwrap();
+    let wanted = Migrator::with_migrations(all.iter().filter(|m| m.version <= version).cloned().collect());
+    wanted.run(&db.pool).await.unwrap();
+}
+
 /// A database as brokers of before left it: 1,000 partitions of `q` in three ages, one of `r`.
 async fn before_the_lists() -> Database {
     let db = empty_database().await;
-    let migrations = Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/migrations"));
-    let all = Migrator::new(migrations).await.unwrap();
-    let before = Migrator::with_migrations(all.iter().filter(|m| m.version <= 8).cloned().collect());
-    before.run(&db.pool).await.unwrap();
+    migrate_to(&db, 8).await;
     for sql in [
         "INSERT INTO queen.queues (name, retention_enabled, retention_seconds) VALUES ('q', true, 1000), ('r', false, 0)",
         "INSERT INTO queen.log_partitions (queue_id, name, last_offset, last_write_at)
@@ -44,6 +48,9 @@ async fn rows_of_before_become_lists() {
     let db = before_the_lists().await;
     // So that nothing is deleted before it was looked at.
     db.execute("UPDATE queen.queues SET retention_enabled = false").await;
+    // The lists are counted before a broker runs, because its first walk merges them.
+    migrate_to(&db, 9).await;
+    assert_eq!(count(&db, "SELECT count(*) FROM queen.log_age_lists").await, 2 * 33);
     let broker = Broker::tuned(&db.url, |_| {}).await;
     let entries = "SELECT count(*) FROM queen.log_age_lists l, unnest(l.partition_ids) AS i (id)";
     assert_eq!(count(&db, entries).await, 2 * 1_001);
@@ -51,7 +58,6 @@ async fn rows_of_before_become_lists() {
         WHERE EXISTS (SELECT 1 FROM queen.log_age_lists l WHERE l.kind = k AND l.queue_id = p.queue_id
           AND p.id = ANY (l.partition_ids) AND l.oldest_at <= p.last_write_at)";
     assert_eq!(count(&db, exact).await, 2 * 1_001);
-    assert_eq!(count(&db, "SELECT count(*) FROM queen.log_age_lists").await, 2 * 33);
     assert_eq!(count(&db, "SELECT pg_total_relation_size('queen.log_ages')").await, 8_192, "an empty index is left");
 
     db.execute("UPDATE queen.queues SET retention_enabled = true WHERE name = 'q'").await;
