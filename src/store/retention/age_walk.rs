@@ -192,6 +192,9 @@ impl Store {
 
     /// Lists partitions that hold something since well before `begun_at`, and has their queues looked at. Answers how many
     /// entries were made. It takes no partition lock: what is emptied meanwhile leaves an entry that costs a look.
+    ///
+    /// To avoid deadlocks, it does not wait for a queue's row in `retention_queues`. If that row is locked, the queue is checked at the
+    /// time that the other transaction leaves there, which is at most one retention window or one pause of the loop away.
     pub async fn list_missing(&self, missing: &[(Aged, PartitionId)], begun_at: DateTime<Utc>) -> StoreResult<u64> {
         let (kinds, ids): (Vec<i16>, Vec<i64>) = missing.iter().map(|(what, id)| (what.kind(), id.0)).unzip();
         let listed: i64 = sqlx::query_scalar(
@@ -208,8 +211,10 @@ impl Store {
                SELECT f.kind, f.queue_id, min(f.created_at), array_agg(f.id ORDER BY f.id) FROM ( \
                  SELECT *, (row_number() OVER (PARTITION BY kind, queue_id ORDER BY created_at) - 1) / $5 AS nth \
                  FROM found) f GROUP BY f.kind, f.queue_id, f.nth), \
-             checked AS (UPDATE queen.retention_queues r SET check_at = statement_timestamp() \
-               FROM (SELECT DISTINCT queue_id, kind FROM found) f \
+             locked AS MATERIALIZED ( \
+               SELECT f.* FROM (SELECT DISTINCT queue_id, kind FROM found) f CROSS JOIN LATERAL ( \
+                 SELECT FROM queen.retention_queues WHERE queue_id = f.queue_id AND kind = f.kind FOR UPDATE SKIP LOCKED) r), \
+             checked AS (UPDATE queen.retention_queues r SET check_at = statement_timestamp() FROM locked f \
                WHERE r.queue_id = ANY (ARRAY[f.queue_id]) AND r.kind = f.kind AND r.check_at > statement_timestamp()) \
              SELECT count(*) FROM found",
         )

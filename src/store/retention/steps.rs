@@ -101,9 +101,11 @@ const DUE_QUEUES: &str = "SELECT queue_id, (extract(epoch FROM check_at) * 10000
       AND (SELECT fenced FROM queen.queues WHERE id = queue_id) IS NOT TRUE ORDER BY check_at LIMIT $2";
 
 /// A queue is looked at again when its oldest entry can be due; one whose entries are due still is left as it is, one
-/// without a window or a queue row not before its options change.
+/// without a window or a queue row not before its options change. A locked row is skipped to avoid deadlocks, so its queue stays due.
 const RESCHEDULE: &str = concat!(
-    "WITH seen AS MATERIALIZED (SELECT *, $1::smallint AS kind FROM unnest($2::int[], $3::bigint[]) AS u (queue_id, token)), \
+    "WITH seen AS MATERIALIZED ( \
+       SELECT u.* FROM (SELECT *, $1::smallint AS kind FROM unnest($2::int[], $3::bigint[]) AS u (queue_id, token) OFFSET 0) u \
+       CROSS JOIN LATERAL (SELECT FROM queen.retention_queues WHERE queue_id = u.queue_id AND kind = u.kind FOR UPDATE SKIP LOCKED) r), \
      gone AS (DELETE FROM queen.retention_queues r USING seen s WHERE r.queue_id = ANY (ARRAY[s.queue_id]) AND r.kind = ANY (ARRAY[s.kind]) \
        AND NOT EXISTS (SELECT 1 FROM queen.queues q WHERE q.id = s.queue_id)) \
      UPDATE queen.retention_queues r SET check_at = coalesce(n.at, 'infinity') FROM ( \

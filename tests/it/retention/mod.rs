@@ -6,6 +6,7 @@ mod cleanup;
 mod concurrent;
 mod hashes;
 mod lists;
+mod locked_schedule;
 mod options;
 mod readers;
 mod report;
