@@ -193,8 +193,8 @@ impl Store {
     /// Lists partitions that hold something since well before `begun_at`, and has their queues looked at. Answers how many
     /// entries were made. It takes no partition lock: what is emptied meanwhile leaves an entry that costs a look.
     ///
-    /// To avoid deadlocks, it does not wait for a queue's row in `retention_queues`. If that row is locked, the queue is checked at the
-    /// time that the other transaction leaves there, which is at most one retention window or one pause of the loop away.
+    /// It skips a locked row of `retention_queues` to avoid deadlocks. That queue keeps its scheduled check, so a deletion can be
+    /// late by the queue's retention window or the retention interval, whichever is longer.
     pub async fn list_missing(&self, missing: &[(Aged, PartitionId)], begun_at: DateTime<Utc>) -> StoreResult<u64> {
         let (kinds, ids): (Vec<i16>, Vec<i64>) = missing.iter().map(|(what, id)| (what.kind(), id.0)).unzip();
         let listed: i64 = sqlx::query_scalar(
