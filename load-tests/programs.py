@@ -6,12 +6,13 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
 # A broker stops its embedded PostgreSQL before it exits, and the final checkpoint of a large database takes a while.
 STOP_SECONDS = 300
+KILL_SECONDS = 30
 
 
 @dataclass(frozen=True)
@@ -48,7 +49,9 @@ def started(
             print(f"{command[0]} has not stopped after {STOP_SECONDS} s, and is killed", file=sys.stderr)
         finally:
             process.kill()
-            process.wait()
+            # A process that waits for a hung disk survives SIGKILL.
+            with suppress(subprocess.TimeoutExpired):
+                process.wait(KILL_SECONDS)
 
 
 @contextmanager
