@@ -1,7 +1,8 @@
 //! An order service and a payment worker that die at any step, on two brokers and a PostgreSQL that die too: in the end every order has
 //! one effect.
 //!
-//! `REGENT_IT_SEED=<seed>` repeats a run, `REGENT_IT_SECONDS=<n>` goes on for so long.
+//! `REGENT_IT_SEED=<seed>` repeats a run, `REGENT_IT_SECONDS=<n>` goes on for so long. A long run consists of many short histories,
+//! because the faults slow down payments more than orders, and one long history would end with a backlog too large for its deadline.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -15,9 +16,7 @@ use reqwest::Method;
 use serde_json::json;
 use sqlx::{AssertSqlSafe, Connection, PgConnection};
 
-use crate::harness::{
-    BrokerProcess, Client, Database, Pop, Popped, between_attempts, comes_true, number, rest, rounds,
-};
+use crate::harness::{BrokerProcess, Client, Database, Pop, Popped, between_attempts, comes_true, rest, seeds};
 
 const CUSTOMERS: usize = 5;
 const WORKERS: usize = 4;
@@ -239,6 +238,7 @@ async fn faults(shop: &Shop) -> Result<Vec<String>, sqlx::Error> {
 
 /// Opens the shop and lets it work until the faults are over; then the books must be right.
 async fn trade(seed: u64, url: String, brokers: Vec<Client>, faults_of: impl AsyncFnOnce(&Shop, &mut StdRng)) {
+    println!("REGENT_IT_SEED={seed}");
     let mut rng = StdRng::seed_from_u64(seed);
     let shop = Arc::new(Shop {
         database: Mutex::new(url),
@@ -275,20 +275,20 @@ async fn trade(seed: u64, url: String, brokers: Vec<Client>, faults_of: impl Asy
     assert!(left.is_empty(), "REGENT_IT_SEED={seed}\n{}", left.join("\n"));
 }
 
-fn seed() -> u64 {
-    let seed = number("REGENT_IT_SEED").unwrap_or_else(|| rand::random_range(0..1_000_000_000));
-    println!("REGENT_IT_SEED={seed}");
-    seed
-}
-
 /// Applications and brokers die.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_order_is_paid_once_whoever_dies() {
+    for seed in seeds(1) {
+        trade_while_brokers_are_killed(seed).await;
+    }
+}
+
+async fn trade_while_brokers_are_killed(seed: u64) {
     let db = Database::migrated().await;
     let mut brokers = [BrokerProcess::on(&db.url).await, BrokerProcess::on(&db.url).await];
     let clients = brokers.iter().map(BrokerProcess::client).collect();
-    trade(seed(), db.own_url.clone(), clients, async |_, rng| {
-        for _ in rounds(3) {
+    trade(seed, db.own_url.clone(), clients, async |_, rng| {
+        for _ in 0..3 {
             rest(Duration::from_millis(rng.random_range(300..1_500))).await;
             let victim = rng.random_range(0..2);
             brokers[victim].kill();
@@ -306,12 +306,18 @@ async fn every_order_is_paid_once_whoever_dies() {
 /// PostgreSQL dies, too: transaction ids are given out again, and what was answered is there.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_order_is_paid_once_though_postgres_dies() {
+    for seed in seeds(1) {
+        trade_while_postgres_is_killed(seed).await;
+    }
+}
+
+async fn trade_while_postgres_is_killed(seed: u64) {
     let mut broker = BrokerProcess::start().await;
     let url = broker.embedded_url();
     let mut other = BrokerProcess::on(&url).await;
     let clients = vec![broker.client(), other.client()];
-    trade(seed(), url, clients, async |shop, rng| {
-        for _ in rounds(2) {
+    trade(seed, url, clients, async |shop, rng| {
+        for _ in 0..2 {
             rest(Duration::from_millis(rng.random_range(500..1_500))).await;
             let before = broker.postmaster();
             broker.kill_postgres();
