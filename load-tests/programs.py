@@ -6,7 +6,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -49,9 +49,11 @@ def started(
             print(f"{command[0]} has not stopped after {STOP_SECONDS} s, and is killed", file=sys.stderr)
         finally:
             process.kill()
-            # A process that waits for a hung disk survives SIGKILL.
-            with suppress(subprocess.TimeoutExpired):
+            try:
                 process.wait(KILL_SECONDS)
+            except subprocess.TimeoutExpired:
+                # A process that waits for a hung disk survives SIGKILL.
+                print(f"{command[0]} (pid {process.pid}) is still running after SIGKILL", file=sys.stderr)
 
 
 @contextmanager
