@@ -1,11 +1,10 @@
 //! An order service and a payment worker that die at any step, on two brokers and a PostgreSQL that die too: in the end every order has
 //! one effect.
 //!
-//! `REGENT_IT_SEED=<seed>` repeats a run, `REGENT_IT_SECONDS=<n>` goes on for so long. A long run consists of many short histories,
-//! because the faults slow down payments more than orders, and one long history would end with a backlog too large for its deadline.
+//! `REGENT_IT_SEED=<seed>` repeats a run, `REGENT_IT_SECONDS=<n>` goes on for so long.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI32, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -13,10 +12,12 @@ use futures_util::future::join_all;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use reqwest::Method;
-use serde_json::json;
+use serde_json::{Value, json};
 use sqlx::{AssertSqlSafe, Connection, PgConnection};
 
-use crate::harness::{BrokerProcess, Client, Database, Pop, Popped, between_attempts, comes_true, rest, seeds};
+use crate::harness::{
+    BrokerProcess, Client, Database, Pop, Popped, between_attempts, comes_true, number, rest, rounds,
+};
 
 const CUSTOMERS: usize = 5;
 const WORKERS: usize = 4;
@@ -25,6 +26,9 @@ const LEASE_SECONDS: i64 = 2;
 const TOO_LONG: Duration = Duration::from_millis(2_300);
 /// From the last fault to the last effect: leases of those who died, and brokers that start.
 const SETTLED_WITHIN: Duration = Duration::from_secs(40);
+/// The most undelivered orders of one customer. The faults slow down payments more than orders, so without a limit a long run would end
+/// with a backlog too large for [`SETTLED_WITHIN`].
+const MAX_BACKLOG: i32 = 200;
 
 const TABLES: &str = "
     CREATE TABLE public.orders (id text PRIMARY KEY, customer int NOT NULL, n int NOT NULL);
@@ -38,6 +42,8 @@ struct Shop {
     works: AtomicBool,
     /// Orders whose COMMIT may have come after the next one had begun: nobody can say which is the first.
     unsure: Mutex<BTreeSet<(i32, i32)>>,
+    /// For each customer, the highest order number that a worker has received.
+    delivered: [AtomicI32; CUSTOMERS],
 }
 
 /// How a transaction ended.
@@ -88,7 +94,13 @@ impl Shop {
     /// Orders of one customer, one after the other, each with its message.
     async fn sell(&self, customer: i32, mut rng: StdRng) {
         let mut app = None;
+        // Only a committed order is certain to be delivered, so only that one can be waited for.
+        let mut committed = 0;
         for n in 0.. {
+            let delivered = &self.delivered[customer as usize];
+            while self.trades() && committed - delivered.load(Ordering::SeqCst) >= MAX_BACKLOG {
+                between_attempts().await;
+            }
             if !self.trades() {
                 return;
             }
@@ -117,6 +129,8 @@ impl Shop {
             let (end, left) = self.end(connection, &mut rng).await;
             if end == End::Unsure {
                 self.unsure.lock().unwrap().insert((customer, n));
+            } else if end == End::Committed {
+                committed = n;
             }
             app = left;
         }
@@ -134,6 +148,9 @@ impl Shop {
                 continue;
             };
             let popped: Popped = reply.decode();
+            for (customer, n) in popped.messages.iter().map(|message| order_of(&message.data)) {
+                self.delivered[customer as usize].fetch_max(n, Ordering::SeqCst);
+            }
             if self.trades() && rng.random_bool(0.03) {
                 rest(TOO_LONG).await;
             }
@@ -161,6 +178,11 @@ impl Shop {
     }
 }
 
+/// The customer and the order number in a payload.
+fn order_of(payload: &Value) -> (i32, i32) {
+    (payload["customer"].as_i64().unwrap() as i32, payload["n"].as_i64().unwrap() as i32)
+}
+
 async fn some_connection(left: Option<PgConnection>, shop: &Shop) -> Option<PgConnection> {
     match left {
         Some(connection) => Some(connection),
@@ -184,9 +206,9 @@ async fn pay_some(
     sqlx::query("BEGIN").execute(&mut *app).await?;
     let is_whole = which.len() == popped.messages.len();
     for message in &popped.messages[which.clone()] {
-        let (customer, n) = (message.data["customer"].as_i64().unwrap(), message.data["n"].as_i64().unwrap());
+        let (customer, n) = order_of(&message.data);
         let pay = "INSERT INTO public.payments (customer, n) VALUES ($1, $2)";
-        sqlx::query(pay).bind(customer as i32).bind(n as i32).execute(&mut *app).await?;
+        sqlx::query(pay).bind(customer).bind(n).execute(&mut *app).await?;
     }
     if dawdles {
         rest(TOO_LONG).await;
@@ -238,7 +260,6 @@ async fn faults(shop: &Shop) -> Result<Vec<String>, sqlx::Error> {
 
 /// Opens the shop and lets it work until the faults are over; then the books must be right.
 async fn trade(seed: u64, url: String, brokers: Vec<Client>, faults_of: impl AsyncFnOnce(&Shop, &mut StdRng)) {
-    println!("REGENT_IT_SEED={seed}");
     let mut rng = StdRng::seed_from_u64(seed);
     let shop = Arc::new(Shop {
         database: Mutex::new(url),
@@ -246,6 +267,7 @@ async fn trade(seed: u64, url: String, brokers: Vec<Client>, faults_of: impl Asy
         is_open: AtomicBool::new(true),
         works: AtomicBool::new(true),
         unsure: Mutex::default(),
+        delivered: Default::default(),
     });
     sqlx::raw_sql(AssertSqlSafe(TABLES)).execute(&mut shop.connect().await.unwrap()).await.unwrap();
     let mut sellers = Vec::new();
@@ -275,20 +297,20 @@ async fn trade(seed: u64, url: String, brokers: Vec<Client>, faults_of: impl Asy
     assert!(left.is_empty(), "REGENT_IT_SEED={seed}\n{}", left.join("\n"));
 }
 
+fn seed() -> u64 {
+    let seed = number("REGENT_IT_SEED").unwrap_or_else(|| rand::random_range(0..1_000_000_000));
+    println!("REGENT_IT_SEED={seed}");
+    seed
+}
+
 /// Applications and brokers die.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_order_is_paid_once_whoever_dies() {
-    for seed in seeds(1) {
-        trade_while_brokers_are_killed(seed).await;
-    }
-}
-
-async fn trade_while_brokers_are_killed(seed: u64) {
     let db = Database::migrated().await;
     let mut brokers = [BrokerProcess::on(&db.url).await, BrokerProcess::on(&db.url).await];
     let clients = brokers.iter().map(BrokerProcess::client).collect();
-    trade(seed, db.own_url.clone(), clients, async |_, rng| {
-        for _ in 0..3 {
+    trade(seed(), db.own_url.clone(), clients, async |_, rng| {
+        for _ in rounds(3) {
             rest(Duration::from_millis(rng.random_range(300..1_500))).await;
             let victim = rng.random_range(0..2);
             brokers[victim].kill();
@@ -306,18 +328,12 @@ async fn trade_while_brokers_are_killed(seed: u64) {
 /// PostgreSQL dies, too: transaction ids are given out again, and what was answered is there.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_order_is_paid_once_though_postgres_dies() {
-    for seed in seeds(1) {
-        trade_while_postgres_is_killed(seed).await;
-    }
-}
-
-async fn trade_while_postgres_is_killed(seed: u64) {
     let mut broker = BrokerProcess::start().await;
     let url = broker.embedded_url();
     let mut other = BrokerProcess::on(&url).await;
     let clients = vec![broker.client(), other.client()];
-    trade(seed, url, clients, async |shop, rng| {
-        for _ in 0..2 {
+    trade(seed(), url, clients, async |shop, rng| {
+        for _ in rounds(2) {
             rest(Duration::from_millis(rng.random_range(500..1_500))).await;
             let before = broker.postmaster();
             broker.kill_postgres();
