@@ -235,6 +235,10 @@ async fn faults(shop: &Shop) -> Result<Vec<String>, sqlx::Error> {
         sqlx::query_as("SELECT customer, n FROM public.payments ORDER BY nth").fetch_all(&mut app).await?;
     let mut count: BTreeMap<(i32, i32), i32> = orders.iter().map(|order| (*order, 0)).collect();
     let mut faults = Vec::new();
+    // Sellers ignore errors, so a push that always fails would otherwise pass.
+    if orders.is_empty() {
+        faults.push("no order was committed".to_owned());
+    }
     for payment in &payments {
         match count.get_mut(payment) {
             Some(count) => *count += 1,
