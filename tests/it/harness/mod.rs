@@ -32,7 +32,7 @@ pub use postgres::{Database, empty_database};
 pub use process::BrokerProcess;
 pub use proxy::{Cut, Proxy};
 pub use raw_http::{exchange, hang_up, open};
-pub use repeatable::{number, rounds, seeds, tell};
+pub use repeatable::{number, rounds, seed, seeds, tell};
 pub use rows::{Aged, Cursor, assert_left};
 pub use server::{Server, Tls};
 

@@ -17,10 +17,21 @@ pub fn rounds(usual: u64) -> impl Iterator<Item = u64> {
     (0..).take_while(move |round| end.map_or(*round < usual, |end| *round == 0 || Instant::now() < end))
 }
 
+/// The value of `REGENT_IT_SEED`, or a random seed. It is printed, so that a failed run can be repeated.
+pub fn seed() -> u64 {
+    let seed = number("REGENT_IT_SEED").unwrap_or_else(random_seed);
+    println!("REGENT_IT_SEED={seed}");
+    seed
+}
+
+fn random_seed() -> u64 {
+    rand::random_range(0..1_000_000_000)
+}
+
 /// A seed for each round, from a random one on; `REGENT_IT_SEED` is the only one if it is set.
 pub fn seeds(usual: u64) -> impl Iterator<Item = u64> {
     let only = number("REGENT_IT_SEED");
-    let first = only.unwrap_or_else(|| rand::random_range(0..1_000_000_000));
+    let first = only.unwrap_or_else(random_seed);
     println!("seeds from {first} on");
     rounds(usual).map(move |round| first + round).take(if only.is_some() { 1 } else { usize::MAX })
 }

@@ -10,8 +10,7 @@ use rand::{Rng, SeedableRng};
 
 use super::{BOUND, metric, park, settle};
 use crate::harness::{
-    Broker, BrokerProcess, Crew, Cut, Database, Load, PATIENCE, Pop, Proxy, Road, comes_true, eventually, number,
-    rounds,
+    Broker, BrokerProcess, Crew, Cut, Database, Load, PATIENCE, Pop, Proxy, Road, comes_true, eventually, rounds, seed,
 };
 
 const CREW: Crew = Crew { partitions: 8, workers: 4, groups: &["g", "h"], wait_ms: 12_000, rests: 3 };
@@ -22,9 +21,7 @@ const BOUND_UNDER_KILLS: Duration = Duration::from_secs(20);
 /// Random `kill -9` of two and of three brokers whose notifications are lost now and then: nothing acknowledged is lost or
 /// comes back, every group gets everything in order, and nothing waits for longer than it must.
 async fn random_kills(brokers: usize) {
-    let seed = number("REGENT_IT_SEED").unwrap_or_else(|| rand::random_range(0..1_000_000_000));
-    println!("REGENT_IT_SEED={seed}");
-    let mut rng = StdRng::seed_from_u64(seed);
+    let mut rng = StdRng::seed_from_u64(seed());
     let db = Database::migrated().await;
     let (mut wires, mut processes) = (Vec::new(), Vec::new());
     for _ in 0..brokers {

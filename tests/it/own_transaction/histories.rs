@@ -15,9 +15,7 @@ use reqwest::Method;
 use serde_json::{Value, json};
 use sqlx::{AssertSqlSafe, Connection, PgConnection};
 
-use crate::harness::{
-    BrokerProcess, Client, Database, Pop, Popped, between_attempts, comes_true, number, rest, rounds,
-};
+use crate::harness::{BrokerProcess, Client, Database, Pop, Popped, between_attempts, comes_true, rest, rounds, seed};
 
 const CUSTOMERS: usize = 5;
 const WORKERS: usize = 4;
@@ -299,12 +297,6 @@ async fn trade(seed: u64, url: String, brokers: Vec<Client>, faults_of: impl Asy
     join_all(workers).await.into_iter().for_each(|worker| worker.unwrap());
     let left = if is_right { faults(&shop).await.unwrap() } else { left };
     assert!(left.is_empty(), "REGENT_IT_SEED={seed}\n{}", left.join("\n"));
-}
-
-fn seed() -> u64 {
-    let seed = number("REGENT_IT_SEED").unwrap_or_else(|| rand::random_range(0..1_000_000_000));
-    println!("REGENT_IT_SEED={seed}");
-    seed
 }
 
 /// Applications and brokers die.

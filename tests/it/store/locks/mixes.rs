@@ -8,7 +8,7 @@ use rand::{Rng, SeedableRng};
 use reqwest::Method;
 use serde_json::json;
 
-use crate::harness::{Client, Pop, TestBroker, between_attempts, number};
+use crate::harness::{Client, Pop, TestBroker, between_attempts, number, seed};
 
 const QUEUES: [&str; 3] = ["a", "b", "c"];
 const GROUPS: [&str; 3] = ["g", "h", "i"];
@@ -76,7 +76,7 @@ async fn act(client: &Client, random: &mut StdRng) {
 /// Mixes of everything, for some seconds each: `REGENT_IT_SEED` repeats what each worker asks for, `REGENT_IT_SECONDS` mixes longer.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_mix_of_operations_waits_in_a_circle() {
-    let seed = number("REGENT_IT_SEED").unwrap_or_else(rand::random);
+    let seed = seed();
     let end = Instant::now() + Duration::from_secs(number("REGENT_IT_SECONDS").unwrap_or(SECONDS));
     let a = TestBroker::start().await;
     let b = a.another().await;
