@@ -2,6 +2,7 @@
 
 mod brokers;
 mod client;
+mod clock;
 mod document;
 mod eventually;
 mod https;
@@ -22,6 +23,7 @@ pub mod unusual;
 
 pub use brokers::{Broker, Road, TestBroker, without_statistics};
 pub use client::{AckResult, Client, PushResult, Reply, encode, numbered};
+pub use clock::Clock;
 pub use document::{Checker, DOCUMENT, resolved};
 pub use eventually::{between_attempts, comes_true, eventually, eventually_blocking, eventually_some, random_pause};
 pub use https::Https;

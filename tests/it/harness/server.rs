@@ -15,7 +15,7 @@ use std::process::{Child, ChildStdin, Command, Stdio};
 use std::sync::OnceLock;
 use std::time::Duration;
 
-use super::eventually_blocking;
+use super::{Clock, eventually_blocking};
 
 /// Where the server listens.
 #[derive(Clone, Debug)]
@@ -29,6 +29,7 @@ pub struct Server {
     base: String,
     query: String,
     log: Option<PathBuf>,
+    clock: Option<Clock>,
     _lifeline: Option<ChildStdin>,
     _supervisor: Option<Child>,
 }
@@ -59,7 +60,7 @@ impl Server {
         let (address, query) = url.split_once('?').map_or((url, String::new()), |(a, q)| (a, format!("?{q}")));
         let scheme_end = address.find("://").expect("REGENT_TEST_DATABASE_URL must be a URL") + 3;
         let end = address[scheme_end..].find('/').map_or(address.len(), |slash| scheme_end + slash);
-        Server { base: address[..end].to_owned(), query, log: None, _lifeline: None, _supervisor: None }
+        Server { base: address[..end].to_owned(), query, log: None, clock: None, _lifeline: None, _supervisor: None }
     }
 
     /// A server of its own, with TLS on a port of the loopback address beside its socket.
@@ -72,6 +73,11 @@ impl Server {
         Server::start(None, settings)
     }
 
+    /// Like `configured`, for a server that takes its time from `clock`. Its standbys do so too.
+    pub fn with_clock(clock: &Clock, settings: &str) -> Server {
+        Server::start_from(None, None, Some(clock), settings)
+    }
+
     /// What it has written down so far.
     pub fn log(&self) -> String {
         let bytes = self.log.as_ref().map(std::fs::read).expect("a server of its own").unwrap();
@@ -80,14 +86,14 @@ impl Server {
 
     /// A streaming standby of this server, with the same configuration.
     pub fn standby(&self) -> Server {
-        Server::start_from(Some(self), None, "")
+        Server::start_from(Some(self), None, self.clock.as_ref(), "")
     }
 
     fn start(tls: Option<&Tls>, settings: &str) -> Server {
-        Server::start_from(None, tls, settings)
+        Server::start_from(None, tls, None, settings)
     }
 
-    fn start_from(primary: Option<&Server>, tls: Option<&Tls>, settings: &str) -> Server {
+    fn start_from(primary: Option<&Server>, tls: Option<&Tls>, clock: Option<&Clock>, settings: &str) -> Server {
         let bin = binaries();
         let owner = Owner::find();
         let dir = PathBuf::from(format!("/tmp/regent-it-{}", uuid::Uuid::new_v4().simple()));
@@ -134,6 +140,7 @@ kill -QUIT "$server"; wait "$server"; cd /; rm -rf "$2""#;
             .arg(&bin)
             .arg(&dir)
             .env("GLIBC_TUNABLES", FEWER_PAGE_FAULTS)
+            .envs(clock.into_iter().flat_map(Clock::variables))
             .stdin(Stdio::piped())
             .stdout(Stdio::null())
             .stderr(Stdio::null())
@@ -152,6 +159,7 @@ kill -QUIT "$server"; wait "$server"; cd /; rm -rf "$2""#;
             base: format!("postgres://postgres@localhost:{port}"),
             query: format!("?host={}", dir.display()),
             log: Some(dir.join("log")),
+            clock: clock.cloned(),
             _lifeline: lifeline,
             _supervisor: Some(supervisor),
         }
