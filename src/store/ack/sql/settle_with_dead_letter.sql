@@ -17,7 +17,9 @@ WITH settled AS (
     batch_end = CASE WHEN $10 THEN NULL ELSE c.batch_end END,
     worker_id = CASE WHEN $10 THEN NULL ELSE c.worker_id END,
     lease_expires_at = CASE WHEN $10 THEN NULL ELSE c.lease_expires_at END,
-    lease_acquired_at = CASE WHEN $10 THEN NULL ELSE c.lease_acquired_at END,
+    -- Without a lease, this is the time at which the delay began (`store/clock/repair.rs`).
+    lease_acquired_at = CASE WHEN $11::float8 > 0 THEN clock_timestamp()
+      WHEN $10 AND c.not_before IS NULL THEN NULL ELSE c.lease_acquired_at END,
     not_before = CASE WHEN $11::float8 IS NULL THEN c.not_before
       WHEN $11 > 0 THEN clock_timestamp() + make_interval(secs => $11) END
   WHERE c.ctid = (SELECT ctid FROM queen.log_consumers

@@ -12,8 +12,9 @@ use crate::harness::{Broker, Client, Database, PATIENCE, Pop, Road, Server, betw
 const ENTRY: &str = "entry of %a in %d: ";
 
 /// Tables that hold a handful of rows however large the rest is.
-const SMALL: [&str; 9] = [
+const SMALL: [&str; 10] = [
     "brokers",
+    "clock",
     "label_subscriptions",
     "lifetime",
     "loop_leases",
