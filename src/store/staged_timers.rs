@@ -87,12 +87,13 @@ const APPLY: &str = concat!(
     ", changed AS (UPDATE queen.timers t SET partition = l.partition, fire_at = l.deliver_at, deliver_at = l.deliver_at, \
         updated_at = l.staged_at, message_id = l.message_id, attempts = 0, is_zstd = false, is_encrypted = false, came_encrypted = false, \
         txn = coalesce(l.transaction_id, l.message_id::text), producer_sub = NULL, last_error = NULL, repeat = NULL, \
-        payload = convert_to(l.payload, 'UTF8'), headers = l.headers, deduplicates = l.transaction_id IS NOT NULL \
+        payload = convert_to(l.payload, 'UTF8'), headers = l.headers, deduplicates = l.transaction_id IS NOT NULL, \
+        fired_at = NULL, is_absolute = l.is_absolute \
       FROM latest l WHERE l.deliver_at IS NOT NULL AND t.ctid = l.place), \
     put AS (INSERT INTO queen.timers (tenant, queue, key, partition, fire_at, deliver_at, created_at, updated_at, message_id, \
-        is_zstd, is_encrypted, txn, payload, headers, deduplicates) \
+        is_zstd, is_encrypted, txn, payload, headers, deduplicates, is_absolute) \
       SELECT tenant, queue, key, partition, deliver_at, deliver_at, staged_at, staged_at, message_id, false, false, \
-        coalesce(transaction_id, message_id::text), convert_to(payload, 'UTF8'), headers, transaction_id IS NOT NULL \
+        coalesce(transaction_id, message_id::text), convert_to(payload, 'UTF8'), headers, transaction_id IS NOT NULL, is_absolute \
       FROM latest WHERE deliver_at IS NOT NULL AND place IS NULL ORDER BY id) \
     SELECT tenant, count(deliver_at) - count(place) FROM latest GROUP BY tenant"
 );

@@ -194,7 +194,8 @@ impl AppendTx {
             ", changed AS (UPDATE queen.timers t SET partition = g.partition, fire_at = g.deliver_at, deliver_at = g.deliver_at, \
                  updated_at = $15, message_id = g.message_id, attempts = 0, is_zstd = g.is_zstd, is_encrypted = g.is_encrypted, \
                  came_encrypted = g.came_encrypted, txn = g.txn, producer_sub = g.producer_sub, last_error = NULL, payload = g.payload, \
-                 repeat = g.repeat, headers = g.headers, deduplicates = false \
+                 repeat = g.repeat, headers = g.headers, deduplicates = false, is_absolute = false, \
+                 fired_at = CASE WHEN t.deliver_at = g.deliver_at THEN t.fired_at END \
                FROM given g WHERE g.deliver_at IS NOT NULL AND t.ctid = g.place), \
              put AS (INSERT INTO queen.timers (tenant, queue, key, partition, fire_at, deliver_at, created_at, updated_at, \
                  message_id, is_zstd, is_encrypted, txn, producer_sub, payload, repeat, came_encrypted, headers) \
@@ -262,6 +263,7 @@ impl AppendTx {
                RETURNING t.row_id, t.tenant, t.queue, t.key, t.message_id),",
             record_deletions!(timers, "$7"),
             ", moved AS (UPDATE queen.timers t SET message_id = f.next_id, deliver_at = f.next_at, attempts = 0, \
+                 fired_at = statement_timestamp(), \
                  fire_at = greatest(f.next_at, statement_timestamp()), last_error = NULL \
                FROM free f WHERE f.next_at IS NOT NULL AND t.ctid = f.place RETURNING f.message_id) \
              SELECT ARRAY(SELECT message_id FROM gone UNION ALL SELECT message_id FROM moved), (SELECT count(*) FROM free)",
@@ -338,7 +340,7 @@ impl Store {
                CROSS JOIN LATERAL (SELECT ctid AS place",
             row_named!(timers, "u", "AND message_id = u.message_id AND attempts = u.attempts"),
             "FOR UPDATE SKIP LOCKED) t) \
-             UPDATE queen.timers t SET attempts = t.attempts + 1, last_error = f.error, \
+             UPDATE queen.timers t SET attempts = t.attempts + 1, last_error = f.error, fired_at = statement_timestamp(), \
                fire_at = statement_timestamp() + make_interval(secs => f.backoff) FROM free f WHERE t.ctid = f.place",
         ))
         .bind(failed.iter().map(|((tenant, _), ..)| tenant.0).collect::<Vec<_>>())

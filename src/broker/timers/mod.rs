@@ -106,7 +106,7 @@ pub struct TimerResult {
 
 /// Creates a UUIDv7 from the timer's due time, to the microsecond. Message ids thus sort by due time, although they are
 /// assigned when the timer is scheduled.
-fn id_due_at(at: DateTime<Utc>) -> Uuid {
+pub(super) fn id_due_at(at: DateTime<Utc>) -> Uuid {
     let micros = u64::try_from(at.timestamp_micros()).unwrap_or(0);
     let (_, random) = Uuid::new_v4().as_u64_pair();
     Uuid::from_u64_pair((micros / 1000) << 16 | 7 << 12 | (micros % 1000 * 4096 / 1000), random)

@@ -58,6 +58,11 @@ impl Repeat {
         serde_json::from_str(text).ok()
     }
 
+    /// Returns the fixed interval, or `None` for a cron schedule.
+    pub fn interval(&self) -> Option<TimeDelta> {
+        self.every_seconds.map(|seconds| TimeDelta::seconds(seconds.into()))
+    }
+
     /// Returns an error message if the schedule is invalid.
     pub fn validation_error(&self) -> Option<String> {
         match (self.every_seconds, &self.cron) {
