@@ -5,6 +5,9 @@
 //! the broker skips the records up to that position, so it does not rely on deduplication. If one partition cannot be
 //! stored, for example because an encryption key is missing, the others continue.
 //!
+//! The messages that one request pushed to a partition are stored in one transaction, so that no other message comes
+//! between them. A request is split only to isolate a record that PostgreSQL rejects.
+//!
 //! Records that were accepted before their queue was deleted are quarantined instead (`drain/routing.rs`).
 
 mod routing;
@@ -53,9 +56,10 @@ const FAILURE_BACKOFF: Duration = Duration::from_secs(5);
 const FAILURES_MAX: u32 = 10;
 /// How many times a record is tried before it is quarantined, if PostgreSQL rejects its contents.
 const ATTEMPTS_MAX: u32 = 5;
-/// The maximum number of spooled messages of one partition that are stored in one transaction.
+/// The maximum number of spooled messages of one partition that are stored in one transaction. A larger request
+/// is stored alone.
 const BATCH: usize = 1000;
-/// The maximum size of one batch of records, in bytes. A larger record is stored alone.
+/// The maximum size of one batch of records, in bytes. A larger request is stored alone.
 const BATCH_BYTES: u64 = 4 << 20;
 /// The number of partitions that are drained concurrently, so that they share transactions. If thousands of partitions
 /// were drained one at a time, they could receive new records faster than the old ones are stored.
@@ -274,9 +278,10 @@ impl Drain {
         let backlog = self.spool.backlog();
         let mut stored = Stored { records: route.obsolete, unavailable: None };
         // If PostgreSQL rejected the first record on an earlier pass, retry that record alone.
-        let mut most = if backlog.is_refused(name) { 1 } else { BATCH };
+        let mut may_split = backlog.is_refused(name);
+        let mut most = if may_split { 1 } else { BATCH };
         while let Some(rest) = records.get(stored.records..).filter(|rest| !rest.is_empty()) {
-            let batch = rest.get(..first_batch(rest, most)).unwrap_or(rest);
+            let batch = rest.get(..first_batch(rest, most, may_split)).unwrap_or(rest);
             let outcome = match &route.queue {
                 Ok(queue) => self.group(file.id, name, queue, batch, held).await,
                 Err(refusal) => Err(refusal.clone()),
@@ -287,6 +292,7 @@ impl Drain {
                 // Halve the batch to find the rejected record, so that the valid ones are still stored.
                 Err(Refusal::Permanent(_)) if batch.len() > 1 => {
                     most = batch.len() / 2;
+                    may_split = batch.chunk_by(Record::is_pushed_with).count() == 1;
                     continue;
                 }
                 Err(Refusal::Permanent(error)) => {
@@ -317,6 +323,7 @@ impl Drain {
                     return stored;
                 }
             }
+            may_split = false;
             stored.records += batch.len();
             backlog.remove(name, batch.len() as u64, batch.iter().map(Record::size).sum());
             backlog.unblock(name);
@@ -407,12 +414,16 @@ fn mark_of(file: Uuid, name: &PartitionName) -> SpoolMark {
     SpoolMark { spool: file, queue: name.queue.clone(), partition: name.partition.clone() }
 }
 
-/// Returns how many leading records fit within `most` and `BATCH_BYTES`. The result is at least one.
-fn first_batch(records: &[Record], most: usize) -> usize {
-    let mut bytes = 0;
-    let fits = |record: &&Record| {
-        bytes += record.size();
-        bytes <= BATCH_BYTES
-    };
-    records.iter().take(most).take_while(fits).count().max(1)
+/// Returns the number of records in the leading requests that fit within `most` and `BATCH_BYTES`. The first request is
+/// always included, or its first `most` records if it may be split.
+fn first_batch(records: &[Record], most: usize, may_split: bool) -> usize {
+    let (mut count, mut bytes) = (0, 0);
+    for request in records.chunk_by(Record::is_pushed_with) {
+        bytes += request.iter().map(Record::size).sum::<u64>();
+        if count > 0 && (count + request.len() > most || bytes > BATCH_BYTES) {
+            break;
+        }
+        count += request.len();
+    }
+    if may_split { count.min(most) } else { count }
 }

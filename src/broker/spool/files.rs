@@ -21,7 +21,7 @@ use super::record::Record;
 
 /// The file in which older versions kept the id that all of their spool files share.
 const SHARED_ID_FILE: &str = "spool.id";
-/// The number of bytes read from a spool file at a time, unless a single record is larger.
+/// The number of bytes read from a spool file at a time, unless a request continues beyond them.
 pub const PIECE_BYTES: usize = 4 << 20;
 /// The granularity at which unreadable parts of a file are skipped.
 const PAGE_BYTES: usize = 4096;
@@ -149,7 +149,7 @@ impl SpoolFile {
         let read = |at, length| {
             if skip_unreadable { Ok(self.read_range_lossy(at, length)) } else { self.read_range(at, length) }
         };
-        reader::piece(&read, from, self.bytes(), PIECE_BYTES)
+        reader::whole_requests(&read, from, self.bytes(), PIECE_BYTES)
     }
 
     fn read_range(&self, from: u64, length: usize) -> io::Result<Vec<u8>> {

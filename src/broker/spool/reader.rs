@@ -1,8 +1,11 @@
-//! Reads a spool file in pieces, so that only a few megabytes, or one larger record, are in memory at a time.
+//! Reads a spool file in pieces, so that only a few megabytes, or one larger request, are in memory at a time.
 
 use std::io;
 
 use super::record::{Found, Record};
+
+/// The size of each further read that looks for the end of a request.
+const READ_ON_BYTES: usize = 64 << 10;
 
 /// Consecutive records that were read from a spool file.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -17,9 +20,39 @@ pub struct Piece {
     pub has_gap: bool,
 }
 
+/// Like [`piece`], but reads on to the end of the last request, whose messages must be stored in one transaction.
+pub fn whole_requests(
+    read: &dyn Fn(u64, usize) -> io::Result<Vec<u8>>,
+    from: u64,
+    end: u64,
+    bytes: usize,
+) -> io::Result<Piece> {
+    let mut whole = piece(read, from, end, bytes)?;
+    while let Some(last) = whole.records.last().filter(|_| whole.next < end) {
+        let rest = piece_while(read, whole.next, end, bytes.min(READ_ON_BYTES), &|next| last.is_pushed_with(next))?;
+        if rest.has_gap || rest.records.is_empty() {
+            break;
+        }
+        whole.next = rest.next;
+        whole.records.extend(rest.records);
+    }
+    Ok(whole)
+}
+
 /// Reads about `bytes` bytes of records, starting at or after `from` in a file of length `end`. `read` takes an offset
 /// and a length, and returns that range of the file.
-pub fn piece(read: &dyn Fn(u64, usize) -> io::Result<Vec<u8>>, from: u64, end: u64, bytes: usize) -> io::Result<Piece> {
+fn piece(read: &dyn Fn(u64, usize) -> io::Result<Vec<u8>>, from: u64, end: u64, bytes: usize) -> io::Result<Piece> {
+    piece_while(read, from, end, bytes, &|_| true)
+}
+
+/// Reads a piece that ends before the first record that is not `wanted`.
+fn piece_while(
+    read: &dyn Fn(u64, usize) -> io::Result<Vec<u8>>,
+    from: u64,
+    end: u64,
+    bytes: usize,
+    wanted: &dyn Fn(&Record) -> bool,
+) -> io::Result<Piece> {
     let mut start = from;
     while start < end {
         let left = usize::try_from(end - start).unwrap_or(usize::MAX);
@@ -36,6 +69,9 @@ pub fn piece(read: &dyn Fn(u64, usize) -> io::Result<Vec<u8>>, from: u64, end: u
         }
         let (mut records, mut at) = (Vec::new(), 0);
         while let Found::Record(record, length) = Record::find(some.get(at..).unwrap_or_default()) {
+            if !wanted(&record) {
+                return Ok(Piece { from, next: start + at as u64, records, has_gap: start > from });
+            }
             records.push(record);
             at += length;
         }

@@ -98,6 +98,14 @@ pub enum Found {
 }
 
 impl Record {
+    /// Whether two neighbouring records are messages that one request pushed to one partition. The records of a request
+    /// share their acceptance time. Two requests with the same time count as one, which is harmless.
+    pub fn is_pushed_with(&self, next: &Record) -> bool {
+        let (own, next) = (&self.header, &next.header);
+        (own.accepted_ms, own.accepted_database_us) == (next.accepted_ms, next.accepted_database_us)
+            && (own.queue_name(), &own.partition) == (next.queue_name(), &next.partition)
+    }
+
     /// Appends the encoded record to `out`.
     pub fn encode(&self, out: &mut Vec<u8>) -> Result<(), String> {
         let mut body = serde_json::to_vec(&self.header).map_err(|error| error.to_string())?;

@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use super::{drained, push, push_mode, read};
-use crate::harness::{Client, Pop, Reply, TestBroker};
+use crate::harness::{BrokerProcess, Client, Database, Pop, Reply, TestBroker};
 
 async fn transact(client: &Client, id: &str) -> Reply {
     let push =
@@ -95,4 +95,23 @@ async fn a_partition_without_a_pause_between_pushes_leaves_the_spool() {
     }
     let stored = ids(broker).await;
     assert_eq!(stored[..3000], spooled, "pushes went behind");
+}
+
+/// Each request has more messages than a batch of the drain, and the second spans two reads of the file.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_buffered_request_is_stored_in_one_transaction() {
+    let db = Database::migrated().await;
+    let process = BrokerProcess::on(&db.url).await;
+    let client = process.client();
+    client.configure("q", json!({})).await;
+    push_mode(&client, true).await;
+    for partition in ["first", "second"] {
+        let item = json!({ "queue": "q", "partition": partition, "payload": "x".repeat(2_000) });
+        assert_eq!(client.push(vec![item; 1_200].into()).await[0].status, "buffered");
+    }
+    push_mode(&client, false).await;
+    drained(&client).await;
+    let sql = "SELECT count(DISTINCT writer), sum(message_count) FROM queen.log_segments GROUP BY partition_id";
+    let stored: Vec<(i64, i64)> = sqlx::query_as(sql).fetch_all(&db.pool).await.unwrap();
+    assert_eq!(stored, [(1, 1_200); 2]);
 }
