@@ -11,6 +11,7 @@ use crate::store::Store;
 use crate::store::error::{StoreResult, Timed};
 use crate::store::messages::segments::AppendTx;
 use crate::store::staged::TransactionSnapshot;
+use crate::store::tenant_states::barrier::SpoolRow;
 
 /// The key under which the database records how much of a spool file was stored for one partition. It uses names
 /// instead of ids, because the queue may have been deleted and created again.
@@ -111,6 +112,16 @@ impl Store {
         .fetch_all(&self.pool)
         .timed("spool mark")
         .await
+    }
+
+    /// Registers a spool in `queen.spools`, in place of its registrations by `earlier` runs of its broker.
+    pub async fn register_spool(&self, spool: &SpoolRow, earlier: &[Uuid]) -> StoreResult<()> {
+        let sql = "WITH replaced AS (DELETE FROM queen.spools WHERE id = ANY ($5)) \
+             INSERT INTO queen.spools (id, broker_id, broker_name, directory) VALUES ($1, $2, $3, $4) \
+             ON CONFLICT (id) DO UPDATE SET broker_id = $2, confirmed = '{}'";
+        let query =
+            sqlx::query(sql).bind(spool.id).bind(spool.broker_id).bind(&spool.broker_name).bind(&spool.directory);
+        query.bind(earlier).execute(&self.pool).timed("tenant states").await.map(drop)
     }
 
     /// Deletes the recorded progress of a spool file, once all of its messages have been stored.

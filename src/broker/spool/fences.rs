@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
+use indexmap::IndexSet;
 use parking_lot::Mutex;
 use uuid::Uuid;
 
@@ -17,7 +18,13 @@ use crate::broker::error::{BrokerError, BrokerResult};
 use crate::ids::TenantId;
 use crate::store::error::Fence;
 
-const ID_FILE: &str = "spool.id";
+/// The ids under which the spool may be registered in the database, the latest first. Each run of the broker has its
+/// own id, because brokers whose disks were cloned from one image would otherwise confirm a move for each other.
+const IDS_FILE: &str = "spool.runs";
+/// The list grows only while the broker restarts without reaching the database.
+const EARLIER_IDS_MAX: usize = 10_000;
+/// The id that older versions keep for all runs.
+const FIXED_ID_FILE: &str = "spool.id";
 const FENCES_FILE: &str = "tenant-states.json";
 
 /// The tenants whose requests are refused because they are moving or have moved to another cell. Also counts each
@@ -26,6 +33,7 @@ const FENCES_FILE: &str = "tenant-states.json";
 pub struct Fences {
     directory: PathBuf,
     spool_id: Uuid,
+    earlier_ids: Vec<Uuid>,
     tenants: ArcSwap<HashMap<Uuid, Fence>>,
     saved: Mutex<Arc<HashMap<Uuid, Fence>>>,
     pushes: Mutex<foldhash::HashMap<TenantId, usize>>,
@@ -47,24 +55,34 @@ impl Drop for AdmittedPush<'_> {
 }
 
 impl Fences {
-    /// Loads the spool's id and the list of moving or moved tenants from the spool directory.
+    /// Gives the spool a new id, and loads the list of moving or moved tenants from the spool directory.
     pub(super) fn open(directory: &Path) -> Fences {
         let read = |name| std::fs::read_to_string(directory.join(name)).ok();
-        let spool_id = read(ID_FILE).and_then(|text| text.trim().parse().ok()).unwrap_or_else(|| {
-            let id = Uuid::new_v4();
-            if let Err(error) = replace(directory, ID_FILE, id.to_string().as_bytes()) {
-                tracing::warn!(%error, "could not save the id of the spool; it gets a new one at the next start");
-            }
-            id
-        });
+        let spool_id = Uuid::new_v4();
+        let listed = [IDS_FILE, FIXED_ID_FILE].map(|name| read(name).unwrap_or_default()).join("\n");
+        let earlier: IndexSet<Uuid> = listed.split_whitespace().filter_map(|id| id.parse().ok()).collect();
+        let earlier_ids: Vec<Uuid> = earlier.into_iter().take(EARLIER_IDS_MAX).collect();
+        save_ids(directory, spool_id, &earlier_ids);
         let tenants: Arc<HashMap<Uuid, Fence>> =
             Arc::new(read(FENCES_FILE).and_then(|text| serde_json::from_str(&text).ok()).unwrap_or_default());
         let (directory, saved) = (directory.to_owned(), Mutex::new(tenants.clone()));
-        Fences { directory, spool_id, tenants: ArcSwap::new(tenants), saved, pushes: Mutex::default() }
+        Fences { directory, spool_id, earlier_ids, tenants: ArcSwap::new(tenants), saved, pushes: Mutex::default() }
     }
 
     pub fn spool(&self) -> (Uuid, &Path) {
         (self.spool_id, &self.directory)
+    }
+
+    /// The ids of earlier runs, whose registrations this run replaces.
+    pub fn earlier_ids(&self) -> &[Uuid] {
+        &self.earlier_ids
+    }
+
+    /// Removes the earlier ids from the disk, once their registrations are replaced. This blocks the thread.
+    pub fn forget_earlier_ids(&self) {
+        if !self.earlier_ids.is_empty() {
+            save_ids(&self.directory, self.spool_id, &[]);
+        }
     }
 
     /// Whether any tenant is moving or has moved to another cell.
@@ -114,7 +132,15 @@ impl Fences {
     }
 }
 
-fn replace(dir: &Path, name: &str, content: &[u8]) -> io::Result<()> {
+fn save_ids(dir: &Path, own: Uuid, earlier: &[Uuid]) {
+    let lines: Vec<String> = std::iter::once(&own).chain(earlier).map(Uuid::to_string).collect();
+    if let Err(error) = replace(dir, IDS_FILE, lines.join("\n").as_bytes()) {
+        tracing::warn!(%error, "could not save the id of the spool; after a crash, regent move will wait for it in vain");
+    }
+}
+
+/// Writes a file atomically.
+pub(super) fn replace(dir: &Path, name: &str, content: &[u8]) -> io::Result<()> {
     let fresh = dir.join(format!("{name}.new"));
     let mut file = directory::private().create(true).truncate(true).write(true).open(&fresh)?;
     file.write_all(content)?;

@@ -434,18 +434,18 @@ impl Spool {
 
 /// Reads the spool's own encryption key, and creates it on the first run.
 fn local_key(dir: &Path) -> Option<[u8; 32]> {
-    use std::io::Write as _;
     let path = dir.join(KEY_FILE);
     let read = || std::fs::read_to_string(&path).ok().and_then(|text| hex::decode(text.trim()).ok()?.try_into().ok());
     if let Some(key) = read() {
         return Some(key);
     }
     let key: [u8; 32] = rand::random();
-    let made = directory::private().create_new(true).write(true).open(&path);
-    let written = made.and_then(|mut file| {
-        file.write_all(hex::encode(key).as_bytes())?;
-        file.sync_all()
-    });
+    // Older versions left an empty file if they stopped while creating it. Any other content may still be a key.
+    let written = match std::fs::metadata(&path) {
+        Ok(file) if file.len() > 0 => Err(std::io::ErrorKind::AlreadyExists.into()),
+        Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(error),
+        _ => fences::replace(dir, KEY_FILE, hex::encode(key).as_bytes()),
+    };
     match written {
         Ok(()) => Some(key),
         Err(error) => {

@@ -60,3 +60,20 @@ async fn spooled_messages_are_stored_before_the_hold_or_quarantined_after_the_mo
     let quarantined = r#"regent_spool_records_total{result="quarantined"}"#;
     eventually(PATIENCE * 3, async || process.client().metric(quarantined).await == 1.0).await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_broker_does_not_confirm_a_hold_for_a_clone_of_its_disk() {
+    let (broker, copy) = (TestBroker::start().await, tempfile::TempDir::new().unwrap());
+    let mut original = BrokerProcess::on(&broker.db.url).await;
+    original.kill();
+    for file in std::fs::read_dir(original.data_dir().join("spool")).unwrap().flatten() {
+        std::fs::copy(file.path(), copy.path().join(file.file_name())).unwrap();
+    }
+    let variables = [("REGENT_SERVER_ID", "clone"), ("REGENT_FILE_BUFFER_DIR", copy.path().to_str().unwrap())];
+    let mut clone = BrokerProcess::on_with(&broker.db.url, &variables).await;
+    strand(&broker, &mut clone, "buffered").await;
+    original.restart().await;
+
+    let refusal = try_hold(&broker, DEFAULT, &json!(Uuid::new_v4()), 2_000).await.expect(409);
+    assert!(refusal.text.contains("clone has not confirmed"), "{}", refusal.text);
+}

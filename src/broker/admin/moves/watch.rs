@@ -15,6 +15,7 @@ use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
 use crate::broker::concurrency::lock_timeout::with_lock_timeout;
+use crate::broker::concurrency::long_work;
 use crate::broker::error::{BrokerError, BrokerResult};
 use crate::broker::limits::Limits;
 use crate::broker::notify::peers::Peers;
@@ -110,7 +111,8 @@ impl TenantWatch {
         if !is_recorded {
             // Register this broker's spool in the database, then read `queen.tenant_states` again. If a tenant move
             // starts concurrently, either the move sees the spool and waits for it, or the second read sees the move.
-            self.store.record_spool(record, &[]).await?;
+            self.store.register_spool(record, self.spool.fences().earlier_ids()).await?;
+            long_work::run(|| self.spool.fences().forget_earlier_ids());
             states = self.store.tenant_states(record).await?.0;
         }
         let fences = self.spool.fences();
