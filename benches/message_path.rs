@@ -21,7 +21,6 @@ use regent::broker::messages::cache::SegmentCache;
 use regent::broker::messages::hash_cache::{DedupBudget, DedupMemory};
 use regent::broker::messages::packed::Packed;
 use regent::broker::messages::segment::{Frame, Frames, seal};
-use regent::broker::messages::unknown_commits::UnknownCommits;
 use regent::broker::pop::call::PopCall;
 use regent::broker::pop::{Delegated, PopDelivery, PopRequest, Scope, Sizes};
 use regent::broker::push::flush::{WorkerMemory, by_partition, flush};
@@ -313,7 +312,7 @@ fn push_flushes(c: &mut Criterion, rig: &Rig) {
     let dedup = DedupBudget::new(0);
     let mut memory = WorkerMemory { hashes: DedupMemory::new(&dedup), tails: None, were_pops_waiting: false };
     let cache = SegmentCache::new(0, rig.store.generation().clone());
-    let writing = WriteContext { zstd_level: ZSTD_LEVEL, cache, dedup, unknown_commits: UnknownCommits::default() };
+    let writing = WriteContext { zstd_level: ZSTD_LEVEL, cache, dedup };
     for partitions in ROWS {
         c.bench_function(&format!("push flush of {partitions} partitions, 10 messages each"), |b| {
             b.iter_custom(|times| {

@@ -20,6 +20,7 @@ pub mod input;
 pub mod metrics;
 pub mod outbound;
 pub mod output;
+mod pinning;
 pub mod process;
 pub mod shutdown;
 pub mod spans;

@@ -16,6 +16,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::metrics::{LOOP_PASSES, LOOP_RESTARTS, LOOP_RUNNING, PASS_RESULTS};
+use crate::pinning;
 use crate::shutdown::Shutdown;
 
 /// The initial delay before a crashed task is restarted. It doubles with each crash.
@@ -114,7 +115,7 @@ impl Supervisor {
             let (handle, pass) = (handle.clone(), pass.clone());
             async move {
                 while stop.run_until_cancelled(sleep(interval)).await.is_some() {
-                    let Some(done) = stop.run_until_cancelled(pass(handle.clone())).await else { break };
+                    let Some(done) = stop.run_until_cancelled(pinning::scope(None, pass(handle.clone()))).await else { break };
                     count_pass(name, done.is_ok());
                     if let Err(error) = done {
                         tracing::warn!(task = name, %error, "background task failed; it will run again at its next interval");

@@ -88,7 +88,6 @@ pub struct Broker {
     audit: AuditTrail,
     memory: Memory,
     group_caches: GroupCaches,
-    late_changes: catalog::late_changes::LateChanges,
     group_admin: GroupAdmin,
     group_list: GroupList,
     ready: ReadyIndex,
@@ -322,7 +321,7 @@ impl Broker {
             let configured = broker.queues.configure(name, |present| request.apply(present)).await;
             match &configured {
                 Ok(_) => broker.peers.configured(name),
-                Err(_) => broker.forget_options(name.to_owned(), known, true),
+                Err(_) => broker.forget_options(name, known),
             }
             let made = configured.as_ref().ok().and_then(|configured| configured.as_ref().ok()).map(|queue| queue.id);
             made.or(known).into_iter().for_each(|id| broker.ready.reconsider(id));
@@ -338,7 +337,7 @@ impl Broker {
         let (broker, name) = (self.clone(), name.to_owned());
         run_to_completion(async move {
             let switched = broker.store.switch_queue(name.borrow(), switch).await;
-            broker.forget_options(name.clone(), switched.as_ref().ok().copied().flatten(), switched.is_err());
+            broker.forget_options(name.borrow(), switched.as_ref().ok().copied().flatten());
             switched?;
             // Reload the queue now, because the disk spool relies on the cache to know which queues are encrypted.
             Ok(broker.queues.find(name.borrow()).await?.is_some())
@@ -346,16 +345,12 @@ impl Broker {
         .await
     }
 
-    /// Makes every broker reload the queue's options after a change. If the database write reported an error
-    /// (`has_failed`), this is repeated later, because the write may still commit.
-    fn forget_options(&self, name: QueueName, id: Option<crate::ids::QueueId>, has_failed: bool) {
-        let (queues, peers, ready) = (self.queues.clone(), self.peers.clone(), self.ready.clone());
-        self.late_changes.invalidate(has_failed, move || {
-            let known = queues.forget(name.borrow());
-            peers.configured(name.borrow());
-            id.or(known).into_iter().for_each(|id| ready.reconsider(id));
-            ready.wake_named(name.borrow());
-        });
+    /// Makes every broker reload the queue's options after a change.
+    fn forget_options(&self, name: QueueName<&str>, id: Option<crate::ids::QueueId>) {
+        let known = self.queues.forget(name);
+        self.peers.configured(name);
+        id.or(known).into_iter().for_each(|id| self.ready.reconsider(id));
+        self.ready.wake_named(name);
     }
 
     /// Handles `DELETE /api/v1/resources/queues/:queue`, and returns whether the queue existed.
@@ -368,13 +363,10 @@ impl Broker {
             {}
             let deleted = broker.store.delete_queue(name.borrow()).await;
             let id = deleted.as_ref().ok().and_then(|deleted| deleted.as_ref().map(|(id, _)| *id));
-            let (queues, groups, peers) = (broker.queues.clone(), broker.group_caches.clone(), broker.peers.clone());
-            broker.late_changes.invalidate(deleted.is_err(), move || {
-                for id in [queues.forget(name.borrow()), id].into_iter().flatten() {
-                    groups.forget_queue(id);
-                    peers.deleted(name.borrow(), id);
-                }
-            });
+            for id in [broker.queues.forget(name.borrow()), id].into_iter().flatten() {
+                broker.group_caches.forget_queue(id);
+                broker.peers.deleted(name.borrow(), id);
+            }
             let Some((_, removal)) = deleted? else { return Ok(false) };
             broker.peers.wait_until_received().await;
             crate::broker::catalog::removal::finish(&broker.store, &[removal]).await;
@@ -386,6 +378,11 @@ impl Broker {
     /// Commits the acks in progress and stops the ack workers. Call this after the last request has finished.
     pub async fn shutdown(&self) {
         self.ack.shutdown().await;
+    }
+
+    /// Waits until the synchronous standby, if there is one, has every commit that is visible now.
+    pub async fn await_standby(&self) -> BrokerResult<()> {
+        Ok(self.store.await_standby().await?)
     }
 
     /// Checks the database with a real round trip.

@@ -17,7 +17,6 @@ use crate::broker::admin::letter_jobs::LetterJobs;
 use crate::broker::admin::maintenance::Maintenance;
 use crate::broker::admin::moves::watch::TenantWatch;
 use crate::broker::catalog::groups::GroupDirectory;
-use crate::broker::catalog::late_changes::LateChanges;
 use crate::broker::catalog::owners::Owners;
 use crate::broker::catalog::queues::QueueDirectory;
 use crate::broker::concurrency::batcher::{Batch, Batcher};
@@ -38,7 +37,6 @@ use crate::broker::messages::cache::SegmentCache;
 use crate::broker::messages::encryption::Encryption;
 use crate::broker::messages::hash_cache::DedupBudget;
 use crate::broker::messages::reads::Reads;
-use crate::broker::messages::unknown_commits::UnknownCommits;
 use crate::broker::notify::announcer::Announcer;
 use crate::broker::notify::group_caches::GroupCaches;
 use crate::broker::notify::message::Outbox;
@@ -74,6 +72,7 @@ use crate::broker::transaction::TransactionPath;
 use crate::broker::transaction::lane::Lane;
 use crate::broker::transfer::Transfers;
 use crate::config::Config;
+use crate::pinning;
 use crate::store::Store;
 use crate::store::staged_timers::TimerLimits;
 use crate::supervisor::Supervisor;
@@ -82,6 +81,8 @@ use crate::supervisor::Supervisor;
 const SWEEP_EVERY: Duration = Duration::from_secs(30);
 /// How soon the pools follow a change of the database's connection limits or of the number of brokers.
 const POOL_FIT_INTERVAL: Duration = Duration::from_secs(2);
+/// Short, so that a restore is normally noticed before it has finished.
+const RESTORE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 impl Broker {
     /// Constructs the broker on an open store. Cancelling `stop` ends the push workers and makes waiting long polls
@@ -112,15 +113,10 @@ impl Broker {
         let walks = ReadyRescans::new(ready.clone(), store.generation().clone());
         let peers = Peers::new(name, store.clone(), queues.clone(), known.clone(), walks, outbox);
         let group_list = GroupList::new(store.clone());
-        let late_changes = LateChanges::default();
-        let group_admin = GroupAdmin::new(store.clone(), known.clone(), peers.clone(), late_changes.clone());
+        let group_admin = GroupAdmin::new(store.clone(), known.clone(), peers.clone());
         let dedup = DedupBudget::new(config.push.dedup_bytes_max());
-        let writing = WriteContext {
-            zstd_level: i32::from(config.push.zstd_level),
-            cache: cache.clone(),
-            dedup: dedup.clone(),
-            unknown_commits: UnknownCommits::default(),
-        };
+        let writing =
+            WriteContext { zstd_level: i32::from(config.push.zstd_level), cache: cache.clone(), dedup: dedup.clone() };
         let destinations = Destinations::new(&store, &queues);
         let lease_returns = LeaseReturns::over(&store, &ack, waiting_max, &stop);
         let fusion = PushFusion::new(&store, &announcer, &lease_returns, &writing, &config.push);
@@ -294,7 +290,6 @@ impl Broker {
             audit,
             memory,
             group_caches: known,
-            late_changes,
             group_admin,
             group_list,
             ready,
@@ -330,10 +325,19 @@ impl Broker {
             &self.key_expiry,
             |keys| async move { keys.pass().await },
         );
-        supervisor.run("retention", &self.retention, |retention, stop| async move { retention.run(&stop).await });
+        self.run_pinned(supervisor, "retention", &self.retention, |retention, stop| async move {
+            retention.run(&stop).await
+        });
         supervisor.run("minutes", &self.minutes, |minutes, stop| async move { minutes.run(&stop).await });
-        supervisor.run("group_replays", &self.pop.skipping, |skipping, stop| async move { skipping.run(&stop).await });
-        supervisor.run("letter_jobs", &self.letter_jobs, |jobs, stop| async move { jobs.run(&stop).await });
+        self.run_pinned(supervisor, "group_replays", &self.pop.skipping, |skipping, stop| async move {
+            skipping.run(&stop).await
+        });
+        self.run_pinned(
+            supervisor,
+            "letter_jobs",
+            &self.letter_jobs,
+            |jobs, stop| async move { jobs.run(&stop).await },
+        );
         supervisor.run("history", &self.history, |history, stop| async move { history.run(&stop).await });
         supervisor.repeat("history_keepers", history::POLL_INTERVAL, &self.history, |all| async move {
             all.reload_tenants().await
@@ -354,8 +358,9 @@ impl Broker {
         self.upkeep.work(supervisor);
         self.maintenance.tenants().work(supervisor);
         supervisor.run("maintenance", &self.maintenance, |modes, stop| async move { modes.run(&stop).await });
-        supervisor.run("late_changes", self, |broker, stop| async move {
-            stop.run_until_cancelled(broker.late_changes.run(&broker.store)).await;
+        // The name is a released metric label.
+        supervisor.repeat("late_changes", RESTORE_CHECK_INTERVAL, &self.store, |store| async move {
+            store.check_for_restore().await;
             Ok::<(), BrokerError>(())
         });
         supervisor.run("peer_heartbeat", &self.peers, |peers, stop| async move { peers.run_heartbeat(&stop).await });
@@ -371,11 +376,19 @@ impl Broker {
         supervisor.run("peer_sender", &self.peers, |peers, stop| async move { peers.run_sender(&stop).await });
         supervisor.run("peer_listener", &self.peers, |peers, stop| async move { peers.run_listener(&stop).await });
         supervisor.run("peer_reader", &self.peers, |peers, stop| async move { peers.run_reader(&stop).await });
-        supervisor.run("unknown_commits", &self.push, |push, stop| async move { push.watch_commits(&stop).await });
-        supervisor.run("spool_drain", &self.drain, |drain, stop| async move { drain.run(&stop).await });
-        supervisor.run(staged::LOOP, &self.staged, |staged, stop| async move { staged.run(&stop).await });
+        self.run_pinned(supervisor, "unknown_commits", &self.peers, |peers, stop| async move {
+            stop.run_until_cancelled(peers.run_catch_up()).await;
+            Ok(())
+        });
+        self.run_pinned(supervisor, "spool_drain", &self.drain, |drain, stop| async move { drain.run(&stop).await });
+        self.run_pinned(supervisor, staged::LOOP, &self.staged, |staged, stop| async move { staged.run(&stop).await });
         if self.timer_fire.config.sweeper {
-            supervisor.run("timers", &self.timer_fire, |timers, stop| async move { timers.run(&stop).await });
+            self.run_pinned(
+                supervisor,
+                "timers",
+                &self.timer_fire,
+                |timers, stop| async move { timers.run(&stop).await },
+            );
         }
         workers(supervisor, "queue_contacts", self.queues.lookups());
         workers(supervisor, "group_contacts", self.pop.groups.lookups());
@@ -385,6 +398,34 @@ impl Broker {
         workers(supervisor, "segment_reads", self.pop.reads.shared());
         workers(supervisor, "transaction_flush", self.transactions.lanes());
         self.push.shards().iter().for_each(|shard| workers(supervisor, "push_flush", shard));
+    }
+
+    /// Runs a background task that keeps ids or positions between its statements. After a restart, failover or restore
+    /// of the database, the task is stopped and started afresh.
+    fn run_pinned<T, Fut>(
+        &self,
+        supervisor: &Supervisor,
+        name: &'static str,
+        handle: &T,
+        work: fn(T, CancellationToken) -> Fut,
+    ) where
+        T: Clone + Send + 'static,
+        Fut: Future<Output = BrokerResult<()>> + Send + 'static,
+    {
+        let handles = (handle.clone(), self.store.generation().clone());
+        supervisor.run(name, &handles, move |(handle, generation), stop| async move {
+            loop {
+                let (pinned, outdated) = (generation.current(), stop.child_token());
+                let mut task = Box::pin(pinning::scope(Some(pinned), work(handle.clone(), outdated.clone())));
+                tokio::select! {
+                    biased;
+                    _ = generation.changed_from(pinned) => outdated.cancel(),
+                    ended = &mut task => return ended,
+                }
+                // An error is expected, because the task gets no more connections.
+                let _ = task.await;
+            }
+        });
     }
 
     /// Runs one pass of background cleanup, which removes expired rows and idle in-memory state.

@@ -55,7 +55,17 @@ pub enum StoreError {
     },
 }
 
+/// The reason why a pool refuses a connection to a job that holds ids of an earlier generation (`pinning.rs`).
+#[derive(Debug, Error)]
+#[error("the database restarted, failed over or was restored during this request")]
+pub(super) struct Outdated;
+
 impl StoreError {
+    /// Whether the job's ids are no longer valid. Nothing was executed, and a retry must start again from names.
+    pub fn is_outdated(&self) -> bool {
+        matches!(self, StoreError::Unavailable(sqlx::Error::Configuration(cause)) if cause.is::<Outdated>())
+    }
+
     /// Classifies a driver error. `during` names the operation that failed.
     pub fn from_sqlx(during: &'static str, error: sqlx::Error) -> StoreError {
         match error {

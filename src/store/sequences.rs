@@ -61,6 +61,20 @@ pub(in crate::store) async fn advance(connection: &mut PgConnection) -> Result<(
     Ok(())
 }
 
+/// Skips the partition ids and key versions that lost commits may have used. Clients still hold them, in messages to
+/// acknowledge and as fencing tokens. The distance is random, because a second failover can lose this step too.
+///
+/// The commit need not wait for a standby, because any commit that uses a new value comes later in the log.
+pub(in crate::store) async fn skip_lost_values(connection: &mut PgConnection) -> Result<(), Error> {
+    let skip = connection.execute(
+        "SELECT set_config('synchronous_commit', 'off', true), pg_advisory_xact_lock(hashtext('queen.sequences')); \
+         SELECT setval(s, nextval(s) + (100000000 * (1 + random()))::bigint) \
+         FROM unnest('{queen.log_partitions_id_seq, queen.kv_versions}'::regclass[]) s \
+         WHERE has_sequence_privilege(s, 'UPDATE') AND NOT current_setting('transaction_read_only')::boolean",
+    );
+    timeout(DETECTION_TIMEOUT, skip).await.map_err(|_| Error::Io(ErrorKind::TimedOut.into()))?.map(drop)
+}
+
 async fn were_reset(connection: &mut PgConnection) -> Result<bool, Error> {
     let query = query(&mut *connection, false).await?;
     let positions = positions(&mut *connection, query).await?;

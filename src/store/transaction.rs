@@ -265,7 +265,10 @@ impl Store {
             loop {
                 match self.commit_status(xid, witness).await {
                     Ok(Some(CommitStatus::InProgress)) => {}
+                    Ok(status @ Some(CommitStatus::Committed)) => return self.await_standby().await.ok().and(status),
                     Ok(status) => return status,
+                    // Another transaction may have the same id by now, and may even have written the same row.
+                    Err(error) if error.is_outdated() => return None,
                     Err(error) if error.is_connection() || error.is_transient() => {}
                     Err(error) => {
                         tracing::warn!(%error, xid, "could not determine whether a transaction committed");

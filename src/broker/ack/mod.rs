@@ -386,7 +386,13 @@ impl Inner {
             None => None,
         };
         let announce = |change| self.announce(group.partition, change);
-        self.settler.settle(call, group, in_doubt, announce).await
+        let mut settled = self.settler.settle(call, group, in_doubt, announce).await;
+        let is_noop = |result: &AckItemResult| matches!(result.outcome, Ok(Acked::Noop));
+        if settled.results.iter().any(is_noop) && self.store.await_standby().await.is_err() {
+            let noops = settled.results.iter_mut().filter(|result| is_noop(result));
+            noops.for_each(|result| *result = AckItemResult::refused(AckError::FlushFailed));
+        }
+        settled
     }
 
     /// Publishes a committed cursor change: drops the stale cached lease, and wakes waiting pops.
@@ -469,7 +475,7 @@ impl Inner {
             Flushed::Refused => Fast::Resolve { in_doubt: false },
             Flushed::InDoubt => Fast::Resolve { in_doubt: true },
             Flushed::Failed => {
-                // The cursor update may have committed, or may still commit, so let waiting pops check the partition.
+                // The cursor update may have committed, so let waiting pops check the partition.
                 self.listener.released(group.partition, hit.advance.group, Release::Redeliver);
                 Fast::Finished(path, Settled::refused(group, id, AckError::FlushFailed))
             }

@@ -145,6 +145,8 @@ impl Batch for Returning {
     type State = Postponed;
     const SPAN: &'static str = "flush of returned leases";
     const OVERLOADED: &'static str = "too many leases are waiting to be released";
+    // A lease can survive a failover, and its id is never issued again.
+    const IS_PINNED: bool = false;
 
     fn state(&self) -> Postponed {
         Postponed::default()

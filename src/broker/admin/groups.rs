@@ -6,7 +6,6 @@
 
 use chrono::{DateTime, Utc};
 
-use crate::broker::catalog::late_changes::LateChanges;
 use crate::broker::catalog::removal;
 use crate::broker::concurrency::detached::run_to_completion;
 use crate::broker::error::BrokerResult;
@@ -22,12 +21,11 @@ pub struct GroupAdmin {
     store: Store,
     memory: GroupCaches,
     peers: Peers,
-    late_changes: LateChanges,
 }
 
 impl GroupAdmin {
-    pub fn new(store: Store, memory: GroupCaches, peers: Peers, late_changes: LateChanges) -> GroupAdmin {
-        GroupAdmin { store, memory, peers, late_changes }
+    pub fn new(store: Store, memory: GroupCaches, peers: Peers) -> GroupAdmin {
+        GroupAdmin { store, memory, peers }
     }
 
     /// Parses a time in a format that only PostgreSQL supports, such as a day of the year or a rare zone abbreviation.
@@ -147,7 +145,6 @@ impl GroupAdmin {
             }
         }
         let ids: Vec<GroupId> = known.into_iter().map(|(_, id)| id).collect();
-        let admin = self.clone();
-        self.late_changes.invalidate(true, move || admin.forget(&ids));
+        self.forget(&ids);
     }
 }

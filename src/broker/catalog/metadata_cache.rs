@@ -135,9 +135,9 @@ impl<K: Eq + Hash + Debug, V: Clone + Debug> MetadataCache<K, V> {
     }
 
     /// Returns the cache's version. A database restart, a failover or `forget_all` increases it, which invalidates all
-    /// entries.
+    /// entries. A job sees the entries of the generation to which it is pinned.
     fn epoch(&self) -> u64 {
-        self.generation.current() + self.cleared.load(Ordering::Acquire)
+        self.generation.of_job() + self.cleared.load(Ordering::Acquire)
     }
 
     fn changes_of<Q: Hash + ?Sized>(&self, key: &Q) -> &AtomicU64 {

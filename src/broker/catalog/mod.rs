@@ -38,7 +38,6 @@
 
 pub mod groups;
 pub mod label_changes;
-pub mod late_changes;
 pub mod lookup;
 pub mod metadata_cache;
 pub mod options;

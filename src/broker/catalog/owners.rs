@@ -13,7 +13,8 @@ use uuid::Uuid;
 
 use super::metadata_cache::MetadataCache;
 use crate::ids::{LeaseId, PartitionId, TenantId};
-use crate::store::{Store, StoreResult};
+use crate::pinning;
+use crate::store::{Store, StoreError, StoreResult};
 
 /// The cache of partition owners is cleared when it reaches this many entries.
 const CACHED_OWNERS_MAX: usize = 500_000;
@@ -47,7 +48,7 @@ impl Owners {
         self.cache.is_some()
     }
 
-    /// Returns those of the given partition ids that the tenant may not access.
+    /// Returns those of the given partition ids that the tenant may not access. Call this before reading any ids.
     pub async fn refused(&self, tenant: TenantId, named: impl Iterator<Item = Uuid>) -> HashSet<Uuid> {
         let Some(cache) = &self.cache else { return HashSet::new() };
         let (mut refused, mut wanted) = (HashSet::new(), HashMap::new());
@@ -68,7 +69,12 @@ impl Owners {
             }
         }
         let partitions: Vec<PartitionId> = wanted.keys().copied().collect();
-        let owners = match cache.owners(tenant, &partitions).await {
+        let mut owners = cache.owners(tenant, &partitions).await;
+        if owners.as_ref().is_err_and(StoreError::is_outdated) {
+            pinning::unpin();
+            owners = Box::pin(cache.owners(tenant, &partitions)).await;
+        }
+        let owners = match owners {
             Ok(owners) => owners,
             Err(error) => {
                 tracing::warn!(%error, "could not check which tenant owns the partitions; refusing the request");

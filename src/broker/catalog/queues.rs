@@ -10,6 +10,7 @@ use super::lookup::{IfMissing, QueueLookups};
 use super::metadata_cache::MetadataCache;
 use crate::broker::error::BrokerResult;
 use crate::ids::{QueueId, QueueName, TenantId};
+use crate::pinning;
 use crate::store::Store;
 use crate::store::catalog::groups::Registration;
 use crate::store::catalog::queues::{QueueOptions, QueueRow};
@@ -147,7 +148,7 @@ impl QueueDirectory {
         if name.is_none() && self.loading_names.insert(id) {
             let queues = self.clone();
             tokio::spawn(async move {
-                if let Err(error) = queues.find_by_id(id).await {
+                if let Err(error) = pinning::scope(None, queues.find_by_id(id)).await {
                     tracing::debug!(%error, queue = id.0, "could not read the name of a queue; will retry on its next notification");
                 }
                 queues.loading_names.remove(&id);
@@ -235,7 +236,9 @@ impl QueueDirectory {
         if self.names.len() >= CACHED_QUEUES_MAX {
             self.names.clear();
         }
-        self.names.insert(queue.id, queue.qualified_name().to_owned());
+        if !self.store.generation().is_job_outdated() {
+            self.names.insert(queue.id, queue.qualified_name().to_owned());
+        }
     }
 }
 

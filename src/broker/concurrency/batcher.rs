@@ -2,6 +2,8 @@
 //!
 //! Each request becomes a job in a bounded queue, which worker tasks read. An idle worker starts immediately, so a
 //! single request is not delayed. Jobs that arrive while a worker is busy form its next batch.
+//!
+//! A batch is pinned to the database generation of its jobs (`pinning.rs`), so it never mixes jobs of two generations.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -12,6 +14,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::linger::Linger;
 use crate::broker::error::{BrokerError, BrokerResult};
+use crate::pinning;
 use crate::spans::{self, SpanOrigin};
 use crate::store::{StoreError, StoreResult};
 
@@ -25,6 +28,8 @@ pub trait Batch: Send + Sync + 'static {
     const SPAN: &'static str;
     /// The error message for a job that is rejected because the queue is full.
     const OVERLOADED: &'static str;
+    /// Whether jobs must fail if the database has restarted or failed over since their submitter read its ids.
+    const IS_PINNED: bool = true;
     /// Whether the worker should pause briefly after these jobs, so that its next batch is larger (see [`Linger`]).
     fn lingers(_state: &Self::State, _jobs: &[Self::Job]) -> bool {
         false
@@ -64,9 +69,28 @@ pub struct Batcher<B: Batch> {
 struct Inner<B: Batch> {
     batch: B,
     bounds: Bounds,
-    sender: mpsc::Sender<(B::Job, SpanOrigin)>,
-    receiver: Mutex<mpsc::Receiver<(B::Job, SpanOrigin)>>,
+    sender: mpsc::Sender<Submitted<B::Job>>,
+    receiver: Mutex<mpsc::Receiver<Submitted<B::Job>>>,
     linger: Linger,
+}
+
+#[derive(Debug)]
+struct Submitted<J> {
+    job: J,
+    origin: SpanOrigin,
+    generation: Option<u64>,
+}
+
+impl<J> Submitted<J> {
+    fn new(job: J, is_pinned: bool) -> Submitted<J> {
+        Submitted { job, origin: spans::current_origin(), generation: pinning::pinned().filter(|_| is_pinned) }
+    }
+}
+
+/// The generation of a worker's batch, and the job of another generation that ended the batch.
+struct Boundary<J> {
+    generation: Option<u64>,
+    next: Option<Submitted<J>>,
 }
 
 impl<B: Batch> Clone for Batcher<B> {
@@ -100,7 +124,7 @@ impl<B: Batch> Batcher<B> {
 
     /// Queues a job without waiting, or returns `Overloaded` if the queue is full.
     pub fn submit(&self, job: B::Job) -> BrokerResult<()> {
-        self.inner.sender.try_send((job, spans::current_origin())).map_err(|error| match error {
+        self.inner.sender.try_send(Submitted::new(job, B::IS_PINNED)).map_err(|error| match error {
             TrySendError::Full(_) => BrokerError::overloaded(B::OVERLOADED, 1),
             TrySendError::Closed(_) => BrokerError::Stopping,
         })?;
@@ -110,7 +134,7 @@ impl<B: Batch> Batcher<B> {
 
     /// Queues a job, waiting if the queue is full.
     pub async fn submit_when_free(&self, job: B::Job) -> BrokerResult<()> {
-        self.inner.sender.send((job, spans::current_origin())).await.map_err(|_| BrokerError::Stopping)?;
+        self.inner.sender.send(Submitted::new(job, B::IS_PINNED)).await.map_err(|_| BrokerError::Stopping)?;
         self.inner.linger.arrived(|| self.waiting());
         Ok(())
     }
@@ -119,14 +143,16 @@ impl<B: Batch> Batcher<B> {
     pub async fn run(&self, stop: &CancellationToken) {
         let mut state = self.inner.batch.state();
         let (mut carried, mut is_urgent) = (Vec::new(), false);
-        while let Some((jobs, span_links)) = self.next_batch(carried, is_urgent, stop).await {
+        let mut boundary = Boundary { generation: None, next: None };
+        while let Some((jobs, span_links)) = self.next_batch(carried, &mut boundary, is_urgent, stop).await {
             let Bounds { jobs_max, weight_max, waiting_max, .. } = self.inner.bounds;
             let (served, started) = (jobs.len(), Instant::now());
             let weight = jobs.iter().map(B::weight).sum::<usize>().max(1);
             // Estimate how many jobs of this average weight fit into one batch.
             let jobs_that_fit = jobs_max.min(waiting_max).min(weight_max.saturating_mul(served) / weight);
             let lingers = B::lingers(&state, &jobs);
-            carried = spans::shared(B::SPAN, span_links, self.inner.batch.run(&mut state, jobs)).await;
+            let work = pinning::scope(boundary.generation, self.inner.batch.run(&mut state, jobs));
+            carried = spans::shared(B::SPAN, span_links, work).await;
             is_urgent = !lingers && B::is_urgent(&state) && self.waiting() > 0;
             if lingers && carried.is_empty() {
                 self.inner
@@ -142,11 +168,17 @@ impl<B: Batch> Batcher<B> {
     async fn next_batch(
         &self,
         carried: Vec<B::Job>,
+        boundary: &mut Boundary<B::Job>,
         is_urgent: bool,
         stop: &CancellationToken,
     ) -> Option<(Vec<B::Job>, Vec<SpanOrigin>)> {
         let Bounds { jobs_max, weight_max, .. } = self.inner.bounds;
         let (mut jobs, mut span_links) = (carried, Vec::new());
+        if let Some(first) = boundary.next.take_if(|_| jobs.is_empty()) {
+            boundary.generation = first.generation;
+            jobs.push(first.job);
+            span_links.extend(first.origin.if_traced());
+        }
         let mut receiver = if jobs.is_empty() {
             let mut receiver = self.inner.receiver.lock().await;
             let first = tokio::select! {
@@ -158,9 +190,10 @@ impl<B: Batch> Batcher<B> {
                     receiver.recv().await
                 }
             };
-            let (job, span_link) = first?;
-            jobs.push(job);
-            span_links.extend(span_link.if_traced());
+            let first = first?;
+            boundary.generation = first.generation;
+            jobs.push(first.job);
+            span_links.extend(first.origin.if_traced());
             if !is_urgent {
                 // Yield once, so that other requests that were woken at the same time can join this batch.
                 tokio::task::yield_now().await;
@@ -173,11 +206,15 @@ impl<B: Batch> Batcher<B> {
             receiver
         };
         let mut weight: usize = jobs.iter().map(B::weight).sum();
-        while jobs.len() < jobs_max && weight < weight_max {
-            let Ok((job, span_link)) = receiver.try_recv() else { break };
-            weight += B::weight(&job);
-            jobs.push(job);
-            span_links.extend(span_link.if_traced());
+        while jobs.len() < jobs_max && weight < weight_max && boundary.next.is_none() {
+            let Ok(next) = receiver.try_recv() else { break };
+            if next.generation.is_some_and(|generation| *boundary.generation.get_or_insert(generation) != generation) {
+                boundary.next = Some(next);
+                break;
+            }
+            weight += B::weight(&next.job);
+            jobs.push(next.job);
+            span_links.extend(next.origin.if_traced());
         }
         Some((jobs, span_links))
     }
@@ -270,6 +307,19 @@ mod tests {
             let answer = tokio::time::timeout(Duration::from_secs(5), answer).await;
             assert!(matches!(answer, Ok(Ok(1))), "{answer:?}");
         }
+    }
+
+    #[tokio::test]
+    async fn jobs_of_two_generations_never_share_a_batch() {
+        let (batcher, stop) = (batcher_with(1, 8, 8), CancellationToken::new());
+        let mut replies = Vec::new();
+        for generation in [None, Some(1), Some(1), Some(2), None, Some(1)] {
+            pinning::scope(generation, async { replies.push(submit(&batcher).unwrap()) }).await;
+        }
+        stop.cancel();
+        batcher.run(&stop).await;
+        let sizes: Vec<usize> = replies.iter_mut().map(|reply| reply.try_recv().unwrap()).collect();
+        assert_eq!(sizes, [3, 3, 3, 2, 2, 1]);
     }
 
     /// A test batch that records its size, and yields once before it finishes.

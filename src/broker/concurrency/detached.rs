@@ -9,6 +9,7 @@ use futures_util::future::BoxFuture;
 use tokio::runtime::Handle;
 
 use crate::broker::error::{BrokerError, BrokerResult};
+use crate::pinning;
 
 /// Runs `work` to completion even if the caller is cancelled. Use it for a database change that must be followed by
 /// cache invalidation or peer notifications.
@@ -35,6 +36,7 @@ pub struct Detached<T: Send + 'static> {
 impl<T: Send + 'static> Detached<T> {
     /// Wraps a future that has not been polled yet. Any state that it shares must remain usable if it panics midway.
     pub fn new(work: impl Future<Output = T> + Send + 'static) -> Detached<T> {
+        let work = pinning::scope(pinning::pinned(), work);
         Detached { work: Some(Box::pin(std::panic::AssertUnwindSafe(work).catch_unwind())) }
     }
 }

@@ -16,6 +16,7 @@ use crate::broker::limits::{Limits, LongPollSlot};
 use crate::broker::ready::parking::{Parked, Parking};
 use crate::broker::ready::{ReadyIndex, WakeKey};
 use crate::ids::{Offset, QueueName, TenantId};
+use crate::pinning;
 pub use crate::store::database::row_meter;
 use crate::store::inspect::log::LogEnds;
 use crate::store::messages::segments::Span;
@@ -81,6 +82,8 @@ impl LogReaders {
             // Register for wake-ups before reading, or a push just after the read would be missed. The first iteration
             // cannot register, because the partition ids are not known yet.
             let parked = if keys.is_empty() { None } else { Some(self.park(keys)?) };
+            // Each read starts from names, so a waiting fetch can continue after a failover.
+            pinning::unpin();
             let (fetched, held) = row_meter::unmetered(self.read_once(fetch)).await?;
             let bytes: usize = fetched.iter().flat_map(|one| &one.records).map(Record::weight).sum();
             let is_full = |one: &Fetched| one.records.last().is_some_and(|last| last.offset.0 + 1 < one.ends.end.0);

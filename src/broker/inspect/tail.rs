@@ -18,6 +18,7 @@ use crate::broker::limits::LongPollSlot;
 use crate::broker::ready::WakeKey;
 use crate::broker::ready::parking::Parked;
 use crate::ids::{Offset, PartitionId, QueueName};
+use crate::pinning;
 
 /// Following a queue fails if one poll finds more recently written partitions than this.
 const PARTITIONS_MAX: usize = 20_000;
@@ -43,6 +44,8 @@ pub struct Tail {
     round: Option<(Parked, Held)>,
     not_before: Instant,
     until: Instant,
+    /// The database generation in which the ids and offsets above are valid. The tail fails in a later one.
+    generation: Option<u64>,
 }
 
 impl LogReaders {
@@ -58,8 +61,10 @@ impl LogReaders {
             round: None,
             not_before: Instant::now(),
             until: Instant::now() + length,
+            generation: None,
         };
         tail.begin_round().await?;
+        tail.generation = pinning::pinned();
         Ok(tail)
     }
 }
@@ -67,6 +72,10 @@ impl LogReaders {
 impl Tail {
     /// Waits for the next messages of the queue. The batch may be empty. Returns `None` when the requested time is up.
     pub async fn next(&mut self) -> BrokerResult<Option<(LocatedRecords, Option<Held>)>> {
+        pinning::scope(self.generation, self.read_next()).await
+    }
+
+    async fn read_next(&mut self) -> BrokerResult<Option<(LocatedRecords, Option<Held>)>> {
         if let (true, Some((parked, _))) = (self.unread.is_empty(), &self.round) {
             if Instant::now() >= self.until {
                 return Ok(None);

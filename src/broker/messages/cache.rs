@@ -90,7 +90,8 @@ impl SegmentCache {
     /// that takes the total over `bytes_max`.
     pub fn find(&self, span: Span, bytes_max: usize) -> Option<Vec<OpenSegment>> {
         let shard = self.shard(span.partition);
-        let segments = shard.partitions.get(&span.partition)?;
+        let segments =
+            shard.partitions.get(&span.partition).filter(|_| shard.generation == self.generation.of_job())?;
         let from = segments.partition_point(|s| s.last() < span.first);
         let mut found = Vec::new();
         let (mut next, mut bytes) = (span.first, 0);

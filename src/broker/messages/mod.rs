@@ -11,4 +11,3 @@ pub mod meter;
 pub mod packed;
 pub mod reads;
 pub mod segment;
-pub mod unknown_commits;

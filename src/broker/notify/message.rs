@@ -58,6 +58,8 @@ pub enum Notification {
     /// A broker's reply to `SwitchTurned`, after it has reloaded the operator settings. Holds the id of the broker that
     /// sent `SwitchTurned`, and that notification's request number.
     SwitchesRead(Uuid, u64),
+    /// A commit of the sender has an unknown outcome, so anything may have changed.
+    CommitLost,
     /// A notification from a newer broker version that this version cannot parse.
     #[serde(skip)]
     Unknown,

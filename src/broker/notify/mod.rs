@@ -1,6 +1,7 @@
 //! Wakes consumers after a commit, and exchanges notifications with the other brokers on the same database.
 
 pub mod announcer;
+mod catch_up;
 pub mod group_caches;
 pub mod message;
 pub mod peers;

@@ -73,6 +73,8 @@ pub(super) struct Inner {
     presence: Mutex<Presence>,
     /// Signals that a received notification skipped a sequence number, so earlier ones are missing.
     gap: Notify,
+    /// Signals that notifications may have been lost for good.
+    pub(super) missed: Notify,
     /// Notified when an application has pushed or acked from SQL.
     staged: Notify,
 }
@@ -98,6 +100,7 @@ impl Peers {
             switch_rounds: SwitchRounds::default(),
             presence: Mutex::new(Presence::new(id)),
             gap: Notify::new(),
+            missed: Notify::new(),
             staged: Notify::new(),
         };
         Peers { inner: Arc::new(inner) }
@@ -331,7 +334,7 @@ impl Peers {
     /// undelivered messages.
     fn catch_up(&self) {
         self.forget_catalog();
-        self.inner.walks.everything();
+        self.inner.missed.notify_one();
     }
 
     /// Invalidates this broker's caches of queues and consumer groups.
@@ -413,7 +416,7 @@ impl Peers {
     fn apply(&self, from: Uuid, word: Notification, leases: &[Option<u32>]) {
         match word {
             Notification::Hello | Notification::Beat => {}
-            Notification::Unknown => self.catch_up(),
+            Notification::CommitLost | Notification::Unknown => self.catch_up(),
             Notification::Landed(queue, partitions) => {
                 self.inner.queues.label_changes().note_announced(QueueId(queue));
                 let appended: Vec<Appended> = partitions

@@ -53,7 +53,8 @@ struct Inner {
     queues: QueueDirectory,
     groups: GroupDirectory,
     ready: ReadyIndex,
-    feeds: DashMap<(Labels, String), Arc<Feed>>,
+    /// The key includes the database generation, because a later one may give the queue ids to another tenant.
+    feeds: DashMap<(Labels, String, u64), Arc<Feed>>,
     /// The database's restart counter at the last read of queue changes, and the position that this read reached. The
     /// lock is held during each read, so that changes are applied in order.
     position: Mutex<Option<(u64, LabelPosition)>>,
@@ -95,7 +96,7 @@ impl Discovery {
 
     async fn feed(&self, labels: &Labels, group: &str) -> BrokerResult<Arc<Feed>> {
         let inner = &self.inner;
-        let key = (labels.clone(), group.to_owned());
+        let key = (labels.clone(), group.to_owned(), inner.store.generation().of_job());
         let now = inner.epoch.elapsed().as_secs();
         let found = inner.feeds.get(&key).map(|feed| feed.clone());
         if let Some(feed) = found {
@@ -204,6 +205,7 @@ impl Discovery {
             }
         };
         while stop.run_until_cancelled(pause()).await.is_some() {
+            self.drop_outdated();
             if self.inner.feeds.is_empty() {
                 continue;
             }
@@ -224,6 +226,19 @@ impl Discovery {
             }
         }
         Ok(())
+    }
+
+    /// Wakes the pops that wait in a feed of an earlier generation, and drops the feed once all have left it.
+    fn drop_outdated(&self) {
+        let current = self.inner.store.generation().current();
+        self.inner.feeds.retain(|(.., generation), feed| {
+            if *generation >= current {
+                return true;
+            }
+            let pops = Arc::strong_count(feed) - 1;
+            (0..pops).for_each(|_| feed.wake_one());
+            pops > 0
+        });
     }
 
     /// Drops the cached queue lists that no pop has used for `FEED_IDLE`.

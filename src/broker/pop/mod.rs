@@ -50,6 +50,7 @@ use crate::broker::ready::waiter::LeaseTerms;
 use crate::broker::ready::{ReadyGroup, ReadyIndex, WakeKey};
 use crate::broker::statistics::counters::Activity;
 use crate::config::SubscriptionMode;
+use crate::pinning;
 use crate::store::Store;
 pub use crate::store::catalog::labels::Labels;
 use autopilot::Autopilot;
@@ -138,6 +139,11 @@ const GONE_MAX: usize = 8;
 /// it found no messages.
 const SKIPPING_MAX: Duration = Duration::from_secs(5);
 
+/// A pop that waits for a lease or delay to end polls again after this long, in case it ends early and unannounced. The
+/// interval grows with the number of waiting pops, which bounds the rate of these polls.
+const RECHECK_MIN: Duration = Duration::from_secs(5);
+const RECHECK_PER_POP: Duration = Duration::from_millis(5);
+
 impl PopPath {
     /// Calls [`PopPath::advance`], and counts the pop in the metrics and statistics once it has finished.
     pub async fn pop(&self, call: &mut PopCall) -> BrokerResult<Option<Popped>> {
@@ -207,6 +213,8 @@ impl PopPath {
                     PollResult::Empty(again) => again_after = again.again_after,
                 }
             }
+            let recheck = RECHECK_MIN.max(RECHECK_PER_POP * u32::try_from(self.parking.parked()).unwrap_or(u32::MAX));
+            let again_after = again_after.map(|wait| wait.min(recheck));
             call.park(ParkedPop::new(parked, &self.lease_returns), empty.policy, again_after, self.stop.clone());
             return Ok(None);
         }
@@ -222,7 +230,13 @@ impl PopPath {
     ) -> BrokerResult<PollResult> {
         let (mut gone, mut skipping_since) = (0, None);
         while gone < GONE_MAX {
-            match Box::pin(self.attempt(call, is_first, handed.take())).await? {
+            let generation = self.store.generation().current();
+            let attempt = Box::pin(pinning::scope(Some(generation), self.attempt(call, is_first, handed.take()))).await;
+            // After a failover, the attempt's ids may belong to another queue, so start again from the names.
+            if self.store.generation().current() != generation && !matches!(attempt, Ok(Attempt::Served(_))) {
+                continue;
+            }
+            match attempt? {
                 Attempt::Served(popped) => return Ok(PollResult::Served(popped)),
                 Attempt::Nothing(empty) => return Ok(PollResult::Empty(empty)),
                 Attempt::StaleCache => gone += 1,

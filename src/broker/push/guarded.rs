@@ -55,7 +55,7 @@ pub(super) async fn flush(
         Err(error) => {
             if matches!(error, StoreError::OutcomeUnknown { .. }) {
                 note_lost_commit(batches, &outcomes);
-                hand_overs.release_in_doubt();
+                hand_overs.release_in_doubt(store);
             }
             return Err(error);
         }

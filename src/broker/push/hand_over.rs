@@ -100,9 +100,21 @@ impl<'a> HandOvers<'a> {
     }
 
     /// Call this if PostgreSQL's response was lost. It releases every lease that the push may have taken for a pop.
-    pub(super) fn release_in_doubt(self) {
-        if !self.planned.is_empty() {
-            self.returns.release_in_doubt(self.planned.iter().map(|planned| planned.lease.holder()).collect());
+    pub(super) fn release_in_doubt(self, store: &Store) {
+        let leases: Vec<_> = self.planned.iter().map(|planned| planned.lease.holder()).collect();
+        if leases.is_empty() {
+            return;
         }
+        self.returns.release_in_doubt(leases.clone());
+        // Unlike a claim, this commit can wait for a standby for longer than the statement timeout.
+        let lost = store.generation().lost_commits();
+        let (mut settled, number, returns) = (lost.settled(), lost.report(), self.returns.clone());
+        tokio::spawn(async move {
+            let mut has_ended = false;
+            while !has_ended && settled.changed().await.is_ok() {
+                has_ended = *settled.borrow() >= number;
+                drop(Undelivered::new(leases.clone(), &returns));
+            }
+        });
     }
 }

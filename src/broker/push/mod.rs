@@ -21,7 +21,6 @@ use std::sync::Arc;
 
 use foldhash::{HashMap, HashMapExt};
 use tokio::sync::oneshot;
-use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
 use crate::broker::catalog::queues::{Queue, QueueDirectory};
@@ -34,6 +33,7 @@ use crate::broker::messages::segment::Frame;
 use crate::broker::spool::Spool;
 use crate::broker::statistics::counters::Activity;
 use crate::ids::{Offset, QueueName, TenantId, message_ids};
+use crate::pinning;
 use crate::store::messages::partitions::PartitionKey;
 pub use job::{JobError, JobOutcome, StoredItem};
 use job::{Origin, PushJob};
@@ -109,7 +109,7 @@ pub struct PushResult {
     pub status: PushStatus,
 }
 
-/// How many times a push is retried if its queue is deleted or reconfigured while the push is in progress.
+/// How many times a push is retried if its queue is deleted or reconfigured, or the database fails over, meanwhile.
 const QUEUE_GONE_RETRIES: usize = 3;
 /// The typical size of an encoded message without its payload, assuming a UUID as the transaction id.
 const FRAME_BYTES_USUAL: usize = 60;
@@ -156,13 +156,6 @@ impl PushPath {
         self.fusion.shards()
     }
 
-    /// Wakes pops for messages that were committed although the response to COMMIT was lost. Runs until `stop` is
-    /// cancelled.
-    pub async fn watch_commits(&self, stop: &CancellationToken) -> BrokerResult<()> {
-        stop.run_until_cancelled(self.fusion.watch_commits()).await;
-        Ok(())
-    }
-
     /// Stores the items, and returns one result per item, in order.
     pub async fn push(&self, items: &[PushItem<'_>], producer: Producer<'_>) -> BrokerResult<Vec<PushResult>> {
         let _admitted = self.spool.fences().admit_push(producer.tenant)?;
@@ -201,8 +194,11 @@ impl PushPath {
             behind.iter().flat_map(|group| group.items.iter().map(|index| (*index, None))).collect();
         let mut fence = None;
         for attempt in 0..=QUEUE_GONE_RETRIES {
+            pinning::unpin();
+            let may_retry = attempt < QUEUE_GONE_RETRIES;
             let queues = match self.queues_of(&groups, producer).await {
                 Ok(queues) => queues,
+                Err(BrokerError::NoDatabase(error)) if error.is_outdated() && may_retry => continue,
                 Err(BrokerError::NoDatabase(error)) => {
                     tracing::debug!(%error, "could not look up or create queues; spooling their pushes");
                     if error.is_connection() {
@@ -226,7 +222,8 @@ impl PushPath {
             let mut again = Vec::new();
             for (group, outcome) in groups.into_iter().zip(outcomes) {
                 match outcome {
-                    Err(JobError::QueueGone) if attempt < QUEUE_GONE_RETRIES => {
+                    Err(JobError::Failed(error)) if error.is_outdated() && may_retry => again.push(group),
+                    Err(JobError::QueueGone) if may_retry => {
                         self.queues.forget(producer.queue(group.queue));
                         again.push(group);
                     }

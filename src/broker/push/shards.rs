@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use super::flush::{self, Flushed, PartitionBatch, WorkerMemory};
 use super::guarded;
 use super::job::{JobError, JobOutcome, Origin, PushJob};
-use crate::broker::ack::undelivered::{LeaseReturns, Undelivered};
+use crate::broker::ack::undelivered::LeaseReturns;
 use crate::broker::concurrency::batcher::{Batch, Batcher, Bounds, applies_to_each_job};
 use crate::broker::error::{BrokerError, BrokerResult};
 use crate::broker::messages::append::{GuardedAppend, Tails, WriteContext};
@@ -43,7 +43,6 @@ const COMMIT_LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Clone, Debug)]
 pub struct PushFusion {
     shards: Arc<[PushShard]>,
-    shared: Arc<Shard>,
 }
 
 /// The queue of pushes for a subset of the partitions, with the single worker that writes them.
@@ -71,23 +70,12 @@ impl PushFusion {
             is_guarded: config.guarded_writes,
         };
         let shards = (0..config.fusion_shards.max(1)).map(|_| Batcher::new(shard.clone(), bounds)).collect();
-        PushFusion { shards, shared: Arc::new(shard) }
+        PushFusion { shards }
     }
 
     /// Returns the push workers, which the caller must run as background tasks.
     pub fn shards(&self) -> &[PushShard] {
         &self.shards
-    }
-
-    /// Watches the transactions whose COMMIT response was lost. When one ends, this wakes the pops that wait for its
-    /// partitions. Never returns.
-    pub(super) async fn watch_commits(&self) {
-        let Shard { store, announcer, returns, writing, .. } = &*self.shared;
-        loop {
-            let (landed, leases) = writing.unknown_commits.next_ended(store).await;
-            drop(Undelivered::new(leases, returns));
-            announcer.announce_appended(landed);
-        }
     }
 
     /// Queues a push for the worker that owns its partition. Waits while that worker's queue is full.
@@ -247,6 +235,7 @@ fn in_doubt(partitions: &[PartitionBatch]) -> Vec<&Origin> {
 /// spool. This includes those that may already be stored, because the spool checks for that later.
 fn has_time_left(error: &StoreError, in_doubt: &[&Origin], running: Duration, failing: Duration) -> bool {
     match error {
+        _ if error.is_outdated() => false,
         StoreError::Unavailable(_) if in_doubt.iter().all(|origin| **origin == Origin::Push) => {
             running < UNAVAILABLE_TIMEOUT
         }

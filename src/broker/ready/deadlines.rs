@@ -1,5 +1,6 @@
 //! Offers partitions to pops again when their lease or delay ends.
 
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use super::ReadyIndex;
@@ -25,6 +26,12 @@ impl ReadyIndex {
                 _ = ticks.tick() => self.wake_stalled_pops(),
             }
         }
+    }
+
+    /// Offers all leased and delayed partitions to pops again.
+    pub fn reconsider_all(&self) {
+        let queues: BTreeSet<_> = self.groups().iter().map(|group| group.queue).collect();
+        queues.into_iter().for_each(|queue| self.reconsider(queue));
     }
 
     fn fire_due(&self) {

@@ -5,8 +5,7 @@
 //! interval grows to 100 seconds per million reads. Only one scan runs at a time. Scans that are requested meanwhile
 //! are merged into one.
 //!
-//! The interval is much shorter while this broker cannot receive notifications. It is also shorter while a slow commit
-//! is in progress, because the broker that sent the commit may have crashed before announcing its messages.
+//! The interval is much shorter while this broker cannot receive notifications.
 //!
 //! A restart or failover of PostgreSQL triggers no scan. The broker then discards what it knows about partitions.
 
@@ -49,20 +48,13 @@ fn interval_after(partitions: u64) -> Duration {
 /// The outcome of one scan for messages whose notification was lost.
 struct Scanned {
     partitions: u64,
-    /// Whether a slow commit was in progress when the scan began. The broker that sent it may have crashed, so its
-    /// messages may never be announced. Another scan must therefore follow soon.
-    has_hanging_commit: bool,
 }
 
 impl Scanned {
     /// Returns the interval until the next full scan. It is short while new messages may go unannounced.
     fn interval(&self, duration: Duration, is_disconnected: bool) -> Duration {
         let periodic = interval_after(self.partitions);
-        if is_disconnected || self.has_hanging_commit {
-            periodic.min(FAST_INTERVAL_MIN.max(duration * FAST_INTERVAL_FACTOR))
-        } else {
-            periodic
-        }
+        if is_disconnected { periodic.min(FAST_INTERVAL_MIN.max(duration * FAST_INTERVAL_FACTOR)) } else { periodic }
     }
 }
 
@@ -179,8 +171,6 @@ impl ReadyRescans {
 
     async fn scan(&self, everything: bool, queues: &BTreeSet<QueueId>) -> BrokerResult<Scanned> {
         let ready = &self.inner.ready;
-        // Ignore errors, because the scan must also work if the database restricts access to `pg_stat_activity`.
-        let has_hanging_commit = everything && ready.inner.store.has_hanging_commit().await.unwrap_or(false);
         counter!(names::READY_WALKS).increment(1);
         // The scan below does not wake pops that wait for one partition or for a missing queue, so wake them here.
         ready.keyed().wake_all_keys();
@@ -192,7 +182,7 @@ impl ReadyRescans {
         while let Some(result) = scans.next().await {
             partitions += result?;
         }
-        Ok(Scanned { partitions, has_hanging_commit })
+        Ok(Scanned { partitions })
     }
 }
 
@@ -211,10 +201,8 @@ mod tests {
 
     #[test]
     fn a_stalled_scan_never_postpones_the_next_one_beyond_the_periodic_interval() {
-        for (has_hanging_commit, is_disconnected, expected) in
-            [(false, false, [300, 300, 300]), (true, false, [1, 40, 300]), (false, true, [1, 40, 300])]
-        {
-            let scanned = Scanned { partitions: 1000, has_hanging_commit };
+        for (is_disconnected, expected) in [(false, [300, 300, 300]), (true, [1, 40, 300])] {
+            let scanned = Scanned { partitions: 1000 };
             assert_eq!(
                 [0, 2, 25].map(|took| scanned.interval(Duration::from_secs(took), is_disconnected).as_secs()),
                 expected

@@ -37,6 +37,7 @@ use crate::broker::push::{Producer, distinct_queues, group_items, pack_group};
 use crate::broker::spool::Spool;
 use crate::broker::{kv, timers};
 use crate::ids::{NAME_BYTES_MAX, PartitionId, TenantId};
+use crate::pinning;
 use crate::store::ack::cursors::CursorRow;
 use crate::store::messages::partitions::PartitionKey;
 use crate::store::{Store, StoreError};
@@ -115,7 +116,21 @@ impl TransactionPath {
     }
 
     /// Executes the operations atomically, without counting them in the metrics of transaction requests.
-    pub(super) async fn run<'a>(
+    pub(super) async fn run(
+        &self,
+        bundle: &Bundle<'_>,
+        producer: Producer<'_>,
+    ) -> BrokerResult<Result<Committed, Refusal>> {
+        loop {
+            match self.run_in_one_generation(bundle, producer).await {
+                // Nothing was committed, and the bundle holds only what the client has sent.
+                Err(BrokerError::NoDatabase(_)) if self.store.generation().is_job_outdated() => pinning::unpin(),
+                outcome => return outcome,
+            }
+        }
+    }
+
+    async fn run_in_one_generation<'a>(
         &self,
         bundle: &Bundle<'a>,
         producer: Producer<'_>,

@@ -22,6 +22,7 @@ use crate::http::paths::{direct_path, is_direct};
 use crate::http::routes::Route;
 use crate::http::state::AppState;
 use crate::http::table;
+use crate::pinning::Scoped;
 
 static ROUTES: LazyLock<Vec<&'static Route>> =
     LazyLock::new(|| table::all().filter(|route| is_direct(route.path)).collect());
@@ -64,7 +65,7 @@ struct Direct(&'static Route, AppState);
 impl Service<Request> for Direct {
     type Response = Response;
     type Error = Infallible;
-    type Future = Map<BoxFuture<'static, Response>, fn(Response) -> Result<Response, Infallible>>;
+    type Future = Map<Scoped<BoxFuture<'static, Response>>, fn(Response) -> Result<Response, Infallible>>;
 
     fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
         Poll::Ready(Ok(()))

@@ -10,15 +10,23 @@ use crate::http::error::ApiError;
 use crate::http::request::drain::drain_body;
 use crate::http::routes::{Method, Route};
 use crate::http::state::AppState;
+use crate::pinning::{self, Scoped};
 
 /// Wraps the handler of a route, and rejects the requests of tenants that are moving or have moved to another cell.
 #[derive(Clone, Copy, Debug)]
 pub struct Fenced(pub &'static Route);
 
 impl axum::handler::Handler<(), AppState> for Fenced {
-    type Future = BoxFuture<'static, Response>;
+    type Future = Scoped<BoxFuture<'static, Response>>;
 
-    fn call(self, mut request: Request, state: AppState) -> Self::Future {
+    fn call(self, request: Request, state: AppState) -> Self::Future {
+        // Every request passes here, so this is also where it becomes a job.
+        pinning::scope(None, self.handle(request, state))
+    }
+}
+
+impl Fenced {
+    fn handle(self, mut request: Request, state: AppState) -> BoxFuture<'static, Response> {
         let route = self.0;
         // A moved tenant's console pages stay readable, because operators navigate through them to the cell-wide pages.
         let is_exempt = route.scope == Scope::Cell

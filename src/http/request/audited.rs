@@ -18,7 +18,7 @@ use crate::broker::error::{BrokerError, BrokerResult};
 use crate::http::access::Scope;
 use crate::http::authentication::RequestIdentity;
 use crate::http::error::ApiError;
-use crate::http::routes::Route;
+use crate::http::routes::{Method, Route};
 use crate::http::state::AppState;
 
 /// The size limit for each part of an audit entry: the path, the query, the request body and the response.
@@ -73,6 +73,10 @@ async fn serve(state: AppState, route: &Route, mut request: Request, next: Next)
     let response = next.run(request).await;
     let is_nothing = response.status().is_client_error() || response.extensions().get::<NothingDone>().is_some();
     let Some(broker) = state.broker.get().filter(|_| !is_nothing) else { return Ok(response) };
+    // A repeated request may have found its work done, by a commit that has not reached the standby.
+    let is_change = route.method != Method::Get && !response.status().is_server_error();
+    let is_unconfirmed = is_change && broker.await_standby().await.is_err();
+    let response = if is_unconfirmed { ApiError::from(BrokerError::OutcomeUnknown).into_response() } else { response };
     let (response, counts) = counts(response).await?;
     let parts = [
         ("query", recorded_fields(form(uri.query().unwrap_or_default().as_bytes()))),

@@ -97,7 +97,7 @@ impl Store {
         let (groups, partitions): (Vec<i32>, Vec<i64>) = missing.iter().map(|(g, p)| (g.0, p.0)).unzip();
         let seeded = sqlx::query(concat!(
             "WITH p AS MATERIALIZED ( \
-               SELECT u.group_id, p.id, p.log_start, p.last_offset, p.last_write_at \
+               SELECT u.group_id, p.id, p.queue_id, p.log_start, p.last_offset, p.last_write_at \
                FROM unnest($1::int[], $2::bigint[]) AS u (group_id, partition_id) \
                JOIN queen.log_partitions p ON p.id = ANY (ARRAY[u.partition_id]) \
                ORDER BY u.partition_id FOR KEY SHARE OF p), \
@@ -107,7 +107,7 @@ impl Store {
              placed AS MATERIALIZED (SELECT p.id, p.group_id, ",
             start_of!(),
             " AS committed FROM p CROSS JOIN LATERAL (SELECT * FROM queen.consumer_groups WHERE id = p.group_id OFFSET 0) g \
-               WHERE g.id = ANY (ARRAY (SELECT id FROM kept)) \
+               WHERE g.id = ANY (ARRAY (SELECT id FROM kept)) AND g.queue_id = p.queue_id \
                  AND (SELECT 1 FROM queen.log_consumers WHERE partition_id = p.id AND",
             newest!("group_id", "p.group_id"),
             ") IS NULL) ",

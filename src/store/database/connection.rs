@@ -28,6 +28,17 @@ const RESPONSE_GRACE: Duration = Duration::from_secs(5);
 /// to a standby for every statement.
 const READ_ONLY_MAX: Duration = Duration::from_secs(1);
 
+/// A statement that returns once the synchronous standby has every commit that is visible now.
+///
+/// A commit whose wait for the standby was interrupted, for example by a restart, is visible although a failover can
+/// still lose it. A row lock writes to the log, so this statement's commit waits for all that precedes it there.
+macro_rules! await_standby {
+    () => {
+        "SELECT FROM queen.meta WHERE one FOR KEY SHARE"
+    };
+}
+pub(in crate::store) use await_standby;
+
 /// The outcome of the last statement, which decides whether the connection can be reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
@@ -49,6 +60,8 @@ impl State {
                 match error.try_downcast_ref::<PgDatabaseError>().map(PgDatabaseError::severity) {
                     Some(PgSeverity::Fatal | PgSeverity::Panic) => State::Broken,
                     _ if error.code().as_deref() == Some("25006") => State::ReadOnly,
+                    // A pooler has lost its server.
+                    _ if error.code().is_some_and(|code| code.starts_with("08")) => State::Broken,
                     _ => State::Idle,
                 }
             }
@@ -67,6 +80,7 @@ pub struct Connection {
     purpose: Purpose,
     state: State,
     in_transaction: bool,
+    is_committing: bool,
     /// The session's statement timeout, which a transaction may override.
     statement_timeout: Duration,
     response_timeout: Duration,
@@ -98,11 +112,16 @@ impl Connection {
             purpose,
             state: State::Idle,
             in_transaction: false,
+            is_committing: false,
             statement_timeout,
             response_timeout,
             pool,
             permit,
         }
+    }
+
+    pub(super) fn age(&self) -> Duration {
+        self.opened.elapsed()
     }
 
     /// Waits until the server has responded to everything that was sent on this connection.
@@ -122,6 +141,9 @@ fn timed_out() -> Error {
 impl Drop for Connection {
     fn drop(&mut self) {
         let Some(mut raw) = self.raw.take() else { return };
+        if matches!(self.state, State::Broken | State::Unresponsive) && (self.is_committing || !self.in_transaction) {
+            self.pool.generation.lost_commits().report();
+        }
         match self.state {
             State::ReadOnly if self.opened.elapsed() > READ_ONLY_MAX => {}
             State::Idle | State::ReadOnly if !self.in_transaction => self.pool.put(raw, self.opened, self.purpose),
@@ -169,13 +191,20 @@ impl Transaction {
         Ok(())
     }
 
-    pub(in crate::store) async fn commit(self) -> Result<(), Error> {
+    pub(in crate::store) async fn commit(mut self) -> Result<(), Error> {
+        self.0.is_committing = true;
         self.end("COMMIT").await
     }
 
     /// Rolls back, and waits until the server has released the transaction's locks.
     pub(in crate::store) async fn rollback(self) -> Result<(), Error> {
         self.end("ROLLBACK").await
+    }
+
+    /// Rolls back, and waits until a failover to the synchronous standby cannot lose what the transaction has read.
+    pub(in crate::store) async fn confirm_reads(self) -> Result<(), Error> {
+        let has_standby = self.0.pool.generation.has_synchronous_standby();
+        self.end(if has_standby { concat!("ROLLBACK; ", await_standby!()) } else { "ROLLBACK" }).await
     }
 
     async fn end(mut self, statement: &'static str) -> Result<(), Error> {

@@ -1,24 +1,35 @@
-//! Detects restarts, crashes and failovers of PostgreSQL.
+//! Detects restarts, crashes, failovers and restores of PostgreSQL.
 //!
 //! Each of these events can undo commits that the broker has already seen, which makes its caches wrong. The broker
 //! therefore counts them in a [`Generation`]. Each increment makes it discard its cached metadata, messages and
-//! deduplication data, and its list of partitions with unread messages.
+//! deduplication data, and its list of partitions with unread messages. Work in progress is stopped by `pinning.rs`.
 
+use std::io::{self, ErrorKind};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use sqlx::PgConnection;
+use sqlx::{PgConnection, PgExecutor};
 use tokio::sync::Notify;
 
+use crate::pinning;
+use crate::store::database::lost_commits::LostCommits;
 use crate::store::sequences;
 
 /// Returns the server's start time and its statistics reset time. A change in either reveals a restart or failover.
 pub(in crate::store) const INCARNATION: &str =
     "SELECT pg_postmaster_start_time()::text, (SELECT stats_reset::text FROM pg_stat_bgwriter)";
 
-/// A counter that increases whenever this process detects a PostgreSQL restart, crash or failover. Clones share it.
+/// Identifies this copy of the schema, and says whether the server has a synchronous standby.
+///
+/// A restore gives `queen.meta` a new file. It creates triggers after all data and indexes, and until then there is no
+/// row. If it runs in one transaction, this statement waits for it, and so reports it immediately.
+const SCHEMA: &str = "SELECT concat(pg_relation_filepath(m.tableoid), pg_is_in_recovery()), \
+       current_setting('synchronous_standby_names') <> '' \
+     FROM queen.meta m WHERE m.one AND (SELECT relhastriggers FROM pg_class WHERE oid = 'queen.queues'::regclass)";
+
+/// A counter that increases whenever this process detects a restart, crash, failover or restore. Clones share it.
 ///
 /// Such an event can undo commits, so a cache stores the counter with each value. Connections from before the event are
 /// never reused. A cache is therefore safe if it follows two rules:
@@ -32,7 +43,10 @@ pub struct Generation(Arc<Inner>);
 struct Inner {
     count: AtomicU64,
     changed: Notify,
-    latest: Mutex<Option<Incarnation>>,
+    /// The server, and the result of [`SCHEMA`] once the store is open.
+    latest: Mutex<Option<(Incarnation, Option<String>)>>,
+    has_synchronous_standby: AtomicBool,
+    lost_commits: LostCommits,
     epoch: Instant,
     /// Connections that were opened before this time are not reused. In microseconds since `epoch`.
     reusable_since: AtomicU64,
@@ -50,6 +64,8 @@ impl Default for Inner {
             count: AtomicU64::new(0),
             changed: Notify::new(),
             latest: Mutex::default(),
+            has_synchronous_standby: AtomicBool::new(false),
+            lost_commits: LostCommits::default(),
             epoch: Instant::now(),
             reusable_since: AtomicU64::new(0),
             sequences_checked: AtomicU64::new(u64::MAX),
@@ -60,6 +76,24 @@ impl Default for Inner {
 impl Generation {
     pub fn current(&self) -> u64 {
         self.0.count.load(Ordering::Acquire)
+    }
+
+    /// The generation whose ids the running job holds. The first call pins the job to the current one.
+    pub fn of_job(&self) -> u64 {
+        pinning::pin(self.current())
+    }
+
+    /// Whether the running job holds ids of an earlier generation.
+    pub fn is_job_outdated(&self) -> bool {
+        pinning::pinned().is_some_and(|pinned| pinned != self.current())
+    }
+
+    pub fn lost_commits(&self) -> &LostCommits {
+        &self.0.lost_commits
+    }
+
+    pub(in crate::store) fn has_synchronous_standby(&self) -> bool {
+        self.0.has_synchronous_standby.load(Ordering::Relaxed)
     }
 
     /// Waits until a database restart or failover has moved the counter away from `seen`, and returns its new value.
@@ -77,8 +111,35 @@ impl Generation {
     /// Checks whether the server has restarted or failed over since the last check, and increments the counter if so.
     /// Call this on every new connection before any other use. Returns the connection's generation.
     pub async fn observe_connection(&self, connection: &mut PgConnection) -> Result<u64, sqlx::Error> {
-        let started = sqlx::query_as(INCARNATION).fetch_one(connection).await?;
-        Ok(self.observe(started))
+        let started = sqlx::query_as(INCARNATION).fetch_one(&mut *connection).await?;
+        if self.0.sequences_checked.load(Ordering::Acquire) == u64::MAX {
+            return Ok(self.observe((started, None)));
+        }
+        // Writing to a partly restored database would collide with the rows that are still to come.
+        let schema = self.read_schema(connection).await?.ok_or_else(|| {
+            io::Error::new(ErrorKind::ConnectionRefused, "the schema queen is missing or is being restored")
+        })?;
+        Ok(self.observe((started, Some(schema))))
+    }
+
+    /// Retires all connections if the schema was dropped or replaced. The next one starts a new generation.
+    pub(in crate::store) async fn check_schema(&self, connection: impl PgExecutor<'_>) -> Result<(), sqlx::Error> {
+        let schema = self.read_schema(connection).await?;
+        if self.0.latest.lock().as_ref().is_some_and(|(_, known)| *known != schema) {
+            self.retire_connections(Duration::ZERO);
+        }
+        Ok(())
+    }
+
+    async fn read_schema(&self, connection: impl PgExecutor<'_>) -> Result<Option<String>, sqlx::Error> {
+        let row: Option<(String, bool)> = match sqlx::query_as(SCHEMA).fetch_optional(connection).await {
+            // The table or its schema does not exist.
+            Err(sqlx::Error::Database(error)) if matches!(error.code().as_deref(), Some("42P01" | "3F000")) => None,
+            row => row?,
+        };
+        let Some((schema, has_standby)) = row else { return Ok(None) };
+        self.0.has_synchronous_standby.store(has_standby, Ordering::Relaxed);
+        Ok(Some(schema))
     }
 
     /// Enables [`Generation::check_sequences`], and retires the connections that have not passed it.
@@ -93,8 +154,12 @@ impl Generation {
         connection: &mut PgConnection,
         generation: u64,
     ) -> Result<(), sqlx::Error> {
-        if self.0.sequences_checked.load(Ordering::Acquire) < generation {
+        let checked = self.0.sequences_checked.load(Ordering::Acquire);
+        if checked < generation {
             sequences::advance(connection).await?;
+            if checked > 0 {
+                sequences::skip_lost_values(connection).await?;
+            }
             self.0.sequences_checked.fetch_max(generation, Ordering::AcqRel);
         }
         Ok(())
@@ -114,7 +179,7 @@ impl Generation {
         }
     }
 
-    fn observe(&self, incarnation: Incarnation) -> u64 {
+    fn observe(&self, incarnation: (Incarnation, Option<String>)) -> u64 {
         let mut latest = self.0.latest.lock();
         if latest.as_ref() != Some(&incarnation) {
             *latest = Some(incarnation);
@@ -135,8 +200,8 @@ impl Generation {
 mod tests {
     use super::*;
 
-    fn started(postmaster: &str, statistics: &str) -> (String, Option<String>) {
-        (postmaster.to_owned(), Some(statistics.to_owned()))
+    fn started(postmaster: &str, statistics: &str) -> (Incarnation, Option<String>) {
+        ((postmaster.to_owned(), Some(statistics.to_owned())), None)
     }
 
     #[test]

@@ -34,7 +34,7 @@ pub(super) struct IdleConnections {
     /// The most recently used connection is at the back.
     connections: Mutex<VecDeque<Idle>>,
     is_closed: AtomicBool,
-    generation: Generation,
+    pub(super) generation: Generation,
 }
 
 impl IdleConnections {

@@ -5,6 +5,7 @@ mod connection_string;
 pub mod connector;
 pub mod generation;
 mod idle;
+pub mod lost_commits;
 pub mod migrate;
 pub(in crate::store) mod pinned;
 pub mod pool;

@@ -9,6 +9,7 @@
 //!   for one of those. Otherwise the database counts as unavailable, whatever the cause.
 //! - A connection that timed out or broke is closed. Connections that were opened before the failure are closed at
 //!   their next checkout, because they may lead to the same dead server.
+//! - A job gets only connections of the generation to which it is pinned (`pinning.rs`).
 
 use std::fmt;
 use std::io::ErrorKind;
@@ -24,11 +25,13 @@ use sqlx::{Connection as _, Error, Execute, Executor, PgConnection, Postgres, Sq
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{sleep, timeout};
 
+use crate::pinning;
 use crate::store::database::connection::{Connection, Step, Transaction, prepare_unsupported};
 use crate::store::database::connector::{Connector, not_connected, reason};
 use crate::store::database::generation::Generation;
 pub(in crate::store) use crate::store::database::idle::Purpose;
 use crate::store::database::idle::{Idle, IdleConnections, PING_AFTER_IDLE};
+use crate::store::error::Outdated;
 
 /// The first and the longest backoff between attempts to reach a server that is starting.
 const CONNECT_BACKOFFS: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(500));
@@ -133,7 +136,19 @@ impl Pool {
 
     /// Checks out a connection, preferring one that was just used for the same kind of work.
     pub(in crate::store) async fn checkout_for(&self, purpose: Purpose) -> Result<Connection, Error> {
-        timeout(self.0.limits.checkout, self.acquire(purpose)).await.unwrap_or(Err(Error::PoolTimedOut))
+        let generation = &self.0.generation;
+        let checkout = async {
+            loop {
+                let connection = self.acquire(purpose).await?;
+                // Read the counter first. If the connection is still current afterwards, it is of this generation.
+                let current = generation.current();
+                if generation.is_current(connection.age()) {
+                    let is_valid = pinning::pin(current) == current;
+                    return if is_valid { Ok(connection) } else { Err(Error::Configuration(Outdated.into())) };
+                }
+            }
+        };
+        timeout(self.0.limits.checkout, checkout).await.unwrap_or(Err(Error::PoolTimedOut))
     }
 
     pub(in crate::store) async fn begin(&self) -> Result<Transaction, Error> {

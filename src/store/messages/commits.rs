@@ -1,37 +1,44 @@
-//! Commits that are still in progress, for example because they wait for a synchronous standby.
+//! Commits that are not final: those in progress, those that no standby has yet, and those that a restore has undone.
+
+use std::time::Duration;
+
+use sqlx::Executor;
 
 use crate::store::Store;
+use crate::store::database::connection::await_standby;
 use crate::store::error::{StoreResult, Timed};
 
 impl Store {
-    /// Returns the ids in `xids` whose transactions have ended, and whose commits are visible to new statements.
-    ///
-    /// This does not use `pg_xact_status`. On some PostgreSQL versions, that reports a transaction as committed while
-    /// it is still waiting for a standby and is not yet visible.
-    pub async fn ended_transactions(&self, xids: &[u64]) -> StoreResult<Vec<u64>> {
-        let ended: Vec<String> = sqlx::query_scalar(
-            "SELECT xid FROM unnest($1::text[]) AS u (xid) WHERE pg_visible_in_snapshot(xid::xid8, pg_current_snapshot())",
+    /// Identifies the transactions of all brokers that have been running for `age`. If `track_activities` is off,
+    /// their age is unknown, and all that have written are returned.
+    pub async fn transactions_older_than(&self, age: Duration) -> StoreResult<Vec<String>> {
+        sqlx::query_scalar(
+            "SELECT concat(a.pid, ' ', coalesce(a.xact_start::text, a.backend_xid::text)) FROM pg_stat_get_activity(NULL) a \
+             WHERE a.application_name = current_setting('application_name') AND a.pid <> pg_backend_pid() \
+               AND a.datid = (SELECT datid FROM pg_stat_get_activity(pg_backend_pid())) \
+               AND coalesce(a.xact_start NOT BETWEEN statement_timestamp() - make_interval(secs => $1) AND clock_timestamp(), \
+                 a.backend_xid IS NOT NULL)",
         )
-        .bind(xids.iter().map(u64::to_string).collect::<Vec<_>>())
+        .bind(age.as_secs_f64())
         .fetch_all(&self.claims)
         .timed("looking up a commit")
-        .await?;
-        Ok(ended.iter().filter_map(|xid| xid.parse().ok()).collect())
+        .await
     }
 
-    /// Whether any broker's commit has been running for more than 200 ms. If that broker dies, the commit can still
-    /// store messages without the other brokers being notified.
-    ///
-    /// A push that runs as one autocommit statement also counts as a commit. Its text starts with `WITH guarded`.
-    pub async fn has_hanging_commit(&self) -> StoreResult<bool> {
-        sqlx::query_scalar(
-            "SELECT EXISTS (SELECT 1 FROM pg_stat_get_activity(NULL) a WHERE a.application_name = current_setting('application_name') \
-               AND a.datid = (SELECT datid FROM pg_stat_get_activity(pg_backend_pid())) \
-               AND a.state = 'active' AND (a.query = 'COMMIT' OR starts_with(a.query, 'WITH guarded ') OR a.wait_event = 'SyncRep') \
-               AND a.query_start < statement_timestamp() - interval '200 milliseconds')",
-        )
-        .fetch_one(&self.claims)
-        .timed("looking up a commit")
-        .await
+    /// Waits until the synchronous standby, if there is one, has everything that the caller has read. Call this before
+    /// reporting success for a write that was found instead of committed.
+    pub async fn await_standby(&self) -> StoreResult<()> {
+        if self.generation.has_synchronous_standby() {
+            self.pool.execute(await_standby!()).timed("looking up a commit").await?;
+        }
+        Ok(())
+    }
+
+    /// Notices a restore that left the broker's connections open.
+    pub async fn check_for_restore(&self) {
+        let check = async { self.generation.check_schema(&mut self.claims.checkout().await?).await };
+        if let Err(error) = check.await {
+            tracing::debug!(%error, "could not check whether the database was restored; will retry");
+        }
     }
 }

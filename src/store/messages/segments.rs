@@ -316,6 +316,11 @@ impl AppendTx {
         self.tx.commit().timed(self.opening.commit).await
     }
 
+    /// Ends a transaction without writes whose findings, such as duplicates, are reported as stored.
+    pub async fn confirm_reads(self) -> StoreResult<()> {
+        self.tx.confirm_reads().timed(self.opening.rollback).await
+    }
+
     pub async fn rollback(self) -> StoreResult<()> {
         self.tx.rollback().timed(self.opening.rollback).await
     }

@@ -160,3 +160,24 @@ async fn options_of_a_late_commit_replace_those_cached_meanwhile() {
     holder.rollback().await.unwrap();
     eventually(PATIENCE, async || take(&broker, "q", "g").await == ["delayed"]).await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_ack_that_commits_late_frees_its_partition() {
+    let db = Database::migrated().await;
+    prepare_to_hold_commits(&db).await;
+    db.execute(
+        "CREATE CONSTRAINT TRIGGER hang AFTER UPDATE ON queen.log_consumers DEFERRABLE INITIALLY DEFERRED
+           FOR EACH ROW EXECUTE FUNCTION hang()",
+    )
+    .await;
+    let process = BrokerProcess::on_with(&db.url, &[("REGENT_STATEMENT_TIMEOUT_MS", "1000")]).await;
+    let (client, pop) = (process.client(), Pop::queue("q").group("g").all().batch(1).lease(600));
+    client.push_ids("q", "p", ["first", "second"]).await;
+    let first = client.pop(&pop).await;
+
+    let holder = hold_commits(&db).await.unwrap();
+    assert!(!client.ack("g", first.items("completed")).await[0].success, "the outcome is unknown");
+    assert!(client.pop(&pop).await.is_empty());
+    holder.rollback().await.unwrap();
+    eventually(PATIENCE, async || client.pop(&pop).await.ids() == ["second"]).await;
+}

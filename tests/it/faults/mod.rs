@@ -5,6 +5,7 @@
 mod acks;
 mod deduplication;
 pub mod hanging_commits;
+mod lost_history;
 mod outage;
 mod overtaken;
 mod pops;

@@ -18,7 +18,7 @@ use crate::ids::PartitionId;
 use crate::store::messages::guarded::{GuardedSegment, NewLease};
 use crate::store::messages::partitions::PartitionKey;
 use crate::store::messages::segments::NewSegment;
-use crate::store::{Store, StoreError, StoreResult};
+use crate::store::{Store, StoreResult};
 
 /// Builds one statement that appends messages to partitions. It skips any partition whose last offset differs from the
 /// cached one.
@@ -103,7 +103,7 @@ impl<'a> GuardedAppend<'a> {
 
     /// Runs the statement that stores the messages. It also tries to take `leases`, which must be sorted by partition.
     ///
-    /// After [`StoreError::OutcomeUnknown`], the statement may have committed or may still be running. A retry is safe
+    /// After `StoreError::OutcomeUnknown`, the statement may have committed or may still be running. A retry is safe
     /// if it first checks whether the messages were stored. If the retry stores them, it changes the partition's last
     /// offset, and the original statement then stores nothing.
     pub async fn commit(self, store: &Store, leases: &[NewLease]) -> StoreResult<GuardedOutcome> {
@@ -117,11 +117,6 @@ impl<'a> GuardedAppend<'a> {
             Ok(commit) => commit,
             Err(error) => {
                 included().for_each(|partition| tails.require_lock(&partition.locked().key));
-                if matches!(error, StoreError::OutcomeUnknown { .. }) {
-                    let landed = AppendedPartitions::new(included().filter_map(Partition::appended).collect());
-                    let holders = leases.iter().map(NewLease::holder).collect();
-                    writing.unknown_commits.add(None, generation, &landed, holders);
-                }
                 return Err(error);
             }
         };

@@ -27,7 +27,6 @@ pub(in crate::broker) use creation::retry_on_creation_conflict;
 use super::cache::{OpenSegment, SegmentCache};
 use super::hash_cache::{DedupBudget, DedupMemory, Gap};
 use super::segment::{FrameError, Frames};
-use super::unknown_commits::UnknownCommits;
 use crate::broker::concurrency::long_work;
 use crate::broker::messages::appended::AppendedPartitions;
 use crate::broker::messages::meter::meter;
@@ -55,8 +54,6 @@ pub struct WriteContext {
     pub cache: SegmentCache,
     /// The memory budget that all deduplication hash caches share.
     pub dedup: Arc<DedupBudget>,
-    /// Tracks commits whose response was lost, so that consumers are still woken if such a commit did succeed.
-    pub unknown_commits: UnknownCommits,
 }
 
 /// A database transaction that appends messages to partitions. Dropping it rolls the transaction back and leaves the
@@ -276,7 +273,7 @@ impl<'a> Append<'a> {
             AppendedPartitions::new(self.partitions.iter().flatten().filter_map(Partition::appended).collect());
         let (segments, stamps) = self.written;
         if segments.is_empty() && !has_other_writes {
-            self.tx.rollback().await?;
+            self.tx.confirm_reads().await?;
             self.memory.trim(Instant::now());
             return Ok(Finished::Done(landed));
         }
@@ -284,7 +281,6 @@ impl<'a> Append<'a> {
         match self.tx.commit().await {
             Ok(()) => {}
             Err(error @ StoreError::OutcomeUnknown { .. }) => {
-                self.writing.unknown_commits.add(xid, self.generation, &landed, Vec::new());
                 let segment = segments.first().map(|segment| (segment.partition, segment.base_offset));
                 return Ok(Finished::Lost(LostCommit { error, xid, segment, appended: landed }));
             }

@@ -1,6 +1,5 @@
 -- Stores one segment per partition in a single autocommit statement, if the partition is still as the broker expects.
--- Returns a row for each partition that was written. `row_addresses.rs` explains the lookup by `ctid`. The text must
--- start with `WITH guarded`, by which `Store::has_hanging_commit` recognizes it.
+-- Returns a row for each partition that was written. `row_addresses.rs` explains the lookup by `ctid`.
 --
 --   Per segment, sorted by partition id:
 --     $1 partition_ids bigint[]   $2 partition_ctids text[] (hints, may be NULL)
