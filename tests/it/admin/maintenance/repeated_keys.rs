@@ -39,7 +39,9 @@ async fn the_window_is_not_read_for_every_batch() {
         push(&broker, "p", [format!("before{n}")]).await;
     }
     push_mode(&broker, true).await;
-    push(&broker, "p", numbered("spooled", 0..6 * BATCH)).await;
+    for request in numbered("spooled", 0..6 * BATCH).chunks(BATCH) {
+        push(&broker, "p", request).await;
+    }
     push_mode(&broker, false).await;
     drained(&broker).await;
     let counts = async || -> (i64, i64) {
