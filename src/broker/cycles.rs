@@ -29,19 +29,23 @@ impl Broker {
         bundle: &Bundle<'_>,
         producer: Producer<'_>,
     ) -> BrokerResult<Result<Committed, CycleRefusal>> {
-        if let Some(limited) = self.limits.of(producer.tenant) {
-            Box::pin(self.admit(&limited, &bundle.pushes, &[])).await?;
-            if let Some(bytes) = bundle.cycle.map(|cycle| cycle.stored_bytes()).filter(|bytes| *bytes > 0) {
-                limited.messages(0, bytes)?;
-            }
+        let limited = self.limits.of(producer.tenant);
+        if let Some(limited) = &limited {
+            Box::pin(self.admit(limited, &bundle.pushes, &[])).await?;
         }
         let committed = match self.transactions.run(bundle, producer).await? {
             Ok(committed) => committed,
+            Err(Refusal::Cycle(full @ CycleRefusal::TenantFull)) => {
+                return limited.and_then(|limited| limited.storage_refusal()).map_or(Ok(Err(full)), Err);
+            }
             Err(Refusal::Cycle(refusal)) => return Ok(Err(refusal)),
             Err(Refusal::InvalidLease | Refusal::ConsumerNotFound) => return Ok(Err(CycleRefusal::InvalidLease)),
             Err(Refusal::UnknownPartition) => return Ok(Err(CycleRefusal::PartitionNotFound)),
             Err(other) => return Ok(Err(CycleRefusal::Failed(other.to_string().into()))),
         };
+        if let Some(limited) = limited {
+            limited.stored(committed.state_results.cycle.added_bytes);
+        }
         let emitted = committed.pushes.iter().filter(|pushed| pushed.offset.is_some()).count();
         counter!(names::STREAM_MESSAGES, "direction" => "emitted").increment(emitted as u64);
         counter!(names::STREAM_MESSAGES, "direction" => "consumed").increment(committed.state_results.cycle.completed);

@@ -102,6 +102,24 @@ impl Limited<'_> {
         Ok(())
     }
 
+    /// Whether the tenant has reached its limit on stored bytes.
+    pub fn is_full(&self) -> bool {
+        self.allowance.stored_bytes.is_some_and(|most| !self.account.used.lock().storage.is_below(most))
+    }
+
+    /// Counts bytes that have been stored without a call to [`Limited::messages`].
+    pub fn stored(&self, bytes: u64) {
+        if self.allowance.stored_bytes.is_some() {
+            let mut used = self.account.used.lock();
+            used.storage.pushed = used.storage.pushed.saturating_add_unsigned(bytes);
+        }
+    }
+
+    /// The error for a request that needs more space while the tenant is full.
+    pub fn storage_refusal(&self) -> Option<BrokerError> {
+        self.allowance.stored_bytes.map(|most| refusal("stored_bytes", most, RETRY_AFTER_DEFAULT))
+    }
+
     /// Counts one more waiting long poll for the tenant. Fails if the tenant already has its maximum number.
     pub fn park(&self) -> BrokerResult<LongPollSlot> {
         let mut used = self.account.used.lock();

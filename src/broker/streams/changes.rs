@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use uuid::Uuid;
 
-use super::cycle::{Cycle, CycleRefusal, StateValue};
+use super::cycle::{Cycle, CycleAck, CycleRefusal, StateValue};
 use crate::broker::messages::encryption::Encryption;
 use crate::config::StreamsConfig;
 use crate::ids::{IdSpace, QueueName, TenantId};
@@ -20,6 +20,10 @@ use crate::store::StoreResult;
 use crate::store::messages::segments::AppendTx;
 use crate::store::names::NameLock;
 use crate::store::streams::cycles::{ShardName, ShardRow, ShardWrite, StoredValue};
+
+/// By how many bytes a value may grow while its tenant is at the storage limit, if the request also completes messages.
+/// Otherwise a total that gains a digit would stop the query from working off the backlog that fills the storage.
+const VALUE_GROWTH_WHEN_FULL: u64 = 32;
 
 /// The advisory lock on a stream query's state for one partition, or `None` if the request changes no state.
 pub fn lock(tenant: TenantId, cycle: &Cycle) -> Option<NameLock> {
@@ -55,6 +59,8 @@ pub struct Decided<'a> {
     shard: ShardName,
     keys: i64,
     bytes: i64,
+    /// By how many bytes the state grows, or 0 if it shrinks.
+    pub added_bytes: u64,
     changes: Vec<(&'a str, Option<StoredValue<'a>>)>,
 }
 
@@ -100,7 +106,8 @@ impl<'a> Shards<'a> {
             return Err(CycleRefusal::WindowClosed);
         }
         let encrypted_for = shard.row.encrypts.then_some(QueueName { tenant, name: queue });
-        let mut decided = Decided { shard: name, keys: shard.row.keys, bytes: shard.row.bytes, changes: Vec::new() };
+        let mut decided =
+            Decided { shard: name, keys: shard.row.keys, bytes: shard.row.bytes, added_bytes: 0, changes: Vec::new() };
         for (key, value) in &cycle.changes {
             let value = value.as_ref().map(|value| self.stored(key, value, encrypted_for)).transpose()?;
             let (before, after) = (size_of(key), value.as_ref().map_or(0, |value| value.bytes));
@@ -113,6 +120,15 @@ impl<'a> Shards<'a> {
         let most = self.limits.partition_bytes_max;
         if decided.bytes > shard.row.bytes.max(most as i64) {
             return Err(CycleRefusal::StateTooLarge { bytes: decided.bytes, most });
+        }
+        decided.added_bytes = u64::try_from(decided.bytes - shard.row.bytes).unwrap_or(0);
+        if cycle.is_tenant_full {
+            let completes = matches!(cycle.ack, Some(CycleAck::Batch | CycleAck::Prefix(1..)));
+            let values =
+                if completes && decided.keys <= shard.row.keys { cycle.changes.values().flatten().count() } else { 0 };
+            if decided.added_bytes > VALUE_GROWTH_WHEN_FULL * values as u64 {
+                return Err(CycleRefusal::TenantFull);
+            }
         }
         Ok(decided)
     }

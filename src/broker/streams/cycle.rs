@@ -13,7 +13,7 @@ use crate::store::ack::cursors::CursorRow;
 
 /// The bytes that each entry of stream state counts in addition to its key and value. Because of this overhead, the
 /// limit on the state's size also limits the number of entries.
-const KEY_OVERHEAD_BYTES: usize = 64;
+pub(in crate::broker) const KEY_OVERHEAD_BYTES: usize = 64;
 
 /// A stream worker's request to commit one processed batch, called a cycle. The batch's output messages are not here,
 /// but in the transaction request that contains this cycle.
@@ -26,6 +26,8 @@ pub struct Cycle {
     pub changes: BTreeMap<String, Option<StateValue>>,
     /// How the input messages are acknowledged, or `None` if the request has no ack.
     pub ack: Option<CycleAck>,
+    /// Whether the tenant has reached its limit on stored bytes, so that the state must not grow.
+    pub is_tenant_full: bool,
 }
 
 impl Cycle {
@@ -91,6 +93,8 @@ pub struct CycleResult {
     pub queue: String,
     /// The number of input messages that were acknowledged.
     pub completed: u64,
+    /// By how many bytes the state has grown.
+    pub added_bytes: u64,
 }
 
 /// Why a stream worker's request to commit a batch was rolled back.
@@ -112,6 +116,8 @@ pub enum CycleRefusal {
         "the query's state for this partition would grow to {bytes} bytes, which exceeds the limit of {most} bytes (--stream-partition-bytes-max)"
     )]
     StateTooLarge { bytes: i64, most: usize },
+    #[error("the tenant has reached its limit on stored bytes")]
+    TenantFull,
     #[error("{0}")]
     BadOperation(String),
     #[error("{0}")]
@@ -125,7 +131,9 @@ impl CycleRefusal {
             CycleRefusal::PartitionNotFound | CycleRefusal::QueryNotFound => "not_found",
             CycleRefusal::InvalidLease => "invalid_lease",
             CycleRefusal::AckRepeated | CycleRefusal::WindowClosed => "already_committed",
-            CycleRefusal::ValueTooLarge { .. } | CycleRefusal::StateTooLarge { .. } => "state_too_large",
+            CycleRefusal::ValueTooLarge { .. } | CycleRefusal::StateTooLarge { .. } | CycleRefusal::TenantFull => {
+                "state_too_large"
+            }
             CycleRefusal::BadOperation(_) => "bad_request",
             CycleRefusal::Failed(_) => "db_error",
         }

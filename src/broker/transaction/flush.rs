@@ -165,6 +165,7 @@ async fn flush_once(
                         kv: keys.accept(job.tenant, decided),
                         timers: timers.accept(job.tenant, &job.timers),
                         cycle: cycle.map_or_else(CycleResult::default, |cycle| CycleResult {
+                            added_bytes: cycle.added_bytes,
                             queue: shards.accept(cycle, job.acks.first().map(|part| &*part.group)),
                             completed: effects.iter().map(|effect| effect.by_position).sum(),
                         }),

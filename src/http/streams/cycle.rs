@@ -51,7 +51,14 @@ async fn respond(state: &AppState, caller: Caller, sub: Option<&str>, body: Mess
     let broker = state.broker()?;
     let cycle = partition_of(broker, &request.partition).ok_or(CycleRefusal::PartitionNotFound).and_then(|partition| {
         let ack = request.ack.as_ref().map(|ack| ack.kind);
-        Ok(Arc::new(Cycle { query: query_of(&request.query), partition, changes: request.changes()?, ack }))
+        let is_tenant_full = broker.limits().of(caller.tenant).is_some_and(|limited| limited.is_full());
+        Ok(Arc::new(Cycle {
+            query: query_of(&request.query),
+            partition,
+            changes: request.changes()?,
+            ack,
+            is_tenant_full,
+        }))
     });
     let done = match cycle {
         Err(refusal) => Err(refusal),

@@ -83,6 +83,7 @@ async fn a_tenant_needs_a_quota_and_sees_only_its_own_state() {
         json!({ "partition_id": foreign.partition, "partition": "", "status": "missing", "lease_expires_at": null })
     );
 
+    own.commit(&tenant, json!({ "state_ops": [upsert("small", json!(1))] })).await;
     // The state that is already stored counts as well as the little that is added.
     set("limits", json!({ "storedBytes": 5000 })).await;
     let small = own.body(json!({ "state_ops": [upsert("small", json!(1))] }));
@@ -91,7 +92,17 @@ async fn a_tenant_needs_a_quota_and_sees_only_its_own_state() {
         tenant.get("/api/v1/limits").await.json()["used"]["storedBytes"].as_i64() > Some(5000)
     })
     .await;
-    assert_eq!(tenant.post_json("/streams/v1/cycle", &small).await.expect(429).json()["reason"], "stored_bytes");
+    for growing in [
+        json!({ "state_ops": [upsert("small", json!(10))] }),
+        json!({ "state_ops": [upsert("new", json!(1))], "ack": own.ack() }),
+        json!({ "state_ops": [upsert("small", json!("x".repeat(100)))], "ack": own.ack() }),
+    ] {
+        let refused = tenant.post_json("/streams/v1/cycle", &own.body(growing)).await;
+        assert_eq!(refused.expect(429).json()["reason"], "stored_bytes");
+    }
+    // A full tenant can still work off its backlog, even if a total gains a digit.
+    own.commit(&tenant, json!({ "state_ops": [upsert("small", json!(9))] })).await;
+    own.commit(&tenant, json!({ "state_ops": [upsert("small", json!(10))], "ack": own.ack() })).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
