@@ -32,10 +32,12 @@ pub const ROUTES: &[Route] = &[
         .responses(&[LINES, ABSENT])
         .audited(),
     route!(post "/api/v1/imports" Admin Tenant "Begin or resume an import" => begin)
+        .blocked_by_gateways()
         .query(&[&[Parameter::new("as", Kind::Text, "A new name for the queue"), TENANT]])
         .body(RECORDS)
         .returns(ImportProgress::SCHEMA),
     route!(post "/api/v1/imports/{import}/records" Admin Tenant "Import the records of a file" => records)
+        .blocked_by_gateways()
         .query(&[&[
             Parameter::new("from", Kind::Count, "The number of lines before this chunk").required(),
             Parameter::new("checksum", Kind::Text, "The checksum of those lines, in hexadecimal").required(),
@@ -46,11 +48,13 @@ pub const ROUTES: &[Route] = &[
         .returns(ImportProgress::SCHEMA)
         .responses(&[ABSENT]),
     route!(post "/api/v1/imports/{import}/parts" Admin Tenant "Upload a part of a large chunk of an import" => parts)
+        .blocked_by_gateways()
         .query(&[PART])
         .body(PART_BODY)
         .returns(StoredPart::SCHEMA)
         .responses(&[ABSENT]),
     route!(delete "/api/v1/imports/{import}" Admin Tenant "Discard an incomplete import" => discard)
+        .blocked_by_gateways()
         .returns(DiscardedImport::SCHEMA),
 ];
 
