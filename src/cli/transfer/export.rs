@@ -11,6 +11,7 @@ use hyper::{Method, StatusCode};
 use uuid::Uuid;
 
 use super::progress::{Progress, megabytes};
+use super::signals::Signals;
 use super::wire::{Download, Retry};
 use crate::broker::transfer::format::MESSAGE;
 use crate::cli::client::{Broker, query};
@@ -51,12 +52,12 @@ impl Export {
             return self.write(broker, &mut OpenOptions::new().write(true).open(path).map_err(failed)?, out).await;
         }
         let target = fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
-        let partial = target.with_added_extension(format!("{}.partial", std::process::id()));
+        // A killed export leaves its file behind, and in a container the next one has the same process id.
+        let partial = target.with_added_extension(format!("{:08x}.partial", rand::random::<u32>()));
+        let mut signals = Signals::new()?;
         let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&partial).map_err(failed)?;
-        let written = tokio::select! {
-            written = self.write(broker, &mut file, out) => written,
-            Ok(()) = tokio::signal::ctrl_c() => Err(Failure::Failed("the export was interrupted".to_owned())),
-        };
+        let written = signals.unless_received(self.write(broker, &mut file, out)).await;
+        let written = written.unwrap_or_else(|| Err(Failure::Failed("the export was interrupted".to_owned())));
         let written = written.and_then(|totals| {
             file.sync_all().and_then(|()| fs::rename(&partial, &target)).map(|()| totals).map_err(failed)
         });

@@ -5,5 +5,6 @@ pub mod export;
 mod file;
 pub mod import;
 mod progress;
+pub mod signals;
 pub mod sync;
 mod wire;
