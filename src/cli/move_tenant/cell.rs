@@ -126,10 +126,18 @@ impl Cell {
             .map_err(|error| Failure::Failed(format!("cannot parse the broker's response: {error}")))
     }
 
-    /// Tells this cell to prepare to receive the tenant from `source`. Returns a new id for the tenant move.
-    pub async fn import(&self, source: &Cell) -> CliResult<Uuid> {
-        let body = json!({"step": "import", "cell": self.id, "peer": source.id, "peerName": source.name});
+    /// Tells this cell to prepare to receive the tenant from `source`. Returns a new id for the tenant move. With `earlier`,
+    /// the cell refuses unless the move with that id is still running.
+    pub async fn import(&self, source: &Cell, earlier: Option<Uuid>) -> CliResult<Uuid> {
+        let body =
+            json!({"step": "import", "cell": self.id, "id": earlier, "peer": source.id, "peerName": source.name});
         id_in(&self.repeat(Method::POST, Some(body), RETRY_MAX).await?)
+    }
+
+    /// Tells this cell to abort the move from `source`, whose id was `id` when it was last seen.
+    pub async fn discard(&self, source: &Cell, id: Uuid) -> CliResult {
+        let body = json!({"step": "discard", "cell": self.id, "id": id, "peer": source.id});
+        self.repeat(Method::POST, Some(body), RETRY_MAX).await.map(drop)
     }
 
     /// Pauses the tenant's writes for at most `length`, and returns an id for this pause. The request is not retried,

@@ -7,13 +7,13 @@
 use std::io::Write as _;
 use std::time::Duration;
 
-use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use uuid::Uuid;
 
 use super::cell::{Cell, is_conflict};
 use super::route::Route;
 use crate::cli::output::{CliResult, Failure, note};
+use crate::cli::transfer::signals::Signals;
 use crate::cli::transfer::sync::{Copier, Pass};
 
 /// The maximum number of copying rounds in one attempt to catch up with the tenant's writes in the source cell.
@@ -51,25 +51,6 @@ enum AttemptError {
     Copy(Failure),
     /// The attempt failed while the tenant's writes were paused.
     Hold(Failure),
-}
-
-/// Handlers for SIGINT and SIGTERM, which keep these signals from ending the process.
-struct Signals([Signal; 2]);
-
-impl Signals {
-    fn new() -> CliResult<Signals> {
-        Ok(Signals([signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?]))
-    }
-
-    /// Runs `work` unless a signal arrives first.
-    async fn unless_received<T>(&mut self, work: impl Future<Output = T>) -> Option<T> {
-        let [interrupt, terminate] = &mut self.0;
-        tokio::select! {
-            result = work => Some(result),
-            _ = interrupt.recv() => None,
-            _ = terminate.recv() => None,
-        }
-    }
 }
 
 #[derive(Debug)]
@@ -149,6 +130,7 @@ impl Mover<'_> {
 
     /// Gets a new id for the tenant move from the target cell, which then refuses delayed requests with the old id.
     async fn renew_id(&self, current: &mut Option<Uuid>) -> CliResult<Uuid> {
+        // The target checks this again when it changes the id, but a broker of an older version does not.
         if let Some(earlier) = *current {
             let standing = self.target.tenant_status().await?;
             if standing.in_state(&["importing"]).is_none_or(|state| state.move_id != earlier) {
@@ -156,7 +138,8 @@ impl Mover<'_> {
             }
         }
         self.wait_for_source().await?;
-        Ok(*current.insert(self.target.import(self.source).await?))
+        let id = self.target.import(self.source, *current).await?;
+        Ok(*current.insert(id))
     }
 
     /// Waits until the source cell is ready to pause the tenant's writes. Fails after `OBSTACLES_MAX`.
@@ -291,18 +274,18 @@ pub async fn abort(source: &Cell, target: &Cell) -> CliResult<bool> {
     let too_late = |failure: Failure| if is_conflict(&failure) { failure.and(FINISH) } else { failure };
     let arrival = target.tenant_status().await?.in_state(&["importing"]).filter(|state| state.is_with(source)).cloned();
     if let Some(state) = &arrival {
-        target.step("discard", state.move_id).await.map_err(too_late)?;
+        target.discard(source, state.move_id).await.map_err(too_late)?;
     }
     let Some(state) = source.tenant_status().await?.state.filter(|state| state.is_with(target)) else {
         return Ok(arrival.is_some());
     };
     match state.name.as_str() {
         "draining" | "held" | "switching" => {
-            target.step("discard", state.move_id).await.map_err(too_late)?;
+            target.discard(source, state.move_id).await.map_err(too_late)?;
             source.step("release", state.move_id).await?;
             source.step("resume", state.move_id).await.map(|()| true)
         }
-        "moved" if arrival.is_none() => Err(Failure::Failed(
+        "moved" => Err(Failure::Failed(
             "The move is complete. To take it back, move the tenant in the other direction.".to_owned(),
         )),
         _ => Ok(arrival.is_some()),

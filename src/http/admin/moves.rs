@@ -52,10 +52,10 @@ models! {
         /// The id of the cell that the request is meant for. Any other cell rejects the request.
         #[serde(default)]
         cell: Option<String>,
-        /// The id of the move. For `commit`, the id of the hold. `import` needs none.
+        /// The id of the move. For `commit`, the id of the hold. `import` begins a new move without it.
         #[serde(default)]
         id: Option<Uuid>,
-        /// For `import` and `hold`: the id of the other cell.
+        /// For `import` and `hold`: the id of the other cell. With it, `discard` aborts any move from that cell.
         #[serde(default)]
         peer: Option<String>,
         /// A name for the other cell, to be shown to operators.
@@ -170,7 +170,7 @@ async fn run_step(watch: &TenantWatch, tenant: TenantId, request: &MoveStep) -> 
         Ok::<_, ApiError>(Peer { id, name: request.peer_name.as_deref() })
     };
     Ok(match request.step.as_str() {
-        "import" => watch.import(tenant, peer()?).await,
+        "import" => watch.import(tenant, peer()?, request.id).await,
         "hold" => {
             let length = request.hold_ms.filter(|ms| (1..=HOLD_MS_MAX).contains(ms));
             let length = length.ok_or_else(|| missing(&format!("holdMs, from 1 to {HOLD_MS_MAX}")))?;
@@ -182,7 +182,8 @@ async fn run_step(watch: &TenantWatch, tenant: TenantId, request: &MoveStep) -> 
                 return Err(ApiError::BadRequest(format!("step must be one of import, hold, {names}")));
             };
             let id = id?;
-            watch.step(tenant, *step, id).await.map(|()| id)
+            let peer = request.peer.as_ref().map(|_| peer()).transpose()?;
+            watch.step(tenant, *step, id, peer.map(|peer| peer.id)).await.map(|()| id)
         }
     })
 }

@@ -4,6 +4,7 @@ use super::delete_locked_queue;
 use crate::ids::TenantId;
 use crate::store::error::{StoreResult, Timed};
 use crate::store::tenant_states::DURING;
+use crate::store::tenant_states::transitions::restore_own_limits;
 use crate::store::{Connection, Store};
 
 /// The maximum number of a tenant's rows to delete in one transaction.
@@ -56,6 +57,7 @@ impl Store {
         }
         let has_deleted = delete_rows(&mut tx, tenant).await?;
         if !has_deleted {
+            restore_own_limits(&mut tx, tenant).await?;
             let end = "WITH discarded AS (DELETE FROM queen.tenant_states WHERE tenant = $1 AND state = 'discarded') \
                  UPDATE queen.tenant_states SET purged = true WHERE tenant = $1 AND state = 'moved'";
             sqlx::query(end).bind(tenant.0).execute(&mut *tx).timed(DURING).await?;

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use sqlx::AssertSqlSafe;
 use uuid::Uuid;
 
 use super::{DURING, clear_state, lock_import, set_fence};
@@ -22,6 +23,22 @@ async fn finds(tx: &mut Connection, sql: &'static str, tenant: TenantId, id: Uui
     Ok(sqlx::query(sql).bind(tenant.0).bind(id).execute(tx).timed(DURING).await?.rows_affected() > 0)
 }
 
+/// Puts back the limits and the quota that this cell's operator gave the tenant before a move overwrote them. The caller
+/// must have locked the tenant's state, and must be allowed to write its rows.
+pub(in crate::store) async fn restore_own_limits(tx: &mut Connection, tenant: TenantId) -> StoreResult<()> {
+    for (table, column) in [("queen.tenant_limits", "own_limits"), ("queen.kv_quota", "own_quota")] {
+        let saved =
+            format!("(SELECT {column} AS own FROM queen.tenant_states WHERE tenant = $1 AND {column} IS NOT NULL)");
+        for sql in [
+            format!("DELETE FROM {table} WHERE tenant = $1 AND EXISTS {saved}"),
+            format!("INSERT INTO {table} SELECT r.* FROM {saved} s, jsonb_populate_record(NULL::{table}, s.own) r"),
+        ] {
+            sqlx::query(AssertSqlSafe(sql)).bind(tenant.0).execute(&mut *tx).timed(DURING).await?;
+        }
+    }
+    Ok(())
+}
+
 impl Store {
     /// Starts the tenant move `id` on the target cell.
     ///
@@ -30,17 +47,29 @@ impl Store {
     pub async fn begin_arrival(&self, tenant: TenantId, id: Uuid, peer: Peer<'_>) -> StoreResult<bool> {
         let sql = "INSERT INTO queen.tenant_states AS s (tenant, state, move_id, peer, peer_name) VALUES ($1, 'importing', $2, $3, $4) \
              ON CONFLICT (tenant) DO UPDATE SET state = 'importing', move_id = $2, hold_id = NULL, peer = $3, peer_name = $4, \
-               sealed = s.sealed OR s.purged, was_moved = s.was_moved OR s.purged, purged = false, changed_at = clock_timestamp() \
+               sealed = s.sealed OR s.purged, was_moved = s.was_moved OR s.purged, purged = false, changed_at = clock_timestamp(), \
+               previous_move_id = NULL \
              WHERE s.purged OR s.state = 'importing' AND s.peer = $3";
         let query = sqlx::query(sql).bind(tenant.0).bind(id).bind(peer.id).bind(peer.name);
         Ok(query.execute(&self.pool).timed(DURING).await?.rows_affected() > 0)
     }
 
+    /// Replaces the id `earlier` of a running move, and returns the new id. Returns `None` if that move was aborted or
+    /// taken over. Safe to repeat.
+    pub async fn renew_arrival(&self, tenant: TenantId, earlier: Uuid) -> StoreResult<Option<Uuid>> {
+        let sql = "UPDATE queen.tenant_states SET move_id = CASE WHEN move_id = $2 THEN gen_random_uuid() ELSE move_id END, \
+               previous_move_id = $2, changed_at = clock_timestamp() \
+             WHERE tenant = $1 AND state = 'importing' AND sealed AND $2 IN (move_id, previous_move_id) RETURNING move_id";
+        sqlx::query_scalar(sql).bind(tenant.0).bind(earlier).fetch_optional(&self.pool).timed(DURING).await
+    }
+
     /// Allows the move `id` to start copying the tenant's data into this cell. The caller must have verified that the
-    /// tenant has no rows here, and cannot create any.
+    /// tenant has no rows here, and cannot create any. Its limits and quota are saved for `restore_own_limits`.
     pub async fn seal_arrival(&self, tenant: TenantId, id: Uuid) -> StoreResult<bool> {
-        let sql =
-            "UPDATE queen.tenant_states SET sealed = true WHERE tenant = $1 AND move_id = $2 AND state = 'importing'";
+        let sql = "UPDATE queen.tenant_states SET sealed = true, \
+               own_limits = (SELECT to_jsonb(l) FROM queen.tenant_limits l WHERE tenant = $1), \
+               own_quota = (SELECT to_jsonb(k) FROM queen.kv_quota k WHERE tenant = $1) \
+             WHERE tenant = $1 AND move_id = $2 AND state = 'importing'";
         self.change_state(sql, tenant, id).await
     }
 
@@ -51,6 +80,7 @@ impl Store {
             return Ok(false);
         }
         finds(&mut tx, "INSERT INTO queen.tenant_arrivals (tenant, move_id) VALUES ($1, $2)", tenant, id).await?;
+        restore_own_limits(&mut tx, tenant).await?;
         clear_state(&mut tx, tenant).await?;
         tx.commit().timed(DURING).await?;
         Ok(true)
@@ -64,14 +94,16 @@ impl Store {
     /// Aborts the move `id` on the target cell, and schedules the deletion of the copied rows. If
     /// [`Store::seal_arrival`] has not yet allowed copying, no data is deleted, because it would belong to an existing
     /// tenant.
-    pub async fn discard_arrival(&self, tenant: TenantId, id: Uuid) -> StoreResult<()> {
+    ///
+    /// With `source`, this aborts the move from that cell even if its id has changed since the caller read it.
+    pub async fn discard_arrival(&self, tenant: TenantId, id: Uuid, source: Option<&str>) -> StoreResult<()> {
         let mut tx = self.pool.begin().timed(DURING).await?;
-        let unsealed =
-            "DELETE FROM queen.tenant_states WHERE tenant = $1 AND move_id = $2 AND state = 'importing' AND NOT sealed";
+        let unsealed = "DELETE FROM queen.tenant_states \
+             WHERE tenant = $1 AND (move_id = $2 OR peer = $3) AND state = 'importing' AND NOT sealed";
         let sealed = "UPDATE queen.tenant_states SET state = CASE WHEN was_moved THEN 'moved' ELSE 'discarded' END, \
-             changed_at = clock_timestamp() WHERE tenant = $1 AND move_id = $2 AND state = 'importing' AND sealed";
-        if !finds(&mut tx, unsealed, tenant, id).await? {
-            finds(&mut tx, sealed, tenant, id).await?;
+             changed_at = clock_timestamp() WHERE tenant = $1 AND (move_id = $2 OR peer = $3) AND state = 'importing' AND sealed";
+        for sql in [unsealed, sealed] {
+            sqlx::query(sql).bind(tenant.0).bind(id).bind(source).execute(&mut *tx).timed(DURING).await?;
         }
         tx.commit().timed(DURING).await
     }

@@ -29,6 +29,8 @@ const CHECK_EVERY: Duration = Duration::from_millis(5);
 const PEERS_TIMEOUT: Duration = Duration::from_millis(200);
 /// How long the target cell waits for open transactions to end when it begins a tenant move.
 const ARRIVAL_WAIT_MAX: Duration = Duration::from_secs(5);
+const LETTER_JOB: &str = "A job on the tenant's dead letters is running. Wait for its end, or cancel it.";
+const REPLACED: &str = "This move was aborted, or another move of the tenant has replaced it.";
 
 /// The reason why a step of a tenant move failed.
 #[derive(Debug, Error)]
@@ -117,7 +119,7 @@ impl TenantWatch {
         let mut obstacles: Vec<String> = older_brokers(&facts).into_iter().collect();
         obstacles.extend(spools.iter().map(|spool| spool_obstacle(spool, "is not running")));
         if facts.has_letter_job {
-            obstacles.push("A job on the tenant's dead letters is running. Wait for its end, or cancel it.".to_owned());
+            obstacles.push(LETTER_JOB.to_owned());
         }
         Ok(TenantMoveStatus { state: self.store.tenant_state(tenant).await?, facts, obstacles })
     }
@@ -129,11 +131,18 @@ impl TenantWatch {
     }
 
     /// Begins a tenant move on the target cell, and returns the move's id. From then on, the cell rejects writes from
-    /// earlier attempts to move this tenant.
-    pub async fn import(&self, tenant: TenantId, source: Peer<'_>) -> Result<Uuid, MoveError> {
+    /// earlier attempts to move this tenant. With `earlier`, this only gives that move a new id, and fails if it has ended.
+    pub async fn import(&self, tenant: TenantId, source: Peer<'_>, earlier: Option<Uuid>) -> Result<Uuid, MoveError> {
         const HAS_DATA: &str = "The target cell already has queues, keys or timers of this tenant. Delete them first.";
         let (facts, state) = (self.store.cell_facts(tenant).await?, self.store.tenant_state(tenant).await?);
         older_brokers(&facts).map_or(Ok(()), |why| Err(MoveError::Conflict(why)))?;
+        if let Some(earlier) = earlier {
+            return self
+                .store
+                .renew_arrival(tenant, earlier)
+                .await?
+                .ok_or_else(|| MoveError::Conflict(REPLACED.to_owned()));
+        }
         match &state {
             None => require(!facts.has_data, HAS_DATA)?,
             Some(row) if matches!(row.state, State::Moved | State::Discarded) && !row.purged => {
@@ -151,7 +160,7 @@ impl TenantWatch {
                 require(!self.store.cell_facts(tenant).await?.has_data, HAS_DATA)
             };
             if let Err(error) = is_empty.await {
-                self.store.discard_arrival(tenant, id).await?;
+                self.store.discard_arrival(tenant, id, None).await?;
                 return Err(error);
             }
             require(self.store.seal_arrival(tenant, id).await?, "Another move of this tenant has begun.")?;
@@ -210,6 +219,10 @@ impl TenantWatch {
         }
         // Check again for unprocessed messages and timers, because a file import may have added some.
         require(!self.store.has_staged_rows(tenant).await?, STAGED)?;
+        // Until now, a job or a broker could still start.
+        let facts = self.store.cell_facts(tenant).await?;
+        require(!facts.has_letter_job, LETTER_JOB)?;
+        older_brokers(&facts).map_or(Ok(()), |why| Err(MoveError::Conflict(why)))?;
         require(self.store.seal_hold(tenant, hold).await?, ENDED)
     }
 
@@ -231,8 +244,9 @@ impl TenantWatch {
         Ok(())
     }
 
-    /// Runs one step of a tenant move. Every step is idempotent.
-    pub async fn step(&self, tenant: TenantId, step: Step, id: Uuid) -> Result<(), MoveError> {
+    /// Runs one step of a tenant move. Every step is idempotent. With `peer`, [`Step::Discard`] applies to any move from
+    /// that cell.
+    pub async fn step(&self, tenant: TenantId, step: Step, id: Uuid, peer: Option<&str>) -> Result<(), MoveError> {
         let store = &self.store;
         match step {
             // The tenant's writes stay paused after the commit, so the other brokers need no notification.
@@ -240,7 +254,11 @@ impl TenantWatch {
                 return require(store.commit_hold(tenant, id).await?, "The hold has expired or was released.");
             }
             Step::Release => drop(store.release_hold(tenant, id).await?),
-            Step::Resume => drop(store.resume_tenant(tenant, id).await?),
+            Step::Resume => {
+                store.resume_tenant(tenant, id).await?;
+                let has_moved = store.tenant_state(tenant).await?.is_some_and(|row| row.state == State::Moved);
+                require(!has_moved, "The tenant has already moved to another cell.")?;
+            }
             Step::Finish => {
                 require(store.finish_move(tenant, id).await?, "This move is not committed, or was aborted.")?
             }
@@ -250,10 +268,10 @@ impl TenantWatch {
             }
             Step::Activate => {
                 let is_active = store.activate_arrival(tenant, id).await? || store.has_arrived(tenant, id).await?;
-                require(is_active, "This move was aborted, or another move of the tenant has replaced it.")?;
+                require(is_active, REPLACED)?;
             }
             Step::Discard => {
-                store.discard_arrival(tenant, id).await?;
+                store.discard_arrival(tenant, id, peer).await?;
                 require(!store.has_arrived(tenant, id).await?, "The tenant is already active in the target cell.")?;
             }
         }
