@@ -34,6 +34,16 @@ pub const PAGE_KEYS_FACTOR: usize = 4;
 
 /// The longest lifetime of an expiring key, which is a hundred years.
 pub const LIFE_SECONDS_MAX: i64 = 100 * 365 * 86_400;
+const NAMESPACE_BYTES_MAX: usize = 64;
+
+/// Returns an error message if `name` is not a valid namespace.
+pub fn check_namespace(name: &str) -> Result<(), &'static str> {
+    let is_first = |c: u8| c.is_ascii_lowercase() || c.is_ascii_digit();
+    let is_valid = name.len() <= NAMESPACE_BYTES_MAX
+        && name.bytes().next().is_some_and(is_first)
+        && name.bytes().all(|c| is_first(c) || b"._-".contains(&c));
+    if is_valid { Ok(()) } else { Err("the namespace must match ^[a-z0-9][a-z0-9._-]{0,63}$") }
+}
 
 #[derive(Clone, Debug)]
 pub enum Operation {

@@ -2,20 +2,17 @@
 
 use super::format::Trailer;
 use super::parse::{Deletion, Parser, Step};
-use super::{CHUNK_BYTES_MAX, Transfers};
+use super::{CHUNK_BYTES_MAX, Transfers, key_versions};
 use crate::broker::concurrency::long_work;
 use crate::broker::concurrency::memory::{Held, Purpose};
 use crate::broker::error::{BrokerError, BrokerResult};
 use crate::broker::messages::encryption::NO_KEY;
 use crate::store::StoreError;
 use crate::store::transfer::digests::Filter;
-use crate::store::transfer::kinds::{KEY_VERSIONS, Kind, LIMITS, PARTITION, QUEUE, QUOTA, STAGED};
+use crate::store::transfer::kinds::{KEY, KEY_VERSIONS, Kind, LIMITS, PARTITION, QUEUE, QUOTA, STAGED};
 use crate::store::transfer::log::Span;
 use crate::store::transfer::writer::Writer;
 
-/// The highest version of a key-value entry that a non-operator may import. All tenants share one version sequence. If
-/// one tenant advanced it to its limit, the imports and moves of other tenants would fail.
-const TENANT_KEY_VERSION_MAX: i64 = 100_000_000_000_000;
 const CELLS_DIFFER: &str =
     "the two cells have different encryption keys. Give their brokers the same QUEEN_ENCRYPTION_KEY";
 
@@ -41,11 +38,6 @@ pub(super) struct Applied {
     pub end: Option<(Trailer, u64)>,
 }
 
-#[derive(serde::Deserialize)]
-struct KeyVersions {
-    last: i64,
-}
-
 fn invalid(first: u64, last: u64, why: &str) -> BrokerError {
     let lines = if first < last { format!("lines {first} to {last}") } else { format!("line {last}") };
     BrokerError::Invalid(format!("{lines}: {why}"))
@@ -62,6 +54,7 @@ pub(super) fn bad_data(error: &StoreError) -> Option<String> {
 /// Writes the parser's remaining export lines to the database. [`BrokerError::Invalid`] means that a retry cannot help.
 pub(super) async fn apply(writer: &mut Writer, parser: &mut Parser<'_>, origin: Origin) -> BrokerResult<Applied> {
     let mut applied = Applied::default();
+    parser.validates = matches!(origin, Origin::File { .. });
     if matches!(origin, Origin::File { is_decrypted: true, .. }) {
         parser.rekeying.encrypting = writer.encrypting_queues().await?;
     }
@@ -141,15 +134,18 @@ async fn records(
             applied.has_ignored_limits = true;
             return Ok(Ok(()));
         }
-        Origin::File { is_operator: false, .. } if *kind == KEY_VERSIONS => {
-            let most = writer.last_key_version().await?.max(TENANT_KEY_VERSION_MAX);
-            let versions = serde_json::from_str::<Vec<KeyVersions>>(json);
-            if !versions.is_ok_and(|versions| versions.iter().all(|version| version.last <= most)) {
-                return Ok(Err(format!("only an operator can import key versions above {most}")));
-            }
-        }
         Origin::Move { .. } if *kind == STAGED => return Ok(Err("a move cannot hold staged records".to_owned())),
         _ => applied.has_queues |= *kind == QUEUE,
+    }
+    if *kind == KEY || *kind == KEY_VERSIONS {
+        let most = match origin {
+            Origin::File { is_operator, .. } => key_versions::imported_max(is_operator),
+            Origin::Move { .. } => key_versions::MOVED_MAX,
+        };
+        let raised = key_versions::raise(writer, json, most).await?;
+        if raised.is_err() || *kind == KEY_VERSIONS {
+            return Ok(raised);
+        }
     }
     let written = if *kind == PARTITION {
         let spans = writer.write_partitions(json).await?;

@@ -26,6 +26,8 @@ use crate::store::transfer::writer::Writer;
 /// these bounds, the concurrent requests share half of the pool.
 const DIGEST_READS_MIN: usize = 2;
 const DIGEST_READS_MAX: usize = 3;
+const NO_QUOTA: &str = "the tenant has keys, timers or stream queries, for which the target cell requires a quota. Grant one \
+     in the source cell, and it will move with the tenant";
 
 /// Identifies a tenant move on the cell that receives the tenant.
 #[derive(Clone, Copy, Debug)]
@@ -191,8 +193,14 @@ impl Transfers {
     /// Checks the copied partitions for missing messages, and returns the number of damaged partitions. These are
     /// emptied, so that they are copied again. If `filter` has buckets, only each partition's newest segment is
     /// checked.
+    ///
+    /// Also fails if the tenant could not use its keys here. Every pass ends with this check, including the last one,
+    /// during which the tenant cannot change.
     pub async fn check_messages(&self, target: Target, filter: Filter<'_>) -> BrokerResult<u64> {
         let mut writer = self.writer(target).await?;
+        if self.needs_quota(target.tenant) && writer.lacks_quota(target.tenant).await? {
+            return Err(BrokerError::Invalid(NO_QUOTA.to_owned()));
+        }
         let partitions = writer.reset_damaged(filter).await?;
         if partitions > 0 {
             tracing::warn!(

@@ -89,6 +89,7 @@ impl Transfers {
             queue: queue.map(str::to_owned),
             decrypted: decrypts,
             key_check: key_check(&self.encryption).filter(|_| !decrypts),
+            portable_state_keys: true,
         };
         Ok(Some(self.stream(snapshot, tenant, Selection::File(header), slot)))
     }

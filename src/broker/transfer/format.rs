@@ -34,6 +34,9 @@ pub(super) struct Header {
     pub decrypted: bool,
     /// A fixed text encrypted with the exporting broker's key, so that an importer can check that it has the same key.
     pub key_check: Option<String>,
+    /// Whether the keys of stream state have a placeholder for the id of their partition. Older brokers wrote the id.
+    #[serde(default)]
+    pub portable_state_keys: bool,
 }
 
 impl Header {

@@ -17,9 +17,9 @@ use crate::broker::error::{BrokerError, BrokerResult};
 use crate::ids::{NAME_BYTES_MAX, QueueId, QueueName, TenantId};
 use crate::store::StoreError;
 use crate::store::transfer::imports::Import;
-use crate::store::transfer::kinds::{QUEUE, TIMER};
-use crate::store::transfer::publish::{Destination, Published};
-use crate::store::transfer::writer::Writer;
+use crate::store::transfer::kinds::{KEY, LIMITS, QUEUE, STAGED, STREAM_QUERY, TIMER};
+use crate::store::transfer::publish::Published;
+use crate::store::transfer::writer::{Destination, Writer};
 
 /// After an import, the timer task searches this far into the past, so that overdue imported timers fire.
 const TIMERS_OVERDUE: Duration = Duration::from_secs(100 * 365 * 86_400);
@@ -153,7 +153,12 @@ impl Transfers {
         is_operator: bool,
     ) -> BrokerResult<Progress> {
         let (header, queue) = (Header::parse(&import.header).map_err(BrokerError::Invalid)?, import.queue.clone());
-        let to = Destination { tenant, queue: queue.as_deref(), is_source_tenant: header.tenant == tenant.0 };
+        let to = Destination {
+            tenant,
+            queue: queue.as_deref(),
+            is_source_tenant: header.tenant == tenant.0,
+            is_renamed: queue != header.queue,
+        };
         let rekeying = Rekeying {
             encryption: &self.encryption,
             from: TenantId(header.tenant),
@@ -188,9 +193,13 @@ impl Transfers {
         if let Some((trailer, checksum)) = applied.end {
             verify(trailer, checksum, &parser.counts, to)
                 .map_err(|why| BrokerError::Invalid(format!("line {}: {why}", parser.lines)))?;
+            if !header.portable_state_keys {
+                writer.replace_partition_ids().await?;
+            }
             published = Some(self.publish(&mut writer, to, &parser.counts).await?);
         } else {
-            self.check_early(&mut writer, to, &import, applied.has_queues).await?;
+            let brings_limits = is_operator && parser.counts.contains_key(LIMITS.name);
+            self.check_early(&mut writer, to, &import, applied.has_queues, brings_limits).await?;
         }
         let committed = writer.commit().await;
         // Invalidate the caches even if the commit returned an error, because it may still have succeeded.
@@ -204,19 +213,21 @@ impl Transfers {
         Ok(Progress { is_complete, has_completed: is_complete, has_ignored_limits, ..Progress::from(&import) })
     }
 
-    /// Checks for queue conflicts and the storage limit during an import, so that a doomed upload stops early.
+    /// Checks for queue conflicts and the storage limit during an import, so that a doomed upload stops early. If the
+    /// file brings its own limits, only the last step decides which ones apply.
     async fn check_early(
         &self,
         writer: &mut Writer,
         to: Destination<'_>,
         import: &Import,
         has_queues: bool,
+        brings_limits: bool,
     ) -> BrokerResult<()> {
         if has_queues && let Some(conflict) = writer.occupied_queue(to).await? {
             return Err(BrokerError::Invalid(conflict));
         }
         match self.limits.of(to.tenant).and_then(|limited| limited.allowance.stored_bytes) {
-            Some(most) if import.bytes > most => Err(BrokerError::Invalid(format!(
+            Some(most) if import.bytes > most && !brings_limits => Err(BrokerError::Invalid(format!(
                 "line {}: the messages exceed the tenant's limit of {most} stored bytes",
                 import.lines
             ))),
@@ -225,7 +236,8 @@ impl Transfers {
     }
 
     async fn publish(&self, writer: &mut Writer, to: Destination<'_>, counts: &Counts) -> BrokerResult<Vec<Published>> {
-        let published = match writer.publish(to).await {
+        let decrypt = |name: &str, payload: &[u8]| self.encryption.open(QueueName { tenant: to.tenant, name }, payload);
+        let published = match writer.publish(to, &decrypt).await {
             Err(StoreError::Refused { sqlstate, .. }) if sqlstate == "23505" => {
                 let what = "a queue, timer or dead letter of the file has just been created";
                 return Err(BrokerError::overloaded(what, 1));
@@ -234,13 +246,15 @@ impl Transfers {
             Ok(published) => published.map_err(BrokerError::Invalid)?,
         };
         let allowance = self.limits.of(to.tenant).map(|limited| limited.allowance).unwrap_or_default();
-        if let Some(exceeded) = writer.exceeded_limit(to.tenant, allowance.queues, allowance.stored_bytes).await? {
+        let kinds: Vec<&str> = counts.keys().map(String::as_str).collect();
+        if let Some(exceeded) = writer.exceeded_limit(to.tenant, allowance, &kinds).await? {
             return Err(BrokerError::Invalid(exceeded));
         }
-        let has_state = counts.contains_key("key") || counts.contains_key(TIMER.name);
-        if has_state && self.requires_grant && to.tenant != TenantId::DEFAULT && !writer.has_quota(to.tenant).await? {
+        writer.adopt_limits(to.tenant).await?;
+        let has_state = [KEY.name, TIMER.name, STAGED.name, STREAM_QUERY.name].iter().any(|kind| kinds.contains(kind));
+        if has_state && self.needs_quota(to.tenant) && writer.lacks_quota(to.tenant).await? {
             return Err(BrokerError::Invalid(
-                "the file holds keys or timers, but the tenant has no quota for them".into(),
+                "the file holds keys, timers or stream queries, but the tenant has no quota for them".into(),
             ));
         }
         Ok(published)

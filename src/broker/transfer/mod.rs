@@ -10,8 +10,10 @@ mod encode;
 pub mod export;
 pub mod format;
 pub mod import;
+mod key_versions;
 mod parse;
 mod payloads;
+mod validate;
 
 use std::sync::Arc;
 
@@ -24,6 +26,7 @@ use crate::broker::messages::encryption::Encryption;
 use crate::broker::notify::group_caches::GroupCaches;
 use crate::broker::notify::peers::Peers;
 use crate::broker::timers::alarm::Alarm;
+use crate::ids::TenantId;
 use crate::store::Store;
 pub use apply::Part;
 
@@ -48,6 +51,13 @@ pub struct Transfers {
     pub(super) zstd_level: i32,
     pub(super) requires_grant: bool,
     pub(super) slots: Slots,
+}
+
+impl Transfers {
+    /// Whether the tenant can use keys, timers and stream queries only if it has a quota.
+    fn needs_quota(&self, tenant: TenantId) -> bool {
+        self.requires_grant && tenant != TenantId::DEFAULT
+    }
 }
 
 /// Limits concurrent exports. Tenant moves have a separate limit, so that backups cannot delay a move while it has

@@ -13,15 +13,12 @@ use uuid::Uuid;
 
 use super::format::{Counts, HASHES, MESSAGE, Trailer, extend_checksum};
 use super::payloads::{self, Rekeying};
+use super::validate::{self, TRANSACTION_ID_BYTES_MAX};
 use crate::broker::messages::segment::{self, Frame, SEGMENT_BYTES_MAX, SEGMENT_MESSAGES_MAX};
-use crate::ids::{IdTimestamps, NAME_BYTES_MAX};
+use crate::ids::IdTimestamps;
 use crate::store::transfer::digests::PartitionNames;
 use crate::store::transfer::kinds::{Kind, STAGED};
 use crate::store::transfer::log::Run;
-
-/// The maximum length of an imported transaction id. It is higher than for pushes, because a repeating timer appends a
-/// timestamp to the transaction ids of its messages.
-const TRANSACTION_ID_BYTES_MAX: usize = 2 * NAME_BYTES_MAX;
 
 /// Consecutive export lines that are written to the database together.
 #[derive(Debug)]
@@ -121,6 +118,8 @@ pub(super) struct Parser<'a> {
     pub checksum: u64,
     pub counts: Counts,
     pub rekeying: Rekeying<'a>,
+    /// Whether records must follow the rules of the API. A move copies whatever its source has stored.
+    pub validates: bool,
     zstd_level: i32,
 }
 
@@ -140,7 +139,15 @@ impl<'a> Parser<'a> {
     pub fn new(text: &'a str, rekeying: Rekeying<'a>, zstd_level: i32) -> Parser<'a> {
         let lines: Box<dyn Iterator<Item = &'a str> + Send> =
             Box::new(text.lines().map(str::trim_ascii_end).filter(|line| !line.is_empty()));
-        Parser { rest: lines.peekable(), lines: 0, checksum: 0, counts: Counts::new(), rekeying, zstd_level }
+        Parser {
+            rest: lines.peekable(),
+            lines: 0,
+            checksum: 0,
+            counts: Counts::new(),
+            rekeying,
+            validates: true,
+            zstd_level,
+        }
     }
 
     pub fn is_at_end(&mut self) -> bool {
@@ -194,6 +201,10 @@ impl<'a> Parser<'a> {
                 json.push_str(&self.with_stored_payload(kind, line)?);
             } else {
                 json.push_str(decode::<&RawValue>(line)?.get());
+            }
+            if self.validates {
+                validate::record(kind, line)
+                    .map_err(|why| format!("a record of the type {} has an invalid value: {why}", kind.name))?;
             }
             count += 1;
         }
@@ -272,10 +283,11 @@ impl<'a> Parser<'a> {
             transaction_id.filter(|text| text.len() <= TRANSACTION_ID_BYTES_MAX && !text.contains('\0'));
         let transaction_id = transaction_id.ok_or("transactionId is missing, is too long or contains NUL")?;
         let headers = line.headers.map(RawValue::get);
-        if headers.is_some_and(|headers| !headers.starts_with('{')) {
-            return Err("headers must be an object".to_owned());
-        }
         let payload = payloads::read(line.payload, line.payload_base64)?;
+        if self.validates {
+            headers.map_or(Ok(()), validate::headers)?;
+            line.payload_base64.map_or(Ok(()), |_| validate::json_payload(&payload))?;
+        }
         let converted = self.rekeying.convert(&line.queue.0, &payload, line.encrypted)?;
         let is_minted = transaction_id == id.as_hyphenated().encode_lower(&mut Uuid::encode_buffer());
         let frame = Frame {

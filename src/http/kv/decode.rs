@@ -7,13 +7,12 @@ use std::sync::Arc;
 use serde_json::value::RawValue;
 
 use crate::broker::kv::number::Number;
-use crate::broker::kv::{Change, KeyName, KeyRange, LIFE_SECONDS_MAX, Operation, Write};
+use crate::broker::kv::{Change, KeyName, KeyRange, LIFE_SECONDS_MAX, Operation, Write, check_namespace};
 use crate::config::KeysConfig;
 use crate::http::fields::{Field, NO_REPEATS, fields};
 use crate::http::json;
 use crate::input;
 
-const NS_BYTES_MAX: usize = 64;
 /// The default number of keys per page.
 const PAGE_DEFAULT: i64 = 100;
 /// Versions must stay below 2^53, so that JavaScript numbers can represent them exactly.
@@ -186,11 +185,7 @@ fn range(fields: &Fields<'_>, ns: String, prefix: String, limits: &KeysConfig) -
 }
 
 fn namespace(ns: &str) -> Decoded<String> {
-    let is_first = |c: u8| c.is_ascii_lowercase() || c.is_ascii_digit();
-    let is_fine = ns.len() <= NS_BYTES_MAX
-        && ns.bytes().next().is_some_and(is_first)
-        && ns.bytes().all(|c| is_first(c) || b"._-".contains(&c));
-    if is_fine { Ok(ns.to_owned()) } else { refused(BAD, "the namespace must match ^[a-z0-9][a-z0-9._-]{0,63}$") }
+    check_namespace(ns).map_or_else(|why| refused(BAD, why), |()| Ok(ns.to_owned()))
 }
 
 fn key_name(ns: String, key: String, limits: &KeysConfig) -> Decoded<KeyName> {

@@ -10,8 +10,8 @@
 mod of_tenants;
 
 use crate::store::catalog::new_rows::insert_cursors;
-use of_tenants::{KEY, LABEL_SUBSCRIPTION, QUEUE_SUBSCRIPTION, STREAM_QUERY};
-pub use of_tenants::{KEY_VERSIONS, LIMITS, QUOTA, STAGED, STREAM_STATE};
+pub use of_tenants::{KEY, KEY_VERSIONS, LIMITS, QUOTA, STAGED, STREAM_QUERY, STREAM_STATE};
+use of_tenants::{LABEL_SUBSCRIPTION, QUEUE_SUBSCRIPTION};
 
 /// A field of an exported record: (JSON name, SQL expression, SQL type). If the expression is a plain `t.column`, an
 /// import writes the field to that column. Write `(t.column)` to prevent that.
@@ -87,27 +87,33 @@ const PAYLOAD: (&str, &str) = ("payload", "r.payload");
 const ENCRYPTED: (&str, &str) = ("is_encrypted", "r.encrypted");
 const TEXT_VALUE: (&str, &str) = ("value", "convert_from(r.payload, 'UTF8')");
 
-/// SQL that XORs the last four bytes of the UUID `$row.id` with those of the tenant id `$1`. Applying it twice restores
-/// the id. The leading timestamp is unchanged, so dead letters keep their order.
-macro_rules! other_id {
-    ($row:literal) => {
+/// SQL that adds (`"+"`) or subtracts (`"-"`) the last 40 bits of the import's id `$1` in the last 60 bits of a UUID.
+/// Unlike random ids, the results keep their order, which is also the order of dead letters and of timers that are due
+/// together.
+macro_rules! shifted_id {
+    ($id:literal, $sign:literal) => {
         concat!(
             "(left(",
-            $row,
-            ".id::text, 28) || lpad(to_hex(('x' || right(",
-            $row,
-            ".id::text, 8))::bit(32)::int # ('x' || right($1::text, 8))::bit(32)::int), 8, '0'))::uuid"
+            $id,
+            "::text, 20) || lpad(to_hex((('x' || right(replace(",
+            $id,
+            "::text, '-', ''), 15))::bit(60)::bigint ",
+            $sign,
+            " ('x' || right($1::uuid::text, 10))::bit(40)::bigint) & ((1::bigint << 60) - 1)), 15, '0'))::uuid"
         )
     };
 }
 
-pub(super) use other_id;
+pub(super) use shifted_id;
 
 /// SQL for the id under which an imported record is stored. A file import stores temporary ids until it completes
 /// (`publish.rs`). The file's own ids could collide with the original rows, or with a concurrent import of the same
 /// file, because ids must be unique across tenants.
-const WRITTEN_ID: &str =
-    concat!("CASE WHEN (SELECT 1 FROM queen.imports WHERE id = $1) IS NULL THEN r.id ELSE ", other_id!("r"), " END");
+const WRITTEN_ID: &str = concat!(
+    "CASE WHEN (SELECT 1 FROM queen.imports WHERE id = $1) IS NULL THEN r.id ELSE ",
+    shifted_id!("r.id", "+"),
+    " END"
+);
 
 pub static QUEUE: Kind = Kind {
     name: "queue",
@@ -146,7 +152,6 @@ pub static QUEUE: Kind = Kind {
     keys: 1,
     spread: 1,
     unique: "tenant, name",
-    valid: "r.\"retryBackoff\" BETWEEN 1 AND 100 AND r.\"maxDeliveries\" <= 1000",
     cascade: DELETE_QUEUES,
     ..KIND
 };
@@ -243,11 +248,12 @@ static CURSOR: Kind = Kind {
              batch_retry_count AS retries, attempts, attempt_start, attempt_end, expired_ends, not_before \
            FROM queen.log_consumers WHERE partition_id = p.id \
            UNION ALL SELECT NULL, name, exact, 0::bigint, 0, NULL, NULL, NULL, NULL, NULL FROM ( \
-             SELECT name, subscribed_at, queen.last_skipped(p.id, p.log_start, p.last_offset, subscribed_at, snapshot) AS exact \
+             SELECT name, subscribed_at, queen.last_skipped(p.id, p.log_start, p.last_offset, subscribed_at, snapshot, snapshot_origin) AS exact \
              FROM queen.consumer_groups g \
              WHERE q.has_snapshots AND g.queue_id + 0 = q.id AND g.mode IS NOT NULL AND g.mode = 'new' AND g.snapshot IS NOT NULL \
                AND p.last_write_at >= g.subscribed_at - interval '1 minute' \
-               AND coalesce(p.created_at, p.last_write_at) < g.subscribed_at \
+               AND (coalesce(p.created_at, p.last_write_at) < g.subscribed_at OR (SELECT pg_visible_in_snapshot(s.writer, g.snapshot) \
+                 FROM queen.log_segments s WHERE s.partition_id = p.id AND s.base_offset >= p.log_start ORDER BY s.base_offset LIMIT 1)) \
                AND (SELECT 1 FROM queen.log_consumers WHERE partition_id = p.id AND group_id = g.id LIMIT 1) IS NULL OFFSET 0) g \
            WHERE q.has_snapshots AND exact <> queen.last_skipped(p.id, p.log_start, p.last_offset, subscribed_at, NULL) \
            OFFSET 0) c WHERE name IS NOT NULL OFFSET 0) t",
@@ -353,8 +359,7 @@ pub static TIMER: Kind = Kind {
     spread: 2,
     payload: Some(("t.payload", "t.is_encrypted")),
     columns: &[PAYLOAD, ENCRYPTED],
-    // A timer that repeats with an interval of zero would fire continuously.
-    valid: "r.attempts < 2e9 AND r.repeat::json ->> 'everySeconds' IS DISTINCT FROM '0'",
+    valid: "r.attempts < 2e9",
     ..KIND
 };
 

@@ -7,13 +7,16 @@
 //! it the only writer of the tenant's data.
 
 pub mod changes;
+mod conflicts;
 pub mod digests;
 pub mod imports;
 pub mod kinds;
+mod limits;
 pub mod log;
 pub mod publish;
 pub mod snapshot;
 mod statements;
+mod stream_state;
 pub mod writer;
 
 use std::time::Duration;

@@ -1,14 +1,15 @@
 //! The last step of an import, which moves the imported rows from a temporary tenant id to the real tenant.
 //!
 //! In the statements here, `$1` is the temporary tenant id, and `$2` the real tenant. `$3` is the new name of a single
-//! imported queue, or NULL if queues keep their names. `$4` says whether the file was exported from the tenant `$2`.
+//! imported queue, or NULL if queues keep their names. `$4` says whether the import restores the original, with the
+//! same tenant and name. Otherwise it creates a copy, which must not share ids with the original.
 
 use sqlx::AssertSqlSafe;
 
 use super::WRITING;
-use super::kinds::{DELETE_PARTITIONS, DELETE_QUEUES, other_id};
-use super::writer::Writer;
-use crate::ids::TenantId;
+use super::conflicts::Decrypt;
+use super::kinds::{DELETE_PARTITIONS, DELETE_QUEUES, shifted_id};
+use super::writer::{Destination, Writer};
 use crate::store::error::{StoreResult, Timed};
 use crate::store::names::lock_all_names;
 use crate::store::tenant_states::clear_state;
@@ -17,50 +18,33 @@ use crate::store::tenant_states::clear_state;
 const REPLACED: &str = "(SELECT id, name, created_at FROM queen.queues WHERE tenant = $1 OFFSET 0) n, \
      LATERAL (SELECT id, name FROM queen.queues WHERE tenant = $2 AND name = coalesce($3, n.name) OFFSET 0) o";
 
-/// Subqueries that describe a conflict: an imported key, timer or stream query that already exists and differs.
-const CONFLICTS: &str = "(SELECT format('the key %s in the namespace %s already exists with another value or version', \
-         to_json(n.key), to_json(n.ns)) \
-       FROM queen.kv n, LATERAL (SELECT * FROM queen.kv WHERE tenant = $2 AND ns = n.ns AND key = n.key OFFSET 0) o \
-       WHERE n.tenant = $1 AND coalesce(o.expires_at > now(), true) AND coalesce(n.expires_at > now(), true) \
-         AND (o.version, o.value) <> (n.version, n.value) LIMIT 1), \
-     (SELECT format('the timer %s of the queue %s already exists', to_json(o.key), to_json(o.queue)) \
-       FROM queen.timers n, LATERAL (SELECT * FROM queen.timers WHERE tenant = $2 AND queue = coalesce($3, n.queue) AND key = n.key OFFSET 0) o \
-       WHERE n.tenant = $1 AND o.message_id <> n.message_id LIMIT 1), \
-     (SELECT format('the stream query %s already exists with state or with another configuration', to_json(o.name)) \
-       FROM queen.stream_queries n, LATERAL (SELECT * FROM queen.stream_queries WHERE tenant = $2 AND name = n.name OFFSET 0) o \
-       WHERE n.tenant = $1 AND (o.config_hash <> n.config_hash \
-         OR (SELECT 1 FROM queen.stream_shards WHERE state_id = o.state_id LIMIT 1) IS NOT NULL) LIMIT 1)";
-
-/// Rejects a single-queue import that has timers of several queues. Renaming the queue could make their keys collide.
-const MIXED_TIMERS: &str = "(SELECT 'the file is the export of one queue, but has timers of several' FROM queen.timers \
-     WHERE tenant = $1 AND $3 IS NOT NULL HAVING min(queue) <> max(queue))";
-
-/// Rejects an import with huge offsets, which could overflow the statements that sum offsets over all tenants.
-const TOO_LARGE: &str = "(SELECT 'the offsets in the file are too large' FROM (SELECT id FROM queen.queues WHERE tenant = $1 OFFSET 0) q, \
-       LATERAL (SELECT id, log_start FROM queen.log_partitions WHERE queue_id = q.id OFFSET 0) p, \
-       LATERAL (SELECT sum(greatest(committed, abs(total_consumed))) AS total FROM queen.log_consumers WHERE partition_id = p.id) c \
-     HAVING sum(p.log_start + coalesce(c.total, 0)) > 1e15)";
-
 /// SQL for the final id of the imported row `n`. The row gets its original id from the file if that id is unused, and
-/// otherwise keeps its temporary id. If the file came from another tenant, the row always keeps its temporary id,
-/// because the two tenants may later share a cell.
+/// otherwise keeps its temporary id. A copy always keeps its temporary id, because it may later share a cell with the
+/// original.
 macro_rules! final_id {
     ($table:literal) => {
         concat!(
             "CASE WHEN $4 AND (SELECT 1 FROM queen.",
             $table,
             " o WHERE o.id = ",
-            other_id!("n"),
+            shifted_id!("n.id", "-"),
             ") IS NULL THEN ",
-            other_id!("n"),
+            shifted_id!("n.id", "-"),
             " ELSE n.id END"
         )
     };
 }
 
+/// SQL for the id of the message that an imported timer will store.
+macro_rules! final_message_id {
+    () => {
+        concat!("CASE WHEN $4 THEN message_id ELSE ", shifted_id!("message_id", "+"), " END")
+    };
+}
+
 /// The statements that move imported rows from the temporary tenant id to the real tenant. On a conflict, the tenant's
-/// existing row is kept, unless it is an expired key-value entry.
-const HAND_OVER: [&str; 17] = [
+/// existing row is kept, unless it is a key-value entry that has expired or has the lower version.
+const HAND_OVER: &[&str] = &[
     // Some consumer groups pop from all queues that have a given `namespace` or `task` option. Subscribe them to the
     // matching imported queues, as if those had just been created.
     "INSERT INTO queen.consumer_groups (queue_id, name, mode, subscribed_at, registered_at, conflation) \
@@ -85,15 +69,19 @@ const HAND_OVER: [&str; 17] = [
        labelled_by = pg_current_xact_id() WHERE tenant = $1 RETURNING id) \
      UPDATE queen.imports SET queue_ids = ARRAY(SELECT id FROM given) WHERE id = $1",
     "DELETE FROM queen.kv WHERE ctid = ANY (ARRAY(SELECT o.ctid FROM queen.kv n, \
-       LATERAL (SELECT ctid, expires_at FROM queen.kv WHERE tenant = $2 AND ns = n.ns AND key = n.key OFFSET 0) o \
-       WHERE n.tenant = $1 AND o.expires_at <= now()))",
+       LATERAL (SELECT ctid, expires_at, version FROM queen.kv WHERE tenant = $2 AND ns = n.ns AND key = n.key OFFSET 0) o \
+       WHERE n.tenant = $1 AND (o.expires_at <= now() OR o.version < n.version AND coalesce(n.expires_at > now(), true))))",
     "DELETE FROM queen.kv n WHERE tenant = $1 AND (SELECT 1 FROM queen.kv WHERE tenant = $2 AND ns = n.ns AND key = n.key) IS NOT NULL",
     // Give each key a new `row_id`, so that lookups find it. If the tenant deleted the same key during the import,
     // lookups of that key skip all older row ids (`names.rs`).
     "UPDATE queen.kv SET tenant = $2, row_id = DEFAULT WHERE tenant = $1",
     "DELETE FROM queen.timers n WHERE tenant = $1 \
        AND (SELECT 1 FROM queen.timers WHERE tenant = $2 AND queue = coalesce($3, n.queue) AND key = n.key) IS NOT NULL",
-    "UPDATE queen.timers SET tenant = $2, queue = coalesce($3, queue), row_id = DEFAULT WHERE tenant = $1",
+    concat!(
+        "UPDATE queen.timers SET tenant = $2, queue = coalesce($3, queue), row_id = DEFAULT, message_id = ",
+        final_message_id!(),
+        " WHERE tenant = $1"
+    ),
     // If the tenant already has a stream query of the same name, the imported query replaces it and takes over its id.
     concat!(
         "WITH old AS (DELETE FROM queen.stream_queries WHERE tenant = $2 \
@@ -109,48 +97,22 @@ const HAND_OVER: [&str; 17] = [
     "WITH n AS (DELETE FROM queen.label_subscriptions WHERE tenant = $1 RETURNING *) \
      INSERT INTO queen.label_subscriptions (tenant, namespace, task, group_name, mode, subscribed_at, conflation, seen_at) \
      SELECT $2, namespace, task, group_name, mode, subscribed_at, conflation, seen_at FROM n ON CONFLICT DO NOTHING",
-    "WITH n AS (DELETE FROM queen.tenant_limits WHERE tenant = $1 RETURNING *) \
-     INSERT INTO queen.tenant_limits (tenant, requests_per_second, messages_per_second, stored_bytes, queues, parked_pops) \
-     SELECT $2, requests_per_second, messages_per_second, stored_bytes, queues, parked_pops FROM n ON CONFLICT DO NOTHING",
-    "WITH n AS (DELETE FROM queen.kv_quota WHERE tenant = $1 RETURNING *) \
-     INSERT INTO queen.kv_quota (tenant, max_rows, max_bytes, max_timers, max_horizon_seconds, max_queries) \
-     SELECT $2, max_rows, max_bytes, max_timers, max_horizon_seconds, max_queries FROM n ON CONFLICT DO NOTHING",
     "WITH n AS (DELETE FROM queen.import_staged WHERE owner = $1 AND key IS NULL RETURNING *) \
      INSERT INTO queen.staged_messages (tenant, queue, partition, transaction_id, headers, payload) \
      SELECT $2, coalesce($3, queue), partition, transaction_id, headers, payload FROM n ORDER BY id",
-    "WITH n AS (DELETE FROM queen.import_staged WHERE owner = $1 RETURNING *) \
-     INSERT INTO queen.staged_timers (tenant, queue, key, deliver_at, message_id, partition, transaction_id, headers, payload) \
-     SELECT $2, coalesce($3, queue), key, deliver_at, message_id, partition, transaction_id, headers, payload FROM n ORDER BY id",
+    concat!(
+        "WITH n AS (DELETE FROM queen.import_staged WHERE owner = $1 RETURNING *) \
+         INSERT INTO queen.staged_timers (tenant, queue, key, deliver_at, message_id, partition, transaction_id, headers, payload) \
+         SELECT $2, coalesce($3, queue), key, deliver_at, ",
+        final_message_id!(),
+        ", partition, transaction_id, headers, payload FROM n ORDER BY id"
+    ),
 ];
 
-/// Returns a message about the first limit that tenant `$1` exceeds, or no row. `$2` and `$3` are the default limits on
-/// queues and on stored bytes.
-const EXCEEDED: &str = "SELECT format('the tenant would have %s %s, but its limit is %s', used, what, most) \
-     FROM (SELECT $1::uuid AS tenant) t LEFT JOIN queen.tenant_limits l USING (tenant) LEFT JOIN queen.kv_quota k USING (tenant), \
-       LATERAL (VALUES ('queues', coalesce(l.queues, $2)), ('stored bytes', coalesce(l.stored_bytes, $3)), ('keys', k.max_rows), \
-         ('bytes of keys and timers', k.max_bytes), ('timers', k.max_timers), ('stream queries', k.max_queries)) AS m (what, most), \
-       LATERAL (SELECT CASE WHEN most IS NULL THEN NULL \
-         WHEN what = 'queues' THEN (SELECT count(*) FROM queen.queues WHERE tenant = $1) \
-         WHEN what = 'stored bytes' THEN (SELECT sum(s.bytes)::bigint FROM queen.queues q, \
-           LATERAL (SELECT id FROM queen.log_partitions WHERE queue_id = q.id OFFSET 0) p, \
-           LATERAL (SELECT sum(octet_length(frames)) AS bytes FROM queen.log_segments WHERE partition_id = p.id) s WHERE q.tenant = $1) \
-         WHEN what = 'keys' THEN (SELECT count(*) FROM queen.kv WHERE tenant = $1 AND coalesce(expires_at > now(), true)) \
-         WHEN what = 'timers' THEN (SELECT count(*) FROM queen.timers WHERE tenant = $1) \
-         WHEN what = 'stream queries' THEN (SELECT count(*) FROM queen.stream_queries WHERE tenant = $1) \
-         ELSE (SELECT coalesce(sum(octet_length(value)), 0) FROM queen.kv WHERE tenant = $1 AND coalesce(expires_at > now(), true)) \
-           + (SELECT coalesce(sum(octet_length(payload) + coalesce(octet_length(headers), 0)), 0) FROM queen.timers WHERE tenant = $1) \
-         END AS used OFFSET 0) u \
-     WHERE used > most LIMIT 1";
-
-/// Where an import stores its data.
-#[derive(Clone, Copy, Debug)]
-pub struct Destination<'a> {
-    pub tenant: TenantId,
-    /// The name to give the queue when a single queue is imported. `None` keeps the names from the file.
-    pub queue: Option<&'a str>,
-    /// Whether the file was exported from this tenant.
-    pub is_source_tenant: bool,
-}
+/// Removes the `namespace` and `task` of a renamed queue, because the consumers that pop by these labels would process
+/// the original's messages again. If the queue replaces an empty one, it gets that queue's labels.
+const RELABEL: &str = "UPDATE queen.queues SET (namespace, task) = (SELECT coalesce(min(o.namespace), ''), coalesce(min(o.task), '') \
+     FROM queen.queues o WHERE o.tenant = $2 AND o.name = $3) WHERE tenant = $1";
 
 /// A queue that an import has created.
 #[derive(Debug, sqlx::FromRow)]
@@ -164,12 +126,7 @@ pub struct Published {
 impl Writer {
     async fn run(&mut self, sql: &str, to: Destination<'_>) -> StoreResult<()> {
         let query = sqlx::query(AssertSqlSafe(sql.to_owned())).bind(self.tenant.0).bind(to.tenant.0).bind(to.queue);
-        query.bind(to.is_source_tenant).execute(&mut *self.tx).timed(WRITING).await.map(drop)
-    }
-
-    async fn describe(&mut self, sql: String, to: Destination<'_>) -> StoreResult<Option<String>> {
-        let query = sqlx::query_scalar(AssertSqlSafe(sql)).bind(self.tenant.0).bind(to.tenant.0).bind(to.queue);
-        query.fetch_one(&mut *self.tx).timed(WRITING).await
+        query.bind(to.is_source_tenant && !to.is_renamed).execute(&mut *self.tx).timed(WRITING).await.map(drop)
     }
 
     /// Returns an error message if an imported queue would replace an existing queue that is not empty.
@@ -185,7 +142,11 @@ impl Writer {
 
     /// Completes an import by moving its rows to the real tenant, and returns the imported queues. On a conflict with
     /// existing data it returns an error message, and the transaction must be rolled back.
-    pub async fn publish(&mut self, to: Destination<'_>) -> StoreResult<Result<Vec<Published>, String>> {
+    pub async fn publish(
+        &mut self,
+        to: Destination<'_>,
+        decrypt: Decrypt<'_>,
+    ) -> StoreResult<Result<Vec<Published>, String>> {
         clear_state(&mut self.tx, self.tenant).await?;
         let sql = "SELECT coalesce((SELECT true FROM queen.kv WHERE tenant = $1 LIMIT 1), \
              (SELECT true FROM queen.timers WHERE tenant = $1 LIMIT 1), false)";
@@ -204,10 +165,11 @@ impl Writer {
         if let Some(conflict) = self.occupied_queue(to).await? {
             return Ok(Err(conflict));
         }
-        if let Some(conflict) =
-            self.describe(format!("SELECT coalesce({CONFLICTS}, {MIXED_TIMERS}, {TOO_LARGE})"), to).await?
-        {
+        if let Some(conflict) = self.conflict(to, decrypt).await? {
             return Ok(Err(conflict));
+        }
+        if to.is_renamed {
+            self.run(RELABEL, to).await?;
         }
         let sql = "SELECT id, coalesce($3, name) AS name, \
                (SELECT id FROM queen.queues WHERE tenant = $2 AND name = coalesce($3, n.name)) AS replaced \
@@ -250,23 +212,5 @@ impl Writer {
             sqlx::query(AssertSqlSafe(sql)).bind(self.tenant.0).bind(ids).execute(&mut *self.tx).timed(WRITING).await?;
         }
         Ok(())
-    }
-
-    /// Returns an error message if the tenant exceeds a limit. `queues` and `stored_bytes` are the limits that apply if
-    /// the tenant has none of its own.
-    pub async fn exceeded_limit(
-        &mut self,
-        tenant: TenantId,
-        queues: Option<i64>,
-        stored_bytes: Option<i64>,
-    ) -> StoreResult<Option<String>> {
-        let query = sqlx::query_scalar(EXCEEDED).bind(tenant.0).bind(queues).bind(stored_bytes);
-        query.fetch_optional(&mut *self.tx).timed(WRITING).await
-    }
-
-    /// Whether the tenant has a quota of keys and timers.
-    pub async fn has_quota(&mut self, tenant: TenantId) -> StoreResult<bool> {
-        let query = sqlx::query_scalar("SELECT EXISTS (SELECT FROM queen.kv_quota WHERE tenant = $1)").bind(tenant.0);
-        query.fetch_one(&mut *self.tx).timed(WRITING).await
     }
 }

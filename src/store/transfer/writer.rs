@@ -1,26 +1,31 @@
 //! The transaction that writes one chunk of the records of an import or a tenant move.
 
-use sqlx::postgres::PgRow;
-use sqlx::{AssertSqlSafe, Row};
+use sqlx::AssertSqlSafe;
 use uuid::Uuid;
 
 use super::WRITING;
 use super::digests::Filter;
 use super::kinds::{Kind, STREAM_STATE};
-use crate::ids::{IdSpace, PartitionId, TenantId};
-use crate::store::error::{During, StoreResult, Timed};
+use crate::ids::{IdSpace, TenantId};
+use crate::store::error::{StoreResult, Timed};
 use crate::store::tenant_states::lock_import;
 use crate::store::{Store, Transaction};
 
-const DELETE_SHARDS: &str = "DELETE FROM queen.stream_shards h USING unnest($1::bigint[], $2::bigint[]) AS u (partition_id, state_id) \
-     WHERE h.partition_id = ANY (ARRAY[u.partition_id]) AND h.state_id = ANY (ARRAY[u.state_id])";
+/// Moves the sequence of key versions past `$1`. The gap allows for the versions that writers draw meanwhile.
+const RAISE_KEY_VERSIONS: &str =
+    "SELECT setval('queen.kv_versions', $1 + 1000000) FROM queen.kv_versions WHERE last_value <= $1";
 
-/// Recomputes the size of stream state. The three parameters are parallel arrays: partition ids, state ids, and the
-/// partitions' UUIDs as clients see them.
-const COUNT_SHARDS: &str = "INSERT INTO queen.stream_shards (partition_id, state_id, wire_id, keys, bytes, updated_at, generation) \
-     SELECT * FROM unnest($1::bigint[], $2::bigint[], $3::uuid[]) AS u (partition_id, state_id, wire_id), \
-       LATERAL (SELECT count(*) AS keys, sum(bytes), max(updated_at), max(generation) FROM queen.stream_state \
-         WHERE partition_id = u.partition_id AND state_id = u.state_id) s WHERE keys > 0";
+/// Where an import stores its data.
+#[derive(Clone, Copy, Debug)]
+pub struct Destination<'a> {
+    pub tenant: TenantId,
+    /// The name to give the queue when a single queue is imported. `None` keeps the names from the file.
+    pub queue: Option<&'a str>,
+    /// Whether the file was exported from this tenant.
+    pub is_source_tenant: bool,
+    /// Whether `queue` differs from the name in the file.
+    pub is_renamed: bool,
+}
 
 /// A transaction with the exclusive right to write the data of a tenant being imported. Dropping it rolls back.
 #[derive(Debug)]
@@ -30,7 +35,7 @@ pub struct Writer {
     pub(super) tenant: TenantId,
     /// The id of the import or move.
     pub(super) owner: Uuid,
-    ids: IdSpace,
+    pub(super) ids: IdSpace,
 }
 
 impl Store {
@@ -47,13 +52,11 @@ impl Writer {
     /// Inserts or replaces the records of a JSON array. Returns how many it has written: a record is left out if it is
     /// invalid, or if it refers to a record that does not exist.
     pub async fn upsert(&mut self, kind: &Kind, records: &str) -> StoreResult<usize> {
-        let query = sqlx::query(AssertSqlSafe(kind.upsert())).bind(self.tenant.0).bind(records);
-        if *kind != STREAM_STATE {
-            return Ok(query.execute(&mut *self.tx).timed(WRITING).await?.rows_affected() as usize);
+        if *kind == STREAM_STATE {
+            return self.upsert_stream_state(records).await;
         }
-        let rows = query.fetch_all(&mut *self.tx).timed(WRITING).await?;
-        self.count_shards(&rows).await?;
-        Ok(rows.len())
+        let query = sqlx::query(AssertSqlSafe(kind.upsert())).bind(self.tenant.0).bind(records);
+        Ok(query.execute(&mut *self.tx).timed(WRITING).await?.rows_affected() as usize)
     }
 
     /// Deletes the records that match `filter`, except those whose key hash is in `keep`.
@@ -64,18 +67,10 @@ impl Writer {
         if *kind == STREAM_STATE { self.count_shards(&rows).await } else { Ok(()) }
     }
 
-    async fn count_shards(&mut self, changed: &[PgRow]) -> StoreResult<()> {
-        let shards = changed.iter().map(|row| Ok((row.try_get(0)?, row.try_get(1)?)));
-        let mut shards = shards.collect::<Result<Vec<(i64, i64)>, sqlx::Error>>().during(WRITING)?;
-        shards.sort_unstable();
-        shards.dedup();
-        let (partitions, states): (Vec<i64>, Vec<i64>) = shards.into_iter().unzip();
-        let wire_ids: Vec<Uuid> = partitions.iter().map(|id| self.ids.partition(PartitionId(*id))).collect();
-        // Delete and insert in separate statements. A single statement could violate a primary key that an operator has
-        // added to the table for replication.
-        sqlx::query(DELETE_SHARDS).bind(&partitions).bind(&states).execute(&mut *self.tx).timed(WRITING).await?;
-        let query = sqlx::query(COUNT_SHARDS).bind(partitions).bind(states).bind(wire_ids);
-        query.execute(&mut *self.tx).timed(WRITING).await.map(drop)
+    /// Runs a query that returns an error message about an import, or NULL.
+    pub(super) async fn describe(&mut self, sql: String, to: Destination<'_>) -> StoreResult<Option<String>> {
+        let query = sqlx::query_scalar(AssertSqlSafe(sql)).bind(self.tenant.0).bind(to.tenant.0).bind(to.queue);
+        query.fetch_one(&mut *self.tx).timed(WRITING).await
     }
 
     /// The names of the queues that encrypt their payloads, sorted.
@@ -87,6 +82,23 @@ impl Writer {
     /// The highest version that a key of any tenant has had.
     pub async fn last_key_version(&mut self) -> StoreResult<i64> {
         sqlx::query_scalar("SELECT last_value FROM queen.kv_versions").fetch_one(&mut *self.tx).timed(WRITING).await
+    }
+
+    /// Makes all later key versions and fencing tokens higher than `version`. A rollback does not undo this.
+    pub async fn raise_key_versions(&mut self, version: i64) -> StoreResult<()> {
+        // Without the lock, a concurrent import with a lower version could set the sequence back. Rolling back to the
+        // savepoint releases the lock immediately, and keeps the sequence's new value.
+        let statements = [
+            sqlx::query("SAVEPOINT versions"),
+            sqlx::query("SELECT pg_advisory_xact_lock(hashtext('queen.kv_versions'))"),
+            sqlx::query(RAISE_KEY_VERSIONS).bind(version),
+            sqlx::query("ROLLBACK TO SAVEPOINT versions"),
+            sqlx::query("RELEASE SAVEPOINT versions"),
+        ];
+        for statement in statements {
+            statement.execute(&mut *self.tx).timed(WRITING).await?;
+        }
+        Ok(())
     }
 
     /// Stores one part of an import chunk that is too large for one request. Returns the bytes of all stored parts.

@@ -10,7 +10,7 @@ use tokio::process::Command;
 
 use super::{DEFAULT, LONG_MS, TENANT, as_tenant, assert_held, done, standing, step, try_push, with_tenants};
 use crate::harness::{Client, PATIENCE, Pop, Road, TestBroker, eventually};
-use crate::transfer::{export, records};
+use crate::transfer::{export, records, set_limits, store_window};
 
 /// An operator with the saved connections `a`, `b` and so on, and a tenant map.
 struct Operator {
@@ -277,4 +277,78 @@ async fn an_interrupted_move_is_finished_or_taken_back() {
     interrupt(&b, &a, 1).await;
     operator.run(["b", "a"], "--abort", 0, "taken back").await;
     try_push(&a, "q", "stale route").await.expect(421);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_open_window_follows_its_partition() {
+    let (a, b) = (cell(|_| ()).await, cell(|_| ()).await);
+    b.db.execute("SELECT setval('queen.log_partitions_id_seq', 1000)").await;
+    let (original, _) = store_window(&a, 30).await;
+    move_with_late_change(&a, &b, async { drop(store_window(&a, 42).await) }).await;
+    let (key, state) = store_window(&b, 47).await;
+    assert_ne!(key, original);
+    assert_eq!(state, json!([[key, 42]]));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_limits_and_the_quota_of_the_target_outlast_an_abort_and_a_move() {
+    let strict = |config: &mut regent::config::Config| {
+        with_tenants(config);
+        config.state.quotas.require_grant = true;
+    };
+    let (a, b) = (cell(with_tenants).await, cell(strict).await);
+    let operator = Operator::new(&[&a, &b], TENANT);
+    // A move also carries a version that no file could bring.
+    a.db.execute("SELECT setval('queen.kv_versions', 5000000000000000)").await;
+    let version = put_key(&as_tenant(&a), "k").await;
+    set_limits(&a, "limits", TENANT, json!({"queues": 5})).await;
+    set_limits(&b, "limits", TENANT, json!({"queues": 7})).await;
+    operator.run(["a", "b"], ROUTED, 1, "requires a quota").await;
+    operator.run(["a", "b"], "--abort", 0, "taken back").await;
+    served(&as_tenant(&b)).await;
+
+    set_limits(&b, "kv-timers/quotas", TENANT, json!({"maxRows": 9})).await;
+    operator.run(["a", "b"], ROUTED, 0, "writes were held for").await;
+    assert_eq!(b.get("/api/v1/system/limits").await.json()["tenants"][TENANT]["queues"], 7);
+    assert_eq!(b.get(&format!("/api/v1/system/kv-timers/quotas/{TENANT}")).await.json()["quota"]["maxRows"], 9);
+    assert!(put_key(&as_tenant(&b), "k").await > version);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_abort_ends_a_move_whose_id_changes_meanwhile() {
+    let (a, b) = (cell(|_| ()).await, cell(|_| ()).await);
+    let (first, source) = (interrupt(&a, &b, 1).await, standing(&a, DEFAULT).await["cell"].take());
+    let mut renewal = b.db.pool.begin().await.unwrap();
+    sqlx::query("UPDATE queen.tenant_states SET move_id = gen_random_uuid()").execute(&mut *renewal).await.unwrap();
+    let commit = async {
+        eventually(PATIENCE, async || b.db.lock_waits("%queen.tenant_states%").await > 0).await;
+        renewal.commit().await.unwrap();
+    };
+    let operator = Operator::new(&[&a, &b], DEFAULT);
+    tokio::join!(operator.run(["a", "b"], "--abort", 0, "taken back"), commit);
+    assert_ne!(standing(&b, DEFAULT).await["state"]["name"], "importing");
+
+    let renew = async |id: &Value| step(&b, DEFAULT, json!({"step": "import", "id": id, "peer": source})).await;
+    served(&b).await;
+    renew(&first).await.expect(409);
+    let second = interrupt(&a, &b, 1).await;
+    let renewed = renew(&second).await.expect(200).json();
+    assert_ne!(renewed["id"], second);
+    assert_eq!(renew(&second).await.expect(200).json(), renewed, "a request whose response was lost is repeated");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_step_checks_its_own_conditions() {
+    let a = cell(|_| ()).await;
+    let job = "INSERT INTO queen.letter_jobs (id, tenant, action, words, causes, letters, due_at) \
+         VALUES (gen_random_uuid(), queen.default_tenant(), 'delete', '', '{}', '{}', NULL)";
+    a.db.execute(job).await;
+    let refused = super::try_hold(&a, DEFAULT, &json!(TENANT), LONG_MS).await.expect(409);
+    assert!(refused.text.contains("dead letters is running"), "{}", refused.text);
+    a.db.execute("DELETE FROM queen.letter_jobs").await;
+
+    let (id, hold) = super::hold(&a, DEFAULT).await;
+    done(&a, DEFAULT, "commit", &hold).await;
+    done(&a, DEFAULT, "finish", &id).await;
+    step(&a, DEFAULT, json!({"step": "resume", "id": id})).await.expect(409);
 }

@@ -3,13 +3,17 @@
 mod columns;
 mod copies;
 mod files;
+mod identities;
+mod limits;
 mod names;
 mod refusals;
+mod validation;
 
 use std::process::Stdio;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
+use regent::broker::transfer::format::{Counts, extend_checksum};
 use regent::config::{Config, EncryptionKey};
 use serde_json::{Value, json};
 use tokio::io::AsyncWriteExt;
@@ -65,6 +69,52 @@ pub fn records(file: &str) -> Vec<String> {
     let mut records: Vec<String> = records.map(text).collect();
     records.sort();
     records
+}
+
+async fn is_refused(broker: &Client, file: &str, cause: &str) {
+    let (_, error) = run(broker, 1, &["import"], file.as_bytes()).await;
+    assert!(error.contains(cause), "{cause}: {error}");
+}
+
+/// Sets a field in all records of one type, and gives the file a new id and a matching trailer.
+fn edited(file: &str, kind: &str, field: &str, value: Value) -> String {
+    let (mut text, mut checksum, mut counts) = (String::new(), 0, Counts::new());
+    for mut record in file.lines().map(|line| serde_json::from_str::<Value>(line).unwrap()) {
+        match record["type"].as_str().unwrap() {
+            "header" => record["id"] = json!(uuid::Uuid::new_v4()),
+            "end" => break,
+            name => *counts.entry(name.to_owned()).or_default() += 1,
+        }
+        if record["type"] == kind {
+            record[field] = value.clone();
+        }
+        let line = record.to_string();
+        checksum = extend_checksum(checksum, line.as_bytes());
+        text += &(line + "\n");
+    }
+    text + &json!({"type": "end", "counts": counts, "checksum": format!("{checksum:016x}")}).to_string()
+}
+
+/// Stores a window of the query `sums` for the partition `p` of `sales`, under the key that the published clients use.
+/// Returns that key and the state from before.
+pub async fn store_window(broker: &Client, total: i64) -> (String, Value) {
+    let query = json!({"name": "sums", "source_queue": "sales", "config_hash": "h"});
+    let query = broker.post_json("/streams/v1/queries", &query).await.expect(200).json()["query_id"].take();
+    broker.push_ids("sales", "p", [total.to_string()]).await;
+    let pop = Pop::partition("sales", "p").group(&format!("g{total}")).all().wait_ms(30_000);
+    let partition = broker.pop(&pop).await.partition_id;
+    let mut request = json!({"query_id": query, "partition_id": partition});
+    let state = broker.post_json("/streams/v1/state/get", &request).await.expect(200).json();
+    let key = format!("tumb:60\u{1f}0\u{1f}{partition}");
+    request["state_ops"] = json!([{"type": "upsert", "key": key, "value": total}]);
+    assert_eq!(broker.post_json("/streams/v1/cycle", &request).await.json()["success"], true);
+    (key, state["rows"].as_array().unwrap().iter().map(|row| json!([row["key"], row["value"]])).collect())
+}
+
+/// Sets a tenant's `limits` or `kv-timers/quotas` as an operator.
+pub async fn set_limits(broker: &Client, what: &str, tenant: &str, body: Value) {
+    let path = format!("/api/v1/system/{what}/{tenant}");
+    broker.try_send(reqwest::Method::PUT, &path, Some(body.to_string().into())).await.unwrap().expect(200);
 }
 
 async fn put_key(broker: &Client, key: &str, value: i64) -> i64 {

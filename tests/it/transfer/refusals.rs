@@ -1,15 +1,12 @@
 //! Files that are refused, and exports that fail.
 
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 use regent::broker::transfer::format::extend_checksum;
 use serde_json::json;
 
-use super::{export, import, keyed, put_key, run};
-use crate::harness::{Client, Pop, TestBroker, numbered};
-
-async fn is_refused(broker: &Client, file: &str, cause: &str) {
-    let (_, error) = run(broker, 1, &["import"], file.as_bytes()).await;
-    assert!(error.contains(cause), "{cause}: {error}");
-}
+use super::{export, import, is_refused, keyed, put_key, run};
+use crate::harness::{PATIENCE, Pop, TestBroker, eventually, numbered};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_bad_file_or_a_conflict_is_named_and_leaves_nothing() {
@@ -29,7 +26,11 @@ async fn a_bad_file_or_a_conflict_is_named_and_leaves_nothing() {
         (without(5), "line 5: the offset does not continue"),
         (without(6), "line 6: the export wrote 3 records of the type message, but the file has 2"),
         (file.replace(r#""m1""#, r#""x1""#), "line 7: the checksum does not match"),
-        (file.replace(r#""leaseTime":60"#, r#""leaseTime":"long""#), "line 2: a record is invalid"),
+        (
+            file.replace(r#""leaseTime":60"#, r#""leaseTime":"long""#),
+            "line 2: a record of the type queue has an invalid value",
+        ),
+        (file.replace(r#""pausedAt":null"#, r#""pausedAt":"long""#), "line 2: a record is invalid"),
         (file.repeat(2), "line 7: this line ends the export"),
     ] {
         is_refused(&target, &bad, cause).await;
@@ -120,4 +121,21 @@ async fn a_failed_export_has_no_trailer_and_replaces_no_file() {
     run(&broker, 1, &to_file, b"").await;
     assert_eq!(std::fs::read_to_string(&path).unwrap(), backup);
     assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 1);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_stopped_export_removes_its_temporary_file() {
+    // This address accepts the connection and never responds.
+    let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let folder = tempfile::tempdir().unwrap();
+    let files = || std::fs::read_dir(folder.path()).unwrap().count();
+    for signal in [Signal::SIGTERM, Signal::SIGINT] {
+        let mut command = tokio::process::Command::new(env!("CARGO_BIN_EXE_regent"));
+        command.args(["export", "--output", "backup.jsonl"]).current_dir(folder.path()).kill_on_drop(true);
+        command.env("REGENT_URL", silent.local_addr().unwrap().to_string()).stderr(std::process::Stdio::null());
+        let mut child = command.spawn().unwrap();
+        eventually(PATIENCE, async || files() == 1).await;
+        kill(Pid::from_raw(child.id().unwrap().cast_signed()), signal).unwrap();
+        assert_eq!((child.wait().await.unwrap().code(), files()), (Some(1), 0), "{signal}");
+    }
 }

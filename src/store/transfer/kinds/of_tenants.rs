@@ -38,7 +38,7 @@ pub(super) static LABEL_SUBSCRIPTION: Kind = Kind {
     ..KIND
 };
 
-pub(super) static KEY: Kind = Kind {
+pub static KEY: Kind = Kind {
     name: "key",
     table: "kv",
     fields: &[
@@ -55,22 +55,16 @@ pub(super) static KEY: Kind = Kind {
     ..KIND
 };
 
-/// The exported record of the highest version number in the key-value store. An import advances the target's version
-/// sequence far beyond that number, to allow for writers that use the sequence concurrently. `valid` limits the number,
-/// so that an imported file cannot exhaust the sequence, which all tenants share.
+/// The exported record of the highest version number in the key-value store. It has no table, and is imported with
+/// `Writer::raise_key_versions`.
 pub static KEY_VERSIONS: Kind = Kind {
     name: "keyVersions",
     fields: &[("last", "t.last_value", "bigint")],
     rows: Some("(SELECT last_value FROM queen.kv_versions WHERE $1::uuid IS NOT NULL AND $2::text IS NULL) t"),
-    valid: "r.last < 1e15",
-    write: Some(
-        "SELECT CASE WHEN r.last >= (SELECT last_value FROM queen.kv_versions) \
-           THEN setval('queen.kv_versions', r.last + 1000000) END FROM placed r",
-    ),
     ..KIND
 };
 
-pub(super) static STREAM_QUERY: Kind = Kind {
+pub static STREAM_QUERY: Kind = Kind {
     name: "streamQuery",
     table: "stream_queries",
     fields: &[
@@ -90,7 +84,18 @@ pub(super) static STREAM_QUERY: Kind = Kind {
     ..KIND
 };
 
+/// SQL for the text that stands for the partition's id in an exported state key. No stored key contains this text,
+/// because stored keys use U+0001 only in two escape sequences (`store/streams/mod.rs`).
+macro_rules! own_partition {
+    () => {
+        r"E'{\x01partitionId}'"
+    };
+}
+
 /// One key of a stream query's state.
+///
+/// Clients put the partition's id into their keys, and the partition gets another id in each copy. The record has a
+/// placeholder instead, so it is the same in all copies. When it is written, `$3` maps partitions to their UUIDs.
 pub static STREAM_STATE: Kind = Kind {
     name: "streamState",
     table: "stream_state",
@@ -99,7 +104,7 @@ pub static STREAM_STATE: Kind = Kind {
         OF_QUEUE,
         OF_PARTITION,
         ("query", "s.name", "text"),
-        ("key", "t.key", "text"),
+        ("key", concat!("replace(t.key, h.wire_id::text, ", own_partition!(), ")"), "text"),
         ("updatedAt", "t.updated_at", TIME),
         ("windowEnd", "t.window_end", "float8"),
         ("bytes", "t.bytes", "int"),
@@ -109,13 +114,18 @@ pub static STREAM_STATE: Kind = Kind {
     payload: Some(("convert_to(t.value, 'UTF8')", "t.is_encrypted")),
     rows: Some(
         "LATERAL (SELECT name, state_id FROM queen.stream_queries WHERE tenant = $1 OFFSET 0) s, \
-         LATERAL (SELECT partition_id FROM queen.stream_shards WHERE state_id = s.state_id OFFSET 0) h, \
+         LATERAL (SELECT partition_id, wire_id FROM queen.stream_shards WHERE state_id = s.state_id OFFSET 0) h, \
          LATERAL (SELECT name, queue_id FROM queen.log_partitions WHERE id = h.partition_id LIMIT 1) p, \
          LATERAL (SELECT name FROM queen.queues WHERE id = p.queue_id AND $2::text IS NULL OFFSET 0) q, \
          LATERAL (SELECT ctid, * FROM queen.stream_state WHERE partition_id = h.partition_id AND state_id = s.state_id OFFSET 0) t",
     ),
     lookups: ", LATERAL (SELECT state_id FROM queen.stream_queries WHERE tenant = $1 AND name = r.query OFFSET 0) x",
-    columns: &[("state_id", "r.state_id"), TEXT_VALUE, ENCRYPTED],
+    columns: &[
+        ("state_id", "r.state_id"),
+        ("key", concat!("replace(r.key, ", own_partition!(), ", $3::jsonb ->> r.partition_id::text)")),
+        TEXT_VALUE,
+        ENCRYPTED,
+    ],
     unique: "partition_id, state_id, generation, key",
     ..KIND
 };
