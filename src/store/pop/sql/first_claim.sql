@@ -9,7 +9,7 @@
 --   $6 messages_max bigint[]      $7 partitions_max bigint[]   (both apply to the whole pop)
 --   $8 lease_seconds float8[]     $9 leasing boolean[] (false creates the cursor without a lease)
 WITH p AS MATERIALIZED (
-  SELECT u.*, p.name, p.log_start, p.last_offset, p.last_write_at
+  SELECT u.*, p.queue_id, p.name, p.log_start, p.last_offset, p.last_write_at
   FROM unnest($1::int[], $2::bigint[], $3::uuid[], $4::int[], $5::int[], $6::bigint[], $7::bigint[], $8::float8[],
     $9::boolean[]) AS u (group_id, id, worker_id, request, nth, messages_max, partitions_max, lease_seconds, leasing)
   JOIN queen.log_partitions p ON p.id = ANY (ARRAY[u.id])
@@ -31,7 +31,7 @@ placed AS MATERIALIZED (
         CASE g.mode WHEN 'new' THEN g.snapshot END)
     END AS committed
   FROM p CROSS JOIN LATERAL (SELECT * FROM queen.consumer_groups WHERE id = p.group_id OFFSET 0) g
-  WHERE g.id = ANY (ARRAY (SELECT id FROM kept))),
+  WHERE g.id = ANY (ARRAY (SELECT id FROM kept)) AND g.queue_id = p.queue_id),
 sized AS (
   SELECT *, count(*) FILTER (WHERE available > 0) OVER w AS rank, sum(available) OVER w - available AS before
   FROM (
