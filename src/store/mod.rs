@@ -33,6 +33,7 @@
 //! - A broker that fires timers locks their rows without locking their names. Its search for due timers skips the rows
 //!   that are being changed.
 //! - Pops, retention, cleanup and removals skip locked rows, so they never wait for one row while they hold another.
+//! - A claim of a suspect takes an advisory lock on its group after the cursor, but gives up instead of waiting.
 //! - The fast paths of pop and ack check that a row is unlocked before they update it. If another transaction locks the
 //!   row between those two steps, they time out after 100 ms (`row_addresses.rs`).
 //!

@@ -158,6 +158,7 @@ impl PopPath {
             shared_worker: worker,
             lease_seconds: queues::lease_seconds(request.lease_seconds, &queue.options),
             conflating,
+            by_label: matches!(request.scope, Scope::Labels(_)),
         }
     }
 }

@@ -47,6 +47,9 @@ impl PopPath {
             let claimed = claimer.claim_ready(&queue, &group, &mut budget, &mut auto, &mut claims).await;
             group.settle_listing(&feed);
             claimed?;
+            if claims.is_before_suspect {
+                feed.put_first(queue.id);
+            }
             messages = budget.messages;
             gone.extend(claims.gone.take());
             meter().queues_visited.increment(1);

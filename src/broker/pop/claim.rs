@@ -6,6 +6,13 @@
 //! message of the batch crashed the consumer. If it kept redelivering the whole batch, every message in it would become
 //! a dead letter. For its last two allowed deliveries, a message is therefore delivered alone. Such a message is called
 //! a *suspect*.
+//!
+//! A pop that already has messages ends in front of a suspect, and the next pop starts with it. Suspects and healthy
+//! partitions are thus served in turn.
+//!
+//! One process may run many pops, and its crash expires all of their leases. A suspect's last allowed delivery, its
+//! *last chance*, therefore never overlaps with a lease on another suspect of the group. The claim statement enforces
+//! this across brokers (`queen.admit_suspect`).
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -16,7 +23,7 @@ use super::deadline::Deadline;
 use super::grants::Grants;
 use super::meter::meter;
 use super::span::ClaimedSpan;
-use crate::broker::ack::undelivered::{Lease, Undelivered};
+use crate::broker::ack::undelivered::Undelivered;
 use crate::broker::catalog::queues::Queue;
 use crate::broker::error::{BrokerError, BrokerResult};
 use crate::broker::ready::group::Readiness;
@@ -37,6 +44,8 @@ pub(super) const PAUSED_POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// How long a pop waits before it retries a partition whose next message has reached `maxDeliveries` but could not be
 /// dead-lettered.
 const EXHAUSTED_RETRY: Duration = Duration::from_secs(1);
+/// How often a long poll of one named partition checks whether its suspect may be leased.
+const SUSPECT_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The number of messages and partitions that a pop may still take.
 #[derive(Clone, Copy, Debug)]
@@ -71,6 +80,8 @@ pub struct Claims<'a> {
     pub leases: Undelivered,
     /// The time after which the pop stops leasing more partitions.
     pub(super) deadline: Deadline,
+    /// Whether the pop has taken nothing from its last queue, because a suspect is next there.
+    pub(super) is_before_suspect: bool,
     /// The partitions that an `autoAck` pop hides from other pops until its transaction commits. The `Readiness` says
     /// when pops should try each partition again after the commit.
     held: Vec<(Taken<'a>, Vec<(PartitionId, Readiness)>)>,
@@ -86,17 +97,6 @@ impl Claims<'_> {
             self.spans.retain(|span| !span.claimed.is_leased || later.insert(span.claimed.partition));
             self.spans.reverse();
         }
-    }
-
-    /// If a leased message is close to `maxDeliveries`, reduces the pop to that one message. A consumer crash then
-    /// counts against no other message. Returns the leases on the other partitions, which the caller must release.
-    ///
-    /// The message takes priority over partitions that were leased before it. Otherwise a pop that leases many
-    /// partitions might never deliver it.
-    pub fn isolate_suspect(&mut self) -> Vec<Lease> {
-        let Some(nth) = self.spans.iter().position(|span| span.claimed.is_suspect) else { return Vec::new() };
-        self.spans.swap(0, nth);
-        self.spans.drain(1..).map(|span| (span.claimed.partition, span.group, span.claimed.worker)).collect()
     }
 
     /// Records which partitions still have messages after an `autoAck` pop. Call this once the pop's transaction has
@@ -126,6 +126,8 @@ pub struct Claimer<'a> {
     pub lease_seconds: i64,
     /// Whether the group reads only the newest message of each partition.
     pub conflating: bool,
+    /// Whether the pop reads from all queues with a label.
+    pub by_label: bool,
 }
 
 impl<'a> Claimer<'a> {
@@ -156,17 +158,21 @@ impl<'a> Claimer<'a> {
             let (candidates, started) = (taken.partitions().to_vec(), Instant::now());
             let (outcomes, leases) = self.claim(queue, group.id, &candidates, *budget, auto, claims).await?;
             claims.leases.add(leases);
-            let mut verdicts = Vec::new();
+            let (mut verdicts, mut has_suspect) = (Vec::new(), false);
             for (partition, outcome) in outcomes {
                 verdicts.extend(self.verdict(queue, &outcome).map(|verdict| (partition, verdict)));
-                if outcome == ClaimOutcome::NoCursor {
-                    claims.gone = Some(group.id);
-                }
-                if let ClaimOutcome::Claimed(claimed, _) = outcome {
-                    let span = self.span(queue, group.id, claimed);
-                    budget.spend(&span);
-                    claims.spans.push(span);
-                    claims.deadline.note_claim(started, Duration::from_secs(self.lease_seconds as u64));
+                match outcome {
+                    ClaimOutcome::Claimed(claimed, _) => {
+                        has_suspect |= claimed.is_suspect;
+                        let span = self.span(queue, group.id, claimed);
+                        budget.spend(&span);
+                        claims.spans.push(span);
+                        claims.deadline.note_claim(started, Duration::from_secs(self.lease_seconds as u64));
+                    }
+                    ClaimOutcome::SuspectNext => has_suspect = true,
+                    ClaimOutcome::SuspectBlocked => taken.block(partition),
+                    ClaimOutcome::NoCursor => claims.gone = Some(group.id),
+                    _ => {}
                 }
             }
             if auto.is_some() {
@@ -175,6 +181,14 @@ impl<'a> Claimer<'a> {
                 for (partition, verdict) in verdicts {
                     taken.settle(partition, verdict);
                 }
+                if has_suspect {
+                    // The partitions that were not leased keep their turn.
+                    taken.put_first();
+                }
+            }
+            if has_suspect && let Some(last) = claims.spans.last() {
+                budget.messages = 0;
+                claims.is_before_suspect = !last.claimed.is_suspect && last.group != group.id;
             }
             // Stop if the queue's options have changed. With stale options, the same partitions would be retried
             // forever.
@@ -208,6 +222,7 @@ impl<'a> Claimer<'a> {
                 ClaimOutcome::NotYet(_) if queue.paused_at.is_some() => wait = Some(PAUSED_POLL_INTERVAL),
                 ClaimOutcome::NotYet(duration) => wait = Some(duration),
                 ClaimOutcome::Exhausted(_) => wait = Some(EXHAUSTED_RETRY),
+                ClaimOutcome::SuspectNext | ClaimOutcome::SuspectBlocked => wait = Some(SUSPECT_POLL_INTERVAL),
                 ClaimOutcome::NoCursor => claims.gone = Some(group),
                 _ => {}
             }
@@ -270,7 +285,12 @@ impl<'a> Claimer<'a> {
         let ids = self.store.ids();
         let candidates =
             partitions.iter().map(|p| (*p, self.shared_worker.unwrap_or_else(|| ids.lease_on(*p)))).collect();
-        let claim = Claim { candidates, ..claim_for(queue, group, budget, self.lease_seconds, self.conflating) };
+        let claim = Claim {
+            candidates,
+            takes_suspect: claims.spans.is_empty(),
+            by_label: self.by_label,
+            ..claim_for(queue, group, budget, self.lease_seconds, self.conflating)
+        };
         if auto.is_none() {
             return self.fusion.claim(claim).await;
         }
@@ -325,7 +345,9 @@ impl<'a> Claimer<'a> {
             ClaimOutcome::Exhausted(_) => {
                 Some(Readiness::Hold { until: Instant::now() + EXHAUSTED_RETRY, more: true, eager: false, lease: None })
             }
-            ClaimOutcome::LeftOver | ClaimOutcome::NoCursor => None,
+            ClaimOutcome::LeftOver | ClaimOutcome::NoCursor | ClaimOutcome::SuspectNext => None,
+            // The caller reports this outcome with `Taken::block`.
+            ClaimOutcome::SuspectBlocked => None,
         }
     }
 }
@@ -344,6 +366,8 @@ pub(super) fn claim_for(queue: &Queue, group: GroupId, budget: Budget, lease_sec
         window_messages: WINDOW_MESSAGES,
         conflating,
         deliveries_max: queue.options.max_deliveries,
+        takes_suspect: true,
+        by_label: false,
     }
 }
 

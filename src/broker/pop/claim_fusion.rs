@@ -37,7 +37,7 @@ impl Claim {
         for (_, outcome) in outcomes.iter() {
             if let ClaimOutcome::Claimed(claimed, _) = outcome {
                 left.0 -= if self.conflating { 1 } else { claimed.last.0 - claimed.first.0 + 1 };
-                left.1 -= 1;
+                left.1 = if claimed.is_suspect { 0 } else { left.1 - 1 };
             }
         }
         let spent = left.0 <= 0 || left.1 <= 0;
@@ -51,7 +51,7 @@ impl Claim {
             return None;
         }
         outcomes.retain(|(partition, _)| !again.iter().any(|(p, _)| p == partition));
-        Some(Claim { candidates: again, messages_max: left.0, partitions_max: left.1, ..*self })
+        Some(Claim { candidates: again, messages_max: left.0, partitions_max: left.1, takes_suspect: false, ..*self })
     }
 
     /// Moves the results in `leased` to `outcomes`, and deducts the new leases from this request's limits. If a limit
@@ -279,7 +279,7 @@ fn seen(claims: &[&Claim], outcomes: &[ClaimOutcomes]) -> HashMap<(PartitionId, 
             let outcome = match outcome {
                 // The statement did not try this partition, because the pop had reached its limits. Nothing can be
                 // predicted.
-                ClaimOutcome::LeftOver => continue,
+                ClaimOutcome::LeftOver | ClaimOutcome::SuspectNext => continue,
                 // A second attempt would find the lease that was just taken.
                 ClaimOutcome::Claimed(..) => {
                     ClaimOutcome::NotYet(Duration::from_secs(u64::try_from(claim.lease_seconds).unwrap_or(0)))
@@ -334,6 +334,8 @@ mod tests {
             window_messages: 0,
             conflating: false,
             deliveries_max: 0,
+            takes_suspect: true,
+            by_label: false,
         }
     }
 

@@ -16,7 +16,7 @@ use crate::broker::statistics::totals::Count;
 use crate::ids::GroupId;
 use crate::metrics as names;
 use crate::store::catalog::queues::QueueOptions;
-use crate::store::pop::claims::{ClaimOutcome, STUCK_DELIVERIES};
+use crate::store::pop::claims::{ClaimOutcome, Claimed, STUCK_DELIVERIES};
 
 /// A partition counts as stuck once its messages were delivered this many times, even if `retryLimit` is higher.
 const ALWAYS_STUCK_DELIVERIES: i32 = 25;
@@ -108,7 +108,7 @@ impl PopMeter {
             // An `autoAck` pop delivers at most once, so its attempt number never exceeds 1.
             let total = if part.span.claimed.attempt > 1 { &mut again } else { &mut first };
             *total += part.hashes.len() as u64;
-            if is_stuck(part.span.claimed.attempt, &part.span.queue.options) {
+            if is_stuck(&part.span.claimed, &part.span.queue.options) {
                 self.delivered_stuck.increment(1);
             }
             if let Some(run) = part.runs.first() {
@@ -127,8 +127,8 @@ impl PopMeter {
             let nth = match outcome {
                 ClaimOutcome::Claimed(..) => 0,
                 ClaimOutcome::Empty => 1,
-                ClaimOutcome::NotYet(_) | ClaimOutcome::Exhausted(_) => 2,
-                ClaimOutcome::LeftOver => 3,
+                ClaimOutcome::NotYet(_) | ClaimOutcome::Exhausted(_) | ClaimOutcome::SuspectBlocked => 2,
+                ClaimOutcome::LeftOver | ClaimOutcome::SuspectNext => 3,
                 ClaimOutcome::Gone => 4,
                 ClaimOutcome::NoCursor => 5,
                 ClaimOutcome::Emptied => 6,
@@ -149,11 +149,11 @@ impl PopMeter {
     }
 }
 
-/// Whether a partition seems stuck in redelivery: its queue has no `maxDeliveries`, and `attempt` is higher than the
-/// queue's `retryLimit` would allow.
-fn is_stuck(attempt: i32, options: &QueueOptions) -> bool {
-    let first_unexplained = options.retry_limit.saturating_add(2);
-    options.max_deliveries <= 0 && attempt >= first_unexplained.clamp(STUCK_DELIVERIES, ALWAYS_STUCK_DELIVERIES)
+/// Whether the cursor has stayed in place for more deliveries than `retryLimit` explains, however they ended. The last
+/// deliveries that `maxDeliveries` allows are exempt, because the broker is about to move the cursor itself.
+fn is_stuck(claimed: &Claimed, options: &QueueOptions) -> bool {
+    let first_unexplained = options.retry_limit.saturating_add(2).clamp(STUCK_DELIVERIES, ALWAYS_STUCK_DELIVERIES);
+    claimed.attempt >= first_unexplained && !(claimed.is_suspect && claimed.attempt <= options.max_deliveries)
 }
 
 /// Adds a finished pop to the per-queue statistics.

@@ -40,10 +40,6 @@ impl PopPath {
             return Ok(Served::Nothing);
         }
         claims.drop_superseded();
-        let others = claims.isolate_suspect();
-        if !others.is_empty() {
-            Box::pin(self.lease_returns.release(&others)).await?;
-        }
         let spans = delivery::spans(&claims.spans);
         let Segments { by_span, held, bytes } = self.reads.read(&spans, auto.as_mut()).await?;
         let mut delivered =

@@ -11,6 +11,8 @@
 //! A push *marks* its partition as having new messages. If the partition is `Taken` or `Waiting`, marking only sets a
 //! flag. The flag keeps the partition tracked even if a concurrent pop reports that it is empty.
 
+mod suspects;
+
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
@@ -89,6 +91,8 @@ pub struct GroupState {
     entries: HashMap<PartitionId, Entry>,
     /// The partitions that may have messages and are free to lease. None of them is in `entries`.
     queue: ReadyQueue,
+    /// The partitions that wait for the end of another suspect's lease. Each also has a deadline in `entries`.
+    blocked: ReadyQueue,
     waiters: BTreeMap<u64, Arc<Waiter>>,
     /// The waiting pops that a push has reserved in order to lease its messages to them, and when each was reserved.
     reserved: BTreeMap<u64, (Arc<Waiter>, Instant)>,

@@ -38,8 +38,8 @@ struct State {
     /// The matching queues on which the consumer group must still be registered.
     pending: BTreeSet<QueueId>,
     /// The registered queues that may have messages, keyed by their position in the round-robin order.
-    ready: BTreeMap<u64, QueueId>,
-    last_position: u64,
+    ready: BTreeMap<i64, QueueId>,
+    last_position: i64,
     conflating: usize,
     waiters: BTreeMap<u64, Arc<Waiter>>,
 }
@@ -48,7 +48,7 @@ struct State {
 struct RegisteredQueue {
     group: Arc<ReadyGroup>,
     conflating: bool,
-    position: Option<u64>,
+    position: Option<i64>,
 }
 
 impl Feed {
@@ -118,6 +118,16 @@ impl Feed {
         registered.position = Some(state.last_position);
         state.ready.insert(state.last_position, queue);
         Some((registered.group.clone(), registered.conflating))
+    }
+
+    /// Moves a queue that may have messages to the start of the round-robin order.
+    pub fn put_first(&self, queue: QueueId) {
+        let state = &mut *self.state.lock();
+        let first = state.ready.keys().next().map_or(0, |position| position - 1);
+        if let Some(position) = state.registered.get_mut(&queue).and_then(|registered| registered.position.as_mut()) {
+            state.ready.remove(&std::mem::replace(position, first));
+            state.ready.insert(first, queue);
+        }
     }
 
     /// Records that a queue has no messages to deliver. The caller must hold the [`ReadyGroup`]'s lock, so that a

@@ -91,6 +91,8 @@ const HOLD_MAX: Duration = Duration::from_secs(1);
 /// The maximum number of leased or delayed partitions to recheck per `HOLD_MAX`. If there are more, the interval
 /// between checks grows in proportion.
 const HOLD_CHECKS_MAX: u32 = 1000;
+/// A single broker waits this many times longer. It misses the end of a lease only if a commit's outcome was unknown.
+const SINGLE_BROKER_FACTOR: u32 = 5;
 
 /// The in-memory index of partitions that may have messages. Clones share the same state.
 #[derive(Clone, Debug)]
@@ -328,7 +330,17 @@ impl ReadyIndex {
     pub fn released(&self, group: GroupId, partition: PartitionId, release: Release) {
         let group = self.inner.groups.get(group);
         if let Some(group) = &group {
-            let changes = group.state().released(partition, release);
+            let release = match release {
+                Release::RedeliverAt(at) => Release::RedeliverAt(at.min(Instant::now() + self.hold_max())),
+                release => release,
+            };
+            let mut state = group.state();
+            // A blocked suspect goes first, or the released partition could take every turn.
+            let (unblocked, changes) = (state.unblock_one(), state.released(partition, release));
+            drop(state);
+            if let Some((partition, change)) = unblocked {
+                self.apply(group, partition, Some(change));
+            }
             for change in changes {
                 self.apply(group, partition, change);
             }
@@ -421,8 +433,13 @@ impl ReadyIndex {
         }
     }
 
-    /// Returns the longest time that a leased or delayed partition may go unchecked while other brokers are running.
+    /// Returns the longest time that a leased or delayed partition may go unchecked.
     fn hold_max(&self) -> Duration {
+        self.recheck_interval() * if self.has_peers() { 1 } else { SINGLE_BROKER_FACTOR }
+    }
+
+    /// Returns `HOLD_MAX`, or longer if that many partitions are held that their checks would be too costly.
+    fn recheck_interval(&self) -> Duration {
         let held = u32::try_from(self.inner.deadlines.lock().len()).unwrap_or(u32::MAX);
         HOLD_MAX.max(HOLD_MAX.saturating_mul(held) / HOLD_CHECKS_MAX)
     }

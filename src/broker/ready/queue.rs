@@ -55,6 +55,12 @@ impl ReadyQueue {
         is_new
     }
 
+    pub(super) fn move_last_to_front(&mut self) {
+        if let Some(last) = self.order.pop_back() {
+            self.order.push_front(last);
+        }
+    }
+
     /// Removes the partition that has waited longest.
     pub(super) fn pop(&mut self) -> Option<PartitionId> {
         let (partition, _) = self.order.pop_front()?;

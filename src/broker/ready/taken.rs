@@ -28,12 +28,12 @@ impl Taken<'_> {
     pub fn settle(&mut self, partition: PartitionId, verdict: Readiness) {
         self.partitions.retain(|p| *p != partition);
         let mut state = self.group.state();
-        // Do not hold the partition back for long if the queue's options have changed or another broker has joined.
+        // The hold depends on whether the queue's options have changed, and its limit on whether other brokers run.
         // Check both under the group's lock. A change after this check calls `reconsider`, which takes the same lock
         // and offers the partition to pops again.
         let verdict = match verdict {
             Readiness::Hold { .. } if !self.index.inner.queues.is_current(&self.queue) => Readiness::Again,
-            Readiness::Hold { until, more, eager, lease } if self.index.has_peers() => {
+            Readiness::Hold { until, more, eager, lease } => {
                 Readiness::Hold { until: until.min(Instant::now() + self.index.hold_max()), more, eager, lease }
             }
             verdict => verdict,
@@ -41,6 +41,20 @@ impl Taken<'_> {
         let change = state.settle(partition, verdict);
         drop(state);
         self.index.apply(&self.group, partition, change);
+    }
+
+    /// Holds back a partition whose suspect waits for another suspect's lease. Pops try it again when a lease of the
+    /// group is released, and periodically, because an expiry or a lease on another queue is not reported here.
+    pub fn block(&mut self, partition: PartitionId) {
+        let until = Instant::now() + self.index.recheck_interval();
+        self.settle(partition, Readiness::Hold { until, more: true, eager: false, lease: None });
+        self.group.state().note_blocked(partition);
+    }
+
+    /// Offers the partitions without a reported result to the next pop, ahead of all others.
+    pub fn put_first(&mut self) {
+        let mut state = self.group.state();
+        self.partitions.drain(..).rev().for_each(|partition| state.put_first(partition));
     }
 }
 

@@ -67,10 +67,11 @@ async fn hold_during(change: impl FnOnce(&ReadyIndex)) -> (ReadyIndex, Arc<Ready
 }
 
 #[tokio::test]
-async fn a_hold_is_believed_if_nothing_changed_meanwhile() {
+async fn a_single_broker_checks_a_long_hold_less_often() {
     let (index, group) = hold_during(|_| ()).await;
     assert!(!group.state().has_ready());
-    assert!(index.inner.deadlines.lock().first().is_some_and(|(at, ..)| *at > Instant::now() + HOUR / 2));
+    let expected = Instant::now() + HOLD_MAX..=Instant::now() + HOLD_MAX * SINGLE_BROKER_FACTOR;
+    assert!(index.inner.deadlines.lock().first().is_some_and(|(at, ..)| expected.contains(at)));
 }
 
 #[tokio::test]

@@ -44,6 +44,8 @@ const LOCKED_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Extends the unexpired lease `$2` in the partitions `$1` to at least `$3` seconds from now. Returns the number of
 /// cursors extended, their earliest expiry, and whether any was skipped because it was locked or had just changed.
+///
+/// A lease that is dated in the future is first moved back, so that the repair of a wrong clock cannot shorten it later.
 const EXTEND: &str = concat!(
     "WITH live AS MATERIALIZED ( \
        SELECT c.* FROM (SELECT id, queen.leased_group(id, $2) AS group_id FROM unnest($1::bigint[]) AS u (id) GROUP BY id ORDER BY id) u \
@@ -55,12 +57,37 @@ const EXTEND: &str = concat!(
        SELECT l.place FROM live l CROSS JOIN LATERAL (SELECT FROM queen.log_consumers \
          WHERE ctid = l.place AND xmin = l.version AND lease_expires_at > clock_timestamp() FOR NO KEY UPDATE SKIP LOCKED) c), \
      extended AS ( \
-       UPDATE queen.log_consumers c SET lease_expires_at = greatest(c.lease_expires_at, \
+       UPDATE queen.log_consumers c SET lease_acquired_at = least(c.lease_acquired_at, clock_timestamp()), \
+         lease_expires_at = greatest( \
+         c.lease_expires_at - make_interval(secs => greatest(date_part('epoch', c.lease_acquired_at - clock_timestamp()), 0)), \
          clock_timestamp() + make_interval(secs => $3)) \
        FROM held h WHERE c.ctid = h.place RETURNING c.lease_expires_at) \
      SELECT count(*) AS renewed, min(lease_expires_at) AS expires_at, (SELECT count(*) FROM live) > count(*) AS is_locked \
      FROM extended"
 );
+
+/// SQL that applies the assignments `$set` to the cursors of leases, and returns the live leases that it had to skip.
+macro_rules! end_leases_sql {
+    ($set:literal) => {
+        concat!(
+            "WITH u AS MATERIALIZED ( \
+               SELECT * FROM unnest($1::bigint[], $2::int[], $3::uuid[]) AS u (partition_id, group_id, worker_id)), \
+             held AS MATERIALIZED ( \
+               SELECT u.* FROM u JOIN queen.log_consumers c \
+                 ON c.partition_id = ANY (ARRAY[u.partition_id]) AND c.group_id = u.group_id \
+               WHERE c.worker_id = u.worker_id AND (SELECT fenced FROM queen.consumer_groups WHERE id = u.group_id) IS NOT TRUE \
+               ORDER BY u.partition_id, u.group_id FOR NO KEY UPDATE OF c SKIP LOCKED), \
+             freed AS ( \
+               UPDATE queen.log_consumers c SET ", $set, " \
+               FROM held h WHERE c.partition_id = ANY (ARRAY[h.partition_id]) AND c.group_id = h.group_id \
+                 AND c.worker_id = h.worker_id) \
+             SELECT u.* FROM u JOIN queen.log_consumers c \
+               ON c.partition_id = ANY (ARRAY[u.partition_id]) AND c.group_id = u.group_id \
+             WHERE c.worker_id = u.worker_id AND c.lease_expires_at > statement_timestamp() \
+             EXCEPT SELECT * FROM held"
+        )
+    };
+}
 
 /// A lease that covers several partitions, with the list of those partitions.
 #[derive(Debug)]
@@ -94,8 +121,18 @@ impl Store {
         Ok(())
     }
 
-    /// Deletes the rows of `queen.leases` that expired more than an hour ago, up to `rows_max` per statement.
+    /// Deletes the rows of `queen.leases` that expired more than an hour ago, up to `rows_max` per statement. Also
+    /// deletes the ended leases in `queen.suspect_leases`, which a claim does only for its own group.
     pub async fn purge_leases(&self, rows_max: i64) -> StoreResult<()> {
+        sqlx::query(
+            "DELETE FROM queen.suspect_leases WHERE ctid = ANY (ARRAY( \
+               SELECT ctid FROM queen.suspect_leases s WHERE NOT queen.is_suspect_leased(s, s.xmin) \
+               ORDER BY group_key LIMIT $1 FOR UPDATE SKIP LOCKED))",
+        )
+        .bind(rows_max)
+        .execute(&self.pool)
+        .timed("purging leases")
+        .await?;
         // Lease ids start with a timestamp, so an upper bound on the id skips the leases of the last hour.
         let hour_ago_ms = u128::try_from(chrono::Utc::now().timestamp_millis() - 3_600_000).unwrap_or(0);
         // Resume after the last deleted id, so that each batch does not rescan the dead index entries of earlier ones.
@@ -193,32 +230,36 @@ impl Store {
         &self,
         leases: &[(PartitionId, GroupId, LeaseId)],
     ) -> StoreResult<Vec<(PartitionId, GroupId, LeaseId)>> {
-        let locked: Vec<(i64, i32, Uuid)> = sqlx::query_as(
-            "WITH u AS MATERIALIZED ( \
-               SELECT * FROM unnest($1::bigint[], $2::int[], $3::uuid[]) AS u (partition_id, group_id, worker_id)), \
-             held AS MATERIALIZED ( \
-               SELECT u.* FROM u JOIN queen.log_consumers c \
-                 ON c.partition_id = ANY (ARRAY[u.partition_id]) AND c.group_id = u.group_id \
-               WHERE c.worker_id = u.worker_id AND (SELECT fenced FROM queen.consumer_groups WHERE id = u.group_id) IS NOT TRUE \
-               ORDER BY u.partition_id, u.group_id FOR NO KEY UPDATE OF c SKIP LOCKED), \
-             freed AS ( \
-               UPDATE queen.log_consumers c SET worker_id = NULL, batch_end = NULL, lease_expires_at = NULL, \
-                 attempts = CASE WHEN c.attempts > 1 THEN c.attempts - 1 END, \
-                 attempt_start = CASE WHEN c.attempts > 1 THEN c.attempt_start END, \
-                 attempt_end = CASE WHEN c.attempts > 1 THEN c.attempt_start END \
-               FROM held h WHERE c.partition_id = ANY (ARRAY[h.partition_id]) AND c.group_id = h.group_id \
-                 AND c.worker_id = h.worker_id) \
-             SELECT u.* FROM u JOIN queen.log_consumers c \
-               ON c.partition_id = ANY (ARRAY[u.partition_id]) AND c.group_id = u.group_id \
-             WHERE c.worker_id = u.worker_id AND c.lease_expires_at > statement_timestamp() \
-             EXCEPT SELECT * FROM held",
-        )
-        .bind(leases.iter().map(|(partition, ..)| partition.0).collect::<Vec<i64>>())
-        .bind(leases.iter().map(|(_, group, _)| group.0).collect::<Vec<i32>>())
-        .bind(leases.iter().map(|(.., worker)| worker.0).collect::<Vec<Uuid>>())
-        .fetch_all(&self.claims)
-        .timed("returning leases")
-        .await?;
+        let sql = end_leases_sql!(
+            "worker_id = NULL, batch_end = NULL, lease_expires_at = NULL, \
+             attempts = CASE WHEN c.attempts > 1 THEN c.attempts - 1 END, \
+             attempt_start = CASE WHEN c.attempts > 1 THEN c.attempt_start END, \
+             attempt_end = CASE WHEN c.attempts > 1 THEN c.attempt_start END"
+        );
+        self.end_leases(sql, leases).await
+    }
+
+    /// Like [`Store::return_leases`], but lets the leases expire now, so that their deliveries count.
+    pub async fn expire_leases(
+        &self,
+        leases: &[(PartitionId, GroupId, LeaseId)],
+    ) -> StoreResult<Vec<(PartitionId, GroupId, LeaseId)>> {
+        let sql = end_leases_sql!("lease_expires_at = least(c.lease_expires_at, statement_timestamp())");
+        self.end_leases(sql, leases).await
+    }
+
+    async fn end_leases(
+        &self,
+        sql: &'static str,
+        leases: &[(PartitionId, GroupId, LeaseId)],
+    ) -> StoreResult<Vec<(PartitionId, GroupId, LeaseId)>> {
+        let locked: Vec<(i64, i32, Uuid)> = sqlx::query_as(sql)
+            .bind(leases.iter().map(|(partition, ..)| partition.0).collect::<Vec<i64>>())
+            .bind(leases.iter().map(|(_, group, _)| group.0).collect::<Vec<i32>>())
+            .bind(leases.iter().map(|(.., worker)| worker.0).collect::<Vec<Uuid>>())
+            .fetch_all(&self.claims)
+            .timed("returning leases")
+            .await?;
         Ok(locked.into_iter().map(|(id, group, worker)| (PartitionId(id), GroupId(group), LeaseId(worker))).collect())
     }
 
@@ -226,6 +267,8 @@ impl Store {
     ///
     /// If the queue option `delayedProcessing` still hides messages, this also returns the time until the first one
     /// becomes visible. For a queue with that option, the count covers only about `batch` segments per partition.
+    ///
+    /// A suspect (see `sql/claim_counted.sql`) counts as a full batch, because a pop cannot grow beyond it.
     pub async fn count_deliverable(
         &self,
         group: GroupId,
@@ -235,7 +278,7 @@ impl Store {
     ) -> StoreResult<(i64, Option<Duration>)> {
         let ids: Vec<i64> = partitions.iter().map(|p| p.0).collect();
         let (messages, wait): (i64, Option<f64>) = sqlx::query_as(concat!(
-            "SELECT coalesce(sum(m.messages), 0)::bigint, \
+            "SELECT coalesce(sum(CASE WHEN x.is_suspect THEN $3 ELSE m.messages END), 0)::bigint, \
                extract(epoch FROM min(m.hidden) + make_interval(secs => $4) - clock_timestamp())::float8 \
              FROM (SELECT id, $2::int AS group_id FROM unnest($1::bigint[]) AS u (id) OFFSET 0) u \
              CROSS JOIN LATERAL (SELECT * FROM queen.log_partitions WHERE",
@@ -244,6 +287,14 @@ impl Store {
             positions!(),
             " c ON c.group_id = u.group_id \
              CROSS JOIN LATERAL (SELECT greatest(c.committed, p.log_start - 1) AS done) d \
+             LEFT JOIN LATERAL ( \
+               SELECT greatest(q.max_deliveries - 2, 1) <= ( \
+                   SELECT count(*) FROM unnest(k.expired_ends || k.batch_end) AS lease_end WHERE lease_end > d.done) AS is_suspect \
+               FROM (SELECT max_deliveries FROM queen.queues WHERE id = p.queue_id OFFSET 0) q, \
+                 LATERAL (SELECT expired_ends, batch_end FROM queen.log_consumers \
+                   WHERE q.max_deliveries > 0 AND partition_id = u.id AND",
+            newest!("group_id", "u.group_id"),
+            ") k OFFSET 0) x ON true \
              CROSS JOIN LATERAL ( \
                SELECT p.last_offset - d.done AS messages, NULL::timestamptz AS hidden WHERE $4 <= 0 \
                UNION ALL \
@@ -251,7 +302,8 @@ impl Store {
                    FILTER (WHERE s.seen), \
                  min(s.created_at) FILTER (WHERE NOT s.seen) \
                FROM (SELECT base_offset, message_count, created_at, \
-                       created_at <= clock_timestamp() - make_interval(secs => $4) AS seen \
+                       created_at <= clock_timestamp() - make_interval(secs => $4) \
+                         OR created_at > clock_timestamp() + make_interval(secs => greatest($4, 10)) AS seen \
                      FROM queen.log_segments \
                      WHERE partition_id = u.id AND base_offset <= p.last_offset AND base_offset >= coalesce(( \
                        SELECT max(base_offset) FROM queen.log_segments \

@@ -46,6 +46,10 @@ pub struct Claim {
     pub conflating: bool,
     /// The queue option `maxDeliveries`. Zero or less disables it.
     pub deliveries_max: i32,
+    /// Whether the pop has no messages yet, and can therefore deliver a suspect alone ([`Claimed::is_suspect`]).
+    pub takes_suspect: bool,
+    /// Whether the pop reads from all queues with a label. A crash of its consumer then affects all of them.
+    pub by_label: bool,
 }
 
 /// Consecutive messages of one partition that were assigned to a pop.
@@ -92,6 +96,10 @@ pub enum ClaimOutcome {
     NotYet(Duration),
     /// The next message has reached `maxDeliveries`, and must be dead-lettered before later ones can be delivered.
     Exhausted(Exhausted),
+    /// The next message is a suspect, and needs a pop of its own.
+    SuspectNext,
+    /// The next message is a suspect, and must wait until the lease on another suspect of the group has ended.
+    SuspectBlocked,
     /// The group has no cursor in this partition yet.
     NoCursor,
     /// The partition has messages, but the pop already got enough from other partitions.
@@ -164,7 +172,10 @@ async fn run<'e>(
             .bind(each().map(|(r, ..)| r.window_messages).collect::<Vec<i64>>());
     }
     if is_counted {
-        query = query.bind(each().map(|(r, ..)| r.deliveries_max).collect::<Vec<i32>>());
+        query = query
+            .bind(each().map(|(r, ..)| r.deliveries_max).collect::<Vec<i32>>())
+            .bind(each().map(|(r, ..)| r.takes_suspect).collect::<Vec<bool>>())
+            .bind(each().map(|(r, ..)| r.by_label).collect::<Vec<bool>>());
     }
     let read = |row: PgRow| {
         let expiries = if is_counted { ExpiryColumns::decode_last(&row)? } else { ExpiryColumns::default() };
@@ -221,6 +232,9 @@ positional_row! {
     struct ExpiryColumns {
         expiries: i32,
         is_suspect: bool,
+        is_blocked: bool,
+        /// Whether the pop had taken nothing before it reached this partition.
+        is_first: bool,
         exhausted_lease: Option<Uuid>,
     }
 }
@@ -242,6 +256,11 @@ impl CandidateRow {
             ClaimOutcome::Exhausted(Exhausted { lease: LeaseId(lease), deliveries: expiry.expiries })
         } else if end < first {
             if committed < end { ClaimOutcome::Emptied } else { ClaimOutcome::Empty }
+        } else if expiry.is_blocked {
+            ClaimOutcome::SuspectBlocked
+        } else if self.locked && expiry.is_suspect {
+            // A suspect that was first lost the race against a concurrent claim of another suspect.
+            if expiry.is_first { ClaimOutcome::NotYet(LOCKED_RETRY) } else { ClaimOutcome::SuspectNext }
         } else if self.locked {
             ClaimOutcome::LeftOver
         } else {

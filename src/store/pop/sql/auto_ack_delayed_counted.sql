@@ -5,14 +5,18 @@
 --   $5 messages_max bigint[]      $6 partitions_max bigint[]   (both apply to the whole pop)
 --   $7 lease_seconds float8[]     $8 conflating boolean[]
 --   $9 delay_seconds float8[]     $10 window_seconds float8[]  $11 window_messages bigint[]
---   $12 deliveries_max int[]
+--   $12 deliveries_max int[]      $13 takes_suspect boolean[]  $14 by_label boolean[]
 WITH candidates AS MATERIALIZED (
   SELECT u.ord, u.worker_id, u.lease_seconds, p.name, p.last_offset, c.committed, f.first, l.address,
     x.*, greatest(CASE WHEN c.attempt_start = f.first THEN c.attempts + 1 ELSE 1 END, x.expiries + 1) AS attempt,
     coalesce(f.held_until, h.next_visible_at) AS again_at,
+    b.is_blocked, u.takes_suspect AND count(l.address) OVER before = 0 AS is_first,
     CASE
       WHEN l.address IS NULL OR x.exhausted_lease IS NOT NULL OR count(l.address) OVER before >= u.partitions_max
         OR coalesce(sum(l.available) OVER before, 0) >= u.messages_max THEN NULL
+      WHEN x.is_suspect AND (NOT u.takes_suspect OR count(l.address) OVER before > 0) THEN NULL
+      WHEN CASE WHEN x.is_suspect
+        THEN NOT queen.admit_suspect(u.group_id, u.partition_id, u.worker_id, x.is_last_chance, u.by_label) END THEN NULL
       WHEN u.conflating THEN v.visible_end
       WHEN x.is_suspect THEN f.first
       ELSE least(v.visible_end, f.first - 1 + u.messages_max - coalesce(sum(l.available) OVER before, 0))
@@ -24,7 +28,8 @@ WITH candidates AS MATERIALIZED (
       generate_series(1, cardinality($1)) AS ord,
       unnest($9::float8[]) AS delay_seconds, unnest($10::float8[]) AS window_seconds,
       unnest($11::bigint[]) AS window_messages,
-      unnest($12::int[]) AS deliveries_max
+      unnest($12::int[]) AS deliveries_max,
+      unnest($13::boolean[]) AS takes_suspect, unnest($14::boolean[]) AS by_label
     ORDER BY request, ord) u
   LEFT JOIN LATERAL (
     SELECT name, last_offset, log_start FROM queen.log_partitions
@@ -52,23 +57,28 @@ WITH candidates AS MATERIALIZED (
       CROSS JOIN LATERAL (SELECT base_offset, message_count, created_at FROM queen.log_segments
         WHERE partition_id = u.partition_id AND base_offset <= m.middle ORDER BY base_offset DESC LIMIT 1) s
       WHERE old.upto < old.below)
-    SELECT max(upto) FROM old) END OFFSET 0) v (visible_end)
+    SELECT CASE WHEN (SELECT created_at FROM queen.log_segments
+        WHERE partition_id = u.partition_id AND base_offset <= o.upto + 1 ORDER BY base_offset DESC LIMIT 1)
+      > clock_timestamp() + make_interval(secs => greatest(u.delay_seconds, 10)) THEN p.last_offset ELSE o.upto END
+    FROM (SELECT max(upto) AS upto FROM old) o) END OFFSET 0) v (visible_end)
   CROSS JOIN LATERAL (SELECT
-    CASE WHEN u.delay_seconds > 0 THEN (
+    CASE WHEN u.delay_seconds > 0 AND v.visible_end < p.last_offset THEN (
       SELECT CASE WHEN s.created_at > clock_timestamp() - make_interval(secs => u.delay_seconds)
         THEN s.created_at + make_interval(secs => u.delay_seconds) END
       FROM queen.log_segments s WHERE s.partition_id = u.partition_id AND s.base_offset <= v.visible_end + 1
       ORDER BY s.base_offset DESC LIMIT 1) END AS next_visible_at,
     CASE WHEN u.window_seconds > 0 AND greatest(c.committed, p.log_start - 1) >= coalesce(c.attempt_end, -1)
         AND v.visible_end - greatest(c.committed, p.log_start - 1) < u.window_messages THEN (
-      SELECT s.created_at + make_interval(secs => u.window_seconds) FROM queen.log_segments s
+      SELECT CASE WHEN s.created_at <= clock_timestamp() + make_interval(secs => greatest(u.window_seconds, 10))
+        THEN s.created_at + make_interval(secs => u.window_seconds) END FROM queen.log_segments s
       WHERE s.partition_id = u.partition_id AND s.base_offset <= greatest(c.committed, p.log_start - 1) + 1
       ORDER BY s.base_offset DESC LIMIT 1) END AS window_end OFFSET 0) h
   CROSS JOIN LATERAL (
     SELECT greatest(c.committed + 1, p.log_start) AS first,
       coalesce(c.held_until, CASE WHEN h.window_end > statement_timestamp() THEN h.window_end END) AS held_until) f
-  CROSS JOIN LATERAL (SELECT e.ends, e.expiries,
-      false AND e.expiries >= greatest(u.deliveries_max - 2, 1) AS is_suspect,
+  CROSS JOIN LATERAL (SELECT e.ends, e.expiries, e.expiries + 1 >= u.deliveries_max AS is_last_chance,
+      false AND e.expiries >= greatest(u.deliveries_max - 2, 1)
+        AND (u.conflating OR queen.hidden_offsets(u.partition_id, u.group_id, f.first, f.first) = '{}') AS is_suspect,
       CASE WHEN e.expiries >= greatest(u.deliveries_max, 1)
         AND c.batch_end = n.next AND (u.conflating OR c.attempt_start = c.batch_end)
         AND (substr(c.worker_id::text, 16, 1) < '8' COLLATE "C" OR coalesce(
@@ -79,11 +89,14 @@ WITH candidates AS MATERIALIZED (
         THEN coalesce(o.expired_end, c.expired_ends[cardinality(c.expired_ends)]) END) AS next) n,
       LATERAL (SELECT array_agg(lease_end) AS ends, count(*)::int AS expiries
         FROM unnest(c.expired_ends || o.expired_end) AS lease_end
-        WHERE u.deliveries_max > 0 AND lease_end >= n.next) e) x
+        WHERE u.deliveries_max > 0 AND lease_end >= n.next) e OFFSET 0) x
+  CROSS JOIN LATERAL (SELECT CASE WHEN x.is_suspect AND x.exhausted_lease IS NULL AND f.held_until IS NULL
+    THEN queen.is_suspect_blocked(u.group_id, x.is_last_chance, u.by_label) ELSE false END AS is_blocked OFFSET 0) b
   LEFT JOIN LATERAL (
     SELECT ctid AS address, CASE WHEN x.is_suspect THEN u.messages_max::int WHEN u.conflating THEN 1
       ELSE least(v.visible_end - f.first + 1, u.messages_max)::int END AS available
     FROM queen.log_consumers WHERE ctid = c.ctid AND xmin = c.xmin AND f.held_until IS NULL AND v.visible_end >= f.first
+      AND NOT b.is_blocked
     FOR NO KEY UPDATE SKIP LOCKED) l ON true
   WINDOW before AS (PARTITION BY u.request ORDER BY u.ord ROWS BETWEEN UNBOUNDED PRECEDING AND 1 PRECEDING)),
 claimed AS (
@@ -95,5 +108,5 @@ claimed AS (
   FROM candidates t WHERE c.ctid = t.address AND t.last IS NOT NULL)
 SELECT ord, name, last_offset, committed, first, last, attempt, address IS NOT NULL AS locked,
   date_part('epoch', again_at - clock_timestamp()) AS wait_seconds,
-  expiries, is_suspect, exhausted_lease
+  expiries, is_suspect, is_blocked, is_first, exhausted_lease
 FROM candidates

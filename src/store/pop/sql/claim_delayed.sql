@@ -51,18 +51,23 @@ WITH candidates AS MATERIALIZED (
       CROSS JOIN LATERAL (SELECT base_offset, message_count, created_at FROM queen.log_segments
         WHERE partition_id = u.partition_id AND base_offset <= m.middle ORDER BY base_offset DESC LIMIT 1) s
       WHERE old.upto < old.below)
-    SELECT max(upto) FROM old) END OFFSET 0) v (visible_end)
+    -- A commit time far in the future came from a wrong clock, and hides neither its segment nor the later ones.
+    SELECT CASE WHEN (SELECT created_at FROM queen.log_segments
+        WHERE partition_id = u.partition_id AND base_offset <= o.upto + 1 ORDER BY base_offset DESC LIMIT 1)
+      > clock_timestamp() + make_interval(secs => greatest(u.delay_seconds, 10)) THEN p.last_offset ELSE o.upto END
+    FROM (SELECT max(upto) AS upto FROM old) o) END OFFSET 0) v (visible_end)
   -- When the next delayed message becomes visible, and when `windowBuffer` releases the partition. The window does not
   -- apply to a redelivery, or once enough messages are waiting.
   CROSS JOIN LATERAL (SELECT
-    CASE WHEN u.delay_seconds > 0 THEN (
+    CASE WHEN u.delay_seconds > 0 AND v.visible_end < p.last_offset THEN (
       SELECT CASE WHEN s.created_at > clock_timestamp() - make_interval(secs => u.delay_seconds)
         THEN s.created_at + make_interval(secs => u.delay_seconds) END
       FROM queen.log_segments s WHERE s.partition_id = u.partition_id AND s.base_offset <= v.visible_end + 1
       ORDER BY s.base_offset DESC LIMIT 1) END AS next_visible_at,
     CASE WHEN u.window_seconds > 0 AND greatest(c.committed, p.log_start - 1) >= coalesce(c.attempt_end, -1)
         AND v.visible_end - greatest(c.committed, p.log_start - 1) < u.window_messages THEN (
-      SELECT s.created_at + make_interval(secs => u.window_seconds) FROM queen.log_segments s
+      SELECT CASE WHEN s.created_at <= clock_timestamp() + make_interval(secs => greatest(u.window_seconds, 10))
+        THEN s.created_at + make_interval(secs => u.window_seconds) END FROM queen.log_segments s
       WHERE s.partition_id = u.partition_id AND s.base_offset <= greatest(c.committed, p.log_start - 1) + 1
       ORDER BY s.base_offset DESC LIMIT 1) END AS window_end OFFSET 0) h
   CROSS JOIN LATERAL (

@@ -26,9 +26,10 @@ const SMALL: [&str; 10] = [
 ];
 
 /// What is right all the same: a piece of the statement, the fault, why.
-const ALLOWED: [(&str, &str, &str); 9] = [
+const ALLOWED: &[(&str, &str, &str)] = &[
     ("AS may_advance", "", "a bounded sample, once for each run of the server"),
     ("DELETE FROM queen.deleted_names", "all of deleted_names_pkey", "every entry that is read is deleted"),
+    ("ORDER BY group_key LIMIT", "all of suspect_leases_pkey", "it lists only the leases on suspects"),
     ("FROM pg_tables WHERE", "", "the catalog, once, at the start"),
     ("FROM queen.stats WHERE dead_letters > 0", "all of stats_dead_letters", "it has no other entries"),
     ("FROM queen.migrations", "all of migrations_pkey", "once, at the start"),
