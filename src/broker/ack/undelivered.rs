@@ -1,8 +1,8 @@
-//! Releases the leases of a pop whose response was never sent.
+//! Releases the leases of a pop whose response was not sent completely.
 //!
 //! If a client disconnects before the whole response is written, no consumer will ack its messages. The broker
-//! therefore releases the leases immediately instead of letting them expire. The interrupted delivery does not count as
-//! a delivery attempt.
+//! therefore ends the leases immediately. The delivery counts as an attempt only if part of the response was sent,
+//! because the message may then be what killed the consumer.
 
 use std::collections::{HashSet, VecDeque};
 use std::time::{Duration, Instant};
@@ -31,6 +31,17 @@ const RETRIES_AFTER_STOP: u32 = 5;
 pub struct Undelivered {
     leases: Vec<Lease>,
     returns: Option<LeaseReturns>,
+    ending: Ending,
+}
+
+/// How a lease is ended.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Ending {
+    /// The lease is undone, and its delivery does not count.
+    #[default]
+    Return,
+    /// The lease expires now, which counts towards `maxDeliveries`.
+    Expire,
 }
 
 /// Identifies a lease by its partition, consumer group and lease id.
@@ -43,7 +54,7 @@ impl Undelivered {
     /// Guards leases that were just granted.
     pub fn new(leases: Vec<Lease>, returns: &LeaseReturns) -> Undelivered {
         let returns = (!leases.is_empty()).then(|| returns.clone());
-        Undelivered { leases, returns }
+        Undelivered { leases, returns, ending: Ending::Return }
     }
 
     /// Moves the leases of `other` into this guard. Both guards must belong to the same pop.
@@ -58,6 +69,12 @@ impl Undelivered {
     pub fn sent(mut self) {
         self.leases.clear();
     }
+
+    /// Lets the leases expire now, because the client has received only part of the response.
+    pub fn interrupted(mut self) {
+        self.ending = Ending::Expire;
+        drop(self);
+    }
 }
 
 impl Drop for Undelivered {
@@ -66,7 +83,7 @@ impl Drop for Undelivered {
             return;
         }
         if let Some(returns) = &self.returns
-            && let Err(error) = returns.submit(std::mem::take(&mut self.leases))
+            && let Err(error) = returns.submit(self.leases.iter().map(|lease| (*lease, self.ending)).collect())
         {
             tracing::debug!(%error, "could not release the leases of a disconnected client; they will expire");
         }
@@ -83,7 +100,7 @@ impl LeaseReturns {
 
     /// Releases the leases now. Those whose cursors are locked are queued and released later.
     pub async fn release(&self, leases: &[Lease]) -> StoreResult<()> {
-        let locked = self.batch().release(leases).await?;
+        let locked = self.batch().release(leases, Ending::Return).await?;
         drop(Undelivered::new(locked, self));
         Ok(())
     }
@@ -121,12 +138,27 @@ impl Returning {
     ///
     /// Pops are woken even if a lease had already ended. An earlier call may have released it, but received no response
     /// from the database and so woken no pops.
-    async fn release(&self, leases: &[Lease]) -> StoreResult<Vec<Lease>> {
-        let locked = self.store.return_leases(leases).await?;
+    async fn release(&self, leases: &[Lease], ending: Ending) -> StoreResult<Vec<Lease>> {
+        let locked = match ending {
+            Ending::Return => self.store.return_leases(leases).await?,
+            Ending::Expire => self.store.expire_leases(leases).await?,
+        };
         let still_held: HashSet<&Lease> = locked.iter().collect();
         for (partition, group, worker) in leases.iter().filter(|lease| !still_held.contains(lease)) {
             let change = Change { group: *group, holder: Some(*worker), release: Some(Release::Redeliver) };
             self.ack.settled(*partition, change);
+        }
+        Ok(locked)
+    }
+
+    /// Calls [`Returning::release`] once for each kind of ending that occurs.
+    async fn release_each(&self, leases: &[(Lease, Ending)]) -> StoreResult<Vec<(Lease, Ending)>> {
+        let mut locked = Vec::new();
+        for ending in [Ending::Return, Ending::Expire] {
+            let chosen: Vec<Lease> = leases.iter().filter(|(_, of)| *of == ending).map(|(lease, _)| *lease).collect();
+            if !chosen.is_empty() {
+                locked.extend(self.release(&chosen, ending).await?.into_iter().map(|lease| (lease, ending)));
+            }
         }
         Ok(locked)
     }
@@ -136,12 +168,12 @@ impl Returning {
 /// cannot delay new releases.
 #[derive(Debug, Default)]
 pub struct Postponed {
-    leases: VecDeque<Lease>,
+    leases: VecDeque<(Lease, Ending)>,
     retries_after_stop: u32,
 }
 
 impl Batch for Returning {
-    type Job = Vec<Lease>;
+    type Job = Vec<(Lease, Ending)>;
     type State = Postponed;
     const SPAN: &'static str = "flush of returned leases";
     const OVERLOADED: &'static str = "too many leases are waiting to be released";
@@ -152,14 +184,14 @@ impl Batch for Returning {
         Postponed::default()
     }
 
-    fn weight(leases: &Vec<Lease>) -> usize {
+    fn weight(leases: &Self::Job) -> usize {
         leases.len()
     }
 
-    async fn run(&self, postponed: &mut Postponed, jobs: Vec<Vec<Lease>>) -> Vec<Vec<Lease>> {
+    async fn run(&self, postponed: &mut Postponed, jobs: Vec<Self::Job>) -> Vec<Self::Job> {
         let retried = postponed.leases.len().min(LEASES_MAX);
-        let leases: Vec<Lease> = postponed.leases.range(..retried).chain(jobs.iter().flatten()).copied().collect();
-        let locked = match self.release(&leases).await {
+        let leases: Vec<_> = postponed.leases.range(..retried).chain(jobs.iter().flatten()).copied().collect();
+        let locked = match self.release_each(&leases).await {
             Ok(locked) => locked,
             // Keep retrying. A database outage cancels many pops, and their unreleased leases would block the
             // partitions for minutes after it ends.

@@ -68,7 +68,7 @@ async fn serve(listener: TcpListener, tls: Option<Arc<Tls>>, state: AppState) {
             tokio::select! {
                 () = &mut served => {}
                 // Record the disconnect first, so that dropping an unsent pop response releases its leases.
-                () = shutdown.wait_cheaply(cut.cancelled()) => handoff.set_ended(),
+                () = shutdown.wait_cheaply(cut.cancelled()) => handoff.set_aborted(),
             }
         });
     })

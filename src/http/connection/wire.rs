@@ -140,7 +140,10 @@ impl Wire {
         };
         *needed = None;
         match &result {
-            Ok(written) => *bytes = bytes.saturating_add(*written),
+            Ok(written) => {
+                *bytes = bytes.saturating_add(*written);
+                self.handoff.count_write();
+            }
             Err(_) => self.handoff.set_ended(),
         }
         Poll::Ready(result)

@@ -6,7 +6,7 @@
 //! the response itself. The request was authorized on arrival, and the call records what it may access.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use axum::body::HttpBody;
 use axum::http::{Method, Request, Version, header};
@@ -32,6 +32,10 @@ struct Inner {
     blocked: AtomicBool,
     /// The client has closed the connection, or it broke.
     ended: AtomicBool,
+    /// The broker is closing the connection because it shuts down.
+    aborted: AtomicBool,
+    /// The number of successful writes before the connection ended.
+    writes: AtomicU64,
     has_request: AtomicBool,
     state: Mutex<State>,
 }
@@ -42,6 +46,8 @@ struct Outgoing {
     _held: Held,
     leases: Option<Undelivered>,
     handoff: Handoff,
+    /// The connection's count of writes when this response was created.
+    writes_before: u64,
 }
 
 impl AsRef<[u8]> for Outgoing {
@@ -52,12 +58,15 @@ impl AsRef<[u8]> for Outgoing {
 
 impl Drop for Outgoing {
     fn drop(&mut self) {
-        // If the connection has ended, the client never got this response. Dropping `leases` without calling `sent`
-        // releases them.
-        if let Some(leases) = self.leases.take()
-            && !self.handoff.inner.ended.load(Ordering::Relaxed)
-        {
+        let Some(leases) = self.leases.take() else { return };
+        let Inner { ended, aborted, writes, .. } = &*self.handoff.inner;
+        if !ended.load(Ordering::Relaxed) {
             leases.sent();
+        } else if writes.load(Ordering::Relaxed) > self.writes_before && !aborted.load(Ordering::Relaxed) {
+            leases.interrupted();
+        } else {
+            // The messages cannot have caused the disconnect, so the leases are released without a count.
+            drop(leases);
         }
     }
 }
@@ -133,7 +142,8 @@ impl Handoff {
 
     /// Wraps a pop's response body, so that its leases are released if the client disconnects before it is sent.
     pub fn deliver(&self, body: Vec<u8>, leases: Undelivered, held: Held) -> Bytes {
-        Bytes::from_owner(Outgoing { body, _held: held, leases: Some(leases), handoff: self.clone() })
+        let writes_before = self.inner.writes.load(Ordering::Relaxed);
+        Bytes::from_owner(Outgoing { body, _held: held, leases: Some(leases), handoff: self.clone(), writes_before })
     }
 
     pub fn has_sent_request(&self) -> bool {
@@ -142,6 +152,19 @@ impl Handoff {
 
     pub fn set_ended(&self) {
         self.inner.ended.store(true, Ordering::Relaxed);
+    }
+
+    /// Records that the broker ends the connection because it shuts down.
+    pub fn set_aborted(&self) {
+        self.inner.aborted.store(true, Ordering::Relaxed);
+        self.set_ended();
+    }
+
+    /// Records that bytes were written to the socket.
+    pub fn count_write(&self) {
+        if !self.inner.ended.load(Ordering::Relaxed) {
+            self.inner.writes.fetch_add(1, Ordering::Relaxed);
+        }
     }
 
     pub fn set_blocked(&self, blocked: bool) {

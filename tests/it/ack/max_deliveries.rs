@@ -10,13 +10,13 @@ use crate::harness::{
     BrokerProcess, Client, PATIENCE, Pop, Popped, TestBroker, eventually, eventually_some, number, numbered, rounds,
 };
 
-async fn letters(broker: &TestBroker, queue: &str) -> Vec<String> {
+pub(super) async fn letters(broker: &TestBroker, queue: &str) -> Vec<String> {
     let letters = broker.db.dead_letters().await.into_iter();
     letters.filter(|letter| letter.queue_name == queue).map(|letter| letter.transaction_id).collect()
 }
 
 /// Lets all leases expire. A `configure` request makes the broker look at the queue's leased partitions again.
-async fn expire(broker: &TestBroker, queue: &str) {
+pub(super) async fn expire(broker: &TestBroker, queue: &str) {
     broker.db.expire_leases().await;
     broker.configure_reply(&json!({ "queue": queue, "mode": "merge" })).await.expect(200);
 }
@@ -119,7 +119,7 @@ async fn conflation_counts_the_delivered_message_and_auto_ack_respects_the_limit
     );
 }
 
-/// A wide pop that meets a suspect gives its other leases back. Neither that nor a `retry` ack counts as a delivery without an ack.
+/// A wide pop that meets a suspect leaves its other partitions unleased. Neither that nor a `retry` ack counts as a delivery without an ack.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lease_that_was_given_back_does_not_count() {
     let broker = TestBroker::start().await;
