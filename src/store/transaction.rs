@@ -34,8 +34,17 @@ pub enum CursorRead {
     /// Another transaction has locked the cursor, or has only just created it.
     Busy,
     /// This transaction has locked the cursor. The first field has the cursor's row and the transaction id hashes of
-    /// its next messages. The second is the offset at which the last delivery began.
-    Found(Box<SpanRead>, Option<Offset>),
+    /// its next messages.
+    Found(Box<SpanRead>, LastDelivery),
+}
+
+/// Where the messages of a cursor's latest delivery lie, for acks that count messages instead of naming them.
+#[derive(Clone, Debug)]
+pub struct LastDelivery {
+    /// The first leased offset. It lies beyond the cursor's next offset if retention has deleted the messages between.
+    pub first: Option<Offset>,
+    /// The leased offsets after the cursor that the pop omitted, in ascending order.
+    pub hidden: Vec<i64>,
 }
 
 /// The new values of a cursor that this transaction has locked.
@@ -77,8 +86,9 @@ pub enum Witness<'a> {
 }
 
 fn found(row: &PgRow) -> Result<CursorRead, sqlx::Error> {
-    let delivered_from = row.try_get::<Option<i64>, _>("delivered_from")?.map(Offset);
-    Ok(CursorRead::Found(Box::new(decode_span(row)?), delivered_from))
+    let first = row.try_get::<Option<i64>, _>("delivered_from")?.map(Offset);
+    let hidden = row.try_get::<Option<Vec<i64>>, _>("hidden")?.unwrap_or_default();
+    Ok(CursorRead::Found(Box::new(decode_span(row)?), LastDelivery { first, hidden }))
 }
 
 impl AppendTx {

@@ -131,6 +131,12 @@ pub enum ReplayError {
          upgrade or stop that broker, or replay to all consumer groups"
     )]
     OlderBroker,
+    /// The replay is for one consumer group only, and every existing group would skip the message.
+    #[error(
+        "queue {queue:?} has no consumer group {group:?}, so no consumer would receive the message; \
+         start a consumer of that group first, or replay without onlyFailedGroup"
+    )]
+    NoGroup { queue: String, group: String },
     #[error("dlq lookup failed: {0}")]
     Lookup(String),
     /// The write failed permanently, and nothing was stored.
@@ -273,6 +279,7 @@ impl DeadLetters {
         }
         if to.only_failed_group {
             self.check_brokers().await?;
+            self.check_group(&letter, to).await?;
         }
         let replayed = self.move_to(&letter, to, &held).await;
         count(&replayed);
@@ -283,6 +290,24 @@ impl DeadLetters {
     pub async fn check_brokers(&self) -> Result<(), ReplayError> {
         let has_older = self.store.has_broker_without_group_replays().await.map_err(BrokerError::from)?;
         if has_older { Err(ReplayError::OlderBroker) } else { Ok(()) }
+    }
+
+    /// Fails unless the group that failed exists on the destination queue. If that queue has no groups yet, none can
+    /// skip the message, and it is enough that the group still exists on the original queue.
+    async fn check_group(&self, letter: &DeadLetter, to: &Destination) -> Result<(), ReplayError> {
+        let name = to.queue.as_deref().unwrap_or(&letter.queue_name);
+        let other = match name == letter.queue_name {
+            true => None,
+            false => self.find_queue(QueueName { tenant: letter.tenant, name }).await?,
+        };
+        for queue in other.into_iter().chain([letter.queue]) {
+            match self.store.has_group_named(queue, &letter.group_name).await.map_err(BrokerError::from)? {
+                Some(true) => return Ok(()),
+                Some(false) => break,
+                None => {}
+            }
+        }
+        Err(ReplayError::NoGroup { queue: name.to_owned(), group: letter.group_name.clone() })
     }
 
     async fn move_to(&self, letter: &DeadLetter, to: &Destination, held: &Held) -> Result<Replayed, ReplayError> {

@@ -12,12 +12,14 @@ use crate::store::messages::segments::Span;
 /// The estimated JSON overhead of one message in a response, excluding its payload and its partition and group names.
 const MESSAGE_BYTES: usize = 400;
 
-/// Consecutive messages from one segment.
+/// The delivered messages of one segment.
 #[derive(Debug)]
 pub struct Run {
     frames: Frames,
     skip: usize,
     take: usize,
+    /// The indexes in the segment of the messages to omit, in ascending order.
+    hidden: Vec<usize>,
     /// The commit time of the segment.
     pub created_at: DateTime<Utc>,
 }
@@ -26,7 +28,8 @@ impl Run {
     /// The messages in offset order.
     pub fn messages(&self) -> impl Iterator<Item = Frame<'_>> {
         // `read_run` has already decoded these messages successfully, so `filter_map` discards no error.
-        self.frames.iter().filter_map(Result::ok).skip(self.skip).take(self.take)
+        let spanned = self.frames.iter().filter_map(Result::ok).enumerate().skip(self.skip).take(self.take);
+        spanned.filter(|(index, _)| self.hidden.binary_search(index).is_err()).map(|(_, frame)| frame)
     }
 }
 
@@ -42,8 +45,7 @@ pub struct Delivered {
     pub end: Option<Offset>,
     /// The total size of the messages' payloads, headers and ids, in bytes.
     pub bytes: usize,
-    /// The offset at which the delivery stopped because the message there is only for another consumer group. Such a
-    /// message is a replayed dead letter.
+    /// The offset right after the delivered messages, if the message there is hidden from the consumer group.
     pub skipped: Option<Offset>,
 }
 
@@ -73,8 +75,8 @@ pub fn spans(claims: &[ClaimedSpan]) -> Vec<Span> {
         .collect()
 }
 
-/// Extracts the leased messages from their segments, up to `bytes_max` in total. In each partition, it stops before a
-/// replayed dead letter that is only for another consumer group.
+/// Extracts the leased messages from their segments, up to `bytes_max` in total. Omits the messages that are
+/// hidden from the group. A range that starts with such a message delivers nothing (`skipping.rs`).
 pub fn deliver(
     claims: Vec<ClaimedSpan>,
     segments: Vec<Vec<OpenSegment>>,
@@ -121,13 +123,17 @@ fn read_run(
     let frames = segment.frames;
     let skip = usize::try_from(delivered.span.deliver_from().0 - segment.base_offset.0).unwrap_or(0);
     let wanted = usize::try_from(claimed.last.0 - segment.base_offset.0 + 1).unwrap_or(0).saturating_sub(skip);
-    let (mut take, mut cut) = (0, false);
-    for frame in frames.iter().skip(skip).take(wanted) {
+    let (mut take, mut cut, mut hidden) = (0, false, Vec::new());
+    for (index, frame) in frames.iter().enumerate().skip(skip).take(wanted) {
         let frame = frame.map_err(|e| damaged(e.to_string()))?;
+        let offset = Offset(segment.base_offset.0 + index as i64);
         if !frame.is_for(group) {
-            delivered.skipped = Some(Offset(segment.base_offset.0 + (skip + take) as i64));
-            cut = true;
-            break;
+            delivered.skipped.get_or_insert(offset);
+            if delivered.end.is_none() {
+                return Ok(false);
+            }
+            hidden.push(index);
+            continue;
         }
         let left = bytes_left.unwrap_or(0);
         let texts = [frame.transaction_id, frame.producer_sub].into_iter().flatten();
@@ -141,11 +147,11 @@ fn read_run(
         *bytes_left = Some(left.saturating_sub(bytes + names));
         delivered.hashes.push(frame.transaction_hash());
         delivered.bytes += bytes;
-        take += 1;
+        (delivered.end, delivered.skipped) = (Some(offset), None);
+        take = index + 1 - skip;
     }
     if take > 0 {
-        delivered.end = Some(Offset(segment.base_offset.0 + (skip + take) as i64 - 1));
-        delivered.runs.push(Run { frames, skip, take, created_at: segment.created_at });
+        delivered.runs.push(Run { frames, skip, take, hidden, created_at: segment.created_at });
     }
     Ok(!cut)
 }

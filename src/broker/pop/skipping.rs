@@ -1,8 +1,11 @@
 //! Moves consumer groups past messages that were replayed for another group.
 //!
-//! An operator can replay a dead letter for one group only. The message is appended to its partition again, and all
-//! other groups must skip it. Their pops end the batch just before the message, so the ack code needs no special case
-//! for it. A cursor moves past the message in one of three ways:
+//! An operator can replay a dead letter for one group only. The message is appended to its partition again, and is
+//! *hidden* from all other groups. `Frame::is_for` decides this for a message that was read, and the SQL function
+//! `queen.hidden_offsets` for code that counts messages by position.
+//!
+//! A lease starts and ends with a delivered message, and the pop omits the hidden ones between them. The ack of a later
+//! message moves the cursor past those. A cursor moves past any other hidden message in one of three ways:
 //!
 //! - The transaction that stores the message moves the groups that have finished all earlier messages.
 //! - A pop that finds the message at the start of its batch moves its own group, and then tries again.
@@ -76,8 +79,8 @@ impl Skipping {
         Ok(has_changed)
     }
 
-    /// Moves this group's cursors past the dead letters that were replayed for another group and that cut these
-    /// deliveries short. If messages before such a dead letter are still leased, a background task moves the cursor
+    /// Moves this group's cursors past the dead letters that were replayed for another group and that follow
+    /// these deliveries. If messages before such a dead letter are still leased, a background task moves the cursor
     /// after their ack.
     pub(super) async fn skip(&self, delivered: &[Delivered]) -> BrokerResult<()> {
         let (mut now, mut later) = (Vec::new(), Vec::new());

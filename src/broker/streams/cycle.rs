@@ -10,6 +10,7 @@ use uuid::Uuid;
 use crate::broker::ack::resolve::decision::Effect;
 use crate::ids::{Offset, PartitionId};
 use crate::store::ack::cursors::CursorRow;
+use crate::store::transaction::LastDelivery;
 
 /// The bytes that each entry of stream state counts in addition to its key and value. Because of this overhead, the
 /// limit on the state's size also limits the number of entries.
@@ -64,20 +65,22 @@ pub enum CycleAck {
 }
 
 impl CycleAck {
-    /// Returns how this ack changes the cursor, and how many messages it completes. `delivered_from` is the first
-    /// leased offset. It can lie beyond the cursor's next offset, because retention may have deleted the messages
-    /// between.
-    pub fn effect(self, row: &CursorRow, delivered_from: Option<Offset>) -> (Effect, u64) {
+    /// Returns how this ack changes the cursor, and how many messages it completes.
+    pub fn effect(self, row: &CursorRow, delivery: &LastDelivery) -> (Effect, u64) {
         let end = row.batch_end.map_or(row.committed, |end| end.max(row.committed));
         // With conflation, only the last message of the leased range was delivered.
-        let first = if row.conflation { Some(end) } else { delivered_from };
+        let first = if row.conflation { Some(end) } else { delivery.first };
         let before = first.map_or(row.committed.0, |first| (first.0 - 1).clamp(row.committed.0, end.0));
-        let left = end.0 - before;
+        let hidden = delivery.hidden.iter().filter(|offset| (before + 1..=end.0).contains(*offset));
+        let left = end.0 - before - hidden.clone().count() as i64;
         match self {
             CycleAck::Batch => (Effect::Finish { to: end }, left.unsigned_abs()),
             CycleAck::Prefix(count) => match count.clamp(0, left) {
                 0 => (Effect::Nothing, 0),
-                count => (Effect::Advance { to: Offset(before + count) }, count.unsigned_abs()),
+                count => {
+                    let to = hidden.fold(before + count, |to, offset| to + i64::from(*offset <= to));
+                    (Effect::Advance { to: Offset(to) }, count.unsigned_abs())
+                }
             },
             CycleAck::Nack => {
                 (Effect::Redeliver { to: row.committed, at: row.committed.next(), charged: false, delay: None }, 0)

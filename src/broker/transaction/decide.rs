@@ -15,7 +15,7 @@ use crate::ids::{GroupId, Offset, PartitionId, QueueId, TransactionHash};
 use crate::store::StoreResult;
 use crate::store::ack::cursors::{CursorRow, CursorWrite, HashRow, NotBefore, SpanRead};
 use crate::store::messages::segments::AppendTx;
-use crate::store::transaction::{CursorMove, CursorRead};
+use crate::store::transaction::{CursorMove, CursorRead, LastDelivery};
 
 /// The in-memory state of the partitions and cursors that a batch of transaction requests has locked.
 #[derive(Debug)]
@@ -41,8 +41,7 @@ struct Found {
     /// The cursor row, including the changes of the requests accepted so far.
     row: CursorRow,
     span: SpanRead,
-    /// The first offset of the cursor's latest delivery.
-    delivered_from: Option<Offset>,
+    delivery: LastDelivery,
     write: Option<CursorWrite>,
     change: Option<Change>,
 }
@@ -96,10 +95,10 @@ impl<'a> Decider<'a> {
             CursorRead::NoPartition => Cursor::NoPartition,
             CursorRead::NoConsumer => Cursor::NoConsumer,
             CursorRead::Busy => Cursor::Busy,
-            CursorRead::Found(span, delivered_from) => Cursor::Found(Box::new(Found {
+            CursorRead::Found(span, delivery) => Cursor::Found(Box::new(Found {
                 row: span.row.clone(),
                 span: *span,
-                delivered_from,
+                delivery,
                 write: None,
                 change: None,
             })),
@@ -173,7 +172,7 @@ impl<'a> Decider<'a> {
         found: &Found,
         ack: CycleAck,
     ) -> StoreResult<Result<Option<PartEffect>, Verdict>> {
-        let (effect, by_position) = ack.effect(&found.row, found.delivered_from);
+        let (effect, by_position) = ack.effect(&found.row, &found.delivery);
         // An ack of only part of a delivery leaves the lease in place, so a retry of that ack would pass the lease
         // check. The offset of the acked message reveals the retry instead.
         if matches!(ack, CycleAck::Prefix(1..)) {
@@ -181,7 +180,7 @@ impl<'a> Decider<'a> {
             // The message of a retried ack is not always found below the cursor. The hash of its transaction id may
             // have been purged, or a later message may have the same id. Every ack after the first under a lease must
             // therefore name exactly the message to which it moves the cursor.
-            let follows_another = found.delivered_from.is_none_or(|first| first <= found.row.committed);
+            let follows_another = found.delivery.first.is_none_or(|first| first <= found.row.committed);
             let must_match = follows_another && part.items.iter().any(|item| item.transaction.is_some());
             let to = effect.cursor(found.row.committed);
             let expected = Location::Span { first: to, last: to };

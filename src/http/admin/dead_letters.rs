@@ -56,7 +56,7 @@ pub const ROUTES: &[Route] = &[
 
 pub(super) const CANNOT_REPLAY: ResponseSpec = ResponseSpec::new(
     "409",
-    "The dead letter belongs to a timer, or a running broker is too old for `onlyFailedGroup`",
+    "The dead letter belongs to a timer, or `onlyFailedGroup` is set and the group is missing or a broker is too old",
 );
 
 const RETRY_REQUEST: Schema = component(
@@ -356,7 +356,7 @@ pub(super) fn refusal(error: &ReplayError) -> Response {
             body["result"] = "timer".into();
             ("bad_request", StatusCode::CONFLICT)
         }
-        ReplayError::OlderBroker => ("bad_request", StatusCode::CONFLICT),
+        ReplayError::OlderBroker | ReplayError::NoGroup { .. } => ("bad_request", StatusCode::CONFLICT),
         ReplayError::Unknown(_) => {
             body["dlqRowRemoved"] = Value::Null;
             ("failed", StatusCode::INTERNAL_SERVER_ERROR)

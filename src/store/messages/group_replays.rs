@@ -43,12 +43,15 @@ pub struct Skip {
 ///
 /// The query `$cursors` returns rows of (partition, group, offset to skip, lease). A cursor moves only if that offset
 /// is still its next message. If more such messages follow directly, it skips up to 10,000 of them too.
+///
+/// A lease can span skipped messages, so the cursor's retry count, retry delay and expired lease belong to a later
+/// message, and are kept. As in a claim, the count is reset if retention has deleted its message.
 macro_rules! skip_sql {
     ($cursors:literal) => {
         concat!(
             "WITH u (partition_id, group_id, first, worker_id) AS MATERIALIZED (", $cursors, "), \
              held AS MATERIALIZED ( \
-               SELECT l.place, r.last, g.queue_id FROM u \
+               SELECT l.place, u.first, u.worker_id, r.last, g.queue_id FROM u \
                CROSS JOIN LATERAL (SELECT name, queue_id FROM queen.consumer_groups WHERE id = u.group_id AND NOT fenced OFFSET 0) g \
                CROSS JOIN LATERAL (SELECT log_start FROM queen.log_partitions WHERE", newest!("id", "u.partition_id"), ") p \
                CROSS JOIN LATERAL (SELECT ctid AS place FROM queen.log_consumers \
@@ -62,8 +65,13 @@ macro_rules! skip_sql {
                      SELECT group_name FROM queen.group_replays WHERE partition_id = u.partition_id AND log_offset = run.last + 1)) \
                  SELECT max(last) AS last FROM run WHERE l.place IS NOT NULL) r) \
              UPDATE queen.log_consumers c SET committed = h.last, total_consumed = c.total_consumed + (h.last - c.committed), \
-               batch_retry_count = 0, batch_end = NULL, worker_id = NULL, lease_expires_at = NULL, lease_acquired_at = NULL, \
-               not_before = NULL, attempts = NULL, attempt_start = NULL, attempt_end = NULL \
+               batch_retry_count = CASE WHEN h.first > c.committed + 1 THEN 0 ELSE c.batch_retry_count END, \
+               expired_ends = CASE WHEN c.batch_end > h.last AND c.worker_id IS DISTINCT FROM h.worker_id \
+                   AND (SELECT max_deliveries > 0 FROM queen.queues WHERE id = h.queue_id) \
+                 THEN c.expired_ends || c.batch_end ELSE c.expired_ends END, \
+               batch_end = NULL, worker_id = NULL, lease_expires_at = NULL, \
+               lease_acquired_at = CASE WHEN c.not_before IS NOT NULL THEN c.lease_acquired_at END, \
+               attempts = NULL, attempt_start = NULL, attempt_end = NULL \
              FROM held h WHERE c.ctid = ANY (ARRAY[h.place]) RETURNING h.queue_id"
         )
     };
@@ -131,6 +139,13 @@ impl AppendTx {
 }
 
 impl Store {
+    /// Whether the queue has a consumer group with this name. `None` if it has no consumer groups at all.
+    pub async fn has_group_named(&self, queue: QueueId, name: &str) -> StoreResult<Option<bool>> {
+        let sql = "SELECT EXISTS (SELECT FROM queen.consumer_groups WHERE queue_id = $1 AND name = $2) \
+                   FROM queen.consumer_groups WHERE queue_id BETWEEN $1 AND $1 ORDER BY queue_id LIMIT 1";
+        sqlx::query_scalar(sql).bind(queue.0).bind(name).fetch_optional(&self.pool).timed(STATEMENT).await
+    }
+
     /// Moves cursors past messages that were replayed for a different group. Returns the queue of each moved cursor.
     pub async fn skip_group_replays(&self, skips: &[Skip]) -> StoreResult<Vec<QueueId>> {
         let queues: Vec<i32> =

@@ -3,6 +3,8 @@
 --
 --   $1 partition_ids bigint[]     $2 group_names text[]
 SELECT c.attempt_start AS delivered_from,
+  CASE WHEN c.batch_end > c.committed + 1 AND NOT g.conflation
+    THEN queen.hidden_offsets(p.id, g.id, c.committed + 1, c.batch_end) END AS hidden,
   c.group_id, p.queue_id, c.committed, c.batch_end, c.worker_id,
   coalesce(c.lease_expires_at > clock_timestamp(), false) AS live, c.batch_retry_count, p.log_start, p.txns_start,
   p.last_offset, q.retry_limit, q.retry_delay, q.retry_backoff, q.retry_delay_max,

@@ -10,6 +10,7 @@ use super::coverage::{Event, Seen};
 use super::retries::{Retries, Wait};
 
 mod replays;
+mod suspects;
 
 /// What a client says about a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -106,6 +107,8 @@ struct Lease {
     pop: usize,
     end: usize,
     live: bool,
+    /// How often its first message had been delivered without an ack before.
+    unanswered: usize,
 }
 
 /// One group on one partition.
@@ -204,6 +207,7 @@ impl Model {
         if log.ids.is_empty() {
             return Vec::new(); // no such partition yet
         }
+        let rival = self.most_unanswered_in_flight(group);
         let met = self.lanes.contains_key(&(partition, group));
         let lane = self.lanes.entry((partition, group)).or_default();
         if !met {
@@ -227,41 +231,44 @@ impl Model {
             return Vec::new();
         }
         if log.excludes(group, first) {
-            lane.finish_to(first + 1);
-            (lane.lease, lane.delivered) = (None, 0..0);
+            lane.skip(first);
             self.seen.note(Event::SkippedByOtherGroup);
             return self.pop(partition, group, pop, batch);
         }
-        // A batch ends in front of a message for another group.
-        let end = (first..end).find(|offset| log.excludes(group, *offset)).unwrap_or(end);
-        if let Some(expired) = lane.lease.take() {
-            (first..expired.end).for_each(|offset| *lane.unanswered.entry(offset).or_default() += 1);
-            let was_alone = lane.delivered == (first..first + 1);
-            if let Some(reason) = self.options.retries.gives_up(lane.unanswered(first), was_alone) {
-                self.seen.note(Event::MaxDeliveriesReached);
-                if self.options.dead_letters {
-                    let letter = log.letter(first, reason, lane.budget_used);
-                    self.letters.entry((partition, group)).or_default().push(letter);
-                }
-                lane.finish_to(first + 1);
-                lane.fates[first] = if self.options.dead_letters { Fate::Filed } else { Fate::Dropped };
-                return self.pop(partition, group, pop, batch);
+        // A batch omits the messages for other groups, and ends with its last delivered message.
+        let end = (first..end).rfind(|offset| !log.excludes(group, *offset)).map_or(end, |last| last + 1);
+        let unanswered = lane.unanswered(first) + usize::from(lane.lease.is_some_and(|expired| expired.end > first));
+        let was_alone = lane.lease.is_some() && lane.delivered == (first..first + 1);
+        if let Some(reason) = self.options.retries.gives_up(unanswered, was_alone) {
+            lane.count_expiry(first);
+            self.seen.note(Event::MaxDeliveriesReached);
+            if self.options.dead_letters {
+                let letter = log.letter(first, reason, lane.budget_used);
+                self.letters.entry((partition, group)).or_default().push(letter);
             }
+            lane.finish_to(first + 1);
+            lane.fates[first] = if self.options.dead_letters { Fate::Filed } else { Fate::Dropped };
+            return self.pop(partition, group, pop, batch);
         }
-        let end = if self.options.retries.isolates(lane.unanswered(first)) { first + 1 } else { end };
+        if suspects::exclude_each_other(self.options.retries, unanswered, rival) {
+            return Vec::new();
+        }
+        lane.count_expiry(first);
+        let end = if self.options.retries.isolates(unanswered) { first + 1 } else { end };
         if first > lane.next().max(lane.delivered.start) {
             // Retention deleted the message that the failures were charged to.
             lane.budget_used = 0;
         }
-        lane.lease = Some(Lease { pop, end, live: true });
+        lane.lease = Some(Lease { pop, end, live: true, unanswered });
         lane.delivered = first..end;
         if log.headers[first..end].iter().any(Option::is_some) {
             self.seen.note(Event::HeadersDelivered);
         }
-        if log.only_for.range(first..end).next().is_some() {
+        if log.only_for.range(first..end).any(|(_, only)| *only == group) {
             self.seen.note(Event::DeliveredToOnlyGroup);
         }
-        (first..end).map(|offset| (log.ids[offset].clone(), log.headers[offset].clone())).collect()
+        let delivered = (first..end).filter(|offset| !log.excludes(group, *offset));
+        delivered.map(|offset| (log.ids[offset].clone(), log.headers[offset].clone())).collect()
     }
 
     /// Every lease expires.

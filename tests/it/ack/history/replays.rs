@@ -43,6 +43,10 @@ impl Run<'_> {
         let is_unique = in_partition.flat_map(|(_, letters)| letters).filter(|l| l.id == letter.id).count() == 1;
 
         let (mut to, mut body) = (partition, json!({ "onlyFailedGroup": is_for_one }));
+        if is_for_one && !self.has_group(group).await {
+            self.client.post_json(&format!("/api/v1/dlq/{id}/replay"), &body).await.expect(409);
+            return Ok(());
+        }
         match route {
             Route::Job => {
                 body["ids"] = json!([id]);
@@ -65,6 +69,13 @@ impl Run<'_> {
         self.pushed.push((to, offset));
         self.model.replay(of, nth, to, format!("dlq:{id}"), is_for_one);
         Ok(())
+    }
+
+    /// Whether the group exists on the queue. The model knows only cursors, and a group can exist without any.
+    async fn has_group(&self, group: usize) -> bool {
+        let sql = "SELECT EXISTS (SELECT FROM queen.consumer_groups g JOIN queen.queues q ON q.id = g.queue_id
+                    WHERE q.name = $1 AND g.name = $2)";
+        sqlx::query_scalar(sql).bind(&self.queue).bind(GROUPS[group]).fetch_one(&self.broker.db.pool).await.unwrap()
     }
 
     /// The entry of a dead letter in the broker's listing.

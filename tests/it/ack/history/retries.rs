@@ -81,6 +81,11 @@ impl Retries {
         self.max_deliveries > 0 && unanswered > 0 && unanswered + 2 >= self.max_deliveries
     }
 
+    /// Whether such a message has only one delivery left.
+    pub fn is_last_chance(self, unanswered: usize) -> bool {
+        self.isolates(unanswered) && unanswered + 1 >= self.max_deliveries
+    }
+
     /// The reason for giving such a message up, if it is given up.
     pub fn gives_up(self, unanswered: usize, was_alone: bool) -> Option<String> {
         let times = if unanswered == 1 { "time" } else { "times" };

@@ -2,6 +2,7 @@
 
 mod crash;
 mod deleting;
+mod hidden;
 mod listing;
 mod one_group;
 mod replay;

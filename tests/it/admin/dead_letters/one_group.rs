@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::{address, give_up, give_up_next, listed, listing, row_id};
+use super::{address, delete, give_up, give_up_next, listed, listing, row_id};
 use crate::harness::{Client, PATIENCE, Pop, Popped, TestBroker, eventually, numbered};
 
 const QUEUE_MODE: &str = "__QUEUE_MODE__";
@@ -11,7 +11,7 @@ fn only() -> Value {
     json!({"onlyFailedGroup": true})
 }
 
-async fn replay_for_group(client: &Client, transaction: &str, mut body: Value) {
+pub(super) async fn replay_for_group(client: &Client, transaction: &str, mut body: Value) {
     body["onlyFailedGroup"] = true.into();
     let path = format!("/api/v1/dlq/{}/replay", row_id(client, transaction).await);
     assert_eq!(client.post_json(&path, &body).await.expect(200).json()["onlyFailedGroup"], true);
@@ -209,4 +209,30 @@ async fn bad_values_and_a_running_older_broker_leave_the_letter_in_place() {
     broker.post_json("/api/v1/dlq/replay", &json!({"queue": "q", "onlyFailedGroup": true})).await.expect(202);
     let taken = sqlx::query("UPDATE queen.letter_jobs SET holder = gen_random_uuid()").execute(&broker.db.pool).await;
     assert!(taken.unwrap_err().to_string().contains("only_failed_group_needs_upgraded_broker"));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_replay_that_no_group_would_receive_keeps_the_dead_letter() {
+    let broker = TestBroker::start().await;
+    let partition = give_up(&broker, "q", "p", "mail", &["a"]).await;
+    let single = format!("/api/v1/dlq/{}/replay", row_id(&broker, "a").await);
+    let into = |queue| json!({"onlyFailedGroup": true, "queue": queue});
+    broker.pop(&Pop::queue("other").group("billing")).await;
+    broker.post_json(&single, &into("other")).await.expect(409);
+
+    delete(&broker, "/api/v1/consumer-groups/mail").await.expect(200);
+    let retry = format!("{}/retry", address(&partition, "a"));
+    for (path, body) in [(&single, only()), (&single, into("new")), (&retry, only())] {
+        let text = broker.post_json(path, &body).await.expect(409).text;
+        assert!(text.contains("has no consumer group"), "{text}");
+    }
+    let job = broker.post_json("/api/v1/dlq/replay", &into("q")).await.expect(202).json();
+    let job = format!("/api/v1/dlq/jobs/{}", job["id"].as_str().unwrap());
+    eventually(6 * PATIENCE, async || broker.get(&job).await.text.contains("has no consumer group")).await;
+    assert_eq!(listed(&broker, "").await, ["a"]);
+
+    let mail = Pop::queue("q").group("mail").set("subscriptionMode", "new");
+    broker.pop(&mail).await;
+    replay_for_group(&broker, "a", json!({})).await;
+    assert_eq!(broker.pop(&mail.wait_ms(30_000)).await.messages.len(), 1);
 }

@@ -2,7 +2,7 @@
 
 use serde_json::json;
 
-use super::{Letter, Log, Model};
+use super::{Lane, Letter, Log, Model};
 use crate::ack::history::coverage::Event;
 use crate::ack::history::watched::GROUPS;
 
@@ -13,6 +13,17 @@ impl Log {
     /// Whether the message at this offset was replayed for a different group.
     pub(super) fn excludes(&self, group: usize, offset: usize) -> bool {
         self.only_for.get(&offset).is_some_and(|only| *only != group)
+    }
+}
+
+impl Lane {
+    /// Moves past a message for another group. Failures and expiries concern later messages, so they still count,
+    /// unless retention has deleted the message at the cursor.
+    pub(super) fn skip(&mut self, offset: usize) {
+        let budget_used = if offset > self.next() { 0 } else { self.budget_used };
+        self.count_expiry(offset);
+        self.finish_to(offset + 1);
+        (self.budget_used, self.delivered) = (budget_used, 0..0);
     }
 }
 
