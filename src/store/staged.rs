@@ -5,6 +5,8 @@
 //! last row id would miss rows, because a transaction that began long ago may commit now. Reading the whole table would
 //! be slow, because deleted rows stay in the index while an old transaction is open.
 
+pub mod letters;
+
 use std::io::ErrorKind;
 use std::time::Duration;
 
@@ -14,10 +16,9 @@ use sqlx::{Connection as _, Error, PgConnection, Row};
 use tokio::time::timeout;
 use uuid::Uuid;
 
-use crate::ids::{GroupId, LeaseId, Offset, PartitionId, QueueName, TenantId};
+use crate::ids::{GroupId, LeaseId, PartitionId, QueueName, TenantId};
 use crate::store::Store;
 use crate::store::database::pinned::Pinned;
-use crate::store::dead_letters::{LetterSource, NewDeadLetter};
 use crate::store::error::{During, StoreResult, Timed};
 use crate::store::messages::segments::AppendTx;
 
@@ -123,29 +124,8 @@ pub struct StagedAck {
     pub is_over: bool,
     /// Whether some of the lease's messages will be redelivered.
     pub redelivers: bool,
-    /// The remaining retry delay, if there is one.
-    pub wait: Option<Duration>,
     /// The number of messages that the ack completed.
     pub completed: u64,
-}
-
-/// A message that the SQL function `queen.ack` has marked as a dead letter. A broker must still copy it from its
-/// segment.
-#[derive(Debug, sqlx::FromRow)]
-pub struct StagedLetter {
-    /// The segment that contains the message.
-    #[sqlx(flatten)]
-    pub source: LetterSource,
-    #[sqlx(rename = "partition_id", try_from = "i64")]
-    pub partition: PartitionId,
-    #[sqlx(rename = "log_offset", try_from = "i64")]
-    pub offset: Offset,
-    /// The consumer group that failed to process the message.
-    pub group_name: String,
-    /// The error that the application reported.
-    pub reason: String,
-    /// The message's retry count when it became a dead letter.
-    pub retry_count: i32,
 }
 
 /// Builds a query for the rows of `$table` that were committed after an earlier snapshot was taken. `$1` lists the
@@ -172,12 +152,14 @@ pub(in crate::store) use new_rows;
 /// - `$3`: start after this id. If NULL, start at the first row committed after the snapshot in `$1` and `$2`.
 /// - `$4`: if not NULL, a snapshot in which the rows must be visible.
 /// - `$7` to `$9`: the partitions to skip.
+/// - `$10` and `$11`: the queues to skip.
 const POLL_MESSAGES: &str = concat!(
     "WITH found AS MATERIALIZED ( \
        SELECT *, sum(bytes) OVER (ORDER BY id) - bytes AS before FROM ( \
          SELECT *, octet_length(payload) + coalesce(octet_length(headers), 0) AS bytes FROM queen.staged_messages c WHERE c.id > coalesce($3::bigint, (SELECT min(id) - 1 FROM (",
     new_rows!("queen.staged_messages", "m.id"),
     ") fresh)) AND ($4::text IS NULL OR pg_visible_in_snapshot(c.writer, $4::text::pg_snapshot)) \
+           AND (c.tenant, c.queue) NOT IN (SELECT * FROM unnest($10::uuid[], $11::text[])) \
            AND (c.tenant, c.queue, c.partition) NOT IN (SELECT * FROM unnest($7::uuid[], $8::text[], $9::text[])) \
          ORDER BY c.id LIMIT $5) n) \
      SELECT now.sight::text AS sight, now.has_timers, f.headers, f.writer::text AS writer, f.id, f.tenant, f.queue, f.partition, f.transaction_id, \
@@ -202,8 +184,7 @@ const TAKE_ACKS: &str = concat!(
     new_rows!("queen.staged_acks", "m.ctid AS place"),
     " LIMIT $3) \
      DELETE FROM queen.staged_acks a USING found f WHERE a.ctid = f.place \
-     RETURNING a.partition_id, a.group_id, a.worker_id, a.is_over, a.comes_again, a.completed, \
-       extract(epoch FROM a.not_before - clock_timestamp())::float8 AS wait"
+     RETURNING a.partition_id, a.group_id, a.worker_id, a.is_over, a.comes_again, a.completed"
 );
 
 /// The dedicated connection that polls for pushes, acks and timer changes made from SQL.
@@ -233,44 +214,6 @@ impl Store {
         let (session, never_sleeps) =
             with_timeout(limits.checkout, opening).timed("looking for staged messages").await?;
         Ok(StagingConnection { session, response_timeout: limits.statement, never_sleeps, server })
-    }
-
-    /// Returns up to 100 messages that the SQL function `queen.ack` has marked as dead letters, as (id, segment bytes).
-    pub async fn staged_letters(&self) -> StoreResult<Vec<(Uuid, usize)>> {
-        let rows: Vec<(Uuid, i32)> =
-            sqlx::query_as("SELECT id, payload_bytes FROM queen.staged_letters ORDER BY id LIMIT 100")
-                .fetch_all(&self.pool)
-                .timed("filing dead letters")
-                .await?;
-        Ok(rows.into_iter().map(|(id, bytes)| (id, usize::try_from(bytes).unwrap_or(0))).collect())
-    }
-
-    /// Reads a message that `queen.ack` marked as a dead letter. `None` if another broker has already handled it.
-    pub async fn staged_letter(&self, id: Uuid) -> StoreResult<Option<StagedLetter>> {
-        let query = sqlx::query_as("SELECT * FROM queen.staged_letters WHERE id = $1").bind(id);
-        query.fetch_optional(&self.pool).timed("filing dead letters").await
-    }
-
-    /// Stores a dead letter and deletes its row in `queen.staged_letters`. Returns `false` if the row was gone.
-    pub async fn file_staged_letter(
-        &self,
-        id: Uuid,
-        staged: (PartitionId, i32),
-        letter: &NewDeadLetter,
-    ) -> StoreResult<bool> {
-        let query = sqlx::query(
-            "WITH gone AS (DELETE FROM queen.staged_letters WHERE id = $1 RETURNING 1) \
-             INSERT INTO queen.dead_letters (id, tenant, queue_id, partition_id, log_offset, group_name, queue_name, \
-               partition_name, message_id, transaction_id, payload, reason, retry_count, message_created_at, is_encrypted, headers) \
-             SELECT $4, $5, $6, $2, $7, $8, $9, $10, $11, $12, $13, $14, $3, $15, $16, $17 FROM gone",
-        );
-        let (partition, retry_count) = staged;
-        let query = letter.bind(query.bind(id).bind(partition.0).bind(retry_count));
-        let filed = query.execute(&self.pool).timed("filing dead letters").await?.rows_affected() == 1;
-        if filed {
-            metrics::counter!(crate::metrics::DEAD_LETTERS).increment(1);
-        }
-        Ok(filed)
     }
 }
 
@@ -348,7 +291,7 @@ impl StagingConnection {
         with_timeout(self.response_timeout, payload).timed("looking for staged messages").await
     }
 
-    /// Reads the next messages that were pushed from SQL, skipping the `excluded` partitions.
+    /// Reads the next messages that were pushed from SQL, skipping the `excluded` partitions and the `busy` queues.
     ///
     /// The read starts after the key `after`. If that is `None`, it starts at the first message that was committed
     /// after the snapshot `since`. If the snapshot `within` is given, only messages that are visible in it are
@@ -359,6 +302,7 @@ impl StagingConnection {
         within: Option<&TransactionSnapshot>,
         after: Option<StagedKey>,
         excluded: &[(QueueName, String)],
+        busy: &[QueueName],
     ) -> StoreResult<StagedPoll> {
         self.server.check().during("looking for staged messages")?;
         // On the first poll every row is new, so start at id 0 instead of searching for the first new row.
@@ -374,6 +318,8 @@ impl StagingConnection {
             .bind(excluded.iter().map(|(queue, _)| queue.tenant.0).collect::<Vec<Uuid>>())
             .bind(excluded.iter().map(|(queue, _)| queue.name.clone()).collect::<Vec<String>>())
             .bind(excluded.iter().map(|(_, partition)| partition.clone()).collect::<Vec<String>>())
+            .bind(busy.iter().map(|queue| queue.tenant.0).collect::<Vec<Uuid>>())
+            .bind(busy.iter().map(|queue| queue.name.clone()).collect::<Vec<String>>())
             .fetch_all(&mut self.session);
         let rows = with_timeout(self.response_timeout, rows).timed("looking for staged messages").await?;
         decode_poll(&rows).during("looking for staged messages")
@@ -452,14 +398,12 @@ fn decode_poll(rows: &[PgRow]) -> Result<StagedPoll, Error> {
 }
 
 fn ack_of(row: &PgRow) -> Result<StagedAck, Error> {
-    let wait: Option<f64> = row.try_get("wait")?;
     Ok(StagedAck {
         partition: PartitionId(row.try_get("partition_id")?),
         group: GroupId(row.try_get("group_id")?),
         worker: LeaseId(row.try_get("worker_id")?),
         is_over: row.try_get("is_over")?,
         redelivers: row.try_get("comes_again")?,
-        wait: wait.and_then(|wait| Duration::try_from_secs_f64(wait).ok()),
         completed: row.try_get::<i64, _>("completed")?.unsigned_abs(),
     })
 }

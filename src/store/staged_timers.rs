@@ -2,7 +2,8 @@
 //! `queen.staged_timers` until a broker applies them.
 //!
 //! While a change waits, its timer does not fire (`AppendTx::take_timers`). A request that locks the timer applies the
-//! waiting change first (`AppendTx::lock_timers`).
+//! waiting change first (`AppendTx::lock_timers`), and reads include it (`timers/pending.rs`). The only urgent changes
+//! are therefore those that make a timer due soon.
 //!
 //! Lock order: the timers' advisory locks, their rows in `queen.timers`, then their rows in `queen.staged_timers` by
 //! (tenant, queue, key, id).
@@ -16,10 +17,10 @@ use uuid::Uuid;
 use crate::ids::TenantId;
 use crate::store::Store;
 use crate::store::error::{StoreResult, Timed};
-use crate::store::kv::end_of;
 use crate::store::messages::segments::{AppendTx, AppendTxOptions};
 use crate::store::names::{NameLock, record_deletions, row_named};
 use crate::store::staged::{TransactionSnapshot, new_rows};
+use crate::store::timers::turns::{PLANNED_MAX, Turns, in_turn};
 use crate::store::timers::{TimerName, WantedTimer};
 
 /// The maximum number of timers per transaction. Each takes an entry in PostgreSQL's shared lock table.
@@ -46,7 +47,7 @@ macro_rules! batch_of {
         concat!(
             "SELECT coalesce(array_agg(tenant) FILTER (WHERE fits), '{}') AS tenants, \
                coalesce(array_agg(queue::text) FILTER (WHERE fits), '{}') AS queues, \
-               coalesce(array_agg(key) FILTER (WHERE fits), '{}') AS keys, \
+               coalesce(array_agg(key) FILTER (WHERE fits), '{}') AS keys, min(nth) AS first, \
                greatest(extract(epoch FROM clock_timestamp() - min(deliver_at)), 0)::float8 AS overdue_seconds, \
                CASE WHEN count(*) < $3 AND bool_and(fits) IS NOT FALSE THEN pg_current_snapshot()::text END AS complete \
              FROM (SELECT *, coalesce(sum(bytes) OVER (ROWS BETWEEN UNBOUNDED PRECEDING AND 1 PRECEDING), 0) < $4 AS fits FROM (",
@@ -62,10 +63,28 @@ struct Batch {
     tenants: Vec<Uuid>,
     queues: Vec<String>,
     keys: Vec<String>,
+    /// For a batch from a plan, the position of its first row among the candidates.
+    first: Option<i64>,
     overdue_seconds: f64,
     /// The PostgreSQL snapshot of the query, as text. It is `None` if more changes are waiting after this batch.
     complete: Option<String>,
 }
+
+/// Plans the changes that make a timer due within ten seconds.
+const PLAN: &str = in_turn!(
+    concat!(
+        "SELECT * FROM (",
+        new_rows!("queen.staged_timers", "m.ctid AS place, m.message_id, m.tenant, m.queue, m.deliver_at AS due_at"),
+        ") s WHERE due_at < (SELECT statement_timestamp() + interval '10 seconds')"
+    ),
+    "$3"
+);
+
+const PLANNED: &str = batch_of!(
+    "SELECT s.*, u.nth FROM unnest($1::text[], $2::uuid[]) WITH ORDINALITY AS u (place, id, nth) \
+     CROSS JOIN LATERAL (SELECT tenant, queue, key, deliver_at, octet_length(payload) AS bytes FROM queen.staged_timers \
+       WHERE ctid = u.place::tid AND message_id = u.id OFFSET 0) s ORDER BY u.nth"
+);
 
 /// Applies each given timer's latest change from `queen.staged_timers`, and deletes the timer's rows there.
 const APPLY: &str = concat!(
@@ -158,16 +177,18 @@ impl Store {
         .map(drop)
     }
 
-    /// Applies the oldest batch of changes in `queen.staged_timers` that committed after the snapshot `since`. If no
-    /// more are waiting, it also returns the snapshot to pass as `since` next time.
-    pub async fn apply_oldest_staged_timers(
+    /// Applies one batch of the changes in `queen.staged_timers` that committed after the snapshot `since`. Timers that
+    /// are due soon go first, in turn among queues. If no more changes are waiting, it also returns the snapshot to pass
+    /// as `since` next time.
+    pub async fn apply_next_staged_timers(
         &self,
         since: Option<&TransactionSnapshot>,
+        turns: &mut Turns,
     ) -> StoreResult<(Applied, Option<TransactionSnapshot>)> {
         let (open, next) = TransactionSnapshot::parameters(since);
         let mut batch: Batch = sqlx::query_as(batch_of!(new_rows!(
             "queen.staged_timers",
-            "m.tenant, m.queue, m.key, m.deliver_at, octet_length(m.payload) AS bytes"
+            "m.tenant, m.queue, m.key, m.deliver_at, octet_length(m.payload) AS bytes, NULL::bigint AS nth"
         )))
         .bind(open)
         .bind(next)
@@ -177,26 +198,23 @@ impl Store {
         .timed("finding due timers")
         .await?;
         let complete = batch.complete.take().and_then(TransactionSnapshot::parse);
-        Ok((self.apply_batch(batch).await?, complete))
+        let urgent = if complete.is_none() { self.urgent_batch(since, turns).await? } else { None };
+        Ok((self.apply_batch(urgent.unwrap_or(batch)).await?, complete))
     }
 
-    /// Applies one batch of changes from `queen.staged_timers`, for the queue's timers whose keys start with `prefix`,
-    /// in key order.
-    pub async fn apply_staged_timers_of(&self, tenant: TenantId, queue: &str, prefix: &str) -> StoreResult<Applied> {
-        let batch = sqlx::query_as(batch_of!(
-            "SELECT tenant, queue, key, deliver_at, octet_length(payload) AS bytes FROM queen.staged_timers \
-             WHERE tenant = $1 AND queue = $2 AND key >= $5 AND key < $6 ORDER BY key"
-        ))
-        .bind(tenant.0)
-        .bind(queue)
-        .bind(TIMERS_MAX)
-        .bind(BYTES_MAX)
-        .bind(prefix)
-        .bind(end_of(prefix))
-        .fetch_one(&self.pool)
-        .timed("listing timers")
-        .await?;
-        self.apply_batch(batch).await
+    async fn urgent_batch(&self, since: Option<&TransactionSnapshot>, turns: &mut Turns) -> StoreResult<Option<Batch>> {
+        let (open, next) = TransactionSnapshot::parameters(since);
+        let search = sqlx::query_as(PLAN).bind(open).bind(next).bind(PLANNED_MAX);
+        turns.renew(async { search.fetch_all(&self.pool).timed("finding due timers").await }).await?;
+        while let Some((places, ids)) = turns.candidates(TIMERS_MAX) {
+            let query = sqlx::query_as(PLANNED).bind(places).bind(ids).bind(TIMERS_MAX).bind(BYTES_MAX);
+            let batch: Batch = query.fetch_one(&self.claims).timed("finding due timers").await?;
+            turns.advance(TIMERS_MAX, batch.first);
+            if batch.first.is_some() {
+                return Ok(Some(batch));
+            }
+        }
+        Ok(None)
     }
 
     async fn apply_batch(&self, batch: Batch) -> StoreResult<Applied> {

@@ -6,6 +6,10 @@
 //! A pending timer is always updated in place. If its row were deleted and inserted again, a session that was waiting
 //! for the row lock would find no row.
 
+mod due;
+pub(in crate::store) mod pending;
+pub mod turns;
+
 use std::collections::HashSet;
 use std::time::Duration;
 
@@ -16,11 +20,8 @@ use uuid::Uuid;
 use crate::ids::{QueueName, TenantId};
 use crate::store::Store;
 use crate::store::error::{During, StoreResult, Timed};
-use crate::store::kv::end_of;
 use crate::store::messages::segments::AppendTx;
 use crate::store::names::{NameLock, record_deletions, row_named};
-use crate::store::old_versions::within;
-use crate::store::tenant_states::tenant_works;
 
 /// Identifies a timer within a tenant.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, FromRow)]
@@ -109,6 +110,29 @@ pub type Due = (TenantId, TimerRow);
 /// A due timer and, if it repeats, the id and due time of its next message.
 pub type TimerFiring<'a> = (&'a Due, Option<(Uuid, DateTime<Utc>)>);
 
+/// The timers that a transaction has deleted or rescheduled in order to fire them. They are identified by name, because
+/// copies of a timer in other queues or tenants can have the same message id.
+#[derive(Debug, Default)]
+pub struct Taken<'a>(HashSet<(TenantId, &'a TimerName)>);
+
+impl Taken<'_> {
+    pub fn contains(&self, (tenant, timer): &Due) -> bool {
+        self.0.contains(&(*tenant, &timer.name))
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+}
+
+/// An SQL condition that the timer `t` has no change waiting in `queen.staged_timers`.
+macro_rules! is_unchanged {
+    () => {
+        " (SELECT true FROM queen.staged_timers s WHERE s.tenant = t.tenant AND s.queue = t.queue AND s.key = t.key LIMIT 1) IS NULL "
+    };
+}
+pub(in crate::store) use is_unchanged;
+
 macro_rules! columns {
     ($payload:literal) => {
         concat!(
@@ -120,6 +144,7 @@ macro_rules! columns {
         )
     };
 }
+use columns;
 
 impl AppendTx {
     /// Locks and reads timers. It first applies their changes in `queen.staged_timers`, which SQL functions write. The
@@ -226,7 +251,7 @@ impl AppendTx {
         Ok(())
     }
 
-    /// Deletes due timers, or reschedules those that repeat, and returns their message ids. If the next repetition of a
+    /// Deletes due timers, or reschedules those that repeat, and returns which ones it took. If the next repetition of a
     /// timer is already overdue, it fires after the other timers that are due now.
     ///
     /// A timer is skipped if it has changed since it was read. It is also skipped if an SQL function has cancelled or
@@ -235,24 +260,23 @@ impl AppendTx {
     /// The statement waits for locked rows. Skipping one would let later timers of its partition fire first. Another
     /// broker may hold the lock briefly in `due_timers`. A transaction that has just failed may also still hold it,
     /// because PostgreSQL reports an error before it releases the locks.
-    pub async fn take_timers(&mut self, due: &[TimerFiring<'_>]) -> StoreResult<HashSet<Uuid>> {
-        let (mut taken, is_complete) = self.try_take_timers(due).await?;
-        if !is_complete {
-            let missed: Vec<TimerFiring<'_>> =
-                due.iter().copied().filter(|((_, timer), _)| !taken.contains(&timer.message.message_id)).collect();
-            taken.extend(self.try_take_timers(&missed).await?.0);
+    pub async fn take_timers<'a>(&mut self, due: &[TimerFiring<'a>]) -> StoreResult<Taken<'a>> {
+        let mut taken = Taken::default();
+        if !self.try_take_timers(due, &mut taken).await? {
+            let missed: Vec<TimerFiring<'a>> = due.iter().copied().filter(|(due, _)| !taken.contains(due)).collect();
+            self.try_take_timers(&missed, &mut taken).await?;
         }
         Ok(taken)
     }
 
-    /// One attempt of [`AppendTx::take_timers`]. The flag is false if a timer was locked but not fired. That happens
+    /// One attempt of [`AppendTx::take_timers`]. Returns false if a timer was locked but not fired. That happens
     /// when another session has just updated the row: the statement locks the new version, which its snapshot cannot
     /// see. A second attempt then succeeds, because the row is already locked.
-    async fn try_take_timers(&mut self, due: &[TimerFiring<'_>]) -> StoreResult<(HashSet<Uuid>, bool)> {
-        let (taken, locked): (Vec<Uuid>, i64) = sqlx::query_as(concat!(
+    async fn try_take_timers<'a>(&mut self, due: &[TimerFiring<'a>], taken: &mut Taken<'a>) -> StoreResult<bool> {
+        let (positions, locked): (Vec<i64>, i64) = sqlx::query_as(concat!(
             "WITH free AS MATERIALIZED ( \
                SELECT u.*, t.place FROM (SELECT * FROM unnest($1::uuid[], $2::text[], $3::text[], $4::uuid[], $5::uuid[], $6::timestamptz[]) \
-                 AS u (tenant, queue, key, message_id, next_id, next_at) \
+                 WITH ORDINALITY AS u (tenant, queue, key, message_id, next_id, next_at, nth) \
                  ORDER BY u.tenant, u.queue COLLATE \"C\", u.key COLLATE \"C\" OFFSET 0) u \
                CROSS JOIN LATERAL (SELECT ctid AS place",
             row_named!(timers, "u", "AND message_id = u.message_id"),
@@ -260,13 +284,13 @@ impl AppendTx {
                WHERE (SELECT s.id FROM queen.staged_timers s \
                  WHERE s.tenant = u.tenant AND s.queue = u.queue AND s.key = u.key LIMIT 1) IS NULL), \
              gone AS (DELETE FROM queen.timers t USING free f WHERE f.next_at IS NULL AND t.ctid = f.place \
-               RETURNING t.row_id, t.tenant, t.queue, t.key, t.message_id),",
+               RETURNING t.row_id, t.tenant, t.queue, t.key, f.nth),",
             record_deletions!(timers, "$7"),
             ", moved AS (UPDATE queen.timers t SET message_id = f.next_id, deliver_at = f.next_at, attempts = 0, \
                  fired_at = statement_timestamp(), \
                  fire_at = greatest(f.next_at, statement_timestamp()), last_error = NULL \
-               FROM free f WHERE f.next_at IS NOT NULL AND t.ctid = f.place RETURNING f.message_id) \
-             SELECT ARRAY(SELECT message_id FROM gone UNION ALL SELECT message_id FROM moved), (SELECT count(*) FROM free)",
+               FROM free f WHERE f.next_at IS NOT NULL AND t.ctid = f.place RETURNING f.nth) \
+             SELECT ARRAY(SELECT nth - 1 FROM gone UNION ALL SELECT nth - 1 FROM moved), (SELECT count(*) FROM free)",
         ))
         .bind(due.iter().map(|((tenant, _), _)| tenant.0).collect::<Vec<_>>())
         .bind(due.iter().map(|((_, timer), _)| timer.name.queue.as_str()).collect::<Vec<_>>())
@@ -278,58 +302,13 @@ impl AppendTx {
         .fetch_one(&mut *self.tx)
         .timed("taking timers")
         .await?;
-        let is_complete = taken.len() as i64 == locked;
-        Ok((taken.into_iter().collect(), is_complete))
+        let fired = positions.iter().filter_map(|nth| due.get(usize::try_from(*nth).ok()?).copied());
+        taken.0.extend(fired.map(|((tenant, timer), _)| (*tenant, &timer.name)));
+        Ok(positions.len() as i64 == locked)
     }
 }
 
 impl Store {
-    /// Reads up to `rows_max` due timers, oldest first, until their payloads reach `bytes_max`. Timers that another
-    /// broker is firing are skipped. The query takes only shared row locks, so that two brokers running it concurrently
-    /// do not skip each other's rows.
-    pub async fn due_timers(&self, rows_max: i64, bytes_max: i64, lookback: Option<f64>) -> StoreResult<Vec<Due>> {
-        let rows = sqlx::query(concat!(
-            "WITH due AS MATERIALIZED ( \
-               SELECT *, octet_length(payload) + coalesce(octet_length(headers), 0) AS bytes FROM queen.timers \
-               WHERE fire_at <= statement_timestamp() AND",
-            within!("fire_at", "$3"),
-            "AND",
-            tenant_works!(),
-            "ORDER BY fire_at LIMIT $1 FOR KEY SHARE SKIP LOCKED) \
-             SELECT ",
-            columns!("t.payload"),
-            "FROM (SELECT *, sum(bytes) OVER (ORDER BY fire_at, tenant, queue, key) - bytes AS before FROM due) t \
-             WHERE t.before < $2 ORDER BY t.fire_at, t.tenant, t.queue, t.key",
-        ))
-        .bind(rows_max)
-        .bind(bytes_max)
-        .bind(lookback)
-        .fetch_all(&self.claims)
-        .timed("finding due timers")
-        .await?;
-        let due = rows.iter().map(|row| Ok((TenantId(row.try_get("tenant")?), TimerRow::from_row(row)?)));
-        due.collect::<Result<_, sqlx::Error>>().during("finding due timers")
-    }
-
-    /// Returns the milliseconds until the next timer is due, which are negative if it is overdue. The query covers due
-    /// times from `lookback` seconds ago until `ahead` from now. The lower bound skips dead index entries, which
-    /// accumulate while a long transaction is open.
-    pub async fn next_timer_ms(&self, lookback: Option<f64>, ahead: Duration) -> StoreResult<Option<f64>> {
-        sqlx::query_scalar(concat!(
-            "SELECT (extract(epoch FROM fire_at - clock_timestamp()) * 1000)::float8 FROM queen.timers \
-             WHERE fire_at <= statement_timestamp() + make_interval(secs => $2) AND",
-            within!("fire_at", "$1"),
-            "AND",
-            tenant_works!(),
-            "ORDER BY fire_at LIMIT 1",
-        ))
-        .bind(lookback)
-        .bind(ahead.as_secs_f64())
-        .fetch_optional(&self.claims)
-        .timed("finding the next timer")
-        .await
-    }
-
     /// Records each timer's error, and schedules a retry after its backoff. Concurrent failures on several brokers
     /// count as one attempt, and locked timers are skipped. Returns the number of postponed timers.
     pub async fn postpone_timers(&self, failed: &[(&Due, &str, Duration)]) -> StoreResult<u64> {
@@ -370,75 +349,19 @@ impl Store {
         Ok(found.into_iter().map(|(tenant, queue)| (TenantId(tenant), queue)).collect())
     }
 
-    pub async fn find_timer(&self, tenant: TenantId, name: &TimerName) -> StoreResult<Option<TimerRow>> {
-        sqlx::query_as(concat!(
-            "SELECT ",
-            columns!("t.payload"),
-            "FROM (SELECT $1::uuid AS tenant, $2::text AS queue, $3::text AS key) u CROSS JOIN LATERAL (SELECT *",
-            row_named!(timers, "u"),
-            ") t"
-        ))
-        .bind(tenant.0)
-        .bind(&name.queue)
-        .bind(&name.key)
-        .fetch_optional(&self.pool)
-        .timed("listing timers")
-        .await
+    /// Deletes a queue's timers and their staged changes, `rows_max` per transaction. Returns whether any was pending.
+    pub async fn delete_timers(&self, tenant: TenantId, queue: &str, rows_max: i64) -> StoreResult<bool> {
+        let had_timers = !self.list_timers(tenant, queue, "", "", 1).await?.is_empty();
+        let full = rows_max.unsigned_abs();
+        // Timers go first, because a cancelled timer could fire once its staged cancellation is deleted.
+        while self.delete_timer_rows(tenant, queue, rows_max).await? == full {}
+        while self.delete_staged_timers(tenant, queue, rows_max).await? == full {}
+        // A broker may have applied staged changes in the meantime.
+        while self.delete_timer_rows(tenant, queue, rows_max).await? == full {}
+        Ok(had_timers)
     }
 
-    /// Lists a queue's pending timers whose keys start with `prefix` and sort after `after`, without their payloads.
-    /// The page ends early once its timers' headers exceed [`PAGE_HEADER_BYTES_MAX`]. The result then has one extra
-    /// timer, which tells the caller that another page follows.
-    pub async fn list_timers(
-        &self,
-        tenant: TenantId,
-        queue: &str,
-        prefix: &str,
-        after: &str,
-        limit: i64,
-    ) -> StoreResult<Vec<TimerRow>> {
-        sqlx::query_as(concat!(
-            "SELECT ",
-            columns!("''::bytea"),
-            "FROM (SELECT *, \
-                 sum(octet_length(headers)) OVER (ORDER BY key ROWS BETWEEN UNBOUNDED PRECEDING AND 2 PRECEDING) AS header_bytes \
-               FROM (SELECT * FROM queen.timers \
-                 WHERE tenant = $1 AND queue = $2 AND key > $3 AND key >= $5 AND key < $6 ORDER BY key LIMIT $4) t) t \
-             WHERE coalesce(header_bytes, 0) <= $7 ORDER BY key"
-        ))
-        .bind(tenant.0)
-        .bind(queue)
-        .bind(after)
-        .bind(limit)
-        .bind(prefix)
-        .bind(end_of(prefix))
-        .bind(PAGE_HEADER_BYTES_MAX as i64)
-        .fetch_all(&self.pool)
-        .timed("listing timers")
-        .await
-    }
-
-    /// Counts a queue's pending timers with this key prefix.
-    pub async fn count_timers(&self, tenant: TenantId, queue: &str, prefix: &str) -> StoreResult<i64> {
-        sqlx::query_scalar(
-            "SELECT count(*) FROM queen.timers WHERE tenant = $1 AND queue = $2 AND key >= $3 AND key < $4",
-        )
-        .bind(tenant.0)
-        .bind(queue)
-        .bind(prefix)
-        .bind(end_of(prefix))
-        .fetch_one(&self.pool)
-        .timed("listing timers")
-        .await
-    }
-
-    /// Deletes one batch of a queue's timers, starting with its rows in `queen.staged_timers`. Returns the number of
-    /// rows deleted. If that equals `rows_max`, more may remain.
-    pub async fn delete_timers(&self, tenant: TenantId, queue: &str, rows_max: i64) -> StoreResult<u64> {
-        let staged = self.delete_staged_timers(tenant, queue, rows_max).await?;
-        if staged == rows_max.unsigned_abs() {
-            return Ok(staged);
-        }
+    async fn delete_timer_rows(&self, tenant: TenantId, queue: &str, rows_max: i64) -> StoreResult<u64> {
         let done = sqlx::query(
             "WITH gone AS MATERIALIZED ( \
                SELECT tenant, queue, key FROM queen.timers WHERE tenant = $1 AND queue = $2 ORDER BY key LIMIT $3 FOR UPDATE) \

@@ -3,31 +3,29 @@
 //! The SQL function has already moved the cursor, and recorded the ack in `queen.staged_acks`. This module wakes
 //! waiting consumers, and stores any dead letters that the ack produced.
 
-use std::time::Instant;
-
 use uuid::Uuid;
 
-use super::StagedWork;
-use crate::broker::ack::outcome::{Change, LETTER_COPIES, letter_of};
-use crate::broker::concurrency::memory::Purpose;
-use crate::broker::error::{BrokerError, BrokerResult};
+use super::letters::StagedLetters;
+use super::{PollState, StagedWork};
+use crate::broker::ack::outcome::Change;
+use crate::broker::error::BrokerResult;
 use crate::broker::ready::group::Release;
 use crate::broker::statistics::totals::Count;
 use crate::metrics as names;
-use crate::store::staged::{ROWS_MAX, StagedAck, StagingConnection, TransactionSnapshot};
+use crate::store::staged::{ROWS_MAX, StagedAck, StagingConnection};
 
 impl StagedWork {
     /// Reads the new acks that applications made with the SQL function `queen.ack`, and tells all brokers which leases
-    /// those acks released. Returns whether there were new acks.
+    /// those acks released. Returns whether there were new acks, or more dead letters are waiting.
     pub(super) async fn announce_acks(
         &self,
         desk: &mut StagingConnection,
-        since: Option<&TransactionSnapshot>,
+        state: &mut PollState,
         is_full_scan: bool,
     ) -> BrokerResult<bool> {
         let (mut any, mut has_dead_letters) = (false, is_full_scan);
         loop {
-            let acks = desk.take_acks(since).await?;
+            let acks = desk.take_acks(state.since.as_ref()).await?;
             any |= !acks.is_empty();
             if any {
                 metrics::counter!(names::STAGED_ACKS).increment(acks.len() as u64);
@@ -41,10 +39,15 @@ impl StagedWork {
                 break;
             }
         }
-        if has_dead_letters {
-            self.store_dead_letters().await?;
+        // One page at a time, so that many dead letters do not hold up pushes and acks.
+        if let Some(after) = state.letters_after.or(has_dead_letters.then_some(Uuid::nil())) {
+            let letters = StagedLetters { store: &self.store, memory: &self.memory, activity: &self.activity };
+            state.letters_after = letters.store_page(None, None, after).await.unwrap_or_else(|error| {
+                tracing::warn!(%error, "could not store the dead letters from queen.ack; will retry");
+                None
+            });
         }
-        Ok(any)
+        Ok(any || state.letters_after.is_some())
     }
 
     fn count_ack(&self, ack: &StagedAck) {
@@ -53,49 +56,13 @@ impl StagedWork {
         self.activity.count(Count::AckFailed, failed);
         self.activity.acked(ack.group, completed, failed);
     }
-
-    /// Stores the dead letters that `queen.ack` calls have produced. Failures are only logged and retried later, so
-    /// that they do not block messages pushed from SQL.
-    async fn store_dead_letters(&self) -> BrokerResult<()> {
-        for (id, bytes) in self.store.staged_letters().await? {
-            let Err(error) = self.store_dead_letter(id, bytes).await else { continue };
-            tracing::warn!(%error, %id, "could not store a dead letter from queen.ack; will retry");
-            // Stop if memory or the database is unavailable. Each remaining dead letter would also wait and then
-            // fail.
-            if !matches!(error, BrokerError::Failed(_)) {
-                break;
-            }
-        }
-        Ok(())
-    }
-
-    async fn store_dead_letter(&self, id: Uuid, bytes: usize) -> BrokerResult<()> {
-        let _held = self.memory.take(Purpose::Ack, LETTER_COPIES * bytes).await?;
-        let Some(staged) = self.store.staged_letter(id).await? else { return Ok(()) };
-        let at = (staged.partition, staged.retry_count);
-        let letter = letter_of(staged.source, staged.partition, staged.offset, &staged.group_name, &staged.reason);
-        match letter {
-            Ok(letter) => {
-                if self.store.file_staged_letter(id, at, &letter).await? {
-                    self.activity.count(Count::DeadLetters, 1);
-                    self.activity.touched(letter.queue);
-                }
-            }
-            Err(error) => {
-                tracing::error!(%error, %id, "could not decode a message that queen.ack sent to the dead-letter queue")
-            }
-        }
-        Ok(())
-    }
 }
 
 /// Returns the effect that an ack made in SQL had on its lease: still held, finished, or due for redelivery.
+///
+/// The ack's retry delay is not passed on, because a seek may have ended it since. The next claim reads the delay from
+/// the cursor.
 fn change_of(ack: &StagedAck) -> Change {
-    let release = match ack.wait {
-        _ if !ack.is_over => None,
-        Some(wait) if ack.redelivers => Some(Release::RedeliverAt(Instant::now() + wait)),
-        None if ack.redelivers => Some(Release::Redeliver),
-        _ => Some(Release::Finished(Some(ack.worker.mark()))),
-    };
-    Change { group: ack.group, holder: Some(ack.worker), release }
+    let release = if ack.redelivers { Release::Redeliver } else { Release::Finished(Some(ack.worker.mark())) };
+    Change { group: ack.group, holder: Some(ack.worker), release: ack.is_over.then_some(release) }
 }

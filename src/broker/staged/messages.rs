@@ -10,6 +10,7 @@
 //! (`push/destinations.rs`).
 
 use std::collections::{HashMap, HashSet};
+use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use tokio::sync::oneshot;
@@ -26,17 +27,20 @@ use crate::broker::push::job::{Origin, PushJob};
 use crate::broker::push::{JobError, JobOutcome, StoredItem};
 use crate::broker::spool::backlog::PartitionName;
 use crate::broker::spool::record::{Header, Record, Sealing};
-use crate::ids::Offset;
+use crate::ids::{Offset, QueueName};
 use crate::metrics as names;
 use crate::store::messages::partitions::PartitionKey;
 use crate::store::messages::segments::AppendTxOptions;
 use crate::store::spool::QueueDeletion;
 use crate::store::staged::{StagedKey, StagedMessage, StagedPoll, StagingConnection};
+use crate::store::timers::turns::SearchPace;
 
 /// The number of copies of a payload to reserve memory for: the row that was read, and the copies that a push needs.
 const COPIES: usize = 4;
 /// How many times to retry storing a partition's messages if its queue is concurrently deleted or reconfigured.
 const QUEUE_GONE_RETRIES: usize = 3;
+/// The maximum number of pages of other queues' messages in one interruption of a backlog.
+const OTHER_PAGES_MAX: usize = 16;
 
 /// The reason why messages pushed with `queen.push` could not be stored in their partition.
 enum Refusal {
@@ -68,46 +72,95 @@ impl StagedWork {
         let mut any = false;
         // When the whole table is scanned, also retry the partitions that failed earlier.
         let before = if is_full_scan { std::mem::take(&mut state.blocked) } else { HashSet::new() };
+        let mut pace = SearchPace::default();
+        pace.searched(Duration::ZERO);
         loop {
             let (is_full, last) = (look.is_full(), look.messages.last().map(|message| message.key));
-            if !look.messages.is_empty() {
-                let memory = &self.memory_for(&mut look, state).await?;
-                for message in look.messages.iter_mut().filter(|message| message.payload.is_none()) {
-                    message.payload = desk.payload(message.key).await?;
-                }
-                // If a payload could not be read, another broker has stored that message and deleted its row.
-                look.messages.retain(|message| message.payload.is_some());
-                let batches = by_partition(std::mem::take(&mut look.messages), &state.blocked);
-                let mut jobs = Vec::with_capacity(batches.len());
-                for (name, messages) in batches {
-                    jobs.push(async move {
-                        let obsolete = self.store_partition(&name, messages, memory).await;
-                        (name, obsolete)
-                    });
-                }
-                for (name, stored) in self.quarantine_obsolete(join_all(jobs).await).await {
-                    match stored {
-                        Ok(()) => any = true,
-                        Err(Refusal::Unavailable(error)) => return Err(error),
-                        Err(Refusal::Held(error)) => {
-                            if !before.contains(&name) {
-                                tracing::warn!(
-                                    queue = name.queue.name,
-                                    partition = name.partition,
-                                    error,
-                                    "messages from queen.push cannot be stored yet; will retry them in order"
-                                );
-                            }
-                            state.blocked.insert(name);
-                        }
-                    }
-                }
-            }
+            let busy = (is_full && pace.is_due()).then(|| busiest_queues(&look));
+            any |= self.store_page(desk, look, state, &before).await?;
             if !is_full {
                 return Ok(any);
             }
-            look = desk.poll_messages(state.since.as_ref(), Some(&within), last, &state.blocked_names()).await?;
+            if let Some(busy) = busy {
+                pace.searched(self.serve_others(desk, busy, state, &before).await?);
+            }
+            look = desk.poll_messages(state.since.as_ref(), Some(&within), last, &state.blocked_names(), &[]).await?;
         }
+    }
+
+    /// Interrupts the backlog of the `busy` queues to process new acks, and a page of messages for each other queue.
+    /// Every page starts at the oldest rows of its queues, so their order is kept. Returns the time spent searching.
+    async fn serve_others(
+        &self,
+        desk: &mut StagingConnection,
+        mut busy: Vec<QueueName>,
+        state: &mut PollState,
+        reported: &HashSet<PartitionName>,
+    ) -> BrokerResult<Duration> {
+        self.announce_acks(desk, state, false).await?;
+        let mut searching = Duration::ZERO;
+        for _ in 0..OTHER_PAGES_MAX {
+            let begun = Instant::now();
+            let look = desk.poll_messages(state.since.as_ref(), None, None, &state.blocked_names(), &busy).await?;
+            searching += begun.elapsed();
+            if look.has_timers {
+                self.timers_changed.notify_one();
+            }
+            let is_full = look.is_full();
+            busy.extend(busiest_queues(&look));
+            self.store_page(desk, look, state, reported).await?;
+            if !is_full {
+                break;
+            }
+        }
+        Ok(searching)
+    }
+
+    /// Stores one page of messages, and returns whether any were stored. Partitions that fail are marked as blocked, and
+    /// logged unless they are in `reported`.
+    async fn store_page(
+        &self,
+        desk: &mut StagingConnection,
+        mut look: StagedPoll,
+        state: &mut PollState,
+        reported: &HashSet<PartitionName>,
+    ) -> BrokerResult<bool> {
+        if look.messages.is_empty() {
+            return Ok(false);
+        }
+        let mut any = false;
+        let memory = &self.memory_for(&mut look, state).await?;
+        for message in look.messages.iter_mut().filter(|message| message.payload.is_none()) {
+            message.payload = desk.payload(message.key).await?;
+        }
+        // If a payload could not be read, another broker has stored that message and deleted its row.
+        look.messages.retain(|message| message.payload.is_some());
+        let batches = by_partition(std::mem::take(&mut look.messages), &state.blocked);
+        let mut jobs = Vec::with_capacity(batches.len());
+        for (name, messages) in batches {
+            jobs.push(async move {
+                let obsolete = self.store_partition(&name, messages, memory).await;
+                (name, obsolete)
+            });
+        }
+        for (name, stored) in self.quarantine_obsolete(join_all(jobs).await).await {
+            match stored {
+                Ok(()) => any = true,
+                Err(Refusal::Unavailable(error)) => return Err(error),
+                Err(Refusal::Held(error)) => {
+                    if !reported.contains(&name) {
+                        tracing::warn!(
+                            queue = name.queue.name,
+                            partition = name.partition,
+                            error,
+                            "messages from queen.push cannot be stored yet; will retry them in order"
+                        );
+                    }
+                    state.blocked.insert(name);
+                }
+            }
+        }
+        Ok(any)
     }
 
     /// Reserves memory for a page of rows from `queen.staged_messages`. If that fails and the last row has a large
@@ -263,6 +316,17 @@ impl StagedWork {
     }
 }
 
+/// Returns the queues that take up at least half of an equal share of the page.
+fn busiest_queues(page: &StagedPoll) -> Vec<QueueName> {
+    let mut counts: HashMap<&QueueName, usize> = HashMap::new();
+    for message in &page.messages {
+        *counts.entry(&message.queue).or_default() += 1;
+    }
+    let queues = counts.len();
+    counts.retain(|_, count| 2 * *count * queues >= page.messages.len());
+    counts.into_keys().cloned().collect()
+}
+
 /// Returns whether the message was committed before `deletion`. It compares PostgreSQL transaction ids, and also times,
 /// because transaction ids are meaningless after a dump is restored on another server.
 fn precedes(message: &StagedMessage, deletion: &QueueDeletion) -> bool {
@@ -318,12 +382,10 @@ fn ids_of(messages: &[StagedMessage]) -> Vec<Uuid> {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use chrono::DateTime;
 
     use super::*;
-    use crate::ids::{QueueName, TenantId, uuid_time_ms};
+    use crate::ids::{TenantId, uuid_time_ms};
 
     fn message(id: i64, partition: &str, staged_ms: i64) -> StagedMessage {
         StagedMessage {

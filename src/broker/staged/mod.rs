@@ -10,6 +10,7 @@
 //! once and in order (`messages.rs`).
 
 mod acks;
+pub(in crate::broker) mod letters;
 mod messages;
 
 use std::collections::HashSet;
@@ -18,6 +19,7 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
+use uuid::Uuid;
 
 use crate::broker::ack::AckPipeline;
 use crate::broker::concurrency::memory::Memory;
@@ -89,6 +91,8 @@ struct PollState {
     /// The oldest unprocessed rows in the staging tables, and when this broker first saw them. If they stay there for a
     /// second, this broker assumes that the polling broker has stalled, and processes them itself.
     oldest_rows: Option<(Vec<String>, Instant)>,
+    /// The id after which the next page of staged dead letters starts, if the last page was full.
+    letters_after: Option<Uuid>,
 }
 
 impl PollState {
@@ -222,8 +226,8 @@ impl StagedWork {
     async fn sweep(&self, desk: &mut StagingConnection, state: &mut PollState) -> BrokerResult<bool> {
         // In maintenance mode, messages pushed from SQL stay in `queen.staged_messages`. Only acks are processed.
         if self.spool.maintenance() {
-            *state = PollState::default();
-            return self.announce_acks(desk, None, false).await;
+            *state = PollState { letters_after: state.letters_after, ..PollState::default() };
+            return self.announce_acks(desk, state, false).await;
         }
         let is_full_scan = state.last_full_scan.is_none_or(|at| at.elapsed() >= CHECK_EVERY);
         if is_full_scan && !state.blocked.is_empty() {
@@ -232,8 +236,8 @@ impl StagedWork {
         let excluded = if is_full_scan { Vec::new() } else { state.blocked_names() };
         // Query the messages before the acks. The next poll skips every row that the first query's snapshot could see.
         // If the ack query ran first, an ack that commits between the two queries would never be read.
-        let look = desk.poll_messages(state.since.as_ref(), None, None, &excluded).await?;
-        let acks = self.announce_acks(desk, state.since.as_ref(), is_full_scan).await?;
+        let look = desk.poll_messages(state.since.as_ref(), None, None, &excluded, &[]).await?;
+        let acks = self.announce_acks(desk, state, is_full_scan).await?;
         let (sight, timers) = (look.snapshot.clone(), look.has_timers);
         if timers {
             self.timers_changed.notify_one();

@@ -82,7 +82,8 @@ impl TimerFire {
             letters.push(FiledLetter { partition: partition.id(), retry_count, letter: failure.letter() });
         }
         let taken = append.tx().take_timers(&takings).await?;
-        letters.retain(|filed| taken.contains(&filed.letter.message_id));
+        let letters = letters.into_iter().zip(&takings).filter(|(_, (due, _))| taken.contains(due));
+        let letters: Vec<FiledLetter> = letters.map(|(letter, _)| letter).collect();
         append.tx().file_letters(&letters).await?;
         if let Finished::Lost(lost) = append.finish(!taken.is_empty()).await? {
             return Err(lost.error);

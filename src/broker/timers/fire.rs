@@ -3,7 +3,7 @@
 //! Timers are not assigned to brokers, so nothing has to be released when a broker dies. Each broker polls when the
 //! next known timer is due, and also at a fixed interval. It reads the due timers without locking them. One transaction
 //! then stores their messages and deletes or reschedules the timers. That transaction skips timers that have changed
-//! since the read.
+//! since the read. When timers pile up, their queues take turns (`store/timers/turns.rs`).
 //!
 //! A timer's message is checked for duplicates only if an application scheduled it with a transaction id through the
 //! SQL function `queen.push`.
@@ -19,7 +19,6 @@ use futures_util::future::{select, try_join_all};
 use metrics::{counter, histogram};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-use uuid::Uuid;
 
 use super::alarm::Alarm;
 use super::plan::{Firing, plan};
@@ -42,12 +41,15 @@ use crate::metrics as names;
 use crate::store::messages::partitions::PartitionKey;
 use crate::store::messages::segments::AppendTxOptions;
 use crate::store::old_versions::Lookback;
-use crate::store::timers::TimerFiring;
+use crate::store::timers::turns::Turns;
+use crate::store::timers::{Due, Taken, TimerFiring};
 use crate::store::{Store, StoreResult};
 use crate::supervisor::count_pass;
 
 /// The name of this task in the metrics.
 const LOOP: &str = "timers";
+/// Timers have piled up if the oldest one is this many milliseconds overdue in two consecutive passes.
+const BACKLOG_MS: f64 = 100.0;
 
 /// The background task that fires due timers.
 #[derive(Clone, Debug)]
@@ -83,8 +85,8 @@ struct Batch<'a> {
     timers: &'a [Ready<'a>],
     key: &'a PartitionKey,
     packed: Packed,
-    /// For each message in `packed`, the `message_id` that identifies the timer it came from.
-    origins: Vec<Uuid>,
+    /// For each message in `packed`, the timer that it came from.
+    origins: Vec<&'a Due>,
     /// For each message in `packed`, whether to check it for duplicates.
     deduplicates: Vec<bool>,
 }
@@ -111,7 +113,7 @@ impl<'a> Batch<'a> {
                 headers: message.headers.as_deref(),
             };
             batch.packed.add(&frame, frame.transaction_hash());
-            batch.origins.push(message.message_id);
+            batch.origins.push(ready.target.firing.due);
             batch.deduplicates.push(message.deduplicates);
         }
         Some(batch)
@@ -129,12 +131,12 @@ impl TimerFire {
     /// Fires due timers until `stop` is cancelled.
     pub async fn run(&self, stop: &CancellationToken) -> BrokerResult<()> {
         let mut memory = DedupMemory::new(&self.writing.dedup);
-        let (mut progress, mut lookback) = (Progress::default(), Lookback::default());
+        let (mut progress, mut lookback, mut backlog) = (Progress::default(), Lookback::default(), None);
         while !stop.is_cancelled() {
             self.alarm.reset();
             memory.trim(Instant::now().into_std());
-            let applied = self.staged.apply_oldest(&mut progress).await;
-            let passed = self.pass(&mut memory, &mut lookback).await;
+            let applied = self.staged.apply_next(&mut progress).await;
+            let passed = self.pass(&mut memory, &mut lookback, &mut backlog).await;
             count_pass(LOOP, applied.is_ok() && passed.is_ok());
             let pause = match (applied, passed) {
                 (_, Err(error)) => {
@@ -159,7 +161,12 @@ impl TimerFire {
     }
 
     /// Fires one batch of due timers, and returns how long to wait before checking again.
-    async fn pass(&self, memory: &mut DedupMemory, lookback: &mut Lookback) -> BrokerResult<Duration> {
+    async fn pass(
+        &self,
+        memory: &mut DedupMemory,
+        lookback: &mut Lookback,
+        backlog: &mut Option<Turns>,
+    ) -> BrokerResult<Duration> {
         let TimersConfig { pause_min_ms, pause_max_ms, fire_batch, fire_bytes_max, .. } = self.config;
         if self.is_paused.load(Ordering::Relaxed) {
             return Ok(millis(pause_max_ms));
@@ -169,11 +176,22 @@ impl TimerFire {
         let seconds = lookback.seconds(self.store.has_old_versions(), begun);
         let ahead_ms = self.store.next_timer_ms(seconds, millis(pause_max_ms)).await?.unwrap_or(f64::MAX);
         lookback.found(begun, -ahead_ms / 1000.0);
+        let is_late = -ahead_ms > BACKLOG_MS;
+        if !is_late {
+            *backlog = None;
+        }
         if ahead_ms > 0.0 {
             // The delay is capped, because another broker may schedule an earlier timer and then die.
             return Ok(millis(pause_max_ms.min(ahead_ms.ceil() as u32)));
         }
-        let due = self.store.due_timers(fire_batch.into(), fire_bytes_max.into(), seconds).await?;
+        let (rows_max, bytes_max) = (fire_batch.into(), fire_bytes_max.into());
+        let due = match backlog {
+            Some(turns) => self.store.due_timers_in_turn(rows_max, bytes_max, seconds, turns).await?,
+            None => {
+                *backlog = is_late.then(Turns::default);
+                self.store.due_timers(rows_max, bytes_max, seconds).await?
+            }
+        };
         let takes_long = due.iter().any(|(_, timer)| timer.message.is_zstd || timer.message.repeat.is_some());
         let firings = if takes_long { long_work::run(|| plan(&due, &self.config)) } else { plan(&due, &self.config) };
         self.fire(&firings, memory).await?;
@@ -319,7 +337,7 @@ impl TimerFire {
             let Some(partition) = append.partition_mut(nth) else { continue };
             let part = batch.part(nth);
             let mut messages = 0;
-            for (index, _) in batch.origins.iter().enumerate().filter(|(_, origin)| taken.contains(*origin)) {
+            for (index, _) in batch.origins.iter().enumerate().filter(|(_, origin)| taken.contains(origin)) {
                 if batch.deduplicates.get(index) == Some(&true) && partition.stored(&part, index).is_some() {
                     duplicates += 1;
                 } else {
@@ -343,7 +361,7 @@ impl TimerFire {
         counter!(names::STAGED_MESSAGES, "result" => "duplicate").increment(duplicates);
         self.release_quota(&takings, &taken);
         let lag = histogram!(names::TIMERS_LAG);
-        for ((_, timer), _) in takings.iter().filter(|((_, timer), _)| taken.contains(&timer.message.message_id)) {
+        for ((_, timer), _) in takings.iter().filter(|(due, _)| taken.contains(due)) {
             let late = timer.read_at.signed_duration_since(timer.deliver_at).to_std().unwrap_or_default();
             lag.record((late + begun.elapsed()).as_secs_f64());
         }
@@ -351,10 +369,10 @@ impl TimerFire {
     }
 
     /// Subtracts the timers that were just deleted from their tenants' quota usage.
-    pub(super) fn release_quota(&self, takings: &[TimerFiring<'_>], taken: &HashSet<Uuid>) {
-        for ((tenant, timer), next) in takings {
-            if next.is_none() && taken.contains(&timer.message.message_id) {
-                self.quotas.changed(*tenant, Usage { timer_rows: -1, ..Usage::default() });
+    pub(super) fn release_quota(&self, takings: &[TimerFiring<'_>], taken: &Taken<'_>) {
+        for (due, next) in takings {
+            if next.is_none() && taken.contains(due) {
+                self.quotas.changed(due.0, Usage { timer_rows: -1, ..Usage::default() });
             }
         }
     }

@@ -19,16 +19,15 @@ use std::io::Read;
 use chrono::{DateTime, TimeDelta, Utc};
 use uuid::Uuid;
 
-use self::staged::StagedTimers;
 use crate::broker::catalog::queues::QueueDirectory;
 use crate::broker::error::{BrokerError, BrokerResult};
 use crate::broker::kv::share::PoolShare;
 use crate::broker::messages::encryption::Encryption;
 use crate::broker::push::Producer;
 use crate::ids::TenantId;
+use crate::store::Store;
 use crate::store::timers::PAGE_HEADER_BYTES_MAX;
 pub use crate::store::timers::{TimerMessage, TimerName, TimerRow};
-use crate::store::{Store, StoreResult};
 
 /// The limit on the total decompressed size of the payloads in one request.
 pub const UNPACKED_BYTES_MAX: usize = 16 << 20;
@@ -169,32 +168,15 @@ pub fn unpack(packed: &[u8]) -> Result<Vec<u8>, String> {
 pub struct TimerList {
     store: Store,
     share: PoolShare,
-    staged: StagedTimers,
 }
 
 impl TimerList {
-    pub fn new(store: Store, share: PoolShare, staged: StagedTimers) -> TimerList {
-        TimerList { store, share, staged }
-    }
-
-    /// Applies the changes that SQL functions have staged for timers with this key prefix, and then runs the query
-    /// `read`.
-    async fn read<T>(
-        &self,
-        tenant: TenantId,
-        queue: &str,
-        prefix: &str,
-        read: impl Future<Output = StoreResult<T>>,
-    ) -> BrokerResult<T> {
-        let current = async {
-            Box::pin(self.staged.apply_before_read(tenant, queue, prefix)).await;
-            read.await
-        };
-        self.share.read(current).await
+    pub fn new(store: Store, share: PoolShare) -> TimerList {
+        TimerList { store, share }
     }
 
     pub async fn find(&self, tenant: TenantId, name: &TimerName) -> BrokerResult<Option<TimerRow>> {
-        self.read(tenant, &name.queue, &name.key, self.store.find_timer(tenant, name)).await
+        self.share.read(self.store.find_timer(tenant, name)).await
     }
 
     /// Returns up to `limit` timers of a queue whose keys start with `prefix` and sort after `after`, and whether more
@@ -208,7 +190,7 @@ impl TimerList {
         limit: usize,
     ) -> BrokerResult<(Vec<TimerRow>, bool)> {
         let listing = self.store.list_timers(tenant, queue, prefix, after, limit as i64 + 1);
-        let mut rows = self.read(tenant, queue, prefix, listing).await?;
+        let mut rows = self.share.read(listing).await?;
         let (mut kept, mut bytes) = (0, 0);
         for row in rows.iter().take(limit) {
             kept += 1;
@@ -224,6 +206,6 @@ impl TimerList {
 
     /// Counts the timers of a queue whose keys start with `prefix`.
     pub async fn count(&self, tenant: TenantId, queue: &str, prefix: &str) -> BrokerResult<i64> {
-        self.read(tenant, queue, prefix, self.store.count_timers(tenant, queue, prefix)).await
+        self.share.read(self.store.count_timers(tenant, queue, prefix)).await
     }
 }

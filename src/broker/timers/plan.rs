@@ -79,16 +79,17 @@ pub(super) fn plan<'a>(due: &'a [Due], config: &TimersConfig) -> Vec<Firing<'a>>
                 let next = following.entry((text, at)).or_insert_with(|| repeat.follow(at, timer.read_at));
                 next.map(|next| (id_due_at(next), next))
             };
+            let fires = |(_, at): &Occurrence| !repeat.skips(*at, timer.read_at);
+            firing.messages.retain(fires);
             firing.next = follow(timer.deliver_at);
             while let Some(missed) = firing.next.filter(|(_, at)| *at <= timer.read_at)
                 && firing.messages.len() < messages_max
                 && !is_full(bytes)
             {
-                firing.messages.push(missed);
+                firing.messages.extend(Some(missed).filter(fires));
                 firing.next = follow(missed.1);
                 bytes += payload_bytes;
             }
-            firing.messages.retain(|(_, at)| !repeat.skips(*at, timer.read_at));
         }
         firings.push(firing);
         if is_full(bytes) {

@@ -8,6 +8,9 @@ use crate::broker::concurrency::long_work;
 
 /// A scheduled time counts as missed if the timer fires more than this long after it.
 const LATE_MAX: TimeDelta = TimeDelta::seconds(60);
+/// [`Missed::All`] skips a scheduled time that is more than this many intervals late. Without a limit, one request or
+/// one jump of the clock could store millions of messages.
+const CATCH_UP_MAX: i32 = 10_000;
 /// The length of a cron expression is limited because it is parsed again for every message.
 const CRON_BYTES_MAX: usize = 512;
 /// The longest repeat interval, which is one year.
@@ -37,7 +40,7 @@ pub enum Missed {
     /// Stores one message for all missed times together.
     #[default]
     Once,
-    /// Stores one message per missed time.
+    /// Stores one message per missed time, up to a limit.
     All,
     /// Stores no message for missed times.
     None,
@@ -91,27 +94,48 @@ impl Repeat {
         long_work::run(|| ZonedCron::parse(self.cron.as_ref()?, self.zone()).ok()?.next(at))
     }
 
-    /// Returns the next due time of a timer that was due at `due` and fires at `now`. Times that have already passed
-    /// are skipped, unless the policy is [`Missed::All`].
+    /// Returns the next due time of a timer that was due at `due` and fires at `now`. If `due` is skipped, this is the
+    /// first time that is recent enough to fire. Otherwise the message for `due` also stands for the times that have
+    /// passed since, unless the policy is [`Missed::All`].
     pub fn follow(&self, due: DateTime<Utc>, now: DateTime<Utc>) -> Option<DateTime<Utc>> {
-        let next = self.next(due)?;
-        if self.missed == Missed::All || next > now {
-            return Some(next);
+        match self.skipped_until(due, now) {
+            Some(until) => self.first_after(due, until),
+            None if self.missed == Missed::All => self.next(due),
+            None => self.first_after(due, now.max(due)),
         }
+    }
+
+    /// Returns the first time after `at` in the schedule that includes `due`.
+    fn first_after(&self, due: DateTime<Utc>, at: DateTime<Utc>) -> Option<DateTime<Utc>> {
         match self.every_seconds {
             // Advance by a whole number of intervals, so that the schedule does not drift.
             Some(seconds) => {
                 let pause = i64::from(seconds).max(1);
-                let passed = now.signed_duration_since(due).num_seconds() / pause + 1;
+                let passed = at.signed_duration_since(due).num_seconds() / pause + 1;
                 due.checked_add_signed(TimeDelta::seconds(passed.checked_mul(pause)?))
             }
-            None => self.next(now),
+            None => self.next(at),
         }
     }
 
     /// Whether the message for `due` is dropped because it is too late.
     pub fn skips(&self, due: DateTime<Utc>, now: DateTime<Utc>) -> bool {
-        self.missed == Missed::None && now.signed_duration_since(due) > LATE_MAX
+        self.skipped_until(due, now).is_some()
+    }
+
+    /// If `due` is too late to fire, returns the time up to which the schedule is skipped.
+    fn skipped_until(&self, due: DateTime<Utc>, now: DateTime<Utc>) -> Option<DateTime<Utc>> {
+        let late_max = match self.missed {
+            Missed::None => LATE_MAX,
+            // No interval is shorter than a second, so a recent time needs no search of the schedule.
+            Missed::All if now.signed_duration_since(due).num_seconds() >= CATCH_UP_MAX.into() => {
+                // The first due time can lie anywhere, so measure the interval between the next two.
+                let next = self.next(due)?;
+                self.next(next)?.signed_duration_since(next).checked_mul(CATCH_UP_MAX)?
+            }
+            Missed::All | Missed::Once => return None,
+        };
+        now.checked_sub_signed(late_max).filter(|until| due < *until)
     }
 
     /// Whether both schedules fire at the same times. Their policies for missed times may differ.
@@ -169,7 +193,7 @@ mod tests {
         for (missed, next, skips) in [
             ("once", "2027-01-01T00:05:10Z", false),
             ("all", "2027-01-01T00:00:10Z", false),
-            ("none", "2027-01-01T00:05:10Z", true),
+            ("none", "2027-01-01T00:04:10Z", true),
         ] {
             let repeat = repeat(&format!(r#"{{"everySeconds":10,"missed":"{missed}"}}"#));
             assert_eq!((repeat.follow(due, now), repeat.skips(due, now)), (Some(at(next)), skips), "{missed}");

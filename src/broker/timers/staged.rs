@@ -1,8 +1,7 @@
 //! Applies the timer changes that applications commit through the SQL functions `queen.push` and `queen.cancel_timer`.
 //!
 //! Those functions only insert rows into `queen.staged_timers`, so an application's transaction never locks a timer.
-//! The timer task applies the rows before it polls for due timers. Requests that read timers also apply them first, so
-//! that an application sees a timer that it has just committed.
+//! The timer task applies the rows before it polls for due timers.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -11,10 +10,10 @@ use tokio::sync::Notify;
 
 use super::alarm::Alarm;
 use crate::broker::kv::quotas::{Quotas, Usage};
-use crate::ids::TenantId;
 use crate::store::old_versions::FullScans;
 use crate::store::staged::TransactionSnapshot;
 use crate::store::staged_timers::Applied;
+use crate::store::timers::turns::Turns;
 use crate::store::{Store, StoreResult};
 
 #[derive(Clone, Debug)]
@@ -34,29 +33,21 @@ pub(super) struct Progress {
     /// A PostgreSQL snapshot that marks the progress: all staged timer changes visible in it have been applied.
     since: Option<TransactionSnapshot>,
     full_scans: FullScans,
+    turns: Turns,
 }
 
 impl StagedTimers {
-    /// Applies one batch of the oldest timer changes made from SQL. Returns whether there were any.
-    pub(super) async fn apply_oldest(&self, progress: &mut Progress) -> StoreResult<bool> {
+    /// Applies one batch of the timer changes made from SQL. Returns whether there were any.
+    pub(super) async fn apply_next(&self, progress: &mut Progress) -> StoreResult<bool> {
         if progress.full_scans.is_due(self.store.has_old_versions(), Instant::now()) {
             progress.since = None;
         }
-        let (applied, complete) = self.store.apply_oldest_staged_timers(progress.since.as_ref()).await?;
+        let (applied, complete) =
+            self.store.apply_next_staged_timers(progress.since.as_ref(), &mut progress.turns).await?;
         if complete.is_some() {
-            progress.since = complete;
+            (progress.since, progress.turns) = (complete, Turns::default());
         }
         Ok(self.count(&applied))
-    }
-
-    /// Applies pending changes from SQL to these timers, so that a read sees them. Errors are only logged, so reads
-    /// still work on a read-only database.
-    pub(super) async fn apply_before_read(&self, tenant: TenantId, queue: &str, prefix: &str) {
-        match self.store.apply_staged_timers_of(tenant, queue, prefix).await.map(|applied| self.count(&applied)) {
-            Ok(true) => self.changed.notify_one(),
-            Ok(false) => {}
-            Err(error) => tracing::debug!(%error, "failed to apply timer changes from SQL before a read"),
-        }
     }
 
     fn count(&self, applied: &Applied) -> bool {

@@ -6,6 +6,8 @@ use chrono::{DateTime, Utc};
 use crate::ids::TenantId;
 use crate::store::Store;
 use crate::store::error::{StoreResult, Timed};
+use crate::store::names::row_named;
+use crate::store::timers::pending::pending_timers;
 
 /// Counting the keys of a namespace, or the timers of a queue, stops at this many rows.
 const COUNTED_MAX: i64 = 10_000;
@@ -37,16 +39,19 @@ pub struct Tally {
     pub failing: i64,
 }
 
+/// `$rows` selects the rows of `n.name`, which is a value of the column `$name` in one of the tables. The recursion
+/// yields the names in order, and runs only until the limit is reached.
 macro_rules! tallies {
-    ($table:literal, $name:literal, $figures:literal) => {
+    ([$($table:literal),+], $name:literal, $rows:expr, $figures:literal) => {
         concat!(
-            "WITH RECURSIVE names (name, nth) AS ( \
-               SELECT (SELECT min(", $name, ") FROM ", $table, " WHERE tenant = $1 AND ", $name, " >= $2), 1 UNION ALL \
-               SELECT (SELECT min(", $name, ") FROM ", $table, " WHERE tenant = $1 AND ", $name, " > n.name), nth + 1 \
-               FROM names n WHERE n.name IS NOT NULL AND nth < $3) \
+            "WITH RECURSIVE names (name) AS (SELECT least(",
+            $("(SELECT min(", $name, ") FROM ", $table, " WHERE tenant = $1 AND ", $name, " >= $2), ",)+
+            "NULL) UNION ALL SELECT least(",
+            $("(SELECT min(", $name, ") FROM ", $table, " WHERE tenant = $1 AND ", $name, " > n.name), ",)+
+            "NULL) FROM names n WHERE n.name IS NOT NULL) \
              SELECT n.name, now() AS read_at, c.* FROM names n CROSS JOIN LATERAL (SELECT count(*) AS rows, count(*) = $4 AS is_cut, ", $figures,
-            " FROM (SELECT * FROM ", $table, " WHERE tenant = $1 AND ", $name, " = n.name LIMIT $4) r) c \
-             WHERE n.name IS NOT NULL ORDER BY n.nth"
+            " FROM (SELECT * FROM ", $rows, " LIMIT $4) r) c \
+             WHERE n.name IS NOT NULL AND c.rows > 0 LIMIT $3"
         )
     };
 }
@@ -57,14 +62,16 @@ impl Store {
     pub async fn tallies(&self, of: Tallied, tenant: TenantId, from: &str, limit: i64) -> StoreResult<Vec<Tally>> {
         let statement = match of {
             Tallied::Keys => tallies!(
-                "queen.kv",
+                ["queen.kv"],
                 "ns",
+                "queen.kv WHERE tenant = $1 AND ns = n.name",
                 "sum(octet_length(value)) AS bytes, max(updated_at) AS at, 0::bigint AS failing"
             ),
             Tallied::Timers => tallies!(
-                "queen.timers",
+                ["queen.timers", "queen.staged_timers"],
                 "queue",
-                "sum(octet_length(payload) + coalesce(octet_length(headers), 0)) AS bytes, min(deliver_at) AS at, count(last_error) AS failing"
+                concat!(pending_timers!("queen.timers", "tenant = $1 AND queue = n.name", ""), "t"),
+                "sum(payload_bytes + coalesce(octet_length(headers), 0)) AS bytes, min(deliver_at) AS at, count(last_error) AS failing"
             ),
         };
         sqlx::query_as(statement)

@@ -131,9 +131,8 @@ async fn the_latest_change_of_a_timer_wins_whether_it_came_from_sql_or_over_http
     assert_eq!((&listed["rows"][0]["txn"], &listed["rows"][1]), (&json!("late"), &Value::Null));
 }
 
-/// A listing applies only some of the staged timers. If those were not the earliest, they could fire ahead of the rest.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_listing_applies_the_messages_of_one_call_in_their_order() {
+async fn a_listing_shows_the_messages_of_one_call_in_their_order() {
     let broker = TestBroker::tuned(Road::Fused, |config| config.state.timers.sweeper = false).await;
     let mut app = application(&broker.db).await;
     let many = r#"SELECT queen.push_many('q', NULL, array_agg('1'::text), array_agg('m' || n), '{"delayMs": 3600000}')
@@ -150,22 +149,24 @@ async fn a_timer_is_not_locked_for_a_change_that_another_broker_has_applied() {
     let broker = TestBroker::tuned(Road::Fused, |config| config.state.timers.sweeper = false).await;
     let (db, mut app) = (&broker.db, application(&broker.db).await);
     run(&mut app, &schedule("k", "first")).await;
-    assert_eq!(peek(&broker).await["txn"], "first");
+    let store = db.store().await;
+    let apply = async || store.apply_next_staged_timers(None, &mut Default::default()).await.is_ok();
+    assert!(apply().await);
     run(&mut app, &schedule("k", "second")).await;
     let last_locker = "SELECT xmax::text FROM queen.timers";
     let before: String = sqlx::query_scalar(last_locker).fetch_one(&db.pool).await.unwrap();
 
     let lock = TimerName { queue: "q".to_owned(), key: "k".to_owned() }.lock(TenantId::DEFAULT).number;
     run(&mut app, &format!("BEGIN; SELECT pg_advisory_xact_lock({lock}); DELETE FROM queen.staged_timers")).await;
-    let mut peeking = pin!(peek(&broker));
+    let mut applying = pin!(apply());
     // On a slow machine the broker can stop waiting before the test has seen it wait.
     let is_waiting = tokio::select! {
-        _ = &mut peeking => false,
+        _ = &mut applying => false,
         () = eventually(PATIENCE, async || db.lock_waits("SELECT pg_advisory_xact_lock%").await > 0) => true,
     };
     run(&mut app, "COMMIT").await;
     if is_waiting {
-        peeking.await;
+        applying.await;
     }
     let after: String = sqlx::query_scalar(last_locker).fetch_one(&db.pool).await.unwrap();
     assert_eq!(after, before);

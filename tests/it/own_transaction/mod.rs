@@ -8,6 +8,7 @@ mod examples;
 mod hash;
 mod held_up;
 mod histories;
+mod late;
 mod older_brokers;
 mod order;
 mod push;

@@ -1,5 +1,6 @@
 //! Timers (`docs/protocol/timers.md`): each message once, not early, whoever dies.
 
+mod backlogs;
 mod batches;
 mod clock_changes;
 mod declaring;

@@ -247,9 +247,9 @@ async fn polls_resume_and_autovacuum_slows_only_while_vacuum_is_held_back() {
     let mut slow = db.application().await;
     slow.execute(AssertSqlSafe(format!("BEGIN; {push}"))).await.unwrap();
     db.execute(push).await;
-    let (_, since) = store.apply_oldest_staged_timers(None).await.unwrap();
+    let (_, since) = store.apply_next_staged_timers(None, &mut Default::default()).await.unwrap();
     slow.execute("COMMIT").await.unwrap();
-    store.apply_oldest_staged_timers(Some(&since.unwrap())).await.unwrap();
+    store.apply_next_staged_timers(Some(&since.unwrap()), &mut Default::default()).await.unwrap();
     assert_eq!(number(&db, "SELECT count(payload) FROM queen.timers").await, 2);
 
     dump.execute("ROLLBACK").await.unwrap();

@@ -1,0 +1,85 @@
+//! Stores the dead letters that calls of the SQL function `queen.ack` have produced. The background task does this, and
+//! so does a request for dead letters, which must include those that are already committed.
+
+use std::time::{Duration, Instant};
+
+use uuid::Uuid;
+
+use crate::broker::ack::outcome::{LETTER_COPIES, letter_of};
+use crate::broker::concurrency::memory::{Memory, Purpose};
+use crate::broker::error::{BrokerError, BrokerResult};
+use crate::broker::statistics::counters::Activity;
+use crate::broker::statistics::totals::Count;
+use crate::ids::TenantId;
+use crate::store::Store;
+use crate::store::staged::letters::LETTERS_MAX;
+
+/// A request starts no further page of staged dead letters after this time.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+
+#[derive(Clone, Copy, Debug)]
+pub(in crate::broker) struct StagedLetters<'a> {
+    pub store: &'a Store,
+    pub memory: &'a Memory,
+    pub activity: &'a Activity,
+}
+
+impl StagedLetters<'_> {
+    /// Stores the staged dead letters of a tenant, or of one of its queues. Call this before a replay or deletion.
+    pub async fn store_all(self, tenant: TenantId, queue: Option<&str>) -> BrokerResult<()> {
+        let (begun, mut after) = (Instant::now(), Uuid::nil());
+        while let Some(last) = Box::pin(self.store_page(Some(tenant), queue, after)).await? {
+            if begun.elapsed() > REQUEST_TIMEOUT {
+                return Err(BrokerError::overloaded("dead letters from queen.ack are still being stored", 5));
+            }
+            after = last;
+        }
+        Ok(())
+    }
+
+    /// Like [`Self::store_all`], but only logs errors, so that reads still work on a read-only database.
+    pub async fn store_before_read(self, tenant: TenantId, queue: Option<&str>) {
+        if let Err(error) = self.store_all(tenant, queue).await {
+            tracing::debug!(%error, "could not store the dead letters from queen.ack before a read");
+        }
+    }
+
+    /// Stores the page of dead letters that follows the id `after`, and returns its last id if more may follow. A letter
+    /// that the database rejects stays staged, and does not hold up the others.
+    pub(super) async fn store_page(
+        self,
+        tenant: Option<TenantId>,
+        queue: Option<&str>,
+        after: Uuid,
+    ) -> BrokerResult<Option<Uuid>> {
+        let page = self.store.staged_letters(tenant, queue, after).await?;
+        for &(id, bytes) in &page {
+            match self.store_one(id, bytes).await {
+                Err(BrokerError::Failed(error)) => {
+                    tracing::warn!(error, %id, "could not store a dead letter from queen.ack; will retry");
+                }
+                stored => stored?,
+            }
+        }
+        Ok(page.get(LETTERS_MAX - 1).map(|(id, _)| *id))
+    }
+
+    async fn store_one(self, id: Uuid, bytes: usize) -> BrokerResult<()> {
+        let _held = self.memory.take(Purpose::Ack, LETTER_COPIES * bytes).await?;
+        let Some(staged) = self.store.staged_letter(id).await? else { return Ok(()) };
+        let at = (staged.partition, staged.retry_count);
+        let letter = letter_of(staged.source, staged.partition, staged.offset, &staged.group_name, &staged.reason);
+        match letter {
+            Ok(letter) => {
+                if self.store.file_staged_letter(id, at, &letter).await? {
+                    self.activity.count(Count::DeadLetters, 1);
+                    self.activity.touched(letter.queue);
+                }
+            }
+            Err(error) => {
+                tracing::error!(%error, %id, "could not decode a message that queen.ack sent to the dead-letter queue")
+            }
+        }
+        Ok(())
+    }
+}

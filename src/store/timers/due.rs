@@ -1,0 +1,130 @@
+//! Finds the timers that are due.
+
+use std::time::Duration;
+
+use sqlx::postgres::PgRow;
+use sqlx::{FromRow, Row};
+
+use super::turns::{PLANNED_MAX, Turns, in_turn};
+use super::{Due, TimerRow, columns, is_unchanged};
+use crate::ids::TenantId;
+use crate::store::Store;
+use crate::store::error::{During, StoreResult, Timed};
+use crate::store::old_versions::within;
+use crate::store::tenant_states::tenant_works;
+
+const DURING: &str = "finding due timers";
+
+/// Builds a query for the timers of `$selection` in `$order`, until their payloads reach `$2` bytes. It omits timers
+/// that were cancelled or replaced from SQL.
+macro_rules! batch_of {
+    ($selection:expr, $order:literal) => {
+        concat!(
+            "WITH due AS MATERIALIZED (SELECT *, octet_length(payload) + coalesce(octet_length(headers), 0) AS bytes",
+            $selection,
+            ") SELECT t.nth, ",
+            columns!("t.payload"),
+            "FROM (SELECT *, sum(bytes) OVER (ORDER BY ",
+            $order,
+            ") - bytes AS before FROM due t WHERE",
+            is_unchanged!(),
+            ") t WHERE t.before < $2 ORDER BY ",
+            $order
+        )
+    };
+}
+
+const OLDEST: &str = batch_of!(
+    concat!(
+        ", 0 AS nth FROM queen.timers WHERE fire_at <= statement_timestamp() AND",
+        within!("fire_at", "$3"),
+        "AND",
+        tenant_works!(),
+        "ORDER BY fire_at LIMIT $1 FOR KEY SHARE SKIP LOCKED"
+    ),
+    "t.fire_at, t.tenant, t.queue, t.key"
+);
+
+const PLAN: &str = in_turn!(
+    concat!(
+        "SELECT ctid AS place, message_id, tenant, queue, fire_at AS due_at FROM queen.timers t \
+         WHERE fire_at <= statement_timestamp() AND",
+        within!("fire_at", "$2"),
+        "AND",
+        tenant_works!(),
+        // The first subquery runs once, and usually saves a lookup for each timer.
+        "AND ((SELECT true FROM queen.staged_timers WHERE writer > '0'::xid8 ORDER BY writer DESC LIMIT 1) IS NULL OR",
+        is_unchanged!(),
+        ") ORDER BY fire_at"
+    ),
+    "$1"
+);
+
+const PLANNED: &str = batch_of!(
+    concat!(
+        " FROM unnest($3::text[], $4::uuid[]) WITH ORDINALITY AS u (place, id, nth) \
+         CROSS JOIN LATERAL (SELECT * FROM queen.timers WHERE ctid = u.place::tid AND message_id = u.id OFFSET 0 \
+           FOR KEY SHARE SKIP LOCKED) t \
+         WHERE fire_at <= statement_timestamp() AND",
+        tenant_works!(),
+        "AND",
+        is_unchanged!(),
+        "ORDER BY nth LIMIT $1"
+    ),
+    "t.nth"
+);
+
+impl Store {
+    /// Reads up to `rows_max` due timers, oldest first, until their payloads reach `bytes_max`. Timers that another
+    /// broker is firing are skipped. The query takes only shared row locks, so that two brokers running it concurrently
+    /// do not skip each other's rows.
+    pub async fn due_timers(&self, rows_max: i64, bytes_max: i64, lookback: Option<f64>) -> StoreResult<Vec<Due>> {
+        let query = sqlx::query(OLDEST).bind(rows_max).bind(bytes_max).bind(lookback);
+        decode(&query.fetch_all(&self.claims).timed(DURING).await?)
+    }
+
+    /// Like [`Store::due_timers`], but takes the timers of all queues in turn. Use it when timers have piled up.
+    pub async fn due_timers_in_turn(
+        &self,
+        rows_max: i64,
+        bytes_max: i64,
+        lookback: Option<f64>,
+        turns: &mut Turns,
+    ) -> StoreResult<Vec<Due>> {
+        let search = sqlx::query_as(PLAN).bind(PLANNED_MAX).bind(lookback);
+        turns.renew(async { search.fetch_all(&self.pool).timed(DURING).await }).await?;
+        while let Some((places, ids)) = turns.candidates(rows_max) {
+            let query = sqlx::query(PLANNED).bind(rows_max).bind(bytes_max).bind(places).bind(ids);
+            let rows = query.fetch_all(&self.claims).timed(DURING).await?;
+            turns.advance(rows_max, rows.first().map(|row| row.try_get("nth")).transpose().during(DURING)?);
+            if !rows.is_empty() {
+                return decode(&rows);
+            }
+        }
+        self.due_timers(rows_max, bytes_max, lookback).await
+    }
+
+    /// Returns the milliseconds until the next timer is due, which are negative if it is overdue. The query covers due
+    /// times from `lookback` seconds ago until `ahead` from now. The lower bound skips dead index entries, which
+    /// accumulate while a long transaction is open.
+    pub async fn next_timer_ms(&self, lookback: Option<f64>, ahead: Duration) -> StoreResult<Option<f64>> {
+        sqlx::query_scalar(concat!(
+            "SELECT (extract(epoch FROM fire_at - clock_timestamp()) * 1000)::float8 FROM queen.timers \
+             WHERE fire_at <= statement_timestamp() + make_interval(secs => $2) AND",
+            within!("fire_at", "$1"),
+            "AND",
+            tenant_works!(),
+            "ORDER BY fire_at LIMIT 1",
+        ))
+        .bind(lookback)
+        .bind(ahead.as_secs_f64())
+        .fetch_optional(&self.claims)
+        .timed("finding the next timer")
+        .await
+    }
+}
+
+fn decode(rows: &[PgRow]) -> StoreResult<Vec<Due>> {
+    let due = rows.iter().map(|row| Ok((TenantId(row.try_get("tenant")?), TimerRow::from_row(row)?)));
+    due.collect::<Result<_, sqlx::Error>>().during(DURING)
+}
