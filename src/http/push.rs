@@ -1,5 +1,8 @@
 //! `POST /api/v1/push`. The body is decoded without copying, and payloads stay raw bytes. See `docs/protocol/push.md`.
 
+pub(super) mod delay;
+mod delayed;
+
 use std::borrow::Cow;
 use std::fmt;
 
@@ -9,18 +12,21 @@ use serde::de::{self, Deserializer, IgnoredAny, MapAccess, SeqAccess, Visitor};
 use serde_json::value::RawValue;
 
 use super::error::{ApiError, ApiResult};
+use super::fields::Field;
 use super::json;
 use super::state::AppState;
 use crate::broker::concurrency::memory::Purpose;
 use crate::broker::limits::Charge;
 use crate::broker::messages::headers::{self, Headers};
 use crate::broker::push::{Producer, PushItem, PushResult, PushStatus, spill};
+use crate::broker::timers::delayed::Delay;
+use crate::config::TimersConfig;
 use crate::http::request::body::{PushBody, RequestBody, decode_within};
 use crate::http::request::caller::{Caller, Credential};
 use crate::http::request::extract::check_name;
 use crate::http::routes::message_schemas::{PUSH_REQUEST, PUSH_RESPONSES};
 use crate::http::routes::{Route, route};
-use crate::ids::DEFAULT_PARTITION;
+use crate::ids::{DEFAULT_PARTITION, Offset};
 use crate::spans;
 
 pub const ROUTES: &[Route] = &[route!(post "/api/v1/push" WriteOnly Tenant "Push messages" => push)
@@ -54,6 +60,19 @@ impl<'a> Body<'a> {
     pub fn items(&self) -> ApiResult<Vec<PushItem<'_>>> {
         self.items.iter().enumerate().map(item_of).collect()
     }
+
+    fn has_delays(&self) -> bool {
+        self.items.iter().any(|item| item.delay_ms.is_some() || item.deliver_at.is_some())
+    }
+
+    /// Returns the delay of each item. An invalid one is a 400.
+    fn delays(&self, limits: &TimersConfig) -> ApiResult<Vec<Option<Delay>>> {
+        let decode = |(index, item): (usize, &Item<'_>)| {
+            delay::decode(Field(item.delay_ms), Field(item.deliver_at), item.payload.get(), limits)
+                .map_err(|error| ApiError::bad_body(format!("items[{index}].{error}")))
+        };
+        self.items.iter().enumerate().map(decode).collect()
+    }
 }
 
 struct Item<'a> {
@@ -62,6 +81,8 @@ struct Item<'a> {
     transaction_id: Option<Text<'a>>,
     payload: &'a RawValue,
     headers: Option<Headers>,
+    delay_ms: Option<&'a RawValue>,
+    deliver_at: Option<&'a RawValue>,
 }
 
 impl<'de: 'a, 'a> Deserialize<'de> for Body<'a> {
@@ -104,6 +125,7 @@ impl<'de: 'a, 'a> Deserialize<'de> for Item<'a> {
             fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Item<'de>, A::Error> {
                 let (mut queue, mut partition, mut transaction_id, mut payload) = (None, None, None, None);
                 let (mut headers, mut snake_case_id) = (None, None::<&RawValue>);
+                let (mut delay_ms, mut deliver_at) = (None, None);
                 while let Some(Text(key)) = map.next_key()? {
                     match key.as_ref() {
                         "queue" => queue = Some(map.next_value()?),
@@ -111,6 +133,8 @@ impl<'de: 'a, 'a> Deserialize<'de> for Item<'a> {
                         "transactionId" => transaction_id = map.next_value()?,
                         "transaction_id" => snake_case_id = Some(map.next_value()?),
                         "payload" => payload = Some(map.next_value()?),
+                        "delayMs" => delay_ms = map.next_value()?,
+                        "deliverAt" => deliver_at = map.next_value()?,
                         "headers" => {
                             headers = Headers::parse(map.next_value::<&RawValue>()?.get()).map_err(de::Error::custom)?
                         }
@@ -128,6 +152,8 @@ impl<'de: 'a, 'a> Deserialize<'de> for Item<'a> {
                     transaction_id,
                     payload: payload.ok_or_else(|| de::Error::missing_field("payload"))?,
                     headers,
+                    delay_ms,
+                    deliver_at,
                 })
             }
         }
@@ -149,6 +175,10 @@ pub async fn push(
     let producer = Producer { tenant: caller.tenant, sub: credential.sub(), held: &held };
     let results = match state.broker.get() {
         _ if items.is_empty() => Vec::new(),
+        _ if parsed.has_delays() => {
+            let delays = parsed.delays(&state.state_limits.timers)?;
+            Box::pin(delayed::push(&state, &items, &delays, producer)).await?
+        }
         Some(broker) => broker.push(&items, producer).await?,
         // The broker has not reached the database since it started, so write the messages to the disk spool.
         None => spill::spool_before_boot(&state.spool, &items, producer).await?,
@@ -275,6 +305,8 @@ fn render(items: &[PushItem<'_>], results: &[PushResult]) -> Vec<u8> {
         json::string_or_uuid(out, item.transaction_id, result.minted_id);
         json::string_after(out, b",\"queueName\":", item.queue);
         let (status, offset, error) = match &result.status {
+            // A delayed message gets its offset when it is due.
+            PushStatus::Queued { offset: Offset::NONE } => ("queued", None, None),
             PushStatus::Queued { offset } => ("queued", Some(offset), None),
             PushStatus::Duplicate { offset } => ("duplicate", Some(offset), None),
             PushStatus::Buffered => ("buffered", None, None),

@@ -15,6 +15,7 @@ use crate::broker::error::BrokerError;
 use crate::broker::kv::FailedWrite;
 use crate::broker::kv::quotas::Denial;
 use crate::broker::push::Producer;
+use crate::broker::timers::TimerResult;
 use crate::broker::transaction::meter::meter;
 use crate::broker::transaction::{Bundle, Committed, Refusal};
 use crate::http::request::body::{MessageBody, RequestBody, decode_within};
@@ -169,6 +170,7 @@ fn render(id: Uuid, request: &Request<'_>, bundle: &Bundle<'_>, committed: &Comm
         json::integer_after(out, b"{\"index\":", index as i64);
         match slot {
             Slot::Push(nth) => push_slot(out, bundle, committed, *nth),
+            Slot::Delayed(nth) => delayed_slot(out, request, committed, *nth),
             Slot::Ack(nth) => ack_slot(out, request, committed, *nth),
             Slot::Kv(nth) => kv_slot(out, request, committed, *nth),
             Slot::Timer(nth) => timer_slot(out, request, committed, *nth),
@@ -189,6 +191,15 @@ fn push_slot(out: &mut Vec<u8>, bundle: &Bundle<'_>, committed: &Committed, nth:
     if pushed.duplicate {
         out.extend_from_slice(b",\"duplicate\":true");
     }
+}
+
+fn delayed_slot(out: &mut Vec<u8>, request: &Request<'_>, committed: &Committed, nth: usize) {
+    let timer = request.state_ops.timers.get(nth).zip(committed.state_results.timers.get(nth));
+    let Some((operation, TimerResult { txn: Some(txn), set: Some((id, _)), .. })) = timer else { return };
+    json::string_after(out, b",\"type\":\"push\",\"success\":true,\"transactionId\":", txn);
+    out.extend_from_slice(b",\"messageId\":\"");
+    json::uuid(out, *id);
+    json::string_after(out, b"\",\"queueName\":", &operation.name().queue);
 }
 
 fn ack_slot(out: &mut Vec<u8>, request: &Request<'_>, committed: &Committed, nth: usize) {

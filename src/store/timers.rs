@@ -61,7 +61,7 @@ pub struct TimerMessage {
     /// The message's headers, as a JSON object.
     pub headers: Option<String>,
     /// If true, the message is dropped when the timer fires if the partition already has its transaction id. Only
-    /// timers created by the SQL function `queen.push` set this.
+    /// delayed pushes set this.
     pub deduplicates: bool,
 }
 
@@ -95,8 +95,9 @@ pub struct TimerRow {
     pub read_at: DateTime<Utc>,
 }
 
-/// A change to one timer: its tenant, its name, and its new message and due time, or `None` to delete it.
-pub type TimerChange<'a> = (TenantId, &'a TimerName, Option<(&'a TimerMessage, DateTime<Utc>)>);
+/// A change to one timer: its tenant, its name, and its new message and due time, or `None` to delete it. The flag
+/// says whether the producer gave a time instead of a delay.
+pub type TimerChange<'a> = (TenantId, &'a TimerName, Option<(&'a TimerMessage, DateTime<Utc>, bool)>);
 
 /// Identifies a timer to lock. The `usize` is a payload length: the stored payload is read only if it is that long.
 pub type WantedTimer<'a> = (TenantId, &'a TimerName, usize);
@@ -203,13 +204,13 @@ impl AppendTx {
 
     /// Inserts, updates or deletes timers. The caller must hold their advisory locks and row locks.
     pub async fn write_timers(&mut self, changes: &[TimerChange<'_>], now: DateTime<Utc>) -> StoreResult<()> {
-        let messages = || changes.iter().map(|(.., set)| set.map(|(message, _)| message));
+        let messages = || changes.iter().map(|(.., set)| set.map(|(message, ..)| message));
         let xid: String = sqlx::query_scalar(concat!(
             "WITH given AS MATERIALIZED (SELECT n.*, t.place \
                FROM unnest($1::uuid[], $2::text[], $3::text[], $4::timestamptz[], $5::text[], $6::uuid[], $7::boolean[], $8::boolean[], \
-                 $9::text[], $10::text[], $11::bytea[], $12::text[], $13::boolean[], $14::text[]) \
+                 $9::text[], $10::text[], $11::bytea[], $12::text[], $13::boolean[], $14::text[], $17::boolean[], $18::boolean[]) \
                  AS n (tenant, queue, key, deliver_at, partition, message_id, is_zstd, is_encrypted, txn, producer_sub, payload, repeat, \
-                   came_encrypted, headers) \
+                   came_encrypted, headers, deduplicates, is_absolute) \
                LEFT JOIN LATERAL (SELECT ctid AS place",
             row_named!(timers, "n"),
             ") t ON true), \
@@ -219,19 +220,20 @@ impl AppendTx {
             ", changed AS (UPDATE queen.timers t SET partition = g.partition, fire_at = g.deliver_at, deliver_at = g.deliver_at, \
                  updated_at = $15, message_id = g.message_id, attempts = 0, is_zstd = g.is_zstd, is_encrypted = g.is_encrypted, \
                  came_encrypted = g.came_encrypted, txn = g.txn, producer_sub = g.producer_sub, last_error = NULL, payload = g.payload, \
-                 repeat = g.repeat, headers = g.headers, deduplicates = false, is_absolute = false, \
+                 repeat = g.repeat, headers = g.headers, deduplicates = g.deduplicates, is_absolute = g.is_absolute, \
                  fired_at = CASE WHEN t.deliver_at = g.deliver_at THEN t.fired_at END \
                FROM given g WHERE g.deliver_at IS NOT NULL AND t.ctid = g.place), \
              put AS (INSERT INTO queen.timers (tenant, queue, key, partition, fire_at, deliver_at, created_at, updated_at, \
-                 message_id, is_zstd, is_encrypted, txn, producer_sub, payload, repeat, came_encrypted, headers) \
+                 message_id, is_zstd, is_encrypted, txn, producer_sub, payload, repeat, came_encrypted, headers, deduplicates, is_absolute) \
                SELECT tenant, queue, key, partition, deliver_at, deliver_at, $15, $15, message_id, is_zstd, is_encrypted, txn, \
-                 producer_sub, payload, repeat, came_encrypted, headers FROM given WHERE deliver_at IS NOT NULL AND place IS NULL) \
+                 producer_sub, payload, repeat, came_encrypted, headers, deduplicates, is_absolute \
+               FROM given WHERE deliver_at IS NOT NULL AND place IS NULL) \
              SELECT pg_current_xact_id()::text",
         ))
         .bind(changes.iter().map(|(tenant, ..)| tenant.0).collect::<Vec<_>>())
         .bind(changes.iter().map(|(_, name, _)| name.queue.as_str()).collect::<Vec<_>>())
         .bind(changes.iter().map(|(_, name, _)| name.key.as_str()).collect::<Vec<_>>())
-        .bind(changes.iter().map(|(.., set)| set.map(|(_, at)| at)).collect::<Vec<_>>())
+        .bind(changes.iter().map(|(.., set)| set.map(|(_, at, _)| at)).collect::<Vec<_>>())
         .bind(messages().map(|message| Some(message?.partition.as_str())).collect::<Vec<_>>())
         .bind(messages().map(|message| Some(message?.message_id)).collect::<Vec<_>>())
         .bind(messages().map(|message| Some(message?.is_zstd)).collect::<Vec<_>>())
@@ -244,6 +246,8 @@ impl AppendTx {
         .bind(messages().map(|message| message?.headers.as_deref()).collect::<Vec<_>>())
         .bind(now)
         .bind(self.has_old_versions)
+        .bind(messages().map(|message| Some(message?.deduplicates)).collect::<Vec<_>>())
+        .bind(changes.iter().map(|(.., set)| set.map(|(.., is_absolute)| is_absolute)).collect::<Vec<_>>())
         .fetch_one(&mut *self.tx)
         .timed("writing timers")
         .await?;

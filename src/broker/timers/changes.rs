@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use chrono::{DateTime, TimeDelta, Utc};
 use tokio::time::Instant;
+use uuid::Uuid;
 
 use super::alarm::Alarm;
 use super::repeat::Repeat;
@@ -31,6 +32,8 @@ struct Pending {
     /// The message that the timer will push. A stored payload is loaded only if it must be compared with a new one.
     message: TimerMessage,
     deliver_at: DateTime<Utc>,
+    /// Whether a request of this batch gave a time instead of a delay.
+    is_absolute: bool,
     has_failed: bool,
 }
 
@@ -72,7 +75,7 @@ impl Timers {
         // payload. Sort the rows with a payload last, because the map below keeps each timer's last row.
         rows.sort_by_key(|(_, row)| row.message.payload.len());
         let pending = rows.into_iter().map(|(tenant, TimerRow { name, message, deliver_at, attempts, .. })| {
-            ((tenant, name), Pending { message, deliver_at, has_failed: attempts > 0 })
+            ((tenant, name), Pending { message, deliver_at, is_absolute: false, has_failed: attempts > 0 })
         });
         Ok(Timers { now: (now, begun), pending: pending.collect(), changed: HashSet::new() })
     }
@@ -94,7 +97,7 @@ impl Timers {
         for operation in operations {
             let at = (tenant, operation.name().clone());
             answers.push(match operation {
-                Operation::Schedule { message, delay, .. } => self.schedule(at, message, *delay),
+                Operation::Schedule { message, delay, starts_at, .. } => self.schedule(at, message, *delay, *starts_at),
                 Operation::Cancel { txn, .. } => match self.pending.remove(&at) {
                     Some(pending) => {
                         self.changed.insert(at);
@@ -114,12 +117,15 @@ impl Timers {
         name: (TenantId, TimerName),
         message: &TimerMessage,
         delay: Option<TimeDelta>,
+        starts_at: Option<DateTime<Utc>>,
     ) -> TimerResult {
         let (now, before) = (self.now.0, self.pending.get(&name));
         let status = if before.is_some() { Status::Rescheduled } else { Status::Scheduled };
-        let answer = |id, at| TimerResult { status, txn: Some(message.txn.clone()), set: Some((id, at)) };
+        let starts_at = starts_at.filter(|at| *at > now);
+        let txn = |id: Uuid| if message.txn.is_empty() { id.to_string() } else { message.txn.clone() };
+        let answer = |id, at| TimerResult { status, txn: Some(txn(id)), set: Some((id, at)) };
         let deliver_at = match (delay, before.filter(|before| delay.is_none() && before.repeats_like(message))) {
-            (Some(delay), _) => now.checked_add_signed(delay),
+            (Some(delay), _) => starts_at.unwrap_or(now).checked_add_signed(delay),
             // The timer is unchanged, so keep its message id. A new id would force a broker that is firing the timer to
             // retry.
             (None, Some(kept)) if kept.is_declared_by(message) => {
@@ -130,8 +136,12 @@ impl Timers {
         };
         let deliver_at = deliver_at.unwrap_or(now);
         let message_id = id_due_at(deliver_at);
-        let pending =
-            Pending { message: TimerMessage { message_id, ..message.clone() }, deliver_at, has_failed: false };
+        let pending = Pending {
+            message: TimerMessage { message_id, txn: txn(message_id), ..message.clone() },
+            deliver_at,
+            is_absolute: starts_at.is_some(),
+            has_failed: false,
+        };
         self.pending.insert(name.clone(), pending);
         self.changed.insert(name);
         answer(message_id, deliver_at)
@@ -139,7 +149,9 @@ impl Timers {
 
     /// Writes the changed timers, and returns whether there were any.
     pub async fn write(&self, tx: &mut AppendTx) -> StoreResult<bool> {
-        let pending = |name: &(TenantId, TimerName)| self.pending.get(name).map(|set| (&set.message, set.deliver_at));
+        let pending = |name: &(TenantId, TimerName)| {
+            self.pending.get(name).map(|set| (&set.message, set.deliver_at, set.is_absolute))
+        };
         let changes: Vec<TimerChange<'_>> = self.changed.iter().map(|name| (name.0, &name.1, pending(name))).collect();
         if changes.is_empty() {
             return Ok(false);

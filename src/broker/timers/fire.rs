@@ -5,8 +5,7 @@
 //! then stores their messages and deletes or reschedules the timers. That transaction skips timers that have changed
 //! since the read. When timers pile up, their queues take turns (`store/timers/turns.rs`).
 //!
-//! A timer's message is checked for duplicates only if an application scheduled it with a transaction id through the
-//! SQL function `queen.push`.
+//! A timer's message is checked for duplicates only if it is a delayed push with a transaction id.
 
 use std::borrow::Cow;
 use std::collections::{BTreeSet, HashMap, HashSet};

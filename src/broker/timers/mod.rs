@@ -6,6 +6,7 @@
 pub mod alarm;
 pub mod changes;
 pub mod cron;
+pub mod delayed;
 mod failures;
 pub mod fire;
 mod plan;
@@ -37,10 +38,13 @@ pub enum Operation {
     /// Creates a timer, or replaces the one with the same name.
     Schedule {
         name: TimerName,
+        /// An empty `txn` stands for the message id.
         message: TimerMessage,
         /// How long from now the timer fires. If this is `None`, a repeating timer fires at the next time in its
         /// schedule. An existing timer whose schedule is unchanged then keeps its due time.
         delay: Option<TimeDelta>,
+        /// If this time is in the future, `delay` counts from it.
+        starts_at: Option<DateTime<Utc>>,
         /// The decompressed size of the payload, or 0 if it is not compressed.
         unpacked_bytes: usize,
         /// Restricts which existing timers this operation may replace.

@@ -41,6 +41,7 @@ impl StateOperations {
     /// limit applies to them in that case.
     pub fn demand(&self) -> Demand {
         let ahead = self.timers.iter().filter_map(|operation| match operation {
+            timers::Operation::Schedule { starts_at: Some(at), .. } => Some((*at - Utc::now()).num_milliseconds()),
             timers::Operation::Schedule { delay, message, .. } => {
                 let first = || Some(Repeat::parse(message.repeat.as_ref()?)?.next(Utc::now())? - Utc::now());
                 Some(delay.or_else(first).map_or(0, |delay| delay.num_milliseconds()))

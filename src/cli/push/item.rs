@@ -1,6 +1,7 @@
 //! Converts one input record (a JSON value, text line or CSV row) into a message of a push request.
 
 use std::collections::{BTreeMap, HashSet};
+use std::time::Duration;
 
 use clap::Args;
 use serde_json::value::RawValue;
@@ -9,7 +10,7 @@ use serde_json::{Value, json};
 use crate::cli::client::with_raw_text;
 use crate::cli::names::suggestion;
 use crate::cli::output::{CliResult, Failure};
-use crate::cli::values::header;
+use crate::cli::values::{duration, header, milliseconds};
 use crate::ids::NAME_BYTES_MAX;
 
 /// How many field names an error message lists.
@@ -35,6 +36,9 @@ pub struct Envelope {
     /// Header to send with every message, such as type=order.paid. Repeat the flag to send several headers
     #[arg(long = "header", short = 'H', value_name = "NAME=VALUE", value_parser = header)]
     headers: Vec<(String, String)>,
+    /// Deliver the messages after this delay, such as 90s, 15m, 1h or 2d. Until then, `regent timers` lists them
+    #[arg(long, value_name = "TIME", value_parser = duration)]
+    delay: Option<Duration>,
 }
 
 impl Envelope {
@@ -59,6 +63,9 @@ impl Envelope {
         }
         if !self.headers.is_empty() {
             item["headers"] = self.headers.iter().cloned().collect();
+        }
+        if let Some(delay) = self.delay {
+            item["delayMs"] = milliseconds(delay).into();
         }
         Ok(with_raw_text(&item, "payload", payload))
     }

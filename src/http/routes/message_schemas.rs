@@ -3,7 +3,7 @@
 use crate::http::error::ERROR;
 use crate::http::routes::ResponseSpec;
 use crate::http::schema::{
-    ANY, BOOLEAN, FALSE, Field, HEADERS, INTEGER, Schema, TEXT, TIME, TRUE, array, between, component, either,
+    ANY, BOOLEAN, FALSE, Field, HEADERS, INTEGER, NUMBER, Schema, TEXT, TIME, TRUE, array, between, component, either,
     fields_of, nullable, one_of, optional, required, words,
 };
 
@@ -20,6 +20,8 @@ pub const PUSH_ITEM: Schema = component(
             HEADERS,
             "At most 64 headers, and 8 KiB of names and values. A name is 1 to 64 characters from a-z, 0-9, `.`, `_` and `-`. Only the broker sets names that start with `queen-`",
         ),
+        optional("delayMs", NUMBER, "Adds the message to its partition after this many milliseconds, 0 or more"),
+        optional("deliverAt", TIME, "Adds the message to its partition at this time. Use instead of `delayMs`"),
     ],
 );
 
@@ -43,7 +45,11 @@ pub const PUSH_RESULT: Schema = component(
             "`buffered` means that the message is on the broker's disk and will be stored later. `failed` means that it was not stored",
         ),
         optional("error", TEXT, "The reason, if the status is `failed`"),
-        optional("offset", INTEGER, "Offset of the message in its partition, if the status is `queued` or `duplicate`"),
+        optional(
+            "offset",
+            INTEGER,
+            "Offset of the message in its partition, if the status is `queued` or `duplicate` and the message is not delayed",
+        ),
     ],
 );
 

@@ -142,7 +142,7 @@ fn operation(fields: &Fields<'_>, limits: &TimersConfig) -> Result<Operation, Re
         headers: headers.map_err(|error| bad(error.to_string()))?.map(Headers::into_string),
         deduplicates: false,
     };
-    Ok(Operation::Schedule { name, message, delay, unpacked_bytes, replaces: Replaces::Any })
+    Ok(Operation::Schedule { name, message, delay, starts_at: None, unpacked_bytes, replaces: Replaces::Any })
 }
 
 /// Validates the `repeat` schedule, and returns it as the JSON text to store.

@@ -13,13 +13,15 @@ use crate::broker::ack::resolve::decision::AckStatus;
 use crate::broker::ack::{AckItem, AckTarget, PresentedLease};
 use crate::broker::messages::headers::Headers;
 use crate::broker::push::PushItem;
+use crate::broker::timers::Operation;
 use crate::broker::transaction::{Bundle, BundleAck, StateOperations};
-use crate::config::StateConfig;
+use crate::config::{StateConfig, TimersConfig};
 use crate::http::ack::decode::delay;
 use crate::http::error::ApiError;
 use crate::http::fields::{Field, LAST_WINS, fields};
 use crate::http::json;
 use crate::http::kv::decode::{self as kv, Refused};
+use crate::http::push::delay::{self as push_delay, DelayError};
 use crate::http::request::extract::check_name;
 use crate::http::state::unknown_statuses::Tally;
 use crate::http::timers::decode as timers;
@@ -35,6 +37,8 @@ const UNKNOWN_TYPE: &str = "segments transaction supports only push and ack oper
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Slot {
     Push(usize),
+    /// A delayed push, with its index among the timers.
+    Delayed(usize),
     Ack(usize),
     Kv(usize),
     Timer(usize),
@@ -51,9 +55,24 @@ pub struct Pushed<'a> {
     headers: Option<Headers>,
 }
 
+impl Pushed<'_> {
+    fn item(&self) -> PushItem<'_> {
+        PushItem {
+            queue: &self.queue,
+            partition: &self.partition,
+            transaction_id: self.transaction_id.as_deref(),
+            trace_id: self.trace_id,
+            payload: self.payload.as_bytes(),
+            headers: self.headers.as_ref().map(Headers::as_str),
+        }
+    }
+}
+
 #[derive(Debug, Default)]
 pub struct Request<'a> {
     pushes: Vec<Pushed<'a>>,
+    /// The timers of delayed pushes, until they are moved to `state_ops`.
+    delayed: Vec<Operation>,
     acks: Vec<BundleAck>,
     hints: Vec<PresentedLease>,
     /// The `transactionId` of each ack, which the response repeats.
@@ -67,18 +86,8 @@ pub struct Request<'a> {
 
 impl<'a> Request<'a> {
     pub fn bundle(&self) -> Bundle<'_> {
-        fn item<'r>(pushed: &'r Pushed<'_>) -> PushItem<'r> {
-            PushItem {
-                queue: &pushed.queue,
-                partition: &pushed.partition,
-                transaction_id: pushed.transaction_id.as_deref(),
-                trace_id: pushed.trace_id,
-                payload: pushed.payload.as_bytes(),
-                headers: pushed.headers.as_ref().map(Headers::as_str),
-            }
-        }
         Bundle {
-            pushes: self.pushes.iter().map(item).collect(),
+            pushes: self.pushes.iter().map(Pushed::item).collect(),
             acks: &self.acks,
             hints: &self.hints,
             state_ops: &self.state_ops,
@@ -91,14 +100,14 @@ impl<'a> Request<'a> {
         self.acks.first().map_or(QUEUE_MODE_GROUP, |ack| &ack.group)
     }
 
-    fn operation(&mut self, at: usize, fields: &Fields<'a>) -> Result<(), String> {
+    fn operation(&mut self, at: usize, fields: &Fields<'a>, limits: &TimersConfig) -> Result<(), String> {
         let at = format_args!("operations[{at}]");
         match fields.kind.json() {
-            Some("\"push\"") if fields.items.non_null().is_none() => self.push(fields, &at),
+            Some("\"push\"") if fields.items.non_null().is_none() => self.push(fields, &at, limits),
             Some("\"push\"") => {
                 for (nth, item) in elements(fields.items, &format_args!("{at}.items"))?.into_iter().enumerate() {
                     let at = format_args!("{at}.items[{nth}]");
-                    self.push(&Fields::of(item).ok_or_else(|| format!("{at} must be an object"))?, &at)?;
+                    self.push(&Fields::of(item).ok_or_else(|| format!("{at} must be an object"))?, &at, limits)?;
                 }
                 Ok(())
             }
@@ -107,7 +116,7 @@ impl<'a> Request<'a> {
         }
     }
 
-    fn push(&mut self, fields: &Fields<'a>, at: &dyn fmt::Display) -> Result<(), String> {
+    fn push(&mut self, fields: &Fields<'a>, at: &dyn fmt::Display, limits: &TimersConfig) -> Result<(), String> {
         if self.slots.len() >= json::ELEMENTS_MAX {
             return Err(json::too_many::<serde_json::Error>().to_string());
         }
@@ -130,8 +139,22 @@ impl<'a> Request<'a> {
         let trace_id = fields.trace_id.text().and_then(|text| Uuid::try_parse(&text).ok());
         let headers = fields.headers.json().map_or(Ok(None), Headers::parse);
         let headers = headers.map_err(|error| format!("{at}.{error}"))?;
-        self.slots.push(Slot::Push(self.pushes.len()));
-        self.pushes.push(Pushed { queue, partition, transaction_id, trace_id, payload, headers });
+        let pushed = Pushed { queue, partition, transaction_id, trace_id, payload, headers };
+        match push_delay::decode(fields.delay_ms, fields.deliver_at, payload, limits) {
+            Ok(None) => {
+                self.slots.push(Slot::Push(self.pushes.len()));
+                self.pushes.push(pushed);
+            }
+            Ok(Some(delay)) => {
+                let nth = self.delayed.len();
+                check_timer_count(nth + 1, limits)?;
+                self.slots.push(Slot::Delayed(nth));
+                self.delayed.push(delay.schedule(&pushed.item(), nth));
+            }
+            Err(error @ DelayError::TooFar { .. }) => return Err(format!("{}: {at}.{error}", timers::TOO_FAR)),
+            Err(error @ DelayError::TooLarge(_)) => return Err(format!("{}: {at}.{error}", kv::TOO_LARGE)),
+            Err(error) => return Err(format!("{at}.{error}")),
+        }
         Ok(())
     }
 
@@ -180,19 +203,37 @@ pub fn decode<'a>(body: &'a [u8], limits: &StateConfig) -> Result<Request<'a>, S
         Request { hints: claims.filter(|claim| *claim != PresentedLease::Absent).collect(), ..Request::default() };
     for (nth, operation) in operations.into_iter().enumerate() {
         let fields = Fields::of(operation).ok_or_else(|| format!("operations[{nth}] must be an object"))?;
-        request.operation(nth, &fields)?;
+        request.operation(nth, &fields, &limits.timers)?;
     }
     let describe = |name: &str, refused: Refused| {
         format!("{}: {}", refused.reason, refused.detail.replacen("operations", name, 1))
     };
-    let state_ops = StateOperations {
+    let mut state_ops = StateOperations {
         kv: kv::operations(&keys, kv::RequestKind::Transaction, &limits.keys)
             .map_err(|refused| describe("kv", refused))?,
         timers: timers::operations(&timed, &limits.timers).map_err(|refused| describe("timers", refused))?,
     };
     request.slots.extend((0..state_ops.kv.len()).map(Slot::Kv).chain((0..state_ops.timers.len()).map(Slot::Timer)));
+    if !request.delayed.is_empty() {
+        // Delayed pushes go last, because the response reports the positions of the other timer operations.
+        for slot in &mut request.slots {
+            if let Slot::Delayed(nth) = slot {
+                *nth += state_ops.timers.len();
+            }
+        }
+        state_ops.timers.append(&mut request.delayed);
+        check_timer_count(state_ops.timers.len(), &limits.timers)?;
+    }
     request.state_ops = Arc::new(state_ops);
     Ok(request)
+}
+
+fn check_timer_count(count: usize, limits: &TimersConfig) -> Result<(), String> {
+    if count > limits.operations_max {
+        let most = limits.operations_max;
+        return Err(format!("a transaction may have at most {most} delayed pushes and timer operations together"));
+    }
+    Ok(())
 }
 
 /// Like [`Field::elements`], but with a shorter error for a value that is not an array.
@@ -218,7 +259,7 @@ fields! {
     kind: "type", items: "items", transaction_id: "transactionId", snake_case_id: "transaction_id",
     queue: "queue", partition: "partition", payload: "payload", data: "data", trace_id: "traceId", headers: "headers",
     partition_id: "partitionId", consumer_group: "consumerGroup", lease_id: "leaseId",
-    status: "status", error: "error", delay_ms: "delayMs",
+    status: "status", error: "error", delay_ms: "delayMs", deliver_at: "deliverAt",
 }
 
 impl<'a> Fields<'a> {

@@ -7,6 +7,7 @@ mod declaring;
 mod firing;
 mod headers;
 mod kills;
+mod pushes;
 
 use std::time::{Duration, Instant};
 
