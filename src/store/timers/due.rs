@@ -5,7 +5,7 @@ use std::time::Duration;
 use sqlx::postgres::PgRow;
 use sqlx::{FromRow, Row};
 
-use super::turns::{PLANNED_MAX, Turns, in_turn};
+use super::turns::{PLANNED_MAX, Turns, in_turn, queue_hash};
 use super::{Due, TimerRow, columns, is_unchanged};
 use crate::ids::TenantId;
 use crate::store::Store;
@@ -14,6 +14,8 @@ use crate::store::old_versions::within;
 use crate::store::tenant_states::tenant_works;
 
 const DURING: &str = "finding due timers";
+/// The search for timers that a plan lacks starts this long before the plan, to find those that committed late.
+const MARGIN_SECONDS: f64 = 1.0;
 
 /// Builds a query for the timers of `$selection` in `$order`, until their payloads reach `$2` bytes. It omits timers
 /// that were cancelled or replaced from SQL.
@@ -34,13 +36,16 @@ macro_rules! batch_of {
     };
 }
 
+/// `$4` lists the hashes of queues to skip.
 const OLDEST: &str = batch_of!(
     concat!(
         ", 0 AS nth FROM queen.timers WHERE fire_at <= statement_timestamp() AND",
         within!("fire_at", "$3"),
         "AND",
         tenant_works!(),
-        "ORDER BY fire_at LIMIT $1 FOR KEY SHARE SKIP LOCKED"
+        "AND",
+        queue_hash!(),
+        "NOT IN (SELECT unnest($4::bigint[])) ORDER BY fire_at LIMIT $1 FOR KEY SHARE SKIP LOCKED"
     ),
     "t.fire_at, t.tenant, t.queue, t.key"
 );
@@ -79,7 +84,17 @@ impl Store {
     /// broker is firing are skipped. The query takes only shared row locks, so that two brokers running it concurrently
     /// do not skip each other's rows.
     pub async fn due_timers(&self, rows_max: i64, bytes_max: i64, lookback: Option<f64>) -> StoreResult<Vec<Due>> {
-        let query = sqlx::query(OLDEST).bind(rows_max).bind(bytes_max).bind(lookback);
+        self.due_timers_except(&[], rows_max, bytes_max, lookback).await
+    }
+
+    async fn due_timers_except(
+        &self,
+        queues: &[i64],
+        rows_max: i64,
+        bytes_max: i64,
+        lookback: Option<f64>,
+    ) -> StoreResult<Vec<Due>> {
+        let query = sqlx::query(OLDEST).bind(rows_max).bind(bytes_max).bind(lookback).bind(queues);
         decode(&query.fetch_all(&self.claims).timed(DURING).await?)
     }
 
@@ -91,6 +106,13 @@ impl Store {
         lookback: Option<f64>,
         turns: &mut Turns,
     ) -> StoreResult<Vec<Due>> {
+        if let Some((age, busy)) = turns.turn_of_others() {
+            let due =
+                self.due_timers_except(&busy, rows_max, bytes_max, Some(age.as_secs_f64() + MARGIN_SECONDS)).await?;
+            if !due.is_empty() {
+                return Ok(due);
+            }
+        }
         let search = sqlx::query_as(PLAN).bind(PLANNED_MAX).bind(lookback);
         turns.renew(async { search.fetch_all(&self.pool).timed(DURING).await }).await?;
         while let Some((places, ids)) = turns.candidates(rows_max) {

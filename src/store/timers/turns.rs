@@ -4,8 +4,12 @@
 //! that tenants take turns, as do the queues of each tenant, and keeps the first rows as a plan. Each queue's rows stay
 //! in the order of their due times. An index could avoid the sorting, but would slow down every write of a timer.
 //!
+//! Sorting a large backlog is slow, and therefore rare. In between, every second batch goes to timers that have become
+//! due since, in queues without a backlog.
+//!
 //! A plan is only a hint. Its rows are read again before they are used, and ignored if they have changed.
 
+use std::collections::HashSet;
 use std::time::{Duration, Instant};
 
 use uuid::Uuid;
@@ -14,6 +18,8 @@ use crate::store::error::StoreResult;
 
 /// The maximum number of rows in a plan.
 pub(in crate::store) const PLANNED_MAX: i64 = 10_000;
+/// With a backlog in more queues than this, a plan may not show all of them.
+const BUSY_QUEUES_MAX: usize = 1000;
 /// The shortest interval between two searches of a backlog.
 const INTERVAL_MIN: Duration = Duration::from_millis(150);
 /// The interval after a search is at least this many times as long as the search took.
@@ -36,13 +42,22 @@ impl SearchPace {
     }
 }
 
-/// A row's `ctid`, and its message id, which shows whether the address still holds the same timer.
-type PlannedRow = (String, Uuid);
+#[derive(Debug, sqlx::FromRow)]
+pub(in crate::store) struct PlannedRow {
+    place: String,
+    /// Shows whether `place` still holds the same timer.
+    message_id: Uuid,
+    queue_hash: i64,
+}
 
 /// The rows of a backlog that are handled next.
 #[derive(Debug, Default)]
 pub struct Turns {
     planned: Vec<PlannedRow>,
+    /// The number of rows at the start of `planned` that have been handled.
+    finished: usize,
+    planned_at: Option<Instant>,
+    is_turn_of_backlog: bool,
     pace: SearchPace,
 }
 
@@ -56,7 +71,7 @@ impl Turns {
             let begun = Instant::now();
             let planned = search.await;
             self.pace.searched(begun.elapsed());
-            self.planned = planned?;
+            (self.planned, self.finished, self.planned_at) = (planned?, 0, Some(begun));
         }
         Ok(())
     }
@@ -64,14 +79,27 @@ impl Turns {
     /// Returns the addresses and message ids in which to look for the next batch, or `None` if the plan is finished.
     /// They include the previous batch, so that a row that was not handled is not overtaken by later ones.
     pub(in crate::store) fn candidates(&self, batch: i64) -> Option<(Vec<&str>, Vec<Uuid>)> {
-        let rows = self.planned.iter().take(candidates_max(batch));
-        (!self.planned.is_empty()).then(|| rows.map(|(address, id)| (address.as_str(), *id)).unzip())
+        let rows = self.planned.iter().skip(self.finished).take(candidates_max(batch));
+        (self.finished < self.planned.len()).then(|| rows.map(|row| (row.place.as_str(), row.message_id)).unzip())
     }
 
     /// Drops the candidates before the first one that is still waiting, whose position counts from 1.
     pub(in crate::store) fn advance(&mut self, batch: i64, first_waiting: Option<i64>) {
-        let finished = first_waiting.map_or(candidates_max(batch), |nth| usize::try_from(nth - 1).unwrap_or(0));
-        self.planned.drain(..finished.min(self.planned.len()));
+        self.finished += first_waiting.map_or(candidates_max(batch), |nth| usize::try_from(nth - 1).unwrap_or(0));
+    }
+
+    /// If the next batch belongs to the queues without a backlog, returns the age of the plan and the hashes of the
+    /// queues to skip.
+    pub(super) fn turn_of_others(&mut self) -> Option<(Duration, Vec<i64>)> {
+        self.is_turn_of_backlog = !self.is_turn_of_backlog;
+        if self.is_turn_of_backlog || (self.planned.len() as i64) < PLANNED_MAX {
+            return None;
+        }
+        // A queue that appears in the second half of the plan may have more rows than the plan holds.
+        let waiting = self.planned.iter().skip(self.finished.min(self.planned.len() / 2));
+        let busy: HashSet<i64> = waiting.map(|row| row.queue_hash).collect();
+        let age = self.planned_at?.elapsed();
+        (busy.len() <= BUSY_QUEUES_MAX).then(|| (age, busy.into_iter().collect()))
     }
 }
 
@@ -79,12 +107,21 @@ fn candidates_max(batch: i64) -> usize {
     2 * usize::try_from(batch).unwrap_or(0).max(1)
 }
 
+/// SQL for a hash of a row's tenant and queue. A collision only makes a queue wait for the next plan.
+macro_rules! queue_hash {
+    () => {
+        " hashtextextended(queue, uuid_hash(tenant)) "
+    };
+}
+
 /// Builds the search for a plan of `$limit` rows. `$backlog` selects `place`, `message_id`, `tenant`, `queue` and
 /// `due_at`. Only its first two million rows are sorted, which keeps the statement within its timeout.
 macro_rules! in_turn {
     ($backlog:expr, $limit:literal) => {
         concat!(
-            "SELECT place::text, message_id FROM ( \
+            "SELECT place::text, message_id,",
+            $crate::store::timers::turns::queue_hash!(),
+            "AS queue_hash FROM ( \
                SELECT *, row_number() OVER (PARTITION BY tenant, queue ORDER BY due_at, message_id ROWS UNBOUNDED PRECEDING) AS turn \
                FROM (",
             $backlog,
@@ -95,4 +132,4 @@ macro_rules! in_turn {
         )
     };
 }
-pub(in crate::store) use in_turn;
+pub(in crate::store) use {in_turn, queue_hash};
