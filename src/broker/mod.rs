@@ -353,21 +353,19 @@ impl Broker {
         self.ready.wake_named(name);
     }
 
-    /// Handles `DELETE /api/v1/resources/queues/:queue`, and returns whether the queue existed.
+    /// Handles `DELETE /api/v1/resources/queues/:queue`, and returns whether the queue existed or had timers.
     pub async fn delete_queue(&self, name: QueueName<&str>) -> BrokerResult<bool> {
         let (broker, name) = (self.clone(), name.to_owned());
         run_to_completion(async move {
             // Delete the timers first, because one that fired after the queue's deletion would create the queue again.
-            while broker.store.delete_timers(name.tenant, &name.name, TIMERS_PER_BATCH).await?
-                == TIMERS_PER_BATCH as u64
-            {}
+            let had_timers = broker.store.delete_timers(name.tenant, &name.name, TIMERS_PER_BATCH).await?;
             let deleted = broker.store.delete_queue(name.borrow()).await;
             let id = deleted.as_ref().ok().and_then(|deleted| deleted.as_ref().map(|(id, _)| *id));
             for id in [broker.queues.forget(name.borrow()), id].into_iter().flatten() {
                 broker.group_caches.forget_queue(id);
                 broker.peers.deleted(name.borrow(), id);
             }
-            let Some((_, removal)) = deleted? else { return Ok(false) };
+            let Some((_, removal)) = deleted? else { return Ok(had_timers) };
             broker.peers.wait_until_received().await;
             crate::broker::catalog::removal::finish(&broker.store, &[removal]).await;
             Ok(true)

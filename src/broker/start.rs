@@ -277,7 +277,7 @@ impl Broker {
         Broker {
             transfers,
             keys: KeyReader::new(store.clone(), share.clone(), read_bytes_max),
-            timers: TimerList::new(store.clone(), share, timer_fire.staged.clone()),
+            timers: TimerList::new(store.clone(), share),
             key_expiry: Expiry::new(store.clone(), &config.state),
             streams: Streams::new(store.clone(), encryption.clone(), config),
             upkeep: Upkeep::new(store.clone(), config.postgres.apply_schema),

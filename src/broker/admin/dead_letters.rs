@@ -24,6 +24,7 @@ use crate::broker::push::JobError;
 use crate::broker::push::job::{Origin, PushJob};
 use crate::broker::push::shards::PushFusion;
 use crate::broker::spool::Spool;
+use crate::broker::staged::letters::StagedLetters;
 use crate::broker::statistics::counters::Activity;
 use crate::ids::{IdSpace, Offset, PartitionId, QueueId, QueueName, TIMER_GROUP, TenantId, escaped_len};
 use crate::store::Store;
@@ -182,8 +183,14 @@ impl DeadLetters {
         DeadLetters { store, queues, fusion, encryption, spool, activity, memory, limits, skipping }
     }
 
+    /// The dead letters that applications have committed with `queen.ack`, and that no broker has stored yet.
+    pub(super) fn staged(&self) -> StagedLetters<'_> {
+        StagedLetters { store: &self.store, memory: &self.memory, activity: &self.activity }
+    }
+
     /// Returns one page of dead letters, newest first. The page ends early if it reaches the byte limit.
     pub async fn list(&self, request: &ListRequest) -> BrokerResult<LetterListing> {
+        self.staged().store_before_read(request.tenant, request.queue.as_deref()).await;
         let mut filter = LetterFilter { tenant: request.tenant, queue: None, group: request.group.clone() };
         if let Some(name) = &request.queue {
             let Some(queue) = self.find_queue(QueueName { tenant: request.tenant, name }).await? else {
@@ -235,6 +242,7 @@ impl DeadLetters {
         if transaction.contains('\0') {
             return Ok(false);
         }
+        self.staged().store_all(tenant, None).await?;
         let queue = self.store.delete_dead_letters_of(tenant, partition, transaction).await?;
         queue.into_iter().for_each(|queue| self.activity.touched(queue));
         Ok(queue.is_some())
@@ -243,6 +251,7 @@ impl DeadLetters {
     /// Deletes the existing dead letters of a queue in batches, optionally only those of one group. Returns the number
     /// deleted.
     pub async fn purge(&self, queue: QueueName<&str>, group: Option<&str>) -> BrokerResult<i64> {
+        self.staged().store_all(queue.tenant, Some(queue.name)).await?;
         let Some(queue) = self.find_queue(queue).await? else { return Ok(0) };
         let (mut deleted, mut until) = (0, None);
         loop {
@@ -267,6 +276,9 @@ impl DeadLetters {
         to: &Destination,
     ) -> Result<Replayed, ReplayError> {
         let address = address_of(self.store.ids(), wanted).ok_or(ReplayError::Gone)?;
+        if matches!(address, LetterAddress::Message(..)) {
+            self.staged().store_before_read(tenant, None).await;
+        }
         let failed = |error| match BrokerError::from(error) {
             BrokerError::Failed(text) => ReplayError::Lookup(text),
             other => ReplayError::Broker(other),

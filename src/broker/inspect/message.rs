@@ -13,6 +13,7 @@ use super::messages::{
 use crate::broker::concurrency::memory::{Held, Purpose};
 use crate::broker::error::{BrokerError, BrokerResult};
 use crate::broker::messages::segment::Frames;
+use crate::broker::staged::letters::StagedLetters;
 use crate::ids::{Offset, PartitionId, QueueName, TenantId, TransactionHash};
 use crate::store::dead_letters::LetterAddress;
 use crate::store::inspect::messages::SegmentSummary;
@@ -41,6 +42,8 @@ impl Inspection {
         let _permit = self.scan_permit().await?;
         let Some(place) = self.store.listed_partition(tenant, partition).await? else { return Ok(None) };
         let Some(queue) = self.find(QueueName { tenant, name: &place.queue_name }).await? else { return Ok(None) };
+        let staged = StagedLetters { store: &self.store, memory: &self.memory, activity: &self.activity };
+        staged.store_before_read(tenant, Some(&place.queue_name)).await;
         let address = LetterAddress::Message(partition, transaction.to_owned());
         let letter_bytes = self.store.measure_dead_letter(tenant, &address).await?.unwrap_or(0);
         let mut held = self.memory.take(Purpose::Request, RESPONSE_COPIES * letter_bytes + MESSAGE_BYTES).await?;

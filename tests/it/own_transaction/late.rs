@@ -45,6 +45,8 @@ async fn dead_letters_from_sql_and_http_are_replayed_in_their_order() {
         let popped = broker.pop(&next()).await;
         if id == "d" {
             broker.ack("g", popped.items("dlq")).await;
+            let listed = broker.get("/api/v1/dlq?queue=q").await.expect(200).json();
+            assert_eq!(listed["messages"].as_array().unwrap().len(), 4);
         } else {
             assert_eq!(ack_one(&mut app, &popped, 0, "dlq").await, Ok(true));
         }
