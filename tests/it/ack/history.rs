@@ -5,32 +5,37 @@
 //! A failure prints its seed and the shortest history that proptest finds. `REGENT_IT_SEED=<seed>` tells the same
 //! histories again, `REGENT_IT_SECONDS=<n>` goes on for so long.
 //!
-//! To cover another feature, add its steps and options to `ops`, send them in `Run::step`, and put its rules in a module that `model`
-//! calls, as `retries` does. Both tests here then include it. Add its events to `coverage`, which checks that they occur.
+//! To cover another feature, add its steps and options to `ops`, send them in `Run::apply`, and put its rules in a module that `model`
+//! calls, as `retries` does. All tests then include it. Add its events to `coverage`, which checks that they occur.
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Deref, DerefMut};
 
 use futures_util::future::join_all;
 use proptest::prelude::*;
 use proptest::test_runner::TestCaseError;
 use reqwest::Method;
-use serde_json::json;
+use serde_json::{Value, json};
 
-use crate::harness::{Aged, BrokerProcess, PATIENCE, Road, TestBroker, eventually, tell};
+use crate::harness::crossings::Deployment;
+use crate::harness::{Aged, BrokerProcess, Client, Database, PATIENCE, Road, TestBroker, eventually, tell};
 use coverage::Seen;
 use delays::Timers;
 use model::{Claim, Letter, Model, Options, Said, Status, Told};
-use ops::{Destination, LeaseRef, Op, Pick};
+use ops::{Consumer, LeaseRef, Op, Pick};
 use watched::{GROUPS, PARTITIONS, Watched, name};
 
+mod answers;
 mod coverage;
+mod crossings;
 mod delays;
+mod liveness;
 pub mod model;
 mod ops;
 mod replays;
 mod retries;
+mod seeks;
 pub mod watched;
 
 const HISTORIES: u32 = 60;
@@ -39,6 +44,7 @@ const HISTORIES_WITH_KILLS: u32 = 5;
 const KEPT_SECONDS: i32 = 3000;
 
 /// One history on a queue of its own.
+#[derive(Clone)]
 struct Run<'a> {
     watched: Watched<'a>,
     /// Every push in its order: partition, and the offset there.
@@ -46,6 +52,13 @@ struct Run<'a> {
     /// Every ack call in its order: the group and the items.
     acks: Vec<(usize, Vec<Said>)>,
     timers: Timers,
+    /// All brokers that serve the steps.
+    brokers: Vec<Client>,
+    deployment: Option<&'a Deployment>,
+    /// The latest copy that was imported beside the queue.
+    copy: Option<Box<Run<'a>>>,
+    /// While the brokers cannot read acks from SQL: each (partition, group) that has one. Long polls need not find those partitions.
+    unread_acks: Option<BTreeSet<(usize, usize)>>,
 }
 
 impl<'a> Deref for Run<'a> {
@@ -64,21 +77,34 @@ impl DerefMut for Run<'_> {
 
 impl<'a> Run<'a> {
     /// Creates the queue of a history, and its model.
-    async fn begin(broker: &'a TestBroker, queue: String, options: Options) -> Run<'a> {
-        let watched = Watched::new(broker, queue, Model::new(options, PARTITIONS));
-        let mut body = json!({ "retryLimit": options.retry_limit, "dedupWindowSeconds": 0,
+    async fn begin(db: &'a Database, brokers: &[Client], queue: String, options: Options) -> Run<'a> {
+        let watched = Watched::new(db, &brokers[0], queue, Model::new(options, PARTITIONS));
+        let mut body = json!({ "retryLimit": options.retry_limit, "dedupWindowSeconds": 0, "namespace": watched.queue,
                                "deadLetterQueue": options.dead_letters, "dlqAfterMaxRetries": false,
                                "retentionEnabled": true, "retentionSeconds": KEPT_SECONDS });
         options.retries.add_to(&mut body);
-        broker.configure(&watched.queue, body).await;
-        Run { watched, pushed: Vec::new(), acks: Vec::new(), timers: Timers::default() }
+        watched.client.configure(&watched.queue, body).await;
+        Run {
+            watched,
+            pushed: Vec::new(),
+            acks: Vec::new(),
+            timers: Timers::default(),
+            brokers: brokers.to_vec(),
+            deployment: None,
+            copy: None,
+            unread_acks: None,
+        }
     }
 
     /// Ends a history: every delayed message arrives, and every group catches up. Returns what has occurred in it.
     async fn finish(mut self) -> Result<Seen, TestCaseError> {
         self.advance(self.timers.len()).await?;
+        self.settle().await?;
+        self.compare().await?;
+        self.wait_in_every_group().await?;
         self.drain().await?;
         self.compare().await?;
+        self.finish_copy().await?;
         Ok(self.watched.model.seen)
     }
 
@@ -96,12 +122,12 @@ impl<'a> Run<'a> {
 
     async fn expire(&mut self) {
         self.model.expire();
-        self.cursors("SET lease_expires_at = now() - interval '1 minute' WHERE c.worker_id IS NOT NULL AND").await;
+        self.cursors("SET lease_expires_at = now() - interval '1 hour' WHERE c.worker_id IS NOT NULL AND").await;
     }
 
     async fn release_held(&mut self) {
         self.model.release_held();
-        self.cursors("SET not_before = NULL WHERE").await;
+        self.cursors("SET not_before = NULL WHERE c.not_before IS NOT NULL AND").await;
     }
 
     /// Reports the first pending message of a partition with this status.
@@ -117,6 +143,12 @@ impl<'a> Run<'a> {
     }
 
     async fn step(&mut self, op: &Op) -> Result<(), TestCaseError> {
+        Box::pin(self.apply(op)).await?;
+        self.settle().await?;
+        self.compare().await
+    }
+
+    async fn apply(&mut self, op: &Op) -> Result<(), TestCaseError> {
         match op {
             Op::Push { partition, ids, headers } => {
                 // One request is one segment, and it collapses equal ids; so each message is pushed on its own.
@@ -176,62 +208,45 @@ impl<'a> Run<'a> {
                 let to = (*to).min(self.model.count(*partition));
                 self.model.retain(*partition, to);
             }
+            Op::Wait(consumer) => self.wait(*consumer).await?,
+            Op::WaitDuring(consumer, op) => {
+                let poll = self.begin_waiting(*consumer).await?;
+                Box::pin(self.apply(op)).await?;
+                self.end_waiting(poll).await?;
+            }
+            Op::Consume(consumer) => self.consume(*consumer).await?,
+            Op::Answer(answer) => self.answer(*answer).await?,
+            Op::Work(answer) => {
+                self.push(answer.partition, 42, 0).await;
+                self.wait(Consumer::of(answer.group)).await?;
+                self.answer(*answer).await?;
+            }
+            Op::Cross(crossing) => Box::pin(self.cross(crossing)).await?,
         }
-        self.settle().await?;
-        self.compare().await
+        Ok(())
     }
 
     /// The cursors, the bounds of the logs and the dead letters are those of the model.
-    async fn compare(&self) -> Result<(), TestCaseError> {
+    async fn compare(&mut self) -> Result<(), TestCaseError> {
         self.compare_rows().await?;
         for partition in 0..PARTITIONS {
-            let bounds = self.broker.db.log_bounds(&self.queue, &name(partition)).await;
-            prop_assert_eq!(bounds, self.model.bounds(partition), "log of {}", partition);
+            let bounds = self.db.log_bounds(&self.queue, &name(partition)).await;
+            prop_assert_eq!(
+                bounds,
+                self.model.bounds(partition),
+                "first message, first hash and last offset of partition {}",
+                partition
+            );
         }
-        prop_assert_eq!(&self.letters().await, self.model.letters(), "dead letters");
-        Ok(())
-    }
-
-    async fn seek(&mut self, group: usize, partition: Option<usize>, to: Destination) -> Result<(), TestCaseError> {
-        let (mut first, mut body) = (0, json!({ "timestamp": "1970-01-01T00:00:00Z" }));
-        match to {
-            Destination::Beginning => {}
-            Destination::End => (first, body) = (usize::MAX, json!({ "toEnd": true })),
-            Destination::MessageOf(nth) => {
-                let Some((of, offset)) = self.pushed.get(nth).copied() else { return Ok(()) };
-                // Retention may have deleted it: then nobody knows its time.
-                let Some(at) = self.committed_at(of, offset).await else { return Ok(()) };
-                (first, body) = (nth, json!({ "timestamp": at }));
+        // A dead letter from SQL is stored when a broker reads its ack.
+        if self.unread_acks.is_none() {
+            let letters = self.letters().await;
+            if self.clock_error > 0.0 {
+                self.model.order_letters_like(&letters);
             }
-        }
-        let mut target = format!("/api/v1/consumer-groups/{}/queues/{}", GROUPS[group], self.queue);
-        if let Some(partition) = partition {
-            target.push_str(&format!("/partitions/{}", name(partition)));
-        }
-        let reply = self.client.post_json(&format!("{target}/seek"), &body).await;
-        let named: Vec<usize> =
-            (0..PARTITIONS).filter(|p| partition.is_none_or(|only| only == *p) && self.model.count(*p) > 0).collect();
-        prop_assert_eq!(reply.status, if named.is_empty() { 404 } else { 200 }, "{}", reply.text);
-        for partition in named {
-            let later = self.pushed.iter().enumerate().find(|(nth, (of, _))| *nth >= first && *of == partition);
-            let next = later.map_or(self.model.count(partition), |(_, (_, offset))| *offset);
-            self.model.seek(partition, group, next);
+            prop_assert_eq!(&letters, self.model.letters(), "dead letters");
         }
         Ok(())
-    }
-
-    /// When a message was committed, as its segment says.
-    async fn committed_at(&self, partition: usize, offset: usize) -> Option<String> {
-        sqlx::query_scalar(
-            "SELECT s.created_at::text FROM queen.log_segments s JOIN queen.log_partitions p ON p.id = s.partition_id
-               JOIN queen.queues q ON q.id = p.queue_id WHERE q.name = $1 AND p.name = $2 AND s.base_offset = $3",
-        )
-        .bind(&self.queue)
-        .bind(name(partition))
-        .bind(offset as i64)
-        .fetch_optional(&self.broker.db.pool)
-        .await
-        .unwrap()
     }
 
     async fn ack(&mut self, group: usize, leases: &[LeaseRef], picks: &[Pick]) -> Result<(), TestCaseError> {
@@ -272,7 +287,7 @@ impl<'a> Run<'a> {
         self.send_ack(group, &said).await
     }
 
-    async fn send_ack(&mut self, group: usize, said: &[Said]) -> Result<(), TestCaseError> {
+    fn ack_items(&self, said: &[Said]) -> Vec<Value> {
         let partition_id =
             |partition: usize| self.pops.iter().find(|(_, p, _)| *p == partition).unwrap().2.partition_id.clone();
         let items = said.iter().map(|item| {
@@ -283,7 +298,11 @@ impl<'a> Run<'a> {
             json!({ "transactionId": item.id, "partitionId": partition_id(item.partition), "leaseId": lease,
                     "status": item.status.word(), "error": item.reason, "delayMs": item.delay_ms })
         });
-        let results = self.client.ack(GROUPS[group], items.collect()).await;
+        items.collect()
+    }
+
+    async fn send_ack(&mut self, group: usize, said: &[Said]) -> Result<(), TestCaseError> {
+        let results = self.client.ack(GROUPS[group], self.ack_items(said)).await;
         let told: Vec<Told> = results
             .iter()
             .map(|r| {
@@ -300,19 +319,25 @@ impl<'a> Run<'a> {
         Ok(())
     }
 
+    /// Ends leases or delays as if time had passed. The brokers are notified, because their own deadlines have not passed.
     async fn cursors(&self, what: &str) {
         let sql = format!(
             "UPDATE queen.log_consumers c {what} c.partition_id IN (SELECT p.id FROM queen.log_partitions p
                JOIN queen.queues q ON q.id = p.queue_id WHERE q.name = $1)"
         );
-        sqlx::query(sqlx::AssertSqlSafe(sql)).bind(&self.queue).execute(&self.broker.db.pool).await.unwrap();
+        let updated = sqlx::query(sqlx::AssertSqlSafe(sql)).bind(&self.queue).execute(&self.db.pool).await.unwrap();
+        if updated.rows_affected() > 0 {
+            for broker in &self.brokers {
+                broker.post_json("/internal/api/notify", &json!({ "queue": self.queue })).await.expect(200);
+            }
+        }
     }
 
     /// Makes what a partition stores of a kind below an offset too old for the queue, and lets the broker's own retention
     /// delete it. Every message is a segment of its own, so that what goes is whole segments from the front.
     async fn age_out(&self, partition: usize, what: Aged, to: usize) {
-        self.broker.db.age_front(&self.queue, &name(partition), what, to as i64, 2 * KEPT_SECONDS).await;
-        eventually(PATIENCE, || self.broker.db.is_queue_swept(&self.queue)).await;
+        self.db.age_front(&self.queue, &name(partition), what, to as i64, 2 * KEPT_SECONDS).await;
+        eventually(PATIENCE, || self.db.is_queue_swept(&self.queue)).await;
     }
 
     async fn letters(&self) -> BTreeMap<(usize, usize), Vec<Letter>> {
@@ -322,7 +347,7 @@ impl<'a> Run<'a> {
                FROM queen.dead_letters WHERE queue_name = $1 ORDER BY failed_at, id",
         )
         .bind(&self.queue)
-        .fetch_all(&self.broker.db.pool)
+        .fetch_all(&self.db.pool)
         .await
         .unwrap();
         let mut letters: BTreeMap<_, Vec<Letter>> = BTreeMap::new();
@@ -359,7 +384,7 @@ fn the_story_is_that_of_per_message_receipts_on_every_road() {
     let play = |queue: &str, options, ops: &[Op]| -> Result<Seen, TestCaseError> {
         let roads = ROADS.iter().zip(&brokers).map(async |(road, broker)| {
             let played = async {
-                let mut run = Run::begin(broker, queue.to_owned(), options).await;
+                let mut run = Run::begin(&broker.db, &[broker.with(&[])], queue.to_owned(), options).await;
                 for op in ops {
                     run.step(op).await?;
                 }
@@ -393,11 +418,13 @@ fn histories_match_the_model_on_two_brokers_that_are_killed() {
     let play = |queue: &str, options, steps: Vec<(Op, usize, bool)>| -> Result<Seen, TestCaseError> {
         let mut brokers = brokers.borrow_mut();
         runtime.block_on(async {
-            let mut run = Run::begin(&sweeper, queue.to_owned(), options).await;
+            let clients: Vec<Client> = brokers.iter().map(BrokerProcess::client).collect();
+            let mut run = Run::begin(&sweeper.db, &clients, queue.to_owned(), options).await;
             for (op, nth, is_killed) in steps {
                 if is_killed {
                     brokers[nth].kill();
                     brokers[nth].restart_with(VARIABLES).await;
+                    run.brokers[nth] = brokers[nth].client();
                 }
                 run.client = brokers[nth].client();
                 run.step(&op).await?;

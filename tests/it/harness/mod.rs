@@ -3,6 +3,7 @@
 mod brokers;
 mod client;
 mod clock;
+pub mod crossings;
 mod document;
 mod eventually;
 mod https;
@@ -36,7 +37,7 @@ pub use postgres::{Database, empty_database};
 pub use process::BrokerProcess;
 pub use proxy::{Cut, Proxy};
 pub use raw_http::{exchange, hang_up, open};
-pub use repeatable::{number, rounds, seed, seeds, tell};
+pub use repeatable::{draw, number, rounds, seed, seeds, tell};
 pub use rows::{Aged, Cursor, assert_left};
 pub use server::{Server, Tls, Upstream};
 

@@ -55,6 +55,9 @@ pub struct Proxy {
 }
 
 struct Shared {
+    upstream: Mutex<Upstream>,
+    /// Ends the connections that are waiting for a response.
+    cut_busy: Notify,
     armed: Mutex<Option<Armed>>,
     /// Whether the wire is down.
     down: watch::Sender<bool>,
@@ -80,6 +83,8 @@ impl Proxy {
         let still = watch::Sender::new(false);
         let (lags, late, executions) = Default::default();
         let shared = Arc::new(Shared {
+            upstream: Mutex::new(database.upstream()),
+            cut_busy: Notify::new(),
             armed: Mutex::new(None),
             down,
             still,
@@ -89,11 +94,10 @@ impl Proxy {
             late,
             executions,
         });
-        let upstream = database.upstream();
         let of_listener = Arc::clone(&shared);
         tokio::spawn(async move {
             while let Ok((client, _)) = listener.accept().await {
-                let (upstream, shared) = (upstream.clone(), Arc::clone(&of_listener));
+                let (upstream, shared) = (of_listener.upstream.lock().unwrap().clone(), Arc::clone(&of_listener));
                 tokio::spawn(async move { connect(client, upstream, shared).await });
             }
         });
@@ -153,6 +157,16 @@ impl Proxy {
         self.shared.armed.lock().unwrap().is_some()
     }
 
+    /// Sends new connections to another server.
+    pub fn redirect(&self, upstream: Upstream) {
+        *self.shared.upstream.lock().unwrap() = upstream;
+    }
+
+    /// Ends the connections that are waiting for a response. The server still carries out their statements.
+    pub fn cut_busy_connections(&self) {
+        self.shared.cut_busy.notify_waiters();
+    }
+
     /// Ends every connection and refuses new ones.
     pub fn go_down(&self) {
         self.shared.down.send_replace(true);
@@ -205,12 +219,15 @@ async fn carry(client: TcpStream, server: impl AsyncRead + AsyncWrite, shared: A
     let (mut down, mut still) = (shared.down.subscribe(), shared.still.subscribe());
     let (mut request, mut answer) = (vec![0; 1 << 16], vec![0; 1 << 16]);
     let (mut sieve, mut prepared) = (Sieve::default(), Prepared::default());
+    let mut is_busy = false;
     loop {
         let _ = still.wait_for(|still| !*still).await;
         tokio::select! {
             () = async { let _ = down.wait_for(|down| *down).await; } => return,
+            () = shared.cut_busy.notified(), if is_busy => return,
             read = from_client.read(&mut request) => match read {
                 Ok(count) if count > 0 => {
+                    is_busy = true;
                     let executed = prepared.executed_by(&request[..count]);
                     executed.inspect(|nth| _ = shared.executions[*nth].fetch_add(1, Ordering::SeqCst));
                     let cut = shared.cut_of(&request[..count]);
@@ -248,6 +265,7 @@ async fn carry(client: TcpStream, server: impl AsyncRead + AsyncWrite, shared: A
             },
             read = from_server.read(&mut answer) => match read {
                 Ok(count) if count > 0 => {
+                    is_busy = false;
                     if shared.lags.load(Ordering::SeqCst) && rand::random_range(0..6) == 0 {
                         let lag = super::random_pause(&mut rand::rng(), 100..300);
                         lag.await;

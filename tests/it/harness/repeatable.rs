@@ -3,7 +3,7 @@
 use std::cell::Cell;
 use std::time::{Duration, Instant};
 
-use proptest::strategy::Strategy;
+use proptest::strategy::{Strategy, ValueTree};
 use proptest::test_runner::{Config, RngAlgorithm, TestCaseResult, TestRng, TestRunner};
 
 /// A number from the environment.
@@ -48,16 +48,32 @@ pub fn tell<S: Strategy>(histories: u32, drawn: &S, history: impl Fn(u64, S::Val
     }
 }
 
+/// The one value that a seed draws.
+pub fn draw<S: Strategy>(seed: u64, drawn: &S) -> S::Value {
+    drawn.new_tree(&mut runner(seed, 1)).unwrap().current()
+}
+
+fn runner(seed: u64, cases: u32) -> TestRunner {
+    // Shrinking also has a limit in milliseconds, because every attempt that reproduces a stall waits for a timeout.
+    let config = Config {
+        cases,
+        failure_persistence: None,
+        max_shrink_iters: 300,
+        max_shrink_time: 120_000,
+        ..Config::default()
+    };
+    let mut bytes = [0; 32];
+    bytes[..8].copy_from_slice(&seed.to_le_bytes());
+    TestRunner::new_with_rng(config, TestRng::from_seed(RngAlgorithm::ChaCha, &bytes))
+}
+
 fn tell_from<S: Strategy>(
     seed: u64,
     histories: u32,
     drawn: &S,
     history: impl Fn(u64, S::Value) -> TestCaseResult,
 ) -> Result<(), String> {
-    let config = Config { cases: histories, failure_persistence: None, max_shrink_iters: 300, ..Config::default() };
-    let mut bytes = [0; 32];
-    bytes[..8].copy_from_slice(&seed.to_le_bytes());
-    let mut runner = TestRunner::new_with_rng(config, TestRng::from_seed(RngAlgorithm::ChaCha, &bytes));
+    let mut runner = runner(seed, histories);
     let told = Cell::new(0);
     let outcome = runner.run(drawn, |drawn| history(told.replace(told.get() + 1), drawn));
     outcome.map_err(|failure| format!("REGENT_IT_SEED={seed}: {failure}"))

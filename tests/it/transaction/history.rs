@@ -107,12 +107,12 @@ impl Run<'_> {
             Op::Pop { partition, group, batch } => self.pop(*partition, *group, *batch).await?,
             Op::Expire => {
                 self.model.expire();
-                self.broker.db.expire_leases().await;
+                self.db.expire_leases().await;
             }
         }
         self.compare_rows().await?;
         for partition in 0..PARTITIONS {
-            let last = self.broker.db.last_offset(&self.queue, &name(partition)).await.unwrap_or(-1);
+            let last = self.db.last_offset(&self.queue, &name(partition)).await.unwrap_or(-1);
             prop_assert_eq!(last, self.stored[partition].len() as i64 - 1, "messages in {}", partition);
         }
         Ok(())
@@ -174,12 +174,12 @@ impl Run<'_> {
         }
         let expected = self.expect(pushes, parts, naming, &hints);
         let body = json!({ "operations": operations, "requiredLeases": hints });
-        let before = super::dump(&self.broker.db).await;
-        let answer = self.broker.post_json("/api/v1/transaction", &body).await.expect(200).json();
+        let before = super::dump(self.db).await;
+        let answer = self.client.post_json("/api/v1/transaction", &body).await.expect(200).json();
         let told = if answer["success"] == true { "committed" } else { answer["reason"].as_str().unwrap() };
         prop_assert_eq!(told, expected, "{} to {}", answer, body);
         if told != "committed" {
-            let mut after = super::dump(&self.broker.db).await;
+            let mut after = super::dump(self.db).await;
             // Missing partitions are made before (docs/adr), and stay.
             let mut before = before;
             before.remove("log_partitions");
@@ -252,11 +252,12 @@ fn a_bundle_happens_whole_or_not_at_all() {
         let broker = broker.borrow();
         let model = Model::new(Options { retry_limit, dead_letters, ..Options::default() }, PARTITIONS);
         let stored = vec![Vec::new(); PARTITIONS];
-        let mut run = Run { watched: Watched::new(&broker, format!("q{nth}"), model), stored, deduplicates };
+        let mut run =
+            Run { watched: Watched::new(&broker.db, &broker, format!("q{nth}"), model), stored, deduplicates };
         runtime.block_on(async {
             let options = json!({ "retryLimit": retry_limit, "deadLetterQueue": dead_letters, "dlqAfterMaxRetries": false,
                                   "dedupWindowSeconds": if deduplicates { 3600 } else { 0 } });
-            run.broker.configure(&run.queue, options).await;
+            run.client.configure(&run.queue, options).await;
             for op in &ops {
                 run.step(op).await?;
             }

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use super::model::Options;
-use super::ops::{Delay, Op, Route};
+use super::model::{Options, Status};
+use super::ops::{Answer, Consumer, Delay, Op, Route, Via};
 use super::retries::Retries;
 
 /// Something that took effect in a history. A step that finds nothing to act on is not counted.
@@ -23,9 +23,11 @@ pub enum Event {
     ReplayedAgain,
     DeliveredToOnlyGroup,
     SkippedByOtherGroup,
+    AckedFromSql,
+    ConsumerWoken,
 }
 
-const EVENTS: [Event; 14] = [
+const EVENTS: [Event; 16] = [
     Event::MaxDeliveriesReached,
     Event::BackedOff,
     Event::TimerFired,
@@ -40,6 +42,8 @@ const EVENTS: [Event; 14] = [
     Event::ReplayedAgain,
     Event::DeliveredToOnlyGroup,
     Event::SkippedByOtherGroup,
+    Event::AckedFromSql,
+    Event::ConsumerWoken,
 ];
 
 /// How often each event has occurred.
@@ -68,6 +72,7 @@ pub fn tour() -> (Options, Vec<Op>) {
         Op::Schedule(Delay { partition: 0, id, key, periods: 1, is_absolute: id % 2 == 0, headers: 2, commits })
     };
     let replay = |is_for_one, route| Op::Replay { partition: 0, group: 0, nth: 0, is_for_one, route };
+    let retry = Answer { partition: 1, group: 1, status: Status::Retry, delay_ms: None, via: Via::Sql };
     let ops = vec![
         schedule(1, Some(0), true),
         schedule(2, Some(1), true),
@@ -83,6 +88,8 @@ pub fn tour() -> (Options, Vec<Op>) {
         Op::Pop { partition: 0, group: 1, batch: 5 },
         replay(false, Route::Letter { to: 0 }),
         replay(true, Route::Job),
+        Op::Push { partition: 1, ids: vec![6], headers: 0 },
+        Op::WaitDuring(Consumer::of(1), Box::new(Op::Answer(retry))),
     ];
     (Options { retry_limit: 3, dead_letters: true, retries: Retries::all_set() }, ops)
 }

@@ -20,7 +20,7 @@ use crate::harness::{PATIENCE, eventually};
 const PERIOD: i32 = 100;
 
 /// The delayed messages of a queue, as the model knows them.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub struct Timers {
     now: i32,
     scheduled: i32,
@@ -28,6 +28,7 @@ pub struct Timers {
     pending: Vec<Timer>,
 }
 
+#[derive(Clone)]
 struct Timer {
     due: i32,
     key: Option<u8>,
@@ -62,7 +63,7 @@ impl Run<'_> {
         } else {
             options["delayMs"] = json!(wait.num_milliseconds());
         }
-        let mut tx = self.broker.db.pool.begin().await.unwrap();
+        let mut tx = self.db.pool.begin().await.unwrap();
         let push = sqlx::query("SELECT queen.push($1, $2, '{}', $3, $4::jsonb)").bind(&self.queue);
         push.bind(name(partition)).bind(&id).bind(options.to_string()).execute(&mut *tx).await.unwrap();
         if self.end_transaction(tx, commits).await {
@@ -75,7 +76,7 @@ impl Run<'_> {
     }
 
     pub(super) async fn cancel(&mut self, key: u8, commits: bool) {
-        let mut tx = self.broker.db.pool.begin().await.unwrap();
+        let mut tx = self.db.pool.begin().await.unwrap();
         let cancel = sqlx::query("SELECT queen.cancel_timer($1, $2)").bind(&self.queue).bind(format!("k{key}"));
         cancel.execute(&mut *tx).await.unwrap();
         if self.end_transaction(tx, commits).await && self.timers.remove(key) {
@@ -99,38 +100,69 @@ impl Run<'_> {
         if self.timers.scheduled == 0 {
             return Ok(());
         }
-        self.wait_until_none("SELECT EXISTS (SELECT FROM queen.staged_timers WHERE queue = $1)").await;
-        for _ in 0..timers.min(self.timers.len()) {
-            let Timer { due, partition, id, headers, .. } = self.timers.pending.remove(0);
-            let shift = "UPDATE queen.timers SET fire_at = fire_at - make_interval(hours => $2),
-                                deliver_at = deliver_at - make_interval(hours => $2) WHERE queue = $1";
-            let shift = sqlx::query(shift).bind(&self.queue).bind(due - self.timers.now);
-            shift.execute(&self.broker.db.pool).await.unwrap();
-            self.timers.now = due;
-            // The margin allows for a clock that is set back.
-            let is_due =
-                "SELECT EXISTS (SELECT FROM queen.timers WHERE queue = $1 AND fire_at < now() + interval '1 minute')";
-            self.wait_until_none(is_due).await;
-            self.model.seen.note(Event::TimerFired);
-            if headers.is_some() {
-                self.model.seen.note(Event::HeadersDelayed);
+        self.wait_until_none("SELECT EXISTS (SELECT FROM queen.staged_timers WHERE queue = ANY ($1))").await;
+        let remaining = self.timers.len().saturating_sub(timers);
+        while self.timers.len() > remaining {
+            let next =
+                self.with_copy().filter_map(|run| run.timers.pending.first()).map(|timer| timer.due).min().unwrap();
+            self.shift_timers(next - self.timers.now).await;
+            self.reach(next);
+            if let Some(copy) = &mut self.copy {
+                copy.reach(next);
             }
-            let offset = self.model.count(partition);
-            self.pushed.push((partition, offset));
-            self.model.push_with(partition, id, headers);
         }
         let sql = "SELECT txn, round(extract(epoch FROM deliver_at - now()) / 3600)::int FROM queen.timers
                     WHERE queue = $1 ORDER BY deliver_at";
-        let stored: Vec<(String, i32)> =
-            sqlx::query_as(sql).bind(&self.queue).fetch_all(&self.broker.db.pool).await.unwrap();
+        let stored: Vec<(String, i32)> = sqlx::query_as(sql).bind(&self.queue).fetch_all(&self.db.pool).await.unwrap();
         let expected: Vec<_> =
             self.timers.pending.iter().map(|timer| (timer.id.clone(), timer.due - self.timers.now)).collect();
         prop_assert_eq!(stored, expected, "pending timers, with their hours left");
         Ok(())
     }
 
+    /// Makes the stored timers so many hours older, and waits until those of the current hour have fired.
+    async fn shift_timers(&self, hours: i32) {
+        // The margins allow for a clock that has jumped.
+        let sql = "UPDATE queen.timers SET (fire_at, deliver_at) = (
+                     SELECT CASE WHEN is_due THEN now() ELSE fire_at - shift END, CASE WHEN is_due THEN now() ELSE deliver_at - shift END
+                       FROM make_interval(hours => $2) shift, LATERAL (SELECT fire_at - shift < now() + interval '30 minutes') d (is_due))
+                    WHERE queue = ANY ($1)";
+        let shift = async { sqlx::query(sql).bind(self.queues()).bind(hours).execute(&self.db.pool).await.unwrap() };
+        match self.deployment {
+            Some(deployment) => deployment.race_brokers(shift).await,
+            None => _ = shift.await,
+        }
+        let is_due =
+            "SELECT EXISTS (SELECT FROM queen.timers WHERE queue = ANY ($1) AND fire_at < now() + interval '1 minute')";
+        self.wait_until_none(is_due).await;
+    }
+
+    /// Sets the model's clock, and fires the timer of that hour.
+    fn reach(&mut self, hour: i32) {
+        self.timers.now = hour;
+        if self.timers.pending.first().is_none_or(|timer| timer.due > hour) {
+            return;
+        }
+        let Timer { partition, id, headers, .. } = self.timers.pending.remove(0);
+        self.model.seen.note(Event::TimerFired);
+        if headers.is_some() {
+            self.model.seen.note(Event::HeadersDelayed);
+        }
+        let offset = self.model.count(partition);
+        self.pushed.push((partition, offset));
+        self.model.push_with(partition, id, headers);
+    }
+
+    fn with_copy(&self) -> impl Iterator<Item = &Self> {
+        std::iter::once(self).chain(self.copy.as_deref())
+    }
+
+    fn queues(&self) -> Vec<String> {
+        self.with_copy().map(|run| run.queue.clone()).collect()
+    }
+
     async fn wait_until_none(&self, exists: &'static str) {
-        let query = || sqlx::query_scalar::<_, bool>(exists).bind(&self.queue).fetch_one(&self.broker.db.pool);
+        let query = || sqlx::query_scalar::<_, bool>(exists).bind(self.queues()).fetch_one(&self.db.pool);
         eventually(3 * PATIENCE, async || !query().await.unwrap()).await;
     }
 }

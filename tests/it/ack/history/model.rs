@@ -9,6 +9,7 @@ use serde_json::Value;
 use super::coverage::{Event, Seen};
 use super::retries::{Retries, Wait};
 
+mod crossings;
 mod replays;
 mod suspects;
 

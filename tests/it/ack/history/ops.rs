@@ -3,8 +3,9 @@
 use proptest::prelude::*;
 use serde_json::json;
 
-use super::model::{Headers, Options};
-use super::retries::Retries;
+use super::crossings::Crossing;
+use super::model::{Headers, Options, Status};
+use super::retries::{self, Retries};
 use super::watched::{GROUPS, PARTITIONS};
 
 #[derive(Clone, Debug)]
@@ -81,6 +82,50 @@ pub enum Op {
         partition: usize,
         to: usize,
     },
+    /// A consumer long-polls for everything that can be delivered to it.
+    Wait(Consumer),
+    /// A consumer is already waiting when a step happens. That step must not pop.
+    WaitDuring(Consumer, Box<Op>),
+    /// A consumer long-polls and completes batches until it gets no more.
+    Consume(Consumer),
+    Answer(Answer),
+    /// A message is pushed, and a consumer of the whole queue waits and then acknowledges.
+    Work(Answer),
+    Cross(Crossing),
+}
+
+/// A consumer that uses long polls.
+#[derive(Clone, Copy, Debug)]
+pub struct Consumer {
+    pub group: usize,
+    pub batch: usize,
+    pub scope: Scope,
+}
+
+/// What a long poll asks for.
+#[derive(Clone, Copy, Debug)]
+pub enum Scope {
+    Queue,
+    Label,
+    Partition(usize),
+}
+
+/// An ack that ends the current lease of a cursor.
+#[derive(Clone, Copy, Debug)]
+pub struct Answer {
+    pub partition: usize,
+    pub group: usize,
+    pub status: Status,
+    pub delay_ms: Option<u32>,
+    pub via: Via,
+}
+
+/// How an ack reaches the database.
+#[derive(Clone, Copy, Debug)]
+pub enum Via {
+    Http,
+    Sql,
+    LateCommit,
 }
 
 /// A delayed push from SQL.
@@ -151,7 +196,48 @@ fn id() -> impl Strategy<Value = u8> {
     prop_oneof![0u8..3, 0u8..40]
 }
 
+pub fn destination() -> impl Strategy<Value = Destination> {
+    prop_oneof![
+        2 => Just(Destination::Beginning),
+        1 => Just(Destination::End),
+        3 => (0usize..30).prop_map(Destination::MessageOf),
+    ]
+}
+
+pub fn consumer() -> impl Strategy<Value = Consumer> {
+    let partition = (0..PARTITIONS).prop_map(Scope::Partition);
+    let scope = prop_oneof![3 => Just(Scope::Queue), 1 => Just(Scope::Label), 1 => partition];
+    (0..GROUPS.len(), 1usize..7, scope).prop_map(|(group, batch, scope)| Consumer { group, batch, scope })
+}
+
+pub fn answer() -> impl Strategy<Value = Answer> {
+    let via = prop_oneof![Just(Via::Http), Just(Via::Sql)];
+    (0..PARTITIONS, 0..GROUPS.len(), 0u8..42, via).prop_map(|(partition, group, kind, via)| Answer {
+        partition,
+        group,
+        status: Status::drawn(kind, 6),
+        delay_ms: retries::delay_ms(kind),
+        via,
+    })
+}
+
+/// A step that may make a message deliverable to a group.
+fn waking(group: usize) -> impl Strategy<Value = Op> {
+    let seek = (prop::option::of(0..PARTITIONS), destination());
+    prop_oneof![
+        4 => answer().prop_map(move |answer| Op::Answer(Answer { group, ..answer })),
+        2 => (0..PARTITIONS, id()).prop_map(|(partition, id)| Op::Push { partition, ids: vec![id], headers: 0 }),
+        2 => seek.prop_map(move |(partition, to)| Op::Seek { group, partition, to }),
+        2 => Just(Op::Advance { timers: 1 }),
+        1 => Just(Op::Expire),
+        1 => Just(Op::ReleaseHeld),
+    ]
+}
+
+/// Any step except a crossing.
 pub fn op() -> impl Strategy<Value = Op> {
+    let wait_during = consumer()
+        .prop_flat_map(|consumer| waking(consumer.group).prop_map(move |op| Op::WaitDuring(consumer, Box::new(op))));
     let partition = 0..PARTITIONS;
     let group = 0..GROUPS.len();
     let nth_last = prop_oneof![6 => Just(0usize), 2 => Just(1), 1 => 2usize..5];
@@ -165,11 +251,6 @@ pub fn op() -> impl Strategy<Value = Op> {
     ];
     let picks = prop_oneof![2 => Just(vec![Pick::Whole]), 3 => prop::collection::vec(pick, 1..4)];
     let ids = prop::collection::vec(id(), 1..6);
-    let to = prop_oneof![
-        2 => Just(Destination::Beginning),
-        1 => Just(Destination::End),
-        3 => (0usize..30).prop_map(Destination::MessageOf),
-    ];
     let (key, commits) = (0u8..2, prop::bool::weighted(0.85));
     let delay =
         (partition.clone(), id(), prop::option::weighted(0.8, key.clone()), 0i32..3, any::<bool>(), 0u8..3, commits)
@@ -185,6 +266,10 @@ pub fn op() -> impl Strategy<Value = Op> {
         .prop_map(|(partition, group, nth, is_for_one, route)| Op::Replay { partition, group, nth, is_for_one, route });
     prop_oneof![
         4 => (partition.clone(), ids, 0u8..3).prop_map(|(partition, ids, headers)| Op::Push { partition, ids, headers }),
+        2 => consumer().prop_map(Op::Wait),
+        2 => wait_during,
+        1 => consumer().prop_map(Op::Consume),
+        1 => answer().prop_map(Op::Work),
         3 => delay,
         1 => (key, commits).prop_map(|(key, commits)| Op::Cancel { key, commits }),
         1 => (1usize..3).prop_map(|timers| Op::Advance { timers }),
@@ -197,7 +282,7 @@ pub fn op() -> impl Strategy<Value = Op> {
         1 => (0usize..3).prop_map(|nth_last| Op::Extend { nth_last }),
         1 => Just(Op::Expire),
         1 => Just(Op::ReleaseHeld),
-        2 => (group.clone(), prop::option::of(partition.clone()), to).prop_map(|(group, partition, to)| Op::Seek { group, partition, to }),
+        2 => (group.clone(), prop::option::of(partition.clone()), destination()).prop_map(|(group, partition, to)| Op::Seek { group, partition, to }),
         1 => (group, any::<bool>()).prop_map(|(group, keep_registration)| Op::DeleteGroup { group, keep_registration }),
         1 => (partition.clone(), 0usize..12).prop_map(|(partition, to)| Op::Purge { partition, to }),
         1 => (partition, 0usize..12).prop_map(|(partition, to)| Op::Retain { partition, to }),

@@ -75,7 +75,7 @@ impl Run<'_> {
     async fn has_group(&self, group: usize) -> bool {
         let sql = "SELECT EXISTS (SELECT FROM queen.consumer_groups g JOIN queen.queues q ON q.id = g.queue_id
                     WHERE q.name = $1 AND g.name = $2)";
-        sqlx::query_scalar(sql).bind(&self.queue).bind(GROUPS[group]).fetch_one(&self.broker.db.pool).await.unwrap()
+        sqlx::query_scalar(sql).bind(&self.queue).bind(GROUPS[group]).fetch_one(&self.db.pool).await.unwrap()
     }
 
     /// The entry of a dead letter in the broker's listing.
@@ -85,7 +85,7 @@ impl Run<'_> {
                     ORDER BY failed_at, id OFFSET $4 LIMIT 1";
         let letter = &self.model.letters()[&(partition, group)][nth];
         let id = sqlx::query_scalar(sql).bind(&self.queue).bind(name(partition)).bind(GROUPS[group]).bind(nth as i64);
-        let id: String = id.fetch_one(&self.broker.db.pool).await.unwrap();
+        let id: String = id.fetch_one(&self.db.pool).await.unwrap();
         let listing = self.client.get(&format!("/api/v1/dlq?queue={}&limit=1000", self.queue)).await.expect(200).json();
         let listed = listing["messages"].as_array().unwrap().iter().find(|entry| entry["id"] == id).unwrap();
         prop_assert_eq!(&listed["transactionId"], &json!(letter.id), "id of a listed dead letter");

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use proptest::prelude::*;
 use proptest::test_runner::TestCaseError;
 
-use super::model::{Model, Row};
-use crate::harness::{Client, PATIENCE, Pop, Popped, TestBroker, comes_true};
+use super::model::{Headers, Model, Row};
+use crate::harness::{Client, Database, PATIENCE, Pop, Popped, comes_true};
 
 /// Partitions of the queue.
 pub const PARTITIONS: usize = 2;
@@ -18,19 +18,22 @@ pub fn name(partition: usize) -> String {
     format!("p{partition}")
 }
 
+#[derive(Clone)]
 pub struct Watched<'a> {
-    pub broker: &'a TestBroker,
-    /// Where requests go: `broker`, or another broker on its database.
+    pub db: &'a Database,
+    /// The broker that gets the next request.
     pub client: Client,
     pub queue: String,
     pub model: Model,
     /// Every delivery: (group, partition, what).
     pub pops: Vec<(usize, usize, Popped)>,
+    /// By how many seconds stored times may be wrong, because the clock has jumped.
+    pub clock_error: f64,
 }
 
 impl<'a> Watched<'a> {
-    pub fn new(broker: &'a TestBroker, queue: String, model: Model) -> Watched<'a> {
-        Watched { broker, client: broker.with(&[]), queue, model, pops: Vec::new() }
+    pub fn new(db: &'a Database, client: &Client, queue: String, model: Model) -> Watched<'a> {
+        Watched { db, client: client.with(&[]), queue, model, pops: Vec::new(), clock_error: 0.0 }
     }
 
     /// Pops from the oldest message on, and delivers what the model says.
@@ -47,6 +50,17 @@ impl<'a> Watched<'a> {
                 || (expected.is_empty() && self.has_arrived(partition, group).await)
         })
         .await;
+        self.record(partition, group, popped, &expected)
+    }
+
+    /// Compares a delivery with that of the model, and keeps it for later acks.
+    pub fn record(
+        &mut self,
+        partition: usize,
+        group: usize,
+        popped: Popped,
+        expected: &[(String, Headers)],
+    ) -> Result<(), TestCaseError> {
         let delivered: Vec<_> = popped.messages.iter().map(|m| (m.transaction_id.clone(), m.headers.clone())).collect();
         prop_assert_eq!(delivered, expected, "delivered");
         if !popped.is_empty() {
@@ -56,8 +70,8 @@ impl<'a> Watched<'a> {
     }
 
     /// Whether a cursor has the position and the lease that the model expects.
-    async fn has_arrived(&self, partition: usize, group: usize) -> bool {
-        let cursor = self.broker.db.find_cursor(&self.queue, &name(partition), GROUPS[group]).await;
+    pub async fn has_arrived(&self, partition: usize, group: usize) -> bool {
+        let cursor = self.db.find_cursor(&self.queue, &name(partition), GROUPS[group]).await;
         let expected = self.model.rows().get(&(partition, group)).map(|row| (row.0, row.1));
         cursor.map(|cursor| (cursor.committed, cursor.batch_end)) == expected
     }
@@ -69,7 +83,7 @@ impl<'a> Watched<'a> {
     }
 
     async fn rows(&self) -> BTreeMap<(usize, usize), Row> {
-        let (mut rows, mut cursors) = (BTreeMap::new(), self.broker.db.cursors(&self.queue).await);
+        let (mut rows, mut cursors) = (BTreeMap::new(), self.db.cursors(&self.queue).await);
         for partition in 0..PARTITIONS {
             for (group, group_name) in GROUPS.iter().enumerate() {
                 let Some(cursor) = cursors.remove(&(name(partition), group_name.to_string())) else { continue };
@@ -81,7 +95,8 @@ impl<'a> Watched<'a> {
                 });
                 let held = cursor.held_for.is_some_and(|seconds| seconds > 0.0);
                 if let (Some(wait), Some(left)) = (self.model.wait(partition, group), cursor.held_for) {
-                    assert!(wait.may_have_left(left), "{left} s left of {wait:?}");
+                    let fits = [0.0, self.clock_error, -self.clock_error].map(|error| wait.may_have_left(left + error));
+                    assert!(fits.contains(&true), "{left} s left of {wait:?}");
                 }
                 let row = (cursor.committed, cursor.batch_end, pop, cursor.leased, cursor.batch_retry_count, held);
                 rows.insert((partition, group), row);

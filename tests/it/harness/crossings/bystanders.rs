@@ -1,0 +1,59 @@
+//! Work that waits for real time during a crossing, and must continue afterwards. Models cannot cover it, because they use waits that
+//! never end by themselves.
+
+use serde_json::json;
+
+use super::DELIVERY_LIMIT;
+use crate::harness::{Client, Pop};
+
+/// Two queues with waits of one second: a lease, a retry delay, `delayedProcessing` and a repeating timer.
+pub struct Bystanders {
+    plain: String,
+    delayed: String,
+}
+
+impl Bystanders {
+    pub async fn begin(client: &Client) -> Bystanders {
+        let id: u32 = rand::random();
+        let (plain, delayed) = (format!("plain-{id}"), format!("delayed-{id}"));
+        client.configure(&delayed, json!({ "delayedProcessing": 1 })).await;
+        client.configure(&plain, json!({ "retryDelay": 1000 })).await;
+        for queue in [&plain, &delayed] {
+            client.push_ids(queue, "p", ["before"]).await;
+        }
+        let pop = |group| Pop::partition(&plain, "p").group(group);
+        assert!(client.pop(&pop("joined").set("subscriptionMode", "new")).await.is_empty());
+        let failed = client.pop(&pop("failed").all()).await;
+        assert!(client.ack("failed", failed.items("failed")).await[0].success);
+        assert_eq!(client.pop(&pop("crashed").all().lease(1)).await.ids(), ["before"]);
+        let timer = json!({ "op": "schedule", "queue": plain, "partition": "ticks", "timerKey": "k", "txn": "tick",
+                            "payload": "MQ==", "repeat": { "everySeconds": 1 } });
+        client.post_json("/api/v1/timers", &json!([timer])).await.expect(200);
+        Bystanders { plain, delayed }
+    }
+
+    /// Checks that every wait ends, and that groups in the mode `new` start at the right message. Then deletes the queues.
+    pub async fn check(self, clients: &[Client], crossing: &str) {
+        let (Bystanders { plain, delayed }, client) = (self, clients.last().unwrap());
+        let pop = |group| Pop::partition(&plain, "p").group(group);
+        let early = client.pop(&pop("joins").set("subscriptionMode", "new")).await;
+        assert!(early.is_empty(), "after {crossing}, a new group received {:?}", early.ids());
+        client.push_ids(&plain, "p", ["after"]).await;
+        for (what, pop, expected) in [
+            ("a group that joined before it", pop("joined"), "after"),
+            ("a group that joined after it", pop("joins"), "after"),
+            ("a group whose lease expires", pop("crashed"), "before"),
+            ("a group with a retry delay", pop("failed"), "before"),
+            ("the consumer of a delayed queue", Pop::queue(&delayed).all(), "before"),
+            ("the consumer of a repeating timer", Pop::partition(&plain, "ticks").group("joins"), "tick"),
+        ] {
+            let popped = client.pop(&pop.batch(1).wait_ms(DELIVERY_LIMIT.as_millis() as i64)).await;
+            let ids = popped.ids();
+            let has_arrived = ids.first().is_some_and(|id| id.starts_with(expected));
+            assert!(has_arrived, "after {crossing}, {what} received {ids:?} instead of {expected:?}");
+        }
+        for queue in [plain, delayed] {
+            client.delete_queue(&queue).await;
+        }
+    }
+}
