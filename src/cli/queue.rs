@@ -1,5 +1,7 @@
 //! `regent queue`: shows, creates, configures, pauses or deletes one queue.
 
+mod options;
+
 use std::path::PathBuf;
 
 use clap::Args;
@@ -9,11 +11,11 @@ use super::client::Broker;
 use super::confirm::{Confirm, DryRun};
 use super::listings::show_groups;
 use super::names::{self, items, queue_path};
-use super::output::{CliResult, Failure, Out, Table, count, note, shell_word};
+use super::output::{CliResult, Failure, Out, Table, count, shell_word};
 use super::values::assignment;
-use crate::broker::catalog::options::ConfigureRequest;
 use crate::input::duration::{self, Unit};
 use crate::input::text;
+use options::{plain, setting, show_changes};
 
 /// The options that make the broker delete messages.
 const RETENTION_OPTIONS: [&str; 6] = [
@@ -37,7 +39,7 @@ pub struct Queue {
     #[arg(long, conflicts_with = "act")]
     create: bool,
     /// Set a queue option, such as leaseTime=2m, and keep the others. An empty value restores the default. Repeat the
-    /// flag to set several options
+    /// flag to set several options. An unknown option or a senseless value is an error, and nothing is changed
     #[arg(long, value_name = "OPTION=VALUE", value_parser = assignment, conflicts_with = "act")]
     set: Vec<(String, String)>,
     /// Read queue options from this JSON file, such as {"retryLimit": 5}. Other options keep their values
@@ -151,7 +153,7 @@ impl Queue {
             options = parsed.map_err(|error| Failure::Failed(format!("cannot read {}: {error}", path.display())))?;
             // The file may nest the options under an `options` key, as the output of `regent queue NAME --json` does.
             if let Some(Value::Object(mut inner)) = options.remove("options") {
-                inner.extend(options.into_iter().filter(|(name, _)| name == "namespace" || name == "task"));
+                inner.extend(options.into_iter().filter(|(name, _)| setting(name).is_some()));
                 options = inner;
             }
             options.retain(|name, _| name != "queue" && name != "mode");
@@ -173,11 +175,7 @@ impl Queue {
             let found = names::existing_queue(broker, &self.name).await;
             Some(found.map_err(|failure| failure.and("To create a queue, pass --create."))?)
         };
-        if self.dry_run.is_set {
-            let request = ConfigureRequest::parse(body.as_object().cloned().unwrap_or_default());
-            let request = request.map_err(|error| Failure::Failed(error.to_string()))?;
-            request.ignored.iter().for_each(|ignored| note(&ignored.warning));
-        }
+        options::check(&options, before.as_ref())?;
         let settings: Vec<String> = options.iter().map(|(name, value)| format!("{name}={}", plain(value))).collect();
         let (name, settings) = (&self.name, settings.join(", "));
         let mut action = match (&before, options.is_empty()) {
@@ -197,11 +195,10 @@ impl Queue {
         }
         let mut after = broker.post("/api/v1/configure", &body).await?;
         after["created"] = before.is_none().into();
-        items(&after["warnings"]).iter().filter_map(Value::as_str).for_each(note);
-        let has_period =
-            ["retentionSeconds", "completedRetentionSeconds"].iter().any(|name| after["options"][name] != 0);
-        if has_period && after["options"]["retentionEnabled"] == false {
-            note("The retention periods have no effect until you set retentionEnabled=true.");
+        let ignored = items(&after["ignored"]);
+        if let Some(unknown) = ignored.iter().filter_map(|name| setting(name.as_str()?)).find(|one| one.has_effect()) {
+            let why = format!("The broker is too old for the option {}. The other options were set.", unknown.key);
+            return Err(Failure::Failed(why));
         }
         out.print_result(&after, |out| match &before {
             Some(before) => show_changes(before, &after, out),
@@ -219,39 +216,14 @@ impl Queue {
                 out.line(format!("Paused since {at}."))?;
                 out.line("")?;
             }
-            let mut table = Table::new(&["waiting>", "leased>", "stored>", "dead letters>", "segments>"]);
+            let mut table = Table::new(&["pending>", "leased>", "stored>", "dead letters>", "segments>"]);
             let segments = count(&queue["segments"]["segments"]);
             table.row([figure("pending"), figure("processing"), figure("total"), figure("deadLetter"), segments]);
             table.print(out, "")?;
             out.line("")?;
             show_groups(&groups, out)?;
             out.line("")?;
-            let mut table = Table::new(&["option", "value"]);
-            for (name, value) in queue["options"].as_object().into_iter().flatten() {
-                table.row([name.clone(), plain(value)]);
-            }
-            table.print(out, "")
+            options::show(&queue, out)
         })
     }
-}
-
-/// Formats a queue option's value for display. Null is shown as "(default)", since the broker omits some defaults.
-fn plain(value: &Value) -> String {
-    match value {
-        Value::String(text) => text.clone(),
-        Value::Null => "(default)".to_owned(),
-        other => other.to_string(),
-    }
-}
-
-/// Prints the options that a configure request changed, by comparing the earlier `queue` with the `response`.
-fn show_changes(queue: &Value, response: &Value, out: &mut Out) -> CliResult {
-    let (before, mut after) = (&queue["options"], response["options"].clone());
-    (after["namespace"], after["task"]) = (response["namespace"].clone(), response["task"].clone());
-    let names = [before, &after].into_iter().filter_map(Value::as_object).flat_map(Map::keys);
-    let mut table = Table::new(&["option", "before", "after"]);
-    for name in names.filter(|name| before[name] != after[name]).collect::<std::collections::BTreeSet<_>>() {
-        table.row([name.clone(), plain(&before[name]), plain(&after[name])]);
-    }
-    table.print(out, "The queue exists, and no option has changed.")
 }

@@ -73,7 +73,11 @@ pub async fn configure(state: AppState, caller: Caller, body: CommandBody) -> Ap
     });
     if !ignored.is_empty() {
         body["ignored"] = ignored.iter().map(|field| field.name.as_str()).collect();
-        body["warnings"] = ignored.iter().map(|field| field.warning.as_str()).collect();
+    }
+    let expiry = options::conflicts::early_expiry(&queue.options);
+    let warnings: Vec<String> = ignored.into_iter().map(|field| field.warning).chain(expiry).collect();
+    if !warnings.is_empty() {
+        body["warnings"] = warnings.into();
     }
     Ok(Json(body).into_response())
 }

@@ -23,7 +23,7 @@ mod jobs;
 mod jump;
 pub mod message;
 pub mod messages;
-mod options;
+pub(crate) mod options;
 pub mod options_editor;
 pub mod overview;
 mod page;

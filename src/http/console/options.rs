@@ -1,10 +1,12 @@
-//! Describes each queue option for the console: its meaning, how its value is displayed, and how user input is parsed.
+//! Describes each queue option for the console and `regent queue`: its meaning, how its value is displayed, and how user
+//! input is parsed.
 
 use maud::{Markup, html};
 use serde_json::Value;
 
 use super::frame::Visitor;
 use super::text::{count, counted, duration, link};
+use crate::broker::catalog::options::conflicts::early_expiry;
 use crate::broker::catalog::queues::Queue;
 use crate::broker::console::QueueOptions;
 use crate::input::duration::{self as durations, Unit};
@@ -78,7 +80,7 @@ pub static SECTIONS: [(&str, &[Setting]); 5] = [
         setting("retryDelayMax", "Maximum retry delay", milliseconds("unlimited"), |o| o.retry_delay_max.into(),
             "Backoff does not increase the retry delay beyond this time."),
         setting("maxDeliveries", "Maximum deliveries", Kind::Count("unlimited"), |o| o.max_deliveries.into(),
-            "How many times a message's lease can expire without an ack, for example because the consumer crashed, before the message becomes a dead letter."),
+            "How many times a message's lease can expire without an ack, because the consumer crashed or was slower than the lease time, before the message becomes a dead letter."),
         setting("deadLetterQueue", "Dead-letter queue", Kind::Switch, |o| o.dead_letter_queue.into(),
             "If this option or dlqAfterMaxRetries is on, a message that has used up its retries becomes a dead letter. If both are off, the message is dropped."),
         setting("dlqAfterMaxRetries", "Dead letters after retries", Kind::Switch, |o| o.dlq_after_max_retries.into(),
@@ -116,6 +118,10 @@ pub fn settings() -> impl Iterator<Item = &'static Setting> {
 }
 
 impl Setting {
+    pub fn has_effect(&self) -> bool {
+        self.about != NO_EFFECT
+    }
+
     /// Formats this queue option's value for an input field, in a form that [`Setting::parse`] accepts.
     pub fn typed(&self, options: &QueueOptions) -> String {
         let value = (self.get)(options);
@@ -166,17 +172,20 @@ impl Setting {
     }
 }
 
-/// Renders a warning if the queue has retention times set while retention is turned off.
-fn inactive_retention(options: &QueueOptions) -> Markup {
-    html! {
-        @if !options.retention_enabled && options.retention_seconds.max(options.completed_retention_seconds) > 0 {
-            p.more { span.state.warn { "The retention times have no effect, because retention is off." } }
-        }
+/// Returns a sentence for each option that is defeated by another one.
+pub fn warnings(options: &QueueOptions) -> Vec<String> {
+    let mut warnings = Vec::from_iter(early_expiry(options).map(|warning| format!("{warning}.")));
+    if !options.retention_enabled && options.retention_seconds.max(options.completed_retention_seconds) > 0 {
+        warnings.push("The retention times have no effect until you set retentionEnabled.".to_owned());
     }
+    if options.retry_delay <= 0 && options.retry_backoff.0 > 1.0 {
+        warnings.push("retryBackoff has no effect until you set retryDelay.".to_owned());
+    }
+    warnings
 }
 
 /// Lists the options that differ from their defaults, followed by the others in a collapsed section.
-pub fn list(queue: &Queue, visitor: &Visitor) -> Markup {
+pub(super) fn list(queue: &Queue, visitor: &Visitor) -> Markup {
     let (options, defaults) = (&queue.options, QueueOptions::default());
     let (usual, set): (Vec<&Setting>, Vec<&Setting>) =
         settings().partition(|setting| (setting.get)(options) == (setting.get)(&defaults));
@@ -195,7 +204,7 @@ pub fn list(queue: &Queue, visitor: &Visitor) -> Markup {
             @if visitor.rights.may("configure-queue") { a.button.end href=(link("queue-options", &[("name", &queue.name)])) { "Edit options" } }
         }
         @if set.is_empty() { p.more { "All options have their default values." } } @else { (rows(&set)) }
-        (inactive_retention(options))
+        @for warning in warnings(options) { p.more { span.state.warn { (warning) } } }
         details {
             summary { "Show " (counted(usual.len() as i64, "option")) " with default values" }
             (rows(&usual))

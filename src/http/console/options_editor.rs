@@ -11,6 +11,7 @@ use super::problems::row_id;
 use super::queue::{queue_not_found, queue_page};
 use super::text::{State as Health, duration, escaped, link};
 use crate::broker::catalog::options::ConfigureRequest;
+use crate::broker::catalog::options::conflicts::deletion_ages;
 use crate::broker::catalog::queues::Queue;
 use crate::broker::console::QueueOptions;
 use crate::http::error::{ApiError, ApiResult};
@@ -192,15 +193,6 @@ async fn save(state: &AppState, visitor: &Visitor, request: ConfigureRequest, do
     let queue = state.broker()?.configure(visitor.caller.tenant, request).await?;
     state.broker()?.console().forget();
     queue_page(state, visitor, &queue.name, &Query::default(), outcome(Health::Ok, done)).await
-}
-
-/// Returns the message ages, in seconds, at which three rules delete messages: retention of all messages, retention of
-/// consumed messages, and `maxWaitTimeSeconds`. `None` means that the rule is off.
-fn deletion_ages(options: &QueueOptions) -> [Option<i32>; 3] {
-    let hold = if options.retention_sink_hold.is_empty() { 0 } else { options.retention_sink_hold_max_seconds };
-    let retained = |seconds: i32| (options.retention_enabled && seconds > 0).then_some(seconds.max(hold));
-    let oldest = Some(options.max_wait_time_seconds).filter(|seconds| *seconds > 0);
-    [retained(options.retention_seconds), retained(options.completed_retention_seconds), oldest]
 }
 
 /// Returns a warning for each retention rule that deletes messages sooner with the `new` options than with the `old`.

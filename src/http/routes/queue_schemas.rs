@@ -129,7 +129,11 @@ pub const CONFIGURE_RESPONSE: Schema = component(
             array(&TEXT),
             "Fields of the request that are unknown or have no effect. Absent if there are none",
         ),
-        optional("warnings", array(&TEXT), "One explanation per entry of `ignored`"),
+        optional(
+            "warnings",
+            array(&TEXT),
+            "One explanation per entry of `ignored`, and then a warning if retention deletes messages that a delay still holds back",
+        ),
     ],
 );
 

@@ -12,7 +12,7 @@ use crate::harness::{BrokerProcess, Client, PATIENCE, Pop, TestBroker, eventuall
 
 /// Runs a command on a pseudo-terminal, types `reply`, and returns what the terminal shows.
 #[cfg(target_os = "linux")]
-async fn on_terminal(broker: &Client, code: i32, line: &str, reply: &str) -> String {
+pub(super) async fn on_terminal(broker: &Client, code: i32, line: &str, reply: &str) -> String {
     let mut terminal = tokio::process::Command::new("script");
     terminal.args(["--quiet", "--return", "--command", &format!("\"$PROGRAM\" {line}"), "/dev/null"]);
     terminal.envs([("SHELL", "/bin/sh"), ("PROGRAM", env!("CARGO_BIN_EXE_regent"))]);
@@ -31,7 +31,7 @@ async fn queues_and_groups_are_created_configured_and_deleted() {
     script(
         &broker,
         &[
-            (0, "queue orders --create --set lease_time=1 --dry-run", "did you mean leaseTime?"),
+            (1, "queue orders --create --set lease_time=1 --dry-run", "Did you mean leaseTime?"),
             (1, "queue orders --create --set leaseTime=soon --dry-run", "leaseTime must be"),
             (1, "queue orders --set retryLimit=1", "pass --create"),
             (2, "queue create orders", "regent queue orders --create"),

@@ -3,6 +3,7 @@
 mod administration;
 mod consuming;
 mod files;
+mod options;
 
 use std::process::{Command, Output, Stdio};
 

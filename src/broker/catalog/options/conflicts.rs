@@ -1,0 +1,50 @@
+//! Finds queue options that are valid one by one, but together delete messages that are still being held back.
+
+use crate::store::catalog::queues::QueueOptions;
+
+/// The sum of a message's retry delays covers at most this many retries.
+const RETRIES_MAX: i32 = 1_000;
+
+/// Returns the message ages, in seconds, at which three rules delete messages: retention of all messages, retention of
+/// consumed messages, and `maxWaitTimeSeconds`. `None` means that the rule is off.
+pub fn deletion_ages(options: &QueueOptions) -> [Option<i32>; 3] {
+    let hold = if options.retention_sink_hold.is_empty() { 0 } else { options.retention_sink_hold_max_seconds };
+    let retained = |seconds: i32| (options.retention_enabled && seconds > 0).then_some(seconds.max(hold));
+    let oldest = Some(options.max_wait_time_seconds).filter(|seconds| *seconds > 0);
+    [retained(options.retention_seconds), retained(options.completed_retention_seconds), oldest]
+}
+
+/// The age in seconds at which an unconsumed message is deleted, and the option that causes it.
+fn lifetime(options: &QueueOptions) -> Option<(i32, &'static str)> {
+    let [retained, _, oldest] = deletion_ages(options);
+    [retained.zip(Some("retentionSeconds")), oldest.zip(Some("maxWaitTimeSeconds"))].into_iter().flatten().min()
+}
+
+/// Returns a warning if messages expire before their first delivery.
+pub fn expiry_before_delivery(options: &QueueOptions) -> Option<String> {
+    let (age, rule) = lifetime(options)?;
+    let (delay, option) =
+        (options.delayed_processing, "delayedProcessing").max((options.window_buffer, "windowBuffer"));
+    (delay >= age).then(|| {
+        format!("{option} holds messages back for {delay} s, but {rule} deletes them after {age} s, before they are delivered")
+    })
+}
+
+/// Returns a warning if messages expire before their first delivery, or before their last retry.
+pub fn early_expiry(options: &QueueOptions) -> Option<String> {
+    let (age, rule) = lifetime(options)?;
+    let longest = f64::from(if options.retry_delay_max > 0 { options.retry_delay_max } else { i32::MAX });
+    let delays = std::iter::successors(Some(f64::from(options.retry_delay.max(0)).min(longest)), |delay| {
+        Some((delay * options.retry_backoff.0).min(longest))
+    });
+    let retries_ms: f64 = delays.take(options.retry_limit.clamp(0, RETRIES_MAX) as usize).sum();
+    let last_retry = f64::from(options.delayed_processing.max(0)) + retries_ms / 1_000.0;
+    expiry_before_delivery(options).or_else(|| {
+        (last_retry >= f64::from(age)).then(|| {
+            format!(
+                "retryDelay spreads the retries of a message over {last_retry:.0} s, but {rule} deletes it after {age} s, \
+                 without a dead letter"
+            )
+        })
+    })
+}

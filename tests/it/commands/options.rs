@@ -1,0 +1,67 @@
+//! How `regent queue` checks and shows queue options.
+
+use serde_json::json;
+
+use super::{answers, says, script};
+use crate::harness::TestBroker;
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_mistake_in_one_option_is_an_error_and_changes_nothing() {
+    let (broker, file) = (TestBroker::start().await, tempfile::NamedTempFile::new().unwrap());
+    broker.configure("q", json!({})).await;
+    let (before, path) = (answers(&broker, &["queue", "q"]).await, file.path().to_str().unwrap());
+    for mistake in [
+        "retention=7d",
+        "mode=replace",
+        "leaseTime=-5",
+        "leaseTime=0s",
+        "retryLimit=-1",
+        "dedupWindowSeconds=-1",
+        "minPopWaitTime=2m",
+    ] {
+        let said = says(&broker, 1, &["queue", "q", "--set", "task=t", "--set", mistake]).await;
+        assert!(said.contains(mistake.split('=').next().unwrap()), "{said}");
+    }
+    assert_eq!(answers(&broker, &["queue", "q"]).await["options"], before["options"]);
+    for (code, content) in
+        [(1, json!({"retry_limit": 9})), (1, json!({"retryDelay": -1})), (0, json!({"retryLimit": 5.0})), (0, before)]
+    {
+        std::fs::write(path, content.to_string()).unwrap();
+        says(&broker, code, &["queue", "q", "--file", path]).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_delay_that_outlasts_retention_is_reported() {
+    let broker = TestBroker::start().await;
+    for (options, warning) in [
+        (json!({"delayedProcessing": 20, "retentionSeconds": 4}), None),
+        (json!({"delayedProcessing": 20, "maxWaitTimeSeconds": 21}), None),
+        (json!({"windowBuffer": 20, "maxWaitTimeSeconds": 20}), Some("windowBuffer")),
+        (json!({"retryDelay": "10s", "retryBackoff": 2, "maxWaitTimeSeconds": 60}), Some("retryDelay")),
+        (json!({"delayedProcessing": 20, "retentionSeconds": 4, "retentionEnabled": true}), Some("delayedProcessing")),
+    ] {
+        let response = broker.configure("q", options).await;
+        assert_eq!(response["warnings"][0].as_str().and_then(|text| text.split(' ').next()), warning, "{response}");
+    }
+    let warning = "before they are delivered";
+    assert!(broker.get("/console/queue?name=q").await.text.contains(warning));
+    let steps = [
+        (0, "queue q", warning),
+        (0, "queue q --set retryLimit=1", warning),
+        (0, "queue q --set retentionSeconds=1h", "3600"),
+        (1, "queue q --set delayedProcessing=2h", warning),
+    ];
+    script(&broker, &steps).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn options_are_shown_with_units_unless_they_have_no_effect() {
+    let broker = TestBroker::start().await;
+    broker.configure("q", json!({"retryDelay": 500})).await;
+    let said = says(&broker, 0, &["queue", "q"]).await.split_whitespace().collect::<Vec<_>>().join(" ");
+    for row in ["leaseTime 5 min", "retryDelay 500 ms", "maxDeliveries unlimited", "retentionSeconds forever"] {
+        assert!(said.contains(row), "{row}: {said}");
+    }
+    assert!(!["priority", "ttl", "maxSize"].iter().any(|name| said.contains(name)), "{said}");
+}
