@@ -52,6 +52,14 @@ than once, for example after a crash. The command waits while the broker restart
 SIGINT or SIGTERM stops the command after its running programs have finished. A second signal
 terminates those programs, and their messages are delivered again.
 
+The program and its children get SIGTERM and then SIGKILL if the command dies, even by kill -9, or
+if the lease is about to expire because it could not be extended. Children that are still running
+a second after the program has exited are ended too. On systems other than Linux, this covers only
+the program's process group. A seek is noticed at the next extension, within a third of --lease.
+
+If the program cannot be run, or fails after a file that --exec names has been removed, the command
+releases the message without counting a failure and exits with code 1.
+
 The program gets these environment variables:
   REGENT_MESSAGE_QUEUE      the queue
   REGENT_MESSAGE_PARTITION  the partition
@@ -167,7 +175,7 @@ enum Task {
     )]
     Seek(seek::Seek),
     /// List, replay or delete dead letters
-    #[command(after_help = "Examples:\n  regent dlq replay --queue orders --text timeout")]
+    #[command(after_help = "Examples:\n  regent dlq replay --queue orders --text timeout --only-failed-group")]
     Dlq(dead_letters::DeadLetters),
     /// Export a queue, or all of a tenant's data, as JSON Lines
     #[command(
@@ -232,6 +240,9 @@ pub enum Outcome {
 /// Parses the process's arguments and runs the command. For `serve`, it only returns the broker's arguments.
 pub fn run() -> Outcome {
     let args: Vec<OsString> = std::env::args_os().collect();
+    if args.get(1).is_some_and(|first| first == consumer::supervisor::ARGUMENT) {
+        return complete(async { Ok(consumer::supervisor::run().await?) });
+    }
     if let Some(settings) = serve_settings(args.get(1..).unwrap_or_default()) {
         return Outcome::Serve(std::iter::once("regent".into()).chain(settings).collect());
     }
@@ -243,9 +254,14 @@ pub fn run() -> Outcome {
             return Outcome::Exit(ExitCode::from(u8::try_from(error.exit_code()).unwrap_or(2)));
         }
     };
+    complete(execute(line))
+}
+
+/// Runs a command on one thread, and reports its failure.
+fn complete(command: impl Future<Output = Result<(), Failure>>) -> Outcome {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let result = runtime.map_err(Failure::from).and_then(|runtime| {
-        let result = runtime.block_on(execute(line));
+        let result = runtime.block_on(command);
         // Do not wait for blocking tasks, because one may still be blocked on standard input or output.
         runtime.shutdown_background();
         result

@@ -8,22 +8,22 @@ use std::time::Duration;
 
 use clap::Args;
 use futures_util::future::join_all;
-use serde_json::{Value, json};
+use serde_json::Value;
 use tokio::signal::unix::{Signal, SignalKind, signal};
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 
+use super::lease::Lease;
 use super::program::{Ended, Program};
-use super::{Message, Outcome, Subscription, receive, rejection};
-use crate::cli::client::{Backoff, Broker, escaped};
+use super::supervisor::GRACE;
+use super::{Message, Outcome, POLL_INTERVAL_MIN, Subscription, receive, rejection};
+use crate::cli::client::{Backoff, Broker};
 use crate::cli::names;
 use crate::cli::output::{CliResult, Failure, Out, count, escape_controls, note};
 use crate::cli::values::{duration, lease_seconds};
 
 /// The timeout of each long poll. Shutdown waits for a running poll, because cancelling it could lose a new lease.
 const POLL: Duration = Duration::from_secs(1);
-/// The shortest time between two pops that return nothing.
-const POLL_INTERVAL_MIN: Duration = Duration::from_millis(100);
 /// How long a stopping worker waits for a broker that does not respond.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 /// The number of messages requested per pop when there is no `--exec` program and messages are only printed.
@@ -34,7 +34,8 @@ pub struct Consume {
     #[command(flatten)]
     subscription: Subscription,
     /// Shell command to run for each message, with the payload on its standard input. Exit code 0 acknowledges the
-    /// message. Any other result fails it, with the last line of standard error as the reason
+    /// message. Exit codes 126 and 127 (the program cannot be run) stop the command. Any other result fails the message,
+    /// with the last line of standard error as the reason
     #[arg(long, short, value_name = "PROGRAM")]
     exec: Option<String>,
     /// If a payload is a JSON string, pass it to the --exec program as plain text, without JSON quotes or escapes
@@ -84,8 +85,7 @@ struct Session<'a> {
 impl Consume {
     pub async fn run(self, broker: &Broker, out: &mut Out) -> CliResult {
         let (target, queue) = (self.subscription.target()?, self.subscription.queue.as_str());
-        let program =
-            self.exec.as_deref().map(|command| Program { command, queue, is_text: self.text, timeout: self.timeout });
+        let program = self.exec.as_deref().map(|command| Program::new(command, queue, self.text, self.timeout));
         if let Some(program) = &program {
             program.check().await?;
         }
@@ -175,7 +175,7 @@ impl Session<'_> {
             }
             if !messages.is_empty() {
                 self.busy.update(|busy| busy + 1);
-                let handled = self.handle(&messages).await;
+                let handled = self.handle(&messages, started).await;
                 self.busy.update(|busy| busy - 1);
                 self.idle_since.set(Instant::now());
                 handled?;
@@ -208,21 +208,24 @@ impl Session<'_> {
     }
 
     /// Processes and acknowledges the messages of one pop, and extends their lease meanwhile.
-    async fn handle(&self, messages: &[Message]) -> CliResult {
+    async fn handle(&self, messages: &[Message], requested: Instant) -> CliResult {
         let Some(first) = messages.first() else { return Ok(()) };
-        let cancel = self.abort.child_token();
+        let lease = Lease::new(requested, Duration::from_secs(self.options.lease));
         let work = async {
-            let (outcome, result) = match self.process(first, messages, &cancel).await {
+            let (outcome, result) = match self.process(first, messages, &lease).await {
                 Ok(outcome) => (outcome, Ok(())),
-                Err(failure) => (Outcome::released(), Err(failure)),
+                Err(failure) => {
+                    // Stop first, so that no other worker takes the released message.
+                    self.stop.cancel();
+                    (Outcome::released(), Err(failure))
+                }
             };
             self.acknowledge(messages, &outcome).await?;
             result
         };
         let keep_lease = async {
-            self.extend_until_lost(&first.lease_id).await;
-            // The lease is lost, so stop the program. Another consumer may now be processing the partition.
-            cancel.cancel();
+            self.abort.run_until_cancelled(lease.extend_until_lost(self.broker, &first.lease_id)).await;
+            lease.end(GRACE);
             std::future::pending().await
         };
         tokio::select! {
@@ -231,12 +234,19 @@ impl Session<'_> {
         }
     }
 
-    async fn process(&self, first: &Message, all: &[Message], cancel: &CancellationToken) -> CliResult<Outcome> {
+    async fn process(&self, first: &Message, all: &[Message], lease: &Lease) -> CliResult<Outcome> {
         if self.stop.is_cancelled() {
             return Ok(Outcome::released());
         }
         let Some(program) = &self.program else { return self.print(all).await.map(|()| Outcome::completed()) };
-        Ok(match program.run(first, cancel).await? {
+        let Some(deadline) = lease.confirmed().await else {
+            note(&format!(
+                "Did not start the program for message {}, because its lease has ended.",
+                first.transaction_id
+            ));
+            return Ok(Outcome::released());
+        };
+        Ok(match program.run(first, deadline).await? {
             Ended::Succeeded => Outcome::completed(),
             // At shutdown, systemd also signals the program. That is not the message's fault, so count no failure.
             Ended::Failed { by_signal: true, .. } if self.stop.is_cancelled() => Outcome::released(),
@@ -245,7 +255,11 @@ impl Session<'_> {
                 Outcome::failed(reason)
             }
             Ended::Cancelled => {
-                let why = if self.abort.is_cancelled() { "of a second signal" } else { "its lease has ended" };
+                let why = if self.abort.is_cancelled() {
+                    "of a second signal"
+                } else {
+                    "its lease has ended or could not be extended"
+                };
                 note(&format!("Terminated the program for message {}, because {why}.", first.transaction_id));
                 Outcome::released()
             }
@@ -262,23 +276,6 @@ impl Session<'_> {
             if out.is_closed { Err(Failure::Closed) } else { Ok(()) }
         };
         tokio::task::spawn_blocking(print).await.map_err(|error| Failure::Failed(error.to_string()))?
-    }
-
-    /// Extends the lease periodically, and returns when the broker reports that the lease has ended. Failed requests
-    /// are retried.
-    async fn extend_until_lost(&self, lease: &str) {
-        let path = format!("/api/v1/lease/{}/extend", escaped(lease));
-        let (body, interval) = (json!({"seconds": self.options.lease}), Duration::from_secs(self.options.lease) / 3);
-        let mut next = Instant::now() + interval;
-        loop {
-            sleep_until(next).await;
-            let started = Instant::now();
-            next = match timeout(interval, self.broker.post(&path, &body)).await {
-                Ok(Ok(response)) if response["success"] == false => return,
-                Ok(Ok(_)) => started + interval,
-                _ => started + interval.min(POLL),
-            };
-        }
     }
 
     /// Acknowledges the messages. Transient errors are retried for up to the `--lease` time.

@@ -2,9 +2,11 @@
 
 pub mod ack;
 pub mod consume;
+mod lease;
 pub mod pop;
 mod program;
 mod receipt;
+pub mod supervisor;
 
 use std::time::Duration;
 
@@ -19,6 +21,9 @@ use super::names;
 use super::output::{CliResult, json_line, message_line};
 use super::values::{Position, instant, milliseconds, timestamp};
 use receipt::Receipt;
+
+/// The shortest time between two pops that return nothing.
+const POLL_INTERVAL_MIN: Duration = Duration::from_millis(100);
 
 /// Which messages to receive.
 #[derive(Debug, Args)]

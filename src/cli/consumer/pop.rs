@@ -3,16 +3,18 @@
 use std::time::Duration;
 
 use clap::Args;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep, sleep_until};
 
-use super::{Message, Outcome, Subscription, receive, rejection};
-use crate::cli::client::Broker;
+use super::{Message, Outcome, POLL_INTERVAL_MIN, Subscription, receive, rejection};
+use crate::cli::client::{Backoff, Broker};
 use crate::cli::names;
 use crate::cli::output::{CliResult, Failure, Out, note};
 use crate::cli::values::{duration, lease_seconds};
 
-/// The longest single long poll. It must be shorter than the HTTP client's response timeout.
-const POLL_MAX: Duration = Duration::from_secs(60);
+/// The longest single long poll. Proxies close connections that are silent for long, some after ten seconds.
+const POLL_MAX: Duration = Duration::from_secs(5);
+/// The longest long poll after one has failed, possibly because of such a proxy.
+const POLL_AFTER_FAILURE: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Args)]
 pub struct Pop {
@@ -37,8 +39,10 @@ impl Pop {
     pub async fn run(self, broker: &Broker, out: &mut Out) -> CliResult {
         let target = self.subscription.target()?;
         // Check that the queue exists first, because a pop would create it.
-        if let Some(missing) = names::missing_queue(broker, &self.subscription.queue).await {
-            return Err(Failure::Failed(missing));
+        match names::find_queue(broker, &self.subscription.queue).await {
+            Ok(None) => return Err(Failure::Failed(names::queue_not_found(broker, &self.subscription.queue).await)),
+            Err(failure @ Failure::Unreachable(_)) => return Err(failure),
+            _ => {}
         }
         if let Some(created) = self.subscription.new_group(broker).await {
             note(&created);
@@ -63,11 +67,23 @@ impl Pop {
 
     async fn wait_for_messages(&self, broker: &Broker, target: &str) -> CliResult<Vec<Message>> {
         let (started, wait) = (Instant::now(), self.wait.unwrap_or_default());
+        let left = || wait.saturating_sub(started.elapsed());
+        let (mut poll, mut backoff) = (POLL_MAX, Backoff::default());
         loop {
-            let left = wait.saturating_sub(started.elapsed());
-            let messages = receive(broker, target, self.count, left.min(POLL_MAX), self.lease).await?;
-            if !messages.is_empty() || left <= POLL_MAX {
-                return Ok(messages);
+            let sent = Instant::now();
+            match receive(broker, target, self.count, left().min(poll), self.lease).await {
+                result if left().is_zero() => return result,
+                Ok(messages) if messages.is_empty() => {
+                    backoff = Backoff::default();
+                    sleep_until(sent + POLL_INTERVAL_MIN).await;
+                }
+                Err(failure) if failure.is_transient() => {
+                    if std::mem::replace(&mut poll, POLL_AFTER_FAILURE) == POLL_MAX {
+                        note(&format!("Cannot receive messages, and will keep trying: {failure}"));
+                    }
+                    sleep(backoff.after(&failure).min(left())).await;
+                }
+                result => return result,
             }
         }
     }

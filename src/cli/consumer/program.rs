@@ -1,26 +1,28 @@
 //! Runs the program of `regent consume --exec` for one message.
 
+use std::os::fd::AsFd;
 use std::os::unix::fs::PermissionsExt;
-use std::os::unix::process::ExitStatusExt;
+use std::path::Path;
 use std::pin::pin;
-use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
-use nix::sys::signal::{Signal, killpg};
-use nix::unistd::Pid;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::process::{Child, ChildStderr, Command};
+use tokio::io::{AsyncReadExt, Interest};
+use tokio::net::unix::pipe;
+use tokio::process::{ChildStderr, Command};
+use tokio::sync::watch;
 use tokio::time::timeout;
-use tokio_util::sync::CancellationToken;
 
 use super::Message;
+use super::supervisor::handle::Supervisor;
+use super::supervisor::{Deadline, Exit, Job, SHELL};
 use crate::cli::output::{CliResult, Failure, escape_controls};
 
-const SHELL: &str = "/bin/sh";
+/// Programs whose first argument is a script. They report a missing script with an ordinary exit code.
+const INTERPRETERS: [&str; 9] = ["sh", "bash", "dash", "zsh", "python", "node", "ruby", "perl", "php"];
 /// The number of bytes that Linux reads from the start of a script to find its `#!` line.
 const SHEBANG_BYTES_MAX: u64 = 256;
-/// The time between SIGTERM and SIGKILL.
-const KILL_AFTER: Duration = Duration::from_secs(5);
+/// How long to wait for the state of standard output. A pipe that is merely full reports none.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(20);
 /// How long to read standard error after the program has exited. A background process may keep the pipe open.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// How many bytes from the end of the program's standard error are kept, to report why it failed.
@@ -29,11 +31,13 @@ const STDERR_TAIL_BYTES: usize = 1024;
 /// A shell command that processes one message per run.
 #[derive(Debug)]
 pub struct Program<'a> {
-    pub command: &'a str,
-    pub queue: &'a str,
+    command: &'a str,
+    queue: &'a str,
     /// Whether a payload that is a JSON string is passed without its quotes and escapes.
-    pub is_text: bool,
-    pub timeout: Option<Duration>,
+    is_text: bool,
+    timeout: Option<Duration>,
+    /// The files that the command names and needs. While one is missing, a failure is not the message's fault.
+    files: Vec<&'a str>,
 }
 
 /// The result of running the program for one message.
@@ -44,13 +48,27 @@ pub enum Ended {
     Cancelled,
 }
 
-impl Program<'_> {
+impl<'a> Program<'a> {
+    pub fn new(command: &'a str, queue: &'a str, is_text: bool, timeout: Option<Duration>) -> Program<'a> {
+        // Words after a redirection may be output files, which can come and go.
+        let before_output = command.split(['>', '|']).next().unwrap_or_default();
+        let words = before_output.split_whitespace().map(|word| word.trim_matches(['"', '\'', ';']));
+        let files = words.filter(|word| Path::new(word).exists()).chain(script(command)).collect();
+        Program { command, queue, is_text, timeout, files }
+    }
+
+    fn missing_file(&self) -> Option<&str> {
+        self.files.iter().copied().find(|file| !Path::new(file).exists())
+    }
+
     /// Checks that the program exists. A mistyped name would otherwise turn the whole queue into dead letters.
     pub async fn check(&self) -> CliResult {
         let name =
             self.command.split_whitespace().next().ok_or_else(|| Failure::Usage("--exec is empty".to_owned()))?;
-        // Skip the check if the name contains quotes, variables or operators, which only the shell can interpret.
-        if !name.chars().all(|c| c.is_alphanumeric() || "._-+/".contains(c)) {
+        if let Some(file) = self.missing_file() {
+            return Err(Failure::Usage(format!("--exec: {file} was not found")));
+        }
+        if !is_literal(name) {
             return Ok(());
         }
         let exists = if name.contains('/') {
@@ -73,85 +91,82 @@ impl Program<'_> {
         }
     }
 
-    /// Runs the program until it exits, times out or is cancelled.
-    pub async fn run(&self, message: &Message, cancel: &CancellationToken) -> CliResult<Ended> {
-        let mut child = self.spawn(message).map_err(|error| Failure::Failed(format!("cannot run {SHELL}: {error}")))?;
+    /// Runs the program until it exits, times out or reaches its deadline. An error means that it could not run, for a
+    /// reason that would also fail every other message.
+    pub async fn run(&self, message: &Message, deadline: watch::Receiver<Deadline>) -> CliResult<Ended> {
+        let headers = message.headers.as_ref().map_or_else(|| "{}".to_owned(), ToString::to_string);
+        let (supervisor, stderr) = Supervisor::spawn(&[
+            ("REGENT_MESSAGE_QUEUE", self.queue),
+            ("REGENT_MESSAGE_PARTITION", &message.partition),
+            ("REGENT_MESSAGE_ID", &message.transaction_id),
+            ("REGENT_MESSAGE_TIME", &message.created_at),
+            ("REGENT_MESSAGE_ATTEMPT", &message.delivery_attempt.to_string()),
+            ("REGENT_MESSAGE_HEADERS", &headers),
+        ])
+        .map_err(|error| cannot_run(&error.to_string()))?;
         let json = message.data.get();
         let text = self.is_text.then(|| serde_json::from_str::<String>(json).ok()).flatten();
-        let (input, stdin) = (format!("{}\n", text.as_deref().unwrap_or(json)), child.stdin.take());
-        let feed = tokio::spawn(async move {
-            if let Some(mut stdin) = stdin {
-                // The program is free to exit without reading its input.
-                let _ = stdin.write_all(input.as_bytes()).await;
-            }
-        });
+        let input = format!("{}\n", text.as_deref().unwrap_or(json));
+        let job = Job { command: self.command.to_owned(), input, timeout: self.timeout };
         let mut tail = Vec::new();
-        let status = {
-            let mut copy = pin!(copy_errors(child.stderr.take(), &mut tail));
-            let mut exit = pin!(self.wait(&mut child, cancel));
+        let exit = {
+            let mut copy = pin!(copy_errors(stderr, &mut tail));
+            let mut exit = pin!(supervisor.run(job, deadline));
             tokio::select! {
                 () = &mut copy => exit.await,
-                status = &mut exit => {
+                exit = &mut exit => {
                     let _ = timeout(DRAIN_TIMEOUT, copy).await;
-                    status
+                    exit
                 }
             }
         };
-        feed.abort();
-        let (cause, by_signal) = match status? {
-            Some(status) if status.success() => return Ok(Ended::Succeeded),
-            Some(status) => describe(status),
-            None if cancel.is_cancelled() => return Ok(Ended::Cancelled),
-            None => (format!("timed out after {:?}", self.timeout.unwrap_or_default()), false),
+        let exit = exit.map_err(|error| cannot_run(&format!("its supervisor process has ended: {error}")))?;
+        let (cause, by_signal) = match exit {
+            Exit::Code(0) => return Ok(Ended::Succeeded),
+            Exit::Terminated => return Ok(Ended::Cancelled),
+            // When a signal kills a shell's child, the shell exits with 128 plus the signal number.
+            Exit::Code(code) => (format!("exit code {code}"), code > 128),
+            Exit::Signal(signal) => (format!("killed by signal {signal}"), true),
+            Exit::TimedOut => (format!("timed out after {:?}", self.timeout.unwrap_or_default()), false),
         };
         let reason = match String::from_utf8_lossy(&tail).lines().map(str::trim).rfind(|line| !line.is_empty()) {
             Some(last) => format!("{cause}: {}", escape_controls(last)),
             None => cause,
         };
-        Ok(Ended::Failed { reason, by_signal })
-    }
-
-    fn spawn(&self, message: &Message) -> std::io::Result<Child> {
-        let headers = message.headers.as_ref().map_or_else(|| "{}".to_owned(), ToString::to_string);
-        Command::new(SHELL)
-            .args(["-c", self.command])
-            .env("REGENT_MESSAGE_QUEUE", self.queue)
-            .env("REGENT_MESSAGE_PARTITION", &message.partition)
-            .env("REGENT_MESSAGE_ID", &message.transaction_id)
-            .env("REGENT_MESSAGE_TIME", &message.created_at)
-            .env("REGENT_MESSAGE_ATTEMPT", message.delivery_attempt.to_string())
-            .env("REGENT_MESSAGE_HEADERS", headers)
-            .stdin(Stdio::piped())
-            .stderr(Stdio::piped())
-            // In its own process group, the program does not get the terminal's Ctrl-C, and can finish its message.
-            .process_group(0)
-            .kill_on_drop(true)
-            .spawn()
-    }
-
-    /// Waits for the program's exit status. On a timeout or cancellation, terminates it and returns `None`.
-    async fn wait(&self, child: &mut Child, cancel: &CancellationToken) -> std::io::Result<Option<ExitStatus>> {
-        let limited = timeout(self.timeout.unwrap_or(Duration::MAX), child.wait());
-        if let Some(Ok(status)) = cancel.run_until_cancelled(limited).await {
-            return status.map(Some);
+        if let Some(file) = self.missing_file() {
+            return Err(cannot_run(&format!("{file} no longer exists")));
         }
-        let group = child.id().and_then(|id| i32::try_from(id).ok()).map(Pid::from_raw);
-        // Signalling fails only if the whole group has exited.
-        let signal = |signal| group.is_some_and(|group| killpg(group, signal).is_ok());
-        signal(Some(Signal::SIGTERM));
-        // Wait for the whole process group. The shell's children can outlive it, and must be gone before the next
-        // message is processed.
-        let exited = async {
-            let _ = child.wait().await;
-            while signal(None) {
-                tokio::time::sleep(Duration::from_millis(20)).await;
-            }
-        };
-        if timeout(KILL_AFTER, exited).await.is_err() {
-            signal(Some(Signal::SIGKILL));
+        // Shells, `env` and the dynamic linker use these codes for "not executable" and "not found".
+        if matches!(exit, Exit::Code(126 | 127)) {
+            return Err(cannot_run(&reason));
         }
-        child.wait().await.map(|_| None)
+        if is_output_closed().await { Err(Failure::Closed) } else { Ok(Ended::Failed { reason, by_signal }) }
     }
+}
+
+fn cannot_run(why: &str) -> Failure {
+    Failure::Failed(format!("Stopped, because the program cannot run ({why}). The message will be delivered again."))
+}
+
+/// Whether a word has no quotes, variables or operators, which only the shell can interpret.
+fn is_literal(word: &str) -> bool {
+    word.chars().all(|c| c.is_alphanumeric() || "._-+/".contains(c))
+}
+
+/// Returns the script of a command such as `python3 charge.py`.
+fn script(command: &str) -> Option<&str> {
+    let mut words = command.split_whitespace().skip_while(|word| *word == "exec");
+    let name = words.next()?.rsplit('/').next()?.trim_end_matches(|c: char| c.is_ascii_digit() || c == '.');
+    let is_file = |word: &&str| is_literal(word) && !word.starts_with('-') && Path::new(word).extension().is_some();
+    words.next().filter(is_file).filter(|_| INTERPRETERS.contains(&name))
+}
+
+/// Whether the reader of standard output has gone, as after `| head`. Every program that prints would then fail.
+async fn is_output_closed() -> bool {
+    let Ok(copy) = std::io::stdout().as_fd().try_clone_to_owned() else { return false };
+    // The checked constructor would make the pipe non-blocking, for the programs too.
+    let Ok(output) = pipe::Sender::from_owned_fd_unchecked(copy) else { return false };
+    matches!(timeout(PROBE_TIMEOUT, output.ready(Interest::WRITABLE)).await, Ok(Ok(state)) if state.is_write_closed())
 }
 
 /// Checks the `#!` line at the start of a script, and returns the reason if it prevents the script from running.
@@ -162,16 +177,7 @@ fn shebang_fault(start: &str) -> Option<String> {
         return Some("it has Windows line ends. Save it with LF line ends".to_owned());
     }
     let interpreter = line.split_whitespace().next()?;
-    (!std::path::Path::new(interpreter).exists()).then(|| format!("its interpreter {interpreter} does not exist"))
-}
-
-/// Returns the cause of a failure, and whether it was a signal. When a signal kills a shell's child, the shell exits
-/// with 128 plus the signal number.
-fn describe(status: ExitStatus) -> (String, bool) {
-    match status.code() {
-        Some(code) => (format!("exit code {code}"), code > 128),
-        None => (format!("killed by signal {}", status.signal().unwrap_or_default()), true),
-    }
+    (!Path::new(interpreter).exists()).then(|| format!("its interpreter {interpreter} does not exist"))
 }
 
 /// Forwards the program's standard error to this process's standard error, and keeps the last bytes in `tail`.

@@ -159,7 +159,7 @@ async fn throttled_requests_are_repeated_and_a_lost_lease_terminates_the_program
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let broker = Client::new(listener.local_addr().unwrap());
     tokio::spawn(axum::serve(listener, axum::Router::new().fallback(respond)).into_future());
-    let said = says(&broker, 0, &["consume", "q", "--exec", "exec sleep 600", "--lease", "1s", "--count", "1"]).await;
+    let said = says(&broker, 0, &["consume", "q", "--exec", "exec sleep 600", "--lease", "3s", "--count", "1"]).await;
     assert!(said.contains("will keep trying") && said.contains("its lease has ended"), "{said}");
     assert!(says(&broker, 0, &["consume", "q", "--lease", "1h", "--count", "1"]).await.contains("1 completed"));
     assert_eq!(says(&broker, 0, &["push", "q", "1"]).await, "1 stored\n");
