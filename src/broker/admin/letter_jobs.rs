@@ -15,7 +15,7 @@ use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
-use super::dead_letters::causes::{is_chosen, signature};
+use super::dead_letters::causes::{cause_of, is_chosen};
 use super::dead_letters::{DeadLetters, Destination, LetterSelector, ReplayError};
 use crate::broker::error::{BrokerError, BrokerResult};
 use crate::broker::spool::Spool;
@@ -119,7 +119,7 @@ impl LetterJobs {
         let mut page = self.store.letters_after(&job, STEP_LETTERS).await?;
         (job.after_at, job.after_id) = page.last().map(|last| (last.failed_at, last.id)).unzip();
         page.retain(|letter| {
-            letter.reason.as_ref().is_some_and(|reason| is_chosen(&signature(reason), &job.order.choice.causes))
+            letter.reason.as_ref().is_some_and(|reason| is_chosen(&cause_of(reason), &job.order.choice.causes))
         });
         let is_counting = job.state == JobState::Counting;
         if is_counting {

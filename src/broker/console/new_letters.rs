@@ -7,7 +7,7 @@ use std::sync::Arc;
 use chrono::{DateTime, TimeDelta, Utc};
 
 use super::{Console, QUERY_WAIT};
-use crate::broker::admin::dead_letters::causes::{SAMPLE, signature};
+use crate::broker::admin::dead_letters::causes::{SAMPLE, cause_of};
 use crate::broker::error::{BrokerError, BrokerResult};
 use crate::ids::TenantId;
 use crate::store::inspect::console::LetterBurst;
@@ -67,7 +67,7 @@ fn by_queue(bursts: &[LetterBurst], now: DateTime<Utc>) -> Vec<NewLetters> {
             let error = || shortened(&burst.reason);
             queue.letters += burst.letters;
             queue.latest_errors.entry(burst.group_name.clone()).or_insert_with(error);
-            queue.causes.entry(signature(&burst.reason)).or_insert_with(|| (0, error())).0 += burst.letters;
+            queue.causes.entry(cause_of(&burst.reason)).or_insert_with(|| (0, error())).0 += burst.letters;
         }
     }
     let finished = |(name, queue): (&str, NewLetters)| NewLetters {

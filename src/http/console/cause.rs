@@ -5,7 +5,8 @@ use maud::{Markup, html};
 /// Renders an error message in which ids, dates and numbers were replaced by placeholders, showing those in italics.
 pub fn cause_text(text: &str) -> Markup {
     let pieces = text.split_inclusive('>').map(|piece| {
-        let folded = ["<id>", "<date>", "<n>"].into_iter().find(|placeholder| piece.ends_with(placeholder));
+        let folded =
+            ["<address>", "<id>", "<date>", "<n>"].into_iter().find(|placeholder| piece.ends_with(placeholder));
         let (plain, placeholder) = piece.split_at(piece.len() - folded.map_or(0, str::len));
         (plain, placeholder.trim_matches(['<', '>']))
     });

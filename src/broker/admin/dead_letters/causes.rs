@@ -1,10 +1,10 @@
-//! Groups dead letters by cause, which is their error message with ids, dates and numbers masked.
+//! Groups dead letters by cause, which is their error message with addresses, ids, dates and numbers masked.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::LazyLock;
 
 use chrono::{DateTime, Utc};
-use regex::Regex;
+use regex::{Captures, Regex};
 use uuid::Uuid;
 
 use super::DeadLetters;
@@ -26,7 +26,7 @@ pub type Hours = BTreeMap<DateTime<Utc>, i64>;
 pub struct Cause {
     /// A hash of `text` that identifies the cause in URLs and API requests.
     pub key: String,
-    /// The shared error message, with the placeholders `<id>`, `<date>` and `<n>` for the variable parts.
+    /// The shared error message, with the placeholders `<address>`, `<id>`, `<date>` and `<n>`.
     pub text: String,
     /// The number of dead letters with this cause.
     pub letters: i64,
@@ -111,7 +111,7 @@ pub fn is_chosen(cause: &str, keys: &[String]) -> bool {
 fn group_by_cause(rows: Vec<LetterReason>) -> Vec<Cause> {
     let mut causes: HashMap<String, Cause> = HashMap::new();
     for row in rows {
-        let text = signature(&row.reason);
+        let text = cause_of(&row.reason);
         let cause = causes.entry(text).or_insert_with_key(|text| Cause {
             key: key_of(text),
             text: text.clone(),
@@ -131,22 +131,63 @@ fn group_by_cause(rows: Vec<LetterReason>) -> Vec<Cause> {
     causes
 }
 
-/// Normalizes an error message so that similar errors compare equal. Masks ids, dates and numbers, collapses white
-/// space, and keeps the first 120 characters.
-pub fn signature(reason: &str) -> String {
-    static FOLDS: LazyLock<Vec<(Regex, &str)>> = LazyLock::new(|| {
-        let folds = [
-            (r"(?i)\b[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}\b", "<id>"),
-            (r"\b\d{4}-\d{2}-\d{2}(?:[T ]\d{2}:\d{2}(?::\d{2}(?:\.\d+)?)?(?:Z|[+-]\d{2}:?\d{2})?)?\b?", "<date>"),
-            (r"(?i)\b(?:0x)?[0-9a-f]*(?:[0-9][a-f]|[a-f][0-9])[0-9a-f]{7,}\b", "<id>"),
-            (r"\b\d+\b", "<n>"),
-            (r"\s+", " "),
-        ];
-        folds.into_iter().filter_map(|(pattern, with)| Some((Regex::new(pattern).ok()?, with))).collect()
-    });
+/// Patterns with their placeholders, in the order in which they are applied.
+type Masks = Vec<(Regex, &'static str)>;
+
+const IDS_AND_DATES: [(&str, &str); 3] = [
+    (r"(?i-u)\b[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}\b", "<id>"),
+    (r"\b\d{4}-\d{2}-\d{2}(?:[T ]\d{2}:\d{2}(?::\d{2}(?:\.\d+)?)?(?:Z|[+-]\d{2}:?\d{2})?)?\b?", "<date>"),
+    (r"(?i-u)\b(?:0x)?[0-9a-f]*(?:[0-9][a-f]|[a-f][0-9])[0-9a-f]{7,}\b", "<id>"),
+];
+
+/// Matches numbers. The group `keep` matches those that name the kind of an error, and so separate causes.
+const NUMBERS: &str = r#"(?x)
+    (?<keep>
+        (?i-u: (?: \bhttp(?:/[0-9.]+)? | \bsmtp | status | code | \bsignal | \bexited\ with ) [\ :=("'\#-]{1,4} [0-9]{1,3}
+             | (?: errno | sqlstate | error[\ _]?code | \bora ) [\ :=("'\[-]{1,4} [0-9][0-9a-z]{0,4}
+             | (?: error | exception | response | returned | responded(?:\ with)? | failed\ with | \bgot ) [\ :=("'\[]{1,4} [45][0-9]{2}
+        ) \b
+      | ^[45]\d\d (?: [\ :-] | $ )
+      | \b[45]\d\d \ \(? (?: Bad | Unauthorized | Payment | Forbidden | Not | Method | Request | Conflict | Gone | Unprocessable
+                           | Too | Internal | Service | Gateway | Client | Server ) \b
+    )
+    | \b (?: \d+[hm] )* \d+ (?: [.,]\d+ )*"#;
+
+fn masks(patterns: &[&[(&str, &'static str)]]) -> Masks {
+    patterns.concat().into_iter().filter_map(|(pattern, with)| Some((Regex::new(pattern).ok()?, with))).collect()
+}
+
+/// Applies the masks, collapses white space, and keeps the first 120 characters.
+fn masked(reason: &str, masks: &Masks) -> String {
     let start: String = reason.chars().take(CAUSE_CHARS * 8).collect();
-    let folded = FOLDS.iter().fold(start, |text, (pattern, with)| pattern.replace_all(&text, *with).into_owned());
-    folded.trim().chars().take(CAUSE_CHARS).collect()
+    let text = masks.iter().fold(start, |text, (pattern, with)| {
+        let replace = |found: &Captures<'_>| found.name("keep").map_or(*with, |kept| kept.as_str()).to_owned();
+        pattern.replace_all(&text, replace).into_owned()
+    });
+    text.split_whitespace().collect::<Vec<_>>().join(" ").chars().take(CAUSE_CHARS).collect()
+}
+
+/// Normalizes an error message, so that errors with the same remedy compare equal.
+pub fn cause_of(reason: &str) -> String {
+    static MASKS: LazyLock<Masks> = LazyLock::new(|| {
+        let addresses = [(r"\w[\w.+'-]*@[\w-]+(?:\.[\w-]+)+|\b\d{1,3}(?:\.\d{1,3}){3}\b", "<address>")];
+        let others = [
+            // Words with digits, such as `order_17`, `INV20417` and `cus_9s6XKzkNRi`, but not `sha256` or `Int32Error`.
+            (
+                r"\b(?:[A-Za-z][A-Za-z_]*(?:_\d+|\d{5,})|[a-z]{2,5}_[A-Za-z]*\d[A-Za-z\d]*|(?:[A-Za-z]*\d+[A-Za-z]){2}[A-Za-z\d]{6,})\b",
+                "<id>",
+            ),
+            (NUMBERS, "<n>"),
+        ];
+        masks(&[&addresses, &IDS_AND_DATES, &others])
+    });
+    masked(reason, &MASKS)
+}
+
+/// Normalizes an error message as the protocol defines it for `dlq-signatures`: masks ids, dates and whole numbers.
+pub fn signature(reason: &str) -> String {
+    static MASKS: LazyLock<Masks> = LazyLock::new(|| masks(&[&IDS_AND_DATES, &[(r"\b\d+\b", "<n>")]]));
+    masked(reason, &MASKS)
 }
 
 #[cfg(test)]
