@@ -133,6 +133,11 @@ struct Target {
 }
 
 impl Target {
+    /// Whether a consumer group that has completed a message receives its replay too.
+    fn may_repeat(&self) -> bool {
+        !self.only_failed_group && self.into.is_none()
+    }
+
     /// Prints which consumer groups will receive the replayed dead letters, one line per destination queue.
     async fn show_receivers(&self, causes: &[Value], broker: &Broker, out: &mut Out) -> CliResult {
         let places = || causes.iter().flat_map(|cause| cause["places"].as_array()).flatten();
@@ -159,6 +164,7 @@ impl Target {
             };
             let shown =
                 names.iter().map(|name| if *name == QUEUE_MODE_GROUP { "consumers without a group" } else { name });
+            let repeats = self.may_repeat() && names.len() > 1;
             let names = shown.collect::<Vec<_>>().join(", ");
             out.line(if self.only_failed_group {
                 format!("In queue {queue}, each message will go only to the consumer group that failed to process it: {names}")
@@ -167,6 +173,11 @@ impl Target {
             } else {
                 format!("Every consumer group of queue {queue} will receive the messages: {names}")
             })?;
+            if repeats {
+                note(
+                    "Groups that have completed a message will receive it again. To avoid that, pass --only-failed-group.",
+                );
+            }
         }
         Ok(())
     }
@@ -247,7 +258,12 @@ async fn run_job(
         _ => (act, if is_unfiltered { Confirm::Always } else { Confirm::OnTerminal }),
     };
     let facts = json!({"total": total, "truncated": exceeds_sample, "causes": causes});
-    if !dry_run.allows(out, confirm, &format!("{verb} {selection}"), facts)? {
+    let receivers = if act == "replay" && target.may_repeat() {
+        " for all consumer groups, including any that succeeded"
+    } else {
+        ""
+    };
+    if !dry_run.allows(out, confirm, &format!("{verb} {selection}{receivers}"), facts)? {
         return Ok(());
     }
     // Build the request from the user's filters, not from the error groups that were just printed. Those groups cover

@@ -20,9 +20,9 @@ the saved connection selected with `regent context use`. If none is set, it conn
 `~/.config/regent/contexts.json` by default. Only your user can read the file.
 
 Every command that deletes, overwrites or replays data accepts `--dry-run`, and asks for confirmation on a terminal. In a
-script, pass `--yes` to confirm. Without a terminal and without `--yes`, such a command exits with code 2. There are three
-exceptions, which never ask: `regent dlq replay` with a filter, `regent queue` when it changes a queue's options or
-history recording, and `regent context`.
+script, pass `--yes` to confirm. Without a terminal and without `--yes`, such a command exits with code 2. Two commands
+ask only on a terminal, and go ahead in a script: `regent dlq replay` with a filter, and `regent queue` when it changes a
+queue's retention or history recording. `regent context` never asks.
 
 Results go to standard output, and `--json` prints them in a form that a program can parse. Notes, progress and errors go
 to standard error.
