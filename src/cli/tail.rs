@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use chrono::DateTime;
+use chrono::{DateTime, TimeDelta};
 use clap::Args;
 use hyper::Method;
 use serde::Deserialize;
@@ -13,6 +13,11 @@ use super::client::{Broker, query, with_raw};
 use super::names;
 use super::output::{CliResult, Failure, Out, json_line, message_line, note};
 use super::values::{Position, instant, timestamp};
+use crate::broker::inspect::messages::PAGE_MAX;
+use crate::broker::inspect::push_order::{self, Stored};
+
+/// The partitions of one push are assumed to be committed within this time of each other.
+const PUSH_SPREAD: TimeDelta = TimeDelta::seconds(1);
 
 #[derive(Debug, Args)]
 pub struct Tail {
@@ -44,26 +49,59 @@ fn field(message: &Fields, name: &str) -> Value {
     message.get(name).and_then(|raw| serde_json::from_str(raw.get()).ok()).unwrap_or_default()
 }
 
+fn stored(message: &Fields) -> Stored<String> {
+    Stored {
+        partition: field(message, "partitionId").to_string(),
+        offset: ["seq", "frameIdx"].iter().filter_map(|key| field(message, "segment")[key].as_i64()).sum(),
+        at: field(message, "createdAt").as_str().and_then(|at| at.parse().ok()).unwrap_or_default(),
+        id: field(message, "id").as_str().and_then(|id| id.parse().ok()),
+    }
+}
+
+/// Returns the last `lines` messages of a listing in the order of their pushes, and the newest commit time.
+///
+/// The broker lists by commit time, so a page can end in the middle of a push to several partitions, and omit its last
+/// messages. The page is therefore enlarged until it reaches back to an earlier time.
+async fn newest(broker: &Broker, path: &str, lines: usize) -> CliResult<(Vec<Fields>, Value)> {
+    let (mut limit, mut best) = (lines, (Vec::new(), Value::Null));
+    let has_payload = |message: &&Fields| message.get("payload").is_some_and(|payload| payload.get() != "null");
+    loop {
+        let Page { messages } = broker.call(Method::GET, &format!("{path}&limit={limit}"), None).await?;
+        let at = |nth: usize| messages.get(nth - 1).map(|message| stored(message).at);
+        let is_enough = at(lines).zip(at(limit)).is_none_or(|(wanted, oldest)| wanted - oldest > PUSH_SPREAD);
+        let newest = messages.first().map(|newest| field(newest, "createdAt")).unwrap_or_default();
+        let mut messages = push_order::sorted(messages, stored);
+        messages.drain(..messages.len().saturating_sub(lines));
+        // The broker omits payloads from a page that is too large.
+        if messages.iter().filter(has_payload).count() < best.0.iter().filter(has_payload).count() {
+            return Ok(best);
+        }
+        best = (messages, newest);
+        if is_enough || limit >= PAGE_MAX {
+            return Ok(best);
+        }
+        limit = PAGE_MAX.min(limit * 10);
+    }
+}
+
 impl Tail {
     pub async fn run(self, broker: &Broker, out: &mut Out) -> CliResult {
         let scope = [("queue", Some(self.queue.as_str())), ("partition", self.partition.as_deref())];
         let is_all = Position::named(&self.since) == Some(Position::Start);
         let mut from = timestamp(if is_all { DateTime::UNIX_EPOCH } else { instant(&self.since)? });
-        // Fetch at least one message even with `--lines 0`, because `--follow` starts after the newest one.
-        let path = query(&[scope[0], scope[1], ("from", Some(&from)), ("limit", Some(&self.lines.max(1).to_string()))]);
+        let path = format!("/api/v1/messages{}", query(&[scope[0], scope[1], ("from", Some(&from))]));
         let asked_at = timestamp(instant("now")?);
-        let page: Page = broker.call(Method::GET, &format!("/api/v1/messages{path}"), None).await?;
-        for listed in page.messages.iter().rev().filter(|_| self.lines > 0) {
-            let offset: i64 = ["seq", "frameIdx"].iter().filter_map(|key| field(listed, "segment")[key].as_i64()).sum();
-            show(listed, &json!(offset), &field(listed, "createdAt"), out)?;
+        // Fetch at least one message even with `--lines 0`, because `--follow` starts after the newest one.
+        let (messages, newest) = newest(broker, &path, self.lines.max(1) as usize).await?;
+        for listed in messages.iter().filter(|_| self.lines > 0) {
+            show(listed, &json!(stored(listed).offset), &field(listed, "createdAt"), out)?;
         }
-        if page.messages.is_empty() {
+        if messages.is_empty() {
             self.explain_silence(broker, &from).await;
         }
         if !self.follow {
             return Ok(());
         }
-        let newest = page.messages.first().map(|newest| field(newest, "createdAt")).unwrap_or_default();
         from = newest.as_str().map_or(asked_at, str::to_owned);
         let path = query(&[scope[0], scope[1], ("from", Some(&from)), ("followSeconds", Some(&i32::MAX.to_string()))]);
         let each = |line: Fields| match field(&line, "error").as_str() {

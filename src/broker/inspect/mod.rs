@@ -12,6 +12,7 @@ pub mod log;
 mod message;
 mod message_status;
 pub mod messages;
+pub mod push_order;
 pub mod search;
 pub mod tail;
 pub mod traces;

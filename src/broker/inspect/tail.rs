@@ -11,6 +11,7 @@ use tokio::time::Instant;
 
 use super::fetch::{LogReaders, POLL_INTERVAL};
 use super::log::{LocatedRecords, Unread, WrittenFilter};
+use super::push_order::{self, Stored};
 use crate::broker::concurrency::memory::Held;
 use crate::broker::concurrency::memory::Purpose;
 use crate::broker::error::{BrokerError, BrokerResult};
@@ -92,6 +93,12 @@ impl Tail {
             return Ok(Some((Vec::new(), None)));
         }
         let (records, held) = self.readers.inspection.read_next(self.written.tenant, &mut self.unread).await?;
+        let records = push_order::sorted(records, |(place, record)| Stored {
+            partition: place.partition,
+            offset: record.offset.0,
+            at: record.created_at,
+            id: Some(record.frame.id),
+        });
         Ok(Some((records, Some(held))))
     }
 
