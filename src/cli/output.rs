@@ -9,6 +9,8 @@ use hyper::StatusCode;
 use serde_json::Value;
 use serde_json::value::RawValue;
 
+use crate::input::is_control;
+
 /// The reason why a command failed. It determines the exit code.
 #[derive(Debug)]
 pub enum Failure {
@@ -173,12 +175,6 @@ pub fn escape_controls(text: &str) -> String {
         }
     }
     shown
-}
-
-/// Whether a character can control a terminal, break a line or change the direction of writing.
-fn is_control(c: char) -> bool {
-    c.is_control()
-        || matches!(c, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 
 /// Reformats valid JSON as one line that is safe for a terminal and still has the same value.

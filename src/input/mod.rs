@@ -18,6 +18,12 @@ pub fn unquoted(text: &str) -> &str {
     pairs.into_iter().find_map(|(open, close)| text.strip_prefix(open)?.strip_suffix(close)).map_or(text, str::trim)
 }
 
+/// Whether a character can control a terminal, break a line or change the direction of writing.
+pub fn is_control(c: char) -> bool {
+    c.is_control()
+        || matches!(c, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
+}
+
 /// Reads `true`/`false`, `t`/`f`, `1`/`0`, `yes`/`no` or `on`/`off`, in any case.
 pub fn boolean(text: &str) -> Option<bool> {
     let is_one_of = |words: [&str; 5]| words.iter().any(|word| word.eq_ignore_ascii_case(text.trim()));

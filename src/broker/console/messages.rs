@@ -6,7 +6,9 @@ use std::sync::Arc;
 use super::{Console, QUERY_WAIT};
 use crate::broker::error::BrokerResult;
 use crate::broker::inspect::messages::{ListedMessage, MessageFilter};
+use crate::broker::inspect::push_order::{self, Stored};
 use crate::broker::inspect::search::{Resume, Search};
+use crate::store::inspect::messages::GroupFailure;
 
 /// Payloads are truncated to this many bytes.
 const PREVIEW_BYTES: usize = 700;
@@ -34,12 +36,23 @@ fn shortened(mut message: ListedMessage) -> (ListedMessage, Option<usize>) {
 }
 
 impl Console {
+    /// Returns the newest dead letter of each consumer group that has one for this message.
+    pub async fn failures(&self, message: &ListedMessage) -> BrokerResult<Vec<GroupFailure>> {
+        Ok(self.store.group_failures(message.place.partition, message.offset).await?)
+    }
+
     /// Lists the newest messages that match the filter.
     pub async fn messages(&self, filter: &MessageFilter) -> BrokerResult<Option<Arc<MessageList>>> {
         let (inspection, asked) = (self.inspection.clone(), filter.clone());
         let find = async move {
             let page = inspection.list_messages(&asked).await?;
-            let messages = page.messages.into_iter().map(shortened).collect();
+            let oldest_first = push_order::sorted(page.messages, |message| Stored {
+                partition: message.place.partition,
+                offset: message.offset.0,
+                at: message.created_at,
+                id: message.frame.as_ref().map(|frame| frame.id),
+            });
+            let messages = oldest_first.into_iter().rev().map(shortened).collect();
             Ok(Arc::new(MessageList { messages, is_cut: page.is_cut, ..MessageList::default() }))
         };
         // The time window moves with the clock, so the cache key includes only its length.

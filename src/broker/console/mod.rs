@@ -31,6 +31,7 @@ pub use crate::store::admin::seek_preview::SeekPreview;
 use crate::store::admin::seeks::SeekTo;
 pub use crate::store::catalog::queues::QueueOptions;
 pub use crate::store::inspect::console::{GroupPosition, QueueAtMinute, QueueOrder, RankedQueue};
+pub use crate::store::inspect::messages::GroupFailure;
 pub use crate::store::inspect::state::{Tallied, Tally};
 use crate::store::streams::queries::QuerySummary;
 pub use groups::Groups;
@@ -68,7 +69,7 @@ struct Caches {
     overview: ResultCache<TenantId, Overview>,
     groups: ResultCache<TenantId, Arc<Groups>>,
     queues: ResultCache<QueuePage, Arc<[RankedQueue]>>,
-    busiest: ResultCache<TenantId, Arc<[RankedQueue]>>,
+    busiest: ResultCache<(TenantId, i64), Arc<[RankedQueue]>>,
     places: ResultCache<PartitionPage, Arc<[GroupPosition]>>,
     causes: ResultCache<LetterSelection, Arc<[Cause]>>,
     tallies: ResultCache<(Tallied, TenantId, String), Arc<[Tally]>>,
@@ -77,8 +78,8 @@ struct Caches {
     searches: ResultCache<Search, Arc<MessageList>>,
     previews: ResultCache<Seek, Option<SeekPreview>>,
     summaries: ResultCache<QueueName, Option<QueueSummary>>,
-    letters: ResultCache<LetterSelection, Vec<LetterLine>>,
-    minutes: ResultCache<(TenantId, Vec<String>), QueueMinutes>,
+    letters: ResultCache<(LetterSelection, i64), Vec<LetterLine>>,
+    minutes: ResultCache<(TenantId, Vec<String>, TimeDelta), QueueMinutes>,
     broker_minutes: ResultCache<(DateTime<Utc>, TimeDelta), Vec<BrokerPoint>>,
     trends: ResultCache<TrendQuery, Arc<Trends>>,
     new_letters: ResultCache<TenantId, Arc<[NewLetters]>>,
@@ -154,7 +155,7 @@ impl Console {
             }
             Ok(store.ranked_queues(tenant, "", QueueOrder::Pending, (limit, 0)).await?.into())
         };
-        self.caches.busiest.get_or_refresh(&tenant, QUERY_WAIT, find).await
+        self.caches.busiest.get_or_refresh(&(tenant, limit), QUERY_WAIT, find).await
     }
 
     /// Returns the per-minute statistics of at most [`QUEUES_MAX`] queues.
@@ -174,7 +175,7 @@ impl Console {
         let find = async move {
             Ok((end, store.minutes_of_queues(tenant, &asked, end - length, end - TimeDelta::seconds(1)).await?.into()))
         };
-        self.caches.minutes.get_or_refresh(&(tenant, queues), QUERY_WAIT, find).await
+        self.caches.minutes.get_or_refresh(&(tenant, queues, length), QUERY_WAIT, find).await
     }
 
     /// Returns the per-minute statistics of each broker. Every console page needs them, so this method waits for the
@@ -270,7 +271,7 @@ impl Console {
     pub async fn newest_letters(&self, choice: &LetterSelection, limit: i64) -> BrokerResult<Option<Vec<LetterLine>>> {
         let (letters, asked) = (self.dead_letters.clone(), choice.clone());
         let find = async move { letters.newest_of(&asked, limit).await };
-        self.caches.letters.get_or_refresh(choice, QUERY_WAIT, find).await
+        self.caches.letters.get_or_refresh(&(choice.clone(), limit), QUERY_WAIT, find).await
     }
 
     /// Clears the cached results, so that an operator who has just made a change sees its effect.

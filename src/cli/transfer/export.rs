@@ -1,7 +1,7 @@
 //! `regent export`: downloads a queue or a tenant's data as JSON Lines.
 
 use std::fs::{self, File, OpenOptions};
-use std::io::{self, Write};
+use std::io::{self, IsTerminal, Write};
 use std::os::fd::AsFd;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
@@ -15,7 +15,7 @@ use super::signals::Signals;
 use super::wire::{Download, Retry};
 use crate::broker::transfer::format::MESSAGE;
 use crate::cli::client::{Broker, query};
-use crate::cli::output::{CliResult, Failure, Out, counted, note};
+use crate::cli::output::{CliResult, Failure, Out, counted, json_line, note};
 
 #[derive(Debug, Args)]
 pub struct Export {
@@ -86,12 +86,20 @@ impl Export {
         let unwritable = |error: io::Error| incomplete(Failure::Failed(format!("cannot write the export: {error}")));
         let (mut progress, mut bytes) = (Progress::start(), 0);
         while let Some(lines) = download.next(1).await.map_err(incomplete)? {
-            file.write_all(&lines).map_err(unwritable)?;
+            write_lines(file, &lines).map_err(unwritable)?;
             bytes += lines.len() as u64;
             progress.show(out, &format!("{} exported", megabytes(bytes)));
         }
         let (trailer, counts) = download.finish().map_err(incomplete)?;
-        file.write_all(&trailer).map_err(unwritable)?;
+        write_lines(file, &trailer).map_err(unwritable)?;
         Ok((counts.get(MESSAGE).copied().unwrap_or(0), bytes + trailer.len() as u64))
     }
+}
+
+/// Writes whole lines. Control characters are escaped only for a terminal, because that invalidates the checksum.
+fn write_lines(file: &mut File, lines: &[u8]) -> io::Result<()> {
+    if !file.is_terminal() {
+        return file.write_all(lines);
+    }
+    String::from_utf8_lossy(lines).lines().try_for_each(|line| writeln!(file, "{}", json_line(line)))
 }

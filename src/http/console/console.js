@@ -124,6 +124,7 @@ async function refresh(anew) {
       const [old, fresh] = [document, page].map((from) => from.querySelector(selector));
       if (old && fresh && old.textContent !== fresh.textContent) old.replaceWith(fresh);
     }
+    if (page.head.querySelector('title')) document.title = page.title;
     live.replaceWith(page.getElementById('live'));
     if (waiting) part('live').before(Object.assign(document.createElement('button'),
       { type: 'button', className: 'plain', id: 'anew', textContent: `Show ${waiting} new ${waiting === 1 ? 'row' : 'rows'}` }));

@@ -8,6 +8,7 @@ use axum::http::{HeaderMap, header};
 use axum::response::{IntoResponse, Response};
 use maud::{DOCTYPE, Markup, html};
 
+use super::controls::visible_controls;
 use super::rights::Rights;
 use super::text::{State, mark};
 use super::{script_address, style_address};
@@ -44,8 +45,10 @@ pub struct Visitor {
     pub rights: Rights,
     /// The request's `Host` header, used in the curl commands that a page shows when JavaScript is off.
     pub host: String,
-    /// True if `console.js` sent the request to refresh an open page. The response then needs only the main content.
+    /// True if `console.js` sent the request to refresh an open page.
     pub is_refresh: bool,
+    /// False for a refresh during which none of the navigation's counts is on screen.
+    pub needs_navigation: bool,
 }
 
 impl FromRequestParts<AppState> for Visitor {
@@ -59,6 +62,10 @@ impl FromRequestParts<AppState> for Visitor {
             rights: Rights::of(parts, state),
             host: host.to_owned(),
             is_refresh: parts.headers.contains_key("x-parts"),
+            needs_navigation: parts
+                .headers
+                .get("x-parts")
+                .is_none_or(|ids| ids.to_str().is_ok_and(|ids| ids.contains("nav-"))),
         })
     }
 }
@@ -97,7 +104,7 @@ pub fn headers() -> HeaderMap {
 pub fn html_document(title: &str, tab: Option<Tab>, navigation: Markup, content: Markup) -> String {
     let icon = "data:image/svg+xml,%3Csvg xmlns='http://www.w3.org/2000/svg' viewBox='0 0 16 16'%3E%3Cpath \
                 d='M2 4h12M2 8h8M2 12h5' stroke='%230b5c8a' stroke-width='2.4' stroke-linecap='round'/%3E%3C/svg%3E";
-    html! {
+    visible_controls(html! {
         (DOCTYPE)
         html lang="en" {
             head {
@@ -144,8 +151,7 @@ pub fn html_document(title: &str, tab: Option<Tab>, navigation: Markup, content:
                 }
             }
         }
-    }
-    .into_string()
+    })
 }
 
 /// An error that is rendered as an HTML page instead of JSON.

@@ -70,7 +70,7 @@ pub fn lag_bar(leased: i64, lag: i64, most: i64) -> Markup {
     let share = |part: i64| format!("{:.1}%", part as f64 / most.max(1) as f64 * 100.0);
     let waiting = (lag - leased).max(0);
     html! {
-        svg.lane role="img" aria-label={ (count(leased)) " leased, " (count(waiting)) " pending" } {
+        svg.lane role="img" aria-label={ (count(leased)) " leased of " (count(lag)) " pending" } {
             rect.waiting x=(share(leased)) width=(share(waiting)) {}
             rect width=(share(leased)) {}
         }

@@ -161,7 +161,7 @@ async fn page(state: &AppState, visitor: &Visitor, selection: &Selection, notice
     let body = html! {
         (notice)
         dl.facts #facts data-live {
-            div { dt { "Lag" } dd { (known(totals.map(|group| group.lag), count)) } }
+            div { dt { "Pending" } dd { (known(totals.map(|group| group.lag), count)) } }
             div { dt { "Oldest pending message" } dd { (known(totals.map(|group| group.lag_seconds as f64), duration)) } }
             div { dt { "Lagging partitions" } dd { (known(totals, |group| format!("{} of {}", count(group.lagging), count(group.cursors)))) } }
             div { dt { "Registered" } dd { @match totals.and_then(|group| group.registered_at) { Some(at) => (moment(at)), None => span.none { "–" }, } } }

@@ -30,7 +30,7 @@ pub async fn show(state: AppState, visitor: Visitor, PageQuery(query): PageQuery
         section.table.first {
             table {
                 thead { tr {
-                    th.fill { "Consumer group" } th { "Queue" } th.r3 {} th.n { "Lag" } th.n.r2 { "Oldest pending" } th.n.r3 { "Lagging partitions" }
+                    th.fill { "Consumer group" } th { "Queue" } th.r3 {} th.n { "Pending" } th.n.r2 { "Oldest pending" } th.n.r3 { "Lagging partitions" }
                 } }
                 tbody #groups data-live {
                     @for group in &page {

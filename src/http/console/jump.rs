@@ -3,6 +3,7 @@
 use axum::response::IntoResponse;
 use maud::html;
 
+use super::controls::visible_controls;
 use super::frame::{PageQuery, PageResult, Visitor, headers};
 use super::problems::group_name;
 use super::text::link;
@@ -41,5 +42,5 @@ pub async fn jump(state: AppState, visitor: Visitor, PageQuery(query): PageQuery
             li { a href=(link("dead-letters", &[("text", text)])) { "Search dead letters " span.dim { "by error message" } } }
         }
     };
-    Ok((headers(), list.into_string()).into_response())
+    Ok((headers(), visible_controls(list)).into_response())
 }

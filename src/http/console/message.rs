@@ -17,6 +17,7 @@ use super::payload;
 use super::problems::{TEST_GROUP, group_name};
 use super::text::{State as Health, bytes, count, counted, curl, duration, escaped, link, time};
 use crate::broker::admin::dead_letters::{Destination, LetterSelector, ReplayError};
+use crate::broker::console::GroupFailure;
 use crate::broker::inspect::history::{EventKind, MessageEvent};
 use crate::broker::inspect::messages::{ListedMessage, MessageDetail, PartitionCursor};
 use crate::broker::inspect::traces::TraceRow;
@@ -127,6 +128,7 @@ async fn page(state: &AppState, visitor: &Visitor, selection: &Selection, notice
     };
     let MessageDetail { message, dead, held, queue } = detail;
     let events = broker.history().of(&message).await?;
+    let failures = if dead.is_some() { broker.console().failures(&message).await? } else { Vec::new() };
     let traces = match selection.partition.parse() {
         Ok(partition) => broker.inspection().traces_of(tenant, partition, &selection.id).await?,
         Err(_) => Vec::new(),
@@ -157,8 +159,11 @@ async fn page(state: &AppState, visitor: &Visitor, selection: &Selection, notice
             section {
                 div.bar { h2 { "Delivery status by consumer group" } }
                 div #story data-live {
-                    @if let Some((retries, reason)) = &dead { (dead_letter_section(selection, visitor, *retries, reason, &message.cursors)) }
-                    @for cursor in message.cursors.iter() { (group_section(cursor, &message, only_group.as_deref(), &events)) }
+                    @if let Some((retries, reason)) = &dead { (dead_letter_section(selection, visitor, *retries, reason, &message)) }
+                    @for cursor in message.cursors.iter() { (group_section(cursor, &message, only_group.as_deref(), &events, &failures)) }
+                    @if message.cursors.iter().any(|cursor| cursor.committed >= message.offset) {
+                        p.more { "A group moves past a message by completing it, skipping it or giving it up. A failure is shown until its dead letter is replayed or deleted." }
+                    }
                     @if message.cursors.is_empty() { p.more { "This queue has no consumer groups yet." } }
                     @if queue.history_seconds.is_none() && events.is_empty() {
                         p.more { "Delivery times and consumers are not recorded, because message history is turned off for " a href=(link("queue", &[("name", &queue.name)])) { "this queue" } "." }
@@ -195,17 +200,26 @@ async fn page(state: &AppState, visitor: &Visitor, selection: &Selection, notice
     page.show(state, visitor).await
 }
 
+/// Says how many failures led to a dead letter. Its retry count omits the last failure, except for a timer, whose
+/// message has no offset.
+fn attempts(message: &ListedMessage, retries: i32, reason: &str) -> String {
+    if reason.starts_with("maxDeliveries reached") {
+        return "after too many deliveries without an ack".to_owned();
+    }
+    format!("after {}", counted(i64::from(retries) + i64::from(message.offset != Offset::NONE), "failure"))
+}
+
 fn dead_letter_section(
     selection: &Selection,
     visitor: &Visitor,
     retries: i32,
     reason: &str,
-    cursors: &[PartitionCursor],
+    message: &ListedMessage,
 ) -> Markup {
     let path = format!("api/v1/messages/{}/{}", escaped(&selection.partition), escaped(&selection.id));
     html! {
         article.story {
-            header { h3.state.bad { "Dead-lettered" } " " span.dim { "after " (counted(i64::from(retries), "failure")) } }
+            header { h3.state.bad { "Dead-lettered" } " " span.dim { (attempts(message, retries, reason)) } }
             p { code { @if reason.is_empty() { "no error message" } @else { (reason) } } }
             @if visitor.rights.may("replay-letter") {
                 form.acts #letter method="post" action="replay-letter" {
@@ -216,7 +230,7 @@ fn dead_letter_section(
                 }
                 details {
                     summary { "Replay for all consumer groups" }
-                    p { "These groups will receive the message, even if they have already processed it: " (group_names(cursors.iter().map(|cursor| cursor.group.as_str()))) "." }
+                    p { "These groups will receive the message, even if they have already processed it: " (group_names(message.cursors.iter().map(|cursor| cursor.group.as_str()))) "." }
                     button form="letter" name="onlyFailedGroup" value="false" { "Replay for all groups" }
                 }
                 details { summary { "Replay from the command line" } (curl("retry", &visitor.host, "POST", &format!("{path}/retry"), Some(r#"{"onlyFailedGroup":true}"#))) }
@@ -238,14 +252,35 @@ fn group_section(
     message: &ListedMessage,
     only_group: Option<&str>,
     events: &[MessageEvent],
+    failures: &[GroupFailure],
 ) -> Markup {
+    let events = || events.iter().filter(|event| event.group_name == cursor.group);
+    let failure = failures.iter().find(|failure| failure.group_name == cursor.group);
+    let last_event = events().filter(|event| !matches!(event.kind, EventKind::Refused)).max_by_key(|event| event.at);
     let before = message.offset.0 - cursor.committed.0 - 1;
     let is_leased = cursor.leased_to.is_some_and(|end| end >= message.offset);
     let (health, what) = match cursor.lease_expires_at {
         _ if only_group.is_some_and(|only| only != cursor.group) => {
             (Health::Ok, html! { "skips this message, because it was replayed for another group" })
         }
-        _ if before < 0 => (Health::Ok, html! { "has consumed this message" }),
+        _ if message.offset == Offset::NONE => (Health::Unknown, html! { "never received this message" }),
+        // The cursor alone does not tell whether the group succeeded.
+        _ if before < 0 => match (last_event.map(|event| &event.kind), failure) {
+            (Some(EventKind::Completed | EventKind::AutoAcked), None) => {
+                (Health::Ok, html! { "has consumed this message" })
+            }
+            (_, Some(GroupFailure { reason, retry_count, .. })) => (
+                Health::Bad,
+                html! {
+                    "failed to process this message, and gave up " (attempts(message, *retry_count, reason))
+                    @if !reason.is_empty() { ": " code { (reason) } }
+                },
+            ),
+            (Some(EventKind::Failed | EventKind::DeadLetter), None) => {
+                (Health::Bad, html! { "failed to process this message" })
+            }
+            _ => (Health::Unknown, html! { "has moved past this message" }),
+        },
         Some(until) if is_leased => {
             let left = (until - Utc::now()).as_seconds_f64().max(0.0).ceil();
             (Health::Warn, html! { "is processing this message; the lease expires in " (duration(left)) })
@@ -260,7 +295,7 @@ fn group_section(
                 h3 class={ "state " (health.into_str()) } { a href=(address) { (group_name(&cursor.group)) } } " "
                 span.dim { (what) }
             }
-            ol { @for event in events.iter().filter(|event| event.group_name == cursor.group) { (event_row(event)) } }
+            ol { @for event in events() { (event_row(event)) } }
         }
     }
 }

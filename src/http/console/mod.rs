@@ -10,6 +10,7 @@
 pub mod audit;
 pub mod brokers;
 mod cause;
+mod controls;
 pub mod dead_letters;
 mod delete_button;
 pub mod deletions;

@@ -32,16 +32,19 @@ pub async fn enter() -> Response {
 
 pub async fn show(state: AppState, visitor: Visitor, PageQuery(query): PageQuery) -> PageResult {
     let (console, tenant) = (state.broker()?.console(), visitor.caller.tenant);
-    let Findings { problems: needs, is_complete: is_whole, is_cut, omitted } = problems::find(&state, &visitor).await?;
+    let found = problems::find(&state, &visitor).await?;
+    let problem_count = found.count();
+    let Findings { problems: needs, is_complete: is_whole, omitted, .. } = found;
     let queues = console.busiest(tenant, BUSIEST).await?.unwrap_or_default();
     let names: Vec<String> = queues.iter().map(|queue| queue.name.clone()).collect();
     let history = History::read(&state, &visitor, &names).await?;
     let groups = console.groups(tenant).await?;
-    let title = match needs.len() + omitted {
+    let title = match problem_count.number {
         0 if !is_whole => "Checking for problems…".to_owned(),
         0 => "No problems detected".to_owned(),
+        1 if problem_count.is_lower_bound => "At least 1 problem needs attention".to_owned(),
         1 => "1 problem needs attention".to_owned(),
-        number if is_cut => format!("At least {number} problems need attention"),
+        number if problem_count.is_lower_bound => format!("At least {number} problems need attention"),
         number => format!("{number} problems need attention"),
     };
     let totals = console.overview(tenant).await?;
@@ -66,7 +69,7 @@ pub async fn show(state: AppState, visitor: Visitor, PageQuery(query): PageQuery
             }
         }
     };
-    Page::new(Tab::Overview, title, body).with_problems(&needs, omitted).show(&state, &visitor).await
+    Page::new(Tab::Overview, title, body).with_problems(problem_count).show(&state, &visitor).await
 }
 
 /// Renders the summary below the overview's problem list: how many problems did not fit, and the total backlog.
@@ -77,7 +80,7 @@ fn others(groups: Option<&Groups>, totals: Option<Overview>, omitted: usize) -> 
             @if omitted > 0 { "The list leaves out " (counted(omitted as i64, "more problem")) ". " }
             @if behind > problems::NAMED_MAX { a href="groups" { (counted(behind as i64, "consumer group")) " are lagging" } ". " }
             @if let Some(totals) = totals.filter(|totals| totals.queues > 0) {
-                "Backlog of all queues: " a href="queues" { (counted(totals.pending, "message")) } ", including "
+                "Pending in all queues: " a href="queues" { (counted(totals.pending, "message")) } ", including "
                 (count(totals.processing)) " being processed. "
             }
             @if groups.is_none() || totals.is_none() { span data-soon { "Loading more statistics…" } }

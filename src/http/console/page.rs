@@ -6,9 +6,10 @@ use axum::response::IntoResponse;
 use chrono::Utc;
 use maud::{Markup, html};
 
+use super::controls::visible_controls;
 use super::frame::{PageResult, Tab, Visitor, headers, html_document};
-use super::problems::{self, Problem};
-use super::text::{State, count, known, time};
+use super::problems::{self, ProblemCount};
+use super::text::{count, known, time};
 use crate::broker::concurrency::memory::Held;
 use crate::http::request::response_memory::reserved_response;
 use crate::http::state::AppState;
@@ -23,7 +24,7 @@ pub struct Page {
     /// Reserves space in the broker's memory budget for the payloads on this page, until the response has been sent.
     pub held: Option<Held>,
     /// The number of detected problems and their worst severity, for the navigation bar. `None` if not yet computed.
-    pub problems: Option<(usize, Option<State>)>,
+    pub problems: Option<ProblemCount>,
     /// The URL to put in the browser's address bar when this page is the response to a form submission.
     pub address: Option<String>,
     /// Whether automatic refresh is disabled for this page.
@@ -55,11 +56,11 @@ impl Page {
     }
 
     /// Sets the problem count in the navigation bar from an existing list, which saves running the health checks again.
-    pub fn with_problems(self, needs: &[Problem], omitted: usize) -> Page {
-        Page { problems: Some(worst_of(needs, omitted)), ..self }
+    pub fn with_problems(self, problems: ProblemCount) -> Page {
+        Page { problems: Some(problems), ..self }
     }
 
-    /// Renders the page as an HTTP response. For a background refresh of an open page, it renders only `<main>`.
+    /// Renders the page as an HTTP response. For a refresh that needs no navigation, it renders only `<main>`.
     pub async fn show(self, state: &AppState, visitor: &Visitor) -> PageResult {
         let content = html! {
             main #main data-address=[self.address.as_deref()] {
@@ -70,8 +71,8 @@ impl Page {
                 (self.body)
             }
         };
-        let text = if visitor.is_refresh {
-            content.into_string()
+        let text = if !visitor.needs_navigation {
+            visible_controls(content)
         } else {
             html_document(&self.title, Some(self.tab), navigation(state, visitor, &self).await?, content)
         };
@@ -83,29 +84,29 @@ impl Page {
     }
 }
 
-fn worst_of(needs: &[Problem], omitted: usize) -> (usize, Option<State>) {
-    (needs.len() + omitted, needs.iter().map(|need| need.state).min())
-}
-
 async fn navigation(state: &AppState, visitor: &Visitor, page: &Page) -> PageResult<Markup> {
     let console = state.broker()?.console();
     let totals = console.overview(visitor.caller.tenant).await?;
-    let (needs, worst) = match page.problems {
-        Some(needs) => needs,
-        None => problems::find(state, visitor).await.map(|found| worst_of(&found.problems, found.omitted))?,
+    let problems = match page.problems {
+        Some(problems) => problems,
+        None => problems::find(state, visitor).await?.count(),
     };
     let entry = |own: Tab, address: &str, name: &str, beside: Markup| {
         html! { a href=(address) aria-current=[(page.tab == own).then_some("page")] { (name) " " (beside) } }
     };
-    let number = |number: Option<i64>| html! { span { (known(number, count)) } };
+    let number = |id: &str, number: Option<i64>| html! { span id=(id) data-live="always" { (known(number, count)) } };
     Ok(html! {
         (entry(Tab::Overview, "./", "Overview", html! {
-            @if let Some(state) = worst { span class={ "state bare " (state.into_str()) } { (needs) } }
+            span #nav-problems data-live="always" {
+                @if let Some(state) = problems.worst {
+                    span class={ "state bare " (state.into_str()) } { (problems.number) @if problems.is_lower_bound { "+" } }
+                }
+            }
         }))
-        (entry(Tab::Queues, "queues", "Queues", number(totals.map(|totals| totals.queues))))
+        (entry(Tab::Queues, "queues", "Queues", number("nav-queues", totals.map(|totals| totals.queues))))
         (entry(Tab::Groups, "groups", "Consumer groups", html! {}))
         (entry(Tab::Messages, "messages", "Messages", html! {}))
-        (entry(Tab::DeadLetters, "dead-letters", "Dead letters", number(totals.map(|totals| totals.dead_letters))))
+        (entry(Tab::DeadLetters, "dead-letters", "Dead letters", number("nav-letters", totals.map(|totals| totals.dead_letters))))
         (entry(Tab::Keys, "keys", "Keys and locks", html! {}))
         (entry(Tab::Timers, "timers", "Timers", html! {}))
         (entry(Tab::Streams, "streams", "Streams", html! {}))

@@ -62,7 +62,24 @@ pub struct Findings {
     pub is_complete: bool,
 }
 
+/// The number of problems, as both the navigation and the overview's heading show it.
+#[derive(Clone, Copy)]
+pub struct ProblemCount {
+    pub number: usize,
+    /// Whether there may be more problems, because a query was cut short or is still running.
+    pub is_lower_bound: bool,
+    pub worst: Option<State>,
+}
+
 impl Findings {
+    pub fn count(&self) -> ProblemCount {
+        ProblemCount {
+            number: self.problems.len() + self.omitted,
+            is_lower_bound: self.is_cut || !self.is_complete,
+            worst: self.problems.iter().map(|problem| problem.state).min(),
+        }
+    }
+
     /// Returns the first [`NAMED_MAX`] items, and adds the number of remaining items to `self.omitted`.
     fn first<T>(&mut self, mut items: impl Iterator<Item = T>) -> Vec<T> {
         let first = items.by_ref().take(NAMED_MAX).collect();
@@ -209,7 +226,7 @@ fn stuck(group: &GroupTotals) -> Problem {
         id: format!("stuck-{}", row_id(&[&group.queue, &group.group])),
         state: State::Bad,
         title: format!("Consumer group {} has stuck partitions on queue {}", group_name(&group.group), group.queue),
-        why: html! { "The same message is redelivered again and again, and blocks the messages after it. It may be crashing its consumer." },
+        why: html! { "The same message is redelivered again and again, and blocks the messages after it. Its consumer may need longer than the lease time, crash, or keep asking for a retry." },
         sparkline: html! { span.spark {} },
         size: (count(group.stuck), "stuck".to_owned()),
         since: None,

@@ -93,7 +93,7 @@ pub async fn queue_page(state: &AppState, visitor: &Visitor, name: &str, query: 
             section.table {
                 form.bar #selection data-state method="get" action="queue" {
                     input type="hidden" name="name" value=(name);
-                    h2 { @if text.is_empty() { "Partitions with the most lag" } @else { "Partitions" } }
+                    h2 { @if text.is_empty() { "Partitions with the most pending messages" } @else { "Partitions" } }
                     @if !names.is_empty() || all.is_none() {
                         select #choice-group data-live name="group" aria-label="Consumer group" {
                             @for one in &names { option value=(one) selected[*one == group] { (group_name(one)) } }
@@ -160,7 +160,7 @@ pub fn group_table(groups: &[&GroupTotals], is_loaded: bool) -> Markup {
     html! {
         table {
             thead { tr {
-                th.fill { "Group" } th.r3 {} th.n { "Lag" } th.n { "Oldest pending" } th.n.r2 { "Lagging partitions" } th.r3 { "Started from" } th.r2 {}
+                th.fill { "Group" } th.r3 {} th.n { "Pending" } th.n { "Oldest pending" } th.n.r2 { "Lagging partitions" } th.r3 { "Started from" } th.r2 {}
             } }
             tbody #groups data-live {
                 @for group in groups {
@@ -212,7 +212,7 @@ pub async fn partition_table(
     Ok(html! {
         table {
             thead { tr {
-                th.fill { "Partition" } th.r2 { "Leased / pending" } th.n { "Lag" } th.n { "Oldest pending" } th.r2 { "Active lease" } th.n.r3 { "Failures" }
+                th.fill { "Partition" } th.r2 { "Leased share" } th.n { "Pending" } th.n { "Oldest pending" } th.r2 { "Active lease" } th.n.r3 { "Failures" }
                 th.n.r3 { "Committed offset" }
             } }
             tbody #partitions data-live {
@@ -232,9 +232,13 @@ pub async fn partition_table(
             }
         }
         p.more #partitions-seen data-live {
-            @if queue.options.max_deliveries == 0 && places.iter().any(|place| place.stuck_deliveries > 0) {
-                "A stuck partition delivers the same message again and again. If that message crashes its consumer, set the queue option "
-                code { "maxDeliveries" } " so that the message becomes a dead letter after that many deliveries. "
+            @if places.iter().any(|place| place.stuck_deliveries > 0) {
+                "A stuck partition delivers the same message again and again. First check whether the consumer needs longer than the lease time, "
+                "so that its acks are rejected as expired. If so, raise " code { "leaseTime" } ", pop smaller batches or extend the lease. "
+                @if queue.options.max_deliveries == 0 {
+                    "Only if the message crashes its consumer, set " code { "maxDeliveries" }
+                    " to make it a dead letter. That option would also make dead letters of slow jobs that succeed. "
+                }
             }
             @if !is_loaded { span data-soon { "Loading partitions…" } }
             @else if matches > places.len() as i64 {

@@ -22,7 +22,7 @@ pub async fn show(state: AppState, visitor: Visitor, PageQuery(query): PageQuery
         section.table.first {
             table {
                 thead { tr {
-                    th.fill { "Query" } th.r2 { "Source queue" } th.r3 { "Sink queue" } th.n { "Lag" } th.n.r2 { "Oldest pending" }
+                    th.fill { "Query" } th.r2 { "Source queue" } th.r3 { "Sink queue" } th.n { "Pending" } th.n.r2 { "Oldest pending" }
                     th.n { "State size" } th.n.r3 { "Largest partition" } th.n.r3 { "Keys" } th.n.r3 { "Partitions" }
                 } }
                 tbody #queries data-live { @for query in listed.iter().take(QUEUES_MAX) { (row(query, groups.as_deref())) } }
@@ -31,7 +31,7 @@ pub async fn show(state: AppState, visitor: Visitor, PageQuery(query): PageQuery
         p.more #pages data-live {
             @if queries.is_none() || groups.is_none() { span data-soon { "Loading stream queries…" } }
             @else if listed.is_empty() { "No stream queries. A query appears here when a client starts it." }
-            @else { "Lag is the number of messages in the source queue that the query has not processed yet. " }
+            @else { "Pending is the number of messages in the source queue that the query has not processed yet. " }
             @if !from.is_empty() { " " a href="streams" { "First page" } }
             @if let Some(next) = listed.get(QUEUES_MAX) { " " a href=(link("streams", &[("from", &next.name)])) { "Next page" } }
         }

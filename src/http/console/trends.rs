@@ -112,7 +112,7 @@ impl Trend {
                 (self.heading())
                 div.thirds {
                     (self.rates("rate", "Rate"))
-                    (chart("lag", "Lag", "messages", self.axis, &lag))
+                    (chart("lag", "Pending", "messages", self.axis, &lag))
                     (chart("failures", "Failures", "acks/min", self.axis, &failures))
                 }
             }

@@ -117,6 +117,16 @@ pub struct LetterSnapshot {
     pub retry_count: i32,
 }
 
+/// A consumer group's dead letter of a message.
+#[derive(Clone, Debug, sqlx::FromRow)]
+pub struct GroupFailure {
+    pub group_name: String,
+    /// The start of the error message.
+    pub reason: String,
+    /// The number of failures before the last one.
+    pub retry_count: i32,
+}
+
 /// Builds a query for the `queen.log_txns` rows that lie in given offset ranges and were committed in `[$4, $5)`. A
 /// binary search skips the rows from `$5` on. This works because commit times never decrease within a partition
 /// (invariant I7).
@@ -137,6 +147,19 @@ macro_rules! select_runs {
 }
 
 impl Store {
+    /// The newest dead letter that each group has for the message at this offset.
+    pub async fn group_failures(&self, partition: PartitionId, offset: Offset) -> StoreResult<Vec<GroupFailure>> {
+        sqlx::query_as(
+            "SELECT DISTINCT ON (group_name) group_name, left(reason, 300) AS reason, retry_count FROM queen.dead_letters \
+             WHERE partition_id = $1 AND log_offset = $2 ORDER BY group_name, failed_at DESC, id DESC",
+        )
+        .bind(partition.0)
+        .bind(offset.0)
+        .fetch_all(&self.pool)
+        .timed("finding a dead letter")
+        .await
+    }
+
     /// The newest dead letter of one message, from any group.
     pub async fn letter_snapshot(
         &self,

@@ -87,7 +87,7 @@ async fn one_message_tells_its_story_and_its_dead_letter_goes_again() {
     let link = Regex::new(r#"href="(message\?partition=([^&"]+)&amp;id=order-4711[^"]*)""#).unwrap();
     let link = link.captures(&found).unwrap_or_else(|| panic!("{found}"));
     let story = page(&broker, &link[1].replace("&amp;", "&")).await.expect(200).text;
-    for words in ["Dead-lettered", "no card", "has consumed this message", "order-4711"] {
+    for words in ["Dead-lettered", "no card", "failed to process this message", "order-4711"] {
         assert!(story.contains(words), "{words}: {story}");
     }
     let fields = [("partition", &link[2]), ("id", "order-4711")];

@@ -114,7 +114,7 @@ async fn a_lagging_group_is_explained_by_its_own_statistics() {
     for healthy in ["group current", "delayed", "Queue orders", "(test consumer)", "Database queries"] {
         assert!(problems.iter().all(|problem| !problem.contains(healthy)), "{healthy}: {problems:#?}");
     }
-    for statement in [&format!("{} problems need attention", problems.len()), "Backlog of all queues: 39 messages"] {
+    for statement in [&format!("{} problems need attention", problems.len()), "Pending in all queues: 39 messages"] {
         assert!(words(&html).contains(statement), "{statement}: {html}");
     }
 }
@@ -276,9 +276,9 @@ async fn charts_show_their_subject_and_fit_a_young_broker() {
     for (address, captions) in [
         (
             "queue?name=q",
-            ["Rate messages/s pushed 20 acknowledged 30", "Lag messages pending 70", "failed or rejected 8"],
+            ["Rate messages/s pushed 20 acknowledged 30", "Pending messages pending 70", "failed or rejected 8"],
         ),
-        ("group?queue=q&name=g", ["pushed 20 acknowledged 5", "Lag messages pending 40", "failed or rejected 5"]),
+        ("group?queue=q&name=g", ["pushed 20 acknowledged 5", "Pending messages pending 40", "failed or rejected 5"]),
         ("group?queue=q&name=other", ["pushed 20 acknowledged 0", "pending – whole queue 70", "failed or rejected 0"]),
         ("?", ["Traffic messages/min pushed 6 acknowledged 3", "all queues 25", "Busiest queues"]),
     ] {
