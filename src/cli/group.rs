@@ -75,7 +75,7 @@ impl Group {
             [queue] => format!("queue {queue}"),
             _ => counted(queues.len() as u64, "queue"),
         };
-        let backlog = counted(unfinished, "unfinished message");
+        let backlog = counted(unfinished, "pending message");
         let action = format!("permanently delete consumer group {} from {scope}, with {backlog}", self.name);
         let facts = json!({"consumerGroup": self.name, "queues": queues, "totalLag": unfinished});
         if !self.dry_run.allows(out, Confirm::Always, &action, facts)? {
@@ -91,7 +91,7 @@ impl Group {
 }
 
 fn show_partitions(partitions: &[Value], out: &mut Out) -> CliResult {
-    let mut table = Table::new(&["queue", "partition", "lag>", "time lag>", "leased"]);
+    let mut table = Table::new(&["queue", "partition", "pending>", "oldest pending>", "leased"]);
     for partition in partitions.iter().take(PARTITIONS_SHOWN) {
         table.row([
             text_of(&partition["queueName"]),

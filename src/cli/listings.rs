@@ -1,5 +1,7 @@
 //! `regent queues`, `regent groups` and `regent lag`: list queues and consumer groups.
 
+use std::collections::HashSet;
+
 use clap::Args;
 use serde_json::{Value, json};
 
@@ -28,8 +30,8 @@ pub struct Lag {
     /// Show only the consumer groups of this queue
     #[arg(long, short, value_name = "NAME")]
     queue: Option<String>,
-    /// Exit with code 4 if any consumer group's oldest unconsumed message is older than this, such as 5m. A number
-    /// without a unit is in seconds
+    /// Exit with code 4 if the oldest pending message of a consumer group, or of a queue without groups, is older than
+    /// this, such as 5m. A number without a unit is in seconds
     #[arg(long, value_name = "TIME", value_parser = lag_limit)]
     max: Option<i64>,
 }
@@ -45,7 +47,7 @@ impl Queues {
         let mut queues = names::all_queues(broker).await?;
         queues.retain(|queue| text_of(&queue["name"]).to_lowercase().contains(&wanted));
         out.print_result(&json!({ "queues": queues }), |out| {
-            let mut table = Table::new(&["queue", "waiting>", "leased>", "stored>", "dead letters>", "partitions>"]);
+            let mut table = Table::new(&["queue", "pending>", "leased>", "stored>", "dead letters>", "partitions>"]);
             for queue in &queues {
                 let messages = &queue["messages"];
                 let figure = |key: &str| count(&messages[key]);
@@ -65,7 +67,7 @@ impl Queues {
 
 /// Prints one row for each consumer group and queue.
 pub fn show_groups(groups: &[Value], out: &mut Out) -> CliResult {
-    let mut table = Table::new(&["group", "queue", "lag>", "time lag>", "partitions behind>"]);
+    let mut table = Table::new(&["group", "queue", "pending>", "oldest pending>", "lagging partitions>"]);
     for group in groups {
         table.row([
             text_of(&group["name"]),
@@ -87,6 +89,16 @@ async fn groups_of(broker: &Broker, queue: Option<&str>) -> CliResult<Vec<Value>
     Ok(groups)
 }
 
+/// The queues that have a backlog but none of `groups`, because no consumer has run yet. The oldest backlog is first.
+async fn unread_queues(broker: &Broker, queue: Option<&str>, groups: &[Value]) -> CliResult<Vec<Value>> {
+    let read: HashSet<_> = groups.iter().map(|group| group["queueName"].as_str()).collect();
+    let mut queues = names::queues(broker, queue).await?;
+    queues.retain(|queue| queue["messages"]["pending"].as_i64() > Some(0) && !read.contains(&queue["name"].as_str()));
+    queues.sort_by_key(|queue| std::cmp::Reverse(queue["maxTimeLag"].as_i64()));
+    let entry = |queue: &Value| json!({"queueName": queue["name"], "totalLag": queue["messages"]["pending"], "maxTimeLag": queue["maxTimeLag"]});
+    Ok(queues.iter().map(entry).collect())
+}
+
 impl Groups {
     pub async fn run(self, broker: &Broker, out: &mut Out) -> CliResult {
         let groups = groups_of(broker, self.queue.as_deref()).await?;
@@ -98,12 +110,28 @@ impl Lag {
     pub async fn run(self, broker: &Broker, out: &mut Out) -> CliResult {
         let mut groups = groups_of(broker, self.queue.as_deref()).await?;
         let seconds = |group: &Value| group["maxTimeLag"].as_i64().unwrap_or(0);
+        let queues = unread_queues(broker, self.queue.as_deref(), &groups).await?;
         groups.retain(|group| group["totalLag"].as_i64().is_some_and(|lag| lag > 0));
         groups.sort_by_key(|group| std::cmp::Reverse(seconds(group)));
-        out.print_result(&json!({ "groups": groups }), |out| {
-            if groups.is_empty() { out.line("No consumer group is lagging.") } else { show_groups(&groups, out) }
+        let mut result = json!({ "groups": groups });
+        if !queues.is_empty() {
+            result["queuesWithoutGroups"] = json!(queues);
+        }
+        out.print_result(&result, |out| {
+            if !groups.is_empty() {
+                show_groups(&groups, out)?;
+            } else if queues.is_empty() {
+                out.line("No consumer group is lagging.")?;
+            }
+            queues.iter().try_for_each(|queue| {
+                let (name, age) = (text_of(&queue["queueName"]), duration(&queue["maxTimeLag"]));
+                out.line(format!(
+                    "Queue {name} has no consumer group: {} pending, the oldest for {age}.",
+                    count(&queue["totalLag"])
+                ))
+            })
         })?;
-        let is_over = self.max.is_some_and(|max| groups.iter().any(|group| seconds(group) > max));
+        let is_over = self.max.is_some_and(|max| groups.iter().chain(&queues).any(|entry| seconds(entry) > max));
         if is_over { Err(Failure::CheckFailed) } else { Ok(()) }
     }
 }

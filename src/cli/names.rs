@@ -20,10 +20,15 @@ pub fn items(value: &Value) -> Vec<Value> {
 
 /// All queues, with their message counts.
 pub async fn all_queues(broker: &Broker) -> CliResult<Vec<Value>> {
+    queues(broker, None).await
+}
+
+/// The queue with this name or all queues, with their message counts.
+pub async fn queues(broker: &Broker, name: Option<&str>) -> CliResult<Vec<Value>> {
     let mut queues = Vec::new();
     loop {
         let (limit, offset) = (PAGE.to_string(), queues.len().to_string());
-        let path = query(&[("limit", Some(&limit)), ("offset", Some(&offset))]);
+        let path = query(&[("queue", name), ("lag", Some("true")), ("limit", Some(&limit)), ("offset", Some(&offset))]);
         let page = items(&broker.get(&format!("/api/v1/status/queues{path}")).await?["queues"]);
         let is_last = page.len() < PAGE;
         queues.extend(page);

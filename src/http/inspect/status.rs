@@ -19,7 +19,7 @@ use crate::ids::IdSpace;
 
 pub const ROUTES: &[Route] = &[
     route!(get "/api/v1/status/queues" ReadOnly Tenant "List queues with their message counts, one page at a time" => queues)
-        .query(&[FILTER, PAGING])
+        .query(&[FILTER, PAGING, &[Parameter::new("lag", Kind::Boolean, "Include `maxTimeLag`; default false")]])
         .returns(QueueStatusPage::SCHEMA),
     route!(get "/api/v1/status/queues/{queue}" ReadOnly Tenant "Get a queue with its partitions and cursors" => queue)
         .returns(QueueStatus::SCHEMA)
@@ -59,6 +59,9 @@ models! {
         created_at: Time,
         partitions: i64,
         messages: QueueMessages,
+        /// Age in seconds of the oldest pending message, also if the queue has no consumer group. Only with `lag=true`.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        max_time_lag: Option<i64>,
     }
 
     /// Numbers of the messages of a queue by state.
@@ -194,7 +197,7 @@ pub fn delivery_options(queue: &Queue) -> DeliveryOptions {
     }
 }
 
-fn queue_row(queue: &QueueSummary, ids: IdSpace) -> QueueCounts<'_> {
+fn queue_row(queue: &QueueSummary, ids: IdSpace, with_lag: bool) -> QueueCounts<'_> {
     let Totals { total, pending, processing, completed, dead_letters } = queue.into();
     QueueCounts {
         id: ids.queue(queue.id),
@@ -204,15 +207,17 @@ fn queue_row(queue: &QueueSummary, ids: IdSpace) -> QueueCounts<'_> {
         created_at: Time::millis(queue.created_at),
         partitions: queue.partitions,
         messages: QueueMessages { total, pending, processing, completed, dead_letter: dead_letters },
+        max_time_lag: with_lag.then_some(queue.lag_seconds),
     }
 }
 
 pub async fn queues(state: AppState, caller: Caller, query: Query) -> ApiResult {
     let (limit, offset) = paging(&query, LIMIT_DEFAULT, LIMIT_MAX)?;
+    let with_lag = query.boolean("lag")?.unwrap_or(false);
     let inspection = state.broker()?.inspection();
     let queues = inspection.queues(&filter(caller, &query)?, false, limit, offset).await?;
     let ids = inspection.ids();
-    let queues = Rows::new(queues.iter().map(|queue| queue_row(queue, ids)));
+    let queues = Rows::new(queues.iter().map(|queue| queue_row(queue, ids, with_lag)));
     Ok(reply(&QueueStatusPage { queues, pagination: pagination(limit, offset) }))
 }
 

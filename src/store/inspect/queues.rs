@@ -38,6 +38,8 @@ pub struct QueueSummary {
     pub segment_messages: i64,
     /// The stored size in bytes of the queue's segments.
     pub retained_bytes: i64,
+    /// The age of the oldest pending message, or 0 if there is none.
+    pub lag_seconds: i64,
 }
 
 /// The message counts summed over all queues with the same `namespace` option, or with the same `task` option.
@@ -153,6 +155,7 @@ impl Store {
     ) -> StoreResult<Vec<QueueSummary>> {
         sqlx::query_as(
             "SELECT q.id, q.name, q.namespace, q.task, q.created_at, coalesce(s.partitions, 0) AS partitions, \
+               greatest(floor(extract(epoch FROM statement_timestamp() - s.oldest_pending_at)), 0)::bigint AS lag_seconds, \
                coalesce(s.appended - s.evicted, 0) AS total, coalesce(s.pending, 0) AS pending, \
                coalesce(s.processing, 0) AS processing, coalesce(s.consumed, 0) AS consumed, \
                coalesce(s.dead_letters, 0) AS dead_letters, coalesce(s.segments, 0) AS segments, \

@@ -61,7 +61,7 @@ async fn queues_and_groups_are_created_configured_and_deleted() {
             (1, "group biling --delete --yes", "Did you mean billing?"),
             (2, "group billing --delete", "--yes"),
             (0, "group waiting --delete --yes", "was not found"),
-            (0, "group billing --delete --dry-run", "from 2 queues, with 2 unfinished messages"),
+            (0, "group billing --delete --dry-run", "from 2 queues, with 2 pending messages"),
             (0, "group billing -q mails --delete --yes", "Deleted."),
             (0, "queue orders --delete --dry-run --yes", "Would permanently delete queue orders with 1 messages"),
             (0, "push '' 1", "The queue name is empty"),

@@ -61,7 +61,7 @@ async fn files_are_pushed_with_partition_and_id_from_their_fields() {
     fs::create_dir(&home).unwrap();
     let contexts = json!({"current": "here", "contexts": {"here": {"url": broker.address.to_string()}}});
     fs::write(home.join("contexts.json"), utf16(&format!("{contexts:#}"))).unwrap();
-    for (line, piece) in [(&["context", "delete", "here", "--dry-run"][..], "Would delete"), (&["queues"], "WAITING")] {
+    for (line, piece) in [(&["context", "delete", "here", "--dry-run"][..], "Would delete"), (&["queues"], "PENDING")] {
         let mut command = command(&broker, line);
         let output = command.env_remove("REGENT_URL").env("XDG_CONFIG_HOME", folder.path()).output().await.unwrap();
         assert!(printed(&output, 0, line).contains(piece), "{output:?}");

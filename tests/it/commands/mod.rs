@@ -4,6 +4,9 @@ mod administration;
 mod consuming;
 mod files;
 mod options;
+mod reports;
+#[cfg(target_os = "linux")]
+mod workers;
 
 use std::process::{Command, Output, Stdio};
 

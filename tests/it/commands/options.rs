@@ -41,7 +41,7 @@ async fn a_delay_that_outlasts_retention_is_reported() {
         (json!({"retryDelay": "10s", "retryBackoff": 2, "maxWaitTimeSeconds": 60}), Some("retryDelay")),
         (json!({"delayedProcessing": 20, "retentionSeconds": 4, "retentionEnabled": true}), Some("delayedProcessing")),
     ] {
-        let response = broker.configure("q", options).await;
+        let response = broker.configure_reply(&json!({"queue": "q", "options": options})).await.expect(200).json();
         assert_eq!(response["warnings"][0].as_str().and_then(|text| text.split(' ').next()), warning, "{response}");
     }
     let warning = "before they are delivered";
