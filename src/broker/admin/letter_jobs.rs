@@ -71,6 +71,7 @@ impl LetterJobs {
                 "causes must contain cause keys, as returned by GET /api/v1/dlq/causes".to_owned(),
             ));
         }
+        self.letters.staged().store_all(order.choice.tenant, order.choice.queue.as_deref()).await?;
         let job = self.store.create_letter_job(order, OPEN_MAX).await?;
         self.job_created.notify_one();
         job.ok_or_else(|| BrokerError::overloaded("too many dead-letter jobs are running", 5))

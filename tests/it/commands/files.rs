@@ -99,3 +99,11 @@ async fn a_file_is_checked_first_and_a_pipe_reports_how_far_it_came() {
         piped(&broker, 1, &["push", "d", "--text"], format!("a\n\n{}\nc\n", "b".repeat(20_000)).as_bytes()).await;
     assert!(said.contains("the record on line 3. 1 record was stored before it."), "{said}");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_delay_applies_to_every_record() {
+    let broker = TestBroker::start().await;
+    piped(&broker, 0, &["push", "q", "--delay", "1h"], "1 2".as_bytes()).await;
+    let delayed = "SELECT count(*) FROM queen.timers WHERE deliver_at - created_at BETWEEN '60 min' AND '61 min'";
+    assert_eq!(sqlx::query_scalar::<_, i64>(delayed).fetch_one(&broker.db.pool).await.unwrap(), 2);
+}

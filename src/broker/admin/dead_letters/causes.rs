@@ -62,6 +62,7 @@ impl DeadLetters {
 
     /// Converts the selection to a database filter. Returns `None` if the selected queue does not exist.
     async fn filter_of(&self, choice: &LetterSelection) -> BrokerResult<Option<ReasonFilter>> {
+        self.staged().store_before_read(choice.tenant, choice.queue.as_deref()).await;
         let mut filter = ReasonFilter {
             tenant: choice.tenant,
             queue: None,
