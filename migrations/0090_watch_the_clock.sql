@@ -5,7 +5,7 @@
 --   gap_from, gap_until       the longest recent span without a reading, such as a jump forward
 --   back_from, back_to        the readings before and after the last step back
 --   repair_at                 when the stored times are next searched for times in the future
---   repairs                   counts the searches that changed rows, so that brokers refresh their caches
+--   repairs                   counts the finished searches, after which brokers discard the times that they have cached
 CREATE TABLE queen.clock (
     one       boolean PRIMARY KEY DEFAULT true CHECK (one),
     seen_at   timestamptz NOT NULL,

@@ -3,6 +3,7 @@
 pub mod ack;
 pub mod admin;
 pub mod catalog;
+mod clock;
 pub mod concurrency;
 pub mod console;
 mod cycles;

@@ -19,6 +19,7 @@ use crate::broker::admin::moves::watch::TenantWatch;
 use crate::broker::catalog::groups::GroupDirectory;
 use crate::broker::catalog::owners::Owners;
 use crate::broker::catalog::queues::QueueDirectory;
+use crate::broker::clock::ClockWatch;
 use crate::broker::concurrency::batcher::{Batch, Batcher};
 use crate::broker::concurrency::memory::Memory;
 use crate::broker::console::Console;
@@ -356,6 +357,7 @@ impl Broker {
         supervisor.repeat("stream_state", SWEEP_EVERY, &self.streams, |streams| async move { streams.sweep().await });
         self.limits.work(supervisor);
         self.upkeep.work(supervisor);
+        ClockWatch::start(&self.store, &self.ready, &self.drain.destinations, supervisor);
         self.maintenance.tenants().work(supervisor);
         supervisor.run("maintenance", &self.maintenance, |modes, stop| async move { modes.run(&stop).await });
         // The name is a released metric label.

@@ -280,6 +280,8 @@ pub const STATEMENTS: &[&str] = &[
     "walking partitions",
     "watched queues",
     "claiming idle partitions",
+    "repairing times",
+    "watching the clock",
     "listing stream partitions",
     "measuring stream state",
     "reading stream shards",

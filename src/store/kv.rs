@@ -13,7 +13,7 @@ use crate::ids::TenantId;
 use crate::store::Store;
 use crate::store::error::{During, StoreResult, Timed, corrupt};
 use crate::store::messages::segments::AppendTx;
-use crate::store::names::{record_deletions, row_named};
+use crate::store::names::{NameLock, record_deletions, row_named};
 use crate::store::old_versions::within;
 use crate::store::tenant_states::tenant_works;
 
@@ -22,6 +22,12 @@ use crate::store::tenant_states::tenant_works;
 pub struct KeyName {
     pub ns: String,
     pub key: String,
+}
+
+impl KeyName {
+    pub fn lock(&self, tenant: TenantId) -> NameLock {
+        NameLock::of("key", tenant, [&self.ns, &self.key])
+    }
 }
 
 /// The stored state of a key.
@@ -143,7 +149,8 @@ const WRITE: &str = concat!(
     ") k ON true), \
      gone AS (DELETE FROM queen.kv k USING given g WHERE g.value IS NULL AND k.ctid = g.place RETURNING k.tenant, k.ns, k.key, k.row_id),",
     record_deletions!(kv, "$8"),
-    ", changed AS (UPDATE queen.kv k SET version = g.version, expires_at = g.expires_at, updated_at = g.updated_at, value = g.value \
+    ", changed AS (UPDATE queen.kv k SET version = g.version, expires_at = g.expires_at, updated_at = g.updated_at, value = g.value, \
+         expiry_set_at = CASE WHEN k.expires_at = g.expires_at THEN coalesce(k.expiry_set_at, k.updated_at) END \
        FROM given g WHERE g.value IS NOT NULL AND k.ctid = g.place RETURNING 1), \
      put AS (INSERT INTO queen.kv (tenant, ns, key, version, expires_at, updated_at, value) \
        SELECT tenant, ns, key, version, expires_at, updated_at, value FROM given WHERE value IS NOT NULL AND place IS NULL) \

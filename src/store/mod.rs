@@ -5,8 +5,8 @@
 //! A module may import only from the modules before it: `error`, `check`, `sequences`, `database`, `statement`,
 //! `row_addresses`, `old_versions`, `tenant_states`, `catalog`, `retention`, `messages`, `names`, `dead_letters`,
 //! `pop`, `ack`, `kv`, `kv_quotas`, `limits`, `timers`, `staged`, `staged_timers`, `spool`, `transaction`, `streams`,
-//! `removals`, `statistics`, `inspect`, `admin`, `notify`, `transfer`, `pool_sizes`. The statements of push, pop and
-//! ack are in the `sql` folders of `messages`, `pop` and `ack`.
+//! `removals`, `statistics`, `inspect`, `admin`, `notify`, `transfer`, `clock`, `pool_sizes`. The statements of push,
+//! pop and ack are in the `sql` folders of `messages`, `pop` and `ack`.
 //!
 //! # Lock order
 //!
@@ -60,6 +60,7 @@
 //! a separate statement after it has locked.
 //!
 //! **Use the database's clock.** It alone decides when a lease expires, and it supplies the commit times of segments.
+//! It can be wrong, so store every due time with the time of writing, and list it in `clock/repair.rs`.
 //!
 //! **Write joins so that the planner can only use an index lookup.** Each connection plans a statement once, possibly
 //! while the statistics still describe a table as tiny. PostgreSQL would then choose to scan the whole table, and keep
@@ -84,6 +85,7 @@ pub mod ack;
 pub mod admin;
 pub mod catalog;
 pub mod check;
+pub mod clock;
 pub mod database;
 pub mod dead_letters;
 pub mod inspect;

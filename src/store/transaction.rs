@@ -159,7 +159,8 @@ impl AppendTx {
             ", batch_end = CASE WHEN n.release THEN NULL ELSE c.batch_end END, \
                  worker_id = CASE WHEN n.release THEN NULL ELSE c.worker_id END, \
                  lease_expires_at = CASE WHEN n.release THEN NULL ELSE c.lease_expires_at END, \
-                 lease_acquired_at = CASE WHEN n.release THEN NULL ELSE c.lease_acquired_at END, \
+                 lease_acquired_at = CASE WHEN n.held > 0 THEN statement_timestamp() \
+                   WHEN n.release AND c.not_before IS NULL THEN NULL ELSE c.lease_acquired_at END, \
                  not_before = CASE WHEN n.held IS NULL THEN c.not_before \
                    WHEN n.held > 0 THEN statement_timestamp() + make_interval(secs => n.held) END \
                FROM unnest($1::bigint[], $2::int[], $3::bigint[], $4::int[], $5::boolean[], $6::float8[]) \

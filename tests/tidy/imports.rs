@@ -14,12 +14,12 @@ const ORDERS: [(&str, &str); 3] = [
         "src/store",
         "error check sequences database statement row_addresses old_versions tenant_states catalog retention messages names
          dead_letters pop ack kv kv_quotas limits timers staged staged_timers spool transaction streams removals statistics inspect
-         admin notify transfer pool_sizes",
+         admin notify transfer clock pool_sizes",
     ),
     (
         "src/broker",
         "error concurrency messages catalog limits ready statistics ack notify spool push staged pop kv timers streams
-         transaction retention transfer admin inspect console cycles gauges start",
+         transaction retention clock transfer admin inspect console cycles gauges start",
     ),
     (
         "src/http",

@@ -1,5 +1,6 @@
 //! The checks behind `regent doctor`: they find unsafe or slow configurations and advise how to fix them.
 
+mod clock;
 mod moves;
 pub mod vacuum;
 
@@ -83,6 +84,7 @@ impl Console {
             peers_silent: silent.into_iter().map(|peer| peer.name).collect(),
         };
         let mut findings = run_checks(&self.store.check().await?, &server, &environment);
+        findings.push(clock::finding(&self.store.future_times().await?));
         findings.extend(vacuum::findings(&self.vacuum.query_blockers().await?));
         findings.extend(self.store.all_tenant_states().await?.iter().filter_map(moves::finding));
         Ok(findings)

@@ -45,7 +45,7 @@ pub struct Decided {
 /// Returns the advisory locks that the operations need.
 pub fn locks(tenant: TenantId, operations: &[Operation]) -> impl Iterator<Item = NameLock> {
     let keys = operations.iter().filter_map(move |operation| match operation {
-        Operation::Write(write) => Some(NameLock::of("key", tenant, [&write.name.ns, &write.name.key])),
+        Operation::Write(write) => Some(write.name.lock(tenant)),
         _ => None,
     });
     keys.chain(operations.iter().filter_map(claim_of).map(move |claim| claim.lock(tenant)))

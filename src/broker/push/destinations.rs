@@ -26,7 +26,7 @@ pub struct Destinations {
     store: Store,
     queues: QueueDirectory,
     /// Caches, for each queue, when an earlier queue of the same name was last deleted. An entry cannot become stale
-    /// while its queue exists.
+    /// while its queue exists, unless the clock was wrong.
     deletions: Arc<MetadataCache<QueueId, Option<QueueDeletion>>>,
 }
 
@@ -67,6 +67,11 @@ impl Destinations {
         let deletion = self.store.queue_deletion(name).await?;
         self.deletions.insert(ticket, deletion.clone());
         Ok(Destination { queue, deletion })
+    }
+
+    /// Drops the cached deletion times, after those from a wrong clock were repaired.
+    pub fn forget_deletions(&self) {
+        self.deletions.forget_all();
     }
 
     /// Drops the cached queue of this name, after a write has found it deleted or reconfigured.

@@ -69,7 +69,9 @@ const RENEW_LABEL: &str = "UPDATE queen.label_subscriptions SET seen_at = clock_
 const SUBSCRIBE_TO_LABEL: &str = "WITH caught_up AS ( \
        INSERT INTO queen.consumer_groups (queue_id, name, mode, subscribed_at, registered_at, conflation) \
        SELECT q.id, s.group_name, s.mode, \
-         CASE WHEN s.mode = 'timestamp' THEN s.subscribed_at ELSE q.created_at - interval '1 minute' END, \
+         CASE WHEN s.mode = 'timestamp' THEN s.subscribed_at \
+           WHEN q.created_at > clock_timestamp() THEN least(s.seen_at, clock_timestamp()) - interval '1 minute' \
+           ELSE q.created_at - interval '1 minute' END, \
          clock_timestamp(), s.conflation \
        FROM queen.label_subscriptions s CROSS JOIN LATERAL ( \
          SELECT id, created_at FROM queen.queues WHERE tenant = s.tenant AND s.namespace IN ('', namespace) \

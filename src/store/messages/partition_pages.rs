@@ -52,7 +52,8 @@ macro_rules! descending_page {
 macro_rules! pending {
     () => {
         "p.last_offset >= p.log_start AND CASE WHEN c.partition_id IS NOT NULL THEN c.committed < p.last_offset \
-           ELSE g.mode IS DISTINCT FROM 'new' OR p.last_write_at >= g.subscribed_at - interval '1 minute' END"
+           ELSE g.mode IS DISTINCT FROM 'new' \
+             OR p.last_write_at >= queen.start_time(g.subscribed_at, g.registered_at) - interval '1 minute' END"
     };
 }
 

@@ -198,7 +198,7 @@ pub(in crate::store) async fn shorten(
 macro_rules! of_empty {
     ($columns:literal) => {
         concat!(
-            "SELECT k.kind, p.queue_id, greatest(statement_timestamp(), p.last_write_at) AS at, ",
+            "SELECT k.kind, p.queue_id, statement_timestamp() AS at, ",
             $columns,
             " FROM",
             listed_partitions!(),

@@ -99,6 +99,14 @@ const RESCHEDULE: &str = concat!(
        AND n.token = CASE WHEN isfinite(r.check_at) THEN (extract(epoch FROM r.check_at) * 1000000)::bigint END"
 );
 
+/// SQL for the time from which the age of a segment or a row of hashes counts. This is its commit time, unless a wrong
+/// clock has put that in the future.
+macro_rules! aged_from {
+    () => {
+        " CASE WHEN created_at > p.at THEN queen.aged_from(created_at, xmin) ELSE created_at END AS created_at "
+    };
+}
+
 /// Deletes the expired segments at the start of each partition in `$1`. The partitions must be locked. Returns the
 /// numbers of deleted segments and messages for each retention rule.
 ///
@@ -134,7 +142,9 @@ const DELETE_SEGMENTS: &str = concat!(
          CASE WHEN s.created_at < p.completed_before AND s.base_offset + s.message_count - 1 <= p.slowest THEN 1 \
               WHEN s.created_at < p.aged_before THEN 2 WHEN s.created_at < p.waited_before THEN 3 END AS rule \
        FROM p CROSS JOIN LATERAL ( \
-         SELECT s.base_offset, s.message_count, s.payload_bytes, s.created_at FROM queen.log_segments s \
+         SELECT s.base_offset, s.message_count, s.payload_bytes,",
+    aged_from!(),
+    "FROM queen.log_segments s \
          WHERE s.partition_id = p.id AND s.base_offset >= p.log_start ORDER BY s.base_offset LIMIT $2) s), \
      kept AS (SELECT id, min(base_offset) AS first FROM walked WHERE rule IS NULL OR bytes_before > $3 GROUP BY id), \
      doomed AS MATERIALIZED (SELECT w.* FROM walked w LEFT JOIN kept k USING (id) \
@@ -158,7 +168,9 @@ const DELETE_SEGMENTS: &str = concat!(
            - make_interval(secs => least(p.completed, p.aged, p.waited)) \
          ELSE f.created_at END AS oldest_at \
        FROM started s JOIN p USING (id) LEFT JOIN LATERAL ( \
-         SELECT f.base_offset, f.created_at FROM queen.log_segments f \
+         SELECT f.base_offset,",
+    aged_from!(),
+    "FROM queen.log_segments f \
          WHERE f.partition_id = s.id AND f.base_offset >= s.log_start ORDER BY f.base_offset LIMIT 1) f ON true \
        LEFT JOIN walked w ON w.id = s.id AND w.base_offset = f.base_offset), \
      finished AS (DELETE FROM queen.log_age_lists l \
@@ -188,18 +200,23 @@ const DELETE_HASHES: &str = concat!(
      doomed AS MATERIALIZED ( \
        SELECT p.id, t.base_offset, t.base_offset + octet_length(t.hashes) / 16 AS after \
        FROM p CROSS JOIN LATERAL ( \
-         SELECT t.*, sum(octet_length(t.hashes)) OVER (ORDER BY t.base_offset) - octet_length(t.hashes) AS bytes_before \
-         FROM (SELECT base_offset, hashes, created_at FROM queen.log_txns t \
+         SELECT t.*, sum(octet_length(t.hashes)) OVER (ORDER BY t.base_offset) - octet_length(t.hashes) AS bytes_before, \
+           max(t.created_at) OVER (ORDER BY t.base_offset) AS newest_at \
+         FROM (SELECT base_offset, hashes,",
+    aged_from!(),
+    "FROM queen.log_txns t \
            WHERE t.partition_id = p.id AND t.base_offset >= p.txns_start ORDER BY t.base_offset LIMIT $2) t) t \
-       WHERE t.created_at < p.purged_before AND t.bytes_before <= $3), \
+       WHERE t.newest_at < p.purged_before AND t.bytes_before <= $3), \
      deleted AS (DELETE FROM queen.log_txns t USING doomed d \
        WHERE t.partition_id = ANY (ARRAY[d.id]) AND t.base_offset = d.base_offset), \
      started AS (SELECT p.id, p.place, coalesce(max(d.after), p.txns_start) AS txns_start FROM p LEFT JOIN doomed d USING (id) \
        GROUP BY p.id, p.place, p.txns_start), \
      moved AS (UPDATE queen.log_partitions l SET txns_start = s.txns_start FROM started s \
        WHERE l.ctid = s.place AND l.txns_start < s.txns_start), \
-     next AS MATERIALIZED (SELECT s.id, f.created_at FROM started s CROSS JOIN LATERAL ( \
-         SELECT f.created_at FROM queen.log_txns f WHERE f.partition_id = s.id AND f.base_offset >= s.txns_start \
+     next AS MATERIALIZED (SELECT s.id, f.created_at FROM started s JOIN p USING (id) CROSS JOIN LATERAL ( \
+         SELECT",
+    aged_from!(),
+    "FROM queen.log_txns f WHERE f.partition_id = s.id AND f.base_offset >= s.txns_start \
          ORDER BY f.base_offset LIMIT 1) f), \
      finished AS (DELETE FROM queen.log_age_lists l \
        USING (SELECT *, 1::smallint AS kind FROM unnest($4::int[], $5::timestamptz[], $6::bigint[]) \

@@ -433,7 +433,7 @@ impl Store {
              counted AS (SELECT m.push_messages, m.ack_success, CASE WHEN m.bucket > c.minute - interval '5 minutes' THEN 1 \
                  WHEN bool_or(m.bucket = c.minute) OVER (PARTITION BY m.broker) THEN 1 - c.part ELSE 1 END AS share \
                FROM queen.broker_minutes m, clock c \
-               WHERE m.bucket >= (SELECT minute - interval '5 minutes' FROM clock)) \
+               WHERE m.bucket >= (SELECT minute - interval '5 minutes' FROM clock) AND m.bucket < now() + interval '5 minutes') \
              SELECT coalesce(sum(push_messages * share), 0)::float8, coalesce(sum(ack_success * share), 0)::float8 FROM counted",
         )
         .bind(WRITTEN_WITHIN_SECONDS)
@@ -447,7 +447,8 @@ impl Store {
         sqlx::query_as(
             "SELECT coalesce(sum(m.push_messages), 0)::float8, coalesce(sum(m.ack_success), 0)::float8 \
              FROM queen.queue_minutes m CROSS JOIN LATERAL (SELECT tenant FROM queen.queues q WHERE q.id = m.queue_id LIMIT 1) q \
-             WHERE m.bucket > statement_timestamp() - make_interval(secs => $1) - interval '6 minutes' AND q.tenant = $2",
+             WHERE m.bucket > statement_timestamp() - make_interval(secs => $1) - interval '6 minutes' \
+               AND m.bucket < now() + interval '5 minutes' AND q.tenant = $2",
         )
         .bind(WRITTEN_WITHIN_SECONDS)
         .bind(tenant.0)

@@ -100,7 +100,8 @@ impl Store {
     }
 
     /// Lists up to `limit` partitions for which a stream query has state, in id order after `after`. With
-    /// `untouched_ms`, it lists only partitions in which no key was stored for that long.
+    /// `untouched_ms`, it lists only partitions in which no key was stored for that long. A time that a wrong
+    /// clock has put that far in the future counts too.
     pub async fn list_shards(
         &self,
         tenant: TenantId,
@@ -116,7 +117,7 @@ impl Store {
             ") p CROSS JOIN LATERAL (SELECT name FROM queen.queues WHERE id = p.queue_id OFFSET 0) q \
              WHERE t.state_id = (SELECT CASE WHEN tenant = $1 THEN state_id END FROM queen.stream_queries WHERE id = $2) \
                AND t.wire_id > $3 \
-               AND ($4::float8 IS NULL OR date_part('epoch', statement_timestamp() - t.updated_at) * 1000 >= $4) \
+               AND ($4::float8 IS NULL OR abs(date_part('epoch', statement_timestamp() - t.updated_at)) * 1000 >= $4) \
              ORDER BY t.wire_id LIMIT $5"
         ))
         .bind(tenant.0)

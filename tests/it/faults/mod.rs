@@ -11,3 +11,4 @@ mod overtaken;
 mod pops;
 mod processes;
 mod pushes;
+mod wrong_clock;

@@ -3,7 +3,7 @@
 use crate::harness::Database;
 
 /// The tables that exports carry, each with its number of columns.
-const CARRIED: &str = "consumer_groups:13 dead_letters:17 group_replays:5 kv:8 kv_quota:6 label_subscriptions:8 log_consumers:15 \
+const CARRIED: &str = "consumer_groups:13 dead_letters:17 group_replays:5 kv:9 kv_quota:6 label_subscriptions:8 log_consumers:15 \
     log_partitions:9 log_segments:7 log_txns:5 queue_subscriptions:7 queues:32 staged_messages:9 \
     staged_timers:13 stream_queries:9 stream_shards:9 stream_state:9 tenant_limits:6 timers:23";
 /// The tables that exports leave out, because they are derived, hold history, or belong to the database.

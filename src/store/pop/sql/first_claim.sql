@@ -24,11 +24,12 @@ placed AS MATERIALIZED (
   SELECT p.*, g.conflation,
     CASE
       WHEN g.mode = 'all' THEN p.log_start - 1
-      WHEN p.last_write_at < g.subscribed_at - interval '1 minute' THEN p.last_offset
-      WHEN (SELECT s.created_at FROM queen.log_segments s WHERE s.partition_id = p.id AND s.base_offset >= p.log_start
-        ORDER BY s.base_offset LIMIT 1) >= g.subscribed_at THEN p.log_start - 1
-      ELSE queen.last_skipped(p.id, p.log_start, p.last_offset, g.subscribed_at,
-        CASE g.mode WHEN 'new' THEN g.snapshot END)
+      WHEN p.last_write_at < queen.start_time(g.subscribed_at, g.registered_at) - interval '1 minute' THEN p.last_offset
+      WHEN (SELECT s.created_at >= g.subscribed_at AND pg_visible_in_snapshot(s.writer, g.snapshot) IS NOT TRUE
+        FROM queen.log_segments s WHERE s.partition_id = p.id AND s.base_offset >= p.log_start
+        ORDER BY s.base_offset LIMIT 1) THEN p.log_start - 1
+      ELSE queen.last_skipped(p.id, p.log_start, p.last_offset, queen.start_time(g.subscribed_at, g.registered_at),
+        CASE g.mode WHEN 'new' THEN g.snapshot END, g.snapshot_origin)
     END AS committed
   FROM p CROSS JOIN LATERAL (SELECT * FROM queen.consumer_groups WHERE id = p.group_id OFFSET 0) g
   WHERE g.id = ANY (ARRAY (SELECT id FROM kept)) AND g.queue_id = p.queue_id),

@@ -1,0 +1,47 @@
+//! Records readings of the database's clock, and repairs the times that were stored while it was ahead
+//! (`docs/adr/wrong-clock.md`).
+
+pub mod future_times;
+pub mod keys;
+pub mod pages;
+pub mod readings;
+pub mod repair;
+pub mod timers;
+
+use chrono::{DateTime, TimeDelta, Utc};
+
+const REPAIRING: &str = "repairing times";
+
+/// Smaller changes of the clock are ignored. The SQL function `queen.start_time` uses the same value.
+pub const TOLERANCE: TimeDelta = TimeDelta::seconds(5);
+/// A row can be written this long after the last reading before a step. Such rows move by the same amount as all
+/// others, which keeps timers in order.
+const UNOBSERVED: TimeDelta = TimeDelta::seconds(2);
+
+/// One search for the times that were stored before the clock stepped back.
+#[derive(Clone, Copy, Debug)]
+pub struct Repair {
+    /// The first reading after the step.
+    pub stepped_to: DateTime<Utc>,
+    /// The size of the step.
+    pub step: TimeDelta,
+    /// If set, only the waits that should end by this time are moved.
+    pub horizon: Option<DateTime<Utc>>,
+}
+
+impl Repair {
+    /// Returns how far to move back the times of a row that claims to have been written at `written_at`.
+    pub fn shift(&self, written_at: DateTime<Utc>, now: DateTime<Utc>) -> TimeDelta {
+        if written_at > now + TOLERANCE { self.step.max(written_at - now - UNOBSERVED) } else { TimeDelta::zero() }
+    }
+
+    /// Whether to move a wait that should end at `due_at`.
+    pub fn covers(&self, due_at: DateTime<Utc>) -> bool {
+        self.horizon.is_none_or(|horizon| due_at <= horizon)
+    }
+}
+
+/// An SQL condition that `time` is in the future.
+fn is_future(time: &str) -> String {
+    format!("{time} > clock_timestamp() + interval '{} seconds'", TOLERANCE.num_seconds())
+}

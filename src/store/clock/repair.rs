@@ -1,0 +1,114 @@
+//! The stored times that a single `UPDATE` can repair. A new table with a due time belongs in [`STORED_TIMES`].
+//!
+//! A due time in the future proves nothing, so each entry names a time that cannot be in the future, usually that at
+//! which the row was written. A repair moves that time too, and is therefore safe to repeat. It skips locked rows, and
+//! those of tenants that are being moved.
+
+use sqlx::AssertSqlSafe;
+
+use super::pages::{IN_PAGES, Pages};
+use super::{REPAIRING, Repair, UNOBSERVED, is_future};
+use crate::store::Store;
+use crate::store::error::{StoreResult, Timed};
+use crate::store::tenant_states::tenant_works;
+
+/// How to repair one table. The SQL may use the row `t`, and `r.stepped_to`, `r.horizon` and `r.shift` of [`Repair`].
+#[derive(Debug)]
+pub struct StoredTime {
+    pub table: &'static str,
+    /// The name under which `regent doctor` reports the rows.
+    pub(super) reported_as: Option<&'static str>,
+    /// A row is repaired only if this time is in the future.
+    pub(super) written_at: &'static str,
+    condition: &'static str,
+    assignments: &'static str,
+}
+
+impl StoredTime {
+    /// An entry for the brokers' own bookkeeping, in which an early time does no harm.
+    const fn internal(table: &'static str, written_at: &'static str, assignments: &'static str) -> StoredTime {
+        StoredTime { table, reported_as: None, written_at, condition: "true", assignments }
+    }
+
+    const fn only_if(self, condition: &'static str) -> StoredTime {
+        StoredTime { condition, ..self }
+    }
+}
+
+pub const STORED_TIMES: &[StoredTime] = &[
+    StoredTime {
+        table: "consumer_groups",
+        reported_as: Some("consumer groups"),
+        written_at: "registered_at",
+        condition: "NOT fenced",
+        assignments: "registered_at = r.stepped_to, subscribed_at = CASE WHEN subscribed_at <= registered_at \
+            THEN least(subscribed_at, r.stepped_to - interval '1 minute') ELSE subscribed_at END",
+    },
+    // The spool quarantines the pushes from before this time. The margin covers those before the step was noticed.
+    StoredTime {
+        table: "deleted_queues",
+        reported_as: Some("queue deletions"),
+        written_at: "deleted_at",
+        condition: "true",
+        assignments: "deleted_at = r.stepped_to - interval '5 seconds'",
+    },
+    StoredTime {
+        table: "log_consumers",
+        reported_as: Some("leases and retry delays"),
+        written_at: "CASE WHEN coalesce(lease_expires_at, not_before) IS NOT NULL THEN lease_acquired_at END",
+        condition: "least(lease_expires_at, not_before) - r.shift <= r.horizon \
+            AND (SELECT NOT fenced FROM queen.consumer_groups WHERE id = group_id)",
+        assignments: "lease_acquired_at = lease_acquired_at - r.shift, lease_expires_at = lease_expires_at - r.shift, \
+            not_before = not_before - r.shift",
+    },
+    StoredTime {
+        table: "staged_timers",
+        reported_as: Some("delayed messages from SQL"),
+        written_at: "CASE WHEN NOT is_absolute THEN staged_at END",
+        condition: concat!("deliver_at - r.shift <= r.horizon AND", tenant_works!()),
+        assignments: "staged_at = staged_at - r.shift, deliver_at = deliver_at - r.shift",
+    },
+    StoredTime::internal(
+        "tenant_states",
+        "changed_at",
+        "changed_at = changed_at - r.shift, expires_at = expires_at - r.shift",
+    )
+    .only_if("expires_at - r.shift <= r.horizon"),
+    StoredTime::internal("brokers", "last_seen", "last_seen = now()"),
+    StoredTime::internal("brokers", "present_since", "present_since = now()"),
+    StoredTime::internal("broker_words", "said_at", "said_at = now()"),
+    // A broker holds a job for 15 seconds, and pauses the deletion of hashes for 10 minutes.
+    StoredTime::internal("letter_jobs", "due_at - interval '15 seconds'", "due_at = now() + interval '15 seconds'")
+        .only_if(tenant_works!()),
+    StoredTime::internal(
+        "loop_leases",
+        "held_until - interval '10 minutes'",
+        "held_until = now() + interval '10 minutes'",
+    ),
+    StoredTime::internal("group_replays", "check_at", "check_at = now(), noted_at = least(noted_at, now())"),
+    StoredTime::internal("label_subscriptions", "seen_at", "seen_at = now()")
+        .only_if(concat!("r.horizon = 'infinity' AND", tenant_works!())),
+    StoredTime::internal("log_age_lists", "oldest_at", "oldest_at = now()"),
+    StoredTime::internal("retention_rechecks", "queued_at", "queued_at = now()"),
+    StoredTime::internal("retention_queues", "nullif(check_at, 'infinity')", "check_at = now()"),
+];
+
+impl Store {
+    /// Repairs the rows in these pages.
+    pub async fn repair_times(&self, times: &StoredTime, pages: Pages, repair: &Repair) -> StoreResult<()> {
+        let StoredTime { table, written_at, condition, assignments, .. } = times;
+        let (is_future, unobserved) = (is_future(written_at), UNOBSERVED.num_seconds());
+        // The shift is built from seconds, because the length of an interval's days depends on the time zone.
+        let sql = format!(
+            "WITH wrong AS MATERIALIZED ( \
+               SELECT t.ctid AS place, r.* FROM queen.{table} t CROSS JOIN LATERAL ( \
+                 SELECT $3::timestamptz AS stepped_to, coalesce($4::timestamptz, 'infinity') AS horizon, \
+                   make_interval(secs => greatest($5, date_part('epoch', {written_at} - now()) - {unobserved})) AS shift) r \
+               WHERE {IN_PAGES} AND {is_future} AND {condition} FOR NO KEY UPDATE OF t SKIP LOCKED) \
+             UPDATE queen.{table} t SET {assignments} FROM wrong r WHERE t.ctid = r.place"
+        );
+        let query = sqlx::query(AssertSqlSafe(sql)).bind(pages.start()).bind(pages.end());
+        let query = query.bind(repair.stepped_to).bind(repair.horizon).bind(repair.step.as_seconds_f64());
+        query.execute(&self.claims).timed(REPAIRING).await.map(drop)
+    }
+}

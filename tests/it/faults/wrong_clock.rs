@@ -1,0 +1,226 @@
+//! The database's clock is wrong for a moment, and is then corrected.
+
+use chrono::{DateTime, TimeDelta, Timelike, Utc};
+use serde_json::{Value, json};
+use sqlx::{Executor, PgPool};
+
+use crate::harness::{BrokerProcess, Client, Clock, PATIENCE, Pop, Server, comes_true, eventually};
+
+/// Not a whole number of hours, so that a schedule which is merely shifted is noticed.
+const JUMP: i64 = 8 * 3600 + 1000;
+const DAY: i64 = 86_400;
+
+/// A database and a broker that share a clock.
+struct Machine {
+    broker: BrokerProcess,
+    pool: PgPool,
+    clock: Clock,
+    _server: Server,
+}
+
+impl Machine {
+    async fn start() -> (Machine, Client) {
+        let clock = Clock::new();
+        let server = Server::with_clock(&clock, "max_connections = 60\nshared_buffers = 16MB\n");
+        let url = server.url("postgres");
+        let broker = BrokerProcess::on_with(&url, &clock.variables()).await;
+        let client = broker.client();
+        let machine = Machine { broker, pool: PgPool::connect(&url).await.unwrap(), clock, _server: server };
+        machine.set_ahead(0).await;
+        (machine, client)
+    }
+
+    /// Sets the clock, and waits until the broker has read it.
+    async fn set_ahead(&self, seconds: i64) {
+        self.clock.set_ahead(seconds);
+        if self.holds("SELECT to_regclass('queen.clock') IS NOT NULL").await {
+            self.wait_until("SELECT abs(extract(epoch FROM now() - seen_at)) < 60 FROM queen.clock").await;
+        }
+    }
+
+    async fn holds(&self, sql: &'static str) -> bool {
+        sqlx::query_scalar(sql).fetch_optional(&self.pool).await.unwrap() == Some(true)
+    }
+
+    async fn wait_until(&self, sql: &'static str) {
+        assert!(comes_true(2 * PATIENCE, async || self.holds(sql).await).await, "{sql}");
+    }
+}
+
+fn waiting(queue: &str) -> Pop {
+    Pop::queue(queue).group("g").all().batch(10).wait_ms(20_000)
+}
+
+async fn operate(broker: &Client, route: &str, operation: Value) -> Value {
+    let reply = broker.post_json(&format!("/api/v1/{route}"), &json!({"operations": [operation]})).await;
+    reply.expect(200).json()["results"][0].clone()
+}
+
+async fn schedule(broker: &Client, queue: &str, field: &str, value: Value) {
+    let timer = json!({"op": "schedule", "queue": queue, "timerKey": "t", "txn": "t", "payload": "e30=", field: value});
+    operate(broker, "timers", timer).await;
+}
+
+async fn due_at(broker: &Client, queue: &str) -> DateTime<Utc> {
+    broker.get(&format!("/api/v1/timers/{queue}/t")).await.json()["deliverAt"].as_str().unwrap().parse().unwrap()
+}
+
+async fn increment(broker: &Client, key: &str, ttl: i64) -> Value {
+    operate(broker, "kv", json!({"op": "incr", "ns": "n", "key": key, "delta": 1, "ttlSeconds": ttl})).await["value"]
+        .clone()
+}
+
+async fn expiry(broker: &Client, key: &str) -> Value {
+    operate(broker, "kv", json!({"op": "get", "ns": "n", "key": key})).await["expiresAt"].clone()
+}
+
+async fn acquire(broker: &Client, owner: &str) -> bool {
+    operate(broker, "locks", json!({"op": "acquire", "name": "l", "ttlSeconds": 3, "owner": owner})).await["acquired"]
+        == true
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn commit_times_in_the_future_hold_nothing_back() {
+    let (machine, broker) = Machine::start().await;
+    broker.configure("delayed", json!({"delayedProcessing": 1})).await;
+    broker.configure("window", json!({"windowBuffer": 1})).await;
+    broker.configure("slow", json!({"delayedProcessing": 3600})).await;
+    broker.push_ids("slow", "p", ["before"]).await;
+    machine.clock.set_ahead(JUMP);
+    for queue in ["delayed", "window", "slow"] {
+        broker.push_ids(queue, "p", ["early"]).await;
+    }
+    machine.clock.set_ahead(0);
+    for queue in ["delayed", "window"] {
+        broker.push_ids(queue, "p", ["later"]).await;
+        let popped = broker.pop(&waiting(queue)).await;
+        assert_eq!(popped.ids(), ["early", "later"], "{queue}");
+        assert!(popped.messages[0].created_at <= popped.messages[1].created_at);
+    }
+    assert!(broker.pop(&Pop::queue("slow").group("g").all()).await.is_empty(), "a true commit time still counts");
+    let report = broker.get("/api/v1/system/doctor").await.json().to_string();
+    assert!(report.contains("clock: partitions (3 found"), "{report}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_new_group_skips_exactly_the_messages_before_its_registration() {
+    let (machine, broker) = Machine::start().await;
+    let new = |group: &str, partition: &str| {
+        Pop::partition("q", partition).group(group).set("subscriptionMode", "new").batch(10)
+    };
+    broker.push_ids("q", "right", ["old"]).await;
+    machine.set_ahead(JUMP).await;
+    broker.push_ids("q", "wrong", ["old"]).await;
+    for group in ["during", "idle"] {
+        assert!(broker.pop(&new(group, "other")).await.is_empty());
+    }
+    machine.clock.set_ahead(0);
+    assert!(broker.pop(&new("after", "other")).await.is_empty());
+    for partition in ["right", "wrong"] {
+        broker.push_ids("q", partition, ["new"]).await;
+        for group in ["during", "after"] {
+            assert_eq!(broker.pop(&new(group, partition)).await.ids(), ["new"], "{group} in {partition}");
+        }
+    }
+    machine.wait_until("SELECT max(registered_at) <= now() FROM queen.consumer_groups").await;
+    machine.clock.set_ahead(DAY);
+    for partition in ["right", "wrong"] {
+        assert_eq!(broker.pop(&new("idle", partition)).await.ids(), ["new"], "a day later, in {partition}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn leases_retry_delays_keys_and_retention_recover() {
+    let (machine, broker) = Machine::start().await;
+    increment(&broker, "monthly", 30 * DAY).await;
+    let monthly = expiry(&broker, "monthly").await;
+    machine.set_ahead(JUMP).await;
+    broker.configure("expiring", json!({"maxWaitTimeSeconds": 3})).await;
+    broker.configure("kept", json!({"maxWaitTimeSeconds": 3600})).await;
+    for queue in ["leased", "extended", "retried", "retried-sql", "expiring", "kept"] {
+        broker.push_ids(queue, "p", ["m"]).await;
+    }
+    broker.pop(&waiting("leased").lease(3)).await;
+    let mut retry = broker.pop(&waiting("retried")).await.messages[0].item("retry");
+    retry["delayMs"] = json!(3000);
+    broker.ack_one("g", retry).await;
+    let popped = broker.pop(&waiting("retried-sql")).await;
+    let ack = sqlx::query("SELECT queen.ack($1, 'm', 'retry', 3000::bigint)");
+    ack.bind(&popped.lease_id).execute(&machine.pool).await.unwrap();
+    let lease = broker.pop(&waiting("extended").lease(60)).await.lease_id;
+    assert!(acquire(&broker, "first").await);
+    increment(&broker, "monthly", 30 * DAY).await;
+    increment(&broker, "busy", 3).await;
+
+    machine.clock.set_ahead(0);
+    broker.extend(&lease, 3600).await;
+    broker.push_ids("expiring", "p", ["later"]).await;
+    let redelivered = async |queue: &str| assert_eq!(broker.pop(&waiting(queue)).await.ids(), ["m"], "{queue}");
+    let restarted = eventually(2 * PATIENCE, async || increment(&broker, "busy", 3).await == 1);
+    tokio::join!(redelivered("leased"), redelivered("retried"), redelivered("retried-sql"), restarted);
+    eventually(PATIENCE, async || acquire(&broker, "second").await).await;
+    machine.wait_until("SELECT count(*) = 5 FROM queen.log_segments").await;
+    assert_eq!(broker.pop(&waiting("kept")).await.ids(), ["m"]);
+    assert_eq!(expiry(&broker, "monthly").await, monthly);
+    let extension = "SELECT max(lease_expires_at) - now() BETWEEN '50 minutes' AND '1 hour' FROM queen.log_consumers";
+    assert!(machine.holds(extension).await);
+    machine.clock.set_ahead(2 * 3600);
+    machine.wait_until("SELECT count(*) = 0 FROM queen.log_txns").await;
+    assert_eq!(broker.metric(r#"regent_loop_passes_total{loop="clock",result="failed"}"#).await, 0.0);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn timers_recover_after_a_restart_and_intended_times_stay() {
+    let (mut machine, broker) = Machine::start().await;
+    schedule(&broker, "ticks", "repeat", json!({"everySeconds": 1})).await;
+    schedule(&broker, "hourly", "repeat", json!({"cron": "0 * * * *"})).await;
+    schedule(&broker, "before", "delayMs", json!(DAY * 1000)).await;
+    let before = due_at(&broker, "before").await;
+    machine.set_ahead(JUMP).await;
+    schedule(&broker, "during", "delayMs", json!(DAY * 1000)).await;
+    let push = "SELECT queen.push('absolute', 'p', '{}'::jsonb, 'm', \
+        jsonb_build_object('timerKey', 't', 'deliverAt', now() + interval '1 day'))";
+    machine.pool.execute(push).await.unwrap();
+    machine.wait_until("SELECT count(*) = 5 FROM queen.timers WHERE deliver_at > now() - interval '1 hour'").await;
+    let absolute = due_at(&broker, "absolute").await;
+
+    machine.broker.kill();
+    machine.clock.set_ahead(0);
+    machine.broker.restart().await;
+    let broker = machine.broker.client();
+    let ticks = Pop::queue("ticks").group("g").set("subscriptionMode", "new").wait_ms(20_000);
+    assert!(!broker.pop(&ticks).await.is_empty());
+    let hourly = due_at(&broker, "hourly").await;
+    assert!(hourly.minute() == 0 && hourly <= Utc::now() + TimeDelta::hours(1), "{hourly}");
+    let during = due_at(&broker, "during").await;
+    assert!((before..before + TimeDelta::minutes(10)).contains(&during), "{during}");
+    assert_eq!((due_at(&broker, "before").await, due_at(&broker, "absolute").await), (before, absolute));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_clock_that_is_behind_shortens_no_long_wait() {
+    let (machine, broker) = Machine::start().await;
+    schedule(&broker, "later", "delayMs", json!(3_600_000)).await;
+    increment(&broker, "hourly", 3600).await;
+    let times = async || (due_at(&broker, "later").await, expiry(&broker, "hourly").await);
+    let before = times().await;
+    assert!(acquire(&broker, "first").await);
+    machine.clock.set_ahead(-JUMP);
+    eventually(2 * PATIENCE, async || acquire(&broker, "second").await).await;
+    machine.set_ahead(0).await;
+    assert_eq!(times().await, before);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_queue_deletion_in_the_future_does_not_quarantine_later_pushes() {
+    let (machine, broker) = Machine::start().await;
+    broker.push_ids("q", "p", ["old"]).await;
+    machine.set_ahead(JUMP).await;
+    broker.delete_queue("q").await;
+    machine.set_ahead(0).await;
+    broker.post_json("/api/v1/system/maintenance", &json!({"enabled": true})).await.expect(200);
+    broker.push(json!([{"queue": "q", "transactionId": "spooled", "payload": 1}])).await;
+    machine.wait_until("SELECT deleted_at < now() FROM queen.deleted_queues").await;
+    broker.post_json("/api/v1/system/maintenance", &json!({"enabled": false})).await.expect(200);
+    assert_eq!(broker.pop(&waiting("q")).await.ids(), ["spooled"]);
+}
