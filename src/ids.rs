@@ -159,6 +159,22 @@ impl LeaseId {
     pub fn mark(self) -> LeaseMark {
         LeaseMark(self.0.as_u64_pair().0 as u32)
     }
+
+    /// Whether the lease is on messages of unordered queues. One lease never covers both kinds of queue.
+    pub fn is_unordered(self) -> bool {
+        let (high, low) = self.0.as_u64_pair();
+        high & LEASE_MANY != 0 && low & LEASE_KIND_MASK == 0
+    }
+
+    /// Whether the broker chose the size of the batch, so that an ack of a part renews the lease.
+    pub fn is_paced(self) -> bool {
+        self.0.as_u64_pair().0 & LEASE_PACED != 0
+    }
+
+    pub fn paced_if(self, is_paced: bool) -> LeaseId {
+        let (high, low) = self.0.as_u64_pair();
+        if is_paced { LeaseId(Uuid::from_u64_pair(high | LEASE_PACED, low)) } else { self }
+    }
 }
 
 impl fmt::Display for LeaseId {
@@ -275,6 +291,10 @@ const KIND_QUEUE: u16 = 0x0ce;
 const KEY_MASK: u64 = (1 << 62) - 1;
 const HALF_MASK: u64 = (1 << 31) - 1;
 const LEASE_MANY: u64 = 1 << 11;
+/// The bit of a lease id that marks a batch whose size the broker chose.
+const LEASE_PACED: u64 = 1 << 10;
+/// These bits are all zero in the id of a lease on unordered queues. `queen.is_unordered_lease` checks the same.
+const LEASE_KIND_MASK: u64 = 0xffff_ffff;
 static LEASES_MINTED: AtomicU64 = AtomicU64::new(0);
 
 impl IdSpace {
@@ -305,7 +325,12 @@ impl IdSpace {
 
     /// Generates an id for a lease that may cover several partitions.
     pub fn lease_on_many(&self) -> LeaseId {
-        self.mint_lease(LEASE_MANY, Uuid::new_v4().as_u64_pair().1 & KEY_MASK)
+        self.mint_lease(LEASE_MANY, Uuid::new_v4().as_u64_pair().1 & KEY_MASK | 1)
+    }
+
+    /// Generates an id for a lease on messages of unordered queues.
+    pub fn unordered_lease(&self) -> LeaseId {
+        self.mint_lease(LEASE_MANY, Uuid::new_v4().as_u64_pair().1 & KEY_MASK & !LEASE_KIND_MASK)
     }
 
     /// Decodes a lease id into the one partition that it covers, or [`LeaseScope::Many`].
@@ -318,11 +343,11 @@ impl IdSpace {
         }
     }
 
-    /// Builds a lease id from the current time in milliseconds and an 11-bit counter. Together they keep the ids of
+    /// Builds a lease id from the current time in milliseconds and a 10-bit counter. Together they keep the ids of
     /// leases on one partition distinct.
     fn mint_lease(&self, flag: u64, low: u64) -> LeaseId {
         let (now, _) = Uuid::now_v7().as_u64_pair();
-        let count = LEASES_MINTED.fetch_add(1, Ordering::Relaxed) & (LEASE_MANY - 1);
+        let count = LEASES_MINTED.fetch_add(1, Ordering::Relaxed) & (LEASE_PACED - 1);
         let high = (now & !0x0fff) | flag | count;
         LeaseId(Uuid::from_u64_pair(high, (0b10 << 62) | low))
     }

@@ -13,6 +13,9 @@ pub enum BrokerError {
     /// The request violates the protocol (400). The message names the invalid field.
     #[error("{0}")]
     Invalid(String),
+    /// The present state does not allow the change (409).
+    #[error("{0}")]
+    Conflict(String),
     /// One of the broker's internal work queues is full (429 and `Retry-After`).
     #[error("overloaded: {what}")]
     Overloaded {

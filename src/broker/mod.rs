@@ -1,10 +1,12 @@
 //! The broker layer, which makes all decisions. It contains no HTTP handling and no SQL.
 
 pub mod ack;
+mod acks;
 pub mod admin;
 pub mod catalog;
 mod clock;
 pub mod concurrency;
+mod configure;
 pub mod console;
 mod cycles;
 pub mod error;
@@ -26,13 +28,14 @@ pub mod streams;
 pub mod timers;
 pub mod transaction;
 pub mod transfer;
+pub mod unordered;
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use uuid::Uuid;
 
-use crate::broker::ack::{AckItem, AckItemResult, AckPipeline, Acked};
+use crate::broker::ack::{AckPipeline, Acked};
 use crate::broker::admin::audit::AuditTrail;
 use crate::broker::admin::dead_letters::DeadLetters;
 use crate::broker::admin::groups::GroupAdmin;
@@ -42,7 +45,7 @@ use crate::broker::catalog::options::ConfigureRequest;
 use crate::broker::catalog::owners::Owners;
 use crate::broker::catalog::queues::{Queue, QueueDirectory};
 use crate::broker::concurrency::detached::run_to_completion;
-use crate::broker::concurrency::memory::{Held, Memory};
+use crate::broker::concurrency::memory::Memory;
 use crate::broker::console::Console;
 use crate::broker::error::{BrokerError, BrokerResult};
 pub use crate::broker::gauges::Gauges;
@@ -195,25 +198,6 @@ impl Broker {
         }
     }
 
-    /// Handles `POST /api/v1/ack` and `POST /api/v1/ack/batch`. Returns one result or error per item, in order. `held`
-    /// is the request's memory reservation.
-    pub async fn ack(
-        &self,
-        tenant: TenantId,
-        by: Option<&str>,
-        group: &str,
-        items: Vec<AckItem>,
-        held: Held,
-    ) -> Vec<AckItemResult> {
-        let noted = self.history.is_enabled_for(tenant).then(|| (Arc::from(group), items.clone()));
-        let answers = self.ack.ack_own(&self.owners, tenant, group, items, held).await;
-        if let Some((group, items)) = &noted {
-            self.history
-                .acked(by, items.iter().zip(&answers).map(|(item, answer)| (group, item, answer.outcome.clone())));
-        }
-        answers
-    }
-
     /// Handles `POST /api/v1/transaction`. All operations of the request commit atomically (invariant I10 in
     /// `docs/ARCHITECTURE.md`).
     pub async fn transact(
@@ -225,6 +209,9 @@ impl Broker {
             Box::pin(self.admit(&limited, &bundle.pushes, &bundle.state_ops.timers)).await?;
         }
         let verdict = self.transactions.transact(bundle, producer).await?;
+        if verdict.is_ok() {
+            self.pace_transaction(bundle).await;
+        }
         if let (Ok(committed), true) = (&verdict, self.history.is_enabled_for(producer.tenant)) {
             let acks = bundle.acks.iter().zip(&committed.dead_lettered);
             self.history.acked(producer.sub, acks.map(|(ack, &dlq)| (&ack.group, &ack.item, Ok(Acked::Done { dlq }))));
@@ -298,7 +285,7 @@ impl Broker {
             return Ok(Extended::default());
         }
         let seconds = seconds.clamp(1, LEASE_SECONDS_MAX);
-        let extended = self.store.extend_lease(lease, seconds).await?;
+        let extended = self.store.extend_lease(lease, Some(seconds)).await?;
         if extended.renewed > 0 {
             let expires = std::time::Instant::now() + std::time::Duration::from_secs(seconds.unsigned_abs());
             self.ack.extended(lease, &extended.partitions, expires);
@@ -308,6 +295,7 @@ impl Broker {
 
     /// Handles `POST /api/v1/configure`: creates or updates the queue, and notifies the other brokers.
     pub async fn configure(&self, tenant: TenantId, request: ConfigureRequest) -> BrokerResult<Queue> {
+        self.check_options(tenant, &request).await?;
         let broker = self.clone();
         run_to_completion(async move {
             let name = QueueName { tenant, name: request.queue.as_str() };
@@ -335,13 +323,16 @@ impl Broker {
     /// Changes a per-queue switch, such as pausing, and returns whether the queue exists. The change applies
     /// immediately on this broker, and on the others once they are notified.
     pub async fn switch_queue(&self, name: QueueName<&str>, switch: QueueSwitch) -> BrokerResult<bool> {
+        if matches!(switch, QueueSwitch::GroupPaused(_, true)) {
+            self.require_upgraded_brokers("pausing a group").await?;
+        }
         let (broker, name) = (self.clone(), name.to_owned());
         run_to_completion(async move {
             let switched = broker.store.switch_queue(name.borrow(), switch).await;
             broker.forget_options(name.borrow(), switched.as_ref().ok().copied().flatten());
-            switched?;
+            let is_found = switched?.is_some();
             // Reload the queue now, because the disk spool relies on the cache to know which queues are encrypted.
-            Ok(broker.queues.find(name.borrow()).await?.is_some())
+            Ok(broker.queues.find(name.borrow()).await?.is_some() && is_found)
         })
         .await
     }

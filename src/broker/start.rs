@@ -9,6 +9,7 @@ use uuid::Uuid;
 
 use super::Broker;
 use crate::broker::ack::AckPipeline;
+use crate::broker::ack::pacing::Pacing;
 use crate::broker::ack::undelivered::LeaseReturns;
 use crate::broker::admin::audit::AuditTrail;
 use crate::broker::admin::dead_letters::DeadLetters;
@@ -21,6 +22,7 @@ use crate::broker::catalog::owners::Owners;
 use crate::broker::catalog::queues::QueueDirectory;
 use crate::broker::clock::ClockWatch;
 use crate::broker::concurrency::batcher::{Batch, Batcher};
+use crate::broker::concurrency::keyed_semaphore::KeyedSemaphore;
 use crate::broker::concurrency::memory::Memory;
 use crate::broker::console::Console;
 use crate::broker::error::{BrokerError, BrokerResult};
@@ -72,6 +74,8 @@ use crate::broker::timers::staged::StagedTimers;
 use crate::broker::transaction::TransactionPath;
 use crate::broker::transaction::lane::Lane;
 use crate::broker::transfer::Transfers;
+use crate::broker::unordered::Unordered;
+use crate::broker::unordered::takes::Takes;
 use crate::config::Config;
 use crate::pinning;
 use crate::store::Store;
@@ -119,6 +123,9 @@ impl Broker {
         let writing =
             WriteContext { zstd_level: i32::from(config.push.zstd_level), cache: cache.clone(), dedup: dedup.clone() };
         let destinations = Destinations::new(&store, &queues);
+        let unordered =
+            Unordered { store: store.clone(), ack: ack.clone(), memory: memory.clone(), activity: activity.clone() };
+        let pacing = Pacing::new(&store, &ack);
         let lease_returns = LeaseReturns::over(&store, &ack, waiting_max, &stop);
         let fusion = PushFusion::new(&store, &announcer, &lease_returns, &writing, &config.push);
         let skipping = Skipping::new(&store, &ready, &activity);
@@ -151,6 +158,8 @@ impl Broker {
             memory: memory.clone(),
         };
         let staged = StagedWork {
+            unordered: unordered.clone(),
+            pacing: pacing.clone(),
             store: store.clone(),
             destinations,
             fusion: fusion.clone(),
@@ -225,6 +234,7 @@ impl Broker {
             owners: owners.clone(),
             encryption: encryption.clone(),
             search: ack.search(),
+            unordered: unordered.clone(),
             spool: spool.clone(),
             lanes,
         };
@@ -247,6 +257,10 @@ impl Broker {
             discovery,
             limits: limits.clone(),
             parking,
+            takes: Takes::new(&unordered, &ready, &lease_returns, waiting_max),
+            unordered,
+            pacing,
+            limited_groups: Arc::new(KeyedSemaphore::new(1)),
             claim_fusion: ClaimFusion::over(&store, &lease_returns, config),
             reads: Reads::new(&store, cache, &memory, config.pop.pop_workers, waiting_max),
             lease_returns,
@@ -395,6 +409,7 @@ impl Broker {
         workers(supervisor, "queue_contacts", self.queues.lookups());
         workers(supervisor, "group_contacts", self.pop.groups.lookups());
         workers(supervisor, "claims", &self.pop.claim_fusion);
+        self.pop.takes.workers().iter().for_each(|taker| workers(supervisor, "claims", taker));
         workers(supervisor, "lease_lists", &self.pop.lease_lists);
         workers(supervisor, "lease_returns", &self.pop.lease_returns);
         workers(supervisor, "segment_reads", self.pop.reads.shared());

@@ -37,7 +37,7 @@ pub struct AutopilotConfig {
     )]
     pub mode: PopAutopilot,
 
-    /// Batch size for pops that leave the choice to the broker (they send autopilot=true and no batch size). Such a pop
+    /// Largest batch for pops that leave the choice to the broker (they send autopilot=true and no batch size). Such a pop
     /// returns at most this many messages. The range is 1 to 10000
     #[arg(
         id = "pop_autopilot_batch",

@@ -230,7 +230,11 @@ fn request_of(broker: &Broker, scope: Scope, query: &Query) -> ApiResult<PopRequ
         group: group.to_owned(),
         by: None,
         sizes: Sizes { batch: batch.unwrap_or(BATCH_DEFAULT).min(BATCH_MAX), partitions },
-        delegated: Delegated { batch: autopilot && batch.is_none(), partitions: autopilot && partitions.is_none() },
+        delegated: Delegated {
+            batch: autopilot && batch.is_none(),
+            partitions: autopilot && partitions.is_none(),
+            unordered_batch: asked && batch.is_none(),
+        },
         auto_ack: query.boolean("autoAck")?.unwrap_or(false),
         wait: query.boolean("wait")?.unwrap_or(false),
         timeout: match query.duration("timeout", Unit::Milliseconds)? {
@@ -281,7 +285,8 @@ pub fn render(
             render_run(&mut out, broker, part.span.queue.qualified_name(), run, &tail, &mut is_first);
         }
     }
-    json::integer_after(&mut out, b"],\"partitionsClaimed\":", delivered.len() as i64);
+    let partitions = delivered.chunk_by(|a, b| a.span.claimed.partition == b.span.claimed.partition).count();
+    json::integer_after(&mut out, b"],\"partitionsClaimed\":", partitions as i64);
     if policy.conflation {
         out.extend_from_slice(b",\"conflation\":true");
     }

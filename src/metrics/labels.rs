@@ -142,6 +142,8 @@ pub const STATEMENTS: &[&str] = &[
     "importing",
     "begin of retention",
     "claiming",
+    "group limits",
+    "unordered deliveries",
     "commit of configure",
     "commit of group delete",
     "commit of pop",

@@ -4,8 +4,8 @@
 //!
 //! A module may import only from the modules before it: `error`, `check`, `sequences`, `database`, `statement`,
 //! `row_addresses`, `old_versions`, `tenant_states`, `catalog`, `retention`, `messages`, `names`, `dead_letters`,
-//! `pop`, `ack`, `kv`, `kv_quotas`, `limits`, `timers`, `staged`, `staged_timers`, `spool`, `transaction`, `streams`,
-//! `removals`, `statistics`, `inspect`, `admin`, `notify`, `transfer`, `clock`, `pool_sizes`. The statements of push,
+//! `pop`, `ack`, `kv`, `kv_quotas`, `limits`, `timers`, `staged`, `staged_timers`, `spool`, `transaction`, `unordered`,
+//! `streams`, `removals`, `statistics`, `inspect`, `admin`, `notify`, `transfer`, `clock`, `pool_sizes`. The statements of push,
 //! pop and ack are in the `sql` folders of `messages`, `pop` and `ack`.
 //!
 //! # Lock order
@@ -20,7 +20,7 @@
 //! 5. Partitions, by id
 //! 6. Messages pushed from SQL (`queen.staged_messages`), by (writer, id)
 //! 7. Timers, and then the timer changes made from SQL (`queen.staged_timers`)
-//! 8. Cursors, by (partition, group)
+//! 8. Cursors, by (partition, group), with their deliveries (`unordered/mod.rs`)
 //! 9. Dead letters, by id
 //! 10. Partitions that are being created, by (queue, name)
 //!
@@ -114,6 +114,7 @@ mod tests;
 pub mod timers;
 pub mod transaction;
 pub mod transfer;
+pub mod unordered;
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;

@@ -14,6 +14,7 @@ use crate::store::error::{StoreResult, Timed};
 use crate::store::retention::empty_partitions::{delete_partitions, lock_cursors_of};
 use crate::store::retention::steps::StepBounds;
 use crate::store::streams::removal::remove_state_of;
+use crate::store::unordered::changes::delete_abandoned;
 use crate::store::{Connection, Store, Transaction};
 
 /// Identifies a row of `queen.removals`: the pending cleanup of a deleted queue's or group's data.
@@ -195,6 +196,7 @@ impl Store {
                 .fetch_one(&mut *tx)
                 .timed("removing rows")
                 .await?;
+            delete_abandoned(&mut tx, GroupId(group), &page.partitions).await?;
             if left == 0 {
                 finish_page(&mut tx, &page).await?;
             }

@@ -8,6 +8,7 @@ use sqlx::Row;
 use sqlx::postgres::PgRow;
 
 use crate::ids::{GroupId, Offset, PartitionId, TenantId};
+use crate::store::Connection;
 use crate::store::ack::cursors::{CursorWrite, SpanRead, decode_span};
 use crate::store::catalog::columns::clear_finished_attempt;
 use crate::store::dead_letters::{LetterSource, NewDeadLetter, letter_source};
@@ -89,6 +90,35 @@ fn found(row: &PgRow) -> Result<CursorRead, sqlx::Error> {
     let first = row.try_get::<Option<i64>, _>("delivered_from")?.map(Offset);
     let hidden = row.try_get::<Option<Vec<i64>>, _>("hidden")?.unwrap_or_default();
     Ok(CursorRead::Found(Box::new(decode_span(row)?), LastDelivery { first, hidden }))
+}
+
+pub(super) async fn file_letters(tx: &mut Connection, letters: &[&FiledLetter]) -> StoreResult<()> {
+    sqlx::query(
+        "INSERT INTO queen.dead_letters (id, tenant, queue_id, partition_id, log_offset, group_name, queue_name, \
+           partition_name, message_id, transaction_id, payload, reason, retry_count, message_created_at, is_encrypted, headers) \
+         SELECT * FROM unnest($1::uuid[], $2::uuid[], $3::int[], $4::bigint[], $5::bigint[], $6::text[], $7::text[], \
+           $8::text[], $9::uuid[], $10::text[], $11::bytea[], $12::text[], $13::int[], $14::timestamptz[], $15::bool[], $16::text[])",
+    )
+    .bind(letters.iter().map(|l| l.letter.id).collect::<Vec<_>>())
+    .bind(letters.iter().map(|l| l.letter.tenant.0).collect::<Vec<_>>())
+    .bind(letters.iter().map(|l| l.letter.queue.0).collect::<Vec<_>>())
+    .bind(letters.iter().map(|l| l.partition.0).collect::<Vec<_>>())
+    .bind(letters.iter().map(|l| l.letter.offset.0).collect::<Vec<_>>())
+    .bind(letters.iter().map(|l| l.letter.group_name.as_str()).collect::<Vec<_>>())
+    .bind(letters.iter().map(|l| l.letter.queue_name.as_str()).collect::<Vec<_>>())
+    .bind(letters.iter().map(|l| l.letter.partition_name.as_str()).collect::<Vec<_>>())
+    .bind(letters.iter().map(|l| l.letter.message_id).collect::<Vec<_>>())
+    .bind(letters.iter().map(|l| l.letter.transaction_id.as_str()).collect::<Vec<_>>())
+    .bind(letters.iter().map(|l| l.letter.payload.as_slice()).collect::<Vec<_>>())
+    .bind(letters.iter().map(|l| l.letter.reason.as_str()).collect::<Vec<_>>())
+    .bind(letters.iter().map(|l| l.retry_count).collect::<Vec<_>>())
+    .bind(letters.iter().map(|l| l.letter.message_created_at).collect::<Vec<_>>())
+    .bind(letters.iter().map(|l| l.letter.is_encrypted).collect::<Vec<_>>())
+    .bind(letters.iter().map(|l| l.letter.headers.as_deref()).collect::<Vec<_>>())
+    .execute(tx)
+    .timed("filing dead letters")
+    .await
+    .map(|_| ())
 }
 
 impl AppendTx {
@@ -188,32 +218,7 @@ impl AppendTx {
     }
 
     pub async fn file_letters(&mut self, letters: &[FiledLetter]) -> StoreResult<()> {
-        sqlx::query(
-            "INSERT INTO queen.dead_letters (id, tenant, queue_id, partition_id, log_offset, group_name, queue_name, \
-               partition_name, message_id, transaction_id, payload, reason, retry_count, message_created_at, is_encrypted, headers) \
-             SELECT * FROM unnest($1::uuid[], $2::uuid[], $3::int[], $4::bigint[], $5::bigint[], $6::text[], $7::text[], \
-               $8::text[], $9::uuid[], $10::text[], $11::bytea[], $12::text[], $13::int[], $14::timestamptz[], $15::bool[], $16::text[])",
-        )
-        .bind(letters.iter().map(|l| l.letter.id).collect::<Vec<_>>())
-        .bind(letters.iter().map(|l| l.letter.tenant.0).collect::<Vec<_>>())
-        .bind(letters.iter().map(|l| l.letter.queue.0).collect::<Vec<_>>())
-        .bind(letters.iter().map(|l| l.partition.0).collect::<Vec<_>>())
-        .bind(letters.iter().map(|l| l.letter.offset.0).collect::<Vec<_>>())
-        .bind(letters.iter().map(|l| l.letter.group_name.as_str()).collect::<Vec<_>>())
-        .bind(letters.iter().map(|l| l.letter.queue_name.as_str()).collect::<Vec<_>>())
-        .bind(letters.iter().map(|l| l.letter.partition_name.as_str()).collect::<Vec<_>>())
-        .bind(letters.iter().map(|l| l.letter.message_id).collect::<Vec<_>>())
-        .bind(letters.iter().map(|l| l.letter.transaction_id.as_str()).collect::<Vec<_>>())
-        .bind(letters.iter().map(|l| l.letter.payload.as_slice()).collect::<Vec<_>>())
-        .bind(letters.iter().map(|l| l.letter.reason.as_str()).collect::<Vec<_>>())
-        .bind(letters.iter().map(|l| l.retry_count).collect::<Vec<_>>())
-        .bind(letters.iter().map(|l| l.letter.message_created_at).collect::<Vec<_>>())
-        .bind(letters.iter().map(|l| l.letter.is_encrypted).collect::<Vec<_>>())
-        .bind(letters.iter().map(|l| l.letter.headers.as_deref()).collect::<Vec<_>>())
-        .execute(&mut *self.tx)
-        .timed("filing dead letters")
-        .await
-        .map(|_| ())
+        file_letters(&mut self.tx, &Vec::from_iter(letters)).await
     }
 
     /// The transaction's id for [`Store::commit_status`], or `None` if it has written nothing yet.

@@ -34,6 +34,7 @@ mod streams;
 mod timers;
 mod transaction;
 mod transfer;
+mod unordered;
 
 /// The allocator of the broker binary. Most brokers of these tests run in this process.
 #[global_allocator]

@@ -1,5 +1,6 @@
 //! Whether an ack covers exactly the delivered batch. If so, the cursor is advanced without being read (the fast path).
 
+use super::item::Release;
 use crate::store::ack::advances::PositionalAdvance;
 
 /// An ack that completes exactly the delivered batch, so the cursor can be advanced without being read first.
@@ -9,6 +10,19 @@ pub struct Hit {
     pub advance: PositionalAdvance,
     /// For a group that receives only the newest message (conflation): how many older messages were skipped.
     pub conflated: Option<i64>,
+    /// False if the queue is unordered, and the lease has more messages in this partition.
+    pub ends_lease: bool,
+    /// Whether pops may be waiting for this ack. On an unordered queue, they usually are not.
+    pub is_awaited: bool,
+}
+
+impl Hit {
+    /// Returns what waiting pops must be told once the ack has committed.
+    pub fn release(&self) -> Option<Release> {
+        let lease = self.advance.worker;
+        self.is_awaited
+            .then(|| if lease.is_unordered() { Release::Redeliver } else { Release::Finished(Some(lease.mark())) })
+    }
 }
 
 /// Why an ack cannot advance the cursor without reading it first. The reason is also a metric label.

@@ -11,6 +11,14 @@ use crate::ids::{GroupId, LeaseId, PartitionId, TransactionHash};
 pub use crate::store::ack::cursors::PresentedLease;
 
 impl PresentedLease {
+    pub fn id(self) -> Option<LeaseId> {
+        if let PresentedLease::Id(id) = self { Some(id) } else { None }
+    }
+
+    pub fn is_unordered(self) -> bool {
+        self.id().is_some_and(LeaseId::is_unordered)
+    }
+
     /// Parses the `leaseId` of an ack. An empty string means that the client sent none.
     pub fn parse(text: &str) -> PresentedLease {
         if text.is_empty() {
@@ -58,6 +66,9 @@ pub enum AckError {
     /// The item's lease id does not match the partition's current, unexpired lease.
     #[error("invalid or expired lease")]
     InvalidLease,
+    /// The item has no lease id, and its queue is unordered.
+    #[error("leaseId is required, because the queue has ordered: false")]
+    LeaseRequired,
     /// The item reports a failure (a nack) for a message that is already acknowledged.
     #[error("already committed: the cursor moved past this message before this ack")]
     AlreadyCommitted,

@@ -12,13 +12,15 @@
 //! does not change any response (invariant I6). See `docs/adr/ack-pipeline.md` for the reasons behind this design.
 
 pub mod coverage;
+mod fast;
 pub mod fusion;
 pub mod item;
 pub mod meter;
+pub mod pacing;
 pub mod plan;
 pub mod registry;
 pub mod resolve;
-mod status;
+pub mod status;
 mod tally;
 pub mod undelivered;
 
@@ -27,35 +29,33 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use futures_util::{StreamExt, stream};
+use futures_util::{FutureExt, StreamExt, stream};
 use tokio::sync::{Mutex, Semaphore};
 
-use crate::broker::catalog::owners::Owners;
 use crate::broker::concurrency::detached::Detached;
 use crate::broker::concurrency::lock_timeout::with_lock_timeout;
 use crate::broker::concurrency::memory::{Held, Memory};
 use crate::broker::statistics::counters::Activity;
 use crate::broker::statistics::totals::Count;
 use crate::config::{Config, FusionConfig};
-use crate::ids::{GroupId, LeaseId, PartitionId, QueueId, TenantId};
+use crate::ids::{GroupId, LeaseId, PartitionId, QueueId};
 use crate::spans;
 use crate::store::Store;
-use crate::store::ack::advances::OnLocked;
 use crate::store::pop::claims::Exhausted;
-use coverage::{Hit, Miss};
+pub use fast::Fast;
 use fusion::batch::Caps;
-use fusion::{AckShard, Covered, Flushed, Flusher, ShardTools};
+use fusion::{AckShard, Flusher, ShardTools};
 pub use item::{AckError, AckItem, AckItemResult, AckTarget, Acked, PresentedLease, Release, ReleaseListener};
 use meter::{AckMeter, AckPath};
-use plan::{Call, ItemGroup};
+use plan::{Call, ItemGroup, Plan};
 use registry::ActorDirectory;
 pub use registry::lease::{Fingerprint, LeaseGrant};
 use registry::threads::Arbiters;
+use registry::unordered::MessagesGrant;
 pub use resolve::outcome;
 use resolve::outcome::Change;
 use resolve::search::Search;
 use resolve::{Settled, Settler};
-use status::AckStatus;
 use tally::Tally;
 
 /// The maximum number of partitions that one ack request processes concurrently.
@@ -87,12 +87,6 @@ struct Inner {
     meter: Arc<AckMeter>,
     activity: Arc<Activity>,
     checkout_timeout: Duration,
-}
-
-/// The result of trying to apply an ack without reading its cursor. `Resolve` means that the cursor must be read.
-enum Fast {
-    Finished(AckPath, Settled),
-    Resolve { in_doubt: bool },
 }
 
 impl fmt::Debug for AckPipeline {
@@ -143,51 +137,41 @@ impl AckPipeline {
     /// (invariant I15). `held` is the request's memory reservation, and is kept until the work ends.
     pub async fn ack(&self, group_name: &str, items: Vec<AckItem>, held: Held) -> Vec<AckItemResult> {
         let count = items.len();
-        meter::count_request(count);
         let call = Call { group_name: group_name.into(), items };
         let inner = self.inner.clone();
-        let work = Detached::new(spans::in_current_trace(async move {
-            let _held = held;
-            inner.run(call).await
-        }));
-        work.await.unwrap_or_else(|error| {
-            tracing::error!(%error, "an ack request was aborted");
-            vec![AckItemResult::refused(AckError::FlushFailed); count]
-        })
+        run_detached(
+            count,
+            held,
+            async move { inner.run(&call, plan::plan(&call, inner.store.ids()), Vec::new()).await },
+        )
+        .await
     }
 
-    /// Like [`AckPipeline::ack`], but rejects each item whose partition does not belong to `tenant`.
-    pub async fn ack_own(
-        &self,
-        owners: &Owners,
-        tenant: TenantId,
-        group_name: &str,
-        items: Vec<AckItem>,
-        held: Held,
-    ) -> Vec<AckItemResult> {
-        if !owners.is_multi_tenant() {
-            return self.ack(group_name, items, held).await;
+    /// Applies the acks that are left in `plan`, and merges their results with those in `done`.
+    pub async fn complete(&self, call: &Call, plan: Plan, done: Vec<(ItemGroup, Settled)>) -> Vec<AckItemResult> {
+        self.inner.run(call, plan, done).await
+    }
+
+    /// Tries only the fast path.
+    pub async fn try_fast(&self, call: &Call, group: &ItemGroup) -> Fast {
+        let started = Instant::now();
+        let fast = self.inner.fast(call, group).await;
+        if let Fast::Finished(path, _) = fast {
+            self.inner.meter.record_duration(path, started.elapsed());
         }
-        let named = items.iter().filter_map(|item| match item.target {
-            AckTarget::Partition(wire) => Some(wire),
-            AckTarget::NotUuid(_) => None,
-        });
-        let foreign = owners.refused(tenant, named).await;
-        let is_foreign = |item: &AckItem| match &item.target {
-            AckTarget::Partition(wire) => foreign.contains(wire),
-            AckTarget::NotUuid(_) => tenant != TenantId::DEFAULT,
-        };
-        let refused: Vec<bool> = items.iter().map(is_foreign).collect();
-        if !refused.contains(&true) {
-            return self.ack(group_name, items, held).await;
+        fast
+    }
+
+    /// Records the duration of a slow path that ran outside this pipeline.
+    pub fn record_resolved(&self, took: Duration) {
+        self.inner.meter.record_duration(AckPath::Resolved, took);
+    }
+
+    /// Like [`AckPipeline::granted`], for a lease on an unordered queue.
+    pub fn granted_messages(&self, grant: MessagesGrant) {
+        if let Some(directory) = &self.inner.directory {
+            directory.granted_messages(grant);
         }
-        let own = items.into_iter().zip(&refused).filter(|(_, refused)| !**refused).map(|(item, _)| item).collect();
-        let mut results = self.ack(group_name, own, held).await.into_iter();
-        let result = |refused: &bool| {
-            let carried_out = if *refused { None } else { results.next() };
-            carried_out.unwrap_or_else(|| AckItemResult::refused(AckError::NotOwned))
-        };
-        refused.iter().map(result).collect()
     }
 
     /// Returns whether granted leases are cached in memory. If not, pops need not call [`AckPipeline::granted`].
@@ -286,6 +270,22 @@ impl AckPipeline {
     }
 }
 
+/// Runs an ack request of `count` items to its end, even if the caller is cancelled. It keeps `held` until then.
+pub fn run_detached(
+    count: usize,
+    held: Held,
+    work: impl Future<Output = Vec<AckItemResult>> + Send + 'static,
+) -> impl Future<Output = Vec<AckItemResult>> {
+    meter::count_request(count);
+    let work = Detached::new(spans::in_current_trace(work.inspect(move |_| drop(held))));
+    work.map(move |results| {
+        results.unwrap_or_else(|error| {
+            tracing::error!(%error, "an ack request was aborted");
+            vec![AckItemResult::refused(AckError::FlushFailed); count]
+        })
+    })
+}
+
 /// Starts the in-memory lease cache and the group commit of acks. If their threads cannot be started, this logs an
 /// error and returns `None`. Acks then still work, but more slowly.
 fn start_registry(
@@ -318,11 +318,10 @@ fn start_registry(
 }
 
 impl Inner {
-    async fn run(&self, call: Call) -> Vec<AckItemResult> {
-        let plan = plan::plan(&call, self.store.ids());
+    async fn run(&self, call: &Call, plan: Plan, done: Vec<(ItemGroup, Settled)>) -> Vec<AckItemResult> {
         let mut results = plan.results;
         let resolved = Semaphore::new(RESOLVED_PER_CALL_MAX);
-        let (call, resolved) = (&call, &resolved);
+        let resolved = &resolved;
         let mut tally = Tally::default();
         let mut store_results = |done: Vec<(ItemGroup, Settled)>| {
             for (group, settled) in done {
@@ -332,6 +331,7 @@ impl Inner {
                 }
             }
         };
+        store_results(done);
         let run_lane = |lane: Vec<ItemGroup>| async move {
             let mut done = Vec::with_capacity(lane.len());
             for group in lane {
@@ -346,7 +346,7 @@ impl Inner {
         {
             // Most requests have one partition. Run it directly, which is much cheaper than a stream of futures.
             store_results(run_lane(only).await);
-        } else {
+        } else if !lanes.is_empty() {
             let lanes_max = if self.serial.is_some() { 1 } else { LANES_PER_CALL_MAX };
             let mut lanes = stream::iter(lanes.into_iter().map(run_lane)).buffer_unordered(lanes_max);
             while let Some(done) = lanes.next().await {
@@ -401,101 +401,9 @@ impl Inner {
             directory.dropped(partition, group, Some(holder));
         }
         if let Some(release) = release {
+            // The end of one lease says nothing about the other messages of an unordered partition.
+            let release = if holder.is_some_and(LeaseId::is_unordered) { Release::Redeliver } else { release };
             self.listener.released(partition, group, release);
         }
-    }
-
-    async fn fast(&self, call: &Call, group: &ItemGroup) -> Fast {
-        let (directory, worker) = match self.eligible(call, group) {
-            Ok(found) => found,
-            Err(miss) => return self.missed(miss),
-        };
-        let fingerprint = Fingerprint::of(group.items(call).filter_map(|item| item.transaction));
-        // Wait for space in the group-commit queue. No connection or lock is held during this wait.
-        let permit = match directory.shard(group.partition) {
-            None => None,
-            Some(shard) => match shard.acquire_permit(self.checkout_timeout).await {
-                Some(permit) => Some(permit),
-                None => return Fast::Finished(AckPath::Fused, Settled::refused(group, None, AckError::Pool)),
-            },
-        };
-        match directory.cover(group.partition, call.group_name.clone(), worker, fingerprint, permit) {
-            Err(miss) => self.missed(miss),
-            Ok(reply) => match reply.await {
-                Ok(Covered::Miss(miss)) => self.missed(miss),
-                Ok(Covered::Hit(hit)) => {
-                    let flushed =
-                        Box::pin(self.flusher.advance(std::slice::from_ref(&hit.advance), OnLocked::Wait)).await;
-                    let flushed = flushed.first().copied().unwrap_or(Flushed::Failed);
-                    if flushed == Flushed::Committed {
-                        let release = Release::Finished(Some(hit.advance.worker.mark()));
-                        self.listener.released(group.partition, hit.advance.group, release);
-                    }
-                    self.flushed(AckPath::Positional, group, &hit, flushed)
-                }
-                Ok(Covered::Flushed(hit, flushed)) => self.flushed(AckPath::Fused, group, &hit, flushed),
-                // The reply channel was dropped, so the cursor update may or may not have committed.
-                Err(_) => Fast::Resolve { in_doubt: true },
-            },
-        }
-    }
-
-    /// Checks cheaply whether this ack could skip reading its cursor. Returns the lease cache and the lease id if so.
-    fn eligible(&self, call: &Call, group: &ItemGroup) -> Result<(&Arc<ActorDirectory>, LeaseId), Miss> {
-        let directory = self.directory.as_ref().filter(|_| !self.closing.load(Ordering::Acquire)).ok_or(Miss::Off)?;
-        let worker = match group.lease {
-            PresentedLease::Id(worker) => worker,
-            PresentedLease::Absent => return Err(Miss::NoLease),
-            PresentedLease::Foreign => return Err(Miss::Unknown),
-        };
-        if group.items(call).any(|item| item.status != AckStatus::Completed || item.transaction.is_none()) {
-            return Err(Miss::Signal);
-        }
-        if directory.knows(group.partition) { Ok((directory, worker)) } else { Err(Miss::Unknown) }
-    }
-
-    fn missed(&self, miss: Miss) -> Fast {
-        self.meter.missed(miss);
-        Fast::Resolve { in_doubt: false }
-    }
-
-    fn flushed(&self, path: AckPath, group: &ItemGroup, hit: &Hit, flushed: Flushed) -> Fast {
-        self.meter.hits.increment(1);
-        let id = Some(hit.advance.group);
-        match flushed {
-            Flushed::Committed => {
-                let done =
-                    AckItemResult { outcome: Ok(Acked::Done { dlq: false }), lease_released: true, conflated: None };
-                let mut results = vec![done; group.len()];
-                if let Some(first) = results.first_mut() {
-                    first.conflated = hit.conflated;
-                }
-                Fast::Finished(path, Settled { results, group: id })
-            }
-            Flushed::Refused => Fast::Resolve { in_doubt: false },
-            Flushed::InDoubt => Fast::Resolve { in_doubt: true },
-            Flushed::Failed => {
-                // The cursor update may have committed, so let waiting pops check the partition.
-                self.listener.released(group.partition, hit.advance.group, Release::Redeliver);
-                Fast::Finished(path, Settled::refused(group, id, AckError::FlushFailed))
-            }
-            Flushed::NoConnection => Fast::Finished(path, Settled::refused(group, id, AckError::Pool)),
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn bytes_of<'a, F>(_: fn(&'a Inner, &'a Call, &'a ItemGroup, &'a Semaphore) -> F) -> usize {
-        size_of::<F>()
-    }
-
-    /// The future that acks one partition must stay small, because a request can run hundreds of them concurrently.
-    #[test]
-    fn the_future_of_an_item_group_is_small() {
-        let bytes = bytes_of(Inner::run_group);
-        assert!(bytes < 2048, "{bytes}");
     }
 }

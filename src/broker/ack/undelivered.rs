@@ -14,6 +14,7 @@ use crate::broker::ack::resolve::outcome::Change;
 use crate::broker::concurrency::batcher::{Batch, Batcher, Bounds};
 use crate::broker::ready::group::Release;
 use crate::ids::{GroupId, LeaseId, PartitionId};
+use crate::store::unordered::leases::Unacked;
 use crate::store::{Store, StoreResult};
 
 /// The approximate number of leases that one statement releases. The statement also retries up to this many leases
@@ -139,9 +140,20 @@ impl Returning {
     /// Pops are woken even if a lease had already ended. An earlier call may have released it, but received no response
     /// from the database and so woken no pops.
     async fn release(&self, leases: &[Lease], ending: Ending) -> StoreResult<Vec<Lease>> {
+        let (unordered, ordered): (Vec<Lease>, Vec<Lease>) =
+            leases.iter().partition(|(.., lease)| lease.is_unordered());
+        if !unordered.is_empty() {
+            let whole: HashSet<LeaseId> = unordered.iter().map(|(.., lease)| *lease).collect();
+            let whole: Vec<_> = whole.into_iter().map(|lease| (lease, None)).collect();
+            let why = if ending == Ending::Expire { Unacked::Interrupted } else { Unacked::Undelivered };
+            for (partition, group) in self.store.release_messages(&whole, why).await? {
+                self.ack.settled(partition, Change { group, holder: None, release: Some(Release::Redeliver) });
+            }
+        }
         let locked = match ending {
-            Ending::Return => self.store.return_leases(leases).await?,
-            Ending::Expire => self.store.expire_leases(leases).await?,
+            _ if ordered.is_empty() => Vec::new(),
+            Ending::Return => self.store.return_leases(&ordered).await?,
+            Ending::Expire => self.store.expire_leases(&ordered).await?,
         };
         let still_held: HashSet<&Lease> = locked.iter().collect();
         for (partition, group, worker) in leases.iter().filter(|lease| !still_held.contains(lease)) {

@@ -14,13 +14,15 @@ use crate::store::catalog::queues::{Backoff, QueueOptions};
 /// ack, so this limit also bounds the size of that row.
 const DELIVERIES_MAX: i32 = 1000;
 const BACKOFF_MAX: f64 = 100.0;
+/// The upper limit of `maxConcurrency`. Each pop of such a queue checks all of its group's leases.
+const CONCURRENCY_MAX: i32 = 10_000;
 
 /// A configure response warns about at most this many ignored options. Their names are cut to `IGNORED_BYTES_MAX`.
 const IGNORED_MAX: usize = 64;
 const IGNORED_BYTES_MAX: usize = 128;
 
 /// The options that have an effect, each with its unit if it is a duration.
-const OPTIONS: [(&str, Option<Unit>); 21] = [
+const OPTIONS: [(&str, Option<Unit>); 24] = [
     ("namespace", None),
     ("task", None),
     ("leaseTime", Some(Unit::Seconds)),
@@ -29,6 +31,9 @@ const OPTIONS: [(&str, Option<Unit>); 21] = [
     ("retryBackoff", None),
     ("retryDelayMax", Some(Unit::Milliseconds)),
     ("maxDeliveries", None),
+    ("ordered", None),
+    ("maxConcurrency", None),
+    ("maxMessagesPerSecond", None),
     ("deadLetterQueue", None),
     ("dlqAfterMaxRetries", None),
     ("delayedProcessing", Some(Unit::Seconds)),
@@ -143,11 +148,17 @@ impl ConfigureRequest {
         Ok(request)
     }
 
+    pub fn names(&self, option: &str) -> bool {
+        self.settings.contains_key(option)
+    }
+
     /// Returns the queue's new options. `present` holds its current options, or `None` for a new queue.
     pub fn apply(&self, present: Option<QueueOptions>) -> Result<QueueOptions, ConfigureError> {
         let defaults = QueueOptions::default();
         let mut o = match (self.mode, present) {
             (Mode::Merge, Some(present)) => present,
+            // `ordered` is the kind of the queue, which a client that does not know it must not change.
+            (Mode::Replace, Some(present)) => QueueOptions { ordered: present.ordered, ..defaults.clone() },
             _ => defaults.clone(),
         };
         self.text("namespace", &defaults.namespace, &mut o.namespace)?;
@@ -158,6 +169,9 @@ impl ConfigureRequest {
         self.backoff(defaults.retry_backoff, &mut o.retry_backoff)?;
         self.integer("retryDelayMax", defaults.retry_delay_max, &mut o.retry_delay_max)?;
         self.integer("maxDeliveries", defaults.max_deliveries, &mut o.max_deliveries)?;
+        self.boolean("ordered", defaults.ordered, &mut o.ordered)?;
+        self.integer("maxConcurrency", 0, &mut o.max_concurrency)?;
+        self.integer("maxMessagesPerSecond", 0, &mut o.max_messages_per_second)?;
         self.boolean("deadLetterQueue", defaults.dead_letter_queue, &mut o.dead_letter_queue)?;
         self.boolean("dlqAfterMaxRetries", defaults.dlq_after_max_retries, &mut o.dlq_after_max_retries)?;
         self.integer("delayedProcessing", defaults.delayed_processing, &mut o.delayed_processing)?;
@@ -190,6 +204,21 @@ impl ConfigureRequest {
         }
         if !(60..=31_536_000).contains(&o.retention_sink_hold_max_seconds) {
             return Err(invalid("retentionSinkHoldMaxSeconds", "must be 60 to 31536000"));
+        }
+        if !o.ordered && o.window_buffer > 0 {
+            return Err(invalid("windowBuffer", "needs an ordered queue; with ordered: false, use minPopWaitTime"));
+        }
+        if !(0..=CONCURRENCY_MAX).contains(&o.max_concurrency) {
+            return Err(invalid(
+                "maxConcurrency",
+                &format!("must be from 0 to {CONCURRENCY_MAX}, got {}", o.max_concurrency),
+            ));
+        }
+        if o.max_messages_per_second < 0 {
+            return Err(invalid(
+                "maxMessagesPerSecond",
+                &format!("must not be negative, got {}", o.max_messages_per_second),
+            ));
         }
         if o.retry_delay_max < 0 {
             return Err(invalid("retryDelayMax", &format!("must not be negative, got {}", o.retry_delay_max)));
@@ -267,8 +296,8 @@ fn invalid(name: &'static str, why: &str) -> ConfigureError {
     ConfigureError::Option { name, why: why.to_owned() }
 }
 
-/// Returns the queue's options as JSON for the configure response, except `namespace` and `task`. `retryBackoff`,
-/// `retryDelayMax` and `maxDeliveries` are Regent's extensions of the protocol, and appear only if they are set.
+/// Returns the queue's options as JSON for the configure response, except `namespace` and `task`. Regent's
+/// extensions of the protocol, such as `maxDeliveries`, appear only if they are set.
 pub fn echo(queue: &Queue) -> Map<String, Value> {
     let o = &queue.options;
     let mut map = Map::new();
@@ -301,8 +330,17 @@ pub fn echo(queue: &Queue) -> Map<String, Value> {
     if o.retry_delay_max > 0 {
         put("retryDelayMax", o.retry_delay_max.into());
     }
-    if o.max_deliveries > 0 {
-        put("maxDeliveries", o.max_deliveries.into());
+    for (name, limit) in [
+        ("maxDeliveries", o.max_deliveries),
+        ("maxConcurrency", o.max_concurrency),
+        ("maxMessagesPerSecond", o.max_messages_per_second),
+    ] {
+        if limit > 0 {
+            put(name, limit.into());
+        }
+    }
+    if !o.ordered {
+        put("ordered", false.into());
     }
     map
 }

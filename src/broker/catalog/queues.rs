@@ -212,6 +212,8 @@ impl QueueDirectory {
             options: QueueOptions::default(),
             created_at: chrono::DateTime::UNIX_EPOCH,
             paused_at: None,
+            paused_groups: Vec::new(),
+            was_unordered: false,
             history_seconds: None,
         });
         self.rows.insert(self.rows.begin_read(queue.qualified_name().to_owned()), queue.clone());

@@ -7,7 +7,9 @@
 use super::call::PopCall;
 use super::claim::{self, Budget, Claimer, Claims};
 use super::hand_over::{self, HandedLease};
-use super::serve::Served;
+use super::response::Served;
+use super::source::Source;
+use super::unordered::conflation_refused;
 use super::{Attempt, EmptyPoll, PopPath, PopRequest, Popped, Scope};
 use crate::broker::catalog::groups::Policy;
 use crate::broker::catalog::queues::{self, Queue};
@@ -39,6 +41,9 @@ impl PopPath {
             let keys = vec![WakeKey::Queue(name.clone())];
             return Ok(Attempt::Nothing(EmptyPoll { keys, policy, ..EmptyPoll::default() }));
         };
+        if !queue.options.ordered && request.conflation == Some(true) {
+            return Err(conflation_refused(&queue));
+        }
         let Some(row) = self.groups.register(queue.id, &request.group, self.wanted_on(call, &queue)).await? else {
             self.queues.forget(queue.qualified_name());
             return Ok(Attempt::StaleCache);
@@ -51,14 +56,20 @@ impl PopPath {
         let mut policy = Policy::default();
         policy.add(request.conflation, row.conflation);
         let group = self.ready.group(queue.id, row.id);
-        if queue.paused_at.is_some() {
-            // The queue is paused, so wait only for queue-wide events such as a resume. Waiting on the consumer group
+        if queue.is_paused_for(&request.group) {
+            // Delivery is paused, so wait only for queue-wide events such as a resume. Waiting on the consumer group
             // would wake this pop for every partition that has messages.
             let keys = vec![WakeKey::Whole(queue.id)];
             let again_after = Some(claim::PAUSED_POLL_INTERVAL);
             return Ok(Attempt::Nothing(EmptyPoll { keys, again_after, policy, ..EmptyPoll::default() }));
         }
-        let sizes = if row.conflation { request.sizes } else { self.autopilot.sizes(request, &group) };
+        let sizes = if row.conflation {
+            request.sizes
+        } else if !queue.options.ordered {
+            self.autopilot.unordered_sizes(request, &group).unwrap_or(request.sizes)
+        } else {
+            self.autopilot.sizes(request, &group)
+        };
         if queue.options.min_pop_wait_time > 0 {
             if !row.conflation {
                 Box::pin(self.wait_for_more(request, sizes, &queue, &group, call.deadline)).await?;
@@ -67,15 +78,21 @@ impl PopPath {
             queue = Box::pin(self.queues.find_by_id(queue.id)).await?.unwrap_or(queue);
         }
 
-        let (_permit, mut auto) = self.begin(request).await?;
+        let (_permit, mut auto) = self.begin(request, &queue).await?;
         let handed = handed.and_then(|lease| lease.into_claims(&queue, &row));
         let (is_handed, widest) = (handed.is_some(), sizes.width(row.conflation));
-        let worker = (!is_handed && widest > 1).then(|| self.store.ids().lease_on_many());
+        let is_paced = !row.conflation && self.autopilot.chooses_batch(request);
+        let worker = (!is_handed && widest > 1).then(|| self.store.ids().lease_on_many().paced_if(is_paced));
         let mut claims = handed.unwrap_or_default();
         let claimer = self.claimer(request, &queue, worker, row.conflation);
         if !is_handed {
             let mut budget = Budget { messages: sizes.batch, partitions: widest };
-            claimer.claim_ready(&queue, &group, &mut budget, &mut auto, &mut claims).await?;
+            if queue.is_plain_for(&request.group) {
+                claimer.claim_ready(&queue, &group, &mut budget, &mut auto, &mut claims).await?;
+            } else {
+                let source = Source { request, queue: &queue, group: &group, partition: None };
+                Box::pin(self.claim_within_limits(source, &claimer, &mut budget, &mut auto, &mut claims)).await?;
+            }
         }
 
         let gone = claims.gone;
@@ -87,7 +104,7 @@ impl PopPath {
             (Served::Skipped, _) => Attempt::Skipped(policy),
             (Served::Nothing, Some(group)) => self.forget_group(group),
             (Served::Nothing, None) => {
-                let terms = hand_over::terms(request, &queue, &row, sizes);
+                let terms = hand_over::terms(request, &queue, &row, sizes, is_paced);
                 Attempt::Nothing(EmptyPoll { groups: vec![group], terms, policy, ..EmptyPoll::default() })
             }
         })
@@ -107,12 +124,17 @@ impl PopPath {
             return Ok(Attempt::Nothing(EmptyPoll { keys, policy, ..EmptyPoll::default() }));
         };
         let group = row.id;
-        let (_permit, mut auto) = self.begin(request).await?;
+        let (_permit, mut auto) = self.begin(request, &queue).await?;
         let claimer = self.claimer(request, &queue, None, row.conflation);
         let mut budget = Budget { messages: request.sizes.batch, partitions: 1 };
         let mut claims = Claims::default();
-        let again_after =
-            claimer.claim_partition(&queue, group, partition, &mut budget, &mut auto, &mut claims).await?;
+        let again_after = if queue.is_plain_for(&request.group) {
+            claimer.claim_partition(&queue, group, partition, &mut budget, &mut auto, &mut claims).await?
+        } else {
+            let group = &self.ready.group_without_scan(queue.id, group);
+            let source = Source { request, queue: &queue, group, partition: Some(partition) };
+            Box::pin(self.claim_within_limits(source, &claimer, &mut budget, &mut auto, &mut claims)).await?
+        };
         let gone = claims.gone;
         Ok(match (self.serve(request, claims, auto, None).await?, gone) {
             (Served::Messages(delivery), _) => {
@@ -156,6 +178,7 @@ impl PopPath {
             grants: &self.grants,
             group_name: &request.group,
             shared_worker: worker,
+            is_paced: !conflating && self.autopilot.chooses_batch(request),
             lease_seconds: queues::lease_seconds(request.lease_seconds, &queue.options),
             conflating,
             by_label: matches!(request.scope, Scope::Labels(_)),

@@ -68,10 +68,36 @@ impl Autopilot {
         if self.config.mode == PopAutopilot::Off || !request.delegated.any() {
             return asked;
         }
-        let batch = if request.delegated.batch { i64::from(self.config.batch) } else { asked.batch };
-        let partitions =
-            if request.delegated.partitions { Some(self.width(group, batch).min(batch)) } else { asked.partitions };
+        let batch =
+            if request.delegated.batch { self.batch(request, group, self.config.batch.into()) } else { asked.batch };
+        let partitions = if request.delegated.partitions {
+            // Leave a share of the partitions to each consumer that is waiting.
+            let (ready, waiting) = group.supply_and_demand();
+            let share = if waiting > 0 { ready.div_ceil(waiting + 1).max(1) as i64 } else { batch };
+            Some(self.width(group, batch).min(batch).min(share))
+        } else {
+            asked.partitions
+        };
         if self.config.mode == PopAutopilot::Shadow { asked } else { Sizes { batch, partitions } }
+    }
+
+    /// Returns the limits of a pop from an unordered queue, or `None` if the broker does not choose them.
+    pub fn unordered_sizes(&self, request: &PopRequest, group: &ReadyGroup) -> Option<Sizes> {
+        (self.config.mode == PopAutopilot::On && request.delegated.unordered_batch).then(|| {
+            let batch = self.batch(request, group, 1);
+            Sizes { batch, partitions: request.sizes.partitions.or(Some(batch)) }
+        })
+    }
+
+    /// Whether the broker chooses the batch of this pop on an ordered queue.
+    pub fn chooses_batch(&self, request: &PopRequest) -> bool {
+        request.delegated.batch && self.config.mode == PopAutopilot::On
+    }
+
+    fn batch(&self, request: &PopRequest, group: &ReadyGroup, initial: i64) -> i64 {
+        let max = i64::from(self.config.batch);
+        // An `autoAck` pop has no lease to outlive, and no acks to learn from.
+        if request.auto_ack { max } else { group.pace().batch(initial, max, Instant::now()) }
     }
 
     /// Returns the limits to report in the response, or `None` if the broker chose none for this pop.

@@ -5,7 +5,8 @@ use std::sync::Arc;
 
 use super::claim::{Budget, Claims};
 use super::meter::meter;
-use super::serve::Served;
+use super::response::Served;
+use super::source::Source;
 use crate::broker::error::BrokerResult;
 use crate::broker::pop::{Attempt, EmptyPoll, PopPath, PopRequest, Popped};
 use crate::broker::ready::label_feed::Feed;
@@ -39,12 +40,19 @@ impl PopPath {
                 feed.remove(group.queue);
                 continue;
             };
+            // One lease covers only one kind of queue.
+            if claims.spans.first().is_some_and(|span| span.queue.options.ordered != queue.options.ordered) {
+                feed.put_first(queue.id);
+                break;
+            }
             if request.auto_ack && auto.is_none() {
-                (permit, auto) = self.begin(request).await?;
+                drop(permit);
+                (permit, auto) = self.begin(request, &queue).await?;
             }
             let mut budget = Budget { messages, partitions: sizes.width(conflating) - taken };
             let claimer = self.claimer(request, &queue, worker, conflating);
-            let claimed = claimer.claim_ready(&queue, &group, &mut budget, &mut auto, &mut claims).await;
+            let source = Source { request, queue: &queue, group: &group, partition: None };
+            let claimed = self.claim_within_limits(source, &claimer, &mut budget, &mut auto, &mut claims).await;
             group.settle_listing(&feed);
             claimed?;
             if claims.is_before_suspect {

@@ -59,7 +59,7 @@ impl Budget {
         self.messages <= 0 || self.partitions <= 0
     }
 
-    fn spend(&mut self, span: &ClaimedSpan) {
+    pub(super) fn spend(&mut self, span: &ClaimedSpan) {
         self.messages -= span.claimed.last.0 - span.deliver_from().0 + 1;
         self.partitions -= 1;
         if span.claimed.is_suspect {
@@ -124,6 +124,8 @@ pub struct Claimer<'a> {
     /// the lease id is then derived from the partition id.
     pub shared_worker: Option<LeaseId>,
     pub lease_seconds: i64,
+    /// Whether the broker chose the size of the batch.
+    pub is_paced: bool,
     /// Whether the group reads only the newest message of each partition.
     pub conflating: bool,
     /// Whether the pop reads from all queues with a label.
@@ -242,6 +244,13 @@ impl<'a> Claimer<'a> {
         claims: &Claims<'a>,
     ) -> BrokerResult<(ClaimOutcomes, Undelivered)> {
         let (outcomes, leases) = self.claim_once(queue, group, partitions, budget, auto, claims).await?;
+        if queue.was_unordered
+            && outcomes.iter().any(|(_, outcome)| matches!(outcome, ClaimOutcome::NotYet(_)))
+            && Box::pin(self.store.restore_order(group, partitions)).await?
+            && !has_claimed(&outcomes)
+        {
+            return Box::pin(self.claim_once(queue, group, partitions, budget, auto, claims)).await;
+        }
         let exhausted = outcomes.iter().filter_map(|(partition, outcome)| match outcome {
             ClaimOutcome::Exhausted(exhausted) => Some((*partition, *exhausted)),
             _ => None,
@@ -283,8 +292,10 @@ impl<'a> Claimer<'a> {
         claims: &Claims<'a>,
     ) -> BrokerResult<(ClaimOutcomes, Undelivered)> {
         let ids = self.store.ids();
-        let candidates =
-            partitions.iter().map(|p| (*p, self.shared_worker.unwrap_or_else(|| ids.lease_on(*p)))).collect();
+        let candidates = partitions
+            .iter()
+            .map(|p| (*p, self.shared_worker.unwrap_or_else(|| ids.lease_on(*p).paced_if(self.is_paced))))
+            .collect();
         let claim = Claim {
             candidates,
             takes_suspect: claims.spans.is_empty(),

@@ -52,13 +52,14 @@ impl PopPath {
         wanted
     }
 
-    /// For an `autoAck` pop, acquires a concurrency permit and starts a transaction. Such a pop holds a connection
+    /// For an ordered `autoAck` pop, acquires a concurrency permit and starts a transaction. Such a pop holds a connection
     /// until it commits. Other pops get `(None, None)`.
     pub(super) async fn begin(
         &self,
         request: &PopRequest,
+        queue: &Queue,
     ) -> BrokerResult<(Option<OwnedSemaphorePermit>, Option<AutoAckTx>)> {
-        if !request.auto_ack {
+        if !request.auto_ack || !queue.options.ordered {
             return Ok((None, None));
         }
         let permit = Box::pin(self.parking.claim_permit(&self.claims)).await?;

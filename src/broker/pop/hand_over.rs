@@ -17,13 +17,20 @@ use crate::store::catalog::groups::GroupRow;
 
 /// Describes the lease that a push may take on behalf of this waiting pop. Returns `None` unless the pop is a long poll
 /// for one partition, without `autoAck`, on a queue with no option that affects delivery.
-pub(super) fn terms(request: &PopRequest, queue: &Queue, group: &GroupRow, sizes: Sizes) -> Option<LeaseTerms> {
+pub(super) fn terms(
+    request: &PopRequest,
+    queue: &Queue,
+    group: &GroupRow,
+    sizes: Sizes,
+    is_paced: bool,
+) -> Option<LeaseTerms> {
     let budget = Budget { messages: sizes.batch, partitions: sizes.width(group.conflation) };
     let seconds = queues::lease_seconds(request.lease_seconds, &queue.options);
     let is_plain = claim_for(queue, group.id, budget, seconds, group.conflation).has_plain_options();
     let wants_one_lease =
         request.wait && !request.auto_ack && budget.partitions == 1 && queue.options.min_pop_wait_time <= 0;
-    (is_plain && wants_one_lease).then(|| LeaseTerms {
+    (is_plain && wants_one_lease && queue.is_plain_for(&request.group)).then(|| LeaseTerms {
+        is_paced,
         queue: queue.clone(),
         group: group.id,
         messages_max: sizes.batch,

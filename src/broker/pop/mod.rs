@@ -23,13 +23,16 @@ pub mod grants;
 mod guarded;
 mod hand_over;
 pub mod lease_lists;
+mod limits;
 pub mod meter;
 pub mod request;
 mod response;
 mod serve;
 mod shrinking;
 pub mod skipping;
+mod source;
 pub mod span;
+mod unordered;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -37,9 +40,11 @@ use std::time::{Duration, Instant};
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
+use crate::broker::ack::pacing::Pacing;
 use crate::broker::ack::undelivered::LeaseReturns;
 use crate::broker::catalog::groups::{GroupDirectory, Policy};
-use crate::broker::catalog::queues::QueueDirectory;
+use crate::broker::catalog::queues::{QueueDirectory, lease_seconds};
+use crate::broker::concurrency::keyed_semaphore::KeyedSemaphore;
 use crate::broker::concurrency::memory::Memory;
 use crate::broker::error::{BrokerError, BrokerResult};
 use crate::broker::limits::Limits;
@@ -49,7 +54,10 @@ use crate::broker::ready::parking::Parking;
 use crate::broker::ready::waiter::LeaseTerms;
 use crate::broker::ready::{ReadyGroup, ReadyIndex, WakeKey};
 use crate::broker::statistics::counters::Activity;
+use crate::broker::unordered::Unordered;
+use crate::broker::unordered::takes::Takes;
 use crate::config::SubscriptionMode;
+use crate::ids::GroupId;
 use crate::pinning;
 use crate::store::Store;
 pub use crate::store::catalog::labels::Labels;
@@ -80,6 +88,12 @@ pub struct PopPath {
     /// Limits the number of long polls, and of `autoAck` pops that wait for a connection.
     pub parking: Parking,
     pub claim_fusion: ClaimFusion,
+    /// Leases the messages of unordered queues.
+    pub takes: Takes,
+    pub unordered: Unordered,
+    pub pacing: Pacing,
+    /// One permit for each group whose queue has `maxConcurrency` or `maxMessagesPerSecond`.
+    pub limited_groups: Arc<KeyedSemaphore<GroupId>>,
     /// Releases the leases of clients that have disconnected.
     pub lease_returns: LeaseReturns,
     /// A dead letter can be replayed for only one consumer group. This moves the other groups' cursors past such
@@ -152,6 +166,15 @@ impl PopPath {
             Ok(Some(popped)) => Ok(popped),
             Err(error) => Err(error),
         };
+        if let Ok(Popped { delivery: Some(PopDelivery { lease: Some(lease), delivered, .. }), .. }) = &popped
+            && lease.is_paced()
+            && let Some(span) = delivered.first().map(|part| &part.span)
+        {
+            let size = delivered.iter().map(|part| part.hashes.len() as i64).sum();
+            let seconds = lease_seconds(call.request.lease_seconds, &span.queue.options).unsigned_abs();
+            let group = self.ready.group_without_scan(span.queue.id, span.group);
+            self.pacing.delivered(*lease, &group, size, Duration::from_secs(seconds));
+        }
         meter().popped(&call.request, &popped);
         count_by_queue(&self.activity, &self.queues, &call.request, &popped);
         popped.map(Some)

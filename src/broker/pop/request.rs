@@ -84,6 +84,8 @@ impl Sizes {
 pub struct Delegated {
     pub batch: bool,
     pub partitions: bool,
+    /// On an unordered queue, the broker chooses the batch on every route, and also without a group.
+    pub unordered_batch: bool,
 }
 
 impl Delegated {

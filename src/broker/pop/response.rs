@@ -30,3 +30,11 @@ pub struct PopDelivery {
     /// The memory that is reserved for the messages and the response.
     pub held: Held,
 }
+
+/// The result of reading the messages that a pop has leased.
+pub(super) enum Served {
+    Messages(PopDelivery),
+    Nothing,
+    /// All the messages were replayed dead letters meant for other consumer groups.
+    Skipped,
+}

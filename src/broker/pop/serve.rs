@@ -5,23 +5,16 @@ use std::time::Duration;
 
 use super::claim::Claims;
 use super::delivery::{self, Delivered};
+use super::response::Served;
 use super::shrinking::ends_by_group;
 use super::{PopDelivery, PopPath, PopRequest};
 use crate::broker::ack::undelivered::Undelivered;
 use crate::broker::catalog::queues;
-use crate::broker::concurrency::memory::Purpose;
+use crate::broker::concurrency::memory::{Held, Purpose};
 use crate::broker::error::BrokerResult;
 use crate::broker::messages::reads::Segments;
 use crate::ids::{LeaseId, PartitionId};
 use crate::store::pop::auto_ack::{AutoAckTx, LeaseList};
-
-/// The result of reading the messages that a pop has leased.
-pub(super) enum Served {
-    Messages(PopDelivery),
-    Nothing,
-    /// All the messages were replayed dead letters meant for other consumer groups.
-    Skipped,
-}
 
 impl PopPath {
     /// Reads the leased messages and builds the delivery. Returns [`Served::Nothing`] if nothing was leased, or if
@@ -39,6 +32,12 @@ impl PopPath {
             claims.settle();
             return Ok(Served::Nothing);
         }
+        if claims.spans.first().is_some_and(|span| span.claimed.worker.is_unordered()) {
+            // A pop by label may have begun a transaction for an ordered queue that had no messages.
+            drop(auto);
+            claims.settle();
+            return Box::pin(self.serve_unordered(request, claims)).await;
+        }
         claims.drop_superseded();
         let spans = delivery::spans(&claims.spans);
         let Segments { by_span, held, bytes } = self.reads.read(&spans, auto.as_mut()).await?;
@@ -52,10 +51,7 @@ impl PopPath {
         }
         // Reserve the response's memory before an `autoAck` commit, after which a failure would lose the messages.
         let bytes = bytes + delivery::response_bytes(&delivered, &request.group);
-        let held = match held {
-            Some(held) => self.memory.cover(held, Purpose::Request, bytes).await?,
-            None => self.memory.take(Purpose::Request, bytes).await?,
-        };
+        let held = self.reserve_response(held, bytes).await?;
         match auto {
             Some(tx) => Box::pin(self.commit_auto_ack(tx, &delivered, &mut claims)).await?,
             None if has_skipped || delivered.iter().any(|part| part.shrunk().is_some()) => {
@@ -86,6 +82,13 @@ impl PopPath {
         }
         let leases = std::mem::take(&mut claims.leases);
         Ok(Served::Messages(PopDelivery { lease: Some(lease), delivered, leases, held }))
+    }
+
+    pub(super) async fn reserve_response(&self, held: Option<Held>, bytes: usize) -> BrokerResult<Held> {
+        match held {
+            Some(held) => self.memory.cover(held, Purpose::Request, bytes).await,
+            None => self.memory.take(Purpose::Request, bytes).await,
+        }
     }
 
     /// Moves the cursors of an `autoAck` pop to its last delivered messages, and commits.

@@ -52,7 +52,7 @@ impl<'a> HandOvers<'a> {
             let lease = NewLease {
                 partition,
                 group: terms.group,
-                worker: store.ids().lease_on(partition),
+                worker: store.ids().lease_on(partition).paced_if(terms.is_paced),
                 last: Offset(first.0 + count.min(terms.messages_max) - 1),
                 seconds: terms.seconds,
             };

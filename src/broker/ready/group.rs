@@ -28,6 +28,8 @@ use crate::ids::{LeaseMark, PartitionId, QueueId};
 /// A push can reserve a waiting pop, in order to lease the pushed messages directly to it. After this time the
 /// reservation lapses, and messages in other partitions may wake the pop.
 const RESERVATION_MAX: Duration = Duration::from_millis(100);
+/// Stands in for a partition in the deadline at which the group's gate opens (`gate.rs`).
+pub(super) const GATE: PartitionId = PartitionId(-1);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Entry {
@@ -103,6 +105,8 @@ pub struct GroupState {
     listeners: Vec<(Weak<dyn Listener>, QueueId)>,
     /// Set when the broker stops tracking this group. A pop that starts waiting afterwards is woken immediately.
     closed: bool,
+    /// Whether all partitions are held back, because the group is paused or at a limit.
+    is_gated: bool,
 }
 
 /// A timer change that the caller must apply. The timer fires when a partition's lease or delay ends.
@@ -133,7 +137,7 @@ impl GroupState {
     /// Returns up to `count` partitions for a pop to try, longest waiting first, and hides them from other pops.
     pub fn take(&mut self, count: usize) -> Vec<PartitionId> {
         let mut taken = Vec::new();
-        while taken.len() < count {
+        while taken.len() < count && !self.is_gated {
             let Some(partition) = self.queue.pop() else { break };
             self.entries.insert(partition, Entry::Taken { marked: false, released: false });
             taken.push(partition);
@@ -164,6 +168,7 @@ impl GroupState {
 
     /// Updates a partition's state after the group's lease on it has ended, on this broker or another.
     pub fn released(&mut self, partition: PartitionId, release: Release) -> [Option<Deadline>; 2] {
+        self.open_gate();
         let clear = match self.entries.get(&partition) {
             Some(Entry::Waiting { until, .. }) => Some(Deadline::Clear(*until)),
             _ => None,
@@ -197,6 +202,9 @@ impl GroupState {
 
     /// Offers a leased or delayed partition to pops again if its lease or delay has ended by `now`.
     pub fn due(&mut self, partition: PartitionId, now: Instant) {
+        if partition == GATE {
+            self.open_gate();
+        }
         if matches!(self.entries.get(&partition), Some(Entry::Waiting { until, .. }) if *until <= now) {
             self.enqueue(partition);
         }
@@ -205,6 +213,7 @@ impl GroupState {
     /// Offers all leased and delayed partitions to pops again, for example after the queue's options have changed.
     /// Returns each one with its former deadline, so that the caller can remove the timer for it.
     pub fn reconsider(&mut self) -> Vec<(PartitionId, Instant)> {
+        self.open_gate();
         let held: Vec<(PartitionId, Instant)> = self.deadlines().collect();
         held.iter().for_each(|(partition, _)| self.enqueue(*partition));
         held
@@ -282,7 +291,7 @@ impl GroupState {
 
     /// Returns up to `count` partitions that may have messages, longest waiting first.
     pub fn first_ready(&self, count: usize) -> Vec<PartitionId> {
-        self.queue.iter().take(count).collect()
+        self.queue.iter().take(if self.is_gated { 0 } else { count }).collect()
     }
 
     /// Returns the state that the group's pops share while they wait for `minPopWaitTime`.
@@ -293,7 +302,7 @@ impl GroupState {
     /// Wakes one waiting pop per partition that may have messages. It does nothing while a pop is deliberately waiting
     /// for a fuller batch (`minPopWaitTime`).
     pub fn wake_for_ready(&mut self) {
-        if self.gathering.as_ref().is_some_and(|gathering| Arc::strong_count(gathering) > 1) {
+        if self.is_gated || self.gathering.as_ref().is_some_and(|gathering| Arc::strong_count(gathering) > 1) {
             return;
         }
         if self.queue.len() > self.waiters.len() {
@@ -339,7 +348,7 @@ impl GroupState {
     }
 
     pub fn has_ready(&self) -> bool {
-        !self.queue.is_empty()
+        !self.queue.is_empty() && !self.is_gated
     }
 
     /// Returns how many partitions with messages are waiting for a pop, and how long the oldest has waited.
@@ -354,14 +363,29 @@ impl GroupState {
 
     fn enqueue(&mut self, partition: PartitionId) {
         self.entries.remove(&partition);
-        if self.queue.push(partition) {
-            self.gathering.iter().for_each(|gathering| gathering.arrived());
-            self.wake_one();
-            for (listener, queue) in &self.listeners {
-                if let Some(listener) = listener.upgrade() {
-                    listener.became_ready(*queue);
-                }
+        if self.queue.push(partition) && !self.is_gated {
+            self.announce_ready();
+        }
+    }
+
+    fn announce_ready(&mut self) {
+        self.gathering.iter().for_each(|gathering| gathering.arrived());
+        self.wake_one();
+        for (listener, queue) in &self.listeners {
+            if let Some(listener) = listener.upgrade() {
+                listener.became_ready(*queue);
             }
+        }
+    }
+
+    /// Returns false if the gate was closed already.
+    pub(super) fn close_gate(&mut self) -> bool {
+        !std::mem::replace(&mut self.is_gated, true)
+    }
+
+    fn open_gate(&mut self) {
+        if std::mem::take(&mut self.is_gated) && self.has_ready() {
+            self.announce_ready();
         }
     }
 }

@@ -42,11 +42,13 @@
 
 mod deadlines;
 mod feeds;
+mod gate;
 pub mod gathering;
 pub mod group;
 pub mod hand_over;
 pub mod label_feed;
 mod new_partitions;
+pub mod pace;
 pub mod parking;
 mod popped;
 mod queue;
@@ -128,6 +130,7 @@ pub struct ReadyGroup {
     used_seconds: AtomicU64,
     /// The controller that chooses how many partitions each pop reads. `None` until a pop sends `autopilot=true`.
     width: Mutex<Option<Box<GroupWidth>>>,
+    pace: Mutex<pace::Pace>,
 }
 
 impl ReadyIndex {
@@ -330,6 +333,9 @@ impl ReadyIndex {
     pub fn released(&self, group: GroupId, partition: PartitionId, release: Release) {
         let group = self.inner.groups.get(group);
         if let Some(group) = &group {
+            if matches!(release, Release::Finished(_)) {
+                group.pace().finished();
+            }
             let release = match release {
                 Release::RedeliverAt(at) => Release::RedeliverAt(at.min(Instant::now() + self.hold_max())),
                 release => release,
@@ -457,6 +463,7 @@ impl ReadyGroup {
             gone: AtomicBool::new(false),
             used_seconds: AtomicU64::new(now),
             width: Mutex::default(),
+            pace: Mutex::default(),
         }
     }
 

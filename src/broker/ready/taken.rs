@@ -19,6 +19,14 @@ pub struct Taken<'a> {
     pub(super) partitions: Vec<PartitionId>,
 }
 
+impl ReadyIndex {
+    /// Like [`ReadyIndex::take`], but never waits for the initial search.
+    pub fn take_listed(&self, queue: &Queue, group: &Arc<ReadyGroup>, count: usize) -> Taken<'_> {
+        let partitions = group.state().take(count);
+        Taken { index: self, queue: queue.clone(), group: group.clone(), partitions }
+    }
+}
+
 impl Taken<'_> {
     pub fn partitions(&self) -> &[PartitionId] {
         &self.partitions

@@ -22,6 +22,8 @@ pub struct LeaseTerms {
     /// The maximum number of messages to lease.
     pub messages_max: i64,
     pub seconds: i64,
+    /// Whether the broker chose the size of the batch.
+    pub is_paced: bool,
 }
 
 /// The wait-list entry of one long poll. It uses a few hundred bytes, and holds no connection or lock. It can be in

@@ -8,11 +8,13 @@ use uuid::Uuid;
 use super::letters::StagedLetters;
 use super::{PollState, StagedWork};
 use crate::broker::ack::outcome::Change;
+use crate::broker::ack::pacing::Progress;
 use crate::broker::error::BrokerResult;
 use crate::broker::ready::group::Release;
 use crate::broker::statistics::totals::Count;
 use crate::metrics as names;
 use crate::store::staged::{ROWS_MAX, StagedAck, StagingConnection};
+use crate::store::unordered::leases::Unacked;
 
 impl StagedWork {
     /// Reads the new acks that applications made with the SQL function `queen.ack`, and tells all brokers which leases
@@ -35,6 +37,7 @@ impl StagedWork {
                 self.ack.settled(ack.partition, change_of(ack));
                 self.count_ack(ack);
             }
+            self.update_leases(&acks).await?;
             if acks.len() < ROWS_MAX {
                 break;
             }
@@ -48,6 +51,18 @@ impl StagedWork {
             });
         }
         Ok(any || state.letters_after.is_some())
+    }
+
+    /// Ends the unordered leases that had a nack, and reports the other acks as progress.
+    async fn update_leases(&self, acks: &[StagedAck]) -> BrokerResult<()> {
+        let nacks = acks.iter().filter(|ack| ack.redelivers && !ack.is_over && ack.worker.is_unordered());
+        let ended: Vec<_> = nacks.map(|ack| (ack.worker, None)).collect();
+        self.unordered.release(&ended, Unacked::Skipped).await?;
+        for ack in acks {
+            let progress = Progress { acked: ack.completed.max(1) as i64, has_released: ack.is_over, is_late: false };
+            self.pacing.acked(ack.worker, progress).await;
+        }
+        Ok(())
     }
 
     fn count_ack(&self, ack: &StagedAck) {
@@ -64,5 +79,9 @@ impl StagedWork {
 /// the cursor.
 fn change_of(ack: &StagedAck) -> Change {
     let release = if ack.redelivers { Release::Redeliver } else { Release::Finished(Some(ack.worker.mark())) };
-    Change { group: ack.group, holder: Some(ack.worker), release: ack.is_over.then_some(release) }
+    Change {
+        group: ack.group,
+        holder: Some(ack.worker),
+        release: (ack.is_over || ack.worker.is_unordered()).then_some(release),
+    }
 }

@@ -22,6 +22,7 @@ use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
 use crate::broker::ack::AckPipeline;
+use crate::broker::ack::pacing::Pacing;
 use crate::broker::concurrency::memory::Memory;
 use crate::broker::error::BrokerResult;
 use crate::broker::messages::encryption::Encryption;
@@ -31,6 +32,7 @@ use crate::broker::push::shards::PushFusion;
 use crate::broker::spool::Spool;
 use crate::broker::spool::backlog::PartitionName;
 use crate::broker::statistics::counters::Activity;
+use crate::broker::unordered::Unordered;
 use crate::ids::QueueName;
 use crate::store::Store;
 use crate::store::old_versions::FullScans;
@@ -63,6 +65,8 @@ pub struct StagedWork {
     pub fusion: PushFusion,
     /// The ack pipeline, which must be told when the SQL function `queen.ack` has changed a lease.
     pub ack: AckPipeline,
+    pub unordered: Unordered,
+    pub pacing: Pacing,
     /// Receives the `NOTIFY` with which applications wake the brokers.
     pub peers: Peers,
     pub activity: Arc<Activity>,

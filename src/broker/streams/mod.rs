@@ -83,6 +83,13 @@ impl Streams {
 
     /// Registers a stream query, or finds the existing one with this name.
     pub async fn register(&self, tenant: TenantId, query: Registration<'_>) -> BrokerResult<Registered> {
+        let source = QueueName { tenant, name: query.source_queue }.to_owned();
+        if self.store.find_queues(&[source]).await?.iter().any(|queue| !queue.options.ordered) {
+            return Err(BrokerError::Invalid(format!(
+                "a stream needs an ordered queue, but {:?} has ordered: false",
+                query.source_queue
+            )));
+        }
         let needs_grant = self.require_grant && tenant != TenantId::DEFAULT;
         let registered = self.store.register_query(tenant, query, needs_grant).await?;
         if matches!(registered, Registered::Reset(_))

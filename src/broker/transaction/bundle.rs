@@ -1,5 +1,6 @@
 //! The types that describe a bundle, which is the set of operations of one transaction request, and its outcome.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use chrono::Utc;
@@ -15,8 +16,9 @@ use crate::broker::messages::packed::Packed;
 use crate::broker::push::PushItem;
 use crate::broker::streams::cycle::{Cycle, CycleRefusal, CycleResult};
 use crate::broker::timers::repeat::Repeat;
+use crate::broker::unordered::plan::Plan;
 use crate::broker::{kv, timers};
-use crate::ids::{Offset, PartitionId, TenantId};
+use crate::ids::{GroupId, Offset, PartitionId, QueueId, TenantId};
 use crate::store::ack::cursors::CursorRow;
 use crate::store::messages::partitions::PartitionKey;
 
@@ -170,7 +172,7 @@ impl Refusal {
 /// id must match the cursor's current lease. If they carry none, another part of the request must name that lease.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LeaseCheck {
-    /// The request names no lease at all: no check.
+    /// The request names no lease at all, which only an ordered queue allows.
     None,
     /// The leases named on the acks. Each must be the cursor's live lease.
     All(Vec<PresentedLease>),
@@ -182,7 +184,7 @@ impl LeaseCheck {
     /// Whether the cursor's lease satisfies this check.
     pub fn admits(&self, row: &CursorRow) -> bool {
         match self {
-            LeaseCheck::None => true,
+            LeaseCheck::None => row.admits(PresentedLease::Absent),
             LeaseCheck::All(claims) => claims.iter().all(|claim| row.admits(*claim)),
             LeaseCheck::Any(claims) => claims.iter().any(|claim| row.admits(*claim)),
         }
@@ -234,6 +236,16 @@ impl AckSearchResult {
     }
 }
 
+/// The acks of one transaction request on unordered queues.
+#[derive(Debug, Default)]
+pub struct DeliveryAcks {
+    pub plan: Plan,
+    /// Whether each ack creates a dead letter, by its index among the request's acks.
+    pub dead_lettered: BTreeMap<usize, bool>,
+    /// The group and queue of each ack, and whether its status is `completed`.
+    pub counted: Vec<(GroupId, QueueId, bool)>,
+}
+
 /// A transaction request that is ready for a worker to execute.
 #[derive(Debug)]
 pub struct Job {
@@ -241,6 +253,7 @@ pub struct Job {
     pub pushes: Vec<PushPart>,
     /// The acks, sorted by partition and then by group.
     pub acks: Vec<AckPart>,
+    pub deliveries: DeliveryAcks,
     /// An ack error that was found before execution. A duplicate push takes precedence over it in the response.
     pub early_refusal: Option<Refusal>,
     /// The tenant that owns the keys and timers.

@@ -5,7 +5,7 @@
 //! 1. Advisory locks on the names of keys, timers and stream state.
 //! 2. The partitions that are pushed to, by id.
 //! 3. The timer rows.
-//! 4. The acked cursors, by partition and group.
+//! 4. The acked cursors, by partition and group, and the acked messages of unordered queues.
 //!
 //! All requests are evaluated under these locks, so the result is the same as if they had run one after the other.
 
@@ -28,12 +28,14 @@ use crate::broker::messages::hash_cache::DedupMemory;
 use crate::broker::streams::changes::{self as shards, Shards};
 use crate::broker::streams::cycle::{CycleAck, CycleResult};
 use crate::broker::timers::changes::{self as timers, Timers};
+use crate::broker::unordered::announcements;
 use crate::config::StreamsConfig;
 use crate::ids::{GroupId, PartitionId, QueueId};
 use crate::store::messages::partitions::PartitionKey;
 use crate::store::messages::segments::AppendTxOptions;
 use crate::store::names::NameLock;
 use crate::store::transaction::{CommitStatus, CursorMove, CursorName, Witness};
+use crate::store::unordered::changes::Obstacle;
 use crate::store::{Store, StoreResult};
 
 /// How long to try to determine the outcome of a commit whose response was lost.
@@ -123,6 +125,9 @@ async fn flush_once(
     let is_own = |job: &&Job| job.cycle.as_ref().is_none_or(|cycle| shards.has_partition(job.tenant, cycle));
     let own: Vec<&Job> = ready().filter(is_own).collect();
     read_cursors(&own, &mut state).await?;
+    let on_deliveries: Vec<_> = own.iter().map(|job| &job.deliveries.plan.changes).collect();
+    let mut deliveries = state.tx().lock_deliveries(&on_deliveries).await?;
+    let (mut delivery_changes, mut delivery_letters) = (Vec::new(), 0);
 
     let mut verdicts = Vec::with_capacity(jobs.len());
     let (mut letters, mut acked) = (Vec::new(), Vec::new());
@@ -149,16 +154,29 @@ async fn flush_once(
                 continue;
             }
         };
+        let planned = &job.deliveries.plan.changes;
+        let obstacle = deliveries.obstacle(planned);
         verdicts.push(match state.evaluate(job)? {
             _ if timers.forbids(job.tenant, &job.timers) => Verdict::Refused(Refusal::ForeignTimer),
             Evaluation::Rejected(verdict) => verdict,
+            _ if obstacle == Some(Obstacle::Locked) => Verdict::Busy,
+            _ if obstacle == Some(Obstacle::Ended) => Verdict::Refused(Refusal::InvalidLease),
             Evaluation::Valid(effects) => match letters::prepare(state.append(), room, jobs, job, &effects).await? {
                 Err(refusal) => Verdict::Refused(refusal),
                 Ok(prepared) => {
                     letters.extend(prepared);
                     let placed = state.accept(job, &effects);
                     first_accepted = first_accepted.min(nth);
-                    counts = effects.iter().map(ack_counts).collect();
+                    deliveries.accept(planned);
+                    delivery_changes.extend(announcements(planned));
+                    delivery_letters += planned.letters.len();
+                    let single = job.deliveries.counted.iter().map(|&(group, queue, is_completed)| Acked {
+                        group,
+                        queue,
+                        completed: is_completed.into(),
+                        failed: (!is_completed).into(),
+                    });
+                    counts = effects.iter().map(ack_counts).chain(single).collect();
                     meter().signals_below.increment(signals_below(&effects) as u64);
                     let state_results = StateResults {
                         growth: decided.growth,
@@ -176,13 +194,15 @@ async fn flush_once(
         });
         acked.push(counts);
     }
-    let (moves, changes) = state.moves();
+    let (moves, mut changes) = state.moves();
+    changes.append(&mut delivery_changes);
     if !moves.is_empty() {
         state.tx().move_cursors(&moves).await?;
     }
     let has_other_writes = keys.write(state.tx()).await? | timers.write(state.tx()).await? | !moves.is_empty();
     let has_other_writes = has_other_writes | shards.write(state.tx(), store.ids()).await?;
-    let dead_letters = letters.len() as u64;
+    let has_other_writes = has_other_writes | state.tx().write_deliveries(deliveries).await?;
+    let dead_letters = (letters.len() + delivery_letters) as u64;
     if !letters.is_empty() {
         letters::store(state.append(), letters).await?;
     }

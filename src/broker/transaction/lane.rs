@@ -212,7 +212,8 @@ impl Lane {
                 activity.count(Count::AckFailed, failed);
                 activity.acked(group, done, failed);
             }
-            let dead = filed.iter().flatten().filter(|is_dead| **is_dead).count();
+            let dead =
+                filed.iter().flatten().filter(|is_dead| **is_dead).count() + job.deliveries.plan.changes.letters.len();
             activity.count(Count::DeadLetters, dead as u64);
         }
     }

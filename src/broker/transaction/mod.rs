@@ -14,6 +14,7 @@
 
 pub mod bundle;
 pub mod decide;
+mod deliveries;
 pub mod flush;
 pub mod lane;
 mod letters;
@@ -35,6 +36,7 @@ use crate::broker::error::{BrokerError, BrokerResult};
 use crate::broker::messages::encryption::Encryption;
 use crate::broker::push::{Producer, distinct_queues, group_items, pack_group};
 use crate::broker::spool::Spool;
+use crate::broker::unordered::Unordered;
 use crate::broker::{kv, timers};
 use crate::ids::{NAME_BYTES_MAX, PartitionId, TenantId};
 use crate::pinning;
@@ -63,6 +65,7 @@ pub struct TransactionPath {
     pub encryption: Encryption,
     /// Searches a whole partition for acked messages that were not found near the cursor.
     pub search: Search,
+    pub unordered: Unordered,
     /// A transaction waits for its partitions' spooled messages to be stored, so that it does not overtake them.
     pub spool: Spool,
     /// The workers that commit transaction requests in batches.
@@ -206,7 +209,10 @@ impl TransactionPath {
         minted: &[Uuid],
         producer: Producer<'_>,
     ) -> BrokerResult<Result<Job, Refusal>> {
-        let (acks, doomed) = self.ack_parts(bundle);
+        let named = named_leases(bundle);
+        let (deliveries, refusal) = deliveries::plan(&self.unordered, bundle, &named).await?;
+        let (acks, doomed) = self.ack_parts(bundle, &named, &deliveries);
+        let doomed = doomed.or(refusal);
         let (groups, _) = group_items(&bundle.pushes);
         if groups.is_empty()
             && bundle.state_ops.kv.is_empty()
@@ -236,15 +242,22 @@ impl TransactionPath {
         let (tenant, state_ops) = (producer.tenant, bundle.state_ops.clone());
         let timers = timers::prepare(&self.queues, &self.encryption, &producer, &state_ops.timers).await?;
         let (cycle, held) = (bundle.cycle.cloned(), producer.held.clone());
-        Ok(Ok(Job { pushes, acks, early_refusal: doomed, tenant, state_ops, timers, cycle, held }))
+        Ok(Ok(Job { pushes, acks, deliveries, early_refusal: doomed, tenant, state_ops, timers, cycle, held }))
     }
 
     /// Groups the acks by cursor. Also returns the refusal for the first ack that can never succeed.
-    fn ack_parts(&self, bundle: &Bundle<'_>) -> (Vec<AckPart>, Option<Refusal>) {
-        let named = named_leases(bundle);
+    fn ack_parts(
+        &self,
+        bundle: &Bundle<'_>,
+        named: &Arc<[PresentedLease]>,
+        deliveries: &bundle::DeliveryAcks,
+    ) -> (Vec<AckPart>, Option<Refusal>) {
         let mut doomed = None;
         let mut parts: BTreeMap<(PartitionId, &Arc<str>), AckPart> = BTreeMap::new();
         for (nth, BundleAck { group, item }) in bundle.acks.iter().enumerate() {
+            if deliveries.dead_lettered.contains_key(&nth) {
+                continue;
+            }
             let partition = match &item.target {
                 AckTarget::NotUuid(_) => None,
                 AckTarget::Partition(wire) => self.store.ids().partition_of(*wire),
@@ -269,7 +282,7 @@ impl TransactionPath {
             part.request_indexes.push(nth);
         }
         let fenced = |mut part: AckPart| {
-            part.lease_check = fence_of(&named, &part.items);
+            part.lease_check = fence_of(named, &part.items);
             part
         };
         (parts.into_values().map(fenced).collect(), doomed)
@@ -377,7 +390,8 @@ fn committed(
         let message_id = *leader.unwrap_or(own);
         BundlePushed { message_id, minted_id: *own, duplicate: leader.is_some(), offset: offsets[nth] }
     };
-    let mut dead_lettered = vec![false; bundle.acks.len()];
+    let mut dead_lettered: Vec<bool> =
+        (0..bundle.acks.len()).map(|nth| job.deliveries.dead_lettered.get(&nth) == Some(&true)).collect();
     for (part, flags) in job.acks.iter().zip(parts) {
         for (place, flag) in part.request_indexes.iter().zip(flags) {
             if let Some(slot) = dead_lettered.get_mut(*place) {

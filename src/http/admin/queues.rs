@@ -14,16 +14,21 @@ use crate::http::json::whole;
 use crate::http::request::body::CommandBody;
 use crate::http::request::caller::Caller;
 use crate::http::request::extract::{Query, bad_json, check_name};
+use crate::http::routes::ResponseSpec;
 use crate::http::routes::parameters::{Kind, Parameter};
 use crate::http::routes::queue_schemas as schemas;
 use crate::http::routes::{ABSENT, Route, route};
 use crate::http::state::AppState;
+
+const CONFLICT: ResponseSpec =
+    ResponseSpec::new("409", "The queue's present use, or an older broker, forbids the change");
 
 pub const ROUTES: &[Route] = &[
     route!(post "/api/v1/configure" ReadWrite Tenant "Create a queue or set its options" => configure)
         .audited()
         .body(schemas::CONFIGURE_REQUEST)
         .returns(schemas::CONFIGURE_RESPONSE)
+        .responses(&[CONFLICT])
         .errors(schemas::CONFIGURE_ERROR),
     route!(delete "/api/v1/resources/queues/{queue}" Admin Tenant "Delete a queue with its messages, groups, dead letters and timers" => delete)
         .returns(schemas::DELETED),
@@ -35,6 +40,14 @@ pub const ROUTES: &[Route] = &[
         .returns(schemas::PAUSED)
         .responses(&[ABSENT]),
     route!(post "/api/v1/resources/queues/{queue}/resume" ReadWrite Tenant "Resume delivery from a paused queue" => resume)
+        .audited()
+        .returns(schemas::PAUSED)
+        .responses(&[ABSENT]),
+    route!(post "/api/v1/consumer-groups/{group}/queues/{queue}/pause" ReadWrite Tenant "Pause delivery from a queue to one consumer group" => pause_group)
+        .audited()
+        .returns(schemas::PAUSED)
+        .responses(&[ABSENT, CONFLICT]),
+    route!(post "/api/v1/consumer-groups/{group}/queues/{queue}/resume" ReadWrite Tenant "Resume delivery from a queue to one consumer group" => resume_group)
         .audited()
         .returns(schemas::PAUSED)
         .responses(&[ABSENT]),
@@ -112,6 +125,16 @@ pub async fn resume(state: AppState, caller: Caller, Path(queue): Path<String>) 
     switch(&state, caller, &queue, QueueSwitch::Paused(false)).await
 }
 
+pub async fn pause_group(state: AppState, caller: Caller, Path((group, queue)): Path<(String, String)>) -> ApiResult {
+    check_name("group", &group)?;
+    switch(&state, caller, &queue, QueueSwitch::GroupPaused(group, true)).await
+}
+
+pub async fn resume_group(state: AppState, caller: Caller, Path((group, queue)): Path<(String, String)>) -> ApiResult {
+    check_name("group", &group)?;
+    switch(&state, caller, &queue, QueueSwitch::GroupPaused(group, false)).await
+}
+
 /// Sets how long a queue keeps a log of each message's deliveries and acks. It applies only to future events.
 pub async fn history(state: AppState, caller: Caller, Path(queue): Path<String>, body: CommandBody) -> ApiResult {
     let body: Value = serde_json::from_slice(&body).map_err(|error| bad_json(&body, &error))?;
@@ -128,10 +151,17 @@ pub fn history_for(seconds: Option<i64>) -> ApiResult<QueueSwitch> {
 
 async fn switch(state: &AppState, caller: Caller, queue: &str, switch: QueueSwitch) -> ApiResult {
     check_name("queue", queue)?;
-    if !state.broker()?.switch_queue(caller.queue(queue), switch).await? {
-        return Ok(envelope(StatusCode::NOT_FOUND, "Queue not found"));
+    if !state.broker()?.switch_queue(caller.queue(queue), switch.clone()).await? {
+        let is_of_group = matches!(switch, QueueSwitch::GroupPaused(..));
+        return Ok(envelope(
+            StatusCode::NOT_FOUND,
+            if is_of_group { "Consumer group not found on this queue" } else { "Queue not found" },
+        ));
     }
     let body = match switch {
+        QueueSwitch::GroupPaused(group, is_paused) => {
+            json!({"queue": queue, "consumerGroup": group, "paused": is_paused})
+        }
         QueueSwitch::Paused(is_paused) => json!({"queue": queue, "paused": is_paused}),
         QueueSwitch::History(seconds) => json!({"queue": queue, "historySeconds": seconds}),
     };

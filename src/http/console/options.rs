@@ -57,6 +57,8 @@ const NO_EFFECT: &str = "Stored for compatibility. It has no effect.";
 #[rustfmt::skip]
 pub static SECTIONS: [(&str, &[Setting]); 5] = [
     ("Delivery", &[
+        setting("ordered", "Ordered", Kind::Switch, |o| o.ordered.into(),
+            "If on, each partition goes to one consumer of a group at a time, in order. Turn it off for independent jobs, so that any number of consumers share a partition."),
         setting("leaseTime", "Lease time", seconds("60 s"), |o| o.lease_time.into(),
             "How long a consumer has to acknowledge a batch before it is delivered again."),
         setting("delayedProcessing", "Delivery delay", seconds("none"), |o| o.delayed_processing.into(),
@@ -65,6 +67,10 @@ pub static SECTIONS: [(&str, &[Setting]); 5] = [
             "How long a partition collects messages before delivering them, so that consumers get larger batches."),
         setting("minPopWaitTime", "Minimum pop wait", milliseconds("none"), |o| o.min_pop_wait_time.into(),
             "How long a long-polling pop waits for more messages when its batch is not yet full."),
+        setting("maxConcurrency", "Maximum concurrency", Kind::Count("unlimited"), |o| o.max_concurrency.into(),
+            "How many partitions each consumer group can lease at a time, or how many messages if the queue is not ordered."),
+        setting("maxMessagesPerSecond", "Maximum messages per second", Kind::Count("unlimited"), |o| o.max_messages_per_second.into(),
+            "How many messages each consumer group receives per second, over all brokers."),
         setting("namespace", "Namespace", Kind::Text, |o| o.namespace.as_str().into(),
             "A label for grouping queues. A consumer can pop from all queues in a namespace with one request."),
         setting("task", "Task", Kind::Text, |o| o.task.as_str().into(),

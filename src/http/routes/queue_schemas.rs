@@ -21,6 +21,13 @@ const STORED_OPTIONS: Schema = component(
             between(0, 1000),
             "Deliveries without an ack after which a message becomes a dead letter; default 0 (off)",
         ),
+        optional("ordered", BOOLEAN, "If false, each message has its own lease; default true, and kept when omitted"),
+        optional(
+            "maxConcurrency",
+            between(0, 10_000),
+            "Most leased partitions per group, or leased messages if unordered; default 0 (no limit)",
+        ),
+        optional("maxMessagesPerSecond", INTEGER, "Most deliveries per group and second; default 0 (no limit)"),
         required(
             "deadLetterQueue",
             BOOLEAN,
@@ -157,7 +164,11 @@ pub const DELETED: Schema = component(
 pub const PAUSED: Schema = component(
     "QueuePauseState",
     "Whether delivery from the queue is now paused.",
-    &[required("queue", TEXT, ""), required("paused", BOOLEAN, "")],
+    &[
+        required("queue", TEXT, ""),
+        optional("consumerGroup", TEXT, "Set if only this group is meant"),
+        required("paused", BOOLEAN, ""),
+    ],
 );
 
 pub const HISTORY_REQUEST: Schema = component(

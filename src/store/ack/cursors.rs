@@ -82,6 +82,8 @@ pub struct CursorRow {
     /// Whether a message that has used up its retries becomes a dead letter.
     pub dead_letters: bool,
     pub conflation: bool,
+    /// Whether the queue is unordered. Only a lease from before that change may then move the cursor.
+    pub is_unordered: bool,
 }
 
 impl CursorRow {
@@ -91,10 +93,10 @@ impl CursorRow {
     }
 
     /// Whether an ack may change this cursor. An ack with a lease id must match the unexpired lease. An ack without a
-    /// lease id is always allowed.
+    /// lease id is allowed on an ordered queue.
     pub fn admits(&self, claim: PresentedLease) -> bool {
         match claim {
-            PresentedLease::Absent => true,
+            PresentedLease::Absent => !self.is_unordered,
             PresentedLease::Id(worker) => self.lease == Some(RowLease { worker, live: true }),
             PresentedLease::Foreign => false,
         }
@@ -197,6 +199,7 @@ positional_row! {
         delivered_to: i64,
         dead_letters: bool,
         conflation: bool,
+        is_unordered: bool,
         lo: i64,
         hi: i64,
         bases: Option<Vec<i64>>,
@@ -299,6 +302,7 @@ pub(in crate::store) fn decode_span(row: &PgRow) -> Result<SpanRead, sqlx::Error
             retry_delay_max_ms: row.retry_delay_max,
             dead_letters: row.dead_letters,
             conflation: row.conflation,
+            is_unordered: row.is_unordered,
         },
         hashes: row
             .bases

@@ -1,32 +1,69 @@
-//! Pauses queues and enables their message history. A `configure` request leaves these two settings unchanged.
+//! The settings of a queue that `configure` leaves unchanged, and the facts that can forbid a change of its kind.
 
 use crate::ids::{QueueId, QueueName};
 use crate::store::Store;
 use crate::store::error::{StoreResult, Timed};
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum QueueSwitch {
     /// Pauses or resumes the queue. Pops from a paused queue return no messages.
     Paused(bool),
+    /// Pauses or resumes the consumer group with this name. Only an existing group can be paused.
+    GroupPaused(String, bool),
     /// How many seconds to keep the history of deliveries and acks. 0 disables the history.
     History(i32),
 }
 
+/// What decides whether a queue may change between ordered and unordered.
+#[derive(Clone, Debug, sqlx::FromRow)]
+pub struct KindFacts {
+    /// Whether a group has messages that are in flight or waiting for a retry under `ordered: false`.
+    pub has_deliveries: bool,
+    pub conflating_group: Option<String>,
+    pub stream_query: Option<String>,
+}
+
 impl Store {
+    /// Returns the name of a live broker that knows neither unordered queues nor the limits and pauses of groups.
+    pub async fn broker_without_job_queues(&self) -> StoreResult<Option<String>> {
+        let sql = "SELECT min(name) FROM queen.brokers \
+             WHERE NOT knows_job_queues AND last_seen > clock_timestamp() - interval '10 seconds'";
+        sqlx::query_scalar(sql).fetch_one(&self.pool).timed("listing brokers").await
+    }
+
+    pub async fn kind_facts(&self, queue: QueueName<&str>) -> StoreResult<KindFacts> {
+        let sql = "SELECT coalesce(bool_or(NOT q.ordered AND (SELECT true FROM queen.deliveries \
+                 WHERE group_id = g.id AND due_at IS NOT NULL LIMIT 1)), false) AS has_deliveries, \
+               min(g.name) FILTER (WHERE g.conflation) AS conflating_group, \
+               (SELECT min(name) FROM queen.stream_queries WHERE tenant = $1 AND source_queue = $2) AS stream_query \
+             FROM queen.queues q, LATERAL (SELECT * FROM queen.consumer_groups WHERE queue_id = q.id OFFSET 0) g \
+             WHERE q.tenant = $1 AND q.name = $2";
+        sqlx::query_as(sql).bind(queue.tenant.0).bind(queue.name).fetch_one(&self.pool).timed("configure").await
+    }
+
     /// Applies the setting. Returns `None` if the queue does not exist.
     pub async fn switch_queue(&self, queue: QueueName<&str>, switch: QueueSwitch) -> StoreResult<Option<QueueId>> {
+        let update = |sql: &'static str| sqlx::query_scalar(sql).bind(queue.tenant.0).bind(queue.name);
         let query = match switch {
-            QueueSwitch::Paused(is_paused) => sqlx::query_scalar(
-                "UPDATE queen.queues SET paused_at = CASE WHEN $1 THEN coalesce(paused_at, now()) END \
-                 WHERE tenant = $2 AND name = $3 RETURNING id",
+            QueueSwitch::Paused(is_paused) => update(
+                "UPDATE queen.queues SET paused_at = CASE WHEN $3 THEN coalesce(paused_at, now()) END \
+                 WHERE tenant = $1 AND name = $2 RETURNING id",
             )
             .bind(is_paused),
-            QueueSwitch::History(seconds) => sqlx::query_scalar(
-                "UPDATE queen.queues SET history_seconds = nullif($1, 0) WHERE tenant = $2 AND name = $3 RETURNING id",
+            QueueSwitch::GroupPaused(group, is_paused) => update(
+                "UPDATE queen.queues q SET paused_groups = array_remove(paused_groups, $3) \
+                   || CASE WHEN $4 THEN ARRAY[$3] END \
+                 WHERE tenant = $1 AND name = $2 AND ($3 = ANY (paused_groups) \
+                   OR (SELECT true FROM queen.consumer_groups WHERE queue_id = q.id AND name = $3)) RETURNING id",
+            )
+            .bind(group)
+            .bind(is_paused),
+            QueueSwitch::History(seconds) => update(
+                "UPDATE queen.queues SET history_seconds = nullif($3, 0) WHERE tenant = $1 AND name = $2 RETURNING id",
             )
             .bind(seconds),
         };
-        let id = query.bind(queue.tenant.0).bind(queue.name).fetch_optional(&self.pool).timed("configure").await?;
+        let id = query.fetch_optional(&self.pool).timed("configure").await?;
         Ok(id.map(QueueId))
     }
 }

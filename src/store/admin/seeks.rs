@@ -13,6 +13,7 @@ use crate::ids::{GroupId, Offset, PartitionId, QueueId, QueueName};
 use crate::store::catalog::columns::consumed;
 use crate::store::catalog::new_rows::insert_cursors;
 use crate::store::error::{StoreResult, Timed};
+use crate::store::unordered::changes::delete_abandoned;
 use crate::store::{Store, StoreError, Transaction, newest};
 
 /// The position to which a seek moves a consumer group's cursors.
@@ -111,11 +112,12 @@ const SEEK: &str = concat!(
      moved AS (UPDATE queen.log_consumers c SET committed = t.committed, sought_after = t.sought_after, total_consumed = ",
     consumed!(),
     ", batch_retry_count = 0, attempts = NULL, attempt_start = NULL, attempt_end = NULL, batch_end = NULL, \
-         worker_id = NULL, lease_expires_at = NULL, lease_acquired_at = NULL, not_before = NULL, expired_ends = NULL \
+         worker_id = NULL, lease_expires_at = NULL, lease_acquired_at = NULL, not_before = NULL, expired_ends = NULL, \
+         handed_out = NULL, handed_at = NULL, next_due = NULL \
        FROM targets t WHERE NOT t.is_missing AND c.partition_id = ANY (ARRAY[t.id]) AND c.group_id = t.group_id \
          AND ($6 OR (c.sought_after IS DISTINCT FROM $5 AND ( \
            (c.committed, c.batch_retry_count) IS DISTINCT FROM (t.committed, 0) \
-           OR num_nonnulls(c.batch_end, c.worker_id, c.not_before, c.attempts, c.attempt_start, c.attempt_end, c.expired_ends) > 0)))) \
+           OR num_nonnulls(c.handed_out, c.batch_end, c.worker_id, c.not_before, c.attempts, c.attempt_start, c.attempt_end, c.expired_ends) > 0)))) \
      SELECT count(*), (SELECT count(*) FROM created) < (SELECT count(*) FROM missing) FROM lanes"
 );
 
@@ -225,7 +227,11 @@ async fn move_cursors(
     // Repeats if a cursor was created concurrently. The loop ends, because no cursor can be deleted meanwhile.
     loop {
         let moving = sqlx::query_as::<_, (i64, bool)>(SEEK).bind(partitions).bind(group.0).bind(at).bind(offset);
-        match moving.bind(seeks).bind(is_alone).fetch_one(&mut **tx).timed("seek").await {
+        let mut moved = moving.bind(seeks).bind(is_alone).fetch_one(&mut **tx).timed("seek").await;
+        if moved.is_ok() {
+            moved = delete_abandoned(tx, group, partitions).await.and(moved);
+        }
+        match moved {
             Ok((_, true)) => {}
             Ok((moved, false)) => return Ok(Step::Moved(moved)),
             Err(error) if error.is_lock_timeout() => {

@@ -135,7 +135,7 @@ impl Store {
                FROM unnest($1::int[], $2::bigint[]) AS u (group_id, partition_id) \
                JOIN queen.log_partitions p ON p.id = ANY (ARRAY[u.partition_id]) \
                JOIN queen.log_consumers c ON c.partition_id = ANY (ARRAY[u.partition_id]) AND c.group_id = u.group_id \
-               WHERE p.log_start > p.last_offset AND c.committed < p.last_offset \
+               WHERE p.log_start > p.last_offset AND c.committed < p.last_offset AND c.handed_out IS NULL \
                  AND (SELECT fenced FROM queen.consumer_groups WHERE id = u.group_id) IS NOT TRUE \
                  AND (c.worker_id IS NULL OR c.lease_expires_at <= clock_timestamp()) \
                ORDER BY u.partition_id, u.group_id FOR NO KEY UPDATE OF c SKIP LOCKED) \

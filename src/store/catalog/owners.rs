@@ -21,16 +21,18 @@ impl Store {
         Ok(rows.into_iter().map(|(partition, tenant)| (PartitionId(partition), TenantId(tenant))).collect())
     }
 
-    /// Returns the partitions for which a lease was granted, even if it has ended since.
+    /// Returns the partitions for which a lease was granted, or in which an unordered lease still has messages.
     pub async fn lease_partitions(&self, lease: LeaseId) -> StoreResult<Vec<PartitionId>> {
         if let LeaseScope::One(partition) = self.ids().scope_of(lease) {
             return Ok(vec![partition]);
         }
-        let listed: Option<Vec<i64>> = sqlx::query_scalar("SELECT partition_ids FROM queen.leases WHERE id = $1")
-            .bind(lease.0)
-            .fetch_optional(&self.pool)
-            .timed("finding a partition")
-            .await?;
+        let sql = if lease.is_unordered() {
+            "SELECT ARRAY (SELECT DISTINCT partition_id FROM queen.deliveries WHERE lease_id = $1)"
+        } else {
+            "SELECT partition_ids FROM queen.leases WHERE id = $1"
+        };
+        let listed: Option<Vec<i64>> =
+            sqlx::query_scalar(sql).bind(lease.0).fetch_optional(&self.pool).timed("finding a partition").await?;
         Ok(listed.unwrap_or_default().into_iter().map(PartitionId).collect())
     }
 }

@@ -26,22 +26,28 @@ macro_rules! start_of {
 macro_rules! position_part {
     (registered_columns) => {
         concat!(
-            "p.id AS partition_id, g.id AS group_id, coalesce(c.committed, ",
+            "p.id AS partition_id, g.id AS group_id, coalesce(queen.finished_to(p.id, g.id, c.committed, c.handed_out), c.committed, ",
             $crate::store::catalog::positions::start_of!(),
-            ") AS committed, CASE WHEN c.committed IS NULL THEN 0 ELSE c.total_consumed END AS total_consumed, \
-               c.batch_end, c.worker_id, c.lease_expires_at, c.lease_acquired_at, c.not_before, \
-               CASE WHEN c.attempt_start > c.committed THEN c.attempts - c.batch_retry_count END AS uncharged_attempts "
+            ") AS committed, CASE WHEN c.committed IS NULL THEN 0 WHEN c.handed_out IS NULL THEN c.total_consumed \
+               ELSE coalesce(c.total_consumed, c.committed + 1) + c.handed_out - c.committed - (c.deliveries).unfinished END AS total_consumed, \
+             c.handed_out, c.handed_out - (c.deliveries).unfinished AS net_position, \
+             (c.deliveries).leased AS leased_messages, (c.deliveries).leases AS message_leases, \
+               c.batch_end, c.worker_id, c.lease_expires_at, coalesce(c.handed_at, c.lease_acquired_at) AS lease_acquired_at, \
+             coalesce(c.not_before, (c.deliveries).retry_at) AS not_before, \
+               CASE WHEN c.attempt_start > c.committed THEN c.attempts - c.batch_retry_count ELSE (c.deliveries).uncharged END AS uncharged_attempts "
         )
     };
     (join_cursor) => {
         concat!(
-            "LEFT JOIN LATERAL (SELECT * FROM queen.log_consumers WHERE partition_id = p.id AND",
+            "LEFT JOIN LATERAL (SELECT *, queen.count_deliveries(partition_id, group_id, greatest(committed, p.log_start - 1), \
+               handed_out, next_due) AS deliveries FROM queen.log_consumers WHERE partition_id = p.id AND",
             $crate::store::newest!("group_id", "g.id"),
             ") c ON true "
         )
     };
     (unregistered_cursors) => {
-        "SELECT partition_id, group_id, committed, total_consumed, batch_end, worker_id, lease_expires_at, lease_acquired_at, not_before, \
+        "SELECT partition_id, group_id, committed, total_consumed, NULL::bigint AS handed_out, NULL::bigint AS net_position, \
+           NULL::bigint AS leased_messages, NULL::bigint AS message_leases, batch_end, worker_id, lease_expires_at, lease_acquired_at, not_before, \
            CASE WHEN attempt_start > committed THEN attempts - batch_retry_count END \
          FROM queen.log_consumers WHERE partition_id = p.id AND (SELECT g.mode IS NULL FROM queen.consumer_groups g WHERE g.id = group_id) "
     };
@@ -58,6 +64,12 @@ macro_rules! position_part {
 
 /// A subquery for the positions of all groups in partition `p`, with columns like those of `queen.log_consumers`. A
 /// group that has no cursor there yet gets its start position. Leftover cursors of deleted groups are excluded.
+///
+/// This is how other features learn what a group has finished, on both kinds of queue. Everything up to `committed` is
+/// finished. On an unordered queue, later messages up to `handed_out` may be finished too, and these columns are set:
+///
+/// - `net_position`: the position that an ordered group with the same lag would have.
+/// - `leased_messages` and `message_leases`: the numbers of messages in flight, and of their leases.
 macro_rules! positions {
     () => {
         concat!(

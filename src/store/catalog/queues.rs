@@ -41,6 +41,12 @@ pub struct QueueOptions {
     pub retry_delay_max: i32,
     /// The number of deliveries without an ack after which a message is dead-lettered, or 0 for no limit.
     pub max_deliveries: i32,
+    /// If false, each message has its own lease, and many consumers share a partition.
+    pub ordered: bool,
+    /// The most leased partitions per group, or leased messages if the queue is unordered. 0 means no limit.
+    pub max_concurrency: i32,
+    /// The most deliveries per group and second, or 0 for no limit.
+    pub max_messages_per_second: i32,
     /// Enables dead letters. Setting `dlq_after_max_retries` has the same effect, so either one is enough.
     pub dead_letter_queue: bool,
     pub dlq_after_max_retries: bool,
@@ -71,6 +77,12 @@ pub struct QueueOptions {
     pub max_size: i32,
 }
 
+impl QueueOptions {
+    pub fn limits_groups(&self) -> bool {
+        self.max_concurrency > 0 || self.max_messages_per_second > 0
+    }
+}
+
 impl Default for QueueOptions {
     /// The values that `configure` uses for options that a request omits.
     fn default() -> QueueOptions {
@@ -83,6 +95,9 @@ impl Default for QueueOptions {
             retry_backoff: Backoff(1.0),
             retry_delay_max: 0,
             max_deliveries: 0,
+            ordered: true,
+            max_concurrency: 0,
+            max_messages_per_second: 0,
             dead_letter_queue: true,
             dlq_after_max_retries: true,
             delayed_processing: 0,
@@ -118,9 +133,24 @@ pub struct QueueRow {
     pub history_seconds: Option<i32>,
     /// When the queue was paused, or `None` if it is not paused.
     pub paused_at: Option<DateTime<Utc>>,
+    /// The names of the consumer groups that are paused on this queue.
+    pub paused_groups: Vec<String>,
+    /// Whether the queue has ever been unordered, so that its cursors may need `queen.restore_order`.
+    pub was_unordered: bool,
 }
 
 impl QueueRow {
+    pub fn is_paused_for(&self, group: &str) -> bool {
+        self.paused_at.is_some() || self.paused_groups.iter().any(|paused| paused == group)
+    }
+
+    /// Whether the group's pops lease whole partitions, with no limit or pause of their own.
+    pub fn is_plain_for(&self, group: &str) -> bool {
+        self.options.ordered
+            && !self.options.limits_groups()
+            && !self.paused_groups.iter().any(|paused| paused == group)
+    }
+
     pub fn qualified_name(&self) -> QueueName<&str> {
         QueueName { tenant: self.tenant, name: &self.name }
     }
@@ -142,6 +172,7 @@ macro_rules! select_queues {
             "dlq_after_max_retries, delayed_processing, window_buffer, min_pop_wait_time, retention_enabled, ",
             "retention_seconds, completed_retention_seconds, max_wait_time_seconds, encryption_enabled, ",
             "dedup_window_seconds, retention_sink_hold, retention_sink_hold_max_seconds, priority, ttl, max_size, ",
+            "ordered, was_unordered, max_concurrency, max_messages_per_second, paused_groups, ",
             "retry_backoff, retry_delay_max, max_deliveries, created_at, paused_at, history_seconds FROM ",
             $from
         )
@@ -218,12 +249,13 @@ impl Store {
                    dead_letter_queue, dlq_after_max_retries, delayed_processing, window_buffer, min_pop_wait_time, \
                    retention_enabled, retention_seconds, completed_retention_seconds, max_wait_time_seconds, \
                    encryption_enabled, dedup_window_seconds, retention_sink_hold, retention_sink_hold_max_seconds, \
-                   priority, ttl, max_size, tenant, retry_backoff, retry_delay_max, max_deliveries) \
+                   priority, ttl, max_size, tenant, retry_backoff, retry_delay_max, max_deliveries, \
+                   ordered, was_unordered, max_concurrency, max_messages_per_second) \
                  OVERRIDING SYSTEM VALUE \
                  VALUES (coalesce((SELECT id FROM queen.queues WHERE $23 AND tenant = $24 AND name = $1), \
                                   nextval('queen.queues_id_seq')), \
                    $1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, $15, $16, $17, $18, $19, $20, \
-                   $21, $22, $24, $25, $26, $27) \
+                   $21, $22, $24, $25, $26, $27, $28, NOT $28, $29, $30) \
                  ON CONFLICT (tenant, name) DO UPDATE SET (namespace, task, lease_time, retry_limit, retry_delay, \
                    dead_letter_queue, dlq_after_max_retries, delayed_processing, window_buffer, min_pop_wait_time, \
                    retention_enabled, retention_seconds, completed_retention_seconds, max_wait_time_seconds, \
@@ -236,8 +268,9 @@ impl Store {
                    excluded.dedup_window_seconds, excluded.retention_sink_hold, \
                    excluded.retention_sink_hold_max_seconds, excluded.priority, excluded.ttl, excluded.max_size), \
                    retry_backoff = excluded.retry_backoff, retry_delay_max = excluded.retry_delay_max, \
+                   ordered = $28, was_unordered = queues.was_unordered OR NOT $28, max_concurrency = $29, max_messages_per_second = $30, \
                    max_deliveries = excluded.max_deliveries, labelled_by = excluded.labelled_by WHERE $23 \
-                 RETURNING id, created_at, history_seconds, paused_at",
+                 RETURNING id, created_at, history_seconds, paused_at, paused_groups, was_unordered",
             )
             .bind(queue.name)
             .bind(&o.namespace)
@@ -266,6 +299,9 @@ impl Store {
             .bind(o.retry_backoff.0)
             .bind(o.retry_delay_max)
             .bind(o.max_deliveries)
+            .bind(o.ordered)
+            .bind(o.max_concurrency)
+            .bind(o.max_messages_per_second)
             .fetch_optional(&mut *tx)
             .timed("configure")
             .await?;
@@ -277,6 +313,8 @@ impl Store {
                 tenant: queue.tenant,
                 name: queue.name.to_owned(),
                 options: o,
+                paused_groups: row.try_get("paused_groups").during("configure")?,
+                was_unordered: row.try_get("was_unordered").during("configure")?,
                 history_seconds: row.try_get("history_seconds").during("configure")?,
                 paused_at: row.try_get("paused_at").during("configure")?,
                 created_at: row.try_get("created_at").during("configure")?,

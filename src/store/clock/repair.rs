@@ -62,6 +62,13 @@ pub const STORED_TIMES: &[StoredTime] = &[
             not_before = not_before - r.shift",
     },
     StoredTime {
+        table: "deliveries",
+        reported_as: Some("leases and retry delays of unordered queues"),
+        written_at: "started_at",
+        condition: "due_at - r.shift <= r.horizon AND (SELECT NOT fenced FROM queen.consumer_groups WHERE id = group_id)",
+        assignments: "started_at = started_at - r.shift, due_at = queen.note_due(partition_id, group_id, due_at - r.shift)",
+    },
+    StoredTime {
         table: "staged_timers",
         reported_as: Some("delayed messages from SQL"),
         written_at: "CASE WHEN NOT is_absolute THEN staged_at END",

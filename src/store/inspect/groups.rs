@@ -105,7 +105,7 @@ macro_rules! group_of {
 macro_rules! cursor_columns {
     () => {
         concat!("c.partition_id, p.name AS partition_name, c.worker_id, \
-         c.worker_id IS NOT NULL AND coalesce(c.lease_expires_at > statement_timestamp(), false) AS leased, \
+         c.worker_id IS NOT NULL AND coalesce(c.lease_expires_at > statement_timestamp(), false) OR coalesce(c.message_leases > 0, false) AS leased, \
          ", consumed!(), " AS total_consumed, w.lag, s.created_at AS oldest_at, \
          coalesce(greatest(floor(extract(epoch FROM statement_timestamp() - s.created_at)), 0), 0)::bigint AS lag_seconds ")
     };
@@ -118,7 +118,8 @@ const TOTALS: &str = concat!(
              count(*) FILTER (WHERE w.lag > 0 AND c.uncharged_attempts >= $2) AS stuck, \
              count(*) FILTER (WHERE w.lag > 0 AND c.not_before > statement_timestamp()) AS retrying, \
              min(c.not_before) FILTER (WHERE w.lag > 0 AND c.not_before > statement_timestamp()) AS next_retry_at, \
-             count(*) FILTER (WHERE c.worker_id IS NOT NULL AND c.lease_expires_at > statement_timestamp()) AS leases, \
+             count(*) FILTER (WHERE c.worker_id IS NOT NULL AND c.lease_expires_at > statement_timestamp()) \
+           + coalesce(sum(c.message_leases), 0)::bigint AS leases, \
              sum(w.lag)::bigint AS lag, bool_or(",
     consumed!(),
     " > 0) AS consumed, min(s.created_at) AS oldest_at \

@@ -55,7 +55,7 @@ macro_rules! skip_sql {
                CROSS JOIN LATERAL (SELECT name, queue_id FROM queen.consumer_groups WHERE id = u.group_id AND NOT fenced OFFSET 0) g \
                CROSS JOIN LATERAL (SELECT log_start FROM queen.log_partitions WHERE", newest!("id", "u.partition_id"), ") p \
                CROSS JOIN LATERAL (SELECT ctid AS place FROM queen.log_consumers \
-                 WHERE greatest(committed + 1, p.log_start) = u.first \
+                 WHERE greatest(committed + 1, p.log_start) = u.first AND handed_out IS NULL \
                    AND (worker_id IS NULL OR worker_id = u.worker_id OR lease_expires_at <= clock_timestamp()) \
                    AND partition_id = u.partition_id AND", newest!("group_id", "u.group_id"), "FOR NO KEY UPDATE SKIP LOCKED) l \
                CROSS JOIN LATERAL ( \

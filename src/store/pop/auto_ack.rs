@@ -39,8 +39,8 @@ pub struct Extended {
 
 /// How long a lease extension keeps retrying while its cursor is locked. It polls instead of blocking a connection,
 /// because an application that calls `queen.ack` in its own transaction can hold the lock for a long time.
-const LOCKED_TIMEOUT: Duration = Duration::from_secs(1);
-const LOCKED_RETRY_INTERVAL: Duration = Duration::from_millis(20);
+pub(in crate::store) const LOCKED_TIMEOUT: Duration = Duration::from_secs(1);
+pub(in crate::store) const LOCKED_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Extends the unexpired lease `$2` in the partitions `$1` to at least `$3` seconds from now. Returns the number of
 /// cursors extended, their earliest expiry, and whether any was skipped because it was locked or had just changed.
@@ -57,10 +57,10 @@ const EXTEND: &str = concat!(
        SELECT l.place FROM live l CROSS JOIN LATERAL (SELECT FROM queen.log_consumers \
          WHERE ctid = l.place AND xmin = l.version AND lease_expires_at > clock_timestamp() FOR NO KEY UPDATE SKIP LOCKED) c), \
      extended AS ( \
-       UPDATE queen.log_consumers c SET lease_acquired_at = least(c.lease_acquired_at, clock_timestamp()), \
+       UPDATE queen.log_consumers c SET lease_acquired_at = least(CASE WHEN $3::float8 IS NOT NULL THEN c.lease_acquired_at END, clock_timestamp()), \
          lease_expires_at = greatest( \
          c.lease_expires_at - make_interval(secs => greatest(date_part('epoch', c.lease_acquired_at - clock_timestamp()), 0)), \
-         clock_timestamp() + make_interval(secs => $3)) \
+         clock_timestamp() + coalesce(make_interval(secs => $3), c.lease_expires_at - c.lease_acquired_at)) \
        FROM held h WHERE c.ctid = h.place RETURNING c.lease_expires_at) \
      SELECT count(*) AS renewed, min(lease_expires_at) AS expires_at, (SELECT count(*) FROM live) > count(*) AS is_locked \
      FROM extended"
@@ -157,16 +157,21 @@ impl Store {
     }
 
     /// Extends the lease to at least `seconds` from now, in every partition where it is still live. It never shortens a
-    /// lease or revives an expired one.
-    pub async fn extend_lease(&self, worker: LeaseId, seconds: i64) -> StoreResult<Extended> {
+    /// lease or revives an expired one. `None` renews the lease for its own duration.
+    pub(in crate::store) async fn extend_cursors(
+        &self,
+        worker: LeaseId,
+        seconds: Option<i64>,
+    ) -> StoreResult<Extended> {
+        let seconds = seconds.map(|seconds| seconds as f64);
         let one = match self.ids().scope_of(worker) {
             LeaseScope::One(partition) => vec![partition.0],
             LeaseScope::Many => sqlx::query_scalar::<_, Vec<i64>>(
                 "UPDATE queen.leases SET expires_at = greatest(expires_at, \
-                   clock_timestamp() + make_interval(secs => $2)) WHERE id = $1 RETURNING partition_ids",
+                   clock_timestamp() + make_interval(secs => coalesce($2::float8, 86400))) WHERE id = $1 RETURNING partition_ids",
             )
             .bind(worker.0)
-            .bind(seconds as f64)
+            .bind(seconds)
             .fetch_optional(&self.pool)
             .timed("extending a lease")
             .await?
@@ -177,12 +182,12 @@ impl Store {
             let row = sqlx::query(EXTEND)
                 .bind(&one)
                 .bind(worker.0)
-                .bind(seconds as f64)
+                .bind(seconds)
                 .fetch_one(&self.pool)
                 .timed("extending a lease")
                 .await?;
             let is_locked: bool = row.try_get("is_locked").during("extending a lease")?;
-            if !is_locked || begun.elapsed() >= LOCKED_TIMEOUT {
+            if !is_locked || seconds.is_none() || begun.elapsed() >= LOCKED_TIMEOUT {
                 break row;
             }
             tokio::time::sleep(LOCKED_RETRY_INTERVAL).await;

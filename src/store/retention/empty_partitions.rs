@@ -57,6 +57,8 @@ impl Store {
                AND (SELECT 1 FROM queen.log_segments s WHERE s.partition_id = p.id LIMIT 1) IS NULL \
                AND (SELECT 1 FROM queen.log_txns t WHERE t.partition_id = p.id LIMIT 1) IS NULL \
                AND (SELECT 1 FROM queen.dead_letters d WHERE d.partition_id = p.id LIMIT 1) IS NULL \
+               AND (SELECT 1 FROM queen.deliveries d WHERE d.partition_id = p.id \
+                 AND coalesce(d.due_at >= cutoff.at, false) LIMIT 1) IS NULL \
                AND (SELECT 1 FROM queen.stream_shards t WHERE t.partition_id = p.id LIMIT 1) IS NULL \
                AND (SELECT 1 FROM queen.log_consumers c JOIN queen.consumer_groups g ON g.id = ANY (ARRAY[c.group_id]) \
                  WHERE c.partition_id = p.id AND (g.created_at >= cutoff.at OR c.lease_acquired_at >= cutoff.at \
@@ -128,6 +130,7 @@ pub(in crate::store) async fn lock_cursors_of(tx: &mut Connection, partitions: &
 pub(in crate::store) async fn delete_partitions(tx: &mut Connection, partitions: &[i64]) -> StoreResult<()> {
     for statement in [
         "DELETE FROM queen.log_consumers WHERE partition_id = ANY($1)",
+        "DELETE FROM queen.deliveries WHERE partition_id = ANY($1)",
         "DELETE FROM queen.empty_partitions WHERE partition_id = ANY($1)",
         "DELETE FROM queen.log_partitions WHERE id = ANY($1)",
     ] {

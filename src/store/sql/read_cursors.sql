@@ -9,7 +9,8 @@ SELECT u.ord, q.id IS NOT NULL AS has_partition, c.partition_id IS NOT NULL AS h
   coalesce(c.lease_expires_at > statement_timestamp(), false) AS live, c.batch_retry_count, p.log_start, p.txns_start,
   p.last_offset, q.retry_limit, q.retry_delay, q.retry_backoff, q.retry_delay_max,
   greatest(c.committed, coalesce(c.batch_end, c.attempt_end)) AS delivered_to,
-  q.dead_letter_queue OR q.dlq_after_max_retries AS dead_letters, g.conflation, low.lo, span.hi, pages.bases, pages.hashes
+  q.dead_letter_queue OR q.dlq_after_max_retries AS dead_letters, g.conflation,
+       NOT q.ordered OR c.handed_out IS NOT NULL AS is_unordered, low.lo, span.hi, pages.bases, pages.hashes
 FROM unnest($1::bigint[], $2::text[]) WITH ORDINALITY AS u (partition_id, name, ord)
 LEFT JOIN LATERAL (SELECT * FROM queen.log_partitions
   WHERE id BETWEEN u.partition_id AND u.partition_id ORDER BY id DESC LIMIT 1) p ON true

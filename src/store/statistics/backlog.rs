@@ -19,10 +19,10 @@ macro_rules! partition_backlog {
     ($columns:expr, $cursors:literal) => {
         concat!(
             "LEFT JOIN LATERAL ( \
-               SELECT min(c.committed) AS worst, \
+               SELECT min(c.committed) AS worst, min(greatest(c.committed, c.net_position)) AS worst_net, \
                  coalesce(sum(greatest(c.batch_end - c.committed, 0)) FILTER (WHERE ",
             $crate::store::statistics::backlog::live!(),
-            "), 0) AS leased",
+            "), 0) + coalesce(sum(c.leased_messages), 0) AS leased",
             $columns,
             " FROM ",
             $crate::store::catalog::positions::positions!(),
@@ -31,7 +31,7 @@ macro_rules! partition_backlog {
             ") c ON true \
              LEFT JOIN LATERAL ( \
                SELECT greatest(coalesce(c.worst, -1), p.log_start - 1) AS done, \
-                 greatest(p.last_offset - greatest(coalesce(c.worst, -1), p.log_start - 1), 0) AS pending) w ON true "
+                 greatest(p.last_offset - greatest(coalesce(c.worst_net, -1), p.log_start - 1), 0) AS pending) w ON true "
         )
     };
 }
@@ -41,7 +41,7 @@ macro_rules! partition_backlog {
 macro_rules! position_lag {
     () => {
         " CROSS JOIN LATERAL (SELECT greatest(c.committed, p.log_start - 1) + 1 AS first, \
-            greatest(p.last_offset - greatest(c.committed, p.log_start - 1), 0) AS lag) w \
+            greatest(p.last_offset - greatest(c.committed, c.net_position, p.log_start - 1), 0) AS lag) w \
           LEFT JOIN LATERAL (SELECT s.created_at FROM queen.log_segments s WHERE w.lag > 0 \
             AND s.partition_id = c.partition_id AND s.base_offset <= w.first ORDER BY s.base_offset DESC LIMIT 1) s ON true "
     };

@@ -43,7 +43,7 @@ const SAMPLE_LAGS: &str = concat!(
        UNION ALL SELECT queue_id, 0, pending FROM sized \
        UNION ALL SELECT queue_id, only_group, pending FROM sized WHERE only_group IS NOT NULL \
        UNION ALL SELECT s.queue_id, l.* FROM scanned s CROSS JOIN LATERAL ( \
-         SELECT c.group_id, sum(greatest(p.last_offset - greatest(c.committed, p.log_start - 1), 0))::bigint \
+         SELECT c.group_id, sum(greatest(p.last_offset - greatest(c.committed, c.net_position, p.log_start - 1), 0))::bigint \
          FROM queen.log_partitions p CROSS JOIN LATERAL ",
     positions!(),
     " c WHERE p.queue_id = ANY (ARRAY[s.queue_id]) GROUP BY 1) l) x \

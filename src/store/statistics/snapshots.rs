@@ -100,7 +100,7 @@ macro_rules! sums_over {
                 concat!(
                     ", count(*) FILTER (WHERE ",
                     live!(),
-                    ") AS leases, coalesce(sum(", consumed!(), "), 0) AS consumed"
+                    ") + coalesce(sum(c.message_leases), 0) AS leases, coalesce(sum(", consumed!(), "), 0) AS consumed"
                 ),
                 ""
             ),

@@ -61,7 +61,7 @@ const OPEN_WRITERS: &str = "WITH locks AS MATERIALIZED ( \
          bool_or(is_mark AND objid = (hashtext($1::uuid::text) & 2147483647)::oid) AS is_application, bool_or(is_mark) AS is_marked, \
          bool_or(mode = 'RowExclusiveLock' AND is_direct) AS writes_directly, \
          bool_or(mode IN ('RowShareLock', 'RowExclusiveLock') AND (is_direct OR relation = ANY ('{queen.queues, queen.consumer_groups, \
-           queen.log_partitions, queen.log_consumers, queen.log_age_lists}'::regclass[]::oid[]))) AS locks_rows \
+           queen.log_partitions, queen.log_consumers, queen.deliveries, queen.log_age_lists}'::regclass[]::oid[]))) AS locks_rows \
        FROM locks GROUP BY virtualtransaction) t \
      WHERE is_application OR writes_directly OR locks_rows AND NOT is_marked";
 

@@ -7,9 +7,11 @@
 //! In all SQL here, `t` is the kind's own table, `r` is a record that is being written, `q` is the queue, and `p` is
 //! the partition.
 
+mod deliveries;
 mod of_tenants;
 
 use crate::store::catalog::new_rows::insert_cursors;
+pub use deliveries::DELIVERY;
 pub use of_tenants::{KEY, KEY_VERSIONS, LIMITS, QUOTA, STAGED, STREAM_QUERY, STREAM_STATE};
 use of_tenants::{LABEL_SUBSCRIPTION, QUEUE_SUBSCRIPTION};
 
@@ -148,6 +150,19 @@ pub static QUEUE: Kind = Kind {
         ("priority", "t.priority", "int"),
         ("ttl", "t.ttl", "int"),
         ("maxSize", "t.max_size", "int"),
+        ("ordered", "(t.ordered)", "bool"),
+        ("wasUnordered", "(t.was_unordered)", "bool"),
+        ("maxConcurrency", "(t.max_concurrency)", "int"),
+        ("maxMessagesPerSecond", "(t.max_messages_per_second)", "int"),
+        ("pausedGroups", "(t.paused_groups)", "text[]"),
+    ],
+    // Files from release 0.3 lack these fields.
+    columns: &[
+        ("ordered", "r.ordered IS NOT FALSE"),
+        ("was_unordered", "r.\"wasUnordered\" IS TRUE OR r.ordered IS FALSE"),
+        ("max_concurrency", "coalesce(r.\"maxConcurrency\", 0)"),
+        ("max_messages_per_second", "coalesce(r.\"maxMessagesPerSecond\", 0)"),
+        ("paused_groups", "ARRAY (SELECT name FROM unnest(r.\"pausedGroups\") AS name WHERE name IS NOT NULL)"),
     ],
     keys: 1,
     spread: 1,
@@ -188,6 +203,7 @@ pub(super) const DELETE_PARTITIONS: &str = ", ids AS MATERIALIZED (SELECT ARRAY(
      no_segments AS (DELETE FROM queen.log_segments WHERE partition_id = ANY ((SELECT ids FROM ids)::bigint[])), \
      no_hashes AS (DELETE FROM queen.log_txns WHERE partition_id = ANY ((SELECT ids FROM ids)::bigint[])), \
      no_cursors AS (DELETE FROM queen.log_consumers WHERE partition_id = ANY ((SELECT ids FROM ids)::bigint[])), \
+     no_deliveries AS (DELETE FROM queen.deliveries WHERE partition_id = ANY ((SELECT ids FROM ids)::bigint[])), \
      no_letters AS (DELETE FROM queen.dead_letters WHERE partition_id = ANY ((SELECT ids FROM ids)::bigint[])), \
      no_replays AS (DELETE FROM queen.group_replays WHERE partition_id = ANY ((SELECT ids FROM ids)::bigint[])), \
      no_state AS (DELETE FROM queen.stream_state WHERE partition_id = ANY ((SELECT ids FROM ids)::bigint[])), \
@@ -237,6 +253,7 @@ static CURSOR: Kind = Kind {
         ("attemptEnd", "t.attempt_end", "bigint"),
         ("expiredLeaseEnds", "t.expired_ends", "bigint[]"),
         ("notBefore", "t.not_before", TIME),
+        ("handedOut", "t.handed_out", "bigint"),
     ],
     keys: 3,
     spread: 2,
@@ -245,9 +262,9 @@ static CURSOR: Kind = Kind {
     rows: Some(
         "LATERAL (SELECT * FROM ( \
            SELECT ctid, q.group_names ->> group_id::text AS name, committed, coalesce(total_consumed, committed + 1) AS consumed, \
-             batch_retry_count AS retries, attempts, attempt_start, attempt_end, expired_ends, not_before \
+             batch_retry_count AS retries, attempts, attempt_start, attempt_end, expired_ends, not_before, handed_out \
            FROM queen.log_consumers WHERE partition_id = p.id \
-           UNION ALL SELECT NULL, name, exact, 0::bigint, 0, NULL, NULL, NULL, NULL, NULL FROM ( \
+           UNION ALL SELECT NULL, name, exact, 0::bigint, 0, NULL, NULL, NULL, NULL, NULL, NULL FROM ( \
              SELECT name, subscribed_at, queen.last_skipped(p.id, p.log_start, p.last_offset, subscribed_at, snapshot, snapshot_origin) AS exact \
              FROM queen.consumer_groups g \
              WHERE q.has_snapshots AND g.queue_id + 0 = q.id AND g.mode IS NOT NULL AND g.mode = 'new' AND g.snapshot IS NOT NULL \
@@ -261,21 +278,23 @@ static CURSOR: Kind = Kind {
     lookups: ", LATERAL (SELECT id AS group_id FROM queen.consumer_groups WHERE queue_id = q.id AND name = r.\"group\" OFFSET 0) x",
     // Reject huge offsets and counters. Brokers increment them in statements that serve several tenants, so an
     // overflow would fail the statement for all of those tenants.
-    valid: "r.committed BETWEEN -1 AND 1e15 AND greatest(r.retries, r.attempts, 0) < 2e9 \
+    valid: "r.committed BETWEEN -1 AND 1e15 AND coalesce(r.\"handedOut\" BETWEEN r.committed AND 1e15, true) \
+         AND greatest(r.retries, r.attempts, 0) < 2e9 \
          AND greatest(abs(r.consumed), abs(r.\"attemptStart\"), abs(r.\"attemptEnd\"), 0) < 1e15",
     write: Some(concat!(
-        ", cursors AS MATERIALIZED (SELECT r.*, r.partition_id AS id, \
+        ", cursors AS MATERIALIZED (SELECT r.*, r.partition_id AS id, CASE WHEN \"handedOut\" IS NOT NULL THEN timestamptz '-infinity' END AS next_due, \
            (SELECT ctid FROM queen.log_consumers WHERE partition_id = r.partition_id AND group_id = r.group_id LIMIT 1) AS place \
            FROM placed r), \
          changed AS (UPDATE queen.log_consumers c SET committed = r.committed, total_consumed = nullif(r.consumed, r.committed + 1), \
            batch_retry_count = r.retries, attempts = r.attempts, attempt_start = r.\"attemptStart\", attempt_end = r.\"attemptEnd\", \
+           handed_out = r.\"handedOut\", next_due = r.next_due, \
            expired_ends = r.\"expiredLeaseEnds\", not_before = r.\"notBefore\" FROM cursors r WHERE c.ctid = r.place), \
          fresh AS MATERIALIZED (SELECT * FROM cursors WHERE place IS NULL), \
          inserted AS (",
         insert_cursors!(
             "fresh",
-            "committed, total_consumed, batch_retry_count, attempts, attempt_start, attempt_end, expired_ends, not_before",
-            "committed, nullif(consumed, committed + 1), retries, attempts, \"attemptStart\", \"attemptEnd\", \
+            "handed_out, next_due, committed, total_consumed, batch_retry_count, attempts, attempt_start, attempt_end, expired_ends, not_before",
+            "\"handedOut\", next_due, committed, nullif(consumed, committed + 1), retries, attempts, \"attemptStart\", \"attemptEnd\", \
              \"expiredLeaseEnds\", \"notBefore\""
         ),
         ") SELECT FROM cursors"
@@ -365,13 +384,14 @@ pub static TIMER: Kind = Kind {
 
 /// All record types, in import order: a record refers only to earlier types. Subscriptions must come after queues,
 /// because creating a queue turns its existing subscriptions into consumer groups.
-pub static KINDS: [&Kind; 16] = [
+pub static KINDS: [&Kind; 17] = [
     &QUEUE,
     &LIMITS,
     &QUOTA,
     &PARTITION,
     &GROUP,
     &CURSOR,
+    &DELIVERY,
     &GROUP_REPLAY,
     &DEAD_LETTER,
     &TIMER,

@@ -5,7 +5,7 @@
 //! which are outdated during an import.
 
 use super::digests::{BUCKETS, Filter};
-use super::kinds::{DEAD_LETTER, Field, Kind, PARTITION, Parent, STREAM_STATE, TIME};
+use super::kinds::{DEAD_LETTER, DELIVERY, Field, Kind, PARTITION, Parent, STREAM_STATE, TIME};
 
 /// A `FROM` item `q` with the queues of tenant `$1`, or only the queue named `$2`. Its column `group_names` maps group
 /// ids to names, which saves an index lookup per cursor. Columns that a statement does not use are not computed.
@@ -55,7 +55,7 @@ impl Kind {
         match (self.parent, self.rows) {
             (Parent::Tenant(_), Some(rows)) => rows.to_owned(),
             (_, Some(rows)) if *self == STREAM_STATE => rows.to_owned(),
-            (_, Some(rows)) if *self == DEAD_LETTER => format!("{QUEUES}, {rows}"),
+            (_, Some(rows)) if *self == DEAD_LETTER || *self == DELIVERY => format!("{QUEUES}, {rows}"),
             (_, Some(rows)) => format!("{QUEUES}, {}, {rows}", partitions(filter)),
             _ if *self == PARTITION && filter.partitions.is_some() => format!("{QUEUES}, {NAMED_PARTITIONS} t"),
             (Parent::Tenant(None), None) => own("tenant = $1 AND $2::text IS NULL"),

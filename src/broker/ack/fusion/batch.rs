@@ -6,7 +6,7 @@ pub(super) mod tests;
 use foldhash::HashMap;
 
 use crate::config::FusionConfig;
-use crate::ids::{GroupId, LeaseId, PartitionId};
+use crate::ids::{GroupId, LeaseId, Offset, PartitionId};
 use crate::store::ack::advances::PositionalAdvance;
 
 /// The size limits of one SQL statement that commits a batch of acks.
@@ -40,7 +40,7 @@ pub struct Fused<W> {
 pub struct AdvanceBatch<W> {
     caps: Caps,
     rows: Vec<Fused<W>>,
-    at: HashMap<(PartitionId, GroupId, LeaseId), usize>,
+    at: HashMap<(PartitionId, GroupId, LeaseId, Option<Offset>), usize>,
     waiters: usize,
 }
 
@@ -58,7 +58,9 @@ impl<W> AdvanceBatch<W> {
     /// Adds a cursor update. If the batch already has an update for the same lease, `waiter` joins its `followers`.
     pub fn add(&mut self, advance: PositionalAdvance, waiter: W) {
         self.waiters += 1;
-        let key = (advance.partition, advance.group, advance.worker);
+        // The parts of a lease on an unordered queue are finished independently.
+        let part = advance.worker.is_unordered().then_some(advance.committed);
+        let key = (advance.partition, advance.group, advance.worker, part);
         match self.at.get(&key).and_then(|at| self.rows.get_mut(*at)) {
             Some(row) => row.followers.push(waiter),
             None => {

@@ -30,12 +30,12 @@ use tokio::runtime::Handle;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
 use super::coverage::{Hit, Miss};
-use super::item::{Release, ReleaseListener};
+use super::item::ReleaseListener;
 use super::meter::AckMeter;
 use crate::broker::concurrency::linger::Linger;
 use crate::spans::{self, SpanOrigin};
 use crate::store::ack::advances::{OnLocked, PositionalAdvance};
-use crate::store::{Store, StoreError};
+use crate::store::{Store, StoreError, StoreResult};
 use batch::{AdvanceBatch, Caps, Fused};
 
 /// The first delay before cursor updates are sent again after PostgreSQL's response was lost. It doubles each time.
@@ -291,9 +291,10 @@ async fn flush_batch(shard: Arc<AckShard>, batch: AdvanceBatch<WaitingAdvance>, 
     tools.meter.flushed(advances.len(), took);
     let expected = (advances.len() + shard.outlet.len()).min(tools.caps.rows()).min(shard.rows_max);
     for (Fused { advance, waiter, followers }, flushed) in rows.into_iter().zip(outcomes) {
-        if flushed == Flushed::Committed {
+        if flushed == Flushed::Committed
+            && let Some(release) = waiter.hit.release()
+        {
             // Mark the partition as available before responding, so that the consumer's next pop finds it.
-            let release = Release::Finished(Some(advance.worker.mark()));
             tools.listener.released(advance.partition, advance.group, release);
         }
         waiter.respond(flushed);
@@ -343,7 +344,28 @@ impl Flusher {
     /// Pass [`OnLocked::Avoid`] for a group commit. Otherwise one locked cursor, for example during a large seek, would
     /// delay all the other acks. The ack of the locked cursor is then retried separately.
     pub async fn advance(&self, rows: &[PositionalAdvance], on_locked: OnLocked) -> Vec<Flushed> {
-        let outcomes = match self.store.advance(rows, on_locked).await {
+        let is_unordered = |row: &PositionalAdvance| row.worker.is_unordered();
+        if rows.windows(2).all(|pair| is_unordered(&pair[0]) == is_unordered(&pair[1])) {
+            return self.advance_alike(rows, on_locked).await;
+        }
+        let (ranges, cursors): (Vec<_>, Vec<_>) = rows.iter().copied().partition(is_unordered);
+        let both =
+            futures_util::future::join(self.advance_alike(&ranges, on_locked), self.advance_alike(&cursors, on_locked));
+        let (ranges, cursors) = Box::pin(both).await;
+        let (mut ranges, mut cursors) = (ranges.into_iter(), cursors.into_iter());
+        rows.iter().filter_map(|row| if is_unordered(row) { ranges.next() } else { cursors.next() }).collect()
+    }
+
+    async fn write(&self, rows: &[PositionalAdvance], on_locked: OnLocked) -> StoreResult<Vec<bool>> {
+        if rows.first().is_some_and(|row| row.worker.is_unordered()) {
+            return Box::pin(self.store.finish_ranges(rows, on_locked)).await;
+        }
+        self.store.advance(rows, on_locked).await
+    }
+
+    /// Writes rows that are all on the same kind of queue, and so share a statement.
+    async fn advance_alike(&self, rows: &[PositionalAdvance], on_locked: OnLocked) -> Vec<Flushed> {
+        let outcomes = match self.write(rows, on_locked).await {
             Ok(applied) => committed_or(&applied, Flushed::Refused),
             Err(error) => {
                 self.meter.flush_failures.increment(1);
@@ -362,7 +384,7 @@ impl Flusher {
     /// retry their acks separately.
     async fn recover(&self, rows: &[PositionalAdvance], mut error: StoreError) -> Vec<Flushed> {
         if matches!(error, StoreError::Refused { .. }) && (error.is_transient() || error.is_timeout()) {
-            match self.store.advance(rows, OnLocked::Skip).await {
+            match self.write(rows, OnLocked::Skip).await {
                 Ok(applied) => return committed_or(&applied, Flushed::Refused),
                 Err(again) => error = again,
             }
@@ -382,7 +404,7 @@ impl Flusher {
             let mut backoff = FIRST_BACKOFF;
             loop {
                 tokio::time::sleep(backoff).await;
-                match self.store.advance(rows, OnLocked::Wait).await {
+                match self.write(rows, OnLocked::Wait).await {
                     Ok(applied) => return committed_or(&applied, Flushed::InDoubt),
                     Err(error) if error.is_connection() || error.is_transient() => backoff *= 2,
                     Err(_) => return vec![Flushed::InDoubt; rows.len()],

@@ -51,7 +51,11 @@ impl Stand {
         let advance =
             PositionalAdvance { committed: Offset(-1), batch_end: Offset(batch_end), ..advance(partition, 1, 7) };
         let permit = self.shard.acquire_permit(Duration::ZERO).await.unwrap();
-        self.shard.push(WaitingAdvance { hit: Hit { advance, conflated: None }, reply, permit });
+        self.shard.push(WaitingAdvance {
+            hit: Hit { advance, conflated: None, ends_lease: true, is_awaited: true },
+            reply,
+            permit,
+        });
         result
     }
 }

@@ -109,6 +109,8 @@ impl<R> Registry<R> {
         }
         let (entry, _) = self.entries.swap_remove(at);
         Ok(Hit {
+            ends_lease: true,
+            is_awaited: true,
             advance: PositionalAdvance {
                 partition: entry.partition,
                 group: entry.group,

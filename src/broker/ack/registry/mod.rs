@@ -12,6 +12,7 @@ pub mod partition;
 #[cfg(test)]
 mod tests;
 pub mod threads;
+pub mod unordered;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -29,10 +30,11 @@ use super::coverage::Miss;
 use super::fusion::{AckShard, Covered, FlushPermit, WaitingAdvance};
 use super::meter::AckMeter;
 use crate::ids::{GroupId, LeaseId, PartitionId, QueueId};
-use lease::{Fingerprint, LeaseGrant};
+use lease::LeaseGrant;
 use lease_order::{LeaseOrder, LeaseTicket};
-use partition::{Cover, Extended, Granted, MAILBOX_MAX, PartitionActor, Removal, Reserved};
+use partition::{AckedIds, Cover, Extended, Grant, Granted, MAILBOX_MAX, PartitionActor, Removal, Reserved};
 use threads::Arbiters;
+use unordered::MessagesGrant;
 
 /// The measured memory use of one partition's actor, excluding its leases (`docs/benchmarks.md`).
 const ACTOR_BYTES: usize = 1152;
@@ -79,8 +81,16 @@ impl ActorDirectory {
     /// Caches a lease, and evicts the least recently used one if memory is short. If memory is still exhausted or the
     /// actor's mailbox is full, the lease is not cached, which only makes its ack slower.
     pub fn granted(self: &Arc<ActorDirectory>, grant: LeaseGrant) {
-        let partition = grant.partition;
-        let bytes = LEASE_BYTES + grant.group_name.len();
+        self.register(grant.partition, LEASE_BYTES + grant.group_name.len(), Grant::Batch(grant));
+    }
+
+    /// Like [`ActorDirectory::granted`], for a lease on an unordered queue.
+    pub fn granted_messages(self: &Arc<ActorDirectory>, grant: MessagesGrant) {
+        let bytes = 2 * LEASE_BYTES + grant.group_name.len() + unordered::MESSAGE_BYTES * grant.offsets.len();
+        self.register(grant.partition, bytes, Grant::Messages(grant));
+    }
+
+    fn register(self: &Arc<ActorDirectory>, partition: PartitionId, bytes: usize, grant: Grant) {
         self.evict_if_needed(bytes + ACTOR_BYTES);
         let Some(mut reserved) = self.reserve(bytes) else {
             self.meter.unregistered.increment(1);
@@ -145,12 +155,12 @@ impl ActorDirectory {
         partition: PartitionId,
         group_name: Arc<str>,
         worker: LeaseId,
-        fingerprint: Fingerprint,
+        acked: impl Into<AckedIds>,
         permit: Option<FlushPermit>,
     ) -> Result<oneshot::Receiver<Covered>, Miss> {
         let (reply, result) = oneshot::channel();
         let actor = self.actors.get(&partition).ok_or(Miss::Unknown)?;
-        match actor.try_send(Cover { group_name, worker, fingerprint, permit, reply }) {
+        match actor.try_send(Cover { group_name, worker, acked: acked.into(), permit, reply }) {
             Ok(()) => Ok(result),
             Err(SendError::Full(_)) => Err(Miss::Busy),
             Err(SendError::Closed(_)) => Err(Miss::Unknown),

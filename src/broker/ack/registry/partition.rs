@@ -21,9 +21,11 @@ use tokio::sync::oneshot;
 
 use super::lease::{Fingerprint, LeaseGrant, Registry};
 use super::lease_order::LeaseTicket;
+use super::unordered::{MessageLeases, MessagesGrant};
 use super::{ActorDirectory, expiry};
+use crate::broker::ack::coverage::Miss;
 use crate::broker::ack::fusion::{Covered, FlushPermit, WaitingAdvance};
-use crate::ids::{GroupId, LeaseId, PartitionId, QueueId};
+use crate::ids::{GroupId, LeaseId, PartitionId, QueueId, TransactionHash};
 
 /// The capacity of a partition actor's mailbox. While it is full, the partition's acks bypass the cached leases.
 pub const MAILBOX_MAX: usize = 256;
@@ -34,16 +36,38 @@ pub struct PartitionActor {
     partition: PartitionId,
     directory: Arc<ActorDirectory>,
     registry: Registry<Reserved>,
+    /// The leases, if the queue is unordered.
+    messages: Option<Box<MessageLeases<Reserved>>>,
     /// The earliest expiry time of this partition's leases, as recorded in the thread-local [`expiry`] list.
     due: Option<Instant>,
     _reserved: Reserved,
+}
+
+/// A new lease on an ordered or an unordered queue.
+#[derive(Debug)]
+pub enum Grant {
+    Batch(LeaseGrant),
+    Messages(MessagesGrant),
+}
+
+/// The transaction ids of an ack: a digest on an ordered queue, and their hashes on an unordered one.
+#[derive(Debug)]
+pub enum AckedIds {
+    Batch(Fingerprint),
+    Messages(Vec<TransactionHash>),
+}
+
+impl From<Fingerprint> for AckedIds {
+    fn from(fingerprint: Fingerprint) -> AckedIds {
+        AckedIds::Batch(fingerprint)
+    }
 }
 
 /// Asks the actor to register a new lease.
 #[derive(Debug, Message)]
 #[rtype(result = "()")]
 pub struct Granted {
-    pub grant: LeaseGrant,
+    pub grant: Grant,
     /// The memory that this lease occupies in the lease cache.
     pub reserved: Reserved,
 }
@@ -54,8 +78,7 @@ pub struct Granted {
 pub struct Cover {
     pub group_name: Arc<str>,
     pub worker: LeaseId,
-    /// A digest of the acknowledged transaction ids.
-    pub fingerprint: Fingerprint,
+    pub acked: AckedIds,
     /// A reserved slot in the queue of acks that await a group commit. If `None`, the caller must write the cursor
     /// itself.
     pub permit: Option<FlushPermit>,
@@ -116,16 +139,33 @@ impl PartitionActor {
         reserved: Reserved,
         first: Granted,
     ) -> PartitionActor {
-        let mut registry = Registry::default();
-        registry.grant(first.grant, first.reserved);
-        let mut actor = PartitionActor { partition, directory, registry, due: None, _reserved: reserved };
+        let mut actor = PartitionActor {
+            partition,
+            directory,
+            registry: Registry::default(),
+            messages: None,
+            due: None,
+            _reserved: reserved,
+        };
+        actor.register(first);
         actor.schedule();
         actor
     }
 
+    fn register(&mut self, Granted { grant, reserved }: Granted) {
+        match grant {
+            Grant::Batch(grant) => self.registry.grant(grant, reserved),
+            Grant::Messages(grant) => {
+                let leases = self.messages.get_or_insert_with(|| Box::new(MessageLeases::new(Instant::now())));
+                leases.grant(grant, reserved.ticket, reserved);
+            }
+        }
+    }
+
     /// Updates the thread-local [`expiry`] list with the time at which this partition's next lease expires.
     fn schedule(&mut self) {
-        let due = self.registry.next_expiry();
+        let due =
+            self.registry.next_expiry().into_iter().chain(self.messages.as_ref().map(|leases| leases.sweep_at)).min();
         if due != self.due {
             expiry::reschedule(self.partition, self.due, due);
             self.due = due;
@@ -136,9 +176,13 @@ impl PartitionActor {
     /// change.
     fn settle(&mut self, ctx: &mut Context<Self>) {
         self.schedule();
-        if self.registry.is_empty() {
+        if self.is_idle() {
             self.leave(ctx);
         }
+    }
+
+    fn is_idle(&self) -> bool {
+        self.registry.is_empty() && self.messages.as_ref().is_none_or(|leases| leases.is_empty())
     }
 
     fn leave(&mut self, ctx: &mut Context<Self>) {
@@ -170,8 +214,8 @@ impl Actor for PartitionActor {
 impl Handler<Granted> for PartitionActor {
     type Result = ();
 
-    fn handle(&mut self, Granted { grant, reserved }: Granted, ctx: &mut Context<Self>) {
-        self.registry.grant(grant, reserved);
+    fn handle(&mut self, granted: Granted, ctx: &mut Context<Self>) {
+        self.register(granted);
         self.settle(ctx);
     }
 }
@@ -180,8 +224,12 @@ impl Handler<Cover> for PartitionActor {
     type Result = ();
 
     fn handle(&mut self, cover: Cover, ctx: &mut Context<Self>) {
-        let Cover { group_name, worker, fingerprint, permit, reply } = cover;
-        let covered = self.registry.cover(&group_name, worker, &fingerprint, Instant::now());
+        let Cover { group_name, worker, acked, permit, reply } = cover;
+        let covered = match (acked, &mut self.messages) {
+            (AckedIds::Batch(fingerprint), _) => self.registry.cover(&group_name, worker, &fingerprint, Instant::now()),
+            (AckedIds::Messages(hashes), Some(leases)) => leases.cover(&group_name, worker, &hashes),
+            (AckedIds::Messages(_), None) => Err(Miss::Unknown),
+        };
         // If this was the last lease, unregister the actor before replying. The consumer may lease the partition again
         // immediately, and the new lease must not go to an actor that is about to stop.
         self.settle(ctx);
@@ -200,6 +248,9 @@ impl Handler<Extended> for PartitionActor {
     type Result = ();
 
     fn handle(&mut self, Extended { worker, expires }: Extended, _: &mut Context<Self>) {
+        if let Some(leases) = &mut self.messages {
+            leases.extend(worker, expires);
+        }
         let directory = &self.directory;
         self.registry
             .extend(worker, expires, |reserved| reserved.ticket.iter().for_each(|ticket| directory.used(*ticket)));
@@ -211,6 +262,15 @@ impl Handler<Removal> for PartitionActor {
     type Result = ();
 
     fn handle(&mut self, removal: Removal, ctx: &mut Context<Self>) {
+        if let Some(leases) = &mut self.messages {
+            match removal {
+                Removal::Dropped { worker: Some(lease), .. } => leases.remove(lease),
+                Removal::Dropped { group, worker: None } => leases.remove_where(|grant| grant.group == group),
+                Removal::Evicted(ticket) => leases.evict(ticket),
+                Removal::QueueGone(queue) => leases.remove_where(|grant| grant.queue == queue),
+                Removal::Expired => leases.expire(Instant::now()),
+            }
+        }
         match removal {
             Removal::Dropped { group, worker } => self.registry.drop_lease(group, worker),
             Removal::Evicted(ticket) => self.registry.evict(|reserved| reserved.ticket == Some(ticket)),
@@ -230,7 +290,7 @@ impl Handler<Retire> for PartitionActor {
     type Result = ();
 
     fn handle(&mut self, _: Retire, ctx: &mut Context<Self>) {
-        if self.registry.is_empty() || !self.directory.relist(self.partition, ctx.address()) {
+        if self.is_idle() || !self.directory.relist(self.partition, ctx.address()) {
             // If the partition already has a new actor, this one's cached leases are lost. Their acks still succeed,
             // but more slowly.
             ctx.stop();

@@ -16,13 +16,17 @@ const JITTER_MAX: f64 = 0.2;
 /// Returns the retry delay for a message that has just failed, and had failed `failures_before` times already. Returns
 /// `None` if the queue has no retry delay.
 pub(super) fn wait(row: &CursorRow, failures_before: i32) -> Option<Duration> {
-    if row.retry_delay_ms <= 0 {
+    delay(row.retry_delay_ms, row.retry_backoff.0, row.retry_delay_max_ms, failures_before, draw(row))
+}
+
+/// Like [`wait`], for the given options. `jitter` is a number from 0 to 1.
+pub fn delay(delay_ms: i32, factor: f64, max_ms: i32, failures_before: i32, jitter: f64) -> Option<Duration> {
+    if delay_ms <= 0 {
         return None;
     }
-    let factor = row.retry_backoff.0;
-    let cap_ms = if row.retry_delay_max_ms > 0 { row.retry_delay_max_ms } else { i32::MAX };
-    let full_ms = (f64::from(row.retry_delay_ms) * factor.powi(failures_before)).min(f64::from(cap_ms));
-    let share = if factor > 1.0 { 1.0 - JITTER_MAX * draw(row) } else { 1.0 };
+    let cap_ms = if max_ms > 0 { max_ms } else { i32::MAX };
+    let full_ms = (f64::from(delay_ms) * factor.powi(failures_before)).min(f64::from(cap_ms));
+    let share = if factor > 1.0 { 1.0 - JITTER_MAX * jitter } else { 1.0 };
     Some(Duration::from_micros((full_ms * share * 1000.0) as u64))
 }
 

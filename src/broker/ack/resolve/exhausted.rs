@@ -37,8 +37,7 @@ impl Settler {
         let Some(at) = row.batch_end.filter(|end| *end > row.committed) else { return Ok(None) };
         let (mut letter, mut _held) = (None, None);
         if row.dead_letters {
-            let times = if exhausted.deliveries == 1 { "time" } else { "times" };
-            let reason = format!("maxDeliveries reached: delivered {} {times} without an ack", exhausted.deliveries);
+            let reason = reason(exhausted.deliveries);
             // If retention has deleted the message, there is nothing to do: the next pop starts after it.
             let Some(read) = self.letter(partition, at, group_name, &reason).await.map_err(error_of)?? else {
                 return Ok(None);
@@ -63,4 +62,10 @@ impl Settler {
         }
         Ok((written == Written::Committed && letter.is_some()).then_some(row.queue))
     }
+}
+
+/// The reason that is stored with the dead letter.
+pub fn reason(deliveries: i32) -> String {
+    let times = if deliveries == 1 { "time" } else { "times" };
+    format!("maxDeliveries reached: delivered {deliveries} {times} without an ack")
 }

@@ -8,9 +8,9 @@
 //! An ack may also name a message that the cursor has already passed. That cannot move the cursor, so the broker
 //! searches for such messages after the write, when it blocks no other ack.
 
-mod backoff;
+pub mod backoff;
 pub mod decision;
-mod exhausted;
+pub mod exhausted;
 pub mod outcome;
 pub mod resolver;
 pub mod search;
@@ -20,6 +20,7 @@ use std::time::Duration;
 use tokio::sync::Semaphore;
 use xxhash_rust::xxh3::xxh3_64;
 
+use super::item::PresentedLease;
 use super::item::{AckError, AckItemResult, Acked};
 use super::plan::{Call, ItemGroup};
 use crate::broker::concurrency::keyed_semaphore::KeyedSemaphore;
@@ -166,6 +167,9 @@ impl Settler {
             return Ok(Attempt::Refused(None, AckError::ConsumerNotFound));
         };
         let row = &read.row;
+        if row.is_unordered && group.lease == PresentedLease::Absent {
+            return Ok(Attempt::Refused(Some(row.group), AckError::LeaseRequired));
+        }
         if !row.admits(group.lease) {
             if !in_doubt {
                 return Ok(Attempt::Refused(Some(row.group), AckError::InvalidLease));

@@ -9,6 +9,7 @@ SELECT c.group_id, p.queue_id, c.committed, c.batch_end, c.worker_id,
   q.retry_limit, q.retry_delay, q.retry_backoff, q.retry_delay_max,
   greatest(c.committed, coalesce(c.batch_end, c.attempt_end)) AS delivered_to,
   q.dead_letter_queue OR q.dlq_after_max_retries AS dead_letters, g.conflation,
+       NOT q.ordered OR c.handed_out IS NOT NULL AS is_unordered,
   low.lo, span.hi, pages.bases, pages.hashes
 FROM (SELECT clock_timestamp() AS at) now
 CROSS JOIN (SELECT * FROM queen.log_partitions WHERE id BETWEEN $1 AND $1 ORDER BY id DESC LIMIT 1) p

@@ -19,7 +19,7 @@ SET committed = $8, total_consumed = c.total_consumed + ($8 - c.committed), batc
     WHEN $11 > 0 THEN clock_timestamp() + make_interval(secs => $11) END
 WHERE c.ctid = (SELECT ctid FROM queen.log_consumers
     WHERE partition_id = $1 AND group_id BETWEEN $2 AND $2 ORDER BY group_id DESC LIMIT 1)
-  AND c.committed = $3 AND c.batch_retry_count = $4
+  AND c.committed = $3 AND c.batch_retry_count = $4 AND c.handed_out IS NULL
   AND (SELECT NOT fenced OR queen.check_queue(queue_id) FROM queen.consumer_groups WHERE id = $2) IS NOT FALSE
   AND c.batch_end IS NOT DISTINCT FROM $5 AND c.worker_id IS NOT DISTINCT FROM $6
   AND coalesce(c.lease_expires_at > clock_timestamp(), false) = $7

@@ -67,7 +67,7 @@ handed_over AS (
       WHERE id = ANY ($16) AND NOT conflation AND NOT fenced AND set_config('lock_timeout', '100ms', true) <> ''))
     OFFSET 0) u
   -- Lease only if the cursor has no row lock, lease or retry delay, and the group has completed all earlier messages.
-  WHERE c.ctid = u.cursor_row AND (c.xmax = '0' OR c.xmax = c.xmin) AND c.worker_id IS NULL AND c.not_before IS NULL
+  WHERE c.ctid = u.cursor_row AND (c.xmax = '0' OR c.xmax = c.xmin) AND c.worker_id IS NULL AND c.not_before IS NULL AND c.handed_out IS NULL
     AND c.committed = u.base - 1
   RETURNING u.partition_id, c.ctid AS address, c.attempts)
 -- This branch runs first, so all partitions are locked before any cursor, and before the lock timeout is set.

@@ -31,7 +31,8 @@ WITH candidates AS MATERIALIZED (
   LEFT JOIN LATERAL (
     SELECT ctid, xmin, committed, attempts, attempt_start, attempt_end,
       CASE WHEN worker_id IS NOT NULL AND lease_expires_at > statement_timestamp() THEN lease_expires_at
-        WHEN not_before > statement_timestamp() THEN not_before END AS held_until
+        WHEN handed_out IS NOT NULL THEN statement_timestamp() + interval '100 milliseconds'
+                    WHEN not_before > statement_timestamp() THEN not_before END AS held_until
     FROM queen.log_consumers
     WHERE partition_id = u.partition_id AND group_id BETWEEN g.id AND g.id ORDER BY group_id DESC LIMIT 1) c ON true
   CROSS JOIN LATERAL (SELECT p.last_offset) v (visible_end)

@@ -34,6 +34,6 @@ FROM (
       WHERE id BETWEEN u.partition_id AND u.partition_id ORDER BY id DESC LIMIT 1)
     LIMIT 1) p
 -- Lease only if the cursor has no row lock, lease or retry delay, and its next message is stored.
-WHERE c.ctid = u.cursor_row AND (c.xmax = '0' OR c.xmax = c.xmin) AND c.worker_id IS NULL AND c.not_before IS NULL
+WHERE c.ctid = u.cursor_row AND (c.xmax = '0' OR c.xmax = c.xmin) AND c.worker_id IS NULL AND c.not_before IS NULL AND c.handed_out IS NULL
   AND c.committed < p.last_offset AND c.committed + 1 >= p.log_start
 RETURNING u.ord, c.ctid::text, p.name, c.committed, c.batch_end, c.attempts, p.last_offset > c.batch_end AS has_more

@@ -90,7 +90,7 @@ async fn statistics_retention_extensions_and_sql_acks_skip_old_versions() {
     assert_eq!((page.sums.pending, next.sums.pending, next.sums.partitions), (2, 1, 1));
     assert_eq!(store.group_lags_page(queue, None, 5).await.unwrap().len(), 2);
     assert_eq!(store.count_deliverable(group, &[partition], 10, 0).await.unwrap().0, 0);
-    assert_eq!(store.extend_lease(LeaseId(lease.parse().unwrap()), 7_200).await.unwrap().renewed, 1);
+    assert_eq!(store.extend_lease(LeaseId(lease.parse().unwrap()), Some(7_200)).await.unwrap().renewed, 1);
     for ack in ["SELECT queen.ack($1::text, 'a')", "SELECT queen.ack($1::text)"] {
         sqlx::query(ack).bind(&lease).execute(&db.pool).await.unwrap();
     }

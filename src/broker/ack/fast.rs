@@ -1,0 +1,129 @@
+//! The fast path of acks: asks the partition's actor whether an ack matches its lease, and commits it without a read.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use super::Inner;
+use super::coverage::{Hit, Miss};
+use super::fusion::{Covered, Flushed};
+use super::item::{AckError, AckItemResult, Acked, PresentedLease, Release};
+use super::meter::AckPath;
+use super::plan::{Call, ItemGroup};
+use super::registry::ActorDirectory;
+use super::registry::lease::Fingerprint;
+use super::registry::partition::AckedIds;
+use super::resolve::Settled;
+use super::status::AckStatus;
+use crate::ids::LeaseId;
+use crate::store::ack::advances::OnLocked;
+
+/// The result of trying to apply an ack without reading its cursor. `Resolve` means that the cursor must be read.
+pub enum Fast {
+    Finished(AckPath, Settled),
+    Resolve { in_doubt: bool },
+}
+
+impl Inner {
+    pub(super) async fn fast(&self, call: &Call, group: &ItemGroup) -> Fast {
+        let (directory, worker) = match self.eligible(call, group) {
+            Ok(found) => found,
+            Err(miss) => return self.missed(miss),
+        };
+        let hashes = group.items(call).filter_map(|item| item.transaction);
+        let acked = if worker.is_unordered() {
+            AckedIds::Messages(hashes.collect())
+        } else {
+            AckedIds::Batch(Fingerprint::of(hashes))
+        };
+        // Wait for space in the group-commit queue. No connection or lock is held during this wait.
+        let permit = match directory.shard(group.partition) {
+            None => None,
+            Some(shard) => match shard.acquire_permit(self.checkout_timeout).await {
+                Some(permit) => Some(permit),
+                None => return Fast::Finished(AckPath::Fused, Settled::refused(group, None, AckError::Pool)),
+            },
+        };
+        match directory.cover(group.partition, call.group_name.clone(), worker, acked, permit) {
+            Err(miss) => self.missed(miss),
+            Ok(reply) => match reply.await {
+                Ok(Covered::Miss(miss)) => self.missed(miss),
+                Ok(Covered::Hit(hit)) => {
+                    let flushed =
+                        Box::pin(self.flusher.advance(std::slice::from_ref(&hit.advance), OnLocked::Wait)).await;
+                    let flushed = flushed.first().copied().unwrap_or(Flushed::Failed);
+                    if flushed == Flushed::Committed
+                        && let Some(release) = hit.release()
+                    {
+                        self.listener.released(group.partition, hit.advance.group, release);
+                    }
+                    self.flushed(AckPath::Positional, group, &hit, flushed)
+                }
+                Ok(Covered::Flushed(hit, flushed)) => self.flushed(AckPath::Fused, group, &hit, flushed),
+                // The reply channel was dropped, so the cursor update may or may not have committed.
+                Err(_) => Fast::Resolve { in_doubt: true },
+            },
+        }
+    }
+
+    /// Checks cheaply whether this ack could skip reading its cursor. Returns the lease cache and the lease id if so.
+    fn eligible(&self, call: &Call, group: &ItemGroup) -> Result<(&Arc<ActorDirectory>, LeaseId), Miss> {
+        let directory = self.directory.as_ref().filter(|_| !self.closing.load(Ordering::Acquire)).ok_or(Miss::Off)?;
+        let worker = match group.lease {
+            PresentedLease::Id(worker) => worker,
+            PresentedLease::Absent => return Err(Miss::NoLease),
+            PresentedLease::Foreign => return Err(Miss::Unknown),
+        };
+        if group.items(call).any(|item| item.status != AckStatus::Completed || item.transaction.is_none()) {
+            return Err(Miss::Signal);
+        }
+        if directory.knows(group.partition) { Ok((directory, worker)) } else { Err(Miss::Unknown) }
+    }
+
+    fn missed(&self, miss: Miss) -> Fast {
+        self.meter.missed(miss);
+        Fast::Resolve { in_doubt: false }
+    }
+
+    fn flushed(&self, path: AckPath, group: &ItemGroup, hit: &Hit, flushed: Flushed) -> Fast {
+        self.meter.hits.increment(1);
+        let id = Some(hit.advance.group);
+        match flushed {
+            Flushed::Committed => {
+                let done = AckItemResult {
+                    outcome: Ok(Acked::Done { dlq: false }),
+                    lease_released: hit.ends_lease,
+                    conflated: None,
+                };
+                let mut results = vec![done; group.len()];
+                if let Some(first) = results.first_mut() {
+                    first.conflated = hit.conflated;
+                }
+                Fast::Finished(path, Settled { results, group: id })
+            }
+            Flushed::Refused => Fast::Resolve { in_doubt: false },
+            Flushed::InDoubt => Fast::Resolve { in_doubt: true },
+            Flushed::Failed => {
+                // The cursor update may have committed, so let waiting pops check the partition.
+                self.listener.released(group.partition, hit.advance.group, Release::Redeliver);
+                Fast::Finished(path, Settled::refused(group, id, AckError::FlushFailed))
+            }
+            Flushed::NoConnection => Fast::Finished(path, Settled::refused(group, id, AckError::Pool)),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn bytes_of<'a, F>(_: fn(&'a Inner, &'a Call, &'a ItemGroup, &'a Semaphore) -> F) -> usize {
+        size_of::<F>()
+    }
+
+    /// The future that acks one partition must stay small, because a request can run hundreds of them concurrently.
+    #[test]
+    fn the_future_of_an_item_group_is_small() {
+        let bytes = bytes_of(Inner::run_group);
+        assert!(bytes < 2048, "{bytes}");
+    }
+}

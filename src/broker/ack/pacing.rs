@@ -1,0 +1,114 @@
+//! Follows the batches whose size the broker chose. Their acks set the group's next batch size (`ready/pace.rs`), and an
+//! ack of a part of such a batch renews its lease.
+//!
+//! A broker learns only from the batches that it delivered itself. Any broker can renew a lease, because its id shows
+//! that the batch was chosen.
+
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
+
+use chrono::Utc;
+use hashlink::LinkedHashMap;
+use parking_lot::Mutex;
+
+use super::AckPipeline;
+use crate::broker::ready::ReadyGroup;
+use crate::ids::{LeaseId, LeaseScope, uuid_time_ms};
+use crate::store::Store;
+
+/// Beyond this many unfinished batches, the oldest is forgotten.
+const BATCHES_MAX: usize = 16_384;
+/// A lease is renewed at most this often.
+const RENEWAL_INTERVAL: Duration = Duration::from_millis(250);
+
+#[derive(Debug)]
+struct OpenBatch {
+    group: Weak<ReadyGroup>,
+    size: i64,
+    acked: i64,
+    lease: Duration,
+    delivered_at: Instant,
+    renewed_at: Instant,
+}
+
+/// What one request has acknowledged under one lease.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Progress {
+    pub acked: i64,
+    /// Whether the request has ended the lease on a partition.
+    pub has_released: bool,
+    /// Whether an ack was rejected because the lease had ended.
+    pub is_late: bool,
+}
+
+/// Cheap to clone.
+#[derive(Clone, Debug)]
+pub struct Pacing {
+    store: Store,
+    ack: AckPipeline,
+    batches: Arc<Mutex<LinkedHashMap<LeaseId, OpenBatch>>>,
+}
+
+impl Pacing {
+    pub fn new(store: &Store, ack: &AckPipeline) -> Pacing {
+        Pacing { store: store.clone(), ack: ack.clone(), batches: Arc::default() }
+    }
+
+    /// Records that a batch of `size` messages was delivered under the lease `id`.
+    pub fn delivered(&self, id: LeaseId, group: &Arc<ReadyGroup>, size: i64, lease: Duration) {
+        let now = Instant::now();
+        // The lease began slightly earlier, and the pop that finds it expired must already get the smaller batch.
+        group.pace().delivered(size, now + lease.saturating_sub(RENEWAL_INTERVAL));
+        let mut batches = self.batches.lock();
+        batches.insert(
+            id,
+            OpenBatch { group: Arc::downgrade(group), size, acked: 0, lease, delivered_at: now, renewed_at: now },
+        );
+        if batches.len() > BATCHES_MAX {
+            batches.pop_front();
+        }
+    }
+
+    /// Records committed acks, and renews the lease if it may have unfinished messages.
+    pub async fn acked(&self, lease: LeaseId, progress: Progress) {
+        if !lease.is_paced() || !self.record(lease, progress) {
+            return;
+        }
+        match self.store.extend_lease(lease, None).await {
+            Ok(extended) => {
+                if let Some(left) = extended.expires_at.and_then(|at| (at - Utc::now()).to_std().ok()) {
+                    self.ack.extended(lease, &extended.partitions, Instant::now() + left);
+                }
+            }
+            Err(error) => tracing::debug!(%error, "could not renew a lease after a partial ack"),
+        }
+    }
+
+    /// Returns whether the lease is due for renewal.
+    fn record(&self, lease: LeaseId, progress: Progress) -> bool {
+        let is_over = progress.has_released && matches!(self.store.ids().scope_of(lease), LeaseScope::One(_));
+        let mut batches = self.batches.lock();
+        let Some(batch) = batches.get_mut(&lease) else {
+            let age_ms = uuid_time_ms(lease.0).map_or(0, |minted| Utc::now().timestamp_millis().abs_diff(minted));
+            return progress.acked > 0 && !is_over && Duration::from_millis(age_ms) > RENEWAL_INTERVAL;
+        };
+        // On an ordered queue, one ack can complete all earlier messages too.
+        batch.acked = if is_over { batch.size } else { batch.acked + progress.acked };
+        if let Some(group) = batch.group.upgrade() {
+            if progress.acked > 0 {
+                group.pace().acked(batch.acked, batch.delivered_at.elapsed(), batch.lease);
+            } else if progress.is_late {
+                group.pace().overdue(batch.size);
+            }
+        }
+        if batch.acked >= batch.size {
+            batches.remove(&lease);
+            return false;
+        }
+        let is_due = progress.acked > 0 && batch.renewed_at.elapsed() > RENEWAL_INTERVAL;
+        if is_due {
+            batch.renewed_at = Instant::now();
+        }
+        is_due
+    }
+}

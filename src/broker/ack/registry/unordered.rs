@@ -1,0 +1,108 @@
+//! The cached leases of one partition of an unordered queue. A group can have any number of them.
+//!
+//! Each entry maps the id hashes of its unfinished messages to their offsets. An ack matches if it completes consecutive
+//! offsets, which may be only a part of the lease. PostgreSQL validates the lease again.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use foldhash::HashMap;
+
+use super::lease::EXPIRY_MARGIN;
+use super::lease_order::LeaseTicket;
+use crate::broker::ack::coverage::{Hit, Miss};
+use crate::ids::{GroupId, LeaseId, Offset, PartitionId, QueueId, TransactionHash};
+use crate::store::ack::advances::PositionalAdvance;
+
+/// The memory use of one cached message, including the spare capacity of its map.
+pub(super) const MESSAGE_BYTES: usize = 64;
+
+/// The messages that a pop has just leased from one partition.
+#[derive(Debug)]
+pub struct MessagesGrant {
+    pub partition: PartitionId,
+    pub queue: QueueId,
+    pub group: GroupId,
+    pub group_name: Arc<str>,
+    pub lease: LeaseId,
+    pub expires: Instant,
+    pub offsets: HashMap<TransactionHash, Offset>,
+    /// Whether pops may be waiting for these messages to finish, because the queue has `maxConcurrency`.
+    pub is_awaited: bool,
+}
+
+/// `R` is each lease's memory reservation.
+#[derive(Debug)]
+pub(super) struct MessageLeases<R> {
+    entries: HashMap<LeaseId, (MessagesGrant, Option<LeaseTicket>, R)>,
+    by_ticket: HashMap<Option<LeaseTicket>, LeaseId>,
+    /// When expired entries are next removed. Doing that periodically spares each ack the upkeep of a sorted list.
+    pub(super) sweep_at: Instant,
+}
+
+impl<R> MessageLeases<R> {
+    pub(super) fn new(now: Instant) -> MessageLeases<R> {
+        MessageLeases { entries: HashMap::default(), by_ticket: HashMap::default(), sweep_at: now + EXPIRY_MARGIN }
+    }
+
+    pub(super) fn grant(&mut self, grant: MessagesGrant, ticket: Option<LeaseTicket>, reserved: R) {
+        self.remove(grant.lease);
+        self.by_ticket.insert(ticket, grant.lease);
+        self.entries.insert(grant.lease, (grant, ticket, reserved));
+    }
+
+    /// A match removes the messages from the entry, so a repeated ack does not match again.
+    pub(super) fn cover(&mut self, group_name: &str, lease: LeaseId, acked: &[TransactionHash]) -> Result<Hit, Miss> {
+        let (grant, ..) = self.entries.get_mut(&lease).ok_or(Miss::Unknown)?;
+        if *grant.group_name != *group_name {
+            return Err(Miss::Unknown);
+        }
+        let (mut first, mut last) = (i64::MAX, -1);
+        // After a miss the entry is incomplete, so it is dropped.
+        let has_all = acked.iter().all(|hash| {
+            grant.offsets.remove(hash).map(|offset| (first, last) = (first.min(offset.0), last.max(offset.0))).is_some()
+        });
+        let is_match = has_all && last - first + 1 == acked.len() as i64;
+        let (committed, batch_end) = (Offset(first - 1), Offset(last));
+        let advance =
+            PositionalAdvance { partition: grant.partition, group: grant.group, worker: lease, committed, batch_end };
+        let hit = Hit { advance, conflated: None, ends_lease: grant.offsets.is_empty(), is_awaited: grant.is_awaited };
+        if hit.ends_lease || !is_match {
+            self.remove(lease);
+        }
+        if is_match { Ok(hit) } else { Err(Miss::Partial) }
+    }
+
+    pub(super) fn extend(&mut self, lease: LeaseId, expires: Instant) {
+        if let Some((grant, ..)) = self.entries.get_mut(&lease) {
+            grant.expires = grant.expires.max(expires);
+        }
+    }
+
+    pub(super) fn remove(&mut self, lease: LeaseId) {
+        if let Some((_, ticket, _)) = self.entries.remove(&lease) {
+            self.by_ticket.remove(&ticket);
+        }
+    }
+
+    pub(super) fn evict(&mut self, ticket: LeaseTicket) {
+        if let Some(lease) = self.by_ticket.remove(&Some(ticket)) {
+            self.entries.remove(&lease);
+        }
+    }
+
+    pub(super) fn remove_where(&mut self, predicate: impl Fn(&MessagesGrant) -> bool) {
+        for (_, (_, ticket, _)) in self.entries.extract_if(|_, (grant, ..)| predicate(grant)) {
+            self.by_ticket.remove(&ticket);
+        }
+    }
+
+    pub(super) fn expire(&mut self, now: Instant) {
+        self.remove_where(|grant| now > grant.expires + EXPIRY_MARGIN);
+        self.sweep_at = now + EXPIRY_MARGIN;
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.entries.is_empty()
+    }
+}

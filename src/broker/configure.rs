@@ -1,0 +1,36 @@
+//! Refuses changes to a queue that the other brokers, or the queue's present use, do not allow.
+//!
+//! These checks run before the change and take no lock. If a pop races with the change back to ordered delivery,
+//! `queen.restore_order` delivers its unfinished messages again.
+
+use super::Broker;
+use crate::broker::catalog::options::ConfigureRequest;
+use crate::broker::error::{BrokerError, BrokerResult};
+use crate::ids::{QueueName, TenantId};
+
+impl Broker {
+    pub(super) async fn check_options(&self, tenant: TenantId, request: &ConfigureRequest) -> BrokerResult<()> {
+        let asked = request.apply(None).map_err(|error| BrokerError::Invalid(error.to_string()))?;
+        if !asked.ordered || asked.limits_groups() {
+            self.require_upgraded_brokers("setting ordered, maxConcurrency or maxMessagesPerSecond").await?;
+        }
+        if !request.names("ordered") {
+            return Ok(());
+        }
+        let facts = self.store.kind_facts(QueueName { tenant, name: &request.queue }).await?;
+        let why = match (asked.ordered, facts.conflating_group, facts.stream_query) {
+            (true, ..) if facts.has_deliveries => "messages are in flight or waiting for a retry".to_owned(),
+            (false, Some(group), _) => format!("the group {group:?} uses conflation"),
+            (false, _, Some(query)) => format!("the stream query {query:?} reads this queue"),
+            _ => return Ok(()),
+        };
+        Err(BrokerError::Conflict(format!("ordered cannot be set to {} while {why}", asked.ordered)))
+    }
+
+    pub(super) async fn require_upgraded_brokers(&self, action: &str) -> BrokerResult<()> {
+        match self.store.broker_without_job_queues().await? {
+            None => Ok(()),
+            Some(name) => Err(BrokerError::Conflict(format!("upgrade the broker {name:?} before {action}"))),
+        }
+    }
+}

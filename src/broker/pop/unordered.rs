@@ -1,0 +1,200 @@
+//! Connects pops to unordered queues (`broker/unordered`).
+//!
+//! An `autoAck` pop takes a lease like any other, and durably finishes its messages before it responds.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use foldhash::HashMap;
+
+use super::claim::{Budget, Claimer, Claims};
+use super::delivery::{self, Delivered};
+use super::response::Served;
+use super::source::Source;
+use super::span::ClaimedSpan;
+use super::{PopDelivery, PopPath, PopRequest};
+use crate::broker::ack::registry::unordered::MessagesGrant;
+use crate::broker::ack::undelivered::Undelivered;
+use crate::broker::catalog::queues::{self, Queue};
+use crate::broker::error::{BrokerError, BrokerResult};
+use crate::broker::messages::reads::Segments;
+use crate::broker::unordered::takes::Take;
+use crate::ids::Offset;
+use crate::store::ack::advances::{OnLocked, PositionalAdvance};
+use crate::store::messages::segments::Span;
+use crate::store::unordered::leases::Unacked;
+use crate::store::unordered::takes::Demand;
+
+pub(super) fn conflation_refused(queue: &Queue) -> BrokerError {
+    BrokerError::Invalid(format!("conflation needs an ordered queue, but {:?} has ordered: false", queue.name))
+}
+
+impl PopPath {
+    /// Leases messages, and returns when a pop of a named partition should try again.
+    pub(super) async fn take_unordered(
+        &self,
+        Source { request, queue, group, partition }: Source<'_>,
+        claimer: &Claimer<'_>,
+        budget: &mut Budget,
+        claims: &mut Claims<'_>,
+    ) -> BrokerResult<Option<Duration>> {
+        if claimer.conflating {
+            return Err(conflation_refused(queue));
+        }
+        let chosen = self.autopilot.unordered_sizes(request, group);
+        let lease = claims.spans.first().map(|span| span.claimed.worker);
+        let demand = Demand {
+            lease: lease.unwrap_or_else(|| self.store.ids().unordered_lease().paced_if(chosen.is_some())),
+            seconds: claimer.lease_seconds,
+            messages: chosen.map_or(budget.messages, |sizes| sizes.batch.min(budget.messages)),
+            partitions: chosen.map_or(budget.partitions, |sizes| sizes.width(false)),
+            shares: 1,
+            is_empty: lease.is_none(),
+        };
+        let took = loop {
+            let is_scanned = partition.is_some() || group.is_scanned();
+            if !is_scanned {
+                Box::pin(self.ready.first_ready(group, 1)).await?;
+            }
+            let take =
+                Take { queue: queue.clone(), group: group.clone(), partition, demand, is_shared: chosen.is_some() };
+            let took = self.takes.take(take).await?;
+            if is_scanned || took.is_stale || !took.ranges.is_empty() || !demand.is_empty {
+                break took;
+            }
+        };
+        if took.is_stale {
+            self.queues.forget(queue.qualified_name());
+            claims.gone = Some(group.id);
+        }
+        claims.leases.add(took.leases);
+        for claimed in took.ranges {
+            let span = ClaimedSpan { queue: queue.clone(), group: group.id, claimed, conflating: false };
+            budget.spend(&span);
+            claims.spans.push(span);
+            if chosen.is_some() {
+                // The chosen batch is enough work, so a pop by label takes nothing from further queues.
+                budget.messages = 0;
+            }
+        }
+        Ok(took.again_after)
+    }
+
+    /// Reads the leased messages and builds the delivery.
+    pub(super) async fn serve_unordered(&self, request: &PopRequest, mut claims: Claims<'_>) -> BrokerResult<Served> {
+        let (mut spans, mut may_hide) = (std::mem::take(&mut claims.spans), true);
+        let (mut delivered, held, bytes) = loop {
+            let Segments { by_span, held, bytes } = self.reads.read(&delivery::spans(&spans), None).await?;
+            let delivered = delivery::deliver(spans, by_span, &request.group, self.reads.bytes_max())?;
+            if delivered.iter().all(is_whole) || !std::mem::take(&mut may_hide) {
+                break (delivered, held, bytes);
+            }
+            drop(held);
+            let leased = delivered.into_iter().map(|part| part.span).collect();
+            spans = Box::pin(self.finish_hidden(leased, &request.group)).await?;
+        };
+        if !delivered.iter().all(is_whole) {
+            Box::pin(self.release_undelivered(&mut delivered)).await?;
+        }
+        let held = self.reserve_response(held, bytes + delivery::response_bytes(&delivered, &request.group)).await?;
+        if request.auto_ack && !delivered.is_empty() {
+            let ranges: Vec<_> = delivered.iter().map(|part| range_of(&part.span)).collect();
+            let mut finished = Box::pin(self.store.finish_ranges(&ranges, OnLocked::Wait)).await?.into_iter();
+            delivered.retain(|_| finished.next().unwrap_or(false));
+        }
+        let Some(lease) = delivered.first().map(|part| part.span.claimed.worker) else { return Ok(Served::Skipped) };
+        let leases = std::mem::take(&mut claims.leases);
+        if request.auto_ack {
+            leases.sent();
+            return Ok(Served::Messages(PopDelivery { lease: None, delivered, leases: Undelivered::default(), held }));
+        }
+        self.cache_leases(request, &delivered);
+        Ok(Served::Messages(PopDelivery { lease: Some(lease), delivered, leases, held }))
+    }
+
+    /// Finishes the leased messages that are hidden from the group, and returns the ranges between them.
+    async fn finish_hidden(&self, leased: Vec<ClaimedSpan>, group: &str) -> BrokerResult<Vec<ClaimedSpan>> {
+        let read = self.reads.read(&delivery::spans(&leased), None).await?;
+        let (mut visible, mut hidden) = (Vec::new(), Vec::new());
+        for (mut span, segments) in leased.into_iter().zip(&read.by_span) {
+            for (offset, frame) in
+                segments.iter().flat_map(|segment| (segment.base_offset.0..).zip(segment.frames.iter()))
+            {
+                if (span.claimed.first.0..=span.claimed.last.0).contains(&offset)
+                    && frame.is_ok_and(|frame| !frame.is_for(group))
+                {
+                    hidden.push(PositionalAdvance {
+                        committed: Offset(offset - 1),
+                        batch_end: Offset(offset),
+                        ..range_of(&span)
+                    });
+                    let mut before = span.clone();
+                    (before.claimed.last, span.claimed.first) = (Offset(offset - 1), Offset(offset + 1));
+                    visible.push(before);
+                }
+            }
+            visible.push(span);
+        }
+        if !hidden.is_empty() {
+            self.store.finish_ranges(&hidden, OnLocked::Wait).await?;
+        }
+        visible.retain(|span| span.claimed.first <= span.claimed.last);
+        Ok(visible)
+    }
+
+    /// Releases the messages that retention has deleted or that do not fit into the response.
+    async fn release_undelivered(&self, delivered: &mut Vec<Delivered>) -> BrokerResult<()> {
+        let mut released = Vec::new();
+        for part in delivered.iter_mut().filter(|part| !is_whole(part)) {
+            let claimed = &mut part.span.claimed;
+            let last = part.end.unwrap_or(claimed.last);
+            let first = Offset(last.0 + 1 - part.hashes.len() as i64);
+            for (first, last) in [(claimed.first, Offset(first.0 - 1)), (last.next(), claimed.last)] {
+                released.extend(
+                    (first <= last)
+                        .then_some((claimed.worker, Some(Span { partition: claimed.partition, first, last }))),
+                );
+            }
+            (claimed.first, claimed.last) = (first, last);
+        }
+        delivered.retain(|part| part.end.is_some());
+        self.unordered.release(&released, Unacked::Undelivered).await
+    }
+
+    fn cache_leases(&self, request: &PopRequest, delivered: &[Delivered]) {
+        let group_name: Arc<str> = request.group.as_str().into();
+        for parts in delivered.chunk_by(|a, b| a.span.claimed.partition == b.span.claimed.partition) {
+            let Some(ClaimedSpan { queue, group, claimed, .. }) = parts.first().map(|part| &part.span) else {
+                continue;
+            };
+            let count = parts.iter().map(|part| part.hashes.len()).sum();
+            let mut offsets = HashMap::with_capacity_and_hasher(count, Default::default());
+            for part in parts {
+                offsets.extend(part.hashes.iter().copied().zip((part.span.claimed.first.0..).map(Offset)));
+            }
+            // A lease with a repeated transaction id is left to the slow path.
+            if offsets.len() == count {
+                let seconds = queues::lease_seconds(request.lease_seconds, &queue.options);
+                self.unordered.ack.granted_messages(MessagesGrant {
+                    partition: claimed.partition,
+                    queue: queue.id,
+                    group: *group,
+                    group_name: group_name.clone(),
+                    lease: claimed.worker,
+                    expires: Instant::now() + Duration::from_secs(seconds.unsigned_abs()),
+                    offsets,
+                    is_awaited: queue.options.max_concurrency > 0,
+                });
+            }
+        }
+    }
+}
+
+fn is_whole(part: &Delivered) -> bool {
+    part.hashes.len() as i64 == part.span.claimed.last.0 - part.span.claimed.first.0 + 1
+}
+
+fn range_of(ClaimedSpan { group, claimed, .. }: &ClaimedSpan) -> PositionalAdvance {
+    let (committed, batch_end) = (Offset(claimed.first.0 - 1), claimed.last);
+    PositionalAdvance { partition: claimed.partition, group: *group, worker: claimed.worker, committed, batch_end }
+}

@@ -1,0 +1,184 @@
+//! Handles ack requests that name a lease on an unordered queue.
+
+use std::collections::{HashMap, HashSet};
+use std::time::{Duration, Instant};
+
+use futures_util::{StreamExt, stream};
+
+use super::plan::{Fate, NamedAck};
+use super::{Unordered, announcements};
+use crate::broker::ack::plan::{Call, ItemGroup};
+use crate::broker::ack::resolve::Settled;
+use crate::broker::ack::status::AckStatus;
+use crate::broker::ack::{AckError, AckItem, AckItemResult, Acked, Fast, PresentedLease, run_detached};
+use crate::broker::concurrency::memory::Held;
+use crate::broker::error::{BrokerError, BrokerResult};
+use crate::ids::{GroupId, LeaseId, Offset, PartitionId, TransactionHash};
+use crate::store::StoreError;
+use crate::store::unordered::changes::Obstacle;
+
+/// How many leases of one request are handled concurrently, so that it cannot use all connections.
+const LEASES_MAX: usize = 8;
+/// How long an ack retries while an application's open `queen.ack` has locked one of its messages.
+const LOCKED_TIMEOUT: Duration = Duration::from_secs(2);
+/// An id that is not under its lease is looked for among the finished messages this close to the lease.
+const NEAR_OFFSETS: i64 = 1024;
+
+impl Unordered {
+    /// Applies acks on both kinds of queue, like `AckPipeline::ack`.
+    pub async fn ack(&self, group_name: &str, items: Vec<AckItem>, held: Held) -> Vec<AckItemResult> {
+        let (unordered, count) = (self.clone(), items.len());
+        let call = Call { group_name: group_name.into(), items };
+        run_detached(count, held, async move { unordered.run(&call).await }).await
+    }
+
+    async fn run(&self, call: &Call) -> Vec<AckItemResult> {
+        let mut plan = crate::broker::ack::plan::plan(call, self.store.ids());
+        let mut by_lease: HashMap<LeaseId, Vec<ItemGroup>> = HashMap::new();
+        for group in plan.lanes.iter_mut().flat_map(|lane| lane.extract_if(.., |group| group.lease.is_unordered())) {
+            if let PresentedLease::Id(lease) = group.lease {
+                by_lease.entry(lease).or_default().push(group);
+            }
+        }
+        plan.lanes.retain(|lane| !lane.is_empty());
+        let leases: Vec<_> = by_lease.into_iter().map(|(lease, groups)| self.ack_lease(call, lease, groups)).collect();
+        let settled = stream::iter(leases).buffer_unordered(LEASES_MAX).concat().await;
+        self.ack.complete(call, plan, settled).await
+    }
+
+    async fn ack_lease(&self, call: &Call, lease: LeaseId, groups: Vec<ItemGroup>) -> Vec<(ItemGroup, Settled)> {
+        // The completed acks go first, because a nack releases whatever the lease still holds.
+        let tried = futures_util::future::join_all(groups.iter().map(|group| self.ack.try_fast(call, group))).await;
+        let (mut done, mut open, mut in_doubt) = (Vec::new(), Vec::new(), false);
+        for (group, fast) in groups.into_iter().zip(tried) {
+            match fast {
+                Fast::Finished(_, settled) => done.push((group, settled)),
+                Fast::Resolve { in_doubt: may_have_committed } => {
+                    in_doubt |= may_have_committed;
+                    open.push(group);
+                }
+            }
+        }
+        if open.is_empty() {
+            return done;
+        }
+        let started = Instant::now();
+        let settled = match Box::pin(self.resolve(call, lease, &open, &mut in_doubt)).await {
+            Ok(settled) => settled,
+            Err(error) => {
+                let error = match error {
+                    _ if in_doubt => AckError::FlushFailed,
+                    BrokerError::Fenced(fence) => AckError::Fenced(fence),
+                    BrokerError::Failed(text) => AckError::Database(text.into()),
+                    _ => AckError::Pool,
+                };
+                open.iter().map(|group| Settled::refused(group, None, error.clone())).collect()
+            }
+        };
+        self.ack.record_resolved(started.elapsed());
+        done.extend(open.into_iter().zip(settled));
+        done
+    }
+
+    /// The slow path. `in_doubt` says whether a write of these acks may have committed without a response.
+    async fn resolve(
+        &self,
+        call: &Call,
+        lease: LeaseId,
+        groups: &[ItemGroup],
+        in_doubt: &mut bool,
+    ) -> BrokerResult<Vec<Settled>> {
+        let mut acks = Vec::new();
+        for group in groups {
+            acks.extend(group.items(call).map(|item| NamedAck {
+                partition: group.partition,
+                group: &call.group_name,
+                item,
+            }));
+        }
+        let begun = Instant::now();
+        let plan = loop {
+            let plan = self.plan(&[lease], &acks).await?;
+            let written = self.store.change_deliveries(&plan.changes).await;
+            if !matches!(written, Ok(Some(_))) {
+                announcements(&plan.changes).for_each(|(partition, change)| self.ack.settled(partition, change));
+            }
+            *in_doubt |= matches!(written, Err(StoreError::OutcomeUnknown { .. }));
+            match written {
+                Ok(None) => break plan,
+                Err(error) if !error.is_conflict() => return Err(error.into()),
+                _ if begun.elapsed() > LOCKED_TIMEOUT => {
+                    return Err(BrokerError::Failed(
+                        "another transaction is acknowledging this message; send the ack again".into(),
+                    ));
+                }
+                Ok(Some(Obstacle::Ended)) => {}
+                Ok(Some(Obstacle::Locked)) | Err(_) => tokio::time::sleep(begun.elapsed() / 2).await,
+            }
+        };
+        metrics::counter!(crate::metrics::DEAD_LETTERS).increment(plan.changes.letters.len() as u64);
+        let (mut settled, mut fates) = (Vec::new(), plan.fates.as_slice());
+        for group in groups {
+            let (own, rest) = fates.split_at(group.len().min(fates.len()));
+            settled.push(self.results(call, group, own, *in_doubt).await);
+            fates = rest;
+        }
+        Ok(settled)
+    }
+
+    async fn results(&self, call: &Call, group: &ItemGroup, fates: &[Fate], in_doubt: bool) -> Settled {
+        let (mut id, mut search_near) = (None, None);
+        for fate in fates {
+            match *fate {
+                Fate::Applied { group, .. } => id = Some(group),
+                Fate::NotLeased { group, near } => (id, search_near) = (Some(group), Some(near)),
+                Fate::NoLease => {}
+            }
+        }
+        let finished = match id.zip(search_near) {
+            Some((id, near)) => {
+                let wanted = group.items(call).filter_map(|item| item.transaction).collect();
+                self.finished_near(group.partition, id, near, wanted).await.unwrap_or_default()
+            }
+            None => HashSet::new(),
+        };
+        let result = |(item, fate): (&AckItem, &Fate)| {
+            let outcome = match *fate {
+                Fate::Applied { is_dead_letter, .. } => Ok(Acked::Done { dlq: is_dead_letter }),
+                _ if in_doubt => Err(AckError::FlushFailed),
+                Fate::NoLease => Err(AckError::InvalidLease),
+                _ if !item.transaction.is_some_and(|hash| finished.contains(&hash)) => Err(AckError::Unresolvable),
+                _ if item.status == AckStatus::Completed => Ok(Acked::Noop),
+                _ => Err(AckError::AlreadyCommitted),
+            };
+            AckItemResult {
+                outcome,
+                lease_released: matches!(fate, Fate::Applied { ends_lease: true, .. }),
+                conflated: None,
+            }
+        };
+        Settled { results: group.items(call).zip(fates).map(result).collect(), group: id }
+    }
+
+    /// Returns those of the `wanted` ids that belong to a finished message close to the offset `near`.
+    async fn finished_near(
+        &self,
+        partition: PartitionId,
+        group: GroupId,
+        near: Offset,
+        wanted: HashSet<TransactionHash>,
+    ) -> BrokerResult<HashSet<TransactionHash>> {
+        let (from, to) = (Offset((near.0 - NEAR_OFFSETS).max(0)), Offset(near.0 + NEAR_OFFSETS));
+        let mut found = HashMap::new();
+        for row in self.store.read_hashes(partition, from, to).await? {
+            let hashes = TransactionHash::unpack(&row.packed).into_iter().flatten();
+            found.extend((row.base.0..).zip(hashes).filter(|(_, hash)| wanted.contains(hash)));
+        }
+        let offsets: Vec<i64> = found.keys().copied().collect();
+        let finished = self.store.finished_among(partition, group, &offsets).await?;
+        if !finished.is_empty() {
+            self.store.await_standby().await?;
+        }
+        Ok(finished.iter().filter_map(|offset| found.get(offset).copied()).collect())
+    }
+}

@@ -1,0 +1,72 @@
+//! Delivery from queues with `ordered: false`, where each message has its own lease (`docs/adr/unordered-queues.md`).
+//!
+//! - [`takes`] leases messages. Concurrent pops of a group share one statement.
+//! - `acks.rs` handles ack requests. Completed acks that the partition's actor recognises go to ack fusion.
+//! - [`plan`] decides all other acks, and those of transactions, from the lease's rows.
+//!
+//! The id of a lease shows which kind of queue it is on, so requests for ordered queues never come here.
+
+mod acks;
+pub mod plan;
+mod segments;
+pub mod takes;
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use crate::broker::ack::outcome::Change;
+use crate::broker::ack::{AckPipeline, Release};
+use crate::broker::concurrency::memory::Memory;
+use crate::broker::error::BrokerResult;
+use crate::broker::statistics::counters::Activity;
+use crate::broker::statistics::totals::Count;
+use crate::ids::{GroupId, LeaseId, PartitionId};
+use crate::store::Store;
+use crate::store::messages::segments::Span;
+use crate::store::unordered::changes::DeliveryChanges;
+use crate::store::unordered::leases::Unacked;
+
+/// Finishes and releases the leased messages of unordered queues. Cheap to clone.
+#[derive(Clone, Debug)]
+pub struct Unordered {
+    pub store: Store,
+    pub ack: AckPipeline,
+    pub memory: Memory,
+    pub activity: Arc<Activity>,
+}
+
+impl Unordered {
+    /// Releases a range of each lease, or the whole lease, and wakes the pops that wait for the messages.
+    pub async fn release(&self, parts: &[(LeaseId, Option<Span>)], why: Unacked) -> BrokerResult<()> {
+        if !parts.is_empty() {
+            for (partition, group) in self.store.release_messages(parts, why).await? {
+                self.ack.settled(partition, Change { group, holder: None, release: Some(Release::Redeliver) });
+            }
+        }
+        Ok(())
+    }
+
+    /// Dead-letters the messages that a pop has found to have reached `maxDeliveries`, and has put under `lease`. If
+    /// this fails, that lease expires and another pop finds them again.
+    async fn give_up(&self, lease: LeaseId) -> BrokerResult<()> {
+        for message in self.store.leased_messages(&[lease]).await? {
+            let plan = self.plan_exhausted(&message).await?;
+            if self.store.change_deliveries(&plan.changes).await?.is_none() {
+                let letters = plan.changes.letters.len() as u64;
+                metrics::counter!(crate::metrics::DEAD_LETTERS).increment(letters);
+                self.activity.count(Count::DeadLetters, letters);
+                self.activity.touched(message.queue);
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Returns what to announce once `changes` may have committed: cached leases are outdated, and pops should look again.
+pub fn announcements(changes: &DeliveryChanges) -> impl Iterator<Item = (PartitionId, Change)> + use<> {
+    let leases: BTreeSet<(PartitionId, GroupId, _)> =
+        changes.actions.iter().map(|(key, _)| (key.partition, key.group, key.lease_id)).collect();
+    leases.into_iter().map(|(partition, group, lease)| {
+        (partition, Change { group, holder: Some(LeaseId(lease)), release: Some(Release::Redeliver) })
+    })
+}

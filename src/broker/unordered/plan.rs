@@ -1,0 +1,188 @@
+//! Decides what acks do to the messages of unordered leases. Nothing is locked meanwhile, so the write checks that each
+//! named message is still under its lease.
+
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::time::Duration;
+
+use uuid::Uuid;
+
+use super::Unordered;
+use super::segments::Segment;
+use crate::broker::ack::outcome::letter_of;
+use crate::broker::ack::resolve::backoff;
+use crate::broker::ack::status::{AckStatus, Signal};
+use crate::broker::ack::{AckItem, PresentedLease};
+use crate::broker::concurrency::memory::{Held, Purpose, overloaded};
+use crate::broker::error::BrokerResult;
+use crate::ids::{GroupId, LeaseId, Offset, PartitionId, QueueId, TransactionHash};
+use crate::store::transaction::FiledLetter;
+use crate::store::unordered::changes::{Action, DeliveryChanges};
+use crate::store::unordered::leases::LeasedMessage;
+
+/// One ack item. If it has no lease id, it may name a message of any lease of its request.
+#[derive(Clone, Copy, Debug)]
+pub struct NamedAck<'a> {
+    pub partition: PartitionId,
+    pub group: &'a str,
+    pub item: &'a AckItem,
+}
+
+/// What becomes of one ack item if the plan is applied.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Fate {
+    Applied {
+        group: GroupId,
+        queue: QueueId,
+        is_dead_letter: bool,
+        ends_lease: bool,
+    },
+    /// The item's lease has no live message in this partition.
+    NoLease,
+    /// The lease has live messages from the offset `near` on, but none with this transaction id.
+    NotLeased {
+        group: GroupId,
+        near: Offset,
+    },
+}
+
+#[derive(Debug, Default)]
+pub struct Plan {
+    pub changes: DeliveryChanges,
+    /// One entry per ack item.
+    pub fates: Vec<Fate>,
+    /// The memory for the dead letters.
+    held: Vec<Held>,
+}
+
+/// A partition, a group name, and a lease id. The id is `None` for items that may use any lease.
+type Holder<'a> = (PartitionId, &'a str, Option<Uuid>);
+
+impl Unordered {
+    pub async fn plan(&self, leases: &[LeaseId], acks: &[NamedAck<'_>]) -> BrokerResult<Plan> {
+        let mut messages = self.store.leased_messages(leases).await?;
+        messages.retain(|message| message.is_live);
+        let mut segment = None;
+        let partitions: HashSet<PartitionId> = acks.iter().map(|ack| ack.partition).collect();
+        let mut firsts: HashMap<Holder<'_>, &LeasedMessage> = HashMap::new();
+        let mut copies: HashMap<(Holder<'_>, TransactionHash), Vec<usize>> = HashMap::new();
+        for (nth, message) in messages.iter().enumerate() {
+            if !partitions.contains(&message.key.partition) {
+                continue;
+            }
+            let hash = match message.hash.as_deref().and_then(|packed| TransactionHash::unpack(packed)?.next()) {
+                Some(hash) => Some(hash),
+                None => self.segment_of(message, &mut segment).await?.and_then(|read| read.hash_at(message.offset())),
+            };
+            for lease in [Some(message.key.lease_id), None] {
+                let holder = (message.key.partition, message.group_name.as_str(), lease);
+                firsts.entry(holder).or_insert(message);
+                if let Some(hash) = hash {
+                    copies.entry((holder, hash)).or_default().push(nth);
+                }
+            }
+        }
+
+        // Each item takes the lowest copy of its id that no earlier item has taken, or else shares the last copy.
+        let mut deciding: BTreeMap<usize, &AckItem> = BTreeMap::new();
+        let mut targets = Vec::with_capacity(acks.len());
+        for NamedAck { partition, group, item } in acks {
+            let lease = if let PresentedLease::Id(lease) = item.lease { Some(lease.0) } else { None };
+            let holder = (*partition, *group, lease);
+            let found = item.transaction.and_then(|hash| copies.get_mut(&(holder, hash)));
+            let target =
+                found.and_then(|found| if found.len() > 1 { Some(found.remove(0)) } else { found.first().copied() });
+            if let Some(nth) = target {
+                let strongest = deciding.entry(nth).or_insert(item);
+                if signal_of(item) > signal_of(strongest) {
+                    *strongest = item;
+                }
+            }
+            targets.push(target.ok_or_else(|| match firsts.get(&holder) {
+                Some(first) => Fate::NotLeased { group: first.key.group, near: first.offset() },
+                None => Fate::NoLease,
+            }));
+        }
+
+        // The published clients skip the rest of their batch after a nack, so it ends the whole lease.
+        let nacked = deciding.iter().filter(|(_, item)| signal_of(item).is_some());
+        let ended: HashSet<Uuid> = nacked.map(|(nth, _)| messages[*nth].key.lease_id).collect();
+        let (mut plan, mut dead, mut continuing) = (Plan::default(), HashSet::new(), HashSet::new());
+        for (nth, message) in messages.iter().enumerate() {
+            if let Some(item) = deciding.get(&nth) {
+                let (action, wants_letter) = decide(message, item);
+                plan.changes.actions.push((message.key, action));
+                let reason = item.reason.as_deref().unwrap_or("Retries exhausted");
+                if wants_letter && self.add_letter(&mut plan, message, reason, &mut segment).await? {
+                    dead.insert(nth);
+                }
+            } else if ended.contains(&message.key.lease_id) {
+                plan.changes.actions.push((message.key, Action::Release));
+            } else {
+                continuing.insert((message.key.partition, message.key.lease_id));
+            }
+        }
+        let applied = |nth: usize| {
+            let LeasedMessage { key, queue, .. } = messages[nth];
+            let ends_lease = !continuing.contains(&(key.partition, key.lease_id));
+            Fate::Applied { group: key.group, queue, is_dead_letter: dead.contains(&nth), ends_lease }
+        };
+        plan.fates = targets.into_iter().map(|target| target.map_or_else(|fate| fate, applied)).collect();
+        Ok(plan)
+    }
+
+    /// Plans to give up a message that has reached `maxDeliveries`.
+    pub(super) async fn plan_exhausted(&self, message: &LeasedMessage) -> BrokerResult<Plan> {
+        let mut plan = Plan::default();
+        plan.changes.actions.push((message.key, Action::Finish));
+        if message.dead_letters {
+            let reason = crate::broker::ack::resolve::exhausted::reason(message.expiries + 1);
+            self.add_letter(&mut plan, message, &reason, &mut None).await?;
+        } else {
+            tracing::warn!(
+                partition = %message.key.partition, group = message.group_name, offset = message.key.log_offset,
+                "dropped a message that reached maxDeliveries, because its queue keeps no dead letters"
+            );
+        }
+        Ok(plan)
+    }
+
+    /// Returns false if retention has deleted the message.
+    async fn add_letter(
+        &self,
+        plan: &mut Plan,
+        message: &LeasedMessage,
+        reason: &str,
+        segment: &mut Option<Segment>,
+    ) -> BrokerResult<bool> {
+        let Some(segment) = self.segment_of(message, segment).await? else { return Ok(false) };
+        let partition = message.key.partition;
+        let letter = letter_of(segment.source.clone(), partition, message.offset(), &message.group_name, reason)?;
+        // Waiting for memory while holding some could deadlock with another request that does the same.
+        plan.held.push(self.memory.try_take(Purpose::Ack, 2 * letter.payload.len()).ok_or_else(overloaded)?);
+        plan.changes.letters.push(FiledLetter { partition, retry_count: message.failures, letter });
+        Ok(true)
+    }
+}
+
+fn signal_of(item: &AckItem) -> Option<Signal> {
+    match item.status {
+        AckStatus::Completed => None,
+        AckStatus::Signal(signal) => Some(signal),
+    }
+}
+
+/// Returns what the item does to its message, and whether the message becomes a dead letter.
+fn decide(message: &LeasedMessage, item: &AckItem) -> (Action, bool) {
+    let asked = item.delay.map(|delay| delay.duration());
+    match signal_of(item) {
+        None => (Action::Finish, false),
+        Some(Signal::Dlq) => (Action::Finish, true),
+        Some(Signal::Failed) if message.failures >= message.retry_limit => (Action::Finish, message.dead_letters),
+        Some(Signal::Retry) => (Action::Postpone { wait: asked.unwrap_or_default(), is_charged: false }, false),
+        Some(Signal::Failed) => {
+            let LeasedMessage { retry_delay, retry_backoff, retry_delay_max, failures, .. } = *message;
+            let of_queue = || backoff::delay(retry_delay, retry_backoff, retry_delay_max, failures, rand::random());
+            (Action::Postpone { wait: asked.or_else(of_queue).unwrap_or(Duration::ZERO), is_charged: true }, false)
+        }
+    }
+}

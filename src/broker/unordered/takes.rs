@@ -1,0 +1,228 @@
+//! Leases messages of unordered queues.
+//!
+//! All pops of a group go to the same worker, which takes candidates from the ready index on their behalf. A partition
+//! is therefore never hidden from one pop while another is leasing from it.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures_util::{StreamExt, stream};
+use indexmap::IndexMap;
+use tokio::sync::oneshot;
+
+use super::Unordered;
+use crate::broker::ack::undelivered::{LeaseReturns, Undelivered};
+use crate::broker::catalog::queues::Queue;
+use crate::broker::concurrency::batcher::{Batch, Batcher, Bounds};
+use crate::broker::error::{BrokerError, BrokerResult};
+use crate::broker::ready::group::Readiness;
+use crate::broker::ready::{ReadyGroup, ReadyIndex, Taken};
+use crate::ids::PartitionId;
+use crate::store::catalog::groups::SeedWait;
+use crate::store::pop::claims::Claimed;
+use crate::store::unordered::takes::{Demand, Takings};
+use crate::store::{StoreError, StoreResult};
+
+const WORKERS: usize = 4;
+/// How many groups one worker serves concurrently.
+const GROUPS_MAX: usize = 4;
+/// The limits of one statement.
+const POPS_MAX: usize = 256;
+const MESSAGES_MAX: usize = 10_000;
+const CANDIDATES_MAX: usize = 256;
+/// A pop that has got nothing from this many statements returns empty.
+const ROUNDS_MAX: u32 = 64;
+
+/// One pop's request for messages.
+#[derive(Debug)]
+pub struct Take {
+    pub queue: Queue,
+    pub group: Arc<ReadyGroup>,
+    /// The partition that the pop has named.
+    pub partition: Option<PartitionId>,
+    pub demand: Demand,
+    /// Whether the broker chose the batch, and may reduce it to share a backlog with other consumers.
+    pub is_shared: bool,
+}
+
+/// What a pop has leased.
+#[derive(Debug, Default)]
+pub struct Took {
+    pub ranges: Vec<Claimed>,
+    pub leases: Undelivered,
+    /// When a named partition may have messages again.
+    pub again_after: Option<Duration>,
+    /// Whether the cached queue or group is outdated.
+    pub is_stale: bool,
+}
+
+#[derive(Debug)]
+pub struct TakeJob {
+    take: Take,
+    rounds: u32,
+    reply: oneshot::Sender<Result<Took, Arc<StoreError>>>,
+}
+
+/// The queues of the workers. Cheap to clone.
+#[derive(Clone, Debug)]
+pub struct Takes(Arc<[Batcher<Taker>]>);
+
+impl Takes {
+    pub fn new(unordered: &Unordered, ready: &ReadyIndex, returns: &LeaseReturns, waiting_max: usize) -> Takes {
+        let bounds = Bounds { workers: 1, waiting_max, jobs_max: POPS_MAX, weight_max: MESSAGES_MAX };
+        let taker = || Taker { unordered: unordered.clone(), ready: ready.clone(), returns: returns.clone() };
+        Takes((0..WORKERS).map(|_| Batcher::new(taker(), bounds)).collect())
+    }
+
+    pub fn workers(&self) -> &[Batcher<Taker>] {
+        &self.0
+    }
+
+    /// If the caller is cancelled, its request is discarded or its leases are released.
+    pub async fn take(&self, take: Take) -> BrokerResult<Took> {
+        let (reply, result) = oneshot::channel();
+        self.0[take.group.id.0.unsigned_abs() as usize % WORKERS].submit(TakeJob { take, rounds: 0, reply })?;
+        let lost = |_| BrokerError::Failed("the claim ended without a result; the connection is still usable".into());
+        Ok(result.await.map_err(lost)??)
+    }
+}
+
+#[derive(Debug)]
+pub struct Taker {
+    unordered: Unordered,
+    ready: ReadyIndex,
+    returns: LeaseReturns,
+}
+
+impl Batch for Taker {
+    type Job = TakeJob;
+    type State = ();
+    const SPAN: &'static str = "flush of claims";
+    const OVERLOADED: &'static str = "too many pops in progress";
+
+    fn state(&self) {}
+
+    fn weight(job: &TakeJob) -> usize {
+        usize::try_from(job.take.demand.messages).unwrap_or(1)
+    }
+
+    async fn run(&self, (): &mut (), jobs: Vec<TakeJob>) -> Vec<TakeJob> {
+        let mut by_source: IndexMap<_, Vec<TakeJob>> = IndexMap::new();
+        for job in jobs.into_iter().filter(|job| !job.reply.is_closed()) {
+            by_source.entry((Arc::as_ptr(&job.take.group).addr(), job.take.partition)).or_default().push(job);
+        }
+        let rounds: Vec<_> = by_source.into_values().map(|jobs| self.round(jobs)).collect();
+        stream::iter(rounds).buffer_unordered(GROUPS_MAX).concat().await
+    }
+}
+
+impl Taker {
+    /// Serves pops of one group with one statement. Returns those that got nothing, although more may be available.
+    async fn round(&self, jobs: Vec<TakeJob>) -> Vec<TakeJob> {
+        let Some(Take { queue, group, partition, .. }) = jobs.last().map(|job| &job.take) else { return jobs };
+        let (queue, group, named) = (queue.clone(), group.clone(), *partition);
+        let (ready, waiting) = if named.is_some() { (1, 0) } else { group.supply_and_demand() };
+        let consumers = jobs.len() + waiting;
+        let share = |job: &TakeJob| match job.take.demand {
+            demand if job.take.is_shared => Demand {
+                partitions: demand.partitions.min(ready.max(1).div_ceil(consumers) as i64),
+                shares: consumers.div_ceil(ready.max(1)) as i64,
+                ..demand
+            },
+            demand => demand,
+        };
+        let demands: Vec<Demand> = jobs.iter().map(share).collect();
+        // Some candidates turn out to be empty, so a pop tries twice as many in each round.
+        let wanted =
+            |(job, demand): (&TakeJob, &Demand)| (demand.partitions.min(demand.messages) as usize) << job.rounds.min(8);
+        let count = if named.is_some() { 0 } else { jobs.iter().zip(&demands).map(wanted).sum() };
+        let mut taken = self.ready.take_listed(&queue, &group, count.min(CANDIDATES_MAX));
+        let candidates: Vec<PartitionId> = taken.partitions().iter().copied().chain(named).collect();
+        let mut takings = match self.lease(&queue, &group, &candidates, &demands).await {
+            Ok(takings) => takings,
+            Err(error) => {
+                if let Some(partition) = candidates.first() {
+                    self.returns
+                        .release_in_doubt(demands.iter().map(|demand| (*partition, group.id, demand.lease)).collect());
+                }
+                let error = Arc::new(error);
+                jobs.into_iter().for_each(|job| drop(job.reply.send(Err(error.clone()))));
+                return Vec::new();
+            }
+        };
+        let backlog: i64 = takings.visits.iter().map(|visit| visit.backlog).sum();
+        if named.is_none() {
+            report(&mut taken, &takings);
+            // The ready index wakes one pop per partition, but one partition can keep many busy.
+            let batch = jobs.iter().map(|job| if job.take.is_shared { 1 } else { job.take.demand.messages }).max();
+            (1..(backlog / batch.unwrap_or(1).max(1)).min(waiting as i64)).for_each(|_| group.pass_on());
+        }
+        let has_more =
+            backlog > 0 || !takings.without_cursor.is_empty() || named.is_none() && group.supply_and_demand().0 > 0;
+        let again_after =
+            if has_more { Some(Duration::ZERO) } else { takings.visits.first().and_then(|visit| visit.wait) };
+        let is_stale = takings.is_stale || group.is_gone();
+        takings.leased.resize(jobs.len(), Vec::new());
+        let mut unserved = Vec::new();
+        for (mut job, ranges) in jobs.into_iter().zip(takings.leased) {
+            job.rounds += 1;
+            let rounds_max = if job.take.demand.is_empty { ROUNDS_MAX } else { 2 };
+            if ranges.is_empty() && has_more && !is_stale && job.rounds < rounds_max {
+                unserved.push(job);
+                continue;
+            }
+            let mut leases: Vec<_> = ranges.iter().map(|range| (range.partition, group.id, range.worker)).collect();
+            leases.dedup();
+            // If the client has disconnected, dropping the result releases the leases.
+            let _ = job.reply.send(Ok(Took {
+                ranges,
+                leases: Undelivered::new(leases, &self.returns),
+                again_after,
+                is_stale,
+            }));
+        }
+        unserved
+    }
+
+    async fn lease(
+        &self,
+        queue: &Queue,
+        group: &ReadyGroup,
+        candidates: &[PartitionId],
+        demands: &[Demand],
+    ) -> StoreResult<Takings> {
+        if candidates.is_empty() {
+            return Ok(Takings::default());
+        }
+        let store = &self.unordered.store;
+        let takings = match store.take_messages(queue.id, group.id, candidates, demands).await {
+            Err(error) if error.is_conflict() || error.is_lock_timeout() => {
+                store.take_messages(queue.id, group.id, candidates, demands).await?
+            }
+            takings => takings?,
+        };
+        if !takings.without_cursor.is_empty() {
+            let missing: Vec<_> = takings.without_cursor.iter().map(|partition| (group.id, *partition)).collect();
+            store.seed_cursors(&missing, SeedWait::Short).await?;
+        }
+        if let Some(lease) = takings.exhausted
+            && let Err(error) = Box::pin(self.unordered.give_up(lease)).await
+        {
+            tracing::warn!(%error, "could not give up a message that reached maxDeliveries; will retry");
+        }
+        Ok(takings)
+    }
+}
+
+/// Tells the ready index when to offer each partition again. Those that were not visited keep their turn.
+fn report(taken: &mut Taken<'_>, takings: &Takings) {
+    for visit in &takings.visits {
+        let readiness = match visit.wait {
+            _ if visit.backlog > 0 => Readiness::Again,
+            Some(wait) => Readiness::Hold { until: Instant::now() + wait, more: true, eager: true, lease: None },
+            None => Readiness::Empty,
+        };
+        taken.settle(visit.partition, readiness);
+    }
+    taken.put_first();
+}

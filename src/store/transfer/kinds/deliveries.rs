@@ -1,0 +1,38 @@
+//! The record of a message that a group of an unordered queue has received and not finished.
+
+use super::{KIND, Kind, OF_PARTITION, OF_QUEUE, Parent, TIME};
+
+/// Leases are not exported, so a leased message has no `notBefore`, and is due in the copy. It is stored as due since
+/// the epoch, so that the copy exports the same record.
+pub static DELIVERY: Kind = Kind {
+    name: "delivery",
+    table: "deliveries",
+    parent: Parent::Partition,
+    fields: &[
+        OF_QUEUE,
+        OF_PARTITION,
+        ("group", "g.name", "text"),
+        ("offset", "t.log_offset", "bigint"),
+        ("attempts", "t.receives", "int"),
+        ("retries", "t.failures", "int"),
+        ("expiredLeases", "t.expiries", "smallint"),
+        ("notBefore", "CASE WHEN t.lease_id IS NULL THEN nullif(t.due_at, 'epoch') END", TIME),
+    ],
+    keys: 4,
+    spread: 4,
+    rows: Some(
+        "LATERAL (SELECT id, name FROM queen.consumer_groups WHERE queue_id = q.id OFFSET 0) g, \
+         LATERAL (SELECT ctid, * FROM queen.deliveries WHERE group_id = g.id AND due_at IS NOT NULL OFFSET 0) t, \
+         LATERAL (SELECT name FROM queen.log_partitions WHERE id = t.partition_id LIMIT 1) p",
+    ),
+    lookups: ", LATERAL (SELECT id AS group_id FROM queen.consumer_groups WHERE queue_id = q.id AND name = r.\"group\" OFFSET 0) x",
+    valid: "r.\"offset\" BETWEEN 0 AND 1e15 AND greatest(r.attempts, r.retries) <= 2e9 AND r.\"expiredLeases\" BETWEEN 0 AND 1000",
+    write: Some(
+        ", replaced AS (DELETE FROM queen.deliveries WHERE ctid = ANY (ARRAY (SELECT (SELECT ctid FROM queen.deliveries \
+           WHERE partition_id = r.partition_id AND group_id = r.group_id AND log_offset = r.\"offset\" LIMIT 1) FROM placed r))) \
+         INSERT INTO queen.deliveries (partition_id, group_id, log_offset, receives, failures, expiries, due_at) \
+         SELECT DISTINCT ON (1, 2, 3) partition_id, group_id, \"offset\", attempts, retries, \"expiredLeases\", \
+           coalesce(\"notBefore\", 'epoch') FROM placed RETURNING 1",
+    ),
+    ..KIND
+};

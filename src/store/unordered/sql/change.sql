@@ -1,0 +1,11 @@
+-- Finishes or releases the deliveries that `lock.sql` has locked.
+--
+--   $1 addresses text[]           $2 wait_seconds float8[] (NULL finishes the message)      $3 is_charged boolean[]
+WITH u AS MATERIALIZED (SELECT unnest($1::text[])::tid AS address, unnest($2::float8[]) AS wait, unnest($3::boolean[]) AS is_charged),
+finished AS (DELETE FROM queen.deliveries d USING u WHERE d.ctid = u.address AND u.wait IS NULL),
+released AS (
+    UPDATE queen.deliveries d SET lease_id = NULL, is_final = false, failures = d.failures + u.is_charged::int,
+        started_at = statement_timestamp(), due_at = statement_timestamp() + make_interval(secs => u.wait)
+    FROM u WHERE d.ctid = u.address AND u.wait IS NOT NULL
+    RETURNING d.partition_id, d.group_id, d.due_at)
+SELECT queen.note_due(partition_id, group_id, min(due_at)) FROM released GROUP BY partition_id, group_id ORDER BY partition_id, group_id
