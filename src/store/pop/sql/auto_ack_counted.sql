@@ -9,11 +9,13 @@ WITH candidates AS MATERIALIZED (
   SELECT u.ord, u.worker_id, u.lease_seconds, p.name, p.last_offset, c.committed, f.first, l.address,
     x.*, greatest(CASE WHEN c.attempt_start = f.first THEN c.attempts + 1 ELSE 1 END, x.expiries + 1) AS attempt,
     coalesce(f.held_until, h.next_visible_at) AS again_at,
-    b.is_blocked, u.takes_suspect AND count(l.address) OVER before = 0 AS is_first,
+    b.is_blocked,
+    u.takes_suspect AND count(*) FILTER (WHERE l.address IS NOT NULL OR c.ctid IS NULL) OVER before = 0 AS is_first,
     CASE
       WHEN l.address IS NULL OR x.exhausted_lease IS NOT NULL OR count(l.address) OVER before >= u.partitions_max
         OR coalesce(sum(l.available) OVER before, 0) >= u.messages_max THEN NULL
-      WHEN x.is_suspect AND (NOT u.takes_suspect OR count(l.address) OVER before > 0) THEN NULL
+      WHEN x.is_suspect AND (NOT u.takes_suspect
+        OR count(*) FILTER (WHERE l.address IS NOT NULL OR c.ctid IS NULL) OVER before > 0) THEN NULL
       WHEN CASE WHEN x.is_suspect
         THEN NOT queen.admit_suspect(u.group_id, u.partition_id, u.worker_id, x.is_last_chance, u.by_label) END THEN NULL
       WHEN u.conflating THEN v.visible_end
