@@ -56,6 +56,7 @@ fn for_failed(queue: &str, failed: &BTreeSet<&str>, all: &BTreeSet<&str>) -> Mar
         "In queue " b { (queue) } ", each message will go only to the consumer group that failed to process it: " (group_names(failed.iter().copied())) "."
         @if !missing.is_empty() {
             " " b { "That queue has no consumer group named " (group_names(missing.into_iter())) ", so no current consumer will receive those messages." }
+            " Their replay will be refused, unless the queue has no groups yet and the group still exists on the original queue."
         }
     }
 }
