@@ -4,7 +4,7 @@ use super::delete_locked_queue;
 use crate::ids::TenantId;
 use crate::store::error::{StoreResult, Timed};
 use crate::store::tenant_states::DURING;
-use crate::store::tenant_states::transitions::restore_own_limits;
+use crate::store::tenant_states::transitions::OwnLimits;
 use crate::store::{Connection, Store};
 
 /// The maximum number of a tenant's rows to delete in one transaction.
@@ -57,10 +57,11 @@ impl Store {
         }
         let has_deleted = delete_rows(&mut tx, tenant).await?;
         if !has_deleted {
-            restore_own_limits(&mut tx, tenant).await?;
+            let own_limits = OwnLimits::read(&mut tx, tenant).await?;
             let end = "WITH discarded AS (DELETE FROM queen.tenant_states WHERE tenant = $1 AND state = 'discarded') \
                  UPDATE queen.tenant_states SET purged = true WHERE tenant = $1 AND state = 'moved'";
             sqlx::query(end).bind(tenant.0).execute(&mut *tx).timed(DURING).await?;
+            own_limits.restore(&mut tx, tenant).await?;
         }
         tx.commit().timed(DURING).await?;
         Ok(has_deleted)

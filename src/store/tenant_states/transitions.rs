@@ -23,20 +23,31 @@ async fn finds(tx: &mut Connection, sql: &'static str, tenant: TenantId, id: Uui
     Ok(sqlx::query(sql).bind(tenant.0).bind(id).execute(tx).timed(DURING).await?.rows_affected() > 0)
 }
 
-/// Puts back the limits and the quota that this cell's operator gave the tenant before a move overwrote them. The caller
-/// must have locked the tenant's state, and must be allowed to write its rows.
-pub(in crate::store) async fn restore_own_limits(tx: &mut Connection, tenant: TenantId) -> StoreResult<()> {
-    for (table, column) in [("queen.tenant_limits", "own_limits"), ("queen.kv_quota", "own_quota")] {
-        let saved =
-            format!("(SELECT {column} AS own FROM queen.tenant_states WHERE tenant = $1 AND {column} IS NOT NULL)");
-        for sql in [
-            format!("DELETE FROM {table} WHERE tenant = $1 AND EXISTS {saved}"),
-            format!("INSERT INTO {table} SELECT r.* FROM {saved} s, jsonb_populate_record(NULL::{table}, s.own) r"),
-        ] {
-            sqlx::query(AssertSqlSafe(sql)).bind(tenant.0).execute(&mut *tx).timed(DURING).await?;
-        }
+/// The limits and the quota that this cell's operator gave a tenant before a move overwrote them, as JSON.
+#[derive(Debug, sqlx::FromRow)]
+pub(in crate::store) struct OwnLimits {
+    own_limits: Option<String>,
+    own_quota: Option<String>,
+}
+
+impl OwnLimits {
+    /// Reads them from the tenant's state, which the caller must have locked.
+    pub(in crate::store) async fn read(tx: &mut Connection, tenant: TenantId) -> StoreResult<OwnLimits> {
+        let sql = "SELECT own_limits::text, own_quota::text FROM queen.tenant_states WHERE tenant = $1";
+        sqlx::query_as(sql).bind(tenant.0).fetch_one(tx).timed(DURING).await
     }
-    Ok(())
+
+    /// Puts them back. Delete the tenant's state first, because PostgreSQL refuses new rows of a discarded tenant.
+    pub(in crate::store) async fn restore(self, tx: &mut Connection, tenant: TenantId) -> StoreResult<()> {
+        for (table, row) in [("queen.tenant_limits", self.own_limits), ("queen.kv_quota", self.own_quota)] {
+            let Some(row) = row else { continue };
+            let delete = format!("DELETE FROM {table} WHERE tenant = $1");
+            sqlx::query(AssertSqlSafe(delete)).bind(tenant.0).execute(&mut *tx).timed(DURING).await?;
+            let insert = format!("INSERT INTO {table} SELECT * FROM jsonb_populate_record(NULL::{table}, $1::jsonb)");
+            sqlx::query(AssertSqlSafe(insert)).bind(row).execute(&mut *tx).timed(DURING).await?;
+        }
+        Ok(())
+    }
 }
 
 impl Store {
@@ -64,7 +75,7 @@ impl Store {
     }
 
     /// Allows the move `id` to start copying the tenant's data into this cell. The caller must have verified that the
-    /// tenant has no rows here, and cannot create any. Its limits and quota are saved for `restore_own_limits`.
+    /// tenant has no rows here, and cannot create any. Its limits and quota are saved as `OwnLimits`.
     pub async fn seal_arrival(&self, tenant: TenantId, id: Uuid) -> StoreResult<bool> {
         let sql = "UPDATE queen.tenant_states SET sealed = true, \
                own_limits = (SELECT to_jsonb(l) FROM queen.tenant_limits l WHERE tenant = $1), \
@@ -80,8 +91,9 @@ impl Store {
             return Ok(false);
         }
         finds(&mut tx, "INSERT INTO queen.tenant_arrivals (tenant, move_id) VALUES ($1, $2)", tenant, id).await?;
-        restore_own_limits(&mut tx, tenant).await?;
+        let own_limits = OwnLimits::read(&mut tx, tenant).await?;
         clear_state(&mut tx, tenant).await?;
+        own_limits.restore(&mut tx, tenant).await?;
         tx.commit().timed(DURING).await?;
         Ok(true)
     }
