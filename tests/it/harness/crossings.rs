@@ -23,6 +23,7 @@ use futures_util::future::{join_all, maybe_done};
 use serde_json::json;
 use sqlx::{AssertSqlSafe, Connection, Executor, PgConnection};
 use tempfile::TempDir;
+use tokio::sync::Mutex;
 use tokio::task::block_in_place;
 
 use super::{BrokerProcess, Client, Clock, Database, PATIENCE, Pop, Proxy, Server, Upstream, comes_true, eventually};
@@ -55,7 +56,7 @@ pub struct Deployment {
 struct TestCell {
     db: Database,
     proxy: Proxy,
-    brokers: Vec<BrokerProcess>,
+    brokers: Mutex<Vec<BrokerProcess>>,
     clients: Vec<Client>,
 }
 
@@ -79,27 +80,29 @@ impl Stall {
     }
 }
 
+/// The environment of a cell's first or second broker.
+fn variables(clock: &Clock, nth: usize) -> Vec<(&str, &str)> {
+    let mut variables =
+        vec![("RUST_LOG", "warn"), ("REGENT_RETENTION_INTERVAL_MS", "200"), ("REGENT_TIMERS_PAUSE_MAX_MS", "200")];
+    if nth == 0 {
+        variables.extend(clock.variables());
+    } else {
+        // This broker keeps the true time. Its batches of timers overlap those of the first in part, as under a backlog.
+        variables.push(("REGENT_TIMERS_FIRE_BATCH", "1"));
+    }
+    variables
+}
+
 impl TestCell {
     async fn start(server: &Server, clock: &Clock, (name, count): (&str, usize)) -> TestCell {
         let db = Database::of(server, name).await;
         let proxy = Proxy::to(&db).await;
         let mut brokers = Vec::new();
         for nth in 0..count {
-            let mut variables = vec![
-                ("RUST_LOG", "warn"),
-                ("REGENT_RETENTION_INTERVAL_MS", "200"),
-                ("REGENT_TIMERS_PAUSE_MAX_MS", "200"),
-            ];
-            if nth == 0 {
-                variables.extend(clock.variables());
-            } else {
-                // This broker keeps the true time. Its batches of timers overlap those of the first in part, as under a backlog.
-                variables.push(("REGENT_TIMERS_FIRE_BATCH", "1"));
-            }
-            brokers.push(BrokerProcess::on_with(&proxy.url, &variables).await);
+            brokers.push(BrokerProcess::on_with(&proxy.url, &variables(clock, nth)).await);
         }
         let clients = brokers.iter().map(BrokerProcess::client).collect();
-        TestCell { db, proxy, brokers, clients }
+        TestCell { db, proxy, brokers: Mutex::new(brokers), clients }
     }
 }
 
@@ -140,7 +143,8 @@ impl Deployment {
                 Ok(()) => reusable = Some(deployment),
                 Err(error) => {
                     println!("REGENT_IT_SEED={seed}: {error}");
-                    deployment.cell().brokers.iter().for_each(|broker| println!("broker log:\n{}", broker.log()));
+                    let brokers = deployment.cell().brokers.lock().await;
+                    brokers.iter().for_each(|broker| println!("broker log:\n{}", broker.log()));
                     failures.push(format!("REGENT_IT_SEED={seed}: {error}"));
                 }
             }
@@ -169,6 +173,14 @@ impl Deployment {
     /// A client for each broker that serves the tenant.
     pub fn clients(&self) -> &[Client] {
         &self.cell().clients
+    }
+
+    /// Kills one of the tenant's brokers, and starts it again at the same address.
+    pub async fn kill_broker(&self, nth: usize) {
+        let mut brokers = self.cell().brokers.lock().await;
+        let nth = nth % brokers.len();
+        brokers[nth].kill();
+        brokers[nth].restart_with(&variables(&self.clock, nth)).await;
     }
 
     /// Moves the tenant to the other cell with `regent move`.

@@ -3,6 +3,7 @@
 mod acks;
 mod delivery;
 mod features;
+mod history;
 mod limits;
 mod pacing;
 

@@ -1,0 +1,146 @@
+//! The state of every message for every group, written from `docs/jobs.md`. A pop may deliver any message that is ready.
+//!
+//! Time passes in whole hours. Leases and delays end at the half hour, so neither real time nor a clock jump ends one.
+
+use std::collections::BTreeMap;
+
+use crate::ack::history::model::Status;
+use crate::harness::Message;
+
+pub const GROUPS: [&str; 2] = ["g", "h"];
+
+/// The length of a wait that is over after so many hours.
+pub fn seconds(hours: i64) -> i64 {
+    (hours * 3600 - 1800).max(0)
+}
+
+#[derive(Clone, Debug, Default)]
+struct Job {
+    is_finished: bool,
+    /// The hour in which its lease or retry delay is over.
+    due: i64,
+    lease: Option<String>,
+    attempts: i64,
+    failures: i64,
+}
+
+#[derive(Clone, Debug, Default)]
+pub struct Model {
+    retry_limit: i64,
+    retry_hours: i64,
+    now: i64,
+    /// For each group, by transaction id.
+    jobs: [BTreeMap<String, Job>; 2],
+    /// The group, transaction id and retry count of each dead letter, sorted.
+    letters: Vec<(usize, String, i64)>,
+}
+
+impl Model {
+    pub fn new(retry_limit: i64, retry_hours: i64) -> Model {
+        Model { retry_limit, retry_hours, ..Model::default() }
+    }
+
+    pub fn push(&mut self, id: &str) {
+        for jobs in &mut self.jobs {
+            jobs.insert(id.to_owned(), Job::default());
+        }
+    }
+
+    pub fn ready(&self, group: usize) -> Vec<String> {
+        let ready = self.jobs[group].iter().filter(|(_, job)| !job.is_finished && job.due <= self.now);
+        ready.map(|(id, _)| id.clone()).collect()
+    }
+
+    /// Checks a delivered message, and leases it for an hour.
+    pub fn deliver(&mut self, group: usize, message: &Message) {
+        let id = &message.transaction_id;
+        assert!(self.ready(group).contains(id), "group {group} received {id}, which is {:?}", self.jobs[group].get(id));
+        let job = self.jobs[group].get_mut(id).unwrap();
+        (job.due, job.lease, job.attempts) = (self.now + 1, Some(message.lease_id.clone()), job.attempts + 1);
+        assert_eq!(message.delivery_attempt, job.attempts, "deliveryAttempt of {id}");
+    }
+
+    /// Whether the message is still under the lease with which it was delivered.
+    pub fn is_leased(&self, group: usize, message: &Message) -> bool {
+        self.jobs[group].get(&message.transaction_id).is_some_and(|job| job.lease.as_ref() == Some(&message.lease_id))
+    }
+
+    /// Applies one request, whose messages are all under the same live lease.
+    pub fn ack(&mut self, group: usize, acks: &[(Message, Status)], delay_hours: Option<i64>) {
+        for (message, status) in acks {
+            let job = self.jobs[group].get_mut(&message.transaction_id).unwrap();
+            job.lease = None;
+            match status {
+                Status::Completed => job.is_finished = true,
+                Status::Retry => job.due = self.now + delay_hours.unwrap_or(0),
+                Status::Failed if job.failures < self.retry_limit => {
+                    job.due = self.now + delay_hours.unwrap_or(self.retry_hours);
+                    job.failures += 1;
+                }
+                Status::Failed | Status::Dlq => {
+                    job.is_finished = true;
+                    self.letters.push((group, message.transaction_id.clone(), job.failures));
+                }
+            }
+        }
+        self.letters.sort();
+        if let Some((message, _)) = acks.iter().find(|(_, status)| *status != Status::Completed) {
+            self.release(|job| job.lease.as_ref() == Some(&message.lease_id));
+        }
+    }
+
+    /// Extends a lease to two hours, and returns whether it was live.
+    pub fn extend(&mut self, group: usize, lease: &str) -> bool {
+        let mut is_live = false;
+        for job in self.jobs[group].values_mut().filter(|job| job.lease.as_deref() == Some(lease)) {
+            (job.due, is_live) = (self.now + 2, true);
+        }
+        is_live
+    }
+
+    pub fn pass_hour(&mut self) {
+        self.now += 1;
+        let now = self.now;
+        self.release(|job| job.due <= now);
+    }
+
+    pub fn drop_leases(&mut self) {
+        self.release(|job| job.lease.is_some());
+    }
+
+    fn release(&mut self, is_released: impl Fn(&Job) -> bool) {
+        for job in self.jobs.iter_mut().flat_map(|jobs| jobs.values_mut()) {
+            if is_released(job) {
+                (job.lease, job.due) = (None, 0);
+            }
+        }
+    }
+
+    pub fn seek(&mut self, group: usize, to_end: bool) {
+        self.jobs[group].values_mut().for_each(|job| *job = Job { is_finished: to_end, ..Job::default() });
+    }
+
+    pub fn replay(&mut self, nth: usize, id: &str, is_for_one: bool) {
+        let (group, ..) = self.letters.remove(nth);
+        if is_for_one {
+            self.jobs[group].insert(id.to_owned(), Job::default());
+        } else {
+            self.push(id);
+        }
+    }
+
+    pub fn letters(&self) -> &[(usize, String, i64)] {
+        &self.letters
+    }
+
+    pub fn leased(&self, group: usize) -> usize {
+        self.jobs[group].values().filter(|job| job.lease.is_some()).count()
+    }
+
+    /// The lowest and the highest lag. A replay for the other group counts until this one has skipped it.
+    pub fn lag(&self, group: usize) -> std::ops::RangeInclusive<usize> {
+        let unfinished = self.jobs[group].values().filter(|job| !job.is_finished).count();
+        let foreign = self.jobs[1 - group].keys().filter(|id| !self.jobs[group].contains_key(*id)).count();
+        unfinished..=unfinished + foreign
+    }
+}
