@@ -360,7 +360,8 @@ async fn the_lease_of_a_client_that_leaves_during_a_hold_is_free_after_it() {
     }
     let pop = Pop::queue("q").group("g").all().lease(3600);
     let client = open(broker.address, format!("GET {} HTTP/1.1\r\nHost: r\r\n\r\n", pop.target()).as_bytes()).await;
-    eventually(PATIENCE, async || broker.db.live_leases().await == 1).await;
+    // Once the response has begun, the delivery counts as an attempt.
+    client.peek(&mut [0]).await.unwrap();
     let (id, _) = hold(&broker, DEFAULT).await;
     drop(client);
     for _ in 0..20 {
@@ -369,5 +370,5 @@ async fn the_lease_of_a_client_that_leaves_during_a_hold_is_free_after_it() {
     assert_eq!(broker.db.live_leases().await, 1, "nothing is written during a hold");
     done(&broker, DEFAULT, "release", &id).await;
     let popped = broker.pop(&pop.batch(1).wait_ms(30_000)).await;
-    assert_eq!(popped.messages.first().map(|message| message.delivery_attempt), Some(1));
+    assert_eq!(popped.messages.first().map(|message| message.delivery_attempt), Some(2));
 }
