@@ -1,4 +1,5 @@
 //! Regent with a PostgreSQL of its own, and nothing set: one queue, a partition for each lane, one group.
+//! For independent jobs, the queue is unordered and has one partition.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,18 +20,26 @@ pub struct Regent {
     broker: i32,
     postmaster: i32,
     version: String,
+    is_ordered: bool,
 }
 
 impl Regent {
     /// Describes a broker that is running.
-    pub async fn new(process: &BrokerProcess) -> Result<Regent> {
+    pub async fn new(process: &BrokerProcess, is_ordered: bool) -> Result<Regent> {
         let broker = process.pid().context("the broker has ended")?;
         let endpoint = process.endpoint();
         let mut connection = Connection::new(endpoint.clone(), 0);
         connection.call(&Request::get(&endpoint, "/health"), TIMEOUT).await?;
         let health: serde_json::Value = serde_json::from_slice(connection.body())?;
         let version = health["version"].as_str().unwrap_or_default().to_owned();
-        Ok(Regent { endpoint, broker, postmaster: process.postmaster()?.pid, version })
+        if !is_ordered {
+            let mut configure = Request::default();
+            configure.begin_post().extend_from_slice(br#"{"queue":"load","options":{"ordered":false}}"#);
+            configure.finish_post(&endpoint, "/api/v1/configure");
+            let status = connection.call(&configure, TIMEOUT).await?.status;
+            ensure!(status == 200, "configuring the queue returned {status}");
+        }
+        Ok(Regent { is_ordered, endpoint, broker, postmaster: process.postmaster()?.pid, version })
     }
 
     fn client(&self, batch: u32) -> Client {
@@ -38,7 +47,7 @@ impl Regent {
         let query =
             format!("consumerGroup=load&subscriptionMode=all&wait=true&batch={batch}&partitions={}", batch.min(10));
         let pop = Request::get(connection.endpoint(), &format!("/api/v1/pop/queue/load?{query}"));
-        Client { connection, pop, post: Request::default() }
+        Client { connection, pop, post: Request::default(), is_ordered: self.is_ordered }
     }
 }
 
@@ -64,6 +73,7 @@ struct Client {
     connection: Connection,
     pop: Request,
     post: Request,
+    is_ordered: bool,
 }
 
 impl Client {
@@ -79,7 +89,8 @@ impl Producer for Client {
     async fn push(&mut self, batch: Batch<'_>) -> Result<()> {
         let body = self.post.begin_post();
         body.extend_from_slice(b"{\"items\":[");
-        let address = format!("\"queue\":\"load\",\"partition\":\"{}\"", batch.part.lane);
+        let partition = if self.is_ordered { batch.part.lane } else { 0 };
+        let address = format!("\"queue\":\"load\",\"partition\":\"{partition}\"");
         wire::push_items(body, address.as_bytes(), 0, batch.part, batch.due_us, batch.pool);
         let pushed: Vec<Pushed> = self.post("/api/v1/push").await?;
         ensure!(pushed.iter().all(|item| item.status == PushStatus::Queued), "not queued: {pushed:?}");

@@ -65,7 +65,7 @@ impl Setting {
     /// Its name, and its guarantees in this setting.
     fn described(self) -> (&'static str, &'static str) {
         match self {
-            Setting::Regent => ("Regent", "pushes and acks on disk, deduplication, order by partition"),
+            Setting::Regent => ("Regent", "pushes and acks on disk, deduplication, order by partition except for jobs"),
             Setting::NatsSafe => ("NATS JetStream, `sync_interval: always`", "pushes on disk, deduplication"),
             Setting::RabbitmqSafe => ("RabbitMQ, quorum queue", "pushes on disk"),
             Setting::TableSafe => ("`SKIP LOCKED` table", "pushes and acks on disk"),
@@ -100,7 +100,7 @@ impl Setting {
                 let round = async {
                     broker.start_with_own_database().await?;
                     if self == Setting::Regent {
-                        plan.measure(&Regent::new(&broker).await?).await
+                        plan.measure(&Regent::new(&broker, plan.traffic.is_ordered()).await?).await
                     } else {
                         plan.measure(&Table::create(&broker, mode).await?).await
                     }
@@ -123,15 +123,28 @@ enum Traffic {
     Ordinary,
     /// One message at a time, 128 producers and 128 consumers.
     Single,
+    /// Independent jobs, one at a time, 64 producers and 64 workers. Regent uses one partition with `ordered: false`.
+    Jobs1,
+    /// The same in batches of 10.
+    Jobs10,
+    /// The same in batches of 100.
+    Jobs100,
 }
 
 impl Traffic {
+    fn is_ordered(self) -> bool {
+        !matches!(self, Traffic::Jobs1 | Traffic::Jobs10 | Traffic::Jobs100)
+    }
+
     fn shape(self) -> Shape {
         let (lanes, producers, consumers, push_batch, pop_batch) = match self {
             Traffic::Dense => (192, 16, 8, 100, 1_000),
             Traffic::Few => (192, 4, 4, 100, 1_000),
             Traffic::Ordinary => (1_024, 64, 32, 10, 100),
             Traffic::Single => (1_024, 128, 128, 1, 1),
+            Traffic::Jobs1 => (64, 64, 64, 1, 1),
+            Traffic::Jobs10 => (64, 64, 64, 10, 10),
+            Traffic::Jobs100 => (64, 64, 64, 100, 100),
         };
         let backlog = u64::from(BACKLOG_POPS * consumers * pop_batch);
         Shape { lanes, producers, consumers, push_batch, pop_batch, backlog }
@@ -141,7 +154,7 @@ impl Traffic {
         match self {
             _ if args.moderate <= 0.0 => &[],
             _ if !args.offered.is_empty() => &args.offered,
-            Traffic::Single => &[300.0, 2_000.0],
+            Traffic::Single | Traffic::Jobs1 => &[300.0, 2_000.0],
             _ => &[2_000.0, 8_000.0],
         }
     }

@@ -20,6 +20,7 @@ use crate::args::{Common, positive};
 use crate::broker_process::BrokerProcess;
 use crate::engine::Bench;
 use crate::peers::pgq::Pgq;
+use crate::peers::regent::Regent;
 use crate::peers::table::Table;
 use crate::peers::{Mode, Peer};
 use crate::report::write_json;
@@ -34,7 +35,7 @@ const DEFAULTS: Defaults = Defaults { lanes: 64, rate: Some(8_000.0), backlog: 1
 /// Flags of `open-transaction`; --duration is how long the transaction stays open.
 #[derive(Args, Debug, Clone, Serialize)]
 pub struct OpenTransactionArgs {
-    /// The queues to measure, one after the other. `pgq` and `table` need --broker-cmd.
+    /// The queues to measure, one after the other. All but `regent` need --broker-cmd.
     #[arg(long, value_enum, value_delimiter = ',', default_value = "regent")]
     peers: Vec<Queue>,
     /// Start a new broker and database for each peer with this command; `{port}` and `{dir}` are filled in [default: use --url].
@@ -59,6 +60,8 @@ pub struct OpenTransactionArgs {
 enum Queue {
     /// The broker itself.
     Regent,
+    /// The broker, with one partition and `ordered: false`.
+    Unordered,
     /// The PostgreSQL extension PgQ.
     Pgq,
     /// A plain table, read with `SKIP LOCKED`.
@@ -70,7 +73,7 @@ pub async fn execute(common: &Common, args: &OpenTransactionArgs) -> Result<bool
     let plan = Plan::new(common, args)?;
     ensure!(common.rate.is_none_or(|rate| rate > 0.0), "this scenario needs a --rate above 0, or --share-of-capacity");
     let only_regent = args.peers.iter().all(|peer| *peer == Queue::Regent);
-    ensure!(only_regent || args.broker_cmd.is_some(), "the peers pgq and table need --broker-cmd");
+    ensure!(only_regent || args.broker_cmd.is_some(), "the peers unordered, pgq and table need --broker-cmd");
     let (mut runs, mut holds) = (Vec::new(), true);
     for &peer in &args.peers {
         let trial = Trial { args, plan, peer };
@@ -122,6 +125,9 @@ impl Trial<'_> {
                 versions["pgq"] = pgq.version().into();
                 traffic.consumers = 1;
                 Load::on_peer(&pgq, &bench.common, &mut traffic, share).await?
+            }
+            (Queue::Unordered, Some(broker)) => {
+                Load::on_peer(&Regent::new(broker, false).await?, &bench.common, &mut traffic, share).await?
             }
             (Queue::Table, Some(broker)) => {
                 Load::on_peer(&Table::create(broker, Mode::Safe).await?, &bench.common, &mut traffic, share).await?
