@@ -11,7 +11,7 @@ async fn the_kind_of_a_queue_changes_with_its_backlog() {
     broker.push_ids("jobs", "Default", ["a", "b", "c", "d"]).await;
     let ordered = broker.pop(&take(1)).await;
     merge(&broker, json!({ "ordered": false })).await.expect(200);
-    assert_eq!(broker.configure("jobs", json!({})).await["options"]["ordered"], false);
+    assert_eq!(broker.configure("jobs", json!({})).await["ordered"], false);
     complete(&broker, ordered.items("completed")).await;
     let (b, c) = (broker.pop(&take(1)).await, broker.pop(&take(1)).await);
     assert_eq!([b.ids(), c.ids()], [["b"], ["c"]]);
