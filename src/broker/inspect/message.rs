@@ -48,7 +48,10 @@ impl Inspection {
         let letter_bytes = self.store.measure_dead_letter(tenant, &address).await?.unwrap_or(0);
         let mut held = self.memory.take(Purpose::Request, RESPONSE_COPIES * letter_bytes + MESSAGE_BYTES).await?;
         let dead = self.store.letter_snapshot(tenant, partition, transaction).await?;
-        let cursors: Arc<[PartitionCursor]> = self.store.partition_cursors(&[partition]).await?.into();
+        let found = self.find_frame(queue.qualified_name(), partition, transaction, at, &mut held).await?;
+        let offset = found.as_ref().map(|(offset, ..)| *offset);
+        let cursors: Arc<[PartitionCursor]> =
+            self.store.partition_cursors(&[partition], Some(offset.as_slice())).await?.into();
         let place = Arc::new(place);
         let detail = |offset, base, created_at, is_dead, frame| ListedMessage {
             place,
@@ -61,9 +64,7 @@ impl Inspection {
             cursors: cursors.clone(),
             frame,
         };
-        if let Some((offset, base, created_at, frame)) =
-            self.find_frame(queue.qualified_name(), partition, transaction, at, &mut held).await?
-        {
+        if let Some((offset, base, created_at, frame)) = found {
             let is_dead = !self.store.dead_offsets(&[(partition, offset, offset)]).await?.is_empty();
             let dead = dead.filter(|_| is_dead).map(|letter| (letter.retry_count, letter.reason));
             let message = detail(offset, base, created_at, is_dead, Some(frame));

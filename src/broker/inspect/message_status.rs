@@ -1,7 +1,7 @@
 //! Derives the status of a stored message from the cursors of its partition.
 
 use crate::ids::{Offset, QUEUE_MODE_GROUP};
-use crate::store::inspect::messages::PartitionCursor;
+use crate::store::inspect::cursors::PartitionCursor;
 
 /// The variants are in order of precedence: a message has the first status that applies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, strum::IntoStaticStr)]
@@ -25,15 +25,14 @@ impl MessageStatus {
     /// Pops without a consumer group share one cursor, and the message is `Completed` once that cursor has passed it.
     /// If there is no such cursor and `for_all` is set, it is `Completed` once every group's cursor has passed it.
     pub(super) fn of(offset: Offset, is_dead: bool, cursors: &[PartitionCursor], for_all: bool) -> MessageStatus {
-        let is_past = |cursor: &PartitionCursor| cursor.committed >= offset;
-        let leased = |cursor: &&PartitionCursor| !is_past(cursor) && cursor.leased_to.is_some_and(|end| end >= offset);
+        let is_past = |cursor: &PartitionCursor| cursor.has_finished(offset);
         let queue_mode = cursors.iter().find(|cursor| cursor.group == QUEUE_MODE_GROUP);
         let all_past = for_all && queue_mode.is_none() && !cursors.is_empty() && cursors.iter().all(is_past);
         if is_dead {
             MessageStatus::DeadLetter
         } else if queue_mode.is_some_and(is_past) || all_past {
             MessageStatus::Completed
-        } else if cursors.iter().any(|cursor| leased(&cursor)) {
+        } else if cursors.iter().any(|cursor| cursor.leased_until(offset).is_some()) {
             MessageStatus::Processing
         } else {
             MessageStatus::Pending
@@ -41,18 +40,27 @@ impl MessageStatus {
     }
 
     /// Returns the offset ranges whose messages have this status, newest first, ignoring dead letters. A range can end
-    /// only at a cursor's position or at the last offset of a lease.
+    /// only at a cursor's position or at either end of its unfinished messages.
     pub(super) fn spans(self, cursors: &[PartitionCursor]) -> Vec<(Offset, Offset)> {
         let mut boundaries: Vec<i64> = vec![0];
-        boundaries
-            .extend(cursors.iter().flat_map(|c| [Some(c.committed), c.leased_to]).flatten().map(|last| last.0 + 1));
+        for cursor in cursors {
+            boundaries.push(cursor.delivered.0 + 1);
+            boundaries.extend(cursor.unfinished.iter().flat_map(|range| [range.first.0, range.last.0 + 1]));
+        }
         boundaries.sort_unstable();
         boundaries.dedup();
         boundaries.retain(|boundary| *boundary >= 0);
         let ends = boundaries.iter().skip(1).map(|next| next - 1).chain([i64::MAX]);
         let spans = boundaries.iter().zip(ends).map(|(first, last)| (Offset(*first), Offset(last)));
-        let mut spans: Vec<_> =
+        let mut spans: Vec<(Offset, Offset)> =
             spans.filter(|(first, _)| MessageStatus::of(*first, false, cursors, true) == self).collect();
+        spans.dedup_by(|later, earlier| {
+            let is_adjacent = earlier.1.next() == later.0;
+            if is_adjacent {
+                earlier.1 = later.1;
+            }
+            is_adjacent
+        });
         spans.reverse();
         spans
     }
@@ -62,13 +70,18 @@ impl MessageStatus {
 mod tests {
     use super::*;
     use crate::ids::PartitionId;
+    use crate::store::inspect::cursors::Unfinished;
 
     fn cursor(group: &str, committed: i64, leased_to: Option<i64>) -> PartitionCursor {
+        let leased_until = Some(chrono::Utc::now());
+        let leased =
+            leased_to.map(|last| Unfinished { first: Offset(committed + 1), last: Offset(last), leased_until });
         PartitionCursor {
             partition: PartitionId(1),
             group: group.into(),
             committed: Offset(committed),
-            leased_to: leased_to.map(Offset),
+            delivered: Offset(leased_to.unwrap_or(committed)),
+            unfinished: leased.into_iter().collect(),
             lease_expires_at: None,
         }
     }

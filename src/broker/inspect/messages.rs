@@ -18,8 +18,9 @@ use crate::broker::error::{BrokerError, BrokerResult};
 use crate::broker::messages::segment::{Frame, Frames};
 use crate::ids::{Offset, PartitionId, QueueName, TenantId, escaped_len};
 use crate::store::database::row_meter;
+pub use crate::store::inspect::cursors::PartitionCursor;
+pub use crate::store::inspect::messages::ListedPartition;
 use crate::store::inspect::messages::{HashRun, PartitionFilter, RunWindow};
-pub use crate::store::inspect::messages::{ListedPartition, PartitionCursor};
 use crate::store::messages::segments::{SegmentRequest, Span};
 
 pub const PAGE_MAX: usize = 1_000;
@@ -156,38 +157,58 @@ impl Inspection {
         // Do not charge the partition rows to the memory budget, because `load` reserves memory for them later. If the
         // listing reserved twice, it could wait for memory that it holds itself.
         let (places, more_places) = row_meter::unmetered(self.store.recently_written_partitions(&wanted)).await?;
-        let (found, cursors, more_letters) = self.merge(filter, &places, limit + skip).await?;
-        let is_cut = found.len() < limit + skip && (more_places || more_letters || places.len() >= PARTITIONS_MAX);
+        let (found, mut cursors, is_partial) = self.merge(filter, &places, limit + skip).await?;
+        let is_cut = found.len() < limit + skip && (more_places || is_partial || places.len() >= PARTITIONS_MAX);
         let page: Vec<Found> = found.into_iter().skip(skip).take(limit).collect();
+        if filter.status.is_none_or(|status| status == MessageStatus::DeadLetter) {
+            let shown: Vec<_> = page.iter().filter_map(|f| Some((places.get(f.place)?.partition, f.offset))).collect();
+            cursors = self.cursors_at(shown).await?;
+        }
         let (messages, held) = self.load(filter.tenant, &places, &cursors, page).await?;
         Ok(MessagePage { messages, is_cut, held: Some(held) })
     }
 
+    /// Returns the cursors that tell the status of these messages.
+    pub(super) async fn cursors_at(
+        &self,
+        messages: Vec<(PartitionId, Offset)>,
+    ) -> BrokerResult<HashMap<PartitionId, Arc<[PartitionCursor]>>> {
+        let (mut partitions, offsets): (Vec<PartitionId>, Vec<Offset>) = messages.into_iter().unzip();
+        partitions.sort_unstable();
+        partitions.dedup();
+        let cursors = self.store.partition_cursors(&partitions, Some(offsets.as_slice())).await?;
+        let by_partition = cursors.chunk_by(|a, b| a.partition == b.partition);
+        Ok(by_partition.filter_map(|cursors| Some((cursors.first()?.partition, cursors.into()))).collect())
+    }
+
     /// Finds the newest `wanted` messages, reading the most recently written partitions first. Also returns the
-    /// partitions' cursors and a flag. The flag is true if a partition exceeded `LETTERS_MAX` dead letters, so that
-    /// messages may be missing.
+    /// cursors that the status filter used, and a flag. The flag is true if a partition had too many dead letters or
+    /// leases, so that messages may be missing.
     async fn merge(
         &self,
         filter: &MessageFilter,
         places: &[ListedPartition],
         wanted: usize,
     ) -> BrokerResult<(Vec<Found>, HashMap<PartitionId, Arc<[PartitionCursor]>>, bool)> {
-        let (mut found, mut cursors, mut more_letters) = (Vec::<Found>::new(), HashMap::new(), false);
+        let (mut found, mut cursors, mut is_partial) = (Vec::<Found>::new(), HashMap::new(), false);
+        let only_dead = filter.status == Some(MessageStatus::DeadLetter);
+        let status = filter.status.filter(|_| !only_dead);
         for (step, chunk) in places.chunks(STEP_PARTITIONS).enumerate() {
             let oldest_wanted = found.get(wanted - 1).map(|last| last.created_at);
             if oldest_wanted.is_some_and(|at| chunk.first().is_none_or(|place| place.last_write_at < at)) {
                 break;
             }
             let ids: Vec<PartitionId> = chunk.iter().map(|place| place.partition).collect();
-            for cursor in self.store.partition_cursors(&ids).await? {
-                cursors.entry(cursor.partition).or_insert_with(Vec::new).push(cursor);
+            if status.is_some() {
+                for cursor in self.store.partition_cursors(&ids, None).await? {
+                    is_partial |= cursor.known_from().is_some();
+                    cursors.entry(cursor.partition).or_insert_with(Vec::new).push(cursor);
+                }
             }
             let cursors_of = |id: &PartitionId| cursors.get(id).map(Vec::as_slice).unwrap_or_default();
             let everything = || vec![(Offset(0), Offset(i64::MAX))];
-            let only_dead = filter.status == Some(MessageStatus::DeadLetter);
             let mut spans = Vec::with_capacity(ids.len());
             for id in &ids {
-                let status = filter.status.filter(|_| !only_dead);
                 let wanted = status.map_or_else(everything, |status| status.spans(cursors_of(id)));
                 spans.extend(wanted.into_iter().map(|(first, last)| Span { partition: *id, first, last }));
             }
@@ -199,7 +220,7 @@ impl Inspection {
                 self.store.newest_runs(&spans, &window).await?
             };
             let rows_max = wanted + LETTERS_MAX as usize;
-            more_letters |= runs.chunk_by(|a, b| a.partition == b.partition).any(|runs| runs.len() >= rows_max);
+            is_partial |= runs.chunk_by(|a, b| a.partition == b.partition).any(|runs| runs.len() >= rows_max);
             let dead: HashSet<(PartitionId, Offset)> =
                 self.store.dead_offsets(&spans_of(&runs)).await?.into_iter().collect();
             let place_of: HashMap<PartitionId, usize> =
@@ -207,7 +228,8 @@ impl Inspection {
             for run in runs {
                 let Some(&place) = place_of.get(&run.partition) else { continue };
                 let cursors = cursors_of(&run.partition);
-                for offset in (run.base.0..run.base.0 + run.count).map(Offset) {
+                let first = cursors.iter().filter_map(PartitionCursor::known_from).fold(run.base, Ord::max);
+                for offset in (first.0..run.base.0 + run.count).map(Offset) {
                     let is_dead = dead.contains(&(run.partition, offset));
                     if filter.status.is_none_or(|want| want == MessageStatus::of(offset, is_dead, cursors, true)) {
                         found.push(Found { place, base: run.base, offset, created_at: run.created_at, is_dead });
@@ -218,7 +240,7 @@ impl Inspection {
             found.truncate(wanted);
         }
         let cursors = cursors.into_iter().map(|(id, cursors)| (id, cursors.into())).collect();
-        Ok((found, cursors, more_letters))
+        Ok((found, cursors, is_partial))
     }
 
     /// Reserves memory for a page and reads its messages, decompressing each segment once.

@@ -1,7 +1,7 @@
 //! Searches messages by content. There is no index for this, so a search scans the partitions in name order for a
 //! bounded time. It returns the position that it reached, from which the next request can continue.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -11,7 +11,7 @@ use uuid::Uuid;
 
 use super::Inspection;
 use super::log::{LocatedRecords, Record, Unread, WrittenFilter};
-use super::messages::{ListedMessage, ListedPartition, MessageStatus, PartitionCursor, RESPONSE_COPIES, row_bytes};
+use super::messages::{ListedMessage, ListedPartition, MessageStatus, RESPONSE_COPIES, row_bytes};
 use crate::broker::concurrency::memory::{Held, Purpose};
 use crate::broker::error::{BrokerError, BrokerResult};
 use crate::ids::{Offset, TransactionHash};
@@ -165,14 +165,8 @@ impl Inspection {
     async fn with_status(&self, found: LocatedRecords) -> BrokerResult<Vec<ListedMessage>> {
         let spans: Vec<_> =
             found.iter().map(|(place, record)| (place.partition, record.offset, record.offset)).collect();
-        let mut partitions: Vec<_> = spans.iter().map(|span| span.0).collect();
-        partitions.dedup();
-        let (cursors, dead) =
-            (self.store.partition_cursors(&partitions).await?, self.store.dead_offsets(&spans).await?);
-        let cursors: HashMap<_, Arc<[PartitionCursor]>> = cursors
-            .chunk_by(|a, b| a.partition == b.partition)
-            .filter_map(|cursors| Some((cursors.first()?.partition, cursors.into())))
-            .collect();
+        let messages: Vec<_> = spans.iter().map(|span| (span.0, span.1)).collect();
+        let (cursors, dead) = (self.cursors_at(messages).await?, self.store.dead_offsets(&spans).await?);
         let listed = found.into_iter().map(|(place, Record { offset, base, created_at, frame })| {
             let cursors = cursors.get(&place.partition).cloned().unwrap_or_default();
             let is_dead = dead.contains(&(place.partition, offset));

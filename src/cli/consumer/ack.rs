@@ -20,8 +20,9 @@ const RECEIPTS_MAX: usize = 100_000;
 #[derive(Debug, Args)]
 pub struct Ack {
     /// Receipts of the messages to acknowledge; regent pop prints one with each message. If none is given, the command
-    /// reads the output of regent pop --json from standard input. Acknowledging a message also acknowledges the earlier
-    /// messages in its partition
+    /// reads the output of regent pop --json from standard input. On an ordered queue, acknowledging a message also
+    /// acknowledges the earlier messages in its partition. With ordered=false it does not, but any status other than
+    /// "completed" releases the other messages of the same pop
     #[arg(value_name = "RECEIPTS")]
     receipts: Vec<Receipt>,
     /// Result of processing the message. "failed" counts a failure and redelivers the message, or moves it to the

@@ -49,7 +49,9 @@ impl Pop {
         }
         let messages = self.wait_for_messages(broker, &target).await?;
         if messages.is_empty() {
-            note("No messages are available. The group has none left, or they are leased, delayed or paused.");
+            note(
+                "No messages are available. The group has none left, or they are leased, delayed, paused or over a limit.",
+            );
             return Ok(());
         }
         let printed = messages.iter().try_for_each(|message| self.print(message, out));

@@ -160,8 +160,8 @@ async fn page(state: &AppState, visitor: &Visitor, selection: &Selection, notice
                 div.bar { h2 { "Delivery status by consumer group" } }
                 div #story data-live {
                     @if let Some((retries, reason)) = &dead { (dead_letter_section(selection, visitor, *retries, reason, &message)) }
-                    @for cursor in message.cursors.iter() { (group_section(cursor, &message, only_group.as_deref(), &events, &failures)) }
-                    @if message.cursors.iter().any(|cursor| cursor.committed >= message.offset) {
+                    @for cursor in message.cursors.iter() { (group_section(cursor, &message, queue.options.ordered, only_group.as_deref(), &events, &failures)) }
+                    @if message.cursors.iter().any(|cursor| cursor.has_finished(message.offset)) {
                         p.more { "A group moves past a message by completing it, skipping it or giving it up. A failure is shown until its dead letter is replayed or deleted." }
                     }
                     @if message.cursors.is_empty() { p.more { "This queue has no consumer groups yet." } }
@@ -250,6 +250,7 @@ fn dead_letter_section(
 fn group_section(
     cursor: &PartitionCursor,
     message: &ListedMessage,
+    is_ordered: bool,
     only_group: Option<&str>,
     events: &[MessageEvent],
     failures: &[GroupFailure],
@@ -258,14 +259,13 @@ fn group_section(
     let failure = failures.iter().find(|failure| failure.group_name == cursor.group);
     let last_event = events().filter(|event| !matches!(event.kind, EventKind::Refused)).max_by_key(|event| event.at);
     let before = message.offset.0 - cursor.committed.0 - 1;
-    let is_leased = cursor.leased_to.is_some_and(|end| end >= message.offset);
-    let (health, what) = match cursor.lease_expires_at {
+    let (health, what) = match cursor.leased_until(message.offset) {
         _ if only_group.is_some_and(|only| only != cursor.group) => {
             (Health::Ok, html! { "skips this message, because it was replayed for another group" })
         }
         _ if message.offset == Offset::NONE => (Health::Unknown, html! { "never received this message" }),
         // The cursor alone does not tell whether the group succeeded.
-        _ if before < 0 => match (last_event.map(|event| &event.kind), failure) {
+        _ if cursor.has_finished(message.offset) => match (last_event.map(|event| &event.kind), failure) {
             (Some(EventKind::Completed | EventKind::AutoAcked), None) => {
                 (Health::Ok, html! { "has consumed this message" })
             }
@@ -281,10 +281,12 @@ fn group_section(
             }
             _ => (Health::Unknown, html! { "has moved past this message" }),
         },
-        Some(until) if is_leased => {
+        Some(until) => {
             let left = (until - Utc::now()).as_seconds_f64().max(0.0).ceil();
             (Health::Warn, html! { "is processing this message; the lease expires in " (duration(left)) })
         }
+        _ if message.offset <= cursor.delivered => (Health::Warn, html! { "will receive this message again" }),
+        _ if !is_ordered => (Health::Unknown, html! { "has not received this message yet" }),
         _ if before == 0 => (Health::Unknown, html! { "will receive this message next" }),
         _ => (Health::Unknown, html! { "has " (counted(before, "message")) " to consume before this one" }),
     };

@@ -233,7 +233,9 @@ pub async fn partition_table(
         }
         p.more #partitions-seen data-live {
             @if places.iter().any(|place| place.stuck_deliveries > 0) {
-                "A stuck partition delivers the same message again and again. First check whether the consumer needs longer than the lease time, "
+                @if queue.options.ordered { "A stuck partition delivers the same message again and again. " }
+                @else { "A stuck message is delivered again and again, but holds up no other message. " }
+                "First check whether the consumer needs longer than the lease time, "
                 "so that its acks are rejected as expired. If so, raise " code { "leaseTime" } ", pop smaller batches or extend the lease. "
                 @if queue.options.max_deliveries == 0 {
                     "Only if the message crashes its consumer, set " code { "maxDeliveries" }
@@ -258,6 +260,9 @@ fn lease_cell(place: &GroupPosition) -> Markup {
             // the same for all recent leases.
             code title=(worker.to_string()) { (worker.to_string().split_off(24)) } " " span.dim { (duration(left(until).ceil())) " left" }
         },
+        _ if place.message_leases > 0 => {
+            html! { (counted(place.message_leases, "lease")) " on " (counted(place.leased, "message")) }
+        }
         _ => html! { span.dim { "none" } },
     }
 }

@@ -195,7 +195,7 @@ impl<'a> StoredMessage<'a> {
             status: message.status.into_str(),
             queue_status: message.queue_status.into_str(),
             bus_status: GroupProgress {
-                consumed_by: named.clone().filter(|cursor| cursor.committed >= message.offset).count(),
+                consumed_by: named.clone().filter(|cursor| cursor.has_finished(message.offset)).count(),
                 total_groups: named.count(),
             },
             trace_id: frame.and_then(|frame| frame.trace_id.as_deref()),
@@ -220,7 +220,7 @@ pub(super) fn raw_json(payload: &[u8]) -> Option<Cow<'_, RawValue>> {
 
 fn queue_lease(message: &ListedMessage) -> Option<Time> {
     let cursor = message.cursors.iter().find(|cursor| cursor.group == QUEUE_MODE_GROUP)?;
-    cursor.lease_expires_at.map(Time::millis)
+    cursor.lease_expires_at.or(cursor.leased_until(message.offset)).map(Time::millis)
 }
 
 fn mode<'a>(cursors: impl Iterator<Item = &'a PartitionCursor>) -> ConsumptionMode {
@@ -315,8 +315,8 @@ pub async fn detail(
     let groups = message.cursors.iter().map(|cursor| MessageConsumer {
         name: &cursor.group,
         group: &cursor.group,
-        consumed: cursor.committed >= message.offset,
-        lease_expires_at: cursor.lease_expires_at.map(Time::millis),
+        consumed: cursor.has_finished(message.offset),
+        lease_expires_at: cursor.lease_expires_at.or(cursor.leased_until(message.offset)).map(Time::millis),
     });
     let body = MessageDetails {
         row: StoredMessage::new(&message, broker.ids()),

@@ -3,7 +3,7 @@
 use crate::ids::{GroupId, QueueId};
 use crate::store::Store;
 use crate::store::admin::seeks::{SeekTo, first_page, page_after, seek_targets};
-use crate::store::catalog::positions::positions;
+use crate::store::catalog::positions::{positions, unfinished};
 use crate::store::error::{StoreResult, Timed};
 
 /// What moving a consumer group's cursors would change, summed over the partitions that were examined.
@@ -25,14 +25,19 @@ const PREVIEW: &str = concat!(
     "WITH RECURSIVE lanes AS MATERIALIZED ( \
        SELECT p.id, p.log_start, p.last_offset, p.last_write_at FROM queen.log_partitions p WHERE p.id = ANY ($1)), ",
     seek_targets!(),
-    " SELECT count(*) AS partitions, coalesce(sum(greatest(w.done - n.committed, 0)), 0)::bigint AS again, \
-        coalesce(sum(greatest(n.committed - w.done, 0)), 0)::bigint AS skipped, \
-        count(*) FILTER (WHERE c.worker_id IS NOT NULL AND c.lease_expires_at > statement_timestamp()) AS leases \
+    " SELECT count(*) AS partitions, coalesce(sum(greatest(w.done - n.committed, 0) - d.later), 0)::bigint AS again, \
+        coalesce(sum(greatest(n.committed - w.done, 0) + d.earlier), 0)::bigint AS skipped, \
+        count(*) FILTER (WHERE c.worker_id IS NOT NULL AND c.lease_expires_at > statement_timestamp()) \
+          + coalesce(sum(c.message_leases), 0)::bigint AS leases \
       FROM places n CROSS JOIN LATERAL (SELECT * FROM queen.log_partitions p WHERE p.id = n.id LIMIT 1) p \
       LEFT JOIN LATERAL ",
     positions!(),
     " c ON c.group_id = $2 \
-      CROSS JOIN LATERAL (SELECT greatest(coalesce(c.committed, -1), p.log_start - 1) AS done) w"
+      CROSS JOIN LATERAL (SELECT greatest(coalesce(c.committed, -1), c.handed_out, p.log_start - 1) AS done) w \
+      CROSS JOIN LATERAL (SELECT count(*) FILTER (WHERE d.log_offset > n.committed) AS later, \
+        count(*) FILTER (WHERE d.log_offset <= n.committed) AS earlier FROM ",
+    unfinished!(),
+    " d) d"
 );
 
 impl Store {

@@ -30,7 +30,7 @@ macro_rules! position_part {
             $crate::store::catalog::positions::start_of!(),
             ") AS committed, CASE WHEN c.committed IS NULL THEN 0 WHEN c.handed_out IS NULL THEN c.total_consumed \
                ELSE coalesce(c.total_consumed, c.committed + 1) + c.handed_out - c.committed - (c.deliveries).unfinished END AS total_consumed, \
-             c.handed_out, c.handed_out - (c.deliveries).unfinished AS net_position, \
+             c.handed_out, c.next_due, c.handed_out - (c.deliveries).unfinished AS net_position, \
              (c.deliveries).leased AS leased_messages, (c.deliveries).leases AS message_leases, \
                c.batch_end, c.worker_id, c.lease_expires_at, coalesce(c.handed_at, c.lease_acquired_at) AS lease_acquired_at, \
              coalesce(c.not_before, (c.deliveries).retry_at) AS not_before, \
@@ -46,7 +46,7 @@ macro_rules! position_part {
         )
     };
     (unregistered_cursors) => {
-        "SELECT partition_id, group_id, committed, total_consumed, NULL::bigint AS handed_out, NULL::bigint AS net_position, \
+        "SELECT partition_id, group_id, committed, total_consumed, NULL::bigint AS handed_out, NULL::timestamptz AS next_due, NULL::bigint AS net_position, \
            NULL::bigint AS leased_messages, NULL::bigint AS message_leases, batch_end, worker_id, lease_expires_at, lease_acquired_at, not_before, \
            CASE WHEN attempt_start > committed THEN attempts - batch_retry_count END \
          FROM queen.log_consumers WHERE partition_id = p.id AND (SELECT g.mode IS NULL FROM queen.consumer_groups g WHERE g.id = group_id) "
@@ -112,4 +112,22 @@ macro_rules! positions_of_tenant {
     };
 }
 
-pub(in crate::store) use {position_part, positions, positions_of_tenant, start_of};
+/// A subquery for the unfinished messages up to `handed_out` of the position `c` in partition `p`. `leased_until` is NULL
+/// unless the message has a live lease. It is empty on an ordered queue.
+macro_rules! unfinished {
+    () => {
+        "(SELECT log_offset, failures, CASE WHEN lease_id IS NOT NULL AND due_at > statement_timestamp() THEN due_at END AS leased_until \
+          FROM queen.deliveries WHERE c.handed_out IS NOT NULL AND partition_id = c.partition_id AND group_id = c.group_id \
+            AND log_offset > greatest(c.committed, p.log_start - 1))"
+    };
+}
+
+/// SQL for the number of messages up to `handed_out` of the position `c` that can be delivered again now.
+macro_rules! due_again {
+    () => {
+        "(SELECT count(*) FROM queen.deliveries WHERE c.handed_out IS NOT NULL AND partition_id = c.partition_id \
+            AND group_id = c.group_id AND due_at BETWEEN c.next_due AND statement_timestamp())"
+    };
+}
+
+pub(in crate::store) use {due_again, position_part, positions, positions_of_tenant, start_of, unfinished};

@@ -6,7 +6,7 @@ use uuid::Uuid;
 
 use crate::ids::{PartitionId, QueueId, TenantId, TransactionHash};
 use crate::store::Store;
-use crate::store::catalog::positions::positions;
+use crate::store::catalog::positions::{positions, unfinished};
 use crate::store::error::{StoreResult, Timed};
 use crate::store::inspect::spellings::text_pattern;
 
@@ -70,6 +70,9 @@ pub struct GroupPosition {
     pub oldest_at: Option<DateTime<Utc>>,
     pub worker_id: Option<Uuid>,
     pub lease_expires_at: Option<DateTime<Utc>>,
+    /// The number of live leases on single messages, which only an unordered queue has.
+    pub message_leases: i64,
+    /// The highest failure count among the unfinished messages.
     pub retries: i32,
     /// The delivery count of the next message if that message keeps being redelivered, and otherwise 0.
     pub stuck_deliveries: i32,
@@ -273,9 +276,13 @@ impl Store {
     ) -> StoreResult<Vec<GroupPosition>> {
         sqlx::query_as(concat!(
             "SELECT x.id AS partition_id, x.name, x.lag, x.committed, x.matches, x.stuck_deliveries, s.created_at AS oldest_at, \
-               coalesce(k.batch_retry_count, 0) AS retries, k.worker_id, k.lease_expires_at, \
-               CASE WHEN k.worker_id IS NULL THEN 0 ELSE greatest(least(k.batch_end - x.committed, x.lag), 0) END::bigint AS leased \
-             FROM (SELECT p.id, p.name, p.log_start, w.committed, w.group_id, p.last_offset - w.committed AS lag, \
+               greatest(k.batch_retry_count, x.failures, 0) AS retries, coalesce(x.message_leases, 0) AS message_leases, k.worker_id, k.lease_expires_at, \
+               CASE WHEN k.worker_id IS NULL THEN coalesce(x.leased_messages, 0) \
+                 ELSE greatest(least(k.batch_end - x.committed, x.lag), 0) END::bigint AS leased \
+             FROM (SELECT p.id, p.name, p.log_start, w.committed, w.group_id, p.last_offset - greatest(w.committed, c.net_position) AS lag, \
+                     c.leased_messages, c.message_leases, (SELECT max(d.failures) FROM ",
+            unfinished!(),
+            " d) AS failures, \
                      CASE WHEN c.uncharged_attempts >= $5 AND p.last_offset > w.committed THEN c.uncharged_attempts ELSE 0 END \
                        AS stuck_deliveries, count(*) OVER () AS matches \
                    FROM queen.log_partitions p LEFT JOIN LATERAL ",

@@ -6,7 +6,6 @@ use sqlx::{FromRow, Row};
 
 use crate::ids::{Offset, PartitionId, TenantId, TransactionHash};
 use crate::store::Store;
-use crate::store::catalog::positions::positions;
 use crate::store::error::{During, StoreResult, Timed};
 use crate::store::messages::hashes::first_since;
 use crate::store::messages::segments::Span;
@@ -62,19 +61,6 @@ pub struct SegmentSummary {
     /// The uncompressed size of the segment.
     #[sqlx(try_from = "i32")]
     pub payload_bytes: usize,
-}
-
-/// A group's position in one partition.
-#[derive(Clone, Debug)]
-pub struct PartitionCursor {
-    pub partition: PartitionId,
-    pub group: String,
-    /// The last completed offset.
-    pub committed: Offset,
-    /// The last offset that a live lease covers.
-    pub leased_to: Option<Offset>,
-    /// When the live lease expires.
-    pub lease_expires_at: Option<DateTime<Utc>>,
 }
 
 /// Selects the partitions that a message listing searches.
@@ -272,34 +258,6 @@ impl Store {
         runs.sort_unstable_by_key(|run| (run.partition, std::cmp::Reverse(run.base)));
         runs.dedup_by_key(|run| (run.partition, run.base));
         Ok(runs)
-    }
-
-    /// The positions of all groups in these partitions.
-    pub async fn partition_cursors(&self, partitions: &[PartitionId]) -> StoreResult<Vec<PartitionCursor>> {
-        let ids: Vec<i64> = partitions.iter().map(|id| id.0).collect();
-        let rows = sqlx::query_as::<_, (i64, String, i64, Option<i64>, Option<DateTime<Utc>>)>(
-            concat!("SELECT c.partition_id, g.name, c.committed, \
-               CASE WHEN c.worker_id IS NOT NULL AND c.lease_expires_at > statement_timestamp() THEN c.batch_end END \
-                 AS leased_to, \
-               CASE WHEN c.worker_id IS NOT NULL AND c.lease_expires_at > statement_timestamp() THEN c.lease_expires_at END \
-                 AS lease_expires_at \
-             FROM unnest($1::bigint[]) AS u (id) \
-             JOIN queen.log_partitions p ON p.id = ANY (ARRAY[u.id]) CROSS JOIN LATERAL ", positions!(), " c \
-             CROSS JOIN LATERAL (SELECT * FROM queen.consumer_groups g WHERE g.id = c.group_id LIMIT 1) g ORDER BY c.partition_id, g.name"),
-        )
-        .bind(ids)
-        .fetch_all(&self.pool)
-        .timed("reading cursors")
-        .await?;
-        let cursors =
-            rows.into_iter().map(|(partition, group, committed, leased_to, lease_expires_at)| PartitionCursor {
-                partition: PartitionId(partition),
-                group,
-                committed: Offset(committed),
-                leased_to: leased_to.map(Offset),
-                lease_expires_at,
-            });
-        Ok(cursors.collect())
     }
 
     /// The offsets within these ranges that any group has dead-lettered.

@@ -2,6 +2,7 @@
 
 pub mod changed_partitions;
 pub mod console;
+pub mod cursors;
 pub mod database;
 pub mod doctor;
 pub mod groups;

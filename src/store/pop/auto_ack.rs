@@ -8,7 +8,7 @@ use sqlx::Row;
 use uuid::Uuid;
 
 use crate::ids::{GroupId, LeaseId, LeaseScope, Offset, PartitionId};
-use crate::store::catalog::positions::positions;
+use crate::store::catalog::positions::{due_again, positions};
 use crate::store::error::{During, StoreResult, Timed};
 use crate::store::messages::segments::{self, SegmentKey, SegmentRequest, SegmentRow};
 use crate::store::newest;
@@ -291,7 +291,7 @@ impl Store {
             ") p JOIN LATERAL ",
             positions!(),
             " c ON c.group_id = u.group_id \
-             CROSS JOIN LATERAL (SELECT greatest(c.committed, p.log_start - 1) AS done) d \
+             CROSS JOIN LATERAL (SELECT greatest(c.committed, c.handed_out, p.log_start - 1) AS done) d \
              LEFT JOIN LATERAL ( \
                SELECT greatest(q.max_deliveries - 2, 1) <= ( \
                    SELECT count(*) FROM unnest(k.expired_ends || k.batch_end) AS lease_end WHERE lease_end > d.done) AS is_suspect \
@@ -314,7 +314,10 @@ impl Store {
                        SELECT max(base_offset) FROM queen.log_segments \
                        WHERE partition_id = u.id AND base_offset <= d.done + 1), 0) \
                      ORDER BY base_offset LIMIT $3 + 1) s \
-               WHERE $4 > 0) m \
+               WHERE $4 > 0 \
+               UNION ALL SELECT ",
+            due_again!(),
+            ", NULL WHERE c.handed_out IS NOT NULL) m \
              WHERE c.worker_id IS NULL OR c.lease_expires_at <= clock_timestamp()",
         ))
         .bind(ids)

@@ -86,7 +86,7 @@ pub async fn consume(state: AppState, visitor: Visitor, credential: Credential, 
         return queue_not_found(&state, &visitor, view.queue).await;
     };
     let (health, text) = match (required(&form, "act")?, Received::read(&form)?) {
-        ("receive", _) if queue.paused_at.is_some() || broker.maintenance().is_on(Mode::Pop) => {
+        ("receive", _) if queue.is_paused_for(TEST_GROUP) || broker.maintenance().is_on(Mode::Pop) => {
             (Health::Warn, html! { "No message was received, because delivery from this queue is paused." })
         }
         ("receive", _) => match receive(broker, &visitor, &credential, &form).await? {
@@ -97,7 +97,8 @@ pub async fn consume(state: AppState, visitor: Visitor, credential: Credential, 
             None => (
                 Health::Unknown,
                 html! {
-                    "No message is available for the test consumer. The queue's options may be delaying delivery. If you received a test message and did not acknowledge it, its partition stays leased for up to "
+                    "No message is available for the test consumer. The queue's options may be delaying delivery. If you received a test message and did not acknowledge it, "
+                    @if queue.options.ordered { "its partition" } @else { "it" } " stays leased for up to "
                     (duration(LEASE_SECONDS as f64)) "."
                 },
             ),
@@ -182,7 +183,7 @@ async fn describe_ack(
         Ok(_) if status == AckStatus::Completed => (Health::Ok, html! { "The message was completed." }),
         Ok(_) => {
             let is_pending = received.find(broker, tenant).await?.is_some_and(|MessageDetail { message, .. }| {
-                message.cursors.iter().any(|cursor| cursor.group == TEST_GROUP && cursor.committed < message.offset)
+                message.cursors.iter().any(|cursor| cursor.group == TEST_GROUP && !cursor.has_finished(message.offset))
             });
             if is_pending {
                 (Health::Warn, html! { "The message failed and will be retried. Receive it again to continue." })
@@ -211,7 +212,7 @@ pub(super) async fn panel(
     };
     let leased = detail.as_ref().and_then(|MessageDetail { message, .. }| {
         let cursor = message.cursors.iter().find(|cursor| cursor.group == TEST_GROUP)?;
-        let until = cursor.lease_expires_at.filter(|_| cursor.leased_to == Some(message.offset))?;
+        let until = cursor.leased_until(message.offset)?;
         Some((view.received.as_ref()?, message, until))
     });
     let field =
