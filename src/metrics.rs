@@ -158,6 +158,7 @@ metrics! {
     ACK_UNREGISTERED = Counter "regent_ack_unregistered_total", "Leases that did not fit into the lease registry. Their acks take the slow path.";
     ACK_SECONDS = Histogram(SECONDS) "regent_ack_seconds" ["path" ACK_PATHS], "Time to process the acks of one lease, by path.";
     ACK_ITEMS = Counter "regent_ack_items_total" ["result" ACK_RESULTS], "Ack items by result.";
+    ACK_LATE = Counter "regent_ack_late_total", "Ack items that were rejected because their lease had expired or ended.";
     ACK_UNKNOWN_STATUSES = Counter "regent_ack_unknown_statuses_total", "Ack items whose status the protocol does not define. They are treated as failed.";
     DEAD_LETTERS = Counter "regent_dead_letters_total", "Messages moved to the dead-letter queue.";
     DEAD_LETTER_MOVES = Counter "regent_dead_letter_moves_total" ["result" DEAD_LETTER_MOVE_RESULTS], "Replays of dead letters, by result.";

@@ -86,6 +86,17 @@ impl Broker {
         results
     }
 
+    /// Counts the acks of a transaction that was rolled back because a lease had ended.
+    pub(super) fn count_late_acks(&self, bundle: &Bundle<'_>) {
+        for ack in bundle.acks {
+            if let AckTarget::Partition(wire) = ack.item.target
+                && let Some(partition) = self.ids().partition_of(wire)
+            {
+                self.ack.consumers().late_acks(partition, &ack.group, 1);
+            }
+        }
+    }
+
     /// Reports the acks of a committed transaction as progress on their leases.
     pub(super) async fn pace_transaction(&self, bundle: &Bundle<'_>) {
         // With several required leases, the transaction has not shown that each belongs to the caller.

@@ -211,6 +211,8 @@ impl Broker {
         let verdict = self.transactions.transact(bundle, producer).await?;
         if verdict.is_ok() {
             self.pace_transaction(bundle).await;
+        } else if matches!(verdict, Err(Refusal::InvalidLease)) {
+            self.count_late_acks(bundle);
         }
         if let (Ok(committed), true) = (&verdict, self.history.is_enabled_for(producer.tenant)) {
             let acks = bundle.acks.iter().zip(&committed.dead_lettered);

@@ -62,6 +62,7 @@ use crate::broker::retention::Retention;
 use crate::broker::retention::upkeep::Upkeep;
 use crate::broker::spool::Spool;
 use crate::broker::staged::{self, StagedWork};
+use crate::broker::statistics::consumers::REPORT_INTERVAL;
 use crate::broker::statistics::counters::Activity;
 use crate::broker::statistics::minutes::Minutes;
 use crate::broker::statistics::snapshots::Statistics;
@@ -364,6 +365,9 @@ impl Broker {
         });
         supervisor.repeat("watched_queues", statistics.interval(), self, |broker| async move {
             broker.activity.watched().refresh(&broker.store).await
+        });
+        supervisor.repeat("consumer_reports", REPORT_INTERVAL, self, |broker| async move {
+            broker.ack.consumers().report(&broker.store, &broker.ready, broker.peers.id()).await
         });
         supervisor.repeat("pool_sizes", POOL_FIT_INTERVAL, &self.store, |store| async move { store.fit_pools().await });
         self.console().vacuum().work(supervisor);

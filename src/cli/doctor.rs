@@ -14,7 +14,8 @@ pub async fn run(broker: &Broker, out: &mut Out) -> CliResult {
     let mut report = broker.get("/api/v1/system/doctor").await?;
     let broker_time = report["now"].as_str().and_then(|at| at.parse::<DateTime<Utc>>().ok());
     if let (Some(broker_time), Value::Array(findings)) = (broker_time, &mut report["findings"]) {
-        let skew = (broker_time - local_time).as_seconds_f64().abs();
+        // The broker read its clock at some point during the request, which can take seconds.
+        let skew = (local_time - broker_time).max(broker_time - Utc::now()).as_seconds_f64().max(0.0);
         let is_good = skew < CLOCK_SKEW_SECONDS_MAX;
         let advice =
             if is_good { "" } else { "Synchronize the clocks of this machine and the broker, for example with NTP." };

@@ -1,4 +1,4 @@
-//! `regent group`: shows or deletes one consumer group.
+//! `regent group`: shows, pauses or deletes one consumer group.
 
 use clap::Args;
 use serde_json::{Value, json};
@@ -16,18 +16,24 @@ const PARTITIONS_SHOWN: usize = 20;
 
 #[derive(Debug, Args)]
 pub struct Group {
-    /// Name of the consumer group. Without options, the command shows the group's lag and its slowest partitions
+    /// Name of the consumer group. Without options, the command shows the group's lag, consumers and slowest partitions
     name: String,
     /// A second word, as in `regent group delete NAME`
     #[arg(hide = true)]
     surplus: Option<String>,
-    /// Show or delete the group in this queue only, instead of in all queues
+    /// Act on the group in this queue only, instead of in all queues
     #[arg(long, short, value_name = "NAME")]
     queue: Option<String>,
     /// Permanently delete the consumer group and its offsets. Stop its consumers first, because a consumer that is
     /// still running re-creates the group with its next pop
-    #[arg(long)]
+    #[arg(long, group = "act")]
     delete: bool,
+    /// Stop delivering messages to this group. It can still acknowledge the messages that it holds
+    #[arg(long, group = "act")]
+    pause: bool,
+    /// Resume delivering messages to a paused group
+    #[arg(long, group = "act")]
+    resume: bool,
     #[command(flatten)]
     dry_run: DryRun,
 }
@@ -37,6 +43,10 @@ impl Group {
         reject_verb("group", &self.name, self.surplus.as_deref())?;
         let all = names::groups(broker, self.queue.as_deref()).await?;
         let entries: Vec<Value> = all.iter().filter(|group| group["name"] == self.name.as_str()).cloned().collect();
+        // The broker checks a named queue itself, because the list omits groups whose queues have no partitions.
+        if (self.pause || self.resume) && (self.queue.is_some() || !entries.is_empty()) {
+            return self.switch(&entries, broker, out).await;
+        }
         if entries.is_empty() {
             if let Some(queue) = &self.queue {
                 names::existing_queue(broker, queue).await?;
@@ -64,8 +74,27 @@ impl Group {
         out.print_result(&json!({"groups": entries, "partitions": partitions}), |out| {
             show_groups(&entries, out)?;
             out.line("")?;
+            show_consumers(&entries, out)?;
             show_partitions(&partitions, out)
         })
+    }
+
+    async fn switch(&self, entries: &[Value], broker: &Broker, out: &mut Out) -> CliResult {
+        let queues: Vec<String> = match &self.queue {
+            Some(queue) => vec![queue.clone()],
+            None => entries.iter().map(|entry| text_of(&entry["queueName"])).collect(),
+        };
+        let (verb, done) = if self.pause { ("pause", "Paused") } else { ("resume", "Resumed") };
+        let subject = format!("consumer group {} on {}", self.name, queues.join(", "));
+        let facts = json!({"consumerGroup": self.name, "queues": queues, "paused": self.pause});
+        if !self.dry_run.allows(out, Confirm::Never, &format!("{verb} {subject}"), facts.clone())? {
+            return Ok(());
+        }
+        for queue in &queues {
+            let path = format!("/api/v1/consumer-groups/{}/queues/{}/{verb}", escaped(&self.name), escaped(queue));
+            broker.post(&path, &json!({})).await?;
+        }
+        out.print_result(&facts, |out| out.line(format!("{done} {subject}.")))
     }
 
     async fn remove(&self, entries: &[Value], mut path: String, broker: &Broker, out: &mut Out) -> CliResult {
@@ -88,6 +117,20 @@ impl Group {
             out.line(if entries.is_empty() { "Done." } else { "Deleted." })
         })
     }
+}
+
+/// Prints nothing for an older broker, which does not report consumers.
+fn show_consumers(entries: &[Value], out: &mut Out) -> CliResult {
+    for entry in entries.iter().filter(|entry| entry["consumers"].is_object()) {
+        let (queue, consumers) = (text_of(&entry["queueName"]), &entry["consumers"]);
+        let (waiting, holding) = (count(&consumers["waiting"]), count(&consumers["holdingLeases"]));
+        out.line(format!("Consumers of {queue}: {waiting} waiting, {holding} holding leases."))?;
+        for advice in items(&consumers["advice"]) {
+            out.line(format!("  {}", text_of(&advice)))?;
+        }
+        out.line("")?;
+    }
+    Ok(())
 }
 
 fn show_partitions(partitions: &[Value], out: &mut Out) -> CliResult {

@@ -31,7 +31,7 @@ pub struct Lag {
     #[arg(long, short, value_name = "NAME")]
     queue: Option<String>,
     /// Exit with code 4 if the oldest pending message of a consumer group, or of a queue without groups, is older than
-    /// this, such as 5m. A number without a unit is in seconds
+    /// this, such as 5m. A number without a unit is in seconds. Groups that are shown as paused or limited do not count
     #[arg(long, value_name = "TIME", value_parser = lag_limit)]
     max: Option<i64>,
 }
@@ -65,12 +65,18 @@ impl Queues {
     }
 }
 
+/// Says how an operator has restricted the group, so that its lag is intended.
+fn restriction(group: &Value) -> Option<&'static str> {
+    ["paused", "limited"].into_iter().find(|key| group[*key] == true)
+}
+
 /// Prints one row for each consumer group and queue.
 pub fn show_groups(groups: &[Value], out: &mut Out) -> CliResult {
     let mut table = Table::new(&["group", "queue", "pending>", "oldest pending>", "lagging partitions>"]);
     for group in groups {
+        let mark = restriction(group).map(|word| format!(" ({word})")).unwrap_or_default();
         table.row([
-            text_of(&group["name"]),
+            text_of(&group["name"]) + &mark,
             text_of(&group["queueName"]),
             count(&group["totalLag"]),
             duration(&group["maxTimeLag"]),
@@ -131,7 +137,9 @@ impl Lag {
                 ))
             })
         })?;
-        let is_over = self.max.is_some_and(|max| groups.iter().chain(&queues).any(|entry| seconds(entry) > max));
+        let is_over = self.max.is_some_and(|max| {
+            groups.iter().chain(&queues).any(|entry| seconds(entry) > max && restriction(entry).is_none())
+        });
         if is_over { Err(Failure::CheckFailed) } else { Ok(()) }
     }
 }

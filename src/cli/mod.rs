@@ -163,8 +163,8 @@ enum Task {
     Queue(queue::Queue),
     /// List consumer groups with their lag
     Groups(listings::Groups),
-    /// Show or delete a consumer group
-    #[command(after_help = "Examples:\n  regent group billing --queue orders --delete")]
+    /// Show, pause, resume or delete a consumer group
+    #[command(after_help = "Examples:\n  regent group billing --pause\n  regent group billing --queue orders --delete")]
     Group(group::Group),
     /// Show consumer lag, worst first
     #[command(after_help = "Examples:\n  regent lag --max 5m || echo 'a consumer group is more than 5 minutes behind'")]

@@ -76,7 +76,7 @@ pub async fn missing_queue(broker: &Broker, name: &str) -> Option<String> {
 
 /// The consumer groups of one queue or of all queues, with one entry per group and queue.
 pub async fn groups(broker: &Broker, queue: Option<&str>) -> CliResult<Vec<Value>> {
-    let mut groups = items(&broker.get("/api/v1/consumer-groups").await?);
+    let mut groups = items(&broker.get("/api/v1/consumer-groups?consumers=true").await?);
     groups.retain(|group| queue.is_none_or(|queue| group["queueName"] == queue));
     Ok(groups)
 }

@@ -70,8 +70,8 @@ pub fn reject_verb(command: &str, first: &str, second: Option<&str>) -> CliResul
         (_, "delete" | "rm" | "remove") => Some(" --delete"),
         ("queue", "create" | "add") => Some(" --create"),
         ("queue", "configure" | "config" | "edit" | "set" | "update") => Some(" --set OPTION=VALUE"),
-        ("queue", "pause") => Some(" --pause"),
-        ("queue", "resume") => Some(" --resume"),
+        (_, "pause") => Some(" --pause"),
+        (_, "resume") => Some(" --resume"),
         _ => None,
     };
     let meant = flag(first).map(|flag| (second, flag)).or_else(|| flag(second).map(|flag| (first, flag)));

@@ -133,6 +133,10 @@ class Tour:
             self.call("POST", f"{group}/queues/orders/seek", body)
             self.call("POST", f"{group}/queues/orders/partitions/eu/seek", body)
             self.call("POST", f"{group}/queues/none/seek", body, 404)
+        for action in ("pause", "resume"):
+            self.call("POST", f"{group}/queues/orders/{action}")
+            self.call("POST", f"{group}/queues/none/{action}", None, 404)
+            self.call("GET", "consumer-groups?consumers=true")
         for path in (f"{group}/queues/orders", group, "resources/queues/sums", "resources/queues/none", "resources/queues?name=none"):
             self.call("DELETE", path)
         for path in ("resources/queues/orders/pause", "resources/queues/orders/resume", "stats/refresh", "/auth/logout"):

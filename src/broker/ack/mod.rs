@@ -35,6 +35,7 @@ use tokio::sync::{Mutex, Semaphore};
 use crate::broker::concurrency::detached::Detached;
 use crate::broker::concurrency::lock_timeout::with_lock_timeout;
 use crate::broker::concurrency::memory::{Held, Memory};
+use crate::broker::statistics::consumers::ConsumerWatch;
 use crate::broker::statistics::counters::Activity;
 use crate::broker::statistics::totals::Count;
 use crate::config::{Config, FusionConfig};
@@ -86,6 +87,7 @@ struct Inner {
     listener: Arc<dyn ReleaseListener>,
     meter: Arc<AckMeter>,
     activity: Arc<Activity>,
+    consumers: ConsumerWatch,
     checkout_timeout: Duration,
 }
 
@@ -125,6 +127,7 @@ impl AckPipeline {
             listener,
             meter,
             activity,
+            consumers: ConsumerWatch::default(),
             checkout_timeout,
         };
         AckPipeline { inner: Arc::new(inner) }
@@ -150,6 +153,10 @@ impl AckPipeline {
     /// Applies the acks that are left in `plan`, and merges their results with those in `done`.
     pub async fn complete(&self, call: &Call, plan: Plan, done: Vec<(ItemGroup, Settled)>) -> Vec<AckItemResult> {
         self.inner.run(call, plan, done).await
+    }
+
+    pub fn consumers(&self) -> &ConsumerWatch {
+        &self.inner.consumers
     }
 
     /// Tries only the fast path.
@@ -325,7 +332,7 @@ impl Inner {
         let mut tally = Tally::default();
         let mut store_results = |done: Vec<(ItemGroup, Settled)>| {
             for (group, settled) in done {
-                tally.add(call, &group, &settled);
+                tally.add(call, &group, &settled, &self.consumers);
                 for (nth, result) in group.members().zip(settled.results) {
                     results[nth] = Some(result);
                 }

@@ -2,10 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use super::item::Acked;
+use super::item::{AckError, Acked};
 use super::plan::{Call, ItemGroup};
 use super::resolve::Settled;
 use super::status::AckStatus;
+use crate::broker::statistics::consumers::ConsumerWatch;
 use crate::broker::statistics::counters::Activity;
 use crate::broker::statistics::totals::Count;
 use crate::ids::GroupId;
@@ -28,11 +29,17 @@ pub struct Tally {
 
 impl Tally {
     /// Adds the results for one partition and lease. A nack counts as failed even if the broker accepted it.
-    pub fn add(&mut self, call: &Call, group: &ItemGroup, settled: &Settled) {
+    pub fn add(&mut self, call: &Call, group: &ItemGroup, settled: &Settled, consumers: &ConsumerWatch) {
         let results = &settled.results;
         let pairs = group.items(call).zip(results);
         let done = pairs.filter(|(item, result)| item.status == AckStatus::Completed && result.outcome.is_ok()).count();
         let dead = results.iter().filter(|result| matches!(result.outcome, Ok(Acked::Done { dlq: true }))).count();
+        if done < results.len() && group.lease.id().is_some() {
+            let late = results.iter().filter(|result| result.outcome == Err(AckError::InvalidLease)).count();
+            if late > 0 {
+                consumers.late_acks(group.partition, &call.group_name, late);
+            }
+        }
         self.done += done as u64;
         self.dead_letters += dead as u64;
         if let Some(id) = settled.group {

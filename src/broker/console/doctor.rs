@@ -1,6 +1,7 @@
 //! The checks behind `regent doctor`: they find unsafe or slow configurations and advise how to fix them.
 
 mod clock;
+mod consumers;
 mod moves;
 pub mod vacuum;
 
@@ -87,6 +88,7 @@ impl Console {
         findings.push(clock::finding(&self.store.future_times().await?));
         findings.extend(vacuum::findings(&self.vacuum.query_blockers().await?));
         findings.extend(self.store.all_tenant_states().await?.iter().filter_map(moves::finding));
+        findings.extend(consumers::findings(&self.store, &self.group_list).await?);
         Ok(findings)
     }
 

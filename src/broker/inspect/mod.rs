@@ -4,6 +4,7 @@
 //! one row per queue. The details of a single queue or message come from live data. At most two queries scan the
 //! partitions of a queue concurrently. They list a bounded number of partitions, but their totals are exact.
 
+pub mod advice;
 pub mod analytics;
 pub mod fetch;
 pub mod groups;

@@ -59,7 +59,7 @@ impl PopPath {
         if queue.is_paused_for(&request.group) {
             // Delivery is paused, so wait only for queue-wide events such as a resume. Waiting on the consumer group
             // would wake this pop for every partition that has messages.
-            let keys = vec![WakeKey::Whole(queue.id)];
+            let keys = vec![WakeKey::Whole(queue.id), WakeKey::Member(row.id)];
             let again_after = Some(claim::PAUSED_POLL_INTERVAL);
             return Ok(Attempt::Nothing(EmptyPoll { keys, again_after, policy, ..EmptyPoll::default() }));
         }
@@ -120,7 +120,8 @@ impl PopPath {
         let mut policy = Policy::default();
         policy.add(request.conflation, row.conflation);
         let Some(partition) = self.store.find_partition(queue.id, name).await? else {
-            let keys = vec![WakeKey::Partition(queue.id, name.to_owned()), WakeKey::Whole(queue.id)];
+            let keys =
+                vec![WakeKey::Partition(queue.id, name.to_owned()), WakeKey::Whole(queue.id), WakeKey::Member(row.id)];
             return Ok(Attempt::Nothing(EmptyPoll { keys, policy, ..EmptyPoll::default() }));
         };
         let group = row.id;
@@ -143,7 +144,7 @@ impl PopPath {
             (Served::Skipped, _) => Attempt::Skipped(policy),
             (Served::Nothing, Some(group)) => self.forget_group(group),
             (Served::Nothing, None) => {
-                let keys = vec![WakeKey::Known(partition), WakeKey::Whole(queue.id)];
+                let keys = vec![WakeKey::Known(partition), WakeKey::Whole(queue.id), WakeKey::Member(row.id)];
                 Attempt::Nothing(EmptyPoll { keys, again_after, policy, ..EmptyPoll::default() })
             }
         })

@@ -84,6 +84,8 @@ pub trait Listener: Send + Sync + std::fmt::Debug {
     fn became_ready(&self, queue: QueueId);
     /// Called when the broker stops tracking the consumer group on this queue.
     fn went_away(&self, queue: QueueId);
+    /// The number of pops that wait for this queue through the observer.
+    fn waiting(&self, queue: QueueId) -> usize;
 }
 
 /// The tracked partitions and waiting pops of one consumer group.
@@ -174,7 +176,11 @@ impl GroupState {
             _ => None,
         };
         match (self.entries.get_mut(&partition), release) {
-            (None, _) if self.queue.contains(partition) => [None, None],
+            (None, _) if self.queue.contains(partition) => {
+                // On an unordered queue, the released messages may fill a waiting pop's batch.
+                self.gathering.iter().for_each(|gathering| gathering.arrived());
+                [None, None]
+            }
             (Some(Entry::Taken { marked, released }), _) => {
                 (*marked, *released) = (true, true);
                 [None, None]
@@ -359,6 +365,12 @@ impl GroupState {
     /// Returns the number of tracked partitions and the number of waiting pops.
     pub fn size(&self) -> (usize, usize) {
         (self.entries.len() + self.queue.len(), self.waiters.len() + self.reserved.len())
+    }
+
+    /// Returns the number of waiting pops, including those that read from several queues.
+    pub(super) fn waiting(&self) -> usize {
+        let by_label = self.listeners.iter().filter_map(|(listener, queue)| Some(listener.upgrade()?.waiting(*queue)));
+        self.size().1 + by_label.sum::<usize>()
     }
 
     fn enqueue(&mut self, partition: PartitionId) {

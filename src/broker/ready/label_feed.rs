@@ -191,6 +191,11 @@ impl Feed {
 }
 
 impl Listener for Feed {
+    fn waiting(&self, queue: QueueId) -> usize {
+        let state = self.state.lock();
+        if state.registered.contains_key(&queue) { state.waiters.len() } else { 0 }
+    }
+
     fn became_ready(&self, queue: QueueId) {
         let state = &mut *self.state.lock();
         let Some(registered) = state.registered.get_mut(&queue) else { return };

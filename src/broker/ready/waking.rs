@@ -11,7 +11,7 @@ use dashmap::DashMap;
 use super::gathering::Gathering;
 use super::waiter::Waiter;
 use crate::broker::ready::{ReadyGroup, ReadyIndex};
-use crate::ids::{PartitionId, QueueId, QueueName};
+use crate::ids::{GroupId, PartitionId, QueueId, QueueName};
 
 /// The pops that wait for each specific event ([`WakeKey`]). A key is removed when its list becomes empty.
 #[derive(Debug, Default)]
@@ -78,6 +78,8 @@ pub enum WakeKey {
     Known(PartitionId),
     /// The deletion of this queue, or a change to its options.
     Whole(QueueId),
+    /// No event. A pop that is not in its group's own wait list adds this key, to be counted as a waiting consumer.
+    Member(GroupId),
 }
 
 impl ReadyIndex {
@@ -121,6 +123,19 @@ impl ReadyIndex {
     /// Returns the wait lists for specific events, such as the creation of a queue.
     pub fn keyed(&self) -> &WaitLists {
         &self.inner.keyed
+    }
+
+    /// Returns the numbers of waiting pops of all kinds. A group can be listed twice.
+    pub fn waiting_by_group(&self) -> Vec<(GroupId, usize)> {
+        let mut waiting: Vec<(GroupId, usize)> = Vec::new();
+        self.inner.groups.each(|group| waiting.push((group.id, group.state().waiting())));
+        for list in &self.inner.keyed.lists {
+            if let WakeKey::Member(group) = list.key() {
+                waiting.push((*group, list.value().len()));
+            }
+        }
+        waiting.retain(|(_, pops)| *pops > 0);
+        waiting
     }
 
     /// Returns the number of waiting pops for each queue that has any. The cost is linear in the number of groups.

@@ -1,9 +1,10 @@
 //! `regent consume`: receives messages until it is stopped, and prints each one or passes it to a program.
 //!
-//! Each worker holds one lease at a time, and acknowledges its messages before it pops again. The broker leases a
-//! partition to one worker at a time, so the messages of a partition are processed in order.
+//! Each worker holds one lease at a time, and acknowledges its messages before it pops again. On an ordered queue,
+//! the broker leases a partition to one worker at a time, so its messages are processed in order.
 
 use std::cell::Cell;
+use std::convert::Infallible;
 use std::time::Duration;
 
 use clap::Args;
@@ -19,8 +20,9 @@ use super::supervisor::GRACE;
 use super::{Message, Outcome, POLL_INTERVAL_MIN, Subscription, receive, rejection};
 use crate::cli::client::{Backoff, Broker};
 use crate::cli::names;
-use crate::cli::output::{CliResult, Failure, Out, count, escape_controls, note};
+use crate::cli::output::{CliResult, Failure, Out, count, escape_controls, note, shell_word};
 use crate::cli::values::{duration, lease_seconds};
+use crate::ids::QUEUE_MODE_GROUP;
 
 /// The timeout of each long poll. Shutdown waits for a running poll, because cancelling it could lose a new lease.
 const POLL: Duration = Duration::from_secs(1);
@@ -41,7 +43,8 @@ pub struct Consume {
     /// If a payload is a JSON string, pass it to the --exec program as plain text, without JSON quotes or escapes
     #[arg(long, requires = "exec")]
     text: bool,
-    /// Run up to this many copies of the --exec program concurrently, each on a message from a different partition
+    /// Run up to this many copies of the --exec program concurrently. Each needs a partition of its own, unless the
+    /// queue has the option ordered=false
     #[arg(long, short, value_name = "N", default_value_t = 1, requires = "exec", value_parser = clap::value_parser!(u16).range(1..=256))]
     concurrency: u16,
     /// Terminate the --exec program if it spends longer than this on one message, such as 10m, and report the message
@@ -75,6 +78,8 @@ struct Session<'a> {
     unreserved: Cell<u64>,
     /// The number of workers that are processing a message.
     busy: Cell<usize>,
+    /// The number of workers that are waiting for a message.
+    polling: Cell<usize>,
     /// When a worker last finished a message or failed to pop.
     idle_since: Cell<Instant>,
     is_disconnected: Cell<bool>,
@@ -108,6 +113,7 @@ impl Consume {
             abort: CancellationToken::new(),
             unreserved: Cell::new(self.count.unwrap_or(u64::MAX)),
             busy: Cell::new(0),
+            polling: Cell::new(0),
             idle_since: Cell::new(Instant::now()),
             is_disconnected: Cell::new(false),
             completed: Cell::new(0),
@@ -117,6 +123,7 @@ impl Consume {
         let results = tokio::select! {
             results = join_all((0..self.concurrency).map(worker)) => results,
             () = session.watch(signals) => Vec::new(),
+            never = session.explain_idle_workers() => match never {},
         };
         note(&format!(
             "{} completed, {} failed",
@@ -146,6 +153,32 @@ impl Session<'_> {
         sleep(STOP_TIMEOUT).await;
     }
 
+    /// Says once why some workers have nothing to do, if the backlog is in leased partitions.
+    async fn explain_idle_workers(&self) -> Infallible {
+        let Subscription { queue, group, .. } = &self.options.subscription;
+        let name = group.as_deref().unwrap_or(QUEUE_MODE_GROUP);
+        let mut interval = POLL;
+        while self.options.concurrency > 1 {
+            sleep(interval).await;
+            while self.polling.get() == 0 || self.busy.get() == 0 {
+                sleep(POLL).await;
+            }
+            let groups = names::groups(self.broker, Some(queue.as_str())).await.unwrap_or_default();
+            let is_held = groups.iter().any(|group| group["name"] == name && group["consumers"]["heldByOrder"] == true);
+            if is_held && self.polling.get() > 0 {
+                note(&format!(
+                    "Workers are idle although messages are pending, because a partition is delivered to one worker at a time. \
+                     Push to more partitions or, if the messages need no order, run: regent queue {} --set ordered=false",
+                    shell_word(queue)
+                ));
+                break;
+            }
+            // The listing is expensive with many partitions, so ask less and less often.
+            interval *= 2;
+        }
+        std::future::pending().await
+    }
+
     async fn work(&self) -> CliResult {
         let mut backoff = Backoff::default();
         while !self.stop.is_cancelled() {
@@ -155,7 +188,9 @@ impl Session<'_> {
             }
             self.unreserved.update(|left| left - batch);
             let started = Instant::now();
+            self.polling.update(|polling| polling + 1);
             let popped = self.pop(batch).await;
+            self.polling.update(|polling| polling - 1);
             let received = popped.as_ref().map_or(0, |messages| messages.len() as u64);
             self.unreserved.update(|left| left + batch.saturating_sub(received));
             let messages = match popped {

@@ -6,12 +6,15 @@ use maud::{Markup, html};
 use serde_json::json;
 
 use super::delete_button::Deletion;
+use super::forms::{outcome, required, submitted};
 use super::frame::{PageQuery, PageResult, Tab, Visitor};
 use super::page::{Page, not_found};
 use super::problems::{group_name, state_of};
 use super::queue::partition_table;
+use super::switches;
 use super::text::{State as Health, count, counted, curl, duration, escaped, known, link, moment, search_box, time};
 use super::trends::Trend;
+use crate::broker::QueueSwitch;
 use crate::broker::admin::groups::SeekTo;
 use crate::broker::console::SeekPreview;
 use crate::broker::console::trends::Subject;
@@ -26,6 +29,7 @@ use crate::input::time::{Context, parse_in};
 pub const ROUTES: &[Route] = &[
     route!(get "/console/group" ReadOnly Tenant "Show a consumer group" => show).page(),
     route!(post "/console/seek" ReadWrite Tenant "Seek a consumer group" => seek).page(),
+    route!(post "/console/switch-group" ReadWrite Tenant "Pause or resume a consumer group" => switch).page(),
 ];
 
 const PARTITIONS_MAX: i64 = 50;
@@ -137,6 +141,24 @@ pub async fn seek(state: AppState, visitor: Visitor, body: CommandBody) -> PageR
     page(&state, &visitor, &Selection { goal: String::new(), ..selection }, notice).await
 }
 
+pub async fn switch(state: AppState, visitor: Visitor, body: CommandBody) -> PageResult {
+    let form = submitted(&body)?;
+    let selection = Selection::read(&form)?;
+    let (is_paused, done) = match required(&form, "act")? {
+        "pause" => (true, "The consumer group is paused."),
+        "resume" => (false, "The consumer group was resumed."),
+        _ => return Err(ApiError::BadRequest("The parameter act must be pause or resume.".to_owned()).into()),
+    };
+    let (broker, switch) = (state.broker()?, QueueSwitch::GroupPaused(selection.group.clone(), is_paused));
+    let notice = if broker.switch_queue(visitor.caller.queue(&selection.queue), switch).await? {
+        outcome(Health::Ok, &html! { (done) })
+    } else {
+        outcome(Health::Bad, &html! { "Nothing was changed, because this queue has no such consumer group." })
+    };
+    broker.console().forget();
+    page(&state, &visitor, &selection, notice).await
+}
+
 fn goal(to: SeekTo) -> Markup {
     match to {
         SeekTo::End => html! { "the end" },
@@ -156,6 +178,7 @@ async fn page(state: &AppState, visitor: &Visitor, selection: &Selection, notice
     let totals = groups.iter().flat_map(|all| all.of(name)).find(|one| one.group == group);
     let (health, status_text) = totals
         .map_or((Health::Unknown, if groups.is_some() { "has not consumed yet" } else { "loading status" }), state_of);
+    let is_paused = queue.paused_groups.iter().any(|paused| paused == group);
     let subject = Subject { queue: name.to_owned(), group: Some(group.to_owned()) };
     let trend = Trend::read(state, visitor, Some(subject), &selection.range).await?;
     let body = html! {
@@ -164,7 +187,16 @@ async fn page(state: &AppState, visitor: &Visitor, selection: &Selection, notice
             div { dt { "Pending" } dd { (known(totals.map(|group| group.lag), count)) } }
             div { dt { "Oldest pending message" } dd { (known(totals.map(|group| group.lag_seconds as f64), duration)) } }
             div { dt { "Lagging partitions" } dd { (known(totals, |group| format!("{} of {}", count(group.lagging), count(group.cursors)))) } }
+            div { dt { "Waiting consumers" } dd { (known(totals.map(|group| group.consumers.waiting), count)) } }
+            div { dt { "Holding leases" } dd { (known(totals.map(|group| group.holders), count)) } }
+            @if queue.options.max_concurrency > 0 { div { dt { "Concurrency limit" } dd { (count(queue.options.max_concurrency.into())) } } }
+            @if queue.options.max_messages_per_second > 0 { div { dt { "Rate limit" } dd { (count(queue.options.max_messages_per_second.into())) "/s" } } }
             div { dt { "Registered" } dd { @match totals.and_then(|group| group.registered_at) { Some(at) => (moment(at)), None => span.none { "–" }, } } }
+        }
+        div #advice data-live {
+            @for advice in totals.iter().flat_map(|group| group.advice()) {
+                p.note { span.state.warn { (advice.found) } " " (advice.remedy) }
+            }
         }
         (trend.charts())
         form.split #selection data-state method="get" action="group" {
@@ -182,6 +214,7 @@ async fn page(state: &AppState, visitor: &Visitor, selection: &Selection, notice
         // The Seek button submits this hidden form, which holds exactly the previewed position. Because the form is
         // separate, pressing Enter in a filter field does not run the seek.
         form #planned hidden {}
+        (switches::of_group(name, group, is_paused, visitor))
         (Deletion { queue: name, group: Some(group) }.button(visitor))
     };
     let head = html! {

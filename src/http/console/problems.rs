@@ -1,5 +1,6 @@
 //! Finds the problems that the overview page lists, such as lagging consumer groups and new dead letters.
 
+mod consumers;
 mod lagging;
 mod unknown_statuses;
 
@@ -110,14 +111,18 @@ fn lagging_since(group: &GroupTotals) -> DateTime<Utc> {
 
 /// Whether a consumer group lags enough to report. The threshold is higher until the group first consumes a message.
 pub fn is_behind(group: &GroupTotals) -> bool {
-    group.group != TEST_GROUP && overdue(group) >= if group.has_consumed { BEHIND_SECONDS } else { FAR_BEHIND_SECONDS }
+    let is_intended = group.group == TEST_GROUP || group.is_group_paused || group.is_limited();
+    !is_intended && overdue(group) >= if group.has_consumed { BEHIND_SECONDS } else { FAR_BEHIND_SECONDS }
 }
 
 /// The health state of a consumer group, and its label.
 pub fn state_of(group: &GroupTotals) -> (State, &'static str) {
     match group {
         group if group.group == TEST_GROUP => (State::Unknown, "for testing"),
+        GroupTotals { is_group_paused: true, .. } => (State::Unknown, "group paused"),
+        GroupTotals { stuck: 1.., is_ordered: false, .. } => (State::Bad, "has stuck messages"),
         GroupTotals { stuck: 1.., .. } => (State::Bad, "has stuck partitions"),
+        group if group.is_limited() => (State::Ok, "limited"),
         GroupTotals { has_consumed: false, lag: 1.., .. } => {
             (if is_behind(group) { State::Warn } else { State::Unknown }, "has not consumed yet")
         }
@@ -152,7 +157,13 @@ pub async fn find(state: &AppState, visitor: &Visitor) -> PageResult<Findings> {
         needs.push(lagging_group(group, minutes.as_deref(), &letters, pops_are_paused));
     }
     let all = groups.iter().flat_map(|all| all.named(""));
-    needs.extend(found.first(all.filter(|group| group.stuck > 0 && group.group != TEST_GROUP)).into_iter().map(stuck));
+    needs.extend(
+        found
+            .first(all.filter(|group| group.stuck > 0 && group.group != TEST_GROUP && !group.is_group_paused))
+            .into_iter()
+            .map(stuck),
+    );
+    needs.extend(found.first(groups.iter().flat_map(|all| all.all()).flat_map(consumers::problems)));
     let forgotten_before = Utc::now() - TimeDelta::seconds(FAR_BEHIND_SECONDS);
     let tests = late().filter(|group| group.group == TEST_GROUP && lagging_since(group) <= forgotten_before);
     needs.extend(found.first(tests).into_iter().map(forgotten_test));
@@ -225,10 +236,13 @@ fn stuck(group: &GroupTotals) -> Problem {
     Problem {
         id: format!("stuck-{}", row_id(&[&group.queue, &group.group])),
         state: State::Bad,
-        title: format!("Consumer group {} has stuck partitions on queue {}", group_name(&group.group), group.queue),
-        why: html! { "The same message is redelivered again and again, and blocks the messages after it. Its consumer may need longer than the lease time, crash, or keep asking for a retry." },
+        title: format!("Consumer group {} {} on queue {}", group_name(&group.group), state_of(group).1, group.queue),
+        why: html! { "The same message is redelivered again and again" @if group.is_ordered { ", and blocks the messages after it" } ". Its consumer may need longer than the lease time, crash, or keep asking for a retry." },
         sparkline: html! { span.spark {} },
-        size: (count(group.stuck), "stuck".to_owned()),
+        size: (
+            format!("{}{}", if group.is_ordered { "" } else { "at least " }, count(group.stuck)),
+            "stuck".to_owned(),
+        ),
         since: None,
         link: (link("group", &[("queue", &group.queue), ("name", &group.group)]), "View partitions"),
     }

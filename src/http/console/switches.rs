@@ -1,4 +1,4 @@
-//! The controls on a queue's page that pause the queue and turn message history on or off.
+//! The controls that pause a queue or one of its consumer groups, and turn message history on or off.
 
 use maud::{Markup, html};
 
@@ -51,6 +51,29 @@ pub fn list(queue: &Queue, groups: Option<usize>, visitor: &Visitor) -> Markup {
                     p { "Message history records the time, consumer and result of every delivery and ack for this queue's " (who) ". Each event adds a row in PostgreSQL, which costs more than storing the message itself." }
                     (form("history", Some(HISTORY_SECONDS), "Record history and keep it for 7 days"))
                 }
+            }
+        }
+    }
+}
+
+/// Renders the button that pauses or resumes one consumer group.
+pub fn of_group(queue: &str, group: &str, is_paused: bool, visitor: &Visitor) -> Markup {
+    if !visitor.rights.may("switch-group") {
+        return html! {};
+    }
+    let (act, verb) = if is_paused { ("resume", "Resume") } else { ("pause", "Pause") };
+    let path = format!("api/v1/consumer-groups/{}/queues/{}/{act}", escaped(group), escaped(queue));
+    html! {
+        div.switches {
+            details #pause open[is_paused] {
+                summary { (verb) " this consumer group" }
+                p { "A paused group receives no messages from this queue, but can acknowledge those that it holds. Other groups are not affected." }
+                form.acts method="post" action="switch-group" {
+                    input type="hidden" name="queue" value=(queue);
+                    input type="hidden" name="name" value=(group);
+                    button.go name="act" value=(act) { (verb) " group" }
+                }
+                (curl("pause-line", &visitor.host, "POST", &path, None))
             }
         }
     }

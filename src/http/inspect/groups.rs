@@ -18,6 +18,7 @@ use crate::input::duration;
 
 pub const ROUTES: &[Route] = &[
     route!(get "/api/v1/consumer-groups" ReadOnly Tenant "List consumer groups, one row per group and queue" => all)
+        .query(&[&[Parameter::new("consumers", Kind::Boolean, "Also describe each group's consumers")]])
         .responses(&[ResponseSpec::new("200", "One row per consumer group and queue").of(array(&ConsumerGroup::SCHEMA))]),
     route!(get "/api/v1/consumer-groups/lagging" ReadOnly Tenant "List the partitions on which a consumer group lags" => lagging)
         .query(&[&[Parameter::new("minLagSeconds", Kind::Number, "Minimum lag in seconds; default 3600")]])
@@ -50,6 +51,29 @@ models! {
         subscription_timestamp: Option<Time>,
         subscription_created_at: Option<Time>,
         conflation: bool,
+        /// Present if this group is paused on the queue.
+        #[serde(skip_serializing_if = "std::ops::Not::not")]
+        paused: bool,
+        /// Present if the group works off a backlog under `maxConcurrency` or `maxMessagesPerSecond`.
+        #[serde(skip_serializing_if = "std::ops::Not::not")]
+        limited: bool,
+        /// Present with `consumers=true`.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        consumers: Option<GroupConsumers>,
+    }
+
+    /// The consumers of a group on one queue, over all brokers.
+    struct GroupConsumers {
+        /// Number of long polls that are waiting for messages.
+        waiting: i64,
+        /// Number of pops that hold a lease.
+        holding_leases: i64,
+        /// Number of acks in the last ten minutes that arrived after their lease had ended.
+        late_acks: i64,
+        /// Whether more consumers could work on the backlog if it were not in leased partitions.
+        held_by_order: bool,
+        /// Problems and their remedies, as text for people.
+        advice: Vec<String>,
     }
 
     /// The cursors of a consumer group on one queue.
@@ -106,12 +130,13 @@ const LAG_SECONDS_DEFAULT: f64 = 3600.0;
 /// A group whose oldest pending message is older than this has the state `Lagging`.
 const LAGGING_SECONDS: i64 = 300;
 
-pub async fn all(state: AppState, caller: Caller) -> ApiResult {
+pub async fn all(state: AppState, caller: Caller, query: Query) -> ApiResult {
     let totals = state.broker()?.group_list().totals(caller.tenant).await?;
-    Ok(reply(&Rows::new(totals.iter().map(row_of))))
+    let with_consumers = query.boolean("consumers")? == Some(true);
+    Ok(reply(&Rows::new(totals.iter().map(|group| row_of(group, with_consumers)))))
 }
 
-fn row_of(totals: &GroupTotals) -> ConsumerGroup<'_> {
+fn row_of(totals: &GroupTotals, with_consumers: bool) -> ConsumerGroup<'_> {
     let state = match totals {
         GroupTotals { lag_seconds, .. } if *lag_seconds > LAGGING_SECONDS => "Lagging",
         GroupTotals { has_consumed: true, .. } => "Stable",
@@ -132,6 +157,15 @@ fn row_of(totals: &GroupTotals) -> ConsumerGroup<'_> {
         subscription_timestamp: totals.subscribed_at.map(Time::millis),
         subscription_created_at: totals.registered_at.map(Time::millis),
         conflation: totals.conflation,
+        paused: totals.is_group_paused,
+        limited: totals.is_limited(),
+        consumers: with_consumers.then(|| GroupConsumers {
+            waiting: totals.consumers.waiting,
+            holding_leases: totals.holders,
+            late_acks: totals.consumers.late_acks,
+            held_by_order: totals.is_held_by_order(),
+            advice: totals.advice().iter().map(|advice| format!("{} {}", advice.found, advice.remedy)).collect(),
+        }),
     }
 }
 

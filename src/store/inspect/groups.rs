@@ -9,13 +9,14 @@ use sqlx::query::QueryAs;
 use sqlx::{FromRow, Postgres};
 use uuid::Uuid;
 
-use crate::ids::{PartitionId, TenantId};
+use crate::ids::{GroupId, PartitionId, TenantId};
 use crate::store::Store;
 use crate::store::catalog::columns::consumed;
 use crate::store::catalog::positions::{positions, positions_of_tenant};
 use crate::store::error::{StoreResult, Timed};
 use crate::store::pop::claims::STUCK_DELIVERIES;
 use crate::store::statistics::backlog::position_lag;
+use crate::store::statistics::consumers::ConsumerCounts;
 
 /// The statement timeout for queries that visit every cursor.
 const LONG_READ_MAX: Duration = Duration::from_secs(120);
@@ -23,6 +24,7 @@ const LONG_READ_MAX: Duration = Duration::from_secs(120);
 /// The lag and state of one consumer group, summed over the partitions of one queue.
 #[derive(Clone, Debug, sqlx::FromRow)]
 pub struct GroupTotals {
+    group_id: i32,
     #[sqlx(rename = "group_name")]
     pub group: String,
     #[sqlx(rename = "queue_name")]
@@ -37,9 +39,22 @@ pub struct GroupTotals {
     pub retrying: i64,
     /// The earliest time at which a retry delay ends in any partition.
     pub next_retry_at: Option<DateTime<Utc>>,
-    /// The number of live leases.
+    /// The number of pops that hold a live lease.
+    pub holders: i64,
+    /// The number of live leases, counted once in each of their partitions.
     pub leases: i64,
+    /// The number of uncompleted messages in the partitions that are leased as a whole.
+    pub leased_backlog: i64,
+    #[sqlx(skip)]
+    pub consumers: ConsumerCounts,
+    /// Whether the whole queue is paused.
     pub is_paused: bool,
+    pub is_group_paused: bool,
+    pub is_ordered: bool,
+    pub max_concurrency: i32,
+    pub max_messages_per_second: i32,
+    /// Whether the group has received messages under one of these limits in the last minute.
+    pub has_used_limit: bool,
     /// The seconds by which the queue's options `delayedProcessing` and `windowBuffer` delay the delivery of a message.
     pub delay_seconds: i32,
     /// The number of messages that the group has not completed.
@@ -93,6 +108,7 @@ macro_rules! group_of {
     ($key:literal) => {
         concat!(
             " CROSS JOIN LATERAL (SELECT g.*, q.name AS queue_name, q.paused_at IS NOT NULL AS is_paused, \
+                  g.name = ANY (q.paused_groups) AS is_group_paused, q.ordered, q.max_concurrency, q.max_messages_per_second, \
                   greatest(q.delayed_processing, q.window_buffer, 0) AS delay_seconds FROM queen.consumer_groups g \
                 CROSS JOIN LATERAL (SELECT * FROM queen.queues WHERE id = g.queue_id OFFSET 0) q \
                 WHERE g.id = ",
@@ -112,7 +128,15 @@ macro_rules! cursor_columns {
 }
 
 const TOTALS: &str = concat!(
-    "SELECT g.name AS group_name, g.queue_name, a.*, g.mode, g.subscribed_at, g.registered_at, g.conflation, g.is_paused, g.delay_seconds, \
+    "SELECT g.name AS group_name, g.queue_name, a.group_id, a.cursors, a.lagging, a.stuck, a.retrying, a.next_retry_at, a.leases, \
+       a.leased_backlog, a.lag, a.consumed, \
+       (SELECT count(DISTINCT id) FROM (SELECT unnest(a.lease_ids) AS id UNION ALL \
+          SELECT d.lease_id FROM unnest(a.shared_partitions) AS u (id), LATERAL (SELECT lease_id FROM queen.deliveries \
+            WHERE group_id = a.group_id AND partition_id = u.id AND due_at > statement_timestamp() OFFSET 0) d) l) AS holders, \
+       g.mode, g.subscribed_at, g.registered_at, g.conflation, g.is_paused, g.delay_seconds, \
+       g.is_group_paused, g.ordered AS is_ordered, g.max_concurrency, g.max_messages_per_second, \
+       (SELECT refilled_at > statement_timestamp() - interval '1 minute' FROM queen.group_allowances \
+        WHERE group_id BETWEEN g.id AND g.id ORDER BY group_id DESC LIMIT 1) IS TRUE AS has_used_limit, \
        coalesce(greatest(floor(extract(epoch FROM statement_timestamp() - a.oldest_at)), 0), 0)::bigint AS lag_seconds \
      FROM (SELECT c.group_id, count(*) AS cursors, count(*) FILTER (WHERE w.lag > 0) AS lagging, \
              count(*) FILTER (WHERE w.lag > 0 AND c.uncharged_attempts >= $2) AS stuck, \
@@ -120,6 +144,10 @@ const TOTALS: &str = concat!(
              min(c.not_before) FILTER (WHERE w.lag > 0 AND c.not_before > statement_timestamp()) AS next_retry_at, \
              count(*) FILTER (WHERE c.worker_id IS NOT NULL AND c.lease_expires_at > statement_timestamp()) \
            + coalesce(sum(c.message_leases), 0)::bigint AS leases, \
+             coalesce(sum(w.lag) FILTER (WHERE c.worker_id IS NOT NULL AND c.lease_expires_at > statement_timestamp()), 0)::bigint \
+               AS leased_backlog, \
+             array_agg(c.worker_id) FILTER (WHERE c.lease_expires_at > statement_timestamp()) AS lease_ids, \
+             array_agg(c.partition_id) FILTER (WHERE c.message_leases > 0) AS shared_partitions, \
              sum(w.lag)::bigint AS lag, bool_or(",
     consumed!(),
     " > 0) AS consumed, min(s.created_at) AS oldest_at \
@@ -160,8 +188,13 @@ impl Store {
     /// Returns the lag of each of the tenant's consumer groups on each queue, sorted by group and queue name. This
     /// reads every cursor of the tenant once.
     pub async fn group_totals(&self, tenant: TenantId) -> StoreResult<Vec<GroupTotals>> {
-        self.read_with_long_timeout(sqlx::query_as(TOTALS).bind(tenant.0).bind(STUCK_DELIVERIES), "listing groups")
-            .await
+        let query = sqlx::query_as(TOTALS).bind(tenant.0).bind(STUCK_DELIVERIES);
+        let mut totals: Vec<GroupTotals> = self.read_with_long_timeout(query, "listing groups").await?;
+        let counts = self.consumer_counts().await?;
+        for group in &mut totals {
+            group.consumers = counts.get(&GroupId(group.group_id)).copied().unwrap_or_default();
+        }
+        Ok(totals)
     }
 
     /// Lists the cursors whose oldest uncompleted message is at least `seconds_min` old, oldest first. This reads every

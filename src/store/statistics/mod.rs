@@ -1,6 +1,7 @@
 //! The statements that compute and store statistics: the message counts of each queue, and per-minute counters.
 
 pub mod backlog;
+pub mod consumers;
 pub mod group_minutes;
 pub mod minutes;
 pub mod sizes;

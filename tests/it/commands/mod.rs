@@ -3,6 +3,7 @@
 mod administration;
 mod consuming;
 mod files;
+mod jobs;
 mod options;
 mod reports;
 #[cfg(target_os = "linux")]

@@ -1,6 +1,7 @@
 //! The pages for people, as a browser without a script has them. `.ci/console` walks them in a real one.
 
 mod actions;
+mod consumers;
 mod diagnoses;
 mod filters;
 mod hostile;

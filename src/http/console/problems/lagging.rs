@@ -52,7 +52,8 @@ pub(super) fn explain(group: &GroupTotals, minutes: &[TrendPoint], cause: Option
     html! {
         (activity(group, minutes, cause))
         @if let Some(at) = group.next_retry_at {
-            " A retry delay is holding back " (counted(group.retrying, "partition")) ". The next retry is at " (moment(at)) "."
+            " A retry delay is holding back " @if !group.is_ordered { "some messages of " }
+            (counted(group.retrying, "partition")) ". The next retry is at " (moment(at)) "."
         }
     }
 }
@@ -74,7 +75,8 @@ fn activity(group: &GroupTotals, minutes: &[TrendPoint], cause: Option<&String>)
             @if span.delivered > 0 { "the group received " (counted(span.delivered, "message")) " but sent no acks." }
             @else { "the group received no messages and sent no acks." }
             @if group.leases > 0 { " Its consumers now hold " (counted(group.leases, "lease")) "." }
-            @else if group.retrying < group.lagging { " Check that its consumers are running." }
+            @else if group.consumers.waiting > 0 { " It has " (counted(group.consumers.waiting, "waiting consumer")) "." }
+            @else if group.retrying < group.lagging || !group.is_ordered { " Check that its consumers are running." }
         };
     }
     latest.truncate(RECENT_MINUTES);

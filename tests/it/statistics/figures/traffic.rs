@@ -122,6 +122,7 @@ async fn what_producers_and_consumers_do_is_counted_once() {
         ("queen_process_ack_messages_total", is(18)),
         ("regent_ack_items_total{result=success}", is(17)),
         ("regent_ack_items_total{result=failure}", is(1)),
+        ("regent_ack_late_total", is(0)),
         ("regent_ack_hits_total", is(2)),
         ("regent_ack_misses_total{reason=signal}", is(2)),
         ("regent_ack_misses_total{reason=partial}", is(1)),
@@ -163,4 +164,17 @@ async fn what_producers_and_consumers_do_is_counted_once() {
         ("regent_loop_passes_total{result=failed}", is(0)),
     ];
     shows(client, &requests).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_ack_after_its_lease_is_counted() {
+    let stand = Stand::with(&[]).await;
+    let client = &stand.client;
+    client.push_ids("q", "p", ["a", "b"]).await;
+    let pop = || Pop::queue("q").group("g").all().batch(2);
+    let (late, timely) = (client.pop(&pop().lease(1)).await, client.pop(&pop().wait_ms(30_000)).await);
+    for popped in [late, timely] {
+        client.ack("g", popped.items("completed")).await;
+    }
+    shows(client, &[("regent_ack_late_total", is(2))]).await;
 }

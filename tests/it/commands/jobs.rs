@@ -1,0 +1,56 @@
+//! The commands with independent jobs: idle workers, unordered queues, and paused groups.
+
+use serde_json::json;
+use tokio::io::{AsyncBufReadExt, BufReader};
+
+use super::{answers, command, says, script};
+use crate::harness::{PATIENCE, TestBroker, eventually};
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn idle_workers_are_explained() {
+    let broker = TestBroker::start().await;
+    broker.push_ids("q", "p", ["a", "b", "c"]).await;
+    let mut child = command(&broker, &["consume", "q", "-g", "g", "-c", "3", "--exec", "sleep 60"]).spawn().unwrap();
+    let mut lines = BufReader::new(child.stderr.take().unwrap()).lines();
+    let advice =
+        async { while !lines.next_line().await.unwrap().unwrap().contains("regent queue q --set ordered=false") {} };
+    tokio::time::timeout(PATIENCE, advice).await.unwrap();
+    eventually(PATIENCE, async || {
+        let said = says(&broker, 0, &["group", "g"]).await;
+        said.contains("2 waiting, 1 holding leases") && said.contains("ordered=false")
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn receipts_and_lease_renewal_work_without_order() {
+    let broker = TestBroker::start().await;
+    broker.configure("q", json!({ "ordered": false })).await;
+    broker.push_ids("q", "p", ["a", "b", "c"]).await;
+    let (first, second) = (answers(&broker, &["pop", "q"]).await, answers(&broker, &["pop", "q"]).await);
+    says(&broker, 0, &["ack", second["receipt"].as_str().unwrap()]).await;
+    says(&broker, 0, &["ack", first["receipt"].as_str().unwrap(), "--status", "retry"]).await;
+    let said = says(&broker, 0, &["consume", "q", "-c", "2", "-n", "2", "--lease", "3s", "--exec", "sleep 4"]).await;
+    assert_eq!(said, "2 completed, 0 failed\n");
+    script(&broker, &[(0, "lag", "No consumer group is lagging")]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn one_group_is_paused_and_resumed() {
+    let broker = TestBroker::start().await;
+    broker.push_ids("q", "p", ["first", "second"]).await;
+    broker.db.age_queue("q", 100).await;
+    let steps = [
+        (0, "pop q -g g --ack", "first"),
+        (0, "group g --pause --dry-run", "Would pause"),
+        (4, "lag --max 5", "q"),
+        (2, "group pause g", "regent group g --pause"),
+        (1, "group other --pause", "not found"),
+        (0, "group g --pause", "Paused consumer group g on q"),
+        (0, "lag --max 5", "g (paused)"),
+        (0, "pop q -g g", "No messages"),
+        (0, "group g -q q --resume", "Resumed"),
+        (0, "pop q -g g", "second"),
+    ];
+    script(&broker, &steps).await;
+}
