@@ -107,7 +107,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "A message is redelivered again and again and blocks its partition ({{ $labels.instance }}{{ with $labels.cell }} in {{ . }}{{ end }})"
+          summary: "A message is redelivered again and again and may block its partition ({{ $labels.instance }}{{ with $labels.cell }} in {{ . }}{{ end }})"
           runbook: docs/runbooks.md#regentpartitionstuck
       - alert: RegentDeadLetters
         expr: increase(regent_dead_letters_total[10m]) > 0
