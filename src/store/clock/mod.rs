@@ -41,7 +41,7 @@ impl Repair {
     }
 }
 
-/// An SQL condition that `time` is in the future.
+/// An SQL condition that `time` is in the future. `infinity` means "never", and does not come from a clock.
 fn is_future(time: &str) -> String {
-    format!("{time} > clock_timestamp() + interval '{} seconds'", TOLERANCE.num_seconds())
+    format!("nullif({time}, 'infinity') > clock_timestamp() + interval '{} seconds'", TOLERANCE.num_seconds())
 }

@@ -97,7 +97,7 @@ pub const STORED_TIMES: &[StoredTime] = &[
         .only_if(concat!("r.horizon = 'infinity' AND", tenant_works!())),
     StoredTime::internal("log_age_lists", "oldest_at", "oldest_at = now()"),
     StoredTime::internal("retention_rechecks", "queued_at", "queued_at = now()"),
-    StoredTime::internal("retention_queues", "nullif(check_at, 'infinity')", "check_at = now()"),
+    StoredTime::internal("retention_queues", "check_at", "check_at = now()"),
 ];
 
 impl Store {
