@@ -105,18 +105,9 @@ REVOKE ALL ON FUNCTION queen.owns_group, queen.ack_deliveries, queen.ack_deliver
 
 -- The two entry points gain one branch each.
 CREATE OR REPLACE FUNCTION queen.ack(lease_id text)
-    RETURNS bigint
-    LANGUAGE plpgsql
-    SECURITY DEFINER
-    SET search_path TO 'pg_catalog', 'pg_temp'
-    SET enable_indexscan TO 'on'
-    SET enable_tidscan TO 'on'
-    SET enable_nestloop TO 'on'
-    SET enable_seqscan TO 'off'
-    SET enable_bitmapscan TO 'off'
-    SET jit TO 'off'
-    SET plan_cache_mode TO 'force_generic_plan'
-AS $$
+RETURNS bigint LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp
+SET enable_indexscan = on SET enable_tidscan = on SET enable_nestloop = on
+SET enable_seqscan = off SET enable_bitmapscan = off SET jit = off SET plan_cache_mode = force_generic_plan AS $$
 DECLARE
     partitions bigint[] := queen.lease_partitions(lease_id);
     owner uuid := coalesce((SELECT r.tenant FROM queen.tenant_roles r WHERE r.role = session_user), queen.tenant_without_entry());
@@ -148,6 +139,9 @@ BEGIN
         PERFORM queen.move_cursor(held.partition_id, held.group_id, held.batch_end, 0, true, false, NULL);
         leased := leased + 1;
         completed := completed + held.batch_end - held.committed;
+        IF held.batch_end > held.committed + 1 THEN
+            completed := completed - cardinality(queen.hidden_offsets(held.partition_id, held.group_id, held.committed + 1, held.batch_end));
+        END IF;
     END LOOP;
     IF leased < cardinality(partitions) THEN
         -- If this transaction ended the lease on no partition, it repeats one that has already committed.
@@ -165,9 +159,7 @@ BEGIN
 END $$;
 
 CREATE OR REPLACE FUNCTION queen.ack_message(lease_id text, transaction_id text, status text, reason text, partition_id text, delay_ms bigint)
-    RETURNS boolean
-    LANGUAGE plpgsql
-AS $$
+RETURNS boolean LANGUAGE plpgsql AS $$
 DECLARE
     partitions bigint[] := queen.lease_partitions(lease_id);
     owner uuid := coalesce((SELECT r.tenant FROM queen.tenant_roles r WHERE r.role = session_user), queen.tenant_without_entry());
@@ -178,6 +170,7 @@ DECLARE
     policy record;
     target bigint;
     is_over boolean := true;
+    skips_messages boolean;
     has_gap boolean := false;
 BEGIN
     IF transaction_id IS NULL OR transaction_id = '' OR octet_length(transaction_id) > 1024 THEN
@@ -222,9 +215,11 @@ BEGIN
     hash := queen.xxh3(convert_to(transaction_id, 'UTF8'));
     -- A conflating lease delivered only its last message.
     target := queen.first_offset_of(partition_key, hash, CASE WHEN policy.conflation THEN held.batch_end ELSE held.committed + 1 END, held.batch_end);
+    skips_messages := target > held.committed + 1 AND NOT policy.conflation
+        AND target > held.committed + 1 + cardinality(queen.hidden_offsets(partition_key, held.group_id, held.committed + 1, target - 1));
     -- If the id was already acknowledged in this batch and is not the next message, the call is a repeat. It must not skip ahead to
     -- a later message with the same id.
-    IF target IS NULL OR target > held.committed + 1 AND NOT policy.conflation THEN
+    IF target IS NULL OR skips_messages THEN
         IF (queen.offsets_of(partition_key, hash, coalesce(held.attempt_start, held.committed), held.committed)).lowest IS NOT NULL THEN
             RAISE EXCEPTION 'already committed: the cursor moved past this message before this ack' USING ERRCODE = 'QL002';
         ELSIF target IS NULL THEN
@@ -239,7 +234,7 @@ BEGIN
     ELSIF status = 'retry' OR status = 'failed' AND held.batch_retry_count < policy.retry_limit THEN
         -- Earlier messages that are not acknowledged will be delivered again. The caller may have applied their effects and may count
         -- on queen.ack(lease_id) to complete them, so that call must fail and roll the transaction back.
-        has_gap := target > held.committed + 1 AND NOT policy.conflation;
+        has_gap := skips_messages;
         IF has_gap THEN
             PERFORM set_config('queen.leases_with_gaps', concat(current_setting('queen.leases_with_gaps', true), lease_id::uuid), true);
         END IF;
