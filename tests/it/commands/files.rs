@@ -103,7 +103,7 @@ async fn a_file_is_checked_first_and_a_pipe_reports_how_far_it_came() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_delay_applies_to_every_record() {
     let broker = TestBroker::start().await;
-    piped(&broker, 0, &["push", "q", "--delay", "1h"], "1 2".as_bytes()).await;
+    piped(&broker, 0, &["push", "q", "--delay", "1h"], "1\n2\n".as_bytes()).await;
     let delayed = "SELECT count(*) FROM queen.timers WHERE deliver_at - created_at BETWEEN '60 min' AND '61 min'";
     assert_eq!(sqlx::query_scalar::<_, i64>(delayed).fetch_one(&broker.db.pool).await.unwrap(), 2);
 }

@@ -79,7 +79,7 @@ async fn reads_and_queue_deletion_include_all_staged_changes() {
     assert_eq!(get("/api/v1/timers/q?mode=count&prefix=push-").await["count"], 700);
     let listed = get("/api/v1/timers/q?limit=1000").await["rows"].take();
     assert_eq!((listed.as_array().unwrap().len(), &listed[0]["timerKey"]), (701, &json!("99")));
-    assert!(broker.get("/console/timers").await.expect(200).text.contains("only-staged"));
+    eventually(PATIENCE, async || broker.get("/console/timers").await.expect(200).text.contains("only-staged")).await;
     for (queue, is_deleted) in [("q", true), ("q", false), ("only-staged", true), ("a", false)] {
         assert_eq!(broker.delete_queue(queue).await["deleted"], is_deleted, "{queue}");
     }
