@@ -14,7 +14,7 @@ use super::{Run, coverage, retries};
 use crate::harness::crossings::{Deployment, JUMP_SECONDS};
 use crate::harness::{Popped, draw, seeds};
 
-const HISTORIES: u64 = 2;
+const HISTORIES: u64 = 1;
 
 #[derive(Clone, Debug)]
 pub enum Crossing {

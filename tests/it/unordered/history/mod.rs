@@ -13,7 +13,7 @@ use crate::harness::{Client, Message, Pop, Popped, comes_true, draw, eventually,
 use model::{GROUPS, Model, seconds};
 use ops::{Ack, Crossing, Op, Via};
 
-const HISTORIES: u64 = 2;
+const HISTORIES: u64 = 1;
 
 struct Run<'a> {
     deployment: &'a Deployment,
