@@ -39,6 +39,8 @@ const OWN: &[(&str, &str)] = &[
     ("GET", "/readyz"),
     ("GET", "/api/v1/resources/partitions"),
     ("DELETE", "/api/v1/resources/queues"),
+    ("POST", "/api/v1/consumer-groups/{group}/queues/{queue}/pause"),
+    ("POST", "/api/v1/consumer-groups/{group}/queues/{queue}/resume"),
     ("POST", "/api/v1/resources/queues/{queue}/pause"),
     ("POST", "/api/v1/resources/queues/{queue}/resume"),
     ("POST", "/api/v1/fetch/offsets"),
