@@ -3,6 +3,7 @@
 pub mod ack;
 pub mod consume;
 mod lease;
+mod needed_files;
 pub mod pop;
 mod program;
 mod receipt;

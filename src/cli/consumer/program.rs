@@ -2,7 +2,7 @@
 
 use std::os::fd::AsFd;
 use std::os::unix::fs::PermissionsExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::time::Duration;
 
@@ -13,12 +13,11 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 use super::Message;
+use super::needed_files::{is_literal, needed_files};
 use super::supervisor::handle::Supervisor;
 use super::supervisor::{Deadline, Exit, Job, SHELL};
 use crate::cli::output::{CliResult, Failure, escape_controls};
 
-/// Programs whose first argument is a script. They report a missing script with an ordinary exit code.
-const INTERPRETERS: [&str; 9] = ["sh", "bash", "dash", "zsh", "python", "node", "ruby", "perl", "php"];
 /// The number of bytes that Linux reads from the start of a script to find its `#!` line.
 const SHEBANG_BYTES_MAX: u64 = 256;
 /// How long to wait for the state of standard output. A pipe that is merely full reports none.
@@ -37,7 +36,7 @@ pub struct Program<'a> {
     is_text: bool,
     timeout: Option<Duration>,
     /// The files that the command names and needs. While one is missing, a failure is not the message's fault.
-    files: Vec<&'a str>,
+    files: Vec<PathBuf>,
 }
 
 /// The result of running the program for one message.
@@ -50,15 +49,11 @@ pub enum Ended {
 
 impl<'a> Program<'a> {
     pub fn new(command: &'a str, queue: &'a str, is_text: bool, timeout: Option<Duration>) -> Program<'a> {
-        // Words after a redirection may be output files, which can come and go.
-        let before_output = command.split(['>', '|']).next().unwrap_or_default();
-        let words = before_output.split_whitespace().map(|word| word.trim_matches(['"', '\'', ';']));
-        let files = words.filter(|word| Path::new(word).exists()).chain(script(command)).collect();
-        Program { command, queue, is_text, timeout, files }
+        Program { command, queue, is_text, timeout, files: needed_files(command) }
     }
 
-    fn missing_file(&self) -> Option<&str> {
-        self.files.iter().copied().find(|file| !Path::new(file).exists())
+    fn missing_file(&self) -> Option<String> {
+        self.files.iter().find(|file| !file.exists()).map(|file| file.display().to_string())
     }
 
     /// Checks that the program exists. A mistyped name would otherwise turn the whole queue into dead letters.
@@ -138,7 +133,9 @@ impl<'a> Program<'a> {
         }
         // Shells, `env` and the dynamic linker use these codes for "not executable" and "not found".
         if matches!(exit, Exit::Code(126 | 127)) {
-            return Err(cannot_run(&reason));
+            let id = escape_controls(&message.transaction_id);
+            let advice = format!("If message {id} itself is the cause, append `|| exit 1` to --exec to fail it.");
+            return Err(cannot_run(&reason).and(&advice));
         }
         if is_output_closed().await { Err(Failure::Closed) } else { Ok(Ended::Failed { reason, by_signal }) }
     }
@@ -146,19 +143,6 @@ impl<'a> Program<'a> {
 
 fn cannot_run(why: &str) -> Failure {
     Failure::Failed(format!("Stopped, because the program cannot run ({why}). The message will be delivered again."))
-}
-
-/// Whether a word has no quotes, variables or operators, which only the shell can interpret.
-fn is_literal(word: &str) -> bool {
-    word.chars().all(|c| c.is_alphanumeric() || "._-+/".contains(c))
-}
-
-/// Returns the script of a command such as `python3 charge.py`.
-fn script(command: &str) -> Option<&str> {
-    let mut words = command.split_whitespace().skip_while(|word| *word == "exec");
-    let name = words.next()?.rsplit('/').next()?.trim_end_matches(|c: char| c.is_ascii_digit() || c == '.');
-    let is_file = |word: &&str| is_literal(word) && !word.starts_with('-') && Path::new(word).extension().is_some();
-    words.next().filter(is_file).filter(|_| INTERPRETERS.contains(&name))
 }
 
 /// Whether the reader of standard output has gone, as after `| head`. Every program that prints would then fail.

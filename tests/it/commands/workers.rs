@@ -96,6 +96,27 @@ async fn a_program_that_cannot_run_stops_the_command_and_fails_no_message() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_removed_script_is_noticed_however_the_command_names_it() {
+    let (broker, folder) = (TestBroker::start().await, tempfile::tempdir().unwrap());
+    broker.configure("q", json!({"retryLimit": 0})).await;
+    broker.push_ids("q", "p", numbered("m", 0..3)).await;
+    let app = folder.path().join("app");
+    fs::create_dir(&app).unwrap();
+    let path = format!("{}:{}", std::env::var("PATH").unwrap(), app.display());
+    for (group, program) in
+        [("a", "cd app && sh job.sh"), ("b", "cat | sh app/job.sh"), ("c", r#"sh "$APP"/job.sh"#), ("d", "bash job.sh")]
+    {
+        fs::write(app.join("job.sh"), r#"rm "$APP/job.sh""#).unwrap();
+        let line = ["consume", "q", "-g", group, "-n", "3", "--exec", program];
+        let mut worker = command(&broker, &line);
+        worker.current_dir(folder.path()).env("APP", &app).env("PATH", &path);
+        let said = printed(&worker.output().await.unwrap(), 1, &line);
+        assert!(said.contains("1 completed, 0 failed") && said.contains("no longer exists"), "{said}");
+    }
+    assert!(broker.db.dead_letters().await.is_empty());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_waiting_pop_continues_after_a_proxy_has_closed_its_connection() {
     let (broker, listener) = (TestBroker::start().await, TcpListener::bind("127.0.0.1:0").await.unwrap());
     broker.push_ids("q", "p", ["late"]).await;
