@@ -289,14 +289,16 @@ impl Spool {
         }
         let is_taken = {
             let _sequence = self.inner.sequence.lock();
+            // The drain recognizes the records of one request by these two times.
             let now = chrono::Utc::now();
+            let database_us = self.inner.clock.convert(now.timestamp_micros());
             for (record, index) in groups.iter_mut().flat_map(|group| &mut group.records).zip(admitted_indexes) {
                 let header = &mut record.header;
                 if header.tried.is_none() {
                     header.id = Uuid::now_v7();
                 }
                 header.accepted_ms = now.timestamp_millis();
-                header.accepted_database_us = self.inner.clock.convert(now.timestamp_micros());
+                header.accepted_database_us = database_us;
                 outcomes[index] = Ok(header.id);
             }
             self.inner.commands.try_send(WriterCommand::Write(groups)).is_ok()
