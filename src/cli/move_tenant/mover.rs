@@ -170,6 +170,9 @@ impl Mover<'_> {
 
     /// Copies the tenant's data while the tenant stays in use. Returns the move id for copying the last changes.
     async fn copy(&self, copier: &mut Copier<'_>, current: &mut Option<Uuid>) -> CliResult<Uuid> {
+        if current.is_none() {
+            copier.check_versions().await?;
+        }
         let id = self.renew_id(current).await?;
         phase("copy: copying the tenant while it works");
         let id = self.catch_up(copier, id, current).await?;

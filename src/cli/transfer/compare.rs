@@ -150,6 +150,15 @@ impl<'a> Cells<'a> {
         broker.call(Method::POST, &format!("{}/digests", self.base), Some(selection.to_string())).await
     }
 
+    /// Fails unless both cells have the same record types.
+    pub async fn check_kinds(&self) -> CliResult {
+        // An unused tenant id has nothing to hash.
+        let unused = Cells::new(self.source, self.target, Uuid::new_v4());
+        let (source, target) =
+            tokio::try_join!(unused.digests(self.source, json!({})), unused.digests(self.target, json!({})))?;
+        differ(&source, &target, |_, _| false).map(drop)
+    }
+
     /// Hashes the tenant's data in both cells. Partitions that are unchanged since the copy round `last` are skipped.
     pub async fn compare(&self, last: Option<&LastPass>) -> CliResult<Comparison> {
         let last = last.and_then(|last| Some((&last.comparison, last.written.as_ref()?)));

@@ -12,7 +12,7 @@ use serde_json::value::RawValue;
 use uuid::Uuid;
 
 use super::compare::{Cells, Comparison, LastPass, affects_all_partitions, is_per_partition};
-use super::wire::{Download, chunk_bytes, upload};
+use super::wire::{Download, Retry, chunk_bytes, upload};
 use crate::broker::transfer::copy::Difference;
 use crate::cli::client::{Broker, query};
 use crate::cli::output::CliResult;
@@ -61,6 +61,15 @@ struct Run<'a> {
 impl<'a> Copier<'a> {
     pub fn new(source: &'a Broker, target: &'a Broker, tenant: Uuid) -> Copier<'a> {
         Copier { cells: Cells::new(source, target, tenant), passes: 0, last: None }
+    }
+
+    /// Fails if the cells run versions that cannot exchange their records. This needs no move to have begun.
+    pub async fn check_versions(&self) -> CliResult {
+        let mut retry = Retry::default();
+        while let Err(failure) = self.cells.check_kinds().await {
+            retry.after(failure).await?;
+        }
+        Ok(())
     }
 
     /// Has the target cell verify the copied messages in `selection` and delete damaged ones. Returns true if all are

@@ -352,3 +352,17 @@ async fn a_step_checks_its_own_conditions() {
     done(&a, DEFAULT, "finish", &id).await;
     step(&a, DEFAULT, json!({"step": "resume", "id": id})).await.expect(409);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_move_from_a_cell_with_other_record_types_is_refused_before_it_begins() {
+    let respond = async |uri: axum::http::Uri| match uri.path().rsplit('/').next() {
+        Some("state") => r#"{"cell": "older", "hasData": true, "asynchronousStandbys": false, "obstacles": []}"#,
+        _ => r#"{"mark": "", "kinds": [{"kind": "queue", "digests": ""}], "bodyBytesMax": 65536}"#,
+    };
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let (a, b) = (Client::new(listener.local_addr().unwrap()), cell(|_| ()).await);
+    tokio::spawn(axum::serve(listener, axum::Router::new().fallback(respond)).into_future());
+    let operator = Operator::new(&[&a, &b], DEFAULT);
+    operator.run(["a", "b"], ROUTED, 1, "to the same version").await;
+    assert_eq!(standing(&b, DEFAULT).await["state"], Value::Null);
+}
