@@ -14,7 +14,7 @@ use uuid::Uuid;
 
 use super::Transfers;
 use super::encode::Encoder;
-use super::format::{FORMAT, Header, Trailer, VERSION};
+use super::format::{FIRST_VERSION, FORMAT, Header, Trailer, VERSION};
 use super::payloads::key_check;
 use crate::broker::concurrency::long_work;
 use crate::broker::concurrency::memory::{Held, Memory, Purpose};
@@ -79,9 +79,10 @@ impl Transfers {
             }
             snapshot.renew().await?;
         }
+        let version = if snapshot.needs_second_format().await? { VERSION } else { FIRST_VERSION };
         let header = Header {
             format: FORMAT.to_owned(),
-            version: VERSION,
+            version,
             id: Uuid::now_v7(),
             exported_at: Utc::now().to_rfc3339_opts(SecondsFormat::Micros, true),
             broker_version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -89,7 +90,6 @@ impl Transfers {
             queue: queue.map(str::to_owned),
             decrypted: decrypts,
             key_check: key_check(&self.encryption).filter(|_| !decrypts),
-            portable_state_keys: true,
         };
         Ok(Some(self.stream(snapshot, tenant, Selection::File(header), slot)))
     }

@@ -8,8 +8,10 @@ use uuid::Uuid;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 pub(super) const FORMAT: &str = "regent-export";
-/// The version of the export format that this broker writes. The broker can also import all earlier versions.
-pub(super) const VERSION: u64 = 1;
+/// The latest version of the export format. The broker can also import all earlier versions.
+pub(super) const VERSION: u64 = 2;
+/// The version that release 0.3 reads. It is still written for data that needs nothing newer.
+pub(super) const FIRST_VERSION: u64 = 1;
 /// The value of the `type` field in an export line that holds a message.
 pub const MESSAGE: &str = "message";
 pub(super) const HASHES: &str = "hashes";
@@ -34,9 +36,6 @@ pub(super) struct Header {
     pub decrypted: bool,
     /// A fixed text encrypted with the exporting broker's key, so that an importer can check that it has the same key.
     pub key_check: Option<String>,
-    /// Whether the keys of stream state have a placeholder for the id of their partition. Older brokers wrote the id.
-    #[serde(default)]
-    pub portable_state_keys: bool,
 }
 
 impl Header {

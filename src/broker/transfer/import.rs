@@ -8,7 +8,7 @@ use std::time::Duration;
 use uuid::Uuid;
 
 use super::apply::{Origin, apply, bad_data};
-use super::format::{Counts, Header, MESSAGE, Trailer, extend_checksum};
+use super::format::{Counts, FIRST_VERSION, Header, MESSAGE, Trailer, extend_checksum};
 use super::parse::Parser;
 use super::payloads::{Rekeying, has_same_key};
 use super::{Part, Transfers};
@@ -84,7 +84,9 @@ impl Transfers {
             return Err(BrokerError::Invalid("line 1: the name of the queue is invalid".into()));
         }
         // An older broker would fire the timers of an incomplete import, and apply retention to its messages.
-        let older = self.store.cell_facts(tenant).await?.older_brokers.join(", ");
+        let facts = self.store.cell_facts(tenant).await?;
+        let older = if header.version == FIRST_VERSION { facts.brokers_without_imports } else { facts.older_brokers };
+        let older = older.join(", ");
         if !older.is_empty() {
             return Err(BrokerError::Invalid(format!(
                 "these brokers are too old for imports, so upgrade or stop them: {older}"
@@ -193,7 +195,7 @@ impl Transfers {
         if let Some((trailer, checksum)) = applied.end {
             verify(trailer, checksum, &parser.counts, to)
                 .map_err(|why| BrokerError::Invalid(format!("line {}: {why}", parser.lines)))?;
-            if !header.portable_state_keys {
+            if header.version == FIRST_VERSION {
                 writer.replace_partition_ids().await?;
             }
             published = Some(self.publish(&mut writer, to, &parser.counts).await?);

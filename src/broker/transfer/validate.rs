@@ -125,7 +125,6 @@ impl Fields<'_> {
     }
 
     fn check_timer(&self) -> Result<(), String> {
-        require(self.queue.as_deref() != Some(""), "queue must not be empty")?;
         if !(1..=TIMER_KEY_BYTES_MAX).contains(&self.key.len()) {
             return Err(format!("key must have 1 to {TIMER_KEY_BYTES_MAX} bytes"));
         }

@@ -101,6 +101,17 @@ impl Snapshot {
         sqlx::query_as(sql).bind(self.tenant.0).bind(&self.queue).fetch_one(&mut self.connection).timed(READING).await
     }
 
+    /// Whether a broker that knows only the first export format would misread the data. It would ignore the newer queue
+    /// options, and store the placeholders in state keys as they are.
+    pub async fn needs_second_format(&mut self) -> StoreResult<bool> {
+        let sql = "SELECT EXISTS (SELECT FROM queen.queues WHERE tenant = $1 AND ($2::text IS NULL OR name = $2) \
+               AND (was_unordered OR max_concurrency > 0 OR max_messages_per_second > 0 OR paused_groups <> '{}')) \
+             OR $2 IS NULL AND EXISTS (SELECT FROM queen.stream_queries s, \
+               LATERAL (SELECT FROM queen.stream_shards WHERE state_id = s.state_id LIMIT 1) h WHERE s.tenant = $1)";
+        let query = sqlx::query_scalar(sql).bind(self.tenant.0).bind(&self.queue);
+        query.fetch_one(&mut self.connection).timed(READING).await
+    }
+
     /// Streams the records of type `kind` that match `filter`.
     pub fn records<'a>(&'a mut self, kind: &Kind, filter: Filter<'a>) -> BoxStream<'a, StoreResult<Record>> {
         let query = sqlx::query_as(AssertSqlSafe(kind.read(filter))).bind(self.tenant.0).bind(self.queue.clone());

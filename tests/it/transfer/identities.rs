@@ -16,7 +16,7 @@ async fn state_keys_get_the_new_id_of_their_partition() {
     let source = keyed().await;
     let (original, _) = store_window(&source, 30).await;
     let file = export(&source, &[]).await;
-    let older = edited(&file, "header", "portableStateKeys", json!(false));
+    let older = edited(&file, "header", "version", json!(1));
     for file in [edited(&older, "streamState", "key", json!(original)), file] {
         let target = keyed().await;
         // Test databases are copies of one template, so their first partitions have the same id.

@@ -85,7 +85,7 @@ fn require(condition: bool, otherwise: &str) -> Result<(), MoveError> {
 fn older_brokers(facts: &CellFacts) -> Option<String> {
     let names = facts.older_brokers.join(", ");
     (!names.is_empty())
-        .then(|| format!("These brokers run a version that cannot move tenants: {names}. Upgrade or stop them."))
+        .then(|| format!("These brokers are too old to take part in a move: {names}. Upgrade or stop them."))
 }
 
 fn spool_obstacle(spool: &SpoolRow, problem: &str) -> String {
