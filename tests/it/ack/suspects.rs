@@ -128,6 +128,24 @@ async fn a_suspect_does_not_wait_for_a_full_batch() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_suspect_of_an_unordered_queue_does_not_wait_for_a_full_batch() {
+    let broker = TestBroker::start().await;
+    broker.configure("q", json!({ "ordered": false, "maxDeliveries": 3, "minPopWaitTime": 2000 })).await;
+    broker.push_ids("q", "p", ["m0", "m1"]).await;
+    assert_eq!(broker.pop(&named("q", "p")).await.messages.len(), 2);
+    broker.db.execute("UPDATE queen.deliveries SET due_at = now()").await;
+    broker.db.execute("UPDATE queen.log_consumers SET next_due = '-infinity'").await;
+    let process = BrokerProcess::on(&broker.db.url).await;
+    let client = process.client();
+    for _ in 0..2 {
+        let popped = client.pop(&Pop::queue("q").group(GROUP).batch(100).wait_ms(30_000)).await;
+        assert_eq!(popped.messages.len(), 1);
+        complete(&client, &popped).await;
+    }
+    assert_eq!(client.metric("queen_pop_fill_wait_total").await, 0.0);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_consumer_that_dies_while_it_reads_the_response_counts() {
     let broker = TestBroker::start().await;
     broker.configure("q", json!({ "maxDeliveries": 2 })).await;
