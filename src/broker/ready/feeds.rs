@@ -15,9 +15,9 @@ use crate::store::messages::partition_pages::{PartitionCandidate, Unscanned};
 
 impl ReadyIndex {
     /// Returns the group's in-memory state, creating it if needed. Unlike [`ReadyIndex::group`], it does not start the
-    /// scan for partitions with messages, so the caller must do that for a new group.
+    /// scan for partitions with messages.
     pub fn group_without_scan(&self, queue: QueueId, id: GroupId) -> Arc<ReadyGroup> {
-        self.entry(queue, id).0
+        self.entry(queue, id)
     }
 
     /// Initializes the in-memory state of `groups` from `candidates`, which lists the first `each` partitions for every

@@ -125,6 +125,8 @@ pub struct ReadyGroup {
     /// The part of the queue that the initial search for partitions with messages has not read yet.
     unscanned: tokio::sync::Mutex<Unscanned>,
     seeded: AtomicBool,
+    /// Whether the background task for the initial search has been started.
+    has_scan_task: AtomicBool,
     /// Set when a query reveals that the consumer group was deleted without this broker being notified.
     gone: AtomicBool,
     used_seconds: AtomicU64,
@@ -150,27 +152,30 @@ impl ReadyIndex {
         }
     }
 
-    /// Returns a consumer group's state. If this broker was not tracking the group yet, this also starts a search for
+    /// Returns a consumer group's state. The first call also starts a search for
     /// the partitions that have messages for it.
     pub fn group(&self, queue: QueueId, id: GroupId) -> Arc<ReadyGroup> {
-        let (group, is_new) = self.entry(queue, id);
-        if is_new {
+        let group = self.entry(queue, id);
+        if !group.is_scanned() {
             self.start_scan(&group);
         }
         group
     }
 
-    /// Returns a consumer group's state, and whether it is new. Create the state before searching the database for its
+    /// Returns a consumer group's state. Create the state before searching the database for its
     /// messages, so that a push that the search misses is still recorded.
-    fn entry(&self, queue: QueueId, id: GroupId) -> (Arc<ReadyGroup>, bool) {
+    fn entry(&self, queue: QueueId, id: GroupId) -> Arc<ReadyGroup> {
         let now = self.inner.epoch.elapsed().as_secs();
-        let (group, is_new) = self.inner.groups.get_or_create(id, || ReadyGroup::new(queue, id, now));
+        let (group, _) = self.inner.groups.get_or_create(id, || ReadyGroup::new(queue, id, now));
         group.used_seconds.store(now, Ordering::Relaxed);
-        (group, is_new)
+        group
     }
 
     /// Spawns the initial search of the queue for partitions that have messages for this consumer group.
     fn start_scan(&self, group: &Arc<ReadyGroup>) {
+        if group.has_scan_task.swap(true, Ordering::Relaxed) {
+            return;
+        }
         let (index, seeding) = (self.clone(), group.clone());
         tokio::spawn(async move {
             while let Ok(false) = index.seed_page(&seeding).await {
@@ -460,6 +465,7 @@ impl ReadyGroup {
             state: Mutex::default(),
             unscanned: tokio::sync::Mutex::default(),
             seeded: AtomicBool::new(false),
+            has_scan_task: AtomicBool::new(false),
             gone: AtomicBool::new(false),
             used_seconds: AtomicU64::new(now),
             width: Mutex::default(),

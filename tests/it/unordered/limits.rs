@@ -76,3 +76,16 @@ async fn a_paused_group_gets_nothing_while_the_others_continue() {
         assert!(popped.iter().all(|popped| !popped.is_empty()));
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_busy_partition_does_not_hide_the_backlog_after_a_pop_of_a_named_partition() {
+    let broker = with_partitions(json!({ "maxConcurrency": 3 })).await;
+    assert!(!broker.pop(&Pop::partition("jobs", "p0").group(GROUP).all()).await.is_empty());
+    eventually(PATIENCE, async || {
+        broker.push(json!([{ "queue": "jobs", "partition": "busy", "payload": 0 }])).await;
+        let popped = broker.pop(&take(1).wait_ms(9000)).await;
+        complete(&broker, popped.items("completed")).await;
+        popped.partition != "busy"
+    })
+    .await;
+}
