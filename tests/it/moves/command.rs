@@ -366,3 +366,21 @@ async fn a_move_from_a_cell_with_other_record_types_is_refused_before_it_begins(
     operator.run(["a", "b"], ROUTED, 1, "to the same version").await;
     assert_eq!(standing(&b, DEFAULT).await["state"], Value::Null);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_unordered_queue_moves_with_its_unfinished_messages() {
+    let (a, b) = (cell(|_| ()).await, cell(|_| ()).await);
+    a.configure("jobs", json!({"ordered": false, "leaseTime": 600, "retryDelay": 600_000})).await;
+    a.push_ids("jobs", "p", ["held", "done", "failed", "new"]).await;
+    let pop = Pop::queue("jobs").group("g").all().batch(1);
+    assert_eq!(a.pop(&pop).await.ids(), ["held"]);
+    let (done, failed) = (a.pop(&pop).await, a.pop(&pop).await);
+    // These acks change no record of a cursor.
+    let acks = async {
+        let results = a.ack("g", [done.items("completed"), failed.items("failed")].concat()).await;
+        assert!(results.iter().all(|result| result.success));
+    };
+    move_with_late_change(&a, &b, acks).await;
+    served(&b).await;
+    assert_eq!(b.pop(&pop.batch(9).wait_ms(30_000)).await.ids(), ["held", "new"]);
+}

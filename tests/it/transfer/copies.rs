@@ -5,7 +5,7 @@ use nix::unistd::Pid;
 use regent::broker::transfer::copy::Difference;
 use serde_json::{Value, json};
 
-use super::{DEFAULT_TENANT, export, furnished, keyed, put_key, records};
+use super::{DEFAULT_TENANT, export, furnished, import, keyed, put_key, records};
 use crate::harness::{BrokerProcess, Client, PATIENCE, Pop, TestBroker, eventually, eventually_some, numbered};
 
 const MOVE: &str = "moveId=00000000-0000-0000-0000-000000000007";
@@ -246,4 +246,20 @@ async fn crash_recovery_changes_the_server_of_digests_and_voids_a_mark() {
     kill(Pid::from_raw(process), Signal::SIGKILL).unwrap();
     eventually_some(PATIENCE * 3, async || server().await.filter(|now| *now != before)).await;
     assert_eq!(changes(&client, search).await["partitions"], Value::Null);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_file_keeps_the_state_of_each_message_of_an_unordered_queue() {
+    let (source, target) = (keyed().await, keyed().await);
+    source.configure("jobs", json!({"ordered": false, "leaseTime": 600, "retryDelay": 600_000})).await;
+    source.push_ids("jobs", "p", ["held", "done", "failed", "new"]).await;
+    let pop = Pop::queue("jobs").group("g").all().batch(1);
+    assert_eq!(source.pop(&pop).await.ids(), ["held"]);
+    for status in ["completed", "failed"] {
+        source.ack("g", source.pop(&pop).await.items(status)).await;
+    }
+    import(&target, &[], &export(&source, &["jobs"]).await).await;
+    let popped = target.pop(&pop.batch(9)).await;
+    assert_eq!((popped.ids(), popped.messages[0].delivery_attempt), (vec!["held", "new"], 2));
+    assert_eq!(target.get("/api/v1/resources/queues/jobs/depth?group=g").await.json()["pending"], 3);
 }
