@@ -100,6 +100,7 @@ DECLARE
     demand bigint;
     got int[];
     owners int[];
+    final_pops int[] := '{}';
     amount int;
     postponed int;
     is_suspect boolean;
@@ -107,6 +108,15 @@ DECLARE
     prefers_new boolean;
     holds_lock boolean := false;
 BEGIN
+    -- The change back to `ordered: true` holds this lock from its search for deliveries until it commits.
+    IF NOT pg_try_advisory_xact_lock_shared(1380404567, queue) THEN
+        kind := 'visited';
+        wait := 0.02;
+        FOREACH partition IN ARRAY partitions LOOP
+            RETURN NEXT;
+        END LOOP;
+        RETURN;
+    END IF;
     SELECT q.max_deliveries, q.delayed_processing INTO options
     FROM queen.consumer_groups g, LATERAL (SELECT * FROM queen.queues WHERE id = g.queue_id OFFSET 0) q
     WHERE g.id = reader AND g.queue_id + 0 = queue AND NOT q.ordered AND (NOT g.fenced OR queen.check_queue(queue))
@@ -163,6 +173,12 @@ BEGIN
         END IF;
 
         IF due <= at THEN
+            -- Retention may have deleted many more messages than the loop below reads.
+            IF c.committed + 1 < p.log_start THEN
+                DELETE FROM queen.deliveries WHERE ctid = ANY (ARRAY (
+                    SELECT ctid FROM queen.deliveries WHERE partition_id = partition AND group_id = reader AND log_offset > c.committed
+                        AND log_offset < p.log_start AND coalesce(due_at, at) <= at LIMIT 10000 FOR UPDATE SKIP LOCKED));
+            END IF;
             postponed := 0;
             -- Messages that keep coming back must not starve new ones, which therefore go first in half of the calls.
             prefers_new := handed < p.last_offset AND random() < 0.5;
@@ -244,7 +260,6 @@ BEGIN
             due := NULL;
         END IF;
         owners := '{}';
-        kind := 'leased';
         attempt := 1;
         last := handed;
         FOR n IN 1..pops LOOP
@@ -253,6 +268,13 @@ BEGIN
                 pop := n;
                 first := last + 1;
                 last := last + amount;
+                kind := 'leased';
+                -- With a limit of 1, the first delivery is the last if the pop gets no other message.
+                IF options.max_deliveries = 1 AND amount = 1 AND is_empty[n] THEN
+                    kind := 'alone';
+                    wanted[n] := 1;
+                    final_pops := final_pops || n;
+                END IF;
                 RETURN NEXT;
                 owners := owners || array_fill(n, ARRAY[amount]);
                 wanted[n] := wanted[n] - amount;
@@ -265,8 +287,8 @@ BEGIN
             END IF;
         END LOOP;
         IF last > handed THEN
-            INSERT INTO queen.deliveries (partition_id, group_id, log_offset, lease_id, started_at, due_at)
-            SELECT partition, reader, handed + nth, leases[n], at, at + make_interval(secs => seconds[n])
+            INSERT INTO queen.deliveries (partition_id, group_id, log_offset, lease_id, started_at, due_at, is_final)
+            SELECT partition, reader, handed + nth, leases[n], at, at + make_interval(secs => seconds[n]), n = ANY (final_pops)
             FROM unnest(owners) WITH ORDINALITY AS o (n, nth);
         END IF;
         IF last > handed OR floor > c.committed OR due IS DISTINCT FROM c.next_due THEN
@@ -292,7 +314,8 @@ BEGIN
     END LOOP;
 END $$;
 
--- Pops on other brokers can race with the change back to `ordered: true`. Their unfinished messages are delivered again in order.
+-- Moves a cursor past its finished messages after the change back to `ordered: true`. That change requires that no deliveries are
+-- left. If an imported file has some nevertheless, ordered delivery starts at the first of them.
 CREATE FUNCTION queen.restore_order(partition bigint, reader int) RETURNS boolean LANGUAGE plpgsql AS $$
 DECLARE
     c record;

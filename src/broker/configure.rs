@@ -1,7 +1,7 @@
 //! Refuses changes to a queue that the other brokers, or the queue's present use, do not allow.
 //!
-//! These checks run before the change and take no lock. If a pop races with the change back to ordered delivery,
-//! `queen.restore_order` delivers its unfinished messages again.
+//! These checks run before the change and take no lock. The change back to ordered delivery is checked under a lock,
+//! in `Store::configure_queue`.
 
 use super::Broker;
 use crate::broker::catalog::options::ConfigureRequest;
@@ -14,17 +14,16 @@ impl Broker {
         if !asked.ordered || asked.limits_groups() {
             self.require_upgraded_brokers("setting ordered, maxConcurrency or maxMessagesPerSecond").await?;
         }
-        if !request.names("ordered") {
+        if asked.ordered || !request.names("ordered") {
             return Ok(());
         }
         let facts = self.store.kind_facts(QueueName { tenant, name: &request.queue }).await?;
-        let why = match (asked.ordered, facts.conflating_group, facts.stream_query) {
-            (true, ..) if facts.has_deliveries => "messages are in flight or waiting for a retry".to_owned(),
-            (false, Some(group), _) => format!("the group {group:?} uses conflation"),
-            (false, _, Some(query)) => format!("the stream query {query:?} reads this queue"),
+        let why = match (facts.conflating_group, facts.stream_query) {
+            (Some(group), _) => format!("the group {group:?} uses conflation"),
+            (_, Some(query)) => format!("the stream query {query:?} reads this queue"),
             _ => return Ok(()),
         };
-        Err(BrokerError::Conflict(format!("ordered cannot be set to {} while {why}", asked.ordered)))
+        Err(BrokerError::Conflict(format!("ordered cannot be set to false while {why}")))
     }
 
     pub(super) async fn require_upgraded_brokers(&self, action: &str) -> BrokerResult<()> {

@@ -309,7 +309,9 @@ impl Broker {
             let known = broker.queues.last_id(name);
             // `apply` can still fail on the stored options, because parsing validated the request only against the
             // defaults.
-            let configured = broker.queues.configure(name, |present| request.apply(present)).await;
+            let change = |present| request.apply(present).map_err(|error| BrokerError::Invalid(error.to_string()));
+            let in_flight = "ordered cannot be set to true while messages are in flight or waiting for a retry";
+            let configured = broker.queues.configure(name, change, BrokerError::Conflict(in_flight.to_owned())).await;
             match &configured {
                 Ok(_) => broker.peers.configured(name),
                 Err(_) => broker.forget_options(name, known),
@@ -317,7 +319,7 @@ impl Broker {
             let made = configured.as_ref().ok().and_then(|configured| configured.as_ref().ok()).map(|queue| queue.id);
             made.or(known).into_iter().for_each(|id| broker.ready.reconsider(id));
             broker.ready.wake_named(name);
-            configured?.map_err(|error| BrokerError::Invalid(error.to_string()))
+            configured?
         })
         .await
     }

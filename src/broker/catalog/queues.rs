@@ -169,8 +169,9 @@ impl QueueDirectory {
         &self,
         name: QueueName<&str>,
         change: impl Fn(Option<QueueOptions>) -> Result<QueueOptions, E>,
+        in_flight: E,
     ) -> BrokerResult<Result<Queue, E>> {
-        let configured = self.store.configure_queue(name, change).await;
+        let configured = self.store.configure_queue(name, change, in_flight).await;
         // Invalidate even after an error, because the change may have committed although its response was lost.
         self.rows.forget(&name.to_owned());
         self.label_changes.changed();

@@ -14,11 +14,9 @@ pub enum QueueSwitch {
     History(i32),
 }
 
-/// What decides whether a queue may change between ordered and unordered.
+/// What decides whether a queue may become unordered.
 #[derive(Clone, Debug, sqlx::FromRow)]
 pub struct KindFacts {
-    /// Whether a group has messages that are in flight or waiting for a retry under `ordered: false`.
-    pub has_deliveries: bool,
     pub conflating_group: Option<String>,
     pub stream_query: Option<String>,
 }
@@ -32,9 +30,7 @@ impl Store {
     }
 
     pub async fn kind_facts(&self, queue: QueueName<&str>) -> StoreResult<KindFacts> {
-        let sql = "SELECT coalesce(bool_or(NOT q.ordered AND (SELECT true FROM queen.deliveries \
-                 WHERE group_id = g.id AND due_at IS NOT NULL LIMIT 1)), false) AS has_deliveries, \
-               min(g.name) FILTER (WHERE g.conflation) AS conflating_group, \
+        let sql = "SELECT min(g.name) FILTER (WHERE g.conflation) AS conflating_group, \
                (SELECT min(name) FROM queen.stream_queries WHERE tenant = $1 AND source_queue = $2) AS stream_query \
              FROM queen.queues q, LATERAL (SELECT * FROM queen.consumer_groups WHERE queue_id = q.id OFFSET 0) g \
              WHERE q.tenant = $1 AND q.name = $2";

@@ -223,11 +223,12 @@ impl Store {
     /// Creates the queue, or replaces its options with the result of `change`, which runs under the queue's row lock.
     ///
     /// `change` is called again if another request creates the queue concurrently. If it returns an error, nothing is
-    /// written.
+    /// written. The error `in_flight` is returned if the queue would become ordered while it has unfinished deliveries.
     pub async fn configure_queue<E>(
         &self,
         queue: QueueName<&str>,
         change: impl Fn(Option<QueueOptions>) -> Result<QueueOptions, E>,
+        in_flight: E,
     ) -> StoreResult<Result<QueueRow, E>> {
         loop {
             let mut tx = self.pool.begin().timed("configure").await?;
@@ -239,10 +240,24 @@ impl Store {
                     .timed("configure")
                     .await?;
             let is_there = present.is_some();
+            let unordered = present.as_ref().filter(|row| !row.options.ordered).map(|row| row.id);
             let o = match change(present.map(|row| row.options)) {
                 Ok(options) => options,
                 Err(refused) => return Ok(Err(refused)),
             };
+            if let Some(id) = unordered.filter(|_| o.ordered) {
+                // This waits for running calls of `queen.take_messages`, and later ones lease nothing.
+                let lock = sqlx::query("SELECT pg_advisory_xact_lock(1380404567, $1)").bind(id.0);
+                lock.execute(&mut *tx).timed("configure").await?;
+                let sql = "SELECT EXISTS (SELECT FROM queen.consumer_groups g WHERE g.queue_id = $1 \
+                     AND (SELECT true FROM queen.deliveries WHERE group_id = g.id AND due_at IS NOT NULL LIMIT 1))";
+                let has_deliveries: bool =
+                    sqlx::query_scalar(sql).bind(id.0).fetch_one(&mut *tx).timed("configure").await?;
+                if has_deliveries {
+                    tx.rollback().timed("configure").await?;
+                    return Ok(Err(in_flight));
+                }
+            }
             // For an existing queue, the insert reuses its id, because the column's default would consume a sequence value.
             let row = sqlx::query(
                 "INSERT INTO queen.queues (id, name, namespace, task, lease_time, retry_limit, retry_delay, \

@@ -106,3 +106,14 @@ async fn a_hundred_thousand_messages_can_be_in_flight() {
     complete(&broker, next.items("completed")).await;
     assert_eq!(unfinished(&broker).await, 100_000);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_limit_of_one_delivery_repeats_only_messages_of_a_larger_batch() {
+    let broker = jobs(3, json!({ "maxDeliveries": 1 })).await;
+    assert_eq!(broker.pop(&take(1)).await.ids(), ["m0"]);
+    assert_eq!(broker.pop(&take(2)).await.ids(), ["m1", "m2"]);
+    expire(&broker).await;
+    assert_eq!(broker.pop(&take(9)).await.ids(), ["m1"]);
+    let letters = broker.db.dead_letters().await;
+    assert_eq!((letters.len(), letters[0].transaction_id.as_str()), (1, "m0"));
+}

@@ -2,7 +2,7 @@
 
 use serde_json::json;
 
-use super::{GROUP, any, complete, jobs, merge, take, unfinished};
+use super::{GROUP, any, complete, expire, jobs, merge, take, unfinished};
 use crate::harness::{PATIENCE, TestBroker, eventually};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -58,4 +58,32 @@ async fn delayed_processing_holds_back_young_messages() {
     broker.db.age_queue("jobs", 700).await;
     broker.push_ids("jobs", "Default", ["young"]).await;
     assert_eq!(broker.pop(&take(9)).await.ids(), ["m0", "m1"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_change_back_to_ordered_sees_a_concurrent_pop() {
+    let broker = jobs(2, json!({})).await;
+    complete(&broker, broker.pop(&take(1)).await.items("completed")).await;
+    let pop = "SELECT count(*) FROM queen.consumer_groups g JOIN queen.log_consumers c ON c.group_id = g.id, \
+         queen.take_messages(g.queue_id, g.id, ARRAY[c.partition_id], gen_random_uuid(), ARRAY[gen_random_uuid()], \
+           '{60}', '{1}', '{1}', '{1}', '{t}')";
+    let mut tx = broker.db.pool.begin().await.unwrap();
+    sqlx::query(pop).execute(&mut *tx).await.unwrap();
+    let commit = async {
+        let is_waiting = "SELECT EXISTS (SELECT FROM pg_stat_activity WHERE wait_event = 'advisory' AND datname = current_database())";
+        eventually(PATIENCE, async || sqlx::query_scalar(is_waiting).fetch_one(&broker.db.pool).await.unwrap()).await;
+        tx.commit().await.unwrap();
+    };
+    let (response, ()) = tokio::join!(merge(&broker, json!({ "ordered": true })), commit);
+    response.expect(409);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn one_pop_drops_the_deliveries_of_messages_that_retention_deleted() {
+    let broker = jobs(3000, json!({})).await;
+    broker.pop_reply(&take(3000)).await.expect(200);
+    broker.db.execute("UPDATE queen.log_partitions SET log_start = last_offset + 1").await;
+    expire(&broker).await;
+    assert!(broker.pop(&take(1)).await.is_empty());
+    assert_eq!(unfinished(&broker).await, 0);
 }
