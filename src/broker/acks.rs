@@ -66,17 +66,20 @@ impl Broker {
     }
 
     async fn apply_with_progress(&self, group: &str, items: Vec<AckItem>, held: Held) -> Vec<AckItemResult> {
-        let leases: Vec<PresentedLease> = items.iter().map(|item| item.lease).collect();
-        let results = if leases.iter().any(|lease| lease.is_unordered()) {
+        let named: Vec<_> = items.iter().map(|item| (item.lease, item.transaction)).collect();
+        let results = if named.iter().any(|(lease, _)| lease.is_unordered()) {
             self.pop.unordered.ack(group, items, held).await
         } else {
             self.ack.ack(group, items, held).await
         };
         let mut by_lease: foldhash::HashMap<LeaseId, Progress> = HashMap::default();
-        for (lease, result) in leases.into_iter().zip(&results) {
+        for ((lease, id), result) in named.into_iter().zip(&results) {
             let Some(lease) = lease.id().filter(|lease| lease.is_paced()) else { continue };
             let progress = by_lease.entry(lease).or_default();
-            progress.acked += i64::from(matches!(result.outcome, Ok(Acked::Done { .. })));
+            if matches!(result.outcome, Ok(Acked::Done { .. })) {
+                progress.acked += 1;
+                progress.ids.extend(id);
+            }
             progress.has_released |= result.lease_released;
             progress.is_late |= result.outcome == Err(AckError::InvalidLease);
         }
@@ -105,7 +108,9 @@ impl Broker {
         let mut by_lease: HashMap<LeaseId, Progress> = HashMap::new();
         for ack in bundle.acks {
             if let Some(lease) = required.unwrap_or(&ack.item.lease).id().filter(|lease| lease.is_paced()) {
-                by_lease.entry(lease).or_default().acked += 1;
+                let progress = by_lease.entry(lease).or_default();
+                progress.acked += 1;
+                progress.ids.extend(ack.item.transaction);
             }
         }
         for (lease, progress) in by_lease {

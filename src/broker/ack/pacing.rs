@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 
 use super::AckPipeline;
 use crate::broker::ready::ReadyGroup;
-use crate::ids::{LeaseId, LeaseScope, uuid_time_ms};
+use crate::ids::{LeaseId, LeaseScope, TransactionHash, uuid_time_ms};
 use crate::store::Store;
 
 /// Beyond this many unfinished batches, the oldest is forgotten.
@@ -26,15 +26,21 @@ struct OpenBatch {
     group: Weak<ReadyGroup>,
     size: i64,
     acked: i64,
+    /// How many messages are in the parts whose last message is acknowledged. It stays 0 on an unordered queue.
+    implied: i64,
+    /// The last id and the size of each part whose last message is not acknowledged yet.
+    parts: Vec<(TransactionHash, i64)>,
     lease: Duration,
     delivered_at: Instant,
     renewed_at: Instant,
 }
 
 /// What one request has acknowledged under one lease.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct Progress {
     pub acked: i64,
+    /// The acknowledged ids. This may be empty if `acked` includes the messages that were completed implicitly.
+    pub ids: Vec<TransactionHash>,
     /// Whether the request has ended the lease on a partition.
     pub has_released: bool,
     /// Whether an ack was rejected because the lease had ended.
@@ -54,15 +60,25 @@ impl Pacing {
         Pacing { store: store.clone(), ack: ack.clone(), batches: Arc::default() }
     }
 
-    /// Records that a batch of `size` messages was delivered under the lease `id`.
-    pub fn delivered(&self, id: LeaseId, group: &Arc<ReadyGroup>, size: i64, lease: Duration) {
+    /// Records that a batch was delivered under the lease `id`. `parts` has the last id and the size of each offset range.
+    pub fn delivered(&self, id: LeaseId, group: &Arc<ReadyGroup>, parts: Vec<(TransactionHash, i64)>, lease: Duration) {
+        let size: i64 = parts.iter().map(|(_, size)| *size).sum();
         let now = Instant::now();
         // The lease began slightly earlier, and the pop that finds it expired must already get the smaller batch.
         group.pace().delivered(size, now + lease.saturating_sub(RENEWAL_INTERVAL));
         let mut batches = self.batches.lock();
         batches.insert(
             id,
-            OpenBatch { group: Arc::downgrade(group), size, acked: 0, lease, delivered_at: now, renewed_at: now },
+            OpenBatch {
+                group: Arc::downgrade(group),
+                size,
+                acked: 0,
+                implied: 0,
+                parts,
+                lease,
+                delivered_at: now,
+                renewed_at: now,
+            },
         );
         if batches.len() > BATCHES_MAX {
             batches.pop_front();
@@ -71,7 +87,7 @@ impl Pacing {
 
     /// Records committed acks, and renews the lease if it may have unfinished messages.
     pub async fn acked(&self, lease: LeaseId, progress: Progress) {
-        if !lease.is_paced() || !self.record(lease, progress) {
+        if !lease.is_paced() || !self.record(lease, &progress) {
             return;
         }
         match self.store.extend_lease(lease, None).await {
@@ -85,7 +101,7 @@ impl Pacing {
     }
 
     /// Returns whether the lease is due for renewal.
-    fn record(&self, lease: LeaseId, progress: Progress) -> bool {
+    fn record(&self, lease: LeaseId, progress: &Progress) -> bool {
         let is_over = progress.has_released && matches!(self.store.ids().scope_of(lease), LeaseScope::One(_));
         let mut batches = self.batches.lock();
         let Some(batch) = batches.get_mut(&lease) else {
@@ -94,9 +110,15 @@ impl Pacing {
         };
         // On an ordered queue, one ack can complete all earlier messages too.
         batch.acked = if is_over { batch.size } else { batch.acked + progress.acked };
+        if batch.acked < batch.size && !lease.is_unordered() {
+            batch.parts.retain(|(last, _)| !progress.ids.contains(last));
+            let open: i64 = batch.parts.iter().map(|(_, size)| *size).sum();
+            // Partitions can share an id, so this estimate must not end the renewals.
+            batch.implied = batch.size - open;
+        }
         if let Some(group) = batch.group.upgrade() {
             if progress.acked > 0 {
-                group.pace().acked(batch.acked, batch.delivered_at.elapsed(), batch.lease);
+                group.pace().acked(batch.acked.max(batch.implied), batch.delivered_at.elapsed(), batch.lease);
             } else if progress.is_late {
                 group.pace().overdue(batch.size);
             }

@@ -170,10 +170,10 @@ impl PopPath {
             && lease.is_paced()
             && let Some(span) = delivered.first().map(|part| &part.span)
         {
-            let size = delivered.iter().map(|part| part.hashes.len() as i64).sum();
+            let parts = delivered.iter().filter_map(|part| Some((*part.hashes.last()?, part.hashes.len() as i64)));
             let seconds = lease_seconds(call.request.lease_seconds, &span.queue.options).unsigned_abs();
             let group = self.ready.group_without_scan(span.queue.id, span.group);
-            self.pacing.delivered(*lease, &group, size, Duration::from_secs(seconds));
+            self.pacing.delivered(*lease, &group, parts.collect(), Duration::from_secs(seconds));
         }
         meter().popped(&call.request, &popped);
         count_by_queue(&self.activity, &self.queues, &call.request, &popped);

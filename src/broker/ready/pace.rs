@@ -43,7 +43,8 @@ impl Pace {
     /// Records that a consumer has acknowledged `acked` messages of a batch in the time `took`.
     pub fn acked(&mut self, acked: i64, took: Duration, lease: Duration) {
         self.unacked = None;
-        let fitting = (acked as f64 * TARGET.min(lease / 3).div_duration_f64(took)) as i64;
+        // Rounding up lets a batch of one grow if its handler takes the same time for any size.
+        let fitting = (acked as f64 * TARGET.min(lease / 3).div_duration_f64(took)).ceil() as i64;
         self.batch = self.batch.map(|batch| {
             let next = fitting.min(batch.max(acked * STEP));
             if took < MEASURABLE { next.max(batch) } else { next }
@@ -88,6 +89,14 @@ mod tests {
         assert_eq!(pace.batch(100, 100, now), 10);
         pace.acked(1, Duration::from_secs(9), LEASE);
         assert_eq!(pace.batch(100, 100, now), 1);
+    }
+
+    #[test]
+    fn a_batch_of_one_grows_if_it_takes_less_than_a_second() {
+        let (mut pace, now) = (Pace::default(), Instant::now());
+        let batch = pace.batch(1, 100, now);
+        pace.acked(batch, Duration::from_millis(600), LEASE);
+        assert_eq!(pace.batch(1, 100, now), 2);
     }
 
     #[test]

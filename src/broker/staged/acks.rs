@@ -59,7 +59,8 @@ impl StagedWork {
         let ended: Vec<_> = nacks.map(|ack| (ack.worker, None)).collect();
         self.unordered.release(&ended, Unacked::Skipped).await?;
         for ack in acks {
-            let progress = Progress { acked: ack.completed.max(1) as i64, has_released: ack.is_over, is_late: false };
+            let progress =
+                Progress { acked: ack.completed.max(1) as i64, has_released: ack.is_over, ..Progress::default() };
             self.pacing.acked(ack.worker, progress).await;
         }
         Ok(())

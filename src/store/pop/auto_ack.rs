@@ -46,6 +46,7 @@ pub(in crate::store) const LOCKED_RETRY_INTERVAL: Duration = Duration::from_mill
 /// cursors extended, their earliest expiry, and whether any was skipped because it was locked or had just changed.
 ///
 /// A lease that is dated in the future is first moved back, so that the repair of a wrong clock cannot shorten it later.
+/// If `$4`, the lease counts as beginning now, because a renewal repeats the time between its beginning and its end.
 const EXTEND: &str = concat!(
     "WITH live AS MATERIALIZED ( \
        SELECT c.* FROM (SELECT id, queen.leased_group(id, $2) AS group_id FROM unnest($1::bigint[]) AS u (id) GROUP BY id ORDER BY id) u \
@@ -57,7 +58,7 @@ const EXTEND: &str = concat!(
        SELECT l.place FROM live l CROSS JOIN LATERAL (SELECT FROM queen.log_consumers \
          WHERE ctid = l.place AND xmin = l.version AND lease_expires_at > clock_timestamp() FOR NO KEY UPDATE SKIP LOCKED) c), \
      extended AS ( \
-       UPDATE queen.log_consumers c SET lease_acquired_at = least(CASE WHEN $3::float8 IS NOT NULL THEN c.lease_acquired_at END, clock_timestamp()), \
+       UPDATE queen.log_consumers c SET lease_acquired_at = least(CASE WHEN NOT $4::bool THEN c.lease_acquired_at END, clock_timestamp()), \
          lease_expires_at = greatest( \
          c.lease_expires_at - make_interval(secs => greatest(date_part('epoch', c.lease_acquired_at - clock_timestamp()), 0)), \
          clock_timestamp() + coalesce(make_interval(secs => $3), c.lease_expires_at - c.lease_acquired_at)) \
@@ -183,6 +184,7 @@ impl Store {
                 .bind(&one)
                 .bind(worker.0)
                 .bind(seconds)
+                .bind(worker.is_paced())
                 .fetch_one(&self.pool)
                 .timed("extending a lease")
                 .await?;
