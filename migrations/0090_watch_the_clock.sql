@@ -35,8 +35,14 @@ END $$;
 
 -- Identifies the sequence of transaction ids that this database uses. A standby has the same value, and a restored dump another.
 CREATE FUNCTION queen.xid_origin() RETURNS bigint LANGUAGE plpgsql STABLE AS $$
+DECLARE
+    server bigint := 0;
 BEGIN
-    RETURN (SELECT tableoid::bigint << 32 | xmin::text::bigint FROM queen.meta WHERE one);
+    -- Two restores into new servers can assign the same table and transaction ids, so the server counts too.
+    IF has_function_privilege('pg_catalog.pg_control_system()', 'EXECUTE') THEN
+        server := (SELECT system_identifier FROM pg_catalog.pg_control_system());
+    END IF;
+    RETURN server # (SELECT tableoid::bigint << 32 | xmin::text::bigint FROM queen.meta WHERE one);
 END $$;
 
 -- Returns a group's start time. A group that appears to have registered in the future did so before the clock was set back, and must

@@ -60,6 +60,7 @@ impl Store {
              ON CONFLICT (queue_id, name) DO UPDATE SET mode = coalesce(g.mode, excluded.mode), \
                subscribed_at = CASE WHEN g.mode IS NULL THEN excluded.subscribed_at ELSE g.subscribed_at END, \
                snapshot = CASE WHEN g.mode IS NULL THEN excluded.snapshot ELSE g.snapshot END, \
+               snapshot_origin = CASE WHEN g.mode IS NULL THEN excluded.snapshot_origin ELSE g.snapshot_origin END, \
                registered_at = CASE WHEN g.mode IS NULL THEN excluded.registered_at ELSE g.registered_at END, \
                conflation = CASE WHEN g.mode IS NULL OR g.conflation_open THEN excluded.conflation ELSE g.conflation END, \
                conflation_open = (g.mode IS NULL OR g.conflation_open) AND excluded.conflation_open \

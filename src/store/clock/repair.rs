@@ -20,6 +20,7 @@ pub struct StoredTime {
     pub(super) reported_as: Option<&'static str>,
     /// A row is repaired only if this time is in the future.
     pub(super) written_at: &'static str,
+    /// Further restricts the rows, and may end with an `ORDER BY`.
     condition: &'static str,
     assignments: &'static str,
 }
@@ -40,8 +41,10 @@ pub const STORED_TIMES: &[StoredTime] = &[
         table: "consumer_groups",
         reported_as: Some("consumer groups"),
         written_at: "registered_at",
-        condition: "NOT fenced",
+        // A start time that a consumer chose must survive a clock that is behind.
+        condition: "NOT fenced AND (mode = 'new' OR r.horizon = 'infinity')",
         assignments: "registered_at = r.stepped_to, subscribed_at = CASE WHEN subscribed_at <= registered_at \
+            AND (mode = 'new' OR subscribed_at > r.stepped_to) \
             THEN least(subscribed_at, r.stepped_to - interval '1 minute') ELSE subscribed_at END",
     },
     // The spool quarantines the pushes from before this time. The margin covers those before the step was noticed.
@@ -65,7 +68,9 @@ pub const STORED_TIMES: &[StoredTime] = &[
         table: "deliveries",
         reported_as: Some("leases and retry delays of unordered queues"),
         written_at: "started_at",
-        condition: "due_at - r.shift <= r.horizon AND (SELECT NOT fenced FROM queen.consumer_groups WHERE id = group_id)",
+        // `queen.note_due` waits for cursors, so it must lock them in the same order as acks do.
+        condition: "due_at - r.shift <= r.horizon AND (SELECT NOT fenced FROM queen.consumer_groups WHERE id = group_id) \
+            ORDER BY partition_id, group_id",
         assignments: "started_at = started_at - r.shift, due_at = queen.note_due(partition_id, group_id, due_at - r.shift)",
     },
     StoredTime {

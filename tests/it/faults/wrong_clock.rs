@@ -204,11 +204,44 @@ async fn a_clock_that_is_behind_shortens_no_long_wait() {
     increment(&broker, "hourly", 3600).await;
     let times = async || (due_at(&broker, "later").await, expiry(&broker, "hourly").await);
     let before = times().await;
+    broker.push_ids("q", "p", ["old"]).await;
+    broker.pop(&Pop::partition("q", "other").group("g").set("subscriptionFrom", Utc::now().to_rfc3339())).await;
     assert!(acquire(&broker, "first").await);
     machine.clock.set_ahead(-JUMP);
     eventually(2 * PATIENCE, async || acquire(&broker, "second").await).await;
     machine.set_ahead(0).await;
     assert_eq!(times().await, before);
+    let is_kept = "SELECT subscribed_at > now() - interval '1 hour' FROM queen.consumer_groups WHERE name = 'g'";
+    assert!(machine.holds(is_kept).await);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn unordered_leases_expire_after_a_step_back_even_if_they_are_extended() {
+    let (machine, broker) = Machine::start().await;
+    for queue in ["leased", "extended"] {
+        broker.configure(queue, json!({"ordered": false})).await;
+        broker.push_ids(queue, "p", ["m"]).await;
+    }
+    broker.pop(&waiting("leased").lease(3)).await;
+    let lease = broker.pop(&waiting("extended").lease(600)).await.lease_id;
+    machine.set_ahead(-JUMP).await;
+    broker.extend(&lease, 600).await;
+    assert_eq!(broker.pop(&waiting("leased")).await.ids(), ["m"]);
+    assert!(machine.holds("SELECT max(next_due) < now() + interval '1 hour' FROM queen.log_consumers").await);
+}
+
+/// A group would otherwise compare its snapshot with another server's transaction ids, and skip new messages.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn identically_built_servers_do_not_trust_each_others_snapshots() {
+    let mut origins = Vec::new();
+    for _ in 0..2 {
+        let server = Server::configured("autovacuum = off\nshared_buffers = 16MB\n");
+        let url = server.url("postgres");
+        let _broker = BrokerProcess::on(&url).await;
+        let pool = PgPool::connect(&url).await.unwrap();
+        origins.push(sqlx::query_scalar::<_, i64>("SELECT queen.xid_origin()").fetch_one(&pool).await.unwrap());
+    }
+    assert_ne!(origins[0], origins[1]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -10,7 +10,8 @@ WITH held AS MATERIALIZED (
              FOR UPDATE SKIP LOCKED) d),
 released AS (
     UPDATE queen.deliveries d SET lease_id = CASE WHEN $6::boolean THEN d.lease_id END, is_final = d.is_final AND $6,
-        receives = d.receives - $5::boolean::int, due_at = d.started_at
+        receives = d.receives - $5::boolean::int,
+        started_at = least(d.started_at, statement_timestamp()), due_at = least(d.started_at, statement_timestamp())
     FROM held WHERE d.ctid = held.address
     RETURNING d.partition_id, d.group_id, d.due_at)
 SELECT partition_id, group_id, queen.note_due(partition_id, group_id, min(due_at))
