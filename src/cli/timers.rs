@@ -71,7 +71,8 @@ pub struct Set {
     #[arg(long, value_name = "NAME", requires = "cron")]
     zone: Option<String>,
     /// What a repeating timer does about runs that it missed while no broker was running. "once" sends a single message
-    /// for all of them, and "all" sends one message per missed run. "none" skips runs that are more than a minute late
+    /// for all of them, and "all" sends one message per missed run, for at most 10,000 intervals. "none" skips runs
+    /// that are more than a minute late
     #[arg(long, value_parser = ["once", "all", "none"], default_value = "once", requires = "repeat")]
     missed: String,
     /// Partition that receives the message
