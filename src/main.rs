@@ -40,7 +40,9 @@ fn main() -> ExitCode {
     config.log_boot();
     let open_files_max = regent::process::raise_open_files();
     if open_files_max < config.pop.long_polls_max as u64 {
-        tracing::warn!(
+        // Not a warning: many systems allow fewer files than the default of --long-polls-max, and few brokers need
+        // that many. The doctor reports a low limit, and an alert fires when the broker approaches it.
+        tracing::info!(
             open_files_max,
             long_polls_max = config.pop.long_polls_max,
             "the open-file limit is below --long-polls-max; raise the hard limit (LimitNOFILE, ulimit -Hn) to allow that many long polls"

@@ -45,7 +45,8 @@ pub(super) fn locate(data_dir: &Path, account: &Account) -> Result<PathBuf, Embe
     let elsewhere = parent.join(format!("{:016x}", rand::random::<u64>()));
     create_private_dir(&elsewhere, account)?;
     symlink(&elsewhere, &direct).attempt("create", &direct)?;
-    tracing::warn!(
+    // Not a warning: this is the normal case when root starts the broker in its home directory.
+    tracing::info!(
         data_dir = %data_dir.display(), cluster = %elsewhere.display(), account = account.name,
         "the OS user that runs PostgreSQL cannot access the data directory; storing the database files in another directory"
     );

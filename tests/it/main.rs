@@ -14,6 +14,7 @@ mod console;
 mod crash;
 mod fault_histories;
 mod faults;
+mod first_start;
 mod harness;
 mod histories;
 mod http;
