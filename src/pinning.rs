@@ -37,6 +37,11 @@ pub fn pin(current: u64) -> u64 {
     pinned.ok().flatten().unwrap_or(current)
 }
 
+/// Reads a cache that holds no ids without pinning the running job, which can then still wait through a restart.
+pub fn without_pin<T>(read: impl FnOnce() -> T) -> T {
+    GENERATION.sync_scope(Cell::new(None), read)
+}
+
 /// Lets the running job continue in a later generation. It must not use any id that it has read so far.
 pub fn unpin() {
     let _ = GENERATION.try_with(Cell::take);

@@ -18,6 +18,7 @@ use crate::broker::concurrency::detached::Detached;
 use crate::broker::error::BrokerResult;
 use crate::config::QuotasConfig;
 use crate::ids::TenantId;
+use crate::pinning;
 use crate::store::Store;
 pub use crate::store::kv_quotas::{Quota, Usage};
 
@@ -236,7 +237,7 @@ impl Quotas {
 
     /// Reads the tenant's quota from the database, and caches it.
     pub async fn quota(&self, tenant: TenantId) -> BrokerResult<Option<Quota>> {
-        let ticket = self.0.grants.begin_read(tenant);
+        let ticket = pinning::without_pin(|| self.0.grants.begin_read(tenant));
         let quota = self.0.share.read(self.0.store.kv_quota(tenant)).await?;
         self.0.grants.insert(ticket, (quota, Instant::now()));
         Ok(quota)
@@ -270,7 +271,7 @@ impl Quotas {
         let kept = |quota: Option<Quota>| {
             if quota.is_none() && self.needs_grant(tenant) { FAST_REFRESH.min(usual) } else { usual }
         };
-        match self.0.grants.get(&tenant) {
+        match pinning::without_pin(|| self.0.grants.get(&tenant)) {
             Some((quota, at)) if at.elapsed() < kept(quota) => Ok(quota),
             // This path is rare, and boxing it keeps the future of every request small.
             _ => Box::pin(self.quota(tenant)).await,

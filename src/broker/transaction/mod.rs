@@ -125,6 +125,8 @@ impl TransactionPath {
         producer: Producer<'_>,
     ) -> BrokerResult<Result<Committed, Refusal>> {
         loop {
+            // Even a bundle without ids needs a pin, or it would not retry after sharing a batch with outdated ones.
+            pinning::pin(self.store.generation().current());
             match self.run_in_one_generation(bundle, producer).await {
                 // Nothing was committed, and the bundle holds only what the client has sent.
                 Err(BrokerError::NoDatabase(_)) if self.store.generation().is_job_outdated() => pinning::unpin(),

@@ -29,6 +29,9 @@ const SCHEMA: &str = "SELECT concat(pg_relation_filepath(m.tableoid), pg_is_in_r
        current_setting('synchronous_standby_names') <> '' \
      FROM queen.meta m WHERE m.one AND (SELECT relhastriggers FROM pg_class WHERE oid = 'queen.queues'::regclass)";
 
+/// How long a new connection waits for another one to skip the lost sequence values. That one's server may be dead.
+const SKIP_WAIT_MAX: Duration = Duration::from_secs(2);
+
 /// A counter that increases whenever this process detects a restart, crash, failover or restore. Clones share it.
 ///
 /// Such an event can undo commits, so a cache stores the counter with each value. Connections from before the event are
@@ -52,6 +55,8 @@ struct Inner {
     reusable_since: AtomicU64,
     /// The latest generation whose sequences were checked. `u64::MAX` while the schema may be missing or being migrated.
     sequences_checked: AtomicU64,
+    /// Many connections open together after a restart, and only the first needs to skip the lost values.
+    skipping: tokio::sync::Mutex<()>,
 }
 
 /// The postmaster's start time and the time when the statistics were last reset. A change in either reveals a restart.
@@ -69,6 +74,7 @@ impl Default for Inner {
             epoch: Instant::now(),
             reusable_since: AtomicU64::new(0),
             sequences_checked: AtomicU64::new(u64::MAX),
+            skipping: tokio::sync::Mutex::new(()),
         }
     }
 }
@@ -157,7 +163,8 @@ impl Generation {
         let checked = self.0.sequences_checked.load(Ordering::Acquire);
         if checked < generation {
             sequences::advance(connection).await?;
-            if checked > 0 {
+            let _turn = tokio::time::timeout(SKIP_WAIT_MAX, self.0.skipping.lock()).await;
+            if checked > 0 && self.0.sequences_checked.load(Ordering::Acquire) < generation {
                 sequences::skip_lost_values(connection).await?;
             }
             self.0.sequences_checked.fetch_max(generation, Ordering::AcqRel);

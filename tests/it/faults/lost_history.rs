@@ -84,6 +84,30 @@ async fn requests_that_wait_through_a_failover_never_reach_the_new_owner_of_thei
     assert_eq!(ids, ["pushed", "transacted"]);
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_key_write_waits_through_a_restart_and_versions_jump_once() {
+    let (_server, db) = server().await;
+    let process = BrokerProcess::on(&db.url).await;
+    let client = process.client();
+    let checks = async || db.lock_waits("%relhastriggers%").await;
+
+    // New connections wait for this lock, and then find the statistics reset as after a crash.
+    let mut holder = db.application().await;
+    sqlx::raw_sql("BEGIN; LOCK queen.meta").execute(&mut holder).await.unwrap();
+    eventually(PATIENCE, async || checks().await > 0).await;
+    db.execute("SELECT pg_stat_reset_shared('bgwriter')").await;
+    db.execute("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE wait_event = 'relation'").await;
+    eventually(PATIENCE, async || checks().await > 1).await;
+    let put = json!({ "op": "put", "ns": "n", "key": "k", "value": 1, "forever": true });
+    let write = post(&client, "/api/v1/kv", json!({ "operations": [put] }));
+    client.get("/api/v1/no-such-route").await;
+    sqlx::raw_sql("COMMIT").execute(&mut holder).await.unwrap();
+
+    write.await.unwrap().expect(200);
+    let version = count(&db, "SELECT last_value FROM queen.kv_versions").await;
+    assert!((100_000_000..201_000_000).contains(&version), "{version}");
+}
+
 async fn run(program: &str, arguments: &[&str]) {
     let mut command = Command::new(program);
     command.args(arguments);
