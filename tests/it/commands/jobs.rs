@@ -31,7 +31,7 @@ async fn receipts_and_lease_renewal_work_without_order() {
     says(&broker, 0, &["ack", second["receipt"].as_str().unwrap()]).await;
     says(&broker, 0, &["ack", first["receipt"].as_str().unwrap(), "--status", "retry"]).await;
     let said = says(&broker, 0, &["consume", "q", "-c", "2", "-n", "2", "--lease", "3s", "--exec", "sleep 4"]).await;
-    assert_eq!(said, "2 completed, 0 failed\n");
+    assert_eq!(said, "regent: 2 completed, 0 failed\n");
     script(&broker, &[(0, "lag", "No consumer group is lagging")]).await;
 }
 

@@ -3,12 +3,21 @@
 use serde_json::json;
 
 use super::{page, post, without_minutes, words};
-use crate::harness::{Client, PATIENCE, Pop, comes_true};
+use crate::harness::{Client, PATIENCE, Pop, comes_true, eventually};
 
 const GROUP_PAGE: &str = "group?queue=q&name=g";
 
 fn one(queue: &str) -> Pop {
     Pop::queue(queue).group("g").all().batch(1)
+}
+
+/// Waits until the API reports this figure for every group. A page that is opened earlier would cache the old one.
+async fn reported(client: &Client, key: &str, number: i64) {
+    eventually(2 * PATIENCE, async || {
+        let groups = client.get("/api/v1/consumer-groups?consumers=true").await.json();
+        groups.as_array().unwrap().iter().all(|group| group["consumers"][key] == number)
+    })
+    .await;
 }
 
 /// Waits until the page has all these pieces of text, and returns its text.
@@ -35,6 +44,7 @@ async fn consumers_that_wait_behind_a_lease_are_counted_over_all_brokers() {
     let [whole, named, labelled] = pops.map(|pop| pop.group("g").all().wait_ms(60_000));
     let waiting = async { tokio::join!(broker.pop(&whole), other.pop(&named), other.pop(&labelled)) };
     let checks = async {
+        reported(&broker, "waiting", 3).await;
         let found = "3 waiting consumers, while 4 messages are pending in 2 leased partitions";
         shows(&broker, GROUP_PAGE, &["Waiting consumers 3 Holding leases 1", found, "ordered=false"]).await;
         shows(&broker, "", &["has idle consumers on queue q"]).await;
@@ -45,7 +55,8 @@ async fn consumers_that_wait_behind_a_lease_are_counted_over_all_brokers() {
         _ = waiting => panic!("the pops did not wait"),
         () = checks => {}
     }
-    assert!(!shows(&broker, GROUP_PAGE, &["Waiting consumers 0"]).await.contains("ordered=false"));
+    reported(&broker, "waiting", 0).await;
+    assert!(!broker.get("/api/v1/system/doctor").await.text.contains("ordered=false"));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -61,6 +72,9 @@ async fn late_acks_are_shown_on_both_kinds_of_queue() {
         (ack["type"], ack["consumerGroup"]) = (json!("ack"), json!("g"));
         let refused = broker.post_json("/api/v1/transaction", &json!({ "operations": [ack] })).await.text;
         assert!(refused.contains("expired lease"), "{refused}");
+    }
+    reported(&broker, "lateAcks", 2).await;
+    for queue in ["q", "jobs"] {
         shows(&broker, &format!("group?queue={queue}&name=g"), &["2 acks arrived after the lease", "leaseTime"]).await;
     }
     shows(&broker, "", &["sends late acks on queue q", "sends late acks on queue jobs"]).await;
@@ -98,6 +112,7 @@ async fn the_pages_of_an_unordered_queue_describe_single_messages() {
         let popped = broker.pop(&one("q")).await;
         broker.ack("g", popped.items(status)).await;
     }
+    broker.db.execute("UPDATE queen.deliveries SET receives = 100").await;
     for (id, text) in [
         ("held", "is processing"),
         ("completed", "has moved past"),
@@ -106,7 +121,6 @@ async fn the_pages_of_an_unordered_queue_describe_single_messages() {
     ] {
         shows(&broker, &format!("message?partition={}&id={id}", held.partition_id), &[text]).await;
     }
-    broker.db.execute("UPDATE queen.deliveries SET receives = 100").await;
     shows(&broker, GROUP_PAGE, &["Holding leases 1", "1 lease on 1 message 1", "holds up no other message"]).await;
     assert!(page(&broker, GROUP_PAGE).await.text.contains("1 leased of 3 pending"));
     assert!(!shows(&broker, "", &["has stuck messages"]).await.contains("blocks the messages"));

@@ -9,8 +9,10 @@ use serde_json::{Value, json};
 use crate::harness::{Checker, DOCUMENT, Reply, TestBroker};
 
 /// The operations that read no body although their method can have one.
-const WITHOUT_BODY: [&str; 5] = [
+const WITHOUT_BODY: [&str; 7] = [
     "postAuthLogout",
+    "postV1ConsumerGroupsGroupQueuesQueuePause",
+    "postV1ConsumerGroupsGroupQueuesQueueResume",
     "postV1ResourcesQueuesQueuePause",
     "postV1ResourcesQueuesQueueResume",
     "postV1DlqJobsJobCancel",

@@ -12,9 +12,10 @@ use crate::harness::{Broker, Client, Database, PATIENCE, Pop, Road, Server, betw
 const ENTRY: &str = "entry of %a in %d: ";
 
 /// Tables that hold a handful of rows however large the rest is.
-const SMALL: [&str; 10] = [
+const SMALL: [&str; 11] = [
     "brokers",
     "clock",
+    "consumer_reports",
     "label_subscriptions",
     "lifetime",
     "loop_leases",
