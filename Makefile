@@ -30,8 +30,8 @@ docs: ## Regenerate docs/configuration.md, docs/cli.md and docs/schema.sql
 check: ## Run the CI gate (about 40 minutes)
 	@.ci/run
 
-check-long: ## Run the CI gate and the long checks (several hours)
-	@.ci/run --long
+check-long: ## Run the CI gate and the long checks (several hours). One part: ARGS=failover
+	@.ci/run --long $(ARGS)
 
 sql: ## Open psql on the database of `make run`
 	@.ci/sql $(ARGS)
