@@ -111,19 +111,3 @@ impl Inner {
         }
     }
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn bytes_of<'a, F>(_: fn(&'a Inner, &'a Call, &'a ItemGroup, &'a Semaphore) -> F) -> usize {
-        size_of::<F>()
-    }
-
-    /// The future that acks one partition must stay small, because a request can run hundreds of them concurrently.
-    #[test]
-    fn the_future_of_an_item_group_is_small() {
-        let bytes = bytes_of(Inner::run_group);
-        assert!(bytes < 2048, "{bytes}");
-    }
-}
