@@ -4,6 +4,7 @@ use std::net::TcpListener;
 
 use super::batch::tests::advance;
 use crate::broker::ack::fusion::*;
+use crate::broker::ack::item::Release;
 use crate::broker::ack::registry::threads::Arbiters;
 use crate::ids::{GroupId, Offset, PartitionId};
 use crate::store::Store;

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use super::lease::EXPIRY_MARGIN;
+use super::lease::Fingerprint;
 use super::lease::tests::{grant as group_grant, worker as holder};
 use crate::broker::ack::registry::*;
 use crate::ids::{Offset, TransactionHash};
