@@ -9,19 +9,21 @@
 --
 --  1. Queues and the log
 --  2. Consumer groups, cursors and leases
---  3. Uniqueness of partitions and cursors
---  4. Dead letters
---  5. SQL interface
---  6. Pushes from SQL: internals
---  7. Acks from SQL: internals
---  8. Keys, locks and timers
---  9. Streams
--- 10. Retention
--- 11. Brokers and their spools
--- 12. Tenants and their limits
--- 13. Imports and tenant moves
--- 14. Statistics, traces and message history
--- 15. Ids, hashes and migrations
+--  3. Unordered queues and limits of groups
+--  4. Uniqueness of partitions and cursors
+--  5. Dead letters
+--  6. SQL interface
+--  7. Pushes from SQL: internals
+--  8. Acks from SQL: internals
+--  9. Keys, locks and timers
+-- 10. Streams
+-- 11. Retention
+-- 12. Brokers and their spools
+-- 13. The database's clock
+-- 14. Tenants and their limits
+-- 15. Imports and tenant moves
+-- 16. Statistics, traces and message history
+-- 17. Ids, hashes and migrations
 
 -- =========================================================================================================================================
 -- 1. Queues and the log
@@ -61,6 +63,11 @@ CREATE TABLE queen.queues (
     retry_backoff                   double precision NOT NULL DEFAULT 1,
     retry_delay_max                 integer NOT NULL DEFAULT 0,
     fenced                          boolean NOT NULL DEFAULT false,
+    ordered                         boolean NOT NULL DEFAULT true,
+    was_unordered                   boolean NOT NULL DEFAULT false,
+    max_concurrency                 integer NOT NULL DEFAULT 0,
+    max_messages_per_second         integer NOT NULL DEFAULT 0,
+    paused_groups                   text[] NOT NULL DEFAULT '{}'::text[],
     PRIMARY KEY (id),
     UNIQUE (tenant, name)
 );
@@ -199,12 +206,15 @@ CREATE TABLE queen.consumer_groups (
     seeks           integer,
     conflation_open boolean NOT NULL DEFAULT false,
     fenced          boolean NOT NULL DEFAULT false,
+    snapshot_origin bigint DEFAULT queen.xid_origin(),
     PRIMARY KEY (id),
     UNIQUE (queue_id, name),
     CHECK (mode = ANY (ARRAY['all', 'new', 'timestamp']))
 );
 CREATE INDEX consumer_groups_name ON queen.consumer_groups (name, queue_id);
 CREATE INDEX consumer_groups_registered ON queen.consumer_groups ((queue_id + 0)) WHERE mode IS NOT NULL;
+CREATE TRIGGER delete_allowance AFTER DELETE OR UPDATE OF id ON queen.consumer_groups FOR EACH ROW
+    EXECUTE FUNCTION queen.delete_allowance();
 CREATE TRIGGER fence BEFORE INSERT OR DELETE ON queen.consumer_groups FOR EACH ROW
     EXECUTE FUNCTION queen.fence_group();
 CREATE TRIGGER fence_changed BEFORE UPDATE ON queen.consumer_groups FOR EACH ROW
@@ -227,7 +237,10 @@ CREATE TABLE queen.log_consumers (
     lease_acquired_at timestamptz,
     not_before        timestamptz,
     sought_after      integer,
-    expired_ends      bigint[]
+    expired_ends      bigint[],
+    handed_out        bigint,
+    handed_at         timestamptz,
+    next_due          timestamptz
 ) WITH (vacuum_truncate = off, autovacuum_vacuum_scale_factor = 0.02, autovacuum_vacuum_threshold = 2000, autovacuum_vacuum_cost_delay = 0,
         fillfactor = 80);
 ALTER TABLE queen.log_consumers REPLICA IDENTITY FULL;
@@ -317,7 +330,33 @@ BEGIN
     RETURN NULL;
 END $$;
 
--- Finds by binary search the last offset of a partition that precedes a group's start time or registration.
+-- Returns a group's start time, which is moved back if the group registered while the clock was ahead.
+CREATE FUNCTION queen.start_time(subscribed_at timestamptz, registered_at timestamptz)
+    RETURNS timestamptz
+    LANGUAGE sql
+    STABLE
+AS $$
+    SELECT CASE WHEN registered_at > statement_timestamp() + interval '5 seconds' AND subscribed_at <= registered_at
+        THEN least(subscribed_at, statement_timestamp() - interval '1 minute') ELSE subscribed_at END
+$$;
+
+-- Identifies this database's sequence of transaction ids, so that a snapshot from a restored dump is recognized.
+CREATE FUNCTION queen.xid_origin()
+    RETURNS bigint
+    LANGUAGE plpgsql
+    STABLE
+AS $$
+DECLARE
+    server bigint := 0;
+BEGIN
+    -- Two restores into new servers can assign the same table and transaction ids, so the server counts too.
+    IF has_function_privilege('pg_catalog.pg_control_system()', 'EXECUTE') THEN
+        server := (SELECT system_identifier FROM pg_catalog.pg_control_system());
+    END IF;
+    RETURN server # (SELECT tableoid::bigint << 32 | xmin::text::bigint FROM queen.meta WHERE one);
+END $$;
+
+-- The form of last_skipped that older brokers call.
 CREATE FUNCTION queen.last_skipped(partition bigint, log_start bigint, last_offset bigint, since timestamptz, seen pg_snapshot)
     RETURNS bigint
     LANGUAGE plpgsql
@@ -348,6 +387,112 @@ BEGIN
     RETURN skipped;
 END $$;
 
+-- Finds by binary search the last offset of a partition that precedes a group's start time or registration.
+CREATE FUNCTION queen.last_skipped(partition bigint, log_start bigint, last_offset bigint, since timestamptz, seen pg_snapshot, origin bigint)
+    RETURNS bigint
+    LANGUAGE plpgsql
+    STABLE
+AS $$
+DECLARE
+    skipped bigint := log_start - 1;
+    ahead   bigint := last_offset + 1;
+    look_at bigint := last_offset;
+    segment record;
+BEGIN
+    WHILE skipped + 1 < ahead LOOP
+        SELECT s.base_offset AS first, s.base_offset + s.message_count - 1 AS last,
+            CASE WHEN seen IS NULL THEN s.created_at < since
+                 WHEN s.created_at < since - interval '1 minute' THEN true
+                 WHEN NOT pg_visible_in_snapshot(s.writer, seen) THEN false
+                 ELSE s.created_at < since OR origin IS NOT DISTINCT FROM queen.xid_origin() END AS is_skipped
+        INTO segment FROM queen.log_segments s
+        WHERE s.partition_id = partition AND s.base_offset <= look_at ORDER BY s.base_offset DESC LIMIT 1;
+        IF NOT FOUND THEN
+            RETURN skipped;
+        ELSIF NOT segment.is_skipped THEN
+            ahead := segment.first;
+        ELSIF look_at = last_offset THEN
+            RETURN segment.last;
+        ELSE
+            skipped := greatest(segment.last, look_at);
+        END IF;
+        look_at := skipped + (ahead - skipped) / 2;
+    END LOOP;
+    RETURN skipped;
+END $$;
+
+-- The leases on messages that are close to maxDeliveries. A row counts only while its cursor holds that lease.
+CREATE TABLE queen.suspect_leases (
+    group_key      bigint NOT NULL,
+    partition_id   bigint NOT NULL,
+    worker_id      uuid NOT NULL,
+    group_id       integer NOT NULL,
+    is_last_chance boolean NOT NULL,
+    by_label       boolean NOT NULL,
+    PRIMARY KEY (group_key, is_last_chance, partition_id, worker_id)
+) WITH (vacuum_truncate = off);
+
+-- Returns a hash of a group's tenant and name, which is the same on all queues.
+CREATE FUNCTION queen.group_key(group_id integer)
+    RETURNS bigint
+    LANGUAGE plpgsql
+    STABLE
+AS $$
+BEGIN
+    RETURN (SELECT hashtextextended((SELECT q.tenant FROM queen.queues q WHERE q.id = g.queue_id)::text || g.name, 0)
+            FROM queen.consumer_groups g WHERE g.id = group_id);
+END $$;
+
+-- Whether the lease in a row of suspect_leases is live.
+CREATE FUNCTION queen.is_suspect_leased(lease queen.suspect_leases, writer xid)
+    RETURNS boolean
+    LANGUAGE plpgsql
+    STABLE
+AS $$
+BEGIN
+    RETURN (writer = pg_current_xact_id_if_assigned()::xid OR (
+        SELECT c.worker_id = lease.worker_id AND c.lease_expires_at > statement_timestamp() FROM queen.log_consumers c
+        WHERE c.partition_id = lease.partition_id AND c.group_id BETWEEN lease.group_id AND lease.group_id
+        ORDER BY c.group_id DESC LIMIT 1)) IS TRUE;
+END $$;
+
+-- Whether a message that is close to maxDeliveries must wait for the lease on another one.
+CREATE FUNCTION queen.is_suspect_blocked(group_id integer, is_last_chance boolean, by_label boolean)
+    RETURNS boolean
+    LANGUAGE plpgsql
+    STABLE
+AS $$
+DECLARE
+    wanted bigint := queen.group_key(group_id);
+BEGIN
+    RETURN EXISTS (
+        SELECT FROM queen.suspect_leases s
+        WHERE s.group_key = wanted AND s.is_last_chance >= (NOT is_suspect_blocked.is_last_chance)
+          AND (s.group_id = is_suspect_blocked.group_id OR s.by_label OR is_suspect_blocked.by_label)
+          AND queen.is_suspect_leased(s, s.xmin));
+END $$;
+
+-- Records a new lease in suspect_leases, or returns false if the lease must not be taken.
+CREATE FUNCTION queen.admit_suspect(group_id integer, partition_id bigint, lease_id uuid, is_last_chance boolean, by_label boolean)
+    RETURNS boolean
+    LANGUAGE plpgsql
+AS $$
+DECLARE
+    wanted bigint := queen.group_key(group_id);
+BEGIN
+    IF pg_try_advisory_xact_lock(wanted) IS NOT TRUE THEN
+        RETURN false;
+    END IF;
+    -- These statements take their snapshots after the lock, so they see every earlier admission.
+    DELETE FROM queen.suspect_leases WHERE ctid = ANY (ARRAY(
+        SELECT s.ctid FROM queen.suspect_leases s WHERE s.group_key = wanted AND NOT queen.is_suspect_leased(s, s.xmin)
+        FOR UPDATE SKIP LOCKED));
+    INSERT INTO queen.suspect_leases
+    SELECT wanted, partition_id, lease_id, group_id, is_last_chance, by_label
+    WHERE NOT queen.is_suspect_blocked(group_id, is_last_chance, by_label) ON CONFLICT DO NOTHING;
+    RETURN FOUND;
+END $$;
+
 -- Returns the id of the group that holds a lease on a partition, or NULL. It avoids reading old row versions.
 CREATE FUNCTION queen.leased_group(partition_id bigint, lease_id uuid)
     RETURNS integer
@@ -369,7 +514,525 @@ BEGIN
 END $$;
 
 -- =========================================================================================================================================
--- 3. Uniqueness of partitions and cursors
+-- 3. Unordered queues and limits of groups
+-- =========================================================================================================================================
+
+-- One row for each message of an unordered queue that a group has received and not finished, with its lease and counts.
+CREATE TABLE queen.deliveries (
+    partition_id bigint NOT NULL,
+    log_offset   bigint NOT NULL,
+    started_at   timestamptz NOT NULL DEFAULT now(),
+    due_at       timestamptz DEFAULT now(),
+    group_id     integer NOT NULL,
+    receives     integer NOT NULL DEFAULT 1,
+    failures     integer NOT NULL DEFAULT 0,
+    expiries     smallint NOT NULL DEFAULT 0,
+    is_final     boolean NOT NULL DEFAULT false,
+    lease_id     uuid
+) WITH (vacuum_truncate = off, autovacuum_vacuum_scale_factor = 0.2, autovacuum_vacuum_threshold = 20000,
+        autovacuum_vacuum_insert_threshold = -1, autovacuum_vacuum_cost_delay = 0);
+ALTER TABLE queen.deliveries REPLICA IDENTITY FULL;
+CREATE INDEX deliveries_by_due ON queen.deliveries (group_id, partition_id, due_at) WHERE due_at IS NOT NULL;
+CREATE INDEX deliveries_by_lease ON queen.deliveries (lease_id) WHERE lease_id IS NOT NULL;
+CREATE INDEX deliveries_by_offset ON queen.deliveries (partition_id, group_id, log_offset);
+CREATE INDEX deliveries_final ON queen.deliveries (group_id) WHERE is_final AND expiries > 0;
+
+-- Leases due and new messages of an unordered queue to many pops of one group.
+CREATE FUNCTION queen.take_messages(queue integer, reader integer, partitions bigint[], reaper uuid, leases uuid[], seconds double precision[], wanted integer[], widths integer[], shares integer[], is_empty boolean[])
+    RETURNS TABLE(kind text, partition bigint, partition_name text, pop integer, first bigint, last bigint, attempt integer, wait double precision)
+    LANGUAGE plpgsql
+AS $$
+DECLARE
+    pops constant int := cardinality(leases);
+    options record;
+    c record;
+    p record;
+    d record;
+    at timestamptz;
+    due timestamptz;
+    horizon timestamptz;
+    visible_at timestamptz;
+    handed bigint;
+    visible bigint;
+    floor bigint;
+    demand bigint;
+    got int[];
+    owners int[];
+    final_pops int[] := '{}';
+    amount int;
+    postponed int;
+    is_suspect boolean;
+    is_last_chance boolean;
+    prefers_new boolean;
+    holds_lock boolean := false;
+BEGIN
+    -- The change back to `ordered: true` holds this lock from its search for deliveries until it commits.
+    IF NOT pg_try_advisory_xact_lock_shared(1380404567, queue) THEN
+        kind := 'visited';
+        wait := 0.02;
+        FOREACH partition IN ARRAY partitions LOOP
+            RETURN NEXT;
+        END LOOP;
+        RETURN;
+    END IF;
+    SELECT q.max_deliveries, q.delayed_processing INTO options
+    FROM queen.consumer_groups g, LATERAL (SELECT * FROM queen.queues WHERE id = g.queue_id OFFSET 0) q
+    WHERE g.id = reader AND g.queue_id + 0 = queue AND NOT q.ordered AND (NOT g.fenced OR queen.check_queue(queue))
+        AND set_config('lock_timeout', '500ms', true) <> '';
+    IF NOT FOUND THEN
+        kind := 'stale';
+        RETURN NEXT;
+        RETURN;
+    END IF;
+    FOREACH partition IN ARRAY partitions LOOP
+        demand := 0;
+        FOR n IN 1..pops LOOP
+            demand := demand + wanted[n];
+        END LOOP;
+        EXIT WHEN demand = 0;
+        kind := 'visited';
+        last := 0;
+        wait := NULL;
+
+        SELECT ctid, * INTO c FROM queen.log_consumers WHERE partition_id = partition AND group_id BETWEEN reader AND reader
+        ORDER BY group_id DESC LIMIT 1 FOR NO KEY UPDATE SKIP LOCKED;
+        -- Waiting cannot deadlock while no other cursor is locked. An application may lock an ordered lease for a long time.
+        IF NOT FOUND AND NOT holds_lock THEN
+            SELECT ctid, * INTO c FROM queen.log_consumers WHERE partition_id = partition AND group_id BETWEEN reader AND reader
+                AND worker_id IS NULL ORDER BY group_id DESC LIMIT 1 FOR NO KEY UPDATE;
+        END IF;
+        holds_lock := holds_lock OR FOUND;
+        at := clock_timestamp();
+        SELECT name, queue_id, last_offset, log_start INTO p FROM queen.log_partitions WHERE id BETWEEN partition AND partition
+        ORDER BY id DESC LIMIT 1;
+        IF p.queue_id IS DISTINCT FROM queue OR c.ctid IS NULL OR c.worker_id IS NOT NULL AND c.lease_expires_at > at THEN
+            IF p.queue_id = queue THEN
+                PERFORM FROM queen.log_consumers WHERE partition_id = partition AND group_id BETWEEN reader AND reader
+                ORDER BY group_id DESC LIMIT 1;
+                kind := CASE WHEN FOUND THEN 'visited' ELSE 'no_cursor' END;
+                wait := coalesce(date_part('epoch', c.lease_expires_at - at), 0.02);
+            END IF;
+            RETURN NEXT;
+            CONTINUE;
+        END IF;
+        partition_name := p.name;
+        handed := greatest(c.handed_out, c.committed, p.log_start - 1);
+        due := c.next_due;
+        got := array_fill(0, ARRAY[pops]);
+
+        -- Messages that were delivered while the queue was ordered keep their counts, and the first one its retry delay.
+        IF c.handed_out IS NULL AND c.attempt_end > handed THEN
+            INSERT INTO queen.deliveries (partition_id, group_id, log_offset, started_at, due_at, receives, failures)
+            SELECT partition, reader, o, at, greatest(at, CASE WHEN o = c.committed + 1 THEN c.not_before END), coalesce(c.attempts, 1),
+                   CASE WHEN o = c.committed + 1 THEN c.batch_retry_count ELSE 0 END
+            FROM generate_series(handed + 1, least(c.attempt_end, p.last_offset, handed + 10000)) o;
+            handed := least(c.attempt_end, p.last_offset, handed + 10000);
+            due := at;
+        END IF;
+
+        IF due <= at THEN
+            -- Retention may have deleted many more messages than the loop below reads.
+            IF c.committed + 1 < p.log_start THEN
+                DELETE FROM queen.deliveries WHERE ctid = ANY (ARRAY (
+                    SELECT ctid FROM queen.deliveries WHERE partition_id = partition AND group_id = reader AND log_offset > c.committed
+                        AND log_offset < p.log_start AND coalesce(due_at, at) <= at LIMIT 10000 FOR UPDATE SKIP LOCKED));
+            END IF;
+            postponed := 0;
+            -- Messages that keep coming back must not starve new ones, which therefore go first in half of the calls.
+            prefers_new := handed < p.last_offset AND random() < 0.5;
+            FOR d IN
+                SELECT *, count(*) OVER () AS total FROM (
+                    SELECT ctid AS address, log_offset, due_at, receives, is_final,
+                           least(expiries + (lease_id IS NOT NULL)::int, 1000) AS expiries
+                    FROM queen.deliveries WHERE group_id = reader AND partition_id = partition AND due_at BETWEEN due AND at
+                    ORDER BY due_at LIMIT least(demand, 10000) + 16 FOR UPDATE SKIP LOCKED) due_rows
+                ORDER BY due_at, log_offset
+            LOOP
+                IF d.log_offset < p.log_start THEN
+                    DELETE FROM queen.deliveries WHERE ctid = d.address;
+                    CONTINUE;
+                ELSIF d.is_final AND options.max_deliveries BETWEEN 1 AND d.expiries THEN
+                    UPDATE queen.deliveries SET lease_id = reaper, started_at = at, due_at = at + interval '10 seconds'
+                    WHERE ctid = d.address;
+                    kind := 'exhausted';
+                    RETURN NEXT;
+                    CONTINUE;
+                END IF;
+                CONTINUE WHEN prefers_new AND d.receives > 4;
+                -- The last two deliveries are made alone, so that a crash of the consumer counts against no other message.
+                is_suspect := options.max_deliveries > 0 AND d.expiries >= greatest(options.max_deliveries - 2, 1);
+                is_last_chance := is_suspect AND d.expiries >= options.max_deliveries - 1;
+                pop := NULL;
+                FOR n IN 1..pops LOOP
+                    IF wanted[n] > 0 AND got[n] * shares[n] < d.total + p.last_offset - handed AND (is_empty[n] OR NOT is_suspect) THEN
+                        pop := n;
+                        EXIT;
+                    END IF;
+                END LOOP;
+                CONTINUE WHEN pop IS NULL;
+                -- One process may run many pops, so a group has only one last chance at a time.
+                IF is_last_chance THEN
+                    amount := (NOT pg_try_advisory_xact_lock(1380404565, reader))::int;
+                    IF amount > 0 OR EXISTS (SELECT FROM queen.deliveries WHERE group_id = reader AND is_final AND expiries > 0
+                                             AND lease_id <> reaper AND coalesce(due_at, at) > at) THEN
+                        postponed := postponed + 1;
+                        UPDATE queen.deliveries SET lease_id = NULL, is_final = false, expiries = d.expiries, started_at = at,
+                            due_at = at + postponed * interval '100 milliseconds' WHERE ctid = d.address;
+                        CONTINUE;
+                    END IF;
+                END IF;
+                attempt := least(d.receives + 1, 2e9);
+                UPDATE queen.deliveries SET lease_id = leases[pop], started_at = at, due_at = at + make_interval(secs => seconds[pop]),
+                    receives = attempt, expiries = d.expiries, is_final = is_last_chance WHERE ctid = d.address;
+                wanted[pop] := CASE WHEN is_suspect THEN 0 ELSE wanted[pop] - 1 END;
+                got[pop] := got[pop] + 1;
+                is_empty[pop] := false;
+                kind := CASE WHEN is_suspect THEN 'alone' ELSE 'leased' END;
+                first := d.log_offset;
+                last := d.log_offset;
+                RETURN NEXT;
+            END LOOP;
+            -- Finished messages leave dead index entries up to one lease duration ahead, so a busy cursor looks only a second
+            -- ahead. A quiet one looks further each time.
+            horizon := at + greatest(at - c.handed_at, interval '1 second');
+            due := coalesce((SELECT due_at FROM queen.deliveries WHERE group_id = reader AND partition_id = partition
+                             AND due_at BETWEEN due AND horizon ORDER BY due_at LIMIT 1), horizon);
+        END IF;
+
+        visible := p.last_offset;
+        visible_at := NULL;
+        IF options.delayed_processing > 0 AND handed < visible THEN
+            -- A commit time in the future comes from a wrong clock, and holds nothing back.
+            SELECT greatest(base_offset - 1, handed) AS visible, created_at INTO d FROM queen.log_segments
+            WHERE partition_id = partition AND base_offset <= handed + demand + 1
+                AND base_offset >= (SELECT max(base_offset) FROM queen.log_segments WHERE partition_id = partition AND base_offset <= handed + 1)
+                AND created_at BETWEEN at - make_interval(secs => options.delayed_processing)
+                    AND at + make_interval(secs => greatest(options.delayed_processing, 10))
+            ORDER BY base_offset LIMIT 1;
+            visible := least(d.visible, visible);
+            visible_at := d.created_at + make_interval(secs => options.delayed_processing);
+        END IF;
+
+        floor := coalesce(queen.finished_to(partition, reader, c.committed, CASE WHEN due IS NOT NULL THEN handed END), handed);
+        IF floor = handed THEN
+            due := NULL;
+        END IF;
+        owners := '{}';
+        attempt := 1;
+        last := handed;
+        FOR n IN 1..pops LOOP
+            amount := least(wanted[n], visible - last, (visible - handed + shares[n] - 1) / shares[n]);
+            IF amount > 0 THEN
+                pop := n;
+                first := last + 1;
+                last := last + amount;
+                kind := 'leased';
+                -- With a limit of 1, the first delivery is the last if the pop gets no other message.
+                IF options.max_deliveries = 1 AND amount = 1 AND is_empty[n] THEN
+                    kind := 'alone';
+                    wanted[n] := 1;
+                    final_pops := final_pops || n;
+                END IF;
+                RETURN NEXT;
+                owners := owners || array_fill(n, ARRAY[amount]);
+                wanted[n] := wanted[n] - amount;
+                is_empty[n] := false;
+                due := least(due, at + make_interval(secs => seconds[n]));
+            END IF;
+            IF amount > 0 OR got[n] > 0 THEN
+                widths[n] := widths[n] - 1;
+                wanted[n] := CASE WHEN widths[n] > 0 THEN wanted[n] ELSE 0 END;
+            END IF;
+        END LOOP;
+        IF last > handed THEN
+            INSERT INTO queen.deliveries (partition_id, group_id, log_offset, lease_id, started_at, due_at, is_final)
+            SELECT partition, reader, handed + nth, leases[n], at, at + make_interval(secs => seconds[n]), n = ANY (final_pops)
+            FROM unnest(owners) WITH ORDINALITY AS o (n, nth);
+        END IF;
+        IF last > handed OR floor > c.committed OR due IS DISTINCT FROM c.next_due THEN
+            UPDATE queen.log_consumers SET committed = floor, total_consumed = total_consumed + (floor - committed), next_due = due,
+                handed_out = nullif(last, floor),
+                handed_at = CASE WHEN last > handed THEN at WHEN last > floor THEN coalesce(handed_at, at) END,
+                worker_id = NULL, batch_end = NULL, lease_expires_at = NULL, not_before = NULL, batch_retry_count = 0,
+                attempts = NULL, attempt_start = NULL, attempt_end = NULL, expired_ends = NULL
+            WHERE ctid = c.ctid;
+        END IF;
+
+        kind := 'visited';
+        last := greatest(visible - last, 0);
+        wait := date_part('epoch', least(due, visible_at) - at);
+        IF due <= at THEN
+            -- A due row that an application has locked cannot be delivered, and must not cause a busy loop.
+            PERFORM FROM queen.deliveries WHERE group_id = reader AND partition_id = partition AND due_at BETWEEN due AND at
+            ORDER BY due_at LIMIT 1 FOR UPDATE SKIP LOCKED;
+            last := last + FOUND::int;
+            wait := 0.25;
+        END IF;
+        RETURN NEXT;
+    END LOOP;
+END $$;
+
+-- Returns the offset up to which a group has finished all messages of an unordered partition.
+CREATE FUNCTION queen.finished_to(partition bigint, reader integer, committed bigint, handed_out bigint)
+    RETURNS bigint
+    LANGUAGE plpgsql
+    STABLE STRICT
+AS $$
+BEGIN
+    RETURN coalesce((SELECT log_offset - 1 FROM queen.deliveries WHERE partition_id = partition AND group_id = reader
+                     AND log_offset > committed ORDER BY log_offset LIMIT 1), handed_out);
+END $$;
+
+-- Counts a group's unfinished and leased messages in an unordered partition.
+CREATE FUNCTION queen.count_deliveries(partition bigint, reader integer, committed bigint, handed_out bigint, next_due timestamptz, OUT unfinished bigint, OUT leased bigint, OUT leases bigint, OUT retry_at timestamptz, OUT uncharged integer)
+    RETURNS record
+    LANGUAGE plpgsql
+    STABLE STRICT
+AS $$
+BEGIN
+    -- Behind a message that is held for long, the index by offset can have millions of dead entries. The index by time has only
+    -- those of one lease duration.
+    SELECT count(*), count(*) FILTER (WHERE lease_id IS NOT NULL AND due_at > statement_timestamp()),
+           count(DISTINCT lease_id) FILTER (WHERE due_at > statement_timestamp()),
+           min(due_at) FILTER (WHERE lease_id IS NULL AND due_at > statement_timestamp()), max(receives - failures)
+    INTO unfinished, leased, leases, retry_at, uncharged
+    FROM (SELECT * FROM queen.deliveries WHERE handed_out - committed <= 200000
+              AND partition_id = partition AND group_id = reader AND log_offset > committed
+          UNION ALL
+          SELECT * FROM queen.deliveries WHERE handed_out - committed > 200000
+              AND partition_id = partition AND group_id = reader AND due_at >= next_due AND log_offset + 0 > committed) d;
+END $$;
+
+-- Moves a cursor's next_due back, after a delivery became due earlier.
+CREATE FUNCTION queen.note_due(partition bigint, reader integer, due timestamptz)
+    RETURNS timestamptz
+    LANGUAGE plpgsql
+AS $$
+DECLARE
+    address tid;
+BEGIN
+    -- The lock is needed even if next_due is early enough, because a concurrent pop may be about to raise it.
+    SELECT ctid INTO address FROM queen.log_consumers WHERE partition_id = partition AND group_id BETWEEN reader AND reader
+    ORDER BY group_id DESC LIMIT 1 FOR NO KEY UPDATE;
+    UPDATE queen.log_consumers SET next_due = due WHERE ctid = address AND next_due > due;
+    RETURN due;
+END $$;
+
+-- Trigger: calls note_due for a nack from SQL when a broker reads it.
+CREATE FUNCTION queen.note_staged_due()
+    RETURNS trigger
+    LANGUAGE plpgsql
+AS $$
+BEGIN
+    PERFORM queen.note_due(OLD.partition_id, OLD.group_id, OLD.not_before);
+    RETURN NULL;
+END $$;
+
+-- Prepares a cursor for ordered delivery after its queue was unordered.
+CREATE FUNCTION queen.restore_order(partition bigint, reader integer)
+    RETURNS boolean
+    LANGUAGE plpgsql
+AS $$
+DECLARE
+    c record;
+    floor bigint;
+BEGIN
+    SELECT ctid, * INTO c FROM queen.log_consumers WHERE partition_id = partition AND group_id = reader AND handed_out IS NOT NULL
+        AND (SELECT q.ordered AND NOT g.fenced FROM queen.consumer_groups g JOIN queen.queues q ON q.id = g.queue_id WHERE g.id = reader)
+    FOR NO KEY UPDATE SKIP LOCKED;
+    IF NOT FOUND OR (queen.count_deliveries(partition, reader, c.committed, c.handed_out, c.next_due)).leased > 0 THEN
+        RETURN false;
+    END IF;
+    floor := queen.finished_to(partition, reader, c.committed, c.handed_out);
+    DELETE FROM queen.deliveries WHERE partition_id = partition AND group_id = reader AND log_offset > floor;
+    UPDATE queen.log_consumers SET committed = floor, total_consumed = total_consumed + (floor - committed),
+        handed_out = NULL, handed_at = NULL, next_due = NULL WHERE ctid = c.ctid;
+    RETURN true;
+END $$;
+
+-- Whether a lease id belongs to a pop of unordered queues.
+CREATE FUNCTION queen.is_unordered_lease(lease_id text)
+    RETURNS boolean
+    LANGUAGE sql
+    IMMUTABLE
+RETURN (("right"(lease_id, 8) = '00000000') AND (lease_id ~ '^[0-9a-f]{8}-[0-9a-f]{4}-7[89a-f][0-9a-f]{2}-[0-9a-f]{4}-[0-9a-f]{12}$'));
+
+-- Returns the hash of the transaction id at an offset.
+CREATE FUNCTION queen.hash_at(partition bigint, log_offset bigint)
+    RETURNS SETOF bytea
+    LANGUAGE sql
+    STABLE
+AS $$
+    SELECT substring(t.hashes FROM least(log_offset - t.base_offset, 100000000)::int * 16 + 1 FOR 16) FROM queen.log_txns t
+    WHERE t.partition_id = partition AND t.base_offset <= log_offset ORDER BY t.base_offset DESC LIMIT 1
+$$;
+
+-- Whether a consumer group belongs to a tenant.
+CREATE FUNCTION queen.owns_group(owner uuid, reader integer)
+    RETURNS boolean
+    LANGUAGE sql
+    STABLE
+AS $$
+    SELECT EXISTS (SELECT FROM queen.consumer_groups g, LATERAL (SELECT tenant FROM queen.queues WHERE id = g.queue_id OFFSET 0) q
+                   WHERE g.id = reader AND q.tenant = owner)
+$$;
+
+-- The part of queen.ack that completes a whole lease on unordered queues.
+CREATE FUNCTION queen.ack_deliveries(owner uuid, lease uuid)
+    RETURNS bigint
+    LANGUAGE plpgsql
+AS $$
+DECLARE
+    total bigint;
+    is_valid boolean;
+    has_nack boolean;
+BEGIN
+    SELECT bool_or(comes_again) INTO has_nack FROM queen.staged_acks WHERE writer = (SELECT pg_current_xact_id()) AND worker_id = lease;
+    WITH seen AS MATERIALIZED (SELECT group_id, count(*) AS messages FROM queen.deliveries WHERE lease_id = lease GROUP BY group_id),
+    finished AS (
+        DELETE FROM queen.deliveries WHERE lease_id = lease AND (SELECT bool_and(queen.owns_group(owner, group_id)) FROM seen)
+        RETURNING partition_id, group_id, due_at),
+    staged AS (
+        INSERT INTO queen.staged_acks (partition_id, group_id, worker_id, is_over, comes_again, completed)
+        SELECT partition_id, group_id, lease, true, false, count(*) FROM finished GROUP BY partition_id, group_id)
+    SELECT count(*), min(due_at) > clock_timestamp() AND count(*) = (SELECT sum(messages) FROM seen) INTO total, is_valid FROM finished;
+    -- After a nack, the caller may have skipped the rest of its batch. Without messages, the call is valid only if this
+    -- transaction has acknowledged them one by one.
+    IF NOT is_valid OR total > 0 AND has_nack OR total = 0 AND has_nack IS NULL THEN
+        PERFORM queen.refuse_lease();
+    ELSIF total = 0 AND NOT EXISTS (
+        SELECT FROM queen.staged_acks WHERE writer = (SELECT pg_current_xact_id()) AND worker_id = lease AND is_over) THEN
+        PERFORM queen.refuse_lease();
+    END IF;
+    PERFORM queen.ring();
+    RETURN total;
+END $$;
+
+-- The part of queen.ack that acknowledges one message of an unordered queue.
+CREATE FUNCTION queen.ack_delivery(owner uuid, lease uuid, hash bytea, status text, error text, partition bigint, delay_ms bigint)
+    RETURNS boolean
+    LANGUAGE plpgsql
+AS $$
+DECLARE
+    named record;
+    held record;
+    policy record;
+    due timestamptz;
+    is_last boolean;
+BEGIN
+    IF NOT queen.owns_group(owner, (SELECT group_id FROM queen.deliveries
+                                    WHERE lease_id = lease AND due_at > clock_timestamp() LIMIT 1)) THEN
+        PERFORM queen.refuse_lease();
+    END IF;
+    SELECT min(d.partition_id) AS partition_id, min(d.log_offset) AS log_offset, count(DISTINCT d.partition_id) AS partitions INTO named
+    FROM queen.deliveries d, queen.hash_at(d.partition_id, d.log_offset) stored
+    WHERE d.lease_id = lease AND stored = hash AND d.partition_id = coalesce(partition, d.partition_id);
+    IF named.partitions = 0 THEN
+        RAISE EXCEPTION 'unresolvable: the lease has no unfinished message with this transaction id' USING ERRCODE = 'QL003',
+            HINT = 'Transaction ids expire with the deduplication window of the queue. To acknowledge older messages, pop them one at a time and call queen.ack(lease_id).';
+    ELSIF named.partitions > 1 THEN
+        RAISE EXCEPTION 'partition_id is required because the lease has this transaction id in % partitions', named.partitions
+            USING ERRCODE = 'invalid_parameter_value';
+    END IF;
+    SELECT ctid, * INTO held FROM queen.deliveries
+    WHERE lease_id = lease AND partition_id + 0 = named.partition_id AND log_offset + 0 = named.log_offset FOR UPDATE;
+    SELECT g.name AS group_name, q.* INTO policy
+    FROM queen.consumer_groups g JOIN queen.queues q ON q.id = g.queue_id WHERE g.id = held.group_id;
+    is_last := NOT EXISTS (SELECT FROM queen.deliveries WHERE lease_id = lease AND ctid <> held.ctid);
+    IF policy.id IS NULL OR held.due_at <= clock_timestamp() THEN
+        PERFORM queen.refuse_lease();
+    END IF;
+
+    IF status = 'retry' OR status = 'failed' AND held.failures < policy.retry_limit THEN
+        due := clock_timestamp() + CASE WHEN delay_ms IS NOT NULL THEN make_interval(secs => delay_ms / 1000.0)
+            WHEN status = 'failed' AND policy.retry_delay > 0
+            THEN queen.retry_wait(policy.retry_delay, policy.retry_backoff, policy.retry_delay_max, held.failures) ELSE '0' END;
+        UPDATE queen.deliveries SET lease_id = NULL, is_final = false, started_at = clock_timestamp(), due_at = due,
+            failures = failures + (status = 'failed')::int WHERE ctid = held.ctid;
+    ELSE
+        IF status = 'dlq' OR status = 'failed' AND (policy.dead_letter_queue OR policy.dlq_after_max_retries) THEN
+            INSERT INTO queen.staged_letters (tenant, queue_id, partition_id, log_offset, group_name, queue_name, partition_name,
+                reason, retry_count, base_offset, created_at, payload_bytes, frames)
+            SELECT owner, policy.id, p.id, held.log_offset, policy.group_name, policy.name, p.name,
+                   coalesce(nullif(error, ''), 'Retries exhausted'), held.failures, s.base_offset, s.created_at, s.payload_bytes, s.frames
+            FROM (SELECT * FROM queen.log_partitions WHERE id BETWEEN held.partition_id AND held.partition_id ORDER BY id DESC LIMIT 1) p,
+                 LATERAL (SELECT * FROM queen.log_segments WHERE partition_id = p.id AND base_offset <= held.log_offset
+                          ORDER BY base_offset DESC LIMIT 1) s
+            WHERE p.log_start <= held.log_offset AND s.base_offset + s.message_count > held.log_offset;
+            IF NOT FOUND THEN
+                RAISE EXCEPTION 'dlq rejected: the message was deleted by retention' USING ERRCODE = 'QL004';
+            END IF;
+        END IF;
+        DELETE FROM queen.deliveries WHERE ctid = held.ctid;
+    END IF;
+    INSERT INTO queen.staged_acks (partition_id, group_id, worker_id, is_over, comes_again, not_before, completed)
+    VALUES (held.partition_id, held.group_id, lease, is_last, status <> 'completed', due, (due IS NULL)::int);
+    PERFORM queen.ring();
+    RETURN is_last OR status <> 'completed';
+END $$;
+
+-- The leases and the token bucket of each group whose queue has maxConcurrency or maxMessagesPerSecond.
+CREATE TABLE queen.group_allowances (
+    group_id      integer NOT NULL,
+    tokens        double precision NOT NULL,
+    refilled_at   timestamptz NOT NULL,
+    partition_ids bigint[] NOT NULL,
+    lease_ids     uuid[] NOT NULL
+) WITH (vacuum_truncate = off, fillfactor = 50);
+ALTER TABLE queen.group_allowances REPLICA IDENTITY FULL;
+CREATE INDEX group_allowances_by_group ON queen.group_allowances (group_id);
+
+-- Counts a pop's leases and messages against its group's limits.
+CREATE FUNCTION queen.spend_allowance(reader integer, concurrency_max integer, rate_max integer, partitions bigint[], leases uuid[], messages bigint, OUT slots_left bigint, OUT tokens_left double precision)
+    RETURNS record
+    LANGUAGE plpgsql
+AS $$
+DECLARE
+    stored record;
+    at timestamptz;
+BEGIN
+    IF messages > 0 THEN
+        PERFORM pg_advisory_xact_lock(1380404566, reader);
+    END IF;
+    SELECT ctid, * INTO stored FROM queen.group_allowances WHERE group_id BETWEEN reader AND reader ORDER BY group_id DESC LIMIT 1;
+    at := clock_timestamp();
+    IF rate_max > 0 THEN
+        -- abs() lets the bucket refill after the clock was set back.
+        tokens_left := least(rate_max, stored.tokens + rate_max * abs(date_part('epoch', at - stored.refilled_at))) - messages;
+    END IF;
+    SELECT nullif(concurrency_max, 0) - coalesce(sum(held), 0), coalesce(array_agg(partition), '{}'), coalesce(array_agg(lease), '{}')
+    INTO slots_left, partitions, leases
+    FROM (SELECT *, CASE WHEN queen.is_unordered_lease(lease::text)
+              THEN (SELECT count(*) FROM queen.deliveries WHERE lease_id = lease AND partition_id + 0 = partition AND coalesce(due_at, at) > at)
+              ELSE (SELECT (worker_id = lease AND lease_expires_at > at)::int FROM queen.log_consumers
+                    WHERE partition_id = partition AND group_id BETWEEN reader AND reader ORDER BY group_id DESC LIMIT 1) END AS held
+          FROM (SELECT DISTINCT * FROM unnest(stored.partition_ids || partitions, stored.lease_ids || leases) AS u (partition, lease)) u
+          WHERE concurrency_max > 0 OFFSET 0) l
+    WHERE held > 0;
+    IF messages = 0 OR slots_left < 0 OR tokens_left < 0 THEN
+        RETURN;
+    ELSIF stored.ctid IS NULL THEN
+        INSERT INTO queen.group_allowances VALUES (reader, coalesce(tokens_left, 0), at, partitions, leases);
+    ELSE
+        UPDATE queen.group_allowances SET tokens = coalesce(tokens_left, 0), refilled_at = at, partition_ids = partitions, lease_ids = leases
+        WHERE ctid = stored.ctid;
+    END IF;
+END $$;
+
+-- Trigger: deletes the allowance of a deleted group.
+CREATE FUNCTION queen.delete_allowance()
+    RETURNS trigger
+    LANGUAGE plpgsql
+    SECURITY DEFINER
+    SET search_path TO 'pg_catalog', 'pg_temp'
+AS $$
+BEGIN
+    DELETE FROM queen.group_allowances WHERE group_id = OLD.id;
+    RETURN NULL;
+END $$;
+
+-- =========================================================================================================================================
+-- 4. Uniqueness of partitions and cursors
 -- =========================================================================================================================================
 
 -- Locks on the keys of new partitions and cursors. A transaction inserts and deletes a row, so the table stays empty.
@@ -454,7 +1117,7 @@ BEGIN
 END $$;
 
 -- =========================================================================================================================================
--- 4. Dead letters
+-- 5. Dead letters
 -- =========================================================================================================================================
 
 -- A copy of each message that a consumer group failed to process. The copy outlives the retention of the message.
@@ -542,8 +1205,25 @@ CREATE TABLE queen.group_replays (
 );
 CREATE INDEX group_replays_due ON queen.group_replays (check_at);
 
+-- Returns the offsets in a range that a group must not receive. A lease can span them.
+CREATE FUNCTION queen.hidden_offsets(partition_id bigint, group_id integer, low bigint, high bigint)
+    RETURNS bigint[]
+    LANGUAGE plpgsql
+    STABLE STRICT
+AS $$
+BEGIN
+    IF low > high THEN
+        RETURN '{}';
+    END IF;
+    RETURN ARRAY(
+        SELECT r.log_offset FROM queen.group_replays r
+        WHERE r.partition_id = hidden_offsets.partition_id AND r.log_offset BETWEEN low AND high
+          AND r.group_name <> (SELECT g.name FROM queen.consumer_groups g WHERE g.id = hidden_offsets.group_id)
+        ORDER BY r.log_offset);
+END $$;
+
 -- =========================================================================================================================================
--- 5. SQL interface
+-- 6. SQL interface
 -- =========================================================================================================================================
 
 -- Pushes one message in the caller's transaction. A broker moves it to the log after the commit.
@@ -656,6 +1336,9 @@ DECLARE
     ended bigint[];
 BEGIN
     IF coalesce(cardinality(partitions), 0) = 0 THEN
+        IF queen.is_unordered_lease(lease_id) THEN
+            RETURN queen.ack_deliveries(owner, lease_id::uuid);
+        END IF;
         PERFORM queen.refuse_lease();
     END IF;
     -- Cursors are locked in the global lock order.
@@ -675,6 +1358,9 @@ BEGIN
         PERFORM queen.move_cursor(held.partition_id, held.group_id, held.batch_end, 0, true, false, NULL);
         leased := leased + 1;
         completed := completed + held.batch_end - held.committed;
+        IF held.batch_end > held.committed + 1 THEN
+            completed := completed - cardinality(queen.hidden_offsets(held.partition_id, held.group_id, held.committed + 1, held.batch_end));
+        END IF;
     END LOOP;
     IF leased < cardinality(partitions) THEN
         -- If this transaction ended the lease on no partition, it repeats one that has already committed.
@@ -785,7 +1471,7 @@ CREATE FUNCTION queen.interface_version()
 RETURN 1;
 
 -- =========================================================================================================================================
--- 6. Pushes from SQL: internals
+-- 7. Pushes from SQL: internals
 -- =========================================================================================================================================
 
 -- The tenant of each database role that uses the SQL interface, by the role's login name.
@@ -871,6 +1557,7 @@ CREATE TABLE queen.staged_timers (
     transaction_id queen.transaction_id,
     headers        text,
     payload        text,
+    is_absolute    boolean NOT NULL DEFAULT false,
     PRIMARY KEY (writer, id)
 ) WITH (vacuum_truncate = off, autovacuum_vacuum_scale_factor = 0.02, autovacuum_vacuum_threshold = 2000, autovacuum_vacuum_cost_delay = 0,
         toast.vacuum_truncate = off);
@@ -932,10 +1619,10 @@ BEGIN
         due_at := called_at + ceil(delay_ms * 1000)::float8 * interval '1 microsecond';
         -- The messages of one call are due a microsecond apart, which keeps their order. Generated keys sort by due time, because a
         -- listing applies staged timers in key order, and those that it applies can fire before the others are applied.
-        INSERT INTO queen.staged_timers (tenant, queue, key, deliver_at, message_id, partition, transaction_id, payload, headers)
+        INSERT INTO queen.staged_timers (tenant, queue, key, deliver_at, message_id, is_absolute, partition, transaction_id, payload, headers)
         SELECT owner, push_with_options.queue,
             coalesce(timer_key, 'push-' || to_char(d.at AT TIME ZONE INTERVAL '0', 'YYYYMMDDHH24MISSUS') || '-' || gen_random_uuid()),
-            d.at, queen.timer_message_id(d.at, called_at),
+            d.at, queen.timer_message_id(d.at, called_at), options ->> 'delayMs' IS NULL,
             coalesce(nullif(m.partition, ''), 'Default'), nullif(m.transaction_id, ''), m.payload::json, header_text
         FROM unnest(partitions, payloads, transaction_ids) WITH ORDINALITY AS m (partition, payload, transaction_id, nth)
         CROSS JOIN LATERAL (SELECT due_at + (m.nth - 1) * interval '1 microsecond' AS at) d
@@ -1127,7 +1814,7 @@ BEGIN
 END $$;
 
 -- =========================================================================================================================================
--- 7. Acks from SQL: internals
+-- 8. Acks from SQL: internals
 -- =========================================================================================================================================
 
 -- Implements the ack of one message: checks the lease, finds the offset, and completes, retries or dead-letters it.
@@ -1145,6 +1832,7 @@ DECLARE
     policy record;
     target bigint;
     is_over boolean := true;
+    skips_messages boolean;
     has_gap boolean := false;
 BEGIN
     IF transaction_id IS NULL OR transaction_id = '' OR octet_length(transaction_id) > 1024 THEN
@@ -1156,6 +1844,10 @@ BEGIN
     ELSIF delay_ms NOT BETWEEN 0 AND 2592000000 THEN
         RAISE EXCEPTION 'delay_ms must be from 0 to 2592000000 (30 days), got %', delay_ms USING ERRCODE = 'invalid_parameter_value';
     ELSIF partition_key IS NULL THEN
+        IF queen.is_unordered_lease(lease_id) THEN
+            RETURN queen.ack_delivery(owner, lease_id::uuid, queen.xxh3(convert_to(transaction_id, 'UTF8')), status, reason,
+                                      queen.partition_in(partition_id::uuid), delay_ms);
+        END IF;
         PERFORM queen.refuse_lease();
     END IF;
     IF partition_id IS NOT NULL THEN
@@ -1185,9 +1877,11 @@ BEGIN
     hash := queen.xxh3(convert_to(transaction_id, 'UTF8'));
     -- A conflating lease delivered only its last message.
     target := queen.first_offset_of(partition_key, hash, CASE WHEN policy.conflation THEN held.batch_end ELSE held.committed + 1 END, held.batch_end);
+    skips_messages := target > held.committed + 1 AND NOT policy.conflation
+        AND target > held.committed + 1 + cardinality(queen.hidden_offsets(partition_key, held.group_id, held.committed + 1, target - 1));
     -- If the id was already acknowledged in this batch and is not the next message, the call is a repeat. It must not skip ahead to
     -- a later message with the same id.
-    IF target IS NULL OR target > held.committed + 1 AND NOT policy.conflation THEN
+    IF target IS NULL OR skips_messages THEN
         IF (queen.offsets_of(partition_key, hash, coalesce(held.attempt_start, held.committed), held.committed)).lowest IS NOT NULL THEN
             RAISE EXCEPTION 'already committed: the cursor moved past this message before this ack' USING ERRCODE = 'QL002';
         ELSIF target IS NULL THEN
@@ -1202,7 +1896,7 @@ BEGIN
     ELSIF status = 'retry' OR status = 'failed' AND held.batch_retry_count < policy.retry_limit THEN
         -- Earlier messages that are not acknowledged will be delivered again. The caller may have applied their effects and may count
         -- on queen.ack(lease_id) to complete them, so that call must fail and roll the transaction back.
-        has_gap := target > held.committed + 1 AND NOT policy.conflation;
+        has_gap := skips_messages;
         IF has_gap THEN
             PERFORM set_config('queen.leases_with_gaps', concat(current_setting('queen.leases_with_gaps', true), lease_id::uuid), true);
         END IF;
@@ -1260,7 +1954,8 @@ BEGIN
         batch_end = CASE WHEN NOT move_cursor.is_over THEN c.batch_end END,
         worker_id = CASE WHEN NOT move_cursor.is_over THEN c.worker_id END,
         lease_expires_at = CASE WHEN NOT move_cursor.is_over THEN c.lease_expires_at END,
-        lease_acquired_at = CASE WHEN NOT move_cursor.is_over THEN c.lease_acquired_at END,
+        lease_acquired_at = CASE WHEN move_cursor.not_before IS NOT NULL THEN clock_timestamp()
+                                 WHEN NOT move_cursor.is_over THEN c.lease_acquired_at END,
         not_before = move_cursor.not_before
     WHERE c.ctid = previous.place;
 END $$;
@@ -1280,10 +1975,13 @@ CREATE TABLE queen.staged_acks (
 ) WITH (vacuum_truncate = off, autovacuum_vacuum_scale_factor = 0.02, autovacuum_vacuum_threshold = 2000, autovacuum_vacuum_cost_delay = 0);
 CREATE TRIGGER admit BEFORE INSERT ON queen.staged_acks FOR EACH STATEMENT
     EXECUTE FUNCTION queen.admit_application();
+CREATE TRIGGER note_due AFTER DELETE ON queen.staged_acks FOR EACH ROW
+    WHEN (old.not_before IS NOT NULL AND queen.is_unordered_lease(old.worker_id::text))
+    EXECUTE FUNCTION queen.note_staged_due();
 
 -- Messages dead-lettered from SQL, each with its whole segment, until a broker unpacks it and writes the dead letter.
 CREATE TABLE queen.staged_letters (
-    id             uuid NOT NULL DEFAULT gen_random_uuid(),
+    id             uuid NOT NULL DEFAULT ("left"(queen.timer_message_id(clock_timestamp(), now())::text, 19) || "right"(gen_random_uuid()::text, 17))::uuid,
     tenant         uuid NOT NULL,
     queue_id       integer NOT NULL,
     partition_id   bigint NOT NULL,
@@ -1395,19 +2093,20 @@ BEGIN
 END $$;
 
 -- =========================================================================================================================================
--- 8. Keys, locks and timers
+-- 9. Keys, locks and timers
 -- =========================================================================================================================================
 
 -- The key-value store, which also holds locks. An expired row counts as absent until it is deleted.
 CREATE TABLE queen.kv (
-    tenant     uuid NOT NULL,
-    ns         text COLLATE "C" NOT NULL,
-    key        text COLLATE "C" NOT NULL,
-    version    bigint NOT NULL,
-    expires_at timestamptz,
-    updated_at timestamptz NOT NULL,
-    value      text NOT NULL,
-    row_id     bigint NOT NULL DEFAULT nextval('queen.row_ids'::regclass)
+    tenant        uuid NOT NULL,
+    ns            text COLLATE "C" NOT NULL,
+    key           text COLLATE "C" NOT NULL,
+    version       bigint NOT NULL,
+    expires_at    timestamptz,
+    updated_at    timestamptz NOT NULL,
+    value         text NOT NULL,
+    row_id        bigint NOT NULL DEFAULT nextval('queen.row_ids'::regclass),
+    expiry_set_at timestamptz
 ) WITH (fillfactor = 85, vacuum_truncate = off, autovacuum_vacuum_scale_factor = 0.05);
 ALTER TABLE queen.kv REPLICA IDENTITY FULL;
 CREATE INDEX kv_by_key ON queen.kv (tenant, ns, key, row_id) WITH (deduplicate_items=off);
@@ -1447,7 +2146,9 @@ CREATE TABLE queen.timers (
     came_encrypted boolean NOT NULL DEFAULT false,
     headers        text,
     deduplicates   boolean NOT NULL DEFAULT false,
-    row_id         bigint NOT NULL DEFAULT nextval('queen.row_ids'::regclass)
+    row_id         bigint NOT NULL DEFAULT nextval('queen.row_ids'::regclass),
+    fired_at       timestamptz,
+    is_absolute    boolean NOT NULL DEFAULT false
 ) WITH (vacuum_truncate = off, autovacuum_vacuum_scale_factor = 0.05);
 ALTER TABLE queen.timers REPLICA IDENTITY FULL;
 CREATE INDEX timers_by_key ON queen.timers (tenant, queue, key, row_id) WITH (deduplicate_items=off);
@@ -1534,7 +2235,7 @@ BEGIN
 END $$;
 
 -- =========================================================================================================================================
--- 9. Streams
+-- 10. Streams
 -- =========================================================================================================================================
 
 -- The registered stream queries. A reset gives a query a new state_id, which detaches its old state.
@@ -1607,7 +2308,7 @@ BEGIN
 END $$;
 
 -- =========================================================================================================================================
--- 10. Retention
+-- 11. Retention
 -- =========================================================================================================================================
 
 -- The earliest time at which each queue can have expired segments (kind 0) or expired hashes (kind 1).
@@ -1708,7 +2409,7 @@ BEGIN
 END $$;
 
 -- =========================================================================================================================================
--- 11. Brokers and their spools
+-- 12. Brokers and their spools
 -- =========================================================================================================================================
 
 -- The brokers that use this database, with their last heartbeat, version and capabilities.
@@ -1720,6 +2421,7 @@ CREATE UNLOGGED TABLE queen.brokers (
     knows_group_replays boolean NOT NULL DEFAULT false,
     present_since       timestamptz,
     knows_tenant_states boolean NOT NULL DEFAULT false,
+    knows_job_queues    boolean NOT NULL DEFAULT false,
     PRIMARY KEY (id)
 );
 
@@ -1732,6 +2434,15 @@ CREATE UNLOGGED TABLE queen.broker_words (
     PRIMARY KEY (broker_id, number)
 );
 CREATE INDEX broker_words_said ON queen.broker_words (said_at);
+
+-- Each broker's waiting pops and recent late acks, by consumer group.
+CREATE UNLOGGED TABLE queen.consumer_reports (
+    broker_id uuid NOT NULL,
+    group_ids integer[] NOT NULL,
+    waiting   bigint[] NOT NULL,
+    late_acks bigint[] NOT NULL,
+    PRIMARY KEY (broker_id)
+) WITH (vacuum_truncate = off);
 
 -- Settings that all brokers share, such as the maintenance modes and the switches for keys and timers.
 CREATE TABLE queen.system_state (
@@ -1788,7 +2499,45 @@ CREATE TABLE queen.spool_marks (
 );
 
 -- =========================================================================================================================================
--- 12. Tenants and their limits
+-- 13. The database's clock
+-- =========================================================================================================================================
+
+-- The latest reading of the database's clock, its last step back, and when stored times are next repaired.
+CREATE TABLE queen.clock (
+    one       boolean NOT NULL DEFAULT true,
+    seen_at   timestamptz NOT NULL,
+    gap_from  timestamptz,
+    gap_until timestamptz,
+    back_from timestamptz,
+    back_to   timestamptz,
+    repair_at timestamptz,
+    repairs   bigint NOT NULL DEFAULT 0,
+    PRIMARY KEY (one),
+    CHECK (one)
+);
+
+-- Transaction ids with their times, recorded from a step back until the clock has caught up.
+CREATE TABLE queen.clock_marks (
+    writer xid8 NOT NULL,
+    at     timestamptz NOT NULL,
+    PRIMARY KEY (writer)
+);
+
+-- Returns the time from which retention counts the age of a row that is dated in the future.
+CREATE FUNCTION queen.aged_from(created_at timestamptz, row_xmin xid)
+    RETURNS timestamptz
+    LANGUAGE plpgsql
+    STABLE
+AS $$
+DECLARE
+    row_writer xid8 := greatest(pg_current_xact_id()::text::bigint - age(row_xmin), 0)::text::xid8;
+BEGIN
+    RETURN least(created_at, statement_timestamp(),
+        (SELECT m.at FROM queen.clock_marks m WHERE m.writer > row_writer AND m.xmin = m.writer::xid ORDER BY m.writer LIMIT 1));
+END $$;
+
+-- =========================================================================================================================================
+-- 14. Tenants and their limits
 -- =========================================================================================================================================
 
 -- Returns the tenant of requests that name none.
@@ -1850,7 +2599,7 @@ CREATE TABLE queen.audit_trail (
 );
 
 -- =========================================================================================================================================
--- 13. Imports and tenant moves
+-- 15. Imports and tenant moves
 -- =========================================================================================================================================
 
 -- The progress of each import. Its rows belong to a temporary tenant id until its last transaction publishes them.
@@ -1897,17 +2646,20 @@ CREATE TABLE queen.import_staged (
 
 -- The tenants that are being imported or moved, or have moved away. A tenant without a row is served normally.
 CREATE TABLE queen.tenant_states (
-    tenant     uuid NOT NULL,
-    state      text NOT NULL,
-    move_id    uuid NOT NULL,
-    hold_id    uuid,
-    peer       text,
-    peer_name  text,
-    sealed     boolean NOT NULL DEFAULT false,
-    purged     boolean NOT NULL DEFAULT false,
-    was_moved  boolean NOT NULL DEFAULT false,
-    changed_at timestamptz NOT NULL DEFAULT clock_timestamp(),
-    expires_at timestamptz,
+    tenant           uuid NOT NULL,
+    state            text NOT NULL,
+    move_id          uuid NOT NULL,
+    hold_id          uuid,
+    peer             text,
+    peer_name        text,
+    sealed           boolean NOT NULL DEFAULT false,
+    purged           boolean NOT NULL DEFAULT false,
+    was_moved        boolean NOT NULL DEFAULT false,
+    changed_at       timestamptz NOT NULL DEFAULT clock_timestamp(),
+    expires_at       timestamptz,
+    previous_move_id uuid,
+    own_limits       jsonb,
+    own_quota        jsonb,
     PRIMARY KEY (tenant),
     CHECK ((expires_at IS NOT NULL) = (state = ANY (ARRAY['draining', 'held']))),
     CHECK (state = ANY (ARRAY['importing', 'discarded', 'draining', 'held', 'switching', 'moved']))
@@ -2105,7 +2857,7 @@ BEGIN
 END $$;
 
 -- =========================================================================================================================================
--- 14. Statistics, traces and message history
+-- 16. Statistics, traces and message history
 -- =========================================================================================================================================
 
 -- Totals per queue, which a background task recomputes. Queue listings read them instead of the log.
@@ -2285,7 +3037,7 @@ CREATE INDEX message_events_expiry ON queen.message_events (expires_at);
 CREATE INDEX message_events_message ON queen.message_events (partition_id, hash, at);
 
 -- =========================================================================================================================================
--- 15. Ids, hashes and migrations
+-- 17. Ids, hashes and migrations
 -- =========================================================================================================================================
 
 -- The migrations that have been applied, with their checksums.
