@@ -169,7 +169,7 @@ impl Store {
             LeaseScope::One(partition) => vec![partition.0],
             LeaseScope::Many => sqlx::query_scalar::<_, Vec<i64>>(
                 "UPDATE queen.leases SET expires_at = greatest(expires_at, \
-                   clock_timestamp() + make_interval(secs => coalesce($2::float8, 86400))) WHERE id = $1 RETURNING partition_ids",
+                   clock_timestamp() + make_interval(secs => coalesce($2::float8, 3600))) WHERE id = $1 RETURNING partition_ids",
             )
             .bind(worker.0)
             .bind(seconds)
