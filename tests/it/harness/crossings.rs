@@ -12,6 +12,8 @@
 //! | [`Deployment::stall_staging`] | Brokers learn late of what applications commit from SQL. |
 
 mod bystanders;
+mod copied_timers;
+mod state;
 
 use std::cell::{Cell, RefCell};
 use std::panic::AssertUnwindSafe;
@@ -28,6 +30,7 @@ use tokio::task::block_in_place;
 
 use super::{BrokerProcess, Client, Clock, Database, PATIENCE, Pop, Proxy, Server, Upstream, comes_true, eventually};
 use bystanders::Bystanders;
+use state::State;
 
 /// How long a waiting consumer may go without a message that can be delivered. A broker needs five seconds to notice that another
 /// has died, and the rest allows for a loaded machine.
@@ -64,7 +67,7 @@ struct TestCell {
 pub struct Standby(Server, Bystanders);
 
 /// A database lock that is held until [`Stall::end`].
-pub struct Stall(PgConnection);
+struct Stall(PgConnection);
 
 impl Stall {
     async fn begin(db: &Database, lock: &'static str) -> Stall {
@@ -74,9 +77,20 @@ impl Stall {
         Stall(session)
     }
 
-    pub async fn end(mut self) {
+    async fn end(mut self) {
         self.0.execute("ROLLBACK").await.unwrap();
         self.0.close().await.unwrap();
+    }
+}
+
+/// Brokers cannot read what applications commit from SQL until [`StagingStall::end`].
+pub struct StagingStall<'a>(Stall, State, &'a [Client]);
+
+impl StagingStall<'_> {
+    pub async fn end(self) {
+        let StagingStall(stall, state, clients) = self;
+        stall.end().await;
+        state.check(clients, "a late ack from SQL").await;
     }
 }
 
@@ -200,6 +214,13 @@ impl Deployment {
 
     /// Exports a queue and imports it as `name`. If that is its own name, the queue is deleted in between.
     pub async fn restore(&self, queue: &str, name: &str) {
+        let state = State::store(&self.clients()[0]).await;
+        self.export_and_import(queue, name).await;
+        Box::pin(copied_timers::check(self, &state)).await;
+        state.check(self.clients(), "an import").await;
+    }
+
+    async fn export_and_import(&self, queue: &str, name: &str) {
         self.command(&format!("export {queue} --output queue.jsonl")).await;
         if name == queue {
             // Deleting through each broker avoids a wait for their notifications.
@@ -223,11 +244,12 @@ impl Deployment {
 
     /// Returns a standby that has all commits so far, and gets no later one. Do not move the tenant before the failover.
     pub async fn stop_replication(&self) -> Standby {
-        let bystanders = Bystanders::begin(&self.clients()[0]).await;
+        let mut bystanders = Bystanders::begin(&self.clients()[0]).await;
         let standby = block_in_place(|| self.primary.borrow().standby());
         let mut session = PgConnection::connect(&standby.url("postgres")).await.unwrap();
         let is_promoted: bool = sqlx::query_scalar("SELECT pg_promote()").fetch_one(&mut session).await.unwrap();
         assert!(is_promoted, "{}", standby.log());
+        bystanders.state.write_unreplicated(&self.clients()[0]).await;
         Standby(standby, bystanders)
     }
 
@@ -289,6 +311,7 @@ impl Deployment {
     /// takes effect.
     pub async fn commit_late(&self, table: &str, request: impl Future, meanwhile: impl Future) {
         let TestCell { db, proxy, .. } = self.cell();
+        let state = State::store(&self.clients()[0]).await;
         let trigger = format!(
             "CREATE FUNCTION hang() RETURNS trigger LANGUAGE plpgsql SET lock_timeout = 0 AS $$ BEGIN
                PERFORM pg_advisory_xact_lock_shared(7001); RETURN NULL; END $$;
@@ -311,11 +334,13 @@ impl Deployment {
         request.await;
         // This also waits for the commit, which holds a lock on the table.
         db.execute("DROP FUNCTION hang CASCADE").await;
+        state.check(self.clients(), "a late commit").await;
     }
 
     /// Keeps the brokers from reading what applications commit from SQL, as a large `queen.push_many` does. `queen.ack` still works.
-    pub async fn stall_staging(&self) -> Stall {
-        Stall::begin(self.db(), "LOCK TABLE queen.staged_messages").await
+    pub async fn stall_staging(&self) -> StagingStall<'_> {
+        let state = State::store(&self.clients()[0]).await;
+        StagingStall(Stall::begin(self.db(), "LOCK TABLE queen.staged_messages").await, state, self.clients())
     }
 
     /// Blocks writes of messages while `cause` makes background work due, so that all brokers attempt that work concurrently.

@@ -208,7 +208,7 @@ fn tour() -> (Options, Vec<Op>) {
         Crossing::Copy,
         Crossing::Failover { lost: features.clone(), waiting: Some(consumer) },
     ];
-    (options, features.into_iter().chain(crossings.map(Op::Cross)).collect())
+    (options, features.into_iter().chain(crossings.into_iter().filter(is_selected).map(Op::Cross)).collect())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

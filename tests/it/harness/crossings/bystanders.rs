@@ -4,16 +4,19 @@
 use serde_json::json;
 
 use super::DELIVERY_LIMIT;
+use super::state::State;
 use crate::harness::{Client, Pop};
 
-/// Two queues with waits of one second: a lease, a retry delay, `delayedProcessing` and a repeating timer.
+/// Two queues with waits of one second: a lease, a retry delay and `delayedProcessing`.
 pub struct Bystanders {
     plain: String,
     delayed: String,
+    pub state: State,
 }
 
 impl Bystanders {
     pub async fn begin(client: &Client) -> Bystanders {
+        let state = State::store(client).await;
         let id: u32 = rand::random();
         let (plain, delayed) = (format!("plain-{id}"), format!("delayed-{id}"));
         client.configure(&delayed, json!({ "delayedProcessing": 1 })).await;
@@ -26,15 +29,12 @@ impl Bystanders {
         let failed = client.pop(&pop("failed").all()).await;
         assert!(client.ack("failed", failed.items("failed")).await[0].success);
         assert_eq!(client.pop(&pop("crashed").all().lease(1)).await.ids(), ["before"]);
-        let timer = json!({ "op": "schedule", "queue": plain, "partition": "ticks", "timerKey": "k", "txn": "tick",
-                            "payload": "MQ==", "repeat": { "everySeconds": 1 } });
-        client.post_json("/api/v1/timers", &json!([timer])).await.expect(200);
-        Bystanders { plain, delayed }
+        Bystanders { plain, delayed, state }
     }
 
     /// Checks that every wait ends, and that groups in the mode `new` start at the right message. Then deletes the queues.
     pub async fn check(self, clients: &[Client], crossing: &str) {
-        let (Bystanders { plain, delayed }, client) = (self, clients.last().unwrap());
+        let (Bystanders { plain, delayed, state }, client) = (self, clients.last().unwrap());
         let pop = |group| Pop::partition(&plain, "p").group(group);
         let early = client.pop(&pop("joins").set("subscriptionMode", "new")).await;
         assert!(early.is_empty(), "after {crossing}, a new group received {:?}", early.ids());
@@ -45,13 +45,12 @@ impl Bystanders {
             ("a group whose lease expires", pop("crashed"), "before"),
             ("a group with a retry delay", pop("failed"), "before"),
             ("the consumer of a delayed queue", Pop::queue(&delayed).all(), "before"),
-            ("the consumer of a repeating timer", Pop::partition(&plain, "ticks").group("joins"), "tick"),
         ] {
             let popped = client.pop(&pop.batch(1).wait_ms(DELIVERY_LIMIT.as_millis() as i64)).await;
             let ids = popped.ids();
-            let has_arrived = ids.first().is_some_and(|id| id.starts_with(expected));
-            assert!(has_arrived, "after {crossing}, {what} received {ids:?} instead of {expected:?}");
+            assert_eq!(ids, [expected], "what {what} received after {crossing}");
         }
+        state.check(clients, crossing).await;
         for queue in [plain, delayed] {
             client.delete_queue(&queue).await;
         }
