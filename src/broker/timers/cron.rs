@@ -86,6 +86,15 @@ impl ZonedCron {
         }
     }
 
+    /// The average time between firings on a day that the expression matches.
+    pub(super) fn average_interval(&self) -> Option<TimeDelta> {
+        let pattern = &self.cron.pattern;
+        let hours = (0..24).filter(|hour| matches!(pattern.hour_match(*hour), Ok(true))).count();
+        let minutes = (0..60).filter(|minute| matches!(pattern.minute_match(*minute), Ok(true))).count();
+        let seconds = (0..60).filter(|second| matches!(pattern.second_match(*second), Ok(true))).count();
+        TimeDelta::days(1).checked_div(i32::try_from(hours * minutes * seconds).ok()?)
+    }
+
     fn local(&self, at: DateTime<Utc>) -> NaiveDateTime {
         at.naive_utc() + TimeDelta::seconds(self.zone.offset_at(at).seconds().into())
     }

@@ -127,11 +127,13 @@ impl Repeat {
     fn skipped_until(&self, due: DateTime<Utc>, now: DateTime<Utc>) -> Option<DateTime<Utc>> {
         let late_max = match self.missed {
             Missed::None => LATE_MAX,
-            // No interval is shorter than a second, so a recent time needs no search of the schedule.
+            // No interval is shorter than a second, so a recent time needs no parsing of the schedule.
             Missed::All if now.signed_duration_since(due).num_seconds() >= CATCH_UP_MAX.into() => {
-                // The first due time can lie anywhere, so measure the interval between the next two.
-                let next = self.next(due)?;
-                self.next(next)?.signed_duration_since(next).checked_mul(CATCH_UP_MAX)?
+                let interval = match &self.cron {
+                    Some(cron) => ZonedCron::parse(cron, self.zone()).ok()?.average_interval()?,
+                    None => self.interval()?,
+                };
+                interval.checked_mul(CATCH_UP_MAX)?
             }
             Missed::All | Missed::Once => return None,
         };
@@ -198,6 +200,17 @@ mod tests {
             let repeat = repeat(&format!(r#"{{"everySeconds":10,"missed":"{missed}"}}"#));
             assert_eq!((repeat.follow(due, now), repeat.skips(due, now)), (Some(at(next)), skips), "{missed}");
             assert_eq!((repeat.follow(due, due), repeat.skips(due, due)), (Some(at("2027-01-01T00:00:10Z")), false));
+        }
+    }
+
+    #[test]
+    fn the_catch_up_limit_of_a_cron_schedule_uses_its_average_interval() {
+        for (cron, hours_max) in [("0,1 9 * * *", 120_000), ("* 0 9 * * *", 4_000), ("0 * * * *", 10_000)] {
+            let repeat = repeat(&format!(r#"{{"cron":"{cron}","missed":"all"}}"#));
+            for due in [at("2027-01-01T09:00:00Z"), at("2027-01-01T09:01:00Z")] {
+                let skips = [hours_max, hours_max + 1].map(|late| repeat.skips(due, due + TimeDelta::hours(late)));
+                assert_eq!(skips, [false, true], "{cron}, due at {due}");
+            }
         }
     }
 
