@@ -181,6 +181,8 @@ impl ReadyIndex {
             while let Ok(false) = index.seed_page(&seeding).await {
                 tokio::task::yield_now().await;
             }
+            // If the scan has failed, the group's next pop resumes it.
+            seeding.has_scan_task.store(false, Ordering::Relaxed);
         });
     }
 

@@ -52,6 +52,21 @@ async fn a_pop_continues_the_first_scan_only_until_its_deadline() {
     assert_eq!(index.take(&queue, &group, 1, until).await.unwrap().partitions(), [P]);
 }
 
+#[tokio::test]
+async fn the_next_pop_restarts_a_failed_first_scan() {
+    let index = index();
+    for _ in 0..2 {
+        let group = index.group(QUEUE, GROUP);
+        assert!(group.has_scan_task.load(Ordering::Relaxed));
+        let ended = async {
+            while group.has_scan_task.load(Ordering::Relaxed) {
+                tokio::task::yield_now().await;
+            }
+        };
+        assert!(tokio::time::timeout(Duration::from_secs(20), ended).await.is_ok());
+    }
+}
+
 /// Simulates a pop that finds the queue's only partition unavailable for an hour. `change` runs just before the pop
 /// reports that result to the `ReadyIndex`.
 async fn hold_during(change: impl FnOnce(&ReadyIndex)) -> (ReadyIndex, Arc<ReadyGroup>) {
