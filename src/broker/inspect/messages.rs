@@ -5,7 +5,7 @@
 //! the latest writes. The broker finds these partitions in its in-memory counters (`statistics/counters.rs`) and with a
 //! bounded query.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 
 use chrono::{DateTime, Utc};
@@ -238,6 +238,9 @@ impl Inspection {
             }
             found.sort_unstable_by_key(|found| std::cmp::Reverse((found.created_at, found.offset, found.place)));
             found.truncate(wanted);
+            if status.is_some() {
+                drop_unused_ranges(&mut cursors, places, &found);
+            }
         }
         let cursors = cursors.into_iter().map(|(id, cursors)| (id, cursors.into())).collect();
         Ok((found, cursors, is_partial))
@@ -369,4 +372,19 @@ fn spans_of(runs: &[HashRun]) -> Vec<(PartitionId, Offset, Offset)> {
         *span = (span.0.min(run.base), span.1.max(last));
     }
     spans.into_iter().map(|(partition, (first, last))| (partition, first, last)).collect()
+}
+
+/// Keeps only the unfinished ranges that contain a found message. On an unordered queue, each cursor can have thousands.
+fn drop_unused_ranges(
+    cursors: &mut HashMap<PartitionId, Vec<PartitionCursor>>,
+    places: &[ListedPartition],
+    found: &[Found],
+) {
+    let kept: BTreeSet<(PartitionId, Offset)> =
+        found.iter().filter_map(|f| Some((places.get(f.place)?.partition, f.offset))).collect();
+    for cursor in cursors.values_mut().flatten() {
+        let id = cursor.partition;
+        cursor.unfinished.retain(|range| kept.range((id, range.first)..=(id, range.last)).next().is_some());
+        cursor.unfinished.shrink_to_fit();
+    }
 }
