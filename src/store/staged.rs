@@ -202,6 +202,26 @@ pub struct StagingConnection {
 }
 
 impl Store {
+    /// Returns the highest id, up to `id_max`, among the staged messages of a queue or of one of its partitions.
+    pub async fn last_staged_message(
+        &self,
+        queue: QueueName<&str>,
+        partition: Option<&str>,
+        id_max: i64,
+    ) -> StoreResult<Option<i64>> {
+        sqlx::query_scalar(
+            "SELECT id FROM queen.staged_messages WHERE id BETWEEN 1 AND $4 AND tenant = $1 AND queue = $2 \
+               AND ($3::text IS NULL OR partition = $3) ORDER BY id DESC LIMIT 1",
+        )
+        .bind(queue.tenant.0)
+        .bind(queue.name)
+        .bind(partition)
+        .bind(id_max)
+        .fetch_optional(&self.pool)
+        .timed("looking for staged messages")
+        .await
+    }
+
     pub async fn open_staging_connection(&self) -> StoreResult<StagingConnection> {
         let (limits, server) = (self.claims.limits(), Pinned::to(self.generation()));
         let opening = async {

@@ -81,3 +81,17 @@ async fn an_idle_broker_checks_with_one_statement_and_still_finds_unannounced_me
     other.rollback().await.unwrap();
     assert_eq!(client.pop(&Pop::queue("q").group("g").all().wait_ms(20_000)).await.ids(), ["m"]);
 }
+
+/// While the lock is held, the broker leaves the message in the staging table for at least a second.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_seek_to_the_end_skips_messages_that_are_still_staged() {
+    let broker = TestBroker::start().await;
+    stored(&broker, "q", "p", &["a"]).await;
+    let mut hanging = application(&broker.db).await;
+    hanging.execute("SELECT pg_advisory_lock(125779851964020)").await.unwrap();
+    push(&broker.db.pool, "q", "p", "staged").await;
+    broker.post_json("/api/v1/consumer-groups/g/queues/q/seek", &json!({ "toEnd": true })).await.expect(200);
+    eventually(PATIENCE, async || broker.db.last_offset("q", "p").await == Some(1)).await;
+    stored(&broker, "q", "p", &["later"]).await;
+    assert_eq!(broker.pop(&Pop::queue("q").group("g").all().wait_ms(20_000)).await.ids(), ["later"]);
+}
