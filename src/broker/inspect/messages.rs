@@ -176,7 +176,11 @@ impl Inspection {
         let (mut partitions, offsets): (Vec<PartitionId>, Vec<Offset>) = messages.into_iter().unzip();
         partitions.sort_unstable();
         partitions.dedup();
-        let cursors = self.store.partition_cursors(&partitions, Some(offsets.as_slice())).await?;
+        // One large result would reserve memory, and the page's own reservation would then wait for it.
+        let mut cursors = Vec::new();
+        for chunk in partitions.chunks(STEP_PARTITIONS) {
+            cursors.extend(self.store.partition_cursors(chunk, Some(offsets.as_slice())).await?);
+        }
         let by_partition = cursors.chunk_by(|a, b| a.partition == b.partition);
         Ok(by_partition.filter_map(|cursors| Some((cursors.first()?.partition, cursors.into()))).collect())
     }
