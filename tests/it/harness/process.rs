@@ -240,6 +240,7 @@ fn spawn(
         .arg(dir.join("data"))
         .env_remove("DATABASE_URL")
         .envs(variables.iter().copied())
+        .env_remove(BrokerProcess::OPEN_FILES)
         .stdin(Stdio::null())
         .stdout(file.try_clone().unwrap())
         .stderr(log.unwrap_or_else(|| file.into()))
