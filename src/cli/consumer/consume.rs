@@ -157,8 +157,11 @@ impl Session<'_> {
     async fn explain_idle_workers(&self) -> Infallible {
         let Subscription { queue, group, .. } = &self.options.subscription;
         let name = group.as_deref().unwrap_or(QUEUE_MODE_GROUP);
+        if self.options.concurrency <= 1 {
+            return std::future::pending().await;
+        }
         let mut interval = POLL;
-        while self.options.concurrency > 1 {
+        loop {
             sleep(interval).await;
             while self.polling.get() == 0 || self.busy.get() == 0 {
                 sleep(POLL).await;

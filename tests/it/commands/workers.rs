@@ -141,6 +141,6 @@ async fn a_waiting_pop_continues_after_a_proxy_has_closed_its_connection() {
     let clients = stream::repeat(()).then(|()| async { listener.accept().await.unwrap().0 });
     tokio::select! {
         said = says(&proxy, 0, &["pop", "q", "--wait", "5m"]) => assert!(said.contains("  late  "), "{said}"),
-        () = clients.for_each_concurrent(None, |client| relay(client)) => unreachable!(),
+        () = clients.for_each_concurrent(None, &relay) => unreachable!(),
     }
 }
