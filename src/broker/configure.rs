@@ -14,6 +14,10 @@ impl Broker {
         if !asked.ordered || asked.limits_groups() {
             self.require_upgraded_brokers("setting ordered, maxConcurrency or maxMessagesPerSecond").await?;
         }
+        // An older broker would ignore the limit, and would not report that a group is in use.
+        if asked.max_stored_bytes > 0 || asked.group_expiry_seconds > 0 {
+            self.require_upgraded_brokers("setting maxStoredBytes or groupExpirySeconds").await?;
+        }
         if asked.ordered || !request.names("ordered") {
             return Ok(());
         }

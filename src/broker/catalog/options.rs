@@ -7,7 +7,7 @@ use thiserror::Error;
 
 use super::queues::Queue;
 use crate::input::duration::{self, Unit};
-use crate::input::{self, suggest};
+use crate::input::{self, size, suggest};
 use crate::store::catalog::queues::{Backoff, QueueOptions};
 
 /// The upper limit of the `maxDeliveries` option. A cursor row stores one offset for each lease that expired without an
@@ -22,7 +22,7 @@ const IGNORED_MAX: usize = 64;
 const IGNORED_BYTES_MAX: usize = 128;
 
 /// The options that have an effect, each with its unit if it is a duration.
-const OPTIONS: [(&str, Option<Unit>); 24] = [
+const OPTIONS: [(&str, Option<Unit>); 27] = [
     ("namespace", None),
     ("task", None),
     ("leaseTime", Some(Unit::Seconds)),
@@ -43,6 +43,9 @@ const OPTIONS: [(&str, Option<Unit>); 24] = [
     ("retentionEnabled", None),
     ("completedRetentionSeconds", Some(Unit::Seconds)),
     ("maxWaitTimeSeconds", Some(Unit::Seconds)),
+    ("deadLetterRetentionSeconds", Some(Unit::Seconds)),
+    ("groupExpirySeconds", Some(Unit::Seconds)),
+    ("maxStoredBytes", None),
     ("encryptionEnabled", None),
     ("dedupWindowSeconds", Some(Unit::Seconds)),
     ("retentionSinkHold", None),
@@ -65,7 +68,7 @@ impl Ignored {
         let known = OPTIONS.iter().map(|(name, _)| *name);
         let why = match name {
             "ttl" => "has no effect; to delete old messages, set retentionEnabled and retentionSeconds".to_owned(),
-            "maxSize" => "has no effect; the size of a queue is not limited".to_owned(),
+            "maxSize" => "has no effect; to limit the size of a queue, set maxStoredBytes".to_owned(),
             "priority" => "has no effect; queues have no priorities".to_owned(),
             "queue" | "mode" => "was ignored; it belongs next to options, not inside it".to_owned(),
             _ if known.clone().any(|known| known == name) => {
@@ -185,6 +188,9 @@ impl ConfigureRequest {
             &mut o.completed_retention_seconds,
         )?;
         self.integer("maxWaitTimeSeconds", defaults.max_wait_time_seconds, &mut o.max_wait_time_seconds)?;
+        self.integer("deadLetterRetentionSeconds", 0, &mut o.dead_letter_retention_seconds)?;
+        self.integer("groupExpirySeconds", 0, &mut o.group_expiry_seconds)?;
+        self.size("maxStoredBytes", &mut o.max_stored_bytes)?;
         self.boolean("encryptionEnabled", defaults.encryption_enabled, &mut o.encryption_enabled)?;
         self.integer("dedupWindowSeconds", defaults.dedup_window_seconds, &mut o.dedup_window_seconds)?;
         self.text("retentionSinkHold", &defaults.retention_sink_hold, &mut o.retention_sink_hold)?;
@@ -214,14 +220,15 @@ impl ConfigureRequest {
                 &format!("must be from 0 to {CONCURRENCY_MAX}, got {}", o.max_concurrency),
             ));
         }
-        if o.max_messages_per_second < 0 {
-            return Err(invalid(
-                "maxMessagesPerSecond",
-                &format!("must not be negative, got {}", o.max_messages_per_second),
-            ));
-        }
-        if o.retry_delay_max < 0 {
-            return Err(invalid("retryDelayMax", &format!("must not be negative, got {}", o.retry_delay_max)));
+        for (name, value) in [
+            ("maxMessagesPerSecond", o.max_messages_per_second),
+            ("retryDelayMax", o.retry_delay_max),
+            ("deadLetterRetentionSeconds", o.dead_letter_retention_seconds),
+            ("groupExpirySeconds", o.group_expiry_seconds),
+        ] {
+            if value < 0 {
+                return Err(invalid(name, &format!("must not be negative, got {value}")));
+            }
         }
         if !(0..=DELIVERIES_MAX).contains(&o.max_deliveries) {
             let why = format!("must be from 0 to {DELIVERIES_MAX}, got {}", o.max_deliveries);
@@ -266,6 +273,19 @@ impl ConfigureRequest {
             _ => "a 32-bit integer".to_owned(),
         };
         self.set(name, read, &expected, default, slot)
+    }
+
+    fn size(&self, name: &'static str, slot: &mut i64) -> Result<(), ConfigureError> {
+        let read = |value: &Value| match value {
+            Value::Number(n) => input::whole(&n.to_string()).filter(|bytes| *bytes >= 0),
+            Value::String(text) => size::parse(text).ok()?.try_into().ok(),
+            _ => None,
+        };
+        let expected = match self.settings.get(name).and_then(Value::as_str).map(size::parse) {
+            Some(Err(why)) => format!("a number of bytes or a size ({why})"),
+            _ => "a whole number of bytes, 0 or more".to_owned(),
+        };
+        self.set(name, read, &expected, 0, slot)
     }
 
     fn backoff(&self, default: Backoff, slot: &mut Backoff) -> Result<(), ConfigureError> {
@@ -333,11 +353,16 @@ pub fn echo(queue: &Queue) -> Map<String, Value> {
     for (name, limit) in [
         ("maxDeliveries", o.max_deliveries),
         ("maxConcurrency", o.max_concurrency),
+        ("deadLetterRetentionSeconds", o.dead_letter_retention_seconds),
+        ("groupExpirySeconds", o.group_expiry_seconds),
         ("maxMessagesPerSecond", o.max_messages_per_second),
     ] {
         if limit > 0 {
             put(name, limit.into());
         }
+    }
+    if o.max_stored_bytes > 0 {
+        put("maxStoredBytes", o.max_stored_bytes.into());
     }
     if !o.ordered {
         put("ordered", false.into());

@@ -5,11 +5,12 @@ use maud::{Markup, html};
 use serde_json::Value;
 
 use super::frame::Visitor;
-use super::text::{count, counted, duration, link};
-use crate::broker::catalog::options::conflicts::early_expiry;
+use super::text::{bytes, count, counted, duration, link};
+use crate::broker::catalog::options::conflicts::{deletion_ages, early_expiry};
 use crate::broker::catalog::queues::Queue;
 use crate::broker::console::QueueOptions;
 use crate::input::duration::{self as durations, Unit};
+use crate::input::size;
 
 /// The type of an option's value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -17,6 +18,8 @@ pub enum Kind {
     Text,
     Switch,
     Factor,
+    /// A number of bytes, where 0 means no limit.
+    Size,
     /// A whole number. The string, such as "unlimited", is displayed in place of the value 0.
     Count(&'static str),
     /// A duration, stored in the given unit. The string, such as "forever", is displayed in place of the value 0.
@@ -101,12 +104,18 @@ pub static SECTIONS: [(&str, &[Setting]); 5] = [
             "If retention is on, messages older than this are deleted once every consumer group has consumed them."),
         setting("maxWaitTimeSeconds", "Maximum message age", seconds("unlimited"), |o| o.max_wait_time_seconds.into(),
             "Messages older than this are deleted, even if retention is off or a consumer is processing them. They do not become dead letters."),
+        setting("deadLetterRetentionSeconds", "Keep dead letters for", seconds("forever"), |o| o.dead_letter_retention_seconds.into(),
+            "Dead letters are deleted this long after they failed, even if retention is off."),
+        setting("groupExpirySeconds", "Keep unused groups for", seconds("forever"), |o| o.group_expiry_seconds.into(),
+            "A consumer group that has not popped from this queue for this long is deleted with its position, so that it no longer holds back retention."),
         setting("retentionSinkHold", "Retention hold", Kind::Text, |o| o.retention_sink_hold.as_str().into(),
             "If this option is set to any text, retention deletes only messages that are older than retentionSinkHoldMaxSeconds."),
         setting("retentionSinkHoldMaxSeconds", "Hold time", seconds(""), |o| o.retention_sink_hold_max_seconds.into(),
             "If retentionSinkHold is set, retention does not delete a message until it is at least this old."),
     ]),
     ("Storage", &[
+        setting("maxStoredBytes", "Maximum stored size", Kind::Size, |o| o.max_stored_bytes.into(),
+            "Pushes are refused while the queue stores this much, for example 10GB. Consumed messages count until retention deletes them."),
         setting("dedupWindowSeconds", "Deduplication window", seconds("off"), |o| o.dedup_window_seconds.into(),
             "A push that repeats a transaction id in the same partition within this time is ignored as a duplicate."),
         setting("encryptionEnabled", "Encryption", Kind::Switch, |o| o.encryption_enabled.into(),
@@ -138,6 +147,11 @@ impl Setting {
                 let (size, name) = units.into_iter().find(|(size, _)| ms % size == 0).unwrap_or((1, "ms"));
                 format!("{}{name}", ms / size)
             }
+            (Kind::Size, Some(number @ 1..)) => {
+                let units = [(1_i64 << 30, "GB"), (1 << 20, "MB"), (1 << 10, "kB")];
+                let (size, name) = units.into_iter().find(|(size, _)| number % size == 0).unwrap_or((1, ""));
+                format!("{}{name}", number / size)
+            }
             (Kind::Switch, _) => if value == true { "on" } else { "off" }.to_owned(),
             (Kind::Factor, _) => value.as_f64().unwrap_or(1.0).to_string(),
             // Strip line breaks as a browser does in a text input, so that an untouched field does not look edited.
@@ -151,6 +165,7 @@ impl Setting {
         let number = match self.kind {
             _ if text.is_empty() => return Ok(Value::Null),
             Kind::Text | Kind::Switch | Kind::Factor => return Ok(text.into()),
+            Kind::Size => return size::parse(text).map(Value::from).map_err(|error| format!("Invalid size: {error}.")),
             Kind::Count(_) => text.parse().map_err(|_| "Enter a whole number, 0 or more.".to_owned())?,
             Kind::Time(unit, _) => {
                 durations::count(text, unit).map_err(|error| format!("Invalid duration: {error}."))?
@@ -168,6 +183,8 @@ impl Setting {
     pub fn shown(&self, options: &QueueOptions) -> String {
         match (self.kind, (self.get)(options).as_i64()) {
             (Kind::Count(zero) | Kind::Time(_, zero), Some(..=0)) if !zero.is_empty() => zero.to_owned(),
+            (Kind::Size, Some(number @ 1..)) => bytes(number),
+            (Kind::Size, _) => "unlimited".to_owned(),
             (Kind::Count(_), Some(number)) => count(number),
             (Kind::Time(Unit::Seconds, _), Some(number)) => duration(number as f64),
             (Kind::Time(..), Some(number @ ..10_000)) => format!("{} ms", count(number)),
@@ -183,6 +200,9 @@ pub fn warnings(options: &QueueOptions) -> Vec<String> {
     let mut warnings = Vec::from_iter(early_expiry(options).map(|warning| format!("{warning}.")));
     if !options.retention_enabled && options.retention_seconds.max(options.completed_retention_seconds) > 0 {
         warnings.push("The retention times have no effect until you set retentionEnabled.".to_owned());
+    }
+    if options.max_stored_bytes > 0 && deletion_ages(options) == [None; 3] {
+        warnings.push("Without retention, a queue at maxStoredBytes stays full even after it is consumed.".to_owned());
     }
     if options.retry_delay <= 0 && options.retry_backoff.0 > 1.0 {
         warnings.push("retryBackoff has no effect until you set retryDelay.".to_owned());

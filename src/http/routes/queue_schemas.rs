@@ -65,6 +65,9 @@ const STORED_OPTIONS: Schema = component(
             INTEGER,
             "Delete messages older than this, even without `retentionEnabled`; default 0 (never)",
         ),
+        optional("deadLetterRetentionSeconds", INTEGER, "Delete dead letters older than this; default 0 (never)"),
+        optional("groupExpirySeconds", INTEGER, "Delete consumer groups unused for this long; default 0 (never)"),
+        optional("maxStoredBytes", INTEGER, "Refuse pushes while the queue stores this much; default 0 (no limit)"),
         required("encryptionEnabled", BOOLEAN, "Encrypt payloads at rest; default false"),
         required(
             "dedupWindowSeconds",

@@ -64,6 +64,12 @@ pub struct QueueOptions {
     pub completed_retention_seconds: i32,
     /// The age at which messages are deleted, even if `retention_enabled` is false.
     pub max_wait_time_seconds: i32,
+    /// The time after which dead letters are deleted, or 0 to keep them.
+    pub dead_letter_retention_seconds: i32,
+    /// The time after which an unused consumer group is deleted, or 0 to keep it.
+    pub group_expiry_seconds: i32,
+    /// The stored size at which pushes are refused, or 0 for no limit.
+    pub max_stored_bytes: i64,
     /// Whether payloads are encrypted before they are stored.
     pub encryption_enabled: bool,
     /// The length of the deduplication window, or 0 to disable deduplication.
@@ -107,6 +113,9 @@ impl Default for QueueOptions {
             retention_seconds: 0,
             completed_retention_seconds: 0,
             max_wait_time_seconds: 0,
+            dead_letter_retention_seconds: 0,
+            group_expiry_seconds: 0,
+            max_stored_bytes: 0,
             encryption_enabled: false,
             dedup_window_seconds: 3600,
             retention_sink_hold: String::new(),
@@ -173,6 +182,7 @@ macro_rules! select_queues {
             "retention_seconds, completed_retention_seconds, max_wait_time_seconds, encryption_enabled, ",
             "dedup_window_seconds, retention_sink_hold, retention_sink_hold_max_seconds, priority, ttl, max_size, ",
             "ordered, was_unordered, max_concurrency, max_messages_per_second, paused_groups, ",
+            "dead_letter_retention_seconds, group_expiry_seconds, max_stored_bytes, ",
             "retry_backoff, retry_delay_max, max_deliveries, created_at, paused_at, history_seconds FROM ",
             $from
         )
@@ -265,12 +275,13 @@ impl Store {
                    retention_enabled, retention_seconds, completed_retention_seconds, max_wait_time_seconds, \
                    encryption_enabled, dedup_window_seconds, retention_sink_hold, retention_sink_hold_max_seconds, \
                    priority, ttl, max_size, tenant, retry_backoff, retry_delay_max, max_deliveries, \
-                   ordered, was_unordered, max_concurrency, max_messages_per_second) \
+                   ordered, was_unordered, max_concurrency, max_messages_per_second, \
+                   dead_letter_retention_seconds, group_expiry_seconds, max_stored_bytes) \
                  OVERRIDING SYSTEM VALUE \
                  VALUES (coalesce((SELECT id FROM queen.queues WHERE $23 AND tenant = $24 AND name = $1), \
                                   nextval('queen.queues_id_seq')), \
                    $1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, $15, $16, $17, $18, $19, $20, \
-                   $21, $22, $24, $25, $26, $27, $28, NOT $28, $29, $30) \
+                   $21, $22, $24, $25, $26, $27, $28, NOT $28, $29, $30, $31, $32, $33) \
                  ON CONFLICT (tenant, name) DO UPDATE SET (namespace, task, lease_time, retry_limit, retry_delay, \
                    dead_letter_queue, dlq_after_max_retries, delayed_processing, window_buffer, min_pop_wait_time, \
                    retention_enabled, retention_seconds, completed_retention_seconds, max_wait_time_seconds, \
@@ -284,6 +295,7 @@ impl Store {
                    excluded.retention_sink_hold_max_seconds, excluded.priority, excluded.ttl, excluded.max_size), \
                    retry_backoff = excluded.retry_backoff, retry_delay_max = excluded.retry_delay_max, \
                    ordered = $28, was_unordered = queues.was_unordered OR NOT $28, max_concurrency = $29, max_messages_per_second = $30, \
+                   dead_letter_retention_seconds = $31, group_expiry_seconds = $32, max_stored_bytes = $33, \
                    max_deliveries = excluded.max_deliveries, labelled_by = excluded.labelled_by WHERE $23 \
                  RETURNING id, created_at, history_seconds, paused_at, paused_groups, was_unordered",
             )
@@ -317,6 +329,9 @@ impl Store {
             .bind(o.ordered)
             .bind(o.max_concurrency)
             .bind(o.max_messages_per_second)
+            .bind(o.dead_letter_retention_seconds)
+            .bind(o.group_expiry_seconds)
+            .bind(o.max_stored_bytes)
             .fetch_optional(&mut *tx)
             .timed("configure")
             .await?;

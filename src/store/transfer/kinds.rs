@@ -155,6 +155,9 @@ pub static QUEUE: Kind = Kind {
         ("maxConcurrency", "(t.max_concurrency)", "int"),
         ("maxMessagesPerSecond", "(t.max_messages_per_second)", "int"),
         ("pausedGroups", "(t.paused_groups)", "text[]"),
+        ("deadLetterRetentionSeconds", "(t.dead_letter_retention_seconds)", "int"),
+        ("groupExpirySeconds", "(t.group_expiry_seconds)", "int"),
+        ("maxStoredBytes", "(t.max_stored_bytes)", "bigint"),
     ],
     // Files from release 0.3 lack these fields.
     columns: &[
@@ -162,6 +165,9 @@ pub static QUEUE: Kind = Kind {
         ("was_unordered", "r.\"wasUnordered\" IS TRUE OR r.ordered IS FALSE"),
         ("max_concurrency", "coalesce(r.\"maxConcurrency\", 0)"),
         ("max_messages_per_second", "coalesce(r.\"maxMessagesPerSecond\", 0)"),
+        ("dead_letter_retention_seconds", "coalesce(r.\"deadLetterRetentionSeconds\", 0)"),
+        ("group_expiry_seconds", "coalesce(r.\"groupExpirySeconds\", 0)"),
+        ("max_stored_bytes", "coalesce(r.\"maxStoredBytes\", 0)"),
         ("paused_groups", "ARRAY (SELECT name FROM unnest(r.\"pausedGroups\") AS name WHERE name IS NOT NULL)"),
     ],
     keys: 1,
