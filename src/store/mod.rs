@@ -29,7 +29,8 @@
 //! - Creating a cursor locks groups after partitions. Both locks are `FOR KEY SHARE`, which conflicts only with
 //!   deletion. A transaction that deletes groups never waits for a partition, and one that deletes partitions skips
 //!   locked rows.
-//! - A push that creates partitions locks their queues last, with `SKIP LOCKED`.
+//! - A push that creates partitions locks their queues last, with `SKIP LOCKED`. If it also leases messages, it
+//!   then waits at most 100 ms for the cursors.
 //! - A broker that fires timers locks their rows without locking their names. Its search for due timers skips the rows
 //!   that are being changed.
 //! - Pops, retention, cleanup and removals skip locked rows, so they never wait for one row while they hold another.
@@ -126,6 +127,7 @@ pub use crate::store::database::generation::Generation;
 use crate::store::database::pool::Pool;
 use error::Timed;
 pub use error::{StoreError, StoreResult};
+use messages::created::CreatedPartitions;
 use row_addresses::RowAddresses;
 
 /// Ends a `WHERE` clause with the equivalent of `$column = $value`, written as a backward index scan for one row.
@@ -151,6 +153,7 @@ pub struct Store {
     generation: Generation,
     ids: IdSpace,
     addresses: RowAddresses,
+    created: CreatedPartitions,
     has_old_versions: Arc<AtomicBool>,
 }
 
@@ -169,6 +172,7 @@ impl Store {
             generation,
             ids: IdSpace::new(tag, secret),
             addresses: RowAddresses::default(),
+            created: CreatedPartitions::default(),
             has_old_versions: Arc::default(),
         })
     }
@@ -188,6 +192,7 @@ impl Store {
             generation,
             ids: IdSpace::new(0, 0),
             addresses: RowAddresses::default(),
+            created: CreatedPartitions::default(),
             has_old_versions: Arc::default(),
         }
     }

@@ -6,6 +6,7 @@ use std::path::Path;
 use super::catalog::columns::{clear_finished_attempt, partition_created_at};
 use super::catalog::new_rows::{insert_cursors, insert_partitions};
 use super::catalog::positions::start_of;
+use super::messages::hashes::first_since;
 use super::statement::compact;
 
 /// The text of every `.sql` file, by its name without the extension.
@@ -61,9 +62,10 @@ fn every_header_names_all_parameters() {
 fn copies_of_shared_fragments_are_current() {
     assert_copied(&["first_claim"], start_of!());
     assert_copied(&["first_claim"], insert_cursors!("taken", "…", "…"));
-    assert_copied(&["create_partition", "create_partitions"], insert_partitions!("wanted", "…", "…"));
+    assert_copied(&["append_and_register", "create_partitions"], insert_partitions!("wanted", "…", "…"));
     assert_copied(&["insert_segments", "append_guarded", "append_and_hand_over"], partition_created_at!());
     assert_copied(&["advance", "advance_skip_locked", "advance_waiting"], clear_finished_attempt!("c.batch_end"));
+    assert_copied(&["read_partitions"], first_since!("u.since"));
     assert_copied(&["settle"], clear_finished_attempt!("$8"));
 }
 
@@ -73,7 +75,14 @@ fn variants_of_a_statement_agree() {
     assert_copied(&["read_cursors", "lock_positions"], &of_span("c.group_id", " FROM"));
     assert_copied(&["read_cursors"], &of_span("SELECT greatest(c.committed + 1", "$3"));
     assert_copied(&["settle_with_dead_letter"], &files()["settle"]);
-    assert_copied(&["create_partition"], &section("create_partitions", "WITH", "SELECT k.kind"));
+    for (from, until) in [
+        ("WITH", "OFFSET 0) n"),
+        ("OFFSET 0) n", "AND p.last_offset >="),
+        ("AND statement_timestamp()", "), segments"),
+        ("handed_over AS", "UNION ALL"),
+    ] {
+        assert_copied(&["append_and_register"], &section("append_and_hand_over", from, until));
+    }
     for (from, until) in [("UPDATE", "set_config"), ("AND c.worker_id", "::text")] {
         assert_copied(&["advance_skip_locked", "advance_waiting"], &section("advance", from, until));
     }

@@ -185,12 +185,7 @@ impl Flush {
 
     /// Runs the statement that takes the leases, then any follow-up statements, and returns each pop's outcomes.
     async fn claim_with_follow_ups(&self, claims: &[&Claim]) -> StoreResult<Vec<ClaimOutcomes>> {
-        let guarded = self.guarded.claim(&self.store, claims).await?;
-        let has_leased = guarded.iter().flatten().any(|outcomes| !outcomes.is_empty());
-        let mut outcomes = match guarded {
-            Some(outcomes) if has_leased => outcomes,
-            _ => self.store.claim(claims).await?,
-        };
+        let mut outcomes = self.claim_existing(claims).await?;
         if let Err(error) = self.run_follow_ups(claims, &mut outcomes).await {
             // The first statement has already committed its leases. Release them, because the pops will start over.
             self.returns.release(&leases_of(claims)).await?;
@@ -198,6 +193,22 @@ impl Flush {
         }
         outcomes.iter().for_each(|outcomes| meter().claimed(outcomes));
         Ok(outcomes)
+    }
+
+    /// Makes the first attempt to lease. It needs no statement if all the partitions are too new to have cursors.
+    async fn claim_existing(&self, claims: &[&Claim]) -> StoreResult<Vec<ClaimOutcomes>> {
+        let firsts = claims.iter().filter(|claim| self.store.expects_no_cursors(claim)).count();
+        if firsts == claims.len() {
+            let missing = |claim: &&Claim| -> ClaimOutcomes {
+                claim.candidates.iter().map(|(partition, _)| (*partition, ClaimOutcome::NoCursor)).collect()
+            };
+            return Ok(claims.iter().map(missing).collect());
+        }
+        let guarded = if firsts == 0 { self.guarded.claim(&self.store, claims).await? } else { None };
+        match guarded {
+            Some(outcomes) if outcomes.iter().any(|outcomes| !outcomes.is_empty()) => Ok(outcomes),
+            _ => self.store.claim(claims).await,
+        }
     }
 
     /// Runs up to three more statements after the first attempt to lease:
@@ -212,7 +223,6 @@ impl Flush {
         if !requests.is_empty() {
             open.into_iter().zip(self.store.claim(&requests).await?).for_each(|(open, outcomes)| *open = outcomes);
         }
-        seal_emptied(&self.store, claims, outcomes).await?;
         let mut again: Vec<(usize, Claim)> = claims
             .iter()
             .zip(outcomes.iter_mut())
@@ -237,7 +247,7 @@ impl Flush {
                 }
             }
         }
-        Ok(())
+        seal_emptied(&self.store, claims, outcomes).await
     }
 }
 

@@ -1,5 +1,5 @@
-//! Stores pushes in one round trip with a compare-and-set (the *guarded* statement), instead of locking the partitions
-//! first. `messages/append/guarded.rs` explains when that is possible.
+//! Stores pushes with a compare-and-set (the *guarded* statement), instead of locking the partitions first.
+//! `messages/append/guarded.rs` explains when that is possible.
 
 use super::flush::{Flushed, PartitionBatch, note_lost_commit, part_of};
 use super::hand_over::HandOvers;
@@ -8,33 +8,36 @@ use crate::broker::ack::undelivered::LeaseReturns;
 use crate::broker::concurrency::long_work;
 use crate::broker::messages::append::{GuardedAppend, Part, Partition, Stored};
 use crate::broker::ready::ReadyIndex;
+use crate::store::messages::partitions::LockedPartition;
 use crate::store::{Store, StoreError, StoreResult};
 
 /// The size limit for pushes that are stored with one compare-and-set statement. Larger writes use a normal
 /// transaction, because PostgreSQL buffers the statement's rows and spills them to disk above `work_mem`.
 const BYTES_MAX: usize = 2 << 20;
 
+/// The result of one guarded statement.
+#[derive(Debug)]
+pub(super) struct GuardedFlush {
+    pub(super) stored: Vec<PartitionBatch>,
+    pub(super) flushed: Flushed,
+    /// Whether partitions were read first. If not, a failed guard may only mean that the cache was outdated.
+    pub(super) has_read: bool,
+}
+
 /// Stores as many of `batches` as possible with one compare-and-set statement, and leaves the rest in `batches`.
-/// Returns the stored batches with their results, or `None` if no statement was sent.
+/// Returns `None` if no statement was sent.
 pub(super) async fn flush(
     store: &Store,
     ready: &ReadyIndex,
     returns: &LeaseReturns,
     mut append: GuardedAppend<'_>,
     batches: &mut Vec<PartitionBatch>,
-) -> StoreResult<Option<(Vec<PartitionBatch>, Flushed)>> {
+) -> StoreResult<Option<GuardedFlush>> {
     let bytes = batches.iter().flat_map(|batch| &batch.jobs).map(|job| job.packed.body.len()).sum();
     if bytes > BYTES_MAX {
         return Ok(None);
     }
-    let mut included: Vec<Option<usize>> = Vec::with_capacity(batches.len());
-    let mut parts: Vec<Part<'_>> = Vec::new();
-    for batch in batches.iter() {
-        parts.clear();
-        parts.extend(batch.jobs.iter().map(|job| part_of(0, job)));
-        let is_plain = batch.jobs.iter().all(|job| job.origin == Origin::Push && job.tried.is_empty());
-        included.push(is_plain.then(|| append.include(&batch.key, &parts)).flatten());
-    }
+    let (included, has_read) = include_all(store, &mut append, batches).await?;
     // Send the compare-and-set statement only if it can store most of the partitions. The rest need a normal
     // transaction anyway, and adding a few partitions to that transaction costs little.
     if 2 * included.iter().flatten().count() <= batches.len() {
@@ -70,7 +73,56 @@ pub(super) async fn flush(
             batches.push(batch);
         }
     }
-    Ok(Some((stored, flushed)))
+    Ok(Some(GuardedFlush { stored, flushed, has_read }))
+}
+
+/// Adds the partitions to the statement, after reading those that are not cached. Returns each one's index in the
+/// statement, and whether any were read.
+async fn include_all(
+    store: &Store,
+    append: &mut GuardedAppend<'_>,
+    batches: &[PartitionBatch],
+) -> StoreResult<(Vec<Option<usize>>, bool)> {
+    let (mut included, mut parts) = (Vec::with_capacity(batches.len()), Vec::new());
+    let (mut unread, mut needs_transaction) = (Vec::new(), false);
+    for batch in batches {
+        let is_plain = is_plain(batch);
+        let cached = if is_plain { append.cached(&batch.key) } else { None };
+        let nth = include(append, cached, batch, &mut parts);
+        if nth.is_none() {
+            needs_transaction |= !is_plain || !append.is_worth_reading(&batch.key);
+            unread.push(&batch.key);
+        }
+        included.push(nth);
+    }
+    // If a transaction follows anyway, it can take the uncached partitions without a further round trip.
+    if unread.is_empty() || needs_transaction {
+        return Ok((included, false));
+    }
+    let mut rows = append.read(store, &unread).await?.into_iter();
+    for (batch, nth) in batches.iter().zip(&mut included).filter(|(_, nth)| nth.is_none()) {
+        *nth = include(append, rows.next().flatten(), batch, &mut parts);
+    }
+    Ok((included, true))
+}
+
+/// Whether the batch holds only first attempts of ordinary pushes, and fits into the statement.
+fn is_plain(batch: &PartitionBatch) -> bool {
+    batch.jobs.iter().all(|job| job.origin == Origin::Push && job.tried.is_empty())
+        && GuardedAppend::can_hold(batch.jobs.iter().map(|job| &job.packed))
+}
+
+/// Tries to add one partition to the statement. `parts` is a reusable buffer.
+fn include<'b>(
+    append: &mut GuardedAppend<'_>,
+    expected: Option<LockedPartition>,
+    batch: &'b PartitionBatch,
+    parts: &mut Vec<Part<'b>>,
+) -> Option<usize> {
+    let expected = expected?;
+    parts.clear();
+    parts.extend(batch.jobs.iter().map(|job| part_of(0, job)));
+    append.include(expected, parts)
 }
 
 /// Adds one request's messages to the partition, skipping duplicates of other requests in the same statement.

@@ -45,7 +45,8 @@ impl<'a> HandOvers<'a> {
         append: &GuardedAppend<'_>,
     ) -> HandOvers<'a> {
         let mut planned = Vec::new();
-        for row in append.sealed() {
+        // A new partition has no cursor that could be leased.
+        for row in append.sealed().filter(|row| !row.expected.is_new) {
             let (key, partition, first) = (&row.expected.key, row.segment.partition, row.segment.base_offset);
             let Some(pop) = ready.reserve(key.queue, partition) else { continue };
             let (terms, count) = (pop.terms(), row.segment.hashes.len() as i64);

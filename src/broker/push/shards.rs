@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::flush::{self, Flushed, PartitionBatch, WorkerMemory};
-use super::guarded;
+use super::guarded::{self, GuardedFlush};
 use super::job::{JobError, JobOutcome, Origin, PushJob};
 use crate::broker::ack::undelivered::LeaseReturns;
 use crate::broker::concurrency::batcher::{Batch, Batcher, Bounds, applies_to_each_job};
@@ -194,15 +194,19 @@ impl Shard {
         memory.were_pops_waiting = false;
         // First try the fast path, which stores the pushes with one compare-and-set statement. That statement cannot
         // set a lock timeout, so skip it if the transaction options (`opening`) ask for one.
-        if let Some(tails) = memory.tails.as_mut().filter(|_| opening == AppendTxOptions::PUSH) {
+        // If its guards fail because the cache was outdated, a second attempt reads those partitions first.
+        for _ in 0..2 {
+            let Some(tails) = memory.tails.as_mut().filter(|_| opening == AppendTxOptions::PUSH) else { break };
             let started = Instant::now();
             let append = GuardedAppend::new(&self.writing, &mut memory.hashes, tails);
-            if let Some((stored, flushed)) =
-                guarded::flush(&self.store, self.announcer.ready(), &self.returns, append, partitions).await?
-                && !stored.is_empty()
-            {
+            let sent = guarded::flush(&self.store, self.announcer.ready(), &self.returns, append, partitions).await?;
+            let Some(GuardedFlush { stored, flushed, has_read }) = sent else { break };
+            if !stored.is_empty() {
                 memory.were_pops_waiting = 2 * flushed.landed.handed_over().len() > stored.len();
                 self.committed(stored, flushed, started);
+            }
+            if has_read || partitions.is_empty() {
+                break;
             }
         }
         if !partitions.is_empty() {

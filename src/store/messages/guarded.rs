@@ -3,7 +3,8 @@
 //! The broker passes the state that it expects each partition to have, and segments are stored only where that state
 //! matches. The caller must store the others with the locking transaction in `segments.rs`.
 //!
-//! The same statement can also lease the new messages to a pop that is waiting for them.
+//! The same statement can also lease the new messages to a pop that is waiting for them, and create partitions. It has
+//! three variants, because PostgreSQL initializes even the unused parts of a plan on each execution.
 
 use chrono::{DateTime, Utc};
 use sqlx::Arguments;
@@ -15,6 +16,7 @@ use crate::store::database::pool::Purpose;
 use crate::store::error::{StoreResult, Timed};
 use crate::store::messages::partitions::LockedPartition;
 use crate::store::messages::segments::{NewSegment, pack_hashes};
+use crate::store::retention::age_lists::LIST_MAX;
 use crate::store::row_addresses::{HotRow, RowAddress};
 use crate::store::statement::{positional_row, sql_file};
 
@@ -24,7 +26,7 @@ const ROW_BYTES: usize = 512;
 /// A segment that is stored only if its partition and queue are still in the expected state.
 #[derive(Debug)]
 pub struct GuardedSegment<'a> {
-    /// The state of the partition after this broker's last write to it.
+    /// The state of the partition when this broker last wrote or read it.
     pub expected: &'a LockedPartition,
     pub segment: &'a NewSegment,
 }
@@ -101,13 +103,20 @@ impl Store {
         // Reserves the whole buffer in advance, because growing it would copy the messages several times.
         let mut arguments = PgArguments::default();
         arguments.reserve(0, segments().map(|s| s.frames.len() + 16 * s.hashes.len() + ROW_BYTES).sum());
-        let sql = if leases.is_empty() { sql_file!("append_guarded") } else { sql_file!("append_and_hand_over") };
+        let registers = rows.iter().any(|row| !row.expected.is_listed);
+        let sql = match (registers, leases) {
+            (true, _) => sql_file!("append_and_register"),
+            (false, []) => sql_file!("append_guarded"),
+            (false, _) => sql_file!("append_and_hand_over"),
+        };
         let mut query = sqlx::query_as_with(sql, arguments)
             .bind(segments().map(|s| s.partition.0).collect::<Vec<_>>())
             .bind(segments().map(|s| self.addresses.get(HotRow::Partition(s.partition))).collect::<Vec<_>>())
             .bind(segments().map(|s| s.base_offset.0).collect::<Vec<_>>())
             .bind(segments().map(|s| s.hashes.len() as i32).collect::<Vec<_>>())
-            .bind(rows.iter().map(|row| row.expected.last_write_at).collect::<Vec<_>>())
+            .bind(
+                rows.iter().map(|row| (!row.expected.is_new).then_some(row.expected.last_write_at)).collect::<Vec<_>>(),
+            )
             .bind(segments().map(|s| s.last_id).collect::<Vec<_>>())
             .bind(segments().map(|s| i32::try_from(s.body.len()).unwrap_or(i32::MAX)).collect::<Vec<_>>())
             .bind(segments().map(|s| s.frames.as_slice()).collect::<Vec<_>>())
@@ -119,7 +128,7 @@ impl Store {
             .bind(queues.iter().map(|(_, window, _)| *window).collect::<Vec<_>>())
             .bind(queues.iter().map(|(.., encrypts)| *encrypts).collect::<Vec<_>>());
         let lease_on = |partition| leases.get(leases.binary_search_by_key(&partition, |lease| lease.partition).ok()?);
-        if !leases.is_empty() {
+        if registers || !leases.is_empty() {
             let each = || segments().map(|segment| lease_on(segment.partition));
             let address = |lease: &NewLease| self.addresses.get(HotRow::Cursor(lease.partition, lease.group));
             query = query
@@ -128,6 +137,14 @@ impl Store {
                 .bind(each().map(|lease| Some(lease?.worker.0)).collect::<Vec<_>>())
                 .bind(each().map(|lease| Some(lease?.last.0)).collect::<Vec<_>>())
                 .bind(each().map(|lease| Some(lease?.seconds as f64)).collect::<Vec<_>>());
+        }
+        if registers {
+            let new_keys = || rows.iter().map(|row| row.expected.is_new.then_some(&row.expected.key));
+            query = query
+                .bind(new_keys().map(|key| Some(key?.queue.0)).collect::<Vec<_>>())
+                .bind(new_keys().map(|key| Some(key?.name.as_str())).collect::<Vec<_>>())
+                .bind(LIST_MAX as i64);
+            rows.iter().filter(|row| row.expected.is_new).for_each(|row| self.created.add(row.expected.id));
         }
         let written: Vec<WrittenRow> = match query.fetch_all(&mut connection).timed("commit of push").await {
             // The lock timeout rolled the statement back, so report that nothing was stored. Usually another

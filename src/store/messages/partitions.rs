@@ -20,7 +20,7 @@ pub struct PartitionKey {
     pub name: String,
 }
 
-/// A partition that this transaction has locked, or is about to create.
+/// A partition that this transaction has locked, or is about to create. For a guarded append, it is the expected state.
 #[derive(Clone, Debug)]
 pub struct LockedPartition {
     pub id: PartitionId,
@@ -237,8 +237,7 @@ pub(in crate::store) async fn create(
     tx: &mut Connection,
     rows: &[NewPartition],
 ) -> StoreResult<HashMap<PartitionId, DateTime<Utc>>> {
-    let sql = if rows.len() == 1 { sql_file!("create_partition") } else { sql_file!("create_partitions") };
-    let created: Vec<CreatedRow> = sqlx::query_as(sql)
+    let created: Vec<CreatedRow> = sqlx::query_as(sql_file!("create_partitions"))
         .bind(rows.iter().map(|row| row.id).collect::<Vec<_>>())
         .bind(rows.iter().map(|row| row.key.queue.0).collect::<Vec<_>>())
         .bind(rows.iter().map(|row| row.key.name.as_str()).collect::<Vec<_>>())

@@ -53,6 +53,13 @@ impl FirstClaimRow {
 }
 
 impl Store {
+    /// Whether the claim is its group's first in partitions that this broker has just created, so that it probably needs
+    /// [`Store::claim_first`]. Call this once per claim, because it records the attempt.
+    pub fn expects_no_cursors(&self, claim: &Claim) -> bool {
+        let untried = claim.candidates.iter().filter(|(partition, _)| self.created.note_try(*partition, claim.group));
+        untried.count() == claim.candidates.len()
+    }
+
     /// Creates the cursors for groups that pop from these partitions for the first time. Where the options allow, it
     /// leases messages in the same statement. No cursor may occur twice.
     ///

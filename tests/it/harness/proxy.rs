@@ -14,8 +14,8 @@ use super::server::Upstream;
 /// What PgBouncer says when the server has gone in the middle of something: a message of type E, its length, fields, an end.
 const SERVER_CRASHED: &[u8] = b"E\0\0\0\x30SFATAL\0VFATAL\0C08P01\0Mserver conn crashed?\0\0";
 
-/// Parts of the statements that are counted: the guarded push, and the statement with which other writes lock their partitions.
-const COUNTED: [&[u8]; 2] = [b"WITH guarded AS", b"AS is_listed"];
+/// Parts of the statements that are counted: the guarded push, the statement with which other writes lock their partitions, and peer notifications.
+const COUNTED: [&[u8]; 3] = [b"WITH guarded AS", b"AS is_listed", b"pg_notify"];
 
 /// What happens to the next message to PostgreSQL that holds the chosen bytes. Once; then the wire is whole again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -70,7 +70,8 @@ struct Shared {
     /// Releases the message of a [`Cut::Late`], and reports that the server has carried it out.
     late: [Notify; 2],
     /// Executions of each of [`COUNTED`].
-    executions: [AtomicUsize; 2],
+    executions: [AtomicUsize; 3],
+    statements: AtomicUsize,
 }
 
 impl Proxy {
@@ -93,6 +94,7 @@ impl Proxy {
             lags,
             late,
             executions,
+            statements: AtomicUsize::new(0),
         });
         let of_listener = Arc::clone(&shared);
         tokio::spawn(async move {
@@ -125,6 +127,11 @@ impl Proxy {
     pub async fn deliver_late(&self) {
         self.shared.late[0].notify_one();
         self.shared.late[1].notified().await;
+    }
+
+    /// Statements that were sent, including `BEGIN` and `COMMIT`. Peer notifications are left out, because no request waits for them.
+    pub fn statements(&self) -> usize {
+        self.shared.statements.load(Ordering::SeqCst)
     }
 
     /// Guarded pushes that were sent.
@@ -230,6 +237,9 @@ async fn carry(client: TcpStream, server: impl AsyncRead + AsyncWrite, shared: A
                     is_busy = true;
                     let executed = prepared.executed_by(&request[..count]);
                     executed.inspect(|nth| _ = shared.executions[*nth].fetch_add(1, Ordering::SeqCst));
+                    if matches!(request[0], b'B' | b'Q') && executed != Some(2) {
+                        shared.statements.fetch_add(1, Ordering::SeqCst);
+                    }
                     let cut = shared.cut_of(&request[..count]);
                     let cut = cut.or_else(|| (executed == Some(0)).then(|| shared.cut_of(b"COMMIT")).flatten());
                     if cut == Some(Cut::Late) {

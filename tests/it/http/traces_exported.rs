@@ -92,7 +92,7 @@ async fn requests_are_traced_down_to_their_statements() {
     let client = broker.client();
     client.push_ids("jobs", "p", ["a", "b"]).await;
     let push = collector.request("POST /api/v1/push").await;
-    collector.has_below(&push, &["flush of pushes", "begin of push", "storing segments", "commit of push"]).await;
+    collector.has_below(&push, &["flush of pushes", "finding a partition", "begin of push", "commit of push"]).await;
 
     let popped = client.pop(&Pop::queue("jobs").group("g").all()).await;
     let pop = collector.request("GET /api/v1/pop/queue/{queue}").await;

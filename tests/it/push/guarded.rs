@@ -23,7 +23,7 @@ async fn a_known_partition_takes_one_statement_until_another_broker_writes_to_it
     for n in 0..5 {
         assert_eq!(broker.push(item(&format!("own {n}"))).await[0].offset, Some(n));
     }
-    assert_eq!(proxy.guarded_pushes(), 4);
+    assert_eq!((proxy.guarded_pushes(), proxy.partition_locks()), (5, 0));
 
     // The broker's cache has not seen this key, so only the guard can keep it from being stored twice.
     other.push(item("shared")).await;
@@ -32,12 +32,12 @@ async fn a_known_partition_takes_one_statement_until_another_broker_writes_to_it
         other.push(item(&format!("other {n}"))).await;
         assert_eq!(broker.push(item(&format!("in turn {n}"))).await[0].offset, Some(7 + 2 * n));
     }
-    assert_eq!(proxy.guarded_pushes(), 5, "one failed guard, and no attempt while the brokers take turns");
+    assert_eq!(proxy.guarded_pushes(), 16, "one failed guard, and none while the brokers take turns");
 
     for n in 0..10 {
         broker.push(item(&format!("alone {n}"))).await;
     }
-    assert_eq!(proxy.guarded_pushes(), 7, "attempts resume after eight writes without the other broker");
+    assert_eq!((proxy.guarded_pushes(), proxy.partition_locks()), (26, 1), "only the duplicate needed a lock");
     assert_eq!(stored(&other).await.len(), 36);
 }
 
@@ -58,7 +58,7 @@ async fn guards_notice_changed_options_emptied_partitions_and_other_histories() 
         broker.db.execute(change).await;
         let (guarded, begun) = (proxy.guarded_pushes(), proxy.partition_locks());
         broker.push_ids("q", "p", [id]).await;
-        assert_eq!((proxy.guarded_pushes(), proxy.partition_locks()), (guarded + 1, begun + 1), "{change}");
+        assert_eq!((proxy.guarded_pushes(), proxy.partition_locks()), (guarded + 2, begun), "{change}");
     }
 
     // A row that has only moved is found again by the same statement.
@@ -82,9 +82,43 @@ async fn a_statement_that_arrives_after_its_retry_stores_nothing() {
     let told = broker.push(item("m")).await.remove(0);
     assert!(matches!(told.status.as_str(), "queued" | "buffered"), "{told:?}");
     eventually(PATIENCE, async || broker.db.last_offset("q", "p").await == Some(1)).await;
-    assert_eq!(proxy.guarded_pushes(), 1);
+    assert_eq!(proxy.guarded_pushes(), 2);
     proxy.deliver_late().await;
     assert_eq!(stored(&broker).await, ["before", "m"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_late_statement_does_not_create_its_partition_again() {
+    let (broker, proxy) = TestBroker::behind_a_proxy(Road::Fused).await;
+    broker.configure("q", json!({ "dedupWindowSeconds": 0 })).await;
+    broker.push_ids("q", "other", ["before"]).await;
+    proxy.arm(Cut::Late, b"COMMIT");
+    broker.push(item("m")).await;
+    eventually(PATIENCE, async || broker.db.last_offset("q", "p").await == Some(0)).await;
+    proxy.deliver_late().await;
+    let segments = sqlx::query_scalar::<_, i64>("SELECT count(*) FROM queen.log_segments");
+    assert_eq!(segments.fetch_one(&broker.db.pool).await.unwrap(), 2);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_partition_that_changes_right_after_it_was_read_is_locked_for_eight_writes() {
+    let (broker, proxy) = TestBroker::behind_a_proxy(Road::Fused).await;
+    broker.push_ids("q", "p", ["a"]).await;
+    broker.another().await.push_ids("q", "p", ["b"]).await;
+    broker.push_ids("q", "p", ["c"]).await;
+    let mut rival = broker.db.pool.begin().await.unwrap();
+    sqlx::query("UPDATE queen.log_partitions SET last_write_at = clock_timestamp()")
+        .execute(&mut *rival)
+        .await
+        .unwrap();
+    tokio::join!(broker.push_ids("q", "p", ["d"]), async {
+        eventually(PATIENCE, async || broker.db.lock_waits("WITH guarded %").await == 1).await;
+        rival.commit().await.unwrap();
+    });
+    for n in 0..10 {
+        broker.push_ids("q", "p", [n.to_string()]).await;
+    }
+    assert_eq!((proxy.partition_locks(), stored(&broker).await.len()), (8, 14));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -121,7 +155,7 @@ async fn a_guarded_push_is_timed_like_any_other() {
         client.push_ids("q", "p", [id]).await;
     }
     for series in [
-        r#"regent_guarded_writes_total{op="push",result="applied"} 2"#,
+        r#"regent_guarded_writes_total{op="push",result="applied"} 3"#,
         r#"regent_db_statement_seconds_count{statement="begin of push"} 3"#,
         r#"regent_db_statement_seconds_count{statement="commit of push"} 3"#,
     ] {

@@ -7,3 +7,4 @@ mod limits;
 mod new_partitions;
 mod payloads;
 mod results;
+mod round_trips;

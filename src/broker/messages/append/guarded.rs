@@ -1,32 +1,41 @@
 //! Guarded appends: the fast path for pushes, which stores messages in one statement without locking first.
 //!
-//! The broker takes each partition's last offset from a cache ([`Tails`]) and checks for duplicates in memory. The
-//! statement stores a partition's messages only if its last offset is unchanged, which proves that the duplicate check
-//! saw every message (invariant I9). All other cases, including a possible duplicate, use [`Append`](super::Append).
+//! The broker takes each partition's last offset from a cache ([`Tails`]), or from one read without locks that also
+//! fetches the hashes it lacks. It then checks for duplicates in memory. The statement stores a partition's messages only
+//! if its last offset is unchanged, which proves that the duplicate check saw every message (invariant I9). All other
+//! cases, including a possible duplicate, use [`Append`](super::Append).
 
 use std::time::Instant;
 
-use chrono::Utc;
+use chrono::{DateTime, Utc};
 
+use super::lookup::are_known_new;
 use super::tails::Tails;
-use super::{Part, Partition, WriteContext, offsets_to_check, uncached_time_ranges, update_caches};
+use super::{Part, Partition, WriteContext, update_caches};
 use crate::broker::messages::appended::AppendedPartitions;
-use crate::broker::messages::hash_cache::DedupMemory;
+use crate::broker::messages::hash_cache::{CLOCK_SLACK, DedupMemory};
 use crate::broker::messages::meter::meter;
+use crate::broker::messages::packed::Packed;
 use crate::broker::messages::segment::{SEGMENT_BYTES_MAX, SEGMENT_MESSAGES_MAX};
-use crate::ids::PartitionId;
+use crate::ids::{Offset, PartitionId};
 use crate::store::messages::guarded::{GuardedSegment, NewLease};
-use crate::store::messages::partitions::PartitionKey;
-use crate::store::messages::segments::NewSegment;
+use crate::store::messages::partition_reads::PartitionRead;
+use crate::store::messages::partitions::{LockedPartition, PartitionKey};
+use crate::store::messages::segments::{NewSegment, next_millisecond};
 use crate::store::{Store, StoreResult};
 
+/// A read of up to this many partitions fetches their hashes even if they may already be cached.
+const SMALL_READ: usize = 4;
+
 /// Builds one statement that appends messages to partitions. It skips any partition whose last offset differs from the
-/// cached one.
+/// expected one.
 #[derive(Debug)]
 pub struct GuardedAppend<'a> {
     writing: &'a WriteContext,
     memory: &'a mut DedupMemory,
     tails: &'a mut Tails,
+    /// The generation of the database in which partitions were read, if any were.
+    read_in: Option<u64>,
     partitions: Vec<Option<Partition>>,
     /// The compressed segments of each partition, filled in by `seal`.
     segments: Vec<Vec<NewSegment>>,
@@ -45,40 +54,102 @@ pub struct GuardedOutcome {
 
 impl<'a> GuardedAppend<'a> {
     pub fn new(writing: &'a WriteContext, memory: &'a mut DedupMemory, tails: &'a mut Tails) -> GuardedAppend<'a> {
-        GuardedAppend { writing, memory, tails, partitions: Vec::new(), segments: Vec::new() }
+        GuardedAppend { writing, memory, tails, read_in: None, partitions: Vec::new(), segments: Vec::new() }
     }
 
-    /// Adds a partition to the statement and returns its index. Returns `None` if the partition's last offset is not
-    /// cached, a message may be a duplicate, or the messages do not fit into one segment.
-    ///
-    /// Every `Part::nth` in `parts` must be 0, because the duplicate check runs on a list of only this partition.
-    pub fn include(&mut self, key: &PartitionKey, parts: &[Part<'_>]) -> Option<usize> {
-        let expected = self.tails.expected(key, self.memory.earliest_clock())?;
-        let packed = || parts.iter().map(|part| part.packed);
-        // Message ids must increase with the offset, so the first new id must be greater than the last stored one. The
-        // broker may also have to replace ids, so all of them must be provisional (not yet seen by any client).
-        let is_ordered = packed().find_map(|packed| packed.ids.first().copied()) > expected.last_id
-            && packed().all(|packed| packed.has_provisional_ids);
-        let fits = packed().map(|packed| packed.body.len()).sum::<usize>() < SEGMENT_BYTES_MAX
-            && packed().map(|packed| packed.len()).sum::<usize>() < SEGMENT_MESSAGES_MAX;
+    /// Whether the statement can hold these messages of one partition. They must fit into one segment, and the broker
+    /// must be free to replace their ids.
+    pub fn can_hold<'p>(mut packed: impl Iterator<Item = &'p Packed> + Clone) -> bool {
+        packed.clone().map(|packed| packed.body.len()).sum::<usize>() < SEGMENT_BYTES_MAX
+            && packed.clone().map(Packed::len).sum::<usize>() < SEGMENT_MESSAGES_MAX
+            && packed.all(|packed| packed.has_provisional_ids)
+    }
+
+    /// Returns the partition's state after this worker's last write, unless it is unknown or probably outdated.
+    pub fn cached(&self, key: &PartitionKey) -> Option<LockedPartition> {
+        self.tails.expected(key, self.memory.earliest_clock())
+    }
+
+    /// Whether [`Self::read`] could help to include a partition that could not be included from the caches.
+    pub fn is_worth_reading(&self, key: &PartitionKey) -> bool {
+        match self.cached(key) {
+            Some(row) => self.missing_hashes(&row).is_some(),
+            None => !self.tails.is_contended(key),
+        }
+    }
+
+    /// Returns the offset from which the cache lacks the partition's newest hashes, if it lacks any that are needed.
+    fn missing_hashes(&self, row: &LockedPartition) -> Option<Offset> {
+        let next = self.memory.next_offset(row.id);
+        (row.window_seconds != 0 && next <= row.last_offset).then_some(next)
+    }
+
+    /// Reads the current state of the partitions, and caches their hashes. A result is `None` if the queue is deleted or
+    /// fenced.
+    pub async fn read(&mut self, store: &Store, keys: &[&PartitionKey]) -> StoreResult<Vec<Option<LockedPartition>>> {
+        // The hash cache holds far more partitions than `Tails`, but finds them only by id. A busy worker with that many
+        // partitions first reads just the rows, so that it does not read cached windows again with every push.
+        let unknown = (!self.tails.is_full() || keys.len() <= SMALL_READ).then_some(Offset(0));
+        let from = |key: &PartitionKey| self.tails.id(key).map(|id| self.memory.next_offset(id)).or(unknown);
+        let wanted: Vec<_> = keys.iter().map(|&key| (key, from(key))).collect();
+        let mut rows = self.read_once(store, &wanted).await?;
+        let (mut slots, mut again) = (Vec::new(), Vec::new());
+        for (slot, (key, asked)) in rows.iter_mut().zip(wanted) {
+            let missing = slot.as_ref().and_then(|row| self.missing_hashes(row));
+            if missing.is_some() && asked != missing {
+                slots.push(slot);
+                again.push((key, missing));
+            }
+        }
+        if !again.is_empty() {
+            let newer = self.read_once(store, &again).await?;
+            slots.into_iter().zip(newer).for_each(|(slot, row)| *slot = row);
+        }
+        Ok(rows)
+    }
+
+    async fn read_once(
+        &mut self,
+        store: &Store,
+        wanted: &[(&PartitionKey, Option<Offset>)],
+    ) -> StoreResult<Vec<Option<LockedPartition>>> {
+        let generation = *self.read_in.get_or_insert(store.generation().current());
+        let reads = store.read_for_append(wanted, CLOCK_SLACK).await?;
+        let clock = reads.iter().flatten().next().map(|read| read.row.read_at);
+        self.memory.validate(generation, store.generation().current(), clock);
+        let now = Instant::now();
+        for (read, (_, from)) in reads.iter().zip(wanted) {
+            let from = from.unwrap_or(Offset(0));
+            // The hashes are useless if they start too late, because the cache was just cleared or the partition was replaced.
+            if let Some(PartitionRead { row, hashes: Some(hashes) }) = read
+                && self.missing_hashes(row).is_some_and(|missing| from <= missing)
+            {
+                let counter = if from == Offset(0) { &meter().dedup_window_reads } else { &meter().dedup_offset_reads };
+                counter.increment(1);
+                self.memory.learn(row, from, hashes, now);
+            }
+        }
+        Ok(reads.into_iter().map(|read| Some(read?.row)).collect())
+    }
+
+    /// Adds a partition to the statement and returns its index, or `None` if a message may be a duplicate or would be out
+    /// of order. The messages must satisfy [`Self::can_hold`].
+    pub fn include(&mut self, expected: LockedPartition, parts: &[Part<'_>]) -> Option<usize> {
+        // Messages must sort by (millisecond, id). The statement checks that the clock has reached `read_at`.
+        let first_id = parts.iter().find_map(|part| part.packed.ids.first().copied());
+        let is_ordered = expected.last_id.is_some() && first_id > expected.last_id
+            || expected.last_offset == Offset::NONE
+            || expected.read_at >= next_millisecond(expected.last_write_at);
         let mut partition = Partition::new(expected, self.writing.zstd_level);
-        if !is_ordered || !fits || !packed().all(|packed| partition.accepts(packed)) {
+        if !is_ordered || !parts.iter().all(|part| partition.accepts(part.packed)) {
             return None;
         }
         let now_ms = Utc::now().timestamp_millis();
         parts.iter().for_each(|part| partition.include(part, now_ms));
-        if partition.needs_dedup_check()
-            && self.memory.gap(partition.locked(), partition.lookback(), Instant::now()).is_some()
-        {
+        if !are_known_new(parts, &partition, self.memory) {
             return None;
         }
-        let alone = [Some(partition)];
-        if !offsets_to_check(parts, &alone, self.memory).is_empty()
-            || !uncached_time_ranges(parts, &alone, self.memory).is_empty()
-        {
-            return None;
-        }
-        self.partitions.extend(alone);
+        self.partitions.push(Some(partition));
         Some(self.partitions.len() - 1)
     }
 
@@ -110,13 +181,14 @@ impl<'a> GuardedAppend<'a> {
         let mut rows: Vec<GuardedSegment<'_>> = self.sealed().collect();
         rows.sort_unstable_by_key(|row| row.segment.partition);
         let generation = self.memory.generation();
-        let commit = store.append_guarded(&rows, leases, generation, self.memory.earliest_clock()).await;
-        let GuardedAppend { writing, memory, tails, partitions, segments } = self;
+        let not_before = rows.iter().map(|row| row.expected.read_at).fold(self.memory.earliest_clock(), DateTime::max);
+        let commit = store.append_guarded(&rows, leases, generation, not_before).await;
+        let GuardedAppend { writing, memory, tails, partitions, segments, .. } = self;
         let included = || partitions.iter().flatten();
         let commit = match commit {
             Ok(commit) => commit,
             Err(error) => {
-                included().for_each(|partition| tails.require_lock(&partition.locked().key));
+                included().for_each(|partition| tails.distrust(&partition.locked().key));
                 return Err(error);
             }
         };
@@ -130,7 +202,7 @@ impl<'a> GuardedAppend<'a> {
                     stored.extend(segments);
                     stamps.push(clock.max(partition.locked().last_write_at));
                 }
-                None => tails.require_lock(&partition.locked().key),
+                None => tails.distrust(&partition.locked().key),
             }
         }
         meter().guarded_pushes.count(stored.len(), written.len());

@@ -2,8 +2,8 @@
 //! statement, which succeeds only if that offset is unchanged (`guarded.rs`).
 //!
 //! That statement is wasted if another writer has appended in between. A worker that notices another writer therefore
-//! goes back to locking the partition before each write. It trusts the cache again after eight writes in a row without
-//! another writer.
+//! reads the partition before each write. If it loses the race even then, it locks the partition instead. Each of these
+//! precautions ends after eight writes that gave no new reason for it.
 
 use chrono::{DateTime, Utc};
 use foldhash::fast::RandomState;
@@ -16,9 +16,9 @@ use crate::store::messages::segments::NewSegment;
 
 /// The maximum number of cached partitions per worker, at about 100 bytes each. Beyond it, a random one is evicted.
 const TAILS_MAX: usize = 32_768;
-/// After a worker notices another writer in a partition, it stops trusting its cached last offset. It trusts the cache
-/// again after this many writes in a row without another writer.
-const WRITES_ALONE: u8 = 8;
+/// Up to this [`Tail::doubt`], a write reads the partition first. Above it, the write locks the partition.
+const DOUBT_READING: u8 = 8;
+const DOUBT_MAX: u8 = 2 * DOUBT_READING;
 
 /// The last known state of each partition, keyed by queue id and the hash of the partition name.
 #[derive(Debug, Default)]
@@ -32,8 +32,8 @@ struct Tail {
     last_id: Uuid,
     window_seconds: i32,
     encrypts: bool,
-    /// How many more writes must lock and read the partition's row before this cached copy is trusted again.
-    locking_writes: u8,
+    /// How many more writes must read or lock the partition's row before this cached copy is trusted again.
+    doubt: u8,
 }
 
 fn short(key: &PartitionKey) -> (QueueId, [u8; 16]) {
@@ -44,7 +44,7 @@ impl Tails {
     /// Returns the cached copy of the partition's row. Returns `None` if there is none, or if another writer has
     /// probably changed the row.
     pub(super) fn expected(&self, key: &PartitionKey, asked_at: DateTime<Utc>) -> Option<LockedPartition> {
-        let tail = self.0.get(&short(key)).filter(|tail| tail.locking_writes == 0)?;
+        let tail = self.0.get(&short(key)).filter(|tail| tail.doubt == 0)?;
         Some(LockedPartition {
             id: tail.id,
             key: key.clone(),
@@ -59,14 +59,31 @@ impl Tails {
         })
     }
 
+    /// Returns the id that the partition had at this worker's last write.
+    pub(super) fn id(&self, key: &PartitionKey) -> Option<PartitionId> {
+        self.0.get(&short(key)).map(|tail| tail.id)
+    }
+
+    /// Whether other writers change the partition so often that even a fresh read would probably be outdated.
+    pub(super) fn is_contended(&self, key: &PartitionKey) -> bool {
+        self.0.get(&short(key)).is_some_and(|tail| tail.doubt > DOUBT_READING)
+    }
+
+    /// Whether partitions that this worker has written to may have been evicted.
+    pub(super) fn is_full(&self) -> bool {
+        self.0.len() >= TAILS_MAX
+    }
+
     /// Updates the cache after a commit. `before` is the partition's previous row, and `last` the last segment written.
     pub(super) fn wrote(&mut self, before: &LockedPartition, last: &NewSegment, at: DateTime<Utc>) {
         let key = short(&before.key);
-        let locking_writes = match self.0.get(&key) {
-            Some(tail) if tail.id == before.id && tail.last_offset != before.last_offset => WRITES_ALONE,
-            Some(tail) => tail.locking_writes.saturating_sub(1),
+        let doubt = match self.0.get(&key) {
+            Some(tail) if tail.id == before.id && tail.last_offset != before.last_offset => {
+                tail.doubt.saturating_sub(1).max(DOUBT_READING)
+            }
+            Some(tail) => tail.doubt.saturating_sub(1),
             None => {
-                if self.0.len() >= TAILS_MAX {
+                if self.is_full() {
                     self.0.swap_remove_index(rand::random_range(0..TAILS_MAX));
                 }
                 0
@@ -79,15 +96,15 @@ impl Tails {
             last_id: last.last_id,
             window_seconds: before.window_seconds,
             encrypts: before.encrypts,
-            locking_writes,
+            doubt,
         };
         self.0.insert(key, tail);
     }
 
-    /// Makes the next write lock and read the partition's row instead of trusting the cached copy.
-    pub(super) fn require_lock(&mut self, key: &PartitionKey) {
+    /// Records a failed guard. The next write reads the partition, or locks it if the failed write had just read it.
+    pub(super) fn distrust(&mut self, key: &PartitionKey) {
         if let Some(tail) = self.0.get_mut(&short(key)) {
-            tail.locking_writes = tail.locking_writes.max(1);
+            tail.doubt = if tail.doubt == 0 { 1 } else { DOUBT_MAX };
         }
     }
 }

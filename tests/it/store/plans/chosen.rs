@@ -68,6 +68,8 @@ const HOT: &[(&str, &str)] = &[
     ("deduplication", "queen.log_txns t"),
     ("storing segments", "INSERT INTO queen.log_segments"),
     ("guarded push", "WITH guarded AS"),
+    ("reading partitions for a push", "AS has_hashes"),
+    ("guarded push to new partitions", "written AS MATERIALIZED"),
     ("hand-over", "handed_over AS"),
     ("guarded claim", "p.last_offset > c.batch_end"),
     ("claiming", "visible_end"),

@@ -1,0 +1,62 @@
+//! Counts the statements from a push to its delivery to a waiting pop. Deduplication is on, as by default.
+
+use serde_json::json;
+
+use crate::harness::{Broker, Database, PATIENCE, Pop, Proxy, Road, eventually};
+
+/// Background tasks can only add statements, so the lowest count of this many deliveries is used.
+const SAMPLES: usize = 5;
+
+fn long_poll() -> Pop {
+    Pop::queue("q").group("g").all().wait_ms(PATIENCE.as_millis() as i64)
+}
+
+/// Delivers a message with this id through each partition of the family, and returns the lowest count.
+async fn round_trips(broker: &Broker, proxy: &Proxy, family: &str, id: &str) -> usize {
+    let mut lowest = usize::MAX;
+    for n in 0..SAMPLES {
+        let pop = long_poll();
+        let (popped, before) = tokio::join!(broker.pop(&pop), async {
+            eventually(PATIENCE, async || broker.parked() == 1).await;
+            let before = proxy.statements();
+            broker.push_ids("q", &format!("{family}{n}"), [id]).await;
+            before
+        });
+        lowest = lowest.min(proxy.statements() - before);
+        assert_eq!(popped.ids(), [id]);
+        assert!(broker.ack("g", popped.items("completed")).await[0].success);
+    }
+    lowest
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_delivery_takes_one_round_trip_if_busy_two_if_idle_and_three_if_new() {
+    let db = Database::migrated().await;
+    let proxy = Proxy::to(&db).await;
+    let broker = Broker::start(&proxy.url, Road::Fused).await;
+    broker.configure("q", json!({ "dedupWindowSeconds": 3600 })).await;
+    for family in ["kept", "emptied"] {
+        assert_eq!(round_trips(&broker, &proxy, family, "a").await, 3, "new");
+    }
+    assert_eq!(round_trips(&broker, &proxy, "kept", "b").await, 1, "busy");
+    broker.stop().await;
+
+    db.execute(
+        "WITH p AS (UPDATE queen.log_partitions SET log_start = 1, txns_start = 1 WHERE name LIKE 'emptied%' RETURNING id),
+           s AS (DELETE FROM queen.log_segments WHERE partition_id IN (TABLE p)),
+           t AS (DELETE FROM queen.log_txns WHERE partition_id IN (TABLE p))
+         DELETE FROM queen.log_age_lists WHERE partition_ids && ARRAY (TABLE p)",
+    )
+    .await;
+    let broker = Broker::start(&proxy.url, Road::Fused).await;
+    for family in ["kept", "emptied"] {
+        assert_eq!(round_trips(&broker, &proxy, family, "c").await, 2, "{family}, after a restart");
+        assert_eq!(round_trips(&broker, &proxy, family, "d").await, 1, "{family}, busy again");
+    }
+    let listed = "SELECT count(DISTINCT (kind, p)) FROM queen.log_age_lists, unnest(partition_ids) p";
+    let listed: i64 = sqlx::query_scalar(listed).fetch_one(&db.pool).await.unwrap();
+    assert_eq!(listed, 4 * SAMPLES as i64, "retention knows the segments and the hashes of every partition");
+
+    let again = json!([{ "queue": "q", "partition": "kept0", "transactionId": "a", "payload": 1 }]);
+    assert_eq!(broker.push(again).await[0].status, "duplicate");
+}
