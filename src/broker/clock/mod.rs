@@ -13,6 +13,7 @@ use crate::broker::push::destinations::Destinations;
 use crate::broker::ready::ReadyIndex;
 use crate::pinning;
 use crate::store::clock::Repair;
+use crate::store::clock::readings::Readings;
 use crate::store::clock::repair::{STORED_TIMES, StoredTime};
 use crate::store::{Store, StoreResult};
 use crate::supervisor::{Supervisor, count_pass};
@@ -20,6 +21,8 @@ use crate::supervisor::{Supervisor, count_pass};
 const INTERVAL: Duration = Duration::from_secs(1);
 /// Keeps the number of writes independent of the number of brokers.
 const SAVE_INTERVAL_MIN: TimeDelta = TimeDelta::milliseconds(900);
+/// The interval between two samples of the stored times.
+const SAMPLE_SECONDS: i64 = 5;
 
 #[derive(Clone, Debug)]
 pub(super) struct ClockWatch {
@@ -73,12 +76,24 @@ impl ClockWatch {
         if let Some(stepped_to) = new.back_to.filter(|_| is_catching_up && steps::is_correction(&new)) {
             self.store.add_clock_mark(stepped_to).await?;
         }
-        let Some(repair) = repair else { return Ok(()) };
+        let Some(repair) = repair else { return self.sample(&new).await };
         if has_stepped {
             let seconds = repair.step.num_seconds();
             tracing::warn!(seconds, "the database's clock was set back; repairing the stored times");
         }
         self.repair(&repair).await
+    }
+
+    /// Looks for wrong times that no reading has revealed: those of a jump between two readings, an import or a move.
+    async fn sample(&self, clock: &Readings) -> StoreResult<()> {
+        let nth = clock.now.timestamp() / SAMPLE_SECONDS;
+        let is_due =
+            clock.repair_at.is_none() && clock.seen_at.is_some_and(|at| at.timestamp() / SAMPLE_SECONDS != nth);
+        if is_due && self.store.sample_has_future_times(nth.max(0), clock.now).await? {
+            tracing::warn!("some rows were written with a clock that was ahead; repairing the stored times");
+            self.store.request_repair().await?;
+        }
+        Ok(())
     }
 
     /// Repairs all tables, even if one of them fails.

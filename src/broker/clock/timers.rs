@@ -11,9 +11,9 @@ use crate::store::clock::timers::FutureTimer;
 pub(super) fn corrected(mut timer: FutureTimer, repair: &Repair) -> Option<FutureTimer> {
     let repeat = timer.repeat.as_deref().and_then(Repeat::parse);
     let due_at = match repeat.as_ref().filter(|repeat| follows_schedule(&timer, repeat)) {
-        Some(repeat) => next_run(&timer, repeat)?,
+        Some(repeat) => next_run(&timer, repeat).unwrap_or(timer.deliver_at),
         None if timer.is_absolute => timer.deliver_at,
-        None => timer.deliver_at.checked_sub_signed(repair.shift(timer.updated_at, timer.now))?,
+        None => repair.true_time(timer.deliver_at, timer.updated_at, timer.now),
     };
     // The producer knows the id of a timer's first message, so only later ids follow the due time.
     if repeat.is_some() && timer.has_fired {

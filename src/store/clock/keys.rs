@@ -31,7 +31,7 @@ struct FutureKey {
 
 impl FutureKey {
     fn true_expiry(&self, repair: &Repair) -> DateTime<Utc> {
-        self.expires_at.checked_sub_signed(repair.shift(self.written_at, self.now)).unwrap_or(self.expires_at)
+        repair.true_time(self.expires_at, self.written_at, self.now)
     }
 }
 

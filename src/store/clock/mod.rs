@@ -30,9 +30,14 @@ pub struct Repair {
 }
 
 impl Repair {
-    /// Returns how far to move back the times of a row that claims to have been written at `written_at`.
-    pub fn shift(&self, written_at: DateTime<Utc>, now: DateTime<Utc>) -> TimeDelta {
-        if written_at > now + TOLERANCE { self.step.max(written_at - now - UNOBSERVED) } else { TimeDelta::zero() }
+    /// Returns the true due time of a row that claims to have been written at `written_at`.
+    pub fn true_time(&self, due_at: DateTime<Utc>, written_at: DateTime<Utc>, now: DateTime<Utc>) -> DateTime<Utc> {
+        if written_at <= now + TOLERANCE {
+            return due_at;
+        }
+        // Imported times can be so far apart that the result would be out of PostgreSQL's range.
+        let shifted = due_at.checked_sub_signed(self.step.max(written_at - now - UNOBSERVED));
+        shifted.unwrap_or_default().max(DateTime::UNIX_EPOCH)
     }
 
     /// Whether to move a wait that should end at `due_at`.

@@ -56,6 +56,12 @@ impl Store {
         Ok(done.rows_affected() == 1)
     }
 
+    /// Makes the next reading start a repair, unless one is scheduled already.
+    pub async fn request_repair(&self) -> StoreResult<()> {
+        let sql = "UPDATE queen.clock SET repair_at = seen_at WHERE one AND repair_at IS NULL";
+        sqlx::query(sql).execute(&self.claims).timed(WATCHING).await.map(drop)
+    }
+
     /// Makes all brokers discard the times that they have cached.
     pub async fn announce_repair(&self) -> StoreResult<()> {
         let sql = "UPDATE queen.clock SET repairs = repairs + 1 WHERE one";

@@ -16,12 +16,12 @@ use crate::store::tenant_states::tenant_works;
 #[derive(Debug)]
 pub struct StoredTime {
     pub table: &'static str,
-    /// The name under which `regent doctor` reports the rows.
+    /// The name under which `regent doctor` reports the rows. Brokers also sample these tables continuously.
     pub(super) reported_as: Option<&'static str>,
     /// A row is repaired only if this time is in the future.
     pub(super) written_at: &'static str,
     /// Further restricts the rows, and may end with an `ORDER BY`.
-    condition: &'static str,
+    pub(super) condition: &'static str,
     assignments: &'static str,
 }
 
@@ -29,6 +29,10 @@ impl StoredTime {
     /// An entry for the brokers' own bookkeeping, in which an early time does no harm.
     const fn internal(table: &'static str, written_at: &'static str, assignments: &'static str) -> StoredTime {
         StoredTime { table, reported_as: None, written_at, condition: "true", assignments }
+    }
+
+    const fn reported(self, name: &'static str) -> StoredTime {
+        StoredTime { reported_as: Some(name), ..self }
     }
 
     const fn only_if(self, condition: &'static str) -> StoredTime {
@@ -85,13 +89,15 @@ pub const STORED_TIMES: &[StoredTime] = &[
         "changed_at",
         "changed_at = changed_at - r.shift, expires_at = expires_at - r.shift",
     )
-    .only_if("expires_at - r.shift <= r.horizon"),
+    .only_if("expires_at - r.shift <= r.horizon")
+    .reported("tenant moves"),
     StoredTime::internal("brokers", "last_seen", "last_seen = now()"),
     StoredTime::internal("brokers", "present_since", "present_since = now()"),
     StoredTime::internal("broker_words", "said_at", "said_at = now()"),
     // A broker holds a job for 15 seconds, and pauses the deletion of hashes for 10 minutes.
     StoredTime::internal("letter_jobs", "due_at - interval '15 seconds'", "due_at = now() + interval '15 seconds'")
-        .only_if(tenant_works!()),
+        .only_if(tenant_works!())
+        .reported("dead-letter jobs"),
     StoredTime::internal(
         "loop_leases",
         "held_until - interval '10 minutes'",

@@ -259,6 +259,7 @@ static CURSOR: Kind = Kind {
         ("attemptEnd", "t.attempt_end", "bigint"),
         ("expiredLeaseEnds", "t.expired_ends", "bigint[]"),
         ("notBefore", "t.not_before", TIME),
+        ("delayedAt", "CASE WHEN t.lease_acquired_at <= t.not_before THEN t.lease_acquired_at END", TIME),
         ("handedOut", "t.handed_out", "bigint"),
     ],
     keys: 3,
@@ -268,9 +269,9 @@ static CURSOR: Kind = Kind {
     rows: Some(
         "LATERAL (SELECT * FROM ( \
            SELECT ctid, q.group_names ->> group_id::text AS name, committed, coalesce(total_consumed, committed + 1) AS consumed, \
-             batch_retry_count AS retries, attempts, attempt_start, attempt_end, expired_ends, not_before, handed_out \
+             batch_retry_count AS retries, attempts, attempt_start, attempt_end, expired_ends, not_before, handed_out, lease_acquired_at \
            FROM queen.log_consumers WHERE partition_id = p.id \
-           UNION ALL SELECT NULL, name, exact, 0::bigint, 0, NULL, NULL, NULL, NULL, NULL, NULL FROM ( \
+           UNION ALL SELECT NULL, name, exact, 0::bigint, 0, NULL, NULL, NULL, NULL, NULL, NULL, NULL FROM ( \
              SELECT name, subscribed_at, queen.last_skipped(p.id, p.log_start, p.last_offset, subscribed_at, snapshot, snapshot_origin) AS exact \
              FROM queen.consumer_groups g \
              WHERE q.has_snapshots AND g.queue_id + 0 = q.id AND g.mode IS NOT NULL AND g.mode = 'new' AND g.snapshot IS NOT NULL \
@@ -289,19 +290,21 @@ static CURSOR: Kind = Kind {
          AND greatest(abs(r.consumed), abs(r.\"attemptStart\"), abs(r.\"attemptEnd\"), 0) < 1e15",
     write: Some(concat!(
         ", cursors AS MATERIALIZED (SELECT r.*, r.partition_id AS id, CASE WHEN \"handedOut\" IS NOT NULL THEN timestamptz '-infinity' END AS next_due, \
+           CASE WHEN \"delayedAt\" <= \"notBefore\" THEN \"delayedAt\" END AS delayed_at, \
            (SELECT ctid FROM queen.log_consumers WHERE partition_id = r.partition_id AND group_id = r.group_id LIMIT 1) AS place \
            FROM placed r), \
          changed AS (UPDATE queen.log_consumers c SET committed = r.committed, total_consumed = nullif(r.consumed, r.committed + 1), \
            batch_retry_count = r.retries, attempts = r.attempts, attempt_start = r.\"attemptStart\", attempt_end = r.\"attemptEnd\", \
-           handed_out = r.\"handedOut\", next_due = r.next_due, \
+           handed_out = r.\"handedOut\", next_due = r.next_due, lease_acquired_at = r.delayed_at, \
            expired_ends = r.\"expiredLeaseEnds\", not_before = r.\"notBefore\" FROM cursors r WHERE c.ctid = r.place), \
          fresh AS MATERIALIZED (SELECT * FROM cursors WHERE place IS NULL), \
          inserted AS (",
         insert_cursors!(
             "fresh",
-            "handed_out, next_due, committed, total_consumed, batch_retry_count, attempts, attempt_start, attempt_end, expired_ends, not_before",
+            "handed_out, next_due, committed, total_consumed, batch_retry_count, attempts, attempt_start, attempt_end, expired_ends, not_before, \
+             lease_acquired_at",
             "\"handedOut\", next_due, committed, nullif(consumed, committed + 1), retries, attempts, \"attemptStart\", \"attemptEnd\", \
-             \"expiredLeaseEnds\", \"notBefore\""
+             \"expiredLeaseEnds\", \"notBefore\", delayed_at"
         ),
         ") SELECT FROM cursors"
     )),
@@ -367,6 +370,8 @@ pub static TIMER: Kind = Kind {
         ("partition", "t.partition", "text"),
         ("deliverAt", "t.deliver_at", TIME),
         ("fireAt", "t.fire_at", TIME),
+        ("firedAt", "t.fired_at", TIME),
+        ("absolute", "(t.is_absolute)", "bool"),
         ("repeat", "t.repeat", "text"),
         ("createdAt", "t.created_at", TIME),
         ("updatedAt", "t.updated_at", TIME),
@@ -383,7 +388,8 @@ pub static TIMER: Kind = Kind {
     keys: 2,
     spread: 2,
     payload: Some(("t.payload", "t.is_encrypted")),
-    columns: &[PAYLOAD, ENCRYPTED],
+    // Files from release 0.3 lack `absolute`, and a repair must not move a time that the producer chose.
+    columns: &[PAYLOAD, ENCRYPTED, ("is_absolute", "r.absolute IS NOT FALSE")],
     valid: "r.attempts < 2e9",
     ..KIND
 };

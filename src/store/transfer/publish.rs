@@ -102,10 +102,11 @@ const HAND_OVER: &[&str] = &[
      SELECT $2, coalesce($3, queue), partition, transaction_id, headers, payload FROM n ORDER BY id",
     concat!(
         "WITH n AS (DELETE FROM queen.import_staged WHERE owner = $1 RETURNING *) \
-         INSERT INTO queen.staged_timers (tenant, queue, key, deliver_at, message_id, partition, transaction_id, headers, payload) \
+         INSERT INTO queen.staged_timers (tenant, queue, key, deliver_at, message_id, partition, transaction_id, headers, payload, \
+           is_absolute, staged_at) \
          SELECT $2, coalesce($3, queue), key, deliver_at, ",
         final_message_id!(),
-        ", partition, transaction_id, headers, payload FROM n ORDER BY id"
+        ", partition, transaction_id, headers, payload, delayed_at IS NULL, greatest(delayed_at, clock_timestamp()) FROM n ORDER BY id"
     ),
 ];
 

@@ -17,6 +17,11 @@ pub static DELIVERY: Kind = Kind {
         ("retries", "t.failures", "int"),
         ("expiredLeases", "t.expiries", "smallint"),
         ("notBefore", "CASE WHEN t.lease_id IS NULL THEN nullif(t.due_at, 'epoch') END", TIME),
+        (
+            "delayedAt",
+            "CASE WHEN t.lease_id IS NULL AND t.due_at <> 'epoch' THEN least(t.started_at, t.due_at) END",
+            TIME,
+        ),
     ],
     keys: 4,
     spread: 4,
@@ -30,9 +35,9 @@ pub static DELIVERY: Kind = Kind {
     write: Some(
         ", replaced AS (DELETE FROM queen.deliveries WHERE ctid = ANY (ARRAY (SELECT (SELECT ctid FROM queen.deliveries \
            WHERE partition_id = r.partition_id AND group_id = r.group_id AND log_offset = r.\"offset\" LIMIT 1) FROM placed r))) \
-         INSERT INTO queen.deliveries (partition_id, group_id, log_offset, receives, failures, expiries, due_at) \
+         INSERT INTO queen.deliveries (partition_id, group_id, log_offset, receives, failures, expiries, started_at, due_at) \
          SELECT DISTINCT ON (1, 2, 3) partition_id, group_id, \"offset\", attempts, retries, \"expiredLeases\", \
-           coalesce(\"notBefore\", 'epoch') FROM placed RETURNING 1",
+           least(coalesce(\"delayedAt\", now()), coalesce(\"notBefore\", now())), coalesce(\"notBefore\", 'epoch') FROM placed RETURNING 1",
     ),
     ..KIND
 };

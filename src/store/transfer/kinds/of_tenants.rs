@@ -46,6 +46,7 @@ pub static KEY: Kind = Kind {
         ("key", "t.key", "text"),
         ("version", "t.version", "bigint"),
         ("expiresAt", "t.expires_at", TIME),
+        ("expirySetAt", "t.expiry_set_at", TIME),
         ("updatedAt", "t.updated_at", TIME),
     ],
     keys: 2,
@@ -179,6 +180,7 @@ pub static STAGED: Kind = Kind {
         ("headers", "t.headers", "text"),
         ("timerKey", "t.key", "text"),
         ("deliverAt", "t.deliver_at", TIME),
+        ("delayedAt", "t.delayed_at", TIME),
         ("messageId", "t.message_id", "uuid"),
     ],
     payload: Some((
@@ -188,9 +190,10 @@ pub static STAGED: Kind = Kind {
     rows: Some(
         "(SELECT * FROM ( \
             SELECT tenant, id, writer, staged_at, queue, partition, transaction_id, headers, payload::text, \
-              NULL::text AS key, NULL::timestamptz AS deliver_at, NULL::uuid AS message_id FROM queen.staged_messages \
+              NULL::text AS key, NULL::timestamptz AS deliver_at, NULL::uuid AS message_id, NULL::timestamptz AS delayed_at \
+              FROM queen.staged_messages \
             UNION ALL SELECT tenant, id, writer, staged_at, queue, partition, transaction_id, headers, payload, \
-              key, deliver_at, message_id FROM queen.staged_timers) s \
+              key, deliver_at, message_id, CASE WHEN NOT is_absolute THEN staged_at END FROM queen.staged_timers) s \
           WHERE tenant = $1 AND ($2::text IS NULL OR queue = $2) \
             AND (SELECT s.staged_at < d.deleted_at AND pg_visible_in_snapshot(s.writer, d.snapshot) \
               FROM queen.deleted_queues d WHERE d.tenant = $1 AND d.name = s.queue) IS NOT TRUE \
@@ -200,8 +203,9 @@ pub static STAGED: Kind = Kind {
     valid: "CASE WHEN r.\"timerKey\" IS NULL THEN r.partition IS NOT NULL ELSE octet_length(r.\"timerKey\") <= 512 \
          AND (r.\"deliverAt\" IS NULL OR r.partition IS NOT NULL AND r.\"messageId\" IS NOT NULL) END",
     write: Some(
-        "INSERT INTO queen.import_staged (owner, queue, partition, transaction_id, headers, key, deliver_at, message_id, payload) \
+        "INSERT INTO queen.import_staged (owner, queue, partition, transaction_id, headers, key, deliver_at, message_id, delayed_at, payload) \
          SELECT $1, queue, partition, \"transactionId\", headers, \"timerKey\", \"deliverAt\", \"messageId\", \
+           CASE WHEN \"delayedAt\" IS NOT NULL THEN least(\"delayedAt\", coalesce(\"deliverAt\", now())) END, \
            CASE WHEN partition IS NOT NULL THEN convert_from(payload, 'UTF8') END FROM placed",
     ),
     ..KIND
