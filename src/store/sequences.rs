@@ -5,6 +5,7 @@
 //! the server, before they hand out a connection to it.
 
 use std::io::ErrorKind;
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::time::Duration;
 
 use sqlx::{AssertSqlSafe, Connection, Error, Executor, PgConnection, PgExecutor};
@@ -25,6 +26,87 @@ const GAP: i64 = 1_000;
 const DETECTION_TIMEOUT: Duration = Duration::from_secs(30);
 /// The repair reads whole tables.
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(1_800);
+
+/// The sequences whose values clients hold, in messages to acknowledge and as fencing tokens.
+const PUBLIC: [&str; 2] = ["queen.log_partitions_id_seq", VERSIONS];
+/// A bound on the values that are drawn after a broker last read a sequence, which it does several times a second. It is
+/// no larger, because some clients keep versions in 32 bits.
+const UNSEEN_MAX: i64 = 1_000_000;
+/// How long a new connection waits for another one to skip the lost values. That one's server may be dead.
+const SKIP_WAIT_MAX: Duration = Duration::from_secs(2);
+
+/// What one broker knows about the sequences.
+#[derive(Debug, Default)]
+pub(in crate::store) struct Sequences {
+    /// False while the schema may be missing or being migrated.
+    is_enabled: AtomicBool,
+    /// The latest generation that was checked.
+    checked: AtomicU64,
+    /// The highest value of each of [`PUBLIC`] that was seen on any server.
+    seen: [AtomicI64; 2],
+    /// Many connections open together after a restart, and only the first needs to skip the lost values.
+    skipping: tokio::sync::Mutex<()>,
+}
+
+impl Sequences {
+    pub(in crate::store) fn enable(&self) {
+        self.checked.store(0, Ordering::Release);
+        self.is_enabled.store(true, Ordering::Release);
+    }
+
+    pub(in crate::store) fn is_enabled(&self) -> bool {
+        self.is_enabled.load(Ordering::Acquire)
+    }
+
+    /// Repairs the sequences once per generation, because the server may lack values that the previous one issued.
+    pub(in crate::store) async fn check(&self, connection: &mut PgConnection, generation: u64) -> Result<(), Error> {
+        let checked = self.checked.load(Ordering::Acquire);
+        if self.is_enabled() && checked < generation {
+            advance(connection).await?;
+            let _lock = timeout(SKIP_WAIT_MAX, self.skipping.lock()).await;
+            if checked > 0 && self.checked.load(Ordering::Acquire) < generation {
+                let skip = timeout(DETECTION_TIMEOUT, self.skip_lost_values(connection));
+                skip.await.map_err(|_| Error::Io(ErrorKind::TimedOut.into()))??;
+            }
+            self.checked.fetch_max(generation, Ordering::AcqRel);
+        }
+        Ok(())
+    }
+
+    /// Remembers how far the sequences have come, in case a failover or restore sets them back.
+    pub(in crate::store) async fn note_values(&self, executor: impl PgExecutor<'_>) -> Result<(), Error> {
+        let values: Vec<Option<i64>> = sqlx::query_scalar(
+            "SELECT CASE WHEN has_sequence_privilege(s, 'SELECT, USAGE') THEN pg_sequence_last_value(s) END \
+             FROM unnest($1::text[]) WITH ORDINALITY AS u (name, nth), to_regclass(name) s ORDER BY nth",
+        )
+        .bind(PUBLIC.as_slice())
+        .fetch_all(executor)
+        .await?;
+        for (seen, value) in self.seen.iter().zip(values) {
+            seen.fetch_max(value.unwrap_or(0), Ordering::Relaxed);
+        }
+        Ok(())
+    }
+
+    /// Skips the values that lost commits may have used. The distance is random, because a second failover can lose this
+    /// step before another broker has seen it.
+    ///
+    /// The commit need not wait for a standby, because any commit that uses a new value comes later in the log.
+    async fn skip_lost_values(&self, connection: &mut PgConnection) -> Result<(), Error> {
+        let mut sql =
+            "SELECT set_config('synchronous_commit', 'off', true), pg_advisory_xact_lock(hashtext('queen.sequences'));"
+                .to_owned();
+        sql.extend(PUBLIC.iter().zip(&self.seen).map(|(name, seen)| {
+            format!(
+                "SELECT setval('{name}', greatest(nextval('{name}'), {}) + ({UNSEEN_MAX} * (1 + random()))::bigint) \
+                 WHERE has_sequence_privilege('{name}', 'UPDATE') AND NOT current_setting('transaction_read_only')::boolean;",
+                seen.load(Ordering::Relaxed)
+            )
+        }));
+        connection.execute(AssertSqlSafe(sql)).await?;
+        self.note_values(connection).await
+    }
+}
 
 #[derive(Debug, sqlx::FromRow)]
 pub(in crate::store) struct Position {
@@ -53,26 +135,12 @@ pub(in crate::store) async fn positions(executor: impl PgExecutor<'_>, query: St
 }
 
 /// Repairs the sequences if they have been reset. A sequence never moves backwards.
-pub(in crate::store) async fn advance(connection: &mut PgConnection) -> Result<(), Error> {
+async fn advance(connection: &mut PgConnection) -> Result<(), Error> {
     let timed_out = |_| Error::Io(ErrorKind::TimedOut.into());
     if timeout(DETECTION_TIMEOUT, were_reset(connection)).await.map_err(timed_out)?? {
         timeout(REPAIR_TIMEOUT, repair(connection)).await.map_err(timed_out)??;
     }
     Ok(())
-}
-
-/// Skips the partition ids and key versions that lost commits may have used. Clients still hold them, in messages to
-/// acknowledge and as fencing tokens. The distance is random, because a second failover can lose this step too.
-///
-/// The commit need not wait for a standby, because any commit that uses a new value comes later in the log.
-pub(in crate::store) async fn skip_lost_values(connection: &mut PgConnection) -> Result<(), Error> {
-    let skip = connection.execute(
-        "SELECT set_config('synchronous_commit', 'off', true), pg_advisory_xact_lock(hashtext('queen.sequences')); \
-         SELECT setval(s, nextval(s) + (100000000 * (1 + random()))::bigint) \
-         FROM unnest('{queen.log_partitions_id_seq, queen.kv_versions}'::regclass[]) s \
-         WHERE has_sequence_privilege(s, 'UPDATE') AND NOT current_setting('transaction_read_only')::boolean",
-    );
-    timeout(DETECTION_TIMEOUT, skip).await.map_err(|_| Error::Io(ErrorKind::TimedOut.into()))?.map(drop)
 }
 
 async fn were_reset(connection: &mut PgConnection) -> Result<bool, Error> {

@@ -15,7 +15,7 @@ use tokio::sync::Notify;
 
 use crate::pinning;
 use crate::store::database::lost_commits::LostCommits;
-use crate::store::sequences;
+use crate::store::sequences::Sequences;
 
 /// Returns the server's start time and its statistics reset time. A change in either reveals a restart or failover.
 pub(in crate::store) const INCARNATION: &str =
@@ -28,9 +28,6 @@ pub(in crate::store) const INCARNATION: &str =
 const SCHEMA: &str = "SELECT concat(pg_relation_filepath(m.tableoid), pg_is_in_recovery()), \
        current_setting('synchronous_standby_names') <> '' \
      FROM queen.meta m WHERE m.one AND (SELECT relhastriggers FROM pg_class WHERE oid = 'queen.queues'::regclass)";
-
-/// How long a new connection waits for another one to skip the lost sequence values. That one's server may be dead.
-const SKIP_WAIT_MAX: Duration = Duration::from_secs(2);
 
 /// A counter that increases whenever this process detects a restart, crash, failover or restore. Clones share it.
 ///
@@ -53,10 +50,7 @@ struct Inner {
     epoch: Instant,
     /// Connections that were opened before this time are not reused. In microseconds since `epoch`.
     reusable_since: AtomicU64,
-    /// The latest generation whose sequences were checked. `u64::MAX` while the schema may be missing or being migrated.
-    sequences_checked: AtomicU64,
-    /// Many connections open together after a restart, and only the first needs to skip the lost values.
-    skipping: tokio::sync::Mutex<()>,
+    sequences: Sequences,
 }
 
 /// The postmaster's start time and the time when the statistics were last reset. A change in either reveals a restart.
@@ -73,8 +67,7 @@ impl Default for Inner {
             lost_commits: LostCommits::default(),
             epoch: Instant::now(),
             reusable_since: AtomicU64::new(0),
-            sequences_checked: AtomicU64::new(u64::MAX),
-            skipping: tokio::sync::Mutex::new(()),
+            sequences: Sequences::default(),
         }
     }
 }
@@ -118,7 +111,7 @@ impl Generation {
     /// Call this on every new connection before any other use. Returns the connection's generation.
     pub async fn observe_connection(&self, connection: &mut PgConnection) -> Result<u64, sqlx::Error> {
         let started = sqlx::query_as(INCARNATION).fetch_one(&mut *connection).await?;
-        if self.0.sequences_checked.load(Ordering::Acquire) == u64::MAX {
+        if !self.0.sequences.is_enabled() {
             return Ok(self.observe((started, None)));
         }
         // Writing to a partly restored database would collide with the rows that are still to come.
@@ -148,28 +141,20 @@ impl Generation {
         Ok(Some(schema))
     }
 
-    /// Enables [`Generation::check_sequences`], and retires the connections that have not passed it.
+    /// Enables [`Sequences::check`], and retires the connections that have not passed it.
     pub(in crate::store) fn require_checked_sequences(&self) {
-        self.0.sequences_checked.store(0, Ordering::Release);
+        self.0.sequences.enable();
         self.retire_connections(Duration::ZERO);
     }
 
-    /// Repairs the sequences once per generation, because the server may be a logical replica of the previous one.
-    pub(super) async fn check_sequences(
-        &self,
-        connection: &mut PgConnection,
-        generation: u64,
-    ) -> Result<(), sqlx::Error> {
-        let checked = self.0.sequences_checked.load(Ordering::Acquire);
-        if checked < generation {
-            sequences::advance(connection).await?;
-            let _turn = tokio::time::timeout(SKIP_WAIT_MAX, self.0.skipping.lock()).await;
-            if checked > 0 && self.0.sequences_checked.load(Ordering::Acquire) < generation {
-                sequences::skip_lost_values(connection).await?;
-            }
-            self.0.sequences_checked.fetch_max(generation, Ordering::AcqRel);
-        }
-        Ok(())
+    pub(in crate::store) fn sequences(&self) -> &Sequences {
+        &self.0.sequences
+    }
+
+    /// Fails if a connection outside the pools is from an earlier generation. The former primary may keep running
+    /// read-only, and a connection that only reads would get no error there, and never see new data.
+    pub(in crate::store) fn check(&self, opened_in: u64) -> Result<(), sqlx::Error> {
+        if self.current() == opened_in { Ok(()) } else { Err(sqlx::Error::Io(ErrorKind::NotConnected.into())) }
     }
 
     /// Whether a connection of this age was opened after the last restart, failover or connection failure.

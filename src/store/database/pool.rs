@@ -250,7 +250,7 @@ impl Pool {
         };
         let (mut raw, generation, opened) =
             timeout(self.0.limits.checkout, opening).await.unwrap_or(Err(Error::PoolTimedOut))?;
-        self.0.generation.check_sequences(&mut raw, generation).await?;
+        self.0.generation.sequences().check(&mut raw, generation).await?;
         metrics::counter!(crate::metrics::CONNECTIONS_OPENED).increment(1);
         Ok((raw, opened))
     }
