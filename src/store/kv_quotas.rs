@@ -1,13 +1,10 @@
-//! Tenants' quotas for keys, timers and stream queries, and the measurement of their usage.
+//! Tenants' quotas for keys, timers and stream queries. `timers/usage.rs` measures their usage.
 
 use std::ops::{Add, Sub};
 
 use crate::ids::TenantId;
 use crate::store::Store;
 use crate::store::error::{StoreResult, Timed};
-
-/// Measuring a tenant's keys and timers reads at most this many rows per statement.
-const ROWS_PER_STEP: i64 = 20_000;
 
 /// A tenant's limits on keys, timers and stream queries. `None` means unlimited.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, sqlx::FromRow, serde::Serialize, serde::Deserialize)]
@@ -99,39 +96,5 @@ impl Store {
             .bind(quota.max_queries),
         };
         statement.execute(&self.pool).timed("quota of keys").await.map(drop)
-    }
-
-    /// Measures a tenant's usage by reading all of its keys and timers, in several statements.
-    pub async fn kv_usage(&self, tenant: TenantId) -> StoreResult<Usage> {
-        let keys = "SELECT count(*), count(*) FILTER (WHERE lives), coalesce(sum(bytes) FILTER (WHERE lives), 0), max(ARRAY[ns, key]) \
-             FROM (SELECT ns, key, octet_length(value) AS bytes, coalesce(expires_at > statement_timestamp(), true) AS lives \
-               FROM queen.kv WHERE (tenant, ns, key) > ($1, $2, $3) AND tenant <= $1 ORDER BY tenant, ns, key LIMIT $4) k";
-        let timers = "SELECT count(*), count(*), coalesce(sum(bytes), 0), max(ARRAY[queue, key]) \
-             FROM (SELECT queue, key, octet_length(payload) + coalesce(octet_length(headers), 0) AS bytes \
-               FROM queen.timers WHERE (tenant, queue, key) > ($1, $2, $3) AND tenant <= $1 ORDER BY tenant, queue, key LIMIT $4) t";
-        let (kv_rows, kv_bytes) = self.count_in_steps(keys, tenant).await?;
-        let (timer_rows, timer_bytes) = self.count_in_steps(timers, tenant).await?;
-        Ok(Usage { kv_rows, kv_bytes, timer_rows, timer_bytes })
-    }
-
-    /// Sums the count and size of a tenant's keys or timers by running the query `step` page by page. `step` must
-    /// return (rows read, rows to count, their bytes, name of the last row).
-    async fn count_in_steps(&self, step: &'static str, tenant: TenantId) -> StoreResult<(i64, i64)> {
-        let (mut sums, mut after) = ((0, 0), [String::new(), String::new()]);
-        loop {
-            let (seen, rows, bytes, last): (i64, i64, i64, Option<[String; 2]>) = sqlx::query_as(step)
-                .bind(tenant.0)
-                .bind(&after[0])
-                .bind(&after[1])
-                .bind(ROWS_PER_STEP)
-                .fetch_one(&self.pool)
-                .timed("counting keys")
-                .await?;
-            sums = (sums.0 + rows, sums.1 + bytes);
-            match last {
-                Some(last) if seen == ROWS_PER_STEP => after = last,
-                _ => return Ok(sums),
-            }
-        }
     }
 }

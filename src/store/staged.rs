@@ -5,6 +5,7 @@
 //! last row id would miss rows, because a transaction that began long ago may commit now. Reading the whole table would
 //! be slow, because deleted rows stay in the index while an old transaction is open.
 
+pub mod backlog;
 pub mod letters;
 
 use std::io::ErrorKind;
@@ -17,10 +18,9 @@ use tokio::time::timeout;
 use uuid::Uuid;
 
 use crate::ids::{GroupId, LeaseId, PartitionId, QueueName, TenantId};
-use crate::store::Store;
-use crate::store::database::pinned::Pinned;
 use crate::store::error::{During, StoreResult, Timed};
 use crate::store::messages::segments::AppendTx;
+use crate::store::{Generation, Store};
 
 /// The advisory lock that a broker holds while it polls for pushes and acks made from SQL. The SQL functions
 /// `queen.ring()` and `queen.push()` send a `NOTIFY` only if it is free.
@@ -198,32 +198,14 @@ pub struct StagingConnection {
     /// Whether the broker must poll even while idle. This is so if PostgreSQL allows prepared transactions, because
     /// those cannot send `NOTIFY`.
     never_sleeps: bool,
-    server: Pinned,
+    generation: Generation,
+    opened_in: u64,
 }
 
 impl Store {
-    /// Returns the highest id, up to `id_max`, among the staged messages of a queue or of one of its partitions.
-    pub async fn last_staged_message(
-        &self,
-        queue: QueueName<&str>,
-        partition: Option<&str>,
-        id_max: i64,
-    ) -> StoreResult<Option<i64>> {
-        sqlx::query_scalar(
-            "SELECT id FROM queen.staged_messages WHERE id BETWEEN 1 AND $4 AND tenant = $1 AND queue = $2 \
-               AND ($3::text IS NULL OR partition = $3) ORDER BY id DESC LIMIT 1",
-        )
-        .bind(queue.tenant.0)
-        .bind(queue.name)
-        .bind(partition)
-        .bind(id_max)
-        .fetch_optional(&self.pool)
-        .timed("looking for staged messages")
-        .await
-    }
-
     pub async fn open_staging_connection(&self) -> StoreResult<StagingConnection> {
-        let (limits, server) = (self.claims.limits(), Pinned::to(self.generation()));
+        let (limits, generation, opened_in) =
+            (self.claims.limits(), self.generation.clone(), self.generation.current());
         let opening = async {
             let mut session = self.claims.connector().connect(limits.statement).await?;
             let prepared: String = sqlx::query_scalar("SELECT current_setting('max_prepared_transactions')")
@@ -233,7 +215,7 @@ impl Store {
         };
         let (session, never_sleeps) =
             with_timeout(limits.checkout, opening).timed("looking for staged messages").await?;
-        Ok(StagingConnection { session, response_timeout: limits.statement, never_sleeps, server })
+        Ok(StagingConnection { session, response_timeout: limits.statement, never_sleeps, generation, opened_in })
     }
 }
 
@@ -246,7 +228,7 @@ impl StagingConnection {
     /// Takes [`POLLER_LOCK`], so that pushes and acks from SQL stop sending `NOTIFY`. Returns `false` if another broker
     /// holds the lock.
     pub async fn start_polling(&mut self) -> StoreResult<bool> {
-        self.server.check().during("looking for staged messages")?;
+        self.generation.check(self.opened_in).during("looking for staged messages")?;
         for _ in 0..POLLER_LOCK_TRIES {
             let taken =
                 sqlx::query_scalar("SELECT pg_try_advisory_lock($1)").bind(POLLER_LOCK).fetch_one(&mut self.session);
@@ -283,7 +265,7 @@ impl StagingConnection {
         &mut self,
         since: &TransactionSnapshot,
     ) -> StoreResult<Option<TransactionSnapshot>> {
-        self.server.check().during("looking for staged messages")?;
+        self.generation.check(self.opened_in).during("looking for staged messages")?;
         let row = sqlx::query_as(IS_ANY_NEW).bind(&since.open).bind(&since.next).fetch_one(&mut self.session);
         let (snapshot, is_any_new): (String, bool) =
             with_timeout(self.response_timeout, row).timed("looking for staged messages").await?;
@@ -324,7 +306,7 @@ impl StagingConnection {
         excluded: &[(QueueName, String)],
         busy: &[QueueName],
     ) -> StoreResult<StagedPoll> {
-        self.server.check().during("looking for staged messages")?;
+        self.generation.check(self.opened_in).during("looking for staged messages")?;
         // On the first poll every row is new, so start at id 0 instead of searching for the first new row.
         let after = after.map(|key| key.id).or(since.is_none().then_some(0));
         let (open, next) = TransactionSnapshot::parameters(since);

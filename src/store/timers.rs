@@ -9,6 +9,7 @@
 mod due;
 pub(in crate::store) mod pending;
 pub mod turns;
+mod usage;
 
 use std::collections::HashSet;
 use std::time::Duration;

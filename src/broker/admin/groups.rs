@@ -4,11 +4,9 @@
 //! missed notification only causes a delay. PostgreSQL rejects acks of stale leases and pops of deleted groups, and
 //! each broker periodically queries for partitions with unread messages.
 
-use std::time::Duration;
-
 use chrono::{DateTime, Utc};
 
-use crate::broker::catalog::removal;
+use crate::broker::catalog::{removal, staged_wait};
 use crate::broker::concurrency::detached::run_to_completion;
 use crate::broker::error::BrokerResult;
 use crate::broker::notify::group_caches::GroupCaches;
@@ -17,10 +15,7 @@ use crate::ids::{GroupId, QueueName, TenantId};
 use crate::input::time;
 use crate::store::Store;
 pub use crate::store::admin::seeks::SeekTo;
-
-/// How long a seek to the end waits for messages from `queen.push`. Push maintenance can hold them back indefinitely.
-const STAGED_WAIT_MAX: Duration = Duration::from_secs(5);
-const STAGED_POLL_INTERVAL: Duration = Duration::from_millis(50);
+use crate::store::staged::backlog::StagedScope;
 
 #[derive(Clone, Debug)]
 pub struct GroupAdmin {
@@ -54,8 +49,8 @@ impl GroupAdmin {
         to: SeekTo,
     ) -> BrokerResult<Option<i64>> {
         if to == SeekTo::End {
-            let stored = Box::pin(self.wait_for_staged(queue, partition));
-            tokio::time::timeout(STAGED_WAIT_MAX, stored).await.unwrap_or(Ok(()))?;
+            let scope = StagedScope { tenant: queue.tenant, queue: Some(queue.name), partition };
+            Box::pin(staged_wait::until_stored(&self.store, scope)).await?;
         }
         let (admin, group, queue) = (self.clone(), group.to_owned(), queue.to_owned());
         let partition = partition.map(str::to_owned);
@@ -79,16 +74,6 @@ impl GroupAdmin {
             Ok(Some(sought.partitions))
         })
         .await
-    }
-
-    /// Waits until the messages that `queen.push` has committed so far are stored.
-    async fn wait_for_staged(&self, queue: QueueName<&str>, partition: Option<&str>) -> BrokerResult<()> {
-        let mut id_max = i64::MAX;
-        while let Some(id) = self.store.last_staged_message(queue, partition, id_max).await? {
-            id_max = id;
-            tokio::time::sleep(STAGED_POLL_INTERVAL).await;
-        }
-        Ok(())
     }
 
     /// Deletes the group's cursors in one queue or in all queues, and returns their number. If `registration` is set,

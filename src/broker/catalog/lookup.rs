@@ -2,19 +2,21 @@
 //!
 //! When ten thousand consumers connect together, they share a few statements instead of each waiting for a connection.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use futures_util::{StreamExt, stream};
 use tokio::sync::oneshot;
 
 use super::label_changes::LabelChanges;
+use super::staged_wait::StagedWait;
 use crate::broker::concurrency::batcher::{Batch, Batcher, Bounds, retry_or_fail_jobs};
 use crate::broker::error::{BrokerError, BrokerResult};
 use crate::ids::{QueueId, QueueName};
-use crate::store::catalog::groups::{GroupRow, Registration};
+use crate::store::catalog::groups::{GroupRow, Registration, StartAt};
 use crate::store::catalog::queues::QueueRow;
 use crate::store::catalog::subscriptions::QueueSubscription;
+use crate::store::staged::backlog::StagedIds;
 use crate::store::{Store, StoreError, StoreResult};
 
 /// The maximum number of queued lookups. Further requests are rejected as overloaded.
@@ -167,13 +169,22 @@ pub struct ResolvedGroup {
     pub is_written: bool,
 }
 
+#[derive(Clone, Copy, Debug)]
+enum GroupOutcome {
+    Resolved(ResolvedGroup),
+    /// The group starts at the end of the queue, and must wait for messages from `queen.push`.
+    Waiting(StagedIds),
+}
+
 /// One request's lookup of a consumer group on a queue.
 #[derive(Debug)]
 pub struct GroupJob {
     queue: QueueId,
     name: String,
     want: Registration,
-    reply: Reply<Option<ResolvedGroup>>,
+    /// A group that starts at the end is registered only after the staged messages up to this id are stored.
+    staged_max: i64,
+    reply: Reply<Option<GroupOutcome>>,
 }
 
 /// Resolves all waiting group lookups together.
@@ -194,9 +205,16 @@ impl GroupLookups {
         name: &str,
         want: Registration,
     ) -> BrokerResult<Option<ResolvedGroup>> {
-        let (reply, receiver) = oneshot::channel();
-        self.submit(GroupJob { queue, name: name.to_owned(), want, reply })?;
-        receive(receiver).await
+        let mut wait = StagedWait::begin();
+        loop {
+            let (reply, receiver) = oneshot::channel();
+            self.submit(GroupJob { queue, name: name.to_owned(), want, staged_max: wait.id_max, reply })?;
+            match receive(receiver).await? {
+                Some(GroupOutcome::Waiting(staged)) => wait.pause(staged).await?,
+                Some(GroupOutcome::Resolved(group)) => return Ok(Some(group)),
+                None => return Ok(None),
+            }
+        }
     }
 }
 
@@ -255,22 +273,49 @@ impl RegisterGroups {
         }
     }
 
-    async fn find_or_register(&self, jobs: &[GroupJob]) -> StoreResult<HashMap<QueueId, ResolvedGroup>> {
+    async fn find_or_register(&self, jobs: &[GroupJob]) -> StoreResult<HashMap<QueueId, GroupOutcome>> {
         let Some(GroupJob { name, want, .. }) = jobs.first() else { return Ok(HashMap::new()) };
         let mut queues: Vec<QueueId> = jobs.iter().map(|job| job.queue).collect();
         queues.sort_unstable();
         queues.dedup();
-        let found = self.store.find_groups(&queues, name).await?.into_iter();
-        let mut resolved: HashMap<QueueId, ResolvedGroup> = found
+        let found = self.store.find_groups(&queues, name).await?;
+        let mut resolved: HashMap<QueueId, GroupOutcome> = found
+            .iter()
+            .copied()
             .filter(|(_, row)| row.is_settled_for(*want))
-            .map(|(queue, row)| (queue, ResolvedGroup { row, is_written: false }))
+            .map(|(queue, row)| (queue, GroupOutcome::Resolved(ResolvedGroup { row, is_written: false })))
             .collect();
+        if want.start == StartAt::End {
+            let waiting = self.queues_with_staged(jobs, &found).await?;
+            resolved.extend(waiting.into_iter().map(|(queue, staged)| (queue, GroupOutcome::Waiting(staged))));
+        }
         queues.retain(|queue| !resolved.contains_key(queue));
         if queues.is_empty() {
             return Ok(resolved);
         }
         let written = self.store.register_groups(&queues, name, *want).await?;
-        resolved.extend(written.into_iter().map(|(queue, row)| (queue, ResolvedGroup { row, is_written: true })));
+        resolved.extend(
+            written
+                .into_iter()
+                .map(|(queue, row)| (queue, GroupOutcome::Resolved(ResolvedGroup { row, is_written: true }))),
+        );
         Ok(resolved)
+    }
+
+    /// Returns the queues on which the group is not registered yet, and must wait for staged messages.
+    async fn queues_with_staged(
+        &self,
+        jobs: &[GroupJob],
+        found: &[(QueueId, GroupRow)],
+    ) -> StoreResult<Vec<(QueueId, StagedIds)>> {
+        let registered: HashSet<QueueId> =
+            found.iter().filter(|(_, row)| row.registered).map(|(queue, _)| *queue).collect();
+        let mut id_max: HashMap<QueueId, i64> = HashMap::new();
+        for job in jobs.iter().filter(|job| !registered.contains(&job.queue)) {
+            // The earliest pop decides where the group starts.
+            let id = id_max.entry(job.queue).or_insert(job.staged_max);
+            *id = job.staged_max.min(*id);
+        }
+        if id_max.is_empty() { Ok(Vec::new()) } else { self.store.staged_ids_of_queues(&id_max).await }
     }
 }

@@ -24,10 +24,12 @@ use chrono::{DateTime, Utc};
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 use crate::broker::catalog::queues::Queue;
+use crate::broker::catalog::staged_wait;
 use crate::broker::concurrency::lock_timeout::with_lock_timeout;
 use crate::broker::concurrency::memory::Memory;
 use crate::broker::error::{BrokerError, BrokerResult};
 use crate::broker::messages::encryption::Encryption;
+use crate::broker::staged::letters::StagedLetters;
 use crate::broker::statistics::counters::Activity;
 use crate::broker::statistics::snapshots::{Refreshed, Statistics};
 use crate::ids::{IdSpace, QueueId, QueueName, TenantId};
@@ -190,6 +192,7 @@ impl Inspection {
 
     /// Returns the totals over the queues that match the filter.
     pub async fn overview(&self, filter: &QueueFilter) -> BrokerResult<Overview> {
+        self.include_staged(filter.tenant, filter.queue.as_deref()).await;
         self.statistics.freshen().await?;
         Ok(self.store.overview(filter).await?)
     }
@@ -203,6 +206,7 @@ impl Inspection {
         offset: i64,
     ) -> BrokerResult<Vec<QueueSummary>> {
         if !cached {
+            self.include_staged(filter.tenant, filter.queue.as_deref()).await;
             self.statistics.freshen().await?;
         }
         Ok(self.store.queue_summaries(filter, limit, offset).await?)
@@ -210,12 +214,14 @@ impl Inspection {
 
     /// Lists the values of the `namespace` or `task` option, which are tags for grouping queues, with totals for each.
     pub async fn labels(&self, tenant: TenantId, label: Label) -> BrokerResult<Vec<LabelSummary>> {
+        self.include_staged(tenant, None).await;
         self.statistics.freshen().await?;
         Ok(self.store.label_summaries(tenant, label).await?)
     }
 
     /// Reads the live state of a queue and its partitions. Returns `None` if the queue does not exist.
     pub async fn queue(&self, name: QueueName<&str>) -> BrokerResult<Option<QueueDetail>> {
+        self.include_staged(name.tenant, Some(name.name)).await;
         let Some(queue) = self.find(name).await? else { return Ok(None) };
         let _permit = self.scan_permit().await?;
         let (mut partitions, mut totals) = (Vec::<PartitionDetail>::new(), Totals::default());
@@ -238,6 +244,10 @@ impl Inspection {
         if !is_whole {
             totals = self.scan_totals(queue.id).await?;
         }
+        // Counted after the partitions, so that a message which is stored meanwhile does not count twice.
+        let staged = self.store.count_staged_messages(name).await?;
+        totals.total += staged;
+        totals.pending += staged;
         let filter = QueueFilter { tenant: name.tenant, queue: Some(name.name.to_owned()), ..QueueFilter::default() };
         let sizes = self.store.queue_summaries(&filter, 1, 0).await?.into_iter().next();
         let (segments, retained_bytes) = sizes.map_or((0, 0), |sizes| (sizes.segments, sizes.retained_bytes));
@@ -265,6 +275,8 @@ impl Inspection {
     /// Returns the backlog of a queue or of one of its groups, or `None` if the queue does not exist.
     pub async fn depth(&self, name: QueueName<&str>, group: Option<&str>) -> BrokerResult<Option<Depth>> {
         const PAGE: i64 = 5_000;
+        // Storing the staged messages may create the queue, and drops their duplicates.
+        staged_wait::before_read(&self.store, name.tenant, Some(name.name)).await;
         let Some(queue) = self.find(name).await? else { return Ok(None) };
         let policy = match group {
             Some(group) => Some(self.store.group_policy(queue.id, group).await?),
@@ -297,6 +309,7 @@ impl Inspection {
         queue: Option<&str>,
         limit: i64,
     ) -> BrokerResult<Vec<BackloggedPartition>> {
+        self.include_staged(tenant, queue).await;
         self.statistics.freshen().await?;
         let _permit = self.scan_permit().await?;
         Ok(self.store.lagging_partitions(tenant, queue, limit).await?)
@@ -352,6 +365,12 @@ impl Inspection {
     pub async fn refresh(&self) -> BrokerResult<(Refreshed, Overview)> {
         let done = self.statistics.refresh().await?;
         Ok((done, self.store.overview(&QueueFilter::default()).await?))
+    }
+
+    /// Lets the following read see the dead letters and messages that applications have committed from SQL.
+    async fn include_staged(&self, tenant: TenantId, queue: Option<&str>) {
+        let letters = StagedLetters { store: &self.store, memory: &self.memory, activity: &self.activity };
+        tokio::join!(letters.store_before_read(tenant, queue), staged_wait::before_read(&self.store, tenant, queue));
     }
 
     /// Reads a queue from the database instead of the cache, because another broker may have changed or deleted it.

@@ -110,6 +110,8 @@ struct Account {
     /// When the tenant's keys and timers were last counted in the database, and how long that query took.
     count: Option<(Instant, Duration)>,
     is_counting: bool,
+    /// Whether timers from SQL were applied since the count began.
+    is_outdated: bool,
     /// The net usage that this broker has added since it last counted the tenant's keys and timers in the database.
     added: Usage,
     /// Whether the tenant has reached its limit on keys, on key bytes, and on timers.
@@ -162,10 +164,18 @@ impl Account {
     /// it.
     fn begin_count(&mut self, config: &QuotasConfig) -> bool {
         let usual = Duration::from_millis(config.usage_every_ms);
-        let pause = if self.is_hot(config) { FAST_REFRESH.min(usual) } else { usual };
+        let pause = if self.is_outdated {
+            Duration::ZERO
+        } else if self.is_hot(config) {
+            FAST_REFRESH.min(usual)
+        } else {
+            usual
+        };
         let is_old =
             self.count.is_none_or(|(at, took)| at.elapsed() >= pause.max(took * COUNT_CACHE_FACTOR).min(usual));
-        is_old && !std::mem::replace(&mut self.is_counting, true)
+        let begins = is_old && !std::mem::replace(&mut self.is_counting, true);
+        self.is_outdated &= !begins;
+        begins
     }
 
     fn check_usage(&mut self, demand: Demand, config: &QuotasConfig) -> Result<(), Denial> {
@@ -225,6 +235,16 @@ impl Quotas {
         if let Some(account) = self.0.accounts.get(&tenant) {
             let mut account = account.lock();
             account.added = account.added + by;
+        }
+    }
+
+    /// Adds timers from SQL that this broker has applied, and asks for an early recount: more of them may be staged, and
+    /// the last count may already include these.
+    pub fn applied_from_sql(&self, tenant: TenantId, timer_rows: i64) {
+        if let Some(account) = self.0.accounts.get(&tenant) {
+            let mut account = account.lock();
+            account.added = account.added + Usage { timer_rows, ..Usage::default() };
+            account.is_outdated = true;
         }
     }
 

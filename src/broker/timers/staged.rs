@@ -9,7 +9,7 @@ use std::time::Instant;
 use tokio::sync::Notify;
 
 use super::alarm::Alarm;
-use crate::broker::kv::quotas::{Quotas, Usage};
+use crate::broker::kv::quotas::Quotas;
 use crate::store::old_versions::FullScans;
 use crate::store::staged::TransactionSnapshot;
 use crate::store::staged_timers::Applied;
@@ -53,7 +53,7 @@ impl StagedTimers {
     fn count(&self, applied: &Applied) -> bool {
         self.alarm.report_overdue(applied.overdue);
         for (tenant, added) in &applied.growth {
-            self.quotas.changed(*tenant, Usage { timer_rows: *added, ..Usage::default() });
+            self.quotas.applied_from_sql(*tenant, *added);
         }
         !applied.growth.is_empty()
     }

@@ -7,7 +7,6 @@ pub mod generation;
 mod idle;
 pub mod lost_commits;
 pub mod migrate;
-pub(in crate::store) mod pinned;
 pub mod pool;
 pub mod row_meter;
 pub mod session;

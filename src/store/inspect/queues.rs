@@ -276,6 +276,8 @@ impl Store {
 
     /// Reads a consumer group's backlog in one page of a queue's partitions. If `group` is `None`, the slowest group is
     /// used. `Some(None)` means a group that does not exist, for which every retained message is pending.
+    ///
+    /// Messages from `queen.push` are pending too. The same statement counts them, so none is missed or counted twice.
     pub async fn partition_depths(
         &self,
         queue: QueueId,
@@ -284,10 +286,14 @@ impl Store {
         limit: i64,
     ) -> StoreResult<Vec<PartitionDepth>> {
         sqlx::query_as(concat!(
-            "SELECT p.name, w.pending, least(c.leased, w.pending)::bigint AS processing FROM ",
+            "SELECT name, sum(pending)::bigint AS pending, sum(processing)::bigint AS processing FROM ( \
+               SELECT p.name, w.pending, least(c.leased, w.pending) AS processing FROM ",
             page_of_partitions!(),
             partition_backlog!("", " WHERE $4 OR c.group_id = $5"),
-            "ORDER BY p.name",
+            "UNION ALL SELECT s.* FROM queen.queues q, LATERAL (SELECT partition::text, count(*), 0 FROM queen.staged_messages \
+                 WHERE tenant = q.tenant AND queue = q.name AND partition >= coalesce($2, '') AND partition IS DISTINCT FROM $2 \
+                 GROUP BY partition ORDER BY staged_messages.partition LIMIT $3) s WHERE q.id = $1) d \
+             GROUP BY name ORDER BY name LIMIT $3",
         ))
         .bind(queue.0)
         .bind(after)

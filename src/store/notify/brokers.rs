@@ -6,9 +6,8 @@ use chrono::{DateTime, Utc};
 use sqlx::postgres::PgListener;
 use uuid::Uuid;
 
-use crate::store::Store;
-use crate::store::database::pinned::Pinned;
 use crate::store::error::{During, StoreError, StoreResult, Timed};
+use crate::store::{Generation, Store};
 
 const CHANNEL: &str = "regent";
 /// The timeout for opening the listening connection.
@@ -32,7 +31,8 @@ pub struct Notifications {
     listener: PgListener,
     /// The process id and start time of the connection's server process.
     backend: (i32, Option<DateTime<Utc>>),
-    server: Pinned,
+    generation: Generation,
+    opened_in: u64,
 }
 
 impl Store {
@@ -157,14 +157,14 @@ impl Store {
     }
 
     async fn begin_to_listen(&self) -> StoreResult<Notifications> {
-        let server = Pinned::to(self.generation());
+        let opened_in = self.generation.current();
         let mut listener = self.pool.connector().listener(self.pool.limits().statement).await.during("listen")?;
         let backend = sqlx::query_as("SELECT pid, backend_start FROM pg_stat_get_activity(pg_backend_pid())")
             .fetch_one(&mut listener)
             .await
             .during("listen")?;
         listener.listen(CHANNEL).await.during("listen")?;
-        Ok(Notifications { listener, backend, server })
+        Ok(Notifications { listener, backend, generation: self.generation.clone(), opened_in })
     }
 
     /// Terminates the server process of a listening connection that the network has cut off.
@@ -186,7 +186,7 @@ impl Notifications {
     pub async fn next(&mut self) -> StoreResult<Option<String>> {
         let notification = tokio::select! {
             received = self.listener.try_recv() => received.during("receiving a notification")?,
-            () = self.server.outdated() => None,
+            _ = self.generation.changed_from(self.opened_in) => None,
         };
         Ok(notification.map(|n| n.payload().to_owned()))
     }

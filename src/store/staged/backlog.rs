@@ -1,0 +1,79 @@
+//! Finds the messages that `queen.push` has committed and no broker has stored yet.
+//!
+//! The statements write `id + 0`, so that they enter the table by queue and never read the backlog of other queues.
+
+use std::collections::HashMap;
+
+use crate::ids::{QueueId, QueueName, TenantId};
+use crate::store::Store;
+use crate::store::error::{StoreResult, Timed};
+
+const FINDING: &str = "looking for staged messages";
+
+/// The lowest and the highest id among the staged messages of all queues.
+#[derive(Clone, Copy, Debug)]
+pub struct StagedIds {
+    pub first: i64,
+    pub last: i64,
+}
+
+/// The staged messages of a tenant, of one of its queues, or of one partition of that queue.
+#[derive(Clone, Copy, Debug)]
+pub struct StagedScope<'a> {
+    pub tenant: TenantId,
+    pub queue: Option<&'a str>,
+    pub partition: Option<&'a str>,
+}
+
+/// SQL for the fields of [`StagedIds`].
+macro_rules! staged_ids {
+    () => {
+        "(SELECT id FROM queen.staged_messages WHERE id > 0 ORDER BY id LIMIT 1), \
+         (SELECT id FROM queen.staged_messages WHERE id > 0 ORDER BY id DESC LIMIT 1)"
+    };
+}
+
+impl Store {
+    /// Returns `None` if the scope has no staged message with an id up to `id_max`.
+    pub async fn staged_ids(&self, scope: StagedScope<'_>, id_max: i64) -> StoreResult<Option<StagedIds>> {
+        let row: Option<(i64, i64)> = sqlx::query_as(concat!(
+            "SELECT ",
+            staged_ids!(),
+            " WHERE CASE WHEN $2::text IS NULL \
+               THEN (SELECT true FROM queen.staged_messages WHERE tenant = $1 AND id + 0 <= $4 LIMIT 1) \
+               ELSE (SELECT true FROM queen.staged_messages WHERE tenant = $1 AND queue = $2 \
+                 AND ($3::text IS NULL OR partition = $3) AND id + 0 <= $4 LIMIT 1) END"
+        ))
+        .bind(scope.tenant.0)
+        .bind(scope.queue)
+        .bind(scope.partition)
+        .bind(id_max)
+        .fetch_optional(&self.pool)
+        .timed(FINDING)
+        .await?;
+        Ok(row.map(|(first, last)| StagedIds { first, last }))
+    }
+
+    /// Like [`Store::staged_ids`] for many queues, each with its own `id_max`.
+    pub async fn staged_ids_of_queues(&self, id_max: &HashMap<QueueId, i64>) -> StoreResult<Vec<(QueueId, StagedIds)>> {
+        let (queues, ids): (Vec<i32>, Vec<i64>) = id_max.iter().map(|(queue, id)| (queue.0, *id)).unzip();
+        let rows: Vec<(i32, i64, i64)> = sqlx::query_as(concat!(
+            "SELECT u.queue_id, ",
+            staged_ids!(),
+            " FROM unnest($1::int[], $2::bigint[]) AS u (queue_id, id_max), \
+               LATERAL (SELECT tenant, name FROM queen.queues WHERE id = u.queue_id OFFSET 0) q, \
+               LATERAL (SELECT FROM queen.staged_messages WHERE tenant = q.tenant AND queue = q.name AND id + 0 <= u.id_max LIMIT 1) s"
+        ))
+        .bind(queues)
+        .bind(ids)
+        .fetch_all(&self.pool)
+        .timed(FINDING)
+        .await?;
+        Ok(rows.into_iter().map(|(queue, first, last)| (QueueId(queue), StagedIds { first, last })).collect())
+    }
+
+    pub async fn count_staged_messages(&self, queue: QueueName<&str>) -> StoreResult<i64> {
+        let query = sqlx::query_scalar("SELECT count(*) FROM queen.staged_messages WHERE tenant = $1 AND queue = $2");
+        query.bind(queue.tenant.0).bind(queue.name).fetch_one(&self.pool).timed(FINDING).await
+    }
+}
