@@ -29,6 +29,7 @@ const SMALL: [&str; 11] = [
 /// What is right all the same: a piece of the statement, the fault, why.
 const ALLOWED: &[(&str, &str, &str)] = &[
     ("AS may_advance", "", "a bounded sample, once for each run of the server"),
+    ("AS has_future_times", "Tid Range Scan", "a bounded sample every few seconds"),
     ("DELETE FROM queen.deleted_names", "all of deleted_names_pkey", "every entry that is read is deleted"),
     ("ORDER BY group_key LIMIT", "all of suspect_leases_pkey", "it lists only the leases on suspects"),
     ("FROM pg_tables WHERE", "", "the catalog, once, at the start"),
