@@ -129,6 +129,7 @@ impl Broker {
         let pacing = Pacing::new(&store, &ack);
         let lease_returns = LeaseReturns::over(&store, &ack, waiting_max, &stop);
         let fusion = PushFusion::new(&store, &announcer, &lease_returns, &writing, &config.push);
+        let hash_searches = fusion.searches().clone();
         let skipping = Skipping::new(&store, &ready, &activity);
         let dead_letters = DeadLetters::new(
             store.clone(),
@@ -235,6 +236,7 @@ impl Broker {
             owners: owners.clone(),
             encryption: encryption.clone(),
             search: ack.search(),
+            hash_searches,
             unordered: unordered.clone(),
             spool: spool.clone(),
             lanes,
@@ -417,6 +419,7 @@ impl Broker {
         workers(supervisor, "lease_lists", &self.pop.lease_lists);
         workers(supervisor, "lease_returns", &self.pop.lease_returns);
         workers(supervisor, "segment_reads", self.pop.reads.shared());
+        workers(supervisor, "hash_searches", &self.transactions.hash_searches);
         workers(supervisor, "transaction_flush", self.transactions.lanes());
         self.push.shards().iter().for_each(|shard| workers(supervisor, "push_flush", shard));
     }

@@ -349,7 +349,7 @@ impl DeadLetters {
             self.fusion.submit(PushJob { key, packed, origin, tried: Vec::new(), reply, held }).await?;
             // The reply is dropped if the push worker stops while it is processing the job.
             let interrupted = |_| ReplayError::Unknown("the batch that was storing the message was interrupted".into());
-            let stored = match outcome.await.map_err(interrupted)? {
+            let stored = match self.fusion.outcome(outcome).await.map_err(interrupted)? {
                 Err(JobError::QueueGone) => {
                     self.queues.forget(called);
                     continue;

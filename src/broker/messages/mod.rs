@@ -6,6 +6,7 @@ pub mod appended;
 pub mod cache;
 pub mod encryption;
 pub mod hash_cache;
+pub mod hash_search;
 pub mod headers;
 pub mod meter;
 pub mod packed;

@@ -4,7 +4,8 @@ use chrono::{DateTime, Utc};
 use uuid::Uuid;
 
 use super::segment::{self, Frame};
-use crate::ids::TransactionHash;
+use crate::ids::{Offset, TransactionHash};
+use crate::store::messages::hashes::HashesSince;
 
 /// The encoded messages of one request for one partition. They are committed together.
 #[derive(Clone, Debug, Default)]
@@ -22,6 +23,20 @@ pub struct Packed {
     pub has_plaintext: bool,
     /// Whether the broker may still replace the message ids in `ids`. It may do so until a client has seen them.
     pub has_provisional_ids: bool,
+    /// Set once a worker has postponed these messages (`hash_search.rs`).
+    pub searched: Option<Box<Searched>>,
+}
+
+/// The progress of a duplicate check that is too long for one flush.
+#[derive(Clone, Debug, Default)]
+pub struct Searched {
+    /// How often the messages were postponed for each reason.
+    pub(super) loads: u32,
+    pub(super) searches: u32,
+    /// The rows of the latest search, and their generation. Earlier searches have covered all lower offsets.
+    pub(super) rows: Option<(HashesSince, u64)>,
+    /// The offsets at which the searches found one of the keys.
+    pub(super) candidates: Vec<Offset>,
 }
 
 impl Packed {

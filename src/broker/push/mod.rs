@@ -213,8 +213,8 @@ impl PushPath {
                     if let BrokerError::Fenced(found) = error {
                         fence = Some(found);
                     }
-                    let refused = JobError::Refused(error.to_string().into());
-                    groups.iter().for_each(|group| record(&mut results, group, &minted, Err(refused.clone())));
+                    let refused = || JobError::Refused(error.to_string().into());
+                    groups.iter().for_each(|group| record(&mut results, group, &minted, Err(refused())));
                     break;
                 }
             };
@@ -314,9 +314,11 @@ impl PushPath {
         for outcome in waiting {
             outcomes.push(match outcome {
                 Err(error) => Err(error),
-                Ok(outcome) => {
-                    outcome.await.unwrap_or_else(|_| Err(JobError::Refused("the push flush stopped".into())))
-                }
+                Ok(outcome) => self
+                    .fusion
+                    .outcome(outcome)
+                    .await
+                    .unwrap_or_else(|_| Err(JobError::Refused("the push flush stopped".into()))),
             });
         }
         outcomes

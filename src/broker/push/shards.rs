@@ -2,13 +2,17 @@
 //!
 //! Partitions are divided among a fixed set of *shards*, each a queue with one worker. An idle worker writes
 //! immediately, and pushes that arrive meanwhile form the next transaction. A partition always belongs to the same
-//! shard, so its pushes commit in arrival order. After the commit, the worker wakes waiting consumers, notifies the
+//! shard, so its pushes commit in arrival order, unless one is postponed (`messages/hash_search.rs`).
+//! After the commit, the worker wakes waiting consumers, notifies the
 //! other brokers, and responds to the producers.
 //!
 //! If a transaction fails, each partition is retried separately, so that one bad partition does not fail the others.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+
+use tokio::sync::oneshot;
+use tokio::sync::oneshot::error::RecvError;
 
 use super::flush::{self, Flushed, PartitionBatch, WorkerMemory};
 use super::guarded::{self, GuardedFlush};
@@ -18,6 +22,7 @@ use crate::broker::concurrency::batcher::{Batch, Batcher, Bounds, applies_to_eac
 use crate::broker::error::{BrokerError, BrokerResult};
 use crate::broker::messages::append::{GuardedAppend, Tails, WriteContext};
 use crate::broker::messages::hash_cache::DedupMemory;
+use crate::broker::messages::hash_search::{HashSearcher, HashSearches, Postponed};
 use crate::broker::messages::meter::meter;
 use crate::broker::notify::announcer::Announcer;
 use crate::config::PushConfig;
@@ -43,6 +48,7 @@ const COMMIT_LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Clone, Debug)]
 pub struct PushFusion {
     shards: Arc<[PushShard]>,
+    searches: HashSearches,
 }
 
 /// The queue of pushes for a subset of the partitions, with the single worker that writes them.
@@ -70,7 +76,12 @@ impl PushFusion {
             is_guarded: config.guarded_writes,
         };
         let shards = (0..config.fusion_shards.max(1)).map(|_| Batcher::new(shard.clone(), bounds)).collect();
-        PushFusion { shards }
+        PushFusion { shards, searches: HashSearcher::intake(store.clone()) }
+    }
+
+    /// Returns the queue of searches for duplicates, whose workers the caller must run as background tasks.
+    pub fn searches(&self) -> &HashSearches {
+        &self.searches
     }
 
     /// Returns the push workers, which the caller must run as background tasks.
@@ -86,6 +97,26 @@ impl PushFusion {
             Some(shard) => shard.submit_when_free(job).await,
             None => Err(BrokerError::Stopping),
         }
+    }
+
+    /// Waits for the outcome of a submitted push, and submits it again whenever its worker postpones it. An error means that
+    /// the worker stopped.
+    pub async fn outcome(&self, mut receiver: oneshot::Receiver<JobOutcome>) -> Result<JobOutcome, RecvError> {
+        loop {
+            match receiver.await? {
+                // Boxing this rare path keeps the future of every push small.
+                Err(JobError::Postponed(job, reason)) => receiver = Box::pin(self.resubmit(*job, reason)).await,
+                outcome => return Ok(outcome),
+            }
+        }
+    }
+
+    async fn resubmit(&self, mut job: PushJob, reason: Postponed) -> oneshot::Receiver<JobOutcome> {
+        self.searches.prepare(&mut job.packed, reason).await;
+        let (reply, receiver) = oneshot::channel();
+        // A job that cannot be queued is dropped, which closes `reply`.
+        let _ = self.submit(PushJob { reply, ..job }).await;
+        receiver
     }
 }
 

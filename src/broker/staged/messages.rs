@@ -278,7 +278,7 @@ impl StagedWork {
             held: held.clone(),
         };
         self.fusion.submit(job).await.map_err(|error| Refusal::Held(error.to_string()))?;
-        outcome.await.map_err(|_| Refusal::Held("the push flush stopped".into()))
+        self.fusion.outcome(outcome).await.map_err(|_| Refusal::Held("the push flush stopped".into()))
     }
 
     fn pack_staged(&self, queue: &Queue, messages: &[StagedMessage]) -> Result<Packed, String> {

@@ -12,6 +12,7 @@ use crate::broker::ack::resolve::resolver::Resolver;
 use crate::broker::ack::{AckItem, PresentedLease};
 use crate::broker::concurrency::memory::Held;
 use crate::broker::kv::quotas::{Demand, Rate, Usage};
+use crate::broker::messages::hash_search::Postponed;
 use crate::broker::messages::packed::Packed;
 use crate::broker::push::PushItem;
 use crate::broker::streams::cycle::{Cycle, CycleRefusal, CycleResult};
@@ -298,6 +299,8 @@ pub enum Verdict {
     /// Rolled back because some acked messages were not found near their cursors. Holds the indexes of the affected
     /// entries of `Job::acks`. The caller must search the whole of those partitions and resubmit the request.
     Search(Vec<usize>),
+    /// Not executed, because the duplicate check would take long for the entries of `Job::pushes` with these indexes.
+    Postponed(Vec<(usize, Postponed)>),
     /// Rolled back because a queue was deleted or has enabled encryption. The caller must reload its queues and retry.
     QueueGone,
     /// Rolled back because another database session has locked a cursor, key or timer that the request needs. The

@@ -9,7 +9,7 @@
 //!
 //! All requests are evaluated under these locks, so the result is the same as if they had run one after the other.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -25,6 +25,7 @@ use crate::broker::messages::append::{self, Append, Finished, LostCommit, Part, 
 use crate::broker::messages::appended::AppendedPartitions;
 use crate::broker::messages::encryption::Encryption;
 use crate::broker::messages::hash_cache::DedupMemory;
+use crate::broker::messages::hash_search::Postponed;
 use crate::broker::streams::changes::{self as shards, Shards};
 use crate::broker::streams::cycle::{CycleAck, CycleResult};
 use crate::broker::timers::changes::{self as timers, Timers};
@@ -106,13 +107,12 @@ async fn flush_once(
     let names: BTreeSet<NameLock> = jobs.iter().flat_map(|job| names_of(job)).collect();
     let names = Vec::from_iter(names);
     let mut append = Append::begin(store, writing, memory, partitions, &names, opening, making).await?;
-    let parts: Vec<Part<'_>> =
-        jobs.iter().flat_map(|job| &job.pushes).filter_map(|part| part_in(&append, part)).collect();
-    append.look_up(&parts).await?;
+    let mut postponed = look_up_or_postpone(&mut append, jobs).await?;
     let mut state = Decider::new(append);
     let tx = state.tx();
+    let is_locked_out = |job: &Job| tx.has_skipped_names_of(job.tenant) && names_of(job).next().is_some();
     let is_busy: Vec<bool> =
-        jobs.iter().map(|job| tx.has_skipped_names_of(job.tenant) && names_of(job).next().is_some()).collect();
+        jobs.iter().enumerate().map(|(nth, job)| postponed.contains_key(&nth) || is_locked_out(job)).collect();
     let ready = || jobs.iter().zip(&is_busy).filter(|(_, is_busy)| !**is_busy).map(|(job, _)| *job);
     let on_keys: Vec<_> = ready().map(|job| (job.tenant, job.state_ops.kv.as_slice())).collect();
     let on_timers: Vec<_> = ready().map(|job| (job.tenant, job.timers.as_slice())).collect();
@@ -137,7 +137,7 @@ async fn flush_once(
     for (nth, (job, is_busy)) in jobs.iter().zip(&is_busy).enumerate() {
         let mut counts = Vec::new();
         if *is_busy {
-            verdicts.push(Verdict::Busy);
+            verdicts.push(postponed.remove(&nth).map_or(Verdict::Busy, Verdict::Postponed));
             acked.push(counts);
             continue;
         }
@@ -222,6 +222,32 @@ async fn flush_once(
     };
     metrics::counter!(crate::metrics::DEAD_LETTERS).increment(dead_letters);
     Ok(Flushed { verdicts, landed, changes, acked, timers })
+}
+
+/// Runs the duplicate check, except for the requests for which it would take long. Returns the postponed pushes of each such
+/// request, by its index.
+async fn look_up_or_postpone(
+    append: &mut Append<'_>,
+    jobs: &[&Job],
+) -> StoreResult<BTreeMap<usize, Vec<(usize, Postponed)>>> {
+    let (mut parts, mut owners): (Vec<Part<'_>>, Vec<(usize, usize)>) = Default::default();
+    for (nth, job) in jobs.iter().enumerate() {
+        for (index, push) in job.pushes.iter().enumerate() {
+            if let Some(part) = part_in(append, push) {
+                parts.push(part);
+                owners.push((nth, index));
+            }
+        }
+    }
+    let mut postponed: BTreeMap<usize, Vec<(usize, Postponed)>> = BTreeMap::new();
+    for (part, reason) in append.parts_to_postpone(&parts).await? {
+        let (nth, index) = owners[part];
+        postponed.entry(nth).or_default().push((index, reason));
+    }
+    let mut owners = owners.into_iter();
+    parts.retain(|_| owners.next().is_some_and(|(nth, _)| !postponed.contains_key(&nth)));
+    append.look_up(&parts).await?;
+    Ok(postponed)
 }
 
 /// Returns the advisory locks for the keys, timers and stream state that a request changes.

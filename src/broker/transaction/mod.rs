@@ -34,6 +34,7 @@ use crate::broker::catalog::owners::Owners;
 use crate::broker::catalog::queues::QueueDirectory;
 use crate::broker::error::{BrokerError, BrokerResult};
 use crate::broker::messages::encryption::Encryption;
+use crate::broker::messages::hash_search::HashSearches;
 use crate::broker::push::{Producer, distinct_queues, group_items, pack_group};
 use crate::broker::spool::Spool;
 use crate::broker::unordered::Unordered;
@@ -65,6 +66,8 @@ pub struct TransactionPath {
     pub encryption: Encryption,
     /// Searches a whole partition for acked messages that were not found near the cursor.
     pub search: Search,
+    /// Searches for the pushed transaction ids that the deduplication cache does not cover.
+    pub hash_searches: HashSearches,
     pub unordered: Unordered,
     /// A transaction waits for its partitions' spooled messages to be stored, so that it does not overtake them.
     pub spool: Spool,
@@ -166,7 +169,7 @@ impl TransactionPath {
                     Verdict::NoDatabase => return Err(StoreError::no_response("transaction").into()),
                     Verdict::Fenced(fence) => return Err(BrokerError::Fenced(fence)),
                     Verdict::Unknown => return Err(BrokerError::OutcomeUnknown),
-                    Verdict::Busy => {
+                    Verdict::Busy | Verdict::Postponed(_) => {
                         let text = "QTXN timed out waiting for a cursor, key or timer that another transaction has locked; transaction rolled back";
                         return Ok(Err(Refusal::Database(text.into())));
                     }
@@ -300,6 +303,15 @@ impl TransactionPath {
             // A closed channel means that the worker stopped while executing the request, possibly during the commit.
             job = match response.await.map_err(|_| BrokerError::OutcomeUnknown)? {
                 (job, Verdict::Busy) if begun.elapsed() < self.store.statement_max() => job,
+                (mut returned, Verdict::Postponed(parts)) => {
+                    for (nth, reason) in parts {
+                        if let Some(part) = returned.pushes.get_mut(nth) {
+                            Box::pin(self.hash_searches.prepare(&mut part.packed, reason)).await;
+                        }
+                    }
+                    job = returned;
+                    continue;
+                }
                 result => return Ok(result),
             };
             // Random jitter keeps two requests that compete for the same cursors from colliding again.

@@ -1,19 +1,24 @@
 //! Reads the hashes of transaction ids for deduplication.
 //!
-//! These queries run after the partitions are locked, so they see every earlier commit. An id is called *dated* if it
+//! Most of these queries run after the partitions are locked, so they see every earlier commit. An id is called *dated* if it
 //! contains a timestamp that is close to its commit time, as a fresh UUIDv7 does.
 
-use std::collections::HashSet;
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::ops::Range;
 use std::time::Duration;
 
 use chrono::{DateTime, TimeDelta, Utc};
 use futures_util::TryStreamExt;
-use sqlx::Row;
 use sqlx::postgres::PgRow;
+use sqlx::{FromRow, PgExecutor, Row};
 
 use crate::ids::{Offset, PartitionId, TransactionHash};
+use crate::store::Store;
 use crate::store::error::{During, StoreResult, Timed, corrupt};
 use crate::store::messages::segments::{AppendTx, Span};
+
+/// A search reads at most this many offsets per statement, which bounds its duration and its memory.
+const SEARCH_STEP: i64 = 1 << 18;
 
 /// The hashed transaction ids of consecutive stored messages, in offset order.
 #[derive(Clone, Debug)]
@@ -39,6 +44,20 @@ pub struct HashesSince {
     pub dated_since: DateTime<Utc>,
 }
 
+/// The rows that start in the span of a [`HashesSince`], and were committed recently enough.
+#[derive(Clone, Debug)]
+pub struct HashesRead {
+    /// From the start of the first such row to the end of the last row that starts in or before the span.
+    pub offsets: Range<Offset>,
+    /// The commit time of the row before `offsets`, if there is one.
+    pub earlier_at: Option<DateTime<Utc>>,
+    /// In offset order, without the old dated rows.
+    pub rows: Vec<StoredHashes>,
+}
+
+/// The offsets at which each hash was found.
+pub type FoundHashes = HashMap<TransactionHash, Vec<Offset>>;
+
 /// A subquery for the first offset that was committed at or after `$at`, between `u.from_offset` and `u.last_offset`.
 /// It uses binary search, which works because commit times never decrease within a partition.
 macro_rules! first_since {
@@ -61,36 +80,115 @@ macro_rules! first_since {
 }
 pub(in crate::store) use first_since;
 
-impl AppendTx {
-    /// Reads the recent transaction id hashes in the given offset ranges, in offset order. It filters by commit time
-    /// because hashes can be kept much longer than the deduplication window.
-    pub async fn hashes_since(&mut self, reads: &[HashesSince]) -> StoreResult<Vec<StoredHashes>> {
-        let of_span = |value: fn(&Span) -> i64| -> Vec<i64> { reads.iter().map(|read| value(&read.span)).collect() };
-        let rows = sqlx::query(concat!(
-            "SELECT t.partition_id, t.base_offset, t.age, t.hashes, t.dated \
-             FROM (SELECT u.partition_id, u.since, u.dated_since, \
-                 CASE WHEN u.last_offset - u.from_offset < 1000 THEN u.from_offset ELSE ",
-            first_since!("u.since"),
-            " END AS from_offset \
-               FROM unnest($1::bigint[], $2::bigint[], $3::bigint[], $4::timestamptz[], $5::timestamptz[]) \
-                 AS u (partition_id, from_offset, last_offset, since, dated_since) OFFSET 0) u \
-             CROSS JOIN LATERAL ( \
-               SELECT t.partition_id, t.base_offset, t.hashes, t.dated, \
-                 extract(epoch FROM clock_timestamp() - t.created_at)::float8 AS age FROM queen.log_txns t \
-               WHERE t.partition_id = u.partition_id AND t.base_offset >= u.from_offset AND t.created_at >= u.since \
-                 AND (NOT t.dated OR t.created_at >= u.dated_since) OFFSET 0) t \
-             ORDER BY t.partition_id, t.base_offset",
-        ))
+/// Returns at least one row for each span, in no particular order. If `$6` is set, it returns only the hashes of rows
+/// that contain these bytes.
+const READ_SPANS: &str = concat!(
+    "SELECT u.nth, u.start_offset, u.end_offset, u.earlier_at, u.partition_id, t.* \
+     FROM (SELECT u.*, \
+         (SELECT t.created_at FROM queen.log_txns t WHERE t.partition_id = u.partition_id AND t.base_offset < u.start_offset \
+          ORDER BY t.base_offset DESC LIMIT 1) AS earlier_at, \
+         greatest(u.last_offset + 1, (SELECT t.base_offset + octet_length(t.hashes) / 16 FROM queen.log_txns t \
+          WHERE t.partition_id = u.partition_id AND t.base_offset <= u.last_offset ORDER BY t.base_offset DESC LIMIT 1)) AS end_offset \
+       FROM (SELECT u.*, CASE WHEN u.last_offset - u.from_offset < 100 THEN coalesce(( \
+           SELECT t.base_offset FROM queen.log_txns t WHERE t.partition_id = u.partition_id AND t.created_at >= u.since \
+             AND t.base_offset BETWEEN u.from_offset AND u.last_offset ORDER BY t.base_offset LIMIT 1), u.last_offset + 1) ELSE ",
+    first_since!("u.since"),
+    " END AS start_offset \
+         FROM unnest($1::bigint[], $2::bigint[], $3::bigint[], $4::timestamptz[], $5::timestamptz[]) WITH ORDINALITY \
+           AS u (partition_id, from_offset, last_offset, since, dated_since, nth) OFFSET 0) u OFFSET 0) u \
+     LEFT JOIN LATERAL ( \
+       SELECT t.base_offset, t.hashes, t.dated, date_part('epoch', clock_timestamp() - t.created_at) AS age FROM queen.log_txns t \
+       WHERE t.partition_id = u.partition_id AND t.base_offset BETWEEN u.start_offset AND u.last_offset \
+         AND (NOT t.dated OR t.created_at >= u.dated_since) AND ($6::bytea IS NULL OR position($6 IN t.hashes) > 0) OFFSET 0) t ON true",
+);
+
+async fn read_spans(
+    executor: impl PgExecutor<'_>,
+    reads: &[HashesSince],
+    only: Option<TransactionHash>,
+) -> StoreResult<Vec<HashesRead>> {
+    let of_span = |value: fn(&Span) -> i64| -> Vec<i64> { reads.iter().map(|read| value(&read.span)).collect() };
+    let rows = sqlx::query(READ_SPANS)
         .bind(of_span(|span| span.partition.0))
         .bind(of_span(|span| span.first.0))
         .bind(of_span(|span| span.last.0))
         .bind(reads.iter().map(|read| read.since).collect::<Vec<_>>())
         .bind(reads.iter().map(|read| read.dated_since).collect::<Vec<_>>())
-        .fetch_all(&mut *self.tx)
+        .bind(only.map(|hash| hash.to_bytes().to_vec()))
+        .fetch_all(executor)
         .timed("deduplication probe")
         .await?;
-        // Frees each row as soon as it is decoded, because a deduplication window can hold many hashes.
-        rows.into_iter().map(|row| stored_hashes_of(&row)).collect()
+    let mut found: BTreeMap<i64, HashesRead> = BTreeMap::new();
+    for row in rows {
+        let (nth, start, end, earlier_at, _, base): (i64, i64, i64, Option<DateTime<Utc>>, i64, Option<i64>) =
+            FromRow::from_row(&row).during("deduplication probe")?;
+        let read = found.entry(nth).or_insert(HashesRead {
+            offsets: Offset(start)..Offset(end),
+            earlier_at,
+            rows: Vec::new(),
+        });
+        if base.is_some() {
+            read.rows.push(stored_hashes_of(&row)?);
+        }
+    }
+    found.values_mut().for_each(|read| read.rows.sort_unstable_by_key(|row| row.base_offset));
+    Ok(found.into_values().collect())
+}
+
+/// Searches the newest of `rows`, adds the matches to `found`, and returns the rows that remain. PostgreSQL needs one pass
+/// for each hash, so it filters the rows only for a single hash. For several, the broker does.
+async fn search_step(
+    executor: impl PgExecutor<'_>,
+    rows: HashesSince,
+    wanted: &foldhash::HashSet<TransactionHash>,
+    found: &mut FoundHashes,
+) -> StoreResult<Option<HashesSince>> {
+    let only = wanted.iter().next().copied().filter(|_| wanted.len() == 1);
+    let (mut step, mut rest) = (rows, rows);
+    step.span.first = rows.span.first.max(Offset(rows.span.last.0 - SEARCH_STEP));
+    rest.span.last = Offset(step.span.first.0 - 1);
+    let Some(read) = read_spans(executor, &[step], only).await?.pop() else { return Ok(None) };
+    for row in &read.rows {
+        for (offset, hash) in (row.base_offset.0..).zip(&row.hashes).filter(|(_, hash)| wanted.contains(*hash)) {
+            found.entry(*hash).or_default().push(Offset(offset));
+        }
+    }
+    Ok((rest.span.first <= rest.span.last && read.earlier_at >= Some(rows.since)).then_some(rest))
+}
+
+impl Store {
+    /// Searches `rows` for the `wanted` hashes, without a lock.
+    pub async fn find_hashes(
+        &self,
+        rows: HashesSince,
+        wanted: &foldhash::HashSet<TransactionHash>,
+    ) -> StoreResult<FoundHashes> {
+        let (mut found, mut rest) = (FoundHashes::new(), Some(rows));
+        while let Some(rows) = rest {
+            rest = search_step(&self.pool, rows, wanted, &mut found).await?;
+        }
+        Ok(found)
+    }
+}
+
+impl AppendTx {
+    /// Reads the recent transaction id hashes in the given offset ranges, and returns one result for each. It filters by
+    /// commit time because hashes can be kept much longer than the deduplication window.
+    pub async fn hashes_since(&mut self, reads: &[HashesSince]) -> StoreResult<Vec<HashesRead>> {
+        read_spans(&mut *self.tx, reads, None).await
+    }
+
+    /// Searches `rows` for the `wanted` hashes.
+    pub async fn find_hashes(
+        &mut self,
+        rows: HashesSince,
+        wanted: &foldhash::HashSet<TransactionHash>,
+    ) -> StoreResult<FoundHashes> {
+        let (mut found, mut rest) = (FoundHashes::new(), Some(rows));
+        while let Some(rows) = rest {
+            rest = search_step(&mut *self.tx, rows, wanted, &mut found).await?;
+        }
+        Ok(found)
     }
 
     /// Searches for the `wanted` hashes among stored transaction ids that embed their creation time (UUIDv7). Each of

@@ -7,7 +7,7 @@ use futures_util::future::join_all;
 use serde_json::{Value, json};
 use uuid::{NoContext, Timestamp, Uuid};
 
-use crate::harness::{BrokerProcess, Database, Pop, PushResult, TestBroker, numbered};
+use crate::harness::{BrokerProcess, Database, PATIENCE, Pop, PushResult, TestBroker, eventually, numbered};
 
 fn item(partition: &str, id: &str, payload: i64) -> Value {
     json!({ "queue": "q", "partition": partition, "transactionId": id, "payload": payload })
@@ -360,4 +360,50 @@ async fn a_relay_that_is_behind_is_not_looked_for_in_the_past() {
         let reads = client.metric(READS).await;
         assert!(reads < 1.0, "{reads} reads");
     }
+}
+
+const WINDOW_READS: &str = r#"regent_dedup_reads_total{kind="window"}"#;
+
+/// One MiB holds about 43,000 ids. The second broker loads its cache from PostgreSQL, and so do the transaction workers.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_partition_that_outgrows_the_cache_is_searched_and_not_reloaded() {
+    let db = Database::migrated().await;
+    let settings = [("QUEEN_DEDUP_CACHE_MB", "1")];
+    let brokers = [BrokerProcess::on_with(&db.url, &settings).await, BrokerProcess::on_with(&db.url, &settings).await];
+    let ids = numbered("order-", 0..50_000);
+    brokers[0].client().push_ids("q", "p", &ids).await;
+    for (nth, broker) in brokers.iter().enumerate() {
+        let client = broker.client();
+        for step in [50_000, 2499] {
+            let again = client.push(ids.iter().step_by(step).map(|id| item("p", id, 1)).collect()).await;
+            let expected: Vec<_> = (0..50_000).step_by(step).map(|offset| ("duplicate", Some(offset))).collect();
+            assert_eq!(statuses(&again), expected);
+            client.push_ids("q", "p", [format!("new-{nth}-{step}")]).await;
+        }
+        assert!(client.metric(WINDOW_READS).await <= 1.0);
+        for (id, is_stored) in [(ids[7].clone(), false), (format!("in-transaction-{nth}"), true)] {
+            let body = json!({ "operations": [{ "type": "push", "items": [item("p", &id, 1)] }] });
+            assert_eq!(client.post_json("/api/v1/transaction", &body).await.json()["success"], is_stored);
+        }
+    }
+}
+
+/// The check for a spooled message reaches further into the past the longer the message has waited.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn draining_the_spool_reads_the_window_once() {
+    let first = TestBroker::start().await;
+    first.push_ids("q", "p", ["expired"]).await;
+    first.db.execute("UPDATE queen.log_txns SET created_at = created_at - interval '1 day'").await;
+    first.push_ids("q", "p", ["stored"]).await;
+    let broker = BrokerProcess::on(&first.db.url).await;
+    let client = broker.client();
+    client.post_json("/api/v1/system/maintenance", &json!({ "enabled": true })).await.expect(200);
+    for ids in numbered("order-", 0..4000).chunks(500) {
+        let items = ids.iter().map(|id| item("p", id, 1)).chain([item("p", "stored", 1)]);
+        assert_eq!(client.push(items.collect()).await[0].status, "buffered");
+    }
+    client.post_json("/api/v1/system/maintenance", &json!({ "enabled": false })).await.expect(200);
+    let duplicates = r#"regent_spool_records_total{result="duplicate"}"#;
+    eventually(PATIENCE, async || client.metric(duplicates).await >= 8.0).await;
+    assert_eq!(client.metric(WINDOW_READS).await, 1.0);
 }

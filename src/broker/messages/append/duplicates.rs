@@ -18,8 +18,8 @@
 //!
 //! 1. `Append::begin` locks the partitions and reads their deduplication windows. The locks keep other brokers from
 //!    writing, so no duplicate is missed.
-//! 2. `Append::look_up` asks the hash cache (`hash_cache/mod.rs`) where each key may be stored. If the cache returns
-//!    offsets, it reads the hashes and message ids there, and records each match as an [`Original`].
+//! 2. `Append::look_up` (`lookup.rs`) asks the hash cache where each key may be stored, and searches what the cache does
+//!    not cover. If it gets offsets, it reads the hashes and message ids there, and records each match as an [`Original`].
 //! 3. The writer calls [`Partition::stored`] for each message, and [`Partition::add`] for the new ones. Later messages
 //!    of the transaction are also checked against these.
 //!
@@ -32,6 +32,7 @@ use std::time::Duration;
 use uuid::Uuid;
 
 use super::order::OrderedSegments;
+use super::originals::{Original, Originals};
 use crate::broker::messages::appended::Appended;
 use crate::broker::messages::packed::Packed;
 use crate::ids::{Offset, PartitionId, TransactionHash, uuid_time_ms};
@@ -52,14 +53,15 @@ pub struct Part<'a> {
     pub was_spooled: bool,
 }
 
-/// A stored message that has the same deduplication key as a new one.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Original {
-    pub offset: Offset,
-    /// The message id, or nil if its segment has been deleted.
-    pub id: Uuid,
-    /// The time since the message was committed.
-    pub age: Duration,
+impl Part<'_> {
+    /// The longest time that any of the messages has waited to be stored.
+    pub(super) fn waited(&self, now_ms: i64) -> Duration {
+        if !self.was_spooled {
+            return Duration::ZERO;
+        }
+        let oldest = self.packed.ids.iter().filter_map(|id| uuid_time_ms(*id)).min().unwrap_or(now_ms);
+        Duration::from_millis((now_ms - oldest).max(0).unsigned_abs())
+    }
 }
 
 /// The reason why a message must not be stored.
@@ -84,7 +86,7 @@ pub struct Partition {
     parts: usize,
     /// Whether two of the messages being written may have the same deduplication key.
     keys_may_repeat: bool,
-    originals: HashMap<TransactionHash, Vec<Original>>,
+    originals: Originals,
     /// The messages that this transaction has added so far, by deduplication key.
     added: HashMap<TransactionHash, Original>,
     /// The lowest offset of any message that this transaction was retrying and found already stored.
@@ -104,7 +106,7 @@ impl Partition {
             waited: Duration::ZERO,
             parts: 0,
             keys_may_repeat: false,
-            originals: HashMap::new(),
+            originals: Originals::default(),
             added: HashMap::new(),
             recovered: None,
             is_announced: false,
@@ -153,22 +155,18 @@ impl Partition {
         self.now_ms = now_ms;
         self.parts += 1;
         self.keys_may_repeat |= part.was_spooled || self.parts > 1;
-        if part.was_spooled {
-            let oldest = part.packed.ids.iter().filter_map(|id| uuid_time_ms(*id)).min().unwrap_or(now_ms);
-            self.waited = self.waited.max(Duration::from_millis((now_ms - oldest).max(0).unsigned_abs()));
-        }
+        self.waited = self.waited.max(part.waited(now_ms));
     }
 
     /// Records a stored message that has the same deduplication key as one of the new messages.
     pub(super) fn found(&mut self, hash: TransactionHash, original: Original) {
-        if !self.has_found(hash, original.offset) {
-            self.originals.entry(hash).or_default().push(original);
-        }
+        let window = self.window();
+        self.originals.insert(hash, original, window, self.now_ms);
     }
 
     /// Whether the duplicate check has already found a stored message with the deduplication key `hash` at offset `at`.
     pub(super) fn has_found(&self, hash: TransactionHash, at: Offset) -> bool {
-        self.originals.get(&hash).into_iter().flatten().any(|original| original.offset == at)
+        self.originals.id_at(hash, at).is_some()
     }
 
     /// Checks whether the message at `index` of `part`, or another one with its deduplication key, is already stored.
@@ -180,31 +178,28 @@ impl Partition {
         if self.originals.is_empty() && self.added.is_empty() {
             return None;
         }
-        let (hash, id) = (part.packed.hashes.get(index)?, *part.packed.ids.get(index)?);
+        let (hash, id) = (*part.packed.hashes.get(index)?, *part.packed.ids.get(index)?);
+        let added = self.added.get(&hash).copied();
+        // If the segment is deleted, only the offset of an earlier attempt identifies the message.
         let tried = part.tried.get(index).copied().flatten();
-        let originals = self.originals.get(hash).into_iter().flatten().chain(self.added.get(hash));
-        let is_itself =
-            |original: &&Original| original.id == id || original.id.is_nil() && tried == Some(original.offset);
-        if let Some(itself) = originals.clone().find(is_itself) {
-            let first = self.recovered.get_or_insert(itself.offset);
-            *first = itself.offset.min(*first);
-            return Some(Stored::Itself(itself.offset));
+        let deleted = tried.filter(|at| self.originals.id_at(hash, *at) == Some(Uuid::nil()));
+        let added_itself = added.filter(|added| added.id == id).map(|added| added.offset);
+        if let Some(offset) = self.originals.offset_of(hash, id).or(deleted).or(added_itself) {
+            self.recovered = Some(self.recovered.map_or(offset, |first| first.min(offset)));
+            return Some(Stored::Itself(offset));
         }
         let window = self.window();
         if window.is_zero() {
             return None;
         }
-        let accepted_ms = part.was_spooled.then(|| uuid_time_ms(id)).flatten();
-        let apart = |original: &Original| match accepted_ms {
-            None => original.age,
-            Some(accepted_ms) => {
-                let age_ms = i64::try_from(original.age.as_millis()).unwrap_or(i64::MAX);
-                let original_ms = uuid_time_ms(original.id).unwrap_or(self.now_ms.saturating_sub(age_ms));
-                Duration::from_millis(accepted_ms.abs_diff(original_ms))
+        let original = match part.was_spooled.then(|| uuid_time_ms(id)).flatten() {
+            None => self.originals.first_in_window(hash).or(added),
+            Some(at_ms) => {
+                let is_near =
+                    |added: &Original| Duration::from_millis(at_ms.abs_diff(added.accepted_ms(self.now_ms))) <= window;
+                self.originals.accepted_near(hash, at_ms, window).or(added.filter(is_near))
             }
         };
-        let inside = originals.filter(|original| apart(original) <= window);
-        let original = inside.min_by_key(|original| original.offset).copied();
         self.is_announced |= original.is_some();
         original.map(Stored::Duplicate)
     }

@@ -2,7 +2,7 @@
 //! use [`Append`]. The only exception is the single-statement push in `guarded.rs`.
 //!
 //! 1. `begin` locks the key-value entries and timers that the transaction changes, then the partitions in id order.
-//! 2. `look_up` finds the messages that are already stored (`duplicates.rs`).
+//! 2. `look_up` finds the messages that are already stored (`lookup.rs`, `duplicates.rs`).
 //! 3. `add` assigns offsets to the new messages. Their ids and timestamps increase with the offset (`order.rs`).
 //! 4. `finish` inserts the segments, commits, and returns the partitions whose consumers must be woken.
 //!
@@ -11,40 +11,35 @@
 mod creation;
 mod duplicates;
 mod guarded;
+mod lookup;
 mod order;
+mod originals;
 mod tails;
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::HashSet;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use chrono::{DateTime, Utc};
-use uuid::Uuid;
 
 pub use creation::PartitionCreation;
 pub(in crate::broker) use creation::retry_on_creation_conflict;
 
 use super::cache::{OpenSegment, SegmentCache};
-use super::hash_cache::{DedupBudget, DedupMemory, Gap};
-use super::segment::{FrameError, Frames};
+use super::hash_cache::{DedupBudget, DedupMemory};
+use super::segment::Frames;
 use crate::broker::concurrency::long_work;
 use crate::broker::messages::appended::AppendedPartitions;
 use crate::broker::messages::meter::meter;
-use crate::ids::{IdTimestamps, Offset, PartitionId, TransactionHash};
-use crate::store::error::corrupt;
-use crate::store::messages::hashes::StoredHashes;
+use crate::ids::{Offset, PartitionId};
 use crate::store::messages::partitions::{LockedPartition, PartitionKey};
-use crate::store::messages::segments::{AppendTx, AppendTxOptions, NewSegment, SegmentKey, SegmentRow, Span};
+use crate::store::messages::segments::{AppendTx, AppendTxOptions, NewSegment};
 use crate::store::names::NameLock;
 use crate::store::{Store, StoreError, StoreResult};
-pub use duplicates::{Original, Part, Partition, Stored};
+pub use duplicates::{Part, Partition, Stored};
 pub use guarded::GuardedAppend;
+pub use originals::Original;
 pub use tails::Tails;
-
-/// An age greater than that of any stored message. Passing it as a query's maximum age disables that filter.
-const UNLIMITED_AGE: Duration = Duration::from_secs(10 * 365 * 86_400);
-/// The maximum number of segments per query when reading the ids of stored messages.
-const SEGMENTS_PER_READ: usize = 1000;
 
 /// The settings and shared caches that every writer of messages needs.
 #[derive(Clone, Debug)]
@@ -152,104 +147,6 @@ impl<'a> Append<'a> {
         self.partitions.iter().enumerate().filter_map(|(nth, partition)| Some((nth, partition.as_ref()?)))
     }
 
-    /// Finds stored messages with the same deduplication keys as the new messages in `parts`. An in-memory cache
-    /// suggests possible matches. Each one is confirmed in the database under the partition's lock, so that
-    /// deduplication is exact (invariant I9).
-    ///
-    /// Call this once, with all messages that may be added.
-    pub async fn look_up(&mut self, parts: &[Part<'_>]) -> StoreResult<()> {
-        let Append { memory, partitions, tx, .. } = self;
-        let now_ms = Utc::now().timestamp_millis();
-        for part in parts {
-            if let Some(Some(partition)) = partitions.get_mut(part.nth) {
-                partition.include(part, now_ms);
-            }
-        }
-        let now = Instant::now();
-        let probed = partitions.iter().flatten().filter(|partition| partition.needs_dedup_check());
-        let gaps: Vec<Gap> =
-            probed.filter_map(|partition| memory.gap(partition.locked(), partition.lookback(), now)).collect();
-        if !gaps.is_empty() {
-            let whole = gaps.iter().filter(|gap| gap.is_whole()).count();
-            meter().dedup_window_reads.increment(whole as u64);
-            meter().dedup_offset_reads.increment((gaps.len() - whole) as u64);
-            let wanted: Vec<_> = gaps.iter().map(Gap::read).collect();
-            let read = tx.hashes_since(&wanted).await?;
-            memory.fill(gaps, &read, Instant::now());
-        }
-        let locations = offsets_to_check(parts, partitions, memory);
-        let earlier = uncached_time_ranges(parts, partitions, memory);
-        if locations.is_empty() && earlier.is_empty() {
-            return Ok(());
-        }
-        let mut runs = Vec::new();
-        if !locations.is_empty() {
-            meter().dedup_candidates.increment(locations.len() as u64);
-            runs = tx.hashes_at(&locations).await?;
-            let found: HashSet<PartitionId> = runs.iter().map(|run| run.partition).collect();
-            meter().dedup_candidate_reads.increment(found.len() as u64);
-        }
-        if !earlier.is_empty() {
-            let searched: HashSet<PartitionId> = earlier.iter().map(|(span, ..)| span.partition).collect();
-            meter().dedup_earlier_reads.increment(searched.len() as u64);
-            let requested = parts.iter().flat_map(|part| part.packed.hashes.iter().copied()).collect();
-            runs.extend(tx.dated_between(&earlier, &requested).await?);
-        }
-        self.take_originals(parts, &runs).await
-    }
-
-    /// Records which stored messages have the same key as a new one, and reads their ids. `runs` holds the stored key
-    /// hashes. Segments are read in batches, so that the partition locks are not held for one round trip per match.
-    async fn take_originals(&mut self, parts: &[Part<'_>], runs: &[StoredHashes]) -> StoreResult<()> {
-        let nth_of: HashMap<PartitionId, usize> =
-            self.partitions().map(|(nth, partition)| (partition.id(), nth)).collect();
-        let requested: HashSet<(usize, TransactionHash)> =
-            parts.iter().flat_map(|part| part.packed.hashes.iter().map(|hash| (part.nth, *hash))).collect();
-        let placed = runs.iter().filter_map(|run| Some((*nth_of.get(&run.partition)?, run)));
-        let wanted: Vec<(usize, &StoredHashes)> =
-            placed.filter(|(nth, run)| run.hashes.iter().any(|hash| requested.contains(&(*nth, *hash)))).collect();
-        let mut rest = wanted.as_slice();
-        while !rest.is_empty() {
-            let next = rest.iter().take(SEGMENTS_PER_READ);
-            let locations: Vec<SegmentKey> = next.map(|(_, run)| (run.partition, run.base_offset)).collect();
-            let segments = self.tx.segments_at(&locations).await?;
-            let (read, left) = rest.split_at(segments.len().min(rest.len()));
-            rest = left;
-            for ((nth, run), segment) in read.iter().zip(segments) {
-                let ids = segment.as_ref().map(StoredIds::of).transpose()?.unwrap_or_default();
-                let Some(partition) = self.partition_mut(*nth) else { continue };
-                for (offset, hash) in (run.base_offset.0..).map(Offset).zip(&run.hashes) {
-                    if requested.contains(&(*nth, *hash)) {
-                        let id = ids.id_at(run.partition, offset).unwrap_or_default();
-                        partition.found(*hash, Original { offset, id, age: run.age });
-                    }
-                }
-            }
-        }
-        // An earlier attempt whose `COMMIT` response was lost may have stored these messages. Look for their ids in the
-        // segments themselves, because a queue without deduplication may already have deleted their key hashes.
-        let mut ids = StoredIds::default();
-        for part in parts {
-            for ((at, id), hash) in part.tried.iter().zip(&part.packed.ids).zip(&part.packed.hashes) {
-                let Some(at) = at.filter(|at| *at > Offset::NONE) else { continue };
-                let is_open =
-                    |partition: &&Partition| at <= partition.locked().last_offset && !partition.has_found(*hash, at);
-                let Some(partition) = self.partition(part.nth).filter(is_open).map(Partition::id) else { continue };
-                if ids.id_at(partition, at).is_none()
-                    && let Some(segment) = self.tx.segments_at(&[(partition, at)]).await?.pop().flatten()
-                {
-                    ids = StoredIds::of(&segment)?;
-                }
-                if ids.id_at(partition, at) == Some(*id)
-                    && let Some(partition) = self.partition_mut(part.nth)
-                {
-                    partition.found(*hash, Original { offset: at, id: *id, age: UNLIMITED_AGE });
-                }
-            }
-        }
-        Ok(())
-    }
-
     /// Inserts the added messages, so that later statements of the transaction can read them. No messages may be added
     /// afterwards.
     pub async fn write(&mut self) -> StoreResult<()> {
@@ -290,59 +187,6 @@ impl<'a> Append<'a> {
         update_caches(state, &self.writing.cache, &self.partitions, &segments, &stamps, self.generation);
         Ok(Finished::Done(landed))
     }
-}
-
-/// Returns the offsets to read from PostgreSQL to rule out duplicates: those where the cache has a matching key hash,
-/// and those that an earlier attempt may have written.
-fn offsets_to_check(
-    parts: &[Part<'_>],
-    partitions: &[Option<Partition>],
-    memory: &DedupMemory,
-) -> Vec<(PartitionId, Offset, Duration)> {
-    let mut locations = Vec::new();
-    for part in parts {
-        let Some(Some(partition)) = partitions.get(part.nth) else { continue };
-        let (id, last) = (partition.id(), partition.locked().last_offset);
-        let tried = part.tried.iter().flatten().filter(|at| **at <= last);
-        locations.extend(tried.map(|at| (id, *at, UNLIMITED_AGE)));
-        if partition.needs_dedup_check() {
-            let candidates = part.packed.hashes.iter().flat_map(|hash| memory.candidates(id, *hash));
-            locations.extend(candidates.map(|at| (id, at, partition.lookback())));
-        }
-    }
-    locations
-}
-
-/// Returns the time ranges in which PostgreSQL must be searched for duplicates. This is needed when a deduplication key
-/// is a UUIDv7 whose timestamp is older than the cache covers. Any earlier message with that key was stored at about
-/// that timestamp.
-fn uncached_time_ranges(
-    parts: &[Part<'_>],
-    partitions: &[Option<Partition>],
-    memory: &DedupMemory,
-) -> Vec<(Span, DateTime<Utc>, DateTime<Utc>)> {
-    let mut wanted: BTreeMap<usize, Vec<DateTime<Utc>>> = BTreeMap::new();
-    for part in parts {
-        let probed = partitions.get(part.nth).into_iter().flatten().find(|partition| partition.needs_dedup_check());
-        let Some(partition) = probed else { continue };
-        let cached_since = memory.dated_since(partition.id());
-        // Messages stored before this time are outside the deduplication window.
-        let outside = partition.locked().since(partition.lookback());
-        let earliest = outside.checked_sub_signed(IdTimestamps::SLACK).unwrap_or(outside);
-        let latest = cached_since.checked_add_signed(IdTimestamps::SLACK).unwrap_or(cached_since);
-        for at in part.packed.key_timestamps.iter().flatten() {
-            if (earliest..=latest).contains(at) {
-                wanted.entry(part.nth).or_default().push(*at);
-            }
-        }
-    }
-    let mut reads = Vec::new();
-    for (nth, made) in wanted {
-        let Some(Some(partition)) = partitions.get(nth) else { continue };
-        let span = Span { partition: partition.id(), first: Offset(0), last: partition.locked().last_offset };
-        reads.extend(IdTimestamps::spans(made).into_iter().map(|(from, until)| (span, from, until)));
-    }
-    reads
 }
 
 async fn begin_with(store: &Store, names: &[NameLock], opening: AppendTxOptions) -> StoreResult<AppendTx> {
@@ -430,27 +274,4 @@ fn update_caches(
         cache.add(segment, generation);
     }
     memory.trim(now);
-}
-
-/// The ids of the messages in one stored segment.
-#[derive(Default)]
-struct StoredIds {
-    partition: Option<PartitionId>,
-    base: i64,
-    ids: Vec<Uuid>,
-}
-
-impl StoredIds {
-    fn of(segment: &SegmentRow) -> StoreResult<StoredIds> {
-        let torn = |error: FrameError| corrupt("log_segments", error.to_string());
-        let frames = Frames::open(&segment.frames).map_err(torn)?;
-        let ids = frames.iter().map(|frame| frame.map(|frame| frame.id)).collect::<Result<_, _>>().map_err(torn)?;
-        Ok(StoredIds { partition: Some(segment.partition), base: segment.base_offset.0, ids })
-    }
-
-    /// Returns the id of the message at this offset, or `None` if the offset is not in this segment.
-    fn id_at(&self, partition: PartitionId, offset: Offset) -> Option<Uuid> {
-        let index = usize::try_from(offset.0 - self.base).ok()?;
-        self.ids.get(index).copied().filter(|_| self.partition == Some(partition))
-    }
 }

@@ -3,6 +3,8 @@
 use proptest::prelude::*;
 
 use crate::broker::messages::hash_cache::*;
+use crate::store::messages::hashes::{HashesRead, HashesSince, StoredHashes};
+use crate::store::messages::partitions::LockedPartition;
 
 const P: PartitionId = PartitionId(1);
 
@@ -41,19 +43,34 @@ fn add(memory: &mut DedupMemory, base: i64, ids: &[&str], now: Instant) {
 
 /// Returns what the cache must still read from the database: the first offset, and the time span in seconds.
 fn gap(memory: &mut DedupMemory, last: i64, back: u64, now: Instant) -> Option<(i64, u64)> {
-    memory.gap(&locked(last, 0), seconds(back), now).map(|gap| (gap.from.0, gap.lookback.as_secs()))
+    let read = memory.gap(&locked(last, 0), seconds(back), now)?.read;
+    Some((read.span.first.0, (at(0) - CLOCK_SLACK - read.since).num_seconds().unsigned_abs()))
 }
 
 fn fill(memory: &mut DedupMemory, last: i64, back: u64, read: &[StoredHashes], now: Instant) {
     let gap = memory.gap(&locked(last, 0), seconds(back), now).unwrap();
-    memory.fill(vec![gap], read, now);
+    let start = read.first().map_or(Offset(last + 1), |row| row.base_offset);
+    // Rows that the read has skipped are 100 seconds old.
+    let earlier_at = Some(at(if start > gap.read.span.first { -100 } else { 0 }));
+    memory.fill(&gap, &HashesRead { offsets: start..Offset(last + 1), earlier_at, rows: read.to_vec() }, now);
+}
+
+/// Models the database's response. `log` holds each row with its commit time.
+fn read_from(log: &[(StoredHashes, DateTime<Utc>)], read: HashesSince) -> HashesRead {
+    let log = &log[..log.partition_point(|(row, _)| row.base_offset <= read.span.last)];
+    let (earlier, rows) =
+        log.split_at(log.partition_point(|(row, at)| row.base_offset < read.span.first || *at < read.since));
+    let start = rows.first().map_or(read.span.last.next(), |(row, _)| row.base_offset);
+    let end = log.last().map_or(start, |(row, _)| Offset(row.base_offset.0 + row.hashes.len() as i64));
+    let rows = rows.iter().filter(|(row, at)| !row.is_dated || *at >= read.dated_since).map(|(row, _)| row.clone());
+    HashesRead { offsets: start..end, earlier_at: earlier.last().map(|(_, at)| *at), rows: rows.collect() }
 }
 
 /// The constant `PARTITION_BYTES` estimates the memory of one cached partition. It must cover a `PartitionHashes` and
 /// its entries in the map and the expiry queue.
 #[test]
 fn a_partition_is_small() {
-    assert_eq!(size_of::<PartitionHashes>(), 104);
+    assert_eq!(size_of::<PartitionHashes>(), 112);
 }
 
 #[test]
@@ -87,17 +104,51 @@ fn a_read_that_failed_leaves_no_trace() {
 }
 
 #[test]
-fn a_wider_window_is_read_again_and_a_narrower_one_is_not() {
-    let now = Instant::now() + seconds(10_000);
+fn a_wider_window_reads_only_the_older_rows_that_it_includes() {
+    let now = Instant::now();
     let mut memory = DedupMemory::new(&DedupBudget::new(1 << 20));
     fill(&mut memory, 9, 60, &[run(9, &["a"])], now);
-    assert_eq!(gap(&mut memory, 9, 30, now), None);
-    assert_eq!(gap(&mut memory, 9, 61, now), Some((0, 61)));
-    assert_eq!(gap(&mut memory, 9, 61, now + seconds(2)), None);
-    // The cache was filled for a short deduplication window, so it lacks the older messages.
-    fill(&mut memory, 12, 10, &[run(12, &["b"])], now + seconds(3));
-    assert_eq!(gap(&mut memory, 12, 10, now + seconds(3)), None);
-    assert_eq!(gap(&mut memory, 12, 60, now + seconds(3)), Some((0, 60)));
+    assert_eq!((gap(&mut memory, 9, 30, now), gap(&mut memory, 9, 99, now)), (None, None));
+    let older = memory.gap(&locked(9, 0), seconds(100), now).unwrap();
+    assert_eq!((older.side, older.read.span.first, older.read.span.last), (Side::Older, Offset(0), Offset(8)));
+    // Offsets 10 and 11 expired without being read, so a wider window must read them.
+    fill(&mut memory, 12, 10, &[run(12, &["b"])], now);
+    assert_eq!(gap(&mut memory, 12, 10, now), None);
+    assert_eq!(memory.gap(&locked(12, 0), seconds(100), now).unwrap().read.span.last, Offset(11));
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(16))]
+    #[test]
+    fn every_row_in_the_window_is_cached_or_reported_as_uncovered(
+        budget in 0..1_000_000_usize,
+        writes in prop::collection::vec((1..4096_i64, 0..20_i64, 1..300_u64, 0..8_u8), 1..40),
+    ) {
+        let (mut memory, begun) = (DedupMemory::new(&DedupBudget::new(budget)), Instant::now());
+        let (mut log, mut next, mut clock) = (Vec::<(StoredHashes, DateTime<Utc>)>::new(), 0, 0);
+        for (count, pause, lookback, writer) in writes {
+            let locked = LockedPartition { read_at: at(clock + pause), ..locked(next - 1, clock) };
+            clock += pause;
+            let (now, lookback) = (begun + seconds(clock.unsigned_abs()), seconds(lookback));
+            let hashes: Vec<_> = (next..next + count).map(|offset| hash(&offset.to_string())).collect();
+            if writer == 0 {
+                memory.forget(P);
+            } else if writer > 3 {
+                while let Some(gap) = memory.gap(&locked, lookback, now) {
+                    memory.fill(&gap, &read_from(&log, gap.read), now);
+                }
+                let searched = memory.uncovered(&locked, lookback).map_or(Offset::NONE, |rows| rows.span.last);
+                for (row, _) in log.iter().filter(|(row, at)| *at >= locked.since(lookback) && row.base_offset > searched) {
+                    prop_assert!(memory.candidates(P, row.hashes[0]).any(|offset| offset == row.base_offset));
+                }
+                memory.add((P, Offset(next)), &hashes, IdTimestamps::Unbounded, at(clock), now);
+                memory.trim(now);
+                prop_assert!(memory.bytes() <= budget);
+            }
+            log.push((StoredHashes { hashes, ..run(next, &[]) }, at(clock)));
+            next += count;
+        }
+    }
 }
 
 #[test]
@@ -158,7 +209,7 @@ fn rotation_never_drops_what_the_window_still_holds() {
     let mut stored: Vec<(Instant, String)> = Vec::new();
     for n in 0..400_i64 {
         now += Duration::from_secs(7);
-        assert_eq!(gap(&mut memory, n - 1, 60, now), None, "{n}");
+        assert!(memory.covers(&locked(n - 1, 7 * n), seconds(60), now), "{n}");
         let text = format!("t{n}");
         add(&mut memory, n, &[&text], now);
         stored.push((now, text));
@@ -239,18 +290,15 @@ proptest! {
                 Step::Store { here, made } => {
                     let made = made.map(|before| clock - before);
                     let (text, next) = (format!("m{}", log.len()), log.len() as i64);
-                    let locked = locked(next - 1, log.last().map_or(0, |(.., stored)| *stored));
+                    let written = log.last().map_or(0, |(.., stored)| *stored);
+                    let locked = LockedPartition { read_at: at(clock), ..locked(next - 1, written) };
                     if here {
-                        if let Some(gap) = memory.gap(&locked, window, now) {
-                            let read = gap.read();
-                            let runs: Vec<StoredHashes> = (0..).zip(&log).filter(|(offset, (_, made, stored))| {
-                                let dated = IdTimestamps::Empty.and(made.map(at)).is_close_to(at(*stored));
-                                *offset >= read.span.first.0 && *stored >= clock - 200 && (!dated || at(*stored) >= read.dated_since)
-                            }).map(|(offset, (text, made, stored))| StoredHashes {
-                                is_dated: IdTimestamps::Empty.and(made.map(at)).is_close_to(at(*stored)),
-                                ..run(offset, &[text.as_str()])
+                        while let Some(gap) = memory.gap(&locked, window, now) {
+                            let rows: Vec<_> = (0..).zip(&log).map(|(offset, (text, made, stored))| {
+                                let is_dated = IdTimestamps::Empty.and(made.map(at)).is_close_to(at(*stored));
+                                (StoredHashes { is_dated, ..run(offset, &[text.as_str()]) }, at(*stored))
                             }).collect();
-                            memory.fill(vec![gap], &runs, now);
+                            memory.fill(&gap, &read_from(&rows, gap.read), now);
                         }
                         for (offset, (text, made, _)) in (0..).zip(&log).filter(|(_, (.., stored))| *stored >= clock - 200) {
                             let is_looked_for = made.is_some_and(|made| at(made) - IdTimestamps::SLACK <= memory.dated_since(P));
@@ -298,7 +346,7 @@ fn a_relay_that_is_behind_reads_nothing_of_what_was_stored_meanwhile() {
         } else {
             // This message is stored through another broker.
             let gap = memory.gap(&locked(n, n), window, now).unwrap();
-            memory.fill(vec![gap], &[run(n, &[id.as_str()])], now);
+            memory.fill(&gap, &read_from(&[(run(n, &[id.as_str()]), at(n))], gap.read), now);
         }
         memory.add((OTHER, Offset(n)), &[hash(&id)], IdTimestamps::Empty.and(Some(at(n))), at(n), now);
         memory.trim(now);
