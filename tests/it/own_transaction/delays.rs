@@ -311,3 +311,21 @@ async fn settings_quotas_and_the_pause_switch_apply_to_timers_from_sql() {
     emptied(db, "staged_timers").await;
     assert_eq!(peek(&broker).await["txn"], "of the default tenant");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn timers_are_counted_again_only_when_the_quota_may_be_reached() {
+    let db = TestBroker::start().await.stop_keeping_the_database().await;
+    let mut app = application(&db).await;
+    db.execute("INSERT INTO queen.kv_quota (tenant, max_timers) VALUES (queen.default_tenant(), 1010)").await;
+    let delayed = |count: u32| {
+        format!(
+            r#"SELECT queen.push_many('q', NULL, array_fill('1'::text, ARRAY[{count}]), NULL, '{{"delayMs": 3600000}}')"#
+        )
+    };
+    for count in [1000, 1, 8, 1] {
+        run(&mut app, &delayed(count)).await;
+    }
+    let counted: i64 = sqlx::query_scalar("SELECT timers FROM queen.timer_counts").fetch_one(&db.pool).await.unwrap();
+    assert_eq!(counted, 1000);
+    assert!(refusal(&mut app, &delayed(1)).await.starts_with("53400"));
+}

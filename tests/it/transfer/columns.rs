@@ -11,7 +11,7 @@ const LEFT_OUT: &str = "audit_trail broker_minutes broker_words brokers clock cl
     group_allowances group_minutes import_parts import_staged imports key_locks lag_minutes leases letter_jobs lifetime log_age_lists \
     log_ages loop_leases message_events meta migrations queue_minutes removals retention_history \
     retention_queues retention_rechecks settled_partitions spool_marks spool_positions spools staged_acks \
-    staged_letters stats stream_removals suspect_leases system_state tenant_arrivals tenant_roles tenant_states trace_names \
+    staged_letters stats stream_removals suspect_leases system_state tenant_arrivals tenant_roles tenant_states timer_counts trace_names \
     trace_totals traces turns";
 
 #[tokio::test]
