@@ -15,6 +15,7 @@ use crate::store::error::{During, StoreResult, Timed, corrupt};
 use crate::store::messages::segments::AppendTx;
 use crate::store::names::{NameLock, record_deletions, row_named};
 use crate::store::old_versions::within;
+use crate::store::row_addresses::RowAddress;
 use crate::store::tenant_states::tenant_works;
 
 /// Identifies a key within a tenant.
@@ -56,6 +57,10 @@ pub struct KeyRead<'a> {
     pub needs_version: bool,
 }
 
+/// The physical address of a key's row, if it has one, even an expired one. It spares the write a second index lookup.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct KeyAddress(Option<RowAddress>);
+
 /// The result of reading several keys of the key-value store in one statement.
 #[derive(Clone, Debug)]
 pub struct KeysRead {
@@ -63,6 +68,8 @@ pub struct KeysRead {
     pub now: DateTime<Utc>,
     /// One entry per requested key, `None` if the key is missing or expired.
     pub rows: Vec<Option<KeyRow>>,
+    /// One entry per requested key.
+    pub addresses: Vec<KeyAddress>,
     /// The version numbers allocated for the reads that set `needs_version`, in ascending order.
     pub versions: Vec<i64>,
 }
@@ -107,7 +114,7 @@ pub struct KeyPage {
 }
 
 /// The new state of a key. `None` deletes the key.
-pub type KeyChange<'a> = (TenantId, &'a KeyName, Option<&'a KeyRow>);
+pub type KeyChange<'a> = (TenantId, &'a KeyName, KeyAddress, Option<&'a KeyRow>);
 
 /// The backlog of the background tasks that purge keys and fire timers. The counts are capped.
 #[derive(Clone, Copy, Debug, sqlx::FromRow)]
@@ -126,32 +133,34 @@ pub struct Overdue {
 const LAST_KEY_CHARS: usize = 1025;
 
 const READ: &str = concat!(
-    "SELECT u.ord, statement_timestamp() AS now, k.version, k.expires_at, k.updated_at, \
-       octet_length(k.value) AS bytes, \
-       CASE WHEN u.value AND (u.capped IS NULL OR sum(octet_length(k.value)) OVER (PARTITION BY u.capped ORDER BY u.ord) \
-         - octet_length(k.value) < $7) THEN k.value END AS value, \
+    "SELECT u.ord, statement_timestamp() AS now, k.place::text, CASE WHEN k.lives THEN k.version END AS version, k.expires_at, \
+       k.updated_at, octet_length(k.value) AS bytes, \
+       CASE WHEN k.lives AND u.value AND (u.capped IS NULL \
+         OR sum(octet_length(k.value)) FILTER (WHERE k.lives) OVER (PARTITION BY u.capped ORDER BY u.ord) - octet_length(k.value) < $7) \
+         THEN k.value END AS value, \
        CASE WHEN u.draws THEN nextval('queen.kv_versions') END AS drawn \
      FROM unnest($1::uuid[], $2::text[], $3::text[], $4::boolean[], $5::int[], $6::boolean[]) WITH ORDINALITY \
        AS u (tenant, ns, key, value, capped, draws, ord) \
-     LEFT JOIN LATERAL (SELECT *",
+     LEFT JOIN LATERAL (SELECT *, ctid AS place, expires_at IS NULL OR expires_at > statement_timestamp() AS lives",
     row_named!(kv, "u"),
-    ") k ON k.expires_at IS NULL OR k.expires_at > statement_timestamp()"
+    ") k ON true"
 );
 
 /// Inserts, updates and deletes keys. Returns PostgreSQL's transaction id, and whether all writes took effect. The
 /// caller must retry if they did not, which happens when another session has changed or purged one of the rows.
+///
+/// Another key can reuse the address of a purged row, so the names are compared too, in a form that uses no index.
 const WRITE: &str = concat!(
-    "WITH given AS MATERIALIZED (SELECT n.*, k.place \
-       FROM unnest($1::uuid[], $2::text[], $3::text[], $4::bigint[], $5::timestamptz[], $6::timestamptz[], $7::text[]) \
-         AS n (tenant, ns, key, version, expires_at, updated_at, value) \
-       LEFT JOIN LATERAL (SELECT ctid AS place",
-    row_named!(kv, "n"),
-    ") k ON true), \
-     gone AS (DELETE FROM queen.kv k USING given g WHERE g.value IS NULL AND k.ctid = g.place RETURNING k.tenant, k.ns, k.key, k.row_id),",
+    "WITH given AS MATERIALIZED (SELECT * \
+       FROM unnest($1::uuid[], $2::text[], $3::text[], $4::bigint[], $5::timestamptz[], $6::timestamptz[], $7::text[], $9::text[]::tid[]) \
+         AS n (tenant, ns, key, version, expires_at, updated_at, value, place)), \
+     gone AS (DELETE FROM queen.kv k USING given g WHERE g.value IS NULL AND k.ctid = g.place \
+       AND (k.tenant, k.ns, k.key) IS NOT DISTINCT FROM (g.tenant, g.ns, g.key) RETURNING k.tenant, k.ns, k.key, k.row_id),",
     record_deletions!(kv, "$8"),
     ", changed AS (UPDATE queen.kv k SET version = g.version, expires_at = g.expires_at, updated_at = g.updated_at, value = g.value, \
          expiry_set_at = CASE WHEN k.expires_at = g.expires_at THEN coalesce(k.expiry_set_at, k.updated_at) END \
-       FROM given g WHERE g.value IS NOT NULL AND k.ctid = g.place RETURNING 1), \
+       FROM given g WHERE g.value IS NOT NULL AND k.ctid = g.place \
+         AND (k.tenant, k.ns, k.key) IS NOT DISTINCT FROM (g.tenant, g.ns, g.key) RETURNING 1), \
      put AS (INSERT INTO queen.kv (tenant, ns, key, version, expires_at, updated_at, value) \
        SELECT tenant, ns, key, version, expires_at, updated_at, value FROM given WHERE value IS NOT NULL AND place IS NULL) \
      SELECT pg_current_xact_id()::text, (SELECT count(place) FROM given) = (SELECT count(*) FROM gone) + (SELECT count(*) FROM changed)"
@@ -188,19 +197,21 @@ impl AppendTx {
         Ok(found.into_iter().filter_map(|(nth, key)| Some((usize::try_from(nth).ok()?, key))).collect())
     }
 
-    /// Writes or deletes keys. The transaction must already hold the advisory lock of each key.
+    /// Writes or deletes keys. The transaction must have read their addresses while holding their advisory locks.
     pub async fn write_keys(&mut self, changes: &[KeyChange<'_>]) -> StoreResult<()> {
         let rows = || changes.iter().map(|(.., row)| *row);
+        let mut addresses: Vec<KeyAddress> = changes.iter().map(|(_, _, address, _)| *address).collect();
         for _ in 0..WRITE_ATTEMPTS_MAX {
             let (xid, is_complete): (String, bool) = sqlx::query_as(WRITE)
                 .bind(changes.iter().map(|(tenant, ..)| tenant.0).collect::<Vec<_>>())
-                .bind(changes.iter().map(|(_, name, _)| name.ns.as_str()).collect::<Vec<_>>())
-                .bind(changes.iter().map(|(_, name, _)| name.key.as_str()).collect::<Vec<_>>())
+                .bind(changes.iter().map(|(_, name, ..)| name.ns.as_str()).collect::<Vec<_>>())
+                .bind(changes.iter().map(|(_, name, ..)| name.key.as_str()).collect::<Vec<_>>())
                 .bind(rows().map(|row| Some(row?.version)).collect::<Vec<_>>())
                 .bind(rows().map(|row| row?.expires_at).collect::<Vec<_>>())
                 .bind(rows().map(|row| Some(row?.updated_at)).collect::<Vec<_>>())
                 .bind(rows().map(|row| Some(row?.value.as_deref().unwrap_or("null"))).collect::<Vec<_>>())
                 .bind(self.has_old_versions)
+                .bind(addresses.iter().map(|address| address.0).collect::<Vec<_>>())
                 .fetch_one(&mut *self.tx)
                 .timed("writing keys")
                 .await?;
@@ -208,6 +219,11 @@ impl AppendTx {
             if is_complete {
                 return Ok(());
             }
+            let reads: Vec<KeyRead<'_>> = changes
+                .iter()
+                .map(|&(tenant, name, ..)| KeyRead { tenant, name, value: false, capped: None, needs_version: false })
+                .collect();
+            addresses = self.read_keys(&reads, 0).await?.addresses;
         }
         Err(corrupt(
             "kv",
@@ -324,11 +340,19 @@ async fn read_keys<'e>(
         .fetch_all(executor)
         .timed("reading keys")
         .await?;
-    let mut read = KeysRead { now: DateTime::UNIX_EPOCH, rows: vec![None; keys.len()], versions: Vec::new() };
+    let mut read = KeysRead {
+        now: DateTime::UNIX_EPOCH,
+        rows: vec![None; keys.len()],
+        addresses: vec![KeyAddress::default(); keys.len()],
+        versions: Vec::new(),
+    };
     let mut take = |row: &PgRow| {
         let nth = usize::try_from(row.try_get::<i64, _>("ord")? - 1).unwrap_or(usize::MAX);
         if let (Some(slot), true) = (read.rows.get_mut(nth), row.try_get::<Option<i64>, _>("version")?.is_some()) {
             *slot = Some(row_of(row)?);
+        }
+        if let Some(address) = read.addresses.get_mut(nth) {
+            *address = KeyAddress(row.try_get("place")?);
         }
         read.now = row.try_get("now")?;
         read.versions.extend(row.try_get::<Option<i64>, _>("drawn")?);

@@ -10,7 +10,7 @@ use super::quotas::Usage;
 use super::{Change, FailedWrite, KeyResult, Operation, Write, WriteRejection, Written, decide};
 use crate::ids::TenantId;
 use crate::store::StoreResult;
-use crate::store::kv::{KeyChange, KeyName, KeyRead, KeyRow};
+use crate::store::kv::{KeyAddress, KeyChange, KeyName, KeyRead, KeyRow};
 use crate::store::messages::segments::AppendTx;
 use crate::store::names::NameLock;
 use crate::store::transaction::Witness;
@@ -25,8 +25,9 @@ pub struct Keys {
     permits: HashMap<ClaimId, Vec<String>>,
 }
 
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 struct Key {
+    address: KeyAddress,
     row: Option<KeyRow>,
     is_changed: bool,
 }
@@ -119,13 +120,13 @@ impl Keys {
         }
         let found = tx.read_keys(&reads, bytes_max).await?;
         (all.now, all.versions) = (found.now, found.versions.into());
-        for (read, row) in reads.iter().zip(found.rows) {
+        for ((read, row), address) in reads.iter().zip(found.rows).zip(found.addresses) {
             let keys = all.keys.entry(read.tenant).or_default();
             let has_value = |row: &Option<KeyRow>| row.as_ref().is_some_and(|row| row.value.is_some());
             match keys.get_mut(read.name) {
                 Some(key) if !has_value(&key.row) && has_value(&row) => key.row = row,
                 Some(_) => {}
-                None => drop(keys.insert(read.name.clone(), Key { row, is_changed: false })),
+                None => drop(keys.insert(read.name.clone(), Key { address, row, is_changed: false })),
             }
         }
         Ok(all)
@@ -175,7 +176,8 @@ impl Keys {
     pub fn accept(&mut self, tenant: TenantId, decided: Decided) -> Vec<KeyResult> {
         let keys = self.keys.entry(tenant).or_default();
         for (name, row) in decided.changed {
-            keys.insert(name, Key { row, is_changed: true });
+            let key = keys.entry(name).or_default();
+            (key.row, key.is_changed) = (row, true);
         }
         for (claim, key) in decided.acquired {
             self.permits.entry(claim).or_default().push(key);
@@ -186,12 +188,13 @@ impl Keys {
     /// Returns one written key and its new version. If the reply to `COMMIT` is lost, reading that key shows whether
     /// the transaction committed.
     pub fn witness(&self) -> Option<Witness<'_>> {
-        self.changes().find_map(|(tenant, name, row)| Some(Witness::Key(tenant, name, row?.version)))
+        self.changes().find_map(|(tenant, name, _, row)| Some(Witness::Key(tenant, name, row?.version)))
     }
 
     fn changes(&self) -> impl Iterator<Item = KeyChange<'_>> {
         let keys = self.keys.iter().flat_map(|(tenant, keys)| keys.iter().map(move |(name, key)| (tenant, name, key)));
-        keys.filter(|(.., key)| key.is_changed).map(|(tenant, name, key)| (*tenant, name, key.row.as_ref()))
+        keys.filter(|(.., key)| key.is_changed)
+            .map(|(tenant, name, key)| (*tenant, name, key.address, key.row.as_ref()))
     }
 
     /// Writes the changed keys, and returns whether there were any.
