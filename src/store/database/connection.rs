@@ -81,8 +81,6 @@ pub struct Connection {
     state: State,
     in_transaction: bool,
     is_committing: bool,
-    /// The session's statement timeout, which a transaction may override.
-    statement_timeout: Duration,
     response_timeout: Duration,
     pool: Arc<IdleConnections>,
     /// The pool's permit, and the reference by which the pool counts this connection.
@@ -113,7 +111,6 @@ impl Connection {
             state: State::Idle,
             in_transaction: false,
             is_committing: false,
-            statement_timeout,
             response_timeout,
             pool,
             permit,
@@ -163,7 +160,7 @@ impl Drop for Connection {
                     drop(permit);
                 });
             }
-            State::Broken => self.pool.report_failure(self.opened),
+            State::Broken => self.pool.generation.retire_connections(self.age()),
             State::Unresponsive => self.pool.report_timeout(self.opened),
         }
     }
@@ -210,7 +207,6 @@ impl Transaction {
     async fn end(mut self, statement: &'static str) -> Result<(), Error> {
         self.0.execute(statement).await?;
         self.0.in_transaction = false;
-        self.0.response_timeout = self.0.statement_timeout + RESPONSE_GRACE;
         Ok(())
     }
 }

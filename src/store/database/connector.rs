@@ -80,10 +80,9 @@ impl Connector {
     }
 
     /// Adds server settings to every session. They override earlier ones, including those of the connection string.
-    pub fn options<K: Display, V: Display>(mut self, settings: impl IntoIterator<Item = (K, V)>) -> Connector {
-        let settings: Vec<(K, V)> = settings.into_iter().collect();
+    pub fn options<K: Display, V: Display>(mut self, settings: impl IntoIterator<Item = (K, V)> + Clone) -> Connector {
         for login in &mut self.logins {
-            login.options = login.options.clone().options(settings.iter().map(|(name, value)| (name, value)));
+            login.options = login.options.clone().options(settings.clone());
         }
         self
     }

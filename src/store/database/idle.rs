@@ -88,11 +88,6 @@ impl IdleConnections {
             target: "regent::store::database::pool",
             "a PostgreSQL connection is not responding; replacing it and all connections opened before now"
         );
-        self.report_failure(opened);
-    }
-
-    /// Reports a failed connection, so that the other existing connections are replaced too.
-    pub(super) fn report_failure(&self, opened: Instant) {
         self.generation.retire_connections(opened.elapsed());
     }
 }

@@ -128,8 +128,7 @@ pub async fn apply(pool: &Pool) -> Result<(), SchemaError> {
 /// process id, the database's properties, and where its migration history is stored.
 async fn inspect(pool: &Pool) -> Result<(PgConnection, i32, DatabaseCheck, History), SchemaError> {
     // Bypass the pool: a session that starts out read-only stays read-only, and the pool would reuse it.
-    let options = pool.connector().clone();
-    let (mut connection, process) = timeout(pool.limits().checkout, connect(&options))
+    let (mut connection, process) = timeout(pool.limits().checkout, connect(pool.connector()))
         .await
         .unwrap_or(Err(sqlx::Error::PoolTimedOut))
         .map_err(classify_error)?;
@@ -274,8 +273,7 @@ async fn applied(executor: impl PgExecutor<'_>) -> Result<Vec<(i64, Vec<u8>, boo
 
 /// The checksums of this binary's migrations, by version.
 fn embedded() -> BTreeMap<i64, &'static [u8]> {
-    let forward = MIGRATIONS.iter().filter(|migration| !migration.migration_type.is_down_migration());
-    forward.map(|migration| (migration.version, migration.checksum.as_ref())).collect()
+    MIGRATIONS.iter().map(|migration| (migration.version, migration.checksum.as_ref())).collect()
 }
 
 /// Finds the migration history. Fails if the schema `queen` has tables that Regent did not create.

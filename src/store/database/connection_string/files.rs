@@ -56,27 +56,22 @@ pub(super) fn password(path: &Path, wanted: [&str; 4]) -> Option<String> {
         for wanted in wanted {
             rest = match rest.strip_prefix("*:") {
                 Some(rest) => rest,
-                None => first_field(rest).filter(|(field, _)| field == wanted)?.1,
+                None => Some(unescaped(rest, Some(':'))).filter(|(field, _)| field == wanted)?.1?,
             };
         }
         // The password is the rest of the line, so a colon in it needs no backslash.
-        let mut characters = rest.chars();
-        let mut password = String::new();
-        while let Some(character) = characters.next() {
-            password.push(if character == '\\' { characters.next().unwrap_or('\\') } else { character });
-        }
-        Some(password)
+        Some(unescaped(rest, None).0)
     })
 }
 
-/// The unescaped text before the first colon, and the text after that colon.
-fn first_field(line: &str) -> Option<(String, &str)> {
+/// The unescaped text before the first `end`, and the text after it if there is one.
+fn unescaped(line: &str, end: Option<char>) -> (String, Option<&str>) {
     let (mut characters, mut field) = (line.chars(), String::new());
-    loop {
-        match characters.next()? {
-            ':' => return Some((field, characters.as_str())),
-            '\\' => field.push(characters.next()?),
-            other => field.push(other),
+    while let Some(character) = characters.next() {
+        if Some(character) == end {
+            return (field, Some(characters.as_str()));
         }
+        field.push(if character == '\\' { characters.next().unwrap_or('\\') } else { character });
     }
+    (field, None)
 }
