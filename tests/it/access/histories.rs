@@ -5,6 +5,7 @@ use rand::prelude::*;
 use reqwest::Method;
 use serde_json::{Value, json};
 
+use crate::harness::crossings::{Deployment, PlainCrossing};
 use crate::harness::{Client, PATIENCE, Pop, Popped, Road, TestBroker, eventually_some, seeds};
 
 const STEPS: usize = 150;
@@ -48,6 +49,7 @@ fn compared(value: &Value, into: &mut Vec<String>) {
 }
 
 /// One tenant at its brokers.
+#[derive(Clone)]
 struct World {
     brokers: [Client; 2],
     leases: Vec<Popped>,
@@ -153,4 +155,46 @@ async fn each_of_two_tenants_on_two_brokers_sees_what_it_would_see_alone() {
         };
         tokio::join!(live(0), live(1));
     }
+}
+
+/// Compares a tenant that goes through every crossing with one that goes through none.
+async fn run_with_crossings(deployment: &Deployment, history: u64) -> Result<(), String> {
+    let brokers = || [0, 1].map(|nth: usize| deployment.clients()[nth % deployment.clients().len()].clone());
+    let own = TestBroker::start().await;
+    let mut alone = World { brokers: [Client::clone(&own), Client::clone(&own)], leases: Vec::new() };
+    let mut crossed = World { brokers: brokers(), leases: Vec::new() };
+    // Crossings leave this queue behind, and the steps list all queues.
+    for world in [&alone, &crossed] {
+        world.brokers[0].push_ids("probe", "Default", ["m"]).await;
+    }
+    let (mut random, one, two) = (StdRng::seed_from_u64(history), format!("one-{history}"), format!("two-{history}"));
+    for crossing in PlainCrossing::shuffled(history).map(Some).into_iter().chain([None]) {
+        for _ in 0..STEPS / 3 {
+            let seed = random.random::<u32>().into();
+            let expected = alone.step(history, seed, false).await;
+            assert_eq!(crossed.step(history, seed, !expected.1.is_empty()).await, expected);
+        }
+        let Some(crossing) = crossing else { break };
+        for world in [&mut alone, &mut crossed].into_iter().filter(|_| crossing.copies()) {
+            for lease in std::mem::take(&mut world.leases) {
+                world.brokers[0].ack(&lease.consumer_group, lease.items("completed")).await;
+            }
+        }
+        // Steps with a wrong clock would change the order of dead letters.
+        let (mut doomed, lost_steps) = (crossed.clone(), if crossing.loses_steps() { STEPS / 10 } else { 0 });
+        let steps = async {
+            for _ in 0..lost_steps {
+                doomed.step(history, random.random::<u32>().into(), false).await;
+            }
+        };
+        deployment.cross(crossing, &[&one, &two], steps).await;
+        crossed.brokers = brokers();
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; .ci/randomized runs it"]
+async fn a_tenant_sees_the_same_with_and_without_crossings() {
+    Deployment::run_histories(seeds(1), run_with_crossings).await;
 }

@@ -1,6 +1,7 @@
 //! Crossings: events that any randomized history can include, whatever features it uses.
 //!
-//! A [`Deployment`] carries them out and knows no model. The history updates its own model as follows:
+//! A [`Deployment`] carries them out and knows no model. Most histories need only [`Deployment::cross`]. Otherwise the history
+//! updates its own model as follows:
 //!
 //! | Crossing | Effect on the model |
 //! |---|---|
@@ -13,6 +14,7 @@
 
 mod bystanders;
 mod copied_timers;
+mod plain;
 mod state;
 
 use std::cell::{Cell, RefCell};
@@ -30,6 +32,7 @@ use tokio::task::block_in_place;
 
 use super::{BrokerProcess, Client, Clock, Database, PATIENCE, Pop, Proxy, Server, Upstream, comes_true, eventually};
 use bystanders::Bystanders;
+pub use plain::PlainCrossing;
 use state::State;
 
 /// How long a waiting consumer may go without a message that can be delivered. A broker needs five seconds to notice that another
@@ -38,6 +41,12 @@ pub const DELIVERY_LIMIT: Duration = Duration::from_secs(15);
 /// The size of a clock jump. It is far above [`DELIVERY_LIMIT`], so that work which waits for a wrong time shows as a stall. It is far
 /// below the leases, delays and retention times of histories, so that none of those ends.
 pub const JUMP_SECONDS: i64 = 240;
+
+/// Stops the brokers' processing of staged rows while another session holds the advisory lock 7002. Reads are not blocked.
+pub const STALLING_TRIGGER: &str = "
+    CREATE OR REPLACE FUNCTION public.stall() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+      PERFORM pg_advisory_xact_lock_shared(7002); RETURN NULL; END $$;
+    CREATE OR REPLACE TRIGGER stall BEFORE DELETE ON queen.staged_acks EXECUTE FUNCTION public.stall()";
 
 /// The name of each cell and its number of brokers. A broker that is alone relies on its memory more than one with peers.
 const CELLS: [(&str, usize); 2] = [("single", 1), ("pair", 2)];
@@ -184,6 +193,11 @@ impl Deployment {
         &self.cell().db
     }
 
+    /// The URL of the tenant's database on the current primary.
+    pub fn url(&self) -> String {
+        self.primary.borrow().url(CELLS[self.serving.get()].0)
+    }
+
     /// A client for each broker that serves the tenant.
     pub fn clients(&self) -> &[Client] {
         &self.cell().clients
@@ -298,7 +312,7 @@ impl Deployment {
         self.wait_for_clock_samples().await;
     }
 
-    /// Brokers can repair only a jump that lasts until they sample the clock. An older broker has no table for that.
+    /// Brokers know the size of a jump only if it lasts until they read the clock. An older broker has no table for that.
     async fn wait_for_clock_samples(&self) {
         let is_current = "SELECT abs(extract(epoch FROM now() - seen_at)) < 60 FROM queen.clock";
         for TestCell { db, .. } in &self.cells {
@@ -340,7 +354,8 @@ impl Deployment {
     /// Keeps the brokers from reading what applications commit from SQL, as a large `queen.push_many` does. `queen.ack` still works.
     pub async fn stall_staging(&self) -> StagingStall<'_> {
         let state = State::store(&self.clients()[0]).await;
-        StagingStall(Stall::begin(self.db(), "LOCK TABLE queen.staged_messages").await, state, self.clients())
+        self.db().execute(STALLING_TRIGGER).await;
+        StagingStall(Stall::begin(self.db(), "SELECT pg_advisory_xact_lock(7002)").await, state, self.clients())
     }
 
     /// Blocks writes of messages while `cause` makes background work due, so that all brokers attempt that work concurrently.

@@ -15,8 +15,10 @@ use reqwest::Method;
 use serde_json::{Value, json};
 use sqlx::{AssertSqlSafe, Connection, PgConnection};
 
+use crate::harness::crossings::{Deployment, PlainCrossing};
 use crate::harness::{
     BrokerProcess, Client, Database, Pop, Popped, between_attempts, comes_true, eventually, random_pause, rounds, seed,
+    seeds,
 };
 
 const CUSTOMERS: usize = 5;
@@ -310,7 +312,7 @@ async fn trade(seed: u64, url: String, brokers: Vec<Client>, faults_of: impl Asy
         // A message could be paid again as long as the group has not finished it.
         let is_finished = "SELECT NOT EXISTS (SELECT FROM queen.staged_messages) AND NOT EXISTS (
             SELECT FROM queen.log_partitions p LEFT JOIN queen.log_consumers c ON c.partition_id = p.id
-             WHERE coalesce(c.committed, -1) < p.last_offset)";
+             WHERE p.name LIKE 'customer-%' AND coalesce(c.committed, -1) < p.last_offset)";
         let mut observer = shop.connect().await.unwrap();
         eventually(SETTLED_WITHIN, async || sqlx::query_scalar(is_finished).fetch_one(&mut observer).await.unwrap())
             .await;
@@ -371,4 +373,23 @@ async fn every_order_is_paid_once_though_postgres_dies() {
     .await;
     other.terminate();
     broker.terminate();
+}
+
+/// The crossings happen under load. A failover loses orders and payments together with their messages and acks. Copies are left out,
+/// because they would not include the application's tables.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; .ci/randomized runs it"]
+async fn every_order_is_paid_once_through_failovers_and_clock_jumps() {
+    let run = async |deployment: &Deployment, seed: u64| {
+        trade(seed, deployment.url(), deployment.clients().to_vec(), async |shop, rng| {
+            for crossing in PlainCrossing::shuffled(seed).into_iter().filter(|crossing| !crossing.copies()) {
+                deployment.cross(crossing, &[], random_pause(rng, 300..1_500)).await;
+                *shop.database.lock().unwrap() = deployment.url();
+            }
+        })
+        .await;
+        deployment.db().execute("DROP TABLE public.orders, public.payments").await;
+        Ok(())
+    };
+    Deployment::run_histories(seeds(1), run).await;
 }

@@ -13,7 +13,8 @@ use serde_json::{Value, json};
 
 use crate::ack::history::model::{Claim, Model, NO_CONSUMER, Options, PASSED, STALE, Said, Status, UNRESOLVABLE};
 use crate::ack::history::watched::{GROUPS, PARTITIONS, Watched, name};
-use crate::harness::{Road, TestBroker, tell};
+use crate::harness::crossings::{Deployment, PlainCrossing};
+use crate::harness::{Client, Database, Road, TestBroker, draw, seeds, tell};
 
 const HISTORIES: u32 = 150;
 /// Distinct ids on a queue without deduplication.
@@ -55,12 +56,15 @@ fn op() -> impl Strategy<Value = Op> {
     ]
 }
 
+#[derive(Clone)]
 struct Run<'a> {
     watched: Watched<'a>,
     /// Stored ids per partition, in order.
     stored: Vec<Vec<String>>,
     /// Without deduplication, ids repeat and half of the bundles are followed by their acks again, without leases.
     deduplicates: bool,
+    /// Whether nothing else writes to the database, so that all of its rows can be compared.
+    is_alone: bool,
 }
 
 /// How a bundle names its leases.
@@ -88,7 +92,31 @@ impl DerefMut for Run<'_> {
     }
 }
 
-impl Run<'_> {
+/// The retry limit, and whether the queue has dead letters and deduplicates.
+type Settings = (i32, bool, bool);
+
+fn settings() -> impl Strategy<Value = Settings> {
+    (0i32..3, prop::bool::weighted(0.7), prop::bool::weighted(0.6))
+}
+
+impl<'a> Run<'a> {
+    async fn begin(db: &'a Database, client: &Client, queue: String, settings: Settings) -> Run<'a> {
+        let (retry_limit, dead_letters, deduplicates) = settings;
+        let options = json!({ "retryLimit": retry_limit, "deadLetterQueue": dead_letters, "dlqAfterMaxRetries": false,
+                              "dedupWindowSeconds": if deduplicates { 3600 } else { 0 } });
+        client.configure(&queue, options).await;
+        let model = Model::new(Options { retry_limit, dead_letters, ..Options::default() }, PARTITIONS);
+        let stored = vec![Vec::new(); PARTITIONS];
+        Run { watched: Watched::new(db, client, queue, model), stored, deduplicates, is_alone: true }
+    }
+
+    async fn steps(&mut self, ops: &[Op]) -> Result<(), TestCaseError> {
+        for op in ops {
+            self.step(op).await?;
+        }
+        Ok(())
+    }
+
     async fn step(&mut self, op: &Op) -> Result<(), TestCaseError> {
         match op {
             Op::Bundle { pushes, acks, fencing, order } if self.deduplicates => {
@@ -107,7 +135,9 @@ impl Run<'_> {
             Op::Pop { partition, group, batch } => self.pop(*partition, *group, *batch).await?,
             Op::Expire => {
                 self.model.expire();
-                self.db.expire_leases().await;
+                // Further back than a clock jump, which would otherwise revive the leases.
+                let expire = "UPDATE queen.log_consumers SET lease_expires_at = now() - interval '1 hour' WHERE worker_id IS NOT NULL";
+                self.db.execute(expire).await;
             }
         }
         self.compare_rows().await?;
@@ -178,7 +208,7 @@ impl Run<'_> {
         let answer = self.client.post_json("/api/v1/transaction", &body).await.expect(200).json();
         let told = if answer["success"] == true { "committed" } else { answer["reason"].as_str().unwrap() };
         prop_assert_eq!(told, expected, "{} to {}", answer, body);
-        if told != "committed" {
+        if told != "committed" && self.is_alone {
             let mut after = super::dump(self.db).await;
             // Missing partitions are made before (docs/adr), and stay.
             let mut before = before;
@@ -239,30 +269,47 @@ impl Run<'_> {
 #[test]
 fn a_bundle_happens_whole_or_not_at_all() {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
-    let options = (0i32..3, prop::bool::weighted(0.7), prop::bool::weighted(0.6));
+
     // A fresh database from time to time: the whole of it is compared after every refused bundle.
     let broker = std::cell::RefCell::new(runtime.block_on(TestBroker::on(Road::Fused)));
-    tell(HISTORIES, &(options, prop::collection::vec(op(), 1..30)), |nth, (options, ops)| {
-        let (retry_limit, dead_letters, deduplicates) = options;
+    tell(HISTORIES, &(settings(), prop::collection::vec(op(), 1..30)), |nth, (settings, ops)| {
         if nth % 25 == 24 {
             let fresh = runtime.block_on(TestBroker::on(Road::Fused));
             let old = broker.replace(fresh);
             runtime.block_on(async move { drop(old) });
         }
         let broker = broker.borrow();
-        let model = Model::new(Options { retry_limit, dead_letters, ..Options::default() }, PARTITIONS);
-        let stored = vec![Vec::new(); PARTITIONS];
-        let mut run =
-            Run { watched: Watched::new(&broker.db, &broker, format!("q{nth}"), model), stored, deduplicates };
-        runtime.block_on(async {
-            let options = json!({ "retryLimit": retry_limit, "deadLetterQueue": dead_letters, "dlqAfterMaxRetries": false,
-                                  "dedupWindowSeconds": if deduplicates { 3600 } else { 0 } });
-            run.client.configure(&run.queue, options).await;
-            for op in &ops {
-                run.step(op).await?;
-            }
-            Ok(())
-        })
+        runtime.block_on(async { Run::begin(&broker.db, &broker, format!("q{nth}"), settings).await.steps(&ops).await })
     });
     runtime.block_on(async move { drop(broker) });
+}
+
+async fn run_with_crossings(deployment: &Deployment, seed: u64) -> Result<(), TestCaseError> {
+    let (crossings, queue) = (PlainCrossing::shuffled(seed), format!("q{seed}"));
+    let ops = || prop::collection::vec(op(), 5..20);
+    let (settings, phases) = draw(seed, &(settings(), prop::collection::vec((ops(), ops()), crossings.len())));
+    let mut run = Run::begin(deployment.db(), &deployment.clients()[0], queue.clone(), settings).await;
+    run.is_alone = false;
+    for (crossing, (during, after)) in crossings.into_iter().zip(phases) {
+        let before = run.clone();
+        deployment.cross(crossing, &[&queue], run.steps(&during)).await?;
+        if crossing.loses_steps() {
+            run = before;
+        } else if crossing.copies() {
+            (run.watched.db, run.watched.client) = (deployment.db(), deployment.clients()[0].clone());
+            run.model.drop_leases();
+            run.pops.clear();
+        }
+        run.steps(&after).await?;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; .ci/randomized runs it"]
+async fn transactions_match_the_model_through_crossings() {
+    let run = async |deployment: &Deployment, seed| {
+        run_with_crossings(deployment, seed).await.map_err(|error| error.to_string())
+    };
+    Deployment::run_histories(seeds(1), run).await;
 }

@@ -5,9 +5,10 @@ mod model;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicI64, Ordering::SeqCst};
+use std::sync::atomic::{AtomicI64, Ordering::SeqCst};
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use model::{Key, Step, operation, version_in};
 use porcupine_rs::{CheckResult, Operation, check_operations_timeout};
 use rand::rngs::StdRng;
@@ -15,6 +16,7 @@ use rand::{Rng, SeedableRng};
 use reqwest::Method;
 use serde_json::{Value, json};
 
+use crate::harness::crossings::{Deployment, PlainCrossing};
 use crate::harness::{BrokerProcess, Client, Cut, Database, Proxy, between_attempts, eventually, seeds};
 
 const CLIENTS: u64 = 6;
@@ -26,7 +28,8 @@ struct Stage {
     brokers: [Client; 2],
     /// Ticks when a request is sent, and when it is answered.
     clock: AtomicI64,
-    is_over: AtomicBool,
+    /// The tick at which the clients stop.
+    end: AtomicI64,
 }
 
 /// A request about a key; `seen` is a version that it had.
@@ -60,7 +63,7 @@ fn of_lock(random: &mut StdRng, name: &str, token: i64, owner: u64) -> Value {
 async fn client(stage: Arc<Stage>, seed: u64, me: u64) -> Vec<(String, Operation<Key>)> {
     let mut random = StdRng::seed_from_u64(seed.wrapping_mul(CLIENTS).wrapping_add(me));
     let (mut history, mut seen) = (Vec::new(), BTreeMap::<String, i64>::new());
-    while !stage.is_over.load(SeqCst) {
+    while stage.clock.load(SeqCst) < stage.end.load(SeqCst) {
         let (called, is_lock) = (stage.clock.fetch_add(1, SeqCst), random.random_bool(0.5));
         let name = format!("{}{}", if is_lock { "lock" } else { "key" }, called / TICKS_PER_NAME);
         // No key ever has this version.
@@ -105,7 +108,7 @@ async fn one_order_explains_every_answer_under_kills_and_cuts() {
         let stage = Arc::new(Stage {
             brokers: brokers.each_ref().map(BrokerProcess::client),
             clock: 0.into(),
-            is_over: false.into(),
+            end: i64::MAX.into(),
         });
         let clients: Vec<_> = (0..CLIENTS).map(|me| tokio::spawn(client(stage.clone(), seed, me))).collect();
         let a_while = async || {
@@ -122,24 +125,12 @@ async fn one_order_explains_every_answer_under_kills_and_cuts() {
             broker.restart().await;
             a_while().await;
         }
-        stage.is_over.store(true, SeqCst);
+        stage.end.store(0, SeqCst);
         let mut histories = BTreeMap::<String, Vec<_>>::new();
         for client in clients {
             client.await.unwrap().into_iter().for_each(|(name, one)| histories.entry(name).or_default().push(one));
         }
-        for (name, history) in &mut histories {
-            history.sort_by_key(|one| one.call_time);
-            let line = |one: &Operation<Key>| {
-                format!("{} to {}: {} {}\n", one.call_time, one.return_time, one.op.asked, json!(one.op.told))
-            };
-            let verdict = tokio::task::block_in_place(|| check_operations_timeout(history, SLOW));
-            assert_eq!(
-                verdict,
-                CheckResult::Ok,
-                "seed {seed}, {name}:\n{}",
-                history.iter().map(line).collect::<String>()
-            );
-        }
+        check(seed, &mut histories);
         let all = || histories.values().flatten().map(|one| one.op.told.as_ref());
         let reasons: BTreeSet<&str> = all().filter_map(|told| told?["reason"].as_str()).collect();
         assert!(
@@ -152,4 +143,48 @@ async fn one_order_explains_every_answer_under_kills_and_cuts() {
             all().filter(Option::is_none).count()
         );
     }
+}
+
+fn check(seed: u64, histories: &mut BTreeMap<String, Vec<Operation<Key>>>) {
+    for (name, history) in histories {
+        history.sort_by_key(|one| one.call_time);
+        let line = |one: &Operation<Key>| {
+            format!("{} to {}: {} {}\n", one.call_time, one.return_time, one.op.asked, json!(one.op.told))
+        };
+        let verdict = tokio::task::block_in_place(|| check_operations_timeout(history, SLOW));
+        assert_eq!(verdict, CheckResult::Ok, "seed {seed}, {name}:\n{}", history.iter().map(line).collect::<String>());
+    }
+}
+
+/// Runs all clients for a quarter of the ticks of a name, so that each key and lock is used before, during and after a crossing.
+async fn run_phase(deployment: &Deployment, seed: u64, start: i64) -> Vec<(String, Operation<Key>)> {
+    let brokers = [0, 1].map(|nth: usize| deployment.clients()[nth % deployment.clients().len()].clone());
+    let stage = Arc::new(Stage { brokers, clock: start.into(), end: (start + TICKS_PER_NAME / 4).into() });
+    join_all((0..CLIENTS).map(|me| client(stage.clone(), seed ^ start.unsigned_abs(), me)))
+        .await
+        .into_iter()
+        .flatten()
+        .collect()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; .ci/randomized runs it"]
+async fn keys_and_locks_stay_linearizable_through_crossings() {
+    let run = async |deployment: &Deployment, seed: u64| {
+        let (crossings, mut histories) = (PlainCrossing::shuffled(seed), BTreeMap::<String, Vec<_>>::new());
+        // Keys outlive a history, so each seed has its own names.
+        for (name, crossing) in (seed as i64 * crossings.len() as i64..).zip(crossings) {
+            let phase = |nth: i64| run_phase(deployment, seed, name * TICKS_PER_NAME + nth * TICKS_PER_NAME / 3);
+            let mut operations = phase(0).await;
+            let during = deployment.cross(crossing, &["q"], phase(1)).await;
+            if !crossing.loses_steps() {
+                operations.extend(during);
+            }
+            operations.extend(phase(2).await);
+            operations.into_iter().for_each(|(name, one)| histories.entry(name).or_default().push(one));
+        }
+        check(seed, &mut histories);
+        Ok(())
+    };
+    Deployment::run_histories(seeds(1), run).await;
 }
