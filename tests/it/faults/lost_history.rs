@@ -105,7 +105,24 @@ async fn a_key_write_waits_through_a_restart_and_versions_jump_once() {
 
     write.await.unwrap().expect(200);
     let version = count(&db, "SELECT last_value FROM queen.kv_versions").await;
-    assert!((100_000_000..201_000_000).contains(&version), "{version}");
+    assert!((1_000_000..2_001_000).contains(&version), "{version}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn versions_pass_those_that_a_broker_saw_before_they_were_lost() {
+    let (_server, db) = server().await;
+    let process = BrokerProcess::on(&db.url).await;
+    let client = process.client();
+    db.execute("SELECT setval('queen.kv_versions', 50000000)").await;
+    let passes = async || client.metric(r#"regent_loop_passes_total{loop="late_changes",result="done"}"#).await;
+    let before = passes().await;
+    eventually(PATIENCE, async || passes().await >= before + 2.0).await;
+
+    // To the broker, this is a crash that has set the sequence back.
+    db.execute("SELECT setval('queen.kv_versions', 1), pg_stat_reset_shared('bgwriter')").await;
+    db.execute("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE application_name = 'regent'").await;
+    let version = async || count(&db, "SELECT last_value FROM queen.kv_versions").await;
+    eventually(PATIENCE, async || (51_000_000..=52_000_000).contains(&version().await)).await;
 }
 
 async fn run(program: &str, arguments: &[&str]) {

@@ -4,7 +4,8 @@ use chrono::{DateTime, TimeDelta, Timelike, Utc};
 use serde_json::{Value, json};
 use sqlx::{Executor, PgPool};
 
-use crate::harness::{BrokerProcess, Client, Clock, PATIENCE, Pop, Server, comes_true, eventually};
+use crate::harness::{BrokerProcess, Client, Clock, PATIENCE, Pop, Server, TestBroker, comes_true, eventually};
+use crate::transfer::{export, import};
 
 /// Not a whole number of hours, so that a schedule which is merely shifted is noticed.
 const JUMP: i64 = 8 * 3600 + 1000;
@@ -256,4 +257,33 @@ async fn a_queue_deletion_in_the_future_does_not_quarantine_later_pushes() {
     machine.wait_until("SELECT deleted_at < now() FROM queen.deleted_queues").await;
     broker.post_json("/api/v1/system/maintenance", &json!({"enabled": false})).await.expect(200);
     assert_eq!(broker.pop(&waiting("q")).await.ids(), ["spooled"]);
+}
+
+/// The target never reads a wrong clock, just as after a jump between two readings.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn imported_times_from_a_clock_that_was_ahead_are_repaired() {
+    let ((machine, source), target) = tokio::join!(Machine::start(), TestBroker::start());
+    increment(&source, "monthly", 30 * DAY).await;
+    machine.set_ahead(JUMP).await;
+    source.configure("unordered", json!({"ordered": false})).await;
+    for queue in ["ordered", "unordered"] {
+        source.push_ids(queue, "p", ["m"]).await;
+        let mut retry = source.pop(&waiting(queue)).await.messages[0].item("retry");
+        retry["delayMs"] = json!(600_000);
+        assert!(source.ack_one("g", retry).await.success);
+    }
+    increment(&source, "monthly", 30 * DAY).await;
+    increment(&source, "short", 600).await;
+    schedule(&source, "relative", "delayMs", json!(600_000)).await;
+    let push = "SELECT queen.push('absolute', 'p', '{}'::jsonb, 'm', \
+        jsonb_build_object('timerKey', 't', 'deliverAt', now() + interval '1 day'))";
+    machine.pool.execute(push).await.unwrap();
+
+    import(&target, &[], &export(&source, &[]).await).await;
+    let is_repaired = "SELECT bool_and(at - now() BETWEEN '5 minutes' AND '15 minutes') AND count(at) = 4 FROM (VALUES \
+        ((SELECT max(not_before) FROM queen.log_consumers WHERE handed_out IS NULL)), ((SELECT max(due_at) FROM queen.deliveries)), \
+        ((SELECT min(expires_at) FROM queen.kv)), ((SELECT min(deliver_at) FROM queen.timers))) AS waits (at)";
+    eventually(3 * PATIENCE, async || sqlx::query_scalar(is_repaired).fetch_one(&target.db.pool).await.unwrap()).await;
+    assert_eq!(due_at(&target, "absolute").await, due_at(&source, "absolute").await);
+    assert_eq!(expiry(&target, "monthly").await, expiry(&source, "monthly").await);
 }

@@ -95,3 +95,16 @@ async fn a_seek_to_the_end_skips_messages_that_are_still_staged() {
     stored(&broker, "q", "p", &["later"]).await;
     assert_eq!(broker.pop(&Pop::queue("q").group("g").all().wait_ms(20_000)).await.ids(), ["later"]);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_new_group_skips_messages_that_are_still_staged() {
+    let broker = TestBroker::start().await;
+    let mut hanging = application(&broker.db).await;
+    hanging.execute("SELECT pg_advisory_lock(125779851964020)").await.unwrap();
+    push(&broker.db.pool, "q", "p", "staged").await;
+    let pop = Pop::queue("q").group("g").set("subscriptionMode", "new");
+    assert!(broker.pop(&pop).await.is_empty());
+    push(&broker.db.pool, "q", "p", "later").await;
+    drop(hanging);
+    assert_eq!(broker.pop(&pop.wait_ms(20_000)).await.ids(), ["later"]);
+}

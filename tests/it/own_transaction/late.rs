@@ -1,16 +1,21 @@
 //! Pushes and acks from SQL keep their meaning when a broker processes them late.
 
+use reqwest::Method;
 use serde_json::json;
 use sqlx::{Executor, PgConnection};
 
 use super::{ack_one, application, stored};
+use crate::harness::crossings::STALLING_TRIGGER;
 use crate::harness::{Database, PATIENCE, Pop, TestBroker, eventually};
 
 /// Stops the broker's background processing of staged rows until the returned connection is dropped.
 async fn stall(db: &Database) -> PgConnection {
     let mut holder = application(db).await;
-    holder.execute("BEGIN; LOCK TABLE queen.staged_messages").await.unwrap();
-    eventually(PATIENCE, async || db.lock_waits("%queen.staged_messages%").await > 0).await;
+    db.execute(STALLING_TRIGGER).await;
+    holder.execute("SELECT pg_advisory_lock(7002)").await.unwrap();
+    // An idle broker would not look for acks.
+    db.execute("SELECT queen.push('stalling', 'p', '1')").await;
+    eventually(PATIENCE, async || db.lock_waits("%queen.staged_acks%").await > 0).await;
     holder
 }
 
@@ -90,4 +95,29 @@ async fn a_large_push_does_not_hold_up_another_queue() {
     let sizes = sizes.fetch_all(&db.pool).await.unwrap();
     assert_eq!(sizes.iter().sum::<i32>(), 5001);
     assert!(sizes.iter().take_while(|size| **size > 1).sum::<i32>() <= 2000, "{sizes:?}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn counts_include_staged_messages_and_dead_letters() {
+    let broker = TestBroker::start().await;
+    stored(&broker, "q", "p", &["a", "b"]).await;
+    let (_holder, mut app) = (stall(&broker.db).await, application(&broker.db).await);
+    assert_eq!(ack_one(&mut app, &broker.pop(&next()).await, 0, "dlq").await, Ok(true));
+    broker.db.execute("SELECT queen.push('q', 'p', '1'), queen.push('q', 'new', '1')").await;
+    let depth = broker.get("/api/v1/resources/queues/q/depth?group=g").await.expect(200).json();
+    assert!(depth["pending"] == 3 && depth["partitionsPending"] == 2, "{depth}");
+    let queue = broker.get("/api/v1/resources/queues/q").await.expect(200).json();
+    assert!(queue["totals"]["pending"] == 3 && queue["totals"]["deadLetter"] == 1, "{queue}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_timer_quota_counts_staged_timers() {
+    let broker = TestBroker::start().await;
+    broker.db.execute("ALTER TABLE queen.timers ADD CONSTRAINT refused CHECK (queue <> 'held')").await;
+    broker.db.execute("SELECT queen.push('held', 'p', '1'::jsonb, 'm', jsonb_build_object('delayMs', 3600000))").await;
+    let quota = Some(json!({ "maxTimers": 1 }).to_string().into());
+    broker.try_send(Method::PUT, "/api/v1/system/kv-timers/quotas/default", quota).await.unwrap().expect(200);
+    let timer =
+        json!([{ "op": "schedule", "queue": "q", "timerKey": "t", "txn": "t", "payload": "MQ==", "delayMs": 1000 }]);
+    broker.post_json("/api/v1/timers", &timer).await.expect(403);
 }

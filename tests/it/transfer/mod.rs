@@ -53,7 +53,7 @@ pub async fn export(broker: &Client, arguments: &[&str]) -> String {
     run(broker, 0, &[&["export"], arguments].concat(), b"").await.0
 }
 
-async fn import(broker: &Client, arguments: &[&str], file: &str) -> String {
+pub async fn import(broker: &Client, arguments: &[&str], file: &str) -> String {
     run(broker, 0, &[&["import"], arguments].concat(), file.as_bytes()).await.0
 }
 
