@@ -9,6 +9,7 @@ pub mod concurrency;
 mod configure;
 pub mod console;
 mod cycles;
+pub mod erasure;
 pub mod error;
 pub mod gauges;
 pub mod inspect;

@@ -148,8 +148,14 @@ impl Broker {
         let me = (peers.clone(), config.server_id.clone());
         let tenants =
             TenantWatch::new(store.clone(), me, spool.clone(), limits.clone(), activity.clone(), alarm.clone());
-        let maintenance =
-            Maintenance::new(store.clone(), spool.clone(), peers.clone(), tenants, Arc::clone(&timers_paused));
+        let maintenance = Maintenance::new(
+            store.clone(),
+            spool.clone(),
+            peers.clone(),
+            tenants,
+            cache.clone(),
+            Arc::clone(&timers_paused),
+        );
         let drain = Drain {
             spool: spool.clone(),
             store: store.clone(),
@@ -373,6 +379,9 @@ impl Broker {
         });
         supervisor.repeat("pool_sizes", POOL_FIT_INTERVAL, &self.store, |store| async move { store.fit_pools().await });
         self.console().vacuum().work(supervisor);
+        supervisor.repeat("erasures", super::erasure::RESUME_INTERVAL, self, |broker| async move {
+            broker.resume_erasures().await
+        });
         supervisor.repeat("sweep", SWEEP_EVERY, self, |broker| async move { broker.sweep().await });
         supervisor.repeat("stream_state", SWEEP_EVERY, &self.streams, |streams| async move { streams.sweep().await });
         self.limits.work(supervisor);

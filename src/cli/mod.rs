@@ -7,6 +7,7 @@ mod consumer;
 mod contexts;
 mod dead_letters;
 mod doctor;
+mod erase;
 mod group;
 mod keys;
 mod listings;
@@ -41,7 +42,7 @@ const AFTER_HELP: &str = "\
 Run regent COMMAND --help for details, or regent --help-all for all broker settings.";
 
 /// The clap template for `regent --help`. It merges all options into one list, so that the help fits on a screen.
-const OVERVIEW: &str = "{about}\nUsage: {usage}\nCommands:\n{subcommands}\n\nOptions:\n{options}{after-help}";
+const OVERVIEW: &str = "{about}\nUsage: {usage}\nCommands:\n{subcommands}\nOptions:\n{options}{after-help}";
 
 const CONSUME_HELP: &str = "\
 Without --exec, each message is printed and then acknowledged.
@@ -73,7 +74,8 @@ Examples:
   regent consume orders --group export --idle 2s --json > orders.jsonl";
 
 /// Commands from other brokers' tools and other likely guesses, each mapped to the equivalent Regent command.
-const SYNONYMS: [(&[&str], &str); 12] = [
+const SYNONYMS: [(&[&str], &str); 13] = [
+    (&["purge", "empty", "clear", "cancel"], "erase"),
     (&["produce", "publish", "pub", "send"], "push"),
     (&["dump", "backup"], "export"),
     (&["load", "restore"], "import"),
@@ -161,6 +163,11 @@ enum Task {
         after_help = "Examples:\n  regent queue orders --create --set leaseTime=2m --set retryLimit=5\n  regent queue orders --set retentionEnabled=true --set retentionSeconds=7d\n  regent queue orders --delete --dry-run"
     )]
     Queue(queue::Queue),
+    /// Empty a queue, erase a partition, or remove one message
+    #[command(
+        after_help = "Examples:\n  regent erase orders --partition customer-42 --dry-run\n  regent erase jobs --id report-7\n  regent erase orders --all"
+    )]
+    Erase(erase::Erase),
     /// List consumer groups with their lag
     Groups(listings::Groups),
     /// Show, pause, resume or delete a consumer group
@@ -313,6 +320,7 @@ async fn execute(line: CommandLine) -> Result<(), Failure> {
         Task::Tail(tail) => tail.run(&broker()?, &mut out).await,
         Task::Queues(queues) => queues.run(&broker()?, &mut out).await,
         Task::Queue(queue) => queue.run(&broker()?, &mut out).await,
+        Task::Erase(erase) => erase.run(&broker()?, &mut out).await,
         Task::Groups(groups) => groups.run(&broker()?, &mut out).await,
         Task::Group(group) => group.run(&broker()?, &mut out).await,
         Task::Lag(lag) => lag.run(&broker()?, &mut out).await,

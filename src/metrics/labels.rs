@@ -153,6 +153,7 @@ pub const STATEMENTS: &[&str] = &[
     "commit of transaction",
     "commit of retention",
     "configure",
+    "erasing",
     "group replays",
     "counting dead letters",
     "counting deliverable messages",

@@ -5,7 +5,7 @@
 //! A module may import only from the modules before it: `error`, `check`, `sequences`, `database`, `statement`,
 //! `row_addresses`, `old_versions`, `tenant_states`, `catalog`, `retention`, `messages`, `names`, `dead_letters`,
 //! `pop`, `ack`, `kv`, `kv_quotas`, `limits`, `timers`, `staged`, `staged_timers`, `spool`, `transaction`, `unordered`,
-//! `streams`, `removals`, `statistics`, `inspect`, `admin`, `notify`, `transfer`, `clock`, `pool_sizes`. The statements of push,
+//! `streams`, `removals`, `statistics`, `inspect`, `erasure`, `admin`, `notify`, `transfer`, `clock`, `pool_sizes`. The statements of push,
 //! pop and ack are in the `sql` folders of `messages`, `pop` and `ack`.
 //!
 //! # Lock order
@@ -13,7 +13,7 @@
 //! To avoid deadlocks, every transaction takes its locks in this order. It locks rows of the same kind in the order of
 //! the given key.
 //!
-//! 1. The tenant's row in `queen.tenant_states` (only imports and tenant moves lock it)
+//! 1. The tenant's row in `queen.tenant_states` (only imports and tenant moves lock it), or a row of `queen.erasures`
 //! 2. Advisory locks on the names of keys, timers and stream shards, by lock number
 //! 3. Queues, by id
 //! 4. Consumer groups, by id
@@ -34,6 +34,7 @@
 //! - A broker that fires timers locks their rows without locking their names. Its search for due timers skips the rows
 //!   that are being changed.
 //! - Pops, retention, cleanup and removals skip locked rows, so they never wait for one row while they hold another.
+//! - An erasure skips locked partitions and cursors, and waits for other rows for at most 500 ms.
 //! - A claim of a suspect takes an advisory lock on its group after the cursor, but gives up instead of waiting.
 //! - The fast paths of pop and ack check that a row is unlocked before they update it. If another transaction locks the
 //!   row between those two steps, they time out after 100 ms (`row_addresses.rs`).
@@ -89,6 +90,7 @@ pub mod check;
 pub mod clock;
 pub mod database;
 pub mod dead_letters;
+pub mod erasure;
 pub mod inspect;
 pub mod kv;
 pub mod kv_quotas;

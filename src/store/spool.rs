@@ -58,6 +58,24 @@ impl AppendTx {
         Ok(found.into_iter().filter_map(|(nth, position)| Some((mark_of(nth)?, position))).collect())
     }
 
+    /// Returns when each partition was last erased, for those that were. A new erasure waits for this transaction.
+    pub async fn last_erasures(
+        &mut self,
+        named: &[(&SpoolMark, PartitionId)],
+    ) -> StoreResult<HashMap<SpoolMark, DateTime<Utc>>> {
+        let times: Vec<Option<DateTime<Utc>>> = sqlx::query_scalar(
+            "SELECT queen.last_erasure(u.tenant, u.queue, u.partition) \
+             FROM unnest($1::uuid[], $2::text[], $3::text[]) WITH ORDINALITY AS u (tenant, queue, partition, nth) ORDER BY u.nth",
+        )
+        .bind(named.iter().map(|(mark, _)| mark.queue.tenant.0).collect::<Vec<_>>())
+        .bind(named.iter().map(|(mark, _)| mark.queue.name.as_str()).collect::<Vec<_>>())
+        .bind(named.iter().map(|(mark, _)| mark.partition.as_str()).collect::<Vec<_>>())
+        .fetch_all(&mut *self.tx)
+        .timed("spool mark")
+        .await?;
+        Ok(named.iter().zip(times).filter_map(|((mark, _), at)| at.map(|at| ((*mark).clone(), at))).collect())
+    }
+
     /// Saves the spool positions up to which this transaction stores messages.
     pub async fn set_spool_marks(&mut self, marks: &BTreeMap<SpoolMark, i64>) -> StoreResult<()> {
         sqlx::query(

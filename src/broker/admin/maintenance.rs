@@ -15,6 +15,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::broker::admin::moves::watch::TenantWatch;
 use crate::broker::error::BrokerResult;
+use crate::broker::messages::cache::SegmentCache;
 use crate::broker::notify::peers::Peers;
 use crate::broker::spool::Spool;
 use crate::ids::TenantId;
@@ -61,6 +62,7 @@ struct Inner {
     spool: Spool,
     peers: Peers,
     tenants: TenantWatch,
+    segments: SegmentCache,
     pop: Pause,
     keys: AtomicBool,
     timers_set: AtomicBool,
@@ -111,11 +113,12 @@ impl Maintenance {
         spool: Spool,
         peers: Peers,
         tenants: TenantWatch,
+        segments: SegmentCache,
         timers_fire: Arc<AtomicBool>,
     ) -> Maintenance {
         let (keys, timers_set) = (AtomicBool::new(false), AtomicBool::new(false));
         let (pop, unwritten) = (Pause { on: AtomicBool::new(false), changes: tenants.pop_signal() }, Mutex::default());
-        let inner = Inner { store, spool, peers, tenants, pop, keys, timers_set, timers_fire, unwritten };
+        let inner = Inner { store, spool, peers, tenants, segments, pop, keys, timers_set, timers_fire, unwritten };
         Maintenance { inner: Arc::new(inner) }
     }
 
@@ -186,7 +189,9 @@ impl Maintenance {
             unwritten.reads += 1;
             (unwritten.changes, unwritten.reads, unwritten.values)
         };
-        let values = self.inner.store.switches(&MODES.map(|(_, key, _)| key)).await?;
+        let asked_at = Instant::now();
+        let (values, evicted_to) = self.inner.store.switches(&MODES.map(|(_, key, _)| key)).await?;
+        self.inner.segments.apply_eviction(evicted_to, asked_at);
         let mut unwritten = self.inner.unwritten.lock();
         // A read that finishes after a newer read may hold outdated values.
         if unwritten.changes == before && unwritten.applied < begun {

@@ -155,7 +155,8 @@ impl Inspection {
             let Some(front) = unread.front_mut() else { break };
             let reached = if read.is_cut { read.records.last().map(|record| record.offset) } else { Some(end) };
             front.first = reached.map_or(front.first, |reached| Offset(reached.0 + 1));
-            placed.extend(read.records.into_iter().map(|record| (front.place.clone(), record)));
+            let kept = read.records.into_iter().filter(|record| !record.frame.is_removed());
+            placed.extend(kept.map(|record| (front.place.clone(), record)));
             if front.first <= front.last {
                 break;
             }

@@ -49,6 +49,7 @@ impl Inspection {
         let mut held = self.memory.take(Purpose::Request, RESPONSE_COPIES * letter_bytes + MESSAGE_BYTES).await?;
         let dead = self.store.letter_snapshot(tenant, partition, transaction).await?;
         let found = self.find_frame(queue.qualified_name(), partition, transaction, at, &mut held).await?;
+        let found = found.filter(|(.., frame)| !frame.is_removed());
         let offset = found.as_ref().map(|(offset, ..)| *offset);
         let cursors: Arc<[PartitionCursor]> =
             self.store.partition_cursors(&[partition], Some(offset.as_slice())).await?.into();

@@ -15,6 +15,7 @@ pub use super::message_status::MessageStatus;
 use crate::broker::catalog::queues::Queue;
 use crate::broker::concurrency::memory::{Held, Purpose};
 use crate::broker::error::{BrokerError, BrokerResult};
+use crate::broker::messages::headers;
 use crate::broker::messages::segment::{Frame, Frames};
 use crate::ids::{Offset, PartitionId, QueueName, TenantId, escaped_len};
 use crate::store::database::row_meter;
@@ -59,6 +60,13 @@ pub struct MessageFrame {
     pub payload: Option<Vec<u8>>,
     /// The headers as JSON text. `None` if there are none, or if the page has reached its size limit.
     pub headers: Option<String>,
+}
+
+impl MessageFrame {
+    /// Whether this is the placeholder of a removed message.
+    pub(super) fn is_removed(&self) -> bool {
+        self.headers.as_deref() == Some(headers::REMOVED)
+    }
 }
 
 #[derive(Clone, Debug)]
@@ -228,13 +236,16 @@ impl Inspection {
             is_partial |= runs.chunk_by(|a, b| a.partition == b.partition).any(|runs| runs.len() >= rows_max);
             let dead: HashSet<(PartitionId, Offset)> =
                 self.store.dead_offsets(&spans_of(&runs)).await?.into_iter().collect();
+            let removed: HashSet<_> = self.store.removed_offsets(&spans_of(&runs)).await?.into_iter().collect();
             let place_of: HashMap<PartitionId, usize> =
                 ids.iter().enumerate().map(|(nth, id)| (*id, step * STEP_PARTITIONS + nth)).collect();
             for run in runs {
                 let Some(&place) = place_of.get(&run.partition) else { continue };
                 let cursors = cursors_of(&run.partition);
                 let first = cursors.iter().filter_map(PartitionCursor::known_from).fold(run.base, Ord::max);
-                for offset in (first.0..run.base.0 + run.count).map(Offset) {
+                for offset in
+                    (first.0..run.base.0 + run.count).map(Offset).filter(|at| !removed.contains(&(run.partition, *at)))
+                {
                     let is_dead = dead.contains(&(run.partition, offset));
                     if filter.status.is_none_or(|want| want == MessageStatus::of(offset, is_dead, cursors, true)) {
                         found.push(Found { place, base: run.base, offset, created_at: run.created_at, is_dead });

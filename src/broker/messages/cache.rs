@@ -1,14 +1,18 @@
 //! A cache of the decompressed segments that this broker has stored most recently. A consumer that keeps up reads no
 //! messages from PostgreSQL.
 //!
-//! Entries cannot become stale, because segments are immutable and partition ids are never reused. The cache is read
+//! Partition ids are never reused, and a segment changes only when one of its messages is removed. The cache is read
 //! only for offsets that a pop has just leased, so it never serves deleted messages. A failover can lose the latest
 //! commits and reuse their offsets, so a restart or failover clears the cache.
+//!
+//! Before it changes a segment, a removal stores an eviction order, which each broker reads twice a second. A broker
+//! that has not read it for [`TRUSTED_FOR`] does not use its cache, so the removal never has to wait longer than that.
 //!
 //! The cache is bounded in bytes, and evicts the oldest entries first.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use chrono::{DateTime, Utc};
 use foldhash::HashMap;
@@ -22,6 +26,10 @@ use crate::store::messages::segments::Span;
 const SHARDS: usize = 16;
 /// The approximate overhead of an entry in the map and the eviction queue.
 const ENTRY_BYTES: usize = 192;
+pub const TRUSTED_FOR: Duration = Duration::from_secs(3);
+/// How long after an eviction a push that committed before it may still try to add its segment. Without this limit, an
+/// order from a clock that was ahead would keep the cache empty.
+const LATE_ADD_MAX: Duration = Duration::from_secs(300);
 
 /// A decompressed segment.
 #[derive(Clone, Debug)]
@@ -58,6 +66,16 @@ struct Shard {
     bytes: usize,
     /// The count of database restarts and failovers when this shard was filled. A change clears the shard.
     generation: u64,
+    /// `None` until the broker has booted.
+    order_to_evict: Option<EvictionOrder>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct EvictionOrder {
+    /// The order covers the segments that were committed up to this time, in Unix microseconds.
+    until_us: i64,
+    first_read: Instant,
+    last_read: Instant,
 }
 
 impl SegmentCache {
@@ -75,7 +93,10 @@ impl SegmentCache {
             return;
         }
         let mut shard = self.shard(segment.partition);
-        if shard.generation != generation {
+        let covers = |order: EvictionOrder| {
+            segment.created_at.timestamp_micros() <= order.until_us && order.last_read - order.first_read < LATE_ADD_MAX
+        };
+        if shard.generation != generation || shard.order_to_evict.is_some_and(covers) {
             return;
         }
         while shard.bytes + bytes > self.shard_bytes_max {
@@ -92,6 +113,9 @@ impl SegmentCache {
         let shard = self.shard(span.partition);
         let segments =
             shard.partitions.get(&span.partition).filter(|_| shard.generation == self.generation.of_job())?;
+        if shard.order_to_evict.is_some_and(|order| order.last_read.elapsed() >= TRUSTED_FOR) {
+            return None;
+        }
         let from = segments.partition_point(|s| s.last() < span.first);
         let mut found = Vec::new();
         let (mut next, mut bytes) = (span.first, 0);
@@ -109,6 +133,21 @@ impl SegmentCache {
         None
     }
 
+    /// Clears the cache if the eviction order has changed. `asked_at` is a time before the query that read the order.
+    pub fn apply_eviction(&self, until_us: i64, asked_at: Instant) {
+        for shard in self.shards.iter() {
+            let mut shard = shard.lock();
+            match &mut shard.order_to_evict {
+                Some(order) if order.last_read > asked_at => {}
+                Some(order) if order.until_us == until_us => order.last_read = asked_at,
+                _ => {
+                    let order = EvictionOrder { until_us, first_read: asked_at, last_read: asked_at };
+                    *shard = Shard { generation: shard.generation, order_to_evict: Some(order), ..Shard::default() };
+                }
+            }
+        }
+    }
+
     /// The current size of the cache in bytes.
     pub fn bytes(&self) -> usize {
         self.shards.iter().map(|shard| shard.lock().bytes).sum()
@@ -121,7 +160,7 @@ impl SegmentCache {
         let mut shard = self.shards[nth].lock();
         let generation = self.generation.current();
         if shard.generation != generation {
-            *shard = Shard { generation, ..Shard::default() };
+            *shard = Shard { generation, order_to_evict: shard.order_to_evict, ..Shard::default() };
         }
         shard
     }

@@ -23,6 +23,8 @@ const ORIGINAL_TRANSACTION_ID: &str = "queen-original-transaction-id";
 /// The header that names the only consumer group for which a dead letter was replayed. It is always the first header,
 /// so that a pop can detect it without parsing the others.
 const ONLY_GROUP: &str = "queen-only-group";
+/// The headers of a removed message's placeholder. No group has an empty name, so it is hidden from all of them.
+pub const REMOVED: &str = r#"{"queen-only-group":"","queen-removed":"true"}"#;
 
 /// The headers of one message, as a compact JSON object with at least one member.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -116,6 +118,11 @@ pub fn value<'a>(stored: &'a str, name: &str) -> Option<Cow<'a, str>> {
 pub fn only_group(stored: &str) -> Option<Cow<'_, str>> {
     stored.strip_prefix("{\"").filter(|rest| rest.starts_with(ONLY_GROUP))?;
     value(stored, ONLY_GROUP)
+}
+
+/// For a replayed dead letter, the transaction id of the original push.
+pub fn original_transaction_id(stored: &str) -> Option<Cow<'_, str>> {
+    if stored.contains(ORIGINAL_TRANSACTION_ID) { value(stored, ORIGINAL_TRANSACTION_ID) } else { None }
 }
 
 /// Whether only the broker may set a header of this name.

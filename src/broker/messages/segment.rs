@@ -34,6 +34,8 @@ const VERSION_INLINE_HEADERS: u8 = 2;
 const SKIPPABLE: [u8; 4] = 0x184d_2a50_u32.to_le_bytes();
 const CODEC_PLAIN: u8 = 0;
 const CODEC_ZSTD: u8 = 1;
+/// The start of a stored segment that is not compressed and has no headers.
+pub const PLAIN_PREFIX: [u8; 2] = [VERSION, CODEC_PLAIN];
 /// Smaller bodies are stored uncompressed, because the saving would not be worth the CPU time.
 const COMPRESS_BYTES_MIN: usize = 512;
 /// A sanity limit on the decompressed size of a segment. Real ones are far smaller: a request has at most 64 MiB, and a
@@ -82,7 +84,7 @@ pub struct Frame<'a> {
 }
 
 impl Frame<'_> {
-    /// Whether this consumer group may receive the message. False only for a dead letter replayed for another group.
+    /// Whether this consumer group may receive the message. False if it was removed, or replayed for another group.
     pub fn is_for(&self, group: &str) -> bool {
         self.headers.and_then(headers::only_group).is_none_or(|only| only == group)
     }

@@ -2,7 +2,7 @@
 //!
 //! An operator can replay a dead letter for one group only. The message is appended to its partition again, and is
 //! *hidden* from all other groups. `Frame::is_for` decides this for a message that was read, and the SQL function
-//! `queen.hidden_offsets` for code that counts messages by position.
+//! `queen.hidden_offsets` for code that counts messages by position. A removed message is hidden from every group.
 //!
 //! A lease starts and ends with a delivered message, and the pop omits the hidden ones between them. The ack of a later
 //! message moves the cursor past those. A cursor moves past any other hidden message in one of three ways:

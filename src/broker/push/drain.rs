@@ -350,6 +350,7 @@ impl Drain {
             origin: Origin::Spool {
                 mark: mark_of(file, name),
                 positions: records.iter().map(|record| record.header.position).collect(),
+                accepted_us: records.iter().map(|record| self.accepted_us(record)).collect(),
             },
             tried: if tried.iter().any(Option::is_some) { tried } else { Vec::new() },
             reply,
@@ -364,7 +365,7 @@ impl Drain {
                 Refusal::Transient(error.text().to_string())
             }
         })?;
-        // A record is not new if it duplicates a transaction id, or was stored from this file before a broker restart.
+        // A record is not new if it duplicates a transaction id, was stored before a broker restart, or has been erased.
         let is_new = |item: &&StoredItem| item.original.is_none() && item.offset != Offset::NONE;
         let stored = items.iter().filter(is_new).count() as u64;
         metrics::counter!(SPOOL_RECORDS, "result" => "stored").increment(stored);

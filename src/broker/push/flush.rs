@@ -7,6 +7,7 @@
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
+use chrono::{DateTime, Utc};
 use uuid::Uuid;
 
 use super::job::{JobError, JobOutcome, Origin, PushJob, StoredItem};
@@ -266,6 +267,7 @@ impl Letters {
 #[derive(Default)]
 struct SpoolMarks {
     stored: HashMap<SpoolMark, i64>,
+    erased_at: HashMap<SpoolMark, DateTime<Utc>>,
     moved: BTreeMap<SpoolMark, i64>,
 }
 
@@ -277,20 +279,25 @@ impl SpoolMarks {
                 named.push((mark, partition.id()));
             }
         }
-        let stored = if named.is_empty() { HashMap::new() } else { append.tx().spool_marks(&named).await? };
-        Ok(SpoolMarks { stored, moved: BTreeMap::new() })
+        if named.is_empty() {
+            return Ok(SpoolMarks::default());
+        }
+        let stored = append.tx().spool_marks(&named).await?;
+        Ok(SpoolMarks { stored, erased_at: append.tx().last_erasures(&named).await?, moved: BTreeMap::new() })
     }
 
-    /// Returns whether an earlier transaction has already stored this spooled record.
+    /// Returns whether an earlier transaction has already stored this spooled record, or an erasure covers it.
     fn is_behind(&self, origin: &Origin, index: usize) -> bool {
-        let Origin::Spool { mark, positions } = origin else { return false };
+        let Origin::Spool { mark, positions, accepted_us } = origin else { return false };
+        let times = accepted_us.get(index).zip(self.erased_at.get(mark));
         let stored = self.stored.get(mark);
         stored.is_some_and(|stored| positions.get(index).is_some_and(|position| position <= stored))
+            || times.is_some_and(|(accepted_us, erased_at)| *accepted_us < erased_at.timestamp_micros())
     }
 
     /// If the messages come from a spool file, records the position of the last one as stored in PostgreSQL.
     fn advance(&mut self, origin: &Origin) {
-        let Origin::Spool { mark, positions } = origin else { return };
+        let Origin::Spool { mark, positions, .. } = origin else { return };
         let Some(last) = positions.iter().max().copied() else { return };
         let stored = self.stored.entry(mark.clone()).or_insert(last);
         *stored = last.max(*stored);

@@ -32,6 +32,8 @@ pub enum Origin {
         mark: SpoolMark,
         /// The position of each message in the spool file.
         positions: Vec<i64>,
+        /// When each message was accepted, in microseconds of the database's clock.
+        accepted_us: Vec<i64>,
     },
     /// Pushes from SQL (`queen.push`). The transaction that stores them deletes these rows of `queen.staged_messages`.
     Staged(Vec<StagedKey>),

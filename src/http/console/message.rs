@@ -13,11 +13,12 @@ use super::forms::outcome;
 use super::frame::{PageResult, Tab, Visitor};
 use super::messages::state_of;
 use super::page::{Page, not_found};
-use super::payload;
 use super::problems::{TEST_GROUP, group_name};
 use super::text::{State as Health, bytes, count, counted, curl, duration, escaped, link, time};
+use super::{erasure, payload};
 use crate::broker::admin::dead_letters::{Destination, LetterSelector, ReplayError};
 use crate::broker::console::GroupFailure;
+use crate::broker::erasure::Extent;
 use crate::broker::inspect::history::{EventKind, MessageEvent};
 use crate::broker::inspect::messages::{ListedMessage, MessageDetail, PartitionCursor};
 use crate::broker::inspect::traces::TraceRow;
@@ -188,6 +189,7 @@ async fn page(state: &AppState, visitor: &Visitor, selection: &Selection, notice
                     div.tree #headers { (visitor.rights.payload(|| html! { @for (name, value) in headers::entries(stored) { div { (name) i { ":" } " " (value) } } })) }
                 }
                 @if let Some(value) = value { (copy::form(visitor, selection, &message, value)) }
+                (erasure::button(visitor, &place.queue_name, Extent::Message(&place.partition_name, &selection.id)))
             }
         }
     };

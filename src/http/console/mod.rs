@@ -14,6 +14,7 @@ mod controls;
 pub mod dead_letters;
 mod delete_button;
 pub mod deletions;
+pub mod erasure;
 mod forms;
 mod frame;
 mod graph;

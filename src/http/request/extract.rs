@@ -53,6 +53,14 @@ impl Query {
         self.get(key).is_some()
     }
 
+    /// Refuses every parameter other than `key`.
+    pub fn allow_only(&self, key: &str) -> ApiResult<()> {
+        let other = self.pairs.iter().filter_map(|(name, _)| self.decoded.get(name.clone())).find(|name| *name != key);
+        other.map_or(Ok(()), |name| {
+            Err(ApiError::BadRequest(format!("unknown parameter {name:?}; only {key} is allowed")))
+        })
+    }
+
     /// Like [`Query::text`], but also validates the value with [`check_name`].
     pub fn name(&self, key: &str) -> ApiResult<Option<&str>> {
         self.text(key).map(|text| check_name(key, text).map(|()| text)).transpose()

@@ -7,13 +7,15 @@ use crate::store::error::{StoreResult, Timed};
 
 impl Store {
     /// Reads the cell-wide on/off settings named by `keys`, in order. A setting that was never written is `None`.
-    pub async fn switches(&self, keys: &[&str]) -> StoreResult<Vec<Option<bool>>> {
-        sqlx::query_scalar(
-            "SELECT (s.value->>'enabled')::boolean FROM unnest($1::text[]) WITH ORDINALITY AS u (key, ord) \
-             LEFT JOIN queen.system_state s ON s.key = u.key ORDER BY u.ord",
+    /// Also returns the latest value that [`Store::order_eviction`] has stored, or 0.
+    pub async fn switches(&self, keys: &[&str]) -> StoreResult<(Vec<Option<bool>>, i64)> {
+        sqlx::query_as(
+            "SELECT ARRAY (SELECT (s.value->>'enabled')::boolean FROM unnest($1::text[]) WITH ORDINALITY AS u (key, ord) \
+               LEFT JOIN queen.system_state s ON s.key = u.key ORDER BY u.ord), \
+             coalesce((SELECT value::bigint FROM queen.system_state WHERE key = 'segments_evicted_to'), 0)",
         )
         .bind(keys)
-        .fetch_all(&self.claims)
+        .fetch_one(&self.claims)
         .timed("switches")
         .await
     }

@@ -59,6 +59,8 @@ pub const STORED_TIMES: &[StoredTime] = &[
         condition: "true",
         assignments: "deleted_at = r.stepped_to - interval '5 seconds'",
     },
+    // The spool drops the pushes from before this time.
+    StoredTime::internal("erasures", "erased_at", "erased_at = r.stepped_to - interval '5 seconds'"),
     StoredTime {
         table: "log_consumers",
         reported_as: Some("leases and retry delays"),

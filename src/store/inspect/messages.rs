@@ -223,7 +223,9 @@ impl Store {
                AND t.base_offset >= coalesce((SELECT f.base_offset FROM queen.log_txns f WHERE f.partition_id = u.id \
                  AND f.base_offset <= u.first_offset ORDER BY f.base_offset DESC LIMIT 1), 0) \
              ORDER BY t.base_offset DESC \
-             LIMIT $6 + (SELECT count(*) FROM (SELECT FROM queen.dead_letters d WHERE d.partition_id = u.id LIMIT $7) d)"
+             LIMIT $6 + (SELECT count(*) FROM (SELECT FROM queen.dead_letters d WHERE d.partition_id = u.id LIMIT $7) d) \
+               + (SELECT count(*) FROM (SELECT FROM queen.group_replays r WHERE r.partition_id = u.id AND r.log_offset >= p.txns_start \
+                   AND r.group_name = '' LIMIT 20000) r)"
         );
         self.runs(sql, spans, window).await
     }
@@ -276,6 +278,25 @@ impl Store {
         .bind(spans.iter().map(|(.., last)| last.0).collect::<Vec<_>>())
         .fetch_all(&self.pool)
         .timed("finding dead offsets")
+        .await?;
+        Ok(rows.into_iter().map(|(partition, offset)| (PartitionId(partition), Offset(offset))).collect())
+    }
+
+    /// The offsets within these ranges whose messages were removed.
+    pub async fn removed_offsets(
+        &self,
+        spans: &[(PartitionId, Offset, Offset)],
+    ) -> StoreResult<Vec<(PartitionId, Offset)>> {
+        let rows: Vec<(i64, i64)> = sqlx::query_as(
+            "SELECT u.id, r.log_offset FROM unnest($1::bigint[], $2::bigint[], $3::bigint[]) AS u (id, first_offset, last_offset) \
+             CROSS JOIN LATERAL (SELECT log_offset FROM queen.group_replays WHERE partition_id = u.id \
+               AND log_offset BETWEEN u.first_offset AND u.last_offset AND group_name = '' OFFSET 0) r",
+        )
+        .bind(spans.iter().map(|(id, ..)| id.0).collect::<Vec<_>>())
+        .bind(spans.iter().map(|(_, first, _)| first.0).collect::<Vec<_>>())
+        .bind(spans.iter().map(|(.., last)| last.0).collect::<Vec<_>>())
+        .fetch_all(&self.pool)
+        .timed("listing messages")
         .await?;
         Ok(rows.into_iter().map(|(partition, offset)| (PartitionId(partition), Offset(offset))).collect())
     }

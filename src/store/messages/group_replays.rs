@@ -45,7 +45,8 @@ pub struct Skip {
 /// is still its next message. If more such messages follow directly, it skips up to 10,000 of them too.
 ///
 /// A lease can span skipped messages, so the cursor's retry count, retry delay and expired lease belong to a later
-/// message, and are kept. As in a claim, the count is reset if retention has deleted its message.
+/// message, and are kept. As in a claim, the count is reset if retention has deleted its message. It is also reset if a
+/// skipped message was removed under the group's lease, because the consumer may have failed it afterwards.
 macro_rules! skip_sql {
     ($cursors:literal) => {
         concat!(
@@ -65,7 +66,9 @@ macro_rules! skip_sql {
                      SELECT group_name FROM queen.group_replays WHERE partition_id = u.partition_id AND log_offset = run.last + 1)) \
                  SELECT max(last) AS last FROM run WHERE l.place IS NOT NULL) r) \
              UPDATE queen.log_consumers c SET committed = h.last, total_consumed = c.total_consumed + (h.last - c.committed), \
-               batch_retry_count = CASE WHEN h.first > c.committed + 1 THEN 0 ELSE c.batch_retry_count END, \
+               batch_retry_count = CASE WHEN h.first > c.committed + 1 OR EXISTS (SELECT FROM queen.group_replays \
+                   WHERE partition_id = c.partition_id AND log_offset BETWEEN h.first AND h.last AND c.group_id = ANY (leased_to)) \
+                 THEN 0 ELSE c.batch_retry_count END, \
                expired_ends = CASE WHEN c.batch_end > h.last AND c.worker_id IS DISTINCT FROM h.worker_id \
                    AND (SELECT max_deliveries > 0 FROM queen.queues WHERE id = h.queue_id) \
                  THEN c.expired_ends || c.batch_end ELSE c.expired_ends END, \

@@ -36,6 +36,7 @@ const TABLES: &[&str] = delete_some!(
     "trace_names",
     "trace_totals",
     "traces",
+    "erasures",
     "deleted_queues"
 );
 

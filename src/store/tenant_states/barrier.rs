@@ -41,6 +41,8 @@ pub struct CellFacts {
     pub has_data: bool,
     /// Whether a bulk replay or deletion of the tenant's dead letters is still running.
     pub has_letter_job: bool,
+    /// Whether one of the tenant's queues or partitions is still being erased.
+    pub has_erasure: bool,
     /// Whether a standby could be promoted without the latest commits.
     pub has_only_asynchronous_standbys: bool,
 }
@@ -83,6 +85,7 @@ const CELL_FACTS: &str = concat!(
          OR EXISTS (SELECT FROM queen.timers WHERE tenant = $1) OR EXISTS (SELECT FROM queen.stream_queries WHERE tenant = $1) OR ",
     has_staged_rows!(),
     " AS has_data, EXISTS (SELECT FROM queen.letter_jobs WHERE tenant = $1 AND ended_at IS NULL) AS has_letter_job, \
+     EXISTS (SELECT FROM queen.erasures WHERE phase IN ('sources', 'log') AND tenant = $1) AS has_erasure, \
        current_setting('synchronous_standby_names') = '' AND EXISTS (SELECT FROM pg_stat_replication) AS has_only_asynchronous_standbys"
 );
 

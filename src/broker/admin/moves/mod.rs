@@ -30,6 +30,7 @@ const PEERS_TIMEOUT: Duration = Duration::from_millis(200);
 /// How long the target cell waits for open transactions to end when it begins a tenant move.
 const ARRIVAL_WAIT_MAX: Duration = Duration::from_secs(5);
 const LETTER_JOB: &str = "A job on the tenant's dead letters is running. Wait for its end, or cancel it.";
+const ERASURE: &str = "A queue or partition of the tenant is being erased. Wait for the end of the erasure.";
 const REPLACED: &str = "This move was aborted, or another move of the tenant has replaced it.";
 
 /// The reason why a step of a tenant move failed.
@@ -121,6 +122,7 @@ impl TenantWatch {
         if facts.has_letter_job {
             obstacles.push(LETTER_JOB.to_owned());
         }
+        obstacles.extend(facts.has_erasure.then(|| ERASURE.to_owned()));
         Ok(TenantMoveStatus { state: self.store.tenant_state(tenant).await?, facts, obstacles })
     }
 
@@ -222,6 +224,7 @@ impl TenantWatch {
         // Until now, a job or a broker could still start.
         let facts = self.store.cell_facts(tenant).await?;
         require(!facts.has_letter_job, LETTER_JOB)?;
+        require(!facts.has_erasure, ERASURE)?;
         older_brokers(&facts).map_or(Ok(()), |why| Err(MoveError::Conflict(why)))?;
         require(self.store.seal_hold(tenant, hold).await?, ENDED)
     }

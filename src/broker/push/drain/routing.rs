@@ -62,9 +62,14 @@ impl Drain {
 
     /// Whether the broker accepted the spooled record before its queue was deleted.
     fn precedes(&self, record: &Record, deletion: &QueueDeletion) -> bool {
+        self.accepted_us(record) < deletion.at.timestamp_micros()
+    }
+
+    /// When the broker accepted the record, in microseconds of the database's clock.
+    pub(super) fn accepted_us(&self, record: &Record) -> i64 {
         let own_us = record.header.accepted_ms.saturating_mul(1000);
         let accepted_us = record.header.accepted_database_us.or_else(|| self.spool.clock().convert(own_us));
-        accepted_us.unwrap_or(own_us) < deletion.at.timestamp_micros()
+        accepted_us.unwrap_or(own_us)
     }
 
     async fn destinations_of<'a>(&self, parts: &'a Parts) -> HashMap<&'a QueueName, Result<Destination, Refusal>> {

@@ -1,0 +1,158 @@
+//! Erases a partition, empties a queue, or removes one message (`docs/adr/erasure.md`).
+//!
+//! The request runs the steps of an erasure itself. If it runs out of time or its broker dies, a background task on any
+//! broker runs the rest.
+
+mod message;
+mod placeholders;
+
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+use tokio::time::sleep;
+use uuid::Uuid;
+
+use super::Broker;
+use crate::broker::error::{BrokerError, BrokerResult};
+use crate::ids::{GroupId, PartitionId, QueueId, QueueName};
+use crate::store::erasure::Progress;
+pub use crate::store::erasure::{Counts, Extent};
+use crate::store::{StoreError, StoreResult};
+
+/// How often a broker looks for erasures that no broker is working on.
+pub(super) const RESUME_INTERVAL: Duration = Duration::from_secs(3);
+/// How long a request or the background task stays with one erasure. Many gateways time out after 30 seconds.
+const WORK_MAX: Duration = Duration::from_secs(20);
+/// How long the background task waits for locked rows before it turns to other erasures.
+const STALL_MAX: Duration = Duration::from_secs(1);
+/// The pause after a step has skipped all its rows because they were locked.
+const SKIPPED_BACKOFF: Duration = Duration::from_millis(20);
+/// The pause after a lock timeout. It is longer, because the waiting statement may have held up pushes.
+const TIMEOUT_BACKOFF: Duration = Duration::from_millis(250);
+
+/// What an erasure has deleted, or would delete.
+#[derive(Clone, Debug, Default)]
+pub struct Erased {
+    pub counts: Counts,
+    /// False if the erasure continues in the background. In a preview, false if an earlier one does.
+    pub is_complete: bool,
+    /// Whether a preview stopped counting, so that the counts are lower bounds.
+    pub is_truncated: bool,
+    /// The groups that had received the removed message.
+    pub received_by: BTreeSet<String>,
+}
+
+impl Broker {
+    /// Deletes a queue's messages, dead letters, timers and stream state. Returns `None` if there is no such queue.
+    pub async fn empty_queue(&self, name: QueueName<&str>) -> BrokerResult<Option<Erased>> {
+        self.erase(name, Extent::Queue).await
+    }
+
+    /// Returns `None` if there is no such queue or message. A missing partition is erased nevertheless, because a spool
+    /// may hold its first messages.
+    pub async fn erase(&self, queue: QueueName<&str>, extent: Extent<'_>) -> BrokerResult<Option<Erased>> {
+        if !self.may_hold_messages(queue, extent).await? {
+            return Ok(None);
+        }
+        self.require_upgraded_brokers("erasing messages").await?;
+        if let Extent::Message(partition, id) = extent {
+            return Box::pin(message::remove(self, queue, partition, id)).await;
+        }
+        let (id, deadline) = (Uuid::new_v4(), Instant::now() + WORK_MAX);
+        while unless_locked(self.store.begin_erasure(id, queue, extent.partition()).await, deadline).await?.is_none() {}
+        let progress = self.run_erasure(id, true, deadline).await?;
+        self.peers.wait_until_received().await;
+        Ok(Some(Erased { counts: progress.counts, is_complete: progress.is_done, ..Erased::default() }))
+    }
+
+    /// Returns what [`Broker::erase`] would do now.
+    pub async fn preview_erasure(&self, queue: QueueName<&str>, extent: Extent<'_>) -> BrokerResult<Option<Erased>> {
+        if !self.may_hold_messages(queue, extent).await? {
+            return Ok(None);
+        }
+        let preview = self.store.preview_erasure(queue, extent).await?;
+        let (counts, is_truncated) = (preview.counts, preview.is_truncated);
+        let erased = Erased { counts, is_truncated, is_complete: !preview.is_running, ..Erased::default() };
+        match extent {
+            Extent::Message(partition, id) => Box::pin(message::preview(self, queue, partition, id, erased)).await,
+            _ => Ok(Some(erased)),
+        }
+    }
+
+    /// Continues the erasures that no broker is working on.
+    pub(super) async fn resume_erasures(&self) -> BrokerResult<()> {
+        for id in self.store.abandoned_erasures().await? {
+            self.run_erasure(id, false, Instant::now() + WORK_MAX).await?;
+        }
+        Ok(())
+    }
+
+    /// A push that goes to a spool does not create its queue.
+    async fn may_hold_messages(&self, queue: QueueName<&str>, extent: Extent<'_>) -> BrokerResult<bool> {
+        let spool = &self.drain.spool;
+        let is_spooled = spool.maintenance() || extent.partition().is_some_and(|name| spool.holds(queue, name));
+        Ok(is_spooled || self.store.is_queue_in_use(queue).await?)
+    }
+
+    async fn run_erasure(&self, id: Uuid, is_awaited: bool, deadline: Instant) -> BrokerResult<Progress> {
+        let (mut progress, mut progressed_at) = (Progress::default(), Instant::now());
+        while !progress.is_done && Instant::now() < deadline && (is_awaited || progressed_at.elapsed() < STALL_MAX) {
+            progress = match self.store.step_erasure(id, is_awaited, &progress).await {
+                Err(error) if is_locked(&error) => {
+                    sleep(TIMEOUT_BACKOFF).await;
+                    continue;
+                }
+                stepped => stepped?,
+            };
+            self.announce_step(&progress);
+            if progress.has_progressed {
+                progressed_at = Instant::now();
+            } else {
+                sleep(SKIPPED_BACKOFF).await;
+            }
+        }
+        if progress.is_done {
+            // No pop can reach the cached segments any more, but their payloads must not stay in memory.
+            self.store.order_eviction(None).await?;
+        }
+        Ok(progress)
+    }
+
+    fn announce_step(&self, progress: &Progress) {
+        let Some(queue) = progress.queue_id.map(QueueId) else { return };
+        self.activity.touched(queue);
+        for (partition, group) in progress.released_partitions.iter().zip(&progress.released_groups) {
+            self.announce_release(queue, GroupId(*group), PartitionId(*partition));
+        }
+        // Otherwise pops would try every partition that had messages.
+        let groups: Vec<GroupId> = progress.emptied_groups.iter().copied().map(GroupId).collect();
+        if !groups.is_empty() {
+            self.group_caches.forget_groups(&groups);
+            self.peers.groups_changed(&groups);
+        }
+    }
+
+    /// Tells all brokers that pops need no longer wait for a lease or retry delay.
+    fn announce_release(&self, queue: QueueId, group: GroupId, partition: PartitionId) {
+        self.group_caches.forget_cursor(queue, group, partition);
+        self.peers.cursor_moved(queue, group, partition);
+    }
+}
+
+fn is_locked(error: &StoreError) -> bool {
+    error.is_lock_timeout() || error.is_conflict()
+}
+
+/// Returns `None` after a pause if a lock was in the way, so that the caller tries again.
+async fn unless_locked<T>(result: StoreResult<T>, deadline: Instant) -> BrokerResult<Option<T>> {
+    match result {
+        Err(error) if is_locked(&error) => {
+            if Instant::now() >= deadline {
+                return Err(BrokerError::overloaded("an open transaction has locked the messages to erase", 5));
+            }
+            sleep(TIMEOUT_BACKOFF).await;
+            Ok(None)
+        }
+        result => Ok(Some(result?)),
+    }
+}

@@ -1,0 +1,62 @@
+//! Finds a message and its replayed copies in a segment, and replaces them with placeholders.
+
+use uuid::Uuid;
+
+use crate::broker::messages::headers;
+use crate::broker::messages::segment::{Frame, FrameError, Frames};
+use crate::ids::Offset;
+
+/// The transaction id of the message to remove.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Wanted<'a> {
+    pub text: &'a str,
+    /// A message that was pushed without a transaction id stores only this form of it.
+    pub uuid: Option<Uuid>,
+}
+
+/// The matching messages of one segment.
+#[derive(Debug, Default)]
+pub(super) struct Matches {
+    pub offsets: Vec<i64>,
+    /// The transaction ids that replays have given to copies.
+    pub copy_ids: Vec<String>,
+}
+
+impl<'a> Wanted<'a> {
+    pub(super) fn new(text: &'a str) -> Wanted<'a> {
+        Wanted { text, uuid: Uuid::try_parse(text).ok() }
+    }
+
+    pub(super) fn find(self, frames: &Frames, base: Offset) -> Result<Matches, FrameError> {
+        let mut found = Matches::default();
+        for (offset, frame) in (base.0..).zip(frames.iter()) {
+            let frame = frame?;
+            if self.matches(&frame) {
+                found.offsets.push(offset);
+                found.copy_ids.extend(frame.transaction_id.filter(|id| *id != self.text).map(str::to_owned));
+            }
+        }
+        Ok(found)
+    }
+
+    /// Returns the segment's body with a placeholder for each match. Acks and deduplication still need its ids.
+    pub(super) fn replace(self, frames: &Frames) -> Result<Vec<u8>, FrameError> {
+        let mut body = Vec::with_capacity(frames.bytes());
+        for frame in frames.iter() {
+            let mut frame = frame?;
+            if self.matches(&frame) {
+                let (id, transaction_id) = (frame.id, frame.transaction_id);
+                frame =
+                    Frame { id, transaction_id, payload: b"null", headers: Some(headers::REMOVED), ..Frame::default() };
+            }
+            frame.pack(&mut body);
+        }
+        Ok(body)
+    }
+
+    fn matches(self, frame: &Frame<'_>) -> bool {
+        let is_itself = frame.transaction_id.map_or(self.uuid == Some(frame.id), |id| id == self.text);
+        let is_copy = || frame.headers.and_then(headers::original_transaction_id).is_some_and(|id| id == self.text);
+        (is_itself || is_copy()) && frame.headers != Some(headers::REMOVED)
+    }
+}

@@ -1,0 +1,128 @@
+//! Finds and removes single messages. The broker decodes and rewrites their segments.
+
+use super::{Counts, DURING, Extent};
+use crate::ids::{Offset, PartitionId, QueueName, TenantId, TransactionHash};
+use crate::store::catalog::columns::consumed;
+use crate::store::catalog::positions::start_of;
+use crate::store::error::{StoreResult, Timed};
+use crate::store::inspect::messages::SegmentSummary;
+use crate::store::messages::segments::{SegmentKey, Span, read_frames};
+use crate::store::statement::sql_file;
+use crate::store::{Store, Transaction, newest};
+
+/// Selects the groups that have received one of the messages `$2` of partition `$1`. A cursor that is past a message may
+/// also have started there.
+const RECEIVERS: &str = concat!(
+    "SELECT DISTINCT g.name FROM queen.log_partitions p, unnest($2::bigint[]) AS m (at), \
+       LATERAL (SELECT *, ",
+    consumed!(),
+    " AS consumed FROM queen.log_consumers c WHERE partition_id = p.id OFFSET 0) c, \
+       LATERAL (SELECT * FROM queen.consumer_groups WHERE id = c.group_id OFFSET 0) g \
+     WHERE p.id = $1 AND queen.hidden_offsets(p.id, g.id, m.at, m.at) = '{}' \
+       AND CASE WHEN m.at > c.committed THEN m.at <= greatest(c.batch_end, c.attempt_end, c.handed_out) \
+         ELSE m.at > c.committed - c.consumed OR c.consumed > 0 AND m.at > ",
+    start_of!(),
+    " END"
+);
+
+/// The result of deleting one batch of a message's timers, dead letters or pushes from SQL.
+#[derive(Debug, sqlx::FromRow)]
+pub struct DeletedSources {
+    #[sqlx(flatten)]
+    pub counts: Counts,
+    /// Where the next batch starts, or `None` after the last one.
+    pub after: Option<String>,
+}
+
+/// The effects of hiding one message.
+#[derive(Debug, sqlx::FromRow)]
+pub struct Hidden {
+    /// The groups that may have been waiting for a retry of the message.
+    pub released: Vec<i32>,
+    pub dead_letters: i64,
+}
+
+/// A transaction that removes messages from one segment, and has locked its partition.
+#[derive(Debug)]
+pub struct Rewrite {
+    tx: Transaction,
+    partition: PartitionId,
+    base: Offset,
+}
+
+impl Store {
+    pub async fn delete_sources(
+        &self,
+        queue: QueueName<&str>,
+        extent: Extent<'_>,
+        after: &str,
+    ) -> StoreResult<DeletedSources> {
+        let query = sqlx::query_as("SELECT * FROM queen.erase_sources($1, $2, $3, $4, NULL, $5)");
+        let query = query.bind(queue.tenant.0).bind(queue.name).bind(extent.partition()).bind(extent.transaction_id());
+        query.bind(after).fetch_one(&self.pool).timed(DURING).await
+    }
+
+    /// Lists the newest segments that start in `span`. It may omit those that start with `plain_prefix` and contain
+    /// neither of the byte strings `wanted`.
+    pub async fn search_segments(
+        &self,
+        span: Span,
+        plain_prefix: &[u8],
+        wanted: [&[u8]; 2],
+    ) -> StoreResult<Vec<SegmentSummary>> {
+        let query = sqlx::query_as(sql_file!("search")).bind(span.partition.0).bind(span.first.0).bind(span.last.0);
+        query.bind(plain_prefix).bind(wanted[0]).bind(wanted[1]).fetch_all(&self.pool).timed(DURING).await
+    }
+
+    /// Returns the names of the groups that have received one of these messages.
+    pub async fn receivers(&self, partition: PartitionId, offsets: &[i64]) -> StoreResult<Vec<String>> {
+        sqlx::query_scalar(RECEIVERS).bind(partition.0).bind(offsets).fetch_all(&self.pool).timed(DURING).await
+    }
+
+    /// Deletes the traces and the history of a message.
+    pub async fn delete_records_of(&self, tenant: TenantId, partition: PartitionId, id: &str) -> StoreResult<()> {
+        let sql = "WITH events AS (DELETE FROM queen.message_events WHERE partition_id = $1 AND hash = $2) \
+            SELECT queen.delete_traces(ARRAY (SELECT id FROM queen.traces WHERE partition = $3 AND transaction_id = $4 AND tenant = $5))";
+        let query = sqlx::query(sql).bind(partition.0).bind(TransactionHash::of(id).to_bytes().to_vec());
+        let query = query.bind(self.ids().partition(partition)).bind(id).bind(tenant.0);
+        query.execute(&self.pool).timed(DURING).await.map(drop)
+    }
+
+    /// Locks a segment's partition, and reads the segment. Returns `None` if it has been deleted.
+    pub async fn begin_rewrite(&self, segment: SegmentKey) -> StoreResult<Option<(Rewrite, Vec<u8>)>> {
+        let mut tx = self.pool.begin().timed(DURING).await?;
+        // `FOR UPDATE` also keeps groups from creating a cursor.
+        let lock = concat!(
+            "SELECT queen.check_queue(queue_id) FROM queen.log_partitions WHERE",
+            newest!("id", "$1"),
+            "FOR UPDATE"
+        );
+        let (partition, base) = segment;
+        sqlx::query(lock).bind(partition.0).execute(&mut *tx).timed(DURING).await?;
+        let stored = read_frames(&mut *tx, &[segment]).await?.remove(&segment);
+        Ok(stored.map(|stored| (Rewrite { tx, partition, base }, stored)))
+    }
+}
+
+impl Rewrite {
+    /// Keeps pops and acks away from these messages, and returns the groups that have received one of them.
+    pub async fn lock_readers(&mut self, offsets: &[i64]) -> StoreResult<Vec<String>> {
+        // The second run sees the deliveries of a pop for which the first one had to wait.
+        for _ in 0..2 {
+            let lock = sqlx::query(sql_file!("lock_readers")).bind(self.partition.0).bind(offsets);
+            lock.execute(&mut *self.tx).timed(DURING).await?;
+        }
+        sqlx::query_scalar(RECEIVERS).bind(self.partition.0).bind(offsets).fetch_all(&mut *self.tx).timed(DURING).await
+    }
+
+    /// Hides the messages at `offsets` from all groups, and stores the segment without their contents.
+    pub async fn commit(mut self, offsets: &[i64], frames: &[u8], payload_bytes: usize) -> StoreResult<Vec<Hidden>> {
+        let hide = sqlx::query_as("SELECT h.* FROM unnest($2::bigint[]) AS m (at), queen.hide_message($1, m.at) h");
+        let hidden: Vec<Hidden> =
+            hide.bind(self.partition.0).bind(offsets).fetch_all(&mut *self.tx).timed(DURING).await?;
+        let rewrite = sqlx::query(sql_file!("rewrite")).bind(self.partition.0).bind(self.base.0).bind(frames);
+        rewrite.bind(i32::try_from(payload_bytes).unwrap_or(i32::MAX)).execute(&mut *self.tx).timed(DURING).await?;
+        self.tx.commit().timed(DURING).await?;
+        Ok(hidden)
+    }
+}

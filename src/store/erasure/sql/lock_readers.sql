@@ -1,0 +1,7 @@
+-- Locks the cursors that have not passed the given messages, and then the messages' deliveries. The timeout is short,
+-- because pushes are waiting for the partition.
+--
+--   $1 partition_id bigint    $2 offsets bigint[]
+SELECT FROM (SELECT group_id FROM queen.log_consumers WHERE partition_id = $1 AND committed < ANY ($2)
+               AND set_config('lock_timeout', '100ms', true) <> '' ORDER BY group_id FOR NO KEY UPDATE) c,
+  LATERAL (SELECT FROM queen.deliveries WHERE partition_id = $1 AND group_id = c.group_id AND log_offset = ANY ($2) FOR UPDATE) d
