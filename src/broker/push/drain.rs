@@ -358,7 +358,7 @@ impl Drain {
         };
         self.fusion.submit(job).await.map_err(|error| Refusal::Transient(error.to_string()))?;
         let stopped = |_| Refusal::Transient("the push flush stopped".into());
-        let items = outcome.await.map_err(stopped)?.map_err(|error| match error {
+        let items = self.fusion.outcome(outcome).await.map_err(stopped)?.map_err(|error| match error {
             JobError::Failed(error) | JobError::Unknown { error, .. } => Refusal::of(&error),
             error => {
                 self.destinations.forget(name.queue.borrow());

@@ -8,6 +8,7 @@
 use std::collections::{BTreeMap, HashMap, HashSet};
 
 use chrono::{DateTime, Utc};
+use tokio::sync::oneshot;
 use uuid::Uuid;
 
 use super::job::{JobError, JobOutcome, Origin, PushJob, StoredItem};
@@ -91,11 +92,11 @@ async fn flush_once(
     let keys = batches.iter().map(|batch| batch.key.clone()).collect();
     let append = Append::begin(store, writing, &mut memory.hashes, keys, &[], opening, making).await?;
     let mut append = append.with_tails(memory.tails.as_mut());
+    return_postponed(&mut append, batches).await?;
     let staged = StagedRows::take(&mut append, batches).await?;
     let mut letters = Letters::lock(append.tx(), batches).await?;
     let mut marks = SpoolMarks::read(&mut append, batches).await?;
-    let parts: Vec<Part<'_>> =
-        (0..).zip(&*batches).flat_map(|(nth, batch)| batch.jobs.iter().map(move |job| part_of(nth, job))).collect();
+    let parts = parts_of(batches);
     append.look_up(&parts).await?;
     let mut outcomes: Vec<Vec<JobOutcome>> = Vec::with_capacity(batches.len());
     long_work::on_bytes(parts.iter().map(|part| part.packed.body.len()).sum(), || {
@@ -118,6 +119,31 @@ async fn flush_once(
             Err(lost.error)
         }
     }
+}
+
+fn parts_of(batches: &[PartitionBatch]) -> Vec<Part<'_>> {
+    (0..).zip(batches).flat_map(|(nth, batch)| batch.jobs.iter().map(move |job| part_of(nth, job))).collect()
+}
+
+/// Removes the pushes whose duplicate check would delay the others, and returns them to their submitters. The spool and
+/// SQL pushes keep their order, because they submit only one job at a time for each partition.
+async fn return_postponed(append: &mut Append<'_>, batches: &mut [PartitionBatch]) -> StoreResult<()> {
+    let postponed = append.parts_to_postpone(&parts_of(batches)).await?;
+    if postponed.is_empty() {
+        return Ok(());
+    }
+    let mut reasons = (0..).map(|index| postponed.get(&index));
+    for batch in batches {
+        for mut job in std::mem::take(&mut batch.jobs) {
+            if let Some(reason) = reasons.next().flatten() {
+                let reply = std::mem::replace(&mut job.reply, oneshot::channel().0);
+                let _ = reply.send(Err(JobError::Postponed(Box::new(job), *reason)));
+            } else {
+                batch.jobs.push(job);
+            }
+        }
+    }
+    Ok(())
 }
 
 /// After a commit with an unknown outcome, records in each push the offsets where its messages may now be stored.

@@ -6,6 +6,7 @@ use tokio::sync::oneshot;
 use uuid::Uuid;
 
 use crate::broker::concurrency::memory::Held;
+use crate::broker::messages::hash_search::Postponed;
 use crate::broker::messages::packed::Packed;
 use crate::ids::Offset;
 use crate::store::StoreError;
@@ -81,8 +82,10 @@ pub struct StoredItem {
 }
 
 /// The reason why a push to one partition failed.
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 pub enum JobError {
+    /// The worker has returned the job, because its duplicate check would take long. `PushFusion::outcome` handles this.
+    Postponed(Box<PushJob>, Postponed),
     /// The queue was deleted, or had encryption enabled, after the messages were encoded. The caller must look up the
     /// queue again.
     QueueGone,
@@ -106,6 +109,7 @@ impl JobError {
     /// Returns the error text for the client.
     pub fn text(&self) -> Arc<str> {
         match self {
+            JobError::Postponed(..) => "the check for duplicates did not finish".into(),
             JobError::QueueGone => "the queue is being deleted".into(),
             JobError::LetterGone => "the dead letter no longer exists".into(),
             JobError::Refused(text) => text.clone(),
