@@ -66,7 +66,7 @@ impl GroupAdmin {
             };
             admin.memory.activity.touched(sought.queue);
             if let Some(partition) = sought.partition {
-                admin.memory.forget_cursor(sought.queue, sought.group, partition);
+                admin.memory.forget_cursor(sought.group, partition);
                 admin.peers.cursor_moved(sought.queue, sought.group, partition);
             } else {
                 admin.forget(&[sought.group]);

@@ -3,14 +3,13 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use dashmap::{DashMap, DashSet};
+use dashmap::DashMap;
 
 use super::label_changes::LabelChanges;
 use super::lookup::{IfMissing, QueueLookups};
 use super::metadata_cache::MetadataCache;
 use crate::broker::error::BrokerResult;
 use crate::ids::{QueueId, QueueName, TenantId};
-use crate::pinning;
 use crate::store::Store;
 use crate::store::catalog::groups::Registration;
 use crate::store::catalog::queues::{QueueOptions, QueueRow};
@@ -33,8 +32,6 @@ pub struct QueueDirectory {
     rows: Arc<MetadataCache<QueueName, Queue>>,
     /// Queue names by id. Entries need no invalidation, because a queue is never renamed.
     names: Arc<DashMap<QueueId, QueueName>>,
-    /// The ids whose names a background lookup is currently reading.
-    loading_names: Arc<DashSet<QueueId>>,
     label_changes: Arc<LabelChanges>,
 }
 
@@ -43,7 +40,7 @@ impl QueueDirectory {
         let label_changes = Arc::default();
         let lookups = QueueLookups::over(&store, &label_changes);
         let rows = Arc::new(MetadataCache::new(store.generation().clone(), CACHED_QUEUES_MAX));
-        QueueDirectory { store, lookups, rows, names: Arc::default(), loading_names: Arc::default(), label_changes }
+        QueueDirectory { store, lookups, rows, names: Arc::default(), label_changes }
     }
 
     /// Returns the queue if it exists, reading it from the database on a cache miss.
@@ -101,8 +98,7 @@ impl QueueDirectory {
         if let Some(queue) = self.cached(id) {
             return Ok(Some(queue));
         }
-        let name = self.names.get(&id).map(|name| name.clone());
-        let queue = match name {
+        let queue = match self.cached_name(id) {
             Some(name) => self.find(name.borrow()).await?,
             None => {
                 let row = Box::pin(self.store.find_queue_by_id(id)).await?;
@@ -141,20 +137,8 @@ impl QueueDirectory {
         self.rows.get(&*name).filter(|queue| queue.id == id)
     }
 
-    /// Returns the queue's name if it is cached. Otherwise returns `None` and starts a background lookup, unless one is
-    /// already running.
-    pub fn cached_name_or_load(&self, id: QueueId) -> Option<QueueName> {
-        let name = self.names.get(&id).map(|name| name.clone());
-        if name.is_none() && self.loading_names.insert(id) {
-            let queues = self.clone();
-            tokio::spawn(async move {
-                if let Err(error) = pinning::scope(None, queues.find_by_id(id)).await {
-                    tracing::debug!(%error, queue = id.0, "could not read the name of a queue; will retry on its next notification");
-                }
-                queues.loading_names.remove(&id);
-            });
-        }
-        name
+    pub fn cached_name(&self, id: QueueId) -> Option<QueueName> {
+        self.names.get(&id).map(|name| name.clone())
     }
 
     /// Whether `queue` is still the row in the cache. If not, the queue may have been reconfigured or deleted since the

@@ -54,7 +54,7 @@ impl Announcer {
     /// Announces that empty partitions of these queues were removed. A partition that is created again under the same
     /// name has a new id, so waiting pops must resolve names again.
     pub fn emptied(&self, queues: &[QueueId]) {
-        queues.iter().for_each(|queue| self.ready.wake_whole(*queue));
+        self.ready.partitions_removed(queues);
         if self.should_notify_peers() {
             for queues in queues.chunks(GROUPS_PER_MESSAGE) {
                 self.outbox.enqueue(Notification::Emptied(queues.iter().map(|queue| queue.0).collect()));

@@ -28,16 +28,12 @@ impl GroupCaches {
             self.ack.forget_group(*id);
             self.ready.forget_group(*id);
         }
-        // Some waiting pops are indexed by a queue's name or tags (`namespace`, `task`), not by group id. Any of them
-        // may belong to these groups, so wake them all.
-        self.ready.keyed().wake_all_keys();
     }
 
     /// Call this after a cursor was repositioned. Forgets its lease, and wakes the pops that wait for its partition.
-    pub fn forget_cursor(&self, queue: QueueId, group: GroupId, partition: PartitionId) {
+    pub fn forget_cursor(&self, group: GroupId, partition: PartitionId) {
         self.ack.forget_lease(partition, group);
         self.ready.released(group, partition, Release::Redeliver);
-        self.ready.wake_waiting(queue, partition);
     }
 
     /// Discards all state about a deleted queue.

@@ -444,7 +444,7 @@ impl Peers {
                 self.inner.memory.ready.released(GroupId(group), PartitionId(partition), release);
             }
             Notification::Emptied(queues) => {
-                queues.into_iter().for_each(|queue| self.inner.memory.ready.wake_whole(QueueId(queue)));
+                self.inner.memory.ready.partitions_removed(&queues.into_iter().map(QueueId).collect::<Vec<_>>());
             }
             Notification::Configured(name) => {
                 let name = QueueName::from(name);
@@ -464,8 +464,8 @@ impl Peers {
                 let ids: Vec<GroupId> = ids.into_iter().map(GroupId).collect();
                 self.inner.memory.forget_groups(&ids);
             }
-            Notification::CursorMoved(queue, group, partition) => {
-                self.inner.memory.forget_cursor(QueueId(queue), GroupId(group), PartitionId(partition));
+            Notification::CursorMoved(_, group, partition) => {
+                self.inner.memory.forget_cursor(GroupId(group), PartitionId(partition));
             }
             Notification::SwitchTurned(round) => self.inner.switch_rounds.add_request(from, round),
             Notification::SwitchesRead(asker, round) if asker == self.inner.id => {

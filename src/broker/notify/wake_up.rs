@@ -26,6 +26,7 @@ impl Peers {
         }
         let ready = &self.inner.memory.ready;
         ready.reconsider(queue.id);
+        ready.wake_whole(queue.id);
         for group in ready.groups().into_iter().filter(|group| group.queue == queue.id) {
             ready.rescan(&group).await?;
         }

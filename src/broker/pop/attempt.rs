@@ -4,19 +4,21 @@
 //! [`PopPath::attempt`] contains the common case. The rare cases are in `detours.rs`. Their futures are boxed so that
 //! they do not enlarge the future of every pop.
 
+use std::time::Duration;
+
 use super::call::PopCall;
 use super::claim::{self, Budget, Claimer, Claims};
 use super::hand_over::{self, HandedLease};
 use super::response::Served;
 use super::source::Source;
 use super::unordered::conflation_refused;
-use super::{Attempt, EmptyPoll, PopPath, PopRequest, Popped, Scope};
+use super::{Attempt, EmptyPoll, PopPath, PopRequest, Popped, Scope, Sizes};
 use crate::broker::catalog::groups::Policy;
 use crate::broker::catalog::queues::{self, Queue};
 use crate::broker::error::BrokerResult;
 use crate::broker::ready::WakeKey;
 use crate::ids::{GroupId, LeaseId};
-use crate::store::catalog::groups::{GroupRow, Registration};
+use crate::store::catalog::groups::Registration;
 
 impl PopPath {
     pub(super) async fn attempt(
@@ -31,12 +33,14 @@ impl PopPath {
             Scope::Queue(name) => (name, None),
             Scope::Partition(name, partition) => (name, Some(partition)),
         };
+        let removals = self.ready.removals();
         let queue = match self.queues.cached_named(name.borrow()) {
             Some(queue) => Some(queue),
             // Only the first attempt may create the queue, so that a waiting pop does not re-create a deleted queue.
             None => Box::pin(self.read_queue(request, name, is_first && partition.is_none())).await?,
         };
         let Some(mut queue) = queue else {
+            call.has_missed_queue = true;
             let policy = Policy { conflation: request.conflation == Some(true), conflict: false };
             let keys = vec![WakeKey::Queue(name.clone())];
             return Ok(Attempt::Nothing(EmptyPoll { keys, policy, ..EmptyPoll::default() }));
@@ -49,28 +53,38 @@ impl PopPath {
             return Ok(Attempt::StaleCache);
         };
         call.registered_on = Some(queue.id);
-        if let Some(partition) = partition {
-            return Box::pin(self.attempt_partition(request, queue, row, partition)).await;
-        }
 
         let mut policy = Policy::default();
         policy.add(request.conflation, row.conflation);
-        let group = self.ready.group(queue.id, row.id);
         if queue.is_paused_for(&request.group) {
             // Delivery is paused, so wait only for queue-wide events such as a resume. Waiting on the consumer group
             // would wake this pop for every partition that has messages.
-            let keys = vec![WakeKey::Whole(queue.id), WakeKey::Member(row.id)];
+            let keys = vec![WakeKey::Options(queue.id), WakeKey::Member(row.id)];
             let again_after = Some(claim::PAUSED_POLL_INTERVAL);
             return Ok(Attempt::Nothing(EmptyPoll { keys, again_after, policy, ..EmptyPoll::default() }));
         }
-        let sizes = if row.conflation {
+        let group = if let Some(name) = partition {
+            let Some(id) = Box::pin(self.store.find_partition(queue.id, name)).await? else {
+                let keys =
+                    vec![WakeKey::Partition(queue.id, name.clone()), WakeKey::Whole(queue.id), WakeKey::Member(row.id)];
+                return Ok(Attempt::Nothing(EmptyPoll { keys, policy, ..EmptyPoll::default() }));
+            };
+            self.ready.partition(queue.id, row.id, id, is_first)
+        } else {
+            self.ready.group(queue.id, row.id)
+        };
+        let is_named = partition.is_some();
+        let again_after = (is_named && self.ready.removals() != removals).then_some(Duration::ZERO);
+        let sizes = if is_named {
+            Sizes { partitions: Some(1), ..request.sizes }
+        } else if row.conflation {
             request.sizes
         } else if !queue.options.ordered {
             self.autopilot.unordered_sizes(request, &group).unwrap_or(request.sizes)
         } else {
             self.autopilot.sizes(request, &group)
         };
-        if queue.options.min_pop_wait_time > 0 {
+        if queue.options.min_pop_wait_time > 0 && !is_named {
             if !row.conflation {
                 Box::pin(self.wait_for_more(request, sizes, &queue, &group, call.deadline)).await?;
             }
@@ -90,7 +104,7 @@ impl PopPath {
             if queue.is_plain_for(&request.group) {
                 claimer.claim_ready(&queue, &group, &mut budget, &mut auto, &mut claims).await?;
             } else {
-                let source = Source { request, queue: &queue, group: &group, partition: None };
+                let source = Source { request, queue: &queue, group: &group };
                 Box::pin(self.claim_within_limits(source, &claimer, &mut budget, &mut auto, &mut claims)).await?;
             }
         }
@@ -98,54 +112,15 @@ impl PopPath {
         let gone = claims.gone;
         Ok(match (self.serve(request, claims, auto, worker).await?, gone) {
             (Served::Messages(answer), _) => {
-                let chosen = if row.conflation { None } else { self.autopilot.chosen(request, sizes, &group) };
+                let chosen =
+                    if row.conflation || is_named { None } else { self.autopilot.chosen(request, sizes, &group) };
                 Attempt::Served(Popped { delivery: Some(answer), policy, chosen })
             }
             (Served::Skipped, _) => Attempt::Skipped(policy),
             (Served::Nothing, Some(group)) => self.forget_group(group),
             (Served::Nothing, None) => {
-                let terms = hand_over::terms(request, &queue, &row, sizes, is_paced);
-                Attempt::Nothing(EmptyPoll { groups: vec![group], terms, policy, ..EmptyPoll::default() })
-            }
-        })
-    }
-
-    async fn attempt_partition(
-        &self,
-        request: &PopRequest,
-        queue: Queue,
-        row: GroupRow,
-        name: &str,
-    ) -> BrokerResult<Attempt> {
-        let mut policy = Policy::default();
-        policy.add(request.conflation, row.conflation);
-        let Some(partition) = self.store.find_partition(queue.id, name).await? else {
-            let keys =
-                vec![WakeKey::Partition(queue.id, name.to_owned()), WakeKey::Whole(queue.id), WakeKey::Member(row.id)];
-            return Ok(Attempt::Nothing(EmptyPoll { keys, policy, ..EmptyPoll::default() }));
-        };
-        let group = row.id;
-        let (_permit, mut auto) = self.begin(request, &queue).await?;
-        let claimer = self.claimer(request, &queue, None, row.conflation);
-        let mut budget = Budget { messages: request.sizes.batch, partitions: 1 };
-        let mut claims = Claims::default();
-        let again_after = if queue.is_plain_for(&request.group) {
-            claimer.claim_partition(&queue, group, partition, &mut budget, &mut auto, &mut claims).await?
-        } else {
-            let group = &self.ready.group_without_scan(queue.id, group);
-            let source = Source { request, queue: &queue, group, partition: Some(partition) };
-            Box::pin(self.claim_within_limits(source, &claimer, &mut budget, &mut auto, &mut claims)).await?
-        };
-        let gone = claims.gone;
-        Ok(match (self.serve(request, claims, auto, None).await?, gone) {
-            (Served::Messages(delivery), _) => {
-                Attempt::Served(Popped { delivery: Some(delivery), policy, chosen: None })
-            }
-            (Served::Skipped, _) => Attempt::Skipped(policy),
-            (Served::Nothing, Some(group)) => self.forget_group(group),
-            (Served::Nothing, None) => {
-                let keys = vec![WakeKey::Known(partition), WakeKey::Whole(queue.id), WakeKey::Member(row.id)];
-                Attempt::Nothing(EmptyPoll { keys, again_after, policy, ..EmptyPoll::default() })
+                let terms = if is_named { None } else { hand_over::terms(request, &queue, &row, sizes, is_paced) };
+                Attempt::Nothing(EmptyPoll { groups: vec![group], terms, again_after, policy, ..EmptyPoll::default() })
             }
         })
     }

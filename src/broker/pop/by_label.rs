@@ -51,7 +51,7 @@ impl PopPath {
             }
             let mut budget = Budget { messages, partitions: sizes.width(conflating) - taken };
             let claimer = self.claimer(request, &queue, worker, conflating);
-            let source = Source { request, queue: &queue, group: &group, partition: None };
+            let source = Source { request, queue: &queue, group: &group };
             let claimed = self.claim_within_limits(source, &claimer, &mut budget, &mut auto, &mut claims).await;
             group.settle_listing(&feed);
             claimed?;

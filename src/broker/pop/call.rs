@@ -21,6 +21,8 @@ pub struct PopCall {
     pub(super) tenant_slot: Option<LongPollSlot>,
     /// The id that the queue had in this pop's previous attempt. If it changes, the queue was deleted and re-created.
     pub(super) registered_on: Option<QueueId>,
+    /// Whether an attempt of this pop has found that its queue does not exist.
+    pub(super) has_missed_queue: bool,
     has_polled: bool,
     waiting: Option<Waiting>,
 }
@@ -37,7 +39,15 @@ impl PopCall {
     /// Starts a pop. Its timeout runs from now.
     pub fn new(request: PopRequest) -> PopCall {
         let deadline = Instant::now() + request.timeout.min(TIMEOUT_MAX);
-        PopCall { request, deadline, tenant_slot: None, registered_on: None, has_polled: false, waiting: None }
+        PopCall {
+            request,
+            deadline,
+            tenant_slot: None,
+            registered_on: None,
+            has_missed_queue: false,
+            has_polled: false,
+            waiting: None,
+        }
     }
 
     /// Waits until the pop should poll again: it was woken, its deadline has passed, or the broker is stopping. Returns

@@ -44,8 +44,6 @@ pub(super) const PAUSED_POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// How long a pop waits before it retries a partition whose next message has reached `maxDeliveries` but could not be
 /// dead-lettered.
 const EXHAUSTED_RETRY: Duration = Duration::from_secs(1);
-/// How often a long poll of one named partition checks whether its suspect may be leased.
-const SUSPECT_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The number of messages and partitions that a pop may still take.
 #[derive(Clone, Copy, Debug)]
@@ -199,37 +197,6 @@ impl<'a> Claimer<'a> {
             }
         }
         Ok(())
-    }
-
-    /// Tries to lease one named partition. If it is already leased or delayed, returns how long to wait before a retry.
-    pub async fn claim_partition(
-        &self,
-        queue: &Queue,
-        group: GroupId,
-        partition: PartitionId,
-        budget: &mut Budget,
-        auto: &mut Option<AutoAckTx>,
-        claims: &mut Claims<'a>,
-    ) -> BrokerResult<Option<Duration>> {
-        let mut wait = None;
-        let (outcomes, leases) = self.claim(queue, group, &[partition], *budget, auto, claims).await?;
-        claims.leases.add(leases);
-        for (_, outcome) in outcomes {
-            match outcome {
-                ClaimOutcome::Claimed(claimed, _) => {
-                    let span = self.span(queue, group, claimed);
-                    budget.spend(&span);
-                    claims.spans.push(span);
-                }
-                ClaimOutcome::NotYet(_) if queue.paused_at.is_some() => wait = Some(PAUSED_POLL_INTERVAL),
-                ClaimOutcome::NotYet(duration) => wait = Some(duration),
-                ClaimOutcome::Exhausted(_) => wait = Some(EXHAUSTED_RETRY),
-                ClaimOutcome::SuspectNext | ClaimOutcome::SuspectBlocked => wait = Some(SUSPECT_POLL_INTERVAL),
-                ClaimOutcome::NoCursor => claims.gone = Some(group),
-                _ => {}
-            }
-        }
-        Ok(wait)
     }
 
     /// Leases the partitions, and skips any messages that have reached `maxDeliveries`. If messages were skipped and

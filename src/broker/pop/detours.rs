@@ -42,11 +42,12 @@ impl PopPath {
         Ok(self.queues.find_or_create(name.tenant, &[&name.name]).await?.remove(&name.name))
     }
 
-    /// Like [`PopPath::wanted`], except for a queue that was deleted and re-created while the pop waited. The group
+    /// Like [`PopPath::wanted`], except for a queue that was created or re-created while the pop waited. The group
     /// then starts at the new queue's first message, so that it misses nothing that was pushed meanwhile.
     pub(super) fn wanted_on(&self, call: &PopCall, queue: &Queue) -> Registration {
         let mut wanted = self.wanted(&call.request);
-        if wanted.start == StartAt::End && call.registered_on.is_some_and(|earlier| earlier != queue.id) {
+        let is_new = call.registered_on.map_or(call.has_missed_queue, |earlier| earlier != queue.id);
+        if wanted.start == StartAt::End && is_new {
             wanted.start = StartAt::Timestamp(queue.created_at - CLOCK_STEP);
         }
         wanted

@@ -19,7 +19,6 @@ const FULL_POLL_INTERVAL: Duration = Duration::from_millis(250);
 const RATE_WAIT_MIN: Duration = Duration::from_millis(20);
 
 impl PopPath {
-    /// Returns when a pop of a named partition should try again.
     pub(super) async fn claim_within_limits<'a>(
         &self,
         source: Source<'_>,
@@ -27,11 +26,11 @@ impl PopPath {
         budget: &mut Budget,
         auto: &mut Option<AutoAckTx>,
         claims: &mut Claims<'a>,
-    ) -> BrokerResult<Option<Duration>> {
-        let Source { request, queue, group, partition } = source;
+    ) -> BrokerResult<()> {
+        let Source { request, queue, group } = source;
         let wait = |duration| {
             self.ready.close_gate(group, duration);
-            Ok(Some(duration))
+            Ok(())
         };
         if queue.is_paused_for(&request.group) {
             return wait(PAUSED_POLL_INTERVAL);
@@ -41,9 +40,9 @@ impl PopPath {
         }
         // This broker's pops take turns, so that they do not compete for the same allowance.
         let _turn = with_lock_timeout(self.limited_groups.acquire(group.id)).await?;
-        if partition.is_none() && self.ready.first_ready(group, 1).await?.is_empty() {
+        if self.ready.first_ready(group, 1).await?.is_empty() {
             claims.gone = claims.gone.or(group.is_gone().then_some(group.id));
-            return Ok(None);
+            return Ok(());
         }
         let allowance = self.store.spend_allowance(group.id, &queue.options, &[], 0).await?;
         let mut allowed = *budget;
@@ -62,10 +61,10 @@ impl PopPath {
             *counted = slots.min(*counted);
         }
         let earlier = claims.spans.len();
-        let again_after = self.claim_from(source, claimer, &mut allowed, auto, claims).await?;
+        self.claim_from(source, claimer, &mut allowed, auto, claims).await?;
         let spans = claims.spans.get(earlier..).unwrap_or_default();
         if spans.is_empty() {
-            return Ok(again_after);
+            return Ok(());
         }
         spans.iter().for_each(|span| budget.spend(span));
         let leases: Vec<_> = spans.iter().map(|span| (span.claimed.partition, span.claimed.worker)).collect();
@@ -77,7 +76,7 @@ impl PopPath {
         }
         // The gate woke only this pop, and the allowance may have room for another.
         group.pass_on();
-        Ok(again_after)
+        Ok(())
     }
 
     async fn claim_from<'a>(
@@ -87,14 +86,11 @@ impl PopPath {
         budget: &mut Budget,
         auto: &mut Option<AutoAckTx>,
         claims: &mut Claims<'a>,
-    ) -> BrokerResult<Option<Duration>> {
-        let Source { queue, group, .. } = source;
-        match source.partition {
-            _ if !queue.options.ordered => self.take_unordered(source, claimer, budget, claims).await,
-            Some(partition) => {
-                Box::pin(claimer.claim_partition(queue, group.id, partition, budget, auto, claims)).await
-            }
-            None => Box::pin(claimer.claim_ready(queue, group, budget, auto, claims)).await.map(|()| None),
+    ) -> BrokerResult<()> {
+        if source.queue.options.ordered {
+            Box::pin(claimer.claim_ready(source.queue, source.group, budget, auto, claims)).await
+        } else {
+            self.take_unordered(source, claimer, budget, claims).await
         }
     }
 }

@@ -153,11 +153,6 @@ const GONE_MAX: usize = 8;
 /// it found no messages.
 const SKIPPING_MAX: Duration = Duration::from_secs(5);
 
-/// A pop that waits for a lease or delay to end polls again after this long, in case it ends early and unannounced. The
-/// interval grows with the number of waiting pops, which bounds the rate of these polls.
-const RECHECK_MIN: Duration = Duration::from_secs(5);
-const RECHECK_PER_POP: Duration = Duration::from_millis(5);
-
 impl PopPath {
     /// Calls [`PopPath::advance`], and counts the pop in the metrics and statistics once it has finished.
     pub async fn pop(&self, call: &mut PopCall) -> BrokerResult<Option<Popped>> {
@@ -236,8 +231,6 @@ impl PopPath {
                     PollResult::Empty(again) => again_after = again.again_after,
                 }
             }
-            let recheck = RECHECK_MIN.max(RECHECK_PER_POP * u32::try_from(self.parking.parked()).unwrap_or(u32::MAX));
-            let again_after = again_after.map(|wait| wait.min(recheck));
             call.park(ParkedPop::new(parked, &self.lease_returns), empty.policy, again_after, self.stop.clone());
             return Ok(None);
         }

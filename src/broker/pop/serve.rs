@@ -108,7 +108,7 @@ impl PopPath {
         }
         claims.settle();
         for part in delivered.iter().filter(|d| d.shrunk().is_some()) {
-            self.ready.mark(part.span.queue.id, part.span.claimed.partition);
+            self.ready.mark_for(part.span.group, part.span.claimed.partition);
         }
         Ok(())
     }

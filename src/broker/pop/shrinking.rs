@@ -21,7 +21,7 @@ impl PopPath {
                 let (partition, worker) = part.lease();
                 self.store.shrink_lease(part.span.group, partition, worker, end).await?;
                 // Record that the partition has more messages, so that they are offered as soon as the lease ends.
-                self.ready.mark(part.span.queue.id, partition);
+                self.ready.mark_for(part.span.group, partition);
             }
         }
         Ok(())

@@ -70,7 +70,7 @@ impl Skipping {
                 has_changed = true;
                 if claimed.is_leased {
                     self.store.shrink_lease(part.span.group, claimed.partition, claimed.worker, claimed.last).await?;
-                    self.ready.mark(part.span.queue.id, claimed.partition);
+                    self.ready.mark_for(part.span.group, claimed.partition);
                     self.store.expect_group_replays(&[(claimed.partition, start)]).await?;
                     self.wake();
                 }

@@ -30,18 +30,20 @@ pub(super) fn conflation_refused(queue: &Queue) -> BrokerError {
 }
 
 impl PopPath {
-    /// Leases messages, and returns when a pop of a named partition should try again.
     pub(super) async fn take_unordered(
         &self,
-        Source { request, queue, group, partition }: Source<'_>,
+        Source { request, queue, group }: Source<'_>,
         claimer: &Claimer<'_>,
         budget: &mut Budget,
         claims: &mut Claims<'_>,
-    ) -> BrokerResult<Option<Duration>> {
+    ) -> BrokerResult<()> {
         if claimer.conflating {
             return Err(conflation_refused(queue));
         }
-        let chosen = self.autopilot.unordered_sizes(request, group);
+        // The pace of a group's acks is recorded in its state for the whole queue.
+        let needs_whole = group.partition.is_some() && request.delegated.unordered_batch;
+        let whole = needs_whole.then(|| self.ready.group_without_scan(queue.id, group.id));
+        let chosen = self.autopilot.unordered_sizes(request, whole.as_ref().unwrap_or(group));
         let lease = claims.spans.first().map(|span| span.claimed.worker);
         let demand = Demand {
             lease: lease.unwrap_or_else(|| self.store.ids().unordered_lease().paced_if(chosen.is_some())),
@@ -52,12 +54,11 @@ impl PopPath {
             is_empty: lease.is_none(),
         };
         let took = loop {
-            let is_scanned = partition.is_some() || group.is_scanned();
+            let is_scanned = group.is_scanned();
             if !is_scanned {
                 Box::pin(self.ready.first_ready(group, 1)).await?;
             }
-            let take =
-                Take { queue: queue.clone(), group: group.clone(), partition, demand, is_shared: chosen.is_some() };
+            let take = Take { queue: queue.clone(), group: group.clone(), demand, is_shared: chosen.is_some() };
             let took = self.takes.take(take).await?;
             if is_scanned || took.is_stale || !took.ranges.is_empty() || !demand.is_empty {
                 break took;
@@ -77,7 +78,7 @@ impl PopPath {
                 budget.messages = 0;
             }
         }
-        Ok(took.again_after)
+        Ok(())
     }
 
     /// Reads the leased messages and builds the delivery.

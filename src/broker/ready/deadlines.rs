@@ -23,7 +23,10 @@ impl ReadyIndex {
             tokio::select! {
                 () = tokio::time::sleep_until(next.unwrap_or_else(|| Instant::now() + CHECK_INTERVAL).into()) => {}
                 () = self.inner.earlier_deadline.notified() => {}
-                _ = ticks.tick() => self.wake_stalled_pops(),
+                _ = ticks.tick() => {
+                    self.trim_named();
+                    self.wake_stalled_pops();
+                }
             }
         }
     }
@@ -44,10 +47,9 @@ impl ReadyIndex {
                 due.extend(deadlines.pop_first());
             }
         }
-        for (_, group, partition) in due {
-            if let Some(group) = self.inner.groups.get(group) {
+        for (_, key, partition) in due {
+            if let Some(group) = self.find(key) {
                 group.state().due(partition, now);
-                self.wake_waiting(group.queue, partition);
             }
         }
     }

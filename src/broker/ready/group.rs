@@ -136,6 +136,20 @@ impl GroupState {
         None
     }
 
+    /// Lets the calling pop try a partition even if it seems empty or held back, unless another pop is trying it now.
+    /// No waiting pop is woken.
+    pub(super) fn offer(&mut self, partition: PartitionId) -> Option<Deadline> {
+        self.is_gated = false;
+        let change = match self.entries.get(&partition) {
+            Some(Entry::Taken { .. }) => return None,
+            Some(Entry::Waiting { until, .. }) => Some(Deadline::Clear(*until)),
+            None => None,
+        };
+        self.entries.remove(&partition);
+        self.queue.push(partition);
+        change
+    }
+
     /// Returns up to `count` partitions for a pop to try, longest waiting first, and hides them from other pops.
     pub fn take(&mut self, count: usize) -> Vec<PartitionId> {
         let mut taken = Vec::new();

@@ -31,7 +31,8 @@
 //!
 //! - A pop of a whole queue waits in its group's list. Each partition that becomes ready wakes one pop.
 //! - A pop that selects queues by their `namespace` or `task` option waits in a [`label_feed::Feed`].
-//! - A pop of one partition, or of a missing queue, waits under a [`WakeKey`]. It claims directly and takes no candidates.
+//! - A pop of one partition waits in a `ReadyGroup` that tracks only that partition ([`named`]).
+//! - A pop whose queue or partition does not exist, or whose group is paused, waits under a [`WakeKey`].
 //!
 //! A push can also lease its messages directly to a waiting pop of a whole queue ([`hand_over`]).
 //!
@@ -41,13 +42,15 @@
 //! [`gathering`] implements `minPopWaitTime`, and [`width`] chooses how many partitions an `autopilot` pop takes.
 
 mod deadlines;
+mod events;
 mod feeds;
 mod gate;
 pub mod gathering;
 pub mod group;
 pub mod hand_over;
 pub mod label_feed;
-mod new_partitions;
+mod named;
+mod new_names;
 pub mod pace;
 pub mod parking;
 mod popped;
@@ -65,18 +68,18 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::{Mutex, MutexGuard, RwLock};
 use tokio::sync::Notify;
 
 use crate::broker::catalog::queues::{Queue, QueueDirectory};
 use crate::broker::concurrency::lock_timeout::with_lock_timeout;
 use crate::broker::error::BrokerResult;
-use crate::broker::messages::appended::Appended;
 use crate::ids::{GroupId, PartitionId, QueueId};
 use crate::store::Store;
 use crate::store::messages::partition_pages::Unscanned;
-use group::{Deadline, GroupState, Release};
-use new_partitions::NewPartitions;
+use group::{Deadline, GroupState};
+use named::NamedPartitions;
+use new_names::NewNames;
 use popped::PoppedGroups;
 pub use taken::Taken;
 use waking::WaitLists;
@@ -96,6 +99,9 @@ const HOLD_CHECKS_MAX: u32 = 1000;
 /// A single broker waits this many times longer. It misses the end of a lease only if a commit's outcome was unknown.
 const SINGLE_BROKER_FACTOR: u32 = 5;
 
+/// Identifies a [`ReadyGroup`] by its fields `id` and `partition`.
+type StateKey = (GroupId, Option<PartitionId>);
+
 /// The in-memory index of partitions that may have messages. Clones share the same state.
 #[derive(Clone, Debug)]
 pub struct ReadyIndex {
@@ -107,11 +113,13 @@ struct Inner {
     store: Store,
     queues: QueueDirectory,
     groups: PoppedGroups,
+    named: RwLock<NamedPartitions>,
+    removals: AtomicU64,
     /// Whether other brokers serve this database, and can therefore end leases.
     has_peers: AtomicBool,
     keyed: WaitLists,
-    new_partitions: Mutex<NewPartitions>,
-    deadlines: Mutex<BTreeSet<(Instant, GroupId, PartitionId)>>,
+    new_names: Mutex<NewNames>,
+    deadlines: Mutex<BTreeSet<(Instant, StateKey, PartitionId)>>,
     earlier_deadline: Notify,
     epoch: Instant,
 }
@@ -121,6 +129,8 @@ struct Inner {
 pub struct ReadyGroup {
     pub id: GroupId,
     pub queue: QueueId,
+    /// The only partition that is tracked, if this state serves the pops that name it.
+    pub partition: Option<PartitionId>,
     state: Mutex<GroupState>,
     /// The part of the queue that the initial search for partitions with messages has not read yet.
     unscanned: tokio::sync::Mutex<Unscanned>,
@@ -142,9 +152,11 @@ impl ReadyIndex {
                 store,
                 queues,
                 groups: PoppedGroups::default(),
+                named: RwLock::default(),
+                removals: AtomicU64::default(),
                 has_peers: AtomicBool::default(),
                 keyed: WaitLists::default(),
-                new_partitions: Mutex::default(),
+                new_names: Mutex::default(),
                 deadlines: Mutex::default(),
                 earlier_deadline: Notify::new(),
                 epoch: Instant::now(),
@@ -248,6 +260,10 @@ impl ReadyIndex {
     /// Searches the group's queue again for partitions with messages, in case notifications were lost. Returns the
     /// number of partitions read. Pops are still served during the search.
     pub async fn rescan(&self, group: &Arc<ReadyGroup>) -> BrokerResult<u64> {
+        if let Some(partition) = group.partition {
+            self.mark_all(group, &[partition]);
+            return Ok(1);
+        }
         let (mut unscanned, mut scanned) = (Unscanned::default(), 0);
         loop {
             let page = self.inner.store.page_partitions(group.queue, group.id, &unscanned, SEED_PAGE).await?;
@@ -308,88 +324,6 @@ impl ReadyIndex {
         self.inner.keyed.wake_all_keys();
     }
 
-    /// Records that new messages were committed to these partitions, and wakes the pops that wait for them.
-    pub fn appended(&self, appended: &[Appended]) {
-        self.appended_except(appended, &[]);
-    }
-
-    /// Like [`ReadyIndex::appended`], but skips each (partition, group) in `handed_over`, which must be sorted. For
-    /// those, the push has already leased the messages to a waiting pop.
-    pub fn appended_except(&self, appended: &[Appended], handed_over: &[(PartitionId, GroupId)]) {
-        for append in appended {
-            self.mark_except(append.queue, append.partition, handed_over);
-            self.wake_waiting(append.queue, append.partition);
-        }
-    }
-
-    /// Records that a partition may have messages for every consumer group of its queue.
-    pub fn mark(&self, queue: QueueId, partition: PartitionId) {
-        self.mark_except(queue, partition, &[]);
-    }
-
-    fn mark_except(&self, queue: QueueId, partition: PartitionId, handed_over: &[(PartitionId, GroupId)]) {
-        for group in self.inner.groups.of_queue(queue) {
-            if handed_over.binary_search(&(partition, group.id)).is_err() {
-                let deadline = group.state().mark(partition);
-                self.apply(&group, partition, deadline);
-            }
-        }
-    }
-
-    /// Records that a group's lease on a partition has ended, and wakes the pops that wait for it.
-    pub fn released(&self, group: GroupId, partition: PartitionId, release: Release) {
-        let group = self.inner.groups.get(group);
-        if let Some(group) = &group {
-            if matches!(release, Release::Finished(_)) {
-                group.pace().finished();
-            }
-            let release = match release {
-                Release::RedeliverAt(at) => Release::RedeliverAt(at.min(Instant::now() + self.hold_max())),
-                release => release,
-            };
-            let mut state = group.state();
-            // A blocked suspect goes first, or the released partition could take every turn.
-            let (unblocked, changes) = (state.unblock_one(), state.released(partition, release));
-            drop(state);
-            if let Some((partition, change)) = unblocked {
-                self.apply(group, partition, Some(change));
-            }
-            for change in changes {
-                self.apply(group, partition, change);
-            }
-        }
-        if !self.inner.keyed.is_empty() {
-            match group {
-                Some(group) => self.wake_waiting(group.queue, partition),
-                None => self.inner.keyed.wake_all(&WakeKey::Known(partition)),
-            }
-        }
-    }
-
-    /// Offers the queue's leased and delayed partitions to pops again, because the queue's options have changed.
-    pub fn reconsider(&self, queue: QueueId) {
-        for group in self.inner.groups.of_queue(queue) {
-            let dropped = group.state().reconsider();
-            let mut deadlines = self.inner.deadlines.lock();
-            for (partition, until) in dropped {
-                deadlines.remove(&(until, group.id, partition));
-            }
-        }
-        self.wake_whole(queue);
-    }
-
-    /// Stops tracking the consumer groups of a deleted queue, and wakes their pops so that they look up its name again.
-    pub fn forget_queue(&self, queue: QueueId) {
-        self.inner.groups.of_queue(queue).iter().for_each(|group| self.forget_group(group.id));
-        self.wake_whole(queue);
-    }
-
-    /// Stops tracking a consumer group, and wakes its waiting pops.
-    pub fn forget_group(&self, id: GroupId) {
-        let Some(group) = self.inner.groups.remove(id) else { return };
-        self.close(&group);
-    }
-
     fn close(&self, group: &ReadyGroup) {
         let mut state = group.state();
         let held: Vec<_> = state.deadlines().collect();
@@ -397,17 +331,27 @@ impl ReadyIndex {
         drop(state);
         let mut deadlines = self.inner.deadlines.lock();
         for (partition, until) in held {
-            deadlines.remove(&(until, group.id, partition));
+            deadlines.remove(&(until, group.key(), partition));
         }
     }
 
+    /// Returns all states, including those of named partitions.
     pub fn groups(&self) -> Vec<Arc<ReadyGroup>> {
-        self.inner.groups.all()
+        let mut all = self.inner.groups.all();
+        all.extend(self.inner.named.read().all());
+        all
+    }
+
+    fn find(&self, (group, partition): StateKey) -> Option<Arc<ReadyGroup>> {
+        match partition {
+            Some(partition) => self.inner.named.read().get(group, partition),
+            None => self.inner.groups.get(group),
+        }
     }
 
     /// Returns the numbers of tracked partitions, consumer groups, and timers for leased or delayed partitions.
     pub fn size(&self) -> (usize, usize, usize) {
-        let groups = self.groups();
+        let groups = self.inner.groups.all();
         (groups.iter().map(|group| group.state().size().0).sum(), groups.len(), self.inner.deadlines.lock().len())
     }
 
@@ -417,7 +361,8 @@ impl ReadyIndex {
         let is_idle = |group: &Arc<ReadyGroup>| {
             now.saturating_sub(group.used_seconds.load(Ordering::Relaxed)) > GROUP_IDLE.as_secs()
         };
-        let idle: Vec<GroupId> = self.groups().iter().filter(|group| is_idle(group)).map(|group| group.id).collect();
+        let idle: Vec<GroupId> =
+            self.inner.groups.all().iter().filter(|group| is_idle(group)).map(|group| group.id).collect();
         for id in idle {
             // Keep a group while any running or waiting pop holds a reference to it.
             if let Some(group) = self.inner.groups.remove_unused(id) {
@@ -430,14 +375,14 @@ impl ReadyIndex {
         match change {
             None => {}
             Some(Deadline::Clear(at)) => {
-                self.inner.deadlines.lock().remove(&(at, group.id, partition));
+                self.inner.deadlines.lock().remove(&(at, group.key(), partition));
             }
             Some(Deadline::Set(at)) => {
                 let mut deadlines = self.inner.deadlines.lock();
-                deadlines.insert((at, group.id, partition));
+                deadlines.insert((at, group.key(), partition));
                 // Wake the timer task only if this deadline is the earliest and is near. The task wakes periodically
                 // anyway, and finds later deadlines then.
-                if deadlines.first().is_some_and(|(_, g, p)| (*g, *p) == (group.id, partition))
+                if deadlines.first().is_some_and(|(_, g, p)| (*g, *p) == (group.key(), partition))
                     && at < Instant::now() + 2 * deadlines::CHECK_INTERVAL
                 {
                     self.inner.earlier_deadline.notify_one();
@@ -464,6 +409,7 @@ impl ReadyGroup {
         ReadyGroup {
             id,
             queue,
+            partition: None,
             state: Mutex::default(),
             unscanned: tokio::sync::Mutex::default(),
             seeded: AtomicBool::new(false),
@@ -488,6 +434,10 @@ impl ReadyGroup {
     /// Locks the controller that chooses how many partitions each pop reads. `None` until a pop sends `autopilot=true`.
     pub fn width(&self) -> MutexGuard<'_, Option<Box<GroupWidth>>> {
         self.width.lock()
+    }
+
+    fn key(&self) -> StateKey {
+        (self.id, self.partition)
     }
 
     fn state(&self) -> MutexGuard<'_, GroupState> {

@@ -172,8 +172,11 @@ impl ReadyRescans {
     async fn scan(&self, everything: bool, queues: &BTreeSet<QueueId>) -> BrokerResult<Scanned> {
         let ready = &self.inner.ready;
         counter!(names::READY_WALKS).increment(1);
-        // The scan below does not wake pops that wait for one partition or for a missing queue, so wake them here.
-        ready.keyed().wake_all_keys();
+        // The scan below does not wake pops that wait for a missing partition or queue, so wake them here.
+        if everything {
+            ready.keyed().wake_all_keys();
+        }
+        queues.iter().for_each(|queue| ready.wake_whole(*queue));
         let groups: Vec<Arc<ReadyGroup>> =
             ready.groups().into_iter().filter(|group| everything || queues.contains(&group.queue)).collect();
         let mut scans = stream::iter(groups).map(|group| async move { ready.rescan(&group).await });

@@ -1,7 +1,8 @@
 //! Tests, without a database, how the broker tracks the partitions that may have messages.
 
-use super::group::Readiness;
+use super::group::{Readiness, Release};
 use super::waiter::Waiter;
+use crate::broker::messages::appended::Appended;
 use crate::broker::ready::*;
 use crate::ids::{QueueName, TenantId};
 
@@ -111,7 +112,7 @@ async fn the_rate_of_checks_of_held_partitions_is_bounded() {
     let (index, _) = hold_during(|index| {
         index.set_peers(true);
         let far = Instant::now() + HOUR;
-        index.inner.deadlines.lock().extend((0..30_000).map(|n| (far, GROUP, PartitionId(100 + n))));
+        index.inner.deadlines.lock().extend((0..30_000).map(|n| (far, (GROUP, None), PartitionId(100 + n))));
     })
     .await;
     let first =
@@ -129,11 +130,46 @@ async fn partitions_read_for_a_dropped_group_are_ignored() {
 }
 
 #[tokio::test]
-async fn a_message_in_a_queue_that_was_never_used_here_concerns_only_who_waits_for_a_new_one() {
+async fn pops_of_missing_queues_are_all_woken_only_if_the_name_of_a_new_queue_cannot_be_read() {
     let index = index();
     let (new, other) = (Waiter::new(), Waiter::new());
     index.keyed().park(WakeKey::Queue(named("new").to_owned()), &new);
     index.keyed().park(WakeKey::Known(P), &other);
     index.appended(&[Appended { queue: QUEUE, partition: PartitionId(4), is_new: false }]);
-    assert!(new.was_woken() && !other.was_woken());
+    assert!(!new.was_woken());
+    assert!(tokio::time::timeout(Duration::from_secs(20), new.woken()).await.is_ok());
+    assert!(!other.was_woken());
+}
+
+#[tokio::test]
+async fn an_event_in_a_named_partition_wakes_one_pop_of_each_group_that_it_concerns() {
+    let index = index();
+    let queue = queue_of(&index);
+    let waiters = [(GROUP, P), (GROUP, P), (GroupId(9), P), (GROUP, PartitionId(9))].map(|(group, partition)| {
+        let (state, waiter) = (index.partition(QUEUE, group, partition, true), Waiter::new());
+        index.take_listed(&queue, &state, 1).settle(partition, Readiness::Empty);
+        state.park(&waiter);
+        waiter
+    });
+    let woken = || waiters.each_ref().map(|waiter| waiter.was_woken());
+    index.reconsider(QUEUE);
+    index.released(GROUP, P, Release::Redeliver);
+    assert_eq!(woken(), [true, false, false, false]);
+    index.mark(QUEUE, P);
+    assert_eq!(woken(), [true, false, true, false]);
+    index.forget_queue(QUEUE);
+    assert_eq!(woken(), [true; 4]);
+}
+
+#[tokio::test]
+async fn the_state_of_a_named_partition_lasts_as_long_as_its_pops() {
+    let index = index();
+    let state = index.partition(QUEUE, GROUP, P, true);
+    let hold = Readiness::Hold { until: Instant::now() + HOUR, more: true, eager: false, lease: None };
+    index.take_listed(&queue_of(&index), &state, 1).settle(P, hold);
+    index.trim_named();
+    assert_eq!((index.groups().len(), index.size().2), (1, 1));
+    drop(state);
+    index.trim_named();
+    assert_eq!((index.groups().len(), index.size().2), (0, 0));
 }

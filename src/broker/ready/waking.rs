@@ -66,19 +66,21 @@ impl WaitLists {
     }
 }
 
-/// An event that a long poll can wait for. It is used by pops of one named partition, and by pops whose queue is
-/// missing or paused.
+/// An event that a request can wait for. It is used by reads without a consumer group, and by pops whose queue or
+/// partition is missing or whose group is paused.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum WakeKey {
     /// A queue with this name is created or receives a message.
     Queue(QueueName),
     /// The partition with this name, which does not exist yet, receives its first message.
     Partition(QueueId, String),
-    /// A new message or a released lease in this existing partition.
+    /// A new message in this existing partition.
     Known(PartitionId),
-    /// The deletion of this queue, or a change to its options.
+    /// The deletion of this queue, or new messages in unknown partitions of it.
     Whole(QueueId),
-    /// No event. A pop that is not in its group's own wait list adds this key, to be counted as a waiting consumer.
+    /// The deletion of this queue, or a change to its options.
+    Options(QueueId),
+    /// The deletion of this group. The key also counts the pop as a waiting consumer of the group.
     Member(GroupId),
 }
 
@@ -86,21 +88,17 @@ impl ReadyIndex {
     /// In every consumer group, wakes one waiting pop per partition that may have messages. This limits the delay if a
     /// wake-up was lost. The cost is linear in the number of groups.
     pub(super) fn wake_stalled_pops(&self) {
-        self.inner.groups.each(|group| group.state().wake_for_ready());
+        self.groups().iter().for_each(|group| group.state().wake_for_ready());
     }
 
-    /// Wakes the pops that asked for this particular partition, or that waited for its queue to be created.
-    pub fn wake_waiting(&self, queue: QueueId, partition: PartitionId) {
+    /// Wakes the requests that wait under a key for new messages in this partition or its queue.
+    pub(super) fn wake_waiting(&self, queue: QueueId, partition: PartitionId) {
         let keyed = &self.inner.keyed;
         if keyed.is_empty() {
             return;
         }
         keyed.wake_all(&WakeKey::Known(partition));
-        match self.inner.queues.cached_name_or_load(queue) {
-            Some(name) => keyed.wake_all(&WakeKey::Queue(name)),
-            // The queue's name is not cached, so it could be any of the queues that pops are waiting for.
-            None => keyed.wake_where(|key| matches!(key, WakeKey::Queue(_))),
-        }
+        self.wake_by_queue_name(queue);
         // Some pops wait for a partition by name, so the name must be looked up. Those pops also wait for
         // `WakeKey::Whole`, so the lookup is unnecessary if that list is empty.
         if keyed.has(&WakeKey::Whole(queue)) {
@@ -108,9 +106,12 @@ impl ReadyIndex {
         }
     }
 
-    /// Wakes the pops that wait for the deletion or reconfiguration of this queue.
+    /// Wakes the requests that wait for this queue, or for any of its partitions, to be created.
     pub fn wake_whole(&self, queue: QueueId) {
-        self.inner.keyed.wake_all(&WakeKey::Whole(queue));
+        if !self.inner.keyed.is_empty() {
+            self.inner.keyed.wake_all(&WakeKey::Whole(queue));
+            self.wake_by_queue_name(queue);
+        }
     }
 
     /// Wakes the pops that wait for a queue with this name, after it was created or configured.
@@ -125,10 +126,10 @@ impl ReadyIndex {
         &self.inner.keyed
     }
 
-    /// Returns the numbers of waiting pops of all kinds. A group can be listed twice.
+    /// Returns the numbers of waiting pops of all kinds. A group can be listed several times.
     pub fn waiting_by_group(&self) -> Vec<(GroupId, usize)> {
-        let mut waiting: Vec<(GroupId, usize)> = Vec::new();
-        self.inner.groups.each(|group| waiting.push((group.id, group.state().waiting())));
+        let mut waiting: Vec<(GroupId, usize)> =
+            self.groups().iter().map(|group| (group.id, group.state().waiting())).collect();
         for list in &self.inner.keyed.lists {
             if let WakeKey::Member(group) = list.key() {
                 waiting.push((*group, list.value().len()));

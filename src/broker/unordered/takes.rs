@@ -4,7 +4,7 @@
 //! is therefore never hidden from one pop while another is leasing from it.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use futures_util::{StreamExt, stream};
 use indexmap::IndexMap;
@@ -38,8 +38,6 @@ const ROUNDS_MAX: u32 = 64;
 pub struct Take {
     pub queue: Queue,
     pub group: Arc<ReadyGroup>,
-    /// The partition that the pop has named.
-    pub partition: Option<PartitionId>,
     pub demand: Demand,
     /// Whether the broker chose the batch, and may reduce it to share a backlog with other consumers.
     pub is_shared: bool,
@@ -50,8 +48,6 @@ pub struct Take {
 pub struct Took {
     pub ranges: Vec<Claimed>,
     pub leases: Undelivered,
-    /// When a named partition may have messages again.
-    pub again_after: Option<Duration>,
     /// Whether the cached queue or group is outdated.
     pub is_stale: bool,
 }
@@ -109,7 +105,7 @@ impl Batch for Taker {
     async fn run(&self, (): &mut (), jobs: Vec<TakeJob>) -> Vec<TakeJob> {
         let mut by_source: IndexMap<_, Vec<TakeJob>> = IndexMap::new();
         for job in jobs.into_iter().filter(|job| !job.reply.is_closed()) {
-            by_source.entry((Arc::as_ptr(&job.take.group).addr(), job.take.partition)).or_default().push(job);
+            by_source.entry(Arc::as_ptr(&job.take.group).addr()).or_default().push(job);
         }
         let rounds: Vec<_> = by_source.into_values().map(|jobs| self.round(jobs)).collect();
         stream::iter(rounds).buffer_unordered(GROUPS_MAX).concat().await
@@ -119,9 +115,9 @@ impl Batch for Taker {
 impl Taker {
     /// Serves pops of one group with one statement. Returns those that got nothing, although more may be available.
     async fn round(&self, jobs: Vec<TakeJob>) -> Vec<TakeJob> {
-        let Some(Take { queue, group, partition, .. }) = jobs.last().map(|job| &job.take) else { return jobs };
-        let (queue, group, named) = (queue.clone(), group.clone(), *partition);
-        let (ready, waiting) = if named.is_some() { (1, 0) } else { group.supply_and_demand() };
+        let Some(Take { queue, group, .. }) = jobs.last().map(|job| &job.take) else { return jobs };
+        let (queue, group) = (queue.clone(), group.clone());
+        let (ready, waiting) = group.supply_and_demand();
         let consumers = jobs.len() + waiting;
         let share = |job: &TakeJob| match job.take.demand {
             demand if job.take.is_shared => Demand {
@@ -135,9 +131,9 @@ impl Taker {
         // Some candidates turn out to be empty, so a pop tries twice as many in each round.
         let wanted =
             |(job, demand): (&TakeJob, &Demand)| (demand.partitions.min(demand.messages) as usize) << job.rounds.min(8);
-        let count = if named.is_some() { 0 } else { jobs.iter().zip(&demands).map(wanted).sum() };
+        let count: usize = jobs.iter().zip(&demands).map(wanted).sum();
         let mut taken = self.ready.take_listed(&queue, &group, count.min(CANDIDATES_MAX));
-        let candidates: Vec<PartitionId> = taken.partitions().iter().copied().chain(named).collect();
+        let candidates: Vec<PartitionId> = taken.partitions().to_vec();
         let mut takings = match self.lease(&queue, &group, &candidates, &demands).await {
             Ok(takings) => takings,
             Err(error) => {
@@ -151,16 +147,11 @@ impl Taker {
             }
         };
         let backlog: i64 = takings.visits.iter().map(|visit| visit.backlog).sum();
-        if named.is_none() {
-            report(&mut taken, &takings);
-            // The ready index wakes one pop per partition, but one partition can keep many busy.
-            let batch = jobs.iter().map(|job| if job.take.is_shared { 1 } else { job.take.demand.messages }).max();
-            (1..(backlog / batch.unwrap_or(1).max(1)).min(waiting as i64)).for_each(|_| group.pass_on());
-        }
-        let has_more =
-            backlog > 0 || !takings.without_cursor.is_empty() || named.is_none() && group.supply_and_demand().0 > 0;
-        let again_after =
-            if has_more { Some(Duration::ZERO) } else { takings.visits.first().and_then(|visit| visit.wait) };
+        report(&mut taken, &takings);
+        // The ready index wakes one pop per partition, but one partition can keep many busy.
+        let batch = jobs.iter().map(|job| if job.take.is_shared { 1 } else { job.take.demand.messages }).max();
+        (1..(backlog / batch.unwrap_or(1).max(1)).min(waiting as i64)).for_each(|_| group.pass_on());
+        let has_more = backlog > 0 || !takings.without_cursor.is_empty() || group.supply_and_demand().0 > 0;
         let is_stale = takings.is_stale || group.is_gone();
         takings.leased.resize(jobs.len(), Vec::new());
         let mut unserved = Vec::new();
@@ -174,12 +165,7 @@ impl Taker {
             let mut leases: Vec<_> = ranges.iter().map(|range| (range.partition, group.id, range.worker)).collect();
             leases.dedup();
             // If the client has disconnected, dropping the result releases the leases.
-            let _ = job.reply.send(Ok(Took {
-                ranges,
-                leases: Undelivered::new(leases, &self.returns),
-                again_after,
-                is_stale,
-            }));
+            let _ = job.reply.send(Ok(Took { ranges, leases: Undelivered::new(leases, &self.returns), is_stale }));
         }
         unserved
     }

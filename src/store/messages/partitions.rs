@@ -128,15 +128,18 @@ impl Store {
         Ok(id.map(PartitionId))
     }
 
-    /// Returns the queue and the name of each of these partitions that exists.
-    pub async fn partition_names(&self, partitions: &[PartitionId]) -> StoreResult<Vec<(QueueId, String)>> {
-        let names: Vec<(i32, String)> =
-            sqlx::query_as("SELECT queue_id, name FROM queen.log_partitions WHERE id = ANY($1)")
+    /// Returns the id, the queue and the name of each of these partitions that exists.
+    pub async fn partition_names(
+        &self,
+        partitions: &[PartitionId],
+    ) -> StoreResult<Vec<(PartitionId, QueueId, String)>> {
+        let names: Vec<(i64, i32, String)> =
+            sqlx::query_as("SELECT id, queue_id, name FROM queen.log_partitions WHERE id = ANY($1)")
                 .bind(partitions.iter().map(|id| id.0).collect::<Vec<_>>())
                 .fetch_all(&self.pool)
                 .timed("finding a partition")
                 .await?;
-        Ok(names.into_iter().map(|(queue, name)| (QueueId(queue), name)).collect())
+        Ok(names.into_iter().map(|(id, queue, name)| (PartitionId(id), QueueId(queue), name)).collect())
     }
 }
 

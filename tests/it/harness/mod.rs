@@ -36,7 +36,7 @@ pub use ports::unused_port;
 pub use postgres::{Database, empty_database};
 pub use process::BrokerProcess;
 pub use proxy::{Cut, Proxy};
-pub use raw_http::{exchange, hang_up, open};
+pub use raw_http::{exchange, hang_up, open, start_long_polls};
 pub use repeatable::{draw, number, rounds, seed, seeds, tell};
 pub use rows::{Aged, Cursor, assert_left};
 pub use server::{Server, Tls, Upstream};

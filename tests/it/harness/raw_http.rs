@@ -54,3 +54,13 @@ fn parse(bytes: &[u8]) -> RawReply {
         .collect();
     RawReply { status, headers, body: bytes[end + 4..].to_vec() }
 }
+
+/// Sends each pop as a long poll on a connection of its own. Dropping the connections ends the pops.
+pub async fn start_long_polls(broker: &super::Client, pops: impl IntoIterator<Item = super::Pop>) -> Vec<TcpStream> {
+    let mut connections = Vec::new();
+    for pop in pops {
+        let request = format!("GET {} HTTP/1.1\r\nHost: r\r\n\r\n", pop.wait_ms(600_000).target());
+        connections.push(open(broker.address, request.as_bytes()).await);
+    }
+    connections
+}

@@ -6,7 +6,7 @@ use serde_json::json;
 use sqlx::Executor;
 use tokio::io::AsyncReadExt;
 
-use crate::harness::{PATIENCE, Pop, Road, TestBroker, eventually, numbered, open};
+use crate::harness::{PATIENCE, Pop, Proxy, Road, TestBroker, eventually, numbered, open, start_long_polls};
 
 /// Pops under way at the same time that hold a connection.
 const TURNS: u32 = 2;
@@ -134,4 +134,73 @@ async fn who_waits_for_a_partition_is_woken_by_that_one_alone() {
         let popped = tokio::time::timeout(PATIENCE, reply).await.expect("served").unwrap();
         assert_eq!(popped.ids(), [format!("r{n}")]);
     }
+}
+
+/// Counts the statements that are sent while `work` runs. Background tasks add some, so a count above `max` is retried.
+async fn assert_statements_at_most(proxy: &Proxy, max: usize, mut work: impl AsyncFnMut(usize)) {
+    let mut counts = Vec::new();
+    for attempt in 0..4 {
+        let before = proxy.statements();
+        work(attempt).await;
+        let count = proxy.statements() - before;
+        if count <= max {
+            return;
+        }
+        counts.push(count);
+    }
+    panic!("{counts:?} statements, but expected at most {max}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_ack_wakes_no_pop_of_another_group() {
+    const GROUPS: usize = 60;
+    for ordered in [true, false] {
+        let (broker, proxy) = TestBroker::behind_a_proxy(Road::Fused).await;
+        broker.configure("q", json!({ "ordered": ordered })).await;
+        broker.push_ids("q", "p", ["m"]).await;
+        let pops = (0..GROUPS).map(|n| Pop::partition("q", "p").group(&format!("g{n}")));
+        let _waiting = start_long_polls(&broker, pops).await;
+        eventually(PATIENCE, async || broker.parked() == GROUPS).await;
+        assert_statements_at_most(&proxy, GROUPS, async |_| {
+            for _ in 0..3 {
+                let popped = broker.pop(&Pop::partition("q", "p").group("own").all()).await;
+                assert!(broker.ack("own", popped.items("retry")).await[0].success);
+                eventually(PATIENCE, async || broker.parked() == GROUPS).await;
+            }
+        })
+        .await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_new_queue_wakes_no_pop_of_another_missing_queue() {
+    let broker = TestBroker::start().await;
+    let other = broker.another().await;
+    let mut waiting = start_long_polls(&broker, (0..20).map(|n| Pop::partition(&format!("reply{n}"), "p"))).await;
+    eventually(PATIENCE, async || broker.parked() == 20).await;
+    // A pop that polls stores its subscription again. A broker that has just met another may wake all pops once.
+    for (n, pop) in waiting.iter_mut().enumerate().take(10) {
+        broker.db.execute("DELETE FROM queen.queue_subscriptions").await;
+        other.push_ids(&format!("reply{n}"), "p", ["m"]).await;
+        let mut status = [0; 12];
+        tokio::time::timeout(PATIENCE, pop.read_exact(&mut status)).await.expect("served").unwrap();
+        assert_eq!(&status, b"HTTP/1.1 200");
+        eventually(PATIENCE, async || broker.parked() == 19 - n).await;
+        if broker.db.row_counts().await.get("queue_subscriptions").is_none_or(|rows| *rows == 0) {
+            return;
+        }
+    }
+    panic!("every new queue made the other pops poll");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_pop_of_a_missing_queue_gets_its_first_message_although_the_group_was_deleted() {
+    let broker = TestBroker::start().await;
+    let pop = Pop::partition("q", "p").group("g").wait_ms(10_000);
+    let (popped, _) = tokio::join!(broker.pop(&pop), async {
+        eventually(PATIENCE, async || broker.parked() == 1).await;
+        broker.try_send(reqwest::Method::DELETE, "/api/v1/consumer-groups/g", None).await.unwrap().expect(200);
+        broker.push_ids("q", "p", ["first"]).await
+    });
+    assert_eq!(popped.ids(), ["first"]);
 }

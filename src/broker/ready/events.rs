@@ -1,0 +1,112 @@
+//! Applies pushes, ended leases and administrative changes to the states that they concern.
+
+use std::ops::RangeInclusive;
+use std::sync::Arc;
+use std::time::Instant;
+
+use super::group::Release;
+use super::named::ALL_PARTITIONS;
+use super::{ReadyGroup, ReadyIndex, WakeKey};
+use crate::broker::messages::appended::Appended;
+use crate::ids::{GroupId, PartitionId, QueueId};
+
+impl ReadyIndex {
+    /// Records that new messages were committed to these partitions, and wakes the pops that wait for them.
+    pub fn appended(&self, appended: &[Appended]) {
+        self.appended_except(appended, &[]);
+    }
+
+    /// Like [`ReadyIndex::appended`], but skips each (partition, group) in `handed_over`, which must be sorted. For
+    /// those, the push has already leased the messages to a waiting pop.
+    pub fn appended_except(&self, appended: &[Appended], handed_over: &[(PartitionId, GroupId)]) {
+        for append in appended {
+            self.mark_except(append.queue, append.partition, handed_over);
+            self.wake_waiting(append.queue, append.partition);
+        }
+    }
+
+    /// Records that a partition may have messages for every consumer group of its queue.
+    pub fn mark(&self, queue: QueueId, partition: PartitionId) {
+        self.mark_except(queue, partition, &[]);
+    }
+
+    /// Records that a partition may have messages for one consumer group.
+    pub fn mark_for(&self, group: GroupId, partition: PartitionId) {
+        for state in self.states_of_cursor(group, partition) {
+            self.mark_all(&state, &[partition]);
+        }
+    }
+
+    fn mark_except(&self, queue: QueueId, partition: PartitionId, handed_over: &[(PartitionId, GroupId)]) {
+        for group in self.states_of_queue(queue, partition..=partition) {
+            // A pop that names the partition must learn of a handed-over lease, which may expire.
+            if group.partition.is_some() || handed_over.binary_search(&(partition, group.id)).is_err() {
+                let deadline = group.state().mark(partition);
+                self.apply(&group, partition, deadline);
+            }
+        }
+    }
+
+    /// Records that a group's lease on a partition has ended, and wakes the pops that wait for it.
+    pub fn released(&self, group: GroupId, partition: PartitionId, release: Release) {
+        for group in self.states_of_cursor(group, partition) {
+            if matches!(release, Release::Finished(_)) {
+                group.pace().finished();
+            }
+            let release = match release {
+                Release::RedeliverAt(at) => Release::RedeliverAt(at.min(Instant::now() + self.hold_max())),
+                release => release,
+            };
+            let mut state = group.state();
+            // A blocked suspect goes first, or the released partition could take every turn.
+            let (unblocked, changes) = (state.unblock_one(), state.released(partition, release));
+            drop(state);
+            if let Some((partition, change)) = unblocked {
+                self.apply(&group, partition, Some(change));
+            }
+            for change in changes {
+                self.apply(&group, partition, change);
+            }
+        }
+    }
+
+    /// Offers the queue's leased and delayed partitions to pops again, because the queue's options have changed.
+    pub fn reconsider(&self, queue: QueueId) {
+        for group in self.states_of_queue(queue, ALL_PARTITIONS) {
+            let dropped = group.state().reconsider();
+            let mut deadlines = self.inner.deadlines.lock();
+            for (partition, until) in dropped {
+                deadlines.remove(&(until, group.key(), partition));
+            }
+        }
+        self.inner.keyed.wake_all(&WakeKey::Options(queue));
+    }
+
+    /// Stops tracking the consumer groups of a deleted queue, and wakes their pops so that they look up its name again.
+    pub fn forget_queue(&self, queue: QueueId) {
+        self.forget_named(&self.note_removal(|named| named.of_queue(queue, ALL_PARTITIONS)));
+        self.inner.keyed.wake_all(&WakeKey::Options(queue));
+        self.inner.groups.of_queue(queue).iter().for_each(|group| self.forget_group(group.id));
+        self.inner.keyed.wake_all(&WakeKey::Whole(queue));
+    }
+
+    /// Stops tracking a consumer group, and wakes its waiting pops.
+    pub fn forget_group(&self, id: GroupId) {
+        self.forget_named(&self.note_removal(|named| named.of_group(id)));
+        self.inner.keyed.wake_all(&WakeKey::Member(id));
+        let Some(group) = self.inner.groups.remove(id) else { return };
+        self.close(&group);
+    }
+
+    /// Returns the states of all consumer groups that track any of these partitions.
+    fn states_of_queue(&self, queue: QueueId, partitions: RangeInclusive<PartitionId>) -> Vec<Arc<ReadyGroup>> {
+        let mut states = self.inner.groups.of_queue(queue);
+        states.extend(self.inner.named.read().of_queue(queue, partitions));
+        states
+    }
+
+    /// Returns the states of one consumer group that track this partition.
+    fn states_of_cursor(&self, group: GroupId, partition: PartitionId) -> impl Iterator<Item = Arc<ReadyGroup>> {
+        self.find((group, None)).into_iter().chain(self.find((group, Some(partition))))
+    }
+}
