@@ -75,6 +75,9 @@
 //!   ends in `OFFSET 0`. A condition that does not involve the list would let PostgreSQL scan the table first.
 //! - If the key has columns from two lists, look the row up in a `LATERAL (... OFFSET 0)` subquery.
 //!
+//! **Offer the planner only the index that is meant.** Check the tenant of a row that is found by its id with
+//! `(tenant = $1) IS TRUE`, which no index can serve. Write an optional filter by name with `optional_name!`.
+//!
 //! **Look up partitions and cursors with `newest!`**, which the `.sql` files spell out as
 //! `key BETWEEN x AND x ORDER BY key DESC LIMIT 1`.
 //!
@@ -143,6 +146,22 @@ macro_rules! newest {
     };
 }
 use newest;
+
+/// The equivalent of `$value IS NULL OR $column = $value` for a name, written so that a generic plan can use an index.
+/// The upper bound is the greatest name of `NAME_BYTES_MAX` bytes.
+macro_rules! optional_name {
+    ($column:literal, $value:literal) => {
+        concat!(
+            $column,
+            " COLLATE \"C\" BETWEEN coalesce(",
+            $value,
+            "::text, '') AND coalesce(",
+            $value,
+            ", repeat(chr(1114111), 256))"
+        )
+    };
+}
+use optional_name;
 
 /// The connection pools of one migrated database. Clones share the pools.
 #[derive(Clone, Debug)]

@@ -123,7 +123,7 @@ impl Store {
         let cursors: i64 = sqlx::query_scalar(
             "SELECT count(*) FROM (SELECT g.id, g.queue_id FROM queen.consumer_groups g \
                CROSS JOIN LATERAL (SELECT 1 FROM queen.queues WHERE id = g.queue_id \
-                 AND tenant = $3 AND ($2::text IS NULL OR name = $2) OFFSET 0) q \
+                 AND (tenant = $3) IS TRUE AND ($2::text IS NULL OR name = $2) OFFSET 0) q \
                WHERE g.name = $1 OFFSET 0) g \
              JOIN queen.log_partitions p ON p.queue_id = ANY (ARRAY[g.queue_id]) \
              CROSS JOIN LATERAL ( \
@@ -237,7 +237,7 @@ async fn lock_queues_of(
 ) -> StoreResult<Vec<i32>> {
     sqlx::query_scalar(
         "SELECT q.id FROM queen.queues q \
-         WHERE q.tenant = $3 AND ($2::text IS NULL OR q.name = $2) \
+         WHERE (q.tenant = $3) IS TRUE AND ($2::text IS NULL OR q.name = $2) \
            AND q.id = ANY (ARRAY (SELECT queue_id FROM queen.consumer_groups WHERE name = $1)) ORDER BY q.id FOR KEY SHARE OF q",
     )
     .bind(group)

@@ -16,7 +16,7 @@ use crate::store::catalog::groups::{Registration, StartAt};
 use crate::store::catalog::labels::Labels;
 use crate::store::error::{StoreResult, Timed};
 use crate::store::tenant_states::tenant_works;
-use crate::store::{Store, Transaction};
+use crate::store::{Store, Transaction, optional_name};
 
 /// A consumer group that is waiting for a queue to be created, with the settings that it asked for.
 #[derive(Clone, Debug)]
@@ -155,8 +155,11 @@ impl Store {
     /// If `queue` is given, only the subscriptions that cover that queue are deleted. As an exception, a subscription
     /// that selects queues by their `namespace` or `task` option is kept if its start mode is `new`.
     pub async fn unsubscribe(&self, tenant: TenantId, group: &str, queue: Option<&str>) -> StoreResult<()> {
-        let by_name = "DELETE FROM queen.queue_subscriptions \
-             WHERE tenant = $1 AND group_name = $2 AND ($3::text IS NULL OR queue_name = $3)";
+        let by_name = concat!(
+            "DELETE FROM queen.queue_subscriptions \
+             WHERE tenant = $1 AND group_name = $2 AND ",
+            optional_name!("queue_name", "$3")
+        );
         let by_label = "DELETE FROM queen.label_subscriptions s WHERE tenant = $1 AND group_name = $2 \
                AND ($3::text IS NULL OR mode <> 'new' AND (SELECT s.namespace IN ('', q.namespace) AND s.task IN ('', q.task) \
                  FROM queen.queues q WHERE q.tenant = $1 AND q.name = $3))";

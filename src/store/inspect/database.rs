@@ -5,10 +5,10 @@ use chrono::{DateTime, Utc};
 use serde_json::Value;
 
 use crate::ids::{QueueId, TenantId};
-use crate::store::Store;
 use crate::store::catalog::columns::partition_created_at;
 use crate::store::catalog::queues::QueueFilter;
 use crate::store::error::{StoreResult, Timed};
+use crate::store::{Store, optional_name};
 
 /// The maximum number of rows in each list of the `postgres-stats` report.
 const TABLES_MAX: i64 = 200;
@@ -79,8 +79,9 @@ impl Store {
             "SELECT date_trunc($6, s.created_at, 'UTC') AS bucket, sum(s.message_count)::bigint FROM ( \
                SELECT s.created_at, s.message_count FROM ( \
                  SELECT p.id, p.log_start FROM queen.queues q JOIN queen.log_partitions p ON p.queue_id = q.id \
-                 WHERE q.tenant = $10 AND ($1::text IS NULL OR q.name = $1) \
-                   AND ($2::text IS NULL OR q.namespace = $2) AND ($3::text IS NULL OR q.task = $3) \
+                 WHERE q.tenant = $10 AND ",
+            optional_name!("q.name", "$1"),
+            " AND ($2::text IS NULL OR q.namespace = $2) AND ($3::text IS NULL OR q.task = $3) \
                    AND p.last_offset >= p.log_start AND p.last_write_at >= $4 AND ",
             partition_created_at!(),
             " < $5 LIMIT $7) p \
@@ -108,12 +109,13 @@ impl Store {
     /// Counts the recently written and recently created partitions of the `limit` queues that have the most partitions.
     /// It scans all partitions of those queues.
     pub async fn queue_liveness(&self, filter: &QueueFilter, limit: i64) -> StoreResult<Vec<QueueLiveness>> {
-        sqlx::query_as(
+        sqlx::query_as(concat!(
             "SELECT q.name AS queue, q.namespace, q.task, q.pending, p.* FROM ( \
                SELECT q.id, q.name, q.namespace, q.task, coalesce(s.pending, 0) AS pending, \
                  coalesce(s.partitions, 0) AS known FROM queen.queues q LEFT JOIN LATERAL (SELECT * FROM queen.stats s WHERE s.queue_id = q.id LIMIT 1) s ON true \
-               WHERE q.tenant = $5 AND ($1::text IS NULL OR q.name = $1) \
-                 AND ($2::text IS NULL OR q.namespace = $2) AND ($3::text IS NULL OR q.task = $3) \
+               WHERE q.tenant = $5 AND ",
+            optional_name!("q.name", "$1"),
+            " AND ($2::text IS NULL OR q.namespace = $2) AND ($3::text IS NULL OR q.task = $3) \
                ORDER BY known DESC, q.name LIMIT $4) q \
              CROSS JOIN LATERAL ( \
                SELECT count(*) AS partitions, \
@@ -124,8 +126,8 @@ impl Store {
                  min(last_write_at) FILTER (WHERE written) AS oldest_write_at, \
                  max(last_write_at) FILTER (WHERE written) AS newest_write_at \
                FROM (SELECT *, last_offset >= 0 AS written FROM queen.log_partitions WHERE queue_id = q.id) p) p \
-             ORDER BY p.partitions DESC, q.name",
-        )
+             ORDER BY p.partitions DESC, q.name"
+        ))
         .bind(&filter.queue)
         .bind(&filter.namespace)
         .bind(&filter.task)

@@ -5,10 +5,10 @@ use chrono::{DateTime, Utc};
 use sqlx::{FromRow, Row};
 
 use crate::ids::{Offset, PartitionId, TenantId, TransactionHash};
-use crate::store::Store;
 use crate::store::error::{During, StoreResult, Timed};
 use crate::store::messages::hashes::first_since;
 use crate::store::messages::segments::Span;
+use crate::store::{Store, optional_name};
 
 /// A partition, with the attributes of its queue that a message listing shows.
 #[derive(Clone, Debug, sqlx::FromRow)]
@@ -174,11 +174,12 @@ impl Store {
         filter: &PartitionFilter,
     ) -> StoreResult<(Vec<ListedPartition>, bool)> {
         let recent: Vec<i64> = filter.recent.iter().map(|id| id.0).collect();
-        let rows = sqlx::query(
+        let rows = sqlx::query(concat!(
             "WITH wanted AS MATERIALIZED ( \
                SELECT q.id FROM queen.queues q LEFT JOIN LATERAL (SELECT * FROM queen.stats s WHERE s.queue_id = q.id LIMIT 1) s ON true \
-               WHERE q.tenant = $10 AND ($1::text IS NULL OR q.name = $1) \
-                 AND ($2::text IS NULL OR q.namespace = $2) AND ($3::text IS NULL OR q.task = $3) \
+               WHERE q.tenant = $10 AND ",
+            optional_name!("q.name", "$1"),
+            " AND ($2::text IS NULL OR q.namespace = $2) AND ($3::text IS NULL OR q.task = $3) \
                ORDER BY s.last_write_at DESC NULLS LAST, q.id DESC LIMIT $7), \
              named AS MATERIALIZED ( \
                SELECT p.id FROM wanted w CROSS JOIN LATERAL ( \
@@ -192,8 +193,8 @@ impl Store {
              WHERE q.tenant = $10 AND p.last_offset >= 0 AND p.last_write_at >= $6 \
                AND ($1::text IS NULL OR q.name = $1) AND ($2::text IS NULL OR q.namespace = $2) \
                AND ($3::text IS NULL OR q.task = $3) AND ($4::text IS NULL OR p.name = $4) \
-             ORDER BY p.last_write_at DESC, p.id DESC LIMIT $8",
-        )
+             ORDER BY p.last_write_at DESC, p.id DESC LIMIT $8"
+        ))
         .bind(&filter.queue)
         .bind(&filter.namespace)
         .bind(&filter.task)
@@ -382,7 +383,7 @@ impl Store {
         sqlx::query_as(
             "SELECT p.id, p.name, q.name AS queue_name, q.namespace, q.task, q.priority, p.last_write_at \
              FROM queen.log_partitions p JOIN queen.queues q ON q.id = p.queue_id \
-             WHERE p.id = $1 AND q.tenant = $2",
+             WHERE p.id = $1 AND (q.tenant = $2) IS TRUE",
         )
         .bind(partition.0)
         .bind(tenant.0)

@@ -4,12 +4,12 @@
 use chrono::{DateTime, Utc};
 
 use crate::ids::{PartitionId, QueueId, TenantId};
-use crate::store::Store;
 use crate::store::catalog::columns::{consumed, partition_created_at};
 use crate::store::catalog::queues::QueueFilter;
 use crate::store::error::{StoreResult, Timed};
 use crate::store::messages::partition_pages::page_of_partitions;
 use crate::store::statistics::backlog::partition_backlog;
+use crate::store::{Store, optional_name};
 
 /// A queue with its periodically computed statistics. The counts are zero until they have first been computed.
 #[derive(Clone, Debug, sqlx::FromRow)]
@@ -153,7 +153,7 @@ impl Store {
         limit: i64,
         offset: i64,
     ) -> StoreResult<Vec<QueueSummary>> {
-        sqlx::query_as(
+        sqlx::query_as(concat!(
             "SELECT q.id, q.name, q.namespace, q.task, q.created_at, coalesce(s.partitions, 0) AS partitions, \
                greatest(floor(extract(epoch FROM statement_timestamp() - s.oldest_pending_at)), 0)::bigint AS lag_seconds, \
                coalesce(s.appended - s.evicted, 0) AS total, coalesce(s.pending, 0) AS pending, \
@@ -161,11 +161,12 @@ impl Store {
                coalesce(s.dead_letters, 0) AS dead_letters, coalesce(s.segments, 0) AS segments, \
                coalesce(s.segment_messages, 0) AS segment_messages, coalesce(s.retained_bytes, 0) AS retained_bytes \
              FROM (SELECT id, name, namespace, task, created_at FROM queen.queues \
-                   WHERE tenant = $6 AND ($1::text IS NULL OR name = $1) \
-                     AND ($2::text IS NULL OR namespace = $2) AND ($3::text IS NULL OR task = $3) \
+                   WHERE tenant = $6 AND ",
+            optional_name!("name", "$1"),
+            " AND ($2::text IS NULL OR namespace = $2) AND ($3::text IS NULL OR task = $3) \
                    ORDER BY name LIMIT $4 OFFSET $5) q \
-             LEFT JOIN LATERAL (SELECT * FROM queen.stats s WHERE s.queue_id = q.id LIMIT 1) s ON true ORDER BY q.name",
-        )
+             LEFT JOIN LATERAL (SELECT * FROM queen.stats s WHERE s.queue_id = q.id LIMIT 1) s ON true ORDER BY q.name"
+        ))
         .bind(&filter.queue)
         .bind(&filter.namespace)
         .bind(&filter.task)
@@ -196,7 +197,7 @@ impl Store {
 
     /// Sums the precomputed statistics of the selected queues. The cost grows with the number of queues.
     pub async fn overview(&self, filter: &QueueFilter) -> StoreResult<Overview> {
-        sqlx::query_as(
+        sqlx::query_as(concat!(
             "SELECT count(*) AS queues, coalesce(sum(s.partitions), 0)::bigint AS partitions, \
                count(DISTINCT q.namespace) AS namespaces, count(DISTINCT q.task) AS tasks, \
                coalesce(sum(s.appended - s.evicted), 0)::bigint AS total, \
@@ -213,9 +214,10 @@ impl Store {
              FROM queen.queues q LEFT JOIN LATERAL (SELECT * FROM queen.stats s WHERE s.queue_id = q.id LIMIT 1) s ON true \
              LEFT JOIN LATERAL (SELECT greatest(extract(epoch FROM statement_timestamp() - s.oldest_pending_at), 0)::float8 \
                AS age WHERE s.oldest_pending_at IS NOT NULL) l ON true \
-             WHERE q.tenant = $4 AND ($1::text IS NULL OR q.name = $1) \
-               AND ($2::text IS NULL OR q.namespace = $2) AND ($3::text IS NULL OR q.task = $3)",
-        )
+             WHERE q.tenant = $4 AND ",
+            optional_name!("q.name", "$1"),
+            " AND ($2::text IS NULL OR q.namespace = $2) AND ($3::text IS NULL OR q.task = $3)"
+        ))
         .bind(&filter.queue)
         .bind(&filter.namespace)
         .bind(&filter.task)

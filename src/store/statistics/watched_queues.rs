@@ -193,7 +193,7 @@ impl Store {
     }
 
     pub async fn queue_names(&self, tenant: TenantId, queues: &[QueueId]) -> StoreResult<Vec<String>> {
-        sqlx::query_scalar("SELECT name FROM queen.queues WHERE id = ANY($1) AND tenant = $2")
+        sqlx::query_scalar("SELECT name FROM queen.queues WHERE id = ANY($1) AND (tenant = $2) IS TRUE")
             .bind(queues.iter().map(|queue| queue.0).collect::<Vec<_>>())
             .bind(tenant.0)
             .fetch_all(&self.pool)

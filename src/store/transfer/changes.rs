@@ -94,7 +94,7 @@ fn changed_partitions(also: Filter<'_>) -> String {
          changed AS MATERIALIZED (SELECT queue, name FROM scanned WHERE name IS NOT NULL \
            UNION SELECT q.name, p.name FROM (SELECT partition_id FROM queen.log_consumers WHERE {IS_RECENT} OFFSET 0) c, \
              LATERAL (SELECT queue_id, name FROM queen.log_partitions WHERE id = c.partition_id LIMIT 1) p, \
-             LATERAL (SELECT name FROM queen.queues WHERE id = p.queue_id AND tenant = $1 OFFSET 0) q \
+             LATERAL (SELECT name FROM queen.queues WHERE id = p.queue_id AND (tenant = $1) IS TRUE OFFSET 0) q \
            {selected} LIMIT {NAMES_BYTES_MAX} / 3) \
          SELECT names, total - (SELECT count(*) FROM changed) FROM (SELECT total, CASE \
              WHEN pg_relation_size('queen.log_consumers') / current_setting('block_size')::int <= total + {SPARE_PAGES} \

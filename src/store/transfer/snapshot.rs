@@ -14,8 +14,8 @@ use super::kinds::Kind;
 use super::log::{Span, time_at};
 use super::statements::{PARTITION_OF, PARTITIONS, QUEUE_OF, QUEUES};
 use crate::ids::TenantId;
-use crate::store::Store;
 use crate::store::error::{During, StoreResult, Timed};
+use crate::store::{Store, optional_name};
 
 /// Begins an export's transaction. The timeouts are long, because a slow client makes the broker pause its reads.
 const BEGIN: &str = "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; SET LOCAL statement_timeout = 0; \
@@ -104,11 +104,14 @@ impl Snapshot {
     /// Whether a broker that knows only the first export format would misread the data. It would ignore the newer queue
     /// options, and store the placeholders in state keys as they are.
     pub async fn needs_second_format(&mut self) -> StoreResult<bool> {
-        let sql = "SELECT EXISTS (SELECT FROM queen.queues WHERE tenant = $1 AND ($2::text IS NULL OR name = $2) \
-               AND (was_unordered OR max_concurrency > 0 OR max_messages_per_second > 0 OR paused_groups <> '{}' \
+        let sql = concat!(
+            "SELECT EXISTS (SELECT FROM queen.queues WHERE tenant = $1 AND ",
+            optional_name!("name", "$2"),
+            " AND (was_unordered OR max_concurrency > 0 OR max_messages_per_second > 0 OR paused_groups <> '{}' \
                  OR dead_letter_retention_seconds > 0 OR group_expiry_seconds > 0 OR max_stored_bytes > 0)) \
              OR $2 IS NULL AND EXISTS (SELECT FROM queen.stream_queries s, \
-               LATERAL (SELECT FROM queen.stream_shards WHERE state_id = s.state_id LIMIT 1) h WHERE s.tenant = $1)";
+               LATERAL (SELECT FROM queen.stream_shards WHERE state_id = s.state_id LIMIT 1) h WHERE s.tenant = $1)"
+        );
         let query = sqlx::query_scalar(sql).bind(self.tenant.0).bind(&self.queue);
         query.fetch_one(&mut self.connection).timed(READING).await
     }
