@@ -8,6 +8,7 @@
 mod access;
 mod ack;
 mod admin;
+mod bystanders;
 mod catalog;
 mod commands;
 mod console;
