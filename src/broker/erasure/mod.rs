@@ -134,7 +134,7 @@ impl Broker {
 
     /// Tells all brokers that pops need no longer wait for a lease or retry delay.
     fn announce_release(&self, queue: QueueId, group: GroupId, partition: PartitionId) {
-        self.group_caches.forget_cursor(queue, group, partition);
+        self.group_caches.forget_cursor(group, partition);
         self.peers.cursor_moved(queue, group, partition);
     }
 }
