@@ -29,9 +29,11 @@ CREATE INDEX erasures_by_phase ON queen.erasures (phase, erased_at);
 CREATE FUNCTION queen.last_erasure(owner uuid, queue_key text, partition_key text) RETURNS timestamptz LANGUAGE plpgsql AS $$
 BEGIN
     PERFORM pg_advisory_xact_lock_shared(1380404580, hashtext(owner::text));
-    RETURN greatest(
-        (SELECT max(erased_at) FROM queen.erasures WHERE tenant = owner AND queue = queue_key AND partition = partition_key),
-        (SELECT max(erased_at) FROM queen.erasures WHERE tenant = owner AND queue = queue_key AND partition IS NULL));
+    -- A time in the future comes from a wrong clock, and would drop later pushes.
+    RETURN (SELECT max(erased_at) FROM (
+        SELECT erased_at FROM queen.erasures WHERE tenant = owner AND queue = queue_key AND partition = partition_key UNION ALL
+        SELECT erased_at FROM queen.erasures WHERE tenant = owner AND queue = queue_key AND partition IS NULL) e
+        WHERE erased_at <= clock_timestamp());
 END $$;
 
 CREATE FUNCTION queen.begin_erasure(erasure uuid, owner uuid, queue_key text, partition_key text) RETURNS void LANGUAGE plpgsql AS $$

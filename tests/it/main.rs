@@ -13,6 +13,7 @@ mod catalog;
 mod commands;
 mod console;
 mod crash;
+mod erasure;
 mod fault_histories;
 mod faults;
 mod first_start;

@@ -137,6 +137,9 @@ class Tour:
             self.call("POST", f"{group}/queues/orders/{action}")
             self.call("POST", f"{group}/queues/none/{action}", None, 404)
             self.call("GET", "consumer-groups?consumers=true")
+        for path in ("messages", "partitions/eu", "partitions/eu/messages/order-5"):
+            self.call("DELETE", f"resources/queues/orders/{path}?dryRun=true")
+            self.call("DELETE", f"resources/queues/none/{path}", status=404)
         for path in (f"{group}/queues/orders", group, "resources/queues/sums", "resources/queues/none", "resources/queues?name=none"):
             self.call("DELETE", path)
         for path in ("resources/queues/orders/pause", "resources/queues/orders/resume", "stats/refresh", "/auth/logout"):

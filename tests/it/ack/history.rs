@@ -30,6 +30,7 @@ mod answers;
 mod coverage;
 mod crossings;
 mod delays;
+mod erasure;
 mod liveness;
 pub mod model;
 mod ops;
@@ -208,6 +209,8 @@ impl<'a> Run<'a> {
                 let to = (*to).min(self.model.count(*partition));
                 self.model.retain(*partition, to);
             }
+            Op::Erase(partition) => self.erase(*partition).await,
+            Op::Remove { partition, nth_last } => self.remove(*partition, *nth_last).await?,
             Op::Wait(consumer) => self.wait(*consumer).await?,
             Op::WaitDuring(consumer, op) => {
                 let poll = self.begin_waiting(*consumer).await?;
@@ -434,7 +437,7 @@ fn histories_match_the_model_on_two_brokers_that_are_killed() {
     };
     // The brokers take turns, and each is killed once.
     let (options, ops) = coverage::tour();
-    let steps = ops.into_iter().enumerate().map(|(nth, op)| (op, nth % 2, nth == 5 || nth == 10));
+    let steps = ops.into_iter().enumerate().map(|(nth, op)| (op, nth % 2, nth == 10 || nth == 15));
     play("tour", options, steps.collect()).unwrap().assert_complete();
     let seen = RefCell::new(Seen::default());
     let step = (ops::op(), 0usize..2, prop::bool::weighted(0.04));

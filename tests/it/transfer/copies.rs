@@ -263,3 +263,22 @@ async fn a_file_keeps_the_state_of_each_message_of_an_unordered_queue() {
     assert_eq!((popped.ids(), popped.messages[0].delivery_attempt), (vec!["held", "new"], 2));
     assert_eq!(target.get("/api/v1/resources/queues/jobs/depth?group=g").await.json()["pending"], 3);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_pass_removes_what_was_erased_after_it_had_been_copied() {
+    let (source, target) = (keyed().await, keyed().await);
+    for partition in ["erased", "kept"] {
+        source.push_ids("q", partition, ["a", "b"]).await;
+    }
+    begin_import(&target).await;
+    assert_eq!(pass(&source, &target).await, 4);
+    for path in ["q/partitions/erased", "q/partitions/kept/messages/a"] {
+        crate::erasure::delete(&source, path).await.expect(200);
+    }
+    assert_eq!(pass(&source, &target).await, 2);
+    let segments = || sqlx::query_scalar::<_, Vec<u8>>("SELECT frames FROM queen.log_segments");
+    assert_eq!(
+        segments().fetch_all(&target.db.pool).await.unwrap(),
+        segments().fetch_all(&source.db.pool).await.unwrap()
+    );
+}

@@ -25,9 +25,12 @@ pub enum Event {
     SkippedByOtherGroup,
     AckedFromSql,
     ConsumerWoken,
+    MessageRemoved,
+    PartitionErased,
+    QueueEmptied,
 }
 
-const EVENTS: [Event; 16] = [
+const EVENTS: [Event; 19] = [
     Event::MaxDeliveriesReached,
     Event::BackedOff,
     Event::TimerFired,
@@ -44,6 +47,9 @@ const EVENTS: [Event; 16] = [
     Event::SkippedByOtherGroup,
     Event::AckedFromSql,
     Event::ConsumerWoken,
+    Event::MessageRemoved,
+    Event::PartitionErased,
+    Event::QueueEmptied,
 ];
 
 /// How often each event has occurred.
@@ -74,6 +80,11 @@ pub fn tour() -> (Options, Vec<Op>) {
     let replay = |is_for_one, route| Op::Replay { partition: 0, group: 0, nth: 0, is_for_one, route };
     let retry = Answer { partition: 1, group: 1, status: Status::Retry, delay_ms: None, via: Via::Sql };
     let ops = vec![
+        Op::Push { partition: 1, ids: vec![7, 8], headers: 1 },
+        Op::Remove { partition: 1, nth_last: 1 },
+        Op::Erase(Some(1)),
+        Op::Push { partition: 1, ids: vec![9], headers: 0 },
+        Op::Erase(None),
         schedule(1, Some(0), true),
         schedule(2, Some(1), true),
         schedule(3, Some(0), true),

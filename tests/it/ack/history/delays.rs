@@ -42,6 +42,11 @@ impl Timers {
         self.pending.len()
     }
 
+    /// Drops the timers of a partition, or only those with this transaction id.
+    pub fn erase(&mut self, partition: usize, id: Option<&str>) {
+        self.pending.retain(|timer| timer.partition != partition || id.is_some_and(|id| id != timer.id));
+    }
+
     /// Returns whether a timer had this key.
     fn remove(&mut self, key: u8) -> bool {
         let before = self.pending.len();

@@ -10,6 +10,7 @@ use super::coverage::{Event, Seen};
 use super::retries::{Retries, Wait};
 
 mod crossings;
+mod erasure;
 mod replays;
 mod suspects;
 
@@ -124,6 +125,8 @@ struct Lane {
     held: Option<Wait>,
     /// By offset: deliveries whose lease expired and was then replaced by another.
     unanswered: BTreeMap<usize, usize>,
+    /// The offsets of messages that were removed under a live lease.
+    removed_in_flight: Vec<usize>,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -413,7 +416,9 @@ impl Model {
                     let own = nacks().find(|i| meant(&i.id).first() == Some(&at)).or_else(|| nacks().next());
                     let reason = own.and_then(|i| i.reason.clone()).unwrap_or_else(|| "Retries exhausted".to_owned());
                     let letter = log.letter(at, reason, retries);
-                    self.letters.entry((partition, group.0)).or_default().push(letter);
+                    if !log.is_removed(at) {
+                        self.letters.entry((partition, group.0)).or_default().push(letter);
+                    }
                 }
                 (lane.budget_used, lane.held) = (0, None);
             }

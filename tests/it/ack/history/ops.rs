@@ -82,6 +82,12 @@ pub enum Op {
         partition: usize,
         to: usize,
     },
+    /// Erases one partition, or empties the queue.
+    Erase(Option<usize>),
+    Remove {
+        partition: usize,
+        nth_last: usize,
+    },
     /// A consumer long-polls for everything that can be delivered to it.
     Wait(Consumer),
     /// A consumer is already waiting when a step happens. That step must not pop.
@@ -285,6 +291,8 @@ pub fn op() -> impl Strategy<Value = Op> {
         2 => (group.clone(), prop::option::of(partition.clone()), destination()).prop_map(|(group, partition, to)| Op::Seek { group, partition, to }),
         1 => (group, any::<bool>()).prop_map(|(group, keep_registration)| Op::DeleteGroup { group, keep_registration }),
         1 => (partition.clone(), 0usize..12).prop_map(|(partition, to)| Op::Purge { partition, to }),
+        1 => prop::option::of(partition.clone()).prop_map(Op::Erase),
+        2 => (partition.clone(), 0usize..6).prop_map(|(partition, nth_last)| Op::Remove { partition, nth_last }),
         1 => (partition, 0usize..12).prop_map(|(partition, to)| Op::Retain { partition, to }),
     ]
 }

@@ -8,6 +8,7 @@ use futures_util::future::join_all;
 use serde_json::{Value, json};
 
 use crate::ack::history::model::Status;
+use crate::erasure::{delete, path_of};
 use crate::harness::crossings::{DELIVERY_LIMIT, Deployment};
 use crate::harness::{Client, Message, Pop, Popped, comes_true, draw, eventually, numbered, seeds};
 use model::{GROUPS, Model, seconds};
@@ -61,6 +62,16 @@ impl<'a> Run<'a> {
                 let (id, body) = (&letters[nth].1, json!({ "onlyFailedGroup": is_for_one }));
                 self.client(0).post_json(&format!("/api/v1/dlq/{id}/replay"), &body).await.expect(200);
                 self.model.replay(nth, &format!("dlq:{id}"), *is_for_one);
+            }
+            Op::Erase(partition) => {
+                delete(self.client(0), &path_of(&self.queue, partition.map(|nth| format!("p{nth}")))).await.expect(200);
+                self.model.erase(*partition);
+            }
+            Op::Remove(nth) => {
+                let Some((partition, id)) = self.model.remove(*nth) else { return };
+                delete(self.client(0), &format!("{}/partitions/p{partition}/messages/{id}", self.queue))
+                    .await
+                    .expect(200);
             }
             Op::KillBroker(nth) => self.deployment.kill_broker(*nth).await,
             Op::Cross(crossing) => {
@@ -117,7 +128,7 @@ impl<'a> Run<'a> {
         let ids = numbered("m", self.pushed..self.pushed + count);
         self.pushed += count;
         self.client(0).push_ids(&self.queue, &format!("p{partition}"), &ids).await;
-        ids.iter().for_each(|id| self.model.push(id));
+        ids.iter().for_each(|id| self.model.push(partition, id));
     }
 
     fn request(&self, group: usize, batch: usize) -> Pop {
@@ -217,7 +228,7 @@ impl<'a> Run<'a> {
         let response = self.client(0).post_json("/api/v1/transaction", &json!({ "operations": operations })).await;
         assert_eq!(response.json()["success"], commits, "transaction: {}", response.text);
         if commits {
-            self.model.push(&id);
+            self.model.push(1, &id);
         }
     }
 
@@ -311,7 +322,12 @@ async fn play(deployment: &Deployment, seed: u64) -> Result<(), String> {
     }
     run.push(0, 5).await;
     run.run(&ops).await;
+    // No seed leaves out a kind of erasure.
+    run.push(0, 2).await;
+    run.run(&[Op::Remove(0), Op::Erase(Some(1))]).await;
     run.finish().await;
+    run.push(1, 2).await;
+    run.run(&[Op::Erase(None)]).await;
     Ok(())
 }
 

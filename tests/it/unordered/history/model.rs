@@ -33,6 +33,8 @@ pub struct Model {
     jobs: [BTreeMap<String, Job>; 2],
     /// The group, transaction id and retry count of each dead letter, sorted.
     letters: Vec<(usize, String, i64)>,
+    /// The partition and the original transaction id of every message, and whether it was removed.
+    stored: BTreeMap<String, (usize, String, bool)>,
 }
 
 impl Model {
@@ -40,7 +42,8 @@ impl Model {
         Model { retry_limit, retry_hours, ..Model::default() }
     }
 
-    pub fn push(&mut self, id: &str) {
+    pub fn push(&mut self, partition: usize, id: &str) {
+        self.stored.insert(id.to_owned(), (partition, id.to_owned(), false));
         for jobs in &mut self.jobs {
             jobs.insert(id.to_owned(), Job::default());
         }
@@ -114,19 +117,44 @@ impl Model {
                 (job.lease, job.due) = (None, 0);
             }
         }
+        self.forget_erased();
     }
 
     pub fn seek(&mut self, group: usize, to_end: bool) {
         self.jobs[group].values_mut().for_each(|job| *job = Job { is_finished: to_end, ..Job::default() });
+        self.forget_erased();
     }
 
     pub fn replay(&mut self, nth: usize, id: &str, is_for_one: bool) {
-        let (group, ..) = self.letters.remove(nth);
+        let (group, source, _) = self.letters.remove(nth);
+        let origin = self.stored[&source].clone();
         if is_for_one {
             self.jobs[group].insert(id.to_owned(), Job::default());
         } else {
-            self.push(id);
+            self.push(origin.0, id);
         }
+        self.stored.insert(id.to_owned(), origin);
+    }
+
+    pub fn erase(&mut self, only: Option<usize>) {
+        self.stored.retain(|_, (partition, ..)| only.is_some_and(|only| only != *partition));
+        self.forget_erased();
+    }
+
+    /// Removes a message with its replayed copies, and returns its partition and id.
+    pub fn remove(&mut self, nth: usize) -> Option<(usize, String)> {
+        let (partition, id, _) = self.stored.values().filter(|(.., is_removed)| !is_removed).cycle().nth(nth)?.clone();
+        self.stored.values_mut().for_each(|(_, original, is_removed)| *is_removed |= *original == id);
+        self.forget_erased();
+        Some((partition, id))
+    }
+
+    /// A removed message stays with its consumer until the lease ends.
+    fn forget_erased(&mut self) {
+        let is_kept =
+            |id: &String, is_leased: bool| self.stored.get(id).is_some_and(|(.., is_removed)| !is_removed || is_leased);
+        self.jobs.iter_mut().for_each(|jobs| jobs.retain(|id, job| is_kept(id, job.lease.is_some())));
+        self.letters.retain(|(_, id, _)| is_kept(id, false));
     }
 
     pub fn letters(&self) -> &[(usize, String, i64)] {
@@ -137,10 +165,10 @@ impl Model {
         self.jobs[group].values().filter(|job| job.lease.is_some()).count()
     }
 
-    /// The lowest and the highest lag. A replay for the other group counts until this one has skipped it.
+    /// The lowest and the highest lag. A hidden message counts until the group has skipped it.
     pub fn lag(&self, group: usize) -> std::ops::RangeInclusive<usize> {
         let unfinished = self.jobs[group].values().filter(|job| !job.is_finished).count();
-        let foreign = self.jobs[1 - group].keys().filter(|id| !self.jobs[group].contains_key(*id)).count();
+        let foreign = self.stored.keys().filter(|id| !self.jobs[group].contains_key(*id)).count();
         unfinished..=unfinished + foreign
     }
 }

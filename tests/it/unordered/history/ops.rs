@@ -32,6 +32,9 @@ pub enum Op {
         nth: usize,
         is_for_one: bool,
     },
+    /// Erases one partition, or empties the queue.
+    Erase(Option<usize>),
+    Remove(usize),
     KillBroker(usize),
     Cross(Crossing),
 }
@@ -102,6 +105,8 @@ fn plain() -> impl Strategy<Value = Op> {
         14 => (0..GROUPS.len(), 1usize..6, 1usize..4).prop_map(|(group, batch, workers)| Op::Pop { group, batch, workers }),
         4 => (0..GROUPS.len(), change()).prop_map(|(group, op)| Op::WaitDuring(group, Box::new(op))),
         3 => (0usize..4).prop_map(|nth_last| Op::Extend { nth_last }),
+        1 => prop::option::of(0usize..2).prop_map(Op::Erase),
+        3 => (0usize..40).prop_map(Op::Remove),
         1 => (0usize..2).prop_map(Op::KillBroker),
     ]
 }

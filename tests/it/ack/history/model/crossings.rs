@@ -7,7 +7,7 @@ use super::{Letter, Model};
 impl Model {
     /// A move or an import ends all leases, and charges nothing for them.
     pub fn drop_leases(&mut self) {
-        self.lanes.values_mut().for_each(|lane| lane.lease = None);
+        self.lanes.values_mut().for_each(|lane| (lane.lease, lane.removed_in_flight) = (None, Vec::new()));
     }
 
     /// Adopts the order of the stored dead letters. They are listed by time, so a clock that goes back changes their order.

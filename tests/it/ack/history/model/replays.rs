@@ -18,9 +18,10 @@ impl Log {
 
 impl Lane {
     /// Moves past a message for another group. Failures and expiries concern later messages, so they still count,
-    /// unless retention has deleted the message at the cursor.
+    /// unless retention has deleted the message at the cursor, or the group may have failed a removed message.
     pub(super) fn skip(&mut self, offset: usize) {
-        let budget_used = if offset > self.next() { 0 } else { self.budget_used };
+        let budget_used =
+            if offset > self.next() || self.removed_in_flight.contains(&offset) { 0 } else { self.budget_used };
         self.count_expiry(offset);
         self.finish_to(offset + 1);
         (self.budget_used, self.delivered) = (budget_used, 0..0);

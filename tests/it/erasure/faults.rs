@@ -1,0 +1,46 @@
+//! Erasures that meet a crash, a lock or a frozen broker.
+
+use nix::sys::signal::Signal;
+use reqwest::Method;
+use serde_json::json;
+
+use super::{assert_erased, delete, harmless, receive, secret, wait_for_phase};
+use crate::harness::{BrokerProcess, TestBroker};
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn another_broker_finishes_the_erasure_of_a_killed_one_and_keeps_later_messages() {
+    let broker = TestBroker::start().await;
+    let mut process = BrokerProcess::on(&broker.db.url).await;
+    broker.push(json!([secret("a"), secret("b")])).await;
+    // An application's open ack holds up the erasure, and commits a copy of the segment afterwards.
+    let (mut tx, lease) = (broker.db.pool.begin().await.unwrap(), receive(&broker, "g", 1).await.lease_id);
+    sqlx::query("SELECT queen.ack($1, 'a', 'dlq')").bind(lease).execute(&mut *tx).await.unwrap();
+    let client = process.client();
+    let kill = async {
+        wait_for_phase(&broker.db, "log").await;
+        process.kill();
+    };
+    let (response, ()) =
+        tokio::join!(client.try_send(Method::DELETE, "/api/v1/resources/queues/q/messages", None), kill);
+    assert!(response.is_err());
+    assert_eq!(delete(&broker, "q/messages?dryRun=true").await.json()["complete"], false);
+    let state = broker.get("/api/v1/system/tenants/00000000-0000-0000-0000-000000000001/state").await.text;
+    assert!(state.contains("is being erased"), "a move would leave the erasure behind: {state}");
+    broker.push_ids("q", "p", ["later"]).await;
+    tx.commit().await.unwrap();
+    wait_for_phase(&broker.db, "done").await;
+    assert_erased(&broker.db).await;
+    assert_eq!(receive(&broker, "g", 9).await.ids(), ["later"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_broker_that_was_frozen_during_a_removal_does_not_deliver_from_its_cache() {
+    let broker = TestBroker::start().await;
+    let process = BrokerProcess::on(&broker.db.url).await;
+    let client = process.client();
+    client.push(json!([harmless("a"), secret("b")])).await;
+    process.signal(Signal::SIGSTOP);
+    delete(&broker, "q/partitions/p/messages/b").await.expect(200);
+    process.signal(Signal::SIGCONT);
+    assert_eq!(receive(&client, "g", 9).await.ids(), ["a"]);
+}

@@ -1,0 +1,74 @@
+//! Removing one message.
+
+use serde_json::json;
+
+use super::{SECRET, assert_erased, delete, harmless, receive, secret, spread};
+use crate::harness::TestBroker;
+use crate::transfer::export;
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_removed_message_and_its_copies_reach_no_group_and_no_reader() {
+    let broker = TestBroker::start().await;
+    let other = broker.another().await;
+    for is_ordered in [true, false] {
+        broker.configure("q", json!({"ordered": is_ordered})).await;
+        broker.push(json!([harmless("a"), secret("b"), harmless("c")])).await;
+        spread(&broker, "b").await;
+        let address = format!("/api/v1/messages/{}/b", receive(&broker, "behind", 1).await.partition_id);
+        let working = receive(&broker, "working", 3).await;
+        broker.post(&format!("{address}/retry"), "{}").await.expect(200);
+
+        for query in ["?dryRun=true", ""] {
+            let result = delete(&other, &format!("q/partitions/p/messages/b{query}")).await.expect(200).json();
+            assert_eq!(
+                json!([result["messages"], result["timers"], result["receivedBy"]]),
+                json!([2, 1, ["failing", "working"]])
+            );
+        }
+        delete(&other, "q/partitions/p/messages/b").await.expect(404);
+        assert_eq!(receive(&broker, "new", 9).await.ids(), ["a", "c"], "from the broker that had cached the segment");
+        let acks = vec![working.messages[0].item("completed"), working.messages[1].item("dlq")];
+        assert!(broker.ack("working", acks).await.iter().all(|result| result.success));
+        assert_erased(&broker.db).await;
+
+        broker.get(&address).await.expect(404);
+        for listing in ["messages?queue=q", "messages/search?queue=q"] {
+            let page = broker.get(&format!("/api/v1/{listing}")).await.expect(200).json();
+            assert_eq!(page["messages"].as_array().unwrap().len(), 2, "{listing}");
+        }
+        assert!(!export(&broker, &["q"]).await.contains(SECRET));
+        let again = broker.push(json!([harmless("b"), harmless("c")])).await;
+        assert_eq!((again[0].status.as_str(), again[0].offset, again[1].offset), ("duplicate", Some(1), Some(2)));
+        broker.delete_queue("q").await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_next_message_does_not_inherit_failures() {
+    let broker = TestBroker::start().await;
+    let id = broker.push(json!([{"queue": "q", "partition": "p", "payload": 1}])).await.remove(0).transaction_id;
+    broker.push_ids("q", "p", ["next"]).await;
+    let mut failure = receive(&broker, "before", 1).await.messages[0].item("failed");
+    failure["delayMs"] = 3_600_000.into();
+    assert!(broker.ack_one("before", failure).await.success);
+    let leased = receive(&broker, "after", 1).await;
+    delete(&broker, &format!("q/partitions/p/messages/{id}")).await.expect(200);
+    assert!(broker.ack("after", leased.items("failed")).await[0].success);
+    for group in ["before", "after"] {
+        assert_eq!(receive(&broker, group, 1).await.ids(), ["next"]);
+        assert_eq!(broker.db.cursor("q", "p", group).await.batch_retry_count, 0, "{group}");
+    }
+}
+
+/// Otherwise a stream worker that acknowledges the first two messages would also complete the third.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_ack_by_position_counts_a_message_that_was_removed_under_its_lease() {
+    let broker = TestBroker::start().await;
+    broker.push_ids("q", "p", ["a", "b", "c"]).await;
+    let earlier = receive(&broker, "earlier", 3).await;
+    delete(&broker, "q/partitions/p/messages/b").await.expect(200);
+    for (popped, count) in [(earlier, 3), (receive(&broker, "later", 3).await, 2)] {
+        let ack = sqlx::query_scalar::<_, i64>("SELECT queen.ack($1)").bind(popped.lease_id);
+        assert_eq!(ack.fetch_one(&broker.db.pool).await.unwrap(), count);
+    }
+}
