@@ -76,6 +76,8 @@ metrics! {
     LOOP_RESTARTS = Counter "regent_loop_restarts_total" ["loop" LOOPS], "Restarts of background tasks after a crash.";
     LOOP_RUNNING = Gauge "regent_loop_running" ["loop" LOOPS], "Background tasks that are running.";
     LOOP_PASSES = Counter "regent_loop_passes_total" ["loop" LOOPS, "result" PASS_RESULTS], "Runs of periodic background tasks, by result.";
+    DISK_BYTES = Gauge "regent_disk_bytes", "Size of the embedded database's disk. 0 with an external database.";
+    DISK_FREE_BYTES = Gauge "regent_disk_free_bytes", "Free space on that disk. Once it is low, this includes reusable space in the tables.";
     POSTGRES_RESTARTS = Counter "regent_postgres_restarts_total", "Restarts of the embedded PostgreSQL after it exited unexpectedly.";
 
     // Metrics of the HTTP server.
@@ -215,6 +217,7 @@ metrics! {
     QUEUE_POPPED = Counter "regent_queue_popped_messages_total" ["queue" QUEUES], "Messages delivered by this broker, by watched queue.";
     QUEUE_ACKED = Counter "regent_queue_acked_messages_total" ["queue" QUEUES, "result" ACK_RESULTS], "Ack items processed by this broker, by watched queue. Messages delivered with autoAck are included.";
     QUEUE_RETAINED = Gauge "regent_queue_retained_messages" ["queue" WATCHED], "Messages stored in the queue, whether or not they were consumed.";
+    QUEUE_GROWTH = Gauge "regent_queue_growth_bytes_per_day" ["queue" WATCHED], "Recent growth of a queue that has no retention.";
     QUEUE_PENDING = Gauge "regent_queue_pending_messages" ["queue" WATCHED], "Messages in the queue that at least one consumer group has not finished.";
     QUEUE_LEASED = Gauge "regent_queue_leased_messages" ["queue" WATCHED], "Pending messages that are currently leased to a consumer.";
     QUEUE_OLDEST_AGE = Gauge "regent_queue_oldest_pending_seconds" ["queue" WATCHED], "Age of the oldest pending message, or 0 if there is none.";

@@ -88,6 +88,13 @@ fn resident_bytes(status: &str) -> u64 {
     kib.unwrap_or(0) * 1024
 }
 
+/// The total and the available bytes of the file system that holds `path`, or `None` if it does not report them.
+pub fn disk_bytes(path: &std::path::Path) -> Option<(i64, i64)> {
+    let disk = nix::sys::statvfs::statvfs(path).ok().filter(|disk| disk.blocks() > 0)?;
+    let bytes = |blocks: u128| i64::try_from(blocks * u128::from(disk.fragment_size())).ok();
+    bytes(disk.blocks().into()).zip(bytes(disk.blocks_available().into()))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -183,6 +183,23 @@ groups:
         annotations:
           summary: "Retention is more than five minutes behind ({{ $labels.instance }}{{ with $labels.cell }} in {{ . }}{{ end }})"
           runbook: docs/runbooks.md#regentretentionbehind
+      - alert: RegentQueueGrowing
+        expr: max by (cell, queue) (regent_queue_growth_bytes_per_day) > 10485760
+        for: 1h
+        labels:
+          severity: warning
+        annotations:
+          summary: "Queue {{ $labels.queue }}{{ with $labels.cell }} in {{ . }}{{ end }} has no retention and grows by {{ $value | humanize1024 }}B per day"
+          description: "regent queue NAME --set retentionEnabled=true --set completedRetentionSeconds=7d"
+          runbook: docs/runbooks.md#regentqueuegrowing
+      - alert: RegentDiskFilling
+        expr: regent_disk_free_bytes < 0.2 * regent_disk_bytes
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The embedded database's disk is more than 80% full ({{ $labels.instance }}{{ with $labels.cell }} in {{ . }}{{ end }})"
+          runbook: docs/runbooks.md#regentdiskfilling
       - alert: RegentTimersLate
         expr: queen_timers_oldest_late_seconds > 30
         for: 2m

@@ -128,6 +128,7 @@ impl Boot {
         // Load the maintenance switches (such as paused pops) now, so that they apply to the first request.
         broker.maintenance().refresh().await?;
         broker.limits().read().await?;
+        broker.limits().queue_sizes().exchange().await?;
         broker.maintenance().tenants().refresh().await?;
         // Announce this broker to its peers last, so that a failed start is never listed as a live broker.
         register(&broker).await;

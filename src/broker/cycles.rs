@@ -9,12 +9,25 @@ use crate::broker::push::Producer;
 use crate::broker::streams::Streams;
 use crate::broker::streams::cycle::{CycleAck, CycleRefusal};
 use crate::broker::transaction::{Bundle, Committed, Refusal};
+use crate::ids::TenantId;
 use crate::metrics as names;
 
 impl Broker {
     /// Returns the component that manages stream queries and reads their state. [`Broker::cycle`] writes the state.
     pub fn streams(&self) -> &Streams {
         &self.streams
+    }
+
+    /// Deletes a stream query, and its consumer group, which would otherwise hold back retention. Returns whether the
+    /// query existed.
+    pub async fn delete_stream_query(&self, tenant: TenantId, name: &str) -> BrokerResult<bool> {
+        let Some((queue, group)) = self.store.delete_query(tenant, name).await? else { return Ok(false) };
+        if let Some(group) = group {
+            self.group_admin.delete(tenant, &group, Some(&queue), true).await?;
+        }
+        self.streams.begin_removal().await;
+        self.console.forget();
+        Ok(true)
     }
 
     /// Whether requests can belong to different tenants.
@@ -30,9 +43,7 @@ impl Broker {
         producer: Producer<'_>,
     ) -> BrokerResult<Result<Committed, CycleRefusal>> {
         let limited = self.limits.of(producer.tenant);
-        if let Some(limited) = &limited {
-            Box::pin(self.admit(limited, &bundle.pushes, &[])).await?;
-        }
+        self.admit(producer.tenant, &bundle.pushes, &[]).await?;
         let committed = match self.transactions.run(bundle, producer).await? {
             Ok(committed) => committed,
             Err(Refusal::Cycle(full @ CycleRefusal::TenantFull)) => {

@@ -27,13 +27,15 @@ pub enum BrokerError {
     /// any other 4xx, and take a broker out of rotation after a 5xx.
     #[error("the request body did not arrive completely; send the request again")]
     BodyIncomplete,
-    /// The tenant is at one of its limits (429 and `Retry-After`).
-    #[error("the tenant has reached its limit of {most} {}", reason.replace('_', " "))]
+    /// The tenant, a queue or the disk is at a limit (429 and `Retry-After`).
+    #[error("{}", limit_message(.reason, .most, .queue.as_deref()))]
     Limited {
         /// The name of the limit as it appears in the response.
         reason: &'static str,
         /// The configured value of the limit.
         most: i64,
+        /// Set if the limit is a queue's.
+        queue: Option<Box<str>>,
         retry_after_seconds: u32,
     },
     /// The tenant is being moved to another cell (429 and `Retry-After`), or has already moved (421).
@@ -62,7 +64,26 @@ fn unavailable_message(error: &StoreError) -> String {
     if error.is_connection() { "no database connection".into() } else { format!("database connection error: {error}") }
 }
 
+const DISK_SPACE: &str = "disk_space";
+
+fn limit_message(reason: &str, most: impl std::fmt::Display, queue: Option<&str>) -> String {
+    match queue {
+        Some(queue) => format!("queue {queue:?} has reached its maxStoredBytes of {most}"),
+        None if reason == DISK_SPACE => "the database's disk is almost full; delete messages or free disk space".into(),
+        None => format!("the tenant has reached its limit of {most} {}", reason.replace('_', " ")),
+    }
+}
+
 impl BrokerError {
+    pub fn queue_full(queue: &str, most: i64) -> BrokerError {
+        BrokerError::Limited { reason: "max_stored_bytes", most, queue: Some(queue.into()), retry_after_seconds: 5 }
+    }
+
+    /// `reserve` is the number of bytes that must stay free.
+    pub fn disk_full(reserve: i64) -> BrokerError {
+        BrokerError::Limited { reason: DISK_SPACE, most: reserve, queue: None, retry_after_seconds: 5 }
+    }
+
     pub fn overloaded(what: &'static str, retry_after_seconds: u32) -> BrokerError {
         BrokerError::Overloaded { what, retry_after_seconds }
     }

@@ -3,6 +3,7 @@
 pub mod ack;
 mod acks;
 pub mod admin;
+mod admission;
 pub mod catalog;
 mod clock;
 pub mod concurrency;
@@ -11,6 +12,7 @@ pub mod console;
 mod cycles;
 pub mod erasure;
 pub mod error;
+mod expiry;
 pub mod gauges;
 pub mod inspect;
 pub mod kv;
@@ -57,7 +59,7 @@ use crate::broker::inspect::history::MessageHistory;
 use crate::broker::kv::KeyReader;
 use crate::broker::kv::expiry::Expiry;
 use crate::broker::kv::quotas::{Demand, Denial, Quotas};
-use crate::broker::limits::{Limited, Limits};
+use crate::broker::limits::Limits;
 use crate::broker::messages::encryption::Encryption;
 use crate::broker::messages::hash_cache::DedupBudget;
 use crate::broker::messages::segment::Frame;
@@ -105,6 +107,7 @@ pub struct Broker {
     streams: streams::Streams,
     keys: KeyReader,
     key_expiry: Expiry,
+    expiry: Arc<expiry::ExpiryState>,
     kv_quotas: Quotas,
     timers: TimerList,
     timer_fire: TimerFire,
@@ -129,49 +132,14 @@ pub struct Broker {
 impl Broker {
     /// Handles `POST /api/v1/push`, and returns one result per item.
     pub async fn push(&self, items: &[PushItem<'_>], producer: Producer<'_>) -> BrokerResult<Vec<PushResult>> {
-        if let Some(limited) = self.limits.of(producer.tenant) {
-            Box::pin(self.admit(&limited, items, &[])).await?;
-        }
+        self.admit(producer.tenant, items, &[]).await?;
         self.push.push(items, producer).await
-    }
-
-    /// Checks pushed messages and scheduled timers against the tenant's limits.
-    async fn admit(
-        &self,
-        limited: &Limited<'_>,
-        items: &[PushItem<'_>],
-        timers: &[timers::Operation],
-    ) -> BrokerResult<()> {
-        /// The approximate overhead of a stored message: its id, flags and length fields.
-        const FRAME_BYTES: usize = 20;
-        let mut queues: Vec<&str> = items.iter().map(|item| item.queue).collect();
-        let mut bytes: usize =
-            items.iter().map(|item| FRAME_BYTES + item.bytes() + item.transaction_id.map_or(0, str::len)).sum();
-        for operation in timers {
-            if let timers::Operation::Schedule { name, message, .. } = operation {
-                queues.push(&name.queue);
-                bytes += FRAME_BYTES + message.payload.len() + message.header_bytes();
-            }
-        }
-        let count = queues.len();
-        if count == 0 {
-            return Ok(());
-        }
-        // The check of the tenant's queue limit needs the database. Skip it in an outage, so the push can be spooled.
-        if !(timers.is_empty() && self.drain.spool.is_buffering_all()) {
-            match limited.create_queues(queues).await {
-                Err(BrokerError::NoDatabase(error)) => {
-                    tracing::debug!(%error, "the queues of a tenant are not counted")
-                }
-                made => made?,
-            }
-        }
-        limited.messages(count, bytes)
     }
 
     /// Makes one attempt at a pop. `None` means that the long poll must wait for [`Broker::pop_due`] and then try
     /// again.
     pub async fn pop(&self, call: &mut PopCall) -> BrokerResult<Option<Popped>> {
+        self.note_group_use(&call.request);
         let popped = self.pop.pop(call).await?;
         if let Some(Popped { delivery: Some(answer), .. }) = &popped {
             self.history.delivered(&call.request, answer);
@@ -206,9 +174,7 @@ impl Broker {
         bundle: &Bundle<'_>,
         producer: Producer<'_>,
     ) -> BrokerResult<Result<Committed, Refusal>> {
-        if let Some(limited) = self.limits.of(producer.tenant) {
-            Box::pin(self.admit(&limited, &bundle.pushes, &bundle.state_ops.timers)).await?;
-        }
+        self.admit(producer.tenant, &bundle.pushes, &bundle.state_ops.timers).await?;
         let verdict = self.transactions.transact(bundle, producer).await?;
         if verdict.is_ok() {
             self.pace_transaction(bundle).await;
@@ -225,6 +191,9 @@ impl Broker {
     /// Checks that a request's key-value and timer operations are not paused by an operator and fit the tenant's
     /// quotas. Cancelling timers is always allowed.
     pub async fn admit_state(&self, tenant: TenantId, demand: Demand) -> BrokerResult<Result<(), Denial>> {
+        if demand.stores {
+            self.limits.disk().admit_keys()?;
+        }
         match (demand.keys, demand.sets_ms) {
             (false, None) => Ok(Ok(())),
             (true, _) if self.maintenance.is_on(Mode::Keys) => Ok(Err(Denial::KeysPaused)),
@@ -269,9 +238,7 @@ impl Broker {
         state_ops: &Arc<StateOperations>,
         producer: Producer<'_>,
     ) -> BrokerResult<Result<Vec<timers::TimerResult>, Refusal>> {
-        if let Some(limited) = self.limits.of(producer.tenant) {
-            Box::pin(self.admit(&limited, &[], &state_ops.timers)).await?;
-        }
+        self.admit(producer.tenant, &[], &state_ops.timers).await?;
         Ok(self.transactions.change_state(state_ops, producer).await?.map(|done| done.timers))
     }
 
@@ -320,6 +287,9 @@ impl Broker {
             let made = configured.as_ref().ok().and_then(|configured| configured.as_ref().ok()).map(|queue| queue.id);
             made.or(known).into_iter().for_each(|id| broker.ready.reconsider(id));
             broker.ready.wake_named(name);
+            if let Ok(Ok(queue)) = &configured {
+                broker.limits.queue_sizes().changed(name, queue.options.max_stored_bytes).await;
+            }
             configured?
         })
         .await
@@ -363,6 +333,7 @@ impl Broker {
                 broker.peers.deleted(name.borrow(), id);
             }
             let Some((_, removal)) = deleted? else { return Ok(had_timers) };
+            broker.limits.queue_sizes().changed(name.borrow(), 0).await;
             broker.peers.wait_until_received().await;
             crate::broker::catalog::removal::finish(&broker.store, &[removal]).await;
             Ok(true)

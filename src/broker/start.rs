@@ -302,6 +302,7 @@ impl Broker {
             transfers,
             keys: KeyReader::new(store.clone(), share.clone(), read_bytes_max),
             timers: TimerList::new(store.clone(), share),
+            expiry: Arc::default(),
             key_expiry: Expiry::new(store.clone(), &config.state),
             streams: Streams::new(store.clone(), encryption.clone(), config),
             upkeep: Upkeep::new(store.clone(), config.postgres.apply_schema),
@@ -385,6 +386,7 @@ impl Broker {
         supervisor.repeat("sweep", SWEEP_EVERY, self, |broker| async move { broker.sweep().await });
         supervisor.repeat("stream_state", SWEEP_EVERY, &self.streams, |streams| async move { streams.sweep().await });
         self.limits.work(supervisor);
+        self.work_on_expiry(supervisor);
         self.upkeep.work(supervisor);
         ClockWatch::start(&self.store, &self.ready, &self.drain.destinations, supervisor);
         self.maintenance.tenants().work(supervisor);

@@ -29,6 +29,7 @@ pub struct Broker {
     url: String,
     token: Option<String>,
     tenant: Option<Uuid>,
+    response_timeout: Duration,
 }
 
 /// Percent-encodes a path segment or a query value.
@@ -122,12 +123,16 @@ impl Broker {
         let token = token.as_deref().map(unquoted).map(|token| token.trim_start_matches("Bearer ").to_owned());
         let files = TlsFiles { authorities: ca_file.map(Path::to_owned).into_iter().collect(), identity: None };
         let client = Client::new(&url, &files).map_err(|error| Failure::Usage(format!("--ca-file: {error}")))?;
-        Ok(Broker { client, url, token, tenant: None })
+        Ok(Broker { client, url, token, tenant: None, response_timeout: RESPONSE_TIMEOUT })
     }
 
     /// Returns a client that sends `tenant` in the tenant header of every request.
     pub fn for_tenant(self, tenant: Option<Uuid>) -> Broker {
         Broker { tenant, ..self }
+    }
+
+    pub fn with_response_timeout(self, response_timeout: Duration) -> Broker {
+        Broker { response_timeout, ..self }
     }
 
     pub async fn get(&self, path: &str) -> Result<Value, Failure> {
@@ -176,13 +181,13 @@ impl Broker {
         decoded(&self.with_timeout(response.into_body().collect()).await?.to_bytes())
     }
 
-    /// Awaits one step of a request, such as the next frame of its response, for at most `RESPONSE_TIMEOUT`.
+    /// Awaits one step of a request, such as the next frame of its response, for at most the response timeout.
     pub async fn with_timeout<T, E: std::error::Error + 'static>(
         &self,
         step: impl Future<Output = Result<T, E>>,
     ) -> Result<T, Failure> {
         let late = |_| Failure::Unreachable(format!("the broker at {} did not respond in time", self.url));
-        tokio::time::timeout(RESPONSE_TIMEOUT, step).await.map_err(late)?.map_err(|error| self.unreachable(&error))
+        tokio::time::timeout(self.response_timeout, step).await.map_err(late)?.map_err(|error| self.unreachable(&error))
     }
 
     /// Sends a request. A response with an error status is a failure.

@@ -30,6 +30,14 @@ pub struct DeadLetters {
 enum DlqCommand {
     /// Count dead letters, grouped by similar error message, with the most frequent error first
     List(Filter),
+    /// List single dead letters, newest first
+    Messages {
+        #[command(flatten)]
+        which: Filter,
+        /// How many dead letters to list, at most 1000
+        #[arg(long, short = 'n', value_name = "N", default_value_t = 50, value_parser = clap::value_parser!(u16).range(1..=1000))]
+        limit: u16,
+    },
     /// Push the selected dead letters back to the end of their partitions, in their original order. Every consumer
     /// group of the queue receives them, unless you pass --only-failed-group
     Replay {
@@ -79,29 +87,47 @@ struct Filter {
     /// Only dead letters created within this period (such as 1h or 2d), or since this date or time
     #[arg(long, value_name = "TIME", allow_hyphen_values = true)]
     since: Option<String>,
+    /// Only dead letters older than this (such as 30d), or created before this date or time
+    #[arg(long, value_name = "TIME", allow_hyphen_values = true)]
+    before: Option<String>,
 }
 
 impl Filter {
-    fn since(&self) -> CliResult<Option<String>> {
-        self.since.as_deref().map(|since| instant(since).map(timestamp)).transpose()
+    /// Returns `--since` and `--before` as timestamps.
+    fn period(&self) -> CliResult<[Option<String>; 2]> {
+        let time = |text: Option<&str>| text.map(instant).transpose();
+        let (since, before) = (time(self.since.as_deref())?, time(self.before.as_deref())?);
+        if since.zip(before).is_some_and(|(since, before)| since >= before) {
+            return Err(Failure::Usage("--since must be earlier than --before".to_owned()));
+        }
+        Ok([since.map(timestamp), before.map(timestamp)])
     }
 
-    /// Fetches the matching dead letters, grouped by similar error message. Only the newest [`SAMPLE`] are examined.
-    async fn causes(&self, broker: &Broker) -> CliResult<Vec<Value>> {
+    /// Fetches the causes of the matching dead letters, and the newest `letters` of them.
+    async fn fetch(&self, broker: &Broker, letters: Option<u16>) -> CliResult<Value> {
         // Reject empty filters, so that an unset variable in a script does not select every dead letter.
         if [&self.queue, &self.group].into_iter().flatten().any(String::is_empty)
             || self.text.iter().chain(&self.cause).any(|text| text.trim().is_empty())
         {
             return Err(Failure::Usage("--queue, --group, --text and --cause must not be empty".to_owned()));
         }
-        let since = self.since()?;
+        let [since, before] = self.period()?;
+        let (causes, letters) = (letters.map(|_| self.cause.join(",")), letters.map(|limit| limit.to_string()));
         let path = query(&[
             ("queue", self.queue.as_deref()),
             ("consumerGroup", self.group.as_deref()),
             ("text", self.text.as_deref()),
             ("since", since.as_deref()),
+            ("before", before.as_deref()),
+            ("causes", causes.as_deref().filter(|keys| !keys.is_empty())),
+            ("letters", letters.as_deref()),
         ]);
-        let response = broker.get(&format!("/api/v1/dlq/causes{path}")).await?;
+        broker.get(&format!("/api/v1/dlq/causes{path}")).await
+    }
+
+    /// Fetches the matching dead letters, grouped by similar error message. Only the newest [`SAMPLE`] are examined.
+    async fn causes(&self, broker: &Broker) -> CliResult<Vec<Value>> {
+        let response = self.fetch(broker, None).await?;
         let mut causes = response["causes"].as_array().cloned().unwrap_or_default();
         causes.retain(|cause| self.cause.is_empty() || self.cause.iter().any(|key| cause["key"].as_str() == Some(key)));
         Ok(causes)
@@ -193,6 +219,7 @@ impl DeadLetters {
             DlqCommand::Replay { which, into, only_failed_group, dry_run } => {
                 run_job(&which, Target { into, only_failed_group }, "replay", dry_run, broker, out).await
             }
+            DlqCommand::Messages { which, limit } => list_letters(&which, limit, broker, out).await,
             DlqCommand::Jobs => list_jobs(broker, out).await,
             DlqCommand::Cancel { job } => {
                 let job = broker.post(&format!("/api/v1/dlq/jobs/{}/cancel", escaped(&job)), &json!({})).await?;
@@ -231,8 +258,8 @@ async fn run_job(
     broker: &Broker,
     out: &mut Out,
 ) -> CliResult {
-    // Resolve a relative `--since` now, so that the time spent at the confirmation prompt does not shift it.
-    let since = which.since()?;
+    // Resolve relative times now, so that the time spent at the confirmation prompt does not shift them.
+    let [since, before] = which.period()?;
     let causes = which.explained_causes(broker).await?;
     let total = total(&causes);
     let exceeds_sample = which.exceeds_sample(broker).await?;
@@ -245,7 +272,13 @@ async fn run_job(
             target.show_receivers(&causes, broker, out).await?;
         }
     }
-    let filters = [("queue", &which.queue), ("consumerGroup", &which.group), ("text", &which.text), ("since", &since)];
+    let filters = [
+        ("queue", &which.queue),
+        ("consumerGroup", &which.group),
+        ("text", &which.text),
+        ("since", &since),
+        ("before", &before),
+    ];
     let is_unfiltered = which.cause.is_empty() && filters.iter().all(|(_, value)| value.is_none());
     let (matching, sample) = (count(&total.into()), count(&SAMPLE.into()));
     let selection = match (exceeds_sample, is_unfiltered) {
@@ -305,6 +338,23 @@ fn outcome(job: &Value) -> String {
     let stay: i64 = ["kept", "failed"].iter().filter_map(|key| job[key].as_i64()).sum();
     let rest = if stay > 0 { format!(", {stay} left in the dead-letter queue") } else { String::new() };
     format!("{} of {} {did}{rest}", count(&job["done"]), count(&job["total"]))
+}
+
+async fn list_letters(which: &Filter, limit: u16, broker: &Broker, out: &mut Out) -> CliResult {
+    let response = which.fetch(broker, Some(limit)).await?;
+    let too_old = || Failure::Failed("The broker is too old to list single dead letters.".to_owned());
+    let letters = response["letters"].as_array().ok_or_else(too_old)?;
+    if letters.is_empty() {
+        which.explained_causes(broker).await?;
+    }
+    out.print_result(&json!({ "letters": letters }), |out| {
+        let mut table = Table::new(&["failed", "queue", "partition", "group", "transaction id", "error"]);
+        for letter in letters {
+            let keys = ["failedAt", "queue", "partition", "consumerGroup", "transactionId", "errorMessage"];
+            table.row(keys.map(|key| letter[key].as_str().unwrap_or_default().to_owned()));
+        }
+        table.print(out, "No dead letters.")
+    })
 }
 
 async fn list_jobs(broker: &Broker, out: &mut Out) -> CliResult {

@@ -2,6 +2,7 @@
 //! HTTP API.
 
 mod client;
+mod compact;
 mod confirm;
 mod consumer;
 mod contexts;
@@ -18,6 +19,7 @@ mod names;
 mod output;
 mod psql;
 mod push;
+mod queries;
 mod queue;
 mod records;
 mod seek;
@@ -42,7 +44,7 @@ const AFTER_HELP: &str = "\
 Run regent COMMAND --help for details, or regent --help-all for all broker settings.";
 
 /// The clap template for `regent --help`. It merges all options into one list, so that the help fits on a screen.
-const OVERVIEW: &str = "{about}\nUsage: {usage}\nCommands:\n{subcommands}\nOptions:\n{options}{after-help}";
+const OVERVIEW: &str = "{about}\nUsage: {usage} (details: COMMAND --help; all broker settings: --help-all)\nCommands:\n{subcommands}\nOptions:\n{options}";
 
 const CONSUME_HELP: &str = "\
 Without --exec, each message is printed and then acknowledged.
@@ -206,11 +208,15 @@ enum Task {
         after_help = "Examples:\n  regent timers set reports nightly '{}' --cron '30 6 * * *' --zone Europe/Berlin"
     )]
     Timers(timers::Timers),
+    /// List or delete stream queries
+    Queries(queries::Queries),
     /// Move a tenant to another database while the tenant stays in use
     #[command(after_help = move_tenant::HELP)]
     Move(Box<move_tenant::Move>),
     /// Check a broker's database, clocks and limits, and suggest fixes
     Doctor,
+    /// Return the space of deleted messages to the operating system
+    Compact,
     /// Update the database schema without starting a broker
     Migrate(Migrate),
     /// Open psql on the embedded database of a broker on this machine
@@ -331,6 +337,8 @@ async fn execute(line: CommandLine) -> Result<(), Failure> {
         Task::Kv(keys) => keys.run(&broker()?, &mut out).await,
         Task::Timers(timers) => timers.run(&broker()?, &mut out).await,
         Task::Move(task) => task.run(&line.options, &mut out).await,
+        Task::Queries(queries) => queries.run(&broker()?, &mut out).await,
+        Task::Compact => compact::run(broker()?, &mut out).await,
         Task::Doctor => doctor::run(&broker()?, &mut out).await,
         Task::Migrate(migrate) => migrate.run(&mut out).await,
         Task::Psql(psql) => psql.run(),

@@ -10,6 +10,7 @@ use serde_json::Value;
 use serde_json::value::RawValue;
 
 use crate::input::is_control;
+pub use crate::input::shell_word;
 
 /// The reason why a command failed. It determines the exit code.
 #[derive(Debug)]
@@ -191,15 +192,6 @@ pub fn json_line(json: &str) -> String {
         }
     }
     line
-}
-
-/// Quotes text so that it is one argument when it is pasted into a shell.
-pub fn shell_word(text: &str) -> String {
-    if text.contains(is_control) {
-        return format!("$'{}'", text.bytes().map(|byte| format!("\\x{byte:02x}")).collect::<Vec<_>>().concat());
-    }
-    let is_plain = text.chars().all(|c| c.is_alphanumeric() || "_-./:@+,".contains(c));
-    if is_plain && !text.is_empty() { text.to_owned() } else { format!("'{}'", text.replace('\'', r"'\''")) }
 }
 
 /// Formats a message as one line for `regent tail` and `regent pop`. `fields` holds the message's metadata.

@@ -14,7 +14,7 @@ use super::names::{self, items, queue_path};
 use super::output::{CliResult, Failure, Out, Table, count, shell_word};
 use super::values::assignment;
 use crate::input::duration::{self, Unit};
-use crate::input::text;
+use crate::input::{size, text};
 use options::{plain, setting, show_changes};
 
 /// The options that make the broker delete messages.
@@ -190,6 +190,14 @@ impl Queue {
             action.push_str(&format!(", which may permanently delete some of its {} messages", count(stored)));
             confirm = Confirm::OnTerminal;
         }
+        for (option, what) in
+            [("deadLetterRetentionSeconds", "old dead letters"), ("groupExpirySeconds", "unused groups")]
+        {
+            if before.is_some() && options.get(option).is_some_and(|value| !value.is_null() && plain(value) != "0") {
+                action.push_str(&format!(", and permanently delete its {what}"));
+                confirm = Confirm::OnTerminal;
+            }
+        }
         if !self.dry_run.allows(out, confirm, &action, json!({"queue": name, "options": options}))? {
             return Ok(());
         }
@@ -220,8 +228,16 @@ impl Queue {
             let segments = count(&queue["segments"]["segments"]);
             table.row([figure("pending"), figure("processing"), figure("total"), figure("deadLetter"), segments]);
             table.print(out, "")?;
+            if let Some(bytes @ 1..) = queue["retainedBytes"].as_i64() {
+                out.line(format!("The messages take about {}.", size::format(bytes)))?;
+            }
             out.line("")?;
             show_groups(&groups, out)?;
+            for group in &groups {
+                for advice in items(&group["consumers"]["advice"]) {
+                    out.line(format!("{}: {}", plain(&group["name"]), plain(&advice)))?;
+                }
+            }
             out.line("")?;
             options::show(&queue, out)
         })

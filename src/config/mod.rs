@@ -204,6 +204,7 @@ impl Config {
     /// configured.
     pub fn use_embedded(&mut self, url: &str, key: EncryptionKey) {
         self.postgres.database_url = Some(Secret::from(url));
+        self.postgres.embedded_dir = Some(self.data_dir.join("postgres"));
         // The embedded server is reached over a private Unix socket, which does not use TLS.
         self.postgres.pg_use_ssl = false;
         self.postgres.pg_ssl_root_cert = None;

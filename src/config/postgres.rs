@@ -31,6 +31,10 @@ pub struct PostgresConfig {
     #[arg(skip)]
     pub is_url_generated: bool,
 
+    /// The directory of the embedded database, once that is running.
+    #[arg(skip)]
+    pub embedded_dir: Option<PathBuf>,
+
     /// Host name, IP address or socket directory of an external PostgreSQL server. Ignored if --database-url is set
     /// [default: localhost]
     #[arg(long, env = "PG_HOST", value_name = "HOST")]

@@ -79,7 +79,11 @@ impl Cluster {
         // Rewrite `pg_ident.conf` at every start, because the broker may now run as a different OS user.
         write(&path.join("pg_ident.conf"), &ident(account), account)?;
         let compression = wal_compression(&path, programs, account);
-        write(&path.join("regent.conf"), &settings::text(connections_max, compression), account)?;
+        write(
+            &path.join("regent.conf"),
+            &settings::text(connections_max, compression, settings::wal_mib(&path)),
+            account,
+        )?;
         Ok(Self { path, password })
     }
 }

@@ -6,6 +6,7 @@
 //!            postgres.log        the server's log, which is rotated to postgres.log.1
 //!            postgres.password   the password of the role "regent" for loopback TCP
 //!            encryption.key      the key that encrypts stored payloads
+//!            ballast             disk space that is released when the disk is full
 //!            run/                the Unix socket's directory (or a link to it, see socket.rs)
 //!
 //! starting -> ready --server exits--> down --backoff--> ready --stop()--> stopped
@@ -18,6 +19,7 @@
 //! - Signals go only to processes that the broker has started, or has verified to belong to its cluster.
 
 mod account;
+mod ballast;
 mod cluster;
 #[cfg(feature = "postgresql_embedded")]
 mod download;
@@ -99,8 +101,11 @@ impl EmbeddedPostgres {
     /// Before that, this finds the PostgreSQL programs, stops processes left over from a crashed run, and creates the
     /// cluster if there is none. After an error, no server is left running.
     pub async fn start(config: &Config) -> Result<Self, EmbeddedError> {
+        // On a full disk, not even the lock file could be written.
+        ballast::adjust(&config.data_dir);
         let lock = DataDirLock::acquire(&config.data_dir)?;
         let data_dir = lock.dir().to_owned();
+        ballast::adjust(&data_dir);
         let account = Account::choose()?;
         let cluster_dir = cluster::locate(&data_dir, &account)?;
         let programs = find_programs(config, &data_dir, cluster::version(&cluster_dir), &account).await?;
@@ -143,8 +148,7 @@ impl EmbeddedPostgres {
             shared: Arc::clone(&shared),
             stopped,
         };
-        let monitor =
-            Monitor { postmaster: Some(postmaster), plan, shared, stop, _socket_dir: socket_dir, _lock: lock };
+        let monitor = Monitor { postmaster: Some(postmaster), plan, shared, stop, _socket_dir: socket_dir, lock };
         tokio::spawn(async move {
             let ended = monitor.run().await;
             end.send_replace(Some(ended));
@@ -199,7 +203,7 @@ impl Drop for EmbeddedPostgres {
     }
 }
 
-/// The task that owns the server process, restarts it and finally stops it. `_lock` must stay the last field, so that
+/// The task that owns the server process, restarts it and finally stops it. `lock` must stay the last field, so that
 /// it is dropped last.
 struct Monitor {
     postmaster: Option<Postmaster>,
@@ -207,7 +211,7 @@ struct Monitor {
     shared: Arc<Shared>,
     stop: CancellationToken,
     _socket_dir: SocketDir,
-    _lock: DataDirLock,
+    lock: DataDirLock,
 }
 
 impl Monitor {
@@ -274,6 +278,7 @@ impl Monitor {
                     return Some(if stopped.is_ok() { Ended::Cleanly } else { Ended::Forcibly });
                 }
                 _ = log_check.tick() => {
+                    ballast::adjust(self.lock.dir());
                     if let Err(error) = postmaster::rotate_log(&self.plan.log) {
                         tracing::warn!(%error, "cannot rotate the log of the embedded PostgreSQL");
                     }
@@ -285,6 +290,7 @@ impl Monitor {
     async fn restart(&self) -> Result<Postmaster, EmbeddedError> {
         // First stop the backends of the crashed server. PostgreSQL cannot restart while they hold its shared memory.
         previous::stop_leftover_servers(&self.plan.cluster).await?;
+        ballast::adjust(self.lock.dir());
         self.plan.start().await
     }
 }

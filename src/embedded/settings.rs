@@ -4,6 +4,9 @@
 //! which is read later. The durability settings are passed on the command line, which overrides both files.
 
 use std::fs;
+use std::path::Path;
+
+use crate::process::disk_bytes;
 
 /// The durability settings. They are passed on the command line, so that no configuration file can turn them off.
 pub(super) const DURABLE: [&str; 3] = ["fsync=on", "full_page_writes=on", "synchronous_commit=on"];
@@ -11,7 +14,7 @@ pub(super) const DURABLE: [&str; 3] = ["fsync=on", "full_page_writes=on", "synch
 const MIB: u64 = 1024 * 1024;
 
 /// Generates `regent.conf`, the embedded server's PostgreSQL settings, sized for this machine's memory.
-pub(super) fn text(connections_max: u32, wal_compression: &str) -> String {
+pub(super) fn text(connections_max: u32, wal_compression: &str, wal_mib: u64) -> String {
     let memory = memory_bytes().unwrap_or(1024 * MIB);
     // Use only a sixth of the memory, because the broker and the page cache share this machine.
     let shared_buffers_mib = (memory / 6 / MIB).clamp(64, 4096);
@@ -19,6 +22,7 @@ pub(super) fn text(connections_max: u32, wal_compression: &str) -> String {
     let maintenance_mib = (memory / 64 / MIB).clamp(32, 256);
     // Allow twice the broker's connections, for a second broker, plus 20 for operators and superusers.
     let connections = connections_max.saturating_mul(2).saturating_add(20);
+    let min_wal_mib = (wal_mib / 2).min(256);
     format!(
         "\
 # Written by regent at every start; edits are lost. Put your own settings into operator.conf beside this file.
@@ -36,8 +40,8 @@ log_timezone = 'UTC'
 
 # The log is append-mostly and hot rows are rewritten all the time: fewer, longer checkpoints save full page images.
 wal_compression = {wal_compression}
-min_wal_size = 256MB
-max_wal_size = 4GB
+min_wal_size = {min_wal_mib}MB
+max_wal_size = {wal_mib}MB
 checkpoint_timeout = 15min
 checkpoint_completion_target = 0.9
 
@@ -65,6 +69,20 @@ log_lock_waits = on
     )
 }
 
+/// Returns `max_wal_size` for the cluster: a tenth of the space that it has or can get, and at most 4 GB.
+pub(super) fn wal_mib(cluster: &Path) -> u64 {
+    let usable = disk_bytes(cluster).map_or(u64::MAX, |(_, available)| available.unsigned_abs() + tree_bytes(cluster));
+    (usable / 10 / MIB).clamp(8, 4096)
+}
+
+fn tree_bytes(directory: &Path) -> u64 {
+    let size = |entry: fs::DirEntry| match entry.metadata() {
+        Ok(found) if found.is_dir() => tree_bytes(&entry.path()),
+        found => found.map_or(0, |file| file.len()),
+    };
+    fs::read_dir(directory).into_iter().flatten().flatten().map(size).sum()
+}
+
 /// The machine's total memory or the container's memory limit, whichever is smaller.
 fn memory_bytes() -> Option<u64> {
     let machine = fs::read_to_string("/proc/meminfo").ok().and_then(|text| meminfo_total_bytes(&text));
@@ -90,7 +108,7 @@ mod tests {
 
     #[test]
     fn connections_follow_the_pools_and_nothing_weakens_durability() {
-        let text = text(34, "on");
+        let text = text(34, "on", 4096);
         assert!(text.contains("max_connections = 88\n"), "{text}");
         for name in ["fsync", "full_page_writes", "synchronous_commit"] {
             assert!(!text.contains(name));

@@ -21,10 +21,10 @@ models! {
         /// An identifier for some errors, such as `rate_limited` or `no_such_route`.
         #[serde(skip_serializing_if = "Option::is_none")]
         code: Option<&'a str>,
-        /// An identifier for the cause, such as the tenant's limit that was reached.
+        /// An identifier for the cause, such as the limit that was reached.
         #[serde(skip_serializing_if = "Option::is_none")]
         reason: Option<&'a str>,
-        /// The value of the tenant's limit that was reached.
+        /// The value of the limit that was reached.
         #[serde(skip_serializing_if = "Option::is_none")]
         limit: Option<i64>,
     }
@@ -78,7 +78,7 @@ impl IntoResponse for ApiError {
             BrokerError::Invalid(text) => envelope(StatusCode::BAD_REQUEST, text),
             BrokerError::Overloaded { retry_after_seconds, .. } => rate_limited(&error, None, *retry_after_seconds),
             BrokerError::BodyIncomplete => rate_limited(&error, None, 1),
-            BrokerError::Limited { reason, most, retry_after_seconds } => {
+            BrokerError::Limited { reason, most, retry_after_seconds, .. } => {
                 rate_limited(&error, Some((reason, *most)), *retry_after_seconds)
             }
             BrokerError::Fenced(fence) => fenced(*fence),
@@ -99,7 +99,7 @@ impl IntoResponse for ApiError {
     }
 }
 
-/// A `429`, with the name and value of the tenant's limit if one was reached.
+/// A `429`, with the name and value of the limit if one was reached.
 fn rate_limited(error: &BrokerError, limit: Option<(&str, i64)>, seconds: u32) -> Response {
     let (reason, limit) = limit.unzip();
     let body = ErrorResponse { error: &error.to_string(), code: Some("rate_limited"), reason, limit };

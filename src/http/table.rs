@@ -37,6 +37,8 @@ const ROUTES: &[&[Route]] = &[
     crate::http::admin::erasure::ROUTES,
     crate::http::admin::limits::ROUTES,
     crate::http::admin::moves::ROUTES,
+    crate::http::admin::compaction::ROUTES,
+    crate::http::admin::stream_queries::ROUTES,
     resources::ROUTES,
     changed_partitions::ROUTES,
     partitions::ROUTES,

@@ -24,6 +24,15 @@ pub fn is_control(c: char) -> bool {
         || matches!(c, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 
+/// Quotes text so that it is one argument when it is pasted into a shell.
+pub fn shell_word(text: &str) -> String {
+    if text.contains(is_control) {
+        return format!("$'{}'", text.bytes().map(|byte| format!("\\x{byte:02x}")).collect::<Vec<_>>().concat());
+    }
+    let is_plain = text.chars().all(|c| c.is_alphanumeric() || "_-./:@+,".contains(c));
+    if is_plain && !text.is_empty() { text.to_owned() } else { format!("'{}'", text.replace('\'', r"'\''")) }
+}
+
 /// Reads `true`/`false`, `t`/`f`, `1`/`0`, `yes`/`no` or `on`/`off`, in any case.
 pub fn boolean(text: &str) -> Option<bool> {
     let is_one_of = |words: [&str; 5]| words.iter().any(|word| word.eq_ignore_ascii_case(text.trim()));

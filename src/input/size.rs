@@ -1,4 +1,4 @@
-//! Parses sizes such as `65536`, `64kB`, `64 MiB`, `1.5G` and `512Mi`.
+//! Parses and formats sizes such as `65536`, `64kB`, `64 MiB`, `1.5G` and `512Mi`.
 //!
 //! Every unit is a power of 1024, as in `postgresql.conf`, so `64MB` and `64MiB` are the same size.
 
@@ -61,6 +61,19 @@ pub fn count(text: &str, unit: u64) -> Result<u64, SizeError> {
         Some(steps) => Ok(steps),
         None => Err(SizeError::TooLarge),
     }
+}
+
+/// Formats a size with three digits, such as `1.5 MiB`.
+pub fn format(number: i64) -> String {
+    let mut value = number.max(0) as f64;
+    for unit in ["bytes", "KiB", "MiB", "GiB", "TiB"] {
+        if value < 1_000.0 || unit == "TiB" {
+            let digits = if unit == "bytes" || value >= 100.0 { 0 } else { 1 };
+            return format!("{value:.digits$} {unit}");
+        }
+        value /= 1_024.0;
+    }
+    String::new()
 }
 
 #[cfg(test)]

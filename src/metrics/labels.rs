@@ -152,6 +152,7 @@ pub const STATEMENTS: &[&str] = &[
     "commit of seek",
     "commit of transaction",
     "commit of retention",
+    "compacting",
     "configure",
     "erasing",
     "group replays",

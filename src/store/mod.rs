@@ -5,7 +5,7 @@
 //! A module may import only from the modules before it: `error`, `check`, `sequences`, `database`, `statement`,
 //! `row_addresses`, `old_versions`, `tenant_states`, `catalog`, `retention`, `messages`, `names`, `dead_letters`,
 //! `pop`, `ack`, `kv`, `kv_quotas`, `limits`, `timers`, `staged`, `staged_timers`, `spool`, `transaction`, `unordered`,
-//! `streams`, `removals`, `statistics`, `inspect`, `erasure`, `admin`, `notify`, `transfer`, `clock`, `pool_sizes`. The statements of push,
+//! `streams`, `removals`, `space`, `statistics`, `inspect`, `erasure`, `admin`, `notify`, `transfer`, `clock`, `pool_sizes`. The statements of push,
 //! pop and ack are in the `sql` folders of `messages`, `pop` and `ack`.
 //!
 //! # Lock order
@@ -108,6 +108,7 @@ pub mod removals;
 pub mod retention;
 mod row_addresses;
 mod sequences;
+pub mod space;
 pub mod spool;
 pub mod staged;
 pub mod staged_timers;
@@ -123,7 +124,7 @@ pub mod transfer;
 pub mod unordered;
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, AtomicI64};
 use std::time::Duration;
 
 use crate::ids::IdSpace;
@@ -176,6 +177,7 @@ pub struct Store {
     addresses: RowAddresses,
     created: CreatedPartitions,
     has_old_versions: Arc<AtomicBool>,
+    wal_budget: Arc<AtomicI64>,
 }
 
 impl Store {
@@ -195,6 +197,7 @@ impl Store {
             addresses: RowAddresses::default(),
             created: CreatedPartitions::default(),
             has_old_versions: Arc::default(),
+            wal_budget: Arc::default(),
         })
     }
 
@@ -215,6 +218,7 @@ impl Store {
             addresses: RowAddresses::default(),
             created: CreatedPartitions::default(),
             has_old_versions: Arc::default(),
+            wal_budget: Arc::default(),
         }
     }
 

@@ -21,7 +21,8 @@ READS = f"""
     resources/tasks resources/partitions?queue=orders resources/kv/namespaces
     consumer-groups consumer-groups/lagging?minLagSeconds=0 consumer-groups/billing
     messages messages/search?text=order tail?queue=orders&from={LONG_AGO} traces/names traces/by-name/checkout
-    dlq dlq/causes dlq/jobs timers/orders timers/orders?mode=count&prefix=r timers/orders/reminder timers/orders/none
+    dlq dlq/causes dlq/causes?letters=1
+    dlq/jobs timers/orders timers/orders?mode=count&prefix=r timers/orders/reminder timers/orders/none
     kv/shop/stock kv/shop/none status status?queue=orders status/buffers status/queues status/queues/orders status/analytics
     analytics/queue-lag analytics/queue-ops analytics/queue-parked-replicas analytics/dlq-signatures?queue=orders
     analytics/partition-liveness analytics/retention analytics/retention?groupBy=queue analytics/workload
@@ -108,6 +109,9 @@ class Tour:
             self.call("POST", "/streams/v1/cycle", {**shard, **results, "ack": message})
         self.call("POST", "/streams/v1/state/get", shard)
         self.call("POST", "/streams/v1/state/partitions", shard)
+        self.call("GET", "/streams/v1/queries")
+        self.call("DELETE", "/streams/v1/queries/unknown")
+        self.call("POST", "system/compact")
         for query_id in (query, "unknown"):
             self.call("POST", "/streams/v1/claim", {"query_id": query_id, "partition_ids": [message["partitionId"], "unknown"]})
         return query

@@ -13,12 +13,12 @@ const ORDERS: [(&str, &str); 3] = [
     (
         "src/store",
         "error check sequences database statement row_addresses old_versions tenant_states catalog retention messages names
-         dead_letters pop ack kv kv_quotas limits timers staged staged_timers spool transaction unordered streams removals statistics inspect erasure admin notify transfer clock pool_sizes",
+         dead_letters pop ack kv kv_quotas limits timers staged staged_timers spool transaction unordered streams removals space statistics inspect erasure admin notify transfer clock pool_sizes",
     ),
     (
         "src/broker",
         "error concurrency messages catalog limits ready statistics ack unordered notify spool push staged pop kv timers streams
-         transaction retention clock transfer admin inspect console acks configure cycles erasure gauges start",
+         transaction retention clock transfer admin inspect console acks admission configure cycles erasure expiry gauges start",
     ),
     (
         "src/http",

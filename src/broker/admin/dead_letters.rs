@@ -330,6 +330,7 @@ impl DeadLetters {
         let id = Uuid::now_v7();
         let only_group = to.only_failed_group.then_some(letter.group_name.as_str());
         let is_own_queue = queue_name == letter.queue_name;
+        self.limits.admit_stored(letter.tenant, std::iter::once((queue_name, letter.payload.len())))?;
         if let Some(limited) = self.limits.of(letter.tenant).filter(|_| !is_own_queue) {
             limited.create_queues(vec![queue_name]).await?;
         }

@@ -101,6 +101,10 @@ impl GroupAdmin {
                     admin.peers.wait_until_received().await;
                     removal::finish(&admin.store, &deleted.removals).await;
                     deleted.groups.iter().for_each(|(_, queue)| admin.memory.activity.touched(*queue));
+                    let queues: Vec<_> = deleted.groups.iter().map(|(_, queue)| *queue).collect();
+                    if let Err(error) = admin.store.recheck_retention(&queues).await {
+                        tracing::debug!(%error, "retention will notice the deleted group at its next regular check");
+                    }
                     Ok(deleted.cursors)
                 }
                 Err(error) => {

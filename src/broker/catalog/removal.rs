@@ -27,6 +27,7 @@ pub async fn work(store: &Store, time: Duration) -> BrokerResult<()> {
     let mut failed = None;
     for removal in removals {
         while Instant::now() < end {
+            store.limit_wal().await;
             match store.remove_some(removal, STEP).await {
                 Ok(Removed::Some) => {}
                 Ok(Removed::Busy | Removed::Everything) => break,
@@ -47,6 +48,7 @@ pub async fn finish(store: &Store, removals: &[RemovalId]) {
     let end = Instant::now() + TIME_LIMIT;
     for removal in removals {
         while Instant::now() < end {
+            store.limit_wal().await;
             match store.remove_some(*removal, STEP).await {
                 Ok(Removed::Some) => {}
                 Ok(Removed::Busy) => tokio::time::sleep(BUSY_BACKOFF).await,
@@ -57,5 +59,18 @@ pub async fn finish(store: &Store, removals: &[RemovalId]) {
                 }
             }
         }
+    }
+}
+
+/// Works on all unfinished removals for about `time`, and returns whether none is left.
+pub async fn finish_all(store: &Store, time: Duration) -> BrokerResult<bool> {
+    let end = Instant::now() + time;
+    loop {
+        let removals = store.unfinished_removals().await?;
+        if removals.is_empty() || Instant::now() >= end {
+            return Ok(removals.is_empty());
+        }
+        finish(store, &removals).await;
+        tokio::time::sleep(BUSY_BACKOFF * 10).await;
     }
 }

@@ -3,6 +3,7 @@
 mod clock;
 mod consumers;
 mod moves;
+mod storage;
 pub mod vacuum;
 
 use std::time::{Duration, Instant};
@@ -11,6 +12,7 @@ use chrono::{TimeDelta, Utc};
 
 use super::Console;
 use crate::broker::error::BrokerResult;
+use crate::broker::limits::DiskSpace;
 use crate::broker::notify::peers::Peers;
 use crate::process;
 use crate::store::check::{DatabaseCheck, POOL_SIZES_MIN, UNPOOLED_CONNECTIONS, VERSION_MIN};
@@ -57,7 +59,7 @@ struct Environment {
 
 impl Console {
     /// Checks the database, the other brokers and this process.
-    pub async fn examine(&self, peers: &Peers) -> BrokerResult<Vec<Finding>> {
+    pub async fn examine(&self, peers: &Peers, disk: Option<DiskSpace>) -> BrokerResult<Vec<Finding>> {
         // The first ping may have to open a connection, so only the second is timed.
         self.store.ping().await?;
         let asked = Instant::now();
@@ -85,6 +87,16 @@ impl Console {
             peers_silent: silent.into_iter().map(|peer| peer.name).collect(),
         };
         let mut findings = run_checks(&self.store.check().await?, &server, &environment);
+        if let Some(space) = disk {
+            // The embedded database's WAL is sized to its disk.
+            findings.retain(|finding| finding.what != "max_wal_size" || finding.verdict == Severity::Good);
+            findings.push(storage::disk(space));
+        }
+        // This writes, and the report must also work on a read-only database.
+        if let Err(error) = self.inspection.statistics().freshen().await {
+            tracing::debug!(%error, "checking the queues with older statistics");
+        }
+        findings.extend(storage::growth(&self.store.growing_queues(None).await?));
         findings.push(clock::finding(&self.store.future_times().await?));
         findings.extend(vacuum::findings(&self.vacuum.query_blockers().await?));
         findings.extend(self.store.all_tenant_states().await?.iter().filter_map(moves::finding));

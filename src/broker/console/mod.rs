@@ -20,6 +20,7 @@ use crate::broker::admin::dead_letters::causes::{Cause, LetterLine, LetterSelect
 use crate::broker::catalog::queues::Queue;
 use crate::broker::concurrency::result_cache::ResultCache;
 use crate::broker::error::{BrokerError, BrokerResult};
+use crate::broker::inspect::advice::GrowingQueue;
 use crate::broker::inspect::analytics::{BrokerPoint, DatabaseReport, Window};
 use crate::broker::inspect::groups::GroupList;
 use crate::broker::inspect::messages::MessageFilter;
@@ -66,6 +67,7 @@ pub struct Console {
 
 #[derive(Clone, Debug, Default)]
 struct Caches {
+    growing: ResultCache<TenantId, Arc<[GrowingQueue]>>,
     overview: ResultCache<TenantId, Overview>,
     groups: ResultCache<TenantId, Arc<Groups>>,
     queues: ResultCache<QueuePage, Arc<[RankedQueue]>>,
@@ -113,6 +115,13 @@ impl Console {
         let (store, first) = (self.store.clone(), from.to_owned());
         let find = async move { Ok(store.query_summaries(tenant, &first, QUEUES_MAX as i64 + 1).await?.into()) };
         self.caches.stream_queries.get_or_refresh(&(tenant, from.to_owned()), QUERY_WAIT, find).await
+    }
+
+    /// Returns the queues that grow without retention, fastest first.
+    pub async fn growing(&self, tenant: TenantId) -> BrokerResult<Option<Arc<[GrowingQueue]>>> {
+        let store = self.store.clone();
+        let find = async move { Ok(store.growing_queues(Some(tenant)).await?.into()) };
+        self.caches.growing.get_or_refresh(&tenant, QUERY_WAIT, find).await
     }
 
     /// Returns the backlog and lag of every consumer group.
@@ -277,6 +286,7 @@ impl Console {
     /// Clears the cached results, so that an operator who has just made a change sees its effect.
     pub fn forget(&self) {
         self.caches.overview.invalidate();
+        self.caches.growing.invalidate();
         self.caches.groups.invalidate();
         self.caches.queues.invalidate();
         self.caches.busiest.invalidate();

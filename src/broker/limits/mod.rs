@@ -1,10 +1,13 @@
-//! Enforces per-tenant limits.
+//! Enforces the limits of tenants, and those on the size of a queue (`queue_sizes.rs`) and of the disk (`disk.rs`).
 //!
 //! Each broker counts request rates and long polls on its own. The number of queues and the stored bytes are read from
-//! the database. Limits apply only when a request is accepted: messages from the spool, timers and SQL functions are
+//! the database. A tenant's limits apply only when a request is accepted: messages from the spool, timers and SQL functions are
 //! stored without a check.
 
 mod account;
+mod compaction;
+mod disk;
+mod queue_sizes;
 mod tenant;
 
 use std::collections::HashMap;
@@ -23,6 +26,9 @@ use crate::ids::TenantId;
 pub use crate::store::limits::Allowance;
 use crate::store::{Store, StoreResult};
 use crate::supervisor::Supervisor;
+use disk::Disk;
+pub use disk::DiskSpace;
+use queue_sizes::QueueSizes;
 use tenant::Account;
 pub use tenant::{Limited, LongPollSlot};
 
@@ -44,9 +50,14 @@ pub enum Charge {
     Finishing,
 }
 
-/// The limits and usage of all tenants. Empty if multi-tenancy is off. Cheap to clone.
+/// Cheap to clone.
 #[derive(Clone, Debug)]
-pub struct Limits(Option<Arc<LimitState>>);
+pub struct Limits {
+    /// `None` if multi-tenancy is off.
+    tenants: Option<Arc<LimitState>>,
+    queue_sizes: Arc<QueueSizes>,
+    disk: Arc<Disk>,
+}
 
 #[derive(Debug)]
 struct LimitState {
@@ -61,7 +72,7 @@ struct LimitState {
 }
 
 impl Limits {
-    /// Creates the limits from the configured defaults. Without multi-tenancy, nothing is limited.
+    /// Creates the limits from the configured defaults. Without multi-tenancy, no tenant is limited.
     pub fn new(store: &Store, queues: &QueueDirectory, config: &Config) -> Limits {
         let most = |limit: Option<u64>| limit.map(|limit| i64::try_from(limit).unwrap_or(i64::MAX));
         let defaults = Allowance {
@@ -71,16 +82,38 @@ impl Limits {
             queues: most(config.limits.tenant_queues),
             parked_pops: most(config.limits.tenant_parked_pops),
         };
-        Limits(config.authentication.tenancy_header.then(|| {
+        let tenants = config.authentication.tenancy_header.then(|| {
             let (overrides, reading, accounts) = Default::default();
             let (store, queues) = (store.clone(), queues.clone());
             Arc::new(LimitState { store, queues, defaults, overrides, reading, accounts })
-        }))
+        });
+        let disk = Arc::new(Disk::new(store.clone(), config.postgres.embedded_dir.clone()));
+        Limits { tenants, queue_sizes: Arc::new(QueueSizes::new(store.clone())), disk }
+    }
+
+    pub fn queue_sizes(&self) -> &QueueSizes {
+        &self.queue_sizes
+    }
+
+    pub fn disk(&self) -> &Disk {
+        &self.disk
+    }
+
+    /// Counts new messages, given by queue and size, against the limits of their queues and of the disk.
+    pub fn admit_stored<'a>(
+        &self,
+        tenant: TenantId,
+        messages: impl Iterator<Item = (&'a str, usize)> + Clone,
+    ) -> BrokerResult<()> {
+        self.queue_sizes.admit(tenant, messages.clone())?;
+        self.disk.admit(|| messages.map(|(_, bytes)| bytes).sum())
     }
 
     /// Starts the background tasks that reload the limits and measure stored bytes.
     pub fn work(&self, supervisor: &Supervisor) {
-        if self.0.is_some() {
+        self.queue_sizes.work(supervisor);
+        self.disk.work(supervisor);
+        if self.tenants.is_some() {
             supervisor.repeat("read_limits", READ_EVERY, self, |limits| async move { limits.read().await });
             supervisor.repeat("measure_tenants", MEASURE_EVERY, self, |limits| async move { limits.measure().await });
         }
@@ -88,12 +121,12 @@ impl Limits {
 
     /// Whether multi-tenancy is on.
     pub fn has_tenants(&self) -> bool {
-        self.0.is_some()
+        self.tenants.is_some()
     }
 
     /// Returns a handle that enforces the tenant's limits, or `None` if the tenant has no limits.
     pub fn of(&self, tenant: TenantId) -> Option<Limited<'_>> {
-        let books = self.0.as_deref()?;
+        let books = self.tenants.as_deref()?;
         let (overrides, defaults) = (books.overrides.load().get(&tenant).copied().unwrap_or_default(), books.defaults);
         let allowance = Allowance {
             requests_per_second: overrides.requests_per_second.or(defaults.requests_per_second),
@@ -111,12 +144,12 @@ impl Limits {
     /// Returns the default limits and the per-tenant overrides, freshly read from the database.
     pub async fn all(&self) -> BrokerResult<(Allowance, Arc<HashMap<TenantId, Allowance>>)> {
         self.read().await?;
-        Ok(self.0.as_ref().map(|books| (books.defaults, books.overrides.load_full())).unwrap_or_default())
+        Ok(self.tenants.as_ref().map(|books| (books.defaults, books.overrides.load_full())).unwrap_or_default())
     }
 
     /// Replaces the tenant's overrides of the default limits.
     pub async fn set(&self, tenant: TenantId, allowance: Allowance) -> BrokerResult<()> {
-        let Some(books) = &self.0 else {
+        let Some(books) = &self.tenants else {
             return Err(BrokerError::Invalid(
                 "tenant limits require multi-tenancy; set QUEEN_TENANCY_HEADER=true".into(),
             ));
@@ -132,7 +165,7 @@ impl Limits {
 
     /// Reloads each tenant's own limits from the database, and frees the usage counters of idle tenants.
     pub async fn read(&self) -> StoreResult<()> {
-        let Some(books) = &self.0 else { return Ok(()) };
+        let Some(books) = &self.tenants else { return Ok(()) };
         let _alone = with_lock_timeout(books.reading.lock()).await?;
         let now: Arc<HashMap<_, _>> = Arc::new(books.store.allowances().await?.into_iter().collect());
         let before = books.overrides.swap(now.clone());
@@ -146,7 +179,7 @@ impl Limits {
     }
 
     async fn measure(&self) -> StoreResult<()> {
-        let Some(books) = &self.0 else { return Ok(()) };
+        let Some(books) = &self.tenants else { return Ok(()) };
         let tenants: Vec<TenantId> = books.accounts.iter().map(|account| *account.key()).collect();
         let measured = stream::iter(tenants).map(|tenant| async move {
             match self.of(tenant) {

@@ -175,12 +175,7 @@ impl Limited<'_> {
         let pushed = self.account.used.lock().storage.pushed;
         let mut bytes = store.stream_state_bytes(self.tenant).await?;
         for queue in store.queue_ids_of(self.tenant).await? {
-            let mut scan = SizeScan::new(queue);
-            bytes += loop {
-                if let Some(sizes) = scan.step(store).await? {
-                    break sizes.bytes;
-                }
-            };
+            bytes += SizeScan::new(queue).finish(store).await?.bytes;
         }
         self.account.used.lock().storage.measured(bytes, pushed, began, Instant::now());
         Ok(())
@@ -188,5 +183,10 @@ impl Limited<'_> {
 }
 
 fn refusal(reason: &'static str, most: i64, wait: Duration) -> BrokerError {
-    BrokerError::Limited { reason, most, retry_after_seconds: (wait.as_secs_f64().ceil() as u32).clamp(1, 60) }
+    BrokerError::Limited {
+        reason,
+        most,
+        queue: None,
+        retry_after_seconds: (wait.as_secs_f64().ceil() as u32).clamp(1, 60),
+    }
 }

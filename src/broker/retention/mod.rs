@@ -230,6 +230,7 @@ impl Retention {
         let mut busy: Vec<(AgeList, PartitionId)> = Vec::new();
         let mut skipped: HashSet<PartitionId> = HashSet::new();
         while !lists.is_empty() {
+            self.store.limit_wal().await;
             let started = Instant::now();
             let step = self.store.delete_aged(what, &lists, &skipped, self.size.bounds()).await?;
             histogram!(names::RETENTION_STEP_SECONDS).record(started.elapsed().as_secs_f64());

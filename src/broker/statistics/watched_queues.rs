@@ -61,6 +61,8 @@ struct Sample {
     snapshots: Vec<WatchedSnapshot>,
     minutes: Vec<WatchedMinute>,
     lags: Vec<GroupLag>,
+    /// The bytes per day of the queues without retention.
+    growth: Vec<(String, i64)>,
 }
 
 #[derive(Debug)]
@@ -153,8 +155,10 @@ impl WatchedQueues {
             wanted.sort_unstable();
             wanted.dedup();
         }
+        let growth = self.growth(store, &wanted).await?;
         if wanted.is_empty() {
-            *self.sample.lock() = Sample::default();
+            let at = (!growth.is_empty()).then(Instant::now);
+            *self.sample.lock() = Sample { at, growth, ..Sample::default() };
             return Ok(());
         }
         let snapshots = store.watched_snapshots(TenantId::DEFAULT, &wanted).await?;
@@ -175,8 +179,22 @@ impl WatchedQueues {
                 self.groups.insert(group, counters.clone());
             }
         }
-        *self.sample.lock() = Sample { at: Some(Instant::now()), snapshots, minutes, lags };
+        *self.sample.lock() = Sample { at: Some(Instant::now()), snapshots, minutes, lags, growth };
         Ok(())
+    }
+
+    /// Names the watched and the fastest growing queues. The fastest of the rest stands for them as [`OTHERS`].
+    async fn growth(&self, store: &Store, watched: &[String]) -> BrokerResult<Vec<(String, i64)>> {
+        let (mut named, mut others) = (Vec::new(), None);
+        for queue in store.growing_queues(None).await? {
+            if queue.tenant == TenantId::DEFAULT && (named.len() < self.busiest_max || watched.contains(&queue.name)) {
+                named.push((queue.name, queue.bytes_per_day));
+            } else {
+                others = others.or(Some(queue.bytes_per_day));
+            }
+        }
+        named.extend(others.map(|bytes| (OTHERS.to_owned(), bytes)));
+        Ok(named)
     }
 
     /// Gives these queues their own metric series, up to a total of [`WATCHED_MAX`].
@@ -202,6 +220,9 @@ impl WatchedQueues {
             }
             for snapshot in &sample.snapshots {
                 show_snapshot(snapshot, parked.get(&QueueId(snapshot.queue_id)).copied().unwrap_or(0), since);
+            }
+            for (queue, bytes) in &sample.growth {
+                gauge!(names::QUEUE_GROWTH, "queue" => label_value(queue)).set(*bytes as f64);
             }
             for lag in &sample.lags {
                 let labels = [("queue", label_value(&lag.queue)), ("group", label_value(&lag.group))];

@@ -92,12 +92,22 @@ impl Streams {
         }
         let needs_grant = self.require_grant && tenant != TenantId::DEFAULT;
         let registered = self.store.register_query(tenant, query, needs_grant).await?;
-        if matches!(registered, Registered::Reset(_))
-            && let Err(error) = self.remove_dropped(REMOVAL_AFTER_RESET_MAX).await
-        {
-            tracing::warn!(%error, "could not delete the state of a stream query that was reset; a background task will finish");
+        if matches!(registered, Registered::Reset(_)) {
+            self.begin_removal().await;
         }
         Ok(registered)
+    }
+
+    /// Spends a moment on the state of a query that was just reset or deleted.
+    pub(super) async fn begin_removal(&self) {
+        if let Err(error) = self.remove_dropped(REMOVAL_AFTER_RESET_MAX).await {
+            tracing::warn!(%error, "could not delete the old state of a stream query; a background task will finish");
+        }
+    }
+
+    /// Lists queries in name order, starting at the name `from`.
+    pub async fn list(&self, tenant: TenantId, from: &str, limit: usize) -> BrokerResult<Vec<QuerySummary>> {
+        Ok(self.store.query_summaries(tenant, from, limit as i64).await?)
     }
 
     /// Returns a stream query's decrypted state for one partition, or `None` if the tenant has no such partition.

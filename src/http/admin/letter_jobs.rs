@@ -8,7 +8,7 @@ use serde_json::Value;
 use uuid::Uuid;
 
 use crate::broker::admin::dead_letters::ReplayError;
-use crate::broker::admin::dead_letters::causes::{Cause, LetterSelection, SAMPLE};
+use crate::broker::admin::dead_letters::causes::{Cause, LetterLine, LetterSelection, SAMPLE};
 use crate::broker::admin::letter_jobs::{JobAction, JobId, JobSpec, JobState, LetterJob};
 use crate::http::admin::dead_letters::{CANNOT_REPLAY, LETTER_ERROR, only_failed_group, refusal};
 use crate::http::admin::maintenance;
@@ -29,6 +29,9 @@ pub const ROUTES: &[Route] = &[
         CONSUMER_GROUP,
         ERROR_TEXT,
         SINCE,
+        BEFORE,
+        CAUSES,
+        LETTERS,
     ]])
         .returns(DeadLetterCauses::SCHEMA),
     route!(post "/api/v1/dlq/replay" ReadWrite Tenant "Start a background job that replays all matching dead letters" => replay)
@@ -56,6 +59,12 @@ const ERROR_TEXT: Parameter =
     Parameter::new("text", Kind::Text, "Only dead letters whose error message contains this text, ignoring case");
 const SINCE: Parameter = Parameter::new("since", Kind::Instant, "Only dead letters created at or after this time");
 
+const BEFORE: Parameter = Parameter::new("before", Kind::Instant, "Only dead letters created before this time");
+const CAUSES: Parameter = Parameter::new("causes", Kind::Text, "Only the causes with these keys, separated by commas");
+const LETTERS: Parameter =
+    Parameter::new("letters", Kind::Count, "Also list this many of the newest matching dead letters; at most 1000");
+const LETTERS_MAX: i64 = 1_000;
+
 models! {
     Deserialize, "camelCase";
 
@@ -71,6 +80,9 @@ models! {
         /// Only dead letters created at or after this time.
         #[serde(default)]
         since: Option<String> = nullable(&TIME),
+        /// Only dead letters created before this time.
+        #[serde(default)]
+        before: Option<String> = nullable(&TIME),
         /// Only dead letters whose error message contains this text, ignoring case.
         #[serde(default)]
         text: Option<String>,
@@ -97,6 +109,20 @@ models! {
         causes: Vec<DeadLetterCause<'a>>,
         /// Maximum number of dead letters that are counted.
         sample: i64,
+        /// Present if the parameter `letters` is set.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        letters: Option<Vec<DeadLetterLine<'a>>>,
+    }
+
+    /// A dead letter without its payload.
+    struct DeadLetterLine<'a> {
+        id: Uuid,
+        queue: &'a str,
+        partition: &'a str,
+        consumer_group: &'a str,
+        transaction_id: &'a str,
+        error_message: &'a str,
+        failed_at: Time,
     }
 
     /// Dead letters with similar error messages.
@@ -174,6 +200,7 @@ impl DeadLetterFilter {
             queue: body.queue,
             group: body.consumer_group,
             since,
+            before: body.before.as_deref().map(|text| time_of("before", text)).transpose()?,
             text: body.text.unwrap_or_default(),
             causes: body.causes.unwrap_or_default(),
         };
@@ -181,7 +208,7 @@ impl DeadLetterFilter {
             return Err(empty_filter("ids"));
         }
         if body.ids.is_none() && choice == (LetterSelection { tenant: caller.tenant, ..LetterSelection::default() }) {
-            let all = "set queue, consumerGroup, causes, ids, text or since: a job without a filter would match every dead letter";
+            let all = "set queue, consumerGroup, causes, ids, text, before or since: a job without a filter would match every dead letter";
             return Err(ApiError::BadRequest(all.to_owned()));
         }
         let to_queue = body.to_queue.filter(|name| !name.is_empty());
@@ -206,11 +233,29 @@ pub async fn causes(state: AppState, caller: Caller, query: Query) -> ApiResult 
         queue: query.name("queue")?.map(str::to_owned),
         group: query.name("consumerGroup")?.map(str::to_owned),
         since: instant_of(&query, "since")?,
+        before: instant_of(&query, "before")?,
         text: query.name("text")?.unwrap_or_default().to_owned(),
-        causes: Vec::new(),
+        causes: query.name("causes")?.map_or_else(Vec::new, |keys| keys.split(',').map(str::to_owned).collect()),
     };
     let causes = state.broker()?.dead_letters().causes(&choice).await?;
-    Ok(reply(&DeadLetterCauses { causes: causes.iter().map(cause_row).collect(), sample: SAMPLE }))
+    let newest = match query.integer("letters")? {
+        Some(limit) => Some(state.broker()?.dead_letters().newest_of(&choice, limit.clamp(0, LETTERS_MAX)).await?),
+        None => None,
+    };
+    let letters = newest.as_ref().map(|letters| letters.iter().map(letter_row).collect());
+    Ok(reply(&DeadLetterCauses { causes: causes.iter().map(cause_row).collect(), sample: SAMPLE, letters }))
+}
+
+fn letter_row(letter: &LetterLine) -> DeadLetterLine<'_> {
+    DeadLetterLine {
+        id: letter.id,
+        queue: &letter.queue_name,
+        partition: &letter.partition_name,
+        consumer_group: &letter.group_name,
+        transaction_id: &letter.transaction_id,
+        error_message: &letter.reason,
+        failed_at: Time::millis(letter.failed_at),
+    }
 }
 
 fn cause_row(cause: &Cause) -> DeadLetterCause<'_> {

@@ -2,6 +2,7 @@
 //! log, and the export, import and move of tenants.
 
 pub mod audit;
+pub mod compaction;
 pub mod dead_letters;
 pub mod erasure;
 pub mod groups;
@@ -11,4 +12,5 @@ pub mod maintenance;
 pub mod moves;
 pub mod queues;
 pub mod state_switches;
+pub mod stream_queries;
 pub mod transfer;

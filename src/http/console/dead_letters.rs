@@ -77,6 +77,7 @@ impl Selection {
                 queue: query.name("queue")?.map(str::to_owned),
                 group: query.name("group")?.map(str::to_owned),
                 since: (hours > 0).then(|| now - TimeDelta::hours(hours)),
+                before: None,
                 text: query.name("text")?.unwrap_or_default().to_owned(),
                 causes: every(raw, "cause")?,
             },

@@ -2,6 +2,7 @@
 
 mod consumers;
 mod lagging;
+mod storage;
 mod unknown_statuses;
 
 use chrono::{DateTime, TimeDelta, Utc};
@@ -170,7 +171,11 @@ pub async fn find(state: &AppState, visitor: &Visitor) -> PageResult<Findings> {
     needs.extend(found.first(oldest.iter().filter_map(|queue| stalled(queue, groups.as_deref()))));
     found.is_cut = oldest.get(QUEUES_MAX - 1).is_some_and(|last| stalled(last, groups.as_deref()).is_some());
     needs.extend(found.first(letters.iter()).into_iter().map(growing_letters));
+    let growing = broker.console().growing(tenant).await?;
+    found.is_complete &= growing.is_some();
+    needs.extend(found.first(growing.as_deref().unwrap_or_default().iter()).into_iter().map(storage::growing));
     if visitor.rights.sees_cell {
+        needs.extend(broker.limits().disk().space().and_then(storage::disk));
         needs.extend(database(&History::read(state, visitor, &[]).await?, ping_time));
         let blockers = broker.console().vacuum().query_blockers().await?;
         needs.extend(found.first(blockers.iter().filter(|one| one.is_problem())).into_iter().map(blocks_vacuum));

@@ -20,6 +20,7 @@ use crate::broker::catalog::queues::Queue;
 use crate::broker::console::GroupPosition;
 use crate::broker::console::trends::Subject;
 use crate::broker::inspect::QueueSummary;
+use crate::broker::inspect::advice::GrowingQueue;
 use crate::broker::inspect::groups::GroupTotals;
 use crate::http::admin::queues::history_for;
 use crate::http::request::body::CommandBody;
@@ -81,9 +82,11 @@ pub async fn queue_page(state: &AppState, visitor: &Visitor, name: &str, query: 
     if !names.contains(&group) && !group.is_empty() {
         names.push(group);
     }
+    let growing = broker.console().growing(caller.tenant).await?.unwrap_or_default();
     let body = html! {
         (notice)
         (facts(name, figures.as_ref(), &history))
+        (storage_notes(growing.iter().find(|growing| growing.name == name), &groups))
         (trend.charts())
         section.table {
             div.bar { h2 { "Consumer groups" } }
@@ -142,6 +145,22 @@ fn facts(name: &str, figures: Option<&QueueSummary>, history: &History) -> Marku
             div { dt { "Stored messages" } dd { (figure(|queue| queue.total, count)) } }
             // The queue's size is updated less often than its counts, so 0 may mean "not computed yet". Show a dash.
             div { dt { "Size" } dd { (known(figures.map(|queue| queue.retained_bytes).filter(|size| *size > 0), bytes)) } }
+        }
+    }
+}
+
+/// Explains why the queue keeps growing.
+fn storage_notes(growing: Option<&GrowingQueue>, groups: &[&GroupTotals]) -> Markup {
+    html! {
+        div #storage data-live {
+            @if let Some(queue) = growing {
+                p.note { span.state.warn { (queue.advice().found) } " " (queue.advice().remedy) " " code { (queue.command()) } }
+            }
+            @for group in groups {
+                @if let Some(advice) = group.held_retention() {
+                    p.note { span.state.warn { (group_name(&group.group)) ": " (advice.found) } " " (advice.remedy) }
+                }
+            }
         }
     }
 }

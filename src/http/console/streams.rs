@@ -2,30 +2,66 @@
 
 use maud::{Markup, html};
 
+use super::forms::{outcome, required, submitted};
 use super::frame::{PageQuery, PageResult, Tab, Visitor};
-use super::page::Page;
+use super::page::{Page, not_found};
 use super::problems::row_id;
-use super::text::{bytes, count, duration, link, unknown};
+use super::text::{State, bytes, count, counted, duration, link, unknown};
 use crate::broker::console::{Groups, QUEUES_MAX};
 use crate::broker::streams::QuerySummary;
+use crate::http::request::audited::nothing_done;
+use crate::http::request::body::CommandBody;
 use crate::http::routes::{Route, route};
 use crate::http::state::AppState;
 
-pub const ROUTES: &[Route] = &[route!(get "/console/streams" ReadOnly Tenant "List stream queries" => show).page()];
+pub const ROUTES: &[Route] = &[
+    route!(get "/console/streams" ReadOnly Tenant "List stream queries" => show).page(),
+    route!(post "/console/delete-query" Admin Tenant "Delete a stream query" => delete).page(),
+];
 
 pub async fn show(state: AppState, visitor: Visitor, PageQuery(query): PageQuery) -> PageResult {
-    let from = query.name("from")?.unwrap_or_default();
+    list(&state, &visitor, query.name("from")?.unwrap_or_default(), None).await
+}
+
+/// Without `sure=1`, this only shows what would be lost.
+pub async fn delete(state: AppState, visitor: Visitor, body: CommandBody) -> PageResult {
+    let (form, broker, tenant) = (submitted(&body)?, state.broker()?, visitor.caller.tenant);
+    let name = required(&form, "name")?;
+    let Some(query) = broker.streams().list(tenant, name, 1).await?.pop().filter(|query| query.name == name) else {
+        return not_found(&state, &visitor, Tab::Streams, &format!("Stream query {name} not found")).await;
+    };
+    if form.text("sure") == Some("1") {
+        broker.delete_stream_query(tenant, name).await?;
+        let notice = outcome(State::Ok, &html! { "The stream query " (name) " was deleted." });
+        return list(&state, &visitor, "", Some(notice)).await;
+    }
+    let body = html! {
+        form.outcome.question #outcome method="post" action="delete-query" {
+            input type="hidden" name="name" value=(name);
+            p { "This permanently deletes " b { (counted(query.keys, "state key")) } " and the consumer group " b { (query.consumer_group) } "." }
+            p { "Stop the query's workers first. Its queues keep their messages." }
+            div.acts { button.danger name="sure" value="1" { "Delete stream query" } a href="streams" { "Cancel" } }
+        }
+    };
+    let page = Page::new(Tab::Streams, format!("Delete stream query “{name}”?"), body);
+    Page { is_static: true, ..page }.show(&state, &visitor).await.map(nothing_done)
+}
+
+async fn list(state: &AppState, visitor: &Visitor, from: &str, notice: Option<Markup>) -> PageResult {
+    let may_delete = visitor.rights.may("delete-query");
     let (console, tenant) = (state.broker()?.console(), visitor.caller.tenant);
     let (queries, groups) = tokio::try_join!(console.stream_queries(tenant, from), console.groups(tenant))?;
     let listed = queries.as_deref().unwrap_or_default();
     let body = html! {
+        @if let Some(notice) = &notice { (notice) }
         section.table.first {
             table {
                 thead { tr {
                     th.fill { "Query" } th.r2 { "Source queue" } th.r3 { "Sink queue" } th.n { "Pending" } th.n.r2 { "Oldest pending" }
                     th.n { "State size" } th.n.r3 { "Largest partition" } th.n.r3 { "Keys" } th.n.r3 { "Partitions" }
+                    @if may_delete { th.r2 {} }
                 } }
-                tbody #queries data-live { @for query in listed.iter().take(QUEUES_MAX) { (row(query, groups.as_deref())) } }
+                tbody #queries data-live { @for query in listed.iter().take(QUEUES_MAX) { (row(query, groups.as_deref(), may_delete)) } }
             }
         }
         p.more #pages data-live {
@@ -36,10 +72,11 @@ pub async fn show(state: AppState, visitor: Visitor, PageQuery(query): PageQuery
             @if let Some(next) = listed.get(QUEUES_MAX) { " " a href=(link("streams", &[("from", &next.name)])) { "Next page" } }
         }
     };
-    Page::new(Tab::Streams, "Stream queries", body).show(&state, &visitor).await
+    let address = notice.map(|_| "streams".to_owned());
+    Page { address, ..Page::new(Tab::Streams, "Stream queries", body) }.show(state, visitor).await
 }
 
-fn row(query: &QuerySummary, groups: Option<&Groups>) -> Markup {
+fn row(query: &QuerySummary, groups: Option<&Groups>, may_delete: bool) -> Markup {
     let (source, name) = (&query.source_queue, &query.consumer_group);
     let group = groups.and_then(|groups| groups.of(source).iter().find(|group| group.group == *name));
     html! {
@@ -59,6 +96,9 @@ fn row(query: &QuerySummary, groups: Option<&Groups>) -> Markup {
             td.n.r3 { (bytes(query.largest_bytes)) }
             td.n.r3 { (count(query.keys)) }
             td.n.r3 { (count(query.partitions)) }
+            @if may_delete {
+                td.n.r2 { form method="post" action="delete-query" { button.plain name="name" value=(query.name) { "Delete…" } } }
+            }
         }
     }
 }

@@ -6,6 +6,8 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 
 use crate::http::json::instant;
 
+pub use crate::input::size::format as bytes;
+
 /// The characters to percent-encode in a URL. All others are also safe inside single quotes in a shell command.
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
 
@@ -66,19 +68,6 @@ pub fn duration(seconds: f64) -> String {
 
 pub fn seconds_since(at: DateTime<Utc>) -> f64 {
     (Utc::now() - at).as_seconds_f64().max(0.0)
-}
-
-/// Formats a size, such as `61.2 GiB`.
-pub fn bytes(number: i64) -> String {
-    let mut value = number.max(0) as f64;
-    for unit in ["bytes", "KiB", "MiB", "GiB", "TiB"] {
-        if value < 1_000.0 || unit == "TiB" {
-            let digits = if unit == "bytes" || value >= 100.0 { 0 } else { 1 };
-            return format!("{value:.digits$} {unit}");
-        }
-        value /= 1_024.0;
-    }
-    String::new()
 }
 
 /// Formats a rate, with more decimals for small values.

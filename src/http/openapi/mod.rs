@@ -125,6 +125,7 @@ fn path_parameter(path: &str, name: &str) -> &'static str {
         "timer" => "Key of the timer. It can contain slashes",
         "tenant" => "UUID of the tenant",
         "import" => "Id of the import",
+        "query" => "Name of the stream query",
         "job" => "Id of the job",
         "spool" => "Id of the spool",
         "id" => "Id of the dead letter",

@@ -36,7 +36,7 @@ models! {
 
 pub async fn doctor(state: AppState) -> ApiResult {
     let broker = state.broker()?;
-    let findings = broker.console().examine(broker.peers()).await?;
+    let findings = broker.console().examine(broker.peers(), broker.limits().disk().space()).await?;
     let findings = findings.iter().map(|one| DoctorFinding {
         what: one.what,
         verdict: one.verdict.into_str(),

@@ -45,6 +45,8 @@ pub struct LetterSelection {
     pub group: Option<String>,
     /// The earliest failure time to include.
     pub since: Option<DateTime<Utc>>,
+    /// Only dead letters that failed before this time are included.
+    pub before: Option<DateTime<Utc>>,
     /// Text that the dead letter's error message must contain, ignoring case. Empty matches everything.
     #[sqlx(rename = "words")]
     pub text: String,
@@ -105,7 +107,8 @@ pub struct ScannedLetter {
 macro_rules! columns {
     () => {
         "id, tenant, action, queue, group_name, since, words, causes, letters, to_queue, state, total, done, kept, failed, error, \
-         after_at, after_id, in_hand, lanes, holder, created_at, ended_at, only_failed_group"
+         after_at, after_id, in_hand, lanes, holder, ended_at, only_failed_group, \
+         coalesce(started_at, created_at) AS created_at, created_at + interval '1 microsecond' AS before"
     };
 }
 
@@ -117,7 +120,7 @@ macro_rules! letters_after {
                  THEN left(d.reason, $5) END AS reason \
              FROM queen.dead_letters d WHERE ",
             $which,
-            " AND (d.failed_at, d.id) > ($6, $7) AND d.failed_at <= $8 ORDER BY d.failed_at, d.id LIMIT $9"
+            " AND (d.failed_at, d.id) > ($6, $7) AND d.failed_at < $8 ORDER BY d.failed_at, d.id LIMIT $9"
         )
     };
 }
@@ -127,8 +130,8 @@ impl Store {
     pub async fn create_letter_job(&self, order: &JobSpec, open_max: i64) -> StoreResult<Option<LetterJob>> {
         sqlx::query_as(concat!(
             "INSERT INTO queen.letter_jobs (id, tenant, action, queue, group_name, since, words, causes, letters, to_queue, \
-               only_failed_group) \
-             SELECT $1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $12 \
+               only_failed_group, started_at, created_at) \
+             SELECT $1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $12, now(), least(now(), $13::timestamptz - interval '1 microsecond') \
              WHERE (SELECT count(due_at) FROM queen.letter_jobs WHERE tenant = $2) < $11 RETURNING ",
             columns!()
         ))
@@ -144,6 +147,7 @@ impl Store {
         .bind(&order.to_queue)
         .bind(open_max)
         .bind(order.only_failed_group)
+        .bind(order.choice.before)
         .fetch_optional(&self.pool)
         .timed("letter jobs")
         .await
@@ -232,7 +236,7 @@ impl Store {
             .bind(REASON_CHARS)
             .bind(job.after_at.or(choice.since).unwrap_or_default())
             .bind(job.after_id.unwrap_or_default())
-            .bind(job.created_at)
+            .bind(choice.before)
             .bind(limit)
             .bind(text_pattern(&choice.text))
             .fetch_all(&self.pool)

@@ -125,6 +125,8 @@ pub struct ReasonFilter {
     pub group: Option<String>,
     /// The earliest failure time to include.
     pub since: Option<DateTime<Utc>>,
+    /// Only dead letters that failed before this time are included.
+    pub before: Option<DateTime<Utc>>,
     /// Text that the dead letter's error message must contain, ignoring case. Empty matches everything.
     pub text: String,
 }
@@ -349,7 +351,7 @@ impl Store {
                count(*) AS letters, max(d.failed_at) AS latest FROM (",
             letters_like!(
                 "d.queue_name, d.group_name, left(d.reason, $5) AS reason, d.reason AS full_reason, d.failed_at",
-                "ORDER BY d.failed_at DESC, d.id DESC LIMIT $6"
+                "AND d.failed_at < coalesce($8::timestamptz, 'infinity') ORDER BY d.failed_at DESC, d.id DESC LIMIT $6"
             ),
             ") d WHERE $7::text IS NULL OR d.full_reason ~ $7 GROUP BY 1, 2, 3, 4 ORDER BY 6 DESC"
         ))
@@ -360,6 +362,7 @@ impl Store {
         .bind(REASON_CHARS)
         .bind(sample)
         .bind(text_pattern(&filter.text))
+        .bind(filter.before)
         .fetch_all(&self.pool)
         .timed("sampling dead letters")
         .await
@@ -401,7 +404,7 @@ impl Store {
         sqlx::query_as(letters_like!(
             "d.id, d.partition_id, d.queue_name, d.partition_name, d.group_name, d.transaction_id, \
              left(d.reason, $5) AS reason, d.retry_count, d.failed_at",
-            "AND left(d.reason, $5) = ANY ($6) AND ($8::text IS NULL OR d.reason ~ $8) \
+            "AND left(d.reason, $5) = ANY ($6) AND ($8::text IS NULL OR d.reason ~ $8) AND d.failed_at < coalesce($9::timestamptz, 'infinity') \
              ORDER BY d.failed_at DESC, d.id DESC LIMIT $7"
         ))
         .bind(filter.tenant.0)
@@ -412,6 +415,7 @@ impl Store {
         .bind(reasons)
         .bind(limit)
         .bind(text_pattern(&filter.text))
+        .bind(filter.before)
         .fetch_all(&self.pool)
         .timed("listing dead letters")
         .await

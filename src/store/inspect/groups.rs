@@ -1,6 +1,7 @@
 //! Reports the lag of consumer groups. Lag is the difference between a partition's last offset and the group's
 //! position, so messages are never counted one by one. Each lagging position costs one more index lookup for its age.
 
+use std::collections::HashMap;
 use std::time::Duration;
 
 use chrono::{DateTime, Utc};
@@ -15,9 +16,12 @@ use crate::store::catalog::columns::consumed;
 use crate::store::catalog::positions::{positions, positions_of_tenant};
 use crate::store::error::{StoreResult, Timed};
 use crate::store::pop::claims::STUCK_DELIVERIES;
+use crate::store::retention::windows::completed_seconds;
 use crate::store::statistics::backlog::position_lag;
 use crate::store::statistics::consumers::ConsumerCounts;
 
+/// The group of the console's test page, which retention ignores.
+const TEST_GROUP: &str = "__console_test__";
 /// The statement timeout for queries that visit every cursor.
 const LONG_READ_MAX: Duration = Duration::from_secs(120);
 
@@ -57,6 +61,11 @@ pub struct GroupTotals {
     pub has_used_limit: bool,
     /// The seconds by which the queue's options `delayedProcessing` and `windowBuffer` delay the delivery of a message.
     pub delay_seconds: i32,
+    /// The age at which the queue deletes completed messages, if it does.
+    pub completed_seconds: Option<f64>,
+    /// Whether another group of the queue has a smaller backlog.
+    #[sqlx(skip)]
+    pub is_behind_others: bool,
     /// The number of messages that the group has not completed.
     pub lag: i64,
     /// The age of the oldest uncompleted message, or 0 if there is none.
@@ -109,7 +118,9 @@ macro_rules! group_of {
         concat!(
             " CROSS JOIN LATERAL (SELECT g.*, q.name AS queue_name, q.paused_at IS NOT NULL AS is_paused, \
                   g.name = ANY (q.paused_groups) AS is_group_paused, q.ordered, q.max_concurrency, q.max_messages_per_second, \
-                  greatest(q.delayed_processing, q.window_buffer, 0) AS delay_seconds FROM queen.consumer_groups g \
+                  greatest(q.delayed_processing, q.window_buffer, 0) AS delay_seconds, ",
+            completed_seconds!(),
+            " AS completed_seconds FROM queen.consumer_groups g \
                 CROSS JOIN LATERAL (SELECT * FROM queen.queues WHERE id = g.queue_id OFFSET 0) q \
                 WHERE g.id = ",
             $key,
@@ -133,7 +144,7 @@ const TOTALS: &str = concat!(
        (SELECT count(DISTINCT id) FROM (SELECT unnest(a.lease_ids) AS id UNION ALL \
           SELECT d.lease_id FROM unnest(a.shared_partitions) AS u (id), LATERAL (SELECT lease_id FROM queen.deliveries \
             WHERE group_id = a.group_id AND partition_id = u.id AND due_at > statement_timestamp() OFFSET 0) d) l) AS holders, \
-       g.mode, g.subscribed_at, g.registered_at, g.conflation, g.is_paused, g.delay_seconds, \
+       g.mode, g.subscribed_at, g.registered_at, g.conflation, g.is_paused, g.delay_seconds, g.completed_seconds, \
        g.is_group_paused, g.ordered AS is_ordered, g.max_concurrency, g.max_messages_per_second, \
        (SELECT refilled_at > statement_timestamp() - interval '1 minute' FROM queen.group_allowances \
         WHERE group_id BETWEEN g.id AND g.id ORDER BY group_id DESC LIMIT 1) IS TRUE AS has_used_limit, \
@@ -191,7 +202,14 @@ impl Store {
         let query = sqlx::query_as(TOTALS).bind(tenant.0).bind(STUCK_DELIVERIES);
         let mut totals: Vec<GroupTotals> = self.read_with_long_timeout(query, "listing groups").await?;
         let counts = self.consumer_counts().await?;
+        let mut least_lags: HashMap<String, i64> = HashMap::new();
+        for group in totals.iter().filter(|group| group.completed_seconds.is_some() && group.group != TEST_GROUP) {
+            let least = least_lags.entry(group.queue.clone()).or_insert(group.lag);
+            *least = group.lag.min(*least);
+        }
         for group in &mut totals {
+            group.is_behind_others =
+                group.group != TEST_GROUP && least_lags.get(&group.queue).is_some_and(|least| *least < group.lag);
             group.consumers = counts.get(&GroupId(group.group_id)).copied().unwrap_or_default();
         }
         Ok(totals)

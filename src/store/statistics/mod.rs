@@ -3,6 +3,7 @@
 pub mod backlog;
 pub mod consumers;
 pub mod group_minutes;
+pub mod growth;
 pub mod minutes;
 pub mod sizes;
 pub mod snapshots;

@@ -63,6 +63,15 @@ impl SizeScan {
         Ok((self.unread.is_empty() && self.is_last_page).then_some(self.sizes))
     }
 
+    /// Runs the remaining steps without a pause.
+    pub async fn finish(mut self, store: &Store) -> StoreResult<Sizes> {
+        loop {
+            if let Some(sizes) = self.step(store).await? {
+                return Ok(sizes);
+            }
+        }
+    }
+
     async fn read_partitions(&mut self, store: &Store) -> StoreResult<()> {
         let page: Vec<(i64, String, i64, i64)> = sqlx::query_as(concat!(
             "SELECT p.id, p.name, p.log_start, p.last_offset FROM ",

@@ -161,6 +161,8 @@ impl Store {
 
     /// Saves queue statistics, skipping queues that are deleted or write-protected for a tenant move. Older statistics
     /// never replace newer ones, unless the stored time is in the future because the clock was set back.
+    ///
+    /// Until a queue's size is measured again, it is scaled with the number of messages.
     pub async fn save_stats(&self, stats: &[NewStats]) -> StoreResult<()> {
         let mut stats: Vec<&NewStats> = stats.iter().collect();
         stats.sort_unstable_by_key(|stats| stats.queue);
@@ -169,19 +171,28 @@ impl Store {
             |value: fn(&NewStats) -> Option<DateTime<Utc>>| stats.iter().map(|s| value(s)).collect::<Vec<_>>();
         sqlx::query(
             "INSERT INTO queen.stats AS s (queue_id, partitions, appended, evicted, pending, processing, leases, \
-               leased_partitions, consumed, dead_letters, oldest_pending_at, last_write_at, computed_at) \
+               leased_partitions, consumed, dead_letters, oldest_pending_at, last_write_at, computed_at, recent_messages, recent_seconds) \
              SELECT u.queue_id, u.partitions, u.appended, u.evicted, u.pending, u.processing, u.leases, \
-               u.leased_partitions, u.consumed, u.dead_letters, u.oldest_pending_at, u.last_write_at, u.computed_at \
+               u.leased_partitions, u.consumed, u.dead_letters, u.oldest_pending_at, u.last_write_at, u.computed_at, \
+               u.appended * least(86400 / q.age, 1), least(q.age, 86400) \
              FROM unnest($1::int[], $2::bigint[], $3::bigint[], $4::bigint[], $5::bigint[], $6::bigint[], $7::bigint[], \
                $8::bigint[], $9::bigint[], $10::bigint[], $11::timestamptz[], $12::timestamptz[], $13::timestamptz[]) \
                WITH ORDINALITY AS u (queue_id, partitions, appended, evicted, pending, processing, leases, \
                leased_partitions, consumed, dead_letters, oldest_pending_at, last_write_at, computed_at, ord) \
-             CROSS JOIN LATERAL (SELECT 1 FROM queen.queues q WHERE q.id = u.queue_id AND NOT q.fenced LIMIT 1) q ORDER BY u.ord \
+             CROSS JOIN LATERAL (SELECT greatest(date_part('epoch', u.computed_at - q.created_at), 1) AS age \
+               FROM queen.queues q WHERE q.id = u.queue_id AND NOT q.fenced LIMIT 1) q ORDER BY u.ord \
              ON CONFLICT (queue_id) DO UPDATE SET (partitions, appended, evicted, pending, processing, leases, \
                leased_partitions, consumed, dead_letters, oldest_pending_at, last_write_at, computed_at) \
                = ROW (excluded.partitions, excluded.appended, excluded.evicted, excluded.pending, excluded.processing, \
                excluded.leases, excluded.leased_partitions, excluded.consumed, excluded.dead_letters, \
-               excluded.oldest_pending_at, excluded.last_write_at, excluded.computed_at) \
+               excluded.oldest_pending_at, excluded.last_write_at, excluded.computed_at), \
+               (segments, retained_bytes, segment_messages) = (SELECT ceil(s.segments * scale), s.retained_bytes * scale, total \
+                 FROM (SELECT excluded.appended - excluded.evicted AS total) t, \
+                   LATERAL (SELECT total::float8 / greatest(s.segment_messages, 1) AS scale) f), \
+               (recent_messages, recent_seconds) = ( \
+                 SELECT greatest(s.recent_messages * kept, 1e-9) + greatest(excluded.appended - s.appended, 0), s.recent_seconds * kept + seconds \
+                 FROM (SELECT greatest(date_part('epoch', excluded.computed_at - s.computed_at), 0) AS seconds) t, \
+                   LATERAL (SELECT 86400 / (86400 + seconds) AS kept) f) \
              WHERE s.computed_at <= excluded.computed_at OR s.computed_at > clock_timestamp()",
         )
         .bind(stats.iter().map(|s| s.queue.0).collect::<Vec<_>>())
@@ -200,7 +211,7 @@ impl Store {
         .execute(&self.pool)
         .timed("saving statistics")
         .await?;
-        Ok(())
+        self.sample_sizes(stats.iter().map(|s| s.queue.0).collect()).await
     }
 
     /// Records that this broker starts the periodic task `name`, and returns the position where its last run stopped.

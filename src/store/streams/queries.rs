@@ -58,6 +58,11 @@ pub struct QuerySummary {
 
 const REGISTERING: &str = "registering a stream query";
 
+const DELETE_QUERY: &str = "WITH gone AS (DELETE FROM queen.stream_queries WHERE tenant = $1 AND name = $2 RETURNING *), \
+     dropped AS (INSERT INTO queen.stream_removals (state_id) SELECT state_id FROM gone) \
+     SELECT source_queue, CASE WHEN NOT EXISTS (SELECT FROM queen.stream_queries o WHERE o.tenant = $1 AND o.name <> $2 \
+       AND o.source_queue = g.source_queue AND o.consumer_group = g.consumer_group) THEN consumer_group END FROM gone g";
+
 impl Store {
     /// Creates or updates a stream query. If `needs_grant` is true, only a tenant with a quota may create one.
     pub async fn register_query(
@@ -124,6 +129,17 @@ impl Store {
         .await?;
         tx.commit().timed(REGISTERING).await?;
         Ok(registered)
+    }
+
+    /// Deletes a query, and schedules the deletion of its state. Returns its source queue, and its consumer group
+    /// unless another query uses that too.
+    pub async fn delete_query(&self, tenant: TenantId, name: &str) -> StoreResult<Option<(String, Option<String>)>> {
+        sqlx::query_as(DELETE_QUERY)
+            .bind(tenant.0)
+            .bind(name)
+            .fetch_optional(&self.pool)
+            .timed("removing stream state")
+            .await
     }
 
     /// Lists up to `limit` stream queries with their state sizes, in name order starting at the name `from`.

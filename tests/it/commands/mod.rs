@@ -6,6 +6,7 @@ mod files;
 mod jobs;
 mod options;
 mod reports;
+mod storage;
 #[cfg(target_os = "linux")]
 mod workers;
 

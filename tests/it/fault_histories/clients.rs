@@ -63,8 +63,10 @@ impl Clients<'_> {
         for nth in 0..self.plan.queues {
             let retains_unfinished = is_beginning && self.plan.retains_unfinished;
             let encrypts = !is_beginning && self.plan.operations.contains(&Operation::Encrypt);
+            // No history reaches the storage limits, so no fault may make them refuse or delete anything.
             let options = json!({ "retentionEnabled": retains_unfinished, "completedRetentionSeconds": 1,
-                                  "encryptionEnabled": encrypts });
+                                  "encryptionEnabled": encrypts, "maxStoredBytes": "1GB", "groupExpirySeconds": "1d",
+                                  "deadLetterRetentionSeconds": "1d" });
             let is_done = comes_true(ANSWERED_WITHIN, async || self.set(0, nth, options.clone()).await);
             if !is_done.await {
                 self.story.is_wrong("a queue cannot be configured any more".to_owned());

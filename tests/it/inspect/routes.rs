@@ -58,6 +58,9 @@ const OWN: &[(&str, &str)] = &[
     ("POST", "/api/v1/dlq/replay"),
     ("POST", "/api/v1/dlq/delete"),
     ("GET", "/api/v1/system/doctor"),
+    ("POST", "/api/v1/system/compact"),
+    ("GET", "/streams/v1/queries"),
+    ("DELETE", "/streams/v1/queries/{query}"),
     ("POST", "/streams/v1/claim"),
     ("POST", "/streams/v1/state/partitions"),
 ];

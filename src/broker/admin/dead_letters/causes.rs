@@ -68,6 +68,7 @@ impl DeadLetters {
             queue: None,
             group: choice.group.clone(),
             since: choice.since,
+            before: choice.before,
             text: choice.text.clone(),
         };
         if let Some(name) = &choice.queue {

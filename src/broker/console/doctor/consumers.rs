@@ -1,5 +1,6 @@
-//! Finds the consumer groups, of any tenant, whose consumers are idle beside a backlog or acknowledge too late.
+//! Finds the consumer groups, of any tenant, that are idle beside a backlog, acknowledge too late or hold back retention.
 
+use std::collections::HashSet;
 use std::time::Duration;
 
 use tokio::time::{Instant, timeout_at};
@@ -19,7 +20,11 @@ pub(super) async fn findings(store: &Store, groups: &GroupList) -> BrokerResult<
     let finding =
         |verdict, found, advice: &str| Finding { what: "consumers", verdict, found, advice: advice.to_owned() };
     let mut is_complete = true;
-    for tenant in store.tenants_with_consumers().await? {
+    let mut tenants = store.tenants_with_consumers().await?;
+    tenants.extend(store.tenants_behind_retention().await?);
+    let mut seen = HashSet::new();
+    tenants.retain(|tenant| seen.insert(*tenant));
+    for tenant in tenants {
         let Ok(Ok(totals)) = timeout_at(deadline, groups.totals(tenant)).await else {
             is_complete = false;
             break;

@@ -1,0 +1,62 @@
+//! Checks new messages and timers against the limits of their tenant, their queues and the disk.
+
+use super::Broker;
+use crate::broker::error::{BrokerError, BrokerResult};
+use crate::broker::limits::Limited;
+use crate::broker::push::PushItem;
+use crate::broker::timers::Operation;
+use crate::ids::TenantId;
+
+/// The approximate overhead of a stored message: its id, flags and length fields.
+const FRAME_BYTES: usize = 20;
+
+/// The queue and the size of each new message.
+fn sizes<'a>(items: &'a [PushItem<'a>], timers: &'a [Operation]) -> impl Iterator<Item = (&'a str, usize)> + Clone {
+    let pushed =
+        items.iter().map(|item| (item.queue, FRAME_BYTES + item.bytes() + item.transaction_id.map_or(0, str::len)));
+    pushed.chain(timers.iter().filter_map(|operation| match operation {
+        Operation::Schedule { name, message, .. } => {
+            Some((&*name.queue, FRAME_BYTES + message.payload.len() + message.header_bytes()))
+        }
+        Operation::Cancel { .. } => None,
+    }))
+}
+
+impl Broker {
+    /// Every request that stores messages or timers must call this first.
+    pub(super) async fn admit(
+        &self,
+        tenant: TenantId,
+        items: &[PushItem<'_>],
+        timers: &[Operation],
+    ) -> BrokerResult<()> {
+        if sizes(items, timers).next().is_none() {
+            return Ok(());
+        }
+        // The tenant's limits come last, so that retries against a full queue do not use up those of its other queues.
+        self.limits.admit_stored(tenant, sizes(items, timers))?;
+        match self.limits.of(tenant) {
+            Some(limited) => Box::pin(self.admit_for_tenant(&limited, items, timers)).await,
+            None => Ok(()),
+        }
+    }
+
+    async fn admit_for_tenant(
+        &self,
+        limited: &Limited<'_>,
+        items: &[PushItem<'_>],
+        timers: &[Operation],
+    ) -> BrokerResult<()> {
+        let (queues, bytes): (Vec<&str>, Vec<usize>) = sizes(items, timers).unzip();
+        // The check of the tenant's queue limit needs the database. Skip it in an outage, so the push can be spooled.
+        if !(timers.is_empty() && self.drain.spool.is_buffering_all()) {
+            match limited.create_queues(queues).await {
+                Err(BrokerError::NoDatabase(error)) => {
+                    tracing::debug!(%error, "the queues of a tenant are not counted")
+                }
+                made => made?,
+            }
+        }
+        limited.messages(bytes.len(), bytes.iter().sum())
+    }
+}
