@@ -97,6 +97,7 @@ impl Broker {
     async fn run_erasure(&self, id: Uuid, is_awaited: bool, deadline: Instant) -> BrokerResult<Progress> {
         let (mut progress, mut progressed_at) = (Progress::default(), Instant::now());
         while !progress.is_done && Instant::now() < deadline && (is_awaited || progressed_at.elapsed() < STALL_MAX) {
+            self.store.limit_wal().await;
             progress = match self.store.step_erasure(id, is_awaited, &progress).await {
                 Err(error) if is_locked(&error) => {
                     sleep(TIMEOUT_BACKOFF).await;
