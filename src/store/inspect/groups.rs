@@ -201,7 +201,7 @@ impl Store {
     pub async fn group_totals(&self, tenant: TenantId) -> StoreResult<Vec<GroupTotals>> {
         let query = sqlx::query_as(TOTALS).bind(tenant.0).bind(STUCK_DELIVERIES);
         let mut totals: Vec<GroupTotals> = self.read_with_long_timeout(query, "listing groups").await?;
-        let counts = self.consumer_counts().await?;
+        let counts = self.consumer_counts(totals.iter().map(|group| group.group_id).collect()).await?;
         let mut least_lags: HashMap<String, i64> = HashMap::new();
         for group in totals.iter().filter(|group| group.completed_seconds.is_some() && group.group != TEST_GROUP) {
             let least = least_lags.entry(group.queue.clone()).or_insert(group.lag);

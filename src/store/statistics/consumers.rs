@@ -58,9 +58,12 @@ impl Store {
         Ok(())
     }
 
-    pub(in crate::store) async fn consumer_counts(&self) -> StoreResult<ConsumerReport> {
+    pub(in crate::store) async fn consumer_counts(&self, groups: Vec<i32>) -> StoreResult<ConsumerReport> {
+        // `IS TRUE` keeps the subquery a hash lookup. A join would compare every pair of groups.
+        let sql =
+            concat!("SELECT * FROM (", live_counts!(), ") r WHERE (group_id IN (SELECT unnest($1::int[]))) IS TRUE");
         let rows: Vec<(i32, i64, i64)> =
-            sqlx::query_as(live_counts!()).fetch_all(&self.pool).timed("listing groups").await?;
+            sqlx::query_as(sql).bind(groups).fetch_all(&self.pool).timed("listing groups").await?;
         Ok(rows
             .into_iter()
             .map(|(id, waiting, late_acks)| (GroupId(id), ConsumerCounts { waiting, late_acks }))
