@@ -12,7 +12,7 @@ use crate::access::foreign::route_of;
 use crate::harness::{Client, Database};
 
 /// The routes whose purpose is to visit everything.
-const UNMEASURED: [&str; 1] = ["/api/v1/stats/refresh"];
+const UNMEASURED: [&str; 2] = ["/api/v1/stats/refresh", "/api/v1/system/compact"];
 
 pub(super) type Variables = HashMap<&'static str, String>;
 
