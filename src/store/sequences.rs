@@ -5,9 +5,10 @@
 //! the server, before they hand out a connection to it.
 
 use std::io::ErrorKind;
-use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
-use std::time::Duration;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use sqlx::{AssertSqlSafe, Connection, Error, Executor, PgConnection, PgExecutor};
 use tokio::time::timeout;
 
@@ -27,11 +28,12 @@ const DETECTION_TIMEOUT: Duration = Duration::from_secs(30);
 /// The repair reads whole tables.
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(1_800);
 
-/// The sequences whose values clients hold, in messages to acknowledge and as fencing tokens.
-const PUBLIC: [&str; 2] = ["queen.log_partitions_id_seq", VERSIONS];
-/// A bound on the values that are drawn after a broker last read a sequence, which it does several times a second. It is
-/// no larger, because some clients keep versions in 32 bits.
-const UNSEEN_MAX: i64 = 1_000_000;
+/// A bound on the partition ids or key versions that lost commits have used.
+const LOST_MAX: u128 = 100_000_000;
+/// The smallest jump of the key versions.
+const UNSEEN_MIN: u128 = 1_000_000;
+/// The rate that [`VERSIONS_BOUND`] assumes too.
+const VERSIONS_PER_MS_MAX: u128 = 100;
 /// How long a new connection waits for another one to skip the lost values. That one's server may be dead.
 const SKIP_WAIT_MAX: Duration = Duration::from_secs(2);
 
@@ -42,8 +44,8 @@ pub(in crate::store) struct Sequences {
     is_enabled: AtomicBool,
     /// The latest generation that was checked.
     checked: AtomicU64,
-    /// The highest value of each of [`PUBLIC`] that was seen on any server.
-    seen: [AtomicI64; 2],
+    /// The highest key version that was seen on any primary, and the time of the last reading.
+    seen: Mutex<Option<(i64, Instant)>>,
     /// Many connections open together after a restart, and only the first needs to skip the lost values.
     skipping: tokio::sync::Mutex<()>,
 }
@@ -73,39 +75,45 @@ impl Sequences {
         Ok(())
     }
 
-    /// Remembers how far the sequences have come, in case a failover or restore sets them back.
-    pub(in crate::store) async fn note_values(&self, executor: impl PgExecutor<'_>) -> Result<(), Error> {
-        let values: Vec<Option<i64>> = sqlx::query_scalar(
-            "SELECT CASE WHEN has_sequence_privilege(s, 'SELECT, USAGE') THEN pg_sequence_last_value(s) END \
-             FROM unnest($1::text[]) WITH ORDINALITY AS u (name, nth), to_regclass(name) s ORDER BY nth",
+    /// Remembers the latest key version, in case a failover or restore sets the sequence back.
+    pub(in crate::store) async fn note_version(&self, executor: impl PgExecutor<'_>) -> Result<(), Error> {
+        let read_at = Instant::now();
+        let version: Option<i64> = sqlx::query_scalar(
+            "SELECT coalesce(pg_sequence_last_value(s), 0) FROM to_regclass($1) s \
+             WHERE has_sequence_privilege(s, 'SELECT, USAGE') AND NOT pg_is_in_recovery()",
         )
-        .bind(PUBLIC.as_slice())
-        .fetch_all(executor)
+        .bind(VERSIONS)
+        .fetch_optional(executor)
         .await?;
-        for (seen, value) in self.seen.iter().zip(values) {
-            seen.fetch_max(value.unwrap_or(0), Ordering::Relaxed);
+        if let Some(version) = version {
+            let mut seen = self.seen.lock();
+            *seen = Some((seen.map_or(version, |(highest, _)| highest.max(version)), read_at));
         }
         Ok(())
     }
 
-    /// Skips the values that lost commits may have used. The distance is random, because a second failover can lose this
-    /// step before another broker has seen it.
+    /// Skips the partition ids and key versions that lost commits may have used. Clients still hold them, in messages to
+    /// acknowledge and as fencing tokens. The distance is random, because a second failover can lose this step too.
     ///
     /// The commit need not wait for a standby, because any commit that uses a new value comes later in the log.
     async fn skip_lost_values(&self, connection: &mut PgConnection) -> Result<(), Error> {
-        let mut sql =
-            "SELECT set_config('synchronous_commit', 'off', true), pg_advisory_xact_lock(hashtext('queen.sequences'));"
-                .to_owned();
-        sql.extend(PUBLIC.iter().zip(&self.seen).map(|(name, seen)| {
-            format!(
-                "SELECT setval('{name}', greatest(nextval('{name}'), {}) + ({UNSEEN_MAX} * (1 + random()))::bigint) \
-                 WHERE has_sequence_privilege('{name}', 'UPDATE') AND NOT current_setting('transaction_read_only')::boolean;",
-                seen.load(Ordering::Relaxed)
-            )
-        }));
+        let (seen, unseen) = self.seen.lock().map_or((0, LOST_MAX), |(seen, at)| (seen, unseen_versions(at.elapsed())));
+        let sql = format!(
+            "SELECT set_config('synchronous_commit', 'off', true), pg_advisory_xact_lock(hashtext('queen.sequences')); \
+             SELECT setval(s, greatest(nextval(s), seen) + (unseen * (1 + random()))::bigint) \
+             FROM (VALUES ('queen.log_partitions_id_seq'::regclass, 0, {LOST_MAX}), ('{VERSIONS}', {seen}, {unseen})) \
+               AS u (s, seen, unseen) \
+             WHERE has_sequence_privilege(s, 'UPDATE') AND NOT current_setting('transaction_read_only')::boolean"
+        );
         connection.execute(AssertSqlSafe(sql)).await?;
-        self.note_values(connection).await
+        self.note_version(connection).await
     }
+}
+
+/// Bounds the versions that were drawn since a broker's last reading. Other brokers may have kept working while it was cut
+/// off. The bound is not always [`LOST_MAX`], because some clients keep versions in 32 bits.
+fn unseen_versions(since_reading: Duration) -> u128 {
+    (since_reading.as_millis() * VERSIONS_PER_MS_MAX).clamp(UNSEEN_MIN, LOST_MAX)
 }
 
 #[derive(Debug, sqlx::FromRow)]
@@ -182,4 +190,15 @@ async fn repair(connection: &mut PgConnection) -> Result<(), Error> {
         }
     }
     tx.commit().await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_jump_grows_with_the_time_that_a_broker_was_cut_off() {
+        let jumps = [1, 60, 86_400].map(|seconds| unseen_versions(Duration::from_secs(seconds)));
+        assert_eq!(jumps, [1_000_000, 6_000_000, 100_000_000]);
+    }
 }

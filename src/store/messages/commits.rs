@@ -34,12 +34,12 @@ impl Store {
         Ok(())
     }
 
-    /// Notices a restore that left the broker's connections open, and notes the sequence values that one would lose.
+    /// Notices a restore that left the broker's connections open, and notes the key versions that one would lose.
     pub async fn check_for_restore(&self) {
         let check = async {
             let mut connection = self.claims.checkout().await?;
             self.generation.check_schema(&mut connection).await?;
-            self.generation.sequences().note_values(&mut connection).await
+            self.generation.sequences().note_version(&mut connection).await
         };
         if let Err(error) = check.await {
             tracing::debug!(%error, "could not check whether the database was restored; will retry");

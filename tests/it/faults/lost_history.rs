@@ -90,6 +90,7 @@ async fn a_key_write_waits_through_a_restart_and_versions_jump_once() {
     let process = BrokerProcess::on(&db.url).await;
     let client = process.client();
     let checks = async || db.lock_waits("%relhastriggers%").await;
+    versions_were_read(&client).await;
 
     // New connections wait for this lock, and then find the statistics reset as after a crash.
     let mut holder = db.application().await;
@@ -114,15 +115,19 @@ async fn versions_pass_those_that_a_broker_saw_before_they_were_lost() {
     let process = BrokerProcess::on(&db.url).await;
     let client = process.client();
     db.execute("SELECT setval('queen.kv_versions', 50000000)").await;
-    let passes = async || client.metric(r#"regent_loop_passes_total{loop="late_changes",result="done"}"#).await;
-    let before = passes().await;
-    eventually(PATIENCE, async || passes().await >= before + 2.0).await;
+    versions_were_read(&client).await;
 
     // To the broker, this is a crash that has set the sequence back.
     db.execute("SELECT setval('queen.kv_versions', 1), pg_stat_reset_shared('bgwriter')").await;
     db.execute("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE application_name = 'regent'").await;
     let version = async || count(&db, "SELECT last_value FROM queen.kv_versions").await;
     eventually(PATIENCE, async || (51_000_000..=52_000_000).contains(&version().await)).await;
+}
+
+async fn versions_were_read(client: &Client) {
+    let passes = async || client.metric(r#"regent_loop_passes_total{loop="late_changes",result="done"}"#).await;
+    let before = passes().await;
+    eventually(PATIENCE, async || passes().await >= before + 2.0).await;
 }
 
 async fn run(program: &str, arguments: &[&str]) {
