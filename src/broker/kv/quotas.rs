@@ -164,13 +164,8 @@ impl Account {
     /// it.
     fn begin_count(&mut self, config: &QuotasConfig) -> bool {
         let usual = Duration::from_millis(config.usage_every_ms);
-        let pause = if self.is_outdated {
-            Duration::ZERO
-        } else if self.is_hot(config) {
-            FAST_REFRESH.min(usual)
-        } else {
-            usual
-        };
+        let hot = if self.is_outdated { Duration::ZERO } else { FAST_REFRESH.min(usual) };
+        let pause = if self.is_hot(config) { hot } else { usual };
         let is_old =
             self.count.is_none_or(|(at, took)| at.elapsed() >= pause.max(took * COUNT_CACHE_FACTOR).min(usual));
         let begins = is_old && !std::mem::replace(&mut self.is_counting, true);
@@ -238,8 +233,8 @@ impl Quotas {
         }
     }
 
-    /// Adds timers from SQL that this broker has applied, and asks for an early recount: more of them may be staged, and
-    /// the last count may already include these.
+    /// Adds timers from SQL that this broker has applied. The last count may already include them, so a tenant near its
+    /// limit is recounted early.
     pub fn applied_from_sql(&self, tenant: TenantId, timer_rows: i64) {
         if let Some(account) = self.0.accounts.get(&tenant) {
             let mut account = account.lock();
