@@ -50,7 +50,7 @@ impl GroupAdmin {
     ) -> BrokerResult<Option<i64>> {
         if to == SeekTo::End {
             let scope = StagedScope { tenant: queue.tenant, queue: Some(queue.name), partition };
-            Box::pin(staged_wait::until_stored(&self.store, scope)).await?;
+            staged_wait::before_seek(&self.store, scope).await?;
         }
         let (admin, group, queue) = (self.clone(), group.to_owned(), queue.to_owned());
         let partition = partition.map(str::to_owned);

@@ -9,14 +9,13 @@ use futures_util::{StreamExt, stream};
 use tokio::sync::oneshot;
 
 use super::label_changes::LabelChanges;
-use super::staged_wait::StagedWait;
+use super::staged_wait::{StagedWait, WAIT_MAX};
 use crate::broker::concurrency::batcher::{Batch, Batcher, Bounds, retry_or_fail_jobs};
 use crate::broker::error::{BrokerError, BrokerResult};
 use crate::ids::{QueueId, QueueName};
 use crate::store::catalog::groups::{GroupRow, Registration, StartAt};
 use crate::store::catalog::queues::QueueRow;
 use crate::store::catalog::subscriptions::QueueSubscription;
-use crate::store::staged::backlog::StagedIds;
 use crate::store::{Store, StoreError, StoreResult};
 
 /// The maximum number of queued lookups. Further requests are rejected as overloaded.
@@ -172,8 +171,8 @@ pub struct ResolvedGroup {
 #[derive(Clone, Copy, Debug)]
 enum GroupOutcome {
     Resolved(ResolvedGroup),
-    /// The group starts at the end of the queue, and must wait for messages from `queen.push`.
-    Waiting(StagedIds),
+    /// The group starts at the end of the queue, and must wait for the messages from `queen.push` up to this id.
+    Waiting(i64),
 }
 
 /// One request's lookup of a consumer group on a queue.
@@ -183,7 +182,7 @@ pub struct GroupJob {
     name: String,
     want: Registration,
     /// A group that starts at the end is registered only after the staged messages up to this id are stored.
-    staged_max: i64,
+    staged_max: Option<i64>,
     reply: Reply<Option<GroupOutcome>>,
 }
 
@@ -205,12 +204,12 @@ impl GroupLookups {
         name: &str,
         want: Registration,
     ) -> BrokerResult<Option<ResolvedGroup>> {
-        let mut wait = StagedWait::begin();
+        let mut wait = StagedWait::begin(WAIT_MAX);
         loop {
             let (reply, receiver) = oneshot::channel();
             self.submit(GroupJob { queue, name: name.to_owned(), want, staged_max: wait.id_max, reply })?;
             match receive(receiver).await? {
-                Some(GroupOutcome::Waiting(staged)) => wait.pause(staged).await?,
+                Some(GroupOutcome::Waiting(last_id)) => wait.pause(last_id).await,
                 Some(GroupOutcome::Resolved(group)) => return Ok(Some(group)),
                 None => return Ok(None),
             }
@@ -307,15 +306,16 @@ impl RegisterGroups {
         &self,
         jobs: &[GroupJob],
         found: &[(QueueId, GroupRow)],
-    ) -> StoreResult<Vec<(QueueId, StagedIds)>> {
+    ) -> StoreResult<Vec<(QueueId, i64)>> {
         let registered: HashSet<QueueId> =
             found.iter().filter(|(_, row)| row.registered).map(|(queue, _)| *queue).collect();
-        let mut id_max: HashMap<QueueId, i64> = HashMap::new();
+        let mut id_max: HashMap<QueueId, Option<i64>> = HashMap::new();
         for job in jobs.iter().filter(|job| !registered.contains(&job.queue)) {
             // The earliest pop decides where the group starts.
             let id = id_max.entry(job.queue).or_insert(job.staged_max);
             *id = job.staged_max.min(*id);
         }
-        if id_max.is_empty() { Ok(Vec::new()) } else { self.store.staged_ids_of_queues(&id_max).await }
+        let id_max: Vec<_> = id_max.into_iter().filter_map(|(queue, id)| Some((queue, id?))).collect();
+        if id_max.is_empty() { Ok(Vec::new()) } else { self.store.last_staged_ids(&id_max).await }
     }
 }

@@ -69,7 +69,7 @@ impl Inspection {
         queue: QueueName<&str>,
         limit: i64,
     ) -> BrokerResult<Option<(Vec<LetterSample>, i64)>> {
-        self.include_staged(queue.tenant, Some(queue.name)).await;
+        self.include_staged(queue.tenant, Some(queue.name)).await?;
         let Some(queue) = self.find(queue).await? else { return Ok(None) };
         let (count, _) = self.store.count_dead_letters(queue.id).await?;
         Ok(Some((self.store.letter_samples(queue.id, limit).await?, count)))

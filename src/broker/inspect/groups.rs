@@ -46,7 +46,7 @@ impl GroupList {
     /// Returns the totals of every (group, queue) pair that has cursors, sorted by name. If the query is slow, the
     /// result may come from the cache.
     pub async fn totals(&self, tenant: TenantId) -> BrokerResult<Arc<[GroupTotals]>> {
-        staged_wait::before_read(&self.store, tenant, None).await;
+        staged_wait::before_read(&self.store, tenant, None).await?;
         let requested_at = Instant::now();
         let mut cached = with_lock_timeout(self.totals.lock()).await?;
         if let Some(cached) =
@@ -66,14 +66,14 @@ impl GroupList {
 
     /// Returns up to [`CURSORS_MAX`] cursors that lag by at least `seconds_min`, worst first.
     pub async fn lagging(&self, tenant: TenantId, seconds_min: f64) -> BrokerResult<Vec<CursorLag>> {
-        staged_wait::before_read(&self.store, tenant, None).await;
+        staged_wait::before_read(&self.store, tenant, None).await?;
         let _guard = with_lock_timeout(self.listing_lock.lock()).await?;
         Ok(self.store.lagging_cursors(tenant, seconds_min, CURSORS_MAX).await?)
     }
 
     /// Returns up to [`CURSORS_MAX`] cursors of a group, sorted by queue and partition, and whether there are more.
     pub async fn cursors(&self, tenant: TenantId, group: &str) -> BrokerResult<(Vec<CursorLag>, bool)> {
-        staged_wait::before_read(&self.store, tenant, None).await;
+        staged_wait::before_read(&self.store, tenant, None).await?;
         let _guard = with_lock_timeout(self.listing_lock.lock()).await?;
         let mut cursors = self.store.cursors_of_group(tenant, group, CURSORS_MAX + 1).await?;
         let more = cursors.len() as i64 > CURSORS_MAX;

@@ -142,7 +142,7 @@ impl Inspection {
         if limit == 0 || skip > SKIP_MAX {
             return Ok(MessagePage { is_cut: limit > 0, ..MessagePage::default() });
         }
-        self.include_staged(filter.tenant, filter.queue.as_deref()).await;
+        self.include_staged(filter.tenant, filter.queue.as_deref()).await?;
         let _permit = self.scan_permit().await?;
         let queue = match &filter.queue {
             Some(name) => match self.find(QueueName { tenant: filter.tenant, name }).await? {

@@ -192,7 +192,7 @@ impl Inspection {
 
     /// Returns the totals over the queues that match the filter.
     pub async fn overview(&self, filter: &QueueFilter) -> BrokerResult<Overview> {
-        self.include_staged(filter.tenant, filter.queue.as_deref()).await;
+        self.include_staged(filter.tenant, filter.queue.as_deref()).await?;
         self.statistics.freshen().await?;
         Ok(self.store.overview(filter).await?)
     }
@@ -206,7 +206,7 @@ impl Inspection {
         offset: i64,
     ) -> BrokerResult<Vec<QueueSummary>> {
         if !cached {
-            self.include_staged(filter.tenant, filter.queue.as_deref()).await;
+            self.include_staged(filter.tenant, filter.queue.as_deref()).await?;
             self.statistics.freshen().await?;
         }
         Ok(self.store.queue_summaries(filter, limit, offset).await?)
@@ -214,14 +214,14 @@ impl Inspection {
 
     /// Lists the values of the `namespace` or `task` option, which are tags for grouping queues, with totals for each.
     pub async fn labels(&self, tenant: TenantId, label: Label) -> BrokerResult<Vec<LabelSummary>> {
-        self.include_staged(tenant, None).await;
+        self.include_staged(tenant, None).await?;
         self.statistics.freshen().await?;
         Ok(self.store.label_summaries(tenant, label).await?)
     }
 
     /// Reads the live state of a queue and its partitions. Returns `None` if the queue does not exist.
     pub async fn queue(&self, name: QueueName<&str>) -> BrokerResult<Option<QueueDetail>> {
-        self.include_staged(name.tenant, Some(name.name)).await;
+        self.include_staged(name.tenant, Some(name.name)).await?;
         let Some(queue) = self.find(name).await? else { return Ok(None) };
         let _permit = self.scan_permit().await?;
         let (mut partitions, mut totals) = (Vec::<PartitionDetail>::new(), Totals::default());
@@ -276,7 +276,7 @@ impl Inspection {
     pub async fn depth(&self, name: QueueName<&str>, group: Option<&str>) -> BrokerResult<Option<Depth>> {
         const PAGE: i64 = 5_000;
         // Storing the staged messages may create the queue, and drops their duplicates.
-        staged_wait::before_read(&self.store, name.tenant, Some(name.name)).await;
+        staged_wait::before_read(&self.store, name.tenant, Some(name.name)).await?;
         let Some(queue) = self.find(name).await? else { return Ok(None) };
         let policy = match group {
             Some(group) => Some(self.store.group_policy(queue.id, group).await?),
@@ -309,7 +309,7 @@ impl Inspection {
         queue: Option<&str>,
         limit: i64,
     ) -> BrokerResult<Vec<BackloggedPartition>> {
-        self.include_staged(tenant, queue).await;
+        self.include_staged(tenant, queue).await?;
         self.statistics.freshen().await?;
         let _permit = self.scan_permit().await?;
         Ok(self.store.lagging_partitions(tenant, queue, limit).await?)
@@ -368,9 +368,11 @@ impl Inspection {
     }
 
     /// Lets the following read see the dead letters and messages that applications have committed from SQL.
-    async fn include_staged(&self, tenant: TenantId, queue: Option<&str>) {
+    async fn include_staged(&self, tenant: TenantId, queue: Option<&str>) -> BrokerResult<()> {
+        staged_wait::before_read(&self.store, tenant, queue).await?;
         let letters = StagedLetters { store: &self.store, memory: &self.memory, activity: &self.activity };
-        tokio::join!(letters.store_before_read(tenant, queue), staged_wait::before_read(&self.store, tenant, queue));
+        letters.store_before_read(tenant, queue).await;
+        Ok(())
     }
 
     /// Reads a queue from the database instead of the cache, because another broker may have changed or deleted it.

@@ -2,20 +2,11 @@
 //!
 //! The statements write `id + 0`, so that they enter the table by queue and never read the backlog of other queues.
 
-use std::collections::HashMap;
-
 use crate::ids::{QueueId, QueueName, TenantId};
 use crate::store::Store;
 use crate::store::error::{StoreResult, Timed};
 
 const FINDING: &str = "looking for staged messages";
-
-/// The lowest and the highest id among the staged messages of all queues.
-#[derive(Clone, Copy, Debug)]
-pub struct StagedIds {
-    pub first: i64,
-    pub last: i64,
-}
 
 /// The staged messages of a tenant, of one of its queues, or of one partition of that queue.
 #[derive(Clone, Copy, Debug)]
@@ -25,20 +16,18 @@ pub struct StagedScope<'a> {
     pub partition: Option<&'a str>,
 }
 
-/// SQL for the fields of [`StagedIds`].
-macro_rules! staged_ids {
+macro_rules! last_id {
     () => {
-        "(SELECT id FROM queen.staged_messages WHERE id > 0 ORDER BY id LIMIT 1), \
-         (SELECT id FROM queen.staged_messages WHERE id > 0 ORDER BY id DESC LIMIT 1)"
+        "(SELECT id FROM queen.staged_messages WHERE id > 0 ORDER BY id DESC LIMIT 1)"
     };
 }
 
 impl Store {
-    /// Returns `None` if the scope has no staged message with an id up to `id_max`.
-    pub async fn staged_ids(&self, scope: StagedScope<'_>, id_max: i64) -> StoreResult<Option<StagedIds>> {
-        let row: Option<(i64, i64)> = sqlx::query_as(concat!(
+    /// Returns the highest id among all staged messages, or `None` if the scope has none with an id up to `id_max`.
+    pub async fn last_staged_id(&self, scope: StagedScope<'_>, id_max: i64) -> StoreResult<Option<i64>> {
+        sqlx::query_scalar(concat!(
             "SELECT ",
-            staged_ids!(),
+            last_id!(),
             " WHERE CASE WHEN $2::text IS NULL \
                THEN (SELECT true FROM queen.staged_messages WHERE tenant = $1 AND id + 0 <= $4 LIMIT 1) \
                ELSE (SELECT true FROM queen.staged_messages WHERE tenant = $1 AND queue = $2 \
@@ -50,16 +39,15 @@ impl Store {
         .bind(id_max)
         .fetch_optional(&self.pool)
         .timed(FINDING)
-        .await?;
-        Ok(row.map(|(first, last)| StagedIds { first, last }))
+        .await
     }
 
-    /// Like [`Store::staged_ids`] for many queues, each with its own `id_max`.
-    pub async fn staged_ids_of_queues(&self, id_max: &HashMap<QueueId, i64>) -> StoreResult<Vec<(QueueId, StagedIds)>> {
+    /// Like [`Store::last_staged_id`] for many queues, each with its own `id_max`.
+    pub async fn last_staged_ids(&self, id_max: &[(QueueId, i64)]) -> StoreResult<Vec<(QueueId, i64)>> {
         let (queues, ids): (Vec<i32>, Vec<i64>) = id_max.iter().map(|(queue, id)| (queue.0, *id)).unzip();
-        let rows: Vec<(i32, i64, i64)> = sqlx::query_as(concat!(
+        let rows: Vec<(i32, i64)> = sqlx::query_as(concat!(
             "SELECT u.queue_id, ",
-            staged_ids!(),
+            last_id!(),
             " FROM unnest($1::int[], $2::bigint[]) AS u (queue_id, id_max), \
                LATERAL (SELECT tenant, name FROM queen.queues WHERE id = u.queue_id OFFSET 0) q, \
                LATERAL (SELECT FROM queen.staged_messages WHERE tenant = q.tenant AND queue = q.name AND id + 0 <= u.id_max LIMIT 1) s"
@@ -69,7 +57,7 @@ impl Store {
         .fetch_all(&self.pool)
         .timed(FINDING)
         .await?;
-        Ok(rows.into_iter().map(|(queue, first, last)| (QueueId(queue), StagedIds { first, last })).collect())
+        Ok(rows.into_iter().map(|(queue, last)| (QueueId(queue), last)).collect())
     }
 
     pub async fn count_staged_messages(&self, queue: QueueName<&str>) -> StoreResult<i64> {

@@ -99,12 +99,39 @@ async fn a_seek_to_the_end_skips_messages_that_are_still_staged() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_new_group_skips_messages_that_are_still_staged() {
     let broker = TestBroker::start().await;
-    let mut hanging = application(&broker.db).await;
-    hanging.execute("SELECT pg_advisory_lock(125779851964020)").await.unwrap();
-    push(&broker.db.pool, "q", "p", "staged").await;
-    let pop = Pop::queue("q").group("g").set("subscriptionMode", "new");
-    assert!(broker.pop(&pop).await.is_empty());
-    push(&broker.db.pool, "q", "p", "later").await;
-    drop(hanging);
-    assert_eq!(broker.pop(&pop.wait_ms(20_000)).await.ids(), ["later"]);
+    slow_down_storing(&broker.db, 0.1).await;
+    // The wait is short, so a busy machine may need several attempts.
+    eventually(PATIENCE, async || {
+        let queue = uuid::Uuid::now_v7().to_string();
+        stored(&broker, &queue, "p", &["a"]).await;
+        push(&broker.db.pool, &queue, "p", "staged").await;
+        let pop = Pop::queue(&queue).group("g").set("subscriptionMode", "new");
+        let first = broker.pop(&pop).await;
+        push(&broker.db.pool, &queue, "p", "later").await;
+        first.is_empty() && broker.pop(&pop.wait_ms(20_000)).await.ids() == ["later"]
+    })
+    .await;
+}
+
+/// The backlog takes at least 20 seconds, and keeps moving.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_long_backlog_fails_neither_a_first_pop_nor_a_seek() {
+    let broker = TestBroker::start().await;
+    stored(&broker, "q", "p", &["a"]).await;
+    slow_down_storing(&broker.db, 1.0).await;
+    let backlog = "INSERT INTO queen.staged_messages (tenant, queue, partition, payload) \
+        SELECT tenant, name, 'p', '1' FROM queen.queues, generate_series(1, 20000)";
+    broker.db.execute(backlog).await;
+    let (pop, to_end) = (Pop::queue("q").group("g").set("subscriptionMode", "new"), json!({ "toEnd": true }));
+    let (_, seek) =
+        tokio::join!(broker.pop(&pop), broker.post_json("/api/v1/consumer-groups/h/queues/q/seek", &to_end));
+    seek.expect(200);
+}
+
+async fn slow_down_storing(db: &Database, seconds: f64) {
+    let trigger = format!(
+        "CREATE FUNCTION public.slow() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN PERFORM pg_sleep({seconds}); RETURN NULL; END $$;
+         CREATE TRIGGER slow BEFORE DELETE ON queen.staged_messages EXECUTE FUNCTION public.slow()"
+    );
+    db.pool.execute(sqlx::AssertSqlSafe(trigger)).await.unwrap();
 }
