@@ -195,7 +195,7 @@ impl Flush {
         Ok(outcomes)
     }
 
-    /// Makes the first attempt to lease. It needs no statement if all the partitions are too new to have cursors.
+    /// Makes the first attempt to lease. It needs no statement if none of the cursors is expected to exist.
     async fn claim_existing(&self, claims: &[&Claim]) -> StoreResult<Vec<ClaimOutcomes>> {
         let firsts = claims.iter().filter(|claim| self.store.expects_no_cursors(claim)).count();
         if firsts == claims.len() {
@@ -231,7 +231,11 @@ impl Flush {
             .collect();
         if !again.is_empty() {
             let firsts: Vec<_> = again.iter().map(|(_, claim)| claim).collect();
-            let leased = self.store.claim_first(&firsts).await?;
+            let leased = match self.store.claim_first(&firsts).await {
+                // The idle connection had been closed, so nothing was sent.
+                Err(StoreError::Closed { .. }) => self.store.claim_first(&firsts).await?,
+                leased => leased?,
+            };
             for ((nth, claim), leased) in again.iter_mut().zip(leased) {
                 if let Some(outcomes) = outcomes.get_mut(*nth) {
                     claim.take(leased, outcomes);

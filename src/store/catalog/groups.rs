@@ -7,7 +7,7 @@ use crate::store::catalog::columns::{clear_finished_attempt, consumed, partition
 use crate::store::catalog::new_rows::insert_cursors;
 use crate::store::catalog::positions::start_of;
 use crate::store::error::{StoreResult, Timed};
-use crate::store::{Store, StoreError, newest};
+use crate::store::{Store, newest};
 
 /// Where a consumer group starts reading a partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -68,6 +68,36 @@ impl GroupRow {
     }
 }
 
+/// A `WITH` clause whose last part, `seeded`, creates missing cursors. `$keys` selects their group and partition ids. If
+/// `$is_short` is true, it waits as [`SeedWait::Short`] describes.
+macro_rules! seed_cursors {
+    ($keys:literal, $is_short:literal) => {
+        concat!(
+            "WITH p AS MATERIALIZED ( \
+               SELECT u.group_id, p.id, p.queue_id, p.log_start, p.last_offset, p.last_write_at FROM (SELECT ",
+            $keys,
+            " WHERE NOT ",
+            $is_short,
+            " OR set_config('lock_timeout', '50ms', true) <> '') AS u (group_id, partition_id) \
+               JOIN queen.log_partitions p ON p.id = ANY (ARRAY[u.partition_id]) \
+               ORDER BY u.partition_id FOR KEY SHARE OF p), \
+             kept AS MATERIALIZED ( \
+               SELECT id FROM queen.consumer_groups \
+               WHERE id = ANY (ARRAY (SELECT DISTINCT group_id FROM p)) AND (NOT fenced OR queen.check_queue(queue_id)) ORDER BY id FOR KEY SHARE), \
+             placed AS MATERIALIZED (SELECT p.id, p.group_id, ",
+            $crate::store::catalog::positions::start_of!(),
+            " AS committed FROM p CROSS JOIN LATERAL (SELECT * FROM queen.consumer_groups WHERE id = p.group_id OFFSET 0) g \
+               WHERE g.id = ANY (ARRAY (SELECT id FROM kept)) AND g.queue_id = p.queue_id \
+                 AND (SELECT 1 FROM queen.log_consumers WHERE partition_id = p.id AND",
+            $crate::store::newest!("group_id", "p.group_id"),
+            ") IS NULL), seeded AS (",
+            $crate::store::catalog::new_rows::insert_cursors!("placed", "committed", "committed"),
+            "RETURNING 1) "
+        )
+    };
+}
+pub(in crate::store) use seed_cursors;
+
 impl Store {
     pub async fn find_group(&self, queue: QueueId, name: &str) -> StoreResult<Option<GroupRow>> {
         sqlx::query_as(
@@ -87,41 +117,12 @@ impl Store {
     /// The commit is asynchronous, so a database crash can lose the new cursors. No message is skipped as a result,
     /// because the next durable commit, such as that of a push, also flushes the cursors to disk.
     pub async fn seed_cursors(&self, missing: &[(GroupId, PartitionId)], wait: SeedWait) -> StoreResult<()> {
-        let mut tx = self.claims.begin().timed("seeding cursors").await?;
-        if wait == SeedWait::Short {
-            sqlx::query("SELECT set_config('lock_timeout', '50ms', true)")
-                .execute(&mut *tx)
-                .timed("seeding cursors")
-                .await?;
-        }
         let (groups, partitions): (Vec<i32>, Vec<i64>) = missing.iter().map(|(g, p)| (g.0, p.0)).unzip();
-        let seeded = sqlx::query(concat!(
-            "WITH p AS MATERIALIZED ( \
-               SELECT u.group_id, p.id, p.queue_id, p.log_start, p.last_offset, p.last_write_at \
-               FROM unnest($1::int[], $2::bigint[]) AS u (group_id, partition_id) \
-               JOIN queen.log_partitions p ON p.id = ANY (ARRAY[u.partition_id]) \
-               ORDER BY u.partition_id FOR KEY SHARE OF p), \
-             kept AS MATERIALIZED ( \
-               SELECT id FROM queen.consumer_groups \
-               WHERE id = ANY (ARRAY (SELECT DISTINCT group_id FROM p)) AND (NOT fenced OR queen.check_queue(queue_id)) ORDER BY id FOR KEY SHARE), \
-             placed AS MATERIALIZED (SELECT p.id, p.group_id, ",
-            start_of!(),
-            " AS committed FROM p CROSS JOIN LATERAL (SELECT * FROM queen.consumer_groups WHERE id = p.group_id OFFSET 0) g \
-               WHERE g.id = ANY (ARRAY (SELECT id FROM kept)) AND g.queue_id = p.queue_id \
-                 AND (SELECT 1 FROM queen.log_consumers WHERE partition_id = p.id AND",
-            newest!("group_id", "p.group_id"),
-            ") IS NULL) ",
-            insert_cursors!("placed", "committed", "committed")
-        ))
-        .bind(groups)
-        .bind(partitions)
-        .execute(&mut *tx)
-        .timed("seeding cursors")
-        .await;
-        match seeded {
-            Ok(_) => tx.commit().timed("seeding cursors").await,
-            Err(StoreError::Refused { sqlstate, .. }) if wait == SeedWait::Short && sqlstate == "55P03" => Ok(()),
-            Err(error) => Err(error),
+        let query = sqlx::query(concat!(seed_cursors!("unnest($1::int[]), unnest($2::bigint[])", "$3"), "SELECT"));
+        let query = query.bind(groups).bind(partitions).bind(wait == SeedWait::Short);
+        match query.execute(&self.claims).timed("seeding cursors").await {
+            Err(error) if wait == SeedWait::Short && error.is_lock_timeout() => Ok(()),
+            seeded => seeded.map(drop),
         }
     }
 

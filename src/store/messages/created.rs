@@ -1,5 +1,6 @@
-//! Remembers the partitions that this broker's pushes have recently created. A group has no cursor in such a partition,
-//! so its first pop can create one without searching first. This is only a hint: a wrong entry costs one statement.
+//! Remembers the partitions that this broker's pushes have recently created, and those in which a hand-over found no
+//! cursor. The next pop can then create its cursor without searching first. This is only a hint: a wrong entry costs one
+//! statement.
 
 use std::fmt;
 use std::sync::Arc;
@@ -34,15 +35,16 @@ impl fmt::Debug for CreatedPartitions {
 }
 
 impl CreatedPartitions {
-    pub(super) fn add(&self, partition: PartitionId) {
+    /// Records that `group` probably has no cursor in the partition. `None` stands for every group.
+    pub(super) fn add(&self, partition: PartitionId, group: Option<GroupId>) {
         let slot = self.slot(partition);
         slot.partition.store(partition.0, Ordering::Relaxed);
-        slot.untried.store(u64::MAX, Ordering::Relaxed);
+        slot.untried.store(group.map_or(u64::MAX, bit_of), Ordering::Relaxed);
     }
 
     /// Records that the group tries the partition. Returns true if this is its first try of a remembered partition.
     pub(in crate::store) fn note_try(&self, partition: PartitionId, group: GroupId) -> bool {
-        let (slot, bit) = (self.slot(partition), 1_u64 << (group.0.unsigned_abs() % u64::BITS));
+        let (slot, bit) = (self.slot(partition), bit_of(group));
         slot.partition.load(Ordering::Relaxed) == partition.0
             && slot.untried.fetch_and(!bit, Ordering::Relaxed) & bit != 0
     }
@@ -50,4 +52,8 @@ impl CreatedPartitions {
     fn slot(&self, partition: PartitionId) -> &Slot {
         &self.0[partition.0.unsigned_abs() as usize % SLOTS]
     }
+}
+
+fn bit_of(group: GroupId) -> u64 {
+    1 << (group.0.unsigned_abs() % u64::BITS)
 }

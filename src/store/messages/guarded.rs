@@ -144,7 +144,7 @@ impl Store {
                 .bind(new_keys().map(|key| Some(key?.queue.0)).collect::<Vec<_>>())
                 .bind(new_keys().map(|key| Some(key?.name.as_str())).collect::<Vec<_>>())
                 .bind(LIST_MAX as i64);
-            rows.iter().filter(|row| row.expected.is_new).for_each(|row| self.created.add(row.expected.id));
+            rows.iter().filter(|row| row.expected.is_new).for_each(|row| self.created.add(row.expected.id, None));
         }
         let written: Vec<WrittenRow> = match query.fetch_all(&mut connection).timed("commit of push").await {
             // The lock timeout rolled the statement back, so report that nothing was stored. Usually another
@@ -162,6 +162,12 @@ impl Store {
             } else {
                 self.addresses.set(HotRow::Partition(partition), address);
                 commit.stored.push(partition);
+            }
+        }
+        // A cursor whose address is still unknown was not leased now, and this broker has not used it recently.
+        for lease in commit.stored.iter().filter_map(|partition| lease_on(*partition)) {
+            if self.addresses.get(HotRow::Cursor(lease.partition, lease.group)).is_none() {
+                self.created.add(lease.partition, Some(lease.group));
             }
         }
         commit.stored.sort_unstable();

@@ -53,7 +53,7 @@ impl FirstClaimRow {
 }
 
 impl Store {
-    /// Whether the claim is its group's first in partitions that this broker has just created, so that it probably needs
+    /// Whether the claim is probably its group's first in all of its partitions, and therefore needs
     /// [`Store::claim_first`]. Call this once per claim, because it records the attempt.
     pub fn expects_no_cursors(&self, claim: &Claim) -> bool {
         let untried = claim.candidates.iter().filter(|(partition, _)| self.created.note_try(*partition, claim.group));

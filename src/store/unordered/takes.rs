@@ -5,9 +5,18 @@ use std::time::Duration;
 use super::DURING;
 use crate::ids::{GroupId, LeaseId, Offset, PartitionId, QueueId};
 use crate::store::Store;
+use crate::store::catalog::groups::seed_cursors;
 use crate::store::error::{StoreResult, Timed};
 use crate::store::pop::claims::Claimed;
 use crate::store::statement::positional_row;
+
+const TAKE: &str = "SELECT * FROM queen.take_messages($1, $2, $3, $4, $5, $6, $7, $8, $9, $10)";
+/// First creates the group's cursors in the partitions `$11`. The function sees them because it is volatile, and because
+/// its first argument depends on the insert.
+const SEED_AND_TAKE: &str = concat!(
+    seed_cursors!("$2::int, unnest($11::bigint[])", "true"),
+    "SELECT * FROM queen.take_messages((SELECT $1::int FROM seeded HAVING count(*) >= 0), $2, $3, $4, $5, $6, $7, $8, $9, $10)"
+);
 
 /// What one pop asks to lease.
 #[derive(Clone, Copy, Debug)]
@@ -71,21 +80,23 @@ impl Store {
         let column = |value: fn(&Demand) -> i64| -> Vec<i32> {
             demands.iter().map(|demand| i32::try_from(value(demand)).unwrap_or(i32::MAX)).collect()
         };
-        let rows: Vec<TakeRow> =
-            sqlx::query_as("SELECT * FROM queen.take_messages($1, $2, $3, $4, $5, $6, $7, $8, $9, $10)")
-                .bind(queue.0)
-                .bind(group.0)
-                .bind(partitions.iter().map(|partition| partition.0).collect::<Vec<_>>())
-                .bind(reaper.0)
-                .bind(demands.iter().map(|demand| demand.lease.0).collect::<Vec<_>>())
-                .bind(demands.iter().map(|demand| demand.seconds as f64).collect::<Vec<_>>())
-                .bind(column(|demand| demand.messages))
-                .bind(column(|demand| demand.partitions))
-                .bind(column(|demand| demand.shares))
-                .bind(demands.iter().map(|demand| demand.is_empty).collect::<Vec<_>>())
-                .fetch_all(&self.claims)
-                .timed("claiming")
-                .await?;
+        let untried = partitions.iter().filter(|partition| self.created.note_try(**partition, group));
+        let untried: Vec<i64> = untried.map(|partition| partition.0).collect();
+        let mut query = sqlx::query_as(if untried.is_empty() { TAKE } else { SEED_AND_TAKE })
+            .bind(queue.0)
+            .bind(group.0)
+            .bind(partitions.iter().map(|partition| partition.0).collect::<Vec<_>>())
+            .bind(reaper.0)
+            .bind(demands.iter().map(|demand| demand.lease.0).collect::<Vec<_>>())
+            .bind(demands.iter().map(|demand| demand.seconds as f64).collect::<Vec<_>>())
+            .bind(column(|demand| demand.messages))
+            .bind(column(|demand| demand.partitions))
+            .bind(column(|demand| demand.shares))
+            .bind(demands.iter().map(|demand| demand.is_empty).collect::<Vec<_>>());
+        if !untried.is_empty() {
+            query = query.bind(untried);
+        }
+        let rows: Vec<TakeRow> = query.fetch_all(&self.claims).timed("claiming").await?;
         let mut takings = Takings { leased: vec![Vec::new(); demands.len()], ..Takings::default() };
         for row in rows {
             let partition = PartitionId(row.partition.unwrap_or_default());

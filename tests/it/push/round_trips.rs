@@ -60,3 +60,29 @@ async fn a_delivery_takes_one_round_trip_if_busy_two_if_idle_and_three_if_new() 
     let again = json!([{ "queue": "q", "partition": "kept0", "transactionId": "a", "payload": 1 }]);
     assert_eq!(broker.push(again).await[0].status, "duplicate");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_new_partition_of_an_unordered_queue_takes_three_round_trips() {
+    let db = Database::migrated().await;
+    let proxy = Proxy::to(&db).await;
+    let broker = Broker::start(&proxy.url, Road::Fused).await;
+    broker.configure("q", json!({ "ordered": false })).await;
+    assert_eq!(round_trips(&broker, &proxy, "p", "a").await, 3, "new");
+    assert_eq!(round_trips(&broker, &proxy, "p", "b").await, 2, "busy");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_missing_cursor_adds_one_round_trip() {
+    let db = Database::migrated().await;
+    let proxy = Proxy::to(&db).await;
+    let broker = Broker::start(&proxy.url, Road::Fused).await;
+    for n in 0..SAMPLES {
+        broker.push_ids("q", &format!("p{n}"), ["old"]).await;
+    }
+    broker.stop().await;
+    db.execute("UPDATE queen.log_partitions SET last_write_at = last_write_at - interval '5 minutes'").await;
+
+    let broker = Broker::start(&proxy.url, Road::Fused).await;
+    assert!(broker.pop(&Pop::queue("q").group("g").set("subscriptionMode", "new")).await.ids().is_empty());
+    assert_eq!(round_trips(&broker, &proxy, "p", "a").await, 3);
+}

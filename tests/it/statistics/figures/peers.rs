@@ -9,7 +9,9 @@ use crate::harness::{BrokerProcess, PATIENCE, Pop, eventually};
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_brokers_tell_each_other_is_counted_on_both_sides() {
     let stand = Stand::with(&[]).await;
-    let (one, second) = (&stand.client, BrokerProcess::on(&stand.db.url).await);
+    // The read before a guarded push would also cache the old id, and leave nothing to search for.
+    let (one, second) =
+        (&stand.client, BrokerProcess::on_with(&stand.db.url, &[("REGENT_GUARDED_WRITES", "false")]).await);
     let other = &second.client();
     shows(one, &[("regent_peers", is(1))]).await;
     shows(other, &[("regent_peers", is(1)), ("regent_peer_notifications_lost_total", is(0))]).await;
