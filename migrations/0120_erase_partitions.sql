@@ -6,11 +6,13 @@ CREATE TABLE queen.erasures (
     queue        text COLLATE "C" NOT NULL,
     -- NULL for the whole queue.
     partition    text COLLATE "C",
+    -- Set if only the messages with this transaction id are removed. The phase is then 'message', and finally 'removed'.
+    txn          text,
     -- The cutoff. Messages that were accepted after it are kept.
     erased_at    timestamptz NOT NULL DEFAULT clock_timestamp(),
     snapshot     pg_snapshot NOT NULL DEFAULT pg_current_snapshot(),
     origin       bigint DEFAULT queen.xid_origin(),
-    phase        text NOT NULL DEFAULT 'sources' CHECK (phase IN ('sources', 'log', 'done')),
+    phase        text NOT NULL DEFAULT 'sources' CHECK (phase IN ('sources', 'log', 'done', 'message', 'removed')),
     -- The last timer key or partition name that the phase has reached.
     after        text COLLATE "C",
     -- The partitions up to `after` that are not finished.
@@ -22,36 +24,40 @@ CREATE TABLE queen.erasures (
     dead_letters bigint NOT NULL DEFAULT 0,
     timers       bigint NOT NULL DEFAULT 0
 ) WITH (vacuum_truncate = off);
-CREATE INDEX erasures_by_name ON queen.erasures (tenant, queue, partition);
+CREATE INDEX erasures_by_name ON queen.erasures (tenant, queue, partition, erased_at);
 CREATE INDEX erasures_by_phase ON queen.erasures (phase, erased_at);
 
 -- The lock makes a new erasure wait for the transactions that are storing spooled messages, so that its cutoff covers them.
-CREATE FUNCTION queen.last_erasure(owner uuid, queue_key text, partition_key text) RETURNS timestamptz LANGUAGE plpgsql AS $$
+CREATE FUNCTION queen.erasures_since(owner uuid, queue_key text, partition_key text, since timestamptz)
+RETURNS TABLE (message_key text, cutoff timestamptz) LANGUAGE plpgsql AS $$
 BEGIN
     PERFORM pg_advisory_xact_lock_shared(1380404580, hashtext(owner::text));
     -- A time in the future comes from a wrong clock, and would drop later pushes.
-    RETURN (SELECT max(erased_at) FROM (
-        SELECT erased_at FROM queen.erasures WHERE tenant = owner AND queue = queue_key AND partition = partition_key UNION ALL
-        SELECT erased_at FROM queen.erasures WHERE tenant = owner AND queue = queue_key AND partition IS NULL) e
-        WHERE erased_at <= clock_timestamp());
+    RETURN QUERY SELECT txn, max(erased_at) FROM (
+        SELECT txn, erased_at FROM queen.erasures WHERE tenant = owner AND queue = queue_key AND partition = partition_key UNION ALL
+        SELECT txn, erased_at FROM queen.erasures WHERE tenant = owner AND queue = queue_key AND partition IS NULL) e
+    WHERE erased_at > since AND erased_at <= clock_timestamp() GROUP BY txn;
 END $$;
 
-CREATE FUNCTION queen.begin_erasure(erasure uuid, owner uuid, queue_key text, partition_key text) RETURNS void LANGUAGE plpgsql AS $$
+CREATE FUNCTION queen.begin_erasure(erasure uuid, owner uuid, queue_key text, partition_key text, message_key text)
+RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
     PERFORM set_config('lock_timeout', '500ms', true);
     -- A tenant move waits for the transactions that have locked rows of this table.
     PERFORM FROM queen.queues WHERE tenant = owner AND name = queue_key FOR KEY SHARE;
     PERFORM queen.check_tenant(owner, false);
     DELETE FROM queen.erasures WHERE ctid = ANY (ARRAY (
-        SELECT ctid FROM queen.erasures WHERE phase = 'done' AND erased_at < now() - interval '1 year'
+        SELECT ctid FROM queen.erasures WHERE phase = CASE WHEN message_key IS NULL THEN 'done' ELSE 'removed' END
+          AND erased_at < now() - CASE WHEN message_key IS NULL THEN interval '1 year' ELSE interval '7 days' END
         ORDER BY erased_at LIMIT 10 FOR UPDATE SKIP LOCKED));
     -- The new row makes earlier ones redundant, unless a request is still waiting for their counts.
-    DELETE FROM queen.erasures WHERE ctid = ANY (ARRAY (
+    DELETE FROM queen.erasures WHERE message_key IS NULL AND ctid = ANY (ARRAY (
         SELECT ctid FROM queen.erasures WHERE tenant = owner AND queue = queue_key AND partition = partition_key UNION ALL
-        SELECT ctid FROM queen.erasures WHERE tenant = owner AND queue = queue_key AND partition IS NULL AND partition_key IS NULL))
+        SELECT ctid FROM queen.erasures WHERE tenant = owner AND queue = queue_key AND partition IS NULL AND partition_key IS NULL LIMIT 1000))
       AND stepped_at IS NULL AND now() - erased_at > interval '10 minutes';
     PERFORM pg_advisory_xact_lock(1380404580, hashtext(owner::text));
-    INSERT INTO queen.erasures (id, tenant, queue, partition) VALUES (erasure, owner, queue_key, partition_key);
+    INSERT INTO queen.erasures (id, tenant, queue, partition, txn, phase)
+    VALUES (erasure, owner, queue_key, partition_key, message_key, CASE WHEN message_key IS NULL THEN 'sources' ELSE 'message' END);
 END $$;
 
 -- A time in the future comes from a clock that was ahead, and so precedes the cutoff too. A NULL cutoff covers everything.
@@ -334,5 +340,5 @@ BEGIN
 END $$;
 
 -- These functions run with the caller's rights, so they give no access to a role that lacks rights on the tables.
-GRANT EXECUTE ON FUNCTION queen.last_erasure, queen.begin_erasure, queen.precedes, queen.erase_sources, queen.is_letter_of,
+GRANT EXECUTE ON FUNCTION queen.erasures_since, queen.begin_erasure, queen.precedes, queen.erase_sources, queen.is_letter_of,
     queen.delete_traces, queen.erase_from_partition, queen.step_erasure TO PUBLIC;

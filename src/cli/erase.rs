@@ -50,9 +50,12 @@ impl Erase {
         let mut result = broker.delete(&path).await?;
         while result["complete"] == false {
             tokio::time::sleep(POLL_INTERVAL).await;
-            let polled = broker.delete(&preview_path).await;
-            let polled = polled.map_err(|failure| failure.and("The erasure continues in the background."))?;
-            (result["complete"], result["truncated"]) = (polled["complete"].clone(), true.into());
+            result["complete"] = match broker.delete(&preview_path).await {
+                Ok(polled) => polled["complete"].clone(),
+                Err(failure) if failure.is_not_found() => true.into(),
+                Err(failure) => return Err(failure.and("The erasure continues in the background.")),
+            };
+            result["truncated"] = true.into();
         }
         out.print_result(&result, |out| out.line(format!("Deleted {}.", self.summary(&result))))
     }
@@ -77,6 +80,7 @@ impl Erase {
             result["receivedBy"].as_array().into_iter().flatten().filter_map(Value::as_str).collect();
         let bound = if result["truncated"] == true { "at least " } else { "" };
         let note = match &self.id {
+            Some(_) if groups.is_empty() && !bound.is_empty() => String::new(),
             Some(_) if groups.is_empty() => " (received by no group)".to_owned(),
             Some(_) => format!(" (already received by {})", groups.join(", ")),
             None if !self.all && bound.is_empty() && result["partitions"] == 0 => " (no such partition)".to_owned(),

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, HashMap};
 use chrono::{DateTime, Utc};
 use uuid::Uuid;
 
-use crate::ids::{PartitionId, QueueName};
+use crate::ids::{PartitionId, QueueName, TransactionHash};
 use crate::store::Store;
 use crate::store::error::{StoreResult, Timed};
 use crate::store::messages::segments::AppendTx;
@@ -30,6 +30,14 @@ pub struct QueueDeletion {
     pub at: DateTime<Utc>,
     /// A PostgreSQL snapshot that shows which transactions had committed before the queue was deleted.
     pub committed: Option<TransactionSnapshot>,
+}
+
+/// The erasures of one partition. They apply to the spooled messages that were accepted before them.
+#[derive(Debug, Default)]
+pub struct Cutoffs {
+    pub erased_at: Option<DateTime<Utc>>,
+    /// The transaction id and the time of each removal of a single message.
+    pub removed: HashMap<TransactionHash, (String, DateTime<Utc>)>,
 }
 
 impl AppendTx {
@@ -58,22 +66,34 @@ impl AppendTx {
         Ok(found.into_iter().filter_map(|(nth, position)| Some((mark_of(nth)?, position))).collect())
     }
 
-    /// Returns when each partition was last erased, for those that were. A new erasure waits for this transaction.
-    pub async fn last_erasures(
+    /// Returns the erasures and removals after `since` that concern each partition. A new one waits for this transaction.
+    pub async fn erasures_since(
         &mut self,
         named: &[(&SpoolMark, PartitionId)],
-    ) -> StoreResult<HashMap<SpoolMark, DateTime<Utc>>> {
-        let times: Vec<Option<DateTime<Utc>>> = sqlx::query_scalar(
-            "SELECT queen.last_erasure(u.tenant, u.queue, u.partition) \
-             FROM unnest($1::uuid[], $2::text[], $3::text[]) WITH ORDINALITY AS u (tenant, queue, partition, nth) ORDER BY u.nth",
+        since: DateTime<Utc>,
+    ) -> StoreResult<HashMap<SpoolMark, Cutoffs>> {
+        let rows: Vec<(i64, Option<String>, DateTime<Utc>)> = sqlx::query_as(
+            "SELECT u.nth, e.* FROM unnest($1::uuid[], $2::text[], $3::text[]) WITH ORDINALITY AS u (tenant, queue, partition, nth), \
+             queen.erasures_since(u.tenant, u.queue, u.partition, $4) e",
         )
         .bind(named.iter().map(|(mark, _)| mark.queue.tenant.0).collect::<Vec<_>>())
         .bind(named.iter().map(|(mark, _)| mark.queue.name.as_str()).collect::<Vec<_>>())
         .bind(named.iter().map(|(mark, _)| mark.partition.as_str()).collect::<Vec<_>>())
+        .bind(since)
         .fetch_all(&mut *self.tx)
         .timed("spool mark")
         .await?;
-        Ok(named.iter().zip(times).filter_map(|((mark, _), at)| at.map(|at| ((*mark).clone(), at))).collect())
+        let mut found: HashMap<SpoolMark, Cutoffs> = HashMap::new();
+        for (nth, id, at) in rows {
+            let Some((mark, _)) = usize::try_from(nth - 1).ok().and_then(|nth| named.get(nth)) else { continue };
+            let cutoffs = found.entry((*mark).clone()).or_default();
+            if let Some(id) = id {
+                cutoffs.removed.insert(TransactionHash::of(&id), (id, at));
+            } else {
+                cutoffs.erased_at = Some(at);
+            }
+        }
+        Ok(found)
     }
 
     /// Saves the spool positions up to which this transaction stores messages.

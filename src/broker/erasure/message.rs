@@ -1,16 +1,18 @@
 //! Removes the messages of a partition that have a given transaction id, and the copies that replays have made there.
 //!
 //! No index finds a message by its id, so the whole partition is searched. The search starts at the end, where a waiting
-//! job usually is. Each segment is rewritten in its own transaction, so repeating a failed request finishes its work.
+//! job usually is. Each segment is rewritten in its own transaction, and an interrupted removal starts again.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
+
+use uuid::Uuid;
 
 use super::placeholders::{Matches, Wanted};
-use super::{Counts, Erased, Extent, WORK_MAX, unless_locked};
+use super::{Erased, Extent, STALL_MAX, WORK_MAX, unless_locked};
 use crate::broker::Broker;
 use crate::broker::concurrency::long_work;
 use crate::broker::concurrency::memory::Purpose;
-use crate::broker::error::BrokerResult;
+use crate::broker::error::{BrokerError, BrokerResult};
 use crate::broker::messages::cache::TRUSTED_FOR;
 use crate::broker::messages::segment::{self, FrameError, Frames};
 use crate::ids::{GroupId, Offset, PartitionId, QueueId, QueueName};
@@ -25,13 +27,18 @@ const READ_BYTES_MAX: usize = 2 << 20;
 const COPIES: usize = 5;
 /// Later passes search the messages that have arrived meanwhile, among which a concurrent replay may have put a copy.
 const PASSES_MAX: usize = 3;
+const RENEWAL_INTERVAL: Duration = Duration::from_millis(500);
 
-struct Removal<'a> {
+pub(super) struct Removal<'a> {
     broker: &'a Broker,
     queue: QueueName<&'a str>,
     partition: &'a str,
     wanted: Wanted<'a>,
-    is_preview: bool,
+    /// The row of `queen.erasures`, or `None` for a preview.
+    erasure: Option<Uuid>,
+    /// Whether a request is waiting for the result.
+    is_awaited: bool,
+    renewed_at: Instant,
     /// When to stop waiting for locks.
     deadline: Instant,
     /// The segments before this offset are in no broker's cache.
@@ -39,46 +46,62 @@ struct Removal<'a> {
     erased: Erased,
 }
 
-pub(super) async fn remove(
-    broker: &Broker,
-    queue: QueueName<&str>,
-    partition: &str,
-    id: &str,
-) -> BrokerResult<Option<Erased>> {
-    let mut removal = Removal::new(broker, queue, partition, id);
-    removal.delete_sources().await?;
-    removal.run().await
-}
-
-/// Adds the matches in the log to `erased`, which has the other counts.
-pub(super) async fn preview(
-    broker: &Broker,
-    queue: QueueName<&str>,
-    partition: &str,
-    id: &str,
-    erased: Erased,
-) -> BrokerResult<Option<Erased>> {
-    Removal { is_preview: true, erased, ..Removal::new(broker, queue, partition, id) }.run().await
-}
-
 impl<'a> Removal<'a> {
-    fn new(broker: &'a Broker, queue: QueueName<&'a str>, partition: &'a str, id: &'a str) -> Removal<'a> {
+    pub(super) fn new(broker: &'a Broker, queue: QueueName<&'a str>, partition: &'a str, id: &'a str) -> Removal<'a> {
         Removal {
             broker,
             queue,
             partition,
             wanted: Wanted::new(id),
-            is_preview: false,
-            deadline: Instant::now() + WORK_MAX,
+            erasure: None,
+            is_awaited: true,
+            renewed_at: Instant::now(),
+            deadline: Instant::now(),
             evicted_below: Offset(0),
-            erased: Erased { is_complete: true, ..Erased::default() },
+            erased: Erased::default(),
         }
+    }
+
+    /// Adds the matches in the log to `erased`, which has the other counts.
+    pub(super) async fn preview(mut self, erased: Erased) -> BrokerResult<Erased> {
+        self.erased = erased;
+        self.search_log().await?;
+        Ok(self.erased)
+    }
+
+    pub(super) async fn run(mut self, erasure: Uuid, is_awaited: bool) -> BrokerResult<Erased> {
+        (self.erasure, self.is_awaited) = (Some(erasure), is_awaited);
+        self.deadline += if is_awaited { WORK_MAX } else { STALL_MAX };
+        let result = match self.delete_sources().await {
+            Ok(()) => self.search_log().await,
+            failed => failed,
+        };
+        // A damaged segment would fail every further attempt too.
+        if matches!(result, Ok(()) | Err(BrokerError::Failed(_))) {
+            self.broker.store.end_removal(erasure).await?;
+        }
+        match result {
+            Ok(()) => Ok(Erased { is_complete: true, ..self.erased }),
+            Err(BrokerError::Overloaded { .. }) => Ok(self.erased),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Tells other brokers that the removal is still running. Returns false if it runs in the background and a repeated
+    /// request has finished it, after which the id may have been pushed again.
+    async fn renew(&mut self) -> StoreResult<bool> {
+        let is_due = !self.is_awaited || self.renewed_at.elapsed() >= RENEWAL_INTERVAL;
+        let Some(erasure) = self.erasure.filter(|_| is_due) else { return Ok(true) };
+        self.renewed_at = Instant::now();
+        Ok(self.broker.store.renew_removal(erasure).await? || self.is_awaited)
     }
 
     /// Deletes the message where it waits to enter the log. One that gets there first is found by the search.
     async fn delete_sources(&mut self) -> BrokerResult<()> {
         let (extent, mut next) = (Extent::Message(self.partition, self.wanted.text), Some(String::new()));
-        while let Some(after) = &next {
+        while let Some(after) = &next
+            && self.renew().await?
+        {
             let deleted = self.broker.store.delete_sources(self.queue, extent, after).await;
             if let Some(deleted) = unless_locked(deleted, self.deadline).await? {
                 self.erased.counts.messages += deleted.counts.messages;
@@ -90,24 +113,21 @@ impl<'a> Removal<'a> {
         Ok(())
     }
 
-    async fn run(mut self) -> BrokerResult<Option<Erased>> {
+    async fn search_log(&mut self) -> BrokerResult<()> {
         let (broker, mut searched_below) = (self.broker, Offset(0));
         for pass in 0..PASSES_MAX {
-            if pass == 1 && self.erased.counts == Counts::default() {
-                broker.drain.spool.wait_until_drained(&[(self.queue, self.partition)]).await?;
-            }
             let ends = broker.store.log_ends(self.queue.tenant, &[(self.queue.name, self.partition)]).await?;
             let Some(ends) = ends.first() else { continue };
             let (Some(queue), Some(partition)) = (ends.queue, ends.partition) else { continue };
             let span = Span { partition, first: ends.start.max(searched_below), last: Offset(ends.end.0 - 1) };
             self.search(queue, span).await?;
             searched_below = ends.end;
-            if pass + 1 == PASSES_MAX && !self.is_preview {
+            if pass + 1 == PASSES_MAX && self.erasure.is_some() && self.renew().await? {
                 broker.store.delete_records_of(self.queue.tenant, partition, self.wanted.text).await?;
                 broker.activity.touched(queue);
             }
         }
-        Ok(Some(self.erased).filter(|erased| erased.counts != Counts::default()))
+        Ok(())
     }
 
     async fn search(&mut self, queue: QueueId, mut span: Span) -> BrokerResult<()> {
@@ -117,6 +137,9 @@ impl<'a> Removal<'a> {
             let page = store.search_segments(span, &segment::PLAIN_PREFIX, forms).await?;
             let largest = page.iter().map(|segment| segment.payload_bytes).max().unwrap_or(0);
             for segments in page.chunks((READ_BYTES_MAX / largest.max(1)).max(1)) {
+                if !self.renew().await? {
+                    return Ok(());
+                }
                 for (segment, matches) in self.read(span.partition, segments).await? {
                     self.remove_from(queue, span.partition, segment, matches).await?;
                 }
@@ -156,26 +179,42 @@ impl<'a> Removal<'a> {
         matches: Matches,
     ) -> BrokerResult<()> {
         let broker = self.broker;
-        if self.is_preview {
+        if self.erasure.is_none() {
             self.erased.counts.messages += matches.offsets.len() as i64;
             self.erased.received_by.extend(broker.store.receivers(partition, &matches.offsets).await?);
             return Ok(());
         }
-        // The caches go first, or a pop could deliver the message after the commit. A broker that does not confirm has
-        // stopped using its cache by the end of the wait.
-        if segment.base >= self.evicted_below {
-            broker.store.order_eviction(Some(segment.created_at)).await?;
-            broker.maintenance.refresh().await?;
-            broker.peers.announce_switch(TRUSTED_FOR).await?;
-            self.evicted_below = segment.base.next();
-        }
         for id in &matches.copy_ids {
             broker.store.delete_records_of(self.queue.tenant, partition, id).await?;
         }
-        let _held = broker.memory.take(Purpose::Request, COPIES * segment.payload_bytes).await?;
         let deadline = self.deadline;
-        while unless_locked(self.rewrite(queue, (partition, segment.base)).await, deadline).await?.is_none() {}
-        broker.pop.skipping.wake();
+        while self.renew().await? {
+            // An application that calls `queen.ack` can keep a cursor locked for long.
+            if unless_locked(broker.store.wait_for_readers(partition, &matches.offsets).await, deadline)
+                .await?
+                .is_none()
+            {
+                continue;
+            }
+            self.evict(segment).await?;
+            let _held = broker.memory.take(Purpose::Request, COPIES * segment.payload_bytes).await?;
+            if unless_locked(self.rewrite(queue, (partition, segment.base)).await, deadline).await?.is_some() {
+                broker.pop.skipping.wake();
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Clears the caches, from which a pop could otherwise deliver the message after the rewrite. A broker that does
+    /// not confirm has stopped using its cache by the end of the wait.
+    async fn evict(&mut self, segment: SegmentSummary) -> StoreResult<()> {
+        if segment.base >= self.evicted_below {
+            self.broker.store.order_eviction(Some(segment.created_at)).await?;
+            self.broker.maintenance.refresh().await?;
+            self.broker.peers.announce_switch(TRUSTED_FOR).await?;
+            self.evicted_below = segment.base.next();
+        }
         Ok(())
     }
 

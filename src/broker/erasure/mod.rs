@@ -9,18 +9,22 @@ mod placeholders;
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
+use chrono::Utc;
+use serde_json::json;
 use tokio::time::sleep;
 use uuid::Uuid;
 
+use self::message::Removal;
 use super::Broker;
+use crate::broker::admin::audit::{AuditEntry, Trail};
 use crate::broker::error::{BrokerError, BrokerResult};
-use crate::ids::{GroupId, PartitionId, QueueId, QueueName};
-use crate::store::erasure::Progress;
+use crate::ids::{GroupId, PartitionId, QueueId, QueueName, TenantId};
+use crate::store::erasure::{Adopted, Progress};
 pub use crate::store::erasure::{Counts, Extent};
 use crate::store::{StoreError, StoreResult};
 
 /// How often a broker looks for erasures that no broker is working on.
-pub(super) const RESUME_INTERVAL: Duration = Duration::from_secs(3);
+pub(super) const RESUME_INTERVAL: Duration = Duration::from_secs(2);
 /// How long a request or the background task stays with one erasure. Many gateways time out after 30 seconds.
 const WORK_MAX: Duration = Duration::from_secs(20);
 /// How long the background task waits for locked rows before it turns to other erasures.
@@ -55,11 +59,12 @@ impl Broker {
             return Ok(None);
         }
         self.require_upgraded_brokers("erasing messages").await?;
-        if let Extent::Message(partition, id) = extent {
-            return Box::pin(message::remove(self, queue, partition, id)).await;
-        }
         let (id, deadline) = (Uuid::new_v4(), Instant::now() + WORK_MAX);
-        while unless_locked(self.store.begin_erasure(id, queue, extent.partition()).await, deadline).await?.is_none() {}
+        while unless_locked(self.store.begin_erasure(id, queue, extent).await, deadline).await?.is_none() {}
+        if let Extent::Message(partition, message) = extent {
+            let erased = Box::pin(Removal::new(self, queue, partition, message).run(id, true)).await?;
+            return Ok(self.unless_missing(queue, extent, erased));
+        }
         let progress = self.run_erasure(id, true, deadline).await?;
         self.peers.wait_until_received().await;
         Ok(Some(Erased { counts: progress.counts, is_complete: progress.is_done, ..Erased::default() }))
@@ -74,24 +79,68 @@ impl Broker {
         let (counts, is_truncated) = (preview.counts, preview.is_truncated);
         let erased = Erased { counts, is_truncated, is_complete: !preview.is_running, ..Erased::default() };
         match extent {
-            Extent::Message(partition, id) => Box::pin(message::preview(self, queue, partition, id, erased)).await,
+            Extent::Message(partition, id) => {
+                let erased = Box::pin(Removal::new(self, queue, partition, id).preview(erased)).await?;
+                Ok(self.unless_missing(queue, extent, erased))
+            }
             _ => Ok(Some(erased)),
         }
     }
 
     /// Continues the erasures that no broker is working on.
     pub(super) async fn resume_erasures(&self) -> BrokerResult<()> {
-        for id in self.store.abandoned_erasures().await? {
-            self.run_erasure(id, false, Instant::now() + WORK_MAX).await?;
+        let deadline = Instant::now() + WORK_MAX;
+        while Instant::now() < deadline
+            && let Some(erasure) = self.store.adopt_erasure().await?
+        {
+            let queue = QueueName { tenant: TenantId(erasure.tenant), name: erasure.queue.as_str() };
+            let is_done = match (&erasure.partition, &erasure.txn) {
+                (Some(partition), Some(id)) => {
+                    Box::pin(Removal::new(self, queue, partition, id).run(erasure.id, false)).await?.is_complete
+                }
+                _ => self.run_erasure(erasure.id, false, Instant::now() + WORK_MAX).await?.is_done,
+            };
+            if is_done {
+                self.audit_completion(&erasure).await;
+            }
         }
         Ok(())
     }
 
+    /// A request is audited when it ends, so one that was cut short by a crash has left no entry.
+    async fn audit_completion(&self, erasure: &Adopted) {
+        let rest = match (&erasure.partition, &erasure.txn) {
+            (None, _) => "messages".to_owned(),
+            (Some(partition), None) => format!("partitions/{partition}"),
+            (Some(partition), Some(id)) => format!("partitions/{partition}/messages/{id}"),
+        };
+        let entry = AuditEntry {
+            id: Uuid::now_v7(),
+            at: Utc::now(),
+            status: 200,
+            broker: self.audit().broker().to_owned(),
+            subject: None,
+            action: "Finish an erasure in the background".to_owned(),
+            request: format!("DELETE /api/v1/resources/queues/{}/{rest}", erasure.queue),
+            details: json!({"answer": {"complete": true}}).to_string(),
+        };
+        self.audit().record(Trail::Tenant(TenantId(erasure.tenant)), entry).await;
+    }
+
+    fn may_be_spooled(&self, queue: QueueName<&str>, extent: Extent<'_>) -> bool {
+        let spool = &self.drain.spool;
+        spool.maintenance() || extent.partition().is_some_and(|name| spool.holds(queue, name))
+    }
+
     /// A push that goes to a spool does not create its queue.
     async fn may_hold_messages(&self, queue: QueueName<&str>, extent: Extent<'_>) -> BrokerResult<bool> {
-        let spool = &self.drain.spool;
-        let is_spooled = spool.maintenance() || extent.partition().is_some_and(|name| spool.holds(queue, name));
-        Ok(is_spooled || self.store.is_queue_in_use(queue).await?)
+        Ok(self.may_be_spooled(queue, extent) || self.store.is_queue_in_use(queue).await?)
+    }
+
+    /// Returns `None` if a search for a message has found nothing, and there is no sign that it exists elsewhere.
+    fn unless_missing(&self, queue: QueueName<&str>, extent: Extent<'_>, erased: Erased) -> Option<Erased> {
+        (erased.counts != Counts::default() || !erased.is_complete || self.may_be_spooled(queue, extent))
+            .then_some(erased)
     }
 
     async fn run_erasure(&self, id: Uuid, is_awaited: bool, deadline: Instant) -> BrokerResult<Progress> {

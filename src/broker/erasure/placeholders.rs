@@ -39,15 +39,13 @@ impl<'a> Wanted<'a> {
         Ok(found)
     }
 
-    /// Returns the segment's body with a placeholder for each match. Acks and deduplication still need its ids.
+    /// Returns the segment's body with a placeholder for each match.
     pub(super) fn replace(self, frames: &Frames) -> Result<Vec<u8>, FrameError> {
         let mut body = Vec::with_capacity(frames.bytes());
         for frame in frames.iter() {
             let mut frame = frame?;
             if self.matches(&frame) {
-                let (id, transaction_id) = (frame.id, frame.transaction_id);
-                frame =
-                    Frame { id, transaction_id, payload: b"null", headers: Some(headers::REMOVED), ..Frame::default() };
+                frame = Frame::placeholder(frame.id, frame.transaction_id);
             }
             frame.pack(&mut body);
         }

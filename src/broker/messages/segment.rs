@@ -83,7 +83,12 @@ pub struct Frame<'a> {
     pub headers: Option<&'a str>,
 }
 
-impl Frame<'_> {
+impl<'a> Frame<'a> {
+    /// The placeholder of a removed message. Acks and deduplication still need its ids.
+    pub fn placeholder(id: Uuid, transaction_id: Option<&'a str>) -> Frame<'a> {
+        Frame { id, transaction_id, payload: b"null", headers: Some(headers::REMOVED), ..Frame::default() }
+    }
+
     /// Whether this consumer group may receive the message. False if it was removed, or replayed for another group.
     pub fn is_for(&self, group: &str) -> bool {
         self.headers.and_then(headers::only_group).is_none_or(|only| only == group)

@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
-use chrono::{DateTime, Utc};
+use chrono::DateTime;
 use tokio::sync::oneshot;
 use uuid::Uuid;
 
@@ -18,11 +18,13 @@ use crate::broker::messages::append::{
 };
 use crate::broker::messages::appended::AppendedPartitions;
 use crate::broker::messages::hash_cache::DedupMemory;
+use crate::broker::messages::packed::Packed;
+use crate::broker::messages::segment::Frame;
 use crate::ids::{Offset, PartitionId};
 use crate::store::messages::group_replays::GroupReplay;
 use crate::store::messages::partitions::PartitionKey;
 use crate::store::messages::segments::{AppendTx, AppendTxOptions};
-use crate::store::spool::SpoolMark;
+use crate::store::spool::{Cutoffs, SpoolMark};
 use crate::store::staged::StagedKey;
 use crate::store::{Store, StoreResult};
 
@@ -194,7 +196,17 @@ fn store_job(
             // at its first new message, so none of its messages is in this transaction.
             None if !partition.accepts(&job.packed) => return Err(JobError::QueueGone),
             None => {
-                let (offset, id) = partition.add(part, index);
+                let (offset, id) = if let Some(packed) = &marks.placeholder(job, index) {
+                    let (offset, id) = partition.add(&Part { packed, ..*part }, 0);
+                    letters.group_replays.push(GroupReplay {
+                        partition: partition.id(),
+                        offset,
+                        group_name: String::new(),
+                    });
+                    (offset, id)
+                } else {
+                    partition.add(part, index)
+                };
                 letters.take(&job.origin, partition.id(), offset);
                 StoredItem { offset, id, original: None }
             }
@@ -250,7 +262,7 @@ struct Letters {
     present: HashSet<Uuid>,
     /// The dead letters to delete, because this transaction stores their messages again.
     replaced: Vec<Uuid>,
-    /// The replayed messages that only one consumer group should receive.
+    /// The replayed messages that only one consumer group should receive, and the placeholders that none should.
     group_replays: Vec<GroupReplay>,
 }
 
@@ -293,29 +305,43 @@ impl Letters {
 #[derive(Default)]
 struct SpoolMarks {
     stored: HashMap<SpoolMark, i64>,
-    erased_at: HashMap<SpoolMark, DateTime<Utc>>,
+    cutoffs: HashMap<SpoolMark, Cutoffs>,
     moved: BTreeMap<SpoolMark, i64>,
 }
 
 impl SpoolMarks {
     async fn read(append: &mut Append<'_>, batches: &[PartitionBatch]) -> StoreResult<SpoolMarks> {
-        let mut named = Vec::new();
+        let (mut named, mut oldest_us) = (Vec::new(), i64::MAX);
         for (nth, job) in (0..).zip(batches).flat_map(|(nth, batch)| batch.jobs.iter().map(move |job| (nth, job))) {
-            if let (Origin::Spool { mark, .. }, Some(partition)) = (&job.origin, append.partition(nth)) {
+            if let (Origin::Spool { mark, accepted_us, .. }, Some(partition)) = (&job.origin, append.partition(nth)) {
                 named.push((mark, partition.id()));
+                oldest_us = accepted_us.iter().copied().fold(oldest_us, i64::min);
             }
         }
         if named.is_empty() {
             return Ok(SpoolMarks::default());
         }
         let stored = append.tx().spool_marks(&named).await?;
-        Ok(SpoolMarks { stored, erased_at: append.tx().last_erasures(&named).await?, moved: BTreeMap::new() })
+        let since = DateTime::from_timestamp_micros(oldest_us).unwrap_or_default();
+        Ok(SpoolMarks { stored, cutoffs: append.tx().erasures_since(&named, since).await?, moved: BTreeMap::new() })
+    }
+
+    /// Returns the placeholder to store if the message was removed while it was in the spool.
+    fn placeholder(&self, job: &PushJob, index: usize) -> Option<Packed> {
+        let Origin::Spool { mark, accepted_us, .. } = &job.origin else { return None };
+        let (id, hash) = (*job.packed.ids.get(index)?, *job.packed.hashes.get(index)?);
+        let (transaction_id, removed_at) = self.cutoffs.get(mark)?.removed.get(&hash)?;
+        (*accepted_us.get(index)? < removed_at.timestamp_micros()).then(|| {
+            let mut packed = Packed::default();
+            packed.add(&Frame::placeholder(id, Some(transaction_id.as_str())), hash);
+            packed
+        })
     }
 
     /// Returns whether an earlier transaction has already stored this spooled record, or an erasure covers it.
     fn is_behind(&self, origin: &Origin, index: usize) -> bool {
         let Origin::Spool { mark, positions, accepted_us } = origin else { return false };
-        let times = accepted_us.get(index).zip(self.erased_at.get(mark));
+        let times = accepted_us.get(index).zip(self.cutoffs.get(mark).and_then(|cutoffs| cutoffs.erased_at));
         let stored = self.stored.get(mark);
         stored.is_some_and(|stored| positions.get(index).is_some_and(|position| position <= stored))
             || times.is_some_and(|(accepted_us, erased_at)| *accepted_us < erased_at.timestamp_micros())

@@ -56,7 +56,7 @@ pub const ROUTES: &[Route] = &[
     route!(delete "/api/v1/resources/queues/{queue}/partitions/{partition}/messages/{transaction}" Admin Tenant "Remove one message" => remove_message)
         .query(DRY_RUN)
         .returns(ErasureResult::SCHEMA)
-        .responses(&[ABSENT, OLDER_BROKER]),
+        .responses(&[CONTINUES, ABSENT, OLDER_BROKER]),
 ];
 
 async fn empty_queue(state: AppState, caller: Caller, Path(queue): Path<String>, query: Query) -> ApiResult {

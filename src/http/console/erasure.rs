@@ -107,7 +107,7 @@ fn summary(extent: Extent<'_>, erased: &Erased) -> Markup {
         b { (counted(counts.messages, "message")) } ", " b { (counted(counts.dead_letters, "dead letter")) }
         " and " b { (counted(counts.timers, "timer")) } "."
         @if !groups.is_empty() { " Already received by: " (groups.join(", ")) "." }
-        @else if extent.transaction_id().is_some() { " No consumer group has received the message." }
+        @else if extent.transaction_id().is_some() && erased.is_complete { " No consumer group has received the message." }
         @else if extent.partition().is_some() && counts.partitions == 0 && erased.is_complete { " The queue has no partition of this name." }
     }
 }

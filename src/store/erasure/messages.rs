@@ -1,5 +1,7 @@
 //! Finds and removes single messages. The broker decodes and rewrites their segments.
 
+use uuid::Uuid;
+
 use super::{Counts, DURING, Extent};
 use crate::ids::{Offset, PartitionId, QueueName, TenantId, TransactionHash};
 use crate::store::catalog::columns::consumed;
@@ -51,6 +53,26 @@ pub struct Rewrite {
 }
 
 impl Store {
+    /// Keeps other brokers from adopting a removal. Returns false if it has ended.
+    pub async fn renew_removal(&self, id: Uuid) -> StoreResult<bool> {
+        let sql = "UPDATE queen.erasures SET stepped_at = clock_timestamp() WHERE id = $1 AND stepped_at IS NOT NULL";
+        Ok(sqlx::query(sql).bind(id).execute(&self.pool).timed(DURING).await?.rows_affected() > 0)
+    }
+
+    /// Ends a removal, and the earlier attempts that it has repeated. Those would otherwise remove a later push of the id.
+    pub async fn end_removal(&self, id: Uuid) -> StoreResult<()> {
+        let sql = "UPDATE queen.erasures SET phase = 'removed', stepped_at = NULL WHERE id = ANY (ARRAY ( \
+            SELECT o.id FROM queen.erasures e, LATERAL (SELECT * FROM queen.erasures WHERE phase = 'message' AND erased_at <= e.erased_at OFFSET 0) o \
+            WHERE e.id = $1 AND (o.tenant, o.queue, o.partition, o.txn) = (e.tenant, e.queue, e.partition, e.txn)))";
+        sqlx::query(sql).bind(id).execute(&self.pool).timed(DURING).await.map(drop)
+    }
+
+    /// Fails with a lock timeout if [`Rewrite::lock_readers`] would, but holds up no push meanwhile.
+    pub async fn wait_for_readers(&self, partition: PartitionId, offsets: &[i64]) -> StoreResult<()> {
+        let lock = sqlx::query(sql_file!("lock_readers")).bind(partition.0).bind(offsets);
+        lock.execute(&self.pool).timed(DURING).await.map(drop)
+    }
+
     pub async fn delete_sources(
         &self,
         queue: QueueName<&str>,

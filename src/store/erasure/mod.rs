@@ -77,6 +77,17 @@ pub struct Progress {
     pending: Vec<i64>,
 }
 
+/// An erasure whose request has ended before it was finished.
+#[derive(Debug, sqlx::FromRow)]
+pub struct Adopted {
+    pub id: Uuid,
+    pub tenant: Uuid,
+    pub queue: String,
+    pub partition: Option<String>,
+    /// The transaction id, if a single message is being removed.
+    pub txn: Option<String>,
+}
+
 impl Store {
     /// Whether the queue exists, or has timers or pushes from SQL that will create it.
     pub async fn is_queue_in_use(&self, queue: QueueName<&str>) -> StoreResult<bool> {
@@ -94,9 +105,10 @@ impl Store {
     }
 
     /// Records an erasure. From here on, some broker will finish it.
-    pub async fn begin_erasure(&self, id: Uuid, queue: QueueName<&str>, partition: Option<&str>) -> StoreResult<()> {
-        let query = sqlx::query("SELECT queen.begin_erasure($1, $2, $3, $4)").bind(id).bind(queue.tenant.0);
-        query.bind(queue.name).bind(partition).execute(&self.pool).timed(DURING).await.map(drop)
+    pub async fn begin_erasure(&self, id: Uuid, queue: QueueName<&str>, extent: Extent<'_>) -> StoreResult<()> {
+        let query = sqlx::query("SELECT queen.begin_erasure($1, $2, $3, $4, $5)").bind(id).bind(queue.tenant.0);
+        let query = query.bind(queue.name).bind(extent.partition()).bind(extent.transaction_id());
+        query.execute(&self.pool).timed(DURING).await.map(drop)
     }
 
     /// Runs the step after `previous`. `is_awaited` says that the erasure's request has not been answered yet.
@@ -106,15 +118,17 @@ impl Store {
         query.bind(wire_ids).fetch_one(&self.pool).timed(DURING).await
     }
 
-    /// Returns the unfinished erasures that no broker is working on, in random order.
-    pub async fn abandoned_erasures(&self) -> StoreResult<Vec<Uuid>> {
+    /// Takes over the unfinished erasure that has gone longest without a step. The five seconds exceed the time for
+    /// which a removal waits for other brokers.
+    pub async fn adopt_erasure(&self) -> StoreResult<Option<Adopted>> {
         let sql = concat!(
-            "SELECT id FROM queen.erasures WHERE phase IN ('sources', 'log') \
-             AND queen.precedes(stepped_at, now() - interval '2 seconds') AND",
+            "UPDATE queen.erasures SET stepped_at = clock_timestamp() WHERE id = ( \
+               SELECT id FROM queen.erasures WHERE phase IN ('sources', 'log', 'message') \
+                 AND queen.precedes(stepped_at, now() - interval '5 seconds') AND",
             tenant_works!(),
-            "ORDER BY random() LIMIT 100"
+            "ORDER BY stepped_at LIMIT 1 FOR UPDATE SKIP LOCKED) RETURNING id, tenant, queue, partition, txn"
         );
-        sqlx::query_scalar(sql).fetch_all(&self.claims).timed(DURING).await
+        sqlx::query_as(sql).fetch_optional(&self.claims).timed(DURING).await
     }
 
     /// Orders all brokers to evict the cached segments that were committed up to `until`, or up to now. They read the

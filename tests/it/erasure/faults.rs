@@ -5,7 +5,10 @@ use reqwest::Method;
 use serde_json::json;
 
 use super::{assert_erased, delete, harmless, receive, secret, wait_for_phase};
-use crate::harness::{BrokerProcess, TestBroker};
+use crate::harness::{BrokerProcess, PATIENCE, TestBroker, eventually};
+
+/// Saves the wait until another broker takes over.
+const ABANDON: &str = "UPDATE queen.erasures SET stepped_at = stepped_at - interval '1 minute'";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn another_broker_finishes_the_erasure_of_a_killed_one_and_keeps_later_messages() {
@@ -28,6 +31,7 @@ async fn another_broker_finishes_the_erasure_of_a_killed_one_and_keeps_later_mes
     assert!(state.contains("is being erased"), "a move would leave the erasure behind: {state}");
     broker.push_ids("q", "p", ["later"]).await;
     tx.commit().await.unwrap();
+    broker.db.execute(ABANDON).await;
     wait_for_phase(&broker.db, "done").await;
     assert_erased(&broker.db).await;
     assert_eq!(receive(&broker, "g", 9).await.ids(), ["later"]);
@@ -43,4 +47,26 @@ async fn a_broker_that_was_frozen_during_a_removal_does_not_deliver_from_its_cac
     delete(&broker, "q/partitions/p/messages/b").await.expect(200);
     process.signal(Signal::SIGCONT);
     assert_eq!(receive(&client, "g", 9).await.ids(), ["a"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn another_broker_finishes_and_audits_the_removal_of_a_killed_one() {
+    let broker = TestBroker::start().await;
+    let mut process = BrokerProcess::on(&broker.db.url).await;
+    broker.push(json!([harmless("a"), secret("b"), harmless("c")])).await;
+    let (mut tx, lease) = (broker.db.pool.begin().await.unwrap(), receive(&broker, "g", 1).await.lease_id);
+    sqlx::query("SELECT queen.ack($1)").bind(lease).execute(&mut *tx).await.unwrap();
+    let (client, path) = (process.client(), "/api/v1/resources/queues/q/partitions/p/messages/b");
+    let kill = async {
+        wait_for_phase(&broker.db, "message").await;
+        process.kill();
+    };
+    let (response, ()) = tokio::join!(client.try_send(Method::DELETE, path, None), kill);
+    assert!(response.is_err());
+    assert_eq!(delete(&broker, "q/partitions/p/messages/b?dryRun=true").await.json()["complete"], false);
+    tx.commit().await.unwrap();
+    broker.db.execute(ABANDON).await;
+    eventually(3 * PATIENCE, async || broker.get("/api/v1/audit").await.text.contains(path)).await;
+    assert_erased(&broker.db).await;
+    assert_eq!(receive(&broker, "g", 9).await.ids(), ["c"]);
 }

@@ -3,7 +3,7 @@
 use serde_json::json;
 
 use super::{SECRET, assert_erased, delete, harmless, receive, secret, spread};
-use crate::harness::TestBroker;
+use crate::harness::{PATIENCE, TestBroker, eventually};
 use crate::transfer::export;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -70,5 +70,24 @@ async fn an_ack_by_position_counts_a_message_that_was_removed_under_its_lease() 
     for (popped, count) in [(earlier, 3), (receive(&broker, "later", 3).await, 2)] {
         let ack = sqlx::query_scalar::<_, i64>("SELECT queen.ack($1)").bind(popped.lease_id);
         assert_eq!(ack.fetch_one(&broker.db.pool).await.unwrap(), count);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_message_is_removed_from_the_spool_of_another_broker() {
+    let broker = TestBroker::start().await;
+    let other = broker.another().await;
+    let maintenance = "/api/v1/system/maintenance";
+    for is_ordered in [true, false] {
+        broker.configure("q", json!({"ordered": is_ordered})).await;
+        other.post_json(maintenance, &json!({"enabled": true})).await.expect(200);
+        eventually(PATIENCE, async || delete(&broker, "q/partitions/p/messages/later").await.status == 200).await;
+        assert_eq!(other.push(json!([harmless("a"), secret("b"), harmless("later")])).await[1].status, "buffered");
+        delete(&broker, "q/partitions/p/messages/b").await.expect(200);
+        other.post_json(maintenance, &json!({"enabled": false})).await.expect(200);
+        assert_eq!(receive(&other, "g", 9).await.ids(), ["a", "later"]);
+        assert_erased(&broker.db).await;
+        assert_eq!(other.push(json!([harmless("b")])).await[0].status, "duplicate");
+        broker.delete_queue("q").await;
     }
 }

@@ -5,7 +5,8 @@ WITH q AS MATERIALIZED (SELECT id FROM queen.queues WHERE tenant = $1 AND name =
 named AS MATERIALIZED (SELECT id, last_offset, log_start FROM queen.log_partitions WHERE queue_id = (SELECT id FROM q) AND name = $3)
 SELECT p.partitions, p.messages + s.messages AS messages, d.dead_letters, t.timers,
   greatest(p.partitions, s.messages, d.dead_letters, t.timers) >= $5 AS is_truncated,
-  EXISTS (SELECT FROM queen.erasures WHERE phase IN ('sources', 'log') AND tenant = $1 AND queue = $2 AND (partition = $3) IS NOT FALSE) AS is_running
+  EXISTS (SELECT FROM queen.erasures WHERE phase IN ('sources', 'log', 'message')
+    AND (tenant = $1 AND queue = $2 AND partition = $3) IS NOT FALSE AND (txn IS NULL OR txn = $4)) AS is_running
 FROM (SELECT count(*) AS partitions, coalesce(sum(last_offset + 1 - log_start), 0)::bigint AS messages FROM (
     SELECT last_offset, log_start FROM named WHERE $4::text IS NULL
     UNION ALL SELECT last_offset, log_start FROM queen.log_partitions WHERE queue_id = (SELECT id FROM q) AND $3 IS NULL LIMIT $5) p) p,
