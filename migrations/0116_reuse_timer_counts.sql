@@ -59,14 +59,11 @@ BEGIN
             RAISE EXCEPTION 'options.%: this tenant may have at most % pending timers', field, quota.max_timers
                 USING ERRCODE = 'configuration_limit_exceeded';
         END IF;
-    -- Saving the count must not make the application's transaction wait or fail. A small count is cheap to repeat.
-    ELSIF pending >= 1000 AND pg_try_advisory_xact_lock(hashtextextended('timer count of ' || tenant, 0)) THEN
-        BEGIN
-            INSERT INTO queen.timer_counts VALUES (admit_timers.tenant, pending, ids_used, clock_timestamp())
-            ON CONFLICT ON CONSTRAINT timer_counts_pkey
-            DO UPDATE SET timers = excluded.timers, id_sum = excluded.id_sum, counted_at = excluded.counted_at;
-        EXCEPTION WHEN serialization_failure THEN
-            NULL;
-        END;
+    -- Saving the count must not make the application wait or fail, and needs a current snapshot. A small count is cheap to repeat.
+    ELSIF pending >= 1000 AND current_setting('transaction_isolation') = 'read committed'
+        AND pg_try_advisory_xact_lock(hashtextextended('timer count of ' || tenant, 0)) THEN
+        INSERT INTO queen.timer_counts VALUES (admit_timers.tenant, pending, ids_used, clock_timestamp())
+        ON CONFLICT ON CONSTRAINT timer_counts_pkey
+        DO UPDATE SET timers = excluded.timers, id_sum = excluded.id_sum, counted_at = excluded.counted_at;
     END IF;
 END $$;

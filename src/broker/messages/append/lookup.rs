@@ -33,7 +33,8 @@ impl Append<'_> {
     /// index in `parts`. A worker that serves other queues should leave these out (`hash_search.rs`).
     pub async fn parts_to_postpone(&mut self, parts: &[Part<'_>]) -> StoreResult<BTreeMap<usize, Postponed>> {
         let lookbacks = self.lookbacks(parts, Utc::now().timestamp_millis());
-        self.load_step(&lookbacks).await?;
+        // A full cache could evict each step before the next flush, so it loads the little that it can hold right away.
+        while self.load_step(&lookbacks).await? && !self.memory.make_room(Instant::now()) {}
         let (mut postponed, now) = (BTreeMap::new(), Instant::now());
         for (index, part) in parts.iter().enumerate() {
             let (Some(Some(partition)), Some(&lookback)) = (self.partitions.get(part.nth), lookbacks.get(&part.nth))
@@ -44,8 +45,7 @@ impl Append<'_> {
                 continue;
             }
             let reason = match self.memory.gap(partition.locked(), lookback, now) {
-                // A full cache could evict each step before the next one is loaded.
-                Some(gap) => (gap.side == Side::Newer || self.memory.make_room(now)).then_some(Postponed::Loading),
+                Some(_) => Some(Postponed::Loading),
                 None => self
                     .unsearched(part, lookback)
                     .filter(|rows| rows.span.last.0 - rows.span.first.0 >= SHORT_SEARCH)
@@ -118,6 +118,8 @@ impl Append<'_> {
         let uncached = gaps.iter().filter(|gap| gap.side == Side::Uncached).count();
         meter().dedup_window_reads.increment(uncached as u64);
         meter().dedup_offset_reads.increment((gaps.len() - uncached) as u64);
+        let count = gaps.len();
+        gaps.iter_mut().for_each(|gap| gap.share(count));
         let wanted: Vec<HashesSince> = gaps.iter().map(|gap| gap.read).collect();
         let reads = self.tx.hashes_since(&wanted).await?;
         for (gap, read) in gaps.iter().zip(reads) {
@@ -135,6 +137,7 @@ impl Append<'_> {
             && done.since <= partition.locked().since(lookback)
         {
             rows.span.first = done.span.last.next();
+            // The next search is recorded as covering the lower offsets too, which holds only back to this time.
             rows.since = rows.since.max(done.since);
         }
         (rows.span.first <= rows.span.last).then_some(rows)

@@ -42,6 +42,15 @@ impl Gap {
         let read = HashesSince { span, since, dated_since: last_write_at - ROTATE_EVERY };
         Gap { side, read, lookback, last_write_at }
     }
+
+    /// Shortens the gap if it shares a statement with many others.
+    pub fn share(&mut self, gaps: usize) {
+        let (span, length) = (&mut self.read.span, (4 * STEP_MAX / gaps).max(SEGMENT_MESSAGES_MAX) as i64);
+        match self.side {
+            Side::Newer => span.last = span.last.min(Offset(span.first.0 + length)),
+            Side::Uncached | Side::Older => span.first = span.first.max(Offset(span.last.0 - length)),
+        }
+    }
 }
 
 impl DedupMemory {
@@ -55,7 +64,9 @@ impl DedupMemory {
         let Some(memory) = self.partitions.get_mut(&locked.id) else { return false };
         memory.used = this_second;
         let kept = lookback + CLOCK_SLACK;
-        if u64::from(this_second.0.saturating_sub(memory.rotated.0)) > kept.as_secs() + 1 {
+        // A guarded write may pass a row that is older than the cache, whose time would be too early for the block.
+        let is_current = memory.next <= locked.last_offset.0 + 1;
+        if is_current && u64::from(this_second.0.saturating_sub(memory.rotated.0)) > kept.as_secs() + 1 {
             while let Some(dropped) = memory.drop_oldest(self.clock.max(locked.read_at) - kept) {
                 self.entries -= dropped;
             }

@@ -354,3 +354,14 @@ fn a_relay_that_is_behind_reads_nothing_of_what_was_stored_meanwhile() {
     }
     assert!(memory.dated_since(OTHER) > at(100));
 }
+
+#[test]
+fn an_outdated_partition_row_does_not_make_evicted_keys_look_expired() {
+    let now = Instant::now();
+    let mut memory = DedupMemory::new(&DedupBudget::new(1 << 20));
+    memory.start(P, seconds(60), now);
+    add(&mut memory, 0, &["a", "b"], now);
+    assert!(!memory.covers(&locked(0, -1000), seconds(60), now + seconds(100)));
+    memory.evict_from(P);
+    assert!(memory.uncovered(&locked(1, 0), seconds(60)).is_some());
+}
