@@ -3,8 +3,15 @@
 //! Each file holds one complete statement, with a header that names its parameters. To try one in psql, put
 //! `PREPARE name (the parameter types) AS` in front of it.
 
-use sqlx::postgres::PgRow;
-use sqlx::{Column, Decode, Postgres, Row, Type};
+use sqlx::error::BoxDynError;
+use sqlx::postgres::{PgArguments, PgBindIterExt, PgHasArrayType, PgRow};
+use sqlx::{Arguments, Column, Decode, Encode, Postgres, Row, Type};
+
+use crate::store::Connection;
+
+/// The capacity of new [`Parameters`]: their number, and the bytes that they need besides their rows.
+const PARAMETERS_USUAL: usize = 20;
+const HEADER_BYTES: usize = 24 * PARAMETERS_USUAL;
 
 /// The statement in the file `sql/$name.sql` next to the calling module, as a `&'static str`. The text is compacted
 /// once, because sqlx hashes it on every execution.
@@ -24,6 +31,48 @@ pub(super) fn compact(sql: &str) -> String {
     let code = sql.lines().map(|line| line.split_once("--").map_or(line, |(code, _)| code));
     let words: Vec<&str> = code.flat_map(str::split_whitespace).collect();
     words.join(" ").replace("( ", "(").replace(" )", ")")
+}
+
+/// The parameters of a frequent statement. Unlike `Query::bind`, this encodes arrays directly from iterators, and does not
+/// move the query for each parameter.
+pub(super) struct Parameters {
+    arguments: PgArguments,
+    error: Option<BoxDynError>,
+}
+
+impl Parameters {
+    /// Reserves `row_bytes` for the elements of all arrays, so that the buffer need not grow.
+    pub(super) fn with_capacity(row_bytes: usize) -> Parameters {
+        let mut arguments = PgArguments::default();
+        arguments.reserve(PARAMETERS_USUAL, HEADER_BYTES + row_bytes);
+        Parameters { arguments, error: None }
+    }
+
+    pub(super) fn value<'q>(&mut self, value: impl Encode<'q, Postgres> + Type<Postgres>) -> &mut Parameters {
+        if let Err(error) = Arguments::add(&mut self.arguments, value) {
+            self.error = Some(error);
+        }
+        self
+    }
+
+    pub(super) fn array<'q, T>(&mut self, elements: impl Iterator<Item = T>) -> &mut Parameters
+    where
+        T: Encode<'q, Postgres> + Type<Postgres> + PgHasArrayType,
+    {
+        self.value(elements.bind_iter())
+    }
+
+    /// Runs `sql` with these parameters.
+    pub(super) async fn fetch<R: PositionalRow>(
+        self,
+        sql: &'static str,
+        connection: &mut Connection,
+    ) -> Result<Vec<R>, sqlx::Error> {
+        if let Some(error) = self.error {
+            return Err(sqlx::Error::Encode(error));
+        }
+        connection.fetch_decoded(sql, self.arguments, |row| R::decode_at(row, 0)).await
+    }
 }
 
 /// A struct whose fields are consecutive columns of a result row. Declare one with [`positional_row!`].

@@ -8,7 +8,10 @@ use crate::store::Store;
 use crate::store::database::pool::Purpose;
 use crate::store::error::{During, StoreError, StoreResult, Timed};
 use crate::store::row_addresses::{HotRow, RowAddress};
-use crate::store::statement::{positional_row, sql_file};
+use crate::store::statement::{Parameters, positional_row, sql_file};
+
+/// An upper estimate of the bytes that one cursor adds to the parameters.
+const ROW_BYTES: usize = 128;
 
 /// An ack that completes a whole leased batch. It moves the cursor to `batch_end`, provided that the lease is
 /// unchanged.
@@ -56,17 +59,16 @@ impl Store {
         sorted.sort_unstable_by_key(|(_, r)| (r.partition, r.group));
         let each = || sorted.iter().map(|(_, row)| *row);
         let mut connection = self.pool.checkout_for(Purpose::Acks).await.during("ack flush")?;
-        let result: Result<Vec<AdvancedRow>, _> = sqlx::query_as(sql)
-            .bind(each().map(|r| r.partition.0).collect::<Vec<_>>())
-            .bind(each().map(|r| r.group.0).collect::<Vec<_>>())
-            .bind(each().map(|r| r.worker.0).collect::<Vec<_>>())
-            .bind(each().map(|r| r.committed.0).collect::<Vec<_>>())
-            .bind(each().map(|r| r.batch_end.0).collect::<Vec<_>>())
-            .bind(each().map(|r| self.addresses.get(HotRow::Partition(r.partition))).collect::<Vec<_>>())
-            .bind(each().map(|r| self.addresses.get(HotRow::Cursor(r.partition, r.group))).collect::<Vec<_>>())
-            .fetch_all(&mut connection)
-            .timed("ack flush")
-            .await;
+        let mut parameters = Parameters::with_capacity(ROW_BYTES * rows.len());
+        parameters
+            .array(each().map(|r| r.partition.0))
+            .array(each().map(|r| r.group.0))
+            .array(each().map(|r| r.worker.0))
+            .array(each().map(|r| r.committed.0))
+            .array(each().map(|r| r.batch_end.0))
+            .array(each().map(|r| self.addresses.get(HotRow::Partition(r.partition))))
+            .array(each().map(|r| self.addresses.get(HotRow::Cursor(r.partition, r.group))));
+        let result: Result<Vec<AdvancedRow>, _> = parameters.fetch(sql, &mut connection).timed("ack flush").await;
         if matches!(result, Err(StoreError::Refused { .. })) {
             // PostgreSQL sends the error before it rolls back and releases its locks. A ping waits for that rollback,
             // so a retry will find the rows unlocked. The ping also detects a broken connection.

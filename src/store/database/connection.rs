@@ -6,7 +6,7 @@
 use std::fmt;
 use std::io::ErrorKind;
 use std::ops::{Deref, DerefMut};
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use futures_util::future::BoxFuture;
 use futures_util::stream::{self, BoxStream, Stream, StreamExt, TryStreamExt};
 use pin_project_lite::pin_project;
-use sqlx::postgres::{PgDatabaseError, PgQueryResult, PgRow, PgSeverity, PgStatement, PgTypeInfo};
+use sqlx::postgres::{PgArguments, PgDatabaseError, PgQueryResult, PgRow, PgSeverity, PgStatement, PgTypeInfo};
 use sqlx::{Connection as _, Either, Error, Execute, Executor, PgConnection, Postgres, SqlStr};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Sleep, sleep, timeout};
@@ -262,6 +262,41 @@ impl Stream for Results<'_> {
     }
 }
 
+impl Connection {
+    fn results<'e, 'q: 'e>(&'e mut self, query: impl Execute<'q, Postgres> + 'q) -> Result<Results<'e>, Error> {
+        let raw = match (&mut self.raw, self.state) {
+            (Some(raw), State::Idle | State::ReadOnly | State::Busy) => raw,
+            // Fail immediately, so that a rollback on a lost connection does not wait for a second timeout.
+            _ => return Err(Error::Io(ErrorKind::NotConnected.into())),
+        };
+        self.state = State::Busy;
+        let meter = RowMeter::default();
+        Ok(Results {
+            steps: raw.fetch_many(query),
+            deadline: sleep(self.response_timeout),
+            state: &mut self.state,
+            meter,
+        })
+    }
+
+    /// Runs a statement and decodes its rows. `query_as` does the same through several more boxed streams.
+    pub(in crate::store) async fn fetch_decoded<T>(
+        &mut self,
+        sql: &'static str,
+        arguments: PgArguments,
+        decode: fn(&PgRow) -> Result<T, Error>,
+    ) -> Result<Vec<T>, Error> {
+        let mut results = pin!(self.results(sqlx::query_with::<Postgres, _>(sql, arguments))?);
+        let mut rows = Vec::new();
+        while let Some(step) = results.next().await {
+            if let Either::Right(row) = step? {
+                rows.push(decode(&row)?);
+            }
+        }
+        Ok(rows)
+    }
+}
+
 impl<'c> Executor<'c> for &'c mut Connection {
     type Database = Postgres;
 
@@ -270,15 +305,10 @@ impl<'c> Executor<'c> for &'c mut Connection {
         'c: 'e,
         E: 'q + Execute<'q, Postgres>,
     {
-        let raw = match (&mut self.raw, self.state) {
-            (Some(raw), State::Idle | State::ReadOnly | State::Busy) => raw,
-            // Fail immediately, so that a rollback on a lost connection does not wait for a second timeout.
-            _ => return stream::iter([Err(Error::Io(ErrorKind::NotConnected.into()))]).boxed(),
-        };
-        self.state = State::Busy;
-        let meter = RowMeter::default();
-        Results { steps: raw.fetch_many(query), deadline: sleep(self.response_timeout), state: &mut self.state, meter }
-            .boxed()
+        match self.results(query) {
+            Ok(results) => results.boxed(),
+            Err(error) => stream::iter([Err(error)]).boxed(),
+        }
     }
 
     fn fetch_optional<'e, 'q: 'e, E>(self, query: E) -> BoxFuture<'e, Result<Option<PgRow>, Error>>

@@ -7,8 +7,6 @@
 //! three variants, because PostgreSQL initializes even the unused parts of a plan on each execution.
 
 use chrono::{DateTime, Utc};
-use sqlx::Arguments;
-use sqlx::postgres::PgArguments;
 
 use crate::ids::{GroupId, LeaseId, Offset, PartitionId};
 use crate::store::Store;
@@ -18,7 +16,7 @@ use crate::store::messages::partitions::LockedPartition;
 use crate::store::messages::segments::{NewSegment, pack_hashes};
 use crate::store::retention::age_lists::LIST_MAX;
 use crate::store::row_addresses::{HotRow, RowAddress};
-use crate::store::statement::{positional_row, sql_file};
+use crate::store::statement::{Parameters, positional_row, sql_file};
 
 /// An upper estimate of the bytes that one segment adds to the insert's parameters, besides its messages and hashes.
 const ROW_BYTES: usize = 512;
@@ -101,52 +99,50 @@ impl Store {
         queues.sort_unstable();
         queues.dedup();
         // Reserves the whole buffer in advance, because growing it would copy the messages several times.
-        let mut arguments = PgArguments::default();
-        arguments.reserve(0, segments().map(|s| s.frames.len() + 16 * s.hashes.len() + ROW_BYTES).sum());
+        let mut parameters =
+            Parameters::with_capacity(segments().map(|s| s.frames.len() + 16 * s.hashes.len() + ROW_BYTES).sum());
         let registers = rows.iter().any(|row| !row.expected.is_listed);
         let sql = match (registers, leases) {
             (true, _) => sql_file!("append_and_register"),
             (false, []) => sql_file!("append_guarded"),
             (false, _) => sql_file!("append_and_hand_over"),
         };
-        let mut query = sqlx::query_as_with(sql, arguments)
-            .bind(segments().map(|s| s.partition.0).collect::<Vec<_>>())
-            .bind(segments().map(|s| self.addresses.get(HotRow::Partition(s.partition))).collect::<Vec<_>>())
-            .bind(segments().map(|s| s.base_offset.0).collect::<Vec<_>>())
-            .bind(segments().map(|s| s.hashes.len() as i32).collect::<Vec<_>>())
-            .bind(
-                rows.iter().map(|row| (!row.expected.is_new).then_some(row.expected.last_write_at)).collect::<Vec<_>>(),
-            )
-            .bind(segments().map(|s| s.last_id).collect::<Vec<_>>())
-            .bind(segments().map(|s| i32::try_from(s.body.len()).unwrap_or(i32::MAX)).collect::<Vec<_>>())
-            .bind(segments().map(|s| s.frames.as_slice()).collect::<Vec<_>>())
-            .bind(segments().map(|s| pack_hashes(&s.hashes)).collect::<Vec<_>>())
-            .bind(segments().map(|s| s.id_times.span().map(|(from, _)| from)).collect::<Vec<_>>())
-            .bind(segments().map(|s| s.id_times.span().map(|(_, until)| until)).collect::<Vec<_>>())
-            .bind(not_before)
-            .bind(queues.iter().map(|(id, ..)| *id).collect::<Vec<_>>())
-            .bind(queues.iter().map(|(_, window, _)| *window).collect::<Vec<_>>())
-            .bind(queues.iter().map(|(.., encrypts)| *encrypts).collect::<Vec<_>>());
+        parameters
+            .array(segments().map(|s| s.partition.0))
+            .array(segments().map(|s| self.addresses.get(HotRow::Partition(s.partition))))
+            .array(segments().map(|s| s.base_offset.0))
+            .array(segments().map(|s| s.hashes.len() as i32))
+            .array(rows.iter().map(|row| (!row.expected.is_new).then_some(row.expected.last_write_at)))
+            .array(segments().map(|s| s.last_id))
+            .array(segments().map(|s| i32::try_from(s.body.len()).unwrap_or(i32::MAX)))
+            .array(segments().map(|s| s.frames.as_slice()))
+            .array(segments().map(|s| pack_hashes(&s.hashes)))
+            .array(segments().map(|s| s.id_times.span().map(|(from, _)| from)))
+            .array(segments().map(|s| s.id_times.span().map(|(_, until)| until)))
+            .value(not_before)
+            .array(queues.iter().map(|(id, ..)| *id))
+            .array(queues.iter().map(|(_, window, _)| *window))
+            .array(queues.iter().map(|(.., encrypts)| *encrypts));
         let lease_on = |partition| leases.get(leases.binary_search_by_key(&partition, |lease| lease.partition).ok()?);
         if registers || !leases.is_empty() {
             let each = || segments().map(|segment| lease_on(segment.partition));
             let address = |lease: &NewLease| self.addresses.get(HotRow::Cursor(lease.partition, lease.group));
-            query = query
-                .bind(each().map(|lease| Some(lease?.group.0)).collect::<Vec<_>>())
-                .bind(each().map(|lease| address(lease?)).collect::<Vec<_>>())
-                .bind(each().map(|lease| Some(lease?.worker.0)).collect::<Vec<_>>())
-                .bind(each().map(|lease| Some(lease?.last.0)).collect::<Vec<_>>())
-                .bind(each().map(|lease| Some(lease?.seconds as f64)).collect::<Vec<_>>());
+            parameters
+                .array(each().map(|lease| Some(lease?.group.0)))
+                .array(each().map(|lease| address(lease?)))
+                .array(each().map(|lease| Some(lease?.worker.0)))
+                .array(each().map(|lease| Some(lease?.last.0)))
+                .array(each().map(|lease| Some(lease?.seconds as f64)));
         }
         if registers {
             let new_keys = || rows.iter().map(|row| row.expected.is_new.then_some(&row.expected.key));
-            query = query
-                .bind(new_keys().map(|key| Some(key?.queue.0)).collect::<Vec<_>>())
-                .bind(new_keys().map(|key| Some(key?.name.as_str())).collect::<Vec<_>>())
-                .bind(LIST_MAX as i64);
+            parameters
+                .array(new_keys().map(|key| Some(key?.queue.0)))
+                .array(new_keys().map(|key| Some(key?.name.as_str())))
+                .value(LIST_MAX as i64);
             rows.iter().filter(|row| row.expected.is_new).for_each(|row| self.created.add(row.expected.id, None));
         }
-        let written: Vec<WrittenRow> = match query.fetch_all(&mut connection).timed("commit of push").await {
+        let written: Vec<WrittenRow> = match parameters.fetch(sql, &mut connection).timed("commit of push").await {
             // The lock timeout rolled the statement back, so report that nothing was stored. Usually another
             // transaction had locked one of the cursors in `leases`.
             Err(error) if error.is_lock_timeout() && !leases.is_empty() => Vec::new(),

@@ -3,14 +3,15 @@
 //! The statement succeeds only if the cursor has no lease or retry delay, and the next message exists. It then has the
 //! same effect as the slower statement in `claims.rs`. If it fails, it changes nothing and reports no reason.
 
-use uuid::Uuid;
-
 use crate::ids::{Offset, PartitionId};
 use crate::store::Store;
-use crate::store::error::{StoreResult, Timed};
+use crate::store::error::{During, StoreResult, Timed};
 use crate::store::pop::claims::{Claim, ClaimOutcome, Claimed};
 use crate::store::row_addresses::{HotRow, RowAddress};
-use crate::store::statement::{positional_row, sql_file};
+use crate::store::statement::{Parameters, positional_row, sql_file};
+
+/// An upper estimate of the bytes that one cursor adds to the parameters.
+const ROW_BYTES: usize = 128;
 
 positional_row! {
     struct LeasedRow {
@@ -44,21 +45,18 @@ impl Store {
         let each = || {
             requests.iter().flat_map(|r| r.candidates.iter().map(move |(partition, worker)| (r, *partition, *worker)))
         };
-        let rows: Vec<LeasedRow> = sqlx::query_as(sql_file!("claim_guarded"))
-            .bind(each().map(|(_, partition, _)| partition.0).collect::<Vec<i64>>())
-            .bind(each().map(|(r, ..)| r.group.0).collect::<Vec<i32>>())
-            .bind(each().map(|(_, partition, _)| self.addresses.get(HotRow::Partition(partition))).collect::<Vec<_>>())
-            .bind(
-                each()
-                    .map(|(r, partition, _)| self.addresses.get(HotRow::Cursor(partition, r.group)))
-                    .collect::<Vec<_>>(),
-            )
-            .bind(each().map(|(.., worker)| worker.0).collect::<Vec<Uuid>>())
-            .bind(each().map(|(r, ..)| r.messages_max).collect::<Vec<i64>>())
-            .bind(each().map(|(r, ..)| r.lease_seconds as f64).collect::<Vec<f64>>())
-            .fetch_all(&self.claims)
-            .timed("claiming")
-            .await?;
+        let mut parameters = Parameters::with_capacity(ROW_BYTES * requests.len());
+        parameters
+            .array(each().map(|(_, partition, _)| partition.0))
+            .array(each().map(|(r, ..)| r.group.0))
+            .array(each().map(|(_, partition, _)| self.addresses.get(HotRow::Partition(partition))))
+            .array(each().map(|(r, partition, _)| self.addresses.get(HotRow::Cursor(partition, r.group))))
+            .array(each().map(|(.., worker)| worker.0))
+            .array(each().map(|(r, ..)| r.messages_max))
+            .array(each().map(|(r, ..)| r.lease_seconds as f64));
+        let mut connection = self.claims.checkout().await.during("claiming")?;
+        let rows: Vec<LeasedRow> =
+            parameters.fetch(sql_file!("claim_guarded"), &mut connection).timed("claiming").await?;
         let mut outcomes = vec![None; requests.len()];
         for row in rows {
             let nth = usize::try_from(row.ord - 1).unwrap_or(usize::MAX);
