@@ -5,6 +5,7 @@
 //!
 //! A batch is pinned to the database generation of its jobs (`pinning.rs`), so it never mixes jobs of two generations.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -134,7 +135,8 @@ impl<B: Batch> Batcher<B> {
 
     /// Queues a job, waiting if the queue is full.
     pub async fn submit_when_free(&self, job: B::Job) -> BrokerResult<()> {
-        self.inner.sender.send(Submitted::new(job, B::IS_PINNED)).await.map_err(|_| BrokerError::Stopping)?;
+        let slot = self.inner.sender.reserve().await.map_err(|_| BrokerError::Stopping)?;
+        slot.send(Submitted::new(job, B::IS_PINNED));
         self.inner.linger.arrived(|| self.waiting());
         Ok(())
     }
@@ -151,8 +153,11 @@ impl<B: Batch> Batcher<B> {
             // Estimate how many jobs of this average weight fit into one batch.
             let jobs_that_fit = jobs_max.min(waiting_max).min(weight_max.saturating_mul(served) / weight);
             let lingers = B::lingers(&state, &jobs);
-            let work = pinning::scope(boundary.generation, self.inner.batch.run(&mut state, jobs));
-            carried = spans::shared(B::SPAN, span_links, work).await;
+            carried = {
+                // The future is large, and each wrapper would copy it if it were not pinned here.
+                let work = pin!(self.inner.batch.run(&mut state, jobs));
+                spans::shared(B::SPAN, span_links, pinning::scope(boundary.generation, work)).await
+            };
             is_urgent = !lingers && B::is_urgent(&state) && self.waiting() > 0;
             if lingers && carried.is_empty() {
                 self.inner

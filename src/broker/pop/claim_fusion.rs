@@ -274,6 +274,9 @@ async fn seal_emptied(store: &Store, claims: &[&Claim], outcomes: &[ClaimOutcome
 /// Returns the lease requests to run now, and those that must wait because an earlier request wants the same cursor.
 /// Requests of cancelled pops are dropped.
 fn split(jobs: Vec<ClaimJob>) -> (Vec<ClaimJob>, Vec<ClaimJob>) {
+    if matches!(jobs.as_slice(), [only] if !only.reply.is_closed()) {
+        return (jobs, Vec::new());
+    }
     let mut wanted: HashSet<(GroupId, PartitionId)> = HashSet::with_capacity(jobs.len());
     jobs.into_iter().filter(|job| !job.reply.is_closed()).partition(|job| {
         let keys = job.claim.candidates.iter().map(|(partition, _)| (job.claim.group, *partition));

@@ -99,7 +99,7 @@ async fn include_all(
     if unread.is_empty() || needs_transaction {
         return Ok((included, false));
     }
-    let mut rows = append.read(store, &unread).await?.into_iter();
+    let mut rows = Box::pin(append.read(store, &unread)).await?.into_iter();
     for (batch, nth) in batches.iter().zip(&mut included).filter(|(_, nth)| nth.is_none()) {
         *nth = include(append, rows.next().flatten(), batch, &mut parts);
     }

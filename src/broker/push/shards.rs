@@ -242,7 +242,7 @@ impl Shard {
         }
         if !partitions.is_empty() {
             let started = Instant::now();
-            let flushed = flush::flush(&self.store, memory, &self.writing, partitions, opening).await?;
+            let flushed = Box::pin(flush::flush(&self.store, memory, &self.writing, partitions, opening)).await?;
             self.committed(std::mem::take(partitions), flushed, started);
         }
         Ok(())

@@ -232,7 +232,7 @@ impl Pool {
             return true;
         }
         // Keep half of the checkout timeout for opening a new connection.
-        match timeout(self.0.limits.checkout / 2, idle.raw.ping()).await {
+        match Box::pin(timeout(self.0.limits.checkout / 2, idle.raw.ping())).await {
             Ok(result) => result.is_ok(),
             Err(_) => {
                 self.0.idle.report_timeout(idle.opened);

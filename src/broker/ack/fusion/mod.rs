@@ -370,7 +370,7 @@ impl Flusher {
             Err(error) => {
                 self.meter.flush_failures.increment(1);
                 tracing::warn!(%error, rows = rows.len(), "ack flush failed");
-                self.recover(rows, error).await
+                Box::pin(self.recover(rows, error)).await
             }
         };
         self.meter.refused.increment(outcomes.iter().filter(|o| **o == Flushed::Refused).count() as u64);

@@ -54,7 +54,7 @@ pub struct GuardedOutcome {
 
 impl<'a> GuardedAppend<'a> {
     pub fn new(writing: &'a WriteContext, memory: &'a mut DedupMemory, tails: &'a mut Tails) -> GuardedAppend<'a> {
-        GuardedAppend { writing, memory, tails, read_in: None, partitions: Vec::new(), segments: Vec::new() }
+        GuardedAppend { writing, memory, tails, read_in: None, partitions: Vec::with_capacity(1), segments: Vec::new() }
     }
 
     /// Whether the statement can hold these messages of one partition. They must fit into one segment, and the broker
