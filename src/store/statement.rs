@@ -89,7 +89,7 @@ pub(super) trait PositionalRow: Sized {
 }
 
 /// Declares a struct that is decoded by column position, which saves the hash lookup per column that `derive(FromRow)`
-/// performs. Debug builds check that each column has the name of its field.
+/// performs. Debug builds check that each column has the name and type of its field.
 macro_rules! positional_row {
     ($(#[$meta:meta])* struct $name:ident { $($(#[$field_meta:meta])* $field:ident: $type:ty,)+ }) => {
         $(#[$meta])*
@@ -121,5 +121,5 @@ where
 {
     debug_assert_eq!(row.columns().get(*index).map(Column::name), Some(name));
     *index += 1;
-    row.try_get(*index - 1)
+    if cfg!(debug_assertions) { row.try_get(*index - 1) } else { row.try_get_unchecked(*index - 1) }
 }

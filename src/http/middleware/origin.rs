@@ -68,7 +68,8 @@ impl Origins {
 }
 
 fn text<'a>(request: &'a Request, header: &HeaderName) -> Option<Cow<'a, str>> {
-    request.headers().get(header).map(|value| String::from_utf8_lossy(value.as_bytes()))
+    let value = request.headers().get(header)?;
+    Some(value.to_str().map_or_else(|_| String::from_utf8_lossy(value.as_bytes()), Cow::Borrowed))
 }
 
 /// Strips the port: `localhost:6632` becomes `localhost`, and `[::1]:6632` becomes `::1`.

@@ -26,20 +26,32 @@ impl Query {
     /// Decodes a raw query string; a broken escape is a 400.
     pub fn parse(raw: Option<&str>) -> ApiResult<Query> {
         let raw = raw.unwrap_or_default();
-        let mut decoded = String::with_capacity(raw.len());
-        let mut append = |text| {
+        // A query without escapes is its own decoded form.
+        let has_escapes = raw.contains('%') || raw.contains('+');
+        let mut decoded = if has_escapes { String::with_capacity(raw.len()) } else { raw.to_owned() };
+        let (mut pairs, mut start) = (Vec::with_capacity(8), 0);
+        let mut resolve = |range: Range<usize>| {
+            if !has_escapes {
+                return Ok(range);
+            }
             let start = decoded.len();
-            decoded.push_str(&decode_form(text)?);
+            decoded.push_str(&decode_form(&raw[range])?);
             Ok::<_, ApiError>(start..decoded.len())
         };
-        let pairs =
-            raw.split('&').filter(|pair| !pair.is_empty()).map(|pair| pair.split_once('=').unwrap_or((pair, "")));
-        let pairs = pairs.map(|(key, value)| Ok((append(key)?, append(value)?))).collect::<ApiResult<_>>()?;
+        for pair in raw.as_bytes().split(|byte| *byte == b'&') {
+            let end = start + pair.len();
+            let key_end = pair.iter().position(|byte| *byte == b'=').map_or(end, |at| start + at);
+            if !pair.is_empty() {
+                pairs.push((resolve(start..key_end)?, resolve(end.min(key_end + 1)..end)?));
+            }
+            start = end + 1;
+        }
         Ok(Query { decoded, pairs })
     }
 
     fn get(&self, key: &str) -> Option<&str> {
-        let (_, value) = self.pairs.iter().rfind(|(name, _)| self.decoded.get(name.clone()) == Some(key))?;
+        let (_, value) =
+            self.pairs.iter().rfind(|(name, _)| name.len() == key.len() && self.decoded[name.clone()] == *key)?;
         self.decoded.get(value.clone())
     }
 
