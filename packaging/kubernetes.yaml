@@ -35,7 +35,7 @@ spec:
             matchLabels: { app.kubernetes.io/name: regent }
       containers:
         - name: regent
-          image: regent:0.1.0
+          image: regent:0.4.0
           env:
             - name: DATABASE_URL
               valueFrom: { secretKeyRef: { name: regent, key: database-url } }
