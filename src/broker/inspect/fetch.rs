@@ -163,8 +163,8 @@ impl LogReaders {
 
 fn keys_of(entry: &FetchEntry<'_>, ends: LogEnds) -> Vec<WakeKey> {
     match (ends.queue, ends.partition) {
-        (_, Some(partition)) => vec![WakeKey::Known(partition)],
+        (Some(queue), Some(partition)) => vec![WakeKey::Known(partition), WakeKey::Options(queue)],
         (Some(queue), None) => vec![WakeKey::Partition(queue, entry.names.1.to_owned()), WakeKey::Whole(queue)],
-        (None, None) => Vec::new(),
+        (None, _) => Vec::new(),
     }
 }

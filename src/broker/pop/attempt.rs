@@ -4,7 +4,7 @@
 //! [`PopPath::attempt`] contains the common case. The rare cases are in `detours.rs`. Their futures are boxed so that
 //! they do not enlarge the future of every pop.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use super::call::PopCall;
 use super::claim::{self, Budget, Claimer, Claims};
@@ -16,7 +16,7 @@ use super::{Attempt, EmptyPoll, PopPath, PopRequest, Popped, Scope, Sizes};
 use crate::broker::catalog::groups::Policy;
 use crate::broker::catalog::queues::{self, Queue};
 use crate::broker::error::BrokerResult;
-use crate::broker::ready::WakeKey;
+use crate::broker::ready::{ReadyGroup, WakeKey};
 use crate::ids::{GroupId, LeaseId};
 use crate::store::catalog::groups::Registration;
 
@@ -69,7 +69,13 @@ impl PopPath {
                     vec![WakeKey::Partition(queue.id, name.clone()), WakeKey::Whole(queue.id), WakeKey::Member(row.id)];
                 return Ok(Attempt::Nothing(EmptyPoll { keys, policy, ..EmptyPoll::default() }));
             };
-            self.ready.partition(queue.id, row.id, id, is_first)
+            let is_last = !request.wait || Instant::now() >= call.deadline;
+            // On an unordered queue, pops that share a state also share a statement, and never hide messages from each other.
+            if is_last && queue.options.ordered {
+                ReadyGroup::private(queue.id, row.id, id)
+            } else {
+                self.ready.partition(queue.id, row.id, id, is_first || is_last)
+            }
         } else {
             self.ready.group(queue.id, row.id)
         };

@@ -191,8 +191,8 @@ impl<'a> Claimer<'a> {
                 claims.is_before_suspect = !last.claimed.is_suspect && last.group != group.id;
             }
             // Stop if the queue's options have changed. With stale options, the same partitions would be retried
-            // forever.
-            if claims.gone == Some(group.id) || !self.ready.has_current_options(queue) {
+            // forever. A named partition is tried once, because every arriving pop offers it again.
+            if claims.gone == Some(group.id) || group.partition.is_some() || !self.ready.has_current_options(queue) {
                 return Ok(());
             }
         }

@@ -24,7 +24,7 @@ impl ReadyIndex {
                 () = tokio::time::sleep_until(next.unwrap_or_else(|| Instant::now() + CHECK_INTERVAL).into()) => {}
                 () = self.inner.earlier_deadline.notified() => {}
                 _ = ticks.tick() => {
-                    self.trim_named();
+                    self.sweep_named();
                     self.wake_stalled_pops();
                 }
             }

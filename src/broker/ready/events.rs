@@ -26,7 +26,8 @@ impl ReadyIndex {
     }
 
     /// Records that a partition may have messages for every consumer group of its queue.
-    pub fn mark(&self, queue: QueueId, partition: PartitionId) {
+    #[cfg(test)]
+    pub(super) fn mark(&self, queue: QueueId, partition: PartitionId) {
         self.mark_except(queue, partition, &[]);
     }
 

@@ -136,12 +136,15 @@ impl GroupState {
         None
     }
 
-    /// Lets the calling pop try a partition even if it seems empty or held back, unless another pop is trying it now.
-    /// No waiting pop is woken.
+    /// Lets the calling pop try a partition even if it seems empty or held back, and wakes no waiting pop. An attempt
+    /// that is already running may have an older snapshot, so the partition is offered again after it.
     pub(super) fn offer(&mut self, partition: PartitionId) -> Option<Deadline> {
         self.is_gated = false;
-        let change = match self.entries.get(&partition) {
-            Some(Entry::Taken { .. }) => return None,
+        let change = match self.entries.get_mut(&partition) {
+            Some(Entry::Taken { marked, released }) => {
+                (*marked, *released) = (true, true);
+                return None;
+            }
             Some(Entry::Waiting { until, .. }) => Some(Deadline::Clear(*until)),
             None => None,
         };

@@ -10,7 +10,7 @@
 //!
 //! | State | Meaning | Ends when |
 //! |---|---|---|
-//! | not listed | The group has no backlog there. | a push commits ([`ReadyIndex::mark`]) |
+//! | not listed | The group has no backlog there. | a push commits ([`ReadyIndex::appended`]) |
 //! | `Queued` | It may have messages. The oldest entry is served first. | a pop takes it ([`ReadyIndex::take`]) |
 //! | `Taken` | A claim is in flight. | the pop reports the result ([`Taken::settle`]) or is dropped |
 //! | `Waiting` | It is leased or delayed. | the lease ends ([`ReadyIndex::released`]) or a deadline passes |
@@ -131,6 +131,8 @@ pub struct ReadyGroup {
     pub queue: QueueId,
     /// The only partition that is tracked, if this state serves the pops that name it.
     pub partition: Option<PartitionId>,
+    /// Whether the state belongs to one attempt of one pop, and is not in the index.
+    is_private: bool,
     state: Mutex<GroupState>,
     /// The part of the queue that the initial search for partitions with messages has not read yet.
     unscanned: tokio::sync::Mutex<Unscanned>,
@@ -374,6 +376,7 @@ impl ReadyIndex {
     fn apply(&self, group: &ReadyGroup, partition: PartitionId, change: Option<Deadline>) {
         match change {
             None => {}
+            Some(_) if group.is_private => {}
             Some(Deadline::Clear(at)) => {
                 self.inner.deadlines.lock().remove(&(at, group.key(), partition));
             }
@@ -410,6 +413,7 @@ impl ReadyGroup {
             id,
             queue,
             partition: None,
+            is_private: false,
             state: Mutex::default(),
             unscanned: tokio::sync::Mutex::default(),
             seeded: AtomicBool::new(false),

@@ -3,9 +3,12 @@
 //! A consumer group gets one more [`ReadyGroup`] for each partition that its pops name. That state tracks only this
 //! partition and needs no scan. Pops take from it and wait in it as they do for a whole queue, so an event wakes one pop
 //! of the group that it concerns. The state is dropped soon after its last pop has ended.
+//!
+//! Unlike a pop of a whole queue, such a pop checks the database when it arrives and before it gives up. It therefore
+//! sees a push or an ack on another broker whose notification is late or lost.
 
 use std::collections::{BTreeMap, HashSet};
-use std::ops::RangeInclusive;
+use std::ops::{Bound, RangeInclusive};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -13,6 +16,9 @@ use super::{ReadyGroup, ReadyIndex};
 use crate::ids::{GroupId, PartitionId, QueueId};
 
 pub(super) const ALL_PARTITIONS: RangeInclusive<PartitionId> = PartitionId(i64::MIN)..=PartitionId(i64::MAX);
+
+/// The most states that are visited under one lock, for which pushes and acks wait.
+const SWEEP_PAGE: usize = 1024;
 
 /// Both maps hold the same states.
 #[derive(Debug, Default)]
@@ -46,32 +52,41 @@ impl NamedPartitions {
     }
 }
 
+impl ReadyGroup {
+    /// Creates a state that offers one partition to a pop that will not wait. No other pop can hide the partition from
+    /// it, and it leaves nothing in the index.
+    pub fn private(queue: QueueId, group: GroupId, partition: PartitionId) -> Arc<ReadyGroup> {
+        Arc::new(ReadyGroup { is_private: true, ..ReadyGroup::offering(queue, group, partition) })
+    }
+
+    fn offering(queue: QueueId, group: GroupId, partition: PartitionId) -> ReadyGroup {
+        let state = ReadyGroup { partition: Some(partition), seeded: true.into(), ..ReadyGroup::new(queue, group, 0) };
+        state.state().offer(partition);
+        state
+    }
+}
+
 impl ReadyIndex {
-    /// Returns a consumer group's state for one partition. A new pop always gets to try the partition, so that it sees
-    /// a push or an ack whose notification has not arrived yet.
+    /// Returns a consumer group's state for one partition. With `must_check`, it offers the partition even if that
+    /// seems empty or leased.
     pub fn partition(
         &self,
         queue: QueueId,
         group: GroupId,
         partition: PartitionId,
-        is_new_pop: bool,
+        must_check: bool,
     ) -> Arc<ReadyGroup> {
         let mut named = self.inner.named.write();
         if let Some(state) = named.by_queue.get(&(queue, partition, group)).cloned() {
             drop(named);
-            if is_new_pop {
+            if must_check {
                 self.apply(&state, partition, state.state().offer(partition));
             }
             return state;
         }
         // Before a failover, these ids may have belonged to another queue.
         let outdated = named.remove(group, partition);
-        let state = Arc::new(ReadyGroup {
-            partition: Some(partition),
-            seeded: true.into(),
-            ..ReadyGroup::new(queue, group, 0)
-        });
-        state.state().offer(partition);
+        let state = Arc::new(ReadyGroup::offering(queue, group, partition));
         named.by_group.insert((group, partition), state.clone());
         named.by_queue.insert((queue, partition, group), state.clone());
         drop(named);
@@ -128,15 +143,24 @@ impl ReadyIndex {
         });
     }
 
-    /// Drops the states that only the two maps refer to.
-    pub(super) fn trim_named(&self) {
-        let mut named = self.inner.named.write();
-        let unused = named.by_group.iter().filter(|(_, state)| Arc::strong_count(state) == 2);
-        let unused: Vec<(GroupId, PartitionId)> = unused.map(|(key, _)| *key).collect();
-        let removed: Vec<_> = unused.into_iter().filter_map(|(group, id)| named.remove(group, id)).collect();
-        drop(named);
-        for state in removed {
-            self.close(&state);
+    /// Drops the states that no pop uses, and in the others wakes a pop that has missed its wake-up.
+    pub(super) fn sweep_named(&self) {
+        let mut from: Bound<(GroupId, PartitionId)> = Bound::Unbounded;
+        loop {
+            let mut named = self.inner.named.write();
+            let page = named.by_group.range((from, Bound::Unbounded)).take(SWEEP_PAGE);
+            let page: Vec<_> = page.map(|(key, state)| (*key, state.clone())).collect();
+            let Some((last, _)) = page.last() else { return };
+            from = Bound::Excluded(*last);
+            // The two maps and the page each hold a reference.
+            let (unused, used): (Vec<_>, Vec<_>) =
+                page.into_iter().partition(|(_, state)| Arc::strong_count(state) == 3);
+            for ((group, partition), _) in &unused {
+                named.remove(*group, *partition);
+            }
+            drop(named);
+            unused.iter().for_each(|(_, state)| self.close(state));
+            used.iter().for_each(|(_, state)| state.state().wake_for_ready());
         }
     }
 }

@@ -167,9 +167,33 @@ async fn the_state_of_a_named_partition_lasts_as_long_as_its_pops() {
     let state = index.partition(QUEUE, GROUP, P, true);
     let hold = Readiness::Hold { until: Instant::now() + HOUR, more: true, eager: false, lease: None };
     index.take_listed(&queue_of(&index), &state, 1).settle(P, hold);
-    index.trim_named();
+    index.sweep_named();
     assert_eq!((index.groups().len(), index.size().2), (1, 1));
     drop(state);
-    index.trim_named();
+    index.sweep_named();
     assert_eq!((index.groups().len(), index.size().2), (0, 0));
+}
+
+#[tokio::test]
+async fn pops_of_many_named_partitions_leave_nothing_behind() {
+    let index = index();
+    let queue = queue_of(&index);
+    let hold = Readiness::Hold { until: Instant::now() + HOUR, more: true, eager: false, lease: None };
+    index.take_listed(&queue, &ReadyGroup::private(QUEUE, GROUP, P), 1).settle(P, hold);
+    assert_eq!((index.groups().len(), index.size().2), (0, 0));
+    for id in (0..3000).map(PartitionId) {
+        index.take_listed(&queue, &index.partition(QUEUE, GROUP, id, true), 1).settle(id, hold);
+    }
+    index.sweep_named();
+    assert_eq!((index.groups().len(), index.size().2), (0, 0));
+}
+
+#[tokio::test]
+async fn a_new_pop_does_not_rely_on_an_attempt_that_began_before_it() {
+    let index = index();
+    let state = index.partition(QUEUE, GROUP, P, true);
+    let mut earlier = index.take_listed(&queue_of(&index), &state, 1);
+    index.partition(QUEUE, GROUP, P, true);
+    earlier.settle(P, Readiness::Empty);
+    assert!(state.state().has_ready());
 }

@@ -78,7 +78,7 @@ pub enum WakeKey {
     Known(PartitionId),
     /// The deletion of this queue, or new messages in unknown partitions of it.
     Whole(QueueId),
-    /// The deletion of this queue, or a change to its options.
+    /// The events of `Whole`, or a change to the options of this queue. This key causes no lookups of partition names.
     Options(QueueId),
     /// The deletion of this group. The key also counts the pop as a waiting consumer of the group.
     Member(GroupId),
@@ -88,7 +88,7 @@ impl ReadyIndex {
     /// In every consumer group, wakes one waiting pop per partition that may have messages. This limits the delay if a
     /// wake-up was lost. The cost is linear in the number of groups.
     pub(super) fn wake_stalled_pops(&self) {
-        self.groups().iter().for_each(|group| group.state().wake_for_ready());
+        self.inner.groups.each(|group| group.state().wake_for_ready());
     }
 
     /// Wakes the requests that wait under a key for new messages in this partition or its queue.
@@ -106,10 +106,11 @@ impl ReadyIndex {
         }
     }
 
-    /// Wakes the requests that wait for this queue, or for any of its partitions, to be created.
+    /// Wakes the requests that wait under a key for new messages in any partition of this queue.
     pub fn wake_whole(&self, queue: QueueId) {
         if !self.inner.keyed.is_empty() {
             self.inner.keyed.wake_all(&WakeKey::Whole(queue));
+            self.inner.keyed.wake_all(&WakeKey::Options(queue));
             self.wake_by_queue_name(queue);
         }
     }

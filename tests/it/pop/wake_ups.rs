@@ -6,7 +6,7 @@ use serde_json::json;
 use sqlx::Executor;
 use tokio::io::AsyncReadExt;
 
-use crate::harness::{PATIENCE, Pop, Proxy, Road, TestBroker, eventually, numbered, open, start_long_polls};
+use crate::harness::{Cut, PATIENCE, Pop, Proxy, Road, TestBroker, eventually, numbered, open, start_long_polls};
 
 /// Pops under way at the same time that hold a connection.
 const TURNS: u32 = 2;
@@ -203,4 +203,35 @@ async fn a_pop_of_a_missing_queue_gets_its_first_message_although_the_group_was_
         broker.push_ids("q", "p", ["first"]).await
     });
     assert_eq!(popped.ids(), ["first"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_named_pop_sees_a_push_and_an_ack_whose_notifications_are_lost() {
+    for ordered in [true, false] {
+        let (broker, proxy) = TestBroker::behind_a_proxy(Road::Fused).await;
+        let other = broker.another().await;
+        other.configure("q", json!({ "ordered": ordered })).await;
+        proxy.swallow(100);
+        let pop = || Pop::partition("q", "p").group("g").all();
+        for id in ["a", "b", "c"] {
+            assert!(broker.pop(&pop().wait_ms(20)).await.is_empty());
+            other.push_ids("q", "p", [id]).await;
+            for status in ["retry", "completed"] {
+                let popped = broker.pop(&pop()).await;
+                assert_eq!(popped.ids(), [id]);
+                assert!(other.ack("g", popped.items(status)).await[0].success);
+            }
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_stalled_pop_does_not_hide_its_partition_from_a_pop_that_names_it() {
+    let (broker, proxy) = TestBroker::behind_a_proxy(Road::Fused).await;
+    broker.push_ids("q", "p", ["m"]).await;
+    let pop = || Pop::partition("q", "p").group("g").all();
+    proxy.arm(Cut::Mute, b"WITH candidates AS");
+    let _stalled = start_long_polls(&broker, [pop().auto_ack()]).await;
+    eventually(PATIENCE, async || !proxy.is_armed()).await;
+    assert_eq!(broker.pop(&pop()).await.ids(), ["m"]);
 }
