@@ -149,7 +149,7 @@ macro_rules! newest {
 use newest;
 
 /// The equivalent of `$value IS NULL OR $column = $value` for a name, written so that a generic plan can use an index.
-/// The upper bound is the greatest name of `NAME_BYTES_MAX` bytes.
+/// The upper bound repeats the greatest character of the database's encoding, which is not UTF8 in some older installations.
 macro_rules! optional_name {
     ($column:literal, $value:literal) => {
         concat!(
@@ -158,7 +158,8 @@ macro_rules! optional_name {
             $value,
             "::text, '') AND coalesce(",
             $value,
-            ", repeat(chr(1114111), 256))"
+            ", (SELECT repeat(convert_from(decode(CASE left(getdatabaseencoding(), 3) \
+               WHEN 'UTF' THEN 'f48fbfbf' WHEN 'EUC' THEN 'fefe' ELSE 'ff' END, 'hex'), getdatabaseencoding()), 1024)))"
         )
     };
 }

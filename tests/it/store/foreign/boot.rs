@@ -24,6 +24,10 @@ async fn another_encoding_is_refused_unless_the_schema_is_already_there() {
     let broker = BrokerProcess::on(&db.url).await;
     broker.client().push_ids("q", "p", ["a"]).await;
     assert_eq!(broker.client().pop(&Pop::queue("q").group("g").all()).await.ids(), ["a"]);
+    broker.client().push_ids("ÿÿ", "p", ["a"]).await;
+    for listing in ["/api/v1/resources/queues", "/api/v1/messages"] {
+        assert!(broker.client().get(listing).await.expect(200).text.contains("ÿÿ"), "{listing}");
+    }
     for warning in ["the database has the encoding LATIN1", "the PostgreSQL setting fsync is off"] {
         eventually(PATIENCE, async || broker.log().contains(warning)).await;
     }
