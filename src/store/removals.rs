@@ -83,6 +83,15 @@ const DELETE_CURSORS: &str = "WITH free AS MATERIALIZED ( \
      SELECT (SELECT count(*) FROM queen.log_consumers WHERE partition_id = ANY($1) AND group_id = $2) \
        - (SELECT count(*) FROM free)";
 
+/// Selects the queue `$2` of tenant `$3`, or without that name, all of its queues that have the consumer group `$1`.
+macro_rules! queues_of_group {
+    () => {
+        "SELECT q.id FROM queen.queues q WHERE (q.tenant = $3) IS TRUE AND q.id = ANY (CASE WHEN $2::text IS NULL \
+           THEN ARRAY (SELECT queue_id FROM queen.consumer_groups WHERE name = $1) \
+           ELSE ARRAY (SELECT id FROM queen.queues WHERE tenant = $3 AND name = $2) END)"
+    };
+}
+
 /// The next batch of partitions to clean up for a deleted queue or consumer group.
 struct Page {
     removal: RemovalId,
@@ -120,15 +129,15 @@ impl Store {
         queue: Option<&str>,
         registration: bool,
     ) -> StoreResult<DeletedGroups> {
-        let cursors: i64 = sqlx::query_scalar(
-            "SELECT count(*) FROM (SELECT g.id, g.queue_id FROM queen.consumer_groups g \
-               CROSS JOIN LATERAL (SELECT 1 FROM queen.queues WHERE id = g.queue_id \
-                 AND (tenant = $3) IS TRUE AND ($2::text IS NULL OR name = $2) OFFSET 0) q \
-               WHERE g.name = $1 OFFSET 0) g \
+        let cursors: i64 = sqlx::query_scalar(concat!(
+            "SELECT count(*) FROM (",
+            queues_of_group!(),
+            " OFFSET 0) q CROSS JOIN LATERAL ( \
+               SELECT id, queue_id FROM queen.consumer_groups WHERE queue_id = q.id AND name = $1 OFFSET 0) g \
              JOIN queen.log_partitions p ON p.queue_id = ANY (ARRAY[g.queue_id]) \
              CROSS JOIN LATERAL ( \
                SELECT 1 FROM queen.log_consumers WHERE partition_id = p.id AND group_id = g.id OFFSET 0) c",
-        )
+        ))
         .bind(name)
         .bind(queue)
         .bind(tenant.0)
@@ -235,17 +244,13 @@ async fn lock_queues_of(
     group: &str,
     queue: Option<&str>,
 ) -> StoreResult<Vec<i32>> {
-    sqlx::query_scalar(
-        "SELECT q.id FROM queen.queues q \
-         WHERE (q.tenant = $3) IS TRUE AND ($2::text IS NULL OR q.name = $2) \
-           AND q.id = ANY (ARRAY (SELECT queue_id FROM queen.consumer_groups WHERE name = $1)) ORDER BY q.id FOR KEY SHARE OF q",
-    )
-    .bind(group)
-    .bind(queue)
-    .bind(tenant.0)
-    .fetch_all(&mut **tx)
-    .timed("finding queues")
-    .await
+    sqlx::query_scalar(concat!(queues_of_group!(), " ORDER BY q.id FOR KEY SHARE OF q"))
+        .bind(group)
+        .bind(queue)
+        .bind(tenant.0)
+        .fetch_all(&mut **tx)
+        .timed("finding queues")
+        .await
 }
 
 /// Locks a `queen.removals` row and reads the next partitions to clean up. `None` if the row is gone or locked.

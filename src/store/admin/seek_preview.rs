@@ -3,7 +3,7 @@
 use crate::ids::{GroupId, QueueId};
 use crate::store::Store;
 use crate::store::admin::seeks::{SeekTo, first_page, page_after, seek_targets};
-use crate::store::catalog::positions::{positions, unfinished};
+use crate::store::catalog::positions::{position_of, unfinished};
 use crate::store::error::{StoreResult, Timed};
 
 /// What moving a consumer group's cursors would change, summed over the partitions that were examined.
@@ -31,8 +31,8 @@ const PREVIEW: &str = concat!(
           + coalesce(sum(c.message_leases), 0)::bigint AS leases \
       FROM places n CROSS JOIN LATERAL (SELECT * FROM queen.log_partitions p WHERE p.id = n.id LIMIT 1) p \
       LEFT JOIN LATERAL ",
-    positions!(),
-    " c ON c.group_id = $2 \
+    position_of!("$2"),
+    " c ON true \
       CROSS JOIN LATERAL (SELECT greatest(coalesce(c.committed, -1), c.handed_out, p.log_start - 1) AS done) w \
       CROSS JOIN LATERAL (SELECT count(*) FILTER (WHERE d.log_offset > n.committed) AS later, \
         count(*) FILTER (WHERE d.log_offset <= n.committed) AS earlier FROM ",

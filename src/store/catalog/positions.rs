@@ -86,6 +86,21 @@ macro_rules! positions {
     };
 }
 
+/// Like `positions!`, but reads only the group with the id `$group`, which must belong to the queue of `p`.
+macro_rules! position_of {
+    ($group:literal) => {
+        concat!(
+            "(SELECT ",
+            $crate::store::catalog::positions::position_part!(registered_columns),
+            "FROM (SELECT * FROM queen.consumer_groups WHERE id = ",
+            $group,
+            " OFFSET 0) g ",
+            $crate::store::catalog::positions::position_part!(join_cursor),
+            "WHERE g.mode IS NOT NULL OR c.committed IS NOT NULL OFFSET 0)"
+        )
+    };
+}
+
 /// SQL for a `FROM` list that pairs each partition `p` of a tenant with each consumer group's position `c` in it. It
 /// reads the groups and the partitions of each queue once. The partitions are sorted by id, so that consecutive lookups
 /// of cursors and segments use the same pages.
@@ -130,4 +145,6 @@ macro_rules! due_again {
     };
 }
 
-pub(in crate::store) use {due_again, position_part, positions, positions_of_tenant, start_of, unfinished};
+pub(in crate::store) use {
+    due_again, position_of, position_part, positions, positions_of_tenant, start_of, unfinished,
+};

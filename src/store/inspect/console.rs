@@ -5,10 +5,10 @@ use chrono::{DateTime, Utc};
 use uuid::Uuid;
 
 use crate::ids::{PartitionId, QueueId, TenantId, TransactionHash};
-use crate::store::Store;
-use crate::store::catalog::positions::{positions, unfinished};
+use crate::store::catalog::positions::{position_of, unfinished};
 use crate::store::error::{StoreResult, Timed};
 use crate::store::inspect::spellings::text_pattern;
+use crate::store::{Store, optional_name};
 
 /// Dead letters are grouped by their error message, of which only this many leading characters are compared.
 pub(in crate::store) const REASON_CHARS: i32 = 500;
@@ -156,15 +156,25 @@ macro_rules! ranked {
     };
 }
 
+/// Selects dead letters of a tenant or of one queue. Only one of the two branches runs, and each has its own index.
 macro_rules! letters_like {
     ($columns:literal, $more:literal) => {
         concat!(
-            "SELECT ",
+            letters_like!($columns, "$2::int IS NULL AND d.tenant = $1", $more),
+            " UNION ALL ",
+            letters_like!($columns, "d.queue_id = $2 AND (d.tenant = $1) IS TRUE", $more)
+        )
+    };
+    ($columns:literal, $scope:literal, $more:literal) => {
+        concat!(
+            "(SELECT ",
             $columns,
-            " FROM queen.dead_letters d WHERE d.tenant = $1 AND ($2::int IS NULL OR d.queue_id = $2) \
-               AND ($3::text IS NULL OR d.group_name = $3) AND d.failed_at >= coalesce($4::timestamptz, '-infinity') \
+            " FROM queen.dead_letters d WHERE ",
+            $scope,
+            " AND ($3::text IS NULL OR d.group_name = $3) AND d.failed_at >= coalesce($4::timestamptz, '-infinity') \
                AND (SELECT 1 FROM queen.queues q WHERE q.id = d.queue_id) IS NOT NULL ",
-            $more
+            $more,
+            ")"
         )
     };
 }
@@ -288,8 +298,8 @@ impl Store {
                      CASE WHEN c.uncharged_attempts >= $5 AND p.last_offset > w.committed THEN c.uncharged_attempts ELSE 0 END \
                        AS stuck_deliveries, count(*) OVER () AS matches \
                    FROM queen.log_partitions p LEFT JOIN LATERAL ",
-            positions!(),
-            " c ON c.group_id = (SELECT g.id FROM queen.consumer_groups g WHERE g.queue_id = $1 AND g.name = $2) \
+            position_of!("(SELECT g.id FROM queen.consumer_groups g WHERE g.queue_id = $1 AND g.name = $2)"),
+            " c ON true \
                    CROSS JOIN LATERAL (SELECT greatest(coalesce(c.committed, -1), p.log_start - 1) AS committed, c.group_id) w \
                    WHERE p.queue_id = $1 AND CASE WHEN $3 = '' THEN p.last_offset > w.committed \
                      ELSE position($3 IN lower(p.name)) > 0 END \
@@ -322,16 +332,18 @@ impl Store {
         since: DateTime<Utc>,
         rows_max: i64,
     ) -> StoreResult<(Vec<PartitionId>, bool)> {
-        let (ids, rows): (Vec<i64>, i64) = sqlx::query_as(
+        let (ids, rows): (Vec<i64>, i64) = sqlx::query_as(concat!(
             "SELECT coalesce(array_agg(DISTINCT t.partition_id) FILTER (WHERE position($3 IN t.hashes) > 0), '{}'), count(*) \
              FROM (SELECT t.partition_id, t.hashes \
                    FROM (SELECT p.id FROM queen.queues q JOIN queen.log_partitions p ON p.queue_id = q.id \
-                         WHERE q.tenant = $1 AND ($2::text IS NULL OR q.name = $2) AND p.last_write_at >= $4 \
+                         WHERE q.tenant = $1 AND ",
+            optional_name!("q.name", "$2"),
+            " AND p.last_write_at >= $4 \
                          ORDER BY p.last_write_at DESC LIMIT $5) p \
                    CROSS JOIN LATERAL (SELECT t.partition_id, t.hashes, t.created_at FROM queen.log_txns t \
                      WHERE t.partition_id = p.id ORDER BY t.base_offset DESC LIMIT $5) t \
                    WHERE t.created_at >= $4 LIMIT $5) t",
-        )
+        ))
         .bind(tenant.0)
         .bind(queue)
         .bind(hash.to_bytes().to_vec())

@@ -13,7 +13,7 @@ use uuid::Uuid;
 use crate::ids::{GroupId, PartitionId, TenantId};
 use crate::store::Store;
 use crate::store::catalog::columns::consumed;
-use crate::store::catalog::positions::{positions, positions_of_tenant};
+use crate::store::catalog::positions::{position_of, positions_of_tenant};
 use crate::store::error::{StoreResult, Timed};
 use crate::store::pop::claims::STUCK_DELIVERIES;
 use crate::store::retention::windows::completed_seconds;
@@ -189,8 +189,8 @@ const OF_GROUP: &str = concat!(
      CROSS JOIN LATERAL (SELECT g.name AS group_name, g.queue_name, g.conflation, ",
     cursor_columns!(),
     "FROM queen.log_partitions p JOIN LATERAL ",
-    positions!(),
-    " c ON c.group_id = g.id",
+    position_of!("g.id"),
+    " c ON true",
     position_lag!(),
     "WHERE p.queue_id = g.queue_id ORDER BY p.name LIMIT $2) x ORDER BY x.queue_name, x.partition_name LIMIT $2"
 );

@@ -156,7 +156,7 @@ impl Store {
                FROM (SELECT q.id, q.name FROM queen.queues q WHERE q.tenant = $1 AND q.name BETWEEN $2 AND $3 \
                  ORDER BY (SELECT s.pending FROM queen.stats s WHERE s.queue_id = q.id) DESC NULLS LAST LIMIT $4) q \
                CROSS JOIN LATERAL (SELECT * FROM queen.log_partitions p WHERE p.queue_id = q.id OFFSET 0) p ",
-            partition_backlog!("", ""),
+            partition_backlog!(""),
             "ORDER BY w.pending DESC, q.name, p.name LIMIT $4) x ORDER BY x.pending DESC, x.queue, x.name"
         ));
         self.read_with_long_timeout(

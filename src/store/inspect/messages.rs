@@ -183,8 +183,9 @@ impl Store {
                ORDER BY s.last_write_at DESC NULLS LAST, q.id DESC LIMIT $7), \
              named AS MATERIALIZED ( \
                SELECT p.id FROM wanted w CROSS JOIN LATERAL ( \
-                 SELECT id FROM queen.log_partitions p WHERE p.queue_id = w.id AND ($4::text IS NULL OR p.name = $4) \
-                   AND p.last_write_at >= $6 ORDER BY p.name LIMIT $9) p LIMIT $9), \
+                 SELECT id FROM queen.log_partitions p WHERE p.queue_id = w.id AND ",
+            optional_name!("p.name", "$4"),
+            " AND p.last_write_at >= $6 ORDER BY p.name LIMIT $9) p LIMIT $9), \
              bounds AS (SELECT (SELECT count(*) FROM wanted) >= $7 OR (SELECT count(*) FROM named) >= $9 AS reached) \
              SELECT p.id, p.name, q.name AS queue_name, q.namespace, q.task, q.priority, p.last_write_at, b.reached \
              FROM bounds b CROSS JOIN (SELECT id FROM named UNION SELECT unnest($5::bigint[])) c \

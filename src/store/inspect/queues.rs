@@ -5,6 +5,7 @@ use chrono::{DateTime, Utc};
 
 use crate::ids::{PartitionId, QueueId, TenantId};
 use crate::store::catalog::columns::{consumed, partition_created_at};
+use crate::store::catalog::positions::{position_of, positions};
 use crate::store::catalog::queues::QueueFilter;
 use crate::store::error::{StoreResult, Timed};
 use crate::store::messages::partition_pages::page_of_partitions;
@@ -145,6 +146,21 @@ pub struct PartitionDepth {
     pub processing: i64,
 }
 
+macro_rules! depths {
+    ($positions:expr) => {
+        concat!(
+            "SELECT name, sum(pending)::bigint AS pending, sum(processing)::bigint AS processing FROM ( \
+               SELECT p.name, w.pending, least(c.leased, w.pending) AS processing FROM ",
+            page_of_partitions!(),
+            partition_backlog!("", $positions),
+            "UNION ALL SELECT s.* FROM queen.queues q, LATERAL (SELECT partition::text, count(*), 0 FROM queen.staged_messages \
+                 WHERE tenant = q.tenant AND queue = q.name AND partition >= coalesce($2, '') AND partition IS DISTINCT FROM $2 \
+                 GROUP BY partition ORDER BY staged_messages.partition LIMIT $3) s WHERE q.id = $1) d \
+             GROUP BY name ORDER BY name LIMIT $3",
+        )
+    };
+}
+
 impl Store {
     /// Lists one page of queues in name order, with their precomputed statistics.
     pub async fn queue_summaries(
@@ -249,8 +265,7 @@ impl Store {
                     ", max(c.lease_acquired_at) AS last_lease_at, coalesce(sum(",
                     consumed!(),
                     "), 0)::bigint AS consumed"
-                ),
-                ""
+                )
             ),
             "ORDER BY p.name",
         ))
@@ -287,24 +302,15 @@ impl Store {
         after: Option<&str>,
         limit: i64,
     ) -> StoreResult<Vec<PartitionDepth>> {
-        sqlx::query_as(concat!(
-            "SELECT name, sum(pending)::bigint AS pending, sum(processing)::bigint AS processing FROM ( \
-               SELECT p.name, w.pending, least(c.leased, w.pending) AS processing FROM ",
-            page_of_partitions!(),
-            partition_backlog!("", " WHERE $4 OR c.group_id = $5"),
-            "UNION ALL SELECT s.* FROM queen.queues q, LATERAL (SELECT partition::text, count(*), 0 FROM queen.staged_messages \
-                 WHERE tenant = q.tenant AND queue = q.name AND partition >= coalesce($2, '') AND partition IS DISTINCT FROM $2 \
-                 GROUP BY partition ORDER BY staged_messages.partition LIMIT $3) s WHERE q.id = $1) d \
-             GROUP BY name ORDER BY name LIMIT $3",
-        ))
-        .bind(queue.0)
-        .bind(after)
-        .bind(limit)
-        .bind(group.is_none())
-        .bind(group.flatten())
-        .fetch_all(&self.pool)
-        .timed("depth")
-        .await
+        let sql = if group.is_some() { depths!(position_of!("$4")) } else { depths!(positions!()) };
+        sqlx::query_as(sql)
+            .bind(queue.0)
+            .bind(after)
+            .bind(limit)
+            .bind(group.flatten())
+            .fetch_all(&self.pool)
+            .timed("depth")
+            .await
     }
 
     /// Returns a consumer group's id, and whether the group reads only the newest message of each partition.

@@ -8,7 +8,7 @@ use sqlx::Row;
 use uuid::Uuid;
 
 use crate::ids::{GroupId, LeaseId, LeaseScope, Offset, PartitionId};
-use crate::store::catalog::positions::{due_again, positions};
+use crate::store::catalog::positions::{due_again, position_of};
 use crate::store::error::{During, StoreResult, Timed};
 use crate::store::messages::segments::{self, SegmentKey, SegmentRequest, SegmentRow};
 use crate::store::newest;
@@ -291,8 +291,8 @@ impl Store {
              CROSS JOIN LATERAL (SELECT * FROM queen.log_partitions WHERE",
             newest!("id", "u.id"),
             ") p JOIN LATERAL ",
-            positions!(),
-            " c ON c.group_id = u.group_id \
+            position_of!("u.group_id"),
+            " c ON true \
              CROSS JOIN LATERAL (SELECT greatest(c.committed, c.handed_out, p.log_start - 1) AS done) d \
              LEFT JOIN LATERAL ( \
                SELECT greatest(q.max_deliveries - 2, 1) <= ( \

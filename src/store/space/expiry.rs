@@ -7,7 +7,7 @@ use uuid::Uuid;
 
 use crate::ids::{GroupId, QUEUE_MODE_GROUP, QueueId, QueueName, TenantId};
 use crate::store::Store;
-use crate::store::catalog::positions::positions;
+use crate::store::catalog::positions::position_of;
 use crate::store::error::{StoreResult, Timed};
 use crate::store::messages::partition_pages::descending_page;
 
@@ -80,8 +80,8 @@ const NEEDED_IN_PAGE: &str = concat!(
        OR $6 AND c.committed >= p.log_start) IS TRUE FROM ",
     descending_page!("$1", "$2::text", "$3", "$4"),
     "LEFT JOIN LATERAL ",
-    positions!(),
-    " c ON c.group_id = $5"
+    position_of!("$5"),
+    " c ON true"
 );
 
 const IS_UNUSED: &str = "SELECT EXISTS (SELECT FROM queen.group_uses WHERE group_id = $1 AND used_at = $2) \

@@ -14,9 +14,12 @@ macro_rules! live {
 /// - `w.done`: the last offset that all groups have finished.
 /// - `w.pending`: the backlog.
 ///
-/// `$columns` adds aggregates to `c`, and `$cursors` is an optional `WHERE` clause that restricts the groups.
+/// `$columns` adds aggregates to `c`, and the optional subquery `$positions` restricts the groups.
 macro_rules! partition_backlog {
-    ($columns:expr, $cursors:literal) => {
+    ($columns:expr) => {
+        $crate::store::statistics::backlog::partition_backlog!($columns, $crate::store::catalog::positions::positions!())
+    };
+    ($columns:expr, $positions:expr) => {
         concat!(
             "LEFT JOIN LATERAL ( \
                SELECT min(c.committed) AS worst, min(greatest(c.committed, c.net_position)) AS worst_net, \
@@ -25,10 +28,8 @@ macro_rules! partition_backlog {
             "), 0) + coalesce(sum(c.leased_messages), 0) AS leased",
             $columns,
             " FROM ",
-            $crate::store::catalog::positions::positions!(),
-            " c",
-            $cursors,
-            ") c ON true \
+            $positions,
+            " c) c ON true \
              LEFT JOIN LATERAL ( \
                SELECT greatest(coalesce(c.worst, -1), p.log_start - 1) AS done, \
                  greatest(p.last_offset - greatest(coalesce(c.worst_net, -1), p.log_start - 1), 0) AS pending) w ON true "

@@ -101,8 +101,7 @@ macro_rules! sums_over {
                     ", count(*) FILTER (WHERE ",
                     live!(),
                     ") + coalesce(sum(c.message_leases), 0) AS leases, coalesce(sum(", consumed!(), "), 0) AS consumed"
-                ),
-                ""
+                )
             ),
             "LEFT JOIN LATERAL ( \
                SELECT s.created_at FROM queen.log_segments s \

@@ -11,6 +11,11 @@ SELECT queryid AS id, left(query, 300) AS text, calls / polls AS calls, (shared_
 FROM pg_stat_statements, LATERAL (SELECT CASE WHEN query LIKE '%FROM queen.staged%' THEN calls ELSE 1 END) AS p (polls)
 WHERE query NOT LIKE '%pg_stat_statements%'";
 
+/// A statement is counted only when it ends. The comment keeps this query out of the counts.
+const IS_BUSY: &str = "
+SELECT EXISTS (SELECT /* not for pg_stat_statements */ FROM pg_stat_activity
+  WHERE backend_type = 'client backend' AND state <> 'idle' AND pid <> pg_backend_pid())";
+
 #[derive(sqlx::FromRow)]
 struct Statement {
     id: i64,
@@ -43,11 +48,12 @@ impl Cost {
     /// Waits until the count stops growing, to include the work that follows a response.
     pub(super) async fn settled(db: &Database) -> Cost {
         let mut cost = Cost::read(db).await;
-        for _ in 0..10 {
+        for _ in 0..100 {
             let before = cost.total().statements;
             between_attempts().await;
+            let is_busy: bool = sqlx::query_scalar(IS_BUSY).fetch_one(&db.pool).await.unwrap();
             cost = Cost::read(db).await;
-            if cost.total().statements == before {
+            if !is_busy && cost.total().statements == before {
                 break;
             }
         }

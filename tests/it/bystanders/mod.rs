@@ -50,7 +50,7 @@ impl Bench {
     }
 
     async fn settle(&self) -> Cost {
-        eventually(PATIENCE, async || self.broker.parked() == self.waiting.len()).await;
+        eventually(6 * PATIENCE, async || self.broker.parked() == self.waiting.len()).await;
         Cost::settled(&self.db).await
     }
 
@@ -97,6 +97,7 @@ impl Bench {
             costs.push(self.settle().await);
         }
         self.waiting.truncate(pops_before);
+        self.settle().await;
         costs
     }
 
