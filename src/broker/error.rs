@@ -64,7 +64,8 @@ fn unavailable_message(error: &StoreError) -> String {
     if error.is_connection() { "no database connection".into() } else { format!("database connection error: {error}") }
 }
 
-const DISK_SPACE: &str = "disk_space";
+pub const DISK_SPACE: &str = "disk_space";
+pub const MAX_STORED_BYTES: &str = "max_stored_bytes";
 
 fn limit_message(reason: &str, most: impl std::fmt::Display, queue: Option<&str>) -> String {
     match queue {
@@ -76,7 +77,7 @@ fn limit_message(reason: &str, most: impl std::fmt::Display, queue: Option<&str>
 
 impl BrokerError {
     pub fn queue_full(queue: &str, most: i64) -> BrokerError {
-        BrokerError::Limited { reason: "max_stored_bytes", most, queue: Some(queue.into()), retry_after_seconds: 5 }
+        BrokerError::Limited { reason: MAX_STORED_BYTES, most, queue: Some(queue.into()), retry_after_seconds: 5 }
     }
 
     /// `reserve` is the number of bytes that must stay free.

@@ -7,7 +7,7 @@ use axum::http::{HeaderValue, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use serde_json::Value;
 
-use crate::broker::error::{BrokerError, Fence};
+use crate::broker::error::{BrokerError, DISK_SPACE, Fence, MAX_STORED_BYTES};
 use crate::http::schema::Schema;
 use crate::http::schema::models::{Described, models, reply};
 
@@ -102,7 +102,9 @@ impl IntoResponse for ApiError {
 /// A `429`, with the name and value of the limit if one was reached.
 fn rate_limited(error: &BrokerError, limit: Option<(&str, i64)>, seconds: u32) -> Response {
     let (reason, limit) = limit.unzip();
-    let body = ErrorResponse { error: &error.to_string(), code: Some("rate_limited"), reason, limit };
+    // Slowing down does not help against a full queue or disk, so these have their own codes.
+    let code = reason.filter(|reason| matches!(*reason, DISK_SPACE | MAX_STORED_BYTES)).unwrap_or("rate_limited");
+    let body = ErrorResponse { error: &error.to_string(), code: Some(code), reason, limit };
     retry_after((StatusCode::TOO_MANY_REQUESTS, reply(&body)).into_response(), seconds)
 }
 
