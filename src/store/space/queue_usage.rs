@@ -29,6 +29,7 @@ const ADD_ACCEPTED: &str = "WITH intake AS (DELETE FROM queen.queue_intake WHERE
 ///
 /// A measurement costs about 5 µs per row. The interval is a multiple of that cost: a small one if pushes may be
 /// refused wrongly, and a large one if the result is unlikely to matter. An unchanged queue with room is never due.
+/// For an unchanged full one the interval doubles, unless it has timers, whose cancellation the statistics do not show.
 const TAKE_DUE: &str = "WITH unlimited AS (DELETE FROM queen.queue_usage WHERE queue_id = ANY (ARRAY( \
          SELECT queue_id FROM queen.queue_usage u \
          WHERE (SELECT max_stored_bytes > 0 FROM queen.queues WHERE id = u.queue_id) IS NOT TRUE FOR UPDATE SKIP LOCKED))), \
@@ -42,7 +43,8 @@ const TAKE_DUE: &str = "WITH unlimited AS (DELETE FROM queen.queue_usage WHERE q
          e.added > 0 OR u.changes IS DISTINCT FROM e.changes AS has_changed) f \
        CROSS JOIN LATERAL (SELECT CASE WHEN f.is_full AND f.has_changed THEN 4 \
          WHEN u.changes IS NULL OR e.added >= q.max_stored_bytes / 10 THEN 20 ELSE 1000 END AS factor) w \
-       WHERE q.max_stored_bytes > 0 AND NOT q.fenced AND (f.is_full OR f.has_changed) \
+       WHERE q.max_stored_bytes > 0 AND NOT q.fenced AND (f.has_changed OR f.is_full AND (u.timers > 0 \
+           OR (u.measured_at BETWEEN s.computed_at + (now() - s.computed_at) / 2 AND clock_timestamp()) IS NOT TRUE)) \
          AND u.measured_at NOT BETWEEN now() - make_interval(secs => greatest(e.cost * w.factor, 0.5)) AND clock_timestamp() \
        ORDER BY w.factor, u.measured_at LIMIT 32 FOR UPDATE OF u SKIP LOCKED), \
      taken AS (UPDATE queen.queue_usage u SET measured_at = now() FROM due d WHERE u.queue_id = ANY (ARRAY[d.id]) \
