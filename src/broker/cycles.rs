@@ -43,6 +43,7 @@ impl Broker {
         producer: Producer<'_>,
     ) -> BrokerResult<Result<Committed, CycleRefusal>> {
         let limited = self.limits.of(producer.tenant);
+        self.limits.disk().admit_state()?;
         self.admit(producer.tenant, &bundle.pushes, &[]).await?;
         let committed = match self.transactions.run(bundle, producer).await? {
             Ok(committed) => committed,

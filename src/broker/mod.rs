@@ -139,7 +139,6 @@ impl Broker {
     /// Makes one attempt at a pop. `None` means that the long poll must wait for [`Broker::pop_due`] and then try
     /// again.
     pub async fn pop(&self, call: &mut PopCall) -> BrokerResult<Option<Popped>> {
-        self.note_group_use(&call.request);
         let popped = self.pop.pop(call).await?;
         if let Some(Popped { delivery: Some(answer), .. }) = &popped {
             self.history.delivered(&call.request, answer);
@@ -192,7 +191,7 @@ impl Broker {
     /// quotas. Cancelling timers is always allowed.
     pub async fn admit_state(&self, tenant: TenantId, demand: Demand) -> BrokerResult<Result<(), Denial>> {
         if demand.stores {
-            self.limits.disk().admit_keys()?;
+            self.limits.disk().admit_state()?;
         }
         match (demand.keys, demand.sets_ms) {
             (false, None) => Ok(Ok(())),

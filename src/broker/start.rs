@@ -157,6 +157,7 @@ impl Broker {
             Arc::clone(&timers_paused),
         );
         let drain = Drain {
+            limits: limits.clone(),
             spool: spool.clone(),
             store: store.clone(),
             destinations: destinations.clone(),
@@ -166,6 +167,7 @@ impl Broker {
             memory: memory.clone(),
         };
         let staged = StagedWork {
+            limits: limits.clone(),
             unordered: unordered.clone(),
             pacing: pacing.clone(),
             store: store.clone(),
@@ -218,6 +220,7 @@ impl Broker {
             quotas: kv_quotas.clone(),
         };
         let timer_fire = TimerFire {
+            limits: limits.clone(),
             store: store.clone(),
             queues: queues.clone(),
             encryption: encryption.clone(),

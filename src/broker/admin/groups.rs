@@ -11,10 +11,11 @@ use crate::broker::concurrency::detached::run_to_completion;
 use crate::broker::error::BrokerResult;
 use crate::broker::notify::group_caches::GroupCaches;
 use crate::broker::notify::peers::Peers;
-use crate::ids::{GroupId, QueueName, TenantId};
+use crate::ids::{GroupId, QueueId, QueueName, TenantId};
 use crate::input::time;
 use crate::store::Store;
 pub use crate::store::admin::seeks::SeekTo;
+use crate::store::space::expiry::IdleGroup;
 use crate::store::staged::backlog::StagedScope;
 
 #[derive(Clone, Debug)]
@@ -100,11 +101,7 @@ impl GroupAdmin {
                     admin.forget(&deleted.groups.iter().map(|(id, _)| *id).collect::<Vec<_>>());
                     admin.peers.wait_until_received().await;
                     removal::finish(&admin.store, &deleted.removals).await;
-                    deleted.groups.iter().for_each(|(_, queue)| admin.memory.activity.touched(*queue));
-                    let queues: Vec<_> = deleted.groups.iter().map(|(_, queue)| *queue).collect();
-                    if let Err(error) = admin.store.recheck_retention(&queues).await {
-                        tracing::debug!(%error, "retention will notice the deleted group at its next regular check");
-                    }
+                    admin.recheck_queues(&deleted.groups).await;
                     Ok(deleted.cursors)
                 }
                 Err(error) => {
@@ -114,6 +111,31 @@ impl GroupAdmin {
             }
         })
         .await
+    }
+
+    /// Deletes the group if it has expired, and returns whether it did. Its cursors are removed in the background.
+    pub async fn expire(&self, group: &IdleGroup) -> BrokerResult<bool> {
+        match self.store.expire_group(group).await {
+            Ok(None) => Ok(false),
+            Ok(Some((id, queue))) => {
+                self.forget(&[id]);
+                self.recheck_queues(&[(id, queue)]).await;
+                Ok(true)
+            }
+            Err(error) => {
+                self.invalidate_after_error(group.tenant, &group.name, Some(group.queue.as_str())).await;
+                Err(error.into())
+            }
+        }
+    }
+
+    /// Makes statistics and retention notice that these groups were deleted.
+    async fn recheck_queues(&self, groups: &[(GroupId, QueueId)]) {
+        let queues: Vec<QueueId> = groups.iter().map(|(_, queue)| *queue).collect();
+        queues.iter().for_each(|queue| self.memory.activity.touched(*queue));
+        if let Err(error) = self.store.recheck_retention(&queues).await {
+            tracing::debug!(%error, "retention will notice the deleted group at its next regular check");
+        }
     }
 
     /// Sets the time from which the group starts reading partitions where it has no cursor yet, in every queue. Returns

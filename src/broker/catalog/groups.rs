@@ -90,6 +90,8 @@ pub struct GroupDirectory {
     rows: Arc<MetadataCache<(QueueId, String), GroupRow>>,
     subscriptions: Arc<MetadataCache<(Labels, String), Renewed>>,
     subscriptions_forgotten: Arc<Notify>,
+    /// When this broker last recorded the use of each group that can expire.
+    uses: Arc<MetadataCache<GroupId, Instant>>,
 }
 
 impl GroupDirectory {
@@ -100,6 +102,7 @@ impl GroupDirectory {
             rows: Arc::new(MetadataCache::new(store.generation().clone(), CACHED_GROUPS_MAX)),
             subscriptions: Arc::new(MetadataCache::new(store.generation().clone(), CACHED_SUBSCRIPTIONS_MAX)),
             subscriptions_forgotten: Arc::default(),
+            uses: Arc::new(MetadataCache::new(store.generation().clone(), CACHED_GROUPS_MAX)),
         }
     }
 
@@ -118,6 +121,17 @@ impl GroupDirectory {
             self.rows.insert(ticket, found.row);
         }
         Ok(Some(found.row))
+    }
+
+    /// Keeps the group from expiring. This writes at most once a second, or once in 1% of the expiry time.
+    pub async fn record_use(&self, group: GroupId, expiry_seconds: i32) -> BrokerResult<()> {
+        let interval = Duration::from_secs((expiry_seconds.unsigned_abs() / 100).max(1).into());
+        if self.uses.get(&group).is_none_or(|at| at.elapsed() >= interval) {
+            let (ticket, started) = (self.uses.begin_read(group), Instant::now());
+            self.store.record_group_use(group).await?;
+            self.uses.insert(ticket, started);
+        }
+        Ok(())
     }
 
     /// Runs [`GroupDirectory::register`] for many queues concurrently. Deleted queues are omitted from the result.

@@ -113,9 +113,19 @@ impl Disk {
         Ok(())
     }
 
-    /// Keys may use a part of the reserve, because consumers need them to work off a backlog.
-    pub fn admit_keys(&self) -> BrokerResult<()> {
+    /// Keys, stream state and traces may use a part of the reserve, because consumers need them to work off a backlog.
+    pub fn admit_state(&self) -> BrokerResult<()> {
         self.space().filter(DiskSpace::is_critical).map_or(Ok(()), |space| Err(BrokerError::disk_full(space.reserve())))
+    }
+
+    /// Whether the next batch of spooled messages, timers or pushes from SQL may be stored. These were already accepted,
+    /// and storing them frees their old copy, so they may use a part of the reserve.
+    pub async fn has_room_for_accepted(&self) -> bool {
+        let Some(space) = self.space().filter(|space| space.available < 4 * space.reserve()) else { return true };
+        self.store.limit_wal().await;
+        // A few batches can use up the reserve between two samples.
+        let available = self.directory.as_deref().and_then(process::disk_bytes).map_or(space.available, |(_, now)| now);
+        !DiskSpace { available, ..space }.is_critical()
     }
 
     /// Works for an external database too.

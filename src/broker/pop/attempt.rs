@@ -53,6 +53,9 @@ impl PopPath {
             return Ok(Attempt::StaleCache);
         };
         call.registered_on = Some(queue.id);
+        if queue.options.group_expiry_seconds > 0 {
+            Box::pin(self.groups.record_use(row.id, queue.options.group_expiry_seconds)).await?;
+        }
 
         let mut policy = Policy::default();
         policy.add(request.conflation, row.conflation);

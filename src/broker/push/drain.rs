@@ -27,6 +27,7 @@ use super::shards::PushFusion;
 use crate::broker::catalog::queues::Queue;
 use crate::broker::concurrency::memory::{Held, Memory, Purpose};
 use crate::broker::error::BrokerResult;
+use crate::broker::limits::Limits;
 use crate::broker::messages::encryption::Encryption;
 use crate::broker::messages::packed::Packed;
 use crate::broker::messages::segment::Frame;
@@ -73,6 +74,7 @@ const TAKE_OVER_INTERVAL: Duration = Duration::from_secs(5);
 /// The background task that moves spooled messages into PostgreSQL.
 #[derive(Clone, Debug)]
 pub struct Drain {
+    pub limits: Limits,
     pub spool: Spool,
     pub store: Store,
     pub destinations: Destinations,
@@ -210,8 +212,8 @@ impl Drain {
         ended
     }
 
-    /// Stores the records of one spool file, except those of blocked partitions. Returns false if shutdown or
-    /// maintenance mode interrupted the work.
+    /// Stores the records of one spool file, except those of blocked partitions. Returns false if shutdown, a full
+    /// disk or maintenance mode interrupted the work.
     async fn file(
         &self,
         draining: &mut Draining,
@@ -230,6 +232,9 @@ impl Drain {
             if from >= bytes {
                 draining.tried = Some((round, bytes));
                 break;
+            }
+            if !self.limits.disk().has_room_for_accepted().await {
+                return Ok(false);
             }
             kept.renew(&self.store, true).await;
             let memory = |bytes: u64| usize::try_from(bytes).unwrap_or(usize::MAX).saturating_mul(COPIES);

@@ -25,6 +25,7 @@ use crate::broker::ack::AckPipeline;
 use crate::broker::ack::pacing::Pacing;
 use crate::broker::concurrency::memory::Memory;
 use crate::broker::error::BrokerResult;
+use crate::broker::limits::Limits;
 use crate::broker::messages::encryption::Encryption;
 use crate::broker::notify::peers::Peers;
 use crate::broker::push::destinations::Destinations;
@@ -58,6 +59,7 @@ const RETRY: Duration = Duration::from_millis(500);
 /// The background task that processes pushes and acks made in SQL. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct StagedWork {
+    pub limits: Limits,
     pub store: Store,
     /// Resolves queue names, and detects queues that were deleted after a push.
     pub destinations: Destinations,
@@ -228,8 +230,8 @@ impl StagedWork {
     /// Processes the new rows from the SQL functions `queen.push` and `queen.ack`, and returns whether there were any.
     /// While some partition's messages cannot be stored, this also rereads all rows once a second to retry them.
     async fn sweep(&self, desk: &mut StagingConnection, state: &mut PollState) -> BrokerResult<bool> {
-        // In maintenance mode, messages pushed from SQL stay in `queen.staged_messages`. Only acks are processed.
-        if self.spool.maintenance() {
+        // In maintenance mode and on a full disk, messages pushed from SQL stay staged. Only acks are processed.
+        if self.spool.maintenance() || !self.limits.disk().has_room_for_accepted().await {
             *state = PollState { letters_after: state.letters_after, ..PollState::default() };
             return self.announce_acks(desk, state, false).await;
         }

@@ -27,6 +27,7 @@ use crate::broker::catalog::queues::QueueDirectory;
 use crate::broker::concurrency::long_work;
 use crate::broker::error::BrokerResult;
 use crate::broker::kv::quotas::{Quotas, Usage};
+use crate::broker::limits::Limits;
 use crate::broker::messages::append::{self, Append, Finished, Part, PartitionCreation, WriteContext};
 use crate::broker::messages::encryption::Encryption;
 use crate::broker::messages::hash_cache::DedupMemory;
@@ -53,6 +54,7 @@ const BACKLOG_MS: f64 = 100.0;
 /// The background task that fires due timers.
 #[derive(Clone, Debug)]
 pub struct TimerFire {
+    pub limits: Limits,
     pub store: Store,
     pub queues: QueueDirectory,
     /// Encrypts a timer's payload if encryption was enabled on its queue after the timer was scheduled.
@@ -167,7 +169,7 @@ impl TimerFire {
         backlog: &mut Option<Turns>,
     ) -> BrokerResult<Duration> {
         let TimersConfig { pause_min_ms, pause_max_ms, fire_batch, fire_bytes_max, .. } = self.config;
-        if self.is_paused.load(Ordering::Relaxed) {
+        if self.is_paused.load(Ordering::Relaxed) || !self.limits.disk().has_room_for_accepted().await {
             return Ok(millis(pause_max_ms));
         }
         lookback.include(self.alarm.take_overdue());

@@ -227,7 +227,7 @@ impl Transfers {
         key_check: Option<&str>,
         is_uploaded: bool,
     ) -> BrokerResult<Copied> {
-        self.limits.disk().admit(|| 0)?;
+        self.limits.disk().admit(|| text.len())?;
         let has_key = key_check.is_some_and(|check| has_same_key(&self.encryption, check));
         let (encryption, from, to) = (&self.encryption, target.tenant, target.tenant);
         let rekeying = Rekeying { encryption, from, to, queue: None, has_key, is_forbidden: false, encrypting: vec![] };

@@ -154,7 +154,7 @@ impl Transfers {
         lines: Lines<'_>,
         is_operator: bool,
     ) -> BrokerResult<Progress> {
-        self.limits.disk().admit(|| 0)?;
+        self.limits.disk().admit(|| lines.text.len())?;
         let (header, queue) = (Header::parse(&import.header).map_err(BrokerError::Invalid)?, import.queue.clone());
         let to = Destination {
             tenant,

@@ -174,6 +174,7 @@ pub async fn record(state: AppState, caller: Caller, body: CommandBody) -> ApiRe
         data: data.get().to_owned(),
         names,
     };
+    state.broker()?.limits().disk().admit_state()?;
     let id = state.broker()?.inspection().record_trace(event).await?;
     Ok((StatusCode::CREATED, reply(&TraceRecorded { success: true, trace_id: id })).into_response())
 }

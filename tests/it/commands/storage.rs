@@ -53,7 +53,7 @@ async fn a_full_queue_refuses_every_kind_of_push_until_retention_makes_room() {
             push(&other, &json!({ "queue": queue, "payload": 1, "delayMs": 1_000 })).await,
             other.post_json("/api/v1/transaction", &transaction).await,
         ] {
-            assert_eq!(reply.expect(429).json()["reason"], "max_stored_bytes");
+            assert_eq!(reply.expect(429).json()["code"], "max_stored_bytes");
         }
         for options in ["{}", later] {
             assert!(from_sql(queue, &json!(1), options).await.unwrap_err().to_string().contains("maxStoredBytes"));
@@ -131,6 +131,38 @@ async fn a_forgotten_group_is_named_and_expires_while_used_groups_stay() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_group_expires_while_a_broker_is_silent_or_after_a_late_pop() {
+    let broker = TestBroker::start().await;
+    broker.configure("q", json!({ "groupExpirySeconds": 3_600 })).await;
+    let other = broker.another().await;
+    for group in ["returning", "forgotten"] {
+        broker.pop(&Pop::queue("q").group(group)).await;
+    }
+    eventually(PATIENCE, async || number(&broker, "SELECT count(serving_since) FROM queen.brokers").await == 2).await;
+    for sql in [
+        "INSERT INTO queen.brokers (id, name, last_seen) VALUES (gen_random_uuid(), 'silent', now() - interval '1 minute')",
+        "UPDATE queen.brokers SET serving_since = now() - interval '1 day'",
+        "UPDATE queen.group_uses SET used_at = now() - interval '2 days', checked_at = now() - interval '1 day'",
+    ] {
+        broker.db.execute(sql).await;
+    }
+    // Each pass of the expiry task deletes this row first, so the second deletion proves that a whole pass has run.
+    for _ in 0..2 {
+        broker.db.execute("INSERT INTO queen.group_uses VALUES (-1, 1)").await;
+        eventually(2 * PATIENCE, async || {
+            number(&broker, "SELECT count(*) FROM queen.group_uses WHERE group_id < 0").await == 0
+        })
+        .await;
+    }
+    let groups = "SELECT count(*) FROM queen.consumer_groups";
+    assert_eq!(number(&broker, groups).await, 2);
+    other.pop(&Pop::queue("q").group("returning")).await;
+    broker.db.execute("DELETE FROM queen.brokers WHERE name = 'silent'").await;
+    shows(&broker, "/api/v1/audit", "consumer-groups/forgotten").await;
+    assert_eq!(number(&broker, groups).await, 1);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_growing_queue_is_reported_until_it_has_retention() {
     let broker = TestBroker::tuned(Road::Fused, |config| config.statistics.stats_interval_ms = 200).await;
     push(&broker, &item("q", 1_200_000)).await.expect(201);
@@ -154,9 +186,26 @@ async fn compaction_returns_the_space_in_front_of_newer_messages() {
         push(&broker, item).await.expect(201);
     }
     broker.delete_queue("spike").await;
-    let report = answers(&broker, &["compact"]).await;
+    let is_done = std::cell::Cell::new(false);
+    let compaction = async {
+        let report = answers(&broker, &["compact"]).await;
+        is_done.set(true);
+        report
+    };
+    let traffic = async {
+        let mut ids: Vec<String> = Vec::new();
+        while !is_done.get() && ids.len() < 200 {
+            let id = ids.len().to_string();
+            broker.push_ids("kept", "p", [id.clone()]).await;
+            ids.push(id);
+        }
+        ids
+    };
+    let (report, ids) = tokio::join!(compaction, traffic);
     assert!(report["returnedBytes"].as_i64() > Some(3_500_000), "{report}");
-    assert!(broker.pop_reply(&Pop::queue("kept")).await.text.contains(kept["payload"].as_str().unwrap()));
+    let first = broker.pop_reply(&Pop::queue("kept").batch(1).auto_ack()).await;
+    assert!(first.text.contains(kept["payload"].as_str().unwrap()));
+    assert_eq!(broker.pop(&Pop::queue("kept").batch(200)).await.ids(), ids);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

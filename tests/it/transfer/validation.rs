@@ -13,6 +13,8 @@ async fn an_import_refuses_what_the_api_refuses() {
         ("queue", "retentionSinkHold", json!("a b"), "retentionSinkHold must match"),
         ("queue", "retryBackoff", json!(101), "retryBackoff must be"),
         ("queue", "minPopWaitTime", json!(60_001), "minPopWaitTime is out of range"),
+        ("queue", "maxStoredBytes", json!(-1), "maxStoredBytes must be"),
+        ("queue", "groupExpirySeconds", json!(-1), "groupExpirySeconds must not"),
         ("partition", "partition", long.clone(), "partition is longer"),
         ("group", "group", long.clone(), "group is longer"),
         ("cursor", "retries", json!(-1), "retries must not be negative"),
@@ -58,4 +60,17 @@ async fn data_that_an_older_broker_would_misread_is_kept_from_it() {
     let begin = json!({"step": "import", "peer": "other"});
     assert!(target.post_json(&state, &begin).await.expect(409).text.contains("previous"));
     import(&target, &[], &export(&source, &["sales"]).await).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_storage_options_survive_an_export() {
+    let (source, target) = (keyed().await, keyed().await);
+    let options = json!({"maxStoredBytes": "5GB", "deadLetterRetentionSeconds": 700, "groupExpirySeconds": 900});
+    source.configure("q", options).await;
+    let file = export(&source, &[]).await;
+    assert!(file.lines().next().unwrap().contains(r#""version":2"#), "{file}");
+    import(&target, &[], &file).await;
+    let sql = "SELECT max_stored_bytes, dead_letter_retention_seconds, group_expiry_seconds FROM queen.queues";
+    let stored: (i64, i32, i32) = sqlx::query_as(sql).fetch_one(&target.db.pool).await.unwrap();
+    assert_eq!(stored, (5 << 30, 700, 900));
 }
