@@ -206,6 +206,7 @@ fn with_postgres(c: &mut Criterion) {
 fn rendering(c: &mut Criterion, rig: &Rig) {
     let broker = rig.app.broker().expect("booted");
     let request = PopRequest {
+        receive: None,
         scope: Scope::Queue(named("rendered")),
         group: "billing".into(),
         by: None,

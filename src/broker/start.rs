@@ -58,6 +58,7 @@ use crate::broker::push::shards::PushFusion;
 use crate::broker::ready::ReadyIndex;
 use crate::broker::ready::parking::Parking;
 use crate::broker::ready::rescan::ReadyRescans;
+use crate::broker::receipts::Receipts;
 use crate::broker::retention::Retention;
 use crate::broker::retention::upkeep::Upkeep;
 use crate::broker::spool::Spool;
@@ -126,6 +127,7 @@ impl Broker {
         let destinations = Destinations::new(&store, &queues);
         let unordered =
             Unordered { store: store.clone(), ack: ack.clone(), memory: memory.clone(), activity: activity.clone() };
+        let receipts = Receipts::new(&unordered, &announcer, &writing, &encryption, waiting_max);
         let pacing = Pacing::new(&store, &ack);
         let lease_returns = LeaseReturns::over(&store, &ack, waiting_max, &stop);
         let fusion = PushFusion::new(&store, &announcer, &lease_returns, &writing, &config.push);
@@ -272,6 +274,7 @@ impl Broker {
             takes: Takes::new(&unordered, &ready, &lease_returns, waiting_max),
             unordered,
             pacing,
+            receipts,
             limited_groups: Arc::new(KeyedSemaphore::new(1)),
             claim_fusion: ClaimFusion::over(&store, &lease_returns, config),
             reads: Reads::new(&store, cache, &memory, config.pop.pop_workers, waiting_max),
@@ -430,6 +433,8 @@ impl Broker {
         workers(supervisor, "group_contacts", self.pop.groups.lookups());
         workers(supervisor, "claims", &self.pop.claim_fusion);
         self.pop.takes.workers().iter().for_each(|taker| workers(supervisor, "claims", taker));
+        self.pop.receipts.changers.iter().for_each(|changer| workers(supervisor, "transaction_flush", changer));
+        self.pop.receipts.appenders.iter().for_each(|appender| workers(supervisor, "push_flush", appender));
         workers(supervisor, "lease_lists", &self.pop.lease_lists);
         workers(supervisor, "lease_returns", &self.pop.lease_returns);
         workers(supervisor, "segment_reads", self.pop.reads.shared());
@@ -472,6 +477,7 @@ impl Broker {
         self.ready.trim_idle_groups();
         while self.store.purge_events(ROWS_MAX).await? == ROWS_MAX as u64 {}
         while self.store.purge_letter_jobs(ROWS_MAX).await? == ROWS_MAX as u64 {}
+        while self.store.purge_send_keys(ROWS_MAX).await? == ROWS_MAX as u64 {}
         self.store.purge_leases(ROWS_MAX).await?;
         self.store.purge_imports().await?;
         self.pop.discovery.trim_idle();

@@ -226,6 +226,7 @@ fn request_of(broker: &Broker, scope: Scope, query: &Query) -> ApiResult<PopRequ
     let asked = query.boolean("autopilot")? == Some(true);
     let autopilot = asked && matches!(scope, Scope::Queue(_)) && group != QUEUE_MODE_GROUP && conflation != Some(true);
     Ok(PopRequest {
+        receive: None,
         scope,
         group: group.to_owned(),
         by: None,

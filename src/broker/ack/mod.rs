@@ -231,6 +231,11 @@ impl AckPipeline {
         self.inner.announce(partition, change);
     }
 
+    /// Counts messages that were finished without an ack request.
+    pub(in crate::broker) fn count_completed(&self, messages: u64) {
+        self.inner.meter.items_done.increment(messages);
+    }
+
     /// Returns the service that finds messages by transaction id. All its users share one concurrency limit.
     pub fn search(&self) -> Search {
         self.inner.search.clone()

@@ -36,9 +36,13 @@ impl PopPath {
         let removals = self.ready.removals();
         let queue = match self.queues.cached_named(name.borrow()) {
             Some(queue) => Some(queue),
+            None if request.receive.is_some() => Box::pin(self.queues.find(name.borrow())).await?,
             // Only the first attempt may create the queue, so that a waiting pop does not re-create a deleted queue.
             None => Box::pin(self.read_queue(request, name, is_first && partition.is_none())).await?,
         };
+        if request.receive.is_some() && queue.as_ref().is_none_or(|queue| queue.options.ordered) {
+            return Ok(Attempt::Served(Popped::default()));
+        }
         let Some(mut queue) = queue else {
             call.has_missed_queue = true;
             let policy = Policy { conflation: request.conflation == Some(true), conflict: false };

@@ -132,7 +132,7 @@ pub struct Claimer<'a> {
 
 impl<'a> Claimer<'a> {
     fn span(&self, queue: &Queue, group: GroupId, claimed: Claimed) -> ClaimedSpan {
-        ClaimedSpan { queue: queue.clone(), group, claimed, conflating: self.conflating }
+        ClaimedSpan { queue: queue.clone(), group, claimed, conflating: self.conflating, times: Default::default() }
     }
 
     /// Leases partitions that have messages for `group`, until the pop's limits (`budget`) are reached or none is left.
@@ -365,6 +365,7 @@ mod tests {
     async fn a_partition_that_one_pop_leased_twice_is_delivered_once_with_the_later_lease() {
         let queue = QueueDirectory::new(Store::unreachable(1, Duration::from_secs(1))).keep_for_test(QueueId(1));
         let span = |(partition, attempt)| ClaimedSpan {
+            times: Default::default(),
             queue: queue.clone(),
             group: GroupId(1),
             conflating: false,

@@ -77,7 +77,10 @@ impl ParkedPop {
         self.parked.leave();
         let (LeaseTerms { queue, group, .. }, claimed) = self.parked.take_lease()?;
         let lease = Undelivered::new(vec![(claimed.partition, group, claimed.worker)], &self.returns);
-        Some(Box::new(HandedLease { span: ClaimedSpan { queue, group, claimed, conflating: false }, lease }))
+        Some(Box::new(HandedLease {
+            span: ClaimedSpan { queue, group, claimed, conflating: false, times: Default::default() },
+            lease,
+        }))
     }
 }
 

@@ -25,6 +25,7 @@ mod hand_over;
 pub mod lease_lists;
 mod limits;
 pub mod meter;
+pub(super) mod receive;
 pub mod request;
 mod response;
 mod serve;
@@ -53,6 +54,7 @@ use crate::broker::ready::label_feed::Feed;
 use crate::broker::ready::parking::Parking;
 use crate::broker::ready::waiter::LeaseTerms;
 use crate::broker::ready::{ReadyGroup, ReadyIndex, WakeKey};
+use crate::broker::receipts::Receipts;
 use crate::broker::statistics::counters::Activity;
 use crate::broker::unordered::Unordered;
 use crate::broker::unordered::takes::Takes;
@@ -91,6 +93,7 @@ pub struct PopPath {
     /// Leases the messages of unordered queues.
     pub takes: Takes,
     pub unordered: Unordered,
+    pub receipts: Receipts,
     pub pacing: Pacing,
     /// One permit for each group whose queue has `maxConcurrency` or `maxMessagesPerSecond`.
     pub limited_groups: Arc<KeyedSemaphore<GroupId>>,

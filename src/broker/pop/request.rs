@@ -6,6 +6,7 @@ use std::time::Duration;
 use super::PopPath;
 use crate::broker::catalog::groups::Subscription;
 use crate::broker::error::BrokerResult;
+use crate::broker::receipts::ReceiveRules;
 use crate::ids::{QueueName, TenantId};
 use crate::store::catalog::labels::Labels;
 
@@ -57,6 +58,8 @@ pub struct PopRequest {
     pub subscription: Subscription,
     /// Whether the request asks for only the newest message of each partition (conflation). `None` if it does not say.
     pub conflation: Option<bool>,
+    /// Set if the messages are hidden for a visibility timeout, and later deleted by receipt.
+    pub receive: Option<Box<ReceiveRules>>,
 }
 
 /// The maximum number of partitions in a pop that takes only the newest message of each (conflation).

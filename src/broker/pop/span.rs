@@ -3,6 +3,7 @@
 use crate::broker::catalog::queues::Queue;
 use crate::ids::{GroupId, Offset};
 use crate::store::pop::claims::Claimed;
+use crate::store::unordered::takes::ReceiveTimes;
 
 /// A range of offsets in one partition that a pop has leased, or has taken with `autoAck`.
 #[derive(Clone, Debug)]
@@ -12,6 +13,7 @@ pub struct ClaimedSpan {
     pub claimed: Claimed,
     /// Whether the group uses conflation, and so receives only the newest message of the range.
     pub conflating: bool,
+    pub times: ReceiveTimes,
 }
 
 impl ClaimedSpan {

@@ -47,7 +47,7 @@ impl PopPath {
         let lease = claims.spans.first().map(|span| span.claimed.worker);
         let demand = Demand {
             lease: lease.unwrap_or_else(|| self.store.ids().unordered_lease().paced_if(chosen.is_some())),
-            seconds: claimer.lease_seconds,
+            seconds: request.receive.as_ref().map_or(claimer.lease_seconds, |rules| rules.visibility_seconds.into()),
             messages: chosen.map_or(budget.messages, |sizes| sizes.batch.min(budget.messages)),
             partitions: chosen.map_or(budget.partitions, |sizes| sizes.width(false)),
             shares: 1,
@@ -58,8 +58,17 @@ impl PopPath {
             if !is_scanned {
                 Box::pin(self.ready.first_ready(group, 1)).await?;
             }
-            let take = Take { queue: queue.clone(), group: group.clone(), demand, is_shared: chosen.is_some() };
-            let took = self.takes.take(take).await?;
+            let take = Take {
+                queue: queue.clone(),
+                group: group.clone(),
+                demand,
+                is_shared: chosen.is_some(),
+                receiving: None,
+            };
+            let took = match &request.receive {
+                None => self.takes.take(take).await?,
+                Some(rules) => Box::pin(self.receive(take, rules, request.wait)).await?,
+            };
             if is_scanned || took.is_stale || !took.ranges.is_empty() || !demand.is_empty {
                 break took;
             }
@@ -69,8 +78,8 @@ impl PopPath {
             claims.gone = Some(group.id);
         }
         claims.leases.add(took.leases);
-        for claimed in took.ranges {
-            let span = ClaimedSpan { queue: queue.clone(), group: group.id, claimed, conflating: false };
+        for (claimed, times) in took.ranges {
+            let span = ClaimedSpan { queue: queue.clone(), group: group.id, claimed, conflating: false, times };
             budget.spend(&span);
             claims.spans.push(span);
             if chosen.is_some() {
@@ -109,12 +118,14 @@ impl PopPath {
             leases.sent();
             return Ok(Served::Messages(PopDelivery { lease: None, delivered, leases: Undelivered::default(), held }));
         }
-        self.cache_leases(request, &delivered);
+        if request.receive.is_none() {
+            self.cache_leases(request, &delivered);
+        }
         Ok(Served::Messages(PopDelivery { lease: Some(lease), delivered, leases, held }))
     }
 
     /// Finishes the leased messages that are hidden from the group, and returns the ranges between them.
-    async fn finish_hidden(&self, leased: Vec<ClaimedSpan>, group: &str) -> BrokerResult<Vec<ClaimedSpan>> {
+    pub(super) async fn finish_hidden(&self, leased: Vec<ClaimedSpan>, group: &str) -> BrokerResult<Vec<ClaimedSpan>> {
         let read = self.reads.read(&delivery::spans(&leased), None).await?;
         let (mut visible, mut hidden) = (Vec::new(), Vec::new());
         for (mut span, segments) in leased.into_iter().zip(&read.by_span) {

@@ -8,6 +8,7 @@
 //! stored later ([`drain`]). To preserve order, later pushes to the same partition also go to the spool until then.
 
 pub mod destinations;
+mod direct;
 pub mod drain;
 pub mod flush;
 mod guarded;

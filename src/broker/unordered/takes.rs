@@ -15,12 +15,12 @@ use crate::broker::ack::undelivered::{LeaseReturns, Undelivered};
 use crate::broker::catalog::queues::Queue;
 use crate::broker::concurrency::batcher::{Batch, Batcher, Bounds};
 use crate::broker::error::{BrokerError, BrokerResult};
-use crate::broker::ready::group::Readiness;
+use crate::broker::ready::group::{Readiness, Release};
 use crate::broker::ready::{ReadyGroup, ReadyIndex, Taken};
 use crate::ids::PartitionId;
 use crate::store::catalog::groups::SeedWait;
-use crate::store::pop::claims::Claimed;
-use crate::store::unordered::takes::{Demand, Takings};
+
+use crate::store::unordered::takes::{Demand, Range, Receiving, Search, Takings};
 use crate::store::{StoreError, StoreResult};
 
 const WORKERS: usize = 4;
@@ -32,21 +32,29 @@ const MESSAGES_MAX: usize = 10_000;
 const CANDIDATES_MAX: usize = 256;
 /// A pop that has got nothing from this many statements returns empty.
 const ROUNDS_MAX: u32 = 64;
+/// A receive searches all partitions of a queue that has at most this many, and so does not depend on the ready index.
+const LISTED_MAX: i32 = 100;
+/// The same limit if the ready index is empty, but may not have heard from another broker yet.
+const LISTED_IF_EMPTY_MAX: i32 = 1000;
 
 /// One pop's request for messages.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Take {
     pub queue: Queue,
     pub group: Arc<ReadyGroup>,
     pub demand: Demand,
     /// Whether the broker chose the batch, and may reduce it to share a backlog with other consumers.
     pub is_shared: bool,
+    pub receiving: Option<Receiving>,
 }
 
 /// What a pop has leased.
 #[derive(Debug, Default)]
 pub struct Took {
-    pub ranges: Vec<Claimed>,
+    pub ranges: Vec<Range>,
+    /// The messages that this pop must redrive before it responds.
+    pub redrives: Vec<Range>,
+    pub is_timer_due: bool,
     pub leases: Undelivered,
     /// Whether the cached queue or group is outdated.
     pub is_stale: bool,
@@ -105,7 +113,7 @@ impl Batch for Taker {
     async fn run(&self, (): &mut (), jobs: Vec<TakeJob>) -> Vec<TakeJob> {
         let mut by_source: IndexMap<_, Vec<TakeJob>> = IndexMap::new();
         for job in jobs.into_iter().filter(|job| !job.reply.is_closed()) {
-            by_source.entry(Arc::as_ptr(&job.take.group).addr()).or_default().push(job);
+            by_source.entry((Arc::as_ptr(&job.take.group).addr(), job.take.receiving)).or_default().push(job);
         }
         let rounds: Vec<_> = by_source.into_values().map(|jobs| self.round(jobs)).collect();
         stream::iter(rounds).buffer_unordered(GROUPS_MAX).concat().await
@@ -115,8 +123,8 @@ impl Batch for Taker {
 impl Taker {
     /// Serves pops of one group with one statement. Returns those that got nothing, although more may be available.
     async fn round(&self, jobs: Vec<TakeJob>) -> Vec<TakeJob> {
-        let Some(Take { queue, group, .. }) = jobs.last().map(|job| &job.take) else { return jobs };
-        let (queue, group) = (queue.clone(), group.clone());
+        let Some(Take { queue, group, receiving, .. }) = jobs.last().map(|job| &job.take) else { return jobs };
+        let (queue, group, receiving) = (queue.clone(), group.clone(), *receiving);
         let (ready, waiting) = group.supply_and_demand();
         let consumers = jobs.len() + waiting;
         let share = |job: &TakeJob| match job.take.demand {
@@ -134,7 +142,11 @@ impl Taker {
         let count: usize = jobs.iter().zip(&demands).map(wanted).sum();
         let mut taken = self.ready.take_listed(&queue, &group, count.min(CANDIDATES_MAX));
         let candidates: Vec<PartitionId> = taken.partitions().to_vec();
-        let mut takings = match self.lease(&queue, &group, &candidates, &demands).await {
+        let leased = match receiving {
+            None => self.lease(&queue, &group, &candidates, &demands).await,
+            Some(rules) => Box::pin(self.receive(&queue, &group, &candidates, &demands, rules)).await,
+        };
+        let mut takings = match leased {
             Ok(takings) => takings,
             Err(error) => {
                 if let Some(partition) = candidates.first() {
@@ -158,16 +170,53 @@ impl Taker {
         for (mut job, ranges) in jobs.into_iter().zip(takings.leased) {
             job.rounds += 1;
             let rounds_max = if job.take.demand.is_empty { ROUNDS_MAX } else { 2 };
-            if ranges.is_empty() && has_more && !is_stale && job.rounds < rounds_max {
+            let redrives = std::mem::take(&mut takings.redrives);
+            if ranges.is_empty() && redrives.is_empty() && has_more && !is_stale && job.rounds < rounds_max {
                 unserved.push(job);
                 continue;
             }
-            let mut leases: Vec<_> = ranges.iter().map(|range| (range.partition, group.id, range.worker)).collect();
+            let mut leases: Vec<_> =
+                ranges.iter().map(|(range, _)| (range.partition, group.id, range.worker)).collect();
             leases.dedup();
             // If the client has disconnected, dropping the result releases the leases.
-            let _ = job.reply.send(Ok(Took { ranges, leases: Undelivered::new(leases, &self.returns), is_stale }));
+            let _ = job.reply.send(Ok(Took {
+                ranges,
+                redrives,
+                is_timer_due: takings.is_timer_due,
+                leases: Undelivered::new(leases, &self.returns),
+                is_stale,
+            }));
         }
         unserved
+    }
+
+    async fn receive(
+        &self,
+        queue: &Queue,
+        group: &ReadyGroup,
+        candidates: &[PartitionId],
+        demands: &[Demand],
+        rules: Receiving,
+    ) -> StoreResult<Takings> {
+        let store = &self.unordered.store;
+        let listed_max = if candidates.is_empty() && self.ready.has_peers() { LISTED_IF_EMPTY_MAX } else { LISTED_MAX };
+        let receive = |needs_cursors| {
+            store.receive_messages(queue.id, group.id, Search { candidates, listed_max, needs_cursors }, demands, rules)
+        };
+        let mut takings = match receive(true).await {
+            Err(error) if error.is_conflict() || error.is_lock_timeout() => receive(true).await?,
+            takings => takings?,
+        };
+        if !takings.without_cursor.is_empty() && takings.visits.is_empty() {
+            let missing: Vec<_> = takings.without_cursor.iter().map(|partition| (group.id, *partition)).collect();
+            store.seed_cursors(&missing, SeedWait::Short).await?;
+            takings = receive(false).await?;
+        }
+        // The ready index must learn the new deadlines of partitions that it did not offer.
+        for (range, _) in takings.leased.iter().flatten().filter(|(range, _)| !candidates.contains(&range.partition)) {
+            self.ready.released(group.id, range.partition, Release::Redeliver);
+        }
+        Ok(takings)
     }
 
     async fn lease(
@@ -203,6 +252,9 @@ impl Taker {
 /// Tells the ready index when to offer each partition again. Those that were not visited keep their turn.
 fn report(taken: &mut Taken<'_>, takings: &Takings) {
     for visit in &takings.visits {
+        if !taken.partitions().contains(&visit.partition) {
+            continue;
+        }
         let readiness = match visit.wait {
             _ if visit.backlog > 0 => Readiness::Again,
             Some(wait) => Readiness::Hold { until: Instant::now() + wait, more: true, eager: true, lease: None },

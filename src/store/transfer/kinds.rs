@@ -209,6 +209,7 @@ pub(super) const DELETE_PARTITIONS: &str = ", ids AS MATERIALIZED (SELECT ARRAY(
      no_segments AS (DELETE FROM queen.log_segments WHERE partition_id = ANY ((SELECT ids FROM ids)::bigint[])), \
      no_hashes AS (DELETE FROM queen.log_txns WHERE partition_id = ANY ((SELECT ids FROM ids)::bigint[])), \
      no_cursors AS (DELETE FROM queen.log_consumers WHERE partition_id = ANY ((SELECT ids FROM ids)::bigint[])), \
+     no_keys AS (DELETE FROM queen.send_keys WHERE partition_id = ANY ((SELECT ids FROM ids)::bigint[])), \
      no_deliveries AS (DELETE FROM queen.deliveries WHERE partition_id = ANY ((SELECT ids FROM ids)::bigint[])), \
      no_letters AS (DELETE FROM queen.dead_letters WHERE partition_id = ANY ((SELECT ids FROM ids)::bigint[])), \
      no_replays AS (DELETE FROM queen.group_replays WHERE partition_id = ANY ((SELECT ids FROM ids)::bigint[])), \
@@ -396,7 +397,7 @@ pub static TIMER: Kind = Kind {
 
 /// All record types, in import order: a record refers only to earlier types. Subscriptions must come after queues,
 /// because creating a queue turns its existing subscriptions into consumer groups.
-pub static KINDS: [&Kind; 17] = [
+pub static KINDS: [&Kind; 18] = [
     &QUEUE,
     &LIMITS,
     &QUOTA,
@@ -404,6 +405,7 @@ pub static KINDS: [&Kind; 17] = [
     &GROUP,
     &CURSOR,
     &DELIVERY,
+    &deliveries::SEND_KEY,
     &GROUP_REPLAY,
     &DEAD_LETTER,
     &TIMER,

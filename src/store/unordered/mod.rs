@@ -10,6 +10,8 @@
 
 pub mod changes;
 pub mod leases;
+pub mod receipts;
+pub mod send_keys;
 pub mod takes;
 
 /// The label of these statements in the metrics.

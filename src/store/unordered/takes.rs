@@ -1,16 +1,21 @@
-//! Leases messages of an unordered queue to many pops with one call of `queen.take_messages`.
+//! Leases messages of an unordered queue to many pops with one call of `queen.take_messages`, or of
+//! `queen.receive_messages` if they are receives.
 
 use std::time::Duration;
+
+use chrono::{DateTime, Utc};
 
 use super::DURING;
 use crate::ids::{GroupId, LeaseId, Offset, PartitionId, QueueId};
 use crate::store::Store;
 use crate::store::catalog::groups::seed_cursors;
 use crate::store::error::{StoreResult, Timed};
+use crate::store::messages::partition_pages::descending_page;
 use crate::store::pop::claims::Claimed;
 use crate::store::statement::positional_row;
 
-const TAKE: &str = "SELECT * FROM queen.take_messages($1, $2, $3, $4, $5, $6, $7, $8, $9, $10)";
+const TAKE: &str = "SELECT *, NULL::timestamptz AS first_received, NULL::timestamptz AS at \
+             FROM queen.take_messages($1, $2, $3, $4, $5, $6, $7, $8, $9, $10)";
 /// First creates the group's cursors in the partitions `$11`. The function sees them because it is volatile, and because
 /// its first argument depends on the insert.
 const SEED_AND_TAKE: &str = concat!(
@@ -31,6 +36,35 @@ pub struct Demand {
     pub is_empty: bool,
 }
 
+/// The rules that the receives of one statement share.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct Receiving {
+    pub in_order: bool,
+    /// The target queue, and the number of receives after which a message is moved there.
+    pub redrive: Option<(QueueId, i32)>,
+    /// Whether to set [`Takings::is_timer_due`].
+    pub checks_timers: bool,
+}
+
+/// Where one statement of receives looks for messages.
+#[derive(Clone, Copy, Debug)]
+pub struct Search<'a> {
+    pub candidates: &'a [PartitionId],
+    /// If the queue has no more partitions than this, all of them are searched.
+    pub listed_max: i32,
+    /// Whether to lease nothing if the group lacks a cursor in one of the partitions.
+    pub needs_cursors: bool,
+}
+
+/// The database's times of a message's first and current receive, since the Unix epoch. Other pops leave them 0.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ReceiveTimes {
+    pub first_micros: i64,
+    pub now_micros: i64,
+}
+
+pub type Range = (Claimed, ReceiveTimes);
+
 /// The state in which the pops left a partition.
 #[derive(Clone, Copy, Debug)]
 pub struct Visit {
@@ -44,7 +78,11 @@ pub struct Visit {
 #[derive(Debug, Default)]
 pub struct Takings {
     /// The leased ranges of each pop.
-    pub leased: Vec<Vec<Claimed>>,
+    pub leased: Vec<Vec<Range>>,
+    /// Leased messages that the caller must move to the redrive target.
+    pub redrives: Vec<Range>,
+    /// Whether a delayed message of the queue is due, but not yet in its partition.
+    pub is_timer_due: bool,
     pub visits: Vec<Visit>,
     pub without_cursor: Vec<PartitionId>,
     /// A lease on the messages that have reached `maxDeliveries`. The caller must dead-letter them.
@@ -63,6 +101,8 @@ positional_row! {
         last: Option<i64>,
         attempt: Option<i32>,
         wait: Option<f64>,
+        first_received: Option<DateTime<Utc>>,
+        at: Option<DateTime<Utc>>,
     }
 }
 
@@ -97,26 +137,43 @@ impl Store {
             query = query.bind(untried);
         }
         let rows: Vec<TakeRow> = query.fetch_all(&self.claims).timed("claiming").await?;
-        let mut takings = Takings { leased: vec![Vec::new(); demands.len()], ..Takings::default() };
-        for row in rows {
-            let partition = PartitionId(row.partition.unwrap_or_default());
-            match row.kind.as_str() {
-                "stale" => takings.is_stale = true,
-                "exhausted" => takings.exhausted = Some(reaper),
-                "no_cursor" => takings.without_cursor.push(partition),
-                "visited" => {
-                    let wait = row.wait.map(|seconds| Duration::try_from_secs_f64(seconds).unwrap_or_default());
-                    takings.visits.push(Visit { partition, backlog: row.last.unwrap_or_default(), wait });
-                }
-                _ => {
-                    let nth = usize::try_from(row.pop.unwrap_or_default() - 1).unwrap_or(usize::MAX);
-                    if let Some((ranges, demand)) = takings.leased.get_mut(nth).zip(demands.get(nth)) {
-                        add_range(ranges, row, partition, demand.lease);
-                    }
-                }
-            }
-        }
-        Ok(takings)
+        Ok(takings_of(rows, demands, reaper))
+    }
+
+    /// Like [`Store::take_messages`], for receives.
+    pub async fn receive_messages(
+        &self,
+        queue: QueueId,
+        group: GroupId,
+        search: Search<'_>,
+        demands: &[Demand],
+        rules: Receiving,
+    ) -> StoreResult<Takings> {
+        let reaper = self.ids().unordered_lease();
+        let rows = sqlx::query_as(concat!(
+            "SELECT * FROM queen.receive_messages($1, $2, $3, \
+               (SELECT CASE WHEN count(*) BETWEEN 1 AND $13 THEN array_agg(id) ELSE '{}' END FROM ",
+            descending_page!("$1", "NULL::text", "$13 + 1", "$14"),
+            "), $4, $5, $6, $7, $8, $9, $10, $11, $12)"
+        ))
+        .bind(queue.0)
+        .bind(group.0)
+        .bind(search.candidates.iter().map(|partition| partition.0).collect::<Vec<_>>())
+        .bind(reaper.0)
+        .bind(demands.iter().map(|demand| demand.lease.0).collect::<Vec<_>>())
+        .bind(demands.iter().map(|demand| demand.seconds as f64).collect::<Vec<_>>())
+        .bind(demands.iter().map(|demand| i32::try_from(demand.messages).unwrap_or(i32::MAX)).collect::<Vec<_>>())
+        .bind(rules.in_order)
+        .bind(rules.redrive.map(|(target, _)| target.0))
+        .bind(rules.redrive.map(|(_, receives_max)| receives_max))
+        .bind(search.needs_cursors)
+        .bind(rules.checks_timers)
+        .bind(search.listed_max)
+        .bind(self.has_old_versions())
+        .fetch_all(&self.claims)
+        .timed("claiming")
+        .await?;
+        Ok(takings_of(rows, demands, reaper))
     }
 
     /// Prepares cursors for ordered delivery after their queue was unordered. Returns whether any has changed.
@@ -130,24 +187,56 @@ impl Store {
     }
 }
 
+fn takings_of(rows: Vec<TakeRow>, demands: &[Demand], reaper: LeaseId) -> Takings {
+    let mut takings = Takings { leased: vec![Vec::new(); demands.len()], ..Takings::default() };
+    for row in rows {
+        let partition = PartitionId(row.partition.unwrap_or_default());
+        match row.kind.as_str() {
+            "stale" => takings.is_stale = true,
+            "timer_due" => takings.is_timer_due = true,
+            "redrive" => add_range(&mut takings.redrives, row, partition, reaper),
+            "exhausted" => takings.exhausted = Some(reaper),
+            "no_cursor" => takings.without_cursor.push(partition),
+            "visited" => {
+                let wait = row.wait.map(|seconds| Duration::try_from_secs_f64(seconds).unwrap_or_default());
+                takings.visits.push(Visit { partition, backlog: row.last.unwrap_or_default(), wait });
+            }
+            _ => {
+                let nth = usize::try_from(row.pop.unwrap_or_default() - 1).unwrap_or(usize::MAX);
+                if let Some((ranges, demand)) = takings.leased.get_mut(nth).zip(demands.get(nth)) {
+                    add_range(ranges, row, partition, demand.lease);
+                }
+            }
+        }
+    }
+    takings
+}
+
 /// Redelivered messages arrive one per row. Neighbours are merged, so that their segment is read once.
-fn add_range(ranges: &mut Vec<Claimed>, row: TakeRow, partition: PartitionId, worker: LeaseId) {
+fn add_range(ranges: &mut Vec<Range>, row: TakeRow, partition: PartitionId, worker: LeaseId) {
     let (first, last) = (Offset(row.first.unwrap_or_default()), Offset(row.last.unwrap_or_default()));
     let attempt = row.attempt.unwrap_or(1);
+    let micros = |at: Option<DateTime<Utc>>| at.unwrap_or_default().timestamp_micros();
+    let times = ReceiveTimes { first_micros: micros(row.first_received), now_micros: micros(row.at) };
     match ranges.last_mut() {
-        Some(range) if (range.partition, range.last.next(), range.attempt) == (partition, first, attempt) => {
+        Some((range, earlier))
+            if (range.partition, range.last.next(), range.attempt, *earlier) == (partition, first, attempt, times) =>
+        {
             range.last = last
         }
-        _ => ranges.push(Claimed {
-            partition,
-            name: row.partition_name.unwrap_or_default(),
-            committed: Offset(first.0 - 1),
-            first,
-            last,
-            worker,
-            attempt,
-            is_leased: true,
-            is_suspect: row.kind == "alone",
-        }),
+        _ => ranges.push((
+            Claimed {
+                partition,
+                name: row.partition_name.unwrap_or_default(),
+                committed: Offset(first.0 - 1),
+                first,
+                last,
+                worker,
+                attempt,
+                is_leased: true,
+                is_suspect: row.kind == "alone",
+            },
+            times,
+        )),
     }
 }

@@ -137,6 +137,7 @@ async fn receive(
 ) -> ApiResult<Option<(Received, i32)>> {
     let from = (form.text("start") != Some("oldest")).then(|| instant(Utc::now() - RECENT));
     let mut call = Box::new(PopCall::new(PopRequest {
+        receive: None,
         scope: Scope::Queue(visitor.caller.queue(required(form, "name")?).to_owned()),
         group: TEST_GROUP.to_owned(),
         by: credential.sub().map(Into::into),

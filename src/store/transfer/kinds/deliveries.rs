@@ -1,4 +1,4 @@
-//! The record of a message that a group of an unordered queue has received and not finished.
+//! The records of unordered queues: messages that a group has received and not finished, and the keys of recent sends.
 
 use super::{KIND, Kind, OF_PARTITION, OF_QUEUE, Parent, TIME};
 
@@ -16,6 +16,7 @@ pub static DELIVERY: Kind = Kind {
         ("attempts", "t.receives", "int"),
         ("retries", "t.failures", "int"),
         ("expiredLeases", "t.expiries", "smallint"),
+        ("firstReceivedAt", "t.first_at", TIME),
         ("notBefore", "CASE WHEN t.lease_id IS NULL THEN nullif(t.due_at, 'epoch') END", TIME),
         (
             "delayedAt",
@@ -35,9 +36,28 @@ pub static DELIVERY: Kind = Kind {
     write: Some(
         ", replaced AS (DELETE FROM queen.deliveries WHERE ctid = ANY (ARRAY (SELECT (SELECT ctid FROM queen.deliveries \
            WHERE partition_id = r.partition_id AND group_id = r.group_id AND log_offset = r.\"offset\" LIMIT 1) FROM placed r))) \
-         INSERT INTO queen.deliveries (partition_id, group_id, log_offset, receives, failures, expiries, started_at, due_at) \
-         SELECT DISTINCT ON (1, 2, 3) partition_id, group_id, \"offset\", attempts, retries, \"expiredLeases\", \
+         INSERT INTO queen.deliveries (partition_id, group_id, log_offset, receives, failures, expiries, first_at, started_at, due_at) \
+         SELECT DISTINCT ON (1, 2, 3) partition_id, group_id, \"offset\", attempts, retries, \"expiredLeases\", \"firstReceivedAt\", \
            least(coalesce(\"delayedAt\", now()), coalesce(\"notBefore\", now())), coalesce(\"notBefore\", 'epoch') FROM placed RETURNING 1",
     ),
+    ..KIND
+};
+
+pub static SEND_KEY: Kind = Kind {
+    name: "sendKey",
+    table: "send_keys",
+    parent: Parent::Partition,
+    fields: &[
+        OF_QUEUE,
+        OF_PARTITION,
+        ("offset", "t.log_offset", "bigint"),
+        ("keyHash", "t.key_hash", "uuid"),
+        ("messageId", "t.message_id", "uuid"),
+        ("sentAt", "t.sent_at", TIME),
+    ],
+    keys: 3,
+    spread: 3,
+    columns: &[("queue_id", "r.queue_id")],
+    unique: "partition_id, log_offset",
     ..KIND
 };

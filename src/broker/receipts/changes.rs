@@ -1,0 +1,127 @@
+//! Deletes received messages and changes their visibility. A receipt names its row, so no actor is involved.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use futures_util::{StreamExt, stream};
+use indexmap::IndexMap;
+use tokio::sync::oneshot;
+
+use super::{QUEUES_MAX, ReceiptChange, ReceiptOutcome, Receipts, unanswered, worker_of};
+use crate::broker::ack::Release;
+use crate::broker::ack::outcome::Change;
+use crate::broker::catalog::queues::Queue;
+use crate::broker::concurrency::batcher::Batch;
+use crate::broker::error::BrokerResult;
+use crate::broker::statistics::totals::Count;
+use crate::broker::unordered::Unordered;
+use crate::ids::{GroupId, PartitionId};
+use crate::store::{StoreError, StoreResult};
+
+#[derive(Debug)]
+pub struct ChangeJob {
+    group: GroupId,
+    in_order: bool,
+    /// Whether a deletion can make another message available.
+    unblocks: bool,
+    changes: Vec<ReceiptChange>,
+    reply: oneshot::Sender<Result<Vec<ReceiptOutcome>, Arc<StoreError>>>,
+}
+
+impl Receipts {
+    pub(in crate::broker) async fn change(
+        &self,
+        queue: &Queue,
+        group: GroupId,
+        in_order: bool,
+        changes: Vec<ReceiptChange>,
+    ) -> BrokerResult<Vec<ReceiptOutcome>> {
+        let (reply, result) = oneshot::channel();
+        let unblocks = in_order || queue.options.max_concurrency > 0;
+        worker_of(&self.changers, queue.id).submit(ChangeJob { group, in_order, unblocks, changes, reply })?;
+        Ok(result.await.map_err(unanswered)??)
+    }
+}
+
+#[derive(Clone, Debug)]
+pub struct Changer {
+    pub(super) unordered: Unordered,
+}
+
+impl Batch for Changer {
+    type Job = ChangeJob;
+    type State = ();
+    const SPAN: &'static str = "flush of acks";
+    const OVERLOADED: &'static str = "too many acks in progress";
+
+    fn state(&self) {}
+
+    fn weight(job: &ChangeJob) -> usize {
+        size_of_val(job.changes.as_slice())
+    }
+
+    async fn run(&self, (): &mut (), jobs: Vec<ChangeJob>) -> Vec<ChangeJob> {
+        let mut by_group: IndexMap<_, Vec<ChangeJob>> = IndexMap::new();
+        for job in jobs {
+            by_group.entry((job.group, job.in_order)).or_default().push(job);
+        }
+        let flushes: Vec<_> =
+            by_group.into_iter().map(|((group, in_order), jobs)| self.flush(group, in_order, jobs)).collect();
+        stream::iter(flushes).buffer_unordered(QUEUES_MAX).count().await;
+        Vec::new()
+    }
+}
+
+impl Changer {
+    async fn flush(&self, group: GroupId, in_order: bool, jobs: Vec<ChangeJob>) {
+        let changes: Vec<ReceiptChange> = jobs.iter().flat_map(|job| &job.changes).copied().collect();
+        let mut outcomes = match self.write(group, in_order, &changes).await {
+            Ok(outcomes) => outcomes.into_iter(),
+            Err(error) => {
+                let error = Arc::new(error);
+                return jobs.into_iter().for_each(|job| drop(job.reply.send(Err(error.clone()))));
+            }
+        };
+        let Unordered { ack, activity, .. } = &self.unordered;
+        let mut announced: BTreeSet<PartitionId> = BTreeSet::new();
+        for job in jobs {
+            let own: Vec<ReceiptOutcome> = outcomes.by_ref().take(job.changes.len()).collect();
+            let mut deleted = 0;
+            for (change, _) in job.changes.iter().zip(&own).filter(|(_, outcome)| **outcome == ReceiptOutcome::Applied)
+            {
+                let partition = change.receipt.partition;
+                deleted += u64::from(change.visibility_seconds.is_none());
+                if (job.unblocks || change.visibility_seconds.is_some()) && announced.insert(partition) {
+                    ack.settled(partition, Change { group, holder: None, release: Some(Release::Redeliver) });
+                }
+            }
+            if deleted > 0 {
+                activity.count(Count::AckRequests, 1);
+                activity.count(Count::AckSuccess, deleted);
+                activity.acked(group, deleted, 0);
+                ack.count_completed(deleted);
+            }
+            let _ = job.reply.send(Ok(own));
+        }
+    }
+
+    async fn write(
+        &self,
+        group: GroupId,
+        in_order: bool,
+        changes: &[ReceiptChange],
+    ) -> StoreResult<Vec<ReceiptOutcome>> {
+        let store = &self.unordered.store;
+        let outcomes = match store.change_received(group, in_order, changes).await {
+            Err(error) if error.is_conflict() || error.is_lock_timeout() => {
+                store.change_received(group, in_order, changes).await?
+            }
+            outcomes => outcomes?,
+        };
+        if outcomes.contains(&ReceiptOutcome::Gone) {
+            // This may confirm an earlier deletion whose response was lost.
+            store.await_standby().await?;
+        }
+        Ok(outcomes)
+    }
+}

@@ -1,0 +1,131 @@
+//! Deletes received messages, changes their visibility, and counts a queue's messages by visibility.
+
+use chrono::DateTime;
+
+use super::DURING;
+use crate::ids::{GroupId, LeaseId, Offset, PartitionId, QueueId};
+use crate::store::catalog::queues::QueueRow;
+use crate::store::database::pool::Purpose;
+use crate::store::error::{During, StoreResult, Timed};
+use crate::store::messages::partition_pages::descending_page;
+use crate::store::timers::pending::pending_timers;
+use crate::store::{Store, newest};
+
+/// Identifies one receive of one message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Receipt {
+    pub partition: PartitionId,
+    pub offset: Offset,
+    pub lease: LeaseId,
+    /// The database's time of the receive, since the Unix epoch.
+    pub received_micros: i64,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub struct ReceiptChange {
+    pub receipt: Receipt,
+    /// For how long from now the message is hidden. `None` deletes it.
+    pub visibility_seconds: Option<u32>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::EnumString)]
+#[strum(serialize_all = "snake_case")]
+pub enum ReceiptOutcome {
+    Applied,
+    /// The message was already deleted, purged or redriven.
+    Gone,
+    /// The message still exists, but the receipt gives no right to it.
+    Expired,
+    /// The message would be hidden for more than 12 hours after the receive.
+    TooLong,
+}
+
+#[derive(Clone, Copy, Debug, Default, sqlx::FromRow)]
+pub struct MessageCounts {
+    pub visible: i64,
+    pub hidden: i64,
+    pub delayed: i64,
+}
+
+impl Store {
+    /// Durably applies the changes, and returns the outcome of each. With `in_order`, a receipt is valid only until
+    /// its message becomes visible.
+    pub async fn change_received(
+        &self,
+        group: GroupId,
+        in_order: bool,
+        changes: &[ReceiptChange],
+    ) -> StoreResult<Vec<ReceiptOutcome>> {
+        let receipts = || changes.iter().map(|change| change.receipt);
+        // A client can forge any time, and one outside PostgreSQL's range would fail the whole statement.
+        let time =
+            |receipt: Receipt| DateTime::from_timestamp_micros(receipt.received_micros.max(0)).unwrap_or_default();
+        let seconds = |change: &ReceiptChange| {
+            change.visibility_seconds.map(|seconds| i32::try_from(seconds).unwrap_or(i32::MAX))
+        };
+        let mut connection = self.pool.checkout_for(Purpose::Acks).await.during("ack flush")?;
+        let refused: Vec<(i32, String)> =
+            sqlx::query_as("SELECT * FROM queen.change_received($1, $2, $3, $4, $5, $6, $7)")
+                .bind(group.0)
+                .bind(in_order)
+                .bind(receipts().map(|receipt| receipt.partition.0).collect::<Vec<_>>())
+                .bind(receipts().map(|receipt| receipt.offset.0).collect::<Vec<_>>())
+                .bind(receipts().map(|receipt| receipt.lease.0).collect::<Vec<_>>())
+                .bind(receipts().map(time).collect::<Vec<_>>())
+                .bind(changes.iter().map(seconds).collect::<Vec<_>>())
+                .fetch_all(&mut connection)
+                .timed("ack flush")
+                .await?;
+        let mut outcomes = vec![ReceiptOutcome::Applied; changes.len()];
+        for (entry, text) in refused {
+            if let Some(outcome) = usize::try_from(entry - 1).ok().and_then(|nth| outcomes.get_mut(nth)) {
+                *outcome = text.parse().unwrap_or(ReceiptOutcome::Expired);
+            }
+        }
+        Ok(outcomes)
+    }
+
+    pub async fn has_more_partitions_than(&self, queue: QueueId, limit: i64) -> StoreResult<bool> {
+        let sql = concat!("SELECT count(*) > $2 FROM ", descending_page!("$1", "NULL::text", "$2 + 1", "$3"));
+        sqlx::query_scalar(sql)
+            .bind(queue.0)
+            .bind(limit)
+            .bind(self.has_old_versions())
+            .fetch_one(&self.pool)
+            .timed(DURING)
+            .await
+    }
+
+    /// Counts the group's unfinished messages. This reads all partitions, deliveries and timers of the queue.
+    pub async fn count_by_visibility(&self, queue: &QueueRow, group: GroupId) -> StoreResult<MessageCounts> {
+        let (name, options) = (queue.qualified_name(), &queue.options);
+        sqlx::query_as(concat!(
+            "SELECT (coalesce(s.visible, 0) + t.due)::bigint AS visible, coalesce(s.hidden, 0)::bigint AS hidden, \
+               (coalesce(s.delayed, 0) + t.total - t.due)::bigint AS delayed \
+             FROM (SELECT sum(undelayed - handed + coalesce(d.unfinished - d.leased, 0)) AS visible, sum(d.leased) AS hidden, \
+                 sum(greatest(p.last_offset - undelayed, 0)) AS delayed FROM ",
+            descending_page!("$3", "NULL::text", "ALL", "$7"),
+            "LEFT JOIN LATERAL (SELECT * FROM queen.log_consumers WHERE partition_id = p.id AND",
+            newest!("group_id", "$4"),
+            ") c ON true, \
+               queen.last_older_than(p.id, greatest(c.committed, p.log_start - 1), CASE WHEN $5 > 0 THEN p.last_offset END, \
+                 statement_timestamp(), $5) expired, \
+               greatest(c.handed_out, expired) handed, \
+               queen.last_undelayed(p.id, handed, p.last_offset, statement_timestamp(), $6) undelayed, \
+               queen.count_deliveries(p.id, $4, expired, c.handed_out, c.next_due) d) s, \
+             (SELECT count(*) AS total, count(*) FILTER (WHERE deliver_at <= statement_timestamp()) AS due FROM",
+            pending_timers!("queen.timers", "tenant = $1 AND queue = $2", ""),
+            "t) t"
+        ))
+        .bind(name.tenant.0)
+        .bind(name.name)
+        .bind(queue.id.0)
+        .bind(group.0)
+        .bind(if options.retention_enabled { options.retention_seconds } else { 0 })
+        .bind(options.delayed_processing)
+        .bind(self.has_old_versions())
+        .fetch_one(&self.pool)
+        .timed(DURING)
+        .await
+    }
+}
