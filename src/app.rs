@@ -146,6 +146,7 @@ impl App {
             db_connections_max: pools.main.limits().connections + pools.claims.limits().connections,
             body_bytes_max: config.http.body_bytes_max,
             state_limits: config.state,
+            sqs: config.sqs.clone(),
             connection_slots: ConnectionSlots::new(connections_max(&config)),
             bad_requests_max: config.http.bad_requests_max,
             access_rules,

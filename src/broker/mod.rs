@@ -18,8 +18,10 @@ pub mod inspect;
 pub mod kv;
 pub mod limits;
 pub mod messages;
+pub mod move_tasks;
 pub mod notify;
 pub mod pop;
+pub mod profiles;
 pub mod push;
 pub mod ready;
 pub mod receipts;
@@ -122,6 +124,7 @@ pub struct Broker {
     log_readers: LogReaders,
     history: MessageHistory,
     letter_jobs: LetterJobs,
+    move_task_created: Arc<tokio::sync::Notify>,
     console: Console,
     retention: Retention,
     maintenance: Maintenance,

@@ -337,6 +337,7 @@ impl Broker {
             log_readers,
             history,
             letter_jobs,
+            move_task_created: Arc::default(),
             console,
             retention,
             maintenance,
@@ -369,6 +370,7 @@ impl Broker {
             &self.letter_jobs,
             |jobs, stop| async move { jobs.run(&stop).await },
         );
+        self.run_pinned(supervisor, "move_tasks", self, |all, stop| async move { all.run_move_tasks(&stop).await });
         supervisor.run("history", &self.history, |history, stop| async move { history.run(&stop).await });
         supervisor.repeat("history_keepers", history::POLL_INTERVAL, &self.history, |all| async move {
             all.reload_tenants().await
@@ -478,6 +480,7 @@ impl Broker {
         while self.store.purge_events(ROWS_MAX).await? == ROWS_MAX as u64 {}
         while self.store.purge_letter_jobs(ROWS_MAX).await? == ROWS_MAX as u64 {}
         while self.store.purge_send_keys(ROWS_MAX).await? == ROWS_MAX as u64 {}
+        self.store.purge_move_tasks(ROWS_MAX).await?;
         self.store.purge_leases(ROWS_MAX).await?;
         self.store.purge_imports().await?;
         self.pop.discovery.trim_idle();

@@ -135,6 +135,10 @@ impl Broker {
         Broker { response_timeout, ..self }
     }
 
+    pub fn url(&self) -> &str {
+        &self.url
+    }
+
     pub async fn get(&self, path: &str) -> Result<Value, Failure> {
         self.call(Method::GET, path, None).await
     }

@@ -23,6 +23,7 @@ mod queries;
 mod queue;
 mod records;
 mod seek;
+mod sqs;
 mod tail;
 #[cfg(test)]
 mod tests;
@@ -44,7 +45,7 @@ const AFTER_HELP: &str = "\
 Run regent COMMAND --help for details, or regent --help-all for all broker settings.";
 
 /// The clap template for `regent --help`. It merges all options into one list, so that the help fits on a screen.
-const OVERVIEW: &str = "{about}\nUsage: {usage} (details: COMMAND --help; all broker settings: --help-all)\nCommands:\n{subcommands}\nOptions:\n{options}";
+const OVERVIEW: &str = "Usage: {usage} (details: COMMAND --help; all broker settings: --help-all)\nCommands:\n{subcommands}\nOptions:\n{options}";
 
 const CONSUME_HELP: &str = "\
 Without --exec, each message is printed and then acknowledged.
@@ -210,6 +211,9 @@ enum Task {
     Timers(timers::Timers),
     /// List or delete stream queries
     Queries(queries::Queries),
+    /// Get an access key for Amazon SQS clients
+    #[command(subcommand, after_help = "Examples:\n  regent sqs credentials --expires-in 90d")]
+    Sqs(sqs::Sqs),
     /// Move a tenant to another database while the tenant stays in use
     #[command(after_help = move_tenant::HELP)]
     Move(Box<move_tenant::Move>),
@@ -336,6 +340,7 @@ async fn execute(line: CommandLine) -> Result<(), Failure> {
         Task::Import(import) => import.run(broker()?, &mut out).await,
         Task::Kv(keys) => keys.run(&broker()?, &mut out).await,
         Task::Timers(timers) => timers.run(&broker()?, &mut out).await,
+        Task::Sqs(sqs) => sqs.run(&broker()?, &mut out).await,
         Task::Move(task) => task.run(&line.options, &mut out).await,
         Task::Queries(queries) => queries.run(&broker()?, &mut out).await,
         Task::Compact => compact::run(broker()?, &mut out).await,

@@ -12,6 +12,7 @@ use super::confirm::{Confirm, DryRun};
 use super::listings::show_groups;
 use super::names::{self, items, queue_path};
 use super::output::{CliResult, Failure, Out, Table, count, shell_word};
+use super::sqs::show_profile;
 use super::values::assignment;
 use crate::input::duration::{self, Unit};
 use crate::input::{size, text};
@@ -239,6 +240,7 @@ impl Queue {
                 }
             }
             out.line("")?;
+            show_profile(&queue["profile"], out)?;
             options::show(&queue, out)
         })
     }

@@ -21,6 +21,7 @@ mod retention;
 mod secret;
 mod security;
 mod spool;
+mod sqs;
 mod state;
 mod statistics;
 mod streams;
@@ -54,6 +55,7 @@ pub use retention::RetentionConfig;
 pub use secret::{EncryptionKey, Secret};
 pub use security::SecurityConfig;
 pub use spool::SpoolConfig;
+pub use sqs::SqsConfig;
 pub use state::{KeysConfig, QuotasConfig, StateConfig, TimersConfig};
 pub use statistics::StatisticsConfig;
 pub use streams::StreamsConfig;
@@ -136,6 +138,8 @@ pub struct Config {
     pub authentication: AuthenticationConfig,
     #[command(flatten)]
     pub security: SecurityConfig,
+    #[command(flatten)]
+    pub sqs: SqsConfig,
     #[command(flatten)]
     pub statistics: StatisticsConfig,
     #[command(flatten)]
@@ -252,6 +256,7 @@ impl Config {
         self.streams.validate()?;
         self.limits.validate(self.http.body_bytes_max)?;
         self.authentication.validate()?;
+        self.sqs.validate()?;
         self.limits.validate_tenants(self.authentication.tenancy_header)?;
         self.retention.validate()?;
         self.statistics.validate()?;

@@ -8,6 +8,8 @@ use crate::broker::limits::Charge;
 pub enum Access {
     /// Requires no token.
     Public,
+    /// Allows each of the four roles.
+    AnyRole,
     /// Allows the roles `read-only`, `read-write` and `admin`.
     ReadOnly,
     /// Allows the roles `write-only`, `read-write` and `admin`.

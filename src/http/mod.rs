@@ -18,6 +18,7 @@
 //! | `kv`, `timers` | Handlers for keys, locks and timers |
 //! | `streams` | Handlers for stream queries |
 //! | `transaction` | The handler for transactions |
+//! | `sqs` | The Amazon SQS protocol |
 //! | `inspect` | Handlers for read-only queries |
 //! | `admin` | Handlers for administrative changes |
 //! | `server` | Handlers for the health, metrics and status of brokers |
@@ -51,6 +52,7 @@ mod router;
 pub mod routes;
 pub mod schema;
 pub mod server;
+mod sqs;
 pub mod state;
 pub mod streams;
 pub mod table;

@@ -38,14 +38,14 @@ pub fn build(state: AppState, clients: &Arc<Clients>, over_loopback: bool) -> Ro
     } else {
         router
     };
-    let router = router.layer(entry);
+    let router = router.layer(entry.clone());
     let router = match cors {
         Some(cors) => router.layer(cors),
         None => router,
     };
     // The tracing layer is added only when enabled, so that it costs nothing otherwise.
     let router = if spans::is_on() { router.layer(from_fn(trace)) } else { router };
-    Routes::routed(router.with_state(state))
+    Routes::routed(router.with_state(state.clone()), entry, state)
 }
 
 fn handlers(state: &AppState) -> Router<AppState> {

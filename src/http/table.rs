@@ -13,7 +13,7 @@ use crate::http::inspect::{
 use crate::http::routes::{ResponseSpec, Route, route};
 use crate::http::schema::{ANY, Schema};
 use crate::http::server::{brokers, doctor, health, identity, metrics, postgres, resource_use, system};
-use crate::http::{ack, console, kv, lease, openapi, pop, push, streams, timers, transaction};
+use crate::http::{ack, console, kv, lease, openapi, pop, push, sqs, streams, timers, transaction};
 
 const ROUTES: &[&[Route]] = &[
     push::ROUTES,
@@ -25,6 +25,7 @@ const ROUTES: &[&[Route]] = &[
     timers::ROUTES,
     streams::ROUTES,
     lease::ROUTES,
+    sqs::ROUTES,
     queues::ROUTES,
     groups::ROUTES,
     dead_letters::ROUTES,

@@ -150,6 +150,7 @@ class Tour:
             self.call("POST", path)
         for path in ("system/maintenance", "system/maintenance/pop"):
             self.call("POST", path, {"enabled": False})
+        self.call("POST", "sqs/credentials", {"expiresInSeconds": 60})
         self.call("POST", "system/kv-timers", {"kv": True})
         self.call("DELETE", f"system/kv-timers/quotas/{TENANT}")
         self.call("PUT", f"system/kv-timers/quotas/{TENANT}", {"maxRows": 10})

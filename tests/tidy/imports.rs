@@ -17,13 +17,13 @@ const ORDERS: [(&str, &str); 3] = [
     ),
     (
         "src/broker",
-        "error concurrency messages catalog limits ready statistics ack unordered notify spool push staged pop kv timers streams
-         transaction retention clock transfer admin inspect console acks admission configure cycles erasure expiry gauges start",
+        "error concurrency messages catalog limits ready statistics ack unordered notify spool push staged receipts pop kv timers streams
+         transaction retention clock transfer admin inspect console acks admission configure cycles erasure expiry gauges sending receiving profiles move_tasks start",
     ),
     (
         "src/http",
         "json fields schema error paths access authentication state routes request push ack lease pop kv timers streams transaction
-         inspect admin server console openapi table middleware throttle router connection",
+         sqs inspect admin server console openapi table middleware throttle router connection",
     ),
 ];
 

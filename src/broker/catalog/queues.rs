@@ -199,6 +199,7 @@ impl QueueDirectory {
             paused_at: None,
             paused_groups: Vec::new(),
             was_unordered: false,
+            profile: Default::default(),
             history_seconds: None,
         });
         self.rows.insert(self.rows.begin_read(queue.qualified_name().to_owned()), queue.clone());

@@ -16,6 +16,7 @@ use crate::broker::streams::cycle::KEY_OVERHEAD_BYTES;
 use crate::broker::timers::repeat::Repeat;
 use crate::broker::timers::unpack;
 use crate::ids::{NAME_BYTES_MAX, TIMER_GROUP};
+use crate::store::catalog::profile::QueueProfile;
 use crate::store::transfer::kinds::{DEAD_LETTER, KEY, Kind, QUEUE, STREAM_STATE, TIMER};
 
 /// The maximum length of an imported transaction id. It is higher than for pushes, because a repeating timer appends a
@@ -24,6 +25,8 @@ pub(super) const TRANSACTION_ID_BYTES_MAX: usize = 2 * NAME_BYTES_MAX;
 /// The default consumer group of a stream query is its name with a prefix.
 const GROUP_BYTES_MAX: usize = "streams.".len() + NAME_BYTES_MAX;
 const TIMER_KEY_BYTES_MAX: usize = 512;
+/// More than the largest policies and tags that requests can store with a queue.
+const PROFILE_BYTES_MAX: usize = 256 << 10;
 
 /// The fields that are checked. A field has the same meaning in all types of record that have it.
 #[derive(Default, Deserialize)]
@@ -144,6 +147,7 @@ fn queue_options(line: &str) -> Result<(), String> {
     let mut record: Map<String, Value> = serde_json::from_str(line).map_err(|error| error.to_string())?;
     // With this field, the parser would ignore the fields that are stored.
     record.remove("options");
+    record.remove("profile").filter(|profile| !profile.is_null()).map_or(Ok(()), queue_profile)?;
     let options = ConfigureRequest::parse(record.clone()).and_then(|request| request.apply(None));
     let options = options.map_err(|error| error.to_string())?;
     // The parser corrects these options instead of rejecting them, but the import stores the file's values.
@@ -155,6 +159,19 @@ fn queue_options(line: &str) -> Result<(), String> {
         }
     }
     Ok(())
+}
+
+fn queue_profile(json: Value) -> Result<(), String> {
+    require(
+        json.is_object() && json.to_string().len() <= PROFILE_BYTES_MAX,
+        "profile must be an object of at most 256 KiB",
+    )?;
+    let profile: QueueProfile = serde_json::from_value(json).map_err(|error| format!("profile: {error}"))?;
+    let is_valid = |target: &String| target.len() <= NAME_BYTES_MAX && profile.receives_max > 0;
+    require(
+        profile.dead_letter_queue.as_ref().is_none_or(is_valid),
+        "profile has an invalid deadLetterQueue or receivesMax",
+    )
 }
 
 /// Checks stored headers. Unlike those of a push, they can include the headers that a broker adds in a replay.

@@ -19,11 +19,12 @@ mod verifier;
 
 use std::collections::HashMap;
 use std::fmt;
+use std::ops::Range;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use axum::extract::Request;
-use axum::http::{HeaderValue, Method, header};
+use axum::http::{HeaderMap, HeaderValue, Method, header};
 
 use crate::broker::Broker;
 use crate::broker::concurrency::detached::Detached;
@@ -39,6 +40,10 @@ use refusal::Refusal;
 use tenants::Tenants;
 use token::{Binding, Roles, Token};
 use verifier::Verifier;
+
+/// The range of the random delay for a request that exceeds a tenant's limit. Without a delay, immediate retries would
+/// overload the broker. The randomness keeps clients from retrying in step.
+pub(super) const LIMITED_WAITS: Range<Duration> = Duration::from_millis(100)..Duration::from_millis(500);
 
 /// Path prefixes of static assets and sign-in pages, which are public although they are not in the route table.
 const PUBLIC_PREFIXES: [&str; 3] = ["/assets/", "/favicon", "/auth/"];
@@ -92,6 +97,7 @@ pub struct Guard {
     /// The access rules of all routes, by path template.
     rules: HashMap<&'static str, Vec<AccessRule>>,
     payload_readers: PayloadReaders,
+    clock_skew: f64,
     /// The broker, which knows each tenant's rate limits. Empty until the database has been reached.
     broker: Arc<OnceLock<Broker>>,
 }
@@ -136,6 +142,7 @@ impl Guard {
             skip_paths,
             rules: by_path,
             payload_readers: config.console_payloads,
+            clock_skew: config.jwt_clock_skew as f64,
             broker,
         }))
     }
@@ -188,6 +195,19 @@ impl Guard {
             Err(_) if charge == Charge::Finishing => Err(AdmissionError::Slowed),
             counted => counted.map_err(AdmissionError::Limited),
         }
+    }
+
+    /// The tenant of an SQS request. `key` is its verified access key, or `None` if authentication is off. A key is
+    /// always bound to one tenant, which a tenant header must not contradict.
+    pub fn tenant_of_key(&self, headers: &HeaderMap, key: Option<&Token>) -> Result<TenantId, Refusal> {
+        let source = if key.is_some() { Tenants::ByToken } else { self.tenants };
+        let tenant = source.resolve(headers, key, Scope::Tenant)?;
+        if self.tenants == Tenants::One && tenant != TenantId::DEFAULT { Err(Refusal::Forbidden) } else { Ok(tenant) }
+    }
+
+    /// The token's `exp` claim in Unix seconds, or `i64::MAX` if it has none.
+    pub fn expiry_of(&self, token: &Token) -> i64 {
+        (token.validity.1 - self.clock_skew) as i64
     }
 
     /// Whether a claim in the token determines the tenant.

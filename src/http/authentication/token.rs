@@ -53,6 +53,7 @@ impl Roles {
         let Roles { admin, read_write, read_only, write_only } = self;
         match access {
             Access::Public => true,
+            Access::AnyRole => read_only || write_only || read_write || admin,
             Access::ReadOnly => read_only || read_write || admin,
             Access::WriteOnly => write_only || read_write || admin,
             Access::ReadWrite => read_write || admin,

@@ -31,6 +31,7 @@ pub mod overview;
 mod page;
 mod payload;
 mod problems;
+mod profile;
 pub mod queue;
 pub mod queues;
 mod rights;

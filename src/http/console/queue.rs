@@ -14,7 +14,7 @@ use super::text::{
     State as Health, bytes, count, counted, duration, known, link, moment, rate, search_box, seconds_since, unknown,
 };
 use super::trends::Trend;
-use super::{erasure, options, overview, switches};
+use super::{erasure, options, overview, profile, switches};
 use crate::broker::QueueSwitch;
 use crate::broker::catalog::queues::Queue;
 use crate::broker::console::GroupPosition;
@@ -108,6 +108,7 @@ pub async fn queue_page(state: &AppState, visitor: &Visitor, name: &str, query: 
                 (places)
             }
             section {
+                (profile::list(&queue))
                 (options::list(&queue, visitor))
                 (switches::list(&queue, all.as_ref().map(|_| groups.len()), visitor))
                 (erasure::of_queue(visitor, name))

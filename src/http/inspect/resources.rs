@@ -152,6 +152,9 @@ models! {
         /// Present if the history of messages is recorded.
         #[serde(skip_serializing_if = "Option::is_none")]
         history_seconds: Option<i32>,
+        /// Present for an SQS queue: its kind, its tags, and the attributes that were set.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        profile: Option<Value>,
         /// Present if the queue is paused.
         #[serde(skip_serializing_if = "Option::is_none")]
         paused_at: Option<Time>,
@@ -309,6 +312,7 @@ pub async fn queue(state: AppState, caller: Caller, Path(name): Path<String>) ->
         retained_bytes,
         segments: Segments { segments, messages: totals.total },
         history_seconds: queue.history_seconds,
+        profile: queue.profile.to_json(),
         paused_at: queue.paused_at.map(Time::millis),
     }))
 }

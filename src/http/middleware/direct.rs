@@ -2,7 +2,7 @@
 //!
 //! The router clones and boxes a service for each of its layers, on every request. Bypassing requests still pass the
 //! checks in [`Entry`], so their responses do not differ. The bypass is off when CORS, tracing or client throttling is
-//! enabled, because those are layers of the router.
+//! enabled, because those are layers of the router. SQS requests always bypass it, and pass only the origin check.
 
 use std::convert::Infallible;
 use std::sync::{Arc, LazyLock};
@@ -21,7 +21,7 @@ use super::fenced::Fenced;
 use crate::http::paths::{direct_path, is_direct};
 use crate::http::routes::Route;
 use crate::http::state::AppState;
-use crate::http::table;
+use crate::http::{sqs, table};
 use crate::pinning::Scoped;
 
 static ROUTES: LazyLock<Vec<&'static Route>> =
@@ -31,30 +31,38 @@ static ROUTES: LazyLock<Vec<&'static Route>> =
 #[derive(Clone)]
 pub struct Routes {
     router: Router,
-    /// Lets push, pop and ack bypass the router. `None` if the router has a CORS, tracing or throttling layer.
-    direct: Option<Arc<(Entry, AppState)>>,
+    bypass: Arc<(Entry, AppState)>,
+    /// Whether push, pop and ack bypass the router. False if it has a CORS, tracing or throttling layer.
+    is_direct: bool,
 }
 
 impl Routes {
-    /// Creates a dispatcher that sends every request through `router`.
-    pub fn routed(router: Router) -> Routes {
-        Routes { router, direct: None }
+    /// Creates a dispatcher that sends every request of the native API through `router`.
+    pub fn routed(router: Router, entry: Entry, state: AppState) -> Routes {
+        Routes { is_direct: false, ..Routes::direct(router, entry, state) }
     }
 
     /// Creates a dispatcher in which push, pop and ack bypass `router`. They pass only the checks in `entry`, so the
     /// router must have no other middleware.
     pub fn direct(router: Router, entry: Entry, state: AppState) -> Routes {
-        Routes { router, direct: Some(Arc::new((entry, state))) }
+        Routes { router, bypass: Arc::new((entry, state)), is_direct: true }
     }
 
     pub fn serve(&self, request: Request) -> impl Future<Output = Result<Response, Infallible>> + Send + use<> {
         let route = direct_path(&request).and_then(|path| ROUTES.iter().find(|route| route.path == path));
-        match (self.direct.as_deref(), route) {
-            (Some((entry, state)), Some(route)) => {
-                Either::Left(entry.enter(&mut Direct(route, state.clone()), request))
-            }
-            _ => Either::Right(Box::pin(self.router.clone().call(request))),
+        let (entry, state) = &*self.bypass;
+        match route {
+            Some(route) if self.is_direct => Either::Left(entry.enter(&mut Direct(route, state.clone()), request)),
+            _ if sqs::is_request(&request) => Either::Right(serve_sqs(entry, state, request)),
+            _ => Either::Right(self.router.clone().call(request).boxed()),
         }
+    }
+}
+
+fn serve_sqs(entry: &Entry, state: &AppState, request: Request) -> BoxFuture<'static, Result<Response, Infallible>> {
+    match entry.origins.refuse(&request) {
+        Some(refusal) => std::future::ready(Ok(refusal)).boxed(),
+        None => sqs::respond(state.clone(), request).map(Ok).boxed(),
     }
 }
 

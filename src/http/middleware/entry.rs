@@ -6,11 +6,9 @@
 
 use std::convert::Infallible;
 use std::future::Future;
-use std::ops::Range;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
-use std::time::Duration;
 
 use axum::extract::Request;
 use axum::http::{HeaderValue, header};
@@ -19,17 +17,13 @@ use pin_project_lite::pin_project;
 use tower::{Layer, Service, ServiceExt};
 
 use crate::http::authentication::refusal::Refusal;
-use crate::http::authentication::{AdmissionError, Guard};
+use crate::http::authentication::{AdmissionError, Guard, LIMITED_WAITS};
 use crate::http::console::sign_in;
 use crate::http::error::ApiError;
 use crate::http::middleware::metered::Metered;
 use crate::http::middleware::origin::Origins;
 use crate::http::request::drain::drain_body;
 use crate::http::request::extract;
-
-/// The range of the random delay for a request that exceeds a tenant's limit. Without a delay, immediate retries would
-/// overload the broker. The randomness keeps clients from retrying in step.
-const LIMITED_WAITS: Range<Duration> = Duration::from_millis(100)..Duration::from_millis(500);
 
 #[derive(Clone, Debug)]
 pub struct Entry {

@@ -127,7 +127,8 @@ fn form(text: &[u8]) -> Fields {
     fields
 }
 
-fn recorded_fields(fields: Fields) -> Fields {
+/// Reduces the fields of a request or response to what an audit entry may hold.
+pub fn recorded_fields(fields: Fields) -> Fields {
     let mut fields: Vec<_> = fields.into_iter().filter(|(name, _)| !PAYLOAD_FIELDS.contains(&name.as_str())).collect();
     fields.sort_by_key(|(name, _)| {
         IDENTIFYING_FIELDS.iter().position(|naming| naming == name).unwrap_or(IDENTIFYING_FIELDS.len())

@@ -17,7 +17,7 @@ use crate::broker::admin::maintenance::Mode;
 use crate::broker::concurrency::memory::{Held, Memory, Purpose};
 use crate::broker::error::BrokerError;
 use crate::broker::spool::Spool;
-use crate::config::StateConfig;
+use crate::config::{SqsConfig, StateConfig};
 use crate::http::access::AccessRule;
 use crate::http::authentication::Guard;
 use crate::shutdown::Shutdown;
@@ -44,6 +44,7 @@ pub struct Shared {
     pub body_bytes_max: usize,
     /// The size limits for key-value and timer operations.
     pub state_limits: StateConfig,
+    pub sqs: SqsConfig,
     /// Host names that are accepted in the `Host` header, and whose web pages may call the broker.
     pub allowed_hosts: Arc<[String]>,
     /// The origins of web pages that may read responses.

@@ -2,6 +2,8 @@
 
 pub mod audit;
 pub mod letter_jobs;
+pub mod move_tasks;
+pub mod profiles;
 pub mod queues;
 pub mod seek_preview;
 pub mod seeks;

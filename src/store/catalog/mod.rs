@@ -6,6 +6,7 @@ pub mod labels;
 pub(in crate::store) mod new_rows;
 pub mod owners;
 pub mod positions;
+pub mod profile;
 pub mod queues;
 pub mod registrations;
 pub mod subscriptions;

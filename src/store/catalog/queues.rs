@@ -1,12 +1,14 @@
 //! Finds, creates and configures queues.
 
 use chrono::{DateTime, Utc};
+use serde_json::Value;
 use sqlx::Row;
 use uuid::Uuid;
 
+use super::profile::StoredProfile;
 use crate::ids::{QueueId, QueueName, TenantId};
-use crate::store::Store;
 use crate::store::error::{During, StoreResult, Timed};
+use crate::store::{Connection, Store};
 
 /// The factor by which the retry delay grows after each failure (queue option `retryBackoff`). It is at least 1.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -146,6 +148,8 @@ pub struct QueueRow {
     pub paused_groups: Vec<String>,
     /// Whether the queue has ever been unordered, so that its cursors may need `queen.restore_order`.
     pub was_unordered: bool,
+    #[sqlx(try_from = "Option<Value>")]
+    pub profile: StoredProfile,
 }
 
 impl QueueRow {
@@ -181,7 +185,7 @@ macro_rules! select_queues {
             "dlq_after_max_retries, delayed_processing, window_buffer, min_pop_wait_time, retention_enabled, ",
             "retention_seconds, completed_retention_seconds, max_wait_time_seconds, encryption_enabled, ",
             "dedup_window_seconds, retention_sink_hold, retention_sink_hold_max_seconds, priority, ttl, max_size, ",
-            "ordered, was_unordered, max_concurrency, max_messages_per_second, paused_groups, ",
+            "ordered, was_unordered, max_concurrency, max_messages_per_second, paused_groups, profile, ",
             "dead_letter_retention_seconds, group_expiry_seconds, max_stored_bytes, ",
             "retry_backoff, retry_delay_max, max_deliveries, created_at, paused_at, history_seconds FROM ",
             $from
@@ -242,13 +246,7 @@ impl Store {
     ) -> StoreResult<Result<QueueRow, E>> {
         loop {
             let mut tx = self.pool.begin().timed("configure").await?;
-            let present: Option<QueueRow> =
-                sqlx::query_as(select_queues!("queen.queues WHERE tenant = $1 AND name = $2 FOR NO KEY UPDATE"))
-                    .bind(queue.tenant.0)
-                    .bind(queue.name)
-                    .fetch_optional(&mut *tx)
-                    .timed("configure")
-                    .await?;
+            let present = lock_queue(&mut tx, queue).await?;
             let is_there = present.is_some();
             let unordered = present.as_ref().filter(|row| !row.options.ordered).map(|row| row.id);
             let o = match change(present.map(|row| row.options)) {
@@ -297,7 +295,7 @@ impl Store {
                    ordered = $28, was_unordered = queues.was_unordered OR NOT $28, max_concurrency = $29, max_messages_per_second = $30, \
                    dead_letter_retention_seconds = $31, group_expiry_seconds = $32, max_stored_bytes = $33, \
                    max_deliveries = excluded.max_deliveries, labelled_by = excluded.labelled_by WHERE $23 \
-                 RETURNING id, created_at, history_seconds, paused_at, paused_groups, was_unordered",
+                 RETURNING id, created_at, history_seconds, paused_at, paused_groups, was_unordered, profile",
             )
             .bind(queue.name)
             .bind(&o.namespace)
@@ -343,6 +341,7 @@ impl Store {
                 tenant: queue.tenant,
                 name: queue.name.to_owned(),
                 options: o,
+                profile: row.try_get::<Option<Value>, _>("profile").during("configure")?.into(),
                 paused_groups: row.try_get("paused_groups").during("configure")?,
                 was_unordered: row.try_get("was_unordered").during("configure")?,
                 history_seconds: row.try_get("history_seconds").during("configure")?,
@@ -351,6 +350,12 @@ impl Store {
             }));
         }
     }
+}
+
+/// Reads a queue and locks it against other changes, but not against pushes and pops.
+pub(in crate::store) async fn lock_queue(tx: &mut Connection, queue: QueueName<&str>) -> StoreResult<Option<QueueRow>> {
+    let sql = select_queues!("queen.queues WHERE tenant = $1 AND name = $2 FOR NO KEY UPDATE");
+    sqlx::query_as(sql).bind(queue.tenant.0).bind(queue.name).fetch_optional(tx).timed("configure").await
 }
 
 /// Splits the names into two parallel arrays for `unnest`.

@@ -102,6 +102,8 @@ pub const STORED_TIMES: &[StoredTime] = &[
     StoredTime::internal("letter_jobs", "due_at - interval '15 seconds'", "due_at = now() + interval '15 seconds'")
         .only_if(tenant_works!())
         .reported("dead-letter jobs"),
+    StoredTime::internal("move_tasks", "due_at - interval '15 seconds'", "due_at = now() + interval '15 seconds'")
+        .only_if(tenant_works!()),
     StoredTime::internal(
         "loop_leases",
         "held_until - interval '10 minutes'",

@@ -29,6 +29,7 @@ const TABLES: &[&str] = delete_some!(
     "kv",
     "dead_letters",
     "letter_jobs",
+    "move_tasks",
     "queue_subscriptions",
     "label_subscriptions",
     "tenant_limits",

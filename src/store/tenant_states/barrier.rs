@@ -39,7 +39,7 @@ pub struct CellFacts {
     pub brokers_without_imports: Vec<String>,
     /// Whether the tenant has any queues, keys, timers, stream queries or unprocessed SQL pushes in this cell.
     pub has_data: bool,
-    /// Whether a bulk replay or deletion of the tenant's dead letters is still running.
+    /// Whether a bulk replay or deletion of the tenant's dead letters, or a move task, is still running.
     pub has_letter_job: bool,
     /// Whether one of the tenant's queues or partitions is still being erased.
     pub has_erasure: bool,
@@ -59,7 +59,7 @@ const OPEN_WRITERS: &str = "WITH locks AS MATERIALIZED ( \
        SELECT virtualtransaction, pid, relation, mode, objid, locktype = 'advisory' AND classid = 1380404558 AND objsubid = 2 AS is_mark, \
          relation = ANY ('{queen.dead_letters, queen.letter_jobs, queen.kv, queen.timers, queen.stream_queries, queen.stream_shards, \
            queen.queue_subscriptions, queen.label_subscriptions, queen.tenant_limits, queen.kv_quota, \
-           queen.traces}'::regclass[]::oid[]) AS is_direct \
+           queen.traces, queen.move_tasks}'::regclass[]::oid[]) AS is_direct \
        FROM pg_locks WHERE database = (SELECT oid FROM pg_database WHERE datname = current_database())) \
      SELECT transaction, pid, is_application FROM (SELECT virtualtransaction AS transaction, min(pid) AS pid, \
          bool_or(is_mark AND objid = (hashtext($1::uuid::text) & 2147483647)::oid) AS is_application, bool_or(is_mark) AS is_marked, \
@@ -84,7 +84,8 @@ const CELL_FACTS: &str = concat!(
        EXISTS (SELECT FROM queen.queues WHERE tenant = $1) OR EXISTS (SELECT FROM queen.kv WHERE tenant = $1) \
          OR EXISTS (SELECT FROM queen.timers WHERE tenant = $1) OR EXISTS (SELECT FROM queen.stream_queries WHERE tenant = $1) OR ",
     has_staged_rows!(),
-    " AS has_data, EXISTS (SELECT FROM queen.letter_jobs WHERE tenant = $1 AND ended_at IS NULL) AS has_letter_job, \
+    " AS has_data, EXISTS (SELECT FROM queen.letter_jobs WHERE tenant = $1 AND ended_at IS NULL) \
+         OR EXISTS (SELECT FROM queen.move_tasks WHERE tenant = $1 AND due_at IS NOT NULL) AS has_letter_job, \
      EXISTS (SELECT FROM queen.erasures WHERE phase IN ('sources', 'log', 'message') AND (tenant = $1) IS TRUE) AS has_erasure, \
        current_setting('synchronous_standby_names') = '' AND EXISTS (SELECT FROM pg_stat_replication) AS has_only_asynchronous_standbys"
 );

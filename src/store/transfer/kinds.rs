@@ -155,6 +155,7 @@ pub static QUEUE: Kind = Kind {
         ("maxConcurrency", "(t.max_concurrency)", "int"),
         ("maxMessagesPerSecond", "(t.max_messages_per_second)", "int"),
         ("pausedGroups", "(t.paused_groups)", "text[]"),
+        ("profile", "t.profile", "jsonb"),
         ("deadLetterRetentionSeconds", "(t.dead_letter_retention_seconds)", "int"),
         ("groupExpirySeconds", "(t.group_expiry_seconds)", "int"),
         ("maxStoredBytes", "(t.max_stored_bytes)", "bigint"),

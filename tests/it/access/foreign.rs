@@ -119,7 +119,7 @@ impl Things {
     /// An answer without what the request named, and without what is another in each answer.
     pub fn blank(&self, request: &str, answer: &str) -> String {
         static CHANGING: LazyLock<Regex> = LazyLock::new(|| {
-            Regex::new(r#"[0-9a-f]{8}-[0-9a-f-]{27}|[0-9]{4}-[0-9-]{5}T[0-9:.]+|"(version|token|expect)":[0-9]+"#)
+            Regex::new(r#"[0-9a-f]{8}-[0-9a-f-]{27}|[0-9]{4}-[0-9-]{5}T[0-9:.]+|"(version|token|expect)":[0-9]+|"(accessKeyId|secretAccessKey)":"[\w-]+"#)
                 .unwrap()
         });
         let named = self.0.iter().filter(|(word, _)| request.contains(word));

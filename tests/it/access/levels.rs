@@ -12,6 +12,7 @@ const ROLES: [&str; 5] = ["admin", "read-write", "read-only", "write-only", "str
 fn lets_in(level: &str) -> &'static [&'static str] {
     match level {
         "public" => &ROLES,
+        "any-role" => &["admin", "read-write", "read-only", "write-only"],
         "read-only" => &["admin", "read-write", "read-only"],
         "write-only" => &["admin", "read-write", "write-only"],
         "read-write" => &["admin", "read-write"],

@@ -75,6 +75,7 @@ async fn guarded(set: impl FnOnce(&mut AuthenticationConfig)) -> TestBroker {
 
 /// Tenants that call the broker themselves, each with tokens of its own.
 fn bind_tenants(config: &mut Config) {
+    config.sqs.sqs_secret = Some("a secret for SQS keys, of sufficient length".into());
     config.authentication.jwt_enabled = true;
     config.authentication.jwt_secret = Some(SECRET.into());
     config.authentication.tenancy_header = true;

@@ -13,6 +13,7 @@ use crate::harness::TestBroker;
 /// Ours beside the protocol's.
 const OWN: &[(&str, &str)] = &[
     ("GET", "/api/v1/audit"),
+    ("POST", "/api/v1/sqs/credentials"),
     ("GET", "/api/v1/system/audit"),
     ("GET", "/api/v1/limits"),
     ("GET", "/api/v1/system/limits"),

@@ -4,13 +4,13 @@ use crate::harness::Database;
 
 /// The tables that exports carry, each with its number of columns.
 const CARRIED: &str = "consumer_groups:13 dead_letters:17 group_replays:7 kv:9 kv_quota:6 label_subscriptions:8 log_consumers:18 \
-    log_partitions:9 log_segments:7 log_txns:5 queue_subscriptions:7 queues:40 deliveries:11 send_keys:6 staged_messages:9 \
+    log_partitions:9 log_segments:7 log_txns:5 queue_subscriptions:7 queues:41 deliveries:11 send_keys:6 staged_messages:9 \
     staged_timers:13 stream_queries:9 stream_shards:9 stream_state:9 tenant_limits:6 timers:23";
 /// The tables that exports leave out, because they are derived, hold history, or belong to the database.
 const LEFT_OUT: &str = "group_uses queue_intake queue_usage \
     audit_trail broker_minutes broker_words brokers clock clock_marks consumer_reports deleted_names deleted_queues empty_partitions \
     group_allowances group_minutes import_parts import_staged imports key_locks lag_minutes leases letter_jobs lifetime log_age_lists \
-    log_ages loop_leases message_events meta migrations queue_minutes removals retention_history \
+    log_ages loop_leases message_events meta migrations move_tasks queue_minutes removals retention_history \
     retention_queues retention_rechecks settled_partitions spool_marks spool_positions spools staged_acks \
     staged_letters stats stream_removals suspect_leases system_state tenant_arrivals tenant_roles tenant_states timer_counts trace_names \
     erasures trace_totals traces turns";
