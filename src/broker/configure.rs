@@ -7,6 +7,29 @@ use super::Broker;
 use crate::broker::catalog::options::ConfigureRequest;
 use crate::broker::error::{BrokerError, BrokerResult};
 use crate::ids::{QueueName, TenantId};
+use crate::store::catalog::queues::{QueueOptions, QueueRow};
+
+/// Applies a request to the locked queue. An SQS queue keeps the options that hold its attributes, unless they are named.
+pub(super) fn new_options(request: &ConfigureRequest, present: Option<QueueRow>) -> BrokerResult<QueueOptions> {
+    let options = request.apply(present.as_ref().map(|queue| queue.options.clone()));
+    let mut options = options.map_err(|error| BrokerError::Invalid(error.to_string()))?;
+    let Some(before) = present.filter(|queue| queue.profile.0.is_some()).map(|queue| queue.options) else {
+        return Ok(options);
+    };
+    if options.ordered {
+        return Err(BrokerError::Conflict("ordered cannot be set to true on an SQS queue".to_owned()));
+    }
+    if !request.names("retentionEnabled") {
+        options.retention_enabled = before.retention_enabled;
+    }
+    if !request.names("retentionSeconds") {
+        options.retention_seconds = before.retention_seconds;
+    }
+    if !request.names("delayedProcessing") {
+        options.delayed_processing = before.delayed_processing;
+    }
+    Ok(options)
+}
 
 impl Broker {
     pub(super) async fn check_options(&self, tenant: TenantId, request: &ConfigureRequest) -> BrokerResult<()> {

@@ -280,9 +280,9 @@ impl Broker {
                 None => None,
             };
             let known = broker.queues.last_id(name);
-            // `apply` can still fail on the stored options, because parsing validated the request only against the
+            // This can still fail on the stored options, because parsing validated the request only against the
             // defaults.
-            let change = |present| request.apply(present).map_err(|error| BrokerError::Invalid(error.to_string()));
+            let change = |present| configure::new_options(&request, present);
             let in_flight = "ordered cannot be set to true while messages are in flight or waiting for a retry";
             let configured = broker.queues.configure(name, change, BrokerError::Conflict(in_flight.to_owned())).await;
             match &configured {

@@ -5,6 +5,7 @@ use std::time::Duration;
 use indexmap::IndexMap;
 
 use super::Broker;
+use crate::broker::admin::maintenance::Mode;
 use crate::broker::catalog::queues::Queue;
 use crate::broker::error::{BrokerError, BrokerResult};
 use crate::broker::pop::call::PopCall;
@@ -13,7 +14,7 @@ use crate::broker::pop::{PopDelivery, PopRequest};
 use crate::broker::receipts::{
     Forwarding, Leased, MessageCounts, ReceiptChange, ReceiptOutcome, ReceiveRules, Received,
 };
-use crate::ids::{GroupId, QUEUE_MODE_GROUP, QueueName};
+use crate::ids::{GroupId, QUEUE_MODE_GROUP};
 use crate::store::catalog::groups::{Registration, StartAt};
 use crate::store::unordered::leases::Unacked;
 
@@ -66,11 +67,24 @@ impl Broker {
         destination: Option<&str>,
         count: i64,
     ) -> BrokerResult<u64> {
-        let (name, rules) =
-            (source.qualified_name(), ReceiveRules { in_order, visibility_seconds: MOVE_LEASE_SECONDS, redrive: None });
-        let mut call = PopCall::new(PopRequest::receive(name.to_owned(), rules, count, Duration::ZERO, None));
+        if source.is_paused_for(QUEUE_MODE_GROUP)
+            || self.maintenance.is_on(Mode::Push)
+            || self.maintenance.is_on(Mode::Pop)
+        {
+            return Err(BrokerError::overloaded("delivery is paused", 1));
+        }
+        let rules = ReceiveRules { in_order, visibility_seconds: MOVE_LEASE_SECONDS, redrives: false };
+        let name = source.qualified_name().to_owned();
+        let mut call = PopCall::new(PopRequest::receive(name, rules, count, Duration::ZERO, None));
         // Dropping the delivery releases the messages that were not moved.
-        let Some(delivery) = self.pop.pop(&mut call).await?.and_then(|popped| popped.delivery) else { return Ok(0) };
+        let Some(delivery) = self.pop.pop(&mut call).await?.and_then(|popped| popped.delivery) else {
+            let is_limited = source.options.limits_groups() && self.count_messages(source).await?.visible > 0;
+            return if is_limited {
+                Err(BrokerError::overloaded("the queue is at its delivery limit", 1))
+            } else {
+                Ok(0)
+            };
+        };
         let mut by_target: IndexMap<Option<String>, Vec<Leased<'_>>> = IndexMap::new();
         for message in leased(&delivery.delivered) {
             by_target
@@ -84,18 +98,27 @@ impl Broker {
                 obstacle = BrokerError::Invalid("a message was not redriven, so it has no source queue".to_owned());
                 continue;
             };
-            let Some(queue) = self.queues.find(QueueName { name: target.as_str(), ..name }).await? else {
+            let Some(queue) = self.pop.forwarding_target(source, &target).await? else {
                 obstacle = BrokerError::Invalid(format!("the destination queue {target:?} does not exist"));
                 continue;
             };
-            moved +=
+            let forwarded =
                 self.pop.receipts.forward(&messages, &queue, Forwarding::AsNew, &delivery.held, &self.activity).await?;
+            if forwarded == 0 {
+                self.queues.forget(queue.qualified_name());
+            }
+            moved += forwarded;
         }
         // The next step must see what this one has left.
         let leases: Vec<_> = delivery.lease.into_iter().map(|lease| (lease, None)).collect();
         self.pop.unordered.release(&leases, Unacked::Undelivered).await?;
         delivery.leases.sent();
         if moved == 0 { Err(obstacle) } else { Ok(moved) }
+    }
+
+    /// Makes retention keep the queue's messages for a receiver that comes after other groups have completed them.
+    pub async fn expect_receivers(&self, queue: &Queue) -> BrokerResult<()> {
+        self.default_group(queue).await.map(drop)
     }
 
     /// Returns `None` if the queue was deleted.

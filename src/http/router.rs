@@ -3,14 +3,16 @@
 use std::sync::Arc;
 
 use axum::Router;
+use axum::extract::Request;
 use axum::http::{HeaderName, HeaderValue, Method, header};
 use axum::middleware::{from_fn, from_fn_with_state};
 use axum::routing::on;
+use futures_util::FutureExt;
 use tower_http::cors::CorsLayer;
 
 use crate::http::authentication::tenants::TENANT_HEADER;
 use crate::http::error::no_such_route;
-use crate::http::middleware::direct::Routes;
+use crate::http::middleware::direct::{Routes, SqsHandler};
 use crate::http::middleware::entry::Entry;
 use crate::http::middleware::fenced::Fenced;
 use crate::http::middleware::origin::Origins;
@@ -18,25 +20,26 @@ use crate::http::middleware::traced::trace;
 use crate::http::request::audited::audit;
 use crate::http::request::response_memory::charge;
 use crate::http::state::AppState;
-use crate::http::table;
 use crate::http::throttle::Throttle;
-use crate::http::throttle::clients::Clients;
+use crate::http::throttle::clients::{Clients, Remote};
+use crate::http::{sqs, table};
 use crate::spans;
 
 /// Builds the routes for connections from this machine (`over_loopback`) or from other machines.
 pub fn build(state: AppState, clients: &Arc<Clients>, over_loopback: bool) -> Routes {
     let body_bytes_max = state.body_bytes_max;
     let origins = Origins { over_loopback, allowed: state.allowed_hosts.clone() };
+    let throttle = clients.is_on().then(|| Throttle { shutdown: state.shutdown.clone(), clients: clients.clone() });
+    let sqs = sqs_handler(state.clone(), origins.clone(), throttle.clone().map(Arc::new));
     let entry = Entry { body_bytes_max, origins, guard: state.guard.clone() };
     let router = handlers(&state).fallback(no_such_route).method_not_allowed_fallback(no_such_route);
     let cors = cors(&state.cors_origins);
     if cors.is_none() && !clients.is_on() && !spans::is_on() {
-        return Routes::direct(router.layer(entry.clone()).with_state(state.clone()), entry, state);
+        return Routes::direct(router.layer(entry.clone()).with_state(state.clone()), entry, state, sqs);
     }
-    let router = if clients.is_on() {
-        router.layer(Throttle { shutdown: state.shutdown.clone(), clients: clients.clone() })
-    } else {
-        router
+    let router = match throttle {
+        Some(throttle) => router.layer(throttle),
+        None => router,
     };
     let router = router.layer(entry.clone());
     let router = match cors {
@@ -45,7 +48,20 @@ pub fn build(state: AppState, clients: &Arc<Clients>, over_loopback: bool) -> Ro
     };
     // The tracing layer is added only when enabled, so that it costs nothing otherwise.
     let router = if spans::is_on() { router.layer(from_fn(trace)) } else { router };
-    Routes::routed(router.with_state(state.clone()), entry, state)
+    Routes::routed(router.with_state(state.clone()), entry, state, sqs)
+}
+
+fn sqs_handler(state: AppState, origins: Origins, throttle: Option<Arc<Throttle>>) -> SqsHandler {
+    Box::new(move |mut request: Request| {
+        let (remote, objection) = (request.extensions_mut().remove::<Arc<Remote>>(), origins.objection(&request));
+        let response = sqs::respond(state.clone(), request, objection);
+        match throttle.clone().zip(remote) {
+            Some((throttle, remote)) => {
+                response.then(move |response| throttle.after_sqs(remote, response)).map(Ok).boxed()
+            }
+            None => response.map(Ok).boxed(),
+        }
+    })
 }
 
 fn handlers(state: &AppState) -> Router<AppState> {

@@ -152,7 +152,7 @@ impl QueueDirectory {
     pub async fn configure<E>(
         &self,
         name: QueueName<&str>,
-        change: impl Fn(Option<QueueOptions>) -> Result<QueueOptions, E>,
+        change: impl Fn(Option<QueueRow>) -> Result<QueueOptions, E>,
         in_flight: E,
     ) -> BrokerResult<Result<Queue, E>> {
         let configured = self.store.configure_queue(name, change, in_flight).await;

@@ -40,7 +40,9 @@ impl PopPath {
             // Only the first attempt may create the queue, so that a waiting pop does not re-create a deleted queue.
             None => Box::pin(self.read_queue(request, name, is_first && partition.is_none())).await?,
         };
-        if request.receive.is_some() && queue.as_ref().is_none_or(|queue| queue.options.ordered) {
+        if request.receive.is_some()
+            && queue.as_ref().is_none_or(|queue| queue.options.ordered || queue.profile.0.is_none())
+        {
             return Ok(Attempt::Served(Popped::default()));
         }
         let Some(mut queue) = queue else {

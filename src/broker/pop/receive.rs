@@ -13,11 +13,13 @@ use crate::broker::messages::reads::Segments;
 use crate::broker::receipts::{Forwarding, Leased, ReceiveRules};
 use crate::broker::unordered::takes::{Take, Took};
 use crate::ids::{Offset, QUEUE_MODE_GROUP, QueueName};
+use crate::store::unordered::leases::Unacked;
 use crate::store::unordered::takes::Receiving;
 
-/// A receive that has only redriven messages, or has found a timer that is about to fire, tries again this many times.
+/// How often a receive tries again after it has only redriven messages.
 const RETRIES_MAX: u32 = 50;
-const TIMER_WAIT: Duration = Duration::from_millis(10);
+/// The pauses of a receive that has found only a due timer. Together they outlast the default polling interval of timers.
+const TIMER_WAITS_MS: [u64; 8] = [5, 10, 20, 40, 80, 160, 320, 640];
 
 impl PopRequest {
     /// A receive of up to `batch` messages for the default group.
@@ -67,19 +69,18 @@ impl PopPath {
     /// Leases messages, and redrives those that were received too often.
     pub(super) async fn receive(&self, take: Take, rules: &ReceiveRules, is_long_poll: bool) -> BrokerResult<Took> {
         let queue = &take.queue;
-        let target = match &rules.redrive {
-            Some(redrive) => {
-                self.queues.find(QueueName { name: redrive.target.as_str(), ..queue.qualified_name() }).await?
-            }
-            None => None,
-        };
-        let redrive =
-            target.as_ref().zip(rules.redrive.as_ref()).map(|(target, redrive)| (target.id, redrive.receives_max));
-        let receiving = Some(Receiving { in_order: rules.in_order, redrive, checks_timers: !is_long_poll });
+        let profile = queue.profile.0.as_deref().filter(|_| rules.redrives);
+        let mut timer_waits = TIMER_WAITS_MS.into_iter();
         for _ in 0..=RETRIES_MAX {
+            let target = match profile.and_then(|profile| profile.dead_letter_queue.as_deref()) {
+                Some(name) => self.forwarding_target(queue, name).await?,
+                None => None,
+            };
+            let redrive = target.as_ref().zip(profile).map(|(target, profile)| (target.id, profile.receives_max));
+            let receiving = Some(Receiving { in_order: rules.in_order, redrive, is_long_poll });
             let mut took = self.takes.take(Take { receiving, ..take.clone() }).await?;
-            let may_have_more = took.is_timer_due || !took.redrives.is_empty();
-            if let Some(target) = target.as_ref().filter(|_| !took.redrives.is_empty()) {
+            let has_redrives = !took.redrives.is_empty();
+            if let Some(target) = target.as_ref().filter(|_| has_redrives) {
                 let span = |(claimed, times)| ClaimedSpan {
                     queue: queue.clone(),
                     group: take.group.id,
@@ -88,21 +89,30 @@ impl PopPath {
                     times,
                 };
                 let spans = took.redrives.drain(..).map(span).collect();
-                self.redrive(spans, target).await?;
+                Box::pin(self.redrive(spans, target)).await?;
             }
-            if !took.ranges.is_empty() || !may_have_more {
+            if !took.ranges.is_empty() {
                 return Ok(took);
             }
-            if took.is_timer_due {
-                tokio::time::sleep(TIMER_WAIT).await;
+            if !has_redrives {
+                let Some(wait) = timer_waits.next().filter(|_| took.is_timer_due) else { return Ok(took) };
+                tokio::time::sleep(Duration::from_millis(wait)).await;
             }
         }
         Ok(Took::default())
     }
 
+    /// A native push or pop can re-create a deleted target. No receive could reach messages there, so it counts as missing.
+    pub(in crate::broker) async fn forwarding_target(&self, source: &Queue, name: &str) -> BrokerResult<Option<Queue>> {
+        let target = self.queues.find(QueueName { tenant: source.tenant, name }).await?;
+        Ok(target.filter(|target| target.profile.0.is_some()))
+    }
+
     /// Moves leased messages to `target`. If that fails, their short lease ends and a later receive finds them again.
     async fn redrive(&self, spans: Vec<ClaimedSpan>, target: &Queue) -> BrokerResult<()> {
         let spans = self.finish_hidden(spans, QUEUE_MODE_GROUP).await?;
+        let Some(lease) = spans.first().map(|span| span.claimed.worker) else { return Ok(()) };
+        let count: u64 = spans.iter().map(|span| span.claimed.last.0.abs_diff(span.claimed.first.0) + 1).sum();
         let Segments { by_span, held, bytes } = self.reads.read(&delivery::spans(&spans), None).await?;
         let mut delivered = delivery::deliver(spans, by_span, QUEUE_MODE_GROUP, self.reads.bytes_max())?;
         // A message that was erased since the first read would shift the offsets of its neighbours.
@@ -110,8 +120,10 @@ impl PopPath {
         let held = self.reserve_response(held, bytes + delivery::response_bytes(&delivered, QUEUE_MODE_GROUP)).await?;
         let messages: Vec<Leased<'_>> = leased(&delivered).collect();
         match self.receipts.forward(&messages, target, Forwarding::Redrive, &held, &self.activity).await {
-            Ok(moved) if moved < messages.len() as u64 => {
+            // The target has changed, or the messages were too large for one read.
+            Ok(moved) if moved < count => {
                 self.queues.forget(target.qualified_name());
+                self.unordered.release(&[(lease, None)], Unacked::Skipped).await?;
             }
             Ok(_) => {}
             // A message that can never be moved must not fail the receives of the others.

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
 use indexmap::IndexMap;
@@ -18,6 +19,9 @@ use crate::broker::unordered::Unordered;
 use crate::ids::{GroupId, PartitionId};
 use crate::store::{StoreError, StoreResult};
 
+/// The pauses before the changes of locked messages are tried again.
+const LOCKED_WAITS_MS: [u64; 6] = [2, 10, 50, 200, 500, 1000];
+
 #[derive(Debug)]
 pub struct ChangeJob {
     group: GroupId,
@@ -30,6 +34,28 @@ pub struct ChangeJob {
 
 impl Receipts {
     pub(in crate::broker) async fn change(
+        &self,
+        queue: &Queue,
+        group: GroupId,
+        in_order: bool,
+        changes: Vec<ReceiptChange>,
+    ) -> BrokerResult<Vec<ReceiptOutcome>> {
+        let mut outcomes = self.change_unlocked(queue, group, in_order, changes.clone()).await?;
+        for wait in LOCKED_WAITS_MS {
+            let locked: Vec<usize> =
+                (0..outcomes.len()).filter(|nth| outcomes[*nth] == ReceiptOutcome::Locked).collect();
+            if locked.is_empty() {
+                break;
+            }
+            tokio::time::sleep(Duration::from_millis(wait)).await;
+            let again = locked.iter().map(|nth| changes[*nth]).collect();
+            let again = self.change_unlocked(queue, group, in_order, again).await?;
+            locked.into_iter().zip(again).for_each(|(nth, outcome)| outcomes[nth] = outcome);
+        }
+        Ok(outcomes)
+    }
+
+    async fn change_unlocked(
         &self,
         queue: &Queue,
         group: GroupId,
@@ -53,6 +79,10 @@ impl Batch for Changer {
     type State = ();
     const SPAN: &'static str = "flush of acks";
     const OVERLOADED: &'static str = "too many acks in progress";
+
+    fn lingers((): &(), jobs: &[ChangeJob]) -> bool {
+        jobs.len() > 1
+    }
 
     fn state(&self) {}
 

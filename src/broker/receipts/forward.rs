@@ -34,6 +34,7 @@ impl<'a> Leased<'a> {
         let Envelope { attributes, sent_ms, redriven } = Envelope::read(self.frame.headers);
         let (range, first_here) = (self.range, self.times.first_micros / 1000);
         Received {
+            queue: self.queue.id,
             id: self.frame.id,
             partition: &range.name,
             payload: self.frame.payload.into(),

@@ -49,24 +49,20 @@ pub struct Outgoing<'a> {
     pub key: Option<String>,
 }
 
-#[derive(Clone, Debug)]
+#[derive(Clone, Copy, Debug)]
 pub struct ReceiveRules {
     /// Whether a hidden message holds back the later ones of its partition.
     pub in_order: bool,
     pub visibility_seconds: u32,
-    pub redrive: Option<Redrive>,
-}
-
-/// Moves a message to the queue `target` instead of delivering it more than `receives_max` times.
-#[derive(Clone, Debug)]
-pub struct Redrive {
-    pub target: String,
-    pub receives_max: i32,
+    /// Whether messages that were received too often move to the dead-letter queue of the queue's profile.
+    pub redrives: bool,
 }
 
 /// A received message. Times are milliseconds since the Unix epoch.
 #[derive(Debug)]
 pub struct Received<'a> {
+    /// A long poll can outlast its queue, and then receives from the new queue of that name.
+    pub queue: QueueId,
     pub id: Uuid,
     pub partition: &'a str,
     pub payload: Cow<'a, [u8]>,

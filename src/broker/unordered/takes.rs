@@ -19,7 +19,6 @@ use crate::broker::ready::group::{Readiness, Release};
 use crate::broker::ready::{ReadyGroup, ReadyIndex, Taken};
 use crate::ids::PartitionId;
 use crate::store::catalog::groups::SeedWait;
-
 use crate::store::unordered::takes::{Demand, Range, Receiving, Search, Takings};
 use crate::store::{StoreError, StoreResult};
 
@@ -163,7 +162,9 @@ impl Taker {
         // The ready index wakes one pop per partition, but one partition can keep many busy.
         let batch = jobs.iter().map(|job| if job.take.is_shared { 1 } else { job.take.demand.messages }).max();
         (1..(backlog / batch.unwrap_or(1).max(1)).min(waiting as i64)).for_each(|_| group.pass_on());
-        let has_more = backlog > 0 || !takings.without_cursor.is_empty() || group.supply_and_demand().0 > 0;
+        let has_more = backlog > 0
+            || !takings.without_cursor.is_empty()
+            || group.partition.is_none() && group.supply_and_demand().0 > 0;
         let is_stale = takings.is_stale || group.is_gone();
         takings.leased.resize(jobs.len(), Vec::new());
         let mut unserved = Vec::new();
@@ -198,6 +199,10 @@ impl Taker {
         demands: &[Demand],
         rules: Receiving,
     ) -> StoreResult<Takings> {
+        // A single broker hears of every event that makes a message of a standard queue visible, and then wakes the poll.
+        if candidates.is_empty() && rules.is_long_poll && !rules.in_order && !self.ready.has_peers() {
+            return Ok(Takings::default());
+        }
         let store = &self.unordered.store;
         let listed_max = if candidates.is_empty() && self.ready.has_peers() { LISTED_IF_EMPTY_MAX } else { LISTED_MAX };
         let receive = |needs_cursors| {

@@ -18,7 +18,7 @@ pub(super) fn list(queue: &Queue) -> Markup {
                 a href=(link("queue", &[("name", target.as_str())])) { (target) } "."
             }
         }
-        @if profile.attributes.is_empty() { p.more { "All SQS attributes have their default values." } }
+        p.more { "The retention period" @if profile.fifo { " and the delay are" } @else { " is" } " among the options below." }
         dl.options {
             @for (name, value) in &profile.attributes { div { dt { (name) } dd.n {} dd { code { (value) } } } }
             @for (name, value) in &profile.tags { div { dt { "Tag " code { (name) } } dd.n {} dd { (value) } } }

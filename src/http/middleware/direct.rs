@@ -2,7 +2,7 @@
 //!
 //! The router clones and boxes a service for each of its layers, on every request. Bypassing requests still pass the
 //! checks in [`Entry`], so their responses do not differ. The bypass is off when CORS, tracing or client throttling is
-//! enabled, because those are layers of the router. SQS requests always bypass it, and pass only the origin check.
+//! enabled, because those are layers of the router. SQS requests always bypass it.
 
 use std::convert::Infallible;
 use std::sync::{Arc, LazyLock};
@@ -27,42 +27,37 @@ use crate::pinning::Scoped;
 static ROUTES: LazyLock<Vec<&'static Route>> =
     LazyLock::new(|| table::all().filter(|route| is_direct(route.path)).collect());
 
+pub type SqsHandler = Box<dyn Fn(Request) -> BoxFuture<'static, Result<Response, Infallible>> + Send + Sync>;
+
 /// Dispatches requests to their handlers. Cloning is cheap.
 #[derive(Clone)]
 pub struct Routes {
     router: Router,
-    bypass: Arc<(Entry, AppState)>,
+    bypass: Arc<(Entry, AppState, SqsHandler)>,
     /// Whether push, pop and ack bypass the router. False if it has a CORS, tracing or throttling layer.
     is_direct: bool,
 }
 
 impl Routes {
     /// Creates a dispatcher that sends every request of the native API through `router`.
-    pub fn routed(router: Router, entry: Entry, state: AppState) -> Routes {
-        Routes { is_direct: false, ..Routes::direct(router, entry, state) }
+    pub fn routed(router: Router, entry: Entry, state: AppState, sqs: SqsHandler) -> Routes {
+        Routes { is_direct: false, ..Routes::direct(router, entry, state, sqs) }
     }
 
     /// Creates a dispatcher in which push, pop and ack bypass `router`. They pass only the checks in `entry`, so the
     /// router must have no other middleware.
-    pub fn direct(router: Router, entry: Entry, state: AppState) -> Routes {
-        Routes { router, bypass: Arc::new((entry, state)), is_direct: true }
+    pub fn direct(router: Router, entry: Entry, state: AppState, sqs: SqsHandler) -> Routes {
+        Routes { router, bypass: Arc::new((entry, state, sqs)), is_direct: true }
     }
 
     pub fn serve(&self, request: Request) -> impl Future<Output = Result<Response, Infallible>> + Send + use<> {
         let route = direct_path(&request).and_then(|path| ROUTES.iter().find(|route| route.path == path));
-        let (entry, state) = &*self.bypass;
+        let (entry, state, serve_sqs) = &*self.bypass;
         match route {
             Some(route) if self.is_direct => Either::Left(entry.enter(&mut Direct(route, state.clone()), request)),
-            _ if sqs::is_request(&request) => Either::Right(serve_sqs(entry, state, request)),
+            _ if sqs::is_request(&request) => Either::Right(serve_sqs(request)),
             _ => Either::Right(self.router.clone().call(request).boxed()),
         }
-    }
-}
-
-fn serve_sqs(entry: &Entry, state: &AppState, request: Request) -> BoxFuture<'static, Result<Response, Infallible>> {
-    match entry.origins.refuse(&request) {
-        Some(refusal) => std::future::ready(Ok(refusal)).boxed(),
-        None => sqs::respond(state.clone(), request).map(Ok).boxed(),
     }
 }
 

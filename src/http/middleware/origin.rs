@@ -33,11 +33,14 @@ pub struct Origins {
 impl Origins {
     /// Returns a 403 if the request comes from a web page or uses a host name that is not allowed.
     pub fn refuse(&self, request: &Request) -> Option<Response> {
+        self.objection(request).map(|why| forbidden(&why))
+    }
+
+    /// Returns the reason why [`Origins::refuse`] refuses the request.
+    pub fn objection(&self, request: &Request) -> Option<String> {
         let host = text(request, &header::HOST).unwrap_or_default();
         if self.over_loopback && !self.is_trusted_host(name_of(&host)) && !is_probe(request) {
-            return Some(forbidden(&format!(
-                "unknown host {host:?}: add it to --allowed-hosts (REGENT_ALLOWED_HOSTS)"
-            )));
+            return Some(format!("unknown host {host:?}: add it to --allowed-hosts (REGENT_ALLOWED_HOSTS)"));
         }
         let origin = text(request, &header::ORIGIN);
         // The origin is "null" for a page that has no URL of its own.
@@ -50,9 +53,10 @@ impl Origins {
         if is_own || page.is_some_and(|page| self.allows(name_of(page))) {
             return None;
         }
-        Some(forbidden(
-            "cross-site request refused: add the calling page's host to --allowed-hosts (REGENT_ALLOWED_HOSTS)",
-        ))
+        Some(
+            "cross-site request refused: add the calling page's host to --allowed-hosts (REGENT_ALLOWED_HOSTS)"
+                .to_owned(),
+        )
     }
 
     fn allows(&self, name: &str) -> bool {

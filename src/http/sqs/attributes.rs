@@ -101,7 +101,10 @@ impl Rule {
     }
 
     /// The stored or default value, which is empty if there is neither.
-    fn current(self, name: &str, profile: &QueueProfile) -> String {
+    fn current(self, name: &str, profile: &QueueProfile, queue: &QueueRow) -> String {
+        if let Some(seconds) = from_options(name, profile.fifo, queue) {
+            return seconds.max(0).to_string();
+        }
         match (self, profile.attributes.get(name)) {
             (Rule::Number(rule), _) => rule.of(profile).to_string(),
             (_, Some(stored)) => stored.clone(),
@@ -109,6 +112,14 @@ impl Rule {
             _ => String::new(),
         }
     }
+}
+
+/// Reads an attribute that is stored only as a queue option, so that the native API cannot contradict it.
+fn from_options(name: &str, is_fifo: bool, QueueRow { options, .. }: &QueueRow) -> Option<i32> {
+    if name == RETENTION.name {
+        return Some(if options.retention_enabled { options.retention_seconds } else { 0 });
+    }
+    (is_fifo && name == DELAY.name).then_some(options.delayed_processing)
 }
 
 pub fn object(text: &str) -> Option<Fields> {
@@ -120,11 +131,11 @@ pub fn unknown(name: &str) -> SqsError {
 }
 
 /// Lists every settable attribute, with its value if the queue has one.
-pub fn settable(profile: &QueueProfile) -> impl Iterator<Item = (&'static str, Option<String>)> {
+pub fn settable(profile: &QueueProfile, queue: &QueueRow) -> impl Iterator<Item = (&'static str, Option<String>)> {
     RULES.into_iter().map(move |(name, rule)| {
         let is_absent = FIFO_ONLY.contains(&name) && !profile.fifo
             || name == KEY_REUSE.name && !profile.attributes.contains_key(KMS_KEY);
-        (name, Some(rule.current(name, profile)).filter(|value| !is_absent && !value.is_empty()))
+        (name, Some(rule.current(name, profile, queue)).filter(|value| !is_absent && !value.is_empty()))
     })
 }
 
@@ -193,9 +204,9 @@ impl Changes {
     }
 
     /// Fails unless an existing queue already has all of these values.
-    pub fn require_same(&self, profile: &QueueProfile) -> SqsResult<()> {
+    pub fn require_same(&self, profile: &QueueProfile, queue: &QueueRow) -> SqsResult<()> {
         for (name, rule, value) in &self.values {
-            let current = rule.current(name, profile);
+            let current = rule.current(name, profile, queue);
             let is_same =
                 if matches!(rule, Rule::Json) { object(&current) == object(value) } else { current == *value };
             if !is_same {
@@ -207,9 +218,13 @@ impl Changes {
         Ok(())
     }
 
-    pub fn apply(&self, profile: &mut QueueProfile) {
+    pub fn apply(&self, profile: &mut QueueProfile, queue: &mut QueueRow) {
         profile.attributes.extend(self.values.iter().map(|(name, _, value)| ((*name).to_owned(), value.clone())));
-        profile.attributes.retain(|name, value| name != FIFO && !value.is_empty());
+        self.set_options(profile, queue);
+        let is_fifo = profile.fifo;
+        profile
+            .attributes
+            .retain(|name, value| name != FIFO && !value.is_empty() && from_options(name, is_fifo, queue).is_none());
         if self.sets_key() {
             profile.attributes.insert(MANAGED_ENCRYPTION.to_owned(), "false".to_owned());
         } else if self.get(MANAGED_ENCRYPTION) == Some("true") {
@@ -223,7 +238,7 @@ impl Changes {
 
     /// Sets the queue options that stand for the given attributes, or for all attributes if the queue is new to SQS.
     /// Other options keep the values that an operator may have given them.
-    pub fn set_options(&self, profile: &QueueProfile, queue: &mut QueueRow) {
+    fn set_options(&self, profile: &QueueProfile, queue: &mut QueueRow) {
         let is_new = queue.profile.0.is_none();
         let changed = |rule: Numeric| (is_new || self.get(rule.name).is_some()).then(|| rule.of(profile).cast_signed());
         if let Some(seconds) = changed(RETENTION) {

@@ -101,8 +101,9 @@ impl Call {
         let change = self.state.broker()?.change_profile::<SqsError>(name, false, move |row, now| {
             let before = row.profile.0.clone().ok_or_else(no_queue)?;
             let mut profile = QueueProfile::clone(&before);
+            let options_before = row.options.clone();
             edit(&mut profile, row, now.timestamp_millis())?;
-            if profile.attributes != before.attributes {
+            if profile.attributes != before.attributes || row.options != options_before {
                 profile.modified_at_ms = now.timestamp_millis();
             }
             row.profile.0 = Some(Arc::new(profile));

@@ -69,6 +69,13 @@ impl Fault {
         }
     }
 
+    /// Whether the error shows a faulty client, and so counts towards the throttle.
+    pub fn is_bad_request(self) -> bool {
+        // A wrong signature counts, because the broker has read and hashed the whole body to find it.
+        self == Fault::SignatureDoesNotMatch
+            || self != Fault::QueueDoesNotExist && self.status() == StatusCode::BAD_REQUEST
+    }
+
     pub fn because(self, message: impl AsRef<str>) -> SqsError {
         let counted_as = match self {
             // Clients routinely ask for a queue before they create it.
@@ -77,6 +84,7 @@ impl Fault {
                 Some("unauthorized")
             }
             Fault::AccessDenied => Some("forbidden"),
+            Fault::ServiceUnavailable => Some("overloaded"),
             _ => Some("bad_request"),
         };
         SqsError { fault: self, message: shortened(message.as_ref()).into_owned(), counted_as }

@@ -31,4 +31,4 @@ mod tags;
 mod wire;
 
 pub use access::credentials::ROUTES;
-pub use serve::{is_request, respond};
+pub use serve::{BadRequest, is_request, respond};

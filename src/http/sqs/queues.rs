@@ -27,27 +27,32 @@ pub async fn create(call: &Call) -> SqsResult<Output> {
     }
     let (changes, tags) = (Changes::parse(&given, fifo)?, tags::read(call.params())?);
     check_dead_letter_queue(call, &changes, fifo).await?;
-    let output = Output::of("QueueUrl", call.url(name));
-    if let Some(queue) = call.find(name).await? {
-        return changes.require_same(&queue.profile).map(|()| output);
+    match call.find(name).await? {
+        Some(queue) => changes.require_same(&queue.profile, &queue.row)?,
+        None => create_or_adopt(call, name, QueueProfile { fifo, tags, ..QueueProfile::default() }, changes).await?,
     }
+    if let Some(queue) = call.find(name).await? {
+        call.state.broker()?.expect_receivers(&queue.row).await?;
+    }
+    Ok(Output::of("QueueUrl", call.url(name)))
+}
+
+async fn create_or_adopt(call: &Call, name: &str, mut profile: QueueProfile, changes: Changes) -> SqsResult<()> {
     let name = QueueName { tenant: call.identity.tenant, name: name.to_owned() };
     let change = call.state.broker()?.change_profile::<SqsError>(name, true, move |row, now| {
         if row.options.ordered {
             let why = "An ordered queue with this name exists. Set its option ordered to false to use it through SQS.";
             return Err(Fault::QueueNameExists.because(why));
         }
-        if let Some(profile) = &row.profile.0 {
-            return changes.require_same(profile);
+        if let Some(existing) = &row.profile.0 {
+            return changes.require_same(existing, row);
         }
-        let mut profile =
-            QueueProfile { fifo, tags, modified_at_ms: now.timestamp_millis(), ..QueueProfile::default() };
-        changes.apply(&mut profile);
-        changes.set_options(&profile, row);
+        profile.modified_at_ms = now.timestamp_millis();
+        changes.apply(&mut profile, row);
         row.profile.0 = Some(Arc::new(profile));
         Ok(())
     });
-    changed(change.await?).map(|()| output)
+    changed(change.await?)
 }
 
 /// SDKs of dynamic languages pass on numbers and booleans where the API has strings.
@@ -118,7 +123,7 @@ pub async fn get_attributes(call: &Call) -> SqsResult<Output> {
         ("CreatedTimestamp", Some(queue.row.created_at.timestamp().to_string())),
         ("LastModifiedTimestamp", Some((queue.profile.modified_at_ms / 1000).to_string())),
     ];
-    all.extend(attributes::settable(&queue.profile));
+    all.extend(attributes::settable(&queue.profile, &queue.row));
     for name in &names {
         if *name != "All" && !COUNTS.contains(name) && !all.iter().any(|(known, _)| known == name) {
             return Err(attributes::unknown(name));
@@ -140,8 +145,7 @@ pub async fn set_attributes(call: &Call) -> SqsResult<()> {
     let changes = Changes::parse(&given_attributes(call)?, queue.profile.fifo)?;
     check_dead_letter_queue(call, &changes, queue.profile.fifo).await?;
     call.edit(&queue, move |profile, row, _| {
-        changes.apply(profile);
-        changes.set_options(profile, row);
+        changes.apply(profile, row);
         Ok(())
     })
     .await
@@ -155,16 +159,22 @@ pub async fn purge(call: &Call) -> SqsResult<()> {
             let why = format!("Only one PurgeQueue operation on {} is allowed every 60 seconds.", row.name);
             Err(Fault::PurgeQueueInProgress.because(why))
         }
-        _ => Ok(()),
+        _ => {
+            profile.purged_at_ms = Some(now);
+            Ok(())
+        }
     })
     .await?;
-    call.state.broker()?.empty_queue(queue.row.qualified_name()).await?.ok_or_else(no_queue)?;
-    // The time is stored last, so that a client can repeat a purge that failed.
-    call.edit(&queue, |profile, _, now| {
-        profile.purged_at_ms = Some(now);
-        Ok(())
-    })
-    .await
+    let purged = call.state.broker()?.empty_queue(queue.row.qualified_name()).await;
+    if purged.is_err() {
+        // Let the client repeat the purge without waiting.
+        call.edit(&queue, |profile, _, _| {
+            profile.purged_at_ms = None;
+            Ok(())
+        })
+        .await?;
+    }
+    purged?.map(drop).ok_or_else(no_queue)
 }
 
 pub async fn delete(call: &Call) -> SqsResult<()> {

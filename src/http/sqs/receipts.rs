@@ -71,6 +71,9 @@ impl<'a> Entry<'a> {
                 Err(invalid_value(HANDLE, self.handle, why))
             }
             (ReceiptOutcome::Expired, _) => Err(invalid_value(HANDLE, self.handle, "The receipt handle has expired.")),
+            (ReceiptOutcome::Locked, _) => {
+                Err(Fault::ServiceUnavailable.because("An open transaction has locked the message."))
+            }
             (ReceiptOutcome::TooLong, seconds) => {
                 let why = "A message can stay hidden for at most 43200 seconds after it was received.";
                 Err(invalid_value(TIMEOUT, seconds.unwrap_or_default(), why))

@@ -22,7 +22,7 @@ use crate::broker::concurrency::long_work;
 use crate::broker::concurrency::memory::Purpose;
 use crate::broker::pop::call::PopCall;
 use crate::broker::pop::{PopDelivery, PopRequest};
-use crate::broker::receipts::{ReceiveRules, Received, Redrive};
+use crate::broker::receipts::{ReceiveRules, Received};
 use crate::http::state::AppState;
 use crate::ids::IdSpace;
 
@@ -70,7 +70,7 @@ fn pop_request(call: &Call, queue: &SqsQueue) -> SqsResult<PopRequest> {
     let rules = ReceiveRules {
         in_order: profile.fifo,
         visibility_seconds: visibility.unwrap_or_else(|| VISIBILITY.of(profile)),
-        redrive: profile.dead_letter_queue.clone().map(|target| Redrive { target, receives_max: profile.receives_max }),
+        redrives: true,
     };
     // A long poll must not outlast its key.
     let time_left = call.identity.token.as_ref().map_or(Duration::MAX, |token| token.time_left());
@@ -129,7 +129,7 @@ impl Receive {
         let mut envelope = Envelope::decode(message.attributes.as_deref());
         envelope.attributes.retain(|name, _| self.attribute_names.iter().any(|pattern| selects(pattern, name)));
         let output = Output::of("MessageId", message.id.to_string())
-            .with("ReceiptHandle", handle::encode(ids, self.queue.row.id, message.receipt))
+            .with("ReceiptHandle", handle::encode(ids, message.queue, message.receipt))
             .with("MD5OfBody", content::body_digest(&body))
             .with("Body", body)
             .with("Attributes", (!self.system_names.is_empty()).then(|| self.system_attributes(message, &envelope)))

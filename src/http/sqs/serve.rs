@@ -79,29 +79,42 @@ pub fn is_request(request: &Request) -> bool {
     is_own_path && request.method() == Method::GET && request.uri().query().is_some_and(has_action)
 }
 
-pub async fn respond(state: AppState, request: Request) -> Response {
+/// Marks the response to a request that counts towards the throttle. It has no identity if the request was unreadable.
+#[derive(Clone, Debug)]
+pub struct BadRequest(pub Option<RequestIdentity>);
+
+/// `objection` is the reason, if any, why the request's origin or host is not allowed.
+pub async fn respond(state: AppState, request: Request, objection: Option<String>) -> Response {
     let protocol = if request.headers().contains_key(TARGET_HEADER) { Protocol::Json } else { Protocol::Query };
     let responder = Responder { protocol, request_id: Uuid::new_v4() };
-    let refuse = |error: SqsError| {
+    let refuse = |error: SqsError, identity: Option<RequestIdentity>| {
         error.counted_as.into_iter().for_each(count);
-        responder.failure(&error)
+        let mut response = responder.failure(&error);
+        if error.fault.is_bad_request() {
+            response.extensions_mut().insert(BadRequest(identity));
+        }
+        response
     };
+    if let Some(why) = objection {
+        return refuse(Fault::AccessDenied.because(why), None);
+    }
     let call = match read(state, responder, request).await {
         Ok(call) => call,
         Err(error) => {
             UnderWay::start(&UNDECODED).finish(error.fault.status());
-            return refuse(error);
+            return refuse(error, None);
         }
     };
     let under_way = UnderWay::start(&METERS[call.action as usize]);
     let span =
         spans::request(call.head.method.as_str(), &LABELS[call.action as usize], &HeaderExtractor(&call.head.headers));
+    let identity = call.identity.clone();
     let work = Box::pin(pinning::scope(None, run(call)));
     let result = match &span {
         Some(span) => span.around(work).await,
         None => work.await,
     };
-    let response = result.unwrap_or_else(refuse);
+    let response = result.unwrap_or_else(|error| refuse(error, Some(identity)));
     if let Some(span) = span {
         span.record_status(response.status().as_u16());
     }

@@ -32,7 +32,7 @@ use crate::http::authentication::RequestIdentity;
 use crate::http::error::ApiError;
 use crate::http::request::drain::drain_body;
 use crate::http::request::extract::Query;
-use crate::http::table;
+use crate::http::{sqs, table};
 use crate::metrics as names;
 use crate::shutdown::Shutdown;
 use clients::{ClientId, Clients, Pacers, Remote};
@@ -67,6 +67,21 @@ enum Costly {
 pub struct Throttle {
     pub shutdown: Shutdown,
     pub clients: Arc<Clients>,
+}
+
+impl Throttle {
+    /// Counts a bad SQS request, and delays its response if the client is throttled. Such requests cannot be paced
+    /// beforehand, because their client and action are known only once the body has been read.
+    pub async fn after_sqs(self: Arc<Self>, remote: Arc<Remote>, mut response: Response) -> Response {
+        let Some(sqs::BadRequest(identity)) = response.extensions_mut().remove() else { return response };
+        let client = ClientId::new(&remote, identity.as_ref());
+        self.clients.count_bad(client, Instant::now());
+        if let Some(pacers) = self.clients.throttled(client, Instant::now) {
+            counter!(names::HTTP_THROTTLED).increment(1);
+            Visit { throttle: self, remote, client }.delay_refusal(&pacers).await;
+        }
+        response
+    }
 }
 
 impl<S> Layer<S> for Throttle {

@@ -241,7 +241,7 @@ impl Store {
     pub async fn configure_queue<E>(
         &self,
         queue: QueueName<&str>,
-        change: impl Fn(Option<QueueOptions>) -> Result<QueueOptions, E>,
+        change: impl Fn(Option<QueueRow>) -> Result<QueueOptions, E>,
         in_flight: E,
     ) -> StoreResult<Result<QueueRow, E>> {
         loop {
@@ -249,7 +249,7 @@ impl Store {
             let present = lock_queue(&mut tx, queue).await?;
             let is_there = present.is_some();
             let unordered = present.as_ref().filter(|row| !row.options.ordered).map(|row| row.id);
-            let o = match change(present.map(|row| row.options)) {
+            let o = match change(present) {
                 Ok(options) => options,
                 Err(refused) => return Ok(Err(refused)),
             };

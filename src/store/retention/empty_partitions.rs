@@ -59,6 +59,7 @@ impl Store {
                AND (SELECT 1 FROM queen.dead_letters d WHERE d.partition_id = p.id LIMIT 1) IS NULL \
                AND (SELECT 1 FROM queen.deliveries d WHERE d.partition_id = p.id \
                  AND coalesce(d.due_at >= cutoff.at, false) LIMIT 1) IS NULL \
+               AND (SELECT 1 FROM queen.send_keys k WHERE k.partition_id = p.id LIMIT 1) IS NULL \
                AND (SELECT 1 FROM queen.stream_shards t WHERE t.partition_id = p.id LIMIT 1) IS NULL \
                AND (SELECT 1 FROM queen.log_consumers c JOIN queen.consumer_groups g ON g.id = ANY (ARRAY[c.group_id]) \
                  WHERE c.partition_id = p.id AND (g.created_at >= cutoff.at OR c.lease_acquired_at >= cutoff.at \

@@ -38,6 +38,8 @@ pub enum ReceiptOutcome {
     Expired,
     /// The message would be hidden for more than 12 hours after the receive.
     TooLong,
+    /// Another transaction has locked the message.
+    Locked,
 }
 
 #[derive(Clone, Copy, Debug, Default, sqlx::FromRow)]

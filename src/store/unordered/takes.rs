@@ -4,18 +4,18 @@
 use std::time::Duration;
 
 use chrono::{DateTime, Utc};
+use sqlx::postgres::PgRow;
 
 use super::DURING;
 use crate::ids::{GroupId, LeaseId, Offset, PartitionId, QueueId};
 use crate::store::Store;
 use crate::store::catalog::groups::seed_cursors;
-use crate::store::error::{StoreResult, Timed};
+use crate::store::error::{During, StoreResult, Timed};
 use crate::store::messages::partition_pages::descending_page;
 use crate::store::pop::claims::Claimed;
-use crate::store::statement::positional_row;
+use crate::store::statement::{PositionalRow, positional_row};
 
-const TAKE: &str = "SELECT *, NULL::timestamptz AS first_received, NULL::timestamptz AS at \
-             FROM queen.take_messages($1, $2, $3, $4, $5, $6, $7, $8, $9, $10)";
+const TAKE: &str = "SELECT * FROM queen.take_messages($1, $2, $3, $4, $5, $6, $7, $8, $9, $10)";
 /// First creates the group's cursors in the partitions `$11`. The function sees them because it is volatile, and because
 /// its first argument depends on the insert.
 const SEED_AND_TAKE: &str = concat!(
@@ -42,8 +42,8 @@ pub struct Receiving {
     pub in_order: bool,
     /// The target queue, and the number of receives after which a message is moved there.
     pub redrive: Option<(QueueId, i32)>,
-    /// Whether to set [`Takings::is_timer_due`].
-    pub checks_timers: bool,
+    /// A long poll needs no [`Takings::is_timer_due`], because the timer will wake it.
+    pub is_long_poll: bool,
 }
 
 /// Where one statement of receives looks for messages.
@@ -101,9 +101,21 @@ positional_row! {
         last: Option<i64>,
         attempt: Option<i32>,
         wait: Option<f64>,
+    }
+}
+
+positional_row! {
+    /// The columns that follow those of [`TakeRow`] in a receive.
+    struct TimesRow {
         first_received: Option<DateTime<Utc>>,
         at: Option<DateTime<Utc>>,
     }
+}
+
+fn decode_received(row: &PgRow) -> sqlx::Result<(TakeRow, ReceiveTimes)> {
+    let micros = |at: Option<DateTime<Utc>>| at.unwrap_or_default().timestamp_micros();
+    let TimesRow { first_received, at } = TimesRow::decode_at(row, TakeRow::COLUMNS.len())?;
+    Ok((TakeRow::decode_at(row, 0)?, ReceiveTimes { first_micros: micros(first_received), now_micros: micros(at) }))
 }
 
 impl Store {
@@ -137,7 +149,7 @@ impl Store {
             query = query.bind(untried);
         }
         let rows: Vec<TakeRow> = query.fetch_all(&self.claims).timed("claiming").await?;
-        Ok(takings_of(rows, demands, reaper))
+        Ok(takings_of(rows.into_iter().map(|row| (row, ReceiveTimes::default())), demands, reaper))
     }
 
     /// Like [`Store::take_messages`], for receives.
@@ -150,7 +162,7 @@ impl Store {
         rules: Receiving,
     ) -> StoreResult<Takings> {
         let reaper = self.ids().unordered_lease();
-        let rows = sqlx::query_as(concat!(
+        let rows = sqlx::query(concat!(
             "SELECT * FROM queen.receive_messages($1, $2, $3, \
                (SELECT CASE WHEN count(*) BETWEEN 1 AND $13 THEN array_agg(id) ELSE '{}' END FROM ",
             descending_page!("$1", "NULL::text", "$13 + 1", "$14"),
@@ -167,12 +179,13 @@ impl Store {
         .bind(rules.redrive.map(|(target, _)| target.0))
         .bind(rules.redrive.map(|(_, receives_max)| receives_max))
         .bind(search.needs_cursors)
-        .bind(rules.checks_timers)
+        .bind(!rules.is_long_poll)
         .bind(search.listed_max)
         .bind(self.has_old_versions())
         .fetch_all(&self.claims)
         .timed("claiming")
         .await?;
+        let rows = rows.iter().map(decode_received).collect::<Result<Vec<_>, _>>().during("claiming")?;
         Ok(takings_of(rows, demands, reaper))
     }
 
@@ -187,14 +200,14 @@ impl Store {
     }
 }
 
-fn takings_of(rows: Vec<TakeRow>, demands: &[Demand], reaper: LeaseId) -> Takings {
+fn takings_of(rows: impl IntoIterator<Item = (TakeRow, ReceiveTimes)>, demands: &[Demand], reaper: LeaseId) -> Takings {
     let mut takings = Takings { leased: vec![Vec::new(); demands.len()], ..Takings::default() };
-    for row in rows {
+    for (row, times) in rows {
         let partition = PartitionId(row.partition.unwrap_or_default());
         match row.kind.as_str() {
             "stale" => takings.is_stale = true,
             "timer_due" => takings.is_timer_due = true,
-            "redrive" => add_range(&mut takings.redrives, row, partition, reaper),
+            "redrive" => add_range(&mut takings.redrives, row, times, partition, reaper),
             "exhausted" => takings.exhausted = Some(reaper),
             "no_cursor" => takings.without_cursor.push(partition),
             "visited" => {
@@ -204,7 +217,7 @@ fn takings_of(rows: Vec<TakeRow>, demands: &[Demand], reaper: LeaseId) -> Taking
             _ => {
                 let nth = usize::try_from(row.pop.unwrap_or_default() - 1).unwrap_or(usize::MAX);
                 if let Some((ranges, demand)) = takings.leased.get_mut(nth).zip(demands.get(nth)) {
-                    add_range(ranges, row, partition, demand.lease);
+                    add_range(ranges, row, times, partition, demand.lease);
                 }
             }
         }
@@ -213,11 +226,9 @@ fn takings_of(rows: Vec<TakeRow>, demands: &[Demand], reaper: LeaseId) -> Taking
 }
 
 /// Redelivered messages arrive one per row. Neighbours are merged, so that their segment is read once.
-fn add_range(ranges: &mut Vec<Range>, row: TakeRow, partition: PartitionId, worker: LeaseId) {
+fn add_range(ranges: &mut Vec<Range>, row: TakeRow, times: ReceiveTimes, partition: PartitionId, worker: LeaseId) {
     let (first, last) = (Offset(row.first.unwrap_or_default()), Offset(row.last.unwrap_or_default()));
     let attempt = row.attempt.unwrap_or(1);
-    let micros = |at: Option<DateTime<Utc>>| at.unwrap_or_default().timestamp_micros();
-    let times = ReceiveTimes { first_micros: micros(row.first_received), now_micros: micros(row.at) };
     match ranges.last_mut() {
         Some((range, earlier))
             if (range.partition, range.last.next(), range.attempt, *earlier) == (partition, first, attempt, times) =>

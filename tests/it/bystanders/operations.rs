@@ -53,7 +53,12 @@ impl Operation {
             }
             let [method, target, body] = method_target_and_body(&request);
             let body = (!body.is_empty()).then(|| body.to_owned().into());
-            let reply = client.try_send(method.parse().unwrap(), target, body).await.unwrap();
+            let reply = if method == "SQS" {
+                let client = client.with(&[("x-amz-target", &format!("AmazonSQS.{target}"))]);
+                client.try_send(reqwest::Method::POST, "/", body).await.unwrap()
+            } else {
+                client.try_send(method.parse().unwrap(), target, body).await.unwrap()
+            };
             assert!(reply.status < 300 && !reply.text.contains(r#""success":false"#), "{request}: {}", reply.text);
             for definition in definitions.split_whitespace() {
                 let (name, pointer) = definition.split_once('=').unwrap();
@@ -70,7 +75,9 @@ impl Operation {
 #[test]
 fn every_route_that_changes_something_is_measured() {
     let requests = all().into_iter().flat_map(|operation| operation.lines).map(method_target_and_body);
-    let covered = requests.filter(|[method, ..]| *method != "SQL").map(|[method, target, _]| route_of(method, target));
+    let covered = requests
+        .filter(|[method, ..]| !["SQL", "SQS"].contains(method))
+        .map(|[method, target, _]| route_of(method, target));
     let covered: Vec<_> = covered.map(|route| (route.method.into_str(), route.path)).collect();
     let missing: Vec<_> = table::all()
         .filter(|route| !route.is_page && !route.path.starts_with("/auth/") && !UNMEASURED.contains(&route.path))
