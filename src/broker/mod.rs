@@ -4,6 +4,7 @@ pub mod ack;
 mod acks;
 pub mod admin;
 mod admission;
+mod background;
 pub mod catalog;
 mod clock;
 pub mod concurrency;

@@ -18,7 +18,7 @@ const ORDERS: [(&str, &str); 3] = [
     (
         "src/broker",
         "error concurrency messages catalog limits ready statistics ack unordered notify spool push staged receipts pop kv timers streams
-         transaction retention clock transfer admin inspect console acks admission configure cycles erasure expiry gauges sending receiving profiles move_tasks start",
+         transaction retention clock transfer admin inspect console acks admission configure cycles erasure expiry gauges sending receiving profiles move_tasks start background",
     ),
     (
         "src/http",

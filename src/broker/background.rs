@@ -1,0 +1,173 @@
+//! Starts the broker's background tasks.
+
+use std::time::Duration;
+
+use tokio_util::sync::CancellationToken;
+
+use super::Broker;
+use crate::broker::clock::ClockWatch;
+use crate::broker::concurrency::batcher::{Batch, Batcher};
+use crate::broker::error::{BrokerError, BrokerResult};
+use crate::broker::inspect::history;
+use crate::broker::staged;
+use crate::broker::statistics::consumers::REPORT_INTERVAL;
+use crate::pinning;
+use crate::supervisor::Supervisor;
+
+/// The interval of the background cleanup tasks.
+const SWEEP_EVERY: Duration = Duration::from_secs(30);
+/// How soon the pools follow a change of the database's connection limits or of the number of brokers.
+const POOL_FIT_INTERVAL: Duration = Duration::from_secs(2);
+/// Short, so that a restore is normally noticed before it has finished.
+const RESTORE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+
+impl Broker {
+    /// Starts all background tasks. They run until the supervisor stops.
+    pub fn work(&self, supervisor: &Supervisor) {
+        self.work_on_messages(supervisor);
+        supervisor.repeat(
+            "key_expiry",
+            self.key_expiry.pause,
+            &self.key_expiry,
+            |keys| async move { keys.pass().await },
+        );
+        self.run_pinned(supervisor, "retention", &self.retention, |retention, stop| async move {
+            retention.run(&stop).await
+        });
+        supervisor.run("minutes", &self.minutes, |minutes, stop| async move { minutes.run(&stop).await });
+        self.run_pinned(supervisor, "group_replays", &self.pop.skipping, |skipping, stop| async move {
+            skipping.run(&stop).await
+        });
+        self.run_pinned(
+            supervisor,
+            "letter_jobs",
+            &self.letter_jobs,
+            |jobs, stop| async move { jobs.run(&stop).await },
+        );
+        self.run_pinned(supervisor, "move_tasks", self, |all, stop| async move { all.run_move_tasks(&stop).await });
+        supervisor.run("history", &self.history, |history, stop| async move { history.run(&stop).await });
+        supervisor.repeat("history_keepers", history::POLL_INTERVAL, &self.history, |all| async move {
+            all.reload_tenants().await
+        });
+        let statistics = self.inspection.statistics();
+        supervisor.repeat("statistics", statistics.interval(), statistics, |all| async move { all.cycle().await });
+        supervisor.repeat("segment_sizes", statistics.sizes_interval(), statistics, |all| async move {
+            all.sum_sizes_if_due().await
+        });
+        supervisor.repeat("watched_queues", statistics.interval(), self, |broker| async move {
+            broker.activity.watched().refresh(&broker.store).await
+        });
+        supervisor.repeat("consumer_reports", REPORT_INTERVAL, self, |broker| async move {
+            broker.ack.consumers().report(&broker.store, &broker.ready, broker.peers.id()).await
+        });
+        supervisor.repeat("pool_sizes", POOL_FIT_INTERVAL, &self.store, |store| async move { store.fit_pools().await });
+        self.console().vacuum().work(supervisor);
+        supervisor.repeat("erasures", super::erasure::RESUME_INTERVAL, self, |broker| async move {
+            broker.resume_erasures().await
+        });
+        supervisor.repeat("sweep", SWEEP_EVERY, self, |broker| async move { broker.sweep().await });
+        supervisor.repeat("stream_state", SWEEP_EVERY, &self.streams, |streams| async move { streams.sweep().await });
+        self.limits.work(supervisor);
+        self.work_on_expiry(supervisor);
+        self.upkeep.work(supervisor);
+        ClockWatch::start(&self.store, &self.ready, &self.drain.destinations, supervisor);
+        self.maintenance.tenants().work(supervisor);
+        supervisor.run("maintenance", &self.maintenance, |modes, stop| async move { modes.run(&stop).await });
+        // The name is a released metric label.
+        supervisor.repeat("late_changes", RESTORE_CHECK_INTERVAL, &self.store, |store| async move {
+            store.check_for_restore().await;
+            Ok::<(), BrokerError>(())
+        });
+        supervisor.run("peer_heartbeat", &self.peers, |peers, stop| async move { peers.run_heartbeat(&stop).await });
+    }
+
+    fn work_on_messages(&self, supervisor: &Supervisor) {
+        supervisor.run("ready_deadlines", &self.ready, |ready, stop| async move {
+            stop.run_until_cancelled(ready.run_deadlines()).await;
+            Ok::<(), BrokerError>(())
+        });
+        supervisor.run("ready_reconcile", self.peers.walks(), |walks, stop| async move { walks.run(&stop).await });
+        supervisor.run("discovery", &self.pop.discovery, |discovery, stop| async move { discovery.run(&stop).await });
+        supervisor.run("peer_sender", &self.peers, |peers, stop| async move { peers.run_sender(&stop).await });
+        supervisor.run("peer_listener", &self.peers, |peers, stop| async move { peers.run_listener(&stop).await });
+        supervisor.run("peer_reader", &self.peers, |peers, stop| async move { peers.run_reader(&stop).await });
+        self.run_pinned(supervisor, "unknown_commits", &self.peers, |peers, stop| async move {
+            stop.run_until_cancelled(peers.run_catch_up()).await;
+            Ok(())
+        });
+        self.run_pinned(supervisor, "spool_drain", &self.drain, |drain, stop| async move { drain.run(&stop).await });
+        self.run_pinned(supervisor, staged::LOOP, &self.staged, |staged, stop| async move { staged.run(&stop).await });
+        if self.timer_fire.config.sweeper {
+            self.run_pinned(
+                supervisor,
+                "timers",
+                &self.timer_fire,
+                |timers, stop| async move { timers.run(&stop).await },
+            );
+        }
+        workers(supervisor, "queue_contacts", self.queues.lookups());
+        workers(supervisor, "group_contacts", self.pop.groups.lookups());
+        workers(supervisor, "claims", &self.pop.claim_fusion);
+        self.pop.takes.workers().iter().for_each(|taker| workers(supervisor, "claims", taker));
+        self.pop.receipts.changers.iter().for_each(|changer| workers(supervisor, "transaction_flush", changer));
+        self.pop.receipts.appenders.iter().for_each(|appender| workers(supervisor, "push_flush", appender));
+        workers(supervisor, "lease_lists", &self.pop.lease_lists);
+        workers(supervisor, "lease_returns", &self.pop.lease_returns);
+        workers(supervisor, "segment_reads", self.pop.reads.shared());
+        workers(supervisor, "hash_searches", &self.transactions.hash_searches);
+        workers(supervisor, "transaction_flush", self.transactions.lanes());
+        self.push.shards().iter().for_each(|shard| workers(supervisor, "push_flush", shard));
+    }
+
+    /// Runs a background task that keeps ids or positions between its statements. After a restart, failover or restore
+    /// of the database, the task is stopped and started afresh.
+    fn run_pinned<T, Fut>(
+        &self,
+        supervisor: &Supervisor,
+        name: &'static str,
+        handle: &T,
+        work: fn(T, CancellationToken) -> Fut,
+    ) where
+        T: Clone + Send + 'static,
+        Fut: Future<Output = BrokerResult<()>> + Send + 'static,
+    {
+        let handles = (handle.clone(), self.store.generation().clone());
+        supervisor.run(name, &handles, move |(handle, generation), stop| async move {
+            loop {
+                let (pinned, outdated) = (generation.current(), stop.child_token());
+                let mut task = Box::pin(pinning::scope(Some(pinned), work(handle.clone(), outdated.clone())));
+                tokio::select! {
+                    biased;
+                    _ = generation.changed_from(pinned) => outdated.cancel(),
+                    ended = &mut task => return ended,
+                }
+                // An error is expected, because the task gets no more connections.
+                let _ = task.await;
+            }
+        });
+    }
+
+    /// Runs one pass of background cleanup, which removes expired rows and idle in-memory state.
+    async fn sweep(&self) -> BrokerResult<()> {
+        const ROWS_MAX: i64 = 1000;
+        self.ready.trim_idle_groups();
+        while self.store.purge_events(ROWS_MAX).await? == ROWS_MAX as u64 {}
+        while self.store.purge_letter_jobs(ROWS_MAX).await? == ROWS_MAX as u64 {}
+        while self.store.purge_send_keys(ROWS_MAX).await? == ROWS_MAX as u64 {}
+        self.store.purge_move_tasks(ROWS_MAX).await?;
+        self.store.purge_leases(ROWS_MAX).await?;
+        self.store.purge_imports().await?;
+        self.pop.discovery.trim_idle();
+        Ok(self.audit.catch_up().await?)
+    }
+}
+
+/// Starts the workers of a batcher. A worker that panics loses its current batch and is restarted.
+fn workers<B: Batch>(supervisor: &Supervisor, name: &'static str, batcher: &Batcher<B>) {
+    for _ in 0..batcher.workers() {
+        supervisor.run(name, batcher, |batcher, stop| async move {
+            batcher.run(&stop).await;
+            Ok::<(), BrokerError>(())
+        });
+    }
+}
