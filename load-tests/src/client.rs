@@ -83,13 +83,15 @@ impl Request {
         &mut self.bytes
     }
 
-    /// Puts the head in front of the body.
+    /// Puts the head in front of a JSON body.
     pub fn finish_post(&mut self, endpoint: &Endpoint, path: &str) {
+        self.finish_post_with(endpoint, path, "Content-Type: application/json\r\n");
+    }
+
+    /// Puts a head with these additional header lines in front of the body.
+    pub fn finish_post_with(&mut self, endpoint: &Endpoint, path: &str, headers: &str) {
         let length = self.bytes.len() - HEADROOM;
-        let head = format!(
-            "POST {path} HTTP/1.1\r\n{}Content-Type: application/json\r\nContent-Length: {length}\r\n\r\n",
-            endpoint.headers
-        );
+        let head = format!("POST {path} HTTP/1.1\r\n{}{headers}Content-Length: {length}\r\n\r\n", endpoint.headers);
         if head.len() <= HEADROOM {
             self.start = HEADROOM - head.len();
             self.bytes[self.start..HEADROOM].copy_from_slice(head.as_bytes());

@@ -12,6 +12,7 @@ pub mod regent;
 #[cfg(feature = "compare")]
 mod server;
 mod sql_server;
+pub mod sqs;
 pub mod table;
 mod tally;
 

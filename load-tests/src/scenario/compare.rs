@@ -10,6 +10,7 @@ use crate::broker_process::BrokerProcess;
 use crate::figures::median;
 use crate::peers::driver::{Driver, Period, Shape};
 use crate::peers::regent::Regent;
+use crate::peers::sqs::Sqs;
 use crate::peers::table::Table;
 use crate::peers::{Mode, Peer};
 use crate::report::write_json;
@@ -48,11 +49,13 @@ pub struct CompareArgs {
     rabbitmq_server: String,
 }
 
-/// A broker in one of its settings. Regent has one.
+/// A broker in one of its settings.
 #[derive(ValueEnum, Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 enum Setting {
     Regent,
+    /// Regent through the SQS protocol. It runs only with jobs1 and jobs10.
+    Sqs,
     NatsSafe,
     RabbitmqSafe,
     TableSafe,
@@ -66,6 +69,7 @@ impl Setting {
     fn described(self) -> (&'static str, &'static str) {
         match self {
             Setting::Regent => ("Regent", "pushes and acks on disk, deduplication, order by partition except for jobs"),
+            Setting::Sqs => ("Regent, SQS protocol", "sends and deletes on disk"),
             Setting::NatsSafe => ("NATS JetStream, `sync_interval: always`", "pushes on disk, deduplication"),
             Setting::RabbitmqSafe => ("RabbitMQ, quorum queue", "pushes on disk"),
             Setting::TableSafe => ("`SKIP LOCKED` table", "pushes and acks on disk"),
@@ -76,7 +80,13 @@ impl Setting {
     }
 
     fn is_built_in(self) -> bool {
-        cfg!(feature = "compare") || matches!(self, Setting::Regent | Setting::TableSafe | Setting::TableFast)
+        cfg!(feature = "compare")
+            || matches!(self, Setting::Regent | Setting::Sqs | Setting::TableSafe | Setting::TableFast)
+    }
+
+    /// A standard SQS queue has no partitions, and its batches hold at most ten messages.
+    fn supports(self, traffic: Traffic) -> bool {
+        self != Setting::Sqs || matches!(traffic, Traffic::Jobs1 | Traffic::Jobs10)
     }
 
     async fn run(self, plan: &Plan<'_>) -> Result<Round> {
@@ -99,10 +109,10 @@ impl Setting {
                 let mut broker = BrokerProcess::prepare(&plan.args.broker_cmd, None)?;
                 let round = async {
                     broker.start_with_own_database().await?;
-                    if self == Setting::Regent {
-                        plan.measure(&Regent::new(&broker, plan.traffic.is_ordered()).await?).await
-                    } else {
-                        plan.measure(&Table::create(&broker, mode).await?).await
+                    match self {
+                        Setting::Regent => plan.measure(&Regent::new(&broker, plan.traffic.is_ordered()).await?).await,
+                        Setting::Sqs => plan.measure(&Sqs::create(&broker).await?).await,
+                        _ => plan.measure(&Table::create(&broker, mode).await?).await,
                     }
                 };
                 let round = round.await;
@@ -258,6 +268,7 @@ pub async fn execute(common: &Common, args: &CompareArgs) -> Result<()> {
     );
     let (mut rows, mut runs) = (Vec::new(), Vec::<Value>::new());
     for &traffic in or_all(&args.traffic) {
+        let peers: Vec<Setting> = peers.iter().copied().filter(|peer| peer.supports(traffic)).collect();
         let mut measured = vec![Vec::new(); peers.len()];
         for round in 0..usize::from(args.rounds) {
             // Each round starts with another peer, so that no peer always has the same position.
@@ -278,6 +289,7 @@ pub async fn execute(common: &Common, args: &CompareArgs) -> Result<()> {
             write_json(path, "compare", common, serde_json::to_value(args)?, true, runs.clone())?;
         }
     }
+    ensure!(!rows.is_empty(), "the peer sqs needs --traffic jobs1 or jobs10");
     println!(
         "| Traffic | Broker | Version | CPU µs per message | Messages per second | Delivery p50 / p99 in ms, by offered rate | Guarantees |"
     );
