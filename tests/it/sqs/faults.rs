@@ -1,0 +1,81 @@
+//! Crashes, outages and races between brokers.
+
+use futures_util::future::join_all;
+use serde_json::json;
+
+use super::client::{Protocol, Sqs, bodies, code, text};
+use crate::harness::{BrokerProcess, PATIENCE, Road, TestBroker, eventually, numbered};
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn confirmed_sends_and_deletes_survive_killing_the_broker_and_the_database() {
+    let mut process = BrokerProcess::start().await;
+    let sqs = Sqs::new(process.address, Protocol::Json);
+    sqs.create("later", json!({ "DelaySeconds": "900" })).await.unwrap();
+    sqs.send("later", "m").await.unwrap();
+    for queue in ["q", "q.fifo"] {
+        sqs.create(queue, json!({})).await.unwrap();
+        sqs.send(queue, "a1").await.unwrap();
+        let received = sqs.receive(queue, json!({})).await.unwrap();
+        sqs.send(queue, "a2").await.unwrap();
+        sqs.delete(queue, text(&received[0]["ReceiptHandle"])).await.unwrap();
+    }
+    process.kill_postgres();
+    process.kill();
+    process.restart().await;
+
+    let sqs = Sqs::new(process.address, Protocol::Json);
+    assert_eq!(sqs.counts("later").await, Ok([0, 0, 1]));
+    sqs.send("q.fifo", "a1").await.unwrap();
+    for queue in ["q", "q.fifo"] {
+        assert_eq!(sqs.counts(queue).await, Ok([1, 0, 0]));
+        assert_eq!(bodies(&sqs.receive(queue, json!({})).await.unwrap()), ["a2"]);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn sends_are_refused_and_not_spooled_while_the_database_is_unavailable() {
+    let (broker, proxy) = TestBroker::behind_a_proxy(Road::Fused).await;
+    let [sqs, query] = [Protocol::Json, Protocol::Query].map(|protocol| Sqs::new(broker.address, protocol));
+    sqs.create("q", json!({})).await.unwrap();
+    sqs.send("q", "before").await.unwrap();
+    proxy.go_down();
+    let calls = [(&sqs, "SendMessage"), (&query, "SendMessage"), (&sqs, "ReceiveMessage"), (&sqs, "ListQueues")];
+    let outcomes = join_all(calls.map(|(sqs, action)| sqs.on("q", action, json!({ "MessageBody": "during" })))).await;
+    assert_eq!(outcomes.into_iter().map(code).collect::<Vec<_>>(), ["ServiceUnavailable"; 4]);
+    assert_eq!(broker.get("/api/v1/status/buffers").await.json()["pending"], 0);
+    proxy.come_back();
+    eventually(3 * PATIENCE, async || sqs.counts("q").await == Ok([1, 0, 0])).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn concurrent_requests_on_two_brokers_take_effect_once_each() {
+    let broker = TestBroker::start().await;
+    let other = broker.another().await;
+    let pair = [broker.address, other.address].map(|address| Sqs::new(address, Protocol::Json));
+    let names = numbered("n", 0..8);
+    let callers = || pair.iter().cycle().zip(&names);
+    for queue in ["q", "q.fifo"] {
+        let created = join_all(callers().map(|(sqs, _)| sqs.create(queue, json!({})))).await;
+        assert!(created.iter().all(Result::is_ok), "{created:?}");
+    }
+
+    let message =
+        |group: &str| json!({ "MessageBody": "m", "MessageGroupId": group, "MessageDeduplicationId": "same" });
+    let sent = join_all(callers().map(|(sqs, group)| sqs.on("q.fifo", "SendMessage", message(group)))).await;
+    assert!(sent.iter().all(|outcome| outcome.is_ok() && *outcome == sent[0]), "{sent:?}");
+    assert_eq!(pair[0].counts("q.fifo").await, Ok([1, 0, 0]));
+
+    join_all(callers().map(|(sqs, name)| sqs.send("q", name))).await;
+    let received = join_all(callers().map(|(sqs, _)| sqs.receive("q", json!({ "MaxNumberOfMessages": 1 })))).await;
+    let received: Vec<_> = received.into_iter().flat_map(Result::unwrap).collect();
+    let mut received = bodies(&received);
+    received.sort_unstable();
+    assert_eq!(received, names);
+
+    join_all(callers().map(|(sqs, name)| sqs.on("q", "TagQueue", json!({ "Tags": { name: "" } })))).await;
+    let tags = pair[0].on("q", "ListQueueTags", json!({})).await.unwrap();
+    assert_eq!(tags["Tags"].as_object().unwrap().len(), names.len());
+
+    let purged = join_all(callers().map(|(sqs, _)| sqs.on("q", "PurgeQueue", json!({})))).await;
+    assert_eq!(purged.iter().filter(|outcome| outcome.is_ok()).count(), 1, "{purged:?}");
+}
