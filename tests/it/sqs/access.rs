@@ -100,7 +100,7 @@ async fn the_signature_covers_the_whole_request() {
         |request| *request.body_mut() = Some(r#"{"MessageBody":"n"}"#.into()),
         |request| request.url_mut().set_path("/000000000000/q"),
         |request| request.url_mut().set_query(Some("DelaySeconds=5")),
-        |request| drop(request.headers_mut().insert("host", "other.test".parse().unwrap())),
+        |request| drop(request.headers_mut().insert("host", "other.localhost".parse().unwrap())),
         |request| drop(request.headers_mut().insert("x-amz-target", "AmazonSQS.PurgeQueue".parse().unwrap())),
     ];
     for change in changes {

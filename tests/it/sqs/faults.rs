@@ -79,3 +79,23 @@ async fn concurrent_requests_on_two_brokers_take_effect_once_each() {
     let purged = join_all(callers().map(|(sqs, _)| sqs.on("q", "PurgeQueue", json!({})))).await;
     assert_eq!(purged.iter().filter(|outcome| outcome.is_ok()).count(), 1, "{purged:?}");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_locked_message_fails_only_its_own_entry() {
+    let broker = TestBroker::start().await;
+    let sqs = Sqs::new(broker.address, Protocol::Json);
+    sqs.create("q", json!({})).await.unwrap();
+    let mut entries = Vec::new();
+    for body in ["locked", "free"] {
+        sqs.send("q", body).await.unwrap();
+        let received = sqs.receive("q", json!({})).await.unwrap();
+        entries.push(json!({ "Id": body, "ReceiptHandle": received[0]["ReceiptHandle"] }));
+    }
+    let mut lock = broker.db.pool.begin().await.unwrap();
+    sqlx::query("SELECT FROM queen.deliveries WHERE log_offset = 0 FOR UPDATE").execute(&mut *lock).await.unwrap();
+    let response = sqs.on("q", "DeleteMessageBatch", json!({ "Entries": entries })).await.unwrap();
+    lock.rollback().await.unwrap();
+    assert_eq!(response["Successful"], json!([{ "Id": "free" }]));
+    assert_eq!(response["Failed"][0]["Code"], "ServiceUnavailable");
+    assert_eq!(response["Failed"][0]["SenderFault"], false);
+}

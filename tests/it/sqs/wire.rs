@@ -11,9 +11,10 @@ async fn paths_and_headers_supply_parameters() {
     let broker = TestBroker::start().await;
     for protocol in [Protocol::Json, Protocol::Query] {
         let sqs = Sqs::new(broker.address, protocol);
-        let create = sqs.request("/", "CreateQueue", &json!({ "QueueName": "q" })).header("host", "queues.test:99");
+        let create =
+            sqs.request("/", "CreateQueue", &json!({ "QueueName": "q" })).header("host", "queues.localhost:99");
         let created = sqs.submit("CreateQueue", create.header("authorization", "anything")).await.unwrap();
-        assert_eq!(created["QueueUrl"], "http://queues.test:99/123456789012/q");
+        assert_eq!(created["QueueUrl"], "http://queues.localhost:99/123456789012/q");
 
         let trace = json!({ "AWSTraceHeader": { "DataType": "String", "StringValue": "Root=parameter" } });
         for (path, parameters) in [
@@ -87,4 +88,6 @@ async fn settings_name_the_account_and_unknown_queues_are_not_throttled() {
     let response = sqs.on("q", "GetQueueAttributes", json!({ "AttributeNames": ["QueueArn"] })).await.unwrap();
     assert_eq!(response["Attributes"]["QueueArn"], "arn:aws:sqs:eu-west-1:000000000007:q");
     assert_eq!(process.client().metric("regent_http_throttled_total").await, 0.0);
+    futures_util::future::join_all([(); 4].map(|()| sqs.send("q", ""))).await;
+    assert!(process.client().metric("regent_http_throttled_total").await > 0.0);
 }
