@@ -30,6 +30,7 @@ mod own_transaction;
 mod pop;
 mod push;
 mod retention;
+mod sqs;
 mod statistics;
 mod stopping;
 mod store;
