@@ -7,7 +7,7 @@
 use std::time::{Duration, Instant};
 
 use super::call::PopCall;
-use super::claim::{self, Budget, Claimer, Claims};
+use super::claim::{self, Budget, Claimer};
 use super::hand_over::{self, HandedLease};
 use super::response::Served;
 use super::source::Source;
