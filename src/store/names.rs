@@ -133,13 +133,13 @@ macro_rules! name_of {
 /// of a row that supplies the key columns. The optional `$condition` must start with `AND`.
 macro_rules! row_named {
     (kv, $of:literal) => {
-        row_named!(kv, $of, ["tenant", "ns", "key"])
+        $crate::store::names::row_named!(kv, $of, ["tenant", "ns", "key"])
     };
     (timers, $of:literal $(, $condition:literal)?) => {
-        row_named!(timers, $of, ["tenant", "queue", "key"] $(, $condition)?)
+        $crate::store::names::row_named!(timers, $of, ["tenant", "queue", "key"] $(, $condition)?)
     };
     (stream_shards, $of:literal) => {
-        row_named!(stream_shards, $of, ["partition_id", "state_id"])
+        $crate::store::names::row_named!(stream_shards, $of, ["partition_id", "state_id"])
     };
     ($table:ident, $of:literal, [$($column:literal),+] $(, $condition:literal)?) => {
         concat!(
