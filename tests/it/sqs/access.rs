@@ -30,7 +30,8 @@ async fn request_key(broker: &Client, tenant: u128, role: &str, body: Value) -> 
     let expiry = chrono::Utc::now().timestamp() + 3600;
     let claims = json!({ "sub": role, "role": role, "tenant": Uuid::from_u128(tenant), "exp": expiry });
     let token =
-        jsonwebtoken::encode(&Header::default(), &claims, &EncodingKey::from_secret(JWT_SECRET.as_bytes())).unwrap();
+        jsonwebtoken::encode(&Header::default(), &claims, &EncodingKey::from_secret(JWT_SECRET.as_bytes()).unwrap())
+            .unwrap();
     broker.with(&[("authorization", &format!("Bearer {token}"))]).post_json("/api/v1/sqs/credentials", &body).await
 }
 
