@@ -6,7 +6,6 @@ use chrono::{DateTime, Utc};
 use crate::ids::TenantId;
 use crate::store::Store;
 use crate::store::error::{StoreResult, Timed};
-use crate::store::names::row_named;
 use crate::store::timers::pending::pending_timers;
 
 /// Counting the keys of a namespace, or the timers of a queue, stops at this many rows.

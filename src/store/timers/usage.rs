@@ -5,7 +5,6 @@ use crate::ids::TenantId;
 use crate::store::Store;
 use crate::store::error::{StoreResult, Timed};
 use crate::store::kv_quotas::Usage;
-use crate::store::names::row_named;
 
 /// Measuring a tenant's keys and timers reads at most this many rows per statement.
 const ROWS_PER_STEP: i64 = 20_000;
