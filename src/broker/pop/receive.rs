@@ -67,7 +67,32 @@ pub(in crate::broker) fn leased(delivered: &[Delivered]) -> impl Iterator<Item =
 
 impl PopPath {
     /// Leases messages, and redrives those that were received too often.
-    pub(super) async fn receive(&self, take: Take, rules: &ReceiveRules, is_long_poll: bool) -> BrokerResult<Took> {
+    pub(super) async fn receive(&self, mut take: Take, rules: &ReceiveRules, is_long_poll: bool) -> BrokerResult<Took> {
+        let wanted = take.demand.messages;
+        let mut took = self.receive_some(&take, rules, is_long_poll).await?;
+        if !rules.in_order || rules.visibility_seconds == 0 || took.ranges.is_empty() {
+            return Ok(took);
+        }
+        // In a large FIFO queue, the first candidates can be drained or blocked while later ones have messages.
+        for _ in 1..wanted {
+            let count: i64 = took.ranges.iter().map(|(range, _)| range.last.0 - range.first.0 + 1).sum();
+            if count >= wanted || take.group.supply_and_demand().0 == 0 {
+                break;
+            }
+            take.demand.messages = wanted - count;
+            let more = self.receive_some(&take, rules, is_long_poll).await?;
+            if more.ranges.is_empty() {
+                break;
+            }
+            // If this statement was slow, it may have taken the timed-out messages of an earlier one again.
+            took.ranges.retain(|(old, _)| more.ranges.iter().all(|(new, _)| new.partition != old.partition));
+            took.ranges.extend(more.ranges);
+            took.leases.add(more.leases);
+        }
+        Ok(took)
+    }
+
+    async fn receive_some(&self, take: &Take, rules: &ReceiveRules, is_long_poll: bool) -> BrokerResult<Took> {
         let queue = &take.queue;
         let profile = queue.profile.0.as_deref().filter(|_| rules.redrives);
         let mut timer_waits = TIMER_WAITS_MS.into_iter();
