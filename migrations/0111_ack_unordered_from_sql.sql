@@ -136,12 +136,13 @@ BEGIN
         IF held.lease_expires_at <= clock_timestamp() THEN
             PERFORM queen.refuse_lease();
         END IF;
-        PERFORM queen.move_cursor(held.partition_id, held.group_id, held.batch_end, 0, true, false, NULL);
         leased := leased + 1;
         completed := completed + held.batch_end - held.committed;
         IF held.batch_end > held.committed + 1 THEN
             completed := completed - cardinality(queen.hidden_offsets(held.partition_id, held.group_id, held.committed + 1, held.batch_end));
         END IF;
+        -- This comes last, because queen.hidden_offsets reads the lease.
+        PERFORM queen.move_cursor(held.partition_id, held.group_id, held.batch_end, 0, true, false, NULL);
     END LOOP;
     IF leased < cardinality(partitions) THEN
         -- If this transaction ended the lease on no partition, it repeats one that has already committed.
