@@ -14,8 +14,22 @@ use super::server::Upstream;
 /// What PgBouncer says when the server has gone in the middle of something: a message of type E, its length, fields, an end.
 const SERVER_CRASHED: &[u8] = b"E\0\0\0\x30SFATAL\0VFATAL\0C08P01\0Mserver conn crashed?\0\0";
 
-/// Parts of the statements that are counted: the guarded push, the statement with which other writes lock their partitions, and peer notifications.
-const COUNTED: [&[u8]; 3] = [b"WITH guarded AS", b"AS is_listed", b"pg_notify"];
+/// Parts of the statements that are counted: the guarded push, the statement with which other writes lock their partitions, peer
+/// notifications, and then the other statements that a push or pop can need.
+const COUNTED: [&[u8]; 12] = [
+    b"WITH guarded AS",
+    b"AS is_listed",
+    b"pg_notify",
+    b"AS has_hashes",
+    b"AS earlier_at",
+    b"INSERT INTO queen.log_partitions",
+    b"INSERT INTO queen.log_segments",
+    b"INSERT INTO queen.log_consumers",
+    b"p.last_offset > c.batch_end",
+    b"address IS NOT NULL AS locked",
+    b"queen.take_messages",
+    b"<= u.bytes_max",
+];
 
 /// What happens to the next message to PostgreSQL that holds the chosen bytes. Once; then the wire is whole again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -70,7 +84,7 @@ struct Shared {
     /// Releases the message of a [`Cut::Late`], and reports that the server has carried it out.
     late: [Notify; 2],
     /// Executions of each of [`COUNTED`].
-    executions: [AtomicUsize; 3],
+    executions: [AtomicUsize; COUNTED.len()],
     statements: AtomicUsize,
 }
 
@@ -132,6 +146,12 @@ impl Proxy {
     /// Statements that were sent, including `BEGIN` and `COMMIT`. Peer notifications are left out, because no request waits for them.
     pub fn statements(&self) -> usize {
         self.shared.statements.load(Ordering::SeqCst)
+    }
+
+    /// Statements that stored, leased or read messages. Unlike [`Proxy::statements`], this leaves out background tasks.
+    pub fn message_statements(&self) -> usize {
+        let counts = self.shared.executions.iter().zip(COUNTED).filter(|(_, part)| *part != b"pg_notify");
+        counts.map(|(count, _)| count.load(Ordering::SeqCst)).sum()
     }
 
     /// Guarded pushes that were sent.

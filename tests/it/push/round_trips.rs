@@ -4,7 +4,7 @@ use serde_json::json;
 
 use crate::harness::{Broker, Database, PATIENCE, Pop, Proxy, Road, eventually};
 
-/// Background tasks can only add statements, so the lowest count of this many deliveries is used.
+/// A rescan of the queue can add a claim, so the lowest count of this many deliveries is used.
 const SAMPLES: usize = 5;
 
 fn long_poll() -> Pop {
@@ -18,11 +18,11 @@ async fn round_trips(broker: &Broker, proxy: &Proxy, family: &str, id: &str) -> 
         let pop = long_poll();
         let (popped, before) = tokio::join!(broker.pop(&pop), async {
             eventually(PATIENCE, async || broker.parked() == 1).await;
-            let before = proxy.statements();
+            let before = proxy.message_statements();
             broker.push_ids("q", &format!("{family}{n}"), [id]).await;
             before
         });
-        lowest = lowest.min(proxy.statements() - before);
+        lowest = lowest.min(proxy.message_statements() - before);
         assert_eq!(popped.ids(), [id]);
         assert!(broker.ack("g", popped.items("completed")).await[0].success);
     }
