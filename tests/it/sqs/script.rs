@@ -57,7 +57,11 @@ pub async fn run(name: &str, protocol: Protocol, db: &Database, clock: Option<&C
     let path = format!("tests/it/sqs/cases/{name}.txt");
     let table = std::fs::read_to_string(&path).unwrap();
     let key = regent::config::EncryptionKey::parse(&"1".repeat(64)).unwrap();
-    let broker = Broker::tuned(&db.url, |config| config.security.encryption_key = Some(key)).await;
+    let broker = Broker::tuned(&db.url, |config| {
+        config.security.encryption_key = Some(key);
+        config.authentication.tenancy_header = name == "limits";
+    })
+    .await;
     let url = format!("http://{}/123456789012", broker.address);
     let mut script = Script {
         sqs: Sqs::new(broker.address, protocol),
