@@ -6,6 +6,8 @@ CREATE TABLE queen.queue_usage (
     accepted_before bigint NOT NULL DEFAULT 0,
     measured_bytes  bigint NOT NULL DEFAULT 0,
     measured_at     timestamptz NOT NULL DEFAULT '-infinity',
+    -- When the unmeasured bytes begin to count. They are uncompressed, so a measurement gets a few seconds to replace them.
+    counts_from     timestamptz NOT NULL DEFAULT now() + interval '4 seconds',
     timers          bigint NOT NULL DEFAULT 0,
     -- appended + evicted of queen.stats when the last measurement began, or NULL before the first one.
     changes         bigint
@@ -32,8 +34,8 @@ BEGIN
     END IF;
     SELECT q.id, q.max_stored_bytes INTO limited FROM queen.queues q WHERE q.tenant = owner AND q.name = queue;
     IF limited.max_stored_bytes > 0 THEN
-        IF (SELECT u.measured_bytes + u.accepted_bytes - u.accepted_before FROM queen.queue_usage u WHERE u.queue_id = limited.id)
-            >= limited.max_stored_bytes
+        IF (SELECT u.measured_bytes + CASE WHEN u.counts_from < clock_timestamp() THEN u.accepted_bytes - u.accepted_before ELSE 0 END
+            FROM queen.queue_usage u WHERE u.queue_id = limited.id) >= limited.max_stored_bytes
         THEN
             RAISE EXCEPTION 'queue "%" has reached its maxStoredBytes of %', queue, limited.max_stored_bytes
                 USING ERRCODE = 'configuration_limit_exceeded', HINT = 'Delete messages or raise the limit.';

@@ -125,6 +125,7 @@ impl<'a> Removal<'a> {
             if pass + 1 == PASSES_MAX && self.erasure.is_some() && self.renew().await? {
                 broker.store.delete_records_of(self.queue.tenant, partition, self.wanted.text).await?;
                 broker.activity.touched(queue);
+                broker.limits.queue_sizes().invalidate(self.queue);
             }
         }
         Ok(())

@@ -1,8 +1,8 @@
 //! Enforces the queue option `maxStoredBytes`.
 //!
 //! As for a tenant, the size is the last measurement plus the bytes accepted since. The brokers exchange both through
-//! the database once a second, so a push only reads memory. Accepted bytes are counted before compression and
-//! deduplication, so the estimate errs on the high side until the next measurement.
+//! the database once a second, so a push only reads memory. Accepted bytes are taken before compression and
+//! deduplication, and can be far too high. They therefore count only if no measurement has replaced them within seconds.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -72,7 +72,7 @@ impl QueueSizes {
         let Some(queues) = estimates.get(&tenant) else { return Ok(()) };
         let limited = messages.filter_map(|(name, bytes)| Some((name, queues.get(name)?, bytes)));
         for (name, queue, _) in limited.clone() {
-            if queue.shared_bytes + queue.own_bytes.load(Ordering::Relaxed) >= queue.limit {
+            if queue.shared_bytes >= queue.limit {
                 return Err(BrokerError::queue_full(name, queue.limit));
             }
         }
@@ -80,6 +80,14 @@ impl QueueSizes {
             queue.own_bytes.fetch_add(bytes as i64, Ordering::Relaxed);
         }
         Ok(())
+    }
+
+    /// Has the queue measured again after a change that its message counts do not show.
+    pub fn invalidate(&self, queue: QueueName<&str>) {
+        let estimates = self.estimates.load();
+        if let Some(estimate) = estimates.get(&queue.tenant).and_then(|queues| queues.get(queue.name)) {
+            estimate.own_bytes.fetch_add(1, Ordering::Relaxed);
+        }
     }
 
     /// Applies a queue's new limit on this broker now, instead of at the next exchange. A deleted queue has the limit 0.

@@ -10,7 +10,8 @@ const DURING: &str = "summing sizes";
 const TIMERS_PER_PAGE: i64 = 5_000;
 
 const LIMITED_QUEUES: &str = "SELECT q.tenant, q.name, q.max_stored_bytes, coalesce(( \
-       SELECT measured_bytes + accepted_bytes - accepted_before FROM queen.queue_usage WHERE queue_id = q.id), 0) AS bytes \
+       SELECT measured_bytes + CASE WHEN counts_from < now() THEN accepted_bytes - accepted_before ELSE 0 END \
+       FROM queen.queue_usage WHERE queue_id = q.id), 0) AS bytes \
      FROM queen.queues q WHERE q.max_stored_bytes > 0";
 
 /// Adds the bytes that this broker and the SQL functions have accepted, and creates the missing rows.
@@ -23,13 +24,14 @@ const ADD_ACCEPTED: &str = "WITH intake AS (DELETE FROM queen.queue_intake WHERE
        UNION ALL SELECT q.id, 0 FROM queen.queues q \
          WHERE q.max_stored_bytes > 0 AND (SELECT 1 FROM queen.queue_usage WHERE queue_id = q.id) IS NULL) a \
      GROUP BY queue_id ORDER BY queue_id \
-     ON CONFLICT (queue_id) DO UPDATE SET accepted_bytes = u.accepted_bytes + excluded.accepted_bytes";
+     ON CONFLICT (queue_id) DO UPDATE SET accepted_bytes = u.accepted_bytes + excluded.accepted_bytes, \
+       counts_from = least(CASE WHEN u.accepted_bytes > u.accepted_before THEN u.counts_from END, excluded.counts_from)";
 
 /// Takes the queues that are due for a measurement, and deletes the rows of queues that no longer have a limit.
 ///
 /// A measurement costs about 5 µs per row. The interval is a multiple of that cost: a small one if pushes may be
 /// refused wrongly, and a large one if the result is unlikely to matter. An unchanged queue with room is never due.
-/// For an unchanged full one the interval doubles, unless it has timers, whose cancellation the statistics do not show.
+/// An unchanged full one is due daily, or sooner if it has timers, whose cancellation the statistics do not show.
 const TAKE_DUE: &str = "WITH unlimited AS (DELETE FROM queen.queue_usage WHERE queue_id = ANY (ARRAY( \
          SELECT queue_id FROM queen.queue_usage u \
          WHERE (SELECT max_stored_bytes > 0 FROM queen.queues WHERE id = u.queue_id) IS NOT TRUE FOR UPDATE SKIP LOCKED))), \
@@ -44,7 +46,7 @@ const TAKE_DUE: &str = "WITH unlimited AS (DELETE FROM queen.queue_usage WHERE q
        CROSS JOIN LATERAL (SELECT CASE WHEN f.is_full AND f.has_changed THEN 4 \
          WHEN u.changes IS NULL OR e.added >= q.max_stored_bytes / 10 THEN 20 ELSE 1000 END AS factor) w \
        WHERE q.max_stored_bytes > 0 AND NOT q.fenced AND (f.has_changed OR f.is_full AND (u.timers > 0 \
-           OR (u.measured_at BETWEEN s.computed_at + (now() - s.computed_at) / 2 AND clock_timestamp()) IS NOT TRUE)) \
+           OR u.measured_at < now() - interval '1 day')) \
          AND u.measured_at NOT BETWEEN now() - make_interval(secs => greatest(e.cost * w.factor, 0.5)) AND clock_timestamp() \
        ORDER BY w.factor, u.measured_at LIMIT 32 FOR UPDATE OF u SKIP LOCKED), \
      taken AS (UPDATE queen.queue_usage u SET measured_at = now() FROM due d WHERE u.queue_id = ANY (ARRAY[d.id]) \
@@ -57,7 +59,8 @@ const TIMER_PAGE: &str = "SELECT count(*), coalesce(sum(bytes), 0)::bigint, max(
 
 /// The last condition keeps a slow measurement from replacing one that began later.
 const SAVE: &str = "UPDATE queen.queue_usage \
-     SET accepted_before = $2, changes = $3, measured_bytes = $4, timers = $5, measured_at = now() \
+     SET accepted_before = $2, changes = $3, measured_bytes = $4, timers = $5, measured_at = now(), \
+       counts_from = measured_at + interval '4 seconds' \
      WHERE queue_id = $1 AND $2 BETWEEN accepted_before AND accepted_bytes";
 
 #[derive(Debug, sqlx::FromRow)]

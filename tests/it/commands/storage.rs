@@ -39,6 +39,8 @@ async fn a_full_queue_refuses_every_kind_of_push_until_retention_makes_room() {
         query.bind(queue).bind(payload.to_string()).bind(options).execute(&broker.db.pool).await
     };
     let (large, later) = (item("log", 8_000), r#"{"delayMs": 36000000}"#);
+    // This one exceeds the limit only before compression, so the next one must still be accepted.
+    push(&broker, &json!({ "queue": "log", "partition": "p", "payload": "x".repeat(8_000) })).await.expect(201);
     push(&broker, &large).await.expect(201);
     from_sql("jobs", &large, "{}").await.unwrap();
     from_sql("delayed", &large, later).await.unwrap();
@@ -53,8 +55,9 @@ async fn a_full_queue_refuses_every_kind_of_push_until_retention_makes_room() {
             push(&other, &json!({ "queue": queue, "payload": 1, "delayMs": 1_000 })).await,
             other.post_json("/api/v1/transaction", &transaction).await,
         ] {
-            assert_eq!(reply.expect(429).json()["code"], "max_stored_bytes");
+            assert_eq!(reply.expect(429).json()["reason"], "max_stored_bytes");
         }
+        assert_eq!(push(&other, &item(queue, 0)).await.json()["code"], "max_stored_bytes");
         for options in ["{}", later] {
             assert!(from_sql(queue, &json!(1), options).await.unwrap_err().to_string().contains("maxStoredBytes"));
         }
