@@ -50,9 +50,12 @@ async fn remove_shards(tx: &mut Connection, shards: Vec<(i64, i64)>, rows_max: i
 
 impl Store {
     /// Returns the next state id above `after` that awaits deletion because its stream query was reset or deleted.
+    /// States that are already empty are skipped until their entry can be removed.
     pub async fn next_dropped_state(&self, after: Option<StateId>) -> StoreResult<Option<StateId>> {
         let next: Option<i64> = sqlx::query_scalar(
-            "SELECT state_id FROM queen.stream_removals WHERE state_id > $1 ORDER BY state_id LIMIT 1",
+            "SELECT state_id FROM queen.stream_removals r WHERE state_id > $1 AND (dropped_at < now() - interval '10 minutes' \
+               OR (SELECT 1 FROM queen.stream_shards WHERE state_id = r.state_id ORDER BY wire_id LIMIT 1) IS NOT NULL) \
+             ORDER BY state_id LIMIT 1",
         )
         .bind(after.map_or(0, |state| state.0))
         .fetch_optional(&self.claims)
