@@ -48,7 +48,7 @@ impl Cost {
     /// Waits until the count stops growing, to include the work that follows a response.
     pub(super) async fn settled(db: &Database) -> Cost {
         let mut cost = Cost::read(db).await;
-        for _ in 0..100 {
+        for _ in 0..20 {
             let before = cost.total().statements;
             between_attempts().await;
             let is_busy: bool = sqlx::query_scalar(IS_BUSY).fetch_one(&db.pool).await.unwrap();
