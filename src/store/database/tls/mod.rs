@@ -139,10 +139,16 @@ impl TlsPolicy {
         let mut client = self.client.clone();
         // If TLS is optional and the root certificate file has been removed, skip verification as libpq does. Otherwise
         // the handshake would fail and the connection would fall back to plaintext.
-        client
-            .authorities
-            .take_if(|trusted| self.mode < Mode::Require && matches!(trusted, Authorities::Only(pem) if !pem.exists()));
-        relay::log_in_through(handshake::connect(&client, address, host).await?, host.port, log_in).await
+        let is_removed = |trusted: &mut Authorities| {
+            self.mode < Mode::Require && matches!(trusted, Authorities::Only(pem) if !pem.exists())
+        };
+        client.authorities.take_if(is_removed);
+        let mut stream = handshake::connect(&client, address, host).await;
+        // The file can also disappear during the handshake.
+        if stream.is_err() && client.authorities.take_if(is_removed).is_some() {
+            stream = handshake::connect(&client, address, host).await;
+        }
+        relay::log_in_through(stream?, host.port, log_in).await
     }
 }
 
