@@ -65,8 +65,8 @@ async fn requests_that_wait_through_a_failover_never_reach_the_new_owner_of_thei
     pops.extend([pop(&client, Pop::queue("q")), pop(&client, by_label())]);
     let transaction = transact(&client, items("b", "transacted"));
     let push = post(&client, "/api/v1/push", json!({ "items": items("new", "pushed") }));
-    let writers =
-        "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'relation' AND query LIKE 'SELECT k.*, p.*%'";
+    let writers = "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'relation' \
+        AND query LIKE ANY (ARRAY['SELECT k.*, p.*%', 'SELECT u.ord, u.partition_id%'])";
     eventually(PATIENCE, async || count(&before, writers).await >= 2).await;
     drop(primary);
 
@@ -181,7 +181,8 @@ async fn finding_an_earlier_write_counts_as_success_only_once_the_standby_has_it
     // Like a restart, this makes the commits visible although no standby has them.
     let push = post(&client, "/api/v1/push", json!({ "items": items("pushed", "k") }));
     let transaction = transact(&client, items("acked", "transacted"));
-    eventually(PATIENCE, async || waiting("COMMIT").await >= 2).await;
+    // A push to a new partition commits in the statement that writes it.
+    eventually(PATIENCE, async || waiting("COMMIT").await + waiting("WITH guarded%").await >= 2).await;
     db.execute("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE wait_event = 'SyncRep'").await;
     eventually(PATIENCE, async || push.is_finished() || waiting("%queen.meta%").await == 2).await;
     assert!(!push.is_finished(), "{}", push.await.unwrap().text);
