@@ -280,8 +280,8 @@ impl AppendTx {
     async fn try_take_timers<'a>(&mut self, due: &[TimerFiring<'a>], taken: &mut Taken<'a>) -> StoreResult<bool> {
         let (positions, locked): (Vec<i64>, i64) = sqlx::query_as(concat!(
             "WITH free AS MATERIALIZED ( \
-               SELECT u.*, t.place FROM (SELECT * FROM unnest($1::uuid[], $2::text[], $3::text[], $4::uuid[], $5::uuid[], $6::timestamptz[]) \
-                 WITH ORDINALITY AS u (tenant, queue, key, message_id, next_id, next_at, nth) \
+               SELECT u.*, t.place FROM (SELECT * FROM unnest($1::uuid[], $2::text[], $3::text[], $4::uuid[], $5::uuid[], $6::timestamptz[], \
+                 $8::timestamptz[]) WITH ORDINALITY AS u (tenant, queue, key, message_id, next_id, next_at, read_at, nth) \
                  ORDER BY u.tenant, u.queue COLLATE \"C\", u.key COLLATE \"C\" OFFSET 0) u \
                CROSS JOIN LATERAL (SELECT ctid AS place",
             row_named!(timers, "u", "AND message_id = u.message_id"),
@@ -292,7 +292,7 @@ impl AppendTx {
                RETURNING t.row_id, t.tenant, t.queue, t.key, f.nth),",
             record_deletions!(timers, "$7"),
             ", moved AS (UPDATE queen.timers t SET message_id = f.next_id, deliver_at = f.next_at, attempts = 0, \
-                 fired_at = statement_timestamp(), \
+                 fired_at = greatest(f.read_at, statement_timestamp()), \
                  fire_at = greatest(f.next_at, statement_timestamp()), last_error = NULL \
                FROM free f WHERE f.next_at IS NOT NULL AND t.ctid = f.place RETURNING f.nth) \
              SELECT ARRAY(SELECT nth - 1 FROM gone UNION ALL SELECT nth - 1 FROM moved), (SELECT count(*) FROM free)",
@@ -304,6 +304,8 @@ impl AppendTx {
         .bind(due.iter().map(|(_, next)| next.map(|(id, _)| id)).collect::<Vec<_>>())
         .bind(due.iter().map(|(_, next)| next.map(|(_, at)| at)).collect::<Vec<_>>())
         .bind(self.has_old_versions)
+        // The next due time follows from this reading. If the clock has stepped back since, a repair must find the row.
+        .bind(due.iter().map(|((_, timer), _)| timer.read_at).collect::<Vec<_>>())
         .fetch_one(&mut *self.tx)
         .timed("taking timers")
         .await?;

@@ -287,3 +287,16 @@ async fn imported_times_from_a_clock_that_was_ahead_are_repaired() {
     assert_eq!(due_at(&target, "absolute").await, due_at(&source, "absolute").await);
     assert_eq!(expiry(&target, "monthly").await, expiry(&source, "monthly").await);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_repeating_timer_continues_if_the_clock_steps_back_while_it_fires() {
+    let (machine, broker) = Machine::start().await;
+    machine.set_ahead(JUMP).await;
+    let mut holder = machine.pool.begin().await.unwrap();
+    sqlx::query("LOCK queen.log_partitions IN SHARE MODE").execute(&mut *holder).await.unwrap();
+    schedule(&broker, "q", "repeat", json!({"everySeconds": 1})).await;
+    machine.wait_until("SELECT true FROM pg_locks, queen.queues WHERE NOT granted AND name = 'q'").await;
+    machine.clock.set_ahead(0);
+    holder.commit().await.unwrap();
+    machine.wait_until("SELECT last_offset > 1 FROM queen.log_partitions").await;
+}
