@@ -322,6 +322,10 @@ BEGIN
                                     AND log_offset = offsets[entry]) THEN
             outcome := 'locked';
             last_locked := entry;
+        ELSIF NOT FOUND AND in_order AND EXISTS (SELECT FROM unnest(deleted) n WHERE n > entry AND leases[n] <> leases[entry]
+                                                 AND (partitions[n], offsets[n]) = (partitions[entry], offsets[entry])) THEN
+            -- In request order, this outdated receipt comes before the entry that has deleted the message.
+            outcome := 'expired';
         ELSIF NOT FOUND THEN
             PERFORM FROM (SELECT * FROM queen.log_partitions WHERE id BETWEEN partitions[entry] AND partitions[entry] ORDER BY id DESC LIMIT 1) p
             WHERE p.queue_id = (SELECT queue_id FROM queen.consumer_groups WHERE id = reader)
