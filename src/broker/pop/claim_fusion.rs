@@ -51,7 +51,9 @@ impl Claim {
             return None;
         }
         outcomes.retain(|(partition, _)| !again.iter().any(|(p, _)| p == partition));
-        Some(Claim { candidates: again, messages_max: left.0, partitions_max: left.1, takes_suspect: false, ..*self })
+        // A cursor that was only expected to be missing can be at a suspect, which must be delivered alone.
+        let takes_suspect = self.takes_suspect && self.candidates.len() == 1;
+        Some(Claim { candidates: again, messages_max: left.0, partitions_max: left.1, takes_suspect, ..*self })
     }
 
     /// Moves the results in `leased` to `outcomes`, and deducts the new leases from this request's limits. If a limit
