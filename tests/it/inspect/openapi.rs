@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use crate::harness::{Checker, DOCUMENT, Reply, TestBroker};
 
 /// The operations that read no body although their method can have one.
-const WITHOUT_BODY: [&str; 7] = [
+const WITHOUT_BODY: [&str; 8] = [
     "postAuthLogout",
     "postV1ConsumerGroupsGroupQueuesQueuePause",
     "postV1ConsumerGroupsGroupQueuesQueueResume",
@@ -17,6 +17,7 @@ const WITHOUT_BODY: [&str; 7] = [
     "postV1ResourcesQueuesQueueResume",
     "postV1DlqJobsJobCancel",
     "postV1StatsRefresh",
+    "postV1SystemCompact",
 ];
 
 /// The fields that hold data of the user, and can therefore be any JSON value.
