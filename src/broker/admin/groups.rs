@@ -90,9 +90,9 @@ impl GroupAdmin {
         run_to_completion(async move {
             let (group, queue) = (group.as_str(), queue.as_deref());
             let deletion = async {
-                if registration {
-                    // Unsubscribe first, so that a queue that is created concurrently does not register the group.
-                    admin.store.unsubscribe(tenant, group, queue).await?;
+                // Unsubscribe first, so that a queue that is created concurrently does not register the group.
+                if registration && admin.store.unsubscribe(tenant, group, queue).await? {
+                    admin.forget(&[GroupCaches::OF_MISSING_QUEUE]);
                 }
                 admin.store.delete_group(tenant, group, queue, registration).await
             };
