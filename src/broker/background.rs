@@ -109,8 +109,8 @@ impl Broker {
         workers(supervisor, "group_contacts", self.pop.groups.lookups());
         workers(supervisor, "claims", &self.pop.claim_fusion);
         self.pop.takes.workers().iter().for_each(|taker| workers(supervisor, "claims", taker));
-        self.pop.receipts.changers.iter().for_each(|changer| workers(supervisor, "transaction_flush", changer));
-        self.pop.receipts.appenders.iter().for_each(|appender| workers(supervisor, "push_flush", appender));
+        self.pop.receipts.changers.iter().for_each(|changer| workers(supervisor, "receipt_flush", changer));
+        self.pop.receipts.appenders.iter().for_each(|appender| workers(supervisor, "send_flush", appender));
         workers(supervisor, "lease_lists", &self.pop.lease_lists);
         workers(supervisor, "lease_returns", &self.pop.lease_returns);
         workers(supervisor, "segment_reads", self.pop.reads.shared());

@@ -221,6 +221,7 @@ impl WatchedQueues {
             for snapshot in &sample.snapshots {
                 show_snapshot(snapshot, parked.get(&QueueId(snapshot.queue_id)).copied().unwrap_or(0), since);
             }
+            gauge!(names::QUEUE_GROWTH, "queue" => OTHERS).set(0.0);
             for (queue, bytes) in &sample.growth {
                 gauge!(names::QUEUE_GROWTH, "queue" => label_value(queue)).set(*bytes as f64);
             }
