@@ -45,6 +45,13 @@ async fn done(client: &Client) -> Done {
         "purging",
         "recent",
         "safe",
+        "clock",
+        "limits",
+        "move tasks",
+        "watched queues",
+        "erasing",
+        "send keys",
+        "database report",
     ];
     Done {
         statements: sum("regent_db_statement_seconds_count", &clocked),
