@@ -96,7 +96,7 @@ async fn requests_are_traced_down_to_their_statements() {
 
     let popped = client.pop(&Pop::queue("jobs").group("g").all()).await;
     let pop = collector.request("GET /api/v1/pop/queue/{queue}").await;
-    collector.has_below(&pop, &["flush of claims", "claiming"]).await;
+    collector.has_below(&pop, &["flush of claims", "seeding cursors"]).await;
 
     client.ack("g", popped.items("completed")).await;
     let ack = collector.request("POST /api/v1/ack/batch").await;

@@ -178,7 +178,8 @@ async fn what_was_stored_before_a_kill_is_not_counted_as_stored_again() {
 /// A row that makes no sense is told of, whoever meets it; so is a partition that two have made at the same time.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_is_odd_in_the_database_is_counted_by_kind() {
-    let stand = Stand::with(&[]).await;
+    // A guarded push that loses the race for a new partition counts as a failed guard, not as an error.
+    let stand = Stand::with(&[("REGENT_GUARDED_WRITES", "false")]).await;
     let client = &stand.client;
     push(client, "p", &["m0"], "queued").await;
     let popped = client.pop(&Pop::partition("q", "p").group("g").all()).await;

@@ -32,6 +32,7 @@ const ALLOWED: &[(&str, &str, &str)] = &[
     ("AS has_future_times", "Tid Range Scan", "a bounded sample every few seconds"),
     ("DELETE FROM queen.deleted_names", "all of deleted_names_pkey", "every entry that is read is deleted"),
     ("ORDER BY group_key LIMIT", "all of suspect_leases_pkey", "it lists only the leases on suspects"),
+    ("UPDATE queen.move_tasks SET holder", "all of move_tasks_active", "it lists only the running tasks"),
     ("FROM pg_tables WHERE", "", "the catalog, once, at the start"),
     ("FROM queen.stats WHERE dead_letters > 0", "all of stats_dead_letters", "it has no other entries"),
     ("max_stored_bytes > 0", "all of queues_size_limited", "it has no other entries"),
