@@ -28,7 +28,6 @@ const SMALL: [&str; 11] = [
 
 /// What is right all the same: a piece of the statement, the fault, why.
 const ALLOWED: &[(&str, &str, &str)] = &[
-    ("UPDATE queen.move_tasks SET holder", "all of move_tasks_active", "the index holds only the running tasks"),
     ("AS may_advance", "", "a bounded sample, once for each run of the server"),
     ("AS has_future_times", "Tid Range Scan", "a bounded sample every few seconds"),
     ("DELETE FROM queen.deleted_names", "all of deleted_names_pkey", "every entry that is read is deleted"),
