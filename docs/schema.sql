@@ -18,12 +18,13 @@
 --  9. Keys, locks and timers
 -- 10. Streams
 -- 11. Retention
--- 12. Brokers and their spools
--- 13. The database's clock
--- 14. Tenants and their limits
--- 15. Imports and tenant moves
--- 16. Statistics, traces and message history
--- 17. Ids, hashes and migrations
+-- 12. Erasure
+-- 13. Brokers and their spools
+-- 14. The database's clock
+-- 15. Tenants and their limits
+-- 16. Imports and tenant moves
+-- 17. Statistics, traces and message history
+-- 18. Ids, hashes and migrations
 
 -- =========================================================================================================================================
 -- 1. Queues and the log
@@ -68,12 +69,20 @@ CREATE TABLE queen.queues (
     max_concurrency                 integer NOT NULL DEFAULT 0,
     max_messages_per_second         integer NOT NULL DEFAULT 0,
     paused_groups                   text[] NOT NULL DEFAULT '{}'::text[],
+    max_stored_bytes                bigint NOT NULL DEFAULT 0,
+    dead_letter_retention_seconds   integer NOT NULL DEFAULT 0,
+    group_expiry_seconds            integer NOT NULL DEFAULT 0,
+    profile                         jsonb,
     PRIMARY KEY (id),
     UNIQUE (tenant, name)
 );
+CREATE INDEX queues_by_namespace ON queen.queues (tenant, namespace, task) WHERE namespace IS NOT NULL;
+CREATE INDEX queues_by_task ON queen.queues (tenant, task) WHERE task IS NOT NULL;
+CREATE INDEX queues_expiring_groups ON queen.queues (group_expiry_seconds) WHERE group_expiry_seconds > 0;
+CREATE INDEX queues_expiring_letters ON queen.queues (dead_letter_retention_seconds) WHERE dead_letter_retention_seconds > 0;
 CREATE INDEX queues_history ON queen.queues (history_seconds) WHERE history_seconds IS NOT NULL;
 CREATE INDEX queues_labelled ON queen.queues (labelled_by);
-CREATE INDEX queues_labels ON queen.queues (tenant, namespace, task);
+CREATE INDEX queues_size_limited ON queen.queues (max_stored_bytes) WHERE max_stored_bytes > 0;
 CREATE TRIGGER delete_stream_queries AFTER DELETE ON queen.queues FOR EACH ROW
     EXECUTE FUNCTION queen.delete_stream_queries();
 CREATE TRIGGER fence BEFORE DELETE ON queen.queues FOR EACH ROW
@@ -528,7 +537,8 @@ CREATE TABLE queen.deliveries (
     failures     integer NOT NULL DEFAULT 0,
     expiries     smallint NOT NULL DEFAULT 0,
     is_final     boolean NOT NULL DEFAULT false,
-    lease_id     uuid
+    lease_id     uuid,
+    first_at     timestamptz
 ) WITH (vacuum_truncate = off, autovacuum_vacuum_scale_factor = 0.2, autovacuum_vacuum_threshold = 20000,
         autovacuum_vacuum_insert_threshold = -1, autovacuum_vacuum_cost_delay = 0);
 ALTER TABLE queen.deliveries REPLICA IDENTITY FULL;
@@ -781,6 +791,364 @@ AS $$
 BEGIN
     RETURN coalesce((SELECT log_offset - 1 FROM queen.deliveries WHERE partition_id = partition AND group_id = reader
                      AND log_offset > committed ORDER BY log_offset LIMIT 1), handed_out);
+END $$;
+
+-- The deduplication keys of the last five minutes' sends to SQS FIFO queues.
+CREATE TABLE queen.send_keys (
+    partition_id bigint NOT NULL,
+    log_offset   bigint NOT NULL,
+    sent_at      timestamptz NOT NULL,
+    message_id   uuid NOT NULL,
+    queue_id     integer NOT NULL,
+    key_hash     uuid NOT NULL,
+    PRIMARY KEY (partition_id, log_offset)
+) WITH (vacuum_truncate = off, autovacuum_vacuum_scale_factor = 0.1);
+CREATE INDEX send_keys_by_key ON queen.send_keys (queue_id, key_hash);
+CREATE INDEX send_keys_by_time ON queen.send_keys (sent_at);
+
+-- The commit time of the message at an offset.
+CREATE FUNCTION queen.stored_at(partition bigint, log_offset bigint)
+    RETURNS timestamptz
+    LANGUAGE plpgsql
+    STABLE
+AS $$
+BEGIN
+    RETURN (SELECT created_at FROM queen.log_segments WHERE partition_id = partition AND base_offset <= log_offset
+            ORDER BY base_offset DESC LIMIT 1);
+END $$;
+
+-- The last offset of a range whose message has reached a given age.
+CREATE FUNCTION queen.last_older_than(partition bigint, low bigint, high bigint, at timestamptz, seconds integer)
+    RETURNS bigint
+    LANGUAGE plpgsql
+    STABLE
+AS $$
+DECLARE
+    -- Usually even the first message is too young.
+    probe bigint := low + 1;
+BEGIN
+    WHILE low < high LOOP
+        IF queen.stored_at(partition, probe) > at - make_interval(secs => seconds) THEN
+            high := probe - 1;
+        ELSE
+            low := probe;
+        END IF;
+        probe := (low + high + 1) / 2;
+    END LOOP;
+    RETURN low;
+END $$;
+
+-- The last offset of a range that delayedProcessing no longer holds back.
+CREATE FUNCTION queen.last_undelayed(partition bigint, low bigint, high bigint, at timestamptz, delay integer)
+    RETURNS bigint
+    LANGUAGE plpgsql
+    STABLE
+AS $$
+BEGIN
+    IF delay <= 0 OR low >= high THEN
+        RETURN greatest(low, high);
+    END IF;
+    low := queen.last_older_than(partition, low, high, at, delay);
+    RETURN CASE WHEN queen.stored_at(partition, low + 1) > at + make_interval(secs => greatest(delay, 10)) THEN high ELSE low END;
+END $$;
+
+-- Sorts partitions into the order in which receives serve them.
+CREATE FUNCTION queen.receive_order(reader integer, candidates bigint[], others bigint[], in_order boolean, retention integer, OUT partitions bigint[], OUT without_cursor bigint[])
+    RETURNS record
+    LANGUAGE plpgsql
+    STABLE
+AS $$
+DECLARE
+    at constant timestamptz := clock_timestamp();
+BEGIN
+    SELECT coalesce(array_agg(id ORDER BY greatest(served_at, arrived_at), arrived_at, id), '{}'),
+           coalesce(array_agg(id) FILTER (WHERE committed IS NULL), '{}')
+    INTO partitions, without_cursor FROM (
+        SELECT u.id, c.committed, CASE WHEN in_order AND c.handed_at <= at THEN c.handed_at END AS served_at,
+               least(at, coalesce((SELECT sent_at FROM queen.send_keys WHERE partition_id = u.id AND log_offset = oldest.log_offset),
+                                  queen.stored_at(u.id, oldest.log_offset))) AS arrived_at
+        FROM (SELECT unnest(candidates) UNION SELECT unnest(others)) u (id)
+        LEFT JOIN LATERAL (SELECT last_offset, log_start FROM queen.log_partitions WHERE id BETWEEN u.id AND u.id
+                           ORDER BY id DESC LIMIT 1) p ON true
+        LEFT JOIN LATERAL (SELECT committed, handed_out, handed_at, next_due FROM queen.log_consumers
+                           WHERE partition_id = u.id AND group_id BETWEEN reader AND reader ORDER BY group_id DESC LIMIT 1) c ON true
+        LEFT JOIN LATERAL (SELECT log_offset, due_at FROM queen.deliveries WHERE (in_order AND c.handed_out IS NOT NULL OR c.next_due <= at)
+                               AND partition_id = u.id AND group_id = reader AND log_offset > greatest(c.committed, p.log_start - 1)
+                           ORDER BY log_offset LIMIT 1) head ON true,
+        LATERAL (SELECT coalesce(head.log_offset, greatest(c.handed_out + 1, c.committed + 1, p.log_start)) AS log_offset) oldest
+        WHERE u.id = ANY (candidates) OR oldest.log_offset <= p.last_offset AND (NOT in_order OR coalesce(head.due_at <= at, true)
+            OR queen.stored_at(u.id, head.log_offset) <= at - make_interval(secs => retention))
+        OFFSET 0) waiting;
+END $$;
+
+-- Hides messages for a visibility timeout, for many receives at once.
+CREATE FUNCTION queen.receive_messages(queue integer, reader integer, candidates bigint[], others bigint[], reaper uuid, leases uuid[], seconds double precision[], wanted integer[], in_order boolean, target integer, receives_max integer, needs_cursors boolean, checks_timers boolean)
+    RETURNS TABLE(kind text, partition bigint, partition_name text, pop integer, first bigint, last bigint, attempt integer, wait double precision, first_received timestamptz, at timestamptz)
+    LANGUAGE plpgsql
+AS $$
+DECLARE
+    pops constant int := cardinality(leases);
+    partitions bigint[] := candidates;
+    without_cursor bigint[];
+    options record;
+    c record;
+    p record;
+    d record;
+    due timestamptz;
+    horizon timestamptz;
+    blocked_until timestamptz;
+    served_at timestamptz;
+    expired bigint;
+    handed bigint;
+    visible bigint;
+    floor bigint;
+    owners int[];
+    amount int;
+    redrives_left int := 100;
+    -- The last pop that may take from the current partition.
+    last_pop int;
+    has_yielded boolean;
+    has_more_due boolean;
+    holds_lock boolean := false;
+BEGIN
+    SELECT q.tenant, q.name, q.delayed_processing AS delay,
+           CASE WHEN q.retention_enabled AND q.retention_seconds > 0 THEN q.retention_seconds END AS retention INTO options
+    FROM queen.consumer_groups g, LATERAL (SELECT * FROM queen.queues WHERE id = g.queue_id OFFSET 0) q
+    WHERE g.id = reader AND g.queue_id + 0 = queue AND NOT q.ordered AND (NOT g.fenced OR queen.check_queue(queue))
+        AND set_config('lock_timeout', '500ms', true) <> '';
+    IF NOT FOUND THEN
+        kind := 'stale';
+        RETURN NEXT;
+        RETURN;
+    END IF;
+    IF checks_timers THEN
+        PERFORM FROM (SELECT t.tenant, t.queue FROM queen.timers t WHERE fire_at BETWEEN now() - interval '2 seconds' AND now()
+                      ORDER BY fire_at DESC LIMIT 100) t WHERE t.tenant = options.tenant AND t.queue = options.name;
+        IF FOUND THEN
+            kind := 'timer_due';
+            RETURN NEXT;
+        END IF;
+    END IF;
+    IF cardinality(candidates) > 1 OR NOT others <@ candidates THEN
+        SELECT * INTO partitions, without_cursor FROM queen.receive_order(reader, candidates, others, in_order, options.retention);
+        IF needs_cursors AND without_cursor <> '{}' THEN
+            kind := 'no_cursor';
+            FOREACH partition IN ARRAY without_cursor LOOP
+                RETURN NEXT;
+            END LOOP;
+            RETURN;
+        END IF;
+    END IF;
+
+    pop := 1;
+    FOREACH partition IN ARRAY partitions LOOP
+        EXIT WHEN pop > pops;
+        SELECT ctid, * INTO c FROM queen.log_consumers WHERE partition_id = partition AND group_id BETWEEN reader AND reader
+        ORDER BY group_id DESC LIMIT 1 FOR NO KEY UPDATE SKIP LOCKED;
+        -- Waiting cannot deadlock while no other cursor is locked.
+        IF NOT FOUND AND NOT holds_lock THEN
+            SELECT ctid, * INTO c FROM queen.log_consumers WHERE partition_id = partition AND group_id BETWEEN reader AND reader
+                AND worker_id IS NULL ORDER BY group_id DESC LIMIT 1 FOR NO KEY UPDATE;
+        END IF;
+        holds_lock := holds_lock OR FOUND;
+        at := clock_timestamp();
+        SELECT name, queue_id, last_offset, log_start INTO p FROM queen.log_partitions WHERE id BETWEEN partition AND partition
+        ORDER BY id DESC LIMIT 1;
+        IF p.queue_id IS DISTINCT FROM queue OR c.ctid IS NULL OR c.worker_id IS NOT NULL AND c.lease_expires_at > at THEN
+            SELECT worker_id INTO d FROM queen.log_consumers WHERE partition_id = partition AND group_id BETWEEN reader AND reader
+            ORDER BY group_id DESC LIMIT 1;
+            kind := CASE WHEN NOT FOUND AND p.queue_id = queue THEN 'no_cursor' ELSE 'visited' END;
+            last := (FOUND AND d.worker_id IS NULL)::int;
+            wait := CASE WHEN FOUND THEN 0.25 END;
+            RETURN NEXT;
+            CONTINUE;
+        END IF;
+        partition_name := p.name;
+        handed := greatest(c.handed_out, c.committed, p.log_start - 1);
+        floor := coalesce(queen.finished_to(partition, reader, c.committed, c.handed_out), handed);
+        expired := greatest(floor, p.log_start - 1);
+        IF options.retention > 0 THEN
+            expired := queen.last_older_than(partition, expired, p.last_offset, at, options.retention);
+        END IF;
+        IF expired > floor THEN
+            DELETE FROM queen.deliveries WHERE ctid = ANY (ARRAY (SELECT ctid FROM queen.deliveries WHERE partition_id = partition
+                AND group_id = reader AND log_offset > floor AND log_offset <= expired LIMIT 10000 FOR UPDATE SKIP LOCKED));
+            handed := greatest(handed, expired);
+            floor := queen.finished_to(partition, reader, floor, handed);
+        END IF;
+
+        due := CASE WHEN floor < handed THEN c.next_due END;
+        last_pop := CASE WHEN in_order THEN pop ELSE pops END;
+        blocked_until := NULL;
+        has_yielded := false;
+        has_more_due := false;
+        IF due <= at OR in_order AND floor < handed THEN
+            FOR d IN
+                (SELECT ctid AS address, xmin AS version, * FROM queen.deliveries WHERE in_order
+                     AND partition_id = partition AND group_id = reader AND log_offset > expired ORDER BY log_offset LIMIT 1000)
+                UNION ALL
+                (SELECT ctid, xmin, * FROM queen.deliveries WHERE NOT in_order AND group_id = reader AND partition_id = partition
+                     AND due_at BETWEEN due AND at AND log_offset + 0 > expired ORDER BY due_at LIMIT 1000)
+                ORDER BY log_offset
+            LOOP
+                has_more_due := d.due_at <= at AND (pop > last_pop OR redrives_left = 0);
+                EXIT WHEN has_more_due;
+                PERFORM FROM queen.deliveries WHERE ctid = d.address AND xmin = d.version AND d.due_at <= at FOR UPDATE SKIP LOCKED;
+                IF NOT FOUND THEN
+                    CONTINUE WHEN NOT in_order;
+                    blocked_until := d.due_at;
+                    EXIT;
+                END IF;
+                first := d.log_offset;
+                last := d.log_offset;
+                first_received := least(coalesce(d.first_at, d.started_at), at);
+                IF d.receives >= receives_max AND EXISTS (SELECT FROM queen.queues WHERE id = target) THEN
+                    UPDATE queen.deliveries SET lease_id = reaper, started_at = at, due_at = at + interval '10 seconds' WHERE ctid = d.address;
+                    kind := 'redrive';
+                    attempt := d.receives;
+                    redrives_left := redrives_left - 1;
+                    RETURN NEXT;
+                    CONTINUE;
+                END IF;
+                attempt := least(d.receives + 1, 2e9);
+                UPDATE queen.deliveries SET lease_id = leases[pop], started_at = at, due_at = at + make_interval(secs => seconds[pop]),
+                    first_at = first_received, receives = attempt, is_final = false WHERE ctid = d.address;
+                kind := 'leased';
+                RETURN NEXT;
+                has_yielded := true;
+                wanted[pop] := wanted[pop] - 1;
+                pop := pop + (wanted[pop] = 0)::int;
+            END LOOP;
+        END IF;
+        IF due <= at THEN
+            -- The horizon limits the dead index entries that are read, as in queen.take_messages.
+            horizon := at + greatest(at - c.handed_at, interval '1 second');
+            due := coalesce((SELECT due_at FROM queen.deliveries WHERE group_id = reader AND partition_id = partition
+                             AND due_at BETWEEN due AND horizon ORDER BY due_at LIMIT 1), horizon);
+        END IF;
+
+        visible := queen.last_undelayed(partition, handed, p.last_offset, at, options.delay);
+        kind := 'leased';
+        attempt := 1;
+        first_received := at;
+        last := handed;
+        owners := '{}';
+        WHILE pop <= last_pop AND last < visible AND blocked_until IS NULL AND NOT has_more_due LOOP
+            amount := least(wanted[pop], visible - last);
+            first := last + 1;
+            last := last + amount;
+            RETURN NEXT;
+            has_yielded := true;
+            owners := owners || array_fill(pop, ARRAY[amount]);
+            due := least(due, at + make_interval(secs => seconds[pop]));
+            wanted[pop] := wanted[pop] - amount;
+            pop := pop + (wanted[pop] = 0)::int;
+        END LOOP;
+        IF last > handed THEN
+            INSERT INTO queen.deliveries (partition_id, group_id, log_offset, lease_id, first_at, started_at, due_at)
+            SELECT partition, reader, handed + nth, leases[n], at, at, at + make_interval(secs => seconds[n])
+            FROM unnest(owners) WITH ORDINALITY AS o (n, nth);
+        END IF;
+        -- Partitions that are served together tie in queen.receive_order.
+        served_at := coalesce(served_at, at);
+        IF has_yielded OR floor > c.committed OR last > c.handed_out OR due IS DISTINCT FROM c.next_due THEN
+            UPDATE queen.log_consumers SET committed = floor, total_consumed = total_consumed + (floor - committed), next_due = due,
+                handed_out = nullif(last, floor), handed_at = CASE WHEN has_yielded THEN served_at ELSE handed_at END,
+                worker_id = NULL, batch_end = NULL, lease_expires_at = NULL, not_before = NULL, batch_retry_count = 0,
+                attempts = NULL, attempt_start = NULL, attempt_end = NULL, expired_ends = NULL
+            WHERE ctid = c.ctid;
+        END IF;
+
+        IF in_order AND has_yielded THEN
+            blocked_until := at + make_interval(secs => seconds[last_pop]);
+        ELSIF visible < p.last_offset THEN
+            due := least(due, queen.stored_at(partition, visible + 1) + make_interval(secs => options.delay));
+        END IF;
+        kind := 'visited';
+        last := CASE WHEN blocked_until IS NULL THEN visible - last + has_more_due::int ELSE 0 END;
+        wait := date_part('epoch', coalesce(blocked_until, due) - at);
+        -- A due row that another transaction has locked must not cause a busy loop.
+        IF wait <= 0 AND NOT has_yielded THEN
+            wait := 0.05;
+        END IF;
+        RETURN NEXT;
+    END LOOP;
+END $$;
+
+-- Deletes received messages or changes their visibility.
+CREATE FUNCTION queen.change_received(reader integer, in_order boolean, partitions bigint[], offsets bigint[], leases uuid[], received timestamptz[], seconds integer[])
+    RETURNS TABLE(entry integer, outcome text)
+    LANGUAGE plpgsql
+AS $$
+DECLARE
+    at timestamptz := clock_timestamp();
+    due timestamptz;
+    deleted int[];
+    retention int;
+    stored timestamptz;
+    last_locked int;
+    d record;
+BEGIN
+    PERFORM FROM queen.consumer_groups WHERE id = reader AND (NOT fenced OR queen.check_queue(queue_id))
+        AND set_config('lock_timeout', '500ms', true) <> '';
+    WITH named AS MATERIALIZED (
+        SELECT n, (SELECT ctid FROM queen.deliveries WHERE partition_id = partitions[n] AND group_id = reader AND log_offset = offsets[n]
+                       AND coalesce(lease_id = leases[n] AND due_at > at AND (xmax = '0' OR xmax = xmin), false) LIMIT 1) AS address
+        FROM generate_series(1, cardinality(partitions)) n WHERE seconds[n] IS NULL),
+    gone AS (DELETE FROM queen.deliveries r USING named WHERE r.ctid = address AND coalesce(r.lease_id = leases[n], false) RETURNING n)
+    SELECT array_agg(n) INTO deleted FROM gone;
+    IF cardinality(deleted) = cardinality(partitions) THEN
+        RETURN;
+    END IF;
+
+    SELECT retention_seconds INTO retention FROM queen.queues
+    WHERE id = (SELECT queue_id FROM queen.consumer_groups WHERE id = reader) AND retention_enabled IS TRUE;
+    FOR entry IN
+        SELECT n FROM generate_series(1, cardinality(partitions)) n WHERE n <> ALL (coalesce(deleted, '{}')) ORDER BY partitions[n], offsets[n], n
+    LOOP
+        SELECT ctid, * INTO d FROM queen.deliveries WHERE partition_id = partitions[entry] AND group_id = reader AND log_offset = offsets[entry]
+        LIMIT 1 FOR UPDATE SKIP LOCKED;
+        at := clock_timestamp();
+        due := at + make_interval(secs => seconds[entry]);
+        stored := queen.stored_at(partitions[entry], offsets[entry]);
+        outcome := NULL;
+        IF (partitions[entry], offsets[entry]) = (partitions[last_locked], offsets[last_locked]) THEN
+            -- The changes of one message must keep their order.
+            outcome := 'locked';
+        ELSIF NOT FOUND AND EXISTS (SELECT FROM queen.deliveries WHERE partition_id = partitions[entry] AND group_id = reader
+                                    AND log_offset = offsets[entry]) THEN
+            outcome := 'locked';
+            last_locked := entry;
+        ELSIF NOT FOUND AND in_order AND EXISTS (SELECT FROM unnest(deleted) n WHERE n > entry AND leases[n] <> leases[entry]
+                                                 AND (partitions[n], offsets[n]) = (partitions[entry], offsets[entry])) THEN
+            -- In request order, this outdated receipt comes before the entry that has deleted the message.
+            outcome := 'expired';
+        ELSIF NOT FOUND THEN
+            PERFORM FROM (SELECT * FROM queen.log_partitions WHERE id BETWEEN partitions[entry] AND partitions[entry] ORDER BY id DESC LIMIT 1) p
+            WHERE p.queue_id = (SELECT queue_id FROM queen.consumer_groups WHERE id = reader)
+                AND offsets[entry] > greatest(p.log_start - 1, (SELECT greatest(handed_out, committed) FROM queen.log_consumers
+                    WHERE partition_id = p.id AND group_id BETWEEN reader AND reader ORDER BY group_id DESC LIMIT 1));
+            outcome := CASE WHEN FOUND THEN 'expired' ELSE 'gone' END;
+        ELSIF stored IS NULL OR retention > 0 AND stored <= at - make_interval(secs => retention) THEN
+            DELETE FROM queen.deliveries WHERE ctid = d.ctid;
+            outcome := CASE WHEN due IS NOT NULL THEN 'gone' END;
+        ELSIF coalesce(d.first_at, d.started_at) > received[entry]
+            OR in_order AND (d.lease_id IS DISTINCT FROM leases[entry] OR d.due_at <= at) THEN
+            outcome := 'expired';
+        ELSIF due IS NULL THEN
+            DELETE FROM queen.deliveries WHERE ctid = d.ctid;
+        ELSIF due > received[entry] + interval '12 hours' THEN
+            outcome := 'too_long';
+        ELSE
+            UPDATE queen.deliveries SET lease_id = coalesce(lease_id, leases[entry]), started_at = at, due_at = due WHERE ctid = d.ctid;
+            IF due < d.due_at THEN
+                PERFORM queen.note_due(d.partition_id, reader, due);
+            END IF;
+        END IF;
+        IF outcome IS NOT NULL THEN
+            RETURN NEXT;
+        END IF;
+    END LOOP;
 END $$;
 
 -- Counts a group's unfinished and leased messages in an unordered partition.
@@ -1147,6 +1515,8 @@ CREATE INDEX dead_letters_group ON queen.dead_letters (tenant, group_name, faile
 CREATE INDEX dead_letters_message ON queen.dead_letters (partition_id, transaction_id);
 CREATE INDEX dead_letters_queue ON queen.dead_letters (queue_id, failed_at DESC, id DESC);
 CREATE INDEX dead_letters_queue_group ON queen.dead_letters (queue_id, group_name, failed_at DESC, id DESC);
+CREATE TRIGGER drop_removed AFTER INSERT ON queen.dead_letters FOR EACH ROW
+    EXECUTE FUNCTION queen.drop_removed_letter();
 CREATE TRIGGER fence BEFORE INSERT OR UPDATE ON queen.dead_letters FOR EACH ROW
     WHEN (new.tenant::text IS DISTINCT FROM current_setting('queen.checked_tenant', true))
     EXECUTE FUNCTION queen.fence_row();
@@ -1182,6 +1552,7 @@ CREATE TABLE queen.letter_jobs (
     ended_at          timestamptz,
     only_failed_group boolean NOT NULL DEFAULT false,
     upgraded_holder   uuid,
+    started_at        timestamptz,
     PRIMARY KEY (id),
     CHECK (action = ANY (ARRAY['replay', 'delete'])),
     CHECK (state = ANY (ARRAY['counting', 'running', 'done', 'cancelled'])),
@@ -1194,6 +1565,27 @@ CREATE INDEX letter_jobs_tenant ON queen.letter_jobs (tenant, created_at);
 CREATE TRIGGER fence BEFORE INSERT OR DELETE OR UPDATE ON queen.letter_jobs FOR EACH ROW
     EXECUTE FUNCTION queen.fence_row();
 
+-- Background tasks that move the messages of an SQS dead-letter queue to other queues, with their progress.
+CREATE TABLE queen.move_tasks (
+    id          uuid NOT NULL,
+    tenant      uuid NOT NULL,
+    queue_id    integer NOT NULL,
+    destination text,
+    per_second  integer,
+    state       text NOT NULL DEFAULT 'running',
+    total       bigint NOT NULL,
+    moved       bigint NOT NULL DEFAULT 0,
+    error       text,
+    holder      uuid,
+    due_at      timestamptz DEFAULT now(),
+    created_at  timestamptz NOT NULL DEFAULT now(),
+    PRIMARY KEY (id)
+);
+CREATE UNIQUE INDEX move_tasks_active ON queen.move_tasks (queue_id) WHERE due_at IS NOT NULL;
+CREATE INDEX move_tasks_by_queue ON queen.move_tasks (tenant, queue_id, created_at);
+CREATE TRIGGER fence BEFORE INSERT OR DELETE OR UPDATE ON queen.move_tasks FOR EACH ROW
+    EXECUTE FUNCTION queen.fence_row();
+
 -- The offsets of dead letters that were replayed for one consumer group only. All other groups skip these messages.
 CREATE TABLE queen.group_replays (
     partition_id bigint NOT NULL,
@@ -1201,6 +1593,8 @@ CREATE TABLE queen.group_replays (
     noted_at     timestamptz NOT NULL DEFAULT now(),
     check_at     timestamptz NOT NULL DEFAULT now(),
     group_name   text COLLATE "C" NOT NULL,
+    leased_to    integer[],
+    lease_ids    uuid[],
     PRIMARY KEY (partition_id, log_offset)
 );
 CREATE INDEX group_replays_due ON queen.group_replays (check_at);
@@ -1219,6 +1613,8 @@ BEGIN
         SELECT r.log_offset FROM queen.group_replays r
         WHERE r.partition_id = hidden_offsets.partition_id AND r.log_offset BETWEEN low AND high
           AND r.group_name <> (SELECT g.name FROM queen.consumer_groups g WHERE g.id = hidden_offsets.group_id)
+          AND (r.lease_ids IS NULL OR (SELECT c.worker_id = ANY (r.lease_ids) AND c.lease_expires_at > now() FROM queen.log_consumers c
+                                       WHERE c.partition_id = r.partition_id AND c.group_id = hidden_offsets.group_id LIMIT 1) IS NOT TRUE)
         ORDER BY r.log_offset);
 END $$;
 
@@ -1235,6 +1631,7 @@ CREATE FUNCTION queen.push(queue text, partition text, payload text, transaction
 AS $$
 BEGIN
     IF options <> '{}' THEN
+        PERFORM queen.admit_push(queen.caller_tenant(), queue, ARRAY[payload]);
         PERFORM queen.push_with_options(queue, ARRAY[partition], ARRAY[payload], ARRAY[transaction_id], options);
         RETURN;
     END IF;
@@ -1243,7 +1640,9 @@ BEGIN
     FROM (SELECT coalesce((SELECT r.tenant FROM queen.tenant_roles r WHERE r.role = session_user),
                           queen.tenant_without_entry()) AS id OFFSET 0) t
     LEFT JOIN queen.queues q ON q.tenant = t.id AND q.name = push.queue
-    WHERE q.encryption_enabled IS NOT TRUE;
+    WHERE q.encryption_enabled IS NOT TRUE
+      AND CASE WHEN q.max_stored_bytes > 0 OR EXISTS (SELECT FROM queen.system_state s WHERE s.key = 'disk_full')
+          THEN queen.admit_push(t.id, push.queue, ARRAY[push.payload]) ELSE true END;
     IF NOT FOUND THEN
         PERFORM queen.refuse_encrypted(queue);
     END IF;
@@ -1277,6 +1676,9 @@ BEGIN
     IF cardinality(partitions) <> cardinality(payloads) OR cardinality(transaction_ids) <> cardinality(payloads) THEN
         RAISE EXCEPTION 'there must be as many partitions and transaction ids as payloads: % payloads, % partitions, % transaction ids',
             cardinality(payloads), cardinality(partitions), cardinality(transaction_ids) USING ERRCODE = 'array_subscript_error';
+    END IF;
+    IF cardinality(payloads) > 0 THEN
+        PERFORM queen.admit_push(queen.caller_tenant(), queue, payloads);
     END IF;
     IF options <> '{}' THEN
         RETURN queen.push_with_options(queue, partitions, payloads, transaction_ids, options);
@@ -1355,12 +1757,13 @@ BEGIN
         IF held.lease_expires_at <= clock_timestamp() THEN
             PERFORM queen.refuse_lease();
         END IF;
-        PERFORM queen.move_cursor(held.partition_id, held.group_id, held.batch_end, 0, true, false, NULL);
         leased := leased + 1;
         completed := completed + held.batch_end - held.committed;
         IF held.batch_end > held.committed + 1 THEN
             completed := completed - cardinality(queen.hidden_offsets(held.partition_id, held.group_id, held.committed + 1, held.batch_end));
         END IF;
+        -- This comes last, because queen.hidden_offsets reads the lease.
+        PERFORM queen.move_cursor(held.partition_id, held.group_id, held.batch_end, 0, true, false, NULL);
     END LOOP;
     IF leased < cardinality(partitions) THEN
         -- If this transaction ended the lease on no partition, it repeats one that has already committed.
@@ -1536,6 +1939,7 @@ CREATE TABLE queen.staged_messages (
     PRIMARY KEY (id)
 ) WITH (vacuum_truncate = off, autovacuum_vacuum_scale_factor = 0.02, autovacuum_vacuum_threshold = 2000, autovacuum_vacuum_cost_delay = 0,
         toast.vacuum_truncate = off);
+CREATE INDEX staged_messages_partitions ON queen.staged_messages (tenant, queue, partition);
 CREATE INDEX staged_messages_writers ON queen.staged_messages (writer);
 CREATE TRIGGER admit BEFORE INSERT ON queen.staged_messages FOR EACH STATEMENT
     EXECUTE FUNCTION queen.admit_application();
@@ -1693,6 +2097,43 @@ BEGIN
     PERFORM queen.refuse_value('options.deliverAt must be an ISO 8601 time with a UTC offset, such as "2031-05-17T09:30:00Z"');
 END $$;
 
+-- A recent count of each tenant's timers, which spares delayed pushes from counting them for the quota.
+CREATE UNLOGGED TABLE queen.timer_counts (
+    tenant     uuid NOT NULL,
+    timers     bigint NOT NULL,
+    id_sum     bigint NOT NULL,
+    counted_at timestamptz NOT NULL,
+    PRIMARY KEY (tenant)
+);
+
+-- Raises if the queue is at its maxStoredBytes or the embedded disk is full, and otherwise counts the payloads.
+CREATE FUNCTION queen.admit_push(owner uuid, queue text, payloads text[])
+    RETURNS boolean
+    LANGUAGE plpgsql
+AS $$
+DECLARE
+    limited record;
+BEGIN
+    -- A dump can carry the row to an external server, where no broker would remove it.
+    IF current_setting('regent.embedded', true) = 'on' THEN
+        IF EXISTS (SELECT FROM queen.system_state s WHERE s.key = 'disk_full') THEN
+            RAISE EXCEPTION 'the database''s disk is almost full'
+                USING ERRCODE = 'disk_full', HINT = 'Delete messages or free disk space.';
+        END IF;
+    END IF;
+    SELECT q.id, q.max_stored_bytes INTO limited FROM queen.queues q WHERE q.tenant = owner AND q.name = queue;
+    IF limited.max_stored_bytes > 0 THEN
+        IF (SELECT u.measured_bytes + CASE WHEN u.counts_from < clock_timestamp() THEN u.accepted_bytes - u.accepted_before ELSE 0 END
+            FROM queen.queue_usage u WHERE u.queue_id = limited.id) >= limited.max_stored_bytes
+        THEN
+            RAISE EXCEPTION 'queue "%" has reached its maxStoredBytes of %', queue, limited.max_stored_bytes
+                USING ERRCODE = 'configuration_limit_exceeded', HINT = 'Delete messages or raise the limit.';
+        END IF;
+        INSERT INTO queen.queue_intake (queue_id, bytes) SELECT limited.id, coalesce(sum(octet_length(p) + 20), 0) FROM unnest(payloads) p;
+    END IF;
+    RETURN true;
+END $$;
+
 -- Raises if scheduling is paused, or if delayed messages would exceed the brokers' limits or the tenant's quota.
 CREATE FUNCTION queen.admit_timers(tenant uuid, queue text, key text, payloads text[], delay_ms numeric, field text)
     RETURNS void
@@ -1703,6 +2144,7 @@ DECLARE
     quota queen.kv_quota;
     horizon bigint;
     pending bigint;
+    ids_used bigint;
 BEGIN
     IF EXISTS (SELECT FROM queen.system_state s WHERE s.key = 'timers_schedule_enabled' AND s.value -> 'enabled' = 'false') THEN
         RAISE EXCEPTION 'options.%: scheduling timers is paused by the operator', field USING ERRCODE = 'object_not_in_prerequisite_state';
@@ -1722,6 +2164,14 @@ BEGIN
     IF quota.max_timers IS NULL THEN
         RETURN;
     END IF;
+    -- Every new timer takes an id from one of these sequences, so their growth is an upper bound of the timers added since a count. A
+    -- count expires because it misses the timers that were uncommitted at the time.
+    ids_used := (SELECT last_value + is_called::int FROM queen.row_ids) + (SELECT last_value + is_called::int FROM queen.staged_timers_id_seq);
+    IF EXISTS (SELECT FROM queen.timer_counts c WHERE c.tenant = admit_timers.tenant
+                 AND clock_timestamp() - c.counted_at BETWEEN interval '0' AND interval '10 seconds'
+                 AND ids_used - c.id_sum BETWEEN 0 AND quota.max_timers - c.timers - cardinality(payloads)) THEN
+        RETURN;
+    END IF;
     pending := (SELECT count(*) FROM queen.timers t WHERE t.tenant = admit_timers.tenant)
         + (SELECT count(*) FROM queen.staged_timers s WHERE s.tenant = admit_timers.tenant);
     IF pending + cardinality(payloads) > quota.max_timers THEN
@@ -1736,6 +2186,12 @@ BEGIN
             RAISE EXCEPTION 'options.%: this tenant may have at most % pending timers', field, quota.max_timers
                 USING ERRCODE = 'configuration_limit_exceeded';
         END IF;
+    -- Saving the count must not make the application wait or fail, and needs a current snapshot. A small count is cheap to repeat.
+    ELSIF pending >= 1000 AND current_setting('transaction_isolation') = 'read committed'
+        AND pg_try_advisory_xact_lock(hashtextextended('timer count of ' || tenant, 0)) THEN
+        INSERT INTO queen.timer_counts VALUES (admit_timers.tenant, pending, ids_used, clock_timestamp())
+        ON CONFLICT ON CONSTRAINT timer_counts_pkey
+        DO UPDATE SET timers = excluded.timers, id_sum = excluded.id_sum, counted_at = excluded.counted_at;
     END IF;
 END $$;
 
@@ -2332,6 +2788,35 @@ CREATE TABLE queen.log_age_lists (
     CHECK (kind = ANY (ARRAY[0, 1]))
 ) WITH (vacuum_truncate = off, autovacuum_vacuum_scale_factor = 0.05, autovacuum_vacuum_threshold = 2000);
 
+-- The estimated size of each queue that has maxStoredBytes.
+CREATE TABLE queen.queue_usage (
+    queue_id        integer NOT NULL,
+    accepted_bytes  bigint NOT NULL DEFAULT 0,
+    accepted_before bigint NOT NULL DEFAULT 0,
+    measured_bytes  bigint NOT NULL DEFAULT 0,
+    measured_at     timestamptz NOT NULL DEFAULT '-infinity'::timestamptz,
+    counts_from     timestamptz NOT NULL DEFAULT now() + '00:00:04'::interval,
+    timers          bigint NOT NULL DEFAULT 0,
+    changes         bigint,
+    PRIMARY KEY (queue_id)
+) WITH (vacuum_truncate = off, fillfactor = 50);
+
+-- Bytes that were pushed from SQL to such a queue, until a broker adds them to queue_usage.
+CREATE UNLOGGED TABLE queen.queue_intake (
+    queue_id integer NOT NULL,
+    bytes    bigint NOT NULL
+) WITH (vacuum_truncate = off);
+ALTER TABLE queen.queue_intake REPLICA IDENTITY FULL;
+
+-- When each group of a queue with groupExpirySeconds was last used.
+CREATE TABLE queen.group_uses (
+    group_id       integer NOT NULL,
+    expiry_seconds integer NOT NULL,
+    used_at        timestamptz NOT NULL DEFAULT now(),
+    checked_at     timestamptz NOT NULL DEFAULT '-infinity'::timestamptz,
+    PRIMARY KEY (group_id)
+) WITH (vacuum_truncate = off, fillfactor = 50);
+
 -- Queues whose retention options have changed, so that their postponed entries in log_age_lists need a new check.
 CREATE TABLE queen.retention_rechecks (
     queue_id  integer NOT NULL,
@@ -2409,7 +2894,417 @@ BEGIN
 END $$;
 
 -- =========================================================================================================================================
--- 12. Brokers and their spools
+-- 12. Erasure
+-- =========================================================================================================================================
+
+-- The cutoff and progress of each erasure of a message, partition or queue. A finished row makes spools drop older messages.
+CREATE TABLE queen.erasures (
+    id           uuid NOT NULL,
+    tenant       uuid NOT NULL,
+    queue        text COLLATE "C" NOT NULL,
+    partition    text COLLATE "C",
+    txn          text,
+    erased_at    timestamptz NOT NULL DEFAULT clock_timestamp(),
+    snapshot     pg_snapshot NOT NULL DEFAULT pg_current_snapshot(),
+    origin       bigint DEFAULT queen.xid_origin(),
+    phase        text NOT NULL DEFAULT 'sources',
+    after        text COLLATE "C",
+    pending      bigint[] NOT NULL DEFAULT '{}'::bigint[],
+    stepped_at   timestamptz DEFAULT clock_timestamp(),
+    partitions   bigint NOT NULL DEFAULT 0,
+    messages     bigint NOT NULL DEFAULT 0,
+    dead_letters bigint NOT NULL DEFAULT 0,
+    timers       bigint NOT NULL DEFAULT 0,
+    PRIMARY KEY (id),
+    CHECK (phase = ANY (ARRAY['sources', 'log', 'done', 'message', 'removed']))
+) WITH (vacuum_truncate = off);
+CREATE INDEX erasures_by_name ON queen.erasures (tenant, queue, partition, erased_at);
+CREATE INDEX erasures_by_phase ON queen.erasures (phase, erased_at);
+
+-- Records an erasure, and deletes rows of erasures that are no longer needed.
+CREATE FUNCTION queen.begin_erasure(erasure uuid, owner uuid, queue_key text, partition_key text, message_key text)
+    RETURNS void
+    LANGUAGE plpgsql
+AS $$
+BEGIN
+    PERFORM set_config('lock_timeout', '500ms', true);
+    -- A tenant move waits for the transactions that have locked rows of this table.
+    PERFORM FROM queen.queues WHERE tenant = owner AND name = queue_key FOR KEY SHARE;
+    PERFORM queen.check_tenant(owner, false);
+    DELETE FROM queen.erasures WHERE ctid = ANY (ARRAY (
+        SELECT ctid FROM queen.erasures WHERE phase = CASE WHEN message_key IS NULL THEN 'done' ELSE 'removed' END
+          AND erased_at < now() - CASE WHEN message_key IS NULL THEN interval '1 year' ELSE interval '7 days' END
+        ORDER BY erased_at LIMIT 10 FOR UPDATE SKIP LOCKED));
+    -- The new row makes earlier ones redundant, unless a request is still waiting for their counts.
+    DELETE FROM queen.erasures WHERE message_key IS NULL AND ctid = ANY (ARRAY (
+        SELECT ctid FROM queen.erasures WHERE tenant = owner AND queue = queue_key AND partition = partition_key UNION ALL
+        SELECT ctid FROM queen.erasures WHERE tenant = owner AND queue = queue_key AND partition IS NULL AND partition_key IS NULL LIMIT 1000))
+      AND stepped_at IS NULL AND now() - erased_at > interval '10 minutes';
+    PERFORM pg_advisory_xact_lock(1380404580, hashtext(owner::text));
+    INSERT INTO queen.erasures (id, tenant, queue, partition, txn, phase)
+    VALUES (erasure, owner, queue_key, partition_key, message_key, CASE WHEN message_key IS NULL THEN 'sources' ELSE 'message' END);
+END $$;
+
+-- Returns the erasures and removals that apply to the spooled messages of a partition.
+CREATE FUNCTION queen.erasures_since(owner uuid, queue_key text, partition_key text, since timestamptz)
+    RETURNS TABLE(message_key text, cutoff timestamptz)
+    LANGUAGE plpgsql
+AS $$
+BEGIN
+    PERFORM pg_advisory_xact_lock_shared(1380404580, hashtext(owner::text));
+    -- A time in the future comes from a wrong clock, and would drop later pushes.
+    RETURN QUERY SELECT txn, max(erased_at) FROM (
+        SELECT txn, erased_at FROM queen.erasures WHERE tenant = owner AND queue = queue_key AND partition = partition_key UNION ALL
+        SELECT txn, erased_at FROM queen.erasures WHERE tenant = owner AND queue = queue_key AND partition IS NULL) e
+    WHERE erased_at > since AND erased_at <= clock_timestamp() GROUP BY txn;
+END $$;
+
+-- Runs one short step of an erasure.
+CREATE FUNCTION queen.step_erasure(erasure uuid, is_awaited boolean, listed bigint[], wire_ids uuid[], OUT e queen.erasures, OUT of_queue integer, OUT has_progressed boolean, OUT released_partitions bigint[], OUT released_groups integer[])
+    RETURNS record
+    LANGUAGE plpgsql
+AS $$
+DECLARE
+    pending_max constant int := 200;
+    rows_left bigint := 2000;
+    done record;
+    page record;
+    address tid;
+    awaited bigint := listed[1 + floor(random() * cardinality(listed))];
+    -- A step that waits for locks must not keep its other partitions locked for long.
+    deadline timestamptz;
+BEGIN
+    released_partitions := '{}';
+    released_groups := '{}';
+    SELECT * INTO e FROM queen.erasures WHERE id = erasure FOR UPDATE;
+    SELECT id INTO of_queue FROM queen.queues WHERE tenant = e.tenant AND name = e.queue FOR KEY SHARE;
+    PERFORM queen.check_tenant(e.tenant, false);
+    has_progressed := e.phase <> 'log' OR listed <> e.pending;
+
+    IF e.phase = 'sources' THEN
+        SELECT * INTO done FROM queen.erase_sources(e.tenant, e.queue, e.partition, NULL, e.erased_at, e.after);
+        e.messages := e.messages + done.messages;
+        e.dead_letters := e.dead_letters + done.dead_letters;
+        e.timers := e.timers + done.timers;
+        e.after := done.after;
+        e.phase := CASE WHEN e.after IS NULL THEN 'log' ELSE e.phase END;
+        -- A later cutoff also covers the timers that fired, and the messages that were stored or replayed, during this phase.
+        IF e.phase = 'log' AND is_awaited THEN
+            SELECT clock_timestamp(), pg_current_snapshot() INTO e.erased_at, e.snapshot;
+        END IF;
+    ELSIF NOT has_progressed THEN
+        -- A busy partition is nearly always locked, so each step queues for one partition before it holds any.
+        BEGIN
+            PERFORM set_config('lock_timeout', '500ms', true);
+            PERFORM FROM queen.log_partitions WHERE id BETWEEN awaited AND awaited ORDER BY id DESC LIMIT 1 FOR UPDATE;
+        EXCEPTION WHEN lock_not_available THEN
+        END;
+        PERFORM set_config('lock_timeout', '100ms', true);
+        deadline := clock_timestamp() + interval '50 milliseconds';
+        FOR n IN 1..cardinality(listed) LOOP
+            EXIT WHEN rows_left <= 0 OR has_progressed AND clock_timestamp() > deadline;
+            SELECT ctid INTO address FROM queen.log_partitions WHERE id BETWEEN listed[n] AND listed[n]
+            ORDER BY id DESC LIMIT 1 FOR UPDATE SKIP LOCKED;
+            IF FOUND THEN
+                done := queen.erase_from_partition(e, address, wire_ids[n], rows_left);
+                rows_left := rows_left - done.work;
+                e.messages := e.messages + done.messages;
+                e.dead_letters := e.dead_letters + done.dead_letters;
+                released_groups := released_groups || done.released;
+                released_partitions := released_partitions || array_fill(listed[n], ARRAY[cardinality(done.released)]);
+                has_progressed := has_progressed OR done.work > 0;
+                CONTINUE WHEN NOT done.is_finished;
+            ELSE
+                CONTINUE WHEN EXISTS (SELECT FROM queen.log_partitions WHERE id = listed[n]);
+            END IF;
+            e.pending := array_remove(e.pending, listed[n]);
+            e.partitions := e.partitions + 1;
+            has_progressed := true;
+        END LOOP;
+    END IF;
+
+    IF e.phase = 'log' THEN
+        SELECT array_agg(id) AS ids, max(name) AS last INTO page FROM (
+            SELECT id, name FROM queen.log_partitions WHERE queue_id = of_queue AND name = e.partition AND e.after IS NULL
+            UNION ALL
+            (SELECT id, name FROM queen.log_partitions WHERE queue_id = of_queue AND e.partition IS NULL AND name >= coalesce(e.after, '')
+               AND name IS DISTINCT FROM e.after ORDER BY name LIMIT pending_max - cardinality(e.pending))) p;
+        e.pending := e.pending || page.ids;
+        e.after := coalesce(page.last, e.after);
+        e.phase := CASE WHEN e.pending = '{}' THEN 'done' ELSE e.phase END;
+    END IF;
+    UPDATE queen.erasures SET erased_at = e.erased_at, snapshot = e.snapshot, phase = e.phase, after = e.after, pending = e.pending,
+        stepped_at = CASE WHEN e.phase <> 'done' THEN clock_timestamp() END,
+        partitions = e.partitions, messages = e.messages, dead_letters = e.dead_letters, timers = e.timers
+    WHERE id = erasure;
+END $$;
+
+-- Deletes a batch of the staged rows, dead letters or timers that could still enter the log.
+CREATE FUNCTION queen.erase_sources(owner uuid, queue_key text, partition_key text, message_key text, cutoff timestamptz, INOUT after text, OUT messages bigint, OUT dead_letters bigint, OUT timers bigint)
+    RETURNS record
+    LANGUAGE plpgsql
+AS $$
+DECLARE
+    rows_max constant int := 1000;
+    of_queue int;
+    of_partition bigint;
+    ids bigint[];
+    letter_ids uuid[];
+    keys text[];
+    staged record;
+BEGIN
+    PERFORM set_config('lock_timeout', '500ms', true);
+    SELECT id INTO of_queue FROM queen.queues WHERE tenant = owner AND name = queue_key FOR KEY SHARE;
+    PERFORM queen.check_tenant(owner, false);
+    after := coalesce(after, '');
+    messages := 0;
+    dead_letters := 0;
+    timers := 0;
+
+    -- Each call locks rows of one kind only, because a push that waits for one of them holds up the pushes to other queues.
+    ids := ARRAY (SELECT id FROM queen.staged_messages WHERE id > 0 AND tenant = owner AND queue = queue_key
+                    AND (partition_key IS NULL OR partition = partition_key) AND (message_key IS NULL OR transaction_id = message_key)
+                    AND queen.precedes(staged_at, cutoff) ORDER BY id LIMIT rows_max);
+    IF ids <> '{}' THEN
+        DELETE FROM queen.staged_messages WHERE id = ANY (ids);
+        GET DIAGNOSTICS messages = ROW_COUNT;
+        RETURN;
+    END IF;
+
+    FOR staged IN
+        SELECT id, key, staged_at FROM queen.staged_timers WHERE tenant = owner AND queue = queue_key AND deliver_at IS NOT NULL
+          AND (partition_key IS NULL OR partition = partition_key)
+          AND (message_key IS NULL OR coalesce(transaction_id, message_id::text) = message_key)
+          AND queen.precedes(staged_at, cutoff) ORDER BY key LIMIT rows_max
+    LOOP
+        -- The timer that this change has replaced must not come back.
+        DELETE FROM queen.timers WHERE tenant = owner AND queue = queue_key AND key = staged.key AND updated_at <= staged.staged_at;
+        DELETE FROM queen.staged_timers WHERE tenant = owner AND queue = queue_key AND key = staged.key AND id + 0 <= staged.id;
+        timers := timers + FOUND::int;
+    END LOOP;
+    IF FOUND THEN
+        RETURN;
+    END IF;
+
+    IF partition_key IS NULL THEN
+        letter_ids := ARRAY (SELECT id FROM queen.dead_letters WHERE queue_id = of_queue AND queen.precedes(failed_at, cutoff)
+                             ORDER BY failed_at, id LIMIT rows_max);
+    ELSE
+        SELECT id INTO of_partition FROM queen.log_partitions WHERE queue_id = of_queue AND name = partition_key;
+        letter_ids := ARRAY (SELECT id FROM queen.dead_letters WHERE partition_id = of_partition AND queen.precedes(failed_at, cutoff)
+                               AND queen.is_letter_of(message_key, transaction_id, headers) LIMIT rows_max);
+    END IF;
+    IF letter_ids <> '{}' THEN
+        DELETE FROM queen.dead_letters WHERE id = ANY (letter_ids);
+        GET DIAGNOSTICS dead_letters = ROW_COUNT;
+        RETURN;
+    END IF;
+
+    -- No index finds the timers of a partition, so each call reads one page of the queue's timers.
+    keys := ARRAY (SELECT key FROM queen.timers WHERE tenant = owner AND queue = queue_key AND key > after ORDER BY key LIMIT 2 * rows_max);
+    DELETE FROM queen.timers WHERE tenant = owner AND queue = queue_key AND key BETWEEN keys[1] AND keys[cardinality(keys)]
+      AND (partition_key IS NULL OR partition = partition_key) AND (message_key IS NULL OR txn = message_key AND repeat IS NULL)
+      AND queen.precedes(updated_at, cutoff);
+    GET DIAGNOSTICS timers = ROW_COUNT;
+    after := keys[2 * rows_max];
+END $$;
+
+-- Deletes a batch of one partition's rows from before the cutoff, and moves its cursors past them.
+CREATE FUNCTION queen.erase_from_partition(e queen.erasures, address tid, wire_id uuid, rows_max bigint, OUT is_finished boolean, OUT work bigint, OUT messages bigint, OUT dead_letters bigint, OUT released integer[])
+    RETURNS record
+    LANGUAGE plpgsql
+AS $$
+DECLARE
+    -- After a step back of the clock, only the snapshot tells which segments are older.
+    since constant timestamptz := CASE WHEN e.erased_at <= clock_timestamp() THEN e.erased_at ELSE '-infinity' END;
+    p record;
+    c record;
+    has record;
+    last bigint;
+    segments_end bigint;
+    hashes_end bigint;
+    deleted bigint;
+BEGIN
+    SELECT * INTO p FROM queen.log_partitions WHERE ctid = address;
+    -- Commit times can be ahead of the clock, and transaction ids mean nothing in restored rows, so either test is enough.
+    last := CASE WHEN p.last_write_at < since THEN p.last_offset
+                 ELSE greatest(queen.last_skipped(p.id, p.log_start, p.last_offset, since, e.snapshot, e.origin),
+                               queen.last_skipped(p.id, p.log_start, p.last_offset, since, NULL, NULL)) END;
+    is_finished := true;
+    dead_letters := 0;
+    released := '{}';
+
+    -- A locked cursor is left for a later step, because an application that calls queen.ack can hold it for long.
+    FOR c IN SELECT ctid, * FROM queen.log_consumers WHERE partition_id = p.id AND committed < last LOOP
+        PERFORM FROM queen.log_consumers WHERE ctid = c.ctid FOR NO KEY UPDATE SKIP LOCKED;
+        IF FOUND THEN
+            UPDATE queen.log_consumers SET committed = last,
+                total_consumed = coalesce(total_consumed, committed + 1) + CASE WHEN handed_out > committed THEN least(handed_out, last) - committed ELSE 0 END,
+                batch_retry_count = 0, attempts = NULL, attempt_start = NULL, attempt_end = NULL, expired_ends = NULL, not_before = NULL,
+                batch_end = NULL, worker_id = NULL, lease_expires_at = NULL, lease_acquired_at = NULL,
+                handed_out = CASE WHEN handed_out > last THEN handed_out END, handed_at = CASE WHEN handed_out > last THEN handed_at END,
+                next_due = CASE WHEN handed_out > last THEN next_due END
+            WHERE ctid = c.ctid;
+        END IF;
+        IF NOT FOUND THEN
+            is_finished := false;
+        ELSIF num_nonnulls(c.worker_id, c.not_before, c.handed_out) > 0 THEN
+            released := released || c.group_id;
+        END IF;
+    END LOOP;
+
+    WITH gone AS (
+        DELETE FROM queen.log_segments WHERE ctid = ANY (ARRAY (
+            SELECT ctid FROM (SELECT ctid, sum(1 + payload_bytes / 4096) OVER (ORDER BY base_offset) - payload_bytes / 4096 AS nth
+                              FROM queen.log_segments WHERE partition_id = p.id AND base_offset BETWEEN p.log_start AND last
+                              ORDER BY base_offset LIMIT rows_max) s WHERE nth <= rows_max))
+        RETURNING base_offset + message_count AS next, payload_bytes)
+    SELECT coalesce(max(next), last + 1), coalesce(sum(1 + payload_bytes / 4096), 0) INTO segments_end, work FROM gone;
+    WITH gone AS (
+        DELETE FROM queen.log_txns WHERE ctid = ANY (ARRAY (
+            SELECT ctid FROM queen.log_txns WHERE partition_id = p.id AND base_offset >= p.txns_start AND base_offset < segments_end
+            ORDER BY base_offset LIMIT rows_max))
+        RETURNING base_offset + octet_length(hashes) / 16 AS next)
+    SELECT coalesce(max(next), greatest(segments_end, p.txns_start)), work + count(*) INTO hashes_end, work FROM gone;
+    messages := segments_end - p.log_start;
+    DELETE FROM queen.send_keys WHERE partition_id = p.id AND log_offset < segments_end;
+    IF messages > 0 OR hashes_end > p.txns_start THEN
+        UPDATE queen.log_partitions SET log_start = segments_end, txns_start = hashes_end WHERE ctid = address;
+    END IF;
+    IF messages > 0 AND segments_end > p.last_offset THEN
+        INSERT INTO queen.empty_partitions VALUES (p.id, clock_timestamp() + interval '1 day') ON CONFLICT DO NOTHING;
+    END IF;
+
+    -- One snapshot covers all tables, because a delivery can become a staged letter, and that a dead letter.
+    SELECT ARRAY (SELECT ctid FROM queen.deliveries WHERE partition_id = p.id AND log_offset <= last LIMIT rows_max) AS deliveries,
+        ARRAY (SELECT id FROM queen.staged_letters WHERE partition_id = p.id AND log_offset <= last ORDER BY id LIMIT rows_max) AS staged,
+        ARRAY (SELECT id FROM queen.dead_letters WHERE partition_id = p.id AND log_offset <= last
+                 AND (log_offset >= 0 OR queen.precedes(failed_at, e.erased_at)) LIMIT rows_max) AS letters,
+        ARRAY (SELECT ctid FROM queen.message_events WHERE partition_id = p.id AND queen.precedes(at, e.erased_at) LIMIT rows_max) AS events,
+        ARRAY (SELECT id FROM queen.traces WHERE partition = wire_id AND tenant = e.tenant AND queen.precedes(created_at, e.erased_at)
+               LIMIT rows_max / 20 + 1) AS traces,
+        ARRAY (SELECT state_id FROM queen.stream_shards WHERE partition_id = p.id AND last >= 0) AS states
+    INTO has;
+    IF has.deliveries <> '{}' OR has.staged <> '{}' OR has.letters <> '{}' OR has.events <> '{}' OR has.traces <> '{}' THEN
+        is_finished := false;
+        DELETE FROM queen.deliveries WHERE ctid = ANY (ARRAY (
+            SELECT ctid FROM queen.deliveries WHERE ctid = ANY (has.deliveries) FOR UPDATE SKIP LOCKED));
+        GET DIAGNOSTICS deleted = ROW_COUNT;
+        DELETE FROM queen.staged_letters WHERE id = ANY (has.staged);
+        DELETE FROM queen.dead_letters WHERE id = ANY (has.letters);
+        GET DIAGNOSTICS dead_letters = ROW_COUNT;
+        DELETE FROM queen.message_events WHERE ctid = ANY (has.events);
+        PERFORM queen.delete_traces(has.traces);
+        work := work + deleted + dead_letters + cardinality(has.staged) + cardinality(has.events) + 20 * cardinality(has.traces);
+    END IF;
+    is_finished := is_finished AND least(segments_end, hashes_end) > last;
+
+    -- Stream state goes last and all at once, since no cutoff can divide it. A worker that has read it must lose its lease, or it
+    -- would write the state back.
+    IF is_finished AND has.states <> '{}' THEN
+        WITH ended AS (
+            UPDATE queen.log_consumers SET batch_end = NULL, worker_id = NULL, lease_expires_at = NULL
+            WHERE partition_id = p.id AND worker_id IS NOT NULL AND (SELECT name FROM queen.consumer_groups WHERE id = group_id) IN (
+                SELECT consumer_group FROM queen.stream_queries WHERE tenant = e.tenant AND state_id = ANY (has.states))
+            RETURNING group_id)
+        SELECT released || array_agg(group_id) INTO released FROM ended;
+        DELETE FROM queen.stream_shards WHERE partition_id = p.id;
+        DELETE FROM queen.stream_state WHERE partition_id = p.id;
+        GET DIAGNOSTICS deleted = ROW_COUNT;
+        work := work + deleted;
+    END IF;
+END $$;
+
+-- Whether a row was written before a cutoff.
+CREATE FUNCTION queen.precedes(written_at timestamptz, cutoff timestamptz)
+    RETURNS boolean
+    LANGUAGE sql
+RETURN ((cutoff IS NULL) OR (written_at <= cutoff) OR (written_at > clock_timestamp()));
+
+-- Whether a dead letter belongs to a message or to a replayed copy of it.
+CREATE FUNCTION queen.is_letter_of(message_key text, transaction_id text, headers text)
+    RETURNS boolean
+    LANGUAGE sql
+    STABLE
+RETURN ((message_key IS NULL) OR (transaction_id = message_key) OR (strpos(headers, ('"queen-original-transaction-id":' || (to_json(message_key))::text)) > 0));
+
+-- Deletes traces with their names, and corrects the totals.
+CREATE FUNCTION queen.delete_traces(ids uuid[])
+    RETURNS void
+    LANGUAGE plpgsql
+AS $$
+DECLARE
+    n record;
+BEGIN
+    FOR n IN
+        WITH gone AS (DELETE FROM queen.traces WHERE id = ANY (ids) RETURNING id, tenant, created_at, transaction_id, names)
+        SELECT id, tenant, created_at, transaction_id, name FROM gone, unnest(names) AS name ORDER BY name COLLATE "C"
+    LOOP
+        DELETE FROM queen.trace_names WHERE tenant = n.tenant AND name = n.name AND created_at = n.created_at AND trace_id = n.id;
+        UPDATE queen.trace_totals SET trace_count = trace_count - 1, message_count = message_count - (NOT EXISTS (
+            SELECT FROM queen.trace_names o
+            WHERE o.tenant = n.tenant AND md5(o.name) = md5(n.name) AND md5(o.transaction_id) = md5(n.transaction_id)))::int
+        WHERE tenant = n.tenant AND name = n.name;
+        DELETE FROM queen.trace_totals WHERE tenant = n.tenant AND name = n.name AND trace_count <= 0;
+    END LOOP;
+END $$;
+
+-- Hides a removed message from all groups, and deletes its retry state and dead letters.
+CREATE FUNCTION queen.hide_message(part bigint, target bigint, OUT released integer[], OUT dead_letters bigint)
+    RETURNS record
+    LANGUAGE plpgsql
+AS $$
+DECLARE
+    stored_from constant bigint := (SELECT log_start FROM queen.log_partitions WHERE id BETWEEN part AND part ORDER BY id DESC LIMIT 1);
+BEGIN
+    -- The retry state belongs to the first message that the group can receive, or with conflation to the last that it has received.
+    WITH reset AS (
+        UPDATE queen.log_consumers c SET batch_retry_count = 0, not_before = NULL
+        WHERE partition_id = part AND committed < target AND (batch_retry_count > 0 OR not_before IS NOT NULL)
+          AND queen.hidden_offsets(part, group_id, target, target) = '{}'
+          AND CASE WHEN (SELECT conflation FROM queen.consumer_groups WHERE id = group_id) THEN attempt_end = target
+                   ELSE target = greatest(committed + 1, stored_from)
+                       + cardinality(queen.hidden_offsets(part, group_id, greatest(committed + 1, stored_from), target - 1)) END
+        RETURNING group_id),
+    -- A live lease stays, so that its consumer can still acknowledge the whole batch.
+    finished AS (
+        DELETE FROM queen.deliveries WHERE ctid = ANY (ARRAY (
+            SELECT d.ctid FROM queen.log_consumers c, LATERAL (
+                SELECT ctid FROM queen.deliveries WHERE partition_id = part AND group_id = c.group_id AND log_offset = target
+                  AND (lease_id IS NULL OR due_at <= clock_timestamp()) OFFSET 0) d
+            WHERE c.partition_id = part))
+        RETURNING group_id)
+    SELECT ARRAY (SELECT * FROM reset UNION SELECT * FROM finished) INTO released;
+
+    INSERT INTO queen.group_replays (partition_id, log_offset, group_name, leased_to, lease_ids)
+    SELECT part, target, '', array_agg(group_id), array_agg(worker_id) FROM queen.log_consumers
+    WHERE partition_id = part AND target BETWEEN committed + 1 AND batch_end AND lease_expires_at > now()
+      AND queen.hidden_offsets(part, group_id, target, target) = '{}'
+    ON CONFLICT (partition_id, log_offset) DO UPDATE
+    SET group_name = '', leased_to = excluded.leased_to, lease_ids = excluded.lease_ids, noted_at = now(), check_at = now();
+
+    DELETE FROM queen.staged_letters WHERE id = ANY (ARRAY (
+        SELECT id FROM queen.staged_letters WHERE partition_id = part AND log_offset = target ORDER BY id));
+    DELETE FROM queen.dead_letters WHERE partition_id = part AND log_offset = target;
+    GET DIAGNOSTICS dead_letters = ROW_COUNT;
+END $$;
+
+-- Trigger: deletes a new dead letter whose message has been removed.
+CREATE FUNCTION queen.drop_removed_letter()
+    RETURNS trigger
+    LANGUAGE plpgsql
+    SECURITY DEFINER
+    SET search_path TO 'pg_catalog', 'pg_temp'
+AS $$
+BEGIN
+    IF EXISTS (SELECT FROM queen.group_replays WHERE partition_id = NEW.partition_id AND log_offset = NEW.log_offset AND group_name = '') THEN
+        DELETE FROM queen.dead_letters WHERE id = NEW.id;
+    END IF;
+    RETURN NULL;
+END $$;
+
+-- =========================================================================================================================================
+-- 13. Brokers and their spools
 -- =========================================================================================================================================
 
 -- The brokers that use this database, with their last heartbeat, version and capabilities.
@@ -2422,6 +3317,8 @@ CREATE UNLOGGED TABLE queen.brokers (
     present_since       timestamptz,
     knows_tenant_states boolean NOT NULL DEFAULT false,
     knows_job_queues    boolean NOT NULL DEFAULT false,
+    uses_reported_at    timestamptz,
+    serving_since       timestamptz,
     PRIMARY KEY (id)
 );
 
@@ -2499,7 +3396,7 @@ CREATE TABLE queen.spool_marks (
 );
 
 -- =========================================================================================================================================
--- 13. The database's clock
+-- 14. The database's clock
 -- =========================================================================================================================================
 
 -- The latest reading of the database's clock, its last step back, and when stored times are next repaired.
@@ -2537,7 +3434,7 @@ BEGIN
 END $$;
 
 -- =========================================================================================================================================
--- 14. Tenants and their limits
+-- 15. Tenants and their limits
 -- =========================================================================================================================================
 
 -- Returns the tenant of requests that name none.
@@ -2599,7 +3496,7 @@ CREATE TABLE queen.audit_trail (
 );
 
 -- =========================================================================================================================================
--- 15. Imports and tenant moves
+-- 16. Imports and tenant moves
 -- =========================================================================================================================================
 
 -- The progress of each import. Its rows belong to a temporary tenant id until its last transaction publishes them.
@@ -2641,6 +3538,7 @@ CREATE TABLE queen.import_staged (
     transaction_id queen.transaction_id,
     headers        text,
     payload        text,
+    delayed_at     timestamptz,
     PRIMARY KEY (owner, id)
 );
 
@@ -2857,7 +3755,7 @@ BEGIN
 END $$;
 
 -- =========================================================================================================================================
--- 16. Statistics, traces and message history
+-- 17. Statistics, traces and message history
 -- =========================================================================================================================================
 
 -- Totals per queue, which a background task recomputes. Queue listings read them instead of the log.
@@ -2880,9 +3778,12 @@ CREATE TABLE queen.stats (
     retained_bytes    bigint NOT NULL DEFAULT 0,
     bytes_appended    bigint NOT NULL DEFAULT 0,
     bytes_evicted     bigint NOT NULL DEFAULT 0,
+    recent_messages   double precision NOT NULL DEFAULT 0,
+    recent_seconds    double precision NOT NULL DEFAULT 0,
     PRIMARY KEY (queue_id)
 ) WITH (fillfactor = 70, vacuum_truncate = off);
 CREATE INDEX stats_dead_letters ON queen.stats (queue_id) INCLUDE (dead_letters) WHERE dead_letters > 0;
+CREATE INDEX stats_large ON queen.stats (retained_bytes) WHERE retained_bytes >= 1048576;
 CREATE INDEX stats_most_pending ON queen.stats (pending DESC) WHERE pending > 0;
 CREATE INDEX stats_oldest_pending ON queen.stats (oldest_pending_at) WHERE pending > 0;
 
@@ -3037,7 +3938,7 @@ CREATE INDEX message_events_expiry ON queen.message_events (expires_at);
 CREATE INDEX message_events_message ON queen.message_events (partition_id, hash, at);
 
 -- =========================================================================================================================================
--- 17. Ids, hashes and migrations
+-- 18. Ids, hashes and migrations
 -- =========================================================================================================================================
 
 -- The migrations that have been applied, with their checksums.
