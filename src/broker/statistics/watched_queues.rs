@@ -313,6 +313,7 @@ mod tests {
         let snapshot = |queue_id, name: &str| WatchedSnapshot { queue_id, name: name.into(), ..Default::default() };
         let minute = |queue_id, age| WatchedMinute { queue_id, age, push_messages: 5, ..Default::default() };
         *watched.sample.lock() = Sample {
+            growth: Vec::new(),
             lags: Vec::new(),
             at: Some(Instant::now()),
             snapshots: vec![snapshot(1, "new"), snapshot(2, "old\"\\")],

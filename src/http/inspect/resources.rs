@@ -1,5 +1,7 @@
 //! The read-only routes under `/api/v1/resources`: totals, queues, backlogs, namespaces and tasks.
 
+use std::collections::BTreeMap;
+
 use axum::extract::{Path, RawQuery};
 use axum::http::StatusCode;
 use axum::response::Response;
@@ -18,7 +20,7 @@ use crate::http::routes::parameters::{Kind, Parameter};
 use crate::http::routes::queue_schemas::LABELLED_OPTIONS;
 use crate::http::routes::{ABSENT, Route, route};
 use crate::http::schema::models::{Described, Rows, Time, models, reply};
-use crate::http::schema::{INTEGER, Schema, component, required};
+use crate::http::schema::{INTEGER, Schema, TEXT, component, required};
 use crate::http::state::AppState;
 use crate::ids::IdSpace;
 
@@ -137,6 +139,13 @@ models! {
         messages: i64,
     }
 
+    /// The SQS settings of a queue.
+    struct SqsProfile {
+        fifo: bool,
+        attributes: BTreeMap<String, String> = Schema::Map(&TEXT),
+        tags: BTreeMap<String, String> = Schema::Map(&TEXT),
+    }
+
     /// A queue with its options and partitions.
     struct QueueDetails<'a> {
         id: Uuid,
@@ -154,7 +163,7 @@ models! {
         history_seconds: Option<i32>,
         /// Present for an SQS queue: its kind, its tags, and the attributes that were set.
         #[serde(skip_serializing_if = "Option::is_none")]
-        profile: Option<Value>,
+        profile: Option<SqsProfile>,
         /// Present if the queue is paused.
         #[serde(skip_serializing_if = "Option::is_none")]
         paused_at: Option<Time>,
@@ -312,7 +321,11 @@ pub async fn queue(state: AppState, caller: Caller, Path(name): Path<String>) ->
         retained_bytes,
         segments: Segments { segments, messages: totals.total },
         history_seconds: queue.history_seconds,
-        profile: queue.profile.to_json(),
+        profile: queue.profile.0.as_ref().map(|profile| SqsProfile {
+            fifo: profile.fifo,
+            attributes: profile.attributes.clone(),
+            tags: profile.tags.clone(),
+        }),
         paused_at: queue.paused_at.map(Time::millis),
     }))
 }
