@@ -70,7 +70,7 @@ impl GroupAdmin {
                 admin.memory.forget_cursor(sought.group, partition);
                 admin.peers.cursor_moved(sought.queue, sought.group, partition);
             } else {
-                admin.forget(&[sought.group]);
+                admin.forget(&group, &[sought.group]);
             }
             Ok(Some(sought.partitions))
         })
@@ -92,13 +92,13 @@ impl GroupAdmin {
             let deletion = async {
                 // Unsubscribe first, so that a queue that is created concurrently does not register the group.
                 if registration && admin.store.unsubscribe(tenant, group, queue).await? {
-                    admin.forget(&[GroupCaches::OF_MISSING_QUEUE]);
+                    admin.forget(group, &[GroupCaches::OF_MISSING_QUEUE]);
                 }
                 admin.store.delete_group(tenant, group, queue, registration).await
             };
             match deletion.await {
                 Ok(deleted) => {
-                    admin.forget(&deleted.groups.iter().map(|(id, _)| *id).collect::<Vec<_>>());
+                    admin.forget(group, &deleted.groups.iter().map(|(id, _)| *id).collect::<Vec<_>>());
                     admin.peers.wait_until_received().await;
                     removal::finish(&admin.store, &deleted.removals).await;
                     admin.recheck_queues(&deleted.groups).await;
@@ -118,7 +118,7 @@ impl GroupAdmin {
         match self.store.expire_group(group).await {
             Ok(None) => Ok(false),
             Ok(Some((id, queue))) => {
-                self.forget(&[id]);
+                self.forget(&group.name, &[id]);
                 self.recheck_queues(&[(id, queue)]).await;
                 Ok(true)
             }
@@ -145,7 +145,7 @@ impl GroupAdmin {
         run_to_completion(async move {
             match admin.store.move_subscriptions(tenant, &group, at).await {
                 Ok(ids) => {
-                    admin.forget(&ids);
+                    admin.forget(&group, &ids);
                     Ok(ids.len())
                 }
                 Err(error) => {
@@ -157,7 +157,8 @@ impl GroupAdmin {
         .await
     }
 
-    fn forget(&self, ids: &[GroupId]) {
+    fn forget(&self, name: &str, ids: &[GroupId]) {
+        self.memory.groups.forget_subscriptions_of(name);
         self.memory.forget_groups(ids);
         self.peers.groups_changed(ids);
     }
@@ -176,6 +177,6 @@ impl GroupAdmin {
             }
         }
         let ids: Vec<GroupId> = known.into_iter().map(|(_, id)| id).collect();
-        self.forget(&ids);
+        self.forget(group, &ids);
     }
 }

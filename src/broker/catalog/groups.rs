@@ -175,7 +175,13 @@ impl GroupDirectory {
         self.subscriptions_forgotten.notified().await;
     }
 
-    fn forget_subscriptions(&self) {
+    pub fn forget_subscriptions_of(&self, name: &str) {
+        self.subscriptions.forget_where(|(_, group), _| group == name);
+        self.subscriptions_forgotten.notify_one();
+    }
+
+    /// Use this only if the changed group's name is unknown, because every subscription is then stored again.
+    pub fn forget_subscriptions(&self) {
         self.subscriptions.forget_all();
         self.subscriptions_forgotten.notify_one();
     }
@@ -188,10 +194,9 @@ impl GroupDirectory {
         self.rows.forget_where(|(of, _), _| *of == queue);
     }
 
-    /// Removes these groups from the cache. It also clears the whole `subscriptions` cache, which has no group ids.
+    /// Removes these groups from the cache, but not their subscriptions, which have no group ids.
     pub fn forget_groups(&self, ids: &[GroupId]) {
         self.rows.forget_where(|_, row| ids.contains(&row.id));
-        self.forget_subscriptions();
     }
 
     /// Invalidates the whole cache. Call this if another broker's notification of a deleted group may have been lost.

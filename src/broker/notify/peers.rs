@@ -462,6 +462,7 @@ impl Peers {
             }
             Notification::GroupsChanged(ids) => {
                 let ids: Vec<GroupId> = ids.into_iter().map(GroupId).collect();
+                self.inner.memory.groups.forget_subscriptions();
                 self.inner.memory.forget_groups(&ids);
             }
             Notification::CursorMoved(_, group, partition) => {

@@ -142,6 +142,7 @@ impl PopPath {
 
     pub(super) fn forget_group(&self, group: GroupId) -> Attempt {
         self.groups.forget_groups(&[group]);
+        self.groups.forget_subscriptions();
         self.ready.forget_group(group);
         Attempt::StaleCache
     }
