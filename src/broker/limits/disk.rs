@@ -1,7 +1,7 @@
 //! Keeps the disk of the embedded database from filling up, because PostgreSQL stops when it cannot write its WAL.
 //!
 //! Pushes are refused while a reserve is left for pops, acks and deletions. Meanwhile the broker forces checkpoints,
-//! so that the WAL does not grow, and compacts the tables, so that a deletion makes room. The broker cannot see the
+//! so that the WAL does not grow, and compacts the tables, so that a deletion frees space. The broker cannot see the
 //! disk of an external database.
 
 use std::path::PathBuf;
@@ -42,16 +42,16 @@ impl DiskSpace {
     }
 
     /// What pushes may still use. Half of the reserve must be outside the tables, where WAL and indexes can use it.
-    fn room(&self) -> i64 {
+    fn headroom(&self) -> i64 {
         (self.free() - self.reserve()).min(self.available - self.reserve() / 2)
     }
 
     pub fn is_full(&self) -> bool {
-        self.room() <= 0
+        self.headroom() <= 0
     }
 
     pub fn is_low(&self) -> bool {
-        self.free() < self.total / 5 || self.room() < self.reserve() / 2
+        self.free() < self.total / 5 || self.headroom() < self.reserve() / 2
     }
 
     /// Whether most of the reserve is used up too.
@@ -67,7 +67,7 @@ pub struct Disk {
     directory: Option<PathBuf>,
     space: Mutex<Option<DiskSpace>>,
     reusable: AtomicI64,
-    room: AtomicI64,
+    headroom: AtomicI64,
     /// Accepted bytes that the last sample may not include. Each sample halves them.
     unwritten: AtomicI64,
     has_refused: AtomicBool,
@@ -78,8 +78,8 @@ pub struct Disk {
 impl Disk {
     pub(super) fn new(store: Store, directory: Option<PathBuf>) -> Disk {
         let (space, reusable, unwritten, has_refused, published_full) = Default::default();
-        let room = AtomicI64::new(i64::MAX);
-        let disk = Disk { store, directory, space, reusable, room, unwritten, has_refused, published_full };
+        let headroom = AtomicI64::new(i64::MAX);
+        let disk = Disk { store, directory, space, reusable, headroom, unwritten, has_refused, published_full };
         disk.sample();
         disk
     }
@@ -100,12 +100,12 @@ impl Disk {
 
     /// Counts data that is about to be stored, or fails if it does not fit.
     pub fn admit(&self, bytes: impl FnOnce() -> usize) -> BrokerResult<()> {
-        let room = self.room.load(Ordering::Relaxed);
-        if room == i64::MAX {
+        let headroom = self.headroom.load(Ordering::Relaxed);
+        if headroom == i64::MAX {
             return Ok(());
         }
         let bytes = bytes() as i64;
-        if self.unwritten.load(Ordering::Relaxed) + bytes >= room {
+        if self.unwritten.load(Ordering::Relaxed) + bytes >= headroom {
             self.has_refused.store(true, Ordering::Relaxed);
             return Err(BrokerError::disk_full(self.space().map_or(0, |space| space.reserve())));
         }
@@ -138,7 +138,7 @@ impl Disk {
         let Some((total, available)) = self.directory.as_deref().and_then(process::disk_bytes) else { return };
         let space = DiskSpace { total, available, reusable: self.reusable.load(Ordering::Relaxed) };
         let was_full = self.space.lock().replace(space).is_some_and(|before| before.is_full());
-        self.room.store(space.room(), Ordering::Relaxed);
+        self.headroom.store(space.headroom(), Ordering::Relaxed);
         self.unwritten.fetch_sub((self.unwritten.load(Ordering::Relaxed) + 1) / 2, Ordering::Relaxed);
         self.store.set_wal_budget(if available < 2 * space.reserve() { (available / 4).max(MIB) } else { 0 });
         gauge!(names::DISK_BYTES).set(total as f64);
