@@ -38,7 +38,9 @@ async fn names_with_backslashes_quotes_and_newlines_have_distinct_series() {
         client.pop(&Pop::queue(name).group(name).all().batch(1)).await;
     }
     let complete = async || {
-        let values = label_values(&client.get("/metrics/prometheus").await.expect(200).text);
+        let mut values = label_values(&client.get("/metrics/prometheus").await.expect(200).text);
+        // This gauge names only queues of at least a mebibyte.
+        values.retain(|(metric, _), _| metric != "regent_queue_growth_bytes_per_day");
         let has_all = |metric: &str, label: &str| {
             let mut found = values.iter().filter(|(key, _)| key.0.contains(metric) && key.1 == label);
             found.any(|(_, names)| names.len() >= NAMES.len())
