@@ -12,12 +12,12 @@ const BALLAST_MIB: i64 = 16;
 const DELETE_BELOW: i64 = 4 * MIB;
 const CREATE_ABOVE: i64 = 96 * MIB;
 
-/// Deletes the file if the disk is full, and creates it if there is room.
+/// Deletes the file if the disk is full, and creates it if there is enough space.
 pub(super) fn adjust(data_dir: &Path) {
     let path = data_dir.join("ballast");
     let Some((_, available)) = disk_bytes(data_dir) else { return };
     if available < DELETE_BELOW && fs::remove_file(&path).is_ok() {
-        tracing::warn!(file = %path.display(), "the disk is full; deleted the ballast file to make room for PostgreSQL");
+        tracing::warn!(file = %path.display(), "the disk is full; deleted the ballast file to free space for PostgreSQL");
     } else if available > CREATE_ABOVE
         && !path.exists()
         && let Err(error) = create(&path)

@@ -120,7 +120,7 @@ impl Disk {
 
     /// Whether the next batch of spooled messages, timers or pushes from SQL may be stored. These were already accepted,
     /// and storing them frees their old copy, so they may use a part of the reserve.
-    pub async fn has_room_for_accepted(&self) -> bool {
+    pub async fn has_space_for_accepted(&self) -> bool {
         let Some(space) = self.space().filter(|space| space.available < 4 * space.reserve()) else { return true };
         self.store.limit_wal().await;
         // A few batches can use up the reserve between two samples.

@@ -233,7 +233,7 @@ impl Drain {
                 draining.tried = Some((round, bytes));
                 break;
             }
-            if !self.limits.disk().has_room_for_accepted().await {
+            if !self.limits.disk().has_space_for_accepted().await {
                 return Ok(false);
             }
             kept.renew(&self.store, true).await;

@@ -231,7 +231,7 @@ impl StagedWork {
     /// While some partition's messages cannot be stored, this also rereads all rows once a second to retry them.
     async fn sweep(&self, desk: &mut StagingConnection, state: &mut PollState) -> BrokerResult<bool> {
         // In maintenance mode and on a full disk, messages pushed from SQL stay staged. Only acks are processed.
-        if self.spool.maintenance() || !self.limits.disk().has_room_for_accepted().await {
+        if self.spool.maintenance() || !self.limits.disk().has_space_for_accepted().await {
             *state = PollState { letters_after: state.letters_after, ..PollState::default() };
             return self.announce_acks(desk, state, false).await;
         }

@@ -169,7 +169,7 @@ impl TimerFire {
         backlog: &mut Option<Turns>,
     ) -> BrokerResult<Duration> {
         let TimersConfig { pause_min_ms, pause_max_ms, fire_batch, fire_bytes_max, .. } = self.config;
-        if self.is_paused.load(Ordering::Relaxed) || !self.limits.disk().has_room_for_accepted().await {
+        if self.is_paused.load(Ordering::Relaxed) || !self.limits.disk().has_space_for_accepted().await {
             return Ok(millis(pause_max_ms));
         }
         lookback.include(self.alarm.take_overdue());

@@ -30,7 +30,7 @@ const ADD_ACCEPTED: &str = "WITH intake AS (DELETE FROM queen.queue_intake WHERE
 /// Takes the queues that are due for a measurement, and deletes the rows of queues that no longer have a limit.
 ///
 /// A measurement costs about 5 µs per row. The interval is a multiple of that cost: a small one if pushes may be
-/// refused wrongly, and a large one if the result is unlikely to matter. An unchanged queue with room is never due.
+/// refused wrongly, and a large one if the result is unlikely to matter. An unchanged queue below its limit is never due.
 /// An unchanged full one is due daily, or sooner if it has timers, whose cancellation the statistics do not show.
 const TAKE_DUE: &str = "WITH unlimited AS (DELETE FROM queen.queue_usage WHERE queue_id = ANY (ARRAY( \
          SELECT queue_id FROM queen.queue_usage u \

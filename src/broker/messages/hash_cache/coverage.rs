@@ -76,7 +76,7 @@ impl DedupMemory {
         memory.next == locked.last_offset.0 + 1 && memory.reaches(locked.since(lookback))
     }
 
-    /// Returns the next range to load. `None` means that the cache covers `lookback`, or has no room for older keys.
+    /// Returns the next range to load. `None` means that the cache covers `lookback`, or has no space for older keys.
     pub fn gap(&mut self, locked: &LockedPartition, lookback: Duration, now: Instant) -> Option<Gap> {
         if self.covers(locked, lookback, now) {
             return None;

@@ -57,7 +57,7 @@ use recent::Recent;
 const ENTRY_BYTES: usize = 24;
 /// The approximate memory of one cached partition, excluding its keys.
 const PARTITION_BYTES: usize = 176;
-/// A partition that was not written for this long is evicted to make room for the older keys of another.
+/// A partition that was not written for this long is evicted to free space for the older keys of another.
 const IDLE_SECONDS: u32 = 60;
 /// Keys are cached for this much longer than the deduplication window, because the broker's and the database's clocks
 /// may differ. The database's clock may also be set back by this much without clearing the cache.
@@ -290,7 +290,7 @@ impl DedupMemory {
         self.budget.allows(self.counted, ids * ENTRY_BYTES)
     }
 
-    /// Returns whether older keys may be loaded, after evicting idle partitions if necessary. This requires more room than
+    /// Returns whether older keys may be loaded, after evicting idle partitions if necessary. This requires more space than
     /// one eviction frees, so that an evicted block is not loaded again immediately.
     pub fn make_room(&mut self, now: Instant) -> bool {
         while !self.has_room_for(self.budget.block_ids + SEGMENT_MESSAGES_MAX) {
