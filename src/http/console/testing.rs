@@ -96,8 +96,8 @@ pub async fn send(state: AppState, visitor: Visitor, credential: Credential, bod
             Health::Warn,
             html! { "Nothing was stored, because the message at offset " (offset.0) " has the same transaction id." },
         ),
-        Some(PushStatus::Failed { error }) => (Health::Bad, html! { "The message was not stored: " (error) }),
-        None => (Health::Bad, html! { "The message was not stored." }),
+        Some(PushStatus::Failed { error }) => (Health::Bad, html! { "The push failed: " (error) }),
+        None => (Health::Bad, html! { "The push failed." }),
     };
     view.notice = outcome(health, &text);
     let shown = view.page(&state, &visitor).await;

@@ -42,7 +42,7 @@ pub const PUSH_RESULT: Schema = component(
         required(
             "status",
             words(&["queued", "duplicate", "buffered", "failed"]),
-            "`buffered` means that the message is on the broker's disk and will be stored later. `failed` means that it was not stored",
+            "`buffered` means that the message is on the broker's disk and will be stored later. `failed` means that storing it was not confirmed",
         ),
         optional("error", TEXT, "The reason, if the status is `failed`"),
         optional(
