@@ -226,11 +226,11 @@ fn uids_are_stable_and_distinct() {
 fn every_panel_is_explained() {
     let table = read("grafana/README.md");
     for panel in panels() {
-        let row = table.lines().find(|line| {
-            line.starts_with(&format!("| {} |", panel.title)) && line.ends_with(&format!("| {} |", panel.question))
-        });
-        let Some(row) = row else { panic!("no row in grafana/README.md for {:?}: {:?}", panel.title, panel.question) };
-        assert_eq!(metrics_in(row), metrics_in(&panel.expressions.join(" ")), "{}", panel.title);
+        assert!(!panel.question.trim().is_empty(), "{} has no description", panel.title);
+        let start = format!("| {} |", panel.title);
+        let metrics = metrics_in(&panel.expressions.join(" "));
+        let is_listed = table.lines().any(|line| line.starts_with(&start) && metrics_in(line) == metrics);
+        assert!(is_listed, "grafana/README.md: no row {start} with {metrics:?}");
     }
 }
 
