@@ -7,6 +7,9 @@
 //!
 //! Lock order: the timers' advisory locks, their rows in `queen.timers`, then their rows in `queen.staged_timers` by
 //! (tenant, queue, key, id).
+//!
+//! In a backlog, timers that are due within ten seconds are applied first, in turn among queues. The broker finds them
+//! by periodically sorting the backlog, for at most a quarter of its time. An index would slow down every call.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -1,5 +1,8 @@
 //! Lets a push lease its new messages to waiting pops in the statement that stores them (`ready/hand_over.rs`). This
 //! file chooses the leases, and passes them to the pops after the commit.
+//!
+//! A lease that no pop receives is released. While a move pauses the tenant or the cursor is locked, the broker retries
+//! the release. It stops when the lease expires, or about a second into its own shutdown.
 
 use std::time::{Duration, Instant};
 

@@ -5,6 +5,9 @@
 //!
 //! **Lock order.** A [`ReadyGroup`] calls a [`Feed`] while it holds its own lock. A `Feed` must therefore never call a
 //! `ReadyGroup` or the `ReadyIndex` while it holds the `Feed`'s lock.
+//!
+//! A partition is marked as ready and its queue is added to the feed under one lock, so a concurrent pop either finds
+//! the queue or is woken.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;

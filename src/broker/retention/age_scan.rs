@@ -3,6 +3,9 @@
 //!
 //! The scan first loads all partition ids from that table, and merges small rows. It then reads all partitions, and
 //! adds any that hold data but are not in the table. If another broker continues the scan, it loads the ids again.
+//!
+//! If a queue's schedule changes concurrently, an added partition can be checked late, by at most the longer of the
+//! retention period and `--retention-interval-ms`.
 
 use chrono::{DateTime, TimeDelta, Utc};
 use roaring::RoaringTreemap;

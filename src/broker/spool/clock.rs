@@ -3,6 +3,8 @@
 //! The broker must know whether a spooled push was accepted before its queue was deleted. The deletion has a timestamp
 //! from the database's clock, so the push needs one too. The database may be unavailable during the push, so the offset
 //! is measured in advance.
+//!
+//! A timestamp is corrected when its record is written, or when it is read if there was no measurement yet.
 
 use std::time::{Duration, Instant};
 

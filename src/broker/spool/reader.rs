@@ -1,4 +1,7 @@
 //! Reads a spool file in pieces, so that only a few megabytes, or one larger request, are in memory at a time.
+//!
+//! The records of one request are recognized by their common acceptance time, which the files of older versions have
+//! too.
 
 use std::io;
 

@@ -2,6 +2,8 @@
 //!
 //! The SQL function has already moved the cursor, and recorded the ack in `queen.staged_acks`. This module wakes
 //! waiting consumers, and stores any dead letters that the ack produced.
+//!
+//! The retry delay is read from the cursor and not from the staged row, because a seek may have ended the delay.
 
 use uuid::Uuid;
 

@@ -1,5 +1,8 @@
 //! Stores the dead letters that calls of the SQL function `queen.ack` have produced. The background task does this, and
 //! so does a request for dead letters, which must include those that are already committed.
+//!
+//! `queen.ack` saves a copy of the segment, because retention might delete the original first. The staged row's id
+//! holds the time of the ack, which orders replays.
 
 use std::time::{Duration, Instant};
 

@@ -1,5 +1,9 @@
 //! Accepts or rejects each transaction request of a batch, in memory and in arrival order, against the locked rows.
 //! Later requests see the changes of accepted ones. A rejected request changes nothing.
+//!
+//! An ack's `leaseId` must be the current lease. Without one, the current lease must be among `requiredLeases`, if the
+//! client lists any. Dead-lettering a message that retention has deleted rejects the whole request, because the
+//! response format cannot report a partial success.
 
 use std::collections::HashMap;
 use std::sync::Arc;

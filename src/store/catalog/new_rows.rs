@@ -3,6 +3,8 @@
 //!
 //! The `ORDER BY` and `ON CONFLICT` clauses are for upgrades. Until the old unique indexes are dropped, older brokers
 //! may insert the same rows without locking the keys.
+//!
+//! A group's cursors in 64 consecutive partitions share one lock, because they are usually created together.
 
 /// Inserts a cursor for each row of `$rows`, a materialized CTE with the columns `id` (of the partition) and
 /// `group_id`.

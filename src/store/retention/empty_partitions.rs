@@ -1,4 +1,7 @@
 //! Removes partitions that have been empty and unused for a long time.
+//!
+//! Retention records emptied partitions in `queen.empty_partitions`, so they are found without a scan once their id
+//! hashes have expired.
 
 use std::time::Duration;
 

@@ -1,4 +1,7 @@
 //! Reads and purges `queen.retention_history`, which records what retention has deleted.
+//!
+//! It has one row per transaction, queue and rule. With a row per partition, it could grow as fast as retention
+//! deletes.
 
 use chrono::{DateTime, Utc};
 use sqlx::Row;

@@ -14,6 +14,9 @@
 //! **Lost responses.** If the database's response is lost, the cursor update is sent again. This is safe, because it
 //! applies only if the cursor still has the expected lease and offsets. If the repeated update does not apply, the
 //! broker reads the cursor. If the cursor still has the lease, nothing was committed. Otherwise the outcome is unknown.
+//!
+//! **Errors.** After a timeout or a conflict, the whole statement is retried once. A second timeout, or an unavailable
+//! database, fails all of its acks.
 
 pub mod batch;
 #[cfg(test)]
