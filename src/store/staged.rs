@@ -7,6 +7,7 @@
 
 pub mod backlog;
 pub mod letters;
+pub mod new_groups;
 
 use std::io::ErrorKind;
 use std::time::Duration;

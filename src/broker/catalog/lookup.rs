@@ -2,7 +2,7 @@
 //!
 //! When ten thousand consumers connect together, they share a few statements instead of each waiting for a connection.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::sync::Arc;
 
 use futures_util::{StreamExt, stream};
@@ -169,10 +169,10 @@ pub struct ResolvedGroup {
 }
 
 #[derive(Clone, Copy, Debug)]
-enum GroupOutcome {
-    Resolved(ResolvedGroup),
-    /// The group starts at the end of the queue, and must wait for the messages from `queen.push` up to this id.
-    Waiting(i64),
+struct GroupOutcome {
+    group: ResolvedGroup,
+    /// If the pop must wait for messages from `queen.push`, the id of the last one.
+    staged_max: Option<i64>,
 }
 
 /// One request's lookup of a consumer group on a queue.
@@ -181,7 +181,7 @@ pub struct GroupJob {
     queue: QueueId,
     name: String,
     want: Registration,
-    /// A group that starts at the end is registered only after the staged messages up to this id are stored.
+    /// Set if the pop has registered the group, and waits for the staged messages up to this id.
     staged_max: Option<i64>,
     reply: Reply<Option<GroupOutcome>>,
 }
@@ -198,22 +198,30 @@ impl GroupLookups {
     }
 
     /// Returns the group, registering it if necessary. Returns `None` if its queue was deleted.
+    ///
+    /// After registering a group in mode `new`, this waits briefly for the queue's staged messages. If the client's next
+    /// push were stored ahead of them, the group could no longer skip them.
     pub async fn find_or_register(
         &self,
         queue: QueueId,
         name: &str,
         want: Registration,
     ) -> BrokerResult<Option<ResolvedGroup>> {
-        let mut wait = StagedWait::begin(WAIT_MAX);
-        loop {
+        let look_up = |staged_max: Option<i64>| {
             let (reply, receiver) = oneshot::channel();
-            self.submit(GroupJob { queue, name: name.to_owned(), want, staged_max: wait.id_max, reply })?;
-            match receive(receiver).await? {
-                Some(GroupOutcome::Waiting(last_id)) => wait.pause(last_id).await,
-                Some(GroupOutcome::Resolved(group)) => return Ok(Some(group)),
-                None => return Ok(None),
-            }
+            self.submit(GroupJob { queue, name: name.to_owned(), want, staged_max, reply }).map(|()| receiver)
+        };
+        let receiver = look_up(None)?;
+        let Some(mut outcome) = receive(receiver).await? else { return Ok(None) };
+        let is_written = outcome.group.is_written;
+        let mut wait = StagedWait::begin(WAIT_MAX);
+        while let Some(last_id) = outcome.staged_max {
+            wait.pause(last_id).await;
+            let receiver = look_up(wait.id_max)?;
+            let Some(next) = receive(receiver).await? else { return Ok(None) };
+            outcome = GroupOutcome { staged_max: wait.id_max.and(next.staged_max), ..next };
         }
+        Ok(Some(ResolvedGroup { is_written, ..outcome.group }))
     }
 }
 
@@ -278,44 +286,27 @@ impl RegisterGroups {
         queues.sort_unstable();
         queues.dedup();
         let found = self.store.find_groups(&queues, name).await?;
-        let mut resolved: HashMap<QueueId, GroupOutcome> = found
-            .iter()
-            .copied()
-            .filter(|(_, row)| row.is_settled_for(*want))
-            .map(|(queue, row)| (queue, GroupOutcome::Resolved(ResolvedGroup { row, is_written: false })))
-            .collect();
-        if want.start == StartAt::End {
-            let waiting = self.queues_with_staged(jobs, &found).await?;
-            resolved.extend(waiting.into_iter().map(|(queue, staged)| (queue, GroupOutcome::Waiting(staged))));
-        }
+        let outcome = |row, is_written| GroupOutcome { group: ResolvedGroup { row, is_written }, staged_max: None };
+        let settled = found.into_iter().filter(|(_, row)| row.is_settled_for(*want));
+        let mut resolved: HashMap<QueueId, GroupOutcome> =
+            settled.map(|(queue, row)| (queue, outcome(row, false))).collect();
+        let mut awaited: HashMap<QueueId, i64> =
+            jobs.iter().filter_map(|job| Some((job.queue, job.staged_max?))).collect();
         queues.retain(|queue| !resolved.contains_key(queue));
-        if queues.is_empty() {
-            return Ok(resolved);
+        if !queues.is_empty() {
+            for (queue, row) in self.store.register_groups(&queues, name, *want).await? {
+                resolved.insert(queue, outcome(row, true));
+                if want.start == StartAt::End {
+                    awaited.insert(queue, i64::MAX);
+                }
+            }
         }
-        let written = self.store.register_groups(&queues, name, *want).await?;
-        resolved.extend(
-            written
-                .into_iter()
-                .map(|(queue, row)| (queue, GroupOutcome::Resolved(ResolvedGroup { row, is_written: true }))),
-        );
+        if !awaited.is_empty() {
+            let awaited: Vec<(QueueId, i64)> = awaited.into_iter().collect();
+            for (queue, last_id) in self.store.last_staged_ids(&awaited).await? {
+                resolved.entry(queue).and_modify(|outcome| outcome.staged_max = Some(last_id));
+            }
+        }
         Ok(resolved)
-    }
-
-    /// Returns the queues on which the group is not registered yet, and must wait for staged messages.
-    async fn queues_with_staged(
-        &self,
-        jobs: &[GroupJob],
-        found: &[(QueueId, GroupRow)],
-    ) -> StoreResult<Vec<(QueueId, i64)>> {
-        let registered: HashSet<QueueId> =
-            found.iter().filter(|(_, row)| row.registered).map(|(queue, _)| *queue).collect();
-        let mut id_max: HashMap<QueueId, Option<i64>> = HashMap::new();
-        for job in jobs.iter().filter(|job| !registered.contains(&job.queue)) {
-            // The earliest pop decides where the group starts.
-            let id = id_max.entry(job.queue).or_insert(job.staged_max);
-            *id = job.staged_max.min(*id);
-        }
-        let id_max: Vec<_> = id_max.into_iter().filter_map(|(queue, id)| Some((queue, id?))).collect();
-        if id_max.is_empty() { Ok(Vec::new()) } else { self.store.last_staged_ids(&id_max).await }
     }
 }

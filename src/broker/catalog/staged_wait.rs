@@ -1,8 +1,7 @@
 //! Waits until a broker has stored the messages that `queen.push` committed before a request.
 //!
-//! A position at the end of a queue should lie after those messages, and they have no offsets until they are stored. At
-//! the time limit the request continues without them: a backlog can last indefinitely, and a consumer that got no
-//! position would miss everything that is pushed meanwhile.
+//! They have no offsets until they are stored, so a read would miss them, and a seek to the end would stop before them.
+//! At the time limit the request continues without them, because a backlog can last indefinitely.
 
 use std::time::{Duration, Instant};
 
@@ -12,8 +11,7 @@ use crate::store::{Store, StoreResult};
 
 /// Long enough for one broker to take over the staged messages from another that hangs.
 const SEEK_WAIT_MAX: Duration = Duration::from_secs(5);
-/// The limit for reads and first pops. A new group also skips what is pushed during the wait, and the client of a long
-/// poll cannot tell when the wait has ended.
+/// The limit for reads and first pops.
 pub(super) const WAIT_MAX: Duration = Duration::from_millis(250);
 const POLL_INTERVALS: (Duration, Duration) = (Duration::from_millis(2), Duration::from_millis(50));
 

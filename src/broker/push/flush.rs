@@ -26,6 +26,7 @@ use crate::store::messages::partitions::PartitionKey;
 use crate::store::messages::segments::{AppendTx, AppendTxOptions};
 use crate::store::spool::{Cutoffs, SpoolMark};
 use crate::store::staged::StagedKey;
+use crate::store::staged::new_groups::StagedPosition;
 use crate::store::{Store, StoreResult};
 
 /// The pushes to one partition that share a transaction, in arrival order.
@@ -95,7 +96,7 @@ async fn flush_once(
     let append = Append::begin(store, writing, &mut memory.hashes, keys, &[], opening, making).await?;
     let mut append = append.with_tails(memory.tails.as_mut());
     return_postponed(&mut append, batches).await?;
-    let staged = StagedRows::take(&mut append, batches).await?;
+    let mut staged = StagedRows::take(&mut append, batches).await?;
     let mut letters = Letters::lock(append.tx(), batches).await?;
     let mut marks = SpoolMarks::read(&mut append, batches).await?;
     let parts = parts_of(batches);
@@ -106,12 +107,15 @@ async fn flush_once(
         for (nth, batch) in batches.iter().enumerate() {
             let mut partition = append.partition_mut(nth);
             let jobs = batch.jobs.iter().zip(parts.by_ref()).map(|(job, part)| match &mut partition {
-                Some(partition) => store_job(partition, part, job, &staged, &mut letters, &mut marks),
+                Some(partition) => store_job(partition, part, job, &mut staged, &mut letters, &mut marks),
                 None => Err(JobError::QueueGone),
             });
             outcomes.push(jobs.collect());
         }
     });
+    if !staged.added.is_empty() {
+        append.tx().skip_staged_for_new_groups(&staged.added).await?;
+    }
     letters.write(append.tx()).await?;
     marks.write(append.tx()).await?;
     match append.finish(!marks.moved.is_empty() || !staged.taken.is_empty()).await? {
@@ -170,7 +174,7 @@ fn store_job(
     partition: &mut Partition,
     part: &Part<'_>,
     job: &PushJob,
-    staged: &StagedRows,
+    staged: &mut StagedRows,
     letters: &mut Letters,
     marks: &mut SpoolMarks,
 ) -> JobOutcome {
@@ -207,6 +211,7 @@ fn store_job(
                 } else {
                     partition.add(part, index)
                 };
+                staged.note_added(job, index, partition.id(), offset);
                 letters.take(&job.origin, partition.id(), offset);
                 StoredItem { offset, id, original: None }
             }
@@ -220,6 +225,8 @@ fn store_job(
 #[derive(Default)]
 struct StagedRows {
     taken: HashSet<StagedKey>,
+    /// The positions of those that are not duplicates.
+    added: Vec<StagedPosition>,
 }
 
 impl StagedRows {
@@ -246,6 +253,14 @@ impl StagedRows {
     /// requires encryption. Its messages then stay in `queen.staged_messages`.
     fn admits(&self, partition: &Partition, job: &PushJob) -> bool {
         !matches!(job.origin, Origin::Staged(_)) || partition.accepts(&job.packed)
+    }
+
+    fn note_added(&mut self, job: &PushJob, index: usize, partition: PartitionId, offset: Offset) {
+        if let Origin::Staged(rows) = &job.origin
+            && let Some(row) = rows.get(index)
+        {
+            self.added.push(StagedPosition { queue: job.key.queue, partition, offset, writer: row.writer });
+        }
     }
 
     /// Returns whether this message was pushed from SQL and another transaction has already stored it.

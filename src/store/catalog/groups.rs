@@ -201,7 +201,7 @@ impl Store {
         let ids: Vec<i32> = sqlx::query_scalar(
             "WITH kept AS MATERIALIZED ( \
                SELECT id FROM queen.consumer_groups WHERE id = ANY($1) ORDER BY id FOR NO KEY UPDATE) \
-             UPDATE queen.consumer_groups SET subscribed_at = $2, snapshot = NULL \
+             UPDATE queen.consumer_groups SET subscribed_at = $2, snapshot = NULL, subscription_snapshot = NULL \
              WHERE id = ANY (ARRAY(SELECT id FROM kept)) RETURNING id",
         )
         .bind(groups.into_iter().map(|(id, _)| id).collect::<Vec<_>>())

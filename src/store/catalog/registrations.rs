@@ -30,7 +30,7 @@ impl Store {
     /// missing from the result.
     ///
     /// The group's row also records the current MVCC snapshot. If the group wants only new messages, it skips exactly
-    /// those that are visible in this snapshot.
+    /// those that are visible in this snapshot, including staged ones (`staged/new_groups.rs`).
     ///
     /// `queues` must be sorted. The statement locks the queues and then their existing groups in id order, as a
     /// deletion does.
@@ -48,12 +48,14 @@ impl Store {
              unregistered AS MATERIALIZED ( \
                SELECT g.queue_id, g.id FROM kept k JOIN queen.consumer_groups g \
                  ON g.queue_id = ANY (ARRAY[k.id]) AND g.name = ANY (ARRAY[k.name]) \
-               ORDER BY g.id + 0 FOR NO KEY UPDATE OF g) \
+               ORDER BY g.id + 0 FOR NO KEY UPDATE OF g), \
+             seen AS MATERIALIZED ( \
+               SELECT CASE WHEN $3::text = 'new' THEN queen.registration_snapshot($1) ELSE pg_current_snapshot() END AS snapshot) \
              INSERT INTO queen.consumer_groups AS g \
-               (id, queue_id, name, mode, subscribed_at, snapshot, registered_at, conflation, conflation_open) \
+               (id, queue_id, name, mode, snapshot, subscribed_at, registered_at, conflation, conflation_open) \
              OVERRIDING SYSTEM VALUE \
              SELECT coalesce(max(id), nextval('queen.consumer_groups_id_seq')), queue_id, $2, $3, \
-               least($4, clock_timestamp()), pg_current_snapshot(), clock_timestamp(), \
+               (SELECT snapshot FROM seen), (SELECT least($4::timestamptz, clock_timestamp()) FROM seen), clock_timestamp(), \
                coalesce($5::boolean, false), $5 IS NULL \
              FROM (SELECT id, NULL::int FROM kept UNION ALL SELECT queue_id, id FROM unregistered) AS u (queue_id, id) \
              GROUP BY queue_id ORDER BY queue_id \

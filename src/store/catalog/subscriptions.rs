@@ -38,9 +38,10 @@ const NEEDS_WRITE: &str = "SELECT EXISTS ( \
          WHERE s.tenant = u.tenant AND s.queue_name = u.queue_name AND s.group_name = u.group_name) IS NOT TRUE)";
 
 const SUBSCRIBE_TO_QUEUES: &str = "INSERT INTO queen.queue_subscriptions AS s \
-       (tenant, queue_name, group_name, mode, subscribed_at, conflation, seen_at) \
+       (tenant, queue_name, group_name, mode, subscribed_at, conflation, seen_at, snapshot, snapshot_origin) \
      SELECT DISTINCT ON (tenant, queue_name, group_name) \
-       tenant, queue_name, group_name, mode, least(instant, clock_timestamp()), conflation, clock_timestamp() \
+       tenant, queue_name, group_name, mode, least(instant, clock_timestamp()), conflation, clock_timestamp(), \
+       pg_current_snapshot(), (SELECT queen.xid_origin()) \
      FROM unnest($1::uuid[], $2::text[], $3::text[], $4::boolean[], $5::text[], $6::timestamptz[]) \
        AS u (tenant, queue_name, group_name, conflation, mode, instant) \
      WHERE (SELECT 1 FROM queen.queues q WHERE q.tenant = u.tenant AND q.name = u.queue_name) IS NULL \
@@ -81,8 +82,9 @@ const SUBSCRIBE_TO_LABEL: &str = "WITH caught_up AS ( \
        WHERE s.tenant = $1 AND s.namespace = $2 AND s.task = $3 AND s.group_name = $4 \
          AND (SELECT 1 FROM queen.consumer_groups g WHERE g.queue_id = q.id AND g.name = s.group_name) IS NULL \
        ON CONFLICT (queue_id, name) DO NOTHING) \
-     INSERT INTO queen.label_subscriptions (tenant, namespace, task, group_name, mode, subscribed_at, conflation, seen_at) \
-     VALUES ($1, $2, $3, $4, $5, least($6, clock_timestamp()), $7, clock_timestamp()) \
+     INSERT INTO queen.label_subscriptions \
+       (tenant, namespace, task, group_name, mode, subscribed_at, conflation, seen_at, snapshot, snapshot_origin) \
+     VALUES ($1, $2, $3, $4, $5, least($6, clock_timestamp()), $7, clock_timestamp(), pg_current_snapshot(), queen.xid_origin()) \
      ON CONFLICT (tenant, namespace, task, group_name) DO UPDATE SET seen_at = excluded.seen_at \
      RETURNING mode, subscribed_at, conflation";
 

@@ -9,6 +9,7 @@ mod hash;
 mod held_up;
 mod histories;
 mod late;
+mod new_groups;
 mod older_brokers;
 mod order;
 mod push;
