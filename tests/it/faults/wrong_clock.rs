@@ -291,12 +291,14 @@ async fn imported_times_from_a_clock_that_was_ahead_are_repaired() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_repeating_timer_continues_if_the_clock_steps_back_while_it_fires() {
     let (machine, broker) = Machine::start().await;
+    broker.push_ids("q", "Default", ["first"]).await;
     machine.set_ahead(JUMP).await;
+    // The broker locks an existing partition after it has read the timer, and before it stores the next due time.
     let mut holder = machine.pool.begin().await.unwrap();
-    sqlx::query("LOCK queen.log_partitions IN SHARE MODE").execute(&mut *holder).await.unwrap();
+    sqlx::query("SELECT FROM queen.log_partitions FOR NO KEY UPDATE").execute(&mut *holder).await.unwrap();
     schedule(&broker, "q", "repeat", json!({"everySeconds": 1})).await;
-    machine.wait_until("SELECT true FROM pg_locks, queen.queues WHERE NOT granted AND name = 'q'").await;
+    machine.wait_until("SELECT true FROM pg_locks, queen.timers WHERE NOT granted AND fire_at <= now()").await;
     machine.clock.set_ahead(0);
     holder.commit().await.unwrap();
-    machine.wait_until("SELECT last_offset > 1 FROM queen.log_partitions").await;
+    machine.wait_until("SELECT last_offset > 2 FROM queen.log_partitions").await;
 }
