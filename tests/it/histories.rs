@@ -4,6 +4,8 @@
 //!
 //! A failure names its seed; `REGENT_IT_SEED=<seed>` runs that history alone, `REGENT_IT_SECONDS=<n>` goes on for so long.
 
+mod crossings;
+
 use std::collections::BTreeMap;
 
 use futures_util::future::join_all;
@@ -12,7 +14,7 @@ use rand::{Rng, SeedableRng};
 use reqwest::Method;
 use serde_json::{Value, json};
 
-use crate::harness::{PATIENCE, Pop, Popped, Road, TestBroker, eventually, seeds};
+use crate::harness::{Client, Database, PATIENCE, Pop, Popped, Road, TestBroker, eventually, seeds};
 
 /// The first is the oracle.
 const ROADS: [Road; 4] = [Road::Serial, Road::ResolutionOnly, Road::RegistryOnly, Road::Fused];
@@ -97,8 +99,11 @@ enum Step {
 }
 
 /// One road of one history.
+#[derive(Clone)]
 struct Lane<'a> {
-    broker: &'a TestBroker,
+    road: Road,
+    broker: &'a Client,
+    db: &'a Database,
     queue: String,
     /// Every batch handed out so far.
     batches: Vec<Popped>,
@@ -139,7 +144,9 @@ impl Lane<'_> {
                 let answer = self.broker.extend(&self.batches[*batch].lease_id, *seconds).await;
                 json!([answer["success"], answer["renewed"]])
             }
-            Step::Expire => self.touch("lease_expires_at = now() - interval '1 minute'", "worker_id IS NOT NULL").await,
+            Step::Expire => {
+                self.touch("lease_expires_at = now() - interval '5 minutes'", "worker_id IS NOT NULL").await
+            }
             Step::Release => self.touch("not_before = NULL", "not_before IS NOT NULL").await,
             Step::Seek { group, partition, to } => {
                 let body = match to {
@@ -165,13 +172,13 @@ impl Lane<'_> {
     }
 
     async fn retain(&self, seconds: i32) -> Value {
-        self.broker.db.age_queue(&self.queue, seconds).await;
+        self.db.age_queue(&self.queue, seconds).await;
         self.swept().await;
         Value::Null
     }
 
     async fn swept(&self) {
-        eventually(PATIENCE, || self.broker.db.is_queue_swept(&self.queue)).await;
+        eventually(PATIENCE, || self.db.is_queue_swept(&self.queue)).await;
     }
 
     async fn pop(&mut self, pop: Pop) -> Value {
@@ -203,15 +210,15 @@ impl Lane<'_> {
             "UPDATE queen.log_consumers c SET {set} FROM queen.log_partitions p JOIN queen.queues q ON q.id = p.queue_id
               WHERE c.partition_id = p.id AND q.name = $1 AND {which}"
         );
-        let done = sqlx::query(sqlx::AssertSqlSafe(sql)).bind(&self.queue).execute(&self.broker.db.pool).await.unwrap();
+        let done = sqlx::query(sqlx::AssertSqlSafe(sql)).bind(&self.queue).execute(&self.db.pool).await.unwrap();
         json!(done.rows_affected())
     }
 
     /// The rows of the queue: cursors by (partition, group), bounds of the log, and dead letters.
     async fn rows(&self) -> BTreeMap<String, Value> {
-        let (mut rows, mut cursors) = (BTreeMap::new(), self.broker.db.cursors(&self.queue).await);
+        let (mut rows, mut cursors) = (BTreeMap::new(), self.db.cursors(&self.queue).await);
         for partition in PARTITIONS {
-            rows.insert(format!("log {partition}"), json!(self.broker.db.log_bounds(&self.queue, partition).await));
+            rows.insert(format!("log {partition}"), json!(self.db.log_bounds(&self.queue, partition).await));
             for group in GROUPS {
                 let Some(cursor) = cursors.remove(&(partition.to_owned(), group.to_owned())) else { continue };
                 let worker = self.batches.iter().position(|b| cursor.worker.as_ref() == Some(&b.lease_id));
@@ -232,7 +239,7 @@ impl Lane<'_> {
                 rows.insert(format!("{partition}/{group}"), row);
             }
         }
-        for letter in self.broker.db.dead_letters().await.into_iter().filter(|l| l.queue_name == self.queue) {
+        for letter in self.db.dead_letters().await.into_iter().filter(|l| l.queue_name == self.queue) {
             let key = format!("dead {}/{}/{}", letter.partition_name, letter.log_offset, letter.group_name);
             let row = json!([letter.transaction_id, letter.reason, letter.retry_count]);
             // A seek may bring one message here twice.
@@ -333,54 +340,96 @@ fn items_of(rng: &mut StdRng, batches: &[Popped], batch: usize) -> Vec<Item> {
     items
 }
 
-/// Runs one history over all roads.
-async fn run(brokers: &[TestBroker], seed: u64) {
-    let mut rng = StdRng::seed_from_u64(seed);
-    let lane = |broker| Lane { broker, queue: format!("q{seed}"), batches: Vec::new() };
-    let mut lanes: Vec<Lane> = brokers.iter().map(lane).collect();
+fn draw_options(rng: &mut StdRng) -> Value {
     let window = if rng.random_bool(0.5) { 0 } else { 3600 };
-    let options = json!({ "retryLimit": rng.random_range(0..4), "dedupWindowSeconds": window, "deadLetterQueue": rng.random_bool(0.8),
+    json!({ "retryLimit": rng.random_range(0..4), "dedupWindowSeconds": window, "deadLetterQueue": rng.random_bool(0.8),
         "dlqAfterMaxRetries": false, "retryDelay": if rng.random_bool(0.3) { 3_600_000 } else { 0 },
         "retryBackoff": rng.random_range(1..3), "maxDeliveries": rng.random_range(0..3),
         "retentionEnabled": rng.random_bool(0.5),
         "retentionSeconds": if rng.random_bool(0.3) { 1500 } else { 0 },
         "completedRetentionSeconds": if rng.random_bool(0.5) { 1000 } else { 0 },
-        "maxWaitTimeSeconds": if rng.random_bool(0.3) { 1000 } else { 0 } });
-    let (mut fresh, mut is_calm) = (0, true);
-    let mut story = Vec::new();
-    let mut before: BTreeMap<String, Value> = BTreeMap::new();
-    for n in 0..=STEPS {
-        let step = if n == 0 {
-            Step::Configure(options.clone())
-        } else {
-            draw(&mut rng, &lanes[0].batches, &mut fresh, &mut is_calm)
-        };
-        story.push(format!("{step:?}"));
-        let answers = join_all(lanes.iter_mut().map(|lane| lane.take(&step))).await;
-        let rows = join_all(lanes.iter().map(Lane::rows)).await;
-        for (road, (answer, row)) in ROADS.iter().zip(answers.iter().zip(&rows)).skip(1) {
+        "maxWaitTimeSeconds": if rng.random_bool(0.3) { 1000 } else { 0 } })
+}
+
+/// One history on several brokers, which are compared with the first.
+#[derive(Clone)]
+struct Lockstep<'a> {
+    seed: u64,
+    rng: StdRng,
+    lanes: Vec<Lane<'a>>,
+    fresh: usize,
+    is_calm: bool,
+    /// Whether a lane's clock jumps, so that nothing may depend on stored times.
+    ignores_times: bool,
+    story: Vec<String>,
+    /// The rows after the previous step.
+    before: BTreeMap<String, Value>,
+}
+
+impl<'a> Lockstep<'a> {
+    async fn begin(seed: u64, brokers: Vec<(Road, &'a Client, &'a Database)>) -> Lockstep<'a> {
+        let mut rng = StdRng::seed_from_u64(seed);
+        let lane = |(road, broker, db)| Lane { road, broker, db, queue: format!("q{seed}"), batches: Vec::new() };
+        let (lanes, options) = (brokers.into_iter().map(lane).collect(), draw_options(&mut rng));
+        let (story, before) = (Vec::new(), BTreeMap::new());
+        let mut history = Lockstep { seed, rng, lanes, fresh: 0, is_calm: true, ignores_times: false, story, before };
+        history.take(Step::Configure(options)).await;
+        history
+    }
+
+    async fn take_random(&mut self, steps: usize) {
+        for _ in 0..steps {
+            let step = draw(&mut self.rng, &self.lanes[0].batches, &mut self.fresh, &mut self.is_calm);
+            let uses_times = matches!(step, Step::Retain { .. } | Step::Seek { to: Destination::MessageOf(..), .. });
+            if !(uses_times && self.ignores_times) {
+                self.take(step).await;
+            }
+        }
+    }
+
+    async fn take(&mut self, step: Step) {
+        let (seed, n) = (self.seed, self.story.len());
+        self.story.push(format!("{step:?}"));
+        let answers = join_all(self.lanes.iter_mut().map(|lane| lane.take(&step))).await;
+        let mut rows = join_all(self.lanes.iter().map(Lane::rows)).await;
+        if self.ignores_times {
+            for (_, letters) in rows.iter_mut().flatten().filter(|(key, _)| key.starts_with("dead ")) {
+                letters.as_array_mut().unwrap().sort_by_key(Value::to_string);
+            }
+        }
+        for (Lane { road, .. }, (answer, row)) in self.lanes.iter().zip(answers.iter().zip(&rows)).skip(1) {
             let same = *answer == answers[0] && *row == rows[0];
             assert!(
                 same,
-                "seed {seed}, step {n}: {road:?} differs from {:?}\n{}\nanswers {:#}\n    and {answer:#}\nrows {:#?}\n and {row:#?}",
+                "seed {seed}, step {n}: {road:?} differs from {:?}\n{}\nanswers {}\n    and {answer}\nrows {}\n and {}",
                 ROADS[0],
-                story.join("\n"),
+                self.story.join("\n"),
                 answers[0],
-                rows[0],
+                json!(rows[0]),
+                json!(row),
             );
         }
         if !matches!(step, Step::Seek { .. }) {
             for (key, row) in rows[0].iter().filter(|(key, _)| key.contains('/') && !key.starts_with("dead ")) {
-                let was = before.get(key).map_or(-1, |row| row[0].as_i64().unwrap());
+                let was = self.before.get(key).map_or(-1, |row| row[0].as_i64().unwrap());
                 assert!(
                     row[0].as_i64().unwrap() >= was,
                     "I1: seed {seed}, step {n}: {key} went back\n{}",
-                    story.join("\n")
+                    self.story.join("\n")
                 );
             }
         }
-        before.clone_from(&rows[0]);
+        self.before = rows.swap_remove(0);
     }
+}
+
+/// Runs one history over all roads.
+async fn run(brokers: &[TestBroker], seed: u64) {
+    let lanes = ROADS.into_iter().zip(brokers).map(|(road, broker)| {
+        let client: &Client = broker;
+        (road, client, &broker.db)
+    });
+    Lockstep::begin(seed, lanes.collect()).await.take_random(STEPS).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

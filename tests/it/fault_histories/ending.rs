@@ -80,7 +80,7 @@ impl Clients<'_> {
     }
 
     /// Every key that was stored comes again, through each broker: whichever has forgotten one stores it twice.
-    async fn repeat_keys(&self) {
+    pub async fn repeat_keys(&self) {
         let pushed = self.story.events().into_iter().flat_map(|event| match event.what {
             What::Push(items) => items,
             _ => Vec::new(),

@@ -303,7 +303,9 @@ impl Judge<'_> {
             for other in deliveries.iter().filter(|o| o.pop.sent > held.pop.ended && o.pop.ended < held_until) {
                 let (from, to) = (held.pop.sent, other.pop.ended);
                 let may_be_released = self.events.iter().any(|event| {
-                    let What::Ack { group: of, items } = &event.what else { return false };
+                    let What::Ack { group: of, items } = &event.what else {
+                        return matches!(event.what, What::EndLeases) && event.sent < to && event.ended > from;
+                    };
                     *of == group
                         && event.sent < to
                         && self.until(event) > from

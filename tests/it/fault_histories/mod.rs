@@ -6,6 +6,7 @@
 //! long; `REGENT_IT_EVENTS=<names>` chooses operations, faults and settings; `REGENT_IT_BROKER=<path>` tries another build.
 
 mod clients;
+mod crossings;
 mod ending;
 mod identities;
 mod judge;
@@ -48,7 +49,7 @@ async fn tell(stage: &mut Stage, seed: u64) -> Result<(), Broken> {
     let last_push = watch::Sender::new(false);
     let waiting = join_all((0..3).map(|way| clients.wait(way, &last_push)));
     let working = async {
-        join(clients.work(), stage.suffer(&plan, &story)).await;
+        join(clients.work(), stage.cell().suffer(&plan, &story)).await;
         clients.end(&stage.db, &last_push).await
     };
     let (healed, _) = join(working, waiting).await;
@@ -56,7 +57,7 @@ async fn tell(stage: &mut Stage, seed: u64) -> Result<(), Broken> {
     let lanes = log::read(&plan, &stage.db, &clients.brokers[0], &mut wrong).await;
     let events = story.events();
     wrong.extend(Judge { plan: &plan, events: &events, lanes: &lanes, healed }.verdict());
-    if stage.logs().contains("panicked") {
+    if stage.cell().logs().contains("panicked") {
         wrong.push("a broker panicked".to_owned());
     }
     match wrong.is_empty() {

@@ -140,6 +140,8 @@ pub fn has_guarded_writes(seed: u64, broker: usize) -> bool {
 #[derive(Clone, Debug)]
 pub struct Plan {
     pub seed: u64,
+    /// Which part of a history with a crossing this is. Each part makes other random choices.
+    pub phase: u64,
     pub queues: usize,
     /// Partitions of each.
     pub partitions: usize,
@@ -193,6 +195,7 @@ impl Plan {
         let groups_min = if polls_by_name { GROUPS.len() } else { 1 + usize::from(has_absence) };
         Plan {
             seed,
+            phase: 0,
             queues: given("queues", rng.random_range(1..3)),
             partitions: given("partitions", rng.random_range(1..5)),
             window,
@@ -227,7 +230,7 @@ impl Plan {
 
     /// A source of chance for one of those who take part.
     pub fn chance(&self, who: u64) -> StdRng {
-        StdRng::seed_from_u64(self.seed.wrapping_mul(1_000).wrapping_add(who))
+        StdRng::seed_from_u64(self.seed.wrapping_mul(1_000).wrapping_add(100 * self.phase + who))
     }
 }
 

@@ -8,10 +8,10 @@ use rand::rngs::StdRng;
 use super::plan::{Fault, Place, Plan, has_guarded_writes};
 use super::story::Story;
 use crate::faults::hanging_commits::{hold_commits, prepare_to_hold_commits};
-use crate::harness::{BrokerProcess, Client, Cut, Database, PATIENCE, Proxy, Server, comes_true, random_pause};
+use crate::harness::{Client, Cut, Database, Node, PATIENCE, Server, comes_true, random_pause};
 
 /// Brokers that give up on a database before a test would, and whose background work is always about.
-const SETTINGS: &[(&str, &str)] = &[
+pub const SETTINGS: &[(&str, &str)] = &[
     ("QUEEN_STMT_TIMEOUT_MS", "2000"),
     ("REGENT_POOL_CHECKOUT_TIMEOUT_MS", "2000"),
     ("RETENTION_INTERVAL", "200"),
@@ -38,25 +38,7 @@ pub struct Stage {
     pub db: Database,
     /// The server, if it is theirs alone.
     _server: Option<Server>,
-    seats: Vec<Seat>,
-}
-
-struct Seat {
-    process: BrokerProcess,
-    wire: Proxy,
-    /// Whether its clock is far behind. It stays so for the rest of the history.
-    is_behind: bool,
-    settings: Vec<(&'static str, &'static str)>,
-}
-
-impl Seat {
-    async fn restart(&mut self) {
-        let clock = if self.is_behind { far_behind() } else { Vec::new() };
-        let clock = clock.iter().map(|(name, value)| (name.as_str(), value.as_str()));
-        let mut settings: Vec<(&str, &str)> = self.settings.clone();
-        settings.extend(clock);
-        self.process.restart_with(&settings).await;
-    }
+    nodes: Vec<Node>,
 }
 
 impl Stage {
@@ -70,38 +52,48 @@ impl Stage {
             }
             _ => (Database::migrated().await, None),
         };
-        let mut seats = Vec::new();
+        let mut nodes = Vec::new();
         for broker in 0..if place == Place::Alone { 1 } else { 2 } {
-            let wire = Proxy::to(&db).await;
             let mut settings = SETTINGS.to_vec();
             settings.push(("REGENT_GUARDED_WRITES", if has_guarded_writes(seed, broker) { "true" } else { "false" }));
-            let process = BrokerProcess::on_with(&wire.url, &settings).await;
-            seats.push(Seat { process, wire, is_behind: false, settings });
+            nodes.push(Node::start(&db, &settings).await);
         }
         prepare_to_hold_commits(&db).await;
-        Stage { db, _server: server, seats }
+        Stage { db, _server: server, nodes }
     }
 
     /// Every clock goes right at the beginning of a history.
     pub async fn set_clocks(&mut self) {
-        for seat in self.seats.iter_mut().filter(|seat| seat.is_behind) {
-            seat.process.terminate();
-            seat.is_behind = false;
-            seat.restart().await;
+        for node in self.nodes.iter_mut().filter(|node| !node.overrides.is_empty()) {
+            node.process.terminate();
+            node.overrides.clear();
+            node.restart().await;
         }
     }
 
     pub fn clients(&self) -> Vec<Client> {
-        self.seats.iter().map(|seat| seat.process.client()).collect()
+        self.nodes.iter().map(|node| node.process.client()).collect()
     }
 
+    pub fn cell(&mut self) -> FaultyCell<'_> {
+        FaultyCell { db: &self.db, nodes: &mut self.nodes }
+    }
+}
+
+/// The database and brokers that faults are injected into.
+pub struct FaultyCell<'a> {
+    pub db: &'a Database,
+    pub nodes: &'a mut [Node],
+}
+
+impl FaultyCell<'_> {
     /// Lets the faults of a plan happen while clients work, and mends what each has broken.
     pub async fn suffer(&mut self, plan: &Plan, story: &Story) {
         let mut rng = plan.chance(4);
         for _ in 0..plan.faults.len() * 2 {
             random_pause(&mut rng, 0..200).await;
             let fault = plan.faults[rng.random_range(0..plan.faults.len())];
-            let broker = rng.random_range(0..self.seats.len());
+            let broker = rng.random_range(0..self.nodes.len());
             story.fault(broker, format!("{fault:?}"));
             self.strike(&mut rng, broker, fault).await;
             story.fault(broker, format!("{fault:?} is over"));
@@ -109,8 +101,8 @@ impl Stage {
     }
 
     async fn strike(&mut self, rng: &mut StdRng, broker: usize, fault: Fault) {
-        let seat = &mut self.seats[broker];
-        let Seat { process, wire, .. } = seat;
+        let node = &mut self.nodes[broker];
+        let Node { process, proxy: wire, .. } = node;
         match fault {
             Fault::CutBefore | Fault::CutAfter => {
                 let cut = if fault == Fault::CutBefore { Cut::Before } else { Cut::After };
@@ -154,12 +146,14 @@ impl Stage {
             Fault::KillBroker => {
                 process.kill();
                 random_pause(rng, 10..500).await;
-                seat.restart().await;
+                node.restart().await;
             }
             Fault::RestartBroker | Fault::ClockBack => {
                 process.terminate();
-                seat.is_behind |= fault == Fault::ClockBack;
-                seat.restart().await;
+                if fault == Fault::ClockBack {
+                    node.overrides = far_behind();
+                }
+                node.restart().await;
             }
             Fault::CrashServer => {
                 for pid in self.sessions("pid").await {
@@ -181,7 +175,7 @@ impl Stage {
             }
             Fault::HangCommits => {
                 // The server may be recovering from a crash.
-                let Ok(holder) = hold_commits(&self.db).await else { return };
+                let Ok(holder) = hold_commits(self.db).await else { return };
                 random_pause(rng, 10..500).await;
                 wire.go_down();
                 random_pause(rng, 40..2_000).await;
@@ -226,6 +220,6 @@ impl Stage {
 
     /// The end of what each broker wrote.
     pub fn logs(&self) -> String {
-        self.seats.iter().map(|seat| seat.process.log()).collect::<Vec<_>>().join("\n--\n")
+        self.nodes.iter().map(|node| node.process.log()).collect::<Vec<_>>().join("\n--\n")
     }
 }

@@ -103,6 +103,8 @@ pub enum What {
         queue: usize,
         pending: i64,
     },
+    /// A copy or a clock jump, which can end every lease.
+    EndLeases,
     /// Something that no client did.
     Fault(String),
 }

@@ -27,10 +27,10 @@ use futures_util::future::{join_all, maybe_done};
 use serde_json::json;
 use sqlx::{AssertSqlSafe, Connection, Executor, PgConnection};
 use tempfile::TempDir;
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, MutexGuard};
 use tokio::task::block_in_place;
 
-use super::{BrokerProcess, Client, Clock, Database, PATIENCE, Pop, Proxy, Server, Upstream, comes_true, eventually};
+use super::{Client, Clock, Database, Node, PATIENCE, Pop, Server, Upstream, comes_true, eventually};
 use bystanders::Bystanders;
 pub use plain::PlainCrossing;
 use state::State;
@@ -67,8 +67,7 @@ pub struct Deployment {
 
 struct TestCell {
     db: Database,
-    proxy: Proxy,
-    brokers: Mutex<Vec<BrokerProcess>>,
+    nodes: Mutex<Vec<Node>>,
     clients: Vec<Client>,
 }
 
@@ -117,23 +116,27 @@ fn variables(clock: &Clock, nth: usize) -> Vec<(&str, &str)> {
 }
 
 impl TestCell {
-    async fn start(server: &Server, clock: &Clock, (name, count): (&str, usize)) -> TestCell {
+    async fn start(
+        server: &Server,
+        clock: &Clock,
+        (name, count): (&str, usize),
+        settings: &[(&str, &str)],
+    ) -> TestCell {
         let db = Database::of(server, name).await;
-        let proxy = Proxy::to(&db).await;
-        let mut brokers = Vec::new();
+        let mut nodes = Vec::new();
         for nth in 0..count {
-            brokers.push(BrokerProcess::on_with(&proxy.url, &variables(clock, nth)).await);
+            nodes.push(Node::start(&db, &[variables(clock, nth).as_slice(), settings].concat()).await);
         }
-        let clients = brokers.iter().map(BrokerProcess::client).collect();
-        TestCell { db, proxy, brokers: Mutex::new(brokers), clients }
+        let clients = nodes.iter().map(|node| node.process.client()).collect();
+        TestCell { db, nodes: Mutex::new(nodes), clients }
     }
 }
 
 impl Deployment {
-    pub async fn start() -> Deployment {
+    async fn start(settings: &[(&str, &str)]) -> Deployment {
         let clock = Clock::new();
         let server = block_in_place(|| Server::with_clock(&clock, SERVER_SETTINGS));
-        let cells = join_all(CELLS.map(|cell| TestCell::start(&server, &clock, cell))).await;
+        let cells = join_all(CELLS.map(|cell| TestCell::start(&server, &clock, cell, settings))).await;
         let (home, mut contexts) = (TempDir::new().unwrap(), json!({}));
         for ((name, _), cell) in CELLS.into_iter().zip(&cells) {
             contexts[name] = json!({ "url": format!("http://{}", cell.clients[0].address) });
@@ -149,11 +152,20 @@ impl Deployment {
         seeds: impl IntoIterator<Item = u64>,
         history: impl AsyncFn(&Deployment, u64) -> Result<(), String>,
     ) {
+        Deployment::run_histories_with(&[], seeds, history).await;
+    }
+
+    /// Like [`Deployment::run_histories`], with these environment variables for every broker.
+    pub async fn run_histories_with(
+        settings: &[(&str, &str)],
+        seeds: impl IntoIterator<Item = u64>,
+        history: impl AsyncFn(&Deployment, u64) -> Result<(), String>,
+    ) {
         let (mut reusable, mut failures) = (None, Vec::new());
         for (nth, seed) in seeds.into_iter().enumerate() {
             let deployment = match reusable.take().filter(|_| nth % HISTORIES_PER_DEPLOYMENT > 0) {
                 Some(deployment) => deployment,
-                None => Deployment::start().await,
+                None => Deployment::start(settings).await,
             };
             let run = AssertUnwindSafe(async {
                 deployment.reset(seed as usize % CELLS.len()).await;
@@ -166,8 +178,7 @@ impl Deployment {
                 Ok(()) => reusable = Some(deployment),
                 Err(error) => {
                     println!("REGENT_IT_SEED={seed}: {error}");
-                    let brokers = deployment.cell().brokers.lock().await;
-                    brokers.iter().for_each(|broker| println!("broker log:\n{}", broker.log()));
+                    deployment.nodes().await.iter().for_each(|node| println!("broker log:\n{}", node.process.log()));
                     failures.push(format!("REGENT_IT_SEED={seed}: {error}"));
                 }
             }
@@ -203,12 +214,18 @@ impl Deployment {
         &self.cell().clients
     }
 
+    /// The tenant's brokers, for a history that injects faults. Before a crossing begins or ends, drop the guard, end the faults and
+    /// call [`Deployment::wait_until_served`].
+    pub async fn nodes(&self) -> MutexGuard<'_, Vec<Node>> {
+        self.cell().nodes.lock().await
+    }
+
     /// Kills one of the tenant's brokers, and starts it again at the same address.
     pub async fn kill_broker(&self, nth: usize) {
-        let mut brokers = self.cell().brokers.lock().await;
-        let nth = nth % brokers.len();
-        brokers[nth].kill();
-        brokers[nth].restart_with(&variables(&self.clock, nth)).await;
+        let mut nodes = self.nodes().await;
+        let nth = nth % nodes.len();
+        nodes[nth].process.kill();
+        nodes[nth].restart().await;
     }
 
     /// Moves the tenant to the other cell with `regent move`.
@@ -276,14 +293,14 @@ impl Deployment {
             let Upstream::Socket(socket) = cell.db.upstream() else { unreachable!("the server has no port") };
             eventually(3 * PATIENCE, async || !socket.exists()).await;
             cell.db.pool.set_connect_options(url.parse().unwrap());
-            cell.proxy.redirect(cell.db.upstream());
+            cell.nodes.lock().await.iter().for_each(|node| node.proxy.redirect(cell.db.upstream()));
         }
         self.wait_until_served().await;
         bystanders.check(self.clients(), "a failover").await;
     }
 
     /// Waits until every broker stores pushes without its spool, and serves pops.
-    async fn wait_until_served(&self) {
+    pub async fn wait_until_served(&self) {
         let push = json!({ "items": [{ "queue": "probe", "payload": 1 }] });
         for client in self.clients() {
             eventually(3 * PATIENCE, async || {
@@ -324,7 +341,7 @@ impl Deployment {
     /// Runs a request that writes to `table`. Its commit hangs, its broker loses the connection, `meanwhile` runs, and then the commit
     /// takes effect.
     pub async fn commit_late(&self, table: &str, request: impl Future, meanwhile: impl Future) {
-        let TestCell { db, proxy, .. } = self.cell();
+        let db = self.db();
         let state = State::store(&self.clients()[0]).await;
         let trigger = format!(
             "CREATE FUNCTION hang() RETURNS trigger LANGUAGE plpgsql SET lock_timeout = 0 AS $$ BEGIN
@@ -340,7 +357,7 @@ impl Deployment {
             () = &mut request => panic!("the request committed nothing to {table}"),
             () = eventually(3 * PATIENCE, async || sqlx::query_scalar(hangs).fetch_one(&db.pool).await.unwrap()) => {}
         }
-        proxy.cut_busy_connections();
+        self.nodes().await.iter().for_each(|node| node.proxy.cut_busy_connections());
         // A broker may wait for the outcome instead of giving up.
         let _ = tokio::time::timeout(Duration::from_secs(2), &mut request).await;
         meanwhile.await;

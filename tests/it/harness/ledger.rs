@@ -39,7 +39,7 @@ type Key = (&'static str, String);
 
 /// What the clients were told, on one clock of events.
 #[derive(Default)]
-struct Ledger {
+pub struct Ledger {
     clock: AtomicU64,
     producing: AtomicBool,
     consuming: AtomicBool,
@@ -60,6 +60,23 @@ impl Ledger {
 
     fn acked_count(&self) -> usize {
         self.acked.lock().unwrap().len()
+    }
+
+    /// An independent copy, for clients that continue from here.
+    fn fork(&self) -> Ledger {
+        fn copy<T: Clone>(field: &Mutex<T>) -> Mutex<T> {
+            Mutex::new(field.lock().unwrap().clone())
+        }
+        Ledger {
+            clock: AtomicU64::new(self.tick()),
+            stored: copy(&self.stored),
+            acked: copy(&self.acked),
+            in_doubt: copy(&self.in_doubt),
+            delivered: copy(&self.delivered),
+            seen: copy(&self.seen),
+            broken: copy(&self.broken),
+            ..Ledger::default()
+        }
     }
 
     /// Notes one delivery of a pop that was sent at `sent`.
@@ -91,10 +108,11 @@ impl Ledger {
 
 /// Pushes `0`, `1`, … into one partition, one at a time, each again and again until it is answered.
 async fn produce(clients: Vec<Client>, ledger: Arc<Ledger>, partition: String, rests: usize) {
-    let mut n = 0;
+    let prefix = format!("{partition}-");
+    let mut n = ledger.stored.lock().unwrap().keys().filter(|id| id.starts_with(&prefix)).count();
     let mut client = clients.iter().cycle();
     while ledger.producing.load(Ordering::SeqCst) {
-        let id = format!("{partition}-{n}");
+        let id = format!("{prefix}{n}");
         let item = json!({ "queue": "q", "partition": partition, "transactionId": id, "payload": { "n": n } });
         let body = json!({ "items": [item] }).to_string();
         let Some(client) = client.next() else { return };
@@ -160,7 +178,12 @@ pub struct Load {
 impl Load {
     /// Everybody talks to these brokers in turn, each starting at another.
     pub fn start(clients: &[Client], crew: Crew) -> Load {
-        let ledger = Arc::new(Ledger::default());
+        Load::resume(clients, crew, &Ledger::default())
+    }
+
+    /// Continues from the result of [`Load::pause`].
+    pub fn resume(clients: &[Client], crew: Crew, ledger: &Ledger) -> Load {
+        let ledger = Arc::new(ledger.fork());
         ledger.producing.store(true, Ordering::SeqCst);
         ledger.consuming.store(true, Ordering::SeqCst);
         let from = |nth: usize| {
@@ -186,6 +209,17 @@ impl Load {
     pub async fn runs_for(&self, count: usize) {
         let target = self.ledger.acked_count() + count;
         eventually(Duration::from_secs(30), async || self.ledger.acked_count() >= target).await;
+    }
+
+    /// Stops the consumers and then the producers, which leaves a backlog.
+    pub async fn pause(self) -> Arc<Ledger> {
+        for (is_running, tasks) in [(&self.ledger.consuming, self.consumers), (&self.ledger.producing, self.producers)]
+        {
+            is_running.store(false, Ordering::SeqCst);
+            join_all(tasks).await.into_iter().for_each(Result::unwrap);
+        }
+        assert_eq!(*self.ledger.broken.lock().unwrap(), Vec::<String>::new());
+        self.ledger
     }
 
     /// Stops producing, lets the consumers finish everything, and judges. Answers the longest way of a message from its

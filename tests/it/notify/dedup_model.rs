@@ -12,6 +12,7 @@ use rand::{Rng, SeedableRng};
 use regent::ids::TransactionHash;
 use serde_json::json;
 
+use crate::harness::crossings::{Deployment, PlainCrossing};
 use crate::harness::{Broker, Client, Database, PATIENCE, PushResult, eventually, seeds};
 
 const PARTITIONS: usize = 2;
@@ -230,6 +231,17 @@ impl<'a> History<'a> {
         restart
     }
 
+    /// Takes all steps on the brokers that serve the tenant now.
+    async fn take_all(&mut self, deployment: &'a Deployment) {
+        self.db = deployment.db();
+        let clients = [0, 1].map(|nth: usize| deployment.clients()[nth % deployment.clients().len()].clone());
+        for n in 0..self.steps.len() {
+            if let Some(broker) = self.take(n, &clients).await {
+                deployment.kill_broker(broker).await;
+            }
+        }
+    }
+
     /// Time passes, and retention looks.
     async fn pass(&mut self, grains: i64) {
         self.db.age_queue(&self.queue, (grains * GRAIN) as i32).await;
@@ -363,4 +375,32 @@ fn replay(story: &Story, retention: i64) -> Result<(), Wrong> {
         }
     }
     Ok(())
+}
+
+async fn run_with_crossing(deployment: &Deployment, seed: u64) -> Result<(), String> {
+    let (crossing, mut rng) = (PlainCrossing::of(seed), StdRng::seed_from_u64(!seed));
+    // Aging puts messages exactly at the end of a window, where a clock jump changes the result.
+    let is_predictable = |step: &Step| !(crossing.changes_clock() && matches!(step, Step::Age(_)));
+    let mut next_steps = || (0..STEPS).map(|_| draw(&mut rng)).filter(is_predictable).collect::<Vec<_>>();
+    let mut history = History::new(seed, deployment.db());
+    // Few steps, so that some ids are first pushed during the crossing.
+    history.steps.truncate(STEPS / 4);
+    history.steps.retain(is_predictable);
+    history.take_all(deployment).await;
+    let (queue, replicated) = (history.queue.clone(), history.model.clone());
+    history.steps = next_steps();
+    deployment.cross(crossing, &[&queue], history.take_all(deployment)).await;
+    if crossing.loses_steps() {
+        history.model = replicated;
+    }
+    history.steps = next_steps();
+    history.take_all(deployment).await;
+    history.ends().await;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; .ci/randomized runs it"]
+async fn duplicates_match_the_model_through_crossings() {
+    Deployment::run_histories(seeds(5), run_with_crossing).await;
 }

@@ -9,8 +9,10 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
 use super::{BOUND, metric, park, settle};
+use crate::harness::crossings::{Deployment, PlainCrossing};
 use crate::harness::{
-    Broker, BrokerProcess, Crew, Cut, Database, Load, PATIENCE, Pop, Proxy, Road, comes_true, eventually, rounds, seed,
+    Broker, BrokerProcess, Crew, Cut, Database, Load, Node, PATIENCE, Pop, Proxy, Road, comes_true, eventually, rounds,
+    seed, seeds,
 };
 
 const CREW: Crew = Crew { partitions: 8, workers: 4, groups: &["g", "h"], wait_ms: 12_000, rests: 3 };
@@ -23,32 +25,61 @@ const BOUND_UNDER_KILLS: Duration = Duration::from_secs(20);
 async fn random_kills(brokers: usize) {
     let mut rng = StdRng::seed_from_u64(seed());
     let db = Database::migrated().await;
-    let (mut wires, mut processes) = (Vec::new(), Vec::new());
+    let mut nodes = Vec::new();
     for _ in 0..brokers {
-        let wire = Proxy::to(&db).await;
-        processes.push(BrokerProcess::on(&wire.url).await);
-        wires.push(wire);
+        nodes.push(Node::start(&db, &[]).await);
     }
-    let clients: Vec<_> = processes.iter().map(BrokerProcess::client).collect();
+    let clients: Vec<_> = nodes.iter().map(|node| node.process.client()).collect();
     let load = Load::start(&clients, CREW);
-    for round in rounds(3) {
-        let lossy = rng.random_range(0..60);
-        wires.iter().for_each(|wire| wire.swallow(lossy));
-        load.runs_for(rng.random_range(40..200)).await;
-        let victim = rng.random_range(0..brokers);
-        println!("round {round}: {lossy} % lost, broker {victim} dies");
-        processes[victim].kill();
-        if rng.random_bool(0.7) {
-            load.runs_for(rng.random_range(20..80)).await;
-        }
-        processes[victim].restart().await;
+    for _ in rounds(3) {
+        kill_one(&mut rng, &mut nodes, &load).await;
     }
-    wires.iter().for_each(|wire| wire.swallow(0));
     load.runs_for(60).await;
     let longest = load.settles().await;
     assert!(longest < BOUND_UNDER_KILLS, "{longest:?}");
     assert_eq!(db.deadlocks().await, 0);
-    processes.iter_mut().for_each(BrokerProcess::terminate);
+    nodes.iter_mut().for_each(|node| node.process.terminate());
+}
+
+/// Kills and restarts a random broker while some notifications are lost.
+async fn kill_one(rng: &mut StdRng, nodes: &mut [Node], load: &Load) {
+    let lossy = rng.random_range(0..60);
+    nodes.iter().for_each(|node| node.proxy.swallow(lossy));
+    load.runs_for(rng.random_range(40..200)).await;
+    let victim = rng.random_range(0..nodes.len());
+    println!("{lossy} % lost, broker {victim} dies");
+    nodes[victim].process.kill();
+    if rng.random_bool(0.7) && nodes.len() > 1 {
+        load.runs_for(rng.random_range(20..80)).await;
+    }
+    nodes[victim].restart().await;
+    nodes.iter().for_each(|node| node.proxy.swallow(0));
+}
+
+/// After a failover, the producers send the lost messages again, and the groups must receive whatever they had not acknowledged
+/// when replication stopped.
+async fn run_with_crossing(deployment: &Deployment, seed: u64) -> Result<(), String> {
+    let (crossing, mut rng) = (PlainCrossing::of(seed), StdRng::seed_from_u64(seed));
+    let mut run_phase = async |load: Load| {
+        kill_one(&mut rng, &mut deployment.nodes().await, &load).await;
+        let ledger = load.pause().await;
+        deployment.wait_until_served().await;
+        ledger
+    };
+    let before = run_phase(Load::start(deployment.clients(), CREW)).await;
+    let steps = async { run_phase(Load::resume(deployment.clients(), CREW, &before)).await };
+    let during = deployment.cross(crossing, &["q"], steps).await;
+    let kept = if crossing.loses_steps() { before } else { during };
+    let load = Load::resume(deployment.clients(), CREW, &kept);
+    kill_one(&mut rng, &mut deployment.nodes().await, &load).await;
+    load.settles().await;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; .ci/randomized runs it"]
+async fn random_kills_around_a_crossing_lose_nothing_and_bring_nothing_back() {
+    Deployment::run_histories(seeds(5), run_with_crossing).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

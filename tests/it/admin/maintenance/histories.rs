@@ -11,8 +11,9 @@ use rand::{Rng, SeedableRng};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use super::{drained, push, push_mode, read};
-use crate::harness::{Broker, Cut, Database, PATIENCE, Proxy, Road, eventually, number, open};
+use super::{drained, push, read};
+use crate::harness::crossings::{Deployment, PlainCrossing};
+use crate::harness::{Broker, Client, Cut, Database, PATIENCE, Proxy, Road, eventually, number, open, seeds};
 
 const HISTORIES: u64 = 8;
 const STEPS: usize = 14;
@@ -20,9 +21,7 @@ const PARTITIONS: usize = 3;
 
 struct History {
     rng: StdRng,
-    db: Database,
-    proxy: Proxy,
-    dir: TempDir,
+    seed: u64,
     /// Whether the queue deduplicates.
     deduplicates: bool,
     is_away: bool,
@@ -33,17 +32,15 @@ struct History {
 }
 
 impl History {
-    async fn broker(&self) -> Broker {
-        Broker::tuned(&self.proxy.url, |config| {
-            config.postgres.pool_checkout_timeout_ms = 1_500;
-            config.postgres.statement_timeout_ms = 1_500;
-            config.spool.file_buffer_dir = Some(self.dir.path().to_owned());
-            config.spool.records_per_file = 7;
-        })
-        .await
+    async fn begin(seed: u64, broker: &Client) -> History {
+        let mut rng = StdRng::seed_from_u64(seed);
+        let deduplicates = rng.random_bool(0.5);
+        let options = json!({ "dedupWindowSeconds": if deduplicates { 3600 } else { 0 } });
+        post_until_accepted(broker, "/api/v1/configure", json!({ "queue": "q", "options": options })).await;
+        History { rng, seed, deduplicates, is_away: false, next: 0, told: BTreeMap::new(), story: Vec::new() }
     }
 
-    async fn push(&mut self, broker: &Broker) {
+    async fn push(&mut self, broker: &Client) {
         let partition = format!("p{}", self.rng.random_range(0..PARTITIONS));
         let told = self.told.entry(partition.clone()).or_default();
         let mut ids = Vec::new();
@@ -69,7 +66,7 @@ impl History {
     }
 
     /// A push whose client does not wait: its message may come to be there or not, at any time.
-    async fn hang_up(&mut self, broker: &Broker) {
+    async fn hang_up(&mut self, broker: &Client) {
         let item =
             json!({ "queue": "q", "partition": "p0", "transactionId": format!("maybe{}", self.next), "payload": 1 });
         self.next += 1;
@@ -78,69 +75,112 @@ impl History {
         drop(open(broker.address, format!("{head}{body}").as_bytes()).await);
     }
 
-    async fn step(&mut self, broker: Broker) -> Broker {
+    /// Takes a random step. Returns whether the caller must restart the broker.
+    async fn step(&mut self, broker: &Client, proxy: &Proxy) -> bool {
         match self.rng.random_range(0..14) {
             0 if self.is_away => {
                 self.story.push("the database comes back".into());
-                self.proxy.come_back();
+                proxy.come_back();
                 eventually(PATIENCE, || broker.is_healthy()).await;
                 self.is_away = false;
             }
             0 => {
                 self.story.push("the database goes away".into());
-                self.proxy.go_down();
+                proxy.go_down();
                 self.is_away = true;
             }
             1 | 2 if !self.is_away => {
                 let on = self.rng.random_bool(0.5);
                 self.story.push(format!("maintenance {on}"));
-                push_mode(&broker, on).await;
+                push_mode(broker, on).await;
             }
             3 => {
                 self.story.push("the broker is started again".into());
-                broker.stop().await;
-                return self.broker().await;
+                return true;
             }
             4 if !self.is_away => {
                 self.story.push("the next commit's answer is lost".into());
-                self.proxy.arm(Cut::After, b"COMMIT");
+                proxy.arm(Cut::After, b"COMMIT");
             }
-            5 => self.hang_up(&broker).await,
-            _ => self.push(&broker).await,
+            5 => self.hang_up(broker).await,
+            _ => self.push(broker).await,
         }
-        broker
+        false
     }
+
+    /// Ends the outage and the maintenance mode, and waits until the spool is empty.
+    async fn recover(&mut self, broker: &Client, proxy: &Proxy) {
+        proxy.come_back();
+        self.is_away = false;
+        eventually(PATIENCE, || broker.is_healthy()).await;
+        push_mode(broker, false).await;
+        drained(broker).await;
+    }
+
+    async fn check(&self, reader: &Client) {
+        let History { seed, deduplicates, story, .. } = self;
+        for partition in (0..PARTITIONS).map(|nth| format!("p{nth}")) {
+            let mut stored = read(reader, &partition).await;
+            stored.retain(|(_, id)| !id.starts_with("maybe"));
+            let told = self.told.get(&partition).cloned().unwrap_or_default();
+            assert_eq!(stored, told, "REGENT_IT_SEED={seed} {partition}, deduplicates: {deduplicates}\n{story:#?}");
+        }
+    }
+
+    /// Takes random steps on the deployment's first broker, and checks the result through its last.
+    async fn run_phase(&mut self, deployment: &Deployment) {
+        self.story.push("a phase begins".into());
+        let (broker, mut nodes) = (&deployment.clients()[0], deployment.nodes().await);
+        let node = &mut nodes[0];
+        for _ in 0..STEPS {
+            // A restart waits until the process is healthy, which needs the database.
+            if self.step(broker, &node.proxy).await && !self.is_away {
+                node.process.terminate();
+                node.restart().await;
+            }
+        }
+        self.recover(broker, &node.proxy).await;
+        node.proxy.disarm();
+        deployment.wait_until_served().await;
+        self.check(deployment.clients().last().unwrap()).await;
+    }
+}
+
+/// The broker's short timeouts can fail any request on a loaded machine.
+async fn post_until_accepted(broker: &Client, target: &str, body: Value) {
+    eventually(3 * PATIENCE, async || broker.post_json(target, &body).await.status == 200).await;
+}
+
+async fn push_mode(broker: &Client, on: bool) {
+    post_until_accepted(broker, "/api/v1/system/maintenance", json!({ "enabled": on })).await;
+}
+
+async fn start_broker(proxy: &Proxy, dir: &TempDir) -> Broker {
+    Broker::tuned(&proxy.url, |config| {
+        config.postgres.pool_checkout_timeout_ms = 1_500;
+        config.postgres.statement_timeout_ms = 1_500;
+        config.spool.file_buffer_dir = Some(dir.path().to_owned());
+        config.spool.records_per_file = 7;
+    })
+    .await
 }
 
 async fn tell(seed: u64) {
     let db = Database::migrated().await;
     let proxy = Proxy::to(&db).await;
-    let mut rng = StdRng::seed_from_u64(seed);
-    let deduplicates = rng.random_bool(0.5);
     let dir = TempDir::with_prefix("regent-it-spool-").unwrap();
-    let (told, story) = (BTreeMap::new(), Vec::new());
-    let mut history = History { rng, db, proxy, dir, deduplicates, is_away: false, next: 0, told, story };
-    let mut broker = history.broker().await;
-    let window: Value = if deduplicates { 3600.into() } else { 0.into() };
-    broker.configure("q", json!({ "dedupWindowSeconds": window })).await;
+    let mut broker = start_broker(&proxy, &dir).await;
+    let mut history = History::begin(seed, &broker).await;
     for _ in 0..STEPS {
-        broker = history.step(broker).await;
+        if history.step(&broker, &proxy).await {
+            broker.stop().await;
+            broker = start_broker(&proxy, &dir).await;
+        }
     }
-    history.proxy.come_back();
-    eventually(PATIENCE, || broker.is_healthy()).await;
-    push_mode(&broker, false).await;
-    drained(&broker).await;
+    history.recover(&broker, &proxy).await;
     // The old one's pool may still hold connections that an outage has cut.
-    let reader = Broker::start(&history.db.url, Road::Fused).await;
-    for (partition, told) in &history.told {
-        let mut stored = read(&reader, partition).await;
-        stored.retain(|(_, id)| !id.starts_with("maybe"));
-        assert_eq!(
-            &stored, told,
-            "REGENT_IT_SEED={seed} {partition}, deduplicates: {deduplicates}\n{:#?}",
-            history.story
-        );
-    }
+    let reader = Broker::start(&db.url, Road::Fused).await;
+    history.check(&reader).await;
     broker.stop().await;
     reader.stop().await;
 }
@@ -154,4 +194,32 @@ async fn what_was_answered_is_there_once_and_in_order_after_any_outage() {
     for _ in 0..histories.div_ceil(4) {
         join_all((0..4).map(|_| tell(rand::random()))).await;
     }
+}
+
+async fn run_with_crossing(deployment: &Deployment, seed: u64) -> Result<(), String> {
+    let (crossing, broker) = (PlainCrossing::of(seed), &deployment.clients()[0]);
+    let mut history = History::begin(seed, broker).await;
+    history.run_phase(deployment).await;
+    let steps = async {
+        let replicated = history.told.clone();
+        history.run_phase(deployment).await;
+        if crossing.loses_steps() {
+            history.told = replicated;
+            // The failover also undoes the maintenance mode, but these pushes are in the spool and must survive.
+            push_mode(broker, true).await;
+            for _ in 0..PARTITIONS {
+                history.push(broker).await;
+            }
+        }
+    };
+    deployment.cross(crossing, &["q"], Box::pin(steps)).await;
+    history.run_phase(deployment).await;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; .ci/randomized runs it"]
+async fn accepted_pushes_are_stored_once_and_in_order_through_crossings() {
+    let settings = [("REGENT_POOL_CHECKOUT_TIMEOUT_MS", "1500"), ("FILE_BUFFER_EVENTS_PER_FILE", "7")];
+    Deployment::run_histories_with(&settings, seeds(5), run_with_crossing).await;
 }

@@ -18,9 +18,16 @@ pub enum PlainCrossing {
 }
 
 impl PlainCrossing {
+    const ALL: [PlainCrossing; 5] = [Self::Move, Self::Restore, Self::Failover, Self::ClockAhead, Self::ClockBehind];
+
+    /// The crossing of a history that has only one. Ten consecutive seeds give every crossing on one broker and on two.
+    pub fn of(seed: u64) -> PlainCrossing {
+        Self::ALL[seed as usize % Self::ALL.len()]
+    }
+
     /// Every crossing once, in an order that depends on the seed.
     pub fn shuffled(seed: u64) -> [PlainCrossing; 5] {
-        let mut all = [Self::Move, Self::Restore, Self::Failover, Self::ClockAhead, Self::ClockBehind];
+        let mut all = Self::ALL;
         all.shuffle(&mut StdRng::seed_from_u64(seed));
         all
     }
@@ -28,6 +35,10 @@ impl PlainCrossing {
     /// Whether the history continues in a copy, which has no leases and other partition ids.
     pub fn copies(self) -> bool {
         matches!(self, Self::Move | Self::Restore)
+    }
+
+    pub fn changes_clock(self) -> bool {
+        matches!(self, Self::ClockAhead | Self::ClockBehind)
     }
 
     /// Whether the steps that are passed to [`Deployment::cross`] are undone.

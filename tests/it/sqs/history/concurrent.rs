@@ -10,8 +10,10 @@ use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, SliceRandom};
 use rand::{Rng, SeedableRng};
 use serde_json::{Value, json};
+use tokio::sync::watch;
 
-use crate::harness::{BrokerProcess, Database, PATIENCE, between_attempts, eventually, seeds};
+use crate::harness::crossings::{Deployment, PlainCrossing};
+use crate::harness::{BrokerProcess, Client, Database, PATIENCE, between_attempts, eventually, seeds};
 use crate::sqs::client::{ARN, NO_RESPONSE, Protocol, Refusal, Sqs, bodies, text};
 
 const GROUPS: [char; 3] = ['a', 'b', 'c'];
@@ -19,7 +21,7 @@ const MESSAGES_PER_GROUP: usize = 30;
 const WORKERS: usize = 3;
 const KILLS: usize = 2;
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 struct Log {
     /// The message id of each body whose send was confirmed.
     sent: HashMap<String, String>,
@@ -31,16 +33,36 @@ struct Log {
     deleted: HashMap<String, Instant>,
 }
 
-struct Load<'a> {
-    brokers: &'a [Sqs],
+struct Load {
+    brokers: Vec<Sqs>,
     queue: String,
     /// The queue's dead-letter queue, if it has one.
     dead: Option<String>,
     rng: RefCell<StdRng>,
     log: RefCell<Log>,
+    is_paused: watch::Sender<bool>,
 }
 
-impl Load<'_> {
+fn connect(clients: &[Client]) -> Vec<Sqs> {
+    clients.iter().map(|client| Sqs::new(client.address, Protocol::Json)).collect()
+}
+
+impl Load {
+    async fn create(clients: &[Client], seed: u64, suffix: &str, rng: &mut StdRng) -> Load {
+        let brokers = connect(clients);
+        let (queue, dead) =
+            (format!("jobs{seed}{suffix}"), rng.random::<bool>().then(|| format!("dead{seed}{suffix}")));
+        let mut attributes = json!({});
+        if let Some(dead) = &dead {
+            brokers[0].create(dead, json!({})).await.unwrap();
+            let policy = json!({ "deadLetterTargetArn": format!("{ARN}:{dead}"), "maxReceiveCount": 1 });
+            attributes["RedrivePolicy"] = json!(policy.to_string());
+        }
+        brokers[0].create(&queue, attributes).await.unwrap();
+        let rng = RefCell::new(StdRng::from_rng(rng));
+        Load { brokers, queue, dead, rng, log: RefCell::default(), is_paused: watch::Sender::new(false) }
+    }
+
     /// Repeats a request on random brokers until one responds, as an SDK does.
     async fn retry<T>(&self, request: impl AsyncFn(&Sqs) -> Result<T, Refusal>) -> Result<T, Refusal> {
         loop {
@@ -58,18 +80,25 @@ impl Load<'_> {
         std::iter::once(&self.queue).chain(&self.dead)
     }
 
-    async fn produce(&self, group: char) {
-        for body in (0..MESSAGES_PER_GROUP).map(|nth| format!("{group}{nth}")) {
+    /// Sends until the group has `total` messages.
+    async fn produce(&self, group: char, total: usize) {
+        let sent = self.log.borrow().sent.keys().filter(|body| body.starts_with(group)).count();
+        for body in (sent..total).map(|nth| format!("{group}{nth}")) {
             let response = self.retry(async |sqs| sqs.send(&self.queue, &body).await).await.unwrap();
             self.log.borrow_mut().sent.insert(body, text(&response["MessageId"]).to_owned());
         }
     }
 
     async fn work(&self, queue: &str) {
+        let mut is_paused = self.is_paused.subscribe();
         loop {
             let (asked, maximum) = (Instant::now(), self.rng.borrow_mut().random_range(1..=10));
             let parameters = json!({ "MaxNumberOfMessages": maximum, "VisibilityTimeout": 2, "WaitTimeSeconds": 20 });
-            let mut messages = self.retry(async |sqs| sqs.receive(queue, parameters.clone()).await).await.unwrap();
+            let receive = self.retry(async |sqs| sqs.receive(queue, parameters.clone()).await);
+            let mut messages = tokio::select! {
+                messages = receive => messages.unwrap(),
+                _ = is_paused.wait_for(|is_paused| *is_paused) => return,
+            };
             self.check_delivery(&messages, asked);
             messages.shuffle(&mut *self.rng.borrow_mut());
             for message in &messages {
@@ -122,11 +151,26 @@ impl Load<'_> {
         }
     }
 
+    /// Works until each group has `total` messages, while a broker is killed. The last messages remain as a backlog.
+    async fn run_phase(&self, deployment: &Deployment, total: usize) {
+        let workers = join_all(self.queues().flat_map(|queue| [queue; WORKERS]).map(|queue| self.work(queue)));
+        let produce = |total: usize| join_all(GROUPS.map(|group| self.produce(group, total)));
+        let producers = async {
+            produce(total - 6).await;
+            let victim = self.rng.borrow_mut().random_range(0..2);
+            tokio::join!(produce(total - 3), deployment.kill_broker(victim));
+            self.is_paused.send_replace(true);
+            produce(total).await;
+        };
+        tokio::join!(workers, producers);
+        self.is_paused.send_replace(false);
+    }
+
     /// Works until every confirmed message has been deleted and the queues are empty.
     async fn run(&self) {
         let workers = join_all(self.queues().flat_map(|queue| [queue; WORKERS]).map(|queue| self.work(queue)));
         let drained = async {
-            join_all(GROUPS.map(|group| self.produce(group))).await;
+            join_all(GROUPS.map(|group| self.produce(group, MESSAGES_PER_GROUP))).await;
             eventually(6 * PATIENCE, async || {
                 let log = self.log.borrow();
                 log.sent.values().all(|id| log.deleted.contains_key(id))
@@ -152,22 +196,12 @@ impl Load<'_> {
 async fn killing_brokers_under_load_loses_and_reorders_nothing() {
     let db = Database::migrated().await;
     let mut processes = [BrokerProcess::on(&db.url).await, BrokerProcess::on(&db.url).await];
-    let brokers = processes.each_ref().map(|process| Sqs::new(process.address, Protocol::Json));
+    let clients = processes.each_ref().map(BrokerProcess::client);
     for seed in seeds(1) {
         println!("REGENT_IT_SEED={seed}");
         let (mut rng, mut loads) = (StdRng::seed_from_u64(seed), Vec::new());
         for suffix in ["", ".fifo"] {
-            let (queue, dead) =
-                (format!("jobs{seed}{suffix}"), rng.random::<bool>().then(|| format!("dead{seed}{suffix}")));
-            let mut attributes = json!({});
-            if let Some(dead) = &dead {
-                brokers[0].create(dead, json!({})).await.unwrap();
-                let policy = json!({ "deadLetterTargetArn": format!("{ARN}:{dead}"), "maxReceiveCount": 1 });
-                attributes["RedrivePolicy"] = json!(policy.to_string());
-            }
-            brokers[0].create(&queue, attributes).await.unwrap();
-            let rng = RefCell::new(StdRng::from_rng(&mut rng));
-            loads.push(Load { brokers: &brokers, queue, dead, rng, log: RefCell::default() });
+            loads.push(Load::create(&clients, seed, suffix, &mut rng).await);
         }
         let kills = async {
             for kill in 0..KILLS {
@@ -181,4 +215,25 @@ async fn killing_brokers_under_load_loses_and_reorders_nothing() {
         let load = tokio::time::timeout(18 * PATIENCE, join_all(loads.iter().map(|load| load.run())));
         tokio::join!(load, kills).0.expect("the load ends");
     }
+}
+
+async fn run_with_crossing(deployment: &Deployment, seed: u64) -> Result<(), String> {
+    let (crossing, mut rng) = (PlainCrossing::of(seed), StdRng::seed_from_u64(seed));
+    let suffix = if rng.random_bool(0.5) { ".fifo" } else { "" };
+    let mut load = Load::create(deployment.clients(), seed, suffix, &mut rng).await;
+    load.run_phase(deployment, MESSAGES_PER_GROUP / 3).await;
+    let replicated = load.log.clone();
+    let queues: Vec<&str> = load.queues().map(String::as_str).collect();
+    deployment.cross(crossing, &queues, load.run_phase(deployment, 2 * MESSAGES_PER_GROUP / 3)).await;
+    if crossing.loses_steps() {
+        load.log = replicated;
+    }
+    load.brokers = connect(deployment.clients());
+    tokio::time::timeout(18 * PATIENCE, load.run()).await.map_err(|_| "the load did not end".to_owned())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; .ci/randomized runs it"]
+async fn killing_brokers_around_a_crossing_loses_and_reorders_nothing() {
+    Deployment::run_histories(seeds(5), run_with_crossing).await;
 }
