@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use super::jobs::{begin, ended};
 use super::{give_up, page, post};
-use crate::harness::{BrokerProcess, Client, empty_database, encode};
+use crate::harness::{BrokerProcess, Client, Database, encode};
 
 /// The transaction ids of all dead letters, sorted and joined.
 async fn remaining(client: &Client) -> String {
@@ -24,7 +24,7 @@ async fn delete_command(client: &Client, filters: &[&str]) -> Option<i32> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn text_is_matched_literally_against_the_whole_reason() {
-    let db = empty_database().await;
+    let db = Database::fresh().await;
     let broker = BrokerProcess::on(&db.url).await;
     let client = broker.client();
     let (padding, punctuation) = ("xy".repeat(512), r##"!"#$%&'()*+,-./:;<=>?@[\]^_`{|}~"##);
@@ -76,7 +76,7 @@ async fn text_is_matched_literally_against_the_whole_reason() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_filter_that_is_empty_in_effect_is_refused() {
-    let db = empty_database().await;
+    let db = Database::fresh().await;
     let broker = BrokerProcess::on(&db.url).await;
     let client = broker.client();
     give_up(&client, "q", "p", "g", &[("a", "no card")]).await;
@@ -109,7 +109,7 @@ async fn a_filter_that_is_empty_in_effect_is_refused() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_command_also_deletes_matches_that_are_older_than_its_preview() {
-    let db = empty_database().await;
+    let db = Database::fresh().await;
     let broker = BrokerProcess::on(&db.url).await;
     let client = broker.client();
     give_up(&client, "q", "p", "g", &[("a", "rare")]).await;

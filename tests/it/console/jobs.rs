@@ -3,9 +3,7 @@
 use serde_json::{Value, json};
 
 use super::{give_up, page};
-use crate::harness::{
-    BrokerProcess, Client, Database, PATIENCE, Pop, Road, TestBroker, empty_database, eventually, eventually_some,
-};
+use crate::harness::{BrokerProcess, Client, Database, PATIENCE, Pop, Road, TestBroker, eventually, eventually_some};
 
 /// Files a job; answers its path.
 pub(super) async fn begin(client: &Client, action: &str, choice: Value) -> String {
@@ -42,7 +40,7 @@ async fn hold(db: &Database) -> sqlx::Transaction<'static, sqlx::Postgres> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_replay_outlives_a_kill_and_moves_each_letter_once_in_order() {
-    let db = empty_database().await;
+    let db = Database::fresh().await;
     let mut broker = BrokerProcess::on(&db.url).await;
     give_up(&broker.client(), "q", "p", "g", &[("a", "other")]).await;
     multiply(&db).await;
@@ -129,7 +127,7 @@ async fn a_queue_that_asks_for_it_remembers_every_delivery_and_ack() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_replay_passes_over_no_letter_for_a_failure_that_passes() {
-    let db = empty_database().await;
+    let db = Database::fresh().await;
     let broker = BrokerProcess::on(&db.url).await;
     give_up(&broker.client(), "q", "p", "g", &[("a", "x"), ("b", "x")]).await;
     db.execute(

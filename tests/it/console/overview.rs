@@ -5,9 +5,7 @@ use regex::Regex;
 use serde_json::json;
 
 use super::{give_up, page, without_minutes, words};
-use crate::harness::{
-    BrokerProcess, Client, Database, PATIENCE, Pop, Road, TestBroker, empty_database, eventually, numbered,
-};
+use crate::harness::{BrokerProcess, Client, Database, PATIENCE, Pop, Road, TestBroker, eventually, numbered};
 
 /// Records the last `minutes` minutes but one as idle, and makes queues and groups that old. Returns the start of the current
 /// minute. `rows` can add statistics: it reads the view `past`, where `n` counts the minutes back from 2.
@@ -206,7 +204,7 @@ async fn the_heading_counts_the_problems_that_the_list_leaves_out() {
 /// The count of errors belongs to the process, so this test needs a broker process of its own.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn errors_that_a_client_causes_are_not_database_errors() {
-    let db = empty_database().await;
+    let db = Database::fresh().await;
     let broker = BrokerProcess::on_with(&db.url, &[("METRICS_FLUSH_MS", "100")]).await;
     let client = broker.client();
     client.push_ids("q", "p", ["a"]).await;

@@ -4,7 +4,7 @@ use regex::Regex;
 use serde_json::{Value, json};
 
 use super::{give_up, page};
-use crate::harness::{BrokerProcess, Client, empty_database, encode};
+use crate::harness::{BrokerProcess, Client, Database, encode};
 
 /// The URL and body of each shell line on a page. Panics unless a line is printable ASCII and has only the expected quoted words.
 async fn shell_lines(client: &Client, address: &str) -> Vec<(String, Value)> {
@@ -24,7 +24,7 @@ async fn shell_lines(client: &Client, address: &str) -> Vec<(String, Value)> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_shell_line_is_plain_ascii_and_sends_the_stored_text() {
-    let db = empty_database().await;
+    let db = Database::fresh().await;
     let broker = BrokerProcess::on(&db.url).await;
     let client = broker.client();
     let controls: String = ('\u{1}'..='\u{9f}').filter(|character| character.is_control()).collect();

@@ -3,7 +3,7 @@
 use sqlx::Executor;
 
 use crate::harness::{
-    Broker, Cut, PATIENCE, Pop, Proxy, Road, TestBroker, between_attempts, empty_database, eventually, numbered,
+    Broker, Cut, Database, PATIENCE, Pop, Proxy, Road, TestBroker, between_attempts, eventually, numbered,
 };
 
 /// A claim in doubt is an error, never a silent `204`, and its lease ends by itself.
@@ -57,7 +57,7 @@ async fn an_auto_ack_pop_delivers_at_most_once() {
 /// What a pop had leased that failed in an outage is there when the database is back, not when its lease would have ended.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_outage_leaves_no_lease_that_nobody_has() {
-    let db = empty_database().await;
+    let db = Database::fresh().await;
     let proxy = Proxy::to(&db).await;
     let broker = Broker::tuned(&proxy.url, |config| config.pop.segment_cache_mib_max = 0).await;
     broker.push_ids("q", "p", ["m"]).await;

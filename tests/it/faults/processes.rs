@@ -7,11 +7,11 @@ use futures_util::future::{join, join_all};
 use serde_json::{Value, json};
 use tokio::io::AsyncReadExt;
 
-use crate::harness::{BrokerProcess, PATIENCE, Pop, comes_true, empty_database, eventually, number, numbered, open};
+use crate::harness::{BrokerProcess, Database, PATIENCE, Pop, comes_true, eventually, number, numbered, open};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_group_that_begins_with_what_is_new_owes_nothing_old() {
-    let db = empty_database().await;
+    let db = Database::fresh().await;
     let process = BrokerProcess::on(&db.url).await;
     let client = process.client();
     for partition in numbered("p", 0..3) {
@@ -31,7 +31,7 @@ async fn a_group_that_begins_with_what_is_new_owes_nothing_old() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lease_granted_while_a_second_broker_joins_is_not_waited_out() {
-    let db = empty_database().await;
+    let db = Database::fresh().await;
     let first = BrokerProcess::on(&db.url).await;
     let a = first.client();
     let pop = Pop::queue("q").group("g").all().batch(1).partitions(1).lease(300);
@@ -62,7 +62,7 @@ async fn a_lease_granted_while_a_second_broker_joins_is_not_waited_out() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_group_that_is_sought_while_it_is_popped_hears_of_new_messages() {
     let (others, seconds) = number("REGENT_IT_SECONDS").map_or((40, 1), |seconds| (3000, seconds.min(60)));
-    let db = empty_database().await;
+    let db = Database::fresh().await;
     let process = BrokerProcess::on_with(&db.url, &[("TOKIO_WORKER_THREADS", "8")]).await;
     let client = process.client();
     let pop = Pop::queue("q").group("g").all().auto_ack().batch(1000).partitions(64);
@@ -110,7 +110,7 @@ async fn a_group_that_is_sought_while_it_is_popped_hears_of_new_messages() {
 /// The first claim of the pop takes longer than its lease. Claiming on would lease the same partition again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_pop_stops_claiming_when_its_lease_is_running_out() {
-    let db = empty_database().await;
+    let db = Database::fresh().await;
     let process = BrokerProcess::on(&db.url).await;
     let client = process.client();
     for partition in ["p0", "p1"] {

@@ -64,24 +64,13 @@ pub struct Database {
     /// For looking at rows, and for moving a lease's expiry instead of waiting for it.
     pub pool: PgPool,
     name: String,
-    is_migrated: bool,
+    is_reusable: bool,
 }
 
 impl Database {
     /// A migrated database without a row.
     pub async fn migrated() -> Database {
-        static TEMPLATE: OnceCell<(String, String)> = OnceCell::const_new();
-        let (template, shape) = TEMPLATE
-            .get_or_init(|| async {
-                let template = empty_database().await;
-                brokers::migrate(&template.url).await;
-                let shape = shape_of(&mut template.pool.acquire().await.unwrap()).await;
-                template.pool.close().await;
-                let name = template.name.clone();
-                admin(&format!("ALTER DATABASE {name} WITH IS_TEMPLATE true ALLOW_CONNECTIONS false")).await;
-                (name, shape)
-            })
-            .await;
+        let (template, shape) = template().await;
         loop {
             let spare = SPARE.lock().unwrap().pop();
             let Some(name) = spare else {
@@ -91,7 +80,7 @@ impl Database {
             let mut connection = database.pool.acquire().await.unwrap();
             end_other_sessions(&mut connection, &database.name).await;
             if shape_of(&mut connection).await != *shape {
-                database.is_migrated = false;
+                database.is_reusable = false;
                 continue;
             }
             // With what its former users read, no test could say what its own broker reads.
@@ -101,7 +90,12 @@ impl Database {
         }
     }
 
-    async fn create(clause: &str, is_migrated: bool) -> Database {
+    /// A migrated database that no other test has used or will use.
+    pub async fn fresh() -> Database {
+        Database::create(&format!("TEMPLATE {}", template().await.0), false).await
+    }
+
+    async fn create(clause: &str, is_reusable: bool) -> Database {
         static COUNTER: AtomicU32 = AtomicU32::new(0);
         static ONE_AT_A_TIME: Mutex<()> = Mutex::const_new(());
         let name = format!("regent_it_{}_{}", std::process::id(), COUNTER.fetch_add(1, Ordering::Relaxed));
@@ -110,15 +104,15 @@ impl Database {
             let owner = if unusual::is_on() { format!("OWNER {}", unusual::BROKER_ROLE) } else { String::new() };
             admin(&format!("CREATE DATABASE {name} {clause} {owner}")).await;
         }
-        Database::open(name, is_migrated).await
+        Database::open(name, is_reusable).await
     }
 
-    async fn open(name: String, is_migrated: bool) -> Database {
+    async fn open(name: String, is_reusable: bool) -> Database {
         let url = server().await.url(&name);
         let (url, own_url) = (as_role(&url, unusual::BROKER_ROLE), as_role(&url, unusual::TEST_ROLE));
         let options = PgConnectOptions::from_str(&own_url).unwrap();
         let pool = PgPoolOptions::new().max_connections(2).connect_lazy_with(options);
-        Database { url, own_url, pool, name, is_migrated }
+        Database { url, own_url, pool, name, is_reusable }
     }
 
     /// A database without a schema, in this encoding.
@@ -148,7 +142,7 @@ impl Database {
         connection.close().await.unwrap();
         let url = server.url(name);
         let pool = PgPoolOptions::new().max_connections(2).connect_lazy(&url).unwrap();
-        Database { own_url: url.clone(), url, pool, name: name.to_owned(), is_migrated: false }
+        Database { own_url: url.clone(), url, pool, name: name.to_owned(), is_reusable: false }
     }
 
     /// Where its server listens.
@@ -195,7 +189,7 @@ impl Database {
 
 impl Drop for Database {
     fn drop(&mut self) {
-        if self.is_migrated && !std::thread::panicking() {
+        if self.is_reusable && !std::thread::panicking() {
             SPARE.lock().unwrap().push(std::mem::take(&mut self.name));
         }
     }
@@ -210,6 +204,22 @@ pub async fn empty_database() -> Database {
     let db = Database::create("TEMPLATE template0 ENCODING 'UTF8' LOCALE_PROVIDER icu ICU_LOCALE 'cs'", false).await;
     db.execute("CREATE PUBLICATION everything FOR ALL TABLES").await;
     db
+}
+
+/// The name and the shape of the database that the others are cloned from.
+async fn template() -> &'static (String, String) {
+    static TEMPLATE: OnceCell<(String, String)> = OnceCell::const_new();
+    TEMPLATE
+        .get_or_init(|| async {
+            let template = empty_database().await;
+            brokers::migrate(&template.url).await;
+            let shape = shape_of(&mut template.pool.acquire().await.unwrap()).await;
+            template.pool.close().await;
+            let name = template.name.clone();
+            admin(&format!("ALTER DATABASE {name} WITH IS_TEMPLATE true ALLOW_CONNECTIONS false")).await;
+            (name, shape)
+        })
+        .await
 }
 
 async fn shape_of(connection: &mut PgConnection) -> String {

@@ -192,7 +192,9 @@ impl BrokerProcess {
 
     async fn healthy(&self) {
         let client = self.client();
-        eventually(Duration::from_secs(40), || client.is_healthy()).await;
+        // The embedded database must first be created or recovered, and synced to a disk that all tests share.
+        let seconds = if self.database.is_none() { 180 } else { 40 };
+        eventually(Duration::from_secs(seconds), || client.is_healthy()).await;
     }
 
     fn reap(&mut self) {

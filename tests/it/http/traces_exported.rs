@@ -88,7 +88,9 @@ impl Collector {
 async fn requests_are_traced_down_to_their_statements() {
     let (collector, url) = Collector::start().await;
     let variables = [("REGENT_TRACES", "true"), ("REGENT_TRACES_RATIO", "1"), ("OTEL_EXPORTER_OTLP_ENDPOINT", &url)];
-    let mut broker = BrokerProcess::start_with(&[&variables[..], &[("OTEL_BSP_SCHEDULE_DELAY", "50")]].concat()).await;
+    let db = Database::migrated().await;
+    let mut broker =
+        BrokerProcess::on_with(&db.url, &[&variables[..], &[("OTEL_BSP_SCHEDULE_DELAY", "50")]].concat()).await;
     let client = broker.client();
     client.push_ids("jobs", "p", ["a", "b"]).await;
     let push = collector.request("POST /api/v1/push").await;
@@ -180,7 +182,8 @@ async fn requests_are_traced_down_to_their_statements() {
 async fn traces_are_off_by_default_and_sampled() {
     let (collector, url) = Collector::start().await;
     let endpoint = ("OTEL_EXPORTER_OTLP_ENDPOINT", url.as_str());
-    let mut broker = BrokerProcess::start_with(&[endpoint]).await;
+    let db = Database::migrated().await;
+    let mut broker = BrokerProcess::on_with(&db.url, &[endpoint]).await;
     broker.client().push_ids("jobs", "p", ["a"]).await;
     broker.terminate();
     assert_eq!(collector.spans().len(), 0);

@@ -9,7 +9,7 @@ use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use crate::harness::{Broker, BrokerProcess, Database, PATIENCE, Pop, empty_database, eventually};
+use crate::harness::{Broker, BrokerProcess, Database, PATIENCE, Pop, eventually};
 
 fn mode(path: &Path) -> u32 {
     std::fs::metadata(path).unwrap().permissions().mode() & 0o777
@@ -18,7 +18,7 @@ fn mode(path: &Path) -> u32 {
 /// Whoever gets hold of an envelope cannot read it by pushing it: that it looks like one says nothing.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_envelope_that_was_pushed_is_a_payload_like_any_other() {
-    let db = empty_database().await;
+    let db = Database::fresh().await;
     let key = "0123456789abcdef".repeat(4);
     let broker =
         Broker::from_environment([("DATABASE_URL", db.url.as_str()), ("QUEEN_ENCRYPTION_KEY", &key)]).await.unwrap();
@@ -80,7 +80,7 @@ async fn an_envelope_in_a_timer_is_a_payload_like_any_other() {
 async fn nobody_else_reads_the_spool() {
     let around = TempDir::with_prefix("regent-it-spool-").unwrap();
     let dir = around.path().join("spool");
-    let db = empty_database().await;
+    let db = Database::fresh().await;
     let environment = [("DATABASE_URL", db.url.as_str()), ("FILE_BUFFER_DIR", dir.to_str().unwrap())];
     let files = || std::fs::read_dir(&dir).unwrap().map(|entry| entry.unwrap().path()).filter(|path| path.is_file());
     let broker = Broker::from_environment(environment).await.unwrap();

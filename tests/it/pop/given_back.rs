@@ -7,8 +7,7 @@ use serde_json::json;
 use sqlx::{Executor, PgPool, Postgres, Transaction};
 
 use crate::harness::{
-    Broker, BrokerProcess, Client, PATIENCE, Pop, Proxy, Road, TestBroker, between_attempts, empty_database,
-    eventually, open,
+    Broker, BrokerProcess, Client, Database, PATIENCE, Pop, Proxy, Road, TestBroker, between_attempts, eventually, open,
 };
 
 const LEASED: &str = "OLD.worker_id IS NULL AND NEW.worker_id IS NOT NULL";
@@ -59,7 +58,7 @@ async fn what_an_answer_has_no_room_for_is_free_on_every_broker() {
 /// A connection breaks while the server is at a claim, which commits all the same: later than whoever gave its leases back.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_claim_that_outlives_its_connection_keeps_no_message() {
-    let db = empty_database().await;
+    let db = Database::fresh().await;
     let proxy = Proxy::to(&db).await;
     let broker = Broker::start(&proxy.url, Road::Fused).await;
     let pop = Pop::queue("q").group("g").all().lease(300);
@@ -157,7 +156,7 @@ async fn hundreds_of_locked_leases_do_not_block_the_release_of_others() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lease_that_stays_locked_does_not_hold_up_a_shutdown() {
-    let db = empty_database().await;
+    let db = Database::fresh().await;
     let mut broker = BrokerProcess::on(&db.url).await;
     let client = lease_without_reading(&broker.client(), broker.address, &db.pool, "q", 4).await;
     let lock = lock_cursors(&db.pool).await;

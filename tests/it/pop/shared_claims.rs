@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use futures_util::future::join_all;
 use serde_json::{Value, json};
 
-use crate::harness::{Broker, Client, PATIENCE, Pop, TestBroker, empty_database, eventually, hang_up, numbered};
+use crate::harness::{Broker, Client, Database, PATIENCE, Pop, TestBroker, eventually, hang_up, numbered};
 
 async fn parked(client: &Client) -> f64 {
     let text = client.get("/metrics/prometheus").await.expect(200).text;
@@ -123,7 +123,7 @@ async fn memory_of_a_deleted_queue_is_never_served() {
 /// Payloads of an encrypted queue are opened whether they come from memory or from PostgreSQL.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_encrypted_queue_reads_the_same_from_memory() {
-    let db = empty_database().await;
+    let db = Database::fresh().await;
     let key = "0123456789abcdef".repeat(4);
     let environment = [("DATABASE_URL", db.url.as_str()), ("QUEEN_ENCRYPTION_KEY", key.as_str())];
     let a = Broker::from_environment(environment).await.unwrap();

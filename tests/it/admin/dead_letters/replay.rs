@@ -6,7 +6,7 @@ use futures_util::future::join_all;
 use serde_json::{Value, json};
 
 use super::{NOT_FOUND, give_up, give_up_next, listed, replay, retry, row_id, stored};
-use crate::harness::{Broker, Client, Pop, TestBroker, empty_database};
+use crate::harness::{Broker, Client, Database, Pop, TestBroker};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_retry_moves_the_message_to_the_tail_of_its_partition() {
@@ -154,7 +154,7 @@ async fn a_replay_wakes_waiting_pops_on_every_broker() {
 /// The snapshot is opened, and sealed again only if the destination asks for it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn encryption_follows_the_destination() {
-    let db = empty_database().await;
+    let db = Database::fresh().await;
     let key = "0123456789abcdef".repeat(4);
     let broker =
         Broker::from_environment([("DATABASE_URL", db.url.as_str()), ("QUEEN_ENCRYPTION_KEY", &key)]).await.unwrap();
@@ -192,7 +192,7 @@ async fn encryption_follows_the_destination() {
 /// A payload that this broker cannot open would be stored as it is, for consumers that nobody opens it for: it stays where it is.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_payload_that_no_key_opens_is_not_moved() {
-    let db = empty_database().await;
+    let db = Database::fresh().await;
     let (key, another) = ("0123456789abcdef".repeat(4), "fedcba9876543210".repeat(4));
     let broker = async |key: &str| {
         Broker::from_environment([("DATABASE_URL", db.url.as_str()), ("QUEEN_ENCRYPTION_KEY", key)]).await.unwrap()
