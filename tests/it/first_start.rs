@@ -5,7 +5,7 @@ use std::os::unix::fs::PermissionsExt;
 
 use nix::unistd::geteuid;
 
-use crate::harness::BrokerProcess;
+use crate::harness::{BrokerProcess, report_skipped};
 
 const ORDINARY_MACHINE: [(&str, &str); 2] = [(BrokerProcess::OPEN_FILES, "1024"), ("RUST_LOG", "warn")];
 
@@ -26,6 +26,7 @@ async fn a_low_open_file_limit_causes_no_warning() {
 #[tokio::test]
 async fn a_start_as_root_in_a_private_directory_causes_no_warning() {
     if !geteuid().is_root() {
+        report_skipped("this user is not root");
         return;
     }
     let mut broker = BrokerProcess::start_with(&ORDINARY_MACHINE).await;

@@ -71,17 +71,18 @@ async fn a_new_key_is_read_at_once_and_unknown_ones_ask_once() {
     }
     assert_eq!(provider.asked(), 1);
 
+    // Signing blocks this task. Between requests, that would leave their connections silent until the broker closes them.
+    let strangers: Vec<_> = (0..100)
+        .map(|nth| with_token(&broker, &signed(EdDSA, Some(&format!("unknown{nth}")), &json!({ "role": "admin" }))))
+        .collect();
     let started = Instant::now();
     provider.published.lock().unwrap()["keys"][2]["kid"] = json!("next");
     assert_eq!(status(&broker, RS256, Some("next")).await, 200);
     assert_eq!(provider.asked(), 2);
     assert_eq!(status(&broker, RS256, Some("rsa")).await, 401, "its key is gone, though the token was known");
 
-    let unknown = join_all((0..100).map(|nth| {
-        let broker = &broker;
-        async move { status(broker, RS256, Some(&format!("unknown{nth}"))).await }
-    }));
-    assert!(unknown.await.iter().all(|status| *status == 401));
+    let replies = join_all(strangers.iter().map(|client| client.get(LISTING))).await;
+    assert!(replies.iter().all(|reply| reply.status == 401));
     let asked_max = 2 + started.elapsed().as_secs() as usize / 5;
     assert!(provider.asked() <= asked_max, "once in five seconds, not {} times", provider.asked());
 }

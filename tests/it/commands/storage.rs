@@ -3,10 +3,11 @@
 use std::path::PathBuf;
 use std::process::Command;
 
+use futures_util::future::join;
 use serde_json::{Value, json};
 
 use super::{answers, says, script};
-use crate::harness::{BrokerProcess, Client, PATIENCE, Pop, Reply, Road, TestBroker, eventually};
+use crate::harness::{BrokerProcess, Client, PATIENCE, Pop, Reply, Road, TestBroker, eventually, report_skipped};
 
 /// An item that takes about `bytes` after compression.
 fn item(queue: &str, bytes: usize) -> Value {
@@ -117,17 +118,20 @@ async fn a_forgotten_group_is_named_and_expires_while_used_groups_stay() {
     broker.pop(&pop("slow", "workers")).await;
     let workers = "SELECT sum(id) FROM queen.consumer_groups WHERE name = 'workers'";
     let before = number(&broker, workers).await;
-    for queue in ["log", "jobs"] {
-        says(&broker, 0, &["queue", queue, "--set", "groupExpirySeconds=1"]).await;
-    }
+    // The workers are already active while the commands run, because those may take longer than the expiry time.
+    let commands = async {
+        for queue in ["log", "jobs"] {
+            says(&broker, 0, &["queue", queue, "--set", "groupExpirySeconds=1"]).await;
+        }
+    };
     let waiting = pop("log", "workers").wait_ms(60_000);
-    let retention = eventually(3 * PATIENCE, async || {
+    let retention = eventually(5 * PATIENCE, async || {
         broker.pop(&pop("jobs", "workers")).await;
         number(&broker, "SELECT count(*) FROM queen.log_segments").await == 1
     });
     tokio::select! {
         _ = broker.pop(&waiting) => panic!("the pop did not wait"),
-        () = retention => {}
+        ((), ()) = join(commands, retention) => {}
     }
     assert_eq!(number(&broker, workers).await, before, "a group that waits, polls or holds a lease was deleted");
     shows(&broker, "/api/v1/audit", "unused for groupExpirySeconds").await;
@@ -255,7 +259,7 @@ async fn a_full_disk_refuses_pushes_and_recovers_after_a_deletion() {
         .arg(process.data_dir())
         .output();
     if !mount.is_ok_and(|output| output.status.success()) {
-        // This user may not mount a file system.
+        report_skipped("this user may not mount a file system");
         return;
     }
     let _disk = Mounted(process.data_dir());

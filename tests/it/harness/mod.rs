@@ -38,15 +38,22 @@ pub use ports::unused_port;
 pub use postgres::{Database, empty_database};
 pub use process::BrokerProcess;
 pub use proxy::{Cut, Proxy};
-pub use raw_http::{exchange, hang_up, open, start_long_polls};
+pub use raw_http::{disconnect, exchange, hang_up, open, start_long_polls};
 pub use repeatable::{draw, number, rounds, seed, seeds, tell};
 pub use rows::{Aged, Cursor, assert_left};
 pub use server::{Server, Tls, Upstream};
 
+use std::io::Write;
 use std::time::Duration;
 
 /// How long a test waits for something that must come: far above what an idle machine needs.
 pub const PATIENCE: Duration = Duration::from_secs(10);
+
+/// Reports a check that this machine cannot run. Unlike `eprintln!`, this shows although the test passes.
+pub fn report_skipped(reason: &str) {
+    let line = format!("SKIPPED in {}: {reason}\n", std::thread::current().name().unwrap_or("a test"));
+    std::io::stderr().write_all(line.as_bytes()).unwrap();
+}
 
 /// Runs one case under the three settings of the ack path: the answers must not differ (I6).
 macro_rules! on_every_road {

@@ -41,6 +41,13 @@ pub async fn hang_up(address: SocketAddr, target: &str) {
     drop(open(address, request.as_bytes()).await);
 }
 
+/// Abandons a request that has no response yet, and waits until the broker has noticed.
+pub async fn disconnect(mut stream: TcpStream) {
+    stream.shutdown().await.unwrap();
+    let read = tokio::time::timeout(super::PATIENCE, stream.read_u8()).await.expect("the broker closes the connection");
+    assert!(read.is_err(), "the response has begun");
+}
+
 fn parse(bytes: &[u8]) -> RawReply {
     let end = bytes.windows(4).position(|w| w == b"\r\n\r\n").unwrap_or_else(|| {
         panic!("no end of headers in {:?}", String::from_utf8_lossy(bytes));

@@ -1,28 +1,45 @@
 //! What a discovery pop costs follows from what it answers, not from how many queues carry its label.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
-use crate::harness::{BrokerProcess, Client, PATIENCE, Pop, eventually};
+use crate::harness::{BrokerProcess, Client, Database, PATIENCE, Pop, eventually};
 
 /// Queues of one namespace; `REGENT_DISCOVERY_QUEUES` sets another number.
 const QUEUES: usize = 2_000;
 const POPS: usize = 50;
+/// How often background tasks may run the statements of one label.
+const BACKGROUND_PER_SECOND: f64 = 3.0;
 
 /// What a broker has done so far.
 struct Done {
-    statements: f64,
+    /// The count for each label.
+    statements: BTreeMap<String, f64>,
+    requested_at: Instant,
     cpu_seconds: f64,
     walked: f64,
 }
 
+impl Done {
+    /// Counts the statements since `before` that the passing of time does not explain.
+    fn statements_since(&self, before: &Done) -> f64 {
+        let background = (before.requested_at.elapsed().as_secs_f64() * BACKGROUND_PER_SECOND).ceil();
+        let added = self.statements.iter().map(|(label, count)| count - before.statements.get(label).unwrap_or(&0.0));
+        added.map(|count| (count - background).max(0.0)).sum()
+    }
+}
+
 async fn done(client: &Client) -> Done {
+    let requested_at = Instant::now();
     let text = client.get("/metrics/prometheus").await.expect(200).text;
-    let sum = |prefix: &str, skip: &[&str]| -> f64 {
+    let series = |prefix: &str, skip: &[&str]| -> BTreeMap<String, f64> {
         let lines = text.lines().filter(|line| line.starts_with(prefix) && !skip.iter().any(|s| line.contains(s)));
-        lines.filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok()).sum()
+        lines
+            .filter_map(|line| line.rsplit_once(' '))
+            .map(|(name, value)| (name.to_owned(), value.parse().unwrap()))
+            .collect()
     };
     // The background loops go on by the clock; pushes and acks are the test's own.
     let clocked = [
@@ -45,18 +62,12 @@ async fn done(client: &Client) -> Done {
         "purging",
         "recent",
         "safe",
-        "clock",
-        "limits",
-        "move tasks",
-        "watched queues",
-        "erasing",
-        "send keys",
-        "database report",
     ];
     Done {
-        statements: sum("regent_db_statement_seconds_count", &clocked),
-        cpu_seconds: sum("regent_process_cpu_seconds", &[]),
-        walked: sum("regent_pop_claims_total", &[]),
+        requested_at,
+        statements: series("regent_db_statement_seconds_count", &clocked),
+        cpu_seconds: series("regent_process_cpu_seconds", &[]).values().sum(),
+        walked: series("regent_pop_claims_total", &[]).values().sum(),
     }
 }
 
@@ -75,7 +86,9 @@ async fn push_to(client: &Client, queues: impl Iterator<Item = usize>, id: &str)
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_warm_discovery_pop_costs_what_it_answers() {
     let queues = std::env::var("REGENT_DISCOVERY_QUEUES").ok().and_then(|n| n.parse().ok()).unwrap_or(QUEUES);
-    let process = BrokerProcess::start().await;
+    let db = Database::fresh().await;
+    // A pass of the statistics over this many queues is a burst of about 40 statements.
+    let process = BrokerProcess::on_with(&db.url, &[("STATS_INTERVAL_MS", "3600000")]).await;
     let client = process.client();
     push_to(&client, 0..queues, "old").await;
     let pop = || Pop::discover().set("namespace", "wide").group("g").batch(1).lease(600);
@@ -96,7 +109,7 @@ async fn a_warm_discovery_pop_costs_what_it_answers() {
     let per_pop = |from: &Done, to: &Done| {
         let pops = POPS as f64;
         let cpu = (to.cpu_seconds - from.cpu_seconds) / pops * 1e3;
-        ((to.statements - from.statements) / pops, (to.walked - from.walked) / pops, cpu)
+        (to.statements_since(from) / pops, (to.walked - from.walked) / pops, cpu)
     };
     let (statements, walked, cpu) = per_pop(&before, &after);
     println!("nothing ready: {idle:?}, {statements:.2} statements, {walked:.2} candidates, {cpu:.2} ms CPU per pop");
@@ -131,7 +144,8 @@ async fn a_warm_discovery_pop_costs_what_it_answers() {
 /// An `autoAck` pop that finds nothing has learned something all the same: the next one does not look there again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_auto_ack_pop_that_finds_nothing_does_not_look_again() {
-    let process = BrokerProcess::start().await;
+    let db = Database::migrated().await;
+    let process = BrokerProcess::on(&db.url).await;
     let client = process.client();
     let items: Vec<Value> =
         (0..40).map(|n| json!({ "queue": "wide.q", "partition": format!("p{n}"), "payload": n })).collect();

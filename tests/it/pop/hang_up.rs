@@ -5,8 +5,12 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use sqlx::Executor;
+use tokio::io::AsyncReadExt;
 
-use crate::harness::{Cut, PATIENCE, Pop, Road, TestBroker, between_attempts, eventually, hang_up, numbered, open};
+use crate::harness::{
+    Broker, Cut, Database, PATIENCE, Pop, Proxy, Road, TestBroker, between_attempts, disconnect, eventually, hang_up,
+    numbered, open,
+};
 
 /// A parked pop whose client has gone claims nothing.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -70,23 +74,38 @@ async fn what_was_leased_for_nobody_is_free_at_once() {
             lock.execute("LOCK TABLE queen.log_consumers IN EXCLUSIVE MODE").await.unwrap();
             let client = open(broker.address, request.as_bytes()).await;
             eventually(PATIENCE, async || broker.db.claim_waits().await > 0).await;
-            drop(client);
-            assert!(broker.pop(&Pop::queue("quiet").group("g")).await.is_empty());
+            disconnect(client).await;
             lock.rollback().await.unwrap();
         } else {
-            let client = open(broker.address, request.as_bytes()).await;
-            eventually(PATIENCE, async || broker.db.live_leases().await == 1).await;
+            let mut client = open(broker.address, request.as_bytes()).await;
+            tokio::time::timeout(6 * PATIENCE, client.read_u8()).await.unwrap().unwrap();
             drop(client);
         }
         let popped = broker.pop(&pop.wait_ms(20_000)).await;
         // A response counts as a delivery if the broker had begun to send it.
-        let attempts_max = if is_claiming { 1 } else { 2 };
-        assert!(popped.messages[0].delivery_attempt <= attempts_max, "{queue}");
+        assert_eq!(popped.messages[0].delivery_attempt, if is_claiming { 1 } else { 2 }, "{queue}");
         broker.ack("g", popped.items("completed")).await;
     }
 }
 
-/// The same with `autoAck`: at most once, and the broker goes on.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_disconnect_between_the_claim_and_the_response_counts_no_delivery() {
+    let db = Database::migrated().await;
+    let proxy = Proxy::to(&db).await;
+    let broker = Broker::tuned(&proxy.url, |config| config.pop.segment_cache_mib_max = 0).await;
+    broker.push_ids("q", "p", ["m"]).await;
+    // This holds up the statement that reads the leased message.
+    proxy.arm(Cut::Hold, b"<= u.bytes_max");
+    let pop = Pop::queue("q").group("g").all().lease(300).wait_ms(20_000);
+    let client = open(broker.address, format!("GET {} HTTP/1.1\r\nHost: r\r\n\r\n", pop.target()).as_bytes()).await;
+    eventually(PATIENCE, async || !proxy.is_armed()).await;
+    assert_eq!(db.live_leases().await, 1);
+    disconnect(client).await;
+    proxy.flow();
+    assert_eq!(broker.pop(&pop).await.messages[0].delivery_attempt, 1);
+}
+
+/// With `autoAck`, delivery is at most once, and the broker goes on.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn abandoned_auto_ack_pops_lose_at_most_their_own_batch() {
     let broker = TestBroker::start().await;

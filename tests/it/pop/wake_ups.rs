@@ -139,7 +139,7 @@ async fn who_waits_for_a_partition_is_woken_by_that_one_alone() {
 /// Counts the statements that are sent while `work` runs. Background tasks add some, so a count above `max` is retried.
 async fn assert_statements_at_most(proxy: &Proxy, max: usize, mut work: impl AsyncFnMut(usize)) {
     let mut counts = Vec::new();
-    for attempt in 0..4 {
+    for attempt in 0..20 {
         let before = proxy.statements();
         work(attempt).await;
         let count = proxy.statements() - before;

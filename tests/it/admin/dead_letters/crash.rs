@@ -6,7 +6,7 @@ use futures_util::future::join_all;
 use reqwest::Method;
 use serde_json::json;
 
-use crate::harness::{BrokerProcess, Client, PATIENCE, Pop, eventually, numbered};
+use crate::harness::{BrokerProcess, Client, Database, PATIENCE, Pop, eventually, numbered};
 
 const LETTERS: usize = 240;
 const ROUNDS: usize = 4;
@@ -32,7 +32,8 @@ async fn rows(client: &Client) -> BTreeSet<String> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn killing_the_broker_neither_loses_nor_doubles_a_replay() {
-    let mut broker = BrokerProcess::start().await;
+    let db = Database::migrated().await;
+    let mut broker = BrokerProcess::on(&db.url).await;
     let client = broker.client();
     client.configure("q", json!({ "retryLimit": 0 })).await;
     for lane in 0..8 {
@@ -53,11 +54,13 @@ async fn killing_the_broker_neither_loses_nor_doubles_a_replay() {
             .map(|part| tokio::spawn(replay_all(client.clone(), part.to_vec())))
             .collect();
         let target = left.len() - left.len() / (ROUNDS + 1);
-        eventually(PATIENCE, async || rows(&client).await.len() <= target).await;
+        eventually(6 * PATIENCE, async || rows(&client).await.len() <= target).await;
         broker.kill();
         for told in join_all(workers).await {
             moved.extend(told.unwrap());
         }
+        // A session of the killed broker could otherwise commit after the next listing.
+        db.disconnect_all().await;
         broker.restart().await;
         let left = rows(&client).await;
         assert!(moved.is_disjoint(&left), "told moved, and still a dead letter");

@@ -2,8 +2,8 @@
 
 use serde_json::{Value, json};
 
-use super::{drained, push, push_mode, read};
-use crate::harness::{BrokerProcess, Client, Database, Pop, Reply, TestBroker};
+use super::{drained, modes, push, push_mode, read};
+use crate::harness::{BrokerProcess, Client, Database, PATIENCE, Pop, Reply, TestBroker, eventually};
 
 async fn transact(client: &Client, id: &str) -> Reply {
     let push =
@@ -110,7 +110,8 @@ async fn a_buffered_request_is_stored_in_one_transaction() {
         assert_eq!(client.push(vec![item; 1_200].into()).await[0].status, "buffered");
     }
     push_mode(&client, false).await;
-    drained(&client).await;
+    // Megabytes take longer than `drained` allows on a busy machine.
+    eventually(6 * PATIENCE, async || modes(&client).await["bufferedMessages"] == 0).await;
     let sql = "SELECT count(DISTINCT writer), sum(message_count) FROM queen.log_segments GROUP BY partition_id";
     let stored: Vec<(i64, i64)> = sqlx::query_as(sql).fetch_all(&db.pool).await.unwrap();
     assert_eq!(stored, [(1, 1_200); 2]);

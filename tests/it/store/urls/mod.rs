@@ -9,7 +9,7 @@ use std::process::Stdio;
 
 use tokio::process::Command;
 
-use crate::harness::{PATIENCE, comes_true};
+use crate::harness::{PATIENCE, comes_true, report_skipped};
 use stand::Stand;
 
 /// Every password and secret in the rows contains this.
@@ -157,7 +157,7 @@ async fn check_part(part: usize) {
                 None => stand.set("ssl_cert_file", &stand.file(format!("{change}.crt"))).await,
             },
             // Some containers have no IPv6 loopback address.
-            None if line.contains("$IPV6") && !stand.has_ipv6() => eprintln!("skipped without IPv6: {line}"),
+            None if line.contains("$IPV6") && !stand.has_ipv6() => report_skipped(&format!("no IPv6 for {line}")),
             None => {
                 let checked = Case::parse(&stand.expand(line)).check(&stand, version).await;
                 failures.extend(checked.err().map(|failure| format!("{line}\n    {failure}")));
