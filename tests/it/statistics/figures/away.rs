@@ -178,8 +178,12 @@ async fn what_was_stored_before_a_kill_is_not_counted_as_stored_again() {
 /// A row that makes no sense is told of, whoever meets it; so is a partition that two have made at the same time.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_is_odd_in_the_database_is_counted_by_kind() {
-    // A guarded push that loses the race for a new partition counts as a failed guard, not as an error.
-    let stand = Stand::with(&[("REGENT_GUARDED_WRITES", "false")]).await;
+    count_odd_rows(true).await;
+    count_odd_rows(false).await;
+}
+
+async fn count_odd_rows(is_guarded: bool) {
+    let stand = Stand::with(&[("REGENT_GUARDED_WRITES", is_guarded.to_string().as_str())]).await;
     let client = &stand.client;
     push(client, "p", &["m0"], "queued").await;
     let popped = client.pop(&Pop::partition("q", "p").group("g").all()).await;
@@ -197,5 +201,12 @@ async fn what_is_odd_in_the_database_is_counted_by_kind() {
     eventually(PATIENCE, async || stand.db.lock_waits("%log_partitions%").await == 1).await;
     other.commit().await.unwrap();
     pushing.await.unwrap();
-    shows(client, &[("regent_db_errors_total{kind=overtaken}", is(1)), ("regent_db_errors_total", is(2))]).await;
+    // A guarded push that loses the race for a new partition counts as a failed guard, not as an error.
+    let errors = usize::from(!is_guarded);
+    shows(
+        client,
+        &[("regent_db_errors_total{kind=overtaken}", is(errors)), ("regent_db_errors_total", is(1 + errors))],
+    )
+    .await;
+    assert_eq!(client.metric(r#"regent_guarded_writes_total{op="push",result="failed"}"#).await, f64::from(is_guarded));
 }

@@ -8,10 +8,15 @@ use crate::harness::{BrokerProcess, PATIENCE, Pop, eventually};
 /// What one says the other hears, and what one stores the other looks up.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_brokers_tell_each_other_is_counted_on_both_sides() {
+    count_on_both_sides(true).await;
+    count_on_both_sides(false).await;
+}
+
+async fn count_on_both_sides(is_guarded: bool) {
     let stand = Stand::with(&[]).await;
-    // The read before a guarded push would also cache the old id, and leave nothing to search for.
-    let (one, second) =
-        (&stand.client, BrokerProcess::on_with(&stand.db.url, &[("REGENT_GUARDED_WRITES", "false")]).await);
+    let one = &stand.client;
+    let second =
+        BrokerProcess::on_with(&stand.db.url, &[("REGENT_GUARDED_WRITES", is_guarded.to_string().as_str())]).await;
     let other = &second.client();
     shows(one, &[("regent_peers", is(1))]).await;
     shows(other, &[("regent_peers", is(1)), ("regent_peer_notifications_lost_total", is(0))]).await;
@@ -36,7 +41,13 @@ async fn what_brokers_tell_each_other_is_counted_on_both_sides() {
     let seconds = chrono::Utc::now().timestamp().unsigned_abs() - 300;
     let made_before = Uuid::new_v7(Timestamp::from_unix(NoContext, seconds, 0)).to_string();
     other.push_ids("q", "p", [made_before]).await;
-    shows(other, &[("regent_dedup_reads_total{kind=earlier}", is(1)), ("regent_dedup_reads_total", is(2))]).await;
+    // The read before a guarded push has also cached the old id, which leaves nothing to search for.
+    let searches = usize::from(!is_guarded);
+    shows(
+        other,
+        &[("regent_dedup_reads_total{kind=earlier}", is(searches)), ("regent_dedup_reads_total", is(1 + searches))],
+    )
+    .await;
     one.push_ids("q", "p", ["c"]).await;
     shows(one, &[("regent_dedup_reads_total{kind=from_offset}", is(1)), ("regent_dedup_reads_total", is(1))]).await;
 }
