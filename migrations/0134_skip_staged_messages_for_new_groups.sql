@@ -84,21 +84,25 @@ DECLARE
 BEGIN
     PERFORM pg_advisory_xact_lock_shared(1380404590, bucket) FROM (SELECT DISTINCT unnest(queue_ids) % 64 AS bucket ORDER BY 1) b;
     -- A run is the first messages of a partition, up to the first one that was committed after the group registered.
+    -- Groups times partitions can be millions, which would never finish. Groups beyond the two limits receive the messages.
     FOR run IN
-        WITH m AS MATERIALIZED (SELECT * FROM unnest(queue_ids, partition_ids, offsets, writers) AS u (queue_id, partition_id, at, writer)),
-        g AS MATERIALIZED (
-            SELECT g.* FROM (SELECT DISTINCT ON (queue_id) queue_id, writer FROM m ORDER BY queue_id, writer) oldest, LATERAL (
-                SELECT id, queue_id, coalesce(snapshot, subscription_snapshot) AS seen FROM queen.consumer_groups
-                WHERE queue_id + 0 = oldest.queue_id AND mode = 'new' AND seeks IS NULL AND NOT fenced
-                  AND pg_snapshot_xmax(coalesce(snapshot, subscription_snapshot)) > oldest.writer
+        WITH runs AS MATERIALIZED (
+            SELECT g.id AS group_id, r.* FROM (
+                SELECT queue_id, array_agg(partition_id) AS ids, array_agg(at) AS ats, array_agg(writer) AS xids,
+                    (array_agg(writer ORDER BY writer))[1] AS oldest
+                FROM unnest(queue_ids, partition_ids, offsets, writers) AS u (queue_id, partition_id, at, writer) GROUP BY 1) q,
+            LATERAL (
+                SELECT id, coalesce(snapshot, subscription_snapshot) AS seen FROM queen.consumer_groups
+                WHERE queue_id + 0 = q.queue_id AND mode = 'new' AND seeks IS NULL AND NOT fenced
+                  AND pg_snapshot_xmax(coalesce(snapshot, subscription_snapshot)) > q.oldest
                   AND snapshot_origin = (SELECT queen.xid_origin())
-                FOR KEY SHARE SKIP LOCKED) g),
-        runs AS MATERIALIZED (
-            SELECT * FROM (
-                SELECT m.partition_id, g.id AS group_id, min(at) AS first,
-                    coalesce(min(at) FILTER (WHERE NOT pg_visible_in_snapshot(m.writer, g.seen)) - 1, max(at)) AS last
-                FROM g JOIN m USING (queue_id) GROUP BY 1, 2 HAVING max(at) - min(at) + 1 = count(*)) r
-            WHERE first <= last)
+                LIMIT 500000 / cardinality(offsets) FOR KEY SHARE SKIP LOCKED) g,
+            LATERAL (
+                SELECT partition_id, min(at) AS first,
+                    coalesce(min(at) FILTER (WHERE NOT pg_visible_in_snapshot(writer, g.seen)) - 1, max(at)) AS last
+                FROM unnest(q.ids, q.ats, q.xids) AS m (partition_id, at, writer)
+                GROUP BY 1 HAVING max(at) - min(at) + 1 = count(*)) r
+            WHERE first <= last LIMIT 10000)
         SELECT *, (partition_id, group_id) IN (
             SELECT k.* FROM (SELECT array_agg(partition_id) AS ids, array_agg(group_id) AS groups FROM runs) a,
                 queen.lock_cursor_keys(a.ids, a.groups) k) AS has_cursor
@@ -108,7 +112,7 @@ BEGIN
             -- A partition that this transaction is about to create has no row yet.
             INSERT INTO queen.log_consumers (partition_id, group_id, committed)
             SELECT run.partition_id, g.id, run.last FROM queen.consumer_groups g
-            WHERE g.id = run.group_id AND run.first - 1 = coalesce((
+            WHERE g.id = run.group_id AND g.seeks IS NULL AND run.first - 1 = coalesce((
                 SELECT queen.last_skipped(p.id, p.log_start, p.last_offset, queen.start_time(g.subscribed_at, g.registered_at),
                                           g.snapshot, g.snapshot_origin)
                 FROM queen.log_partitions p WHERE p.id BETWEEN run.partition_id AND run.partition_id ORDER BY p.id DESC LIMIT 1), -1)
@@ -120,6 +124,8 @@ BEGIN
         WHERE partition_id = run.partition_id AND group_id BETWEEN run.group_id AND run.group_id
           AND greatest(handed_out, committed) = run.first - 1 AND worker_id IS NULL
         ORDER BY group_id DESC LIMIT 1 FOR NO KEY UPDATE;
+        -- A seek may have put the cursor there since the groups were read.
+        CONTINUE WHEN address IS NULL OR (SELECT seeks IS NOT NULL FROM queen.consumer_groups WHERE id = run.group_id);
         -- On an unordered queue, earlier messages may be unfinished. `committed` then passes the run later, and counts it as consumed.
         UPDATE queen.log_consumers SET committed = CASE WHEN committed = run.first - 1 THEN run.last ELSE committed END,
             handed_out = CASE WHEN handed_out IS NOT NULL THEN run.last END, total_consumed = coalesce(total_consumed, committed + 1)

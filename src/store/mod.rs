@@ -35,6 +35,8 @@
 //!   that are being changed.
 //! - Pops, retention, cleanup and removals skip locked rows, so they never wait for one row while they hold another.
 //! - An erasure skips locked partitions and cursors, and waits for other rows for at most 500 ms.
+//! - A push that stores staged messages locks cursors last, and shares an advisory lock with the registration of groups
+//!   (`staged/new_groups.rs`). Both continue without a lock after waiting 500 ms for it.
 //! - A claim of a suspect takes an advisory lock on its group after the cursor, but gives up instead of waiting.
 //! - The fast paths of pop and ack check that a row is unlocked before they update it. If another transaction locks the
 //!   row between those two steps, they time out after 100 ms (`row_addresses.rs`).

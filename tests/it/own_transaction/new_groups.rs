@@ -93,3 +93,57 @@ async fn a_later_commit_that_is_stored_first_is_never_skipped() {
     assert_eq!(received(&broker, pop("busy")).await, ["last"]);
     assert_eq!(received(&broker, pop("idle")).await, ["after", "before", "last"]);
 }
+
+/// Registers the group `g` while the message `before` is staged, runs `sql`, and returns what the group then receives.
+async fn received_after(broker: &TestBroker, sql: &'static str) -> Vec<String> {
+    stored(broker, "q", "p", &["stored"]).await;
+    stop_storing(&broker.db).await;
+    push(&broker.db.pool, "q", "p", "before").await;
+    let pop = in_mode_new(Pop::partition("q", "p"), "g");
+    assert!(broker.pop(&pop).await.is_empty());
+    broker.db.pool.execute(sql).await.unwrap();
+    push(&broker.db.pool, "q", "p", "last").await;
+    resume_storing(&broker.db).await;
+    received(broker, pop).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_snapshot_from_another_cluster_skips_nothing() {
+    let broker = TestBroker::start().await;
+    let restore = "UPDATE queen.consumer_groups SET snapshot = '4000000000:4000000000:', snapshot_origin = 1";
+    assert_eq!(received_after(&broker, restore).await, ["before", "last"]);
+}
+
+/// The trigger records a seek after the flush has read the groups, and before it locks their cursors.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_seek_during_the_flush_keeps_its_position() {
+    let broker = TestBroker::start().await;
+    let seek = "CREATE FUNCTION public.seek() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN \
+          UPDATE queen.consumer_groups SET seeks = 0; RETURN NULL; END $$;
+        CREATE TRIGGER seek AFTER INSERT ON queen.key_locks EXECUTE FUNCTION public.seek()";
+    assert_eq!(received_after(&broker, seek).await, ["before", "last"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_hanging_registration_blocks_neither_other_groups_nor_the_flush() {
+    let broker = TestBroker::start().await;
+    let mut hanging = application(&broker.db).await;
+    hanging.execute("SELECT pg_advisory_lock(1380404590, n) FROM generate_series(0, 63) n").await.unwrap();
+    assert_eq!(received_after(&broker, "SELECT 1").await, ["before", "last"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn one_flush_moves_a_bounded_number_of_cursors() {
+    let broker = TestBroker::start().await;
+    broker.configure("q", json!({})).await;
+    let db = broker.stop_keeping_the_database().await;
+    let flush = "INSERT INTO queen.consumer_groups (queue_id, name, mode, subscribed_at, snapshot) \
+          SELECT id, n::text, 'new', now(), pg_current_snapshot() FROM queen.queues, generate_series(1, 11) n;
+        SELECT queen.skip_staged(array_agg(id), array_agg(n::bigint), array_agg(0::bigint), array_agg('3'::xid8)) \
+        FROM queen.queues, generate_series(1, 1000) n";
+    let mut tx = db.pool.begin().await.unwrap();
+    tx.execute(flush).await.unwrap();
+    let count = sqlx::query_scalar::<_, i64>("SELECT count(*) FROM queen.log_consumers");
+    assert_eq!(count.fetch_one(&mut *tx).await.unwrap(), 10_000);
+    tx.rollback().await.unwrap();
+}
