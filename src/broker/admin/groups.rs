@@ -6,6 +6,7 @@
 
 use chrono::{DateTime, Utc};
 
+use crate::broker::catalog::groups::Subscriber;
 use crate::broker::catalog::{removal, staged_wait};
 use crate::broker::concurrency::detached::run_to_completion;
 use crate::broker::error::BrokerResult;
@@ -13,10 +14,10 @@ use crate::broker::notify::group_caches::GroupCaches;
 use crate::broker::notify::peers::Peers;
 use crate::ids::{GroupId, QueueId, QueueName, TenantId};
 use crate::input::time;
-use crate::store::Store;
 pub use crate::store::admin::seeks::SeekTo;
 use crate::store::space::expiry::IdleGroup;
 use crate::store::staged::backlog::StagedScope;
+use crate::store::{Store, StoreResult};
 
 #[derive(Clone, Debug)]
 pub struct GroupAdmin {
@@ -70,7 +71,7 @@ impl GroupAdmin {
                 admin.memory.forget_cursor(sought.group, partition);
                 admin.peers.cursor_moved(sought.queue, sought.group, partition);
             } else {
-                admin.forget(&group, &[sought.group]);
+                admin.forget(queue.tenant, &group, &[sought.group]);
             }
             Ok(Some(sought.partitions))
         })
@@ -91,14 +92,14 @@ impl GroupAdmin {
             let (group, queue) = (group.as_str(), queue.as_deref());
             let deletion = async {
                 // Unsubscribe first, so that a queue that is created concurrently does not register the group.
-                if registration && admin.store.unsubscribe(tenant, group, queue).await? {
-                    admin.forget(group, &[GroupCaches::OF_MISSING_QUEUE]);
+                if registration {
+                    admin.unsubscribe(tenant, group, queue).await?;
                 }
                 admin.store.delete_group(tenant, group, queue, registration).await
             };
             match deletion.await {
                 Ok(deleted) => {
-                    admin.forget(group, &deleted.groups.iter().map(|(id, _)| *id).collect::<Vec<_>>());
+                    admin.forget(tenant, group, &deleted.groups.iter().map(|(id, _)| *id).collect::<Vec<_>>());
                     admin.peers.wait_until_received().await;
                     removal::finish(&admin.store, &deleted.removals).await;
                     admin.recheck_queues(&deleted.groups).await;
@@ -113,12 +114,24 @@ impl GroupAdmin {
         .await
     }
 
+    /// Deletes the group's subscriptions, and wakes the pops that wait for those of its queues that do not exist yet. They
+    /// must store their subscription again.
+    async fn unsubscribe(&self, tenant: TenantId, group: &str, queue: Option<&str>) -> StoreResult<()> {
+        for name in self.store.unsubscribe(tenant, group, queue).await? {
+            let missing = QueueName { tenant, name: name.as_str() };
+            self.memory.ready.wake_named(missing);
+            // On other brokers, this notification has the same effect.
+            self.peers.configured(missing);
+        }
+        Ok(())
+    }
+
     /// Deletes the group if it has expired, and returns whether it did. Its cursors are removed in the background.
     pub async fn expire(&self, group: &IdleGroup) -> BrokerResult<bool> {
         match self.store.expire_group(group).await {
             Ok(None) => Ok(false),
             Ok(Some((id, queue))) => {
-                self.forget(&group.name, &[id]);
+                self.forget(group.tenant, &group.name, &[id]);
                 self.recheck_queues(&[(id, queue)]).await;
                 Ok(true)
             }
@@ -145,7 +158,7 @@ impl GroupAdmin {
         run_to_completion(async move {
             match admin.store.move_subscriptions(tenant, &group, at).await {
                 Ok(ids) => {
-                    admin.forget(&group, &ids);
+                    admin.forget(tenant, &group, &ids);
                     Ok(ids.len())
                 }
                 Err(error) => {
@@ -157,10 +170,11 @@ impl GroupAdmin {
         .await
     }
 
-    fn forget(&self, name: &str, ids: &[GroupId]) {
-        self.memory.groups.forget_subscriptions_of(name);
+    fn forget(&self, tenant: TenantId, name: &str, ids: &[GroupId]) {
+        let subscriber = Subscriber::of(tenant, name);
+        self.memory.groups.forget_subscriptions_of(subscriber);
         self.memory.forget_groups(ids);
-        self.peers.groups_changed(ids);
+        self.peers.groups_changed(ids, Some(subscriber));
     }
 
     /// Discards the cached state of a group after a failed change, which may still have committed. This is best effort,
@@ -177,6 +191,6 @@ impl GroupAdmin {
             }
         }
         let ids: Vec<GroupId> = known.into_iter().map(|(_, id)| id).collect();
-        self.forget(group, &ids);
+        self.forget(tenant, group, &ids);
     }
 }

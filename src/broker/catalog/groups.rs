@@ -4,13 +4,15 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::future::try_join_all;
+use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::lookup::GroupLookups;
 use super::metadata_cache::MetadataCache;
 use crate::broker::error::{BrokerError, BrokerResult};
 use crate::config::SubscriptionMode;
-use crate::ids::{GroupId, QUEUE_MODE_GROUP, QueueId};
+use crate::ids::{GroupId, QUEUE_MODE_GROUP, QueueId, TenantId};
 use crate::input::position::Position;
 use crate::input::time;
 use crate::store::Store;
@@ -80,6 +82,18 @@ fn start_named_by(text: &str) -> Option<StartAt> {
 /// A group's subscription to all queues with a given `namespace` or `task` option, and when this broker last renewed
 /// it.
 type Renewed = (Registration, Instant);
+
+/// Identifies the owner of subscriptions by a hash of its tenant and group name, which always fits into a notification.
+/// A collision only causes a needless renewal.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Subscriber(u64);
+
+impl Subscriber {
+    /// Brokers of all versions must compute the same hash.
+    pub fn of(tenant: TenantId, group: &str) -> Subscriber {
+        Subscriber(xxh3_64_with_seed(group.as_bytes(), xxh3_64(tenant.0.as_bytes())))
+    }
+}
 
 /// Caches consumer groups by queue and name. It also caches each group's subscriptions to all queues with a given
 /// `namespace` or `task` option.
@@ -175,8 +189,8 @@ impl GroupDirectory {
         self.subscriptions_forgotten.notified().await;
     }
 
-    pub fn forget_subscriptions_of(&self, name: &str) {
-        self.subscriptions.forget_where(|(_, group), _| group == name);
+    pub fn forget_subscriptions_of(&self, subscriber: Subscriber) {
+        self.subscriptions.forget_where(|(labels, group), _| Subscriber::of(labels.tenant, group) == subscriber);
         self.subscriptions_forgotten.notify_one();
     }
 

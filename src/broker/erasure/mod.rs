@@ -178,7 +178,7 @@ impl Broker {
         let groups: Vec<GroupId> = progress.emptied_groups.iter().copied().map(GroupId).collect();
         if !groups.is_empty() {
             self.group_caches.forget_groups(&groups);
-            self.peers.groups_changed(&groups);
+            self.peers.groups_changed(&groups, None);
         }
     }
 

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use crate::broker::ack::AckPipeline;
 use crate::broker::catalog::groups::GroupDirectory;
+use crate::broker::ready::ReadyIndex;
 use crate::broker::ready::group::Release;
-use crate::broker::ready::{ReadyIndex, WakeKey};
 use crate::broker::statistics::counters::Activity;
 use crate::ids::{GroupId, PartitionId, QueueId};
 
@@ -21,19 +21,12 @@ pub struct GroupCaches {
 }
 
 impl GroupCaches {
-    /// Stands for a group that is subscribed to a missing queue, and so has no id yet.
-    pub const OF_MISSING_QUEUE: GroupId = GroupId(0);
-
     /// Discards all state about these groups, because any of their cursors may have been moved or deleted.
     pub fn forget_groups(&self, ids: &[GroupId]) {
         self.groups.forget_groups(ids);
         for id in ids {
             self.ack.forget_group(*id);
             self.ready.forget_group(*id);
-        }
-        // A pop that waits for its queue must store a deleted subscription again.
-        if ids.contains(&Self::OF_MISSING_QUEUE) {
-            self.ready.keyed().wake_where(|key| matches!(key, WakeKey::Queue(_)));
         }
     }
 

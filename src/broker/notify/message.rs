@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 use uuid::Uuid;
 
+use crate::broker::catalog::groups::Subscriber;
 use crate::broker::messages::appended::Appended;
 use crate::ids::{GroupId, LeaseMark, PartitionId, QueueId, QueueName, TenantId};
 
@@ -100,10 +101,19 @@ pub struct Envelope {
     /// The sender's sequence number, starting at 1.
     pub number: u64,
     pub word: Notification,
-    /// For [`Notification::Released`], a 32-bit tag that identifies the ended lease of each partition. Older versions
-    /// neither send nor read this field.
+    #[serde(flatten)]
+    pub details: Details,
+}
+
+/// Later additions to notifications. Older versions ignore these fields, but could not parse a changed [`Notification`].
+#[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Details {
+    /// For [`Notification::Released`], a 32-bit tag that identifies the ended lease of each partition.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub leases: Vec<Option<u32>>,
+    /// For [`Notification::GroupsChanged`], the groups whose subscriptions may have changed. `None` means any group.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub subscribers: Option<Vec<Subscriber>>,
 }
 
 impl Envelope {
@@ -119,7 +129,7 @@ impl Envelope {
         known.or_else(|| {
             tracing::debug!(payload, "received a notification that this version does not understand");
             let Header { from, number } = serde_json::from_str(payload).ok()?;
-            Some(Envelope { from, number, word: Notification::Unknown, leases: Vec::new() })
+            Some(Envelope { from, number, word: Notification::Unknown, details: Details::default() })
         })
     }
 }
@@ -142,7 +152,7 @@ struct Pending {
     landed: BTreeMap<QueueId, Option<BTreeSet<PartitionId>>>,
     released: BTreeMap<GroupId, BTreeSet<(PartitionId, Option<LeaseMark>)>>,
     partitions: usize,
-    notifications: Vec<Notification>,
+    notifications: Vec<(Notification, Details)>,
 }
 
 impl Outbox {
@@ -158,7 +168,11 @@ impl Outbox {
 
     /// Queues a notification for the other brokers.
     pub fn enqueue(&self, word: Notification) {
-        self.pending.lock().notifications.push(word);
+        self.enqueue_with(word, Details::default());
+    }
+
+    pub(super) fn enqueue_with(&self, word: Notification, details: Details) {
+        self.pending.lock().notifications.push((word, details));
         self.filled.notify_one();
     }
 
@@ -204,21 +218,20 @@ impl Outbox {
 
     /// Empties the outbox, and returns its notifications as sequence numbers with serialized payloads.
     pub fn take(&self) -> Vec<(u64, String)> {
-        let Pending { landed, released, notifications, .. } = std::mem::take(&mut *self.pending.lock());
-        let mut all: Vec<(Notification, Vec<Option<u32>>)> = notifications.into_iter().map(without_leases).collect();
+        let Pending { landed, released, notifications: mut all, .. } = std::mem::take(&mut *self.pending.lock());
         for (group, set) in released {
             let ended: Vec<_> = set.into_iter().map(|(partition, lease)| (partition.0, lease.map(|l| l.0))).collect();
             all.extend(ended.chunks(LEASES_PER_MESSAGE).map(|chunk| {
                 let (partitions, leases) = chunk.iter().copied().unzip();
-                (Notification::Released(group.0, partitions), leases)
+                (Notification::Released(group.0, partitions), Details { leases, subscribers: None })
             }));
         }
         for (queue, partitions) in landed {
             match partitions {
-                None => all.push(without_leases(Notification::LandedWidely(queue.0))),
+                None => all.push(without_details(Notification::LandedWidely(queue.0))),
                 Some(set) => {
                     let ids: Vec<i64> = set.into_iter().map(|p| p.0).collect();
-                    let landed = |chunk: &[i64]| without_leases(Notification::Landed(queue.0, chunk.to_vec()));
+                    let landed = |chunk: &[i64]| without_details(Notification::Landed(queue.0, chunk.to_vec()));
                     all.extend(ids.chunks(PARTITIONS_PER_MESSAGE).map(landed));
                 }
             }
@@ -231,21 +244,32 @@ impl Outbox {
             self.last_number.fetch_add(1, Ordering::AcqRel);
         }
         let from = self.from;
-        let payloads = all.into_iter().filter_map(|(word, leases)| {
+        let payloads = all.into_iter().filter_map(|(word, details)| {
             let number = self.last_number.fetch_add(1, Ordering::AcqRel) + 1;
-            serde_json::to_string(&Envelope { from, number, word, leases }).ok().map(|payload| (number, payload))
+            serde_json::to_string(&Envelope { from, number, word, details }).ok().map(|payload| (number, payload))
         });
         payloads.filter(|(_, payload)| payload.len() <= PAYLOAD_BYTES_MAX).collect()
     }
 }
 
-fn without_leases(word: Notification) -> (Notification, Vec<Option<u32>>) {
-    (word, Vec::new())
+fn without_details(word: Notification) -> (Notification, Details) {
+    (word, Details::default())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn details_are_optional_fields_beside_an_unchanged_notification() {
+        let mut json = serde_json::json!({ "from": Uuid::nil(), "number": 1, "word": { "GroupsChanged": [7] } });
+        let mut envelope = Envelope::read(&json.to_string()).unwrap();
+        assert_eq!(envelope.details, Details::default());
+        envelope.details = Details { leases: vec![Some(3)], subscribers: Some(Vec::new()) };
+        json["leases"] = serde_json::json!([3]);
+        json["subscribers"] = serde_json::json!([]);
+        assert_eq!(serde_json::to_value(&envelope).unwrap(), json);
+    }
 
     #[test]
     fn every_notification_round_trips_and_fits_the_payload() {
@@ -265,11 +289,14 @@ mod tests {
             Notification::SwitchesRead(Uuid::max(), u64::MAX),
         ] {
             let leases = if matches!(word, Notification::Released(..)) { LEASES_PER_MESSAGE } else { 0 };
-            let leases = vec![Some(u32::MAX); leases];
-            let envelope = Envelope { from: Uuid::nil(), number: u64::MAX, word: word.clone(), leases };
+            let subscribers =
+                matches!(word, Notification::GroupsChanged(_)).then(|| vec![Subscriber::of(TenantId::DEFAULT, "g")]);
+            let details = Details { leases: vec![Some(u32::MAX); leases], subscribers };
+            let envelope = Envelope { from: Uuid::nil(), number: u64::MAX, word: word.clone(), details };
             let text = serde_json::to_string(&envelope).unwrap();
             assert!(text.len() <= PAYLOAD_BYTES_MAX, "{}", text.len());
-            assert_eq!(serde_json::from_str::<Envelope>(&text).unwrap().word, word);
+            let read = Envelope::read(&text).unwrap();
+            assert_eq!((read.word, read.details), (word, envelope.details));
         }
     }
 }

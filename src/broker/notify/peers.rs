@@ -16,9 +16,10 @@ use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
-use super::message::{Envelope, GROUPS_PER_MESSAGE, Notification, Outbox};
+use super::message::{Details, Envelope, GROUPS_PER_MESSAGE, Notification, Outbox};
 use super::presence::{Arrival, BEAT_EVERY, Presence};
 use super::switch_rounds::SwitchRounds;
+use crate::broker::catalog::groups::Subscriber;
 use crate::broker::catalog::queues::QueueDirectory;
 use crate::broker::error::BrokerResult;
 use crate::broker::messages::appended::Appended;
@@ -137,14 +138,12 @@ impl Peers {
         self.enqueue(Notification::Deleted(queue.into(), id.0));
     }
 
-    /// Notifies the other brokers that these groups were deleted or their cursors changed. Pass an empty list if the
-    /// only change was to a group's subscription to queues by their `namespace` or `task` option.
-    pub fn groups_changed(&self, ids: &[GroupId]) {
-        if ids.is_empty() {
-            self.enqueue(Notification::GroupsChanged(Vec::new()));
-        }
-        for ids in ids.chunks(GROUPS_PER_MESSAGE) {
-            self.enqueue(Notification::GroupsChanged(ids.iter().map(|id| id.0).collect()));
+    /// Notifies the other brokers that these groups were deleted or their cursors changed. They also renew
+    /// the `namespace` and `task` subscriptions of `subscriber`. `ids` is empty if only those changed.
+    pub fn groups_changed(&self, ids: &[GroupId], subscriber: Option<Subscriber>) {
+        for ids in ids.chunks(GROUPS_PER_MESSAGE).chain(ids.is_empty().then_some(ids)) {
+            let details = Details { subscribers: Some(Vec::from_iter(subscriber)), ..Details::default() };
+            self.inner.outbox.enqueue_with(Notification::GroupsChanged(ids.iter().map(|id| id.0).collect()), details);
         }
     }
 
@@ -376,11 +375,11 @@ impl Peers {
         let heard = self.inner.presence.lock().positions();
         let (mut missed, mut lost) = (0, 0);
         for payload in self.inner.store.notifications_since(self.inner.id, &heard, age).await? {
-            let Some(Envelope { from, number, word, leases }) = Envelope::read(&payload) else { continue };
+            let Some(Envelope { from, number, word, details }) = Envelope::read(&payload) else { continue };
             let Some(before) = self.inner.presence.lock().on_read(from, number, Instant::now()) else { continue };
             missed += 1;
             lost += before;
-            self.apply(from, word, &leases);
+            self.apply(from, word, details);
         }
         metrics::counter!(crate::metrics::PEER_NOTIFICATIONS_MISSED).increment(missed + lost);
         if lost > 0 {
@@ -397,7 +396,7 @@ impl Peers {
         if payload == STAGED {
             return self.inner.staged.notify_one();
         }
-        let Some(Envelope { from, number, word, leases }) = Envelope::read(payload) else { return };
+        let Some(Envelope { from, number, word, details }) = Envelope::read(payload) else { return };
         let heard = self.inner.presence.lock().on_received(from, number, Instant::now());
         if from == self.inner.id {
             self.update_listener_health();
@@ -410,10 +409,10 @@ impl Peers {
             Arrival::Early => self.inner.gap.notify_one(),
             Arrival::Next => {}
         }
-        self.apply(from, word, &leases);
+        self.apply(from, word, details);
     }
 
-    fn apply(&self, from: Uuid, word: Notification, leases: &[Option<u32>]) {
+    fn apply(&self, from: Uuid, word: Notification, details: Details) {
         match word {
             Notification::Hello | Notification::Beat => {}
             Notification::CommitLost | Notification::Unknown => self.catch_up(),
@@ -432,7 +431,7 @@ impl Peers {
             }
             Notification::Released(group, partitions) => {
                 for (nth, id) in partitions.into_iter().enumerate() {
-                    let lease = leases.get(nth).copied().flatten().map(LeaseMark);
+                    let lease = details.leases.get(nth).copied().flatten().map(LeaseMark);
                     self.inner.memory.ready.released(GroupId(group), PartitionId(id), Release::Finished(lease));
                 }
             }
@@ -462,7 +461,11 @@ impl Peers {
             }
             Notification::GroupsChanged(ids) => {
                 let ids: Vec<GroupId> = ids.into_iter().map(GroupId).collect();
-                self.inner.memory.groups.forget_subscriptions();
+                let groups = &self.inner.memory.groups;
+                match details.subscribers {
+                    Some(changed) => changed.into_iter().for_each(|of| groups.forget_subscriptions_of(of)),
+                    None => groups.forget_subscriptions(),
+                }
                 self.inner.memory.forget_groups(&ids);
             }
             Notification::CursorMoved(_, group, partition) => {

@@ -13,7 +13,7 @@ use super::response::Served;
 use super::source::Source;
 use super::unordered::conflation_refused;
 use super::{Attempt, EmptyPoll, PopPath, PopRequest, Popped, Scope, Sizes};
-use crate::broker::catalog::groups::Policy;
+use crate::broker::catalog::groups::{Policy, Subscriber};
 use crate::broker::catalog::queues::{self, Queue};
 use crate::broker::error::BrokerResult;
 use crate::broker::ready::{ReadyGroup, WakeKey};
@@ -132,7 +132,7 @@ impl PopPath {
                 Attempt::Served(Popped { delivery: Some(answer), policy, chosen })
             }
             (Served::Skipped, _) => Attempt::Skipped(policy),
-            (Served::Nothing, Some(group)) => self.forget_group(group),
+            (Served::Nothing, Some(group)) => self.forget_group(request, group),
             (Served::Nothing, None) => {
                 let terms = if is_named { None } else { hand_over::terms(request, &queue, &row, sizes, is_paced) };
                 Attempt::Nothing(EmptyPoll { groups: vec![group], terms, again_after, policy, ..EmptyPoll::default() })
@@ -140,9 +140,9 @@ impl PopPath {
         })
     }
 
-    pub(super) fn forget_group(&self, group: GroupId) -> Attempt {
+    pub(super) fn forget_group(&self, request: &PopRequest, group: GroupId) -> Attempt {
         self.groups.forget_groups(&[group]);
-        self.groups.forget_subscriptions();
+        self.groups.forget_subscriptions_of(Subscriber::of(request.scope.tenant(), &request.group));
         self.ready.forget_group(group);
         Attempt::StaleCache
     }

@@ -68,7 +68,7 @@ impl PopPath {
         // groups that were found missing, so that the pop is retried only once.
         let mut retry = None;
         for group in gone {
-            retry = Some(self.forget_group(group));
+            retry = Some(self.forget_group(request, group));
         }
         match (answer, retry) {
             (Served::Messages(answer), _) => {

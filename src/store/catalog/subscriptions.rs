@@ -159,21 +159,23 @@ impl Store {
     /// If `queue` is given, only the subscriptions that cover that queue are deleted. As an exception, a subscription
     /// that selects queues by their `namespace` or `task` option is kept if its start mode is `new`.
     ///
-    /// Returns whether a subscription to a missing queue was deleted.
-    pub async fn unsubscribe(&self, tenant: TenantId, group: &str, queue: Option<&str>) -> StoreResult<bool> {
+    /// Returns the names of the missing queues whose subscriptions were deleted.
+    pub async fn unsubscribe(&self, tenant: TenantId, group: &str, queue: Option<&str>) -> StoreResult<Vec<String>> {
         let by_name = concat!(
             "DELETE FROM queen.queue_subscriptions \
              WHERE tenant = $1 AND group_name = $2 AND ",
-            optional_name!("queue_name", "$3")
+            optional_name!("queue_name", "$3"),
+            " RETURNING queue_name"
         );
         let by_label = "DELETE FROM queen.label_subscriptions s WHERE tenant = $1 AND group_name = $2 \
                AND ($3::text IS NULL OR mode <> 'new' AND (SELECT s.namespace IN ('', q.namespace) AND s.task IN ('', q.task) \
                  FROM queen.queues q WHERE q.tenant = $1 AND q.name = $3))";
         let delete = |sql: &'static str| {
-            sqlx::query(sql).bind(tenant.0).bind(group).bind(queue).execute(&self.pool).timed("group delete")
+            let query = sqlx::query_scalar::<_, String>(sql).bind(tenant.0).bind(group).bind(queue);
+            query.fetch_all(&self.pool).timed("group delete")
         };
-        let deleted = delete(by_name).await?.rows_affected();
-        delete(by_label).await.map(|_| deleted > 0)
+        let missing = delete(by_name).await?;
+        delete(by_label).await.map(|_| missing)
     }
 
     /// Begins a transaction whose advisory lock blocks creating a queue, or changing a queue's `namespace` or `task`

@@ -5,6 +5,7 @@
 
 mod dedup_model;
 mod fairness;
+mod group_changes;
 mod kills;
 mod notifications;
 mod options;
