@@ -132,45 +132,73 @@ pub struct Overdue {
 /// More characters than any key has, for building a string that sorts after every key.
 const LAST_KEY_CHARS: usize = 1025;
 
-const READ: &str = concat!(
-    "SELECT u.ord, statement_timestamp() AS now, k.place::text, CASE WHEN k.lives THEN k.version END AS version, k.expires_at, \
-       k.updated_at, octet_length(k.value) AS bytes, \
-       CASE WHEN k.lives AND u.value AND (u.capped IS NULL \
-         OR sum(octet_length(k.value)) FILTER (WHERE k.lives) OVER (PARTITION BY u.capped ORDER BY u.ord) - octet_length(k.value) < $7) \
-         THEN k.value END AS value, \
-       CASE WHEN u.draws THEN nextval('queen.kv_versions') END AS drawn \
-     FROM unnest($1::uuid[], $2::text[], $3::text[], $4::boolean[], $5::int[], $6::boolean[]) WITH ORDINALITY \
-       AS u (tenant, ns, key, value, capped, draws, ord) \
-     LEFT JOIN LATERAL (SELECT *, ctid AS place, expires_at IS NULL OR expires_at > statement_timestamp() AS lives",
-    row_named!(kv, "u"),
-    ") k ON true"
-);
+/// Reads the keys `u`. `$lookup` is the part of a query, starting at `FROM`, that finds the row of one of them.
+macro_rules! read_with {
+    ($lookup:expr) => {
+        concat!(
+            "SELECT u.ord, statement_timestamp() AS now, k.place::text, CASE WHEN k.lives THEN k.version END AS version, k.expires_at, \
+               k.updated_at, octet_length(k.value) AS bytes, \
+               CASE WHEN k.lives AND u.value AND (u.capped IS NULL \
+                 OR sum(octet_length(k.value)) FILTER (WHERE k.lives) OVER (PARTITION BY u.capped ORDER BY u.ord) - octet_length(k.value) < $7) \
+                 THEN k.value END AS value, \
+               CASE WHEN u.draws THEN nextval('queen.kv_versions') END AS drawn \
+             FROM unnest($1::uuid[], $2::text[], $3::text[], $4::boolean[], $5::int[], $6::boolean[]) WITH ORDINALITY \
+               AS u (tenant, ns, key, value, capped, draws, ord) \
+             LEFT JOIN LATERAL (SELECT *, ctid AS place, expires_at IS NULL OR expires_at > statement_timestamp() AS lives",
+            $lookup,
+            ") k ON true"
+        )
+    };
+}
+
+const READ: &str =
+    read_with!(" FROM queen.kv WHERE tenant = u.tenant AND ns = u.ns AND key = u.key ORDER BY row_id DESC LIMIT 1");
+/// Returns the same as [`READ`]. Its extra lookup for each key pays only while vacuum is blocked.
+const READ_PAST_OLD_VERSIONS: &str = read_with!(row_named!(kv, "u"));
+
+/// The parts that the writing statements share. Another key can reuse the address of a purged row, so the names are
+/// compared too, in a form that uses no index.
+macro_rules! write_part {
+    (given) => {
+        "WITH given AS (SELECT * \
+           FROM unnest($1::uuid[], $2::text[], $3::text[], $4::bigint[], $5::timestamptz[], $6::timestamptz[], $7::text[], $9::text[]::tid[]) \
+             AS n (tenant, ns, key, version, expires_at, updated_at, value, place))"
+    };
+    (changed) => {
+        ", changed AS (UPDATE queen.kv k SET version = g.version, expires_at = g.expires_at, updated_at = g.updated_at, value = g.value, \
+             expiry_set_at = CASE WHEN k.expires_at = g.expires_at THEN coalesce(k.expiry_set_at, k.updated_at) END \
+           FROM given g WHERE g.value IS NOT NULL AND k.ctid = g.place \
+             AND (k.tenant, k.ns, k.key) IS NOT DISTINCT FROM (g.tenant, g.ns, g.key) RETURNING 1)"
+    };
+    (put) => {
+        ", put AS (INSERT INTO queen.kv (tenant, ns, key, version, expires_at, updated_at, value) \
+           SELECT tenant, ns, key, version, expires_at, updated_at, value FROM given WHERE value IS NOT NULL AND place IS NULL)"
+    };
+}
 
 /// Inserts, updates and deletes keys. Returns PostgreSQL's transaction id, and whether all writes took effect. The
 /// caller must retry if they did not, which happens when another session has changed or purged one of the rows.
-///
-/// Another key can reuse the address of a purged row, so the names are compared too, in a form that uses no index.
 const WRITE: &str = concat!(
-    "WITH given AS MATERIALIZED (SELECT * \
-       FROM unnest($1::uuid[], $2::text[], $3::text[], $4::bigint[], $5::timestamptz[], $6::timestamptz[], $7::text[], $9::text[]::tid[]) \
-         AS n (tenant, ns, key, version, expires_at, updated_at, value, place)), \
-     gone AS (DELETE FROM queen.kv k USING given g WHERE g.value IS NULL AND k.ctid = g.place \
+    write_part!(given),
+    ", gone AS (DELETE FROM queen.kv k USING given g WHERE g.value IS NULL AND k.ctid = g.place \
        AND (k.tenant, k.ns, k.key) IS NOT DISTINCT FROM (g.tenant, g.ns, g.key) RETURNING k.tenant, k.ns, k.key, k.row_id),",
     record_deletions!(kv, "$8"),
-    ", changed AS (UPDATE queen.kv k SET version = g.version, expires_at = g.expires_at, updated_at = g.updated_at, value = g.value, \
-         expiry_set_at = CASE WHEN k.expires_at = g.expires_at THEN coalesce(k.expiry_set_at, k.updated_at) END \
-       FROM given g WHERE g.value IS NOT NULL AND k.ctid = g.place \
-         AND (k.tenant, k.ns, k.key) IS NOT DISTINCT FROM (g.tenant, g.ns, g.key) RETURNING 1), \
-     put AS (INSERT INTO queen.kv (tenant, ns, key, version, expires_at, updated_at, value) \
-       SELECT tenant, ns, key, version, expires_at, updated_at, value FROM given WHERE value IS NOT NULL AND place IS NULL) \
-     SELECT pg_current_xact_id()::text, (SELECT count(place) FROM given) = (SELECT count(*) FROM gone) + (SELECT count(*) FROM changed)"
+    write_part!(changed),
+    write_part!(put),
+    " SELECT pg_current_xact_id()::text, (SELECT count(place) FROM given) = (SELECT count(*) FROM gone) + (SELECT count(*) FROM changed)"
+);
+const INSERT: &str = concat!(write_part!(given), write_part!(put), " SELECT pg_current_xact_id()::text, true");
+const UPDATE: &str = concat!(
+    write_part!(given),
+    write_part!(changed),
+    " SELECT pg_current_xact_id()::text, count(*) = cardinality($1) FROM changed"
 );
 const WRITE_ATTEMPTS_MAX: usize = 10;
 
 impl AppendTx {
     /// Reads keys within this transaction, and allocates a version number for each read that sets `needs_version`.
     pub async fn read_keys(&mut self, keys: &[KeyRead<'_>], bytes_max: usize) -> StoreResult<KeysRead> {
-        read_keys(&mut *self.tx, keys, bytes_max).await
+        read_keys(&mut *self.tx, keys, bytes_max, self.has_old_versions).await
     }
 
     /// Finds the unexpired keys that match each search. Returns (index into `searches`, key) pairs, without values.
@@ -202,7 +230,7 @@ impl AppendTx {
         let rows = || changes.iter().map(|(.., row)| *row);
         let mut addresses: Vec<KeyAddress> = changes.iter().map(|(_, _, address, _)| *address).collect();
         for _ in 0..WRITE_ATTEMPTS_MAX {
-            let (xid, is_complete): (String, bool) = sqlx::query_as(WRITE)
+            let (xid, is_complete): (String, bool) = sqlx::query_as(write_statement(changes, &addresses))
                 .bind(changes.iter().map(|(tenant, ..)| tenant.0).collect::<Vec<_>>())
                 .bind(changes.iter().map(|(_, name, ..)| name.ns.as_str()).collect::<Vec<_>>())
                 .bind(changes.iter().map(|(_, name, ..)| name.key.as_str()).collect::<Vec<_>>())
@@ -235,7 +263,7 @@ impl AppendTx {
 impl Store {
     /// Reads keys from one snapshot, without locks.
     pub async fn read_keys(&self, keys: &[KeyRead<'_>], bytes_max: usize) -> StoreResult<KeysRead> {
-        read_keys(&self.pool, keys, bytes_max).await
+        read_keys(&self.pool, keys, bytes_max, self.has_old_versions()).await
     }
 
     /// Reads one page of keys. The page ends once its values reach `bytes_max`.
@@ -324,12 +352,26 @@ impl Store {
     }
 }
 
+/// Chooses the smallest statement that makes these changes. PostgreSQL sets up every part of a statement, even one that
+/// gets no rows, and the unused parts of [`WRITE`] cost as much as writing three keys.
+fn write_statement(changes: &[KeyChange<'_>], addresses: &[KeyAddress]) -> &'static str {
+    if changes.iter().any(|(.., row)| row.is_none()) {
+        return WRITE;
+    }
+    match addresses.iter().filter(|address| address.0.is_some()).count() {
+        0 => INSERT,
+        existing if existing == addresses.len() => UPDATE,
+        _ => WRITE,
+    }
+}
+
 async fn read_keys<'e>(
     executor: impl sqlx::PgExecutor<'e>,
     keys: &'e [KeyRead<'e>],
     bytes_max: usize,
+    has_old_versions: bool,
 ) -> StoreResult<KeysRead> {
-    let rows = sqlx::query(READ)
+    let rows = sqlx::query(if has_old_versions { READ_PAST_OLD_VERSIONS } else { READ })
         .bind(keys.iter().map(|read| read.tenant.0).collect::<Vec<_>>())
         .bind(keys.iter().map(|read| read.name.ns.as_str()).collect::<Vec<_>>())
         .bind(keys.iter().map(|read| read.name.key.as_str()).collect::<Vec<_>>())

@@ -53,6 +53,7 @@ const ALLOWED: &[(&str, &str, &str)] = &[
 const HOT: &[(&str, &str)] = &[
     ("reading keys", "nextval('queen.kv_versions')"),
     ("writing keys", "INSERT INTO queen.kv "),
+    ("updating keys", "cardinality($1) FROM changed"),
     ("paging keys", "count(*) OVER () AS found"),
     ("purging keys", "expired AS MATERIALIZED"),
     ("counting keys", "max(ARRAY[ns, key])"),
@@ -317,6 +318,7 @@ async fn load_state(broker: &Client, db: &Database, ns: &str) {
     };
     for (route, body) in [
         ("kv", (0..30).map(|n| key("put", n)).collect()),
+        ("kv", json!([key("put", 3), key("put", 4)])),
         ("kv", json!([key("get", 1), { "op": "getPrefix", "ns": ns, "prefix": "k" }])),
         ("locks", json!([{ "op": "acquire", "name": ns, "ttlSeconds": 600 }])),
         ("timers", (0..30).map(|n| timer("schedule", &queue, n)).chain([timer("schedule", "gone", 1)]).collect()),
