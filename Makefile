@@ -1,6 +1,6 @@
 # The everyday commands. The scripts in .ci do the work, and also run on their own.
 
-.PHONY: help run cells test lint fmt docs check check-long sql release optimized package
+.PHONY: help run cells test lint fmt docs check check-long bench sql release optimized package
 
 help: ## List these commands
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-11s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -32,6 +32,9 @@ check: ## Run the CI gate (about 40 minutes)
 
 check-long: ## Run the CI gate and the long checks (several hours). One part: ARGS=failover
 	@.ci/run --long $(ARGS)
+
+bench: ## Run the benchmarks (about 25 minutes after the build) and update their pages. Repeat a part: ARGS=sizing
+	@.ci/bench $(ARGS)
 
 sql: ## Open psql on the database of `make run`
 	@.ci/sql $(ARGS)

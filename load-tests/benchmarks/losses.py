@@ -1,0 +1,28 @@
+"""Finds the measurements in which a peer beats Regent, so that the published list cannot omit one."""
+
+from .results import Results, Row, is_overloaded, select
+from .wording import DURABLE, JOBS, NON_DURABLE, TRAFFIC, load_name, number, table
+
+RATIO_MIN = 1.1
+PRODUCTS = {"nats": "NATS", "rabbitmq": "RabbitMQ", "table": "table"}
+MEASURES = {"cpu_us": "CPU time", "rate": "Throughput", "p50_ms": "Median latency", "p99_ms": "p99 latency"}
+
+
+def cell(ours: Row, peers: list[Row], key: str) -> str:
+    """The peers that beat Regent, with their factors. If Regent was overloaded, only throughput is comparable."""
+    if key not in ours or (is_overloaded(ours) and key != "rate"):
+        return ""
+    ratios = {PRODUCTS[peer["peer"].split("-")[0]]: peer[key] / ours[key] if key == "rate" else ours[key] / peer[key] for peer in peers}
+    return ", ".join(f"{name} {number(ratio)}×" for name, ratio in ratios.items() if ratio >= RATIO_MIN or is_overloaded(ours))
+
+
+def losses(results: Results) -> str:
+    rows = []
+    for group, suffix in ((DURABLE, ""), (NON_DURABLE, ", non-durable peers")):
+        for ours in (row for traffic in TRAFFIC | JOBS for row in select(results, peer="regent", traffic=traffic)):
+            same_load = select(results, traffic=ours["traffic"], offered=ours["offered"])
+            peers = [row for row in same_load if row["peer"] in group and row is not ours and not is_overloaded(row)]
+            cells = [cell(ours, peers, key) for key in MEASURES]
+            if any(cells):
+                rows.append([load_name(ours["traffic"], ours["offered"]) + suffix, *cells])
+    return table(["Traffic", *MEASURES.values()], rows, text_columns=5) if rows else "No peer was better in this run."

@@ -1,0 +1,52 @@
+"""Fills the regions between `<!-- bench:NAME -->` and `<!-- /bench -->` from the results file."""
+
+import re
+from collections.abc import Callable
+from pathlib import Path
+
+from . import tables
+from .chart import cpu_chart
+from .losses import losses
+from .parts import PARTS
+from .results import FILE, BenchError, Results, load
+
+CHART = "docs/benchmarks-cpu.svg"
+REGIONS: dict[str, dict[str, Callable[[Results], str]]] = {
+    "README.md": {"headline": tables.headline},
+    "docs/benchmarks.md": {
+        "setup": tables.setup,
+        "noise": tables.noise,
+        "sizing": tables.sizing,
+        "cost": tables.cost,
+        "latency": tables.latency,
+        "unordered": tables.unordered,
+        "losses": losses,
+        "partitions": tables.partitions,
+    },
+}
+# A region cannot contain a marker, so a missing end marker never swallows the prose after it.
+REGION = re.compile(r"<!-- bench:(\w+) -->(?:(?!<!--).)*<!-- /bench -->", re.DOTALL)
+
+
+def fill(root: Path, page: str, results: Results) -> str:
+    text, regions = (root / page).read_text(encoding="utf-8"), REGIONS[page]
+    if sorted(found := REGION.findall(text)) != sorted(regions):
+        raise BenchError(f"{page} must have the regions {sorted(regions)}, but has {sorted(found)}")
+    return REGION.sub(lambda region: f"<!-- bench:{region[1]} -->\n\n{regions[region[1]](results)}\n\n<!-- /bench -->", text)
+
+
+def generate(root: Path) -> dict[str, str]:
+    results = load(root)
+    if missing := [name for name in PARTS if name not in results["parts"]]:
+        raise BenchError(f"{FILE} is incomplete. Run: make bench ARGS='{' '.join(missing)}'")
+    return {page: fill(root, page, results) for page in REGIONS} | {CHART: cpu_chart(results)}
+
+
+def write(root: Path) -> None:
+    for name, text in generate(root).items():
+        (root / name).write_text(text, encoding="utf-8")
+
+
+def check(root: Path) -> None:
+    if stale := [name for name, text in generate(root).items() if (root / name).read_text(encoding="utf-8") != text]:
+        raise BenchError(f"the figures in {', '.join(stale)} differ from {FILE}. Run: load-tests/bench --pages")

@@ -1,0 +1,79 @@
+"""The published scenarios. If you change their conditions, update the prose of docs/benchmarks.md."""
+
+from collections.abc import Callable
+from functools import partial
+
+from .results import Row
+from .runner import Runner
+
+DURABLE = "regent,nats-safe,rabbitmq-safe,table-safe"
+# Batch sizes and rates, by payload size.
+SIZING = {
+    256: [(1, 100), (1, 1_000), (10, 1_000), (10, 5_000), (100, 5_000), (100, 20_000)],
+    4_096: [(1, 100), (1, 1_000), (10, 1_000), (10, 5_000), (100, 5_000)],
+}
+SETTLE_SECONDS = 90
+
+
+def compare(runner: Runner, peers: str, traffic: str, rounds: int = 3, full_seconds: int = 5, paced_seconds: int = 0) -> list[Row]:
+    servers = '--broker-cmd "$CMD" --nats-server "$NATS_SERVER" --rabbitmq-server "$RABBITMQ_SERVER"'
+    arguments = f"compare {servers} --peers {peers} --traffic {traffic}"
+    rows = []
+    for run in runner.load(arguments, rounds=rounds, warmup=2, duration=full_seconds, moderate=paced_seconds):
+        conditions, median = {"peer": run["peer"], "traffic": run["traffic"]}, run["median"]
+        product = run["peer"].split("-")[0]
+        if product in ("regent", "nats", "rabbitmq"):
+            runner.versions[product] = median["version"]
+        # Latency at full load only reflects the backlog that the generator allows.
+        full = {key: median["full"][key] for key in ("offered", "rate", "cpu_us")}
+        rows.append(conditions | full | {"cpu_us_by_round": [each["full"]["cpu_us"] for each in run["rounds"]]})
+        rows += [conditions | paced for paced in median["paced"]]
+    return rows
+
+
+def sizing_row(runner: Runner, payload: int, batch: int, rate: int) -> Row:
+    # With 100 partitions, the warm-up creates all of them even at the lowest rate.
+    (run,) = runner.load_new_broker(
+        "ordinary", partitions=100, payload=payload, push_batch=batch, pop_batch=batch, rate=rate, warmup=3, duration=8
+    )
+    runner.versions["postgres"] = run["versions"]["postgres"].split()[0]
+    costs = {key: float(run["per_message"][key]) for key in ("postgres_cpu_us", "broker_cpu_us", "grown_bytes", "wal_bytes")}
+    return {"payload": payload, "batch": batch, "offered": rate, "rate": run["rates_per_second"]["acked"], **costs}
+
+
+def sizing(runner: Runner) -> list[Row]:
+    return [sizing_row(runner, payload, batch, rate) for payload, loads in SIZING.items() for batch, rate in loads]
+
+
+def partitions(runner: Runner, count: int, idle_seconds: int) -> list[Row]:
+    arguments = """million --broker-cmd "$CMD" --queue-options '{"dedupWindowSeconds":60}'"""
+    (run,) = runner.load(arguments, partitions=count, warmup=5, duration=12, idle=idle_seconds, settle=SETTLE_SECONDS)
+    extra = run["extra"]
+    row = {
+        "partitions": extra["partitions"],
+        "rate": run["rates_per_second"]["acked"],
+        "cpu_us": run["per_message"]["broker_cpu_us"] + run["per_message"]["postgres_cpu_us"],
+        "peak_mib": run["resources"]["broker_peak_rss_bytes"] / 2**20,
+        "new_group_ms": float(extra["first_contact_of_a_group_ms"]),
+        "restart_s": extra["restart_to_first_pop_ms"] / 1000,
+    }
+    if idle_seconds:
+        row |= {
+            "created_per_second": extra["created_per_second"],
+            "partition_bytes": extra["bytes_per_partition.log_partitions"] + extra["bytes_per_partition.log_consumers"],
+            "idle_after_s": extra["idle_after_s"],
+            "idle_percent": extra["idle_broker_percent_of_core"] + extra["idle_postgres_percent_of_core"],
+        }
+    return [row]
+
+
+PARTS: dict[str, Callable[[Runner], list[Row]]] = {
+    "batch100": partial(compare, peers=DURABLE, traffic="dense"),
+    "batch10": partial(compare, peers=DURABLE, traffic="ordinary", paced_seconds=3),
+    "single": partial(compare, peers=DURABLE, traffic="single", paced_seconds=3),
+    "non-durable": partial(compare, peers="nats-fast,rabbitmq-fast,table-fast", traffic="dense,ordinary,single", rounds=1),
+    "unordered": partial(compare, peers="regent,sqs,table-safe", traffic="jobs1,jobs10", full_seconds=4),
+    "sizing": sizing,
+    "thousand": partial(partitions, count=1_000, idle_seconds=0),
+    "million": partial(partitions, count=1_000_000, idle_seconds=30),
+}

@@ -1,0 +1,95 @@
+"""Runs `regent-load`, and saves the figures after each part."""
+
+import json
+import os
+import shlex
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Callable
+from pathlib import Path
+from string import Template
+from typing import Any
+
+from programs import KILL_SECONDS, running_broker
+
+from .results import BenchError, Results, Row, save
+
+COMMAND_SECONDS_MAX = 900
+TRIAL_LIMITS = {"rounds": 1, "warmup": 0.2, "duration": 0.7, "moderate": 0.5, "idle": 1, "settle": 1, "partitions": 20_000}
+
+
+class Runner:
+    """Records commands with variables in place of this machine's paths and ports."""
+
+    def __init__(self, target: Path, is_trial: bool) -> None:
+        self.target = target
+        self.limits = TRIAL_LIMITS if is_trial else {}
+        self.commands: list[str] = []
+        self.versions: dict[str, str] = {}
+        self.variables = {
+            "CMD": f"{target}/release/regent --port {{port}} --data-dir {{dir}} --log-level warn",
+            "NATS_SERVER": f"{target}/nats/bin/nats-server",
+            "RABBITMQ_SERVER": os.environ.get("RABBITMQ_SERVER") or f"{target}/rabbitmq/bin/rabbitmq-server",
+        }
+
+    def load(self, arguments: str, **flags: float) -> list[dict[str, Any]]:
+        """Runs a scenario, and returns the runs of its report. A violated guarantee is an error."""
+        for name, value in flags.items():
+            arguments += f" --{name.replace('_', '-')} {min(value, self.limits.get(name, value))}"
+        self.commands.append(f"regent-load {arguments}")
+        print(self.commands[-1], flush=True)
+        words = [Template(word).substitute(self.variables) for word in shlex.split(arguments)]
+        with tempfile.TemporaryDirectory(prefix="regent-bench-") as folder:
+            report = Path(folder, "report.json")
+            execute([f"{self.target}/release/regent-load", *words, "--json", str(report)])
+            return list(json.loads(report.read_bytes())["runs"])
+
+    def load_new_broker(self, arguments: str, **flags: float) -> list[dict[str, Any]]:
+        """The same for a scenario that does not start a broker itself."""
+        with tempfile.TemporaryDirectory(prefix="regent-bench-") as folder:
+            # The embedded PostgreSQL runs as another user if this script runs as root.
+            os.chmod(folder, 0o755)
+            with running_broker(f"{self.target}/release/regent", Path(folder, "data")) as broker:
+                self.variables["URL"] = f"http://{broker.address}"
+                return self.load(f'{arguments} --url "$URL"', **flags)
+
+
+def execute(command: list[str]) -> None:
+    process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, start_new_session=True)
+    try:
+        if process.wait(COMMAND_SECONDS_MAX) != 0:
+            raise BenchError(f"regent-load exited with {process.returncode}")
+    finally:
+        if process.poll() is None:
+            # As with Ctrl-C in a terminal, the servers that the generator started receive the signal too.
+            os.killpg(process.pid, signal.SIGINT)
+            try:
+                process.wait(KILL_SECONDS)
+            except subprocess.TimeoutExpired:
+                os.killpg(process.pid, signal.SIGKILL)
+
+
+def run_parts(parts: dict[str, Callable[[Runner], list[Row]]], runner: Runner, results: Results, root: Path) -> None:
+    """Runs every part, and then raises an error if any of them failed."""
+    failed = []
+    for name, measure in parts.items():
+        began, runner.commands = time.monotonic(), []
+        try:
+            rows = measure(runner)
+        except (Exception, SystemExit) as error:
+            # `running_broker` reports a failed start as SystemExit with a message. An exit code means SIGTERM.
+            if isinstance(error, SystemExit) and isinstance(error.code, int):
+                raise
+            print(f"== {name} failed: {type(error).__name__}: {error}", file=sys.stderr)
+            failed.append(name)
+            continue
+        seconds = round(time.monotonic() - began)
+        results["parts"][name] = {"seconds": seconds, "commands": runner.commands, "rows": rows}
+        results["versions"].update(runner.versions)
+        save(root, results)
+        print(f"== {name} took {seconds} s", flush=True)
+    if failed:
+        raise BenchError(f"the pages are unchanged. Repeat the failed parts with: make bench ARGS='{' '.join(failed)}'")

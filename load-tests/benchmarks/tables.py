@@ -1,0 +1,91 @@
+"""The generated passages of the README and the benchmark page."""
+
+from .results import Results, Row, is_overloaded, select
+from .wording import DURABLE, JOBS, NON_DURABLE, TRAFFIC, load_name, number, table
+
+SECONDS_PER_DAY = 86_400
+
+
+def full_load(results: Results, peer: str, traffic: str) -> Row:
+    (row,) = select(results, peer=peer, traffic=traffic, offered=None)
+    return row
+
+
+def headline(results: Results) -> str:
+    machine = results["machine"]
+    dense, ordinary, single = (number(full_load(results, "regent", traffic)["rate"]) for traffic in TRAFFIC)
+    rows = [[name, *(number(full_load(results, peer, traffic)["cpu_us"]) for traffic in TRAFFIC)] for peer, name in DURABLE.items()]
+    return (
+        f"On {machine['cores']} cores ({machine['cpu']}) shared with PostgreSQL and the load generator, Regent handles\n"
+        f"**{dense} messages per second** in batches of 100, {ordinary} in batches of 10, and {single} without batching.\n\n"
+    ) + table(["CPU microseconds per durable message", *TRAFFIC.values()], rows)
+
+
+def setup(results: Results) -> str:
+    machine, versions = results["machine"], results["versions"]
+    return (
+        f"Regent {versions['regent']} (commit `{results['commit']}`) was measured on {results['date']}, "
+        f"with PostgreSQL {versions['postgres']}, NATS {versions['nats']} and RabbitMQ {versions['rabbitmq']}.\n"
+        f"The machine had {machine['cores']} cores ({machine['cpu']}) and {machine['memory_gib']} GiB of memory."
+    )
+
+
+def noise(results: Results) -> str:
+    rounds = [row["cpu_us_by_round"] for row in select(results, offered=None)]
+    spread = max(max(costs) / min(costs) - 1 for costs in rounds)
+    return f"CPU time differed by up to {spread:.0%} between identical rounds, and latency can vary more, so ignore small differences."
+
+
+def cost_table(results: Results, peers: dict[str, str], traffics: dict[str, str]) -> str:
+    def cell(row: Row) -> str:
+        return f"**{number(row['cpu_us'])}** ({number(row['rate'])})"
+
+    rows = [[name, *(cell(full_load(results, peer, traffic)) for traffic in traffics)] for peer, name in peers.items()]
+    return table(["Broker", *traffics.values()], rows)
+
+
+def cost(results: Results) -> str:
+    return cost_table(results, DURABLE | NON_DURABLE, TRAFFIC)
+
+
+def unordered(results: Results) -> str:
+    return cost_table(results, {"regent": "Regent", "sqs": "Regent through SQS", "table-safe": DURABLE["table-safe"]}, JOBS)
+
+
+def latency(results: Results) -> str:
+    def cell(peer: str, load: Row) -> str:
+        (row,) = select(results, peer=peer, traffic=load["traffic"], offered=load["offered"])
+        return "Overloaded" if is_overloaded(row) else f"{number(row['p50_ms'])} / {number(row['p99_ms'])}"
+
+    loads = [row for traffic in TRAFFIC for row in select(results, peer="regent", traffic=traffic) if row["offered"]]
+    rows = [[load_name(load["traffic"], load["offered"]), *(cell(peer, load) for peer in DURABLE)] for load in loads]
+    return table(["Traffic", *DURABLE.values()], rows)
+
+
+def sizing(results: Results) -> str:
+    def cells(row: Row) -> list[str]:
+        load = [f"{row[key]:,}" for key in ("payload", "batch", "offered")]
+        if is_overloaded(row):
+            return [*load, "Overloaded", "", "", ""]
+        cores = [f"{row[key] * row['offered'] / 1e6:.2f}" for key in ("postgres_cpu_us", "broker_cpu_us")]
+        disk = [number(row[key] * row["offered"] * SECONDS_PER_DAY / 1e9) for key in ("grown_bytes", "wal_bytes")]
+        return load + cores + disk
+
+    head = ["Message bytes", "Batch size", "Messages per second", "PostgreSQL cores", "Broker cores", "Stored GB per day", "WAL GB per day"]
+    return table(head, [cells(row) for row in results["parts"]["sizing"]["rows"]], text_columns=0)
+
+
+def partitions(results: Results) -> str:
+    runs = results["parts"]["thousand"]["rows"] + results["parts"]["million"]["rows"]
+    labels = {
+        "rate": "Messages per second",
+        "cpu_us": "CPU microseconds per message",
+        "peak_mib": "Peak broker memory, MiB",
+        "new_group_ms": "First message for a new consumer group, ms",
+        "restart_s": "First pop response after a restart, with everything consumed, seconds",
+        "created_per_second": "Partitions created per second",
+        "partition_bytes": "Disk bytes per empty partition with one consumer group",
+        "idle_percent": f"Idle CPU with PostgreSQL, {runs[-1]['idle_after_s']:.0f} seconds after the load, percent of a core",
+    }
+    rows = [[label, *(number(run[key]) if key in run else "" for run in runs)] for key, label in labels.items()]
+    return table(["Partitions", *(f"{run['partitions']:,}" for run in runs)], rows)

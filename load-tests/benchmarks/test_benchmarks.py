@@ -1,0 +1,113 @@
+"""Tests with invented figures. Run them with `python3 -m unittest discover -b -s load-tests`."""
+
+import sys
+import tempfile
+import unittest
+from pathlib import Path
+from xml.etree import ElementTree
+
+from . import pages, results, tables
+from .chart import BAR_MAX, cpu_chart
+from .losses import losses
+from .parts import PARTS
+from .results import BenchError, Results, Row
+from .runner import Runner, execute, run_parts
+from .wording import DURABLE, JOBS, NON_DURABLE, TRAFFIC, number
+
+
+def tied_results(root: Path) -> Results:
+    """Complete results in which all brokers are equally good."""
+    full = {"offered": None, "rate": 5_000, "cpu_us": 100, "cpu_us_by_round": [100, 110]}
+    paced = {"traffic": "single", "offered": 300, "rate": 300, "cpu_us": 900, "p50_ms": 3, "p99_ms": 9}
+    costs = {"postgres_cpu_us": 200, "broker_cpu_us": 150, "grown_bytes": 310, "wal_bytes": 500}
+    rows: dict[str, list[Row]] = {
+        "batch100": [{"peer": peer, "traffic": traffic, **full} for peer in [*DURABLE, *NON_DURABLE, "sqs"] for traffic in TRAFFIC | JOBS],
+        "single": [{"peer": peer, **paced} for peer in DURABLE],
+        "sizing": [{"payload": 256, "batch": 10, "offered": 1_000, "rate": 990, **costs}],
+        "million": [{"partitions": 1_000_000, "rate": 9_000, "idle_after_s": 10}],
+    }
+    tied = results.begin(root, Path(__file__))
+    tied["versions"] = dict.fromkeys(["regent", "postgres", "nats", "rabbitmq"], "1.0")
+    tied["parts"] = {name: {"seconds": 1, "commands": ["""load '{"a":1}'"""], "rows": rows.get(name, [])} for name in PARTS}
+    return tied
+
+
+class Benchmarks(unittest.TestCase):
+    def setUp(self) -> None:
+        folder = tempfile.TemporaryDirectory()
+        self.addCleanup(folder.cleanup)
+        self.root = Path(folder.name)
+        (self.root / "docs").mkdir()
+        for page, regions in pages.REGIONS.items():
+            (self.root / page).write_text("".join(f"Before\n<!-- bench:{name} -->\n<!-- /bench -->\nAfter\n" for name in regions))
+        self.results = tied_results(self.root)
+        results.save(self.root, self.results)
+
+    def change(self, peer: str, offered: int | None, **figures: float) -> None:
+        results.select(self.results, peer=peer, traffic="single", offered=offered)[0].update(figures)
+
+    def edit(self, page: str, old: str, new: str) -> None:
+        (self.root / page).write_text((self.root / page).read_text().replace(old, new, 1))
+
+    def test_the_check_accepts_edited_prose_and_rejects_an_edited_figure(self) -> None:
+        pages.write(self.root)
+        self.assertRegex((self.root / "README.md").read_text(), r"(?s)^Before\n.*5,000.*\nAfter\n$")
+        self.edit("README.md", "Before", "New prose")
+        pages.check(self.root)
+        self.edit("README.md", "5,000", "6,000")
+        self.assertRaisesRegex(BenchError, "in README.md differ", pages.check, self.root)
+
+    def test_new_results_outdate_the_pages_and_the_chart(self) -> None:
+        pages.write(self.root)
+        self.change("regent", None, cpu_us=50)
+        results.save(self.root, self.results)
+        self.assertRaisesRegex(BenchError, f"README.md, docs/benchmarks.md, {pages.CHART}", pages.check, self.root)
+
+    def test_a_missing_marker_is_an_error(self) -> None:
+        self.edit("docs/benchmarks.md", "<!-- /bench -->", "")
+        self.assertRaisesRegex(BenchError, "must have the regions", pages.write, self.root)
+
+    def test_sizing_gives_cores_and_gigabytes_only_for_a_carried_rate(self) -> None:
+        self.assertIn("| 256 | 10 | 1,000 | 0.20 | 0.15 | 27 | 43 |", tables.sizing(self.results))
+        self.results["parts"]["sizing"]["rows"][0]["rate"] = 900
+        self.assertIn("| 1,000 | Overloaded |", tables.sizing(self.results))
+
+    def test_losses_name_every_better_peer_that_kept_up(self) -> None:
+        self.change("nats-safe", 300, cpu_us=300, p50_ms=2.9, p99_ms=90)
+        self.change("rabbitmq-safe", 300, cpu_us=600)
+        self.change("table-safe", 300, cpu_us=100, rate=200)
+        self.change("nats-fast", None, rate=10_000)
+        expected = [
+            "| No batching, 300 per second | NATS 3.0×, RabbitMQ 1.5× |  |  |  |",
+            "| No batching, full load, non-durable peers |  | NATS 2.0× |  |  |",
+        ]
+        self.assertEqual(losses(self.results).splitlines()[2:], expected)
+
+    def test_an_overloaded_regent_has_no_latency_and_loses_on_throughput(self) -> None:
+        self.change("regent", 300, rate=150, p50_ms=800)
+        self.assertIn("| Overloaded | 3.0 / 9.0 |", tables.latency(self.results))
+        self.assertIn("|  | NATS 2.0×, RabbitMQ 2.0×, table 2.0× |  |  |", losses(self.results))
+
+    def test_bars_are_proportional_to_cost(self) -> None:
+        self.change("regent", None, cpu_us=200)
+        bars = ElementTree.fromstring(cpu_chart(self.results)).findall("*[@class='regent']")
+        self.assertEqual([float(bar.attrib["width"]) / BAR_MAX for bar in bars], [0.5, 0.5, 1])
+
+    def test_numbers_are_rounded(self) -> None:
+        self.assertEqual([number(value) for value in (2.84, 9.97, 43.46, 69_812)], ["2.8", "10", "43", "69,800"])
+
+    def test_the_parts_after_a_failed_part_are_saved(self) -> None:
+        def failing(_: Runner) -> list[Row]:
+            execute([sys.executable, "-c", "raise SystemExit(1)"])
+            return []
+
+        del self.results["parts"]["sizing"]
+        with self.assertRaisesRegex(BenchError, "ARGS='sizing'"):
+            run_parts({"sizing": failing, "million": lambda _: [{"rate": 1.23456}]}, Runner(self.root, False), self.results, self.root)
+        self.assertEqual(results.load(self.root)["parts"]["million"]["rows"], [{"rate": 1.235}])
+        self.assertRaisesRegex(BenchError, "incomplete.*sizing", pages.write, self.root)
+
+    def test_a_part_can_be_repeated_only_on_the_same_binary(self) -> None:
+        saved = results.load(self.root)
+        self.assertEqual(results.resume(saved, results.begin(self.root, Path(__file__))), self.results)
+        self.assertRaisesRegex(BenchError, "another binary", results.resume, saved, results.begin(self.root, self.root / "README.md"))
