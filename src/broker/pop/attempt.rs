@@ -132,7 +132,7 @@ impl PopPath {
                 Attempt::Served(Popped { delivery: Some(answer), policy, chosen })
             }
             (Served::Skipped, _) => Attempt::Skipped(policy),
-            (Served::Nothing, Some(group)) => self.forget_group(request, group),
+            (Served::Nothing, Some(group)) => self.forget_groups(request, &[group]),
             (Served::Nothing, None) => {
                 let terms = if is_named { None } else { hand_over::terms(request, &queue, &row, sizes, is_paced) };
                 Attempt::Nothing(EmptyPoll { groups: vec![group], terms, again_after, policy, ..EmptyPoll::default() })
@@ -140,10 +140,11 @@ impl PopPath {
         })
     }
 
-    pub(super) fn forget_group(&self, request: &PopRequest, group: GroupId) -> Attempt {
-        self.groups.forget_groups(&[group]);
+    /// Forgets groups that the pop found deleted. Each call scans the caches, so pass all of them at once.
+    pub(super) fn forget_groups(&self, request: &PopRequest, gone: &[GroupId]) -> Attempt {
+        self.groups.forget_groups(gone);
         self.groups.forget_subscriptions_of(Subscriber::of(request.scope.tenant(), &request.group));
-        self.ready.forget_group(group);
+        gone.iter().for_each(|group| self.ready.forget_group(*group));
         Attempt::StaleCache
     }
 

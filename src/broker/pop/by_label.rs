@@ -66,10 +66,7 @@ impl PopPath {
         drop(permit);
         // If a group was deleted from one queue, it may have been deleted from many. Drop the cached entries of all
         // groups that were found missing, so that the pop is retried only once.
-        let mut retry = None;
-        for group in gone {
-            retry = Some(self.forget_group(request, group));
-        }
+        let retry = (!gone.is_empty()).then(|| self.forget_groups(request, &gone));
         match (answer, retry) {
             (Served::Messages(answer), _) => {
                 Ok(Attempt::Served(Popped { delivery: Some(answer), policy, chosen: None }))

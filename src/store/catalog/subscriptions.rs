@@ -174,8 +174,9 @@ impl Store {
             let query = sqlx::query_scalar::<_, String>(sql).bind(tenant.0).bind(group).bind(queue);
             query.fetch_all(&self.pool).timed("group delete")
         };
-        let missing = delete(by_name).await?;
-        delete(by_label).await.map(|_| missing)
+        // In the other order, a failure of the second statement would lose the names, and no waiting pop would be woken.
+        delete(by_label).await?;
+        delete(by_name).await
     }
 
     /// Begins a transaction whose advisory lock blocks creating a queue, or changing a queue's `namespace` or `task`

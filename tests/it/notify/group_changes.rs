@@ -1,15 +1,13 @@
 //! A change to one consumer group causes no work for the other groups on other brokers.
 //!
-//! A broker rightly renews everything when it may have missed a notification, so each test repeats its round until one
+//! A broker rightly renews everything when it may have missed a notification, so a test of this repeats its round until one
 //! is undisturbed.
-
-use std::time::Duration;
 
 use reqwest::Method;
 use serde_json::json;
 
 use super::park;
-use crate::harness::{Client, Database, PATIENCE, Pop, TestBroker, comes_true, eventually, numbered};
+use crate::harness::{Client, Database, PATIENCE, Pop, TestBroker, eventually, numbered};
 
 async fn texts(db: &Database, sql: &'static str) -> Vec<String> {
     sqlx::query_scalar(sql).fetch_all(&db.pool).await.unwrap()
@@ -54,21 +52,37 @@ async fn only_the_changed_group_renews_its_label_subscription() {
 async fn deleting_a_group_wakes_no_pop_that_waits_for_another_missing_queue() {
     let a = TestBroker::start().await;
     let b = a.another().await;
-    let subscribed = async || texts(&a.db, "SELECT group_name FROM queen.queue_subscriptions").await;
-    let patience = Duration::from_secs(3);
-    eventually(3 * PATIENCE, async || {
-        let pops: Vec<_> =
-            ["g", "h", "i", "j"].iter().map(|name| park(&b, Pop::partition(name, "p").group(name))).collect();
-        let have_subscribed = comes_true(patience, async || subscribed().await.len() == pops.len()).await;
-        // A pop that is woken stores its subscription again.
-        a.db.execute("DELETE FROM queen.queue_subscriptions WHERE group_name <> 'g'").await;
+    let renewed = async || {
+        texts(&a.db, "SELECT group_name FROM queen.queue_subscriptions WHERE seen_at > now() - interval '1 hour'").await
+    };
+    let pops = ["g", "h", "i", "j"].map(|name| park(&b, Pop::partition(name, "p").group(name)));
+    eventually(PATIENCE, async || renewed().await.len() == pops.len()).await;
+    eventually(PATIENCE, async || {
+        // A pop that is woken renews a subscription of this age.
+        let age = "UPDATE queen.queue_subscriptions SET seen_at = now() - interval '2 hours'
+            WHERE group_name IN (SELECT group_name FROM queen.queue_subscriptions FOR UPDATE SKIP LOCKED)";
+        a.db.execute(age).await;
         delete_group(&a, "g").await;
-        let is_woken = comes_true(patience, async || !subscribed().await.is_empty()).await;
-        let is_alone = subscribed().await == ["g"];
-        for pop in pops {
-            pop.abort();
-        }
-        have_subscribed && is_woken && is_alone
+        eventually(PATIENCE, async || renewed().await.iter().any(|group| group == "g")).await;
+        renewed().await == ["g"]
     })
     .await;
+    for pop in pops {
+        pop.abort();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_group_whose_deletion_failed_still_receives_the_first_message_of_a_new_queue() {
+    let broker = TestBroker::start().await;
+    let pop = Pop::partition("later", "p").group("g").set("subscriptionMode", "new");
+    assert!(broker.pop(&pop).await.is_empty());
+    let refuse =
+        "CREATE FUNCTION queen.refuse_deletion() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN RAISE 'refused'; END $$;
+        CREATE TRIGGER refuse BEFORE DELETE ON queen.label_subscriptions EXECUTE FUNCTION queen.refuse_deletion()";
+    broker.db.execute(refuse).await;
+    broker.try_send(Method::DELETE, "/api/v1/consumer-groups/g", None).await.unwrap().expect(500);
+    broker.db.execute("DROP FUNCTION queen.refuse_deletion CASCADE").await;
+    broker.push_ids("later", "p", ["first"]).await;
+    assert!(!broker.pop(&pop).await.is_empty());
 }
