@@ -34,7 +34,7 @@ def compare(runner: Runner, peers: str, traffic: str, rounds: int = 3, full_seco
 def sizing_row(runner: Runner, payload: int, batch: int, rate: int) -> Row:
     # With 100 partitions, the warm-up creates all of them even at the lowest rate.
     (run,) = runner.load_new_broker(
-        "ordinary", partitions=100, payload=payload, push_batch=batch, pop_batch=batch, rate=rate, warmup=3, duration=8
+        "ordinary", partitions=100, consumers=32, payload=payload, push_batch=batch, pop_batch=batch, rate=rate, warmup=3, duration=8
     )
     runner.versions["postgres"] = run["versions"]["postgres"].split()[0]
     costs = {key: float(run["per_message"][key]) for key in ("postgres_cpu_us", "broker_cpu_us", "grown_bytes", "wal_bytes")}
