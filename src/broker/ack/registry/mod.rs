@@ -36,7 +36,7 @@ use partition::{AckedIds, Cover, Extended, Grant, Granted, MAILBOX_MAX, Partitio
 use threads::Arbiters;
 use unordered::MessagesGrant;
 
-/// The measured memory use of one partition's actor, excluding its leases (`docs/benchmarks.md`).
+/// The measured memory use of one partition's actor, excluding its leases (`cargo bench --bench lease_memory`).
 const ACTOR_BYTES: usize = 1152;
 /// The memory use of one cached lease, excluding the consumer group's name.
 const LEASE_BYTES: usize = 288;
