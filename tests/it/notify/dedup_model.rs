@@ -237,7 +237,11 @@ impl<'a> History<'a> {
         let clients = [0, 1].map(|nth: usize| deployment.clients()[nth % deployment.clients().len()].clone());
         for n in 0..self.steps.len() {
             if let Some(broker) = self.take(n, &clients).await {
-                deployment.kill_broker(broker).await;
+                let mut nodes = deployment.nodes().await;
+                let node = &mut nodes[broker % deployment.clients().len()];
+                // After a kill, retention would wait until the dead broker's lease has expired.
+                node.process.terminate();
+                node.restart().await;
             }
         }
     }
