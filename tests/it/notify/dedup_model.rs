@@ -249,7 +249,8 @@ impl<'a> History<'a> {
     /// Time passes, and retention looks.
     async fn pass(&mut self, grains: i64) {
         self.db.age_queue(&self.queue, (grains * GRAIN) as i32).await;
-        eventually(PATIENCE, || self.db.is_queue_swept(&self.queue)).await;
+        // A failover can bring back the retention lease of a broker that has stopped since.
+        eventually(3 * PATIENCE, || self.db.is_queue_swept(&self.queue)).await;
         self.model.age(grains);
         self.model.sweep();
     }
