@@ -102,14 +102,15 @@ impl Server {
         owner.give(&dir);
 
         let data = dir.join("data");
+        let mut create = owner.command(&bin.join(if primary.is_some() { "pg_basebackup" } else { "initdb" }), &dir);
         match primary {
             Some(primary) => {
-                let mut backup = owner.command(&bin.join("pg_basebackup"), &dir);
-                backup.args(["--checkpoint=fast", "--write-recovery-conf", "--no-sync", "-D", "data"]);
-                output_of(backup.args(["-d", &primary.url("postgres")]));
+                create.args(["--checkpoint=fast", "--write-recovery-conf", "-d", &primary.url("postgres")])
             }
-            None => create_cluster(&owner, &bin, &dir),
-        }
+            None => create.args(["--auth=trust", "--username=postgres", "--encoding=UTF8", "--locale=C"]),
+        };
+        let made = create.args(["--no-sync", "-D"]).arg(&data).output().expect("PostgreSQL's programs run");
+        assert!(made.status.success(), "{create:?}: {}", String::from_utf8_lossy(&made.stderr));
         let mut config = std::fs::OpenOptions::new().append(true).open(data.join("postgresql.conf")).unwrap();
         if primary.is_none() {
             config.write_all(SETTINGS.as_bytes()).unwrap();
@@ -163,31 +164,6 @@ kill -QUIT "$server"; wait "$server"; cd /; rm -rf "$2""#;
             _supervisor: Some(supervisor),
         }
     }
-}
-
-/// Creates `dir/data`. Only the first call runs `initdb`, which costs far more than unpacking its result.
-fn create_cluster(owner: &Owner, bin: &Path, dir: &Path) {
-    static ARCHIVE: OnceLock<Vec<u8>> = OnceLock::new();
-    let tar = || owner.command(Path::new("tar"), dir);
-    let archive = ARCHIVE.get_or_init(|| {
-        let mut initdb = owner.command(&bin.join("initdb"), dir);
-        initdb.args(["--auth=trust", "--username=postgres", "--encoding=UTF8", "--locale=C"]);
-        output_of(initdb.args(["--no-sync", "-D", "data"]));
-        output_of(tar().args(["-cf", "-", "data"]))
-    });
-    if !dir.join("data").exists() {
-        let file = dir.join("data.tar");
-        std::fs::write(&file, archive).unwrap();
-        owner.give(&file);
-        output_of(tar().arg("-xf").arg(&file));
-        std::fs::remove_file(file).unwrap();
-    }
-}
-
-fn output_of(command: &mut Command) -> Vec<u8> {
-    let output = command.output().unwrap_or_else(|error| panic!("{command:?}: {error}"));
-    assert!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&output.stderr));
-    output.stdout
 }
 
 /// What a server with TLS shows, and where.
