@@ -297,6 +297,18 @@ impl Deployment {
         }
         self.wait_until_served().await;
         bystanders.check(self.clients(), "a failover").await;
+        self.drop_restored_spools().await;
+    }
+
+    /// A broker replaces only the spool registration of its previous run, so a failover that loses two restarts brings
+    /// back an older one. An operator would pass it to `regent move --ignore-spool`. Running brokers register again.
+    async fn drop_restored_spools(&self) {
+        let is_one_per_broker = async || {
+            let count = sqlx::query_scalar::<_, i64>("SELECT count(*) FROM queen.spools").fetch_one(&self.db().pool);
+            count.await.unwrap() == self.clients().len() as i64
+        };
+        self.db().execute("DELETE FROM queen.spools").await;
+        eventually(3 * PATIENCE, is_one_per_broker).await;
     }
 
     /// Waits until every broker stores pushes without its spool, and serves pops.
