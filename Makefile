@@ -27,7 +27,7 @@ docs: ## Regenerate docs/configuration.md, docs/cli.md and docs/schema.sql
 	cargo build --locked --package regent
 	docs/schema/generate "$${CARGO_TARGET_DIR:-target}/debug/regent"
 
-check: ## Run the CI gate (about 40 minutes)
+check: ## Run the CI gate
 	@.ci/run
 
 check-long: ## Run the CI gate and the long checks (several hours). One part: ARGS=failover

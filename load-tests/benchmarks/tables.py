@@ -24,7 +24,7 @@ def headline(results: Results) -> str:
 def setup(results: Results) -> str:
     machine, versions = results["machine"], results["versions"]
     return (
-        f"Regent {versions['regent']} (commit `{results['commit']}`) was measured on {results['date']}, "
+        f"Regent {versions['regent']} was measured "
         f"with PostgreSQL {versions['postgres']}, NATS {versions['nats']} and RabbitMQ {versions['rabbitmq']}.\n"
         f"The machine had {machine['cores']} cores ({machine['cpu']}) and {machine['memory_gib']} GiB of memory."
     )
