@@ -69,7 +69,8 @@ async fn a_first_claim_makes_leased_cursors_within_its_budget() {
     }
     let popped = broker.pop(&Pop::queue("q").group(GROUP).all().batch(1_000).partitions(20)).await;
     assert_eq!(popped.messages.len(), 60);
-    eventually(PATIENCE, async || {
+    // An idle PostgreSQL session reports its statistics only after ten seconds.
+    eventually(3 * PATIENCE, async || {
         let row = sqlx::query(
             "SELECT n_tup_ins, n_tup_upd FROM pg_stat_user_tables
               WHERE schemaname = 'queen' AND relname = 'log_consumers'",

@@ -51,6 +51,8 @@ async fn one_transaction_stores_and_leases_unless_guarded_writes_are_off() {
     for is_guarded in [true, false] {
         let db = Database::migrated().await;
         let broker = Broker::tuned(&db.url, |config| config.push.guarded_writes = is_guarded).await;
+        // The broker invalidates its cached queues when it starts to listen, which would prevent the hand-over.
+        db.listened_to().await;
         prepare(&broker).await;
         let waiting = park(&broker, long_poll(pop().batch(2))).await;
         broker.push_ids("q", "p", ["a", "b", "c"]).await;
@@ -132,6 +134,8 @@ async fn a_locked_cursor_does_not_hold_up_the_push() {
 async fn a_push_is_repeated_without_the_lease_if_it_waits_for_the_cursor() {
     let db = Database::migrated().await;
     let broker = Broker::start(&db.url, Road::Fused).await;
+    // The broker invalidates its cached queues when it starts to listen, which would prevent the hand-over.
+    db.listened_to().await;
     prepare(&broker).await;
     let waiting = park(&broker, long_poll(pop())).await;
     db.execute(
@@ -195,7 +199,7 @@ async fn the_lease_of_a_commit_that_hung_is_given_back() {
     let proxy = Proxy::to(&db).await;
     let broker = Broker::tuned(&proxy.url, |config| config.postgres.statement_timeout_ms = 1_000).await;
     prepare(&broker).await;
-    let waiting = park(&broker, long_poll(pop())).await;
+    let waiting = park(&broker, pop().wait_ms(30_000)).await;
     let holder = hold_commits(&db).await.unwrap();
     let pushing = push(&broker, "late");
     let has_hung = "SELECT EXISTS (SELECT FROM pg_stat_activity WHERE datname = current_database() \

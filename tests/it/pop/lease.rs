@@ -208,7 +208,8 @@ async fn a_renewed_lease_stays_exclusive() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lease_on_queues_that_differ_is_known_until_the_last_one_ends() {
     let broker = TestBroker::start().await;
-    for (queue, seconds) in [("ns.short", 1), ("ns.long", 30_000)] {
+    // A pop stops claiming after a quarter of its shortest lease, which must leave time for the second queue.
+    for (queue, seconds) in [("ns.short", 300), ("ns.long", 30_000)] {
         let body = json!({ "queue": queue, "namespace": "ns", "options": { "leaseTime": seconds } });
         broker.configure_reply(&body).await.expect(200);
     }

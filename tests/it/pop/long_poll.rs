@@ -10,6 +10,9 @@ use tokio::task::JoinHandle;
 
 use crate::harness::{Client, PATIENCE, Pop, Popped, TestBroker, eventually, eventually_some};
 
+/// Allows for a stall, but ends before a single broker rechecks a leased or delayed partition, which it does after five seconds.
+const WAKE_UP_MAX: Duration = Duration::from_secs(3);
+
 /// A parked pop and the moment of its answer.
 fn park(client: &Client, pop: Pop) -> JoinHandle<(Popped, Instant)> {
     let client = client.clone();
@@ -86,7 +89,7 @@ async fn a_push_wakes_every_kind_of_pop() {
         let (popped, answered) = parked.await.unwrap();
         assert_eq!(popped.ids(), [id.as_str()]);
         let latency = answered.saturating_duration_since(pushed);
-        assert!(latency < Duration::from_millis(900), "woken, not found by the fallback: {latency:?}");
+        assert!(latency < WAKE_UP_MAX, "woken, not found by the fallback: {latency:?}");
     }
 }
 
@@ -124,7 +127,7 @@ async fn an_ack_or_nack_wakes_the_next_worker() {
         let (popped, answered) = parked.await.unwrap();
         assert_eq!(popped.ids(), [expected], "{status}");
         let latency = answered.saturating_duration_since(acked);
-        assert!(latency < Duration::from_millis(900), "{status}: {latency:?}");
+        assert!(latency < WAKE_UP_MAX, "{status}: {latency:?}");
     }
 }
 
@@ -162,12 +165,14 @@ async fn the_end_of_a_retry_delay_wakes_a_parked_pop() {
     broker.configure("q", json!({ "retryDelay": 1000 })).await;
     broker.push_ids("q", "p", ["m"]).await;
     let popped = broker.pop(&Pop::queue("q").group("g").all()).await;
+    // The delay begins between the ack's request and its response.
+    let asked = Instant::now();
     broker.ack("g", popped.items("failed")).await;
-    let start = Instant::now();
+    let acked = Instant::now();
     let again = broker.pop(&Pop::queue("q").group("g").wait_ms(20_000)).await;
     assert_eq!(again.ids(), ["m"]);
-    let took = start.elapsed();
-    assert!((Duration::from_millis(900)..Duration::from_millis(2500)).contains(&took), "{took:?}");
+    assert!(asked.elapsed() >= Duration::from_millis(950), "{:?}", asked.elapsed());
+    assert!(acked.elapsed() < Duration::from_secs(1) + WAKE_UP_MAX, "{:?}", acked.elapsed());
 }
 
 /// Losing the race: one message, many parked workers: one answer, the others park on and end at their deadline.

@@ -75,7 +75,8 @@ async fn a_new_partition_is_written_once() {
     assert_eq!((row.get::<i64, _>("rows"), row.get::<i64, _>("right")), (300, 300));
     let written = "SELECT n_tup_ins, n_tup_upd, n_tup_del FROM pg_stat_user_tables
                     WHERE schemaname = 'queen' AND relname = 'log_partitions'";
-    eventually(PATIENCE, async || {
+    // An idle PostgreSQL session reports its statistics only after ten seconds.
+    eventually(3 * PATIENCE, async || {
         let row = sqlx::query(written).fetch_one(&db.pool).await.unwrap();
         let (made, moved): (i64, i64) = (row.get("n_tup_ins"), row.get("n_tup_upd"));
         assert_eq!(moved, 0, "updates of {made} rows");
@@ -212,9 +213,11 @@ async fn a_queue_deleted_meanwhile_keeps_no_partition() {
         }
     };
     join(join(push(&a, "a"), push(&b, "b")), delete).await;
-    assert_eq!((a.db.deadlocks().await, orphans(&a.db).await), (0, 0));
+    assert_eq!(a.db.deadlocks().await, 0);
+    // A deletion removes rows for one second, and leaves the rest to a background task.
+    eventually(3 * PATIENCE, async || orphans(&a.db).await == 0).await;
     a.delete_queue("q").await;
-    assert_eq!((partition_names(&a.db).await.len(), orphans(&a.db).await), (0, 0));
+    eventually(3 * PATIENCE, async || partition_names(&a.db).await.is_empty() && orphans(&a.db).await == 0).await;
 }
 
 /// What fails leaves no partition, and the others are stored.
