@@ -40,13 +40,20 @@ async fn one_group_is_paused_and_resumed() {
     let broker = TestBroker::start().await;
     broker.push_ids("q", "p", ["first", "second"]).await;
     broker.db.age_queue("q", 100).await;
+    // The broker caches the list of groups if its query was slow, and the commands read it before they change anything.
+    let listed = async || answers(&broker, &["groups"]).await["groups"][0].clone();
+    script(&broker, &[(0, "pop q -g g --ack", "first")]).await;
+    eventually(6 * PATIENCE, async || listed().await["name"] == "g").await;
     let steps = [
-        (0, "pop q -g g --ack", "first"),
         (0, "group g --pause --dry-run", "Would pause"),
         (4, "lag --max 5", "q"),
         (2, "group pause g", "regent group g --pause"),
         (1, "group other --pause", "not found"),
         (0, "group g --pause", "Paused consumer group g on q"),
+    ];
+    script(&broker, &steps).await;
+    eventually(6 * PATIENCE, async || listed().await["paused"] == true).await;
+    let steps = [
         (0, "lag --max 5", "g (paused)"),
         (0, "pop q -g g", "No messages"),
         (0, "group g -q q --resume", "Resumed"),

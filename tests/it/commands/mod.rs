@@ -200,7 +200,8 @@ async fn lag_is_told_and_groups_are_moved() {
     says(&broker, 2, &["seek", "g", "q", "--to", "end"]).await;
     assert_eq!(broker.db.cursor("q", "p", "g").await.committed, 2);
     says(&broker, 0, &["seek", "g", "q", "--to", "end", "--yes"]).await;
-    assert_eq!(answers(&broker, &["lag"]).await, json!({"groups": []}));
+    // The broker caches the list of groups if its query was slow.
+    eventually(6 * crate::harness::PATIENCE, async || answers(&broker, &["lag"]).await == json!({"groups": []})).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

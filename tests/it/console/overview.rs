@@ -4,7 +4,7 @@ use chrono::{DateTime, TimeDelta, Utc};
 use regex::Regex;
 use serde_json::json;
 
-use super::{give_up, page, without_minutes, words};
+use super::{give_up, page, post, without_minutes, words};
 use crate::harness::{BrokerProcess, Client, Database, PATIENCE, Pop, Road, TestBroker, eventually, numbered};
 
 /// Records the last `minutes` minutes but one as idle, and makes queues and groups that old. Returns the start of the current
@@ -29,6 +29,12 @@ async fn record(db: &Database, minutes: i32, rows: &str) -> DateTime<Utc> {
 async fn consume(client: &Client, queue: &str, group: &str, messages: i64) {
     let pop = Pop::queue(queue).group(group).all().auto_ack().set("batch", messages.to_string());
     assert_eq!(client.pop(&pop).await.messages.len() as i64, messages);
+}
+
+/// The console keeps a result fifty times as long as its query took, unless an action clears it. This one changes nothing else.
+async fn clear_caches(client: &Client) {
+    let html = post(client, "cancel-timer", &[("queue", "none"), ("key", "none")]).await.text;
+    assert!(html.contains("already fired or been cancelled"), "{html}");
 }
 
 /// The text of each problem on the overview.
@@ -194,10 +200,12 @@ async fn the_heading_counts_the_problems_that_the_list_leaves_out() {
     broker.push_ids("youngest", "p", ["a"]).await;
     broker.db.age(400).await;
     broker.post("/api/v1/stats/refresh", "").await.expect(200);
+    clear_caches(&broker).await;
     eventually(PATIENCE, async || page(&broker, "").await.text.contains("At least 6")).await;
     let register = "INSERT INTO queen.consumer_groups (queue_id, name, mode, subscribed_at, registered_at)
                     SELECT id, 'g', 'all', now(), now() FROM queen.queues WHERE name <> 'youngest'";
     broker.db.execute(register).await;
+    clear_caches(&broker).await;
     eventually(PATIENCE, async || page(&broker, "").await.text.contains("Queue youngest has no consumers")).await;
 }
 
