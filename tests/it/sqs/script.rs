@@ -60,6 +60,10 @@ pub async fn run(name: &str, protocol: Protocol, db: &Database, clock: Option<&C
     let broker = Broker::tuned(&db.url, |config| {
         config.security.encryption_key = Some(key);
         config.authentication.tenancy_header = name == "limits";
+        if clock.is_some() {
+            // Only a poll finds a timer that `pass` has made due, and a receive waits barely longer than the default interval.
+            config.state.timers.pause_max_ms = 100;
+        }
     })
     .await;
     let url = format!("http://{}/123456789012", broker.address);
