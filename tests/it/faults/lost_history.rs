@@ -131,7 +131,7 @@ async fn versions_were_read(client: &Client) {
 }
 
 async fn run(program: &str, arguments: &[&str]) {
-    let mut command = Command::new(program);
+    let mut command = Command::new(Server::program(program));
     command.args(arguments);
     let output = spawn_blocking(move || command.output()).await.unwrap().unwrap();
     assert!(output.status.success(), "{program}: {}", String::from_utf8_lossy(&output.stderr));
@@ -162,7 +162,8 @@ async fn a_dump_that_is_restored_under_a_running_broker_replaces_its_caches() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn finding_an_earlier_write_counts_as_success_only_once_the_standby_has_it() {
     let (_server, db) = server().await;
-    let process = BrokerProcess::on(&db.url).await;
+    // The COMMIT of the per-minute statistics would be counted as that of a request.
+    let process = BrokerProcess::on_with(&db.url, &[("METRICS_FLUSH_MS", "3600000")]).await;
     let client = process.client();
     client.push_ids("q", "acked", ["k"]).await;
     let popped = client.pop(&Pop::queue("q").group("g").all().auto_ack()).await;

@@ -44,6 +44,11 @@ impl Server {
         })
     }
 
+    /// The path of a PostgreSQL program of the servers' version. An older `pg_dump` would refuse them.
+    pub fn program(name: &str) -> PathBuf {
+        binaries().join(name)
+    }
+
     /// The URL of one database of this server.
     pub fn url(&self, database: &str) -> String {
         format!("{}/{database}{}", self.base, self.query)
