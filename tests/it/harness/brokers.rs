@@ -3,12 +3,13 @@
 use std::ops::Deref;
 use std::path::Path;
 use std::sync::LazyLock;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use regent::config::Config;
 use tempfile::TempDir;
 
-use super::{Client, Database, Proxy, panics};
+use super::postgres::InUse;
+use super::{Client, Database, PATIENCE, Proxy, between_attempts, panics};
 
 /// How acks are settled: the answers must be the same on all of them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -34,6 +35,7 @@ pub struct Broker {
     app: Option<regent::app::App>,
     client: Client,
     _data_dir: TempDir,
+    _database: Option<InUse>,
 }
 
 impl Broker {
@@ -47,6 +49,8 @@ impl Broker {
         Broker::launch(url, road, |config| {
             config.postgres.pool_checkout_timeout_ms = 1_500;
             config.postgres.statement_timeout_ms = 1_500;
+            // On the full minute, the statistics would send a COMMIT that takes a cut meant for the test's request.
+            config.statistics.metrics_flush_ms = 3_600_000;
         })
         .await
     }
@@ -63,7 +67,7 @@ impl Broker {
         set(&mut config);
         let app = regent::app::App::start(config).await.expect("the broker starts");
         let client = Client::new(app.local_addr());
-        Broker { app: Some(app), client, _data_dir: data_dir }
+        Broker { app: Some(app), client, _data_dir: data_dir, _database: Some(InUse::new(url)) }
     }
 
     /// Starts a broker as the environment `variables` say; the text of its refusal otherwise.
@@ -74,7 +78,18 @@ impl Broker {
         let config = Config::from_parts(fixed, &variables.into()).map_err(|e| e.to_string())?;
         let app = regent::app::App::start(config).await.map_err(|e| e.to_string())?;
         let client = Client::new(app.local_addr());
-        Ok(Broker { app: Some(app), client, _data_dir: data_dir })
+        let database = variables.iter().find(|(name, _)| *name == "DATABASE_URL").map(|(_, url)| InUse::new(url));
+        Ok(Broker { app: Some(app), client, _data_dir: data_dir, _database: database })
+    }
+
+    /// Waits for the boot, which continues in the background if its first attempt has timed out.
+    async fn wait_until_booted(&self) {
+        let app = self.app.as_ref().unwrap();
+        let deadline = Instant::now() + 6 * PATIENCE;
+        while app.broker().is_none() {
+            assert!(Instant::now() < deadline, "the broker did not boot");
+            between_attempts().await;
+        }
     }
 
     /// Makes the broker look for old row versions now, and returns whether it found many.
@@ -153,7 +168,9 @@ fn config(url: &str, road: Road, data_dir: &Path) -> Config {
 
 /// Applies the schema by starting and stopping a broker.
 pub async fn migrate(url: &str) {
-    Broker::start(url, Road::Fused).await.stop().await;
+    let broker = Broker::start(url, Road::Fused).await;
+    broker.wait_until_booted().await;
+    broker.stop().await;
 }
 
 /// A broker on a fresh database: what nearly every case needs.
@@ -192,6 +209,7 @@ impl TestBroker {
     pub async fn impatient(road: Road) -> TestBroker {
         let db = Database::migrated().await;
         let broker = Broker::start_impatient(&db.url, road).await;
+        broker.wait_until_booted().await;
         TestBroker { broker, db }
     }
 
@@ -207,6 +225,7 @@ impl TestBroker {
         let db = Database::migrated().await;
         let proxy = Proxy::to(&db).await;
         let broker = Broker::start_impatient(&proxy.url, road).await;
+        broker.wait_until_booted().await;
         (TestBroker { broker, db }, proxy)
     }
 

@@ -5,8 +5,8 @@
 
 use std::net::SocketAddr;
 use std::str::FromStr;
-use std::sync::Mutex as StdMutex;
 use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{Arc, Mutex as StdMutex, Weak};
 use std::time::Duration;
 
 use regent::store::database::pool::{Limits, Pool};
@@ -20,6 +20,33 @@ use super::{PATIENCE, brokers, eventually, unusual};
 
 /// Names of emptied databases.
 static SPARE: StdMutex<Vec<String>> = StdMutex::new(Vec::new());
+
+/// The URL of each [`InUse`].
+static IN_USE: StdMutex<Vec<Weak<str>>> = StdMutex::new(Vec::new());
+
+/// Keeps a broker's database from other tests, because a test can drop its [`Database`] before its last broker.
+pub(super) struct InUse {
+    _url: Arc<str>,
+}
+
+impl InUse {
+    pub(super) fn new(url: &str) -> InUse {
+        let url: Arc<str> = Arc::from(url);
+        let mut all = IN_USE.lock().unwrap();
+        all.retain(|other| other.strong_count() > 0);
+        all.push(Arc::downgrade(&url));
+        InUse { _url: url }
+    }
+}
+
+/// Takes a spare database on which no broker is running.
+fn take_spare() -> Option<String> {
+    let mut spare = SPARE.lock().unwrap();
+    let urls: Vec<Arc<str>> = IN_USE.lock().unwrap().iter().filter_map(Weak::upgrade).collect();
+    let is_used = |name: &str| urls.iter().any(|url| url.split(['/', '?']).any(|part| part == name));
+    let index = spare.iter().rposition(|name| !is_used(name.as_str()))?;
+    Some(spare.remove(index))
+}
 
 /// Empties every table of the schema but the one row that the migrations wrote.
 const EMPTY: &str = "
@@ -72,8 +99,7 @@ impl Database {
     pub async fn migrated() -> Database {
         let (template, shape) = template().await;
         loop {
-            let spare = SPARE.lock().unwrap().pop();
-            let Some(name) = spare else {
+            let Some(name) = take_spare() else {
                 return Database::create(&format!("TEMPLATE {template}"), true).await;
             };
             let mut database = Database::open(name, true).await;

@@ -10,6 +10,7 @@ use std::time::Duration;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
+use super::postgres::InUse;
 use super::{Client, eventually, eventually_blocking, unused_port};
 
 /// A running binary on a data directory of its own.
@@ -20,6 +21,7 @@ pub struct BrokerProcess {
     database: Option<String>,
     /// Where it serves; the same after a restart.
     pub address: SocketAddr,
+    _in_use: Option<InUse>,
 }
 
 /// A directory that the embedded server's user can enter, removed at the end.
@@ -79,7 +81,8 @@ impl BrokerProcess {
         std::fs::set_permissions(&dir, std::fs::Permissions::from_mode(0o755)).unwrap();
         let address = SocketAddr::from((Ipv4Addr::LOCALHOST, unused_port()));
         let child = spawn(&dir, address, database.as_deref(), variables, log);
-        BrokerProcess { child, data: DataDir(dir), database, address }
+        let in_use = database.as_deref().map(InUse::new);
+        BrokerProcess { child, data: DataDir(dir), database, address, _in_use: in_use }
     }
 
     /// Starts it again on the same directory and address.
