@@ -6,7 +6,7 @@ use serde_json::json;
 use tempfile::TempDir;
 
 use super::{bytes_on_disk, drained, holds, modes, push, push_mode, read, spooling};
-use crate::harness::{Broker, Client, PATIENCE, Pop, TestBroker, eventually};
+use crate::harness::{Broker, Client, PATIENCE, Pop, Road, TestBroker, eventually};
 
 const QUARANTINED: &str = r#"regent_spool_records_total{result="quarantined"}"#;
 
@@ -125,7 +125,13 @@ async fn sql_pushes_are_quarantined_if_they_were_committed_before_the_deletion()
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_timer_that_is_deleted_while_it_fires_creates_no_queue() {
-    let broker = TestBroker::start().await;
+    // Every background task that reads `queen.queues` holds a connection while it waits for the lock below. With the
+    // usual small pools, none might be left for the timer task.
+    let broker = TestBroker::tuned(Road::Fused, |config| {
+        config.postgres.pool_size = 16;
+        config.postgres.claim_pool_size = 16;
+    })
+    .await;
     let schedule = async |queue: &str, delay_ms: i64| {
         let timer = json!({ "op": "schedule", "queue": queue, "timerKey": "k", "txn": "t", "delayMs": delay_ms,
                             "payload": "MQ==" });
