@@ -11,6 +11,7 @@ async fn stop_storing(db: &Database) {
     let triggers = "CREATE FUNCTION public.refuse() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN \
           IF EXISTS (SELECT FROM public.stopped) THEN RAISE 'stopped'; END IF; RETURN NULL; END $$;
         CREATE TABLE public.stopped AS SELECT true;
+        ALTER TABLE public.stopped REPLICA IDENTITY FULL; -- A published table needs one for DELETE.
         CREATE TRIGGER refuse AFTER DELETE ON queen.staged_messages FOR EACH ROW EXECUTE FUNCTION public.refuse();
         CREATE TRIGGER refuse AFTER INSERT ON queen.queues FOR EACH ROW EXECUTE FUNCTION public.refuse()";
     db.pool.execute(triggers).await.unwrap();
