@@ -8,6 +8,12 @@ const GROUP: &str = "g";
 
 on_every_road!(an_ack_after_the_delete_resolves_to_nothing, an_old_ack_cannot_touch_the_recreated_queue);
 
+/// A request leaves the rows that it cannot remove within a second to a background task.
+async fn wait_for_removals(broker: &TestBroker) {
+    let sql = "SELECT NOT EXISTS (SELECT FROM queen.removals)";
+    eventually(PATIENCE, async || sqlx::query_scalar(sql).fetch_one(&broker.db.pool).await.unwrap()).await;
+}
+
 /// Existed, and then unknown: both 200, with their bodies.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_delete_says_whether_the_queue_existed() {
@@ -53,6 +59,8 @@ async fn a_removal_that_always_fails_does_not_hold_up_the_younger_ones() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_delete_removes_every_row_of_the_queue_and_no_other() {
     let broker = TestBroker::start().await;
+    // The first scan of retention would merge rows of `queen.log_age_lists` between two counts.
+    broker.db.walked().await;
     let empty = broker.db.row_counts().await;
     let fill = async |queue: &str| {
         for partition in ["p", "r"] {
@@ -67,8 +75,10 @@ async fn a_delete_removes_every_row_of_the_queue_and_no_other() {
     fill("drop").await;
     assert_ne!(broker.db.row_counts().await, one);
     assert_eq!(broker.delete_queue("drop").await["deleted"], true);
+    wait_for_removals(&broker).await;
     assert_eq!(broker.db.row_counts().await, one);
     assert_eq!(broker.delete_queue("keep").await["deleted"], true);
+    wait_for_removals(&broker).await;
     assert_eq!(broker.db.row_counts().await, empty);
 }
 
@@ -113,6 +123,7 @@ async fn an_ack_after_the_delete_resolves_to_nothing(broker: &TestBroker) {
     broker.push_ids("q", "p", ["a", "b"]).await;
     let popped = broker.pop(&Pop::queue("q").group(GROUP).all()).await;
     broker.delete_queue("q").await;
+    wait_for_removals(broker).await;
     let before = broker.db.row_counts().await;
     for status in ["completed", "failed", "retry", "dlq"] {
         for result in broker.ack(GROUP, popped.items(status)).await {
@@ -153,6 +164,7 @@ async fn a_push_racing_a_delete_is_never_half_there() {
         let popped = broker.pop(&Pop::queue("q").auto_ack()).await;
         let id = format!("r{round}");
         assert!(popped.is_empty() || popped.ids() == [id.as_str()], "{:?}", popped.ids());
+        wait_for_removals(&broker).await;
         let orphans: i64 = sqlx::query_scalar(
             "SELECT count(*) FROM queen.log_segments s WHERE NOT EXISTS
                 (SELECT FROM queen.log_partitions p JOIN queen.queues q ON q.id = p.queue_id WHERE p.id = s.partition_id)",

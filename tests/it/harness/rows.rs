@@ -303,7 +303,9 @@ impl Database {
     pub async fn walked(&self) {
         let sql = "SELECT EXISTS (SELECT FROM queen.loop_leases
                     WHERE name = 'age_lists' AND walked_at IS NOT NULL AND walk_after IS NULL)";
-        super::eventually(super::PATIENCE, async || sqlx::query_scalar(sql).fetch_one(&self.pool).await.unwrap()).await;
+        // By default the walk reads one page per second, and a large fixture has several.
+        super::eventually(3 * super::PATIENCE, async || sqlx::query_scalar(sql).fetch_one(&self.pool).await.unwrap())
+            .await;
     }
 
     /// Where the log of a partition starts, where its hashes start, and its last offset.

@@ -203,9 +203,13 @@ async fn single_messages_are_settled_as_over_http() {
         let (mut http, mut sql) = (Popped::default(), Popped::default());
         let mut told = Vec::new();
         for _ in 0..100 {
-            if !row(&broker, "http").await.is_some_and(|row| row.leased) {
+            let cursor = row(&broker, "http").await;
+            if !cursor.as_ref().is_some_and(|row| row.leased) {
+                // The broker learns of an ack from SQL in the background, which can take long on a busy machine.
+                let is_finished = cursor.is_some_and(|row| row.committed == MESSAGES as i64 - 1);
+                let wait_ms = if is_finished { 1_000 } else { 20_000 };
                 let batch = rng.random_range(1..6);
-                let pop = |group| of(group).batch(batch).lease(600).wait_ms(1_000);
+                let pop = |group| of(group).batch(batch).lease(600).wait_ms(wait_ms);
                 (http, sql) = join(broker.pop(&pop("http")), broker.pop(&pop("sql"))).await;
                 assert_eq!(http.ids(), sql.ids(), "seed {seed}: {told:?}");
                 if http.is_empty() {

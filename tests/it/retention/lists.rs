@@ -199,6 +199,8 @@ async fn the_walk_packs_what_is_kept() {
     })
     .await;
     broker.delete_queue("q").await;
+    // A request leaves the rows that it cannot remove within a second to a background task.
+    eventually(PATIENCE, async || broker.db.row_counts().await["removals"] == 0).await;
     assert_eq!(lists(&broker.db).await, (1, 1));
     assert_eq!(broker.pop(&Pop::queue("r").all().partitions(0).batch(100)).await.messages.len(), 10);
 }

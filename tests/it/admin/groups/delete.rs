@@ -188,6 +188,8 @@ async fn a_group_under_fire_stays_whole() {
     };
     tokio::join!(pops, deletes, seeks);
     assert_eq!(broker.db.deadlocks().await, 0);
+    // A request leaves the rows that it cannot remove within a second to a background task.
+    eventually(PATIENCE, async || broker.db.row_counts().await["removals"] == 0).await;
     let orphans: i64 = sqlx::query_scalar(
         "SELECT count(*) FROM queen.log_consumers c WHERE NOT EXISTS (SELECT 1 FROM queen.consumer_groups g WHERE g.id = c.group_id)",
     )

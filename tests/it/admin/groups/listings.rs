@@ -9,7 +9,7 @@ use crate::harness::{Client, Pop, TestBroker, numbered};
 
 /// The listing, and nothing kept of it for the next one: an answer that took long (on a busy machine) is kept for four times
 /// as long as it took.
-async fn groups(client: &Client) -> Vec<Value> {
+pub(super) async fn groups(client: &Client) -> Vec<Value> {
     let mut kept_until = Instant::now();
     loop {
         let asked = Instant::now();

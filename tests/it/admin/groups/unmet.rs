@@ -3,6 +3,7 @@
 
 use serde_json::{Value, json};
 
+use super::listings::groups;
 use super::{drain, group_path, seek_partition};
 use crate::harness::{Client, Pop, TestBroker, numbered};
 
@@ -17,7 +18,7 @@ async fn owed(client: &Client, group: &str) -> Vec<(&'static str, i64)> {
     };
     let detail = client.get(&group_path(group)).await.expect(200).json();
     vec![
-        ("totalLag", sum(&of_group(get("/consumer-groups").await, "name"), "totalLag")),
+        ("totalLag", sum(&of_group(Value::Array(groups(client).await), "name"), "totalLag")),
         ("offsetLag", sum(&detail["q"]["partitions"], "offsetLag")),
         (
             "offset_lag",

@@ -48,7 +48,8 @@ async fn the_window_is_not_read_for_every_batch() {
         let sql = "SELECT n_tup_ins, coalesce(idx_tup_fetch, 0) FROM pg_stat_user_tables WHERE relname = 'log_txns'";
         sqlx::query_as(sql).fetch_one(&broker.db.pool).await.unwrap()
     };
-    eventually(PATIENCE, async || counts().await.0 >= STORED + 6).await;
+    // An idle PostgreSQL session can keep its statistics for ten seconds before it reports them.
+    eventually(3 * PATIENCE, async || counts().await.0 >= STORED + 6).await;
     let (_, fetched) = counts().await;
     assert!(fetched < 3 * STORED, "{fetched} rows were read for 6 batches over a window of {STORED}");
 }
