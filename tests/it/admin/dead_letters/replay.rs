@@ -1,12 +1,12 @@
 //! Replay is a move: the message is stored and the row goes, in one transaction.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use serde_json::{Value, json};
 
 use super::{NOT_FOUND, give_up, give_up_next, listed, replay, retry, row_id, stored};
-use crate::harness::{Broker, Client, Database, PATIENCE, Pop, TestBroker};
+use crate::harness::{Broker, Client, Database, Pop, TestBroker};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_retry_moves_the_message_to_the_tail_of_its_partition() {
@@ -147,7 +147,7 @@ async fn a_replay_wakes_waiting_pops_on_every_broker() {
         replay(&a, &row).await.expect(200);
         let (popped, at) = waiting.await.unwrap();
         assert_eq!(popped.ids(), [format!("dlq:{row}")]);
-        assert!(at.saturating_duration_since(sent) < PATIENCE, "broker {nth}");
+        assert!(at.saturating_duration_since(sent) < Duration::from_secs(4), "broker {nth}");
     }
 }
 

@@ -56,7 +56,7 @@ async fn a_seek_wakes_pops_that_wait_on_either_broker() {
                 }
                 let (popped, at) = waiting.await.unwrap();
                 assert_eq!(popped.ids(), ["m0", "m1"]);
-                assert!(at.saturating_duration_since(sent) < PATIENCE, "{:?}", at - sent);
+                assert!(at.saturating_duration_since(sent) < Duration::from_secs(4), "{:?}", at - sent);
                 client.ack(GROUP, popped.items("completed")).await;
             }
         }
@@ -108,7 +108,7 @@ async fn after_a_seek_to_the_end_the_next_message_is_delivered_everywhere() {
     let start = Instant::now();
     a.push_ids("q", "p", ["m1"]).await;
     assert_eq!(waiting.await.unwrap().ids(), ["m1"]);
-    assert!(start.elapsed() < PATIENCE, "{:?}", start.elapsed());
+    assert!(start.elapsed() < Duration::from_secs(4), "{:?}", start.elapsed());
 }
 
 /// A group that is deleted on one broker is a stranger on the other, which has its key, its marks and its leases cached.
@@ -161,5 +161,5 @@ async fn a_deletion_that_nobody_was_told_of_is_found_out() {
     broker.push_ids("q", "p", ["m1"]).await;
     let start = Instant::now();
     assert_eq!(waiting.await.unwrap().ids(), ["m0", "m1"], "a first contact");
-    assert!(start.elapsed() < PATIENCE, "{:?}", start.elapsed());
+    assert!(start.elapsed() < Duration::from_secs(4), "{:?}", start.elapsed());
 }
