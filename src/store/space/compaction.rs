@@ -22,6 +22,8 @@ const MOVE_PAGES: i64 = 16;
 const GAIN_MIN: i64 = 1 << 20;
 /// How often a step is repeated while all its partitions are locked.
 const BUSY_ATTEMPTS: u32 = 20;
+/// The pause grows by this much with each such attempt, so that the attempts outlast a slow commit.
+const BUSY_BACKOFF: Duration = Duration::from_millis(10);
 
 /// The lock ends with the session.
 const BEGIN_SESSION: &str = "SET lock_timeout = '10s'; SET vacuum_cost_delay = 1; SET vacuum_cost_limit = 1000; \
@@ -156,7 +158,7 @@ impl Compaction<'_> {
             let (found, moved): (i64, i64) = within(self.store.statement_max(), step).await?;
             if found > 0 {
                 // Leave the partitions to pushes for at least half of the time.
-                sleep(started.elapsed()).await;
+                sleep(started.elapsed().max(BUSY_BACKOFF * attempts)).await;
                 self.store.limit_wal().await;
             }
             if moved == found {
