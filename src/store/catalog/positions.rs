@@ -86,6 +86,26 @@ macro_rules! positions {
     };
 }
 
+/// Like `positions!`, for many partitions of the queue with the id `$queue`. It reads the groups once, instead of once
+/// per partition.
+macro_rules! positions_in_queue {
+    ($queue:literal) => {
+        concat!(
+            "(WITH registered AS MATERIALIZED (SELECT * FROM queen.consumer_groups WHERE queue_id + 0 = ",
+            $queue,
+            " AND mode IS NOT NULL) SELECT ",
+            $crate::store::catalog::positions::position_part!(registered_columns),
+            "FROM registered g ",
+            $crate::store::catalog::positions::position_part!(join_cursor),
+            "UNION ALL ",
+            $crate::store::catalog::positions::position_part!(unregistered_cursors),
+            "AND ",
+            $crate::store::catalog::positions::position_part!(has_unregistered, $queue),
+            ")"
+        )
+    };
+}
+
 /// Like `positions!`, but reads only the group with the id `$group`, which must belong to the queue of `p`.
 macro_rules! position_of {
     ($group:literal) => {
@@ -146,5 +166,5 @@ macro_rules! due_again {
 }
 
 pub(in crate::store) use {
-    due_again, position_of, position_part, positions, positions_of_tenant, start_of, unfinished,
+    due_again, position_of, position_part, positions, positions_in_queue, positions_of_tenant, start_of, unfinished,
 };

@@ -5,6 +5,7 @@ use chrono::{DateTime, Utc};
 use crate::ids::QueueId;
 use crate::store::Store;
 use crate::store::catalog::columns::consumed;
+use crate::store::catalog::positions::{positions, positions_in_queue};
 use crate::store::error::{StoreResult, Timed};
 use crate::store::messages::partition_pages::descending_page;
 use crate::store::statistics::backlog::{live, partition_backlog};
@@ -84,9 +85,9 @@ pub struct QueueSums {
 }
 
 /// Builds a query that computes [`Sums`] over the partitions selected by `$partitions`, a `FROM` clause with the alias
-/// `p`. Each partition costs two index lookups, and a third if it has a backlog.
+/// `p`. The subquery `$positions` lists the groups' positions in `p`.
 macro_rules! sums_over {
-    ($head:literal, $partitions:expr, $tail:literal) => {
+    ($head:literal, $partitions:expr, $positions:expr, $tail:literal) => {
         concat!(
             $head,
             "count(p.id) AS partitions, coalesce(sum(p.last_offset + 1), 0)::bigint AS appended, \
@@ -101,7 +102,8 @@ macro_rules! sums_over {
                     ", count(*) FILTER (WHERE ",
                     live!(),
                     ") + coalesce(sum(c.message_leases), 0) AS leases, coalesce(sum(", consumed!(), "), 0) AS consumed"
-                )
+                ),
+                $positions
             ),
             "LEFT JOIN LATERAL ( \
                SELECT s.created_at FROM queen.log_segments s \
@@ -124,6 +126,7 @@ impl Store {
                 descending_page!("u.queue_id", "NULL::text", "$2", "$3"),
                 "ON true "
             ),
+            positions!(),
             "GROUP BY u.queue_id"
         ))
         .bind(ids)
@@ -139,7 +142,13 @@ impl Store {
     /// Sums the message counts over one page of up to `limit` partitions. Pages run in descending name order, and
     /// `after` is the last name of the previous page.
     pub async fn sum_page(&self, queue: QueueId, after: Option<&str>, limit: i64) -> StoreResult<Page> {
-        sqlx::query_as(sums_over!("SELECT ", concat!("FROM ", descending_page!("$1", "$2::text", "$3", "$4")), ""))
+        let sql = sums_over!(
+            "SELECT ",
+            concat!("FROM ", descending_page!("$1", "$2::text", "$3", "$4")),
+            positions_in_queue!("$1"),
+            ""
+        );
+        sqlx::query_as(sql)
             .bind(queue.0)
             .bind(after)
             .bind(limit)

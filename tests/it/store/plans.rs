@@ -3,9 +3,10 @@
 mod chosen;
 
 use regent::config::Config;
+use regent::ids::QueueId;
 use serde_json::{Value, json};
 
-use crate::harness::{Broker, Pop, Road, TestBroker, numbered, without_statistics};
+use crate::harness::{Broker, PATIENCE, Pop, Road, TestBroker, eventually, numbered, without_statistics};
 
 const PARTITIONS: usize = 3_000;
 
@@ -61,6 +62,39 @@ async fn plans_of_empty_tables_stay_linear_when_the_tables_have_grown() {
     let most = 100 * PARTITIONS as i64;
     assert!(read.iter().all(|(_, rows)| *rows < most), "{read:?}");
     assert!(read.iter().any(|(_, rows)| *rows > PARTITIONS as i64), "nothing was reported: {read:?}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_statistics_of_a_large_queue_read_its_groups_once_per_page() {
+    let broker = quiet(|_| {}).await;
+    broker.push((0..500).map(|n| json!({ "queue": "q", "partition": format!("p{n}"), "payload": n })).collect()).await;
+    assert!(!broker.pop(&Pop::partition("q", "p0").group("g").all()).await.is_empty());
+    let db = broker.stop_keeping_the_database().await;
+    let group_scans = async || {
+        db.disconnect_all().await;
+        let sql = "SELECT seq_scan + idx_scan FROM pg_stat_user_tables WHERE relname = 'consumer_groups'";
+        sqlx::query_scalar::<_, i64>(sql).fetch_one(&db.pool).await.unwrap()
+    };
+    let queue = sqlx::query_scalar("SELECT id FROM queen.queues").fetch_one(&db.pool).await.unwrap();
+    let (before, store) = (group_scans().await, db.store().await);
+    let sums = store.sum_page(QueueId(queue), None, 2_000).await.unwrap().sums;
+    assert_eq!((sums.partitions, sums.pending), (500, 500));
+    store.close().await;
+    eventually(PATIENCE, async || group_scans().await > before).await;
+    let scans = group_scans().await - before;
+    assert!(scans < 250, "{scans} scans for 500 partitions");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn analyze_skips_the_arrays_of_partition_ids() {
+    let broker = quiet(|_| {}).await;
+    broker.push_ids("q", "p", ["a"]).await;
+    broker.db.execute("INSERT INTO queen.leases VALUES (gen_random_uuid(), '{1,2}', now() + interval '1 hour')").await;
+    broker.db.execute("ANALYZE queen.leases, queen.log_age_lists").await;
+    let sql = "SELECT attname::text FROM pg_stats WHERE tablename IN ('leases', 'log_age_lists') \
+               AND attname IN ('id', 'partition_ids')";
+    let analyzed: Vec<String> = sqlx::query_scalar(sql).fetch_all(&broker.db.pool).await.unwrap();
+    assert_eq!(analyzed, ["id", "id"]);
 }
 
 /// Where the young tail of a partition begins is found without walking it, nor what lies before it.
