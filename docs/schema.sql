@@ -266,6 +266,7 @@ CREATE TABLE queen.leases (
     expires_at    timestamptz NOT NULL,
     PRIMARY KEY (id)
 );
+ALTER TABLE queen.leases ALTER COLUMN partition_ids SET STATISTICS 0;
 CREATE TRIGGER leases_purged AFTER DELETE ON queen.leases REFERENCING OLD TABLE AS purged FOR EACH STATEMENT
     EXECUTE FUNCTION queen.purge_settled_partitions();
 
@@ -2904,6 +2905,7 @@ CREATE TABLE queen.log_age_lists (
     PRIMARY KEY (kind, queue_id, oldest_at, id),
     CHECK (kind = ANY (ARRAY[0, 1]))
 ) WITH (vacuum_truncate = off, autovacuum_vacuum_scale_factor = 0.05, autovacuum_vacuum_threshold = 2000);
+ALTER TABLE queen.log_age_lists ALTER COLUMN partition_ids SET STATISTICS 0;
 
 -- The estimated size of each queue that has maxStoredBytes.
 CREATE TABLE queen.queue_usage (
