@@ -24,6 +24,8 @@ const GAIN_MIN: i64 = 1 << 20;
 const BUSY_ATTEMPTS: u32 = 20;
 /// The pause grows by this much with each such attempt, so that the attempts outlast a slow commit.
 const BUSY_BACKOFF: Duration = Duration::from_millis(10);
+/// The total of these pauses in one compaction. A partition that stays locked would otherwise delay every step.
+const BUSY_WAIT_MAX: Duration = Duration::from_secs(30);
 
 /// The lock ends with the session.
 const BEGIN_SESSION: &str = "SET lock_timeout = '10s'; SET vacuum_cost_delay = 1; SET vacuum_cost_limit = 1000; \
@@ -76,6 +78,7 @@ pub struct Compaction<'a> {
     store: &'a Store,
     /// Not from a pool, because a vacuum can outlast the statement timeout.
     session: PgConnection,
+    busy_wait_left: Duration,
 }
 
 async fn within<T>(limit: Duration, call: impl Future<Output = Result<T, sqlx::Error>>) -> StoreResult<T> {
@@ -98,7 +101,7 @@ impl Store {
         let mut session = within(self.claims.limits().checkout, connector.connect(VACUUM_TIMEOUT)).await?;
         let locked = within(Duration::from_secs(30), session.execute(BEGIN_SESSION)).await;
         match locked {
-            Ok(_) => Ok(Some(Compaction { store: self, session })),
+            Ok(_) => Ok(Some(Compaction { store: self, session, busy_wait_left: BUSY_WAIT_MAX })),
             Err(error) if error.is_lock_timeout() => Ok(None),
             Err(error) => Err(error),
         }
@@ -157,8 +160,10 @@ impl Compaction<'_> {
             let step = query.bind(address(end)).bind(larger_than).bind(began).fetch_one(&mut self.session);
             let (found, moved): (i64, i64) = within(self.store.statement_max(), step).await?;
             if found > 0 {
+                let backoff = self.busy_wait_left.min(BUSY_BACKOFF * attempts);
+                self.busy_wait_left -= backoff;
                 // Leave the partitions to pushes for at least half of the time.
-                sleep(started.elapsed().max(BUSY_BACKOFF * attempts)).await;
+                sleep(started.elapsed().max(backoff)).await;
                 self.store.limit_wal().await;
             }
             if moved == found {

@@ -92,7 +92,7 @@ async fn analyze_skips_the_arrays_of_partition_ids() {
     broker.db.execute("INSERT INTO queen.leases VALUES (gen_random_uuid(), '{1,2}', now() + interval '1 hour')").await;
     broker.db.execute("ANALYZE queen.leases, queen.log_age_lists").await;
     let sql = "SELECT attname::text FROM pg_stats WHERE tablename IN ('leases', 'log_age_lists') \
-               AND attname IN ('id', 'partition_ids')";
+               AND schemaname = 'queen' AND attname IN ('id', 'partition_ids')";
     let analyzed: Vec<String> = sqlx::query_scalar(sql).fetch_all(&broker.db.pool).await.unwrap();
     assert_eq!(analyzed, ["id", "id"]);
 }
