@@ -14,13 +14,14 @@ use rand::{Rng, SeedableRng};
 use reqwest::Method;
 use serde_json::{Value, json};
 
-use crate::harness::{Client, Database, PATIENCE, Pop, Popped, Road, TestBroker, eventually, seeds};
+use crate::harness::{Client, Database, Message, PATIENCE, Pop, Popped, Road, TestBroker, eventually, seeds};
 
 /// The first is the oracle.
 const ROADS: [Road; 4] = [Road::Serial, Road::ResolutionOnly, Road::RegistryOnly, Road::Fused];
 const PARTITIONS: [&str; 3] = ["a", "b", "c"];
 const GROUPS: [&str; 2] = ["g", "h"];
 const STEPS: usize = 16;
+const EPOCH: &str = "1970-01-01T00:00:00Z";
 
 /// How an ack names its lease.
 #[derive(Clone, Copy, Debug)]
@@ -107,6 +108,8 @@ struct Lane<'a> {
     queue: String,
     /// Every batch handed out so far.
     batches: Vec<Popped>,
+    /// The offset of each pushed message, by partition and id.
+    offsets: BTreeMap<(String, String), i64>,
 }
 
 impl Lane<'_> {
@@ -123,6 +126,9 @@ impl Lane<'_> {
                 let item =
                     |id| json!({ "queue": self.queue, "partition": partition, "transactionId": id, "payload": id });
                 let results = self.broker.push(ids.iter().map(item).collect()).await;
+                for (id, result) in ids.iter().zip(&results) {
+                    self.offsets.extend(result.offset.map(|offset| (((*partition).to_owned(), id.clone()), offset)));
+                }
                 results.iter().map(|r| json!([r.status, r.offset])).collect()
             }
             Step::Pop { partition, group, batch, auto_ack } => {
@@ -150,10 +156,10 @@ impl Lane<'_> {
             Step::Release => self.touch("not_before = NULL", "not_before IS NOT NULL").await,
             Step::Seek { group, partition, to } => {
                 let body = match to {
-                    Destination::Beginning => json!({ "timestamp": "1970-01-01T00:00:00Z" }),
+                    Destination::Beginning => json!({ "timestamp": EPOCH }),
                     Destination::End => json!({ "toEnd": true }),
                     Destination::MessageOf(batch, message) => {
-                        json!({ "timestamp": self.batches[*batch].messages[*message].created_at })
+                        json!({ "timestamp": self.stored_time(&self.batches[*batch].messages[*message]).await })
                     }
                 };
                 let partition = partition.map(|p| format!("/partitions/{p}")).unwrap_or_default();
@@ -169,6 +175,17 @@ impl Lane<'_> {
             }
             Step::Retain { seconds } => self.retain(*seconds).await,
         }
+    }
+
+    /// The commit time of a message in the database, or the epoch if retention has deleted it. The delivered `createdAt` can differ
+    /// between brokers, because `retain` ages the stored segments but not the cached ones.
+    async fn stored_time(&self, message: &Message) -> String {
+        let sql = "SELECT to_json(s.created_at) #>> '{}' FROM queen.log_segments s JOIN queen.log_partitions p ON p.id = s.partition_id
+                     JOIN queen.queues q ON q.id = p.queue_id
+                    WHERE q.name = $1 AND p.name = $2 AND $3 >= s.base_offset AND $3 < s.base_offset + s.message_count";
+        let offset = self.offsets[&(message.partition.clone(), message.transaction_id.clone())];
+        let query = sqlx::query_scalar(sql).bind(&self.queue).bind(&message.partition).bind(offset);
+        query.fetch_optional(&self.db.pool).await.unwrap().unwrap_or_else(|| EPOCH.to_owned())
     }
 
     async fn retain(&self, seconds: i32) -> Value {
@@ -369,7 +386,14 @@ struct Lockstep<'a> {
 impl<'a> Lockstep<'a> {
     async fn begin(seed: u64, brokers: Vec<(Road, &'a Client, &'a Database)>) -> Lockstep<'a> {
         let mut rng = StdRng::seed_from_u64(seed);
-        let lane = |(road, broker, db)| Lane { road, broker, db, queue: format!("q{seed}"), batches: Vec::new() };
+        let lane = |(road, broker, db)| Lane {
+            road,
+            broker,
+            db,
+            queue: format!("q{seed}"),
+            batches: Vec::new(),
+            offsets: BTreeMap::new(),
+        };
         let (lanes, options) = (brokers.into_iter().map(lane).collect(), draw_options(&mut rng));
         let (story, before) = (Vec::new(), BTreeMap::new());
         let mut history = Lockstep { seed, rng, lanes, fresh: 0, is_calm: true, ignores_times: false, story, before };
