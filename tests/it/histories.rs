@@ -108,8 +108,8 @@ struct Lane<'a> {
     queue: String,
     /// Every batch handed out so far.
     batches: Vec<Popped>,
-    /// The offset of each pushed message, by partition and id.
-    offsets: BTreeMap<(String, String), i64>,
+    /// The offset of each pushed message, by message id.
+    offsets: BTreeMap<String, i64>,
 }
 
 impl Lane<'_> {
@@ -126,9 +126,8 @@ impl Lane<'_> {
                 let item =
                     |id| json!({ "queue": self.queue, "partition": partition, "transactionId": id, "payload": id });
                 let results = self.broker.push(ids.iter().map(item).collect()).await;
-                for (id, result) in ids.iter().zip(&results) {
-                    self.offsets.extend(result.offset.map(|offset| (((*partition).to_owned(), id.clone()), offset)));
-                }
+                let stored = results.iter().filter(|r| r.status == "queued");
+                self.offsets.extend(stored.map(|r| (r.message_id.clone(), r.offset.unwrap())));
                 results.iter().map(|r| json!([r.status, r.offset])).collect()
             }
             Step::Pop { partition, group, batch, auto_ack } => {
@@ -183,9 +182,14 @@ impl Lane<'_> {
         let sql = "SELECT to_json(s.created_at) #>> '{}' FROM queen.log_segments s JOIN queen.log_partitions p ON p.id = s.partition_id
                      JOIN queen.queues q ON q.id = p.queue_id
                     WHERE q.name = $1 AND p.name = $2 AND $3 >= s.base_offset AND $3 < s.base_offset + s.message_count";
-        let offset = self.offsets[&(message.partition.clone(), message.transaction_id.clone())];
+        let offset = self.offsets[&message.id];
         let query = sqlx::query_scalar(sql).bind(&self.queue).bind(&message.partition).bind(offset);
-        query.fetch_optional(&self.db.pool).await.unwrap().unwrap_or_else(|| EPOCH.to_owned())
+        if let Some(time) = query.fetch_optional(&self.db.pool).await.unwrap() {
+            return time;
+        }
+        let (log_start, ..) = self.db.log_bounds(&self.queue, &message.partition).await.unwrap();
+        assert!(offset < log_start, "no segment holds offset {offset} of {}", message.partition);
+        EPOCH.to_owned()
     }
 
     async fn retain(&self, seconds: i32) -> Value {

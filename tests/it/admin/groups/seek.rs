@@ -249,3 +249,14 @@ async fn queue_mode_can_be_sought() {
     assert_eq!(seek(&broker, "__QUEUE_MODE__", "q", beginning()).await, 1);
     assert_eq!(broker.pop(&Pop::queue("q").batch(10).auto_ack()).await.ids(), ["m0", "m1"]);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_seek_to_a_delivered_created_at_resumes_at_that_message() {
+    let broker = TestBroker::start().await;
+    for id in ["m0", "m1", "m2"] {
+        broker.push_ids("q", "p", [id]).await;
+    }
+    let popped = broker.pop(&Pop::partition("q", "p").group(GROUP).all().batch(3).auto_ack()).await;
+    seek(&broker, GROUP, "q", json!({ "timestamp": popped.messages[1].created_at })).await;
+    assert_eq!(drain(&broker, "q", GROUP).await, ["m1", "m2"]);
+}
