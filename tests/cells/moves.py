@@ -105,12 +105,6 @@ class Move:
         return {"source": self.source, "target": self.target}.get((self.case.victim or "").partition(" ")[0])
 
 
-def seconds_outside(span: Span, outage: Span | None) -> float:
-    start, end = span
-    overlap = min(end, outage[1]) - max(start, outage[0]) if outage else 0
-    return end - start - max(0, overlap)
-
-
 def describe(seen: Observations) -> str:
     errors = ", ".join(f"{count} x {error}" for error, count in sorted(seen.errors.items())) or "no errors"
     return f"{seen.messages} pushed, {seen.duplicates} delivered twice, slowest push {seen.slowest_push:.1f} s ({errors})"
@@ -191,9 +185,7 @@ class Moves:
         if outage:
             move.notes.append(f"that database was down for {outage[1] - outage[0]:.1f} s")
         problems += seen.violations + self.check_bystanders(struck, disturbed)
-        # The length of a failover depends on Patroni and the machine, so it is reported but does not count towards the limit.
-        limited_hold = max((seconds_outside(span, outage) for span in seen.holds), default=0)
-        if limited_hold > HOLD_SECONDS_MAX or not struck and seen.slowest_push > HOLD_SECONDS_MAX:
+        if hold > HOLD_SECONDS_MAX or not struck and seen.slowest_push > HOLD_SECONDS_MAX:
             problems.append(f"writes were held for more than {HOLD_SECONDS_MAX} s")
         if not struck and set(seen.errors) - {"429", "failed ack"}:
             problems.append("the clients saw other errors than 429 and rejected acks")
