@@ -238,6 +238,12 @@ fn spawn(
     if let Some(url) = database {
         command.args(["--database-url", url, "--pool-size", "6", "--claim-pool-size", "3"]);
     }
+    // Inherited variables would change the broker's settings or, like `REGENT_IT_SEED`, be reported as unknown.
+    for (name, _) in std::env::vars_os() {
+        if ["JWT_", "QUEEN_", "REGENT_"].iter().any(|prefix| name.to_string_lossy().starts_with(prefix)) {
+            command.env_remove(name);
+        }
+    }
     command
         .arg("--port")
         .arg(address.port().to_string())
