@@ -41,11 +41,15 @@ async fn a_delivery_takes_one_round_trip_if_busy_two_if_idle_and_three_if_new() 
     assert_eq!(round_trips(&broker, &proxy, "kept", "b").await, 1, "busy");
     broker.stop().await;
 
+    // Retention may have merged both families into one list, so the kept partitions of a deleted list are put back.
     db.execute(
         "WITH p AS (UPDATE queen.log_partitions SET log_start = 1, txns_start = 1 WHERE name LIKE 'emptied%' RETURNING id),
            s AS (DELETE FROM queen.log_segments WHERE partition_id IN (TABLE p)),
-           t AS (DELETE FROM queen.log_txns WHERE partition_id IN (TABLE p))
-         DELETE FROM queen.log_age_lists WHERE partition_ids && ARRAY (TABLE p)",
+           t AS (DELETE FROM queen.log_txns WHERE partition_id IN (TABLE p)),
+           l AS (DELETE FROM queen.log_age_lists WHERE partition_ids && ARRAY (TABLE p) RETURNING *)
+         INSERT INTO queen.log_age_lists (kind, queue_id, oldest_at, partition_ids)
+         SELECT kind, queue_id, oldest_at, array_agg(kept) FROM l, unnest(partition_ids) kept
+         WHERE kept NOT IN (TABLE p) GROUP BY kind, queue_id, oldest_at",
     )
     .await;
     let broker = Broker::start(&proxy.url, Road::Fused).await;
