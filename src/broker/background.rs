@@ -20,6 +20,8 @@ const SWEEP_EVERY: Duration = Duration::from_secs(30);
 const POOL_FIT_INTERVAL: Duration = Duration::from_secs(2);
 /// Short, so that a restore is normally noticed before it has finished.
 const RESTORE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// Short, because pushes that are spooled between a clock jump and the next measurement get a wrong time.
+const SPOOL_CLOCK_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Broker {
     /// Starts all background tasks. They run until the supervisor stops.
@@ -71,6 +73,10 @@ impl Broker {
         self.work_on_expiry(supervisor);
         self.upkeep.work(supervisor);
         ClockWatch::start(&self.store, &self.ready, &self.drain.destinations, supervisor);
+        // A task of its own, because both the drain and the repair of stored times can be busy for minutes.
+        supervisor.repeat("spool_clock", SPOOL_CLOCK_INTERVAL, &self.drain, |drain| async move {
+            drain.spool.clock().measure(&drain.store).await
+        });
         self.maintenance.tenants().work(supervisor);
         supervisor.run("maintenance", &self.maintenance, |modes, stop| async move { modes.run(&stop).await });
         // The name is a released metric label.

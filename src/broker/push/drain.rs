@@ -147,7 +147,7 @@ impl Drain {
                 false => Ok(()),
             };
             if found.is_ok() {
-                let measured = stop.run_until_cancelled(self.spool.clock().measure_if_due(&self.store)).await;
+                let measured = stop.run_until_cancelled(self.spool.clock().measure_if_unknown(&self.store)).await;
                 let Some(measured) = measured else { break };
                 found = measured;
                 kept.renew(&self.store, self.spool.backlog().records() > 0).await;

@@ -6,41 +6,38 @@
 //!
 //! A timestamp is corrected when its record is written, or when it is read if there was no measurement yet.
 
-use std::time::{Duration, Instant};
-
 use chrono::Utc;
 use parking_lot::Mutex;
 
 use crate::store::{Store, StoreResult};
 
-const MEASURE_EVERY: Duration = Duration::from_secs(10);
-
 /// Converts times from the broker's clock to the database's, using a periodically measured offset.
 #[derive(Debug, Default)]
 pub struct DatabaseClock {
-    /// Microseconds by which the database's clock is ahead, and when that was last measured.
-    measured: Mutex<Option<(i64, Instant)>>,
+    /// Microseconds by which the database's clock is ahead.
+    ahead_us: Mutex<Option<i64>>,
 }
 
 impl DatabaseClock {
     /// Converts microseconds since the epoch from the broker's clock to the database's. `None` before the first measurement.
     pub fn convert(&self, own_us: i64) -> Option<i64> {
-        self.measured.lock().map(|(ahead_us, _)| own_us.saturating_add(ahead_us))
+        self.ahead_us.lock().map(|ahead_us| own_us.saturating_add(ahead_us))
     }
 
-    /// Measures the clock offset, at most once per `MEASURE_EVERY`. If the query fails, the previous offset is kept,
-    /// and the error is returned only if there is none.
-    pub async fn measure_if_due(&self, store: &Store) -> StoreResult<()> {
-        let previous = *self.measured.lock();
-        if previous.is_some_and(|(_, at)| at.elapsed() < MEASURE_EVERY) {
-            return Ok(());
+    /// Measures the clock offset. If the query fails, the previous offset is kept.
+    pub(in crate::broker) async fn measure(&self, store: &Store) -> StoreResult<()> {
+        let sent = Utc::now().timestamp_micros();
+        let database = store.clock().await?.timestamp_micros();
+        let mut ahead_us = self.ahead_us.lock();
+        *ahead_us = Some(corrected(ahead_us.unwrap_or(0), sent, database, Utc::now().timestamp_micros()));
+        Ok(())
+    }
+
+    /// Takes the first measurement, which the drain needs for records that were written without one.
+    pub(in crate::broker) async fn measure_if_unknown(&self, store: &Store) -> StoreResult<()> {
+        if self.ahead_us.lock().is_none() {
+            self.measure(store).await?;
         }
-        let (estimate, sent) = (previous.map(|(ahead_us, _)| ahead_us), Utc::now().timestamp_micros());
-        let ahead_us = match store.clock().await {
-            Ok(at) => corrected(estimate.unwrap_or(0), sent, at.timestamp_micros(), Utc::now().timestamp_micros()),
-            Err(error) => estimate.ok_or(error)?,
-        };
-        *self.measured.lock() = Some((ahead_us, Instant::now()));
         Ok(())
     }
 }
@@ -52,6 +49,10 @@ impl DatabaseClock {
 /// synchronized clocks keep an offset of zero. Otherwise the largest offset is used, so that a push that follows a
 /// queue's deletion never appears to precede it.
 fn corrected(estimate: i64, sent: i64, database: i64, received: i64) -> i64 {
+    // The broker's clock stepped back during the query, so the times say nothing about the offset.
+    if received < sent {
+        return estimate;
+    }
     if (database - received..=database - sent).contains(&estimate) { estimate } else { database - sent }
 }
 
@@ -66,5 +67,6 @@ mod tests {
         assert_eq!(corrected(5050, 300, 5310, 320), 5010, "a faster query narrows it down");
         assert_eq!(corrected(5010, 400, 5900, 1400), 5010, "a slower one does not widen it");
         assert_eq!(corrected(0, 5000, 110, 5020), -4890, "the database is 4900 behind");
+        assert_eq!(corrected(0, 5000, 110, 120), 0, "a shared clock steps back during the query");
     }
 }

@@ -4,6 +4,7 @@ use chrono::{DateTime, TimeDelta, Timelike, Utc};
 use serde_json::{Value, json};
 use sqlx::{Executor, PgPool};
 
+use crate::erasure::delete;
 use crate::harness::{BrokerProcess, Client, Clock, PATIENCE, Pop, Server, TestBroker, comes_true, eventually};
 use crate::transfer::{export, import};
 
@@ -11,7 +12,7 @@ use crate::transfer::{export, import};
 const JUMP: i64 = 8 * 3600 + 1000;
 const DAY: i64 = 86_400;
 
-/// A database and a broker that share a clock.
+/// A database and a broker, which normally share a clock.
 struct Machine {
     broker: BrokerProcess,
     pool: PgPool,
@@ -21,10 +22,14 @@ struct Machine {
 
 impl Machine {
     async fn start() -> (Machine, Client) {
+        Machine::start_with(None).await
+    }
+
+    async fn start_with(broker_clock: Option<&Clock>) -> (Machine, Client) {
         let clock = Clock::new();
         let server = Server::with_clock(&clock, "max_connections = 60\nshared_buffers = 16MB\n");
         let url = server.url("postgres");
-        let broker = BrokerProcess::on_with(&url, &clock.variables()).await;
+        let broker = BrokerProcess::on_with(&url, &broker_clock.unwrap_or(&clock).variables()).await;
         let client = broker.client();
         let machine = Machine { broker, pool: PgPool::connect(&url).await.unwrap(), clock, _server: server };
         machine.set_ahead(0).await;
@@ -257,6 +262,46 @@ async fn a_queue_deletion_in_the_future_does_not_quarantine_later_pushes() {
     machine.wait_until("SELECT deleted_at < now() FROM queen.deleted_queues").await;
     broker.post_json("/api/v1/system/maintenance", &json!({"enabled": false})).await.expect(200);
     assert_eq!(broker.pop(&waiting("q")).await.ids(), ["spooled"]);
+}
+
+/// Spools one push before and one after a `DELETE` of `path`, just after only the database's clock has jumped.
+async fn assert_only_the_later_push_survives(jump: i64, path: &str) {
+    let broker_clock = Clock::new();
+    let (machine, broker) = Machine::start_with(Some(&broker_clock)).await;
+    let spool = async |id: &str| {
+        let results = broker.push(json!([{"queue": "q", "partition": "p", "transactionId": id, "payload": 1}])).await;
+        assert_eq!(results[0].status, "buffered");
+    };
+    // The broker has used the clock offset from before the jump.
+    broker.post_json("/api/v1/system/maintenance", &json!({"enabled": true})).await.expect(200);
+    spool("first").await;
+    broker.post_json("/api/v1/system/maintenance", &json!({"enabled": false})).await.expect(200);
+    machine.wait_until("SELECT last_offset = 0 FROM queen.log_partitions").await;
+    broker.post_json("/api/v1/system/maintenance", &json!({"enabled": true})).await.expect(200);
+    // The task that repairs stored times is stuck, as it would be during a long repair.
+    let mut holder = machine.pool.begin().await.unwrap();
+    sqlx::query("LOCK queen.clock IN EXCLUSIVE MODE").execute(&mut *holder).await.unwrap();
+    machine.wait_until("SELECT true FROM pg_locks WHERE NOT granted AND relation = 'queen.clock'::regclass").await;
+    machine.clock.set_ahead(jump);
+    broker.wait_for_clock_offset(PATIENCE).await;
+    spool("earlier").await;
+    // The offset can be too large by the duration of a clock query, so let more time than that pass.
+    broker.wait_for_clock_offset(PATIENCE).await;
+    delete(&broker, path).await.expect(200);
+    spool("later").await;
+    holder.commit().await.unwrap();
+    broker.post_json("/api/v1/system/maintenance", &json!({"enabled": false})).await.expect(200);
+    assert_eq!(broker.pop(&waiting("q")).await.ids(), ["later"], "{path} after a jump of {jump} s");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_spooled_push_does_not_outlive_its_queue_after_the_clock_steps_back() {
+    assert_only_the_later_push_survives(-JUMP, "q").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_push_that_follows_an_erasure_is_kept_after_the_clock_jumps_forward() {
+    assert_only_the_later_push_survives(JUMP, "q/partitions/p").await;
 }
 
 /// The target never reads a wrong clock, just as after a jump between two readings.

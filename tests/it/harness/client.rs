@@ -157,6 +157,16 @@ impl Client {
         text.lines().filter(of_family).filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok()).sum()
     }
 
+    /// Waits until the broker has compared its clock with the database's again. Older brokers have no task for that.
+    pub async fn wait_for_clock_offset(&self, limit: Duration) {
+        if self.metric(r#"regent_loop_running{loop="spool_clock"}"#).await > 0.0 {
+            let passes = async || self.metric(r#"regent_loop_passes_total{loop="spool_clock",result="done"}"#).await;
+            // The first pass may have begun before this call.
+            let expected = passes().await + 2.0;
+            super::eventually(limit, async || passes().await >= expected).await;
+        }
+    }
+
     pub async fn is_healthy(&self) -> bool {
         self.try_send(Method::GET, "/health", None).await.is_ok_and(|reply| reply.status == 200)
     }

@@ -337,7 +337,9 @@ impl Deployment {
         self.wait_for_clock_samples().await;
         let bystanders = Bystanders::begin(&self.clients()[0]).await;
         self.clock.set_ahead(seconds_ahead);
-        bystanders.check(self.clients(), crossing).await;
+        // Until its next measurement, a broker dates spooled pushes by the old clock.
+        let offsets = self.clients().iter().map(|client| client.wait_for_clock_offset(3 * PATIENCE));
+        tokio::join!(bystanders.check(self.clients(), crossing), futures_util::future::join_all(offsets));
         self.wait_for_clock_samples().await;
     }
 
