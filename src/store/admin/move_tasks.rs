@@ -49,6 +49,7 @@ macro_rules! columns {
 
 impl Store {
     /// Returns the new task's id, or `None` if the queue has an unfinished task. A queue keeps its ten newest tasks.
+    /// They are ordered by creation time, so that time increases even if the clock steps back.
     pub async fn create_move_task(
         &self,
         source: &QueueRow,
@@ -58,8 +59,9 @@ impl Store {
     ) -> StoreResult<Option<Uuid>> {
         let sql = "WITH old AS (DELETE FROM queen.move_tasks WHERE id = ANY (ARRAY (SELECT id FROM queen.move_tasks \
                WHERE tenant = $2 AND queue_id = $3 AND due_at IS NULL ORDER BY created_at DESC OFFSET 9))) \
-             INSERT INTO queen.move_tasks (id, tenant, queue_id, destination, per_second, total) \
-             VALUES ($1, $2, $3, $4, $5, $6) ON CONFLICT DO NOTHING RETURNING id";
+             INSERT INTO queen.move_tasks (id, tenant, queue_id, destination, per_second, total, created_at) \
+             VALUES ($1, $2, $3, $4, $5, $6, (SELECT greatest(now(), max(created_at) + interval '1 microsecond') \
+               FROM queen.move_tasks WHERE tenant = $2 AND queue_id = $3)) ON CONFLICT DO NOTHING RETURNING id";
         let query = sqlx::query_scalar(sql).bind(Uuid::now_v7()).bind(source.tenant.0).bind(source.id.0);
         query.bind(destination).bind(per_second).bind(total).fetch_optional(&self.pool).timed(DURING).await
     }

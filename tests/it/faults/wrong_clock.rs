@@ -6,6 +6,7 @@ use sqlx::{Executor, PgPool};
 
 use crate::erasure::delete;
 use crate::harness::{BrokerProcess, Client, Clock, PATIENCE, Pop, Server, TestBroker, comes_true, eventually};
+use crate::sqs::client::{ARN, Protocol, Sqs};
 use crate::transfer::{export, import};
 
 /// Not a whole number of hours, so that a schedule which is merely shifted is noticed.
@@ -346,4 +347,21 @@ async fn a_repeating_timer_continues_if_the_clock_steps_back_while_it_fires() {
     machine.clock.set_ahead(0);
     holder.commit().await.unwrap();
     machine.wait_until("SELECT last_offset > 2 FROM queen.log_partitions").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_newest_move_task_is_listed_first_after_the_clock_steps_back() {
+    let (machine, broker) = Machine::start().await;
+    let (sqs, source) = (Sqs::new(broker.address, Protocol::Json), format!("{ARN}:dead"));
+    let policy = json!({"deadLetterTargetArn": source, "maxReceiveCount": 1});
+    sqs.create("dead", json!({})).await.unwrap();
+    sqs.create("q", json!({"RedrivePolicy": policy.to_string()})).await.unwrap();
+    for (ahead, rate) in [(JUMP, 1), (0, 2), (0, 3)] {
+        machine.set_ahead(ahead).await;
+        let task = json!({"SourceArn": source, "MaxNumberOfMessagesPerSecond": rate});
+        sqs.call("StartMessageMoveTask", task).await.unwrap();
+        machine.wait_until("SELECT bool_and(state = 'completed') FROM queen.move_tasks").await;
+        let listed = sqs.call("ListMessageMoveTasks", json!({"SourceArn": source})).await.unwrap();
+        assert_eq!(listed["Results"][0]["MaxNumberOfMessagesPerSecond"], rate);
+    }
 }

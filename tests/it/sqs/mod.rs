@@ -1,7 +1,7 @@
 //! The Amazon SQS protocol (`docs/sqs.md`). Most rules are in the tables of `cases/`, whose format `script.rs` describes.
 
 mod access;
-mod client;
+pub mod client;
 mod faults;
 mod history;
 mod query;
