@@ -112,15 +112,24 @@ macro_rules! columns {
     };
 }
 
+/// Expands to two queries: for the dead letters before the job's cutoff, and for those dated in the future.
 macro_rules! letters_after {
     ($which:literal) => {
+        (
+            letters_after!($which, "(d.failed_at, d.id) > ($6, $7) AND d.failed_at < $8"),
+            letters_after!($which, "(d.failed_at, d.id) > ((SELECT greatest($6, $8, clock_timestamp())), $7)"),
+        )
+    };
+    ($which:literal, $range:literal) => {
         concat!(
             "SELECT d.id, d.failed_at, d.partition_id, CASE WHEN ($3::text IS NULL OR d.group_name = $3) \
                  AND (cardinality($4::uuid[]) = 0 OR d.id = ANY ($4)) AND ($10::text IS NULL OR d.reason ~ $10) \
                  THEN left(d.reason, $5) END AS reason \
              FROM queen.dead_letters d WHERE ",
             $which,
-            " AND (d.failed_at, d.id) > ($6, $7) AND d.failed_at < $8 ORDER BY d.failed_at, d.id LIMIT $9"
+            " AND ",
+            $range,
+            " ORDER BY d.failed_at, d.id LIMIT $9"
         )
     };
 }
@@ -131,7 +140,8 @@ impl Store {
         sqlx::query_as(concat!(
             "INSERT INTO queen.letter_jobs (id, tenant, action, queue, group_name, since, words, causes, letters, to_queue, \
                only_failed_group, started_at, created_at) \
-             SELECT $1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $12, now(), least(now(), $13::timestamptz - interval '1 microsecond') \
+             SELECT $1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $12, now(), \
+               CASE WHEN $13::timestamptz IS NULL THEN now() ELSE least(now(), $13) - interval '1 microsecond' END \
              WHERE (SELECT count(due_at) FROM queen.letter_jobs WHERE tenant = $2) < $11 RETURNING ",
             columns!()
         ))
@@ -224,10 +234,22 @@ impl Store {
     /// a message which fails again is not replayed forever.
     pub async fn letters_after(&self, job: &LetterJob, limit: i64) -> StoreResult<Vec<ScannedLetter>> {
         let choice = &job.order.choice;
-        let sql = match choice.queue {
+        let (before_cutoff, in_future) = match choice.queue {
             Some(_) => letters_after!("d.queue_id = (SELECT id FROM queen.queues WHERE tenant = $1 AND name = $2)"),
             None => letters_after!("d.tenant = $1 AND $2::text IS NULL"),
         };
+        let page = self.scan_letters(before_cutoff, job, limit).await?;
+        // Only a job without a `before` filter has its cutoff after its start, by one microsecond.
+        let has_before_filter = choice.before.is_some_and(|before| before <= job.created_at);
+        if !page.is_empty() || has_before_filter {
+            return Ok(page);
+        }
+        // A time in the future comes from a clock that was ahead, so these dead letters are older than the job too.
+        self.scan_letters(in_future, job, limit).await
+    }
+
+    async fn scan_letters(&self, sql: &'static str, job: &LetterJob, limit: i64) -> StoreResult<Vec<ScannedLetter>> {
+        let choice = &job.order.choice;
         sqlx::query_as(sql)
             .bind(choice.tenant.0)
             .bind(&choice.queue)

@@ -61,6 +61,31 @@ async fn a_replay_outlives_a_kill_and_moves_each_letter_once_in_order() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_job_includes_dead_letters_from_a_clock_that_was_ahead() {
+    let db = Database::fresh().await;
+    let broker = BrokerProcess::on(&db.url).await;
+    let client = broker.client();
+    give_up(&client, "q", "p", "g", &[("a", "other")]).await;
+    multiply(&db).await;
+    db.execute("UPDATE queen.dead_letters SET failed_at = failed_at + interval '8 hours' WHERE log_offset > 100").await;
+
+    let job = begin(&client, "replay", json!({"text": "timeout", "toQueue": "again"})).await;
+    assert_eq!(ended(&client, &job).await, json!([60, 60]));
+    let popped = client.pop(&Pop::queue("again").all().batch(100)).await;
+    let payloads: Vec<Value> = popped.messages.into_iter().map(|message| message.data).collect();
+    assert_eq!(payloads, (10..=600).step_by(10).collect::<Vec<i32>>());
+
+    for (minutes, matches) in [(-5, 90), (60, 1)] {
+        let before = chrono::Utc::now() + chrono::TimeDelta::minutes(minutes);
+        let job = begin(&client, "delete", json!({"queue": "q", "before": before.to_rfc3339()})).await;
+        assert_eq!(ended(&client, &job).await, json!([matches, matches]), "the filter excludes later times");
+    }
+    let job = begin(&client, "delete", json!({"queue": "q"})).await;
+    assert_eq!(ended(&client, &job).await, json!([450, 450]));
+    assert!(db.dead_letters().await.is_empty());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_job_takes_what_was_chosen_and_is_stopped_by_its_tenant_only() {
     let broker = TestBroker::tuned(Road::Fused, |config| config.authentication.tenancy_header = true).await;
     let stranger = broker.with(&[("x-queen-tenant", "6a1f7c52-5d0c-4a53-8f0e-0c7c0f6f1a01")]);
