@@ -70,7 +70,7 @@ struct Inner {
     permits: Arc<Semaphore>,
     /// The total number of permits.
     capacity: AtomicU32,
-    /// Each connection that is checked out holds a clone, so the reference count gives their number.
+    /// Each connection that is checked out or being pinged holds a clone, so the reference count gives their number.
     borrowers: Arc<()>,
     failure_logged: Mutex<Option<Instant>>,
     idle: Arc<IdleConnections>,
@@ -123,11 +123,12 @@ impl Pool {
             let surplus = timeout(self.0.limits.checkout, self.0.permits.acquire_many(capacity - wanted)).await;
             let Ok(Ok(surplus)) = surplus else { return };
             surplus.forget();
-            self.0.idle.truncate((wanted as usize).saturating_sub(self.borrowed()));
         } else {
             self.0.permits.add_permits((wanted - capacity) as usize);
         }
         self.0.capacity.store(wanted, Ordering::Relaxed);
+        // Also if the capacity is unchanged, because the previous call could not count connections that were being opened.
+        self.0.idle.truncate((wanted as usize).saturating_sub(self.borrowed()));
     }
 
     pub(in crate::store) async fn checkout(&self) -> Result<Connection, Error> {
@@ -170,8 +171,9 @@ impl Pool {
         loop {
             let permit = self.0.permits.clone().acquire_owned().await.map_err(|_| Error::PoolClosed)?;
             while let Some(mut idle) = self.0.idle.take(purpose) {
+                let borrower = self.0.borrowers.clone();
                 if self.is_alive(&mut idle).await {
-                    return Ok(self.lend(idle.raw, idle.opened, purpose, permit));
+                    return Ok(self.lend(idle.raw, idle.opened, purpose, (permit, borrower)));
                 }
             }
             // Boxed, because connecting is rare and its future would enlarge the future of every statement.
@@ -182,8 +184,13 @@ impl Pool {
         }
     }
 
-    fn lend(&self, raw: PgConnection, opened: Instant, purpose: Purpose, permit: OwnedSemaphorePermit) -> Connection {
-        let permit = (permit, self.0.borrowers.clone());
+    fn lend(
+        &self,
+        raw: PgConnection,
+        opened: Instant,
+        purpose: Purpose,
+        permit: (OwnedSemaphorePermit, Arc<()>),
+    ) -> Connection {
         Connection::new(raw, opened, purpose, self.0.idle.clone(), self.0.limits.statement, permit)
     }
 
@@ -198,7 +205,7 @@ impl Pool {
         let pool = self.clone();
         let attempt = tokio::spawn(async move {
             match pool.connect().await {
-                Ok((raw, opened)) => Ok(pool.lend(raw, opened, purpose, permit)),
+                Ok((raw, opened)) => Ok(pool.lend(raw, opened, purpose, (permit, pool.0.borrowers.clone()))),
                 Err(error) => {
                     pool.log_failure(&error);
                     Err((error, permit))

@@ -3,6 +3,7 @@
 mod connections;
 mod poolers;
 mod sequences;
+mod shrinking;
 
 use serde_json::Value;
 use sqlx::{AssertSqlSafe, Connection, Executor, PgConnection};
