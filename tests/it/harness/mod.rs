@@ -23,7 +23,7 @@ mod rows;
 mod server;
 pub mod unusual;
 
-pub use brokers::{Broker, Road, TestBroker, without_statistics};
+pub use brokers::{Broker, Road, TestBroker, migrate, without_statistics};
 pub use client::{AckResult, Client, PushResult, Reply, encode, numbered};
 pub use clock::Clock;
 pub use document::{Checker, DOCUMENT, resolved};

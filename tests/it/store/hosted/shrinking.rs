@@ -7,14 +7,14 @@ use regent::store::{Generation, Store};
 use sqlx::Executor;
 
 use super::Plan;
-use crate::harness::{Broker, PATIENCE, eventually};
+use crate::harness::{PATIENCE, eventually, migrate};
 
 /// Leaves six pooled connections to a broker.
 const LOWER_THE_LIMIT: &str = "ALTER ROLE regent CONNECTION LIMIT 10";
 
 /// Returns a store with one open connection for claims, and its main pool with 9 of 12 connections open.
 async fn open_store(plan: &Plan) -> (Store, Pool) {
-    Broker::tuned(&plan.url, |_| {}).await.stop().await;
+    migrate(&plan.url).await;
     let generation = Generation::default();
     let [main, claims] = [12, 1].map(|connections| {
         let limits = Limits { connections, checkout: 3 * PATIENCE, statement: 3 * PATIENCE };
