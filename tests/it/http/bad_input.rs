@@ -1,4 +1,4 @@
-//! Hostile input on every route: a clear 4xx or the specified answer, nothing written, and the broker goes on.
+//! Invalid input on every route gets a clear 4xx or the documented response, writes nothing, and stops no broker.
 
 use std::collections::BTreeMap;
 

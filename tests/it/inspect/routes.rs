@@ -1,5 +1,5 @@
-//! The route table, the OpenAPI document and the router against the index of the specification, which
-//! `routes.txt` repeats: method, path, level, scope.
+//! Checks the route table, the OpenAPI document and the router against `routes.txt`, which lists the method, path,
+//! access level and scope of each route of the protocol.
 
 use std::collections::BTreeSet;
 
@@ -86,7 +86,7 @@ fn shape(path: &str) -> String {
     path.split('/').map(shape).collect::<Vec<_>>().join("/")
 }
 
-/// What is built has the level and scope of the index, and nothing is there beside it but the document itself.
+/// Every route that is not in `OWN` has the method, path, access level and scope of a line in `routes.txt`.
 #[test]
 fn the_routes_are_those_of_the_specification() {
     let wanted: BTreeSet<_> =

@@ -9,7 +9,8 @@ use serde_json::json;
 use super::{BOUND, metric, pair, park, settle};
 use crate::harness::{Broker, PATIENCE, Pop, Road, TestBroker, comes_true, eventually, numbered};
 
-/// Lessons "mesh hint dropped": every kind of parked pop gets its message all the same, soon, and a counter shows it.
+/// After a lost notification, every kind of long poll still receives its message within seconds, and a metric counts
+/// the loss.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_a_lost_notification_said_is_found_within_seconds() {
     let (a, b, proxy) = pair().await;
@@ -179,7 +180,7 @@ async fn what_was_pushed_while_nobody_listened_is_found_by_the_newcomer() {
     }
 }
 
-/// Lessons "repair walk fails": a walk that the database interrupts is made again.
+/// If the partition scan after a lost notification fails with a database timeout, the broker repeats it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_walk_that_fails_is_made_again() {
     let a = TestBroker::start().await;
@@ -212,7 +213,8 @@ async fn a_walk_that_fails_is_made_again() {
     assert_eq!(popped.ids(), ["new"]);
 }
 
-/// Lessons "paged walk": what lands on a page that a walk has passed, or commits late, is found all the same.
+/// Without notifications, a broker still finds messages that commit late, or in a partition that its paged scan has
+/// already passed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_deaf_broker_finds_what_lands_behind_its_walk() {
     const LANES: usize = 2_500;
@@ -254,7 +256,7 @@ async fn a_deaf_broker_finds_what_lands_behind_its_walk() {
     assert!(seen.contains("late"));
 }
 
-/// Lessons "group forgotten and recreated during a walk": the new one is walked for itself.
+/// A group that is deleted and created again during its partition scan gets a new scan, and so finds every message.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_group_recreated_during_its_walk_finds_everything() {
     const LANES: usize = 3_000;

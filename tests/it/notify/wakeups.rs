@@ -19,7 +19,7 @@ fn median(mut waits: Vec<Duration>) -> Duration {
     waits[waits.len() / 2]
 }
 
-/// "Mark lost at partition creation": the first message of a brand-new partition reaches a parked consumer in under 100 ms.
+/// The first message of a new partition reaches a waiting consumer in under 100 ms.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_first_message_of_a_new_partition_comes_at_once() {
     let a = TestBroker::start().await;
@@ -44,8 +44,7 @@ async fn the_first_message_of_a_new_partition_comes_at_once() {
     }
 }
 
-/// "Push commits between check-out and an empty verdict": a push races the claim that is about to find nothing, over and
-/// over; no message stays dark.
+/// A push repeatedly races with claims that are about to find nothing. Every message must still be delivered.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_push_that_races_an_empty_claim_is_never_lost() {
     let a = TestBroker::start().await;
@@ -83,8 +82,8 @@ async fn a_push_that_races_an_empty_claim_is_never_lost() {
     }
 }
 
-/// "Pop sees a live lease while its releasing ack has already run": two workers take turns on one partition with leases of
-/// five minutes; neither ever waits for one.
+/// Two workers alternate on one partition with five-minute leases. A pop can see a lease that an ack is just releasing,
+/// but must never wait for that lease to expire.
 async fn turns(worker: &Client, other: &Client, pusher: &Client) {
     let queue = Uuid::new_v4().to_string();
     let rounds = 40;
@@ -207,7 +206,7 @@ async fn who_waits_by_name_hears_of_leases_that_end_elsewhere() {
     }
 }
 
-/// "Batch smaller than the backlog acked, no new marks": the rest is delivered though nobody pushes any more.
+/// After the ack of a batch that is smaller than the backlog, the rest is delivered without any further push.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_backlog_is_drained_in_small_batches_without_another_push() {
     let a = TestBroker::start().await;
@@ -226,7 +225,8 @@ async fn a_backlog_is_drained_in_small_batches_without_another_push() {
     }
 }
 
-/// "Ring key and wake-gate key differ by a byte": awkward names, every route, here and on the other broker.
+/// Long polls are woken for unusual queue, partition and group names too, both on the broker of the push and on another
+/// one.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn awkward_names_are_woken_like_others() {
     let a = TestBroker::start().await;
@@ -285,7 +285,7 @@ async fn a_transaction_wakes_pops_on_every_broker() {
     }
 }
 
-/// "Deferred-visibility queue: an entry that is never idle again": once all is delivered, a waiting pop costs no claims.
+/// Once a queue with delayed delivery has delivered everything, its waiting pops cause no further claims.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_delayed_queue_comes_to_rest() {
     let a = TestBroker::start().await;
@@ -318,7 +318,7 @@ async fn a_delayed_queue_comes_to_rest() {
     assert!(served.await.into_iter().flatten().any(|answer| answer.unwrap().0.ids() == ["last"]));
 }
 
-/// "Empty-scan watermark advanced while another worker holds leases": empty polls of others never hide what is only leased.
+/// The empty polls of other workers never hide messages that are only leased.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn empty_polls_never_hide_a_leased_backlog() {
     let a = TestBroker::start().await;

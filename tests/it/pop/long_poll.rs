@@ -206,7 +206,7 @@ async fn one_push_serves_as_many_workers_as_partitions() {
     assert_eq!(seen, (0..8).map(|n| format!("p{n}")).collect::<Vec<_>>());
 }
 
-/// "Resources": parked pops hold no connection, so everything else goes on.
+/// Waiting long polls hold no database connection, so other requests are still served.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn parked_pops_hold_no_connection() {
     let broker = TestBroker::start().await;

@@ -17,7 +17,7 @@ async fn filled(options: serde_json::Value) -> TestBroker {
     broker
 }
 
-/// Rule 1: by age alone, unread or not, whole segments.
+/// `retentionSeconds` deletes whole segments by age alone, whether or not they have been read.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn retention_seconds_drops_what_is_older_read_or_not() {
     let broker = filled(json!({ "retentionEnabled": true, "retentionSeconds": 50 })).await;
@@ -42,7 +42,8 @@ async fn a_window_needs_the_switch_and_the_switch_a_window() {
     }
 }
 
-/// Rule 2: never past the slowest group of the partition, and nothing while there is no cursor.
+/// `completedRetentionSeconds` never deletes past the partition's slowest group, and deletes nothing while there is no
+/// cursor.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn completed_retention_waits_for_the_slowest_group() {
     let broker = filled(json!({ "retentionEnabled": true, "completedRetentionSeconds": 50 })).await;
@@ -61,7 +62,8 @@ async fn completed_retention_waits_for_the_slowest_group() {
     assert!(history(&broker.db).await.iter().all(|(kind, _)| kind == "completed_retention"));
 }
 
-/// Rule 2: a registered group is as slow as its registration says where it has not been yet.
+/// In a partition where a registered group has no cursor yet, `completedRetentionSeconds` uses the position at which
+/// that group would start.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn completed_retention_keeps_what_a_registered_group_has_not_met() {
     let broker = TestBroker::sweeping(Road::Fused).await;
@@ -103,7 +105,7 @@ async fn completed_retention_keeps_what_a_registered_group_has_not_met() {
     }
 }
 
-/// Rules 1 and 2 together: the further boundary counts.
+/// With both `retentionSeconds` and `completedRetentionSeconds`, the one that deletes more applies.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn two_rules_combine_as_the_further_boundary() {
     let broker =
@@ -118,7 +120,7 @@ async fn two_rules_combine_as_the_further_boundary() {
     assert_eq!(history(&broker.db).await, [("completed_retention".into(), 3), ("retention".into(), 2)]);
 }
 
-/// Rule 3 asks no switch, drops leased data, and dead-letters nothing.
+/// `maxWaitTimeSeconds` applies without `retentionEnabled`, deletes leased messages too, and creates no dead letters.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn max_wait_time_evicts_leased_data_without_the_switch() {
     let broker = TestBroker::sweeping(Road::Fused).await;

@@ -31,7 +31,6 @@ async fn cursor(broker: &TestBroker) -> crate::harness::Cursor {
     broker.db.cursor("in", "p", GROUP).await
 }
 
-/// T1.
 async fn an_ack_and_a_push_move_a_message(broker: &TestBroker) {
     let popped = leased(broker, &["a"]).await;
     commits(broker, &[ack_op(&popped.messages[0], "completed"), push_op("out", "p", "b")]).await;
@@ -41,7 +40,6 @@ async fn an_ack_and_a_push_move_a_message(broker: &TestBroker) {
     assert_eq!((now.committed, now.leased, now.batch_end), (0, false, None));
 }
 
-/// T3.
 async fn a_whole_batch_acked_one_by_one_completes_it(broker: &TestBroker) {
     let popped = leased(broker, &["a", "b", "c", "d", "e"]).await;
     let mut operations = ack_ops(&popped, "completed");
@@ -95,7 +93,6 @@ async fn failed_charges_the_budget_once_and_redelivers(broker: &TestBroker) {
     assert_eq!(broker.db.dead_letters().await[0].retry_count, 1);
 }
 
-/// T5.
 async fn failed_without_budget_dead_letters_and_the_bundle_commits(broker: &TestBroker) {
     broker.configure("in", json!({ "retryLimit": 0 })).await;
     let popped = leased(broker, &["a"]).await;
@@ -178,7 +175,6 @@ async fn an_id_below_the_cursor_is_a_success(broker: &TestBroker) {
     assert_eq!(cursor(broker).await.committed, 2, "a signal below the cursor clamps nothing");
 }
 
-/// T4, T7.
 async fn one_bundle_acks_for_several_groups_and_queues(broker: &TestBroker) {
     for queue in ["in", "other"] {
         broker.push_ids(queue, "p", ["a", "b"]).await;

@@ -50,7 +50,6 @@ async fn a_hint_alone_admits_its_lease(broker: &TestBroker) {
     assert_eq!((now.committed, now.leased), (1, false));
 }
 
-/// T8.
 async fn an_expired_lease_rolls_back(broker: &TestBroker) {
     let popped = leased(broker, &["a"]).await;
     broker.push_ids("out", "p", ["there"]).await;
@@ -127,7 +126,7 @@ async fn an_id_above_the_leased_batch_rolls_back(broker: &TestBroker) {
     rolls_back(broker, &broker.db, body, "ack_rejected", "QTXN ack references unknown transactionId").await;
 }
 
-/// T6: it redelivers only when the lease expires.
+/// After a rollback, the message is redelivered only when its lease expires.
 async fn a_rollback_leaves_the_lease_to_its_worker(broker: &TestBroker) {
     let popped = leased(broker, &["a"]).await;
     broker.push_ids("out", "p", ["there"]).await;

@@ -208,7 +208,7 @@ async fn a_bundle_sent_again_writes_nothing_twice() {
     let before = dump(&broker.db).await;
     commits(&broker, &acks).await;
     assert_eq!(dump(&broker.db).await, before);
-    // Q24: the first attempt released the lease; the check comes first.
+    // The first attempt released the lease. The broker checks the lease id first, so a retry that names it is rejected.
     let with_lease: Vec<Value> = popped.messages.iter().map(|m| ack_op(m, "completed")).collect();
     super::rolls_back(&broker, &broker.db, json!({ "operations": with_lease }), "ack_rejected", "lease").await;
     assert!(broker.pop(&Pop::queue("in").group(GROUP)).await.is_empty());

@@ -91,7 +91,7 @@ async fn records_wait_for_a_key_that_is_missing_for_a_while() {
     assert_eq!(popped.messages[0].data, json!("a"));
 }
 
-/// Section 2.2: the partition is what succeeds or fails as a whole, not the request.
+/// The messages of a push succeed or fail together per partition, not per request.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_message_that_cannot_be_spooled_fails_alone() {
     let broker = TestBroker::tuned(Road::Fused, |config| config.spool.mib_max = 1).await;

@@ -231,7 +231,7 @@ async fn a_full_spool_refuses() {
     assert_eq!(broker.pop(&Pop::queue("q").batch(10)).await.ids(), ["a"]);
 }
 
-/// Ruling 4: no plaintext on disk where the queue encrypts, nor where this broker does not know whether it does.
+/// The spool never holds plaintext for a queue that encrypts, or for a queue whose options the broker does not know.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_encrypted_queue_is_never_plain_on_disk() {
     for has_key in [true, false] {
