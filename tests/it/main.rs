@@ -1,7 +1,8 @@
-//! Black-box tests: through HTTP, against a real PostgreSQL, each case on a database of its own.
+//! Integration tests. Most of them send HTTP requests to a broker on a real PostgreSQL server, and each has its own
+//! database.
 //!
-//! Every case names the invariant or the part of the protocol that it guards.
-//! Run about two at a time per core, because a test often waits for the database.
+//! I1 to I15 in comments are the invariants in `docs/ARCHITECTURE.md`. Run about two tests per core concurrently,
+//! because a test often waits for the database.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 

@@ -1,4 +1,4 @@
-//! The only file that names the broker's library API.
+//! Starts brokers inside the test process, through the broker's library API.
 
 use std::ops::Deref;
 use std::path::Path;
@@ -11,16 +11,16 @@ use tempfile::TempDir;
 use super::postgres::InUse;
 use super::{Client, Database, PATIENCE, Proxy, between_attempts, panics};
 
-/// How acks are settled: the answers must be the same on all of them.
+/// The code path on which a broker processes acks. All paths must return the same responses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Road {
-    /// Registry and fusion, as by default.
+    /// The default: the fast path, with the lease registry and fusion (group commit).
     Fused,
-    /// The registry recognises completed batches; each is committed on its own.
+    /// The fast path without fusion. The lease registry recognises a completed batch, and each ack commits separately.
     RegistryOnly,
-    /// Full hash resolution of every ack.
+    /// The slow path for every ack: the broker finds each offset by the stored hash of the transaction id.
     ResolutionOnly,
-    /// The same, one at a time: what the others are measured by.
+    /// The slow path, one ack at a time. The other paths are compared with this one.
     Serial,
 }
 
@@ -39,23 +39,24 @@ pub struct Broker {
 }
 
 impl Broker {
-    /// Starts a broker on a database.
+    /// Starts a broker on the database at `url`.
     pub async fn start(url: &str, road: Road) -> Broker {
         Broker::launch(url, road, |_| {}).await
     }
 
-    /// Starts one that gives up on a database that does not answer before a test would.
+    /// Starts a broker with short database timeouts, which expire before the test's own timeout.
     pub async fn start_impatient(url: &str, road: Road) -> Broker {
         Broker::launch(url, road, |config| {
             config.postgres.pool_checkout_timeout_ms = 1_500;
             config.postgres.statement_timeout_ms = 1_500;
-            // On the full minute, the statistics would send a COMMIT that takes a cut meant for the test's request.
+            // The statistics are flushed every full minute. Their COMMIT could trigger a proxy fault that is meant for
+            // the test's request.
             config.statistics.metrics_flush_ms = 3_600_000;
         })
         .await
     }
 
-    /// Starts one with settings of its own.
+    /// Starts a broker whose configuration is adjusted by `set`.
     pub async fn tuned(url: &str, set: impl FnOnce(&mut Config)) -> Broker {
         Broker::launch(url, Road::Fused, set).await
     }
@@ -70,7 +71,7 @@ impl Broker {
         Broker { app: Some(app), client, _data_dir: data_dir, _database: Some(InUse::new(url)) }
     }
 
-    /// Starts a broker as the environment `variables` say; the text of its refusal otherwise.
+    /// Starts a broker that is configured by these environment variables. Returns the error message if it cannot start.
     pub async fn from_environment<const N: usize>(variables: [(&str, &str); N]) -> Result<Broker, String> {
         panics::watch();
         let data_dir = TempDir::with_prefix("regent-it-data-").unwrap();
@@ -99,17 +100,17 @@ impl Broker {
         store.has_old_versions()
     }
 
-    /// Pops that are parked now.
+    /// The number of long polls that are waiting.
     pub fn parked(&self) -> usize {
         self.app.as_ref().and_then(|app| app.broker()).map_or(0, |broker| broker.gauges().pops_parked)
     }
 
-    /// Transactions that wait for a flush.
+    /// The number of transaction requests that are waiting for a flush.
     pub fn transactions_waiting(&self) -> usize {
         self.app.as_ref().and_then(|app| app.broker()).map_or(0, |broker| broker.gauges().transactions_waiting)
     }
 
-    /// Stops it now.
+    /// Stops the broker gracefully.
     pub async fn stop(mut self) {
         if let Some(app) = self.take_app() {
             stop(app).await;
@@ -145,7 +146,7 @@ async fn stop(app: regent::app::App) {
     tokio::time::timeout(Duration::from_secs(20), app.stop()).await.expect("the broker stops within 20 s");
 }
 
-/// The defaults, with pools small enough for many tests at once.
+/// The default configuration, with connection pools small enough for many concurrent tests.
 fn config(url: &str, road: Road, data_dir: &Path) -> Config {
     // Parsing the command line is a tenth of the CPU time of a short test.
     static DEFAULTS: LazyLock<Config> = LazyLock::new(|| Config::with_database("postgres://replaced").unwrap());
@@ -159,9 +160,10 @@ fn config(url: &str, road: Road, data_dir: &Path) -> Config {
     config.fusion.ack_fusion = road == Road::Fused;
     config.push.guarded_writes = config.fusion.ack_registry;
     config.fusion.ack_serial = road == Road::Serial;
-    // Every parked pop leaves its connection at once, as only a longer wait does in life.
+    // Free the HTTP buffers of every long poll immediately. By default, that happens only after the poll has waited for
+    // some time.
     config.pop.rest_after_ms = 0;
-    // Fuzzers and tables of bad input would wait a second for each answer.
+    // Never throttle bad requests. Fuzzers and tests of invalid input would otherwise wait a second for each response.
     config.http.bad_requests_max = 0;
     config
 }
@@ -173,39 +175,38 @@ pub async fn migrate(url: &str) {
     broker.stop().await;
 }
 
-/// A broker on a fresh database: what nearly every case needs.
+/// A broker with its own empty database, which is what most tests need.
 pub struct TestBroker {
     broker: Broker,
-    /// The database under it.
     pub db: Database,
 }
 
 impl TestBroker {
-    /// With the default settings.
+    /// Starts a broker with the default settings.
     pub async fn start() -> TestBroker {
         TestBroker::on(Road::Fused).await
     }
 
-    /// With the ack path set.
+    /// Starts a broker that uses this ack path.
     pub async fn on(road: Road) -> TestBroker {
         let db = Database::migrated().await;
         let broker = Broker::start(&db.url, road).await;
         TestBroker { broker, db }
     }
 
-    /// With settings of its own.
+    /// Starts a broker whose configuration is adjusted by `set`.
     pub async fn tuned(road: Road, set: impl FnOnce(&mut Config)) -> TestBroker {
         let db = Database::migrated().await;
         let broker = Broker::launch(&db.url, road, set).await;
         TestBroker { broker, db }
     }
 
-    /// With a retention that looks around all the time.
+    /// Starts a broker that runs retention every 40 ms.
     pub async fn sweeping(road: Road) -> TestBroker {
         TestBroker::tuned(road, |config| config.retention.interval_ms = 40).await
     }
 
-    /// With short timeouts.
+    /// Starts a broker with short database timeouts.
     pub async fn impatient(road: Road) -> TestBroker {
         let db = Database::migrated().await;
         let broker = Broker::start_impatient(&db.url, road).await;
@@ -213,14 +214,14 @@ impl TestBroker {
         TestBroker { broker, db }
     }
 
-    /// That remembers no segment: for cases that write to the tables behind its back.
+    /// Starts a broker without a segment cache, for tests that change the tables directly.
     pub async fn forgetful() -> TestBroker {
         let db = Database::migrated().await;
         let broker = Broker::launch(&db.url, Road::Fused, |config| config.pop.segment_cache_mib_max = 0).await;
         TestBroker { broker, db }
     }
 
-    /// With a wire to PostgreSQL that can be cut.
+    /// Starts a broker with short database timeouts, which reaches PostgreSQL through a fault-injecting proxy.
     pub async fn behind_a_proxy(road: Road) -> (TestBroker, Proxy) {
         let db = Database::migrated().await;
         let proxy = Proxy::to(&db).await;
@@ -229,28 +230,28 @@ impl TestBroker {
         (TestBroker { broker, db }, proxy)
     }
 
-    /// Pops that are parked now.
+    /// The number of long polls that are waiting.
     pub fn parked(&self) -> usize {
         self.broker.parked()
     }
 
-    /// Transactions that wait for a flush.
+    /// The number of transaction requests that are waiting for a flush.
     pub fn transactions_waiting(&self) -> usize {
         self.broker.transactions_waiting()
     }
 
-    /// One more broker on the same database.
+    /// Starts another broker on the same database.
     pub async fn another(&self) -> Broker {
         Broker::start(&self.db.url, Road::Fused).await
     }
 
-    /// Stops the broker; its database stays.
+    /// Stops the broker and returns its database.
     pub async fn stop_keeping_the_database(self) -> Database {
         self.broker.stop().await;
         self.db
     }
 
-    /// One more broker on the same database, with settings of its own.
+    /// Starts another broker on the same database, with a configuration that is adjusted by `set`.
     pub async fn another_tuned(&self, set: impl FnOnce(&mut Config)) -> Broker {
         Broker::launch(&self.db.url, Road::Fused, set).await
     }

@@ -1,5 +1,5 @@
-//! A typed HTTP client. Each verb checks the status that the specification promises for a well-formed request.
-//! Every response is also checked against the OpenAPI document.
+//! A typed HTTP client. Methods such as `push` and `ack` assert the HTTP status of a successful request. Responses are
+//! also checked against the OpenAPI document.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -21,12 +21,12 @@ pub fn encode(text: &str) -> String {
     utf8_percent_encode(text, SEGMENT).to_string()
 }
 
-/// `prefix0`, `prefix1`, … as transaction ids.
+/// Returns `prefix0`, `prefix1` and so on, for use as transaction ids.
 pub fn numbered(prefix: &str, range: std::ops::Range<usize>) -> Vec<String> {
     range.map(|n| format!("{prefix}{n}")).collect()
 }
 
-/// One item of a push answer, decoded strictly.
+/// One item of a push response. An unknown field fails the test.
 #[derive(Clone, Debug, Deserialize, PartialEq)]
 #[serde(deny_unknown_fields)]
 pub struct PushResult {
@@ -40,7 +40,7 @@ pub struct PushResult {
     pub error: Option<String>,
 }
 
-/// One item of an ack answer, decoded strictly.
+/// One item of an ack response. An unknown field fails the test.
 #[derive(Clone, Debug, Deserialize, PartialEq)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct AckResult {
@@ -51,11 +51,11 @@ pub struct AckResult {
     pub lease_released: bool,
     pub dlq: bool,
     pub noop: bool,
-    /// Only on the ack that closes a conflating lease.
+    /// Present only in the result of an ack that ends a lease with conflation.
     pub conflated: Option<i64>,
 }
 
-/// Any answer.
+/// An HTTP response with any status.
 #[derive(Debug)]
 pub struct Reply {
     pub status: u16,
@@ -64,19 +64,19 @@ pub struct Reply {
 }
 
 impl Reply {
-    /// The body as JSON.
+    /// Parses the body as JSON.
     #[track_caller]
     pub fn json(&self) -> Value {
         self.decode()
     }
 
-    /// The body as a type.
+    /// Deserializes the JSON body, and fails the test if that is not possible.
     #[track_caller]
     pub fn decode<T: DeserializeOwned>(&self) -> T {
         serde_json::from_str(&self.text).unwrap_or_else(|e| panic!("{e} in {} {}", self.status, self.text))
     }
 
-    /// Fails the test on another status.
+    /// Fails the test unless the response has this status.
     #[track_caller]
     pub fn expect(self, status: u16) -> Reply {
         let start: String = self.text.chars().take(2000).collect();
@@ -84,7 +84,7 @@ impl Reply {
         self
     }
 
-    /// Fails the test unless this is a `400` in the error envelope whose text holds every one of `words`.
+    /// Fails the test unless the status is `400` and the body's `error` field contains all of `words`.
     #[track_caller]
     pub fn expect_refusal(self, words: &[&str]) -> Reply {
         let reply = self.expect(400);
@@ -97,12 +97,12 @@ impl Reply {
     }
 }
 
-/// An HTTP client of one broker.
+/// An HTTP client for one broker.
 #[derive(Clone, Debug)]
 pub struct Client {
     http: reqwest::Client,
     checker: Arc<Checker>,
-    /// Where the broker listens.
+    /// The broker's address.
     pub address: SocketAddr,
 }
 
@@ -112,19 +112,19 @@ impl Client {
         Client { http, checker: Arc::default(), address }
     }
 
-    /// The same client with these headers on every request.
+    /// Returns a copy of this client that sends these headers with every request.
     pub fn with(&self, headers: &[(&'static str, &str)]) -> Client {
         let headers = headers.iter().map(|(name, value)| (HeaderName::from_static(name), value.parse().unwrap()));
         let http = reqwest::Client::builder().timeout(Duration::from_secs(60)).no_proxy();
         Client { http: http.default_headers(headers.collect()).build().unwrap(), ..self.clone() }
     }
 
-    /// The same client of another broker.
+    /// Returns a copy of this client that talks to another broker.
     pub fn at(&self, address: SocketAddr) -> Client {
         Client { address, ..self.clone() }
     }
 
-    /// One request, errors of the connection included.
+    /// Sends one request. A connection error is returned instead of failing the test.
     pub async fn try_send(&self, method: Method, target: &str, body: Option<Body>) -> reqwest::Result<Reply> {
         let mut request = self.http.request(method.clone(), format!("http://{}{target}", self.address));
         if let Some(body) = body {
@@ -150,7 +150,7 @@ impl Client {
         self.post(target, body.to_string()).await
     }
 
-    /// The sum of the series of a metric. Those of a broker in this process are shared with others.
+    /// The sum of all series of a metric. Brokers that run inside the test process share their metrics.
     pub async fn metric(&self, name: &str) -> f64 {
         let text = self.get("/metrics/prometheus").await.expect(200).text;
         let of_family = |line: &&str| line.starts_with(&format!("{name} ")) || line.starts_with(&format!("{name}{{"));
@@ -171,7 +171,7 @@ impl Client {
         self.try_send(Method::GET, "/health", None).await.is_ok_and(|reply| reply.status == 200)
     }
 
-    /// Pushes `items` and answers the result per item.
+    /// Pushes `items` and returns the result of each.
     pub async fn push(&self, items: Value) -> Vec<PushResult> {
         self.push_body(json!({ "items": items }).to_string()).await.expect(201).decode()
     }
@@ -204,7 +204,7 @@ impl Client {
         self.get(&pop.target()).await
     }
 
-    /// Pops; a 204 is the empty answer.
+    /// Sends a pop. A `204` response becomes an empty [`Popped`].
     pub async fn pop(&self, pop: &Pop) -> Popped {
         let reply = self.pop_reply(pop).await;
         if reply.status == 204 {
@@ -215,7 +215,7 @@ impl Client {
         popped
     }
 
-    /// Acks a batch for a group (`""`: queue mode).
+    /// Sends a batch ack for a consumer group. An empty group name means queue mode.
     pub async fn ack(&self, group: &str, items: Vec<Value>) -> Vec<AckResult> {
         let mut body = json!({ "acknowledgments": items });
         if !group.is_empty() {
@@ -228,7 +228,7 @@ impl Client {
         self.post_json("/api/v1/ack/batch", body).await
     }
 
-    /// Acks one message through the single route.
+    /// Acks one message through `/api/v1/ack`.
     pub async fn ack_one(&self, group: &str, mut item: Value) -> AckResult {
         if !group.is_empty() {
             item["consumerGroup"] = json!(group);
@@ -238,7 +238,7 @@ impl Client {
         results.remove(0)
     }
 
-    /// Configures a queue, replacing its options; answers the stored ones.
+    /// Replaces the options of a queue, and returns the options that were stored.
     pub async fn configure(&self, queue: &str, options: Value) -> Value {
         let body = json!({ "queue": queue, "options": options });
         let answer = self.configure_reply(&body).await.expect(200).json();

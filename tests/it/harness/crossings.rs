@@ -1,7 +1,8 @@
-//! Crossings: events that any randomized history can include, whatever features it uses.
+//! Crossings: disruptions, such as a failover, that any randomized test can inject into its history (its sequence of
+//! operations), whatever features it uses.
 //!
-//! A [`Deployment`] carries them out and knows no model. Most histories need only [`Deployment::cross`]. Otherwise the history
-//! updates its own model as follows:
+//! A [`Deployment`] carries them out, independently of the test's model. Most histories need only
+//! [`Deployment::cross`]. Otherwise the history updates its own model as follows:
 //!
 //! | Crossing | Effect on the model |
 //! |---|---|
@@ -52,16 +53,16 @@ pub const STALLING_TRIGGER: &str = "
 const CELLS: [(&str, usize); 2] = [("single", 1), ("pair", 2)];
 const SERVER_SETTINGS: &str =
     "wal_level = replica\nmax_wal_senders = 4\nmax_connections = 100\nshared_buffers = 32MB\n";
-/// A long run replaces its deployment after so many histories, because the server does not vacuum.
+/// A long run replaces its deployment after this many histories, because the server does not vacuum.
 const HISTORIES_PER_DEPLOYMENT: usize = 25;
 
-/// Two cells on a PostgreSQL server with a clock of its own. One of them serves the default tenant.
+/// Two cells on a PostgreSQL server whose clock the test can set. One of the cells serves the default tenant.
 pub struct Deployment {
     cells: Vec<TestCell>,
     serving: Cell<usize>,
     primary: RefCell<Server>,
     clock: Clock,
-    /// The operator's saved connections and export files.
+    /// The directory for the command line's saved connections and export files.
     home: TempDir,
 }
 
@@ -109,7 +110,8 @@ fn variables(clock: &Clock, nth: usize) -> Vec<(&str, &str)> {
     if nth == 0 {
         variables.extend(clock.variables());
     } else {
-        // This broker keeps the true time. Its batches of timers overlap those of the first in part, as under a backlog.
+        // This broker keeps the true time. It fires one timer at a time, so its batches partly overlap those of the
+        // first broker, as they would with a backlog of timers.
         variables.push(("REGENT_TIMERS_FIRE_BATCH", "1"));
     }
     variables
@@ -343,7 +345,8 @@ impl Deployment {
         self.wait_for_clock_samples().await;
     }
 
-    /// Brokers know the size of a jump only if it lasts until they read the clock. An older broker has no table for that.
+    /// Waits until the brokers have recorded the current time, because they can measure a jump only if it lasts until
+    /// they read the clock. Older versions have no table for this.
     async fn wait_for_clock_samples(&self) {
         let is_current = "SELECT abs(extract(epoch FROM now() - seen_at)) < 60 FROM queen.clock";
         for TestCell { db, .. } in &self.cells {

@@ -15,7 +15,7 @@ use serde_json::value::RawValue;
 
 use super::Reply;
 
-/// The document of this build.
+/// The OpenAPI document of this build.
 pub static DOCUMENT: LazyLock<Value> = LazyLock::new(|| openapi::describe(table::all()));
 
 /// The paths of the document with their segments. Those with an earlier literal segment come first, as they do in the router.
@@ -26,7 +26,8 @@ static PATHS: LazyLock<Vec<(&str, Vec<&str>)>> = LazyLock::new(|| {
     paths
 });
 
-/// How many bytes of bodies one client checks. Tests that generate load would otherwise parse every response twice.
+/// How many bytes of response bodies each client validates. Without a limit, tests that generate load would parse every
+/// response twice.
 const BYTES_PER_CLIENT: usize = 512 << 10;
 
 /// Checks the responses of one client.
@@ -52,7 +53,7 @@ impl Checker {
         file.write_all(format!("{violation}\n").as_bytes()).unwrap();
     }
 
-    /// Says how a response contradicts the document.
+    /// Returns an error that describes how the response contradicts the document, if it does.
     pub fn judge(&self, method: &Method, path: &str, reply: &Reply) -> Result<(), String> {
         let is_unknown_route = reply.status == 404 && reply.text.contains("no_such_route");
         // The HTTP library rejects a malformed or oversized request head itself, before there is a route.

@@ -1,4 +1,4 @@
-//! The only place where a test may wait by the clock: poll until true, with a deadline.
+//! Polling with a deadline. This is the only module in which tests may sleep, which `tests/tidy` enforces.
 
 use std::ops::Range;
 use std::time::{Duration, Instant};
@@ -7,7 +7,7 @@ use rand::Rng;
 
 const PAUSE: Duration = Duration::from_millis(15);
 
-/// Polls until `condition` answers true; fails the test at the deadline.
+/// Polls until `condition` returns true, and fails the test at the deadline.
 #[track_caller]
 pub fn eventually(deadline: Duration, condition: impl AsyncFnMut() -> bool) -> impl Future<Output = ()> {
     let place = std::panic::Location::caller();
@@ -17,7 +17,7 @@ pub fn eventually(deadline: Duration, condition: impl AsyncFnMut() -> bool) -> i
     }
 }
 
-/// Polls until `condition` answers true; answers whether it did before the deadline.
+/// Polls until `condition` returns true. Returns false if the deadline passes first.
 pub async fn comes_true(deadline: Duration, mut condition: impl AsyncFnMut() -> bool) -> bool {
     let end = Instant::now() + deadline;
     while !condition().await {
@@ -29,7 +29,7 @@ pub async fn comes_true(deadline: Duration, mut condition: impl AsyncFnMut() -> 
     true
 }
 
-/// Polls until `attempt` answers a value, and hands it back.
+/// Polls until `attempt` returns a value, and fails the test at the deadline.
 #[track_caller]
 pub fn eventually_some<T>(deadline: Duration, mut attempt: impl AsyncFnMut() -> Option<T>) -> impl Future<Output = T> {
     let place = std::panic::Location::caller();
@@ -45,7 +45,7 @@ pub fn eventually_some<T>(deadline: Duration, mut attempt: impl AsyncFnMut() -> 
     }
 }
 
-/// The same for code outside a runtime (starting servers, reaping processes). Answers whether it became true.
+/// Like [`comes_true`], for synchronous code such as starting a server or reaping a process.
 pub fn eventually_blocking(deadline: Duration, mut condition: impl FnMut() -> bool) -> bool {
     let end = Instant::now() + deadline;
     loop {
@@ -59,7 +59,7 @@ pub fn eventually_blocking(deadline: Duration, mut condition: impl FnMut() -> bo
     }
 }
 
-/// A moment between two attempts of a loop that somebody else ends.
+/// Sleeps for one polling interval, in a loop that has its own exit condition.
 pub async fn between_attempts() {
     tokio::time::sleep(PAUSE).await;
 }

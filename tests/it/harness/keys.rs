@@ -1,4 +1,4 @@
-//! JSON as the bytes that came, for what `serde_json::Value` forgets: the order of keys and the spelling of values.
+//! Reads JSON objects verbatim, because `serde_json::Value` loses the order of keys and the exact text of values.
 
 use std::fmt;
 
@@ -6,7 +6,7 @@ use serde::Deserializer;
 use serde::de::{MapAccess, Visitor};
 use serde_json::value::RawValue;
 
-/// The members of one JSON object, in the order and spelling of the wire.
+/// The members of a JSON object, in their original order and with their original text.
 #[track_caller]
 pub fn members(object: &str) -> Vec<(String, Box<RawValue>)> {
     struct InOrder;
@@ -28,13 +28,13 @@ pub fn members(object: &str) -> Vec<(String, Box<RawValue>)> {
     serde_json::Deserializer::from_str(object).deserialize_map(InOrder).expect("a JSON object")
 }
 
-/// Its keys, in order.
+/// The keys of a JSON object, in their original order.
 #[track_caller]
 pub fn keys_of(object: &str) -> Vec<String> {
     members(object).into_iter().map(|(key, _)| key).collect()
 }
 
-/// One member of an object, verbatim.
+/// The original text of one member's value.
 #[track_caller]
 pub fn member(object: &str, key: &str) -> String {
     let found = members(object).into_iter().find(|(k, _)| k == key);

@@ -1,9 +1,10 @@
-//! Producers and consumers that keep a ledger of what they were told, for tests that kill what they talk to.
+//! A workload for tests that kill brokers or databases. Producers and consumers record their responses in a ledger,
+//! which checks these rules:
 //!
-//! Everything answered `queued` must be delivered to every group, again and again until an ack of it was sent that nobody
-//! refused; nothing whose ack was answered `success` may come back in a pop that was sent afterwards; a batch of a
-//! partition starts no further than behind what its group has seen. An ack whose answer was lost is in doubt: it may have
-//! been committed.
+//! - Every accepted message is delivered to every group, and redelivered until an ack succeeds or is in doubt. An ack
+//!   is in doubt if its response was lost or its flush failed, because it may have committed.
+//! - After a successful ack, no later pop of that group returns the message.
+//! - A batch is in order, and skips no message of its partition that the group has not yet received.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -19,36 +20,35 @@ use super::{AckResult, Client, Pop, Popped, PushResult, between_attempts, comes_
 
 const LEASE_SECONDS: i64 = 2;
 
-/// Who works.
+/// The size and pace of the workload.
 #[derive(Clone, Copy, Debug)]
 pub struct Crew {
-    /// Partitions, each with a producer of its own.
+    /// The number of partitions. Each has its own producer.
     pub partitions: usize,
-    /// Consumers of each group.
+    /// The number of consumers in each group.
     pub workers: usize,
-    /// The groups.
     pub groups: &'static [&'static str],
-    /// Milliseconds of a long poll.
+    /// The timeout of each long poll.
     pub wait_ms: i64,
-    /// Moments that a producer rests between two messages.
+    /// How many polling intervals a producer sleeps between two messages.
     pub rests: usize,
 }
 
-/// A message for a group.
+/// A consumer group, with a transaction id or (in `Ledger::seen`) a partition name.
 type Key = (&'static str, String);
 
-/// What the clients were told, on one clock of events.
+/// The responses that the clients received. A shared logical clock orders the pops and acks.
 #[derive(Default)]
 pub struct Ledger {
     clock: AtomicU64,
     producing: AtomicBool,
     consuming: AtomicBool,
-    /// Since when; `None` while it waits in a spool.
+    /// When each push was confirmed, by transaction id. `None` means that the message went to a spool.
     stored: Mutex<BTreeMap<String, Option<Instant>>>,
     acked: Mutex<BTreeMap<Key, u64>>,
     in_doubt: Mutex<BTreeSet<Key>>,
     delivered: Mutex<BTreeMap<Key, Instant>>,
-    /// How far each group has seen each partition.
+    /// For each group and partition, the sequence number after the highest one delivered.
     seen: Mutex<BTreeMap<Key, u64>>,
     broken: Mutex<Vec<String>>,
 }
@@ -79,7 +79,7 @@ impl Ledger {
         }
     }
 
-    /// Notes one delivery of a pop that was sent at `sent`.
+    /// Records and checks the response to a pop that was sent at the logical time `sent`.
     fn delivered(&self, group: &'static str, popped: &Popped, sent: u64) {
         let now = Instant::now();
         let acked = self.acked.lock().unwrap();
@@ -106,7 +106,7 @@ impl Ledger {
     }
 }
 
-/// Pushes `0`, `1`, … into one partition, one at a time, each again and again until it is answered.
+/// Pushes the sequence numbers `0`, `1`, … to one partition, one at a time. Each push is retried until it is accepted.
 async fn produce(clients: Vec<Client>, ledger: Arc<Ledger>, partition: String, rests: usize) {
     let prefix = format!("{partition}-");
     let mut n = ledger.stored.lock().unwrap().keys().filter(|id| id.starts_with(&prefix)).count();
@@ -133,7 +133,8 @@ async fn produce(clients: Vec<Client>, ledger: Arc<Ledger>, partition: String, r
     }
 }
 
-/// Pops and acks, ignoring every failure: the ledger judges only what was answered.
+/// Pops and acks in a loop. A failed request is not an error, because the ledger checks only the responses that
+/// arrived.
 async fn consume(clients: Vec<Client>, ledger: Arc<Ledger>, group: &'static str, wait_ms: i64) {
     let pop = Pop::queue("q").group(group).all().batch(20).partitions(2).lease(LEASE_SECONDS).wait_ms(wait_ms);
     let mut client = clients.iter().cycle();
@@ -147,7 +148,7 @@ async fn consume(clients: Vec<Client>, ledger: Arc<Ledger>, group: &'static str,
         let popped: Popped = reply.decode();
         ledger.delivered(group, &popped, sent);
         let body = json!({ "consumerGroup": group, "acknowledgments": popped.items("completed") }).to_string();
-        // Where the lease was granted, or elsewhere.
+        // Some acks go to the last broker in the list, which need not be the one that granted the lease.
         let acked_at = if popped.messages.len().is_multiple_of(3) { clients.last() } else { Some(asked) };
         let reply = acked_at.unwrap_or(asked).try_send(Method::POST, "/api/v1/ack/batch", Some(body.into())).await;
         let Some(reply) = reply.ok().filter(|reply| reply.status == 200) else {
@@ -167,7 +168,7 @@ async fn consume(clients: Vec<Client>, ledger: Arc<Ledger>, group: &'static str,
     }
 }
 
-/// Producers and consumers at work.
+/// A running workload of producers and consumers.
 pub struct Load {
     ledger: Arc<Ledger>,
     crew: Crew,
@@ -176,7 +177,8 @@ pub struct Load {
 }
 
 impl Load {
-    /// Everybody talks to these brokers in turn, each starting at another.
+    /// Starts the workload. Each producer and consumer uses the brokers round-robin, and they start at different
+    /// brokers.
     pub fn start(clients: &[Client], crew: Crew) -> Load {
         Load::resume(clients, crew, &Ledger::default())
     }
@@ -222,8 +224,8 @@ impl Load {
         self.ledger
     }
 
-    /// Stops producing, lets the consumers finish everything, and judges. Answers the longest way of a message from its
-    /// answered push to the last group that got it.
+    /// Stops the producers, lets the consumers finish, and checks the ledger. Returns the longest time from a confirmed
+    /// push to the message's first delivery to a group.
     pub async fn settles(self) -> Duration {
         self.ledger.producing.store(false, Ordering::SeqCst);
         for producer in join_all(self.producers).await {

@@ -1,4 +1,4 @@
-//! What a pop delivers, decoded strictly: an unknown or missing key fails the test.
+//! The response to a pop. Decoding is strict: an unknown field or a missing required field fails the test.
 
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -23,7 +23,7 @@ pub struct Message {
 }
 
 impl Message {
-    /// Its ack item, with the lease.
+    /// An ack item for this message, with its lease id.
     pub fn item(&self, status: &str) -> Value {
         json!({
             "transactionId": self.transaction_id,
@@ -33,20 +33,20 @@ impl Message {
         })
     }
 
-    /// Its ack item with a reason.
+    /// An ack item that reports this message as `failed`, with a reason.
     pub fn failed(&self, reason: &str) -> Value {
         let mut item = self.item("failed");
         item["error"] = json!(reason);
         item
     }
 
-    /// Its ack item without a lease.
+    /// An ack item for this message, without a lease id.
     pub fn leaseless(&self, status: &str) -> Value {
         json!({ "transactionId": self.transaction_id, "partitionId": self.partition_id, "status": status })
     }
 }
 
-/// The answer of one pop; a 204 is the empty one.
+/// The response to one pop. The default value stands for a `204`.
 #[derive(Clone, Debug, Default, Deserialize, PartialEq)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct Popped {
@@ -58,13 +58,13 @@ pub struct Popped {
     pub consumer_group: String,
     pub messages: Vec<Message>,
     pub partitions_claimed: i64,
-    /// Only when it was applied.
+    /// Whether conflation was applied.
     #[serde(default)]
     pub conflation: bool,
-    /// Only when the request declared another policy.
+    /// Whether the request asked for a conflation policy that differs from the group's.
     #[serde(default)]
     pub conflation_conflict: bool,
-    /// Only when the broker chose a size.
+    /// Present only if the broker chose a size for the pop.
     #[serde(default)]
     pub autopilot: Option<Autopilot>,
 }
@@ -85,12 +85,11 @@ impl Popped {
         self.messages.iter().map(|m| m.transaction_id.as_str()).collect()
     }
 
-    /// Ack items for all of it, of one status.
+    /// Ack items with this status for all messages.
     pub fn items(&self, status: &str) -> Vec<Value> {
         self.messages.iter().map(|m| m.item(status)).collect()
     }
 
-    /// Whether nothing was delivered.
     pub fn is_empty(&self) -> bool {
         self.messages.is_empty()
     }

@@ -1,4 +1,4 @@
-//! What the cases stand on: a PostgreSQL server per run, a database and a broker per test, a typed HTTP client.
+//! The test harness: one PostgreSQL server per run, a database and a broker per test, and a typed HTTP client.
 
 mod brokers;
 mod client;
@@ -46,7 +46,7 @@ pub use server::{Server, Tls, Upstream};
 use std::io::Write;
 use std::time::Duration;
 
-/// How long a test waits for something that must come: far above what an idle machine needs.
+/// The timeout for something that a test expects to happen. It is far longer than an idle machine needs.
 pub const PATIENCE: Duration = Duration::from_secs(10);
 
 /// Reports a check that this machine cannot run. Unlike `eprintln!`, this shows although the test passes.
@@ -55,7 +55,7 @@ pub fn report_skipped(reason: &str) {
     std::io::stderr().write_all(line.as_bytes()).unwrap();
 }
 
-/// Runs one case under the three settings of the ack path: the answers must not differ (I6).
+/// Runs each test on three ack paths, which must return the same responses (invariant I6).
 macro_rules! on_every_road {
     ($($case:ident),+ $(,)?) => {
         mod registry_and_fusion {

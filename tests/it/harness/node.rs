@@ -1,11 +1,12 @@
-//! A broker process that reaches its database through a proxy of its own, so that a test can make either fail.
+//! A broker process that reaches its database through its own proxy, so that a test can make the process or its
+//! connections fail.
 
 use super::{BrokerProcess, Database, Proxy};
 
 pub struct Node {
     pub process: BrokerProcess,
     pub proxy: Proxy,
-    /// Further variables for every restart.
+    /// Additional environment variables for every restart.
     pub overrides: Vec<(String, String)>,
     variables: Vec<(String, String)>,
 }

@@ -1,11 +1,12 @@
-//! A broker must not panic, also where nobody would notice: in a background task, or behind a caught request.
+//! Detects panics in a broker that a test would not otherwise notice, such as in a background task or in a request
+//! handler whose panic is caught.
 
 use std::sync::{Mutex, Once};
 
-/// What panicked in this process outside the tests' own code.
+/// The panics in this process that occurred outside test code.
 static SEEN: Mutex<Vec<String>> = Mutex::new(Vec::new());
 
-/// Notes every panic from now on.
+/// Installs a panic hook that records these panics.
 pub fn watch() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {
@@ -19,7 +20,7 @@ pub fn watch() {
     });
 }
 
-/// Fails the test if a broker of this process has panicked: this test's, or one that ran beside it.
+/// Fails the test if any broker in this process has panicked, including the broker of another test.
 pub fn expect_none() {
     let seen = SEEN.lock().unwrap_or_else(|poisoned| poisoned.into_inner()).clone();
     assert!(seen.is_empty(), "a broker panicked: {seen:#?}");

@@ -1,8 +1,7 @@
-//! The parameters of a pop, written as a chain.
+//! A builder for pop requests.
 
 use super::client::encode;
 
-/// One pop request.
 #[derive(Clone, Debug)]
 pub struct Pop {
     path: String,
@@ -10,12 +9,12 @@ pub struct Pop {
 }
 
 impl Pop {
-    /// The wildcard route.
+    /// A pop from any partition of a queue.
     pub fn queue(queue: &str) -> Pop {
         Pop { path: format!("/api/v1/pop/queue/{}", encode(queue)), query: Vec::new() }
     }
 
-    /// The targeted route.
+    /// A pop from one named partition.
     pub fn partition(queue: &str, partition: &str) -> Pop {
         let mut pop = Pop::queue(queue);
         pop.path.push_str("/partition/");
@@ -23,12 +22,12 @@ impl Pop {
         pop
     }
 
-    /// The discovery route.
+    /// A pop from the queues that match a namespace or task.
     pub fn discover() -> Pop {
         Pop { path: "/api/v1/pop".to_owned(), query: Vec::new() }
     }
 
-    /// Any parameter.
+    /// Adds a query parameter.
     pub fn set(mut self, key: &str, value: impl ToString) -> Pop {
         self.query.push((key.to_owned(), value.to_string()));
         self
@@ -38,7 +37,7 @@ impl Pop {
         self.set("consumerGroup", group)
     }
 
-    /// From the oldest retained message.
+    /// Makes a new group start at the oldest retained message.
     pub fn all(self) -> Pop {
         self.set("subscriptionMode", "all")
     }
@@ -51,12 +50,11 @@ impl Pop {
         self.set("partitions", count)
     }
 
-    /// Lease seconds of this pop.
     pub fn lease(self, seconds: i64) -> Pop {
         self.set("leaseSeconds", seconds)
     }
 
-    /// A long poll.
+    /// Makes the pop a long poll with this timeout.
     pub fn wait_ms(self, timeout_ms: i64) -> Pop {
         self.set("wait", "true").set("timeout", timeout_ms)
     }
@@ -65,7 +63,7 @@ impl Pop {
         self.set("autoAck", "true")
     }
 
-    /// What goes on the request line.
+    /// The request's path and query string.
     pub fn target(&self) -> String {
         let pairs: Vec<String> = self.query.iter().map(|(k, v)| format!("{}={}", encode(k), encode(v))).collect();
         if pairs.is_empty() { self.path.clone() } else { format!("{}?{}", self.path, pairs.join("&")) }

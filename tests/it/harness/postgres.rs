@@ -1,7 +1,7 @@
-//! A database per test, cloned from one that the broker migrated once.
+//! Gives each test its own database, cloned from a template that a broker migrated once.
 //!
-//! A test that passes leaves its database, emptied, to a later one: making the files of a fresh clone costs more than
-//! most tests. No two tests ever share one at the same time, and that of a failed test is never touched again.
+//! The database of a passed test is emptied and reused, because creating the files of a new clone takes longer than
+//! most tests. No two tests use a database at the same time, and the database of a failed test is never reused.
 
 use std::net::SocketAddr;
 use std::str::FromStr;
@@ -18,13 +18,14 @@ use tokio::sync::{Mutex, OnceCell};
 use super::server::{Server, Upstream};
 use super::{PATIENCE, brokers, eventually, unusual};
 
-/// Names of emptied databases.
+/// The names of the databases that can be emptied and reused.
 static SPARE: StdMutex<Vec<String>> = StdMutex::new(Vec::new());
 
 /// The URL of each [`InUse`].
 static IN_USE: StdMutex<Vec<Weak<str>>> = StdMutex::new(Vec::new());
 
-/// Keeps a broker's database from other tests, because a test can drop its [`Database`] before its last broker.
+/// Prevents the reuse of a database while a broker runs on it, because a test can drop its [`Database`] before its last
+/// broker.
 pub(super) struct InUse {
     _url: Arc<str>,
 }
@@ -48,7 +49,7 @@ fn take_spare() -> Option<String> {
     Some(spare.remove(index))
 }
 
-/// Empties every table of the schema but the one row that the migrations wrote.
+/// Empties every table of the schema except `meta` and `migrations`, whose rows the migrations wrote.
 const EMPTY: &str = "
 DO $$
 DECLARE t record;
@@ -69,7 +70,8 @@ BEGIN
   PERFORM setval('queen.kv_versions', 1, false);
 END $$";
 
-/// What the schema consists of, as one text. Tests put triggers and views into theirs.
+/// A hash of the schema's definition. Some tests add triggers or views, and a database whose hash has changed is not
+/// reused.
 const SHAPE: &str = "
 SELECT md5(string_agg(part, ',' ORDER BY part)) FROM (
   SELECT oid::regclass::text || relkind::text FROM pg_class WHERE relnamespace IN ('queen'::regnamespace, 'public'::regnamespace)
@@ -84,18 +86,19 @@ SELECT md5(string_agg(part, ',' ORDER BY part)) FROM (
 
 /// One test's database.
 pub struct Database {
-    /// What a broker is given.
+    /// The URL for brokers.
     pub url: String,
     /// The URL of `pool`. It differs from `url` in a run on the unusual database.
     pub own_url: String,
-    /// For looking at rows, and for moving a lease's expiry instead of waiting for it.
+    /// The test's own connections, with which it inspects rows or changes them, for example to expire a lease without
+    /// waiting.
     pub pool: PgPool,
     name: String,
     is_reusable: bool,
 }
 
 impl Database {
-    /// A migrated database without a row.
+    /// An empty, migrated database, which an earlier test may have used.
     pub async fn migrated() -> Database {
         let (template, shape) = template().await;
         loop {
@@ -109,7 +112,7 @@ impl Database {
                 database.is_reusable = false;
                 continue;
             }
-            // With what its former users read, no test could say what its own broker reads.
+            // Reset the statistics, so that a test can measure the reads of its own broker.
             connection.execute("SELECT pg_stat_reset()").await.unwrap();
             connection.execute(EMPTY).await.unwrap();
             return database;
@@ -151,7 +154,7 @@ impl Database {
         self.application_with(if unusual::is_on() { unusual::APPLICATION_DEFAULTS } else { &[] }).await
     }
 
-    /// The same, with these session settings.
+    /// Like [`Database::application`], with these session settings.
     pub async fn application_with(&self, settings: &[(&str, &str)]) -> PgConnection {
         let mut connection = PgConnection::connect(&self.own_url).await.unwrap();
         for &(name, value) in settings {
@@ -161,7 +164,7 @@ impl Database {
         connection
     }
 
-    /// A database, without a schema, of a server that is not the one of this run.
+    /// Creates a database without a schema on a test's own server.
     pub async fn of(server: &Server, name: &str) -> Database {
         let mut connection = PgConnection::connect(&server.url("postgres")).await.unwrap();
         connection.execute(AssertSqlSafe(format!("CREATE DATABASE {name}"))).await.unwrap();
@@ -171,7 +174,7 @@ impl Database {
         Database { own_url: url.clone(), url, pool, name: name.to_owned(), is_reusable: false }
     }
 
-    /// Where its server listens.
+    /// The address of the database's server.
     pub fn upstream(&self) -> Upstream {
         let options = self.pool.connect_options();
         match options.get_socket() {
@@ -180,26 +183,26 @@ impl Database {
         }
     }
 
-    /// Its URL by way of another address.
+    /// The URL of this database at another address, such as a proxy's.
     pub fn url_at(&self, address: SocketAddr) -> String {
         let url = Server::of_this_run().url_at(&self.name, address);
         // A test's own server has no separate role for brokers.
         if self.url == self.own_url { url } else { as_role(&url, unusual::BROKER_ROLE) }
     }
 
-    /// Ends every connection to it. A connection reports what it has read at the latest when it ends.
+    /// Ends every connection to this database. This also flushes the statistics of those sessions.
     pub async fn disconnect_all(&self) {
         let mut connection = PgConnection::connect(&server().await.url("postgres")).await.unwrap();
         end_other_sessions(&mut connection, &self.name).await;
         connection.close().await.unwrap();
     }
 
-    /// Lets new sessions read only, or write again.
+    /// Sets whether new sessions are read-only by default.
     pub async fn only_reads(&self, only: bool) {
         admin(&format!("ALTER DATABASE {} SET default_transaction_read_only = {only}", self.name)).await;
     }
 
-    /// A store with a small pool of its own.
+    /// Opens a [`Store`] with its own small connection pool.
     pub async fn store(&self) -> Store {
         let generation = Generation::default();
         let limits = Limits { connections: 2, checkout: PATIENCE, statement: PATIENCE };
@@ -207,7 +210,6 @@ impl Database {
         Store::open(pool.clone(), pool, generation).await.unwrap()
     }
 
-    /// Runs one statement.
     pub async fn execute(&self, sql: &'static str) {
         self.pool.execute(sql).await.unwrap();
     }
@@ -232,7 +234,7 @@ pub async fn empty_database() -> Database {
     db
 }
 
-/// The name and the shape of the database that the others are cloned from.
+/// The name and the schema hash of the template database.
 async fn template() -> &'static (String, String) {
     static TEMPLATE: OnceCell<(String, String)> = OnceCell::const_new();
     TEMPLATE
@@ -257,7 +259,7 @@ fn as_role(url: &str, role: &str) -> String {
     if unusual::is_on() { unusual::url_as(url, role) } else { url.to_owned() }
 }
 
-/// Ends what a stopped broker or a dropped pool may have left connected.
+/// Ends the sessions that a stopped broker or a dropped pool may have left open.
 async fn end_other_sessions(connection: &mut PgConnection, database: &str) {
     let end = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname = $1 AND pid <> pg_backend_pid()";
     let none_is_left = async || sqlx::query(end).bind(database).fetch_all(&mut *connection).await.unwrap().is_empty();
@@ -283,7 +285,7 @@ async fn server() -> &'static Server {
     SERVER.get_or_init(start).await
 }
 
-/// Runs one statement as the owner of all.
+/// Runs one statement as the server's administrator, in the database `postgres`.
 async fn admin(sql: &str) {
     let mut connection = PgConnection::connect(&server().await.url("postgres")).await.unwrap();
     connection.execute(AssertSqlSafe(sql.to_owned())).await.unwrap();

@@ -1,5 +1,6 @@
-//! The broker binary: with its embedded PostgreSQL, for tests that kill either, or on a test's database, for tests that
-//! read metrics, which are one broker's only in a process of its own.
+//! Runs the broker binary as a child process. Tests use it with the embedded PostgreSQL to kill the broker or the
+//! database. They use it with a test database to read one broker's metrics, because brokers inside the test process
+//! share theirs.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::os::unix::fs::PermissionsExt;
@@ -13,18 +14,18 @@ use nix::unistd::Pid;
 use super::postgres::InUse;
 use super::{Client, eventually, eventually_blocking, unused_port};
 
-/// A running binary on a data directory of its own.
+/// A broker process with its own data directory.
 pub struct BrokerProcess {
     child: Child,
     data: DataDir,
-    /// Its database, unless it runs its own.
+    /// The database URL, or `None` if the broker runs the embedded PostgreSQL.
     database: Option<String>,
-    /// Where it serves; the same after a restart.
+    /// The broker's HTTP address, which stays the same after a restart.
     pub address: SocketAddr,
     _in_use: Option<InUse>,
 }
 
-/// A directory that the embedded server's user can enter, removed at the end.
+/// A temporary directory that the embedded server's user can access. It is removed on drop.
 struct DataDir(PathBuf);
 
 impl Drop for DataDir {
@@ -36,35 +37,35 @@ impl Drop for DataDir {
 }
 
 impl BrokerProcess {
-    /// Among the variables: how many files it may have open.
+    /// Pass this name among the environment variables to set the process's open-file limit.
     pub const OPEN_FILES: &str = "REGENT_IT_OPEN_FILES";
 
-    /// Starts it on a fresh data directory and waits until it is healthy.
+    /// Starts a broker with the embedded PostgreSQL in a new data directory, and waits until it is healthy.
     pub async fn start() -> BrokerProcess {
         BrokerProcess::launch(None, &[], None).await
     }
 
-    /// The same with these variables.
+    /// Like [`BrokerProcess::start`], with these environment variables.
     pub async fn start_with(variables: &[(&str, &str)]) -> BrokerProcess {
         BrokerProcess::launch(None, variables, None).await
     }
 
-    /// The same on a database that others use too.
+    /// Starts a broker on an existing database, and waits until it is healthy.
     pub async fn on(url: &str) -> BrokerProcess {
         BrokerProcess::on_with(url, &[]).await
     }
 
-    /// The same with these variables.
+    /// Like [`BrokerProcess::on`], with these environment variables.
     pub async fn on_with(url: &str, variables: &[(&str, &str)]) -> BrokerProcess {
         BrokerProcess::launch(Some(url.to_owned()), variables, None).await
     }
 
-    /// The same with everything that it has to say, and nowhere to say it but here.
+    /// Like [`BrokerProcess::on`], with debug logging and with standard error redirected to `log`.
     pub async fn talking_to(log: Stdio, url: &str) -> BrokerProcess {
         BrokerProcess::launch(Some(url.to_owned()), &[("RUST_LOG", "debug")], Some(log)).await
     }
 
-    /// Starts it on a database and does not wait.
+    /// Starts a broker on an existing database, without waiting until it is healthy.
     pub fn begin_on(url: &str, variables: &[(&str, &str)]) -> BrokerProcess {
         BrokerProcess::begin(Some(url.to_owned()), variables, None)
     }
@@ -85,39 +86,37 @@ impl BrokerProcess {
         BrokerProcess { child, data: DataDir(dir), database, address, _in_use: in_use }
     }
 
-    /// Starts it again on the same directory and address.
+    /// Starts the stopped broker again, with the same data directory and address.
     pub async fn restart(&mut self) {
         self.restart_with(&[]).await;
     }
 
-    /// The same with these variables.
+    /// Like [`BrokerProcess::restart`], with these environment variables.
     pub async fn restart_with(&mut self, variables: &[(&str, &str)]) {
         self.reap();
         self.child = spawn(&self.data.0, self.address, self.database.as_deref(), variables, None);
         self.healthy().await;
     }
 
-    /// Its data directory.
     pub fn data_dir(&self) -> PathBuf {
         self.data.0.join("data")
     }
 
-    /// A client of it.
     pub fn client(&self) -> Client {
         Client::new(self.address)
     }
 
-    /// Where the system says something about it.
+    /// The path of a file in the process's directory under `/proc`.
     pub fn told_in(&self, file: &str) -> PathBuf {
         format!("/proc/{}/{file}", self.child.id()).into()
     }
 
-    /// The most memory that it has had, in bytes.
+    /// The peak resident memory, in bytes.
     pub fn memory_peak(&self) -> usize {
         self.memory("VmHWM:")
     }
 
-    /// The memory that it has, in bytes.
+    /// The current resident memory, in bytes.
     pub fn memory_now(&self) -> usize {
         self.memory("VmRSS:")
     }
@@ -128,23 +127,22 @@ impl BrokerProcess {
         found.trim().trim_end_matches(" kB").parse::<usize>().unwrap() << 10
     }
 
-    /// `kill -9` of the broker; its database is left as it was.
+    /// Kills the broker with `SIGKILL`. Its database is not stopped.
     pub fn kill(&mut self) {
         self.child.kill().unwrap();
         self.reap();
     }
 
-    /// Any signal to the broker.
     pub fn signal(&self, signal: Signal) {
         kill(Pid::from_raw(self.child.id() as i32), signal).unwrap();
     }
 
-    /// `kill -9` of its PostgreSQL postmaster.
+    /// Kills the postmaster of the embedded PostgreSQL with `SIGKILL`.
     pub fn kill_postgres(&self) {
         kill(self.postmaster().expect("a running postmaster"), Signal::SIGKILL).unwrap();
     }
 
-    /// Asks it to stop and waits until it has.
+    /// Sends `SIGTERM` and waits until the broker has exited.
     pub fn terminate(&mut self) {
         if self.has_ended() {
             return;
@@ -154,38 +152,37 @@ impl BrokerProcess {
         assert!(ended, "SIGTERM must end the broker:\n{}", self.log());
     }
 
-    /// Asks it to stop.
+    /// Sends `SIGTERM` without waiting.
     pub fn ask_to_stop(&self) {
         kill(Pid::from_raw(self.child.id() as i32), Signal::SIGTERM).unwrap();
     }
 
-    /// Whether the broker process is gone.
     pub fn has_ended(&mut self) -> bool {
         matches!(self.child.try_wait(), Ok(Some(_)))
     }
 
-    /// What it ended with, once it has.
+    /// The exit code, or `None` if the process is still running or was ended by a signal.
     pub fn exit_code(&mut self) -> Option<i32> {
         self.child.try_wait().ok().flatten()?.code()
     }
 
-    /// The end of what it wrote.
+    /// The last 40 lines of the broker's output.
     pub fn log(&self) -> String {
         let text = std::fs::read_to_string(self.data.0.join("broker.log")).unwrap_or_default();
         let lines: Vec<&str> = text.lines().collect();
         lines[lines.len().saturating_sub(40)..].join("\n")
     }
 
-    /// The running postmaster of the data directory.
+    /// The process id of the embedded PostgreSQL's postmaster, if it is running.
     pub fn postmaster(&self) -> Option<Pid> {
         let file = find(&self.data.0, "postmaster.pid")?;
         let pid: i32 = std::fs::read_to_string(file).ok()?.lines().next()?.trim().parse().ok()?;
-        // A postmaster works in its data directory; any other process with that id is none of ours.
+        // The id may have been reused by another process. A postmaster's working directory is its data directory.
         let works_in = std::fs::read_link(format!("/proc/{pid}/cwd")).ok()?;
         works_in.starts_with(&self.data.0).then(|| Pid::from_raw(pid))
     }
 
-    /// Where its own PostgreSQL listens.
+    /// The URL of the embedded database.
     pub fn embedded_url(&self) -> String {
         let read = |name| std::fs::read_to_string(find(&self.data.0, name).expect("a running cluster")).unwrap();
         let (password, state) = (read("postgres.password"), read("postmaster.pid"));
@@ -228,7 +225,7 @@ fn spawn(
     log: Option<Stdio>,
 ) -> Child {
     let file = std::fs::OpenOptions::new().create(true).append(true).open(dir.join("broker.log")).unwrap();
-    // Another build than this one: what do these tests find there?
+    // `REGENT_IT_BROKER` runs the tests against another build.
     let binary = std::env::var_os("REGENT_IT_BROKER").unwrap_or_else(|| env!("CARGO_BIN_EXE_regent").into());
     let mut command = Command::new(&binary);
     if let Some((_, files)) = variables.iter().find(|(name, _)| *name == BrokerProcess::OPEN_FILES) {

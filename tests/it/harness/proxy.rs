@@ -1,4 +1,4 @@
-//! A wire between a broker and PostgreSQL that can be cut at a chosen moment.
+//! A TCP proxy between a broker and PostgreSQL that injects network faults at a chosen moment.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicUsize, Ordering};
@@ -11,7 +11,8 @@ use tokio::sync::{Notify, watch};
 use super::Database;
 use super::server::Upstream;
 
-/// What PgBouncer says when the server has gone in the middle of something: a message of type E, its length, fields, an end.
+/// The error that PgBouncer sends when it loses the server during a statement: the type `E`, a length, the fields and a
+/// terminator.
 const SERVER_CRASHED: &[u8] = b"E\0\0\0\x30SFATAL\0VFATAL\0C08P01\0Mserver conn crashed?\0\0";
 
 /// Parts of the statements that are counted: the guarded push, the statement with which other writes lock their partitions, peer
@@ -31,39 +32,39 @@ const COUNTED: [&[u8]; 12] = [
     b"<= u.bytes_max",
 ];
 
-/// What happens to the next message to PostgreSQL that holds the chosen bytes. Once; then the wire is whole again.
+/// A fault that is triggered once, by the next message to PostgreSQL that contains the chosen bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Cut {
-    /// It never arrives.
+    /// The connection closes before the server receives the message.
     Before,
-    /// It arrives and is carried out, but the answer never comes back.
+    /// The server executes the message, and the connection closes before the client receives the response.
     After,
-    /// The same, and the client hears of it as from a connection pooler: by an error of class 08.
+    /// Like `After`, but the client first receives an error of class 08, as it would from a connection pooler.
     Told,
-    /// It arrives and is carried out, and from then on the server says nothing on this connection, which stays open.
+    /// The server executes the message. The connection stays open, but forwards nothing more.
     Mute,
-    /// It arrives, and nothing moves any more until [`Proxy::flow`].
+    /// The server receives the message, and then all connections stall until [`Proxy::flow`].
     Hold,
-    /// The client is disconnected, and the message arrives with [`Proxy::deliver_late`].
+    /// The client is disconnected, and the server receives the message only on [`Proxy::deliver_late`].
     Late,
-    /// It never arrives, and with it the whole wire goes down until [`Proxy::come_back`].
+    /// The message is lost, and the proxy closes all connections and refuses new ones until [`Proxy::come_back`].
     Outage,
 }
 
-/// A cut that waits for its message.
+/// A fault that has not been triggered yet.
 struct Armed {
     cut: Cut,
-    /// What a message holds that must come first.
+    /// If set, a message with these bytes must pass before the fault can be triggered.
     first: Option<Vec<u8>>,
-    /// What the message holds; nothing: any will do.
+    /// The bytes that trigger the fault. If empty, every message matches.
     bytes: Vec<u8>,
-    /// Messages like it that pass before.
+    /// The number of matching messages to let through first.
     passing: usize,
 }
 
-/// The wire. Dropping it lets the connections be.
+/// A running proxy. Dropping it does not close its connections.
 pub struct Proxy {
-    /// The database's URL through this wire.
+    /// The URL that reaches the database through this proxy.
     pub url: String,
     shared: Arc<Shared>,
 }
@@ -73,15 +74,15 @@ struct Shared {
     /// Ends the connections that are waiting for a response.
     cut_busy: Notify,
     armed: Mutex<Option<Armed>>,
-    /// Whether the wire is down.
+    /// Whether the proxy closes and refuses all connections.
     down: watch::Sender<bool>,
-    /// Whether nothing moves, though every connection stays open.
+    /// Whether forwarding is paused. The connections stay open.
     still: watch::Sender<bool>,
-    /// Of a hundred notifications, how many are lost on the way; the connections live on.
+    /// The percentage of `NOTIFY` messages to drop. The connections stay open.
     swallowed_percent: AtomicU8,
     swallowed: AtomicUsize,
     lags: AtomicBool,
-    /// Releases the message of a [`Cut::Late`], and reports that the server has carried it out.
+    /// The first releases the message of a [`Cut::Late`], and the second reports that the server has executed it.
     late: [Notify; 2],
     /// Executions of each of [`COUNTED`].
     executions: [AtomicUsize; COUNTED.len()],
@@ -89,7 +90,7 @@ struct Shared {
 }
 
 impl Proxy {
-    /// A wire to the server of this database.
+    /// Starts a proxy to the server of this database.
     pub async fn to(database: &Database) -> Proxy {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
         let address: SocketAddr = listener.local_addr().unwrap();
@@ -120,18 +121,19 @@ impl Proxy {
         Proxy { url: database.url_at(address), shared }
     }
 
-    /// Cuts the connection that sends the next message with these bytes in it. A guarded push commits by itself, so it counts as
-    /// holding `COMMIT`.
+    /// Injects a fault at the next message that contains these bytes. A guarded push commits implicitly, so it counts
+    /// as containing `COMMIT`.
     pub fn arm(&self, cut: Cut, bytes: &[u8]) {
         self.arm_after(cut, bytes, 0);
     }
 
-    /// The same after so many messages with these bytes in them have passed. Without bytes any message counts.
+    /// Like [`Proxy::arm`], but lets `passing` matching messages through first. If `bytes` is empty, every message
+    /// matches.
     pub fn arm_after(&self, cut: Cut, bytes: &[u8], passing: usize) {
         *self.shared.armed.lock().unwrap() = Some(Armed { cut, first: None, bytes: bytes.to_vec(), passing });
     }
 
-    /// The same at the first message with these bytes after one that holds `first`.
+    /// Like [`Proxy::arm`], but only after a message that contains `first` has passed.
     pub fn arm_behind(&self, cut: Cut, first: &[u8], bytes: &[u8]) {
         let (first, bytes) = (Some(first.to_vec()), bytes.to_vec());
         *self.shared.armed.lock().unwrap() = Some(Armed { cut, first, bytes, passing: 0 });
@@ -164,22 +166,22 @@ impl Proxy {
         self.shared.executions[1].load(Ordering::SeqCst)
     }
 
-    /// Takes back what was armed and has not happened.
+    /// Cancels a fault that has not been triggered yet.
     pub fn disarm(&self) {
         *self.shared.armed.lock().unwrap() = None;
     }
 
-    /// Holds back everything, both ways, and keeps the connections open, until [`Proxy::flow`].
+    /// Pauses forwarding in both directions until [`Proxy::flow`]. The connections stay open.
     pub fn hold(&self) {
         self.shared.still.send_replace(true);
     }
 
-    /// Lets what was held back go on its way.
+    /// Resumes forwarding.
     pub fn flow(&self) {
         self.shared.still.send_replace(false);
     }
 
-    /// Whether what was armed has not happened yet.
+    /// Whether a fault is still waiting to be triggered.
     pub fn is_armed(&self) -> bool {
         self.shared.armed.lock().unwrap().is_some()
     }
@@ -199,22 +201,22 @@ impl Proxy {
         self.shared.down.send_replace(true);
     }
 
-    /// Loses so many of a hundred notifications from now on.
+    /// Drops this percentage of `NOTIFY` messages from now on.
     pub fn swallow(&self, percent: u8) {
         self.shared.swallowed_percent.store(percent, Ordering::SeqCst);
     }
 
-    /// Lets some answers come late, so that those of other connections overtake them; or none any more.
+    /// Sets whether random responses are delayed, so that responses on other connections overtake them.
     pub fn lag(&self, lags: bool) {
         self.shared.lags.store(lags, Ordering::SeqCst);
     }
 
-    /// Notifications lost so far.
+    /// The number of `NOTIFY` messages dropped so far.
     pub fn swallowed(&self) -> usize {
         self.shared.swallowed.load(Ordering::SeqCst)
     }
 
-    /// Lets connections through again.
+    /// Accepts connections again.
     pub fn come_back(&self) {
         self.shared.down.send_replace(false);
     }
@@ -239,7 +241,7 @@ async fn connect(client: TcpStream, upstream: Upstream, shared: Arc<Shared>) {
     }
 }
 
-/// Carries bytes both ways until one side ends, the wire goes down or the cut happens.
+/// Forwards bytes in both directions until one side closes, the proxy goes down or a fault ends the connection.
 async fn carry(client: TcpStream, server: impl AsyncRead + AsyncWrite, shared: Arc<Shared>) {
     let (mut from_client, mut to_client) = client.into_split();
     let (mut from_server, mut to_server) = tokio::io::split(server);
@@ -276,7 +278,7 @@ async fn carry(client: TcpStream, server: impl AsyncRead + AsyncWrite, shared: A
                         shared.still.send_replace(true);
                     }
                     if matches!(cut, Some(Cut::After | Cut::Told | Cut::Late)) {
-                        // The answer is complete when the server is ready for the next query.
+                        // The response ends with the `ReadyForQuery` message.
                         while let Ok(count) = from_server.read(&mut answer).await {
                             if count == 0 || answer[..count].windows(5).any(|w| w == b"Z\0\0\0\x05") {
                                 break;
@@ -315,7 +317,8 @@ async fn carry(client: TcpStream, server: impl AsyncRead + AsyncWrite, shared: A
 struct Prepared(Vec<(Vec<u8>, usize)>);
 
 impl Prepared {
-    /// Notes a `Parse` message, and recognises a `Bind` message. Both begin with a letter and a length, followed by names.
+    /// Records the statement of a `Parse` message. For a `Bind` message of a counted statement, returns its index in
+    /// [`COUNTED`]. Both messages begin with a type byte and a length, followed by names.
     fn executed_by(&mut self, message: &[u8]) -> Option<usize> {
         let mut fields = message.get(5..)?.split(|byte| *byte == 0);
         let (first, second) = (fields.next()?, fields.next()?);
@@ -327,15 +330,16 @@ impl Prepared {
     }
 }
 
-/// Takes notifications out of what the server sends.
+/// Drops `NOTIFY` messages from the server's output.
 #[derive(Default)]
 struct Sieve {
-    /// What of a message has come so far.
+    /// The bytes of an incomplete message.
     partial: Vec<u8>,
 }
 
 impl Sieve {
-    /// The whole messages that go on to the client. Without TLS each is a letter and a length that counts itself.
+    /// Returns the complete messages to forward to the client. Without TLS, each begins with a type byte and a length
+    /// that includes the length field.
     fn pass(&mut self, bytes: &[u8], shared: &Shared) -> Vec<u8> {
         self.partial.extend_from_slice(bytes);
         let mut passed = Vec::with_capacity(self.partial.len());
@@ -357,7 +361,7 @@ impl Sieve {
 }
 
 impl Shared {
-    /// Takes the armed cut if this message is the one.
+    /// Returns and disarms the fault if this message triggers it.
     fn cut_of(&self, message: &[u8]) -> Option<Cut> {
         let mut armed = self.armed.lock().unwrap();
         let Armed { cut, first, bytes, passing } = armed.as_mut()?;

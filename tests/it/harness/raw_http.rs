@@ -1,11 +1,12 @@
-//! Bytes on a socket, for what a proper client would never send or never show.
+//! HTTP over a raw socket, for requests that an HTTP client would not send, and for details of responses that it would
+//! hide.
 
 use std::net::SocketAddr;
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-/// An answer as it came.
+/// A response whose body has not been decoded.
 #[derive(Debug)]
 pub struct RawReply {
     pub status: u16,
@@ -35,7 +36,7 @@ pub async fn exchange(address: SocketAddr, request: &[u8]) -> RawReply {
     parse(&bytes)
 }
 
-/// Sends a `GET` and goes away without reading the answer.
+/// Sends a `GET` and closes the connection without reading the response.
 pub async fn hang_up(address: SocketAddr, target: &str) {
     let request = format!("GET {target} HTTP/1.1\r\nHost: regent\r\n\r\n");
     drop(open(address, request.as_bytes()).await);

@@ -1,4 +1,5 @@
-//! Random histories that can be told again from their seed, some of them or for a time.
+//! Seeds for randomized tests. A run can be repeated from its seed, and lasts for a number of rounds or for a given
+//! time.
 
 use std::cell::Cell;
 use std::time::{Duration, Instant};
@@ -6,12 +7,12 @@ use std::time::{Duration, Instant};
 use proptest::strategy::{Strategy, ValueTree};
 use proptest::test_runner::{Config, RngAlgorithm, TestCaseResult, TestRng, TestRunner};
 
-/// A number from the environment.
+/// Parses an environment variable as a number.
 pub fn number(name: &str) -> Option<u64> {
     std::env::var(name).ok().map(|text| text.parse().expect("a number"))
 }
 
-/// Counts what a test does again and again: `usual` times, or for as many seconds as `REGENT_IT_SECONDS` says.
+/// Yields round numbers: `usual` of them, or as many as fit into `REGENT_IT_SECONDS` if that is set.
 pub fn rounds(usual: u64) -> impl Iterator<Item = u64> {
     let end = number("REGENT_IT_SECONDS").map(|seconds| Instant::now() + Duration::from_secs(seconds));
     (0..).take_while(move |round| end.map_or(*round < usual, |end| *round == 0 || Instant::now() < end))
@@ -28,7 +29,8 @@ fn random_seed() -> u64 {
     rand::random_range(0..1_000_000_000)
 }
 
-/// A seed for each round, from a random one on; `REGENT_IT_SEED` is the only one if it is set.
+/// Yields consecutive seeds from a random start, one for each of the [`rounds`]. If `REGENT_IT_SEED` is set, yields
+/// only that seed.
 pub fn seeds(usual: u64) -> impl Iterator<Item = u64> {
     let only = number("REGENT_IT_SEED");
     let first = only.unwrap_or_else(random_seed);
@@ -36,8 +38,8 @@ pub fn seeds(usual: u64) -> impl Iterator<Item = u64> {
     rounds(usual).map(move |round| first + round).take(if only.is_some() { 1 } else { usize::MAX })
 }
 
-/// Tells so many histories for each of the [`seeds`], which are one in an ordinary run; each history gets its number. A failure
-/// names the seed and the shortest history that proptest finds.
+/// Runs `histories` random histories for each of the [`seeds`], of which an ordinary run has one. `history` receives a
+/// unique number and the generated value. A failure reports the seed and the shortest history that proptest finds.
 pub fn tell<S: Strategy>(histories: u32, drawn: &S, history: impl Fn(u64, S::Value) -> TestCaseResult) {
     let told = Cell::new(0);
     for seed in seeds(1) {
@@ -48,7 +50,7 @@ pub fn tell<S: Strategy>(histories: u32, drawn: &S, history: impl Fn(u64, S::Val
     }
 }
 
-/// The one value that a seed draws.
+/// Generates one value from a seed, without shrinking.
 pub fn draw<S: Strategy>(seed: u64, drawn: &S) -> S::Value {
     drawn.new_tree(&mut runner(seed, 1)).unwrap().current()
 }

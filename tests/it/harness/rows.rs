@@ -1,4 +1,4 @@
-//! The rows behind the answers, and the few that a test may move.
+//! Reads the broker's tables directly, and changes rows to simulate events such as the passing of time.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -21,16 +21,16 @@ pub struct Cursor {
     pub held_for: Option<f64>,
     /// Messages consumed so far, stored or derived from `committed`.
     pub consumed: i64,
-    /// Claims of the batch that begins at `attempt_start`.
+    /// How often the batch that begins at `attempt_start` has been claimed.
     pub attempts: Option<i32>,
     pub attempt_start: Option<i64>,
     pub attempt_end: Option<i64>,
 }
 
-/// Checks that what counts down has `left` seconds of the `seconds` that it got at some moment since `asked`.
+/// Asserts that `left` is a plausible remainder of a countdown of `seconds` that started at some moment after `asked`.
 #[track_caller]
 pub fn assert_left(left: f64, seconds: f64, asked: Instant) {
-    // The clock of the database may be set meanwhile, by a little.
+    // The margin allows for a small adjustment of the database's clock.
     let least = seconds - asked.elapsed().as_secs_f64() - 0.1;
     assert!((least..=seconds).contains(&left), "{left} s left of {seconds} s, at least {least} s expected");
 }
@@ -50,15 +50,15 @@ pub struct DeadLetter {
     pub message_created_at: String,
 }
 
-/// What retention deletes by its age.
+/// The kinds of rows that retention deletes by age.
 #[derive(Clone, Copy, Debug)]
 pub enum Aged {
     Segments,
     Hashes,
 }
 
-/// Waits until nobody works on the lists of ages, and keeps others from it. After the partitions are locked: pushes lock
-/// them first, and retention waits for none while it has a list.
+/// Locks the age lists, in which retention looks up the partitions with old rows. Take this lock after the partition
+/// locks: pushes lock their partitions first, and retention never waits for a partition while it holds a list.
 const STILL: &str = "LOCK TABLE queen.log_age_lists IN EXCLUSIVE MODE";
 
 /// The cursors of the queue `$1`.
@@ -87,13 +87,13 @@ impl Database {
         rows.iter().map(|row| ((row.get("partition"), row.get("group")), Cursor::from_row(row).unwrap())).collect()
     }
 
-    /// The cursor that must be there.
+    /// Like [`Database::find_cursor`], but fails the test if there is no cursor.
     pub async fn cursor(&self, queue: &str, partition: &str, group: &str) -> Cursor {
         let found = self.find_cursor(queue, partition, group).await;
         found.unwrap_or_else(|| panic!("no cursor of {group} on {queue}/{partition}"))
     }
 
-    /// Last offset of a partition.
+    /// The last offset of a partition, if the partition exists.
     pub async fn last_offset(&self, queue: &str, partition: &str) -> Option<i64> {
         sqlx::query_scalar(
             "SELECT p.last_offset FROM queen.log_partitions p JOIN queen.queues q ON q.id = p.queue_id
@@ -120,19 +120,19 @@ impl Database {
         .unwrap()
     }
 
-    /// Live leases of the whole database.
+    /// The number of unexpired leases in the database.
     pub async fn live_leases(&self) -> i64 {
         let sql = "SELECT count(*) FROM queen.log_consumers WHERE worker_id IS NOT NULL AND lease_expires_at > now()";
         sqlx::query_scalar(sql).fetch_one(&self.pool).await.unwrap()
     }
 
-    /// Queues by name.
+    /// The names of all queues, sorted.
     pub async fn queue_names(&self) -> Vec<String> {
         sqlx::query_scalar("SELECT name FROM queen.queues ORDER BY name").fetch_all(&self.pool).await.unwrap()
     }
 
-    /// Rows per table of the schema: equal before and after means that nothing was written. Without what
-    /// brokers write by themselves: heartbeats, statistics, leases of background work, the audit trail.
+    /// The row count of each table, for tests that check that a request stored nothing. Tables that brokers write on
+    /// their own are left out, such as heartbeats, statistics, leases of background tasks and the audit trail.
     pub async fn row_counts(&self) -> BTreeMap<String, i64> {
         let counts = self.per_table(|table| format!("SELECT count(*) FROM queen.{table}")).await;
         counts.into_iter().map(|(table, count)| (table, count.parse().unwrap())).collect()
@@ -164,7 +164,7 @@ impl Database {
     /// Makes everything pushed so far `seconds` older.
     pub async fn age(&self, seconds: i32) {
         let mut tx = self.pool.begin().await.unwrap();
-        // In the order of everybody else.
+        // Lock the partitions in the same order as the broker, to avoid deadlocks.
         let lock = "SELECT id FROM queen.log_partitions ORDER BY id FOR NO KEY UPDATE";
         sqlx::query(lock).execute(&mut *tx).await.unwrap();
         sqlx::query(STILL).execute(&mut *tx).await.unwrap();
@@ -177,11 +177,11 @@ impl Database {
             sqlx::query(sql).bind(f64::from(seconds)).execute(&mut *tx).await.unwrap();
         }
         tx.commit().await.unwrap();
-        // What was found not to be due yet may be due now.
+        // Make retention check every queue again, because more rows may be due now.
         self.execute("UPDATE queen.retention_queues SET check_at = clock_timestamp()").await;
     }
 
-    /// The same for one queue, in one transaction.
+    /// Makes the messages of one queue `seconds` older, in one transaction.
     pub async fn age_queue(&self, queue: &str, seconds: i32) {
         let mut tx = self.pool.begin().await.unwrap();
         let lock = "SELECT p.id FROM queen.log_partitions p JOIN queen.queues q ON q.id = p.queue_id WHERE q.name = $1
@@ -206,8 +206,8 @@ impl Database {
         tx.commit().await.unwrap();
     }
 
-    /// Makes what a partition stores of a kind below an offset `seconds` older; what is above stays, so commit times stay in
-    /// the order of the offsets.
+    /// Makes a partition's segments or hashes that start before the offset `below` `seconds` older. Later rows are
+    /// unchanged, so commit times stay in offset order.
     pub async fn age_front(&self, queue: &str, partition: &str, what: Aged, below: i64, seconds: i32) {
         let (table, kind) = match what {
             Aged::Segments => ("log_segments", 0i16),
@@ -233,7 +233,8 @@ impl Database {
         tx.commit().await.unwrap();
     }
 
-    /// Makes segments `seconds` older without the locks of [`Database::age`]: beside a transaction that holds partitions.
+    /// Makes segments `seconds` older without the locks of [`Database::age`], for use while another transaction has
+    /// partitions locked.
     pub async fn age_beside_locks(&self, seconds: i32) {
         for sql in [
             "UPDATE queen.log_segments SET created_at = created_at - make_interval(secs => $1)",
@@ -244,7 +245,8 @@ impl Database {
         self.execute("UPDATE queen.retention_queues SET check_at = clock_timestamp()").await;
     }
 
-    /// Makes everything that speaks for a partition a year older, and lets the remover look; `but` holds as soon as that does.
+    /// Moves every timestamp that keeps an empty partition from being removed back by a year, including the time of its
+    /// next check. The statement `but` runs in the same transaction, so that the broker sees both changes together.
     pub async fn grow_old(&self, but: Option<&'static str>) {
         let mut tx = self.pool.begin().await.unwrap();
         for sql in [
@@ -261,54 +263,57 @@ impl Database {
         tx.commit().await.unwrap();
     }
 
-    /// Adds lists of ages by hand: what `query` answers of (kind, queue, age, partitions).
+    /// Inserts the rows of `query` as age lists. Its columns are kind, queue id, oldest time and partition ids.
     pub async fn add_age_lists(&self, query: &str) {
         let sql = format!("INSERT INTO queen.log_age_lists (kind, queue_id, oldest_at, partition_ids) {query}");
         sqlx::query(AssertSqlSafe(sql)).execute(&self.pool).await.unwrap();
     }
 
-    /// The same in the place of all lists of segments: `query` answers (queue, age, partitions).
+    /// Replaces all age lists of segments with the rows of `query`. Its columns are queue id, oldest time and partition
+    /// ids.
     pub async fn list_segments_by_hand(&self, query: &str) {
         self.execute("DELETE FROM queen.log_age_lists WHERE kind = 0").await;
         self.add_age_lists(&format!("SELECT 0, l.* FROM ({query}) l")).await;
     }
 
-    /// Whether retention has looked at a queue since the last change of its options or ages.
+    /// Whether retention has checked a queue since the last change of its options or of the age of its rows.
     pub async fn is_queue_swept(&self, queue: &str) -> bool {
         let sql = "SELECT count(*) FROM queen.retention_queues r JOIN queen.queues q ON q.id = r.queue_id
                     WHERE q.name = $1 AND r.check_at <= clock_timestamp()";
         sqlx::query_scalar::<_, i64>(sql).bind(queue).fetch_one(&self.pool).await.unwrap() == 0
     }
 
-    /// Whether retention has looked at every queue since the last change of options or ages.
+    /// Like [`Database::is_queue_swept`], for all queues.
     pub async fn is_swept(&self) -> bool {
         let sql = "SELECT count(*) FROM queen.retention_queues WHERE check_at <= clock_timestamp()";
         sqlx::query_scalar::<_, i64>(sql).fetch_one(&self.pool).await.unwrap() == 0
     }
 
-    /// Statements like this one that wait for a lock.
+    /// The number of statements that match this `LIKE` pattern and are waiting for a lock.
     pub async fn lock_waits(&self, like: &str) -> i64 {
         let sql = "SELECT count(*) FROM pg_stat_activity
                     WHERE datname = current_database() AND wait_event_type = 'Lock' AND query LIKE $1";
         sqlx::query_scalar(sql).bind(like).fetch_one(&self.pool).await.unwrap()
     }
 
-    /// Statements of pops that wait for a lock. A guarded claim is the only one that does not begin with `WITH`.
+    /// The number of pop statements that are waiting for a lock. All of them begin with `WITH`, except the guarded
+    /// claim.
     pub async fn claim_waits(&self) -> i64 {
         let guarded = "UPDATE queen.log_consumers c SET worker_id = u.worker_id%";
         self.lock_waits("WITH %").await + self.lock_waits(guarded).await
     }
 
-    /// Waits until retention has made its first walk: beside one, what a test changes by hand may be listed twice.
+    /// Waits until retention has finished its first scan of the partitions. Rows that a test changes during the scan
+    /// may end up in two age lists.
     pub async fn walked(&self) {
         let sql = "SELECT EXISTS (SELECT FROM queen.loop_leases
                     WHERE name = 'age_lists' AND walked_at IS NOT NULL AND walk_after IS NULL)";
-        // By default the walk reads one page per second, and a large fixture has several.
+        // By default the scan reads one page per second, and a large fixture has several.
         super::eventually(3 * super::PATIENCE, async || sqlx::query_scalar(sql).fetch_one(&self.pool).await.unwrap())
             .await;
     }
 
-    /// Where the log of a partition starts, where its hashes start, and its last offset.
+    /// A partition's first stored offset, first offset with a stored hash, and last offset.
     pub async fn log_bounds(&self, queue: &str, partition: &str) -> Option<(i64, i64, i64)> {
         sqlx::query_as(
             "SELECT p.log_start, p.txns_start, p.last_offset
@@ -321,7 +326,7 @@ impl Database {
         .unwrap()
     }
 
-    /// Waits until a broker listens: what it cached before, it reads again then.
+    /// Waits until a broker has run `LISTEN`. At that point the broker reloads what it had cached before.
     pub async fn listened_to(&self) {
         let sql = "SELECT EXISTS (SELECT 1 FROM pg_stat_activity \
                    WHERE datname = current_database() AND state = 'idle' AND query ILIKE 'LISTEN%')";
@@ -340,7 +345,7 @@ impl Database {
         sqlx::query_scalar(sql).fetch_one(&self.pool).await.unwrap()
     }
 
-    /// A seek by hand: the cursor goes to `committed`, the lease is gone, the budget full.
+    /// Simulates a seek of every cursor to `committed`, which also clears its lease, retry count and retry delay.
     pub async fn seek(&self, committed: i64) {
         sqlx::query(
             "UPDATE queen.log_consumers SET committed = $1, worker_id = NULL, batch_end = NULL,
@@ -352,8 +357,8 @@ impl Database {
         .unwrap();
     }
 
-    /// Makes every change of a cursor for which `when` holds (of `OLD` and `NEW`) wait, with its row locked, until the transaction
-    /// ends that this answers.
+    /// Blocks every cursor update that matches `when`, a trigger condition on `OLD` and `NEW`, until the returned
+    /// transaction ends. A blocked update keeps its row locked.
     pub async fn hold_cursors(&self, when: &str) -> Transaction<'static, Postgres> {
         let gate = "CREATE FUNCTION queen.gate() RETURNS trigger LANGUAGE plpgsql SET lock_timeout = 0 AS \
                     $$ BEGIN PERFORM pg_advisory_xact_lock_shared(7); RETURN NEW; END $$";

@@ -1,10 +1,11 @@
 //! One PostgreSQL server per run of the test binary.
 //!
-//! `REGENT_TEST_DATABASE_URL` names an outside server (its role needs CREATEDB; the databases `regent_it_…` stay there
-//! when the run ends). Otherwise a cluster is made under
-//! `/tmp` and dies with this process: libtest has no teardown, so a small `sh` holds the read end of a pipe whose
-//! write end is ours. When this process ends, however it ends, the pipe closes, and `sh` stops the postmaster that it
-//! started and removes the directory.
+//! `REGENT_TEST_DATABASE_URL` selects an external server. Its role needs CREATEDB, and the databases `regent_it_…`
+//! remain there after the run.
+//!
+//! Otherwise the harness creates a cluster under `/tmp`. Because libtest has no teardown, a shell script starts the
+//! server and then reads from a pipe that this process holds open. When this process ends for any reason, the pipe
+//! closes, and the script stops the server and removes its directory.
 
 use std::io::Write;
 use std::net::SocketAddr;
@@ -24,7 +25,7 @@ pub enum Upstream {
     Tcp(String, u16),
 }
 
-/// Where the tests find PostgreSQL.
+/// A PostgreSQL server that the harness started, or an external one.
 pub struct Server {
     base: String,
     query: String,
@@ -35,7 +36,7 @@ pub struct Server {
 }
 
 impl Server {
-    /// The server of this run, started by the first test that asks.
+    /// The server that the tests of this run share. The first call starts it.
     pub fn of_this_run() -> &'static Server {
         static SERVER: OnceLock<Server> = OnceLock::new();
         SERVER.get_or_init(|| match std::env::var("REGENT_TEST_DATABASE_URL") {
@@ -54,7 +55,7 @@ impl Server {
         format!("{}/{database}{}", self.base, self.query)
     }
 
-    /// The URL of one database of this server by way of another address.
+    /// The URL of one database of this server at another address, such as a proxy's.
     pub fn url_at(&self, database: &str, address: SocketAddr) -> String {
         let (scheme, rest) = self.base.split_once("://").expect("a URL");
         let credentials = rest.rsplit_once('@').map_or(String::new(), |(credentials, _)| format!("{credentials}@"));
@@ -68,12 +69,12 @@ impl Server {
         Server { base: address[..end].to_owned(), query, log: None, clock: None, _lifeline: None, _supervisor: None }
     }
 
-    /// A server of its own, with TLS on a port of the loopback address beside its socket.
+    /// Starts a separate server that listens with TLS on a loopback port, in addition to its Unix socket.
     pub fn with_tls(tls: &Tls) -> Server {
         Server::start(Some(tls), "max_connections = 40\nshared_buffers = 16MB\n")
     }
 
-    /// A server of its own, with these lines of configuration.
+    /// Starts a separate server with these additional lines in `postgresql.conf`.
     pub fn configured(settings: &str) -> Server {
         Server::start(None, settings)
     }
@@ -83,7 +84,7 @@ impl Server {
         Server::start_from(None, None, Some(clock), settings)
     }
 
-    /// What it has written down so far.
+    /// The server's log so far.
     pub fn log(&self) -> String {
         let bytes = self.log.as_ref().map(std::fs::read).expect("a server of its own").unwrap();
         String::from_utf8_lossy(&bytes).into_owned()
@@ -149,7 +150,7 @@ kill -QUIT "$server"; wait "$server"; cd /; rm -rf "$2""#;
             .stdin(Stdio::piped())
             .stdout(Stdio::null())
             .stderr(Stdio::null())
-            .process_group(0) // Ctrl-C is for the tests; this one ends when they have ended
+            .process_group(0) // Ctrl-C must not reach the script, which cleans up after the tests have ended.
             .spawn()
             .expect("sh runs");
         let lifeline = supervisor.stdin.take();
@@ -171,19 +172,16 @@ kill -QUIT "$server"; wait "$server"; cd /; rm -rf "$2""#;
     }
 }
 
-/// What a server with TLS shows, and where.
+/// The certificate, private key and port of a server with TLS.
 pub struct Tls {
-    /// Its certificate.
     pub certificate_pem: String,
-    /// The key of that.
     pub key_pem: String,
-    /// Its port.
     pub port: u16,
 }
 
-/// Durability is off: no test of this server crashes it. Those that do (`crash.rs`) run the broker's own cluster.
-/// Autovacuum is off because every database lives for a second. With `min_dynamic_shared_memory`, a new connection maps no files
-/// for the statistics.
+/// Durability is off, because no test crashes this server. The crash tests (`crash.rs`) use the embedded PostgreSQL.
+/// Autovacuum is off, because a test uses its database for only about a second. With `min_dynamic_shared_memory`, a new
+/// connection maps no files for the statistics.
 const SETTINGS: &str = "
 listen_addresses = ''
 max_connections = 800
@@ -227,7 +225,7 @@ fn binaries() -> PathBuf {
         .expect("no PostgreSQL found: install it, or set PG_BIN_DIR or REGENT_TEST_DATABASE_URL")
 }
 
-/// Who runs the server: this user, or `postgres` when this user is root, whom PostgreSQL refuses.
+/// The user that runs the server. PostgreSQL refuses to run as root, so root uses `postgres` or `nobody`.
 enum Owner {
     Me,
     Other { uid: u32, gid: u32 },

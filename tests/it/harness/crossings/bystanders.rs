@@ -1,5 +1,5 @@
-//! Work that waits for real time during a crossing, and must continue afterwards. Models cannot cover it, because they use waits that
-//! never end by themselves.
+//! Background work that depends on real time, is pending during a crossing, and must continue afterwards. The models
+//! cannot check this, because their leases and delays are too long to expire during a test.
 
 use serde_json::json;
 

@@ -1,4 +1,5 @@
-//! Checks that a timer and its imported copy are independent, in an order of events that a random history rarely reaches.
+//! Checks that a timer and its imported copy are independent, in an order of events that a random history rarely
+//! reaches.
 
 use serde_json::json;
 
@@ -21,7 +22,7 @@ pub async fn check(deployment: &Deployment, state: &State) {
     deployment.export_and_import(original, &copy).await;
 
     let stall = Stall::begin(db, "SELECT FROM queen.log_partitions WHERE name = 'reminders' FOR UPDATE").await;
-    // The original is due first, so that a broker which reads one timer at a time does not take the copy away.
+    // The original is due first, so that a broker which reads one timer at a time does not fire the copy too early.
     let make_due = "UPDATE queen.timers SET deliver_at = now(), fire_at = now() - (queue = $1)::int * interval '1 ms'
                      WHERE txn = 'reminder'";
     assert_eq!(sqlx::query(make_due).bind(original).execute(&db.pool).await.unwrap().rows_affected(), 2);

@@ -1,4 +1,5 @@
-//! What an application keeps in the broker besides messages. It is stored before every crossing and checked afterwards.
+//! Application state other than messages: keys, locks, stream state and timers. It is stored before every crossing and
+//! checked afterwards.
 
 use serde_json::{Value, json};
 
