@@ -1,12 +1,13 @@
-//! Random histories against a model that keeps the fate of every message (I1, I4, I5): what is delivered, what every ack
-//! is answered, and the rows after each step, on every road of the ack path. `histories.rs` compares the roads with each
-//! other; this one says that the story they agree on is the right one.
+//! Runs random histories (sequences of operations) against a model that tracks the state of every message (invariants
+//! I1, I4 and I5). It compares the deliveries, the ack responses and the rows after each step, on three ack paths.
+//! `histories.rs` checks that the paths agree with each other, and this module checks that they are correct.
 //!
-//! A failure prints its seed and the shortest history that proptest finds. `REGENT_IT_SEED=<seed>` tells the same
-//! histories again, `REGENT_IT_SECONDS=<n>` goes on for so long.
+//! A failure prints its seed and the shortest history that proptest finds. `REGENT_IT_SEED=<seed>` repeats the same
+//! histories, and `REGENT_IT_SECONDS=<n>` keeps the test running for that long.
 //!
-//! To cover another feature, add its steps and options to `ops`, send them in `Run::apply`, and put its rules in a module that `model`
-//! calls, as `retries` does. All tests then include it. Add its events to `coverage`, which checks that they occur.
+//! To cover another feature, add its steps and options to `ops`, send them in `Run::apply`, and put its rules in a
+//! module that `model` calls, as `retries` does. All tests then include it. Add its events to `coverage`, which checks
+//! that they occur.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -41,16 +42,16 @@ pub mod watched;
 
 const HISTORIES: u32 = 60;
 const HISTORIES_WITH_KILLS: u32 = 5;
-/// What the queues keep: longer than a test takes. Hashes are kept for 900 s.
+/// The queues' retention time, which is longer than a test takes. Hashes are kept for 900 s.
 const KEPT_SECONDS: i32 = 3000;
 
-/// One history on a queue of its own.
+/// The state of one history, which runs on its own queue.
 #[derive(Clone)]
 struct Run<'a> {
     watched: Watched<'a>,
-    /// Every push in its order: partition, and the offset there.
+    /// The partition and offset of every pushed message, in push order.
     pushed: Vec<(usize, usize)>,
-    /// Every ack call in its order: the group and the items.
+    /// The group and items of every ack request, in order.
     acks: Vec<(usize, Vec<Said>)>,
     timers: Timers,
     /// All brokers that serve the steps.
@@ -97,7 +98,8 @@ impl<'a> Run<'a> {
         }
     }
 
-    /// Ends a history: every delayed message arrives, and every group catches up. Returns what has occurred in it.
+    /// Ends a history: every delayed message arrives, and every group catches up. Returns the coverage events that
+    /// occurred.
     async fn finish(mut self) -> Result<Seen, TestCaseError> {
         self.advance(self.timers.len()).await?;
         self.settle().await?;
@@ -152,7 +154,8 @@ impl<'a> Run<'a> {
     async fn apply(&mut self, op: &Op) -> Result<(), TestCaseError> {
         match op {
             Op::Push { partition, ids, headers } => {
-                // One request is one segment, and it collapses equal ids; so each message is pushed on its own.
+                // Push each message separately, because one request would store a single segment and deduplicate equal
+                // ids.
                 for id in ids {
                     self.push(*partition, *id, *headers).await;
                 }
@@ -229,7 +232,7 @@ impl<'a> Run<'a> {
         Ok(())
     }
 
-    /// The cursors, the bounds of the logs and the dead letters are those of the model.
+    /// Asserts that the cursors, the partitions' offset bounds and the dead letters match the model.
     async fn compare(&mut self) -> Result<(), TestCaseError> {
         self.compare_rows().await?;
         for partition in 0..PARTITIONS {
@@ -336,8 +339,8 @@ impl<'a> Run<'a> {
         }
     }
 
-    /// Makes what a partition stores of a kind below an offset too old for the queue, and lets the broker's own retention
-    /// delete it. Every message is a segment of its own, so that what goes is whole segments from the front.
+    /// Ages a partition's segments or hashes before the offset `to` beyond their retention time, and waits until the
+    /// broker has deleted them. Retention deletes whole segments, which is why every message has its own segment.
     async fn age_out(&self, partition: usize, what: Aged, to: usize) {
         self.db.age_front(&self.queue, &name(partition), what, to as i64, 2 * KEPT_SECONDS).await;
         eventually(PATIENCE, || self.db.is_queue_swept(&self.queue)).await;
@@ -369,7 +372,7 @@ const KNOWN: [&str; 5] = [model::NO_CONSUMER, model::STALE, model::PASSED, model
 
 const ROADS: [Road; 3] = [Road::Fused, Road::RegistryOnly, Road::ResolutionOnly];
 
-/// A broker that runs retention and looks for due timers often, so that steps hardly wait for either.
+/// A broker that runs retention and polls for due timers often, so that steps hardly wait for either.
 async fn sweeping(road: Road, fires_timers: bool) -> TestBroker {
     TestBroker::tuned(road, |config| {
         config.retention.interval_ms = 40;
@@ -379,7 +382,8 @@ async fn sweeping(road: Road, fires_timers: bool) -> TestBroker {
     .await
 }
 
-/// Each history is told on every road, side by side: what agrees with the model on each agrees between them (I6).
+/// Runs each history on three ack paths concurrently. If each path matches the model, they also match each other
+/// (invariant I6).
 #[test]
 fn the_story_is_that_of_per_message_receipts_on_every_road() {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
@@ -409,8 +413,9 @@ fn the_story_is_that_of_per_message_receipts_on_every_road() {
     runtime.block_on(async move { drop(brokers) });
 }
 
-/// Each step goes to one of two broker processes, which is sometimes killed and restarted just before. The model knows nothing of
-/// that, because no result may depend on a broker's memory. A third broker runs retention, but serves no step and fires no timer.
+/// Each step goes to one of two broker processes, which is sometimes killed and restarted just before. The model
+/// ignores the kills, because no result may depend on a broker's memory. A third broker runs retention, but serves no
+/// step and fires no timer.
 #[test]
 fn histories_match_the_model_on_two_brokers_that_are_killed() {
     const VARIABLES: &[(&str, &str)] = &[("QUEEN_SWEEPER_MAX_SLEEP_MS", "100")];
@@ -435,7 +440,7 @@ fn histories_match_the_model_on_two_brokers_that_are_killed() {
             run.finish().await
         })
     };
-    // The brokers take turns, and each is killed once.
+    // The steps alternate between the brokers, and each broker is killed once.
     let (options, ops) = coverage::tour();
     let steps = ops.into_iter().enumerate().map(|(nth, op)| (op, nth % 2, nth == 10 || nth == 15));
     play("tour", options, steps.collect()).unwrap().assert_complete();

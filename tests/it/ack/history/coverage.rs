@@ -6,7 +6,7 @@ use super::model::{Options, Status};
 use super::ops::{Answer, Consumer, Delay, Op, Route, Via};
 use super::retries::Retries;
 
-/// Something that took effect in a history. A step that finds nothing to act on is not counted.
+/// A feature that took effect in a history. A step that finds nothing to act on is not counted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Event {
     MaxDeliveriesReached,

@@ -21,7 +21,7 @@ pub enum Crossing {
     Move,
     /// The queue is exported, deleted and imported.
     Restore,
-    /// The queue is imported beside itself. Time passes for both, and the copy is consumed at the end.
+    /// The queue is imported under another name. Time passes for both queues, and the copy is consumed at the end.
     Copy,
     /// A failover loses the commits of these steps. A consumer may wait through it.
     Failover {
@@ -153,7 +153,7 @@ impl<'a> Run<'a> {
         std::mem::take(&mut self.pops)
     }
 
-    /// Consumers that know nothing of the crossing acknowledge their latest batches.
+    /// Acks the latest batches from before a crossing, and asserts that the broker rejects their leases.
     async fn expect_refused(&self, pops: &[(usize, usize, Popped)]) -> Result<(), TestCaseError> {
         for (group, _, popped) in pops.iter().rev().take(PARTITIONS * GROUPS.len()) {
             let body = json!({ "consumerGroup": GROUPS[*group], "acknowledgments": popped.items("completed") });
@@ -163,14 +163,14 @@ impl<'a> Run<'a> {
         Ok(())
     }
 
-    /// Checks that the copy holds what its own model says, whatever has happened to the original since.
+    /// Checks that the copy matches its own model, whatever has happened to the original since.
     pub(super) async fn finish_copy(&mut self) -> Result<(), TestCaseError> {
         let Some(copy) = self.copy.take() else { return Ok(()) };
         let finished = Box::pin(copy.finish()).await;
         finished.map(drop).map_err(|error| TestCaseError::fail(format!("in the copy: {error}")))
     }
 
-    /// Runs the steps on the brokers in turn. They are printed, because these histories are too slow to shrink.
+    /// Runs the steps round-robin on the brokers. They are printed, because these histories are too slow to shrink.
     async fn steps(&mut self, ops: &[Op]) -> Result<(), TestCaseError> {
         for (nth, op) in ops.iter().enumerate() {
             let broker = nth % self.brokers.len();

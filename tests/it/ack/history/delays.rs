@@ -89,7 +89,7 @@ impl Run<'_> {
         }
     }
 
-    /// Returns whether it has committed.
+    /// Commits or rolls back the transaction, and returns `commits`.
     async fn end_transaction(&mut self, tx: Transaction<'_, Postgres>, commits: bool) -> bool {
         if commits {
             tx.commit().await.unwrap();
@@ -100,7 +100,8 @@ impl Run<'_> {
         commits
     }
 
-    /// Lets time pass until so many timers have fired. Then the brokers must hold exactly the model's remaining timers.
+    /// Advances time until this many timers have fired. The stored timers must then be exactly the model's remaining
+    /// timers.
     pub(super) async fn advance(&mut self, timers: usize) -> Result<(), TestCaseError> {
         if self.timers.scheduled == 0 {
             return Ok(());
@@ -125,7 +126,7 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// Makes the stored timers so many hours older, and waits until those of the current hour have fired.
+    /// Moves the stored timers this many hours into the past, and waits until those of the current hour have fired.
     async fn shift_timers(&self, hours: i32) {
         // The margins allow for a clock that has jumped.
         let sql = "UPDATE queen.timers SET (fire_at, deliver_at) = (

@@ -1,7 +1,9 @@
-//! Consumers that wait. Whenever the model can deliver a message to one, it must arrive within `DELIVERY_LIMIT`.
+//! Liveness checks with long polls. Whenever the model can deliver a message to a waiting consumer, it must arrive
+//! within `DELIVERY_LIMIT`.
 //!
-//! The broker chooses the partition for a long poll, and may change other cursors on the way, for example by giving up a message. To keep
-//! the outcome predictable, a consumer polls until nothing is deliverable, and then pops the remaining partitions by name.
+//! The broker chooses the partition for a long poll, and may change other cursors while it does so, for example when a
+//! message reaches `maxDeliveries`. To keep the outcome predictable, a consumer polls until nothing is deliverable, and
+//! then pops the remaining partitions by name.
 
 use proptest::prelude::*;
 use proptest::test_runner::TestCaseError;
@@ -71,7 +73,7 @@ impl Run<'_> {
     pub(super) async fn check_liveness(&mut self) -> Result<(), TestCaseError> {
         self.settle().await?;
         self.compare().await?;
-        // The backlog comes first, because a push would remind the brokers of its partition.
+        // Check the existing backlog first, because a push would mark its partition as ready and hide a stall.
         self.wait_in_every_group().await?;
         for partition in 0..PARTITIONS {
             self.push(partition, 40, 0).await;
@@ -122,7 +124,7 @@ impl Run<'_> {
         pop.group(GROUPS[group]).all().batch(batch as i64).lease(3600)
     }
 
-    /// Polls on the brokers in turn, so that the poll and the step that wakes it are often on different ones.
+    /// Polls round-robin on the brokers, so that the poll and the step that wakes it are often on different brokers.
     fn long_poll(&self, consumer: Consumer) -> LongPoll {
         let client = self.brokers[self.pops.len() % self.brokers.len()].clone();
         let (pop, mut response) = (self.request(consumer).wait_ms(50_000), JoinSet::new());

@@ -1,5 +1,5 @@
-//! What per-message receipts would say: a broker that remembers the fate of every message for every group, written from
-//! the rules of the protocol (`docs/protocol/ack.md`) and not from the code.
+//! The reference model of a queue. It tracks the state of every message for every group, where the broker stores only a
+//! cursor. It is written from the protocol (`docs/protocol/ack.md`) and not from the broker's code.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -14,7 +14,7 @@ mod erasure;
 mod replays;
 mod suspects;
 
-/// What a client says about a message.
+/// The status of an ack item.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Status {
     Completed,
@@ -24,7 +24,7 @@ pub enum Status {
 }
 
 impl Status {
-    /// From a random byte: a completion, except for four bytes of each `of`.
+    /// Chooses a status from the random byte `kind`. It is `Completed`, except for four in every `of` values.
     pub fn drawn(kind: u8, of: u8) -> Status {
         [Status::Retry, Status::Failed, Status::Failed, Status::Dlq]
             .get(usize::from(kind % of))
@@ -32,7 +32,7 @@ impl Status {
             .unwrap_or(Status::Completed)
     }
 
-    /// Its word on the wire.
+    /// The name of the status in the protocol.
     pub fn word(self) -> &'static str {
         match self {
             Status::Completed => "completed",
@@ -62,10 +62,11 @@ pub struct Said {
     pub delay_ms: Option<u32>,
 }
 
-/// The answer to it: success or an error text, lease released, dlq, noop.
+/// The result of an ack item: success or the error text, `leaseReleased`, `dlq` and `noop`.
 pub type Told = (Result<(), &'static str>, bool, bool, bool);
 
-/// A cursor row: committed, leased up to, leased by, live, retry count, held back.
+/// A cursor row: `committed`, `batch_end`, the number of the pop that took the lease, whether the lease is live, the
+/// retry count, and whether a retry delay is running.
 pub type Row = (i64, Option<i64>, Option<usize>, bool, i32, bool);
 
 /// The headers of a message as a JSON object, if it has any.
@@ -113,7 +114,7 @@ struct Lease {
     unanswered: usize,
 }
 
-/// One group on one partition.
+/// The state of one consumer group in one partition.
 #[derive(Clone, Debug, Default)]
 struct Lane {
     fates: Vec<Fate>,
@@ -139,7 +140,7 @@ struct Log {
     hashes_from: usize,
 }
 
-/// One queue.
+/// The model of one queue.
 #[derive(Clone, Debug)]
 pub struct Model {
     options: Options,
@@ -156,7 +157,7 @@ impl Log {
 }
 
 impl Lane {
-    /// The first message that is not behind the cursor.
+    /// The offset of the first pending message.
     fn next(&self) -> usize {
         self.fates.iter().position(|fate| *fate == Fate::Pending).unwrap_or(self.fates.len())
     }
@@ -193,7 +194,7 @@ impl Model {
         }
     }
 
-    /// Messages of a partition.
+    /// The number of messages ever pushed to a partition.
     pub fn count(&self, partition: usize) -> usize {
         self.logs[partition].ids.len()
     }
@@ -205,7 +206,8 @@ impl Model {
         (!log.ids.is_empty()).then_some(bounds)
     }
 
-    /// What a pop from the oldest message on delivers.
+    /// Applies a pop with `subscriptionMode=all`, and returns the ids and headers that it delivers. `pop` is the pop's
+    /// number.
     pub fn pop(&mut self, partition: usize, group: usize, pop: usize, batch: usize) -> Vec<(String, Headers)> {
         let log = &self.logs[partition];
         if log.ids.is_empty() {
@@ -224,7 +226,7 @@ impl Model {
             return Vec::new();
         }
         if first >= end {
-            // With nothing stored at all, the cursor seals what retention took.
+            // If retention has deleted every message, the pop moves the cursor to the end of the partition.
             if log.stored_from == log.ids.len() && lane.next() < log.ids.len() {
                 lane.finish_to(log.ids.len());
                 lane.lease = None;
@@ -275,18 +277,18 @@ impl Model {
         delivered.map(|offset| (log.ids[offset].clone(), log.headers[offset].clone())).collect()
     }
 
-    /// Every lease expires.
+    /// Expires every lease.
     pub fn expire(&mut self) {
         self.lanes.values_mut().filter_map(|lane| lane.lease.as_mut()).for_each(|lease| lease.live = false);
     }
 
-    /// Every `retryDelay` is over.
+    /// Ends every retry delay.
     pub fn release_held(&mut self) {
         self.lanes.values_mut().for_each(|lane| lane.held = None);
     }
 
-    /// The group's cursor on a partition goes before the message `next`, or before what is retained if that is later. What
-    /// was leased and charged is gone (I13).
+    /// Moves the group's cursor so that `next` is its next offset, or the first retained offset if that is later. This
+    /// clears the lease, the retry count and the retry delay (invariant I13).
     pub fn seek(&mut self, partition: usize, group: usize, next: usize) {
         let log = &self.logs[partition];
         if log.ids.is_empty() {
@@ -299,26 +301,26 @@ impl Model {
         lane.unanswered.clear();
     }
 
-    /// The group is gone. Answers how many cursors it had.
+    /// Deletes a group, and returns how many cursors it had.
     pub fn delete_group(&mut self, group: usize) -> usize {
         let before = self.lanes.len();
         self.lanes.retain(|(_, of), _| *of != group);
         before - self.lanes.len()
     }
 
-    /// Hashes below `to` are gone.
+    /// Deletes the hashes before the offset `to`.
     pub fn purge(&mut self, partition: usize, to: usize) {
         let log = &mut self.logs[partition];
         log.hashes_from = log.hashes_from.max(to);
     }
 
-    /// Messages below `to` are gone.
+    /// Deletes the messages before the offset `to`.
     pub fn retain(&mut self, partition: usize, to: usize) {
         let log = &mut self.logs[partition];
         log.stored_from = log.stored_from.max(to);
     }
 
-    /// One call.
+    /// Applies one ack request, and returns the expected result of each item.
     pub fn ack(&mut self, group: usize, group_name: &str, said: &[Said]) -> Vec<Told> {
         let mut groups: Vec<((usize, Claim), Vec<usize>)> = Vec::new();
         for (nth, item) in said.iter().enumerate() {
@@ -349,9 +351,10 @@ impl Model {
         let next = lane.next();
         let leased_end = lane.lease.map_or(0, |lease| lease.end);
         let delivered_end = lane.delivered.end;
-        // A message is known by its hash, or because it is stored.
+        // The broker can resolve an id while either its hash or its message is stored.
         let known_from = log.hashes_from.min(log.stored_from);
-        // Every offset that an id may mean: in the leased span all of them, past a lease that is not live the first.
+        // The offsets that an id may refer to: all matches in the leased range. If there are none and no lease is live,
+        // the first match after that range.
         let candidates = |id: &str| -> Vec<usize> {
             let from = next.max(known_from);
             let hits = |range: Range<usize>| range.filter(|o| log.ids[*o] == id).collect::<Vec<_>>();
@@ -442,7 +445,7 @@ impl Model {
         told
     }
 
-    /// The rows as they should be, by (partition, group).
+    /// The expected cursor rows, by (partition, group).
     pub fn rows(&self) -> BTreeMap<(usize, usize), Row> {
         let row = |lane: &Lane| {
             let lease = lane.lease;
@@ -463,7 +466,7 @@ impl Model {
         self.lanes.get(&(partition, group))?.held
     }
 
-    /// The dead letters as they should be, by (partition, group), in the order of filing.
+    /// The expected dead letters by (partition, group), oldest first.
     pub fn letters(&self) -> &BTreeMap<(usize, usize), Vec<Letter>> {
         &self.letters
     }

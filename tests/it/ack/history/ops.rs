@@ -1,4 +1,4 @@
-//! The steps of a history and the options of its queue, and how they are drawn.
+//! The steps of a history, the options of its queue, and the proptest strategies that generate them.
 
 use proptest::prelude::*;
 use serde_json::json;
@@ -21,7 +21,7 @@ pub enum Op {
         key: u8,
         commits: bool,
     },
-    /// Time passes until so many delayed messages are due.
+    /// Time passes until this many delayed messages are due.
     Advance {
         timers: usize,
     },
@@ -43,21 +43,21 @@ pub enum Op {
         leases: Vec<LeaseRef>,
         picks: Vec<Pick>,
     },
-    /// An earlier ack call, counted from the latest, is sent again without its leases.
+    /// An earlier ack request, counted from the latest, is sent again without its lease ids.
     Resend {
         nth_last: usize,
     },
     Extend {
         nth_last: usize,
     },
-    /// A consumer pops and dies without an ack, so many times in a row.
+    /// A consumer pops and dies without an ack, `times` times in a row.
     Crash {
         partition: usize,
         group: usize,
         batch: usize,
         times: usize,
     },
-    /// A consumer reports the first message as failed and waits for the retry delay, so many times in a row.
+    /// A consumer reports the first message as failed and waits for the retry delay, `times` times in a row.
     Fail {
         partition: usize,
         group: usize,
@@ -140,7 +140,7 @@ pub struct Delay {
     pub partition: usize,
     pub id: u8,
     pub key: Option<u8>,
-    /// The length of the delay, in the unit of `delays`.
+    /// The length of the delay, in units of `delays::PERIOD`.
     pub periods: i32,
     /// Whether it uses `deliverAt` instead of `delayMs`.
     pub is_absolute: bool,
@@ -161,7 +161,8 @@ pub enum Route {
     Job,
 }
 
-/// No headers, one or several. `origin` tells the headers of messages with the same id apart.
+/// Returns no headers, one or several, depending on `kind`. `origin` distinguishes the headers of messages with the
+/// same id.
 pub fn headers(kind: u8, origin: &str) -> Headers {
     match kind {
         0 => None,
@@ -170,12 +171,12 @@ pub fn headers(kind: u8, origin: &str) -> Headers {
     }
 }
 
-/// Where a seek goes.
+/// The target of a seek.
 #[derive(Clone, Copy, Debug)]
 pub enum Destination {
     Beginning,
     End,
-    /// The commit time of the message that was pushed as this one, over all partitions.
+    /// The commit time of the message with this index in push order, across all partitions.
     MessageOf(usize),
 }
 
@@ -186,14 +187,14 @@ pub struct LeaseRef {
     pub naming: u8,
 }
 
-/// What the ack says of it.
+/// Which messages an ack names. The last `u8` of a variant selects the status and `delayMs`.
 #[derive(Clone, Debug)]
 pub enum Pick {
-    /// Everything delivered, as completed: what the fast path is for.
+    /// The whole batch as completed, which qualifies for the fast path.
     Whole,
     /// One message of the batch.
     One(usize, u8),
-    /// Any id.
+    /// An arbitrary id, which need not be in the batch.
     Id(u8, u8),
 }
 

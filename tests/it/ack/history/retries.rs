@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 
 /// The unit of all delays: so long that none ends during a test, and that the test's own duration hardly shortens one.
 const UNIT_MS: u32 = 36_000_000;
-/// More than a history takes, in seconds.
+/// An upper bound on the duration of a history.
 const HISTORY_SECONDS_MAX: f64 = 600.0;
 
 /// The queue options that these rules depend on. Zero leaves an option unset.
@@ -33,7 +33,7 @@ impl Wait {
     }
 }
 
-/// The `delayMs` of an ack, from a random byte: absent in two of three acks.
+/// Chooses the `delayMs` of an ack from a random byte. Two of three acks have none.
 pub fn delay_ms(kind: u8) -> Option<u32> {
     [0, UNIT_MS / 2, 7 * UNIT_MS].get(usize::from(kind / 10 % 9)).copied()
 }
@@ -56,12 +56,12 @@ impl Retries {
         Retries { delay_ms: UNIT_MS, backoff: 2, delay_max_ms: 3 * UNIT_MS, max_deliveries: 2 }
     }
 
-    /// Whether the wait after so many earlier failures is longer than `retryDelay`.
+    /// Whether the delay after this many earlier failures is longer than `retryDelay`.
     pub fn backs_off(self, failures_before: i32) -> bool {
         self.delay_ms > 0 && self.backoff > 1 && failures_before > 0
     }
 
-    /// Adds them to the options of a `configure` request.
+    /// Adds these options to those of a `configure` request.
     pub fn add_to(self, options: &mut Value) {
         options["retryDelay"] = json!(self.delay_ms);
         options["retryBackoff"] = json!((self.backoff > 0).then_some(self.backoff));
@@ -69,14 +69,14 @@ impl Retries {
         options["maxDeliveries"] = json!(self.max_deliveries);
     }
 
-    /// The wait after a charged failure of a message that had failed so often before.
+    /// The retry delay after a failure of a message that had already failed `failures_before` times.
     pub fn wait(self, failures_before: i32) -> Option<Wait> {
         let grown = (0..failures_before).fold(self.delay_ms, |ms, _| ms * self.backoff.max(1));
         let Wait(_, seconds) = Wait::asked(if self.delay_max_ms > 0 { grown.min(self.delay_max_ms) } else { grown })?;
         Some(Wait(if self.backoff > 1 { 0.8 * seconds } else { seconds }, seconds))
     }
 
-    /// Whether a message with so many deliveries without an ack is delivered alone.
+    /// Whether a message with this many unacknowledged deliveries is delivered alone.
     pub fn isolates(self, unanswered: usize) -> bool {
         self.max_deliveries > 0 && unanswered > 0 && unanswered + 2 >= self.max_deliveries
     }
@@ -86,7 +86,7 @@ impl Retries {
         self.isolates(unanswered) && unanswered + 1 >= self.max_deliveries
     }
 
-    /// The reason for giving such a message up, if it is given up.
+    /// The dead-letter reason if such a message has reached `maxDeliveries`, and `None` otherwise.
     pub fn gives_up(self, unanswered: usize, was_alone: bool) -> Option<String> {
         let times = if unanswered == 1 { "time" } else { "times" };
         (was_alone && (1..=unanswered).contains(&self.max_deliveries))

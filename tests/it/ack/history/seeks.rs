@@ -19,11 +19,11 @@ impl Run<'_> {
         match to {
             Destination::Beginning => {}
             Destination::End => (first, body) = (usize::MAX, json!({ "toEnd": true })),
-            // Times no longer follow the order of the pushes.
+            // After a clock jump, commit times no longer follow push order, so seek to the beginning instead.
             Destination::MessageOf(_) if self.clock_error > 0.0 => {}
             Destination::MessageOf(nth) => {
                 let Some((of, offset)) = self.pushed.get(nth).copied() else { return Ok(()) };
-                // Retention may have deleted it: then nobody knows its time.
+                // If retention has deleted the message, its commit time is unknown.
                 let Some(at) = self.committed_at(of, offset).await else { return Ok(()) };
                 (first, body) = (nth, json!({ "timestamp": at }));
             }
@@ -47,7 +47,7 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// When a message was committed, as its segment says.
+    /// The commit time of the segment that starts at this offset.
     async fn committed_at(&self, partition: usize, offset: usize) -> Option<String> {
         sqlx::query_scalar(
             "SELECT s.created_at::text FROM queen.log_segments s JOIN queen.log_partitions p ON p.id = s.partition_id

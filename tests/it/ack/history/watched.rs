@@ -1,4 +1,4 @@
-//! A queue of a running broker beside its model: deliveries and cursor rows are compared as they happen.
+//! Pairs a queue on a running broker with its model, and compares deliveries and cursor rows at each step.
 
 use std::collections::BTreeMap;
 
@@ -8,12 +8,11 @@ use proptest::test_runner::TestCaseError;
 use super::model::{Headers, Model, Row};
 use crate::harness::{Client, Database, PATIENCE, Pop, Popped, comes_true};
 
-/// Partitions of the queue.
 pub const PARTITIONS: usize = 2;
-/// Its groups.
+/// The consumer groups of the queue.
 pub const GROUPS: [&str; 2] = ["g", "h"];
 
-/// Name of a partition.
+/// The name of the partition with this index.
 pub fn name(partition: usize) -> String {
     format!("p{partition}")
 }
@@ -25,7 +24,7 @@ pub struct Watched<'a> {
     pub client: Client,
     pub queue: String,
     pub model: Model,
-    /// Every delivery: (group, partition, what).
+    /// The group, partition and response of every pop that returned messages.
     pub pops: Vec<(usize, usize, Popped)>,
     /// By how many seconds stored times may be wrong, because the clock has jumped.
     pub clock_error: f64,
@@ -36,7 +35,7 @@ impl<'a> Watched<'a> {
         Watched { db, client: client.with(&[]), queue, model, pops: Vec::new(), clock_error: 0.0 }
     }
 
-    /// Pops from the oldest message on, and delivers what the model says.
+    /// Pops from a partition with `subscriptionMode=all`, and asserts that the delivery matches the model.
     pub async fn pop(&mut self, partition: usize, group: usize, batch: usize) -> Result<(), TestCaseError> {
         let pop = Pop::partition(&self.queue, &name(partition)).group(GROUPS[group]).all();
         let pop = pop.batch(batch as i64).lease(3600);
@@ -76,7 +75,7 @@ impl<'a> Watched<'a> {
         cursor.map(|cursor| (cursor.committed, cursor.batch_end)) == expected
     }
 
-    /// The cursor rows are those of the model.
+    /// Asserts that the cursor rows match the model.
     pub async fn compare_rows(&self) -> Result<(), TestCaseError> {
         prop_assert_eq!(self.rows().await, self.model.rows(), "rows");
         Ok(())

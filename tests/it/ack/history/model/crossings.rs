@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use super::{Letter, Model};
 
 impl Model {
-    /// A move or an import ends all leases, and charges nothing for them.
+    /// A move or an import ends all leases, without counting them as failures or expiries.
     pub fn drop_leases(&mut self) {
         self.lanes.values_mut().for_each(|lane| (lane.lease, lane.removed_in_flight) = (None, Vec::new()));
     }

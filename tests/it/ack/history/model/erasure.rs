@@ -2,7 +2,7 @@
 
 use super::{Headers, Log, Model};
 
-/// The only group that receives a removed message.
+/// A removed message is modelled as a message for this group, which does not exist.
 const NO_GROUP: usize = usize::MAX;
 
 impl Log {
