@@ -1,4 +1,4 @@
-//! Producers, consumers and an operator, who write down what they asked and were answered.
+//! The producers and consumers of a history, which record every request and its response.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -19,27 +19,27 @@ use crate::harness::{
     AckResult, Client, Message, Pop, Popped, PushResult, Reply, between_attempts, comes_true, random_pause,
 };
 
-/// Nobody may wait longer for any answer, whatever befalls one broker.
+/// Every request must get a response within this time, whatever fault is injected.
 const ANSWERED_WITHIN: Duration = Duration::from_secs(50);
 
-/// Nobody waits so long beside a message that is there for him. Far more than it may take, for the sake of slow machines.
+/// A consumer that waits this long while a message is available has stalled. The limit is generous, for slow machines.
 pub const LEFT_WAITING: Duration = Duration::from_secs(25);
 
-/// A wait that outlasts [`LEFT_WAITING`]: the look at its end hides no lost wake-up.
+/// A long-poll timeout above [`LEFT_WAITING`], so that the poll's final check for messages cannot hide a lost wake-up.
 pub const A_LONG_WAIT_MS: i64 = 40_000;
 
-/// Those who take part in one history.
+/// The clients of one history.
 pub struct Clients<'a> {
     pub plan: &'a Plan,
     pub story: &'a Story,
-    /// One of each broker.
+    /// A client for each broker.
     pub brokers: Vec<Client>,
-    /// Whether a change of options has failed.
+    /// Whether a `configure` request has failed, so that the options of a queue are uncertain.
     pub doubts_options: Cell<bool>,
 }
 
 impl Clients<'_> {
-    /// Makes the queues, and the groups that are there before any message.
+    /// Creates the queues, and registers the groups that must exist before the first message.
     pub async fn begin(&self) {
         self.configure(true).await;
         self.pop(0, BY_LABEL, Pop::discover().set("namespace", self.plan.label()), None, 1, true, None).await;
@@ -58,7 +58,7 @@ impl Clients<'_> {
         }
     }
 
-    /// Makes the queues, or gives them the options of the plan again.
+    /// Creates the queues, or resets their options to those of the plan.
     pub async fn configure(&self, is_beginning: bool) {
         for nth in 0..self.plan.queues {
             let retains_unfinished = is_beginning && self.plan.retains_unfinished;
@@ -74,7 +74,8 @@ impl Clients<'_> {
         }
     }
 
-    /// Sets these options of a queue, and the usual ones. Answers whether that is certain.
+    /// Configures a queue with these options and the plan's deduplication window. Returns whether the broker confirmed
+    /// it.
     pub async fn set(&self, broker: usize, queue: usize, mut options: Value) -> bool {
         options["dedupWindowSeconds"] = json!(self.plan.window);
         let body = json!({ "queue": self.plan.queue(queue), "namespace": self.plan.label(), "options": options });
@@ -85,7 +86,7 @@ impl Clients<'_> {
         is_certain
     }
 
-    /// Everybody does what the plan says.
+    /// Runs the producers, the consumers and the operator concurrently.
     pub async fn work(&self) {
         let producers = join_all((0..2).map(|nth| self.produce(self.plan.chance(nth))));
         let consumers = join_all((0..self.plan.groups * 2).map(|nth| {
@@ -95,7 +96,7 @@ impl Clients<'_> {
         join(join(producers, consumers), self.operate(self.plan.chance(3))).await;
     }
 
-    /// One request. No reply: nobody knows what became of it.
+    /// Sends one request, and disconnects after `gives_up` if that is set. `None` means that the outcome is unknown.
     pub async fn ask(
         &self,
         broker: usize,
@@ -118,7 +119,7 @@ impl Clients<'_> {
         }
     }
 
-    /// After how long the client of the next request hangs up, if it does.
+    /// Decides at random whether the client abandons its next request, and after how long.
     fn hang_up(&self, rng: &mut StdRng) -> Option<Duration> {
         let wait = Duration::from_millis(rng.random_range(0..60));
         (rng.random_range(0..100) < self.plan.hang_ups).then_some(wait)
@@ -134,7 +135,7 @@ impl Clients<'_> {
         }
     }
 
-    /// A few messages; some keys repeat.
+    /// Generates one to three messages. Some of their transaction ids repeat earlier ones.
     pub fn new_items(&self, rng: &mut StdRng) -> Vec<Pushed> {
         let count = rng.random_range(1..4);
         let item = |_| {
@@ -159,7 +160,7 @@ impl Clients<'_> {
                 "transactionId": item.key, "payload": item.n })
     }
 
-    /// Pushes these; answers what their producer was told.
+    /// Pushes the items, records the request, and returns the outcome of each item.
     pub async fn push(&self, broker: usize, mut items: Vec<Pushed>, gives_up: Option<Duration>) -> Vec<Told> {
         let body = json!({ "items": items.iter().map(|item| self.body(item)).collect::<Vec<_>>() });
         let sent = self.story.now();
@@ -240,7 +241,7 @@ impl Clients<'_> {
         let sent = self.story.now();
         let reply = self.ask(broker, Method::GET, &pop.target(), None, gives_up).await;
         let ended = self.story.now();
-        // A pop that failed may have taken its batch.
+        // A failed pop may still have taken a batch, so its outcome counts as unknown.
         let is_answered = reply.as_ref().is_some_and(|reply| matches!(reply.status, 200 | 204));
         let messages = match reply {
             Some(reply) if reply.status == 200 => reply.decode::<Popped>().messages,
@@ -257,7 +258,8 @@ impl Clients<'_> {
         messages
     }
 
-    /// Does with a batch what consumers do.
+    /// Handles a batch in a random way: acks all or part of it, nacks a message, acks it twice or in a transaction, or
+    /// abandons it.
     async fn settle(&self, rng: &mut StdRng, broker: usize, group: &'static str, messages: Vec<Message>) {
         let longest = [1, 1, 10, 200][rng.random_range(0..4)];
         random_pause(rng, 0..longest).await;
@@ -269,20 +271,21 @@ impl Clients<'_> {
         match rng.random_range(0..23) {
             0..12 => {}
             12..14 => count = rng.random_range(1..=count),
-            // Of an id that is stored twice, one that nobody was given might be meant.
+            // Keep the lease id if a transaction id may be stored twice. Without it, the ack could match an undelivered
+            // copy.
             14 => has_lease = messages.iter().any(|message| message.transaction_id.starts_with('k')),
             15..18 => statuses[rng.random_range(0..count)] = ["failed", "retry", "dlq"][rng.random_range(0..3)],
             18 => {
                 self.ack(broker, group, &messages, &statuses, true, None).await;
             }
             19..22 => return self.forward(rng, broker, group, &messages).await,
-            _ => return, // its lease ends by itself
+            _ => return, // Abandon the batch, and let its lease expire.
         }
         let gives_up = self.hang_up(rng);
         self.ack(broker, group, &messages[..count], &statuses, has_lease, gives_up).await;
     }
 
-    /// Finishes a batch and pushes what comes of it, in one transaction.
+    /// Acks a batch and pushes new messages in one transaction.
     async fn forward(&self, rng: &mut StdRng, broker: usize, group: &'static str, messages: &[Message]) {
         let mut items = self.new_items(rng);
         let pushes = json!({ "type": "push", "items": items.iter().map(|item| self.body(item)).collect::<Vec<_>>() });
@@ -298,14 +301,15 @@ impl Clients<'_> {
         let ended = self.story.now();
         let answer = reply.filter(|reply| reply.status == 200).map(|reply| reply.json());
         let success = answer.as_ref().map(|answer| answer["success"] == true);
-        // What a database error leaves open, a client finds out by trying again.
+        // After a database error the outcome is unknown. A client would have to retry to find out.
         let is_answered = answer.as_ref().is_some_and(|answer| answer["reason"] != "db_error");
         items[0].id = answer.as_ref().and_then(|answer| Some(answer["results"][0]["messageId"].as_str()?.to_owned()));
         let is_duplicate = items.len() == 1 && answer.is_some_and(|answer| answer["reason"] == "duplicate");
         for (nth, item) in items.iter_mut().enumerate() {
             item.told = match success {
                 _ if !is_answered => Told::Nothing,
-                // The first of its key in a bundle is stored for all of them.
+                // A transaction stores only the first item with each key, so only the very first item is certain to be
+                // stored.
                 Some(true) if nth == 0 => Told::Stored,
                 Some(true) => Told::Nothing,
                 _ if is_duplicate => Told::Duplicate,
@@ -325,7 +329,7 @@ impl Clients<'_> {
         self.story.tell(Event { broker, sent, ended, is_answered, what });
     }
 
-    /// Answers whether every item was carried out.
+    /// Sends and records an ack. Returns whether every item succeeded.
     pub async fn ack(
         &self,
         broker: usize,
@@ -359,8 +363,9 @@ impl Clients<'_> {
         results.is_some_and(|results| results.iter().all(|result| result.success))
     }
 
-    /// Waits all the time, in a way of its own, until it has got something that was pushed after `last_push` came true: then
-    /// there is a new message in every partition.
+    /// Long-polls continuously by queue, partition or label, as `way` selects, until a poll returns messages after
+    /// `last_push` has become true. Every partition then gets a new message, so a consumer that receives nothing has
+    /// stalled.
     pub async fn wait(&self, way: usize, last_push: &watch::Sender<bool>) {
         let broker = way % self.brokers.len();
         let queue = self.plan.queue(0);
@@ -393,7 +398,7 @@ impl Clients<'_> {
     }
 }
 
-/// One of two ids that say when they were made: up to twenty seconds ago, and the same ones for so long.
+/// Returns one of two UUIDv7 ids with a timestamp from the last twenty seconds. The ids change every twenty seconds.
 fn made_lately(nth: u8) -> String {
     const EACH_MS: u64 = 20_000;
     let now_ms = Utc::now().timestamp_millis().unsigned_abs();

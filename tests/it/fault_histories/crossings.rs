@@ -54,7 +54,7 @@ impl History<'_> {
         began..self.story.now()
     }
 
-    /// Runs the first two phases and the crossing. Returns the time of the second phase.
+    /// Runs the first two phases and the crossing. Returns the time range of the second phase.
     async fn cross(&self) -> Range<Moment> {
         let before = Box::pin(self.run_phase(0)).await;
         let queues = self.plan.all_queues();
@@ -118,7 +118,7 @@ fn pushed(event: &Event) -> &[Pushed] {
     }
 }
 
-/// Gives the events before a copy the partition ids of the copy.
+/// Replaces the partition ids in the events before a move or import with the ids in the copy.
 fn rename_partitions(events: &mut [Event], lanes: &[Lane], copied: Moment) {
     let mut mentions: Vec<(u64, &mut String)> = Vec::new();
     for event in events.iter_mut().filter(|event| event.sent < copied) {
@@ -149,7 +149,7 @@ fn undo(event: &mut Event) -> bool {
             }
             true
         }
-        // Its long poll can be served by the new primary.
+        // The long poll of this group may have been served by the new primary.
         What::Pop { group, .. } => *group == BY_LABEL,
         _ => false,
     }

@@ -1,4 +1,5 @@
-//! The end of a history: everything is mended, and every group gets what is left, through one broker and then through the other.
+//! The end of a history. All faults are over, and every group consumes its backlog, first through one broker and then
+//! through the other.
 
 use std::cell::Cell;
 use std::time::{Duration, Instant};
@@ -19,14 +20,16 @@ struct Unfinished {
     partition: String,
     committed: Option<i64>,
     last_offset: i64,
-    /// Whether somebody holds it.
+    /// Whether the group has a live lease on the partition.
     leased: bool,
 }
 
 impl Clients<'_> {
-    /// Brings the history to its end; answers when everything was mended. `last_push` comes true before the last messages.
+    /// Ends the history, and returns the time by which the brokers had recovered from all faults. `last_push` is set to
+    /// true before the last messages are pushed.
     pub async fn end(&self, db: &Database, last_push: &watch::Sender<bool>) -> Moment {
-        // Only if need be: it makes brokers look again at whatever they hold back, rightly or not.
+        // Reconfigure only if necessary. It makes the brokers recheck the partitions that they hold back, which could
+        // hide a stall.
         let were_deleted = self.plan.operations.iter().any(Operation::deletes_queue);
         if self.plan.retains_unfinished || were_deleted || self.doubts_options.get() {
             self.configure(false).await;
@@ -70,7 +73,8 @@ impl Clients<'_> {
         }
         if holds_long {
             self.hand_over().await;
-            // What somebody still holds comes when the group begins anew.
+            // These leases do not expire in time. A seek to the beginning releases them, so that their messages are
+            // delivered.
             for group in &GROUPS[..self.plan.groups] {
                 join_all((0..self.plan.queues).map(|queue| self.seek(0, group, queue, Target::Beginning))).await;
             }
@@ -79,7 +83,8 @@ impl Clients<'_> {
         healed
     }
 
-    /// Every key that was stored comes again, through each broker: whichever has forgotten one stores it twice.
+    /// Pushes the transaction id of every `queued` message again through each broker. A broker that has lost track of
+    /// an id then stores it twice.
     pub async fn repeat_keys(&self) {
         let pushed = self.story.events().into_iter().flat_map(|event| match event.what {
             What::Push(items) => items,
@@ -99,9 +104,9 @@ impl Clients<'_> {
         }
     }
 
-    /// Who waits for a partition gets it when its lease ends at the other broker, with no push to wake him.
+    /// Checks that an ack on one broker wakes a long poll for that partition on the other broker, without any push.
     async fn hand_over(&self) {
-        // Each broker has just pushed a message there.
+        // Each broker has just pushed to `p0`, so with two brokers a message remains after the first pop.
         if self.brokers.len() < 2 {
             return;
         }
@@ -125,7 +130,7 @@ impl Clients<'_> {
         }
     }
 
-    /// A message for everybody, in each partition.
+    /// Pushes one message to every partition, and retries until it is stored.
     async fn push_everywhere(&self, broker: usize) {
         for queue in 0..self.plan.queues {
             for partition in 0..self.plan.partitions {
@@ -141,7 +146,7 @@ impl Clients<'_> {
         }
     }
 
-    /// The group is known in each queue afterwards.
+    /// Registers the group on every queue with a pop, and acks any messages that the pop returns.
     pub async fn register(&self, broker: usize, group: &'static str) {
         for queue in 0..self.plan.queues {
             let pop = || Pop::queue(&self.plan.queue(queue)).partitions(0);
@@ -152,7 +157,8 @@ impl Clients<'_> {
         }
     }
 
-    /// Takes what is left, by waiting for it; what others hold only if that is worth it.
+    /// Consumes the group's backlog with long polls, and reports a stall. It waits for leased partitions only if
+    /// `waits_for_leases` is set.
     async fn finish(&self, broker: usize, group: &'static str, db: &Database, waits_for_leases: bool) {
         let way = (self.plan.seed as usize + broker) % 3;
         let pops: Vec<(Pop, Option<usize>)> = match way {
@@ -179,7 +185,8 @@ impl Clients<'_> {
             let mut before = usize::MAX;
             loop {
                 let left = self.unfinished(group, db).await;
-                // What somebody holds comes when his lease has ended.
+                // Waiting for a leased partition is not a stall, because its messages are delivered only after the
+                // lease ends.
                 let is_held = left.iter().all(|lane| lane.leased);
                 if left.is_empty() || is_held && !waits_for_leases {
                     break;

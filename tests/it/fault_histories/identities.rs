@@ -1,4 +1,4 @@
-//! The judge's rules about the ids of messages and the identity of queues.
+//! The checker's rules for message ids and for queues that are deleted and created again.
 
 use std::collections::BTreeMap;
 

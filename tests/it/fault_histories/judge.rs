@@ -1,6 +1,7 @@
-//! Judges a story by what is stored at its end: a pure function, so that it can be shown to notice.
+//! The checker, which compares the recorded events of a history with what is stored at its end. It is a pure function,
+//! so that `planted.rs` can test that it detects violations. I1 to I15 are the invariants in `docs/ARCHITECTURE.md`.
 //!
-//! Where an answer was lost, or two things happened at once, it allows every order in which they may have happened.
+//! If a response was lost or requests overlapped, the checker accepts every order in which they may have taken effect.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,20 +9,21 @@ use super::log::Lane;
 use super::plan::{A_LONG_LEASE, BY_LABEL, Fault, GROUPS, Plan};
 use super::story::{Event, Moment, Pushed, Target, Told, What, short};
 
-/// What clocks, locks and scheduling may take between a verdict and the commit that it stands for.
+/// The tolerance, in microseconds, for clock differences, lock waits and scheduling between a broker's decision and its
+/// commit.
 const SLACK: Moment = 300_000;
-/// How long a broker may still work for a client that has gone.
+/// How long a broker may keep working on a request after its client has disconnected, in microseconds.
 const AFTERMATH: Moment = 3_000_000;
 
 pub struct Judge<'a> {
     pub plan: &'a Plan,
     pub events: &'a [Event],
     pub lanes: &'a [Lane],
-    /// When every fault had been mended: what nobody answered has happened by then, or never.
+    /// The time by which all faults were over. A request without a response has taken effect by then, or never will.
     pub healed: Moment,
 }
 
-/// A delivery of one partition: the pop, and the offsets.
+/// The offsets that one pop delivered from one partition.
 struct Delivery<'a> {
     pop: &'a Event,
     offsets: Vec<i64>,
@@ -29,16 +31,16 @@ struct Delivery<'a> {
     lease: Moment,
 }
 
-/// A change of a group's position by hand.
+/// A seek or group deletion, which changes a group's position at some time between `sent` and `until`.
 struct Reset {
     sent: Moment,
     until: Moment,
-    /// Whether it begins again with everything that is stored.
+    /// Whether the group is certain to restart at the oldest stored message.
     is_back: bool,
 }
 
 impl Judge<'_> {
-    /// Everything that is wrong.
+    /// Returns every violation.
     pub fn verdict(&self) -> Vec<String> {
         let mut wrong = Vec::new();
         self.pushes(&mut wrong);
@@ -65,13 +67,13 @@ impl Judge<'_> {
         if event.is_answered { event.ended } else { self.healed.max(event.ended) }
     }
 
-    /// Until when a queue may have been deleted: what was pushed before may be gone.
+    /// The latest time at which the queue may have been deleted. Messages that were pushed before it may be gone.
     fn deleted_until(&self, queue: usize) -> Moment {
         let deletions = self.events.iter().filter(|e| matches!(e.what, What::DeleteQueue { queue: q } if q == queue));
         deletions.map(|event| self.until(event)).max().unwrap_or(0)
     }
 
-    /// The same where retention deletes.
+    /// Like `deleted_until`, but also allows for messages that retention may have deleted.
     fn gone_until(&self, queue: usize) -> Moment {
         if self.plan.retains_unfinished { self.healed } else { self.deleted_until(queue) }
     }
@@ -83,7 +85,7 @@ impl Judge<'_> {
         })
     }
 
-    /// I8, I9: what each producer was told is what happened.
+    /// I8, I9: the status of each pushed message agrees with what is stored.
     fn pushes(&self, wrong: &mut Vec<String>) {
         let mut places: BTreeMap<u64, (&Lane, i64)> = BTreeMap::new();
         for lane in self.lanes {
@@ -127,7 +129,7 @@ impl Judge<'_> {
         self.plain_text(&places, wrong);
     }
 
-    /// I10: of one bundle all is stored or nothing. What follows another of its key counts with that.
+    /// I10: a transaction stores all of its messages or none. Items with the same key in one partition count as one.
     fn bundles(&self, places: &BTreeMap<u64, (&Lane, i64)>, wrong: &mut Vec<String>) {
         let acks: BTreeSet<Moment> =
             self.events.iter().filter(|e| matches!(e.what, What::Ack { .. })).map(|event| event.sent).collect();
@@ -145,7 +147,7 @@ impl Judge<'_> {
         }
     }
 
-    /// What a broker takes after it was told to encrypt is encrypted.
+    /// A message is stored encrypted if it was pushed through a broker that had confirmed the queue's encryption.
     fn plain_text(&self, places: &BTreeMap<u64, (&Lane, i64)>, wrong: &mut Vec<String>) {
         let told = self.events.iter().filter(|event| event.is_answered).filter_map(|event| match event.what {
             What::Encrypt { queue } => Some((event, queue)),
@@ -164,20 +166,21 @@ impl Judge<'_> {
         }
     }
 
-    /// Whether a message may be a duplicate of something stored.
+    /// Whether a stored message exists of which this item may be a duplicate.
     fn has_original(&self, event: &Event, item: &Pushed, by_number: &BTreeMap<u64, &Event>) -> bool {
         let window = self.plan.window * 1_000_000;
         let here = |lane: &&Lane| (lane.queue, lane.partition) == (item.queue, item.partition);
         let stored = self.lanes.iter().filter(here).flat_map(|lane| &lane.messages);
         stored.filter(|stored| stored.key == item.key && stored.n != item.n).any(|stored| {
             let Some(other) = by_number.get(&stored.n) else { return false };
-            // What was spooled is judged by when the original was accepted, however late that was stored.
+            // For a spooled message, the window starts when the original was accepted, even if the original was stored
+            // much later.
             let since = match item.told == Told::Buffered && other.is_answered {
                 true => stored.committed.min(other.ended),
                 false => stored.committed,
             };
             let apart = (event.sent - since).max(other.sent - event.ended);
-            // Of one request the first is the leader of the others, whatever the window.
+            // Within one request, a repeated key is a duplicate whatever the window.
             other.sent == event.sent || window > 0 && apart < window + SLACK
         })
     }
@@ -200,7 +203,8 @@ impl Judge<'_> {
         }
     }
 
-    /// I7, I8: what was answered before something else was sent stands before it. For what a spool took: on one broker.
+    /// I7, I8: a push that returned before another was sent is stored before it. Unless both were `queued`, this holds
+    /// only for pushes through the same broker, because each broker has its own spool.
     fn order(&self, wrong: &mut Vec<String>) {
         let events: BTreeMap<u64, (&Event, &Told)> = self.pushed().map(|(e, item)| (item.n, (e, &item.told))).collect();
         for lane in self.lanes {
@@ -218,7 +222,7 @@ impl Judge<'_> {
         }
     }
 
-    /// Who asked for a label before a queue was made again begins with its first messages.
+    /// A group that was polling a label before a queue was created again starts at the new queue's first messages.
     fn births(&self, wrong: &mut Vec<String>) {
         let is_lost = |event: &Event| !event.is_answered && matches!(event.what, What::Pop { group: BY_LABEL, .. });
         if self.plan.retains_unfinished || self.events.iter().any(is_lost) {
@@ -232,7 +236,7 @@ impl Judge<'_> {
         }
     }
 
-    /// What a group got of a partition.
+    /// Returns a group's deliveries from one partition, and checks that each batch has consecutive offsets.
     fn deliveries(&self, group: &str, lane: &Lane, wrong: &mut Vec<String>) -> Vec<Delivery<'_>> {
         let offsets: BTreeMap<u64, i64> = lane.messages.iter().map(|m| m.n).zip(lane.first..).collect();
         let mut deliveries = Vec::new();
@@ -253,7 +257,7 @@ impl Judge<'_> {
         deliveries
     }
 
-    /// Seeks and deletions that moved a group in a queue.
+    /// The seeks and group deletions that may have changed a group's position in a queue.
     fn resets(&self, group: &str, queue: usize) -> Vec<Reset> {
         let reset = |event: &Event| {
             let is_back = match &event.what {
@@ -266,7 +270,7 @@ impl Judge<'_> {
         self.events.iter().filter_map(reset).collect()
     }
 
-    /// I1, I3, I11: what was finished does not come back, unless somebody moved the group back.
+    /// I1, I3, I11: a completed message is not delivered again, unless a seek or group deletion has reset the group.
     fn no_return(&self, group: &str, lane: &Lane, deliveries: &[Delivery<'_>], wrong: &mut Vec<String>) {
         let offsets: BTreeMap<u64, i64> = lane.messages.iter().map(|m| m.n).zip(lane.first..).collect();
         let mut finished: Vec<(&Event, i64)> = Vec::new();
@@ -292,10 +296,10 @@ impl Judge<'_> {
         }
     }
 
-    /// I2: nobody gets of a partition what somebody else of the group holds.
+    /// I2: no consumer receives messages from a partition while another consumer of its group holds the lease.
     fn leases(&self, group: &str, lane: &Lane, deliveries: &[Delivery<'_>], wrong: &mut Vec<String>) {
         if self.plan.faults.contains(&Fault::CrashServer) {
-            return; // a crash may undo a claim: it only delivers again
+            return; // A database crash may undo a claim, which only causes a redelivery.
         }
         let resets = self.resets(group, lane.queue);
         for held in deliveries.iter().filter(|delivery| !delivery.auto_ack) {
@@ -318,12 +322,12 @@ impl Judge<'_> {
         }
     }
 
-    /// Messages that a group should have got and did not, with the moment of their commit.
+    /// The number and commit time of each message that a group should have received and did not.
     fn missing(&self, group: &str, lane: &Lane, deliveries: &[Delivery<'_>]) -> Vec<(u64, Moment)> {
         let resets = self.resets(group, lane.queue);
         let last = resets.last();
         let is_clear = last.is_none_or(|last| resets[..resets.len() - 1].iter().all(|other| other.until < last.sent));
-        // From when on messages must be delivered, and which deliveries count.
+        // Messages that were pushed after `from` must be delivered, and only deliveries that ended after `since` count.
         let (mut from, since) = match last {
             None => (0, 0),
             Some(last) if is_clear && last.is_back => (0, last.sent),
@@ -339,7 +343,8 @@ impl Judge<'_> {
             });
             from = registered.map(|event| event.ended).min().unwrap_or(Moment::MAX);
         }
-        // An ack without a lease finishes everything below it, also what a seek has just brought back.
+        // An ack without a lease id completes all earlier offsets, including those that a seek has just made pending
+        // again.
         let leap = self.last_without_lease(group, lane, since);
         let counts = |pop: &Event, offset: i64| pop.ended > since || offset <= leap;
         let offsets = deliveries.iter().flat_map(|d| d.offsets.iter().map(|offset| (d.pop, *offset)));
@@ -351,7 +356,7 @@ impl Judge<'_> {
         owed.map(|(_, message)| (message.n, message.committed)).collect()
     }
 
-    /// I12: what a group owed when it was old enough is not deleted by `completedRetentionSeconds`.
+    /// I12: `completedRetentionSeconds` never deletes a message that a registered group has not received.
     fn deleted_unread(&self, group: &str, lane: &Lane, wrong: &mut Vec<String>) {
         let resets = self.resets(group, lane.queue);
         if !self.plan.retains_unfinished || !resets.is_empty() || self.deleted_until(lane.queue) > 0 {
@@ -382,7 +387,7 @@ impl Judge<'_> {
         }
     }
 
-    /// How far acks without a lease may have moved a group since some moment.
+    /// The highest offset to which acks without a lease id may have moved a group after `since`, or -1.
     fn last_without_lease(&self, group: &str, lane: &Lane, since: Moment) -> i64 {
         let offsets: BTreeMap<u64, i64> = lane.messages.iter().map(|m| m.n).zip(lane.first..).collect();
         let acks = self.events.iter().filter(|event| self.until(event) > since).filter_map(|event| match &event.what {
@@ -393,7 +398,7 @@ impl Judge<'_> {
         items.filter_map(|item| offsets.get(&item.n)).max().copied().unwrap_or(-1)
     }
 
-    /// What a group was said to owe is what it got from then on, up to the next push or seek.
+    /// A group's reported backlog equals the number of messages that it then receives, up to the next push or seek.
     fn depths(&self, group: &str, wrong: &mut Vec<String>) {
         let queues: BTreeMap<&str, usize> = self.lanes.iter().map(|lane| (lane.id.as_str(), lane.queue)).collect();
         for asked in self.events {
@@ -422,7 +427,7 @@ impl Judge<'_> {
         }
     }
 
-    /// I11: an `autoAck` pop whose answer was lost may have taken one batch with it; nothing else is ever lost.
+    /// I11: each `autoAck` pop without a response may have lost one batch. No other message may be lost.
     fn losses(&self, group: &str, missing: &[(u64, Moment)], wrong: &mut Vec<String>) {
         let lost = self.events.iter().filter_map(|event| match &event.what {
             What::Pop { group: of, batch, auto_ack: true, .. } if *of == group && !event.is_answered => {

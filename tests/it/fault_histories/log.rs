@@ -1,4 +1,4 @@
-//! What is stored at the end, read from the rows and through a group that nobody else uses.
+//! Reads what is stored at the end of a history, both from the tables and through a new consumer group.
 
 use std::collections::BTreeMap;
 
@@ -6,9 +6,9 @@ use super::plan::{Operation, Plan};
 use super::story::Moment;
 use crate::harness::{Client, Database, Message, PATIENCE, Pop, Popped, eventually_some};
 
-/// A partition, as it ended.
+/// A partition and its stored messages at the end of a history.
 pub struct Lane {
-    /// As messages and acks name it.
+    /// The `partitionId` in messages and acks.
     pub id: String,
     pub queue: usize,
     pub partition: usize,
@@ -17,7 +17,7 @@ pub struct Lane {
     pub messages: Vec<Stored>,
 }
 
-/// One message of the log.
+/// One stored message.
 pub struct Stored {
     pub n: u64,
     pub id: String,
@@ -25,11 +25,11 @@ pub struct Stored {
     /// `createdAt` as it was delivered.
     pub created_at: String,
     pub committed: Moment,
-    /// Whether its payload lies there for everybody to read.
+    /// Whether its payload is stored unencrypted.
     pub is_plain: bool,
 }
 
-/// One row per segment.
+/// A segment, with the offset bounds of its partition.
 #[derive(sqlx::FromRow)]
 struct Segment {
     queue: String,
@@ -42,7 +42,7 @@ struct Segment {
     log_start: i64,
 }
 
-/// Reads the log of every partition; what is wrong with its rows goes to `wrong` (I7).
+/// Reads the messages of every partition, and adds any inconsistency in its rows to `wrong` (invariant I7).
 pub async fn read(plan: &Plan, db: &Database, client: &Client, wrong: &mut Vec<String>) -> Vec<Lane> {
     let segments: Vec<Segment> = sqlx::query_as(
         "SELECT q.name AS queue, p.name AS partition, s.base_offset, s.message_count, p.last_offset, p.log_start,
@@ -86,7 +86,7 @@ pub async fn read(plan: &Plan, db: &Database, client: &Client, wrong: &mut Vec<S
         if next != segments[0].last_offset + 1 || first < segments[0].log_start {
             wrong.push(format!("I7: the log of {place} is not what its allocator says"));
         }
-        // A group of its own reads it; where an answer fails, another one.
+        // Each attempt uses a new group, because a failed pop may have taken a lease.
         let popped: Popped = eventually_some(PATIENCE, async || {
             let pop = Pop::partition(&queue, &partition).group(&uuid::Uuid::new_v4().to_string()).all().batch(10_000);
             let reply = client.pop_reply(&pop).await;

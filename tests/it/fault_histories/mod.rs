@@ -1,9 +1,11 @@
-//! Random histories of clients and operators on two brokers, while connections, sessions and brokers fail, stand still and come
-//! back. Everybody writes down what he was answered; at the end everything is mended, every group gets what is left, and the
-//! story is judged by what is stored (I1 to I13).
+//! Random histories of producers, consumers and an operator on one or two brokers, while connections, database sessions
+//! and brokers fail, pause and recover. The clients record every request and response. At the end the faults stop,
+//! every group consumes its backlog, and a checker compares the record with what is stored (invariants I1 to I13).
 //!
-//! `REGENT_IT_SEED=<seed>` tells one history again, as far as the machine repeats itself; `REGENT_IT_SECONDS=<n>` goes on for so
-//! long; `REGENT_IT_EVENTS=<names>` chooses operations, faults and settings; `REGENT_IT_BROKER=<path>` tries another build.
+//! - `REGENT_IT_SEED=<seed>` repeats one history, although its timing may differ.
+//! - `REGENT_IT_SECONDS=<n>` keeps the test running for that long.
+//! - `REGENT_IT_EVENTS=<names>` selects operations, faults and settings.
+//! - `REGENT_IT_BROKER=<path>` tests another build.
 
 mod clients;
 mod crossings;
@@ -31,10 +33,11 @@ use self::stage::Stage;
 use self::story::Story;
 use crate::harness::number;
 
-/// Histories at a time: one for each place, by the remainder of its seed.
+/// The number of histories that run concurrently, each on its own brokers and database. A seed modulo this number
+/// selects the setup.
 const STAGES: u64 = 6;
 
-/// A history that broke a promise.
+/// A history that violated a guarantee.
 struct Broken {
     seed: u64,
     wrong: Vec<String>,
@@ -66,7 +69,8 @@ async fn tell(stage: &mut Stage, seed: u64) -> Result<(), Broken> {
     }
 }
 
-/// Tells every history of one place from `first` on until it is time, and at least one. Answers how many.
+/// Runs histories on one setup, starting with the seed `first`, until the time `end`. At least one history runs.
+/// Returns their number and the failed ones.
 async fn tell_many(first: u64, end: Instant) -> (usize, Vec<Broken>) {
     let (mut told, mut broken) = (0, Vec::new());
     let mut stage = Stage::set(first).await;
@@ -78,7 +82,7 @@ async fn tell_many(first: u64, end: Instant) -> (usize, Vec<Broken>) {
             println!("REGENT_IT_SEED={}: {:#?}\n{}", found.seed, found.wrong, found.story);
             broken.push(found);
             if !is_late {
-                // What went wrong once may go on.
+                // Start new brokers and a new database, because the failure could affect later histories.
                 stage = Stage::set(first).await;
             }
         }
@@ -95,7 +99,7 @@ async fn whatever_fails_nothing_is_lost_doubled_or_left_waiting() {
     let (first, stages) = match (number("REGENT_IT_SEED"), seconds) {
         (Some(seed), _) => (seed, 1),
         (None, Some(_)) => (rand::random_range(0..1_000_000_000), STAGES),
-        // One for each place.
+        // By default, run one fixed seed on each setup.
         (None, None) => (0, STAGES),
     };
     let end = Instant::now() + Duration::from_secs(seconds.filter(|_| stages > 1).unwrap_or(0));

@@ -1,4 +1,4 @@
-//! The operator of a history: seeks, deletes, reconfigures, switches maintenance, and asks for backlogs.
+//! The operator of a history, which seeks, deletes, reconfigures, switches maintenance mode and queries backlogs.
 
 use rand::Rng;
 use rand::rngs::StdRng;
@@ -37,7 +37,8 @@ impl Clients<'_> {
                 }
                 Operation::Maintenance => {
                     self.maintenance(broker, true).await;
-                    // Longer than a short window: keys repeat in the spool outside it.
+                    // Outlast a short deduplication window, so that the spool holds repeated keys that are not
+                    // duplicates.
                     let least: u64 = if self.plan.window == 1 { 2000 } else { 0 };
                     random_pause(&mut rng, least..least + 400).await;
                     self.maintenance(broker, false).await;
@@ -47,13 +48,14 @@ impl Clients<'_> {
                     random_pause(&mut rng, 0..400).await;
                     self.set(broker, queue, json!({})).await;
                 }
-                // Time for retention to delete what it must not.
+                // Give retention time to wrongly delete the absent group's messages.
                 Operation::Absence => random_pause(&mut rng, 1_200..1_800).await,
                 Operation::Encrypt => {
-                    // Word of this makes the broker read the options while they are changed again.
+                    // The notification of this change makes `broker` reload the options while the next request changes
+                    // them again.
                     let options = json!({ "encryptionEnabled": std::mem::replace(&mut encrypts[queue], true) });
                     if !self.set((broker + 1) % self.brokers.len(), queue, options).await {
-                        return; // it may yet happen, and undo what follows
+                        return; // The change may still take effect, and would undo the next one.
                     }
                     let sent = self.story.now();
                     let is_answered = self.set(broker, queue, json!({ "encryptionEnabled": true })).await;
@@ -93,7 +95,7 @@ impl Clients<'_> {
         self.change(broker, Method::POST, &target, Some(body), What::Seek { group, queue, to }).await;
     }
 
-    /// Asks how much a group owes.
+    /// Queries and records a group's backlog in a queue.
     pub async fn depth(&self, broker: usize, group: &'static str, queue: usize) {
         let target = format!("/api/v1/resources/queues/{}/depth?group={group}", self.plan.queue(queue));
         let sent = self.story.now();
@@ -105,7 +107,7 @@ impl Clients<'_> {
         }
     }
 
-    /// The same, of the listing of the group.
+    /// Like `depth`, for all queues, from the lag that the consumer group's route reports.
     pub async fn lag(&self, broker: usize, group: &'static str) {
         let sent = self.story.now();
         let reply = self.ask(broker, Method::GET, &format!("/api/v1/consumer-groups/{group}"), None, None).await;
@@ -123,7 +125,7 @@ impl Clients<'_> {
         let sent = self.story.now();
         let reply = self.ask(broker, method, target, body, None).await;
         let ended = self.story.now();
-        // 404: there was nothing to change.
+        // A rejected request has changed nothing. A 404, for example, means that there was nothing to change.
         if reply.as_ref().is_some_and(|reply| (400..500).contains(&reply.status)) {
             return;
         }
@@ -131,7 +133,7 @@ impl Clients<'_> {
         self.story.tell(Event { broker, sent, ended, is_answered, what });
     }
 
-    /// Turns push maintenance on or off; answers whether that is certain.
+    /// Turns maintenance mode for pushes on or off. Returns whether the broker confirmed it.
     pub async fn maintenance(&self, broker: usize, on: bool) -> bool {
         let body = json!({ "enabled": on });
         let reply = self.ask(broker, Method::POST, "/api/v1/system/maintenance", Some(body), None).await;

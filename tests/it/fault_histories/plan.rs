@@ -1,10 +1,11 @@
-//! What happens in a history: drawn from its seed. Each has only some of the operations and faults, so that none hides another.
+//! The plan of a history, which is generated from its seed. Each plan has only a few of the operations and faults, so
+//! that one does not mask the effects of another.
 
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
 
-/// What clients do beside pushing, popping and acknowledging.
+/// What clients do besides pushing, popping and acknowledging.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Operation {
     SeekBack,
@@ -19,44 +20,44 @@ pub enum Operation {
     Delay,
     /// From now on messages are encrypted.
     Encrypt,
-    /// A group registers before the first message and comes back at the end.
+    /// A group registers before the first message, and does not pop again until the end.
     Absence,
 }
 
-/// What befalls a broker or its way to PostgreSQL.
+/// A fault in a broker, in PostgreSQL or in the connection between them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
-    /// A connection ends before a message to PostgreSQL arrives.
+    /// A connection closes before PostgreSQL receives a message.
     CutBefore,
-    /// A connection ends when PostgreSQL has done what it was asked, before its answer.
+    /// A connection closes after PostgreSQL has executed a message, but before the response arrives.
     CutAfter,
-    /// Every connection ends, and none is made for a while.
+    /// All connections close, and new ones are refused for a while.
     Outage,
-    /// Nothing moves for a while, though every connection stays open.
+    /// All connections stall for a while, but stay open.
     Standstill,
     /// A statement is cancelled.
     Cancel,
-    /// A server process is ended.
+    /// A PostgreSQL backend is terminated.
     EndSession,
-    /// A server process stands still for a while.
+    /// A PostgreSQL backend is paused with `SIGSTOP` for a while.
     PauseSession,
-    /// The broker stands still for a while.
+    /// The broker is paused with `SIGSTOP` for a while.
     PauseBroker,
-    /// `kill -9` of the broker, and a new start.
+    /// The broker is killed with `SIGKILL` and restarted.
     KillBroker,
-    /// A graceful stop, and a new start.
+    /// The broker is stopped gracefully and restarted.
     RestartBroker,
-    /// The same, with a clock that is far behind.
+    /// Like `RestartBroker`, but the broker restarts with a clock that is far behind.
     ClockBack,
-    /// Notifications are lost.
+    /// Some peer notifications are lost.
     Deafness,
-    /// Some answers of PostgreSQL come late.
+    /// Some responses from PostgreSQL are delayed.
     Lag,
-    /// One table after the other is locked, and the sessions that wait for it are ended.
+    /// Several tables are locked in turn, and the sessions that wait for the lock are terminated.
     FailAtTables,
     /// Commits of messages hang, the broker loses their connections, and they take effect later.
     HangCommits,
-    /// A server process is killed: PostgreSQL ends all others and recovers.
+    /// A backend is killed with `SIGKILL`, so PostgreSQL ends all other sessions and runs crash recovery.
     CrashServer,
 }
 
@@ -96,23 +97,25 @@ const FAULTS: [Fault; 15] = [
     Fault::HangCommits,
 ];
 
-/// Seconds of a lease that does not end within a history: whoever waits for its end waits for too long.
+/// A lease duration, in seconds, that outlasts a history. A consumer that has to wait for its expiry is reported as
+/// stalled.
 pub const A_LONG_LEASE: i64 = 90;
 
-/// Readers that share their position: the name says where they begin.
+/// The consumer groups. "all" and "late" start at the oldest message, "late" after a delay. "new" gets only messages
+/// that are pushed after it registers.
 pub const GROUPS: [&str; 3] = ["all", "late", "new"];
 
-/// The group that waits for the label all the time.
+/// The group that continuously long-polls the label of the queues.
 pub const BY_LABEL: &str = "new, waits by label";
 
-/// Where a history takes place.
+/// The setup of brokers and database on which a history runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Place {
-    /// One broker: it looks around less than two do.
+    /// One broker, which rechecks the database less often than a broker with peers.
     Alone,
-    /// Two brokers on a server of their own, which may crash.
+    /// Two brokers on their own PostgreSQL server, which a fault may crash.
     Crashing,
-    /// Two brokers.
+    /// Two brokers on the shared server.
     Usual,
 }
 
@@ -136,25 +139,25 @@ pub fn has_guarded_writes(seed: u64, broker: usize) -> bool {
     given("guarded_writes", drawn)
 }
 
-/// One history.
+/// The settings, operations and faults of one history.
 #[derive(Clone, Debug)]
 pub struct Plan {
     pub seed: u64,
     /// Which part of a history with a crossing this is. Each part makes other random choices.
     pub phase: u64,
     pub queues: usize,
-    /// Partitions of each.
+    /// The number of partitions in each queue.
     pub partitions: usize,
     /// `dedupWindowSeconds`.
     pub window: i64,
-    /// How many of [`GROUPS`].
+    /// How many of [`GROUPS`] take part.
     pub groups: usize,
     pub lease_seconds: i64,
-    /// Whether what every group has finished is deleted after a second (`completedRetentionSeconds`).
+    /// Whether retention deletes messages a second after every group has completed them (`completedRetentionSeconds`).
     pub retains_unfinished: bool,
-    /// What each client does, in requests.
+    /// The number of pushes of each producer, and of pops of each consumer.
     pub steps: usize,
-    /// Of a hundred requests, how many are given up by their clients.
+    /// The percentage of requests that their clients abandon early.
     pub hang_ups: u32,
     /// Whether the group "new" pops only by partition name, and begins before the partitions exist.
     pub polls_by_name: bool,
@@ -179,14 +182,14 @@ impl Plan {
         }
         let has_absence = operations.contains(&Operation::Absence);
         if has_absence {
-            // These take its registration away.
+            // These operations would delete the absent group's registration.
             operations.retain(|other| *other != Operation::DeleteGroup && !other.deletes_queue());
         }
         if operations.contains(&Operation::Encrypt) {
-            // These give the queue other options.
+            // These operations would reset the queue's encryption option.
             operations.retain(|other| *other != Operation::Delay && !other.deletes_queue());
         }
-        // A queue that a push makes again has the usual window.
+        // A push creates a deleted queue again with the default deduplication window.
         let window = match operations.iter().any(Operation::deletes_queue) {
             true => 3600,
             false => given("window", [0, 1, 3600, 3600][rng.random_range(0..4)]),
@@ -210,12 +213,12 @@ impl Plan {
         }
     }
 
-    /// The group that is away until the end.
+    /// The group that does not pop until the end, if the plan has one.
     pub fn absent(&self) -> Option<&'static str> {
         self.operations.contains(&Operation::Absence).then_some("late")
     }
 
-    /// The name of a queue. All of them have one label in common.
+    /// The name of a queue. All queues of a history share one label.
     pub fn queue(&self, nth: usize) -> String {
         format!("{}.q{nth}", self.label())
     }
@@ -228,13 +231,13 @@ impl Plan {
         (0..self.queues).map(|nth| self.queue(nth)).collect()
     }
 
-    /// A source of chance for one of those who take part.
+    /// A separate random number generator for each client, and for the fault injector.
     pub fn chance(&self, who: u64) -> StdRng {
         StdRng::seed_from_u64(self.seed.wrapping_mul(1_000).wrapping_add(100 * self.phase + who))
     }
 }
 
-/// A setting of the plan: as drawn, unless `REGENT_IT_EVENTS` has a word like `window=0`.
+/// Returns `drawn`, unless `REGENT_IT_EVENTS` overrides the setting with an entry such as `window=0`.
 fn given<T: std::str::FromStr>(name: &str, drawn: T) -> T {
     let wanted = std::env::var("REGENT_IT_EVENTS").unwrap_or_default();
     let value = wanted.split(',').find_map(|word| word.strip_prefix(name)?.strip_prefix('='));

@@ -1,4 +1,5 @@
-//! The judge notices what it is there for: small stories, each with one broken promise, and the same without it.
+//! Tests of the checker itself. It must report the violation in each small, constructed history, and accept the same
+//! history without the violation.
 
 use super::judge::Judge;
 use super::log::{Lane, Stored};
@@ -7,7 +8,7 @@ use super::story::{Acked, Event, Got, Moment, Pushed, Target, Told, What};
 
 const SECOND: Moment = 1_000_000;
 
-/// Messages 0, 1 and 2 of one partition, pushed one after the other, and read by a group.
+/// A valid history: the messages 0, 1 and 2 are pushed to one partition in order, and one group consumes them.
 struct Tale {
     plan: Plan,
     events: Vec<Event>,
@@ -71,7 +72,7 @@ impl Tale {
         Judge { plan: &self.plan, events: &self.events, lanes, healed: 30 * SECOND }.verdict()
     }
 
-    /// Changes the story; answers the first thing that is wrong with it then.
+    /// Applies a change to the valid history. Returns the first violation, or an empty string if there is none.
     #[track_caller]
     fn with(change: impl FnOnce(&mut Tale)) -> String {
         let mut told = Tale::new();

@@ -1,4 +1,5 @@
-//! Two brokers on one database, each behind a wire of its own, and what befalls them.
+//! The brokers and database of a history, and the injection of faults. Each broker reaches the database through its own
+//! proxy.
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -10,7 +11,8 @@ use super::story::Story;
 use crate::faults::hanging_commits::{hold_commits, prepare_to_hold_commits};
 use crate::harness::{Client, Cut, Database, Node, PATIENCE, Server, comes_true, random_pause};
 
-/// Brokers that give up on a database before a test would, and whose background work is always about.
+/// Broker settings: database timeouts that expire before the test's own, frequent retention runs, and an encryption
+/// key.
 pub const SETTINGS: &[(&str, &str)] = &[
     ("QUEEN_STMT_TIMEOUT_MS", "2000"),
     ("REGENT_POOL_CHECKOUT_TIMEOUT_MS", "2000"),
@@ -18,7 +20,8 @@ pub const SETTINGS: &[(&str, &str)] = &[
     ("QUEEN_ENCRYPTION_KEY", "000102030405060708090a0b0c0d0e0f101112131415161718191a1b1c1d1e1f"),
 ];
 
-/// What makes a process see a clock that is far behind, but by less than the usual window, where the library for it is installed.
+/// Environment variables that set a process's clock back by 50 minutes, which is less than the default deduplication
+/// window. They are empty if libfaketime is not installed.
 fn far_behind() -> Vec<(String, String)> {
     let found = std::fs::read_dir("/usr/lib").into_iter().flatten().flatten().map(|entry| entry.path());
     let library = found.map(|dir| dir.join("faketime/libfaketime.so.1")).find(|library| library.exists());
@@ -33,10 +36,10 @@ fn far_behind() -> Vec<(String, String)> {
     library.map(settings).unwrap_or_default()
 }
 
-/// Where histories take place, one after the other.
+/// A database and its brokers, on which histories run one after another.
 pub struct Stage {
     pub db: Database,
-    /// The server, if it is theirs alone.
+    /// The PostgreSQL server, unless the database is on the shared one.
     _server: Option<Server>,
     nodes: Vec<Node>,
 }
@@ -62,7 +65,7 @@ impl Stage {
         Stage { db, _server: server, nodes }
     }
 
-    /// Every clock goes right at the beginning of a history.
+    /// Restarts any broker whose clock was set back, so that each history begins with correct clocks.
     pub async fn set_clocks(&mut self) {
         for node in self.nodes.iter_mut().filter(|node| !node.overrides.is_empty()) {
             node.process.terminate();
@@ -87,7 +90,7 @@ pub struct FaultyCell<'a> {
 }
 
 impl FaultyCell<'_> {
-    /// Lets the faults of a plan happen while clients work, and mends what each has broken.
+    /// Injects the faults of a plan one at a time while the clients work, and ends each fault before the next.
     pub async fn suffer(&mut self, plan: &Plan, story: &Story) {
         let mut rng = plan.chance(4);
         for _ in 0..plan.faults.len() * 2 {
@@ -107,7 +110,7 @@ impl FaultyCell<'_> {
             Fault::CutBefore | Fault::CutAfter => {
                 let cut = if fault == Fault::CutBefore { Cut::Before } else { Cut::After };
                 let bytes: &[u8] = if rng.random_bool(0.5) { b"COMMIT" } else { b"" };
-                // Several times: few statements are such that a cut matters.
+                // Cut several times, because a cut matters for only a few statements.
                 for _ in 0..8 {
                     if !wire.is_armed() {
                         wire.arm_after(cut, bytes, rng.random_range(0..if bytes.is_empty() { 12 } else { 3 }));
@@ -130,7 +133,7 @@ impl FaultyCell<'_> {
             Fault::EndSession => self.at_sessions("pg_terminate_backend(pid)").await,
             Fault::PauseSession => {
                 for pid in self.sessions("pid").await {
-                    // Of an outside server this process is none of ours.
+                    // With an external server, this id does not belong to a process that the tests started.
                     let pid = Pid::from_raw(pid);
                     if kill(pid, Signal::SIGSTOP).is_ok() {
                         random_pause(rng, 10..500).await;
@@ -169,7 +172,7 @@ impl FaultyCell<'_> {
             }
             Fault::FailAtTables => {
                 for table in ["log_txns", "log_segments", "log_consumers"] {
-                    // The lock may not be had, or the server not be there.
+                    // The lock may time out, or the server may be unavailable.
                     let _ = self.fail_at(table, rng).await;
                 }
             }
@@ -180,7 +183,7 @@ impl FaultyCell<'_> {
                 wire.go_down();
                 random_pause(rng, 40..2_000).await;
                 wire.come_back();
-                // Sometimes longer than a broker tries to learn the outcome.
+                // Sometimes hold the commits for longer than a broker tries to find out their outcome.
                 let length = if rng.random_ratio(1, 3) { 5_500..6_500 } else { 10..500 };
                 random_pause(rng, length).await;
                 let _ = holder.rollback().await;
@@ -208,7 +211,8 @@ impl FaultyCell<'_> {
         self.sessions(&format!("CASE WHEN {what} THEN pid END")).await;
     }
 
-    /// Does something to a server process that works for a broker: to one that is at it, if there is.
+    /// Evaluates the SQL expression `what` for one random backend of this database, preferring one that is not idle.
+    /// `LISTEN` sessions are left out.
     async fn sessions(&self, what: &str) -> Vec<i32> {
         let sql = format!(
             "SELECT {what} FROM (SELECT pid FROM pg_stat_activity
@@ -218,7 +222,7 @@ impl FaultyCell<'_> {
         sqlx::query_scalar(sqlx::AssertSqlSafe(sql)).fetch_all(&self.db.pool).await.unwrap_or_default()
     }
 
-    /// The end of what each broker wrote.
+    /// The last lines of each broker's log.
     pub fn logs(&self) -> String {
         self.nodes.iter().map(|node| node.process.log()).collect::<Vec<_>>().join("\n--\n")
     }

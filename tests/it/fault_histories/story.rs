@@ -1,24 +1,24 @@
-//! What clients asked and were answered, in the order of one clock.
+//! The record of a history: the clients' requests and responses, with timestamps from one clock.
 
 use std::fmt::Write;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
-/// Microseconds since 1970. No two moments of a story are equal, and they never go back.
+/// Microseconds since the Unix epoch. The timestamps of one history are strictly increasing.
 pub type Moment = i64;
 
-/// What became of one pushed message, as its producer was told.
+/// The outcome of one pushed message, as reported to its producer.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Told {
     Queued(i64),
-    /// Stored by a transaction, which says no offset.
+    /// Stored by a transaction, whose response has no offset.
     Stored,
     Duplicate,
     Buffered,
-    /// `failed`, or a whole request that was refused: it must be nowhere.
+    /// The item's status was `failed`, or the whole request was rejected. The message must not be stored.
     Refused,
-    /// No answer came.
+    /// The outcome is unknown, usually because no response arrived.
     Nothing,
 }
 
@@ -29,7 +29,7 @@ pub struct Pushed {
     pub partition: usize,
     /// Its transaction id.
     pub key: String,
-    /// Its payload: unique.
+    /// Its payload, a number that is unique within the history.
     pub n: u64,
     /// The message id that its producer was given.
     pub id: Option<String>,
@@ -51,30 +51,30 @@ pub struct Acked {
     pub lane: String,
     pub n: u64,
     pub status: &'static str,
-    /// Whether it was carried out; `None` without an answer.
+    /// Whether the item succeeded, or `None` if the outcome is unknown.
     pub success: Option<bool>,
     pub is_noop: bool,
     pub has_lease: bool,
 }
 
-/// Where a seek goes.
+/// The target of a seek.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Target {
     Beginning,
     End,
 }
 
-/// A request, with its answer.
+/// A request with its response, or another event of a history.
 #[derive(Clone, Debug)]
 pub enum What {
     Push(Vec<Pushed>),
     Pop {
         group: &'static str,
-        /// The widest it could be, in messages.
+        /// The maximum number of messages.
         batch: usize,
         auto_ack: bool,
         lease_seconds: i64,
-        /// The queue that it names, with or without a partition: there it registers its group.
+        /// The queue on which the pop registers its group, if it names one.
         registers: Option<usize>,
         got: Vec<Got>,
     },
@@ -97,39 +97,39 @@ pub enum What {
     Encrypt {
         queue: usize,
     },
-    /// How much a group is said to owe.
+    /// A group's backlog, as the broker reported it.
     Depth {
         group: &'static str,
         queue: usize,
         pending: i64,
     },
-    /// A copy or a clock jump, which can end every lease.
+    /// A move, import or clock jump, which can end every lease.
     EndLeases,
-    /// Something that no client did.
+    /// A note for the printed record, such as an injected fault. The checker ignores it.
     Fault(String),
 }
 
-/// One entry of the story.
+/// One recorded event.
 #[derive(Clone, Debug)]
 pub struct Event {
-    /// Which broker was asked.
+    /// The index of the broker that the request was sent to.
     pub broker: usize,
     pub sent: Moment,
     /// When its client stopped waiting.
     pub ended: Moment,
-    /// Whether that was because of an answer that says what happened.
+    /// Whether the client received a response that reports the outcome.
     pub is_answered: bool,
     pub what: What,
 }
 
-/// The story of one history.
+/// The recorded events of one history.
 pub struct Story {
     began: Instant,
     began_at: Moment,
     last: AtomicI64,
     messages: AtomicU64,
     events: Mutex<Vec<Event>>,
-    /// What was wrong at once.
+    /// Violations that were detected while the history was running, such as timeouts.
     broken: Mutex<Vec<String>>,
 }
 
@@ -141,7 +141,7 @@ impl Story {
         Story { began: Instant::now(), began_at, last, messages, events, broken }
     }
 
-    /// This moment.
+    /// Returns the current time, which is later than any returned before.
     pub fn now(&self) -> Moment {
         let now = self.began_at + self.began.elapsed().as_micros() as Moment;
         let later = |last: Moment| Some(now.max(last + 1));
@@ -158,23 +158,23 @@ impl Story {
         self.events.lock().unwrap().push(event);
     }
 
-    /// Notes something that no client did.
+    /// Records a note for the printed record, such as an injected fault.
     pub fn fault(&self, broker: usize, what: String) {
         let now = self.now();
         self.tell(Event { broker, sent: now, ended: now, is_answered: true, what: What::Fault(what) });
     }
 
-    /// Notes what must never be, whatever else happened.
+    /// Records a violation that does not depend on any other event.
     pub fn is_wrong(&self, what: String) {
         self.broken.lock().unwrap().push(what);
     }
 
-    /// What was wrong so far.
+    /// The violations recorded so far.
     pub fn broken(&self) -> Vec<String> {
         self.broken.lock().unwrap().clone()
     }
 
-    /// Everything, by the moment of its beginning.
+    /// All events, sorted by their start time.
     pub fn events(&self) -> Vec<Event> {
         let mut events = self.events.lock().unwrap().clone();
         events.sort_by_key(|event| event.sent);
@@ -226,7 +226,7 @@ impl What {
     }
 }
 
-/// The end of a partition's id is enough to tell it from the others.
+/// The last four characters of a partition id, which are enough to distinguish partitions in the output.
 pub fn short(lane: &str) -> &str {
     &lane[lane.len().saturating_sub(4)..]
 }
