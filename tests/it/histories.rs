@@ -1,8 +1,10 @@
-//! I6: the fast path never changes a verdict. Random histories of pushes, pops, acks of every kind, expiries,
-//! extensions, seeks and retention run in lockstep over four brokers, one per road of the ack path; after every step the answers
-//! and the rows of each must be those of the one that settles one at a time, by full resolution. I1 is watched along the way.
+//! Checks that the ack fast path gives the same results as the slow path (invariant I6). Random histories of pushes,
+//! pops, acks of every kind, expiries, extensions, seeks and retention run in lockstep on four brokers, one per ack
+//! path. After every step, each broker's responses and rows must equal those of the broker that processes acks one at a
+//! time on the slow path. The test also checks that cursors move backwards only by a seek (invariant I1).
 //!
-//! A failure names its seed; `REGENT_IT_SEED=<seed>` runs that history alone, `REGENT_IT_SECONDS=<n>` goes on for so long.
+//! A failure prints its seed. `REGENT_IT_SEED=<seed>` runs only that history, and `REGENT_IT_SECONDS=<n>` keeps the
+//! test running for that long.
 
 mod crossings;
 
@@ -16,7 +18,7 @@ use serde_json::{Value, json};
 
 use crate::harness::{Client, Database, Message, PATIENCE, Pop, Popped, Road, TestBroker, eventually, seeds};
 
-/// The first is the oracle.
+/// The first path is the reference with which the others are compared.
 const ROADS: [Road; 4] = [Road::Serial, Road::ResolutionOnly, Road::RegistryOnly, Road::Fused];
 const PARTITIONS: [&str; 3] = ["a", "b", "c"];
 const GROUPS: [&str; 2] = ["g", "h"];
@@ -28,7 +30,7 @@ const EPOCH: &str = "1970-01-01T00:00:00Z";
 enum Lease {
     Own,
     None,
-    /// That of the batch with this number.
+    /// The lease id of the batch with this index.
     Of(usize),
 }
 
@@ -40,11 +42,11 @@ struct Item {
     status: &'static str,
     lease: Lease,
     reason: Option<String>,
-    /// Whether it names an id that was never pushed instead.
+    /// Whether the item names an id that was never pushed, instead of the message's id.
     is_ghost: bool,
 }
 
-/// Where a seek goes.
+/// The target of a seek.
 #[derive(Clone, Copy, Debug)]
 enum Destination {
     Beginning,
@@ -82,7 +84,7 @@ enum Step {
         seconds: i64,
     },
     Expire,
-    /// Every `retryDelay` is over.
+    /// Ends every retry delay.
     Release,
     Seek {
         group: &'static str,
@@ -93,32 +95,33 @@ enum Step {
         group: &'static str,
         keep_registration: bool,
     },
-    /// Time passes, and retention does what it may.
+    /// Ages the queue's messages, and waits until retention has run.
     Retain {
         seconds: i32,
     },
 }
 
-/// One road of one history.
+/// The state of one history on the broker of one ack path.
 #[derive(Clone)]
 struct Lane<'a> {
     road: Road,
     broker: &'a Client,
     db: &'a Database,
     queue: String,
-    /// Every batch handed out so far.
+    /// The response to every pop so far.
     batches: Vec<Popped>,
     /// The offset of each pushed message, by message id.
     offsets: BTreeMap<String, i64>,
 }
 
 impl Lane<'_> {
-    /// Carries out a step and answers what came of it, without the ids that differ from road to road.
+    /// Runs a step and returns its result, without the ids that differ between brokers.
     async fn take(&mut self, step: &Step) -> Value {
         match step {
             Step::Configure(options) => {
                 let answer = self.broker.configure(&self.queue, options.clone()).await;
-                // A shorter window makes things due; they go in the background, on each road in its own time.
+                // A shorter window lets retention delete more. It runs in the background, so wait for it on each
+                // broker.
                 self.swept().await;
                 answer
             }
@@ -204,7 +207,7 @@ impl Lane<'_> {
 
     async fn pop(&mut self, pop: Pop) -> Value {
         let mut popped = self.broker.pop(&pop).await;
-        // Which partition comes first is free.
+        // The order of the partitions is not defined.
         popped.messages.sort_by(|x, y| x.partition.cmp(&y.partition));
         let seen = popped.messages.iter().map(|m| json!([m.partition, m.transaction_id, m.delivery_attempt])).collect();
         self.batches.push(popped);
@@ -244,7 +247,7 @@ impl Lane<'_> {
                 let Some(cursor) = cursors.remove(&(partition.to_owned(), group.to_owned())) else { continue };
                 let worker = self.batches.iter().position(|b| cursor.worker.as_ref() == Some(&b.lease_id));
                 assert_eq!(worker.is_some(), cursor.worker.is_some(), "a lease that no pop was told of");
-                // Until when it is held back differs by the moment of the ack; that it is does not.
+                // The end of a retry delay depends on the time of the ack, so compare only whether there is one.
                 let row = json!([
                     cursor.committed,
                     cursor.batch_end,
@@ -263,14 +266,14 @@ impl Lane<'_> {
         for letter in self.db.dead_letters().await.into_iter().filter(|l| l.queue_name == self.queue) {
             let key = format!("dead {}/{}/{}", letter.partition_name, letter.log_offset, letter.group_name);
             let row = json!([letter.transaction_id, letter.reason, letter.retry_count]);
-            // A seek may bring one message here twice.
+            // After a seek, the same message can become a dead letter again.
             rows.entry(key).or_insert_with(|| json!([])).as_array_mut().unwrap().push(row);
         }
         rows
     }
 }
 
-/// Draws the next step from what has been handed out so far.
+/// Generates the next step, which can refer to the batches popped so far.
 fn draw(rng: &mut StdRng, batches: &[Popped], fresh: &mut usize, is_calm: &mut bool) -> Step {
     let partition = PARTITIONS[rng.random_range(0..PARTITIONS.len())];
     let group = GROUPS[rng.random_range(0..GROUPS.len())];
@@ -279,20 +282,21 @@ fn draw(rng: &mut StdRng, batches: &[Popped], fresh: &mut usize, is_calm: &mut b
     if step < 20 || full.is_empty() && step < 50 {
         let ids = (0..rng.random_range(1..6)).map(|_| {
             *fresh += 1;
-            // Now and then an old id: a duplicate, or a second copy where the window is off.
+            // Sometimes repeat an id, which is a duplicate, or a second copy if deduplication is off.
             if rng.random_ratio(1, 6) { format!("m{}", rng.random_range(0..*fresh)) } else { format!("m{fresh}") }
         });
         return Step::Push { partition, ids: ids.collect() };
     }
     if step < 50 || full.is_empty() {
-        // The ready index is not told of what SQL did behind its back; a targeted pop looks for itself.
+        // The ready index does not know about rows that the test has changed with SQL. After such a change, pop only by
+        // partition name, which reads the database.
         return match rng.random_range(0..10) {
             0..3 if *is_calm => Step::PopAll { group },
             3 => Step::Pop { partition, group, batch: 2, auto_ack: true },
             _ => Step::Pop { partition, group, batch: rng.random_range(1..8), auto_ack: false },
         };
     }
-    // Mostly the newest batch: it is the one whose lease lives.
+    // Prefer the newest batch, whose lease is most likely to be live.
     let at = if rng.random_ratio(3, 4) { full[full.len() - 1] } else { full[rng.random_range(0..full.len())] };
     let owner: &'static str = GROUPS.into_iter().find(|g| *g == batches[at].consumer_group).unwrap_or(group);
     match step {
@@ -311,7 +315,8 @@ fn draw(rng: &mut StdRng, batches: &[Popped], fresh: &mut usize, is_calm: &mut b
                 _ => Step::Ack { group, items },
             }
         }
-        // Windows are 900 seconds and more: what is due is so by hundreds of seconds, on every road.
+        // Windows are at least 900 seconds. Aging in large steps keeps rows far from the limits, so every broker
+        // deletes the same ones.
         84..88 => Step::Retain { seconds: 400 },
         88..91 => Step::Extend { batch: at, seconds: 900 },
         91..94 => {
@@ -333,7 +338,7 @@ fn draw(rng: &mut StdRng, batches: &[Popped], fresh: &mut usize, is_calm: &mut b
     }
 }
 
-/// Ack items for one batch: often the whole of it completed, which is what the fast path is for.
+/// Generates ack items for one batch. Often they complete the whole batch, which qualifies for the fast path.
 fn items_of(rng: &mut StdRng, batches: &[Popped], batch: usize) -> Vec<Item> {
     let count = batches[batch].messages.len();
     let lease = match rng.random_range(0..10) {
@@ -380,7 +385,7 @@ struct Lockstep<'a> {
     lanes: Vec<Lane<'a>>,
     fresh: usize,
     is_calm: bool,
-    /// Whether a lane's clock jumps, so that nothing may depend on stored times.
+    /// Whether one broker's clock jumps, so that no step may depend on stored times.
     ignores_times: bool,
     story: Vec<String>,
     /// The rows after the previous step.
@@ -451,7 +456,7 @@ impl<'a> Lockstep<'a> {
     }
 }
 
-/// Runs one history over all roads.
+/// Runs one history on all ack paths.
 async fn run(brokers: &[TestBroker], seed: u64) {
     let lanes = ROADS.into_iter().zip(brokers).map(|(road, broker)| {
         let client: &Client = broker;

@@ -1,5 +1,6 @@
-//! Hostile requests over the socket: rows of `requests.txt` with spoilt tokens, headers, paths, queries and bodies. Each goes out twice,
-//! with another tenant's ids and with nobody's. `REGENT_IT_REQUESTS` says how many, `REGENT_IT_SEED` where to begin.
+//! Fuzzes the HTTP API with the requests of `requests.txt`, after mutating their tokens, headers, paths, queries and
+//! bodies. Each request is sent twice, once with another tenant's ids and once with ids that do not exist, and the
+//! responses must match. `REGENT_IT_REQUESTS` sets the number of requests, and `REGENT_IT_SEED` the first seed.
 
 use std::net::SocketAddr;
 
@@ -16,13 +17,13 @@ use super::{bind_tenants, token_in, with_token};
 use crate::harness::{DOCUMENT, PATIENCE, Road, TestBroker, encode, number, resolved};
 
 const VICTIM: Uuid = Uuid::from_u128(7);
-/// Separated by blanks.
+/// Values for mutations, separated by spaces.
 const WORDS: &str = " 0 -1 1 2147483648 9223372036854775807 -9223372036854775808 18446744073709551616 -999999999999999 1e308 0.5 NaN inf true null [] {} \
     \0 a\0b % %00 %ff .. ../.. ';-- \" \\ * _ <script> \u{202e}é😀 \r\n 0000-01-01T00:00:00Z 9999-12-31T23:59:60Z -9999-01-01T00:00:00Z \
     +262142-12-31T23:59:59Z __QUEUE_MODE__ __timer__ 00000000-0000-0000-0000-000000000007 $partition $lease $letter $queue $group";
 const HEADERS: &str = "x-queen-tenant authorization cookie host origin sec-fetch-site content-type content-length transfer-encoding \
     content-encoding accept traceparent x-parts x-forwarded-for x-http-method-override upgrade expect range";
-/// Parameters that ask the broker to take its time.
+/// Parameters that make the broker wait. The fuzzer leaves them alone.
 const WAITING: [&str; 3] = ["wait", "followSeconds", "maxWaitMs"];
 
 fn one_of(words: &str, random: &mut StdRng) -> String {
@@ -40,7 +41,7 @@ fn word(random: &mut StdRng) -> String {
     }
 }
 
-/// Replaces some value in it, or adds a field that its schema knows.
+/// Replaces a random value inside `value`, or adds a field from its schema.
 fn spoil_value(value: &mut Value, schema: &Value, random: &mut StdRng) {
     let schema = resolved(schema);
     if let Some(variants) = schema["oneOf"].as_array() {
@@ -81,7 +82,7 @@ fn spoil_token(token: &str, random: &mut StdRng) -> String {
     parts.join(".")
 }
 
-/// A request with the words of the table still in it.
+/// A mutated request that still contains the placeholders of `requests.txt`, such as `$queue`.
 struct Hostile {
     head: String,
     body: String,
@@ -89,7 +90,7 @@ struct Hostile {
     is_page: bool,
 }
 
-/// The same for the same seed, but for the tenant, which is a new one.
+/// Generates a mutated request. The same seed gives the same request, except that each call uses a new tenant.
 fn hostile(rows: &[Row], seed: u64) -> Hostile {
     let random = &mut StdRng::seed_from_u64(seed);
     let row = rows.choose(random).unwrap();
@@ -142,7 +143,7 @@ fn hostile(rows: &[Row], seed: u64) -> Hostile {
     Hostile { head, body, is_forged, is_page: row.route.is_page }
 }
 
-/// Status and body; none if the broker hung up on a request that it had not read to its end.
+/// Returns the status and body, or `None` if the broker closed the connection before it had read the whole request.
 async fn send(address: SocketAddr, request: &Hostile, things: &Things) -> Option<(u16, String)> {
     let body = things.fill(&request.body);
     let bytes = things.fill(&request.head).replace("$size", &body.len().to_string()) + &body;
@@ -169,7 +170,7 @@ async fn hostile_requests_break_nothing_and_learn_nothing() {
         let request = hostile(&rows, seed);
         let told = send(broker.address, &request, &foreign).await?;
         let other = send(broker.address, &hostile(&rows, seed), &missing).await?;
-        // Too many who look at once are told so, whatever they look for.
+        // A `429` depends on the number of concurrent requests and not on the ids, so it is not a difference.
         let differs = (told.0 != other.0 || !request.is_page && told.1 != other.1) && told.0 != 429 && other.0 != 429;
         let is_wrong =
             told.0.max(other.0) >= 500 || differs || foreign.show_in(&told.1) || request.is_forged && told.0 < 300;

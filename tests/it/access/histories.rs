@@ -1,5 +1,6 @@
-//! Two tenants with the same names for everything, at the same time, each step at either of two brokers. Each sees what the same steps
-//! give on a broker and a database of its own, without tenants (I14). One is the default tenant, which sends no header.
+//! Checks tenant isolation (invariant I14). Two tenants use the same names concurrently, and send each step to either
+//! of two brokers. Each tenant must get the same responses as from a separate broker and database without tenants. One
+//! of the two is the default tenant, which sends no tenant header.
 
 use rand::prelude::*;
 use reqwest::Method;
@@ -9,7 +10,7 @@ use crate::harness::crossings::{Deployment, PlainCrossing};
 use crate::harness::{Client, PATIENCE, Pop, Popped, Road, TestBroker, eventually_some, seeds};
 
 const STEPS: usize = 150;
-/// Fields of answers that depend on nothing but the history.
+/// The response fields that depend only on the history, and can therefore be compared.
 const COMPARED: [&str; 19] = [
     "status",
     "offset",
@@ -48,7 +49,7 @@ fn compared(value: &Value, into: &mut Vec<String>) {
     }
 }
 
-/// One tenant at its brokers.
+/// One tenant's clients for two brokers, and the batches that it has not acknowledged yet.
 #[derive(Clone)]
 struct World {
     brokers: [Client; 2],
@@ -56,12 +57,14 @@ struct World {
 }
 
 impl World {
-    /// Takes the step that the seed stands for, and says what it saw. `has_messages`: a pop is known to get some, once its broker has heard.
+    /// Runs the step that `seed` selects, and returns the request and the comparable parts of its response. If
+    /// `has_messages` is set, a pop is retried until it returns messages, because its broker may not have been notified
+    /// yet.
     async fn step(&mut self, history: u64, seed: u64, has_messages: bool) -> (String, Vec<String>) {
         let random = &mut StdRng::seed_from_u64(seed);
         let here = random.random_range(0..2);
         let (client, other) = (&self.brokers[here], &self.brokers[1 - here]);
-        // A queue of one partition leaves no choice to a pop that names none.
+        // The queue `one` has a single partition, so a pop that names no partition is still deterministic.
         let (kind, partition) = *[("one", "p"), ("two", "p"), ("two", "r")].choose(random).unwrap();
         let (queue, group) = (format!("{kind}-{history}"), *["g", "h"].choose(random).unwrap());
         let item = json!({ "queue": queue, "partition": partition, "transactionId": format!("t{}", random.random_range(0..25)), "payload": seed });
@@ -114,11 +117,12 @@ impl World {
             reply = eventually_some(6 * PATIENCE, ended).await;
         }
         if draw < 2 {
-            // The other would hear of it in a moment.
+            // Repeat the request on the other broker, instead of waiting until that broker is notified.
             send(other).await;
         }
         if draw == 0 {
-            // A partition that is gone is told to a tenant as another's.
+            // Do not ack the deleted queue's leases. With tenants, the broker reports a missing partition like another
+            // tenant's, so the responses would differ.
             self.leases.retain(|lease| lease.queue != queue);
         }
         let mut seen = vec![reply.status.to_string()];
@@ -163,7 +167,7 @@ async fn run_with_crossings(deployment: &Deployment, history: u64) -> Result<(),
     let own = TestBroker::start().await;
     let mut alone = World { brokers: [Client::clone(&own), Client::clone(&own)], leases: Vec::new() };
     let mut crossed = World { brokers: brokers(), leases: Vec::new() };
-    // Crossings leave this queue behind, and the steps list all queues.
+    // Crossings create this queue, and some steps list all queues, so both sides need it.
     for world in [&alone, &crossed] {
         world.brokers[0].push_ids("probe", "Default", ["m"]).await;
     }

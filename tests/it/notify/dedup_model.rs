@@ -1,8 +1,10 @@
-//! I9 against a model: two brokers push overlapping ids to few partitions at once, while windows change, time passes,
-//! hashes are purged, segments are deleted and brokers start anew. The model knows every stored occurrence and its commit
-//! time, and so exactly which push must be `queued` and which `duplicate`; of those that race for one id exactly one wins.
+//! Checks deduplication against a model (invariant I9). Two brokers concurrently push overlapping ids to a few
+//! partitions, while windows change, time passes, retention deletes hashes and segments, and brokers restart.
 //!
-//! `REGENT_IT_SEED=<seed>` repeats a history, `REGENT_IT_SECONDS=<n>` goes on for so long.
+//! The model knows every stored message and its age, so it can predict whether a push is `queued` or `duplicate`. If
+//! concurrent pushes have the same new id, exactly one of them must be stored.
+//!
+//! `REGENT_IT_SEED=<seed>` repeats a history, and `REGENT_IT_SECONDS=<n>` keeps the test running for that long.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,13 +18,13 @@ use crate::harness::crossings::{Deployment, PlainCrossing};
 use crate::harness::{Broker, Client, Database, PATIENCE, PushResult, eventually, seeds};
 
 const PARTITIONS: usize = 2;
-/// Few ids, so that most pushes meet another.
+/// There are few ids, so that most pushes repeat one.
 const IDS: usize = 10;
 const STEPS: usize = 22;
-/// No step may decide by seconds of real time: ages and windows are multiples of this, and a history is far shorter.
+/// The unit of ages and windows, in seconds. A history takes far less time, so real time never affects a result.
 const GRAIN: i64 = 600;
 
-/// One push of one racer: ids for one partition, in body order.
+/// One of several concurrent push requests: ids for one partition, in request order.
 #[derive(Clone, Debug)]
 struct Push {
     partition: usize,
@@ -31,17 +33,18 @@ struct Push {
 
 #[derive(Clone, Debug)]
 enum Step {
-    /// These go out at once, the odd ones over the second broker.
+    /// These requests are sent concurrently, alternating between the two brokers.
     Push(Vec<Push>),
-    /// `dedupWindowSeconds`, in grains.
+    /// Sets `dedupWindowSeconds`, in units of [`GRAIN`].
     Window(i64),
-    /// Everything grows older by so many grains; hashes past their windows go, and segments if retention is on.
+    /// Ages all messages by this many units of [`GRAIN`]. Retention then deletes the expired hashes and, if enabled,
+    /// the expired segments.
     Age(i64),
-    /// A broker starts anew; with it, what it remembers.
+    /// Restarts a broker, which empties its caches.
     Restart(usize),
 }
 
-/// What was answered for one item: whether it was stored, its offset and its id.
+/// The result of one pushed item: whether it was stored, its offset and its message id.
 #[derive(Clone, Debug)]
 struct Told {
     is_queued: bool,
@@ -52,35 +55,36 @@ struct Told {
 #[derive(Clone, Debug)]
 struct Stored {
     id: usize,
-    /// Grains since its commit.
+    /// The time since its commit, in units of [`GRAIN`].
     age: i64,
     message: String,
-    /// Its hash was purged: it is no original any more.
+    /// Whether its hash was deleted, so that a later push of the same id is not a duplicate of it.
     is_forgotten: bool,
 }
 
-/// What must be stored.
+/// The expected contents of the queue.
 #[derive(Clone, Debug, Default)]
 struct Model {
     window: i64,
     logs: [Vec<Stored>; PARTITIONS],
-    /// Age in grains from which segments go; 0 = never.
+    /// The age at which segments are deleted, in units of [`GRAIN`]. 0 means never.
     retention: i64,
 }
 
-/// Why answers cannot be right.
+/// Describes how responses contradict the model.
 #[derive(Debug, PartialEq)]
 struct Wrong(String);
 
 impl Model {
-    /// The earliest stored occurrence inside the window. What is exactly as old as the window is outside: a moment has
-    /// passed since.
+    /// The earliest stored message with this id inside the window. A message whose age equals the window is outside it,
+    /// because some real time has passed too.
     fn original(&self, partition: usize, id: usize) -> Option<(i64, &Stored)> {
         let log = (0..).zip(&self.logs[partition]);
         log.into_iter().find(|(_, stored)| stored.id == id && stored.age < self.window && !stored.is_forgotten)
     }
 
-    /// What retention does when it looks: hashes go at `max(dedupWindowSeconds, 900)`, segments by their own rule.
+    /// Applies a retention run. Hashes expire after `max(dedupWindowSeconds, 900)` seconds, and segments after the
+    /// retention time.
     fn sweep(&mut self) {
         let kept = (self.window * GRAIN).max(900);
         for stored in self.logs.iter_mut().flatten() {
@@ -91,7 +95,7 @@ impl Model {
         }
     }
 
-    /// Takes the answers of pushes that ran at once, or says what is wrong with them.
+    /// Checks the responses to concurrent pushes, and adds the stored messages to the model.
     fn take(&mut self, pushes: &[Push], answers: &[Vec<Told>]) -> Result<(), Wrong> {
         let wrong = |text: String| Err(Wrong(text));
         for partition in 0..PARTITIONS {
@@ -114,7 +118,7 @@ impl Model {
                 return wrong(format!("offsets of partition {partition} have a gap: {new:?}"));
             }
             for (racer, id, told) in &told {
-                // Of each racer's copies of an id only the first can be stored, whatever the window.
+                // Of the copies of an id in one request, only the first can be stored, whatever the window.
                 let queued: Vec<i64> =
                     new.iter().filter(|(_, (new, _))| new == id).map(|(offset, _)| *offset).collect();
                 if told.is_queued {
@@ -124,7 +128,7 @@ impl Model {
                 let (offset, message) = match (old, queued.first()) {
                     (Some((offset, stored)), _) => (offset, &stored.message),
                     (None, Some(first)) if self.window > 0 => (*first, &new[first].1),
-                    // Without a window a duplicate is one of its own body.
+                    // Without a window, an item can only be a duplicate of an item in the same request.
                     (None, Some(_)) if new.get(&told.offset).is_some_and(|(new, _)| new == id) => {
                         (told.offset, &new[&told.offset].1)
                     }
@@ -173,7 +177,7 @@ fn draw(rng: &mut StdRng) -> Step {
     }
 }
 
-/// One history on a queue of its own.
+/// The state of one history, which runs on its own queue.
 struct History<'a> {
     seed: u64,
     db: &'a Database,
@@ -183,7 +187,7 @@ struct History<'a> {
     story: Story,
 }
 
-/// Steps with the answers to their pushes.
+/// The steps so far, each with the responses to its pushes.
 type Story = Vec<(Step, Vec<Vec<Told>>)>;
 
 fn retention_of(seed: u64) -> i64 {
@@ -200,7 +204,7 @@ impl<'a> History<'a> {
         History { seed, db, queue: format!("q{seed}"), steps, model, story: Vec::new() }
     }
 
-    /// Carries out step `n` and judges it. Answers the broker that must start anew.
+    /// Runs step `n` and checks it against the model. Returns the broker that the caller must restart, if any.
     async fn take(&mut self, n: usize, brokers: &[Client; 2]) -> Option<usize> {
         let step = self.steps[n].clone();
         let mut answers = Vec::new();
@@ -218,7 +222,8 @@ impl<'a> History<'a> {
                 self.model.window = *window;
                 let options = json!({ "dedupWindowSeconds": window * GRAIN, "retentionSeconds": self.model.retention * GRAIN,
                     "retentionEnabled": self.model.retention > 0 });
-                // The answering broker obeys at once, the other within a second: both are told, so the verdict is sharp.
+                // A broker applies its own change immediately, but another broker's only within a second. Configure
+                // both, so that results are predictable.
                 for broker in brokers {
                     broker.configure(&self.queue, options.clone()).await;
                 }
@@ -231,7 +236,7 @@ impl<'a> History<'a> {
         restart
     }
 
-    /// Takes all steps on the brokers that serve the tenant now.
+    /// Runs all steps on the brokers that currently serve the tenant.
     async fn take_all(&mut self, deployment: &'a Deployment) {
         self.db = deployment.db();
         let clients = [0, 1].map(|nth: usize| deployment.clients()[nth % deployment.clients().len()].clone());
@@ -246,7 +251,7 @@ impl<'a> History<'a> {
         }
     }
 
-    /// Time passes, and retention looks.
+    /// Ages the queue's messages, and waits until retention has run.
     async fn pass(&mut self, grains: i64) {
         self.db.age_queue(&self.queue, (grains * GRAIN) as i32).await;
         // A failover can bring back the retention lease of a broker that has stopped since.
@@ -266,7 +271,7 @@ impl<'a> History<'a> {
         broker.push(push.ids.iter().map(item).collect()).await.into_iter().map(told).collect()
     }
 
-    /// The rows agree with the model.
+    /// Asserts that the stored offsets and hashes match the model.
     async fn ends(&self) {
         for (partition, log) in self.model.logs.iter().enumerate() {
             let last = self.db.last_offset(&self.queue, &format!("p{partition}")).await;
@@ -286,7 +291,7 @@ impl<'a> History<'a> {
         }
     }
 
-    /// The ids that are stored from an offset on, by their hashes.
+    /// The stored id hashes of a partition, as rows of a base offset and concatenated hashes.
     async fn hashes(&self, partition: usize) -> Vec<(i64, Vec<u8>)> {
         sqlx::query_as(
             "SELECT t.base_offset, t.hashes FROM queen.log_txns t JOIN queen.log_partitions p ON p.id = t.partition_id
@@ -300,7 +305,7 @@ impl<'a> History<'a> {
     }
 }
 
-/// Whether one altered answer is noticed: the checker can fail.
+/// Tests the checker itself: it must reject the history after one response has been altered.
 fn notices_a_change(seed: u64, story: &Story) {
     assert_eq!(replay(story, retention_of(seed)), Ok(()));
     let mut rng = StdRng::seed_from_u64(seed ^ 1);
@@ -319,7 +324,7 @@ fn notices_a_change(seed: u64, story: &Story) {
     let told = &mut altered[n].1[racer][at];
     match rng.random_range(0..3) {
         0 => told.is_queued = !told.is_queued,
-        // The id of what was stored is only known from its own answer.
+        // Alter only a duplicate's message id, because the model learns a stored message's id from that same response.
         1 if !told.is_queued => told.message = uuid::Uuid::new_v4().to_string(),
         _ => told.offset += 1,
     }
@@ -327,8 +332,8 @@ fn notices_a_change(seed: u64, story: &Story) {
     assert!(verdict.is_err(), "REGENT_IT_SEED={seed}: step {n} was altered to {:?} and passed", altered[n]);
 }
 
-/// Histories in lockstep over two brokers, whose retention looks around all the time and which start anew where a history
-/// says so.
+/// Runs several histories in lockstep on two brokers, which run retention frequently and restart whenever a history
+/// asks for it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn verdicts_of_two_brokers_are_those_of_the_model() {
     let db = Database::migrated().await;
@@ -345,7 +350,7 @@ async fn verdicts_of_two_brokers_are_those_of_the_model() {
         for n in 0..=STEPS {
             let clients = [(*brokers[0]).clone(), (*brokers[1]).clone()];
             let taken = join_all(histories.iter_mut().map(|history| history.take(n, &clients))).await;
-            // In lockstep with others a history sees more new starts than it asks for.
+            // The histories share the brokers, so each also sees the restarts of the others.
             for which in taken.into_iter().flatten().collect::<BTreeSet<usize>>() {
                 let fresh = Broker::tuned(&db.url, sweeping).await;
                 std::mem::replace(&mut brokers[which], fresh).stop().await;
@@ -362,7 +367,7 @@ async fn verdicts_of_two_brokers_are_those_of_the_model() {
     assert!(queued > 0 && duplicate > 0, "histories without a verdict prove nothing");
 }
 
-/// Judges a history from its answers alone.
+/// Checks a recorded history against a new model, without a broker.
 fn replay(story: &Story, retention: i64) -> Result<(), Wrong> {
     let mut model = Model { retention, ..Model::default() };
     for (step, answers) in story {

@@ -1,6 +1,6 @@
-//! Brokers that die, or stop for a while, beside others that go on.
+//! Kills or pauses a broker while other brokers keep running.
 //!
-//! `REGENT_IT_SEED=<seed>` repeats a run, `REGENT_IT_SECONDS=<n>` goes on for so long.
+//! `REGENT_IT_SEED=<seed>` repeats a run, and `REGENT_IT_SECONDS=<n>` keeps it running for that long.
 
 use std::time::{Duration, Instant};
 
@@ -16,12 +16,12 @@ use crate::harness::{
 };
 
 const CREW: Crew = Crew { partitions: 8, workers: 4, groups: &["g", "h"], wait_ms: 12_000, rests: 3 };
-/// From an answered push to its delivery while brokers die: the notice of a silence, leases of two seconds that died with
-/// them on the way, and a machine that starts processes meanwhile.
+/// The longest time from a confirmed push to its delivery while brokers are killed. It allows for detecting a dead
+/// broker, for the expiry of its two-second leases, and for the load of starting processes.
 const BOUND_UNDER_KILLS: Duration = Duration::from_secs(20);
 
-/// Random `kill -9` of two and of three brokers whose notifications are lost now and then: nothing acknowledged is lost or
-/// comes back, every group gets everything in order, and nothing waits for longer than it must.
+/// Kills random brokers with `SIGKILL` while some notifications are lost. No accepted message may be lost, no
+/// acknowledged message may be redelivered, and every group must receive all messages in order and in time.
 async fn random_kills(brokers: usize) {
     let mut rng = StdRng::seed_from_u64(seed());
     let db = Database::migrated().await;
@@ -92,7 +92,8 @@ async fn random_kills_of_three_brokers_lose_nothing_and_bring_nothing_back() {
     random_kills(3).await;
 }
 
-/// A broker that dies between its answer and its notification: the others notice its silence and look.
+/// A broker dies after it has confirmed a push, but before it has notified its peers. They must detect its death and
+/// find the message.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_last_push_of_a_killed_broker_is_delivered_by_the_others() {
     let db = Database::migrated().await;
@@ -118,7 +119,8 @@ async fn the_last_push_of_a_killed_broker_is_delivered_by_the_others() {
     }
 }
 
-/// A broker that stands still long enough to be taken for dead hears nothing of what the others commit meanwhile.
+/// A broker is paused for so long that its peer considers it dead and stops notifying it. It must still find the
+/// messages that were pushed meanwhile.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_broker_taken_for_dead_misses_nothing() {
     let db = Database::migrated().await;

@@ -1,7 +1,7 @@
-//! An order service and a payment worker that die at any step, on two brokers and a PostgreSQL that die too: in the end every order has
-//! one effect.
+//! An order service and payment workers use `queen.push` and `queen.ack` in their own transactions, and crash at random
+//! points. The two brokers and PostgreSQL crash too. In the end, every order must have exactly one payment.
 //!
-//! `REGENT_IT_SEED=<seed>` repeats a run, `REGENT_IT_SECONDS=<n>` goes on for so long.
+//! `REGENT_IT_SEED=<seed>` repeats a run, and `REGENT_IT_SECONDS=<n>` keeps it running for that long.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicI32, Ordering};
@@ -24,7 +24,8 @@ use crate::harness::{
 const CUSTOMERS: usize = 5;
 const WORKERS: usize = 4;
 const LEASE_SECONDS: i64 = 2;
-/// From the last fault to the last effect: leases of those who died, and brokers that start.
+/// The longest time from the last fault to the last payment. It allows for the leases of crashed workers to expire, and
+/// for brokers to start.
 const SETTLED_WITHIN: Duration = Duration::from_secs(40);
 /// The most undelivered orders of one customer. The faults slow down payments more than orders, so without a limit a long run would end
 /// with a backlog too large for [`SETTLED_WITHIN`].
@@ -34,13 +35,14 @@ const TABLES: &str = "
     CREATE TABLE public.orders (id text PRIMARY KEY, customer int NOT NULL, n int NOT NULL);
     CREATE TABLE public.payments (nth bigserial, customer int NOT NULL, n int NOT NULL)";
 
-/// What everybody knows.
+/// The state that the order services, the workers and the test share.
 struct Shop {
     database: Mutex<String>,
     brokers: Mutex<Vec<Client>>,
     is_open: AtomicBool,
     works: AtomicBool,
-    /// Orders whose COMMIT may have come after the next one had begun: nobody can say which is the first.
+    /// Orders whose COMMIT got no response. It may have taken effect after the next order's, so their position is not
+    /// checked.
     unsure: Mutex<BTreeSet<(i32, i32)>>,
     /// For each customer, the highest order number that a worker has received.
     delivered: [AtomicI32; CUSTOMERS],
@@ -51,7 +53,7 @@ struct Shop {
 enum End {
     Committed,
     RolledBack,
-    /// Its application died before the answer.
+    /// The COMMIT got no successful response, so the outcome is unknown.
     Unsure,
 }
 
@@ -70,9 +72,10 @@ impl Shop {
         self.is_open.load(Ordering::SeqCst)
     }
 
-    /// COMMIT, as far as the application lives that long. Dropped, its connection ends like that of a process that was killed.
+    /// Ends a transaction at random with a commit, a rollback or a simulated crash, which drops the connection as a
+    /// killed process would. Also returns the connection if it is still usable.
     async fn end(&self, mut app: PgConnection, rng: &mut StdRng) -> (End, Option<PgConnection>) {
-        // When the shop is closed, what is left is paid by people who live.
+        // After the last order, always commit, so that the workers finish the backlog.
         match if self.trades() { rng.random_range(0..20) } else { 19 } {
             0 | 1 => match sqlx::query("ROLLBACK").execute(&mut app).await {
                 Ok(_) => (End::RolledBack, Some(app)),
@@ -91,7 +94,7 @@ impl Shop {
         }
     }
 
-    /// Orders of one customer, one after the other, each with its message.
+    /// Places one customer's orders one after another, each in a transaction with its message.
     async fn sell(&self, customer: i32, mut rng: StdRng) {
         let mut app = None;
         // Only a committed order is certain to be delivered, so only that one can be waited for.
@@ -136,7 +139,7 @@ impl Shop {
         }
     }
 
-    /// Takes batches and pays them, whole or one by one.
+    /// Pops batches and pays their orders, in one transaction per batch or one per message.
     async fn pay(&self, mut rng: StdRng) {
         let mut app = None;
         while self.works.load(Ordering::SeqCst) {
@@ -207,7 +210,8 @@ async fn outlast_lease(app: &mut PgConnection, popped: &Popped) {
     }
 }
 
-/// The effects of some messages of a batch, and their acknowledgement, which ends the transaction if it is refused.
+/// Begins a transaction that inserts the payments for some messages of a batch and acks them. A rejected ack aborts the
+/// transaction.
 async fn pay_some(
     app: &mut PgConnection,
     popped: &Popped,
@@ -237,7 +241,7 @@ async fn pay_some(
         .map(drop)
 }
 
-/// What the books say, and what is wrong with them.
+/// Compares the orders with the payments, and returns every violation.
 async fn faults(shop: &Shop) -> Result<Vec<String>, sqlx::Error> {
     let mut app = shop.connect().await?;
     let orders: Vec<(i32, i32)> =
@@ -246,7 +250,7 @@ async fn faults(shop: &Shop) -> Result<Vec<String>, sqlx::Error> {
         sqlx::query_as("SELECT customer, n FROM public.payments ORDER BY nth").fetch_all(&mut app).await?;
     let mut count: BTreeMap<(i32, i32), i32> = orders.iter().map(|order| (*order, 0)).collect();
     let mut faults = Vec::new();
-    // Sellers ignore errors, so a push that always fails would otherwise pass.
+    // The order service ignores errors, so a push that always fails would otherwise pass.
     if orders.is_empty() {
         faults.push("no order was committed".to_owned());
     }
@@ -273,7 +277,8 @@ async fn faults(shop: &Shop) -> Result<Vec<String>, sqlx::Error> {
     Ok(faults)
 }
 
-/// Opens the shop and lets it work until the faults are over; then the books must be right.
+/// Runs the order service and the workers while `faults_of` injects faults. Afterwards, the payments must match the
+/// orders.
 async fn trade(seed: u64, url: String, brokers: Vec<Client>, faults_of: impl AsyncFnOnce(&Shop, &mut StdRng)) {
     let mut rng = StdRng::seed_from_u64(seed);
     let shop = Arc::new(Shop {
@@ -323,7 +328,7 @@ async fn trade(seed: u64, url: String, brokers: Vec<Client>, faults_of: impl Asy
     assert!(left.is_empty(), "REGENT_IT_SEED={seed}\n{}", left.join("\n"));
 }
 
-/// Applications and brokers die.
+/// The applications crash, and the brokers are killed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_order_is_paid_once_whoever_dies() {
     let db = Database::migrated().await;
@@ -344,7 +349,7 @@ async fn every_order_is_paid_once_whoever_dies() {
     brokers.iter_mut().for_each(BrokerProcess::terminate);
 }
 
-/// PostgreSQL dies, too: transaction ids are given out again, and what was answered is there.
+/// PostgreSQL is killed too. It can then reuse its transaction ids, and every confirmed commit must survive.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_order_is_paid_once_though_postgres_dies() {
     let mut broker = BrokerProcess::start().await;
@@ -363,7 +368,7 @@ async fn every_order_is_paid_once_though_postgres_dies() {
             if !healed.await {
                 broker.terminate();
                 broker.restart().await;
-                // Its PostgreSQL listens elsewhere now.
+                // The restarted embedded PostgreSQL has a new address.
                 other = BrokerProcess::on(&broker.embedded_url()).await;
                 *shop.database.lock().unwrap() = broker.embedded_url();
                 *shop.brokers.lock().unwrap() = vec![broker.client(), other.client()];
@@ -375,8 +380,8 @@ async fn every_order_is_paid_once_though_postgres_dies() {
     broker.terminate();
 }
 
-/// The crossings happen under load. A failover loses orders and payments together with their messages and acks. Copies are left out,
-/// because they would not include the application's tables.
+/// The crossings happen under load. A failover loses orders and payments together with their messages and acks. Moves
+/// and imports are left out, because they would not copy the application's tables.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; .ci/randomized runs it"]
 async fn every_order_is_paid_once_through_failovers_and_clock_jumps() {

@@ -1,8 +1,9 @@
-//! Random bundles against a small model (I10): what each is answered, and every row after it. The model of acks is the one
-//! in `ack/history/model.rs`; a bundle that any part of it refuses must leave the model, and the rows, as they were.
+//! Runs random transaction requests (bundles) against a model, and compares each response and the rows after it
+//! (invariant I10). Acks use the model in `ack/history/model.rs`. If any operation is rejected, the transaction must
+//! leave the model and the rows unchanged.
 //!
-//! A failure prints its seed and the shortest history that proptest finds. `REGENT_IT_SEED=<seed>` tells the same
-//! histories again, `REGENT_IT_SECONDS=<n>` goes on for so long.
+//! A failure prints its seed and the shortest history that proptest finds. `REGENT_IT_SEED=<seed>` repeats the same
+//! histories, and `REGENT_IT_SECONDS=<n>` keeps the test running for that long.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Deref, DerefMut};
@@ -17,7 +18,7 @@ use crate::harness::crossings::{Deployment, PlainCrossing};
 use crate::harness::{Client, Database, Road, TestBroker, draw, seeds, tell};
 
 const HISTORIES: u32 = 150;
-/// Distinct ids on a queue without deduplication.
+/// The number of distinct ids on a queue without deduplication.
 const REPEATED_IDS: u8 = 5;
 
 #[derive(Clone, Debug)]
@@ -27,7 +28,8 @@ enum Op {
     Expire,
 }
 
-/// An ack of the bundle: of a delivered batch, counted from the latest, and which message of it, or any id.
+/// An ack in a transaction. It refers to a delivered batch, counted from the latest, and names the message `pick` of
+/// that batch, or else `any_id`.
 #[derive(Clone, Debug)]
 struct Ack {
     nth_last: usize,
@@ -61,16 +63,16 @@ struct Run<'a> {
     watched: Watched<'a>,
     /// Stored ids per partition, in order.
     stored: Vec<Vec<String>>,
-    /// Without deduplication, ids repeat and half of the bundles are followed by their acks again, without leases.
+    /// Without deduplication, ids repeat, and half of the transactions are sent a second time without lease ids.
     deduplicates: bool,
     /// Whether nothing else writes to the database, so that all of its rows can be compared.
     is_alone: bool,
 }
 
-/// How a bundle names its leases.
+/// Where a transaction gives its lease ids.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Naming {
-    /// Not at all.
+    /// It gives none.
     Nothing,
     /// In each ack.
     Own,
@@ -130,7 +132,8 @@ impl<'a> Run<'a> {
                     self.bundle(&pushes, &acks, 0, *order).await?;
                 }
             }
-            // A refused bundle may have made the partition, empty: the model knows no such thing.
+            // A rejected transaction may have created the partition without a message, which the model cannot
+            // represent.
             Op::Pop { partition, .. } if self.stored[*partition].is_empty() => {}
             Op::Pop { partition, group, batch } => self.pop(*partition, *group, *batch).await?,
             Op::Expire => {
@@ -195,7 +198,7 @@ impl<'a> Run<'a> {
                 delay_ms: None,
             });
         }
-        // Request order decides what comes first of pushes into one partition, and nothing else.
+        // Move one ack among the pushes. The order of operations must matter only for pushes to the same partition.
         let split = operations.len() - operations.iter().filter(|op| op["type"] == "ack").count();
         if split > 0 && operations.len() > split {
             let (len, by) = (operations.len(), order as usize);
@@ -210,7 +213,7 @@ impl<'a> Run<'a> {
         prop_assert_eq!(told, expected, "{} to {}", answer, body);
         if told != "committed" && self.is_alone {
             let mut after = super::dump(self.db).await;
-            // Missing partitions are made before (docs/adr), and stay.
+            // Missing partitions are created before the transaction, and remain if it is rejected.
             let mut before = before;
             before.remove("log_partitions");
             after.remove("log_partitions");
@@ -219,7 +222,7 @@ impl<'a> Run<'a> {
         Ok(())
     }
 
-    /// The answer, and the model after it.
+    /// Returns the expected outcome of a transaction, and updates the model if it commits.
     fn expect(
         &mut self,
         pushes: &[(usize, u8)],
@@ -270,7 +273,8 @@ impl<'a> Run<'a> {
 fn a_bundle_happens_whole_or_not_at_all() {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
 
-    // A fresh database from time to time: the whole of it is compared after every refused bundle.
+    // Switch to an empty database from time to time, because all of its rows are compared after every rejected
+    // transaction.
     let broker = std::cell::RefCell::new(runtime.block_on(TestBroker::on(Road::Fused)));
     tell(HISTORIES, &(settings(), prop::collection::vec(op(), 1..30)), |nth, (settings, ops)| {
         if nth % 25 == 24 {

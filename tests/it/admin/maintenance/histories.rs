@@ -1,7 +1,9 @@
-//! Random histories of one producer, outages, maintenance, lost answers, hang-ups and restarts: what was answered `queued` or
-//! `buffered` is in PostgreSQL once and in order, under the answered id; what was answered otherwise is not there (I7, I8, I9).
+//! Random histories of one producer with database outages, maintenance mode, lost responses, client disconnects and
+//! broker restarts. A message with the status `queued` or `buffered` must be stored exactly once, in order, and with
+//! the returned id. A message with any other status must not be stored (invariants I7, I8 and I9).
 //!
-//! A failure names its seed; `REGENT_IT_SEED=<seed>` runs that history alone, `REGENT_IT_HISTORIES=<n>` runs more.
+//! A failure prints its seed. `REGENT_IT_SEED=<seed>` runs only that history, and `REGENT_IT_HISTORIES=<n>` sets the
+//! number of histories.
 
 use std::collections::BTreeMap;
 
@@ -26,7 +28,7 @@ struct History {
     deduplicates: bool,
     is_away: bool,
     next: usize,
-    /// Per partition, what must be there: (id, transaction id), in order.
+    /// For each partition, the message id and transaction id of every message that must be stored, in order.
     told: BTreeMap<String, Vec<(String, String)>>,
     story: Vec<String>,
 }
@@ -45,7 +47,7 @@ impl History {
         let told = self.told.entry(partition.clone()).or_default();
         let mut ids = Vec::new();
         for _ in 0..self.rng.random_range(1..6) {
-            // Now and then a key that was told before.
+            // Sometimes repeat a transaction id that was accepted before.
             let again =
                 self.rng.random_bool(0.2).then(|| told.get(self.rng.random_range(0..told.len().max(1)))).flatten();
             let id = again.map_or_else(|| format!("m{}", self.next), |(_, id)| id.clone());
@@ -65,7 +67,7 @@ impl History {
         }
     }
 
-    /// A push whose client does not wait: its message may come to be there or not, at any time.
+    /// Sends a push and disconnects. Its message may be stored at any time, or never.
     async fn hang_up(&mut self, broker: &Client) {
         let item =
             json!({ "queue": "q", "partition": "p0", "transactionId": format!("maybe{}", self.next), "payload": 1 });
@@ -178,7 +180,7 @@ async fn tell(seed: u64) {
         }
     }
     history.recover(&broker, &proxy).await;
-    // The old one's pool may still hold connections that an outage has cut.
+    // Read through a new broker, because the first one's pool may still hold connections that an outage has broken.
     let reader = Broker::start(&db.url, Road::Fused).await;
     history.check(&reader).await;
     broker.stop().await;

@@ -1,5 +1,6 @@
-//! Keys and locks are linearizable: random clients at two brokers that are killed and cut off from their database, and `porcupine-rs`
-//! looks for an order of all requests that explains every answer.
+//! Checks that keys and locks are linearizable. Clients send random requests to two brokers, which are killed and
+//! disconnected from their database. `porcupine-rs` then searches for an order of the requests that explains every
+//! response.
 
 mod model;
 
@@ -20,19 +21,20 @@ use crate::harness::crossings::{Deployment, PlainCrossing};
 use crate::harness::{BrokerProcess, Client, Cut, Database, Proxy, between_attempts, eventually, seeds};
 
 const CLIENTS: u64 = 6;
-/// After so many ticks everybody turns to another key and lock: each request without an answer doubles the search of its history.
+/// After this many ticks, all clients switch to a new key and lock. This keeps each history short, because every
+/// request without a response doubles the search space.
 const TICKS_PER_NAME: i64 = 300;
 const SLOW: Duration = Duration::from_secs(60);
 
 struct Stage {
     brokers: [Client; 2],
-    /// Ticks when a request is sent, and when it is answered.
+    /// A logical clock, which advances when a request is sent and when it ends.
     clock: AtomicI64,
     /// The tick at which the clients stop.
     end: AtomicI64,
 }
 
-/// A request about a key; `seen` is a version that it had.
+/// Generates a request for a key. `seen` is the last version of the key that this client has seen.
 fn of_key(random: &mut StdRng, name: &str, seen: i64) -> Value {
     let value = random.random_range(0..1_000_000);
     let mut asked = match random.random_range(0..10) {
@@ -50,7 +52,7 @@ fn of_key(random: &mut StdRng, name: &str, seen: i64) -> Value {
     asked
 }
 
-/// The same about a lock.
+/// Generates a request for a lock. `token` is the last fencing token that this client has seen.
 fn of_lock(random: &mut StdRng, name: &str, token: i64, owner: u64) -> Value {
     match ["acquire", "acquire", "renew", "release", "release", "get", "check"][random.random_range(0..7)] {
         "check" => {
@@ -66,7 +68,7 @@ async fn client(stage: Arc<Stage>, seed: u64, me: u64) -> Vec<(String, Operation
     while stage.clock.load(SeqCst) < stage.end.load(SeqCst) {
         let (called, is_lock) = (stage.clock.fetch_add(1, SeqCst), random.random_bool(0.5));
         let name = format!("{}{}", if is_lock { "lock" } else { "key" }, called / TICKS_PER_NAME);
-        // No key ever has this version.
+        // Start with a version that no key ever has.
         let seen = seen.entry(name.clone()).or_insert(1 << 50);
         let asked = if is_lock { of_lock(&mut random, &name, *seen, me) } else { of_key(&mut random, &name, *seen) };
         let (route, body) = match asked.get("name") {
@@ -89,7 +91,7 @@ async fn client(stage: Arc<Stage>, seed: u64, me: u64) -> Vec<(String, Operation
             }
             _ => None,
         };
-        // These say that nothing has happened, and nothing else.
+        // These reasons mean that the request had no effect, and reveal nothing about the key.
         if told.as_ref().is_some_and(|told| told["reason"] == "contended" || told["reason"] == "db_error") {
             continue;
         }
@@ -156,7 +158,8 @@ fn check(seed: u64, histories: &mut BTreeMap<String, Vec<Operation<Key>>>) {
     }
 }
 
-/// Runs all clients for a quarter of the ticks of a name, so that each key and lock is used before, during and after a crossing.
+/// Runs all clients for a quarter of `TICKS_PER_NAME`, so that each key and lock is used before, during and after a
+/// crossing.
 async fn run_phase(deployment: &Deployment, seed: u64, start: i64) -> Vec<(String, Operation<Key>)> {
     let brokers = [0, 1].map(|nth: usize| deployment.clients()[nth % deployment.clients().len()].clone());
     let stage = Arc::new(Stage { brokers, clock: start.into(), end: (start + TICKS_PER_NAME / 4).into() });

@@ -1,27 +1,29 @@
-//! One key, or one lock, as `docs/protocol` has it: which answers a request may get, and what it leaves.
+//! The sequential model of one key or lock, written from `docs/protocol`: the valid responses to a request, and the
+//! resulting state.
 
 use porcupine_rs::{Model, Operation, check_operations};
 use serde_json::{Value, json};
 
-/// A request and, if one came, its answer.
+/// A request, and its response if one arrived.
 #[derive(Clone, Debug)]
 pub struct Step {
     pub asked: Value,
     pub told: Option<Value>,
 }
 
-/// The state.
+/// The state of a key or lock.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Key {
-    /// Its number, or who has the lock.
+    /// The key's value, or the lock's owner.
     value: Option<i64>,
-    /// The highest version that anybody was told.
+    /// The highest version in any response so far.
     version: i64,
-    /// It was written since, and nobody knows the version yet: so no request names that.
+    /// Whether the key has been written since that version. No client knows the new version yet, so no `expect` can
+    /// match it.
     is_newer: bool,
 }
 
-/// Owners are numbers as text.
+/// Reads a key's value or a lock's owner as a number. Owners are numbers in strings.
 fn number(value: &Value) -> Option<i64> {
     value.as_i64().or_else(|| value.get("owner").unwrap_or(value).as_str()?.parse().ok())
 }
@@ -36,7 +38,7 @@ impl Key {
         }
     }
 
-    /// Carries a request out. Answers why it changed nothing, in the word of the wire.
+    /// Applies a request. If it has no effect, returns the reason as the protocol names it.
     fn carry_out(&mut self, asked: &Value) -> Option<&'static str> {
         let (expect, owner) = (asked["expect"].as_i64().or(asked["token"].as_i64()), number(&asked["owner"]));
         let (obstacle, value) = match asked["op"].as_str().unwrap() {
@@ -61,7 +63,7 @@ impl Key {
         obstacle
     }
 
-    /// Whether it may have this version; from now on it has.
+    /// Returns whether the key can have this version, and records it as the current one.
     fn has_version(&mut self, version: i64) -> bool {
         if self.value.is_none() {
             return version == 0;
@@ -72,7 +74,7 @@ impl Key {
     }
 }
 
-/// The version or token that an answer shows.
+/// The version or fencing token in a response.
 pub fn version_in(told: &Value) -> Option<i64> {
     [&told["version"], &told["token"], &told["holders"][0]["token"]].into_iter().find_map(Value::as_i64)
 }
@@ -92,7 +94,8 @@ impl Model for Key {
         let Some(told) = told else { return (true, key) };
         let reason = told["kvReason"].as_str().or(told["reason"].as_str()).or(told.get("already").map(|_| "already"));
         let value = [&told["value"], &told["owner"], &told["holders"][0]].into_iter().find_map(number);
-        // A check that holds says no value; who has a lock that could not be released is looked up afterwards.
+        // A successful check returns no value. A failed release looks up the holder afterwards, so that value may be
+        // newer.
         let says_value = asked["op"] != "release" && (asked["op"] != "check" || reason.is_some());
         let fits = reason == obstacle
             && (!says_value || value == key.value)
@@ -101,7 +104,8 @@ impl Model for Key {
     }
 }
 
-/// A request without an answer may take effect at any later time, or after everything else, which is never.
+/// Creates an operation for the checker. A request without a response never returns, so it may take effect at any later
+/// time. Taking effect after all other requests is equivalent to having no effect.
 pub fn operation(step: Step, call_time: i64, answered: i64) -> Operation<Key> {
     let return_time = if step.told.is_some() { answered } else { i64::MAX };
     Operation { client_id: None, call_time, return_time, op: step, metadata: None }

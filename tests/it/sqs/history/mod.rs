@@ -18,7 +18,7 @@ use model::{HOUR, Message, Queue};
 
 const STEPS_BETWEEN_FAULTS: usize = 30;
 const FAULTS: usize = 3;
-/// A send is repeated only this soon, so that its deduplication id also outlasts a clock jump.
+/// A send is repeated only within this time, so that it stays inside the deduplication window even after a clock jump.
 const REPEAT_WITHIN: Duration = Duration::from_secs(20);
 const SOURCE: usize = 0;
 const DEAD: usize = 1;
@@ -217,7 +217,8 @@ impl Run<'_> {
         self.finish_poll(poll.await).await;
     }
 
-    /// So must the end of a delay or of a visibility timeout, even if the broker that set it has died.
+    /// The end of a delay or of a visibility timeout must wake a waiting consumer, even if the broker that set it has
+    /// died.
     async fn wait_for_a_deadline(&mut self, kills: bool) {
         self.take_all(SOURCE, 10).await;
         if !self.queue(SOURCE).is_fifo() && self.rng.random() {

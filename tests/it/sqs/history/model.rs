@@ -1,4 +1,4 @@
-//! What an SQS queue must do, without time: a message stays hidden until a request makes it visible.
+//! The model of an SQS queue. It ignores time: a message stays hidden until a request makes it visible.
 
 use std::collections::HashMap;
 
@@ -13,7 +13,7 @@ pub const HOUR: i64 = 3600;
 pub struct Message {
     /// In a FIFO queue, its first letter is the group.
     body: String,
-    /// Unknown after a move task.
+    /// The message id, which is unknown from a move task until the next receive.
     id: Option<String>,
     /// The logical time at which it arrived in this queue, which also identifies it.
     arrival: u64,
@@ -104,7 +104,8 @@ impl Queue {
         }
     }
 
-    /// Changes a message's visibility, or deletes it if there is none. Returns whether the request must succeed.
+    /// Changes a message's visibility, or deletes the message if `visibility` is `None`. Returns whether the request
+    /// must succeed.
     pub fn change(&mut self, (handle, arrival): &(String, u64), visibility: Option<i64>) -> bool {
         let Some(index) = self.messages.iter().position(|message| message.arrival == *arrival) else {
             return visibility.is_none();

@@ -27,7 +27,7 @@ struct Run<'a> {
 }
 
 impl<'a> Run<'a> {
-    /// The brokers take turns, within a step and from one step to the next.
+    /// The brokers are used round-robin, within a step and from one step to the next.
     fn client(&self, nth: usize) -> &'a Client {
         let clients = self.deployment.clients();
         &clients[(self.steps + nth) % clients.len()]
@@ -322,7 +322,7 @@ async fn play(deployment: &Deployment, seed: u64) -> Result<(), String> {
     }
     run.push(0, 5).await;
     run.run(&ops).await;
-    // No seed leaves out a kind of erasure.
+    // End with each kind of erasure, so that every seed covers them.
     run.push(0, 2).await;
     run.run(&[Op::Remove(0), Op::Erase(Some(1))]).await;
     run.finish().await;

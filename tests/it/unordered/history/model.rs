@@ -9,7 +9,7 @@ use crate::harness::Message;
 
 pub const GROUPS: [&str; 2] = ["g", "h"];
 
-/// The length of a wait that is over after so many hours.
+/// The duration, in seconds, of a lease or delay that has ended once this many hours have passed.
 pub fn seconds(hours: i64) -> i64 {
     (hours * 3600 - 1800).max(0)
 }
@@ -165,7 +165,8 @@ impl Model {
         self.jobs[group].values().filter(|job| job.lease.is_some()).count()
     }
 
-    /// The lowest and the highest lag. A hidden message counts until the group has skipped it.
+    /// The range of valid lags. A message that is removed or meant for another group counts until this group has
+    /// skipped it.
     pub fn lag(&self, group: usize) -> std::ops::RangeInclusive<usize> {
         let unfinished = self.jobs[group].values().filter(|job| !job.is_finished).count();
         let foreign = self.stored.keys().filter(|id| !self.jobs[group].contains_key(*id)).count();

@@ -1,4 +1,4 @@
-//! The steps of a history, and how they are drawn.
+//! The steps of a history, and the proptest strategies that generate them.
 
 use proptest::prelude::*;
 
@@ -11,7 +11,7 @@ pub enum Op {
         partition: usize,
         count: usize,
     },
-    /// Up to so many workers pop concurrently.
+    /// Up to `workers` workers pop concurrently.
     Pop {
         group: usize,
         batch: usize,
@@ -39,7 +39,7 @@ pub enum Op {
     Cross(Crossing),
 }
 
-/// One request about the messages of a pop, counted from the latest.
+/// An ack request for the messages of one pop, which `nth_last` counts from the latest.
 #[derive(Clone, Debug)]
 pub struct Ack {
     pub nth_last: usize,
