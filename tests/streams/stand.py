@@ -1,4 +1,4 @@
-"""What the stream scripts share: a broker with its own PostgreSQL, and a small HTTP client."""
+"""A broker with its own PostgreSQL, and a small HTTP client."""
 
 import contextlib
 import http.client
