@@ -63,8 +63,8 @@ fn json_of(body: &str) -> Value {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_broker_answers_what_the_pages_show() {
     let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/protocol");
-    let patterns = directory.with_file_name("patterns.md");
-    for page in std::fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path()).chain([patterns]) {
+    let others = ["patterns.md", "move-steps.md", "move-copying.md"].map(|name| directory.with_file_name(name));
+    for page in std::fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path()).chain(others) {
         let text = std::fs::read_to_string(&page).unwrap();
         let examples = examples(&text);
         assert!(!examples.is_empty(), "{} has no example", page.display());
