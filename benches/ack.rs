@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use criterion::{BatchSize, Criterion, criterion_group, criterion_main};
 use regent::broker::ack::fusion::batch::{AdvanceBatch, Caps};
 use regent::broker::ack::meter::AckMeter;
-use regent::broker::ack::registry::ActorDirectory;
+use regent::broker::ack::registry::LeaseRegistry;
 use regent::broker::ack::registry::threads::Arbiters;
 use regent::broker::ack::resolve::decision::{AckStatus, Location, Position, ResolvedItem, RetryPolicy, decide};
 use regent::broker::ack::resolve::resolver::{Resolver, Window};
@@ -33,7 +33,7 @@ fn grant(partition: i64, fingerprint: Fingerprint, group_name: &Arc<str>) -> Lea
         queue: QueueId(1),
         group: GroupId(1),
         group_name: group_name.clone(),
-        worker: LeaseId(Uuid::from_u128(7)),
+        lease_id: LeaseId(Uuid::from_u128(7)),
         committed: Offset(-1),
         batch_end: Offset(9),
         expires: Instant::now() + Duration::from_secs(600),
@@ -46,7 +46,7 @@ fn advance(partition: i64) -> PositionalAdvance {
     PositionalAdvance {
         partition: PartitionId(partition),
         group: GroupId(1),
-        worker: LeaseId(Uuid::from_u128(7)),
+        lease_id: LeaseId(Uuid::from_u128(7)),
         committed: Offset(-1),
         batch_end: Offset(9),
     }
@@ -113,38 +113,38 @@ fn actors(c: &mut Criterion) {
     for batch in [10, 10_000] {
         println!("memory per live lease, batch {batch}: {} bytes", lease_bytes(batch, &name));
     }
-    let home =
-        ActorDirectory::new(Arbiters::start(1).expect("threads"), Vec::new(), usize::MAX, Arc::new(AckMeter::new()));
+    let registry =
+        LeaseRegistry::new(Arbiters::start(1).expect("threads"), Vec::new(), usize::MAX, Arc::new(AckMeter::new()));
     let print = Fingerprint::of(hashes(10));
     c.bench_function("grant, then ask the actor and be told a hit", |b| {
         b.to_async(&runtime).iter(|| async {
-            home.granted(grant(1, print, &name));
-            let asked = home.cover(PartitionId(1), name.clone(), LeaseId(Uuid::from_u128(7)), print, None);
+            registry.granted(grant(1, print, &name));
+            let asked = registry.cover(PartitionId(1), name.clone(), LeaseId(Uuid::from_u128(7)), print, None);
             asked.expect("an actor").await.expect("an answer")
         });
     });
-    home.stop();
+    registry.stop();
 }
 
 /// Resident bytes per lease of many, each on its own partition and so in its own actor: what as many again add to the
 /// first ones, so that neither threads nor what fingerprints leave behind count.
 fn lease_bytes(batch: usize, name: &Arc<str>) -> usize {
     const LEASES: i64 = 20_000;
-    let home =
-        ActorDirectory::new(Arbiters::start(1).expect("threads"), Vec::new(), usize::MAX, Arc::new(AckMeter::new()));
+    let registry =
+        LeaseRegistry::new(Arbiters::start(1).expect("threads"), Vec::new(), usize::MAX, Arc::new(AckMeter::new()));
     let hashes = hashes(batch);
     let resident_with = |leases: std::ops::Range<i64>| {
         let last = PartitionId(leases.end - 1);
         for partition in leases {
-            home.granted(grant(partition, Fingerprint::of(hashes.iter().copied()), name));
+            registry.granted(grant(partition, Fingerprint::of(hashes.iter().copied()), name));
         }
         // The last actor answers only when those before it have started: they share a thread.
-        let asked = home.cover(last, name.clone(), LeaseId(Uuid::nil()), Fingerprint::default(), None);
+        let asked = registry.cover(last, name.clone(), LeaseId(Uuid::nil()), Fingerprint::default(), None);
         asked.expect("an actor").blocking_recv().expect("an answer");
         resident_bytes()
     };
     let (first, all) = (resident_with(0..LEASES), resident_with(LEASES..2 * LEASES));
-    home.stop();
+    registry.stop();
     all.saturating_sub(first) / LEASES as usize
 }
 

@@ -1,4 +1,5 @@
-//! Resident memory per live lease, its actor and its place in the directory included: `cargo bench --bench lease_memory`.
+//! Resident memory per live lease, its actor and its place in the registry included: `cargo bench --bench
+//! lease_memory`.
 //!
 //! Every lease is on a partition of its own, so each has an actor to itself: the dearest case. The load generator's
 //! `ack --lease-memory` measures the same from outside, where caches and buffers of the broker move by more than that.
@@ -9,7 +10,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use regent::broker::ack::meter::AckMeter;
-use regent::broker::ack::registry::ActorDirectory;
+use regent::broker::ack::registry::LeaseRegistry;
 use regent::broker::ack::registry::threads::Arbiters;
 use regent::broker::ack::{Fingerprint, LeaseGrant};
 use regent::ids::{GroupId, LeaseId, Offset, PartitionId, QueueId, TransactionHash};
@@ -49,25 +50,26 @@ fn bytes_per_lease(batch: usize) -> i64 {
         .map(|nth| Fingerprint::of((0..batch).map(|n| TransactionHash::of(&format!("order-{nth}-{n}")))))
         .collect();
     let name: Arc<str> = "group".into();
-    let home = ActorDirectory::new(Arbiters::start(1).unwrap(), Vec::new(), REGISTRY_BYTES, Arc::new(AckMeter::new()));
+    let registry =
+        LeaseRegistry::new(Arbiters::start(1).unwrap(), Vec::new(), REGISTRY_BYTES, Arc::new(AckMeter::new()));
     let grant = |partition: i64| LeaseGrant {
         partition: PartitionId(partition),
         queue: QueueId(1),
         group: GroupId(1),
         group_name: name.clone(),
-        worker: LeaseId(Uuid::from_u128(partition as u128)),
+        lease_id: LeaseId(Uuid::from_u128(partition as u128)),
         committed: Offset(-1),
         batch_end: Offset(batch as i64 - 1),
         expires: Instant::now() + Duration::from_secs(3600),
         fingerprint: prints[partition as usize % BATCHES],
         conflating: false,
     };
-    (0..BEFORE).for_each(|partition| home.granted(grant(partition)));
+    (0..BEFORE).for_each(|partition| registry.granted(grant(partition)));
     let before = settled_rss();
-    (BEFORE..BEFORE + LEASES).for_each(|partition| home.granted(grant(partition)));
+    (BEFORE..BEFORE + LEASES).for_each(|partition| registry.granted(grant(partition)));
     let after = settled_rss();
-    assert_eq!(home.actors(), (BEFORE + LEASES) as usize);
-    home.stop();
+    assert_eq!(registry.actors(), (BEFORE + LEASES) as usize);
+    registry.stop();
     (after - before) / LEASES
 }
 

@@ -250,7 +250,7 @@ fn held() -> Held {
     Memory::new(1 << 20).try_take(Purpose::Request, 0).expect("memory")
 }
 
-const WORKER: Uuid = Uuid::from_u128(7);
+const LEASE_ID: Uuid = Uuid::from_u128(7);
 
 fn ack_flushes(c: &mut Criterion, rig: &Rig) {
     let (queue, partitions) = rig.queue("acked", *ROWS.iter().max().unwrap());
@@ -283,7 +283,7 @@ fn ack_flushes(c: &mut Criterion, rig: &Rig) {
 }
 
 fn advance(partition: PartitionId, group: GroupId) -> PositionalAdvance {
-    PositionalAdvance { partition, group, worker: LeaseId(WORKER), committed: Offset(-1), batch_end: Offset(9) }
+    PositionalAdvance { partition, group, lease_id: LeaseId(LEASE_ID), committed: Offset(-1), batch_end: Offset(9) }
 }
 
 /// Puts cursors back to where a pop left them.
@@ -295,7 +295,7 @@ async fn lease_again(connection: &mut PgConnection, partitions: &[PartitionId], 
     )
     .bind(partitions.iter().map(|id| id.0).collect::<Vec<_>>())
     .bind(group.0)
-    .bind(WORKER)
+    .bind(LEASE_ID)
     .execute(connection)
     .await
     .unwrap();

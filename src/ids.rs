@@ -125,7 +125,7 @@ impl Offset {
     }
 }
 
-/// The id of a lease (`worker` in the database schema). All partitions leased by one pop share it.
+/// The id of a lease (`worker_id` in the database schema). All partitions leased by one pop share it.
 ///
 /// It is a UUIDv7. For a lease on one partition, its random bits encode the partition id, so the lease can be found by
 /// primary key. A lease on several partitions has a flag bit set, and its partitions are listed in `queen.leases`. The

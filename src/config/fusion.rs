@@ -1,4 +1,4 @@
-//! Settings for acks: the in-memory cache of active leases, and the fusion (group commit) of cursor updates.
+//! Settings for acks: the lease registry, and the fusion (group commit) of cursor updates.
 
 use clap::Args;
 
@@ -13,7 +13,7 @@ pub struct FusionConfig {
           num_args = 0..=1, default_missing_value = "true", action = clap::ArgAction::Set, value_parser = boolean)]
     pub ack_registry: bool,
 
-    /// Memory limit of the cache of active leases (--ack-registry), in MiB. When the cache is full, the least recently
+    /// Memory limit of the lease registry (--ack-registry), in MiB. When the registry is full, the least recently
     /// used leases are evicted. Acks for those leases still work, but need a database lookup
     #[arg(long = "ack-registry-mb", env = "QUEEN_ACK_REGISTRY_MB", value_name = "MIB", default_value_t = 64)]
     pub ack_registry_mib_max: usize,
@@ -24,7 +24,7 @@ pub struct FusionConfig {
           num_args = 0..=1, default_missing_value = "true", action = clap::ArgAction::Set, value_parser = boolean)]
     pub ack_fusion: bool,
 
-    /// Process acks one at a time, without the lease cache (--ack-registry) or group commit (--ack-fusion). This is
+    /// Process acks one at a time, without the lease registry (--ack-registry) or group commit (--ack-fusion). This is
     /// slow and is meant only as a baseline for benchmarks
     #[arg(long, env = "REGENT_ACK_SERIAL", value_name = "BOOL", default_value = "false",
           num_args = 0..=1, default_missing_value = "true", action = clap::ArgAction::Set, value_parser = boolean)]

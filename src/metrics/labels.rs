@@ -48,7 +48,7 @@ pub const CLAIM_OUTCOMES: &[&str] = &["claimed", "empty", "not_yet", "left_over"
 pub const AUTOPILOT_DIRECTIONS: &[&str] = &["wider", "narrower"];
 /// Whether a message is delivered to its consumer group for the first time, or redelivered.
 pub const ATTEMPTS: &[&str] = &["first", "again"];
-/// The reasons why an ack could not use the in-memory lease cache. See `Miss` in `broker/ack/coverage.rs`.
+/// The reasons why an ack could not use the lease registry. See `Miss` in `broker/ack/coverage.rs`.
 pub const ACK_MISS_REASONS: &[&str] =
     &["off", "signal", "no_lease", "unknown", "other_worker", "expired", "partial", "busy"];
 /// The code paths that can process an ack, as defined in `broker/ack/meter.rs`.

@@ -120,7 +120,7 @@ pub struct StagedAck {
     pub partition: PartitionId,
     pub group: GroupId,
     /// The id of the lease that was acknowledged.
-    pub worker: LeaseId,
+    pub lease_id: LeaseId,
     /// Whether the ack has ended the lease.
     pub is_over: bool,
     /// Whether some of the lease's messages will be redelivered.
@@ -404,7 +404,7 @@ fn ack_of(row: &PgRow) -> Result<StagedAck, Error> {
     Ok(StagedAck {
         partition: PartitionId(row.try_get("partition_id")?),
         group: GroupId(row.try_get("group_id")?),
-        worker: LeaseId(row.try_get("worker_id")?),
+        lease_id: LeaseId(row.try_get("worker_id")?),
         is_over: row.try_get("is_over")?,
         redelivers: row.try_get("comes_again")?,
         completed: row.try_get::<i64, _>("completed")?.unsigned_abs(),

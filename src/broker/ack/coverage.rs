@@ -19,7 +19,7 @@ pub struct Hit {
 impl Hit {
     /// Returns what waiting pops must be told once the ack has committed.
     pub fn release(&self) -> Option<Release> {
-        let lease = self.advance.worker;
+        let lease = self.advance.lease_id;
         self.is_awaited
             .then(|| if lease.is_unordered() { Release::Redeliver } else { Release::Finished(Some(lease.mark())) })
     }
@@ -29,17 +29,18 @@ impl Hit {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, strum::IntoStaticStr, strum::EnumIter)]
 #[strum(serialize_all = "snake_case", const_into_str)]
 pub enum Miss {
-    /// The in-memory cache of granted leases is switched off.
+    /// The lease registry is switched off.
     Off,
     /// An item is a nack, or has an empty transaction id.
     Signal,
     /// The ack has no lease id.
     NoLease,
-    /// The lease is not in this broker's cache. It was evicted, another broker granted it, or this broker has
+    /// The lease is not in this broker's registry. It was evicted, another broker granted it, or this broker has
     /// restarted.
     Unknown,
     /// This broker has recorded a different lease id for this partition and consumer group.
-    OtherWorker,
+    #[strum(serialize = "other_worker")]
+    OtherLease,
     /// The lease expired more than `EXPIRY_MARGIN` ago.
     Expired,
     /// The acknowledged messages differ from the delivered ones.

@@ -9,7 +9,7 @@ use super::fusion::{Covered, Flushed};
 use super::item::{AckError, AckItemResult, Acked, PresentedLease, Release};
 use super::meter::AckPath;
 use super::plan::{Call, ItemGroup};
-use super::registry::ActorDirectory;
+use super::registry::LeaseRegistry;
 use super::registry::lease::Fingerprint;
 use super::registry::partition::AckedIds;
 use super::resolve::Settled;
@@ -25,25 +25,25 @@ pub enum Fast {
 
 impl Inner {
     pub(super) async fn fast(&self, call: &Call, group: &ItemGroup) -> Fast {
-        let (directory, worker) = match self.eligible(call, group) {
+        let (registry, lease_id) = match self.eligible(call, group) {
             Ok(found) => found,
             Err(miss) => return self.missed(miss),
         };
         let hashes = group.items(call).filter_map(|item| item.transaction);
-        let acked = if worker.is_unordered() {
+        let acked = if lease_id.is_unordered() {
             AckedIds::Messages(hashes.collect())
         } else {
             AckedIds::Batch(Fingerprint::of(hashes))
         };
         // Wait for space in the group-commit queue. No connection or lock is held during this wait.
-        let permit = match directory.shard(group.partition) {
+        let permit = match registry.shard(group.partition) {
             None => None,
             Some(shard) => match shard.acquire_permit(self.checkout_timeout).await {
                 Some(permit) => Some(permit),
                 None => return Fast::Finished(AckPath::Fused, Settled::refused(group, None, AckError::Pool)),
             },
         };
-        match directory.cover(group.partition, call.group_name.clone(), worker, acked, permit) {
+        match registry.cover(group.partition, call.group_name.clone(), lease_id, acked, permit) {
             Err(miss) => self.missed(miss),
             Ok(reply) => match reply.await {
                 Ok(Covered::Miss(miss)) => self.missed(miss),
@@ -65,18 +65,19 @@ impl Inner {
         }
     }
 
-    /// Checks cheaply whether this ack could skip reading its cursor. Returns the lease cache and the lease id if so.
-    fn eligible(&self, call: &Call, group: &ItemGroup) -> Result<(&Arc<ActorDirectory>, LeaseId), Miss> {
-        let directory = self.directory.as_ref().filter(|_| !self.closing.load(Ordering::Acquire)).ok_or(Miss::Off)?;
-        let worker = match group.lease {
-            PresentedLease::Id(worker) => worker,
+    /// Checks cheaply whether this ack could skip reading its cursor. Returns the lease registry and the lease id if
+    /// so.
+    fn eligible(&self, call: &Call, group: &ItemGroup) -> Result<(&Arc<LeaseRegistry>, LeaseId), Miss> {
+        let registry = self.registry.as_ref().filter(|_| !self.closing.load(Ordering::Acquire)).ok_or(Miss::Off)?;
+        let lease_id = match group.lease {
+            PresentedLease::Id(lease_id) => lease_id,
             PresentedLease::Absent => return Err(Miss::NoLease),
             PresentedLease::Foreign => return Err(Miss::Unknown),
         };
         if group.items(call).any(|item| item.status != AckStatus::Completed || item.transaction.is_none()) {
             return Err(Miss::Signal);
         }
-        if directory.knows(group.partition) { Ok((directory, worker)) } else { Err(Miss::Unknown) }
+        if registry.knows(group.partition) { Ok((registry, lease_id)) } else { Err(Miss::Unknown) }
     }
 
     fn missed(&self, miss: Miss) -> Fast {

@@ -56,9 +56,9 @@ pub struct AckMeter {
     pub queue_depth: Gauge,
     pub actors: Gauge,
     pub registry_bytes: Gauge,
-    /// Counts granted leases that could not be cached in memory.
+    /// Counts granted leases that could not be added to the lease registry.
     pub unregistered: Counter,
-    /// Counts leases that were evicted from the in-memory cache because it was full.
+    /// Counts leases that were evicted from the lease registry because it was full.
     pub evicted: Counter,
     seconds_by_path: [Histogram; 3],
     /// Counts ack items that returned `success: true`.

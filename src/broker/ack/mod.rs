@@ -3,12 +3,12 @@
 //! The items of a request are grouped by partition and lease ([`plan`]). Each group then takes one of two paths:
 //!
 //! - **Fast path.** Most acks complete exactly the batch that a pop delivered. The broker recognizes them from its
-//!   lease cache ([`registry`]), and advances the cursor without reading it. Concurrent acks share one commit
+//!   lease registry ([`registry`]), and advances the cursor without reading it. Concurrent acks share one commit
 //!   ([`fusion`]).
 //! - **Slow path.** The broker reads the cursor and the transaction id hashes of the leased messages, and decides the
 //!   outcome of each item ([`resolve`]). This handles all other acks, and those whose fast update did not apply.
 //!
-//! After the commit, the broker wakes the pops that wait for the partition. Switching off the lease cache or fusion
+//! After the commit, the broker wakes the pops that wait for the partition. Switching off the lease registry or fusion
 //! does not change any response (invariant I6). See `docs/adr/ack-pipeline.md` for the reasons behind this design.
 
 pub mod coverage;
@@ -49,7 +49,7 @@ use fusion::{AckShard, Flusher, ShardTools};
 pub use item::{AckError, AckItem, AckItemResult, AckTarget, Acked, PresentedLease, Release, ReleaseListener};
 use meter::{AckMeter, AckPath};
 use plan::{Call, ItemGroup, Plan};
-use registry::ActorDirectory;
+use registry::LeaseRegistry;
 pub use registry::lease::{Fingerprint, LeaseGrant};
 use registry::threads::Arbiters;
 use registry::unordered::MessagesGrant;
@@ -68,7 +68,7 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long shutdown waits for the queued acks to be committed.
 const DRAIN_MAX: Duration = Duration::from_secs(10);
 
-/// The entry point for acks. It also maintains the in-memory cache of granted leases. Clones share the same state.
+/// The entry point for acks. It also maintains the lease registry. Clones share the same state.
 #[derive(Clone)]
 pub struct AckPipeline {
     inner: Arc<Inner>,
@@ -79,8 +79,8 @@ struct Inner {
     settler: Settler,
     search: Search,
     flusher: Arc<Flusher>,
-    /// The in-memory cache of the leases that this broker has granted, or `None` if it is switched off.
-    directory: Option<Arc<ActorDirectory>>,
+    /// The leases that this broker has granted, or `None` if the registry is switched off.
+    registry: Option<Arc<LeaseRegistry>>,
     closing: AtomicBool,
     /// A lock that makes acks run one at a time. It exists only if the `ack_serial` setting is on.
     serial: Option<Mutex<()>>,
@@ -93,7 +93,7 @@ struct Inner {
 
 impl fmt::Debug for AckPipeline {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("AckPipeline").field("home", &self.inner.directory).finish_non_exhaustive()
+        f.debug_struct("AckPipeline").field("registry", &self.inner.registry).finish_non_exhaustive()
     }
 }
 
@@ -112,7 +112,7 @@ impl AckPipeline {
         let (ack, checkout_timeout) = (&config.fusion, config.postgres.checkout_timeout());
         let meter = Arc::new(AckMeter::new());
         let flusher = Arc::new(Flusher::new(store.clone(), LOOKUP_TIMEOUT, meter.clone()));
-        let directory =
+        let registry =
             (ack.ack_registry && !ack.ack_serial).then(|| start_registry(ack, &flusher, &listener, &meter)).flatten();
         let search = Search::new(store.clone(), memory.clone());
         let settler = Settler::new(store.clone(), search.clone(), memory, checkout_timeout, LOOKUP_TIMEOUT);
@@ -121,7 +121,7 @@ impl AckPipeline {
             settler,
             search,
             flusher,
-            directory,
+            registry,
             closing: AtomicBool::new(false),
             serial: ack.ack_serial.then(|| Mutex::new(())),
             listener,
@@ -176,29 +176,28 @@ impl AckPipeline {
 
     /// Like [`AckPipeline::granted`], for a lease on an unordered queue.
     pub fn granted_messages(&self, grant: MessagesGrant) {
-        if let Some(directory) = &self.inner.directory {
-            directory.granted_messages(grant);
+        if let Some(registry) = &self.inner.registry {
+            registry.granted_messages(grant);
         }
     }
 
-    /// Returns whether granted leases are cached in memory. If not, pops need not call [`AckPipeline::granted`].
+    /// Returns whether the lease registry is on. If not, pops need not call [`AckPipeline::granted`].
     pub fn wants_grants(&self) -> bool {
-        self.inner.directory.is_some()
+        self.inner.registry.is_some()
     }
 
-    /// Caches a lease that a pop has taken, to speed up its ack. Call this before the pop response is sent, so that the
-    /// ack cannot arrive first.
+    /// Registers a lease that a pop has taken, to speed up its ack. Call this before the pop response is sent, so that
+    /// the ack cannot arrive first.
     pub fn granted(&self, grant: LeaseGrant) {
-        if let Some(directory) = &self.inner.directory {
-            directory.granted(grant);
+        if let Some(registry) = &self.inner.registry {
+            registry.granted(grant);
         }
     }
 
-    /// Updates the lease cache after a lease was extended. `worker` is the lease id, and the lease now lasts until at
-    /// least `expires`.
-    pub fn extended(&self, worker: LeaseId, partitions: &[PartitionId], expires: Instant) {
-        if let Some(directory) = &self.inner.directory {
-            directory.extended(worker, partitions, expires);
+    /// Updates the lease registry after a lease was extended. The lease now lasts until at least `expires`.
+    pub fn extended(&self, lease_id: LeaseId, partitions: &[PartitionId], expires: Instant) {
+        if let Some(registry) = &self.inner.registry {
+            registry.extended(lease_id, partitions, expires);
         }
     }
 
@@ -225,7 +224,7 @@ impl AckPipeline {
         }
     }
 
-    /// Drops the cached lease and wakes waiting pops after other code, such as a transaction request, has changed a
+    /// Drops the registered lease and wakes waiting pops after other code, such as a transaction request, has changed a
     /// cursor. Call this after COMMIT.
     pub fn settled(&self, partition: PartitionId, change: Change) {
         self.inner.announce(partition, change);
@@ -241,34 +240,34 @@ impl AckPipeline {
         self.inner.search.clone()
     }
 
-    /// Drops the group's cached lease on this partition, after a seek or deletion has ended the lease.
+    /// Drops the group's registered lease on this partition, after a seek or deletion has ended the lease.
     pub fn forget_lease(&self, partition: PartitionId, group: GroupId) {
-        if let Some(directory) = &self.inner.directory {
-            directory.dropped(partition, group, None);
+        if let Some(registry) = &self.inner.registry {
+            registry.dropped(partition, group, None);
         }
     }
 
-    /// Drops the cached leases of a deleted queue. The cost is linear in the number of all cached leases.
+    /// Drops the registered leases of a deleted queue. The cost is linear in the number of all registered leases.
     pub fn forget_queue(&self, queue: QueueId) {
-        if let Some(directory) = &self.inner.directory {
-            directory.forget_queue(queue);
+        if let Some(registry) = &self.inner.registry {
+            registry.forget_queue(queue);
         }
     }
 
-    /// Drops a consumer group's cached leases, after the group was deleted or all its cursors were moved. The cost is
-    /// linear in the number of all cached leases.
+    /// Drops a consumer group's registered leases, after the group was deleted or all its cursors were moved. The cost
+    /// is linear in the number of all registered leases.
     pub fn forget_group(&self, group: GroupId) {
-        if let Some(directory) = &self.inner.directory {
-            directory.forget_group(group);
+        if let Some(registry) = &self.inner.registry {
+            registry.forget_group(group);
         }
     }
 
     /// Commits the queued acks and stops the actors. Later acks still work, but without group commit.
     pub async fn shutdown(&self) {
         self.inner.closing.store(true, Ordering::Release);
-        if let Some(directory) = &self.inner.directory {
+        if let Some(registry) = &self.inner.registry {
             let drained = async {
-                for shard in directory.shards() {
+                for shard in registry.shards() {
                     shard.drain().await;
                 }
             };
@@ -277,7 +276,7 @@ impl AckPipeline {
                     "ack flushes were still in progress at shutdown; their messages will be redelivered when the leases expire"
                 );
             }
-            directory.stop();
+            registry.stop();
         }
     }
 }
@@ -298,14 +297,14 @@ pub fn run_detached(
     })
 }
 
-/// Starts the in-memory lease cache and the group commit of acks. If their threads cannot be started, this logs an
+/// Starts the lease registry and the group commit of acks. If their threads cannot be started, this logs an
 /// error and returns `None`. Acks then still work, but more slowly.
 fn start_registry(
     config: &FusionConfig,
     flusher: &Arc<Flusher>,
     listener: &Arc<dyn ReleaseListener>,
     meter: &Arc<AckMeter>,
-) -> Option<Arc<ActorDirectory>> {
+) -> Option<Arc<LeaseRegistry>> {
     let threads = std::thread::available_parallelism().map_or(1, |cores| cores.get().div_ceil(4));
     let started = Arbiters::start(threads)
         .and_then(|arbiters| Ok((arbiters, tokio::runtime::Handle::try_current().map_err(std::io::Error::other)?)));
@@ -326,7 +325,7 @@ fn start_registry(
     let count = if config.ack_fusion { config.ack_fusion_shards.max(1) } else { 0 };
     let shards =
         (0..count).map(|nth| AckShard::start(arbiters.of(nth), config.ack_fusion_queue_max, tools.clone())).collect();
-    Some(ActorDirectory::new(arbiters, shards, config.ack_registry_bytes_max(), meter.clone()))
+    Some(LeaseRegistry::new(arbiters, shards, config.ack_registry_bytes_max(), meter.clone()))
 }
 
 impl Inner {
@@ -407,10 +406,10 @@ impl Inner {
         settled
     }
 
-    /// Publishes a committed cursor change: drops the stale cached lease, and wakes waiting pops.
+    /// Publishes a committed cursor change: drops the stale registered lease, and wakes waiting pops.
     fn announce(&self, partition: PartitionId, Change { group, holder, release }: Change) {
-        if let (Some(directory), Some(holder)) = (&self.directory, holder) {
-            directory.dropped(partition, group, Some(holder));
+        if let (Some(registry), Some(holder)) = (&self.registry, holder) {
+            registry.dropped(partition, group, Some(holder));
         }
         if let Some(release) = release {
             // The end of one lease says nothing about the other messages of an unordered partition.

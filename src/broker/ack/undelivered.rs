@@ -156,8 +156,8 @@ impl Returning {
             Ending::Expire => self.store.expire_leases(&ordered).await?,
         };
         let still_held: HashSet<&Lease> = locked.iter().collect();
-        for (partition, group, worker) in leases.iter().filter(|lease| !still_held.contains(lease)) {
-            let change = Change { group: *group, holder: Some(*worker), release: Some(Release::Redeliver) };
+        for (partition, group, lease_id) in leases.iter().filter(|lease| !still_held.contains(lease)) {
+            let change = Change { group: *group, holder: Some(*lease_id), release: Some(Release::Redeliver) };
             self.ack.settled(*partition, change);
         }
         Ok(locked)

@@ -14,7 +14,7 @@ use crate::ids::{GroupId, PartitionId, QueueId};
 pub struct GroupCaches {
     pub groups: GroupDirectory,
     pub ready: ReadyIndex,
-    /// Holds the in-memory record of leases.
+    /// Holds the lease registry.
     pub ack: AckPipeline,
     /// Tracks the queues whose statistics are outdated.
     pub activity: Arc<Activity>,

@@ -111,9 +111,9 @@ impl PopPath {
         let handed = handed.and_then(|lease| lease.into_claims(&queue, &row));
         let (is_handed, widest) = (handed.is_some(), sizes.width(row.conflation));
         let is_paced = !row.conflation && self.autopilot.chooses_batch(request);
-        let worker = (!is_handed && widest > 1).then(|| self.store.ids().lease_on_many().paced_if(is_paced));
+        let lease_id = (!is_handed && widest > 1).then(|| self.store.ids().lease_on_many().paced_if(is_paced));
         let mut claims = handed.unwrap_or_default();
-        let claimer = self.claimer(request, &queue, worker, row.conflation);
+        let claimer = self.claimer(request, &queue, lease_id, row.conflation);
         if !is_handed {
             let mut budget = Budget { messages: sizes.batch, partitions: widest };
             if queue.is_plain_for(&request.group) {
@@ -125,7 +125,7 @@ impl PopPath {
         }
 
         let gone = claims.gone;
-        Ok(match (self.serve(request, claims, auto, worker).await?, gone) {
+        Ok(match (self.serve(request, claims, auto, lease_id).await?, gone) {
             (Served::Messages(answer), _) => {
                 let chosen =
                     if row.conflation || is_named { None } else { self.autopilot.chosen(request, sizes, &group) };
@@ -161,7 +161,7 @@ impl PopPath {
         &'a self,
         request: &'a PopRequest,
         queue: &Queue,
-        worker: Option<LeaseId>,
+        lease_id: Option<LeaseId>,
         conflating: bool,
     ) -> Claimer<'a> {
         Claimer {
@@ -170,7 +170,7 @@ impl PopPath {
             ready: &self.ready,
             grants: &self.grants,
             group_name: &request.group,
-            shared_worker: worker,
+            shared_lease_id: lease_id,
             is_paced: !conflating && self.autopilot.chooses_batch(request),
             lease_seconds: queues::lease_seconds(request.lease_seconds, &queue.options),
             conflating,

@@ -24,7 +24,7 @@ impl PopPath {
         let policy = feed.policy(request.conflation, stored.conflation == Some(true));
         let sizes = request.sizes;
         let widest = sizes.width(policy.conflation).max(sizes.width(false));
-        let worker = (widest > 1).then(|| self.store.ids().lease_on_many());
+        let lease_id = (widest > 1).then(|| self.store.ids().lease_on_many());
         let mut permit = None;
         let mut auto = None;
         let mut claims = Claims::default();
@@ -50,7 +50,7 @@ impl PopPath {
                 (permit, auto) = self.begin(request, &queue).await?;
             }
             let mut budget = Budget { messages, partitions: sizes.width(conflating) - taken };
-            let claimer = self.claimer(request, &queue, worker, conflating);
+            let claimer = self.claimer(request, &queue, lease_id, conflating);
             let source = Source { request, queue: &queue, group: &group };
             let claimed = self.claim_within_limits(source, &claimer, &mut budget, &mut auto, &mut claims).await;
             group.settle_listing(&feed);
@@ -62,7 +62,7 @@ impl PopPath {
             gone.extend(claims.gone.take());
             meter().queues_visited.increment(1);
         }
-        let answer = Box::pin(self.serve(request, claims, auto, worker)).await?;
+        let answer = Box::pin(self.serve(request, claims, auto, lease_id)).await?;
         drop(permit);
         // If a group was deleted from one queue, it may have been deleted from many. Drop the cached entries of all
         // groups that were found missing, so that the pop is retried only once.

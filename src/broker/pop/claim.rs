@@ -120,7 +120,7 @@ pub struct Claimer<'a> {
     pub group_name: &'a str,
     /// The lease id that all partitions of this pop share. It is `None` if the pop takes at most one partition, because
     /// the lease id is then derived from the partition id.
-    pub shared_worker: Option<LeaseId>,
+    pub shared_lease_id: Option<LeaseId>,
     pub lease_seconds: i64,
     /// Whether the broker chose the size of the batch.
     pub is_paced: bool,
@@ -261,7 +261,7 @@ impl<'a> Claimer<'a> {
         let ids = self.store.ids();
         let candidates = partitions
             .iter()
-            .map(|p| (*p, self.shared_worker.unwrap_or_else(|| ids.lease_on(*p).paced_if(self.is_paced))))
+            .map(|p| (*p, self.shared_lease_id.unwrap_or_else(|| ids.lease_on(*p).paced_if(self.is_paced))))
             .collect();
         let claim = Claim {
             candidates,
@@ -310,7 +310,7 @@ impl<'a> Claimer<'a> {
         match outcome {
             ClaimOutcome::Claimed(claimed, more) if claimed.is_leased => {
                 let until = Instant::now() + Duration::from_secs(self.lease_seconds as u64);
-                Some(Readiness::Hold { until, more: *more, eager: false, lease: Some(claimed.worker.mark()) })
+                Some(Readiness::Hold { until, more: *more, eager: false, lease: Some(claimed.lease_id.mark()) })
             }
             ClaimOutcome::Claimed(_, true) => Some(Readiness::Again),
             ClaimOutcome::Claimed(_, false) | ClaimOutcome::Empty | ClaimOutcome::Emptied | ClaimOutcome::Gone => {
@@ -375,7 +375,7 @@ mod tests {
                 committed: Offset(-1),
                 first: Offset(0),
                 last: Offset(0),
-                worker: LeaseId(Uuid::nil()),
+                lease_id: LeaseId(Uuid::nil()),
                 attempt,
                 is_leased: true,
                 is_suspect: false,

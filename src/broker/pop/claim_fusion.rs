@@ -43,8 +43,8 @@ impl Claim {
         let spent = left.0 <= 0 || left.1 <= 0;
         let mut again = Vec::new();
         for (partition, outcome) in outcomes.iter_mut().filter(|(_, outcome)| *outcome == ClaimOutcome::NoCursor) {
-            let worker = self.candidates.iter().find(|(candidate, _)| candidate == partition);
-            again.extend(worker.copied());
+            let lease_id = self.candidates.iter().find(|(candidate, _)| candidate == partition);
+            again.extend(lease_id.copied());
             *outcome = ClaimOutcome::LeftOver;
         }
         if spent || again.is_empty() {
@@ -168,7 +168,7 @@ impl Flush {
     fn respond(&self, job: ClaimJob, outcomes: ClaimOutcomes) {
         let group = job.claim.group;
         let leases = outcomes.iter().filter_map(|(partition, outcome)| match outcome {
-            ClaimOutcome::Claimed(claimed, _) => Some((*partition, group, claimed.worker)),
+            ClaimOutcome::Claimed(claimed, _) => Some((*partition, group, claimed.lease_id)),
             _ => None,
         });
         let leases = Undelivered::new(leases.collect(), &self.returns);
@@ -259,7 +259,10 @@ impl Flush {
 
 /// Returns every lease that these requests may have taken.
 fn leases_of(claims: &[&Claim]) -> Vec<Lease> {
-    claims.iter().flat_map(|c| c.candidates.iter().map(|(partition, worker)| (*partition, c.group, *worker))).collect()
+    claims
+        .iter()
+        .flat_map(|c| c.candidates.iter().map(|(partition, lease_id)| (*partition, c.group, *lease_id)))
+        .collect()
 }
 
 async fn seal_emptied(store: &Store, claims: &[&Claim], outcomes: &[ClaimOutcomes]) -> StoreResult<()> {
@@ -374,7 +377,7 @@ mod tests {
             committed: Offset(-1),
             first: Offset(0),
             last: Offset(0),
-            worker: crate::ids::LeaseId(uuid::Uuid::nil()),
+            lease_id: crate::ids::LeaseId(uuid::Uuid::nil()),
             attempt: 1,
             is_leased: true,
             is_suspect: false,

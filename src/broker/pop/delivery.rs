@@ -57,7 +57,7 @@ impl Delivered {
     }
 
     pub fn lease(&self) -> (PartitionId, LeaseId) {
-        (self.span.claimed.partition, self.span.claimed.worker)
+        (self.span.claimed.partition, self.span.claimed.lease_id)
     }
 }
 

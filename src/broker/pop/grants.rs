@@ -1,4 +1,4 @@
-//! The calls from pops to the ack code: caching new leases, and dead-lettering messages that reach `maxDeliveries`.
+//! The calls from pops to the ack code: registering new leases, and dead-lettering messages that reach `maxDeliveries`.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -25,7 +25,7 @@ impl Grants {
         Detached::new(self.ack.clone().give_up(group.to_owned(), messages))
     }
 
-    /// Caches a new lease to speed up its ack. Call this before the pop response is sent, or the ack could arrive
+    /// Registers a new lease to speed up its ack. Call this before the pop response is sent, or the ack could arrive
     /// first.
     pub fn granted(&self, group: &Arc<str>, part: &Delivered, lease: Duration) {
         let (true, Some(batch_end)) = (self.ack.wants_grants(), part.end) else { return };
@@ -34,7 +34,7 @@ impl Grants {
             queue: part.span.queue.id,
             group: part.span.group,
             group_name: group.clone(),
-            worker: part.span.claimed.worker,
+            lease_id: part.span.claimed.lease_id,
             committed: part.span.claimed.committed,
             batch_end,
             expires: Instant::now() + lease,

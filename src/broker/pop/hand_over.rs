@@ -76,7 +76,7 @@ impl ParkedPop {
     pub(super) fn leave(&mut self) -> Option<Box<HandedLease>> {
         self.parked.leave();
         let (LeaseTerms { queue, group, .. }, claimed) = self.parked.take_lease()?;
-        let lease = Undelivered::new(vec![(claimed.partition, group, claimed.worker)], &self.returns);
+        let lease = Undelivered::new(vec![(claimed.partition, group, claimed.lease_id)], &self.returns);
         Some(Box::new(HandedLease {
             span: ClaimedSpan { queue, group, claimed, conflating: false, times: Default::default() },
             lease,

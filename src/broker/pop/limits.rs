@@ -67,7 +67,7 @@ impl PopPath {
             return Ok(());
         }
         spans.iter().for_each(|span| budget.spend(span));
-        let leases: Vec<_> = spans.iter().map(|span| (span.claimed.partition, span.claimed.worker)).collect();
+        let leases: Vec<_> = spans.iter().map(|span| (span.claimed.partition, span.claimed.lease_id)).collect();
         let messages = spans.iter().map(|span| span.claimed.last.0 - span.deliver_from().0 + 1).sum();
         if self.store.spend_allowance(group.id, &queue.options, &leases, messages).await?.is_exceeded() {
             // Dropping the claims releases their leases, and dropping the transaction rolls it back.

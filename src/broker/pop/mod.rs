@@ -2,7 +2,7 @@
 //!
 //! 1. `attempt.rs` finds the queue and the consumer group, and registers the group on its first pop.
 //! 2. `claim.rs` picks partitions that may have messages, and `claim_fusion.rs` leases them.
-//! 3. `serve.rs` reads the leased messages, from the cache if possible, and caches the leases to speed up their acks.
+//! 3. `serve.rs` reads the leased messages, from the cache if possible, and adds the leases to the lease registry.
 //!
 //! An `autoAck` pop takes no lease. It reads the messages and advances the cursor in one durable transaction.
 //!
@@ -81,7 +81,7 @@ pub struct PopPath {
     pub queues: QueueDirectory,
     pub groups: GroupDirectory,
     pub ready: ReadyIndex,
-    /// Caches granted leases to speed up their acks.
+    /// Adds granted leases to the lease registry, to speed up their acks.
     pub grants: Grants,
     /// Chooses the limits of pops that pass `autopilot=true`.
     pub autopilot: Autopilot,

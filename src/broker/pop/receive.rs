@@ -136,7 +136,7 @@ impl PopPath {
     /// Moves leased messages to `target`. If that fails, their short lease ends and a later receive finds them again.
     async fn redrive(&self, spans: Vec<ClaimedSpan>, target: &Queue) -> BrokerResult<()> {
         let spans = self.finish_hidden(spans, QUEUE_MODE_GROUP).await?;
-        let Some(lease) = spans.first().map(|span| span.claimed.worker) else { return Ok(()) };
+        let Some(lease) = spans.first().map(|span| span.claimed.lease_id) else { return Ok(()) };
         let count: u64 = spans.iter().map(|span| span.claimed.last.0.abs_diff(span.claimed.first.0) + 1).sum();
         let Segments { by_span, held, bytes } = self.reads.read(&delivery::spans(&spans), None).await?;
         let mut delivered = delivery::deliver(spans, by_span, QUEUE_MODE_GROUP, self.reads.bytes_max())?;

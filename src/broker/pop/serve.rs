@@ -1,4 +1,4 @@
-//! Builds a pop's result: reads its messages, and then caches their leases or commits the `autoAck` transaction.
+//! Builds a pop's result: reads its messages, and then registers their leases or commits the `autoAck` transaction.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,7 +24,7 @@ impl PopPath {
         request: &PopRequest,
         mut claims: Claims<'_>,
         mut auto: Option<AutoAckTx>,
-        shared_worker: Option<LeaseId>,
+        shared_lease_id: Option<LeaseId>,
     ) -> BrokerResult<Served> {
         if claims.spans.is_empty() {
             // Record that the partitions had nothing to deliver. Otherwise an `autoAck` pop would retry the same
@@ -32,7 +32,7 @@ impl PopPath {
             claims.settle();
             return Ok(Served::Nothing);
         }
-        if claims.spans.first().is_some_and(|span| span.claimed.worker.is_unordered()) {
+        if claims.spans.first().is_some_and(|span| span.claimed.lease_id.is_unordered()) {
             // A pop by label may have begun a transaction for an ordered queue that had no messages.
             drop(auto);
             claims.settle();
@@ -47,7 +47,7 @@ impl PopPath {
         if has_skipped && Box::pin(self.skipping.shorten_conflating(&mut delivered, &request.group)).await? {
             claims.spans = delivered.into_iter().map(|part| part.span).collect();
             drop(held);
-            return Box::pin(self.serve(request, claims, auto, shared_worker)).await;
+            return Box::pin(self.serve(request, claims, auto, shared_lease_id)).await;
         }
         // Reserve the response's memory before an `autoAck` commit, after which a failure would lose the messages.
         let bytes = bytes + delivery::response_bytes(&delivered, &request.group);
@@ -67,9 +67,9 @@ impl PopPath {
         if request.auto_ack {
             return Ok(Served::Messages(PopDelivery { lease: None, delivered, leases: Undelivered::default(), held }));
         }
-        let lease = shared_worker.unwrap_or(first.span.claimed.worker);
+        let lease = shared_lease_id.unwrap_or(first.span.claimed.lease_id);
         let seconds_of = |part: &Delivered| queues::lease_seconds(request.lease_seconds, &part.span.queue.options);
-        if shared_worker.is_some() {
+        if shared_lease_id.is_some() {
             let partitions: Vec<PartitionId> = delivered.iter().map(|d| d.span.claimed.partition).collect();
             // Queues can have different lease durations. Use the longest, so that the lease can be extended while any
             // of its partitions is still leased.

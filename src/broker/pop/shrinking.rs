@@ -12,14 +12,14 @@ impl PopPath {
     pub(super) async fn shrink_leases(&self, delivered: &[Delivered]) -> BrokerResult<()> {
         let unread = delivered.iter().filter(|part| part.end.is_none());
         let unread: Vec<Lease> =
-            unread.map(|part| (part.span.claimed.partition, part.span.group, part.span.claimed.worker)).collect();
+            unread.map(|part| (part.span.claimed.partition, part.span.group, part.span.claimed.lease_id)).collect();
         if !unread.is_empty() {
             self.lease_returns.release(&unread).await?;
         }
         for part in delivered {
             if let Some(Some(end)) = part.shrunk() {
-                let (partition, worker) = part.lease();
-                self.store.shrink_lease(part.span.group, partition, worker, end).await?;
+                let (partition, lease_id) = part.lease();
+                self.store.shrink_lease(part.span.group, partition, lease_id, end).await?;
                 // Record that the partition has more messages, so that they are offered as soon as the lease ends.
                 self.ready.mark_for(part.span.group, partition);
             }

@@ -69,7 +69,7 @@ impl Skipping {
                 claimed.last = Offset(start.0 - 1);
                 has_changed = true;
                 if claimed.is_leased {
-                    self.store.shrink_lease(part.span.group, claimed.partition, claimed.worker, claimed.last).await?;
+                    self.store.shrink_lease(part.span.group, claimed.partition, claimed.lease_id, claimed.last).await?;
                     self.ready.mark_for(part.span.group, claimed.partition);
                     self.store.expect_group_replays(&[(claimed.partition, start)]).await?;
                     self.wake();

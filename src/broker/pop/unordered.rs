@@ -44,7 +44,7 @@ impl PopPath {
         let needs_whole = group.partition.is_some() && request.delegated.unordered_batch;
         let whole = needs_whole.then(|| self.ready.group_without_scan(queue.id, group.id));
         let chosen = self.autopilot.unordered_sizes(request, whole.as_ref().unwrap_or(group));
-        let lease = claims.spans.first().map(|span| span.claimed.worker);
+        let lease = claims.spans.first().map(|span| span.claimed.lease_id);
         let demand = Demand {
             lease: lease.unwrap_or_else(|| self.store.ids().unordered_lease().paced_if(chosen.is_some())),
             seconds: request.receive.as_ref().map_or(claimer.lease_seconds, |rules| rules.visibility_seconds.into()),
@@ -112,14 +112,14 @@ impl PopPath {
             let mut finished = Box::pin(self.store.finish_ranges(&ranges, OnLocked::Wait)).await?.into_iter();
             delivered.retain(|_| finished.next().unwrap_or(false));
         }
-        let Some(lease) = delivered.first().map(|part| part.span.claimed.worker) else { return Ok(Served::Skipped) };
+        let Some(lease) = delivered.first().map(|part| part.span.claimed.lease_id) else { return Ok(Served::Skipped) };
         let leases = std::mem::take(&mut claims.leases);
         if request.auto_ack {
             leases.sent();
             return Ok(Served::Messages(PopDelivery { lease: None, delivered, leases: Undelivered::default(), held }));
         }
         if request.receive.is_none() {
-            self.cache_leases(request, &delivered);
+            self.register_leases(request, &delivered);
         }
         Ok(Served::Messages(PopDelivery { lease: Some(lease), delivered, leases, held }))
     }
@@ -164,7 +164,7 @@ impl PopPath {
             for (first, last) in [(claimed.first, Offset(first.0 - 1)), (last.next(), claimed.last)] {
                 released.extend(
                     (first <= last)
-                        .then_some((claimed.worker, Some(Span { partition: claimed.partition, first, last }))),
+                        .then_some((claimed.lease_id, Some(Span { partition: claimed.partition, first, last }))),
                 );
             }
             (claimed.first, claimed.last) = (first, last);
@@ -173,7 +173,7 @@ impl PopPath {
         self.unordered.release(&released, Unacked::Undelivered).await
     }
 
-    fn cache_leases(&self, request: &PopRequest, delivered: &[Delivered]) {
+    fn register_leases(&self, request: &PopRequest, delivered: &[Delivered]) {
         let group_name: Arc<str> = request.group.as_str().into();
         for parts in delivered.chunk_by(|a, b| a.span.claimed.partition == b.span.claimed.partition) {
             let Some(ClaimedSpan { queue, group, claimed, .. }) = parts.first().map(|part| &part.span) else {
@@ -192,7 +192,7 @@ impl PopPath {
                     queue: queue.id,
                     group: *group,
                     group_name: group_name.clone(),
-                    lease: claimed.worker,
+                    lease: claimed.lease_id,
                     expires: Instant::now() + Duration::from_secs(seconds.unsigned_abs()),
                     offsets,
                     is_awaited: queue.options.max_concurrency > 0,
@@ -208,5 +208,5 @@ fn is_whole(part: &Delivered) -> bool {
 
 fn range_of(ClaimedSpan { group, claimed, .. }: &ClaimedSpan) -> PositionalAdvance {
     let (committed, batch_end) = (Offset(claimed.first.0 - 1), claimed.last);
-    PositionalAdvance { partition: claimed.partition, group: *group, worker: claimed.worker, committed, batch_end }
+    PositionalAdvance { partition: claimed.partition, group: *group, lease_id: claimed.lease_id, committed, batch_end }
 }

@@ -56,7 +56,7 @@ impl<'a> HandOvers<'a> {
             let lease = NewLease {
                 partition,
                 group: terms.group,
-                worker: store.ids().lease_on(partition).paced_if(terms.is_paced),
+                lease_id: store.ids().lease_on(partition).paced_if(terms.is_paced),
                 last: Offset(first.0 + count.min(terms.messages_max) - 1),
                 seconds: terms.seconds,
             };
@@ -78,7 +78,7 @@ impl<'a> HandOvers<'a> {
         let (tried, took) = (self.planned.len(), self.started.elapsed());
         let (mut handed, mut unwanted) = (Vec::with_capacity(attempts.len()), Vec::new());
         for Planned { pop, lease, partition_name, first, more } in self.planned {
-            let NewLease { partition, group, worker, last, seconds } = lease;
+            let NewLease { partition, group, lease_id, last, seconds } = lease;
             let Ok(nth) = attempts.binary_search_by_key(&partition, |(partition, _)| *partition) else { continue };
             let claimed = Claimed {
                 partition,
@@ -86,7 +86,7 @@ impl<'a> HandOvers<'a> {
                 committed: Offset(first.0 - 1),
                 first,
                 last,
-                worker,
+                lease_id,
                 attempt: attempts[nth].1,
                 is_leased: true,
                 is_suspect: false,
@@ -95,7 +95,7 @@ impl<'a> HandOvers<'a> {
             if is_fresh && pop.hand_over(claimed, more) {
                 handed.push((partition, group));
             } else {
-                unwanted.push((partition, group, worker));
+                unwanted.push((partition, group, lease_id));
             }
         }
         drop(Undelivered::new(unwanted, self.returns));

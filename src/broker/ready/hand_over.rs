@@ -47,7 +47,7 @@ impl Reservation<'_> {
     /// Returns false if the pop has stopped waiting for this push. On success, the caller need not announce the new
     /// messages to this consumer group.
     pub fn hand_over(self, claimed: Claimed, more: bool) -> bool {
-        let (partition, lease) = (claimed.partition, Some(claimed.worker.mark()));
+        let (partition, lease) = (claimed.partition, Some(claimed.lease_id.mark()));
         let mut state = self.group.state();
         if !state.end_reservation(&self.waiter) {
             return false;

@@ -48,7 +48,7 @@ impl<'a> Leased<'a> {
             receipt: Receipt {
                 partition: range.partition,
                 offset: self.offset,
-                lease: range.worker,
+                lease: range.lease_id,
                 received_micros: self.times.now_micros,
             },
         }
@@ -102,7 +102,7 @@ impl Receipts {
                 partition: range.partition,
                 group: *group,
                 log_offset: offset.0,
-                lease_id: range.worker.0,
+                lease_id: range.lease_id.0,
             };
             let finish = DeliveryChanges { actions: vec![(key, Action::Finish)], letters: Vec::new() };
             entries.push(self.entry(target, &range.name, copy, Condition::Replaces(finish))?);

@@ -57,13 +57,13 @@ impl StagedWork {
 
     /// Ends the unordered leases that had a nack, and reports the other acks as progress.
     async fn update_leases(&self, acks: &[StagedAck]) -> BrokerResult<()> {
-        let nacks = acks.iter().filter(|ack| ack.redelivers && !ack.is_over && ack.worker.is_unordered());
-        let ended: Vec<_> = nacks.map(|ack| (ack.worker, None)).collect();
+        let nacks = acks.iter().filter(|ack| ack.redelivers && !ack.is_over && ack.lease_id.is_unordered());
+        let ended: Vec<_> = nacks.map(|ack| (ack.lease_id, None)).collect();
         self.unordered.release(&ended, Unacked::Skipped).await?;
         for ack in acks {
             let progress =
                 Progress { acked: ack.completed.max(1) as i64, has_released: ack.is_over, ..Progress::default() };
-            self.pacing.acked(ack.worker, progress).await;
+            self.pacing.acked(ack.lease_id, progress).await;
         }
         Ok(())
     }
@@ -81,10 +81,10 @@ impl StagedWork {
 /// The ack's retry delay is not passed on, because a seek may have ended it since. The next claim reads the delay from
 /// the cursor.
 fn change_of(ack: &StagedAck) -> Change {
-    let release = if ack.redelivers { Release::Redeliver } else { Release::Finished(Some(ack.worker.mark())) };
+    let release = if ack.redelivers { Release::Redeliver } else { Release::Finished(Some(ack.lease_id.mark())) };
     Change {
         group: ack.group,
-        holder: Some(ack.worker),
-        release: (ack.is_over || ack.worker.is_unordered()).then_some(release),
+        holder: Some(ack.lease_id),
+        release: (ack.is_over || ack.lease_id.is_unordered()).then_some(release),
     }
 }

@@ -4,7 +4,7 @@
 //! 1. [`TransactionPath`] looks up the queues, and groups the pushes by partition and the acks by cursor.
 //! 2. A worker ([`lane`]) runs all waiting bundles in one database transaction ([`flush`]). It locks the rows, accepts
 //!    or rejects each bundle in memory ([`decide`]), writes the accepted ones and commits.
-//! 3. The worker wakes consumers, notifies other brokers and updates this broker's cache of leases.
+//! 3. The worker wakes consumers, notifies other brokers and updates this broker's lease registry.
 //!
 //! A rejected bundle has no effect on the others in its batch. A bundle is postponed if another session has locked one
 //! of its cursors, or if finding its acked messages needs a longer search. It then waits or searches without holding

@@ -62,7 +62,8 @@ impl Unordered {
     }
 }
 
-/// Returns what to announce once `changes` may have committed: cached leases are outdated, and pops should look again.
+/// Returns what to announce once `changes` may have committed: registered leases are outdated, and pops should look
+/// again.
 pub fn announcements(changes: &DeliveryChanges) -> impl Iterator<Item = (PartitionId, Change)> + use<> {
     let leases: BTreeSet<(PartitionId, GroupId, _)> =
         changes.actions.iter().map(|(key, _)| (key.partition, key.group, key.lease_id)).collect();

@@ -177,7 +177,7 @@ impl Taker {
                 continue;
             }
             let mut leases: Vec<_> =
-                ranges.iter().map(|(range, _)| (range.partition, group.id, range.worker)).collect();
+                ranges.iter().map(|(range, _)| (range.partition, group.id, range.lease_id)).collect();
             leases.dedup();
             // If the client has disconnected, dropping the result releases the leases.
             let _ = job.reply.send(Ok(Took {

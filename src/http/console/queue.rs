@@ -276,10 +276,10 @@ pub async fn partition_table(
 fn lease_cell(place: &GroupPosition) -> Markup {
     let left = |until: DateTime<Utc>| (until - Utc::now()).as_seconds_f64().max(0.0);
     match (place.worker_id, place.lease_expires_at) {
-        (Some(worker), Some(until)) => html! {
+        (Some(lease_id), Some(until)) => html! {
             // Show only the last digits of the lease id. It is a UUIDv7, so its first digits are a timestamp that looks
             // the same for all recent leases.
-            code title=(worker.to_string()) { (worker.to_string().split_off(24)) } " " span.dim { (duration(left(until).ceil())) " left" }
+            code title=(lease_id.to_string()) { (lease_id.to_string().split_off(24)) } " " span.dim { (duration(left(until).ceil())) " left" }
         },
         _ if place.message_leases > 0 => {
             html! { (counted(place.message_leases, "lease")) " on " (counted(place.leased, "message")) }

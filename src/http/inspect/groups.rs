@@ -193,7 +193,7 @@ fn lagging_row(cursor: &CursorLag, ids: IdSpace) -> LaggingPartition<'_> {
         queue_name: &cursor.queue,
         partition_name: &cursor.partition_name,
         partition_id: ids.partition(cursor.partition),
-        worker_id: cursor.worker,
+        worker_id: cursor.lease_id,
         offset_lag: cursor.lag,
         time_lag_seconds: cursor.lag_seconds,
         lag_hours: (cursor.lag_seconds as f64 / 36.0).round() / 100.0,
@@ -222,7 +222,7 @@ pub async fn one(state: AppState, caller: Caller, Path(group): Path<String>) -> 
 fn partition_row(cursor: &CursorLag) -> GroupCursor<'_> {
     GroupCursor {
         partition: &cursor.partition_name,
-        worker_id: cursor.worker,
+        worker_id: cursor.lease_id,
         last_consumed_at: (),
         total_consumed: cursor.consumed,
         offset_lag: cursor.lag,

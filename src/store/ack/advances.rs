@@ -19,7 +19,7 @@ const ROW_BYTES: usize = 128;
 pub struct PositionalAdvance {
     pub partition: PartitionId,
     pub group: GroupId,
-    pub worker: LeaseId,
+    pub lease_id: LeaseId,
     /// The cursor's position when the lease was taken.
     pub committed: Offset,
     /// The last offset of the leased batch.
@@ -63,7 +63,7 @@ impl Store {
         parameters
             .array(each().map(|r| r.partition.0))
             .array(each().map(|r| r.group.0))
-            .array(each().map(|r| r.worker.0))
+            .array(each().map(|r| r.lease_id.0))
             .array(each().map(|r| r.committed.0))
             .array(each().map(|r| r.batch_end.0))
             .array(each().map(|r| self.addresses.get(HotRow::Partition(r.partition))))

@@ -48,7 +48,7 @@ pub enum PresentedLease {
 /// The lease that a cursor row names, which may have expired.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RowLease {
-    pub worker: LeaseId,
+    pub lease_id: LeaseId,
     /// Whether the lease was unexpired when it was read, by the database's clock.
     pub live: bool,
 }
@@ -97,7 +97,7 @@ impl CursorRow {
     pub fn admits(&self, claim: PresentedLease) -> bool {
         match claim {
             PresentedLease::Absent => !self.is_unordered,
-            PresentedLease::Id(worker) => self.lease == Some(RowLease { worker, live: true }),
+            PresentedLease::Id(lease_id) => self.lease == Some(RowLease { lease_id, live: true }),
             PresentedLease::Foreign => false,
         }
     }
@@ -221,7 +221,7 @@ impl Store {
         group: &str,
         lease: PresentedLease,
     ) -> StoreResult<Option<SpanRead>> {
-        let worker = match lease {
+        let lease_id = match lease {
             PresentedLease::Absent => None,
             PresentedLease::Id(id) => Some(id.0),
             PresentedLease::Foreign => Some(Uuid::nil()),
@@ -229,7 +229,7 @@ impl Store {
         let row = sqlx::query(sql_file!("read_span"))
             .bind(partition.0)
             .bind(group)
-            .bind(worker)
+            .bind(lease_id)
             .fetch_optional(&self.pool)
             .timed("reading a cursor")
             .await?;
@@ -263,7 +263,7 @@ impl Store {
             .bind(guard.committed.0)
             .bind(guard.retry_count)
             .bind(guard.batch_end.map(|end| end.0))
-            .bind(guard.lease.map(|lease| lease.worker.0))
+            .bind(guard.lease.map(|lease| lease.lease_id.0))
             .bind(guard.lease.is_some_and(|lease| lease.live))
             .bind(write.committed.0)
             .bind(write.retry_count)
@@ -290,7 +290,7 @@ pub(in crate::store) fn decode_span(row: &PgRow) -> Result<SpanRead, sqlx::Error
             queue: QueueId(row.queue_id),
             committed: Offset(row.committed),
             batch_end: row.batch_end.map(Offset),
-            lease: row.worker_id.map(|worker| RowLease { worker: LeaseId(worker), live: row.live }),
+            lease: row.worker_id.map(|lease_id| RowLease { lease_id: LeaseId(lease_id), live: row.live }),
             retry_count: row.batch_retry_count,
             delivered_to: Offset(row.delivered_to),
             log_start: Offset(row.log_start),

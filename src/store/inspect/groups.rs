@@ -96,7 +96,7 @@ pub struct CursorLag {
     pub partition_name: String,
     /// The id of the latest lease, unless it was released.
     #[sqlx(rename = "worker_id")]
-    pub worker: Option<Uuid>,
+    pub lease_id: Option<Uuid>,
     /// Whether the group currently holds an unexpired lease on the partition.
     #[sqlx(rename = "leased")]
     pub is_leased: bool,

@@ -36,7 +36,7 @@ pub struct NewLease {
     pub partition: PartitionId,
     pub group: GroupId,
     /// The id of the lease.
-    pub worker: LeaseId,
+    pub lease_id: LeaseId,
     /// The last offset that the lease covers.
     pub last: Offset,
     pub seconds: i64,
@@ -45,7 +45,7 @@ pub struct NewLease {
 impl NewLease {
     /// Returns the partition, group and lease id, which are needed to release the lease.
     pub fn holder(&self) -> (PartitionId, GroupId, LeaseId) {
-        (self.partition, self.group, self.worker)
+        (self.partition, self.group, self.lease_id)
     }
 }
 
@@ -130,7 +130,7 @@ impl Store {
             parameters
                 .array(each().map(|lease| Some(lease?.group.0)))
                 .array(each().map(|lease| address(lease?)))
-                .array(each().map(|lease| Some(lease?.worker.0)))
+                .array(each().map(|lease| Some(lease?.lease_id.0)))
                 .array(each().map(|lease| Some(lease?.last.0)))
                 .array(each().map(|lease| Some(lease?.seconds as f64)));
         }

@@ -161,17 +161,17 @@ impl Store {
     /// lease or revives an expired one. `None` renews the lease for its own duration.
     pub(in crate::store) async fn extend_cursors(
         &self,
-        worker: LeaseId,
+        lease_id: LeaseId,
         seconds: Option<i64>,
     ) -> StoreResult<Extended> {
         let seconds = seconds.map(|seconds| seconds as f64);
-        let one = match self.ids().scope_of(worker) {
+        let one = match self.ids().scope_of(lease_id) {
             LeaseScope::One(partition) => vec![partition.0],
             LeaseScope::Many => sqlx::query_scalar::<_, Vec<i64>>(
                 "UPDATE queen.leases SET expires_at = greatest(expires_at, \
                    clock_timestamp() + make_interval(secs => coalesce($2::float8, 3600))) WHERE id = $1 RETURNING partition_ids",
             )
-            .bind(worker.0)
+            .bind(lease_id.0)
             .bind(seconds)
             .fetch_optional(&self.pool)
             .timed("extending a lease")
@@ -182,9 +182,9 @@ impl Store {
         let row = loop {
             let row = sqlx::query(EXTEND)
                 .bind(&one)
-                .bind(worker.0)
+                .bind(lease_id.0)
                 .bind(seconds)
-                .bind(worker.is_paced())
+                .bind(lease_id.is_paced())
                 .fetch_one(&self.pool)
                 .timed("extending a lease")
                 .await?;
@@ -207,7 +207,7 @@ impl Store {
         &self,
         group: GroupId,
         partition: PartitionId,
-        worker: LeaseId,
+        lease_id: LeaseId,
         end: Offset,
     ) -> StoreResult<()> {
         sqlx::query(
@@ -217,7 +217,7 @@ impl Store {
         )
         .bind(partition.0)
         .bind(group.0)
-        .bind(worker.0)
+        .bind(lease_id.0)
         .bind(end.0)
         .execute(&self.pool)
         .timed("shrinking a lease")
@@ -263,11 +263,14 @@ impl Store {
         let locked: Vec<(i64, i32, Uuid)> = sqlx::query_as(sql)
             .bind(leases.iter().map(|(partition, ..)| partition.0).collect::<Vec<i64>>())
             .bind(leases.iter().map(|(_, group, _)| group.0).collect::<Vec<i32>>())
-            .bind(leases.iter().map(|(.., worker)| worker.0).collect::<Vec<Uuid>>())
+            .bind(leases.iter().map(|(.., lease_id)| lease_id.0).collect::<Vec<Uuid>>())
             .fetch_all(&self.claims)
             .timed("returning leases")
             .await?;
-        Ok(locked.into_iter().map(|(id, group, worker)| (PartitionId(id), GroupId(group), LeaseId(worker))).collect())
+        Ok(locked
+            .into_iter()
+            .map(|(id, group, lease_id)| (PartitionId(id), GroupId(group), LeaseId(lease_id)))
+            .collect())
     }
 
     /// Counts the messages that a pop could get from these partitions now, without leasing them (for `minPopWaitTime`).

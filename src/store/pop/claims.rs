@@ -63,7 +63,7 @@ pub struct Claimed {
     pub first: Offset,
     /// The last offset to deliver.
     pub last: Offset,
-    pub worker: LeaseId,
+    pub lease_id: LeaseId,
     /// The `deliveryAttempt` of all of these messages.
     pub attempt: i32,
     /// False for an `autoAck` pop, which takes no lease and has already moved the cursor.
@@ -158,7 +158,7 @@ async fn run<'e>(
     let is_counted = requests.iter().any(|request| request.deliveries_max > 0);
     let mut query = sqlx::query(claim_sql(is_leased, is_delayed, is_counted))
         .bind(each().map(|(_, _, (partition, _))| partition.0).collect::<Vec<i64>>())
-        .bind(each().map(|(_, _, (_, worker))| worker.0).collect::<Vec<Uuid>>())
+        .bind(each().map(|(_, _, (_, lease_id))| lease_id.0).collect::<Vec<Uuid>>())
         .bind(each().map(|(r, ..)| r.group.0).collect::<Vec<i32>>())
         .bind(each().map(|(_, nth, _)| nth).collect::<Vec<i32>>())
         .bind(each().map(|(r, ..)| r.messages_max).collect::<Vec<i64>>())
@@ -187,7 +187,9 @@ async fn run<'e>(
     let outcomes = |request: &Claim| {
         let asked = request.candidates.iter().zip(rows.by_ref());
         asked
-            .map(|(&(partition, worker), (row, expiry))| (partition, row.outcome(expiry, partition, worker, is_leased)))
+            .map(|(&(partition, lease_id), (row, expiry))| {
+                (partition, row.outcome(expiry, partition, lease_id, is_leased))
+            })
             .collect()
     };
     Ok(requests.iter().copied().map(outcomes).collect())
@@ -240,7 +242,13 @@ positional_row! {
 }
 
 impl CandidateRow {
-    fn outcome(self, expiry: ExpiryColumns, partition: PartitionId, worker: LeaseId, is_leased: bool) -> ClaimOutcome {
+    fn outcome(
+        self,
+        expiry: ExpiryColumns,
+        partition: PartitionId,
+        lease_id: LeaseId,
+        is_leased: bool,
+    ) -> ClaimOutcome {
         let (Some(name), Some(end)) = (self.name, self.last_offset.map(Offset)) else { return ClaimOutcome::Gone };
         let (Some(committed), Some(first)) = (self.committed.map(Offset), self.first.map(Offset)) else {
             return ClaimOutcome::NoCursor;
@@ -248,7 +256,7 @@ impl CandidateRow {
         if let Some(last) = self.last.map(Offset) {
             let attempt = self.attempt.filter(|_| is_leased).unwrap_or(1);
             let is_suspect = expiry.is_suspect;
-            let claimed = Claimed { partition, name, committed, first, last, worker, attempt, is_leased, is_suspect };
+            let claimed = Claimed { partition, name, committed, first, last, lease_id, attempt, is_leased, is_suspect };
             ClaimOutcome::Claimed(claimed, end > last)
         } else if let Some(lease) = expiry.exhausted_lease.filter(|_| self.locked) {
             // Report that the message has reached `maxDeliveries` only if this statement got the cursor's row lock.

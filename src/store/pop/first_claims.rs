@@ -43,7 +43,7 @@ impl FirstClaimRow {
             committed: Offset(self.committed?),
             first: Offset(self.first?),
             last: Offset(self.last?),
-            worker: LeaseId(self.worker_id?),
+            lease_id: LeaseId(self.worker_id?),
             attempt: 1,
             is_leased: true,
             is_suspect: false,
@@ -76,7 +76,7 @@ impl Store {
         let rows: Vec<FirstClaimRow> = sqlx::query_as(sql_file!("first_claim"))
             .bind(each.iter().map(|(first, ..)| first.group.0).collect::<Vec<i32>>())
             .bind(each.iter().map(|(_, _, _, (partition, _))| partition.0).collect::<Vec<i64>>())
-            .bind(each.iter().map(|(_, _, _, (_, worker))| worker.0).collect::<Vec<Uuid>>())
+            .bind(each.iter().map(|(_, _, _, (_, lease_id))| lease_id.0).collect::<Vec<Uuid>>())
             .bind(each.iter().map(|(_, request, ..)| *request).collect::<Vec<i32>>())
             .bind(each.iter().map(|(_, _, nth, _)| *nth).collect::<Vec<i32>>())
             .bind(each.iter().map(|(first, ..)| first.messages_max).collect::<Vec<i64>>())

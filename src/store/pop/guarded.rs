@@ -43,7 +43,9 @@ impl Store {
     /// satisfy `is_plain`, and no cursor may occur twice. A result is `None` if no lease was taken, for any reason.
     pub async fn claim_guarded(&self, requests: &[&Claim]) -> StoreResult<Vec<Option<(PartitionId, ClaimOutcome)>>> {
         let each = || {
-            requests.iter().flat_map(|r| r.candidates.iter().map(move |(partition, worker)| (r, *partition, *worker)))
+            requests
+                .iter()
+                .flat_map(|r| r.candidates.iter().map(move |(partition, lease_id)| (r, *partition, *lease_id)))
         };
         let mut parameters = Parameters::with_capacity(ROW_BYTES * requests.len());
         parameters
@@ -51,7 +53,7 @@ impl Store {
             .array(each().map(|(r, ..)| r.group.0))
             .array(each().map(|(_, partition, _)| self.addresses.get(HotRow::Partition(partition))))
             .array(each().map(|(r, partition, _)| self.addresses.get(HotRow::Cursor(partition, r.group))))
-            .array(each().map(|(.., worker)| worker.0))
+            .array(each().map(|(.., lease_id)| lease_id.0))
             .array(each().map(|(r, ..)| r.messages_max))
             .array(each().map(|(r, ..)| r.lease_seconds as f64));
         let mut connection = self.claims.checkout().await.during("claiming")?;
@@ -61,7 +63,7 @@ impl Store {
         for row in rows {
             let nth = usize::try_from(row.ord - 1).unwrap_or(usize::MAX);
             let (Some(request), Some(outcome)) = (requests.get(nth), outcomes.get_mut(nth)) else { continue };
-            let Some(&(partition, worker)) = request.candidates.first() else { continue };
+            let Some(&(partition, lease_id)) = request.candidates.first() else { continue };
             self.addresses.set(HotRow::Cursor(partition, request.group), row.ctid);
             let (committed, last) = (Offset(row.committed), Offset(row.batch_end));
             let first = committed.next();
@@ -71,7 +73,7 @@ impl Store {
                 committed,
                 first,
                 last,
-                worker,
+                lease_id,
                 attempt: row.attempts,
                 is_leased: true,
                 is_suspect: false,

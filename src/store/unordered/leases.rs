@@ -82,7 +82,7 @@ impl Store {
         let result: StoreResult<Vec<i32>> = sqlx::query_scalar(sql_file!("finish"))
             .bind(ranges.iter().map(|range| range.partition.0).collect::<Vec<_>>())
             .bind(ranges.iter().map(|range| range.group.0).collect::<Vec<_>>())
-            .bind(ranges.iter().map(|range| range.worker.0).collect::<Vec<_>>())
+            .bind(ranges.iter().map(|range| range.lease_id.0).collect::<Vec<_>>())
             .bind(ranges.iter().map(|range| range.committed.0).collect::<Vec<_>>())
             .bind(ranges.iter().map(|range| range.batch_end.0).collect::<Vec<_>>())
             .bind(if on_locked == OnLocked::Wait { "0" } else { "100ms" })

@@ -226,7 +226,7 @@ fn takings_of(rows: impl IntoIterator<Item = (TakeRow, ReceiveTimes)>, demands: 
 }
 
 /// Redelivered messages arrive one per row. Neighbours are merged, so that their segment is read once.
-fn add_range(ranges: &mut Vec<Range>, row: TakeRow, times: ReceiveTimes, partition: PartitionId, worker: LeaseId) {
+fn add_range(ranges: &mut Vec<Range>, row: TakeRow, times: ReceiveTimes, partition: PartitionId, lease_id: LeaseId) {
     let (first, last) = (Offset(row.first.unwrap_or_default()), Offset(row.last.unwrap_or_default()));
     let attempt = row.attempt.unwrap_or(1);
     match ranges.last_mut() {
@@ -242,7 +242,7 @@ fn add_range(ranges: &mut Vec<Range>, row: TakeRow, times: ReceiveTimes, partiti
                 committed: Offset(first.0 - 1),
                 first,
                 last,
-                worker,
+                lease_id,
                 attempt,
                 is_leased: true,
                 is_suspect: row.kind == "alone",

@@ -59,8 +59,8 @@ impl<W> AdvanceBatch<W> {
     pub fn add(&mut self, advance: PositionalAdvance, waiter: W) {
         self.waiters += 1;
         // The parts of a lease on an unordered queue are finished independently.
-        let part = advance.worker.is_unordered().then_some(advance.committed);
-        let key = (advance.partition, advance.group, advance.worker, part);
+        let part = advance.lease_id.is_unordered().then_some(advance.committed);
+        let key = (advance.partition, advance.group, advance.lease_id, part);
         match self.at.get(&key).and_then(|at| self.rows.get_mut(*at)) {
             Some(row) => row.followers.push(waiter),
             None => {

@@ -307,7 +307,7 @@ async fn flush_batch(shard: Arc<AckShard>, batch: AdvanceBatch<WaitingAdvance>, 
     }
     // Wait briefly for more acks, so that the next batch is larger. Skip the wait if all acks in this batch had the
     // same lease id, because it would only delay that single consumer.
-    if advances.windows(2).any(|pair| matches!(pair, [a, b] if a.worker != b.worker)) {
+    if advances.windows(2).any(|pair| matches!(pair, [a, b] if a.lease_id != b.lease_id)) {
         shard.linger.wait(took, expected, || shard.outlet.len()).await;
     }
     drop(done);
@@ -347,7 +347,7 @@ impl Flusher {
     /// Pass [`OnLocked::Avoid`] for a group commit. Otherwise one locked cursor, for example during a large seek, would
     /// delay all the other acks. The ack of the locked cursor is then retried separately.
     pub async fn advance(&self, rows: &[PositionalAdvance], on_locked: OnLocked) -> Vec<Flushed> {
-        let is_unordered = |row: &PositionalAdvance| row.worker.is_unordered();
+        let is_unordered = |row: &PositionalAdvance| row.lease_id.is_unordered();
         if rows.windows(2).all(|pair| is_unordered(&pair[0]) == is_unordered(&pair[1])) {
             return self.advance_alike(rows, on_locked).await;
         }
@@ -360,7 +360,7 @@ impl Flusher {
     }
 
     async fn write(&self, rows: &[PositionalAdvance], on_locked: OnLocked) -> StoreResult<Vec<bool>> {
-        if rows.first().is_some_and(|row| row.worker.is_unordered()) {
+        if rows.first().is_some_and(|row| row.lease_id.is_unordered()) {
             return Box::pin(self.store.finish_ranges(rows, on_locked)).await;
         }
         self.store.advance(rows, on_locked).await

@@ -1,16 +1,16 @@
-//! Removes expired leases from the in-memory lease cache.
+//! Removes expired leases from the lease registry.
 //!
-//! Each partition's cached leases belong to an actor. A timer per actor would use more memory than the leases do, so
-//! each thread keeps one sorted list of its actors' expiry times. The thread checks the list once a second, and
-//! notifies the actors that have an expired lease. That delay is harmless, because the cache keeps expired leases for
-//! ten seconds anyway.
+//! Each partition's registered leases belong to an actor. A timer per actor would use more memory than the leases do,
+//! so each thread keeps one sorted list of its actors' expiry times. The thread checks the list once a second, and
+//! notifies the actors that have an expired lease. That delay is harmless, because the registry keeps expired leases
+//! for ten seconds anyway.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-use super::ActorDirectory;
+use super::LeaseRegistry;
 use crate::ids::PartitionId;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -47,16 +47,16 @@ fn take_due(now: Instant) -> Vec<PartitionId> {
     })
 }
 
-/// Periodically notifies this thread's actors of their expired leases. Ends when `directory` is dropped.
-pub(super) async fn watch(directory: Weak<ActorDirectory>) {
+/// Periodically notifies this thread's actors of their expired leases. Ends when `registry` is dropped.
+pub(super) async fn watch(registry: Weak<LeaseRegistry>) {
     let mut ticks = actix_rt::time::interval(CHECK_INTERVAL);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
-        let Some(directory) = directory.upgrade() else { return };
+        let Some(registry) = registry.upgrade() else { return };
         let now = Instant::now();
         for partition in take_due(now) {
-            if !directory.expired(partition) {
+            if !registry.expired(partition) {
                 // The actor's mailbox is full, so try again on the next tick.
                 reschedule(partition, None, Some(now));
             }
@@ -65,9 +65,9 @@ pub(super) async fn watch(directory: Weak<ActorDirectory>) {
 }
 
 /// Spawns the expiry task on every actor thread.
-pub(super) fn start(directory: &Arc<ActorDirectory>, threads: &[actix::ArbiterHandle]) {
+pub(super) fn start(registry: &Arc<LeaseRegistry>, threads: &[actix::ArbiterHandle]) {
     for thread in threads {
-        thread.spawn(watch(Arc::downgrade(directory)));
+        thread.spawn(watch(Arc::downgrade(registry)));
     }
 }
 

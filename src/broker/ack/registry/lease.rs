@@ -14,7 +14,7 @@ use crate::broker::ack::coverage::{Hit, Miss};
 use crate::ids::{GroupId, LeaseId, Offset, PartitionId, QueueId, TransactionHash};
 use crate::store::ack::advances::PositionalAdvance;
 
-/// How long a lease stays cached after its expiry time. The database's clock decides when a lease expires, and the
+/// How long a lease stays registered after its expiry time. The database's clock decides when a lease expires, and the
 /// broker's clock may differ from it.
 pub const EXPIRY_MARGIN: Duration = Duration::from_secs(10);
 
@@ -59,7 +59,7 @@ pub struct LeaseGrant {
     /// The consumer group's name, which is how ack requests identify the group.
     pub group_name: Arc<str>,
     /// The id of the lease, as the pop returned it to the client.
-    pub worker: LeaseId,
+    pub lease_id: LeaseId,
     /// The cursor's committed offset when the lease was taken.
     pub committed: Offset,
     /// The last delivered offset, where the lease ends.
@@ -72,19 +72,19 @@ pub struct LeaseGrant {
     pub conflating: bool,
 }
 
-/// The cached leases of one partition, at most one per consumer group. `R` is each lease's memory reservation.
+/// The registered leases of one partition, at most one per consumer group. `R` is each lease's memory reservation.
 #[derive(Debug)]
-pub struct Registry<R> {
+pub struct BatchLeases<R> {
     entries: Vec<(LeaseGrant, R)>,
 }
 
-impl<R> Default for Registry<R> {
-    fn default() -> Registry<R> {
-        Registry { entries: Vec::new() }
+impl<R> Default for BatchLeases<R> {
+    fn default() -> BatchLeases<R> {
+        BatchLeases { entries: Vec::new() }
     }
 }
 
-impl<R> Registry<R> {
+impl<R> BatchLeases<R> {
     /// Registers a lease, replacing any older lease of the same consumer group.
     pub fn grant(&mut self, grant: LeaseGrant, reserved: R) {
         self.entries.retain(|(entry, _)| entry.group != grant.group);
@@ -93,13 +93,19 @@ impl<R> Registry<R> {
     }
 
     /// Checks whether `acked` is exactly the set of messages that was delivered under this lease. A match removes the
-    /// lease from the cache, so a repeated ack does not match again.
-    pub fn cover(&mut self, group_name: &str, worker: LeaseId, acked: &Fingerprint, now: Instant) -> Result<Hit, Miss> {
+    /// lease from the registry, so a repeated ack does not match again.
+    pub fn cover(
+        &mut self,
+        group_name: &str,
+        lease_id: LeaseId,
+        acked: &Fingerprint,
+        now: Instant,
+    ) -> Result<Hit, Miss> {
         let found = self.entries.iter().position(|(entry, _)| *entry.group_name == *group_name);
         let at = found.ok_or(Miss::Unknown)?;
         let (entry, _) = self.entries.get(at).ok_or(Miss::Unknown)?;
-        if entry.worker != worker {
-            return Err(Miss::OtherWorker);
+        if entry.lease_id != lease_id {
+            return Err(Miss::OtherLease);
         }
         if now > entry.expires + EXPIRY_MARGIN {
             return Err(Miss::Expired);
@@ -114,7 +120,7 @@ impl<R> Registry<R> {
             advance: PositionalAdvance {
                 partition: entry.partition,
                 group: entry.group,
-                worker,
+                lease_id,
                 committed: entry.committed,
                 batch_end: entry.batch_end,
             },
@@ -122,10 +128,10 @@ impl<R> Registry<R> {
         })
     }
 
-    /// Extends the lease with the id `worker` to `expires`, but never shortens it. Calls `used` with the memory
-    /// reservation of the cache entry, so that the caller can mark the entry as recently used.
-    pub fn extend(&mut self, worker: LeaseId, expires: Instant, used: impl Fn(&R)) {
-        for (entry, reserved) in self.entries.iter_mut().filter(|(entry, _)| entry.worker == worker) {
+    /// Extends the lease to `expires`, but never shortens it. Calls `used` with the memory
+    /// reservation of the entry, so that the caller can mark the entry as recently used.
+    pub fn extend(&mut self, lease_id: LeaseId, expires: Instant, used: impl Fn(&R)) {
+        for (entry, reserved) in self.entries.iter_mut().filter(|(entry, _)| entry.lease_id == lease_id) {
             entry.expires = entry.expires.max(expires);
             used(reserved);
         }
@@ -136,10 +142,11 @@ impl<R> Registry<R> {
         self.entries.retain(|(_, reserved)| !predicate(reserved));
     }
 
-    /// Removes a consumer group's lease. If `worker` holds a lease id, only that lease is removed, so that a late ack
+    /// Removes a consumer group's lease. If `lease_id` is given, only that lease is removed, so that a late ack
     /// of an old lease cannot remove the current one.
-    pub fn drop_lease(&mut self, group: GroupId, worker: Option<LeaseId>) {
-        self.entries.retain(|(entry, _)| entry.group != group || worker.is_some_and(|worker| worker != entry.worker));
+    pub fn drop_lease(&mut self, group: GroupId, lease_id: Option<LeaseId>) {
+        self.entries
+            .retain(|(entry, _)| entry.group != group || lease_id.is_some_and(|lease_id| lease_id != entry.lease_id));
     }
 
     pub fn forget_queue(&mut self, queue: QueueId) {
@@ -151,7 +158,7 @@ impl<R> Registry<R> {
         self.entries.retain(|(entry, _)| now <= entry.expires + EXPIRY_MARGIN);
     }
 
-    /// Returns the earliest time at which [`Registry::expire`] will remove an entry.
+    /// Returns the earliest time at which [`BatchLeases::expire`] will remove an entry.
     pub fn next_expiry(&self) -> Option<Instant> {
         self.entries.iter().map(|(entry, _)| entry.expires + EXPIRY_MARGIN).min()
     }

@@ -1,5 +1,5 @@
-//! The least-recently-used order of all cached leases, which decides the lease to evict when the cache is full. Every
-//! operation takes constant time.
+//! The least-recently-used order of all registered leases, which decides the lease to evict when the registry is full.
+//! Every operation takes constant time.
 
 use std::num::NonZeroU64;
 
@@ -7,11 +7,11 @@ use hashlink::LinkedHashMap;
 
 use crate::ids::PartitionId;
 
-/// Identifies one cached lease in the LRU list. A value is never reused.
+/// Identifies one registered lease in the LRU list. A value is never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct LeaseTicket(NonZeroU64);
 
-/// The cached leases of all partitions, least recently used first.
+/// The registered leases of all partitions, least recently used first.
 #[derive(Debug)]
 pub struct LeaseOrder {
     next: NonZeroU64,

@@ -1,9 +1,9 @@
-//! The lease registry: an in-memory cache of the leases that this broker has granted. It lets an ack skip reading its
+//! The lease registry: an in-memory record of the leases that this broker has granted. It lets an ack skip reading its
 //! cursor.
 //!
 //! Each partition with a lease has an actor, which starts on demand and stops when it has no leases left. This file
 //! maps partitions to their actors, and limits their total memory by evicting the least recently used leases. An ack
-//! for a lease that is not cached reads the cursor from PostgreSQL, and has the same result.
+//! for a lease that is not registered reads the cursor from PostgreSQL, and has the same result.
 
 pub mod expiry;
 pub mod lease;
@@ -38,15 +38,15 @@ use unordered::MessagesGrant;
 
 /// The measured memory use of one partition's actor, excluding its leases (`cargo bench --bench lease_memory`).
 const ACTOR_BYTES: usize = 1152;
-/// The memory use of one cached lease, excluding the consumer group's name.
+/// The memory use of one registered lease, excluding the consumer group's name.
 const LEASE_BYTES: usize = 288;
 /// Eviction starts when less than `1 / HEADROOM` of the memory limit is free. It must start early, because an evicted
 /// lease is freed a little later, on its actor's thread.
 const HEADROOM: usize = 16;
 
-/// The in-memory cache of granted leases. It maps each partition to the actor that holds its leases, and limits memory.
+/// Maps each partition to the actor that holds its leases, and limits their memory.
 #[derive(Debug)]
-pub struct ActorDirectory {
+pub struct LeaseRegistry {
     actors: DashMap<PartitionId, Addr<PartitionActor>, RandomState>,
     arbiters: Arbiters,
     shards: Vec<Arc<AckShard>>,
@@ -57,15 +57,15 @@ pub struct ActorDirectory {
     meter: Arc<AckMeter>,
 }
 
-impl ActorDirectory {
-    /// Creates an empty lease cache. `shards` are the group-commit queues for acks, and are empty if fusion is off.
+impl LeaseRegistry {
+    /// Creates an empty lease registry. `shards` are the group-commit queues for acks, and are empty if fusion is off.
     pub fn new(
         arbiters: Arbiters,
         shards: Vec<Arc<AckShard>>,
         bytes_max: usize,
         meter: Arc<AckMeter>,
-    ) -> Arc<ActorDirectory> {
-        let directory = Arc::new(ActorDirectory {
+    ) -> Arc<LeaseRegistry> {
+        let registry = Arc::new(LeaseRegistry {
             actors: DashMap::default(),
             arbiters,
             shards,
@@ -74,23 +74,23 @@ impl ActorDirectory {
             order: Mutex::default(),
             meter,
         });
-        expiry::start(&directory, directory.arbiters.threads());
-        directory
+        expiry::start(&registry, registry.arbiters.threads());
+        registry
     }
 
-    /// Caches a lease, and evicts the least recently used one if memory is short. If memory is still exhausted or the
-    /// actor's mailbox is full, the lease is not cached, which only makes its ack slower.
-    pub fn granted(self: &Arc<ActorDirectory>, grant: LeaseGrant) {
+    /// Registers a lease, and evicts the least recently used one if memory is short. If memory is still exhausted or
+    /// the actor's mailbox is full, the lease is not registered, which only makes its ack slower.
+    pub fn granted(self: &Arc<LeaseRegistry>, grant: LeaseGrant) {
         self.register(grant.partition, LEASE_BYTES + grant.group_name.len(), Grant::Batch(grant));
     }
 
-    /// Like [`ActorDirectory::granted`], for a lease on an unordered queue.
-    pub fn granted_messages(self: &Arc<ActorDirectory>, grant: MessagesGrant) {
+    /// Like [`LeaseRegistry::granted`], for a lease on an unordered queue.
+    pub fn granted_messages(self: &Arc<LeaseRegistry>, grant: MessagesGrant) {
         let bytes = 2 * LEASE_BYTES + grant.group_name.len() + unordered::MESSAGE_BYTES * grant.offsets.len();
         self.register(grant.partition, bytes, Grant::Messages(grant));
     }
 
-    fn register(self: &Arc<ActorDirectory>, partition: PartitionId, bytes: usize, grant: Grant) {
+    fn register(self: &Arc<LeaseRegistry>, partition: PartitionId, bytes: usize, grant: Grant) {
         self.evict_if_needed(bytes + ACTOR_BYTES);
         let Some(mut reserved) = self.reserve(bytes) else {
             self.meter.unregistered.increment(1);
@@ -118,7 +118,7 @@ impl ActorDirectory {
         }
     }
 
-    /// Evicts the least recently used lease if `bytes` more would bring the cache close to its memory limit.
+    /// Evicts the least recently used lease if `bytes` more would bring the registry close to its memory limit.
     fn evict_if_needed(&self, bytes: usize) {
         let wanted = self.bytes.load(Ordering::Relaxed).saturating_add(bytes);
         if wanted <= self.bytes_max - self.bytes_max / HEADROOM {
@@ -131,19 +131,20 @@ impl ActorDirectory {
         }
     }
 
-    fn start(self: &Arc<ActorDirectory>, partition: PartitionId, first: Granted) -> Option<Addr<PartitionActor>> {
+    fn start(self: &Arc<LeaseRegistry>, partition: PartitionId, first: Granted) -> Option<Addr<PartitionActor>> {
         let Some(reserved) = self.reserve(ACTOR_BYTES) else {
             self.meter.unregistered.increment(1);
             return None;
         };
-        let directory = self.clone();
+        let registry = self.clone();
         Some(PartitionActor::start_in_arbiter(self.arbiters.of(self.slot(partition)), move |ctx| {
             ctx.set_mailbox_capacity(MAILBOX_MAX);
-            PartitionActor::new(partition, directory, reserved, first)
+            PartitionActor::new(partition, registry, reserved, first)
         }))
     }
 
-    /// Returns whether a lease of this partition may be cached. This is a cheap check to run before [`Self::cover`].
+    /// Returns whether a lease of this partition may be registered. This is a cheap check to run before
+    /// [`Self::cover`].
     pub fn knows(&self, partition: PartitionId) -> bool {
         self.actors.contains_key(&partition)
     }
@@ -154,29 +155,29 @@ impl ActorDirectory {
         &self,
         partition: PartitionId,
         group_name: Arc<str>,
-        worker: LeaseId,
+        lease_id: LeaseId,
         acked: impl Into<AckedIds>,
         permit: Option<FlushPermit>,
     ) -> Result<oneshot::Receiver<Covered>, Miss> {
         let (reply, result) = oneshot::channel();
         let actor = self.actors.get(&partition).ok_or(Miss::Unknown)?;
-        match actor.try_send(Cover { group_name, worker, acked: acked.into(), permit, reply }) {
+        match actor.try_send(Cover { group_name, lease_id, acked: acked.into(), permit, reply }) {
             Ok(()) => Ok(result),
             Err(SendError::Full(_)) => Err(Miss::Busy),
             Err(SendError::Closed(_)) => Err(Miss::Unknown),
         }
     }
 
-    /// Records that the lease with the id `worker` on these partitions was extended until `expires`.
-    pub fn extended(&self, worker: LeaseId, partitions: &[PartitionId], expires: Instant) {
+    /// Records that the lease on these partitions was extended until `expires`.
+    pub fn extended(&self, lease_id: LeaseId, partitions: &[PartitionId], expires: Instant) {
         for partition in partitions {
-            self.send(*partition, Extended { worker, expires });
+            self.send(*partition, Extended { lease_id, expires });
         }
     }
 
-    /// Removes a group's lease on a partition. If `worker` is given, only a lease with that id is removed.
-    pub fn dropped(&self, partition: PartitionId, group: GroupId, worker: Option<LeaseId>) {
-        self.send(partition, Removal::Dropped { group, worker });
+    /// Removes a group's lease on a partition. If `lease_id` is given, only a lease with that id is removed.
+    pub fn dropped(&self, partition: PartitionId, group: GroupId, lease_id: Option<LeaseId>) {
+        self.send(partition, Removal::Dropped { group, lease_id });
     }
 
     /// Notifies the partition's actor that a lease has expired. Returns false if its mailbox is full.
@@ -187,7 +188,7 @@ impl ActorDirectory {
 
     /// Removes all leases of a consumer group.
     pub fn forget_group(&self, group: GroupId) {
-        self.send_to_all(Removal::Dropped { group, worker: None });
+        self.send_to_all(Removal::Dropped { group, lease_id: None });
     }
 
     /// Removes all leases of a queue.
@@ -207,8 +208,8 @@ impl ActorDirectory {
         M: Message<Result = ()> + Send + 'static,
         PartitionActor: Handler<M>,
     {
-        // If the mailbox is full, the message is dropped. That can leave a stale lease in the cache, which is harmless
-        // because PostgreSQL validates every lease.
+        // If the mailbox is full, the message is dropped. That can leave a stale lease in the registry, which is
+        // harmless because PostgreSQL validates every lease.
         let _ = self.actors.get(&partition).map(|actor| actor.try_send(message));
     }
 
@@ -260,11 +261,11 @@ impl ActorDirectory {
         (mixed as usize) % self.shards.len().max(1)
     }
 
-    fn reserve(self: &Arc<ActorDirectory>, bytes: usize) -> Option<Reserved> {
+    fn reserve(self: &Arc<LeaseRegistry>, bytes: usize) -> Option<Reserved> {
         let fits = |used: usize| used.checked_add(bytes).filter(|used| *used <= self.bytes_max);
         self.bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, fits).ok()?;
         self.meter.registry_bytes.increment(bytes as f64);
-        Some(Reserved { directory: self.clone(), bytes, ticket: None })
+        Some(Reserved { registry: self.clone(), bytes, ticket: None })
     }
 
     /// Marks a lease as recently used, which postpones its eviction.

@@ -1,11 +1,11 @@
-//! The actor that owns the cached leases of one partition.
+//! The actor that owns the registered leases of one partition.
 //!
 //! The actor starts when this broker grants the first lease on the partition, and stops when it has no leases left. Its
 //! handlers never wait. They reply to an ack immediately, or queue it for a group commit.
 //!
 //! The actor must not lose messages when it stops:
 //!
-//! 1. It removes its entry from [`ActorDirectory`]. Senders lock that entry while they send, so no new message can
+//! 1. It removes its entry from [`LeaseRegistry`]. Senders lock that entry while they send, so no new message can
 //!    arrive.
 //! 2. It sends itself [`Retire`], which arrives after all messages in its mailbox.
 //! 3. It stops on `Retire`. If an earlier message has added a lease, it restores its entry instead.
@@ -19,23 +19,23 @@ use std::time::Instant;
 use actix::{Actor, ActorContext, AsyncContext, Context, Handler, Message};
 use tokio::sync::oneshot;
 
-use super::lease::{Fingerprint, LeaseGrant, Registry};
+use super::lease::{BatchLeases, Fingerprint, LeaseGrant};
 use super::lease_order::LeaseTicket;
 use super::unordered::{MessageLeases, MessagesGrant};
-use super::{ActorDirectory, expiry};
+use super::{LeaseRegistry, expiry};
 use crate::broker::ack::coverage::Miss;
 use crate::broker::ack::fusion::{Covered, FlushPermit, WaitingAdvance};
 use crate::ids::{GroupId, LeaseId, PartitionId, QueueId, TransactionHash};
 
-/// The capacity of a partition actor's mailbox. While it is full, the partition's acks bypass the cached leases.
+/// The capacity of a partition actor's mailbox. While it is full, the partition's acks bypass the registered leases.
 pub const MAILBOX_MAX: usize = 256;
 
-/// Owns the cached leases of one partition.
+/// Owns the registered leases of one partition.
 #[derive(Debug)]
 pub struct PartitionActor {
     partition: PartitionId,
-    directory: Arc<ActorDirectory>,
-    registry: Registry<Reserved>,
+    registry: Arc<LeaseRegistry>,
+    batches: BatchLeases<Reserved>,
     /// The leases, if the queue is unordered.
     messages: Option<Box<MessageLeases<Reserved>>>,
     /// The earliest expiry time of this partition's leases, as recorded in the thread-local [`expiry`] list.
@@ -68,7 +68,7 @@ impl From<Fingerprint> for AckedIds {
 #[rtype(result = "()")]
 pub struct Granted {
     pub grant: Grant,
-    /// The memory that this lease occupies in the lease cache.
+    /// The memory that this lease occupies in the lease registry.
     pub reserved: Reserved,
 }
 
@@ -77,7 +77,7 @@ pub struct Granted {
 #[rtype(result = "()")]
 pub struct Cover {
     pub group_name: Arc<str>,
-    pub worker: LeaseId,
+    pub lease_id: LeaseId,
     pub acked: AckedIds,
     /// A reserved slot in the queue of acks that await a group commit. If `None`, the caller must write the cursor
     /// itself.
@@ -91,7 +91,7 @@ pub struct Cover {
 #[rtype(result = "()")]
 pub struct Extended {
     /// The lease id.
-    pub worker: LeaseId,
+    pub lease_id: LeaseId,
     /// The new expiry time. It is ignored if it would shorten the lease.
     pub expires: Instant,
 }
@@ -100,8 +100,8 @@ pub struct Extended {
 #[derive(Clone, Copy, Debug, Message)]
 #[rtype(result = "()")]
 pub enum Removal {
-    /// The cursor in PostgreSQL has changed. If `worker` is `None`, any lease of the consumer group is removed.
-    Dropped { group: GroupId, worker: Option<LeaseId> },
+    /// The cursor in PostgreSQL has changed. If `lease_id` is `None`, any lease of the consumer group is removed.
+    Dropped { group: GroupId, lease_id: Option<LeaseId> },
     /// The lease must be removed to free memory.
     Evicted(LeaseTicket),
     /// The queue was deleted.
@@ -115,18 +115,18 @@ pub enum Removal {
 #[rtype(result = "()")]
 struct Retire;
 
-/// A share of the lease cache's memory limit, which is released on drop.
+/// A share of the lease registry's memory limit, which is released on drop.
 #[derive(Debug)]
 pub struct Reserved {
-    pub(super) directory: Arc<ActorDirectory>,
+    pub(super) registry: Arc<LeaseRegistry>,
     pub(super) bytes: usize,
-    /// The lease's entry in the cache's LRU list. `None` if the memory is reserved for an actor, not for a lease.
+    /// The lease's entry in the registry's LRU list. `None` if the memory is reserved for an actor, not for a lease.
     pub(super) ticket: Option<LeaseTicket>,
 }
 
 impl Drop for Reserved {
     fn drop(&mut self) {
-        self.directory.release(self.bytes, self.ticket);
+        self.registry.release(self.bytes, self.ticket);
     }
 }
 
@@ -135,14 +135,14 @@ impl PartitionActor {
     /// time in a thread-local list.
     pub(super) fn new(
         partition: PartitionId,
-        directory: Arc<ActorDirectory>,
+        registry: Arc<LeaseRegistry>,
         reserved: Reserved,
         first: Granted,
     ) -> PartitionActor {
         let mut actor = PartitionActor {
             partition,
-            directory,
-            registry: Registry::default(),
+            registry,
+            batches: BatchLeases::default(),
             messages: None,
             due: None,
             _reserved: reserved,
@@ -154,7 +154,7 @@ impl PartitionActor {
 
     fn register(&mut self, Granted { grant, reserved }: Granted) {
         match grant {
-            Grant::Batch(grant) => self.registry.grant(grant, reserved),
+            Grant::Batch(grant) => self.batches.grant(grant, reserved),
             Grant::Messages(grant) => {
                 let leases = self.messages.get_or_insert_with(|| Box::new(MessageLeases::new(Instant::now())));
                 leases.grant(grant, reserved.ticket, reserved);
@@ -165,7 +165,7 @@ impl PartitionActor {
     /// Updates the thread-local [`expiry`] list with the time at which this partition's next lease expires.
     fn schedule(&mut self) {
         let due =
-            self.registry.next_expiry().into_iter().chain(self.messages.as_ref().map(|leases| leases.sweep_at)).min();
+            self.batches.next_expiry().into_iter().chain(self.messages.as_ref().map(|leases| leases.sweep_at)).min();
         if due != self.due {
             expiry::reschedule(self.partition, self.due, due);
             self.due = due;
@@ -182,11 +182,11 @@ impl PartitionActor {
     }
 
     fn is_idle(&self) -> bool {
-        self.registry.is_empty() && self.messages.as_ref().is_none_or(|leases| leases.is_empty())
+        self.batches.is_empty() && self.messages.as_ref().is_none_or(|leases| leases.is_empty())
     }
 
     fn leave(&mut self, ctx: &mut Context<Self>) {
-        if self.directory.delist(self.partition, &ctx.address()) {
+        if self.registry.delist(self.partition, &ctx.address()) {
             // `do_send` ignores the mailbox limit. That is safe, because at most one `Retire` is pending.
             ctx.address().do_send(Retire);
         }
@@ -203,11 +203,11 @@ impl Actor for PartitionActor {
     type Context = Context<Self>;
 
     fn started(&mut self, _: &mut Context<Self>) {
-        self.directory.meter.actors.increment(1.0);
+        self.registry.meter.actors.increment(1.0);
     }
 
     fn stopped(&mut self, _: &mut Context<Self>) {
-        self.directory.meter.actors.decrement(1.0);
+        self.registry.meter.actors.decrement(1.0);
     }
 }
 
@@ -224,10 +224,12 @@ impl Handler<Cover> for PartitionActor {
     type Result = ();
 
     fn handle(&mut self, cover: Cover, ctx: &mut Context<Self>) {
-        let Cover { group_name, worker, acked, permit, reply } = cover;
+        let Cover { group_name, lease_id, acked, permit, reply } = cover;
         let covered = match (acked, &mut self.messages) {
-            (AckedIds::Batch(fingerprint), _) => self.registry.cover(&group_name, worker, &fingerprint, Instant::now()),
-            (AckedIds::Messages(hashes), Some(leases)) => leases.cover(&group_name, worker, &hashes),
+            (AckedIds::Batch(fingerprint), _) => {
+                self.batches.cover(&group_name, lease_id, &fingerprint, Instant::now())
+            }
+            (AckedIds::Messages(hashes), Some(leases)) => leases.cover(&group_name, lease_id, &hashes),
             (AckedIds::Messages(_), None) => Err(Miss::Unknown),
         };
         // If this was the last lease, unregister the actor before replying. The consumer may lease the partition again
@@ -235,7 +237,7 @@ impl Handler<Cover> for PartitionActor {
         self.settle(ctx);
         let response = match (covered, permit) {
             (Ok(hit), Some(permit)) => {
-                return self.directory.fuse(self.partition, WaitingAdvance { hit, reply, permit });
+                return self.registry.fuse(self.partition, WaitingAdvance { hit, reply, permit });
             }
             (Ok(hit), None) => Covered::Hit(hit),
             (Err(miss), _) => Covered::Miss(miss),
@@ -247,13 +249,13 @@ impl Handler<Cover> for PartitionActor {
 impl Handler<Extended> for PartitionActor {
     type Result = ();
 
-    fn handle(&mut self, Extended { worker, expires }: Extended, _: &mut Context<Self>) {
+    fn handle(&mut self, Extended { lease_id, expires }: Extended, _: &mut Context<Self>) {
         if let Some(leases) = &mut self.messages {
-            leases.extend(worker, expires);
+            leases.extend(lease_id, expires);
         }
-        let directory = &self.directory;
-        self.registry
-            .extend(worker, expires, |reserved| reserved.ticket.iter().for_each(|ticket| directory.used(*ticket)));
+        let registry = &self.registry;
+        self.batches
+            .extend(lease_id, expires, |reserved| reserved.ticket.iter().for_each(|ticket| registry.used(*ticket)));
         self.schedule();
     }
 }
@@ -264,22 +266,22 @@ impl Handler<Removal> for PartitionActor {
     fn handle(&mut self, removal: Removal, ctx: &mut Context<Self>) {
         if let Some(leases) = &mut self.messages {
             match removal {
-                Removal::Dropped { worker: Some(lease), .. } => leases.remove(lease),
-                Removal::Dropped { group, worker: None } => leases.remove_where(|grant| grant.group == group),
+                Removal::Dropped { lease_id: Some(lease), .. } => leases.remove(lease),
+                Removal::Dropped { group, lease_id: None } => leases.remove_where(|grant| grant.group == group),
                 Removal::Evicted(ticket) => leases.evict(ticket),
                 Removal::QueueGone(queue) => leases.remove_where(|grant| grant.queue == queue),
                 Removal::Expired => leases.expire(Instant::now()),
             }
         }
         match removal {
-            Removal::Dropped { group, worker } => self.registry.drop_lease(group, worker),
-            Removal::Evicted(ticket) => self.registry.evict(|reserved| reserved.ticket == Some(ticket)),
-            Removal::QueueGone(queue) => self.registry.forget_queue(queue),
+            Removal::Dropped { group, lease_id } => self.batches.drop_lease(group, lease_id),
+            Removal::Evicted(ticket) => self.batches.evict(|reserved| reserved.ticket == Some(ticket)),
+            Removal::QueueGone(queue) => self.batches.forget_queue(queue),
             Removal::Expired => {
                 // The partition is no longer in the thread's `expiry` list. Clear `due`, so that `settle` adds it
                 // again.
                 self.due = None;
-                self.registry.expire(Instant::now());
+                self.batches.expire(Instant::now());
             }
         }
         self.settle(ctx);
@@ -290,9 +292,9 @@ impl Handler<Retire> for PartitionActor {
     type Result = ();
 
     fn handle(&mut self, _: Retire, ctx: &mut Context<Self>) {
-        if self.is_idle() || !self.directory.relist(self.partition, ctx.address()) {
-            // If the partition already has a new actor, this one's cached leases are lost. Their acks still succeed,
-            // but more slowly.
+        if self.is_idle() || !self.registry.relist(self.partition, ctx.address()) {
+            // If the partition already has a new actor, this one's registered leases are lost. Their acks still
+            // succeed, but more slowly.
             ctx.stop();
         }
     }

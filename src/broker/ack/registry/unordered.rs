@@ -1,4 +1,4 @@
-//! The cached leases of one partition of an unordered queue. A group can have any number of them.
+//! The registered leases of one partition of an unordered queue. A group can have any number of them.
 //!
 //! Each entry maps the id hashes of its unfinished messages to their offsets. An ack matches if it completes consecutive
 //! offsets, which may be only a part of the lease. PostgreSQL validates the lease again.
@@ -14,7 +14,7 @@ use crate::broker::ack::coverage::{Hit, Miss};
 use crate::ids::{GroupId, LeaseId, Offset, PartitionId, QueueId, TransactionHash};
 use crate::store::ack::advances::PositionalAdvance;
 
-/// The memory use of one cached message, including the spare capacity of its map.
+/// The memory use of one registered message, including the spare capacity of its map.
 pub(super) const MESSAGE_BYTES: usize = 64;
 
 /// The messages that a pop has just leased from one partition.
@@ -65,7 +65,7 @@ impl<R> MessageLeases<R> {
         let is_match = has_all && last - first + 1 == acked.len() as i64;
         let (committed, batch_end) = (Offset(first - 1), Offset(last));
         let advance =
-            PositionalAdvance { partition: grant.partition, group: grant.group, worker: lease, committed, batch_end };
+            PositionalAdvance { partition: grant.partition, group: grant.group, lease_id: lease, committed, batch_end };
         let hit = Hit { advance, conflated: None, ends_lease: grant.offsets.is_empty(), is_awaited: grant.is_awaited };
         if hit.ends_lease || !is_match {
             self.remove(lease);

@@ -33,7 +33,7 @@ pub fn delay(delay_ms: i32, factor: f64, max_ms: i32, failures_before: i32, jitt
 /// Returns a pseudo-random number from 0 to 1 for the jitter. It is derived from the cursor row alone, so that the
 /// delay stored in the database equals the delay announced to waiting consumers.
 fn draw(row: &CursorRow) -> f64 {
-    let lease = row.lease.map(|lease| lease.worker.0).unwrap_or_default();
+    let lease = row.lease.map(|lease| lease.lease_id.0).unwrap_or_default();
     let seed = row.committed.0.wrapping_add(i64::from(row.retry_count)).cast_unsigned();
     xxh3_64_with_seed(lease.as_bytes(), seed) as f64 / u64::MAX as f64
 }

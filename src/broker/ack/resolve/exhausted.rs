@@ -32,7 +32,7 @@ impl Settler {
         // Read only the cursor. Passing `Foreign`, which matches no lease, stops the query from also reading the
         // transaction id hashes of the leased messages.
         let read = self.store.read_span(partition, group_name, PresentedLease::Foreign).await.map_err(error_of)?;
-        let expired = Some(RowLease { worker: exhausted.lease, live: false });
+        let expired = Some(RowLease { lease_id: exhausted.lease, live: false });
         let Some(row) = read.map(|read| read.row).filter(|row| row.lease == expired) else { return Ok(None) };
         let Some(at) = row.batch_end.filter(|end| *end > row.committed) else { return Ok(None) };
         let (mut letter, mut _held) = (None, None);

@@ -27,7 +27,7 @@ pub const SOURCE_BYTES: usize = 64 << 10;
 /// decompressed segment, the extracted message, and two copies for sending it to PostgreSQL.
 pub const LETTER_COPIES: usize = 5;
 
-/// A committed change to a cursor. It is used to drop the cached lease and to wake waiting pops.
+/// A committed change to a cursor. It is used to drop the registered lease and to wake waiting pops.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Change {
     pub group: GroupId,
@@ -98,13 +98,13 @@ pub fn write_of(effect: &Effect, row: &CursorRow) -> CursorWrite {
 pub fn change_of(row: &CursorRow, effect: &Effect) -> Change {
     let release = match effect {
         Effect::Nothing | Effect::Advance { .. } => None,
-        Effect::Finish { .. } => Some(Release::Finished(row.lease.map(|lease| lease.worker.mark()))),
+        Effect::Finish { .. } => Some(Release::Finished(row.lease.map(|lease| lease.lease_id.mark()))),
         Effect::Redeliver { .. } | Effect::GiveUp { .. } | Effect::Unfileable { .. } => {
             let wait = wait_of(effect, row).filter(|wait| !wait.is_zero());
             Some(wait.map_or(Release::Redeliver, |wait| Release::RedeliverAt(Instant::now() + wait)))
         }
     };
-    Change { group: row.group, holder: row.lease.map(|lease| lease.worker), release }
+    Change { group: row.group, holder: row.lease.map(|lease| lease.lease_id), release }
 }
 
 /// Builds the dead letter for the message at offset `at`, which must be in the segment of `source`.

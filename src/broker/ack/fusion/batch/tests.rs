@@ -6,11 +6,11 @@ use uuid::Uuid;
 use crate::broker::ack::fusion::batch::*;
 use crate::ids::Offset;
 
-pub(crate) fn advance(partition: i64, group: i32, worker: u128) -> PositionalAdvance {
+pub(crate) fn advance(partition: i64, group: i32, lease_id: u128) -> PositionalAdvance {
     PositionalAdvance {
         partition: PartitionId(partition),
         group: GroupId(group),
-        worker: LeaseId(Uuid::from_u128(worker)),
+        lease_id: LeaseId(Uuid::from_u128(lease_id)),
         committed: Offset(0),
         batch_end: Offset(5),
     }
@@ -19,15 +19,15 @@ pub(crate) fn advance(partition: i64, group: i32, worker: u128) -> PositionalAdv
 const WIDE: Caps = Caps { rows_max: 100, bytes_max: 1 << 20 };
 
 #[test]
-fn the_same_worker_folds_and_another_one_does_not() {
+fn the_same_lease_folds_and_another_one_does_not() {
     let mut batch = AdvanceBatch::new(WIDE);
     batch.add(advance(2, 1, 1), "first");
     batch.add(advance(1, 1, 1), "other partition");
     batch.add(advance(2, 1, 1), "again");
-    batch.add(advance(2, 1, 2), "other worker");
+    batch.add(advance(2, 1, 2), "other lease");
     let rows = batch.into_rows();
     let shape: Vec<_> = rows.iter().map(|r| (r.advance.partition.0, r.waiter, r.followers.as_slice())).collect();
-    assert_eq!(shape, [(1, "other partition", &[][..]), (2, "first", &["again"][..]), (2, "other worker", &[][..])]);
+    assert_eq!(shape, [(1, "other partition", &[][..]), (2, "first", &["again"][..]), (2, "other lease", &[][..])]);
 }
 
 /// If two acks of one lease name different last offsets, the batch keeps the first. Only the database can decide which
@@ -61,11 +61,11 @@ proptest! {
     ) {
         let mut batch = AdvanceBatch::new(Caps { rows_max, ..WIDE });
         let mut added = 0;
-        for (nth, (partition, group, worker)) in adds.iter().enumerate() {
+        for (nth, (partition, group, lease_id)) in adds.iter().enumerate() {
             if !batch.has_capacity() {
                 break;
             }
-            batch.add(advance(*partition, *group, *worker), nth);
+            batch.add(advance(*partition, *group, *lease_id), nth);
             added += 1;
         }
         prop_assert!(added <= rows_max);
