@@ -1,16 +1,35 @@
-//! The facade's handling of ack requests, on both kinds of queue.
+//! Handles ack requests and lease extensions, on both kinds of queue.
 
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
-use super::Broker;
-use crate::broker::ack::pacing::Progress;
-use crate::broker::ack::{AckError, AckItem, AckItemResult, AckTarget, Acked, PresentedLease};
+use crate::broker::ack::pacing::{Pacing, Progress};
+use crate::broker::ack::{AckError, AckItem, AckItemResult, AckPipeline, AckTarget, Acked, PresentedLease};
+use crate::broker::catalog::owners::Owners;
 use crate::broker::concurrency::memory::Held;
-use crate::broker::transaction::Bundle;
+use crate::broker::error::BrokerResult;
+use crate::broker::inspect::history::MessageHistory;
+use crate::broker::push::Producer;
+use crate::broker::transaction::{Bundle, Committed, Refusal};
+use crate::broker::unordered::Unordered;
 use crate::ids::{LeaseId, TenantId};
+use crate::store::Store;
+use crate::store::pop::auto_ack::{Extended, LEASE_SECONDS_MAX};
 
-impl Broker {
+/// Checks the tenant of each ack, passes the ack to the code for its kind of queue, and records the result. Cheap to
+/// clone.
+#[derive(Clone, Debug)]
+pub struct Acks {
+    pub(super) store: Store,
+    pub(super) owners: Owners,
+    pub(super) pipeline: AckPipeline,
+    pub(super) unordered: Unordered,
+    pub(super) pacing: Pacing,
+    pub(super) history: MessageHistory,
+}
+
+impl Acks {
     /// Handles `POST /api/v1/ack` and `POST /api/v1/ack/batch`. Returns one result or error per item, in order. `held`
     /// is the request's memory reservation.
     pub async fn ack(
@@ -62,15 +81,15 @@ impl Broker {
         if items.iter().filter_map(|item| item.lease.id()).any(|lease| lease.is_paced() || lease.is_unordered()) {
             return Box::pin(self.apply_with_progress(group, items, held)).await;
         }
-        self.ack.ack(group, items, held).await
+        self.pipeline.ack(group, items, held).await
     }
 
     async fn apply_with_progress(&self, group: &str, items: Vec<AckItem>, held: Held) -> Vec<AckItemResult> {
         let named: Vec<_> = items.iter().map(|item| (item.lease, item.transaction)).collect();
         let results = if named.iter().any(|(lease, _)| lease.is_unordered()) {
-            self.pop.unordered.ack(group, items, held).await
+            self.unordered.ack(group, items, held).await
         } else {
-            self.ack.ack(group, items, held).await
+            self.pipeline.ack(group, items, held).await
         };
         let mut by_lease: foldhash::HashMap<LeaseId, Progress> = HashMap::default();
         for ((lease, id), result) in named.into_iter().zip(&results) {
@@ -84,24 +103,58 @@ impl Broker {
             progress.is_late |= result.outcome == Err(AckError::InvalidLease);
         }
         for (lease, progress) in by_lease {
-            self.pop.pacing.acked(lease, progress).await;
+            self.pacing.acked(lease, progress).await;
         }
         results
     }
 
+    /// Handles `POST /api/v1/lease/:leaseId/extend`. `lease` is unvalidated client input; a malformed id extends
+    /// nothing.
+    pub async fn extend_lease(&self, tenant: TenantId, lease: &str, seconds: i64) -> BrokerResult<Extended> {
+        let Some(lease) = LeaseId::parse(lease) else { return Ok(Extended::default()) };
+        if !self.owners.owns_lease(tenant, lease).await? {
+            return Ok(Extended::default());
+        }
+        let seconds = seconds.clamp(1, LEASE_SECONDS_MAX);
+        let extended = self.store.extend_lease(lease, Some(seconds)).await?;
+        if extended.renewed > 0 {
+            let expires = Instant::now() + Duration::from_secs(seconds.unsigned_abs());
+            self.pipeline.extended(lease, &extended.partitions, expires);
+        }
+        Ok(extended)
+    }
+
+    /// Records the acks of a finished transaction request in the pacing, the statistics and the message history.
+    pub(super) async fn record_transaction(
+        &self,
+        bundle: &Bundle<'_>,
+        producer: Producer<'_>,
+        verdict: &Result<Committed, Refusal>,
+    ) {
+        if verdict.is_ok() {
+            self.pace_transaction(bundle).await;
+        } else if matches!(verdict, Err(Refusal::InvalidLease)) {
+            self.count_late_acks(bundle);
+        }
+        if let (Ok(committed), true) = (verdict, self.history.is_enabled_for(producer.tenant)) {
+            let acks = bundle.acks.iter().zip(&committed.dead_lettered);
+            self.history.acked(producer.sub, acks.map(|(ack, &dlq)| (&ack.group, &ack.item, Ok(Acked::Done { dlq }))));
+        }
+    }
+
     /// Counts the acks of a transaction that was rolled back because a lease had ended.
-    pub(super) fn count_late_acks(&self, bundle: &Bundle<'_>) {
+    fn count_late_acks(&self, bundle: &Bundle<'_>) {
         for ack in bundle.acks {
             if let AckTarget::Partition(wire) = ack.item.target
-                && let Some(partition) = self.ids().partition_of(wire)
+                && let Some(partition) = self.store.ids().partition_of(wire)
             {
-                self.ack.consumers().late_acks(partition, &ack.group, 1);
+                self.pipeline.consumers().late_acks(partition, &ack.group, 1);
             }
         }
     }
 
     /// Reports the acks of a committed transaction as progress on their leases.
-    pub(super) async fn pace_transaction(&self, bundle: &Bundle<'_>) {
+    async fn pace_transaction(&self, bundle: &Bundle<'_>) {
         // With several required leases, the transaction has not shown that each belongs to the caller.
         let required = bundle.hints.first().filter(|first| bundle.hints.iter().all(|hint| hint == *first));
         let required = required.filter(|_| bundle.acks.iter().all(|ack| ack.item.lease == PresentedLease::Absent));
@@ -114,7 +167,7 @@ impl Broker {
             }
         }
         for (lease, progress) in by_lease {
-            Box::pin(self.pop.pacing.acked(lease, progress)).await;
+            Box::pin(self.pacing.acked(lease, progress)).await;
         }
     }
 }

@@ -1,9 +1,11 @@
-//! Checks new messages and timers against the limits of their tenant, their queues and the disk.
+//! Checks new messages, timers and keys against the limits of their tenant, their queues and the disk.
 
-use super::Broker;
+use crate::broker::admin::maintenance::{Maintenance, Mode};
 use crate::broker::error::{BrokerError, BrokerResult};
-use crate::broker::limits::Limited;
+use crate::broker::kv::quotas::{Demand, Denial, Quotas};
+use crate::broker::limits::{Limited, Limits};
 use crate::broker::push::PushItem;
+use crate::broker::spool::Spool;
 use crate::broker::timers::Operation;
 use crate::ids::TenantId;
 
@@ -22,7 +24,16 @@ fn sizes<'a>(items: &'a [PushItem<'a>], timers: &'a [Operation]) -> impl Iterato
     }))
 }
 
-impl Broker {
+/// Cheap to clone.
+#[derive(Clone, Debug)]
+pub struct Admission {
+    pub(super) limits: Limits,
+    pub(super) kv_quotas: Quotas,
+    pub(super) maintenance: Maintenance,
+    pub(super) spool: Spool,
+}
+
+impl Admission {
     /// Every request that stores messages or timers must call this first.
     pub(super) async fn admit(
         &self,
@@ -41,6 +52,20 @@ impl Broker {
         }
     }
 
+    /// Checks that a request's key-value and timer operations are not paused by an operator and fit the tenant's
+    /// quotas. Cancelling timers is always allowed.
+    pub async fn admit_state(&self, tenant: TenantId, demand: Demand) -> BrokerResult<Result<(), Denial>> {
+        if demand.stores {
+            self.limits.disk().admit_state()?;
+        }
+        match (demand.keys, demand.sets_ms) {
+            (false, None) => Ok(Ok(())),
+            (true, _) if self.maintenance.is_on(Mode::Keys) => Ok(Err(Denial::KeysPaused)),
+            (_, Some(_)) if self.maintenance.is_on(Mode::TimersSet) => Ok(Err(Denial::TimersPaused)),
+            _ => self.kv_quotas.admit(tenant, demand).await,
+        }
+    }
+
     async fn admit_for_tenant(
         &self,
         limited: &Limited<'_>,
@@ -49,7 +74,7 @@ impl Broker {
     ) -> BrokerResult<()> {
         let (queues, bytes): (Vec<&str>, Vec<usize>) = sizes(items, timers).unzip();
         // The check of the tenant's queue limit needs the database. Skip it in an outage, so the push can be spooled.
-        if !(timers.is_empty() && self.drain.spool.is_buffering_all()) {
+        if !(timers.is_empty() && self.spool.is_buffering_all()) {
             match limited.create_queues(queues).await {
                 Err(BrokerError::NoDatabase(error)) => {
                     tracing::debug!(%error, "the queues of a tenant are not counted")

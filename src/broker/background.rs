@@ -9,8 +9,8 @@ use crate::broker::clock::ClockWatch;
 use crate::broker::concurrency::batcher::{Batch, Batcher};
 use crate::broker::error::{BrokerError, BrokerResult};
 use crate::broker::inspect::history;
-use crate::broker::staged;
 use crate::broker::statistics::consumers::REPORT_INTERVAL;
+use crate::broker::{sqs, staged};
 use crate::pinning;
 use crate::supervisor::Supervisor;
 
@@ -37,7 +37,7 @@ impl Broker {
             retention.run(&stop).await
         });
         supervisor.run("minutes", &self.minutes, |minutes, stop| async move { minutes.run(&stop).await });
-        self.run_pinned(supervisor, "group_replays", &self.pop.skipping, |skipping, stop| async move {
+        self.run_pinned(supervisor, "group_replays", &self.pop.deliverer.skipping, |skipping, stop| async move {
             skipping.run(&stop).await
         });
         self.run_pinned(
@@ -46,7 +46,9 @@ impl Broker {
             &self.letter_jobs,
             |jobs, stop| async move { jobs.run(&stop).await },
         );
-        self.run_pinned(supervisor, "move_tasks", self, |all, stop| async move { all.run_move_tasks(&stop).await });
+        self.run_pinned(supervisor, "move_tasks", &self.sqs.redrive_tasks, |tasks, stop| async move {
+            tasks.run(&stop).await
+        });
         supervisor.run("history", &self.history, |history, stop| async move { history.run(&stop).await });
         supervisor.repeat("history_keepers", history::POLL_INTERVAL, &self.history, |all| async move {
             all.reload_tenants().await
@@ -56,21 +58,23 @@ impl Broker {
         supervisor.repeat("segment_sizes", statistics.sizes_interval(), statistics, |all| async move {
             all.sum_sizes_if_due().await
         });
-        supervisor.repeat("watched_queues", statistics.interval(), self, |broker| async move {
-            broker.activity.watched().refresh(&broker.store).await
+        let handles = (self.activity.clone(), self.store.clone());
+        supervisor.repeat("watched_queues", statistics.interval(), &handles, |(activity, store)| async move {
+            activity.watched().refresh(&store).await
         });
-        supervisor.repeat("consumer_reports", REPORT_INTERVAL, self, |broker| async move {
-            broker.ack.consumers().report(&broker.store, &broker.ready, broker.peers.id()).await
+        let handles = (self.ack.clone(), self.store.clone(), self.ready.clone(), self.peers.id());
+        supervisor.repeat("consumer_reports", REPORT_INTERVAL, &handles, |(ack, store, ready, id)| async move {
+            ack.consumers().report(&store, &ready, id).await
         });
         supervisor.repeat("pool_sizes", POOL_FIT_INTERVAL, &self.store, |store| async move { store.fit_pools().await });
         self.console().vacuum().work(supervisor);
-        supervisor.repeat("erasures", super::erasure::RESUME_INTERVAL, self, |broker| async move {
-            broker.resume_erasures().await
+        supervisor.repeat("erasures", super::erasure::RESUME_INTERVAL, &self.eraser, |eraser| async move {
+            eraser.resume().await
         });
         supervisor.repeat("sweep", SWEEP_EVERY, self, |broker| async move { broker.sweep().await });
         supervisor.repeat("stream_state", SWEEP_EVERY, &self.streams, |streams| async move { streams.sweep().await });
         self.limits.work(supervisor);
-        self.work_on_expiry(supervisor);
+        self.queue_expiry.work(supervisor);
         self.upkeep.work(supervisor);
         ClockWatch::start(&self.store, &self.ready, &self.drain.destinations, supervisor);
         // A task of its own, because both the drain and the repair of stored times can be busy for minutes.
@@ -111,15 +115,16 @@ impl Broker {
                 |timers, stop| async move { timers.run(&stop).await },
             );
         }
+        let (leaser, deliverer, receipts) = (&self.pop.leaser, &self.pop.deliverer, &self.sqs.sender.receipts);
         workers(supervisor, "queue_contacts", self.queues.lookups());
         workers(supervisor, "group_contacts", self.pop.groups.lookups());
-        workers(supervisor, "claims", &self.pop.claim_fusion);
-        self.pop.takes.workers().iter().for_each(|taker| workers(supervisor, "claims", taker));
-        self.pop.receipts.changers.iter().for_each(|changer| workers(supervisor, "receipt_flush", changer));
-        self.pop.receipts.appenders.iter().for_each(|appender| workers(supervisor, "send_flush", appender));
-        workers(supervisor, "lease_lists", &self.pop.lease_lists);
+        workers(supervisor, "claims", &leaser.claim_fusion);
+        leaser.takes.workers().iter().for_each(|taker| workers(supervisor, "claims", taker));
+        receipts.changers.iter().for_each(|changer| workers(supervisor, "receipt_flush", changer));
+        receipts.appenders.iter().for_each(|appender| workers(supervisor, "send_flush", appender));
+        workers(supervisor, "lease_lists", &deliverer.lease_lists);
         workers(supervisor, "lease_returns", &self.pop.lease_returns);
-        workers(supervisor, "segment_reads", self.pop.reads.shared());
+        workers(supervisor, "segment_reads", deliverer.reads.shared());
         workers(supervisor, "hash_searches", &self.transactions.hash_searches);
         workers(supervisor, "transaction_flush", self.transactions.lanes());
         self.push.shards().iter().for_each(|shard| workers(supervisor, "push_flush", shard));
@@ -159,8 +164,7 @@ impl Broker {
         self.ready.trim_idle_groups();
         while self.store.purge_events(ROWS_MAX).await? == ROWS_MAX as u64 {}
         while self.store.purge_letter_jobs(ROWS_MAX).await? == ROWS_MAX as u64 {}
-        while self.store.purge_send_keys(ROWS_MAX).await? == ROWS_MAX as u64 {}
-        self.store.purge_move_tasks(ROWS_MAX).await?;
+        sqs::sweep(&self.store, ROWS_MAX).await?;
         self.store.purge_leases(ROWS_MAX).await?;
         self.store.purge_imports().await?;
         self.pop.discovery.trim_idle();

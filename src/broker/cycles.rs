@@ -2,49 +2,36 @@
 
 use metrics::counter;
 
-use super::Broker;
 use crate::broker::ack::Acked;
+use crate::broker::admission::Admission;
 use crate::broker::error::BrokerResult;
+use crate::broker::inspect::history::MessageHistory;
+use crate::broker::limits::Limits;
 use crate::broker::push::Producer;
-use crate::broker::streams::Streams;
 use crate::broker::streams::cycle::{CycleAck, CycleRefusal};
-use crate::broker::transaction::{Bundle, Committed, Refusal};
-use crate::ids::TenantId;
+use crate::broker::transaction::{Bundle, Committed, Refusal, TransactionPath};
 use crate::metrics as names;
 
-impl Broker {
-    /// Returns the component that manages stream queries and reads their state. [`Broker::cycle`] writes the state.
-    pub fn streams(&self) -> &Streams {
-        &self.streams
-    }
+/// Cheap to clone.
+#[derive(Clone, Debug)]
+pub struct Cycles {
+    pub(super) limits: Limits,
+    pub(super) admission: Admission,
+    pub(super) transactions: TransactionPath,
+    pub(super) history: MessageHistory,
+}
 
-    /// Deletes a stream query, and its consumer group, which would otherwise hold back retention. Returns whether the
-    /// query existed.
-    pub async fn delete_stream_query(&self, tenant: TenantId, name: &str) -> BrokerResult<bool> {
-        let Some((queue, group)) = self.store.delete_query(tenant, name).await? else { return Ok(false) };
-        if let Some(group) = group {
-            self.group_admin.delete(tenant, &group, Some(&queue), true).await?;
-        }
-        self.streams.begin_removal().await;
-        self.console.forget();
-        Ok(true)
-    }
-
-    /// Whether requests can belong to different tenants.
-    pub fn has_tenants(&self) -> bool {
-        self.owners.is_multi_tenant()
-    }
-
+impl Cycles {
     /// Handles `POST /streams/v1/cycle`. It commits a stream processor's pushes, acks and state changes atomically
     /// (invariant I10).
-    pub async fn cycle(
+    pub async fn commit(
         &self,
         bundle: &Bundle<'_>,
         producer: Producer<'_>,
     ) -> BrokerResult<Result<Committed, CycleRefusal>> {
         let limited = self.limits.of(producer.tenant);
         self.limits.disk().admit_state()?;
-        self.admit(producer.tenant, &bundle.pushes, &[]).await?;
+        self.admission.admit(producer.tenant, &bundle.pushes, &[]).await?;
         let committed = match self.transactions.run(bundle, producer).await? {
             Ok(committed) => committed,
             Err(Refusal::Cycle(full @ CycleRefusal::TenantFull)) => {

@@ -4,17 +4,22 @@
 //! Any broker may delete, but only while all brokers report, and not soon after an outage, pop maintenance or a jump of
 //! the clock, which make every group look unused.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use chrono::Utc;
 use uuid::Uuid;
 
-use super::Broker;
-use crate::broker::admin::audit::{AuditEntry, Trail};
-use crate::broker::admin::maintenance::Mode;
+use crate::broker::admin::audit::{AuditEntry, AuditTrail, Trail};
+use crate::broker::admin::groups::GroupAdmin;
+use crate::broker::admin::maintenance::{Maintenance, Mode};
 use crate::broker::error::BrokerResult;
+use crate::broker::notify::peers::Peers;
+use crate::broker::ready::ReadyIndex;
+use crate::broker::statistics::counters::Activity;
 use crate::ids::GroupId;
+use crate::store::Store;
 use crate::store::space::expiry::IdleGroup;
 use crate::supervisor::Supervisor;
 
@@ -24,23 +29,33 @@ const PASS_MAX: Duration = Duration::from_secs(2);
 const REST_FACTOR: u32 = 50;
 const REST_MAX: Duration = Duration::from_secs(5);
 
-#[derive(Debug, Default)]
-pub(super) struct ExpiryState {
-    expires_letters: AtomicBool,
-    expires_groups: AtomicBool,
+/// The background tasks that apply the two options.
+#[derive(Debug)]
+pub(super) struct QueueExpiry {
+    pub(super) store: Store,
+    pub(super) ready: ReadyIndex,
+    pub(super) peers: Peers,
+    pub(super) maintenance: Maintenance,
+    pub(super) group_admin: GroupAdmin,
+    pub(super) audit: AuditTrail,
+    pub(super) activity: Arc<Activity>,
+    /// Whether any queue has `deadLetterRetentionSeconds`.
+    pub(super) expires_letters: AtomicBool,
+    /// Whether any queue has `groupExpirySeconds`.
+    pub(super) expires_groups: AtomicBool,
 }
 
-impl Broker {
-    pub(super) fn work_on_expiry(&self, supervisor: &Supervisor) {
-        supervisor.repeat("group_uses", INTERVAL, self, |broker| async move { broker.report_group_uses().await });
-        supervisor.repeat("group_expiry", INTERVAL, self, |broker| async move { broker.expire_groups().await });
-        supervisor.repeat("dead_letter_expiry", INTERVAL, self, |broker| async move { broker.expire_letters().await });
+impl QueueExpiry {
+    pub(super) fn work(self: &Arc<Self>, supervisor: &Supervisor) {
+        supervisor.repeat("group_uses", INTERVAL, self, |expiry| async move { expiry.report_group_uses().await });
+        supervisor.repeat("group_expiry", INTERVAL, self, |expiry| async move { expiry.expire_groups().await });
+        supervisor.repeat("dead_letter_expiry", INTERVAL, self, |expiry| async move { expiry.expire_letters().await });
     }
 
     async fn report_group_uses(&self) -> BrokerResult<()> {
-        let (state, expiring) = (&self.expiry, self.store.expiring().await?);
-        state.expires_letters.store(expiring.letters, Ordering::Relaxed);
-        state.expires_groups.store(expiring.groups, Ordering::Relaxed);
+        let expiring = self.store.expiring().await?;
+        self.expires_letters.store(expiring.letters, Ordering::Relaxed);
+        self.expires_groups.store(expiring.groups, Ordering::Relaxed);
         if expiring.groups {
             let waiting: Vec<GroupId> = self.ready.waiting_by_group().into_iter().map(|(group, _)| group).collect();
             self.store.report_waiting_groups(self.peers.id(), &waiting, !self.maintenance.is_on(Mode::Pop)).await?;
@@ -49,7 +64,7 @@ impl Broker {
     }
 
     async fn expire_groups(&self) -> BrokerResult<()> {
-        if !self.expiry.expires_groups.load(Ordering::Relaxed) {
+        if !self.expires_groups.load(Ordering::Relaxed) {
             return Ok(());
         }
         let started = Instant::now();
@@ -84,7 +99,7 @@ impl Broker {
     }
 
     async fn expire_letters(&self) -> BrokerResult<()> {
-        if !self.expiry.expires_letters.load(Ordering::Relaxed) {
+        if !self.expires_letters.load(Ordering::Relaxed) {
             return Ok(());
         }
         let started = Instant::now();

@@ -1,15 +1,20 @@
 //! The broker's gauges, which are sampled when Prometheus scrapes the metrics.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use metrics::gauge;
 
-use crate::broker::Broker;
-use crate::broker::admin::maintenance::Mode;
+use crate::broker::admin::maintenance::{Maintenance, Mode};
 use crate::broker::concurrency::memory::{InFlight, Memory};
+use crate::broker::messages::hash_cache::DedupBudget;
+use crate::broker::pop::PopPath;
 use crate::broker::push::meter::PUSHED;
+use crate::broker::ready::ReadyIndex;
 use crate::broker::spool::{Spool, SpoolStats};
+use crate::broker::transaction::lane::Lanes;
 use crate::metrics as names;
+use crate::store::Store;
 
 /// A snapshot of the broker's memory use, queue lengths and connection pool.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -54,11 +59,26 @@ pub struct Gauges {
     pub connections_max: u32,
 }
 
-impl Broker {
-    pub fn gauges(&self) -> Gauges {
+/// The components from which the gauges are sampled.
+#[derive(Debug)]
+pub(super) struct GaugeSources {
+    pub(super) store: Store,
+    pub(super) ready: ReadyIndex,
+    pub(super) memory: Memory,
+    pub(super) dedup: Arc<DedupBudget>,
+    pub(super) lanes: Lanes,
+    pub(super) pop: PopPath,
+    /// The total number of permits in `PopPath::claims`.
+    pub(super) claims_max: usize,
+    pub(super) spool: Spool,
+    pub(super) maintenance: Maintenance,
+}
+
+impl GaugeSources {
+    pub(super) fn sample(&self) -> Gauges {
         let (connections, connections_idle) = self.store.pool_size();
         let (ready_entries, ready_groups, ready_deadlines) = self.ready.size();
-        let parking = &self.pop.parking;
+        let (parking, reads) = (&self.pop.parking, &self.pop.deliverer.reads);
         Gauges {
             pushed: PUSHED.load(Ordering::Relaxed),
             request_bytes: self.memory.used(),
@@ -66,18 +86,18 @@ impl Broker {
             push_memory: self.memory.pushes(),
             ack_memory: self.memory.acks(),
             dedup_bytes: self.dedup.used(),
-            transactions_waiting: self.transactions.lanes().waiting(),
+            transactions_waiting: self.lanes.waiting(),
             pops_parked: parking.parked(),
-            segment_cache_bytes: self.pop.reads.cached_bytes(),
-            pops_waiting: parking.waiting() + self.pop.claim_fusion.waiting() + self.pop.reads.waiting(),
-            pops_claiming: self.pop.claims_max.saturating_sub(self.pop.claims.available_permits()),
+            segment_cache_bytes: reads.cached_bytes(),
+            pops_waiting: parking.waiting() + self.pop.leaser.claim_fusion.waiting() + reads.waiting(),
+            pops_claiming: self.claims_max.saturating_sub(self.pop.claims.available_permits()),
             autopilot_lanes: self.pop.autopilot.lanes(),
             discovery_feeds: self.pop.discovery.feeds(),
             ready_entries,
             ready_groups,
             ready_deadlines,
-            spool: self.drain.spool.stats(),
-            is_maintenance: self.drain.spool.maintenance(),
+            spool: self.spool.stats(),
+            is_maintenance: self.spool.maintenance(),
             state_paused: [Mode::Keys, Mode::TimersSet, Mode::TimersFire].map(|mode| self.maintenance.is_on(mode)),
             connections,
             connections_idle,

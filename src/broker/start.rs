@@ -11,18 +11,26 @@ use super::Broker;
 use crate::broker::ack::AckPipeline;
 use crate::broker::ack::pacing::Pacing;
 use crate::broker::ack::undelivered::LeaseReturns;
+use crate::broker::acks::Acks;
 use crate::broker::admin::audit::AuditTrail;
 use crate::broker::admin::dead_letters::DeadLetters;
 use crate::broker::admin::groups::GroupAdmin;
 use crate::broker::admin::letter_jobs::LetterJobs;
 use crate::broker::admin::maintenance::Maintenance;
 use crate::broker::admin::moves::watch::TenantWatch;
+use crate::broker::admin::queues::QueueAdmin;
+use crate::broker::admin::stream_queries::StreamQueryAdmin;
+use crate::broker::admission::Admission;
 use crate::broker::catalog::groups::GroupDirectory;
 use crate::broker::catalog::owners::Owners;
 use crate::broker::catalog::queues::QueueDirectory;
 use crate::broker::concurrency::keyed_semaphore::KeyedSemaphore;
 use crate::broker::concurrency::memory::Memory;
 use crate::broker::console::Console;
+use crate::broker::cycles::Cycles;
+use crate::broker::erasure::Eraser;
+use crate::broker::expiry::QueueExpiry;
+use crate::broker::gauges::GaugeSources;
 use crate::broker::inspect::Inspection;
 use crate::broker::inspect::fetch::LogReaders;
 use crate::broker::inspect::groups::GroupList;
@@ -41,13 +49,13 @@ use crate::broker::notify::announcer::Announcer;
 use crate::broker::notify::group_caches::GroupCaches;
 use crate::broker::notify::message::Outbox;
 use crate::broker::notify::peers::Peers;
-use crate::broker::pop::PopPath;
 use crate::broker::pop::autopilot::Autopilot;
 use crate::broker::pop::claim_fusion::ClaimFusion;
 use crate::broker::pop::discovery::Discovery;
 use crate::broker::pop::grants::Grants;
 use crate::broker::pop::lease_lists::LeaseLists;
 use crate::broker::pop::skipping::Skipping;
+use crate::broker::pop::{Deliverer, Leaser, PopPath};
 use crate::broker::push::PushPath;
 use crate::broker::push::destinations::Destinations;
 use crate::broker::push::drain::Drain;
@@ -55,10 +63,13 @@ use crate::broker::push::shards::PushFusion;
 use crate::broker::ready::ReadyIndex;
 use crate::broker::ready::parking::Parking;
 use crate::broker::ready::rescan::ReadyRescans;
-use crate::broker::receipts::Receipts;
 use crate::broker::retention::Retention;
 use crate::broker::retention::upkeep::Upkeep;
 use crate::broker::spool::Spool;
+use crate::broker::sqs::receipts::Receipts;
+use crate::broker::sqs::receiving::SqsReceiver;
+use crate::broker::sqs::sending::Sender;
+use crate::broker::sqs::{Sqs, profiles};
 use crate::broker::staged::StagedWork;
 use crate::broker::statistics::counters::Activity;
 use crate::broker::statistics::minutes::Minutes;
@@ -248,30 +259,53 @@ impl Broker {
             stop: stop.clone(),
         };
         let discovery = Discovery::new(store.clone(), queues.clone(), groups.clone(), ready.clone());
+        let grants = Grants::new(ack.clone());
+        let autopilot = Autopilot::new(config.pop.autopilot.clone());
+        let takes = Takes::new(&unordered, &ready, &lease_returns, waiting_max);
+        let deliverer = Deliverer {
+            store: store.clone(),
+            ready: ready.clone(),
+            reads: Reads::new(&store, cache, &memory, config.pop.pop_workers, waiting_max),
+            memory: memory.clone(),
+            grants: grants.clone(),
+            lease_lists: LeaseLists::over(&store, config.pop.pop_workers, waiting_max),
+            skipping: skipping.clone(),
+            lease_returns: lease_returns.clone(),
+            unordered: unordered.clone(),
+        };
+        let receiver = SqsReceiver {
+            queues: queues.clone(),
+            takes: takes.clone(),
+            deliverer: deliverer.clone(),
+            receipts: receipts.clone(),
+            activity: activity.clone(),
+        };
+        let leaser = Leaser {
+            store: store.clone(),
+            queues: queues.clone(),
+            ready: ready.clone(),
+            autopilot: autopilot.clone(),
+            claim_fusion: ClaimFusion::over(&store, &lease_returns, config),
+            grants,
+            takes,
+            receiver: Arc::new(receiver),
+            limited_groups: Arc::new(KeyedSemaphore::new(1)),
+        };
         let pop = PopPath {
             store: store.clone(),
             queues: queues.clone(),
-            groups,
+            groups: groups.clone(),
             ready: ready.clone(),
-            grants: Grants::new(ack.clone()),
-            autopilot: Autopilot::new(config.pop.autopilot.clone()),
+            autopilot,
             discovery,
             limits: limits.clone(),
             parking,
-            takes: Takes::new(&unordered, &ready, &lease_returns, waiting_max),
-            unordered,
-            pacing,
-            receipts,
-            limited_groups: Arc::new(KeyedSemaphore::new(1)),
-            claim_fusion: ClaimFusion::over(&store, &lease_returns, config),
-            reads: Reads::new(&store, cache, &memory, config.pop.pop_workers, waiting_max),
+            leaser,
+            deliverer,
+            pacing: pacing.clone(),
             lease_returns,
-            skipping,
-            lease_lists: LeaseLists::over(&store, config.pop.pop_workers, waiting_max),
-            memory: memory.clone(),
             activity: activity.clone(),
             claims: Arc::new(Semaphore::new(claims_max)),
-            claims_max,
             stop,
             subscription_default: config.pop.subscription_mode_default,
         };
@@ -291,13 +325,93 @@ impl Broker {
             requires_grant: config.state.quotas.require_grant,
             slots: Default::default(),
         };
+        let admission = Admission {
+            limits: limits.clone(),
+            kv_quotas: kv_quotas.clone(),
+            maintenance: maintenance.clone(),
+            spool: spool.clone(),
+        };
+        let queue_admin = QueueAdmin {
+            store: store.clone(),
+            queues: queues.clone(),
+            limits: limits.clone(),
+            ready: ready.clone(),
+            group_caches: known.clone(),
+            peers: peers.clone(),
+            profile_rule: profiles::keep_attributes,
+        };
+        let acks = Acks {
+            store: store.clone(),
+            owners: owners.clone(),
+            pipeline: ack.clone(),
+            unordered: unordered.clone(),
+            pacing,
+            history: history.clone(),
+        };
+        let sender = Sender {
+            queues: queues.clone(),
+            maintenance: maintenance.clone(),
+            spool: spool.clone(),
+            admission: admission.clone(),
+            push: push.clone(),
+            transactions: transactions.clone(),
+            receipts,
+        };
+        let sqs = Arc::new(Sqs::new(sender, &pop, &queue_admin, &encryption));
+        let streams = Streams::new(store.clone(), encryption.clone(), config);
+        let stream_query_admin =
+            StreamQueryAdmin { store: store.clone(), groups: group_admin.clone(), streams: streams.clone() };
+        let cycles = Cycles {
+            limits: limits.clone(),
+            admission: admission.clone(),
+            transactions: transactions.clone(),
+            history: history.clone(),
+        };
+        let queue_expiry = QueueExpiry {
+            store: store.clone(),
+            ready: ready.clone(),
+            peers: peers.clone(),
+            maintenance: maintenance.clone(),
+            group_admin: group_admin.clone(),
+            audit: audit.clone(),
+            activity: activity.clone(),
+            expires_letters: Default::default(),
+            expires_groups: Default::default(),
+        };
+        let eraser = Eraser {
+            store: store.clone(),
+            spool: spool.clone(),
+            memory: memory.clone(),
+            limits: limits.clone(),
+            group_caches: known,
+            peers: peers.clone(),
+            maintenance: maintenance.clone(),
+            skipping,
+            audit: audit.clone(),
+            activity: activity.clone(),
+            zstd_level: i32::from(config.push.zstd_level),
+        };
+        let gauges = GaugeSources {
+            store: store.clone(),
+            ready: ready.clone(),
+            memory,
+            dedup,
+            lanes: transactions.lanes().clone(),
+            pop: pop.clone(),
+            claims_max,
+            spool,
+            maintenance: maintenance.clone(),
+        };
         Broker {
             transfers,
             keys: KeyReader::new(store.clone(), share.clone(), read_bytes_max),
             timers: TimerList::new(store.clone(), share),
-            expiry: Arc::default(),
+            queue_expiry: Arc::new(queue_expiry),
+            eraser: Arc::new(eraser),
             key_expiry: Expiry::new(store.clone(), &config.state),
-            streams: Streams::new(store.clone(), encryption.clone(), config),
+            streams,
+            stream_query_admin,
+            cycles,
             upkeep: Upkeep::new(store.clone(), config.postgres.apply_schema),
             kv_quotas,
             timer_fire,
@@ -306,8 +420,8 @@ impl Broker {
             owners,
             limits,
             audit,
-            memory,
-            group_caches: known,
+            admission,
+            queue_admin,
             group_admin,
             group_list,
             ready,
@@ -315,16 +429,17 @@ impl Broker {
             push,
             pop,
             ack,
+            acks,
+            sqs,
             dead_letters,
             transactions,
-            dedup,
+            gauges: Arc::new(gauges),
             encryption,
             activity,
             inspection,
             log_readers,
             history,
             letter_jobs,
-            move_task_created: Arc::default(),
             console,
             retention,
             maintenance,

@@ -68,7 +68,7 @@ async fn respond(
         (Ok(broker), Some(held)) => {
             // The acks now have their own memory reservation, so release the one for reading the request body.
             drop(read);
-            let results = broker.ack(caller.tenant, by, &group, items, held.clone()).await;
+            let results = broker.acks().ack(caller.tenant, by, &group, items, held.clone()).await;
             (held, results)
         }
         // The memory budget is exhausted or the database has not been reached yet. Fail each item.

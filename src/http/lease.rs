@@ -32,7 +32,7 @@ pub async fn extend(state: AppState, caller: Caller, Path(lease): Path<String>, 
         number => whole(number),
     };
     let seconds = seconds.unwrap_or(SECONDS_DEFAULT);
-    let extension = state.broker()?.extend_lease(caller.tenant, &lease, seconds).await?;
+    let extension = state.broker()?.acks().extend_lease(caller.tenant, &lease, seconds).await?;
     let expires_at = extension.expires_at.map(timestamp);
     Ok(Json(json!({
         "leaseId": lease,

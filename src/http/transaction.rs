@@ -78,7 +78,7 @@ pub async fn transact(
     state.unknown_statuses.record(caller.tenant, request.first_group(), &request.unknown);
     if let Some(broker) = state.broker.get() {
         let demand = request.state_ops.demand();
-        match broker.admit_state(caller.tenant, demand).await {
+        match broker.admission().admit_state(caller.tenant, demand).await {
             Ok(Ok(())) => {}
             Ok(Err(denial @ Denial::TooFar(_))) => {
                 let reason = timers::decode::TOO_FAR;

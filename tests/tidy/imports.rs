@@ -17,8 +17,8 @@ const ORDERS: [(&str, &str); 3] = [
     ),
     (
         "src/broker",
-        "error concurrency messages catalog limits ready statistics ack unordered notify spool push staged receipts pop kv timers streams
-         transaction retention clock transfer admin inspect console acks admission configure cycles erasure expiry gauges sending receiving profiles move_tasks start background",
+        "error concurrency messages catalog limits ready statistics ack unordered notify spool push staged pop kv timers streams
+         transaction retention clock transfer admin inspect console acks admission cycles erasure expiry gauges sqs start background",
     ),
     (
         "src/http",

@@ -1,4 +1,5 @@
-//! Administrative operations: consumer groups, dead letters, maintenance modes, tenant moves and the audit trail.
+//! Administrative operations: queues, consumer groups, stream queries, dead letters, maintenance modes, tenant moves
+//! and the audit trail.
 
 pub mod audit;
 pub mod dead_letters;
@@ -6,3 +7,5 @@ pub mod groups;
 pub mod letter_jobs;
 pub mod maintenance;
 pub mod moves;
+pub mod queues;
+pub mod stream_queries;

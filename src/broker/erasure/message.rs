@@ -8,8 +8,7 @@ use std::time::{Duration, Instant};
 use uuid::Uuid;
 
 use super::placeholders::{Matches, Wanted};
-use super::{Erased, Extent, STALL_MAX, WORK_MAX, unless_locked};
-use crate::broker::Broker;
+use super::{Erased, Eraser, Extent, STALL_MAX, WORK_MAX, unless_locked};
 use crate::broker::concurrency::long_work;
 use crate::broker::concurrency::memory::Purpose;
 use crate::broker::error::{BrokerError, BrokerResult};
@@ -30,7 +29,7 @@ const PASSES_MAX: usize = 3;
 const RENEWAL_INTERVAL: Duration = Duration::from_millis(500);
 
 pub(super) struct Removal<'a> {
-    broker: &'a Broker,
+    eraser: &'a Eraser,
     queue: QueueName<&'a str>,
     partition: &'a str,
     wanted: Wanted<'a>,
@@ -47,9 +46,9 @@ pub(super) struct Removal<'a> {
 }
 
 impl<'a> Removal<'a> {
-    pub(super) fn new(broker: &'a Broker, queue: QueueName<&'a str>, partition: &'a str, id: &'a str) -> Removal<'a> {
+    pub(super) fn new(eraser: &'a Eraser, queue: QueueName<&'a str>, partition: &'a str, id: &'a str) -> Removal<'a> {
         Removal {
-            broker,
+            eraser,
             queue,
             partition,
             wanted: Wanted::new(id),
@@ -78,7 +77,7 @@ impl<'a> Removal<'a> {
         };
         // A damaged segment would fail every further attempt too.
         if matches!(result, Ok(()) | Err(BrokerError::Failed(_))) {
-            self.broker.store.end_removal(erasure).await?;
+            self.eraser.store.end_removal(erasure).await?;
         }
         match result {
             Ok(()) => Ok(Erased { is_complete: true, ..self.erased }),
@@ -93,7 +92,7 @@ impl<'a> Removal<'a> {
         let is_due = !self.is_awaited || self.renewed_at.elapsed() >= RENEWAL_INTERVAL;
         let Some(erasure) = self.erasure.filter(|_| is_due) else { return Ok(true) };
         self.renewed_at = Instant::now();
-        Ok(self.broker.store.renew_removal(erasure).await? || self.is_awaited)
+        Ok(self.eraser.store.renew_removal(erasure).await? || self.is_awaited)
     }
 
     /// Deletes the message where it waits to enter the log. One that gets there first is found by the search.
@@ -102,7 +101,7 @@ impl<'a> Removal<'a> {
         while let Some(after) = &next
             && self.renew().await?
         {
-            let deleted = self.broker.store.delete_sources(self.queue, extent, after).await;
+            let deleted = self.eraser.store.delete_sources(self.queue, extent, after).await;
             if let Some(deleted) = unless_locked(deleted, self.deadline).await? {
                 self.erased.counts.messages += deleted.counts.messages;
                 self.erased.counts.dead_letters += deleted.counts.dead_letters;
@@ -114,25 +113,25 @@ impl<'a> Removal<'a> {
     }
 
     async fn search_log(&mut self) -> BrokerResult<()> {
-        let (broker, mut searched_below) = (self.broker, Offset(0));
+        let (eraser, mut searched_below) = (self.eraser, Offset(0));
         for pass in 0..PASSES_MAX {
-            let ends = broker.store.log_ends(self.queue.tenant, &[(self.queue.name, self.partition)]).await?;
+            let ends = eraser.store.log_ends(self.queue.tenant, &[(self.queue.name, self.partition)]).await?;
             let Some(ends) = ends.first() else { continue };
             let (Some(queue), Some(partition)) = (ends.queue, ends.partition) else { continue };
             let span = Span { partition, first: ends.start.max(searched_below), last: Offset(ends.end.0 - 1) };
             self.search(queue, span).await?;
             searched_below = ends.end;
             if pass + 1 == PASSES_MAX && self.erasure.is_some() && self.renew().await? {
-                broker.store.delete_records_of(self.queue.tenant, partition, self.wanted.text).await?;
-                broker.activity.touched(queue);
-                broker.limits.queue_sizes().invalidate(self.queue);
+                eraser.store.delete_records_of(self.queue.tenant, partition, self.wanted.text).await?;
+                eraser.activity.touched(queue);
+                eraser.limits.queue_sizes().invalidate(self.queue);
             }
         }
         Ok(())
     }
 
     async fn search(&mut self, queue: QueueId, mut span: Span) -> BrokerResult<()> {
-        let (store, Wanted { text, uuid }) = (&self.broker.store, self.wanted);
+        let (store, Wanted { text, uuid }) = (&self.eraser.store, self.wanted);
         let forms = [text.as_bytes(), uuid.as_ref().map_or(text.as_bytes(), |uuid| uuid.as_bytes().as_slice())];
         while span.first <= span.last {
             let page = store.search_segments(span, &segment::PLAIN_PREFIX, forms).await?;
@@ -157,9 +156,9 @@ impl<'a> Removal<'a> {
         segments: &[SegmentSummary],
     ) -> BrokerResult<Vec<(SegmentSummary, Matches)>> {
         let bytes: usize = segments.iter().map(|segment| segment.payload_bytes).sum();
-        let _held = self.broker.memory.take(Purpose::Request, 3 * bytes).await?;
+        let _held = self.eraser.memory.take(Purpose::Request, 3 * bytes).await?;
         let keys: Vec<SegmentKey> = segments.iter().map(|segment| (partition, segment.base)).collect();
-        let stored = self.broker.store.read_frames(&keys).await?;
+        let stored = self.eraser.store.read_frames(&keys).await?;
         long_work::on_bytes(bytes, || {
             let mut found = Vec::new();
             for (segment, key) in segments.iter().zip(keys) {
@@ -179,28 +178,28 @@ impl<'a> Removal<'a> {
         segment: SegmentSummary,
         matches: Matches,
     ) -> BrokerResult<()> {
-        let broker = self.broker;
+        let eraser = self.eraser;
         if self.erasure.is_none() {
             self.erased.counts.messages += matches.offsets.len() as i64;
-            self.erased.received_by.extend(broker.store.receivers(partition, &matches.offsets).await?);
+            self.erased.received_by.extend(eraser.store.receivers(partition, &matches.offsets).await?);
             return Ok(());
         }
         for id in &matches.copy_ids {
-            broker.store.delete_records_of(self.queue.tenant, partition, id).await?;
+            eraser.store.delete_records_of(self.queue.tenant, partition, id).await?;
         }
         let deadline = self.deadline;
         while self.renew().await? {
             // An application that calls `queen.ack` can keep a cursor locked for long.
-            if unless_locked(broker.store.wait_for_readers(partition, &matches.offsets).await, deadline)
+            if unless_locked(eraser.store.wait_for_readers(partition, &matches.offsets).await, deadline)
                 .await?
                 .is_none()
             {
                 continue;
             }
             self.evict(segment).await?;
-            let _held = broker.memory.take(Purpose::Request, COPIES * segment.payload_bytes).await?;
+            let _held = eraser.memory.take(Purpose::Request, COPIES * segment.payload_bytes).await?;
             if unless_locked(self.rewrite(queue, (partition, segment.base)).await, deadline).await?.is_some() {
-                broker.pop.skipping.wake();
+                eraser.skipping.wake();
                 break;
             }
         }
@@ -211,9 +210,9 @@ impl<'a> Removal<'a> {
     /// not confirm has stopped using its cache by the end of the wait.
     async fn evict(&mut self, segment: SegmentSummary) -> StoreResult<()> {
         if segment.base >= self.evicted_below {
-            self.broker.store.order_eviction(Some(segment.created_at)).await?;
-            self.broker.maintenance.refresh().await?;
-            self.broker.peers.announce_switch(TRUSTED_FOR).await?;
+            self.eraser.store.order_eviction(Some(segment.created_at)).await?;
+            self.eraser.maintenance.refresh().await?;
+            self.eraser.peers.announce_switch(TRUSTED_FOR).await?;
             self.evicted_below = segment.base.next();
         }
         Ok(())
@@ -221,13 +220,13 @@ impl<'a> Removal<'a> {
 
     async fn rewrite(&mut self, queue: QueueId, key: SegmentKey) -> StoreResult<()> {
         // The segment is read again under the lock, because another removal may have changed it.
-        let Some((mut tx, stored)) = self.broker.store.begin_rewrite(key).await? else { return Ok(()) };
+        let Some((mut tx, stored)) = self.eraser.store.begin_rewrite(key).await? else { return Ok(()) };
         let rewritten = long_work::run(|| {
             let frames = Frames::open(&stored)?;
             let (matches, body) = (self.wanted.find(&frames, key.1)?, self.wanted.replace(&frames)?);
             Ok::<_, FrameError>((
                 matches.offsets,
-                segment::seal_with_headers(&body, self.broker.transfers.zstd_level),
+                segment::seal_with_headers(&body, self.eraser.zstd_level),
                 body.len(),
             ))
         });
@@ -236,7 +235,7 @@ impl<'a> Removal<'a> {
         for hidden in tx.commit(&offsets, &frames, bytes).await? {
             self.erased.counts.messages += 1;
             self.erased.counts.dead_letters += hidden.dead_letters;
-            hidden.released.into_iter().for_each(|group| self.broker.announce_release(queue, GroupId(group), key.0));
+            hidden.released.into_iter().for_each(|group| self.eraser.announce_release(queue, GroupId(group), key.0));
         }
         self.erased.received_by.extend(receivers);
         Ok(())

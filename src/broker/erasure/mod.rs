@@ -7,6 +7,7 @@ mod message;
 mod placeholders;
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use chrono::Utc;
@@ -15,13 +16,21 @@ use tokio::time::sleep;
 use uuid::Uuid;
 
 use self::message::Removal;
-use super::Broker;
-use crate::broker::admin::audit::{AuditEntry, Trail};
+use crate::broker::admin::audit::{AuditEntry, AuditTrail, Trail};
+use crate::broker::admin::maintenance::Maintenance;
+use crate::broker::admin::queues::require_upgraded_brokers;
+use crate::broker::concurrency::memory::Memory;
 use crate::broker::error::{BrokerError, BrokerResult};
+use crate::broker::limits::Limits;
+use crate::broker::notify::group_caches::GroupCaches;
+use crate::broker::notify::peers::Peers;
+use crate::broker::pop::skipping::Skipping;
+use crate::broker::spool::Spool;
+use crate::broker::statistics::counters::Activity;
 use crate::ids::{GroupId, PartitionId, QueueId, QueueName, TenantId};
 use crate::store::erasure::{Adopted, Progress};
 pub use crate::store::erasure::{Counts, Extent};
-use crate::store::{StoreError, StoreResult};
+use crate::store::{Store, StoreError, StoreResult};
 
 /// How often a broker looks for erasures that no broker is working on.
 pub(super) const RESUME_INTERVAL: Duration = Duration::from_secs(2);
@@ -46,7 +55,24 @@ pub struct Erased {
     pub received_by: BTreeSet<String>,
 }
 
-impl Broker {
+/// Runs erasures, and invalidates every broker's cached state of the erased messages.
+#[derive(Debug)]
+pub struct Eraser {
+    pub(super) store: Store,
+    pub(super) spool: Spool,
+    pub(super) memory: Memory,
+    pub(super) limits: Limits,
+    pub(super) group_caches: GroupCaches,
+    pub(super) peers: Peers,
+    pub(super) maintenance: Maintenance,
+    pub(super) skipping: Skipping,
+    pub(super) audit: AuditTrail,
+    pub(super) activity: Arc<Activity>,
+    /// The compression level of rewritten segments.
+    pub(super) zstd_level: i32,
+}
+
+impl Eraser {
     /// Deletes a queue's messages, dead letters, timers and stream state. Returns `None` if there is no such queue.
     pub async fn empty_queue(&self, name: QueueName<&str>) -> BrokerResult<Option<Erased>> {
         self.erase(name, Extent::Queue).await
@@ -58,7 +84,7 @@ impl Broker {
         if !self.may_hold_messages(queue, extent).await? {
             return Ok(None);
         }
-        self.require_upgraded_brokers("erasing messages").await?;
+        require_upgraded_brokers(&self.store, "erasing messages").await?;
         let (id, deadline) = (Uuid::new_v4(), Instant::now() + WORK_MAX);
         while unless_locked(self.store.begin_erasure(id, queue, extent).await, deadline).await?.is_none() {}
         if let Extent::Message(partition, message) = extent {
@@ -70,8 +96,8 @@ impl Broker {
         Ok(Some(Erased { counts: progress.counts, is_complete: progress.is_done, ..Erased::default() }))
     }
 
-    /// Returns what [`Broker::erase`] would do now.
-    pub async fn preview_erasure(&self, queue: QueueName<&str>, extent: Extent<'_>) -> BrokerResult<Option<Erased>> {
+    /// Returns what [`Eraser::erase`] would do now.
+    pub async fn preview(&self, queue: QueueName<&str>, extent: Extent<'_>) -> BrokerResult<Option<Erased>> {
         if !self.may_hold_messages(queue, extent).await? {
             return Ok(None);
         }
@@ -88,7 +114,7 @@ impl Broker {
     }
 
     /// Continues the erasures that no broker is working on.
-    pub(super) async fn resume_erasures(&self) -> BrokerResult<()> {
+    pub(super) async fn resume(&self) -> BrokerResult<()> {
         let deadline = Instant::now() + WORK_MAX;
         while Instant::now() < deadline
             && let Some(erasure) = self.store.adopt_erasure().await?
@@ -118,17 +144,17 @@ impl Broker {
             id: Uuid::now_v7(),
             at: Utc::now(),
             status: 200,
-            broker: self.audit().broker().to_owned(),
+            broker: self.audit.broker().to_owned(),
             subject: None,
             action: "Finish an erasure in the background".to_owned(),
             request: format!("DELETE /api/v1/resources/queues/{}/{rest}", erasure.queue),
             details: json!({"answer": {"complete": true}}).to_string(),
         };
-        self.audit().record(Trail::Tenant(TenantId(erasure.tenant)), entry).await;
+        self.audit.record(Trail::Tenant(TenantId(erasure.tenant)), entry).await;
     }
 
     fn may_be_spooled(&self, queue: QueueName<&str>, extent: Extent<'_>) -> bool {
-        let spool = &self.drain.spool;
+        let spool = &self.spool;
         spool.maintenance() || extent.partition().is_some_and(|name| spool.holds(queue, name))
     }
 

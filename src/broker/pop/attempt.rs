@@ -12,7 +12,7 @@ use super::hand_over::{self, HandedLease};
 use super::response::Served;
 use super::source::Source;
 use super::unordered::conflation_refused;
-use super::{Attempt, EmptyPoll, PopPath, PopRequest, Popped, Scope, Sizes};
+use super::{Attempt, EmptyPoll, Leaser, PopPath, PopRequest, Popped, Scope, Sizes};
 use crate::broker::catalog::groups::{Policy, Subscriber};
 use crate::broker::catalog::queues::{self, Queue};
 use crate::broker::error::BrokerResult;
@@ -113,19 +113,20 @@ impl PopPath {
         let is_paced = !row.conflation && self.autopilot.chooses_batch(request);
         let lease_id = (!is_handed && widest > 1).then(|| self.store.ids().lease_on_many().paced_if(is_paced));
         let mut claims = handed.unwrap_or_default();
-        let claimer = self.claimer(request, &queue, lease_id, row.conflation);
+        let claimer = self.leaser.claimer(request, &queue, lease_id, row.conflation);
         if !is_handed {
             let mut budget = Budget { messages: sizes.batch, partitions: widest };
             if queue.is_plain_for(&request.group) {
                 claimer.claim_ready(&queue, &group, &mut budget, &mut auto, &mut claims).await?;
             } else {
                 let source = Source { request, queue: &queue, group: &group };
-                Box::pin(self.claim_within_limits(source, &claimer, &mut budget, &mut auto, &mut claims)).await?;
+                Box::pin(self.leaser.claim_within_limits(source, &claimer, &mut budget, &mut auto, &mut claims))
+                    .await?;
             }
         }
 
         let gone = claims.gone;
-        Ok(match (self.serve(request, claims, auto, lease_id).await?, gone) {
+        Ok(match (self.deliverer.serve(request, claims, auto, lease_id).await?, gone) {
             (Served::Messages(answer), _) => {
                 let chosen =
                     if row.conflation || is_named { None } else { self.autopilot.chosen(request, sizes, &group) };
@@ -156,7 +157,9 @@ impl PopPath {
         let start = request.subscription.start(&request.group, self.subscription_default);
         Registration { start, conflation: request.conflation.or(undeclared) }
     }
+}
 
+impl Leaser {
     pub(super) fn claimer<'a>(
         &'a self,
         request: &'a PopRequest,

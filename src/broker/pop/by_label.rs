@@ -50,9 +50,9 @@ impl PopPath {
                 (permit, auto) = self.begin(request, &queue).await?;
             }
             let mut budget = Budget { messages, partitions: sizes.width(conflating) - taken };
-            let claimer = self.claimer(request, &queue, lease_id, conflating);
+            let claimer = self.leaser.claimer(request, &queue, lease_id, conflating);
             let source = Source { request, queue: &queue, group: &group };
-            let claimed = self.claim_within_limits(source, &claimer, &mut budget, &mut auto, &mut claims).await;
+            let claimed = self.leaser.claim_within_limits(source, &claimer, &mut budget, &mut auto, &mut claims).await;
             group.settle_listing(&feed);
             claimed?;
             if claims.is_before_suspect {
@@ -62,7 +62,7 @@ impl PopPath {
             gone.extend(claims.gone.take());
             meter().queues_visited.increment(1);
         }
-        let answer = Box::pin(self.serve(request, claims, auto, lease_id)).await?;
+        let answer = Box::pin(self.deliverer.serve(request, claims, auto, lease_id)).await?;
         drop(permit);
         // If a group was deleted from one queue, it may have been deleted from many. Drop the cached entries of all
         // groups that were found missing, so that the pop is retried only once.

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use super::PopPath;
+use super::Leaser;
 use super::claim::{Budget, Claimer, Claims, PAUSED_POLL_INTERVAL};
 use super::source::Source;
 use crate::broker::concurrency::lock_timeout::with_lock_timeout;
@@ -18,7 +18,7 @@ const FULL_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The shortest wait for `maxMessagesPerSecond`, so that a high rate is delivered in batches.
 const RATE_WAIT_MIN: Duration = Duration::from_millis(20);
 
-impl PopPath {
+impl Leaser {
     pub(super) async fn claim_within_limits<'a>(
         &self,
         source: Source<'_>,

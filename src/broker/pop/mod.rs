@@ -1,8 +1,8 @@
 //! The pop path: leases partitions to a consumer and returns their messages.
 //!
 //! 1. `attempt.rs` finds the queue and the consumer group, and registers the group on its first pop.
-//! 2. `claim.rs` picks partitions that may have messages, and `claim_fusion.rs` leases them.
-//! 3. `serve.rs` reads the leased messages, from the cache if possible, and adds the leases to the lease registry.
+//! 2. `claim.rs` picks partitions that may have messages, and `claim_fusion.rs` leases them ([`Leaser`]).
+//! 3. `serve.rs` reads the leased messages and adds the leases to the lease registry ([`Deliverer`]).
 //!
 //! An `autoAck` pop takes no lease. It reads the messages and advances the cursor in one durable transaction.
 //!
@@ -25,7 +25,6 @@ mod hand_over;
 pub mod lease_lists;
 mod limits;
 pub mod meter;
-pub(super) mod receive;
 pub mod request;
 mod response;
 mod serve;
@@ -54,7 +53,6 @@ use crate::broker::ready::label_feed::Feed;
 use crate::broker::ready::parking::Parking;
 use crate::broker::ready::waiter::LeaseTerms;
 use crate::broker::ready::{ReadyGroup, ReadyIndex, WakeKey};
-use crate::broker::receipts::Receipts;
 use crate::broker::statistics::counters::Activity;
 use crate::broker::unordered::Unordered;
 use crate::broker::unordered::takes::Takes;
@@ -70,9 +68,10 @@ use discovery::Discovery;
 use grants::Grants;
 use hand_over::{HandedLease, ParkedPop};
 use meter::{count_by_queue, meter};
-pub use request::{BATCH_MAX, Delegated, PopRequest, Scope, Sizes, TIMEOUT_MAX};
+pub use request::{BATCH_MAX, Delegated, PopRequest, ReceiveRules, Scope, Sizes, TIMEOUT_MAX};
 pub use response::{PopDelivery, Popped};
 use skipping::Skipping;
+pub use unordered::Receiver;
 
 /// The components that serve pops on one broker.
 #[derive(Clone, Debug)]
@@ -81,43 +80,65 @@ pub struct PopPath {
     pub queues: QueueDirectory,
     pub groups: GroupDirectory,
     pub ready: ReadyIndex,
-    /// Adds granted leases to the lease registry, to speed up their acks.
-    pub grants: Grants,
     /// Chooses the limits of pops that pass `autopilot=true`.
     pub autopilot: Autopilot,
     pub discovery: Discovery,
     pub limits: Limits,
     /// Limits the number of long polls, and of `autoAck` pops that wait for a connection.
     pub parking: Parking,
-    pub claim_fusion: ClaimFusion,
-    /// Leases the messages of unordered queues.
-    pub takes: Takes,
-    pub unordered: Unordered,
-    pub receipts: Receipts,
+    pub leaser: Leaser,
+    pub deliverer: Deliverer,
     pub pacing: Pacing,
-    /// One permit for each group whose queue has `maxConcurrency` or `maxMessagesPerSecond`.
-    pub limited_groups: Arc<KeyedSemaphore<GroupId>>,
     /// Releases the leases of clients that have disconnected.
     pub lease_returns: LeaseReturns,
-    /// A dead letter can be replayed for only one consumer group. This moves the other groups' cursors past such
-    /// messages.
-    pub skipping: Skipping,
-    /// Stores which partitions a multi-partition lease covers.
-    pub lease_lists: lease_lists::LeaseLists,
-    /// Reads the leased messages from the cache or the database.
-    pub reads: Reads,
-    /// The memory budget for responses.
-    pub memory: Memory,
     /// Collects the per-queue statistics.
     pub activity: Arc<Activity>,
     /// Limits the number of concurrent `autoAck` pops, each of which holds a database connection.
     pub claims: Arc<Semaphore>,
-    /// The total number of permits in `claims`.
-    pub claims_max: usize,
     /// Is cancelled at shutdown, which makes all long polls return.
     pub stop: CancellationToken,
     /// Where a new consumer group starts reading if its pop does not specify a subscription mode.
     pub subscription_default: SubscriptionMode,
+}
+
+/// Leases messages for a pop whose queue and consumer group are known.
+#[derive(Clone, Debug)]
+pub struct Leaser {
+    pub store: Store,
+    pub queues: QueueDirectory,
+    pub ready: ReadyIndex,
+    pub autopilot: Autopilot,
+    /// Leases the partitions of ordered queues.
+    pub claim_fusion: ClaimFusion,
+    /// Dead-letters the messages that have reached `maxDeliveries`.
+    pub grants: Grants,
+    /// Leases the messages of unordered queues.
+    pub takes: Takes,
+    pub receiver: Arc<dyn Receiver>,
+    /// One permit for each group whose queue has `maxConcurrency` or `maxMessagesPerSecond`.
+    pub limited_groups: Arc<KeyedSemaphore<GroupId>>,
+}
+
+/// Reads the messages that a pop has leased, and builds its delivery.
+#[derive(Clone, Debug)]
+pub struct Deliverer {
+    pub store: Store,
+    pub ready: ReadyIndex,
+    /// Reads the leased messages from the cache or the database.
+    pub reads: Reads,
+    /// The memory budget for responses.
+    pub memory: Memory,
+    /// Adds granted leases to the lease registry, to speed up their acks.
+    pub grants: Grants,
+    /// Stores which partitions a multi-partition lease covers.
+    pub lease_lists: lease_lists::LeaseLists,
+    /// A dead letter can be replayed for only one consumer group. This moves the other groups' cursors past such
+    /// messages.
+    pub skipping: Skipping,
+    /// Releases the leased partitions from which nothing is delivered.
+    pub lease_returns: LeaseReturns,
+    /// Releases the leased messages of unordered queues that are not delivered.
+    pub unordered: Unordered,
 }
 
 /// Describes a poll that found no messages, and the events that should wake the pop if it waits.

@@ -6,7 +6,6 @@ use std::time::Duration;
 use super::PopPath;
 use crate::broker::catalog::groups::Subscription;
 use crate::broker::error::BrokerResult;
-use crate::broker::receipts::ReceiveRules;
 use crate::ids::{QueueName, TenantId};
 use crate::store::catalog::labels::Labels;
 
@@ -60,6 +59,16 @@ pub struct PopRequest {
     pub conflation: Option<bool>,
     /// Set if the messages are hidden for a visibility timeout, and later deleted by receipt.
     pub receive: Option<Box<ReceiveRules>>,
+}
+
+/// The parameters that an SQS receive adds to a pop.
+#[derive(Clone, Copy, Debug)]
+pub struct ReceiveRules {
+    /// Whether a hidden message holds back the later ones of its partition.
+    pub in_order: bool,
+    pub visibility_seconds: u32,
+    /// Whether messages that were received too often move to the dead-letter queue of the queue's profile.
+    pub redrives: bool,
 }
 
 /// The maximum number of partitions in a pop that takes only the newest message of each (conflation).

@@ -7,7 +7,7 @@ use super::claim::Claims;
 use super::delivery::{self, Delivered};
 use super::response::Served;
 use super::shrinking::ends_by_group;
-use super::{PopDelivery, PopPath, PopRequest};
+use super::{Deliverer, PopDelivery, PopRequest};
 use crate::broker::ack::undelivered::Undelivered;
 use crate::broker::catalog::queues;
 use crate::broker::concurrency::memory::{Held, Purpose};
@@ -16,7 +16,7 @@ use crate::broker::messages::reads::Segments;
 use crate::ids::{LeaseId, PartitionId};
 use crate::store::pop::auto_ack::{AutoAckTx, LeaseList};
 
-impl PopPath {
+impl Deliverer {
     /// Reads the leased messages and builds the delivery. Returns [`Served::Nothing`] if nothing was leased, or if
     /// retention has deleted the messages since.
     pub(super) async fn serve(
@@ -84,7 +84,7 @@ impl PopPath {
         Ok(Served::Messages(PopDelivery { lease: Some(lease), delivered, leases, held }))
     }
 
-    pub(super) async fn reserve_response(&self, held: Option<Held>, bytes: usize) -> BrokerResult<Held> {
+    pub(in crate::broker) async fn reserve_response(&self, held: Option<Held>, bytes: usize) -> BrokerResult<Held> {
         match held {
             Some(held) => self.memory.cover(held, Purpose::Request, bytes).await,
             None => self.memory.take(Purpose::Request, bytes).await,

@@ -1,12 +1,12 @@
 //! Shortens leases that cover more messages than the pop delivers, so that the rest become available again.
 
-use super::PopPath;
+use super::Deliverer;
 use super::delivery::Delivered;
 use crate::broker::ack::undelivered::Lease;
 use crate::broker::error::BrokerResult;
 use crate::ids::{GroupId, Offset, PartitionId};
 
-impl PopPath {
+impl Deliverer {
     /// Shortens each lease to its last delivered message, and releases the leases of partitions from which nothing is
     /// delivered.
     pub(super) async fn shrink_leases(&self, delivered: &[Delivered]) -> BrokerResult<()> {

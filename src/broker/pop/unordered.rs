@@ -2,34 +2,46 @@
 //!
 //! An `autoAck` pop takes a lease like any other, and durably finishes its messages before it responds.
 
+use std::fmt::Debug;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use foldhash::HashMap;
+use futures_util::future::BoxFuture;
 
 use super::claim::{Budget, Claimer, Claims};
 use super::delivery::{self, Delivered};
 use super::response::Served;
 use super::source::Source;
 use super::span::ClaimedSpan;
-use super::{PopDelivery, PopPath, PopRequest};
+use super::{Deliverer, Leaser, PopDelivery, PopRequest, ReceiveRules};
 use crate::broker::ack::registry::unordered::MessagesGrant;
 use crate::broker::ack::undelivered::Undelivered;
 use crate::broker::catalog::queues::{self, Queue};
 use crate::broker::error::{BrokerError, BrokerResult};
 use crate::broker::messages::reads::Segments;
-use crate::broker::unordered::takes::Take;
+use crate::broker::unordered::takes::{Take, Took};
 use crate::ids::Offset;
 use crate::store::ack::advances::{OnLocked, PositionalAdvance};
 use crate::store::messages::segments::Span;
 use crate::store::unordered::leases::Unacked;
 use crate::store::unordered::takes::Demand;
 
+/// Leases the messages of a pop that has [`ReceiveRules`]. It is implemented in `broker/sqs`, which builds on pops.
+pub trait Receiver: Debug + Send + Sync {
+    fn receive<'a>(
+        &'a self,
+        take: Take,
+        rules: &'a ReceiveRules,
+        is_long_poll: bool,
+    ) -> BoxFuture<'a, BrokerResult<Took>>;
+}
+
 pub(super) fn conflation_refused(queue: &Queue) -> BrokerError {
     BrokerError::Invalid(format!("conflation needs an ordered queue, but {:?} has ordered: false", queue.name))
 }
 
-impl PopPath {
+impl Leaser {
     pub(super) async fn take_unordered(
         &self,
         Source { request, queue, group }: Source<'_>,
@@ -67,7 +79,7 @@ impl PopPath {
             };
             let took = match &request.receive {
                 None => self.takes.take(take).await?,
-                Some(rules) => Box::pin(self.receive(take, rules, request.wait)).await?,
+                Some(rules) => self.receiver.receive(take, rules, request.wait).await?,
             };
             if is_scanned || took.is_stale || !took.ranges.is_empty() || !demand.is_empty {
                 break took;
@@ -89,7 +101,9 @@ impl PopPath {
         }
         Ok(())
     }
+}
 
+impl Deliverer {
     /// Reads the leased messages and builds the delivery.
     pub(super) async fn serve_unordered(&self, request: &PopRequest, mut claims: Claims<'_>) -> BrokerResult<Served> {
         let (mut spans, mut may_hide) = (std::mem::take(&mut claims.spans), true);
@@ -125,7 +139,11 @@ impl PopPath {
     }
 
     /// Finishes the leased messages that are hidden from the group, and returns the ranges between them.
-    pub(super) async fn finish_hidden(&self, leased: Vec<ClaimedSpan>, group: &str) -> BrokerResult<Vec<ClaimedSpan>> {
+    pub(in crate::broker) async fn finish_hidden(
+        &self,
+        leased: Vec<ClaimedSpan>,
+        group: &str,
+    ) -> BrokerResult<Vec<ClaimedSpan>> {
         let read = self.reads.read(&delivery::spans(&leased), None).await?;
         let (mut visible, mut hidden) = (Vec::new(), Vec::new());
         for (mut span, segments) in leased.into_iter().zip(&read.by_span) {

@@ -89,8 +89,11 @@ async fn erase(state: &AppState, caller: Caller, queue: &str, extent: Extent<'_>
     query.allow_only("dryRun")?;
     let dry_run = query.boolean("dryRun")?.unwrap_or(query.given("dryRun"));
     let (broker, queue, is_message) = (state.broker()?, caller.queue(queue), extent.transaction_id().is_some());
-    let erased =
-        if dry_run { broker.preview_erasure(queue, extent).await? } else { broker.erase(queue, extent).await? };
+    let erased = if dry_run {
+        broker.eraser().preview(queue, extent).await?
+    } else {
+        broker.eraser().erase(queue, extent).await?
+    };
     let Some(erased) = erased else {
         return Ok(envelope(StatusCode::NOT_FOUND, if is_message { "Message not found" } else { "Queue not found" }));
     };

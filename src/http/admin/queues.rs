@@ -6,7 +6,7 @@ use axum::http::StatusCode;
 use axum::response::IntoResponse;
 use serde_json::{Map, Value, json};
 
-use crate::broker::QueueSwitch;
+use crate::broker::admin::queues::QueueSwitch;
 use crate::broker::catalog::options::{self, ConfigureError, ConfigureRequest};
 use crate::broker::inspect::history::SECONDS_MAX;
 use crate::http::error::{ApiError, ApiResult, custom_error, envelope};
@@ -73,7 +73,7 @@ pub async fn configure(state: AppState, caller: Caller, body: CommandBody) -> Ap
     };
     check_name("queue", &request.queue)?;
     let ignored = std::mem::take(&mut request.ignored);
-    let queue = state.broker()?.configure(caller.tenant, request).await?;
+    let queue = state.broker()?.queue_admin().configure(caller.tenant, request).await?;
     let mut body = json!({
         "configured": true,
         "queueId": state.broker()?.ids().queue(queue.id),
@@ -99,7 +99,7 @@ pub async fn configure(state: AppState, caller: Caller, body: CommandBody) -> Ap
 /// create it.
 pub async fn delete(state: AppState, caller: Caller, Path(queue): Path<String>) -> ApiResult {
     check_name("queue", &queue)?;
-    let body = if state.broker()?.delete_queue(caller.queue(&queue)).await? {
+    let body = if state.broker()?.queue_admin().delete(caller.queue(&queue)).await? {
         json!({"deleted": true, "queue": queue, "existed": true})
     } else {
         json!({"deleted": false, "queue": queue, "existed": false,
@@ -151,7 +151,7 @@ pub fn history_for(seconds: Option<i64>) -> ApiResult<QueueSwitch> {
 
 async fn switch(state: &AppState, caller: Caller, queue: &str, switch: QueueSwitch) -> ApiResult {
     check_name("queue", queue)?;
-    if !state.broker()?.switch_queue(caller.queue(queue), switch.clone()).await? {
+    if !state.broker()?.queue_admin().switch(caller.queue(queue), switch.clone()).await? {
         let is_of_group = matches!(switch, QueueSwitch::GroupPaused(..));
         return Ok(envelope(
             StatusCode::NOT_FOUND,

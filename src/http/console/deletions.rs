@@ -59,7 +59,7 @@ pub async fn delete_queue(state: AppState, visitor: Visitor, body: CommandBody) 
     let (form, broker, caller) = (submitted(&body)?, state.broker()?, visitor.caller);
     let name = required(&form, "queue")?;
     if form.text("sure") == Some("1") {
-        if !broker.delete_queue(caller.queue(name)).await? {
+        if !broker.queue_admin().delete(caller.queue(name)).await? {
             return queue_not_found(&state, &visitor, name).await;
         }
         broker.console().forget();

@@ -78,8 +78,11 @@ async fn remove_message(state: AppState, visitor: Visitor, body: CommandBody) ->
 async fn submit(state: &AppState, visitor: &Visitor, form: &Query, extent: Extent<'_>) -> PageResult {
     let (broker, name, is_sure) = (state.broker()?, required(form, "queue")?, form.text("sure") == Some("1"));
     let queue = visitor.caller.queue(name);
-    let erased =
-        if is_sure { broker.erase(queue, extent).await? } else { broker.preview_erasure(queue, extent).await? };
+    let erased = if is_sure {
+        broker.eraser().erase(queue, extent).await?
+    } else {
+        broker.eraser().preview(queue, extent).await?
+    };
     let Some(erased) = erased else {
         let missing = extent.transaction_id().map_or_else(|| format!("Queue {name}"), |id| format!("Message {id}"));
         return not_found(state, visitor, Tab::Queues, &format!("{missing} not found")).await;

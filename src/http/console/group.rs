@@ -14,8 +14,8 @@ use super::queue::partition_table;
 use super::switches;
 use super::text::{State as Health, count, counted, curl, duration, escaped, known, link, moment, search_box, time};
 use super::trends::Trend;
-use crate::broker::QueueSwitch;
 use crate::broker::admin::groups::SeekTo;
+use crate::broker::admin::queues::QueueSwitch;
 use crate::broker::console::SeekPreview;
 use crate::broker::console::trends::Subject;
 use crate::http::error::{ApiError, ApiResult};
@@ -150,7 +150,7 @@ pub async fn switch(state: AppState, visitor: Visitor, body: CommandBody) -> Pag
         _ => return Err(ApiError::BadRequest("The parameter act must be pause or resume.".to_owned()).into()),
     };
     let (broker, switch) = (state.broker()?, QueueSwitch::GroupPaused(selection.group.clone(), is_paused));
-    let notice = if broker.switch_queue(visitor.caller.queue(&selection.queue), switch).await? {
+    let notice = if broker.queue_admin().switch(visitor.caller.queue(&selection.queue), switch).await? {
         outcome(Health::Ok, &html! { (done) })
     } else {
         outcome(Health::Bad, &html! { "Nothing was changed, because this queue has no such consumer group." })

@@ -15,7 +15,7 @@ use super::text::{
 };
 use super::trends::Trend;
 use super::{erasure, options, overview, profile, switches};
-use crate::broker::QueueSwitch;
+use crate::broker::admin::queues::QueueSwitch;
 use crate::broker::catalog::queues::Queue;
 use crate::broker::console::GroupPosition;
 use crate::broker::console::trends::Subject;
@@ -53,7 +53,7 @@ pub async fn switch(state: AppState, visitor: Visitor, body: CommandBody) -> Pag
             "The message history setting was changed. It applies to deliveries and acks from now on.",
         ),
     };
-    state.broker()?.switch_queue(visitor.caller.queue(name), switch).await?;
+    state.broker()?.queue_admin().switch(visitor.caller.queue(name), switch).await?;
     state.broker()?.console().forget();
     queue_page(&state, &visitor, name, &query, outcome(Health::Ok, &html! { (done) })).await
 }

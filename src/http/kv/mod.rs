@@ -223,7 +223,7 @@ async fn execute_one(
 /// feature is paused or not enabled for the tenant, or if a rate limit or quota is reached.
 async fn admit(state: &AppState, caller: Caller, demand: Demand) -> Result<&Broker, Response> {
     let broker = state.broker().map_err(api_error_response)?;
-    let admitted = broker.admit_state(caller.tenant, demand).await.map_err(fail)?;
+    let admitted = broker.admission().admit_state(caller.tenant, demand).await.map_err(fail)?;
     admitted.map(|()| broker).map_err(|denial| denial::denied(denial, demand))
 }
 

@@ -62,7 +62,7 @@ pub(super) async fn push(
 async fn schedule(state: &AppState, timers: Vec<Operation>, producer: Producer<'_>) -> BrokerResult<Vec<TimerResult>> {
     let broker = state.broker.get().ok_or(BrokerError::NotConnectedYet)?;
     let operations = Arc::new(StateOperations { kv: Vec::new(), timers });
-    let admitted = broker.admit_state(producer.tenant, operations.demand()).await?;
+    let admitted = broker.admission().admit_state(producer.tenant, operations.demand()).await?;
     admitted.map_err(|denial| BrokerError::Failed(denial.to_string()))?;
     broker.change_timers(&operations, producer).await?.map_err(|refusal| BrokerError::Failed(refusal.to_string()))
 }

@@ -7,7 +7,7 @@ use serde_json::Value;
 use super::error::{Fault, SqsError, SqsResult, invalid_value};
 use super::wire::params::Params;
 use super::wire::{Fields, is_allowed_text};
-use crate::broker::profiles::{QueueProfile, QueueRow};
+use crate::broker::sqs::profiles::{QueueProfile, QueueRow};
 
 /// The size limit for a policy or key name. Every broker caches them with the queue.
 pub const TEXT_BYTES_MAX: usize = 20 << 10;

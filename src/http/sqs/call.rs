@@ -12,7 +12,7 @@ use super::wire::response::Responder;
 use super::wire::{Fields, is_identifier};
 use crate::broker::catalog::queues::Queue;
 use crate::broker::concurrency::memory::Held;
-use crate::broker::profiles::{ProfileChange, QueueProfile, QueueRow};
+use crate::broker::sqs::profiles::{ProfileChange, QueueProfile, QueueRow};
 use crate::http::authentication::RequestIdentity;
 use crate::http::state::AppState;
 use crate::ids::QueueName;
@@ -78,7 +78,8 @@ impl Call {
         if !is_queue_name(name) {
             return Ok(None);
         }
-        let row = self.state.broker()?.queue_named(QueueName { tenant: self.identity.tenant, name }).await?;
+        let row =
+            self.state.broker()?.sqs().profiles.queue_named(QueueName { tenant: self.identity.tenant, name }).await?;
         Ok(row
             .filter(|row| !row.options.ordered)
             .and_then(|row| Some(SqsQueue { profile: row.profile.0.clone()?, row })))
@@ -98,7 +99,7 @@ impl Call {
         edit: impl FnOnce(&mut QueueProfile, &mut QueueRow, i64) -> SqsResult<()> + Send + 'static,
     ) -> SqsResult<()> {
         let name = queue.row.qualified_name().to_owned();
-        let change = self.state.broker()?.change_profile::<SqsError>(name, false, move |row, now| {
+        let change = self.state.broker()?.sqs().profiles.change::<SqsError>(name, false, move |row, now| {
             let before = row.profile.0.clone().ok_or_else(no_queue)?;
             let mut profile = QueueProfile::clone(&before);
             let options_before = row.options.clone();

@@ -8,7 +8,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use uuid::Uuid;
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::broker::receipts::Receipt;
+use crate::broker::sqs::receipts::Receipt;
 use crate::ids::{IdSpace, LeaseId, Offset, QueueId};
 
 /// The first byte. It also keeps a handle from starting with a hyphen, which a command line would read as a flag.

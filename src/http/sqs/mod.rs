@@ -9,7 +9,7 @@
 //! | `access` | Access keys, Signature V4, and the route that issues keys |
 //! | `attributes`, `content`, `handle`, `batch` | The rules for queue attributes, messages, receipt handles and batches |
 //! | `call` | A decoded request, and the queue that it names |
-//! | `queues`, `tags`, `permissions`, `send`, `receive`, `receipts`, `move_tasks` | The actions |
+//! | `queues`, `tags`, `permissions`, `send`, `receive`, `receipts`, `redrive` | The actions |
 //! | `serve` | Recognizing a request, and the checks, metrics and audit around its action |
 
 mod access;
@@ -20,11 +20,11 @@ mod call;
 mod content;
 mod error;
 mod handle;
-mod move_tasks;
 mod permissions;
 mod queues;
 mod receipts;
 mod receive;
+mod redrive;
 mod send;
 mod serve;
 mod tags;

@@ -11,7 +11,7 @@ use super::call::{Call, FIFO_SUFFIX, arn, changed, is_queue_name};
 use super::error::{Fault, SqsError, SqsResult, invalid, invalid_value, missing, no_queue};
 use super::tags;
 use super::wire::output::Output;
-use crate::broker::profiles::{ProfileFilter, QueueProfile};
+use crate::broker::sqs::profiles::{ProfileFilter, QueueProfile};
 use crate::ids::QueueName;
 
 const LISTED_MAX: u32 = 1000;
@@ -32,14 +32,14 @@ pub async fn create(call: &Call) -> SqsResult<Output> {
         None => create_or_adopt(call, name, QueueProfile { fifo, tags, ..QueueProfile::default() }, changes).await?,
     }
     if let Some(queue) = call.find(name).await? {
-        call.state.broker()?.expect_receivers(&queue.row).await?;
+        call.state.broker()?.sqs().messages.expect_receivers(&queue.row).await?;
     }
     Ok(Output::of("QueueUrl", call.url(name)))
 }
 
 async fn create_or_adopt(call: &Call, name: &str, mut profile: QueueProfile, changes: Changes) -> SqsResult<()> {
     let name = QueueName { tenant: call.identity.tenant, name: name.to_owned() };
-    let change = call.state.broker()?.change_profile::<SqsError>(name, true, move |row, now| {
+    let change = call.state.broker()?.sqs().profiles.change::<SqsError>(name, true, move |row, now| {
         if row.options.ordered {
             let why = "An ordered queue with this name exists. Set its option ordered to false to use it through SQS.";
             return Err(Fault::QueueNameExists.because(why));
@@ -107,7 +107,7 @@ async fn page(call: &Call, prefix: &str, dead_letter_queue: Option<&str>) -> Sqs
     let after = after.filter(|name| !name.contains('\0')).ok_or_else(|| invalid("Invalid NextToken value."))?;
     let count = asked.unwrap_or(LISTED_MAX);
     let filter = ProfileFilter { prefix, after: &after, dead_letter_queue, limit: i64::from(count) + 1 };
-    let mut names = call.state.broker()?.names_with_profile(call.identity.tenant, filter).await?;
+    let mut names = call.state.broker()?.sqs().profiles.queue_names(call.identity.tenant, filter).await?;
     let has_more = asked.is_some() && names.len() > count as usize;
     names.truncate(count as usize);
     let next = names.last().filter(|_| has_more).map(|name| URL_SAFE_NO_PAD.encode(name));
@@ -131,7 +131,7 @@ pub async fn get_attributes(call: &Call) -> SqsResult<Output> {
     }
     let is_asked = |name: &str| names.iter().any(|asked| *asked == "All" || *asked == name);
     if COUNTS.into_iter().any(is_asked) {
-        let counts = call.state.broker()?.count_messages(&queue.row).await?;
+        let counts = call.state.broker()?.sqs().messages.count(&queue.row).await?;
         let counts = [counts.visible, counts.hidden, counts.delayed].map(|count| Some(count.to_string()));
         all.extend(COUNTS.into_iter().zip(counts));
     }
@@ -165,7 +165,7 @@ pub async fn purge(call: &Call) -> SqsResult<()> {
         }
     })
     .await?;
-    let purged = call.state.broker()?.empty_queue(queue.row.qualified_name()).await;
+    let purged = call.state.broker()?.eraser().empty_queue(queue.row.qualified_name()).await;
     if purged.is_err() {
         // Let the client repeat the purge without waiting.
         call.edit(&queue, |profile, _, _| {
@@ -179,5 +179,5 @@ pub async fn purge(call: &Call) -> SqsResult<()> {
 
 pub async fn delete(call: &Call) -> SqsResult<()> {
     let queue = call.queue().await?;
-    if call.state.broker()?.delete_queue(queue.row.qualified_name()).await? { Ok(()) } else { Err(no_queue()) }
+    if call.state.broker()?.queue_admin().delete(queue.row.qualified_name()).await? { Ok(()) } else { Err(no_queue()) }
 }

@@ -8,7 +8,7 @@ use super::error::{Fault, SqsResult, invalid_value, missing};
 use super::handle;
 use super::wire::output::Output;
 use super::wire::params::Params;
-use crate::broker::receipts::{Receipt, ReceiptChange, ReceiptOutcome};
+use crate::broker::sqs::receipts::{Receipt, ReceiptChange, ReceiptOutcome};
 
 const HANDLE: &str = "ReceiptHandle";
 const TIMEOUT: &str = "VisibilityTimeout";
@@ -39,7 +39,7 @@ async fn apply(call: &Call, queue: &SqsQueue, entries: &[Params<'_>]) -> SqsResu
     let outcomes = if changes.is_empty() {
         Vec::new()
     } else {
-        call.state.broker()?.change_received(&queue.row, queue.profile.fifo, changes).await?
+        call.state.broker()?.sqs().messages.change_received(&queue.row, queue.profile.fifo, changes).await?
     };
     let mut outcomes = outcomes.into_iter();
     Ok(entries.into_iter().map(|entry| entry?.result(next_result(&mut outcomes)?)).collect())

@@ -21,8 +21,8 @@ use crate::broker::admin::maintenance::Mode;
 use crate::broker::concurrency::long_work;
 use crate::broker::concurrency::memory::Purpose;
 use crate::broker::pop::call::PopCall;
-use crate::broker::pop::{PopDelivery, PopRequest};
-use crate::broker::receipts::{ReceiveRules, Received};
+use crate::broker::pop::{PopDelivery, PopRequest, ReceiveRules};
+use crate::broker::sqs::receipts::Received;
 use crate::http::state::AppState;
 use crate::ids::IdSpace;
 
@@ -103,7 +103,13 @@ impl Receive {
     async fn deliver(&self, delivery: PopDelivery) -> SqsResult<Response> {
         let (broker, bytes) = (self.state.broker()?, delivery.held.bytes());
         let messages: Vec<Output> = long_work::on_bytes(bytes, || {
-            broker.received(&delivery).iter().map(|message| self.message(broker.ids(), message)).collect()
+            broker
+                .sqs()
+                .messages
+                .received(&delivery)
+                .iter()
+                .map(|message| self.message(broker.ids(), message))
+                .collect()
         });
         let PopDelivery { delivered, leases, held, .. } = delivery;
         drop(delivered);

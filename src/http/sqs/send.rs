@@ -12,9 +12,9 @@ use super::error::{Fault, SqsResult, invalid, invalid_value, missing, no_queue, 
 use super::wire::is_allowed_text;
 use super::wire::output::Output;
 use super::wire::params::Params;
-use crate::broker::profiles::QueueProfile;
 use crate::broker::push::Producer;
-use crate::broker::receipts::Outgoing;
+use crate::broker::sqs::profiles::QueueProfile;
+use crate::broker::sqs::receipts::Outgoing;
 use crate::ids::DEFAULT_PARTITION;
 
 const GROUP_ID: &str = "MessageGroupId";
@@ -62,7 +62,7 @@ async fn send(call: &Call, queue: &SqsQueue, entries: &[Params<'_>]) -> SqsResul
         Vec::new()
     } else {
         let producer = Producer { tenant: call.identity.tenant, sub: call.subject(), held: &call.held };
-        call.state.broker()?.send(&queue.row, &outgoing, producer).await?.ok_or_else(no_queue)?
+        call.state.broker()?.sqs().sender.send(&queue.row, &outgoing, producer).await?.ok_or_else(no_queue)?
     };
     drop(outgoing);
     let mut sent = sent.into_iter();

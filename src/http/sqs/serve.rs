@@ -21,7 +21,7 @@ use super::wire::output::Output;
 use super::wire::params::Params;
 use super::wire::response::Responder;
 use super::wire::{self, Fields, Protocol, TARGET_HEADER, VALUES_MAX};
-use super::{content, move_tasks, permissions, queues, receipts, receive, send, tags};
+use super::{content, permissions, queues, receipts, receive, redrive, send, tags};
 use crate::broker::admin::audit::{AuditEntry, Trail};
 use crate::broker::concurrency::detached::run_to_completion;
 use crate::broker::concurrency::long_work;
@@ -254,9 +254,9 @@ async fn perform(call: Call) -> SqsResult<Response> {
         Action::ListQueueTags => Box::pin(tags::list(&call)).await.map(Some),
         Action::AddPermission => Box::pin(permissions::add(&call)).await.map(nothing),
         Action::RemovePermission => Box::pin(permissions::remove(&call)).await.map(nothing),
-        Action::StartMessageMoveTask => Box::pin(move_tasks::start(&call)).await.map(Some),
-        Action::ListMessageMoveTasks => Box::pin(move_tasks::list(&call)).await.map(Some),
-        Action::CancelMessageMoveTask => Box::pin(move_tasks::cancel(&call)).await.map(Some),
+        Action::StartMessageMoveTask => Box::pin(redrive::start(&call)).await.map(Some),
+        Action::ListMessageMoveTasks => Box::pin(redrive::list(&call)).await.map(Some),
+        Action::CancelMessageMoveTask => Box::pin(redrive::cancel(&call)).await.map(Some),
     };
     let body = call.responder.encode(call.action, output?);
     if call.action.access() != Access::ReadOnly {

@@ -67,7 +67,7 @@ async fn respond(state: &AppState, caller: Caller, sub: Option<&str>, body: Mess
             let (pushes, state_ops) = (request.pushes().collect(), Arc::default());
             let bundle = Bundle { pushes, acks: &acks, hints: &[], state_ops: &state_ops, cycle: Some(&cycle) };
             crate::http::push::link_traces(&bundle.pushes);
-            let done = broker.cycle(&bundle, Producer { tenant: caller.tenant, sub, held: &held }).await?;
+            let done = broker.cycles().commit(&bundle, Producer { tenant: caller.tenant, sub, held: &held }).await?;
             done.map(|committed| render(&request, &bundle.pushes, &committed))
         }
     };

@@ -278,7 +278,7 @@ async fn execute(
     let broker = state.broker().map_err(api_error_response)?;
     let state_ops = Arc::new(StateOperations { kv: Vec::new(), timers: operations });
     let demand = state_ops.demand_alone();
-    if let Err(denial) = broker.admit_state(caller.tenant, demand).await.map_err(fail)? {
+    if let Err(denial) = broker.admission().admit_state(caller.tenant, demand).await.map_err(fail)? {
         let hint = (HeaderName::from_static("x-queen-timers-hint"), "DELETE /api/v1/timers/:queue/*timerKey");
         return Err(([hint], denied(denial, demand)).into_response());
     }

@@ -2,9 +2,9 @@
 
 pub mod audit;
 pub mod letter_jobs;
-pub mod move_tasks;
 pub mod profiles;
 pub mod queues;
+pub mod redrive;
 pub mod seek_preview;
 pub mod seeks;
 pub mod switches;

@@ -39,7 +39,7 @@ pub struct CellFacts {
     pub brokers_without_imports: Vec<String>,
     /// Whether the tenant has any queues, keys, timers, stream queries or unprocessed SQL pushes in this cell.
     pub has_data: bool,
-    /// Whether a bulk replay or deletion of the tenant's dead letters, or a move task, is still running.
+    /// Whether a bulk replay or deletion of the tenant's dead letters, or a redrive task, is still running.
     pub has_letter_job: bool,
     /// Whether one of the tenant's queues or partitions is still being erased.
     pub has_erasure: bool,

@@ -35,7 +35,7 @@ pub(super) const EXAMPLE: &str = r#"[{"op":"put","ns":"demo","key":"greeting","v
 
 /// Returns an error page if the user's tenant may not read the key-value store right now, and `None` if it may.
 async fn unavailable_page(state: &AppState, visitor: &Visitor) -> PageResult<Option<Page>> {
-    let denial = state.broker()?.admit_state(visitor.caller.tenant, Demand::READ).await?.err();
+    let denial = state.broker()?.admission().admit_state(visitor.caller.tenant, Demand::READ).await?.err();
     Ok(denial.map(|denial| {
         Page::new(Tab::Keys, TITLE, outcome(Health::Warn, &format!("The key-value store is unavailable: {denial}.")))
     }))

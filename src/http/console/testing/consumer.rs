@@ -117,7 +117,8 @@ pub async fn consume(state: AppState, visitor: Visitor, credential: Credential, 
                 reason: form.name("error")?.filter(|_| status != AckStatus::Completed).map(Into::into),
                 delay: None,
             };
-            let result = broker.ack(tenant, credential.sub(), TEST_GROUP, vec![item], body.held.clone()).await.pop();
+            let result =
+                broker.acks().ack(tenant, credential.sub(), TEST_GROUP, vec![item], body.held.clone()).await.pop();
             let result = result.map_or(Err(AckError::Unresolvable), |answer| answer.outcome);
             describe_ack(broker, tenant, &received, status, result).await?
         }

@@ -73,7 +73,7 @@ pub struct AppendJob {
 impl Receipts {
     /// Stores the items whose keys are new. Returns each item's message and whether it is a duplicate, or `None` if the
     /// cached queue is outdated.
-    pub(in crate::broker) async fn send_with_keys(
+    pub(in crate::broker::sqs) async fn send_with_keys(
         &self,
         queue: &Queue,
         items: &[PushItem<'_>],

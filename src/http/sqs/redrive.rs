@@ -9,8 +9,8 @@ use super::attributes::last_segment;
 use super::call::{Call, SqsQueue, arn};
 use super::error::{Fault, SqsResult, invalid, invalid_value};
 use super::wire::output::Output;
-use crate::broker::move_tasks::{MoveTask, TaskState};
-use crate::broker::profiles::ProfileFilter;
+use crate::broker::sqs::profiles::ProfileFilter;
+use crate::broker::sqs::redrive::{RedriveTask, TaskState};
 
 const RATE: &str = "MaxNumberOfMessagesPerSecond";
 const MOVED: &str = "ApproximateNumberOfMessagesMoved";
@@ -38,7 +38,7 @@ pub async fn start(call: &Call) -> SqsResult<Output> {
     let source = queue_at(call, "SourceArn", params.required("SourceArn")?).await?;
     let per_second = params.number(RATE, 1..=500)?.map(u32::cast_signed);
     let filter = ProfileFilter { dead_letter_queue: Some(&source.row.name), limit: 1, ..ProfileFilter::default() };
-    if broker.names_with_profile(call.identity.tenant, filter).await?.is_empty() {
+    if broker.sqs().profiles.queue_names(call.identity.tenant, filter).await?.is_empty() {
         return Err(invalid("Source queue must be configured as a Dead Letter Queue."));
     }
     let destination = params.text("DestinationArn")?.filter(|address| !address.is_empty());
@@ -51,7 +51,7 @@ pub async fn start(call: &Call) -> SqsResult<Output> {
             "The destination must be of the same type as the source.",
         ));
     }
-    let id = broker.start_move_task(&source.row, destination.map(last_segment), per_second).await?;
+    let id = broker.sqs().redrive_tasks.start(&source.row, destination.map(last_segment), per_second).await?;
     let id =
         id.ok_or_else(|| invalid("There is already a task running. A source queue can have only one active task."))?;
     Ok(Output::of("TaskHandle", handle_of(call, &source, id)))
@@ -60,11 +60,11 @@ pub async fn start(call: &Call) -> SqsResult<Output> {
 pub async fn list(call: &Call) -> SqsResult<Output> {
     let source = queue_at(call, "SourceArn", call.params().required("SourceArn")?).await?;
     let limit = call.params().number("MaxResults", 1..=10)?.unwrap_or(1);
-    let tasks = call.state.broker()?.move_tasks(&source.row, limit.into()).await?;
+    let tasks = call.state.broker()?.sqs().redrive_tasks.list(&source.row, limit.into()).await?;
     Ok(Output::of("Results", tasks.into_iter().map(|task| describe(call, &source, task)).collect::<Vec<_>>()))
 }
 
-fn describe(call: &Call, source: &SqsQueue, task: MoveTask) -> Output {
+fn describe(call: &Call, source: &SqsQueue, task: RedriveTask) -> Output {
     Output::of("TaskHandle", (task.state == TaskState::Running).then(|| handle_of(call, source, task.id)))
         .with("Status", <&str>::from(task.state).to_ascii_uppercase())
         .with("SourceArn", arn(&call.state, &source.row.name))
@@ -81,6 +81,6 @@ pub async fn cancel(call: &Call) -> SqsResult<Output> {
     let handle = STANDARD.decode(text).ok().and_then(|json| serde_json::from_slice::<TaskHandle>(&json).ok());
     let handle = handle.ok_or_else(|| invalid("Value for parameter TaskHandle is invalid."))?;
     queue_at(call, "TaskHandle", &handle.source_arn).await?;
-    let moved = call.state.broker()?.cancel_move_task(call.identity.tenant, handle.task_id).await?;
+    let moved = call.state.broker()?.sqs().redrive_tasks.cancel(call.identity.tenant, handle.task_id).await?;
     Ok(Output::of(MOVED, moved.ok_or_else(|| Fault::ResourceNotFoundException.because("Task does not exist."))?))
 }

@@ -1,7 +1,4 @@
-//! Messages that are received with a visibility timeout and deleted by receipt (`docs/adr/receipts.md`).
-//!
-//! They live in unordered queues. A receive is a pop with [`ReceiveRules`], and a plain send is a push. This module has
-//! the writes that those paths lack. Concurrent requests for one queue share a commit.
+//! The writes of SQS that pushes and acks lack. Concurrent requests for one queue share a commit.
 //!
 //! - `changes.rs` deletes messages and changes their visibility.
 //! - `appends.rs` stores a message unless its key is known, or in exchange for a delivery of another queue.
@@ -49,15 +46,6 @@ pub struct Outgoing<'a> {
     pub key: Option<String>,
 }
 
-#[derive(Clone, Copy, Debug)]
-pub struct ReceiveRules {
-    /// Whether a hidden message holds back the later ones of its partition.
-    pub in_order: bool,
-    pub visibility_seconds: u32,
-    /// Whether messages that were received too often move to the dead-letter queue of the queue's profile.
-    pub redrives: bool,
-}
-
 /// A received message. Times are milliseconds since the Unix epoch.
 #[derive(Debug)]
 pub struct Received<'a> {
@@ -81,15 +69,15 @@ pub struct Received<'a> {
 /// The queues of the workers. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Receipts {
-    pub(super) changers: Arc<[Batcher<changes::Changer>]>,
-    pub(super) appenders: Arc<[Batcher<appends::Appender>]>,
+    pub(in crate::broker) changers: Arc<[Batcher<changes::Changer>]>,
+    pub(in crate::broker) appenders: Arc<[Batcher<appends::Appender>]>,
     /// The counts of large queues, by database generation and group.
     pub(super) counts: ResultCache<(u64, GroupId), MessageCounts>,
     encryption: Encryption,
 }
 
 impl Receipts {
-    pub(super) fn new(
+    pub(in crate::broker) fn new(
         unordered: &Unordered,
         announcer: &Announcer,
         writing: &WriteContext,

@@ -1,22 +1,35 @@
-//! The facade's sends, which confirm a message only once it is in the database, and never create a queue.
+//! Sends messages. Unlike a push, a send confirms a message only once it is in the database, and never creates a queue.
 
 use std::sync::Arc;
 
 use chrono::{TimeDelta, Utc};
 
-use super::Broker;
-use crate::broker::admin::maintenance::Mode;
-use crate::broker::catalog::queues::Queue;
+use super::receipts::envelope::Envelope;
+use super::receipts::{Outgoing, Receipts, Sent};
+use crate::broker::admin::maintenance::{Maintenance, Mode};
+use crate::broker::admission::Admission;
+use crate::broker::catalog::queues::{Queue, QueueDirectory};
 use crate::broker::error::{BrokerError, BrokerResult};
-use crate::broker::push::{Producer, PushItem, PushResult, PushStatus};
-use crate::broker::receipts::envelope::Envelope;
-use crate::broker::receipts::{Outgoing, Sent};
+use crate::broker::push::{Producer, PushItem, PushPath, PushResult, PushStatus};
+use crate::broker::spool::Spool;
 use crate::broker::timers::Operation;
 use crate::broker::timers::delayed::Delay;
-use crate::broker::transaction::StateOperations;
+use crate::broker::transaction::{StateOperations, TransactionPath};
 use crate::ids::Offset;
 
-impl Broker {
+/// Stores plain messages as pushes, delayed ones as timers, and those with a key through [`Receipts`].
+#[derive(Debug)]
+pub struct Sender {
+    pub(in crate::broker) queues: QueueDirectory,
+    pub(in crate::broker) maintenance: Maintenance,
+    pub(in crate::broker) spool: Spool,
+    pub(in crate::broker) admission: Admission,
+    pub(in crate::broker) push: PushPath,
+    pub(in crate::broker) transactions: TransactionPath,
+    pub(in crate::broker) receipts: Receipts,
+}
+
+impl Sender {
     /// Stores the messages, and returns where each one or its original is. `None` means that the queue was deleted.
     pub async fn send(
         &self,
@@ -30,7 +43,7 @@ impl Broker {
         {
             return Err(BrokerError::overloaded("sends are paused for maintenance", 5));
         }
-        let _admitted = self.drain.spool.fences().admit_push(producer.tenant)?;
+        let _admitted = self.spool.fences().admit_push(producer.tenant)?;
         let headers_of = |message: &Outgoing<'_>| {
             let sent_ms = is_delayed(message).then(|| Utc::now().timestamp_millis());
             Envelope { attributes: message.attributes.clone(), sent_ms, redriven: None }.write(None)
@@ -53,7 +66,7 @@ impl Broker {
                 items.push(item);
             }
         }
-        self.admit(producer.tenant, &items, &timers).await?;
+        self.admission.admit(producer.tenant, &items, &timers).await?;
         let keys: Vec<&str> = messages.iter().filter_map(|message| message.key.as_deref()).collect();
         let mut stored = self.store_sent(queue, &items, &keys, producer).await;
         if matches!(stored, Ok(None)) {
@@ -86,7 +99,7 @@ impl Broker {
             let status = if is_duplicate { PushStatus::Duplicate { offset } } else { PushStatus::Queued { offset } };
             PushResult { message_id: id, minted_id: id, status }
         };
-        let sent = Box::pin(self.pop.receipts.send_with_keys(queue, items, keys, producer)).await?;
+        let sent = Box::pin(self.receipts.send_with_keys(queue, items, keys, producer)).await?;
         Ok(sent.map(|sent| sent.into_iter().map(result).collect()))
     }
 

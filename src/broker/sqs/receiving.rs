@@ -3,15 +3,18 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::delivery::{self, Delivered};
-use super::span::ClaimedSpan;
-use super::{Delegated, PopPath, PopRequest, Scope, Sizes};
+use futures_util::future::BoxFuture;
+
+use super::receipts::{Forwarding, Leased, Receipts};
 use crate::broker::catalog::groups::Subscription;
-use crate::broker::catalog::queues::Queue;
+use crate::broker::catalog::queues::{Queue, QueueDirectory};
 use crate::broker::error::{BrokerError, BrokerResult};
 use crate::broker::messages::reads::Segments;
-use crate::broker::receipts::{Forwarding, Leased, ReceiveRules};
-use crate::broker::unordered::takes::{Take, Took};
+use crate::broker::pop::delivery::{self, Delivered};
+use crate::broker::pop::span::ClaimedSpan;
+use crate::broker::pop::{Delegated, Deliverer, PopRequest, ReceiveRules, Receiver, Scope, Sizes};
+use crate::broker::statistics::counters::Activity;
+use crate::broker::unordered::takes::{Take, Takes, Took};
 use crate::ids::{Offset, QUEUE_MODE_GROUP, QueueName};
 use crate::store::unordered::leases::Unacked;
 use crate::store::unordered::takes::Receiving;
@@ -48,7 +51,7 @@ impl PopRequest {
 }
 
 /// Lists the messages of ranges that contain no hidden message.
-pub(in crate::broker) fn leased(delivered: &[Delivered]) -> impl Iterator<Item = Leased<'_>> {
+pub(super) fn leased(delivered: &[Delivered]) -> impl Iterator<Item = Leased<'_>> {
     delivered.iter().flat_map(|part| {
         let ClaimedSpan { queue, group, claimed, times, .. } = &part.span;
         let first = part.end.unwrap_or(claimed.last).0 + 1 - part.hashes.len() as i64;
@@ -65,9 +68,40 @@ pub(in crate::broker) fn leased(delivered: &[Delivered]) -> impl Iterator<Item =
     })
 }
 
-impl PopPath {
+/// A native push or pop can re-create a deleted target. No receive could reach messages there, so it counts as missing.
+pub(super) async fn forwarding_target(
+    queues: &QueueDirectory,
+    source: &Queue,
+    name: &str,
+) -> BrokerResult<Option<Queue>> {
+    let target = queues.find(QueueName { tenant: source.tenant, name }).await?;
+    Ok(target.filter(|target| target.profile.0.is_some()))
+}
+
+/// Leases the messages of receives, on behalf of the pop path.
+#[derive(Debug)]
+pub struct SqsReceiver {
+    pub(in crate::broker) queues: QueueDirectory,
+    pub(in crate::broker) takes: Takes,
+    pub(in crate::broker) deliverer: Deliverer,
+    pub(in crate::broker) receipts: Receipts,
+    pub(in crate::broker) activity: Arc<Activity>,
+}
+
+impl Receiver for SqsReceiver {
+    fn receive<'a>(
+        &'a self,
+        take: Take,
+        rules: &'a ReceiveRules,
+        is_long_poll: bool,
+    ) -> BoxFuture<'a, BrokerResult<Took>> {
+        Box::pin(self.lease(take, rules, is_long_poll))
+    }
+}
+
+impl SqsReceiver {
     /// Leases messages, and redrives those that were received too often.
-    pub(super) async fn receive(&self, mut take: Take, rules: &ReceiveRules, is_long_poll: bool) -> BrokerResult<Took> {
+    async fn lease(&self, mut take: Take, rules: &ReceiveRules, is_long_poll: bool) -> BrokerResult<Took> {
         let wanted = take.demand.messages;
         let mut took = self.receive_some(&take, rules, is_long_poll).await?;
         if !rules.in_order || rules.visibility_seconds == 0 || took.ranges.is_empty() {
@@ -98,7 +132,7 @@ impl PopPath {
         let mut timer_waits = TIMER_WAITS_MS.into_iter();
         for _ in 0..=RETRIES_MAX {
             let target = match profile.and_then(|profile| profile.dead_letter_queue.as_deref()) {
-                Some(name) => self.forwarding_target(queue, name).await?,
+                Some(name) => forwarding_target(&self.queues, queue, name).await?,
                 None => None,
             };
             let redrive = target.as_ref().zip(profile).map(|(target, profile)| (target.id, profile.receives_max));
@@ -127,28 +161,25 @@ impl PopPath {
         Ok(Took::default())
     }
 
-    /// A native push or pop can re-create a deleted target. No receive could reach messages there, so it counts as missing.
-    pub(in crate::broker) async fn forwarding_target(&self, source: &Queue, name: &str) -> BrokerResult<Option<Queue>> {
-        let target = self.queues.find(QueueName { tenant: source.tenant, name }).await?;
-        Ok(target.filter(|target| target.profile.0.is_some()))
-    }
-
     /// Moves leased messages to `target`. If that fails, their short lease ends and a later receive finds them again.
     async fn redrive(&self, spans: Vec<ClaimedSpan>, target: &Queue) -> BrokerResult<()> {
-        let spans = self.finish_hidden(spans, QUEUE_MODE_GROUP).await?;
+        let spans = self.deliverer.finish_hidden(spans, QUEUE_MODE_GROUP).await?;
         let Some(lease) = spans.first().map(|span| span.claimed.lease_id) else { return Ok(()) };
         let count: u64 = spans.iter().map(|span| span.claimed.last.0.abs_diff(span.claimed.first.0) + 1).sum();
-        let Segments { by_span, held, bytes } = self.reads.read(&delivery::spans(&spans), None).await?;
-        let mut delivered = delivery::deliver(spans, by_span, QUEUE_MODE_GROUP, self.reads.bytes_max())?;
+        let Segments { by_span, held, bytes } = self.deliverer.reads.read(&delivery::spans(&spans), None).await?;
+        let mut delivered = delivery::deliver(spans, by_span, QUEUE_MODE_GROUP, self.deliverer.reads.bytes_max())?;
         // A message that was erased since the first read would shift the offsets of its neighbours.
         delivered.retain(|part| part.end == Some(Offset(part.span.claimed.first.0 + part.hashes.len() as i64 - 1)));
-        let held = self.reserve_response(held, bytes + delivery::response_bytes(&delivered, QUEUE_MODE_GROUP)).await?;
+        let held = self
+            .deliverer
+            .reserve_response(held, bytes + delivery::response_bytes(&delivered, QUEUE_MODE_GROUP))
+            .await?;
         let messages: Vec<Leased<'_>> = leased(&delivered).collect();
         match self.receipts.forward(&messages, target, Forwarding::Redrive, &held, &self.activity).await {
             // The target has changed, or the messages were too large for one read.
             Ok(moved) if moved < count => {
                 self.queues.forget(target.qualified_name());
-                self.unordered.release(&[(lease, None)], Unacked::Skipped).await?;
+                self.deliverer.unordered.release(&[(lease, None)], Unacked::Skipped).await?;
             }
             Ok(_) => {}
             // A message that can never be moved must not fail the receives of the others.

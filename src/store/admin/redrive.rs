@@ -1,4 +1,4 @@
-//! Stores the background tasks that move a queue's messages to other queues, with their progress.
+//! Stores SQS's redrive tasks, which move a queue's messages to other queues, in the table `move_tasks`.
 
 use std::time::Duration;
 
@@ -25,7 +25,7 @@ pub enum TaskState {
 }
 
 #[derive(Clone, Debug, sqlx::FromRow)]
-pub struct MoveTask {
+pub struct RedriveTask {
     pub id: Uuid,
     #[sqlx(try_from = "i32")]
     pub queue_id: QueueId,
@@ -50,7 +50,7 @@ macro_rules! columns {
 impl Store {
     /// Returns the new task's id, or `None` if the queue has an unfinished task. A queue keeps its ten newest tasks.
     /// They are ordered by creation time, so that time increases even if the clock steps back.
-    pub async fn create_move_task(
+    pub async fn create_redrive_task(
         &self,
         source: &QueueRow,
         destination: Option<&str>,
@@ -67,7 +67,7 @@ impl Store {
     }
 
     /// Lists a queue's tasks, newest first.
-    pub async fn move_tasks(&self, source: &QueueRow, limit: i64) -> StoreResult<Vec<MoveTask>> {
+    pub async fn redrive_tasks(&self, source: &QueueRow, limit: i64) -> StoreResult<Vec<RedriveTask>> {
         let sql = concat!(
             "SELECT",
             columns!(),
@@ -78,14 +78,14 @@ impl Store {
     }
 
     /// Cancels a task if it is still running, and returns how many messages it has moved.
-    pub async fn cancel_move_task(&self, tenant: TenantId, id: Uuid) -> StoreResult<Option<i64>> {
+    pub async fn cancel_redrive_task(&self, tenant: TenantId, id: Uuid) -> StoreResult<Option<i64>> {
         let sql = "UPDATE queen.move_tasks SET state = CASE state WHEN 'running' THEN 'cancelling' ELSE state END \
              WHERE tenant = $1 AND id = $2 RETURNING moved";
         sqlx::query_scalar(sql).bind(tenant.0).bind(id).fetch_optional(&self.pool).timed(DURING).await
     }
 
     /// Takes the task that has been due longest. Other brokers cannot take it until `length` has passed.
-    pub async fn take_move_task(&self, length: Duration) -> StoreResult<Option<MoveTask>> {
+    pub async fn take_redrive_task(&self, length: Duration) -> StoreResult<Option<RedriveTask>> {
         let sql = concat!(
             "UPDATE queen.move_tasks SET holder = $2, due_at = now() + make_interval(secs => $1) \
              WHERE id = (SELECT id FROM queen.move_tasks WHERE due_at <= now() AND",
@@ -98,7 +98,7 @@ impl Store {
     }
 
     /// Saves the result of a step, unless another broker has taken the task over. The next step is due after `delay`.
-    pub async fn save_move_task(&self, task: &MoveTask, delay: Duration) -> StoreResult<()> {
+    pub async fn save_redrive_task(&self, task: &RedriveTask, delay: Duration) -> StoreResult<()> {
         let sql = "UPDATE queen.move_tasks SET state = CASE state WHEN 'cancelling' THEN 'cancelled' ELSE $3 END, \
                due_at = CASE WHEN state = 'running' AND $3 = 'running' THEN now() + make_interval(secs => $6) END, \
                moved = $4, error = CASE WHEN state = 'running' THEN $5 END, holder = NULL WHERE id = $1 AND holder = $2";
@@ -107,7 +107,7 @@ impl Store {
     }
 
     /// Deletes up to `rows_max` finished tasks that started more than a week ago, and returns how many it deleted.
-    pub async fn purge_move_tasks(&self, rows_max: i64) -> StoreResult<u64> {
+    pub async fn purge_redrive_tasks(&self, rows_max: i64) -> StoreResult<u64> {
         let sql = concat!(
             "DELETE FROM queen.move_tasks WHERE id = ANY (ARRAY ( \
                SELECT id FROM queen.move_tasks WHERE due_at IS NULL AND created_at < now() - interval '7 days' AND",

@@ -33,7 +33,7 @@ pub struct ChangeJob {
 }
 
 impl Receipts {
-    pub(in crate::broker) async fn change(
+    pub(in crate::broker::sqs) async fn change(
         &self,
         queue: &Queue,
         group: GroupId,

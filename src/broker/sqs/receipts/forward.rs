@@ -65,7 +65,7 @@ pub enum Forwarding {
 
 impl Receipts {
     /// Returns how many messages were moved. The others have lost their lease, or the cached `target` is outdated.
-    pub(in crate::broker) async fn forward(
+    pub(in crate::broker::sqs) async fn forward(
         &self,
         messages: &[Leased<'_>],
         target: &Queue,

@@ -1,0 +1,74 @@
+//! Describes, deletes and counts the messages of an SQS queue. All of this applies to the queue's default group.
+
+use super::receipts::{Leased, MessageCounts, ReceiptChange, ReceiptOutcome, Receipts, Received};
+use super::receiving::leased;
+use crate::broker::catalog::groups::GroupDirectory;
+use crate::broker::catalog::queues::Queue;
+use crate::broker::error::{BrokerError, BrokerResult};
+use crate::broker::messages::encryption::Encryption;
+use crate::broker::pop::PopDelivery;
+use crate::ids::{GroupId, QUEUE_MODE_GROUP};
+use crate::store::Store;
+use crate::store::catalog::groups::{Registration, StartAt};
+
+/// A queue with more partitions than this is counted through the cache.
+const EXACT_PARTITIONS_MAX: i64 = 5000;
+
+/// Cheap to clone.
+#[derive(Clone, Debug)]
+pub struct Messages {
+    pub(super) store: Store,
+    pub(super) groups: GroupDirectory,
+    pub(super) receipts: Receipts,
+    pub(super) encryption: Encryption,
+}
+
+impl Messages {
+    /// Describes the messages that a receive has delivered.
+    pub fn received<'a>(&self, delivery: &'a PopDelivery) -> Vec<Received<'a>> {
+        let describe = |message: Leased<'a>| {
+            let Leased { queue, frame, .. } = &message;
+            match self.encryption.open_if(frame.encrypted, queue.qualified_name(), frame.payload) {
+                Some(plain) => Received { payload: plain.into(), ..message.received() },
+                None => message.received(),
+            }
+        };
+        leased(&delivery.delivered).map(describe).collect()
+    }
+
+    /// Durably deletes received messages or changes their visibility, and returns the outcome of each change.
+    pub async fn change_received(
+        &self,
+        queue: &Queue,
+        in_order: bool,
+        changes: Vec<ReceiptChange>,
+    ) -> BrokerResult<Vec<ReceiptOutcome>> {
+        match self.default_group(queue).await? {
+            Some(group) if !changes.is_empty() => self.receipts.change(queue, group, in_order, changes).await,
+            _ => Ok(vec![ReceiptOutcome::Gone; changes.len()]),
+        }
+    }
+
+    pub async fn count(&self, queue: &Queue) -> BrokerResult<MessageCounts> {
+        let Some(group) = self.default_group(queue).await? else { return Ok(MessageCounts::default()) };
+        let (store, counted) = (self.store.clone(), queue.clone());
+        let count = async move { Ok(store.count_by_visibility(&counted, group).await?) };
+        if !self.store.has_more_partitions_than(queue.id, EXACT_PARTITIONS_MAX).await? {
+            return count.await;
+        }
+        let key = (self.store.generation().current(), group);
+        let cached = self.receipts.counts.get_or_refresh(&key, self.store.statement_max(), count).await?;
+        cached.ok_or(BrokerError::overloaded("the queue's messages are being counted", 1))
+    }
+
+    /// Makes retention keep the queue's messages for a receiver that comes after other groups have completed them.
+    pub async fn expect_receivers(&self, queue: &Queue) -> BrokerResult<()> {
+        self.default_group(queue).await.map(drop)
+    }
+
+    /// Returns `None` if the queue was deleted.
+    async fn default_group(&self, queue: &Queue) -> BrokerResult<Option<GroupId>> {
+        let wanted = Registration { start: StartAt::Beginning, conflation: Some(false) };
+        Ok(self.groups.register(queue.id, QUEUE_MODE_GROUP, wanted).await?.map(|group| group.id))
+    }
+}
