@@ -245,15 +245,15 @@ impl Lane<'_> {
             rows.insert(format!("log {partition}"), json!(self.db.log_bounds(&self.queue, partition).await));
             for group in GROUPS {
                 let Some(cursor) = cursors.remove(&(partition.to_owned(), group.to_owned())) else { continue };
-                let worker = self.batches.iter().position(|b| cursor.worker.as_ref() == Some(&b.lease_id));
-                assert_eq!(worker.is_some(), cursor.worker.is_some(), "a lease that no pop was told of");
+                let batch = self.batches.iter().position(|b| cursor.lease_id.as_ref() == Some(&b.lease_id));
+                assert_eq!(batch.is_some(), cursor.lease_id.is_some(), "a lease that no pop was told of");
                 // The end of a retry delay depends on the time of the ack, so compare only whether there is one.
                 let row = json!([
                     cursor.committed,
                     cursor.batch_end,
                     cursor.leased,
                     cursor.batch_retry_count,
-                    worker,
+                    batch,
                     cursor.held_for.is_some(),
                     cursor.consumed,
                     cursor.attempts,

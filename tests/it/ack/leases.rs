@@ -66,7 +66,7 @@ async fn another_workers_lease_is_refused(broker: &TestBroker) {
     let results = broker.ack(GROUP, first.items("completed")).await;
     assert!(results.iter().all(|r| refused(r, STALE)), "{results:?}");
     let now = cursor(broker).await;
-    assert_eq!((now.committed, now.leased, now.worker), (-1, true, Some(second.lease_id.clone())));
+    assert_eq!((now.committed, now.leased, now.lease_id), (-1, true, Some(second.lease_id.clone())));
     let results = broker.ack(GROUP, second.items("completed")).await;
     assert!(results.iter().all(|r| done(r, true)), "{results:?}");
 }

@@ -12,7 +12,7 @@ use super::Database;
 pub struct Cursor {
     pub committed: i64,
     pub batch_end: Option<i64>,
-    pub worker: Option<String>,
+    pub lease_id: Option<String>,
     pub leased: bool,
     pub batch_retry_count: i32,
     /// Seconds until the lease expires.
@@ -63,7 +63,7 @@ const STILL: &str = "LOCK TABLE queen.log_age_lists IN EXCLUSIVE MODE";
 
 /// The cursors of the queue `$1`.
 const CURSORS: &str = "
-SELECT p.name AS partition, g.name AS group, c.committed, c.batch_end, c.worker_id::text AS worker, c.batch_retry_count,
+SELECT p.name AS partition, g.name AS group, c.committed, c.batch_end, c.worker_id::text AS lease_id, c.batch_retry_count,
        c.worker_id IS NOT NULL AND coalesce(c.lease_expires_at > now(), false) AS leased,
        extract(epoch FROM c.lease_expires_at - now())::float8 AS lease_left,
        extract(epoch FROM c.not_before - now())::float8 AS held_for,

@@ -179,7 +179,7 @@ async fn a_batch_of_several_partitions_is_acknowledged_whole_or_by_partition() {
 /// A cursor after an ack: all that the next one is judged by.
 async fn row(broker: &TestBroker, group: &str) -> Option<Cursor> {
     let row = broker.db.find_cursor("q", "p", group).await;
-    row.map(|row| Cursor { worker: None, lease_left: None, held_for: row.held_for.map(|_| 0.0), ..row })
+    row.map(|row| Cursor { lease_id: None, lease_left: None, held_for: row.held_for.map(|_| 0.0), ..row })
 }
 
 /// Single messages do to the cursor what they do over HTTP. Two groups are told the same, one by each way.

@@ -18,7 +18,7 @@ async fn a_lease_spans_what_was_delivered_and_moves_no_cursor() {
     let popped = broker.pop(&Pop::queue("q").batch(4)).await;
     let cursor = broker.db.cursor("q", "p", QUEUE_MODE).await;
     assert_eq!((cursor.committed, cursor.batch_end, cursor.leased), (-1, Some(3), true));
-    assert_eq!(cursor.worker, Some(popped.lease_id));
+    assert_eq!(cursor.lease_id, Some(popped.lease_id));
     assert_eq!(cursor.batch_retry_count, 0);
 }
 

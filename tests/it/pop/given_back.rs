@@ -171,8 +171,8 @@ async fn take_lease(broker: &TestBroker) -> (PartitionId, GroupId, LeaseId) {
     broker.push_ids("q", "p", ["m"]).await;
     broker.pop(&Pop::queue("q").group("g").all().lease(3600)).await;
     let sql = "SELECT partition_id, group_id, worker_id FROM queen.log_consumers";
-    let (partition, group, worker) = sqlx::query_as(sql).fetch_one(&broker.db.pool).await.unwrap();
-    (PartitionId(partition), GroupId(group), LeaseId(worker))
+    let (partition, group, lease_id) = sqlx::query_as(sql).fetch_one(&broker.db.pool).await.unwrap();
+    (PartitionId(partition), GroupId(group), LeaseId(lease_id))
 }
 
 /// The release of a claim with an unknown outcome is submitted several times, and during an outage the copies meet in one batch.

@@ -183,7 +183,10 @@ async fn an_extension_touches_nothing_else() {
     let before = broker.db.cursor("q", "p", GROUP).await;
     broker.extend(&popped.lease_id, 100).await;
     let after = broker.db.cursor("q", "p", GROUP).await;
-    assert_eq!((after.committed, after.batch_end, after.worker), (before.committed, before.batch_end, before.worker));
+    assert_eq!(
+        (after.committed, after.batch_end, after.lease_id),
+        (before.committed, before.batch_end, before.lease_id)
+    );
     assert_eq!(after.batch_retry_count, 1);
     broker.db.expire_leases().await;
     assert_eq!(broker.pop(&Pop::partition("q", "p").group(GROUP)).await.messages[0].delivery_attempt, 3);

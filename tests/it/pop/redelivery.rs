@@ -126,7 +126,7 @@ async fn a_multi_partition_lease_ends_partition_by_partition() {
     assert!(acks[0].lease_released);
     let (a, b) = (broker.db.cursor("q", "a", "g").await, broker.db.cursor("q", "b", "g").await);
     assert_eq!((a.leased, a.committed), (false, 0));
-    assert_eq!((b.leased, b.committed, b.worker), (true, -1, Some(popped.lease_id)));
+    assert_eq!((b.leased, b.committed, b.lease_id), (true, -1, Some(popped.lease_id)));
 }
 
 /// A redelivery may be cut differently, in the same order.

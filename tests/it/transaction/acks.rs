@@ -54,7 +54,7 @@ async fn a_partial_ack_keeps_the_lease(broker: &TestBroker) {
     let popped = leased(broker, &["a", "b", "c", "d"]).await;
     commits(broker, &[ack_op(&popped.messages[2], "completed")]).await;
     let now = cursor(broker).await;
-    assert_eq!((now.committed, now.batch_end, now.worker.as_deref()), (2, Some(3), Some(popped.lease_id.as_str())));
+    assert_eq!((now.committed, now.batch_end, now.lease_id.as_deref()), (2, Some(3), Some(popped.lease_id.as_str())));
     assert!(now.leased);
     commits(broker, &[ack_op(&popped.messages[3], "completed")]).await;
     assert_eq!((cursor(broker).await.committed, cursor(broker).await.leased), (3, false));

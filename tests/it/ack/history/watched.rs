@@ -86,10 +86,10 @@ impl<'a> Watched<'a> {
         for partition in 0..PARTITIONS {
             for (group, group_name) in GROUPS.iter().enumerate() {
                 let Some(cursor) = cursors.remove(&(name(partition), group_name.to_string())) else { continue };
-                let pop = cursor.worker.map(|worker| {
+                let pop = cursor.lease_id.map(|lease_id| {
                     self.pops
                         .iter()
-                        .position(|(.., popped)| popped.lease_id == worker)
+                        .position(|(.., popped)| popped.lease_id == lease_id)
                         .expect("a lease that no pop was told of")
                 });
                 let held = cursor.held_for.is_some_and(|seconds| seconds > 0.0);

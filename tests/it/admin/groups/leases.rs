@@ -30,7 +30,7 @@ async fn an_ack_of_a_lease_released_by_a_seek_is_refused(broker: &TestBroker) {
             seek(broker, GROUP, "q", to.clone()).await;
         }
         let before = broker.db.cursor("q", "p", GROUP).await;
-        assert_eq!((before.worker.clone(), before.batch_end, before.leased), (None, None, false));
+        assert_eq!((before.lease_id.clone(), before.batch_end, before.leased), (None, None, false));
         for status in ["completed", "failed", "dlq", "retry"] {
             let results = broker.ack(GROUP, popped.items(status)).await;
             assert!(results.iter().all(|r| !r.success && r.error.as_deref() == Some(STALE)), "{status}: {results:?}");
