@@ -1,7 +1,7 @@
 //! Support for the statements of push, pop and ack, which are kept in `.sql` files next to their modules.
 //!
 //! Each file holds one complete statement, with a header that names its parameters. To try one in psql, put
-//! `PREPARE name (the parameter types) AS` in front of it.
+//! `PREPARE name (the parameter types) AS` in front of it, and `\set` the variables that its `\if` lines name.
 
 use sqlx::error::BoxDynError;
 use sqlx::postgres::{PgArguments, PgBindIterExt, PgHasArrayType, PgRow};
@@ -31,6 +31,24 @@ pub(super) fn compact(sql: &str) -> String {
     let code = sql.lines().map(|line| line.split_once("--").map_or(line, |(code, _)| code));
     let words: Vec<&str> = code.flat_map(str::split_whitespace).collect();
     words.join(" ").replace("( ", "(").replace(" )", ")")
+}
+
+/// Evaluates the lines `\if :name`, `\else` and `\endif` as psql would with these variables. Any other directive stays in
+/// the text, where PostgreSQL rejects it.
+pub(super) fn variant(sql: &str, variables: &[(&str, bool)]) -> String {
+    let value_of = |name: &str| variables.iter().find(|(known, _)| *known == name).map(|(_, value)| *value);
+    let mut conditions: Vec<bool> = Vec::new();
+    let mut lines = Vec::new();
+    for line in sql.lines().map(str::trim) {
+        match (line, line.strip_prefix("\\if :").and_then(value_of), conditions.last_mut()) {
+            (_, Some(value), _) => conditions.push(value),
+            ("\\else", _, Some(innermost)) => *innermost = !*innermost,
+            ("\\endif", _, Some(_)) => conditions.truncate(conditions.len() - 1),
+            _ if line.starts_with('\\') => lines.push(line),
+            _ => lines.extend(conditions.iter().all(|holds| *holds).then_some(line)),
+        }
+    }
+    lines.join("\n")
 }
 
 /// The parameters of a frequent statement. Unlike `Query::bind`, this encodes arrays directly from iterators, and does not

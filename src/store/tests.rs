@@ -7,7 +7,8 @@ use super::catalog::columns::{clear_finished_attempt, partition_created_at};
 use super::catalog::new_rows::{insert_cursors, insert_partitions};
 use super::catalog::positions::start_of;
 use super::messages::hashes::first_since;
-use super::statement::compact;
+use super::pop::claims::claim_sql;
+use super::statement::{compact, variant};
 
 /// The text of every `.sql` file, by its name without the extension.
 fn files() -> BTreeMap<String, String> {
@@ -39,6 +40,11 @@ fn section(name: &str, from: &str, until: &str) -> String {
     rest[..rest.find(until).unwrap()].to_owned()
 }
 
+/// The numbers of the parameters that occur in the text.
+fn parameters(text: &str) -> BTreeSet<String> {
+    text.split('$').skip(1).map(|rest| rest.chars().take_while(char::is_ascii_digit).collect()).collect()
+}
+
 #[test]
 fn compacting_removes_comments_and_indentation() {
     assert_eq!(
@@ -49,9 +55,6 @@ fn compacting_removes_comments_and_indentation() {
 
 #[test]
 fn every_header_names_all_parameters() {
-    let parameters = |text: &str| -> BTreeSet<String> {
-        text.split('$').skip(1).map(|rest| rest.chars().take_while(char::is_ascii_digit).collect()).collect()
-    };
     for (name, sql) in files() {
         let header: String = sql.lines().take_while(|line| line.starts_with("--")).collect();
         assert_eq!(parameters(&header), parameters(&compact(&sql)), "{name}.sql");
@@ -100,21 +103,25 @@ fn a_hand_over_leases_like_a_guarded_claim() {
     assert_copied(&["append_and_hand_over"], &format!("{lease}…{group}…{cursor}"));
 }
 
-/// There are eight `.sql` files that lease messages, one for each combination of three options. Each line must
-/// therefore occur in two, four or eight of them. This catches an edit that was applied to only some of the files that
-/// need it.
+#[test]
+fn a_variant_keeps_the_lines_whose_conditions_hold() {
+    let sql = "1\n\\if :a\n2\n  \\if :b\n3\n  \\else\n4\n  \\endif\n\\else\n5\n\\endif\n6";
+    let kept = |a, b| compact(&variant(sql, &[("a", a), ("b", b)]));
+    assert_eq!([kept(true, true), kept(true, false)], ["1 2 3 6", "1 2 4 6"]);
+    assert_eq!([kept(false, true), kept(false, false)], ["1 5 6", "1 5 6"]);
+    assert!(variant(sql, &[("a", false)]).contains("\\if :b"), "an unknown variable must not pass for false");
+}
+
+/// Each variant must use exactly the parameters that `claims.rs` binds for it, and have only the parts that it needs.
 #[test]
 fn variants_of_the_claim_agree() {
-    let files = files();
-    let mut occurrences = BTreeMap::<String, usize>::new();
-    for kind in ["claim", "auto_ack"] {
-        for options in ["", "_delayed", "_counted", "_delayed_counted"] {
-            let lines = files[&format!("{kind}{options}")].lines();
-            for line in lines.map(|line| compact(line.trim_end_matches(','))).collect::<BTreeSet<_>>() {
-                *occurrences.entry(line).or_default() += 1;
-            }
-        }
+    for options in 0..8 {
+        let [is_leased, is_delayed, is_counted] = [1, 2, 4].map(|bit| options & bit != 0);
+        let sql = claim_sql(is_leased, is_delayed, is_counted);
+        let bound = 8 + 3 * usize::from(is_delayed) + 3 * usize::from(is_counted);
+        assert_eq!(parameters(sql), (1..=bound).map(|number| number.to_string()).collect(), "{sql}");
+        let parts = ["SET worker_id", "delay_seconds", "deliveries_max"].map(|part| sql.contains(part));
+        assert_eq!(parts, [is_leased, is_delayed, is_counted], "{sql}");
+        assert!(!sql.contains('\\') && sql.ends_with("FROM candidates"), "{sql}");
     }
-    occurrences.retain(|_, count| ![2, 4, 8].contains(count));
-    assert!(occurrences.is_empty(), "{occurrences:#?}");
 }

@@ -278,7 +278,7 @@ impl Store {
     /// If the queue option `delayedProcessing` still hides messages, this also returns the time until the first one
     /// becomes visible. For a queue with that option, the count covers only about `batch` segments per partition.
     ///
-    /// A suspect (see `sql/claim_counted.sql`) counts as a full batch, because a pop cannot grow beyond it.
+    /// A suspect (see `sql/claim.sql`) counts as a full batch, because a pop cannot grow beyond it.
     pub async fn count_deliverable(
         &self,
         group: GroupId,

@@ -3,12 +3,11 @@
 //! The statement has eight variants, so that a pop pays only for the options that it uses. PostgreSQL initializes even
 //! unused branches of a plan on each execution, and each extra result column costs about 2%.
 //!
-//! - `_delayed` adds `delayedProcessing` and `windowBuffer`.
-//! - `_counted` adds `maxDeliveries`, by counting the leases that expired without an ack.
+//! - `delayed` adds `delayedProcessing` and `windowBuffer`.
+//! - `counted` adds `maxDeliveries`, by counting the leases that expired without an ack.
 //! - `auto_ack` moves the cursor instead of taking a lease.
-//!
-//! Repeat any change in all variants. A unit test compares them.
 
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use sqlx::postgres::PgRow;
@@ -18,7 +17,7 @@ use uuid::Uuid;
 use crate::ids::{GroupId, LeaseId, Offset, PartitionId};
 use crate::store::Store;
 use crate::store::error::{StoreError, StoreResult, Timed};
-use crate::store::statement::{PositionalRow, positional_row, sql_file};
+use crate::store::statement::{PositionalRow, compact, positional_row, variant};
 
 /// A partition counts as stuck once the same message has been delivered this often. Deliveries that ended with a
 /// `failed` ack are not counted, because `retryLimit` covers them.
@@ -111,18 +110,13 @@ pub enum ClaimOutcome {
 /// The result for each partition that one pop tried to lease, in the order in which it listed them.
 pub type ClaimOutcomes = Vec<(PartitionId, ClaimOutcome)>;
 
-/// Selects the variant of the lease statement. Each combination of options has its own SQL, for speed.
-fn claim_sql(is_leased: bool, is_delayed: bool, is_counted: bool) -> &'static str {
-    match (is_leased, is_delayed, is_counted) {
-        (true, false, false) => sql_file!("claim"),
-        (true, true, false) => sql_file!("claim_delayed"),
-        (true, false, true) => sql_file!("claim_counted"),
-        (true, true, true) => sql_file!("claim_delayed_counted"),
-        (false, false, false) => sql_file!("auto_ack"),
-        (false, true, false) => sql_file!("auto_ack_delayed"),
-        (false, false, true) => sql_file!("auto_ack_counted"),
-        (false, true, true) => sql_file!("auto_ack_delayed_counted"),
-    }
+/// The variant of the claim statement for these options.
+pub(in crate::store) fn claim_sql(is_leased: bool, is_delayed: bool, is_counted: bool) -> &'static str {
+    static VARIANTS: [OnceLock<String>; 8] = [const { OnceLock::new() }; 8];
+    VARIANTS[usize::from(is_leased) * 4 + usize::from(is_delayed) * 2 + usize::from(is_counted)].get_or_init(|| {
+        let variables = [("auto_ack", !is_leased), ("delayed", is_delayed), ("counted", is_counted)];
+        compact(&variant(include_str!("sql/claim.sql"), &variables))
+    })
 }
 
 impl Store {
