@@ -1,5 +1,5 @@
 //! SQL macros that insert partitions and cursors. Those tables have no unique indexes, so the macros prevent duplicates
-//! by locking each key and skipping existing rows (`migrations/0078_lock_keys_of_new_rows.sql`).
+//! by locking each key and skipping existing rows (`functions/new_rows.sql`).
 //!
 //! The `ORDER BY` and `ON CONFLICT` clauses are for upgrades. Until the old unique indexes are dropped, older brokers
 //! may insert the same rows without locking the keys.

@@ -1,0 +1,21 @@
+-- Queues and tenants.
+
+-- Returns the tenant of requests that name none.
+CREATE OR REPLACE FUNCTION queen.default_tenant() RETURNS uuid LANGUAGE sql IMMUTABLE PARALLEL SAFE
+    RETURN '00000000-0000-0000-0000-000000000001'::uuid;
+GRANT EXECUTE ON FUNCTION queen.default_tenant TO PUBLIC;
+
+-- Trigger: records a deletion in deleted_queues, and removes up to ten entries that are older than a year. It also records the deletions of
+-- older brokers. It runs as its owner, because the role of an older broker may lack privileges on the tables that it writes.
+CREATE OR REPLACE FUNCTION queen.record_queue_deletion() RETURNS trigger
+LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
+BEGIN
+    INSERT INTO queen.deleted_queues (tenant, name, deleted_at, snapshot)
+    VALUES (OLD.tenant, OLD.name, clock_timestamp(), pg_current_snapshot())
+    ON CONFLICT (tenant, name) DO UPDATE SET deleted_at = excluded.deleted_at, snapshot = excluded.snapshot;
+    DELETE FROM queen.deleted_queues WHERE ctid = ANY (ARRAY(
+        SELECT ctid FROM queen.deleted_queues WHERE deleted_at < now() - interval '1 year'
+        ORDER BY deleted_at LIMIT 10 FOR UPDATE SKIP LOCKED));
+    RETURN NULL;
+END $$;
+REVOKE ALL ON FUNCTION queen.record_queue_deletion FROM PUBLIC;

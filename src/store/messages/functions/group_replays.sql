@@ -1,0 +1,19 @@
+-- Dead letters that were replayed for one consumer group only.
+
+-- Returns the offsets from `low` to `high` that a group must not receive, in ascending order. A lease can span such offsets, so all code
+-- that counts a lease's messages by position calls this function.
+CREATE OR REPLACE FUNCTION queen.hidden_offsets(partition_id bigint, group_id int, low bigint, high bigint) RETURNS bigint[]
+LANGUAGE plpgsql STABLE STRICT AS $$
+BEGIN
+    IF low > high THEN
+        RETURN '{}';
+    END IF;
+    RETURN ARRAY(
+        SELECT r.log_offset FROM queen.group_replays r
+        WHERE r.partition_id = hidden_offsets.partition_id AND r.log_offset BETWEEN low AND high
+          AND r.group_name <> (SELECT g.name FROM queen.consumer_groups g WHERE g.id = hidden_offsets.group_id)
+          AND (r.lease_ids IS NULL OR (SELECT c.worker_id = ANY (r.lease_ids) AND c.lease_expires_at > now() FROM queen.log_consumers c
+                                       WHERE c.partition_id = r.partition_id AND c.group_id = hidden_offsets.group_id LIMIT 1) IS NOT TRUE)
+        ORDER BY r.log_offset);
+END $$;
+REVOKE ALL ON FUNCTION queen.hidden_offsets FROM PUBLIC;

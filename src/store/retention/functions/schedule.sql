@@ -1,0 +1,31 @@
+-- The schedule of retention.
+
+-- Trigger: makes retention check a queue immediately when it is created, or its retention or deduplication changes. It locks
+-- retention_rechecks before retention_queues, as the retention loop does. It runs as its owner, because the role of an older broker may
+-- lack privileges on the tables that it writes.
+CREATE OR REPLACE FUNCTION queen.note_queue_windows() RETURNS trigger
+LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
+BEGIN
+    IF TG_OP = 'UPDATE' AND (OLD.retention_enabled, OLD.retention_seconds, OLD.completed_retention_seconds,
+            OLD.max_wait_time_seconds, OLD.retention_sink_hold, OLD.retention_sink_hold_max_seconds)
+        IS DISTINCT FROM (NEW.retention_enabled, NEW.retention_seconds, NEW.completed_retention_seconds,
+            NEW.max_wait_time_seconds, NEW.retention_sink_hold, NEW.retention_sink_hold_max_seconds)
+    THEN
+        INSERT INTO queen.retention_rechecks (queue_id) VALUES (NEW.id)
+        ON CONFLICT (queue_id) DO UPDATE SET after_at = excluded.after_at, after_id = excluded.after_id;
+    END IF;
+    INSERT INTO queen.retention_queues (queue_id, kind, check_at)
+    VALUES (NEW.id, 0, clock_timestamp()), (NEW.id, 1, clock_timestamp())
+    ON CONFLICT (queue_id, kind) DO UPDATE SET check_at = excluded.check_at;
+    RETURN NULL;
+END $$;
+REVOKE ALL ON FUNCTION queen.note_queue_windows FROM PUBLIC;
+
+-- Trigger: turns a row for log_ages into a row of log_age_lists.
+CREATE OR REPLACE FUNCTION queen.list_age() RETURNS trigger LANGUAGE plpgsql AS $$
+BEGIN
+    INSERT INTO queen.log_age_lists (kind, queue_id, oldest_at, partition_ids)
+    VALUES (NEW.kind, NEW.queue_id, NEW.oldest_at, ARRAY[NEW.partition_id]);
+    RETURN NULL;
+END $$;
+GRANT EXECUTE ON FUNCTION queen.list_age TO PUBLIC;

@@ -1,0 +1,215 @@
+-- The steps of queen.ack on ordered queues.
+
+-- Implements the ack of one message: checks the lease, finds the offset, and completes, retries or dead-letters it. Only the queen.ack
+-- functions call it, and they supply its privileges and planner settings.
+CREATE OR REPLACE FUNCTION queen.ack_message(lease_id text, transaction_id text, status text, reason text, partition_id text, delay_ms bigint)
+RETURNS boolean LANGUAGE plpgsql AS $$
+DECLARE
+    partitions bigint[] := queen.lease_partitions(lease_id);
+    owner uuid := coalesce((SELECT r.tenant FROM queen.tenant_roles r WHERE r.role = session_user), queen.tenant_without_entry());
+    partition_key bigint := partitions[1];
+    group_key int;
+    hash bytea;
+    held record;
+    policy record;
+    target bigint;
+    is_over boolean := true;
+    skips_messages boolean;
+    has_gap boolean := false;
+BEGIN
+    IF transaction_id IS NULL OR transaction_id = '' OR octet_length(transaction_id) > 1024 THEN
+        RAISE EXCEPTION 'transaction_id must be 1 to 1024 bytes long; to acknowledge the whole batch, call queen.ack(lease_id)'
+            USING ERRCODE = 'invalid_parameter_value';
+    ELSIF status IS NULL OR status NOT IN ('completed', 'failed', 'retry', 'dlq') THEN
+        RAISE EXCEPTION 'status must be completed, failed, retry or dlq, got %', coalesce(quote_literal(status), 'null')
+            USING ERRCODE = 'invalid_parameter_value';
+    ELSIF delay_ms NOT BETWEEN 0 AND 2592000000 THEN
+        RAISE EXCEPTION 'delay_ms must be from 0 to 2592000000 (30 days), got %', delay_ms USING ERRCODE = 'invalid_parameter_value';
+    ELSIF partition_key IS NULL THEN
+        IF queen.is_unordered_lease(lease_id) THEN
+            RETURN queen.ack_delivery(owner, lease_id::uuid, queen.xxh3(convert_to(transaction_id, 'UTF8')), status, reason,
+                                      queen.partition_in(partition_id::uuid), delay_ms);
+        END IF;
+        PERFORM queen.refuse_lease();
+    END IF;
+    IF partition_id IS NOT NULL THEN
+        partition_key := queen.partition_in(partition_id::uuid);
+        IF (partition_key = ANY (partitions)) IS NOT TRUE THEN
+            PERFORM queen.refuse_lease();
+        END IF;
+    ELSIF cardinality(partitions) > 1 THEN
+        RAISE EXCEPTION 'partition_id is required because the lease covers % partitions', cardinality(partitions)
+            USING ERRCODE = 'invalid_parameter_value';
+    END IF;
+    group_key := queen.leased_group(partition_key, lease_id::uuid);
+    -- The index is read backwards for the same reason as in queen.move_cursor.
+    SELECT c.group_id, c.committed, c.batch_end, c.attempt_start, c.lease_expires_at, c.batch_retry_count, c.not_before INTO held
+    FROM queen.log_consumers c
+    WHERE c.partition_id = partition_key AND c.group_id BETWEEN group_key AND group_key AND c.worker_id = lease_id::uuid
+      AND (SELECT q.tenant FROM queen.consumer_groups g JOIN queen.queues q ON q.id = g.queue_id WHERE g.id = c.group_id) = owner
+    ORDER BY c.group_id DESC LIMIT 1 FOR NO KEY UPDATE OF c;
+    SELECT g.name AS group_name, g.conflation, q.id AS queue_id, q.name AS queue_name, q.retry_limit, q.retry_delay,
+           q.retry_backoff, q.retry_delay_max,
+           q.dead_letter_queue OR q.dlq_after_max_retries AS dead_letters
+    INTO policy FROM queen.consumer_groups g JOIN queen.queues q ON q.id = g.queue_id WHERE g.id = held.group_id;
+    IF policy.queue_id IS NULL OR held.lease_expires_at <= clock_timestamp() THEN
+        PERFORM queen.refuse_lease();
+    END IF;
+
+    hash := queen.xxh3(convert_to(transaction_id, 'UTF8'));
+    -- A conflating lease delivered only its last message.
+    target := queen.first_offset_of(partition_key, hash, CASE WHEN policy.conflation THEN held.batch_end ELSE held.committed + 1 END, held.batch_end);
+    skips_messages := target > held.committed + 1 AND NOT policy.conflation
+        AND target > held.committed + 1 + cardinality(queen.hidden_offsets(partition_key, held.group_id, held.committed + 1, target - 1));
+    -- If the id was already acknowledged in this batch and is not the next message, the call is a repeat. It must not skip ahead to
+    -- a later message with the same id.
+    IF target IS NULL OR skips_messages THEN
+        IF (queen.offsets_of(partition_key, hash, coalesce(held.attempt_start, held.committed), held.committed)).lowest IS NOT NULL THEN
+            RAISE EXCEPTION 'already committed: the cursor moved past this message before this ack' USING ERRCODE = 'QL002';
+        ELSIF target IS NULL THEN
+            RAISE EXCEPTION 'unresolvable: transaction not in the ack window (hash purged or never pushed); if leased, the message redelivers'
+                USING ERRCODE = 'QL003', HINT = 'Transaction ids expire with the deduplication window of the queue. To acknowledge older messages, pop them one at a time and call queen.ack(lease_id).';
+        END IF;
+    END IF;
+
+    IF status = 'completed' THEN
+        is_over := target >= held.batch_end;
+        PERFORM queen.move_cursor(partition_key, held.group_id, target, 0, is_over, false, CASE WHEN NOT is_over THEN held.not_before END);
+    ELSIF status = 'retry' OR status = 'failed' AND held.batch_retry_count < policy.retry_limit THEN
+        -- Earlier messages that are not acknowledged will be delivered again. The caller may have applied their effects and may count
+        -- on queen.ack(lease_id) to complete them, so that call must fail and roll the transaction back.
+        has_gap := skips_messages;
+        IF has_gap THEN
+            PERFORM set_config('queen.leases_with_gaps', concat(current_setting('queen.leases_with_gaps', true), lease_id::uuid), true);
+        END IF;
+        PERFORM queen.move_cursor(partition_key, held.group_id, held.committed,
+            held.batch_retry_count + CASE WHEN status = 'failed' THEN 1 ELSE 0 END, true, true,
+            CASE WHEN delay_ms = 0 THEN NULL
+                 WHEN delay_ms > 0 THEN clock_timestamp() + make_interval(secs => delay_ms / 1000.0)
+                 WHEN status = 'failed' AND policy.retry_delay > 0 THEN clock_timestamp()
+                     + queen.retry_wait(policy.retry_delay, policy.retry_backoff, policy.retry_delay_max, held.batch_retry_count)
+                 ELSE held.not_before END);
+    ELSE
+        IF status = 'dlq' OR policy.dead_letters THEN
+            INSERT INTO queen.staged_letters (tenant, queue_id, partition_id, log_offset, group_name, queue_name, partition_name, reason,
+                retry_count, base_offset, created_at, payload_bytes, frames)
+            SELECT owner, policy.queue_id, p.id, target, policy.group_name, policy.queue_name, p.name,
+                coalesce(nullif(ack_message.reason, ''), 'Retries exhausted'), held.batch_retry_count, s.base_offset, s.created_at, s.payload_bytes,
+                s.frames
+            FROM (SELECT * FROM queen.log_partitions WHERE id BETWEEN partition_key AND partition_key ORDER BY id DESC LIMIT 1) p
+            CROSS JOIN LATERAL (
+                SELECT * FROM queen.log_segments x WHERE x.partition_id = p.id AND x.base_offset <= target
+                ORDER BY x.base_offset DESC LIMIT 1) s
+            WHERE p.log_start <= target AND s.base_offset + s.message_count > target;
+            IF NOT FOUND THEN
+                RAISE EXCEPTION 'dlq rejected: the message was deleted by retention' USING ERRCODE = 'QL004';
+            END IF;
+        END IF;
+        PERFORM queen.move_cursor(partition_key, held.group_id, target, 0, true, true, NULL);
+    END IF;
+    IF is_over AND NOT has_gap AND cardinality(partitions) > 1 THEN
+        INSERT INTO queen.settled_partitions VALUES (ack_message.lease_id::uuid, partition_key) ON CONFLICT DO NOTHING;
+    END IF;
+    PERFORM queen.ring();
+    RETURN is_over;
+END $$;
+REVOKE ALL ON FUNCTION queen.ack_message FROM PUBLIC;
+
+-- Updates a cursor that the transaction has locked, and records the ack in staged_acks. lease_acquired_at records when a retry delay began.
+--
+-- Every call leaves a row version that cannot be pruned before the transaction ends. Reading the index backwards finds the newest version
+-- first, where an equality lookup would visit all of them.
+CREATE OR REPLACE FUNCTION queen.move_cursor(partition_id bigint, group_id int, target bigint, retries int, is_over boolean, comes_again boolean, not_before timestamptz)
+RETURNS void LANGUAGE plpgsql AS $$
+DECLARE
+    previous record;
+BEGIN
+    SELECT c.ctid AS place, c.worker_id, c.committed INTO STRICT previous FROM queen.log_consumers c
+    WHERE c.partition_id = move_cursor.partition_id AND c.group_id BETWEEN move_cursor.group_id AND move_cursor.group_id
+    ORDER BY c.group_id DESC LIMIT 1;
+    INSERT INTO queen.staged_acks (partition_id, group_id, worker_id, is_over, comes_again, not_before, completed)
+    VALUES (move_cursor.partition_id, move_cursor.group_id, previous.worker_id, move_cursor.is_over, move_cursor.comes_again,
+            move_cursor.not_before, target - previous.committed);
+    UPDATE queen.log_consumers c SET
+        committed = target, total_consumed = c.total_consumed + (target - c.committed), batch_retry_count = retries,
+        attempts = CASE WHEN c.attempt_end > target THEN c.attempts END,
+        attempt_start = CASE WHEN c.attempt_end > target THEN c.attempt_start END,
+        attempt_end = CASE WHEN c.attempt_end > target THEN c.attempt_end END,
+        batch_end = CASE WHEN NOT move_cursor.is_over THEN c.batch_end END,
+        worker_id = CASE WHEN NOT move_cursor.is_over THEN c.worker_id END,
+        lease_expires_at = CASE WHEN NOT move_cursor.is_over THEN c.lease_expires_at END,
+        lease_acquired_at = CASE WHEN move_cursor.not_before IS NOT NULL THEN clock_timestamp()
+                                 WHEN NOT move_cursor.is_over THEN c.lease_acquired_at END,
+        not_before = move_cursor.not_before
+    WHERE c.ctid = previous.place;
+END $$;
+REVOKE ALL ON FUNCTION queen.move_cursor FROM PUBLIC;
+
+-- Returns the lowest and highest offset in a range whose transaction id has the given hash. Both bounds are included. It reads only that
+-- part of each stored row.
+CREATE OR REPLACE FUNCTION queen.offsets_of(partition_id bigint, hash bytea, low bigint, high bigint, OUT lowest bigint, OUT highest bigint)
+LANGUAGE plpgsql STABLE AS $$
+BEGIN
+    IF low > high THEN
+        RETURN;
+    END IF;
+    SELECT min(t.start + n.nth), max(t.start + n.nth) INTO lowest, highest
+    FROM (SELECT greatest(low, x.base_offset) AS start,
+                 substring(x.hashes FROM (16 * greatest(low - x.base_offset, 0) + 1)::int
+                                    FOR (16 * least(high - greatest(low, x.base_offset) + 1, length(x.hashes) / 16))::int) AS hashes
+          FROM queen.log_txns x
+          WHERE x.partition_id = offsets_of.partition_id AND x.base_offset <= high
+            AND x.base_offset >= coalesce((SELECT f.base_offset FROM queen.log_txns f
+                                           WHERE f.partition_id = offsets_of.partition_id AND f.base_offset <= low
+                                           ORDER BY f.base_offset DESC LIMIT 1), low) OFFSET 0) t
+    CROSS JOIN LATERAL generate_series(0, length(t.hashes) / 16 - 1) AS n (nth)
+    WHERE position(hash IN t.hashes) > 0 AND substring(t.hashes FROM n.nth * 16 + 1 FOR 16) = hash;
+END $$;
+REVOKE ALL ON FUNCTION queen.offsets_of FROM PUBLIC;
+
+-- Returns the lowest offset in a range whose transaction id has the given hash, searching in growing steps. Its cost follows the distance
+-- from `low`, because a consumer usually acknowledges the next message.
+CREATE OR REPLACE FUNCTION queen.first_offset_of(partition_id bigint, hash bytea, low bigint, high bigint) RETURNS bigint
+LANGUAGE plpgsql STABLE AS $$
+DECLARE
+    step bigint := 4;
+    lowest bigint;
+BEGIN
+    WHILE lowest IS NULL AND low <= high LOOP
+        lowest := (queen.offsets_of(partition_id, hash, low, least(low + step - 1, high))).lowest;
+        low := low + step;
+        step := step * 4;
+    END LOOP;
+    RETURN lowest;
+END $$;
+REVOKE ALL ON FUNCTION queen.first_offset_of FROM PUBLIC;
+
+-- Computes the delay before a message is redelivered that had already failed `failures_before` times. The broker applies the same rule
+-- (src/broker/ack/resolve/backoff.rs). The exponent is limited so that the product cannot overflow; e^25 ms is above every maximum.
+CREATE OR REPLACE FUNCTION queen.retry_wait(delay_ms int, backoff float8, delay_max_ms int, failures_before int) RETURNS interval
+LANGUAGE sql VOLATILE
+RETURN make_interval(secs =>
+    least(delay_ms * exp(least(failures_before * ln(backoff), 25)), coalesce(nullif(delay_max_ms, 0), 2147483647))
+    * CASE WHEN backoff > 1 THEN 1 - 0.2 * random() ELSE 1 END / 1000);
+REVOKE ALL ON FUNCTION queen.retry_wait FROM PUBLIC;
+
+-- Raises QL001, the error for an invalid or expired lease.
+CREATE OR REPLACE FUNCTION queen.refuse_lease() RETURNS void
+LANGUAGE plpgsql AS $$
+BEGIN
+    RAISE EXCEPTION 'invalid or expired lease' USING ERRCODE = 'QL001',
+        DETAIL = 'The lease has ended or does not exist. Its messages may be delivered to another consumer, so this transaction must roll back.',
+        HINT = CASE current_setting('transaction_isolation') WHEN 'read committed' THEN 'Roll back and pop again.'
+                    ELSE 'Roll back and pop again. At this isolation level, the transaction must begin after the pop.' END;
+END $$;
+REVOKE ALL ON FUNCTION queen.refuse_lease FROM PUBLIC;
+
+-- Trigger: deletes the rows of settled_partitions that belong to deleted leases. It runs as its owner, because the role of an older broker
+-- may lack privileges on the tables that it writes.
+CREATE OR REPLACE FUNCTION queen.purge_settled_partitions() RETURNS trigger
+LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
+BEGIN
+    DELETE FROM queen.settled_partitions s WHERE s.lease_id = ANY (ARRAY(SELECT l.id FROM purged l));
+    RETURN NULL;
+END $$;
+REVOKE ALL ON FUNCTION queen.purge_settled_partitions FROM PUBLIC;

@@ -1,0 +1,111 @@
+-- The parts of queen.ack for unordered queues.
+
+-- Whether a lease id belongs to a pop of unordered queues.
+CREATE OR REPLACE FUNCTION queen.is_unordered_lease(lease_id text) RETURNS boolean LANGUAGE sql IMMUTABLE
+RETURN right(lease_id, 8) = '00000000' AND lease_id ~ '^[0-9a-f]{8}-[0-9a-f]{4}-7[89a-f][0-9a-f]{2}-[0-9a-f]{4}-[0-9a-f]{12}$';
+GRANT EXECUTE ON FUNCTION queen.is_unordered_lease TO PUBLIC;
+
+-- Returns the hash of the transaction id at an offset.
+CREATE OR REPLACE FUNCTION queen.hash_at(partition bigint, log_offset bigint) RETURNS SETOF bytea LANGUAGE sql STABLE AS $$
+    SELECT substring(t.hashes FROM least(log_offset - t.base_offset, 100000000)::int * 16 + 1 FOR 16) FROM queen.log_txns t
+    WHERE t.partition_id = partition AND t.base_offset <= log_offset ORDER BY t.base_offset DESC LIMIT 1
+$$;
+GRANT EXECUTE ON FUNCTION queen.hash_at TO PUBLIC;
+
+-- Whether a consumer group belongs to a tenant.
+CREATE OR REPLACE FUNCTION queen.owns_group(owner uuid, reader int) RETURNS boolean LANGUAGE sql STABLE AS $$
+    SELECT EXISTS (SELECT FROM queen.consumer_groups g, LATERAL (SELECT tenant FROM queen.queues WHERE id = g.queue_id OFFSET 0) q
+                   WHERE g.id = reader AND q.tenant = owner)
+$$;
+REVOKE ALL ON FUNCTION queen.owns_group FROM PUBLIC;
+
+-- Completes all messages that a lease still holds.
+CREATE OR REPLACE FUNCTION queen.ack_deliveries(owner uuid, lease uuid) RETURNS bigint LANGUAGE plpgsql AS $$
+DECLARE
+    total bigint;
+    is_valid boolean;
+    has_nack boolean;
+BEGIN
+    SELECT bool_or(comes_again) INTO has_nack FROM queen.staged_acks WHERE writer = (SELECT pg_current_xact_id()) AND worker_id = lease;
+    WITH seen AS MATERIALIZED (SELECT group_id, count(*) AS messages FROM queen.deliveries WHERE lease_id = lease GROUP BY group_id),
+    finished AS (
+        DELETE FROM queen.deliveries WHERE lease_id = lease AND (SELECT bool_and(queen.owns_group(owner, group_id)) FROM seen)
+        RETURNING partition_id, group_id, due_at),
+    staged AS (
+        INSERT INTO queen.staged_acks (partition_id, group_id, worker_id, is_over, comes_again, completed)
+        SELECT partition_id, group_id, lease, true, false, count(*) FROM finished GROUP BY partition_id, group_id)
+    SELECT count(*), min(due_at) > clock_timestamp() AND count(*) = (SELECT sum(messages) FROM seen) INTO total, is_valid FROM finished;
+    -- After a nack, the caller may have skipped the rest of its batch. Without messages, the call is valid only if this
+    -- transaction has acknowledged them one by one.
+    IF NOT is_valid OR total > 0 AND has_nack OR total = 0 AND has_nack IS NULL THEN
+        PERFORM queen.refuse_lease();
+    ELSIF total = 0 AND NOT EXISTS (
+        SELECT FROM queen.staged_acks WHERE writer = (SELECT pg_current_xact_id()) AND worker_id = lease AND is_over) THEN
+        PERFORM queen.refuse_lease();
+    END IF;
+    PERFORM queen.ring();
+    RETURN total;
+END $$;
+REVOKE ALL ON FUNCTION queen.ack_deliveries FROM PUBLIC;
+
+-- Acknowledges one message.
+CREATE OR REPLACE FUNCTION queen.ack_delivery(owner uuid, lease uuid, hash bytea, status text, error text, partition bigint, delay_ms bigint)
+RETURNS boolean LANGUAGE plpgsql AS $$
+DECLARE
+    named record;
+    held record;
+    policy record;
+    due timestamptz;
+    is_last boolean;
+BEGIN
+    IF NOT queen.owns_group(owner, (SELECT group_id FROM queen.deliveries
+                                    WHERE lease_id = lease AND due_at > clock_timestamp() LIMIT 1)) THEN
+        PERFORM queen.refuse_lease();
+    END IF;
+    SELECT min(d.partition_id) AS partition_id, min(d.log_offset) AS log_offset, count(DISTINCT d.partition_id) AS partitions INTO named
+    FROM queen.deliveries d, queen.hash_at(d.partition_id, d.log_offset) stored
+    WHERE d.lease_id = lease AND stored = hash AND d.partition_id = coalesce(partition, d.partition_id);
+    IF named.partitions = 0 THEN
+        RAISE EXCEPTION 'unresolvable: the lease has no unfinished message with this transaction id' USING ERRCODE = 'QL003',
+            HINT = 'Transaction ids expire with the deduplication window of the queue. To acknowledge older messages, pop them one at a time and call queen.ack(lease_id).';
+    ELSIF named.partitions > 1 THEN
+        RAISE EXCEPTION 'partition_id is required because the lease has this transaction id in % partitions', named.partitions
+            USING ERRCODE = 'invalid_parameter_value';
+    END IF;
+    SELECT ctid, * INTO held FROM queen.deliveries
+    WHERE lease_id = lease AND partition_id + 0 = named.partition_id AND log_offset + 0 = named.log_offset FOR UPDATE;
+    SELECT g.name AS group_name, q.* INTO policy
+    FROM queen.consumer_groups g JOIN queen.queues q ON q.id = g.queue_id WHERE g.id = held.group_id;
+    is_last := NOT EXISTS (SELECT FROM queen.deliveries WHERE lease_id = lease AND ctid <> held.ctid);
+    IF policy.id IS NULL OR held.due_at <= clock_timestamp() THEN
+        PERFORM queen.refuse_lease();
+    END IF;
+
+    IF status = 'retry' OR status = 'failed' AND held.failures < policy.retry_limit THEN
+        due := clock_timestamp() + CASE WHEN delay_ms IS NOT NULL THEN make_interval(secs => delay_ms / 1000.0)
+            WHEN status = 'failed' AND policy.retry_delay > 0
+            THEN queen.retry_wait(policy.retry_delay, policy.retry_backoff, policy.retry_delay_max, held.failures) ELSE '0' END;
+        UPDATE queen.deliveries SET lease_id = NULL, is_final = false, started_at = clock_timestamp(), due_at = due,
+            failures = failures + (status = 'failed')::int WHERE ctid = held.ctid;
+    ELSE
+        IF status = 'dlq' OR status = 'failed' AND (policy.dead_letter_queue OR policy.dlq_after_max_retries) THEN
+            INSERT INTO queen.staged_letters (tenant, queue_id, partition_id, log_offset, group_name, queue_name, partition_name,
+                reason, retry_count, base_offset, created_at, payload_bytes, frames)
+            SELECT owner, policy.id, p.id, held.log_offset, policy.group_name, policy.name, p.name,
+                   coalesce(nullif(error, ''), 'Retries exhausted'), held.failures, s.base_offset, s.created_at, s.payload_bytes, s.frames
+            FROM (SELECT * FROM queen.log_partitions WHERE id BETWEEN held.partition_id AND held.partition_id ORDER BY id DESC LIMIT 1) p,
+                 LATERAL (SELECT * FROM queen.log_segments WHERE partition_id = p.id AND base_offset <= held.log_offset
+                          ORDER BY base_offset DESC LIMIT 1) s
+            WHERE p.log_start <= held.log_offset AND s.base_offset + s.message_count > held.log_offset;
+            IF NOT FOUND THEN
+                RAISE EXCEPTION 'dlq rejected: the message was deleted by retention' USING ERRCODE = 'QL004';
+            END IF;
+        END IF;
+        DELETE FROM queen.deliveries WHERE ctid = held.ctid;
+    END IF;
+    INSERT INTO queen.staged_acks (partition_id, group_id, worker_id, is_over, comes_again, not_before, completed)
+    VALUES (held.partition_id, held.group_id, lease, is_last, status <> 'completed', due, (due IS NULL)::int);
+    PERFORM queen.ring();
+    RETURN is_last OR status <> 'completed';
+END $$;
+REVOKE ALL ON FUNCTION queen.ack_delivery FROM PUBLIC;

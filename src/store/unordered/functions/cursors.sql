@@ -1,0 +1,71 @@
+-- Reads and maintains the cursors of unordered queues.
+
+-- Returns the offset up to which a group has finished all messages of an unordered partition.
+CREATE OR REPLACE FUNCTION queen.finished_to(partition bigint, reader int, committed bigint, handed_out bigint) RETURNS bigint
+LANGUAGE plpgsql STABLE STRICT AS $$
+BEGIN
+    RETURN coalesce((SELECT log_offset - 1 FROM queen.deliveries WHERE partition_id = partition AND group_id = reader
+                     AND log_offset > committed ORDER BY log_offset LIMIT 1), handed_out);
+END $$;
+GRANT EXECUTE ON FUNCTION queen.finished_to TO PUBLIC;
+
+-- Counts a group's unfinished and leased messages in an unordered partition.
+CREATE OR REPLACE FUNCTION queen.count_deliveries(partition bigint, reader int, committed bigint, handed_out bigint, next_due timestamptz,
+    OUT unfinished bigint, OUT leased bigint, OUT leases bigint, OUT retry_at timestamptz, OUT uncharged int)
+LANGUAGE plpgsql STABLE STRICT AS $$
+BEGIN
+    -- Behind a message that is held for long, the index by offset can have millions of dead entries. The index by time has only
+    -- those of one lease duration.
+    SELECT count(*), count(*) FILTER (WHERE lease_id IS NOT NULL AND due_at > statement_timestamp()),
+           count(DISTINCT lease_id) FILTER (WHERE due_at > statement_timestamp()),
+           min(due_at) FILTER (WHERE lease_id IS NULL AND due_at > statement_timestamp()), max(receives - failures)
+    INTO unfinished, leased, leases, retry_at, uncharged
+    FROM (SELECT * FROM queen.deliveries WHERE handed_out - committed <= 200000
+              AND partition_id = partition AND group_id = reader AND log_offset > committed
+          UNION ALL
+          SELECT * FROM queen.deliveries WHERE handed_out - committed > 200000
+              AND partition_id = partition AND group_id = reader AND due_at >= next_due AND log_offset + 0 > committed) d;
+END $$;
+GRANT EXECUTE ON FUNCTION queen.count_deliveries TO PUBLIC;
+
+-- Moves a cursor's next_due back, after a delivery became due earlier.
+CREATE OR REPLACE FUNCTION queen.note_due(partition bigint, reader int, due timestamptz) RETURNS timestamptz LANGUAGE plpgsql AS $$
+DECLARE
+    address tid;
+BEGIN
+    -- The lock is needed even if next_due is early enough, because a concurrent pop may be about to raise it.
+    SELECT ctid INTO address FROM queen.log_consumers WHERE partition_id = partition AND group_id BETWEEN reader AND reader
+    ORDER BY group_id DESC LIMIT 1 FOR NO KEY UPDATE;
+    UPDATE queen.log_consumers SET next_due = due WHERE ctid = address AND next_due > due;
+    RETURN due;
+END $$;
+GRANT EXECUTE ON FUNCTION queen.note_due TO PUBLIC;
+
+-- Trigger: calls note_due for a nack from SQL when a broker reads it. The application's own transaction must not lock the cursor.
+CREATE OR REPLACE FUNCTION queen.note_staged_due() RETURNS trigger LANGUAGE plpgsql AS $$
+BEGIN
+    PERFORM queen.note_due(OLD.partition_id, OLD.group_id, OLD.not_before);
+    RETURN NULL;
+END $$;
+REVOKE ALL ON FUNCTION queen.note_staged_due FROM PUBLIC;
+
+-- Moves a cursor past its finished messages after the change back to `ordered: true`. That change requires that no deliveries are left. If
+-- an imported file has some nevertheless, ordered delivery starts at the first of them.
+CREATE OR REPLACE FUNCTION queen.restore_order(partition bigint, reader int) RETURNS boolean LANGUAGE plpgsql AS $$
+DECLARE
+    c record;
+    floor bigint;
+BEGIN
+    SELECT ctid, * INTO c FROM queen.log_consumers WHERE partition_id = partition AND group_id = reader AND handed_out IS NOT NULL
+        AND (SELECT q.ordered AND NOT g.fenced FROM queen.consumer_groups g JOIN queen.queues q ON q.id = g.queue_id WHERE g.id = reader)
+    FOR NO KEY UPDATE SKIP LOCKED;
+    IF NOT FOUND OR (queen.count_deliveries(partition, reader, c.committed, c.handed_out, c.next_due)).leased > 0 THEN
+        RETURN false;
+    END IF;
+    floor := queen.finished_to(partition, reader, c.committed, c.handed_out);
+    DELETE FROM queen.deliveries WHERE partition_id = partition AND group_id = reader AND log_offset > floor;
+    UPDATE queen.log_consumers SET committed = floor, total_consumed = total_consumed + (floor - committed),
+        handed_out = NULL, handed_at = NULL, next_due = NULL WHERE ctid = c.ctid;
+    RETURN true;
+END $$;
+GRANT EXECUTE ON FUNCTION queen.restore_order TO PUBLIC;
