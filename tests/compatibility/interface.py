@@ -7,6 +7,8 @@ import re
 import subprocess
 import urllib.request
 
+import sqs
+
 # One line for each number of arguments that a function can be called with, so that adding an optional argument is no break.
 FUNCTIONS = """
 SELECT format('function %s(%s) returns %s', proname,
@@ -36,8 +38,10 @@ def read(path):
     return names
 
 
-def of(stand):
-    return commands(stand.binary) | routes(stand) | metrics(stand) | set(stand.sql(FUNCTIONS))
+def of(stand, with_sqs):
+    # The SQS requests come first, because they add metrics.
+    found = sqs.names(stand) if with_sqs else set()
+    return found | commands(stand.binary) | routes(stand) | metrics(stand) | set(stand.sql(FUNCTIONS))
 
 
 def help_text(binary, *arguments):
@@ -52,7 +56,8 @@ def options(text, command):
         found |= {" ".join(["flag", *command, flag]) for flag in (short, long) if flag}
     for names in re.findall(r"\[env:([^]=]*)", text):
         found |= {f"variable {name}" for name in re.findall(r"\w+", names)}
-    return found
+    # A command sets these for the programs that it runs.
+    return found | {f"variable {name}" for name in re.findall(r"\bREGENT_(?:MESSAGE|MOVE)_[A-Z]+", text)}
 
 
 def subcommands(binary, command):

@@ -115,14 +115,19 @@ def stage_message(stand):
     sql_push(stand, "staged", "staged")
 
 
-def dump_with_staged_rows(stand, dump):
-    """Dumps the database with an ack, a dead letter and a timer from SQL that the broker has not processed yet."""
+def dump_with_staged_rows(stand, dump, statements=()):
+    """Dumps the database with an ack, a dead letter and a timer from SQL that the broker has not processed yet.
+
+    The broker does not see the effects of `statements` before the dump either.
+    """
     # The export file has no cursor in this queue, so the ack changes none of its records.
     message = lease(stand, "refunds", "billing")
     stand.broker.send_signal(signal.SIGSTOP)
     try:
         stand.sql(sql_ack(message, "'dlq', 'card declined'"))
         sql_push(stand, "reminders", "reminder", delayMs=1)
+        for statement in statements:
+            stand.sql(statement)
         stand.dump(dump)
     finally:
         stand.broker.send_signal(signal.SIGCONT)

@@ -6,6 +6,7 @@ Nothing that is written here may expire, because it is read years later.
 import signal
 
 import exported
+import since_11b5709
 import since_c4abe8e
 from stand import fields, request, same
 
@@ -59,9 +60,13 @@ def fill_database(stand):
         timer = {"op": "schedule", "queue": "reports", "timerKey": "yearly", "txn": "yearly", "payload": "MQ=="}
         stand.api("POST", "timers", {"operations": [{**timer, "repeat": {"cron": "0 0 1 1 *"}}]})
         stand.sql("CALL queen.grant_push('shop')")
+    if since_11b5709.is_supported(stand):
+        since_11b5709.fill_fired_timer(stand)
     if since_c4abe8e.is_supported(stand):
         contents["sinceC4abe8e"] = True
         since_c4abe8e.fill_database(stand)
+    if since_11b5709.is_supported(stand):
+        contents["since11b5709"] = since_11b5709.fill_database(stand)
     return contents
 
 
@@ -75,7 +80,10 @@ def fill_spool(stand, contents, dump):
     """Spools pushes in maintenance mode and during an outage, dumps the database in between, and kills the broker."""
     stand.api("POST", "system/maintenance", {"enabled": True})
     spooled = {queue: push(stand, queue, "a", "maintenance", "buffered") for queue in QUEUES}
-    if "sinceC4abe8e" in contents:
+    if "since11b5709" in contents:
+        since_11b5709.fill_spool(stand)
+        since_c4abe8e.dump_with_staged_rows(stand, dump, since_11b5709.unprocessed_statements(stand))
+    elif "sinceC4abe8e" in contents:
         since_c4abe8e.dump_with_staged_rows(stand, dump)
     else:
         stand.dump(dump)
@@ -86,6 +94,12 @@ def fill_spool(stand, contents, dump):
     stand.broker.kill()
     stand.broker.wait()
     contents["spooled"] = spooled
+
+
+def restore(stand, contents, dump):
+    stand.client("pg_restore", "--exit-on-error", dump)
+    if "since11b5709" in contents:
+        since_11b5709.renew_erasures(stand)
 
 
 def check_messages(stand, contents, names):
@@ -124,6 +138,8 @@ def check(stand, contents):
         same(fields(stand.read("orders", "later", 1), ["transactionId"]), [{"transactionId": "sql"}], "a push by a granted role")
     if "sinceC4abe8e" in contents:
         since_c4abe8e.check_database_only(stand)
+    if "since11b5709" in contents:
+        since_11b5709.check_database(stand, contents["since11b5709"])
 
 
 def check_imported(stand, contents):
@@ -131,3 +147,5 @@ def check_imported(stand, contents):
     check_messages(stand, contents, [name for name in MESSAGE_FIELDS if name != "partitionId"])
     stand.api("POST", "system/maintenance", {"enabled": False})
     check_other_data(stand, contents)
+    if "since11b5709" in contents:
+        since_11b5709.check_imported(stand, contents["since11b5709"])
