@@ -1,4 +1,165 @@
--- Receives with a visibility timeout, which the SQS protocol uses (docs/adr/receipts.md).
+-- Receives with a visibility timeout, which the SQS protocol uses (docs/adr/receipts.md). receive_messages is followed by its own steps,
+-- and leasing.sql has those that it shares with pops.
+
+-- Hides messages for a visibility timeout, for many receives at once. Like take_messages, with these differences:
+--   - `others` are further partitions of the queue, about which the broker may not have been notified yet.
+--   - The oldest visible message goes first, and expired messages are skipped.
+--   - With `in_order`, a partition yields nothing after its first hidden message.
+--   - If the queue `target` exists, messages that were received `receives_max` times are leased to `reaper`. Their kind is `redrive`.
+--   - With `needs_cursors`, nothing is leased if a cursor is missing, because that partition could be the first in order.
+--   - With `checks_timers`, a row of the kind `timer_due` says that a delayed message is about to be stored.
+CREATE OR REPLACE FUNCTION queen.receive_messages(queue int, reader int, candidates bigint[], others bigint[], reaper uuid, leases uuid[],
+    seconds float8[], wanted int[], in_order boolean, target int, receives_max int, needs_cursors boolean, checks_timers boolean)
+RETURNS TABLE (kind text, partition bigint, partition_name text, pop int, first bigint, last bigint, attempt int, wait float8,
+    first_received timestamptz, at timestamptz)
+LANGUAGE plpgsql AS $$
+DECLARE
+    pops constant int := cardinality(leases);
+    partitions bigint[] := candidates;
+    without_cursor bigint[];
+    options record;
+    visit record;
+    holds_lock boolean := false;
+    has_lease boolean;
+    -- All messages of the partition up to these offsets are expired, are finished, have been delivered, and may be delivered.
+    expired bigint;
+    finished bigint;
+    delivered bigint;
+    visible bigint;
+    due timestamptz;
+    blocked_until timestamptz;
+    served_at timestamptz;
+    owners int[];
+    amount int;
+    redrives_left int := 100;
+    -- The last pop that may take from the current partition.
+    last_pop int;
+    has_yielded boolean;
+    has_more_due boolean;
+BEGIN
+    options := queen.begin_leasing(queue, reader);
+    IF options.tenant IS NULL THEN
+        kind := 'stale';
+        RETURN NEXT;
+        RETURN;
+    END IF;
+    IF checks_timers THEN
+        PERFORM FROM (SELECT t.tenant, t.queue FROM queen.timers t WHERE fire_at BETWEEN now() - interval '2 seconds' AND now()
+                      ORDER BY fire_at DESC LIMIT 100) t WHERE t.tenant = options.tenant AND t.queue = options.queue_name;
+        IF FOUND THEN
+            kind := 'timer_due';
+            RETURN NEXT;
+        END IF;
+    END IF;
+    IF cardinality(candidates) > 1 OR NOT others <@ candidates THEN
+        SELECT * INTO partitions, without_cursor FROM queen.receive_order(reader, candidates, others, in_order, options.retention);
+        IF needs_cursors AND without_cursor <> '{}' THEN
+            kind := 'no_cursor';
+            FOREACH partition IN ARRAY without_cursor LOOP
+                RETURN NEXT;
+            END LOOP;
+            RETURN;
+        END IF;
+    END IF;
+
+    pop := 1;
+    FOREACH partition IN ARRAY partitions LOOP
+        EXIT WHEN pop > pops;
+        visit := queen.visit_partition(partition, reader, NOT holds_lock);
+        holds_lock := holds_lock OR visit.address IS NOT NULL;
+        at := visit.at;
+        IF visit.queue_id IS DISTINCT FROM queue OR visit.address IS NULL OR visit.leased_until > at THEN
+            has_lease := queen.has_ordered_lease(partition, reader);
+            kind := CASE WHEN has_lease IS NULL AND visit.queue_id = queue THEN 'no_cursor' ELSE 'visited' END;
+            last := (has_lease IS FALSE)::int;
+            wait := CASE WHEN has_lease IS NOT NULL THEN 0.25 END;
+            RETURN NEXT;
+            CONTINUE;
+        END IF;
+        partition_name := visit.partition_name;
+        delivered := greatest(visit.handed_out, visit.committed, visit.log_start - 1);
+        finished := coalesce(queen.finished_to(partition, reader, visit.committed, visit.handed_out), delivered);
+        expired := greatest(finished, visit.log_start - 1);
+        IF options.retention > 0 THEN
+            expired := queen.last_older_than(partition, expired, visit.last_offset, at, options.retention);
+        END IF;
+        IF expired > finished THEN
+            delivered := greatest(delivered, expired);
+            finished := queen.finish_expired(partition, reader, finished, expired, delivered);
+        END IF;
+
+        -- First the messages whose visibility timeout has ended.
+        due := CASE WHEN finished < delivered THEN visit.next_due END;
+        last_pop := CASE WHEN in_order THEN pop ELSE pops END;
+        blocked_until := NULL;
+        has_yielded := false;
+        has_more_due := false;
+        IF due <= at OR in_order AND finished < delivered THEN
+            FOR kind, first, attempt, first_received, blocked_until IN
+                SELECT * FROM queen.receive_due(partition, reader, expired, due, at, in_order, target, receives_max, redrives_left,
+                                                reaper, leases, seconds, wanted, pop, last_pop)
+            LOOP
+                has_more_due := kind = 'more_due';
+                EXIT WHEN has_more_due OR kind = 'blocked';
+                last := first;
+                RETURN NEXT;
+                IF kind = 'redrive' THEN
+                    redrives_left := redrives_left - 1;
+                ELSE
+                    has_yielded := true;
+                    wanted[pop] := wanted[pop] - 1;
+                    pop := pop + (wanted[pop] = 0)::int;
+                END IF;
+            END LOOP;
+        END IF;
+        IF due <= at THEN
+            due := queen.find_next_due(partition, reader, due, at, visit.handed_at);
+        END IF;
+
+        -- Then new messages.
+        visible := queen.last_undelayed(partition, delivered, visit.last_offset, at, options.delay);
+        kind := 'leased';
+        attempt := 1;
+        first_received := at;
+        last := delivered;
+        owners := '{}';
+        WHILE pop <= last_pop AND last < visible AND blocked_until IS NULL AND NOT has_more_due LOOP
+            amount := least(wanted[pop], visible - last);
+            first := last + 1;
+            last := last + amount;
+            RETURN NEXT;
+            has_yielded := true;
+            owners := owners || array_fill(pop, ARRAY[amount]);
+            due := least(due, at + make_interval(secs => seconds[pop]));
+            wanted[pop] := wanted[pop] - amount;
+            pop := pop + (wanted[pop] = 0)::int;
+        END LOOP;
+        IF last > delivered THEN
+            delivered := queen.insert_deliveries(partition, reader, delivered, owners, leases, seconds, '{}', at, at);
+        END IF;
+
+        -- Partitions that are served together tie in queen.receive_order.
+        served_at := coalesce(served_at, at);
+        IF has_yielded OR finished > visit.committed OR delivered > visit.handed_out OR due IS DISTINCT FROM visit.next_due THEN
+            due := queen.save_visit(visit.address, finished, delivered, due, CASE WHEN has_yielded THEN served_at ELSE visit.handed_at END);
+        END IF;
+
+        IF in_order AND has_yielded THEN
+            blocked_until := at + make_interval(secs => seconds[last_pop]);
+        ELSIF visible < visit.last_offset THEN
+            due := least(due, queen.stored_at(partition, visible + 1) + make_interval(secs => options.delay));
+        END IF;
+        kind := 'visited';
+        last := CASE WHEN blocked_until IS NULL THEN visible - delivered + has_more_due::int ELSE 0 END;
+        wait := date_part('epoch', coalesce(blocked_until, due) - at);
+        -- A due row that another transaction has locked must not cause a busy loop.
+        IF wait <= 0 AND NOT has_yielded THEN
+            wait := 0.05;
+        END IF;
+        RETURN NEXT;
+    END LOOP;
+END $$;
+GRANT EXECUTE ON FUNCTION queen.receive_messages TO PUBLIC;
 
 -- Sorts the partitions into the order in which receives serve them. Of `others`, it keeps only those that can have a visible message.
 CREATE OR REPLACE FUNCTION queen.receive_order(reader int, candidates bigint[], others bigint[], in_order boolean, retention int,
@@ -28,198 +189,66 @@ BEGIN
 END $$;
 GRANT EXECUTE ON FUNCTION queen.receive_order TO PUBLIC;
 
--- Hides messages for a visibility timeout, for many receives at once.
-CREATE OR REPLACE FUNCTION queen.receive_messages(queue int, reader int, candidates bigint[], others bigint[], reaper uuid, leases uuid[],
-    seconds float8[], wanted int[], in_order boolean, target int, receives_max int, needs_cursors boolean, checks_timers boolean)
-RETURNS TABLE (kind text, partition bigint, partition_name text, pop int, first bigint, last bigint, attempt int, wait float8,
-    first_received timestamptz, at timestamptz)
-LANGUAGE plpgsql AS $$
-DECLARE
-    pops constant int := cardinality(leases);
-    partitions bigint[] := candidates;
-    without_cursor bigint[];
-    options record;
-    c record;
-    p record;
-    d record;
-    due timestamptz;
-    horizon timestamptz;
-    blocked_until timestamptz;
-    served_at timestamptz;
-    expired bigint;
-    handed bigint;
-    visible bigint;
-    floor bigint;
-    owners int[];
-    amount int;
-    redrives_left int := 100;
-    -- The last pop that may take from the current partition.
-    last_pop int;
-    has_yielded boolean;
-    has_more_due boolean;
-    holds_lock boolean := false;
+-- Deletes the deliveries of the messages after `finished` and up to `expired`, and returns the offset up to which all are now finished.
+CREATE OR REPLACE FUNCTION queen.finish_expired(partition bigint, reader int, finished bigint, expired bigint, delivered bigint)
+RETURNS bigint LANGUAGE plpgsql AS $$
 BEGIN
-    SELECT q.tenant, q.name, q.delayed_processing AS delay,
-           CASE WHEN q.retention_enabled AND q.retention_seconds > 0 THEN q.retention_seconds END AS retention INTO options
-    FROM queen.consumer_groups g, LATERAL (SELECT * FROM queen.queues WHERE id = g.queue_id OFFSET 0) q
-    WHERE g.id = reader AND g.queue_id + 0 = queue AND NOT q.ordered AND (NOT g.fenced OR queen.check_queue(queue))
-        AND set_config('lock_timeout', '500ms', true) <> '';
-    IF NOT FOUND THEN
-        kind := 'stale';
-        RETURN NEXT;
-        RETURN;
-    END IF;
-    IF checks_timers THEN
-        PERFORM FROM (SELECT t.tenant, t.queue FROM queen.timers t WHERE fire_at BETWEEN now() - interval '2 seconds' AND now()
-                      ORDER BY fire_at DESC LIMIT 100) t WHERE t.tenant = options.tenant AND t.queue = options.name;
-        IF FOUND THEN
-            kind := 'timer_due';
+    DELETE FROM queen.deliveries WHERE ctid = ANY (ARRAY (SELECT ctid FROM queen.deliveries WHERE partition_id = partition
+        AND group_id = reader AND log_offset > finished AND log_offset <= expired LIMIT 10000 FOR UPDATE SKIP LOCKED));
+    RETURN queen.finished_to(partition, reader, finished, delivered);
+END $$;
+GRANT EXECUTE ON FUNCTION queen.finish_expired TO PUBLIC;
+
+-- Leases again the messages after the offset `expired` whose visibility timeout has ended, to the receives from number `pop` to
+-- `last_pop` in turn. Returns a row of the kind `leased` or `redrive` for each. A final row may say why it stopped early:
+--   more_due   A message is visible, but the receives are full or no redrives are left.
+--   blocked    With `in_order`, a message is locked, or hidden until `blocked_until`.
+CREATE OR REPLACE FUNCTION queen.receive_due(partition bigint, reader int, expired bigint, due timestamptz, at timestamptz, in_order boolean,
+    target int, receives_max int, redrives_left int, reaper uuid, leases uuid[], seconds float8[], wanted int[], pop int, last_pop int)
+RETURNS TABLE (kind text, taken bigint, attempt int, first_received timestamptz, blocked_until timestamptz) LANGUAGE plpgsql AS $$
+DECLARE
+    delivery record;
+BEGIN
+    FOR delivery IN
+        (SELECT ctid AS address, xmin AS version, log_offset, due_at, receives, coalesce(first_at, started_at) AS first_at
+         FROM queen.deliveries WHERE in_order AND partition_id = partition AND group_id = reader AND log_offset > expired
+         ORDER BY log_offset LIMIT 1000)
+        UNION ALL
+        (SELECT ctid, xmin, log_offset, due_at, receives, coalesce(first_at, started_at)
+         FROM queen.deliveries WHERE NOT in_order AND group_id = reader AND partition_id = partition
+             AND due_at BETWEEN due AND at AND log_offset + 0 > expired ORDER BY due_at LIMIT 1000)
+        ORDER BY log_offset
+    LOOP
+        IF delivery.due_at <= at AND (pop > last_pop OR redrives_left = 0) THEN
+            kind := 'more_due';
             RETURN NEXT;
-        END IF;
-    END IF;
-    IF cardinality(candidates) > 1 OR NOT others <@ candidates THEN
-        SELECT * INTO partitions, without_cursor FROM queen.receive_order(reader, candidates, others, in_order, options.retention);
-        IF needs_cursors AND without_cursor <> '{}' THEN
-            kind := 'no_cursor';
-            FOREACH partition IN ARRAY without_cursor LOOP
-                RETURN NEXT;
-            END LOOP;
             RETURN;
         END IF;
-    END IF;
-
-    pop := 1;
-    FOREACH partition IN ARRAY partitions LOOP
-        EXIT WHEN pop > pops;
-        SELECT ctid, * INTO c FROM queen.log_consumers WHERE partition_id = partition AND group_id BETWEEN reader AND reader
-        ORDER BY group_id DESC LIMIT 1 FOR NO KEY UPDATE SKIP LOCKED;
-        -- Waiting cannot deadlock while no other cursor is locked.
-        IF NOT FOUND AND NOT holds_lock THEN
-            SELECT ctid, * INTO c FROM queen.log_consumers WHERE partition_id = partition AND group_id BETWEEN reader AND reader
-                AND worker_id IS NULL ORDER BY group_id DESC LIMIT 1 FOR NO KEY UPDATE;
-        END IF;
-        holds_lock := holds_lock OR FOUND;
-        at := clock_timestamp();
-        SELECT name, queue_id, last_offset, log_start INTO p FROM queen.log_partitions WHERE id BETWEEN partition AND partition
-        ORDER BY id DESC LIMIT 1;
-        IF p.queue_id IS DISTINCT FROM queue OR c.ctid IS NULL OR c.worker_id IS NOT NULL AND c.lease_expires_at > at THEN
-            SELECT worker_id INTO d FROM queen.log_consumers WHERE partition_id = partition AND group_id BETWEEN reader AND reader
-            ORDER BY group_id DESC LIMIT 1;
-            kind := CASE WHEN NOT FOUND AND p.queue_id = queue THEN 'no_cursor' ELSE 'visited' END;
-            last := (FOUND AND d.worker_id IS NULL)::int;
-            wait := CASE WHEN FOUND THEN 0.25 END;
+        PERFORM FROM queen.deliveries WHERE ctid = delivery.address AND xmin = delivery.version AND delivery.due_at <= at
+        FOR UPDATE SKIP LOCKED;
+        IF NOT FOUND THEN
+            CONTINUE WHEN NOT in_order;
+            kind := 'blocked';
+            blocked_until := delivery.due_at;
             RETURN NEXT;
-            CONTINUE;
+            RETURN;
         END IF;
-        partition_name := p.name;
-        handed := greatest(c.handed_out, c.committed, p.log_start - 1);
-        floor := coalesce(queen.finished_to(partition, reader, c.committed, c.handed_out), handed);
-        expired := greatest(floor, p.log_start - 1);
-        IF options.retention > 0 THEN
-            expired := queen.last_older_than(partition, expired, p.last_offset, at, options.retention);
-        END IF;
-        IF expired > floor THEN
-            DELETE FROM queen.deliveries WHERE ctid = ANY (ARRAY (SELECT ctid FROM queen.deliveries WHERE partition_id = partition
-                AND group_id = reader AND log_offset > floor AND log_offset <= expired LIMIT 10000 FOR UPDATE SKIP LOCKED));
-            handed := greatest(handed, expired);
-            floor := queen.finished_to(partition, reader, floor, handed);
-        END IF;
-
-        due := CASE WHEN floor < handed THEN c.next_due END;
-        last_pop := CASE WHEN in_order THEN pop ELSE pops END;
-        blocked_until := NULL;
-        has_yielded := false;
-        has_more_due := false;
-        IF due <= at OR in_order AND floor < handed THEN
-            FOR d IN
-                (SELECT ctid AS address, xmin AS version, * FROM queen.deliveries WHERE in_order
-                     AND partition_id = partition AND group_id = reader AND log_offset > expired ORDER BY log_offset LIMIT 1000)
-                UNION ALL
-                (SELECT ctid, xmin, * FROM queen.deliveries WHERE NOT in_order AND group_id = reader AND partition_id = partition
-                     AND due_at BETWEEN due AND at AND log_offset + 0 > expired ORDER BY due_at LIMIT 1000)
-                ORDER BY log_offset
-            LOOP
-                has_more_due := d.due_at <= at AND (pop > last_pop OR redrives_left = 0);
-                EXIT WHEN has_more_due;
-                PERFORM FROM queen.deliveries WHERE ctid = d.address AND xmin = d.version AND d.due_at <= at FOR UPDATE SKIP LOCKED;
-                IF NOT FOUND THEN
-                    CONTINUE WHEN NOT in_order;
-                    blocked_until := d.due_at;
-                    EXIT;
-                END IF;
-                first := d.log_offset;
-                last := d.log_offset;
-                first_received := least(coalesce(d.first_at, d.started_at), at);
-                IF d.receives >= receives_max AND EXISTS (SELECT FROM queen.queues WHERE id = target) THEN
-                    UPDATE queen.deliveries SET lease_id = reaper, started_at = at, due_at = at + interval '10 seconds' WHERE ctid = d.address;
-                    kind := 'redrive';
-                    attempt := d.receives;
-                    redrives_left := redrives_left - 1;
-                    RETURN NEXT;
-                    CONTINUE;
-                END IF;
-                attempt := least(d.receives + 1, 2e9);
-                UPDATE queen.deliveries SET lease_id = leases[pop], started_at = at, due_at = at + make_interval(secs => seconds[pop]),
-                    first_at = first_received, receives = attempt, is_final = false WHERE ctid = d.address;
-                kind := 'leased';
-                RETURN NEXT;
-                has_yielded := true;
-                wanted[pop] := wanted[pop] - 1;
-                pop := pop + (wanted[pop] = 0)::int;
-            END LOOP;
-        END IF;
-        IF due <= at THEN
-            -- The horizon limits the dead index entries that are read, as in queen.take_messages.
-            horizon := at + greatest(at - c.handed_at, interval '1 second');
-            due := coalesce((SELECT due_at FROM queen.deliveries WHERE group_id = reader AND partition_id = partition
-                             AND due_at BETWEEN due AND horizon ORDER BY due_at LIMIT 1), horizon);
-        END IF;
-
-        visible := queen.last_undelayed(partition, handed, p.last_offset, at, options.delay);
-        kind := 'leased';
-        attempt := 1;
-        first_received := at;
-        last := handed;
-        owners := '{}';
-        WHILE pop <= last_pop AND last < visible AND blocked_until IS NULL AND NOT has_more_due LOOP
-            amount := least(wanted[pop], visible - last);
-            first := last + 1;
-            last := last + amount;
-            RETURN NEXT;
-            has_yielded := true;
-            owners := owners || array_fill(pop, ARRAY[amount]);
-            due := least(due, at + make_interval(secs => seconds[pop]));
-            wanted[pop] := wanted[pop] - amount;
+        taken := delivery.log_offset;
+        first_received := least(delivery.first_at, at);
+        IF delivery.receives >= receives_max AND EXISTS (SELECT FROM queen.queues WHERE id = target) THEN
+            PERFORM queen.lease_to_reaper(delivery.address, reaper, at);
+            kind := 'redrive';
+            attempt := delivery.receives;
+            redrives_left := redrives_left - 1;
+        ELSE
+            attempt := least(delivery.receives + 1, 2e9);
+            UPDATE queen.deliveries SET lease_id = leases[pop], started_at = at, due_at = at + make_interval(secs => seconds[pop]),
+                first_at = first_received, receives = attempt, is_final = false WHERE ctid = delivery.address;
+            kind := 'leased';
+            wanted[pop] := wanted[pop] - 1;
             pop := pop + (wanted[pop] = 0)::int;
-        END LOOP;
-        IF last > handed THEN
-            INSERT INTO queen.deliveries (partition_id, group_id, log_offset, lease_id, first_at, started_at, due_at)
-            SELECT partition, reader, handed + nth, leases[n], at, at, at + make_interval(secs => seconds[n])
-            FROM unnest(owners) WITH ORDINALITY AS o (n, nth);
-        END IF;
-        -- Partitions that are served together tie in queen.receive_order.
-        served_at := coalesce(served_at, at);
-        IF has_yielded OR floor > c.committed OR last > c.handed_out OR due IS DISTINCT FROM c.next_due THEN
-            UPDATE queen.log_consumers SET committed = floor, total_consumed = total_consumed + (floor - committed), next_due = due,
-                handed_out = nullif(last, floor), handed_at = CASE WHEN has_yielded THEN served_at ELSE handed_at END,
-                worker_id = NULL, batch_end = NULL, lease_expires_at = NULL, not_before = NULL, batch_retry_count = 0,
-                attempts = NULL, attempt_start = NULL, attempt_end = NULL, expired_ends = NULL
-            WHERE ctid = c.ctid;
-        END IF;
-
-        IF in_order AND has_yielded THEN
-            blocked_until := at + make_interval(secs => seconds[last_pop]);
-        ELSIF visible < p.last_offset THEN
-            due := least(due, queen.stored_at(partition, visible + 1) + make_interval(secs => options.delay));
-        END IF;
-        kind := 'visited';
-        last := CASE WHEN blocked_until IS NULL THEN visible - last + has_more_due::int ELSE 0 END;
-        wait := date_part('epoch', coalesce(blocked_until, due) - at);
-        -- A due row that another transaction has locked must not cause a busy loop.
-        IF wait <= 0 AND NOT has_yielded THEN
-            wait := 0.05;
         END IF;
         RETURN NEXT;
     END LOOP;
 END $$;
-GRANT EXECUTE ON FUNCTION queen.receive_messages TO PUBLIC;
+GRANT EXECUTE ON FUNCTION queen.receive_due TO PUBLIC;

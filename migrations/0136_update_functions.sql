@@ -1,0 +1,558 @@
+-- BEGIN functions. `make migration` rewrites this section from src/store. Put other statements before or after it.
+
+-- src/store/unordered/functions/leasing.sql
+CREATE OR REPLACE FUNCTION queen.begin_leasing(queue int, reader int,
+    OUT tenant uuid, OUT queue_name text, OUT deliveries_max int, OUT delay int, OUT retention int)
+LANGUAGE plpgsql AS $$
+BEGIN
+    SELECT q.tenant, q.name, q.max_deliveries, q.delayed_processing,
+           CASE WHEN q.retention_enabled AND q.retention_seconds > 0 THEN q.retention_seconds END
+    INTO tenant, queue_name, deliveries_max, delay, retention
+    FROM queen.consumer_groups g, LATERAL (SELECT * FROM queen.queues WHERE id = g.queue_id OFFSET 0) q
+    WHERE g.id = reader AND g.queue_id + 0 = queue AND NOT q.ordered AND (NOT g.fenced OR queen.check_queue(queue))
+        AND set_config('lock_timeout', '500ms', true) <> '';
+END $$;
+GRANT EXECUTE ON FUNCTION queen.begin_leasing TO PUBLIC;
+
+-- src/store/unordered/functions/leasing.sql
+CREATE OR REPLACE FUNCTION queen.visit_partition(partition bigint, reader int, may_wait boolean,
+    OUT address tid, OUT committed bigint, OUT handed_out bigint, OUT handed_at timestamptz, OUT next_due timestamptz,
+    OUT attempt_end bigint, OUT leased_until timestamptz, OUT at timestamptz,
+    OUT partition_name text, OUT queue_id int, OUT last_offset bigint, OUT log_start bigint)
+LANGUAGE plpgsql AS $$
+BEGIN
+    SELECT c.ctid, c.committed, c.handed_out, c.handed_at, c.next_due, c.attempt_end,
+           CASE WHEN c.worker_id IS NOT NULL THEN c.lease_expires_at END
+    INTO address, committed, handed_out, handed_at, next_due, attempt_end, leased_until
+    FROM queen.log_consumers c WHERE c.partition_id = partition AND c.group_id BETWEEN reader AND reader
+    ORDER BY c.group_id DESC LIMIT 1 FOR NO KEY UPDATE SKIP LOCKED;
+    IF NOT FOUND AND may_wait THEN
+        SELECT c.ctid, c.committed, c.handed_out, c.handed_at, c.next_due, c.attempt_end
+        INTO address, committed, handed_out, handed_at, next_due, attempt_end
+        FROM queen.log_consumers c WHERE c.partition_id = partition AND c.group_id BETWEEN reader AND reader AND c.worker_id IS NULL
+        ORDER BY c.group_id DESC LIMIT 1 FOR NO KEY UPDATE;
+    END IF;
+    at := clock_timestamp();
+    SELECT p.name, p.queue_id, p.last_offset, p.log_start INTO partition_name, queue_id, last_offset, log_start
+    FROM queen.log_partitions p WHERE p.id BETWEEN partition AND partition ORDER BY p.id DESC LIMIT 1;
+END $$;
+GRANT EXECUTE ON FUNCTION queen.visit_partition TO PUBLIC;
+
+-- src/store/unordered/functions/leasing.sql
+CREATE OR REPLACE FUNCTION queen.has_ordered_lease(partition bigint, reader int) RETURNS boolean LANGUAGE plpgsql AS $$
+BEGIN
+    RETURN (SELECT worker_id IS NOT NULL FROM queen.log_consumers WHERE partition_id = partition AND group_id BETWEEN reader AND reader
+            ORDER BY group_id DESC LIMIT 1);
+END $$;
+GRANT EXECUTE ON FUNCTION queen.has_ordered_lease TO PUBLIC;
+
+-- src/store/unordered/functions/leasing.sql
+CREATE OR REPLACE FUNCTION queen.lease_to_reaper(address tid, reaper uuid, at timestamptz) RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+    UPDATE queen.deliveries SET lease_id = reaper, started_at = at, due_at = at + interval '10 seconds' WHERE ctid = address;
+END $$;
+GRANT EXECUTE ON FUNCTION queen.lease_to_reaper TO PUBLIC;
+
+-- src/store/unordered/functions/leasing.sql
+CREATE OR REPLACE FUNCTION queen.find_next_due(partition bigint, reader int, due timestamptz, at timestamptz, handed_at timestamptz)
+RETURNS timestamptz LANGUAGE plpgsql AS $$
+DECLARE
+    horizon constant timestamptz := at + greatest(at - handed_at, interval '1 second');
+BEGIN
+    RETURN coalesce((SELECT due_at FROM queen.deliveries WHERE group_id = reader AND partition_id = partition
+                     AND due_at BETWEEN due AND horizon ORDER BY due_at LIMIT 1), horizon);
+END $$;
+GRANT EXECUTE ON FUNCTION queen.find_next_due TO PUBLIC;
+
+-- src/store/unordered/functions/leasing.sql
+CREATE OR REPLACE FUNCTION queen.insert_deliveries(partition bigint, reader int, delivered bigint, owners int[], leases uuid[],
+    seconds float8[], final_pops int[], at timestamptz, first_received timestamptz)
+RETURNS bigint LANGUAGE plpgsql AS $$
+BEGIN
+    INSERT INTO queen.deliveries (partition_id, group_id, log_offset, lease_id, first_at, started_at, due_at, is_final)
+    SELECT partition, reader, delivered + nth, leases[pop], first_received, at, at + make_interval(secs => seconds[pop]),
+           pop = ANY (final_pops)
+    FROM unnest(owners) WITH ORDINALITY AS o (pop, nth);
+    RETURN delivered + cardinality(owners);
+END $$;
+GRANT EXECUTE ON FUNCTION queen.insert_deliveries TO PUBLIC;
+
+-- src/store/unordered/functions/leasing.sql
+CREATE OR REPLACE FUNCTION queen.save_visit(address tid, finished bigint, delivered bigint, due timestamptz, served_at timestamptz)
+RETURNS timestamptz LANGUAGE plpgsql AS $$
+BEGIN
+    UPDATE queen.log_consumers SET committed = finished, total_consumed = total_consumed + (finished - committed), next_due = due,
+        handed_out = nullif(delivered, finished), handed_at = served_at,
+        worker_id = NULL, batch_end = NULL, lease_expires_at = NULL, not_before = NULL, batch_retry_count = 0,
+        attempts = NULL, attempt_start = NULL, attempt_end = NULL, expired_ends = NULL
+    WHERE ctid = address;
+    RETURN due;
+END $$;
+GRANT EXECUTE ON FUNCTION queen.save_visit TO PUBLIC;
+
+-- src/store/unordered/functions/receive.sql
+CREATE OR REPLACE FUNCTION queen.receive_messages(queue int, reader int, candidates bigint[], others bigint[], reaper uuid, leases uuid[],
+    seconds float8[], wanted int[], in_order boolean, target int, receives_max int, needs_cursors boolean, checks_timers boolean)
+RETURNS TABLE (kind text, partition bigint, partition_name text, pop int, first bigint, last bigint, attempt int, wait float8,
+    first_received timestamptz, at timestamptz)
+LANGUAGE plpgsql AS $$
+DECLARE
+    pops constant int := cardinality(leases);
+    partitions bigint[] := candidates;
+    without_cursor bigint[];
+    options record;
+    visit record;
+    holds_lock boolean := false;
+    has_lease boolean;
+    -- All messages of the partition up to these offsets are expired, are finished, have been delivered, and may be delivered.
+    expired bigint;
+    finished bigint;
+    delivered bigint;
+    visible bigint;
+    due timestamptz;
+    blocked_until timestamptz;
+    served_at timestamptz;
+    owners int[];
+    amount int;
+    redrives_left int := 100;
+    -- The last pop that may take from the current partition.
+    last_pop int;
+    has_yielded boolean;
+    has_more_due boolean;
+BEGIN
+    options := queen.begin_leasing(queue, reader);
+    IF options.tenant IS NULL THEN
+        kind := 'stale';
+        RETURN NEXT;
+        RETURN;
+    END IF;
+    IF checks_timers THEN
+        PERFORM FROM (SELECT t.tenant, t.queue FROM queen.timers t WHERE fire_at BETWEEN now() - interval '2 seconds' AND now()
+                      ORDER BY fire_at DESC LIMIT 100) t WHERE t.tenant = options.tenant AND t.queue = options.queue_name;
+        IF FOUND THEN
+            kind := 'timer_due';
+            RETURN NEXT;
+        END IF;
+    END IF;
+    IF cardinality(candidates) > 1 OR NOT others <@ candidates THEN
+        SELECT * INTO partitions, without_cursor FROM queen.receive_order(reader, candidates, others, in_order, options.retention);
+        IF needs_cursors AND without_cursor <> '{}' THEN
+            kind := 'no_cursor';
+            FOREACH partition IN ARRAY without_cursor LOOP
+                RETURN NEXT;
+            END LOOP;
+            RETURN;
+        END IF;
+    END IF;
+
+    pop := 1;
+    FOREACH partition IN ARRAY partitions LOOP
+        EXIT WHEN pop > pops;
+        visit := queen.visit_partition(partition, reader, NOT holds_lock);
+        holds_lock := holds_lock OR visit.address IS NOT NULL;
+        at := visit.at;
+        IF visit.queue_id IS DISTINCT FROM queue OR visit.address IS NULL OR visit.leased_until > at THEN
+            has_lease := queen.has_ordered_lease(partition, reader);
+            kind := CASE WHEN has_lease IS NULL AND visit.queue_id = queue THEN 'no_cursor' ELSE 'visited' END;
+            last := (has_lease IS FALSE)::int;
+            wait := CASE WHEN has_lease IS NOT NULL THEN 0.25 END;
+            RETURN NEXT;
+            CONTINUE;
+        END IF;
+        partition_name := visit.partition_name;
+        delivered := greatest(visit.handed_out, visit.committed, visit.log_start - 1);
+        finished := coalesce(queen.finished_to(partition, reader, visit.committed, visit.handed_out), delivered);
+        expired := greatest(finished, visit.log_start - 1);
+        IF options.retention > 0 THEN
+            expired := queen.last_older_than(partition, expired, visit.last_offset, at, options.retention);
+        END IF;
+        IF expired > finished THEN
+            delivered := greatest(delivered, expired);
+            finished := queen.finish_expired(partition, reader, finished, expired, delivered);
+        END IF;
+
+        -- First the messages whose visibility timeout has ended.
+        due := CASE WHEN finished < delivered THEN visit.next_due END;
+        last_pop := CASE WHEN in_order THEN pop ELSE pops END;
+        blocked_until := NULL;
+        has_yielded := false;
+        has_more_due := false;
+        IF due <= at OR in_order AND finished < delivered THEN
+            FOR kind, first, attempt, first_received, blocked_until IN
+                SELECT * FROM queen.receive_due(partition, reader, expired, due, at, in_order, target, receives_max, redrives_left,
+                                                reaper, leases, seconds, wanted, pop, last_pop)
+            LOOP
+                has_more_due := kind = 'more_due';
+                EXIT WHEN has_more_due OR kind = 'blocked';
+                last := first;
+                RETURN NEXT;
+                IF kind = 'redrive' THEN
+                    redrives_left := redrives_left - 1;
+                ELSE
+                    has_yielded := true;
+                    wanted[pop] := wanted[pop] - 1;
+                    pop := pop + (wanted[pop] = 0)::int;
+                END IF;
+            END LOOP;
+        END IF;
+        IF due <= at THEN
+            due := queen.find_next_due(partition, reader, due, at, visit.handed_at);
+        END IF;
+
+        -- Then new messages.
+        visible := queen.last_undelayed(partition, delivered, visit.last_offset, at, options.delay);
+        kind := 'leased';
+        attempt := 1;
+        first_received := at;
+        last := delivered;
+        owners := '{}';
+        WHILE pop <= last_pop AND last < visible AND blocked_until IS NULL AND NOT has_more_due LOOP
+            amount := least(wanted[pop], visible - last);
+            first := last + 1;
+            last := last + amount;
+            RETURN NEXT;
+            has_yielded := true;
+            owners := owners || array_fill(pop, ARRAY[amount]);
+            due := least(due, at + make_interval(secs => seconds[pop]));
+            wanted[pop] := wanted[pop] - amount;
+            pop := pop + (wanted[pop] = 0)::int;
+        END LOOP;
+        IF last > delivered THEN
+            delivered := queen.insert_deliveries(partition, reader, delivered, owners, leases, seconds, '{}', at, at);
+        END IF;
+
+        -- Partitions that are served together tie in queen.receive_order.
+        served_at := coalesce(served_at, at);
+        IF has_yielded OR finished > visit.committed OR delivered > visit.handed_out OR due IS DISTINCT FROM visit.next_due THEN
+            due := queen.save_visit(visit.address, finished, delivered, due, CASE WHEN has_yielded THEN served_at ELSE visit.handed_at END);
+        END IF;
+
+        IF in_order AND has_yielded THEN
+            blocked_until := at + make_interval(secs => seconds[last_pop]);
+        ELSIF visible < visit.last_offset THEN
+            due := least(due, queen.stored_at(partition, visible + 1) + make_interval(secs => options.delay));
+        END IF;
+        kind := 'visited';
+        last := CASE WHEN blocked_until IS NULL THEN visible - delivered + has_more_due::int ELSE 0 END;
+        wait := date_part('epoch', coalesce(blocked_until, due) - at);
+        -- A due row that another transaction has locked must not cause a busy loop.
+        IF wait <= 0 AND NOT has_yielded THEN
+            wait := 0.05;
+        END IF;
+        RETURN NEXT;
+    END LOOP;
+END $$;
+GRANT EXECUTE ON FUNCTION queen.receive_messages TO PUBLIC;
+
+-- src/store/unordered/functions/receive.sql
+CREATE OR REPLACE FUNCTION queen.finish_expired(partition bigint, reader int, finished bigint, expired bigint, delivered bigint)
+RETURNS bigint LANGUAGE plpgsql AS $$
+BEGIN
+    DELETE FROM queen.deliveries WHERE ctid = ANY (ARRAY (SELECT ctid FROM queen.deliveries WHERE partition_id = partition
+        AND group_id = reader AND log_offset > finished AND log_offset <= expired LIMIT 10000 FOR UPDATE SKIP LOCKED));
+    RETURN queen.finished_to(partition, reader, finished, delivered);
+END $$;
+GRANT EXECUTE ON FUNCTION queen.finish_expired TO PUBLIC;
+
+-- src/store/unordered/functions/receive.sql
+CREATE OR REPLACE FUNCTION queen.receive_due(partition bigint, reader int, expired bigint, due timestamptz, at timestamptz, in_order boolean,
+    target int, receives_max int, redrives_left int, reaper uuid, leases uuid[], seconds float8[], wanted int[], pop int, last_pop int)
+RETURNS TABLE (kind text, taken bigint, attempt int, first_received timestamptz, blocked_until timestamptz) LANGUAGE plpgsql AS $$
+DECLARE
+    delivery record;
+BEGIN
+    FOR delivery IN
+        (SELECT ctid AS address, xmin AS version, log_offset, due_at, receives, coalesce(first_at, started_at) AS first_at
+         FROM queen.deliveries WHERE in_order AND partition_id = partition AND group_id = reader AND log_offset > expired
+         ORDER BY log_offset LIMIT 1000)
+        UNION ALL
+        (SELECT ctid, xmin, log_offset, due_at, receives, coalesce(first_at, started_at)
+         FROM queen.deliveries WHERE NOT in_order AND group_id = reader AND partition_id = partition
+             AND due_at BETWEEN due AND at AND log_offset + 0 > expired ORDER BY due_at LIMIT 1000)
+        ORDER BY log_offset
+    LOOP
+        IF delivery.due_at <= at AND (pop > last_pop OR redrives_left = 0) THEN
+            kind := 'more_due';
+            RETURN NEXT;
+            RETURN;
+        END IF;
+        PERFORM FROM queen.deliveries WHERE ctid = delivery.address AND xmin = delivery.version AND delivery.due_at <= at
+        FOR UPDATE SKIP LOCKED;
+        IF NOT FOUND THEN
+            CONTINUE WHEN NOT in_order;
+            kind := 'blocked';
+            blocked_until := delivery.due_at;
+            RETURN NEXT;
+            RETURN;
+        END IF;
+        taken := delivery.log_offset;
+        first_received := least(delivery.first_at, at);
+        IF delivery.receives >= receives_max AND EXISTS (SELECT FROM queen.queues WHERE id = target) THEN
+            PERFORM queen.lease_to_reaper(delivery.address, reaper, at);
+            kind := 'redrive';
+            attempt := delivery.receives;
+            redrives_left := redrives_left - 1;
+        ELSE
+            attempt := least(delivery.receives + 1, 2e9);
+            UPDATE queen.deliveries SET lease_id = leases[pop], started_at = at, due_at = at + make_interval(secs => seconds[pop]),
+                first_at = first_received, receives = attempt, is_final = false WHERE ctid = delivery.address;
+            kind := 'leased';
+            wanted[pop] := wanted[pop] - 1;
+            pop := pop + (wanted[pop] = 0)::int;
+        END IF;
+        RETURN NEXT;
+    END LOOP;
+END $$;
+GRANT EXECUTE ON FUNCTION queen.receive_due TO PUBLIC;
+
+-- src/store/unordered/functions/take.sql
+CREATE OR REPLACE FUNCTION queen.take_messages(queue int, reader int, partitions bigint[], reaper uuid, leases uuid[], seconds float8[],
+    wanted int[], widths int[], shares int[], is_empty boolean[])
+RETURNS TABLE (kind text, partition bigint, partition_name text, pop int, first bigint, last bigint, attempt int, wait float8)
+LANGUAGE plpgsql AS $$
+DECLARE
+    pops constant int := cardinality(leases);
+    options record;
+    visit record;
+    holds_lock boolean := false;
+    demand bigint;
+    -- All messages of the partition up to these offsets are finished, have been delivered, and may be delivered.
+    finished bigint;
+    delivered bigint;
+    visible bigint;
+    due timestamptz;
+    visible_at timestamptz;
+    redelivered_to int[];
+    owners int[];
+    final_pops int[] := '{}';
+    amount int;
+BEGIN
+    -- The change back to `ordered: true` holds this lock from its search for deliveries until it commits.
+    IF NOT pg_try_advisory_xact_lock_shared(1380404567, queue) THEN
+        kind := 'visited';
+        wait := 0.02;
+        FOREACH partition IN ARRAY partitions LOOP
+            RETURN NEXT;
+        END LOOP;
+        RETURN;
+    END IF;
+    options := queen.begin_leasing(queue, reader);
+    IF options.tenant IS NULL THEN
+        kind := 'stale';
+        RETURN NEXT;
+        RETURN;
+    END IF;
+
+    FOREACH partition IN ARRAY partitions LOOP
+        demand := 0;
+        FOR n IN 1..pops LOOP
+            demand := demand + wanted[n];
+        END LOOP;
+        EXIT WHEN demand = 0;
+
+        visit := queen.visit_partition(partition, reader, NOT holds_lock);
+        holds_lock := holds_lock OR visit.address IS NOT NULL;
+        IF visit.queue_id IS DISTINCT FROM queue OR visit.address IS NULL OR visit.leased_until > visit.at THEN
+            kind := 'visited';
+            last := 0;
+            wait := NULL;
+            IF visit.queue_id = queue THEN
+                kind := CASE WHEN queen.has_ordered_lease(partition, reader) IS NULL THEN 'no_cursor' ELSE 'visited' END;
+                wait := coalesce(date_part('epoch', visit.leased_until - visit.at), 0.02);
+            END IF;
+            RETURN NEXT;
+            CONTINUE;
+        END IF;
+        partition_name := visit.partition_name;
+        delivered := greatest(visit.handed_out, visit.committed, visit.log_start - 1);
+        due := visit.next_due;
+        IF visit.handed_out IS NULL AND visit.attempt_end > delivered THEN
+            delivered := queen.adopt_ordered_batch(partition, reader, visit, delivered);
+            due := visit.at;
+        END IF;
+
+        -- First the messages whose lease or retry delay has ended.
+        redelivered_to := NULL;
+        IF due <= visit.at THEN
+            FOR kind, pop, first, attempt IN
+                SELECT * FROM queen.take_due(partition, reader, visit, due, visit.last_offset - delivered, demand, options.deliveries_max,
+                                             reaper, leases, seconds, wanted, shares, is_empty)
+            LOOP
+                last := first;
+                RETURN NEXT;
+                CONTINUE WHEN kind = 'exhausted';
+                wanted[pop] := CASE WHEN kind = 'alone' THEN 0 ELSE wanted[pop] - 1 END;
+                is_empty[pop] := false;
+                redelivered_to := redelivered_to || pop;
+            END LOOP;
+            due := queen.find_next_due(partition, reader, due, visit.at, visit.handed_at);
+        END IF;
+        finished := coalesce(queen.finished_to(partition, reader, visit.committed, CASE WHEN due IS NOT NULL THEN delivered END), delivered);
+        IF finished = delivered THEN
+            due := NULL;
+        END IF;
+
+        -- Then new messages.
+        visible := visit.last_offset;
+        visible_at := NULL;
+        IF options.delay > 0 AND delivered < visible THEN
+            SELECT * INTO visible, visible_at FROM queen.first_delayed(partition, delivered, demand, visit.at, options.delay);
+            visible := least(visible, visit.last_offset);
+        END IF;
+        owners := '{}';
+        attempt := 1;
+        last := delivered;
+        FOR n IN 1..pops LOOP
+            amount := least(wanted[n], visible - last, (visible - delivered + shares[n] - 1) / shares[n]);
+            IF amount > 0 THEN
+                pop := n;
+                first := last + 1;
+                last := last + amount;
+                kind := 'leased';
+                -- With a limit of 1, the first delivery is the last if the pop gets no other message.
+                IF options.deliveries_max = 1 AND amount = 1 AND is_empty[n] THEN
+                    kind := 'alone';
+                    wanted[n] := 1;
+                    final_pops := final_pops || n;
+                END IF;
+                RETURN NEXT;
+                owners := owners || array_fill(n, ARRAY[amount]);
+                wanted[n] := wanted[n] - amount;
+                is_empty[n] := false;
+                due := least(due, visit.at + make_interval(secs => seconds[n]));
+            END IF;
+            IF amount > 0 OR n = ANY (redelivered_to) THEN
+                widths[n] := widths[n] - 1;
+                wanted[n] := CASE WHEN widths[n] > 0 THEN wanted[n] ELSE 0 END;
+            END IF;
+        END LOOP;
+
+        IF last > delivered THEN
+            delivered := queen.insert_deliveries(partition, reader, delivered, owners, leases, seconds, final_pops, visit.at, NULL);
+            due := queen.save_visit(visit.address, finished, delivered, due, visit.at);
+        ELSIF finished > visit.committed OR due IS DISTINCT FROM visit.next_due THEN
+            due := queen.save_visit(visit.address, finished, delivered, due,
+                                    CASE WHEN delivered > finished THEN coalesce(visit.handed_at, visit.at) END);
+        END IF;
+
+        kind := 'visited';
+        last := greatest(visible - delivered, 0);
+        wait := date_part('epoch', least(due, visible_at) - visit.at);
+        IF due <= visit.at THEN
+            -- A due row that an application has locked cannot be delivered, and must not cause a busy loop.
+            PERFORM FROM queen.deliveries WHERE group_id = reader AND partition_id = partition AND due_at BETWEEN due AND visit.at
+            ORDER BY due_at LIMIT 1 FOR UPDATE SKIP LOCKED;
+            last := last + FOUND::int;
+            wait := 0.25;
+        END IF;
+        RETURN NEXT;
+    END LOOP;
+END $$;
+GRANT EXECUTE ON FUNCTION queen.take_messages TO PUBLIC;
+
+-- src/store/unordered/functions/take.sql
+CREATE OR REPLACE FUNCTION queen.adopt_ordered_batch(partition bigint, reader int, visit record, delivered bigint)
+RETURNS bigint LANGUAGE plpgsql AS $$
+DECLARE
+    last_adopted constant bigint := least(visit.attempt_end, visit.last_offset, delivered + 10000);
+BEGIN
+    INSERT INTO queen.deliveries (partition_id, group_id, log_offset, started_at, due_at, receives, failures)
+    SELECT partition, reader, o, visit.at, greatest(visit.at, CASE WHEN o = c.committed + 1 THEN c.not_before END), coalesce(c.attempts, 1),
+           CASE WHEN o = c.committed + 1 THEN c.batch_retry_count ELSE 0 END
+    FROM queen.log_consumers c, generate_series(delivered + 1, last_adopted) o WHERE c.ctid = visit.address;
+    RETURN last_adopted;
+END $$;
+GRANT EXECUTE ON FUNCTION queen.adopt_ordered_batch TO PUBLIC;
+
+-- src/store/unordered/functions/take.sql
+CREATE OR REPLACE FUNCTION queen.take_due(partition bigint, reader int, visit record, due timestamptz, undelivered bigint, demand bigint,
+    deliveries_max int, reaper uuid, leases uuid[], seconds float8[], wanted int[], shares int[], is_empty boolean[])
+RETURNS TABLE (kind text, pop int, taken bigint, attempt int) LANGUAGE plpgsql AS $$
+DECLARE
+    at constant timestamptz := visit.at;
+    -- Messages that keep coming back must not starve new ones, which therefore go first in half of the calls.
+    prefers_new constant boolean := undelivered > 0 AND random() < 0.5;
+    received int[] := array_fill(0, ARRAY[cardinality(leases)]);
+    postponed int := 0;
+    delivery record;
+    is_suspect boolean;
+    is_last_chance boolean;
+BEGIN
+    -- Retention may have deleted many more messages than the loop below reads.
+    IF visit.committed + 1 < visit.log_start THEN
+        DELETE FROM queen.deliveries WHERE ctid = ANY (ARRAY (
+            SELECT ctid FROM queen.deliveries WHERE partition_id = partition AND group_id = reader AND log_offset > visit.committed
+                AND log_offset < visit.log_start AND coalesce(due_at, at) <= at LIMIT 10000 FOR UPDATE SKIP LOCKED));
+    END IF;
+    FOR delivery IN
+        SELECT *, count(*) OVER () + undelivered AS backlog FROM (
+            SELECT ctid AS address, log_offset, due_at, receives, is_final, least(expiries + (lease_id IS NOT NULL)::int, 1000) AS expiries
+            FROM queen.deliveries WHERE group_id = reader AND partition_id = partition AND due_at BETWEEN due AND at
+            ORDER BY due_at LIMIT least(demand, 10000) + 16 FOR UPDATE SKIP LOCKED) due_rows
+        ORDER BY due_at, log_offset
+    LOOP
+        taken := delivery.log_offset;
+        IF taken < visit.log_start THEN
+            DELETE FROM queen.deliveries WHERE ctid = delivery.address;
+            CONTINUE;
+        ELSIF delivery.is_final AND deliveries_max BETWEEN 1 AND delivery.expiries THEN
+            PERFORM queen.lease_to_reaper(delivery.address, reaper, at);
+            kind := 'exhausted';
+            RETURN NEXT;
+            CONTINUE;
+        END IF;
+        CONTINUE WHEN prefers_new AND delivery.receives > 4;
+        -- The last two deliveries are made alone, so that a crash of the consumer counts against no other message.
+        is_suspect := deliveries_max > 0 AND delivery.expiries >= greatest(deliveries_max - 2, 1);
+        is_last_chance := is_suspect AND delivery.expiries >= deliveries_max - 1;
+        pop := NULL;
+        FOR n IN 1..cardinality(leases) LOOP
+            IF wanted[n] > 0 AND received[n] * shares[n] < delivery.backlog AND (is_empty[n] OR NOT is_suspect) THEN
+                pop := n;
+                EXIT;
+            END IF;
+        END LOOP;
+        CONTINUE WHEN pop IS NULL;
+        IF is_last_chance THEN
+            IF NOT queen.admit_last_chance(reader, reaper, at) THEN
+                postponed := postponed + 1;
+                UPDATE queen.deliveries SET lease_id = NULL, is_final = false, expiries = delivery.expiries, started_at = at,
+                    due_at = at + postponed * interval '100 milliseconds' WHERE ctid = delivery.address;
+                CONTINUE;
+            END IF;
+        END IF;
+        attempt := least(delivery.receives + 1, 2e9);
+        UPDATE queen.deliveries SET lease_id = leases[pop], started_at = at, due_at = at + make_interval(secs => seconds[pop]),
+            receives = attempt, expiries = delivery.expiries, is_final = is_last_chance WHERE ctid = delivery.address;
+        wanted[pop] := CASE WHEN is_suspect THEN 0 ELSE wanted[pop] - 1 END;
+        received[pop] := received[pop] + 1;
+        is_empty[pop] := false;
+        kind := CASE WHEN is_suspect THEN 'alone' ELSE 'leased' END;
+        RETURN NEXT;
+    END LOOP;
+END $$;
+GRANT EXECUTE ON FUNCTION queen.take_due TO PUBLIC;
+
+-- src/store/unordered/functions/take.sql
+CREATE OR REPLACE FUNCTION queen.admit_last_chance(reader int, reaper uuid, at timestamptz) RETURNS boolean LANGUAGE plpgsql AS $$
+BEGIN
+    IF NOT pg_try_advisory_xact_lock(1380404565, reader) THEN
+        RETURN false;
+    END IF;
+    RETURN NOT EXISTS (SELECT FROM queen.deliveries WHERE group_id = reader AND is_final AND expiries > 0
+                       AND lease_id <> reaper AND coalesce(due_at, at) > at);
+END $$;
+GRANT EXECUTE ON FUNCTION queen.admit_last_chance TO PUBLIC;
+
+-- src/store/unordered/functions/take.sql
+CREATE OR REPLACE FUNCTION queen.first_delayed(partition bigint, delivered bigint, demand bigint, at timestamptz, delay int)
+RETURNS TABLE (last_visible bigint, ends_at timestamptz) LANGUAGE sql STABLE AS $$
+    SELECT greatest(base_offset - 1, delivered), created_at + make_interval(secs => delay) FROM queen.log_segments
+    WHERE partition_id = partition AND base_offset <= delivered + demand + 1
+        AND base_offset >= (SELECT max(base_offset) FROM queen.log_segments WHERE partition_id = partition AND base_offset <= delivered + 1)
+        AND created_at BETWEEN at - make_interval(secs => delay) AND at + make_interval(secs => greatest(delay, 10))
+    ORDER BY base_offset LIMIT 1
+$$;
+GRANT EXECUTE ON FUNCTION queen.first_delayed TO PUBLIC;
+
+-- END functions
