@@ -126,7 +126,7 @@ mod tests {
     use crate::broker::ack::AckError;
 
     #[test]
-    fn the_keys_come_in_the_order_of_the_specification() {
+    fn the_keys_come_in_a_fixed_order() {
         let answers = [
             AckItemResult { outcome: Ok(Acked::Done { dlq: true }), lease_released: true, conflated: None },
             AckItemResult { outcome: Ok(Acked::Noop), lease_released: false, conflated: Some(9) },

@@ -88,7 +88,7 @@ fn shape(path: &str) -> String {
 
 /// Every route that is not in `OWN` has the method, path, access level and scope of a line in `routes.txt`.
 #[test]
-fn the_routes_are_those_of_the_specification() {
+fn the_routes_are_those_listed_in_routes_txt() {
     let wanted: BTreeSet<_> =
         index().iter().map(|[method, path, level, scope]| (*method, shape(path), *level, *scope)).collect();
     assert_eq!(wanted.len(), 94);

@@ -10,7 +10,7 @@ fn keys(value: &str) -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_answer_lists_operations_in_request_order_with_the_keys_of_the_specification() {
+async fn the_response_lists_operations_in_request_order_with_the_documented_keys() {
     let broker = TestBroker::start().await;
     let popped = leased(&broker, &["a", "b"]).await;
     let items = json!([{ "queue": "out", "payload": 1 }, { "queue": "out", "transactionId": "o2", "data": 2 }]);
