@@ -68,8 +68,17 @@ impl Boot {
     pub(super) async fn begin(self) -> Result<Failure, StartError> {
         let failure = Failure::default();
         let (tried, mut first) = watch::channel(false);
-        let (supervisor, reported) = (self.supervisor.clone(), failure.clone());
-        supervisor.spawn("finish_boot", move |stop| {
+        self.spawn_attempts(tried, failure.clone());
+        if timeout(FIRST_TRY_MAX, first.wait_for(|tried| *tried)).await.is_err() {
+            tracing::warn!("the database is not ready yet; serving 503 until it is");
+        }
+        drop(first);
+        failure.take().map_or(Ok(failure), Err)
+    }
+
+    /// Not `async`, because the binary would then compile the whole boot sequence a second time.
+    fn spawn_attempts(self, tried: watch::Sender<bool>, reported: Failure) {
+        self.supervisor.clone().spawn("finish_boot", move |stop| {
             let (boot, tried, reported) = (self.clone(), tried.clone(), reported.clone());
             async move {
                 while let Some(end) = stop.run_until_cancelled(boot.attempt(&reported, &tried)).await {
@@ -85,11 +94,6 @@ impl Boot {
                 Ok::<(), StartError>(())
             }
         });
-        if timeout(FIRST_TRY_MAX, first.wait_for(|tried| *tried)).await.is_err() {
-            tracing::warn!("the database is not ready yet; serving 503 until it is");
-        }
-        drop(first);
-        failure.take().map_or(Ok(failure), Err)
     }
 
     async fn attempt(&self, failure: &Failure, tried: &watch::Sender<bool>) -> AttemptOutcome {

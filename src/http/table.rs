@@ -15,7 +15,8 @@ use crate::http::schema::{ANY, Schema};
 use crate::http::server::{brokers, doctor, health, identity, metrics, postgres, resource_use, system};
 use crate::http::{ack, console, kv, lease, openapi, pop, push, sqs, streams, timers, transaction};
 
-const ROUTES: &[&[Route]] = &[
+/// This must be a `static`. Every use of a `const` would compile all handlers again, with all async code that they call.
+static ROUTES: &[&[Route]] = &[
     push::ROUTES,
     pop::ROUTES,
     ack::ROUTES,

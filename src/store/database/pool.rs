@@ -23,6 +23,7 @@ use parking_lot::Mutex;
 use sqlx::postgres::{PgQueryResult, PgRow, PgStatement, PgTypeInfo};
 use sqlx::{Connection as _, Error, Execute, Executor, PgConnection, Postgres, SqlStr};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
 use crate::pinning;
@@ -201,17 +202,7 @@ impl Pool {
         permit: OwnedSemaphorePermit,
         backoff: Duration,
     ) -> Result<Option<Connection>, Error> {
-        // In a task, so that the connection joins the pool even if the caller has stopped waiting for it.
-        let pool = self.clone();
-        let attempt = tokio::spawn(async move {
-            match pool.connect().await {
-                Ok((raw, opened)) => Ok(pool.lend(raw, opened, purpose, (permit, pool.0.borrowers.clone()))),
-                Err(error) => {
-                    pool.log_failure(&error);
-                    Err((error, permit))
-                }
-            }
-        });
+        let attempt = self.spawn_connect(purpose, permit);
         let Ok(Ok(outcome)) = timeout(CONNECT_STALLED, attempt).await else { return Ok(None) };
         let (error, permit) = match outcome {
             Ok(connection) => return Ok(Some(connection)),
@@ -229,6 +220,25 @@ impl Pool {
             return Err(not_connected(error));
         }
         Ok(None)
+    }
+
+    /// Connects in a task, so that the connection joins the pool even if the caller has stopped waiting for it. Not
+    /// `async`, because every codegen unit that runs a statement would then compile its own copy of the handshake.
+    fn spawn_connect(
+        &self,
+        purpose: Purpose,
+        permit: OwnedSemaphorePermit,
+    ) -> JoinHandle<Result<Connection, (Error, OwnedSemaphorePermit)>> {
+        let pool = self.clone();
+        tokio::spawn(async move {
+            match pool.connect().await {
+                Ok((raw, opened)) => Ok(pool.lend(raw, opened, purpose, (permit, pool.0.borrowers.clone()))),
+                Err(error) => {
+                    pool.log_failure(&error);
+                    Err((error, permit))
+                }
+            }
+        })
     }
 
     async fn is_alive(&self, idle: &mut Idle) -> bool {
