@@ -275,7 +275,7 @@ pub async fn partition_table(
 
 fn lease_cell(place: &GroupPosition) -> Markup {
     let left = |until: DateTime<Utc>| (until - Utc::now()).as_seconds_f64().max(0.0);
-    match (place.worker_id, place.lease_expires_at) {
+    match (place.lease_id, place.lease_expires_at) {
         (Some(lease_id), Some(until)) => html! {
             // Show only the last digits of the lease id. It is a UUIDv7, so its first digits are a timestamp that looks
             // the same for all recent leases.

@@ -68,7 +68,8 @@ pub struct GroupPosition {
     /// How many of the group's uncompleted messages are currently leased to a consumer.
     pub leased: i64,
     pub oldest_at: Option<DateTime<Utc>>,
-    pub worker_id: Option<Uuid>,
+    #[sqlx(rename = "worker_id")]
+    pub lease_id: Option<Uuid>,
     pub lease_expires_at: Option<DateTime<Utc>>,
     /// The number of live leases on single messages, which only an unordered queue has.
     pub message_leases: i64,
