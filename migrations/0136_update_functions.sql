@@ -1,5 +1,190 @@
 -- BEGIN functions. `make migration` rewrites this section from src/store. Put other statements before or after it.
 
+-- src/store/catalog/functions/new_rows.sql
+CREATE OR REPLACE FUNCTION queen.reject_duplicate_keys() RETURNS trigger
+LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp
+SET enable_indexscan = on SET enable_tidscan = on SET enable_seqscan = off SET enable_bitmapscan = off SET jit = off AS $$
+BEGIN
+    IF TG_TABLE_NAME = 'log_partitions' THEN
+        PERFORM queen.lock_partition_keys(array_agg(n.queue_id), array_agg(n.name), NULL, NULL, NULL) FROM inserted n;
+        PERFORM FROM inserted n
+        WHERE (SELECT count(*) FROM queen.log_partitions p WHERE p.queue_id = n.queue_id AND p.name = n.name) > 1
+           OR (SELECT count(*) FROM queen.log_partitions p WHERE p.id = n.id) > 1;
+    ELSE
+        PERFORM queen.lock_cursor_keys(array_agg(n.partition_id), array_agg(n.group_id)) FROM inserted n;
+        PERFORM FROM inserted n
+        WHERE (SELECT count(*) FROM queen.log_consumers c WHERE c.partition_id = n.partition_id AND c.group_id = n.group_id) > 1;
+    END IF;
+    IF FOUND THEN
+        RAISE EXCEPTION 'duplicate key in queen.%', TG_TABLE_NAME USING ERRCODE = 'unique_violation';
+    END IF;
+    PERFORM set_config('queen.locks_keys', '', true);
+    RETURN NULL;
+END $$;
+GRANT EXECUTE ON FUNCTION queen.reject_duplicate_keys TO PUBLIC;
+
+-- src/store/catalog/functions/positions.sql
+CREATE OR REPLACE FUNCTION queen.last_skipped(partition bigint, log_start bigint, last_offset bigint, since timestamptz, seen pg_snapshot)
+RETURNS bigint LANGUAGE plpgsql STABLE AS $$
+DECLARE
+    skipped bigint := log_start - 1;
+    ahead   bigint := last_offset + 1;
+    look_at bigint := last_offset;
+    segment record;
+BEGIN
+    WHILE skipped + 1 < ahead LOOP
+        SELECT s.base_offset AS first, s.base_offset + s.message_count - 1 AS last, s.created_at < since
+            AND (seen IS NULL OR s.created_at < since - interval '1 minute' OR pg_visible_in_snapshot(s.writer, seen)) AS is_skipped
+        INTO segment FROM queen.log_segments s
+        WHERE s.partition_id = partition AND s.base_offset <= look_at ORDER BY s.base_offset DESC LIMIT 1;
+        IF NOT FOUND THEN
+            RETURN skipped;
+        ELSIF NOT segment.is_skipped THEN
+            ahead := segment.first;
+        ELSIF look_at = last_offset THEN
+            RETURN segment.last;
+        ELSE
+            skipped := greatest(segment.last, look_at);
+        END IF;
+        look_at := skipped + (ahead - skipped) / 2;
+    END LOOP;
+    RETURN skipped;
+END $$;
+GRANT EXECUTE ON FUNCTION queen.last_skipped(bigint, bigint, bigint, timestamptz, pg_snapshot) TO PUBLIC;
+
+-- src/store/catalog/functions/queues.sql
+CREATE OR REPLACE FUNCTION queen.default_tenant() RETURNS uuid LANGUAGE sql IMMUTABLE PARALLEL SAFE
+    RETURN '00000000-0000-0000-0000-000000000001'::uuid;
+GRANT EXECUTE ON FUNCTION queen.default_tenant TO PUBLIC;
+
+-- src/store/catalog/functions/subscriptions.sql
+CREATE OR REPLACE FUNCTION queen.register_label_groups() RETURNS trigger LANGUAGE plpgsql AS $$
+BEGIN
+    INSERT INTO queen.consumer_groups (queue_id, name, mode, subscribed_at, snapshot, registered_at, conflation, subscription_snapshot)
+    SELECT DISTINCT ON (s.group_name) NEW.id, s.group_name, s.mode,
+        CASE WHEN s.mode = 'timestamp' THEN s.subscribed_at
+             WHEN TG_OP = 'INSERT' THEN NEW.created_at - interval '1 minute' ELSE clock_timestamp() END,
+        CASE WHEN TG_OP = 'UPDATE' THEN pg_current_snapshot() END, clock_timestamp(), s.conflation,
+        CASE WHEN TG_OP = 'INSERT' THEN queen.subscription_snapshot(NEW.tenant, NEW.name, NEW.namespace, NEW.task, s.group_name) END
+    FROM (VALUES (NEW.namespace, ''), ('', NEW.task), (NEW.namespace, NEW.task)) AS label (namespace, task)
+    JOIN queen.label_subscriptions s
+      ON s.tenant = NEW.tenant AND s.namespace = label.namespace AND s.task = label.task
+    WHERE s.seen_at > clock_timestamp() - interval '10 minutes'
+      AND (SELECT 1 FROM queen.consumer_groups g WHERE g.queue_id = NEW.id AND g.name = s.group_name) IS NULL
+    ORDER BY s.group_name, s.seen_at
+    ON CONFLICT (queue_id, name) DO NOTHING;
+    RETURN NULL;
+END $$;
+GRANT EXECUTE ON FUNCTION queen.register_label_groups TO PUBLIC;
+
+-- src/store/functions/names.sql
+CREATE OR REPLACE FUNCTION queen.reject_duplicate_names() RETURNS trigger
+LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp
+SET enable_indexscan = on SET enable_seqscan = off SET enable_bitmapscan = off SET jit = off AS $$
+BEGIN
+    PERFORM pg_advisory_xact_lock(hashtextextended('names of ' || n.tenant, 0)) FROM (SELECT DISTINCT tenant FROM inserted ORDER BY 1) n;
+    IF TG_TABLE_NAME = 'kv' THEN
+        PERFORM FROM inserted n WHERE (SELECT count(*) FROM queen.kv k WHERE k.tenant = n.tenant AND k.ns = n.ns AND k.key = n.key) > 1;
+    ELSE
+        PERFORM FROM inserted n
+        WHERE (SELECT count(*) FROM queen.timers t WHERE t.tenant = n.tenant AND t.queue = n.queue AND t.key = n.key) > 1;
+    END IF;
+    IF FOUND THEN
+        RAISE EXCEPTION 'duplicate key in queen.%', TG_TABLE_NAME USING ERRCODE = 'unique_violation';
+    END IF;
+    RETURN NULL;
+END $$;
+GRANT EXECUTE ON FUNCTION queen.reject_duplicate_names TO PUBLIC;
+
+-- src/store/messages/functions/group_replays.sql
+CREATE OR REPLACE FUNCTION queen.hidden_offsets(partition_id bigint, group_id int, low bigint, high bigint) RETURNS bigint[]
+LANGUAGE plpgsql STABLE STRICT AS $$
+BEGIN
+    IF low > high THEN
+        RETURN '{}';
+    END IF;
+    RETURN ARRAY(
+        SELECT r.log_offset FROM queen.group_replays r
+        WHERE r.partition_id = hidden_offsets.partition_id AND r.log_offset BETWEEN low AND high
+          AND r.group_name <> (SELECT g.name FROM queen.consumer_groups g WHERE g.id = hidden_offsets.group_id)
+          AND (r.lease_ids IS NULL OR (SELECT c.worker_id = ANY (r.lease_ids) AND c.lease_expires_at > now() FROM queen.log_consumers c
+                                       WHERE c.partition_id = r.partition_id AND c.group_id = hidden_offsets.group_id LIMIT 1) IS NOT TRUE)
+        ORDER BY r.log_offset);
+END $$;
+GRANT EXECUTE ON FUNCTION queen.hidden_offsets TO PUBLIC;
+
+-- src/store/pop/functions/suspects.sql
+CREATE OR REPLACE FUNCTION queen.group_key(group_id int) RETURNS bigint
+LANGUAGE plpgsql STABLE AS $$
+BEGIN
+    RETURN (SELECT hashtextextended((SELECT q.tenant FROM queen.queues q WHERE q.id = g.queue_id)::text || g.name, 0)
+            FROM queen.consumer_groups g WHERE g.id = group_id);
+END $$;
+GRANT EXECUTE ON FUNCTION queen.group_key TO PUBLIC;
+
+-- src/store/pop/functions/suspects.sql
+CREATE OR REPLACE FUNCTION queen.is_suspect_leased(lease queen.suspect_leases, writer xid) RETURNS boolean
+LANGUAGE plpgsql STABLE AS $$
+BEGIN
+    RETURN (writer = pg_current_xact_id_if_assigned()::xid OR (
+        SELECT c.worker_id = lease.worker_id AND c.lease_expires_at > statement_timestamp() FROM queen.log_consumers c
+        WHERE c.partition_id = lease.partition_id AND c.group_id BETWEEN lease.group_id AND lease.group_id
+        ORDER BY c.group_id DESC LIMIT 1)) IS TRUE;
+END $$;
+GRANT EXECUTE ON FUNCTION queen.is_suspect_leased TO PUBLIC;
+
+-- src/store/pop/functions/suspects.sql
+CREATE OR REPLACE FUNCTION queen.is_suspect_blocked(group_id int, is_last_chance boolean, by_label boolean) RETURNS boolean
+LANGUAGE plpgsql STABLE AS $$
+DECLARE
+    wanted bigint := queen.group_key(group_id);
+BEGIN
+    RETURN EXISTS (
+        SELECT FROM queen.suspect_leases s
+        WHERE s.group_key = wanted AND s.is_last_chance >= (NOT is_suspect_blocked.is_last_chance)
+          AND (s.group_id = is_suspect_blocked.group_id OR s.by_label OR is_suspect_blocked.by_label)
+          AND queen.is_suspect_leased(s, s.xmin));
+END $$;
+GRANT EXECUTE ON FUNCTION queen.is_suspect_blocked TO PUBLIC;
+
+-- src/store/pop/functions/suspects.sql
+CREATE OR REPLACE FUNCTION queen.admit_suspect(group_id int, partition_id bigint, lease_id uuid, is_last_chance boolean, by_label boolean)
+RETURNS boolean LANGUAGE plpgsql AS $$
+DECLARE
+    wanted bigint := queen.group_key(group_id);
+BEGIN
+    IF pg_try_advisory_xact_lock(wanted) IS NOT TRUE THEN
+        RETURN false;
+    END IF;
+    -- These statements take their snapshots after the lock, so they see every earlier admission.
+    DELETE FROM queen.suspect_leases WHERE ctid = ANY (ARRAY(
+        SELECT s.ctid FROM queen.suspect_leases s WHERE s.group_key = wanted AND NOT queen.is_suspect_leased(s, s.xmin)
+        FOR UPDATE SKIP LOCKED));
+    INSERT INTO queen.suspect_leases
+    SELECT wanted, partition_id, lease_id, group_id, is_last_chance, by_label
+    WHERE NOT queen.is_suspect_blocked(group_id, is_last_chance, by_label) ON CONFLICT DO NOTHING;
+    RETURN FOUND;
+END $$;
+GRANT EXECUTE ON FUNCTION queen.admit_suspect TO PUBLIC;
+
+-- src/store/retention/functions/schedule.sql
+CREATE OR REPLACE FUNCTION queen.list_age() RETURNS trigger LANGUAGE plpgsql AS $$
+BEGIN
+    INSERT INTO queen.log_age_lists (kind, queue_id, oldest_at, partition_ids)
+    VALUES (NEW.kind, NEW.queue_id, NEW.oldest_at, ARRAY[NEW.partition_id]);
+    RETURN NULL;
+END $$;
+GRANT EXECUTE ON FUNCTION queen.list_age TO PUBLIC;
+
+-- src/store/staged/functions/push_checks.sql
+CREATE OR REPLACE FUNCTION queen.timer_limits() RETURNS jsonb
+LANGUAGE plpgsql STABLE AS $$
+BEGIN
+    RETURN coalesce((SELECT s.value FROM queen.system_state s WHERE s.key = 'timer_limits'),
+                    '{"horizonSeconds": 157852800, "payloadBytesMax": 1048576, "requireGrant": true}');
+END $$;
+GRANT EXECUTE ON FUNCTION queen.timer_limits TO PUBLIC;
+
 -- src/store/unordered/functions/leasing.sql
 CREATE OR REPLACE FUNCTION queen.begin_leasing(queue int, reader int,
     OUT tenant uuid, OUT queue_name text, OUT deliveries_max int, OUT delay int, OUT retention int)

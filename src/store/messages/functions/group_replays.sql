@@ -16,4 +16,4 @@ BEGIN
                                        WHERE c.partition_id = r.partition_id AND c.group_id = hidden_offsets.group_id LIMIT 1) IS NOT TRUE)
         ORDER BY r.log_offset);
 END $$;
-REVOKE ALL ON FUNCTION queen.hidden_offsets FROM PUBLIC;
+GRANT EXECUTE ON FUNCTION queen.hidden_offsets TO PUBLIC;

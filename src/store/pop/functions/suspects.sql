@@ -7,7 +7,7 @@ BEGIN
     RETURN (SELECT hashtextextended((SELECT q.tenant FROM queen.queues q WHERE q.id = g.queue_id)::text || g.name, 0)
             FROM queen.consumer_groups g WHERE g.id = group_id);
 END $$;
-REVOKE ALL ON FUNCTION queen.group_key FROM PUBLIC;
+GRANT EXECUTE ON FUNCTION queen.group_key TO PUBLIC;
 
 -- Whether the lease in a row of suspect_leases is live. `writer` is the row's xmin. A claim updates its cursors last, so a row of the
 -- current transaction always counts as live.
@@ -19,7 +19,7 @@ BEGIN
         WHERE c.partition_id = lease.partition_id AND c.group_id BETWEEN lease.group_id AND lease.group_id
         ORDER BY c.group_id DESC LIMIT 1)) IS TRUE;
 END $$;
-REVOKE ALL ON FUNCTION queen.is_suspect_leased FROM PUBLIC;
+GRANT EXECUTE ON FUNCTION queen.is_suspect_leased TO PUBLIC;
 
 -- Whether a suspect must wait for the lease on another one. A suspect's last delivery waits for every other suspect's lease. Its earlier
 -- deliveries wait only for a last delivery.
@@ -34,7 +34,7 @@ BEGIN
           AND (s.group_id = is_suspect_blocked.group_id OR s.by_label OR is_suspect_blocked.by_label)
           AND queen.is_suspect_leased(s, s.xmin));
 END $$;
-REVOKE ALL ON FUNCTION queen.is_suspect_blocked FROM PUBLIC;
+GRANT EXECUTE ON FUNCTION queen.is_suspect_blocked TO PUBLIC;
 
 -- Records in suspect_leases the lease that the calling claim is about to take, or returns false if the claim must not take it. It never
 -- waits for a lock.
@@ -55,4 +55,4 @@ BEGIN
     WHERE NOT queen.is_suspect_blocked(group_id, is_last_chance, by_label) ON CONFLICT DO NOTHING;
     RETURN FOUND;
 END $$;
-REVOKE ALL ON FUNCTION queen.admit_suspect FROM PUBLIC;
+GRANT EXECUTE ON FUNCTION queen.admit_suspect TO PUBLIC;
