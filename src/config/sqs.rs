@@ -2,14 +2,20 @@
 
 use clap::Args;
 
-use super::ConfigError;
 use super::secret::Secret;
+use super::{ConfigError, boolean};
 
 const SECRET_BYTES_MIN: usize = 32;
 
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Amazon SQS protocol")]
 pub struct SqsConfig {
+    /// Serve the SQS protocol. With false, this broker runs no SQS action and issues no keys. SQS queues stay available
+    /// through Regent's own API
+    #[arg(long, env = "REGENT_SQS_ENABLED", value_name = "BOOL", default_value = "true",
+          num_args = 0..=1, default_missing_value = "true", action = clap::ArgAction::Set, value_parser = boolean)]
+    pub sqs_enabled: bool,
+
     /// Account number, of 12 digits, in the URLs and ARNs of SQS queues
     #[arg(long, env = "REGENT_SQS_ACCOUNT", value_name = "DIGITS", default_value = "123456789012")]
     pub sqs_account: String,

@@ -101,6 +101,12 @@ pub fn is_timed(path: &str) -> bool {
     all().any(|route| route.path == path && route.is_timed)
 }
 
+/// Whether the first segment of a route's path is a prefix of this one. Gateways often match paths by prefix.
+pub fn has_prefix(segment: &str) -> bool {
+    let mut firsts = all().filter_map(|route| route.path.split('/').find(|first| !first.is_empty()));
+    firsts.any(|first| segment.get(..first.len()).is_some_and(|start| start.eq_ignore_ascii_case(first)))
+}
+
 async fn document() -> Response {
     static DOCUMENT: LazyLock<String> = LazyLock::new(|| openapi::describe(all()).to_string());
     ([(header::CONTENT_TYPE, "application/json")], DOCUMENT.as_str()).into_response()

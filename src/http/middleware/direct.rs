@@ -55,7 +55,9 @@ impl Routes {
         let (entry, state, serve_sqs) = &*self.bypass;
         match route {
             Some(route) if self.is_direct => Either::Left(entry.enter(&mut Direct(route, state.clone()), request)),
-            _ if sqs::is_request(&request) => Either::Right(serve_sqs(request)),
+            _ if state.sqs.sqs_enabled && sqs::is_request(&request, table::has_prefix) => {
+                Either::Right(serve_sqs(request))
+            }
             _ => Either::Right(self.router.clone().call(request).boxed()),
         }
     }

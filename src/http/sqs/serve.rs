@@ -15,7 +15,7 @@ use uuid::Uuid;
 
 use super::access::signature::Signature;
 use super::action::Action;
-use super::call::Call;
+use super::call::{Call, is_queue_name};
 use super::error::{Fault, SqsError, SqsResult, too_long};
 use super::wire::output::Output;
 use super::wire::params::Params;
@@ -65,15 +65,19 @@ impl Kind for SqsBody {
 }
 
 /// Whether a request belongs to the SQS protocol. A request to the native API is ruled out by one comparison.
-pub fn is_request(request: &Request) -> bool {
+///
+/// Gateways grant access by path, so SQS is never served below a first segment for which `is_routed` holds, nor on a path
+/// with `..` or escapes, which a gateway could resolve to another route.
+pub fn is_request(request: &Request, is_routed: impl Fn(&str) -> bool) -> bool {
     let path = request.uri().path().strip_prefix('/').unwrap_or("*");
-    if path.starts_with("api/") {
+    let mut segments = path.split('/').filter(|segment| !segment.is_empty());
+    if path.starts_with("api/") || !segments.clone().all(is_queue_name) {
         return false;
     }
-    let is_own_path =
-        path.is_empty() || path.starts_with(|first: char| first.is_ascii_digit()) || path.starts_with("queue/");
+    let first = segments.next();
+    let is_own_path = first.is_none_or(|first| first == "queue" || first.bytes().all(|byte| byte.is_ascii_digit()));
     if request.method() == Method::POST {
-        return is_own_path || request.headers().contains_key(TARGET_HEADER);
+        return is_own_path || request.headers().contains_key(TARGET_HEADER) && !first.is_some_and(is_routed);
     }
     let has_action = |query: &str| query.split('&').any(|pair| pair.starts_with("Action="));
     is_own_path && request.method() == Method::GET && request.uri().query().is_some_and(has_action)

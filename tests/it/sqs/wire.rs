@@ -4,7 +4,7 @@ use reqwest::Method;
 use serde_json::json;
 
 use super::client::{Protocol, Sqs, bodies, code, text};
-use crate::harness::{BrokerProcess, Database, PATIENCE, TestBroker, exchange};
+use crate::harness::{BrokerProcess, Database, PATIENCE, Road, TestBroker, exchange};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn paths_and_headers_supply_parameters() {
@@ -90,4 +90,35 @@ async fn settings_name_the_account_and_unknown_queues_are_not_throttled() {
     assert_eq!(process.client().metric("regent_http_throttled_total").await, 0.0);
     futures_util::future::join_all([(); 4].map(|()| sqs.send("q", ""))).await;
     assert!(process.client().metric("regent_http_throttled_total").await > 0.0);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn actions_never_run_on_the_path_of_another_route() {
+    let broker = TestBroker::start().await;
+    let is_served = async |path: &str| {
+        let request = format!(
+            "POST {path} HTTP/1.1\r\nHost: regent\r\nConnection: close\r\nX-Amz-Target: AmazonSQS.ListQueues\r\n\
+             Content-Length: 2\r\n\r\n{{}}"
+        );
+        exchange(broker.address, request.as_bytes()).await.header("x-amzn-requestid").is_some()
+    };
+    for path in ["/", "/123456789012/q.fifo", "/123456789012/q/", "/queue/q", "/sqs", "/sqs/123456789012/q", "//"] {
+        assert!(is_served(path).await, "{path}");
+    }
+    let routes = regent::http::table::all().map(|route| route.path).filter(|path| *path != "/" && !path.contains('{'));
+    for path in routes.chain(["/healthz", "//health", "/1/../health", "/queue/%2E%2E/health", "/1%2F..%2Fhealth"]) {
+        assert!(!is_served(path).await, "{path}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_setting_turns_the_protocol_off() {
+    let broker = TestBroker::tuned(Road::Fused, |config| config.sqs.sqs_enabled = false).await;
+    for protocol in [Protocol::Json, Protocol::Query] {
+        let create = Sqs::new(broker.address, protocol).request("/", "CreateQueue", &json!({ "QueueName": "q" }));
+        assert_eq!(create.send().await.unwrap().status(), 404);
+    }
+    broker.get("/?Action=CreateQueue&QueueName=q").await;
+    broker.get("/api/v1/resources/queues/q").await.expect(404);
+    broker.post("/api/v1/sqs/credentials", "{}").await.expect(409);
 }

@@ -23,7 +23,7 @@ pub const ROUTES: &[Route] =
         .audited()
         .optional_body(SqsCredentialsRequest::SCHEMA)
         .returns(SqsCredentials::SCHEMA)
-        .responses(&[ResponseSpec::new("409", "Authentication is on, but the broker has no `--sqs-secret`")])];
+        .responses(&[ResponseSpec::new("409", "SQS is turned off, or authentication is on without `--sqs-secret`")])];
 
 /// The key id and secret while authentication is off. SDKs need a key even though the broker ignores it.
 const PLACEHOLDER: &str = "regent";
@@ -53,6 +53,9 @@ models! {
 }
 
 async fn issue(state: AppState, identity: Option<Extension<RequestIdentity>>, body: CommandBody) -> ApiResult {
+    if !state.sqs.sqs_enabled {
+        return Err(BrokerError::Conflict("SQS is turned off by --sqs-enabled (REGENT_SQS_ENABLED)".to_owned()).into());
+    }
     let (seconds, region) = (lifetime(&body)?, state.sqs.sqs_region.as_str());
     let Some(guard) = state.guard.as_ref().filter(|guard| guard.authenticates()) else {
         return Ok(reply(&SqsCredentials {
