@@ -1,7 +1,5 @@
 //! Reads and changes profiles, which hold the SQS attributes of a queue. A profile is cached as part of its queue.
 
-use chrono::{DateTime, Utc};
-
 use crate::broker::admin::queues::{QueueAdmin, require_upgraded_brokers};
 use crate::broker::catalog::options::ConfigureRequest;
 use crate::broker::catalog::queues::{Queue, QueueDirectory};
@@ -11,7 +9,7 @@ use crate::broker::limits::Limits;
 use crate::broker::notify::peers::Peers;
 use crate::ids::{QueueName, TenantId};
 use crate::store::Store;
-pub use crate::store::admin::profiles::{ProfileChange, ProfileFilter};
+pub use crate::store::admin::profiles::{ChangeContext, ProfileChange, ProfileFilter};
 pub use crate::store::catalog::profile::QueueProfile;
 use crate::store::catalog::queues::QueueOptions;
 pub use crate::store::catalog::queues::QueueRow;
@@ -63,7 +61,7 @@ impl Profiles {
         &self,
         name: QueueName,
         creates: bool,
-        change: impl FnOnce(&mut QueueRow, DateTime<Utc>) -> Result<(), E> + Send + 'static,
+        change: impl FnOnce(&mut QueueRow, ChangeContext) -> Result<(), E> + Send + 'static,
     ) -> BrokerResult<ProfileChange<E>> {
         if creates {
             require_upgraded_brokers(&self.store, "creating an unordered queue").await?;

@@ -218,9 +218,10 @@ impl Changes {
         Ok(())
     }
 
-    pub fn apply(&self, profile: &mut QueueProfile, queue: &mut QueueRow) {
+    /// A queue that `is_new` also gets the defaults of the attributes that are not given.
+    pub fn apply(&self, profile: &mut QueueProfile, queue: &mut QueueRow, is_new: bool) {
         profile.attributes.extend(self.values.iter().map(|(name, _, value)| ((*name).to_owned(), value.clone())));
-        self.set_options(profile, queue);
+        self.set_options(profile, queue, is_new);
         let is_fifo = profile.fifo;
         profile
             .attributes
@@ -236,10 +237,9 @@ impl Changes {
         }
     }
 
-    /// Sets the queue options that stand for the given attributes, or for all attributes if the queue is new to SQS.
+    /// Sets the queue options that stand for the given attributes, or for all attributes if the queue is new.
     /// Other options keep the values that an operator may have given them.
-    fn set_options(&self, profile: &QueueProfile, queue: &mut QueueRow) {
-        let is_new = queue.profile.0.is_none();
+    fn set_options(&self, profile: &QueueProfile, queue: &mut QueueRow, is_new: bool) {
         let changed = |rule: Numeric| (is_new || self.get(rule.name).is_some()).then(|| rule.of(profile).cast_signed());
         if let Some(seconds) = changed(RETENTION) {
             (queue.options.retention_enabled, queue.options.retention_seconds) = (true, seconds);

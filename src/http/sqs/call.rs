@@ -12,7 +12,7 @@ use super::wire::response::Responder;
 use super::wire::{Fields, is_identifier};
 use crate::broker::catalog::queues::Queue;
 use crate::broker::concurrency::memory::Held;
-use crate::broker::sqs::profiles::{ProfileChange, QueueProfile, QueueRow};
+use crate::broker::sqs::profiles::{ChangeContext, ProfileChange, QueueProfile, QueueRow};
 use crate::http::authentication::RequestIdentity;
 use crate::http::state::AppState;
 use crate::ids::QueueName;
@@ -99,17 +99,21 @@ impl Call {
         edit: impl FnOnce(&mut QueueProfile, &mut QueueRow, i64) -> SqsResult<()> + Send + 'static,
     ) -> SqsResult<()> {
         let name = queue.row.qualified_name().to_owned();
-        let change = self.state.broker()?.sqs().profiles.change::<SqsError>(name, false, move |row, now| {
-            let before = row.profile.0.clone().ok_or_else(no_queue)?;
-            let mut profile = QueueProfile::clone(&before);
-            let options_before = row.options.clone();
-            edit(&mut profile, row, now.timestamp_millis())?;
-            if profile.attributes != before.attributes || row.options != options_before {
-                profile.modified_at_ms = now.timestamp_millis();
-            }
-            row.profile.0 = Some(Arc::new(profile));
-            Ok(())
-        });
+        let change = self.state.broker()?.sqs().profiles.change::<SqsError>(
+            name,
+            false,
+            move |row, ChangeContext { now, .. }| {
+                let before = row.profile.0.clone().ok_or_else(no_queue)?;
+                let mut profile = QueueProfile::clone(&before);
+                let options_before = row.options.clone();
+                edit(&mut profile, row, now.timestamp_millis())?;
+                if profile.attributes != before.attributes || row.options != options_before {
+                    profile.modified_at_ms = now.timestamp_millis();
+                }
+                row.profile.0 = Some(Arc::new(profile));
+                Ok(())
+            },
+        );
         changed(change.await?)
     }
 }

@@ -11,7 +11,7 @@ use super::call::{Call, FIFO_SUFFIX, arn, changed, is_queue_name};
 use super::error::{Fault, SqsError, SqsResult, invalid, invalid_value, missing, no_queue};
 use super::tags;
 use super::wire::output::Output;
-use crate::broker::sqs::profiles::{ProfileFilter, QueueProfile};
+use crate::broker::sqs::profiles::{ChangeContext, ProfileFilter, QueueProfile};
 use crate::ids::QueueName;
 
 const LISTED_MAX: u32 = 1000;
@@ -39,19 +39,24 @@ pub async fn create(call: &Call) -> SqsResult<Output> {
 
 async fn create_or_adopt(call: &Call, name: &str, mut profile: QueueProfile, changes: Changes) -> SqsResult<()> {
     let name = QueueName { tenant: call.identity.tenant, name: name.to_owned() };
-    let change = call.state.broker()?.sqs().profiles.change::<SqsError>(name, true, move |row, now| {
-        if row.options.ordered {
-            let why = "An ordered queue with this name exists. Set its option ordered to false to use it through SQS.";
-            return Err(Fault::QueueNameExists.because(why));
-        }
-        if let Some(existing) = &row.profile.0 {
-            return changes.require_same(existing, row);
-        }
-        profile.modified_at_ms = now.timestamp_millis();
-        changes.apply(&mut profile, row);
-        row.profile.0 = Some(Arc::new(profile));
-        Ok(())
-    });
+    let change = call.state.broker()?.sqs().profiles.change::<SqsError>(
+        name,
+        true,
+        move |row, ChangeContext { now, is_new }| {
+            if row.options.ordered {
+                let why =
+                    "An ordered queue with this name exists. Set its option ordered to false to use it through SQS.";
+                return Err(Fault::QueueNameExists.because(why));
+            }
+            if let Some(existing) = &row.profile.0 {
+                return changes.require_same(existing, row);
+            }
+            profile.modified_at_ms = now.timestamp_millis();
+            changes.apply(&mut profile, row, is_new);
+            row.profile.0 = Some(Arc::new(profile));
+            Ok(())
+        },
+    );
     changed(change.await?)
 }
 
@@ -145,7 +150,7 @@ pub async fn set_attributes(call: &Call) -> SqsResult<()> {
     let changes = Changes::parse(&given_attributes(call)?, queue.profile.fifo)?;
     check_dead_letter_queue(call, &changes, queue.profile.fifo).await?;
     call.edit(&queue, move |profile, row, _| {
-        changes.apply(profile, row);
+        changes.apply(profile, row, false);
         Ok(())
     })
     .await

@@ -17,6 +17,15 @@ pub enum ProfileChange<E> {
     Refused(E),
 }
 
+/// What a change of a profile gets to know besides the queue.
+#[derive(Clone, Copy, Debug)]
+pub struct ChangeContext {
+    /// The database's time.
+    pub now: DateTime<Utc>,
+    /// Whether this change has created the queue.
+    pub is_new: bool,
+}
+
 /// Selects one page of the queues that have a profile, in the order of their names.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ProfileFilter<'a> {
@@ -27,25 +36,27 @@ pub struct ProfileFilter<'a> {
 }
 
 impl Store {
-    /// Calls `change` with the locked queue and the database's time. Stores what it does to the profile, the lease time,
-    /// the delay and the retention time. If `creates` is set, a missing queue is first created as an unordered one.
+    /// Calls `change` with the locked queue. Stores what it does to the profile, the lease time, the delay and the
+    /// retention time. If `creates` is set, a missing queue is first created as an unordered one.
     pub async fn change_profile<E>(
         &self,
         name: QueueName<&str>,
         creates: bool,
-        change: impl FnOnce(&mut QueueRow, DateTime<Utc>) -> Result<(), E>,
+        change: impl FnOnce(&mut QueueRow, ChangeContext) -> Result<(), E>,
     ) -> StoreResult<ProfileChange<E>> {
         let mut tx = self.pool.begin().timed(DURING).await?;
+        let mut is_new = false;
         if creates {
             let sql = "INSERT INTO queen.queues (tenant, name, ordered, was_unordered) SELECT $1, $2, false, true \
                  WHERE (SELECT 1 FROM queen.queues WHERE tenant = $1 AND name = $2) IS NULL ON CONFLICT (tenant, name) DO NOTHING";
-            sqlx::query(sql).bind(name.tenant.0).bind(name.name).execute(&mut *tx).timed(DURING).await?;
+            let insert = sqlx::query(sql).bind(name.tenant.0).bind(name.name);
+            is_new = insert.execute(&mut *tx).timed(DURING).await?.rows_affected() > 0;
         }
         let before = lock_queue(&mut tx, name).await?;
         let now: DateTime<Utc> =
             sqlx::query_scalar("SELECT clock_timestamp()").fetch_one(&mut *tx).timed(DURING).await?;
         let mut after = before.clone();
-        let outcome = match (after.as_mut().map(|queue| change(queue, now)), after) {
+        let outcome = match (after.as_mut().map(|queue| change(queue, ChangeContext { now, is_new })), after) {
             (Some(Err(refusal)), _) => ProfileChange::Refused(refusal),
             (_, None) => ProfileChange::NoQueue,
             (_, Some(queue)) if before.as_ref() == Some(&queue) => ProfileChange::Unchanged,
