@@ -39,6 +39,8 @@ pub async fn create(call: &Call) -> SqsResult<Output> {
 
 async fn create_or_adopt(call: &Call, name: &str, mut profile: QueueProfile, changes: Changes) -> SqsResult<()> {
     let name = QueueName { tenant: call.identity.tenant, name: name.to_owned() };
+    // Adoption opens the queue to `PurgeQueue`, which erases what otherwise only an admin may erase.
+    let may_adopt = call.identity.token.as_ref().is_none_or(|token| token.roles.admin);
     let change = call.state.broker()?.sqs().profiles.change::<SqsError>(
         name,
         true,
@@ -50,6 +52,10 @@ async fn create_or_adopt(call: &Call, name: &str, mut profile: QueueProfile, cha
             }
             if let Some(existing) = &row.profile.0 {
                 return changes.require_same(existing, row);
+            }
+            if !is_new && !may_adopt {
+                return Err(Fault::AccessDenied
+                    .because("A native queue has this name. Only an admin can make it an SQS queue."));
             }
             profile.modified_at_ms = now.timestamp_millis();
             changes.apply(&mut profile, row, is_new);

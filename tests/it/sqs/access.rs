@@ -25,14 +25,18 @@ async fn secured() -> TestBroker {
     TestBroker::tuned(Road::Fused, |config| secure(config, Some(SQS_SECRET))).await
 }
 
-/// Asks for a key with a token that lasts an hour.
-async fn request_key(broker: &Client, tenant: u128, role: &str, body: Value) -> Reply {
+/// A client with a token that lasts an hour.
+fn with_token(broker: &Client, tenant: u128, role: &str) -> Client {
     let expiry = chrono::Utc::now().timestamp() + 3600;
     let claims = json!({ "sub": role, "role": role, "tenant": Uuid::from_u128(tenant), "exp": expiry });
     let token =
         jsonwebtoken::encode(&Header::default(), &claims, &EncodingKey::from_secret(JWT_SECRET.as_bytes()).unwrap())
             .unwrap();
-    broker.with(&[("authorization", &format!("Bearer {token}"))]).post_json("/api/v1/sqs/credentials", &body).await
+    broker.with(&[("authorization", &format!("Bearer {token}"))])
+}
+
+async fn request_key(broker: &Client, tenant: u128, role: &str, body: Value) -> Reply {
+    with_token(broker, tenant, role).post_json("/api/v1/sqs/credentials", &body).await
 }
 
 async fn key_of(broker: &Client, tenant: u128, role: &str) -> Key {
@@ -187,4 +191,19 @@ async fn tenants_stay_apart() {
         }
         assert_eq!(ours.counts(queue).await, Ok([0, 1, 0]));
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_an_admin_adopts_a_native_queue() {
+    let broker = secured().await;
+    let configure = json!({ "queue": "native", "options": { "ordered": false } });
+    with_token(&broker, 7, "admin").post_json("/api/v1/configure", &configure).await.expect(200);
+    let writer = signing(&broker, Protocol::Json, key_of(&broker, 7, "read-write").await);
+    let admin = signing(&broker, Protocol::Json, key_of(&broker, 7, "admin").await);
+    assert_eq!(code(writer.create("native", json!({})).await), "AccessDenied");
+    assert_eq!(code(writer.on("native", "PurgeQueue", json!({})).await), "NonExistentQueue");
+    for sqs in [&admin, &writer] {
+        sqs.create("native", json!({})).await.unwrap();
+    }
+    writer.on("native", "PurgeQueue", json!({})).await.unwrap();
 }
