@@ -11,6 +11,7 @@
 //! | `delete VARIABLE`, `hide VARIABLE SECONDS` | Deletes a message, or changes its visibility. |
 //! | `counts` | Returns the numbers of visible, hidden and delayed messages. |
 //! | `METHOD PATH [BODY]`, `sql STATEMENT`, `regent ARGUMENTS` | Uses Regent's own interfaces. |
+//! | `stored TEXT` | Returns whether the text is readable in a stored segment. |
 //! | `pass SECONDS` | Advances the database's clock. |
 //! | `let VARIABLE TEXT` | Sets a variable. |
 //! | `eventually STEP` | Repeats a step until it has the expected result. |
@@ -212,6 +213,11 @@ impl Script<'_> {
                 result = sqs.hide(&queue, &self.variable(name), seconds.parse().unwrap()).await?
             }
             ["counts"] => result = Value::from(sqs.counts(&queue).await?.to_vec()),
+            ["stored", part] => {
+                let sql = "SELECT EXISTS (SELECT FROM queen.log_segments WHERE position($1 IN frames) > 0)";
+                let found = sqlx::query_scalar(sql).bind(part.as_bytes()).fetch_one(&self.db.pool);
+                result = Value::Bool(found.await.unwrap());
+            }
             ["let", name, value] => {
                 self.variables.insert(name.to_owned(), value.to_owned());
             }

@@ -100,7 +100,8 @@ impl Receipts {
         Ok(self.append(queue, entries, producer.held).await?.into_iter().map(sent).collect())
     }
 
-    /// Encodes a message with a plain payload. Its id may be replaced, unless it has a separate transaction id.
+    /// Encodes a message with a plain payload, which is encrypted if the frame or the queue asks for that. Its id may be
+    /// replaced, unless it has a separate transaction id.
     pub(super) fn entry(
         &self,
         queue: &Queue,
@@ -108,7 +109,7 @@ impl Receipts {
         frame: Frame<'_>,
         condition: Condition,
     ) -> BrokerResult<Entry> {
-        let encrypted = queue.options.encryption_enabled;
+        let encrypted = frame.encrypted || queue.options.encryption_enabled;
         let sealed = self.encryption.seal_if(encrypted, queue.qualified_name(), frame.payload);
         let sealed = sealed.map_err(|text| BrokerError::Failed(text.to_owned()))?;
         let frame = Frame { encrypted, payload: sealed.as_deref().unwrap_or(frame.payload), ..frame };

@@ -1,5 +1,7 @@
 //! Moves leased messages to another queue. Each message is stored there in the transaction that finishes it here.
 
+use std::borrow::Cow;
+
 use chrono::{DateTime, Utc};
 use uuid::Uuid;
 
@@ -95,6 +97,8 @@ impl Receipts {
                 id,
                 transaction_id: transaction_id.as_deref(),
                 payload: &payload,
+                // A payload that was decrypted is encrypted again, whatever the options of the target.
+                encrypted: matches!(payload, Cow::Owned(_)),
                 headers: headers.as_deref(),
                 ..frame.clone()
             };
