@@ -174,6 +174,8 @@ impl Limited<'_> {
         }
         let pushed = self.account.used.lock().storage.pushed;
         let mut bytes = store.stream_state_bytes(self.tenant).await?;
+        // Delayed SQS messages need no quota of timers. They go first, so that one that fires meanwhile is not missed.
+        bytes += store.delayed_send_bytes(self.tenant).await?;
         for queue in store.queue_ids_of(self.tenant).await? {
             bytes += SizeScan::new(queue).finish(store).await?.bytes;
         }

@@ -109,9 +109,25 @@ impl Store {
 
     /// Returns the number and the size of the queue's timers.
     pub async fn measure_timers(&self, queue: &Measurement) -> StoreResult<(i64, i64)> {
+        self.sum_timers(queue.tenant, &queue.name).await
+    }
+
+    /// Returns the size of the timers in a tenant's SQS queues. They hold the delayed messages.
+    pub async fn delayed_send_bytes(&self, tenant: TenantId) -> StoreResult<i64> {
+        let sql = "SELECT name FROM queen.queues q WHERE tenant = $1 AND profile IS NOT NULL \
+             AND (SELECT key FROM queen.timers WHERE tenant = $1 AND queue = q.name ORDER BY key DESC LIMIT 1) IS NOT NULL";
+        let queues: Vec<String> = sqlx::query_scalar(sql).bind(tenant.0).fetch_all(&self.pool).timed(DURING).await?;
+        let mut bytes = 0;
+        for queue in queues {
+            bytes += self.sum_timers(tenant.0, &queue).await?.1;
+        }
+        Ok(bytes)
+    }
+
+    async fn sum_timers(&self, tenant: Uuid, queue: &str) -> StoreResult<(i64, i64)> {
         let (mut timers, mut bytes, mut after) = (0, 0, Some(String::new()));
         while let Some(key) = after {
-            let query = sqlx::query_as(TIMER_PAGE).bind(queue.tenant).bind(&queue.name).bind(key).bind(TIMERS_PER_PAGE);
+            let query = sqlx::query_as(TIMER_PAGE).bind(tenant).bind(queue).bind(key).bind(TIMERS_PER_PAGE);
             let (rows, size, last): (i64, i64, Option<String>) = query.fetch_one(&self.pool).timed(DURING).await?;
             timers += rows;
             bytes += size;

@@ -207,3 +207,21 @@ async fn only_an_admin_adopts_a_native_queue() {
     }
     writer.on("native", "PurgeQueue", json!({})).await.unwrap();
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn delayed_messages_count_as_stored_bytes() {
+    let broker = secured().await;
+    let sqs = signing(&broker, Protocol::Json, key_of(&broker, 7, "read-write").await);
+    sqs.create("q", json!({ "DelaySeconds": "900" })).await.unwrap();
+    sqs.send("q", &"m".repeat(50_000)).await.unwrap();
+    // This broker has not seen the send, so only a measurement can find it.
+    let limited = broker
+        .another_tuned(|config| {
+            secure(config, Some(SQS_SECRET));
+            config.limits.tenant_stored_bytes = Some(40_000);
+        })
+        .await;
+    let sqs = signing(&limited, Protocol::Json, sqs.key.unwrap());
+    // An empty message is checked against the limit, but never stored.
+    eventually(3 * PATIENCE, async || code(sqs.send("q", "").await) == "RequestThrottled").await;
+}
