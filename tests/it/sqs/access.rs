@@ -225,3 +225,22 @@ async fn delayed_messages_count_as_stored_bytes() {
     // An empty message is checked against the limit, but never stored.
     eventually(3 * PATIENCE, async || code(sqs.send("q", "").await) == "RequestThrottled").await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_presigned_url_lasts_as_long_as_it_states() {
+    let broker = secured().await;
+    let (key, sqs) = (key_of(&broker, 7, "read-only").await, Sqs::new(broker.address, Protocol::Query));
+    for (minutes_old, lifetime, is_valid) in [
+        (20, "3600", true),
+        (70, "3600", false),
+        (10, "60", false),
+        (-20, "3600", false),
+        (0, "never", false),
+        (6 * 1440, "999999999", true),
+        (8 * 1440, "999999999", false),
+    ] {
+        let request = sqs.raw(Method::GET, &key.presign(&broker.address.to_string(), -minutes_old, lifetime));
+        let expected = if is_valid { "ok" } else { "SignatureDoesNotMatch" };
+        assert_eq!(code(sqs.submit("ListQueues", request).await), expected, "{minutes_old} minutes, {lifetime} s");
+    }
+}

@@ -14,6 +14,7 @@ use crate::http::sqs::wire::TARGET_HEADER;
 
 const ALGORITHM: &str = "AWS4-HMAC-SHA256";
 const SKEW_SECONDS_MAX: i64 = 15 * 60;
+const PRESIGNED_SECONDS_MAX: i64 = 7 * 24 * 3600;
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
 const ESCAPED_IN_PATH: &AsciiSet = &ESCAPED.remove(b'/');
 
@@ -125,11 +126,12 @@ impl Signature {
 fn check_time(head: &Parts, time: &str, now: i64) -> SqsResult<()> {
     let signed_at = NaiveDateTime::parse_from_str(time, "%Y%m%dT%H%M%SZ");
     let age = now - signed_at.map_err(|_| mismatch("X-Amz-Date is missing or malformed."))?.and_utc().timestamp();
-    if age.abs() > SKEW_SECONDS_MAX {
+    let lifetime = presigned(head, "Expires").map(|seconds| seconds.parse::<i64>().unwrap_or(i64::MIN));
+    if age < -SKEW_SECONDS_MAX || lifetime.is_none() && age > SKEW_SECONDS_MAX {
         return Err(mismatch("Signature expired: X-Amz-Date differs from the broker's time by more than 15 minutes."));
     }
-    if presigned(head, "Expires").is_some_and(|seconds| !seconds.parse::<i64>().is_ok_and(|seconds| age <= seconds)) {
-        return Err(mismatch("Signature expired: the URL is older than X-Amz-Expires allows."));
+    if lifetime.is_some_and(|seconds| age > seconds.min(PRESIGNED_SECONDS_MAX)) {
+        return Err(mismatch("Signature expired: the URL is older than X-Amz-Expires allows, or than seven days."));
     }
     Ok(())
 }
