@@ -49,6 +49,12 @@ impl Messages {
         }
     }
 
+    /// Counts without the cache, for a decision that an outdated count would make wrong.
+    pub(super) async fn count_visible_now(&self, queue: &Queue) -> BrokerResult<i64> {
+        let Some(group) = self.default_group(queue).await? else { return Ok(0) };
+        Ok(self.store.count_by_visibility(queue, group).await?.visible)
+    }
+
     pub async fn count(&self, queue: &Queue) -> BrokerResult<MessageCounts> {
         let Some(group) = self.default_group(queue).await? else { return Ok(MessageCounts::default()) };
         let (store, counted) = (self.store.clone(), queue.clone());

@@ -62,7 +62,7 @@ impl RedriveTasks {
         destination: Option<&str>,
         per_second: Option<i32>,
     ) -> BrokerResult<Option<Uuid>> {
-        let total = self.messages.count(source).await?.visible;
+        let total = self.messages.count_visible_now(source).await?;
         let id = self.store.create_redrive_task(source, destination, per_second, total).await?;
         self.created.notify_one();
         Ok(id)
@@ -147,12 +147,10 @@ impl RedriveTasks {
         let mut call = PopCall::new(PopRequest::receive(name, rules, count, Duration::ZERO, None));
         // Dropping the delivery releases the messages that were not moved.
         let Some(delivery) = self.pop.pop(&mut call).await?.and_then(|popped| popped.delivery) else {
-            let is_limited = source.options.limits_groups() && self.messages.count(source).await?.visible > 0;
-            return if is_limited {
-                Err(BrokerError::overloaded("the queue is at its delivery limit", 1))
-            } else {
-                Ok(0)
-            };
+            // Visible messages can wait for a delivery limit, or behind a hidden message of their FIFO group.
+            let must_wait =
+                self.messages.count(source).await?.visible > 0 || self.messages.count_visible_now(source).await? > 0;
+            return if must_wait { Err(BrokerError::overloaded("the messages are held back", 1)) } else { Ok(0) };
         };
         let mut by_target: IndexMap<Option<String>, Vec<Leased<'_>>> = IndexMap::new();
         for message in leased(&delivery.delivered) {

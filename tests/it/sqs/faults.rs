@@ -1,9 +1,9 @@
 //! Crashes, outages and races between brokers.
 
 use futures_util::future::join_all;
-use serde_json::json;
+use serde_json::{Value, json};
 
-use super::client::{Protocol, Sqs, bodies, code, text};
+use super::client::{ARN, Protocol, Sqs, bodies, code, text};
 use crate::harness::{BrokerProcess, PATIENCE, Road, TestBroker, eventually, numbered};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -98,4 +98,38 @@ async fn a_locked_message_fails_only_its_own_entry() {
     assert_eq!(response["Successful"], json!([{ "Id": "free" }]));
     assert_eq!(response["Failed"][0]["Code"], "ServiceUnavailable");
     assert_eq!(response["Failed"][0]["SenderFault"], false);
+}
+
+/// Starts a task that moves the messages of the queue `dead` to `source`, and returns once it has tried a step.
+async fn start_move(broker: &TestBroker, sqs: &Sqs, [dead, source]: [&str; 2]) {
+    let [dead, destination] = [dead, source].map(|queue| format!("{ARN}:{queue}"));
+    let policy = json!({ "deadLetterTargetArn": dead, "maxReceiveCount": 1 }).to_string();
+    sqs.on(source, "SetQueueAttributes", json!({ "Attributes": { "RedrivePolicy": policy } })).await.unwrap();
+    sqs.call("StartMessageMoveTask", json!({ "SourceArn": dead, "DestinationArn": destination })).await.unwrap();
+    let sql = "SELECT holder IS NULL AND coalesce(due_at > created_at + interval '0.5 s', true) FROM queen.move_tasks";
+    eventually(3 * PATIENCE, async || sqlx::query_scalar(sql).fetch_one(&broker.db.pool).await.unwrap()).await;
+}
+
+async fn move_status(sqs: &Sqs, dead: &str) -> Value {
+    let tasks = sqs.call("ListMessageMoveTasks", json!({ "SourceArn": format!("{ARN}:{dead}") })).await.unwrap();
+    tasks["Results"][0]["Status"].clone()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_move_task_waits_for_a_blocked_group() {
+    let broker = TestBroker::start().await;
+    let sqs = Sqs::new(broker.address, Protocol::Json);
+    let queues @ [dead, source] = ["dead.fifo", "source.fifo"];
+    for queue in queues {
+        sqs.create(queue, json!({})).await.unwrap();
+    }
+    for body in ["a1", "a2", "a3"] {
+        sqs.send(dead, body).await.unwrap();
+    }
+    let first = sqs.receive(dead, json!({ "MaxNumberOfMessages": 1 })).await.unwrap();
+    start_move(&broker, &sqs, queues).await;
+    assert_eq!(move_status(&sqs, dead).await, "RUNNING");
+    sqs.delete(dead, text(&first[0]["ReceiptHandle"])).await.unwrap();
+    eventually(3 * PATIENCE, async || move_status(&sqs, dead).await == "COMPLETED").await;
+    assert_eq!(bodies(&sqs.receive(source, json!({})).await.unwrap()), ["a2", "a3"]);
 }
