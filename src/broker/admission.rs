@@ -52,6 +52,14 @@ impl Admission {
         }
     }
 
+    /// Checks the size limits for copies that the broker stores itself. They do not count against the tenant's rate, which
+    /// would throttle its producers.
+    pub(super) fn admit_copies(&self, tenant: TenantId, items: &[PushItem<'_>]) -> BrokerResult<()> {
+        self.limits.admit_stored(tenant, sizes(items, &[]))?;
+        let bytes = || sizes(items, &[]).map(|(_, bytes)| bytes).sum();
+        self.limits.of(tenant).map_or(Ok(()), |limited| limited.messages(0, bytes()))
+    }
+
     /// Checks that a request's key-value and timer operations are not paused by an operator and fit the tenant's
     /// quotas. Cancelling timers is always allowed.
     pub async fn admit_state(&self, tenant: TenantId, demand: Demand) -> BrokerResult<Result<(), Denial>> {

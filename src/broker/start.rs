@@ -275,6 +275,7 @@ impl Broker {
         };
         let receiver = SqsReceiver {
             queues: queues.clone(),
+            limits: limits.clone(),
             takes: takes.clone(),
             deliverer: deliverer.clone(),
             receipts: receipts.clone(),

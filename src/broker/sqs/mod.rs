@@ -60,6 +60,7 @@ impl Sqs {
             store: store.clone(),
             queues: queues.clone(),
             maintenance: sender.maintenance.clone(),
+            admission: sender.admission.clone(),
             pop: pop.clone(),
             unordered: pop.deliverer.unordered.clone(),
             messages: messages.clone(),

@@ -9,6 +9,7 @@ use super::receipts::{Forwarding, Leased, Receipts};
 use crate::broker::catalog::groups::Subscription;
 use crate::broker::catalog::queues::{Queue, QueueDirectory};
 use crate::broker::error::{BrokerError, BrokerResult};
+use crate::broker::limits::Limits;
 use crate::broker::messages::reads::Segments;
 use crate::broker::pop::delivery::{self, Delivered};
 use crate::broker::pop::span::ClaimedSpan;
@@ -82,6 +83,7 @@ pub(super) async fn forwarding_target(
 #[derive(Debug)]
 pub struct SqsReceiver {
     pub(in crate::broker) queues: QueueDirectory,
+    pub(in crate::broker) limits: Limits,
     pub(in crate::broker) takes: Takes,
     pub(in crate::broker) deliverer: Deliverer,
     pub(in crate::broker) receipts: Receipts,
@@ -165,6 +167,9 @@ impl SqsReceiver {
     async fn redrive(&self, spans: Vec<ClaimedSpan>, target: &Queue) -> BrokerResult<()> {
         let spans = self.deliverer.finish_hidden(spans, QUEUE_MODE_GROUP).await?;
         let Some(lease) = spans.first().map(|span| span.claimed.lease_id) else { return Ok(()) };
+        if !self.limits.disk().has_space_for_accepted().await {
+            return Ok(());
+        }
         let count: u64 = spans.iter().map(|span| span.claimed.last.0.abs_diff(span.claimed.first.0) + 1).sum();
         let Segments { by_span, held, bytes } = self.deliverer.reads.read(&delivery::spans(&spans), None).await?;
         let mut delivered = delivery::deliver(spans, by_span, QUEUE_MODE_GROUP, self.deliverer.reads.bytes_max())?;

@@ -15,10 +15,12 @@ use super::messages::Messages;
 use super::receipts::{Forwarding, Leased, Receipts};
 use super::receiving::{forwarding_target, leased};
 use crate::broker::admin::maintenance::{Maintenance, Mode};
+use crate::broker::admission::Admission;
 use crate::broker::catalog::queues::{Queue, QueueDirectory};
 use crate::broker::error::{BrokerError, BrokerResult};
 use crate::broker::pop::call::PopCall;
 use crate::broker::pop::{PopPath, PopRequest, ReceiveRules};
+use crate::broker::push::PushItem;
 use crate::broker::statistics::counters::Activity;
 use crate::broker::unordered::Unordered;
 use crate::ids::{QUEUE_MODE_GROUP, TenantId};
@@ -44,6 +46,7 @@ pub struct RedriveTasks {
     pub(super) store: Store,
     pub(super) queues: QueueDirectory,
     pub(super) maintenance: Maintenance,
+    pub(super) admission: Admission,
     pub(super) pop: PopPath,
     pub(super) unordered: Unordered,
     pub(super) messages: Messages,
@@ -169,6 +172,12 @@ impl RedriveTasks {
                 obstacle = BrokerError::Invalid(format!("the destination queue {target:?} does not exist"));
                 continue;
             };
+            // The originals stay stored, so the copies count as new messages.
+            let copies: Vec<PushItem<'_>> = messages.iter().map(|message| copy_in(&queue, message)).collect();
+            if let Err(refusal) = self.admission.admit_copies(queue.tenant, &copies) {
+                obstacle = refusal;
+                continue;
+            }
             let forwarded =
                 self.receipts.forward(&messages, &queue, Forwarding::AsNew, &delivery.held, &self.activity).await?;
             if forwarded == 0 {
@@ -182,4 +191,9 @@ impl RedriveTasks {
         delivery.leases.sent();
         if moved == 0 { Err(obstacle) } else { Ok(moved) }
     }
+}
+
+fn copy_in<'a>(queue: &'a Queue, Leased { range, frame, .. }: &'a Leased<'_>) -> PushItem<'a> {
+    let (payload, headers) = (frame.payload, frame.headers);
+    PushItem { queue: &queue.name, partition: &range.name, transaction_id: None, trace_id: None, payload, headers }
 }

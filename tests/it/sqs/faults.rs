@@ -133,3 +133,25 @@ async fn a_move_task_waits_for_a_blocked_group() {
     eventually(3 * PATIENCE, async || move_status(&sqs, dead).await == "COMPLETED").await;
     assert_eq!(bodies(&sqs.receive(source, json!({})).await.unwrap()), ["a2", "a3"]);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_move_task_waits_for_a_full_destination() {
+    let broker = TestBroker::start().await;
+    let sqs = Sqs::new(broker.address, Protocol::Json);
+    let queues @ [dead, source] = ["dead", "source"];
+    for queue in queues {
+        sqs.create(queue, json!({})).await.unwrap();
+        sqs.send(queue, "m").await.unwrap();
+    }
+    let limit = async |bytes: u32| {
+        let configure = json!({ "queue": source, "mode": "merge", "options": { "maxStoredBytes": bytes } });
+        broker.post_json("/api/v1/configure", &configure).await.expect(200);
+    };
+    limit(1).await;
+    eventually(3 * PATIENCE, async || code(sqs.send(source, "m").await) == "RequestThrottled").await;
+    start_move(&broker, &sqs, queues).await;
+    assert_eq!(move_status(&sqs, dead).await, "RUNNING");
+    limit(0).await;
+    eventually(3 * PATIENCE, async || move_status(&sqs, dead).await == "COMPLETED").await;
+    assert_eq!(sqs.counts(dead).await, Ok([0, 0, 0]));
+}
