@@ -114,13 +114,16 @@ impl<K: Clone + Eq + Hash, V: Clone + Send + Sync + 'static> ResultCache<K, V> {
             let is_slow = result.borrow().as_ref().is_some_and(|result| result.cost > wait_max);
             let (sender, failure) = (result.clone(), failure.clone());
             let work = Detached::new(async move {
-                let (_refresh, begun) = (refresh, Instant::now());
+                let begun = Instant::now();
                 let found = query.await.map(|value| {
                     let cost = begun.elapsed();
                     let until = Instant::now() + (cost * TTL_FACTOR).min(TTL_MAX);
                     sender.send_replace(Some(CachedResult { value, cost, until }));
                 });
                 *failure.lock() = found.err();
+                drop(refresh);
+                // Wake the callers of `get_or_wait` after a failure too.
+                sender.send_modify(|_| {});
             });
             // After a timeout, `work` is dropped, but the query continues in a background task.
             if !is_slow && let Ok(Err(panicked)) = tokio::time::timeout(wait_max, work).await {
@@ -132,6 +135,24 @@ impl<K: Clone + Eq + Hash, V: Clone + Send + Sync + 'static> ResultCache<K, V> {
         }
         let last = result.borrow().as_ref().map(|result| result.value.clone());
         Ok(last)
+    }
+
+    /// Like [`Self::get_or_refresh`], but without an earlier result, every caller waits for the running query.
+    pub async fn get_or_wait(
+        &self,
+        key: &K,
+        wait_max: Duration,
+        query: impl Future<Output = BrokerResult<V>> + Send + 'static,
+    ) -> BrokerResult<Option<V>> {
+        let deadline = tokio::time::Instant::now() + wait_max;
+        if let Some(value) = self.get_or_refresh(key, wait_max, query).await? {
+            return Ok(Some(value));
+        }
+        let entry = self.0.lock().get(key).map(|entry| (entry.result.subscribe(), entry.is_refreshing.clone()));
+        let Some((mut result, is_refreshing)) = entry else { return Ok(None) };
+        let has_ended = result.wait_for(|result| result.is_some() || !is_refreshing.load(Ordering::Acquire));
+        let found = tokio::time::timeout_at(deadline, has_ended).await.ok().and_then(Result::ok);
+        Ok(found.and_then(|found| found.as_ref().map(|found| found.value.clone())))
     }
 
     /// Invalidates all results after a change to the data. Results of slow queries are only marked as expired, and are

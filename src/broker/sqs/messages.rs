@@ -63,7 +63,7 @@ impl Messages {
             return count.await;
         }
         let key = (self.store.generation().current(), group);
-        let cached = self.receipts.counts.get_or_refresh(&key, self.store.statement_max(), count).await?;
+        let cached = self.receipts.counts.get_or_wait(&key, self.store.statement_max(), count).await?;
         cached.ok_or(BrokerError::overloaded("the queue's messages are being counted", 1))
     }
 

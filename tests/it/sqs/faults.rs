@@ -155,3 +155,18 @@ async fn a_move_task_waits_for_a_full_destination() {
     eventually(3 * PATIENCE, async || move_status(&sqs, dead).await == "COMPLETED").await;
     assert_eq!(sqs.counts(dead).await, Ok([0, 0, 0]));
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn concurrent_callers_share_the_first_count_of_a_large_queue() {
+    let broker = TestBroker::start().await;
+    let sqs = Sqs::new(broker.address, Protocol::Json);
+    sqs.create("q.fifo", json!({})).await.unwrap();
+    for groups in numbered("g", 0..5001).chunks(500) {
+        broker
+            .push(groups.iter().map(|group| json!({ "queue": "q.fifo", "partition": group, "payload": 1 })).collect())
+            .await;
+    }
+    for counts in join_all([(); 8].map(|()| sqs.counts("q.fifo"))).await {
+        assert_eq!(counts, Ok([5001, 0, 0]));
+    }
+}
