@@ -38,18 +38,23 @@ impl StagedWait {
 }
 
 pub(in crate::broker) async fn before_seek(store: &Store, scope: StagedScope<'_>) -> StoreResult<()> {
+    Box::pin(until_stored(store, scope, SEEK_WAIT_MAX)).await.map(drop)
+}
+
+/// Returns `false` at the time limit. A FIFO send must then fail, because it would overtake the messages.
+pub(in crate::broker) async fn before_send(store: &Store, scope: StagedScope<'_>) -> StoreResult<bool> {
     Box::pin(until_stored(store, scope, SEEK_WAIT_MAX)).await
 }
 
 pub(in crate::broker) async fn before_read(store: &Store, tenant: TenantId, queue: Option<&str>) -> StoreResult<()> {
-    Box::pin(until_stored(store, StagedScope { tenant, queue, partition: None }, WAIT_MAX)).await
+    Box::pin(until_stored(store, StagedScope { tenant, queue, partition: None }, WAIT_MAX)).await.map(drop)
 }
 
-async fn until_stored(store: &Store, scope: StagedScope<'_>, limit: Duration) -> StoreResult<()> {
+async fn until_stored(store: &Store, scope: StagedScope<'_>, limit: Duration) -> StoreResult<bool> {
     let mut wait = StagedWait::begin(limit);
     while let Some(id_max) = wait.id_max {
-        let Some(last_id) = store.last_staged_id(scope, id_max).await? else { break };
+        let Some(last_id) = store.last_staged_id(scope, id_max).await? else { return Ok(true) };
         wait.pause(last_id).await;
     }
-    Ok(())
+    Ok(false)
 }

@@ -1,6 +1,6 @@
 //! Stores messages under a condition that is checked in the same transaction.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use futures_util::{StreamExt, stream};
@@ -10,6 +10,7 @@ use uuid::Uuid;
 
 use super::{QUEUES_MAX, Receipts, Sent, unanswered, worker_of};
 use crate::broker::catalog::queues::Queue;
+use crate::broker::catalog::staged_wait;
 use crate::broker::concurrency::batcher::Batch;
 use crate::broker::concurrency::memory::Held;
 use crate::broker::error::{BrokerError, BrokerResult};
@@ -23,14 +24,16 @@ use crate::broker::unordered::{Unordered, announcements};
 use crate::ids::{TransactionHash, message_ids};
 use crate::store::messages::partitions::PartitionKey;
 use crate::store::messages::segments::AppendTxOptions;
+use crate::store::staged::backlog::StagedScope;
 use crate::store::unordered::changes::DeliveryChanges;
-use crate::store::unordered::send_keys;
+use crate::store::unordered::send_keys::{self, EarlierSends};
 use crate::store::{StoreError, StoreResult};
 
 #[derive(Debug)]
 pub(super) enum Condition {
     /// No message was recently sent to the queue with a key of this hash.
-    NewKey(Uuid),
+    /// With `checks_staged`, no message from `queen.push` may be waiting for the partition either.
+    NewKey { hash: Uuid, checks_staged: bool },
     /// This delivery is still under its lease, and is finished in the same transaction.
     Replaces(DeliveryChanges),
 }
@@ -45,7 +48,11 @@ pub(super) struct Entry {
 
 impl Entry {
     fn key(&self) -> Option<Uuid> {
-        if let Condition::NewKey(hash) = self.condition { Some(hash) } else { None }
+        if let Condition::NewKey { hash, .. } = self.condition { Some(hash) } else { None }
+    }
+
+    fn checks_staged(&self) -> bool {
+        matches!(self.condition, Condition::NewKey { checks_staged: true, .. })
     }
 
     fn replaced(&self) -> Option<&DeliveryChanges> {
@@ -58,6 +65,8 @@ pub(super) enum Outcome {
     Stored(Sent),
     Duplicate(Sent),
     LeaseEnded,
+    /// Messages from `queen.push` may have to go first. All entries of a send get this outcome, or none.
+    BehindStaged,
     /// The queue was deleted, or has enabled encryption.
     QueueChanged,
 }
@@ -80,24 +89,42 @@ impl Receipts {
         keys: &[&str],
         producer: Producer<'_>,
     ) -> BrokerResult<Option<Vec<(Sent, bool)>>> {
-        let mut entries = Vec::with_capacity(items.len());
-        for ((item, key), id) in items.iter().zip(keys).zip(message_ids(items.len())) {
-            let frame = Frame {
-                id,
-                producer_sub: producer.sub,
-                payload: item.payload,
-                headers: item.headers,
-                ..Frame::default()
-            };
-            let condition = Condition::NewKey(Uuid::from_u128(TransactionHash::of(key).0));
-            entries.push(self.entry(queue, item.partition, frame, condition)?);
+        let entries = self.keyed_entries(queue, items, keys, producer.sub, true)?;
+        let mut outcomes = self.append(queue, entries, producer.held).await?;
+        if outcomes.contains(&Outcome::BehindStaged) {
+            for partition in BTreeSet::from_iter(items.iter().map(|item| item.partition)) {
+                let scope = StagedScope { tenant: queue.tenant, queue: Some(&queue.name), partition: Some(partition) };
+                if !staged_wait::before_send(&self.store, scope).await? {
+                    return Err(BrokerError::overloaded("earlier messages from queen.push are not stored yet", 1));
+                }
+            }
+            // Whatever is staged now was committed after this send began.
+            let entries = self.keyed_entries(queue, items, keys, producer.sub, false)?;
+            outcomes = self.append(queue, entries, producer.held).await?;
         }
         let sent = |outcome| match outcome {
             Outcome::Stored(sent) => Some((sent, false)),
             Outcome::Duplicate(sent) => Some((sent, true)),
-            Outcome::LeaseEnded | Outcome::QueueChanged => None,
+            Outcome::LeaseEnded | Outcome::BehindStaged | Outcome::QueueChanged => None,
         };
-        Ok(self.append(queue, entries, producer.held).await?.into_iter().map(sent).collect())
+        Ok(outcomes.into_iter().map(sent).collect())
+    }
+
+    fn keyed_entries(
+        &self,
+        queue: &Queue,
+        items: &[PushItem<'_>],
+        keys: &[&str],
+        producer_sub: Option<&str>,
+        checks_staged: bool,
+    ) -> BrokerResult<Vec<Entry>> {
+        let mut entries = Vec::with_capacity(items.len());
+        for ((item, key), id) in items.iter().zip(keys).zip(message_ids(items.len())) {
+            let frame = Frame { id, producer_sub, payload: item.payload, headers: item.headers, ..Frame::default() };
+            let condition = Condition::NewKey { hash: Uuid::from_u128(TransactionHash::of(key).0), checks_staged };
+            entries.push(self.entry(queue, item.partition, frame, condition)?);
+        }
+        Ok(entries)
     }
 
     /// Encodes a message with a plain payload, which is encrypted if the frame or the queue asks for that. Its id may be
@@ -185,14 +212,20 @@ impl Appender {
         let (partitions, locks) = (Vec::from_iter(partitions), [send_keys::lock_of(queue.qualified_name())]);
         let mut append =
             Append::begin(store, &self.writing, &mut memory, partitions, &locks, options, creation).await?;
-        let mut known =
-            if hashes.is_empty() { HashMap::new() } else { append.tx().find_send_keys(queue, &hashes).await? };
+        let checked: Vec<&str> =
+            entries.iter().filter(|entry| entry.checks_staged()).map(|entry| entry.partition.name.as_str()).collect();
+        let EarlierSends { mut known, has_staged } = if hashes.is_empty() {
+            EarlierSends::default()
+        } else {
+            append.tx().find_earlier_sends(queue, &hashes, &checked).await?
+        };
         let mut deliveries = append.tx().lock_deliveries(&replaced).await?;
         let (mut outcomes, mut new_keys) = (Vec::with_capacity(entries.len()), Vec::new());
         for entry in entries {
             let nth = append.index_of(&entry.partition).unwrap_or(usize::MAX);
             let partition = append.partition_mut(nth).filter(|partition| partition.accepts(&entry.packed));
             outcomes.push(match (partition, entry.key().and_then(|hash| known.get(&hash))) {
+                _ if has_staged && entry.checks_staged() => Outcome::BehindStaged,
                 (None, _) => Outcome::QueueChanged,
                 (_, Some(first)) => Outcome::Duplicate(*first),
                 _ if entry.replaced().is_some_and(|changes| deliveries.obstacle(changes).is_some()) => {
@@ -204,7 +237,7 @@ impl Appender {
                     let sent = Sent { id, offset };
                     match &entry.condition {
                         Condition::Replaces(changes) => deliveries.accept(changes),
-                        Condition::NewKey(hash) => {
+                        Condition::NewKey { hash, .. } => {
                             known.insert(*hash, sent);
                             new_keys.push((*hash, partition.id(), sent));
                         }

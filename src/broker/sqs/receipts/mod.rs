@@ -21,6 +21,7 @@ use crate::broker::messages::encryption::Encryption;
 use crate::broker::notify::announcer::Announcer;
 use crate::broker::unordered::Unordered;
 use crate::ids::{GroupId, QueueId};
+use crate::store::Store;
 pub use crate::store::unordered::receipts::{MessageCounts, Receipt, ReceiptChange, ReceiptOutcome};
 pub use crate::store::unordered::send_keys::Sent;
 pub(super) use forward::{Forwarding, Leased};
@@ -74,6 +75,7 @@ pub struct Receipts {
     /// The counts of large queues, by database generation and group.
     pub(super) counts: ResultCache<(u64, GroupId), MessageCounts>,
     encryption: Encryption,
+    store: Store,
 }
 
 impl Receipts {
@@ -93,6 +95,7 @@ impl Receipts {
             appenders: (0..WORKERS).map(|_| Batcher::new(appender.clone(), bounds)).collect(),
             counts: ResultCache::default(),
             encryption: encryption.clone(),
+            store: unordered.store.clone(),
         }
     }
 }
