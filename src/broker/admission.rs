@@ -56,8 +56,12 @@ impl Admission {
     /// would throttle its producers.
     pub(super) fn admit_copies(&self, tenant: TenantId, items: &[PushItem<'_>]) -> BrokerResult<()> {
         self.limits.admit_stored(tenant, sizes(items, &[]))?;
-        let bytes = || sizes(items, &[]).map(|(_, bytes)| bytes).sum();
-        self.limits.of(tenant).map_or(Ok(()), |limited| limited.messages(0, bytes()))
+        let Some(limited) = self.limits.of(tenant) else { return Ok(()) };
+        if let Some(refusal) = limited.storage_refusal().filter(|_| limited.is_full()) {
+            return Err(refusal);
+        }
+        limited.stored(sizes(items, &[]).map(|(_, bytes)| bytes as u64).sum());
+        Ok(())
     }
 
     /// Checks that a request's key-value and timer operations are not paused by an operator and fit the tenant's
