@@ -52,6 +52,18 @@ impl Admission {
         }
     }
 
+    /// Like [`Admission::admit`], for a writer that must not create its queue if that was just deleted.
+    pub(super) fn admit_to_existing(
+        &self,
+        tenant: TenantId,
+        items: &[PushItem<'_>],
+        timers: &[Operation],
+    ) -> BrokerResult<()> {
+        self.limits.admit_stored(tenant, sizes(items, timers))?;
+        let bytes = || sizes(items, timers).map(|(_, bytes)| bytes).sum();
+        self.limits.of(tenant).map_or(Ok(()), |limited| limited.messages(items.len() + timers.len(), bytes()))
+    }
+
     /// Checks the size limits for copies that the broker stores itself. They do not count against the tenant's rate, which
     /// would throttle its producers.
     pub(super) fn admit_copies(&self, tenant: TenantId, items: &[PushItem<'_>]) -> BrokerResult<()> {

@@ -368,6 +368,14 @@ impl Store {
         Ok(had_timers)
     }
 
+    /// Deletes a timer, unless its queue exists.
+    pub async fn delete_timer_without_queue(&self, tenant: TenantId, name: &TimerName) -> StoreResult<()> {
+        let sql = "DELETE FROM queen.timers WHERE tenant = $1 AND queue = $2 AND key = $3 \
+             AND (SELECT 1 FROM queen.queues WHERE tenant = $1 AND name = $2) IS NULL";
+        let delete = sqlx::query(sql).bind(tenant.0).bind(&name.queue).bind(&name.key);
+        delete.execute(&self.pool).timed("queue delete").await.map(drop)
+    }
+
     async fn delete_timer_rows(&self, tenant: TenantId, queue: &str, rows_max: i64) -> StoreResult<u64> {
         let done = sqlx::query(
             "WITH gone AS MATERIALIZED ( \

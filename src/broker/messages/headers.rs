@@ -23,6 +23,8 @@ const ORIGINAL_TRANSACTION_ID: &str = "queen-original-transaction-id";
 /// The header that names the only consumer group for which a dead letter was replayed. It is always the first header,
 /// so that a pop can detect it without parsing the others.
 const ONLY_GROUP: &str = "queen-only-group";
+/// The header in which a message that was sent through SQS keeps its attributes. A delayed one always has it.
+pub const SEND: &str = "queen-send";
 /// The headers of a removed message's placeholder. No group has an empty name, so it is hidden from all of them.
 pub const REMOVED: &str = r#"{"queen-only-group":"","queen-removed":"true"}"#;
 

@@ -66,7 +66,7 @@ impl Sender {
                 items.push(item);
             }
         }
-        self.admission.admit(producer.tenant, &items, &timers).await?;
+        self.admission.admit_to_existing(producer.tenant, &items, &timers)?;
         let keys: Vec<&str> = messages.iter().filter_map(|message| message.key.as_deref()).collect();
         let mut stored = self.store_sent(queue, &items, &keys, producer).await;
         if matches!(stored, Ok(None)) {

@@ -22,7 +22,7 @@ use tokio_util::sync::CancellationToken;
 use super::alarm::Alarm;
 use super::plan::{Firing, plan};
 use super::staged::{Progress, StagedTimers};
-use super::target::{Failure, Target};
+use super::target::{Failure, Target, is_send};
 use crate::broker::catalog::queues::QueueDirectory;
 use crate::broker::concurrency::long_work;
 use crate::broker::error::BrokerResult;
@@ -233,10 +233,11 @@ impl TimerFire {
         Ok(self.record_failures(failures).await?)
     }
 
-    /// Returns each timer's destination, sorted by partition and due time. Creates missing queues, as a push would.
+    /// Returns each timer's destination, sorted by partition and due time. Creates missing queues, as a push would,
+    /// except for a delayed SQS message. That was sent during the deletion of its queue, and is deleted too.
     async fn targets_of<'a>(&self, firings: &'a [Firing<'a>]) -> BrokerResult<Vec<Target<'a>>> {
         let mut named: HashMap<TenantId, BTreeSet<&str>> = HashMap::new();
-        for Firing { due: (tenant, timer), .. } in firings {
+        for Firing { due: (tenant, timer), .. } in firings.iter().filter(|firing| !is_send(&firing.due.1)) {
             named.entry(*tenant).or_default().insert(&timer.name.queue);
         }
         self.drop_deleted(&mut named).await?;
@@ -251,9 +252,16 @@ impl TimerFire {
         let mut targets = Vec::with_capacity(firings.len());
         for firing in firings {
             let (tenant, timer) = firing.due;
-            let Some(queue) = queues.get(tenant).and_then(|found| found.get(&timer.name.queue)) else { continue };
+            let mut queue = queues.get(tenant).and_then(|found| found.get(&timer.name.queue)).cloned();
+            if queue.is_none() && is_send(timer) {
+                queue = self.queues.find(QueueName { tenant: *tenant, name: &timer.name.queue }).await?;
+                if queue.is_none() {
+                    self.store.delete_timer_without_queue(*tenant, &timer.name).await?;
+                }
+            }
+            let Some(queue) = queue else { continue };
             let key = PartitionKey { queue: queue.id, name: timer.message.partition.clone() };
-            targets.push(Target { firing, queue: queue.clone(), key });
+            targets.push(Target { firing, queue, key });
         }
         let due = |target: &Target<'_>| (target.timer().deliver_at, target.timer().message.message_id);
         targets.sort_unstable_by(|a, b| (&a.key, due(a)).cmp(&(&b.key, due(b))));

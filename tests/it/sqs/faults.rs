@@ -170,3 +170,16 @@ async fn concurrent_callers_share_the_first_count_of_a_large_queue() {
         assert_eq!(counts, Ok([5001, 0, 0]));
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_delayed_message_does_not_re_create_its_queue() {
+    let broker = TestBroker::start().await;
+    let sqs = Sqs::new(broker.address, Protocol::Json);
+    sqs.create("q", json!({ "DelaySeconds": "900" })).await.unwrap();
+    sqs.send("q", "m").await.unwrap();
+    // A send that races with the deletion of its queue leaves such a timer.
+    broker.db.execute("UPDATE queen.timers SET queue = 'deleted', fire_at = now(), deliver_at = now()").await;
+    let is_gone = "SELECT NOT EXISTS (SELECT FROM queen.timers)";
+    eventually(3 * PATIENCE, async || sqlx::query_scalar(is_gone).fetch_one(&broker.db.pool).await.unwrap()).await;
+    broker.get("/api/v1/resources/queues/deleted").await.expect(404);
+}

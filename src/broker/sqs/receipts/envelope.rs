@@ -3,9 +3,7 @@
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-use crate::broker::messages::headers;
-
-const HEADER: &str = "queen-send";
+use crate::broker::messages::headers::{self, SEND};
 
 /// The header's value is the JSON text of this struct. It is a stored format.
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -30,7 +28,7 @@ pub struct Redriven {
 
 impl Envelope {
     pub fn read(stored: Option<&str>) -> Envelope {
-        let text = stored.and_then(|stored| headers::value(stored, HEADER));
+        let text = stored.and_then(|stored| headers::value(stored, SEND));
         text.and_then(|text| serde_json::from_str(&text).ok()).unwrap_or_default()
     }
 
@@ -39,7 +37,7 @@ impl Envelope {
         let kept = earlier.into_iter().flat_map(headers::entries).filter(|(name, _)| !headers::is_reserved(name));
         let mut all: Map<String, Value> = kept.map(|(name, value)| (name.into_owned(), value.into())).collect();
         if *self != Envelope::default() {
-            all.extend(serde_json::to_string(self).map(|text| (HEADER.to_owned(), text.into())));
+            all.extend(serde_json::to_string(self).map(|text| (SEND.to_owned(), text.into())));
         }
         (!all.is_empty()).then(|| Value::Object(all).to_string())
     }
