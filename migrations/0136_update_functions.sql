@@ -77,6 +77,17 @@ BEGIN
 END $$;
 GRANT EXECUTE ON FUNCTION queen.register_label_groups TO PUBLIC;
 
+-- src/store/clock/functions/ages.sql
+CREATE OR REPLACE FUNCTION queen.aged_from(created_at timestamptz, row_xmin xid) RETURNS timestamptz LANGUAGE plpgsql STABLE AS $$
+DECLARE
+    newest bigint := pg_snapshot_xmax(pg_current_snapshot())::text::bigint;
+    row_writer xid8 := greatest(newest - ((newest - row_xmin::text::bigint) & 4294967295), 0)::text::xid8;
+BEGIN
+    RETURN least(created_at, statement_timestamp(),
+        (SELECT m.at FROM queen.clock_marks m WHERE m.writer > row_writer AND m.xmin = m.writer::xid ORDER BY m.writer LIMIT 1));
+END $$;
+GRANT EXECUTE ON FUNCTION queen.aged_from TO PUBLIC;
+
 -- src/store/functions/names.sql
 CREATE OR REPLACE FUNCTION queen.reject_duplicate_names() RETURNS trigger
 LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp

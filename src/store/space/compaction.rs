@@ -44,12 +44,13 @@ const LIVE_BYTES: &str = "SELECT coalesce(sum(90 + CASE WHEN bytes > 8000 THEN 0
      FROM (SELECT octet_length({column}) AS bytes FROM {table} WHERE ctid >= $1::text::tid AND ctid < $2::text::tid) t";
 
 /// Moves about 2 MB of the rows in some pages that are larger than `$3` and older than the transaction `$4`. Returns
-/// the numbers of rows that should move and that did.
+/// the numbers of rows that should move and that did. A frozen row keeps its `xmin`, so its age can wrap around to negative.
 const MOVE_ROWS: &str = "WITH found AS MATERIALIZED ( \
        SELECT t.ctid AS place, p.place AS partition, sum(octet_length({column})) OVER (ORDER BY t.ctid) - octet_length({column}) AS before \
        FROM {table} t, LATERAL (SELECT ctid AS place, queue_id FROM queen.log_partitions \
          WHERE id BETWEEN t.partition_id AND t.partition_id ORDER BY id DESC LIMIT 1) p \
-       WHERE t.ctid >= $1::text::tid AND t.ctid < $2::text::tid AND octet_length({column}) > $3 AND age(t.xmin) > age($4::text::xid) \
+       WHERE t.ctid >= $1::text::tid AND t.ctid < $2::text::tid AND octet_length({column}) > $3 \
+         AND age(t.xmin) NOT BETWEEN 0 AND age($4::text::xid) \
          AND (SELECT NOT fenced FROM queen.queues WHERE id = p.queue_id)), \
      gone AS (DELETE FROM {table} WHERE ctid = ANY (ARRAY( \
          SELECT f.place FROM found f, LATERAL (SELECT FROM queen.log_partitions WHERE ctid = f.partition FOR NO KEY UPDATE SKIP LOCKED) p \

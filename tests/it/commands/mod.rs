@@ -9,6 +9,7 @@ mod reports;
 mod storage;
 #[cfg(target_os = "linux")]
 mod workers;
+mod wraparound;
 
 use std::process::{Command, Output, Stdio};
 
