@@ -1,7 +1,8 @@
 //! Removes the messages of a partition that have a given transaction id, and the copies that replays have made there.
 //!
 //! No index finds a message by its id, so the whole partition is searched. The search starts at the end, where a waiting
-//! job usually is. Each segment is rewritten in its own transaction, and an interrupted removal starts again.
+//! job usually is. It skips a segment whose stored id hashes rule out the message, unless the segment has headers, which
+//! every copy has. Each segment is rewritten in its own transaction, and an interrupted removal starts again.
 
 use std::time::{Duration, Instant};
 
@@ -134,7 +135,16 @@ impl<'a> Removal<'a> {
         let (store, Wanted { text, uuid }) = (&self.eraser.store, self.wanted);
         let forms = [text.as_bytes(), uuid.as_ref().map_or(text.as_bytes(), |uuid| uuid.as_bytes().as_slice())];
         while span.first <= span.last {
-            let page = store.search_segments(span, &segment::PLAIN_PREFIX, forms).await?;
+            let listed = store.search_segments(span, &segment::PLAIN_PREFIX, forms, &self.wanted.hashes()).await?;
+            span.last = listed.last().map_or(Offset::NONE, |oldest| Offset(oldest.segment.base.0 - 1));
+            let page: Vec<SegmentSummary> = listed
+                .into_iter()
+                .filter(|one| one.may_have_id || segment::may_have_headers(&one.head, one.segment.payload_bytes))
+                .map(|one| one.segment)
+                .collect();
+            if !self.renew().await? {
+                return Ok(());
+            }
             let largest = page.iter().map(|segment| segment.payload_bytes).max().unwrap_or(0);
             for segments in page.chunks((READ_BYTES_MAX / largest.max(1)).max(1)) {
                 if !self.renew().await? {
@@ -144,7 +154,6 @@ impl<'a> Removal<'a> {
                     self.remove_from(queue, span.partition, segment, matches).await?;
                 }
             }
-            span.last = page.last().map_or(Offset::NONE, |oldest| Offset(oldest.base.0 - 1));
         }
         Ok(())
     }

@@ -18,7 +18,6 @@ use uuid::Uuid;
 use self::message::Removal;
 use crate::broker::admin::audit::{AuditEntry, AuditTrail, Trail};
 use crate::broker::admin::maintenance::Maintenance;
-use crate::broker::admin::queues::require_upgraded_brokers;
 use crate::broker::concurrency::memory::Memory;
 use crate::broker::error::{BrokerError, BrokerResult};
 use crate::broker::limits::Limits;
@@ -84,7 +83,11 @@ impl Eraser {
         if !self.may_hold_messages(queue, extent).await? {
             return Ok(None);
         }
-        require_upgraded_brokers(&self.store, "erasing messages").await?;
+        if let Some(name) = self.store.broker_without_erasures().await? {
+            return Err(BrokerError::Conflict(format!(
+                "upgrade the broker {name:?} before erasing messages; if it has crashed, wait until it has been silent for an hour"
+            )));
+        }
         let (id, deadline) = (Uuid::new_v4(), Instant::now() + WORK_MAX);
         while unless_locked(self.store.begin_erasure(id, queue, extent).await, deadline).await?.is_none() {}
         if let Extent::Message(partition, message) = extent {

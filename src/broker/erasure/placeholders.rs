@@ -1,10 +1,10 @@
-//! Finds a message and its replayed copies in a segment, and replaces them with placeholders.
+//! Finds a message and its replayed or redriven copies in a segment, and replaces them with placeholders.
 
 use uuid::Uuid;
 
 use crate::broker::messages::headers;
 use crate::broker::messages::segment::{Frame, FrameError, Frames};
-use crate::ids::Offset;
+use crate::ids::{Offset, TransactionHash};
 
 /// The transaction id of the message to remove.
 #[derive(Clone, Copy, Debug)]
@@ -18,13 +18,19 @@ pub(super) struct Wanted<'a> {
 #[derive(Debug, Default)]
 pub(super) struct Matches {
     pub offsets: Vec<i64>,
-    /// The transaction ids that replays have given to copies.
+    /// The transaction ids that replays and redrives have given to copies.
     pub copy_ids: Vec<String>,
 }
 
 impl<'a> Wanted<'a> {
     pub(super) fn new(text: &'a str) -> Wanted<'a> {
         Wanted { text, uuid: Uuid::try_parse(text).ok() }
+    }
+
+    /// The hashes under which the message can be stored. Its copies have other ones.
+    pub(super) fn hashes(self) -> Vec<TransactionHash> {
+        let minted = self.uuid.map(|uuid| uuid.to_string()).filter(|minted| minted != self.text);
+        std::iter::once(self.text).chain(minted.as_deref()).map(TransactionHash::of).collect()
     }
 
     pub(super) fn find(self, frames: &Frames, base: Offset) -> Result<Matches, FrameError> {
@@ -55,6 +61,10 @@ impl<'a> Wanted<'a> {
     fn matches(self, frame: &Frame<'_>) -> bool {
         let is_itself = frame.transaction_id.map_or(self.uuid == Some(frame.id), |id| id == self.text);
         let is_copy = || frame.headers.and_then(headers::original_transaction_id).is_some_and(|id| id == self.text);
-        (is_itself || is_copy()) && frame.headers != Some(headers::REMOVED)
+        // A redrive gives an SQS message a new transaction id, but SQS clients know only its message id.
+        let is_redriven = || {
+            self.uuid == Some(frame.id) && frame.headers.is_some_and(|all| headers::value(all, headers::SEND).is_some())
+        };
+        (is_itself || is_copy() || is_redriven()) && frame.headers != Some(headers::REMOVED)
     }
 }

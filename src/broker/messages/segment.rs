@@ -141,6 +141,18 @@ pub(super) fn has_headers(frame: &[u8]) -> bool {
     frame.first().is_some_and(|flags| flags & HAS_HEADERS != 0)
 }
 
+/// Whether a stored segment can have messages with headers, judging by its first 20 bytes and the size of its body.
+/// Detached headers make the compressed part smaller than the body.
+pub fn may_have_headers(head: &[u8], body_bytes: usize) -> bool {
+    match head {
+        [VERSION, CODEC_PLAIN, ..] => false,
+        [VERSION, CODEC_ZSTD, frame @ ..] => {
+            zstd::zstd_safe::get_frame_content_size(frame).ok().flatten() != Some(body_bytes as u64)
+        }
+        _ => true,
+    }
+}
+
 /// Overwrites the id of an encoded message. If the message has no separate transaction id, this changes its transaction
 /// id too. The function then returns the hash and the UUIDv7 timestamp of `id`.
 pub(super) fn replace_id(frame: &mut [u8], id: Uuid) -> Option<(TransactionHash, Option<DateTime<Utc>>)> {

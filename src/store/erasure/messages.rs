@@ -36,6 +36,17 @@ pub struct DeletedSources {
     pub after: Option<String>,
 }
 
+/// A segment that a search could not rule out by its stored bytes alone.
+#[derive(Debug, sqlx::FromRow)]
+pub struct Candidate {
+    #[sqlx(flatten)]
+    pub segment: SegmentSummary,
+    /// The first bytes of the stored segment.
+    pub head: Vec<u8>,
+    /// False if the segment's id hashes are still stored, and include no wanted one.
+    pub may_have_id: bool,
+}
+
 /// The effects of hiding one message.
 #[derive(Debug, sqlx::FromRow)]
 pub struct Hidden {
@@ -85,15 +96,17 @@ impl Store {
     }
 
     /// Lists the newest segments that start in `span`. It may omit those that start with `plain_prefix` and contain
-    /// neither of the byte strings `wanted`.
+    /// neither of the byte strings `wanted`. `hashes` are those of the wanted transaction id's spellings.
     pub async fn search_segments(
         &self,
         span: Span,
         plain_prefix: &[u8],
         wanted: [&[u8]; 2],
-    ) -> StoreResult<Vec<SegmentSummary>> {
+        hashes: &[TransactionHash],
+    ) -> StoreResult<Vec<Candidate>> {
+        let hashes: Vec<[u8; 16]> = hashes.iter().map(|hash| hash.to_bytes()).collect();
         let query = sqlx::query_as(sql_file!("search")).bind(span.partition.0).bind(span.first.0).bind(span.last.0);
-        query.bind(plain_prefix).bind(wanted[0]).bind(wanted[1]).fetch_all(&self.pool).timed(DURING).await
+        query.bind(plain_prefix).bind(wanted[0]).bind(wanted[1]).bind(hashes).fetch_all(&self.pool).timed(DURING).await
     }
 
     /// Returns the names of the groups that have received one of these messages.

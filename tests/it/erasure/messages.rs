@@ -91,3 +91,25 @@ async fn a_message_is_removed_from_the_spool_of_another_broker() {
         broker.delete_queue("q").await;
     }
 }
+
+/// A search fails if it reads the damaged segment.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_search_reads_only_segments_that_can_hold_the_message_or_a_copy() {
+    let broker = TestBroker::start().await;
+    for id in ["old", "b"] {
+        broker.push(json!([{"queue": "q", "partition": "p", "transactionId": id, "payload": id.repeat(9_000)}])).await;
+    }
+    let failed = receive(&broker, "g", 2).await;
+    assert!(broker.ack_one("g", failed.messages[1].item("dlq")).await.dlq);
+    broker.post(&format!("/api/v1/messages/{}/b/retry", failed.partition_id), "{}").await.expect(200);
+    let damage = "UPDATE queen.log_segments SET frames = substring(frames FOR 21) WHERE base_offset = 0";
+    let first = sqlx::query_scalar("SELECT frames FROM queen.log_segments WHERE base_offset = 0");
+    let whole: Vec<u8> = first.fetch_one(&broker.db.pool).await.unwrap();
+    broker.db.execute(damage).await;
+    assert_eq!(delete(&broker, "q/partitions/p/messages/b").await.expect(200).json()["messages"], 2);
+
+    let repair = sqlx::query("UPDATE queen.log_segments SET frames = $1 WHERE base_offset = 0").bind(whole);
+    repair.execute(&broker.db.pool).await.unwrap();
+    broker.db.execute("DELETE FROM queen.log_txns").await;
+    assert_eq!(delete(&broker, "q/partitions/p/messages/old").await.expect(200).json()["messages"], 1);
+}

@@ -33,6 +33,7 @@ tables! {
     fifo: Json;
     native: Json;
     limits: Json;
+    erasure: Json;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
