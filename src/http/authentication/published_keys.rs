@@ -77,8 +77,6 @@ pub enum ReadError {
     Status(StatusCode),
     #[error("the response is not a JWKS document: {0}")]
     Json(#[from] serde_json::Error),
-    #[error("the JWKS contains no RSA, P-256, P-384 or Ed25519 signing key")]
-    NoSigningKey,
 }
 
 impl PublishedKeys {
@@ -126,19 +124,24 @@ impl PublishedKeys {
         self.replace().await;
     }
 
-    /// Fetches and stores the keys. On failure, the previous keys stay in use.
+    /// Fetches and stores the keys. On failure, the previous keys stay in use. A document without keys is no failure,
+    /// because that is how a provider withdraws its last key.
     async fn replace(&self) {
         match self.fetch().await {
             Ok(keys) => {
-                tracing::info!(keys = keys.len(), "JWKS pre-fetch OK");
+                if keys.is_empty() {
+                    tracing::warn!("the JWKS contains no RSA, P-256, P-384 or Ed25519 signing key");
+                } else {
+                    tracing::info!(keys = keys.len(), "JWKS pre-fetch OK");
+                }
                 let generation = self.generation() + 1;
                 self.known.store(Arc::new(KeySet { generation, keys }));
                 self.is_incomplete.store(false, Ordering::Release);
             }
             Err(error) => {
                 tracing::warn!(%error, "JWKS pre-fetch failed (will retry on demand)");
-                // A document that is too large or has no signing key is the provider's real response, not an outage.
-                let is_outage = !matches!(error, ReadError::NoSigningKey | ReadError::Fetch(FetchError::TooLarge));
+                // A document that is too large is the provider's real response, not an outage.
+                let is_outage = !matches!(error, ReadError::Fetch(FetchError::TooLarge));
                 self.is_incomplete.fetch_or(is_outage, Ordering::AcqRel);
             }
         }
@@ -154,8 +157,16 @@ impl PublishedKeys {
             return Err(ReadError::Status(response.status()));
         }
         let document: Document = serde_json::from_slice(response.body())?;
-        let keys: Vec<PublishedKey> = document.keys.iter().filter_map(parse_key).collect();
-        if keys.is_empty() { Err(ReadError::NoSigningKey) } else { Ok(keys) }
+        let mut keys = Vec::new();
+        for entry in document.keys.iter().filter(|entry| is_for_signatures(entry)) {
+            match parse_key(entry) {
+                Some(key) => keys.push(key),
+                None => {
+                    tracing::warn!(kid = %entry["kid"], "ignoring a JWKS key that is malformed or of an unsupported type")
+                }
+            }
+        }
+        Ok(keys)
     }
 
     /// Returns a number that increases with every successful fetch.
@@ -175,26 +186,36 @@ impl PublishedKeys {
     }
 }
 
-/// Parses a JWKS entry. Returns `None` unless it is a signing key of a supported type.
+/// Whether a JWKS entry may verify signatures. Each of `use`, `key_ops` and `alg` can mark a key for encryption.
+/// Some providers publish an empty `key_ops`, which restricts nothing.
+fn is_for_signatures(entry: &Value) -> bool {
+    let encrypts = |algorithm: &str| ["RSA1_5", "RSA-OAEP", "ECDH-"].iter().any(|prefix| algorithm.starts_with(prefix));
+    entry["use"].as_str().is_none_or(|purpose| purpose == "sig")
+        && entry["key_ops"]
+            .as_array()
+            .is_none_or(|all| all.is_empty() || all.iter().any(|one| one == "verify" || one == "sign"))
+        && !entry["alg"].as_str().is_some_and(encrypts)
+}
+
+/// Parses a JWKS entry. Returns `None` if it is malformed, or of an unsupported type.
 fn parse_key(entry: &Value) -> Option<PublishedKey> {
-    let text = |name: &str| entry.get(name).and_then(Value::as_str);
-    if text("use").is_some_and(|purpose| purpose != "sig") {
-        return None;
-    }
+    let text = |name: &str| entry[name].as_str();
+    // The standard requires unpadded base64url, but some providers publish padding or the other base64 alphabet.
+    let number = |name: &str| Some(text(name)?.trim_end_matches('=').replace('+', "-").replace('/', "_"));
     let coordinate = |name: &str, bytes: usize| {
-        text(name).filter(|encoded| URL_SAFE_NO_PAD.decode(encoded).is_ok_and(|decoded| decoded.len() == bytes))
+        number(name).filter(|encoded| URL_SAFE_NO_PAD.decode(encoded).is_ok_and(|decoded| decoded.len() == bytes))
     };
     let algorithm = text("alg").and_then(|name| name.parse().ok());
     let (family, key) = match text("kty")? {
-        "RSA" => (Family::Rsa, DecodingKey::from_rsa_components(text("n")?, text("e")?)),
-        "OKP" if text("crv") == Some("Ed25519") => (Family::Ed, DecodingKey::from_ed_components(coordinate("x", 32)?)),
+        "RSA" => (Family::Rsa, DecodingKey::from_rsa_components(&number("n")?, &number("e")?)),
+        "OKP" if text("crv") == Some("Ed25519") => (Family::Ed, DecodingKey::from_ed_components(&coordinate("x", 32)?)),
         "EC" => {
             let (family, bytes) = match text("crv")? {
                 "P-256" => (Family::P256, 32),
                 "P-384" => (Family::P384, 48),
                 _ => return None,
             };
-            (family, DecodingKey::from_ec_components(coordinate("x", bytes)?, coordinate("y", bytes)?))
+            (family, DecodingKey::from_ec_components(&coordinate("x", bytes)?, &coordinate("y", bytes)?))
         }
         _ => return None,
     };

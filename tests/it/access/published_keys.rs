@@ -7,6 +7,8 @@ use std::time::Instant;
 use axum::http::{HeaderMap, StatusCode};
 use axum::routing::get;
 use axum::{Json, Router};
+use base64::Engine;
+use base64::engine::general_purpose::{STANDARD, URL_SAFE, URL_SAFE_NO_PAD};
 use futures_util::future::join_all;
 use jsonwebtoken::Algorithm::{ES256, ES384, EdDSA, HS256, PS256, RS256};
 use serde_json::{Value, json};
@@ -112,6 +114,59 @@ async fn without_a_setting_the_published_keys_decide_the_algorithms() {
     .await;
     assert_eq!(status(&restricted, RS256, Some("rsa")).await, 200);
     assert_eq!(status(&restricted, ES256, Some("p256")).await, 401);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_provider_can_withdraw_its_last_key() {
+    let provider = Provider::start().await;
+    let broker = provider.broker().await;
+    assert_eq!(status(&broker, RS256, Some("rsa")).await, 200);
+    let original = std::mem::replace(&mut *provider.published.lock().unwrap(), json!({ "keys": [] }));
+    // An unknown key id causes a download.
+    assert_eq!(status(&broker, RS256, Some("unknown")).await, 401);
+    assert_eq!(status(&broker, RS256, Some("rsa")).await, 401);
+    *provider.published.lock().unwrap() = original;
+    eventually(3 * PATIENCE, async || status(&broker, RS256, Some("rsa")).await == 200).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn padded_keys_verify_and_keys_for_encryption_do_not() {
+    let provider = Provider::start().await;
+    let original = provider.published.lock().unwrap()["keys"].take();
+    let bytes = |value: &Value| URL_SAFE_NO_PAD.decode(value.as_str().unwrap()).unwrap();
+    let modulus = bytes(&original[2]["n"]);
+    let cases = [
+        ("n", json!(URL_SAFE.encode(&modulus)), 200),
+        ("n", json!(STANDARD.encode(&modulus)), 200),
+        ("n", json!(URL_SAFE_NO_PAD.encode([&[0], &modulus[..]].concat())), 200),
+        ("key_ops", json!(["verify"]), 200),
+        ("key_ops", json!([]), 200),
+        ("key_ops", json!(["encrypt", "wrapKey"]), 401),
+        ("alg", json!("RSA-OAEP-256"), 401),
+        ("alg", json!("RSA1_5"), 401),
+        ("use", json!("enc"), 401),
+    ];
+    let mut keys = vec![original[3].clone(), json!({ "kty": "RSA", "kid": "damaged", "n": "?", "e": "AQAB" })];
+    keys[0]["x"] = json!(URL_SAFE.encode(bytes(&original[3]["x"])));
+    for (nth, (field, value, _)) in cases.iter().enumerate() {
+        let mut key = json!({ "kty": "RSA", "kid": nth.to_string(), "n": original[2]["n"], "e": "AQAB" });
+        key[field] = value.clone();
+        keys.push(key);
+    }
+    provider.published.lock().unwrap()["keys"] = json!(keys);
+
+    let db = Database::migrated().await;
+    let broker = BrokerProcess::on_with(&db.url, &[("JWT_ENABLED", "true"), ("JWT_JWKS_URL", &provider.url)]).await;
+    let status = async |algorithm, key: &str| {
+        let token = signed(algorithm, Some(key), &json!({ "role": "admin" }));
+        with_token(&broker.client(), &token).get(LISTING).await.status
+    };
+    assert_eq!(status(EdDSA, "ed").await, 200);
+    for (nth, (field, value, expected)) in cases.iter().enumerate() {
+        assert_eq!(status(RS256, &nth.to_string()).await, *expected, "{field}: {value}");
+    }
+    let names_the_key = |line: &str| line.contains("ignoring a JWKS key") && line.contains("damaged");
+    eventually(PATIENCE, async || broker.log().lines().any(names_the_key)).await;
 }
 
 /// An unreachable provider keeps no broker from starting; what it published before stays in force.
