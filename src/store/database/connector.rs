@@ -101,13 +101,14 @@ impl Connector {
         Connector { caller_timeout: Some(timeout), ..self }
     }
 
-    /// Opens a connection with the broker's session settings. The caller must limit how long it waits. Every failure is
-    /// reported as an unavailable server.
+    /// Opens a connection with the broker's session settings. It waits as long as a checkout from the pool does. Every
+    /// failure is reported as an unavailable server.
     pub async fn connect(&self, statement_timeout: Duration) -> Result<PgConnection, Error> {
-        self.open(statement_timeout).await.map_err(not_connected)
+        with_timeout(self.caller_timeout, self.open(statement_timeout)).await.map_err(not_connected)
     }
 
-    /// Like [`Connector::connect`], but keeps the kind of the error, which tells whether a retry can succeed.
+    /// Like [`Connector::connect`], but keeps the kind of the error, which tells whether a retry can succeed. The caller
+    /// must limit how long it waits.
     pub(super) async fn open(&self, statement_timeout: Duration) -> Result<PgConnection, Error> {
         Ok(Box::pin(self.find_server(statement_timeout)).await?.0)
     }

@@ -3,18 +3,21 @@
 //! A snapshot has a connection of its own. It can last for hours, and dropping it must end its statement without
 //! reading the rest.
 
+use std::time::Duration;
+
 use chrono::{DateTime, Utc};
 use futures_util::StreamExt;
 use futures_util::stream::BoxStream;
 use sqlx::{AssertSqlSafe, Executor, PgConnection};
+use tokio::time::timeout;
 
-use super::READING;
 use super::digests::Filter;
 use super::kinds::Kind;
 use super::log::{Span, time_at};
 use super::statements::{PARTITION_OF, PARTITIONS, QUEUE_OF, QUEUES};
+use super::{READING, STATEMENT_MAX};
 use crate::ids::TenantId;
-use crate::store::error::{During, StoreResult, Timed};
+use crate::store::error::{During, StoreError, StoreResult, Timed};
 use crate::store::{Store, optional_name};
 
 /// Begins an export's transaction. The timeouts are long, because a slow client makes the broker pause its reads.
@@ -69,23 +72,31 @@ pub struct Snapshot {
     connection: PgConnection,
     tenant: TenantId,
     queue: Option<String>,
+    /// The timeout of the statements that read only a few rows.
+    response_timeout: Duration,
+}
+
+/// Limits the wait for a response. The connection is outside the pools, so their timeouts do not apply.
+async fn within<T>(limit: Duration, call: impl Future<Output = Result<T, sqlx::Error>>) -> StoreResult<T> {
+    timeout(limit, call.timed(READING)).await.unwrap_or_else(|_| Err(StoreError::no_response(READING)))
 }
 
 impl Store {
     /// Opens a snapshot of a tenant, or of one of its queues.
     pub async fn snapshot(&self, tenant: TenantId, queue: Option<&str>) -> StoreResult<Snapshot> {
         let connector = self.pool.connector().clone().for_long_statements();
-        let mut connection = connector.connect(self.statement_max()).timed(READING).await?;
-        connection.execute(BEGIN).timed(READING).await?;
-        Ok(Snapshot { connection, tenant, queue: queue.map(str::to_owned) })
+        let response_timeout = self.statement_max();
+        let mut connection = connector.connect(response_timeout).timed(READING).await?;
+        within(response_timeout, connection.execute(BEGIN)).await?;
+        Ok(Snapshot { connection, tenant, queue: queue.map(str::to_owned), response_timeout })
     }
 }
 
 impl Snapshot {
     /// Replaces the snapshot with a current one.
     pub async fn renew(&mut self) -> StoreResult<()> {
-        self.connection.execute("ROLLBACK").timed(READING).await?;
-        self.connection.execute(BEGIN).timed(READING).await.map(drop)
+        within(self.response_timeout, self.connection.execute("ROLLBACK")).await?;
+        within(self.response_timeout, self.connection.execute(BEGIN)).await.map(drop)
     }
 
     /// Returns whether the queue to export exists, and whether any dead letters are still waiting to be stored.
@@ -98,7 +109,8 @@ impl Snapshot {
                OR EXISTS (SELECT FROM queen.staged_timers WHERE tenant = $1 AND queue = $2) \
                OR EXISTS (SELECT FROM queen.staged_messages WHERE tenant = $1 AND queue = $2), \
              EXISTS (SELECT FROM queen.staged_letters WHERE tenant = $1 AND ($2 IS NULL OR queue_name = $2))";
-        sqlx::query_as(sql).bind(self.tenant.0).bind(&self.queue).fetch_one(&mut self.connection).timed(READING).await
+        let query = sqlx::query_as(sql).bind(self.tenant.0).bind(&self.queue);
+        within(self.response_timeout, query.fetch_one(&mut self.connection)).await
     }
 
     /// Whether a broker that knows only the first export format would misread the data. It would ignore the newer queue
@@ -113,7 +125,7 @@ impl Snapshot {
                LATERAL (SELECT FROM queen.stream_shards WHERE state_id = s.state_id LIMIT 1) h WHERE s.tenant = $1)"
         );
         let query = sqlx::query_scalar(sql).bind(self.tenant.0).bind(&self.queue);
-        query.fetch_one(&mut self.connection).timed(READING).await
+        within(self.response_timeout, query.fetch_one(&mut self.connection)).await
     }
 
     /// Streams the records of type `kind` that match `filter`.
@@ -126,7 +138,7 @@ impl Snapshot {
     /// Returns a hash of the key of each record of type `kind` that matches `filter`.
     pub async fn keys(&mut self, kind: &Kind, filter: Filter<'_>) -> StoreResult<Vec<i64>> {
         let query = sqlx::query_scalar(AssertSqlSafe(kind.read_keys(filter))).bind(self.tenant.0).bind(&self.queue);
-        query.bind(filter.bitmap()).bind(filter.names()).fetch_one(&mut self.connection).timed(READING).await
+        within(STATEMENT_MAX, query.bind(filter.bitmap()).bind(filter.names()).fetch_one(&mut self.connection)).await
     }
 
     /// Streams all segments and hashes in the snapshot.

@@ -6,7 +6,7 @@ use regent::broker::transfer::format::extend_checksum;
 use serde_json::json;
 
 use super::{export, import, is_refused, keyed, put_key, run};
-use crate::harness::{PATIENCE, Pop, TestBroker, eventually, numbered};
+use crate::harness::{Cut, PATIENCE, Pop, Road, TestBroker, Upstream, eventually, numbered};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_bad_file_or_a_conflict_is_named_and_leaves_nothing() {
@@ -138,4 +138,21 @@ async fn a_stopped_export_removes_its_temporary_file() {
         kill(Pid::from_raw(child.id().unwrap().cast_signed()), signal).unwrap();
         assert_eq!((child.wait().await.unwrap().code(), files()), (Some(1), 0), "{signal}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_export_fails_if_the_database_does_not_respond() {
+    let (broker, proxy) = TestBroker::behind_a_proxy(Road::Fused).await;
+    // Parts of the statements that precede the response's header.
+    for statement in ["tcp_user_timeout = '15min'", "$2 IS NULL OR queue_name = $2", "was_unordered OR max_concurrency"]
+    {
+        proxy.arm(Cut::Mute, statement.as_bytes());
+        eventually(3 * PATIENCE, async || broker.get("/api/v1/export").await.status == 503 && !proxy.is_armed()).await;
+    }
+    // This address accepts the connection and never responds.
+    let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    proxy.redirect(Upstream::Tcp("127.0.0.1".into(), silent.local_addr().unwrap().port()));
+    broker.get("/api/v1/export").await.expect(503);
+    proxy.redirect(broker.db.upstream());
+    eventually(PATIENCE, async || broker.get("/api/v1/export").await.status == 200).await;
 }
