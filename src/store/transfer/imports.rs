@@ -6,9 +6,9 @@ use uuid::Uuid;
 use super::WRITING;
 use super::writer::Writer;
 use crate::ids::TenantId;
-use crate::store::Store;
 use crate::store::error::{StoreResult, Timed};
 use crate::store::tenant_states::{begin_import, discard_import};
+use crate::store::{Store, optional_name};
 
 /// The progress of importing one export file, as stored in `queen.imports`.
 #[derive(Clone, Debug, sqlx::FromRow)]
@@ -39,13 +39,41 @@ macro_rules! select_import {
     };
 }
 
+/// An SQL condition that `$table` has no row for the tenant of the import `i`, or for its queue if it has one.
+macro_rules! has_none {
+    ($table:literal, $queue:literal) => {
+        concat!(
+            "(SELECT 1 FROM queen.",
+            $table,
+            " o WHERE o.tenant = i.tenant AND ",
+            optional_name!($queue, "i.queue"),
+            " LIMIT 1) IS NULL"
+        )
+    };
+}
+
 /// An SQL condition that the `queen.imports` row `i` is obsolete, so its file can be imported again. That is so if the
 /// import was discarded, or if one of the imported queues has since been deleted.
+///
+/// A file without queues can hold timers and staged messages, which create their queue later. Its import is obsolete
+/// once they and that queue are gone.
 macro_rules! is_outdated {
     () => {
-        "CASE WHEN i.queue_ids IS NULL \
-           THEN (SELECT s.state = 'importing' FROM queen.tenant_states s WHERE s.tenant = i.id) IS NOT TRUE \
-           ELSE (SELECT count(*) FROM queen.queues WHERE id = ANY (i.queue_ids)) < greatest(cardinality(i.queue_ids), 1) END"
+        concat!(
+            "CASE WHEN i.queue_ids IS NULL \
+               THEN (SELECT s.state = 'importing' FROM queen.tenant_states s WHERE s.tenant = i.id) IS NOT TRUE \
+             WHEN i.queue_ids <> '{}' \
+               THEN (SELECT count(*) FROM queen.queues WHERE id = ANY (i.queue_ids)) < cardinality(i.queue_ids) \
+             ELSE NOT i.counts::jsonb ?| '{timer,staged}' OR ",
+            has_none!("queues", "o.name"),
+            " AND ",
+            has_none!("timers", "o.queue"),
+            " AND ",
+            has_none!("staged_timers", "o.queue"),
+            " AND ",
+            has_none!("staged_messages", "o.queue"),
+            " END"
+        )
     };
 }
 

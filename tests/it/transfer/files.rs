@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use serde_json::{Value, json};
 
-use super::{KEY, PRETTY, export, furnished, import, keyed, put_key, records, run, with_key};
+use super::{KEY, PRETTY, edited, export, furnished, import, keyed, put_key, records, run, with_key};
 use crate::harness::{PATIENCE, Pop, Road, TestBroker, eventually, numbered};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -142,4 +142,23 @@ async fn a_file_of_format_version_1_is_read() {
     assert!(import(&broker, &[], file).await.contains("Imported 10 messages"));
     assert_eq!(broker.pop(&Pop::partition("orders", "a").group("billing").batch(3)).await.ids(), ["a3", "a4", "a5"]);
     assert_eq!(broker.pop(&Pop::queue("secrets").group("g")).await.messages[0].data, "confidential");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_file_with_only_timers_is_imported_once_until_its_queue_is_deleted() {
+    let (source, target) = (keyed().await, keyed().await);
+    let timer = json!({"op": "schedule", "queue": "later", "timerKey": "k", "delayMs": 9_000_000, "txn": "t", "payload": "MQ=="});
+    source.post_json("/api/v1/timers", &json!([timer])).await.expect(200);
+    for scope in [&["later"][..], &[]] {
+        let due = |file: &str, field| edited(file, "timer", field, json!("2020-01-01T00:00:00Z"));
+        let file = due(&due(&export(&source, scope).await, "deliverAt"), "fireAt");
+        for _ in 0..2 {
+            assert!(import(&target, &[], &file).await.starts_with("Imported"), "{scope:?}");
+            assert!(import(&target, &[], &file).await.contains("already imported"), "{scope:?}");
+            let pop = Pop::queue("later").group("g").all();
+            eventually(PATIENCE, async || target.pop(&pop).await.ids() == ["t"]).await;
+            assert!(import(&target, &[], &file).await.contains("already imported"), "{scope:?}");
+            target.delete_queue("later").await;
+        }
+    }
 }
