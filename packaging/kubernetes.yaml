@@ -26,6 +26,7 @@ spec:
         runAsUser: 6632
         runAsGroup: 6632
         fsGroup: 6632
+        fsGroupChangePolicy: OnRootMismatch
         seccompProfile: { type: RuntimeDefault }
       topologySpreadConstraints:
         - maxSkew: 1

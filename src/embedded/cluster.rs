@@ -1,8 +1,8 @@
 //! Locates, creates and configures the cluster, which is the data directory of the embedded PostgreSQL server.
 
-use std::fs::{self, DirBuilder};
+use std::fs::{self, DirBuilder, Permissions};
 use std::io::Write;
-use std::os::unix::fs::{DirBuilderExt, symlink};
+use std::os::unix::fs::{DirBuilderExt, PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
@@ -68,6 +68,7 @@ impl Cluster {
         connections_max: u32,
     ) -> Result<Self, EmbeddedError> {
         let (password, password_is_new) = key::read_or_create(&data_dir.join("postgres.password"), 24)?;
+        restore_private_mode(&path)?;
         if version(&path).is_none() {
             create(&path, &password, programs, account)?;
         } else if !account.can_enter(&path) {
@@ -198,6 +199,15 @@ fn ident(account: &Account) -> String {
     }
     let lines: String = users.into_iter().map(|user| format!("regent \"{user}\" {ROLE}\n")).collect();
     format!("# Written by regent at every start. Map, OS user, role.\n{lines}")
+}
+
+/// Makes the cluster's directory private again if PostgreSQL would refuse its mode. With `fsGroup`, Kubernetes makes every
+/// file of a volume writable for the group when it mounts the volume.
+fn restore_private_mode(path: &Path) -> Result<(), EmbeddedError> {
+    if version(path).is_some() && fs::metadata(path).is_ok_and(|found| found.permissions().mode() & 0o027 != 0) {
+        fs::set_permissions(path, Permissions::from_mode(0o700)).attempt("change the permissions of", path)?;
+    }
+    Ok(())
 }
 
 fn create_private_dir(path: &Path, account: &Account) -> Result<(), EmbeddedError> {

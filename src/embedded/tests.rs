@@ -348,3 +348,13 @@ fn a_long_log_is_moved_aside() {
     assert_eq!(fs::metadata(&log).unwrap().len(), 0);
     assert_eq!(fs::metadata(dir.path().join("postgres.log.1")).unwrap().len(), 17 * 1024 * 1024);
 }
+
+#[tokio::test]
+async fn it_starts_after_kubernetes_has_made_its_files_writable_for_the_group() {
+    let dir = data_dir();
+    let cluster = stopped_cluster(dir.path()).await;
+    assert!(std::process::Command::new("chmod").args(["-R", "g+rwX"]).arg(dir.path()).status().unwrap().success());
+    fs::set_permissions(&cluster, fs::Permissions::from_mode(0o2770)).unwrap();
+    assert_starts_and_serves(dir.path()).await;
+    assert_eq!(mode(&cluster), 0o700);
+}
