@@ -265,6 +265,23 @@ async fn a_file_keeps_the_state_of_each_message_of_an_unordered_queue() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_pass_replaces_deliveries_in_a_table_with_a_primary_key() {
+    let (source, target) = (keyed().await, keyed().await);
+    for broker in [&source, &target] {
+        broker.db.execute("ALTER TABLE queen.deliveries ADD PRIMARY KEY (partition_id, group_id, log_offset)").await;
+    }
+    source.configure("jobs", json!({"ordered": false, "leaseTime": 600, "retryDelay": 600_000})).await;
+    source.push_ids("jobs", "p", ["a", "b"]).await;
+    let popped = source.pop(&Pop::queue("jobs").group("g").all().batch(2)).await;
+    begin_import(&target).await;
+    pass(&source, &target).await;
+    source.ack("g", popped.items("failed")).await;
+    pass(&source, &target).await;
+    let failures = sqlx::query_scalar::<_, i32>("SELECT failures FROM queen.deliveries");
+    assert_eq!(failures.fetch_all(&target.db.pool).await.unwrap(), [1, 1]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_pass_removes_what_was_erased_after_it_had_been_copied() {
     let (source, target) = (keyed().await, keyed().await);
     for partition in ["erased", "kept"] {

@@ -33,12 +33,14 @@ pub static DELIVERY: Kind = Kind {
     ),
     lookups: ", LATERAL (SELECT id AS group_id FROM queen.consumer_groups WHERE queue_id = q.id AND name = r.\"group\" OFFSET 0) x",
     valid: "r.\"offset\" BETWEEN 0 AND 1e15 AND greatest(r.attempts, r.retries) <= 2e9 AND r.\"expiredLeases\" BETWEEN 0 AND 1000",
+    // The insert reads `replaced` so that the delete runs first, because an operator may have added a primary key.
     write: Some(
         ", replaced AS (DELETE FROM queen.deliveries WHERE ctid = ANY (ARRAY (SELECT (SELECT ctid FROM queen.deliveries \
-           WHERE partition_id = r.partition_id AND group_id = r.group_id AND log_offset = r.\"offset\" LIMIT 1) FROM placed r))) \
+           WHERE partition_id = r.partition_id AND group_id = r.group_id AND log_offset = r.\"offset\" LIMIT 1) FROM placed r)) RETURNING 1) \
          INSERT INTO queen.deliveries (partition_id, group_id, log_offset, receives, failures, expiries, first_at, started_at, due_at) \
          SELECT DISTINCT ON (1, 2, 3) partition_id, group_id, \"offset\", attempts, retries, \"expiredLeases\", \"firstReceivedAt\", \
-           least(coalesce(\"delayedAt\", now()), coalesce(\"notBefore\", now())), coalesce(\"notBefore\", 'epoch') FROM placed RETURNING 1",
+           least(coalesce(\"delayedAt\", now()), coalesce(\"notBefore\", now())), coalesce(\"notBefore\", 'epoch') \
+         FROM placed WHERE (SELECT count(*) FROM replaced) >= 0 RETURNING 1",
     ),
     ..KIND
 };
