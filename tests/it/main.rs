@@ -28,6 +28,7 @@ mod messages;
 mod moves;
 mod notify;
 mod own_transaction;
+mod packaging;
 mod pop;
 mod push;
 mod retention;
