@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::FutureExt;
+use futures_util::future::join_all;
 use parking_lot::Mutex;
 use sqlx::postgres::{PgConnectOptions, PgListener, PgPoolOptions, PgSslMode};
 use sqlx::{ConnectOptions, Connection as _, Error, PgConnection};
@@ -21,6 +22,8 @@ use crate::store::database::tls::{Encryption, TlsError, TlsPolicy, TlsSettings};
 
 /// The maximum length of the list of failed hosts and addresses.
 const FAILURES_MAX: usize = 64;
+/// The number of connections with which a pooler is checked. It must exceed the number of poolers behind one address.
+const POOLER_PROBES: usize = 8;
 const USE_DIRECT_URL: &str = "use the database's direct URL, or a pooler in session mode";
 
 /// Opens connections with the same session settings. Clones share the list of failed hosts.
@@ -42,6 +45,8 @@ struct Servers {
     failures: Mutex<Vec<Host>>,
     /// The hosts that are known not to be poolers in transaction mode.
     checked: Mutex<Vec<Host>>,
+    /// Whether one of the checked hosts is a pooler in session mode.
+    has_pooler: AtomicBool,
     has_warned_of_plaintext: AtomicBool,
 }
 
@@ -74,6 +79,7 @@ impl Connector {
             hosts,
             failures: Mutex::default(),
             checked: Mutex::default(),
+            has_pooler: AtomicBool::new(false),
             has_warned_of_plaintext: AtomicBool::new(false),
         };
         Ok(Connector { servers: Arc::new(servers), logins: parameters.logins()?, caller_timeout: None })
@@ -99,6 +105,11 @@ impl Connector {
     /// half of it, so that a dead host leaves time to try the next.
     pub(super) fn with_caller_timeout(self, timeout: Duration) -> Connector {
         Connector { caller_timeout: Some(timeout), ..self }
+    }
+
+    /// Whether connections lead through a pooler, whose limit on connections the broker cannot read.
+    pub(super) fn has_pooler(&self) -> bool {
+        self.servers.has_pooler.load(Ordering::Relaxed)
     }
 
     /// Opens a connection with the broker's session settings. It waits as long as a checkout from the pool does. Every
@@ -188,11 +199,19 @@ impl Connector {
         let second = async { if is_checked { Ok(None) } else { self.log_in(address).await.map(Some) } };
         let ((mut connection, route), second) = futures_util::future::try_join(self.log_in(address), second).await?;
         if let Some((mut second, _)) = second {
-            if session::shares_backends(&mut connection, &mut second).await? {
+            let is_pooled = session::is_pooled(&mut connection).await?;
+            if session::shares_backends(&mut connection, &mut second).await?
+                || is_pooled && self.finds_shared_backend(address, &mut connection, &mut second).await
+            {
                 return Err(permanent(format!("this is a connection pooler in transaction mode; {USE_DIRECT_URL}")));
             }
             second.close().await?;
             self.servers.checked.lock().push(host.clone());
+            if is_pooled && !self.servers.has_pooler.swap(true, Ordering::Relaxed) {
+                tracing::info!(
+                    "connected through a pooler; its pool must have room for the connections of all brokers"
+                );
+            }
         }
         session::configure(&mut connection, statement_timeout).await?;
         if self.servers.kind == SessionKind::Any {
@@ -210,6 +229,19 @@ impl Connector {
             }
             _ => unavailable("the server is read-only".to_owned()),
         })
+    }
+
+    /// Looks for a shared backend among more connections, because a load balancer may have sent the first two to different
+    /// poolers. Failures and timeouts prove nothing: a pooler in session mode may have no room for so many.
+    async fn finds_shared_backend(&self, address: &Host, first: &mut PgConnection, second: &mut PgConnection) -> bool {
+        let search = async {
+            let logins = join_all((2..POOLER_PROBES).map(|_| self.log_in(address))).await;
+            let mut more: Vec<_> = logins.into_iter().flatten().map(|(connection, _)| connection).collect();
+            let is_shared = session::any_share_a_backend([first, second].into_iter().chain(&mut more).collect()).await;
+            join_all(more.into_iter().map(PgConnection::close)).await;
+            is_shared
+        };
+        with_timeout(self.attempt_timeout(true).map(|limit| limit / 2), search).await.unwrap_or(false)
     }
 
     async fn log_in(&self, host: &Host) -> Result<Opened, Error> {

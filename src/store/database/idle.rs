@@ -13,6 +13,8 @@ use crate::store::database::generation::Generation;
 pub(super) const PING_AFTER_IDLE: Duration = Duration::from_secs(1);
 /// A connection that has been idle for longer than this is closed.
 const IDLE_MAX: Duration = Duration::from_secs(600);
+/// Replaces [`IDLE_MAX`] behind a pooler, where every open connection takes a slot that another broker may be waiting for.
+const POOLED_IDLE_MAX: Duration = Duration::from_secs(5);
 
 /// The kind of work for which a connection is checked out. The pool prefers to reuse a connection for the same work,
 /// because each backend has its own plan cache and runs a statement faster if it has just run it.
@@ -80,6 +82,12 @@ impl IdleConnections {
         let closed: Vec<Idle> = connections.drain(..surplus).collect();
         drop(connections);
         drop(closed);
+    }
+
+    /// Closes the connections that have been idle for [`POOLED_IDLE_MAX`], except for the most recently used one.
+    pub(super) fn release_pooler_slots(&self) {
+        let recent = self.connections.lock().iter().filter(|idle| idle.since.elapsed() <= POOLED_IDLE_MAX).count();
+        self.truncate(recent.max(1));
     }
 
     /// Logs that a connection stopped responding, and makes the pool replace all of its existing connections.

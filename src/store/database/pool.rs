@@ -117,8 +117,12 @@ impl Pool {
         self.0.capacity.load(Ordering::Relaxed)
     }
 
-    /// Changes the capacity, unless the surplus connections stay in use for too long. Calls must not overlap.
+    /// Changes the capacity, unless the surplus connections stay in use for too long. Calls must not overlap. Behind a
+    /// pooler, it also closes the connections that have not been needed recently.
     pub(in crate::store) async fn resize(&self, wanted: u32) {
+        if self.0.connector.has_pooler() {
+            self.0.idle.release_pooler_slots();
+        }
         let capacity = self.capacity();
         if wanted < capacity {
             let surplus = timeout(self.0.limits.checkout, self.0.permits.acquire_many(capacity - wanted)).await;

@@ -114,6 +114,28 @@ pub(super) async fn shares_backends(first: &mut PgConnection, second: &mut PgCon
     Ok(is_shared)
 }
 
+/// Whether a pooler in any mode has opened the connection's backend. The backend has then not received the broker's startup
+/// parameters. Like [`shares_backends`], this leaves nothing behind.
+pub(super) async fn is_pooled(connection: &mut PgConnection) -> Result<bool, sqlx::Error> {
+    let sql = "SET transaction_isolation = 'read committed'; \
+               SELECT FROM pg_catalog.pg_settings WHERE name = 'application_name' AND setting = 'regent' AND source = 'client'";
+    Ok(connection.fetch_all(sql).await?.is_empty())
+}
+
+/// Whether two of the connections get the same backend. This finds several poolers in transaction mode behind one address,
+/// if there are more connections than poolers.
+pub(super) async fn any_share_a_backend(connections: Vec<&mut PgConnection>) -> Result<bool, sqlx::Error> {
+    let mut backends = Vec::new();
+    for connection in connections {
+        let found = backend(connection).await?;
+        if backends.contains(&found) {
+            return Ok(true);
+        }
+        backends.push(found);
+    }
+    Ok(false)
+}
+
 async fn backend(connection: &mut PgConnection) -> Result<String, sqlx::Error> {
     // The isolation level ends with the transaction. A standby may not support the default one.
     let sql = "SET transaction_isolation = 'read committed'; \

@@ -7,13 +7,13 @@ use sqlx::Executor;
 use super::{Plan, finding};
 use crate::harness::{Broker, BrokerProcess, Client, PATIENCE, Pop, TestBroker, eventually};
 
-async fn with_default_pools(plan: &Plan) -> Broker {
+pub(super) async fn with_default_pools(plan: &Plan) -> Broker {
     Broker::tuned(&plan.url, |config| (config.postgres.pool_size, config.postgres.claim_pool_size) = (24, 6)).await
 }
 
 /// Sends 30 requests that wait for a table lock until `is_stalled` holds for the number of waiting statements. All of
 /// them must succeed.
-async fn burst(plan: &Plan, broker: &Client, prefix: &str, is_stalled: impl Fn(i64) -> bool) {
+pub(super) async fn burst(plan: &Plan, broker: &Client, prefix: &str, is_stalled: impl Fn(i64) -> bool) {
     let mut blocker = plan.db.application_with(&[]).await;
     blocker.execute("BEGIN; LOCK TABLE queen.queues IN EXCLUSIVE MODE").await.unwrap();
     let requests =
@@ -25,7 +25,7 @@ async fn burst(plan: &Plan, broker: &Client, prefix: &str, is_stalled: impl Fn(i
     join(requests, release).await;
 }
 
-async fn delivers(broker: &Client, queue: &str) {
+pub(super) async fn delivers(broker: &Client, queue: &str) {
     broker.push_ids(queue, "p", ["m"]).await;
     assert_eq!(broker.pop(&Pop::queue(queue).group("g").all().wait_ms(10_000)).await.ids(), ["m"]);
 }
