@@ -35,6 +35,7 @@ pub const ROUTES: &[Route] = &[
         .responses(&[ABSENT])
         .errors(LETTER_ERROR),
     route!(post "/api/v1/messages/{partition}/{transaction}/retry" ReadWrite Tenant "Replay the newest dead letter of one message" => retry)
+        .deletes()
         .audited()
         .optional_body(RETRY_REQUEST)
         .returns(DeadLetterReplayed::SCHEMA)
@@ -47,6 +48,7 @@ pub const ROUTES: &[Route] = &[
         .query(&[&[QUEUE_REQUIRED, CONSUMER_GROUP]])
         .returns(DeadLettersPurged::SCHEMA),
     route!(post "/api/v1/dlq/{id}/replay" ReadWrite Tenant "Replay one dead letter" => replay)
+        .deletes()
         .audited()
         .optional_body(REPLAY_REQUEST)
         .returns(DeadLetterReplayed::SCHEMA)

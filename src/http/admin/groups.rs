@@ -34,12 +34,14 @@ pub const ROUTES: &[Route] = &[
         .body(SUBSCRIPTION_REQUEST)
         .returns(SubscriptionChanged::SCHEMA),
     route!(post "/api/v1/consumer-groups/{group}/queues/{queue}/seek" ReadWrite Tenant "Move a group's cursors on a queue" => seek_queue)
+        .deletes()
         .audited()
         .body(SEEK_REQUEST)
         .returns(QUEUE_SEEK_RESPONSE)
         .responses(&[ABSENT])
         .errors(SEEK_ERROR),
     route!(post "/api/v1/consumer-groups/{group}/queues/{queue}/partitions/{partition}/seek" ReadWrite Tenant "Move a group's cursor on a partition" => seek_partition)
+        .deletes()
         .audited()
         .optional_body(SEEK_REQUEST)
         .returns(PARTITION_SEEK_RESPONSE)

@@ -35,11 +35,13 @@ pub const ROUTES: &[Route] = &[
     ]])
         .returns(DeadLetterCauses::SCHEMA),
     route!(post "/api/v1/dlq/replay" ReadWrite Tenant "Start a background job that replays all matching dead letters" => replay)
+        .deletes()
         .audited()
         .body(DeadLetterFilter::SCHEMA)
         .responses(&[CREATED, CANNOT_REPLAY])
         .errors(LETTER_ERROR),
     route!(post "/api/v1/dlq/delete" Admin Tenant "Start a background job that deletes all matching dead letters" => delete)
+        .deletes()
         .body(DeadLetterFilter::SCHEMA)
         .responses(&[CREATED]),
     route!(get "/api/v1/dlq/jobs" ReadOnly Tenant "List dead-letter replay and delete jobs, running jobs first" => list)

@@ -22,6 +22,7 @@ pub const ROUTES: &[Route] = &[
     route!(get "/api/v1/system/tenants/{tenant}/state" Admin Cell "Get the state of a tenant's move" => show)
         .returns(TenantStanding::SCHEMA),
     route!(post "/api/v1/system/tenants/{tenant}/state" Admin Cell "Change the state of a tenant for a move" => change)
+        .deletes()
         .body(MoveStep::SCHEMA)
         .returns(MoveStepResult::SCHEMA)
         .responses(&[ResponseSpec::new("409", "The tenant's state does not allow the step, or something obstructs it. `error` says what")]),

@@ -28,6 +28,7 @@ use crate::http::json;
 use crate::http::request::body::MessageBody;
 use crate::http::request::caller::Caller;
 use crate::http::request::response_memory::reserved_json;
+use crate::http::request::safeguards;
 use crate::http::routes::{ResponseSpec as RouteResponse, Route, route};
 use crate::http::schema::models::{Described, models, reply};
 use crate::http::state::AppState;
@@ -43,6 +44,7 @@ pub const LIMITED: &[RouteResponse] = &[RouteResponse::new("413", "A key, a valu
 
 pub const ROUTES: &[Route] = &[
     route!(post "/api/v1/kv" ReadWrite Tenant "Read and write several keys atomically" => call)
+        .deletes()
         .timed()
         .body(schemas::REQUEST)
         .returns(schemas::RESPONSE)
@@ -131,6 +133,7 @@ pub async fn delete(
     body: ApiResult<MessageBody>,
 ) -> StateResult {
     let body = body.map_err(api_error_response)?;
+    safeguards::check_body(&body).map_err(api_error_response)?;
     let operation = decode::path_operation("delete", &ns, &key, &body, &state.state_limits.keys);
     execute_one(&state, caller, operation, query, body.held).await
 }

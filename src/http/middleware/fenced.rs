@@ -8,11 +8,13 @@ use crate::http::access::{Access, Scope};
 use crate::http::authentication::RequestIdentity;
 use crate::http::error::ApiError;
 use crate::http::request::drain::drain_body;
+use crate::http::request::safeguards;
 use crate::http::routes::{Method, Route};
 use crate::http::state::AppState;
 use crate::pinning::{self, Scoped};
 
-/// Wraps the handler of a route, and rejects the requests of tenants that are moving or have moved to another cell.
+/// Wraps the handler of a route, and rejects the requests of tenants that are moving or have moved to another cell. It also
+/// applies the [`safeguards`] of deleting routes.
 #[derive(Clone, Copy, Debug)]
 pub struct Fenced(pub &'static Route);
 
@@ -40,6 +42,14 @@ impl Fenced {
                     ApiError::from(error).into_response()
                 });
             }
+        }
+        if safeguards::applies(route, &request) {
+            return Box::pin(async move {
+                match safeguards::check(route, request, &state).await {
+                    Ok(request) => route.handler.0(request, state).await,
+                    Err(error) => error.into_response(),
+                }
+            });
         }
         route.handler.0(request, state)
     }

@@ -9,3 +9,4 @@ mod gzip;
 pub mod handoff;
 pub mod meter;
 pub mod response_memory;
+pub mod safeguards;

@@ -88,6 +88,8 @@ pub struct Route {
     pub is_page: bool,
     /// Whether requests are always written to the audit trail. By default, only administrative changes are.
     pub asks_for_audit: bool,
+    /// Whether the route is marked with [`Route::deletes`].
+    pub is_marked_deleting: bool,
     /// How a request counts against its tenant's limits.
     pub charge: Charge,
     /// The module and name of the handler, for the test that compares the parameters it reads with the documented ones.
@@ -146,6 +148,11 @@ impl Route {
         Route { asks_for_audit: true, ..self }
     }
 
+    /// Marks a route that can delete or skip data although its method is not `DELETE`.
+    pub const fn deletes(self) -> Route {
+        Route { is_marked_deleting: true, ..self }
+    }
+
     /// Marks a tenant's route that treats the caller as an operator unless its token is bound to one tenant.
     pub const fn blocked_by_gateways(self) -> Route {
         Route { gateway_scope: Scope::Cell, ..self }
@@ -164,6 +171,11 @@ impl Route {
     pub fn is_audited(&self) -> bool {
         let is_action = self.is_page && self.access > Access::ReadOnly;
         self.asks_for_audit || self.method != Method::Get && (self.access == Access::Admin || is_action)
+    }
+
+    /// Whether the route must not ignore `dryRun` or `before`. Every `DELETE` and every console action counts.
+    pub fn can_delete(&self) -> bool {
+        self.is_marked_deleting || self.method == Method::Delete || self.is_page && self.method == Method::Post
     }
 
     /// Whether the route only reads stored data, so that a request can still be rejected after its handler has run.
@@ -196,6 +208,7 @@ macro_rules! route {
             is_routine: false,
             is_page: false,
             asks_for_audit: false,
+            is_marked_deleting: false,
             charge: $crate::broker::limits::Charge::Request,
             handled_by: (module_path!(), stringify!($handler)),
             handler: $crate::http::routes::Handler(|request, state| {

@@ -31,6 +31,7 @@ const NOT_OWNED: ResponseSpec =
 
 pub const ROUTES: &[Route] = &[
     route!(post "/streams/v1/queries" ReadWrite Tenant "Register a stream query" => register)
+        .deletes()
         .body(schemas::REGISTRATION)
         .returns(StreamQuery::SCHEMA)
         .responses(&[ResponseSpec::new("409", "The query exists with another `config_hash`, and `reset` is not set")])
@@ -42,6 +43,7 @@ pub const ROUTES: &[Route] = &[
         .responses(&[NOT_OWNED])
         .errors(schemas::STATE_ERROR),
     route!(post "/streams/v1/cycle" ReadWrite Tenant "Commit the state changes, output and ack of a stream query atomically" => cycle)
+        .deletes()
         .timed()
         .body(schemas::CYCLE_REQUEST)
         .returns(schemas::CYCLE_RESPONSE)

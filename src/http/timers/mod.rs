@@ -54,6 +54,7 @@ const LISTING: &[Parameter] = &[
 
 pub const ROUTES: &[Route] = &[
     route!(post "/api/v1/timers" WriteOnly Tenant "Schedule and cancel timers atomically" => call)
+        .deletes()
         .timed()
         .body(schemas::REQUEST)
         .returns(schemas::RESULTS)

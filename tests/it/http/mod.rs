@@ -8,6 +8,7 @@ mod health;
 mod hostile;
 mod probes;
 mod protocol_pages;
+mod safeguards;
 mod spellings;
 mod traces_exported;
 mod web_pages;

@@ -1,0 +1,69 @@
+//! Refuses `dryRun` and `before` on a deleting route that does not support them. Ignoring either would delete data that
+//! the caller meant to keep.
+
+use axum::extract::{FromRequest, Request};
+use serde::Deserialize;
+use serde::de::IgnoredAny;
+use serde_json::value::RawValue;
+
+use super::body::CommandBody;
+use super::drain::drain_body;
+use super::extract::Query;
+use crate::http::error::{ApiError, ApiResult};
+use crate::http::routes::{Method, Route};
+use crate::http::state::AppState;
+
+/// Whether a request needs [`check`].
+pub fn applies(route: &Route, request: &Request) -> bool {
+    route.can_delete() && (request.uri().query().is_some() || ignores_body(route))
+}
+
+/// Checks the query, and a body that the handler would not read. Returns the request for the handler.
+pub async fn check(route: &Route, mut request: Request, state: &AppState) -> ApiResult<Request> {
+    if let Err(error) = check_query(route, request.uri().query()) {
+        drain_body(request.body_mut()).await;
+        return Err(error);
+    }
+    if !ignores_body(route) {
+        return Ok(request);
+    }
+    let (parts, body) = request.into_parts();
+    check_body(&CommandBody::from_request(Request::from_parts(parts.clone(), body), state).await?)?;
+    Ok(Request::from_parts(parts, axum::body::Body::empty()))
+}
+
+/// Checks the top-level fields of a body. A body that is not a JSON object passes.
+pub fn check_body(body: &[u8]) -> ApiResult<()> {
+    #[derive(Deserialize)]
+    #[serde(rename_all = "camelCase")]
+    struct Fields<'a> {
+        #[serde(borrow)]
+        dry_run: Option<&'a RawValue>,
+        before: Option<IgnoredAny>,
+    }
+    match serde_json::from_slice(body) {
+        Ok(Fields { dry_run: Some(flag), .. }) if flag.get() != "false" => Err(unsupported("body field dryRun")),
+        Ok(Fields { before: Some(_), .. }) => Err(unsupported("body field before")),
+        _ => Ok(()),
+    }
+}
+
+fn ignores_body(route: &Route) -> bool {
+    route.method == Method::Delete && route.body.is_none()
+}
+
+fn check_query(route: &Route, raw: Option<&str>) -> ApiResult<()> {
+    let query = Query::parse(raw)?;
+    let is_declared = |name| route.query.iter().copied().flatten().any(|parameter| parameter.name == name);
+    if query.boolean("dryRun")?.unwrap_or(query.given("dryRun")) && !is_declared("dryRun") {
+        return Err(unsupported("query parameter dryRun"));
+    }
+    if query.given("before") && !is_declared("before") {
+        return Err(unsupported("query parameter before"));
+    }
+    Ok(())
+}
+
+fn unsupported(what: &str) -> ApiError {
+    ApiError::BadRequest(format!("this route does not support the {what}; nothing was changed"))
+}
