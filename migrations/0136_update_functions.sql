@@ -204,7 +204,9 @@ BEGIN
     SELECT q.tenant, q.name, q.max_deliveries, q.delayed_processing,
            CASE WHEN q.retention_enabled AND q.retention_seconds > 0 THEN q.retention_seconds END
     INTO tenant, queue_name, deliveries_max, delay, retention
-    FROM queen.consumer_groups g, LATERAL (SELECT * FROM queen.queues WHERE id = g.queue_id OFFSET 0) q
+    FROM queen.consumer_groups g, LATERAL (
+        SELECT q.tenant, q.name, q.ordered, q.max_deliveries, q.delayed_processing, q.retention_enabled, q.retention_seconds
+        FROM queen.queues q WHERE q.id = g.queue_id OFFSET 0) q
     WHERE g.id = reader AND g.queue_id + 0 = queue AND NOT q.ordered AND (NOT g.fenced OR queen.check_queue(queue))
         AND set_config('lock_timeout', '500ms', true) <> '';
 END $$;
@@ -268,7 +270,7 @@ BEGIN
     INSERT INTO queen.deliveries (partition_id, group_id, log_offset, lease_id, first_at, started_at, due_at, is_final)
     SELECT partition, reader, delivered + nth, leases[pop], first_received, at, at + make_interval(secs => seconds[pop]),
            pop = ANY (final_pops)
-    FROM unnest(owners) WITH ORDINALITY AS o (pop, nth);
+    FROM (SELECT unnest(owners) AS pop, generate_series(1, cardinality(owners)) AS nth) o;
     RETURN delivered + cardinality(owners);
 END $$;
 GRANT EXECUTE ON FUNCTION queen.insert_deliveries TO PUBLIC;
@@ -396,7 +398,10 @@ BEGIN
         END IF;
 
         -- Then new messages.
-        visible := queen.last_undelayed(partition, delivered, visit.last_offset, at, options.delay);
+        visible := greatest(delivered, visit.last_offset);
+        IF options.delay > 0 THEN
+            visible := queen.last_undelayed(partition, delivered, visit.last_offset, at, options.delay);
+        END IF;
         kind := 'leased';
         attempt := 1;
         first_received := at;

@@ -117,7 +117,10 @@ BEGIN
         END IF;
 
         -- Then new messages.
-        visible := queen.last_undelayed(partition, delivered, visit.last_offset, at, options.delay);
+        visible := greatest(delivered, visit.last_offset);
+        IF options.delay > 0 THEN
+            visible := queen.last_undelayed(partition, delivered, visit.last_offset, at, options.delay);
+        END IF;
         kind := 'leased';
         attempt := 1;
         first_received := at;
