@@ -37,6 +37,13 @@ pub fn pin(current: u64) -> u64 {
     pinned.ok().flatten().unwrap_or(current)
 }
 
+/// Pins the running job to the generation in which another job has read ids for it, unless it is pinned already.
+pub fn inherit(generation: Option<u64>) {
+    if let Some(generation) = generation {
+        pin(generation);
+    }
+}
+
 /// Reads a cache that holds no ids without pinning the running job, which can then still wait through a restart.
 pub fn without_pin<T>(read: impl FnOnce() -> T) -> T {
     GENERATION.sync_scope(Cell::new(None), read)

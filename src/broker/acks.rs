@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crate::broker::ack::pacing::{Pacing, Progress};
+use crate::broker::ack::statements::requests::PartitionsOf;
 use crate::broker::ack::{AckError, AckItem, AckItemResult, AckPipeline, AckTarget, Acked, PresentedLease};
 use crate::broker::catalog::owners::Owners;
 use crate::broker::concurrency::memory::Held;
@@ -13,9 +14,15 @@ use crate::broker::inspect::history::MessageHistory;
 use crate::broker::push::Producer;
 use crate::broker::transaction::{Bundle, Committed, Refusal};
 use crate::broker::unordered::Unordered;
-use crate::ids::{LeaseId, TenantId};
+use crate::ids::{LeaseId, LeaseScope, TenantId};
 use crate::store::Store;
-use crate::store::pop::auto_ack::{Extended, LEASE_SECONDS_MAX};
+use crate::store::ack::extensions::{Extended, Extension};
+use crate::store::pop::auto_ack::LEASE_SECONDS_MAX;
+
+/// How long a lease extension keeps retrying while its cursor is locked. It polls instead of blocking a connection,
+/// because an application that calls `queen.ack` in its own transaction can hold the lock for a long time.
+const LOCKED_TIMEOUT: Duration = Duration::from_secs(1);
+const LOCKED_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Checks the tenant of each ack, passes the ack to the code for its kind of queue, and records the result. Cheap to
 /// clone.
@@ -102,9 +109,7 @@ impl Acks {
             progress.has_released |= result.lease_released;
             progress.is_late |= result.outcome == Err(AckError::InvalidLease);
         }
-        for (lease, progress) in by_lease {
-            self.pacing.acked(lease, progress).await;
-        }
+        self.pacing.acked(by_lease).await;
         results
     }
 
@@ -112,16 +117,32 @@ impl Acks {
     /// nothing.
     pub async fn extend_lease(&self, tenant: TenantId, lease: &str, seconds: i64) -> BrokerResult<Extended> {
         let Some(lease) = LeaseId::parse(lease) else { return Ok(Extended::default()) };
-        if !self.owners.owns_lease(tenant, lease).await? {
+        if self.owners.is_multi_tenant() && !self.owns_lease(tenant, lease).await? {
             return Ok(Extended::default());
         }
         let seconds = seconds.clamp(1, LEASE_SECONDS_MAX);
-        let extended = self.store.extend_lease(lease, Some(seconds)).await?;
+        let begun = Instant::now();
+        let extended = loop {
+            let extended =
+                self.pipeline.statements().extensions.call(Extension { lease, seconds: Some(seconds) }).await?;
+            if !extended.is_locked || begun.elapsed() >= LOCKED_TIMEOUT {
+                break extended;
+            }
+            tokio::time::sleep(LOCKED_RETRY_INTERVAL).await;
+        };
         if extended.renewed > 0 {
             let expires = Instant::now() + Duration::from_secs(seconds.unsigned_abs());
             self.pipeline.extended(lease, &extended.partitions, expires);
         }
         Ok(extended)
+    }
+
+    async fn owns_lease(&self, tenant: TenantId, lease: LeaseId) -> BrokerResult<bool> {
+        let partitions = match self.store.ids().scope_of(lease) {
+            LeaseScope::One(partition) => vec![partition],
+            LeaseScope::Many => self.pipeline.statements().partitions.call(PartitionsOf(lease)).await?,
+        };
+        Ok(self.owners.owns_lease(tenant, &partitions).await?)
     }
 
     /// Records the acks of a finished transaction request in the pacing, the statistics and the message history.
@@ -166,8 +187,6 @@ impl Acks {
                 progress.ids.extend(ack.item.transaction);
             }
         }
-        for (lease, progress) in by_lease {
-            Box::pin(self.pacing.acked(lease, progress)).await;
-        }
+        self.pacing.acked(by_lease).await;
     }
 }

@@ -122,6 +122,17 @@ impl Broker {
         leaser.takes.workers().iter().for_each(|taker| workers(supervisor, "claims", taker));
         receipts.changers.iter().for_each(|changer| workers(supervisor, "receipt_flush", changer));
         receipts.appenders.iter().for_each(|appender| workers(supervisor, "send_flush", appender));
+        let acks = self.ack.statements();
+        workers(supervisor, "ack_statements", &acks.spans);
+        workers(supervisor, "ack_statements", &acks.hashes);
+        workers(supervisor, "ack_statements", &acks.segments);
+        workers(supervisor, "ack_statements", &acks.sources);
+        workers(supervisor, "ack_statements", &acks.settlements);
+        workers(supervisor, "ack_statements", &acks.messages);
+        workers(supervisor, "ack_statements", &acks.deliveries);
+        workers(supervisor, "ack_statements", &acks.partitions);
+        workers(supervisor, "ack_statements", &acks.extensions);
+        workers(supervisor, "ack_statements", &acks.standby);
         workers(supervisor, "lease_lists", &deliverer.lease_lists);
         workers(supervisor, "lease_returns", &self.pop.lease_returns);
         workers(supervisor, "segment_reads", deliverer.reads.shared());

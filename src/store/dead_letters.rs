@@ -2,9 +2,6 @@
 //! process. It outlives the message, so the table has no foreign keys.
 
 use chrono::{DateTime, Utc};
-use sqlx::postgres::PgArguments;
-use sqlx::query::Query;
-use sqlx::{PgExecutor, Postgres};
 use uuid::Uuid;
 
 use crate::ids::{Offset, PartitionId, QueueId, TenantId};
@@ -194,42 +191,7 @@ macro_rules! purge_letters {
     };
 }
 
-impl NewDeadLetter {
-    /// Appends the dead letter's fields to the parameters of `query`.
-    pub(in crate::store) fn bind<'q>(
-        &self,
-        query: Query<'q, Postgres, PgArguments>,
-    ) -> Query<'q, Postgres, PgArguments> {
-        query
-            .bind(self.id)
-            .bind(self.tenant.0)
-            .bind(self.queue.0)
-            .bind(self.offset.0)
-            .bind(self.group_name.clone())
-            .bind(self.queue_name.clone())
-            .bind(self.partition_name.clone())
-            .bind(self.message_id)
-            .bind(self.transaction_id.clone())
-            .bind(self.payload.clone())
-            .bind(self.reason.clone())
-            .bind(self.message_created_at)
-            .bind(self.is_encrypted)
-            .bind(self.headers.clone())
-    }
-}
-
 impl Store {
-    /// Reads the segment that contains `offset`, or returns `None` if retention has deleted it. A segment larger than
-    /// `bytes_max` is returned without its messages.
-    pub async fn letter_source(
-        &self,
-        partition: PartitionId,
-        offset: Offset,
-        bytes_max: usize,
-    ) -> StoreResult<Option<LetterSource>> {
-        letter_source(&self.pool, partition, offset, bytes_max).await
-    }
-
     /// Returns the row count and the size in bytes of a page of dead letters, without reading their payloads. The size
     /// covers only the rows that fit in `page.bytes_max`, while the count ignores that limit.
     pub async fn measure_dead_letters(&self, filter: &LetterFilter, page: &LetterPage) -> StoreResult<(usize, usize)> {
@@ -368,27 +330,4 @@ impl AppendTx {
             .await?;
         Ok(())
     }
-}
-
-pub(in crate::store) async fn letter_source(
-    executor: impl PgExecutor<'_>,
-    partition: PartitionId,
-    offset: Offset,
-    bytes_max: usize,
-) -> StoreResult<Option<LetterSource>> {
-    sqlx::query_as(
-            "SELECT s.base_offset, s.created_at, s.payload_bytes, \
-               CASE WHEN s.payload_bytes <= $3 THEN s.frames ELSE ''::bytea END AS frames, q.tenant, q.id AS queue_id, \
-               q.name AS queue_name, p.name AS partition_name \
-             FROM queen.log_partitions p JOIN queen.queues q ON q.id = p.queue_id \
-             CROSS JOIN LATERAL (SELECT * FROM queen.log_segments s WHERE s.partition_id = p.id AND s.base_offset <= $2 \
-               ORDER BY s.base_offset DESC LIMIT 1) s \
-             WHERE p.id = $1 AND p.log_start <= $2 AND s.base_offset + s.message_count > $2",
-        )
-        .bind(partition.0)
-        .bind(offset.0)
-        .bind(i64::try_from(bytes_max).unwrap_or(i64::MAX))
-        .fetch_optional(executor)
-        .timed("reading a message")
-        .await
 }

@@ -136,6 +136,25 @@ impl StoreError {
         StoreError::OutcomeUnknown { during, source }
     }
 
+    /// The error for a statement that was not sent, because it waited too long for a connection.
+    pub fn no_connection() -> StoreError {
+        StoreError::Unavailable(sqlx::Error::PoolTimedOut)
+    }
+
+    /// Copies the error for one of the requests that shared a statement. Of the driver's error, only the text is kept.
+    pub fn duplicate(&self) -> StoreError {
+        let source = sqlx::Error::InvalidArgument(self.message());
+        match self {
+            _ if self.is_outdated() => StoreError::Unavailable(sqlx::Error::Configuration(Outdated.into())),
+            StoreError::Unavailable(_) => StoreError::Unavailable(source),
+            StoreError::Closed { during, .. } => StoreError::Closed { during, source },
+            StoreError::OutcomeUnknown { during, .. } => StoreError::OutcomeUnknown { during, source },
+            StoreError::Refused { sqlstate, .. } => StoreError::Refused { sqlstate: sqlstate.clone(), source },
+            StoreError::Overtaken => StoreError::Overtaken,
+            StoreError::Corrupt { table, what } => StoreError::Corrupt { table, what: what.clone() },
+        }
+    }
+
     /// Whether the call can safely be retried, because nothing was committed and the cause is temporary (SQLSTATE
     /// classes 53, 57 and 58, `40001` and `40P01`).
     pub fn is_transient(&self) -> bool {

@@ -132,6 +132,23 @@ macro_rules! positional_row {
 }
 pub(super) use positional_row;
 
+/// Decodes the result of a statement that serves `count` requests, and returns at most one row for each. The first
+/// column is the request's number, as `WITH ORDINALITY` gives it.
+pub(super) fn by_ordinal<T>(
+    rows: Vec<PgRow>,
+    count: usize,
+    decode: impl Fn(&PgRow) -> Result<T, sqlx::Error>,
+) -> Result<Vec<Option<T>>, sqlx::Error> {
+    let mut results: Vec<Option<T>> = (0..count).map(|_| None).collect();
+    for row in rows {
+        let ordinal: i64 = row.try_get(0)?;
+        if let Some(result) = usize::try_from(ordinal - 1).ok().and_then(|nth| results.get_mut(nth)) {
+            *result = Some(decode(&row)?);
+        }
+    }
+    Ok(results)
+}
+
 /// Decodes the column at `index`, and advances the index.
 pub(super) fn next_column<'r, T>(row: &'r PgRow, index: &mut usize, name: &str) -> Result<T, sqlx::Error>
 where

@@ -69,15 +69,14 @@ fn copies_of_shared_fragments_are_current() {
     assert_copied(&["insert_segments", "append_guarded", "append_and_hand_over"], partition_created_at!());
     assert_copied(&["advance", "advance_skip_locked", "advance_waiting"], clear_finished_attempt!("c.batch_end"));
     assert_copied(&["read_partitions"], first_since!("u.since"));
-    assert_copied(&["settle"], clear_finished_attempt!("$8"));
+    assert_copied(&["settle"], clear_finished_attempt!("u.new_committed"));
 }
 
 #[test]
 fn variants_of_a_statement_agree() {
     let of_span = |from, until| section("read_span", from, until).replace("now.at", "…");
     assert_copied(&["read_cursors", "lock_positions"], &of_span("c.group_id", " FROM"));
-    assert_copied(&["read_cursors"], &of_span("SELECT greatest(c.committed + 1", "$3"));
-    assert_copied(&["settle_with_dead_letter"], &files()["settle"]);
+    assert_copied(&["read_cursors"], &of_span("SELECT greatest(c.committed + 1", "u.lease_id"));
     for (from, until) in [
         ("WITH", "OFFSET 0) n"),
         ("OFFSET 0) n", "AND p.last_offset >="),

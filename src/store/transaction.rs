@@ -10,8 +10,8 @@ use sqlx::postgres::PgRow;
 use crate::ids::{GroupId, Offset, PartitionId, TenantId};
 use crate::store::Connection;
 use crate::store::ack::cursors::{CursorWrite, SpanRead, decode_span};
+use crate::store::ack::letters::{FiledLetter, bind_letters};
 use crate::store::catalog::columns::clear_finished_attempt;
-use crate::store::dead_letters::{LetterSource, NewDeadLetter, letter_source};
 use crate::store::error::{During, StoreResult, Timed, corrupt};
 use crate::store::kv::KeyName;
 use crate::store::messages::segments::AppendTx;
@@ -56,15 +56,6 @@ pub struct CursorMove {
     pub write: CursorWrite,
 }
 
-/// A dead letter to store as part of a client's transaction.
-#[derive(Clone, Debug)]
-pub struct FiledLetter {
-    pub partition: PartitionId,
-    /// The message's retry count when it became a dead letter.
-    pub retry_count: i32,
-    pub letter: NewDeadLetter,
-}
-
 /// The outcome of a commit whose response was lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CommitStatus {
@@ -93,32 +84,13 @@ fn found(row: &PgRow) -> Result<CursorRead, sqlx::Error> {
 }
 
 pub(super) async fn file_letters(tx: &mut Connection, letters: &[&FiledLetter]) -> StoreResult<()> {
-    sqlx::query(
+    let query = sqlx::query(
         "INSERT INTO queen.dead_letters (id, tenant, queue_id, partition_id, log_offset, group_name, queue_name, \
            partition_name, message_id, transaction_id, payload, reason, retry_count, message_created_at, is_encrypted, headers) \
          SELECT * FROM unnest($1::uuid[], $2::uuid[], $3::int[], $4::bigint[], $5::bigint[], $6::text[], $7::text[], \
            $8::text[], $9::uuid[], $10::text[], $11::bytea[], $12::text[], $13::int[], $14::timestamptz[], $15::bool[], $16::text[])",
-    )
-    .bind(letters.iter().map(|l| l.letter.id).collect::<Vec<_>>())
-    .bind(letters.iter().map(|l| l.letter.tenant.0).collect::<Vec<_>>())
-    .bind(letters.iter().map(|l| l.letter.queue.0).collect::<Vec<_>>())
-    .bind(letters.iter().map(|l| l.partition.0).collect::<Vec<_>>())
-    .bind(letters.iter().map(|l| l.letter.offset.0).collect::<Vec<_>>())
-    .bind(letters.iter().map(|l| l.letter.group_name.as_str()).collect::<Vec<_>>())
-    .bind(letters.iter().map(|l| l.letter.queue_name.as_str()).collect::<Vec<_>>())
-    .bind(letters.iter().map(|l| l.letter.partition_name.as_str()).collect::<Vec<_>>())
-    .bind(letters.iter().map(|l| l.letter.message_id).collect::<Vec<_>>())
-    .bind(letters.iter().map(|l| l.letter.transaction_id.as_str()).collect::<Vec<_>>())
-    .bind(letters.iter().map(|l| l.letter.payload.as_slice()).collect::<Vec<_>>())
-    .bind(letters.iter().map(|l| l.letter.reason.as_str()).collect::<Vec<_>>())
-    .bind(letters.iter().map(|l| l.retry_count).collect::<Vec<_>>())
-    .bind(letters.iter().map(|l| l.letter.message_created_at).collect::<Vec<_>>())
-    .bind(letters.iter().map(|l| l.letter.is_encrypted).collect::<Vec<_>>())
-    .bind(letters.iter().map(|l| l.letter.headers.as_deref()).collect::<Vec<_>>())
-    .execute(tx)
-    .timed("filing dead letters")
-    .await
-    .map(|_| ())
+    );
+    bind_letters(query, letters).execute(tx).timed("filing dead letters").await.map(|_| ())
 }
 
 impl AppendTx {
@@ -167,16 +139,6 @@ impl AppendTx {
             })
             .collect::<Result<_, _>>()
             .during("reading cursors")
-    }
-
-    /// Reads the segment that contains `offset`, like [`Store::letter_source`], but within this transaction.
-    pub async fn letter_source(
-        &mut self,
-        partition: PartitionId,
-        offset: Offset,
-        bytes_max: usize,
-    ) -> StoreResult<Option<LetterSource>> {
-        letter_source(&mut *self.tx, partition, offset, bytes_max).await
     }
 
     /// Writes the new values of cursors that this transaction has locked.

@@ -7,6 +7,7 @@
 //!   ([`fusion`]).
 //! - **Slow path.** The broker reads the cursor and the transaction id hashes of the leased messages, and decides the
 //!   outcome of each item ([`resolve`]). This handles all other acks, and those whose fast update did not apply.
+//!   Concurrent acks share the reads and the commit ([`statements`]).
 //!
 //! After the commit, the broker wakes the pops that wait for the partition. Switching off the lease registry or fusion
 //! does not change any response (invariant I6). See `docs/adr/ack-pipeline.md` for the reasons behind this design.
@@ -20,6 +21,7 @@ pub mod pacing;
 pub mod plan;
 pub mod registry;
 pub mod resolve;
+pub mod statements;
 pub mod status;
 mod tally;
 pub mod undelivered;
@@ -29,7 +31,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use futures_util::{FutureExt, StreamExt, stream};
+use futures_util::{FutureExt, StreamExt, future, stream};
 use tokio::sync::{Mutex, Semaphore};
 
 use crate::broker::concurrency::detached::Detached;
@@ -57,12 +59,11 @@ pub use resolve::outcome;
 use resolve::outcome::Change;
 use resolve::search::Search;
 use resolve::{Settled, Settler};
+use statements::{PER_CALLER_MAX, Statements};
 use tally::Tally;
 
 /// The maximum number of partitions that one ack request processes concurrently.
 const LANES_PER_CALL_MAX: usize = 1024;
-/// How many cursors one ack request may read and rewrite concurrently, so that it cannot use all connections.
-const RESOLVED_PER_CALL_MAX: usize = 16;
 /// How long the broker repeats a cursor update whose response was lost, in order to learn whether it committed.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long shutdown waits for the queued acks to be committed.
@@ -76,6 +77,7 @@ pub struct AckPipeline {
 
 struct Inner {
     store: Store,
+    statements: Arc<Statements>,
     settler: Settler,
     search: Search,
     flusher: Arc<Flusher>,
@@ -114,10 +116,12 @@ impl AckPipeline {
         let flusher = Arc::new(Flusher::new(store.clone(), LOOKUP_TIMEOUT, meter.clone()));
         let registry =
             (ack.ack_registry && !ack.ack_serial).then(|| start_registry(ack, &flusher, &listener, &meter)).flatten();
-        let search = Search::new(store.clone(), memory.clone());
-        let settler = Settler::new(store.clone(), search.clone(), memory, checkout_timeout, LOOKUP_TIMEOUT);
+        let statements = Arc::new(Statements::new(&store, &memory, config));
+        let search = Search::new(store.clone(), statements.clone(), memory);
+        let settler = Settler::new(statements.clone(), search.clone(), checkout_timeout, LOOKUP_TIMEOUT);
         let inner = Inner {
             store,
+            statements,
             settler,
             search,
             flusher,
@@ -153,6 +157,10 @@ impl AckPipeline {
     /// Applies the acks that are left in `plan`, and merges their results with those in `done`.
     pub async fn complete(&self, call: &Call, plan: Plan, done: Vec<(ItemGroup, Settled)>) -> Vec<AckItemResult> {
         self.inner.run(call, plan, done).await
+    }
+
+    pub(in crate::broker) fn statements(&self) -> &Statements {
+        &self.inner.statements
     }
 
     pub fn consumers(&self) -> &ConsumerWatch {
@@ -205,21 +213,29 @@ impl AckPipeline {
     /// the next pop finds the same messages and tries again.
     pub async fn give_up(self, group_name: String, messages: Vec<(PartitionId, Exhausted)>) {
         let inner = &self.inner;
-        for (partition, exhausted) in messages {
-            let announce = |change| inner.announce(partition, change);
-            match inner.settler.give_up(partition, &group_name, exhausted, announce).await {
-                Ok(None) => {}
-                Ok(Some(queue)) => {
-                    inner.activity.count(Count::DeadLetters, 1);
-                    inner.activity.touched(queue);
-                }
-                Err(error) => {
-                    tracing::warn!(%error, %partition, "could not give up a message that reached maxDeliveries; will retry");
-                    // Memory or connections are exhausted, so the remaining messages would time out too.
-                    if error == AckError::Pool {
-                        return;
+        for chunk in messages.chunks(PER_CALLER_MAX) {
+            let mut attempts = Vec::with_capacity(chunk.len());
+            for &(partition, exhausted) in chunk {
+                let announce = move |change| inner.announce(partition, change);
+                attempts.push(inner.settler.give_up(partition, &group_name, exhausted, announce));
+            }
+            let mut is_overloaded = false;
+            for (given_up, (partition, _)) in future::join_all(attempts).await.into_iter().zip(chunk) {
+                match given_up {
+                    Ok(None) => {}
+                    Ok(Some(queue)) => {
+                        inner.activity.count(Count::DeadLetters, 1);
+                        inner.activity.touched(queue);
+                    }
+                    Err(error) => {
+                        tracing::warn!(%error, %partition, "could not give up a message that reached maxDeliveries; will retry");
+                        is_overloaded |= error.is_connection();
                     }
                 }
+            }
+            // Memory or connections are exhausted, so the remaining messages would time out too.
+            if is_overloaded {
+                return;
             }
         }
     }
@@ -331,7 +347,7 @@ fn start_registry(
 impl Inner {
     async fn run(&self, call: &Call, plan: Plan, done: Vec<(ItemGroup, Settled)>) -> Vec<AckItemResult> {
         let mut results = plan.results;
-        let resolved = Semaphore::new(RESOLVED_PER_CALL_MAX);
+        let resolved = Semaphore::new(PER_CALLER_MAX);
         let resolved = &resolved;
         let mut tally = Tally::default();
         let mut store_results = |done: Vec<(ItemGroup, Settled)>| {
@@ -379,8 +395,7 @@ impl Inner {
             Fast::Finished(path, settled) => (path, settled),
             Fast::Resolve { in_doubt } => {
                 let _permit = resolved.acquire().await;
-                // Box this large future. Inlined, it would add about 30 KB to every ack, even those that never get
-                // here.
+                // Box this large future. Inlined, it would enlarge every ack, even those that never get here.
                 (AckPath::Resolved, Box::pin(self.resolve(call, group, in_doubt)).await)
             }
         };
@@ -399,7 +414,7 @@ impl Inner {
         let announce = |change| self.announce(group.partition, change);
         let mut settled = self.settler.settle(call, group, in_doubt, announce).await;
         let is_noop = |result: &AckItemResult| matches!(result.outcome, Ok(Acked::Noop));
-        if settled.results.iter().any(is_noop) && self.store.await_standby().await.is_err() {
+        if settled.results.iter().any(is_noop) && self.statements.await_standby().await.is_err() {
             let noops = settled.results.iter_mut().filter(|result| is_noop(result));
             noops.for_each(|result| *result = AckItemResult::refused(AckError::FlushFailed));
         }

@@ -8,13 +8,16 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use chrono::Utc;
+use futures_util::{StreamExt, stream};
 use hashlink::LinkedHashMap;
 use parking_lot::Mutex;
 
 use super::AckPipeline;
+use super::statements::PER_CALLER_MAX;
 use crate::broker::ready::ReadyGroup;
 use crate::ids::{LeaseId, LeaseScope, TransactionHash, uuid_time_ms};
 use crate::store::Store;
+use crate::store::ack::extensions::Extension;
 
 /// Beyond this many unfinished batches, the oldest is forgotten.
 const BATCHES_MAX: usize = 16_384;
@@ -85,12 +88,21 @@ impl Pacing {
         }
     }
 
-    /// Records committed acks, and renews the lease if it may have unfinished messages.
-    pub async fn acked(&self, lease: LeaseId, progress: Progress) {
-        if !lease.is_paced() || !self.record(lease, &progress) {
-            return;
+    /// Records committed acks, and renews the leases that may have unfinished messages.
+    pub async fn acked(&self, acks: impl IntoIterator<Item = (LeaseId, Progress)>) {
+        let mut due = Vec::new();
+        for (lease, progress) in acks {
+            if lease.is_paced() && self.record(lease, &progress) {
+                due.push(lease);
+            }
         }
-        match self.store.extend_lease(lease, None).await {
+        if !due.is_empty() {
+            stream::iter(due).for_each_concurrent(PER_CALLER_MAX, |lease| self.renew(lease)).await;
+        }
+    }
+
+    async fn renew(&self, lease: LeaseId) {
+        match self.ack.statements().extensions.call(Extension { lease, seconds: None }).await {
             Ok(extended) => {
                 if let Some(left) = extended.expires_at.and_then(|at| (at - Utc::now()).to_std().ok()) {
                     self.ack.extended(lease, &extended.partitions, Instant::now() + left);

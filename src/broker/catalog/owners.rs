@@ -12,7 +12,7 @@ use std::sync::Arc;
 use uuid::Uuid;
 
 use super::metadata_cache::MetadataCache;
-use crate::ids::{LeaseId, PartitionId, TenantId};
+use crate::ids::{PartitionId, TenantId};
 use crate::pinning;
 use crate::store::{Store, StoreError, StoreResult};
 
@@ -90,11 +90,10 @@ impl Owners {
         refused
     }
 
-    /// Whether the lease belongs to the tenant. With multi-tenancy on, an unknown lease belongs to no tenant.
-    pub async fn owns_lease(&self, tenant: TenantId, lease: LeaseId) -> StoreResult<bool> {
+    /// Whether the lease on these partitions belongs to the tenant. A lease without partitions belongs to no tenant.
+    pub async fn owns_lease(&self, tenant: TenantId, partitions: &[PartitionId]) -> StoreResult<bool> {
         let Some(cache) = &self.cache else { return Ok(true) };
-        let partitions = cache.store.lease_partitions(lease).await?;
-        let owners = cache.owners(tenant, &partitions).await?;
+        let owners = cache.owners(tenant, partitions).await?;
         Ok(!partitions.is_empty() && partitions.iter().all(|partition| owners.get(partition) == Some(&tenant)))
     }
 }

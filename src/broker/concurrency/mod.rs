@@ -10,3 +10,4 @@ pub mod lock_timeout;
 pub mod long_work;
 pub mod memory;
 pub mod result_cache;
+pub mod shared_statement;

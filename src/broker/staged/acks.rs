@@ -60,11 +60,13 @@ impl StagedWork {
         let nacks = acks.iter().filter(|ack| ack.redelivers && !ack.is_over && ack.lease_id.is_unordered());
         let ended: Vec<_> = nacks.map(|ack| (ack.lease_id, None)).collect();
         self.unordered.release(&ended, Unacked::Skipped).await?;
-        for ack in acks {
-            let progress =
-                Progress { acked: ack.completed.max(1) as i64, has_released: ack.is_over, ..Progress::default() };
-            self.pacing.acked(ack.lease_id, progress).await;
-        }
+        let progress = |ack: &StagedAck| Progress {
+            acked: ack.completed.max(1) as i64,
+            has_released: ack.is_over,
+            ..Progress::default()
+        };
+        let by_lease: Vec<_> = acks.iter().map(|ack| (ack.lease_id, progress(ack))).collect();
+        self.pacing.acked(by_lease).await;
         Ok(())
     }
 

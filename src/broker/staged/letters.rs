@@ -8,17 +8,21 @@ use std::time::{Duration, Instant};
 
 use uuid::Uuid;
 
-use crate::broker::ack::outcome::{LETTER_COPIES, letter_of};
+use crate::broker::ack::outcome::letter_of;
+use crate::broker::ack::statements::LETTER_COPIES;
 use crate::broker::concurrency::memory::{Memory, Purpose};
 use crate::broker::error::{BrokerError, BrokerResult};
 use crate::broker::statistics::counters::Activity;
 use crate::broker::statistics::totals::Count;
 use crate::ids::TenantId;
 use crate::store::Store;
+use crate::store::ack::letters::FiledLetter;
 use crate::store::staged::letters::LETTERS_MAX;
 
 /// A request starts no further page of staged dead letters after this time.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+/// The most segment bytes whose dead letters share a statement.
+const BYTES_MAX: usize = 2 << 20;
 
 #[derive(Clone, Copy, Debug)]
 pub(in crate::broker) struct StagedLetters<'a> {
@@ -56,33 +60,53 @@ impl StagedLetters<'_> {
         after: Uuid,
     ) -> BrokerResult<Option<Uuid>> {
         let page = self.store.staged_letters(tenant, queue, after).await?;
-        for &(id, bytes) in &page {
-            match self.store_one(id, bytes).await {
+        let (mut rest, mut letters_max) = (page.as_slice(), LETTERS_MAX);
+        while let Some((id, _)) = rest.first() {
+            let (letters, later) = rest.split_at(count_that_fit(rest).clamp(1, letters_max));
+            match self.store_together(letters).await {
+                Err(BrokerError::Failed(_) | BrokerError::Fenced(_)) if letters.len() > 1 => {
+                    letters_max = 1;
+                    continue;
+                }
                 Err(BrokerError::Failed(error)) => {
                     tracing::warn!(error, %id, "could not store a dead letter from queen.ack; will retry");
                 }
                 stored => stored?,
             }
+            rest = later;
         }
         Ok(page.get(LETTERS_MAX - 1).map(|(id, _)| *id))
     }
 
-    async fn store_one(self, id: Uuid, bytes: usize) -> BrokerResult<()> {
-        let _held = self.memory.take(Purpose::Ack, LETTER_COPIES * bytes).await?;
-        let Some(staged) = self.store.staged_letter(id).await? else { return Ok(()) };
-        let at = (staged.partition, staged.retry_count);
-        let letter = letter_of(staged.source, staged.partition, staged.offset, &staged.group_name, &staged.reason);
-        match letter {
-            Ok(letter) => {
-                if self.store.file_staged_letter(id, at, &letter).await? {
-                    self.activity.count(Count::DeadLetters, 1);
-                    self.activity.touched(letter.queue);
+    async fn store_together(self, listed: &[(Uuid, usize)]) -> BrokerResult<()> {
+        let (ids, sizes): (Vec<Uuid>, Vec<usize>) = listed.iter().copied().unzip();
+        let _held = self.memory.take(Purpose::Ack, LETTER_COPIES * sizes.iter().sum::<usize>()).await?;
+        let mut letters = Vec::new();
+        for staged in self.store.read_staged_letters(&ids).await? {
+            let (id, partition, retry_count) = (staged.id, staged.partition, staged.retry_count);
+            match letter_of(staged.source, partition, staged.offset, &staged.group_name, &staged.reason) {
+                Ok(letter) => letters.push((id, FiledLetter { partition, retry_count, letter })),
+                Err(error) => {
+                    tracing::error!(%error, %id, "could not decode a message that queen.ack sent to the dead-letter queue")
                 }
             }
-            Err(error) => {
-                tracing::error!(%error, %id, "could not decode a message that queen.ack sent to the dead-letter queue")
-            }
+        }
+        if letters.is_empty() {
+            return Ok(());
+        }
+        for queue in self.store.file_staged_letters(&letters).await? {
+            self.activity.count(Count::DeadLetters, 1);
+            self.activity.touched(queue);
         }
         Ok(())
     }
+}
+
+/// How many of the first letters stay within [`BYTES_MAX`] together.
+fn count_that_fit(listed: &[(Uuid, usize)]) -> usize {
+    let totals = listed.iter().scan(0, |total, (_, bytes)| {
+        *total += bytes;
+        Some(*total)
+    });
+    totals.take_while(|total: &usize| *total <= BYTES_MAX).count()
 }

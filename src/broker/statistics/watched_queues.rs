@@ -123,7 +123,7 @@ impl WatchedQueues {
 
     /// Counts the successful and failed acks of a group.
     pub fn acked(&self, group: GroupId, success: u64, failed: u64) {
-        let watched = if self.groups.is_empty() { None } else { self.groups.get(&group) };
+        let watched = self.groups.get(&group);
         let counters = watched.as_deref().unwrap_or(&self.others);
         counters.acked.increment(success);
         counters.refused.increment(failed);

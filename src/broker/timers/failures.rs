@@ -15,10 +15,10 @@ use crate::broker::messages::hash_cache::DedupMemory;
 use crate::ids::{Offset, TIMER_GROUP};
 use crate::metrics as names;
 use crate::store::StoreResult;
+use crate::store::ack::letters::FiledLetter;
 use crate::store::dead_letters::NewDeadLetter;
 use crate::store::messages::partitions::PartitionKey;
 use crate::store::messages::segments::AppendTxOptions;
-use crate::store::transaction::FiledLetter;
 
 impl TimerFire {
     /// Counts a failed attempt for each timer, and then postpones or dead-letters it.

@@ -125,6 +125,7 @@ async fn flush_once(
     let is_own = |job: &&Job| job.cycle.as_ref().is_none_or(|cycle| shards.has_partition(job.tenant, cycle));
     let own: Vec<&Job> = ready().filter(is_own).collect();
     read_cursors(&own, &mut state).await?;
+    let mut sources = letters::Sources::read(&mut state, &own).await?;
     let on_deliveries: Vec<_> = own.iter().map(|job| &job.deliveries.plan.changes).collect();
     let mut deliveries = state.tx().lock_deliveries(&on_deliveries).await?;
     let (mut delivery_changes, mut delivery_letters) = (Vec::new(), 0);
@@ -161,36 +162,38 @@ async fn flush_once(
             Evaluation::Rejected(verdict) => verdict,
             _ if obstacle == Some(Obstacle::Locked) => Verdict::Busy,
             _ if obstacle == Some(Obstacle::Ended) => Verdict::Refused(Refusal::InvalidLease),
-            Evaluation::Valid(effects) => match letters::prepare(state.append(), room, jobs, job, &effects).await? {
-                Err(refusal) => Verdict::Refused(refusal),
-                Ok(prepared) => {
-                    letters.extend(prepared);
-                    let placed = state.accept(job, &effects);
-                    first_accepted = first_accepted.min(nth);
-                    deliveries.accept(planned);
-                    delivery_changes.extend(announcements(planned));
-                    delivery_letters += planned.letters.len();
-                    let single = job.deliveries.counted.iter().map(|&(group, queue, is_completed)| Acked {
-                        group,
-                        queue,
-                        completed: is_completed.into(),
-                        failed: (!is_completed).into(),
-                    });
-                    counts = effects.iter().map(ack_counts).chain(single).collect();
-                    meter().signals_below.increment(signals_below(&effects) as u64);
-                    let state_results = StateResults {
-                        growth: decided.growth,
-                        kv: keys.accept(job.tenant, decided),
-                        timers: timers.accept(job.tenant, &job.timers),
-                        cycle: cycle.map_or_else(CycleResult::default, |cycle| CycleResult {
-                            added_bytes: cycle.added_bytes,
-                            queue: shards.accept(cycle, job.acks.first().map(|part| &*part.group)),
-                            completed: effects.iter().map(|effect| effect.by_position).sum(),
-                        }),
-                    };
-                    Verdict::Committed(effects.iter().map(dead_lettered).collect(), state_results, placed)
+            Evaluation::Valid(effects) => {
+                match letters::prepare(state.append(), &mut sources, room, jobs, job, &effects).await? {
+                    Err(refusal) => Verdict::Refused(refusal),
+                    Ok(prepared) => {
+                        letters.extend(prepared);
+                        let placed = state.accept(job, &effects);
+                        first_accepted = first_accepted.min(nth);
+                        deliveries.accept(planned);
+                        delivery_changes.extend(announcements(planned));
+                        delivery_letters += planned.letters.len();
+                        let single = job.deliveries.counted.iter().map(|&(group, queue, is_completed)| Acked {
+                            group,
+                            queue,
+                            completed: is_completed.into(),
+                            failed: (!is_completed).into(),
+                        });
+                        counts = effects.iter().map(ack_counts).chain(single).collect();
+                        meter().signals_below.increment(signals_below(&effects) as u64);
+                        let state_results = StateResults {
+                            growth: decided.growth,
+                            kv: keys.accept(job.tenant, decided),
+                            timers: timers.accept(job.tenant, &job.timers),
+                            cycle: cycle.map_or_else(CycleResult::default, |cycle| CycleResult {
+                                added_bytes: cycle.added_bytes,
+                                queue: shards.accept(cycle, job.acks.first().map(|part| &*part.group)),
+                                completed: effects.iter().map(|effect| effect.by_position).sum(),
+                            }),
+                        };
+                        Verdict::Committed(effects.iter().map(dead_lettered).collect(), state_results, placed)
+                    }
                 }
-            },
+            }
         });
         acked.push(counts);
     }

@@ -41,7 +41,7 @@ use crate::broker::unordered::Unordered;
 use crate::broker::{kv, timers};
 use crate::ids::{NAME_BYTES_MAX, PartitionId, TenantId};
 use crate::pinning;
-use crate::store::ack::cursors::CursorRow;
+use crate::store::ack::cursors::{CursorRow, SpanRequest};
 use crate::store::messages::partitions::PartitionKey;
 use crate::store::{Store, StoreError};
 use bundle::{AckPart, AckSearchResult, Job, LeaseCheck, PushPart, StoredAt, SubmittedJob, Verdict};
@@ -323,7 +323,9 @@ impl TransactionPath {
     /// cursor moves, because the stored hashes of transaction ids never change.
     async fn search_acked_ids(&self, part: &mut AckPart) -> Result<(), StoreError> {
         part.searched = None;
-        let Some(read) = self.store.read_span(part.partition, &part.group, PresentedLease::Absent).await? else {
+        let cursor =
+            SpanRequest { partition: part.partition, group: part.group.clone(), lease: PresentedLease::Absent };
+        let Some(read) = self.unordered.ack.statements().spans.call(cursor).await? else {
             return Ok(());
         };
         let (mut resolver, slots) = Resolver::new(part.items.iter().map(|item| item.transaction));

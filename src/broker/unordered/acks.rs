@@ -1,6 +1,7 @@
 //! Handles ack requests that name a lease on an unordered queue.
 
 use std::collections::{HashMap, HashSet};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::{StreamExt, stream};
@@ -9,16 +10,17 @@ use super::plan::{Fate, NamedAck};
 use super::{Unordered, announcements};
 use crate::broker::ack::plan::{Call, ItemGroup};
 use crate::broker::ack::resolve::Settled;
+use crate::broker::ack::statements::PER_CALLER_MAX;
+use crate::broker::ack::statements::requests::HashesOf;
 use crate::broker::ack::status::AckStatus;
 use crate::broker::ack::{AckError, AckItem, AckItemResult, Acked, Fast, PresentedLease, run_detached};
 use crate::broker::concurrency::memory::Held;
 use crate::broker::error::{BrokerError, BrokerResult};
 use crate::ids::{GroupId, LeaseId, Offset, PartitionId, TransactionHash};
 use crate::store::StoreError;
+use crate::store::messages::segments::Span;
 use crate::store::unordered::changes::Obstacle;
 
-/// How many leases of one request are handled concurrently, so that it cannot use all connections.
-const LEASES_MAX: usize = 8;
 /// How long an ack retries while an application's open `queen.ack` has locked one of its messages.
 const LOCKED_TIMEOUT: Duration = Duration::from_secs(2);
 /// An id that is not under its lease is looked for among the finished messages this close to the lease.
@@ -42,7 +44,7 @@ impl Unordered {
         }
         plan.lanes.retain(|lane| !lane.is_empty());
         let leases: Vec<_> = by_lease.into_iter().map(|(lease, groups)| self.ack_lease(call, lease, groups)).collect();
-        let settled = stream::iter(leases).buffer_unordered(LEASES_MAX).concat().await;
+        let settled = stream::iter(leases).buffer_unordered(PER_CALLER_MAX).concat().await;
         self.ack.complete(call, plan, settled).await
     }
 
@@ -97,15 +99,16 @@ impl Unordered {
             }));
         }
         let begun = Instant::now();
-        let plan = loop {
+        let (fates, letters) = loop {
             let plan = self.plan(&[lease], &acks).await?;
-            let written = self.store.change_deliveries(&plan.changes).await;
+            let changes = Arc::new(plan.changes);
+            let written = self.ack.statements().change_deliveries(&changes).await;
             if !matches!(written, Ok(Some(_))) {
-                announcements(&plan.changes).for_each(|(partition, change)| self.ack.settled(partition, change));
+                announcements(&changes).for_each(|(partition, change)| self.ack.settled(partition, change));
             }
             *in_doubt |= matches!(written, Err(StoreError::OutcomeUnknown { .. }));
             match written {
-                Ok(None) => break plan,
+                Ok(None) => break (plan.fates, changes.letters.len()),
                 Err(error) if !error.is_conflict() => return Err(error.into()),
                 _ if begun.elapsed() > LOCKED_TIMEOUT => {
                     return Err(BrokerError::Failed(
@@ -116,8 +119,8 @@ impl Unordered {
                 Ok(Some(Obstacle::Locked)) | Err(_) => tokio::time::sleep(begun.elapsed() / 2).await,
             }
         };
-        metrics::counter!(crate::metrics::DEAD_LETTERS).increment(plan.changes.letters.len() as u64);
-        let (mut settled, mut fates) = (Vec::new(), plan.fates.as_slice());
+        metrics::counter!(crate::metrics::DEAD_LETTERS).increment(letters as u64);
+        let (mut settled, mut fates) = (Vec::new(), fates.as_slice());
         for group in groups {
             let (own, rest) = fates.split_at(group.len().min(fates.len()));
             settled.push(self.results(call, group, own, *in_doubt).await);
@@ -168,16 +171,16 @@ impl Unordered {
         near: Offset,
         wanted: HashSet<TransactionHash>,
     ) -> BrokerResult<HashSet<TransactionHash>> {
-        let (from, to) = (Offset((near.0 - NEAR_OFFSETS).max(0)), Offset(near.0 + NEAR_OFFSETS));
+        let (first, last) = (Offset((near.0 - NEAR_OFFSETS).max(0)), Offset(near.0 + NEAR_OFFSETS));
         let mut found = HashMap::new();
-        for row in self.store.read_hashes(partition, from, to).await? {
+        for row in self.ack.statements().hashes.call(HashesOf(Span { partition, first, last })).await? {
             let hashes = TransactionHash::unpack(&row.packed).into_iter().flatten();
             found.extend((row.base.0..).zip(hashes).filter(|(_, hash)| wanted.contains(hash)));
         }
         let offsets: Vec<i64> = found.keys().copied().collect();
-        let finished = self.store.finished_among(partition, group, &offsets).await?;
+        let finished = Box::pin(self.store.finished_among(partition, group, &offsets)).await?;
         if !finished.is_empty() {
-            self.store.await_standby().await?;
+            self.ack.statements().await_standby().await?;
         }
         Ok(finished.iter().filter_map(|offset| found.get(offset).copied()).collect())
     }

@@ -49,14 +49,18 @@ impl Unordered {
     /// Dead-letters the messages that a pop has found to have reached `maxDeliveries`, and has put under `lease`. If
     /// this fails, that lease expires and another pop finds them again.
     async fn give_up(&self, lease: LeaseId) -> BrokerResult<()> {
-        for message in self.store.leased_messages(&[lease]).await? {
-            let plan = self.plan_exhausted(&message).await?;
-            if self.store.change_deliveries(&plan.changes).await?.is_none() {
-                let letters = plan.changes.letters.len() as u64;
+        let messages = self.store.leased_messages(&[lease]).await?;
+        let mut rest = messages.as_slice();
+        while let Some(first) = rest.first() {
+            let plan = self.plan_exhausted(rest).await?;
+            let changes = Arc::new(plan.changes);
+            if self.ack.statements().change_deliveries(&changes).await?.is_none() {
+                let letters = changes.letters.len() as u64;
                 metrics::counter!(crate::metrics::DEAD_LETTERS).increment(letters);
                 self.activity.count(Count::DeadLetters, letters);
-                self.activity.touched(message.queue);
+                self.activity.touched(first.queue);
             }
+            rest = &rest[changes.actions.len()..];
         }
         Ok(())
     }

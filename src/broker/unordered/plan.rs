@@ -10,12 +10,14 @@ use super::Unordered;
 use super::segments::Segment;
 use crate::broker::ack::outcome::letter_of;
 use crate::broker::ack::resolve::backoff;
+use crate::broker::ack::statements::requests::MessagesOf;
+use crate::broker::ack::statements::{PER_CALLER_MAX, SOURCE_BYTES};
 use crate::broker::ack::status::{AckStatus, Signal};
 use crate::broker::ack::{AckItem, PresentedLease};
 use crate::broker::concurrency::memory::{Held, Purpose, overloaded};
 use crate::broker::error::BrokerResult;
 use crate::ids::{GroupId, LeaseId, Offset, PartitionId, QueueId, TransactionHash};
-use crate::store::transaction::FiledLetter;
+use crate::store::ack::letters::FiledLetter;
 use crate::store::unordered::changes::{Action, DeliveryChanges};
 use crate::store::unordered::leases::LeasedMessage;
 
@@ -59,7 +61,7 @@ type Holder<'a> = (PartitionId, &'a str, Option<Uuid>);
 
 impl Unordered {
     pub async fn plan(&self, leases: &[LeaseId], acks: &[NamedAck<'_>]) -> BrokerResult<Plan> {
-        let mut messages = self.store.leased_messages(leases).await?;
+        let mut messages = self.ack.statements().messages.call(MessagesOf(leases.into())).await?;
         messages.retain(|message| message.is_live);
         let mut segment = None;
         let partitions: HashSet<PartitionId> = acks.iter().map(|ack| ack.partition).collect();
@@ -122,7 +124,7 @@ impl Unordered {
             }
         }
         let applied = |nth: usize| {
-            let LeasedMessage { key, queue, .. } = messages[nth];
+            let LeasedMessage { key, queue, .. } = *messages[nth];
             let ends_lease = !continuing.contains(&(key.partition, key.lease_id));
             Fate::Applied { group: key.group, queue, is_dead_letter: dead.contains(&nth), ends_lease }
         };
@@ -130,18 +132,24 @@ impl Unordered {
         Ok(plan)
     }
 
-    /// Plans to give up a message that has reached `maxDeliveries`.
-    pub(super) async fn plan_exhausted(&self, message: &LeasedMessage) -> BrokerResult<Plan> {
-        let mut plan = Plan::default();
-        plan.changes.actions.push((message.key, Action::Finish));
-        if message.dead_letters {
-            let reason = crate::broker::ack::resolve::exhausted::reason(message.expiries + 1);
-            self.add_letter(&mut plan, message, &reason, &mut None).await?;
-        } else {
-            tracing::warn!(
-                partition = %message.key.partition, group = message.group_name, offset = message.key.log_offset,
-                "dropped a message that reached maxDeliveries, because its queue keeps no dead letters"
-            );
+    /// Plans to give up as many of these messages as fit into one write. They have reached `maxDeliveries`.
+    pub(super) async fn plan_exhausted(&self, messages: &[LeasedMessage]) -> BrokerResult<Plan> {
+        let (mut plan, mut segment, mut bytes) = (Plan::default(), None, 0);
+        for message in messages.iter().take(PER_CALLER_MAX) {
+            plan.changes.actions.push((message.key, Action::Finish));
+            if message.dead_letters {
+                let reason = crate::broker::ack::resolve::exhausted::reason(message.expiries + 1);
+                self.add_letter(&mut plan, message, &reason, &mut segment).await?;
+                bytes += plan.changes.letters.last().map_or(0, |filed| filed.letter.payload.len());
+            } else {
+                tracing::warn!(
+                    partition = %message.key.partition, group = message.group_name, offset = message.key.log_offset,
+                    "dropped a message that reached maxDeliveries, because its queue keeps no dead letters"
+                );
+            }
+            if bytes > SOURCE_BYTES {
+                break;
+            }
         }
         Ok(plan)
     }

@@ -1,8 +1,7 @@
 //! Reads single messages from their segments, for dead letters and for ids whose stored hash has been purged.
 
 use super::Unordered;
-use crate::broker::ack::outcome::{LETTER_COPIES, SOURCE_BYTES};
-use crate::broker::concurrency::memory::{Held, Purpose};
+use crate::broker::concurrency::memory::Held;
 use crate::broker::error::BrokerResult;
 use crate::broker::messages::segment::Frames;
 use crate::ids::{Offset, PartitionId, TransactionHash};
@@ -36,14 +35,9 @@ impl Unordered {
             return Ok(last.as_ref());
         }
         *last = None;
-        let Some(mut source) = self.store.letter_source(partition, offset, SOURCE_BYTES).await? else {
+        let Some((source, held)) = self.ack.statements().letter_source(partition, offset).await?? else {
             return Ok(None);
         };
-        let held = self.memory.take(Purpose::Ack, LETTER_COPIES * source.payload_bytes).await?;
-        if source.frames.is_empty() {
-            let Some(whole) = self.store.letter_source(partition, offset, usize::MAX).await? else { return Ok(None) };
-            source = whole;
-        }
         let damaged = |error: String| corrupt("log_segments", format!("{partition}/{}: {error}", source.base));
         let frames = Frames::open(&source.frames).map_err(|error| damaged(error.to_string()))?;
         let hashes = frames.iter().map(|frame| frame.map(|frame| frame.transaction_hash())).collect::<Result<_, _>>();

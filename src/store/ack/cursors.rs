@@ -2,22 +2,25 @@
 //!
 //! One statement reads the cursor, the queue's options, and the hashed transaction ids of the messages that the ack can
 //! refer to. That range of messages is called a *span*. A second statement updates the cursor, but only if the values
-//! in [`Guard`] are unchanged. Otherwise the broker starts over.
+//! in [`Guard`] are unchanged. Otherwise the broker starts over. Each statement serves many cursors.
 //!
 //! No lock is held between the two statements. The update cannot take effect twice, so it can be repeated if its
 //! response was lost.
 
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use sqlx::postgres::PgRow;
 use uuid::Uuid;
 
+use super::advances::OnLocked;
+use super::letters::{FiledLetter, bind_letters};
 use crate::ids::{GroupId, LeaseId, Offset, PartitionId, QueueId, TransactionHash};
 use crate::store::Store;
 use crate::store::catalog::queues::Backoff;
-use crate::store::dead_letters::NewDeadLetter;
 use crate::store::error::{During, StoreError, StoreResult, Timed, corrupt};
-use crate::store::statement::{PositionalRow, positional_row, sql_file};
+use crate::store::messages::segments::Span;
+use crate::store::statement::{PositionalRow, by_ordinal, compact, positional_row, sql_file, variant};
 
 /// A row of `queen.log_txns`: the hashes of the transaction ids of consecutive messages, in offset order.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -173,6 +176,22 @@ pub struct CursorWrite {
     pub not_before: NotBefore,
 }
 
+/// Names a cursor to read. Its hashes are read only if the cursor admits `lease`.
+#[derive(Clone, Debug)]
+pub struct SpanRequest {
+    pub partition: PartitionId,
+    pub group: Arc<str>,
+    pub lease: PresentedLease,
+}
+
+/// A compare-and-set of one cursor, with the dead letter to store if it succeeds.
+#[derive(Debug)]
+pub struct Settlement {
+    pub guard: Guard,
+    pub write: CursorWrite,
+    pub letter: Option<FiledLetter>,
+}
+
 /// If a cursor has no lease, an ack's first query searches this many messages for the acked transaction ids.
 pub const OPEN_PAGE_OFFSETS: i64 = 1024;
 /// The maximum number of transaction id hashes that one query asks for. The query can return more, because it reads
@@ -207,77 +226,88 @@ positional_row! {
     }
 }
 
-const READ_PAGE: &str = "SELECT t.base_offset, t.hashes FROM queen.log_txns t \
-    WHERE t.partition_id = $1 AND t.base_offset <= $3 AND t.base_offset >= coalesce( \
-      (SELECT max(f.base_offset) FROM queen.log_txns f WHERE f.partition_id = $1 AND f.base_offset <= $2), $2) \
-    ORDER BY t.base_offset";
+const READ_PAGES: &str = "SELECT u.ord, t.base_offset, t.hashes \
+    FROM unnest($1::bigint[], $2::bigint[], $3::bigint[]) WITH ORDINALITY AS u (id, first, last, ord), \
+    LATERAL (SELECT base_offset, hashes FROM queen.log_txns \
+      WHERE partition_id = u.id AND base_offset <= u.last AND base_offset >= coalesce( \
+        (SELECT max(f.base_offset) FROM queen.log_txns f WHERE f.partition_id = u.id AND f.base_offset <= u.first), u.first) \
+      OFFSET 0) t";
+
+fn settle_sql(waits: bool, has_letters: bool) -> &'static str {
+    static VARIANTS: LazyLock<[[String; 2]; 2]> = LazyLock::new(|| {
+        let sql = |waits, has_letters| {
+            compact(&variant(include_str!("sql/settle.sql"), &[("waits", waits), ("has_letters", has_letters)]))
+        };
+        [false, true].map(|waits| [sql(waits, false), sql(waits, true)])
+    });
+    &VARIANTS[usize::from(waits)][usize::from(has_letters)]
+}
 
 impl Store {
-    /// Reads a group's cursor, and the first page of hashed transaction ids of the messages after it. Returns `None` if
+    /// Reads each cursor, and the first page of hashed transaction ids of the messages after it. A result is `None` if
     /// the group has no cursor in the partition.
-    pub async fn read_span(
-        &self,
-        partition: PartitionId,
-        group: &str,
-        lease: PresentedLease,
-    ) -> StoreResult<Option<SpanRead>> {
-        let lease_id = match lease {
+    pub async fn read_spans(&self, requests: &[SpanRequest]) -> StoreResult<Vec<Option<SpanRead>>> {
+        let lease_id = |request: &SpanRequest| match request.lease {
             PresentedLease::Absent => None,
             PresentedLease::Id(id) => Some(id.0),
             PresentedLease::Foreign => Some(Uuid::nil()),
         };
-        let row = sqlx::query(sql_file!("read_span"))
-            .bind(partition.0)
-            .bind(group)
-            .bind(lease_id)
-            .fetch_optional(&self.pool)
+        let rows = sqlx::query(sql_file!("read_span"))
+            .bind(requests.iter().map(|request| request.partition.0).collect::<Vec<_>>())
+            .bind(requests.iter().map(|request| &*request.group).collect::<Vec<_>>())
+            .bind(requests.iter().map(lease_id).collect::<Vec<_>>())
+            .fetch_all(&self.pool)
             .timed("reading a cursor")
             .await?;
-        row.map(|row| decode_span(&row)).transpose().during("reading a cursor")
+        by_ordinal(rows, requests.len(), decode_span).during("reading a cursor")
     }
 
-    /// Reads the hashed transaction ids of the messages at the offsets `from..=to`, in offset order.
-    pub async fn read_hashes(&self, partition: PartitionId, from: Offset, to: Offset) -> StoreResult<Vec<HashRow>> {
-        let rows: Vec<(i64, Vec<u8>)> = sqlx::query_as(READ_PAGE)
-            .bind(partition.0)
-            .bind(from.0)
-            .bind(to.0)
+    /// Reads the hashed transaction ids of the messages in each range, in offset order.
+    pub async fn read_hashes(&self, ranges: &[Span]) -> StoreResult<Vec<Vec<HashRow>>> {
+        let rows: Vec<(i64, i64, Vec<u8>)> = sqlx::query_as(READ_PAGES)
+            .bind(ranges.iter().map(|range| range.partition.0).collect::<Vec<_>>())
+            .bind(ranges.iter().map(|range| range.first.0).collect::<Vec<_>>())
+            .bind(ranges.iter().map(|range| range.last.0).collect::<Vec<_>>())
             .fetch_all(&self.pool)
             .timed("reading transaction ids")
             .await?;
-        Ok(rows.into_iter().map(|(base, packed)| HashRow { base: Offset(base), packed }).collect())
+        let mut pages: Vec<Vec<HashRow>> = vec![Vec::new(); ranges.len()];
+        for (ordinal, base, packed) in rows {
+            if let Some(page) = usize::try_from(ordinal - 1).ok().and_then(|nth| pages.get_mut(nth)) {
+                page.push(HashRow { base: Offset(base), packed });
+            }
+        }
+        pages.iter_mut().for_each(|page| page.sort_unstable_by_key(|row| row.base));
+        Ok(pages)
     }
 
-    /// Durably updates the cursor after an ack, and stores the dead letter if there is one. Returns `false` and writes
-    /// nothing if the cursor has changed since the values in `guard` were read.
-    pub async fn settle(
-        &self,
-        guard: &Guard,
-        write: &CursorWrite,
-        dead_letter: Option<&NewDeadLetter>,
-    ) -> StoreResult<bool> {
-        let sql = if dead_letter.is_some() { sql_file!("settle_with_dead_letter") } else { sql_file!("settle") };
-        let query = sqlx::query(sql)
-            .bind(guard.partition.0)
-            .bind(guard.group.0)
-            .bind(guard.committed.0)
-            .bind(guard.retry_count)
-            .bind(guard.batch_end.map(|end| end.0))
-            .bind(guard.lease.map(|lease| lease.lease_id.0))
-            .bind(guard.lease.is_some_and(|lease| lease.live))
-            .bind(write.committed.0)
-            .bind(write.retry_count)
-            .bind(write.release)
-            .bind(write.not_before.seconds());
-        let query = match dead_letter {
-            Some(letter) => letter.bind(query).bind(write.letter_retry_count),
-            None => query,
-        };
-        let written = query.execute(&self.pool).timed("ack").await?.rows_affected() == 1;
-        if written && dead_letter.is_some() {
-            metrics::counter!(crate::metrics::DEAD_LETTERS).increment(1);
+    /// Durably updates cursors after acks, and stores their dead letters. Returns for each whether it was written, which
+    /// requires that the cursor still has the values in its guard.
+    ///
+    /// Use [`OnLocked::Wait`] only for a single cursor. Without it, the cursors of a moving tenant are skipped too.
+    pub async fn settle(&self, rows: &[Arc<Settlement>], on_locked: OnLocked) -> StoreResult<Vec<bool>> {
+        let letters: Vec<&FiledLetter> = rows.iter().filter_map(|row| row.letter.as_ref()).collect();
+        let mut query = sqlx::query(settle_sql(on_locked == OnLocked::Wait, !letters.is_empty()))
+            .bind(rows.iter().map(|row| row.guard.partition.0).collect::<Vec<_>>())
+            .bind(rows.iter().map(|row| row.guard.group.0).collect::<Vec<_>>())
+            .bind(rows.iter().map(|row| row.guard.committed.0).collect::<Vec<_>>())
+            .bind(rows.iter().map(|row| row.guard.retry_count).collect::<Vec<_>>())
+            .bind(rows.iter().map(|row| row.guard.batch_end.map(|end| end.0)).collect::<Vec<_>>())
+            .bind(rows.iter().map(|row| row.guard.lease.map(|lease| lease.lease_id.0)).collect::<Vec<_>>())
+            .bind(rows.iter().map(|row| row.guard.lease.is_some_and(|lease| lease.live)).collect::<Vec<_>>())
+            .bind(rows.iter().map(|row| row.write.committed.0).collect::<Vec<_>>())
+            .bind(rows.iter().map(|row| row.write.retry_count).collect::<Vec<_>>())
+            .bind(rows.iter().map(|row| row.write.release).collect::<Vec<_>>())
+            .bind(rows.iter().map(|row| row.write.not_before.seconds()).collect::<Vec<_>>());
+        if !letters.is_empty() {
+            let ids: Vec<_> = rows.iter().map(|row| row.letter.as_ref().map(|filed| filed.letter.id)).collect();
+            query = bind_letters(query.bind(ids), &letters);
         }
-        Ok(written)
+        let settled = query.fetch_all(&self.pool).timed("ack").await?;
+        let settled = by_ordinal(settled, rows.len(), |_| Ok(())).during("ack")?;
+        let filed = rows.iter().zip(&settled).filter(|(row, settled)| row.letter.is_some() && settled.is_some());
+        metrics::counter!(crate::metrics::DEAD_LETTERS).increment(filed.count() as u64);
+        Ok(settled.iter().map(Option::is_some).collect())
     }
 }
 

@@ -1,4 +1,7 @@
-//! The SQL for acks. `advances` acknowledges whole leased batches in bulk, and `cursors` handles all other acks.
+//! The SQL for acks and lease extensions. `advances` acknowledges whole leased batches, and `cursors` handles all other
+//! acks.
 
 pub mod advances;
 pub mod cursors;
+pub mod extensions;
+pub mod letters;

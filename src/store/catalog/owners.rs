@@ -2,7 +2,7 @@
 
 use uuid::Uuid;
 
-use crate::ids::{LeaseId, LeaseScope, PartitionId, TenantId};
+use crate::ids::{LeaseId, PartitionId, TenantId};
 use crate::store::error::{StoreResult, Timed};
 use crate::store::{Store, newest};
 
@@ -21,18 +21,19 @@ impl Store {
         Ok(rows.into_iter().map(|(partition, tenant)| (PartitionId(partition), TenantId(tenant))).collect())
     }
 
-    /// Returns the partitions for which a lease was granted, or in which an unordered lease still has messages.
-    pub async fn lease_partitions(&self, lease: LeaseId) -> StoreResult<Vec<PartitionId>> {
-        if let LeaseScope::One(partition) = self.ids().scope_of(lease) {
-            return Ok(vec![partition]);
-        }
-        let sql = if lease.is_unordered() {
-            "SELECT ARRAY (SELECT DISTINCT partition_id FROM queen.deliveries WHERE lease_id = $1)"
-        } else {
-            "SELECT partition_ids FROM queen.leases WHERE id = $1"
-        };
-        let listed: Option<Vec<i64>> =
-            sqlx::query_scalar(sql).bind(lease.0).fetch_optional(&self.pool).timed("finding a partition").await?;
-        Ok(listed.unwrap_or_default().into_iter().map(PartitionId).collect())
+    /// Returns the partitions for which each lease was granted, or in which an unordered lease still has messages. This is
+    /// for leases whose id does not name their partition.
+    pub async fn lease_partitions(&self, leases: &[LeaseId]) -> StoreResult<Vec<Vec<PartitionId>>> {
+        let lists: Vec<Option<Vec<i64>>> = sqlx::query_scalar(
+            "SELECT CASE WHEN u.is_unordered THEN ARRAY (SELECT DISTINCT partition_id FROM queen.deliveries WHERE lease_id = u.id) \
+               ELSE (SELECT partition_ids FROM queen.leases WHERE id = u.id) END \
+             FROM unnest($1::uuid[], $2::boolean[]) WITH ORDINALITY AS u (id, is_unordered, ord) ORDER BY u.ord",
+        )
+        .bind(leases.iter().map(|lease| lease.0).collect::<Vec<_>>())
+        .bind(leases.iter().map(|lease| lease.is_unordered()).collect::<Vec<_>>())
+        .fetch_all(&self.pool)
+        .timed("finding a partition")
+        .await?;
+        Ok(lists.into_iter().map(|ids| ids.into_iter().flatten().map(PartitionId).collect()).collect())
     }
 }

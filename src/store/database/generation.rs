@@ -91,7 +91,7 @@ impl Generation {
         &self.0.lost_commits
     }
 
-    pub(in crate::store) fn has_synchronous_standby(&self) -> bool {
+    pub(crate) fn has_synchronous_standby(&self) -> bool {
         self.0.has_synchronous_standby.load(Ordering::Relaxed)
     }
 

@@ -1,15 +1,13 @@
-//! The transaction of an `autoAck` pop, and the statements that record, extend, shorten and release existing leases.
+//! The transaction of an `autoAck` pop, and the statements that record, shorten and release existing leases.
 
 use std::collections::HashMap;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use chrono::{DateTime, Utc};
-use sqlx::Row;
 use uuid::Uuid;
 
-use crate::ids::{GroupId, LeaseId, LeaseScope, Offset, PartitionId};
+use crate::ids::{GroupId, LeaseId, Offset, PartitionId};
 use crate::store::catalog::positions::{due_again, position_of};
-use crate::store::error::{During, StoreResult, Timed};
+use crate::store::error::{StoreResult, Timed};
 use crate::store::messages::segments::{self, SegmentKey, SegmentRequest, SegmentRow};
 use crate::store::newest;
 use crate::store::pop::claims::{self, Claim, ClaimOutcome};
@@ -26,46 +24,6 @@ pub const LEASE_SECONDS_MAX: i64 = 10 * 365 * 86_400;
 pub struct AutoAckTx {
     tx: Transaction,
 }
-
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Extended {
-    /// All partitions that the lease originally covered, including those where it has since ended.
-    pub partitions: Vec<PartitionId>,
-    /// The number of partitions in which the lease was extended.
-    pub renewed: i64,
-    /// The earliest new expiry time among the partitions in which the lease was extended.
-    pub expires_at: Option<DateTime<Utc>>,
-}
-
-/// How long a lease extension keeps retrying while its cursor is locked. It polls instead of blocking a connection,
-/// because an application that calls `queen.ack` in its own transaction can hold the lock for a long time.
-pub(in crate::store) const LOCKED_TIMEOUT: Duration = Duration::from_secs(1);
-pub(in crate::store) const LOCKED_RETRY_INTERVAL: Duration = Duration::from_millis(20);
-
-/// Extends the unexpired lease `$2` in the partitions `$1` to at least `$3` seconds from now. Returns the number of
-/// cursors extended, their earliest expiry, and whether any was skipped because it was locked or had just changed.
-///
-/// A lease that is dated in the future is first moved back, so that the repair of a wrong clock cannot shorten it later.
-/// If `$4`, the lease counts as beginning now, because a renewal repeats the time between its beginning and its end.
-const EXTEND: &str = concat!(
-    "WITH live AS MATERIALIZED ( \
-       SELECT c.* FROM (SELECT id, queen.leased_group(id, $2) AS group_id FROM unnest($1::bigint[]) AS u (id) GROUP BY id ORDER BY id) u \
-       CROSS JOIN LATERAL (SELECT ctid AS place, xmin AS version, lease_expires_at FROM queen.log_consumers WHERE partition_id = u.id AND",
-    newest!("group_id", "u.group_id"),
-    ") c WHERE c.lease_expires_at > clock_timestamp() \
-         AND (SELECT 1 FROM queen.consumer_groups g WHERE g.id = u.group_id AND (NOT fenced OR queen.check_queue(queue_id))) IS NOT NULL), \
-     held AS MATERIALIZED ( \
-       SELECT l.place FROM live l CROSS JOIN LATERAL (SELECT FROM queen.log_consumers \
-         WHERE ctid = l.place AND xmin = l.version AND lease_expires_at > clock_timestamp() FOR NO KEY UPDATE SKIP LOCKED) c), \
-     extended AS ( \
-       UPDATE queen.log_consumers c SET lease_acquired_at = least(CASE WHEN NOT $4::bool THEN c.lease_acquired_at END, clock_timestamp()), \
-         lease_expires_at = greatest( \
-         c.lease_expires_at - make_interval(secs => greatest(date_part('epoch', c.lease_acquired_at - clock_timestamp()), 0)), \
-         clock_timestamp() + coalesce(make_interval(secs => $3), c.lease_expires_at - c.lease_acquired_at)) \
-       FROM held h WHERE c.ctid = h.place RETURNING c.lease_expires_at) \
-     SELECT count(*) AS renewed, min(lease_expires_at) AS expires_at, (SELECT count(*) FROM live) > count(*) AS is_locked \
-     FROM extended"
-);
 
 /// SQL that applies the assignments `$set` to the cursors of leases, and returns the live leases that it had to skip.
 macro_rules! end_leases_sql {
@@ -155,50 +113,6 @@ impl Store {
                 _ => return Ok(()),
             }
         }
-    }
-
-    /// Extends the lease to at least `seconds` from now, in every partition where it is still live. It never shortens a
-    /// lease or revives an expired one. `None` renews the lease for its own duration.
-    pub(in crate::store) async fn extend_cursors(
-        &self,
-        lease_id: LeaseId,
-        seconds: Option<i64>,
-    ) -> StoreResult<Extended> {
-        let seconds = seconds.map(|seconds| seconds as f64);
-        let one = match self.ids().scope_of(lease_id) {
-            LeaseScope::One(partition) => vec![partition.0],
-            LeaseScope::Many => sqlx::query_scalar::<_, Vec<i64>>(
-                "UPDATE queen.leases SET expires_at = greatest(expires_at, \
-                   clock_timestamp() + make_interval(secs => coalesce($2::float8, 3600))) WHERE id = $1 RETURNING partition_ids",
-            )
-            .bind(lease_id.0)
-            .bind(seconds)
-            .fetch_optional(&self.pool)
-            .timed("extending a lease")
-            .await?
-            .unwrap_or_default(),
-        };
-        let begun = Instant::now();
-        let row = loop {
-            let row = sqlx::query(EXTEND)
-                .bind(&one)
-                .bind(lease_id.0)
-                .bind(seconds)
-                .bind(lease_id.is_paced())
-                .fetch_one(&self.pool)
-                .timed("extending a lease")
-                .await?;
-            let is_locked: bool = row.try_get("is_locked").during("extending a lease")?;
-            if !is_locked || seconds.is_none() || begun.elapsed() >= LOCKED_TIMEOUT {
-                break row;
-            }
-            tokio::time::sleep(LOCKED_RETRY_INTERVAL).await;
-        };
-        Ok(Extended {
-            partitions: one.into_iter().map(PartitionId).collect(),
-            renewed: row.try_get("renewed").during("extending a lease")?,
-            expires_at: row.try_get("expires_at").during("extending a lease")?,
-        })
     }
 
     /// Shortens a leased batch to end at `end`, when retention or the response size limit kept the remaining messages

@@ -1,12 +1,14 @@
 //! Moves the dead letters that the SQL function `queen.ack` leaves in `queen.staged_letters` to `queen.dead_letters`.
 
 use chrono::{DateTime, Utc};
+use sqlx::Row;
 use uuid::Uuid;
 
-use crate::ids::{Offset, PartitionId, TenantId};
+use crate::ids::{Offset, PartitionId, QueueId, TenantId};
 use crate::store::Store;
-use crate::store::dead_letters::{LetterSource, NewDeadLetter};
-use crate::store::error::{StoreResult, Timed};
+use crate::store::ack::letters::{FiledLetter, bind_letters};
+use crate::store::dead_letters::LetterSource;
+use crate::store::error::{During, StoreResult, Timed};
 
 /// The size of a page of staged dead letters.
 pub const LETTERS_MAX: usize = 100;
@@ -15,6 +17,7 @@ pub const LETTERS_MAX: usize = 100;
 /// segment.
 #[derive(Debug, sqlx::FromRow)]
 pub struct StagedLetter {
+    pub id: Uuid,
     /// The segment that contains the message.
     #[sqlx(flatten)]
     pub source: LetterSource,
@@ -52,35 +55,39 @@ impl Store {
         Ok(rows.into_iter().map(|(id, bytes)| (id, usize::try_from(bytes).unwrap_or(0))).collect())
     }
 
-    /// Reads a message that `queen.ack` marked as a dead letter. `None` if another broker has already handled it.
-    pub async fn staged_letter(&self, id: Uuid) -> StoreResult<Option<StagedLetter>> {
-        let query = sqlx::query_as("SELECT * FROM queen.staged_letters WHERE id = $1").bind(id);
-        query.fetch_optional(&self.pool).timed("filing dead letters").await
+    /// Reads messages that `queen.ack` marked as dead letters, except those that another broker has already handled.
+    pub async fn read_staged_letters(&self, ids: &[Uuid]) -> StoreResult<Vec<StagedLetter>> {
+        let query = sqlx::query_as("SELECT * FROM queen.staged_letters WHERE id = ANY ($1) ORDER BY id").bind(ids);
+        query.fetch_all(&self.pool).timed("filing dead letters").await
     }
 
-    /// Stores a dead letter and deletes its row in `queen.staged_letters`. Returns `false` if the row was gone or
-    /// the queue has been deleted. The letter is dated by its ack, so the order in which letters are stored is irrelevant.
-    pub async fn file_staged_letter(
-        &self,
-        id: Uuid,
-        staged: (PartitionId, i32),
-        letter: &NewDeadLetter,
-    ) -> StoreResult<bool> {
+    /// Stores dead letters and deletes their rows in `queen.staged_letters`, whose ids must be in ascending order. Returns
+    /// the queue of each stored letter. A letter is not stored if its row was gone or its queue has been deleted.
+    ///
+    /// A letter is dated by its ack, so the order in which letters are stored is irrelevant.
+    pub async fn file_staged_letters(&self, staged: &[(Uuid, FiledLetter)]) -> StoreResult<Vec<QueueId>> {
         let query = sqlx::query(
-            "WITH gone AS (DELETE FROM queen.staged_letters WHERE id = $1 RETURNING 1) \
+            "WITH gone AS (DELETE FROM queen.staged_letters s USING unnest($18::uuid[], $1::uuid[]) AS u (id, letter_id) \
+               WHERE s.id = ANY (ARRAY[u.id]) RETURNING u.letter_id) \
              INSERT INTO queen.dead_letters (id, tenant, queue_id, partition_id, log_offset, group_name, queue_name, \
                partition_name, message_id, transaction_id, payload, reason, retry_count, message_created_at, is_encrypted, headers, \
                failed_at) \
-             SELECT $4, $5, $6, $2, $7, $8, $9, $10, $11, $12, $13, $14, $3, $15, $16, $17, least($18, now()) FROM gone \
-             WHERE EXISTS (SELECT FROM queen.queues WHERE id = $6 FOR KEY SHARE)",
+             SELECT * FROM unnest($1::uuid[], $2::uuid[], $3::int[], $4::bigint[], $5::bigint[], $6::text[], $7::text[], \
+               $8::text[], $9::uuid[], $10::text[], $11::bytea[], $12::text[], $13::int[], $14::timestamptz[], $15::bool[], \
+               $16::text[], ARRAY (SELECT least(unnest($17::timestamptz[]), now()))) AS l (id, tenant, queue_id) \
+             WHERE l.id = ANY (ARRAY (SELECT letter_id FROM gone)) \
+               AND EXISTS (SELECT FROM queen.queues WHERE id = l.queue_id FOR KEY SHARE) \
+             RETURNING queue_id",
         );
-        let (partition, retry_count) = staged;
-        let query = letter.bind(query.bind(id).bind(partition.0).bind(retry_count)).bind(acked_at(id));
-        let filed = query.execute(&self.pool).timed("filing dead letters").await?.rows_affected() == 1;
-        if filed {
-            metrics::counter!(crate::metrics::DEAD_LETTERS).increment(1);
-        }
-        Ok(filed)
+        let letters: Vec<&FiledLetter> = staged.iter().map(|(_, letter)| letter).collect();
+        let filed = bind_letters(query, &letters)
+            .bind(staged.iter().map(|(id, _)| acked_at(*id)).collect::<Vec<_>>())
+            .bind(staged.iter().map(|(id, _)| *id).collect::<Vec<_>>())
+            .fetch_all(&self.pool)
+            .timed("filing dead letters")
+            .await?;
+        metrics::counter!(crate::metrics::DEAD_LETTERS).increment(filed.len() as u64);
+        filed.iter().map(|row| row.try_get(0).map(QueueId)).collect::<Result<_, _>>().during("filing dead letters")
     }
 }
 

@@ -1,17 +1,20 @@
 //! Applies the acks of single messages: locks their deliveries, finishes or releases them, and stores dead letters.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use uuid::Uuid;
 
 use super::DURING;
 use crate::ids::{GroupId, PartitionId};
+use crate::store::ack::advances::OnLocked;
+use crate::store::ack::letters::FiledLetter;
 use crate::store::error::{StoreResult, Timed};
 use crate::store::messages::segments::AppendTx;
 use crate::store::row_addresses::RowAddress;
 use crate::store::statement::sql_file;
-use crate::store::transaction::{FiledLetter, file_letters};
+use crate::store::transaction::file_letters;
 use crate::store::{Connection, Store};
 
 /// Identifies one delivery of a message to a group.
@@ -68,7 +71,11 @@ pub struct LockedDeliveries<'a> {
 }
 
 impl<'a> LockedDeliveries<'a> {
-    async fn lock(tx: &mut Connection, requests: &[&DeliveryChanges]) -> StoreResult<LockedDeliveries<'a>> {
+    async fn lock(
+        tx: &mut Connection,
+        requests: &[&DeliveryChanges],
+        on_locked: OnLocked,
+    ) -> StoreResult<LockedDeliveries<'a>> {
         let keys: Vec<DeliveryKey> =
             requests.iter().flat_map(|changes| &changes.actions).map(|(key, _)| *key).collect();
         if keys.is_empty() {
@@ -79,6 +86,7 @@ impl<'a> LockedDeliveries<'a> {
             .bind(keys.iter().map(|key| key.group.0).collect::<Vec<_>>())
             .bind(keys.iter().map(|key| key.log_offset).collect::<Vec<_>>())
             .bind(keys.iter().map(|key| key.lease_id).collect::<Vec<_>>())
+            .bind((on_locked != OnLocked::Wait).then_some("100ms"))
             .fetch_all(tx)
             .timed(DURING)
             .await?;
@@ -132,7 +140,7 @@ impl<'a> LockedDeliveries<'a> {
 impl AppendTx {
     /// Locks the deliveries that these requests change, without waiting. Runs no statement if there are none.
     pub async fn lock_deliveries<'a>(&mut self, requests: &[&DeliveryChanges]) -> StoreResult<LockedDeliveries<'a>> {
-        LockedDeliveries::lock(&mut self.tx, requests).await
+        LockedDeliveries::lock(&mut self.tx, requests, OnLocked::Wait).await
     }
 
     /// Writes the accepted changes, and returns whether there were any.
@@ -142,21 +150,31 @@ impl AppendTx {
 }
 
 impl Store {
-    /// Durably applies one request's changes, or writes nothing and returns the reason.
-    pub async fn change_deliveries(&self, changes: &DeliveryChanges) -> StoreResult<Option<Obstacle>> {
-        if changes.actions.is_empty() {
-            return Ok(None);
-        }
+    /// Durably applies the requests in order, in one transaction. Returns the obstacle of each request that wrote nothing.
+    ///
+    /// Releasing a message locks its cursor. Without [`OnLocked::Wait`], that wait ends with a lock timeout after 100 ms.
+    pub async fn change_deliveries(
+        &self,
+        requests: &[Arc<DeliveryChanges>],
+        on_locked: OnLocked,
+    ) -> StoreResult<Vec<Option<Obstacle>>> {
+        let requests: Vec<&DeliveryChanges> = requests.iter().map(Arc::as_ref).collect();
         let mut tx = self.pool.begin().timed(DURING).await?;
-        let mut locked = LockedDeliveries::lock(&mut tx, &[changes]).await?;
-        if let Some(obstacle) = locked.obstacle(changes) {
-            tx.rollback().timed(DURING).await?;
-            return Ok(Some(obstacle));
+        let mut locked = LockedDeliveries::lock(&mut tx, &requests, on_locked).await?;
+        let mut obstacles = Vec::with_capacity(requests.len());
+        for changes in requests {
+            let obstacle = locked.obstacle(changes);
+            if obstacle.is_none() {
+                locked.accept(changes);
+            }
+            obstacles.push(obstacle);
         }
-        locked.accept(changes);
-        locked.write(&mut tx).await?;
-        tx.commit().timed("ack").await?;
-        Ok(None)
+        if locked.write(&mut tx).await? {
+            tx.commit().timed("ack").await?;
+        } else {
+            tx.rollback().timed(DURING).await?;
+        }
+        Ok(obstacles)
     }
 }
 

@@ -1,8 +1,5 @@
-//! Reads, extends and releases leases on unordered queues, and finishes their messages by offset.
+//! Reads and releases leases on unordered queues, and finishes their messages by offset.
 
-use std::time::Instant;
-
-use chrono::{DateTime, Utc};
 use uuid::Uuid;
 
 use super::DURING;
@@ -13,7 +10,6 @@ use crate::store::ack::advances::{OnLocked, PositionalAdvance};
 use crate::store::database::pool::Purpose;
 use crate::store::error::{During, StoreResult, Timed};
 use crate::store::messages::segments::Span;
-use crate::store::pop::auto_ack::{Extended, LOCKED_RETRY_INTERVAL, LOCKED_TIMEOUT};
 use crate::store::statement::sql_file;
 
 /// An unfinished message of a lease, with the retry options of its queue.
@@ -119,28 +115,6 @@ impl Store {
             .timed("returning leases")
             .await?;
         Ok(cursors.into_iter().map(|(partition, group)| (PartitionId(partition), GroupId(group))).collect())
-    }
-
-    /// Extends a lease of either kind of queue to at least `seconds` from now. `None` renews it for its own duration.
-    pub async fn extend_lease(&self, lease: LeaseId, seconds: Option<i64>) -> StoreResult<Extended> {
-        if !lease.is_unordered() {
-            return self.extend_cursors(lease, seconds).await;
-        }
-        let begun = Instant::now();
-        loop {
-            let query = sqlx::query_as(sql_file!("extend")).bind(lease.0).bind(seconds.map(|seconds| seconds as f64));
-            let (partitions, expires_at, is_locked): (Vec<i64>, Option<DateTime<Utc>>, bool) =
-                query.fetch_one(&self.pool).timed("extending a lease").await?;
-            if !is_locked || seconds.is_none() || begun.elapsed() >= LOCKED_TIMEOUT {
-                let renewed = partitions.len() as i64;
-                return Ok(Extended {
-                    partitions: partitions.into_iter().map(PartitionId).collect(),
-                    renewed,
-                    expires_at,
-                });
-            }
-            tokio::time::sleep(LOCKED_RETRY_INTERVAL).await;
-        }
     }
 }
 

@@ -28,6 +28,14 @@ pub struct ReceiptChange {
     pub visibility_seconds: Option<u32>,
 }
 
+#[derive(Debug)]
+pub struct GroupChanges {
+    pub group: GroupId,
+    /// Whether a receipt is valid only until its message becomes visible.
+    pub in_order: bool,
+    pub changes: Vec<ReceiptChange>,
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq, strum::EnumString)]
 #[strum(serialize_all = "snake_case")]
 pub enum ReceiptOutcome {
@@ -50,14 +58,14 @@ pub struct MessageCounts {
 }
 
 impl Store {
-    /// Durably applies the changes, and returns the outcome of each. With `in_order`, a receipt is valid only until
-    /// its message becomes visible.
-    pub async fn change_received(
-        &self,
-        group: GroupId,
-        in_order: bool,
-        changes: &[ReceiptChange],
-    ) -> StoreResult<Vec<ReceiptOutcome>> {
+    /// Durably applies the changes of several groups in one statement, and returns the outcome of each change in order.
+    pub async fn change_received(&self, groups: &[GroupChanges]) -> StoreResult<Vec<ReceiptOutcome>> {
+        let (mut changes, mut starts, mut ends) = (Vec::<ReceiptChange>::new(), Vec::new(), Vec::new());
+        for group in groups {
+            starts.push(changes.len() as i32 + 1);
+            changes.extend(&group.changes);
+            ends.push(changes.len() as i32);
+        }
         let receipts = || changes.iter().map(|change| change.receipt);
         // A client can forge any time, and one outside PostgreSQL's range would fail the whole statement.
         let time =
@@ -67,9 +75,16 @@ impl Store {
         };
         let mut connection = self.pool.checkout_for(Purpose::Acks).await.during("ack flush")?;
         let refused: Vec<(i32, String)> =
-            sqlx::query_as("SELECT * FROM queen.change_received($1, $2, $3, $4, $5, $6, $7)")
-                .bind(group.0)
-                .bind(in_order)
+            sqlx::query_as(
+            "SELECT lo - 1 + r.entry, r.outcome \
+             FROM unnest($1::int[], $2::boolean[], $3::int[], $4::int[]) AS u (reader, in_order, lo, hi), \
+               queen.change_received(reader, in_order, ($5::bigint[])[lo:hi], ($6::bigint[])[lo:hi], ($7::uuid[])[lo:hi], \
+                 ($8::timestamptz[])[lo:hi], ($9::int[])[lo:hi]) r",
+        )
+        .bind(groups.iter().map(|changes| changes.group.0).collect::<Vec<_>>())
+        .bind(groups.iter().map(|changes| changes.in_order).collect::<Vec<_>>())
+        .bind(starts)
+        .bind(ends)
                 .bind(receipts().map(|receipt| receipt.partition.0).collect::<Vec<_>>())
                 .bind(receipts().map(|receipt| receipt.offset.0).collect::<Vec<_>>())
                 .bind(receipts().map(|receipt| receipt.lease.0).collect::<Vec<_>>())

@@ -14,6 +14,7 @@ mod repeated;
 mod requests;
 mod resolution;
 mod retry_delay;
+mod sharing;
 mod suspects;
 
 use crate::harness::{AckResult, Cursor, Pop, Popped, TestBroker, numbered};

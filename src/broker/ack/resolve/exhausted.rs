@@ -5,16 +5,15 @@
 //! the next pop on any broker finds the same lease and repeats the step. The write is a compare-and-set, so only one
 //! attempt takes effect.
 
-use xxhash_rust::xxh3::xxh3_64;
-
 use super::decision::Effect;
-use super::outcome::{Change, change_of, write_of};
-use super::{Settler, Written, error_of};
-use crate::broker::ack::item::{AckError, PresentedLease};
+use super::outcome::{Change, change_of};
+use super::{Settler, Written, settlement_of};
+use crate::broker::ack::item::PresentedLease;
 use crate::broker::messages::headers::only_group;
 use crate::ids::{PartitionId, QueueId};
-use crate::store::ack::cursors::RowLease;
+use crate::store::ack::cursors::{RowLease, SpanRequest};
 use crate::store::pop::claims::Exhausted;
+use crate::store::{StoreError, StoreResult};
 
 impl Settler {
     /// Moves the cursor past a message that has reached `maxDeliveries`. Returns the queue's id if a dead letter was
@@ -25,13 +24,12 @@ impl Settler {
         group_name: &str,
         exhausted: Exhausted,
         announce: impl Fn(Change),
-    ) -> Result<Option<QueueId>, AckError> {
-        let cursor_lock = self.cursor_locks.acquire((partition, xxh3_64(group_name.as_bytes())));
-        let _cursor_lock =
-            tokio::time::timeout(self.checkout_timeout, cursor_lock).await.map_err(|_| AckError::Pool)?;
+    ) -> StoreResult<Option<QueueId>> {
+        let _cursor_lock = self.lock_cursor(partition, group_name).await.ok_or_else(StoreError::no_connection)?;
         // Read only the cursor. Passing `Foreign`, which matches no lease, stops the query from also reading the
         // transaction id hashes of the leased messages.
-        let read = self.store.read_span(partition, group_name, PresentedLease::Foreign).await.map_err(error_of)?;
+        let read =
+            self.read(&SpanRequest { partition, group: group_name.into(), lease: PresentedLease::Foreign }).await?;
         let expired = Some(RowLease { lease_id: exhausted.lease, live: false });
         let Some(row) = read.map(|read| read.row).filter(|row| row.lease == expired) else { return Ok(None) };
         let Some(at) = row.batch_end.filter(|end| *end > row.committed) else { return Ok(None) };
@@ -39,7 +37,7 @@ impl Settler {
         if row.dead_letters {
             let reason = reason(exhausted.deliveries);
             // If retention has deleted the message, there is nothing to do: the next pop starts after it.
-            let Some(read) = self.letter(partition, at, group_name, &reason).await.map_err(error_of)?? else {
+            let Some(read) = self.letter(partition, at, group_name, &reason).await? else {
                 return Ok(None);
             };
             // A dead letter can be replayed for a single consumer group. Any other group must skip that message without
@@ -47,10 +45,9 @@ impl Settler {
             let is_own = read.0.headers.as_deref().and_then(only_group).is_none_or(|only| only == group_name);
             (letter, _held) = (is_own.then_some(read.0), Some(read.1));
         }
-        let effect = Effect::GiveUp { at, prefix: row.committed, filed: letter.is_some() };
-        let _write_permits = self.write_permits(row.group).await.ok_or(AckError::Pool)?;
-        let written = self.write(&row.guard(partition), &write_of(&effect, &row), letter.as_ref()).await;
-        let written = written.map_err(error_of)?;
+        let filed = letter.is_some();
+        let effect = Effect::GiveUp { at, prefix: row.committed, filed };
+        let written = self.write(&settlement_of(row.guard(partition), &row, &effect, letter)).await?;
         if written != Written::Raced {
             announce(change_of(&row, &effect));
         }
@@ -60,7 +57,7 @@ impl Settler {
                 "dropped a message that reached maxDeliveries, because its queue keeps no dead letters"
             );
         }
-        Ok((written == Written::Committed && letter.is_some()).then_some(row.queue))
+        Ok((written == Written::Committed && filed).then_some(row.queue))
     }
 }
 

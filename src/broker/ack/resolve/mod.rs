@@ -3,7 +3,8 @@
 //!
 //! No row is locked between the read and the write. Instead, the write is a compare-and-set (`store/ack/cursors.rs`),
 //! and the ack starts again if any value that it relied on has changed. One statement writes the cursor, the retry
-//! count and any dead letter.
+//! count and any dead letter. Acks of different cursors share these statements (`ack/statements`), and acks of the same
+//! cursor also share the row (`round.rs`).
 //!
 //! An ack may also name a message that the cursor has already passed. That cannot move the cursor, so the broker
 //! searches for such messages after the write, when it blocks no other ack.
@@ -13,47 +14,38 @@ pub mod decision;
 pub mod exhausted;
 pub mod outcome;
 pub mod resolver;
+mod round;
 pub mod search;
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::Semaphore;
-use xxhash_rust::xxh3::xxh3_64;
-
-use super::item::PresentedLease;
 use super::item::{AckError, AckItemResult, Acked};
 use super::plan::{Call, ItemGroup};
-use crate::broker::concurrency::keyed_semaphore::KeyedSemaphore;
-use crate::broker::concurrency::memory::{Held, Memory, Purpose};
+use super::statements::Statements;
+use crate::broker::concurrency::keyed_semaphore::{KeyedPermit, KeyedSemaphore};
+use crate::broker::concurrency::memory::Held;
 use crate::ids::{GroupId, Offset, PartitionId};
-use crate::store::ack::cursors::{CursorRow, CursorWrite, Guard, SpanRead};
+use crate::store::ack::cursors::{CursorRow, Guard, Settlement, SpanRead, SpanRequest};
+use crate::store::ack::letters::FiledLetter;
 use crate::store::dead_letters::NewDeadLetter;
-use crate::store::{Store, StoreError, StoreResult};
-use decision::{AckStatus, AckVerdict, Effect, Location, ResolvedItem, dead_letter_reason, decide, verdict};
-use outcome::{Change, LETTER_COPIES, SOURCE_BYTES, change_of, letter_of, policy_of, position_of, resolved, write_of};
-use resolver::Resolver;
+use crate::store::{StoreError, StoreResult};
+use decision::{AckStatus, AckVerdict, Effect, Location, ResolvedItem, verdict};
+use outcome::{Change, letter_of, resolved, write_of};
+use round::{Ack, Decided, Refused, WaitingAcks};
 use search::Search;
 
-/// How many times an ack is attempted before it fails. Each failed attempt means that another writer changed the cursor
-/// first.
-const ATTEMPTS_MAX: u32 = 64;
 /// How many times the cursor read is attempted if the connection breaks.
 const READ_ATTEMPTS_MAX: u32 = 3;
 
 /// Applies acks the general way: reads the cursor, decides the outcome, and writes it with a compare-and-set.
 pub struct Settler {
-    store: Store,
-    /// Serializes this broker's acks of each cursor, so that their compare-and-set writes do not conflict. The key
+    statements: Arc<Statements>,
+    /// Serializes this broker's writes of each cursor, so that their compare-and-sets do not conflict. The key
     /// contains a hash of the consumer group's name, because the group's id is not known before the read.
     cursor_locks: KeyedSemaphore<(PartitionId, u64)>,
-    /// Limits the cursor writes of one consumer group to half of the connections. A seek can lock all of the group's
-    /// cursors, and every blocked write then occupies a connection.
-    group_writes: KeyedSemaphore<GroupId>,
-    /// Limits the cursor writes of all groups together to three quarters of the connections. These writes can block on
-    /// an application's row locks, and pushes and group commits must still get a connection.
-    writes: Semaphore,
+    waiting: WaitingAcks,
     search: Search,
-    memory: Memory,
     checkout_timeout: Duration,
     lookup_timeout: Duration,
 }
@@ -74,26 +66,6 @@ impl Settled {
     }
 }
 
-/// The outcome of one attempt to read a cursor, apply acks to it, and write it back.
-enum Attempt {
-    /// Another writer changed the cursor first, so the attempt must be repeated.
-    Lost,
-    /// The ack was rejected with this error, and nothing was written.
-    Refused(Option<GroupId>, AckError),
-    /// The cursor has been updated. Some transaction ids may not have been found yet, because their messages lie before
-    /// the cursor.
-    Written(Box<Decided>),
-}
-
-/// The state of an ack after its cursor write, from which each item's result is computed.
-struct Decided {
-    row: CursorRow,
-    resolver: Resolver,
-    slots: Vec<Option<usize>>,
-    effect: Effect,
-    written: Written,
-}
-
 /// The outcome of a compare-and-set write to a cursor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Written {
@@ -108,16 +80,13 @@ impl Settler {
     /// Creates the settler. `checkout_timeout` limits each wait for this broker's other acks. `lookup_timeout` limits
     /// how long a write is retried after its response was lost.
     pub fn new(
-        store: Store,
+        statements: Arc<Statements>,
         search: Search,
-        memory: Memory,
         checkout_timeout: Duration,
         lookup_timeout: Duration,
     ) -> Settler {
-        let (cursor_locks, group_writes) =
-            (KeyedSemaphore::new(1), KeyedSemaphore::new(store.durable_max() as usize / 2));
-        let writes = Semaphore::new((store.durable_max() as usize * 3 / 4).max(1));
-        Settler { store, cursor_locks, group_writes, writes, search, memory, checkout_timeout, lookup_timeout }
+        let (cursor_locks, waiting) = (KeyedSemaphore::new(1), WaitingAcks::default());
+        Settler { statements, cursor_locks, waiting, search, checkout_timeout, lookup_timeout }
     }
 
     /// Applies a request's acks for one partition and lease, and calls `announce` immediately after the commit.
@@ -125,87 +94,23 @@ impl Settler {
     /// `in_doubt` means that an earlier attempt may already have committed these acks. A missing lease is then reported
     /// as `FlushFailed` instead of `InvalidLease`.
     pub async fn settle(&self, call: &Call, group: &ItemGroup, in_doubt: bool, announce: impl Fn(Change)) -> Settled {
-        let cursor_lock = self.cursor_locks.acquire((group.partition, xxh3_64(call.group_name.as_bytes())));
-        let Ok(cursor_lock) = tokio::time::timeout(self.checkout_timeout, cursor_lock).await else {
-            return Settled::refused(group, None, AckError::Pool);
-        };
-        for _ in 0..ATTEMPTS_MAX {
-            let decided = match self.attempt(call, group, in_doubt, &announce).await {
-                Ok(Attempt::Lost) => continue,
-                Ok(Attempt::Refused(id, error)) => return Settled::refused(group, id, error),
-                Ok(Attempt::Written(decided)) => decided,
-                // This ack is being retried after a failed group commit. The cause is probably the same, so report the
-                // original failure.
-                Err(error) if in_doubt && !error.is_connection() => {
-                    return Settled::refused(group, None, AckError::FlushFailed);
-                }
-                Err(error) => return Settled::refused(group, None, error_of(error)),
-            };
-            drop(cursor_lock);
-            let id = decided.row.group;
-            let change = (decided.effect != Effect::Nothing).then(|| change_of(&decided.row, &decided.effect));
-            let change = if decided.written == Written::InDoubt { change.map(Change::in_doubt) } else { change };
-            if let Some(change) = change {
-                announce(change);
+        let ack = Ack { lease: group.lease, items: group.items(call).cloned().collect(), in_doubt };
+        match self.apply(group.partition, &call.group_name, ack, &announce).await {
+            Ok(decided) => {
+                Settled { group: Some(decided.row.group), results: self.results(call, group, decided).await }
             }
-            let results = self.results(call, group, *decided).await;
-            return Settled { results, group: Some(id) };
+            Err(Refused(id, error)) => Settled::refused(group, id, error),
         }
-        let error = AckError::Database("too many concurrent acks on one partition; send the ack again".into());
-        Settled::refused(group, None, error)
     }
 
-    /// Reads the cursor, decides the outcome, and tries once to write it.
-    async fn attempt(
+    /// Waits for this broker's other writers of the cursor. Returns `None` on timeout.
+    async fn lock_cursor(
         &self,
-        call: &Call,
-        group: &ItemGroup,
-        in_doubt: bool,
-        announce: &impl Fn(Change),
-    ) -> StoreResult<Attempt> {
-        let Some(read) = self.read(call, group).await? else {
-            return Ok(Attempt::Refused(None, AckError::ConsumerNotFound));
-        };
-        let row = &read.row;
-        if row.is_unordered && group.lease == PresentedLease::Absent {
-            return Ok(Attempt::Refused(Some(row.group), AckError::LeaseRequired));
-        }
-        if !row.admits(group.lease) {
-            if !in_doubt {
-                return Ok(Attempt::Refused(Some(row.group), AckError::InvalidLease));
-            }
-            // An earlier attempt of this ack may have ended the lease without waking the waiting pops. Wake them now.
-            announce(Change { group: row.group, holder: None, release: None }.in_doubt());
-            return Ok(Attempt::Refused(Some(row.group), AckError::FlushFailed));
-        }
-        let (mut resolver, slots) = Resolver::new(group.items(call).map(|item| item.transaction));
-        self.search.search_span(&mut resolver, group.partition, &read).await?;
-
-        let items = resolved(group.items(call), &slots, &resolver);
-        let mut effect = decide(position_of(row), policy_of(row), items.iter().copied());
-        let (mut letter, mut _held) = (None, None);
-        if let Some(at) = effect.dead_letter() {
-            let reasons = items.iter().copied().zip(group.items(call).map(|item| item.reason.as_deref()));
-            match self.letter(group.partition, at, &call.group_name, dead_letter_reason(at, reasons)).await? {
-                Err(error) => return Ok(Attempt::Refused(Some(row.group), error)),
-                Ok(None) => effect = effect.without_message(),
-                Ok(Some(read)) => (letter, _held) = (Some(read.0), Some(read.1)),
-            }
-        }
-
-        let written = match effect {
-            Effect::Nothing => Written::Committed,
-            _ => {
-                let Some(_write_permits) = self.write_permits(row.group).await else {
-                    return Ok(Attempt::Refused(Some(row.group), AckError::Pool));
-                };
-                self.write(&row.guard(group.partition), &write_of(&effect, row), letter.as_ref()).await?
-            }
-        };
-        Ok(match written {
-            Written::Raced => Attempt::Lost,
-            written => Attempt::Written(Box::new(Decided { row: read.row, resolver, slots, effect, written })),
-        })
+        partition: PartitionId,
+        group_name: &str,
+    ) -> Option<KeyedPermit<'_, (PartitionId, u64)>> {
+        let lock = self.cursor_locks.acquire((partition, xxhash_rust::xxh3::xxh3_64(group_name.as_bytes())));
+        tokio::time::timeout(self.checkout_timeout, lock).await.ok()
     }
 
     /// Reads the message at offset `at`, and returns its dead letter with a memory reservation for it. Returns `None`
@@ -216,24 +121,11 @@ impl Settler {
         at: Offset,
         group_name: &str,
         reason: &str,
-    ) -> StoreResult<Result<Option<(NewDeadLetter, Held)>, AckError>> {
-        let Some(mut source) = self.store.letter_source(partition, at, SOURCE_BYTES).await? else {
-            return Ok(Ok(None));
-        };
-        let Ok(held) = self.memory.take(Purpose::Ack, LETTER_COPIES * source.payload_bytes).await else {
-            return Ok(Err(AckError::Pool));
-        };
-        if source.frames.is_empty() {
-            let Some(whole) = self.store.letter_source(partition, at, usize::MAX).await? else { return Ok(Ok(None)) };
-            source = whole;
-        }
-        Ok(Ok(Some((letter_of(source, partition, at, group_name, reason)?, held))))
-    }
-
-    /// Waits until the limits on concurrent cursor writes allow one more for this group. Returns `None` on timeout.
-    async fn write_permits(&self, group: GroupId) -> Option<impl Send + '_> {
-        let write_permits = async { (self.group_writes.acquire(group).await, self.writes.acquire().await) };
-        tokio::time::timeout(self.checkout_timeout, write_permits).await.ok()
+    ) -> StoreResult<Option<(NewDeadLetter, Held)>> {
+        // Report exhausted memory like an exhausted pool, so that the client can retry the ack.
+        let read = self.statements.letter_source(partition, at).await?.map_err(|_| StoreError::no_connection())?;
+        let Some((source, held)) = read else { return Ok(None) };
+        Ok(Some((letter_of(source, partition, at, group_name, reason)?, held)))
     }
 
     /// Returns the result of each ack item. Transaction ids that have not been found yet are first searched for among
@@ -247,14 +139,14 @@ impl Settler {
             self.search.search_below(&mut resolver, group.partition, &row).await
         };
         let items = resolved(group.items(call), &slots, &resolver);
-        results_of(&row, &effect, &items, written, below.err().map(error_of))
+        results_of(&row, &effect, &items, written, below.as_ref().err().map(error_of))
     }
 
     /// Reads the cursor and the transaction id hashes of the leased messages. Retries if the connection breaks.
-    async fn read(&self, call: &Call, group: &ItemGroup) -> StoreResult<Option<SpanRead>> {
+    async fn read(&self, request: &SpanRequest) -> StoreResult<Option<SpanRead>> {
         let mut attempt = 1;
         loop {
-            match self.store.read_span(group.partition, &call.group_name, group.lease).await {
+            match self.statements.spans.call(request.clone()).await {
                 Err(StoreError::Closed { .. } | StoreError::OutcomeUnknown { .. }) if attempt < READ_ATTEMPTS_MAX => {
                     attempt += 1;
                 }
@@ -266,26 +158,26 @@ impl Settler {
     /// Writes a cursor's new values, and any dead letter, with a compare-and-set. If the response is lost, the write is
     /// sent again, which is safe because it can apply only once. If that retry finds the row changed, the outcome stays
     /// unknown, because either the first attempt or another writer may have changed it.
-    async fn write(&self, guard: &Guard, write: &CursorWrite, letter: Option<&NewDeadLetter>) -> StoreResult<Written> {
-        match self.store.settle(guard, write, letter).await {
+    async fn write(&self, settlement: &Arc<Settlement>) -> StoreResult<Written> {
+        match self.statements.settle(settlement).await {
             Ok(true) => Ok(Written::Committed),
             Ok(false) => Ok(Written::Raced),
             // After a conflict, the caller tries again. A timeout is not retried: another transaction holds the row, so
             // a retry would only wait again.
             Err(error) if error.is_conflict() => Ok(Written::Raced),
             Err(StoreError::OutcomeUnknown { .. }) => {
-                let looked_up = tokio::time::timeout(self.lookup_timeout, self.write_again(guard, write, letter)).await;
+                let looked_up = tokio::time::timeout(self.lookup_timeout, self.write_again(settlement)).await;
                 Ok(looked_up.unwrap_or(Written::InDoubt))
             }
             Err(error) => Err(error),
         }
     }
 
-    async fn write_again(&self, guard: &Guard, write: &CursorWrite, letter: Option<&NewDeadLetter>) -> Written {
+    async fn write_again(&self, settlement: &Arc<Settlement>) -> Written {
         let mut backoff = Duration::from_millis(20);
         loop {
             tokio::time::sleep(backoff).await;
-            match self.store.settle(guard, write, letter).await {
+            match self.statements.settle(settlement).await {
                 Ok(true) => return Written::Committed,
                 Ok(false) => return Written::InDoubt,
                 Err(error) if error.is_connection() || error.is_transient() => backoff *= 2,
@@ -293,6 +185,13 @@ impl Settler {
             }
         }
     }
+}
+
+/// Returns the write for `effect`, which was decided on `row`. `guard` has the values that are stored.
+fn settlement_of(guard: Guard, row: &CursorRow, effect: &Effect, letter: Option<NewDeadLetter>) -> Arc<Settlement> {
+    let write = write_of(effect, row);
+    let filed = |letter| FiledLetter { partition: guard.partition, retry_count: write.letter_retry_count, letter };
+    Arc::new(Settlement { guard, write, letter: letter.map(filed) })
 }
 
 fn results_of(
@@ -326,7 +225,7 @@ fn results_of(
 }
 
 /// Converts a database error to an ack error. Use it only if nothing can have been committed.
-fn error_of(error: StoreError) -> AckError {
+fn error_of(error: &StoreError) -> AckError {
     match error.fence() {
         Some(fence) => AckError::Fenced(fence),
         None if error.is_connection() => AckError::Pool,

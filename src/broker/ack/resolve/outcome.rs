@@ -21,12 +21,6 @@ use crate::store::error::corrupt;
 /// The error text of a dead letter is truncated to this many bytes.
 const REASON_BYTES_MAX: usize = 65_536;
 
-/// When a dead letter is copied out of a segment larger than this, memory must be reserved before the segment is read.
-pub const SOURCE_BYTES: usize = 64 << 10;
-/// The number of copies of a payload that exist while its dead letter is stored: the compressed segment, the
-/// decompressed segment, the extracted message, and two copies for sending it to PostgreSQL.
-pub const LETTER_COPIES: usize = 5;
-
 /// A committed change to a cursor. It is used to drop the registered lease and to wake waiting pops.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Change {

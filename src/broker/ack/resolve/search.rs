@@ -8,13 +8,15 @@ use std::sync::Arc;
 use tokio::sync::Semaphore;
 
 use super::resolver::{Resolver, TornRow, Window};
+use crate::broker::ack::statements::Statements;
+use crate::broker::ack::statements::requests::{HashesOf, SegmentsOf};
 use crate::broker::concurrency::lock_timeout::with_lock_timeout;
 use crate::broker::concurrency::memory::{Memory, Purpose};
 use crate::broker::messages::segment::Frames;
 use crate::ids::{Offset, PartitionId, TransactionHash};
 use crate::store::ack::cursors::{CursorRow, HashRow, OPEN_PAGE_OFFSETS, PAGE_OFFSETS_MAX, SpanRead, torn_hashes};
 use crate::store::error::corrupt;
-use crate::store::messages::segments::{SegmentRequest, SegmentRow, Span};
+use crate::store::messages::segments::{SegmentRow, Span};
 use crate::store::{Store, StoreError, StoreResult};
 
 /// How many long (multi-page) searches for transaction ids a broker runs concurrently. An ack of an id that was never
@@ -36,13 +38,14 @@ enum Reads {
 #[derive(Clone, Debug)]
 pub struct Search {
     store: Store,
+    statements: Arc<Statements>,
     memory: Memory,
     deep: Arc<Semaphore>,
 }
 
 impl Search {
-    pub fn new(store: Store, memory: Memory) -> Search {
-        Search { store, memory, deep: Arc::new(Semaphore::new(DEEP_SEARCHES_MAX)) }
+    pub fn new(store: Store, statements: Arc<Statements>, memory: Memory) -> Search {
+        Search { store, statements, memory, deep: Arc::new(Semaphore::new(DEEP_SEARCHES_MAX)) }
     }
 
     /// Searches for the acked transaction ids after the cursor. If an id matches only a message that was never
@@ -146,7 +149,8 @@ impl Search {
         (from, to): (i64, i64),
         window: Window,
     ) -> StoreResult<i64> {
-        let rows = self.store.read_hashes(partition, Offset(from), Offset(to)).await?;
+        let rows =
+            self.statements.hashes.call(HashesOf(Span { partition, first: Offset(from), last: Offset(to) })).await?;
         scan(resolver, partition, &rows, (from, to), window)?;
         Ok(to + 1)
     }
@@ -169,14 +173,13 @@ impl Search {
         let mut next = from;
         while next <= to {
             let span = Span { partition, first: Offset(next), last: Offset(to) };
-            let reading = SegmentRequest { spans: &[span], bytes_max: MESSAGES_BYTES_MAX };
-            let mut read = self.store.read_segments(&[reading]).await?.pop().unwrap_or_default();
+            let mut read = self.statements.segments.call(SegmentsOf { span, bytes_max: MESSAGES_BYTES_MAX }).await?;
             // The query omits the data of a segment larger than `MESSAGES_BYTES_MAX`. Reserve memory for it, then read
             // it.
             if let Some(first) = read.first_mut().filter(|first| first.frames.is_empty()) {
                 held = self.memory.cover(held, Purpose::Ack, COPIES * first.payload_bytes).await.map_err(full)?;
                 let key = (first.partition, first.base_offset);
-                first.frames = self.store.read_frames(&[key]).await?.remove(&key).unwrap_or_default();
+                first.frames = Box::pin(self.store.read_frames(&[key])).await?.remove(&key).unwrap_or_default();
             }
             let whole = read.iter().take_while(|segment| !segment.frames.is_empty());
             let rows: Vec<HashRow> = whole.map(hashes_of).collect::<StoreResult<_>>()?;
@@ -205,7 +208,11 @@ impl Search {
                 permit = with_lock_timeout(self.deep.acquire()).await?.ok();
             }
             let from = (to - size + 1).max(floor);
-            let rows = self.store.read_hashes(partition, Offset(from), Offset(to)).await?;
+            let rows = self
+                .statements
+                .hashes
+                .call(HashesOf(Span { partition, first: Offset(from), last: Offset(to) }))
+                .await?;
             scan(resolver, partition, &rows, (floor, to), Window::Below)?;
             to = rows.first().map_or(from, |row| from.min(row.base.0)) - 1;
             size = (size * 4).min(PAGE_OFFSETS_MAX);

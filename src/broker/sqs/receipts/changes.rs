@@ -1,22 +1,22 @@
 //! Deletes received messages and changes their visibility. A receipt names its row, so no actor is involved.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
-use indexmap::IndexMap;
 use tokio::sync::oneshot;
 
 use super::{QUEUES_MAX, ReceiptChange, ReceiptOutcome, Receipts, unanswered, worker_of};
 use crate::broker::ack::Release;
 use crate::broker::ack::outcome::Change;
 use crate::broker::catalog::queues::Queue;
-use crate::broker::concurrency::batcher::Batch;
+use crate::broker::concurrency::batcher::{Batch, applies_to_each_job};
 use crate::broker::error::BrokerResult;
 use crate::broker::statistics::totals::Count;
 use crate::broker::unordered::Unordered;
 use crate::ids::{GroupId, PartitionId};
+use crate::store::unordered::receipts::GroupChanges;
 use crate::store::{StoreError, StoreResult};
 
 /// The pauses before the changes of locked messages are tried again.
@@ -91,21 +91,38 @@ impl Batch for Changer {
     }
 
     async fn run(&self, (): &mut (), jobs: Vec<ChangeJob>) -> Vec<ChangeJob> {
-        let mut by_group: IndexMap<_, Vec<ChangeJob>> = IndexMap::new();
+        // Sorted, so that all brokers lock the groups' cursors in the same order.
+        let mut by_group: BTreeMap<_, Vec<ChangeJob>> = BTreeMap::new();
         for job in jobs {
             by_group.entry((job.group, job.in_order)).or_default().push(job);
         }
-        let flushes: Vec<_> =
-            by_group.into_iter().map(|((group, in_order), jobs)| self.flush(group, in_order, jobs)).collect();
-        stream::iter(flushes).buffer_unordered(QUEUES_MAX).count().await;
+        let mut groups = Vec::with_capacity(by_group.len());
+        for (&(group, in_order), jobs) in &by_group {
+            let changes = jobs.iter().flat_map(|job| &job.changes).copied().collect();
+            groups.push(GroupChanges { group, in_order, changes });
+        }
+        match self.write(&groups).await {
+            Err(error) if !applies_to_each_job(&error, groups.len()) => {
+                let flushes: Vec<_> = groups
+                    .into_iter()
+                    .zip(by_group.into_values())
+                    .map(|(group, jobs)| self.flush_alone(group, jobs))
+                    .collect();
+                stream::iter(flushes).buffer_unordered(QUEUES_MAX).count().await;
+            }
+            written => self.reply(by_group.into_values().flatten().collect(), written),
+        }
         Vec::new()
     }
 }
 
 impl Changer {
-    async fn flush(&self, group: GroupId, in_order: bool, jobs: Vec<ChangeJob>) {
-        let changes: Vec<ReceiptChange> = jobs.iter().flat_map(|job| &job.changes).copied().collect();
-        let mut outcomes = match self.write(group, in_order, &changes).await {
+    async fn flush_alone(&self, group: GroupChanges, jobs: Vec<ChangeJob>) {
+        self.reply(jobs, self.write(&[group]).await);
+    }
+
+    fn reply(&self, jobs: Vec<ChangeJob>, written: StoreResult<Vec<ReceiptOutcome>>) {
+        let mut outcomes = match written {
             Ok(outcomes) => outcomes.into_iter(),
             Err(error) => {
                 let error = Arc::new(error);
@@ -113,15 +130,15 @@ impl Changer {
             }
         };
         let Unordered { ack, activity, .. } = &self.unordered;
-        let mut announced: BTreeSet<PartitionId> = BTreeSet::new();
+        let mut announced: BTreeSet<(PartitionId, GroupId)> = BTreeSet::new();
         for job in jobs {
             let own: Vec<ReceiptOutcome> = outcomes.by_ref().take(job.changes.len()).collect();
-            let mut deleted = 0;
+            let (group, mut deleted) = (job.group, 0);
             for (change, _) in job.changes.iter().zip(&own).filter(|(_, outcome)| **outcome == ReceiptOutcome::Applied)
             {
                 let partition = change.receipt.partition;
                 deleted += u64::from(change.visibility_seconds.is_none());
-                if (job.unblocks || change.visibility_seconds.is_some()) && announced.insert(partition) {
+                if (job.unblocks || change.visibility_seconds.is_some()) && announced.insert((partition, group)) {
                     ack.settled(partition, Change { group, holder: None, release: Some(Release::Redeliver) });
                 }
             }
@@ -135,16 +152,11 @@ impl Changer {
         }
     }
 
-    async fn write(
-        &self,
-        group: GroupId,
-        in_order: bool,
-        changes: &[ReceiptChange],
-    ) -> StoreResult<Vec<ReceiptOutcome>> {
+    async fn write(&self, groups: &[GroupChanges]) -> StoreResult<Vec<ReceiptOutcome>> {
         let store = &self.unordered.store;
-        let outcomes = match store.change_received(group, in_order, changes).await {
-            Err(error) if error.is_conflict() || error.is_lock_timeout() => {
-                store.change_received(group, in_order, changes).await?
+        let outcomes = match store.change_received(groups).await {
+            Err(error) if error.is_conflict() || (error.is_lock_timeout() && groups.len() == 1) => {
+                store.change_received(groups).await?
             }
             outcomes => outcomes?,
         };

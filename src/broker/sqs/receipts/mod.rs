@@ -1,4 +1,4 @@
-//! The writes of SQS that pushes and acks lack. Concurrent requests for one queue share a commit.
+//! The writes of SQS that pushes and acks lack. Concurrent requests share a commit.
 //!
 //! - `changes.rs` deletes messages and changes their visibility.
 //! - `appends.rs` stores a message unless its key is known, or in exchange for a delivery of another queue.

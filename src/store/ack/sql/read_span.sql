@@ -1,10 +1,10 @@
--- The read of the slow path of acks: a cursor, the queue's retry options, and the first page of the hashes of the
+-- The read of the slow path of acks: cursors, their retry options, and the first page of the hashes of the
 -- messages that can be acknowledged. Takes no lock. Returns no row if the group has no cursor in the partition.
 -- Transactions read the same columns with `store/sql/read_cursors.sql`.
 --
---   $1 partition_id bigint        $2 group_name text
---   $3 lease_id uuid (hashes are returned only if it is NULL or names the live lease)
-SELECT c.group_id, p.queue_id, c.committed, c.batch_end, c.worker_id,
+--   $1 partition_ids bigint[]     $2 group_names text[]
+--   $3 lease_ids uuid[] (hashes are returned only if the id is NULL or names the live lease)
+SELECT u.ord, c.group_id, p.queue_id, c.committed, c.batch_end, c.worker_id,
   coalesce(c.lease_expires_at > now.at, false) AS live, c.batch_retry_count, p.log_start, p.txns_start, p.last_offset,
   q.retry_limit, q.retry_delay, q.retry_backoff, q.retry_delay_max,
   greatest(c.committed, coalesce(c.batch_end, c.attempt_end)) AS delivered_to,
@@ -12,9 +12,11 @@ SELECT c.group_id, p.queue_id, c.committed, c.batch_end, c.worker_id,
        NOT q.ordered OR c.handed_out IS NOT NULL AS is_unordered,
   low.lo, span.hi, pages.bases, pages.hashes
 FROM (SELECT clock_timestamp() AS at) now
-CROSS JOIN (SELECT * FROM queen.log_partitions WHERE id BETWEEN $1 AND $1 ORDER BY id DESC LIMIT 1) p
-JOIN queen.queues q ON q.id = ANY (ARRAY[p.queue_id])
-CROSS JOIN LATERAL (SELECT * FROM queen.consumer_groups WHERE queue_id = p.queue_id AND name = $2 OFFSET 0) g
+CROSS JOIN unnest($1::bigint[], $2::text[], $3::uuid[]) WITH ORDINALITY AS u (partition_id, name, lease_id, ord)
+CROSS JOIN LATERAL (SELECT * FROM queen.log_partitions
+  WHERE id BETWEEN u.partition_id AND u.partition_id ORDER BY id DESC LIMIT 1) p
+CROSS JOIN LATERAL (SELECT * FROM queen.queues WHERE id = p.queue_id OFFSET 0) q
+CROSS JOIN LATERAL (SELECT * FROM queen.consumer_groups WHERE queue_id = p.queue_id AND name = u.name OFFSET 0) g
 CROSS JOIN LATERAL (
   SELECT * FROM queen.log_consumers
   WHERE partition_id = p.id AND group_id BETWEEN g.id AND g.id ORDER BY group_id DESC LIMIT 1) c
@@ -32,4 +34,4 @@ LEFT JOIN LATERAL (
   SELECT array_agg(t.base_offset) AS bases, array_agg(t.hashes) AS hashes FROM queen.log_txns t
   WHERE t.partition_id = p.id AND t.base_offset <= span.hi AND t.base_offset >= coalesce(
     (SELECT max(f.base_offset) FROM queen.log_txns f WHERE f.partition_id = p.id AND f.base_offset <= low.lo), low.lo)
-) pages ON $3::uuid IS NULL OR (c.worker_id = $3 AND c.lease_expires_at > now.at)
+) pages ON u.lease_id IS NULL OR (c.worker_id = u.lease_id AND c.lease_expires_at > now.at)

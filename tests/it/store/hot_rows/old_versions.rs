@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use regent::ids::{GroupId, LeaseId, PartitionId, QueueId};
 use regent::store::Store;
+use regent::store::ack::extensions::Extension;
 use regent::store::messages::partition_pages::Unscanned;
 use regent::store::retention::age_lists::{AgeList, Aged};
 use regent::store::retention::steps::StepBounds;
@@ -90,7 +91,8 @@ async fn statistics_retention_extensions_and_sql_acks_skip_old_versions() {
     assert_eq!((page.sums.pending, next.sums.pending, next.sums.partitions), (2, 1, 1));
     assert_eq!(store.group_lags_page(queue, None, 5).await.unwrap().len(), 2);
     assert_eq!(store.count_deliverable(group, &[partition], 10, 0).await.unwrap().0, 0);
-    assert_eq!(store.extend_lease(LeaseId(lease.parse().unwrap()), Some(7_200)).await.unwrap().renewed, 1);
+    let extension = Extension { lease: LeaseId(lease.parse().unwrap()), seconds: Some(7_200) };
+    assert_eq!(store.extend_leases(&[extension]).await.unwrap()[0].renewed, 1);
     for ack in ["SELECT queen.ack($1::text, 'a')", "SELECT queen.ack($1::text)"] {
         sqlx::query(ack).bind(&lease).execute(&db.pool).await.unwrap();
     }
