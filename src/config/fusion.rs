@@ -78,9 +78,6 @@ impl FusionConfig {
             };
             return vec![format!("--ack-serial processes one ack at a time, which is slow{suffix}")];
         }
-        if self.ack_fusion && !self.ack_registry {
-            return vec!["--ack-fusion has no effect while --ack-registry is off".to_owned()];
-        }
         Vec::new()
     }
 

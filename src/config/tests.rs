@@ -250,7 +250,7 @@ fn ack_switches_without_effect_are_named() {
         let args = std::iter::once("regent").chain(args.iter().copied());
         Config::from_parts(args, &Environment::default()).unwrap().report.warnings
     };
-    assert_eq!(warnings(&["--ack-registry=off"]), ["--ack-fusion has no effect while --ack-registry is off"]);
+    assert!(warnings(&["--ack-registry=off"]).is_empty());
     assert!(warnings(&["--ack-registry=off", "--ack-fusion=off"]).is_empty());
     assert!(warnings(&["--ack-fusion=off"]).is_empty());
     let slow = "--ack-serial processes one ack at a time, which is slow";

@@ -74,25 +74,23 @@ impl Store {
             change.visibility_seconds.map(|seconds| i32::try_from(seconds).unwrap_or(i32::MAX))
         };
         let mut connection = self.pool.checkout_for(Purpose::Acks).await.during("ack flush")?;
-        let refused: Vec<(i32, String)> =
-            sqlx::query_as(
-            "SELECT lo - 1 + r.entry, r.outcome \
+        let sql = "SELECT lo - 1 + r.entry, r.outcome \
              FROM unnest($1::int[], $2::boolean[], $3::int[], $4::int[]) AS u (reader, in_order, lo, hi), \
                queen.change_received(reader, in_order, ($5::bigint[])[lo:hi], ($6::bigint[])[lo:hi], ($7::uuid[])[lo:hi], \
-                 ($8::timestamptz[])[lo:hi], ($9::int[])[lo:hi]) r",
-        )
-        .bind(groups.iter().map(|changes| changes.group.0).collect::<Vec<_>>())
-        .bind(groups.iter().map(|changes| changes.in_order).collect::<Vec<_>>())
-        .bind(starts)
-        .bind(ends)
-                .bind(receipts().map(|receipt| receipt.partition.0).collect::<Vec<_>>())
-                .bind(receipts().map(|receipt| receipt.offset.0).collect::<Vec<_>>())
-                .bind(receipts().map(|receipt| receipt.lease.0).collect::<Vec<_>>())
-                .bind(receipts().map(time).collect::<Vec<_>>())
-                .bind(changes.iter().map(seconds).collect::<Vec<_>>())
-                .fetch_all(&mut connection)
-                .timed("ack flush")
-                .await?;
+                 ($8::timestamptz[])[lo:hi], ($9::int[])[lo:hi]) r";
+        let refused: Vec<(i32, String)> = sqlx::query_as(sql)
+            .bind(groups.iter().map(|changes| changes.group.0).collect::<Vec<_>>())
+            .bind(groups.iter().map(|changes| changes.in_order).collect::<Vec<_>>())
+            .bind(starts)
+            .bind(ends)
+            .bind(receipts().map(|receipt| receipt.partition.0).collect::<Vec<_>>())
+            .bind(receipts().map(|receipt| receipt.offset.0).collect::<Vec<_>>())
+            .bind(receipts().map(|receipt| receipt.lease.0).collect::<Vec<_>>())
+            .bind(receipts().map(time).collect::<Vec<_>>())
+            .bind(changes.iter().map(seconds).collect::<Vec<_>>())
+            .fetch_all(&mut connection)
+            .timed("ack flush")
+            .await?;
         let mut outcomes = vec![ReceiptOutcome::Applied; changes.len()];
         for (entry, text) in refused {
             if let Some(outcome) = usize::try_from(entry - 1).ok().and_then(|nth| outcomes.get_mut(nth)) {

@@ -21,8 +21,12 @@ struct Stand {
 
 impl Stand {
     async fn with(options: Value) -> Stand {
+        Stand::start(options, &[("QUEEN_ACK_FUSION_SHARDS", "1")]).await
+    }
+
+    async fn start(options: Value, variables: &[(&str, &str)]) -> Stand {
         let db = Database::migrated().await;
-        let process = BrokerProcess::on_with(&db.url, &[("QUEEN_ACK_FUSION_SHARDS", "1")]).await;
+        let process = BrokerProcess::on_with(&db.url, variables).await;
         process.client().configure("q", options).await;
         Stand { client: process.client(), _process: process, db }
     }
@@ -144,6 +148,26 @@ async fn a_locked_cursor_and_a_rejected_dead_letter_affect_no_other_ack() {
         assert!(results[7].error.as_ref().unwrap().contains("planted"), "{results:?}");
         assert_eq!(stand.dead_letters().await, CONSUMERS - 1);
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn without_fusion_acks_write_on_many_connections() {
+    let variables = [("QUEEN_ACK_FUSION", "false"), ("DB_POOL_SIZE", "20"), ("REGENT_CLAIM_POOL_SIZE", "4")];
+    let stand = Stand::start(json!({}), &variables).await;
+    let batches = stand.leased().await;
+    // The trigger polls, because waiting for the lock would end in a lock timeout.
+    let sql = "CREATE FUNCTION public.hold() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+          WHILE NOT pg_try_advisory_xact_lock_shared(4711) LOOP PERFORM pg_sleep(0.1); END LOOP; RETURN NULL; END $$;
+        CREATE TRIGGER held AFTER UPDATE ON queen.log_consumers FOR EACH ROW EXECUTE FUNCTION public.hold()";
+    stand.db.pool.execute(sql).await.unwrap();
+    let mut lock = stand.db.pool.begin().await.unwrap();
+    lock.execute("SELECT pg_advisory_xact_lock(4711)").await.unwrap();
+    let writing = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND wait_event = 'PgSleep'";
+    let (results, ()) = tokio::join!(stand.client.ack(GROUP, first_items(&batches, "completed")), async {
+        eventually(PATIENCE, async || stand.count(writing).await >= 7).await;
+        lock.rollback().await.unwrap();
+    });
+    assert!(results.iter().all(|result| result.success), "{results:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

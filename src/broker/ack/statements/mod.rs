@@ -67,7 +67,8 @@ impl Statements {
         let (fusion, checkout_timeout) = (&config.fusion, config.postgres.checkout_timeout());
         let pool = store.durable_max() as usize;
         let waiting_max = (pool * 3 / 4).max(1);
-        let shared_max = pool.saturating_sub(waiting_max + 1).max(1);
+        // Without fusion, each request needs its own connection for a whole commit.
+        let shared_max = if fusion.ack_fusion { pool.saturating_sub(waiting_max + 1).max(1) } else { waiting_max };
         let connections = Connections {
             store: store.clone(),
             permits: Arc::new(Semaphore::new(shared_max)),
