@@ -174,6 +174,13 @@ impl Config {
         let matches = command.try_get_matches_from_mut(line)?;
         let mut config = Self::from_arg_matches(&matches).map_err(|error| error.format(&mut command))?;
         refuse_too_small(&documented, &matches)?;
+        if matches.value_source("pool_size") == Some(ValueSource::DefaultValue) {
+            let workers = [config.push.fusion_shards, config.fusion.ack_fusion_shards, config.transaction.lanes];
+            config.postgres.grow_default_pool(workers.into_iter().fold(0, usize::saturating_add));
+        }
+        if matches.value_source("claim_pool_size") == Some(ValueSource::DefaultValue) {
+            config.postgres.grow_default_claim_pool(config.pop.pop_workers);
+        }
         if matches.value_source("ack_fusion_shards") == Some(ValueSource::DefaultValue) {
             config.fusion.fit_default_shards(config.postgres.pool_size);
         }

@@ -86,14 +86,14 @@ pub struct PostgresConfig {
     pub apply_schema: bool,
 
     /// Number of connections in the main PostgreSQL pool, which serves pushes, acks, transactions and most other
-    /// queries
-    #[arg(long, env = "DB_POOL_SIZE", value_name = "N", default_value_t = 24)]
+    /// queries [default: 24 to 26, by the number of workers]
+    #[arg(long, env = "DB_POOL_SIZE", value_name = "N", default_value_t = 24, hide_default_value = true)]
     pub pool_size: u32,
 
     /// Number of PostgreSQL connections that pops use to acquire leases, in addition to the main pool. These
     /// connections use asynchronous commit. A database crash can therefore lose a lease, which only causes its messages
-    /// to be delivered again
-    #[arg(long, env = "REGENT_CLAIM_POOL_SIZE", value_name = "N", default_value_t = 6)]
+    /// to be delivered again [default: 6 to 18, by --pop-workers]
+    #[arg(long, env = "REGENT_CLAIM_POOL_SIZE", value_name = "N", default_value_t = 6, hide_default_value = true)]
     pub claim_pool_size: u32,
 
     /// How long a request waits for a free PostgreSQL connection, in milliseconds. After this time, most requests fail
@@ -106,7 +106,23 @@ pub struct PostgresConfig {
     pub statement_timeout_ms: u64,
 }
 
+/// The largest default sizes of the main pool and the pool for claims. With these, two brokers fit into PostgreSQL's
+/// default `max_connections`. More brokers shrink their pools (`store/pool_sizes.rs`).
+const DEFAULT_POOLS_MAX: (u32, u32) = (26, 18);
+
 impl PostgresConfig {
+    /// Grows the default main pool, so that six connections are left while all workers that commit are busy.
+    pub(super) fn grow_default_pool(&mut self, workers: usize) {
+        self.pool_size = self.pool_size.max(workers.saturating_add(6).min(DEFAULT_POOLS_MAX.0 as usize) as u32);
+    }
+
+    /// Grows the default pool for claims to two connections per pop worker, for claims and lease lists, and two for
+    /// background tasks. A small main pool shows that connections are scarce, and limits the growth.
+    pub(super) fn grow_default_claim_pool(&mut self, pop_workers: usize) {
+        let wanted = pop_workers.saturating_add(1).saturating_mul(2).min(DEFAULT_POOLS_MAX.1 as usize) as u32;
+        self.claim_pool_size = self.claim_pool_size.max(wanted.min(self.pool_size.saturating_sub(6)));
+    }
+
     /// The longest time to wait for a pooled connection.
     pub fn checkout_timeout(&self) -> Duration {
         Duration::from_millis(self.pool_checkout_timeout_ms)

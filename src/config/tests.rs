@@ -35,7 +35,6 @@ fn defaults_are_the_documented_ones() {
     assert_eq!((config.http.body_bytes_max, config.http.bad_requests_max), (67_108_864, 0));
     assert_eq!(config.data_dir, PathBuf::from("./data"));
     assert_eq!(config.postgres.database(), Database::Embedded);
-    assert_eq!((config.postgres.pool_size, config.postgres.connections_max()), (24, 32));
     assert_eq!(config.postgres.statement_timeout_ms, 30_000);
     assert_eq!(config.postgres.pool_checkout_timeout_ms, 5_000);
     assert_eq!(config.pop.timeout_ms_default, 30_000);
@@ -81,7 +80,7 @@ fn invalid_numbers_count_as_unset_and_counts_are_raised_to_one() {
         ("PORT", "70000"),
         ("REGENT_DRAIN_MS_MAX", "0"),
     ]);
-    assert_eq!(config.postgres.pool_size, 24);
+    assert_eq!(config.postgres.pool_size, env([]).postgres.pool_size);
     assert_eq!(config.postgres.statement_timeout_ms, 100);
     assert_eq!(config.fusion.ack_fusion_shards, 1);
     assert_eq!(config.http.port, 6632);
@@ -228,10 +227,31 @@ fn limits_that_do_not_fit_together_are_refused_by_name_and_value() {
 }
 
 #[test]
+fn only_default_pools_grow_with_the_workers() {
+    let pools = |workers, variable| {
+        let flags = [
+            "--push-fusion-shards",
+            workers,
+            "--pop-workers",
+            workers,
+            "--ack-fusion-shards",
+            workers,
+            "--transaction-lanes=4",
+        ];
+        let postgres = load(flags, [variable]).unwrap().postgres;
+        (postgres.pool_size, postgres.claim_pool_size, postgres.connections_max())
+    };
+    let grown = ["1", "4", "8", "20"].map(|workers| pools(workers, ("PORT", "0")));
+    assert_eq!(grown, [(24, 6, 32), (24, 10, 36), (26, 18, 46), (26, 18, 46)]);
+    assert_eq!(pools("8", ("DB_POOL_SIZE", "10")), (10, 6, 18));
+    assert_eq!(pools("8", ("REGENT_CLAIM_POOL_SIZE", "6")), (26, 6, 34));
+}
+
+#[test]
 fn no_more_ack_commits_than_connections_and_none_below_one_row() {
     assert_eq!(
-        refusal(["--ack-fusion-shards", "25"], []),
-        "--ack-fusion-shards (QUEEN_ACK_FUSION_SHARDS) is 25: must not exceed --pool-size, \
+        refusal(["--ack-fusion-shards", "27"], []),
+        "--ack-fusion-shards (QUEEN_ACK_FUSION_SHARDS) is 27: must not exceed --pool-size, \
          because each shard needs a connection for its commit"
     );
     assert_eq!(load(["--ack-fusion-shards", "24"], []).unwrap().fusion.ack_fusion_shards, 24);

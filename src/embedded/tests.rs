@@ -16,7 +16,10 @@ fn data_dir() -> TempDir {
 }
 
 async fn start(data_dir: &Path) -> Result<EmbeddedPostgres, EmbeddedError> {
-    EmbeddedPostgres::start(&Config::with_data_dir(data_dir).unwrap()).await
+    let mut config = Config::with_data_dir(data_dir).unwrap();
+    // The defaults depend on the number of cores.
+    (config.postgres.pool_size, config.postgres.claim_pool_size) = (24, 6);
+    EmbeddedPostgres::start(&config).await
 }
 
 /// Creates a cluster, stops its server, and returns the cluster's directory.
