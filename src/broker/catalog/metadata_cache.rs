@@ -76,6 +76,7 @@ impl<K: Eq + Hash + Debug, V: Clone + Debug> MetadataCache<K, V> {
     }
 
     /// Caches the result of a read, unless its key was invalidated after the ticket was issued.
+    #[allow(clippy::disallowed_methods, reason = "runs only after a cache miss")]
     pub fn insert(&self, ticket: Ticket<K>, value: V) {
         if self.entries.len() >= self.entries_max {
             self.entries.clear();
@@ -198,6 +199,7 @@ mod tests {
     }
 
     #[test]
+    #[allow(clippy::disallowed_methods, reason = "a test")]
     fn it_is_bounded() {
         let memory = MetadataCache::new(Generation::default(), 10);
         (0..1000).for_each(|key| memory.insert(memory.begin_read(key), key));

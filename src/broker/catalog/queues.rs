@@ -219,6 +219,7 @@ impl QueueDirectory {
         Ok(queues)
     }
 
+    #[allow(clippy::disallowed_methods, reason = "runs only after a cache miss")]
     fn cache_name(&self, queue: &QueueRow) {
         self.label_changes.note_loaded(queue.id);
         if self.names.len() >= CACHED_QUEUES_MAX {

@@ -69,6 +69,7 @@ mod tests {
     }
 
     #[tokio::test]
+    #[allow(clippy::disallowed_methods, reason = "a test")]
     async fn entries_are_removed_even_after_a_cancelled_wait() {
         let semaphores = KeyedSemaphore::new(1);
         let first = semaphores.acquire(1).await;

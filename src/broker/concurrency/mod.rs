@@ -2,6 +2,7 @@
 //! and futures that outlive their request.
 
 pub mod batcher;
+pub(super) mod counted_map;
 pub mod detached;
 pub mod keyed_semaphore;
 pub mod linger;

@@ -293,6 +293,7 @@ impl Quotas {
         }
     }
 
+    #[allow(clippy::disallowed_methods, reason = "runs only for a new tenant")]
     fn account(&self, tenant: TenantId) -> Arc<Mutex<Account>> {
         let Inner { accounts, config, .. } = &*self.0;
         if let Some(account) = accounts.get(&tenant) {

@@ -6,17 +6,16 @@
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
-use dashmap::DashMap;
-
 use super::gathering::Gathering;
 use super::waiter::Waiter;
+use crate::broker::concurrency::counted_map::CountedMap;
 use crate::broker::ready::{ReadyGroup, ReadyIndex};
 use crate::ids::{GroupId, PartitionId, QueueId, QueueName};
 
 /// The pops that wait for each specific event ([`WakeKey`]). A key is removed when its list becomes empty.
 #[derive(Debug, Default)]
 pub struct WaitLists {
-    lists: DashMap<WakeKey, BTreeMap<u64, Arc<Waiter>>>,
+    lists: CountedMap<WakeKey, BTreeMap<u64, Arc<Waiter>>>,
 }
 
 impl WaitLists {
@@ -30,19 +29,19 @@ impl WaitLists {
     }
 
     pub fn park(&self, key: WakeKey, waiter: &Arc<Waiter>) {
-        self.lists.entry(key).or_default().insert(waiter.ticket(), waiter.clone());
+        self.lists.get_or_default(key).insert(waiter.ticket(), waiter.clone());
     }
 
     /// Removes a waiter from the list of `key`, whether or not it was woken.
     pub fn unpark(&self, key: &WakeKey, waiter: &Waiter) {
-        if let Some(mut list) = self.lists.get_mut(key) {
+        self.lists.remove_if(key, |list| {
             list.remove(&waiter.ticket());
-        }
-        self.lists.remove_if(key, |_, list| list.is_empty());
+            list.is_empty()
+        });
     }
 
     pub fn wake_all(&self, key: &WakeKey) {
-        if let Some((_, list)) = self.lists.remove(key) {
+        if let Some(list) = self.lists.remove(key) {
             list.into_values().for_each(|waiter| {
                 waiter.wake();
             });
@@ -131,7 +130,7 @@ impl ReadyIndex {
     pub fn waiting_by_group(&self) -> Vec<(GroupId, usize)> {
         let mut waiting: Vec<(GroupId, usize)> =
             self.groups().iter().map(|group| (group.id, group.state().waiting())).collect();
-        for list in &self.inner.keyed.lists {
+        for list in self.inner.keyed.lists.iter() {
             if let WakeKey::Member(group) = list.key() {
                 waiting.push((*group, list.value().len()));
             }

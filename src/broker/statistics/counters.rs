@@ -7,14 +7,13 @@ use std::collections::BTreeSet;
 use std::hash::Hash;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use dashmap::DashMap;
 use dashmap::mapref::one::Ref;
 use foldhash::HashSet;
-use foldhash::fast::RandomState;
 use parking_lot::Mutex;
 
 use super::totals::{Count, Totals};
 use super::watched_queues::WatchedQueues;
+use crate::broker::concurrency::counted_map::CountedMap;
 use crate::broker::messages::appended::Appended;
 use crate::ids::{GroupId, PartitionId, QueueId};
 use crate::store::statistics::minutes::Operations;
@@ -65,8 +64,8 @@ pub struct GroupActivity {
 /// The activity that this broker has seen since the statistics were last updated.
 #[derive(Debug, Default)]
 pub struct Activity {
-    queues: DashMap<QueueId, QueueActivity, RandomState>,
-    groups: DashMap<GroupId, GroupActivity, RandomState>,
+    queues: CountedMap<QueueId, QueueActivity>,
+    groups: CountedMap<GroupId, GroupActivity>,
     recent: Mutex<Recent>,
     totals: Totals,
     watched: WatchedQueues,
@@ -277,13 +276,12 @@ fn created_by_queue(appended: &[Appended]) -> Vec<(QueueId, u64)> {
     created
 }
 
-/// Returns the counters of a queue or group, creating them unless the map is full. `DashMap::len` is slow, so it is
-/// called only for new keys.
-fn tracked<K: Copy + Eq + Hash, V: Default>(map: &DashMap<K, V, RandomState>, key: K) -> Option<Ref<'_, K, V>> {
+/// Returns the counters of a queue or group, creating them unless the map is full.
+fn tracked<K: Copy + Eq + Hash, V: Default>(map: &CountedMap<K, V>, key: K) -> Option<Ref<'_, K, V>> {
     if let Some(activity) = map.get(&key) {
         return Some(activity);
     }
-    (map.len() < TRACKED_MAX).then(|| map.entry(key).or_default().downgrade())
+    (map.len() < TRACKED_MAX).then(|| map.get_or_default(key).downgrade())
 }
 
 fn is_any(counters: &[&AtomicU64]) -> bool {

@@ -9,13 +9,12 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use arc_swap::ArcSwap;
-use dashmap::DashMap;
-use foldhash::fast::RandomState;
 use metrics::{Counter, counter, gauge};
 use metrics_exporter_prometheus::PrometheusBuilder;
 use parking_lot::Mutex;
 
 use super::group_lags::{GroupLag, GroupLags};
+use crate::broker::concurrency::counted_map::CountedMap;
 use crate::broker::error::BrokerResult;
 use crate::ids::{GroupId, QueueId, TenantId};
 use crate::metrics::{self as names, ALL, OTHER_QUEUES as OTHERS};
@@ -73,7 +72,7 @@ pub struct WatchedQueues {
     /// The counters of the queues that have their own metric series, by queue id.
     queues: ArcSwap<HashMap<QueueId, Arc<Counters>>>,
     /// Maps a consumer group to its queue's counters, if that queue has its own metric series.
-    groups: DashMap<GroupId, Arc<Counters>, RandomState>,
+    groups: CountedMap<GroupId, Arc<Counters>>,
     others: Arc<Counters>,
     names: Mutex<BTreeMap<String, Arc<Counters>>>,
     /// The busiest queues of the last minute.
@@ -97,7 +96,7 @@ impl WatchedQueues {
             names: Mutex::new(names.map(|name| (name.clone(), Counters::of(name))).collect()),
             busiest_max,
             queues: ArcSwap::default(),
-            groups: DashMap::default(),
+            groups: CountedMap::default(),
             others: Counters::of(OTHERS),
             busiest: Mutex::default(),
             sample: Mutex::default(),

@@ -166,6 +166,7 @@ mod tests {
     }
 
     #[test]
+    #[allow(clippy::disallowed_methods, reason = "a test")]
     fn very_many_clients_take_bounded_memory() {
         let (clients, now) = (Clients::new(1), Instant::now());
         (0..4 * CLIENTS_MAX).for_each(|nth| clients.count_bad(client(nth / 2), now));

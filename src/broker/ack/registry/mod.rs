@@ -245,6 +245,7 @@ impl LeaseRegistry {
         &self.shards
     }
 
+    #[allow(clippy::disallowed_methods, reason = "no ack calls it")]
     pub fn actors(&self) -> usize {
         self.actors.len()
     }
