@@ -1,3 +1,19 @@
+-- Unlogged, so that a crash or failover cancels the marks. src/store/messages/scan_marks.rs explains the columns.
+CREATE UNLOGGED TABLE queen.scan_marks (
+    group_id     int PRIMARY KEY,
+    horizon      bigint NOT NULL,
+    partitions   bigint NOT NULL,
+    full_scan_at timestamptz NOT NULL,
+    basis        text NOT NULL,
+    pending      bigint[] NOT NULL
+) WITH (vacuum_truncate = off, toast.vacuum_truncate = off);
+ALTER TABLE queen.scan_marks ALTER COLUMN pending SET STATISTICS 0;
+
+CREATE UNLOGGED TABLE queen.older_seeks (
+    one    boolean PRIMARY KEY DEFAULT true CHECK (one),
+    writer xid8 NOT NULL
+) WITH (vacuum_truncate = off);
+
 -- BEGIN functions. `make migration` rewrites this section from src/store. Put other statements before or after it.
 
 -- src/store/catalog/functions/new_rows.sql
@@ -123,6 +139,22 @@ BEGIN
         ORDER BY r.log_offset);
 END $$;
 GRANT EXECUTE ON FUNCTION queen.hidden_offsets TO PUBLIC;
+
+-- src/store/messages/functions/scan_marks.sql
+CREATE OR REPLACE FUNCTION queen.delete_scan_mark() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
+BEGIN
+    DELETE FROM queen.scan_marks WHERE group_id = OLD.id;
+    RETURN NULL;
+END $$;
+REVOKE ALL ON FUNCTION queen.delete_scan_mark FROM PUBLIC;
+
+-- src/store/messages/functions/scan_marks.sql
+CREATE OR REPLACE FUNCTION queen.note_older_seek() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
+BEGIN
+    INSERT INTO queen.older_seeks (writer) VALUES (pg_current_xact_id()) ON CONFLICT (one) DO UPDATE SET writer = excluded.writer;
+    RETURN NULL;
+END $$;
+REVOKE ALL ON FUNCTION queen.note_older_seek FROM PUBLIC;
 
 -- src/store/pop/functions/suspects.sql
 CREATE OR REPLACE FUNCTION queen.group_key(group_id int) RETURNS bigint
@@ -757,3 +789,9 @@ $$;
 GRANT EXECUTE ON FUNCTION queen.first_delayed TO PUBLIC;
 
 -- END functions
+
+CREATE TRIGGER delete_scan_mark AFTER DELETE OR UPDATE OF id ON queen.consumer_groups FOR EACH ROW
+    EXECUTE FUNCTION queen.delete_scan_mark();
+CREATE TRIGGER note_older_seek AFTER UPDATE OF sought_after ON queen.log_consumers FOR EACH STATEMENT
+    WHEN (current_setting('queen.seek_updates_group', true) IS DISTINCT FROM 'on')
+    EXECUTE FUNCTION queen.note_older_seek();

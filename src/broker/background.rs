@@ -9,6 +9,7 @@ use crate::broker::clock::ClockWatch;
 use crate::broker::concurrency::batcher::{Batch, Batcher};
 use crate::broker::error::{BrokerError, BrokerResult};
 use crate::broker::inspect::history;
+use crate::broker::ready::scan_schedule;
 use crate::broker::statistics::consumers::REPORT_INTERVAL;
 use crate::broker::{sqs, staged};
 use crate::pinning;
@@ -97,6 +98,9 @@ impl Broker {
             Ok::<(), BrokerError>(())
         });
         supervisor.run("ready_reconcile", self.peers.walks(), |walks, stop| async move { walks.run(&stop).await });
+        supervisor.repeat("ready_scans", scan_schedule::CHECK_INTERVAL, &self.ready, |ready| async move {
+            ready.run_due_scans().await
+        });
         supervisor.run("discovery", &self.pop.discovery, |discovery, stop| async move { discovery.run(&stop).await });
         supervisor.run("peer_sender", &self.peers, |peers, stop| async move { peers.run_sender(&stop).await });
         supervisor.run("peer_listener", &self.peers, |peers, stop| async move { peers.run_listener(&stop).await });

@@ -20,6 +20,9 @@ use crate::broker::ready::{ReadyGroup, WakeKey};
 use crate::ids::{GroupId, LeaseId};
 use crate::store::catalog::groups::Registration;
 
+/// How often a long poll tries again during the group's first scan, so that a failed scan is resumed.
+const SCAN_POLL_INTERVAL: Duration = Duration::from_secs(2);
+
 impl PopPath {
     pub(super) async fn attempt(
         &self,
@@ -29,7 +32,7 @@ impl PopPath {
     ) -> BrokerResult<Attempt> {
         let request = &call.request;
         let (name, partition) = match &request.scope {
-            Scope::Labels(labels) => return Box::pin(self.attempt_labels(request, labels)).await,
+            Scope::Labels(labels) => return Box::pin(self.attempt_labels(request, labels, call.deadline)).await,
             Scope::Queue(name) => (name, None),
             Scope::Partition(name, partition) => (name, Some(partition)),
         };
@@ -115,6 +118,7 @@ impl PopPath {
         let mut claims = handed.unwrap_or_default();
         let claimer = self.leaser.claimer(request, &queue, lease_id, row.conflation);
         if !is_handed {
+            claims.deadline.timeout = request.wait.then_some(call.deadline);
             let mut budget = Budget { messages: sizes.batch, partitions: widest };
             if queue.is_plain_for(&request.group) {
                 claimer.claim_ready(&queue, &group, &mut budget, &mut auto, &mut claims).await?;
@@ -136,6 +140,7 @@ impl PopPath {
             (Served::Nothing, Some(group)) => self.forget_groups(request, &[group]),
             (Served::Nothing, None) => {
                 let terms = if is_named { None } else { hand_over::terms(request, &queue, &row, sizes, is_paced) };
+                let again_after = again_after.or((!group.is_scanned()).then_some(SCAN_POLL_INTERVAL));
                 Attempt::Nothing(EmptyPoll { groups: vec![group], terms, again_after, policy, ..EmptyPoll::default() })
             }
         })

@@ -2,6 +2,7 @@
 //! *labels*. Such a pop names a tag, and reads from all queues that have it.
 
 use std::sync::Arc;
+use std::time::Instant;
 
 use super::claim::{Budget, Claims};
 use super::meter::meter;
@@ -15,7 +16,12 @@ use crate::store::catalog::labels::Labels;
 
 impl PopPath {
     /// Leases messages round-robin from the queues with the pop's `namespace` or `task` tag, up to the pop's limits.
-    pub(super) async fn attempt_labels(&self, request: &PopRequest, labels: &Labels) -> BrokerResult<Attempt> {
+    pub(super) async fn attempt_labels(
+        &self,
+        request: &PopRequest,
+        labels: &Labels,
+        deadline: Instant,
+    ) -> BrokerResult<Attempt> {
         let wanted = self.wanted(request);
         let (feed, stored) = Box::pin(self.discovery.subscribe(labels, &request.group, wanted)).await?;
         // A group that reads only new messages (`StartAt::End`) was registered on all matching queues when it
@@ -29,6 +35,7 @@ impl PopPath {
         let mut auto = None;
         let mut claims = Claims::default();
         let mut messages = sizes.batch;
+        claims.deadline.timeout = request.wait.then_some(deadline);
         let mut gone = Vec::new();
         for _ in 0..feed.ready() {
             let taken = i64::try_from(claims.spans.len()).unwrap_or(i64::MAX);

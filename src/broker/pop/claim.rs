@@ -150,7 +150,7 @@ impl<'a> Claimer<'a> {
         while !budget.is_spent() && !claims.deadline.has_passed() {
             let count = (budget.partitions.min(budget.messages) * spread).min(CANDIDATES_MAX);
             spread = (spread * 2).min(CANDIDATES_MAX);
-            let mut taken = self.ready.take(queue, group, count as usize, claims.deadline.scan_until()).await?;
+            let mut taken = self.ready.take(queue, group, count as usize, claims.deadline.scan_wait()).await?;
             if taken.partitions().is_empty() {
                 claims.gone = claims.gone.or(group.is_gone().then_some(group.id));
                 return Ok(());

@@ -4,16 +4,20 @@
 
 use std::time::{Duration, Instant};
 
+use crate::broker::ready::ScanWait;
+
 /// After taking its first lease, a pop may spend `1 / LEASE_DIVISOR` of the lease's duration on leasing more.
 const LEASE_DIVISOR: u32 = 4;
 /// How long a pop that already has messages waits for the scan that finds its group's partitions with a backlog.
 const SCAN_WAIT_MAX: Duration = Duration::from_secs(2);
 
-/// When a pop must stop looking for more messages. There is no limit until it has taken its first lease.
+/// When a pop must stop looking for more messages. Until its first lease, only a long poll has a limit.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Deadline {
     claims_until: Option<Instant>,
     scan_until: Option<Instant>,
+    /// When the pop times out, if it is a long poll.
+    pub(super) timeout: Option<Instant>,
 }
 
 impl Deadline {
@@ -30,9 +34,13 @@ impl Deadline {
         self.claims_until.is_some_and(|until| Instant::now() >= until)
     }
 
-    /// Returns when the pop must stop waiting for the database query that lists its group's partitions with a backlog.
-    pub(super) fn scan_until(&self) -> Option<Instant> {
-        self.scan_until
+    /// Returns how long the pop may wait for the scan that finds its group's partitions with a backlog.
+    pub(super) fn scan_wait(&self) -> ScanWait {
+        match (self.scan_until, self.timeout) {
+            (Some(until), timeout) => ScanWait::Until(timeout.map_or(until, |timeout| timeout.min(until))),
+            (None, Some(timeout)) => ScanWait::LongPoll(timeout),
+            (None, None) => ScanWait::ToEnd,
+        }
     }
 }
 
@@ -44,11 +52,11 @@ mod tests {
     fn the_lease_that_is_a_quarter_over_first_sets_the_deadline() {
         let (start, seconds) = (Instant::now(), Duration::from_secs);
         let mut deadline = Deadline::default();
-        assert_eq!((deadline.has_passed(), deadline.scan_until()), (false, None));
+        assert_eq!((deadline.has_passed(), deadline.scan_wait()), (false, ScanWait::ToEnd));
         for (after, lease, claims, scan) in [(0, 300, 75, 2), (1, 300, 75, 2), (2, 8, 4, 2), (3, 300, 4, 2)] {
             deadline.note_claim(start + seconds(after), seconds(lease));
             assert_eq!(deadline.claims_until, Some(start + seconds(claims)));
-            assert_eq!(deadline.scan_until(), Some(start + seconds(scan)));
+            assert_eq!(deadline.scan_wait(), ScanWait::Until(start + seconds(scan)));
         }
     }
 }

@@ -13,13 +13,13 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use dashmap::DashMap;
 use tokio::sync::Mutex;
 use tokio_util::sync::CancellationToken;
 
 use super::meter::meter;
 use crate::broker::catalog::groups::GroupDirectory;
 use crate::broker::catalog::queues::QueueDirectory;
+use crate::broker::concurrency::counted_map::CountedMap;
 use crate::broker::concurrency::lock_timeout::with_lock_timeout;
 use crate::broker::error::{BrokerError, BrokerResult};
 use crate::broker::ready::ReadyIndex;
@@ -54,7 +54,7 @@ struct Inner {
     groups: GroupDirectory,
     ready: ReadyIndex,
     /// The key includes the database generation, because a later one may give the queue ids to another tenant.
-    feeds: DashMap<(Labels, String, u64), Arc<Feed>>,
+    feeds: CountedMap<(Labels, String, u64), Arc<Feed>>,
     /// The database's restart counter at the last read of queue changes, and the position that this read reached. The
     /// lock is held during each read, so that changes are applied in order.
     position: Mutex<Option<(u64, LabelPosition)>>,
@@ -63,7 +63,7 @@ struct Inner {
 
 impl Discovery {
     pub fn new(store: Store, queues: QueueDirectory, groups: GroupDirectory, ready: ReadyIndex) -> Discovery {
-        let (feeds, position, epoch) = (DashMap::new(), Mutex::default(), Instant::now());
+        let (feeds, position, epoch) = (CountedMap::default(), Mutex::default(), Instant::now());
         Discovery { inner: Arc::new(Inner { store, queues, groups, ready, feeds, position, epoch }) }
     }
 
@@ -157,7 +157,7 @@ impl Discovery {
                 inner.store.seed_cursors(&unsure, SeedWait::Long).await?;
                 candidates = inner.store.first_partitions(&keys, PARTITIONS_EACH).await?;
             }
-            inner.ready.seed_groups(&unscanned, candidates, PARTITIONS_EACH).await;
+            inner.ready.seed_groups(&unscanned, candidates, PARTITIONS_EACH);
         }
         for queue in page.iter().filter(|queue| !rows.iter().any(|(registered, _)| registered == *queue)) {
             feed.remove(*queue);
@@ -185,7 +185,7 @@ impl Discovery {
         let (next, changes) = inner.store.label_changes(&since).await?;
         for change in &changes {
             inner.queues.label_changes().note_loaded(change.queue);
-            for feed in &inner.feeds {
+            for feed in inner.feeds.iter() {
                 feed.labelled(change);
             }
         }
@@ -209,7 +209,7 @@ impl Discovery {
             if self.inner.feeds.is_empty() {
                 continue;
             }
-            for feed in &self.inner.feeds {
+            for feed in self.inner.feeds.iter() {
                 match self.inner.groups.subscribed_to_label(&feed.labels, &feed.group) {
                     // Wake a waiting pop if a queue has messages, in case an earlier wake-up was lost.
                     Some(_) => feed.pass_on(),

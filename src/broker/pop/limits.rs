@@ -38,9 +38,13 @@ impl Leaser {
         if !queue.options.limits_groups() {
             return self.claim_from(source, claimer, budget, auto, claims).await;
         }
+        // A pop that waited for the scan during its turn would keep long polls from timing out.
+        if !group.is_scanned() && !self.ready.await_scan(group, claims.deadline.scan_wait()).await? {
+            return Ok(());
+        }
         // This broker's pops take turns, so that they do not compete for the same allowance.
         let _turn = with_lock_timeout(self.limited_groups.acquire(group.id)).await?;
-        if self.ready.first_ready(group, 1).await?.is_empty() {
+        if self.ready.first_ready(group, 1, claims.deadline.scan_wait()).await?.is_empty() {
             claims.gone = claims.gone.or(group.is_gone().then_some(group.id));
             return Ok(());
         }

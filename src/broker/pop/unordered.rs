@@ -66,10 +66,8 @@ impl Leaser {
             is_empty: lease.is_none(),
         };
         let took = loop {
-            let is_scanned = group.is_scanned();
-            if !is_scanned {
-                Box::pin(self.ready.first_ready(group, 1)).await?;
-            }
+            let is_last =
+                group.is_scanned() || !Box::pin(self.ready.await_scan(group, claims.deadline.scan_wait())).await?;
             let take = Take {
                 queue: queue.clone(),
                 group: group.clone(),
@@ -81,7 +79,7 @@ impl Leaser {
                 None => self.takes.take(take).await?,
                 Some(rules) => self.receiver.receive(take, rules, request.wait).await?,
             };
-            if is_scanned || took.is_stale || !took.ranges.is_empty() || !demand.is_empty {
+            if is_last || took.is_stale || !took.ranges.is_empty() || !demand.is_empty {
                 break took;
             }
         };

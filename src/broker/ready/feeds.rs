@@ -8,10 +8,9 @@ use std::sync::{Arc, Weak};
 
 use super::group::Listener;
 use super::label_feed::Feed;
-use crate::broker::concurrency::lock_timeout::with_lock_timeout;
 use crate::broker::ready::{ReadyGroup, ReadyIndex};
 use crate::ids::{GroupId, QueueId};
-use crate::store::messages::partition_pages::{PartitionCandidate, Unscanned};
+use crate::store::messages::partition_pages::PartitionCandidate;
 
 impl ReadyIndex {
     /// Returns the group's in-memory state, creating it if needed. Unlike [`ReadyIndex::group`], it does not start the
@@ -21,14 +20,9 @@ impl ReadyIndex {
     }
 
     /// Initializes the in-memory state of `groups` from `candidates`, which lists the first `each` partitions for every
-    /// group. If a group may have more partitions, a background task reads the rest. Only the states in `groups` are
+    /// group. If a group may have more partitions, a background task scans them. Only the states in `groups` are
     /// updated, even if the broker has replaced one of them since `candidates` was read.
-    pub async fn seed_groups(
-        &self,
-        groups: &[Arc<ReadyGroup>],
-        candidates: Vec<(GroupId, PartitionCandidate)>,
-        each: i64,
-    ) {
+    pub fn seed_groups(&self, groups: &[Arc<ReadyGroup>], candidates: Vec<(GroupId, PartitionCandidate)>, each: i64) {
         metrics::counter!(crate::metrics::PARTITIONS_SEEDED).increment(candidates.len() as u64);
         let mut by_group: HashMap<GroupId, Vec<PartitionCandidate>> = HashMap::new();
         for (group, candidate) in candidates {
@@ -36,10 +30,7 @@ impl ReadyIndex {
         }
         for group in groups {
             let seen = by_group.remove(&group.id).unwrap_or_default();
-            // If the lock times out, skip the remaining groups. The next pop of each group scans its partitions
-            // instead.
-            let Ok(mut unscanned) = with_lock_timeout(group.unscanned.lock()).await else { return };
-            if *unscanned != Unscanned::default() || group.is_scanned() {
+            if group.is_scanned() {
                 continue;
             }
             for candidate in seen.iter().filter(|candidate| candidate.pending) {
@@ -48,8 +39,6 @@ impl ReadyIndex {
             if (seen.len() as i64) < each {
                 group.seeded.store(true, Ordering::Release);
             } else {
-                *unscanned = Unscanned::after(seen.into_iter().map(|candidate| candidate.name).max());
-                drop(unscanned);
                 self.start_scan(group);
             }
         }

@@ -13,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::broker::concurrency::lock_timeout::with_lock_timeout;
 use crate::broker::error::BrokerResult;
-use crate::broker::ready::{ReadyGroup, ReadyIndex};
+use crate::broker::ready::{ReadyGroup, ReadyIndex, ScanWait};
 use crate::ids::PartitionId;
 use crate::store::Store;
 
@@ -107,7 +107,8 @@ pub async fn gather(
     loop {
         let mut arrived = std::pin::pin!(gathering.arrived.notified());
         arrived.as_mut().enable();
-        let candidates = ready.first_ready(group, (wanted.partitions.max(1) as usize).min(PARTITIONS_MAX)).await?;
+        let count = (wanted.partitions.max(1) as usize).min(PARTITIONS_MAX);
+        let candidates = ready.first_ready(group, count, ScanWait::Until(wanted.until)).await?;
         if candidates.is_empty() || Instant::now() >= wanted.until || stop.is_cancelled() {
             return Ok(waited);
         }

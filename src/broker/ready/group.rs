@@ -109,6 +109,8 @@ pub struct GroupState {
     closed: bool,
     /// Whether all partitions are held back, because the group is paused or at a limit.
     is_gated: bool,
+    /// The claims since the last call of [`Self::take_claim_count`].
+    claims: u64,
 }
 
 /// A timer change that the caller must apply. The timer fires when a partition's lease or delay ends.
@@ -167,6 +169,7 @@ impl GroupState {
     /// Records the result of a pop's attempt to lease a partition that it got from [`Self::take`].
     pub fn settle(&mut self, partition: PartitionId, verdict: Readiness) -> Option<Deadline> {
         let Some(Entry::Taken { marked, released }) = self.entries.get(&partition).copied() else { return None };
+        self.claims += 1;
         match verdict {
             Readiness::Empty if !marked => {
                 self.entries.remove(&partition);
@@ -368,6 +371,10 @@ impl GroupState {
         for waiter in std::mem::take(&mut self.waiters).into_values().chain(reserved) {
             waiter.wake();
         }
+    }
+
+    pub(super) fn take_claim_count(&mut self) -> u64 {
+        std::mem::take(&mut self.claims)
     }
 
     pub fn has_ready(&self) -> bool {

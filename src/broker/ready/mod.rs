@@ -20,7 +20,7 @@
 //!
 //! # How the index is filled
 //!
-//! A group's first pop on this broker starts a paged scan of the queue's partitions, and pops are served while it runs. After
+//! A group's first pop on this broker starts a [`scan`] of the queue's partitions, and pops are served while it runs. After
 //! that, commits on this broker and notifications from other brokers keep the index current. The scan is repeated when a
 //! notification may have been lost, and otherwise every five minutes, or less often with millions of partitions ([`rescan`]).
 //! A group that is not popped for two minutes is dropped, and so is every group after a database restart or failover.
@@ -44,6 +44,7 @@
 mod deadlines;
 mod events;
 mod feeds;
+mod first_scan;
 mod gate;
 pub mod gathering;
 pub mod group;
@@ -56,6 +57,8 @@ pub mod parking;
 mod popped;
 mod queue;
 pub mod rescan;
+mod scan;
+pub mod scan_schedule;
 mod taken;
 #[cfg(test)]
 mod tests;
@@ -69,14 +72,13 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::{Mutex, MutexGuard, RwLock};
-use tokio::sync::Notify;
+use tokio::sync::{Notify, Semaphore};
 
 use crate::broker::catalog::queues::{Queue, QueueDirectory};
-use crate::broker::concurrency::lock_timeout::with_lock_timeout;
 use crate::broker::error::BrokerResult;
 use crate::ids::{GroupId, PartitionId, QueueId};
 use crate::store::Store;
-use crate::store::messages::partition_pages::Unscanned;
+pub use first_scan::ScanWait;
 use group::{Deadline, GroupState};
 use named::NamedPartitions;
 use new_names::NewNames;
@@ -86,8 +88,8 @@ use waking::WaitLists;
 pub use waking::WakeKey;
 use width::{GroupWidth, ReadyStats};
 
-/// The number of partitions read per query when a queue is searched for partitions with messages.
-const SEED_PAGE: i64 = 1000;
+/// How many scans may read the whole table of partitions concurrently. Each can hold a connection for seconds.
+const TABLE_READS_MAX: usize = 2;
 /// The broker stops tracking a consumer group after this long without a pop. Its next pop searches the queue again.
 const GROUP_IDLE: Duration = Duration::from_secs(120);
 /// If other brokers are running, a leased or delayed partition is checked again after this long, in case the
@@ -121,6 +123,7 @@ struct Inner {
     new_names: Mutex<NewNames>,
     deadlines: Mutex<BTreeSet<(Instant, StateKey, PartitionId)>>,
     earlier_deadline: Notify,
+    table_reads: Semaphore,
     epoch: Instant,
 }
 
@@ -134,11 +137,11 @@ pub struct ReadyGroup {
     /// Whether the state belongs to one attempt of one pop, and is not in the index.
     is_private: bool,
     state: Mutex<GroupState>,
-    /// The part of the queue that the initial search for partitions with messages has not read yet.
-    unscanned: tokio::sync::Mutex<Unscanned>,
+    scans: Mutex<first_scan::Scans>,
+    /// Wakes the pops that wait for the first scan.
+    scan_progress: Notify,
+    /// Whether the first scan is done.
     seeded: AtomicBool,
-    /// Whether the background task for the initial search has been started.
-    has_scan_task: AtomicBool,
     /// Set when a query reveals that the consumer group was deleted without this broker being notified.
     gone: AtomicBool,
     used_seconds: AtomicU64,
@@ -161,6 +164,7 @@ impl ReadyIndex {
                 new_names: Mutex::default(),
                 deadlines: Mutex::default(),
                 earlier_deadline: Notify::new(),
+                table_reads: Semaphore::new(TABLE_READS_MAX),
                 epoch: Instant::now(),
             }),
         }
@@ -185,111 +189,41 @@ impl ReadyIndex {
         group
     }
 
-    /// Spawns the initial search of the queue for partitions that have messages for this consumer group.
-    fn start_scan(&self, group: &Arc<ReadyGroup>) {
-        if group.has_scan_task.swap(true, Ordering::Relaxed) {
-            return;
-        }
-        let (index, seeding) = (self.clone(), group.clone());
-        tokio::spawn(async move {
-            while let Ok(false) = index.seed_page(&seeding).await {
-                tokio::task::yield_now().await;
-            }
-            // If the scan has failed, the group's next pop resumes it.
-            seeding.has_scan_task.store(false, Ordering::Relaxed);
-        });
-    }
-
     /// Returns up to `count` partitions for a pop to try, and hides them from other pops. If none is known yet, this
-    /// continues the initial search for partitions with messages, but not past `scan_until`.
+    /// waits for the first scan.
     pub async fn take(
         &self,
         queue: &Queue,
         group: &Arc<ReadyGroup>,
         count: usize,
-        scan_until: Option<Instant>,
+        wait: ScanWait,
     ) -> BrokerResult<Taken<'_>> {
         loop {
-            // Read this flag before taking partitions. Otherwise the initial search could add its last partitions and
+            // Read this flag before taking partitions. Otherwise the first scan could add its last partitions and
             // finish between the two reads, and they would be missed.
             let seeded = group.seeded.load(Ordering::Acquire);
             let partitions = group.state().take(count);
-            if !partitions.is_empty() || seeded || scan_until.is_some_and(|until| Instant::now() >= until) {
+            if !partitions.is_empty() || seeded || !Box::pin(self.await_scan(group, wait)).await? {
                 return Ok(Taken { index: self, queue: queue.clone(), group: group.clone(), partitions });
             }
-            let page = Box::pin(self.seed_page(group));
-            match scan_until {
-                Some(until) => Box::pin(tokio::time::timeout_at(until.into(), page)).await.unwrap_or(Ok(false))?,
-                None => page.await?,
-            };
         }
     }
 
     /// Returns up to `count` partitions that may have messages, leaving them available to other pops. If none is known
-    /// yet, this continues the initial search for such partitions.
-    pub async fn first_ready(&self, group: &Arc<ReadyGroup>, count: usize) -> BrokerResult<Vec<PartitionId>> {
+    /// yet, this waits for the first scan.
+    pub async fn first_ready(
+        &self,
+        group: &Arc<ReadyGroup>,
+        count: usize,
+        wait: ScanWait,
+    ) -> BrokerResult<Vec<PartitionId>> {
         loop {
             let seeded = group.seeded.load(Ordering::Acquire);
             let first = group.state().first_ready(count);
-            if !first.is_empty() || seeded {
+            if !first.is_empty() || seeded || !Box::pin(self.await_scan(group, wait)).await? {
                 return Ok(first);
             }
-            self.seed_page(group).await?;
         }
-    }
-
-    /// Searches the next page of the queue's partitions for messages, as part of a consumer group's initial scan.
-    /// Returns true when the scan is complete.
-    async fn seed_page(&self, group: &Arc<ReadyGroup>) -> BrokerResult<bool> {
-        let mut unscanned = with_lock_timeout(group.unscanned.lock()).await?;
-        if group.seeded.load(Ordering::Acquire) {
-            return Ok(true);
-        }
-        let page = self.inner.store.page_partitions(group.queue, group.id, &unscanned, SEED_PAGE).await?;
-        metrics::counter!(crate::metrics::PARTITIONS_SEEDED).increment(page.scanned);
-        let done = page.scanned < SEED_PAGE.unsigned_abs();
-        if page.scanned == 0 && *unscanned == Unscanned::default() {
-            self.check_gone(group).await?;
-        }
-        self.mark_all(group, &page.pending);
-        *unscanned = page.rest;
-        if done {
-            group.seeded.store(true, Ordering::Release);
-        }
-        Ok(done)
-    }
-
-    /// Searches the group's queue again for partitions with messages, in case notifications were lost. Returns the
-    /// number of partitions read. Pops are still served during the search.
-    pub async fn rescan(&self, group: &Arc<ReadyGroup>) -> BrokerResult<u64> {
-        if let Some(partition) = group.partition {
-            self.mark_all(group, &[partition]);
-            return Ok(1);
-        }
-        let (mut unscanned, mut scanned) = (Unscanned::default(), 0);
-        loop {
-            let page = self.inner.store.page_partitions(group.queue, group.id, &unscanned, SEED_PAGE).await?;
-            metrics::counter!(crate::metrics::PARTITIONS_SEEDED).increment(page.scanned);
-            if page.scanned == 0 && scanned == 0 {
-                return self.check_gone(group).await.map(|()| 0);
-            }
-            self.mark_all(group, &page.pending);
-            scanned += page.scanned;
-            if page.scanned < SEED_PAGE.unsigned_abs() {
-                return Ok(scanned);
-            }
-            unscanned = page.rest;
-            tokio::task::yield_now().await;
-        }
-    }
-
-    async fn check_gone(&self, group: &ReadyGroup) -> BrokerResult<()> {
-        if !self.inner.store.group_exists(group.id).await? {
-            group.gone.store(true, Ordering::Release);
-            // The consumer group was deleted. Drop its state, which wakes the pops that would otherwise wait in vain.
-            self.forget_group(group.id);
-        }
-        Ok(())
     }
 
     fn mark_all(&self, group: &ReadyGroup, pending: &[PartitionId]) {
@@ -415,9 +349,9 @@ impl ReadyGroup {
             partition: None,
             is_private: false,
             state: Mutex::default(),
-            unscanned: tokio::sync::Mutex::default(),
+            scans: Mutex::default(),
+            scan_progress: Notify::new(),
             seeded: AtomicBool::new(false),
-            has_scan_task: AtomicBool::new(false),
             gone: AtomicBool::new(false),
             used_seconds: AtomicU64::new(now),
             width: Mutex::default(),

@@ -1,9 +1,9 @@
 //! Scans the queues in use for messages that this broker has missed because a notification was lost.
 //!
 //! A scan runs whenever a notification from another broker may have been lost, and otherwise every five minutes. It
-//! reads each partition once per active consumer group. If a scan needs more than three million such reads, the
+//! reads each partition at most once per active consumer group. If a scan needs more than three million such reads, the
 //! interval grows to 100 seconds per million reads. Only one scan runs at a time. Scans that are requested meanwhile
-//! are merged into one.
+//! are merged into one. The routine scans of queues with many partitions have their own schedule (`scan_schedule.rs`).
 //!
 //! The interval is much shorter while this broker cannot receive notifications.
 //!
@@ -19,6 +19,8 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
+use super::scan::Reason;
+use super::scan_schedule::ROUTINE_INTERVAL;
 use crate::broker::error::BrokerResult;
 use crate::broker::ready::{ReadyGroup, ReadyIndex};
 use crate::ids::QueueId;
@@ -26,8 +28,6 @@ use crate::metrics as names;
 use crate::store::Generation;
 use crate::supervisor::count_pass;
 
-/// The shortest interval between two routine scans for messages whose notification was lost.
-const SCAN_INTERVAL: Duration = Duration::from_secs(300);
 /// The shortest interval between scans for new messages while notifications from other brokers may be missing.
 const FAST_INTERVAL_MIN: Duration = Duration::from_secs(1);
 /// While notifications may be missing, the pause after a scan for new messages is this many times the scan's duration.
@@ -42,7 +42,7 @@ const CONCURRENT_GROUPS: usize = 2;
 /// Returns the pause after a routine scan for missed messages. It depends on the partitions read rather than on the
 /// time taken, so that a stalled database cannot postpone the next scan.
 fn interval_after(partitions: u64) -> Duration {
-    SCAN_INTERVAL.max(Duration::from_micros(partitions.saturating_mul(MICROS_PER_PARTITION)))
+    ROUTINE_INTERVAL.max(Duration::from_micros(partitions.saturating_mul(MICROS_PER_PARTITION)))
 }
 
 /// The outcome of one scan for messages whose notification was lost.
@@ -112,7 +112,7 @@ impl ReadyRescans {
     /// Scans for missed messages, on request and periodically, until `stop` is cancelled.
     pub async fn run(&self, stop: &CancellationToken) -> BrokerResult<()> {
         // When all queues must next be scanned. Scanning individual queues does not postpone it.
-        let mut everything_due = Instant::now() + SCAN_INTERVAL;
+        let mut everything_due = Instant::now() + ROUTINE_INTERVAL;
         let mut known = self.inner.generation.current();
         loop {
             let requested = async {
@@ -148,7 +148,7 @@ impl ReadyRescans {
                     // Abandon the scan after a restart or failover. Its results are obsolete, and it may be waiting for
                     // the old server.
                     _ = self.inner.generation.changed_from(known) => None,
-                    result = self.scan(everything, &wanted.queues) => Some(result),
+                    result = self.scan(everything, &wanted) => Some(result),
                 }
             };
             let Some(result) = stop.run_until_cancelled(scan).await else { return Ok(()) };
@@ -169,17 +169,19 @@ impl ReadyRescans {
         }
     }
 
-    async fn scan(&self, everything: bool, queues: &BTreeSet<QueueId>) -> BrokerResult<Scanned> {
-        let ready = &self.inner.ready;
+    async fn scan(&self, everything: bool, wanted: &Wanted) -> BrokerResult<Scanned> {
+        let (ready, queues) = (&self.inner.ready, &wanted.queues);
         counter!(names::READY_WALKS).increment(1);
         // The scan below does not wake pops that wait for a missing partition or queue, so wake them here.
         if everything {
             ready.keyed().wake_all_keys();
         }
         queues.iter().for_each(|queue| ready.wake_whole(*queue));
-        let groups: Vec<Arc<ReadyGroup>> =
-            ready.groups().into_iter().filter(|group| everything || queues.contains(&group.queue)).collect();
-        let mut scans = stream::iter(groups).map(|group| async move { ready.rescan(&group).await });
+        let is_routine = !wanted.everything && !wanted.is_disconnected;
+        let has_own_schedule = |group: &ReadyGroup| is_routine && group.scans.lock().schedule.is_wide();
+        let mut groups = ready.groups();
+        groups.retain(|group| queues.contains(&group.queue) || everything && !has_own_schedule(group));
+        let mut scans = stream::iter(groups).map(|group| async move { ready.scan(&group, Reason::Missed).await });
         let mut scans = scans.by_ref().buffer_unordered(CONCURRENT_GROUPS);
         let mut partitions = 0;
         while let Some(result) = scans.next().await {

@@ -125,7 +125,7 @@ async fn partitions_read_for_a_dropped_group_are_ignored() {
     let index = index();
     let group = index.group_without_scan(QUEUE, GROUP);
     index.forget_group(GROUP);
-    index.seed_groups(&[group], Vec::new(), 16).await;
+    index.seed_groups(&[group], Vec::new(), 16);
     assert!(!index.group_without_scan(QUEUE, GROUP).is_scanned());
 }
 

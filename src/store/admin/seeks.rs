@@ -222,7 +222,8 @@ async fn move_cursors(
     seeks: i32,
     is_alone: bool,
 ) -> StoreResult<Step> {
-    (&mut **tx).execute("SAVEPOINT step; SET LOCAL lock_timeout = '100ms'").timed("seek").await?;
+    let begin = "SAVEPOINT step; SET LOCAL lock_timeout = '100ms'; SET LOCAL queen.seek_updates_group = on";
+    (&mut **tx).execute(begin).timed("seek").await?;
     let (at, offset) = to.parameters();
     // Repeats if a cursor was created concurrently. The loop ends, because no cursor can be deleted meanwhile.
     loop {
@@ -310,10 +311,10 @@ async fn lock_or_create_group(
 }
 
 /// Locks the consumer group's row, and returns whether the running seek may continue. It must stop if the group was
-/// deleted, or if a newer seek of the whole queue has started.
+/// deleted, or if a newer seek of the whole queue has started. Updating the row cancels the group's scan mark.
 async fn is_latest(tx: &mut Transaction, group: GroupId, seeks: i32) -> StoreResult<bool> {
     let found: Option<i32> =
-        sqlx::query_scalar("SELECT id FROM queen.consumer_groups WHERE id = $1 AND seeks = $2 AND (NOT fenced OR queen.check_queue(queue_id)) FOR NO KEY UPDATE")
+        sqlx::query_scalar("UPDATE queen.consumer_groups SET seeks = $2 WHERE id = $1 AND seeks = $2 AND (NOT fenced OR queen.check_queue(queue_id)) RETURNING id")
             .bind(group.0)
             .bind(seeks)
             .fetch_optional(&mut **tx)

@@ -8,4 +8,5 @@ pub mod hashes;
 pub mod partition_pages;
 pub mod partition_reads;
 pub mod partitions;
+pub mod scan_marks;
 pub mod segments;

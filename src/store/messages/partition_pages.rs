@@ -85,7 +85,6 @@ macro_rules! scan_statement {
 pub struct PartitionCandidate {
     #[sqlx(try_from = "i64")]
     pub id: PartitionId,
-    pub name: String,
     /// Whether the partition may have unread messages for the group.
     pub pending: bool,
 }
@@ -95,12 +94,6 @@ pub struct PartitionCandidate {
 pub struct Unscanned {
     after: Option<String>,
     before: Option<String>,
-}
-
-impl Unscanned {
-    pub fn after(name: Option<String>) -> Unscanned {
-        Unscanned { after: name, before: None }
-    }
 }
 
 /// One page of the search for partitions in which a consumer group has unread messages.
@@ -149,6 +142,27 @@ impl Store {
         Ok(PartitionPage { scanned: walked.unsigned_abs(), rest, pending })
     }
 
+    /// Returns those of the partitions in which the group may have unread messages, in the given order.
+    pub async fn pending_among(&self, group: GroupId, partitions: &[PartitionId]) -> StoreResult<Vec<PartitionId>> {
+        let pending: Vec<i64> = sqlx::query_scalar(concat!(
+            "WITH g AS MATERIALIZED (SELECT * FROM queen.consumer_groups WHERE id = $1) \
+             SELECT p.id FROM g CROSS JOIN unnest($2::bigint[]) WITH ORDINALITY AS u (id, nth) \
+             CROSS JOIN LATERAL (SELECT * FROM queen.log_partitions WHERE",
+            crate::store::newest!("id", "u.id"),
+            ") p ",
+            position_part!(join_cursor),
+            "WHERE p.queue_id = g.queue_id AND ",
+            pending!(),
+            " ORDER BY u.nth"
+        ))
+        .bind(group.0)
+        .bind(partitions.iter().map(|partition| partition.0).collect::<Vec<_>>())
+        .fetch_all(&self.pool)
+        .timed("paging partitions")
+        .await?;
+        Ok(pending.into_iter().map(PartitionId).collect())
+    }
+
     /// Returns the first `each` partitions of every given queue, by name, and whether the group may have unread
     /// messages in them.
     pub async fn first_partitions(
@@ -158,7 +172,7 @@ impl Store {
     ) -> StoreResult<Vec<(GroupId, PartitionCandidate)>> {
         let (queues, groups): (Vec<i32>, Vec<i32>) = groups.iter().map(|(queue, group)| (queue.0, group.0)).unzip();
         let rows = sqlx::query(concat!(
-            "SELECT u.group_id, p.id, p.name, ",
+            "SELECT u.group_id, p.id, ",
             pending!(),
             " AS pending \
              FROM unnest($1::int[], $2::int[]) AS u (queue_id, group_id) \

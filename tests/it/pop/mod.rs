@@ -20,6 +20,7 @@ mod parameters;
 mod redelivery;
 mod response;
 mod resting;
+mod scans;
 mod shared_claims;
 mod subscription;
 mod subscription_records;

@@ -30,6 +30,9 @@ const SMALL: [&str; 11] = [
 const ALLOWED: &[(&str, &str, &str)] = &[
     ("AS may_advance", "", "a bounded sample, once for each run of the server"),
     ("AS has_future_times", "Tid Range Scan", "a bounded sample every few seconds"),
+    ("WITH since_mark AS", "", "only for a queue with a large share of the table"),
+    ("AS written_last", "", "only for a queue with a large share of the table"),
+    ("FROM queen.older_seeks", "older_seeks", "it has one row"),
     ("DELETE FROM queen.deleted_names", "all of deleted_names_pkey", "every entry that is read is deleted"),
     ("ORDER BY group_key LIMIT", "all of suspect_leases_pkey", "it lists only the leases on suspects"),
     ("UPDATE queen.move_tasks SET holder", "all of move_tasks_active", "it lists only the running tasks"),

@@ -1,0 +1,109 @@
+//! Decides when to renew a group's scan mark, and when a wide queue gets its routine scan.
+//!
+//! The cost of a scan is counted in partitions checked rather than in time, so that a stalled database cannot postpone
+//! the next scan.
+
+use std::time::{Duration, Instant};
+
+use super::ReadyIndex;
+use super::scan::{PAGE, PENDING_MAX, Reason};
+use crate::broker::error::BrokerResult;
+
+/// How often [`ReadyIndex::run_due_scans`] should be called.
+pub const CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// The shortest interval between two routine scans.
+pub(super) const ROUTINE_INTERVAL: Duration = Duration::from_secs(300);
+/// The shortest interval between two marks of a busy group. It is also the delay of an overdue full scan.
+const BUSY_INTERVAL: Duration = Duration::from_secs(60);
+/// The pause between scans for each partition that they check. It is about 200 times as long as the check takes.
+const MICROS_PER_PARTITION: u64 = 1400;
+/// A group with fewer claims in one `CHECK_INTERVAL` has gone quiet.
+const QUIET_CLAIMS: u64 = 50;
+/// A group that has gone quiet gets a new mark at once, if that checks at most this many partitions for each claim
+/// since the last mark.
+const COST_PER_CLAIM_MAX: u64 = 4;
+
+#[derive(Debug, Default)]
+pub(super) struct ScanSchedule {
+    /// The expected cost of the next scan, if the queue is wide.
+    cost: Option<u64>,
+    /// The ends of the last scan, and of the last scan that was the first or a routine one.
+    ends: Option<(Instant, Instant)>,
+    is_full_scan_overdue: bool,
+    claims_since_scan: u64,
+}
+
+impl ScanSchedule {
+    pub(super) fn is_wide(&self) -> bool {
+        self.cost.is_some()
+    }
+
+    pub(super) fn scanned(&mut self, reason: Reason, cost: Option<u64>, is_full_scan_overdue: bool) {
+        let now = Instant::now();
+        let routine = self.ends.filter(|_| reason != Reason::Routine).map_or(now, |(_, routine)| routine);
+        let is_full_scan_overdue = is_full_scan_overdue || self.is_full_scan_overdue && reason != Reason::Routine;
+        *self = ScanSchedule { cost, ends: Some((now, routine)), is_full_scan_overdue, claims_since_scan: 0 };
+    }
+
+    /// `claims` counts since the last call. All `wide_groups` share one budget, so each pauses that many times longer.
+    fn due(&mut self, now: Instant, claims: u64, backlog: usize, wide_groups: u64) -> Option<Reason> {
+        self.claims_since_scan += claims;
+        let (last, routine) = *self.ends.get_or_insert((now, now));
+        let cost = self.cost.unwrap_or(0);
+        let pause = Duration::from_micros(cost.saturating_mul(wide_groups).saturating_mul(MICROS_PER_PARTITION));
+        let interval = if self.is_full_scan_overdue { BUSY_INTERVAL } else { pause.max(ROUTINE_INTERVAL) };
+        if self.is_wide() && now >= routine + interval {
+            return Some(Reason::Routine);
+        }
+        let has_gone_quiet = claims < QUIET_CLAIMS && self.claims_since_scan >= cost / COST_PER_CLAIM_MAX;
+        let is_useful = self.claims_since_scan >= PAGE && backlog <= PENDING_MAX;
+        (is_useful && (has_gone_quiet || now >= last + pause.max(BUSY_INTERVAL))).then_some(Reason::NewMark)
+    }
+}
+
+impl ReadyIndex {
+    /// Runs the scans that are due, one after the other.
+    pub async fn run_due_scans(&self) -> BrokerResult<()> {
+        let mut groups = self.inner.groups.all();
+        groups.retain(|group| group.is_scanned());
+        let wide_groups = groups.iter().filter(|group| group.scans.lock().schedule.is_wide()).count() as u64;
+        let mut result = Ok(());
+        for group in groups {
+            let claims = group.state().take_claim_count();
+            let (backlog, _) = group.state().size();
+            let due = group.scans.lock().schedule.due(Instant::now(), claims, backlog, wide_groups);
+            if let Some(reason) = due {
+                result = result.and(self.scan(&group, reason).await.map(drop));
+            }
+        }
+        result
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the first scan that becomes due, and after how many seconds.
+    fn next(cost: Option<u64>, groups: u64, backlog: usize, claims: fn(u64) -> u64) -> Option<(u64, Reason)> {
+        let mut schedule = ScanSchedule::default();
+        schedule.scanned(Reason::First, cost, false);
+        let start = Instant::now();
+        (0..9_000).find_map(|n| Some((n, schedule.due(start + Duration::from_secs(n), claims(n), backlog, groups)?)))
+    }
+
+    #[test]
+    fn idle_groups_share_one_budget() {
+        assert_eq!(next(None, 0, 0, |_| 0), None);
+        assert_eq!(next(Some(25_000), 1, 0, |_| 0), Some((300, Reason::Routine)));
+        assert_eq!(next(Some(250_000), 1, 0, |_| 0), Some((350, Reason::Routine)));
+        assert_eq!(next(Some(250_000), 10, 0, |_| 0), Some((3500, Reason::Routine)));
+    }
+
+    #[test]
+    fn a_group_that_keeps_up_gets_new_marks() {
+        assert_eq!(next(Some(25_000), 1, 500, |_| 5_000), Some((60, Reason::NewMark)));
+        assert_eq!(next(None, 0, 0, |n| if n < 3 { 5_000 } else { 0 }), Some((3, Reason::NewMark)));
+        assert_eq!(next(Some(25_000), 1, 900_000, |_| 5_000), Some((300, Reason::Routine)));
+    }
+}
