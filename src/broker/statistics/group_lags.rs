@@ -17,6 +17,10 @@ use crate::store::statistics::watched_queues::{WatchedGroup, WatchedSnapshot};
 const PAGE_POSITIONS: usize = 4_000;
 /// The number of (partition, group) pairs whose lag is read each time the metrics are refreshed.
 const REFRESH_POSITIONS_MAX: usize = 40_000;
+/// Once a scan has read this many pairs, each further pair counts [`LONG_SCAN_WEIGHT`] times against the limit of a refresh.
+/// Every broker repeats the scan even on an idle queue, so it must stay near 1% of a core.
+const LONG_SCAN_POSITIONS: usize = 1_000_000;
+const LONG_SCAN_WEIGHT: usize = 5;
 /// Per queue, only this many groups get a metric series, chosen by the largest backlog.
 const SHOWN_MAX: usize = 20;
 
@@ -40,6 +44,7 @@ struct Scan {
     /// When the queue's saved statistics were computed. The lag is scanned again once that time changes.
     computed_at: Option<DateTime<Utc>>,
     after: Option<String>,
+    positions: usize,
     backlogs: Backlogs,
 }
 
@@ -70,7 +75,13 @@ impl GroupLags {
         for (&queue, &computed_at) in &to_scan {
             let is_current = self.finished.get(&queue).is_some_and(|scan| scan.computed_at == computed_at);
             if !is_current && self.in_progress.iter().all(|scan| scan.queue != queue) {
-                self.in_progress.push_back(Scan { queue, computed_at, after: None, backlogs: Backlogs::new() });
+                self.in_progress.push_back(Scan {
+                    queue,
+                    computed_at,
+                    after: None,
+                    positions: 0,
+                    backlogs: Backlogs::new(),
+                });
             }
         }
         self.scan(store, |queue| of(queue).count()).await?;
@@ -108,7 +119,9 @@ impl GroupLags {
                 }
             }
             let (partitions, last) = page.into_iter().next().map_or((0, None), |part| (part.partitions, part.last));
-            positions += partitions as usize * groups;
+            let read = partitions as usize * groups;
+            positions += if scan.positions < LONG_SCAN_POSITIONS { read } else { read * LONG_SCAN_WEIGHT };
+            scan.positions += read;
             scan.after = last;
             if partitions == limit {
                 self.in_progress.push_back(scan);

@@ -27,6 +27,10 @@ const PAGE_PARTITIONS: i64 = 2_000;
 /// The maximum number of partitions that one statistics update reads for changed queues. It applies separately to small
 /// queues and to large queues.
 const CYCLE_PARTITIONS_MAX: i64 = 40_000;
+/// A scan that has read this many partitions continues with [`IDLE_PARTITIONS_MAX`] per update, while its queue is idle and
+/// no other queue is waiting. Otherwise one push to a queue of millions would keep the database busy for an hour.
+const LONG_SCAN_PARTITIONS: i64 = 200_000;
+const IDLE_PARTITIONS_MAX: i64 = 10_000;
 /// Each statistics update also recomputes a few queues that may not have changed. It reads at most this many partitions
 /// for them.
 const SWEEP_PARTITIONS_MAX: i64 = 4_000;
@@ -38,6 +42,9 @@ const FRESHEN_PARTITIONS_MAX: i64 = 2_000;
 const FRESHEN_EVERY: Duration = Duration::from_millis(250);
 /// The task that sums segment sizes sleeps for this multiple of its working time, so it is active 5% of the time.
 const SIZES_REST_FACTOR: u32 = 19;
+/// After this long on one queue, it is active only 1% of the time.
+const SIZES_LONG_SCAN: Duration = Duration::from_secs(20);
+const SIZES_LONG_REST_FACTOR: u32 = 99;
 
 /// The result of recomputing the statistics of all queues.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -78,6 +85,8 @@ struct Work {
 struct Scans {
     waiting: VecDeque<QueueId>,
     in_progress: Option<Scan>,
+    /// Whether a queue was added since the last update, even one that was already waiting.
+    has_changes: bool,
 }
 
 impl Scans {
@@ -85,8 +94,21 @@ impl Scans {
         self.waiting.is_empty() && self.in_progress.is_none()
     }
 
+    /// The number of partitions to read in this update.
+    fn take_budget(&mut self) -> i64 {
+        let is_long_and_alone = self.in_progress.as_ref().is_some_and(|scan| {
+            scan.sums.partitions >= LONG_SCAN_PARTITIONS && self.waiting.iter().all(|queue| *queue == scan.queue)
+        });
+        if std::mem::take(&mut self.has_changes) || !is_long_and_alone {
+            CYCLE_PARTITIONS_MAX
+        } else {
+            IDLE_PARTITIONS_MAX
+        }
+    }
+
     fn add(&mut self, queues: impl Iterator<Item = QueueId>) {
         for queue in queues {
+            self.has_changes = true;
             if !self.waiting.contains(&queue) {
                 self.waiting.push_back(queue);
             }
@@ -156,7 +178,8 @@ impl Statistics {
             }
             self.scan_queues(&mut work.sweep_scans, SWEEP_PARTITIONS_MAX).await?;
         }
-        self.scan_queues(&mut work.changed_scans, CYCLE_PARTITIONS_MAX).await?;
+        let budget = work.changed_scans.take_budget();
+        self.scan_queues(&mut work.changed_scans, budget).await?;
         Ok(())
     }
 
@@ -210,11 +233,12 @@ impl Statistics {
     pub async fn sum_sizes(&self) -> BrokerResult<()> {
         let mut reached = 0;
         while let Some(queue) = self.store.next_stale_sizes(reached).await? {
-            let mut scan = SizeScan::new(queue);
+            let (mut scan, long_at) = (SizeScan::new(queue), Instant::now() + SIZES_LONG_SCAN);
             let sizes = loop {
                 let started = Instant::now();
                 let sizes = scan.step(&self.store).await?;
-                tokio::time::sleep(started.elapsed() * SIZES_REST_FACTOR).await;
+                let factor = if started < long_at { SIZES_REST_FACTOR } else { SIZES_LONG_REST_FACTOR };
+                tokio::time::sleep(started.elapsed() * factor).await;
                 if let Some(sizes) = sizes {
                     break sizes;
                 }
@@ -324,4 +348,23 @@ impl Statistics {
 /// queue that always fails cannot block the others.
 fn is_connection_error<T>(done: &BrokerResult<T>) -> bool {
     matches!(done, Err(BrokerError::NoDatabase(error)) if error.is_connection())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_long_scan_slows_down_only_while_its_queue_is_idle_and_no_other_waits() {
+        let budgets = |partitions, changed| {
+            let sums = Sums { partitions, ..Sums::default() };
+            let scan = Scan { queue: QueueId(1), after: None, sums, dead_letters: 0, at: Utc::now() };
+            let mut scans = Scans { in_progress: Some(scan), ..Scans::default() };
+            scans.add(std::iter::once(QueueId(changed)));
+            [scans.take_budget(), scans.take_budget()]
+        };
+        assert_eq!(budgets(LONG_SCAN_PARTITIONS, 1), [CYCLE_PARTITIONS_MAX, IDLE_PARTITIONS_MAX]);
+        assert_eq!(budgets(LONG_SCAN_PARTITIONS, 2), [CYCLE_PARTITIONS_MAX; 2]);
+        assert_eq!(budgets(LONG_SCAN_PARTITIONS - 1, 1), [CYCLE_PARTITIONS_MAX; 2]);
+    }
 }
