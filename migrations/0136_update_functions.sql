@@ -1,3 +1,7 @@
+-- With PostgreSQL's default cost limit, all autovacuum workers together clean about 40 MB a second. Retention can delete much more.
+ALTER TABLE queen.log_segments SET (autovacuum_vacuum_cost_limit = 2000, toast.autovacuum_vacuum_cost_limit = 2000);
+ALTER TABLE queen.log_txns SET (autovacuum_vacuum_cost_limit = 2000, toast.autovacuum_vacuum_cost_limit = 2000);
+
 -- Unlogged, so that a crash or failover cancels the marks. src/store/messages/scan_marks.rs explains the columns.
 CREATE UNLOGGED TABLE queen.scan_marks (
     group_id     int PRIMARY KEY,
@@ -218,6 +222,50 @@ BEGIN
     RETURN NULL;
 END $$;
 GRANT EXECUTE ON FUNCTION queen.list_age TO PUBLIC;
+
+-- src/store/retention/functions/trim.sql
+CREATE OR REPLACE FUNCTION queen.trim_partitions(kind int, ids bigint[], starts bigint[], ends bigint[])
+RETURNS TABLE (trimmed_id bigint, is_empty boolean) LANGUAGE plpgsql STRICT AS $$
+DECLARE
+    addresses tid[];
+BEGIN
+    FOR attempt IN 1..2 LOOP
+        -- Locks by ctid, because an index scan with SKIP LOCKED would continue through all old versions of a locked row.
+        addresses := ARRAY (
+            SELECT (SELECT ctid FROM queen.log_partitions
+                    WHERE ctid = (SELECT ctid FROM queen.log_partitions WHERE id BETWEEN u.id AND u.id ORDER BY id DESC LIMIT 1)
+                    FOR NO KEY UPDATE SKIP LOCKED)
+            FROM unnest(ids) AS u (id));
+        EXIT WHEN attempt = 2 OR num_nonnulls(VARIADIC addresses) > 0;
+        -- Pushes can keep a partition locked almost constantly. Waiting blocks no other partition here, and the flush that releases
+        -- this one usually releases several.
+        PERFORM queen.await_partition(ids[1 + floor(random() * cardinality(ids))::int]);
+    END LOOP;
+
+    RETURN QUERY WITH moved AS (
+        UPDATE queen.log_partitions p
+        SET log_start = CASE kind WHEN 0 THEN u.high ELSE p.log_start END, txns_start = CASE kind WHEN 1 THEN u.high ELSE p.txns_start END
+        FROM unnest(addresses, starts, ends) AS u (address, low, high)
+        WHERE p.ctid = u.address AND u.low = CASE kind WHEN 0 THEN p.log_start ELSE p.txns_start END
+        RETURNING p.id, p.last_offset, u.low, u.high),
+    segments AS (
+        DELETE FROM queen.log_segments s USING moved m
+        WHERE kind = 0 AND s.partition_id = ANY (ARRAY[m.id]) AND s.base_offset >= m.low AND s.base_offset < m.high),
+    hashes AS (
+        DELETE FROM queen.log_txns t USING moved m
+        WHERE kind = 1 AND t.partition_id = ANY (ARRAY[m.id]) AND t.base_offset >= m.low AND t.base_offset < m.high)
+    SELECT m.id, m.last_offset < m.high FROM moved m;
+END $$;
+GRANT EXECUTE ON FUNCTION queen.trim_partitions TO PUBLIC;
+
+-- src/store/retention/functions/trim.sql
+CREATE OR REPLACE FUNCTION queen.await_partition(partition bigint) RETURNS void LANGUAGE plpgsql SET lock_timeout = '100ms' AS $$
+BEGIN
+    PERFORM FROM queen.log_partitions WHERE id BETWEEN partition AND partition ORDER BY id DESC LIMIT 1 FOR NO KEY UPDATE;
+EXCEPTION WHEN lock_not_available THEN
+    RETURN;
+END $$;
+GRANT EXECUTE ON FUNCTION queen.await_partition TO PUBLIC;
 
 -- src/store/staged/functions/push_checks.sql
 CREATE OR REPLACE FUNCTION queen.timer_limits() RETURNS jsonb

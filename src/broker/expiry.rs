@@ -4,6 +4,7 @@
 //! Any broker may delete, but only while all brokers report, and not soon after an outage, pop maintenance or a jump of
 //! the clock, which make every group look unused.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -18,7 +19,7 @@ use crate::broker::error::BrokerResult;
 use crate::broker::notify::peers::Peers;
 use crate::broker::ready::ReadyIndex;
 use crate::broker::statistics::counters::Activity;
-use crate::ids::GroupId;
+use crate::ids::{GroupId, QueueId};
 use crate::store::Store;
 use crate::store::space::expiry::IdleGroup;
 use crate::supervisor::Supervisor;
@@ -28,6 +29,8 @@ const PASS_MAX: Duration = Duration::from_secs(2);
 /// A search rests this many times its duration, which grows with the number of queues that use the option.
 const REST_FACTOR: u32 = 50;
 const REST_MAX: Duration = Duration::from_secs(5);
+/// The number of dead letters that one statement deletes.
+const LETTERS_MAX: usize = 250;
 
 /// The background tasks that apply the two options.
 #[derive(Debug)]
@@ -102,15 +105,31 @@ impl QueueExpiry {
         if !self.expires_letters.load(Ordering::Relaxed) {
             return Ok(());
         }
-        let started = Instant::now();
-        let queues = self.store.queues_with_old_letters().await?;
-        let rest = (started.elapsed() * REST_FACTOR).min(REST_MAX);
-        for queue in queues {
-            // Every queue gets at least one batch.
-            while self.store.delete_old_letters(queue).await? && started.elapsed() < PASS_MAX {}
-            self.activity.touched(queue);
+        loop {
+            let started = Instant::now();
+            let queues = self.store.queues_with_old_letters().await?;
+            let rest = (started.elapsed() * REST_FACTOR).min(REST_MAX);
+            if !self.delete_letters(queues.into()).await? {
+                tokio::time::sleep(rest).await;
+                return Ok(());
+            }
         }
-        tokio::time::sleep(rest).await;
-        Ok(())
+    }
+
+    /// Deletes the expired dead letters of these queues in turn, for about [`PASS_MAX`]. Returns whether more may remain.
+    async fn delete_letters(&self, mut queues: VecDeque<QueueId>) -> BrokerResult<bool> {
+        let started = Instant::now();
+        while !queues.is_empty() && started.elapsed() < PASS_MAX {
+            let batch: Vec<QueueId> = queues.drain(..queues.len().min(LETTERS_MAX)).collect();
+            let deleted = self.store.delete_old_letters(&batch, LETTERS_MAX).await?;
+            deleted.iter().for_each(|queue| self.activity.touched(*queue));
+            if deleted.len() == LETTERS_MAX
+                && let Some(last) = batch.iter().rposition(|queue| deleted.contains(queue))
+            {
+                queues.extend(&batch[last + 1..]);
+                queues.push_back(batch[last]);
+            }
+        }
+        Ok(!queues.is_empty())
     }
 }

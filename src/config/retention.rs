@@ -10,7 +10,8 @@ use super::{ConfigError, boolean};
 #[command(next_help_heading = "Retention")]
 pub struct RetentionConfig {
     /// How often the broker checks each queue for messages that are past their retention time, in milliseconds. A queue
-    /// that limits how long messages may wait (maxWaitTimeSeconds) is checked at least every 2 seconds
+    /// that limits how long messages may wait (maxWaitTimeSeconds) is checked at least every 2 seconds, and so is a queue in
+    /// which many messages expire
     #[arg(long = "retention-interval-ms", env = "RETENTION_INTERVAL", value_name = "MS", default_value_t = 5_000)]
     pub interval_ms: u64,
 

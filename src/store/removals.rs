@@ -12,7 +12,6 @@ mod tenants;
 use crate::ids::{GroupId, QueueId, QueueName, TenantId};
 use crate::store::error::{StoreResult, Timed};
 use crate::store::retention::empty_partitions::{delete_partitions, lock_cursors_of};
-use crate::store::retention::steps::StepBounds;
 use crate::store::streams::removal::remove_state_of;
 use crate::store::unordered::changes::delete_abandoned;
 use crate::store::{Connection, Store, Transaction};
@@ -99,6 +98,16 @@ struct Page {
     group: Option<i32>,
     partitions: Vec<i64>,
     last: Option<String>,
+}
+
+/// Limits on how much one transaction of a removal locks and deletes.
+#[derive(Clone, Copy, Debug)]
+pub struct StepBounds {
+    /// The maximum number of partitions that are locked together.
+    pub partitions_max: usize,
+    pub rows_max: i64,
+    /// The most payload bytes to delete. The last row may exceed the limit.
+    pub bytes_max: i64,
 }
 
 impl Store {

@@ -10,8 +10,7 @@ use metrics::gauge;
 use crate::broker::error::BrokerResult;
 use crate::metrics as names;
 use crate::store::Store;
-use crate::store::removals::{RemovalId, Removed};
-use crate::store::retention::steps::StepBounds;
+use crate::store::removals::{RemovalId, Removed, StepBounds};
 
 /// Limits one deletion transaction to a few milliseconds of work.
 const STEP: StepBounds = StepBounds { partitions_max: 128, rows_max: 2_000, bytes_max: 8 << 20 };

@@ -4,16 +4,15 @@
 //! the earliest time at which each queue can have expired data. `queen.log_age_lists` groups a queue's partitions by
 //! the age of their oldest data.
 //!
-//! Pushes wait while retention locks their partition, so data is deleted in short transactions, called steps. A large
-//! backlog takes many cycles and appears in the lag metric. A crash loses only the step in progress. Deletions are
-//! recorded in `queen.retention_history`.
+//! Pushes wait while retention locks their partition, so data is deleted in short statements, called steps. Steps follow
+//! each other without a pause while there is a backlog, which appears in the lag metric. A crash loses only the step in
+//! progress. Deletions are recorded in `queen.retention_history`.
 
 mod age_scan;
 pub mod report;
-mod step_size;
 pub mod upkeep;
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -23,18 +22,17 @@ use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
 use crate::broker::catalog::removal;
-use crate::broker::error::{BrokerError, BrokerResult};
+use crate::broker::error::BrokerResult;
 use crate::broker::notify::announcer::Announcer;
 use crate::broker::statistics::counters::Activity;
 use crate::config::{Config, RetentionConfig};
-use crate::ids::{PartitionId, QueueId};
+use crate::ids::QueueId;
 use crate::metrics as names;
 use crate::store::Store;
 use crate::store::retention::age_lists::{AgeList, Aged};
-use crate::store::retention::steps::{Deleted, RULES};
+use crate::store::retention::steps::{RULES, Step};
 use crate::supervisor::count_pass;
 use age_scan::AgeScan;
-use step_size::StepSize;
 
 /// The name of the lease in `queen.loop_leases` that lets only one broker run retention. Older broker versions use the
 /// name `retention` instead, and are prevented from acquiring that lease.
@@ -50,12 +48,17 @@ const CYCLE_MAX: Duration = Duration::from_secs(1);
 const STANDBY: Duration = Duration::from_secs(3);
 /// The backoff after a failed retention pass.
 const AFTER_FAILURE: Duration = Duration::from_secs(1);
-/// The maximum number of queues that one retention pass handles.
+/// The maximum number of queues in one round of a sweep.
 const QUEUES_MAX: i64 = 256;
+/// The maximum number of partitions in one step.
+const STEP_PARTITIONS: usize = 256;
+/// Queues from which a sweep deletes this many rows on average are checked again in the next cycle, because the rows of a
+/// whole interval would be deleted in a burst.
+const BUSY_QUEUE_ROWS: i64 = 100;
 /// The interval between cleanups of empty partitions and old history.
 const CLEANUP_EVERY: Duration = Duration::from_secs(60);
-/// The number of empty partitions removed per transaction.
-const CLEANUP_PARTITIONS: i64 = 100;
+/// The number of empty partitions that are checked together.
+const CLEANUP_PARTITIONS: i64 = 250;
 /// The number of partitions per statement whose next retention check is rescheduled after a queue's options change.
 const RECHECK_PARTITIONS: i64 = 1000;
 /// The time that one retention pass may spend on rescheduling the checks of partitions after queue options changed.
@@ -72,7 +75,6 @@ pub struct Retention {
     config: Arc<RetentionConfig>,
     /// Days that the history of deletions is kept.
     history_days: u32,
-    size: Arc<StepSize>,
     id: Uuid,
 }
 
@@ -89,14 +91,21 @@ struct Progress {
     scan: AgeScan,
 }
 
+/// What some steps have done, summed from their [`Step`] results.
+#[derive(Default)]
+struct Totals {
+    rows: i64,
+    checked: i64,
+    relisted: i64,
+}
+
 impl Retention {
     /// Creates the retention task. It reports to `activity` when it deletes messages of a queue, and to `announcer`
     /// when it deletes partitions.
     pub fn new(store: Store, activity: Arc<Activity>, announcer: Announcer, config: &Config) -> Retention {
-        let size = Arc::new(StepSize::new(config.retention.batch_size));
         let history_days = config.statistics.metrics_retention_days;
         let config = Arc::new(config.retention.clone());
-        Retention { store, activity, announcer, config, history_days, size, id: Uuid::new_v4() }
+        Retention { store, activity, announcer, config, history_days, id: Uuid::new_v4() }
     }
 
     /// Runs retention until `stop` is cancelled. A failed pass is logged and retried after a backoff.
@@ -104,8 +113,8 @@ impl Retention {
         let mut progress = Progress::default();
         loop {
             let pause = match self.cycle(&mut progress, stop).await {
-                Ok(true) => self.config.interval().min(CYCLE_MAX),
-                Ok(false) => {
+                Ok(Some(pause)) => pause,
+                Ok(None) => {
                     progress = Progress::default();
                     STANDBY
                 }
@@ -126,22 +135,23 @@ impl Retention {
         }
     }
 
-    /// Runs one pass of retention. Returns `false` if another broker is in charge of retention.
-    async fn cycle(&self, progress: &mut Progress, stop: &CancellationToken) -> BrokerResult<bool> {
+    /// Runs one pass of retention. Returns the pause before the next one, or `None` if another broker is in charge.
+    async fn cycle(&self, progress: &mut Progress, stop: &CancellationToken) -> BrokerResult<Option<Duration>> {
         if !self.renew_lease(&mut progress.held_until).await? {
             gauge!(names::RETENTION_LAG).set(0.0);
             gauge!(names::REMOVALS).set(0.0);
-            return Ok(false);
+            return Ok(None);
         }
         let hashes_at = *progress.hashes_at.get_or_insert_with(|| Instant::now() + self.config.interval() * 2);
         // Compact `queen.log_age_lists` only after `recheck_ages` has finished. Compacting moves rows, so
         // `recheck_ages` could miss them.
         let may_pack = self.recheck_ages().await?;
+        let mut has_backlog = false;
         for what in [Aged::Segments, Aged::Hashes] {
             if what == Aged::Hashes && (Instant::now() < hashes_at || self.store.are_hashes_kept().await?) {
                 continue;
             }
-            self.sweep(what, progress, stop).await?;
+            has_backlog |= self.sweep(what, progress, stop).await?;
             if may_pack {
                 progress.scan.pack_behind(&self.store).await?;
             }
@@ -155,10 +165,12 @@ impl Retention {
         }
         if progress.cleanup_at.is_none_or(|at| at <= Instant::now()) {
             progress.cleanup_at = Some(Instant::now() + CLEANUP_EVERY.min(self.config.interval() * 12));
-            self.clean_up(&mut progress.held_until, stop).await?;
+            if self.clean_up(stop).await? {
+                (progress.cleanup_at, has_backlog) = (None, true);
+            }
         }
         count_pass(LOOP, true);
-        Ok(true)
+        Ok(Some(if has_backlog { Duration::ZERO } else { self.config.interval().min(CYCLE_MAX) }))
     }
 
     /// Reschedules the retention checks of partitions after their queue's options have changed. Returns `false` if it
@@ -185,91 +197,96 @@ impl Retention {
         Ok(held)
     }
 
-    /// Deletes expired segments or expired deduplication hashes, up to the work limit of one retention pass.
-    async fn sweep(&self, what: Aged, progress: &mut Progress, stop: &CancellationToken) -> BrokerResult<()> {
-        let queues = self.store.due_queues(what, QUEUES_MAX).await?;
-        if what == Aged::Segments {
-            let lag = queues.iter().map(|due| due.overdue).max().unwrap_or_default();
-            gauge!(names::RETENTION_LAG).set(lag.as_secs_f64());
-        }
-        if queues.is_empty() {
-            return Ok(());
-        }
-        let due = self.store.due_lists(what, &queues, self.config.due_max() as usize).await?;
-        let steps = in_steps(due, self.size.partitions()).into_iter().map(|lists| async move {
-            let partitions: usize = lists.iter().map(|list| list.partitions).sum();
-            Ok::<_, BrokerError>((partitions, self.step(what, lists).await?))
-        });
-        let mut steps = stream::iter(steps).buffer_unordered(usize::from(self.config.parallelism).max(1));
-        let (mut has_deleted, mut interrupted) = (false, false);
-        while let Some(done) = steps.next().await {
-            let (partitions, deleted) = done?;
-            // Record the progress immediately, so that a later error in this cycle does not lose it.
-            progress.scan.stepped_over(partitions);
-            count(deleted);
-            has_deleted |= deleted.segments != [0; 3];
-            if stop.is_cancelled() || !self.renew_lease(&mut progress.held_until).await? {
-                interrupted = true;
-                break;
+    /// Deletes expired segments or deduplication hashes in rounds, for about [`CYCLE_MAX`]. Returns whether a backlog remains.
+    ///
+    /// Later rounds take only what was already due when the sweep began. Under constant traffic something has always
+    /// just expired, and the sweep would otherwise continue forever in tiny steps.
+    async fn sweep(&self, what: Aged, progress: &mut Progress, stop: &CancellationToken) -> BrokerResult<bool> {
+        let (mut started, mut rows) = (None, 0);
+        loop {
+            let mut queues = self.store.due_queues(what, QUEUES_MAX).await?;
+            if what == Aged::Segments {
+                let lag = queues.iter().map(|due| due.overdue).max().unwrap_or_default();
+                gauge!(names::RETENTION_LAG).set(lag.as_secs_f64());
+            }
+            let now = Instant::now();
+            let elapsed = now.duration_since(*started.get_or_insert(now));
+            queues.retain(|due| due.overdue >= elapsed);
+            if queues.is_empty() || elapsed >= CYCLE_MAX {
+                return Ok(!queues.is_empty());
+            }
+            let due = self.store.due_lists(what, &queues, elapsed, self.config.due_max() as usize).await?;
+            let batches =
+                in_steps(due, STEP_PARTITIONS).into_iter().map(|lists| self.delete(what, lists, now + CYCLE_MAX));
+            let mut batches = stream::iter(batches).buffer_unordered(usize::from(self.config.parallelism).max(1));
+            let mut checked = 0;
+            while let Some(totals) = batches.next().await {
+                let totals = totals?;
+                progress.scan.stepped_over(totals.relisted as usize);
+                rows += totals.rows;
+                checked += totals.checked;
+                if stop.is_cancelled() || !self.renew_lease(&mut progress.held_until).await? {
+                    return Ok(false);
+                }
+            }
+            let is_busy = rows >= BUSY_QUEUE_ROWS * queues.len() as i64;
+            let interval = if is_busy { self.config.interval().min(CYCLE_MAX) } else { self.config.interval() };
+            self.store.reschedule_queues(what, &queues, interval).await?;
+            if checked == 0 {
+                return Ok(false);
             }
         }
-        if has_deleted {
-            queues.iter().for_each(|due| self.activity.touched(due.queue));
-        }
-        if interrupted {
-            return Ok(());
-        }
-        self.store.reschedule_queues(what, &queues, self.config.interval()).await?;
-        Ok(())
     }
 
-    /// Deletes the expired data of the partitions in `lists`. Locked partitions are skipped, and then retried one by
-    /// one.
-    async fn step(&self, what: Aged, mut lists: Vec<AgeList>) -> BrokerResult<Deleted> {
-        let mut deleted = Deleted::default();
-        let mut busy: Vec<(AgeList, PartitionId)> = Vec::new();
-        let mut skipped: HashSet<PartitionId> = HashSet::new();
-        while !lists.is_empty() {
+    /// Runs steps until each partition in `lists` has been visited. After `deadline`, each queue gets only one more step,
+    /// so that the backlog of one queue does not delay the others.
+    async fn delete(&self, what: Aged, mut lists: Vec<AgeList>, deadline: Instant) -> BrokerResult<Totals> {
+        let mut totals = Totals::default();
+        while let Some(first) = lists.first().map(|list| list.queue) {
             self.store.limit_wal().await;
             let started = Instant::now();
-            let step = self.store.delete_aged(what, &lists, &skipped, self.size.bounds()).await?;
+            let step = self.store.delete_aged(what, &lists, self.config.batch_size).await?;
             histogram!(names::RETENTION_STEP_SECONDS).record(started.elapsed().as_secs_f64());
-            self.size.record_lock_time(step.held);
-            deleted.add(step.deleted);
-            skipped.extend(step.busy.iter().map(|(_, partition)| *partition));
-            busy.extend(step.busy);
-            lists = step.unfinished;
+            self.count(what, &step);
+            totals.rows += step.rows.iter().sum::<i64>();
+            totals.checked += step.checked;
+            totals.relisted += step.relisted;
+            lists.retain(|list| step.unfinished.contains(&list.id) && (started < deadline || list.queue != first));
         }
-        for (list, partition) in busy {
-            let started = Instant::now();
-            deleted.add(self.store.delete_aged_alone(what, list, partition, self.size.bounds()).await?);
-            histogram!(names::RETENTION_STEP_SECONDS).record(started.elapsed().as_secs_f64());
-        }
-        Ok(deleted)
+        Ok(totals)
     }
 
-    /// Removes unused empty partitions and expired rows of the retention history.
-    async fn clean_up(&self, held_until: &mut Option<Instant>, stop: &CancellationToken) -> BrokerResult<()> {
-        if let Some(age) = self.config.partition_age() {
-            loop {
+    fn count(&self, what: Aged, step: &Step) {
+        if what == Aged::Hashes {
+            counter!(names::RETENTION_HASH_ROWS).increment(step.rows.iter().sum::<i64>().unsigned_abs());
+            return;
+        }
+        for (rule, (segments, messages)) in RULES.iter().zip(step.rows.into_iter().zip(step.messages)) {
+            counter!(names::RETENTION_SEGMENTS, "rule" => *rule).increment(segments.unsigned_abs());
+            counter!(names::RETENTION_MESSAGES, "rule" => *rule).increment(messages.unsigned_abs());
+        }
+        step.queues.iter().for_each(|queue| self.activity.touched(QueueId(*queue)));
+    }
+
+    /// Removes unused empty partitions and expired rows of the retention history, for about [`CYCLE_MAX`]. Returns whether
+    /// more may remain.
+    async fn clean_up(&self, stop: &CancellationToken) -> BrokerResult<bool> {
+        let started = Instant::now();
+        loop {
+            let purged = self.store.purge_retention_history(self.history_days, HISTORY_ROWS).await?;
+            let mut has_more = purged == HISTORY_ROWS.unsigned_abs();
+            if let Some(age) = self.config.partition_age() {
                 let (seen, gone) = self.store.remove_empty_partitions(age, CLEANUP_PARTITIONS).await?;
                 counter!(names::RETENTION_PARTITIONS).increment(gone.len() as u64);
                 gone.iter().for_each(|queue| self.activity.removed(*queue, 1));
                 let queues: BTreeSet<QueueId> = gone.into_iter().collect();
                 self.announcer.emptied(&queues.into_iter().collect::<Vec<_>>());
-                let more = seen == CLEANUP_PARTITIONS.unsigned_abs();
-                if !more || stop.is_cancelled() || !self.renew_lease(held_until).await? {
-                    break;
-                }
+                has_more |= seen == CLEANUP_PARTITIONS.unsigned_abs();
+            }
+            if !has_more || stop.is_cancelled() || started.elapsed() >= CYCLE_MAX {
+                return Ok(has_more);
             }
         }
-        let rows = HISTORY_ROWS.unsigned_abs();
-        while self.store.purge_retention_history(self.history_days, HISTORY_ROWS).await? == rows {
-            if stop.is_cancelled() || !self.renew_lease(held_until).await? {
-                break;
-            }
-        }
-        Ok(())
     }
 }
 
@@ -291,12 +308,4 @@ fn in_steps(lists: Vec<AgeList>, partitions_max: usize) -> Vec<Vec<AgeList>> {
         }
     }
     steps
-}
-
-fn count(deleted: Deleted) {
-    for (rule, (segments, messages)) in RULES.iter().zip(deleted.segments.into_iter().zip(deleted.messages)) {
-        counter!(names::RETENTION_SEGMENTS, "rule" => *rule).increment(segments);
-        counter!(names::RETENTION_MESSAGES, "rule" => *rule).increment(messages);
-    }
-    counter!(names::RETENTION_HASH_ROWS).increment(deleted.hash_rows);
 }

@@ -1,7 +1,7 @@
 //! Background maintenance of the tables: replaces old indexes, and adjusts autovacuum while a long transaction is open.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
@@ -11,10 +11,8 @@ use crate::store::{Store, StoreResult};
 use crate::supervisor::Supervisor;
 
 const INTERVAL: Duration = Duration::from_secs(15);
-/// The purge of `queen.deleted_names` deletes at most `FORGET_ROWS_MAX` rows per statement, and executes at most
-/// `FORGET_STEPS_MAX` statements per run.
+/// The number of rows of `queen.deleted_names` that one statement deletes.
 const FORGET_ROWS_MAX: i64 = 10_000;
-const FORGET_STEPS_MAX: usize = 20;
 
 #[derive(Clone, Debug)]
 pub struct Upkeep {
@@ -64,7 +62,9 @@ impl Upkeep {
         if self.may_alter {
             self.store.pace_autovacuum(&horizon).await?;
         }
-        for _ in 0..FORGET_STEPS_MAX {
+        // A long transaction may begin meanwhile, so the horizon must be read again in time.
+        let started = Instant::now();
+        while started.elapsed() < INTERVAL {
             if self.store.has_old_versions() || self.store.forget_deleted_names(FORGET_ROWS_MAX).await? == 0 {
                 break;
             }

@@ -75,6 +75,6 @@ impl Sqs {
 /// Deletes expired deduplication keys and old redrive tasks, with at most `rows_max` rows per statement.
 pub(super) async fn sweep(store: &Store, rows_max: i64) -> BrokerResult<()> {
     while store.purge_send_keys(rows_max).await? == rows_max as u64 {}
-    store.purge_redrive_tasks(rows_max).await?;
+    while store.purge_redrive_tasks(rows_max).await? == rows_max as u64 {}
     Ok(())
 }

@@ -33,8 +33,6 @@ const PARKED_TICKS: u32 = 5;
 const LAST_WRITE_MAX: Duration = Duration::from_secs(3);
 /// The interval between purges of expired statistics. Only one broker runs each purge.
 const PURGE_EVERY_MS: i64 = 600_000;
-/// The maximum number of statements per purge.
-const PURGES_MAX: usize = 200;
 
 /// The statistics that this broker has collected since it last saved them.
 #[derive(Debug)]
@@ -82,7 +80,7 @@ impl Minutes {
             usage: process::usage(),
             unsaved: None,
         };
-        let mut ticks = 0_u32;
+        let (mut ticks, mut is_purging) = (0_u32, false);
         let mut next = Instant::now() + until_next(self.config.flush_interval(), Utc::now());
         loop {
             let started = Instant::now();
@@ -113,7 +111,7 @@ impl Minutes {
             if let Err(error) = self.sample_lags(bucket).await {
                 tracing::debug!(%error, "could not record the lag of consumer groups for this minute");
             }
-            if let Err(error) = self.purge_minutes(self.config.keep()).await {
+            if let Err(error) = self.purge_minutes(&mut is_purging, stop).await {
                 tracing::debug!(%error, "could not delete expired per-minute statistics");
             }
             next = Instant::now() + until_next(self.config.flush_interval(), Utc::now());
@@ -235,13 +233,12 @@ impl Minutes {
         Ok(())
     }
 
-    async fn purge_minutes(&self, keep: Duration) -> BrokerResult<()> {
-        if self.store.begin_job_run("minutes", PURGE_EVERY_MS).await?.is_some() {
-            for _ in 0..PURGES_MAX {
-                if !self.store.purge_minutes(keep.as_secs_f64()).await? {
-                    break;
-                }
-            }
+    /// Starts a purge if one is due, or continues this broker's. It returns in time for the next write of statistics.
+    async fn purge_minutes(&self, is_purging: &mut bool, stop: &CancellationToken) -> BrokerResult<()> {
+        *is_purging = *is_purging || self.store.begin_job_run("minutes", PURGE_EVERY_MS).await?.is_some();
+        let end = Instant::now() + self.config.flush_interval() / 2;
+        while *is_purging && Instant::now() < end && !stop.is_cancelled() {
+            *is_purging = self.store.purge_minutes(self.config.keep().as_secs_f64()).await?;
         }
         Ok(())
     }

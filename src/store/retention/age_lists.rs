@@ -75,27 +75,6 @@ impl<'a> FromIterator<&'a AgeList> for Keys {
     }
 }
 
-/// A row of `queen.log_age_lists` that this transaction has locked, with the ids of the partitions to check.
-#[derive(Clone, Debug, sqlx::FromRow)]
-pub(in crate::store) struct TakenList {
-    #[sqlx(flatten)]
-    pub list: AgeList,
-    #[sqlx(rename = "partition_ids")]
-    pub partitions: Vec<i64>,
-}
-
-/// An SQL `GROUP BY` key that groups partitions whose data expires at about the same time. `$left` is the number of
-/// seconds until a partition's data expires.
-///
-/// Retention checks the partitions of one group together. Their values of `$left` differ by about a sixteenth at most,
-/// so few partitions are checked too early, even with a long retention period.
-macro_rules! share_of {
-    ($left:literal) => {
-        concat!("floor(16 * ln(greatest(", $left, ", 5)))")
-    };
-}
-pub(in crate::store) use share_of;
-
 /// An SQL `FROM` clause that reads the partitions with the ids in `$1`. Its alias is `p`, and `p.place` is the `ctid`.
 macro_rules! listed_partitions {
     () => {
@@ -107,7 +86,6 @@ macro_rules! listed_partitions {
         )
     };
 }
-pub(in crate::store) use listed_partitions;
 
 /// For each queue in `$2`, selects the rows of `queen.log_age_lists` whose partitions may hold expired data. It takes
 /// the oldest rows first, until they name `$3` partitions of that queue.
@@ -117,14 +95,20 @@ const DUE_LISTS: &str = concat!(
      CROSS JOIN LATERAL (SELECT l.*, sum(l.partitions) OVER (ORDER BY l.oldest_at, l.id) - l.partitions AS before \
        FROM (SELECT l.queue_id, l.oldest_at, l.id, cardinality(l.partition_ids) AS partitions \
          FROM queen.log_age_lists l WHERE l.kind = $1 AND l.queue_id = q.id \
-           AND l.oldest_at < statement_timestamp() - make_interval(secs => ",
+           AND l.oldest_at < statement_timestamp() - make_interval(secs => $5 + ",
     window_seconds!("$1"),
     ") ORDER BY l.oldest_at, l.id LIMIT $3) l) l WHERE l.before < $3 ORDER BY l.oldest_at, l.id LIMIT $4"
 );
 
 impl Store {
-    /// Finds the sets of partitions in these queues that may hold expired data, oldest first.
-    pub async fn due_lists(&self, what: Aged, queues: &[DueQueue], partitions_max: usize) -> StoreResult<Vec<AgeList>> {
+    /// Finds the sets of partitions in these queues that have been due for at least `overdue`, oldest first.
+    pub async fn due_lists(
+        &self,
+        what: Aged,
+        queues: &[DueQueue],
+        overdue: Duration,
+        partitions_max: usize,
+    ) -> StoreResult<Vec<AgeList>> {
         let ids: Vec<i32> = queues.iter().map(|due| due.queue.0).collect();
         // Divide the partition limit among the queues, so that one queue cannot starve the others.
         let share = (partitions_max / ids.len().max(1)).max(64);
@@ -133,8 +117,9 @@ impl Store {
             .bind(ids)
             .bind(share as i64)
             .bind(partitions_max as i64)
+            .bind(overdue.as_secs_f64())
             .fetch_all(&self.claims)
-            .timed("finding due work")
+            .timed("taking lists")
             .await?;
         let mut left = partitions_max;
         lists.retain(|list| {
@@ -144,53 +129,6 @@ impl Store {
         });
         Ok(lists)
     }
-}
-
-/// Locks the given rows of `queen.log_age_lists`, and returns them with their partition ids. It skips rows that are
-/// deleted or locked, and those of a tenant that is moving or has moved to another cell.
-pub(in crate::store) async fn take(tx: &mut Connection, what: Aged, lists: &[AgeList]) -> StoreResult<Vec<TakenList>> {
-    let keys: Keys = lists.iter().collect();
-    sqlx::query_as(
-        "SELECT l.queue_id, l.oldest_at, l.id, l.partition_ids, cardinality(l.partition_ids) AS partitions \
-         FROM (SELECT *, $1::smallint AS kind FROM unnest($2::int[], $3::timestamptz[], $4::bigint[]) \
-           AS u (queue_id, oldest_at, id) WHERE (SELECT q.fenced FROM queen.queues q WHERE q.id = u.queue_id) IS NOT TRUE OFFSET 0) u \
-         JOIN queen.log_age_lists l ON l.kind = ANY (ARRAY[u.kind]) AND l.queue_id = ANY (ARRAY[u.queue_id]) \
-           AND l.oldest_at = u.oldest_at AND l.id = u.id FOR UPDATE OF l SKIP LOCKED",
-    )
-    .bind(what.kind())
-    .bind(keys.queues)
-    .bind(keys.oldest_at)
-    .bind(keys.ids)
-    .fetch_all(tx)
-    .timed("taking lists")
-    .await
-}
-
-/// Removes the partition ids in `gone` from rows of `queen.log_age_lists`. The rows must be locked, and each must keep
-/// at least one id.
-pub(in crate::store) async fn shorten(
-    tx: &mut Connection,
-    what: Aged,
-    lists: &[AgeList],
-    gone: &[i64],
-) -> StoreResult<()> {
-    let keys: Keys = lists.iter().collect();
-    sqlx::query(
-        "UPDATE queen.log_age_lists l \
-         SET partition_ids = ARRAY(SELECT i.id FROM unnest(l.partition_ids) AS i (id) WHERE i.id <> ALL ($5)) \
-         FROM (SELECT *, $1::smallint AS kind FROM unnest($2::int[], $3::timestamptz[], $4::bigint[]) \
-           AS u (queue_id, oldest_at, id) OFFSET 0) u \
-         WHERE l.kind = ANY (ARRAY[u.kind]) AND l.queue_id = ANY (ARRAY[u.queue_id]) AND l.oldest_at = u.oldest_at AND l.id = u.id",
-    )
-    .bind(what.kind())
-    .bind(keys.queues)
-    .bind(keys.oldest_at)
-    .bind(keys.ids)
-    .bind(gone)
-    .execute(tx)
-    .timed("taking lists")
-    .await?;
-    Ok(())
 }
 
 /// Selects one row for each partition in `$1` that has no segments (kind 0), and one for each that has no hashes (kind

@@ -10,12 +10,31 @@ use crate::store::error::{StoreResult, Timed};
 use crate::store::retention::windows::window_seconds;
 use crate::store::{Connection, Store};
 
-/// The minimum time before a partition that could not be removed is checked again.
+/// The minimum time before a partition that could not be removed is checked again. The time grows to a day, because
+/// dead letters or stream state can keep millions of partitions for good.
 const RECHECK_SECONDS: f64 = 3600.0;
 
 /// The `kind` under which the retention history records a removed partition. The leading underscores hide it from the
 /// analytics reports.
 pub const PARTITION_DELETED: &str = "__partition_deleted__";
+
+/// Selects the partitions in `$1` that are empty, and have been unused for `$2` seconds.
+const UNUSED: &str = "SELECT p.id, p.queue_id FROM queen.log_partitions p \
+     CROSS JOIN (SELECT clock_timestamp() - make_interval(secs => $2) AS at) cutoff \
+     WHERE p.id = ANY($1) AND p.last_offset < p.log_start \
+       AND greatest(p.created_at, p.last_write_at) < cutoff.at \
+       AND (SELECT q.fenced FROM queen.queues q WHERE q.id = p.queue_id) IS NOT TRUE \
+       AND (SELECT 1 FROM queen.log_segments s WHERE s.partition_id = p.id LIMIT 1) IS NULL \
+       AND (SELECT 1 FROM queen.log_txns t WHERE t.partition_id = p.id LIMIT 1) IS NULL \
+       AND (SELECT 1 FROM queen.dead_letters d WHERE d.partition_id = p.id LIMIT 1) IS NULL \
+       AND (SELECT 1 FROM queen.deliveries d WHERE d.partition_id = p.id \
+         AND coalesce(d.due_at >= cutoff.at, false) LIMIT 1) IS NULL \
+       AND (SELECT 1 FROM queen.send_keys k WHERE k.partition_id = p.id LIMIT 1) IS NULL \
+       AND (SELECT 1 FROM queen.stream_shards t WHERE t.partition_id = p.id LIMIT 1) IS NULL \
+       AND (SELECT 1 FROM queen.log_consumers c JOIN queen.consumer_groups g ON g.id = ANY (ARRAY[c.group_id]) \
+         WHERE c.partition_id = p.id AND (g.created_at >= cutoff.at OR c.lease_acquired_at >= cutoff.at \
+           OR c.lease_expires_at >= cutoff.at) LIMIT 1) IS NULL \
+     ORDER BY p.id";
 
 impl Store {
     /// Removes up to `partitions_max` empty partitions that have been unused for `age`, and their cursors. Returns the
@@ -40,58 +59,23 @@ impl Store {
         if candidates.is_empty() {
             return Ok((0, Vec::new()));
         }
-        let mut tx = self.pool.begin().timed("begin of retention").await?;
-        let locked: Vec<i64> = sqlx::query_scalar(
-            "SELECT id FROM queen.log_partitions WHERE id = ANY($1) ORDER BY id FOR UPDATE SKIP LOCKED",
-        )
-        .bind(&candidates)
-        .fetch_all(&mut *tx)
-        .timed("locking partitions")
-        .await?;
-        let locked = lock_cursors_of(&mut tx, &locked).await?;
-        // Check the partitions in a new statement, so that its snapshot includes everything committed before they were
-        // locked.
-        let gone: Vec<(i64, i32)> = sqlx::query_as(
-            "SELECT p.id, p.queue_id FROM queen.log_partitions p \
-             CROSS JOIN (SELECT clock_timestamp() - make_interval(secs => $2) AS at) cutoff \
-             WHERE p.id = ANY($1) AND p.last_offset < p.log_start \
-               AND greatest(p.created_at, p.last_write_at) < cutoff.at \
-               AND (SELECT q.fenced FROM queen.queues q WHERE q.id = p.queue_id) IS NOT TRUE \
-               AND (SELECT 1 FROM queen.log_segments s WHERE s.partition_id = p.id LIMIT 1) IS NULL \
-               AND (SELECT 1 FROM queen.log_txns t WHERE t.partition_id = p.id LIMIT 1) IS NULL \
-               AND (SELECT 1 FROM queen.dead_letters d WHERE d.partition_id = p.id LIMIT 1) IS NULL \
-               AND (SELECT 1 FROM queen.deliveries d WHERE d.partition_id = p.id \
-                 AND coalesce(d.due_at >= cutoff.at, false) LIMIT 1) IS NULL \
-               AND (SELECT 1 FROM queen.send_keys k WHERE k.partition_id = p.id LIMIT 1) IS NULL \
-               AND (SELECT 1 FROM queen.stream_shards t WHERE t.partition_id = p.id LIMIT 1) IS NULL \
-               AND (SELECT 1 FROM queen.log_consumers c JOIN queen.consumer_groups g ON g.id = ANY (ARRAY[c.group_id]) \
-                 WHERE c.partition_id = p.id AND (g.created_at >= cutoff.at OR c.lease_acquired_at >= cutoff.at \
-                   OR c.lease_expires_at >= cutoff.at) LIMIT 1) IS NULL \
-             ORDER BY p.id",
-        )
-        .bind(&locked)
-        .bind(age.as_secs_f64())
-        .fetch_all(&mut *tx)
-        .timed("removing partitions")
-        .await?;
-        let (gone, queues): (Vec<i64>, Vec<i32>) = gone.into_iter().unzip();
-        sqlx::query(
-            "INSERT INTO queen.retention_history (tenant, queue_id, partition_id, partitions, kind, messages) \
-             SELECT q.tenant, q.id, p.id, 1, $2, 0 FROM queen.log_partitions p JOIN queen.queues q ON q.id = ANY (ARRAY[p.queue_id]) \
-             WHERE p.id = ANY($1)",
-        )
-        .bind(&gone)
-        .bind(PARTITION_DELETED)
-        .execute(&mut *tx)
-        .timed("removing partitions")
-        .await?;
-        delete_partitions(&mut tx, &gone).await?;
+        // Most candidates are still in use, and their pushes must not wait for this check.
+        let unused: Vec<(i64, i32)> = sqlx::query_as(UNUSED)
+            .bind(&candidates)
+            .bind(age.as_secs_f64())
+            .fetch_all(&self.claims)
+            .timed("finding due work")
+            .await?;
+        let unused: Vec<i64> = unused.into_iter().map(|(id, _)| id).collect();
+        let (gone, queues) =
+            if unused.is_empty() { (Vec::new(), Vec::new()) } else { self.remove_unused(&unused, age).await? };
         // Update `queen.empty_partitions` for the partitions that were not removed. Delete the entry if the partition
         // has segments again, and otherwise schedule its next check.
         sqlx::query(concat!(
             "WITH stays AS MATERIALIZED ( \
                SELECT u.id, p.id IS NULL OR p.last_offset >= p.log_start AS forget, \
                  greatest(statement_timestamp() + make_interval(secs => $2), \
+                   statement_timestamp() + least(statement_timestamp() - p.last_write_at - make_interval(secs => $3), interval '1 day'), \
                    greatest(p.created_at, p.last_write_at) + make_interval(secs => greatest($3, ",
             window_seconds!("1"),
             "))) AS look_at \
@@ -105,11 +89,43 @@ impl Store {
         .bind(candidates.iter().filter(|id| !gone.contains(id)).copied().collect::<Vec<_>>())
         .bind(RECHECK_SECONDS)
         .bind(age.as_secs_f64())
+.execute(&self.claims).timed("removing partitions").await?;
+        Ok((candidates.len() as u64, queues.into_iter().map(QueueId).collect()))
+    }
+
+    /// Removes the candidates that are still unused once they are locked. Returns their ids, and those of their queues.
+    async fn remove_unused(&self, candidates: &[i64], age: Duration) -> StoreResult<(Vec<i64>, Vec<i32>)> {
+        let mut tx = self.pool.begin().timed("begin of retention").await?;
+        let locked: Vec<i64> = sqlx::query_scalar(
+            "SELECT id FROM queen.log_partitions WHERE id = ANY($1) ORDER BY id FOR UPDATE SKIP LOCKED",
+        )
+        .bind(candidates)
+        .fetch_all(&mut *tx)
+        .timed("locking partitions")
+        .await?;
+        let locked = lock_cursors_of(&mut tx, &locked).await?;
+        // Check the partitions in a new statement, so that its snapshot includes everything committed before they were
+        // locked.
+        let gone: Vec<(i64, i32)> = sqlx::query_as(UNUSED)
+            .bind(&locked)
+            .bind(age.as_secs_f64())
+            .fetch_all(&mut *tx)
+            .timed("removing partitions")
+            .await?;
+        let (gone, queues): (Vec<i64>, Vec<i32>) = gone.into_iter().unzip();
+        sqlx::query(
+            "INSERT INTO queen.retention_history (tenant, queue_id, partition_id, partitions, kind, messages) \
+             SELECT q.tenant, q.id, p.id, 1, $2, 0 FROM queen.log_partitions p JOIN queen.queues q ON q.id = ANY (ARRAY[p.queue_id]) \
+             WHERE p.id = ANY($1)",
+        )
+        .bind(&gone)
+        .bind(PARTITION_DELETED)
         .execute(&mut *tx)
         .timed("removing partitions")
         .await?;
+        delete_partitions(&mut tx, &gone).await?;
         tx.commit().timed("commit of retention").await?;
-        Ok((candidates.len() as u64, queues.into_iter().map(QueueId).collect()))
+        Ok((gone, queues))
     }
 }
 

@@ -21,12 +21,14 @@ const OPTIONS_IN_USE: &str = "SELECT \
 
 const QUEUES_WITH_OLD_LETTERS: &str = "SELECT q.id FROM queen.queues q WHERE q.dead_letter_retention_seconds > 0 AND NOT q.fenced \
        AND (SELECT failed_at FROM queen.dead_letters WHERE queue_id = q.id ORDER BY failed_at LIMIT 1) \
-         < now() - make_interval(secs => q.dead_letter_retention_seconds) ORDER BY random() LIMIT 1000";
+         < now() - make_interval(secs => q.dead_letter_retention_seconds) ORDER BY random()";
 
+/// Deletes up to `$2` dead letters, queue by queue in the order of `$1`.
 const DELETE_OLD_LETTERS: &str = "DELETE FROM queen.dead_letters WHERE ctid = ANY (ARRAY( \
-       SELECT ctid FROM queen.dead_letters WHERE queue_id = $1 AND failed_at < ( \
-         SELECT now() - make_interval(secs => nullif(dead_letter_retention_seconds, 0)) FROM queen.queues WHERE id = $1 AND NOT fenced) \
-       ORDER BY failed_at LIMIT $2 FOR UPDATE SKIP LOCKED))";
+       SELECT d.place FROM unnest($1::int[]) AS u (id), LATERAL ( \
+         SELECT ctid AS place FROM queen.dead_letters WHERE queue_id = u.id AND failed_at < ( \
+           SELECT now() - make_interval(secs => nullif(dead_letter_retention_seconds, 0)) FROM queen.queues WHERE id = u.id AND NOT fenced) \
+         ORDER BY failed_at LIMIT $2 FOR UPDATE SKIP LOCKED) d LIMIT $2)) RETURNING queue_id";
 
 /// Marks the groups `$1` as used. To save writes, `used_at` may lag by 1% of the expiry time.
 macro_rules! record_uses {
@@ -178,12 +180,14 @@ impl Store {
         Ok(ids.into_iter().map(QueueId).collect())
     }
 
-    /// Deletes a batch of expired dead letters, and returns whether more may remain.
-    pub async fn delete_old_letters(&self, queue: QueueId) -> StoreResult<bool> {
-        const ROWS_MAX: i64 = 250;
+    /// Deletes up to `rows_max` expired dead letters, and returns the queue of each. It finishes one queue before it starts
+    /// on the next.
+    pub async fn delete_old_letters(&self, queues: &[QueueId], rows_max: usize) -> StoreResult<Vec<QueueId>> {
         self.limit_wal().await;
-        let deletion = sqlx::query(DELETE_OLD_LETTERS).bind(queue.0).bind(ROWS_MAX).execute(&self.claims);
-        Ok(deletion.timed("deleting dead letters").await?.rows_affected() == ROWS_MAX.unsigned_abs())
+        let ids: Vec<i32> = queues.iter().map(|queue| queue.0).collect();
+        let deletion = sqlx::query_scalar(DELETE_OLD_LETTERS).bind(ids).bind(rows_max as i64).fetch_all(&self.claims);
+        let ids: Vec<i32> = deletion.timed("deleting dead letters").await?;
+        Ok(ids.into_iter().map(QueueId).collect())
     }
 
     pub async fn record_group_use(&self, group: GroupId) -> StoreResult<()> {

@@ -11,6 +11,7 @@ mod options;
 mod readers;
 mod report;
 mod rules;
+mod steps;
 mod upgrade;
 
 use std::time::Duration;

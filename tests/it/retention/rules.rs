@@ -203,8 +203,7 @@ async fn a_backlog_goes_in_bounded_steps() {
     assert_eq!(segments(&broker.db).await, [0; 0]);
     let history = history(&broker.db).await;
     assert_eq!(history.iter().map(|(_, messages)| messages).sum::<i64>(), 80);
-    // One partition alone, or sixteen with one row each at least.
-    assert!(history.iter().all(|(_, messages)| *messages <= 16), "{history:?}");
+    assert!(history.iter().all(|(_, messages)| *messages <= 7), "{history:?}");
     assert_eq!(broker.db.queue_names().await, ["q"]);
     let left: i64 = sqlx::query_scalar("SELECT count(*) FROM queen.log_age_lists WHERE kind = 0")
         .fetch_one(&broker.db.pool)

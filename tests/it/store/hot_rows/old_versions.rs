@@ -1,6 +1,5 @@
 //! Work beside an open transaction, counted in index entries.
 
-use std::collections::HashSet;
 use std::time::Duration;
 
 use regent::ids::{GroupId, LeaseId, PartitionId, QueueId};
@@ -8,7 +7,6 @@ use regent::store::Store;
 use regent::store::ack::extensions::Extension;
 use regent::store::messages::partition_pages::Unscanned;
 use regent::store::retention::age_lists::{AgeList, Aged};
-use regent::store::retention::steps::StepBounds;
 use regent::store::statistics::sizes::SizeScan;
 use serde_json::json;
 use sqlx::{AssertSqlSafe, Executor};
@@ -96,15 +94,13 @@ async fn statistics_retention_extensions_and_sql_acks_skip_old_versions() {
     for ack in ["SELECT queen.ack($1::text, 'a')", "SELECT queen.ack($1::text)"] {
         sqlx::query(ack).bind(&lease).execute(&db.pool).await.unwrap();
     }
-    let mut deleted = (0, 0);
+    let mut deleted = Vec::new();
     for (kind, what) in [(0, Aged::Segments), (1, Aged::Hashes)] {
         let lists = "SELECT *, cardinality(partition_ids) AS partitions FROM queen.log_age_lists WHERE kind = $1";
         let lists: Vec<AgeList> = sqlx::query_as(lists).bind(kind).fetch_all(&db.pool).await.unwrap();
-        let bounds = StepBounds { partitions_max: 10, rows_max: 100, bytes_max: 1 << 20 };
-        let step = store.delete_aged(what, &lists, &HashSet::new(), bounds).await.unwrap().deleted;
-        deleted = (deleted.0 + step.segments.iter().sum::<u64>(), deleted.1 + step.hash_rows);
+        deleted.push(store.delete_aged(what, &lists, 100).await.unwrap().rows.iter().sum::<i64>());
     }
-    assert_eq!(deleted, (2, 2));
+    assert_eq!(deleted, [2, 2]);
     store.close().await;
     let read = entries_read(&db, HOT_INDEXES).await - before;
     assert!((20..100).contains(&read), "{read} index entries read");

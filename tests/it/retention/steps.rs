@@ -1,0 +1,132 @@
+//! Cleanup shares its statements among partitions and queues, and has no fixed rate.
+
+use regent::store::Store;
+use regent::store::retention::age_lists::{AgeList, Aged};
+use regent::store::retention::steps::Step;
+use serde_json::json;
+
+use super::{history, segments, starts_at};
+use crate::harness::{Broker, Database, PATIENCE, Pop, TestBroker, eventually};
+
+/// A database without a running broker, in which each partition has `rows` expired segments.
+async fn expired(queues: &[&str], partitions: usize, rows: usize) -> Database {
+    let broker = TestBroker::start().await;
+    for queue in queues {
+        broker.configure(queue, json!({ "retentionEnabled": true, "retentionSeconds": 1_000 })).await;
+        for _ in 0..rows {
+            let item = |n| json!({ "queue": queue, "partition": format!("p{n}"), "payload": 0 });
+            broker.push((0..partitions).map(item).collect()).await;
+        }
+    }
+    let db = broker.stop_keeping_the_database().await;
+    db.age(10_000).await;
+    db
+}
+
+async fn step(db: &Database, store: &Store, what: Aged, rows_max: u32) -> Step {
+    let sql = "SELECT *, cardinality(partition_ids) AS partitions FROM queen.log_age_lists WHERE kind = $1 ORDER BY id";
+    let lists: Vec<AgeList> = sqlx::query_as(sql).bind(what as i16).fetch_all(&db.pool).await.unwrap();
+    store.delete_aged(what, &lists, rows_max).await.unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn one_transaction_cleans_hundreds_of_partitions_of_several_queues() {
+    let db = expired(&["a", "b", "c", "d"], 60, 3).await;
+    let broker = Broker::tuned(&db.url, |config| config.retention.interval_ms = 40).await;
+    eventually(PATIENCE, async || db.row_counts().await["log_txns"] == 0).await;
+    // The purge of hashes was the last to write the partitions.
+    let sql = "SELECT count(DISTINCT xmin::text), sum(messages)::bigint, (SELECT count(DISTINCT xmin::text) FROM queen.log_partitions) \
+               FROM queen.retention_history";
+    assert_eq!(sqlx::query_as::<_, (i64, i64, i64)>(sql).fetch_one(&db.pool).await.unwrap(), (1, 720, 1));
+    broker.stop().await;
+}
+
+/// With one step per cycle, this would take two and a half minutes.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn steps_repeat_while_there_is_a_backlog() {
+    let db = expired(&["q"], 1, 150).await;
+    let broker =
+        Broker::tuned(&db.url, |config| (config.retention.interval_ms, config.retention.batch_size) = (5_000, 1)).await;
+    starts_at(&db, "p0", 150).await;
+    assert_eq!(history(&db).await.len(), 150);
+    broker.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_step_stops_at_its_limit_and_counts_a_partition_that_is_listed_twice_once() {
+    let db = expired(&["q"], 10, 3).await;
+    db.add_age_lists("SELECT kind, queue_id, oldest_at, partition_ids FROM queen.log_age_lists").await;
+    let store = db.store().await;
+    for what in [Aged::Segments, Aged::Hashes] {
+        let first = step(&db, &store, what, 7).await;
+        assert_eq!((first.rows, first.checked, first.relisted), ([0, 7, 0], 3, 1));
+        let rest = step(&db, &store, what, 1_000).await;
+        assert_eq!((rest.rows, rest.relisted, rest.unfinished.len()), ([0, 23, 0], 0, 0));
+    }
+    let rows = db.row_counts().await;
+    assert_eq!([rows["log_segments"], rows["log_txns"], rows["log_age_lists"]], [0; 3]);
+    store.close().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_step_deletes_few_large_segments() {
+    let db = expired(&["q"], 3, 1).await;
+    db.execute("UPDATE queen.log_segments SET frames = repeat('x', 3000000)::bytea").await;
+    let store = db.store().await;
+    assert_eq!(step(&db, &store, Aged::Segments, 1_000).await.rows, [0, 2, 0]);
+    assert_eq!(step(&db, &store, Aged::Segments, 1_000).await.rows, [0, 1, 0]);
+    store.close().await;
+}
+
+/// The lock is released only once a step waits for it. Meanwhile the holder moves the old segment, as a compaction does,
+/// and appends a new one.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_step_waits_for_a_busy_partition_and_sees_what_changed_meanwhile() {
+    let db = expired(&["q"], 1, 1).await;
+    let store = db.store().await;
+    let mut holder = db.pool.begin().await.unwrap();
+    let change = "UPDATE queen.log_partitions SET last_offset = 1, last_write_at = now();
+        WITH gone AS (DELETE FROM queen.log_segments RETURNING *) INSERT INTO queen.log_segments TABLE gone;
+        INSERT INTO queen.log_segments SELECT partition_id, 1, now(), writer, 1, payload_bytes, frames FROM queen.log_segments";
+    sqlx::raw_sql(change).execute(&mut *holder).await.unwrap();
+    let release = async {
+        eventually(PATIENCE, async || db.lock_waits("WITH RECURSIVE taken%").await > 0).await;
+        holder.commit().await.unwrap();
+    };
+    let delete = eventually(PATIENCE, async || step(&db, &store, Aged::Segments, 10).await.checked == 1);
+    tokio::join!(release, delete);
+    assert_eq!(segments(&db).await, [1]);
+    db.age(10_000).await;
+    assert_eq!(step(&db, &store, Aged::Segments, 10).await.rows, [0, 1, 0]);
+    store.close().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_check_of_empty_partitions_does_not_lock_those_in_use() {
+    let db = expired(&["q"], 5, 1).await;
+    db.execute("INSERT INTO queen.empty_partitions SELECT id, '-infinity' FROM queen.log_partitions").await;
+    let lockers = async || -> Vec<String> {
+        sqlx::query_scalar("SELECT xmax::text FROM queen.log_partitions ORDER BY id").fetch_all(&db.pool).await.unwrap()
+    };
+    let (before, store) = (lockers().await, db.store().await);
+    assert_eq!(store.remove_empty_partitions(PATIENCE, 100).await.unwrap(), (5, Vec::new()));
+    assert_eq!(lockers().await, before);
+    store.close().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn one_statement_deletes_the_dead_letters_of_several_queues() {
+    let broker = TestBroker::start().await;
+    for queue in ["a", "b", "c"] {
+        broker.configure(queue, json!({ "deadLetterRetentionSeconds": 1_000 })).await;
+        broker.push_ids(queue, "p", ["m"]).await;
+        broker.ack("g", broker.pop(&Pop::queue(queue).group("g").all()).await.items("dlq")).await;
+    }
+    let db = broker.stop_keeping_the_database().await;
+    db.execute("UPDATE queen.dead_letters SET failed_at = now() - interval '1 day'").await;
+    let store = db.store().await;
+    let queues = store.queues_with_old_letters().await.unwrap();
+    assert_eq!(store.delete_old_letters(&queues, 2).await.unwrap().len(), 2);
+    assert_eq!(store.delete_old_letters(&queues, 2).await.unwrap(), [queues[2]]);
+    store.close().await;
+}
