@@ -32,7 +32,7 @@ bootstrap:
       use_pg_rewind: true
       use_slots: true
       parameters:
-        # A broker opens up to 32 connections.
+        # By default, a broker opens up to 46 connections.
         max_connections: 200
         # Raise this to about a quarter of the server's memory.
         shared_buffers: 256MB
