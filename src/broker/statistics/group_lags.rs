@@ -11,14 +11,14 @@ use chrono::{DateTime, Utc};
 use crate::broker::error::BrokerResult;
 use crate::ids::{GroupId, QueueId};
 use crate::store::Store;
-use crate::store::statistics::watched_queues::{WatchedGroup, WatchedSnapshot};
+use crate::store::statistics::watched_queues::{WatchedGroup, WatchedMinute, WatchedSnapshot};
 
 /// The number of (partition, group) pairs whose lag one query reads.
 const PAGE_POSITIONS: usize = 4_000;
 /// The number of (partition, group) pairs whose lag is read each time the metrics are refreshed.
 const REFRESH_POSITIONS_MAX: usize = 40_000;
-/// Once a scan has read this many pairs, each further pair counts [`LONG_SCAN_WEIGHT`] times against the limit of a refresh.
-/// Every broker repeats the scan even on an idle queue, so it must stay near 1% of a core.
+/// Once the scan of an idle queue has read this many pairs, each further pair counts [`LONG_SCAN_WEIGHT`] times against the
+/// limit of a refresh. Every broker repeats that scan, so it must stay near 1% of a core.
 const LONG_SCAN_POSITIONS: usize = 1_000_000;
 const LONG_SCAN_WEIGHT: usize = 5;
 /// Per queue, only this many groups get a metric series, chosen by the largest backlog.
@@ -62,6 +62,7 @@ impl GroupLags {
         store: &Store,
         snapshots: &[WatchedSnapshot],
         groups: &[WatchedGroup],
+        minutes: &[WatchedMinute],
     ) -> BrokerResult<Vec<GroupLag>> {
         let of = |queue: QueueId| groups.iter().filter(move |group| group.queue == queue);
         let differ = |queue| of(queue).count() > 1 || of(queue).any(|group| !group.is_registered);
@@ -84,7 +85,7 @@ impl GroupLags {
                 });
             }
         }
-        self.scan(store, |queue| of(queue).count()).await?;
+        self.scan(store, minutes, |queue| of(queue).count()).await?;
 
         let mut lags = Vec::new();
         for snapshot in snapshots {
@@ -103,7 +104,12 @@ impl GroupLags {
         Ok(lags)
     }
 
-    async fn scan(&mut self, store: &Store, groups_of: impl Fn(QueueId) -> usize) -> BrokerResult<()> {
+    async fn scan(
+        &mut self,
+        store: &Store,
+        minutes: &[WatchedMinute],
+        groups_of: impl Fn(QueueId) -> usize,
+    ) -> BrokerResult<()> {
         let mut positions = 0;
         while positions < REFRESH_POSITIONS_MAX
             && let Some(mut scan) = self.in_progress.pop_front()
@@ -120,7 +126,7 @@ impl GroupLags {
             }
             let (partitions, last) = page.into_iter().next().map_or((0, None), |part| (part.partitions, part.last));
             let read = partitions as usize * groups;
-            positions += if scan.positions < LONG_SCAN_POSITIONS { read } else { read * LONG_SCAN_WEIGHT };
+            positions += read * self.weight(&scan, minutes);
             scan.positions += read;
             scan.after = last;
             if partitions == limit {
@@ -130,5 +136,41 @@ impl GroupLags {
             }
         }
         Ok(())
+    }
+
+    /// How many times a pair of `scan` counts against the limit of a refresh. Alerts and autoscalers depend on the lag, so
+    /// nothing slows down while a queue with traffic is being scanned.
+    fn weight(&self, scan: &Scan, minutes: &[WatchedMinute]) -> usize {
+        let is_busy = |scan: &Scan| {
+            minutes
+                .iter()
+                .any(|minute| minute.queue_id == scan.queue.0 && minute.push_messages + minute.pop_messages > 0)
+        };
+        if scan.positions < LONG_SCAN_POSITIONS || is_busy(scan) || self.in_progress.iter().any(is_busy) {
+            1
+        } else {
+            LONG_SCAN_WEIGHT
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_long_scan_slows_down_only_while_all_scanned_queues_are_idle() {
+        let scan = |queue| Scan {
+            queue: QueueId(queue),
+            computed_at: None,
+            after: None,
+            positions: LONG_SCAN_POSITIONS,
+            backlogs: Backlogs::new(),
+        };
+        let lags = GroupLags { in_progress: VecDeque::from([scan(2)]), ..GroupLags::default() };
+        let weight = |queue_id| {
+            lags.weight(&scan(1), &[WatchedMinute { queue_id, push_messages: 1, ..WatchedMinute::default() }])
+        };
+        assert_eq!([1, 2, 3].map(weight), [1, 1, LONG_SCAN_WEIGHT]);
     }
 }

@@ -170,7 +170,7 @@ impl WatchedQueues {
         self.queues.store(Arc::new(queues.clone()));
         let minutes = store.watched_minutes(&ids).await?;
         let groups = store.watched_groups(&ids).await?;
-        let lags = self.lags.lock().await.refresh(store, &snapshots, &groups).await?;
+        let lags = self.lags.lock().await.refresh(store, &snapshots, &groups, &minutes).await?;
         let groups: HashMap<GroupId, QueueId> = groups.iter().take(GROUPS_MAX).map(|g| (g.id, g.queue)).collect();
         self.groups.retain(|group, _| groups.contains_key(group));
         for (group, queue) in groups {

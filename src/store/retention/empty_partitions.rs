@@ -89,7 +89,9 @@ impl Store {
         .bind(candidates.iter().filter(|id| !gone.contains(id)).copied().collect::<Vec<_>>())
         .bind(RECHECK_SECONDS)
         .bind(age.as_secs_f64())
-.execute(&self.claims).timed("removing partitions").await?;
+        .execute(&self.claims)
+        .timed("removing partitions")
+        .await?;
         Ok((candidates.len() as u64, queues.into_iter().map(QueueId).collect()))
     }
 
