@@ -160,6 +160,11 @@ BEGIN
 END $$;
 REVOKE ALL ON FUNCTION queen.note_older_seek FROM PUBLIC;
 
+-- src/store/pop/functions/leases.sql
+CREATE OR REPLACE FUNCTION queen.is_auto_ack_lease(lease_id uuid) RETURNS boolean LANGUAGE sql IMMUTABLE
+RETURN (get_byte(uuid_send(lease_id), 8) >= 192) IS TRUE;
+GRANT EXECUTE ON FUNCTION queen.is_auto_ack_lease TO PUBLIC;
+
 -- src/store/pop/functions/suspects.sql
 CREATE OR REPLACE FUNCTION queen.group_key(group_id int) RETURNS bigint
 LANGUAGE plpgsql STABLE AS $$
@@ -543,11 +548,12 @@ DECLARE
     delivery record;
 BEGIN
     FOR delivery IN
-        (SELECT ctid AS address, xmin AS version, log_offset, due_at, receives, coalesce(first_at, started_at) AS first_at
+        (SELECT ctid AS address, xmin AS version, log_offset, due_at, receives - queen.is_auto_ack_lease(lease_id)::int AS receives,
+             coalesce(first_at, started_at) AS first_at
          FROM queen.deliveries WHERE in_order AND partition_id = partition AND group_id = reader AND log_offset > expired
          ORDER BY log_offset LIMIT 1000)
         UNION ALL
-        (SELECT ctid, xmin, log_offset, due_at, receives, coalesce(first_at, started_at)
+        (SELECT ctid, xmin, log_offset, due_at, receives - queen.is_auto_ack_lease(lease_id)::int, coalesce(first_at, started_at)
          FROM queen.deliveries WHERE NOT in_order AND group_id = reader AND partition_id = partition
              AND due_at BETWEEN due AND at AND log_offset + 0 > expired ORDER BY due_at LIMIT 1000)
         ORDER BY log_offset
@@ -738,7 +744,8 @@ DECLARE
     last_adopted constant bigint := least(visit.attempt_end, visit.last_offset, delivered + 10000);
 BEGIN
     INSERT INTO queen.deliveries (partition_id, group_id, log_offset, started_at, due_at, receives, failures)
-    SELECT partition, reader, o, visit.at, greatest(visit.at, CASE WHEN o = c.committed + 1 THEN c.not_before END), coalesce(c.attempts, 1),
+    SELECT partition, reader, o, visit.at, greatest(visit.at, CASE WHEN o = c.committed + 1 THEN c.not_before END),
+           coalesce(c.attempts, 1) - queen.is_auto_ack_lease(c.worker_id)::int,
            CASE WHEN o = c.committed + 1 THEN c.batch_retry_count ELSE 0 END
     FROM queen.log_consumers c, generate_series(delivered + 1, last_adopted) o WHERE c.ctid = visit.address;
     RETURN last_adopted;
@@ -767,7 +774,9 @@ BEGIN
     END IF;
     FOR delivery IN
         SELECT *, count(*) OVER () + undelivered AS backlog FROM (
-            SELECT ctid AS address, log_offset, due_at, receives, is_final, least(expiries + (lease_id IS NOT NULL)::int, 1000) AS expiries
+            SELECT ctid AS address, log_offset, due_at, receives - queen.is_auto_ack_lease(lease_id)::int AS receives,
+                is_final AND NOT queen.is_auto_ack_lease(lease_id) AS is_final,
+                least(expiries + (lease_id IS NOT NULL AND NOT queen.is_auto_ack_lease(lease_id))::int, 1000) AS expiries
             FROM queen.deliveries WHERE group_id = reader AND partition_id = partition AND due_at BETWEEN due AND at
             ORDER BY due_at LIMIT least(demand, 10000) + 16 FOR UPDATE SKIP LOCKED) due_rows
         ORDER BY due_at, log_offset
@@ -798,7 +807,7 @@ BEGIN
             IF NOT queen.admit_last_chance(reader, reaper, at) THEN
                 postponed := postponed + 1;
                 UPDATE queen.deliveries SET lease_id = NULL, is_final = false, expiries = delivery.expiries, started_at = at,
-                    due_at = at + postponed * interval '100 milliseconds' WHERE ctid = delivery.address;
+                    receives = delivery.receives, due_at = at + postponed * interval '100 milliseconds' WHERE ctid = delivery.address;
                 CONTINUE;
             END IF;
         END IF;

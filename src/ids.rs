@@ -175,6 +175,15 @@ impl LeaseId {
         let (high, low) = self.0.as_u64_pair();
         if is_paced { LeaseId(Uuid::from_u64_pair(high | LEASE_PACED, low)) } else { self }
     }
+
+    /// Whether an `autoAck` pop holds the lease. No consumer has received the messages while such a lease exists.
+    pub fn is_auto_ack(self) -> bool {
+        self.0.as_u128() & LEASE_AUTO_ACK != 0
+    }
+
+    pub fn auto_ack_if(self, is_auto_ack: bool) -> LeaseId {
+        if is_auto_ack { LeaseId(Uuid::from_u128(self.0.as_u128() | LEASE_AUTO_ACK)) } else { self }
+    }
 }
 
 impl fmt::Display for LeaseId {
@@ -295,6 +304,8 @@ const LEASE_MANY: u64 = 1 << 11;
 const LEASE_PACED: u64 = 1 << 10;
 /// These bits are all zero in the id of a lease on unordered queues. `queen.is_unordered_lease` checks the same.
 const LEASE_KIND_MASK: u64 = 0xffff_ffff;
+/// The second variant bit, which is zero in every lease id that a client sees. `queen.is_auto_ack_lease` checks it too.
+const LEASE_AUTO_ACK: u128 = 1 << 62;
 static LEASES_MINTED: AtomicU64 = AtomicU64::new(0);
 
 impl IdSpace {

@@ -126,12 +126,12 @@ metrics! {
     POP_STUCK_DELIVERIES = Counter "regent_pop_stuck_deliveries_total", "Batches that were delivered more often than the queue's retryLimit explains, while their cursor did not move. Counting starts with the 5th delivery of a batch at the earliest, and with the 25th at the latest.";
     POP_DELIVERY_AGE = Histogram(AGE_SECONDS) "regent_pop_delivery_age_seconds", "Age of the oldest message in each delivered batch. Clock skew between broker and database affects the value.";
     POP_CLAIM_SECONDS = Histogram(SECONDS) "regent_pop_claim_seconds", "Time that a pop takes to claim partitions, including queueing and the creation of cursors.";
-    POP_CLAIM_WAIT_SECONDS = Histogram(SECONDS) "regent_pop_claim_wait_seconds", "Time that an autoAck pop waited for a claim permit. Pops that did not wait are not recorded.";
+    POP_CLAIM_WAIT_SECONDS = Histogram(SECONDS) "regent_pop_claim_wait_seconds", "Time that an autoAck pop waited for room in the queue of acks. Pops that did not wait are not recorded.";
     POP_CLAIMS = Counter "regent_pop_claims_total" ["outcome" CLAIM_OUTCOMES], "Partitions that pops tried to claim, by outcome.";
     POP_CLAIM_FLUSH_POPS = Histogram(COUNTS) "regent_pop_claim_flush_pops", "Pops served per claim statement.";
     POP_SPANS_READ = Counter "regent_pop_spans_read_total" ["from" SPAN_SOURCES], "Claimed message ranges, by whether they were read from the segment cache or from PostgreSQL.";
     SEGMENT_CACHE_BYTES = Gauge "regent_segment_cache_bytes", "Memory used by the cache of recently written segments.";
-    POP_CLAIMING = Gauge "regent_pop_claiming", "Pops with autoAck that are claiming and reading messages.";
+    POP_CLAIMING = Gauge "regent_pop_claiming", "Pops with autoAck that are claiming, reading or acknowledging messages.";
     POP_WAITING = Gauge "regent_pop_waiting", "Pops queued to claim partitions or to read messages. Long polls that wait for new messages are not counted.";
     PARTITIONS_SEEDED = Counter "regent_ready_partitions_walked_total", "Partitions scanned to build the ready index for a consumer group.";
     AUTOPILOT_LANES = Gauge "regent_pop_autopilot_lanes", "Consumer groups for which the broker chooses the number of partitions per pop (autopilot).";

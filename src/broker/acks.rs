@@ -17,7 +17,7 @@ use crate::broker::unordered::Unordered;
 use crate::ids::{LeaseId, LeaseScope, TenantId};
 use crate::store::Store;
 use crate::store::ack::extensions::{Extended, Extension};
-use crate::store::pop::auto_ack::LEASE_SECONDS_MAX;
+use crate::store::pop::leases::LEASE_SECONDS_MAX;
 
 /// How long a lease extension keeps retrying while its cursor is locked. It polls instead of blocking a connection,
 /// because an application that calls `queen.ack` in its own transaction can hold the lock for a long time.

@@ -122,6 +122,7 @@ impl Broker {
         let (leaser, deliverer, receipts) = (&self.pop.leaser, &self.pop.deliverer, &self.sqs.sender.receipts);
         workers(supervisor, "queue_contacts", self.queues.lookups());
         workers(supervisor, "group_contacts", self.pop.groups.lookups());
+        workers(supervisor, "partition_lookups", &self.pop.partitions);
         workers(supervisor, "claims", &leaser.claim_fusion);
         leaser.takes.workers().iter().for_each(|taker| workers(supervisor, "claims", taker));
         receipts.changers.iter().for_each(|changer| workers(supervisor, "receipt_flush", changer));

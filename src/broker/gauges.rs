@@ -38,7 +38,7 @@ pub struct Gauges {
     pub segment_cache_bytes: usize,
     /// The number of pops that are queued to lease or read messages.
     pub pops_waiting: usize,
-    /// The number of `autoAck` pops whose database transaction is in progress.
+    /// The number of `autoAck` pops that are leasing, reading or acknowledging messages.
     pub pops_claiming: usize,
     /// The number of consumer groups for which the broker tunes pop sizes automatically (the autopilot).
     pub autopilot_lanes: usize,
@@ -68,8 +68,6 @@ pub(super) struct GaugeSources {
     pub(super) dedup: Arc<DedupBudget>,
     pub(super) lanes: Lanes,
     pub(super) pop: PopPath,
-    /// The total number of permits in `PopPath::claims`.
-    pub(super) claims_max: usize,
     pub(super) spool: Spool,
     pub(super) maintenance: Maintenance,
 }
@@ -89,8 +87,8 @@ impl GaugeSources {
             transactions_waiting: self.lanes.waiting(),
             pops_parked: parking.parked(),
             segment_cache_bytes: reads.cached_bytes(),
-            pops_waiting: parking.waiting() + self.pop.leaser.claim_fusion.waiting() + reads.waiting(),
-            pops_claiming: self.claims_max.saturating_sub(self.pop.claims.available_permits()),
+            pops_waiting: self.pop.partitions.waiting() + self.pop.leaser.claim_fusion.waiting() + reads.waiting(),
+            pops_claiming: parking.auto_acking(),
             autopilot_lanes: self.pop.autopilot.lanes(),
             discovery_feeds: self.pop.discovery.feeds(),
             ready_entries,

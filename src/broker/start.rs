@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
@@ -24,7 +23,6 @@ use crate::broker::admission::Admission;
 use crate::broker::catalog::groups::GroupDirectory;
 use crate::broker::catalog::owners::Owners;
 use crate::broker::catalog::queues::QueueDirectory;
-use crate::broker::concurrency::keyed_semaphore::KeyedSemaphore;
 use crate::broker::concurrency::memory::Memory;
 use crate::broker::console::Console;
 use crate::broker::cycles::Cycles;
@@ -49,11 +47,13 @@ use crate::broker::notify::announcer::Announcer;
 use crate::broker::notify::group_caches::GroupCaches;
 use crate::broker::notify::message::Outbox;
 use crate::broker::notify::peers::Peers;
+use crate::broker::pop::allowances::Allowances;
 use crate::broker::pop::autopilot::Autopilot;
 use crate::broker::pop::claim_fusion::ClaimFusion;
 use crate::broker::pop::discovery::Discovery;
 use crate::broker::pop::grants::Grants;
 use crate::broker::pop::lease_lists::LeaseLists;
+use crate::broker::pop::partition_lookups::PartitionLookups;
 use crate::broker::pop::skipping::Skipping;
 use crate::broker::pop::{Deliverer, Leaser, PopPath};
 use crate::broker::push::PushPath;
@@ -93,7 +93,6 @@ impl Broker {
     /// Constructs the broker on an open store. Cancelling `stop` ends the push workers and makes waiting long polls
     /// return.
     pub fn start(store: Store, config: &Config, spool: Spool, memory: Memory, stop: CancellationToken) -> Broker {
-        let claims_max = config.postgres.claim_pool_size as usize;
         let waiting_max = config.limits.requests_waiting_max;
         let statistics = Arc::new(config.statistics.clone());
         let queues = QueueDirectory::new(store.clone());
@@ -103,7 +102,7 @@ impl Broker {
         let groups = GroupDirectory::new(&store);
         let ready = ReadyIndex::new(store.clone(), queues.clone());
         let encryption = Encryption::new(config.security.key_bytes());
-        let parking = Parking::new(config.pop.long_polls_max, waiting_max);
+        let parking = Parking::new(config.pop.long_polls_max);
         let activity =
             Arc::new(Activity::new(WatchedQueues::new(&statistics.watched_queues, statistics.watched_queues_busiest)));
         let outbox = Arc::new(Outbox::new(Uuid::new_v4()));
@@ -290,7 +289,7 @@ impl Broker {
             grants,
             takes,
             receiver: Arc::new(receiver),
-            limited_groups: Arc::new(KeyedSemaphore::new(1)),
+            allowances: Allowances::new(&store, &ready),
         };
         let pop = PopPath {
             store: store.clone(),
@@ -306,7 +305,7 @@ impl Broker {
             pacing: pacing.clone(),
             lease_returns,
             activity: activity.clone(),
-            claims: Arc::new(Semaphore::new(claims_max)),
+            partitions: PartitionLookups::over(&store, config.pop.pop_workers, waiting_max),
             stop,
             subscription_default: config.pop.subscription_mode_default,
         };
@@ -399,7 +398,6 @@ impl Broker {
             dedup,
             lanes: transactions.lanes().clone(),
             pop: pop.clone(),
-            claims_max,
             spool,
             maintenance: maintenance.clone(),
         };

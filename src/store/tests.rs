@@ -114,13 +114,13 @@ fn a_variant_keeps_the_lines_whose_conditions_hold() {
 /// Each variant must use exactly the parameters that `claims.rs` binds for it, and have only the parts that it needs.
 #[test]
 fn variants_of_the_claim_agree() {
-    for options in 0..8 {
-        let [is_leased, is_delayed, is_counted] = [1, 2, 4].map(|bit| options & bit != 0);
-        let sql = claim_sql(is_leased, is_delayed, is_counted);
+    for options in 0..4 {
+        let [is_delayed, is_counted] = [1, 2].map(|bit| options & bit != 0);
+        let sql = claim_sql(is_delayed, is_counted);
         let bound = 8 + 3 * usize::from(is_delayed) + 3 * usize::from(is_counted);
         assert_eq!(parameters(sql), (1..=bound).map(|number| number.to_string()).collect(), "{sql}");
-        let parts = ["SET worker_id", "delay_seconds", "deliveries_max"].map(|part| sql.contains(part));
-        assert_eq!(parts, [is_leased, is_delayed, is_counted], "{sql}");
+        let parts = ["delay_seconds", "deliveries_max"].map(|part| sql.contains(part));
+        assert_eq!(parts, [is_delayed, is_counted], "{sql}");
         assert!(!sql.contains('\\') && sql.ends_with("FROM candidates"), "{sql}");
     }
 }

@@ -12,6 +12,7 @@
 //! After the commit, the broker wakes the pops that wait for the partition. Switching off the lease registry or fusion
 //! does not change any response (invariant I6). See `docs/adr/ack-pipeline.md` for the reasons behind this design.
 
+mod automatic;
 pub mod coverage;
 mod fast;
 pub mod fusion;

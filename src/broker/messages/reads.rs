@@ -19,9 +19,8 @@ use crate::broker::concurrency::batcher::{Batch, Batcher, Bounds, retry_or_fail_
 use crate::broker::concurrency::long_work;
 use crate::broker::concurrency::memory::{Held, Memory, Purpose};
 use crate::broker::error::{BrokerError, BrokerResult};
+use crate::store::Store;
 use crate::store::messages::segments::{SegmentKey, SegmentRequest, SegmentRow, Span};
-use crate::store::pop::auto_ack::AutoAckTx;
-use crate::store::{Store, StoreResult};
 
 /// The maximum payload size of a pop response. The first message is always delivered, even if it is larger.
 pub const DELIVERY_BYTES_MAX: usize = 64 << 20;
@@ -33,6 +32,8 @@ const MESSAGES_MAX: usize = 4096;
 const FIRST_READ_BYTES_PER_MESSAGE: usize = 1152;
 const FIRST_READ_BYTES_MIN: usize = 16 << 10;
 const FIRST_READ_BYTES_MAX: usize = 4 << 20;
+/// A larger second query is not shared, because its transfer would delay other pops for longer than a round trip.
+const SHARED_SECOND_READ_BYTES_MAX: usize = 1 << 20;
 /// The number of copies of a payload in memory while it is read: the stored form and the decompressed form.
 const COPIES: usize = 2;
 /// The typical size of a message in a response, excluding its payload.
@@ -55,6 +56,8 @@ pub type SharedReads = Batcher<SharedRead>;
 pub struct ReadJob {
     spans: Vec<Span>,
     bytes_max: usize,
+    /// The size of the read, in messages of the estimated size.
+    weight: usize,
     reply: oneshot::Sender<Result<Vec<Vec<SegmentRow>>, BrokerError>>,
 }
 
@@ -67,32 +70,6 @@ pub struct Segments {
     pub held: Option<Held>,
     /// The part of `held` that the segments use, in bytes.
     pub bytes: usize,
-}
-
-/// Selects how segments are read: in a query shared with other pops, or in the transaction of an `autoAck` pop.
-enum Source<'a> {
-    Shared(&'a Reads),
-    Transaction(&'a mut AutoAckTx),
-}
-
-impl Source<'_> {
-    async fn segments(&mut self, spans: Vec<Span>, bytes_max: usize) -> BrokerResult<Vec<Vec<SegmentRow>>> {
-        match self {
-            Source::Shared(reads) => {
-                let (reply, receiver) = oneshot::channel();
-                reads.shared.submit(ReadJob { spans, bytes_max, reply })?;
-                receiver.await.map_err(|_| BrokerError::Failed("the read was dropped, connection kept".into()))?
-            }
-            Source::Transaction(tx) => Ok(tx.read_segments(SegmentRequest { spans: &spans, bytes_max }).await?),
-        }
-    }
-
-    async fn frames(&mut self, segments: &[SegmentKey]) -> StoreResult<HashMap<SegmentKey, Vec<u8>>> {
-        match self {
-            Source::Shared(reads) => reads.store.read_frames(segments).await,
-            Source::Transaction(tx) => tx.read_frames(segments).await,
-        }
-    }
 }
 
 impl Reads {
@@ -112,9 +89,9 @@ impl Reads {
         &self.shared
     }
 
-    /// Reads the segments that cover one pop's offset ranges (`spans`). An `autoAck` pop passes its transaction as
-    /// `auto`. Once the response size limit is reached, the remaining ranges get no segments.
-    pub async fn read(&self, spans: &[Span], auto: Option<&mut AutoAckTx>) -> BrokerResult<Segments> {
+    /// Reads the segments that cover one pop's offset ranges (`spans`). Once the response size limit is reached,
+    /// the remaining ranges get no segments.
+    pub async fn read(&self, spans: &[Span]) -> BrokerResult<Segments> {
         let cached: Vec<_> = spans.iter().map(|span| self.cache.find(*span, DELIVERY_BYTES_MAX)).collect();
         let missing: Vec<Span> =
             spans.iter().zip(&cached).filter(|(_, found)| found.is_none()).map(|(span, _)| *span).collect();
@@ -123,26 +100,25 @@ impl Reads {
             return Ok(Segments { by_span: cached.into_iter().flatten().collect(), held: None, bytes: 0 });
         }
         meter().spans_read_from_database.increment(missing.len() as u64);
-        let source = auto.map_or(Source::Shared(self), Source::Transaction);
-        let read = Box::pin(self.read_missing(missing, source)).await?;
+        let read = Box::pin(self.read_missing(missing)).await?;
         let mut spans = read.by_span.into_iter();
         let by_span = cached.into_iter().map(|found| found.unwrap_or_else(|| spans.next().unwrap_or_default()));
         Ok(Segments { by_span: by_span.collect(), ..read })
     }
 
-    async fn read_missing(&self, spans: Vec<Span>, mut source: Source<'_>) -> BrokerResult<Segments> {
+    async fn read_missing(&self, spans: Vec<Span>) -> BrokerResult<Segments> {
         let messages = messages_of(&spans);
         let first_read = (messages * FIRST_READ_BYTES_PER_MESSAGE).clamp(FIRST_READ_BYTES_MIN, FIRST_READ_BYTES_MAX);
         let cost = |bytes: usize| (COPIES + 1) * bytes + messages * MESSAGE_BYTES;
         let mut held = self.memory.take(Purpose::Request, cost(first_read)).await?;
-        let mut rows = source.segments(spans, first_read).await?;
+        let mut rows = self.read_shared(spans, first_read, messages).await?;
         drop_excess_segments(&mut rows, self.bytes_max());
         let left_out = || rows.iter().flatten().filter(|row| row.frames.is_empty());
         let more: usize = left_out().map(|row| row.payload_bytes).sum();
         let keys: Vec<SegmentKey> = left_out().map(|row| (row.partition, row.base_offset)).collect();
         if !keys.is_empty() {
             held = self.memory.cover(held, Purpose::Request, cost(first_read + more)).await?;
-            let mut frames = source.frames(&keys).await?;
+            let mut frames = self.read_frames(&keys, more).await?;
             for rows in &mut rows {
                 for row in rows.iter_mut().filter(|row| row.frames.is_empty()) {
                     row.frames = frames.remove(&(row.partition, row.base_offset)).unwrap_or_default();
@@ -154,6 +130,27 @@ impl Reads {
         let bytes = COPIES * rows.iter().flatten().map(|row| row.payload_bytes).sum::<usize>();
         let by_span = long_work::on_bytes(bytes, || rows.into_iter().map(unpack).collect::<BrokerResult<_>>())?;
         Ok(Segments { by_span, held: Some(held), bytes })
+    }
+
+    async fn read_shared(
+        &self,
+        spans: Vec<Span>,
+        bytes_max: usize,
+        weight: usize,
+    ) -> BrokerResult<Vec<Vec<SegmentRow>>> {
+        let (reply, receiver) = oneshot::channel();
+        self.shared.submit(ReadJob { spans, bytes_max, weight, reply })?;
+        receiver.await.map_err(|_| BrokerError::Failed("the read was dropped, connection kept".into()))?
+    }
+
+    /// Reads the segments that the first query left out. Their payloads total `bytes`.
+    async fn read_frames(&self, keys: &[SegmentKey], bytes: usize) -> BrokerResult<HashMap<SegmentKey, Vec<u8>>> {
+        if bytes > SHARED_SECOND_READ_BYTES_MAX {
+            return Ok(self.store.read_frames(keys).await?);
+        }
+        let spans = keys.iter().map(|&(partition, base)| Span { partition, first: base, last: base }).collect();
+        let rows = self.read_shared(spans, usize::MAX, keys.len().max(bytes / FIRST_READ_BYTES_PER_MESSAGE)).await?;
+        Ok(rows.into_iter().flatten().map(|row| ((row.partition, row.base_offset), row.frames)).collect())
     }
 
     /// The number of pops that are queued for a shared read.
@@ -201,7 +198,7 @@ impl Batch for SharedRead {
     fn state(&self) {}
 
     fn weight(job: &ReadJob) -> usize {
-        messages_of(&job.spans)
+        job.weight
     }
 
     async fn run(&self, (): &mut (), jobs: Vec<ReadJob>) -> Vec<ReadJob> {

@@ -76,7 +76,7 @@ impl PopPath {
             return Ok(Attempt::Nothing(EmptyPoll { keys, again_after, policy, ..EmptyPoll::default() }));
         }
         let group = if let Some(name) = partition {
-            let Some(id) = Box::pin(self.store.find_partition(queue.id, name)).await? else {
+            let Some(id) = Box::pin(self.partitions.find(queue.id, name)).await? else {
                 let keys =
                     vec![WakeKey::Partition(queue.id, name.clone()), WakeKey::Whole(queue.id), WakeKey::Member(row.id)];
                 return Ok(Attempt::Nothing(EmptyPoll { keys, policy, ..EmptyPoll::default() }));
@@ -110,7 +110,6 @@ impl PopPath {
             queue = Box::pin(self.queues.find_by_id(queue.id)).await?.unwrap_or(queue);
         }
 
-        let (_permit, mut auto) = self.begin(request, &queue).await?;
         let handed = handed.and_then(|lease| lease.into_claims(&queue, &row));
         let (is_handed, widest) = (handed.is_some(), sizes.width(row.conflation));
         let is_paced = !row.conflation && self.autopilot.chooses_batch(request);
@@ -121,16 +120,15 @@ impl PopPath {
             claims.deadline.timeout = request.wait.then_some(call.deadline);
             let mut budget = Budget { messages: sizes.batch, partitions: widest };
             if queue.is_plain_for(&request.group) {
-                claimer.claim_ready(&queue, &group, &mut budget, &mut auto, &mut claims).await?;
+                claimer.claim_ready(&queue, &group, &mut budget, &mut claims).await?;
             } else {
                 let source = Source { request, queue: &queue, group: &group };
-                Box::pin(self.leaser.claim_within_limits(source, &claimer, &mut budget, &mut auto, &mut claims))
-                    .await?;
+                Box::pin(self.leaser.claim_within_limits(source, &claimer, &mut budget, &mut claims)).await?;
             }
         }
 
         let gone = claims.gone;
-        Ok(match (self.deliverer.serve(request, claims, auto, lease_id).await?, gone) {
+        Ok(match (self.deliverer.serve(request, claims, lease_id).await?, gone) {
             (Served::Messages(answer), _) => {
                 let chosen =
                     if row.conflation || is_named { None } else { self.autopilot.chosen(request, sizes, &group) };
@@ -181,6 +179,7 @@ impl Leaser {
             shared_lease_id: lease_id,
             is_paced: !conflating && self.autopilot.chooses_batch(request),
             lease_seconds: queues::lease_seconds(request.lease_seconds, &queue.options),
+            is_auto_ack: request.auto_ack,
             conflating,
             by_label: matches!(request.scope, Scope::Labels(_)),
         }

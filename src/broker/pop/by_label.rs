@@ -31,8 +31,6 @@ impl PopPath {
         let sizes = request.sizes;
         let widest = sizes.width(policy.conflation).max(sizes.width(false));
         let lease_id = (widest > 1).then(|| self.store.ids().lease_on_many());
-        let mut permit = None;
-        let mut auto = None;
         let mut claims = Claims::default();
         let mut messages = sizes.batch;
         claims.deadline.timeout = request.wait.then_some(deadline);
@@ -52,14 +50,10 @@ impl PopPath {
                 feed.put_first(queue.id);
                 break;
             }
-            if request.auto_ack && auto.is_none() {
-                drop(permit);
-                (permit, auto) = self.begin(request, &queue).await?;
-            }
             let mut budget = Budget { messages, partitions: sizes.width(conflating) - taken };
             let claimer = self.leaser.claimer(request, &queue, lease_id, conflating);
             let source = Source { request, queue: &queue, group: &group };
-            let claimed = self.leaser.claim_within_limits(source, &claimer, &mut budget, &mut auto, &mut claims).await;
+            let claimed = self.leaser.claim_within_limits(source, &claimer, &mut budget, &mut claims).await;
             group.settle_listing(&feed);
             claimed?;
             if claims.is_before_suspect {
@@ -69,8 +63,7 @@ impl PopPath {
             gone.extend(claims.gone.take());
             meter().queues_visited.increment(1);
         }
-        let answer = Box::pin(self.deliverer.serve(request, claims, auto, lease_id)).await?;
-        drop(permit);
+        let answer = Box::pin(self.deliverer.serve(request, claims, lease_id)).await?;
         // If a group was deleted from one queue, it may have been deleted from many. Drop the cached entries of all
         // groups that were found missing, so that the pop is retried only once.
         let retry = (!gone.is_empty()).then(|| self.forget_groups(request, &gone));

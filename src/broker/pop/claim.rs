@@ -21,17 +21,14 @@ use std::time::{Duration, Instant};
 use super::claim_fusion::ClaimFusion;
 use super::deadline::Deadline;
 use super::grants::Grants;
-use super::meter::meter;
 use super::span::ClaimedSpan;
 use crate::broker::ack::undelivered::Undelivered;
 use crate::broker::catalog::queues::Queue;
 use crate::broker::error::{BrokerError, BrokerResult};
 use crate::broker::ready::group::Readiness;
-use crate::broker::ready::{ReadyGroup, ReadyIndex, Taken};
+use crate::broker::ready::{ReadyGroup, ReadyIndex};
 use crate::ids::{GroupId, LeaseId, PartitionId};
 use crate::store::Store;
-use crate::store::catalog::groups::SeedWait;
-use crate::store::pop::auto_ack::AutoAckTx;
 use crate::store::pop::claims::{Claim, ClaimOutcome, ClaimOutcomes, Claimed};
 
 /// The maximum number of partitions that a pop tries to lease in one statement.
@@ -68,7 +65,7 @@ impl Budget {
 
 /// The messages that one pop has taken so far, and their leases.
 #[derive(Debug, Default)]
-pub struct Claims<'a> {
+pub struct Claims {
     /// The offset range taken from each partition, in the order in which they were taken.
     pub spans: Vec<ClaimedSpan>,
     /// Set to a consumer group that must be reloaded, because it was deleted or another broker has changed its
@@ -80,31 +77,17 @@ pub struct Claims<'a> {
     pub(super) deadline: Deadline,
     /// Whether the pop has taken nothing from its last queue, because a suspect is next there.
     pub(super) is_before_suspect: bool,
-    /// The partitions that an `autoAck` pop hides from other pops until its transaction commits. The `Readiness` says
-    /// when pops should try each partition again after the commit.
-    held: Vec<(Taken<'a>, Vec<(PartitionId, Readiness)>)>,
 }
 
-impl Claims<'_> {
+impl Claims {
     /// Keeps only the latest lease on each partition. A pop can lease a partition twice if the first lease expires, or
     /// is lost in a database crash, while the pop is still leasing others.
     pub fn drop_superseded(&mut self) {
         if self.spans.len() > 1 {
             let mut later = HashSet::with_capacity(self.spans.len());
             self.spans.reverse();
-            self.spans.retain(|span| !span.claimed.is_leased || later.insert(span.claimed.partition));
+            self.spans.retain(|span| later.insert(span.claimed.partition));
             self.spans.reverse();
-        }
-    }
-
-    /// Records which partitions still have messages after an `autoAck` pop. Call this once the pop's transaction has
-    /// committed, or if it changed nothing. If `self` is dropped without this call, all of its partitions are assumed
-    /// to still have messages.
-    pub fn settle(&mut self) {
-        for (mut taken, verdicts) in self.held.drain(..) {
-            for (partition, verdict) in verdicts {
-                taken.settle(partition, verdict);
-            }
         }
     }
 }
@@ -124,13 +107,14 @@ pub struct Claimer<'a> {
     pub lease_seconds: i64,
     /// Whether the broker chose the size of the batch.
     pub is_paced: bool,
+    pub is_auto_ack: bool,
     /// Whether the group reads only the newest message of each partition.
     pub conflating: bool,
     /// Whether the pop reads from all queues with a label.
     pub by_label: bool,
 }
 
-impl<'a> Claimer<'a> {
+impl Claimer<'_> {
     fn span(&self, queue: &Queue, group: GroupId, claimed: Claimed) -> ClaimedSpan {
         ClaimedSpan { queue: queue.clone(), group, claimed, conflating: self.conflating, times: Default::default() }
     }
@@ -141,8 +125,7 @@ impl<'a> Claimer<'a> {
         queue: &Queue,
         group: &Arc<ReadyGroup>,
         budget: &mut Budget,
-        auto: &mut Option<AutoAckTx>,
-        claims: &mut Claims<'a>,
+        claims: &mut Claims,
     ) -> BrokerResult<()> {
         // Some candidate partitions turn out to be empty. The first round tries as many as the pop needs, and each
         // further round tries twice as many.
@@ -156,11 +139,13 @@ impl<'a> Claimer<'a> {
                 return Ok(());
             }
             let (candidates, started) = (taken.partitions().to_vec(), Instant::now());
-            let (outcomes, leases) = self.claim(queue, group.id, &candidates, *budget, auto, claims).await?;
+            let (outcomes, leases) = self.claim(queue, group.id, &candidates, *budget, claims).await?;
             claims.leases.add(leases);
-            let (mut verdicts, mut has_suspect) = (Vec::new(), false);
+            let mut has_suspect = false;
             for (partition, outcome) in outcomes {
-                verdicts.extend(self.verdict(queue, &outcome).map(|verdict| (partition, verdict)));
+                if let Some(verdict) = self.verdict(queue, &outcome) {
+                    taken.settle(partition, verdict);
+                }
                 match outcome {
                     ClaimOutcome::Claimed(claimed, _) => {
                         has_suspect |= claimed.is_suspect;
@@ -175,16 +160,9 @@ impl<'a> Claimer<'a> {
                     _ => {}
                 }
             }
-            if auto.is_some() {
-                claims.held.push((taken, verdicts));
-            } else {
-                for (partition, verdict) in verdicts {
-                    taken.settle(partition, verdict);
-                }
-                if has_suspect {
-                    // The partitions that were not leased keep their turn.
-                    taken.put_first();
-                }
+            if has_suspect {
+                // The partitions that were not leased keep their turn.
+                taken.put_first();
             }
             if has_suspect && let Some(last) = claims.spans.last() {
                 budget.messages = 0;
@@ -207,16 +185,15 @@ impl<'a> Claimer<'a> {
         group: GroupId,
         partitions: &[PartitionId],
         budget: Budget,
-        auto: &mut Option<AutoAckTx>,
-        claims: &Claims<'a>,
+        claims: &Claims,
     ) -> BrokerResult<(ClaimOutcomes, Undelivered)> {
-        let (outcomes, leases) = self.claim_once(queue, group, partitions, budget, auto, claims).await?;
+        let (outcomes, leases) = self.claim_once(queue, group, partitions, budget, claims).await?;
         if queue.was_unordered
             && outcomes.iter().any(|(_, outcome)| matches!(outcome, ClaimOutcome::NotYet(_)))
             && Box::pin(self.store.restore_order(group, partitions)).await?
             && !has_claimed(&outcomes)
         {
-            return Box::pin(self.claim_once(queue, group, partitions, budget, auto, claims)).await;
+            return Box::pin(self.claim_once(queue, group, partitions, budget, claims)).await;
         }
         let exhausted = outcomes.iter().filter_map(|(partition, outcome)| match outcome {
             ClaimOutcome::Exhausted(exhausted) => Some((*partition, *exhausted)),
@@ -228,23 +205,11 @@ impl<'a> Claimer<'a> {
         }
         let has_claimed = has_claimed(&outcomes) || !claims.spans.is_empty();
         let giving_up = self.grants.give_up(self.group_name, exhausted);
-        // `giving_up` moves the cursors past the messages that reached `maxDeliveries`. An `autoAck` pop's transaction
-        // has those cursors locked. To avoid a deadlock, await `giving_up` only after that transaction ends.
-        let is_auto_ack = auto.is_some();
-        if is_auto_ack && has_claimed {
-            return Ok((outcomes, leases));
-        }
-        if let Some(idle) = auto.take() {
-            Box::pin(idle.rollback()).await?;
-        }
         giving_up.await.map_err(|error| BrokerError::Failed(error.to_string()))?;
         if has_claimed {
             return Ok((outcomes, leases));
         }
-        if is_auto_ack {
-            *auto = Some(Box::pin(self.store.begin_auto_ack()).await?);
-        }
-        Box::pin(self.claim_once(queue, group, partitions, budget, auto, claims)).await
+        Box::pin(self.claim_once(queue, group, partitions, budget, claims)).await
     }
 
     /// Tries to lease the partitions, and returns each one's outcome. Missing cursors are created first, so the outcome
@@ -255,67 +220,28 @@ impl<'a> Claimer<'a> {
         group: GroupId,
         partitions: &[PartitionId],
         budget: Budget,
-        auto: &mut Option<AutoAckTx>,
-        claims: &Claims<'a>,
+        claims: &Claims,
     ) -> BrokerResult<(ClaimOutcomes, Undelivered)> {
         let ids = self.store.ids();
-        let candidates = partitions
-            .iter()
-            .map(|p| (*p, self.shared_lease_id.unwrap_or_else(|| ids.lease_on(*p).paced_if(self.is_paced))))
-            .collect();
+        let lease_on = |p| self.shared_lease_id.unwrap_or_else(|| ids.lease_on(p).paced_if(self.is_paced));
+        let candidates = partitions.iter().map(|p| (*p, lease_on(*p).auto_ack_if(self.is_auto_ack))).collect();
         let claim = Claim {
             candidates,
             takes_suspect: claims.spans.is_empty(),
             by_label: self.by_label,
             ..claim_for(queue, group, budget, self.lease_seconds, self.conflating)
         };
-        if auto.is_none() {
-            return self.fusion.claim(claim).await;
-        }
-        Ok((Box::pin(self.claim_auto_ack(claim, auto, claims)).await?, Undelivered::default()))
-    }
-
-    /// Takes messages from the partitions inside an `autoAck` pop's transaction, and returns each partition's outcome.
-    async fn claim_auto_ack(
-        &self,
-        claim: Claim,
-        auto: &mut Option<AutoAckTx>,
-        claims: &Claims<'a>,
-    ) -> BrokerResult<ClaimOutcomes> {
-        let Some(tx) = auto else { return Ok(Vec::new()) };
-        let started = Instant::now();
-        let mut outcomes = tx.claim(&claim).await?;
-        if let Some(again) = claim.retry_without_cursors(&mut outcomes) {
-            if has_claimed(&outcomes) || !claims.spans.is_empty() {
-                self.store.seed_cursors(&again.cursors(), SeedWait::Short).await?;
-                for (partition, outcome) in tx.claim(&again).await? {
-                    let is_unmet = outcome == ClaimOutcome::NoCursor;
-                    outcomes.push((partition, if is_unmet { ClaimOutcome::LeftOver } else { outcome }));
-                }
-            } else if let Some(idle) = auto.take() {
-                // Creating cursors may wait for row locks, so first end this transaction to release its own locks.
-                idle.rollback().await?;
-                self.store.seed_cursors(&again.cursors(), SeedWait::Long).await?;
-                let tx = auto.insert(self.store.begin_auto_ack().await?);
-                outcomes.extend(tx.claim(&again).await?);
-            }
-        }
-        meter().claimed(&outcomes);
-        meter().claim_seconds.record(started.elapsed().as_secs_f64());
-        Ok(outcomes)
+        self.fusion.claim(claim).await
     }
 
     /// Decides from a lease attempt's outcome when pops should try the partition again. `None` means immediately.
     fn verdict(&self, queue: &Queue, outcome: &ClaimOutcome) -> Option<Readiness> {
         match outcome {
-            ClaimOutcome::Claimed(claimed, more) if claimed.is_leased => {
+            ClaimOutcome::Claimed(claimed, more) => {
                 let until = Instant::now() + Duration::from_secs(self.lease_seconds as u64);
                 Some(Readiness::Hold { until, more: *more, eager: false, lease: Some(claimed.lease_id.mark()) })
             }
-            ClaimOutcome::Claimed(_, true) => Some(Readiness::Again),
-            ClaimOutcome::Claimed(_, false) | ClaimOutcome::Empty | ClaimOutcome::Emptied | ClaimOutcome::Gone => {
-                Some(Readiness::Empty)
-            }
+            ClaimOutcome::Empty | ClaimOutcome::Emptied | ClaimOutcome::Gone => Some(Readiness::Empty),
             ClaimOutcome::NotYet(wait) => {
                 let (until, eager) = (Instant::now() + *wait, queue.options.window_buffer > 0);
                 Some(Readiness::Hold { until, more: true, eager, lease: None })
@@ -377,7 +303,6 @@ mod tests {
                 last: Offset(0),
                 lease_id: LeaseId(Uuid::nil()),
                 attempt,
-                is_leased: true,
                 is_suspect: false,
             },
         };

@@ -23,16 +23,11 @@ use crate::store::{Store, StoreError, StoreResult};
 const CANDIDATES_MAX: usize = 256;
 
 impl Claim {
-    /// Returns the keys of the cursors that this request tries to lease.
-    pub fn cursors(&self) -> Vec<(GroupId, PartitionId)> {
-        self.candidates.iter().map(|(partition, _)| (self.group, *partition)).collect()
-    }
-
     /// Builds a second lease request for the partitions that have no cursor yet, and removes them from `outcomes`.
     ///
     /// Returns `None` if there are no such partitions. If the pop has already reached its limits, this marks the
     /// partitions as `LeftOver` (not leased) instead, and also returns `None`.
-    pub fn retry_without_cursors(&self, outcomes: &mut ClaimOutcomes) -> Option<Claim> {
+    fn retry_without_cursors(&self, outcomes: &mut ClaimOutcomes) -> Option<Claim> {
         let mut left = (self.messages_max, self.partitions_max);
         for (_, outcome) in outcomes.iter() {
             if let ClaimOutcome::Claimed(claimed, _) = outcome {
@@ -379,7 +374,6 @@ mod tests {
             last: Offset(0),
             lease_id: crate::ids::LeaseId(uuid::Uuid::nil()),
             attempt: 1,
-            is_leased: true,
             is_suspect: false,
         };
         let outcomes = vec![vec![(PartitionId(7), ClaimOutcome::Claimed(claimed, false))]];

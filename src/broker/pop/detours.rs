@@ -1,11 +1,9 @@
-//! The steps that only some pops need: reading an uncached queue, starting an `autoAck` transaction, and waiting for
-//! `minPopWaitTime`.
+//! The steps that only some pops need: reading an uncached queue, and waiting for `minPopWaitTime`.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use chrono::TimeDelta;
-use tokio::sync::OwnedSemaphorePermit;
 
 use super::call::PopCall;
 use super::meter::meter;
@@ -16,7 +14,6 @@ use crate::broker::ready::ReadyGroup;
 use crate::broker::ready::gathering::{self, Wanted};
 use crate::ids::QueueName;
 use crate::store::catalog::groups::{Registration, StartAt};
-use crate::store::pop::auto_ack::AutoAckTx;
 
 /// A margin for clock adjustments, which can give a message an earlier timestamp than its queue.
 const CLOCK_STEP: TimeDelta = TimeDelta::minutes(1);
@@ -51,20 +48,6 @@ impl PopPath {
             wanted.start = StartAt::Timestamp(queue.created_at - CLOCK_STEP);
         }
         wanted
-    }
-
-    /// For an ordered `autoAck` pop, acquires a concurrency permit and starts a transaction. Such a pop holds a connection
-    /// until it commits. Other pops get `(None, None)`.
-    pub(super) async fn begin(
-        &self,
-        request: &PopRequest,
-        queue: &Queue,
-    ) -> BrokerResult<(Option<OwnedSemaphorePermit>, Option<AutoAckTx>)> {
-        if !request.auto_ack || !queue.options.ordered {
-            return Ok((None, None));
-        }
-        let permit = Box::pin(self.parking.claim_permit(&self.claims)).await?;
-        Ok((Some(permit), Some(Box::pin(self.store.begin_auto_ack()).await?)))
     }
 
     /// Waits up to `minPopWaitTime` for a full batch. This applies only to long polls for more than one message.

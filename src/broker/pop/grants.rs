@@ -1,9 +1,12 @@
-//! The calls from pops to the ack code: registering new leases, and dead-lettering messages that reach `maxDeliveries`.
+//! The calls from pops to the ack code: registering or completing new leases, and dead-lettering messages that reach
+//! `maxDeliveries`.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::delivery::Delivered;
+use crate::broker::ack::coverage::Hit;
+use crate::broker::ack::fusion::Flushed;
 use crate::broker::ack::{AckPipeline, Fingerprint, LeaseGrant};
 use crate::broker::concurrency::detached::Detached;
 use crate::ids::PartitionId;
@@ -23,6 +26,11 @@ impl Grants {
     /// continues even if the returned future is dropped.
     pub fn give_up(&self, group: &str, messages: Vec<(PartitionId, Exhausted)>) -> Detached<()> {
         Detached::new(self.ack.clone().give_up(group.to_owned(), messages))
+    }
+
+    /// Durably completes the batches of an `autoAck` pop, and returns the outcome of each.
+    pub(super) async fn complete(&self, batches: &[Hit]) -> Vec<Flushed> {
+        self.ack.complete_batches(batches).await
     }
 
     /// Registers a new lease to speed up its ack. Call this before the pop response is sent, or the ack could arrive

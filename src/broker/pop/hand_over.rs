@@ -48,15 +48,12 @@ pub(super) struct HandedLease {
 impl HandedLease {
     /// Converts the lease into the form that the pop delivers from. Returns `None`, which releases the lease, if the
     /// queue or consumer group has changed while the pop waited.
-    pub(super) fn into_claims<'a>(self, queue: &Queue, group: &GroupRow) -> Option<Claims<'a>> {
+    pub(super) fn into_claims(self, queue: &Queue, group: &GroupRow) -> Option<Claims> {
         if !Arc::ptr_eq(&self.span.queue, queue) || self.span.group != group.id || group.conflation {
             return None;
         }
         meter().handed_over();
-        let mut claims = Claims::default();
-        claims.spans.push(self.span);
-        claims.leases = self.lease;
-        Some(claims)
+        Some(Claims { spans: vec![self.span], leases: self.lease, ..Claims::default() })
     }
 }
 

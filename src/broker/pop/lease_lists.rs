@@ -7,7 +7,7 @@ use tokio::sync::oneshot;
 
 use crate::broker::concurrency::batcher::{Batch, Batcher, Bounds};
 use crate::broker::error::{BrokerError, BrokerResult};
-use crate::store::pop::auto_ack::LeaseList;
+use crate::store::pop::leases::LeaseList;
 use crate::store::{Store, StoreError};
 
 /// The maximum number of leased partitions that one statement records.

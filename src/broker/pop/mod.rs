@@ -4,12 +4,14 @@
 //! 2. `claim.rs` picks partitions that may have messages, and `claim_fusion.rs` leases them ([`Leaser`]).
 //! 3. `serve.rs` reads the leased messages and adds the leases to the lease registry ([`Deliverer`]).
 //!
-//! An `autoAck` pop takes no lease. It reads the messages and advances the cursor in one durable transaction.
+//! An `autoAck` pop takes the same steps, and then acknowledges its lease before it responds (`auto_ack.rs`).
 //!
 //! This file implements long polling. A pop that finds no messages waits without a database connection, and polls again
 //! when a message is pushed, a lease is released or a deadline passes.
 
+pub mod allowances;
 mod attempt;
+mod auto_ack;
 pub mod autopilot;
 mod by_label;
 pub mod call;
@@ -25,6 +27,7 @@ mod hand_over;
 pub mod lease_lists;
 mod limits;
 pub mod meter;
+pub mod partition_lookups;
 pub mod request;
 mod response;
 mod serve;
@@ -37,14 +40,12 @@ mod unordered;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
 use crate::broker::ack::pacing::Pacing;
 use crate::broker::ack::undelivered::LeaseReturns;
 use crate::broker::catalog::groups::{GroupDirectory, Policy};
 use crate::broker::catalog::queues::{QueueDirectory, lease_seconds};
-use crate::broker::concurrency::keyed_semaphore::KeyedSemaphore;
 use crate::broker::concurrency::memory::Memory;
 use crate::broker::error::{BrokerError, BrokerResult};
 use crate::broker::limits::Limits;
@@ -57,7 +58,6 @@ use crate::broker::statistics::counters::Activity;
 use crate::broker::unordered::Unordered;
 use crate::broker::unordered::takes::Takes;
 use crate::config::SubscriptionMode;
-use crate::ids::GroupId;
 use crate::pinning;
 use crate::store::Store;
 pub use crate::store::catalog::labels::Labels;
@@ -79,12 +79,13 @@ pub struct PopPath {
     pub store: Store,
     pub queues: QueueDirectory,
     pub groups: GroupDirectory,
+    pub partitions: partition_lookups::PartitionLookups,
     pub ready: ReadyIndex,
     /// Chooses the limits of pops that pass `autopilot=true`.
     pub autopilot: Autopilot,
     pub discovery: Discovery,
     pub limits: Limits,
-    /// Limits the number of long polls, and of `autoAck` pops that wait for a connection.
+    /// Limits the number of long polls.
     pub parking: Parking,
     pub leaser: Leaser,
     pub deliverer: Deliverer,
@@ -93,8 +94,6 @@ pub struct PopPath {
     pub lease_returns: LeaseReturns,
     /// Collects the per-queue statistics.
     pub activity: Arc<Activity>,
-    /// Limits the number of concurrent `autoAck` pops, each of which holds a database connection.
-    pub claims: Arc<Semaphore>,
     /// Is cancelled at shutdown, which makes all long polls return.
     pub stop: CancellationToken,
     /// Where a new consumer group starts reading if its pop does not specify a subscription mode.
@@ -115,8 +114,8 @@ pub struct Leaser {
     /// Leases the messages of unordered queues.
     pub takes: Takes,
     pub receiver: Arc<dyn Receiver>,
-    /// One permit for each group whose queue has `maxConcurrency` or `maxMessagesPerSecond`.
-    pub limited_groups: Arc<KeyedSemaphore<GroupId>>,
+    /// Enforces `maxConcurrency` and `maxMessagesPerSecond`.
+    pub allowances: allowances::Allowances,
 }
 
 /// Reads the messages that a pop has leased, and builds its delivery.
@@ -160,8 +159,8 @@ pub(super) enum Attempt {
     Nothing(EmptyPoll),
     /// The cached queue or group was stale. The next attempt reads it again, and registers the group if necessary.
     StaleCache,
-    /// The attempt found only dead letters that were replayed for other consumer groups, and skipped them. More
-    /// messages may follow.
+    /// The attempt found only dead letters that were replayed for other consumer groups, and skipped them, or it
+    /// lost the lease of an `autoAck` pop. More messages may follow.
     Skipped(Policy),
 }
 
@@ -269,7 +268,11 @@ impl PopPath {
         mut handed: Option<Box<HandedLease>>,
     ) -> BrokerResult<PollResult> {
         let (mut gone, mut skipping_since) = (0, None);
+        let auto_acking = call.request.auto_ack.then(|| (Instant::now(), self.parking.count_auto_ack()));
         while gone < GONE_MAX {
+            if let Some((since, _)) = &auto_acking {
+                call.request.lease_seconds = Some(auto_ack::lease_seconds(since.elapsed()));
+            }
             let generation = self.store.generation().current();
             let attempt = Box::pin(pinning::scope(Some(generation), self.attempt(call, is_first, handed.take()))).await;
             // After a failover, the attempt's ids may belong to another queue, so start again from the names.

@@ -4,7 +4,6 @@ use super::Deliverer;
 use super::delivery::Delivered;
 use crate::broker::ack::undelivered::Lease;
 use crate::broker::error::BrokerResult;
-use crate::ids::{GroupId, Offset, PartitionId};
 
 impl Deliverer {
     /// Shortens each lease to its last delivered message, and releases the leases of partitions from which nothing is
@@ -26,20 +25,4 @@ impl Deliverer {
         }
         Ok(())
     }
-}
-
-/// Returns, per consumer group, the partitions in which a pop claimed more messages than it delivers. Each partition
-/// comes with the offset to which its cursor must be moved back.
-pub(super) fn ends_by_group(delivered: &[Delivered]) -> Vec<(GroupId, Vec<(PartitionId, Offset)>)> {
-    let mut groups: Vec<(GroupId, Vec<(PartitionId, Offset)>)> = Vec::new();
-    for part in delivered {
-        let Some(end) = part.shrunk() else { continue };
-        let claimed = &part.span.claimed;
-        let row = (claimed.partition, end.unwrap_or(claimed.committed));
-        match groups.iter_mut().find(|(id, _)| *id == part.span.group) {
-            Some((_, rows)) => rows.push(row),
-            None => groups.push((part.span.group, vec![row])),
-        }
-    }
-    groups
 }

@@ -68,12 +68,10 @@ impl Skipping {
             if start > claimed.first {
                 claimed.last = Offset(start.0 - 1);
                 has_changed = true;
-                if claimed.is_leased {
-                    self.store.shrink_lease(part.span.group, claimed.partition, claimed.lease_id, claimed.last).await?;
-                    self.ready.mark_for(part.span.group, claimed.partition);
-                    self.store.expect_group_replays(&[(claimed.partition, start)]).await?;
-                    self.wake();
-                }
+                self.store.shrink_lease(part.span.group, claimed.partition, claimed.lease_id, claimed.last).await?;
+                self.ready.mark_for(part.span.group, claimed.partition);
+                self.store.expect_group_replays(&[(claimed.partition, start)]).await?;
+                self.wake();
             }
         }
         Ok(has_changed)
@@ -81,13 +79,13 @@ impl Skipping {
 
     /// Moves this group's cursors past the dead letters that were replayed for another group and that follow
     /// these deliveries. If messages before such a dead letter are still leased, a background task moves the cursor
-    /// after their ack.
+    /// after their ack. An `autoAck` pop instead calls this again after its own ack.
     pub(super) async fn skip(&self, delivered: &[Delivered]) -> BrokerResult<()> {
         let (mut now, mut later) = (Vec::new(), Vec::new());
         for part in delivered {
             let Some(offset) = part.skipped else { continue };
             let (partition, lease) = part.lease();
-            if part.end.is_some() && part.span.claimed.is_leased {
+            if part.end.is_some() && !lease.is_auto_ack() {
                 later.push((partition, offset));
             } else {
                 now.push(Skip { partition, group: part.span.group, offset, lease: Some(lease) });

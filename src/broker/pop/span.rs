@@ -5,7 +5,7 @@ use crate::ids::{GroupId, Offset};
 use crate::store::pop::claims::Claimed;
 use crate::store::unordered::takes::ReceiveTimes;
 
-/// A range of offsets in one partition that a pop has leased, or has taken with `autoAck`.
+/// A range of offsets in one partition that a pop has leased.
 #[derive(Clone, Debug)]
 pub struct ClaimedSpan {
     pub queue: Queue,

@@ -1,6 +1,4 @@
 //! Connects pops to unordered queues (`broker/unordered`).
-//!
-//! An `autoAck` pop takes a lease like any other, and durably finishes its messages before it responds.
 
 use std::fmt::Debug;
 use std::sync::Arc;
@@ -16,7 +14,6 @@ use super::source::Source;
 use super::span::ClaimedSpan;
 use super::{Deliverer, Leaser, PopDelivery, PopRequest, ReceiveRules};
 use crate::broker::ack::registry::unordered::MessagesGrant;
-use crate::broker::ack::undelivered::Undelivered;
 use crate::broker::catalog::queues::{self, Queue};
 use crate::broker::error::{BrokerError, BrokerResult};
 use crate::broker::messages::reads::Segments;
@@ -47,7 +44,7 @@ impl Leaser {
         Source { request, queue, group }: Source<'_>,
         claimer: &Claimer<'_>,
         budget: &mut Budget,
-        claims: &mut Claims<'_>,
+        claims: &mut Claims,
     ) -> BrokerResult<()> {
         if claimer.conflating {
             return Err(conflation_refused(queue));
@@ -58,7 +55,9 @@ impl Leaser {
         let chosen = self.autopilot.unordered_sizes(request, whole.as_ref().unwrap_or(group));
         let lease = claims.spans.first().map(|span| span.claimed.lease_id);
         let demand = Demand {
-            lease: lease.unwrap_or_else(|| self.store.ids().unordered_lease().paced_if(chosen.is_some())),
+            lease: lease.unwrap_or_else(|| {
+                self.store.ids().unordered_lease().paced_if(chosen.is_some()).auto_ack_if(request.auto_ack)
+            }),
             seconds: request.receive.as_ref().map_or(claimer.lease_seconds, |rules| rules.visibility_seconds.into()),
             messages: chosen.map_or(budget.messages, |sizes| sizes.batch.min(budget.messages)),
             partitions: chosen.map_or(budget.partitions, |sizes| sizes.width(false)),
@@ -103,10 +102,10 @@ impl Leaser {
 
 impl Deliverer {
     /// Reads the leased messages and builds the delivery.
-    pub(super) async fn serve_unordered(&self, request: &PopRequest, mut claims: Claims<'_>) -> BrokerResult<Served> {
+    pub(super) async fn serve_unordered(&self, request: &PopRequest, mut claims: Claims) -> BrokerResult<Served> {
         let (mut spans, mut may_hide) = (std::mem::take(&mut claims.spans), true);
         let (mut delivered, held, bytes) = loop {
-            let Segments { by_span, held, bytes } = self.reads.read(&delivery::spans(&spans), None).await?;
+            let Segments { by_span, held, bytes } = self.reads.read(&delivery::spans(&spans)).await?;
             let delivered = delivery::deliver(spans, by_span, &request.group, self.reads.bytes_max())?;
             if delivered.iter().all(is_whole) || !std::mem::take(&mut may_hide) {
                 break (delivered, held, bytes);
@@ -119,16 +118,10 @@ impl Deliverer {
             Box::pin(self.release_undelivered(&mut delivered)).await?;
         }
         let held = self.reserve_response(held, bytes + delivery::response_bytes(&delivered, &request.group)).await?;
-        if request.auto_ack && !delivered.is_empty() {
-            let ranges: Vec<_> = delivered.iter().map(|part| range_of(&part.span)).collect();
-            let mut finished = Box::pin(self.store.finish_ranges(&ranges, OnLocked::Wait)).await?.into_iter();
-            delivered.retain(|_| finished.next().unwrap_or(false));
-        }
         let Some(lease) = delivered.first().map(|part| part.span.claimed.lease_id) else { return Ok(Served::Skipped) };
         let leases = std::mem::take(&mut claims.leases);
         if request.auto_ack {
-            leases.sent();
-            return Ok(Served::Messages(PopDelivery { lease: None, delivered, leases: Undelivered::default(), held }));
+            return Box::pin(self.acknowledge(delivered, leases, held)).await;
         }
         if request.receive.is_none() {
             self.register_leases(request, &delivered);
@@ -142,7 +135,7 @@ impl Deliverer {
         leased: Vec<ClaimedSpan>,
         group: &str,
     ) -> BrokerResult<Vec<ClaimedSpan>> {
-        let read = self.reads.read(&delivery::spans(&leased), None).await?;
+        let read = self.reads.read(&delivery::spans(&leased)).await?;
         let (mut visible, mut hidden) = (Vec::new(), Vec::new());
         for (mut span, segments) in leased.into_iter().zip(&read.by_span) {
             for (offset, frame) in

@@ -88,7 +88,6 @@ impl<'a> HandOvers<'a> {
                 last,
                 lease_id,
                 attempt: attempts[nth].1,
-                is_leased: true,
                 is_suspect: false,
             };
             let is_fresh = took <= LEASE_LOSS_MAX.min(Duration::from_secs(seconds.unsigned_abs()) / 10);

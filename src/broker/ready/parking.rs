@@ -3,22 +3,18 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-
-use crate::broker::concurrency::lock_timeout::with_lock_timeout;
 use crate::broker::error::{BrokerError, BrokerResult};
 use crate::broker::ready::label_feed::Feed;
 use crate::broker::ready::waiter::{LeaseTerms, Waiter};
 use crate::broker::ready::{ReadyGroup, ReadyIndex, WakeKey};
 use crate::store::pop::claims::Claimed;
 
-/// Counts and limits long polls, and `autoAck` pops that wait for a connection. Clones share the same counters.
+/// Counts and limits long polls, and counts running `autoAck` pops. Clones share the same counters.
 #[derive(Clone, Debug)]
 pub struct Parking {
     parked: Arc<AtomicUsize>,
     parked_max: usize,
-    waiting: Arc<AtomicUsize>,
-    waiting_max: usize,
+    auto_acking: Arc<AtomicUsize>,
 }
 
 /// A guard that keeps a long poll in its wait lists.
@@ -47,9 +43,9 @@ impl Drop for Counted {
 }
 
 impl Parking {
-    /// Allows up to `parked_max` long polls, and up to `waiting_max` `autoAck` pops that wait for a connection.
-    pub fn new(parked_max: usize, waiting_max: usize) -> Parking {
-        Parking { parked: Arc::default(), parked_max, waiting: Arc::default(), waiting_max }
+    /// Allows up to `parked_max` long polls.
+    pub fn new(parked_max: usize) -> Parking {
+        Parking { parked: Arc::default(), parked_max, auto_acking: Arc::default() }
     }
 
     /// Returns the current number of waiting long polls.
@@ -57,25 +53,15 @@ impl Parking {
         self.parked.load(Ordering::Relaxed)
     }
 
-    /// Returns the current number of `autoAck` pops that wait for a connection.
-    pub fn waiting(&self) -> usize {
-        self.waiting.load(Ordering::Relaxed)
+    /// Returns the current number of `autoAck` pops that are leasing, reading or acknowledging messages.
+    pub fn auto_acking(&self) -> usize {
+        self.auto_acking.load(Ordering::Relaxed)
     }
 
-    /// Waits until an `autoAck` pop may use a connection. Fails with an overload error if too many are already waiting.
-    pub async fn claim_permit(&self, claims: &Arc<Semaphore>) -> BrokerResult<OwnedSemaphorePermit> {
-        if let Ok(permit) = claims.clone().try_acquire_owned() {
-            return Ok(permit);
-        }
-        if self.waiting.fetch_add(1, Ordering::AcqRel) >= self.waiting_max {
-            self.waiting.fetch_sub(1, Ordering::AcqRel);
-            return Err(BrokerError::overloaded("too many pops in progress", 1));
-        }
-        let _counted = Counted(self.waiting.clone());
-        let started = std::time::Instant::now();
-        let permit = with_lock_timeout(claims.clone().acquire_owned()).await?.map_err(|_| BrokerError::Stopping)?;
-        metrics::histogram!(crate::metrics::POP_CLAIM_WAIT_SECONDS).record(started.elapsed().as_secs_f64());
-        Ok(permit)
+    /// Counts a pop in [`Parking::auto_acking`] until the result is dropped.
+    pub fn count_auto_ack(&self) -> impl Send + Sync + use<> {
+        self.auto_acking.fetch_add(1, Ordering::AcqRel);
+        Counted(self.auto_acking.clone())
     }
 
     /// Makes a long poll wait for messages in `groups` or `feed`, or for the events in `keys`. Fails with an overload

@@ -94,7 +94,7 @@ impl Minutes {
                 return Ok(());
             }
             gathered.note_lag(started.elapsed().saturating_sub(pause));
-            gathered.own.waiting_max = gathered.own.waiting_max.max(self.parking.waiting() as i64);
+            gathered.own.waiting_max = gathered.own.waiting_max.max(self.parking.auto_acking() as i64);
             ticks = ticks.wrapping_add(1);
             if ticks.is_multiple_of(PARKED_TICKS) {
                 self.sample_parked(&mut gathered);

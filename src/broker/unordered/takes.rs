@@ -2,10 +2,14 @@
 //!
 //! All pops of a group go to the same worker, which takes candidates from the ready index on their behalf. A partition
 //! is therefore never hidden from one pop while another is leasing from it.
+//!
+//! The pops that share a state in the ready index form a *round*, which needs one statement. The rounds that try only
+//! one partition each, such as those of pops that name it, share a statement too.
 
 use std::sync::Arc;
 use std::time::Instant;
 
+use futures_util::future::join;
 use futures_util::{StreamExt, stream};
 use indexmap::IndexMap;
 use tokio::sync::oneshot;
@@ -17,9 +21,9 @@ use crate::broker::concurrency::batcher::{Batch, Batcher, Bounds};
 use crate::broker::error::{BrokerError, BrokerResult};
 use crate::broker::ready::group::{Readiness, Release};
 use crate::broker::ready::{ReadyGroup, ReadyIndex, Taken};
-use crate::ids::PartitionId;
+use crate::ids::{GroupId, PartitionId};
 use crate::store::catalog::groups::SeedWait;
-use crate::store::unordered::takes::{Demand, Range, Receiving, Search, Takings};
+use crate::store::unordered::takes::{CursorTake, Demand, Range, Receiving, Search, Takings};
 use crate::store::{StoreError, StoreResult};
 
 const WORKERS: usize = 4;
@@ -97,6 +101,26 @@ pub struct Taker {
     returns: LeaseReturns,
 }
 
+/// Pops of one group, with the partitions that they will try.
+struct Round<'a> {
+    jobs: Vec<TakeJob>,
+    demands: Vec<Demand>,
+    queue: Queue,
+    group: Arc<ReadyGroup>,
+    receiving: Option<Receiving>,
+    taken: Taken<'a>,
+    /// The number of the group's long polls that are waiting.
+    waiting: usize,
+}
+
+impl Round<'_> {
+    /// Returns the round's only cursor. A round with several cannot share a statement, because it locks them in any order.
+    fn only_cursor(&self) -> Option<CursorTake<'_>> {
+        let (&[partition], None) = (self.taken.partitions(), self.receiving) else { return None };
+        Some(CursorTake { queue: self.queue.id, group: self.group.id, partition, demands: &self.demands })
+    }
+}
+
 impl Batch for Taker {
     type Job = TakeJob;
     type State = ();
@@ -114,15 +138,20 @@ impl Batch for Taker {
         for job in jobs.into_iter().filter(|job| !job.reply.is_closed()) {
             by_source.entry((Arc::as_ptr(&job.take.group).addr(), job.take.receiving)).or_default().push(job);
         }
-        let rounds: Vec<_> = by_source.into_values().map(|jobs| self.round(jobs)).collect();
-        stream::iter(rounds).buffer_unordered(GROUPS_MAX).concat().await
+        let mut rounds: Vec<_> = by_source.into_values().filter_map(|jobs| self.prepare(jobs)).collect();
+        if rounds.iter().filter_map(Round::only_cursor).count() < 2 {
+            return self.run_each(rounds).await;
+        }
+        let narrow = rounds.extract_if(.., |round| round.only_cursor().is_some()).collect();
+        let (mut unserved, more) = Box::pin(join(self.run_together(narrow), self.run_each(rounds))).await;
+        unserved.extend(more);
+        unserved
     }
 }
 
 impl Taker {
-    /// Serves pops of one group with one statement. Returns those that got nothing, although more may be available.
-    async fn round(&self, jobs: Vec<TakeJob>) -> Vec<TakeJob> {
-        let Some(Take { queue, group, receiving, .. }) = jobs.last().map(|job| &job.take) else { return jobs };
+    fn prepare(&self, jobs: Vec<TakeJob>) -> Option<Round<'_>> {
+        let Take { queue, group, receiving, .. } = &jobs.last()?.take;
         let (queue, group, receiving) = (queue.clone(), group.clone(), *receiving);
         let (ready, waiting) = group.supply_and_demand();
         let consumers = jobs.len() + waiting;
@@ -139,20 +168,53 @@ impl Taker {
         let wanted =
             |(job, demand): (&TakeJob, &Demand)| (demand.partitions.min(demand.messages) as usize) << job.rounds.min(8);
         let count: usize = jobs.iter().zip(&demands).map(wanted).sum();
-        let mut taken = self.ready.take_listed(&queue, &group, count.min(CANDIDATES_MAX));
-        let candidates: Vec<PartitionId> = taken.partitions().to_vec();
-        let leased = match receiving {
-            None => self.lease(&queue, &group, &candidates, &demands).await,
-            Some(rules) => Box::pin(self.receive(&queue, &group, &candidates, &demands, rules)).await,
+        let taken = self.ready.take_listed(&queue, &group, count.min(CANDIDATES_MAX));
+        Some(Round { jobs, demands, queue, group, receiving, taken, waiting })
+    }
+
+    async fn run_each(&self, rounds: Vec<Round<'_>>) -> Vec<TakeJob> {
+        let rounds: Vec<_> = rounds.into_iter().map(|round| self.run_alone(round)).collect();
+        stream::iter(rounds).buffer_unordered(GROUPS_MAX).concat().await
+    }
+
+    async fn run_alone(&self, round: Round<'_>) -> Vec<TakeJob> {
+        let Round { queue, group, demands, taken, .. } = &round;
+        let leased = match round.receiving {
+            None => self.lease(queue, group, taken.partitions(), demands).await,
+            Some(rules) => Box::pin(self.receive(queue, group, taken.partitions(), demands, rules)).await,
         };
+        self.respond(round, leased.map_err(Arc::new))
+    }
+
+    /// Serves rounds that have one cursor each with one statement.
+    async fn run_together(&self, mut rounds: Vec<Round<'_>>) -> Vec<TakeJob> {
+        rounds.sort_by_key(|round| round.only_cursor().map(|take| (take.partition, take.group)));
+        let takes: Vec<_> = rounds.iter().filter_map(Round::only_cursor).collect();
+        let leased = match self.unordered.store.take_from_cursors(&takes).await {
+            // Nothing was committed, and a single round may be the cause.
+            Err(StoreError::Refused { .. }) => return self.run_each(rounds).await,
+            Err(error) => Err(error),
+            Ok(all) => {
+                let by_group: Vec<_> = takes.iter().map(|take| take.group).zip(&all).collect();
+                self.follow_up(&by_group).await.map(|()| all)
+            }
+        };
+        match leased.map_err(Arc::new) {
+            Ok(all) => rounds.into_iter().zip(all).flat_map(|(round, own)| self.respond(round, Ok(own))).collect(),
+            Err(error) => rounds.into_iter().flat_map(|round| self.respond(round, Err(error.clone()))).collect(),
+        }
+    }
+
+    /// Sends the pops their results. Returns those that got nothing, although more may be available.
+    fn respond(&self, round: Round<'_>, leased: Result<Takings, Arc<StoreError>>) -> Vec<TakeJob> {
+        let Round { jobs, demands, group, mut taken, waiting, .. } = round;
         let mut takings = match leased {
             Ok(takings) => takings,
             Err(error) => {
-                if let Some(partition) = candidates.first() {
+                if let Some(partition) = taken.partitions().first() {
                     self.returns
                         .release_in_doubt(demands.iter().map(|demand| (*partition, group.id, demand.lease)).collect());
                 }
-                let error = Arc::new(error);
                 jobs.into_iter().for_each(|job| drop(job.reply.send(Err(error.clone()))));
                 return Vec::new();
             }
@@ -241,16 +303,25 @@ impl Taker {
             }
             takings => takings?,
         };
-        if !takings.without_cursor.is_empty() {
-            let missing: Vec<_> = takings.without_cursor.iter().map(|partition| (group.id, *partition)).collect();
-            store.seed_cursors(&missing, SeedWait::Short).await?;
-        }
-        if let Some(lease) = takings.exhausted
-            && let Err(error) = Box::pin(self.unordered.give_up(lease)).await
-        {
-            tracing::warn!(%error, "could not give up a message that reached maxDeliveries; will retry");
-        }
+        self.follow_up(&[(group.id, &takings)]).await?;
         Ok(takings)
+    }
+
+    /// Creates the cursors that were missing, and dead-letters the messages that have reached `maxDeliveries`.
+    async fn follow_up(&self, by_group: &[(GroupId, &Takings)]) -> StoreResult<()> {
+        let mut missing = Vec::new();
+        for (group, takings) in by_group {
+            missing.extend(takings.without_cursor.iter().map(|partition| (*group, *partition)));
+            if let Some(lease) = takings.exhausted
+                && let Err(error) = Box::pin(self.unordered.give_up(lease)).await
+            {
+                tracing::warn!(%error, "could not give up a message that reached maxDeliveries; will retry");
+            }
+        }
+        if !missing.is_empty() {
+            self.unordered.store.seed_cursors(&missing, SeedWait::Short).await?;
+        }
+        Ok(())
     }
 }
 

@@ -128,6 +128,23 @@ impl Store {
         Ok(id.map(PartitionId))
     }
 
+    /// Like [`Store::find_partition`], with one result for each queue and name.
+    pub async fn find_partitions(&self, names: &[(QueueId, &str)]) -> StoreResult<Vec<Option<PartitionId>>> {
+        if let [(queue, name)] = names {
+            // The statement without arrays is cheaper.
+            return Ok(vec![self.find_partition(*queue, name).await?]);
+        }
+        let (queues, names): (Vec<i32>, Vec<&str>) = names.iter().map(|(queue, name)| (queue.0, *name)).unzip();
+        let query = sqlx::query_scalar(concat!(
+            "SELECT (SELECT id FROM queen.log_partitions WHERE queue_id = u.queue AND",
+            newest!("name", "u.wanted"),
+            ") FROM unnest($1::int[], $2::text[]) WITH ORDINALITY AS u (queue, wanted, ord) ORDER BY u.ord"
+        ));
+        let ids: Vec<Option<i64>> =
+            query.bind(queues).bind(names).fetch_all(&self.pool).timed("finding a partition").await?;
+        Ok(ids.into_iter().map(|id| id.map(PartitionId)).collect())
+    }
+
     /// Returns the id, the queue and the name of each of these partitions that exists.
     pub async fn partition_names(
         &self,

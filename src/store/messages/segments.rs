@@ -344,8 +344,8 @@ pub(super) fn pack_hashes(hashes: &[TransactionHash]) -> Vec<u8> {
     hashes.iter().flat_map(|hash| hash.to_bytes()).collect()
 }
 
-/// Implements [`Store::read_segments`] for any executor, so that an `autoAck` pop can read inside its transaction.
-pub(in crate::store) async fn read_segments<'e>(
+/// Implements [`Store::read_segments`] for any executor, so that a push can read inside its transaction.
+async fn read_segments<'e>(
     executor: impl sqlx::PgExecutor<'e>,
     readings: &[SegmentRequest<'_>],
 ) -> StoreResult<Vec<Vec<SegmentRow>>> {

@@ -1,11 +1,10 @@
 //! The statement that leases messages for many pops together, which is called a claim (`sql/claim.sql`).
 //!
-//! The statement has eight variants, so that a pop pays only for the options that it uses. PostgreSQL initializes even
+//! The statement has four variants, so that a pop pays only for the options that it uses. PostgreSQL initializes even
 //! unused branches of a plan on each execution, and each extra result column costs about 2%.
 //!
 //! - `delayed` adds `delayedProcessing` and `windowBuffer`.
 //! - `counted` adds `maxDeliveries`, by counting the leases that expired without an ack.
-//! - `auto_ack` moves the cursor instead of taking a lease.
 
 use std::sync::OnceLock;
 use std::time::Duration;
@@ -33,7 +32,7 @@ pub struct Claim {
     pub messages_max: i64,
     /// The maximum number of partitions to take messages from.
     pub partitions_max: i64,
-    /// Lease length in seconds, 1 to [`crate::store::pop::auto_ack::LEASE_SECONDS_MAX`].
+    /// Lease length in seconds, 1 to [`crate::store::pop::leases::LEASE_SECONDS_MAX`].
     pub lease_seconds: i64,
     /// The queue option `delayedProcessing`. Zero or less disables it.
     pub delay_seconds: i32,
@@ -65,8 +64,6 @@ pub struct Claimed {
     pub lease_id: LeaseId,
     /// The `deliveryAttempt` of all of these messages.
     pub attempt: i32,
-    /// False for an `autoAck` pop, which takes no lease and has already moved the cursor.
-    pub is_leased: bool,
     /// Whether the lease holds a single message that has almost reached `maxDeliveries`. Such a message is delivered
     /// alone, so that if this lease expires too, no other message can be the cause.
     pub is_suspect: bool,
@@ -111,10 +108,10 @@ pub enum ClaimOutcome {
 pub type ClaimOutcomes = Vec<(PartitionId, ClaimOutcome)>;
 
 /// The variant of the claim statement for these options.
-pub(in crate::store) fn claim_sql(is_leased: bool, is_delayed: bool, is_counted: bool) -> &'static str {
-    static VARIANTS: [OnceLock<String>; 8] = [const { OnceLock::new() }; 8];
-    VARIANTS[usize::from(is_leased) * 4 + usize::from(is_delayed) * 2 + usize::from(is_counted)].get_or_init(|| {
-        let variables = [("auto_ack", !is_leased), ("delayed", is_delayed), ("counted", is_counted)];
+pub(in crate::store) fn claim_sql(is_delayed: bool, is_counted: bool) -> &'static str {
+    static VARIANTS: [OnceLock<String>; 4] = [const { OnceLock::new() }; 4];
+    VARIANTS[usize::from(is_delayed) * 2 + usize::from(is_counted)].get_or_init(|| {
+        let variables = [("delayed", is_delayed), ("counted", is_counted)];
         compact(&variant(include_str!("sql/claim.sql"), &variables))
     })
 }
@@ -125,32 +122,20 @@ impl Store {
     ///
     /// The commit is asynchronous, because a lease that is lost in a database crash only causes a redelivery.
     pub async fn claim(&self, requests: &[&Claim]) -> StoreResult<Vec<ClaimOutcomes>> {
-        match run(&self.claims, true, requests).await {
+        match run(&self.claims, requests).await {
             // The pool does not test connections before use, so this one may have been closed while it was idle.
-            Err(StoreError::Closed { .. }) => run(&self.claims, true, requests).await,
+            Err(StoreError::Closed { .. }) => run(&self.claims, requests).await,
             claimed => claimed,
         }
     }
 }
 
-/// Takes messages for an `autoAck` pop by moving the cursors past them, without a lease.
-pub(in crate::store) async fn claim_auto_ack<'e>(
-    executor: impl PgExecutor<'e>,
-    request: &Claim,
-) -> StoreResult<Vec<ClaimOutcomes>> {
-    run(executor, false, &[request]).await
-}
-
-async fn run<'e>(
-    executor: impl PgExecutor<'e>,
-    is_leased: bool,
-    requests: &[&Claim],
-) -> StoreResult<Vec<ClaimOutcomes>> {
+async fn run<'e>(executor: impl PgExecutor<'e>, requests: &[&Claim]) -> StoreResult<Vec<ClaimOutcomes>> {
     let each = || requests.iter().zip(0_i32..).flat_map(|(r, nth)| r.candidates.iter().map(move |c| (r, nth, c)));
     reject_duplicate_cursors(each().map(|(r, _, (partition, _))| (*partition, r.group)).collect())?;
     let is_delayed = requests.iter().any(|request| request.delay_seconds > 0 || request.window_seconds > 0);
     let is_counted = requests.iter().any(|request| request.deliveries_max > 0);
-    let mut query = sqlx::query(claim_sql(is_leased, is_delayed, is_counted))
+    let mut query = sqlx::query(claim_sql(is_delayed, is_counted))
         .bind(each().map(|(_, _, (partition, _))| partition.0).collect::<Vec<i64>>())
         .bind(each().map(|(_, _, (_, lease_id))| lease_id.0).collect::<Vec<Uuid>>())
         .bind(each().map(|(r, ..)| r.group.0).collect::<Vec<i32>>())
@@ -181,9 +166,7 @@ async fn run<'e>(
     let outcomes = |request: &Claim| {
         let asked = request.candidates.iter().zip(rows.by_ref());
         asked
-            .map(|(&(partition, lease_id), (row, expiry))| {
-                (partition, row.outcome(expiry, partition, lease_id, is_leased))
-            })
+            .map(|(&(partition, lease_id), (row, expiry))| (partition, row.outcome(expiry, partition, lease_id)))
             .collect()
     };
     Ok(requests.iter().copied().map(outcomes).collect())
@@ -236,21 +219,15 @@ positional_row! {
 }
 
 impl CandidateRow {
-    fn outcome(
-        self,
-        expiry: ExpiryColumns,
-        partition: PartitionId,
-        lease_id: LeaseId,
-        is_leased: bool,
-    ) -> ClaimOutcome {
+    fn outcome(self, expiry: ExpiryColumns, partition: PartitionId, lease_id: LeaseId) -> ClaimOutcome {
         let (Some(name), Some(end)) = (self.name, self.last_offset.map(Offset)) else { return ClaimOutcome::Gone };
         let (Some(committed), Some(first)) = (self.committed.map(Offset), self.first.map(Offset)) else {
             return ClaimOutcome::NoCursor;
         };
         if let Some(last) = self.last.map(Offset) {
-            let attempt = self.attempt.filter(|_| is_leased).unwrap_or(1);
+            let attempt = self.attempt.unwrap_or(1);
             let is_suspect = expiry.is_suspect;
-            let claimed = Claimed { partition, name, committed, first, last, lease_id, attempt, is_leased, is_suspect };
+            let claimed = Claimed { partition, name, committed, first, last, lease_id, attempt, is_suspect };
             ClaimOutcome::Claimed(claimed, end > last)
         } else if let Some(lease) = expiry.exhausted_lease.filter(|_| self.locked) {
             // Report that the message has reached `maxDeliveries` only if this statement got the cursor's row lock.

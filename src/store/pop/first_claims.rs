@@ -45,7 +45,6 @@ impl FirstClaimRow {
             last: Offset(self.last?),
             lease_id: LeaseId(self.worker_id?),
             attempt: 1,
-            is_leased: true,
             is_suspect: false,
         };
         Some((usize::try_from(self.request?).ok()?, ClaimOutcome::Claimed(claimed, self.last_offset > self.last)))

@@ -75,7 +75,6 @@ impl Store {
                 last,
                 lease_id,
                 attempt: row.attempts,
-                is_leased: true,
                 is_suspect: false,
             };
             *outcome = Some((partition, ClaimOutcome::Claimed(claimed, row.has_more)));

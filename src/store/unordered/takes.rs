@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use chrono::{DateTime, Utc};
+use sqlx::Row;
 use sqlx::postgres::PgRow;
 
 use super::DURING;
@@ -13,7 +14,7 @@ use crate::store::catalog::groups::seed_cursors;
 use crate::store::error::{During, StoreResult, Timed};
 use crate::store::messages::partition_pages::descending_page;
 use crate::store::pop::claims::Claimed;
-use crate::store::statement::{PositionalRow, positional_row};
+use crate::store::statement::{PositionalRow, positional_row, sql_file};
 
 const TAKE: &str = "SELECT * FROM queen.take_messages($1, $2, $3, $4, $5, $6, $7, $8, $9, $10)";
 /// First creates the group's cursors in the partitions `$11`. The function sees them because it is volatile, and because
@@ -91,6 +92,15 @@ pub struct Takings {
     pub is_stale: bool,
 }
 
+/// The pops of one group that take from one partition.
+#[derive(Clone, Copy, Debug)]
+pub struct CursorTake<'a> {
+    pub queue: QueueId,
+    pub group: GroupId,
+    pub partition: PartitionId,
+    pub demands: &'a [Demand],
+}
+
 positional_row! {
     struct TakeRow {
         kind: String,
@@ -150,6 +160,38 @@ impl Store {
         }
         let rows: Vec<TakeRow> = query.fetch_all(&self.claims).timed("claiming").await?;
         Ok(takings_of(rows.into_iter().map(|row| (row, ReceiveTimes::default())), demands, reaper))
+    }
+
+    /// Like [`Store::take_messages`], for many cursors in one statement. It waits for locked cursors, so `takes` must
+    /// be sorted by partition and group. It creates no cursors.
+    pub async fn take_from_cursors(&self, takes: &[CursorTake<'_>]) -> StoreResult<Vec<Takings>> {
+        let reapers: Vec<LeaseId> = takes.iter().map(|_| self.ids().unordered_lease()).collect();
+        let demands = || takes.iter().flat_map(|take| take.demands);
+        let column = |value: fn(&Demand) -> i64| -> Vec<i32> {
+            demands().map(|demand| i32::try_from(value(demand)).unwrap_or(i32::MAX)).collect()
+        };
+        let rows: Vec<(i64, TakeRow)> = sqlx::query(sql_file!("take_from_cursors"))
+            .bind(takes.iter().map(|take| take.queue.0).collect::<Vec<_>>())
+            .bind(takes.iter().map(|take| take.group.0).collect::<Vec<_>>())
+            .bind(takes.iter().map(|take| take.partition.0).collect::<Vec<_>>())
+            .bind(reapers.iter().map(|reaper| reaper.0).collect::<Vec<_>>())
+            .bind(takes.iter().map(|take| take.demands.len() as i32).collect::<Vec<_>>())
+            .bind(demands().map(|demand| demand.lease.0).collect::<Vec<_>>())
+            .bind(demands().map(|demand| demand.seconds as f64).collect::<Vec<_>>())
+            .bind(column(|demand| demand.messages))
+            .bind(column(|demand| demand.partitions))
+            .bind(column(|demand| demand.shares))
+            .bind(demands().map(|demand| demand.is_empty).collect::<Vec<_>>())
+            .try_map(|row: PgRow| Ok((row.try_get(0)?, TakeRow::decode_at(&row, 1)?)))
+            .fetch_all(&self.claims)
+            .timed("claiming")
+            .await?;
+        let (mut rows, mut takings) = (rows.into_iter().peekable(), Vec::with_capacity(takes.len()));
+        for (nth, (take, reaper)) in (1..).zip(takes.iter().zip(reapers)) {
+            let own = std::iter::from_fn(|| rows.next_if(|(ord, _)| *ord == nth));
+            takings.push(takings_of(own.map(|(_, row)| (row, ReceiveTimes::default())), take.demands, reaper));
+        }
+        Ok(takings)
     }
 
     /// Like [`Store::take_messages`], for receives.
@@ -244,7 +286,6 @@ fn add_range(ranges: &mut Vec<Range>, row: TakeRow, times: ReceiveTimes, partiti
                 last,
                 lease_id,
                 attempt,
-                is_leased: true,
                 is_suspect: row.kind == "alone",
             },
             times,

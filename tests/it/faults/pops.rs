@@ -39,8 +39,11 @@ async fn an_auto_ack_pop_delivers_at_most_once() {
         let (broker, proxy) = TestBroker::behind_a_proxy(Road::Fused).await;
         broker.push_ids("q", "p", numbered("m", 0..3)).await;
         let pop = Pop::queue("q").group("g").all().batch(1).auto_ack();
-        assert_eq!(broker.pop(&pop).await.ids(), ["m0"]);
-        proxy.arm(cut, b"COMMIT");
+        let first = broker.pop(&pop).await;
+        assert_eq!(first.ids(), ["m0"]);
+        // A lease id ends like the id of its partition. The claim sends it first, and then the ack.
+        let partition: uuid::Uuid = first.messages[0].partition_id.parse().unwrap();
+        proxy.arm_after(cut, &partition.as_bytes()[9..], 1);
         let reply = broker.pop_reply(&pop).await;
         assert!(!proxy.is_armed(), "the pop met the cut");
         assert!(matches!(reply.status, 200 | 500 | 503), "{cut:?}: {} {}", reply.status, reply.text);

@@ -114,7 +114,7 @@ async fn abandoned_auto_ack_pops_lose_at_most_their_own_batch() {
     broker.push_ids("q", "p", numbered("m", 0..100)).await;
     let mut left = Vec::new();
     while !left.contains(&"m99".to_owned()) {
-        // An abandoned pop may still hold the cursor's lock, and a pop that does not wait would skip the partition.
+        // An abandoned pop may still hold the lease, and a pop that does not wait would skip the partition.
         let popped = broker.pop(&Pop::queue("q").auto_ack().batch(10).wait_ms(10_000)).await;
         if popped.is_empty() {
             break;
@@ -126,17 +126,17 @@ async fn abandoned_auto_ack_pops_lose_at_most_their_own_batch() {
     assert!(broker.is_healthy().await);
 }
 
-/// I3: a client that hangs up while the transaction of its pop begins leaves no connection on which acks are answered and never
+/// I3: a client that hangs up while the transaction of its request begins leaves no connection on which acks are answered and never
 /// committed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_hang_up_while_a_transaction_begins_costs_no_ack() {
     let (broker, wire) = TestBroker::behind_a_proxy(Road::Fused).await;
     broker.push_ids("q", "p", numbered("m", 0..20)).await;
-    broker.push_ids("other", "p", ["m"]).await;
     broker.pop(&Pop::queue("q").group("g").all().batch(1).auto_ack()).await;
     wire.arm(Cut::Hold, b"BEGIN");
-    let target = Pop::partition("other", "p").auto_ack().target();
-    let client = open(broker.address, format!("GET {target} HTTP/1.1\r\nHost: r\r\n\r\n").as_bytes()).await;
+    let (target, body) = ("/api/v1/consumer-groups/g/queues/q/seek", r#"{"toEnd":true,"dryRun":true}"#);
+    let request = format!("POST {target} HTTP/1.1\r\nHost: r\r\nContent-Length: {}\r\n\r\n{body}", body.len());
+    let client = open(broker.address, request.as_bytes()).await;
     eventually(PATIENCE, async || !wire.is_armed()).await;
     drop(client);
     // The broker has to notice, which nothing shows.

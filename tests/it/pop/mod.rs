@@ -1,5 +1,6 @@
 //! The three pop routes.
 
+mod auto_ack;
 mod autopilot;
 mod births;
 mod budget;
@@ -22,6 +23,7 @@ mod response;
 mod resting;
 mod scans;
 mod shared_claims;
+mod shared_statements;
 mod subscription;
 mod subscription_records;
 mod visibility;

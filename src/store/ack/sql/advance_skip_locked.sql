@@ -5,12 +5,13 @@
 --   $6 partition_ctids text[]     $7 cursor_ctids text[]       (hints, may be NULL)
 UPDATE queen.log_consumers c
 SET committed = c.batch_end, total_consumed = c.total_consumed + (c.batch_end - c.committed), batch_retry_count = 0,
-  batch_end = NULL, worker_id = NULL, lease_expires_at = NULL, lease_acquired_at = NULL, not_before = NULL,
+  batch_end = NULL, worker_id = NULL, lease_expires_at = NULL, not_before = NULL,
+  lease_acquired_at = CASE WHEN u.is_auto_ack THEN c.lease_acquired_at END,
   attempts = CASE WHEN c.attempt_end > c.batch_end THEN c.attempts END,
   attempt_start = CASE WHEN c.attempt_end > c.batch_end THEN c.attempt_start END,
   attempt_end = CASE WHEN c.attempt_end > c.batch_end THEN c.attempt_end END
 FROM (
-  SELECT u.*,
+  SELECT u.*, queen.is_auto_ack_lease(u.worker_id) AS is_auto_ack,
     coalesce(
       (SELECT ctid FROM queen.log_consumers WHERE ctid BETWEEN u.cursor_ctid AND u.cursor_ctid
         AND partition_id + 0 = u.partition_id AND group_id + 0 = u.group_id),
@@ -30,9 +31,9 @@ FROM (
 WHERE c.ctid = l.address
   AND c.worker_id = u.worker_id AND c.committed = u.committed AND c.batch_end = u.batch_end
   AND c.lease_expires_at > clock_timestamp()
-  AND coalesce(
+  AND (u.is_auto_ack OR coalesce(
     (SELECT least(txns_start, log_start) FROM queen.log_partitions
       WHERE ctid = u.partition_ctid AND id + 0 = u.partition_id),
     (SELECT least(txns_start, log_start) FROM queen.log_partitions
-      WHERE id BETWEEN u.partition_id AND u.partition_id ORDER BY id DESC LIMIT 1)) <= u.committed + 1
+      WHERE id BETWEEN u.partition_id AND u.partition_id ORDER BY id DESC LIMIT 1)) <= u.committed + 1)
 RETURNING u.ord, c.ctid::text

@@ -56,3 +56,9 @@ BEGIN
     END LOOP;
 END $$;
 GRANT EXECUTE ON FUNCTION queen.leased_group TO PUBLIC;
+
+-- Whether an autoAck pop took the lease, like `LeaseId::is_auto_ack` in src/ids.rs. Such a lease has delivered nothing, so its expiry
+-- does not count. The planner inlines this function.
+CREATE OR REPLACE FUNCTION queen.is_auto_ack_lease(lease_id uuid) RETURNS boolean LANGUAGE sql IMMUTABLE
+RETURN (get_byte(uuid_send(lease_id), 8) >= 192) IS TRUE;
+GRANT EXECUTE ON FUNCTION queen.is_auto_ack_lease TO PUBLIC;

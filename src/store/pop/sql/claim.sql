@@ -1,6 +1,6 @@
 -- Leases messages for many pops. The arrays have one element per candidate partition, and the result has one row per
--- candidate, in any order. No cursor may occur twice. `claims.rs` explains the variants, which the variables `delayed`,
--- `counted` and `auto_ack` select.
+-- candidate, in any order. No cursor may occur twice. `claims.rs` explains the variants, which the variables `delayed`
+-- and `counted` select.
 --
 --   $1 partition_ids bigint[]     $2 lease_ids uuid[]          $3 group_ids int[]
 --   $4 requests int[] (the pop that each candidate belongs to)
@@ -15,9 +15,9 @@
 WITH candidates AS MATERIALIZED (
   SELECT u.ord, u.worker_id, u.lease_seconds, p.name, p.last_offset, c.committed, f.first, l.address,
 \if :counted
-    x.*, greatest(CASE WHEN c.attempt_start = f.first THEN c.attempts + 1 ELSE 1 END, x.expiries + 1) AS attempt,
+    x.*, greatest(CASE WHEN c.attempt_start = f.first THEN c.next_attempt ELSE 1 END, x.expiries + 1) AS attempt,
 \else
-    CASE WHEN c.attempt_start = f.first THEN c.attempts + 1 ELSE 1 END AS attempt,
+    CASE WHEN c.attempt_start = f.first THEN c.next_attempt ELSE 1 END AS attempt,
 \endif
     coalesce(f.held_until, h.next_visible_at) AS again_at,
 \if :counted
@@ -68,7 +68,9 @@ WITH candidates AS MATERIALIZED (
       AND (NOT fenced OR queen.check_queue(queue_id)) OFFSET 0) g ON true
   -- Reads the cursor without a lock. `held_until` is the end of its live lease or of its retry delay.
   LEFT JOIN LATERAL (
-    SELECT ctid, xmin, committed, attempts, attempt_start, attempt_end,
+    SELECT ctid, xmin, committed, attempt_start, attempt_end,
+      -- An `autoAck` pop that left its lease behind has delivered nothing.
+      CASE WHEN queen.is_auto_ack_lease(worker_id) THEN attempts ELSE attempts + 1 END AS next_attempt,
 \if :counted
       worker_id, batch_end, expired_ends,
 \endif
@@ -129,18 +131,16 @@ WITH candidates AS MATERIALIZED (
   -- lease id whose 16th character is 8 or higher may cover several partitions, which `queen.leases` lists. That row is
   -- purged an hour after the lease ends, and one more expiry is then required.
   CROSS JOIN LATERAL (SELECT e.ends, e.expiries, e.expiries + 1 >= u.deliveries_max AS is_last_chance,
-  \if :auto_ack
-      -- A pop without a lease cannot let one expire, so it has no suspects.
-      false AND
-  \endif
-      e.expiries >= greatest(u.deliveries_max - 2, 1)
+      -- A consumer that uses `autoAck` cannot let a lease expire, so it has no suspects.
+      NOT queen.is_auto_ack_lease(u.worker_id) AND e.expiries >= greatest(u.deliveries_max - 2, 1)
         AND (u.conflating OR queen.hidden_offsets(u.partition_id, u.group_id, f.first, f.first) = '{}') AS is_suspect,
       CASE WHEN e.expiries >= greatest(u.deliveries_max, 1)
-        AND c.batch_end = n.next AND (u.conflating OR c.attempt_start = c.batch_end)
+        AND o.expired_end = n.next AND (u.conflating OR c.attempt_start = c.batch_end)
         AND (substr(c.worker_id::text, 16, 1) < '8' COLLATE "C" OR coalesce(
           (SELECT partition_ids = ARRAY[u.partition_id] FROM queen.leases WHERE id = c.worker_id),
           e.expiries > u.deliveries_max)) THEN c.worker_id END AS exhausted_lease
-    FROM (SELECT CASE WHEN c.worker_id IS NOT NULL THEN c.batch_end END AS expired_end) o,
+    FROM (SELECT CASE WHEN c.worker_id IS NOT NULL AND NOT queen.is_auto_ack_lease(c.worker_id)
+      THEN c.batch_end END AS expired_end) o,
       LATERAL (SELECT greatest(f.first, CASE WHEN u.conflating
         THEN coalesce(o.expired_end, c.expired_ends[cardinality(c.expired_ends)]) END) AS next) n,
       LATERAL (SELECT array_agg(lease_end) AS ends, count(*)::int AS expiries
@@ -164,11 +164,6 @@ WITH candidates AS MATERIALIZED (
   WINDOW before AS (PARTITION BY u.request ORDER BY u.ord ROWS BETWEEN UNBOUNDED PRECEDING AND 1 PRECEDING)),
 claimed AS (
   UPDATE queen.log_consumers c
-\if :auto_ack
-  SET committed = t.last, total_consumed = c.total_consumed + (t.last - c.committed), batch_retry_count = 0,
-    worker_id = NULL, batch_end = NULL, lease_expires_at = NULL, not_before = NULL, attempts = NULL,
-    lease_acquired_at = clock_timestamp(), attempt_start = NULL, attempt_end = NULL
-\else
   SET worker_id = t.worker_id, batch_end = t.last, lease_acquired_at = clock_timestamp(),
     lease_expires_at = clock_timestamp() + make_interval(secs => t.lease_seconds), not_before = NULL,
     -- Reset the retry count if retention has deleted the message that it was counting. That message is the first of the
@@ -176,7 +171,6 @@ claimed AS (
     batch_retry_count =
       CASE WHEN t.first > greatest(c.committed + 1, c.attempt_start) THEN 0 ELSE c.batch_retry_count END,
     attempts = t.attempt, attempt_start = t.first, attempt_end = t.last
-\endif
 \if :counted
     , expired_ends = t.ends
 \endif

@@ -213,11 +213,12 @@ DECLARE
     delivery record;
 BEGIN
     FOR delivery IN
-        (SELECT ctid AS address, xmin AS version, log_offset, due_at, receives, coalesce(first_at, started_at) AS first_at
+        (SELECT ctid AS address, xmin AS version, log_offset, due_at, receives - queen.is_auto_ack_lease(lease_id)::int AS receives,
+             coalesce(first_at, started_at) AS first_at
          FROM queen.deliveries WHERE in_order AND partition_id = partition AND group_id = reader AND log_offset > expired
          ORDER BY log_offset LIMIT 1000)
         UNION ALL
-        (SELECT ctid, xmin, log_offset, due_at, receives, coalesce(first_at, started_at)
+        (SELECT ctid, xmin, log_offset, due_at, receives - queen.is_auto_ack_lease(lease_id)::int, coalesce(first_at, started_at)
          FROM queen.deliveries WHERE NOT in_order AND group_id = reader AND partition_id = partition
              AND due_at BETWEEN due AND at AND log_offset + 0 > expired ORDER BY due_at LIMIT 1000)
         ORDER BY log_offset

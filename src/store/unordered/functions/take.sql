@@ -163,7 +163,8 @@ DECLARE
     last_adopted constant bigint := least(visit.attempt_end, visit.last_offset, delivered + 10000);
 BEGIN
     INSERT INTO queen.deliveries (partition_id, group_id, log_offset, started_at, due_at, receives, failures)
-    SELECT partition, reader, o, visit.at, greatest(visit.at, CASE WHEN o = c.committed + 1 THEN c.not_before END), coalesce(c.attempts, 1),
+    SELECT partition, reader, o, visit.at, greatest(visit.at, CASE WHEN o = c.committed + 1 THEN c.not_before END),
+           coalesce(c.attempts, 1) - queen.is_auto_ack_lease(c.worker_id)::int,
            CASE WHEN o = c.committed + 1 THEN c.batch_retry_count ELSE 0 END
     FROM queen.log_consumers c, generate_series(delivered + 1, last_adopted) o WHERE c.ctid = visit.address;
     RETURN last_adopted;
@@ -193,7 +194,9 @@ BEGIN
     END IF;
     FOR delivery IN
         SELECT *, count(*) OVER () + undelivered AS backlog FROM (
-            SELECT ctid AS address, log_offset, due_at, receives, is_final, least(expiries + (lease_id IS NOT NULL)::int, 1000) AS expiries
+            SELECT ctid AS address, log_offset, due_at, receives - queen.is_auto_ack_lease(lease_id)::int AS receives,
+                is_final AND NOT queen.is_auto_ack_lease(lease_id) AS is_final,
+                least(expiries + (lease_id IS NOT NULL AND NOT queen.is_auto_ack_lease(lease_id))::int, 1000) AS expiries
             FROM queen.deliveries WHERE group_id = reader AND partition_id = partition AND due_at BETWEEN due AND at
             ORDER BY due_at LIMIT least(demand, 10000) + 16 FOR UPDATE SKIP LOCKED) due_rows
         ORDER BY due_at, log_offset
@@ -224,7 +227,7 @@ BEGIN
             IF NOT queen.admit_last_chance(reader, reaper, at) THEN
                 postponed := postponed + 1;
                 UPDATE queen.deliveries SET lease_id = NULL, is_final = false, expiries = delivery.expiries, started_at = at,
-                    due_at = at + postponed * interval '100 milliseconds' WHERE ctid = delivery.address;
+                    receives = delivery.receives, due_at = at + postponed * interval '100 milliseconds' WHERE ctid = delivery.address;
                 CONTINUE;
             END IF;
         END IF;

@@ -96,7 +96,14 @@ async fn every_refusal_is_counted_by_kind() {
 /// Pops that wait for a fuller batch, for their turn, and requests that wait for a connection in vain.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn who_waits_for_what_is_shown() {
-    let stand = Stand::with(&[("REGENT_POOL_CHECKOUT_TIMEOUT_MS", "1000")]).await;
+    let stand = Stand::with(&[
+        ("REGENT_POP_WORKERS", "1"),
+        ("QUEEN_ACK_FUSION_SHARDS", "1"),
+        ("REGENT_ACK_FUSION_QUEUE_MAX", "1"),
+        ("REGENT_ACK_FUSION_ROWS_MAX", "1"),
+        ("REGENT_POOL_CHECKOUT_TIMEOUT_MS", "1000"),
+    ])
+    .await;
     let client = &stand.client;
     client.configure("gathers", json!({ "minPopWaitTime": 300 })).await;
     client.push_ids("gathers", "p", ["m"]).await;
@@ -108,17 +115,19 @@ async fn who_waits_for_what_is_shown() {
     ];
     shows(client, &waited).await;
 
-    // Whoever acknowledges as he pops holds a connection while he claims.
+    // One `autoAck` pop blocks the only claim worker, and the others queue behind it. The queue of acks has one place.
     let item = |n: usize| json!({ "queue": "q", "partition": n.to_string(), "transactionId": "m", "payload": 1 });
     client.push((0..5).map(item).collect()).await;
     let mut lock = stand.db.pool.begin().await.unwrap();
     sqlx::query("LOCK TABLE queen.log_consumers IN EXCLUSIVE MODE").execute(&mut *lock).await.unwrap();
     let pop = Pop::queue("q").group("g").all().batch(1).auto_ack();
-    let popping = [(); 5].map(|()| waits(&stand, pop.clone()));
+    let mut popping = vec![waits(&stand, pop.clone())];
+    eventually(PATIENCE, async || stand.db.claim_waits().await > 0).await;
+    popping.extend([(); 4].map(|()| waits(&stand, pop.clone())));
     let held = [
-        ("regent_pop_claiming", is(POOLS.1)),
-        ("regent_pop_waiting", is(5 - POOLS.1)),
-        ("queen_db_pool_active", POOLS.1 as f64..=(POOLS.0 + POOLS.1) as f64),
+        ("regent_pop_claiming", is(5)),
+        ("regent_pop_waiting", is(4)),
+        ("queen_db_pool_active", 1.0..=(POOLS.0 + POOLS.1) as f64),
         ("regent_db_pool_max", is(POOLS.0 + POOLS.1)),
     ];
     shows(client, &held).await;
@@ -129,8 +138,8 @@ async fn who_waits_for_what_is_shown() {
     let done = [
         ("regent_pop_claiming", is(0)),
         ("regent_pop_waiting", is(0)),
-        ("regent_pop_claim_wait_seconds_count", is(5 - POOLS.1)),
-        ("regent_pop_claim_wait_seconds_sum", f64::MIN_POSITIVE..=2.0 * stand.seconds().end()),
+        ("regent_pop_claim_wait_seconds_count", 1.0..=4.0),
+        ("regent_pop_claim_wait_seconds_sum", f64::MIN_POSITIVE..=4.0 * stand.seconds().end()),
         ("queen_db_pool_active", is(0)),
         ("queen_db_pool_idle", 1.0..=(POOLS.0 + POOLS.1) as f64),
         // Nothing has closed one; the schema may have been looked at by one more.

@@ -55,23 +55,6 @@ async fn a_seek_between_the_reading_and_the_locking_of_a_claim_stands() {
     assert_eq!(seen, numbered("m", 0..10), "everything again, from the beginning");
 }
 
-/// An `autoAck` pop has cursors locked until its commit. It gives its group new ones on another connection, and who is in the way there
-/// may wait for the pop: it delivers what it has.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_automatic_ack_does_not_wait_for_a_partition_that_the_group_meets() {
-    let broker = TestBroker::start().await;
-    let pop = Pop::queue("q").group(GROUP).all().partitions(2).batch(10).auto_ack();
-    broker.push_ids("q", "old", ["m0"]).await;
-    assert_eq!(broker.pop(&pop).await.ids(), ["m0"]);
-    broker.push_ids("q", "new", ["n0"]).await;
-    broker.push_ids("q", "old", ["m1"]).await;
-    let frozen = freeze(&broker.db, "new").await;
-    let popped = tokio::time::timeout(PATIENCE, broker.pop(&pop)).await.expect("an answer");
-    assert_eq!(popped.ids(), ["m1"]);
-    frozen.rollback().await.unwrap();
-    eventually(PATIENCE, async || broker.pop(&pop).await.ids() == ["n0"]).await;
-}
-
 /// A deletion waits for no row of the queue. The name is free at once, nothing of the old queue shows in the new
 /// one, and the old rows go when they can.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

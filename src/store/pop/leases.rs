@@ -1,6 +1,5 @@
-//! The transaction of an `autoAck` pop, and the statements that record, shorten and release existing leases.
+//! The statements that record, shorten and release existing leases.
 
-use std::collections::HashMap;
 use std::time::Duration;
 
 use uuid::Uuid;
@@ -8,22 +7,10 @@ use uuid::Uuid;
 use crate::ids::{GroupId, LeaseId, Offset, PartitionId};
 use crate::store::catalog::positions::{due_again, position_of};
 use crate::store::error::{StoreResult, Timed};
-use crate::store::messages::segments::{self, SegmentKey, SegmentRequest, SegmentRow};
-use crate::store::newest;
-use crate::store::pop::claims::{self, Claim, ClaimOutcome};
-use crate::store::{Store, Transaction};
+use crate::store::{Store, newest};
 
 /// The longest allowed lease, which keeps date arithmetic from overflowing.
 pub const LEASE_SECONDS_MAX: i64 = 10 * 365 * 86_400;
-
-/// The transaction of an `autoAck` pop, which reads the messages and moves the cursors atomically.
-///
-/// It keeps cursors locked. While it is open, the pop must not wait for another connection that takes locks, or the two
-/// could deadlock.
-#[derive(Debug)]
-pub struct AutoAckTx {
-    tx: Transaction,
-}
 
 /// SQL that applies the assignments `$set` to the cursors of leases, and returns the live leases that it had to skip.
 macro_rules! end_leases_sql {
@@ -57,10 +44,6 @@ pub struct LeaseList {
 }
 
 impl Store {
-    pub async fn begin_auto_ack(&self) -> StoreResult<AutoAckTx> {
-        Ok(AutoAckTx { tx: self.pool.begin().timed("begin of pop").await? })
-    }
-
     /// Stores which partitions each lease covers, so that any broker can extend it.
     pub async fn record_leases(&self, lists: &[LeaseList]) -> StoreResult<()> {
         let array = |list: &LeaseList| {
@@ -250,50 +233,5 @@ impl Store {
         .timed("counting deliverable messages")
         .await?;
         Ok((messages, wait.map(|seconds| Duration::try_from_secs_f64(seconds).unwrap_or_default())))
-    }
-}
-
-impl AutoAckTx {
-    /// Takes messages for an `autoAck` pop by moving the cursors past them, without a lease.
-    pub async fn claim(&mut self, request: &Claim) -> StoreResult<Vec<(PartitionId, ClaimOutcome)>> {
-        Ok(claims::claim_auto_ack(&mut *self.tx, request).await?.pop().unwrap_or_default())
-    }
-
-    pub async fn read_segments(&mut self, reading: SegmentRequest<'_>) -> StoreResult<Vec<Vec<SegmentRow>>> {
-        segments::read_segments(&mut *self.tx, &[reading]).await
-    }
-
-    /// Reads the encoded messages of the given segments. Deleted segments are missing from the result.
-    pub async fn read_frames(&mut self, segments: &[SegmentKey]) -> StoreResult<HashMap<SegmentKey, Vec<u8>>> {
-        segments::read_frames(&mut *self.tx, segments).await
-    }
-
-    /// Moves cursors back to the offsets in `ends`, when the messages after those did not fit into the pop's response.
-    pub async fn shrink(&mut self, group: GroupId, ends: &[(PartitionId, Offset)]) -> StoreResult<()> {
-        let (ids, ends): (Vec<i64>, Vec<i64>) = ends.iter().map(|(p, end)| (p.0, end.0)).unzip();
-        sqlx::query(
-            "WITH u AS MATERIALIZED ( \
-               SELECT partition_id, committed, $1::int AS group_id \
-               FROM unnest($2::bigint[], $3::bigint[]) AS u (partition_id, committed)) \
-             UPDATE queen.log_consumers c SET total_consumed = c.total_consumed - (c.committed - u.committed), \
-               committed = u.committed FROM u \
-             WHERE c.partition_id = ANY (ARRAY[u.partition_id]) AND c.group_id = u.group_id AND u.committed < c.committed",
-        )
-        .bind(group.0)
-        .bind(ids)
-        .bind(ends)
-        .execute(&mut *self.tx)
-        .timed("shrinking an automatic ack")
-        .await?;
-        Ok(())
-    }
-
-    /// Moves the cursors back to where they were before this pop, and releases their locks.
-    pub async fn rollback(self) -> StoreResult<()> {
-        self.tx.rollback().timed("commit of pop").await
-    }
-
-    pub async fn commit(self) -> StoreResult<()> {
-        self.tx.commit().timed("commit of pop").await
     }
 }
