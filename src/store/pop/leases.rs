@@ -63,31 +63,45 @@ impl Store {
         Ok(())
     }
 
-    /// Deletes the rows of `queen.leases` that expired more than an hour ago, up to `rows_max` per statement. Also
-    /// deletes the ended leases in `queen.suspect_leases`, which a claim does only for its own group.
+    /// Deletes the rows of ended leases from `queen.leases`, up to `rows_max` per statement. Also deletes those in
+    /// `queen.suspect_leases`, which a claim does only for its own group.
+    ///
+    /// Two kinds of row in `queen.leases` stay while a cursor names their lease, for up to an hour after `expires_at`. The
+    /// next claim reads a list of one partition (`claim.sql`), and a renewal sets `expires_at` an hour ahead, whatever the
+    /// lease's duration. A row that has expired within its first hour was therefore never renewed.
     pub async fn purge_leases(&self, rows_max: i64) -> StoreResult<()> {
-        sqlx::query(
-            "DELETE FROM queen.suspect_leases WHERE ctid = ANY (ARRAY( \
-               SELECT ctid FROM queen.suspect_leases s WHERE NOT queen.is_suspect_leased(s, s.xmin) \
-               ORDER BY group_key LIMIT $1 FOR UPDATE SKIP LOCKED))",
-        )
-        .bind(rows_max)
-        .execute(&self.pool)
-        .timed("purging leases")
-        .await?;
-        // Lease ids start with a timestamp, so an upper bound on the id skips the leases of the last hour.
-        let hour_ago_ms = u128::try_from(chrono::Utc::now().timestamp_millis() - 3_600_000).unwrap_or(0);
+        loop {
+            let deleted = sqlx::query(
+                "DELETE FROM queen.suspect_leases WHERE ctid = ANY (ARRAY( \
+                   SELECT ctid FROM queen.suspect_leases s WHERE NOT queen.is_suspect_leased(s, s.xmin) \
+                   ORDER BY group_key LIMIT $1 FOR UPDATE SKIP LOCKED))",
+            )
+            .bind(rows_max)
+            .execute(&self.pool)
+            .timed("purging leases")
+            .await?;
+            if deleted.rows_affected() < rows_max.unsigned_abs() {
+                break;
+            }
+        }
+        // Lease ids start with a timestamp. After ten minutes most leases have expired, and need no lookup of their cursors.
+        let now_ms = chrono::Utc::now().timestamp_millis();
+        let id_aged = |minutes: i64| Uuid::from_u128(u128::try_from(now_ms - minutes * 60_000).unwrap_or(0) << 80);
         // Resume after the last deleted id, so that each batch does not rescan the dead index entries of earlier ones.
         let mut after = Uuid::nil();
         loop {
             let deleted: Vec<Uuid> = sqlx::query_scalar(
                 "DELETE FROM queen.leases WHERE id IN ( \
-                   SELECT id FROM queen.leases WHERE id >= $3 AND id < $2 AND expires_at < clock_timestamp() - interval '1 hour' \
+                   SELECT id FROM queen.leases l WHERE id >= $3 AND id < $2 AND CASE \
+                     WHEN expires_at < clock_timestamp() - interval '1 hour' THEN true \
+                     WHEN expires_at < clock_timestamp() - interval '1 minute' AND id >= $4 AND cardinality(partition_ids) > 1 THEN true \
+                     ELSE NOT EXISTS (SELECT FROM unnest(partition_ids) AS p (id) WHERE queen.leased_group(p.id, l.id) IS NOT NULL) END \
                    ORDER BY id LIMIT $1 FOR UPDATE SKIP LOCKED) RETURNING id",
             )
             .bind(rows_max)
-            .bind(Uuid::from_u128(hour_ago_ms << 80))
+            .bind(id_aged(10))
             .bind(after)
+            .bind(id_aged(60))
             .fetch_all(&self.pool)
             .timed("purging leases")
             .await?;

@@ -129,7 +129,7 @@ WITH candidates AS MATERIALIZED (
   -- An expiry does not show which message crashed the consumer, so a message is delivered alone (`is_suspect`) for its
   -- last two deliveries, but never for its first. It is dead-lettered only after a lease that held nothing else. A
   -- lease id whose 16th character is 8 or higher may cover several partitions, which `queen.leases` lists. That row is
-  -- purged an hour after the lease ends, and one more expiry is then required.
+  -- purged at most an hour after the lease ends, and one more expiry is then required.
   CROSS JOIN LATERAL (SELECT e.ends, e.expiries, e.expiries + 1 >= u.deliveries_max AS is_last_chance,
       -- A consumer that uses `autoAck` cannot let a lease expire, so it has no suspects.
       NOT queen.is_auto_ack_lease(u.worker_id) AND e.expiries >= greatest(u.deliveries_max - 2, 1)
