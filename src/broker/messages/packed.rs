@@ -23,6 +23,8 @@ pub struct Packed {
     pub has_plaintext: bool,
     /// Whether the broker may still replace the message ids in `ids`. It may do so until a client has seen them.
     pub has_provisional_ids: bool,
+    /// Whether the broker has just generated all transaction ids, so that no other message can have one of them.
+    pub has_generated_keys: bool,
     /// Set once a worker has postponed these messages (`hash_search.rs`).
     pub searched: Option<Box<Searched>>,
 }

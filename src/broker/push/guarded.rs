@@ -24,24 +24,40 @@ pub(super) struct GuardedFlush {
     pub(super) has_read: bool,
 }
 
-/// Stores as many of `batches` as possible with one compare-and-set statement, and leaves the rest in `batches`.
-/// Returns `None` if no statement was sent.
+/// How far [`flush`] got.
+#[derive(Debug)]
+pub(super) enum Attempt {
+    /// The batches need a transaction.
+    Declined,
+    /// Nothing was sent, so that the caller can set aside the batches that need a read or a lock. These are marked.
+    Mixed(Vec<bool>),
+    Sent(GuardedFlush),
+}
+
+/// Stores as many of `batches` as possible with one compare-and-set statement, and leaves the rest in `batches`. Returns
+/// [`Attempt::Mixed`] if the caches suffice for at least `cached_min` of them, but not for all.
 pub(super) async fn flush(
     store: &Store,
     ready: &ReadyIndex,
     returns: &LeaseReturns,
     mut append: GuardedAppend<'_>,
     batches: &mut Vec<PartitionBatch>,
-) -> StoreResult<Option<GuardedFlush>> {
+    cached_min: Option<usize>,
+) -> StoreResult<Attempt> {
     let bytes = batches.iter().flat_map(|batch| &batch.jobs).map(|job| job.packed.body.len()).sum();
     if bytes > BYTES_MAX {
-        return Ok(None);
+        return Ok(Attempt::Declined);
     }
-    let (included, has_read) = include_all(store, &mut append, batches).await?;
+    let mut included = include_cached(&mut append, batches);
+    let cached = included.iter().flatten().count();
+    if cached_min.is_some_and(|min| (min..batches.len()).contains(&cached)) {
+        return Ok(Attempt::Mixed(included.iter().map(Option::is_none).collect()));
+    }
+    let has_read = cached < batches.len() && Box::pin(include_read(store, &mut append, batches, &mut included)).await?;
     // Send the compare-and-set statement only if it can store most of the partitions. The rest need a normal
     // transaction anyway, and adding a few partitions to that transaction costs little.
     if 2 * included.iter().flatten().count() <= batches.len() {
-        return Ok(None);
+        return Ok(Attempt::Declined);
     }
     let mut outcomes: Vec<Vec<JobOutcome>> = Vec::with_capacity(batches.len());
     long_work::on_bytes(bytes, || {
@@ -73,37 +89,37 @@ pub(super) async fn flush(
             batches.push(batch);
         }
     }
-    Ok(Some(GuardedFlush { stored, flushed, has_read }))
+    Ok(Attempt::Sent(GuardedFlush { stored, flushed, has_read }))
 }
 
-/// Adds the partitions to the statement, after reading those that are not cached. Returns each one's index in the
-/// statement, and whether any were read.
-async fn include_all(
+/// Adds the partitions for which the caches suffice to the statement. Returns each one's index in the statement.
+fn include_cached(append: &mut GuardedAppend<'_>, batches: &[PartitionBatch]) -> Vec<Option<usize>> {
+    let (mut included, mut parts) = (Vec::with_capacity(batches.len()), Vec::new());
+    for batch in batches {
+        let cached = if is_plain(batch) { append.cached(&batch.key) } else { None };
+        included.push(include(append, cached, batch, &mut parts));
+    }
+    included
+}
+
+/// Reads the partitions that are not yet `included`, and adds them to the statement. Returns whether it has read them.
+async fn include_read(
     store: &Store,
     append: &mut GuardedAppend<'_>,
     batches: &[PartitionBatch],
-) -> StoreResult<(Vec<Option<usize>>, bool)> {
-    let (mut included, mut parts) = (Vec::with_capacity(batches.len()), Vec::new());
-    let (mut unread, mut needs_transaction) = (Vec::new(), false);
-    for batch in batches {
-        let is_plain = is_plain(batch);
-        let cached = if is_plain { append.cached(&batch.key) } else { None };
-        let nth = include(append, cached, batch, &mut parts);
-        if nth.is_none() {
-            needs_transaction |= !is_plain || !append.is_worth_reading(&batch.key);
-            unread.push(&batch.key);
-        }
-        included.push(nth);
-    }
+    included: &mut [Option<usize>],
+) -> StoreResult<bool> {
+    let unread: Vec<_> = batches.iter().zip(included).filter(|(_, nth)| nth.is_none()).collect();
     // If a transaction follows anyway, it can take the uncached partitions without a further round trip.
-    if unread.is_empty() || needs_transaction {
-        return Ok((included, false));
+    if unread.iter().any(|(batch, _)| !is_plain(batch) || !append.is_worth_reading(&batch.key)) {
+        return Ok(false);
     }
-    let mut rows = Box::pin(append.read(store, &unread)).await?.into_iter();
-    for (batch, nth) in batches.iter().zip(&mut included).filter(|(_, nth)| nth.is_none()) {
-        *nth = include(append, rows.next().flatten(), batch, &mut parts);
+    let keys: Vec<_> = unread.iter().map(|(batch, _)| &batch.key).collect();
+    let (rows, mut parts) = (append.read(store, &keys).await?, Vec::new());
+    for ((batch, nth), row) in unread.into_iter().zip(rows) {
+        *nth = include(append, row, batch, &mut parts);
     }
-    Ok((included, true))
+    Ok(true)
 }
 
 /// Whether the batch holds only first attempts of ordinary pushes, and fits into the statement.

@@ -16,6 +16,7 @@ mod hand_over;
 pub mod job;
 pub mod meter;
 pub mod shards;
+mod side_flush;
 pub mod spill;
 
 use std::sync::Arc;
@@ -302,7 +303,8 @@ impl PushPath {
             };
             waiting.push(match job {
                 Err(error) => Err(error),
-                Ok((key, packed)) => {
+                Ok((key, mut packed)) => {
+                    packed.has_generated_keys = group.items.iter().all(|index| items[*index].transaction_id.is_none());
                     let (reply, outcome) = oneshot::channel();
                     let held = producer.held.clone();
                     let job = PushJob { key, packed, origin: Origin::Push, tried: Vec::new(), reply, held };

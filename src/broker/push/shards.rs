@@ -6,17 +6,20 @@
 //! After the commit, the worker wakes waiting consumers, notifies the
 //! other brokers, and responds to the producers.
 //!
+//! Partitions that need a read or a lock are written concurrently with the others (`side_flush.rs`).
+//!
 //! If a transaction fails, each partition is retried separately, so that one bad partition does not fail the others.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::RecvError;
+use tokio::sync::{Notify, oneshot};
 
 use super::flush::{self, Flushed, PartitionBatch, WorkerMemory};
-use super::guarded::{self, GuardedFlush};
+use super::guarded::{self, Attempt, GuardedFlush};
 use super::job::{JobError, JobOutcome, Origin, PushJob};
+use super::side_flush::SideFlush;
 use crate::broker::ack::undelivered::LeaseReturns;
 use crate::broker::concurrency::batcher::{Batch, Batcher, Bounds, applies_to_each_job};
 use crate::broker::error::{BrokerError, BrokerResult};
@@ -68,14 +71,15 @@ impl PushFusion {
             jobs_max: config.fusion_queue_max.max(1),
             weight_max: config.fusion_bytes_max,
         };
-        let shard = Shard {
+        let shard = || Shard {
             store: store.clone(),
             announcer: announcer.clone(),
             returns: returns.clone(),
             writing: writing.clone(),
             is_guarded: config.guarded_writes,
+            arrivals: Arc::default(),
         };
-        let shards = (0..config.fusion_shards.max(1)).map(|_| Batcher::new(shard.clone(), bounds)).collect();
+        let shards = (0..config.fusion_shards.max(1)).map(|_| Batcher::new(shard(), bounds)).collect();
         PushFusion { shards, searches: HashSearcher::intake(store.clone()) }
     }
 
@@ -93,10 +97,10 @@ impl PushFusion {
     pub async fn submit(&self, job: PushJob) -> BrokerResult<()> {
         let hash = xxhash_rust::xxh3::xxh3_64_with_seed(job.key.name.as_bytes(), job.key.queue.0.unsigned_abs().into());
         let shard = (hash % self.shards.len() as u64) as usize;
-        match self.shards.get(shard) {
-            Some(shard) => shard.submit_when_free(job).await,
-            None => Err(BrokerError::Stopping),
-        }
+        let Some(shard) = self.shards.get(shard) else { return Err(BrokerError::Stopping) };
+        shard.submit_when_free(job).await?;
+        shard.batch().arrivals.notify_one();
+        Ok(())
     }
 
     /// Waits for the outcome of a submitted push, and submits it again whenever its worker postpones it. An error means that
@@ -128,15 +132,24 @@ pub struct Shard {
     returns: LeaseReturns,
     writing: WriteContext,
     is_guarded: bool,
+    /// Wakes the worker while all of its pushes wait for the side flush.
+    arrivals: Arc<Notify>,
+}
+
+/// The state that a push worker keeps between flushes.
+#[derive(Debug)]
+pub struct Worker {
+    memory: WorkerMemory,
+    side: SideFlush,
 }
 
 impl Batch for Shard {
     type Job = PushJob;
-    type State = WorkerMemory;
+    type State = Worker;
     const SPAN: &'static str = "flush of pushes";
     const OVERLOADED: &'static str = "too many pushes in progress";
 
-    fn lingers(memory: &WorkerMemory, jobs: &[PushJob]) -> bool {
+    fn lingers(Worker { memory, .. }: &Worker, jobs: &[PushJob]) -> bool {
         let messages: usize = jobs.iter().map(|job| job.packed.len()).sum();
         let is_shared = jobs.windows(2).any(|pair| matches!(pair, [a, b] if !a.held.is_same(&b.held)));
         is_shared && (jobs.len() >= LINGER_JOBS && !memory.were_pops_waiting || messages >= LINGER_MESSAGES)
@@ -144,36 +157,72 @@ impl Batch for Shard {
 
     /// Whether the next write should start before the responses to the previous write are sent. It should if consumers
     /// are waiting for messages, so that PostgreSQL works while the broker responds.
-    fn is_urgent(memory: &WorkerMemory) -> bool {
-        memory.were_pops_waiting
+    fn is_urgent(worker: &Worker) -> bool {
+        worker.memory.were_pops_waiting
     }
 
-    fn state(&self) -> WorkerMemory {
-        let tails = self.is_guarded.then(Tails::default);
-        WorkerMemory { hashes: DedupMemory::new(&self.writing.dedup), tails, were_pops_waiting: false }
+    fn state(&self) -> Worker {
+        let tails = self.is_guarded.then(|| Tails::new(&self.writing.dedup));
+        let memory = WorkerMemory { hashes: DedupMemory::new(&self.writing.dedup), tails, were_pops_waiting: false };
+        Worker { memory, side: SideFlush::default() }
     }
 
     fn weight(job: &PushJob) -> usize {
         job.packed.body.len()
     }
 
-    async fn run(&self, memory: &mut WorkerMemory, jobs: Vec<PushJob>) -> Vec<PushJob> {
-        self.flush(memory, jobs).await;
-        Vec::new()
+    async fn run(&self, worker: &mut Worker, jobs: Vec<PushJob>) -> Vec<PushJob> {
+        let Worker { memory, side } = worker;
+        if side.has_ended() {
+            side.join(memory, &self.arrivals).await;
+        }
+        let (count, was_running) = (jobs.len(), side.is_running());
+        let mut partitions = flush::by_partition(jobs);
+        side.defer_busy(&mut partitions);
+        self.flush(memory, partitions, Some(side)).await;
+        let deferred = side.take_deferred(count, was_running);
+        if deferred.len() == count {
+            side.join(memory, &self.arrivals).await;
+        }
+        deferred
     }
 }
 
 impl Shard {
+    /// Moves the marked partitions to the side flush.
+    fn set_aside(
+        &self,
+        memory: &mut WorkerMemory,
+        partitions: &mut Vec<PartitionBatch>,
+        marks: Vec<bool>,
+        side: &mut SideFlush,
+    ) {
+        let mut marks = marks.into_iter();
+        let marked = partitions.extract_if(.., |_| marks.next() == Some(true)).collect();
+        side.start(memory, marked, |mut lent, marked| {
+            let shard = self.clone();
+            async move {
+                shard.flush(&mut lent, marked, None).await;
+                lent
+            }
+        });
+    }
+
     /// Stores the pushes in one transaction. If that fails and a single partition may be the cause, each partition is
     /// retried in its own transaction.
-    async fn flush(&self, memory: &mut WorkerMemory, jobs: Vec<PushJob>) {
+    async fn flush(
+        &self,
+        memory: &mut WorkerMemory,
+        mut partitions: Vec<PartitionBatch>,
+        side: Option<&mut SideFlush>,
+    ) {
         // Messages from the spool or from SQL pushes are submitted again after every failure. Use a short lock timeout
         // for them, so that a row that stays locked does not stall this worker each time.
-        let has_resubmitted_job = jobs.iter().any(|job| job.origin.is_resubmitted());
+        let has_resubmitted_job =
+            partitions.iter().flat_map(|batch| &batch.jobs).any(|job| job.origin.is_resubmitted());
         let opening =
             if has_resubmitted_job { AppendTxOptions::PUSH.with_lock_timeout() } else { AppendTxOptions::PUSH };
-        let mut partitions = flush::by_partition(jobs);
-        let Err(error) = self.flush_until_known(memory, &mut partitions, opening).await else { return };
+        let Err(error) = self.flush_until_known(memory, &mut partitions, opening, side).await else { return };
         if applies_to_each_job(&error, partitions.len()) {
             return fail(partitions, error);
         }
@@ -181,7 +230,7 @@ impl Shard {
         let opening = opening.for_retry_after(&error);
         for partition in partitions {
             let mut alone = vec![partition];
-            if let Err(error) = self.flush_until_known(memory, &mut alone, opening).await {
+            if let Err(error) = self.flush_until_known(memory, &mut alone, opening, None).await {
                 fail(alone, error);
             }
         }
@@ -194,12 +243,14 @@ impl Shard {
         memory: &mut WorkerMemory,
         partitions: &mut Vec<PartitionBatch>,
         mut opening: AppendTxOptions,
+        mut side: Option<&mut SideFlush>,
     ) -> StoreResult<()> {
         let started = Instant::now();
         let mut failing_since = None;
         let mut backoffs = BACKOFFS_MS.into_iter();
         loop {
-            match self.try_flush(memory, partitions, opening).await {
+            // Only the first attempt may defer pushes, so that the retries stay bounded.
+            match self.try_flush(memory, partitions, opening, side.take()).await {
                 Ok(()) => return Ok(()),
                 Err(error) => {
                     let failing_since = *failing_since.get_or_insert_with(Instant::now);
@@ -221,22 +272,39 @@ impl Shard {
         memory: &mut WorkerMemory,
         partitions: &mut Vec<PartitionBatch>,
         opening: AppendTxOptions,
+        mut side: Option<&mut SideFlush>,
     ) -> StoreResult<()> {
         memory.were_pops_waiting = false;
         // First try the fast path, which stores the pushes with one compare-and-set statement. That statement cannot
         // set a lock timeout, so skip it if the transaction options (`opening`) ask for one.
         // If its guards fail because the cache was outdated, a second attempt reads those partitions first.
-        for _ in 0..2 {
+        let mut cached_min = side.as_ref().map(|side| side.cached_min(partitions.len()));
+        let mut attempts = 0;
+        while attempts < 2 && !partitions.is_empty() {
             let Some(tails) = memory.tails.as_mut().filter(|_| opening == AppendTxOptions::PUSH) else { break };
             let started = Instant::now();
             let append = GuardedAppend::new(&self.writing, &mut memory.hashes, tails);
-            let sent = guarded::flush(&self.store, self.announcer.ready(), &self.returns, append, partitions).await?;
-            let Some(GuardedFlush { stored, flushed, has_read }) = sent else { break };
+            let ready = self.announcer.ready();
+            let attempt =
+                guarded::flush(&self.store, ready, &self.returns, append, partitions, cached_min.take()).await?;
+            let GuardedFlush { stored, flushed, has_read } = match (attempt, &mut side) {
+                (Attempt::Sent(sent), _) => sent,
+                (Attempt::Mixed(marks), Some(side)) => {
+                    self.set_aside(memory, partitions, marks, side);
+                    continue;
+                }
+                _ => break,
+            };
+            attempts += 1;
             if !stored.is_empty() {
                 memory.were_pops_waiting = 2 * flushed.landed.handed_over().len() > stored.len();
                 self.committed(stored, flushed, started);
+                // Partitions whose guards have failed must not delay the next pushes to the others.
+                if let Some(side) = side.as_mut().filter(|_| !has_read && !partitions.is_empty()) {
+                    self.set_aside(memory, partitions, vec![true; partitions.len()], side);
+                }
             }
-            if has_read || partitions.is_empty() {
+            if has_read {
                 break;
             }
         }

@@ -1,6 +1,7 @@
 //! `POST /api/v1/push`.
 
 mod bodies;
+mod caches;
 mod dedup;
 mod guarded;
 mod limits;

@@ -54,6 +54,11 @@ pub struct Part<'a> {
 }
 
 impl Part<'_> {
+    /// Whether the keys are new without any check: the broker has generated them, and no attempt can have stored them.
+    pub(super) fn is_unique(&self) -> bool {
+        self.packed.has_generated_keys && self.tried.is_empty()
+    }
+
     /// The longest time that any of the messages has waited to be stored.
     pub(super) fn waited(&self, now_ms: i64) -> Duration {
         if !self.was_spooled {
@@ -142,6 +147,13 @@ impl Partition {
     /// not deduplicate.
     pub(super) fn needs_dedup_check(&self) -> bool {
         !self.locked.is_new && !self.window().is_zero()
+    }
+
+    /// Whether every message that the partition had before this write is too old to be the original of a duplicate.
+    pub(super) fn has_only_expired_keys(&self) -> bool {
+        let written = self.locked.last_write_at;
+        // The first comparison is cheaper, and false for a busy partition in a guarded write.
+        written < self.locked.read_at && written < self.locked.since(self.lookback())
     }
 
     /// How far into the past to search for duplicates.

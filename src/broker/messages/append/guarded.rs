@@ -87,9 +87,9 @@ impl<'a> GuardedAppend<'a> {
     /// Reads the current state of the partitions, and caches their hashes. A result is `None` if the queue is deleted or
     /// fenced.
     pub async fn read(&mut self, store: &Store, keys: &[&PartitionKey]) -> StoreResult<Vec<Option<LockedPartition>>> {
-        // The hash cache holds far more partitions than `Tails`, but finds them only by id. A busy worker with that many
+        // The hash cache can hold more partitions than `Tails`, but finds them only by id. A busy worker with that many
         // partitions first reads just the rows, so that it does not read cached windows again with every push.
-        let unknown = (!self.tails.is_full() || keys.len() <= SMALL_READ).then_some(Offset(0));
+        let unknown = (!self.tails.may_have_evicted() || keys.len() <= SMALL_READ).then_some(Offset(0));
         let from = |key: &PartitionKey| self.tails.id(key).map(|id| self.memory.next_offset(id)).or(unknown);
         let wanted: Vec<_> = keys.iter().map(|&key| (key, from(key))).collect();
         let mut rows = self.read_once(store, &wanted).await?;

@@ -41,7 +41,7 @@ impl Append<'_> {
             else {
                 continue;
             };
-            if !part.tried.is_empty() || !Postponed::is_allowed(part.packed) {
+            if part.is_unique() || !part.tried.is_empty() || !Postponed::is_allowed(part.packed) {
                 continue;
             }
             let reason = match self.memory.gap(partition.locked(), lookback, now) {
@@ -61,8 +61,11 @@ impl Append<'_> {
     pub async fn look_up(&mut self, parts: &[Part<'_>]) -> StoreResult<()> {
         let now_ms = Utc::now().timestamp_millis();
         for part in parts {
-            if let Some(partition) = self.partition_mut(part.nth) {
-                partition.include(part, now_ms);
+            let Some(Some(partition)) = self.partitions.get_mut(part.nth) else { continue };
+            partition.include(part, now_ms);
+            if part.is_unique() && partition.needs_dedup_check() {
+                // These keys are cached like any others, so the partition's expired keys must still be dropped.
+                self.memory.covers(partition.locked(), partition.lookback(), Instant::now());
             }
         }
         let lookbacks = self.lookbacks(parts, now_ms);
@@ -91,7 +94,7 @@ impl Append<'_> {
 
     /// Returns the partition of `part`, if its new messages must be checked for duplicates.
     fn checked(&self, part: &Part<'_>) -> Option<&Partition> {
-        self.partition(part.nth).filter(|partition| partition.needs_dedup_check())
+        self.partition(part.nth).filter(|partition| partition.needs_dedup_check() && !part.is_unique())
     }
 
     fn lookbacks(&self, parts: &[Part<'_>], now_ms: i64) -> Lookbacks {
@@ -178,7 +181,7 @@ impl Append<'_> {
             locations.extend(tried.map(|at| (id, *at, UNLIMITED_AGE)));
             let searched = part.packed.searched.iter().flat_map(|searched| &searched.candidates);
             locations.extend(searched.map(|at| (id, *at, lookback)));
-            if partition.needs_dedup_check() && self.memory.has_candidates(id, &part.packed.hashes) {
+            if self.checked(part).is_some() && self.memory.has_candidates(id, &part.packed.hashes) {
                 let distinct = part.packed.hashes.iter().filter(|hash| asked.insert((id, **hash)));
                 let candidates = distinct.flat_map(|hash| self.memory.candidates(id, *hash));
                 locations.extend(candidates.map(|at| (id, at, lookback)));
@@ -200,7 +203,10 @@ impl Append<'_> {
         for (nth, made) in wanted {
             let Some(partition) = self.partition(nth) else { continue };
             let span = Span { partition: partition.id(), first: Offset(0), last: partition.locked().last_offset };
-            reads.extend(IdTimestamps::spans(made).into_iter().map(|(from, until)| (span, from, until)));
+            let cached_since = self.memory.dated_since(partition.id());
+            reads.extend(
+                IdTimestamps::spans(made).into_iter().map(|(from, until)| (span, from, until.min(cached_since))),
+            );
         }
         reads
     }
@@ -266,11 +272,14 @@ pub(super) fn are_known_new(parts: &[Part<'_>], partition: &Partition, memory: &
     if !partition.needs_dedup_check() {
         return true;
     }
-    memory.covers(partition.locked(), partition.lookback(), Instant::now())
-        && parts.iter().all(|part| {
-            !memory.has_candidates(partition.id(), &part.packed.hashes)
-                && uncached_timestamps(part, partition, memory).is_empty()
-        })
+    let mut checked = parts.iter().filter(|part| !part.is_unique());
+    if !memory.covers(partition.locked(), partition.lookback(), Instant::now()) {
+        return checked.next().is_none() || partition.has_only_expired_keys();
+    }
+    checked.all(|part| {
+        !memory.has_candidates(partition.id(), &part.packed.hashes)
+            && uncached_timestamps(part, partition, memory).is_empty()
+    })
 }
 
 /// Returns the timestamps of the UUIDv7 keys that are too old for the cache, but inside the deduplication window. An

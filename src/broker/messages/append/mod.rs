@@ -16,6 +16,7 @@ mod order;
 mod originals;
 mod tails;
 
+use std::cell::LazyCell;
 use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Instant;
@@ -119,7 +120,10 @@ impl<'a> Append<'a> {
     }
 
     /// Sets the cache of last offsets that is updated after the commit.
-    pub fn with_tails(self, tails: Option<&'a mut Tails>) -> Append<'a> {
+    pub fn with_tails(self, mut tails: Option<&'a mut Tails>) -> Append<'a> {
+        if let Some(tails) = &mut tails {
+            self.partitions.iter().flatten().for_each(|partition| tails.locked(partition.locked()));
+        }
         Append { tails, ..self }
     }
 
@@ -238,7 +242,9 @@ fn update_caches(
     generation: u64,
 ) {
     meter().segments.increment(segments.len() as u64);
+    let now = Instant::now();
     if let Some(tails) = tails {
+        tails.expire(memory, now);
         // `segments` and `partitions` are in the same partition order, so one pass pairs them up.
         let mut written = segments.iter().zip(stamps).peekable();
         for partition in partitions.iter().flatten() {
@@ -248,7 +254,7 @@ fn update_caches(
             }
         }
     }
-    let now = Instant::now();
+    let stored = LazyCell::new(|| segments.iter().map(|segment| segment.partition).collect::<HashSet<_>>());
     // Skip the key hashes of queues that do not deduplicate. If deduplication is switched on later, they are read from
     // the database.
     let mut unprobed = HashSet::new();
@@ -257,6 +263,8 @@ fn update_caches(
             unprobed.insert(partition.id());
         } else if partition.locked().is_new && partition.last_offset() > Offset::NONE {
             memory.start(partition.id(), partition.window(), now);
+        } else if partition.has_only_expired_keys() && stored.contains(&partition.id()) {
+            memory.start_after(partition.locked(), partition.window(), now);
         }
     }
     for (segment, created_at) in segments.iter().zip(stamps) {

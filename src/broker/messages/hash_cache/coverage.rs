@@ -7,7 +7,7 @@ use chrono::{DateTime, Utc};
 
 use super::partition::just_after;
 use super::recent::ROTATE_EVERY;
-use super::{CLOCK_SLACK, DedupMemory, ttl_seconds};
+use super::{CLOCK_SLACK, DedupMemory, Second, ttl_seconds};
 use crate::broker::messages::segment::SEGMENT_MESSAGES_MAX;
 use crate::ids::{Offset, PartitionId};
 use crate::store::messages::hashes::{HashesRead, HashesSince, StoredHashes};
@@ -53,9 +53,29 @@ impl Gap {
     }
 }
 
+/// Numbers the periods after which a partition closes a block. Each partition has its own phase, because the cache would
+/// otherwise halve and double in every period.
+fn period(partition: PartitionId, at: Second, length: Duration) -> u64 {
+    const STRIDE: u64 = 7919;
+    partition.0.unsigned_abs().wrapping_mul(STRIDE).wrapping_add(u64::from(at.0)) / (length.as_secs() + 1)
+}
+
 impl DedupMemory {
+    /// Starts an empty entry at the end of a partition whose keys have all left `window`, unless its entry is current.
+    /// A commit must have confirmed `locked`.
+    pub fn start_after(&mut self, locked: &LockedPartition, window: Duration, now: Instant) {
+        let end = locked.last_offset.next();
+        if self.next_offset(locked.id) == end {
+            return;
+        }
+        self.start(locked.id, window, now);
+        if let Some(memory) = self.partitions.get_mut(&locked.id) {
+            (memory.first, memory.next, memory.covers_since) = (end.0, end.0, just_after(locked.last_write_at));
+        }
+    }
+
     /// Whether the cache covers every message of the partition that is at most `lookback` old. This also drops the
-    /// partition's expired keys, once per `lookback`.
+    /// partition's expired keys.
     pub fn covers(&mut self, locked: &LockedPartition, lookback: Duration, now: Instant) -> bool {
         if locked.last_offset == Offset::NONE {
             self.start(locked.id, lookback, now);
@@ -66,11 +86,13 @@ impl DedupMemory {
         let kept = lookback + CLOCK_SLACK;
         // A guarded write may pass a row that is older than the cache, whose time would be too early for the block.
         let is_current = memory.next <= locked.last_offset.0 + 1;
-        if is_current && u64::from(this_second.0.saturating_sub(memory.rotated.0)) > kept.as_secs() + 1 {
+        if is_current && memory.rotated != this_second {
             while let Some(dropped) = memory.drop_oldest(self.clock.max(locked.read_at) - kept) {
                 self.entries -= dropped;
             }
-            memory.close(memory.next, locked.last_write_at);
+            if period(locked.id, memory.rotated, kept) != period(locked.id, this_second, kept) {
+                memory.close(memory.next, locked.last_write_at);
+            }
             memory.rotated = this_second;
         }
         memory.next == locked.last_offset.0 + 1 && memory.reaches(locked.since(lookback))
@@ -153,6 +175,7 @@ impl DedupMemory {
         if starts_again {
             self.start(span.partition, gap.lookback, now);
         }
+        self.latest = self.latest.max(gap.last_write_at);
         let block_ids = self.budget.block_ids;
         let Some(memory) = self.partitions.get_mut(&span.partition) else { return };
         for row in rows.iter().filter(|row| row.is_dated) {

@@ -86,6 +86,24 @@ impl Ids {
         (0..).map_while(move |nth| self.get(key_of(hash, nth)))
     }
 
+    /// Returns every map key with its offset. Adding all of them to another map adds every offset of every hash.
+    pub(super) fn entries(&self) -> Vec<(u64, i64)> {
+        match self {
+            Ids::One(key, offset) => vec![(*key, *offset)],
+            Ids::Few(ids) => ids.clone(),
+            Ids::Many(ids) => ids.iter().map(|(key, offset)| (*key, *offset)).collect(),
+        }
+    }
+
+    /// Returns the median offset, and a map with all offsets from there on.
+    pub(super) fn newer_half(&self) -> Option<(i64, Ids)> {
+        let mut entries = Some(self.entries()).filter(|entries| !entries.is_empty())?;
+        let (_, &mut (_, median), _) = entries.select_nth_unstable_by_key(self.len() / 2, |(_, offset)| *offset);
+        // A lookup ends at the first missing key, so an entry must stay if its hash has a further one.
+        entries.retain(|(key, offset)| *offset >= median || self.get(key_of(*key, 1)).is_some());
+        Some((median, Ids::Many(Box::new(entries.into_iter().collect()))))
+    }
+
     /// Reserves capacity for `more` additional entries.
     pub(super) fn reserve(&mut self, more: usize) {
         let expected = self.len() + more;
@@ -165,6 +183,21 @@ mod tests {
                 offsets.sort_unstable();
                 let expected: Vec<i64> = (0..).zip(&ids).filter(|(_, of)| **of == id).map(|(offset, _)| offset).collect();
                 prop_assert_eq!(offsets, expected);
+            }
+        }
+
+        #[test]
+        fn halving_and_merging_keep_the_offsets_of_repeated_ids(ids in prop::collection::vec(0..20_u64, 1..80)) {
+            let (mut all, mut even, mut odd) = (Ids::default(), Ids::default(), Ids::default());
+            for (offset, id) in (0..).zip(&ids) {
+                all.add(*id, offset);
+                if offset % 2 == 0 { even.add(*id, offset) } else { odd.add(*id, offset) }
+            }
+            let (median, half) = all.newer_half().unwrap();
+            odd.entries().into_iter().for_each(|(key, offset)| even.add(key, offset));
+            for (offset, id) in (0..).zip(&ids) {
+                prop_assert!(offset < median || half.offsets(*id).any(|found| found == offset));
+                prop_assert!(even.offsets(*id).any(|found| found == offset));
             }
         }
 

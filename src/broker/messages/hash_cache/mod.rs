@@ -22,24 +22,27 @@
 //!
 //! # Staying small
 //!
-//! - The keys of a partition are kept in blocks. Expired blocks are dropped once per window, so a key stays
-//!   for one to two windows. A partition without pushes is dropped after two windows.
+//! - The keys of a partition are kept in blocks. A block is closed once per window, so a key stays for one to two
+//!   windows. A partition without pushes is dropped a minute after its window.
 //! - A key that is a UUIDv7 created about when it was stored is called *dated*. Its timestamp tells where in the log to search, so
 //!   dated keys are cached for at most a minute (`recent.rs`). An older one is looked up in PostgreSQL by its timestamp
 //!   ([`DedupMemory::dated_since`]).
-//! - All caches of a broker share one [`DedupBudget`]. Above it, a partition loses its oldest block. Idle and large
-//!   partitions are chosen first.
+//! - All caches of a broker share one [`DedupBudget`]. Above it, a partition loses its oldest block, or the older
+//!   half of its only one. Idle and large partitions are chosen first.
 
+mod budget;
 mod coverage;
 mod ids;
+mod lending;
 mod partition;
 mod recent;
 #[cfg(test)]
 mod tests;
 
-use std::collections::{BTreeSet, VecDeque};
+use std::cmp::Reverse;
+use std::collections::{BTreeSet, BinaryHeap};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use chrono::{DateTime, Utc};
@@ -49,7 +52,9 @@ use indexmap::IndexMap;
 use super::segment::SEGMENT_MESSAGES_MAX;
 use crate::ids::{IdTimestamps, Offset, PartitionId, TransactionHash};
 use crate::store::messages::segments::SegmentKey;
+pub use budget::DedupBudget;
 pub use coverage::{Gap, Side};
+use lending::Loan;
 use partition::PartitionHashes;
 use recent::Recent;
 
@@ -67,40 +72,6 @@ pub const CLOCK_SLACK: Duration = Duration::from_secs(30);
 /// early.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Second(u32);
-
-/// The memory limit that all of a broker's caches of deduplication keys share.
-#[derive(Debug)]
-pub struct DedupBudget {
-    used: AtomicUsize,
-    members: AtomicUsize,
-    bytes_max: usize,
-    /// The most keys in one block. Smaller blocks would make eviction more precise, but a lookup visits each of them.
-    block_ids: usize,
-}
-
-impl DedupBudget {
-    /// Creates a budget of `bytes_max` bytes; 0 disables caching.
-    pub fn new(bytes_max: usize) -> Arc<DedupBudget> {
-        // A hash table is full at seven eighths of a power of two.
-        let block_ids = (bytes_max / ENTRY_BYTES / 32).max(2 * SEGMENT_MESSAGES_MAX).next_power_of_two() / 8 * 7;
-        Arc::new(DedupBudget { used: AtomicUsize::new(0), members: AtomicUsize::new(0), bytes_max, block_ids })
-    }
-
-    fn ids_max(&self) -> usize {
-        self.bytes_max / ENTRY_BYTES
-    }
-
-    /// The approximate total size of the deduplication caches in bytes. Each cache reports its size after a write.
-    pub fn used(&self) -> usize {
-        self.used.load(Ordering::Relaxed)
-    }
-
-    /// Whether a cache of `bytes` may grow by `more`. A cache may always use an equal share of the budget.
-    fn allows(&self, bytes: usize, more: usize) -> bool {
-        self.used() + more <= self.bytes_max
-            || bytes + more <= self.bytes_max / self.members.load(Ordering::Relaxed).max(1)
-    }
-}
 
 impl Second {
     fn instant(self, made: Instant) -> Instant {
@@ -120,11 +91,18 @@ pub struct DedupMemory {
     /// The partitions that have grown beyond one block. There can be only a few dozen.
     large: BTreeSet<PartitionId>,
     recent: Recent,
-    expiry: VecDeque<(Second, PartitionId)>,
+    /// Ordered by time, so that a queue with a long window does not delay the expiry of the others.
+    expiry: BinaryHeap<Reverse<(Second, PartitionId)>>,
     /// How many times the database had restarted or failed over when the cached keys were read.
     generation: u64,
     /// The latest time that the database's clock has shown.
     clock: DateTime<Utc>,
+    /// No cached message was committed after this time.
+    latest: DateTime<Utc>,
+    /// How often the cache was cleared.
+    resets: u64,
+    /// Set if this cache is a part of another one (`lending.rs`).
+    loan: Option<Loan>,
     made: Instant,
     entries: usize,
     budget: Arc<DedupBudget>,
@@ -135,22 +113,29 @@ pub struct DedupMemory {
 impl Drop for DedupMemory {
     fn drop(&mut self) {
         self.budget.used.fetch_sub(self.counted, Ordering::Relaxed);
-        self.budget.members.fetch_sub(1, Ordering::Relaxed);
+        self.budget.members.fetch_sub(usize::from(self.loan.is_none()), Ordering::Relaxed);
     }
 }
 
 impl DedupMemory {
     /// Creates an empty cache that shares `budget` with the broker's other caches.
     pub fn new(budget: &Arc<DedupBudget>) -> DedupMemory {
-        budget.members.fetch_add(1, Ordering::Relaxed);
+        DedupMemory::empty(budget, None)
+    }
+
+    fn empty(budget: &Arc<DedupBudget>, loan: Option<Loan>) -> DedupMemory {
+        budget.members.fetch_add(usize::from(loan.is_none()), Ordering::Relaxed);
         let budget = budget.clone();
         DedupMemory {
             partitions: IndexMap::default(),
             large: BTreeSet::new(),
             recent: Recent::new(Instant::now()),
-            expiry: VecDeque::new(),
+            expiry: BinaryHeap::new(),
             generation: 0,
             clock: DateTime::<Utc>::MIN_UTC,
+            latest: DateTime::<Utc>::MIN_UTC,
+            resets: 0,
+            loan,
             made: Instant::now(),
             entries: 0,
             budget,
@@ -173,15 +158,20 @@ impl DedupMemory {
     pub fn validate(&mut self, before: u64, since: u64, clock: Option<DateTime<Utc>>) {
         let clock = clock.unwrap_or(self.clock);
         if self.generation != since || clock + CLOCK_SLACK < self.clock {
-            self.partitions.clear();
-            self.large.clear();
-            self.recent = Recent::new(Instant::now());
-            self.expiry.clear();
-            self.entries = 0;
-            self.clock = clock;
+            self.clear(clock);
         }
         self.generation = before;
         self.clock = self.clock.max(clock);
+    }
+
+    fn clear(&mut self, clock: DateTime<Utc>) {
+        self.partitions.clear();
+        self.large.clear();
+        self.recent = Recent::new(Instant::now());
+        self.expiry.clear();
+        self.entries = 0;
+        (self.clock, self.latest) = (clock, DateTime::<Utc>::MIN_UTC);
+        self.resets += 1;
     }
 
     /// Returns how many times the database had restarted or failed over when the cached keys were read.
@@ -199,7 +189,7 @@ impl DedupMemory {
     pub fn start(&mut self, partition: PartitionId, lookback: Duration, now: Instant) {
         self.forget(partition);
         let memory = PartitionHashes::new(self.second(now), ttl_seconds(lookback));
-        self.expiry.push_back((memory.expires(), partition));
+        self.expiry.push(Reverse((memory.expires(), partition)));
         self.partitions.insert(partition, memory);
     }
 
@@ -216,6 +206,7 @@ impl DedupMemory {
     ) {
         let ((partition, base), this_second) = (key, self.second(now));
         let Some(memory) = self.partitions.get_mut(&partition).filter(|memory| memory.next == base.0) else { return };
+        self.latest = self.latest.max(at);
         if made.is_close_to(at) {
             self.recent.add(partition, base, hashes, at);
             memory.dated_until = memory.dated_until.max(at);
@@ -249,14 +240,18 @@ impl DedupMemory {
     /// Whether [`DedupMemory::candidates`] would return an offset for any of `hashes`.
     pub fn has_candidates(&self, partition: PartitionId, hashes: &[TransactionHash]) -> bool {
         self.partitions.get(&partition).is_some_and(|memory| memory.has_any(hashes))
-            || hashes.iter().any(|hash| self.recent.offsets(partition, *hash).next().is_some())
+            || self.recent.has_any(partition, hashes)
     }
 
     fn forget(&mut self, partition: PartitionId) {
-        if let Some(memory) = self.partitions.swap_remove(&partition) {
-            self.entries = self.entries.saturating_sub(memory.len());
-            self.large.remove(&partition);
-        }
+        self.take(partition);
+    }
+
+    fn take(&mut self, partition: PartitionId) -> Option<PartitionHashes> {
+        let memory = self.partitions.swap_remove(&partition)?;
+        self.entries = self.entries.saturating_sub(memory.len());
+        self.large.remove(&partition);
+        Some(memory)
     }
 
     /// Drops the partition's oldest block. Returns false if only its newest keys are left.
@@ -268,8 +263,9 @@ impl DedupMemory {
     }
 
     fn evict_from(&mut self, partition: PartitionId) {
-        if !self.drop_oldest(partition) {
-            self.forget(partition);
+        match self.partitions.get_mut(&partition).and_then(|memory| memory.drop_part(self.latest)) {
+            Some(dropped) => self.entries -= dropped,
+            None => self.forget(partition),
         }
     }
 
@@ -287,7 +283,7 @@ impl DedupMemory {
 
     fn has_room_for(&mut self, ids: usize) -> bool {
         self.count();
-        self.budget.allows(self.counted, ids * ENTRY_BYTES)
+        self.budget.allows(self.counted + self.loan.map_or(0, |loan| loan.lender_bytes), ids * ENTRY_BYTES)
     }
 
     /// Returns whether older keys may be loaded, after evicting idle partitions if necessary. This requires more space than
@@ -302,13 +298,17 @@ impl DedupMemory {
 
     /// Drops expired entries, and then evicts keys while the budget is exceeded.
     pub fn trim(&mut self, now: Instant) {
-        self.recent.rotate(now, false);
-        while self.expiry.front().is_some_and(|(at, _)| !at.is_ahead_of(self.made, now)) {
-            let Some((_, partition)) = self.expiry.pop_front() else { break };
+        if self.loan.is_some() {
+            // The lender chooses among all of its partitions, once it has these back.
+            return self.count();
+        }
+        self.recent.rotate(now, self.budget.dated_block_min());
+        while self.expiry.peek().is_some_and(|Reverse((at, _))| !at.is_ahead_of(self.made, now)) {
+            let Some(Reverse((_, partition))) = self.expiry.pop() else { break };
             let Some(memory) = self.partitions.get(&partition) else { continue };
             let expires = memory.expires();
             if expires.is_ahead_of(self.made, now) {
-                self.expiry.push_back((expires, partition));
+                self.expiry.push(Reverse((expires, partition)));
             } else {
                 self.forget(partition);
             }
@@ -316,7 +316,7 @@ impl DedupMemory {
         self.shrink();
         while !self.has_room_for(0) {
             if self.recent.len() * ENTRY_BYTES > self.counted / 2 {
-                self.recent.rotate(now, true);
+                self.recent.drop_oldest(now);
                 continue;
             }
             let Some((partition, _)) = self.victim(now) else { break };
@@ -333,8 +333,8 @@ impl DedupMemory {
         // A partition that was evicted and cached again has duplicate entries in the expiry queue, so rebuild the queue
         // when it gets too long.
         if self.expiry.len() > CAPACITY_MIN.max(4 * self.partitions.len()) {
-            self.expiry = self.partitions.iter().map(|(partition, memory)| (memory.expires(), *partition)).collect();
-            self.expiry.make_contiguous().sort_unstable();
+            self.expiry =
+                self.partitions.iter().map(|(partition, memory)| Reverse((memory.expires(), *partition))).collect();
         }
         if self.expiry.capacity() > CAPACITY_MIN.max(4 * self.expiry.len()) {
             self.expiry.shrink_to(2 * self.expiry.len());
@@ -355,5 +355,5 @@ impl DedupMemory {
 
 /// Returns the number of seconds for which an unused partition stays cached.
 fn ttl_seconds(lookback: Duration) -> u32 {
-    u32::try_from(((lookback + CLOCK_SLACK) * 2).as_secs()).unwrap_or(u32::MAX)
+    u32::try_from((lookback + CLOCK_SLACK * 2).as_secs()).unwrap_or(u32::MAX)
 }

@@ -7,6 +7,9 @@ use super::Second;
 use super::ids::Ids;
 use crate::ids::{Offset, TransactionHash};
 
+/// A partition with up to this many keys is evicted whole, because a guarded write can read them again without a lock.
+const UNDIVIDED_MAX: usize = 512;
+
 /// The keys of consecutive messages, which are evicted together.
 #[derive(Debug)]
 struct Block {
@@ -33,6 +36,7 @@ pub(super) struct PartitionHashes {
     pub dated_since: DateTime<Utc>,
     /// The commit time of the latest key that was added to `Recent`.
     pub dated_until: DateTime<Utc>,
+    /// When expired blocks were last dropped.
     pub rotated: Second,
     pub used: Second,
     /// How long this entry is kept after its last use. By then all its keys are outside the deduplication window.
@@ -124,6 +128,18 @@ impl PartitionHashes {
         let block = self.older.remove(0);
         (self.first, self.covers_since) = (block.end, block.before);
         Some(block.ids.len())
+    }
+
+    /// Drops the oldest block, or else the older half of the keys, and returns the number of dropped entries. `None`
+    /// means that too few keys are left. No cached message may have been committed after `latest`.
+    pub(super) fn drop_part(&mut self, latest: DateTime<Utc>) -> Option<usize> {
+        let before = self.newer.len();
+        if !self.older.is_empty() || before <= UNDIVIDED_MAX {
+            return self.drop_oldest(DateTime::<Utc>::MAX_UTC);
+        }
+        let (first, half) = self.newer.newer_half().filter(|(first, _)| *first > self.first)?;
+        (self.newer, self.first, self.covers_since) = (half, first, just_after(latest));
+        Some(before - self.newer.len())
     }
 }
 

@@ -365,3 +365,78 @@ fn an_outdated_partition_row_does_not_make_evicted_keys_look_expired() {
     memory.evict_from(P);
     assert!(memory.uncovered(&locked(1, 0), seconds(60)).is_some());
 }
+
+fn hashes(offsets: std::ops::Range<i64>) -> Vec<TransactionHash> {
+    offsets.map(|offset| hash(&offset.to_string())).collect()
+}
+
+#[test]
+fn a_full_cache_drops_dated_keys_in_small_steps() {
+    let (mut memory, now) = (DedupMemory::new(&DedupBudget::new(1 << 20)), Instant::now());
+    memory.start(P, seconds(60), now);
+    for n in 0..400 {
+        let made = IdTimestamps::Empty.and(Some(at(n)));
+        memory.add((P, Offset(n * 500)), &hashes(n * 500..(n + 1) * 500), made, at(n), now);
+        memory.trim(now);
+        if n >= 100 {
+            assert!((800_000..=1 << 20).contains(&memory.bytes()), "{}", memory.bytes());
+            let oldest = ((memory.dated_since(P) - at(0)).num_seconds() + 1) * 500;
+            assert_eq!(found(&memory, &oldest.to_string()), [oldest]);
+        }
+    }
+}
+
+#[test]
+fn a_partition_with_one_block_keeps_its_newer_half() {
+    let (mut memory, now) = (DedupMemory::new(&DedupBudget::new(1500 * ENTRY_BYTES)), Instant::now());
+    memory.start(P, seconds(60), now);
+    memory.add((P, Offset(0)), &hashes(0..2000), IdTimestamps::Unbounded, at(0), now);
+    memory.trim(now);
+    assert_eq!((memory.entries, found(&memory, "1000")), (1000, vec![1000]));
+    assert_eq!(memory.uncovered(&locked(1999, 0), seconds(60)).unwrap().span.last, Offset(999));
+}
+
+#[test]
+fn a_long_window_does_not_delay_the_expiry_of_other_partitions() {
+    let (mut memory, now) = (DedupMemory::new(&DedupBudget::new(1 << 20)), Instant::now());
+    memory.start(PartitionId(2), seconds(3600), now);
+    memory.start(P, seconds(60), now);
+    memory.trim(now + seconds(125));
+    assert_eq!(memory.bytes(), PARTITION_BYTES);
+}
+
+#[test]
+fn the_cache_has_a_constant_size_at_a_constant_rate() {
+    let (mut memory, begun) = (DedupMemory::new(&DedupBudget::new(1 << 30)), Instant::now());
+    for n in 0..600_i64 {
+        let now = begun + seconds(n.unsigned_abs());
+        for id in (0..100).map(PartitionId) {
+            assert!(memory.covers(&LockedPartition { id, ..locked(n - 1, n) }, seconds(60), now));
+            memory.add((id, Offset(n)), &hashes(n..n + 1), IdTimestamps::Unbounded, at(n), now);
+        }
+        memory.trim(now);
+        assert!(n < 300 || (13_200..14_200).contains(&memory.entries), "{} at {n}", memory.entries);
+    }
+}
+
+#[test]
+fn lent_partitions_come_back_unless_either_cache_was_cleared() {
+    for (own_generation, lent_generation) in [(0, 0), (1, 0), (0, 1)] {
+        let (mut memory, now) = (DedupMemory::new(&DedupBudget::new(1 << 20)), Instant::now());
+        let dated = IdTimestamps::Empty.and(Some(at(0)));
+        memory.start(P, seconds(60), now);
+        add(&mut memory, 0, &["0"], now);
+        memory.add((P, Offset(1)), &hashes(1..3), dated, at(0), now);
+        let mut lent = memory.lend(&[(P, &hashes(0..2))], now);
+        assert!(!memory.covers(&locked(2, 0), seconds(60), now));
+        assert_eq!((found(&lent, "0"), found(&lent, "1")), (vec![0], vec![1]));
+        lent.add((P, Offset(3)), &hashes(3..4), dated, at(0), now);
+        memory.validate(own_generation, own_generation, None);
+        lent.validate(lent_generation, lent_generation, None);
+        memory.take_back(lent, now);
+        assert_eq!(memory.generation(), own_generation + lent_generation);
+        let is_kept = memory.generation() == 0;
+        assert_eq!(memory.covers(&locked(3, 0), seconds(60), now), is_kept);
+        assert!((0..4).all(|offset| (found(&memory, &offset.to_string()) == [offset]) == is_kept));
+    }
+}
