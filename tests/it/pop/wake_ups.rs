@@ -6,16 +6,15 @@ use serde_json::json;
 use sqlx::Executor;
 use tokio::io::AsyncReadExt;
 
-use crate::harness::{Cut, PATIENCE, Pop, Proxy, Road, TestBroker, eventually, numbered, open, start_long_polls};
+use crate::harness::{
+    BrokerProcess, Cut, Database, PATIENCE, Pop, Proxy, Road, TestBroker, eventually, numbered, open, start_long_polls,
+};
 
-/// Pops under way at the same time that hold a connection.
-const TURNS: u32 = 2;
-
-/// Every turn to claim is taken while a message comes. The pop that is woken for it hangs up before its turn: another one gets
+/// The only claim worker is busy while a message comes. The pop that is woken for it hangs up before its turn: another one gets
 /// the message.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn who_hangs_up_before_its_turn_passes_its_wake_up_on() {
-    let broker = TestBroker::tuned(Road::Fused, |config| config.postgres.claim_pool_size = TURNS).await;
+    let broker = TestBroker::tuned(Road::Fused, |config| config.pop.pop_workers = 1).await;
     for stays in [0, 2] {
         let queue = format!("q{stays}");
         broker.push_ids(&queue, "p", ["old"]).await;
@@ -31,13 +30,13 @@ async fn who_hangs_up_before_its_turn_passes_its_wake_up_on() {
 
         let mut lock = broker.db.pool.begin().await.unwrap();
         lock.execute("LOCK TABLE queen.log_consumers IN EXCLUSIVE MODE").await.unwrap();
-        let busy: Vec<_> = (0..TURNS * 2)
+        let busy: Vec<_> = (0..4)
             .map(|n| {
                 let (client, pop) = (broker.clone(), Pop::queue("busy").group(&format!("{queue}-{n}")).all());
                 tokio::spawn(async move { client.pop(&pop.auto_ack().batch(1)).await })
             })
             .collect();
-        eventually(PATIENCE, async || broker.db.lock_waits("WITH candidates AS%").await >= i64::from(TURNS)).await;
+        eventually(PATIENCE, async || broker.db.claim_waits().await > 0).await;
         broker.push_ids(&queue, "p", ["new"]).await;
         eventually(PATIENCE, async || broker.parked() < 3).await;
         let mut left = parked.remove(stays);
@@ -227,10 +226,14 @@ async fn a_named_pop_sees_a_push_and_an_ack_whose_notifications_are_lost() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stalled_pop_does_not_hide_its_partition_from_a_pop_that_names_it() {
-    let (broker, proxy) = TestBroker::behind_a_proxy(Road::Fused).await;
+    let db = Database::migrated().await;
+    let proxy = Proxy::to(&db).await;
+    let process = BrokerProcess::on_with(&proxy.url, &[("REGENT_POP_WORKERS", "2")]).await;
+    let broker = process.client();
     broker.push_ids("q", "p", ["m"]).await;
     let pop = || Pop::partition("q", "p").group("g").all();
-    proxy.arm(Cut::Mute, b"WITH candidates AS");
+    // One of the two claim workers stalls while it prepares the first claim.
+    proxy.arm(Cut::Mute, b"AS u (group_id, id, worker_id");
     let _stalled = start_long_polls(&broker, [pop().auto_ack()]).await;
     eventually(PATIENCE, async || !proxy.is_armed()).await;
     assert_eq!(broker.pop(&pop()).await.ids(), ["m"]);
