@@ -300,6 +300,7 @@ impl Broker {
             discovery,
             limits: limits.clone(),
             parking,
+            auto_ack_lease: Arc::default(),
             leaser,
             deliverer,
             pacing: pacing.clone(),

@@ -364,7 +364,7 @@ const POP_OPTIONS: &[Parameter] = &[
         Kind::Integer,
         "Maximum number of partitions to lease; default 1, and 0 or less means no limit. Ignored if the path names a partition",
     ),
-    Parameter::new("autoAck", Kind::Boolean, "Acknowledge messages on delivery, without a lease; default false"),
+    Parameter::new("autoAck", Kind::Boolean, "Acknowledge messages before responding; default false"),
     Parameter::new("wait", Kind::Boolean, "Long-poll until a message is available or `timeout` passes; default false"),
     Parameter::new("timeout", Kind::Integer, "Long-poll timeout in milliseconds; default 30000"),
     Parameter::new(

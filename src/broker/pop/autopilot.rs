@@ -96,7 +96,7 @@ impl Autopilot {
 
     fn batch(&self, request: &PopRequest, group: &ReadyGroup, initial: i64) -> i64 {
         let max = i64::from(self.config.batch);
-        // An `autoAck` pop has no lease to outlive, and no acks to learn from.
+        // An `autoAck` consumer has no lease to outlive, and no acks to learn from.
         if request.auto_ack { max } else { group.pace().batch(initial, max, Instant::now()) }
     }
 

@@ -11,7 +11,7 @@
 
 pub mod allowances;
 mod attempt;
-mod auto_ack;
+pub mod auto_ack;
 pub mod autopilot;
 mod by_label;
 pub mod call;
@@ -87,6 +87,7 @@ pub struct PopPath {
     pub limits: Limits,
     /// Limits the number of long polls.
     pub parking: Parking,
+    pub auto_ack_lease: Arc<auto_ack::AutoAckLease>,
     pub leaser: Leaser,
     pub deliverer: Deliverer,
     pub pacing: Pacing,
@@ -270,8 +271,8 @@ impl PopPath {
         let (mut gone, mut skipping_since) = (0, None);
         let auto_acking = call.request.auto_ack.then(|| (Instant::now(), self.parking.count_auto_ack()));
         while gone < GONE_MAX {
-            if let Some((since, _)) = &auto_acking {
-                call.request.lease_seconds = Some(auto_ack::lease_seconds(since.elapsed()));
+            if auto_acking.is_some() {
+                call.request.lease_seconds = Some(self.auto_ack_lease.seconds());
             }
             let generation = self.store.generation().current();
             let attempt = Box::pin(pinning::scope(Some(generation), self.attempt(call, is_first, handed.take()))).await;
@@ -284,6 +285,9 @@ impl PopPath {
                 Attempt::Nothing(empty) => return Ok(PollResult::Empty(empty)),
                 Attempt::StaleCache => gone += 1,
                 Attempt::Skipped(policy) => {
+                    if let Some((since, _)) = &auto_acking {
+                        self.auto_ack_lease.record_loss(since.elapsed());
+                    }
                     if skipping_since.get_or_insert_with(Instant::now).elapsed() > SKIPPING_MAX {
                         let again_after = Some(Duration::ZERO);
                         return Ok(PollResult::Empty(EmptyPoll { policy, again_after, ..EmptyPoll::default() }));

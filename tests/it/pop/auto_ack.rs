@@ -1,6 +1,6 @@
 //! An `autoAck` pop is a claim followed by an ack, and delivers at most once whatever happens between them (I11).
 
-use futures_util::future::{join, join_all};
+use futures_util::future::{join, join_all, select_all};
 use serde_json::json;
 use sqlx::{Postgres, Transaction};
 
@@ -73,6 +73,25 @@ async fn a_pop_that_has_lost_its_lease_delivers_only_what_no_other_pop_got() {
         assert_eq!(late.ids(), ["m1"], "{ordered} {is_fused}");
     };
     join_all([(true, true), (true, false), (false, true)].map(case)).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn pops_whose_reads_outlast_the_lease_do_not_overtake_each_other_forever() {
+    let case = async |ordered: bool| {
+        let producer = TestBroker::start().await;
+        producer.configure("q", json!({ "ordered": ordered })).await;
+        producer.push_ids("q", "p", ["m"]).await;
+        let slow = producer.another().await;
+        hold_reads(&producer.db).await.commit().await.unwrap();
+        let delay_reads = "CREATE OR REPLACE FUNCTION queen.gate() RETURNS boolean LANGUAGE plpgsql STABLE AS $$ BEGIN
+            PERFORM pg_sleep_until(statement_timestamp() + '6.5 s') WHERE current_query() LIKE '%u.bytes_max%';
+            RETURN true; END $$";
+        producer.db.execute(delay_reads).await;
+        let consume = async || while slow.pop(&pop().auto_ack().wait_ms(2000)).await.ids().is_empty() {};
+        let first = select_all((0..4).map(|_| Box::pin(consume())));
+        assert!(tokio::time::timeout(PATIENCE * 9, first).await.is_ok(), "{ordered}");
+    };
+    join_all([true, false].map(case)).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
