@@ -17,7 +17,7 @@ pub struct Common {
     /// URL of the broker to test. Only plain HTTP is supported.
     #[arg(long, global = true, default_value = "http://127.0.0.1:6632")]
     pub url: String,
-    /// Length of the measured window [default: 30; compare: 10; chaos: 60; open-transaction: 1800; soak: 3600].
+    /// Length of the measured window [default: 30; compare: 10; chaos: 60; open-transaction, steady: 1800; soak: 3600].
     #[arg(long, global = true, value_name = "SECONDS", visible_alias = "seconds")]
     pub duration: Option<f64>,
     /// Time under load before the measurement starts.
@@ -41,7 +41,7 @@ pub struct Common {
     /// Data directory of the broker's PostgreSQL. It is used to measure that server's CPU time and memory, and to connect to it.
     #[arg(long, global = true, value_name = "DIR")]
     pub pg_data_dir: Option<PathBuf>,
-    /// PostgreSQL to ask for WAL, commits, fsyncs and table sizes. `chaos`: also the brokers' database; it may fail over.
+    /// PostgreSQL to ask for WAL, commits, fsyncs and table sizes. `chaos`: also the brokers' database; it may fail over. `steady`: also the broker's database.
     #[arg(long, global = true, value_name = "URL", env = "DATABASE_URL", hide_env_values = true)]
     #[serde(skip)]
     pub database_url: Option<String>,
@@ -81,7 +81,7 @@ pub struct Common {
     /// Threads of the generator.
     #[arg(long, global = true, default_value_t = 1)]
     pub threads: usize,
-    /// Seconds between two progress lines when standard error is not a terminal [default: 5; open-transaction: 10; soak: 60].
+    /// Seconds between two progress lines when standard error is not a terminal [default: 5; open-transaction: 10; soak, steady: 60].
     #[arg(long, global = true, value_name = "SECONDS")]
     pub every: Option<f64>,
     /// Send this bearer token.

@@ -84,7 +84,7 @@ async fn carry(mut broker: TcpStream, mut server: TcpStream, mut state: watch::R
 }
 
 /// The URL with another address in it, and the one that was there.
-fn through(url: &str, address: SocketAddr) -> Option<(String, String)> {
+pub fn through(url: &str, address: SocketAddr) -> Option<(String, String)> {
     let (scheme, rest) = url.split_once("://")?;
     let end = rest.find(['/', '?']).unwrap_or(rest.len());
     let (authority, path) = rest.split_at(end);

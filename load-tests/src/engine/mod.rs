@@ -73,7 +73,7 @@ impl Workers {
     /// Starts the producers.
     pub fn produce(&mut self, run: &Arc<Run>) {
         for index in 0..run.traffic.producers {
-            self.producers.spawn(produce::produce(run.clone(), index));
+            self.producers.spawn(produce::produce(run.clone(), index, run.traffic.rate));
         }
     }
 

@@ -116,8 +116,8 @@ fn coprime_stride(lanes: u64) -> u64 {
     stride
 }
 
-/// Pushes until the run stops producing.
-pub async fn produce(run: Arc<Run>, index: usize) -> Result<()> {
+/// Pushes until the run stops producing. `rate` is that of all producers together, and `None` means full load.
+pub async fn produce(run: Arc<Run>, index: usize, rate: Option<f64>) -> Result<()> {
     let traffic = &run.traffic;
     if index as u32 >= traffic.lanes {
         return Ok(());
@@ -125,7 +125,7 @@ pub async fn produce(run: Arc<Run>, index: usize) -> Result<()> {
     let mut connections: Vec<_> =
         run.endpoints_of_producer(index).into_iter().map(|endpoint| Connection::new(endpoint, index)).collect();
     // Producers without a lane send nothing, so the others must share the whole rate.
-    let mut pacer = Pacer::new(traffic.rate, traffic.push_batch, index, traffic.producers.min(traffic.lanes as usize));
+    let mut pacer = Pacer::new(rate, traffic.push_batch, index, traffic.producers.min(traffic.lanes as usize));
     let mut choice = LaneChoice::new(&run, index);
     let mut push = Push::default();
     let each = (traffic.push_batch / traffic.push_lanes).max(1) as u32;

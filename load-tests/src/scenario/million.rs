@@ -18,6 +18,16 @@ use crate::report::Report;
 use crate::run::Run;
 use crate::sample::{Sampler, proc};
 
+pub(super) const DEFAULTS: Defaults = Defaults {
+    lanes: 1_000_000,
+    producers: 16,
+    consumers: 16,
+    push_batch: 10,
+    pop_batch: 100,
+    pop_partitions: 10,
+    rate: None,
+    backlog: 20_000,
+};
 /// Partitions that one push of the creation makes.
 const CREATED_PER_PUSH: usize = 1_000;
 /// Shape of the pops that consume what the creation pushed.
@@ -51,14 +61,9 @@ pub(super) async fn measure(
 ) -> Result<Report> {
     let is_distinct = args.pattern == Pattern::Distinct;
     let defaults = Defaults {
-        lanes: scaled(&bench.common, 1_000_000) as u32,
-        producers: 16,
-        consumers: 16,
-        push_batch: 10,
-        pop_batch: 100,
-        pop_partitions: if is_distinct { 100 } else { 10 },
-        rate: None,
-        backlog: 20_000,
+        lanes: scaled(&bench.common, DEFAULTS.lanes as usize) as u32,
+        pop_partitions: if is_distinct { 100 } else { DEFAULTS.pop_partitions },
+        ..DEFAULTS
     };
     let mut traffic = traffic(&bench.common, one_queue("million"), &defaults);
     traffic.active = Some((args.active.clamp(1, traffic.lanes), args.pattern));
@@ -70,18 +75,7 @@ pub(super) async fn measure(
     bench.prepare(&run).await?;
     let empty = bench.sampler.take(true).await;
 
-    let mut workers = Workers::default();
-    for index in 0..run.traffic.producers {
-        workers.producers.spawn(produce::fill(run.clone(), index, 1, CREATED_PER_PUSH));
-    }
-    let created_in =
-        finish_step(bench, "creating", &run, workers, |run| run.ledger.stored_total() >= u64::from(lanes)).await?;
-    let mut workers = Workers::default();
-    for _ in 0..run.traffic.consumers {
-        let consumer = Consumer::shaped(&run, 0, run.traffic.wait_ms, SWEEP_BATCH, SWEEP_BATCH);
-        workers.consumers.spawn(empty_out(consumer, None));
-    }
-    let swept_in = finish_step(bench, "sweeping", &run, workers, |run| run.ledger.is_settled()).await?;
+    let (created_in, swept_in) = create_partitions(bench, &run).await?;
     let made = bench.sampler.take(true).await.since(&empty);
 
     let mut report = bench.measure("million", &run, Workers::plain(&run)).await?;
@@ -112,6 +106,24 @@ pub(super) async fn measure(
         extra("restart_to_first_pop_ms", json!(first_pop(&run, begun).await));
     }
     Ok(report)
+}
+
+/// Pushes one message to each partition, and then consumes them all. Returns the times of the two steps.
+pub(super) async fn create_partitions(bench: &mut Bench, run: &Arc<Run>) -> Result<(Duration, Duration)> {
+    let lanes = run.traffic.lanes;
+    let mut workers = Workers::default();
+    for index in 0..run.traffic.producers {
+        workers.producers.spawn(produce::fill(run.clone(), index, 1, CREATED_PER_PUSH));
+    }
+    let created_in =
+        finish_step(bench, "creating", run, workers, |run| run.ledger.stored_total() >= u64::from(lanes)).await?;
+    let mut workers = Workers::default();
+    for _ in 0..run.traffic.consumers {
+        let consumer = Consumer::shaped(run, 0, run.traffic.wait_ms, SWEEP_BATCH, SWEEP_BATCH);
+        workers.consumers.spawn(empty_out(consumer, None));
+    }
+    let swept_in = finish_step(bench, "sweeping", run, workers, |run| run.ledger.is_settled()).await?;
+    Ok((created_in, swept_in))
 }
 
 /// Waits until a step is done or all its workers ended.

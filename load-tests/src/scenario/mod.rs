@@ -14,6 +14,7 @@ mod parked;
 mod relay;
 mod soak;
 mod state;
+mod steady;
 mod thin;
 mod two_brokers;
 
@@ -30,6 +31,7 @@ use crate::round_robin;
 use crate::run::{Layout, Traffic};
 use compare::CompareArgs;
 use open_transaction::OpenTransactionArgs;
+use steady::SteadyArgs;
 
 /// What to run.
 #[derive(Subcommand, Debug, Clone)]
@@ -52,6 +54,8 @@ pub enum Scenario {
     Relay,
     /// Run another scenario for hours, and print its progress.
     Soak(SoakArgs),
+    /// A fixed rate for 30 minutes, with retention, and with the database 2 ms away.
+    Steady(SteadyArgs),
     /// A fixed rate before, beside and after a long database transaction.
     OpenTransaction(OpenTransactionArgs),
     /// Two brokers on one database, which write to each partition in turn.
@@ -80,6 +84,7 @@ pub async fn execute(scenario: &Scenario, common: &Common) -> Result<bool> {
         Scenario::Fanout(args) => ("fanout", serde_json::to_value(args)?, vec![fanout::execute(common, args).await?]),
         Scenario::Relay => ("relay", Value::Null, vec![relay::execute(common).await?]),
         Scenario::Soak(args) => ("soak", serde_json::to_value(args)?, vec![soak::execute(common, args).await?]),
+        Scenario::Steady(args) => ("steady", serde_json::to_value(args)?, vec![steady::execute(common, args).await?]),
         Scenario::TwoBrokers(args) => {
             ("two-brokers", serde_json::to_value(args)?, vec![two_brokers::execute(common, args).await?])
         }

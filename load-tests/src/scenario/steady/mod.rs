@@ -1,0 +1,182 @@
+//! `steady`: the traffic of `million` at a fixed rate for half an hour, with retention, and with the database across a
+//! network. A short run at full load, before anything expires, sets the rate.
+
+mod chart;
+mod distance;
+mod timeline;
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use clap::Args;
+use serde::Serialize;
+use serde_json::json;
+
+use super::{Defaults, million, one_queue, traffic, until_interrupted};
+use crate::args::{Common, Pattern, positive};
+use crate::broker_process::BrokerProcess;
+use crate::engine::{Bench, Workers, configure, produce};
+use crate::report::Report;
+use crate::run::{Phase, Run};
+use crate::sample::{Sampler, postgres};
+use timeline::Interval;
+
+const ACTIVE_PARTITIONS: u32 = 1_000;
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Flags of `steady`.
+#[derive(Args, Debug, Clone, Serialize)]
+pub struct SteadyArgs {
+    /// Start the broker with this command; `{port}` and `{dir}` are filled in.
+    #[arg(long, value_name = "COMMAND")]
+    broker_cmd: String,
+    /// The time to add to each round trip between the broker and its database.
+    #[arg(long, value_name = "MILLISECONDS", default_value_t = 2)]
+    distance_ms: u64,
+    /// The queue's retention period and deduplication window.
+    #[arg(long, value_name = "SECONDS", default_value_t = 60, value_parser = clap::value_parser!(u32).range(1..))]
+    retention: u32,
+    /// Length of the short run at full load. With --rate, there is no short run.
+    #[arg(long, value_name = "SECONDS", default_value_t = 12.0, value_parser = positive)]
+    short_run: f64,
+    /// The share of the short run's rate to offer.
+    #[arg(long, value_name = "SHARE", default_value_t = 0.7, value_parser = positive, conflicts_with = "rate")]
+    share_of_capacity: f64,
+    /// Draw the run into this SVG file.
+    #[arg(long, value_name = "FILE")]
+    chart: Option<PathBuf>,
+}
+
+/// Runs the scenario on --database-url, or else on a new embedded PostgreSQL.
+pub async fn execute(common: &Common, args: &SteadyArgs) -> Result<Report> {
+    ensure!(common.rate.is_none_or(|rate| rate > 0.0), "this scenario needs a --rate above 0, or --share-of-capacity");
+    ensure!(common.every.is_none_or(|every| every > 0.0), "--every must be above 0");
+    ensure!(common.queue_options.is_none(), "this scenario sets the queue's options itself; use --retention");
+    // Fails now, and not after half an hour, if the file cannot be written.
+    write_chart(args, "", &[])?;
+    let mut host = BrokerProcess::prepare(&args.broker_cmd, None)?;
+    let mut broker = BrokerProcess::prepare(&args.broker_cmd, None)?;
+    let report = until_interrupted(async {
+        let url = match &common.database_url {
+            Some(url) => url.clone(),
+            None => new_database(&mut host).await?,
+        };
+        broker.start(&[("DATABASE_URL", &distance::add(&url, Duration::from_millis(args.distance_ms))?)]).await?;
+        let common = Common { database_url: Some(url), every: common.every.or(Some(60.0)), ..common.clone() };
+        let sampler = Sampler::find(&common, broker.endpoint(), broker.pid(), host.pg_data_dir()).await;
+        measure(&mut Bench::with(&common, broker.endpoint(), sampler, 1_800.0), args).await
+    })
+    .await;
+    let failed = !report.as_ref().is_ok_and(|report| report.verdict.holds());
+    broker.finish(failed).await.and(host.finish(failed).await).and(report)
+}
+
+/// Starts a broker only for its embedded server, and creates a second database there. In a shared database, that broker
+/// could run retention without the added distance.
+async fn new_database(host: &mut BrokerProcess) -> Result<String> {
+    host.start_with_own_database().await?;
+    let url = host.embedded_url()?;
+    let mut connection = postgres::connect(&url).await?;
+    sqlx::raw_sql("CREATE DATABASE steady").execute(&mut connection).await.context("create the database")?;
+    postgres::close(connection).await;
+    Ok(url.replace("/regent?", "/steady?"))
+}
+
+async fn measure(bench: &mut Bench, args: &SteadyArgs) -> Result<Report> {
+    let defaults = Defaults { lanes: ACTIVE_PARTITIONS, ..million::DEFAULTS };
+    let mut traffic = traffic(&bench.common, one_queue("steady"), &defaults);
+    traffic.active = Some((ACTIVE_PARTITIONS.min(traffic.lanes), Pattern::Rotating));
+    let run = bench.run("steady", traffic, true);
+    let set_retention = async |is_enabled: bool| {
+        let seconds = args.retention;
+        let options =
+            json!({ "retentionEnabled": is_enabled, "retentionSeconds": seconds, "dedupWindowSeconds": seconds });
+        configure(&run.endpoint(), &run.traffic.layout.queue(0), &options.to_string()).await
+    };
+    // Creating many partitions can take longer than the retention period.
+    set_retention(false).await?;
+    bench.prepare(&run).await?;
+    million::create_partitions(bench, &run).await?;
+
+    let mut workers = Workers::default();
+    workers.consume(&run);
+    let (capacity, rate) = match run.traffic.rate {
+        Some(rate) => (None, rate),
+        None => {
+            let capacity = short_run(bench, &run, args).await?;
+            (Some(capacity), (capacity * args.share_of_capacity).ceil())
+        }
+    };
+    set_retention(true).await?;
+    let (partitions, distance, retention) = (run.traffic.lanes, args.distance_ms, args.retention);
+    let title = format!("{partitions} partitions, retention of {retention} s, database {distance} ms away");
+    println!("{title}: offering {rate} messages per second\n{}", timeline::HEADING);
+    let (mut report, intervals) = long_run(bench, &run, workers, rate).await?;
+    write_chart(args, &title, &intervals)?;
+
+    let rates = [("short_run_per_second", capacity), ("offered_per_second", Some(rate))];
+    let figures = rates.into_iter().chain(timeline::last_third(&intervals));
+    report.extra.extend(figures.map(|(name, value)| (name.to_owned(), json!(value))));
+    report.series = intervals.iter().map(|interval| json!(interval)).collect();
+    Ok(report)
+}
+
+/// Returns the messages per second at full load. The consumers must be running.
+async fn short_run(bench: &Bench, run: &Arc<Run>, args: &SteadyArgs) -> Result<f64> {
+    let mut producers = Workers::default();
+    producers.produce(run);
+    wait_until(Instant::now() + Duration::from_secs_f64(bench.common.warmup), &mut producers).await?;
+    let (started, before) = (Instant::now(), run.figures.counters.snapshot());
+    wait_until(started + Duration::from_secs_f64(args.short_run), &mut producers).await?;
+    let rate = run.figures.counters.snapshot().since(&before).acked as f64 / started.elapsed().as_secs_f64();
+    ensure!(rate > 0.0, "the short run completed no message");
+    run.enter(Phase::Drain);
+    producers.join().await?;
+    Ok(rate)
+}
+
+async fn long_run(
+    bench: &mut Bench,
+    run: &Arc<Run>,
+    mut workers: Workers,
+    rate: f64,
+) -> Result<(Report, Vec<Interval>)> {
+    let first = (bench.sampler.take(true).await, run.figures.counters.snapshot());
+    run.enter(Phase::Measure);
+    for index in 0..run.traffic.producers {
+        workers.producers.spawn(produce::produce(run.clone(), index, Some(rate)));
+    }
+    let (started, mut elapsed) = (Instant::now(), Duration::ZERO);
+    let (mut previous, mut intervals) = (first.clone(), Vec::new());
+    while elapsed < bench.duration {
+        elapsed = (elapsed + bench.every).min(bench.duration);
+        wait_until(started + elapsed, &mut workers).await?;
+        let (sample, counts) = (bench.sampler.take(true).await, run.figures.counters.snapshot());
+        let minute = elapsed.as_secs_f64() / 60.0;
+        let interval = Interval::close(run, minute, counts.since(&previous.1), sample.since(&previous.0));
+        println!("{interval}");
+        intervals.push(interval);
+        previous = (sample, counts);
+    }
+    bench.drain(run, &[], workers).await?;
+    let mut report =
+        Report::new("steady", run, previous.1.since(&first.1), previous.0.since(&first.0), run.ledger.close());
+    report.versions = bench.sampler.versions();
+    Ok((report, intervals))
+}
+
+/// Fails as soon as a worker has failed.
+async fn wait_until(deadline: Instant, workers: &mut Workers) -> Result<()> {
+    while let Some(left) = deadline.checked_duration_since(Instant::now()) {
+        tokio::time::sleep(left.min(CHECK_INTERVAL)).await;
+        workers.check()?;
+    }
+    Ok(())
+}
+
+fn write_chart(args: &SteadyArgs, title: &str, intervals: &[Interval]) -> Result<()> {
+    let Some(path) = &args.chart else { return Ok(()) };
+    std::fs::write(path, chart::draw(title, intervals)).with_context(|| format!("write {}", path.display()))
+}
