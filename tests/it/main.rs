@@ -32,6 +32,7 @@ mod packaging;
 mod pop;
 mod push;
 mod retention;
+mod shared_round_trips;
 mod sqs;
 mod statistics;
 mod stopping;

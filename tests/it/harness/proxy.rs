@@ -82,6 +82,7 @@ struct Shared {
     swallowed_percent: AtomicU8,
     swallowed: AtomicUsize,
     lags: AtomicBool,
+    is_distant: AtomicBool,
     /// The first releases the message of a [`Cut::Late`], and the second reports that the server has executed it.
     late: [Notify; 2],
     /// Executions of each of [`COUNTED`].
@@ -107,6 +108,7 @@ impl Proxy {
             swallowed_percent,
             swallowed,
             lags,
+            is_distant: AtomicBool::new(false),
             late,
             executions,
             statements: AtomicUsize::new(0),
@@ -211,6 +213,11 @@ impl Proxy {
         self.shared.lags.store(lags, Ordering::SeqCst);
     }
 
+    /// Sets whether every statement is delayed, for long enough that concurrent requests overlap on any machine.
+    pub fn set_distant(&self, is_distant: bool) {
+        self.shared.is_distant.store(is_distant, Ordering::SeqCst);
+    }
+
     /// The number of `NOTIFY` messages dropped so far.
     pub fn swallowed(&self) -> usize {
         self.shared.swallowed.load(Ordering::SeqCst)
@@ -261,6 +268,10 @@ async fn carry(client: TcpStream, server: impl AsyncRead + AsyncWrite, shared: A
                     executed.inspect(|nth| _ = shared.executions[*nth].fetch_add(1, Ordering::SeqCst));
                     if matches!(request[0], b'B' | b'Q') && executed != Some(2) {
                         shared.statements.fetch_add(1, Ordering::SeqCst);
+                        if shared.is_distant.load(Ordering::SeqCst) {
+                            let delay = super::random_pause(&mut rand::rng(), 50..70);
+                            delay.await;
+                        }
                     }
                     let cut = shared.cut_of(&request[..count]);
                     let cut = cut.or_else(|| (executed == Some(0)).then(|| shared.cut_of(b"COMMIT")).flatten());
