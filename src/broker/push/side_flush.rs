@@ -51,7 +51,7 @@ impl SideFlush {
         }
     }
 
-    pub(super) fn defer(&mut self, batches: Vec<PartitionBatch>) {
+    fn defer(&mut self, batches: Vec<PartitionBatch>) {
         self.deferred.extend(batches.into_iter().flat_map(|batch| batch.jobs));
     }
 

@@ -269,7 +269,7 @@ async fn carry(client: TcpStream, server: impl AsyncRead + AsyncWrite, shared: A
                     if matches!(request[0], b'B' | b'Q') && executed != Some(2) {
                         shared.statements.fetch_add(1, Ordering::SeqCst);
                         if shared.is_distant.load(Ordering::SeqCst) {
-                            let delay = super::random_pause(&mut rand::rng(), 50..70);
+                            let delay = super::random_pause(&mut rand::rng(), 30..40);
                             delay.await;
                         }
                     }

@@ -161,6 +161,8 @@ async fn long_run(
         previous = (sample, counts);
     }
     bench.drain(run, &[], workers).await?;
+    // The intervals have the delivery times. The few that remain would misrepresent the run.
+    run.figures.delivery.take();
     let mut report =
         Report::new("steady", run, previous.1.since(&first.1), previous.0.since(&first.0), run.ledger.close());
     report.versions = bench.sampler.versions();
