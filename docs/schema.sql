@@ -145,7 +145,8 @@ CREATE TABLE queen.log_segments (
     frames        bytea NOT NULL,
     PRIMARY KEY (partition_id, base_offset)
 ) WITH (vacuum_truncate = off, autovacuum_vacuum_scale_factor = 0.1, autovacuum_vacuum_insert_scale_factor = 0.3, toast_tuple_target = 8160,
-        toast.vacuum_truncate = off, toast.autovacuum_vacuum_scale_factor = 0.1, toast.autovacuum_vacuum_insert_scale_factor = 0.3);
+        autovacuum_vacuum_cost_limit = 2000, toast.vacuum_truncate = off, toast.autovacuum_vacuum_scale_factor = 0.1,
+        toast.autovacuum_vacuum_insert_scale_factor = 0.3, toast.autovacuum_vacuum_cost_limit = 2000);
 ALTER TABLE queen.log_segments ALTER COLUMN frames SET STORAGE EXTERNAL;
 
 -- A 16-byte hash of each message's transaction id, in offset order. Deduplication and acks find messages by these hashes.
@@ -158,7 +159,8 @@ CREATE TABLE queen.log_txns (
     PRIMARY KEY (partition_id, base_offset),
     CHECK ((octet_length(hashes) % 16) = 0)
 ) WITH (vacuum_truncate = off, autovacuum_vacuum_scale_factor = 0.1, autovacuum_vacuum_insert_scale_factor = 0.3, toast_tuple_target = 8160,
-        toast.vacuum_truncate = off, toast.autovacuum_vacuum_scale_factor = 0.1, toast.autovacuum_vacuum_insert_scale_factor = 0.3);
+        autovacuum_vacuum_cost_limit = 2000, toast.vacuum_truncate = off, toast.autovacuum_vacuum_scale_factor = 0.1,
+        toast.autovacuum_vacuum_insert_scale_factor = 0.3, toast.autovacuum_vacuum_cost_limit = 2000);
 ALTER TABLE queen.log_txns ALTER COLUMN hashes SET STORAGE EXTERNAL;
 
 -- The latest deletion of each queue name, so that spooled or staged messages cannot re-create a deleted queue.
@@ -208,6 +210,8 @@ CREATE INDEX consumer_groups_name ON queen.consumer_groups (name, queue_id);
 CREATE INDEX consumer_groups_registered ON queen.consumer_groups ((queue_id + 0)) WHERE mode IS NOT NULL;
 CREATE TRIGGER delete_allowance AFTER DELETE OR UPDATE OF id ON queen.consumer_groups FOR EACH ROW
     EXECUTE FUNCTION queen.delete_allowance();
+CREATE TRIGGER delete_scan_mark AFTER DELETE OR UPDATE OF id ON queen.consumer_groups FOR EACH ROW
+    EXECUTE FUNCTION queen.delete_scan_mark();
 CREATE TRIGGER fence BEFORE INSERT OR DELETE ON queen.consumer_groups FOR EACH ROW
     EXECUTE FUNCTION queen.fence_group();
 CREATE TRIGGER fence_changed BEFORE UPDATE ON queen.consumer_groups FOR EACH ROW
@@ -238,6 +242,9 @@ CREATE TABLE queen.log_consumers (
         fillfactor = 80);
 ALTER TABLE queen.log_consumers REPLICA IDENTITY FULL;
 CREATE INDEX log_consumers_by_key ON queen.log_consumers (partition_id, group_id) WITH (deduplicate_items=off);
+CREATE TRIGGER note_older_seek AFTER UPDATE OF sought_after ON queen.log_consumers FOR EACH STATEMENT
+    WHEN (current_setting('queen.seek_updates_group', true) IS DISTINCT FROM 'on')
+    EXECUTE FUNCTION queen.note_older_seek();
 CREATE TRIGGER reject_duplicate_keys AFTER INSERT ON queen.log_consumers REFERENCING NEW TABLE AS inserted FOR EACH STATEMENT
     WHEN (current_setting('queen.locks_keys', true) IS DISTINCT FROM 'on')
     EXECUTE FUNCTION queen.reject_duplicate_keys();
@@ -337,6 +344,26 @@ CREATE TABLE queen.send_keys (
 ) WITH (vacuum_truncate = off, autovacuum_vacuum_scale_factor = 0.1);
 CREATE INDEX send_keys_by_key ON queen.send_keys (queue_id, key_hash);
 CREATE INDEX send_keys_by_time ON queen.send_keys (sent_at);
+
+-- The result of each group's last scan of a queue with many partitions, which shortens its next scan.
+CREATE UNLOGGED TABLE queen.scan_marks (
+    group_id     integer NOT NULL,
+    horizon      bigint NOT NULL,
+    partitions   bigint NOT NULL,
+    full_scan_at timestamptz NOT NULL,
+    basis        text NOT NULL,
+    pending      bigint[] NOT NULL,
+    PRIMARY KEY (group_id)
+) WITH (vacuum_truncate = off, toast.vacuum_truncate = off);
+ALTER TABLE queen.scan_marks ALTER COLUMN pending SET STATISTICS 0;
+
+-- The last transaction in which a broker of release 0.4 or older moved cursors. A change cancels scan marks.
+CREATE UNLOGGED TABLE queen.older_seeks (
+    one    boolean NOT NULL DEFAULT true,
+    writer xid8 NOT NULL,
+    PRIMARY KEY (one),
+    CHECK (one)
+) WITH (vacuum_truncate = off);
 
 -- The leases and the token bucket of each group whose queue has maxConcurrency or maxMessagesPerSecond.
 CREATE TABLE queen.group_allowances (
