@@ -152,8 +152,7 @@ async fn a_locked_cursor_and_a_rejected_dead_letter_affect_no_other_ack() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn without_fusion_acks_write_on_many_connections() {
-    let variables = [("QUEEN_ACK_FUSION", "false"), ("DB_POOL_SIZE", "20"), ("REGENT_CLAIM_POOL_SIZE", "4")];
-    let stand = Stand::start(json!({}), &variables).await;
+    let stand = Stand::start(json!({}), &[("QUEEN_ACK_FUSION", "false")]).await;
     let batches = stand.leased().await;
     // The trigger polls, because waiting for the lock would end in a lock timeout.
     let sql = "CREATE FUNCTION public.hold() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
@@ -164,7 +163,8 @@ async fn without_fusion_acks_write_on_many_connections() {
     lock.execute("SELECT pg_advisory_xact_lock(4711)").await.unwrap();
     let writing = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND wait_event = 'PgSleep'";
     let (results, ()) = tokio::join!(stand.client.ack(GROUP, first_items(&batches, "completed")), async {
-        eventually(PATIENCE, async || stand.count(writing).await >= 7).await;
+        // Three quarters of the six connections of a test broker. With fusion, shared statements get only one.
+        eventually(PATIENCE, async || stand.count(writing).await >= 4).await;
         lock.rollback().await.unwrap();
     });
     assert!(results.iter().all(|result| result.success), "{results:?}");

@@ -135,7 +135,11 @@ async fn a_group_gets_a_mark_when_it_has_consumed_a_queue_that_grew_wide() {
         .await;
     assert_eq!(drain(&client).await.len(), 1_500);
     eventually(PATIENCE, async || wide.mark_version().await.is_some()).await;
-    assert!(wide.restart_and_find(&[]).await < 1_500.0);
+    // A starting broker may scan twice, so the number of checked partitions says little about so small a queue.
+    let last_full_scan = || sqlx::query_scalar::<_, String>("SELECT full_scan_at::text FROM queen.scan_marks");
+    let before = last_full_scan().fetch_one(&wide.db.pool).await.unwrap();
+    wide.restart_and_find(&[]).await;
+    assert_eq!(last_full_scan().fetch_one(&wide.db.pool).await.unwrap(), before);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

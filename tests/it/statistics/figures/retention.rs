@@ -5,8 +5,8 @@ use serde_json::json;
 use super::{SOME, Stand, is, shows};
 use crate::harness::{Pop, numbered};
 
-/// Longer than the windows of this test.
-const AGED: &str = "100 s";
+/// The windows of this test, which are 50 seconds, plus `OVERDUE_SECONDS`.
+const AGED: &str = "450 s";
 const OVERDUE_SECONDS: f64 = 400.0;
 
 /// By every rule, whole segments with all that is in them; then their hashes and their partitions.
@@ -34,7 +34,7 @@ async fn what_is_deleted_is_counted_by_rule() {
     for sql in [
         "UPDATE queen.log_segments SET created_at = created_at - $1::interval",
         "UPDATE queen.log_age_lists SET oldest_at = oldest_at - $1::interval WHERE kind = 0",
-        "UPDATE queen.retention_queues SET check_at = clock_timestamp() - 4 * $1::interval WHERE kind = 0",
+        "UPDATE queen.retention_queues SET check_at = clock_timestamp() - $1::interval + interval '50 s' WHERE kind = 0",
     ] {
         sqlx::query(sql).bind(AGED).execute(&mut *aging).await.unwrap();
     }
