@@ -40,14 +40,13 @@ fn queue_of(index: &ReadyIndex) -> Queue {
 
 /// The database is unreachable in this test, so any search for partitions with messages fails.
 #[tokio::test]
-async fn a_pop_continues_the_first_scan_only_until_its_deadline() {
+async fn a_pop_waits_for_the_first_scan_only_until_its_deadline() {
     let index = index();
     let (queue, group) = (queue_of(&index), index.group_without_scan(QUEUE, GROUP));
-    assert!(index.take(&queue, &group, 1, None).await.is_err());
-    assert!(index.take(&queue, &group, 1, Some(Instant::now() + HOUR)).await.is_err());
+    assert!(index.take(&queue, &group, 1, ScanWait::ToEnd).await.is_err());
+    assert!(index.take(&queue, &group, 1, ScanWait::Until(Instant::now() + HOUR)).await.is_err());
 
-    let _page_of_another_pop = group.unscanned.lock().await;
-    let until = Some(Instant::now() + Duration::from_millis(20));
+    let until = ScanWait::Until(Instant::now());
     assert!(index.take(&queue, &group, 1, until).await.unwrap().partitions().is_empty());
     index.mark(QUEUE, P);
     assert_eq!(index.take(&queue, &group, 1, until).await.unwrap().partitions(), [P]);
@@ -58,13 +57,9 @@ async fn the_next_pop_restarts_a_failed_first_scan() {
     let index = index();
     for _ in 0..2 {
         let group = index.group(QUEUE, GROUP);
-        assert!(group.has_scan_task.load(Ordering::Relaxed));
-        let ended = async {
-            while group.has_scan_task.load(Ordering::Relaxed) {
-                tokio::task::yield_now().await;
-            }
-        };
-        assert!(tokio::time::timeout(Duration::from_secs(20), ended).await.is_ok());
+        // Only a scan that runs can report a new failure.
+        let ended = tokio::time::timeout(Duration::from_secs(20), index.await_scan(&group, ScanWait::ToEnd)).await;
+        assert!(ended.unwrap().is_err());
     }
 }
 
@@ -75,7 +70,7 @@ async fn hold_during(change: impl FnOnce(&ReadyIndex)) -> (ReadyIndex, Arc<Ready
     let queue = queue_of(&index);
     let group = index.group_without_scan(QUEUE, GROUP);
     index.mark(QUEUE, P);
-    let mut taken = index.take(&queue, &group, 1, None).await.unwrap();
+    let mut taken = index.take(&queue, &group, 1, ScanWait::ToEnd).await.unwrap();
     change(&index);
     taken.settle(P, Readiness::Hold { until: Instant::now() + HOUR, more: true, eager: false, lease: None });
     drop(taken);
