@@ -236,12 +236,21 @@ impl Run<'_> {
 
     async fn move_back(&mut self) {
         let (sqs, arn) = (self.sqs(), json!({ "SourceArn": format!("{ARN}:{}", self.queue(DEAD).name) }));
-        self.call(DEAD, "StartMessageMoveTask", arn.clone()).await;
+        let started = self.call(DEAD, "StartMessageMoveTask", arn.clone()).await;
+        let (available, [visible, ..]) = (self.queue(DEAD).available().len(), self.queue(DEAD).counts());
         let task = eventually_some(DELIVERY_LIMIT, async || {
             let task = sqs.call("ListMessageMoveTasks", arn.clone()).await.unwrap()["Results"][0].take();
-            (task["Status"] != "RUNNING").then_some(task)
+            // The task would wait an hour for the messages behind a hidden one of their FIFO group.
+            if available < visible
+                && task["Status"] == "RUNNING"
+                && task["ApproximateNumberOfMessagesMoved"] == available
+            {
+                sqs.call("CancelMessageMoveTask", json!({ "TaskHandle": started["TaskHandle"] })).await.unwrap();
+            }
+            (task["Status"] != "RUNNING" && task["Status"] != "CANCELLING").then_some(task)
         })
         .await;
+        assert_eq!(task["Status"], if available < visible { "CANCELLED" } else { "COMPLETED" }, "{task}");
         let [source, dead] = &mut self.pairs[0].queues;
         assert_eq!(task["ApproximateNumberOfMessagesMoved"], dead.move_back(source), "{task}");
     }
