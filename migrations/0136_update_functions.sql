@@ -18,6 +18,9 @@ CREATE UNLOGGED TABLE queen.older_seeks (
     writer xid8 NOT NULL
 ) WITH (vacuum_truncate = off);
 
+-- src/store/clock/readings.rs explains the columns. The last step back is trusted if trusted_to equals back_to.
+ALTER TABLE queen.clock ADD COLUMN ahead_seconds bigint NOT NULL DEFAULT 0, ADD COLUMN stepped_at timestamptz, ADD COLUMN trusted_to timestamptz;
+
 -- BEGIN functions. `make migration` rewrites this section from src/store. Put other statements before or after it.
 
 -- src/store/catalog/functions/new_rows.sql

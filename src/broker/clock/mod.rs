@@ -5,7 +5,7 @@
 mod steps;
 mod timers;
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use chrono::TimeDelta;
 
@@ -21,8 +21,6 @@ use crate::supervisor::{Supervisor, count_pass};
 const INTERVAL: Duration = Duration::from_secs(1);
 /// Keeps the number of writes independent of the number of brokers.
 const SAVE_INTERVAL_MIN: TimeDelta = TimeDelta::milliseconds(900);
-/// The interval between two samples of the stored times.
-const SAMPLE_SECONDS: i64 = 5;
 
 #[derive(Clone, Debug)]
 pub(super) struct ClockWatch {
@@ -42,9 +40,9 @@ impl ClockWatch {
 
     /// The first reading is immediate, because the clock may have changed while no broker was running.
     async fn run(&self) {
-        let (mut was_failing, mut known_repairs) = (false, 0);
+        let (mut was_failing, mut previous) = (false, None);
         loop {
-            let result = pinning::scope(None, self.pass(&mut known_repairs)).await;
+            let result = pinning::scope(None, self.pass(&mut previous)).await;
             count_pass("clock", result.is_ok());
             if !was_failing && let Err(error) = &result {
                 tracing::warn!(%error, "failed to check the database's clock or to repair stored times; retrying");
@@ -54,46 +52,40 @@ impl ClockWatch {
         }
     }
 
-    async fn pass(&self, known_repairs: &mut i64) -> StoreResult<()> {
+    async fn pass(&self, previous: &mut Option<(Instant, Readings)>) -> StoreResult<()> {
+        let asked_at = Instant::now();
         let old = self.store.clock_readings().await?;
-        if std::mem::replace(known_repairs, old.repairs) != old.repairs {
+        if previous.map_or(0, |(_, read)| read.repairs) != old.repairs {
             self.ready.reconsider_all();
             self.destinations.forget_deletions();
         }
-        if old.seen_at.is_some_and(|at| (old.now - at).abs() < SAVE_INTERVAL_MIN) {
-            return Ok(());
-        }
-        let mut new = steps::observe(old);
+        let gained = previous.map_or(TimeDelta::zero(), |(at, read)| old.now - (read.now + at.elapsed()));
+        let mut new = steps::observe(old, gained);
         let repair = steps::take_repair(&mut new);
-        let (has_stepped, is_catching_up) = (new.back_to != old.back_to, steps::is_catching_up(&new, new.now));
-        if has_stepped || repair.is_some() && !is_catching_up {
+        let (has_stepped, step_back) = (new.back_to != old.back_to, new.step_back_at(new.now));
+        if has_stepped || step_back != old.seen_at.and_then(|at| old.step_back_at(at)) {
             self.store.delete_clock_marks().await?;
         }
-        if !self.store.save_clock_readings(&old, &new).await? {
+        let is_fresh = old.seen_at.is_some_and(|at| (old.now - at).abs() < SAVE_INTERVAL_MIN);
+        let is_saved = !is_fresh && self.store.save_clock_readings(&old, &new).await?;
+        *previous = Some((asked_at, old));
+        if !is_saved {
             return Ok(());
         }
         // Retention deletes by the marks, so they must never come from a clock that is behind.
-        if let Some(stepped_to) = new.back_to.filter(|_| is_catching_up && steps::is_correction(&new)) {
+        if let Some((_, stepped_to)) = step_back.filter(|_| new.is_trusted) {
             self.store.add_clock_mark(stepped_to).await?;
         }
-        let Some(repair) = repair else { return self.sample(&new).await };
+        let Some(repair) = repair else { return Ok(()) };
         if has_stepped {
-            let seconds = repair.step.num_seconds();
-            tracing::warn!(seconds, "the database's clock was set back; repairing the stored times");
+            let effect = if repair.is_trusted {
+                "repairing the stored times"
+            } else {
+                "waits now last longer, see `regent doctor`"
+            };
+            tracing::warn!(seconds = repair.step.num_seconds(), "the database's clock was set back; {effect}");
         }
         self.repair(&repair).await
-    }
-
-    /// Looks for wrong times that no reading has revealed: those of a jump between two readings, an import or a move.
-    async fn sample(&self, clock: &Readings) -> StoreResult<()> {
-        let nth = clock.now.timestamp() / SAMPLE_SECONDS;
-        let is_due =
-            clock.repair_at.is_none() && clock.seen_at.is_some_and(|at| at.timestamp() / SAMPLE_SECONDS != nth);
-        if is_due && self.store.sample_has_future_times(nth.max(0), clock.now).await? {
-            tracing::warn!("some rows were written with a clock that was ahead; repairing the stored times");
-            self.store.request_repair().await?;
-        }
-        Ok(())
     }
 
     /// Repairs all tables, even if one of them fails.
@@ -103,6 +95,9 @@ impl ClockWatch {
             result = result.and(self.repair_table(times, repair).await);
         }
         result = result.and(self.store.announce_repair().await);
+        if !repair.is_trusted {
+            return result;
+        }
         result.and(self.repair_timers(repair).await).and(self.repair_keys(repair).await)
     }
 

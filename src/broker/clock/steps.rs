@@ -1,56 +1,46 @@
-//! Decides from two readings of the database's clock whether it has stepped back, and when to repair stored times.
+//! Decides from two readings of the database's clock whether it has stepped, and which stored times to repair.
 
-use chrono::{DateTime, TimeDelta, Utc};
+use chrono::TimeDelta;
 
 use crate::store::clock::readings::Readings;
 use crate::store::clock::{Repair, TOLERANCE};
 
-/// For this long, only a longer gap replaces the recorded one, so that a restart does not hide a jump.
-const GAP_KEPT: TimeDelta = TimeDelta::days(1);
-/// The time between the first two repairs. It then doubles with each repair.
-const REPAIR_INTERVAL_MIN: TimeDelta = TimeDelta::seconds(2);
+/// A clock that has run this long without a step counts as right, unless its next step undoes the earlier ones.
+const SETTLED_AFTER: TimeDelta = TimeDelta::days(1);
+/// How far a correction may end behind the time that the clock would show without any step.
+const OVERSHOOT_MAX: TimeDelta = TimeDelta::minutes(1);
 
-/// Whether the last step back has undone a jump forward. After any other step, the clock may as well be wrong now.
-pub(super) fn is_correction(clock: &Readings) -> bool {
-    let gap = clock.gap_from.zip(clock.gap_until);
-    gap.zip(clock.back_to).is_some_and(|((from, until), to)| (from - TOLERANCE..until).contains(&to))
-}
-
-/// Whether a reading is earlier than the time from which the clock last stepped back.
-pub(super) fn is_catching_up(clock: &Readings, reading: DateTime<Utc>) -> bool {
-    clock.back_from.is_some_and(|from| reading < from)
-}
-
-/// Records the step or the gap between the saved reading and the current one, if there is any.
-pub(super) fn observe(mut clock: Readings) -> Readings {
-    let (now, seen_at) = (clock.now, clock.seen_at.unwrap_or(clock.now));
-    if seen_at - now > TOLERANCE {
-        (clock.back_from, clock.back_to, clock.repair_at) = (Some(seen_at), Some(now), Some(now));
-    } else if now - seen_at > TOLERANCE {
-        let mut from = seen_at;
-        if is_catching_up(&clock, seen_at) && !is_correction(&clock) {
-            // The clock was probably behind. Its return is no jump.
-            from = clock.back_from.unwrap_or(from);
-        }
-        let recent = clock.gap_from.zip(clock.gap_until).filter(|(_, until)| seen_at - *until < GAP_KEPT);
-        if now - from > recent.map_or(TOLERANCE, |(from, until)| until - from) {
-            (clock.gap_from, clock.gap_until) = (Some(from), Some(now));
-        }
+/// Records the step since the saved reading, if there is one. `gained` is how far the clock has outrun this broker's
+/// monotonic clock, which tells a jump forward from an outage.
+pub(super) fn observe(mut clock: Readings, gained: TimeDelta) -> Readings {
+    let passed = clock.now - clock.seen_at.unwrap_or(clock.now);
+    let step = passed.min(gained.max(TimeDelta::zero()));
+    if step.abs() <= TOLERANCE {
+        return clock;
+    }
+    let ahead = TimeDelta::seconds(clock.ahead_seconds) + step;
+    // The margin covers a rough correction, and a restart during which the clock was corrected.
+    let is_undone = ahead.abs() <= TOLERANCE.max(step.abs() / 10);
+    let had_settled = clock.stepped_at.zip(clock.seen_at).is_some_and(|(at, seen_at)| seen_at - at > SETTLED_AFTER);
+    let ahead = if had_settled && !is_undone { step } else { ahead };
+    clock.ahead_seconds = if ahead.abs() > TOLERANCE { ahead.num_seconds() } else { 0 };
+    clock.stepped_at = Some(clock.now);
+    if step < TimeDelta::zero() {
+        (clock.back_from, clock.back_to, clock.repair_at) = (clock.seen_at, Some(clock.now), None);
+        clock.is_trusted = is_undone && ahead >= -OVERSHOOT_MAX;
     }
     clock
 }
 
-/// Returns the repair that is due, and schedules the next one, which finds the rows that this one skips.
+/// Returns the repair that is due. A repair skips locked rows, so it repeats whenever the time since the step has doubled.
 pub(super) fn take_repair(clock: &mut Readings) -> Option<Repair> {
     let now = clock.now;
-    clock.repair_at.take_if(|at| *at <= now)?;
-    let Some((from, to)) = clock.back_from.zip(clock.back_to).filter(|(from, _)| now < *from) else {
-        // The clock has caught up, or an operator has asked for this repair.
-        return Some(Repair { stepped_to: now, step: TimeDelta::zero(), horizon: None });
-    };
-    let interval = REPAIR_INTERVAL_MIN.max(now - to);
-    clock.repair_at = Some(from.min(now + interval));
-    // If the clock is behind now, every moved wait ends when it is corrected. So move only those that are nearly over.
-    let horizon = (!is_correction(clock)).then(|| now + interval + TOLERANCE);
-    Some(Repair { stepped_to: to, step: from - to, horizon })
+    let is_requested = clock.repair_at.take_if(|at| *at <= now).is_some();
+    if is_requested {
+        (clock.is_trusted, clock.ahead_seconds) = (true, 0);
+    }
+    let (from, to) = clock.step_back_at(now).or(is_requested.then_some((now, now)))?;
+    let doublings = |since: TimeDelta| since.num_seconds().checked_ilog2();
+    let is_due = is_requested || doublings(now - to) != doublings(clock.seen_at? - to);
+    is_due.then_some(Repair { stepped_to: to, step: from - now, started_at: now, is_trusted: clock.is_trusted })
 }

@@ -20,7 +20,7 @@ pub(super) fn corrected(mut timer: FutureTimer, repair: &Repair) -> Option<Futur
         timer.message_id = id_due_at(due_at);
     }
     timer.deliver_at = due_at;
-    repair.covers(due_at).then_some(timer)
+    (timer.now >= repair.started_at).then_some(timer)
 }
 
 /// Whether the due time is a point of the schedule, as opposed to a delay after the timer was set.

@@ -46,7 +46,7 @@ impl Store {
         );
         let query = sqlx::query_as(AssertSqlSafe(sql)).bind(pages.start()).bind(pages.end());
         let mut keys: Vec<FutureKey> = query.fetch_all(&self.pool).timed(REPAIRING).await?;
-        keys.retain(|key| repair.covers(key.true_expiry(repair)));
+        keys.retain(|key| key.now >= repair.started_at);
         for keys in keys.chunks(LOCKS_MAX) {
             self.move_expiries(keys, repair).await?;
         }

@@ -23,10 +23,12 @@ const UNOBSERVED: TimeDelta = TimeDelta::seconds(2);
 pub struct Repair {
     /// The first reading after the step.
     pub stepped_to: DateTime<Utc>,
-    /// The size of the step.
+    /// How far the clock is behind its last reading before the step.
     pub step: TimeDelta,
-    /// If set, only the waits that should end by this time are moved.
-    pub horizon: Option<DateTime<Utc>>,
+    /// The repair changes nothing once the clock shows an earlier time, because it has then stepped back again.
+    pub started_at: DateTime<Utc>,
+    /// Whether the clock is known to be right. Otherwise no wait may be shortened.
+    pub is_trusted: bool,
 }
 
 impl Repair {
@@ -38,11 +40,6 @@ impl Repair {
         // Imported times can be so far apart that the result would be out of PostgreSQL's range.
         let shifted = due_at.checked_sub_signed(self.step.max(written_at - now - UNOBSERVED));
         shifted.unwrap_or_default().max(DateTime::UNIX_EPOCH)
-    }
-
-    /// Whether to move a wait that should end at `due_at`.
-    pub fn covers(&self, due_at: DateTime<Utc>) -> bool {
-        self.horizon.is_none_or(|horizon| due_at <= horizon)
     }
 }
 

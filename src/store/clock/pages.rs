@@ -31,12 +31,3 @@ impl Store {
         Ok((0..u32::try_from(pages).unwrap_or(u32::MAX)).step_by(PAGES_PER_RANGE as usize).map(Pages).collect())
     }
 }
-
-/// Returns an SQL condition that row `t` is in the table's range number `$1`. After the last range, the numbers start again.
-pub(super) fn in_nth_range(table: &str, pages_per_range: u32) -> String {
-    let pages = format!("pg_relation_size('queen.{table}') / current_setting('block_size')::bigint");
-    let bound = |offset: u32| {
-        format!("(SELECT format('(%s,0)', $1 % ({pages} / {pages_per_range} + 1) * {pages_per_range} + {offset})::tid)")
-    };
-    format!("t.ctid >= {} AND t.ctid < {}", bound(0), bound(pages_per_range))
-}

@@ -13,21 +13,31 @@ pub struct Readings {
     pub now: DateTime<Utc>,
     /// The latest saved reading. `None` in a new database.
     pub seen_at: Option<DateTime<Utc>>,
-    /// The bounds of the longest recent span without a reading, such as a jump forward.
-    pub gap_from: Option<DateTime<Utc>>,
-    pub gap_until: Option<DateTime<Utc>>,
+    /// The sum of the recent steps in both directions, and the first reading after the last one.
+    pub ahead_seconds: i64,
+    pub stepped_at: Option<DateTime<Utc>>,
     /// The readings before and after the last step back.
     pub back_from: Option<DateTime<Utc>>,
     pub back_to: Option<DateTime<Utc>>,
+    /// Whether that step undid a jump forward, or an operator has since asked for a repair.
+    pub is_trusted: bool,
     pub repair_at: Option<DateTime<Utc>>,
     /// The number of finished repairs.
     pub repairs: i64,
 }
 
+impl Readings {
+    /// The readings before and after the last step back, unless the clock has caught up by `time`.
+    pub fn step_back_at(&self, time: DateTime<Utc>) -> Option<(DateTime<Utc>, DateTime<Utc>)> {
+        self.back_from.zip(self.back_to).filter(|(from, _)| time < *from)
+    }
+}
+
 impl Store {
     pub async fn clock_readings(&self) -> StoreResult<Readings> {
         sqlx::query_as(
-            "SELECT clock_timestamp() AS now, seen_at, gap_from, gap_until, back_from, back_to, repair_at, \
+            "SELECT clock_timestamp() AS now, seen_at, stepped_at, back_from, back_to, repair_at, \
+               coalesce(ahead_seconds, 0) AS ahead_seconds, (trusted_to = back_to) IS TRUE AS is_trusted, \
                coalesce(repairs, 0) AS repairs FROM (SELECT) always LEFT JOIN queen.clock c ON c.one",
         )
         .fetch_one(&self.claims)
@@ -39,27 +49,22 @@ impl Store {
     pub async fn save_clock_readings(&self, old: &Readings, new: &Readings) -> StoreResult<bool> {
         let done = sqlx::query(
             "INSERT INTO queen.clock AS c (seen_at) VALUES ($1) ON CONFLICT (one) DO UPDATE SET seen_at = $1, \
-               gap_from = $2, gap_until = $3, back_from = $4, back_to = $5, repair_at = $6 \
+               ahead_seconds = $2, stepped_at = $3, back_from = $4, back_to = $5, repair_at = $6, trusted_to = $9 \
              WHERE c.seen_at = $7 AND c.repair_at IS NOT DISTINCT FROM $8",
         )
         .bind(new.now)
-        .bind(new.gap_from)
-        .bind(new.gap_until)
+        .bind(new.ahead_seconds)
+        .bind(new.stepped_at)
         .bind(new.back_from)
         .bind(new.back_to)
         .bind(new.repair_at)
         .bind(old.seen_at)
         .bind(old.repair_at)
+        .bind(new.back_to.filter(|_| new.is_trusted))
         .execute(&self.claims)
         .timed(WATCHING)
         .await?;
         Ok(done.rows_affected() == 1)
-    }
-
-    /// Makes the next reading start a repair, unless one is scheduled already.
-    pub async fn request_repair(&self) -> StoreResult<()> {
-        let sql = "UPDATE queen.clock SET repair_at = seen_at WHERE one AND repair_at IS NULL";
-        sqlx::query(sql).execute(&self.claims).timed(WATCHING).await.map(drop)
     }
 
     /// Makes all brokers discard the times that they have cached.

@@ -30,11 +30,12 @@ const DELETE_OLD_LETTERS: &str = "DELETE FROM queen.dead_letters WHERE ctid = AN
            SELECT now() - make_interval(secs => nullif(dead_letter_retention_seconds, 0)) FROM queen.queues WHERE id = u.id AND NOT fenced) \
          ORDER BY failed_at LIMIT $2 FOR UPDATE SKIP LOCKED) d LIMIT $2)) RETURNING queue_id";
 
-/// Marks the groups `$1` as used. To save writes, `used_at` may lag by 1% of the expiry time.
+/// Marks the groups `$1` as used. To save writes, `used_at` may lag by 1% of the expiry time. It is never before the last
+/// reading of the clock, which may be behind for a moment.
 macro_rules! record_uses {
     () => {
-        "INSERT INTO queen.group_uses (group_id, expiry_seconds) \
-         SELECT g.id, q.seconds FROM queen.consumer_groups g, \
+        "INSERT INTO queen.group_uses (group_id, expiry_seconds, used_at) \
+         SELECT g.id, q.seconds, greatest(now(), (SELECT seen_at FROM queen.clock WHERE one)) FROM queen.consumer_groups g, \
            LATERAL (SELECT group_expiry_seconds AS seconds FROM queen.queues WHERE id = g.queue_id OFFSET 0) q \
          WHERE g.id = ANY ($1::int[]) AND q.seconds > 0 \
            AND (SELECT used_at BETWEEN now() - make_interval(secs => q.seconds * 0.01) AND clock_timestamp() \
@@ -82,15 +83,17 @@ macro_rules! expiring_groups {
     };
 }
 
-/// Deletes the rows of groups that are gone or cannot expire now. Their idle time starts again later.
+/// Deletes the rows of groups that are gone, cannot expire now, or may be dated by a wrong clock. Their idle time starts again later.
 const FORGET_USES: &str = "DELETE FROM queen.group_uses WHERE group_id = ANY (ARRAY( \
-       SELECT group_id FROM queen.group_uses u WHERE greatest(used_at, checked_at) > clock_timestamp() OR ( \
+       SELECT group_id FROM queen.group_uses u WHERE greatest(used_at, checked_at) > clock_timestamp() \
+       OR used_at < (SELECT greatest(stepped_at, CASE WHEN back_from <= now() THEN back_from END) FROM queen.clock WHERE one) OR ( \
          SELECT q.group_expiry_seconds = u.expiry_seconds AND NOT q.fenced AND q.paused_at IS NULL AND g.name <> ALL (q.paused_groups) \
          FROM queen.consumer_groups g, LATERAL (SELECT * FROM queen.queues WHERE id = g.queue_id OFFSET 0) q \
          WHERE g.id = u.group_id) IS NOT TRUE FOR UPDATE SKIP LOCKED))";
 
-const START_USES: &str = "INSERT INTO queen.group_uses (group_id, expiry_seconds) \
-     SELECT g.id, q.group_expiry_seconds FROM queen.queues q, LATERAL (SELECT id, name FROM queen.consumer_groups WHERE queue_id = q.id OFFSET 0) g \
+const START_USES: &str = "INSERT INTO queen.group_uses (group_id, expiry_seconds, used_at) \
+     SELECT g.id, q.group_expiry_seconds, greatest(now(), (SELECT seen_at FROM queen.clock WHERE one)) \
+     FROM queen.queues q, LATERAL (SELECT id, name FROM queen.consumer_groups WHERE queue_id = q.id OFFSET 0) g \
      WHERE q.group_expiry_seconds > 0 AND NOT q.fenced AND q.paused_at IS NULL AND g.name <> ALL (q.paused_groups) \
        AND (SELECT 1 FROM queen.group_uses WHERE group_id = g.id) IS NULL \
      ORDER BY g.id ON CONFLICT DO NOTHING";

@@ -12,6 +12,7 @@ use crate::transfer::{export, import};
 /// Not a whole number of hours, so that a schedule which is merely shifted is noticed.
 const JUMP: i64 = 8 * 3600 + 1000;
 const DAY: i64 = 86_400;
+const REPAIR: &str = "UPDATE queen.clock SET repair_at = now()";
 
 /// A database and a broker, which normally share a clock.
 struct Machine {
@@ -43,6 +44,12 @@ impl Machine {
         if self.holds("SELECT to_regclass('queen.clock') IS NOT NULL").await {
             self.wait_until("SELECT abs(extract(epoch FROM now() - seen_at)) < 60 FROM queen.clock").await;
         }
+    }
+
+    /// Sets the clock back, and waits until a whole repair has run.
+    async fn set_back_to(&self, seconds: i64) {
+        self.set_ahead(seconds).await;
+        self.wait_until("SELECT seen_at > back_to FROM queen.clock").await;
     }
 
     async fn holds(&self, sql: &'static str) -> bool {
@@ -205,7 +212,7 @@ async fn timers_recover_after_a_restart_and_intended_times_stay() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_clock_that_is_behind_shortens_no_long_wait() {
+async fn a_clock_that_is_behind_shortens_no_wait() {
     let (machine, broker) = Machine::start().await;
     schedule(&broker, "later", "delayMs", json!(3_600_000)).await;
     increment(&broker, "hourly", 3600).await;
@@ -213,25 +220,63 @@ async fn a_clock_that_is_behind_shortens_no_long_wait() {
     let before = times().await;
     broker.push_ids("q", "p", ["old"]).await;
     broker.pop(&Pop::partition("q", "other").group("g").set("subscriptionFrom", Utc::now().to_rfc3339())).await;
-    assert!(acquire(&broker, "first").await);
-    machine.clock.set_ahead(-JUMP);
-    eventually(2 * PATIENCE, async || acquire(&broker, "second").await).await;
-    machine.set_ahead(0).await;
+    broker.push_ids("deleted", "p", ["m"]).await;
+    broker.delete_queue("deleted").await;
+    // The second step back undoes a jump forward, but that jump was the correction.
+    for _ in 0..2 {
+        machine.set_back_to(-365 * DAY).await;
+        machine.set_ahead(-120).await;
+        machine.wait_until("SELECT seen_at > stepped_at FROM queen.clock").await;
+        machine.set_ahead(0).await;
+    }
+    assert!(machine.holds("SELECT deleted_at > now() - interval '1 hour' FROM queen.deleted_queues").await);
     assert_eq!(times().await, before);
     let is_kept = "SELECT subscribed_at > now() - interval '1 hour' FROM queen.consumer_groups WHERE name = 'g'";
     assert!(machine.holds(is_kept).await);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn unordered_leases_expire_after_a_step_back_even_if_they_are_extended() {
+async fn an_outage_is_no_jump_and_an_operator_can_ask_for_the_repair() {
+    let (mut machine, _) = Machine::start().await;
+    machine.broker.kill();
+    machine.clock.set_ahead(JUMP);
+    machine.broker.restart().await;
+    machine.set_ahead(JUMP).await;
+    let broker = machine.broker.client();
+    increment(&broker, "hourly", 3600).await;
+    let before = expiry(&broker, "hourly").await;
+    machine.set_back_to(0).await;
+    assert_eq!(expiry(&broker, "hourly").await, before);
+    let report = broker.get("/api/v1/system/doctor").await.json().to_string();
+    assert!(report.contains(REPAIR), "{report}");
+    machine.pool.execute(REPAIR).await.unwrap();
+    machine.wait_until("SELECT expires_at - now() BETWEEN '50 minutes' AND '61 minutes' FROM queen.kv").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_group_does_not_look_unused_after_the_clock_was_behind() {
     let (machine, broker) = Machine::start().await;
+    broker.configure("q", json!({"groupExpirySeconds": 7 * DAY})).await;
+    broker.pop(&Pop::queue("q").group("before")).await;
+    machine.set_ahead(-30 * DAY).await;
+    broker.pop(&Pop::queue("q").group("during")).await;
+    let are_fresh = "SELECT count(*) >= 2 AND bool_and(now() - used_at BETWEEN '0' AND '1 hour') FROM queen.group_uses";
+    machine.wait_until(are_fresh).await;
+    machine.set_ahead(0).await;
+    machine.wait_until(are_fresh).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn unordered_leases_expire_after_a_correction_even_if_they_are_extended() {
+    let (machine, broker) = Machine::start().await;
+    machine.set_ahead(JUMP).await;
     for queue in ["leased", "extended"] {
         broker.configure(queue, json!({"ordered": false})).await;
         broker.push_ids(queue, "p", ["m"]).await;
     }
     broker.pop(&waiting("leased").lease(3)).await;
     let lease = broker.pop(&waiting("extended").lease(600)).await.lease_id;
-    machine.set_ahead(-JUMP).await;
+    machine.set_ahead(0).await;
     broker.extend(&lease, 600).await;
     assert_eq!(broker.pop(&waiting("leased")).await.ids(), ["m"]);
     assert!(machine.holds("SELECT max(next_due) < now() + interval '1 hour' FROM queen.log_consumers").await);
@@ -307,7 +352,7 @@ async fn a_push_that_follows_an_erasure_is_kept_after_the_clock_jumps_forward() 
 
 /// The target never reads a wrong clock, just as after a jump between two readings.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn imported_times_from_a_clock_that_was_ahead_are_repaired() {
+async fn imported_times_from_a_clock_that_was_ahead_are_repaired_on_request() {
     let ((machine, source), target) = tokio::join!(Machine::start(), TestBroker::start());
     increment(&source, "monthly", 30 * DAY).await;
     machine.set_ahead(JUMP).await;
@@ -326,6 +371,7 @@ async fn imported_times_from_a_clock_that_was_ahead_are_repaired() {
     machine.pool.execute(push).await.unwrap();
 
     import(&target, &[], &export(&source, &[]).await).await;
+    target.db.execute(REPAIR).await;
     let is_repaired = "SELECT bool_and(at - now() BETWEEN '5 minutes' AND '15 minutes') AND count(at) = 4 FROM (VALUES \
         ((SELECT max(not_before) FROM queen.log_consumers WHERE handed_out IS NULL)), ((SELECT max(due_at) FROM queen.deliveries)), \
         ((SELECT min(expires_at) FROM queen.kv)), ((SELECT min(deliver_at) FROM queen.timers))) AS waits (at)";

@@ -337,6 +337,11 @@ impl Deployment {
 
     async fn set_clock(&self, seconds_ahead: i64, crossing: &str) {
         self.wait_for_clock_samples().await;
+        // A clock that falls behind prolongs the running waits, so only later ones can be checked.
+        if seconds_ahead < 0 {
+            self.clock.set_ahead(seconds_ahead);
+            self.wait_for_clock_samples().await;
+        }
         let bystanders = Bystanders::begin(&self.clients()[0]).await;
         self.clock.set_ahead(seconds_ahead);
         // Until its next measurement, a broker dates spooled pushes by the old clock.
@@ -348,10 +353,12 @@ impl Deployment {
     /// Waits until the brokers have recorded the current time, because they can measure a jump only if it lasts until
     /// they read the clock. Older versions have no table for this.
     async fn wait_for_clock_samples(&self) {
-        let is_current = "SELECT abs(extract(epoch FROM now() - seen_at)) < 60 FROM queen.clock";
+        let is_current = "SELECT seen_at BETWEEN $1::timestamptz AND now() FROM queen.clock";
         for TestCell { db, .. } in &self.cells {
-            eventually(3 * PATIENCE, async || sqlx::query_scalar(is_current).fetch_one(&db.pool).await.unwrap_or(true))
-                .await;
+            let start: String = sqlx::query_scalar("SELECT now()::text").fetch_one(&db.pool).await.unwrap();
+            let is_read =
+                async || sqlx::query_scalar(is_current).bind(&start).fetch_one(&db.pool).await.unwrap_or(true);
+            eventually(3 * PATIENCE, is_read).await;
         }
     }
 

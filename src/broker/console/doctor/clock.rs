@@ -5,9 +5,9 @@ use chrono::SecondsFormat;
 use super::{Finding, Severity};
 use crate::store::clock::future_times::FutureTimes;
 
-const ADVICE: &str = "Check the clock of the database host. If it is right now, it was ahead earlier. Messages keep their createdAt, \
-    and the affected partitions deliver without delayedProcessing and windowBuffer until about that time. The brokers repair the \
-    other times before they are due. If work stays blocked, run UPDATE queen.clock SET repair_at = now() in PostgreSQL.";
+const ADVICE: &str = "Check the clock of the database host, and correct it if it is behind. If it is right, it was ahead earlier, \
+    and leases, delays and timers from then end late. Only in that case, run UPDATE queen.clock SET repair_at = now() in PostgreSQL. \
+    Messages keep their createdAt, and the affected partitions deliver without delayedProcessing and windowBuffer until about that time.";
 
 pub(super) fn finding(times: &[FutureTimes]) -> Finding {
     let what = "stored times";

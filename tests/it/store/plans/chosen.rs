@@ -29,7 +29,6 @@ const SMALL: [&str; 11] = [
 /// What is right all the same: a piece of the statement, the fault, why.
 const ALLOWED: &[(&str, &str, &str)] = &[
     ("AS may_advance", "", "a bounded sample, once for each run of the server"),
-    ("AS has_future_times", "Tid Range Scan", "a bounded sample every few seconds"),
     ("WITH since_mark AS", "", "only for a queue with a large share of the table"),
     ("AS written_last", "", "only for a queue with a large share of the table"),
     ("FROM queen.older_seeks", "older_seeks", "it has one row"),
