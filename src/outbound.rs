@@ -19,9 +19,11 @@ use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioExecutor;
 use thiserror::Error;
 use tokio_rustls::rustls::crypto::ring;
-use tokio_rustls::rustls::pki_types::pem::{self, PemObject};
+use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio_rustls::rustls::{self, ClientConfig, RootCertStore};
+
+use crate::input::{pem, text};
 
 /// The largest response body that [`Client::fetch`] reads.
 const BODY_BYTES_MAX: usize = 1024 * 1024;
@@ -37,8 +39,10 @@ pub struct TlsFiles {
 
 #[derive(Debug, Error)]
 pub enum SetupError {
-    #[error("cannot read {} as PEM: {}", .0.display(), .1)]
-    File(PathBuf, pem::Error),
+    #[error("cannot read {}: {}", .0.display(), .1)]
+    File(PathBuf, std::io::Error),
+    #[error("{} {}", .0.display(), .1)]
+    Pem(PathBuf, String),
     #[error("unusable certificate or key: {0}")]
     Tls(#[from] rustls::Error),
 }
@@ -80,7 +84,7 @@ impl Client {
         let builder = builder.with_root_certificates(roots);
         let config = match identity {
             Some((chain, key)) => {
-                let key = PrivateKeyDer::from_pem_file(key).map_err(|error| SetupError::File(key.clone(), error))?;
+                let key = read_pem(key, "private key", |bytes| PrivateKeyDer::from_pem_slice(bytes).ok())?;
                 builder.with_client_auth_cert(certificates(chain)?, key)?
             }
             None => builder.with_no_client_auth(),
@@ -113,9 +117,16 @@ impl Client {
 
 /// Reads a PEM file, which must contain at least one certificate.
 fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, SetupError> {
-    let all = CertificateDer::pem_file_iter(path).and_then(|each| each.collect::<Result<Vec<_>, _>>());
-    let all = all.and_then(|all| if all.is_empty() { Err(pem::Error::NoItemsFound) } else { Ok(all) });
-    all.map_err(|error| SetupError::File(path.to_owned(), error))
+    read_pem(path, "certificate", |bytes| {
+        CertificateDer::pem_slice_iter(bytes).collect::<Result<Vec<_>, _>>().ok().filter(|all| !all.is_empty())
+    })
+}
+
+fn read_pem<T>(path: &Path, wanted: &str, parse: impl Fn(&[u8]) -> Option<T>) -> Result<T, SetupError> {
+    let bytes = std::fs::read(path).map_err(|error| SetupError::File(path.to_owned(), error))?;
+    let decoded = text::decode(&bytes).map(|text| text.into_owned().into_bytes());
+    let bytes = decoded.unwrap_or(bytes);
+    parse(&bytes).ok_or_else(|| SetupError::Pem(path.to_owned(), pem::explain_missing(&bytes, wanted)))
 }
 
 fn with_causes(error: &(dyn std::error::Error + 'static)) -> FetchError {

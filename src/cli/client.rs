@@ -232,10 +232,18 @@ impl Broker {
         while let Some(deeper) = cause.source() {
             cause = deeper;
         }
-        Failure::Unreachable(format!(
-            "cannot reach a broker at {}: {cause}. Start one with regent serve, or set --url or REGENT_URL.",
-            self.url
-        ))
+        let cause = cause.to_string();
+        // The TLS library's errors arrive wrapped in several I/O errors, so they are recognised by their text.
+        let advice = [
+            ("invalid HTTP version", "The server does not speak plain HTTP. If it uses TLS, write https://."),
+            ("InvalidContentType", "The server does not speak TLS. Try http:// instead of https://."),
+            ("UnknownIssuer", "Pass the authority that signed the broker's certificate with --ca-file."),
+            ("invalid peer certificate", "Check the broker's certificate, and the host name in the URL."),
+            ("CertificateRequired", "The broker requires a client certificate, which this command cannot present."),
+        ];
+        let advice = advice.into_iter().find_map(|(sign, advice)| cause.contains(sign).then_some(advice));
+        let advice = advice.unwrap_or("Start one with regent serve, or set --url or REGENT_URL.");
+        Failure::Unreachable(format!("cannot reach a broker at {}: {cause}. {advice}", self.url))
     }
 }
 

@@ -4,6 +4,7 @@
 //! Each error message states the cause. The caller adds the name of the field, flag or file.
 
 pub mod duration;
+pub mod pem;
 pub mod position;
 mod quantity;
 pub mod size;

@@ -147,7 +147,7 @@ async fn handshake(
     handoff: &Handoff,
 ) -> Option<Box<TlsStream<TcpStream>>> {
     let handshake = tokio::select! {
-        handshake = tls.acceptor().accept(stream) => handshake,
+        handshake = tls.accept(stream) => handshake,
         () = tokio::time::sleep(state.timeouts.busy) => return None,
         () = state.connection_slots.needed(false) => return None,
         () = stops_waiting(&state.shutdown, handoff) => return None,

@@ -6,14 +6,18 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use thiserror::Error;
+use tokio::io::{self, AsyncWriteExt};
+use tokio::net::TcpStream;
 use tokio_rustls::TlsAcceptor;
+use tokio_rustls::server::TlsStream;
 use tokio_rustls::rustls::crypto::ring;
-use tokio_rustls::rustls::pki_types::pem::{self, PemObject};
+use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio_rustls::rustls::server::{VerifierBuilderError, WebPkiClientVerifier};
 use tokio_rustls::rustls::{self, RootCertStore, ServerConfig};
 
 use crate::config::TlsConfig;
+use crate::input::pem::explain_missing;
 use crate::supervisor::Supervisor;
 
 const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
@@ -21,10 +25,12 @@ const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
 #[derive(Debug, Error)]
 pub enum TlsError {
     #[error("{0}: {1}")]
-    File(String, #[source] std::io::Error),
-    #[error("not a valid PEM file: {0}")]
-    Pem(#[from] pem::Error),
-    /// The certificate or the key is invalid, or they do not match.
+    File(String, #[source] io::Error),
+    #[error("the {flag} file {problem}")]
+    Pem { flag: &'static str, problem: String },
+    #[error("the key in --tls-key does not match the first certificate in --tls-cert")]
+    Mismatch,
+    /// The certificate or the key is invalid.
     #[error("{0}")]
     Unusable(#[from] rustls::Error),
     #[error("invalid client CA certificates: {0}")]
@@ -69,9 +75,17 @@ impl Tls {
         supervisor.repeat("reload_certificates", RELOAD_INTERVAL, self, |tls| async move { tls.reload().await });
     }
 
-    /// Returns an acceptor with the current certificate.
-    pub fn acceptor(&self) -> TlsAcceptor {
-        TlsAcceptor::from(self.loaded.load().config.clone())
+    /// Performs the handshake with the current certificate. The caller must limit how long it waits.
+    pub async fn accept(&self, stream: TcpStream) -> io::Result<TlsStream<TcpStream>> {
+        let mut first = [0_u8];
+        stream.peek(&mut first).await?;
+        // An HTTP method starts with a capital letter, and a TLS record never does.
+        if first[0].is_ascii_uppercase() {
+            reject_plain_http(stream).await?;
+            return Err(io::Error::other("the client sent plain HTTP"));
+        }
+        let acceptor = TlsAcceptor::from(self.loaded.load().config.clone());
+        acceptor.accept(stream).await
     }
 
     /// Whether clients must present a certificate.
@@ -90,6 +104,17 @@ impl Tls {
         }
         Ok(())
     }
+}
+
+/// Responds in plain HTTP, because the client would report a TLS alert only as a malformed response.
+async fn reject_plain_http(mut stream: TcpStream) -> io::Result<()> {
+    let body = r#"{"error":"this broker requires TLS; use https:// instead of http://"}"#;
+    let head = "HTTP/1.1 400 Bad Request\r\ncontent-type: application/json\r\nconnection: close";
+    let response = format!("{head}\r\ncontent-length: {}\r\n\r\n{body}", body.len());
+    stream.write_all(response.as_bytes()).await?;
+    stream.shutdown().await?;
+    // Closing with unread input would reset the connection, and the client could lose the response.
+    io::copy(&mut stream, &mut io::sink()).await.map(drop)
 }
 
 async fn read(files: &TlsConfig) -> Result<PemFiles, TlsError> {
@@ -118,15 +143,21 @@ fn server_config([certificate, key, authorities]: &PemFiles, http1_only: bool) -
         None => builder.with_no_client_auth(),
         Some(text) => {
             let mut roots = RootCertStore::empty();
-            for authority in certificates(text)? {
+            for authority in certificates("--tls-client-ca", text)? {
                 roots.add(authority)?;
             }
             builder
                 .with_client_cert_verifier(WebPkiClientVerifier::builder_with_provider(roots.into(), provider).build()?)
         }
     };
-    let key = PrivateKeyDer::from_pem_slice(key.as_deref().unwrap_or_default())?;
-    let mut config = builder.with_single_cert(certificates(certificate.as_deref().unwrap_or_default())?, key)?;
+    let chain = certificates("--tls-cert", certificate.as_deref().unwrap_or_default())?;
+    let key = key.as_deref().unwrap_or_default();
+    let key = PrivateKeyDer::from_pem_slice(key)
+        .map_err(|_| TlsError::Pem { flag: "--tls-key", problem: explain_missing(key, "private key") })?;
+    let mut config = builder.with_single_cert(chain, key).map_err(|error| match error {
+        rustls::Error::InconsistentKeys(_) => TlsError::Mismatch,
+        other => TlsError::Unusable(other),
+    })?;
     config.alpn_protocols = vec![b"http/1.1".to_vec()];
     if !http1_only {
         config.alpn_protocols.insert(0, super::http2::ALPN.to_vec());
@@ -134,6 +165,7 @@ fn server_config([certificate, key, authorities]: &PemFiles, http1_only: bool) -
     Ok(config)
 }
 
-fn certificates(text: &[u8]) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-    Ok(CertificateDer::pem_slice_iter(text).collect::<Result<_, _>>()?)
+fn certificates(flag: &'static str, text: &[u8]) -> Result<Vec<CertificateDer<'static>>, TlsError> {
+    let all = CertificateDer::pem_slice_iter(text).collect::<Result<Vec<_>, _>>().ok();
+    all.filter(|all| !all.is_empty()).ok_or_else(|| TlsError::Pem { flag, problem: explain_missing(text, "certificate") })
 }

@@ -126,7 +126,8 @@ fn read_body<'a>(profile: &QueueProfile, entry: Params<'a>) -> SqsResult<&'a str
         return Err(too_long(bytes_max));
     }
     if !is_allowed_text(body) {
-        let why = "The body may contain only #x9, #xA, #xD, #x20 to #xD7FF, #xE000 to #xFFFD and #x10000 to #x10FFFF.";
+        let why = "The body must be valid UTF-8, so encode binary data as base64. It may contain only #x9, #xA, #xD, \
+                   #x20 to #xD7FF, #xE000 to #xFFFD and #x10000 to #x10FFFF.";
         return Err(Fault::InvalidMessageContents.because(why));
     }
     Ok(body)

@@ -104,6 +104,28 @@ async fn requests_and_waiting_pops_go_over_tls() {
         assert!(answer(&mut waiting).await.starts_with("HTTP/1.1 200"));
     }
     assert!(!broker.is_healthy().await, "plain HTTP is not served");
+    let plain = reqwest::get(format!("http://{}/health", broker.address)).await.unwrap();
+    assert_eq!(plain.status(), 400);
+    assert!(plain.text().await.unwrap().contains("use https://"));
+}
+
+#[tokio::test]
+async fn an_unusable_certificate_or_key_is_refused_with_its_cause() {
+    let (directory, authority) = (TempDir::new().unwrap(), Authority::new());
+    let [certificate, private_key] = ["certificate", "key"].map(|name| Some(directory.path().join(name)));
+    let files = TlsConfig { certificate, private_key, ..TlsConfig::default() };
+    let other = authority.certify_localhost();
+    for (file, content, cause) in [
+        ("certificate", "", "--tls-cert file contains no valid PEM certificate: it is empty"),
+        ("key", "", "--tls-key file contains no valid PEM private key: it is empty"),
+        ("key", other.certificate_pem.as_str(), "type CERTIFICATE"),
+        ("key", other.key_pem.as_str(), "does not match"),
+    ] {
+        certify(directory.path(), &authority);
+        std::fs::write(directory.path().join(file), content).unwrap();
+        let error = regent::http::connection::tls::Tls::load(&files).await.unwrap_err().to_string();
+        assert!(error.contains(cause), "{error}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -6,6 +6,7 @@ use std::sync::LazyLock;
 use regex::bytes::{Captures, Regex};
 
 use super::{Fields, VALUES_MAX, too_many_values};
+use crate::http::json::explain;
 use crate::http::sqs::error::{SqsResult, invalid};
 
 pub fn decode(body: &[u8]) -> SqsResult<Fields> {
@@ -17,7 +18,7 @@ pub fn decode(body: &[u8]) -> SqsResult<Fields> {
     }
     serde_json::from_slice::<Fields>(body)
         .or_else(|_| serde_json::from_slice::<Fields>(&without_lone_surrogates(body)))
-        .map_err(|error| invalid(format!("The request body is not a JSON object: {error}")))
+        .map_err(|error| invalid(format!("The request body is not a JSON object: {}", explain(body, &error))))
 }
 
 fn count_values(body: &[u8]) -> usize {
@@ -46,6 +47,12 @@ fn without_lone_surrogates(body: &[u8]) -> Cow<'_, [u8]> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_body_in_a_legacy_encoding_is_refused_with_its_cause() {
+        let error = decode(b"{\"MessageBody\":\"M\xfcller\"}").unwrap_err();
+        assert!(format!("{error:?}").contains("not valid UTF-8"), "{error:?}");
+    }
 
     #[test]
     fn only_lone_surrogates_become_a_forbidden_character() {

@@ -110,8 +110,8 @@ impl Pem {
         };
         let text = String::from_utf8_lossy(&self.read(keyword)?).into_owned();
         let found: Vec<X509> = text.split("-----BEGIN CERTIFICATE-----").skip(1).filter_map(decode).collect();
-        let problem = "contains no valid PEM certificate; convert a DER file with openssl x509 -inform der";
-        if found.is_empty() { Err(self.error(keyword, problem)) } else { Ok(found) }
+        let problem = || crate::input::pem::explain_missing(text.as_bytes(), "certificate");
+        if found.is_empty() { Err(self.error(keyword, problem())) } else { Ok(found) }
     }
 }
 
