@@ -10,6 +10,7 @@ use super::client::{Broker, escaped, query};
 use super::confirm::{Confirm, DryRun};
 use super::names;
 use super::output::{CliResult, Failure, Out, Table, bar, count, note};
+use super::validate;
 use super::values::{instant, timestamp};
 use crate::broker::admin::dead_letters::causes::SAMPLE;
 use crate::ids::QUEUE_MODE_GROUP;
@@ -258,6 +259,7 @@ async fn run_job(
     broker: &Broker,
     out: &mut Out,
 ) -> CliResult {
+    validate::name("--into", target.into.as_deref().unwrap_or_default())?;
     // Resolve relative times now, so that the time spent at the confirmation prompt does not shift them.
     let [since, before] = which.period()?;
     let causes = which.explained_causes(broker).await?;

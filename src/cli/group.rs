@@ -55,7 +55,8 @@ impl Group {
             // `--delete` may proceed for an unlisted group: the list omits groups whose queues have no
             // partitions.
             if !self.delete || self.name.is_empty() || !near.is_empty() {
-                return Err(Failure::Failed(format!("Consumer group not found: {name}.{near}")));
+                let hint = names::command_hint("group", &self.name).unwrap_or_default();
+                return Err(Failure::Failed(format!("Consumer group not found: {name}.{near}{hint}")));
             }
             note(&format!("Consumer group {name} was not found, unless it is waiting for a queue's first message."));
         }
@@ -84,6 +85,12 @@ impl Group {
             Some(queue) => vec![queue.clone()],
             None => entries.iter().map(|entry| text_of(&entry["queueName"])).collect(),
         };
+        if let Some(queue) = self.queue.as_ref().filter(|_| self.dry_run.is_set && entries.is_empty()) {
+            names::existing_queue(broker, queue).await?;
+            if names::new_group(broker, &self.name, queue).await.is_some() {
+                return Err(Failure::Failed(format!("Consumer group not found: {}.", shell_word(&self.name))));
+            }
+        }
         let (verb, done) = if self.pause { ("pause", "Paused") } else { ("resume", "Resumed") };
         let subject = format!("consumer group {} on {}", self.name, queues.join(", "));
         let facts = json!({"consumerGroup": self.name, "queues": queues, "paused": self.pause});

@@ -13,6 +13,7 @@ use serde_json::{Value, json};
 use super::client::{Broker, decoded, with_raw};
 use super::confirm::{Confirm, DryRun};
 use super::output::{CliResult, Failure, Out, Table, count, json_line, shell_word};
+use super::validate;
 use super::values::seconds;
 
 /// The number of characters after which a value is truncated in a table or prompt.
@@ -235,6 +236,10 @@ impl Keys {
             }
             Keys::Get(name) => name.call(broker, json!({"op": "get"}), None).await?,
             Keys::Put { name, value, expiry, expect, dry_run } => {
+                if dry_run.is_set {
+                    let put = expiry.of(json!({"op": "put", "ns": name.namespace, "key": name.key}));
+                    validate::operation(broker, "/api/v1/kv", &with_raw(&put, "value", value)).await?;
+                }
                 let expect = match expect {
                     Some(expect) if !dry_run.is_set => *expect,
                     _ => {

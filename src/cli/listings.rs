@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use super::client::Broker;
 use super::keys::text_of;
 use super::names;
-use super::output::{CliResult, Failure, Out, Table, count, duration};
+use super::output::{CliResult, Failure, Out, Table, count, duration, note};
 use super::values::seconds;
 use crate::input::duration::DurationError;
 
@@ -46,6 +46,12 @@ impl Queues {
         let wanted = self.text.unwrap_or_default().to_lowercase();
         let mut queues = names::all_queues(broker).await?;
         queues.retain(|queue| text_of(&queue["name"]).to_lowercase().contains(&wanted));
+        if let Some(hint) = names::command_hint("queue", &wanted) {
+            if queues.is_empty() {
+                return Err(Failure::Failed(format!("No queue has {wanted:?} in its name.{hint}")));
+            }
+            note(&format!("Showing only the queues that have {wanted:?} in their name."));
+        }
         out.print_result(&json!({ "queues": queues }), |out| {
             let mut table = Table::new(&["queue", "pending>", "leased>", "stored>", "dead letters>", "partitions>"]);
             for queue in &queues {

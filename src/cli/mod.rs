@@ -29,6 +29,7 @@ mod tail;
 mod tests;
 mod timers;
 mod transfer;
+mod validate;
 mod values;
 
 use std::ffi::OsString;
@@ -163,7 +164,7 @@ enum Task {
     Queues(listings::Queues),
     /// Show, create, configure, pause, resume or delete a queue
     #[command(
-        after_help = "Examples:\n  regent queue orders --create --set leaseTime=2m --set retryLimit=5\n  regent queue orders --set retentionEnabled=true --set retentionSeconds=7d\n  regent queue orders --delete --dry-run"
+        after_help = queue::EXAMPLES, after_long_help = queue::long_help()
     )]
     Queue(queue::Queue),
     /// Empty a queue, erase a partition, or remove one message
@@ -256,7 +257,10 @@ pub enum Outcome {
 
 /// Parses the process's arguments and runs the command. For `serve`, it only returns the broker's arguments.
 pub fn run() -> Outcome {
-    let args: Vec<OsString> = std::env::args_os().collect();
+    let mut args: Vec<OsString> = std::env::args_os().collect();
+    if args.get(1).is_some_and(|first| first == "version") {
+        args[1] = "--version".into();
+    }
     if args.get(1).is_some_and(|first| first == consumer::supervisor::ARGUMENT) {
         return complete(async { Ok(consumer::supervisor::run().await?) });
     }

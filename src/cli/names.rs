@@ -14,6 +14,30 @@ pub fn suggestion<'a>(name: &str, known: impl IntoIterator<Item = &'a str>) -> S
     suggest::nearest(name, known).map(|near| format!(" Did you mean {}?", shell_word(near))).unwrap_or_default()
 }
 
+/// The flag of `regent queue` or `regent group` that does what `verb` does in other brokers' tools.
+pub fn flag_for(command: &str, verb: &str) -> Option<&'static str> {
+    match (command, verb) {
+        (_, "show" | "info" | "describe") => Some(""),
+        (_, "delete" | "rm" | "remove") => Some(" --delete"),
+        ("queue", "create" | "add") => Some(" --create"),
+        ("queue", "configure" | "config" | "edit" | "set" | "update") => Some(" --set OPTION=VALUE"),
+        (_, "pause") => Some(" --pause"),
+        (_, "resume") => Some(" --resume"),
+        _ => None,
+    }
+}
+
+/// Suggests a command if `word`, which names no queue or group, was probably meant as a subcommand of `command`.
+pub fn command_hint(command: &str, word: &str) -> Option<String> {
+    let meant = match (command, word) {
+        (_, "list" | "ls") => format!("{command}s"),
+        (_, "help") => format!("{command} --help"),
+        ("queue", "purge" | "clear") => "erase NAME --all".to_owned(),
+        _ => format!("{command} NAME{}", flag_for(command, word)?),
+    };
+    Some(format!(" Did you mean: regent {meant}"))
+}
+
 pub fn items(value: &Value) -> Vec<Value> {
     value.as_array().cloned().unwrap_or_default()
 }
@@ -66,6 +90,7 @@ pub async fn existing_queue(broker: &Broker, name: &str) -> CliResult<Value> {
 pub async fn queue_not_found(broker: &Broker, name: &str) -> String {
     let queues = all_queues(broker).await.unwrap_or_default();
     let near = suggestion(name, queues.iter().filter_map(|queue| queue["name"].as_str()));
+    let near = near + &command_hint("queue", name).unwrap_or_default();
     format!("Queue not found: {}.{near}", shell_word(name))
 }
 

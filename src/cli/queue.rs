@@ -2,7 +2,7 @@
 
 mod options;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::Args;
 use serde_json::{Map, Value, json};
@@ -13,10 +13,19 @@ use super::listings::show_groups;
 use super::names::{self, items, queue_path};
 use super::output::{CliResult, Failure, Out, Table, count, shell_word};
 use super::sqs::show_profile;
+use super::validate;
 use super::values::assignment;
+use crate::broker::inspect::history;
+use crate::http::json::explain;
 use crate::input::duration::{self, Unit};
 use crate::input::{size, text};
 use options::{plain, setting, show_changes};
+
+pub const EXAMPLES: &str = "\
+Examples:
+  regent queue orders --create --set leaseTime=2m --set retryLimit=5
+  regent queue orders --set retentionEnabled=true --set retentionSeconds=7d
+  regent queue orders --delete --dry-run";
 
 /// The options that make the broker delete messages.
 const RETENTION_OPTIONS: [&str; 6] = [
@@ -63,20 +72,27 @@ pub struct Queue {
     dry_run: DryRun,
 }
 
+pub fn long_help() -> String {
+    format!("{}\n{EXAMPLES}", options::help())
+}
+
+fn read_options(path: &Path) -> Result<Map<String, Value>, String> {
+    let json = text::read_file(path).map_err(|error| error.to_string())?;
+    if json.trim().is_empty() {
+        return Err("the file is empty".to_owned());
+    }
+    serde_json::from_str(&json).map_err(|error| {
+        format!(r#"{}. Expected a JSON object, such as {{"retryLimit": 5}}"#, explain(json.as_bytes(), &error))
+    })
+}
+
 /// Rejects `regent queue create NAME` and similar syntax from other brokers' tools, and suggests the right flag.
 pub fn reject_verb(command: &str, first: &str, second: Option<&str>) -> CliResult {
     let Some(second) = second else { return Ok(()) };
-    let flag = |verb: &str| match (command, verb) {
-        (_, "show" | "info" | "describe") => Some(""),
-        (_, "delete" | "rm" | "remove") => Some(" --delete"),
-        ("queue", "create" | "add") => Some(" --create"),
-        ("queue", "configure" | "config" | "edit" | "set" | "update") => Some(" --set OPTION=VALUE"),
-        (_, "pause") => Some(" --pause"),
-        (_, "resume") => Some(" --resume"),
-        _ => None,
-    };
+    let flag = |verb: &str| names::flag_for(command, verb);
     let meant = flag(first).map(|flag| (second, flag)).or_else(|| flag(second).map(|flag| (first, flag)));
     let advice = meant.map(|(name, flag)| format!(" Did you mean: regent {command} {}{flag}", shell_word(name)));
+    let advice = advice.or_else(|| names::command_hint(command, first));
     Err(Failure::Usage(format!("regent {command} takes one name, and then options.{}", advice.unwrap_or_default())))
 }
 
@@ -119,6 +135,10 @@ impl Queue {
 
     async fn switch(&self, broker: &Broker, out: &mut Out) -> CliResult {
         let seconds = self.history.map(|days| days.saturating_mul(86_400));
+        let days_max = u64::from(history::SECONDS_MAX.unsigned_abs()) / 86_400;
+        if self.history > Some(days_max) {
+            return Err(Failure::Failed(format!("--history must be at most {days_max} days.")));
+        }
         let (route, body, done) = match seconds {
             Some(seconds) => ("history", json!({ "seconds": seconds }), "Delivery history setting updated."),
             None if self.pause => {
@@ -150,8 +170,7 @@ impl Queue {
     fn options(&self) -> CliResult<Map<String, Value>> {
         let mut options = Map::new();
         if let Some(path) = &self.file {
-            let parsed = text::read_file(path).and_then(|json| Ok(serde_json::from_str(&json)?));
-            options = parsed.map_err(|error| Failure::Failed(format!("cannot read {}: {error}", path.display())))?;
+            options = read_options(path).map_err(|error| Failure::Failed(format!("cannot read {}: {error}", path.display())))?;
             // The file may nest the options under an `options` key, as the output of `regent queue NAME --json` does.
             if let Some(Value::Object(mut inner)) = options.remove("options") {
                 inner.extend(options.into_iter().filter(|(name, _)| setting(name).is_some()));
@@ -160,9 +179,12 @@ impl Queue {
             options.retain(|name, _| name != "queue" && name != "mode");
         }
         for (name, value) in &self.set {
-            // The broker converts a string to the type of the option.
-            let value = Some(value.trim()).filter(|value| !value.is_empty());
-            options.insert(name.trim().to_owned(), value.into());
+            options.insert(name.trim().to_owned(), options::typed(name.trim(), value.trim()));
+        }
+        for (name, value) in &mut options {
+            if let (Some(setting), Value::String(text)) = (setting(name), value) {
+                *text = String::from(setting.numeric(text));
+            }
         }
         Ok(options)
     }
@@ -176,8 +198,9 @@ impl Queue {
             let found = names::existing_queue(broker, &self.name).await;
             Some(found.map_err(|failure| failure.and("To create a queue, pass --create."))?)
         };
-        options::check(&options, before.as_ref())?;
-        let settings: Vec<String> = options.iter().map(|(name, value)| format!("{name}={}", plain(value))).collect();
+        validate::name("the queue name", &self.name)?;
+        let planned = options::check(&options, before.as_ref())?;
+        let settings: Vec<String> = options.iter().map(|(name, value)| format!("{name}={}", options::shown(name, Some(&planned), value))).collect();
         let (name, settings) = (&self.name, settings.join(", "));
         let mut action = match (&before, options.is_empty()) {
             (None, true) => format!("create queue {name}"),

@@ -6,10 +6,10 @@ use super::*;
 use crate::tests::{assert_current, markdown};
 
 const INTRODUCTION: &str = "\
-`regent` is a single program. `regent serve`, or `regent` with no command, runs the broker. Most other commands are clients
-that call the HTTP API of a running broker, on this machine or another one.
+`regent serve`, or `regent` with no command, runs the broker. Most other commands are clients
+that call the HTTP API of a running broker.
 
-`regent --help` lists the commands, and `regent COMMAND --help` describes one of them. `regent --version` prints the version.
+`regent COMMAND --help` describes a command, and `regent version` prints the version.
 ";
 
 const CLIENT_NOTES: &str = "
@@ -24,7 +24,7 @@ script, pass `--yes` to confirm. Without a terminal and without `--yes`, such a 
 ask only on a terminal, and go ahead in a script: `regent dlq replay` with a filter, and `regent queue` when it changes a
 queue's retention or history recording. `regent context` never asks.
 
-Results go to standard output, and `--json` prints them in a form that a program can parse. Notes, progress and errors go
+Results go to standard output, and `--json` prints them as JSON. Notes, progress and errors go
 to standard error.
 
 A time can be a date (`2030-01-31`), a timestamp (`2030-01-31 14:00`, `2030-01-31T14:00:00+01:00`), a Unix time

@@ -13,6 +13,7 @@ use super::client::{Broker, escaped, query};
 use super::confirm::{Confirm, DryRun};
 use super::keys::{Range, json_of, print_page, text_of};
 use super::output::{CliResult, Failure, Out, count, json_line};
+use super::validate;
 use super::values::{duration, header, milliseconds, seconds};
 use crate::broker::timers::repeat::Repeat;
 
@@ -134,6 +135,9 @@ impl Timers {
             Timers::Show(name) => broker.get(&name.path()).await?,
             Timers::Set(set) => {
                 let operation = set.operation()?;
+                if set.dry_run.is_set {
+                    validate::operation(broker, "/api/v1/timers", &operation.to_string()).await?;
+                }
                 let timer = broker.get(&set.name.path()).await?;
                 if !set.name.allows(set.dry_run, out, "replace", &timer)? {
                     return Ok(());

@@ -50,6 +50,11 @@ impl Envelope {
         }
     }
 
+    /// Builds a message with only the parts that all messages share.
+    pub fn sample(&self, queue: &str) -> Result<String, String> {
+        Envelope { partition_field: None, id_field: None, ..self.clone() }.item(queue, "1")
+    }
+
     /// Builds the JSON for one message of a push request. `payload` must be valid JSON.
     pub fn item(&self, queue: &str, payload: &str) -> Result<String, String> {
         let mut item = json!({ "queue": queue });

@@ -10,7 +10,7 @@ use std::fs::File;
 use std::io::{self, Cursor, IsTerminal, Read, Seek, SeekFrom};
 use std::os::fd::AsFd;
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, Once};
 
 use clap::Args;
 use serde_json::value::RawValue;
@@ -18,10 +18,11 @@ use serde_json::{Value, json};
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, mpsc};
 
-use super::client::Broker;
+use super::client::{Broker, decoded};
 use super::confirm::{Confirm, DryRun};
 use super::output::{CliResult, Failure, Out, bar, count, counted, note};
 use super::records::{self, BadInput, Format, Record, csv};
+use super::validate;
 use item::Envelope;
 use send::Totals;
 
@@ -74,6 +75,10 @@ impl Push {
             return Err(Failure::Usage(why.to_owned()));
         }
         self.envelope.check()?;
+        if self.dry_run.is_set {
+            let sample = self.envelope.sample(&self.queue).map_err(Failure::Usage)?;
+            validate::push_item(broker, &decoded::<Value>(sample.as_bytes())?).await?;
+        }
         if self.queue.is_empty() {
             note("The queue name is empty. To remove that queue again, run: regent queue '' --delete");
         }
@@ -233,6 +238,9 @@ impl Push {
         };
         let mut records = records::read(input, &format);
         while let Some(Record { line, json }) = records.next_record()? {
+            // A file is read twice, but the user needs the warning only once.
+            static WARNED: Once = Once::new();
+            WARNED.call_once(|| note(&records.warning().unwrap_or_default()));
             let is_array = json.starts_with('[');
             let json = self.envelope.item(&self.queue, &json).map_err(|cause| BadInput::Invalid { line, cause })?;
             if !accept(Item { line, json, is_array }) {

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
 use crate::cli::client::{Backoff, Broker};
-use crate::cli::output::{CliResult, Out, count};
+use crate::cli::output::{CliResult, Out, count, note};
 
 /// The time limit for retrying a push request that the broker keeps rejecting with HTTP 429.
 const THROTTLED_MAX: Duration = Duration::from_secs(60);
@@ -21,6 +21,8 @@ pub struct Totals {
     failed: u64,
     pub first_error: Option<String>,
     last: Value,
+    /// When the user was last told that the command is waiting.
+    noted_at: Option<Instant>,
 }
 
 impl Totals {
@@ -49,6 +51,10 @@ impl Totals {
                 Err(failure) => match failure.status() {
                     Some(StatusCode::PAYLOAD_TOO_LARGE) if batch.len() > 1 => length = batch.len() / 2,
                     Some(StatusCode::TOO_MANY_REQUESTS) if started.elapsed() < THROTTLED_MAX => {
+                        if self.noted_at.is_none_or(|at| at.elapsed() >= THROTTLED_MAX) {
+                            note(&format!("{failure}. Retrying for up to {} s.", THROTTLED_MAX.as_secs()));
+                            self.noted_at = Some(Instant::now());
+                        }
                         sleep(backoff.after(&failure)).await;
                     }
                     _ => return Err(failure),

@@ -1,7 +1,7 @@
 //! Checks and prints queue options. The checks are stricter than those of the HTTP API, which must accept what the
 //! published clients send, so that a deployment script stops at a mistake.
 
-use serde_json::{Map, Value};
+use serde_json::{Map, Value, json};
 
 use crate::broker::catalog::options::ConfigureRequest;
 use crate::broker::catalog::options::conflicts::expiry_before_delivery;
@@ -10,9 +10,53 @@ use crate::cli::names;
 use crate::cli::output::{CliResult, Failure, Out, Table, note};
 use crate::http::console::options::{Kind, Setting, settings, warnings};
 use crate::input;
+use crate::input::duration::Unit;
 
 pub fn setting(name: &str) -> Option<&'static Setting> {
     settings().find(|setting| setting.key == name)
+}
+
+/// Lists the options for `regent queue --help`.
+pub fn help() -> String {
+    let mut text = "Queue options, with their defaults. Write times with a unit, such as 500ms, 30s or 7d:\n".to_owned();
+    let defaults = QueueOptions::default();
+    for setting in settings().filter(|setting| setting.has_effect()) {
+        text.push_str(&format!("  {}={}\n", setting.key, input::shell_word(&exact(setting, &defaults))));
+        text.push_str(&format!("      {}\n", setting.about));
+    }
+    text
+}
+
+/// Formats an option's value with its unit, so that `--set` reads it back as the same value.
+fn exact(setting: &Setting, options: &QueueOptions) -> String {
+    let (value, shown) = ((setting.get)(options), setting.shown(options));
+    if value.as_i64().is_none_or(|number| number <= 0) {
+        return shown;
+    }
+    let shown = shown.replace(',', "");
+    match setting.kind {
+        _ if setting.parse(&shown).is_ok_and(|parsed| parsed == value) => shown,
+        Kind::Size => format!("{value} bytes"),
+        _ => setting.typed(options),
+    }
+}
+
+/// Formats an option of a queue. It falls back to the `raw` value, because a newer broker may have unknown options.
+pub fn shown(name: &str, options: Option<&QueueOptions>, raw: &Value) -> String {
+    setting(name).zip(options).map_or_else(|| plain(raw), |(setting, options)| exact(setting, options))
+}
+
+/// Converts the value of `--set`. The broker converts a string to the type of the option.
+pub fn typed(name: &str, text: &str) -> Value {
+    match setting(name).map(|setting| setting.kind) {
+        _ if text.is_empty() => Value::Null,
+        Some(Kind::Text) if text == "none" => Value::Null,
+        Some(Kind::Time(Unit::Milliseconds, _)) if input::typed_whole(text) > Some(0) => {
+            note(&format!("{name}={text} means {text} ms. For seconds, write {text}s."));
+            text.into()
+        }
+        _ => text.into(),
+    }
 }
 
 fn request(options: Value) -> CliResult<ConfigureRequest> {
@@ -27,7 +71,8 @@ fn stored(queue: &Value) -> Option<QueueOptions> {
 }
 
 /// Rejects unknown options and senseless values among the `changes` to a queue, and warns about doubtful ones.
-pub fn check(changes: &Map<String, Value>, queue: Option<&Value>) -> CliResult {
+/// Returns the options that the queue will have.
+pub fn check(changes: &Map<String, Value>, queue: Option<&Value>) -> CliResult<QueueOptions> {
     let (request, before) = (request(changes.clone().into())?, queue.and_then(stored).unwrap_or_default());
     let after = request.apply(Some(before.clone())).map_err(|error| Failure::Failed(error.to_string()))?;
     let mut mistakes: Vec<String> = changes.iter().filter_map(|(name, value)| mistake(name, value)).collect();
@@ -38,7 +83,7 @@ pub fn check(changes: &Map<String, Value>, queue: Option<&Value>) -> CliResult {
     }
     request.ignored.iter().for_each(|ignored| note(&ignored.warning));
     warnings(&after).iter().for_each(|warning| note(warning));
-    Ok(())
+    Ok(after)
 }
 
 fn mistake(name: &str, value: &Value) -> Option<String> {
@@ -64,7 +109,7 @@ pub fn show(queue: &Value, out: &mut Out) -> CliResult {
     let (options, mut table) = (stored(queue), Table::new(&["option", "value"]));
     if let Some(options) = &options {
         for setting in settings().filter(|setting| setting.has_effect()) {
-            table.row([setting.key.to_owned(), setting.shown(options)]);
+            table.row([setting.key.to_owned(), exact(setting, options)]);
         }
     }
     // A newer broker may have options or values that this version does not know.
@@ -90,10 +135,11 @@ pub fn plain(value: &Value) -> String {
 pub fn show_changes(queue: &Value, response: &Value, out: &mut Out) -> CliResult {
     let (before, mut after) = (&queue["options"], response["options"].clone());
     (after["namespace"], after["task"]) = (response["namespace"].clone(), response["task"].clone());
+    let (old, new) = (stored(queue), stored(&json!({ "options": after })));
     let names = [before, &after].into_iter().filter_map(Value::as_object).flat_map(Map::keys);
     let mut table = Table::new(&["option", "before", "after"]);
     for name in names.filter(|name| before[name] != after[name]).collect::<std::collections::BTreeSet<_>>() {
-        table.row([name.clone(), plain(&before[name]), plain(&after[name])]);
+        table.row([name.clone(), shown(name, old.as_ref(), &before[name]), shown(name, new.as_ref(), &after[name])]);
     }
     table.print(out, "The queue exists, and no option has changed.")
 }

@@ -15,7 +15,8 @@ const SEPARATORS: [char; 4] = ['\t', ',', ';', '|'];
 const ROW_BYTES_MAX: usize = 64 << 20;
 /// Separator detection needs the first data row, and skips at most this many empty rows to find it.
 const LOOKAHEAD_ROWS: usize = 100;
-const HEADER_ADVICE: &str = "If the header is not the first line, pass --skip-lines";
+/// A first value like these in a table of one column is probably the real header, below a title.
+const USUAL_COLUMNS: [&str; 10] = ["id", "uuid", "key", "name", "email", "e-mail", "url", "sku", "phone", "value"];
 
 #[derive(Clone, Debug, Default, Args)]
 #[group(id = "csv_options")]
@@ -48,6 +49,9 @@ pub(super) struct Rows {
     names: Vec<String>,
     /// Whether to trim spaces around unquoted values. It is set if a column name in the header has surrounding spaces.
     is_padded: bool,
+    /// The line of the header. It is `None` with `--columns`.
+    header_line: Option<usize>,
+    has_records: bool,
 }
 
 struct Row {
@@ -67,25 +71,61 @@ fn invalid(line: usize, cause: String) -> BadInput {
     BadInput::Invalid { line, cause }
 }
 
+fn title_advice(line: usize) -> String {
+    format!("If line {line} is a title and not the header, pass --skip-lines {line}")
+}
+
 impl Records for Rows {
     fn next_record(&mut self) -> Result<Option<Record>, BadInput> {
         if self.names.is_empty() {
-            self.read_header()?;
+            self.read_header().map_err(|error| match error {
+                BadInput::Invalid { line, cause } => invalid(line, format!("{cause}. {}", title_advice(line))),
+                other => other,
+            })?;
         }
         let separators = self.separators.clone();
         while let Some(row) = self.row_at(0, &separators)? {
             self.ahead.drain(..row.end);
             if !row.is_empty() {
-                return self.record(row).map(Some);
+                let record = self.record(row)?;
+                self.has_records = true;
+                return Ok(Some(record));
             }
         }
         Ok(None)
+    }
+
+    fn warning(&self) -> Option<String> {
+        let (line, name) = self.unconfirmed_header()?;
+        Some(format!("The only column is named {name:?}. {}.", title_advice(line)))
     }
 }
 
 impl Rows {
     pub(super) fn new(lines: Lines, options: Options) -> Rows {
-        Rows { lines, options, ahead: VecDeque::new(), separators: Vec::new(), names: Vec::new(), is_padded: false }
+        Rows { lines, options, ahead: VecDeque::new(), separators: Vec::new(), names: Vec::new(), is_padded: false, header_line: None, has_records: false }
+    }
+
+    /// The line and name of a header of one column. Unless the user chose that line, it may be a title.
+    fn unconfirmed_header(&self) -> Option<(usize, &str)> {
+        let (name, others) = self.names.split_first()?;
+        let is_doubtful = self.options.skip_lines.is_none() && others.iter().all(String::is_empty);
+        self.header_line.filter(|_| is_doubtful).map(|line| (line, name.as_str()))
+    }
+
+    /// Fails if the first data row of a table of one column suggests that the header is really a title.
+    fn reject_title(&self, line: usize, value: &str) -> Result<(), BadInput> {
+        let Some((header, name)) = self.unconfirmed_header() else { return Ok(()) };
+        let is_usual = |text: &str| {
+            let text = text.trim().to_lowercase();
+            USUAL_COLUMNS.contains(&text.as_str()) || text.ends_with("_id")
+        };
+        let is_set_apart = line > header + 1 && name.contains(' ');
+        if is_set_apart || (is_usual(value) && !is_usual(name)) {
+            let advice = format!("Pass --skip-lines {header}, or --skip-lines 0 if it is the header");
+            return Err(invalid(header, format!("{name:?} looks like a title. {advice}")));
+        }
+        Ok(())
     }
 
     fn read_header(&mut self) -> Result<(), BadInput> {
@@ -111,6 +151,7 @@ impl Rows {
                              Name the columns with --columns";
                 return Err(invalid(header.line, cause.to_owned()));
             }
+            self.header_line = Some(header.line);
             self.ahead.drain(..header.end);
         }
         Ok(())
@@ -185,11 +226,20 @@ impl Rows {
         }
         if fields.len() != named {
             let found = fields.len();
+            // Below a title of several lines, the real header is the first row with more than one field.
+            let advice = match self.header_line {
+                Some(_) if named == 1 => format!("If this is the header, below a title, pass --skip-lines {}. Otherwise check", line - 1),
+                Some(header) if !self.has_records => format!("{}. Otherwise check", title_advice(header)),
+                _ => "Check".to_owned(),
+            };
             let cause = format!(
                 "the number of fields is {found}, but the header has {named}. \
-                 Check the quotes in this row, and --separator. {HEADER_ADVICE}"
+                 {advice} the quotes in this row, and --separator"
             );
             return Err(invalid(line, cause));
+        }
+        if let Some(value) = fields.first().filter(|_| !self.has_records) {
+            self.reject_title(line, value)?;
         }
         if named > 1 && fields.iter().zip(&self.names).all(|(field, name)| field.trim() == name) {
             return Err(invalid(line, "the header is repeated here. Push each table separately".to_owned()));

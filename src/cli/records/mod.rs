@@ -50,6 +50,11 @@ pub trait Records: Send {
     /// Returns the next record, or `None` at the end of the input. A record is returned as soon as its last line has
     /// arrived, without waiting for more input.
     fn next_record(&mut self) -> Result<Option<Record>, BadInput>;
+
+    /// Describes a guess about the input that the user should check. It is known after the first record.
+    fn warning(&self) -> Option<String> {
+        None
+    }
 }
 
 type Text = Reader<Box<dyn Read + Send>>;

@@ -139,6 +139,11 @@ fn ambiguous_csv_is_rejected_and_an_option_resolves_it() {
     for (text, good, words) in [
         (two_separators, 0, &["line 1", "--separator"][..]),
         (title, 0, &["line 2", "--skip-lines"]),
+        ("Orders,,\nMarch,,\na,b,c\n", 1, &["line 3", "title", "--skip-lines 2"]),
+        ("Orders, March\na,b,c\n", 0, &["title", "--skip-lines 1"]),
+        ("Orders, March; all\na,b,c\n", 0, &["title", "--skip-lines 1"]),
+        ("Customers\nEmail\na@example.com\n", 0, &["line 1", "title"]),
+        ("Our cities\n\ncity\nKöln\n", 0, &["line 1", "title"]),
         (no_header, 0, &["line 1", "--columns"]),
         ("a,b\n1,2\n3,\"open\n4,5\n", 1, &["line 3", "no closing quote"]),
         ("a,b\n1,\"say \\\"hi\\\"\"\n", 0, &["line 2", "after a closing quote"]),

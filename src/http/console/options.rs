@@ -160,8 +160,23 @@ impl Setting {
         }
     }
 
+    /// Translates what [`Setting::shown`] displays in place of a number, such as "forever". Other text is unchanged.
+    pub fn numeric<'a>(&self, text: &'a str) -> &'a str {
+        let is = |word: &str| word.starts_with(char::is_alphabetic) && word.eq_ignore_ascii_case(text);
+        match self.kind {
+            Kind::Count(zero) | Kind::Time(_, zero) if is(zero) => "0",
+            // Synonyms depend on the option, because a retryLimit of 0 is the opposite of "unlimited".
+            Kind::Time(_, "forever" | "unlimited") if is("forever") || is("unlimited") => "0",
+            Kind::Count("no retries") | Kind::Time(_, "none" | "off") if is("none") || is("off") => "0",
+            Kind::Size if is("unlimited") => "0",
+            Kind::Factor => text.trim_start_matches(['×', ' ']),
+            _ => text,
+        }
+    }
+
     /// Converts form input to this option's JSON value for `/configure`. Empty input becomes null, meaning the default.
     pub fn parse(&self, text: &str) -> Result<Value, String> {
+        let text = self.numeric(text);
         let number = match self.kind {
             _ if text.is_empty() => return Ok(Value::Null),
             Kind::Text | Kind::Switch | Kind::Factor => return Ok(text.into()),

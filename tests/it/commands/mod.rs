@@ -4,6 +4,7 @@ mod administration;
 mod consuming;
 mod files;
 mod jobs;
+mod mistakes;
 mod options;
 mod reports;
 mod storage;

@@ -49,7 +49,7 @@ async fn a_delay_that_outlasts_retention_is_reported() {
     let steps = [
         (0, "queue q", warning),
         (0, "queue q --set retryLimit=1", warning),
-        (0, "queue q --set retentionSeconds=1h", "3600"),
+        (0, "queue q --set retentionSeconds=1h", "1 h"),
         (1, "queue q --set delayedProcessing=2h", warning),
     ];
     script(&broker, &steps).await;
@@ -64,4 +64,32 @@ async fn options_are_shown_with_units_unless_they_have_no_effect() {
         assert!(said.contains(row), "{row}: {said}");
     }
     assert!(!["priority", "ttl", "maxSize"].iter().any(|name| said.contains(name)), "{said}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn every_printed_option_is_in_the_help_and_can_be_set_as_printed() {
+    let broker = TestBroker::start().await;
+    let odd = json!({"retryDelay": 1500, "retryDelayMax": 10_500, "retryBackoff": 1.5, "leaseTime": 3661, "task": "t",
+                     "maxConcurrency": 2000, "maxStoredBytes": 100_000_000, "retentionSeconds": 90_001,
+                     "retryLimit": 0, "dedupWindowSeconds": 0});
+    let help = says(&broker, 0, &["queue", "--help"]).await;
+    for options in [odd, json!({})] {
+        broker.configure("q", options).await;
+        let (shown, mut flags) = (says(&broker, 0, &["queue", "q"]).await, Vec::new());
+        let rows = shown.lines().skip_while(|line| !line.starts_with("OPTION")).skip(1);
+        for (name, value) in rows.filter_map(|row| row.split_once("  ")) {
+            assert!(help.contains(&format!("  {name}=")), "{name}");
+            flags.push(format!("--set={name}={}", value.trim()));
+        }
+        let line: Vec<&str> = ["queue", "copy", "--create"].into_iter().chain(flags.iter().map(String::as_str)).collect();
+        says(&broker, 0, &line).await;
+        assert_eq!(answers(&broker, &["queue", "copy"]).await["options"], answers(&broker, &["queue", "q"]).await["options"]);
+    }
+    let steps = [
+        (0, "queue new --create --set retryDelay=30", "means 30 ms"),
+        (0, "queue new --set leaseTime=30 --dry-run", "leaseTime=30 s"),
+        (0, "queue new --set leaseTime=30", "30 s"),
+        (1, "queue new --set retryLimit=unlimited", "retryLimit"),
+    ];
+    script(&broker, &steps).await;
 }

@@ -87,7 +87,7 @@ async fn old_dead_letters_are_listed_deleted_and_expired() {
         (0, "dlq messages --before 1d --limit 1", "middle"),
         (2, "dlq delete --since 1d --before 2d", "must be earlier"),
         (0, "dlq delete --before 3d --yes", "1 of 1 deleted"),
-        (0, "queue q --set deadLetterRetentionSeconds=1d", "86400"),
+        (0, "queue q --set deadLetterRetentionSeconds=1d", "1 d"),
     ];
     script(&broker, &steps).await;
     eventually(PATIENCE, async || broker.db.dead_letters().await.len() == 1).await;
