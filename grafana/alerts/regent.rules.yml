@@ -1,9 +1,11 @@
 # Prometheus alert rules. Each alert links to its runbook in docs/runbooks.md.
+# A rate needs two samples, so ranges are at least 150s, which allows one scrape a minute.
 groups:
   - name: regent
     rules:
       - alert: RegentDown
-        expr: up{job="regent"} == 0
+        # Under another job name, a broker is recognised by its Kubernetes label, or by what it reported in the last week.
+        expr: up == 0 and on (job, instance) (up{job="regent"} or up{app_kubernetes_io_name="regent"} or last_over_time(queen_uptime_seconds[7d]))
         for: 1m
         labels:
           severity: critical
@@ -11,7 +13,7 @@ groups:
           summary: "Prometheus cannot scrape a broker ({{ $labels.instance }}{{ with $labels.cell }} in {{ . }}{{ end }})"
           runbook: docs/runbooks.md#regentdown
       - alert: RegentDatabaseAway
-        expr: increase(regent_db_errors_total{kind="unavailable"}[1m]) > 0
+        expr: increase(regent_db_errors_total{kind="unavailable"}[150s]) > 0
         for: 30s
         labels:
           severity: critical
@@ -33,16 +35,16 @@ groups:
           summary: "A broker read a corrupt row from PostgreSQL ({{ $labels.instance }}{{ with $labels.cell }} in {{ . }}{{ end }})"
           runbook: docs/runbooks.md#regentcorruptrow
       - alert: RegentOverloaded
-        expr: rate(regent_errors_total{kind="overloaded"}[1m]) > 0
-        for: 2m
+        expr: rate(regent_errors_total{kind="overloaded"}[150s]) > 0
+        for: 3m
         labels:
           severity: warning
         annotations:
           summary: "A broker is overloaded and is rejecting requests with 429 ({{ $labels.instance }}{{ with $labels.cell }} in {{ . }}{{ end }})"
           runbook: docs/runbooks.md#regentoverloaded
       - alert: RegentServerErrors
-        expr: sum by (cell, instance) (rate(regent_http_requests_total{status="5xx"}[1m])) / sum by (cell, instance) (rate(regent_http_requests_total[1m])) > 0.01
-        for: 2m
+        expr: sum by (cell, instance) (rate(regent_http_requests_total{status="5xx"}[150s])) / sum by (cell, instance) (rate(regent_http_requests_total[150s])) > 0.01
+        for: 3m
         labels:
           severity: critical
         annotations:

@@ -7,5 +7,5 @@ datasources:
     url: ${PROMETHEUS_URL}
     isDefault: true
     jsonData:
-      # Must match scrape_interval in ../../prometheus.yml. Grafana derives $__rate_interval from it.
+      # Must match scrape_interval in ../../prometheus.yml.
       timeInterval: 10s
