@@ -170,7 +170,8 @@ impl Queue {
     fn options(&self) -> CliResult<Map<String, Value>> {
         let mut options = Map::new();
         if let Some(path) = &self.file {
-            options = read_options(path).map_err(|error| Failure::Failed(format!("cannot read {}: {error}", path.display())))?;
+            options = read_options(path)
+                .map_err(|error| Failure::Failed(format!("cannot read {}: {error}", path.display())))?;
             // The file may nest the options under an `options` key, as the output of `regent queue NAME --json` does.
             if let Some(Value::Object(mut inner)) = options.remove("options") {
                 inner.extend(options.into_iter().filter(|(name, _)| setting(name).is_some()));
@@ -200,7 +201,10 @@ impl Queue {
         };
         validate::name("the queue name", &self.name)?;
         let planned = options::check(&options, before.as_ref())?;
-        let settings: Vec<String> = options.iter().map(|(name, value)| format!("{name}={}", options::shown(name, Some(&planned), value))).collect();
+        let settings: Vec<String> = options
+            .iter()
+            .map(|(name, value)| format!("{name}={}", options::shown(name, Some(&planned), value)))
+            .collect();
         let (name, settings) = (&self.name, settings.join(", "));
         let mut action = match (&before, options.is_empty()) {
             (None, true) => format!("create queue {name}"),

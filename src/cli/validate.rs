@@ -16,7 +16,10 @@ use crate::http::request::extract::check_name;
 pub async fn operation(broker: &Broker, path: &str, operation: &str) -> CliResult {
     match broker.call::<Value>(Method::POST, path, Some(format!("[{operation},{{}}]"))).await {
         Err(Failure::Refused { text, status, .. })
-            if status == StatusCode::BAD_REQUEST && !text.starts_with("operations[0]") => Ok(()),
+            if status == StatusCode::BAD_REQUEST && !text.starts_with("operations[0]") =>
+        {
+            Ok(())
+        }
         other => other.map(drop),
     }
 }
@@ -27,7 +30,8 @@ pub async fn push_item(broker: &Broker, item: &Value) -> CliResult {
     accepted(Body::parse(body.as_bytes()).and_then(|parsed| parsed.items().map(drop)))?;
     let Some(delay) = item.get("delayMs") else { return Ok(()) };
     // A delayed message is a timer. Other failures are ignored, because a producer may lack the right to set timers.
-    let timer = json!({"op": "schedule", "queue": "q", "timerKey": "k", "txn": "t", "payload": "MQ==", "delayMs": delay});
+    let timer =
+        json!({"op": "schedule", "queue": "q", "timerKey": "k", "txn": "t", "payload": "MQ==", "delayMs": delay});
     match operation(broker, "/api/v1/timers", &timer.to_string()).await {
         Err(Failure::Refused { text, .. }) if text.starts_with("operations[0]") => {
             Err(Failure::Failed(text.replacen("operations[0]", "--delay", 1)))

@@ -18,7 +18,8 @@ pub fn setting(name: &str) -> Option<&'static Setting> {
 
 /// Lists the options for `regent queue --help`.
 pub fn help() -> String {
-    let mut text = "Queue options, with their defaults. Write times with a unit, such as 500ms, 30s or 7d:\n".to_owned();
+    let mut text =
+        "Queue options, with their defaults. Write times with a unit, such as 500ms, 30s or 7d:\n".to_owned();
     let defaults = QueueOptions::default();
     for setting in settings().filter(|setting| setting.has_effect()) {
         text.push_str(&format!("  {}={}\n", setting.key, input::shell_word(&exact(setting, &defaults))));

@@ -103,7 +103,16 @@ impl Records for Rows {
 
 impl Rows {
     pub(super) fn new(lines: Lines, options: Options) -> Rows {
-        Rows { lines, options, ahead: VecDeque::new(), separators: Vec::new(), names: Vec::new(), is_padded: false, header_line: None, has_records: false }
+        Rows {
+            lines,
+            options,
+            ahead: VecDeque::new(),
+            separators: Vec::new(),
+            names: Vec::new(),
+            is_padded: false,
+            header_line: None,
+            has_records: false,
+        }
     }
 
     /// The line and name of a header of one column. Unless the user chose that line, it may be a title.
@@ -228,7 +237,9 @@ impl Rows {
             let found = fields.len();
             // Below a title of several lines, the real header is the first row with more than one field.
             let advice = match self.header_line {
-                Some(_) if named == 1 => format!("If this is the header, below a title, pass --skip-lines {}. Otherwise check", line - 1),
+                Some(_) if named == 1 => {
+                    format!("If this is the header, below a title, pass --skip-lines {}. Otherwise check", line - 1)
+                }
                 Some(header) if !self.has_records => format!("{}. Otherwise check", title_advice(header)),
                 _ => "Check".to_owned(),
             };

@@ -9,12 +9,12 @@ use thiserror::Error;
 use tokio::io::{self, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsAcceptor;
-use tokio_rustls::server::TlsStream;
 use tokio_rustls::rustls::crypto::ring;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio_rustls::rustls::server::{VerifierBuilderError, WebPkiClientVerifier};
 use tokio_rustls::rustls::{self, RootCertStore, ServerConfig};
+use tokio_rustls::server::TlsStream;
 
 use crate::config::TlsConfig;
 use crate::input::pem::explain_missing;
@@ -167,5 +167,6 @@ fn server_config([certificate, key, authorities]: &PemFiles, http1_only: bool) -
 
 fn certificates(flag: &'static str, text: &[u8]) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     let all = CertificateDer::pem_slice_iter(text).collect::<Result<Vec<_>, _>>().ok();
-    all.filter(|all| !all.is_empty()).ok_or_else(|| TlsError::Pem { flag, problem: explain_missing(text, "certificate") })
+    all.filter(|all| !all.is_empty())
+        .ok_or_else(|| TlsError::Pem { flag, problem: explain_missing(text, "certificate") })
 }

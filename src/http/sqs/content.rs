@@ -97,7 +97,10 @@ fn read_attribute(name: &str, fields: Params<'_>) -> SqsResult<Attribute> {
 
     let value = fields.text(value_field(data_type))?.unwrap_or_default();
     require(!value.is_empty(), "must have a non-empty value of its type")?;
-    require(is_allowed_text(value) && is_allowed_text(data_type), "is not valid UTF-8, or contains a character that is not allowed")?;
+    require(
+        is_allowed_text(value) && is_allowed_text(data_type),
+        "is not valid UTF-8, or contains a character that is not allowed",
+    )?;
     require(!is_binary(data_type) || STANDARD.decode(value).is_ok(), "must have a value in base64")?;
     Ok(Attribute { data_type: data_type.to_owned(), value: value.to_owned() })
 }

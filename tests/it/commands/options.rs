@@ -81,9 +81,13 @@ async fn every_printed_option_is_in_the_help_and_can_be_set_as_printed() {
             assert!(help.contains(&format!("  {name}=")), "{name}");
             flags.push(format!("--set={name}={}", value.trim()));
         }
-        let line: Vec<&str> = ["queue", "copy", "--create"].into_iter().chain(flags.iter().map(String::as_str)).collect();
+        let line: Vec<&str> =
+            ["queue", "copy", "--create"].into_iter().chain(flags.iter().map(String::as_str)).collect();
         says(&broker, 0, &line).await;
-        assert_eq!(answers(&broker, &["queue", "copy"]).await["options"], answers(&broker, &["queue", "q"]).await["options"]);
+        assert_eq!(
+            answers(&broker, &["queue", "copy"]).await["options"],
+            answers(&broker, &["queue", "q"]).await["options"]
+        );
     }
     let steps = [
         (0, "queue new --create --set retryDelay=30", "means 30 ms"),

@@ -180,7 +180,7 @@ async fn a_growing_queue_is_reported_until_it_has_retention() {
     shows(&broker, "/metrics/prometheus", r#"regent_queue_growth_bytes_per_day{queue="q"}"#).await;
     let stored = number(&broker, "SELECT sum(octet_length(frames)) FROM queen.log_segments").await;
     assert_eq!(answers(&broker, &["queue", "q"]).await["retainedBytes"], stored);
-    script(&broker, &[(0, command, "604800")]).await;
+    script(&broker, &[(0, command, "7 d")]).await;
     shows(&broker, "/api/v1/system/doctor", "no large queue grows").await;
 }
 
