@@ -125,6 +125,8 @@ pub struct StagedAck {
     pub is_over: bool,
     /// Whether some of the lease's messages will be redelivered.
     pub redelivers: bool,
+    /// Whether a nack on an unordered queue leaves the other messages of its partition leased.
+    pub keeps_lease: bool,
     /// The number of messages that the ack completed.
     pub completed: u64,
 }
@@ -185,7 +187,7 @@ const TAKE_ACKS: &str = concat!(
     new_rows!("queen.staged_acks", "m.ctid AS place"),
     " LIMIT $3) \
      DELETE FROM queen.staged_acks a USING found f WHERE a.ctid = f.place \
-     RETURNING a.partition_id, a.group_id, a.worker_id, a.is_over, a.comes_again, a.completed"
+     RETURNING a.partition_id, a.group_id, a.worker_id, a.is_over, a.comes_again, a.keeps_lease, a.completed"
 );
 
 /// The dedicated connection that polls for pushes, acks and timer changes made from SQL.
@@ -407,6 +409,7 @@ fn ack_of(row: &PgRow) -> Result<StagedAck, Error> {
         lease_id: LeaseId(row.try_get("worker_id")?),
         is_over: row.try_get("is_over")?,
         redelivers: row.try_get("comes_again")?,
+        keeps_lease: row.try_get("keeps_lease")?,
         completed: row.try_get::<i64, _>("completed")?.unsigned_abs(),
     })
 }

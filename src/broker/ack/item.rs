@@ -55,6 +55,8 @@ pub struct AckItem {
     pub reason: Option<Box<str>>,
     /// The redelivery delay that the client requested with `delayMs`.
     pub delay: Option<AckDelay>,
+    /// Whether a nack on an unordered queue leaves the other messages of its partition leased (`keepLease`).
+    pub keeps_lease: bool,
 }
 
 /// The reason why an ack item was rejected. The error texts are part of the HTTP protocol.

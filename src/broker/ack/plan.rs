@@ -127,7 +127,15 @@ mod tests {
     use crate::ids::LeaseId;
 
     fn item(target: AckTarget, lease: PresentedLease) -> AckItem {
-        AckItem { target, lease, transaction: None, status: AckStatus::Completed, reason: None, delay: None }
+        AckItem {
+            target,
+            lease,
+            transaction: None,
+            status: AckStatus::Completed,
+            reason: None,
+            delay: None,
+            keeps_lease: false,
+        }
     }
 
     #[test]

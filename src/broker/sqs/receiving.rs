@@ -184,7 +184,7 @@ impl SqsReceiver {
             // The target has changed, or the messages were too large for one read.
             Ok(moved) if moved < count => {
                 self.queues.forget(target.qualified_name());
-                self.deliverer.unordered.release(&[(lease, None)], Unacked::Skipped).await?;
+                self.deliverer.unordered.release(&[(lease, None)], Unacked::NotMoved).await?;
             }
             Ok(_) => {}
             // A message that can never be moved must not fail the receives of the others.

@@ -14,7 +14,9 @@ use crate::broker::ack::pacing::Progress;
 use crate::broker::error::BrokerResult;
 use crate::broker::ready::group::Release;
 use crate::broker::statistics::totals::Count;
+use crate::ids::Offset;
 use crate::metrics as names;
+use crate::store::messages::segments::Span;
 use crate::store::staged::{ROWS_MAX, StagedAck, StagingConnection};
 use crate::store::unordered::leases::Unacked;
 
@@ -55,10 +57,12 @@ impl StagedWork {
         Ok(any || state.letters_after.is_some())
     }
 
-    /// Ends the unordered leases that had a nack, and reports the other acks as progress.
+    /// Ends unordered leases in the partitions that had a nack, and reports the other acks as progress.
     async fn update_leases(&self, acks: &[StagedAck]) -> BrokerResult<()> {
         let nacks = acks.iter().filter(|ack| ack.redelivers && !ack.is_over && ack.lease_id.is_unordered());
-        let ended: Vec<_> = nacks.map(|ack| (ack.lease_id, None)).collect();
+        let whole = |partition| Some(Span { partition, first: Offset(0), last: Offset(i64::MAX) });
+        let ended: Vec<_> =
+            nacks.filter(|ack| !ack.keeps_lease).map(|ack| (ack.lease_id, whole(ack.partition))).collect();
         self.unordered.release(&ended, Unacked::Skipped).await?;
         let progress = |ack: &StagedAck| Progress {
             acked: ack.completed.max(1) as i64,

@@ -49,7 +49,6 @@ impl Unordered {
     }
 
     async fn ack_lease(&self, call: &Call, lease: LeaseId, groups: Vec<ItemGroup>) -> Vec<(ItemGroup, Settled)> {
-        // The completed acks go first, because a nack releases whatever the lease still holds.
         let tried = futures_util::future::join_all(groups.iter().map(|group| self.ack.try_fast(call, group))).await;
         let (mut done, mut open, mut in_doubt) = (Vec::new(), Vec::new(), false);
         for (group, fast) in groups.into_iter().zip(tried) {

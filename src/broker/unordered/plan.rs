@@ -86,6 +86,7 @@ impl Unordered {
 
         // Each item takes the lowest copy of its id that no earlier item has taken, or else shares the last copy.
         let mut deciding: BTreeMap<usize, &AckItem> = BTreeMap::new();
+        let mut ended: HashSet<(PartitionId, Uuid)> = HashSet::new();
         let mut targets = Vec::with_capacity(acks.len());
         for NamedAck { partition, group, item } in acks {
             let lease = if let PresentedLease::Id(lease) = item.lease { Some(lease.0) } else { None };
@@ -94,6 +95,10 @@ impl Unordered {
             let target =
                 found.and_then(|found| if found.len() > 1 { Some(found.remove(0)) } else { found.first().copied() });
             if let Some(nth) = target {
+                // After a nack, the published clients skip the rest of that partition, and go on with the others.
+                if signal_of(item).is_some() && !item.keeps_lease {
+                    ended.insert((*partition, messages[nth].key.lease_id));
+                }
                 let strongest = deciding.entry(nth).or_insert(item);
                 if signal_of(item) > signal_of(strongest) {
                     *strongest = item;
@@ -105,9 +110,6 @@ impl Unordered {
             }));
         }
 
-        // The published clients skip the rest of their batch after a nack, so it ends the whole lease.
-        let nacked = deciding.iter().filter(|(_, item)| signal_of(item).is_some());
-        let ended: HashSet<Uuid> = nacked.map(|(nth, _)| messages[*nth].key.lease_id).collect();
         let (mut plan, mut dead, mut continuing) = (Plan::default(), HashSet::new(), HashSet::new());
         for (nth, message) in messages.iter().enumerate() {
             if let Some(item) = deciding.get(&nth) {
@@ -117,7 +119,7 @@ impl Unordered {
                 if wants_letter && self.add_letter(&mut plan, message, reason, &mut segment).await? {
                     dead.insert(nth);
                 }
-            } else if ended.contains(&message.key.lease_id) {
+            } else if ended.contains(&(message.key.partition, message.key.lease_id)) {
                 plan.changes.actions.push((message.key, Action::Release));
             } else {
                 continuing.insert((message.key.partition, message.key.lease_id));

@@ -22,7 +22,7 @@ pub struct Ack {
     /// Receipts of the messages to acknowledge; regent pop prints one with each message. If none is given, the command
     /// reads the output of regent pop --json from standard input. On an ordered queue, acknowledging a message also
     /// acknowledges the earlier messages in its partition. With ordered=false it does not, but any status other than
-    /// "completed" releases the other messages of the same pop
+    /// "completed" releases the pop's other messages in that partition
     #[arg(value_name = "RECEIPTS")]
     receipts: Vec<Receipt>,
     /// Result of processing the message. "failed" counts a failure and redelivers the message, or moves it to the
@@ -36,13 +36,16 @@ pub struct Ack {
     /// With "failed" or "retry", deliver the message again after this delay, such as 30s
     #[arg(long, value_name = "TIME", value_parser = duration, requires = "status")]
     delay: Option<Duration>,
+    /// With ordered=false, keep the pop's other messages leased
+    #[arg(long)]
+    keep_lease: bool,
 }
 
 impl Ack {
     pub async fn run(self, broker: &Broker, out: &mut Out) -> CliResult {
         let receipts = if self.receipts.is_empty() { read_receipts()? } else { self.receipts };
         let status = self.status.unwrap_or_else(|| "completed".to_owned());
-        let outcome = Outcome { status, error: self.error, delay: self.delay };
+        let outcome = Outcome { status, error: self.error, delay: self.delay, keeps_lease: self.keep_lease };
         let mut results = Vec::new();
         for of_one_group in receipts.chunk_by(|a, b| a.consumer_group == b.consumer_group) {
             results.extend(outcome.report(broker, of_one_group).await?);

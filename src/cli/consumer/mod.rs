@@ -136,20 +136,21 @@ struct Outcome {
     status: String,
     error: Option<String>,
     delay: Option<Duration>,
+    keeps_lease: bool,
 }
 
 impl Outcome {
     fn completed() -> Outcome {
-        Outcome { status: "completed".to_owned(), error: None, delay: None }
+        Outcome { status: "completed".to_owned(), error: None, delay: None, keeps_lease: false }
     }
 
     fn failed(reason: String) -> Outcome {
-        Outcome { status: "failed".to_owned(), error: Some(reason), delay: None }
+        Outcome { status: "failed".to_owned(), error: Some(reason), delay: None, keeps_lease: false }
     }
 
     /// Releases the messages for redelivery without counting a failure.
     fn released() -> Outcome {
-        Outcome { status: "retry".to_owned(), error: None, delay: None }
+        Outcome { status: "retry".to_owned(), error: None, delay: None, keeps_lease: false }
     }
 
     /// Acknowledges messages of one consumer group, and returns the broker's result for each.
@@ -160,6 +161,9 @@ impl Outcome {
                                   "leaseId": receipt.lease_id, "status": self.status, "error": self.error});
             if let Some(delay) = self.delay {
                 item["delayMs"] = milliseconds(delay).into();
+            }
+            if self.keeps_lease {
+                item["keepLease"] = true.into();
             }
             item
         };

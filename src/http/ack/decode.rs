@@ -64,6 +64,7 @@ impl<'a> AckRequest<'a> {
             status,
             reason: fields.error.filter(|text| !text.is_empty()).map(|text| text.into_owned().into_boxed_str()),
             delay: fields.delay,
+            keeps_lease: fields.keeps_lease,
         });
         self.ids.push(id);
     }
@@ -95,6 +96,7 @@ struct Fields<'a> {
     status: Option<Cow<'a, str>>,
     error: Option<Cow<'a, str>>,
     delay: Option<AckDelay>,
+    keeps_lease: bool,
 }
 
 impl<'a> Fields<'a> {
@@ -107,6 +109,7 @@ impl<'a> Fields<'a> {
             "status" => self.status = value(map, Any(Status), "status", at)?,
             "error" => self.error = value(map, Reason, "error", at)?,
             "delayMs" => self.delay = value(map, Delay, "delayMs", at)?,
+            "keepLease" => self.keeps_lease = value(map, Flag, "keepLease", at)?,
             "transaction_id" => self.snake_case_id = json::lossy_string(map.next_value()?),
             _ => {
                 map.next_value::<IgnoredAny>()?;
@@ -178,10 +181,11 @@ impl<'a> Visitor<'a> for Batch {
 
     fn visit_map<A: MapAccess<'a>>(self, mut map: A) -> Result<AckRequest<'a>, A::Error> {
         let mut request = AckRequest::new();
-        let mut found = false;
+        let (mut found, mut keeps_lease) = (false, false);
         while let Some(key) = map.next_key_seed(Any(Text))?.flatten() {
             match &*key {
                 "consumerGroup" => request.set_group(value(&mut map, Any(Text), "consumerGroup", &"")?),
+                "keepLease" => keeps_lease = value(&mut map, Flag, "keepLease", &"")?,
                 "acknowledgments" => {
                     request.ids.clear();
                     request.items.clear();
@@ -194,6 +198,9 @@ impl<'a> Visitor<'a> for Batch {
                     map.next_value::<IgnoredAny>()?;
                 }
             }
+        }
+        if keeps_lease {
+            request.items.iter_mut().for_each(|item| item.keeps_lease = true);
         }
         if found { Ok(request) } else { Err(A::Error::missing_field("acknowledgments")) }
     }
@@ -305,6 +312,25 @@ impl<'a> DeserializeSeed<'a> for Delay {
 
     fn deserialize<D: Deserializer<'a>>(self, value: D) -> Result<Self::Value, D::Error> {
         delay(<&RawValue>::deserialize(value)?).map_err(D::Error::custom)
+    }
+}
+
+/// Reads a boolean. The caller must prefix an error with the name of the field.
+pub fn flag(raw: &RawValue) -> Result<bool, &'static str> {
+    match raw.get() {
+        "true" => Ok(true),
+        "false" | "null" => Ok(false),
+        _ => Err("must be true or false"),
+    }
+}
+
+struct Flag;
+
+impl<'a> DeserializeSeed<'a> for Flag {
+    type Value = bool;
+
+    fn deserialize<D: Deserializer<'a>>(self, value: D) -> Result<bool, D::Error> {
+        flag(<&RawValue>::deserialize(value)?).map_err(D::Error::custom)
     }
 }
 

@@ -156,9 +156,16 @@ const ACK: Schema = component(
             between(0, 2_592_000_000),
             "With `failed` or `retry`: milliseconds until the message is redelivered. Replaces the queue's retry delay",
         ),
+        optional(
+            "keepLease",
+            BOOLEAN,
+            "On an unordered queue, a `failed`, `retry` or `dlq` ack leaves the partition's other messages leased",
+        ),
         optional("error", nullable(&TEXT), "Reason for the failure, stored with the dead letter"),
     ],
 );
+
+pub const KEEP_LEASES: Field = optional("keepLease", BOOLEAN, "`true` sets `keepLease` on every ack of the request");
 
 const ACK_GROUP: Field =
     optional("consumerGroup", TEXT, "Consumer group. Omit it for messages that were popped without a group");
@@ -169,7 +176,7 @@ pub const ACK_REQUEST: Schema =
 pub const ACK_BATCH_REQUEST: Schema = component(
     "AckBatchRequest",
     "Acknowledgments of one consumer group.",
-    &[ACK_GROUP, required("acknowledgments", array(&ACK), "")],
+    &[ACK_GROUP, KEEP_LEASES, required("acknowledgments", array(&ACK), "")],
 );
 
 const ACK_RESULT: Schema = component(

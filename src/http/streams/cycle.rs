@@ -88,6 +88,7 @@ fn bundle_ack(request: &Request<'_>, ack: &Ack<'_>) -> BundleAck {
         status: AckStatus::Completed,
         reason: None,
         delay: None,
+        keeps_lease: false,
     };
     BundleAck { group: Arc::from(&*request.group), item }
 }

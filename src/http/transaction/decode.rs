@@ -16,7 +16,7 @@ use crate::broker::push::PushItem;
 use crate::broker::timers::Operation;
 use crate::broker::transaction::{Bundle, BundleAck, StateOperations};
 use crate::config::{StateConfig, TimersConfig};
-use crate::http::ack::decode::delay;
+use crate::http::ack::decode::{delay, flag};
 use crate::http::error::ApiError;
 use crate::http::fields::{Field, LAST_WINS, fields};
 use crate::http::json;
@@ -172,6 +172,7 @@ impl<'a> Request<'a> {
             status: fields.status(at, &mut self.unknown)?,
             reason: fields.reason(at)?,
             delay: fields.delay_ms.0.map_or(Ok(None), delay).map_err(|why| format!("{at}.delayMs {why}"))?,
+            keeps_lease: fields.keep_lease.0.map_or(Ok(false), flag).map_err(|why| format!("{at}.keepLease {why}"))?,
         };
         self.slots.push(Slot::Ack(self.acks.len()));
         self.acks.push(BundleAck { group, item });
@@ -204,6 +205,9 @@ pub fn decode<'a>(body: &'a [u8], limits: &StateConfig) -> Result<Request<'a>, S
     for (nth, operation) in operations.into_iter().enumerate() {
         let fields = Fields::of(operation).ok_or_else(|| format!("operations[{nth}] must be an object"))?;
         request.operation(nth, &fields, &limits.timers)?;
+    }
+    if fields.keep_lease.0.map_or(Ok(false), flag).map_err(|why| format!("keepLease {why}"))? {
+        request.acks.iter_mut().for_each(|ack| ack.item.keeps_lease = true);
     }
     let describe = |name: &str, refused: Refused| {
         format!("{}: {}", refused.reason, refused.detail.replacen("operations", name, 1))
@@ -258,7 +262,7 @@ fields! {
     operations: "operations", required_leases: "requiredLeases", kv: "kv", timers: "timers",
     kind: "type", items: "items", transaction_id: "transactionId", snake_case_id: "transaction_id",
     queue: "queue", partition: "partition", payload: "payload", data: "data", trace_id: "traceId", headers: "headers",
-    partition_id: "partitionId", consumer_group: "consumerGroup", lease_id: "leaseId",
+    partition_id: "partitionId", consumer_group: "consumerGroup", lease_id: "leaseId", keep_lease: "keepLease",
     status: "status", error: "error", delay_ms: "delayMs", deliver_at: "deliverAt",
 }
 

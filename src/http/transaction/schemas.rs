@@ -1,7 +1,7 @@
 //! The OpenAPI schemas of `POST /api/v1/transaction`. They are written by hand, like the route's JSON code.
 
 use crate::http::kv::schemas as kv;
-use crate::http::routes::message_schemas::{ACK_REQUEST, PUSH_ITEM};
+use crate::http::routes::message_schemas::{ACK_REQUEST, KEEP_LEASES, PUSH_ITEM};
 use crate::http::schema::{
     BOOLEAN, FALSE, Field, INTEGER, NULL, Schema, TEXT, TRUE, array, component, fields_of, one_of, optional,
     optional_fields_of, required, tagged, words,
@@ -38,6 +38,7 @@ pub const REQUEST: Schema = component(
             array(&TEXT),
             "Ids of the leases under which the messages were popped, for acks that have no `leaseId`",
         ),
+        KEEP_LEASES,
         optional("kv", array(&kv::OPERATION), "Operations on keys, except `getPrefix`"),
         optional("timers", array(&timers::OPERATION), "Operations on timers"),
     ],

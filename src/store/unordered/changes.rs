@@ -35,7 +35,8 @@ pub enum Action {
     Finish,
     /// The message is delivered again after `wait`. A charge counts against `retryLimit`.
     Postpone { wait: Duration, is_charged: bool },
-    /// The ack does not name the message, but ends its lease. This is skipped if the delivery is locked or has changed.
+    /// The ack does not name the message, but ends its lease, and the delivery is not counted. This is skipped if the
+    /// delivery is locked or has changed.
     Release,
 }
 

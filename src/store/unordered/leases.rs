@@ -40,8 +40,10 @@ pub enum Unacked {
     Undelivered,
     /// The consumer has received a part of the response, so the lease counts as expired.
     Interrupted,
-    /// The consumer has reported a failure for another message of the lease.
+    /// The consumer has reported a failure for another message of the partition, so the delivery is not counted.
     Skipped,
+    /// The broker has leased them for a redrive, which is no delivery, and could not move them.
+    NotMoved,
 }
 
 impl Store {
@@ -109,7 +111,7 @@ impl Store {
             .bind(column(|span| span.partition.0))
             .bind(column(|span| span.first.0))
             .bind(column(|span| span.last.0))
-            .bind(why == Unacked::Undelivered)
+            .bind(matches!(why, Unacked::Undelivered | Unacked::Skipped))
             .bind(why == Unacked::Interrupted)
             .fetch_all(&self.claims)
             .timed("returning leases")

@@ -144,6 +144,9 @@ async fn the_functions_are_those_of_version_1() {
             .to_owned(),
         "ack(lease_id text, transaction_id text, status text, delay_ms bigint, partition_id text DEFAULT NULL::text) boolean"
             .to_owned(),
+        "ack(lease_id text, transaction_id text, status text, keep_lease boolean, delay_ms bigint DEFAULT NULL::bigint, \
+         reason text DEFAULT NULL::text, partition_id text DEFAULT NULL::text) boolean"
+            .to_owned(),
         "ack(lease_id text, transaction_id text, status text, reason text, delay_ms bigint, \
          partition_id text DEFAULT NULL::text) boolean"
             .to_owned(),

@@ -116,6 +116,7 @@ pub async fn consume(state: AppState, visitor: Visitor, credential: Credential, 
                 status,
                 reason: form.name("error")?.filter(|_| status != AckStatus::Completed).map(Into::into),
                 delay: None,
+                keeps_lease: false,
             };
             let result =
                 broker.acks().ack(tenant, credential.sub(), TEST_GROUP, vec![item], body.held.clone()).await.pop();

@@ -91,3 +91,15 @@ BEGIN
     RETURN queen.ack_message(lease_id, transaction_id, status, NULL, partition_id, delay_ms);
 END $$;
 REVOKE ALL ON FUNCTION queen.ack(text, text, text, bigint, text) FROM PUBLIC;
+
+-- Acknowledges one message. With keep_lease, a nack on an unordered queue leaves the other messages leased. delay_ms must stay the fifth
+-- parameter, or a call of the function with a reason and a delay would be ambiguous for drivers that send no types.
+CREATE OR REPLACE FUNCTION queen.ack(lease_id text, transaction_id text, status text, keep_lease boolean, delay_ms bigint DEFAULT NULL,
+    reason text DEFAULT NULL, partition_id text DEFAULT NULL)
+RETURNS boolean LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp
+SET enable_indexscan = on SET enable_tidscan = on SET enable_nestloop = on
+SET enable_seqscan = off SET enable_bitmapscan = off SET jit = off SET plan_cache_mode = force_generic_plan AS $$
+BEGIN
+    RETURN queen.ack_message(lease_id, transaction_id, status, reason, partition_id, delay_ms, keep_lease IS TRUE);
+END $$;
+REVOKE ALL ON FUNCTION queen.ack(text, text, text, boolean, bigint, text, text) FROM PUBLIC;

@@ -2,7 +2,8 @@
 
 -- Implements the ack of one message: checks the lease, finds the offset, and completes, retries or dead-letters it. Only the queen.ack
 -- functions call it, and they supply its privileges and planner settings.
-CREATE OR REPLACE FUNCTION queen.ack_message(lease_id text, transaction_id text, status text, reason text, partition_id text, delay_ms bigint)
+CREATE OR REPLACE FUNCTION queen.ack_message(lease_id text, transaction_id text, status text, reason text, partition_id text, delay_ms bigint,
+    keep_lease boolean DEFAULT false)
 RETURNS boolean LANGUAGE plpgsql AS $$
 DECLARE
     partitions bigint[] := queen.lease_partitions(lease_id);
@@ -28,7 +29,7 @@ BEGIN
     ELSIF partition_key IS NULL THEN
         IF queen.is_unordered_lease(lease_id) THEN
             RETURN queen.ack_delivery(owner, lease_id::uuid, queen.xxh3(convert_to(transaction_id, 'UTF8')), status, reason,
-                                      queen.partition_in(partition_id::uuid), delay_ms);
+                                      queen.partition_in(partition_id::uuid), delay_ms, keep_lease);
         END IF;
         PERFORM queen.refuse_lease();
     END IF;

@@ -24,7 +24,8 @@ LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
 BEGIN
     CALL queen.grant_push(role, tenant);
     EXECUTE format('GRANT EXECUTE ON FUNCTION queen.ack(text), queen.ack(uuid), queen.ack(text, text, text, text, text), '
-        'queen.ack(text, text, text, text, bigint, text), queen.ack(text, text, text, bigint, text) TO %s', role);
+        'queen.ack(text, text, text, text, bigint, text), queen.ack(text, text, text, bigint, text), '
+        'queen.ack(text, text, text, boolean, bigint, text, text) TO %s', role);
 END $$;
 REVOKE ALL ON PROCEDURE queen.grant_ack FROM PUBLIC;
 

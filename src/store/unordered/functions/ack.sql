@@ -24,9 +24,11 @@ CREATE OR REPLACE FUNCTION queen.ack_deliveries(owner uuid, lease uuid) RETURNS 
 DECLARE
     total bigint;
     is_valid boolean;
-    has_nack boolean;
+    nacked bigint[];
 BEGIN
-    SELECT bool_or(comes_again) INTO has_nack FROM queen.staged_acks WHERE writer = (SELECT pg_current_xact_id()) AND worker_id = lease;
+    -- After a nack, the caller may have skipped the rest of that partition, which must then not be completed.
+    SELECT coalesce(array_agg(partition_id), '{}') INTO nacked FROM queen.staged_acks
+    WHERE writer = (SELECT pg_current_xact_id()) AND worker_id = lease AND comes_again AND NOT keeps_lease;
     WITH seen AS MATERIALIZED (SELECT group_id, count(*) AS messages FROM queen.deliveries WHERE lease_id = lease GROUP BY group_id),
     finished AS (
         DELETE FROM queen.deliveries WHERE lease_id = lease AND (SELECT bool_and(queen.owns_group(owner, group_id)) FROM seen)
@@ -34,10 +36,10 @@ BEGIN
     staged AS (
         INSERT INTO queen.staged_acks (partition_id, group_id, worker_id, is_over, comes_again, completed)
         SELECT partition_id, group_id, lease, true, false, count(*) FROM finished GROUP BY partition_id, group_id)
-    SELECT count(*), min(due_at) > clock_timestamp() AND count(*) = (SELECT sum(messages) FROM seen) INTO total, is_valid FROM finished;
-    -- After a nack, the caller may have skipped the rest of its batch. Without messages, the call is valid only if this
-    -- transaction has acknowledged them one by one.
-    IF NOT is_valid OR total > 0 AND has_nack OR total = 0 AND has_nack IS NULL THEN
+    SELECT count(*), min(due_at) > clock_timestamp() AND count(*) = (SELECT sum(messages) FROM seen) AND bool_and(partition_id <> ALL (nacked))
+    INTO total, is_valid FROM finished;
+    -- Without messages, the call is valid only if this transaction has acknowledged them one by one.
+    IF NOT is_valid THEN
         PERFORM queen.refuse_lease();
     ELSIF total = 0 AND NOT EXISTS (
         SELECT FROM queen.staged_acks WHERE writer = (SELECT pg_current_xact_id()) AND worker_id = lease AND is_over) THEN
@@ -49,7 +51,8 @@ END $$;
 REVOKE ALL ON FUNCTION queen.ack_deliveries FROM PUBLIC;
 
 -- Acknowledges one message.
-CREATE OR REPLACE FUNCTION queen.ack_delivery(owner uuid, lease uuid, hash bytea, status text, error text, partition bigint, delay_ms bigint)
+CREATE OR REPLACE FUNCTION queen.ack_delivery(owner uuid, lease uuid, hash bytea, status text, error text, partition bigint, delay_ms bigint,
+    keep_lease boolean DEFAULT false)
 RETURNS boolean LANGUAGE plpgsql AS $$
 DECLARE
     named record;
@@ -103,9 +106,9 @@ BEGIN
         END IF;
         DELETE FROM queen.deliveries WHERE ctid = held.ctid;
     END IF;
-    INSERT INTO queen.staged_acks (partition_id, group_id, worker_id, is_over, comes_again, not_before, completed)
-    VALUES (held.partition_id, held.group_id, lease, is_last, status <> 'completed', due, (due IS NULL)::int);
+    INSERT INTO queen.staged_acks (partition_id, group_id, worker_id, is_over, comes_again, not_before, completed, keeps_lease)
+    VALUES (held.partition_id, held.group_id, lease, is_last, status <> 'completed', due, (due IS NULL)::int, keep_lease);
     PERFORM queen.ring();
-    RETURN is_last OR status <> 'completed';
+    RETURN is_last OR status <> 'completed' AND NOT keep_lease;
 END $$;
 REVOKE ALL ON FUNCTION queen.ack_delivery FROM PUBLIC;

@@ -1,7 +1,7 @@
 -- Makes leased messages available again without a charge, and returns their cursors. Locked rows are left to expire.
 --
 --   $1 lease_ids uuid[]           $2 partition_ids bigint[]    $3 first bigint[]            $4 last bigint[]
---   (the last three are NULL for a whole lease)                $5 is_undelivered boolean    $6 is_expired boolean
+--   (the last three are NULL for a whole lease)                $5 is_uncounted boolean      $6 is_expired boolean
 WITH held AS MATERIALIZED (
     SELECT d.* FROM unnest($1::uuid[], $2::bigint[], $3::bigint[], $4::bigint[]) AS u (lease_id, partition_id, first, last),
     LATERAL (SELECT ctid AS address FROM queen.deliveries d
