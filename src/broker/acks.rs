@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use crate::broker::ack::status::AckStatus;
 use crate::broker::ack::pacing::{Pacing, Progress};
 use crate::broker::ack::statements::requests::PartitionsOf;
 use crate::broker::ack::{AckError, AckItem, AckItemResult, AckPipeline, AckTarget, Acked, PresentedLease};
@@ -92,19 +93,20 @@ impl Acks {
     }
 
     async fn apply_with_progress(&self, group: &str, items: Vec<AckItem>, held: Held) -> Vec<AckItemResult> {
-        let named: Vec<_> = items.iter().map(|item| (item.lease, item.transaction)).collect();
-        let results = if named.iter().any(|(lease, _)| lease.is_unordered()) {
+        let named: Vec<_> = items.iter().map(|item| (item.lease, item.transaction, item.status)).collect();
+        let results = if named.iter().any(|(lease, ..)| lease.is_unordered()) {
             self.unordered.ack(group, items, held).await
         } else {
             self.pipeline.ack(group, items, held).await
         };
         let mut by_lease: foldhash::HashMap<LeaseId, Progress> = HashMap::default();
-        for ((lease, id), result) in named.into_iter().zip(&results) {
+        for ((lease, id, status), result) in named.into_iter().zip(&results) {
             let Some(lease) = lease.id().filter(|lease| lease.is_paced()) else { continue };
             let progress = by_lease.entry(lease).or_default();
             if matches!(result.outcome, Ok(Acked::Done { .. })) {
                 progress.acked += 1;
                 progress.ids.extend(id);
+progress.has_failed |= status != AckStatus::Completed;
             }
             progress.has_released |= result.lease_released;
             progress.is_late |= result.outcome == Err(AckError::InvalidLease);
@@ -185,6 +187,7 @@ impl Acks {
                 let progress = by_lease.entry(lease).or_default();
                 progress.acked += 1;
                 progress.ids.extend(ack.item.transaction);
+progress.has_failed |= ack.item.status != AckStatus::Completed;
             }
         }
         self.pacing.acked(by_lease).await;

@@ -259,7 +259,7 @@ impl Broker {
         };
         let discovery = Discovery::new(store.clone(), queues.clone(), groups.clone(), ready.clone());
         let grants = Grants::new(ack.clone());
-        let autopilot = Autopilot::new(config.pop.autopilot.clone());
+        let autopilot = Autopilot::new(config.pop.autopilot.clone(), pacing.clone());
         let takes = Takes::new(&unordered, &ready, &lease_returns, waiting_max);
         let deliverer = Deliverer {
             store: store.clone(),

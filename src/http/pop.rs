@@ -224,7 +224,7 @@ fn request_of(broker: &Broker, scope: Scope, query: &Query) -> ApiResult<PopRequ
     let group = query.name("consumerGroup")?.unwrap_or(QUEUE_MODE_GROUP);
     let conflation = query.boolean("conflation")?;
     let asked = query.boolean("autopilot")? == Some(true);
-    let autopilot = asked && matches!(scope, Scope::Queue(_)) && group != QUEUE_MODE_GROUP && conflation != Some(true);
+    let is_adaptive = asked && matches!(scope, Scope::Queue(_)) && group != QUEUE_MODE_GROUP && conflation != Some(true);
     Ok(PopRequest {
         receive: None,
         scope,
@@ -232,9 +232,9 @@ fn request_of(broker: &Broker, scope: Scope, query: &Query) -> ApiResult<PopRequ
         by: None,
         sizes: Sizes { batch: batch.unwrap_or(BATCH_DEFAULT).min(BATCH_MAX), partitions },
         delegated: Delegated {
-            batch: autopilot && batch.is_none(),
-            partitions: autopilot && partitions.is_none(),
-            unordered_batch: asked && batch.is_none(),
+            batch: asked && batch.is_none(),
+            partitions: is_adaptive && partitions.is_none(),
+            is_reported: is_adaptive && (batch.is_none() || partitions.is_none()),
         },
         auto_ack: query.boolean("autoAck")?.unwrap_or(false),
         wait: query.boolean("wait")?.unwrap_or(false),

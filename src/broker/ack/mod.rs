@@ -18,6 +18,7 @@ mod fast;
 pub mod fusion;
 pub mod item;
 pub mod meter;
+mod pace;
 pub mod pacing;
 pub mod plan;
 pub mod registry;

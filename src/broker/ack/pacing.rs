@@ -1,10 +1,10 @@
-//! Follows the batches whose size the broker chose. Their acks set the group's next batch size (`ready/pace.rs`), and an
+//! Follows the batches whose size the broker chose. Their acks set the group's next batch size (`pace.rs`), and an
 //! ack of a part of such a batch renews its lease.
 //!
 //! A broker learns only from the batches that it delivered itself. Any broker can renew a lease, because its id shows
 //! that the batch was chosen.
 
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use chrono::Utc;
@@ -13,20 +13,22 @@ use hashlink::LinkedHashMap;
 use parking_lot::Mutex;
 
 use super::AckPipeline;
+use super::pace::Pace;
 use super::statements::PER_CALLER_MAX;
-use crate::broker::ready::ReadyGroup;
-use crate::ids::{LeaseId, LeaseScope, TransactionHash, uuid_time_ms};
+use crate::ids::{GroupId, LeaseId, LeaseScope, TransactionHash, uuid_time_ms};
 use crate::store::Store;
 use crate::store::ack::extensions::Extension;
 
 /// Beyond this many unfinished batches, the oldest is forgotten.
 const BATCHES_MAX: usize = 16_384;
+/// Beyond this many groups, the one that has acknowledged least recently starts anew.
+const GROUPS_MAX: usize = 65_536;
 /// A lease is renewed at most this often.
 const RENEWAL_INTERVAL: Duration = Duration::from_millis(250);
 
 #[derive(Debug)]
 struct OpenBatch {
-    group: Weak<ReadyGroup>,
+    group: GroupId,
     size: i64,
     acked: i64,
     /// How many messages are in the parts whose last message is acknowledged. It stays 0 on an unordered queue.
@@ -36,6 +38,7 @@ struct OpenBatch {
     lease: Duration,
     delivered_at: Instant,
     renewed_at: Instant,
+    has_failed: bool,
 }
 
 /// What one request has acknowledged under one lease.
@@ -48,6 +51,8 @@ pub struct Progress {
     pub has_released: bool,
     /// Whether an ack was rejected because the lease had ended.
     pub is_late: bool,
+    /// Whether a message got another status than `completed`.
+    pub has_failed: bool,
 }
 
 /// Cheap to clone.
@@ -56,24 +61,42 @@ pub struct Pacing {
     store: Store,
     ack: AckPipeline,
     batches: Arc<Mutex<LinkedHashMap<LeaseId, OpenBatch>>>,
+    /// By group, and by whether its queue is ordered.
+    paces: Arc<Mutex<LinkedHashMap<(GroupId, bool), Pace>>>,
 }
 
 impl Pacing {
     pub fn new(store: &Store, ack: &AckPipeline) -> Pacing {
-        Pacing { store: store.clone(), ack: ack.clone(), batches: Arc::default() }
+        Pacing { store: store.clone(), ack: ack.clone(), batches: Arc::default(), paces: Arc::default() }
+    }
+
+    /// Returns the size of the group's next batch, before any upper limit.
+    pub fn batch(&self, group: GroupId, is_ordered: bool) -> i64 {
+        self.paces.lock().get(&(group, is_ordered)).copied().unwrap_or(Pace::initial(is_ordered)).batch()
+    }
+
+    fn adjust(&self, group: GroupId, lease: LeaseId, change: impl FnOnce(&mut Pace)) {
+        let is_ordered = !lease.is_unordered();
+        let mut paces = self.paces.lock();
+        change(paces.entry((group, is_ordered)).or_insert(Pace::initial(is_ordered)));
+        if paces.len() > GROUPS_MAX {
+            paces.pop_front();
+        }
     }
 
     /// Records that a batch was delivered under the lease `id`. `parts` has the last id and the size of each offset range.
-    pub fn delivered(&self, id: LeaseId, group: &Arc<ReadyGroup>, parts: Vec<(TransactionHash, i64)>, lease: Duration) {
+    pub fn delivered(&self, id: LeaseId, group: GroupId, parts: Vec<(TransactionHash, i64)>, lease: Duration, is_repeat: bool) {
         let size: i64 = parts.iter().map(|(_, size)| *size).sum();
         let now = Instant::now();
-        // The lease began slightly earlier, and the pop that finds it expired must already get the smaller batch.
-        group.pace().delivered(size, now + lease.saturating_sub(RENEWAL_INTERVAL));
+        // A redelivery is the only sign of an expiry, or of a failure that another broker has handled.
+        if is_repeat && size > 1 {
+            self.adjust(group, id, |pace| pace.shrink(size));
+        }
         let mut batches = self.batches.lock();
         batches.insert(
             id,
             OpenBatch {
-                group: Arc::downgrade(group),
+                group,
                 size,
                 acked: 0,
                 implied: 0,
@@ -81,6 +104,7 @@ impl Pacing {
                 lease,
                 delivered_at: now,
                 renewed_at: now,
+has_failed: false,
             },
         );
         if batches.len() > BATCHES_MAX {
@@ -112,8 +136,8 @@ impl Pacing {
         }
     }
 
-    /// Returns whether the lease is due for renewal.
-    fn record(&self, lease: LeaseId, progress: &Progress) -> bool {
+    /// Records committed acks under a paced lease, and returns whether it is due for renewal.
+    pub fn record(&self, lease: LeaseId, progress: &Progress) -> bool {
         let is_over = progress.has_released && matches!(self.store.ids().scope_of(lease), LeaseScope::One(_));
         let mut batches = self.batches.lock();
         let Some(batch) = batches.get_mut(&lease) else {
@@ -128,13 +152,16 @@ impl Pacing {
             // Partitions can share an id, so this estimate must not end the renewals.
             batch.implied = batch.size - open;
         }
-        if let Some(group) = batch.group.upgrade() {
+        // A message that fails alone says nothing about the size of batches.
+        batch.has_failed |= progress.has_failed && batch.size > 1;
+        self.adjust(batch.group, lease, |pace| {
             if progress.acked > 0 {
-                group.pace().acked(batch.acked.max(batch.implied), batch.delivered_at.elapsed(), batch.lease);
-            } else if progress.is_late {
-                group.pace().overdue(batch.size);
+                pace.acked(batch.acked.max(batch.implied), batch.delivered_at.elapsed(), batch.lease);
             }
-        }
+            if batch.has_failed || progress.is_late && progress.acked == 0 {
+                pace.shrink(batch.size);
+            }
+        });
         if batch.acked >= batch.size {
             batches.remove(&lease);
             return false;

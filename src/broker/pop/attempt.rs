@@ -93,15 +93,8 @@ impl PopPath {
         };
         let is_named = partition.is_some();
         let again_after = (is_named && self.ready.removals() != removals).then_some(Duration::ZERO);
-        let sizes = if is_named {
-            Sizes { partitions: Some(1), ..request.sizes }
-        } else if row.conflation {
-            request.sizes
-        } else if !queue.options.ordered {
-            self.autopilot.unordered_sizes(request, &group).unwrap_or(request.sizes)
-        } else {
-            self.autopilot.sizes(request, &group)
-        };
+        let sizes = if row.conflation { request.sizes } else { self.autopilot.sizes(request, &queue, &group) };
+        let sizes = if is_named { Sizes { partitions: Some(1), ..sizes } } else { sizes };
         if queue.options.min_pop_wait_time > 0 && !is_named {
             if !row.conflation {
                 Box::pin(self.wait_for_more(request, sizes, &queue, &group, call.deadline)).await?;
@@ -131,7 +124,7 @@ impl PopPath {
         Ok(match (self.deliverer.serve(request, claims, lease_id).await?, gone) {
             (Served::Messages(answer), _) => {
                 let chosen =
-                    if row.conflation || is_named { None } else { self.autopilot.chosen(request, sizes, &group) };
+                    if row.conflation { None } else { self.autopilot.chosen(request, sizes, &group) };
                 Attempt::Served(Popped { delivery: Some(answer), policy, chosen })
             }
             (Served::Skipped, _) => Attempt::Skipped(policy),

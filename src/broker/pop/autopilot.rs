@@ -1,7 +1,7 @@
 //! Chooses the batch size and the number of partitions for pops with `autopilot=true`.
 //!
-//! The algorithm for the number of partitions is in `ready/width.rs`. Its inputs and state are kept in each consumer
-//! group's [`ReadyGroup`], and are dropped with it.
+//! The rule for the batch size is in `ack/pace.rs`, and is the same on every route. The rule for the number of partitions
+//! is in `ready/width.rs`.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -10,10 +10,15 @@ use std::time::{Duration, Instant};
 use metrics::{Counter, Histogram, counter, histogram};
 
 use super::request::{PopRequest, Sizes};
+use crate::broker::ack::pacing::Pacing;
+use crate::broker::catalog::queues::Queue;
 use crate::broker::ready::ReadyGroup;
 use crate::broker::ready::width::{Change, GroupWidth, Pace};
 use crate::config::{AutopilotConfig, PopAutopilot};
 use crate::metrics as names;
+
+/// The slots of `maxConcurrency` are divided among at least this many pops.
+const SLOT_SHARES: i32 = 100;
 
 /// The limits that the broker chose for a pop with `autopilot=true`. They are reported in the response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,6 +36,7 @@ pub struct Chosen {
 #[derive(Clone, Debug)]
 pub struct Autopilot {
     config: AutopilotConfig,
+    pacing: Pacing,
     pace: Pace,
     lanes: Arc<AtomicUsize>,
     wider: Counter,
@@ -39,7 +45,7 @@ pub struct Autopilot {
 }
 
 impl Autopilot {
-    pub fn new(config: AutopilotConfig) -> Autopilot {
+    pub fn new(config: AutopilotConfig, pacing: Pacing) -> Autopilot {
         let pace = Pace {
             target_age: Duration::from_secs_f64(config.target_age_ms / 1e3),
             dwell: Duration::from_millis(config.dwell_ms),
@@ -47,6 +53,7 @@ impl Autopilot {
         };
         let change = |direction| counter!(names::AUTOPILOT_CHANGES, "direction" => direction);
         Autopilot {
+            pacing,
             pace,
             config,
             lanes: Arc::default(),
@@ -61,48 +68,38 @@ impl Autopilot {
         self.lanes.load(Ordering::Relaxed)
     }
 
-    /// Returns how many messages and partitions the pop may take. The broker chooses each limit that the request leaves
-    /// open. Do not call this for a pop of a single partition, or for a group with conflation.
-    pub fn sizes(&self, request: &PopRequest, group: &ReadyGroup) -> Sizes {
-        let asked = request.sizes;
-        if self.config.mode == PopAutopilot::Off || !request.delegated.any() {
-            return asked;
+    /// Returns how many messages and partitions the pop may take from this queue. The broker chooses each limit that the
+    /// request leaves open. Do not call this for a group with conflation.
+    pub fn sizes(&self, request: &PopRequest, queue: &Queue, group: &ReadyGroup) -> Sizes {
+        let (mut sizes, is_ordered) = (request.sizes, queue.options.ordered);
+        if self.config.mode == PopAutopilot::Off {
+            return sizes;
         }
-        let batch =
-            if request.delegated.batch { self.batch(request, group, self.config.batch.into()) } else { asked.batch };
-        let partitions = if request.delegated.partitions {
+        if request.delegated.batch {
+            sizes.batch = self.config.batch.into();
+            // An `autoAck` consumer has no lease to outlive, and no acks to learn from.
+            if !request.auto_ack {
+                let slots = if is_ordered { i64::MAX } else { slots_per_pop(queue) };
+                sizes.batch = sizes.batch.min(self.pacing.batch(group.id, is_ordered)).min(slots);
+            }
+        }
+        // On an unordered queue a pop keeps to one partition, because older clients abandon a whole batch at a failure.
+        if request.delegated.partitions && is_ordered {
             // Leave a share of the partitions to each consumer that is waiting.
             let (ready, waiting) = group.supply_and_demand();
-            let share = if waiting > 0 { ready.div_ceil(waiting + 1).max(1) as i64 } else { batch };
-            Some(self.width(group, batch).min(batch).min(share))
-        } else {
-            asked.partitions
-        };
-        if self.config.mode == PopAutopilot::Shadow { asked } else { Sizes { batch, partitions } }
+            let share = if waiting > 0 { ready.div_ceil(waiting + 1).max(1) as i64 } else { sizes.batch };
+            sizes.partitions = Some(self.width(group, sizes.batch).min(sizes.batch).min(share).min(slots_per_pop(queue)));
+        }
+        if self.config.mode == PopAutopilot::Shadow { request.sizes } else { sizes }
     }
 
-    /// Returns the limits of a pop from an unordered queue, or `None` if the broker does not choose them.
-    pub fn unordered_sizes(&self, request: &PopRequest, group: &ReadyGroup) -> Option<Sizes> {
-        (self.config.mode == PopAutopilot::On && request.delegated.unordered_batch).then(|| {
-            let batch = self.batch(request, group, 1);
-            Sizes { batch, partitions: request.sizes.partitions.or(Some(batch)) }
-        })
-    }
-
-    /// Whether the broker chooses the batch of this pop on an ordered queue.
     pub fn chooses_batch(&self, request: &PopRequest) -> bool {
         request.delegated.batch && self.config.mode == PopAutopilot::On
     }
 
-    fn batch(&self, request: &PopRequest, group: &ReadyGroup, initial: i64) -> i64 {
-        let max = i64::from(self.config.batch);
-        // An `autoAck` consumer has no lease to outlive, and no acks to learn from.
-        if request.auto_ack { max } else { group.pace().batch(initial, max, Instant::now()) }
-    }
-
     /// Returns the limits to report in the response, or `None` if the broker chose none for this pop.
     pub fn chosen(&self, request: &PopRequest, sizes: Sizes, group: &ReadyGroup) -> Option<Chosen> {
-        if self.config.mode != PopAutopilot::On || !request.delegated.any() {
+        if self.config.mode != PopAutopilot::On || !request.delegated.is_reported {
             return None;
         }
         let pause = || u64::try_from(self.pace.target_age.as_millis()).unwrap_or(u64::MAX).max(1);
@@ -131,5 +128,13 @@ impl Autopilot {
             self.widths.record(sweep.get() as f64);
         }
         sweep.get()
+    }
+}
+
+/// A worker runs its batch in turn, so each further slot of `maxConcurrency` that it holds may keep another worker idle.
+fn slots_per_pop(queue: &Queue) -> i64 {
+    match queue.options.max_concurrency {
+        ..=0 => i64::MAX,
+        limit => (limit / SLOT_SHARES).max(1).into(),
     }
 }

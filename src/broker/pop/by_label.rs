@@ -30,9 +30,11 @@ impl PopPath {
         let policy = feed.policy(request.conflation, stored.conflation == Some(true));
         let sizes = request.sizes;
         let widest = sizes.width(policy.conflation).max(sizes.width(false));
-        let lease_id = (widest > 1).then(|| self.store.ids().lease_on_many());
+        let is_paced = !policy.conflation && self.autopilot.chooses_batch(request);
+        let lease_id = (widest > 1).then(|| self.store.ids().lease_on_many().paced_if(is_paced));
         let mut claims = Claims::default();
-        let mut messages = sizes.batch;
+        // The first queue that has messages decides the size of the batch.
+let mut messages = i64::MAX;
         claims.deadline.timeout = request.wait.then_some(deadline);
         let mut gone = Vec::new();
         for _ in 0..feed.ready() {
@@ -50,7 +52,8 @@ impl PopPath {
                 feed.put_first(queue.id);
                 break;
             }
-            let mut budget = Budget { messages, partitions: sizes.width(conflating) - taken };
+            let batch = if conflating { sizes.batch } else { self.autopilot.sizes(request, &queue, &group).batch };
+let mut budget = Budget { messages: messages.min(batch), partitions: sizes.width(conflating) - taken };
             let claimer = self.leaser.claimer(request, &queue, lease_id, conflating);
             let source = Source { request, queue: &queue, group: &group };
             let claimed = self.leaser.claim_within_limits(source, &claimer, &mut budget, &mut claims).await;
@@ -59,7 +62,7 @@ impl PopPath {
             if claims.is_before_suspect {
                 feed.put_first(queue.id);
             }
-            messages = budget.messages;
+if budget.messages < messages.min(batch) { messages = budget.messages; }
             gone.extend(claims.gone.take());
             meter().queues_visited.increment(1);
         }

@@ -191,8 +191,8 @@ impl PopPath {
         {
             let parts = delivered.iter().filter_map(|part| Some((*part.hashes.last()?, part.hashes.len() as i64)));
             let seconds = lease_seconds(call.request.lease_seconds, &span.queue.options).unsigned_abs();
-            let group = self.ready.group_without_scan(span.queue.id, span.group);
-            self.pacing.delivered(*lease, &group, parts.collect(), Duration::from_secs(seconds));
+            let is_repeat = delivered.iter().all(|part| part.span.claimed.attempt > 1);
+            self.pacing.delivered(*lease, span.group, parts.collect(), Duration::from_secs(seconds), is_repeat);
         }
         meter().popped(&call.request, &popped);
         count_by_queue(&self.activity, &self.queues, &call.request, &popped);

@@ -96,14 +96,8 @@ impl Sizes {
 pub struct Delegated {
     pub batch: bool,
     pub partitions: bool,
-    /// On an unordered queue, the broker chooses the batch on every route, and also without a group.
-    pub unordered_batch: bool,
-}
-
-impl Delegated {
-    pub fn any(&self) -> bool {
-        self.batch || self.partitions
-    }
+    /// Whether the response reports the choice. Queen MQ does so only for a named group's pop of a whole queue.
+    pub is_reported: bool,
 }
 
 impl PopPath {

@@ -49,18 +49,14 @@ impl Leaser {
         if claimer.conflating {
             return Err(conflation_refused(queue));
         }
-        // The pace of a group's acks is recorded in its state for the whole queue.
-        let needs_whole = group.partition.is_some() && request.delegated.unordered_batch;
-        let whole = needs_whole.then(|| self.ready.group_without_scan(queue.id, group.id));
-        let chosen = self.autopilot.unordered_sizes(request, whole.as_ref().unwrap_or(group));
         let lease = claims.spans.first().map(|span| span.claimed.lease_id);
         let demand = Demand {
             lease: lease.unwrap_or_else(|| {
-                self.store.ids().unordered_lease().paced_if(chosen.is_some()).auto_ack_if(request.auto_ack)
+                self.store.ids().unordered_lease().paced_if(claimer.is_paced).auto_ack_if(request.auto_ack)
             }),
             seconds: request.receive.as_ref().map_or(claimer.lease_seconds, |rules| rules.visibility_seconds.into()),
-            messages: chosen.map_or(budget.messages, |sizes| sizes.batch.min(budget.messages)),
-            partitions: chosen.map_or(budget.partitions, |sizes| sizes.width(false)),
+            messages: budget.messages,
+            partitions: budget.partitions,
             shares: 1,
             is_empty: lease.is_none(),
         };
@@ -71,7 +67,7 @@ impl Leaser {
                 queue: queue.clone(),
                 group: group.clone(),
                 demand,
-                is_shared: chosen.is_some(),
+                is_shared: claimer.is_paced,
                 receiving: None,
             };
             let took = match &request.receive {
@@ -91,10 +87,6 @@ impl Leaser {
             let span = ClaimedSpan { queue: queue.clone(), group: group.id, claimed, conflating: false, times };
             budget.spend(&span);
             claims.spans.push(span);
-            if chosen.is_some() {
-                // The chosen batch is enough work, so a pop by label takes nothing from further queues.
-                budget.messages = 0;
-            }
         }
         Ok(())
     }

@@ -51,9 +51,6 @@ impl ReadyIndex {
     /// Records that a group's lease on a partition has ended, and wakes the pops that wait for it.
     pub fn released(&self, group: GroupId, partition: PartitionId, release: Release) {
         for group in self.states_of_cursor(group, partition) {
-            if matches!(release, Release::Finished(_)) {
-                group.pace().finished();
-            }
             let release = match release {
                 Release::RedeliverAt(at) => Release::RedeliverAt(at.min(Instant::now() + self.hold_max())),
                 release => release,

@@ -52,7 +52,6 @@ pub mod hand_over;
 pub mod label_feed;
 mod named;
 mod new_names;
-pub mod pace;
 pub mod parking;
 mod popped;
 mod queue;
@@ -147,7 +146,6 @@ pub struct ReadyGroup {
     used_seconds: AtomicU64,
     /// The controller that chooses how many partitions each pop reads. `None` until a pop sends `autopilot=true`.
     width: Mutex<Option<Box<GroupWidth>>>,
-    pace: Mutex<pace::Pace>,
 }
 
 impl ReadyIndex {
@@ -355,7 +353,6 @@ impl ReadyGroup {
             gone: AtomicBool::new(false),
             used_seconds: AtomicU64::new(now),
             width: Mutex::default(),
-            pace: Mutex::default(),
         }
     }
 

@@ -67,10 +67,13 @@ impl StagedWork {
         let progress = |ack: &StagedAck| Progress {
             acked: ack.completed.max(1) as i64,
             has_released: ack.is_over,
+has_failed: ack.redelivers,
             ..Progress::default()
         };
-        let by_lease: Vec<_> = acks.iter().map(|ack| (ack.lease_id, progress(ack))).collect();
-        self.pacing.acked(by_lease).await;
+        // The application's transaction has renewed the lease itself (`queen.renew_acked_lease`).
+        for ack in acks.iter().filter(|ack| ack.lease_id.is_paced()) {
+            self.pacing.record(ack.lease_id, &progress(ack));
+        }
         Ok(())
     }
 

@@ -101,9 +101,9 @@ async fn groups_beyond_the_bound_keep_to_one_partition() {
     assert!(widest[0] > 1 && widest[1] == 1, "{widest:?}");
 }
 
-/// Only a wildcard pop with a group that does not conflate; elsewhere, and when it is off, the usual defaults hold.
+/// Only a wildcard pop with a group reports the choice. With conflation, or when autopilot is off, the defaults hold.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn elsewhere_and_when_off_the_defaults_hold() {
+async fn every_route_gets_a_chosen_batch_unless_autopilot_is_off() {
     let broker = TestBroker::start().await;
     broker.push_ids("q", "p", numbered("m", 0..250)).await;
     for elsewhere in [
@@ -114,7 +114,7 @@ async fn elsewhere_and_when_off_the_defaults_hold() {
     ] {
         let popped = broker.pop(&elsewhere.set("autopilot", "true")).await;
         assert!(popped.autopilot.is_none());
-        assert!(popped.is_empty() || popped.messages.len() == 200, "{}", popped.messages.len());
+        assert!(popped.is_empty() || popped.messages.len() == 100, "{}", popped.messages.len());
     }
     let conflating = broker.pop(&pop("latest").set("conflation", "true")).await;
     assert!(conflating.conflation && conflating.autopilot.is_none() && conflating.messages.len() == 1);
