@@ -62,3 +62,11 @@ GRANT EXECUTE ON FUNCTION queen.leased_group TO PUBLIC;
 CREATE OR REPLACE FUNCTION queen.is_auto_ack_lease(lease_id uuid) RETURNS boolean LANGUAGE sql IMMUTABLE
 RETURN (get_byte(uuid_send(lease_id), 8) >= 192) IS TRUE;
 GRANT EXECUTE ON FUNCTION queen.is_auto_ack_lease TO PUBLIC;
+
+-- Whether the broker chose the size of the lease's batch, like `LeaseId::is_paced` in src/ids.rs. Claims rarely call it, and inlining
+-- would add to the startup cost of each one.
+CREATE OR REPLACE FUNCTION queen.is_paced_lease(lease_id uuid) RETURNS boolean LANGUAGE plpgsql IMMUTABLE AS $$
+BEGIN
+    RETURN get_byte(uuid_send(lease_id), 6) & 4 <> 0;
+END $$;
+GRANT EXECUTE ON FUNCTION queen.is_paced_lease TO PUBLIC;
