@@ -4,9 +4,9 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::broker::ack::status::AckStatus;
 use crate::broker::ack::pacing::{Pacing, Progress};
 use crate::broker::ack::statements::requests::PartitionsOf;
+use crate::broker::ack::status::AckStatus;
 use crate::broker::ack::{AckError, AckItem, AckItemResult, AckPipeline, AckTarget, Acked, PresentedLease};
 use crate::broker::catalog::owners::Owners;
 use crate::broker::concurrency::memory::Held;
@@ -106,7 +106,7 @@ impl Acks {
             if matches!(result.outcome, Ok(Acked::Done { .. })) {
                 progress.acked += 1;
                 progress.ids.extend(id);
-progress.has_failed |= status != AckStatus::Completed;
+                progress.has_failed |= status != AckStatus::Completed;
             }
             progress.has_released |= result.lease_released;
             progress.is_late |= result.outcome == Err(AckError::InvalidLease);
@@ -187,7 +187,7 @@ progress.has_failed |= status != AckStatus::Completed;
                 let progress = by_lease.entry(lease).or_default();
                 progress.acked += 1;
                 progress.ids.extend(ack.item.transaction);
-progress.has_failed |= ack.item.status != AckStatus::Completed;
+                progress.has_failed |= ack.item.status != AckStatus::Completed;
             }
         }
         self.pacing.acked(by_lease).await;

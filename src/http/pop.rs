@@ -224,7 +224,8 @@ fn request_of(broker: &Broker, scope: Scope, query: &Query) -> ApiResult<PopRequ
     let group = query.name("consumerGroup")?.unwrap_or(QUEUE_MODE_GROUP);
     let conflation = query.boolean("conflation")?;
     let asked = query.boolean("autopilot")? == Some(true);
-    let is_adaptive = asked && matches!(scope, Scope::Queue(_)) && group != QUEUE_MODE_GROUP && conflation != Some(true);
+    let is_adaptive =
+        asked && matches!(scope, Scope::Queue(_)) && group != QUEUE_MODE_GROUP && conflation != Some(true);
     Ok(PopRequest {
         receive: None,
         scope,

@@ -85,7 +85,14 @@ impl Pacing {
     }
 
     /// Records that a batch was delivered under the lease `id`. `parts` has the last id and the size of each offset range.
-    pub fn delivered(&self, id: LeaseId, group: GroupId, parts: Vec<(TransactionHash, i64)>, lease: Duration, is_repeat: bool) {
+    pub fn delivered(
+        &self,
+        id: LeaseId,
+        group: GroupId,
+        parts: Vec<(TransactionHash, i64)>,
+        lease: Duration,
+        is_repeat: bool,
+    ) {
         let size: i64 = parts.iter().map(|(_, size)| *size).sum();
         let now = Instant::now();
         // A redelivery is the only sign of an expiry, or of a failure that another broker has handled.
@@ -104,7 +111,7 @@ impl Pacing {
                 lease,
                 delivered_at: now,
                 renewed_at: now,
-has_failed: false,
+                has_failed: false,
             },
         );
         if batches.len() > BATCHES_MAX {

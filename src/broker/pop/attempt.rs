@@ -123,8 +123,7 @@ impl PopPath {
         let gone = claims.gone;
         Ok(match (self.deliverer.serve(request, claims, lease_id).await?, gone) {
             (Served::Messages(answer), _) => {
-                let chosen =
-                    if row.conflation { None } else { self.autopilot.chosen(request, sizes, &group) };
+                let chosen = if row.conflation { None } else { self.autopilot.chosen(request, sizes, &group) };
                 Attempt::Served(Popped { delivery: Some(answer), policy, chosen })
             }
             (Served::Skipped, _) => Attempt::Skipped(policy),

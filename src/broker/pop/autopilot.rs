@@ -88,7 +88,8 @@ impl Autopilot {
             // Leave a share of the partitions to each consumer that is waiting.
             let (ready, waiting) = group.supply_and_demand();
             let share = if waiting > 0 { ready.div_ceil(waiting + 1).max(1) as i64 } else { sizes.batch };
-            sizes.partitions = Some(self.width(group, sizes.batch).min(sizes.batch).min(share).min(slots_per_pop(queue)));
+            sizes.partitions =
+                Some(self.width(group, sizes.batch).min(sizes.batch).min(share).min(slots_per_pop(queue)));
         }
         if self.config.mode == PopAutopilot::Shadow { request.sizes } else { sizes }
     }

@@ -34,7 +34,7 @@ impl PopPath {
         let lease_id = (widest > 1).then(|| self.store.ids().lease_on_many().paced_if(is_paced));
         let mut claims = Claims::default();
         // The first queue that has messages decides the size of the batch.
-let mut messages = i64::MAX;
+        let mut messages = i64::MAX;
         claims.deadline.timeout = request.wait.then_some(deadline);
         let mut gone = Vec::new();
         for _ in 0..feed.ready() {
@@ -53,7 +53,7 @@ let mut messages = i64::MAX;
                 break;
             }
             let batch = if conflating { sizes.batch } else { self.autopilot.sizes(request, &queue, &group).batch };
-let mut budget = Budget { messages: messages.min(batch), partitions: sizes.width(conflating) - taken };
+            let mut budget = Budget { messages: messages.min(batch), partitions: sizes.width(conflating) - taken };
             let claimer = self.leaser.claimer(request, &queue, lease_id, conflating);
             let source = Source { request, queue: &queue, group: &group };
             let claimed = self.leaser.claim_within_limits(source, &claimer, &mut budget, &mut claims).await;
@@ -62,7 +62,9 @@ let mut budget = Budget { messages: messages.min(batch), partitions: sizes.width
             if claims.is_before_suspect {
                 feed.put_first(queue.id);
             }
-if budget.messages < messages.min(batch) { messages = budget.messages; }
+            if budget.messages < messages.min(batch) {
+                messages = budget.messages;
+            }
             gone.extend(claims.gone.take());
             meter().queues_visited.increment(1);
         }

@@ -5,7 +5,7 @@
 //! On a queue with `maxDeliveries`, each expired lease counts as a failed delivery. The broker cannot tell which
 //! message of the batch crashed the consumer. If it kept redelivering the whole batch, every message in it would become
 //! a dead letter. For its last two allowed deliveries, a message is therefore delivered alone. Such a message is called
-//! a *suspect*.
+//! a *suspect*. If the broker chooses the batch, so is a message that has failed or expired twice, or is on its last retry.
 //!
 //! A pop that already has messages ends in front of a suspect, and the next pop starts with it. Suspects and healthy
 //! partitions are thus served in turn.

@@ -152,7 +152,11 @@ impl PopMeter {
 /// Whether the cursor has stayed in place for more deliveries than `retryLimit` explains, however they ended. The last
 /// deliveries that `maxDeliveries` allows are exempt, because the broker is about to move the cursor itself.
 fn is_stuck(claimed: &Claimed, options: &QueueOptions) -> bool {
-    let first_unexplained = options.retry_limit.saturating_add(2).clamp(STUCK_DELIVERIES, ALWAYS_STUCK_DELIVERIES);
+    // On an ordered queue, a message may also have been delivered once behind another that failed.
+    let first_unexplained = options
+        .retry_limit
+        .saturating_add(2 + i32::from(options.ordered))
+        .clamp(STUCK_DELIVERIES, ALWAYS_STUCK_DELIVERIES);
     claimed.attempt >= first_unexplained && !(claimed.is_suspect && claimed.attempt <= options.max_deliveries)
 }
 

@@ -67,7 +67,7 @@ impl StagedWork {
         let progress = |ack: &StagedAck| Progress {
             acked: ack.completed.max(1) as i64,
             has_released: ack.is_over,
-has_failed: ack.redelivers,
+            has_failed: ack.redelivers,
             ..Progress::default()
         };
         // The application's transaction has renewed the lease itself (`queen.renew_acked_lease`).

@@ -70,7 +70,7 @@ macro_rules! skip_sql {
                    WHERE partition_id = c.partition_id AND log_offset BETWEEN h.first AND h.last AND c.group_id = ANY (leased_to)) \
                  THEN 0 ELSE c.batch_retry_count END, \
                expired_ends = CASE WHEN c.batch_end > h.last AND c.worker_id IS DISTINCT FROM h.worker_id \
-                   AND NOT queen.is_auto_ack_lease(c.worker_id) AND (SELECT max_deliveries > 0 FROM queen.queues WHERE id = h.queue_id) \
+                   AND NOT queen.is_auto_ack_lease(c.worker_id) \
                  THEN c.expired_ends || c.batch_end ELSE c.expired_ends END, \
                batch_end = NULL, worker_id = NULL, lease_expires_at = NULL, \
                lease_acquired_at = CASE WHEN c.not_before IS NOT NULL THEN c.lease_acquired_at END, \

@@ -4,7 +4,8 @@
 //! unused branches of a plan on each execution, and each extra result column costs about 2%.
 //!
 //! - `delayed` adds `delayedProcessing` and `windowBuffer`.
-//! - `counted` adds `maxDeliveries`, by counting the leases that expired without an ack.
+//! - `counted` adds `maxDeliveries`, by counting the leases that expired without an ack. Other queues use it only
+//!   for some redeliveries (`redeliveries.rs`).
 
 use std::sync::OnceLock;
 use std::time::Duration;
@@ -64,8 +65,8 @@ pub struct Claimed {
     pub lease_id: LeaseId,
     /// The `deliveryAttempt` of all of these messages.
     pub attempt: i32,
-    /// Whether the lease holds a single message that has almost reached `maxDeliveries`. Such a message is delivered
-    /// alone, so that if this lease expires too, no other message can be the cause.
+    /// Whether the lease holds a single message that keeps failing or has almost reached `maxDeliveries`. It is
+    /// delivered alone, so that if this delivery fails too, no other message can be the cause.
     pub is_suspect: bool,
 }
 
@@ -122,19 +123,31 @@ impl Store {
     ///
     /// The commit is asynchronous, because a lease that is lost in a database crash only causes a redelivery.
     pub async fn claim(&self, requests: &[&Claim]) -> StoreResult<Vec<ClaimOutcomes>> {
-        match run(&self.claims, requests).await {
+        let is_counted = requests.iter().any(|request| request.deliveries_max > 0);
+        let mut outcomes = self.run_claim(requests, is_counted).await?;
+        if !is_counted && outcomes.iter().flatten().any(|(_, outcome)| matches!(outcome, ClaimOutcome::SuspectNext)) {
+            Box::pin(self.claim_redeliveries(requests, &mut outcomes)).await?;
+        }
+        Ok(outcomes)
+    }
+
+    pub(super) async fn run_claim(&self, requests: &[&Claim], is_counted: bool) -> StoreResult<Vec<ClaimOutcomes>> {
+        match run(&self.claims, requests, is_counted).await {
             // The pool does not test connections before use, so this one may have been closed while it was idle.
-            Err(StoreError::Closed { .. }) => run(&self.claims, requests).await,
+            Err(StoreError::Closed { .. }) => run(&self.claims, requests, is_counted).await,
             claimed => claimed,
         }
     }
 }
 
-async fn run<'e>(executor: impl PgExecutor<'e>, requests: &[&Claim]) -> StoreResult<Vec<ClaimOutcomes>> {
+async fn run<'e>(
+    executor: impl PgExecutor<'e>,
+    requests: &[&Claim],
+    is_counted: bool,
+) -> StoreResult<Vec<ClaimOutcomes>> {
     let each = || requests.iter().zip(0_i32..).flat_map(|(r, nth)| r.candidates.iter().map(move |c| (r, nth, c)));
     reject_duplicate_cursors(each().map(|(r, _, (partition, _))| (*partition, r.group)).collect())?;
     let is_delayed = requests.iter().any(|request| request.delay_seconds > 0 || request.window_seconds > 0);
-    let is_counted = requests.iter().any(|request| request.deliveries_max > 0);
     let mut query = sqlx::query(claim_sql(is_delayed, is_counted))
         .bind(each().map(|(_, _, (partition, _))| partition.0).collect::<Vec<i64>>())
         .bind(each().map(|(_, _, (_, lease_id))| lease_id.0).collect::<Vec<Uuid>>())
@@ -240,6 +253,8 @@ impl CandidateRow {
         } else if self.locked && expiry.is_suspect {
             // A suspect that was first lost the race against a concurrent claim of another suspect.
             if expiry.is_first { ClaimOutcome::NotYet(LOCKED_RETRY) } else { ClaimOutcome::SuspectNext }
+        } else if self.locked && self.attempt.is_none() {
+            ClaimOutcome::SuspectNext
         } else if self.locked {
             ClaimOutcome::LeftOver
         } else {

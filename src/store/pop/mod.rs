@@ -5,3 +5,4 @@ pub mod claims;
 pub mod first_claims;
 mod guarded;
 pub mod leases;
+mod redeliveries;

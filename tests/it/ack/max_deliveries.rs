@@ -199,15 +199,15 @@ async fn without_the_option_a_stuck_partition_is_counted_and_shown() {
         client.ack(GROUP, failing.items("failed")).await;
         broker.db.expire_leases().await;
     }
-    assert_eq!(client.metric("regent_pop_stuck_deliveries_total").await, 2.0);
+    assert_eq!(client.metric("regent_pop_stuck_deliveries_total").await, 1.0);
     for (page, text) in [
         ("/console/group?queue=q&name=g", "Stuck: delivered 6 times"),
         ("/console/", "has stuck partitions on queue q"),
     ] {
         eventually(PATIENCE, async || client.get(page).await.text.matches(text).count() == 1).await;
     }
-    // Of the earlier expiries, only the one that is still on the cursor counts towards the option.
-    broker.configure("q", json!({ "maxDeliveries": 2 })).await;
+    // The earlier expiries count towards the option.
+    broker.configure("q", json!({ "maxDeliveries": 7 })).await;
     assert_eq!(pop(&broker).await.ids(), ["m0"]);
     broker.db.expire_leases().await;
     assert!(pop(&broker).await.is_empty());

@@ -172,7 +172,7 @@ async fn endless_retry_acks_count_as_stuck_whatever_the_limit() {
     for (queue, limit, total) in [("low", 3, 2.0), ("high", 100, 4.0)] {
         client.configure(queue, json!({ "maxDeliveries": limit })).await;
         client.push_ids(queue, "p", ["m0"]).await;
-        for _ in 0..6 {
+        for _ in 0..7 {
             client.ack(GROUP, client.pop(&named(queue, "p")).await.items("retry")).await;
         }
         assert_eq!(client.metric("regent_pop_stuck_deliveries_total").await, total);

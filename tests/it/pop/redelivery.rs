@@ -62,9 +62,9 @@ async fn a_leased_backlog_comes_back_without_a_new_push() {
     assert_eq!(again.messages[0].delivery_attempt, 2);
 }
 
-/// After a partial ack the remainder starts elsewhere and counts from 1 again; it may be larger.
+/// After a partial ack the remainder starts elsewhere and keeps its count; it may be larger.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_partial_ack_then_expiry_redelivers_the_rest_from_attempt_one() {
+async fn a_partial_ack_then_expiry_redelivers_the_rest_as_a_further_attempt() {
     let broker = TestBroker::start().await;
     broker.push_ids("q", "p", numbered("m", 0..10)).await;
     let popped = broker.pop(&Pop::partition("q", "p").batch(5)).await;
@@ -76,7 +76,26 @@ async fn a_partial_ack_then_expiry_redelivers_the_rest_from_attempt_one() {
     broker.db.expire_leases().await;
     let again = broker.pop(&Pop::partition("q", "p")).await;
     assert_eq!(again.ids(), numbered("m", 3..10));
-    assert!(again.messages.iter().all(|m| m.delivery_attempt == 1));
+    assert!(again.messages.iter().all(|m| m.delivery_attempt == 2));
+    broker.ack("", vec![again.messages[0].item("completed")]).await;
+    broker.db.expire_leases().await;
+    broker.push_ids("q", "p", ["new"]).await;
+    for attempt in [3, 2, 2, 2, 2, 2, 1] {
+        let popped = broker.pop(&Pop::partition("q", "p").batch(1)).await;
+        assert_eq!(popped.messages[0].delivery_attempt, attempt, "{:?}", popped.ids());
+        broker.ack("", popped.items("completed")).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_nack_after_a_partial_ack_redelivers_as_a_second_attempt() {
+    let broker = TestBroker::start().await;
+    broker.push_ids("q", "p", numbered("m", 0..9)).await;
+    for (status, attempt) in [("failed", 1), ("retry", 2), ("failed", 2)] {
+        let popped = broker.pop(&Pop::partition("q", "p").batch(2)).await;
+        assert_eq!(popped.messages[0].delivery_attempt, attempt);
+        broker.ack("", vec![popped.messages[0].item("completed"), popped.messages[1].item(status)]).await;
+    }
 }
 
 /// The count belongs to the partition's claim; partitions of one answer differ, finished work resets it.

@@ -56,3 +56,12 @@ BEGIN
     RETURN FOUND;
 END $$;
 GRANT EXECUTE ON FUNCTION queen.admit_suspect TO PUBLIC;
+
+-- Whether one more failure exhausts the retryLimit of a group's queue.
+CREATE OR REPLACE FUNCTION queen.is_last_retry(group_id int, failures int) RETURNS boolean
+LANGUAGE plpgsql STABLE AS $$
+BEGIN
+    RETURN (SELECT failures >= (SELECT q.retry_limit FROM queen.queues q WHERE q.id = g.queue_id)
+            FROM queen.consumer_groups g WHERE g.id = group_id) IS TRUE;
+END $$;
+GRANT EXECUTE ON FUNCTION queen.is_last_retry TO PUBLIC;

@@ -15,9 +15,12 @@
 WITH candidates AS MATERIALIZED (
   SELECT u.ord, u.worker_id, u.lease_seconds, p.name, p.last_offset, c.committed, f.first, l.address,
 \if :counted
-    x.*, greatest(CASE WHEN c.attempt_start = f.first THEN c.next_attempt ELSE 1 END, x.expiries + 1) AS attempt,
+    -- After a partial ack, the next message has been in the leases that expired, and in the last one if a nack ended it.
+    x.*, greatest(x.expiries + 1, CASE WHEN c.attempt_start = f.first THEN c.next_attempt
+      WHEN c.attempt_end >= f.first AND c.worker_id IS NULL THEN x.expiries + 2 END) AS attempt,
 \else
-    CASE WHEN c.attempt_start = f.first THEN c.next_attempt ELSE 1 END AS attempt,
+    CASE WHEN x.is_suspect THEN NULL WHEN c.attempt_start = f.first THEN c.next_attempt
+      WHEN c.attempt_end >= f.first THEN 2 ELSE 1 END AS attempt,
 \endif
     coalesce(f.held_until, h.next_visible_at) AS again_at,
 \if :counted
@@ -33,11 +36,16 @@ WITH candidates AS MATERIALIZED (
       -- A suspect must be the first and only lease of its pop. `admit_suspect` writes, so it is the last condition.
       WHEN x.is_suspect AND (NOT u.takes_suspect
         OR count(*) FILTER (WHERE l.address IS NOT NULL OR c.ctid IS NULL) OVER before > 0) THEN NULL
-      WHEN CASE WHEN x.is_suspect
+      WHEN CASE WHEN x.is_suspect AND x.is_near_limit
         THEN NOT queen.admit_suspect(u.group_id, u.partition_id, u.worker_id, x.is_last_chance, u.by_label) END THEN NULL
+      WHEN x.is_suspect AND NOT u.conflating THEN f.first
+      -- A batch of the broker's choice shrinks after an expiry, by the same factor as in `broker/ack/pace.rs`.
+      WHEN x.expiries > 0 AND NOT u.conflating AND queen.is_paced_lease(u.worker_id) THEN least(v.visible_end,
+        f.first + (u.messages_max - coalesce(sum(l.available) OVER before, 0) - 1) / 4)
+\else
+      WHEN x.is_suspect THEN NULL
 \endif
       WHEN u.conflating THEN v.visible_end
-      WHEN x.is_suspect THEN f.first
       ELSE least(v.visible_end, f.first - 1 + u.messages_max - coalesce(sum(l.available) OVER before, 0))
     END AS last
   FROM (
@@ -69,10 +77,13 @@ WITH candidates AS MATERIALIZED (
   -- Reads the cursor without a lock. `held_until` is the end of its live lease or of its retry delay.
   LEFT JOIN LATERAL (
     SELECT ctid, xmin, committed, attempt_start, attempt_end,
+\if :counted
       -- An `autoAck` pop that left its lease behind has delivered nothing.
       CASE WHEN queen.is_auto_ack_lease(worker_id) THEN attempts ELSE attempts + 1 END AS next_attempt,
-\if :counted
-      worker_id, batch_end, expired_ends,
+      worker_id, batch_end, expired_ends, batch_retry_count,
+\else
+      attempts + 1 AS next_attempt,
+      worker_id IS NOT NULL OR expired_ends IS NOT NULL OR attempts IS NOT NULL AND queen.is_paced_lease(u.worker_id) AS needs_counting,
 \endif
       CASE WHEN worker_id IS NOT NULL AND lease_expires_at > statement_timestamp() THEN lease_expires_at
         WHEN handed_out IS NOT NULL THEN statement_timestamp() + interval '100 milliseconds'
@@ -130,11 +141,15 @@ WITH candidates AS MATERIALIZED (
   -- last two deliveries, but never for its first. It is dead-lettered only after a lease that held nothing else. A
   -- lease id whose 16th character is 8 or higher may cover several partitions, which `queen.leases` lists. That row is
   -- purged at most an hour after the lease ends, and one more expiry is then required.
-  CROSS JOIN LATERAL (SELECT e.ends, e.expiries, e.expiries + 1 >= u.deliveries_max AS is_last_chance,
+  --
+  -- If the broker chose the batch, a redelivered message is also alone after two failures or expiries, and for its last retry.
+  CROSS JOIN LATERAL (SELECT e.ends, e.expiries, e.expiries + 1 >= u.deliveries_max AS is_last_chance, m.is_near_limit,
       -- A consumer that uses `autoAck` cannot let a lease expire, so it has no suspects.
-      NOT queen.is_auto_ack_lease(u.worker_id) AND e.expiries >= greatest(u.deliveries_max - 2, 1)
+      NOT queen.is_auto_ack_lease(u.worker_id) AND (m.is_near_limit OR CASE
+          WHEN (e.expiries > 0 OR c.attempt_end >= f.first) IS TRUE AND NOT u.conflating AND queen.is_paced_lease(u.worker_id)
+          THEN e.expiries + c.batch_retry_count >= 2 OR queen.is_last_retry(u.group_id, c.batch_retry_count) ELSE false END)
         AND (u.conflating OR queen.hidden_offsets(u.partition_id, u.group_id, f.first, f.first) = '{}') AS is_suspect,
-      CASE WHEN e.expiries >= greatest(u.deliveries_max, 1)
+      CASE WHEN u.deliveries_max BETWEEN 1 AND e.expiries
         AND o.expired_end = n.next AND (u.conflating OR c.attempt_start = c.batch_end)
         AND (substr(c.worker_id::text, 16, 1) < '8' COLLATE "C" OR coalesce(
           (SELECT partition_ids = ARRAY[u.partition_id] FROM queen.leases WHERE id = c.worker_id),
@@ -143,14 +158,17 @@ WITH candidates AS MATERIALIZED (
       THEN c.batch_end END AS expired_end) o,
       LATERAL (SELECT greatest(f.first, CASE WHEN u.conflating
         THEN coalesce(o.expired_end, c.expired_ends[cardinality(c.expired_ends)]) END) AS next) n,
+      -- Without `maxDeliveries` a lease can expire for ever, so the list is cut.
       LATERAL (SELECT array_agg(lease_end) AS ends, count(*)::int AS expiries
-        FROM unnest(c.expired_ends || o.expired_end) AS lease_end
-        WHERE u.deliveries_max > 0 AND lease_end >= n.next) e OFFSET 0) x
+        FROM unnest(CASE WHEN u.deliveries_max > 0 THEN c.expired_ends ELSE c.expired_ends[:15] END || o.expired_end) AS lease_end
+        WHERE lease_end >= n.next) e,
+      LATERAL (SELECT u.deliveries_max > 0 AND e.expiries >= greatest(u.deliveries_max - 2, 1) AS is_near_limit) m OFFSET 0) x
   -- A suspect that waits for another suspect's lease is not locked, and so takes nothing from the pop's limits.
-  CROSS JOIN LATERAL (SELECT CASE WHEN x.is_suspect AND x.exhausted_lease IS NULL AND f.held_until IS NULL
+  CROSS JOIN LATERAL (SELECT CASE WHEN x.is_suspect AND x.is_near_limit AND x.exhausted_lease IS NULL AND f.held_until IS NULL
     THEN queen.is_suspect_blocked(u.group_id, x.is_last_chance, u.by_label) ELSE false END AS is_blocked OFFSET 0) b
 \else
-  CROSS JOIN LATERAL (SELECT false AS is_suspect, NULL::uuid AS exhausted_lease) x
+  -- The pop stops at a cursor that needs the `counted` variant, which a NULL `attempt` reports (`redeliveries.rs`).
+  CROSS JOIN LATERAL (SELECT c.needs_counting AS is_suspect, NULL::uuid AS exhausted_lease) x
 \endif
   -- Locks exactly the row version that was read. A cursor that a seek or an ack has moved since then counts as locked.
   LEFT JOIN LATERAL (
