@@ -12,6 +12,7 @@ SIZING = {
     256: [(1, 100), (1, 1_000), (10, 1_000), (10, 5_000), (100, 5_000), (100, 20_000)],
     4_096: [(1, 100), (1, 1_000), (10, 1_000), (10, 5_000), (100, 5_000)],
 }
+SIZING_TWO_BROKERS = [(256, 1, 1_000), (256, 10, 5_000)]
 SETTLE_SECONDS = 90
 
 
@@ -31,10 +32,11 @@ def compare(runner: Runner, peers: str, traffic: str, rounds: int = 3, full_seco
     return rows
 
 
-def sizing_row(runner: Runner, payload: int, batch: int, rate: int) -> Row:
+def sizing_row(runner: Runner, payload: int, batch: int, rate: int, has_two_brokers: bool = False) -> Row:
+    load, scenario = (runner.load, 'two-brokers --broker-cmd "$CMD"') if has_two_brokers else (runner.load_new_broker, "ordinary")
     # With 100 partitions, the warm-up creates all of them even at the lowest rate.
-    (run,) = runner.load_new_broker(
-        "ordinary", partitions=100, consumers=32, payload=payload, push_batch=batch, pop_batch=batch, rate=rate, warmup=3, duration=8
+    (run,) = load(
+        scenario, partitions=100, consumers=32, payload=payload, push_batch=batch, pop_batch=batch, rate=rate, warmup=3, duration=8
     )
     runner.versions["postgres"] = run["versions"]["postgres"].split()[0]
     costs = {key: float(run["per_message"][key]) for key in ("postgres_cpu_us", "broker_cpu_us", "grown_bytes", "wal_bytes")}
@@ -42,7 +44,8 @@ def sizing_row(runner: Runner, payload: int, batch: int, rate: int) -> Row:
 
 
 def sizing(runner: Runner) -> list[Row]:
-    return [sizing_row(runner, payload, batch, rate) for payload, loads in SIZING.items() for batch, rate in loads]
+    alone = [sizing_row(runner, payload, batch, rate) for payload, loads in SIZING.items() for batch, rate in loads]
+    return alone + [sizing_row(runner, *load, has_two_brokers=True) | {"brokers": 2} for load in SIZING_TWO_BROKERS]
 
 
 def partitions(runner: Runner, count: int, idle_seconds: int) -> list[Row]:

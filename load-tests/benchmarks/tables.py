@@ -65,6 +65,8 @@ def latency(results: Results) -> str:
 def sizing(results: Results) -> str:
     def cells(row: Row) -> list[str]:
         load = [f"{row[key]:,}" for key in ("payload", "batch", "offered")]
+        if "brokers" in row:
+            load[-1] += f" on {row['brokers']} brokers"
         if is_overloaded(row):
             return [*load, "Overloaded", "", "", ""]
         cores = [f"{row[key] * row['offered'] / 1e6:.2f}" for key in ("postgres_cpu_us", "broker_cpu_us")]

@@ -72,6 +72,10 @@ class Benchmarks(unittest.TestCase):
         self.results["parts"]["sizing"]["rows"][0]["rate"] = 900
         self.assertIn("| 1,000 | Overloaded |", tables.sizing(self.results))
 
+    def test_sizing_marks_the_rows_of_several_brokers(self) -> None:
+        self.results["parts"]["sizing"]["rows"][0]["brokers"] = 2
+        self.assertIn("| 1,000 on 2 brokers | 0.20 |", tables.sizing(self.results))
+
     def test_losses_name_every_better_peer_that_kept_up(self) -> None:
         self.change("nats-safe", 300, cpu_us=300, p50_ms=2.9, p99_ms=90)
         self.change("rabbitmq-safe", 300, cpu_us=600)
