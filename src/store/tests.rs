@@ -85,6 +85,7 @@ fn variants_of_a_statement_agree() {
     ] {
         assert_copied(&["append_and_register"], &section("append_and_hand_over", from, until));
     }
+    assert_copied(&["append_shared"], &section("append_and_hand_over", "handed_over AS", " SELECT id, address"));
     for (from, until) in [("UPDATE", "set_config"), ("AND c.worker_id", "::text")] {
         assert_copied(&["advance_skip_locked", "advance_waiting"], &section("advance", from, until));
     }
@@ -99,7 +100,7 @@ fn a_hand_over_leases_like_a_guarded_claim() {
     let lease = lease.replace("least(p.last_offset, c.committed + u.messages_max)", "u.batch_end");
     let group = section("claim_guarded", "WHERE u.group_id", "OFFSET").replace("$2", "$16");
     let cursor = section("claim_guarded", "WHERE c.ctid", "AND c.committed");
-    assert_copied(&["append_and_hand_over"], &format!("{lease}…{group}…{cursor}"));
+    assert_copied(&["append_and_hand_over", "append_shared"], &format!("{lease}…{group}…{cursor}"));
 }
 
 #[test]

@@ -50,6 +50,8 @@ pub(super) async fn flush(
     }
     let mut included = include_cached(&mut append, batches);
     let cached = included.iter().flatten().count();
+    // An uncached partition may be new, and the statement that creates it would fail for those that others have written.
+    let cached_min = cached_min.map(|min| if append.is_shared() { min.min(1) } else { min });
     if cached_min.is_some_and(|min| (min..batches.len()).contains(&cached)) {
         return Ok(Attempt::Mixed(included.iter().map(Option::is_none).collect()));
     }
@@ -69,20 +71,30 @@ pub(super) async fn flush(
         append.seal();
     });
     let hand_overs = HandOvers::plan(store, ready, returns, &append);
+    let is_shared = append.is_shared();
     let committed = match append.commit(store, &hand_overs.leases()).await {
         Ok(committed) => committed,
         Err(error) => {
             if matches!(error, StoreError::OutcomeUnknown { .. }) {
                 note_lost_commit(batches, &outcomes);
+                if is_shared {
+                    // The statement may still arrive, and would not recognize its messages under other generated keys.
+                    for job in batches.iter_mut().flat_map(|batch| &mut batch.jobs) {
+                        job.packed.has_provisional_ids &= job.tried.is_empty();
+                    }
+                }
                 hand_overs.release_in_doubt(store);
             }
             return Err(error);
         }
     };
-    let landed = committed.appended.with_hand_overs(hand_overs.finish(&committed.leased));
+    let landed = committed.appended.with_hand_overs(hand_overs.finish(&committed.leased, &committed.placements));
     let (mut stored, mut flushed) = (Vec::with_capacity(batches.len()), Flushed { outcomes: Vec::new(), landed });
-    for ((batch, nth), outcomes) in std::mem::take(batches).into_iter().zip(included).zip(outcomes) {
-        if nth.is_some_and(|nth| committed.written.get(nth) == Some(&true)) {
+    for ((batch, nth), mut outcomes) in std::mem::take(batches).into_iter().zip(included).zip(outcomes) {
+        if let Some(shift) = nth.and_then(|nth| *committed.shifts.get(nth)?) {
+            if shift > 0 {
+                outcomes.iter_mut().flatten().flatten().for_each(|item| item.offset.0 += shift);
+            }
             stored.push(batch);
             flushed.outcomes.push(outcomes);
         } else {

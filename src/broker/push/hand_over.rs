@@ -14,6 +14,7 @@ use crate::broker::ready::hand_over::Reservation;
 use crate::ids::{GroupId, Offset, PartitionId};
 use crate::store::Store;
 use crate::store::messages::guarded::NewLease;
+use crate::store::messages::shared::{Placement, placement_of};
 use crate::store::pop::claims::Claimed;
 
 /// A lease that a push takes for a waiting pop starts to run before the push commits. If the commit takes longer than
@@ -74,12 +75,18 @@ impl<'a> HandOvers<'a> {
 
     /// Passes the new leases to their waiting pops after the commit. Returns the partition and group of each lease that
     /// a pop accepted, sorted. `attempts` lists each leased partition with its delivery attempt number.
-    pub(super) fn finish(self, attempts: &[(PartitionId, i32)]) -> Vec<(PartitionId, GroupId)> {
+    pub(super) fn finish(
+        self,
+        attempts: &[(PartitionId, i32)],
+        placements: &[Placement],
+    ) -> Vec<(PartitionId, GroupId)> {
         let (tried, took) = (self.planned.len(), self.started.elapsed());
         let (mut handed, mut unwanted) = (Vec::with_capacity(attempts.len()), Vec::new());
         for Planned { pop, lease, partition_name, first, more } in self.planned {
             let NewLease { partition, group, lease_id, last, seconds } = lease;
             let Ok(nth) = attempts.binary_search_by_key(&partition, |(partition, _)| *partition) else { continue };
+            let shift = placement_of(placements, partition).map_or(0, |placement| placement.shift);
+            let (first, last) = (Offset(first.0 + shift), Offset(last.0 + shift));
             let claimed = Claimed {
                 partition,
                 name: partition_name,

@@ -58,8 +58,8 @@ pub struct PushJob {
     pub key: PartitionKey,
     pub packed: Packed,
     pub origin: Origin,
-    /// If the response to an earlier COMMIT was lost, the offset at which each message may already be stored. Otherwise
-    /// empty.
+    /// If the response to an earlier COMMIT was lost, the lowest offset at which each message may already be stored.
+    /// Otherwise empty.
     pub tried: Vec<Option<Offset>>,
     pub reply: oneshot::Sender<JobOutcome>,
     /// Keeps the messages' memory reserved until they are written, even if the client disconnects.
@@ -98,7 +98,7 @@ pub enum JobError {
     /// The connection broke during COMMIT, and the broker could not find out whether the messages were stored.
     Unknown {
         error: Arc<StoreError>,
-        /// The offset that each message has if the commit did succeed, or `None` for a duplicate.
+        /// The lowest offset that each message can have if the commit did succeed, or `None` for a duplicate.
         tried: Vec<Option<Offset>>,
         /// The id that each message has if the commit did succeed.
         ids: Vec<Uuid>,

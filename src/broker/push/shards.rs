@@ -283,8 +283,8 @@ impl Shard {
         while attempts < 2 && !partitions.is_empty() {
             let Some(tails) = memory.tails.as_mut().filter(|_| opening == AppendTxOptions::PUSH) else { break };
             let started = Instant::now();
-            let append = GuardedAppend::new(&self.writing, &mut memory.hashes, tails);
             let ready = self.announcer.ready();
+            let append = GuardedAppend::new(&self.writing, &mut memory.hashes, tails, ready.has_peers());
             let attempt =
                 guarded::flush(&self.store, ready, &self.returns, append, partitions, cached_min.take()).await?;
             let GuardedFlush { stored, flushed, has_read } = match (attempt, &mut side) {

@@ -59,7 +59,7 @@ pub struct Header {
     /// versions, and if the broker had not reached the database yet.
     #[serde(rename = "db", skip_serializing_if = "Option::is_none", default)]
     pub accepted_database_us: Option<i64>,
-    /// The offset at which the message may already be stored, if the response to an earlier COMMIT was lost.
+    /// The lowest offset at which the message may already be stored, if the response to an earlier COMMIT was lost.
     #[serde(rename = "tried", skip_serializing_if = "Option::is_none", default)]
     pub tried: Option<i64>,
     /// The message's headers, as JSON text. Never encrypted.

@@ -4,9 +4,11 @@
 //! matches. The caller must store the others with the locking transaction in `segments.rs`.
 //!
 //! The same statement can also lease the new messages to a pop that is waiting for them, and create partitions. It has
-//! three variants, because PostgreSQL initializes even the unused parts of a plan on each execution.
+//! three variants, because PostgreSQL initializes even the unused parts of a plan on each execution. A fourth one
+//! tolerates other writers (`shared.rs`).
 
 use chrono::{DateTime, Utc};
+use uuid::Uuid;
 
 use crate::ids::{GroupId, LeaseId, Offset, PartitionId};
 use crate::store::Store;
@@ -14,6 +16,7 @@ use crate::store::database::pool::Purpose;
 use crate::store::error::{StoreResult, Timed};
 use crate::store::messages::partitions::LockedPartition;
 use crate::store::messages::segments::{NewSegment, pack_hashes};
+use crate::store::messages::shared::{self, Placement, placement_of, shift_max};
 use crate::store::retention::age_lists::LIST_MAX;
 use crate::store::row_addresses::{HotRow, RowAddress};
 use crate::store::statement::{Parameters, positional_row, sql_file};
@@ -59,6 +62,8 @@ pub struct GuardedCommit {
     pub clock: Option<DateTime<Utc>>,
     /// The partitions whose new messages were leased, sorted, each with the number of the delivery attempt.
     pub leased: Vec<(PartitionId, i32)>,
+    /// After a shared append, the actual offset and commit time of each stored segment, sorted by partition.
+    pub placements: Vec<Placement>,
 }
 
 positional_row! {
@@ -77,12 +82,16 @@ impl Store {
     ///
     /// Nothing is stored if the database has restarted or failed over since the counter `generation` was read, or if
     /// its clock is before `not_before`.
+    ///
+    /// `first_ids` selects the shared append, which needs the id of each segment's first message, and cannot create
+    /// partitions.
     pub async fn append_guarded(
         &self,
         rows: &[GuardedSegment<'_>],
         leases: &[NewLease],
         generation: u64,
         not_before: DateTime<Utc>,
+        first_ids: Option<Vec<Uuid>>,
     ) -> StoreResult<GuardedCommit> {
         // The timing labels "begin of push" and "commit of push" are kept because dashboards use them, although this
         // path sends no `BEGIN` or `COMMIT`.
@@ -124,7 +133,7 @@ impl Store {
             .array(queues.iter().map(|(_, window, _)| *window))
             .array(queues.iter().map(|(.., encrypts)| *encrypts));
         let lease_on = |partition| leases.get(leases.binary_search_by_key(&partition, |lease| lease.partition).ok()?);
-        if registers || !leases.is_empty() {
+        if registers || !leases.is_empty() || first_ids.is_some() {
             let each = || segments().map(|segment| lease_on(segment.partition));
             let address = |lease: &NewLease| self.addresses.get(HotRow::Cursor(lease.partition, lease.group));
             parameters
@@ -134,7 +143,12 @@ impl Store {
                 .array(each().map(|lease| Some(lease?.last.0)))
                 .array(each().map(|lease| Some(lease?.seconds as f64)));
         }
-        if registers {
+        if let Some(first_ids) = &first_ids {
+            parameters
+                .array(first_ids.iter().copied())
+                .array(segments().map(|s| shift_max(s.hashes.len(), rows.len())))
+                .value(LIST_MAX as i64);
+        } else if registers {
             let new_keys = || rows.iter().map(|row| row.expected.is_new.then_some(&row.expected.key));
             parameters
                 .array(new_keys().map(|key| Some(key?.queue.0)))
@@ -142,13 +156,18 @@ impl Store {
                 .value(LIST_MAX as i64);
             rows.iter().filter(|row| row.expected.is_new).for_each(|row| self.created.add(row.expected.id, None));
         }
-        let written: Vec<WrittenRow> = match parameters.fetch(sql, &mut connection).timed("commit of push").await {
+        let mut commit = GuardedCommit::default();
+        let written: StoreResult<Vec<WrittenRow>> = if first_ids.is_some() {
+            Box::pin(shared::append(parameters, &mut connection, &mut commit.placements)).timed("commit of push").await
+        } else {
+            parameters.fetch(sql, &mut connection).timed("commit of push").await
+        };
+        let written = match written {
             // The lock timeout rolled the statement back, so report that nothing was stored. Usually another
             // transaction had locked one of the cursors in `leases`.
             Err(error) if error.is_lock_timeout() && !leases.is_empty() => Vec::new(),
             written => written?,
         };
-        let mut commit = GuardedCommit::default();
         for WrittenRow { id, address, clock, attempt } in written {
             let partition = PartitionId(id);
             commit.clock = Some(clock);
@@ -161,8 +180,11 @@ impl Store {
             }
         }
         // A cursor whose address is still unknown was not leased now, and this broker has not used it recently.
+        // It is probably missing, unless other brokers use the partition.
         for lease in commit.stored.iter().filter_map(|partition| lease_on(*partition)) {
-            if self.addresses.get(HotRow::Cursor(lease.partition, lease.group)).is_none() {
+            if self.addresses.get(HotRow::Cursor(lease.partition, lease.group)).is_none()
+                && placement_of(&commit.placements, lease.partition).is_none_or(|placement| placement.shift == 0)
+            {
                 self.created.add(lease.partition, Some(lease.group));
             }
         }

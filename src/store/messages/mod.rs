@@ -10,3 +10,4 @@ pub mod partition_reads;
 pub mod partitions;
 pub mod scan_marks;
 pub mod segments;
+pub mod shared;

@@ -16,6 +16,9 @@ use crate::store::retention::age_lists;
 use crate::store::statement::{positional_row, sql_file};
 use crate::store::{Store, Transaction};
 
+/// The size of one read of segments while partitions are locked.
+const LOCKED_READ_BYTES: usize = 4 << 20;
+
 /// A segment that is about to be stored. Its offsets were assigned while this transaction held the partition's lock.
 #[derive(Clone, Debug)]
 pub struct NewSegment {
@@ -227,10 +230,10 @@ impl AppendTx {
     /// Reads the segment that contains each offset, or `None` where it has been deleted. It stops after about 4 MiB, so
     /// the result may be shorter than `offsets`, but it always covers the first offset.
     pub async fn segments_at(&mut self, offsets: &[SegmentKey]) -> StoreResult<Vec<Option<SegmentRow>>> {
-        const BYTES_MAX: usize = 4 << 20;
         let span = |(partition, at): &SegmentKey| Span { partition: *partition, first: *at, last: *at };
         let spans: Vec<Span> = offsets.iter().map(span).collect();
-        let mut read = read_segments(&mut *self.tx, &[SegmentRequest { spans: &spans, bytes_max: BYTES_MAX }]).await?;
+        let mut read =
+            read_segments(&mut *self.tx, &[SegmentRequest { spans: &spans, bytes_max: LOCKED_READ_BYTES }]).await?;
         let left_out = read.iter().position(|segments| segments.iter().any(|segment| segment.frames.is_empty()));
         read.truncate(left_out.unwrap_or(read.len()));
         if let (true, Some(first)) = (read.is_empty(), spans.get(..1)) {
@@ -238,6 +241,17 @@ impl AppendTx {
             read = read_segments(&mut *self.tx, &[SegmentRequest { spans: first, bytes_max: usize::MAX }]).await?;
         }
         Ok(read.into_iter().map(|mut segments| segments.pop()).collect())
+    }
+
+    /// Reads about 4 MiB of segments from the start of `span`. The result is empty only if the span has none left.
+    pub async fn first_segments_in(&mut self, span: Span) -> StoreResult<Vec<SegmentRow>> {
+        let request = SegmentRequest { spans: &[span], bytes_max: LOCKED_READ_BYTES };
+        let mut segments = read_segments(&mut *self.tx, &[request]).await?.pop().unwrap_or_default();
+        if let Some(large) = segments.first().filter(|segment| segment.frames.is_empty()) {
+            return Ok(self.segments_at(&[(span.partition, large.base_offset)]).await?.into_iter().flatten().collect());
+        }
+        segments.retain(|segment| !segment.frames.is_empty());
+        Ok(segments)
     }
 
     /// Stores the segments and their hashes, and advances the partition rows. The segments of one partition must be

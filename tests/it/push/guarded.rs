@@ -16,7 +16,7 @@ async fn stored(broker: &Client) -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_known_partition_takes_one_statement_until_another_broker_writes_to_it() {
+async fn a_known_partition_needs_a_transaction_only_for_a_duplicate() {
     let db = Database::migrated().await;
     let proxy = Proxy::to(&db).await;
     let (broker, other) = (Broker::start(&proxy.url, Road::Fused).await, Broker::start(&db.url, Road::Fused).await);
@@ -101,7 +101,7 @@ async fn a_late_statement_does_not_create_its_partition_again() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_partition_that_changes_right_after_it_was_read_is_locked_for_eight_writes() {
+async fn a_partition_that_changes_while_its_push_waits_needs_no_transaction() {
     let (broker, proxy) = TestBroker::behind_a_proxy(Road::Fused).await;
     broker.push_ids("q", "p", ["a"]).await;
     broker.another().await.push_ids("q", "p", ["b"]).await;
@@ -118,7 +118,7 @@ async fn a_partition_that_changes_right_after_it_was_read_is_locked_for_eight_wr
     for n in 0..10 {
         broker.push_ids("q", "p", [n.to_string()]).await;
     }
-    assert_eq!((proxy.partition_locks(), stored(&broker).await.len()), (8, 14));
+    assert_eq!((proxy.partition_locks(), stored(&broker).await.len()), (0, 14));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

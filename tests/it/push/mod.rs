@@ -9,3 +9,4 @@ mod new_partitions;
 mod payloads;
 mod results;
 mod round_trips;
+mod shared_partitions;

@@ -29,12 +29,14 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
+use chrono::{DateTime, Utc};
 use uuid::Uuid;
 
 use super::order::OrderedSegments;
 use super::originals::{Original, Originals};
 use crate::broker::messages::appended::Appended;
 use crate::broker::messages::packed::Packed;
+use crate::broker::messages::segment::Frame;
 use crate::ids::{Offset, PartitionId, TransactionHash, uuid_time_ms};
 use crate::store::messages::partitions::LockedPartition;
 use crate::store::messages::segments::NewSegment;
@@ -45,7 +47,7 @@ pub struct Part<'a> {
     /// The index of this partition in the list of partitions that `Append::begin` locked.
     pub nth: usize,
     pub packed: &'a Packed,
-    /// The offset at which each message may already be stored, because the response to an earlier `COMMIT` was lost.
+    /// The lowest offset at which each message may already be stored, because the response to an earlier `COMMIT` was lost.
     /// Empty if no response was lost.
     pub tried: &'a [Option<Offset>],
     /// Whether the messages waited between being accepted and being stored, for example in the disk spool. If so, the
@@ -176,9 +178,11 @@ impl Partition {
         self.originals.insert(hash, original, window, self.now_ms);
     }
 
-    /// Whether the duplicate check has already found a stored message with the deduplication key `hash` at offset `at`.
-    pub(super) fn has_found(&self, hash: TransactionHash, at: Offset) -> bool {
-        self.originals.id_at(hash, at).is_some()
+    /// Records that the added messages were stored after those of other writers, the last of them written at `previous_at`.
+    pub(super) fn shift(&mut self, shift: i64, previous_at: DateTime<Utc>) {
+        self.locked.last_offset.0 += shift;
+        self.locked.last_write_at = previous_at;
+        self.last_offset.0 += shift;
     }
 
     /// Checks whether the message at `index` of `part`, or another one with its deduplication key, is already stored.
@@ -192,9 +196,13 @@ impl Partition {
         }
         let (hash, id) = (*part.packed.hashes.get(index)?, *part.packed.ids.get(index)?);
         let added = self.added.get(&hash).copied();
-        // If the segment is deleted, only the offset of an earlier attempt identifies the message.
+        // If the segment is deleted, only the offset of an earlier attempt or a generated key identifies the message.
         let tried = part.tried.get(index).copied().flatten();
-        let deleted = tried.filter(|at| self.originals.id_at(hash, *at) == Some(Uuid::nil()));
+        let has_generated_key = || hash == Frame { id, ..Frame::default() }.transaction_hash();
+        let deleted = tried.and_then(|at| match self.originals.id_at(hash, at) {
+            Some(stored) if stored.is_nil() => Some(at),
+            _ => self.originals.offset_of(hash, Uuid::nil()).filter(|_| has_generated_key()),
+        });
         let added_itself = added.filter(|added| added.id == id).map(|added| added.offset);
         if let Some(offset) = self.originals.offset_of(hash, id).or(deleted).or(added_itself) {
             self.recovered = Some(self.recovered.map_or(offset, |first| first.min(offset)));
@@ -259,7 +267,6 @@ mod tests {
     use uuid::{NoContext, Timestamp};
 
     use super::*;
-    use crate::broker::messages::segment::Frame;
 
     const NOW: u64 = 1_000_000;
     const KEY: &str = "k";

@@ -2,12 +2,14 @@
 //!
 //! The broker takes each partition's last offset from a cache ([`Tails`]), or from one read without locks that also
 //! fetches the hashes it lacks. It then checks for duplicates in memory. The statement stores a partition's messages only
-//! if its last offset is unchanged, which proves that the duplicate check saw every message (invariant I9). All other
-//! cases, including a possible duplicate, use [`Append`](super::Append).
+//! if its last offset is unchanged, which proves that the duplicate check saw every message (invariant I9). Where
+//! other writers are expected, a *shared append* checks their messages in PostgreSQL, and stores the new ones after them.
+//! All other cases, including a possible duplicate, use [`Append`](super::Append).
 
 use std::time::Instant;
 
 use chrono::{DateTime, Utc};
+use uuid::Uuid;
 
 use super::lookup::are_known_new;
 use super::tails::Tails;
@@ -16,24 +18,25 @@ use crate::broker::messages::appended::AppendedPartitions;
 use crate::broker::messages::hash_cache::{CLOCK_SLACK, DedupMemory};
 use crate::broker::messages::meter::meter;
 use crate::broker::messages::packed::Packed;
-use crate::broker::messages::segment::{SEGMENT_BYTES_MAX, SEGMENT_MESSAGES_MAX};
+use crate::broker::messages::segment::{Frames, SEGMENT_BYTES_MAX, SEGMENT_MESSAGES_MAX};
 use crate::ids::{Offset, PartitionId};
 use crate::store::messages::guarded::{GuardedSegment, NewLease};
 use crate::store::messages::partition_reads::PartitionRead;
 use crate::store::messages::partitions::{LockedPartition, PartitionKey};
 use crate::store::messages::segments::{NewSegment, next_millisecond};
+use crate::store::messages::shared::{Placement, placement_of};
 use crate::store::{Store, StoreResult};
 
 /// A read of up to this many partitions fetches their hashes even if they may already be cached.
 const SMALL_READ: usize = 4;
 
-/// Builds one statement that appends messages to partitions. It skips any partition whose last offset differs from the
-/// expected one.
+/// Builds one statement that appends messages to partitions. It skips any partition whose guard fails.
 #[derive(Debug)]
 pub struct GuardedAppend<'a> {
     writing: &'a WriteContext,
     memory: &'a mut DedupMemory,
     tails: &'a mut Tails,
+    is_shared: bool,
     /// The generation of the database in which partitions were read, if any were.
     read_in: Option<u64>,
     partitions: Vec<Option<Partition>>,
@@ -41,20 +44,41 @@ pub struct GuardedAppend<'a> {
     segments: Vec<Vec<NewSegment>>,
 }
 
-/// The result of [`GuardedAppend::commit`]. Partitions that another writer had changed were not written.
+/// The result of [`GuardedAppend::commit`].
 #[derive(Debug)]
 pub struct GuardedOutcome {
-    /// For each partition in the statement, whether its messages were stored.
-    pub written: Vec<bool>,
+    /// For each partition in the statement, how many offsets later than expected its messages were stored, if they were.
+    pub shifts: Vec<Option<i64>>,
     /// The partitions whose consumers must be woken.
     pub appended: AppendedPartitions,
     /// The partitions that the statement also leased to waiting pops, sorted, each with its delivery attempt number.
     pub leased: Vec<(PartitionId, i32)>,
+    /// Sorted by partition. Empty unless the append was shared.
+    pub placements: Vec<Placement>,
 }
 
 impl<'a> GuardedAppend<'a> {
-    pub fn new(writing: &'a WriteContext, memory: &'a mut DedupMemory, tails: &'a mut Tails) -> GuardedAppend<'a> {
-        GuardedAppend { writing, memory, tails, read_in: None, partitions: Vec::with_capacity(1), segments: Vec::new() }
+    pub fn new(
+        writing: &'a WriteContext,
+        memory: &'a mut DedupMemory,
+        tails: &'a mut Tails,
+        has_peers: bool,
+    ) -> GuardedAppend<'a> {
+        let is_shared = tails.expects_others(has_peers);
+        GuardedAppend {
+            writing,
+            memory,
+            tails,
+            is_shared,
+            read_in: None,
+            partitions: Vec::with_capacity(1),
+            segments: Vec::new(),
+        }
+    }
+
+    /// Whether the statement tolerates other writers. It no longer does once it includes a new partition.
+    pub fn is_shared(&self) -> bool {
+        self.is_shared
     }
 
     /// Whether the statement can hold these messages of one partition. They must fit into one segment, and the broker
@@ -72,10 +96,7 @@ impl<'a> GuardedAppend<'a> {
 
     /// Whether [`Self::read`] could help to include a partition that could not be included from the caches.
     pub fn is_worth_reading(&self, key: &PartitionKey) -> bool {
-        match self.cached(key) {
-            Some(row) => self.missing_hashes(&row).is_some(),
-            None => !self.tails.is_contended(key),
-        }
+        self.cached(key).is_none_or(|row| self.missing_hashes(&row).is_some())
     }
 
     /// Returns the offset from which the cache lacks the partition's newest hashes, if it lacks any that are needed.
@@ -149,6 +170,7 @@ impl<'a> GuardedAppend<'a> {
         if !are_known_new(parts, &partition, self.memory) {
             return None;
         }
+        self.is_shared &= !partition.locked().is_new;
         self.partitions.push(Some(partition));
         Some(self.partitions.len() - 1)
     }
@@ -176,38 +198,65 @@ impl<'a> GuardedAppend<'a> {
     ///
     /// After `StoreError::OutcomeUnknown`, the statement may have committed or may still be running. A retry is safe
     /// if it first checks whether the messages were stored. If the retry stores them, it changes the partition's last
-    /// offset, and the original statement then stores nothing.
+    /// offset, and the original statement then stores nothing. A shared append recognizes the retry by its hashes instead,
+    /// so the retry must keep the message ids.
     pub async fn commit(self, store: &Store, leases: &[NewLease]) -> StoreResult<GuardedOutcome> {
         let mut rows: Vec<GuardedSegment<'_>> = self.sealed().collect();
         rows.sort_unstable_by_key(|row| row.segment.partition);
         let generation = self.memory.generation();
         let not_before = rows.iter().map(|row| row.expected.read_at).fold(self.memory.earliest_clock(), DateTime::max);
-        let commit = store.append_guarded(&rows, leases, generation, not_before).await;
-        let GuardedAppend { writing, memory, tails, partitions, segments, .. } = self;
-        let included = || partitions.iter().flatten();
+        let first_ids = self.is_shared.then(|| rows.iter().map(|row| first_id(row.segment)).collect());
+        let commit = store.append_guarded(&rows, leases, generation, not_before, first_ids).await;
+        let GuardedAppend { writing, memory, tails, is_shared, mut partitions, segments, .. } = self;
         let commit = match commit {
             Ok(commit) => commit,
             Err(error) => {
-                included().for_each(|partition| tails.distrust(&partition.locked().key));
+                partitions.iter().flatten().for_each(|partition| tails.distrust(&partition.locked().key));
                 return Err(error);
             }
         };
-        let (mut written, mut landed, mut stored, mut stamps) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
-        for (partition, segments) in included().zip(segments) {
-            let clock = commit.clock.filter(|_| commit.stored.binary_search(&partition.id()).is_ok());
-            written.push(clock.is_some());
-            match clock {
-                Some(clock) => {
-                    landed.extend(partition.appended());
-                    stored.extend(segments);
-                    stamps.push(clock.max(partition.locked().last_write_at));
-                }
-                None => tails.distrust(&partition.locked().key),
-            }
+        if is_shared {
+            tails.count_shared();
         }
-        meter().guarded_pushes.count(stored.len(), written.len());
         memory.validate(generation, generation, commit.clock);
+        let (mut shifts, mut landed, mut stored, mut stamps) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+        for (partition, mut segments) in partitions.iter_mut().flatten().zip(segments) {
+            let Some(clock) = commit.clock.filter(|_| commit.stored.binary_search(&partition.id()).is_ok()) else {
+                tails.distrust(&partition.locked().key);
+                shifts.push(None);
+                continue;
+            };
+            let placement = placement_of(&commit.placements, partition.id());
+            if let Some(placement) = placement.filter(|placement| placement.shift > 0) {
+                catch_up(memory, partition, placement);
+                segments.iter_mut().for_each(|segment| segment.base_offset.0 += placement.shift);
+            }
+            let (shift, at) = placement.map_or((0, clock), |placement| (placement.shift, placement.stored_at));
+            shifts.push(Some(shift));
+            landed.extend(partition.appended());
+            stored.extend(segments);
+            stamps.push(at.max(partition.locked().last_write_at));
+        }
+        meter().guarded_pushes.count(stored.len(), shifts.len());
         update_caches((memory, Some(tails)), &writing.cache, &partitions, &stored, &stamps, generation);
-        Ok(GuardedOutcome { written, appended: AppendedPartitions::new(landed), leased: commit.leased })
+        let appended = AppendedPartitions::new(landed);
+        Ok(GuardedOutcome { shifts, appended, leased: commit.leased, placements: commit.placements })
+    }
+}
+
+fn first_id(segment: &NewSegment) -> Uuid {
+    Frames::of_body(segment.body.clone()).iter().flatten().next().map(|frame| frame.id).unwrap_or_default()
+}
+
+/// Brings the expected row and the cached hashes to the state in which a shared append found the partition.
+fn catch_up(memory: &mut DedupMemory, partition: &mut Partition, placement: &Placement) {
+    let (from, now) = (partition.locked().last_offset.next(), Instant::now());
+    if partition.needs_dedup_check() && partition.has_only_expired_keys() {
+        memory.start_after(partition.locked(), partition.window(), now);
+    }
+    partition.shift(placement.shift, placement.previous_at);
+    if partition.needs_dedup_check() {
+        meter().dedup_offset_reads.increment(1);
+        memory.learn(partition.locked(), from, &placement.others, now);
     }
 }

@@ -5,23 +5,20 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::time::{Duration, Instant};
 
 use chrono::{DateTime, Utc};
-use uuid::Uuid;
 
+use super::originals::stored_ids;
+use super::retries::UNLIMITED_AGE;
 use super::{Append, Original, Part, Partition};
 use crate::broker::messages::hash_cache::{DedupMemory, Gap, Side};
 use crate::broker::messages::hash_search::Postponed;
 use crate::broker::messages::meter::meter;
-use crate::broker::messages::segment::{FrameError, Frames};
 use crate::ids::{IdTimestamps, Offset, PartitionId, TransactionHash};
 use crate::store::StoreResult;
-use crate::store::error::corrupt;
 use crate::store::messages::hashes::{HashesSince, StoredHashes};
-use crate::store::messages::segments::{SegmentKey, SegmentRow, Span};
+use crate::store::messages::segments::{SegmentKey, Span};
 
 /// A worker searches up to this many offsets itself, instead of postponing the write.
 const SHORT_SEARCH: i64 = 4096;
-/// An age greater than that of any stored message. Passing it as a query's maximum age disables that filter.
-const UNLIMITED_AGE: Duration = Duration::from_secs(10 * 365 * 86_400);
 /// The maximum number of segments per query when reading the ids of stored messages.
 const SEGMENTS_PER_READ: usize = 1000;
 
@@ -88,6 +85,9 @@ impl Append<'_> {
             meter().dedup_earlier_reads.increment(searched.len() as u64);
             let requested = parts.iter().flat_map(|part| part.packed.hashes.iter().copied()).collect();
             runs.extend(self.tx.dated_between(&earlier, &requested).await?);
+        }
+        if parts.iter().any(|part| !part.tried.is_empty()) {
+            runs.extend(Box::pin(self.search_retried(parts)).await?);
         }
         self.take_originals(parts, &runs).await
     }
@@ -229,34 +229,15 @@ impl Append<'_> {
             let (read, left) = rest.split_at(segments.len().min(rest.len()));
             rest = left;
             for ((nth, run), segment) in read.iter().zip(segments) {
-                let ids = segment.as_ref().map(StoredIds::of).transpose()?.unwrap_or_default();
+                let ids = segment.as_ref().map(stored_ids).transpose()?.unwrap_or_default();
+                let base = segment.map_or(0, |segment| segment.base_offset.0);
                 let Some(partition) = self.partition_mut(*nth) else { continue };
                 for (offset, hash) in (run.base_offset.0..).map(Offset).zip(&run.hashes) {
                     if requested.contains(&(*nth, *hash)) {
-                        let id = ids.id_at(run.partition, offset).unwrap_or_default();
+                        let index = usize::try_from(offset.0 - base).unwrap_or(usize::MAX);
+                        let id = ids.get(index).copied().unwrap_or_default();
                         partition.found(*hash, Original { offset, id, age: run.age });
                     }
-                }
-            }
-        }
-        // An earlier attempt whose `COMMIT` response was lost may have stored these messages. Look for their ids in the
-        // segments themselves, because a queue without deduplication may already have deleted their key hashes.
-        let mut ids = StoredIds::default();
-        for part in parts {
-            for ((at, id), hash) in part.tried.iter().zip(&part.packed.ids).zip(&part.packed.hashes) {
-                let Some(at) = at.filter(|at| *at > Offset::NONE) else { continue };
-                let is_open =
-                    |partition: &&Partition| at <= partition.locked().last_offset && !partition.has_found(*hash, at);
-                let Some(partition) = self.partition(part.nth).filter(is_open).map(Partition::id) else { continue };
-                if ids.id_at(partition, at).is_none()
-                    && let Some(segment) = self.tx.segments_at(&[(partition, at)]).await?.pop().flatten()
-                {
-                    ids = StoredIds::of(&segment)?;
-                }
-                if ids.id_at(partition, at) == Some(*id)
-                    && let Some(partition) = self.partition_mut(part.nth)
-                {
-                    partition.found(*hash, Original { offset: at, id: *id, age: UNLIMITED_AGE });
                 }
             }
         }
@@ -292,27 +273,4 @@ fn uncached_timestamps(part: &Part<'_>, partition: &Partition, memory: &DedupMem
     let earliest = outside.checked_sub_signed(IdTimestamps::SLACK).unwrap_or(outside);
     let latest = cached_since.checked_add_signed(IdTimestamps::SLACK).unwrap_or(cached_since);
     part.packed.key_timestamps.iter().flatten().copied().filter(|at| (earliest..=latest).contains(at)).collect()
-}
-
-/// The ids of the messages in one stored segment.
-#[derive(Default)]
-struct StoredIds {
-    partition: Option<PartitionId>,
-    base: i64,
-    ids: Vec<Uuid>,
-}
-
-impl StoredIds {
-    fn of(segment: &SegmentRow) -> StoreResult<StoredIds> {
-        let torn = |error: FrameError| corrupt("log_segments", error.to_string());
-        let frames = Frames::open(&segment.frames).map_err(torn)?;
-        let ids = frames.iter().map(|frame| frame.map(|frame| frame.id)).collect::<Result<_, _>>().map_err(torn)?;
-        Ok(StoredIds { partition: Some(segment.partition), base: segment.base_offset.0, ids })
-    }
-
-    /// Returns the id of the message at this offset, or `None` if the offset is not in this segment.
-    fn id_at(&self, partition: PartitionId, offset: Offset) -> Option<Uuid> {
-        let index = usize::try_from(offset.0 - self.base).ok()?;
-        self.ids.get(index).copied().filter(|_| self.partition == Some(partition))
-    }
 }

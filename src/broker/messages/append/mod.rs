@@ -2,7 +2,7 @@
 //! use [`Append`]. The only exception is the single-statement push in `guarded.rs`.
 //!
 //! 1. `begin` locks the key-value entries and timers that the transaction changes, then the partitions in id order.
-//! 2. `look_up` finds the messages that are already stored (`lookup.rs`, `duplicates.rs`).
+//! 2. `look_up` finds the messages that are already stored (`lookup.rs`, `retries.rs`, `duplicates.rs`).
 //! 3. `add` assigns offsets to the new messages. Their ids and timestamps increase with the offset (`order.rs`).
 //! 4. `finish` inserts the segments, commits, and returns the partitions whose consumers must be woken.
 //!
@@ -14,6 +14,7 @@ mod guarded;
 mod lookup;
 mod order;
 mod originals;
+mod retries;
 mod tails;
 
 use std::cell::LazyCell;

@@ -6,7 +6,11 @@ use std::time::Duration;
 
 use uuid::Uuid;
 
+use crate::broker::messages::segment::{FrameError, Frames};
 use crate::ids::{Offset, TransactionHash, uuid_time_ms};
+use crate::store::StoreResult;
+use crate::store::error::corrupt;
+use crate::store::messages::segments::SegmentRow;
 
 /// A stored message that has the same deduplication key as a new one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -66,6 +70,13 @@ impl Originals {
         let (from, until) = (at_ms.saturating_sub(milliseconds(window)), at_ms.saturating_add(milliseconds(window)));
         self.by_acceptance.range((hash.0, from)..=(hash.0, until)).next().map(|(_, original)| *original)
     }
+}
+
+/// Returns the ids of a segment's messages, in offset order.
+pub(super) fn stored_ids(segment: &SegmentRow) -> StoreResult<Vec<Uuid>> {
+    let torn = |error: FrameError| corrupt("log_segments", error.to_string());
+    let frames = Frames::open(&segment.frames).map_err(torn)?;
+    frames.iter().map(|frame| frame.map(|frame| frame.id)).collect::<Result<_, _>>().map_err(torn)
 }
 
 fn milliseconds(time: Duration) -> i64 {

@@ -1,9 +1,8 @@
 //! Caches each partition's last offset after a push worker has written to it. The worker's next write can then be one
 //! statement, which succeeds only if that offset is unchanged (`guarded.rs`).
 //!
-//! That statement is wasted if another writer has appended in between. A worker that notices another writer therefore
-//! reads the partition before each write. If it loses the race even then, it locks the partition instead. Each of these
-//! precautions ends after eight writes that gave no new reason for it.
+//! That statement is wasted if another writer has appended in between. A worker that expects other writers therefore
+//! uses the shared append, which tolerates them, but costs PostgreSQL more.
 //!
 //! Beyond [`TAILS_MIN`] partitions, the cache takes memory from the deduplication budget. It does so only for partitions
 //! that are written again, because many workloads write to each partition once.
@@ -29,9 +28,10 @@ const TAIL_BYTES: usize = 104;
 const IDLE_SECONDS: i32 = 600;
 /// A sweep for expired partitions has this many steps, with at least a second between them.
 const SWEEP_STEPS: usize = 64;
-/// Up to this [`Tail::doubt`], a write reads the partition first. Above it, the write locks the partition.
-const DOUBT_READING: u8 = 8;
-const DOUBT_MAX: u8 = 2 * DOUBT_READING;
+/// A worker expects other writers until this many statements in a row have met none. Without peers, the other writers
+/// are this broker's transactions and timers.
+const QUIET_ALONE: u16 = 8;
+const QUIET_WITH_PEERS: u16 = 1024;
 
 /// The queue id and the hash of the partition name.
 type ShortKey = (QueueId, [u8; 16]);
@@ -44,6 +44,8 @@ pub struct Tails {
     /// Retention has recently emptied a partition that was idle for about this long. A write to such a partition needs
     /// the more expensive statement that registers it for retention again.
     emptied_after: Option<TimeDelta>,
+    /// The number of shared appends since the worker last noticed another writer.
+    quiet: u16,
     sweep_step: usize,
     sweep_due: Instant,
 }
@@ -58,12 +60,12 @@ struct Tail {
     encrypts: bool,
     /// Whether the last write created the partition.
     is_new: bool,
-    /// How many more writes must read or lock the partition's row before this cached copy is trusted again.
-    doubt: u8,
+    /// Whether the next write must read the row again.
+    is_stale: bool,
 }
 
 impl Tail {
-    fn of(row: &LockedPartition, doubt: u8) -> Tail {
+    fn of(row: &LockedPartition, is_stale: bool) -> Tail {
         Tail {
             id: row.id,
             last_offset: row.last_offset,
@@ -72,7 +74,7 @@ impl Tail {
             window_seconds: row.window_seconds,
             encrypts: row.encrypts,
             is_new: row.is_new,
-            doubt,
+            is_stale,
         }
     }
 }
@@ -90,13 +92,20 @@ impl Drop for Tails {
 impl Tails {
     pub fn new(budget: &Arc<DedupBudget>) -> Tails {
         let budget = budget.clone();
-        Tails { by_key: IndexMap::default(), budget, emptied_after: None, sweep_step: 0, sweep_due: Instant::now() }
+        Tails {
+            by_key: IndexMap::default(),
+            budget,
+            emptied_after: None,
+            quiet: QUIET_ALONE,
+            sweep_step: 0,
+            sweep_due: Instant::now(),
+        }
     }
 
-    /// Returns the cached copy of the partition's row. Returns `None` if there is none, or if another writer has
-    /// probably changed the row. `asked_at` is [`DedupMemory::earliest_clock`].
+    /// Returns the cached copy of the partition's row. Returns `None` if there is none, or if a guard has
+    /// failed since. `asked_at` is [`DedupMemory::earliest_clock`].
     pub(super) fn expected(&self, key: &PartitionKey, asked_at: DateTime<Utc>) -> Option<LockedPartition> {
-        let tail = self.by_key.get(&short(key)).filter(|tail| tail.doubt == 0)?;
+        let tail = self.by_key.get(&short(key)).filter(|tail| !tail.is_stale)?;
         Some(LockedPartition {
             id: tail.id,
             key: key.clone(),
@@ -116,9 +125,13 @@ impl Tails {
         self.by_key.get(&short(key)).map(|tail| tail.id)
     }
 
-    /// Whether other writers change the partition so often that even a fresh read would probably be outdated.
-    pub(super) fn is_contended(&self, key: &PartitionKey) -> bool {
-        self.by_key.get(&short(key)).is_some_and(|tail| tail.doubt > DOUBT_READING)
+    pub(super) fn expects_others(&self, has_peers: bool) -> bool {
+        self.quiet < if has_peers { QUIET_WITH_PEERS } else { QUIET_ALONE }
+    }
+
+    /// Counts a shared append. Call this before [`Self::wrote`], which restarts the count if there was another writer.
+    pub(super) fn count_shared(&mut self) {
+        self.quiet = self.quiet.saturating_add(1);
     }
 
     /// Whether partitions that this worker has written to may have been evicted.
@@ -126,10 +139,16 @@ impl Tails {
         self.by_key.len() >= TAILS_MIN
     }
 
-    /// Records the id of a locked partition, by which its cached hashes are found even if nothing is written now.
+    /// Records a locked partition even if nothing is written now, because its hashes may get cached up to this offset.
     pub(super) fn locked(&mut self, row: &LockedPartition) {
-        if !row.is_new && self.id(&row.key) != Some(row.id) {
-            self.insert(short(&row.key), Tail::of(row, 1));
+        let key = short(&row.key);
+        match self.by_key.get_mut(&key).filter(|tail| tail.id == row.id) {
+            Some(tail) if tail.last_offset != row.last_offset => {
+                *tail = Tail::of(row, row.last_id.is_none());
+                self.quiet = 0;
+            }
+            None if !row.is_new => self.insert(key, Tail::of(row, true)),
+            _ => {}
         }
     }
 
@@ -137,22 +156,17 @@ impl Tails {
     pub(super) fn wrote(&mut self, before: &LockedPartition, last: &NewSegment, at: DateTime<Utc>) {
         let key = short(&before.key);
         let last_offset = Offset(last.base_offset.0 + last.hashes.len() as i64 - 1);
-        let written = Tail { last_offset, last_write_at: at, last_id: last.last_id, ..Tail::of(before, 0) };
+        let written = Tail { last_offset, last_write_at: at, last_id: last.last_id, ..Tail::of(before, false) };
         let Some(tail) = self.by_key.get_mut(&key) else { return self.insert(key, written) };
-        // With doubt, `before` comes from the database and not from this cache.
-        if tail.doubt > 0 && !before.is_listed && before.last_offset > Offset::NONE {
+        // For a stale entry, `before` comes from the database and not from this cache.
+        if tail.is_stale && !before.is_listed && before.last_offset > Offset::NONE {
             let idle = (at - before.last_write_at) * 3 / 4;
             self.emptied_after = self.emptied_after.into_iter().chain([idle]).min();
         }
-        let doubt = if tail.id == before.id && tail.last_offset != before.last_offset {
-            tail.doubt.saturating_sub(1).max(DOUBT_READING)
-        } else if tail.doubt == DOUBT_MAX && tail.last_write_at == before.last_write_at {
-            // There is no other writer. A guard also fails if it has to wait for retention's update of the row.
-            0
-        } else {
-            tail.doubt.saturating_sub(1)
-        };
-        *tail = Tail { doubt, ..written };
+        if tail.id == before.id && tail.last_offset != before.last_offset {
+            self.quiet = 0;
+        }
+        *tail = written;
     }
 
     /// Adds or replaces an entry. If the cache cannot grow, a random other one is evicted.
@@ -190,6 +204,7 @@ impl Tails {
     /// Returns a copy that holds only these partitions.
     pub fn excerpt<'k>(&self, keys: impl Iterator<Item = &'k PartitionKey>) -> Tails {
         let mut excerpt = Tails::new(&self.budget);
+        excerpt.quiet = self.quiet;
         for (key, tail) in keys.filter_map(|key| self.by_key.get_key_value(&short(key))) {
             excerpt.insert(*key, *tail);
         }
@@ -199,15 +214,16 @@ impl Tails {
     /// Adopts the entries of an excerpt that has been used for a write.
     pub fn merge(&mut self, excerpt: &Tails) {
         self.emptied_after = self.emptied_after.into_iter().chain(excerpt.emptied_after).min();
+        self.quiet = self.quiet.min(excerpt.quiet);
         for (key, tail) in &excerpt.by_key {
             self.insert(*key, *tail);
         }
     }
 
-    /// Records a failed guard. The next write reads the partition, or locks it if the failed write had just read it.
+    /// Records a failed guard. The next write reads the partition.
     pub(super) fn distrust(&mut self, key: &PartitionKey) {
         if let Some(tail) = self.by_key.get_mut(&short(key)) {
-            tail.doubt = if tail.doubt == 0 { 1 } else { DOUBT_MAX };
+            tail.is_stale = true;
         }
     }
 }
@@ -224,7 +240,7 @@ mod tests {
             for n in 0..2 * TAILS_MIN as u128 {
                 tails.insert(
                     (QueueId(1), n.to_le_bytes()),
-                    Tail { is_new, ..Tail::of(&LockedPartition::for_test(0), 0) },
+                    Tail { is_new, ..Tail::of(&LockedPartition::for_test(0), false) },
                 );
             }
             assert_eq!((tails.by_key.len(), budget.used()), (TAILS_MIN + extra, extra * TAIL_BYTES));

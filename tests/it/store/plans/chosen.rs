@@ -78,6 +78,7 @@ const HOT: &[(&str, &str)] = &[
     ("guarded push", "WITH guarded AS"),
     ("reading partitions for a push", "AS has_hashes"),
     ("guarded push to new partitions", "written AS MATERIALIZED"),
+    ("shared append", "AS other_hashes"),
     ("hand-over", "handed_over AS"),
     ("guarded claim", "p.last_offset > c.batch_end"),
     ("claiming", "visible_end"),
@@ -247,6 +248,13 @@ async fn load(broker: &Client, db: &Database, ns: &str) {
     let push = "SELECT queen.push($1, 'p' || n, to_jsonb(n)) FROM generate_series(1, 30) n";
     sqlx::query(push).bind(kept).execute(&db.pool).await.unwrap();
     eventually(PATIENCE, async || db.row_counts().await["staged_messages"] == 0).await;
+    // A transaction is another writer, so the pushes after it use the shared append.
+    for round in ["a", "b", "c"] {
+        let shared = &format!("{ns}.shared");
+        broker.push_ids(shared, "p0", [round]).await;
+        let operations = json!([{ "type": "push", "items": lanes(shared, 1, round) }]);
+        broker.post_json("/api/v1/transaction", &json!({ "operations": operations })).await.expect(200);
+    }
     db.age(40).await;
     for group in ["g", "h"] {
         let pop = || Pop::queue(kept).group(group).all();
