@@ -95,7 +95,7 @@ static DELETE_HASHES: LazyLock<String> = LazyLock::new(|| {
         .replace("{table}", "queen.log_txns")
         .replace("{start}", "txns_start")
         .replace("{sizes}", "octet_length(hashes) / 16 AS messages, octet_length(hashes) AS bytes")
-        .replace("{periods}", concat!("NULL::float8, ", window_seconds!("1"), ", NULL::float8"))
+        .replace("{periods}", concat!(window_seconds!("1"), ", NULL::float8, NULL::float8"))
 });
 
 fn step_statement(what: Aged) -> String {

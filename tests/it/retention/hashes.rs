@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use super::{pass, starts_at};
-use crate::harness::{PATIENCE, Road, TestBroker, eventually, numbered};
+use crate::harness::{PATIENCE, Pop, Road, TestBroker, eventually, numbered};
 
 async fn purged_to(broker: &TestBroker, offset: i64) {
     eventually(PATIENCE, async || broker.db.log_bounds("q", "p").await.is_some_and(|(_, hashes, _)| hashes == offset))
@@ -74,4 +74,23 @@ async fn a_duplicate_of_a_deleted_message_carries_the_zero_id() {
     broker.push_ids("q", "p", ["u"]).await;
     pass(&broker, 100).await;
     starts_at(&broker.db, "p", 2).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_message_that_waits_for_its_retry_keeps_its_hash_for_sql_acks() {
+    for ordered in [true, false] {
+        let broker = TestBroker::sweeping(Road::Fused).await;
+        broker.configure("q", json!({ "ordered": ordered, "retryDelay": 1 })).await;
+        let pop = Pop::queue("q").group("g").all().lease(600).wait_ms(9000);
+        for (id, status) in [("done", "completed"), ("job", "failed")] {
+            broker.push_ids("q", "p", [id]).await;
+            broker.ack("g", broker.pop(&pop).await.items(status)).await;
+        }
+        pass(&broker, 7200).await;
+        purged_to(&broker, 1).await;
+        let lease = broker.pop(&pop).await.lease_id;
+        sqlx::query("SELECT queen.ack($1, 'job')").bind(lease).execute(&broker.db.pool).await.unwrap();
+        pass(&broker, 7200).await;
+        purged_to(&broker, 2).await;
+    }
 }

@@ -22,7 +22,7 @@ visits (nth, rows_left, bytes_left, id, queue_id, tenant, seconds, low, high, se
   UNION ALL
   SELECT v.nth + 1, v.rows_left - expired.rows, v.bytes_left - expired.bytes, p.id, p.queue_id, p.tenant, p.seconds,
     p.low, expired.high, expired.segments, expired.messages, expired.first_at,
-    -- A segment that stays only because a group has not consumed it is checked at growing intervals, and at the latest when
+    -- A row that stays only because a group has not consumed it is checked at growing intervals, and at the latest when
     -- another rule applies.
     CASE WHEN kept.rule IS NULL AND kept.created_at < p.completed_before
       THEN now() - make_interval(secs => p.seconds) + least(
@@ -39,8 +39,9 @@ visits (nth, rows_left, bytes_left, id, queue_id, tenant, seconds, low, high, se
       now() - make_interval(secs => q.completed) AS completed_before,
       now() - make_interval(secs => q.aged) AS aged_before,
       now() - make_interval(secs => q.waited) AS waited_before,
+      CASE WHEN {kind} = 1 THEN greatest(coalesce(queen.first_in_progress(p.id) - 1, p.last_offset), p.log_start - 1)
       -- Ignores the group of the console's test page. Otherwise a test could delete messages that no real group has read.
-      CASE WHEN q.completed IS NOT NULL THEN (
+      WHEN q.completed IS NOT NULL THEN (
         SELECT min(c.committed) FILTER (WHERE c.group_id IS DISTINCT FROM (
           SELECT t.id FROM queen.consumer_groups t WHERE t.queue_id = p.queue_id AND t.name = '__console_test__' LIMIT 1))
         FROM {positions} c) END AS slowest
