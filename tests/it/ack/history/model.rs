@@ -112,6 +112,8 @@ struct Lease {
     live: bool,
     /// How often its first message had been delivered without an ack before.
     unanswered: usize,
+    /// Whether its first message was in the previous delivery.
+    is_repeat: bool,
 }
 
 /// The state of one consumer group in one partition.
@@ -265,7 +267,7 @@ impl Model {
             // Retention deleted the message that the failures were charged to.
             lane.budget_used = 0;
         }
-        lane.lease = Some(Lease { pop, end, live: true, unanswered });
+        lane.lease = Some(Lease { pop, end, live: true, unanswered, is_repeat: lane.delivered.contains(&first) });
         lane.delivered = first..end;
         if log.headers[first..end].iter().any(Option::is_some) {
             self.seen.note(Event::HeadersDelivered);

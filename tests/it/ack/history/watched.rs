@@ -63,6 +63,8 @@ impl<'a> Watched<'a> {
         let delivered: Vec<_> = popped.messages.iter().map(|m| (m.transaction_id.clone(), m.headers.clone())).collect();
         prop_assert_eq!(delivered, expected, "delivered");
         if !popped.is_empty() {
+            let (attempt, least) = (popped.messages[0].delivery_attempt, self.model.least_attempt(partition, group));
+            prop_assert_eq!(attempt, attempt.max(least), "deliveryAttempt");
             self.pops.push((group, partition, popped));
         }
         Ok(())

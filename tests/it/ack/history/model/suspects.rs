@@ -18,6 +18,11 @@ impl Lane {
 }
 
 impl Model {
+    /// The lowest correct `deliveryAttempt` of a cursor's lease. Nacks can make it higher.
+    pub fn least_attempt(&self, partition: usize, group: usize) -> i64 {
+        self.lanes[&(partition, group)].lease.map_or(1, |lease| (lease.unanswered as i64 + 1).max(1 + i64::from(lease.is_repeat)))
+    }
+
     /// The highest count of deliveries without an ack among the group's live leases.
     pub(super) fn most_unanswered_in_flight(&self, group: usize) -> usize {
         let leases = self.lanes.iter().filter(|((_, of), _)| *of == group).filter_map(|(_, lane)| lane.lease);
