@@ -26,6 +26,8 @@ ALTER TABLE queen.staged_acks ADD COLUMN keeps_lease boolean NOT NULL DEFAULT fa
 DROP FUNCTION queen.ack_message(text, text, text, text, text, bigint);
 DROP FUNCTION queen.ack_delivery(uuid, uuid, bytea, text, text, bigint, bigint);
 
+ALTER TABLE queen.queues ADD COLUMN removed_options text[], ADD COLUMN options_removed_at timestamptz;
+
 -- BEGIN functions. `make migration` rewrites this section from src/store. Put other statements before or after it.
 
 -- src/store/catalog/functions/new_rows.sql

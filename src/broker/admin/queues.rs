@@ -1,5 +1,7 @@
 //! Configures, pauses and deletes queues, and notifies the other brokers of each change.
 
+use parking_lot::Mutex;
+
 use crate::broker::catalog::options::ConfigureRequest;
 use crate::broker::catalog::queues::{Queue, QueueDirectory};
 use crate::broker::catalog::removal;
@@ -33,8 +35,9 @@ pub struct QueueAdmin {
 }
 
 impl QueueAdmin {
-    /// Handles `POST /api/v1/configure`: creates or updates the queue, and notifies the other brokers.
-    pub async fn configure(&self, tenant: TenantId, request: ConfigureRequest) -> BrokerResult<Queue> {
+    /// Handles `POST /api/v1/configure`: creates or updates the queue, and notifies the other brokers. Also returns
+    /// the result of [`ConfigureRequest::removed_options`].
+    pub async fn configure(&self, tenant: TenantId, request: ConfigureRequest) -> BrokerResult<(Queue, Vec<String>)> {
         self.check_options(tenant, &request).await?;
         let admin = self.clone();
         run_to_completion(async move {
@@ -45,9 +48,13 @@ impl QueueAdmin {
                 None => None,
             };
             let known = admin.queues.last_id(name);
+            let old = Mutex::new(None);
             // This can still fail on the stored options, because parsing validated the request only against the
             // defaults.
-            let change = |present| admin.new_options(&request, present);
+            let change = |present: Option<QueueRow>| {
+                *old.lock() = present.as_ref().map(|queue| queue.options.clone());
+                admin.new_options(&request, present)
+            };
             let in_flight = "ordered cannot be set to true while messages are in flight or waiting for a retry";
             let configured = admin.queues.configure(name, change, BrokerError::Conflict(in_flight.to_owned())).await;
             match &configured {
@@ -60,9 +67,25 @@ impl QueueAdmin {
             if let Ok(Ok(queue)) = &configured {
                 admin.limits.queue_sizes().changed(name, queue.options.max_stored_bytes).await;
             }
-            configured?
+            let queue = configured??;
+            let Some(old) = old.into_inner() else { return Ok((queue, Vec::new())) };
+            let removed = request.removed_options(&old, &queue.options);
+            admin.report_removed(&queue, &removed, &request.named_own_options()).await;
+            Ok((queue, removed))
         })
         .await
+    }
+
+    /// The new options are already stored, so a failure here must not fail the request.
+    async fn report_removed(&self, queue: &Queue, removed: &[String], named: &[&str]) {
+        if !removed.is_empty() {
+            tracing::warn!(queue = %queue.name, options = %removed.join(", "), "configure removed options that the request omits");
+        } else if named.is_empty() {
+            return;
+        }
+        if let Err(error) = self.store.record_removed_options(queue.id, removed, named).await {
+            tracing::warn!(%error, queue = %queue.name, "could not update the list of removed options");
+        }
     }
 
     /// Changes a per-queue switch, such as pausing, and returns whether the queue exists. The change applies

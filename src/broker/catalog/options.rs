@@ -1,6 +1,7 @@
 //! Parses and validates the queue options of a configure request, applying defaults, type conversions and limits.
 
 pub mod conflicts;
+pub mod removed;
 
 use serde_json::{Map, Value};
 use thiserror::Error;

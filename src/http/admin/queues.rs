@@ -73,7 +73,7 @@ pub async fn configure(state: AppState, caller: Caller, body: CommandBody) -> Ap
     };
     check_name("queue", &request.queue)?;
     let ignored = std::mem::take(&mut request.ignored);
-    let queue = state.broker()?.queue_admin().configure(caller.tenant, request).await?;
+    let (queue, removed) = state.broker()?.queue_admin().configure(caller.tenant, request).await?;
     let mut body = json!({
         "configured": true,
         "queueId": state.broker()?.ids().queue(queue.id),
@@ -88,7 +88,8 @@ pub async fn configure(state: AppState, caller: Caller, body: CommandBody) -> Ap
         body["ignored"] = ignored.iter().map(|field| field.name.as_str()).collect();
     }
     let expiry = options::conflicts::early_expiry(&queue.options);
-    let warnings: Vec<String> = ignored.into_iter().map(|field| field.warning).chain(expiry).collect();
+    let removed = removed.iter().map(|option| options::removed::warning(option));
+    let warnings: Vec<String> = ignored.into_iter().map(|field| field.warning).chain(expiry).chain(removed).collect();
     if !warnings.is_empty() {
         body["warnings"] = warnings.into();
     }

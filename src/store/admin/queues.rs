@@ -22,6 +22,26 @@ pub struct KindFacts {
 }
 
 impl Store {
+    /// Adds `removed` to the queue's list of options that `configure` has reset in the last day, and takes the `named`
+    /// options off that list.
+    pub async fn record_removed_options(&self, queue: QueueId, removed: &[String], named: &[&str]) -> StoreResult<()> {
+        sqlx::query(
+            "UPDATE queen.queues SET removed_options = nullif(ARRAY( \
+                 SELECT entry FROM unnest(removed_options) AS entry \
+                 WHERE options_removed_at > now() - interval '1 day' AND split_part(entry, '=', 1) <> ALL ($3::text[]) \
+                 UNION SELECT unnest($2::text[]) ORDER BY 1), '{}'), \
+               options_removed_at = CASE WHEN cardinality($2) > 0 THEN now() ELSE options_removed_at END \
+             WHERE id = $1 AND (removed_options IS NOT NULL OR cardinality($2::text[]) > 0)",
+        )
+        .bind(queue.0)
+        .bind(removed)
+        .bind(named)
+        .execute(&self.pool)
+        .timed("configure")
+        .await?;
+        Ok(())
+    }
+
     /// Returns the name of a live broker that knows neither unordered queues nor the limits and pauses of groups.
     pub async fn broker_without_job_queues(&self) -> StoreResult<Option<String>> {
         let sql = "SELECT min(name) FROM queen.brokers \

@@ -6,6 +6,7 @@ mod features;
 mod history;
 mod limits;
 mod pacing;
+mod removed_options;
 mod reports;
 
 use serde_json::{Value, json};
