@@ -62,7 +62,8 @@ async fn a_renewal_does_not_repeat_the_time_that_extensions_have_added() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_failure_shrinks_the_next_batch_on_every_route() {
     let broker = TestBroker::start().await;
-    let routes = [("a", Pop::queue("a")), ("b", Pop::partition("b", "p")), ("c", Pop::discover().set("namespace", "c"))];
+    let routes =
+        [("a", Pop::queue("a")), ("b", Pop::partition("b", "p")), ("c", Pop::discover().set("namespace", "c"))];
     for (queue, pop) in routes {
         broker.push_ids(queue, "p", numbered("m", 0..250)).await;
         let pop = pop.set("autopilot", true).wait_ms(9000);

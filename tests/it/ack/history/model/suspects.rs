@@ -20,7 +20,9 @@ impl Lane {
 impl Model {
     /// The lowest correct `deliveryAttempt` of a cursor's lease. Nacks can make it higher.
     pub fn least_attempt(&self, partition: usize, group: usize) -> i64 {
-        self.lanes[&(partition, group)].lease.map_or(1, |lease| (lease.unanswered as i64 + 1).max(1 + i64::from(lease.is_repeat)))
+        self.lanes[&(partition, group)]
+            .lease
+            .map_or(1, |lease| (lease.unanswered as i64 + 1).max(1 + i64::from(lease.is_repeat)))
     }
 
     /// The highest count of deliveries without an ack among the group's live leases.
