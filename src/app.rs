@@ -204,11 +204,15 @@ impl App {
         if let Some(broker) = self.broker.get() {
             broker.shutdown().await;
         }
-        self.supervisor.stop(TASK_STOP_TIMEOUT).await;
+        let have_tasks_ended = self.supervisor.stop(TASK_STOP_TIMEOUT).await.is_empty();
         if let Some(broker) = self.broker.get() {
             broker.maintenance().tenants().sign_off().await;
         }
-        futures_util::future::join(self.pools.claims.close(), self.pools.main.close()).await;
+        let is_quiet = self.pools.main.close().await && have_tasks_ended;
+        if let Some(broker) = self.broker.get().filter(|_| is_quiet) {
+            broker.peers().announce_stop().await;
+        }
+        self.pools.claims.close().await;
     }
 }
 

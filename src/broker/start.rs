@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
-use uuid::Uuid;
 
 use super::Broker;
 use crate::broker::ack::AckPipeline;
@@ -105,7 +104,7 @@ impl Broker {
         let parking = Parking::new(config.pop.long_polls_max);
         let activity =
             Arc::new(Activity::new(WatchedQueues::new(&statistics.watched_queues, statistics.watched_queues_busiest)));
-        let outbox = Arc::new(Outbox::new(Uuid::new_v4()));
+        let outbox = Arc::new(Outbox::new(ready.broker_id()));
         let announcer = Announcer::new(ready.clone(), outbox.clone(), activity.clone());
         let retention = Retention::new(store.clone(), activity.clone(), announcer.clone(), config);
         let cache = SegmentCache::new(config.pop.segment_cache_bytes_max(), store.generation().clone());
@@ -259,7 +258,7 @@ impl Broker {
         };
         let discovery = Discovery::new(store.clone(), queues.clone(), groups.clone(), ready.clone());
         let grants = Grants::new(ack.clone());
-        let autopilot = Autopilot::new(config.pop.autopilot.clone(), pacing.clone());
+        let autopilot = Autopilot::new(config.pop.autopilot.clone(), pacing.clone(), ready.clone());
         let takes = Takes::new(&unordered, &ready, &lease_returns, waiting_max);
         let deliverer = Deliverer {
             store: store.clone(),

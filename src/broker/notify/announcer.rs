@@ -3,10 +3,11 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use super::message::{GROUPS_PER_MESSAGE, Notification, Outbox};
+use super::message::{Details, GROUPS_PER_MESSAGE, Notification, Outbox};
 use crate::broker::ack::ReleaseListener;
-use crate::broker::messages::appended::AppendedPartitions;
+use crate::broker::messages::appended::{Appended, AppendedPartitions};
 use crate::broker::ready::ReadyIndex;
+use crate::broker::ready::assignment::Assignment;
 use crate::broker::ready::group::Release;
 use crate::broker::statistics::counters::Activity;
 use crate::ids::{GroupId, PartitionId, QueueId};
@@ -34,10 +35,12 @@ impl Announcer {
         if landed.partitions().is_empty() {
             return;
         }
-        self.ready.appended_except(landed.partitions(), landed.handed_over());
         self.activity.appended(landed.partitions());
         if self.should_notify_peers() {
-            self.outbox.enqueue_appended(landed.partitions());
+            let assign = |append: &Appended| (*append, self.ready.assign_appended(*append, landed.handed_over()));
+            self.outbox.enqueue_appended(landed.partitions().iter().map(assign).collect());
+        } else {
+            self.ready.appended_except(landed.partitions(), landed.handed_over());
         }
     }
 
@@ -65,15 +68,21 @@ impl Announcer {
 
 impl ReleaseListener for Announcer {
     fn released(&self, partition: PartitionId, group: GroupId, release: Release) {
-        self.ready.released(group, partition, release);
         if !self.should_notify_peers() {
-            return;
+            return self.ready.released(group, partition, release);
         }
-        let wait = match release {
-            Release::Finished(lease) => return self.outbox.enqueue_released(group, partition, lease),
-            Release::Redeliver => 0,
-            Release::RedeliverAt(at) => at.saturating_duration_since(Instant::now()).as_millis(),
+        let broker = if release == Release::Redeliver { self.ready.assign_returned(group) } else { None };
+        let returned = |wait_ms: u128| {
+            let word = Notification::Returned(group.0, partition.0, u64::try_from(wait_ms).unwrap_or(u64::MAX));
+            let assigned = vec![Assignment(group.0, partition.0, broker)];
+            self.outbox.enqueue_with(word, Details { assigned, ..Details::default() });
         };
-        self.outbox.enqueue(Notification::Returned(group.0, partition.0, u64::try_from(wait).unwrap_or(u64::MAX)));
+        match release {
+            Release::Finished(lease) => self.outbox.enqueue_released(group, partition, lease),
+            Release::Redeliver => returned(0),
+            Release::RedeliverAt(at) => returned(at.saturating_duration_since(Instant::now()).as_millis()),
+        }
+        // This may offer the partition, and the other brokers must learn of the release first.
+        self.ready.released_among_peers(group, partition, release, broker);
     }
 }

@@ -13,6 +13,8 @@ use uuid::Uuid;
 
 use crate::broker::catalog::groups::Subscriber;
 use crate::broker::messages::appended::Appended;
+use crate::broker::ready::assignment::Assignment;
+use crate::broker::ready::demand::DemandReport;
 use crate::ids::{GroupId, LeaseMark, PartitionId, QueueId, QueueName, TenantId};
 
 /// PostgreSQL rejects `NOTIFY` payloads of 8,000 bytes or more.
@@ -22,6 +24,11 @@ const PARTITIONS_PER_MESSAGE: usize = 350;
 /// This many ended leases always fit into one notification. Each needs a partition id and 32 bits that identify the
 /// lease.
 const LEASES_PER_MESSAGE: usize = 240;
+/// This many assignments or reports of waiting pops always fit into one notification. Each needs less room than three
+/// partition ids.
+const HINTS_PER_MESSAGE: usize = 100;
+/// This many offers and reports of waiting pops fit beside any notification.
+const HINTS_ATTACHED_MAX: usize = 4;
 /// This many group ids always fit into one notification.
 pub const GROUPS_PER_MESSAGE: usize = 500;
 /// The maximum number of partitions with an unsent notification. Beyond it, notifications name only the queue.
@@ -114,6 +121,18 @@ pub struct Details {
     /// For [`Notification::GroupsChanged`], the groups whose subscriptions may have changed. `None` means any group.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub subscribers: Option<Vec<Subscriber>>,
+    /// For [`Notification::Landed`] and [`Notification::Returned`], the brokers that should try the partitions.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub assigned: Vec<Assignment>,
+    /// Partitions with messages for which the sender has no waiting pop.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub offered: Vec<Assignment>,
+    /// The sender's waiting pops, for the groups in which they have changed.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub waiting: Vec<DemandReport>,
+    /// Whether the sender is stopping, and has announced all its commits.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_last: bool,
 }
 
 impl Envelope {
@@ -149,7 +168,7 @@ pub struct Outbox {
 
 #[derive(Debug, Default)]
 struct Pending {
-    landed: BTreeMap<QueueId, Option<BTreeSet<PartitionId>>>,
+    landed: BTreeMap<QueueId, Option<BTreeMap<PartitionId, Vec<Assignment>>>>,
     released: BTreeMap<GroupId, BTreeSet<(PartitionId, Option<LeaseMark>)>>,
     partitions: usize,
     notifications: Vec<(Notification, Details)>,
@@ -178,13 +197,14 @@ impl Outbox {
 
     /// Queues a notification that these partitions have new messages. If the outbox already lists too many partitions,
     /// the notification names only the queue.
-    pub fn enqueue_appended(&self, appended: &[Appended]) {
+    pub fn enqueue_appended(&self, appended: Vec<(Appended, Vec<Assignment>)>) {
         let mut pending = self.pending.lock();
-        for append in appended {
+        for (append, mut assigned) in appended {
+            assigned.truncate(HINTS_PER_MESSAGE);
             if pending.partitions >= PENDING_PARTITIONS_MAX {
                 pending.landed.insert(append.queue, None);
-            } else if let Some(set) = pending.landed.entry(append.queue).or_insert_with(|| Some(BTreeSet::new()))
-                && set.insert(append.partition)
+            } else if let Some(set) = pending.landed.entry(append.queue).or_insert_with(|| Some(BTreeMap::new()))
+                && set.insert(append.partition, assigned).is_none()
             {
                 pending.partitions += 1;
             }
@@ -216,29 +236,27 @@ impl Outbox {
         self.filled.notified().await;
     }
 
-    /// Empties the outbox, and returns its notifications as sequence numbers with serialized payloads.
-    pub fn take(&self) -> Vec<(u64, String)> {
+    /// Empties the outbox, and returns its notifications as sequence numbers with serialized payloads. `offers`
+    /// follow them. The reports of waiting pops are taken only if there is something else to send.
+    pub fn take(&self, offers: &[Assignment], reports: impl FnOnce() -> Vec<DemandReport>) -> Vec<(u64, String)> {
         let Pending { landed, released, notifications: mut all, .. } = std::mem::take(&mut *self.pending.lock());
         for (group, set) in released {
             let ended: Vec<_> = set.into_iter().map(|(partition, lease)| (partition.0, lease.map(|l| l.0))).collect();
             all.extend(ended.chunks(LEASES_PER_MESSAGE).map(|chunk| {
                 let (partitions, leases) = chunk.iter().copied().unzip();
-                (Notification::Released(group.0, partitions), Details { leases, subscribers: None })
+                (Notification::Released(group.0, partitions), Details { leases, ..Details::default() })
             }));
         }
         for (queue, partitions) in landed {
             match partitions {
                 None => all.push(without_details(Notification::LandedWidely(queue.0))),
-                Some(set) => {
-                    let ids: Vec<i64> = set.into_iter().map(|p| p.0).collect();
-                    let landed = |chunk: &[i64]| without_details(Notification::Landed(queue.0, chunk.to_vec()));
-                    all.extend(ids.chunks(PARTITIONS_PER_MESSAGE).map(landed));
-                }
+                Some(partitions) => all.extend(landed_in(queue, partitions)),
             }
         }
-        if all.is_empty() {
+        if all.is_empty() && offers.is_empty() {
             return Vec::new();
         }
+        add_hints(&mut all, offers, reports());
         if self.has_skipped.swap(false, Ordering::AcqRel) {
             // Skip one sequence number, so that receivers notice the missing notification.
             self.last_number.fetch_add(1, Ordering::AcqRel);
@@ -252,6 +270,37 @@ impl Outbox {
     }
 }
 
+/// Divides the changed partitions of a queue among notifications.
+fn landed_in(queue: QueueId, partitions: BTreeMap<PartitionId, Vec<Assignment>>) -> Vec<(Notification, Details)> {
+    let mut all: Vec<(Notification, Details)> = Vec::new();
+    for (partition, assigned) in partitions {
+        match all.last_mut() {
+            Some((Notification::Landed(_, ids), details))
+                if ids.len() + 3 * (details.assigned.len() + assigned.len()) < PARTITIONS_PER_MESSAGE =>
+            {
+                ids.push(partition.0);
+                details.assigned.extend(assigned);
+            }
+            _ => {
+                all.push((Notification::Landed(queue.0, vec![partition.0]), Details { assigned, ..Details::default() }))
+            }
+        }
+    }
+    all
+}
+
+/// Adds offers and reports to the last notification or to heartbeats, where older versions ignore them.
+fn add_hints(all: &mut Vec<(Notification, Details)>, offers: &[Assignment], reports: Vec<DemandReport>) {
+    if let Some((_, details)) = all.last_mut().filter(|_| offers.len() + reports.len() <= HINTS_ATTACHED_MAX) {
+        (details.offered, details.waiting) = (offers.to_vec(), reports);
+        return;
+    }
+    let reports =
+        reports.chunks(HINTS_PER_MESSAGE).map(|some| Details { waiting: some.to_vec(), ..Details::default() });
+    let offers = offers.chunks(HINTS_PER_MESSAGE).map(|some| Details { offered: some.to_vec(), ..Details::default() });
+    all.extend(reports.chain(offers).map(|details| (Notification::Beat, details)));
+}
+
 fn without_details(word: Notification) -> (Notification, Details) {
     (word, Details::default())
 }
@@ -260,12 +309,26 @@ fn without_details(word: Notification) -> (Notification, Details) {
 mod tests {
     use super::*;
 
+    fn largest_assignment() -> Assignment {
+        Assignment(i32::MAX, i64::MAX, Some(Uuid::max().into()))
+    }
+
+    #[test]
+    fn no_number_of_assignments_makes_a_notification_too_large() {
+        let outbox = Outbox::new(Uuid::nil());
+        let append = |nth| Appended { queue: QueueId(1), partition: PartitionId(i64::MAX - nth), is_new: false };
+        outbox.enqueue_appended((0..300).map(|nth| (append(nth), vec![largest_assignment(); nth as usize])).collect());
+        let sent =
+            outbox.take(&[largest_assignment(); 300], || vec![DemandReport(i32::MAX, i32::MAX, Some(u16::MAX)); 300]);
+        assert_eq!(sent.len() as u64, outbox.last_number.load(Ordering::Relaxed));
+    }
+
     #[test]
     fn details_are_optional_fields_beside_an_unchanged_notification() {
         let mut json = serde_json::json!({ "from": Uuid::nil(), "number": 1, "word": { "GroupsChanged": [7] } });
         let mut envelope = Envelope::read(&json.to_string()).unwrap();
         assert_eq!(envelope.details, Details::default());
-        envelope.details = Details { leases: vec![Some(3)], subscribers: Some(Vec::new()) };
+        envelope.details = Details { leases: vec![Some(3)], subscribers: Some(Vec::new()), ..Details::default() };
         json["leases"] = serde_json::json!([3]);
         json["subscribers"] = serde_json::json!([]);
         assert_eq!(serde_json::to_value(&envelope).unwrap(), json);
@@ -291,7 +354,9 @@ mod tests {
             let leases = if matches!(word, Notification::Released(..)) { LEASES_PER_MESSAGE } else { 0 };
             let subscribers =
                 matches!(word, Notification::GroupsChanged(_)).then(|| vec![Subscriber::of(TenantId::DEFAULT, "g")]);
-            let details = Details { leases: vec![Some(u32::MAX); leases], subscribers };
+            let (offered, waiting) = (vec![largest_assignment(); HINTS_ATTACHED_MAX], vec![DemandReport(1, 1, None)]);
+            let details =
+                Details { leases: vec![Some(u32::MAX); leases], subscribers, offered, waiting, ..Details::default() };
             let envelope = Envelope { from: Uuid::nil(), number: u64::MAX, word: word.clone(), details };
             let text = serde_json::to_string(&envelope).unwrap();
             assert!(text.len() <= PAYLOAD_BYTES_MAX, "{}", text.len());

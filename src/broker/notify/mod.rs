@@ -6,5 +6,6 @@ pub mod group_caches;
 pub mod message;
 pub mod peers;
 pub mod presence;
+mod sending;
 mod switch_rounds;
 pub mod wake_up;

@@ -24,6 +24,7 @@ use crate::broker::catalog::queues::QueueDirectory;
 use crate::broker::error::BrokerResult;
 use crate::broker::messages::appended::Appended;
 use crate::broker::notify::group_caches::GroupCaches;
+use crate::broker::ready::assignment::Probes;
 use crate::broker::ready::group::Release;
 use crate::broker::ready::rescan::ReadyRescans;
 use crate::ids::{GroupId, LeaseMark, PartitionId, QueueId, QueueName};
@@ -41,8 +42,6 @@ const WAIT_MS_MAX: u64 = 365 * 86_400_000;
 const READ_EVERY: Duration = Duration::from_millis(500);
 /// How long to wait after looking for a missed notification in the database and not finding it.
 const EMPTY_READ_BACKOFF: Duration = Duration::from_millis(50);
-/// How long a stopping broker tries to send its remaining notifications.
-const FINAL_SEND_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The `NOTIFY` payload that wakes the brokers after an application has called `queen.push` or `queen.ack` in SQL.
 const STAGED: &str = "staged";
@@ -71,7 +70,7 @@ pub(super) struct Inner {
     walks: ReadyRescans,
     pub(super) outbox: Arc<Outbox>,
     switch_rounds: SwitchRounds,
-    presence: Mutex<Presence>,
+    pub(super) presence: Mutex<Presence>,
     /// Signals that a received notification skipped a sequence number, so earlier ones are missing.
     gap: Notify,
     /// Signals that notifications may have been lost for good.
@@ -192,41 +191,6 @@ impl Peers {
         self.inner.outbox.enqueue(word);
     }
 
-    /// Sends queued notifications until `stop`. One statement runs at a time, and notifications queued meanwhile go
-    /// with the next. While other brokers are known, an idle broker sends a heartbeat every second.
-    pub async fn run_sender(&self, stop: &CancellationToken) -> BrokerResult<()> {
-        loop {
-            let pending = tokio::time::timeout(BEAT_EVERY, self.inner.outbox.filled());
-            let pending = stop.run_until_cancelled(pending).await;
-            if matches!(pending, Some(Err(_))) && self.inner.memory.ready.has_peers() {
-                self.enqueue(Notification::Beat);
-            }
-            if pending.is_none() {
-                let _ = tokio::time::timeout(FINAL_SEND_TIMEOUT, self.send()).await;
-                return Ok(());
-            }
-            self.send().await;
-        }
-    }
-
-    async fn send(&self) {
-        let payloads = self.inner.outbox.take();
-        if payloads.is_empty() {
-            return;
-        }
-        let began = Instant::now();
-        match self.inner.store.notify(self.inner.id, &payloads).await {
-            Ok(()) => {
-                self.inner.presence.lock().on_sent(began, Instant::now());
-                metrics::counter!(crate::metrics::PEER_NOTIFICATIONS_SENT).increment(payloads.len() as u64);
-            }
-            Err(error) => {
-                metrics::counter!(crate::metrics::PEER_NOTIFICATIONS_LOST).increment(payloads.len() as u64);
-                tracing::debug!(%error, "could not send notifications; the other brokers will find the changes by scanning");
-            }
-        }
-    }
-
     /// Records in the database that this broker is alive, and checks whether there are other brokers.
     pub async fn heartbeat(&self) -> StoreResult<()> {
         let others = self.inner.store.heartbeat(self.inner.id, &self.inner.name).await?;
@@ -311,7 +275,9 @@ impl Peers {
                             let (mut presence, now) = (self.inner.presence.lock(), Instant::now());
                             (presence.remove_silent(now), presence.is_echo_overdue(now))
                         };
-                        if silent > 0 {
+                        if !silent.is_empty() {
+                            silent.iter().for_each(|id| self.inner.memory.ready.forget_demand_of((*id).into()));
+                            let silent = silent.len();
                             metrics::counter!(crate::metrics::PEER_SILENCES).increment(silent as u64);
                             tracing::info!(silent, "other brokers stopped sending notifications; reloading caches and scanning partitions");
                             self.catch_up();
@@ -344,18 +310,19 @@ impl Peers {
     }
 
     /// Reads missed notifications from the database until `stop`: twice a second, and immediately after a gap in the
-    /// sequence numbers.
+    /// sequence numbers. The same statement probes the partitions that were left to other brokers.
     pub async fn run_reader(&self, stop: &CancellationToken) -> BrokerResult<()> {
         loop {
             let gap = tokio::time::timeout(READ_EVERY, self.inner.gap.notified());
             let Some(gap) = stop.run_until_cancelled(gap).await else { return Ok(()) };
-            if !self.inner.memory.ready.has_peers() {
+            let probes = self.inner.memory.ready.begin_probes();
+            if !self.inner.memory.ready.has_peers() && probes.cursors().is_empty() {
                 continue;
             }
             // Read only notifications old enough that `NOTIFY` should have delivered them. After a gap in the sequence
             // numbers, read all of them.
             let age = if gap.is_ok() { Duration::ZERO } else { READ_EVERY / 2 };
-            let read = self.read(age).await;
+            let read = self.read(age, probes).await;
             crate::supervisor::count_pass("peer_reader", read.is_ok());
             match read {
                 // The missing notification is not in the table, perhaps because its sender is an older version. Back
@@ -371,10 +338,15 @@ impl Peers {
     }
 
     /// Reads and applies the missed notifications that are at least `age` old, and returns their number.
-    async fn read(&self, age: Duration) -> BrokerResult<u64> {
+    async fn read(&self, age: Duration, probes: Probes) -> BrokerResult<u64> {
         let heard = self.inner.presence.lock().positions();
         let (mut missed, mut lost) = (0, 0);
-        for payload in self.inner.store.notifications_since(self.inner.id, &heard, age).await? {
+        let read = self.inner.store.notifications_since(self.inner.id, &heard, age, &probes.cursors()).await;
+        self.inner
+            .memory
+            .ready
+            .end_probes(probes, read.as_ref().map(|(_, probed)| probed.as_slice()).unwrap_or_default());
+        for payload in read?.0 {
             let Some(Envelope { from, number, word, details }) = Envelope::read(&payload) else { continue };
             let Some(before) = self.inner.presence.lock().on_read(from, number, Instant::now()) else { continue };
             missed += 1;
@@ -407,14 +379,26 @@ impl Peers {
         match heard {
             Arrival::Known => return,
             Arrival::Early => self.inner.gap.notify_one(),
+            Arrival::Next if details.is_last => self.inner.presence.lock().on_stopped(from),
             Arrival::Next => {}
         }
         self.apply(from, word, details);
     }
 
-    fn apply(&self, from: Uuid, word: Notification, details: Details) {
+    fn apply(&self, from: Uuid, word: Notification, mut details: Details) {
+        let (ready, offered) = (&self.inner.memory.ready, std::mem::take(&mut details.offered));
+        ready.record_demand(from.into(), &details.waiting);
+        if details.is_last {
+            ready.forget_demand_of(from.into());
+        }
+        self.apply_word(from, word, details);
+        ready.offered(&offered);
+    }
+
+    fn apply_word(&self, from: Uuid, word: Notification, details: Details) {
         match word {
-            Notification::Hello | Notification::Beat => {}
+            Notification::Hello => self.inner.memory.ready.repeat_demand(),
+            Notification::Beat => {}
             Notification::CommitLost | Notification::Unknown => self.catch_up(),
             Notification::Landed(queue, partitions) => {
                 self.inner.queues.label_changes().note_announced(QueueId(queue));
@@ -423,7 +407,7 @@ impl Peers {
                     .map(|id| Appended { queue: QueueId(queue), partition: PartitionId(id), is_new: false })
                     .collect();
                 self.inner.memory.activity.appended_elsewhere(&appended);
-                self.inner.memory.ready.appended(&appended);
+                self.inner.memory.ready.appended_elsewhere(&appended, &details.assigned);
             }
             Notification::LandedWidely(queue) => {
                 self.inner.queues.label_changes().note_announced(QueueId(queue));
@@ -432,7 +416,8 @@ impl Peers {
             Notification::Released(group, partitions) => {
                 for (nth, id) in partitions.into_iter().enumerate() {
                     let lease = details.leases.get(nth).copied().flatten().map(LeaseMark);
-                    self.inner.memory.ready.released(GroupId(group), PartitionId(id), Release::Finished(lease));
+                    let release = Release::Finished(lease);
+                    self.inner.memory.ready.released_among_peers(GroupId(group), PartitionId(id), release, None);
                 }
             }
             Notification::Returned(group, partition, wait_ms) => {
@@ -440,7 +425,8 @@ impl Peers {
                     Duration::ZERO => Release::Redeliver,
                     wait => Release::RedeliverAt(Instant::now() + wait),
                 };
-                self.inner.memory.ready.released(GroupId(group), PartitionId(partition), release);
+                let broker = details.assigned.first().and_then(|assigned| assigned.2);
+                self.inner.memory.ready.released_among_peers(GroupId(group), PartitionId(partition), release, broker);
             }
             Notification::Emptied(queues) => {
                 self.inner.memory.ready.partitions_removed(&queues.into_iter().map(QueueId).collect::<Vec<_>>());

@@ -30,6 +30,8 @@ struct PeerState {
     /// All of the peer's notifications up to this sequence number have been processed.
     number: u64,
     at: Instant,
+    /// Whether the peer has stopped cleanly, and all of its notifications have arrived.
+    has_stopped: bool,
 }
 
 /// Tracks the notifications received from each other broker. A broker is dropped after [`SILENT_AFTER`] of silence.
@@ -76,7 +78,7 @@ impl Presence {
             self.cannot_listen = false;
             return Arrival::Known;
         }
-        let peer = self.peers.entry(from).or_insert(PeerState { number: 0, at: now });
+        let peer = self.peers.entry(from).or_insert(PeerState { number: 0, at: now, has_stopped: false });
         peer.at = now;
         if number <= peer.number {
             return Arrival::Known;
@@ -91,9 +93,9 @@ impl Presence {
     /// Records a notification that was read from the database. Returns how many of the sender's earlier notifications
     /// were lost, or `None` if this one was already processed.
     pub fn on_read(&mut self, from: Uuid, number: u64, now: Instant) -> Option<u64> {
-        let peer = self.peers.entry(from).or_insert(PeerState { number: 0, at: now });
+        let peer = self.peers.entry(from).or_insert(PeerState { number: 0, at: now, has_stopped: false });
         let lost = number.checked_sub(peer.number + 1)?;
-        *peer = PeerState { number, at: now };
+        *peer = PeerState { number, at: now, has_stopped: false };
         Some(lost)
     }
 
@@ -102,11 +104,15 @@ impl Presence {
         self.peers.iter().map(|(id, peer)| (*id, peer.number)).collect()
     }
 
-    /// Removes the brokers that have been silent for [`SILENT_AFTER`], and returns their number.
-    pub fn remove_silent(&mut self, now: Instant) -> usize {
-        let before = self.peers.len();
-        self.peers.retain(|_, peer| now.saturating_duration_since(peer.at) < SILENT_AFTER);
-        before - self.peers.len()
+    /// Records that the last notification of a broker has arrived, after all earlier ones.
+    pub fn on_stopped(&mut self, from: Uuid) {
+        self.peers.entry(from).and_modify(|peer| peer.has_stopped = true);
+    }
+
+    /// Removes the brokers that have been silent for [`SILENT_AFTER`], and returns those that did not stop cleanly.
+    pub fn remove_silent(&mut self, now: Instant) -> Vec<Uuid> {
+        let silent = self.peers.extract_if(|_, peer| now.saturating_duration_since(peer.at) >= SILENT_AFTER);
+        silent.filter(|(_, peer)| !peer.has_stopped).map(|(id, _)| id).collect()
     }
 
     /// Whether this broker has waited [`SILENT_AFTER`] to receive a notification that it sent itself.
@@ -154,9 +160,9 @@ mod tests {
         let now = Instant::now();
         let mut hearing = Presence::new(ME);
         hearing.on_received(OTHER, 1, now);
-        assert_eq!(hearing.remove_silent(now + BEAT_EVERY * 2), 0);
-        assert_eq!(hearing.remove_silent(now + SILENT_AFTER), 1);
-        assert_eq!(hearing.remove_silent(now + SILENT_AFTER * 2), 0);
+        assert_eq!(hearing.remove_silent(now + BEAT_EVERY * 2).len(), 0);
+        assert_eq!(hearing.remove_silent(now + SILENT_AFTER), [OTHER]);
+        assert_eq!(hearing.remove_silent(now + SILENT_AFTER * 2).len(), 0);
         assert_eq!(hearing.on_received(OTHER, 2, now + SILENT_AFTER * 3), Arrival::Early, "it was not known any more");
     }
 

@@ -91,6 +91,9 @@ impl PopPath {
         } else {
             self.ready.group(queue.id, row.id)
         };
+        if !request.wait && self.ready.has_peers() {
+            group.recall_deferred();
+        }
         let is_named = partition.is_some();
         let again_after = (is_named && self.ready.removals() != removals).then_some(Duration::ZERO);
         let sizes = if row.conflation { request.sizes } else { self.autopilot.sizes(request, &queue, &group) };

@@ -12,8 +12,8 @@ use metrics::{Counter, Histogram, counter, histogram};
 use super::request::{PopRequest, Sizes};
 use crate::broker::ack::pacing::Pacing;
 use crate::broker::catalog::queues::Queue;
-use crate::broker::ready::ReadyGroup;
 use crate::broker::ready::width::{Change, GroupWidth, Pace};
+use crate::broker::ready::{ReadyGroup, ReadyIndex};
 use crate::config::{AutopilotConfig, PopAutopilot};
 use crate::metrics as names;
 
@@ -37,6 +37,7 @@ pub struct Chosen {
 pub struct Autopilot {
     config: AutopilotConfig,
     pacing: Pacing,
+    ready: ReadyIndex,
     pace: Pace,
     lanes: Arc<AtomicUsize>,
     wider: Counter,
@@ -45,7 +46,7 @@ pub struct Autopilot {
 }
 
 impl Autopilot {
-    pub fn new(config: AutopilotConfig, pacing: Pacing) -> Autopilot {
+    pub fn new(config: AutopilotConfig, pacing: Pacing, ready: ReadyIndex) -> Autopilot {
         let pace = Pace {
             target_age: Duration::from_secs_f64(config.target_age_ms / 1e3),
             dwell: Duration::from_millis(config.dwell_ms),
@@ -54,6 +55,7 @@ impl Autopilot {
         let change = |direction| counter!(names::AUTOPILOT_CHANGES, "direction" => direction);
         Autopilot {
             pacing,
+            ready,
             pace,
             config,
             lanes: Arc::default(),
@@ -86,8 +88,8 @@ impl Autopilot {
         // On an unordered queue a pop keeps to one partition, because older clients abandon a whole batch at a failure.
         if request.delegated.partitions && is_ordered {
             // Leave a share of the partitions to each consumer that is waiting.
-            let (ready, waiting) = group.supply_and_demand();
-            let share = if waiting > 0 { ready.div_ceil(waiting + 1).max(1) as i64 } else { sizes.batch };
+            let (ready, consumers) = (group.supply_and_demand().0, self.ready.consumers(group, 1));
+            let share = if consumers > 1 { ready.div_ceil(consumers).max(1) as i64 } else { sizes.batch };
             sizes.partitions =
                 Some(self.width(group, sizes.batch).min(sizes.batch).min(share).min(slots_per_pop(queue)));
         }

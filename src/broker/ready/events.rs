@@ -4,7 +4,7 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Instant;
 
-use super::group::Release;
+use super::group::{GroupState, Release};
 use super::named::ALL_PARTITIONS;
 use super::{ReadyGroup, ReadyIndex, WakeKey};
 use crate::broker::messages::appended::Appended;
@@ -12,12 +12,8 @@ use crate::ids::{GroupId, PartitionId, QueueId};
 
 impl ReadyIndex {
     /// Records that new messages were committed to these partitions, and wakes the pops that wait for them.
-    pub fn appended(&self, appended: &[Appended]) {
-        self.appended_except(appended, &[]);
-    }
-
-    /// Like [`ReadyIndex::appended`], but skips each (partition, group) in `handed_over`, which must be sorted. For
-    /// those, the push has already leased the messages to a waiting pop.
+    /// Skips each (partition, group) in `handed_over`, which must be sorted. For those, the push has already leased the
+    /// messages to a waiting pop.
     pub fn appended_except(&self, appended: &[Appended], handed_over: &[(PartitionId, GroupId)]) {
         for append in appended {
             self.mark_except(append.queue, append.partition, handed_over);
@@ -51,20 +47,27 @@ impl ReadyIndex {
     /// Records that a group's lease on a partition has ended, and wakes the pops that wait for it.
     pub fn released(&self, group: GroupId, partition: PartitionId, release: Release) {
         for group in self.states_of_cursor(group, partition) {
-            let release = match release {
-                Release::RedeliverAt(at) => Release::RedeliverAt(at.min(Instant::now() + self.hold_max())),
-                release => release,
-            };
-            let mut state = group.state();
-            // A blocked suspect goes first, or the released partition could take every turn.
-            let (unblocked, changes) = (state.unblock_one(), state.released(partition, release));
-            drop(state);
-            if let Some((partition, change)) = unblocked {
-                self.apply(&group, partition, Some(change));
-            }
-            for change in changes {
-                self.apply(&group, partition, change);
-            }
+            self.release_in(&group, &mut group.state(), partition, release);
+        }
+    }
+
+    pub(super) fn release_in(
+        &self,
+        group: &ReadyGroup,
+        state: &mut GroupState,
+        partition: PartitionId,
+        release: Release,
+    ) {
+        let release = match release {
+            Release::RedeliverAt(at) => Release::RedeliverAt(at.min(Instant::now() + self.hold_max())),
+            release => release,
+        };
+        // A blocked suspect goes first, or the released partition could take every turn.
+        if let Some((partition, change)) = state.unblock_one() {
+            self.apply(group, partition, Some(change));
+        }
+        for change in state.released(partition, release) {
+            self.apply(group, partition, change);
         }
     }
 
@@ -97,7 +100,11 @@ impl ReadyIndex {
     }
 
     /// Returns the states of all consumer groups that track any of these partitions.
-    fn states_of_queue(&self, queue: QueueId, partitions: RangeInclusive<PartitionId>) -> Vec<Arc<ReadyGroup>> {
+    pub(super) fn states_of_queue(
+        &self,
+        queue: QueueId,
+        partitions: RangeInclusive<PartitionId>,
+    ) -> Vec<Arc<ReadyGroup>> {
         let mut states = self.inner.groups.of_queue(queue);
         states.extend(self.inner.named.read().of_queue(queue, partitions));
         states

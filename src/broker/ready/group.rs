@@ -12,12 +12,13 @@
 //! flag. The flag keeps the partition tracked even if a concurrent pop reports that it is empty.
 
 mod suspects;
+mod watching;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-use foldhash::HashMap;
+use foldhash::{HashMap, HashSet};
 
 use super::gathering::Gathering;
 use super::queue::ReadyQueue;
@@ -97,6 +98,9 @@ pub struct GroupState {
     queue: ReadyQueue,
     /// The partitions that wait for the end of another suspect's lease. Each also has a deadline in `entries`.
     blocked: ReadyQueue,
+    watched: HashMap<PartitionId, watching::Watch>,
+    /// The watched partitions that were left to another broker. Some may have been listed again since.
+    deferred: HashSet<PartitionId>,
     waiters: BTreeMap<u64, Arc<Waiter>>,
     /// The waiting pops that a push has reserved in order to lease its messages to them, and when each was reserved.
     reserved: BTreeMap<u64, (Arc<Waiter>, Instant)>,
@@ -328,7 +332,7 @@ impl GroupState {
     /// Wakes one waiting pop per partition that may have messages. It does nothing while a pop is deliberately waiting
     /// for a fuller batch (`minPopWaitTime`).
     pub fn wake_for_ready(&mut self) {
-        if self.is_gated || self.gathering.as_ref().is_some_and(|gathering| Arc::strong_count(gathering) > 1) {
+        if self.is_gated || self.is_gathering() {
             return;
         }
         if self.queue.len() > self.waiters.len() {
@@ -395,6 +399,10 @@ impl GroupState {
     pub(super) fn waiting(&self) -> usize {
         let by_label = self.listeners.iter().filter_map(|(listener, queue)| Some(listener.upgrade()?.waiting(*queue)));
         self.size().1 + by_label.sum::<usize>()
+    }
+
+    fn is_gathering(&self) -> bool {
+        self.gathering.as_ref().is_some_and(|gathering| Arc::strong_count(gathering) > 1)
     }
 
     fn enqueue(&mut self, partition: PartitionId) {

@@ -25,6 +25,8 @@
 //! notification may have been lost, and otherwise every five minutes, or less often with millions of partitions ([`rescan`]).
 //! A group that is not popped for two minutes is dropped, and so is every group after a database restart or failover.
 //!
+//! With several brokers, only one of them lists a partition at first ([`assignment`]).
+//!
 //! # Long polls
 //!
 //! A long poll that finds no messages waits in a list, and holds no database connection ([`parking`]).
@@ -41,7 +43,9 @@
 //!
 //! [`gathering`] implements `minPopWaitTime`, and [`width`] chooses how many partitions an `autopilot` pop takes.
 
+pub mod assignment;
 mod deadlines;
+pub mod demand;
 mod events;
 mod feeds;
 mod first_scan;
@@ -67,11 +71,12 @@ pub mod width;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::{Mutex, MutexGuard, RwLock};
 use tokio::sync::{Notify, Semaphore};
+use uuid::Uuid;
 
 use crate::broker::catalog::queues::{Queue, QueueDirectory};
 use crate::broker::error::BrokerResult;
@@ -118,6 +123,11 @@ struct Inner {
     removals: AtomicU64,
     /// Whether other brokers serve this database, and can therefore end leases.
     has_peers: AtomicBool,
+    broker_id: Uuid,
+    demand: Mutex<demand::Demand>,
+    /// The unsent offers to other brokers.
+    offers: Mutex<Vec<assignment::Assignment>>,
+    new_offer: Notify,
     keyed: WaitLists,
     new_names: Mutex<NewNames>,
     deadlines: Mutex<BTreeSet<(Instant, StateKey, PartitionId)>>,
@@ -144,6 +154,8 @@ pub struct ReadyGroup {
     /// Set when a query reveals that the consumer group was deleted without this broker being notified.
     gone: AtomicBool,
     used_seconds: AtomicU64,
+    /// The long polls that are waiting, or have been woken and are looking for messages.
+    long_polls: AtomicUsize,
     /// The controller that chooses how many partitions each pop reads. `None` until a pop sends `autopilot=true`.
     width: Mutex<Option<Box<GroupWidth>>>,
 }
@@ -158,6 +170,10 @@ impl ReadyIndex {
                 named: RwLock::default(),
                 removals: AtomicU64::default(),
                 has_peers: AtomicBool::default(),
+                broker_id: Uuid::new_v4(),
+                demand: Mutex::default(),
+                offers: Mutex::default(),
+                new_offer: Notify::new(),
                 keyed: WaitLists::default(),
                 new_names: Mutex::default(),
                 deadlines: Mutex::default(),
@@ -352,6 +368,7 @@ impl ReadyGroup {
             seeded: AtomicBool::new(false),
             gone: AtomicBool::new(false),
             used_seconds: AtomicU64::new(now),
+            long_polls: AtomicUsize::new(0),
             width: Mutex::default(),
         }
     }

@@ -81,7 +81,9 @@ impl Parking {
         }
         let waiter = Waiter::accepting(terms);
         for group in &groups {
+            group.long_polls.fetch_add(1, Ordering::Relaxed);
             group.park(&waiter);
+            ready.demand_changed(group);
         }
         for key in &keys {
             ready.keyed().park(key.clone(), &waiter);
@@ -116,6 +118,7 @@ impl Parked {
         }
         for group in &self.groups {
             group.unpark(&self.waiter);
+            self.ready.demand_changed(group);
         }
         if let Some(feed) = &self.feed {
             feed.unpark(&self.waiter);
@@ -140,6 +143,9 @@ impl Parked {
 impl Drop for Parked {
     fn drop(&mut self) {
         self.leave();
+        for group in &self.groups {
+            group.long_polls.fetch_sub(1, Ordering::Relaxed);
+        }
         if self.is_wake_up_consumed || !self.waiter.was_woken() {
             return;
         }

@@ -77,6 +77,15 @@ impl ReadyQueue {
         Some(partition)
     }
 
+    /// Removes a partition if it is among the first few, from which the other brokers also take theirs.
+    pub(super) fn remove_near_front(&mut self, partition: PartitionId) -> bool {
+        const SEARCHED_MAX: usize = 256;
+        let position = self.iter().take(SEARCHED_MAX).position(|listed| listed == partition);
+        let Some(entry) = position.and_then(|nth| self.order.remove(nth)) else { return false };
+        self.order.push_front(entry);
+        self.pop().is_some()
+    }
+
     pub(super) fn contains(&self, partition: PartitionId) -> bool {
         let (block, bit) = block_and_bit(partition);
         self.members.get(&block).is_some_and(|word| word & bit != 0)

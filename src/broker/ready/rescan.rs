@@ -178,9 +178,11 @@ impl ReadyRescans {
         }
         queues.iter().for_each(|queue| ready.wake_whole(*queue));
         let is_routine = !wanted.everything && !wanted.is_disconnected;
-        let has_own_schedule = |group: &ReadyGroup| is_routine && group.scans.lock().schedule.is_wide();
+        let is_exempt = |group: &ReadyGroup| {
+            is_routine && (ready.is_scanned_elsewhere(group) || group.scans.lock().schedule.is_wide())
+        };
         let mut groups = ready.groups();
-        groups.retain(|group| queues.contains(&group.queue) || everything && !has_own_schedule(group));
+        groups.retain(|group| queues.contains(&group.queue) || everything && !is_exempt(group));
         let mut scans = stream::iter(groups).map(|group| async move { ready.scan(&group, Reason::Missed).await });
         let mut scans = scans.by_ref().buffer_unordered(CONCURRENT_GROUPS);
         let mut partitions = 0;

@@ -45,6 +45,10 @@ impl ScanSchedule {
         *self = ScanSchedule { cost, ends: Some((now, routine)), is_full_scan_overdue, claims_since_scan: 0 };
     }
 
+    fn skip_routine(&mut self) {
+        self.ends = self.ends.map(|(last, _)| (last, Instant::now()));
+    }
+
     /// `claims` counts since the last call. All `wide_groups` share one budget, so each pauses that many times longer.
     fn due(&mut self, now: Instant, claims: u64, backlog: usize, wide_groups: u64) -> Option<Reason> {
         self.claims_since_scan += claims;
@@ -72,7 +76,9 @@ impl ReadyIndex {
             let claims = group.state().take_claim_count();
             let (backlog, _) = group.state().size();
             let due = group.scans.lock().schedule.due(Instant::now(), claims, backlog, wide_groups);
-            if let Some(reason) = due {
+            if due == Some(Reason::Routine) && self.is_scanned_elsewhere(&group) {
+                group.scans.lock().schedule.skip_routine();
+            } else if let Some(reason) = due {
                 result = result.and(self.scan(&group, reason).await.map(drop));
             }
         }

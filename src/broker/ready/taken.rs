@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use super::group::Readiness;
-use super::{ReadyGroup, ReadyIndex};
+use super::group::{Deadline, GroupState, Readiness};
+use super::{ReadyGroup, ReadyIndex, SINGLE_BROKER_FACTOR};
 use crate::broker::catalog::queues::Queue;
 use crate::ids::PartitionId;
 
@@ -35,20 +35,39 @@ impl Taken<'_> {
     /// Records the result of trying to lease one partition. `verdict` determines when pops may try the partition again.
     pub fn settle(&mut self, partition: PartitionId, verdict: Readiness) {
         self.partitions.retain(|p| *p != partition);
-        let mut state = self.group.state();
+        let change = if self.index.has_peers() {
+            // Probes notice the end of a lease, so it needs no more claims than on a single broker.
+            let is_lease = !self.queue.options.ordered || matches!(verdict, Readiness::Hold { lease: Some(_), .. });
+            let is_probed = self.index.watch_hold(&self.group, partition, verdict) && is_lease;
+            let factor = if is_probed { SINGLE_BROKER_FACTOR } else { 1 };
+            self.index.offering(&self.group, partition, |state| self.settle_in(state, partition, verdict, factor))
+        } else {
+            self.settle_in(&mut self.group.state(), partition, verdict, 1)
+        };
+        self.index.apply(&self.group, partition, change);
+    }
+
+    fn settle_in(
+        &self,
+        state: &mut GroupState,
+        partition: PartitionId,
+        verdict: Readiness,
+        hold_factor: u32,
+    ) -> Option<Deadline> {
         // The hold depends on whether the queue's options have changed, and its limit on whether other brokers run.
         // Check both under the group's lock. A change after this check calls `reconsider`, which takes the same lock
         // and offers the partition to pops again.
         let verdict = match verdict {
             Readiness::Hold { .. } if !self.index.inner.queues.is_current(&self.queue) => Readiness::Again,
-            Readiness::Hold { until, more, eager, lease } => {
-                Readiness::Hold { until: until.min(Instant::now() + self.index.hold_max()), more, eager, lease }
-            }
+            Readiness::Hold { until, more, eager, lease } => Readiness::Hold {
+                until: until.min(Instant::now() + self.index.hold_max() * hold_factor),
+                more,
+                eager,
+                lease,
+            },
             verdict => verdict,
         };
-        let change = state.settle(partition, verdict);
-        drop(state);
-        self.index.apply(&self.group, partition, change);
+        state.settle(partition, verdict)
     }
 
     /// Holds back a partition whose suspect waits for another suspect's lease. Pops try it again when a lease of the

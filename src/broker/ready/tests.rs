@@ -130,7 +130,7 @@ async fn pops_of_missing_queues_are_all_woken_only_if_the_name_of_a_new_queue_ca
     let (new, other) = (Waiter::new(), Waiter::new());
     index.keyed().park(WakeKey::Queue(named("new").to_owned()), &new);
     index.keyed().park(WakeKey::Known(P), &other);
-    index.appended(&[Appended { queue: QUEUE, partition: PartitionId(4), is_new: false }]);
+    index.appended_except(&[Appended { queue: QUEUE, partition: PartitionId(4), is_new: false }], &[]);
     assert!(!new.was_woken());
     assert!(tokio::time::timeout(Duration::from_secs(20), new.woken()).await.is_ok());
     assert!(!other.was_woken());

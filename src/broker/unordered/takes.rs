@@ -154,7 +154,8 @@ impl Taker {
         let Take { queue, group, receiving, .. } = &jobs.last()?.take;
         let (queue, group, receiving) = (queue.clone(), group.clone(), *receiving);
         let (ready, waiting) = group.supply_and_demand();
-        let consumers = jobs.len() + waiting;
+        let is_shared = jobs.iter().any(|job| job.take.is_shared);
+        let consumers = if is_shared { self.ready.consumers(&group, jobs.len()) } else { 1 };
         let share = |job: &TakeJob| match job.take.demand {
             demand if job.take.is_shared => Demand {
                 partitions: demand.partitions.min(ready.max(1).div_ceil(consumers) as i64),
@@ -261,8 +262,8 @@ impl Taker {
         demands: &[Demand],
         rules: Receiving,
     ) -> StoreResult<Takings> {
-        // A single broker hears of every event that makes a message of a standard queue visible, and then wakes the poll.
-        if candidates.is_empty() && rules.is_long_poll && !rules.in_order && !self.ready.has_peers() {
+        // A broker hears of every event that makes a message of a standard queue visible, and then wakes the poll.
+        if candidates.is_empty() && rules.is_long_poll && !rules.in_order {
             return Ok(Takings::default());
         }
         let store = &self.unordered.store;

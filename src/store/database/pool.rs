@@ -161,14 +161,16 @@ impl Pool {
         Transaction::begin(self.checkout().await?).await
     }
 
-    /// Waits up to two seconds for the connections in use, and closes all connections. Later checkouts fail.
-    pub async fn close(&self) {
+    /// Waits up to two seconds for the connections in use, and closes all connections. Later checkouts fail. Returns
+    /// whether none is in use any more.
+    pub async fn close(&self) -> bool {
         let all = timeout(CLOSE_TIMEOUT, self.0.permits.acquire_many(self.capacity())).await;
         if all.is_err() {
             tracing::warn!("some PostgreSQL connections are still in use; each will be closed when it is released");
         }
         self.0.permits.close();
         self.0.idle.close();
+        all.is_ok()
     }
 
     async fn acquire(&self, purpose: Purpose) -> Result<Connection, Error> {

@@ -6,12 +6,28 @@ use chrono::{DateTime, Utc};
 use sqlx::postgres::PgListener;
 use uuid::Uuid;
 
+use super::probes::{LOOK_AHEAD, Probed, probes};
+use crate::ids::{GroupId, PartitionId};
 use crate::store::error::{During, StoreError, StoreResult, Timed};
 use crate::store::{Generation, Store};
 
 const CHANNEL: &str = "regent";
 /// The timeout for opening the listening connection.
 const LISTEN_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// SQL for the array of payloads that [`Store::notifications_since`] returns.
+macro_rules! missed {
+    () => {
+        "ARRAY (SELECT w.payload FROM queen.brokers b \
+         LEFT JOIN unnest($2::uuid[], $3::bigint[]) AS h (id, number) ON h.id = b.id \
+         CROSS JOIN LATERAL ( \
+           SELECT number, payload FROM queen.broker_words \
+           WHERE broker_id = b.id AND number > coalesce(h.number, 0) \
+             AND said_at <= statement_timestamp() - make_interval(secs => $4) \
+           ORDER BY number LIMIT 1000) w \
+         WHERE b.id <> $1 AND b.last_seen > clock_timestamp() - interval '5 seconds' ORDER BY b.id, w.number)"
+    };
+}
 
 /// Another broker on this database.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -117,36 +133,50 @@ impl Store {
         Ok(())
     }
 
+    /// Like [`Store::notify`], but only stores the payloads. This works while `NOTIFY` fails.
+    pub async fn store_notifications(&self, from: Uuid, payloads: &[(u64, String)]) -> StoreResult<()> {
+        sqlx::query(
+            "INSERT INTO queen.broker_words (broker_id, number, payload) \
+             SELECT $1, unnest($2::bigint[]), unnest($3::text[]) ON CONFLICT DO NOTHING",
+        )
+        .bind(from)
+        .bind(payloads.iter().map(|(number, _)| *number as i64).collect::<Vec<_>>())
+        .bind(payloads.iter().map(|(_, payload)| payload.as_str()).collect::<Vec<_>>())
+        .execute(&self.claims)
+        .timed("notify")
+        .await?;
+        Ok(())
+    }
+
     /// Fetches the notifications that this broker has missed, in each sender's order. `received` gives the last
     /// sequence number seen from each sender; an unlisted sender starts at 0. Notifications younger than `age` are left
     /// out.
     ///
     /// Senders without a heartbeat in the last five seconds are skipped. The caller considers them gone, and their last
     /// notifications would make them appear alive again.
+    ///
+    /// The statement also probes `cursors`, so that they cost no round trip.
     pub async fn notifications_since(
         &self,
         me: Uuid,
         received: &[(Uuid, u64)],
         age: Duration,
-    ) -> StoreResult<Vec<String>> {
+        cursors: &[(GroupId, PartitionId)],
+    ) -> StoreResult<(Vec<String>, Vec<Probed>)> {
         let (ids, numbers): (Vec<Uuid>, Vec<i64>) = received.iter().map(|(id, number)| (*id, *number as i64)).unzip();
-        sqlx::query_scalar(
-            "SELECT w.payload FROM queen.brokers b \
-             LEFT JOIN unnest($2::uuid[], $3::bigint[]) AS h (id, number) ON h.id = b.id \
-             CROSS JOIN LATERAL ( \
-               SELECT number, payload FROM queen.broker_words \
-               WHERE broker_id = b.id AND number > coalesce(h.number, 0) \
-                 AND said_at <= statement_timestamp() - make_interval(secs => $4) \
-               ORDER BY number LIMIT 1000) w \
-             WHERE b.id <> $1 AND b.last_seen > clock_timestamp() - interval '5 seconds' ORDER BY b.id, w.number",
-        )
-        .bind(me)
-        .bind(ids)
-        .bind(numbers)
-        .bind(age.as_secs_f64())
-        .fetch_all(&self.claims)
-        .timed("reading notifications")
-        .await
+        let sql = if cursors.is_empty() {
+            concat!("SELECT ", missed!(), ", '{}'::boolean[]")
+        } else {
+            concat!("SELECT ", missed!(), ", ", probes!())
+        };
+        let mut query = sqlx::query_as(sql).bind(me).bind(ids).bind(numbers).bind(age.as_secs_f64());
+        if !cursors.is_empty() {
+            let (groups, partitions): (Vec<i32>, Vec<i64>) = cursors.iter().map(|(group, id)| (group.0, id.0)).unzip();
+            query = query.bind(groups).bind(partitions).bind(LOOK_AHEAD.as_secs_f64());
+        }
+        let (payloads, probed): (Vec<String>, Vec<Option<bool>>) =
+            query.fetch_one(&self.claims).timed("reading notifications").await?;
+        Ok((payloads, probed.into_iter().map(Probed::from).collect()))
     }
 
     /// Starts listening on a dedicated connection. It is outside the pools, so that it can be dropped without waiting

@@ -2,3 +2,4 @@
 
 pub mod brokers;
 pub mod loop_leases;
+pub mod probes;

@@ -1,0 +1,45 @@
+//! Checks, without locks, whether the partitions that a broker has left to others still have unfinished messages.
+
+use std::time::Duration;
+
+/// A lease or delay that ends this soon counts as ended, so that a claim can learn its exact end before the next probe.
+pub const LOOK_AHEAD: Duration = Duration::from_millis(600);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Probed {
+    /// The group has finished all messages, or the partition is gone.
+    Finished,
+    /// The remaining messages are leased, or wait for a retry.
+    Held,
+    /// A claim may get messages.
+    Due,
+}
+
+impl From<Option<bool>> for Probed {
+    fn from(is_due: Option<bool>) -> Probed {
+        is_due.map_or(Probed::Finished, |is_due| if is_due { Probed::Due } else { Probed::Held })
+    }
+}
+
+/// SQL for an array with one nullable boolean, which converts to [`Probed`], for each of the groups `$5` and partitions
+/// `$6`. `$7` is [`LOOK_AHEAD`] in seconds.
+macro_rules! probes {
+    () => {
+        concat!(
+            "ARRAY (SELECT CASE WHEN p.last_offset IS NULL THEN NULL WHEN c.committed IS NULL THEN true \
+                 WHEN p.last_offset > greatest(c.committed, c.handed_out) THEN c.handed_out IS NOT NULL OR \
+                   (greatest(c.not_before, CASE WHEN c.worker_id IS NOT NULL THEN c.lease_expires_at END) > u.soon) IS NOT TRUE \
+                 WHEN queen.finished_to(u.id, u.group_id, c.committed, c.handed_out) < c.handed_out THEN ( \
+                   SELECT due_at FROM queen.deliveries WHERE group_id = u.group_id AND partition_id = u.id \
+                     AND due_at BETWEEN c.next_due AND u.soon ORDER BY due_at LIMIT 1) IS NOT NULL END \
+               FROM (SELECT *, statement_timestamp() + make_interval(secs => $7) AS soon \
+                 FROM unnest($5::int[], $6::bigint[]) WITH ORDINALITY AS u (group_id, id, nth)) u \
+               LEFT JOIN LATERAL (SELECT last_offset FROM queen.log_partitions WHERE",
+            $crate::store::newest!("id", "u.id"),
+            ") p ON true LEFT JOIN LATERAL (SELECT * FROM queen.log_consumers WHERE partition_id = u.id AND",
+            $crate::store::newest!("group_id", "u.group_id"),
+            ") c ON true ORDER BY u.nth)"
+        )
+    };
+}
+pub(super) use probes;
