@@ -14,6 +14,7 @@ use crate::http::request::audited::nothing_done;
 use crate::http::request::body::CommandBody;
 use crate::http::request::caller::Caller;
 use crate::http::request::extract::{Query, check_name, object, time_of};
+use crate::http::request::safeguards;
 use crate::http::routes::parameters::{Kind, Parameter};
 use crate::http::routes::{ABSENT, Route, route};
 use crate::http::schema::models::{Described, Time, models, reply};
@@ -180,6 +181,7 @@ pub async fn seek_queue(
     Path((group, queue)): Path<(String, String)>,
     body: CommandBody,
 ) -> ApiResult {
+    safeguards::check_before(&body)?;
     check_name("group", &group)?;
     check_name("queue", &queue)?;
     let no_destination = || ApiError::BadRequest("Must specify toEnd=true or a timestamp".to_owned());
@@ -208,6 +210,7 @@ pub async fn seek_partition(
     Path((group, queue, partition)): Path<(String, String, String)>,
     body: CommandBody,
 ) -> ApiResult {
+    safeguards::check_before(&body)?;
     check_name("group", &group)?;
     check_name("queue", &queue)?;
     check_name("partition", &partition)?;

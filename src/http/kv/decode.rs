@@ -72,7 +72,7 @@ fields! {
     prefix: "prefix", after: "after", limit: "limit", keys_only: "keysOnly", include_expired: "includeExpired",
     value: "value", ttl_seconds: "ttlSeconds", forever: "forever", expect: "expect", required: "required",
     delta: "delta", min: "min", max: "max",
-    tenant: "tenant", tenant_id: "tenantId", own_tenant: "_tenant",
+    tenant: "tenant", tenant_id: "tenantId", own_tenant: "_tenant", dry_run: "dryRun", before: "before",
 }
 
 impl<'a> Fields<'a> {
@@ -102,6 +102,7 @@ pub fn operations(elements: &[&RawValue], place: RequestKind, limits: &KeysConfi
     let mut keys_left = keys_most;
     for (nth, element) in elements.iter().enumerate() {
         let operation = Fields::parse(element.get().as_bytes(), "an operation").and_then(|fields| {
+            json::refuse_safeguards(fields.dry_run.0, fields.before.0).or_else(|detail| refused(BAD, detail))?;
             let operation = operation(&fields, place, keys_left, limits)?;
             keys_left = keys_left.checked_sub(names(&operation).len()).ok_or_else(|| too_many_keys(place, limits))?;
             Ok(operation)

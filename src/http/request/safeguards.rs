@@ -2,16 +2,20 @@
 //! the caller meant to keep.
 
 use axum::extract::{FromRequest, Request};
-use serde::Deserialize;
-use serde::de::IgnoredAny;
-use serde_json::value::RawValue;
 
 use super::body::CommandBody;
 use super::drain::drain_body;
 use super::extract::Query;
 use crate::http::error::{ApiError, ApiResult};
+use crate::http::fields::{LAST_WINS, fields};
+use crate::http::json::refuse_safeguards;
 use crate::http::routes::{Method, Route};
 use crate::http::state::AppState;
+
+fields! {
+    struct Fields, check = LAST_WINS;
+    dry_run: "dryRun", before: "before",
+}
 
 /// Whether a request needs [`check`].
 pub fn applies(route: &Route, request: &Request) -> bool {
@@ -34,18 +38,14 @@ pub async fn check(route: &Route, mut request: Request, state: &AppState) -> Api
 
 /// Checks the top-level fields of a body. A body that is not a JSON object passes.
 pub fn check_body(body: &[u8]) -> ApiResult<()> {
-    #[derive(Deserialize)]
-    #[serde(rename_all = "camelCase")]
-    struct Fields<'a> {
-        #[serde(borrow)]
-        dry_run: Option<&'a RawValue>,
-        before: Option<IgnoredAny>,
-    }
-    match serde_json::from_slice(body) {
-        Ok(Fields { dry_run: Some(flag), .. }) if flag.get() != "false" => Err(unsupported("body field dryRun")),
-        Ok(Fields { before: Some(_), .. }) => Err(unsupported("body field before")),
-        _ => Ok(()),
-    }
+    let fields: Fields<'_> = serde_json::from_slice(body).unwrap_or_default();
+    refuse_safeguards(fields.dry_run.0, fields.before.0).map_err(ApiError::BadRequest)
+}
+
+/// Like [`check_body`], for a route that supports `dryRun`.
+pub fn check_before(body: &[u8]) -> ApiResult<()> {
+    let fields: Fields<'_> = serde_json::from_slice(body).unwrap_or_default();
+    refuse_safeguards(None, fields.before.0).map_err(ApiError::BadRequest)
 }
 
 fn ignores_body(route: &Route) -> bool {

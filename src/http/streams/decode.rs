@@ -13,6 +13,7 @@ use crate::broker::push::PushItem;
 use crate::broker::streams::cycle::{CycleAck, CycleRefusal, StateValue};
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::fields::{Field, NO_REPEATS, Text, fields};
+use crate::http::json::refuse_safeguards;
 use crate::http::request::extract::check_name;
 use crate::http::state::unknown_statuses::Tally;
 use crate::ids::{DEFAULT_PARTITION, NAME_BYTES_MAX, QUEUE_MODE_GROUP};
@@ -25,6 +26,7 @@ fields! {
     struct Body, check = NO_REPEATS;
     query_id: "query_id", partition_id: "partition_id", consumer_group: "consumer_group",
     state_ops: "state_ops", push_items: "push_items", ack: "ack", release_lease: "release_lease",
+    dry_run: "dryRun", before: "before",
 }
 
 #[derive(Debug, Deserialize)]
@@ -193,6 +195,7 @@ fn ack(raw: &RawValue, releases: bool) -> ApiResult<Ack<'_>> {
 
 pub fn decode(body: &[u8]) -> ApiResult<Request<'_>> {
     let body: Body<'_> = object(serde_json::from_slice(body).map_err(ApiError::bad_body)?, &"the body")?;
+    refuse_safeguards(body.dry_run.0, body.before.0).map_err(ApiError::BadRequest)?;
     let required =
         |raw, field: &str| name(raw, field)?.ok_or_else(|| ApiError::BadRequest(format!("{field} is required")));
     let releases = body.release_lease.boolean("release_lease", true).map_err(ApiError::BadRequest)?;

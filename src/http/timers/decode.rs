@@ -49,7 +49,7 @@ fields! {
     struct Fields, check = check_key;
     op: "op", queue: "queue", timer_key: "timerKey", delay_ms: "delayMs", repeat: "repeat",
     txn: "txn", partition: "partition", headers: "headers",
-    payload: "payload", payload_zstd: "payloadZstd", encrypted: "encrypted",
+    payload: "payload", payload_zstd: "payloadZstd", encrypted: "encrypted", dry_run: "dryRun", before: "before",
 }
 
 fn check_key(key: &str, _is_repeated: bool) -> Result<(), String> {
@@ -81,7 +81,10 @@ pub fn operations(elements: &[&RawValue], limits: &TimersConfig) -> Result<Vec<O
     let mut unpacked = 0;
     for (nth, element) in elements.iter().enumerate() {
         let fields: Result<Fields<'_>, _> = serde_json::from_str(element.get());
-        let operation = fields.map_err(|error| bad(error.to_string())).and_then(|fields| operation(&fields, limits));
+        let operation = fields.map_err(|error| bad(error.to_string())).and_then(|fields| {
+json::refuse_safeguards(fields.dry_run.0, fields.before.0).map_err(bad)?;
+operation(&fields, limits)
+});
         unpacked += operation.as_ref().map_or(0, Operation::unpacked_bytes);
         if unpacked > UNPACKED_BYTES_MAX {
             let detail = format!("the payloads decompress to more than {UNPACKED_BYTES_MAX} bytes");

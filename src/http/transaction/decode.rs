@@ -194,6 +194,7 @@ pub fn decode<'a>(body: &'a [u8], limits: &StateConfig) -> Result<Request<'a>, S
     let whole: &RawValue =
         serde_json::from_slice(body).map_err(|error| format!("bad body: {}", json::explain(body, &error)))?;
     let fields = Fields::of(whole).ok_or("bad body: it must be an object with the key operations")?;
+    json::refuse_safeguards(fields.dry_run.0, fields.before.0)?;
     fields.operations.0.ok_or("operations is missing")?;
     fields.operations.non_null().ok_or("operations must be an array")?;
     let operations = elements(fields.operations, &"operations")?;
@@ -204,6 +205,7 @@ pub fn decode<'a>(body: &'a [u8], limits: &StateConfig) -> Result<Request<'a>, S
         Request { hints: claims.filter(|claim| *claim != PresentedLease::Absent).collect(), ..Request::default() };
     for (nth, operation) in operations.into_iter().enumerate() {
         let fields = Fields::of(operation).ok_or_else(|| format!("operations[{nth}] must be an object"))?;
+        json::refuse_safeguards(fields.dry_run.0, fields.before.0)?;
         request.operation(nth, &fields, &limits.timers)?;
     }
     if fields.keep_lease.0.map_or(Ok(false), flag).map_err(|why| format!("keepLease {why}"))? {
@@ -260,6 +262,7 @@ fields! {
     struct Fields, check = LAST_WINS;
     // The body, an operation and a pushed item are all read into this struct.
     operations: "operations", required_leases: "requiredLeases", kv: "kv", timers: "timers",
+    dry_run: "dryRun", before: "before",
     kind: "type", items: "items", transaction_id: "transactionId", snake_case_id: "transaction_id",
     queue: "queue", partition: "partition", payload: "payload", data: "data", trace_id: "traceId", headers: "headers",
     partition_id: "partitionId", consumer_group: "consumerGroup", lease_id: "leaseId", keep_lease: "keepLease",

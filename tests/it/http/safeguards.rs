@@ -40,3 +40,30 @@ async fn every_deleting_route_supports_or_refuses_a_dry_run_and_a_time_limit() {
     let reply = broker.try_send(reqwest::Method::DELETE, others, None).await.unwrap();
     assert_eq!(reply.expect(200).json()["deleted"], true);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_post_that_deletes_refuses_both_fields_in_its_body() {
+    let broker = TestBroker::start().await;
+    let delete = r#""op": "delete", "ns": "n", "key": "k""#;
+    let cancel = r#""op": "cancel", "queue": "q", "timerKey": "k""#;
+    for (name, value) in [("dryRun", "true"), ("before", r#""2020-01-01T00:00:00Z""#)] {
+        let field = format!(r#""{name}": {value}"#);
+        for route in table::all().filter(|route| route.method == Method::Post && route.can_delete()) {
+            let supporting = if name == "dryRun" { &["/seek"][..] } else { &["/dlq/replay", "/dlq/delete"] };
+            if route.path.starts_with("/console") || supporting.iter().any(|end| route.path.ends_with(end)) {
+                continue;
+            }
+            let reply = send(&broker, route, "", Some(&format!(r#"{{{field}, "operations": []}}"#))).await;
+            assert!(reply.status == 400 && reply.text.contains(name), "{} {name}: {}", route.path, reply.text);
+        }
+        for (path, body) in [
+            ("kv", format!("[{{{delete}, {field}}}]")),
+            ("timers", format!("[{{{cancel}, {field}}}]")),
+            ("transaction", format!(r#"{{"operations": [], "kv": [{{{delete}, {field}}}]}}"#)),
+            ("transaction", format!(r#"{{"operations": [], "timers": [{{{cancel}, {field}}}]}}"#)),
+        ] {
+            assert!(broker.post(&format!("/api/v1/{path}"), body).await.expect(400).text.contains(name), "{path}");
+        }
+    }
+    broker.post("/api/v1/kv", format!(r#"{{"dryRun": false, "operations": [{{{delete}}}]}}"#)).await.expect(200);
+}
