@@ -2,7 +2,7 @@
 //!
 //! When ten thousand consumers connect together, they share a few statements instead of each waiting for a connection.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use futures_util::{StreamExt, stream};
@@ -52,6 +52,8 @@ pub enum IfMissing {
     Create,
     /// Stores a subscription, so that the group is registered when the queue is created.
     Subscribe(QueueSubscription),
+    /// Like `Create`, but only subscribes to a deleted SQS queue. A native queue would block its name for `CreateQueue`.
+    CreateForPop(QueueSubscription),
 }
 
 /// One request's lookup of queues by name.
@@ -121,6 +123,21 @@ impl Batch for FindQueues {
 }
 
 impl FindQueues {
+    /// Returns the missing queues that the pops among `jobs` may create.
+    async fn created_by_pops(&self, jobs: &[QueueJob], found: &HashMap<QueueName, Arc<QueueRow>>) -> StoreResult<Vec<QueueName>> {
+        let mut names = Vec::new();
+        for job in jobs {
+            if let IfMissing::CreateForPop(subscription) = &job.if_missing && !found.contains_key(&subscription.queue) {
+                names.push(subscription.queue.clone());
+            }
+        }
+        if !names.is_empty() {
+            let reserved: HashSet<QueueName> = self.store.deleted_sqs_queues(&names).await?.into_iter().collect();
+            names.retain(|name| !reserved.contains(name));
+        }
+        Ok(names)
+    }
+
     async fn find(&self, jobs: &[QueueJob]) -> StoreResult<HashMap<QueueName, Arc<QueueRow>>> {
         let by_name = |row: QueueRow| (row.qualified_name().to_owned(), Arc::new(row));
         let mut found: HashMap<QueueName, Arc<QueueRow>> = HashMap::new();
@@ -134,6 +151,7 @@ impl FindQueues {
             let creating = jobs.iter().filter(|job| matches!(job.if_missing, IfMissing::Create));
             names = creating.flat_map(|job| job.names.iter().cloned()).collect();
             names.retain(|name| !found.contains_key(name));
+            names.extend(self.created_by_pops(jobs, &found).await?);
             names.sort_unstable();
             names.dedup();
             if names.is_empty() {
@@ -145,7 +163,7 @@ impl FindQueues {
             }
         }
         let subscriptions = jobs.iter().filter_map(|job| match &job.if_missing {
-            IfMissing::Subscribe(subscription) if !found.contains_key(&subscription.queue) => Some(subscription),
+            IfMissing::Subscribe(subscription) | IfMissing::CreateForPop(subscription) if !found.contains_key(&subscription.queue) => Some(subscription),
             _ => None,
         });
         let subscriptions: Vec<&QueueSubscription> = subscriptions.collect();

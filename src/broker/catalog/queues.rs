@@ -52,19 +52,21 @@ impl QueueDirectory {
         Ok(found.into_iter().next())
     }
 
-    /// Returns the queue if it exists. Otherwise stores the consumer group's subscription, so that the group is
-    /// registered as soon as the queue is created.
+    /// Returns the queue for a pop, which may create it if `creates` is set. If the queue stays missing, stores the
+    /// consumer group's subscription, so that the group is registered as soon as the queue is created.
     pub async fn find_or_subscribe(
         &self,
         name: &QueueName,
         group: &str,
         wanted: Registration,
+        creates: bool,
     ) -> BrokerResult<Option<Queue>> {
         if let Some(queue) = self.rows.get(name) {
             return Ok(Some(queue));
         }
         let subscription = QueueSubscription { queue: name.clone(), group: group.to_owned(), wanted };
-        Ok(self.read(vec![name.clone()], IfMissing::Subscribe(subscription)).await?.pop())
+        let if_missing = if creates { IfMissing::CreateForPop(subscription) } else { IfMissing::Subscribe(subscription) };
+        Ok(self.read(vec![name.clone()], if_missing).await?.pop())
     }
 
     /// Whether all of the named queues exist. `names` must not contain duplicates.

@@ -19,7 +19,7 @@ use crate::store::catalog::groups::{Registration, StartAt};
 const CLOCK_STEP: TimeDelta = TimeDelta::minutes(1);
 
 impl PopPath {
-    /// Reads the queue from the database. A missing queue is created if `creates` is true. Otherwise the consumer group
+    /// Reads the queue from the database. If `creates` is true, it may create a missing one. Otherwise the consumer group
     /// is subscribed in advance, so that it misses no message when the queue is created later.
     pub(super) async fn read_queue(
         &self,
@@ -27,16 +27,12 @@ impl PopPath {
         name: &QueueName,
         creates: bool,
     ) -> BrokerResult<Option<Queue>> {
-        if !creates {
-            return self.queues.find_or_subscribe(name, &request.group, self.wanted(request)).await;
-        }
-        if let Some(queue) = self.queues.find(name.borrow()).await? {
-            return Ok(Some(queue));
-        }
-        if let Some(limited) = self.limits.of(name.tenant) {
-            limited.create_queues(vec![&name.name]).await?;
-        }
-        Ok(self.queues.find_or_create(name.tenant, &[&name.name]).await?.remove(&name.name))
+        let limited = self.limits.of(name.tenant).filter(|_| creates);
+        let _creation_lock = match &limited {
+            Some(limited) => limited.check_queue_limit(&mut vec![name.name.as_str()]).await?,
+            None => None,
+        };
+        self.queues.find_or_subscribe(name, &request.group, self.wanted(request), creates).await
     }
 
     /// Like [`PopPath::wanted`], except for a queue that was created or re-created while the pop waited. The group

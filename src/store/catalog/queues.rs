@@ -215,6 +215,16 @@ impl Store {
             .await
     }
 
+    /// Returns those of the names whose latest deletion was that of an SQS queue.
+    pub async fn deleted_sqs_queues(&self, names: &[QueueName]) -> StoreResult<Vec<QueueName>> {
+        let (tenants, names) = columns(names);
+        let sql = "SELECT * FROM unnest($1::uuid[], $2::text[]) AS u (tenant, name) \
+             WHERE (SELECT had_profile FROM queen.deleted_queues d WHERE d.tenant = u.tenant AND d.name = u.name)";
+        let rows: Vec<(Uuid, String)> =
+            sqlx::query_as(sql).bind(tenants).bind(names).fetch_all(&self.pool).timed("finding queues").await?;
+        Ok(rows.into_iter().map(|(tenant, name)| QueueName { tenant: TenantId(tenant), name }).collect())
+    }
+
     /// Creates the missing queues with default options. A queue named `a.b` gets the namespace `a` and the task `b`.
     /// `names` must be sorted, so that concurrent calls cannot deadlock.
     pub async fn create_queues(&self, names: &[QueueName]) -> StoreResult<()> {

@@ -10,9 +10,9 @@ GRANT EXECUTE ON FUNCTION queen.default_tenant TO PUBLIC;
 CREATE OR REPLACE FUNCTION queen.record_queue_deletion() RETURNS trigger
 LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
 BEGIN
-    INSERT INTO queen.deleted_queues (tenant, name, deleted_at, snapshot)
-    VALUES (OLD.tenant, OLD.name, clock_timestamp(), pg_current_snapshot())
-    ON CONFLICT (tenant, name) DO UPDATE SET deleted_at = excluded.deleted_at, snapshot = excluded.snapshot;
+    INSERT INTO queen.deleted_queues (tenant, name, deleted_at, snapshot, had_profile)
+    VALUES (OLD.tenant, OLD.name, clock_timestamp(), pg_current_snapshot(), OLD.profile IS NOT NULL)
+    ON CONFLICT (tenant, name) DO UPDATE SET deleted_at = excluded.deleted_at, snapshot = excluded.snapshot, had_profile = excluded.had_profile;
     DELETE FROM queen.deleted_queues WHERE ctid = ANY (ARRAY(
         SELECT ctid FROM queen.deleted_queues WHERE deleted_at < now() - interval '1 year'
         ORDER BY deleted_at LIMIT 10 FOR UPDATE SKIP LOCKED));
