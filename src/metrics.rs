@@ -195,7 +195,7 @@ metrics! {
     TIMERS_DENIED = Counter "queen_timers_schedule_rejected_total" ["reason" STATE_DENIALS], "Requests to schedule timers that were rejected, by reason.";
     TIMERS_DUE = Gauge "queen_timers_due", "Timers that are due and have not fired, capped at 2,000.";
     TIMERS_LATE = Gauge "queen_timers_oldest_late_seconds", "Time since the oldest unfired timer became due.";
-    TIMERS = Counter "regent_timers_total" ["result" TIMER_RESULTS], "Due timers by result: fired, postponed after an error, or moved to the dead-letter queue.";
+    TIMERS = Counter "regent_timers_total" ["result" TIMER_RESULTS], "Due timers by result: fired, postponed after an error, dead-lettered, or dropped as duplicates.";
     TIMERS_LAG = Histogram(AGE_SECONDS) "queen_timers_fire_lag_seconds", "Time from when a timer was due until its message was stored.";
 
     // Metrics of the disk spool.

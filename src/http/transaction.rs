@@ -15,7 +15,7 @@ use crate::broker::error::BrokerError;
 use crate::broker::kv::FailedWrite;
 use crate::broker::kv::quotas::Denial;
 use crate::broker::push::Producer;
-use crate::broker::timers::TimerResult;
+use crate::broker::timers::{Status, TimerResult};
 use crate::broker::transaction::meter::meter;
 use crate::broker::transaction::{Bundle, Committed, Refusal};
 use crate::http::request::body::{MessageBody, RequestBody, decode_within};
@@ -198,11 +198,14 @@ fn push_slot(out: &mut Vec<u8>, bundle: &Bundle<'_>, committed: &Committed, nth:
 
 fn delayed_slot(out: &mut Vec<u8>, request: &Request<'_>, committed: &Committed, nth: usize) {
     let timer = request.state_ops.timers.get(nth).zip(committed.state_results.timers.get(nth));
-    let Some((operation, TimerResult { txn: Some(txn), set: Some((id, _)), .. })) = timer else { return };
+    let Some((operation, TimerResult { txn: Some(txn), set: Some((id, _)), status })) = timer else { return };
     json::string_after(out, b",\"type\":\"push\",\"success\":true,\"transactionId\":", txn);
     out.extend_from_slice(b",\"messageId\":\"");
     json::uuid(out, *id);
     json::string_after(out, b"\",\"queueName\":", &operation.name().queue);
+    if matches!(status, Status::Duplicate(_)) {
+        out.extend_from_slice(b",\"duplicate\":true");
+    }
 }
 
 fn ack_slot(out: &mut Vec<u8>, request: &Request<'_>, committed: &Committed, nth: usize) {

@@ -1,7 +1,7 @@
 //! Applies the timer operations of a batch of requests that share one database transaction. The operations are
 //! evaluated in memory in request order, and then written together.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::time::Duration;
 
 use chrono::{DateTime, TimeDelta, Utc};
@@ -11,6 +11,7 @@ use uuid::Uuid;
 use super::alarm::Alarm;
 use super::repeat::Repeat;
 use super::{Operation, Replaces, Status, TimerMessage, TimerName, TimerResult, TimerRow, id_due_at};
+use crate::broker::messages::append::Original;
 use crate::ids::TenantId;
 use crate::store::StoreResult;
 use crate::store::messages::segments::AppendTx;
@@ -92,12 +93,16 @@ impl Timers {
     }
 
     /// Applies one request's timer operations in memory, and returns their results. None of them can fail.
-    pub fn accept(&mut self, tenant: TenantId, operations: &[Operation]) -> Vec<TimerResult> {
+    /// `originals` has the stored message for each delayed push that is a duplicate, by the index of its operation.
+    pub fn accept(&mut self, tenant: TenantId, operations: &[Operation], originals: &BTreeMap<usize, Original>) -> Vec<TimerResult> {
         let mut answers = Vec::with_capacity(operations.len());
-        for operation in operations {
+        for (nth, operation) in operations.iter().enumerate() {
             let at = (tenant, operation.name().clone());
             answers.push(match operation {
-                Operation::Schedule { message, delay, starts_at, .. } => self.schedule(at, message, *delay, *starts_at),
+                Operation::Schedule { message, delay, starts_at, .. } => match originals.get(&nth) {
+None => self.schedule(at, message, *delay, *starts_at),
+Some(original) => TimerResult { status: Status::Duplicate(original.offset), txn: Some(message.txn.clone()), set: Some((original.id, self.now.0)) },
+},
                 Operation::Cancel { txn, .. } => match self.pending.remove(&at) {
                     Some(pending) => {
                         self.changed.insert(at);

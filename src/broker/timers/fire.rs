@@ -341,14 +341,14 @@ impl TimerFire {
         }
         let taken = append.tx().take_timers(&takings).await?;
         let mut stored: Vec<(QueueId, u64)> = Vec::new();
-        let mut duplicates = 0;
+        let mut duplicates: Vec<&Due> = Vec::new();
         for (nth, batch) in open {
             let Some(partition) = append.partition_mut(nth) else { continue };
             let part = batch.part(nth);
             let mut messages = 0;
-            for (index, _) in batch.origins.iter().enumerate().filter(|(_, origin)| taken.contains(origin)) {
+            for (index, origin) in batch.origins.iter().enumerate().filter(|(_, origin)| taken.contains(origin)) {
                 if batch.deduplicates.get(index) == Some(&true) && partition.stored(&part, index).is_some() {
-                    duplicates += 1;
+                    duplicates.push(*origin);
                 } else {
                     partition.add(&part, index);
                     messages += 1;
@@ -367,7 +367,7 @@ impl TimerFire {
         }
         stored.iter().for_each(|(queue, messages)| self.activity.stored(*queue, *messages));
         counter!(names::TIMERS, "result" => "fired").increment(stored.iter().map(|(_, messages)| messages).sum());
-        counter!(names::STAGED_MESSAGES, "result" => "duplicate").increment(duplicates);
+        report_dropped(&duplicates);
         self.release_quota(&takings, &taken);
         let lag = histogram!(names::TIMERS_LAG);
         for ((_, timer), _) in takings.iter().filter(|(due, _)| taken.contains(due)) {
@@ -384,6 +384,20 @@ impl TimerFire {
                 self.quotas.changed(due.0, Usage { timer_rows: -1, ..Usage::default() });
             }
         }
+    }
+}
+
+/// Counts and logs delayed messages that were dropped as duplicates. Their producers were told `queued`.
+fn report_dropped(duplicates: &[&Due]) {
+    const LOGGED_MAX: usize = 10;
+    counter!(names::TIMERS, "result" => "duplicate").increment(duplicates.len() as u64);
+    counter!(names::STAGED_MESSAGES, "result" => "duplicate").increment(duplicates.len() as u64);
+    for (tenant, timer) in duplicates.iter().take(LOGGED_MAX) {
+        tracing::warn!(
+            tenant = %tenant.0, queue = timer.name.queue, partition = timer.message.partition,
+            transaction_id = timer.message.txn, dropped_in_batch = duplicates.len(),
+            "dropped a delayed message, because its transactionId is within the deduplication window"
+        );
     }
 }
 

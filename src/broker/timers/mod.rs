@@ -25,7 +25,7 @@ use crate::broker::error::{BrokerError, BrokerResult};
 use crate::broker::kv::share::PoolShare;
 use crate::broker::messages::encryption::Encryption;
 use crate::broker::push::Producer;
-use crate::ids::TenantId;
+use crate::ids::{Offset, TenantId};
 use crate::store::Store;
 use crate::store::timers::PAGE_HEADER_BYTES_MAX;
 pub use crate::store::timers::{TimerMessage, TimerName, TimerRow};
@@ -95,6 +95,8 @@ pub enum Status {
     Cancelled,
     /// The timer to cancel never existed or has already fired.
     Absent,
+    /// No timer was created for a delayed push, because it is a duplicate of the message at this offset.
+    Duplicate(Offset),
 }
 
 /// The result of one timer [`Operation`].
@@ -103,7 +105,8 @@ pub struct TimerResult {
     pub status: Status,
     /// The transaction id of the timer's message. If the timer to cancel does not exist, this is the request's `txn`.
     pub txn: Option<String>,
-    /// For a timer that was scheduled, the id that its message will have and its due time.
+    /// For a timer that was scheduled, the id that its message will have and its due time. For a duplicate, the
+    /// id of the original.
     pub set: Option<(Uuid, DateTime<Utc>)>,
 }
 

@@ -8,6 +8,7 @@ use thiserror::Error;
 use tokio::sync::oneshot;
 use uuid::Uuid;
 
+use super::delayed::DelayedIds;
 use crate::broker::ack::resolve::resolver::Resolver;
 use crate::broker::ack::{AckItem, PresentedLease};
 use crate::broker::concurrency::memory::Held;
@@ -264,6 +265,8 @@ pub struct Job {
     pub state_ops: Arc<StateOperations>,
     /// The timer operations, with their messages prepared for storage.
     pub timers: Vec<timers::Operation>,
+    /// The delayed pushes among `timers` that may be duplicates.
+    pub delayed: Vec<DelayedIds>,
     /// Set if the request commits a stream worker's batch.
     pub cycle: Option<Arc<Cycle>>,
     /// The request's memory reservation. It is kept here because execution continues if the client disconnects.
@@ -271,6 +274,12 @@ pub struct Job {
 }
 
 impl Job {
+    /// Returns messages that are checked for duplicates. `nth` counts the entries of `pushes`, and then of `delayed`.
+    pub(super) fn checked_mut(&mut self, nth: usize) -> Option<&mut Packed> {
+        let pushed = self.pushes.iter_mut().map(|part| &mut part.packed);
+        pushed.chain(self.delayed.iter_mut().map(|ids| &mut ids.packed)).nth(nth)
+    }
+
     /// Estimates the bytes that the request stores, to limit the batch size. Each key, timer or stream state change
     /// counts as at least 64 KiB, which also limits the number of locks per batch.
     pub fn bytes(&self) -> usize {
@@ -299,7 +308,7 @@ pub enum Verdict {
     /// Rolled back because some acked messages were not found near their cursors. Holds the indexes of the affected
     /// entries of `Job::acks`. The caller must search the whole of those partitions and resubmit the request.
     Search(Vec<usize>),
-    /// Not executed, because the duplicate check would take long for the entries of `Job::pushes` with these indexes.
+    /// Not executed, because the duplicate check would take long for these indexes of `Job::checked_mut`.
     Postponed(Vec<(usize, Postponed)>),
     /// Rolled back because a queue was deleted or has enabled encryption. The caller must reload its queues and retry.
     QueueGone,

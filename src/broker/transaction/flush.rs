@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use super::bundle::{Job, Refusal, StateResults, Verdict};
 use super::decide::{Decider, Evaluation, PartEffect, part_in, signals_below};
-use super::letters;
+use super::{delayed, letters};
 use super::meter::meter;
 use crate::broker::ack::outcome::Change;
 use crate::broker::ack::resolve::decision::{self, AckStatus, AckVerdict, Effect};
@@ -101,7 +101,8 @@ async fn flush_once(
     opening: AppendTxOptions,
     making: PartitionCreation,
 ) -> StoreResult<Flushed> {
-    let pushed: BTreeSet<&PartitionKey> = jobs.iter().flat_map(|job| &job.pushes).map(|part| &part.key).collect();
+    let mut pushed: BTreeSet<&PartitionKey> = jobs.iter().flat_map(|job| &job.pushes).map(|part| &part.key).collect();
+    pushed.extend(jobs.iter().flat_map(|job| &job.delayed).map(|ids| &ids.key));
     let partitions = pushed.into_iter().cloned().collect();
     let FlushContext { writing, memory_budget: room, read_bytes_max, streams, encryption } = tools;
     let names: BTreeSet<NameLock> = jobs.iter().flat_map(|job| names_of(job)).collect();
@@ -183,7 +184,7 @@ async fn flush_once(
                         let state_results = StateResults {
                             growth: decided.growth,
                             kv: keys.accept(job.tenant, decided),
-                            timers: timers.accept(job.tenant, &job.timers),
+                            timers: timers.accept(job.tenant, &job.timers, &delayed::originals(state.append(), &job.delayed)),
                             cycle: cycle.map_or_else(CycleResult::default, |cycle| CycleResult {
                                 added_bytes: cycle.added_bytes,
                                 queue: shards.accept(cycle, job.acks.first().map(|part| &*part.group)),
@@ -235,8 +236,9 @@ async fn look_up_or_postpone(
 ) -> StoreResult<BTreeMap<usize, Vec<(usize, Postponed)>>> {
     let (mut parts, mut owners): (Vec<Part<'_>>, Vec<(usize, usize)>) = Default::default();
     for (nth, job) in jobs.iter().enumerate() {
-        for (index, push) in job.pushes.iter().enumerate() {
-            if let Some(part) = part_in(append, push) {
+        let pushed = job.pushes.iter().map(|push| part_in(append, push));
+        for (index, part) in pushed.chain(job.delayed.iter().map(|ids| ids.part_in(append))).enumerate() {
+            if let Some(part) = part {
                 parts.push(part);
                 owners.push((nth, index));
             }

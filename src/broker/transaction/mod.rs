@@ -14,6 +14,7 @@
 
 pub mod bundle;
 pub mod decide;
+pub mod delayed;
 mod deliveries;
 pub mod flush;
 pub mod lane;
@@ -46,6 +47,7 @@ use crate::store::messages::partitions::PartitionKey;
 use crate::store::{Store, StoreError};
 use bundle::{AckPart, AckSearchResult, Job, LeaseCheck, PushPart, StoredAt, SubmittedJob, Verdict};
 pub use bundle::{Bundle, BundleAck, BundlePushed, Committed, Refusal, StateOperations, StateResults};
+use delayed::DelayedIds;
 use lane::Lanes;
 use meter::meter;
 
@@ -246,8 +248,9 @@ impl TransactionPath {
         }
         let (tenant, state_ops) = (producer.tenant, bundle.state_ops.clone());
         let timers = timers::prepare(&self.queues, &self.encryption, &producer, &state_ops.timers).await?;
+        let delayed = DelayedIds::of(&self.queues, tenant, &timers).await?;
         let (cycle, held) = (bundle.cycle.cloned(), producer.held.clone());
-        Ok(Ok(Job { pushes, acks, deliveries, early_refusal: doomed, tenant, state_ops, timers, cycle, held }))
+        Ok(Ok(Job { pushes, acks, deliveries, early_refusal: doomed, tenant, state_ops, timers, delayed, cycle, held }))
     }
 
     /// Groups the acks by cursor. Also returns the refusal for the first ack that can never succeed.
@@ -305,8 +308,8 @@ impl TransactionPath {
                 (job, Verdict::Busy) if begun.elapsed() < self.store.statement_max() => job,
                 (mut returned, Verdict::Postponed(parts)) => {
                     for (nth, reason) in parts {
-                        if let Some(part) = returned.pushes.get_mut(nth) {
-                            Box::pin(self.hash_searches.prepare(&mut part.packed, reason)).await;
+                        if let Some(packed) = returned.checked_mut(nth) {
+                            Box::pin(self.hash_searches.prepare(packed, reason)).await;
                         }
                     }
                     job = returned;

@@ -7,7 +7,7 @@ use uuid::Uuid;
 use crate::broker::error::{BrokerError, BrokerResult};
 use crate::broker::push::{Producer, PushItem, PushResult, PushStatus, spill};
 use crate::broker::timers::delayed::Delay;
-use crate::broker::timers::{Operation, TimerResult};
+use crate::broker::timers::{Operation, Status, TimerResult};
 use crate::broker::transaction::StateOperations;
 use crate::http::state::AppState;
 use crate::ids::Offset;
@@ -41,7 +41,7 @@ pub(super) async fn push(
         });
         let timers = timers.collect();
         match schedule(state, timers, producer).await {
-            Ok(results) => scheduled.extend(results.iter().map(queued)),
+            Ok(results) => scheduled.extend(results.iter().map(result_of)),
             Err(error @ (BrokerError::Overloaded { .. } | BrokerError::Limited { .. } | BrokerError::Fenced(_)))
                 if pushed.is_empty() && scheduled.is_empty() =>
             {
@@ -67,8 +67,12 @@ async fn schedule(state: &AppState, timers: Vec<Operation>, producer: Producer<'
     broker.change_timers(&operations, producer).await?.map_err(|refusal| BrokerError::Failed(refusal.to_string()))
 }
 
-fn queued(timer: &TimerResult) -> PushResult {
-    result(timer.set.map(|(id, _)| id).unwrap_or_default(), PushStatus::Queued { offset: Offset::NONE })
+fn result_of(timer: &TimerResult) -> PushResult {
+    let status = match timer.status {
+        Status::Duplicate(offset) => PushStatus::Duplicate { offset },
+        _ => PushStatus::Queued { offset: Offset::NONE },
+    };
+    result(timer.set.map(|(id, _)| id).unwrap_or_default(), status)
 }
 
 fn result(id: Uuid, status: PushStatus) -> PushResult {

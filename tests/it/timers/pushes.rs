@@ -4,7 +4,7 @@ use chrono::{TimeDelta, Utc};
 use serde_json::{Value, json};
 
 use super::schedule;
-use crate::harness::{Broker, Database, PATIENCE, Pop, TestBroker, eventually};
+use crate::harness::{Broker, BrokerProcess, Database, PATIENCE, Pop, TestBroker, eventually};
 
 fn item(id: &str, field: &str, value: Value) -> Value {
     json!({ "queue": "q", "transactionId": id, "payload": id, field: value })
@@ -37,7 +37,8 @@ async fn delayed_items_join_their_partition_when_due_in_order_and_without_duplic
     items.extend(ids[..300].iter().map(|id| delayed(id)).chain([delayed("m0")]));
     let results = broker.push(json!(items)).await;
     assert_eq!(results.len(), items.len());
-    for (index, result) in results.iter().enumerate() {
+    assert_eq!((results[0].status.as_str(), results[0].offset), ("duplicate", Some(0)));
+    for (index, result) in results.iter().enumerate().skip(1) {
         assert_eq!((result.status.as_str(), result.offset), ("queued", (index == 1).then_some(0)));
     }
     assert_eq!(broker.pop(&all()).await.ids(), ["now"]);
@@ -110,4 +111,26 @@ async fn invalid_delays_and_the_limits_of_timers_are_reported() {
     assert_eq!((results[0].status.as_str(), results[1].status.as_str()), ("failed", "queued"));
     assert!(results[0].error.as_ref().unwrap().contains("paused"));
     assert_eq!(broker.db.row_counts().await["timers"], 0);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_delayed_duplicate_is_reported_to_its_producer_or_else_counted_and_logged() {
+    let db = Database::migrated().await;
+    let process = BrokerProcess::on(&db.url).await;
+    let broker = process.client();
+    let original = broker.push_ids("q", "Default", ["other", "known"]).await.remove(1);
+    let (soon, after_window) = (json!((Utc::now() + TimeDelta::minutes(5)).to_rfc3339()), json!(7_200_000));
+    let items = [delayed("known"), delayed("overtaken"), item("known", "deliverAt", soon), item("known", "delayMs", after_window)];
+    let results = broker.push(json!(items)).await;
+    let statuses: Vec<&str> = results.iter().map(|result| result.status.as_str()).collect();
+    assert_eq!(statuses, ["duplicate", "queued", "duplicate", "queued"]);
+    assert_eq!((&results[0].message_id, results[0].offset), (&original.message_id, Some(1)));
+    let body = transaction(json!([delayed("known"), item("overtaken", "delayMs", Value::Null)]));
+    assert_eq!(broker.post_json("/api/v1/transaction", &body).await.json()["results"][0]["duplicate"], true);
+    assert_eq!(db.row_counts().await["timers"], 2);
+
+    fire_all(&db).await;
+    eventually(PATIENCE, async || process.log().contains("overtaken")).await;
+    assert_eq!(broker.metric(r#"regent_timers_total{result="duplicate"}"#).await, 1.0);
+    assert_eq!(broker.pop(&all()).await.ids(), ["other", "known", "overtaken", "known"]);
 }
