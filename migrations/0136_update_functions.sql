@@ -29,6 +29,20 @@ DROP FUNCTION queen.ack_delivery(uuid, uuid, bytea, text, text, bigint, bigint);
 ALTER TABLE queen.queues ADD COLUMN removed_options text[], ADD COLUMN options_removed_at timestamptz;
 ALTER TABLE queen.deleted_queues ADD COLUMN had_profile boolean NOT NULL DEFAULT false;
 
+-- The first three columns describe the removal of one message: its partition, the offset from which messages were pushed after the request,
+-- and the id hashes whose history it has deleted. Brokers drop the buffered history of erased messages up to history_from.
+ALTER TABLE queen.erasures ADD COLUMN partition_id bigint, ADD COLUMN log_end bigint, ADD COLUMN hashes bytea[], ADD COLUMN history_from timestamptz;
+CREATE INDEX erasures_by_history ON queen.erasures (history_from) WHERE history_from IS NOT NULL;
+
+ALTER TABLE queen.removals ADD COLUMN queue_name text;
+CREATE TABLE queen.former_partitions (
+    wire_id   uuid PRIMARY KEY,
+    tenant    uuid NOT NULL,
+    queue     text COLLATE "C" NOT NULL,
+    partition text COLLATE "C" NOT NULL
+);
+CREATE INDEX former_partitions_by_name ON queen.former_partitions (tenant, queue, partition);
+
 -- BEGIN functions. `make migration` rewrites this section from src/store. Put other statements before or after it.
 -- END functions
 

@@ -9,7 +9,7 @@
 
 mod tenants;
 
-use crate::ids::{GroupId, QueueId, QueueName, TenantId};
+use crate::ids::{GroupId, IdSpace, QueueId, QueueName, TenantId};
 use crate::store::error::{StoreResult, Timed};
 use crate::store::retention::empty_partitions::{delete_partitions, lock_cursors_of};
 use crate::store::streams::removal::remove_state_of;
@@ -67,10 +67,15 @@ const DELETE_LOG: &str = "WITH p AS MATERIALIZED ( \
          SELECT id, after AS log_start, NULL AS txns_start FROM segments UNION ALL SELECT id, NULL, after FROM hashes) d \
        GROUP BY id) s WHERE l.id = ANY (ARRAY[s.id])";
 
-/// Selects the partitions among `$1` that have no segments, deduplication hashes or stream state left.
+/// Deletes up to `$2` rows of the message history of the partitions `$1`.
+const DELETE_HISTORY: &str = "DELETE FROM queen.message_events WHERE ctid = ANY (ARRAY ( \
+       SELECT ctid FROM queen.message_events WHERE partition_id = ANY($1) LIMIT $2 FOR UPDATE SKIP LOCKED))";
+
+/// Selects the partitions among `$1` that have no segments, deduplication hashes, history or stream state left.
 const BARE: &str = "SELECT p.id FROM queen.log_partitions p WHERE p.id = ANY($1) \
        AND (SELECT 1 FROM queen.log_segments s WHERE s.partition_id = p.id AND s.base_offset >= p.log_start LIMIT 1) IS NULL \
        AND (SELECT 1 FROM queen.log_txns t WHERE t.partition_id = p.id AND t.base_offset >= p.txns_start LIMIT 1) IS NULL \
+       AND (SELECT 1 FROM queen.message_events e WHERE e.partition_id = p.id LIMIT 1) IS NULL \
        AND (SELECT 1 FROM queen.stream_shards t WHERE t.partition_id = p.id LIMIT 1) IS NULL";
 
 /// Deletes the unlocked cursors of group `$2` in the partitions `$1`. Returns the number of cursors that remain.
@@ -95,6 +100,8 @@ macro_rules! queues_of_group {
 struct Page {
     removal: RemovalId,
     queue: i32,
+    /// The name of a deleted queue, unless an older broker has deleted it.
+    queue_name: Option<String>,
     group: Option<i32>,
     partitions: Vec<i64>,
     last: Option<String>,
@@ -220,7 +227,7 @@ impl Store {
             }
             if left == 0 { Removed::Some } else { Removed::Busy }
         } else {
-            remove_partitions(&mut tx, &page, bounds).await?
+            remove_partitions(&mut tx, self.ids(), &page, bounds).await?
         };
         tx.commit().timed("removing rows").await?;
         Ok(removed)
@@ -235,8 +242,8 @@ async fn delete_locked_queue(tx: &mut Connection, id: i32) -> StoreResult<Remova
              no_groups AS (DELETE FROM queen.consumer_groups WHERE id = ANY (ARRAY(SELECT id FROM groups))), \
              no_stats AS (DELETE FROM queen.stats WHERE queue_id = $1), \
              no_looks AS (DELETE FROM queen.retention_queues WHERE queue_id = $1), \
-             no_queue AS (DELETE FROM queen.queues WHERE id = $1) \
-             INSERT INTO queen.removals (queue_id) VALUES ($1) RETURNING id",
+             no_queue AS (DELETE FROM queen.queues WHERE id = $1 RETURNING name) \
+             INSERT INTO queen.removals (queue_id, queue_name) VALUES ($1, (SELECT name FROM no_queue)) RETURNING id",
     )
     .bind(id)
     .fetch_one(tx)
@@ -264,13 +271,14 @@ async fn lock_queues_of(
 
 /// Locks a `queen.removals` row and reads the next partitions to clean up. `None` if the row is gone or locked.
 async fn next_page(tx: &mut Connection, removal: RemovalId, bounds: StepBounds) -> StoreResult<Option<Page>> {
-    let entry: Option<(i32, Option<i32>, Option<String>)> =
-        sqlx::query_as("SELECT queue_id, group_id, after FROM queen.removals WHERE id = $1 FOR UPDATE SKIP LOCKED")
+    type Entry = (i32, Option<String>, Option<i32>, Option<String>);
+    let entry: Option<Entry> =
+        sqlx::query_as("SELECT queue_id, queue_name, group_id, after FROM queen.removals WHERE id = $1 FOR UPDATE SKIP LOCKED")
             .bind(removal.0)
             .fetch_optional(&mut *tx)
             .timed("removing rows")
             .await?;
-    let Some((queue, group, after)) = entry else { return Ok(None) };
+    let Some((queue, queue_name, group, after)) = entry else { return Ok(None) };
     let rows: Vec<(i64, String)> = sqlx::query_as(
         "SELECT id, name FROM queen.log_partitions WHERE queue_id = $1 AND name >= coalesce($2, '') \
            AND name IS DISTINCT FROM $2 ORDER BY name LIMIT $3",
@@ -282,7 +290,7 @@ async fn next_page(tx: &mut Connection, removal: RemovalId, bounds: StepBounds) 
     .timed("removing rows")
     .await?;
     let last = rows.last().map(|(_, name)| name.clone());
-    Ok(Some(Page { removal, queue, group, partitions: rows.into_iter().map(|(id, _)| id).collect(), last }))
+    Ok(Some(Page { removal, queue, queue_name, group, partitions: rows.into_iter().map(|(id, _)| id).collect(), last }))
 }
 
 /// Records in `queen.removals` that the cleanup has finished all partitions of `page`.
@@ -298,7 +306,7 @@ async fn finish_page(tx: &mut Connection, page: &Page) -> StoreResult<()> {
 
 /// Deletes a batch of data from a deleted queue's partitions, and then the partitions that have become empty. A
 /// partition that is still locked by a push in progress is left for the next call.
-async fn remove_partitions(tx: &mut Connection, page: &Page, bounds: StepBounds) -> StoreResult<Removed> {
+async fn remove_partitions(tx: &mut Connection, ids: IdSpace, page: &Page, bounds: StepBounds) -> StoreResult<Removed> {
     let locked: Vec<i64> =
         sqlx::query_scalar("SELECT id FROM queen.log_partitions WHERE id = ANY($1) ORDER BY id FOR UPDATE SKIP LOCKED")
             .bind(&page.partitions)
@@ -314,14 +322,16 @@ async fn remove_partitions(tx: &mut Connection, page: &Page, bounds: StepBounds)
         .timed("removing rows")
         .await?
         .rows_affected();
+    let history = sqlx::query(DELETE_HISTORY).bind(&locked).bind(bounds.rows_max).execute(&mut *tx);
+    let events = history.timed("removing rows").await?.rows_affected();
     let had_state = remove_state_of(tx, &locked, bounds.rows_max).await?;
     let bare: Vec<i64> = sqlx::query_scalar(BARE).bind(&locked).fetch_all(&mut *tx).timed("removing rows").await?;
     let gone = lock_cursors_of(&mut *tx, &bare).await?;
-    delete_partitions(&mut *tx, &gone).await?;
+    delete_partitions(&mut *tx, ids, &gone, page.queue_name.as_deref()).await?;
     if gone.len() == page.partitions.len() {
         finish_page(tx, page).await?;
     }
-    Ok(if emptied > 0 || had_state || !gone.is_empty() { Removed::Some } else { Removed::Busy })
+    Ok(if emptied + events > 0 || had_state || !gone.is_empty() { Removed::Some } else { Removed::Busy })
 }
 
 /// Finishes a cleanup: deletes a deleted queue's dead letters and other rows, then the `queen.removals` row.

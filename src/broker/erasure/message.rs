@@ -3,6 +3,9 @@
 //! No index finds a message by its id, so the whole partition is searched. The search starts at the end, where a waiting
 //! job usually is. It skips a segment whose stored id hashes rule out the message, unless the segment has headers, which
 //! every copy has. Each segment is rewritten in its own transaction, and an interrupted removal starts again.
+//!
+//! A removal that continues in the background keeps later pushes of the id. Timers and pushes from SQL are told apart by
+//! their time. The log is cut where it ended once the older ones were deleted, because until then they could enter it.
 
 use std::time::{Duration, Instant};
 
@@ -102,7 +105,7 @@ impl<'a> Removal<'a> {
         while let Some(after) = &next
             && self.renew().await?
         {
-            let deleted = self.eraser.store.delete_sources(self.queue, extent, after).await;
+            let deleted = self.eraser.store.delete_sources(self.queue, extent, after, self.erasure.filter(|_| !self.is_awaited)).await;
             if let Some(deleted) = unless_locked(deleted, self.deadline).await? {
                 self.erased.counts.messages += deleted.counts.messages;
                 self.erased.counts.dead_letters += deleted.counts.dead_letters;
@@ -119,11 +122,15 @@ impl<'a> Removal<'a> {
             let ends = eraser.store.log_ends(self.queue.tenant, &[(self.queue.name, self.partition)]).await?;
             let Some(ends) = ends.first() else { continue };
             let (Some(queue), Some(partition)) = (ends.queue, ends.partition) else { continue };
+            if let Some(erasure) = self.erasure.filter(|_| searched_below == Offset(0)) {
+                let bound = eraser.store.bound_removal(erasure, partition, ends.end).await?;
+                self.wanted.below = (!self.is_awaited).then_some(bound);
+            }
             let span = Span { partition, first: ends.start.max(searched_below), last: Offset(ends.end.0 - 1) };
             self.search(queue, span).await?;
             searched_below = ends.end;
-            if pass + 1 == PASSES_MAX && self.erasure.is_some() && self.renew().await? {
-                eraser.store.delete_records_of(self.queue.tenant, partition, self.wanted.text).await?;
+            if pass + 1 == PASSES_MAX && let Some(erasure) = self.erasure && self.renew().await? {
+                eraser.store.delete_records_of(erasure, partition, self.wanted.text).await?;
                 eraser.activity.touched(queue);
                 eraser.limits.queue_sizes().invalidate(self.queue);
             }
@@ -132,7 +139,7 @@ impl<'a> Removal<'a> {
     }
 
     async fn search(&mut self, queue: QueueId, mut span: Span) -> BrokerResult<()> {
-        let (store, Wanted { text, uuid }) = (&self.eraser.store, self.wanted);
+        let (store, Wanted { text, uuid, .. }) = (&self.eraser.store, self.wanted);
         let forms = [text.as_bytes(), uuid.as_ref().map_or(text.as_bytes(), |uuid| uuid.as_bytes().as_slice())];
         while span.first <= span.last {
             let listed = store.search_segments(span, &segment::PLAIN_PREFIX, forms, &self.wanted.hashes()).await?;
@@ -188,13 +195,13 @@ impl<'a> Removal<'a> {
         matches: Matches,
     ) -> BrokerResult<()> {
         let eraser = self.eraser;
-        if self.erasure.is_none() {
+        let Some(erasure) = self.erasure else {
             self.erased.counts.messages += matches.offsets.len() as i64;
             self.erased.received_by.extend(eraser.store.receivers(partition, &matches.offsets).await?);
             return Ok(());
-        }
+        };
         for id in &matches.copy_ids {
-            eraser.store.delete_records_of(self.queue.tenant, partition, id).await?;
+            eraser.store.delete_records_of(erasure, partition, id).await?;
         }
         let deadline = self.deadline;
         while self.renew().await? {
@@ -209,6 +216,7 @@ impl<'a> Removal<'a> {
             let _held = eraser.memory.take(Purpose::Request, COPIES * segment.payload_bytes).await?;
             if unless_locked(self.rewrite(queue, (partition, segment.base)).await, deadline).await?.is_some() {
                 eraser.skipping.wake();
+                eraser.store.outlast_leases(erasure, partition, &matches.offsets).await?;
                 break;
             }
         }
@@ -232,7 +240,7 @@ impl<'a> Removal<'a> {
         let Some((mut tx, stored)) = self.eraser.store.begin_rewrite(key).await? else { return Ok(()) };
         let rewritten = long_work::run(|| {
             let frames = Frames::open(&stored)?;
-            let (matches, body) = (self.wanted.find(&frames, key.1)?, self.wanted.replace(&frames)?);
+            let (matches, body) = (self.wanted.find(&frames, key.1)?, self.wanted.replace(&frames, key.1)?);
             Ok::<_, FrameError>((
                 matches.offsets,
                 segment::seal_with_headers(&body, self.eraser.zstd_level),

@@ -12,6 +12,8 @@ pub(super) struct Wanted<'a> {
     pub text: &'a str,
     /// A message that was pushed without a transaction id stores only this form of it.
     pub uuid: Option<Uuid>,
+    /// From this offset on only copies match, because the id itself was pushed again after the request.
+    pub below: Option<Offset>,
 }
 
 /// The matching messages of one segment.
@@ -24,7 +26,7 @@ pub(super) struct Matches {
 
 impl<'a> Wanted<'a> {
     pub(super) fn new(text: &'a str) -> Wanted<'a> {
-        Wanted { text, uuid: Uuid::try_parse(text).ok() }
+        Wanted { text, uuid: Uuid::try_parse(text).ok(), below: None }
     }
 
     /// The hashes under which the message can be stored. Its copies have other ones.
@@ -37,7 +39,7 @@ impl<'a> Wanted<'a> {
         let mut found = Matches::default();
         for (offset, frame) in (base.0..).zip(frames.iter()) {
             let frame = frame?;
-            if self.matches(&frame) {
+            if self.matches(&frame, offset) {
                 found.offsets.push(offset);
                 found.copy_ids.extend(frame.transaction_id.filter(|id| *id != self.text).map(str::to_owned));
             }
@@ -46,11 +48,11 @@ impl<'a> Wanted<'a> {
     }
 
     /// Returns the segment's body with a placeholder for each match.
-    pub(super) fn replace(self, frames: &Frames) -> Result<Vec<u8>, FrameError> {
+    pub(super) fn replace(self, frames: &Frames, base: Offset) -> Result<Vec<u8>, FrameError> {
         let mut body = Vec::with_capacity(frames.bytes());
-        for frame in frames.iter() {
+        for (offset, frame) in (base.0..).zip(frames.iter()) {
             let mut frame = frame?;
-            if self.matches(&frame) {
+            if self.matches(&frame, offset) {
                 frame = Frame::placeholder(frame.id, frame.transaction_id);
             }
             frame.pack(&mut body);
@@ -58,8 +60,8 @@ impl<'a> Wanted<'a> {
         Ok(body)
     }
 
-    fn matches(self, frame: &Frame<'_>) -> bool {
-        let is_itself = frame.transaction_id.map_or(self.uuid == Some(frame.id), |id| id == self.text);
+    fn matches(self, frame: &Frame<'_>, offset: i64) -> bool {
+        let is_itself = frame.transaction_id.map_or(self.uuid == Some(frame.id), |id| id == self.text) && self.below.is_none_or(|below| offset < below.0);
         let is_copy = || frame.headers.and_then(headers::original_transaction_id).is_some_and(|id| id == self.text);
         // A redrive gives an SQS message a new transaction id, but SQS clients know only its message id.
         let is_redriven = || {

@@ -3,7 +3,7 @@
 use uuid::Uuid;
 
 use super::{Counts, DURING, Extent};
-use crate::ids::{Offset, PartitionId, QueueName, TenantId, TransactionHash};
+use crate::ids::{Offset, PartitionId, QueueName, TransactionHash};
 use crate::store::catalog::columns::consumed;
 use crate::store::catalog::positions::start_of;
 use crate::store::error::{StoreResult, Timed};
@@ -72,7 +72,8 @@ impl Store {
 
     /// Ends a removal, and the earlier attempts that it has repeated. Those would otherwise remove a later push of the id.
     pub async fn end_removal(&self, id: Uuid) -> StoreResult<()> {
-        let sql = "UPDATE queen.erasures SET phase = 'removed', stepped_at = NULL WHERE id = ANY (ARRAY ( \
+        let sql = "UPDATE queen.erasures SET phase = 'removed', stepped_at = NULL, \
+              history_from = greatest(history_from, clock_timestamp()) WHERE id = ANY (ARRAY ( \
             SELECT o.id FROM queen.erasures e, LATERAL (SELECT * FROM queen.erasures WHERE phase = 'message' AND erased_at <= e.erased_at OFFSET 0) o \
             WHERE e.id = $1 AND (o.tenant, o.queue, o.partition, o.txn) = (e.tenant, e.queue, e.partition, e.txn)))";
         sqlx::query(sql).bind(id).execute(&self.pool).timed(DURING).await.map(drop)
@@ -84,15 +85,17 @@ impl Store {
         lock.execute(&self.pool).timed(DURING).await.map(drop)
     }
 
+    /// With `older_than`, keeps what was pushed after that removal began.
     pub async fn delete_sources(
         &self,
         queue: QueueName<&str>,
         extent: Extent<'_>,
         after: &str,
+        older_than: Option<Uuid>,
     ) -> StoreResult<DeletedSources> {
-        let query = sqlx::query_as("SELECT * FROM queen.erase_sources($1, $2, $3, $4, NULL, $5)");
+        let query = sqlx::query_as("SELECT * FROM queen.erase_sources($1, $2, $3, $4, (SELECT erased_at FROM queen.erasures WHERE id = $6), $5)");
         let query = query.bind(queue.tenant.0).bind(queue.name).bind(extent.partition()).bind(extent.transaction_id());
-        query.bind(after).fetch_one(&self.pool).timed(DURING).await
+        query.bind(after).bind(older_than).fetch_one(&self.pool).timed(DURING).await
     }
 
     /// Lists the newest segments that start in `span`. It may omit those that start with `plain_prefix` and contain
@@ -115,12 +118,26 @@ impl Store {
     }
 
     /// Deletes the traces and the history of a message.
-    pub async fn delete_records_of(&self, tenant: TenantId, partition: PartitionId, id: &str) -> StoreResult<()> {
-        let sql = "WITH events AS (DELETE FROM queen.message_events WHERE partition_id = $1 AND hash = $2) \
-            SELECT queen.delete_traces(ARRAY (SELECT id FROM queen.traces WHERE partition = $3 AND transaction_id = $4 AND tenant = $5))";
-        let query = sqlx::query(sql).bind(partition.0).bind(TransactionHash::of(id).to_bytes().to_vec());
-        let query = query.bind(self.ids().partition(partition)).bind(id).bind(tenant.0);
+    pub async fn delete_records_of(&self, removal: Uuid, partition: PartitionId, id: &str) -> StoreResult<()> {
+        let query = sqlx::query("SELECT queen.erase_records($1, $2, $3, $4, $5)").bind(removal).bind(partition.0);
+        let query = query.bind(self.ids().partition(partition)).bind(id).bind(TransactionHash::of(id).to_bytes().to_vec());
         query.execute(&self.pool).timed(DURING).await.map(drop)
+    }
+
+    /// Keeps the consumers that hold these messages from adding to their history.
+    pub async fn outlast_leases(&self, removal: Uuid, partition: PartitionId, offsets: &[i64]) -> StoreResult<()> {
+        let query = sqlx::query(sql_file!("outlast_leases")).bind(removal).bind(partition.0).bind(offsets);
+        query.execute(&self.pool).timed(DURING).await.map(drop)
+    }
+
+    /// Records where the log ends, unless an earlier attempt has. Returns the offset from which messages are newer than
+    /// the removal, which is 0 if the partition has been re-created.
+    pub async fn bound_removal(&self, id: Uuid, partition: PartitionId, end: Offset) -> StoreResult<Offset> {
+        let sql = "UPDATE queen.erasures SET partition_id = coalesce(partition_id, $2), log_end = coalesce(log_end, $3) \
+            WHERE id = $1 RETURNING CASE WHEN partition_id = $2 THEN log_end ELSE 0 END";
+        let query = sqlx::query_scalar(sql).bind(id).bind(partition.0).bind(end.0);
+        let bound: Option<i64> = query.fetch_optional(&self.pool).timed(DURING).await?;
+        Ok(Offset(bound.unwrap_or(0)))
     }
 
     /// Locks a segment's partition, and reads the segment. Returns `None` if it has been deleted.

@@ -89,9 +89,10 @@ pub struct Adopted {
 }
 
 impl Store {
-    /// Whether the queue exists, or has timers or pushes from SQL that will create it.
+    /// Whether the queue exists, has left traces behind, or has timers or pushes from SQL that will create it.
     pub async fn is_queue_in_use(&self, queue: QueueName<&str>) -> StoreResult<bool> {
         let sql = "SELECT EXISTS (SELECT FROM queen.queues WHERE tenant = $1 AND name = $2) \
+            OR EXISTS (SELECT FROM queen.former_partitions WHERE tenant = $1 AND queue = $2) \
             OR EXISTS (SELECT FROM queen.timers WHERE tenant = $1 AND queue = $2) \
             OR EXISTS (SELECT FROM queen.staged_timers WHERE tenant = $1 AND queue = $2) \
             OR EXISTS (SELECT FROM queen.staged_messages WHERE id > 0 AND tenant = $1 AND queue = $2)";

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use chrono::{DateTime, Utc};
+use chrono::{DateTime, TimeDelta, Utc};
 use serde::Serialize;
 use uuid::Uuid;
 
@@ -59,30 +59,36 @@ impl Store {
         Ok(tenants.into_iter().map(TenantId).collect())
     }
 
-    /// Stores delivery and ack events in the message history. Events of queues with history disabled are dropped.
+    /// Stores delivery and ack events in the message history. Events of queues with history disabled are dropped,
+    /// and so are those of erased messages.
     pub async fn record_events(&self, broker: &str, mut events: Vec<NewEvent>) -> StoreResult<()> {
         let mut partitions: Vec<i64> = events.iter().map(|event| event.partition.0).collect();
         partitions.sort_unstable();
         partitions.dedup();
-        let kept: Vec<(i64, Option<i32>)> = sqlx::query_as(
-            "SELECT u.id, (SELECT q.history_seconds FROM queen.queues q \
+        let kept: Vec<(i64, DateTime<Utc>, Option<i32>)> = sqlx::query_as(
+            "SELECT u.id, clock_timestamp(), (SELECT q.history_seconds FROM queen.queues q \
                WHERE q.id = (SELECT p.queue_id FROM queen.log_partitions p WHERE p.id = u.id)) FROM unnest($1::bigint[]) AS u (id)",
         )
-        .bind(partitions)
+        .bind(&partitions)
         .fetch_all(&self.pool)
         .timed("message history")
         .await?;
-        let kept: std::collections::HashMap<_, _> = kept.into_iter().collect();
+        // Events have the broker's time, and erasures the database's. A slow response makes events seem older, which is safe.
+        let clock_offset = kept.last().map_or(TimeDelta::zero(), |(_, now, _)| *now - Utc::now());
+        let kept: std::collections::HashMap<_, _> = kept.into_iter().map(|(id, _, seconds)| (id, seconds)).collect();
         let seconds = |event: &NewEvent| kept.get(&event.partition.0).copied().flatten();
         events.retain(|event| seconds(event).is_some());
         if events.is_empty() {
             return Ok(());
         }
         sqlx::query(
-            "INSERT INTO queen.message_events (partition_id, hash, at, expires_at, kind, group_name, lease, actor, reason, broker) \
+            "WITH erased AS MATERIALIZED (SELECT * FROM queen.erased_history($11, $12)) \
+             INSERT INTO queen.message_events (partition_id, hash, at, expires_at, kind, group_name, lease, actor, reason, broker) \
              SELECT id, hash, at, at + make_interval(secs => seconds), kind, group_name, lease, actor, reason, $10 \
              FROM unnest($1::bigint[], $2::bytea[], $3::timestamptz[], $4::int[], $5::text[], $6::text[], $7::uuid[], $8::text[], \
-               $9::text[]) AS u (id, hash, at, seconds, kind, group_name, lease, actor, reason)",
+               $9::text[]) AS u (id, hash, at, seconds, kind, group_name, lease, actor, reason) \
+             WHERE NOT EXISTS (SELECT FROM erased e WHERE e.part = u.id AND u.at + make_interval(secs => $13) <= e.until \
+               AND (e.id_hashes IS NULL OR u.hash = ANY (e.id_hashes)))",
         )
         .bind(column(&events, |event| event.partition.0))
         .bind(column(&events, |event| event.hash.to_bytes()))
@@ -94,6 +100,9 @@ impl Store {
         .bind(column(&events, |event| event.by.as_deref().map(storable)))
         .bind(column(&events, |event| event.reason.as_deref().map(storable)))
         .bind(broker)
+        .bind(&partitions)
+        .bind(events.iter().map(|event| event.at + clock_offset).min())
+        .bind(clock_offset.as_seconds_f64())
         .execute(&self.pool)
         .timed("message history")
         .await

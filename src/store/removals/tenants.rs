@@ -37,6 +37,7 @@ const TABLES: &[&str] = delete_some!(
     "trace_names",
     "trace_totals",
     "traces",
+    "former_partitions",
     "erasures",
     "deleted_queues"
 );

@@ -5,7 +5,9 @@
 
 use std::time::Duration;
 
-use crate::ids::QueueId;
+use uuid::Uuid;
+
+use crate::ids::{IdSpace, PartitionId, QueueId};
 use crate::store::error::{StoreResult, Timed};
 use crate::store::retention::windows::window_seconds;
 use crate::store::{Connection, Store};
@@ -29,6 +31,7 @@ const UNUSED: &str = "SELECT p.id, p.queue_id FROM queen.log_partitions p \
        AND (SELECT 1 FROM queen.dead_letters d WHERE d.partition_id = p.id LIMIT 1) IS NULL \
        AND (SELECT 1 FROM queen.deliveries d WHERE d.partition_id = p.id \
          AND coalesce(d.due_at >= cutoff.at, false) LIMIT 1) IS NULL \
+       AND (SELECT 1 FROM queen.message_events e WHERE e.partition_id = p.id LIMIT 1) IS NULL \
        AND (SELECT 1 FROM queen.send_keys k WHERE k.partition_id = p.id LIMIT 1) IS NULL \
        AND (SELECT 1 FROM queen.stream_shards t WHERE t.partition_id = p.id LIMIT 1) IS NULL \
        AND (SELECT 1 FROM queen.log_consumers c JOIN queen.consumer_groups g ON g.id = ANY (ARRAY[c.group_id]) \
@@ -39,7 +42,8 @@ const UNUSED: &str = "SELECT p.id, p.queue_id FROM queen.log_partitions p \
 impl Store {
     /// Removes up to `partitions_max` empty partitions that have been unused for `age`, and their cursors. Returns the
     /// number of partitions checked, and the queue of each removed one. A partition is empty if it has no segments,
-    /// dead letters or stream state. Its deduplication hashes must have expired too, so that no duplicate is missed.
+    /// dead letters or stream state. Its deduplication hashes and its history must have expired too, so that no duplicate
+    /// is missed and an erasure finds every row.
     ///
     /// It locks the partitions and then their cursors, and skips any partition for which it cannot get these locks. An
     /// earlier push is therefore visible to the check, and a later push creates the partition again.
@@ -125,7 +129,7 @@ impl Store {
         .execute(&mut *tx)
         .timed("removing partitions")
         .await?;
-        delete_partitions(&mut tx, &gone).await?;
+        delete_partitions(&mut tx, self.ids(), &gone, None).await?;
         tx.commit().timed("commit of retention").await?;
         Ok((gone, queues))
     }
@@ -149,7 +153,18 @@ pub(in crate::store) async fn lock_cursors_of(tx: &mut Connection, partitions: &
 }
 
 /// Deletes empty partitions and the rows that refer to them. The transaction must have locked all of their cursors.
-pub(in crate::store) async fn delete_partitions(tx: &mut Connection, partitions: &[i64]) -> StoreResult<()> {
+/// Traces stay, so their partitions' names are kept for erasures. `deleted_queue` names the queue if its row is gone.
+pub(in crate::store) async fn delete_partitions(tx: &mut Connection, ids: IdSpace, partitions: &[i64], deleted_queue: Option<&str>) -> StoreResult<()> {
+    let keep_names = sqlx::query(
+        "INSERT INTO queen.former_partitions (wire_id, tenant, queue, partition) \
+         SELECT u.wire_id, t.tenant, p.queue, p.name FROM unnest($1::bigint[], $2::uuid[]) AS u (id, wire_id), \
+           LATERAL (SELECT tenant FROM queen.traces WHERE partition = u.wire_id LIMIT 1) t, \
+           LATERAL (SELECT name, coalesce($3::text, (SELECT q.name FROM queen.queues q WHERE q.id = queue_id)) AS queue \
+             FROM queen.log_partitions WHERE id = u.id LIMIT 1) p \
+         WHERE p.queue IS NOT NULL ON CONFLICT DO NOTHING",
+    );
+    let wire_ids: Vec<Uuid> = partitions.iter().map(|id| ids.partition(PartitionId(*id))).collect();
+    keep_names.bind(partitions).bind(wire_ids).bind(deleted_queue).execute(&mut *tx).timed("removing partitions").await?;
     for statement in [
         "DELETE FROM queen.log_consumers WHERE partition_id = ANY($1)",
         "DELETE FROM queen.deliveries WHERE partition_id = ANY($1)",

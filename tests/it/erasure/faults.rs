@@ -83,3 +83,47 @@ async fn an_older_broker_blocks_erasures_while_it_is_cut_off() {
     broker.db.execute("DELETE FROM queen.brokers WHERE name = 'old'").await;
     delete(&broker, "q/messages").await.expect(200);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_removal_in_the_background_keeps_later_pushes_of_its_id() {
+    let broker = TestBroker::start().await;
+    let mut process = BrokerProcess::on(&broker.db.url).await;
+    broker.configure("q", json!({"dedupWindowSeconds": 0})).await;
+    broker.push(json!([harmless("a"), secret("b")])).await;
+    let (mut tx, lease) = (broker.db.pool.begin().await.unwrap(), receive(&broker, "g", 1).await.lease_id);
+    sqlx::query("SELECT queen.ack($1)").bind(lease).execute(&mut *tx).await.unwrap();
+    let (client, path) = (process.client(), "/api/v1/resources/queues/q/partitions/p/messages/b");
+    let kill = async {
+        let sql = "SELECT EXISTS (SELECT FROM queen.erasures WHERE log_end IS NOT NULL)";
+        eventually(PATIENCE, async || sqlx::query_scalar(sql).fetch_one(&broker.db.pool).await.unwrap()).await;
+        process.kill();
+    };
+    let _ = tokio::join!(client.try_send(Method::DELETE, path, None), kill);
+    let mut postponed = harmless("b");
+    postponed["delayMs"] = 7_200_000.into();
+    broker.push(json!([harmless("b"), postponed])).await;
+    tx.commit().await.unwrap();
+    broker.db.execute(ABANDON).await;
+    wait_for_phase(&broker.db, "removed").await;
+    assert_erased(&broker.db).await;
+    assert_eq!(broker.db.row_counts().await["timers"], 1);
+    assert_eq!(receive(&broker, "g", 9).await.ids(), ["b"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_removal_in_the_background_finds_an_older_timer_that_has_fired_meanwhile() {
+    let broker = TestBroker::start().await;
+    let mut delayed = secret("b");
+    delayed["delayMs"] = 3_600_000.into();
+    broker.push(json!([harmless("a"), delayed])).await;
+    // No broker can adopt the removal before this commits.
+    let mut tx = broker.db.pool.begin().await.unwrap();
+    let begin = "SELECT queen.begin_erasure(gen_random_uuid(), queen.default_tenant(), 'q', 'p', 'b')";
+    sqlx::query(begin).execute(&mut *tx).await.unwrap();
+    broker.db.execute("UPDATE queen.timers SET fire_at = now()").await;
+    eventually(PATIENCE, async || broker.db.last_offset("q", "p").await == Some(1)).await;
+    tx.commit().await.unwrap();
+    broker.db.execute(ABANDON).await;
+    wait_for_phase(&broker.db, "removed").await;
+    assert_erased(&broker.db).await;
+}

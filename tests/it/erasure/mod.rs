@@ -3,6 +3,7 @@
 mod faults;
 mod interfaces;
 mod large;
+mod leftovers;
 mod load;
 mod messages;
 mod partitions;

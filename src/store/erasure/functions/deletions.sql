@@ -12,8 +12,8 @@ RETURN message_key IS NULL OR transaction_id = message_key
     OR strpos(headers, '"queen-original-transaction-id":' || to_json(message_key)::text) > 0;
 GRANT EXECUTE ON FUNCTION queen.is_letter_of TO PUBLIC;
 
--- Deletes a batch of the staged rows, dead letters or timers that could still enter the log. Call it again with the returned `after` until
--- that is NULL. A NULL partition_key or message_key matches every row.
+-- Deletes a batch of the staged rows, dead letters or timers that could still enter the log, or of the traces of deleted partitions.
+-- Call it again with the returned `after` until that is NULL. A NULL partition_key or message_key matches every row.
 CREATE OR REPLACE FUNCTION queen.erase_sources(owner uuid, queue_key text, partition_key text, message_key text, cutoff timestamptz,
                                     INOUT after text, OUT messages bigint, OUT dead_letters bigint, OUT timers bigint)
 LANGUAGE plpgsql AS $$
@@ -64,12 +64,18 @@ BEGIN
                              ORDER BY failed_at, id LIMIT rows_max);
     ELSE
         SELECT id INTO of_partition FROM queen.log_partitions WHERE queue_id = of_queue AND name = partition_key;
-        letter_ids := ARRAY (SELECT id FROM queen.dead_letters WHERE partition_id = of_partition AND queen.precedes(failed_at, cutoff)
+        letter_ids := ARRAY (SELECT id FROM queen.dead_letters WHERE partition_id = of_partition
+                               AND (queen.precedes(failed_at, cutoff) OR message_key IS NOT NULL
+                                    AND (queen.precedes(message_created_at, cutoff) OR transaction_id <> message_key))
                                AND queen.is_letter_of(message_key, transaction_id, headers) LIMIT rows_max);
     END IF;
     IF letter_ids <> '{}' THEN
         DELETE FROM queen.dead_letters WHERE id = ANY (letter_ids);
         GET DIAGNOSTICS dead_letters = ROW_COUNT;
+        RETURN;
+    END IF;
+
+    IF queen.erase_former_traces(owner, queue_key, partition_key, message_key) THEN
         RETURN;
     END IF;
 
@@ -209,3 +215,25 @@ BEGIN
     END LOOP;
 END $$;
 GRANT EXECUTE ON FUNCTION queen.delete_traces TO PUBLIC;
+
+-- Deletes a batch of the traces of deleted partitions that had this name. Returns whether there may be more.
+CREATE OR REPLACE FUNCTION queen.erase_former_traces(owner uuid, queue_key text, partition_key text, message_key text) RETURNS boolean
+LANGUAGE plpgsql AS $$
+DECLARE
+    wire_ids constant uuid[] := ARRAY (
+        SELECT wire_id FROM queen.former_partitions WHERE tenant = owner AND queue = queue_key AND partition = partition_key UNION ALL
+        (SELECT wire_id FROM queen.former_partitions WHERE tenant = owner AND queue = queue_key AND partition_key IS NULL LIMIT 100));
+    trace_ids constant uuid[] := ARRAY (
+        SELECT t.id FROM unnest(wire_ids) AS w (id), LATERAL (
+            SELECT id, tenant FROM queen.traces WHERE partition = w.id AND transaction_id = message_key UNION ALL
+            SELECT id, tenant FROM queen.traces WHERE partition = w.id AND message_key IS NULL OFFSET 0) t
+        WHERE t.tenant = owner LIMIT 100);
+BEGIN
+    IF trace_ids <> '{}' THEN
+        PERFORM queen.delete_traces(trace_ids);
+        RETURN true;
+    END IF;
+    DELETE FROM queen.former_partitions WHERE wire_id = ANY (wire_ids) AND message_key IS NULL;
+    RETURN FOUND;
+END $$;
+GRANT EXECUTE ON FUNCTION queen.erase_former_traces TO PUBLIC;

@@ -17,6 +17,9 @@ BEGIN
         SELECT ctid FROM queen.erasures WHERE tenant = owner AND queue = queue_key AND partition = partition_key UNION ALL
         SELECT ctid FROM queen.erasures WHERE tenant = owner AND queue = queue_key AND partition IS NULL AND partition_key IS NULL LIMIT 1000))
       AND stepped_at IS NULL AND now() - erased_at > interval '10 minutes';
+    IF message_key IS NULL THEN
+        PERFORM queen.await_history_writes(owner, queue_key);
+    END IF;
     PERFORM pg_advisory_xact_lock(1380404580, hashtext(owner::text));
     INSERT INTO queen.erasures (id, tenant, queue, partition, txn, phase)
     VALUES (erasure, owner, queue_key, partition_key, message_key, CASE WHEN message_key IS NULL THEN 'sources' ELSE 'message' END);
@@ -113,6 +116,7 @@ BEGIN
     END IF;
     UPDATE queen.erasures SET erased_at = e.erased_at, snapshot = e.snapshot, phase = e.phase, after = e.after, pending = e.pending,
         stepped_at = CASE WHEN e.phase <> 'done' THEN clock_timestamp() END,
+        history_from = CASE WHEN e.phase = 'done' THEN coalesce(e.history_from, clock_timestamp()) END,
         partitions = e.partitions, messages = e.messages, dead_letters = e.dead_letters, timers = e.timers
     WHERE id = erasure;
 END $$;
