@@ -17,8 +17,8 @@ fn sizes<'a>(items: &'a [PushItem<'a>], timers: &'a [Operation]) -> impl Iterato
     let pushed =
         items.iter().map(|item| (item.queue, FRAME_BYTES + item.bytes() + item.transaction_id.map_or(0, str::len)));
     pushed.chain(timers.iter().filter_map(|operation| match operation {
-        Operation::Schedule { name, message, .. } => {
-            Some((&*name.queue, FRAME_BYTES + message.payload.len() + message.header_bytes()))
+        Operation::Schedule { name, message, unpacked_bytes, .. } => {
+            Some((&*name.queue, FRAME_BYTES + message.payload.len().max(*unpacked_bytes) + message.header_bytes()))
         }
         Operation::Cancel { .. } => None,
     }))
@@ -64,16 +64,9 @@ impl Admission {
         self.limits.of(tenant).map_or(Ok(()), |limited| limited.messages(items.len() + timers.len(), bytes()))
     }
 
-    /// Checks the size limits for copies that the broker stores itself. They do not count against the tenant's rate, which
-    /// would throttle its producers.
+    /// Checks the size limits for copies that the broker stores itself.
     pub(super) fn admit_copies(&self, tenant: TenantId, items: &[PushItem<'_>]) -> BrokerResult<()> {
-        self.limits.admit_stored(tenant, sizes(items, &[]))?;
-        let Some(limited) = self.limits.of(tenant) else { return Ok(()) };
-        if let Some(refusal) = limited.storage_refusal().filter(|_| limited.is_full()) {
-            return Err(refusal);
-        }
-        limited.stored(sizes(items, &[]).map(|(_, bytes)| bytes as u64).sum());
-        Ok(())
+        self.limits.admit_copies(tenant, sizes(items, &[]))
     }
 
     /// Checks that a request's key-value and timer operations are not paused by an operator and fit the tenant's

@@ -109,6 +109,13 @@ pub struct NewDeadLetter {
     pub headers: Option<String>,
 }
 
+impl NewDeadLetter {
+    /// The size of the columns that can be large.
+    pub fn bytes(&self) -> usize {
+        self.payload.len() + self.reason.len() + self.headers.as_ref().map_or(0, String::len)
+    }
+}
+
 macro_rules! select_letters {
     ($rest:literal) => {
         concat!(

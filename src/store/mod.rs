@@ -182,6 +182,7 @@ pub struct Store {
     created: CreatedPartitions,
     has_old_versions: Arc<AtomicBool>,
     wal_budget: Arc<AtomicI64>,
+    copy_budget: Arc<AtomicI64>,
 }
 
 impl Store {
@@ -202,6 +203,7 @@ impl Store {
             created: CreatedPartitions::default(),
             has_old_versions: Arc::default(),
             wal_budget: Arc::default(),
+copy_budget: Arc::new(AtomicI64::new(i64::MAX)),
         })
     }
 
@@ -223,6 +225,7 @@ impl Store {
             created: CreatedPartitions::default(),
             has_old_versions: Arc::default(),
             wal_budget: Arc::default(),
+copy_budget: Arc::new(AtomicI64::new(i64::MAX)),
         }
     }
 

@@ -5,6 +5,7 @@
 
 pub mod causes;
 
+use std::borrow::Cow;
 use std::sync::Arc;
 
 use thiserror::Error;
@@ -330,7 +331,7 @@ impl DeadLetters {
         let id = Uuid::now_v7();
         let only_group = to.only_failed_group.then_some(letter.group_name.as_str());
         let is_own_queue = queue_name == letter.queue_name;
-        self.limits.admit_stored(letter.tenant, std::iter::once((queue_name, letter.payload.len())))?;
+        self.limits.admit_copies(letter.tenant, std::iter::once((queue_name, letter.payload.len())))?;
         if let Some(limited) = self.limits.of(letter.tenant).filter(|_| !is_own_queue) {
             limited.create_queues(vec![queue_name]).await?;
         }
@@ -383,8 +384,8 @@ impl DeadLetters {
         Err(ReplayError::Refused("the queue is being deleted".to_owned()))
     }
 
-    /// Packs a dead letter as a new message. The payload is decrypted, and encrypted again only if the destination
-    /// queue requires it.
+    /// Packs a dead letter as a new message. An encrypted payload is encrypted again for its destination, whatever the
+    /// options of that queue.
     fn pack(
         &self,
         letter: &DeadLetter,
@@ -396,7 +397,7 @@ impl DeadLetters {
         let refused = |why: &str| ReplayError::Refused(why.to_owned());
         let from = QueueName { tenant: letter.tenant, name: letter.queue_name.as_str() };
         let plain = self.encryption.plain(letter.is_encrypted, from, &letter.payload).map_err(refused)?;
-        let encrypt = to.options.encryption_enabled;
+        let encrypt = to.options.encryption_enabled || matches!(plain, Cow::Owned(_));
         let sealed = self.encryption.seal_if(encrypt, to.qualified_name(), &plain).map_err(refused)?;
         let headers = Headers::of_replay(letter.headers.as_deref(), &letter.transaction_id, only_group);
         let frame = Frame {

@@ -141,6 +141,8 @@ impl Disk {
         self.headroom.store(space.headroom(), Ordering::Relaxed);
         self.unwritten.fetch_sub((self.unwritten.load(Ordering::Relaxed) + 1) / 2, Ordering::Relaxed);
         self.store.set_wal_budget(if available < 2 * space.reserve() { (available / 4).max(MIB) } else { 0 });
+        // Dead letters free nothing, so they stop while a deletion still has room for its WAL.
+        self.store.set_copy_budget(available - space.reserve() / 2);
         gauge!(names::DISK_BYTES).set(total as f64);
         gauge!(names::DISK_FREE_BYTES).set(space.free() as f64);
         if space.is_full() && !was_full {

@@ -164,7 +164,7 @@ async fn flush_once(
             _ if obstacle == Some(Obstacle::Locked) => Verdict::Busy,
             _ if obstacle == Some(Obstacle::Ended) => Verdict::Refused(Refusal::InvalidLease),
             Evaluation::Valid(effects) => {
-                match letters::prepare(state.append(), &mut sources, room, jobs, job, &effects).await? {
+                match letters::prepare(store, state.append(), &mut sources, room, jobs, job, &effects).await? {
                     Err(refusal) => Verdict::Refused(refusal),
                     Ok(prepared) => {
                         letters.extend(prepared);

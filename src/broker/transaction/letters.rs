@@ -14,7 +14,7 @@ use crate::broker::ack::status::AckStatus;
 use crate::broker::concurrency::memory::{Held, Memory, Purpose};
 use crate::broker::messages::append::Append;
 use crate::ids::{Offset, PartitionId};
-use crate::store::StoreResult;
+use crate::store::{Store, StoreResult};
 use crate::store::ack::letters::{FiledLetter, SourceRequest};
 use crate::store::dead_letters::LetterSource;
 use crate::store::error::corrupt;
@@ -85,6 +85,7 @@ async fn read_source(
 /// the request is refused. Waiting for memory could deadlock, because the other requests hold theirs until the batch
 /// ends.
 pub(super) async fn prepare<'j>(
+    store: &Store,
     append: &mut Append<'_>,
     sources: &mut Sources,
     memory_budget: &Memory,
@@ -114,6 +115,9 @@ pub(super) async fn prepare<'j>(
         }
         let reasons = items.iter().copied().zip(part.items.iter().map(|item| item.reason.as_deref()));
         let reason = dead_letter_reason(offset, reasons);
+        if let Err(full) = store.admit_copy(bytes + reason.len()) {
+            return Ok(Err(Refusal::Database(format!("QTXN {full}; transaction rolled back").into())));
+        }
         letters.push(PreparedLetter { part, offset, reason, retry_count: *retry_count, source, memory });
     }
     Ok(Ok(letters))

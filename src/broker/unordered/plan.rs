@@ -15,7 +15,7 @@ use crate::broker::ack::statements::{PER_CALLER_MAX, SOURCE_BYTES};
 use crate::broker::ack::status::{AckStatus, Signal};
 use crate::broker::ack::{AckItem, PresentedLease};
 use crate::broker::concurrency::memory::{Held, Purpose, overloaded};
-use crate::broker::error::BrokerResult;
+use crate::broker::error::{BrokerError, BrokerResult};
 use crate::ids::{GroupId, LeaseId, Offset, PartitionId, QueueId, TransactionHash};
 use crate::store::ack::letters::FiledLetter;
 use crate::store::unordered::changes::{Action, DeliveryChanges};
@@ -167,6 +167,7 @@ impl Unordered {
         let Some(segment) = self.segment_of(message, segment).await? else { return Ok(false) };
         let partition = message.key.partition;
         let letter = letter_of(segment.source.clone(), partition, message.offset(), &message.group_name, reason)?;
+        self.store.admit_copy(letter.bytes()).map_err(|full| BrokerError::Failed(full.to_string()))?;
         // Waiting for memory while holding some could deadlock with another request that does the same.
         plan.held.push(self.memory.try_take(Purpose::Ack, 2 * letter.payload.len()).ok_or_else(overloaded)?);
         plan.changes.letters.push(FiledLetter { partition, retry_count: message.failures, letter });

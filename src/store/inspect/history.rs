@@ -10,6 +10,9 @@ use crate::ids::{LeaseId, PartitionId, TenantId, TransactionHash};
 use crate::store::Store;
 use crate::store::error::{StoreResult, Timed};
 
+/// The usual size of a stored event with its index entries.
+const EVENT_BYTES: usize = 256;
+
 /// What happened to a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, sqlx::Type)]
 #[serde(rename_all = "snake_case")]
@@ -81,6 +84,7 @@ impl Store {
         if events.is_empty() {
             return Ok(());
         }
+        self.admit_copy(events.len() * EVENT_BYTES)?;
         sqlx::query(
             "WITH erased AS MATERIALIZED (SELECT * FROM queen.erased_history($11, $12)) \
              INSERT INTO queen.message_events (partition_id, hash, at, expires_at, kind, group_name, lease, actor, reason, broker) \

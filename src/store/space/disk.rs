@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use sqlx::Executor;
 
 use crate::store::Store;
-use crate::store::error::{StoreResult, Timed};
+use crate::store::error::{StoreError, StoreResult, Timed};
 
 const DURING: &str = "database report";
 
@@ -38,6 +38,24 @@ impl Store {
     /// Tells `queen.push` whether to refuse messages.
     pub async fn publish_disk_full(&self, is_full: bool) -> StoreResult<()> {
         sqlx::query(PUBLISH_FULL).bind(is_full).execute(&self.pool).timed(DURING).await.map(drop)
+    }
+
+    /// Sets the disk space that [`Store::admit_copy`] may hand out until the next call.
+    pub fn set_copy_budget(&self, bytes: i64) {
+        self.copy_budget.store(bytes, Ordering::Relaxed);
+    }
+
+    /// Reserves disk space for a dead letter or for message history, or fails as PostgreSQL does on a full disk. Call it
+    /// before the write joins a statement that other requests share.
+    pub fn admit_copy(&self, bytes: usize) -> StoreResult<()> {
+        const ROW_BYTES: i64 = 1024;
+        // The table and the WAL each need the space. It counts twice, because the next sample may still miss the write.
+        let needed = 2 * (bytes as i64 + ROW_BYTES);
+        let take = |left: i64| (left >= needed).then(|| left - 2 * needed);
+        self.copy_budget.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take).map(drop).map_err(|_| {
+            let why = "the database's disk is too full for dead letters and history; delete messages or free disk space";
+            StoreError::Refused { sqlstate: "53100".to_owned(), source: sqlx::Error::InvalidArgument(why.to_owned()) }
+        })
     }
 
     /// Sets the amount of WAL at which [`Store::limit_wal`] forces a checkpoint. 0 means never.

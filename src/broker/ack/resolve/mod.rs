@@ -125,7 +125,9 @@ impl Settler {
         // Report exhausted memory like an exhausted pool, so that the client can retry the ack.
         let read = self.statements.letter_source(partition, at).await?.map_err(|_| StoreError::no_connection())?;
         let Some((source, held)) = read else { return Ok(None) };
-        Ok(Some((letter_of(source, partition, at, group_name, reason)?, held)))
+        let letter = letter_of(source, partition, at, group_name, reason)?;
+        self.statements.store.admit_copy(letter.bytes())?;
+        Ok(Some((letter, held)))
     }
 
     /// Returns the result of each ack item. Transaction ids that have not been found yet are first searched for among

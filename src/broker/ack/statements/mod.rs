@@ -53,7 +53,7 @@ pub struct Statements {
     pub partitions: SharedStatement<PartitionsOf>,
     pub extensions: SharedStatement<Extension>,
     pub standby: SharedStatement<AwaitStandby>,
-    store: Store,
+    pub(super) store: Store,
     memory: Memory,
     /// Limits the writes that may wait for a lock.
     waiting: Semaphore,

@@ -92,6 +92,7 @@ BEGIN
                  ELSE held.not_before END);
     ELSE
         IF status = 'dlq' OR policy.dead_letters THEN
+            PERFORM queen.check_disk();
             INSERT INTO queen.staged_letters (tenant, queue_id, partition_id, log_offset, group_name, queue_name, partition_name, reason,
                 retry_count, base_offset, created_at, payload_bytes, frames)
             SELECT owner, policy.queue_id, p.id, target, policy.group_name, policy.queue_name, p.name,

@@ -58,11 +58,8 @@ BEGIN
 END $$;
 REVOKE ALL ON FUNCTION queen.checked_delay FROM PUBLIC;
 
--- Raises if the queue is at its maxStoredBytes or the embedded disk is full, and otherwise counts the payloads.
-CREATE OR REPLACE FUNCTION queen.admit_push(owner uuid, queue text, payloads text[]) RETURNS boolean
-LANGUAGE plpgsql AS $$
-DECLARE
-    limited record;
+-- Raises if the embedded database's disk is full.
+CREATE OR REPLACE FUNCTION queen.check_disk() RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
     -- A dump can carry the row to an external server, where no broker would remove it.
     IF current_setting('regent.embedded', true) = 'on' THEN
@@ -71,6 +68,16 @@ BEGIN
                 USING ERRCODE = 'disk_full', HINT = 'Delete messages or free disk space.';
         END IF;
     END IF;
+END $$;
+REVOKE ALL ON FUNCTION queen.check_disk FROM PUBLIC;
+
+-- Raises if the queue is at its maxStoredBytes or the embedded disk is full, and otherwise counts the payloads.
+CREATE OR REPLACE FUNCTION queen.admit_push(owner uuid, queue text, payloads text[]) RETURNS boolean
+LANGUAGE plpgsql AS $$
+DECLARE
+    limited record;
+BEGIN
+    PERFORM queen.check_disk();
     SELECT q.id, q.max_stored_bytes INTO limited FROM queen.queues q WHERE q.tenant = owner AND q.name = queue;
     IF limited.max_stored_bytes > 0 THEN
         IF (SELECT u.measured_bytes + CASE WHEN u.counts_from < clock_timestamp() THEN u.accepted_bytes - u.accepted_before ELSE 0 END

@@ -92,6 +92,7 @@ BEGIN
             failures = failures + (status = 'failed')::int WHERE ctid = held.ctid;
     ELSE
         IF status = 'dlq' OR status = 'failed' AND (policy.dead_letter_queue OR policy.dlq_after_max_retries) THEN
+            PERFORM queen.check_disk();
             INSERT INTO queen.staged_letters (tenant, queue_id, partition_id, log_offset, group_name, queue_name, partition_name,
                 reason, retry_count, base_offset, created_at, payload_bytes, frames)
             SELECT owner, policy.id, p.id, held.log_offset, policy.group_name, policy.name, p.name,

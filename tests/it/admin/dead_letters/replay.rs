@@ -151,9 +151,8 @@ async fn a_replay_wakes_waiting_pops_on_every_broker() {
     }
 }
 
-/// The snapshot is opened, and sealed again only if the destination asks for it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn encryption_follows_the_destination() {
+async fn a_replay_is_encrypted_if_its_source_or_its_destination_is() {
     let db = Database::fresh().await;
     let key = "0123456789abcdef".repeat(4);
     let broker =
@@ -184,7 +183,7 @@ async fn encryption_follows_the_destination() {
     }
     let ids = |rows: Vec<(String, Value)>| rows.into_iter().map(|(_, data)| data["id"].clone()).collect::<Vec<_>>();
     assert_eq!(ids(stored(&broker, "plain", "p").await), ["p1", "s1"]);
-    assert_eq!(is_sealed("plain").await, [false, false]);
+    assert_eq!(is_sealed("plain").await, [false, true]);
     assert_eq!(is_sealed("sealed").await, [true, true, true, true]);
     broker.stop().await;
 }
