@@ -43,6 +43,9 @@ CREATE TABLE queen.former_partitions (
 );
 CREATE INDEX former_partitions_by_name ON queen.former_partitions (tenant, queue, partition);
 
+-- The highest offset of a lease that a nack has ended early. A smaller redelivery overwrites attempt_end.
+ALTER TABLE queen.log_consumers ADD COLUMN released_end bigint;
+
 -- BEGIN functions. `make migration` rewrites this section from src/store. Put other statements before or after it.
 -- END functions
 

@@ -149,6 +149,7 @@ impl AppendTx {
                  total_consumed = c.total_consumed + (n.committed - c.committed), batch_retry_count = n.retries, ",
             clear_finished_attempt!("n.committed"),
             ", batch_end = CASE WHEN n.release THEN NULL ELSE c.batch_end END, \
+                 released_end = greatest(c.released_end, CASE WHEN n.release AND c.batch_end > n.committed THEN c.batch_end END), \
                  worker_id = CASE WHEN n.release THEN NULL ELSE c.worker_id END, \
                  lease_expires_at = CASE WHEN n.release THEN NULL ELSE c.lease_expires_at END, \
                  lease_acquired_at = CASE WHEN n.held > 0 THEN statement_timestamp() \

@@ -21,7 +21,8 @@ const RECEIVERS: &str = concat!(
     " AS consumed FROM queen.log_consumers c WHERE partition_id = p.id OFFSET 0) c, \
        LATERAL (SELECT * FROM queen.consumer_groups WHERE id = c.group_id OFFSET 0) g \
      WHERE p.id = $1 AND queen.hidden_offsets(p.id, g.id, m.at, m.at) = '{}' \
-       AND CASE WHEN m.at > c.committed THEN m.at <= greatest(c.batch_end, c.attempt_end, c.handed_out) \
+       AND CASE WHEN m.at > c.committed THEN m.at <= greatest(c.batch_end, c.attempt_end, c.handed_out, c.released_end) \
+           OR m.at <= ANY (c.expired_ends) \
          ELSE m.at > c.committed - c.consumed OR c.consumed > 0 AND m.at > ",
     start_of!(),
     " END"

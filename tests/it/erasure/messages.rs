@@ -113,3 +113,30 @@ async fn a_search_reads_only_segments_that_can_hold_the_message_or_a_copy() {
     broker.db.execute("DELETE FROM queen.log_txns").await;
     assert_eq!(delete(&broker, "q/partitions/p/messages/old").await.expect(200).json()["messages"], 1);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_group_counts_as_a_receiver_after_a_smaller_redelivery() {
+    let broker = TestBroker::start().await;
+    broker.push(json!(["a", "b", "c", "d"].map(harmless))).await;
+    let groups = ["expiry", "nack", "sql", "transaction"];
+    for group in groups {
+        let popped = receive(&broker, group, 3).await;
+        let mut nack = popped.messages[0].item("retry");
+        match group {
+            "expiry" => broker.db.expire_leases().await,
+            "nack" => assert!(broker.ack_one(group, nack).await.success),
+            "sql" => {
+                sqlx::query("SELECT queen.ack($1, 'a', 'retry')").bind(&popped.lease_id).execute(&broker.db.pool).await.unwrap();
+            }
+            _ => {
+                (nack["type"], nack["consumerGroup"]) = (json!("ack"), json!(group));
+                broker.post_json("/api/v1/transaction", &json!({"operations": [nack]})).await.expect(200);
+            }
+        }
+        let again = receive(&broker, group, 1).await;
+        assert!(broker.ack(group, again.items("completed")).await[0].success);
+    }
+    for (id, receivers) in [("c", json!(groups)), ("d", json!([]))] {
+        assert_eq!(delete(&broker, &format!("q/partitions/p/messages/{id}")).await.json()["receivedBy"], receivers);
+    }
+}
